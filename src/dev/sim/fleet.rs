@@ -2,8 +2,8 @@
 //! drains, restarts, pauses, partitions and mass deaths, and compares the tables with the ground
 //! truth.
 //!
-//! `tables` and `balancer` are one node, `plans` injects events, `ground_truth` gathers facts for
-//! the invariants in `check`. `circuit` opens circuits and follows them.
+//! `tables` and `balancer` make up one node. `plans` injects events, and `ground_truth` gathers the
+//! inputs of the invariants in `check`. `circuit` opens circuits and checks them.
 
 mod balancer;
 mod check;
@@ -27,8 +27,8 @@ pub(crate) use self::tables::Tables;
 use self::{balancer::SimBalancer, circuit::OpenedCircuit, plans::FleetEvent};
 use crate::{
     NodeId,
-    dev::sim::{World, Zones, micros},
-    lb::{MinReady, conntrack::FlowKey},
+    dev::sim::{LinkSettings, World, Zones, micros},
+    lb::{MinReady, conntrack::FlowKey, registers::TableWrite},
 };
 
 const BACKENDS: [&str; 8] = [
@@ -41,7 +41,7 @@ const FLOOR: MinReady = MinReady::percent(50);
 const COMMON: usize = 5;
 const CLIENTS: u16 = 8;
 
-/// Intervals, in microseconds, at which tables are fed, programs act and invariants are checked.
+/// Intervals, in microseconds, at which tables are fed, balancers run and invariants are checked.
 #[derive(Clone, Copy)]
 struct Pace {
     hear: u64,
@@ -49,18 +49,19 @@ struct Pace {
     look: u64,
 }
 
-/// The pace for `SETTLED_AFTER` after each event.
+/// The intervals for `SETTLED_AFTER` after each event.
 const BUSY: Pace = Pace {
     hear: 200_000,
     act: 600_000,
     look: 1_000_000,
 };
-/// The pace between events, while the ground truth is constant.
+/// The intervals between events, while the ground truth is constant.
 const QUIET: Pace = Pace {
     hear: 1_000_000,
     act: 1_000_000,
     look: 5_000_000,
 };
+/// The time in microseconds after an event until the fleet counts as quiet.
 const SETTLED_AFTER: u64 = 10_000_000;
 
 /// A backend's condition, as seen from a zone.
@@ -68,7 +69,7 @@ const SETTLED_AFTER: u64 = 10_000_000;
 pub(crate) enum Condition {
     Well,
     Refuses,
-    /// Each check of it takes its whole time-out.
+    /// Each check of the backend runs into its timeout.
     Hangs,
 }
 
@@ -79,16 +80,17 @@ struct Path {
     since: u64,
 }
 
-/// A host, with the balancer that runs there or did last.
+/// A host, with its current or most recent balancer.
 struct Host {
     id: NodeId,
     zone: usize,
     /// The backends that are in its configuration.
     list: BTreeSet<usize>,
     balancer: Option<SimBalancer>,
-    /// Its balancer checks every backend itself and is their judge, as HAProxy is.
+    /// Whether its balancer checks every backend itself and trusts only those checks, as HAProxy
+    /// does.
     has_own_checks: bool,
-    /// All its checks fail, whatever the backends do.
+    /// Whether all its checks fail, whatever the condition of the backends.
     is_blind: bool,
     /// Whether a process runs that is not about to leave, and since when.
     is_up: bool,
@@ -107,19 +109,19 @@ pub(crate) struct FleetStats {
     pub(crate) floors: u64,
 }
 
-/// The balancers and all that is around them.
+/// The balancers, their backends and their clients.
 pub(crate) struct SimFleet {
     hosts: Vec<Host>,
-    /// The backends as each zone finds them, and since when.
+    /// The condition of each backend as seen from each zone, and when it last changed.
     backends: Vec<[Condition; BACKENDS.len()]>,
     changed: Vec<[u64; BACKENDS.len()]>,
     /// The host to which each client's packets go, and since when.
     clients: Vec<(usize, u64)>,
-    /// From each host to each.
+    /// The path from each host to each host.
     paths: Vec<Vec<Path>>,
     /// When a fault last began or ended.
     troubled: u64,
-    /// When anything last happened.
+    /// When the last event ran.
     stirred: u64,
     /// For each backend, the time of the last drain order, cancel and open connection.
     ordered: [u64; BACKENDS.len()],
@@ -144,20 +146,20 @@ impl SimFleet {
     }
 
     pub(crate) fn start_with(world: &mut World, floor: MinReady) -> Self {
-        let of_zones = world.seed % 3 == 2;
+        let has_zones = world.seed % 3 == 2;
         let nodes = 2 + usize::try_from(world.seed % 4).unwrap_or(0);
-        Self::start_of(
-            world,
-            if of_zones { nodes.max(4) } else { nodes },
-            if of_zones { 2 } else { 1 },
-            floor,
-        )
+
+        if has_zones {
+            Self::start_of(world, nodes.max(4), 2, floor)
+        } else {
+            Self::start_of(world, nodes, 1, floor)
+        }
     }
 
     fn start_of(world: &mut World, nodes: usize, zones: usize, floor: MinReady) -> Self {
         world.has_tables = true;
         if zones > 1 {
-            let far = crate::dev::sim::LinkSettings {
+            let far = LinkSettings {
                 delay: Duration::from_millis(5),
                 ..world.link
             };
@@ -169,39 +171,25 @@ impl SimFleet {
                 copies: 0,
             });
         }
-        let names = world.start(nodes);
-        let mut host = |id: NodeId| Host {
-            zone: world
-                .zones
-                .as_ref()
-                .map_or(0, |zones| zones.number(world.address_of(&id))),
-            id,
-            list: (0..BACKENDS.len())
-                .filter(|backend| *backend < COMMON || world.rng.u32(..3) == 0)
-                .collect(),
-            balancer: None,
-            has_own_checks: world.rng.u32(..4) == 0,
-            is_blind: false,
-            is_up: true,
+
+        let mut hosts = Vec::with_capacity(nodes);
+        for id in world.start(nodes) {
+            hosts.push(Host::random(world, id));
+        }
+
+        let clients = (0..CLIENTS)
+            .map(|number| (usize::from(number) % nodes, 0))
+            .collect();
+        let open_path = Path {
+            is_open: true,
             since: 0,
         };
         let mut fleet = Self {
-            hosts: names.into_iter().map(&mut host).collect(),
+            hosts,
             backends: vec![[Condition::Well; BACKENDS.len()]; zones],
             changed: vec![[0; BACKENDS.len()]; zones],
-            clients: (0..CLIENTS)
-                .map(|number| (usize::from(number) % nodes, 0))
-                .collect(),
-            paths: vec![
-                vec![
-                    Path {
-                        is_open: true,
-                        since: 0
-                    };
-                    nodes
-                ];
-                nodes
-            ],
+            clients,
+            paths: vec![vec![open_path; nodes]; nodes],
             troubled: world.now,
             stirred: world.now,
             ordered: [0; BACKENDS.len()],
@@ -214,49 +202,56 @@ impl SimFleet {
             gap: Duration::from_secs(400),
             seen: FleetStats::default(),
         };
+
         fleet.run(world, Duration::from_secs(30));
         fleet
     }
 
     /// Advances time, and panics if an invariant is violated.
     pub(crate) fn run(&mut self, world: &mut World, span: Duration) {
-        let begin = world.now;
+        let started_at = world.now;
         let end = world.now + micros(span);
+
         while world.now < end {
-            while let Some(first) = self
-                .plans
-                .first_entry()
-                .filter(|first| *first.key() <= world.now)
-            {
-                let plan = first.remove();
-                self.stirred = world.now;
-                self.carry_out(world, plan);
-                self.note_hosts(world);
-            }
-            let pace = if world.now - self.stirred < SETTLED_AFTER {
-                BUSY
-            } else {
-                QUIET
-            };
-            let plan = self.plans.first_key_value().map_or(u64::MAX, |(at, _)| *at);
-            let next = (world.now / pace.hear + 1) * pace.hear;
-            let step = next.min(plan.max(world.now + 1)) - world.now;
+            self.run_due_events(world);
+
+            let is_busy = world.now - self.stirred < SETTLED_AFTER;
+            let intervals = if is_busy { BUSY } else { QUIET };
+            let next_event_at = self.plans.keys().next().copied().unwrap_or(u64::MAX);
+            let next_feed_at = (world.now / intervals.hear + 1) * intervals.hear;
+            let step_end = next_feed_at.min(next_event_at.max(world.now + 1));
+            let step = step_end - world.now;
+
             self.note_delay(world, step);
             world.run(Duration::from_micros(step));
+
             self.hear(world);
-            if world.now.is_multiple_of(pace.act) {
+            if world.now.is_multiple_of(intervals.act) {
                 self.act(world);
             }
-            if world.now.is_multiple_of(pace.look) {
+            if world.now.is_multiple_of(intervals.look) {
                 self.look(world);
             }
         }
-        self.seen.micros += world.now - begin;
+
+        self.seen.micros += world.now - started_at;
+    }
+
+    fn run_due_events(&mut self, world: &mut World) {
+        while let Some(entry) = self.plans.first_entry()
+            && *entry.key() <= world.now
+        {
+            let event = entry.remove();
+            self.stirred = world.now;
+            self.carry_out(world, event);
+            self.note_hosts(world);
+        }
     }
 
     #[cfg(test)]
     fn inject(&mut self, host: usize, defect: Defect) {
-        self.hosts[host].balancer.as_mut().expect("it runs").defect = Some(defect);
+        let balancer = self.hosts[host].balancer.as_mut().expect("it runs");
+        balancer.defect = Some(defect);
     }
 
     /// Feeds each process's tables and performs their writes.
@@ -266,61 +261,97 @@ impl SimFleet {
             if !acts(world, &host.id) {
                 continue;
             }
+
             let pid = world.pid_of(&host.id);
-            if let Some(balancer) = host
-                .balancer
-                .as_mut()
-                .filter(|balancer| balancer.restarts_in_place)
+            if let Some(balancer) = &mut host.balancer
+                && balancer.restarts_in_place
             {
                 balancer.restarts_in_place = false;
                 balancer.found.clear();
                 balancer.tables.start(pid, now);
             }
+
             let balancer = match &mut host.balancer {
                 Some(balancer) if balancer.tables.pid == pid => balancer,
-                last => {
-                    let is_terse = world.rng.u32(..6) > 0;
-                    let tables = Tables::new(&host.id, pid, flow_ttl(world), now);
-                    let memory = last
-                        .as_ref()
-                        .and_then(|last| last.tables.fleet.steering.memory());
-                    let tables = tables.with_floor(self.floor, memory, now);
-                    last.insert(SimBalancer::new(
-                        tables,
-                        &host.list,
-                        (is_terse, host.has_own_checks),
-                        world.now,
-                    ))
-                }
+                _ => host.start_balancer(world, self.floor),
             };
+
             for write in balancer.hear(&mut world.procs[pid], now) {
-                match write.value {
-                    Some(value) => {
-                        _ = world.broadcast_with(
-                            &host.id,
-                            &write.state_type,
-                            &write.key,
-                            value,
-                            write.options,
-                        );
-                    }
-                    None => _ = world.remove(&host.id, &write.state_type, &write.key),
-                }
+                perform_write(world, &host.id, write);
             }
         }
     }
 
     fn act(&mut self, world: &mut World) {
         for host in &mut self.hosts {
-            if let Some(balancer) = host.balancer.as_mut().filter(|_| acts(world, &host.id)) {
-                let seen = if host.is_blind {
-                    [Condition::Hangs; BACKENDS.len()]
-                } else {
-                    self.backends[host.zone]
-                };
-                balancer.act(world.now, seen, &mut world.rng);
+            let Some(balancer) = &mut host.balancer else {
+                continue;
+            };
+            if !acts(world, &host.id) {
+                continue;
+            }
+
+            let conditions = if host.is_blind {
+                [Condition::Hangs; BACKENDS.len()]
+            } else {
+                self.backends[host.zone]
+            };
+            balancer.act(world.now, conditions, &mut world.rng);
+        }
+    }
+}
+
+impl Host {
+    /// Creates a host with a random configuration.
+    fn random(world: &mut World, id: NodeId) -> Self {
+        let zone = match &world.zones {
+            Some(zones) => zones.number(world.address_of(&id)),
+            None => 0,
+        };
+
+        let mut backends = BTreeSet::new();
+        for backend in 0..BACKENDS.len() {
+            if backend < COMMON || world.rng.u32(..3) == 0 {
+                backends.insert(backend);
             }
         }
+        let has_own_checks = world.rng.u32(..4) == 0;
+
+        Self {
+            id,
+            zone,
+            list: backends,
+            balancer: None,
+            has_own_checks,
+            is_blind: false,
+            is_up: true,
+            since: 0,
+        }
+    }
+
+    /// Starts a balancer for the host's current process, with the steering memory of the previous
+    /// one.
+    fn start_balancer(&mut self, world: &mut World, floor: MinReady) -> &mut SimBalancer {
+        let now = Duration::from_micros(world.now);
+        let reports_only_changes = world.rng.u32(..6) > 0;
+
+        let tables = Tables::new(&self.id, world.pid_of(&self.id), flow_ttl(world), now);
+        let previous = self.balancer.as_ref();
+        let memory = previous.and_then(|previous| previous.tables.fleet.steering.memory());
+        let tables = tables.with_floor(floor, memory, now);
+
+        let check_style = (reports_only_changes, self.has_own_checks);
+        let balancer = SimBalancer::new(tables, &self.list, check_style, world.now);
+        self.balancer.insert(balancer)
+    }
+}
+
+fn perform_write(world: &mut World, id: &NodeId, write: TableWrite) {
+    match write.value {
+        Some(value) => {
+            _ = world.broadcast_with(id, &write.state_type, &write.key, value, write.options);
+        }
+        None => _ = world.remove(id, &write.state_type, &write.key),
     }
 }
 
@@ -330,10 +361,9 @@ fn acts(world: &World, balancer: &NodeId) -> bool {
 }
 
 fn flow_key(number: u16) -> FlowKey {
-    FlowKey::tcp(
-        ([192, 0, 2, 1], 1_000 + number).into(),
-        ([203, 0, 113, 1], 443).into(),
-    )
+    let client = ([192, 0, 2, 1], 1_000 + number).into();
+    let service = ([203, 0, 113, 1], 443).into();
+    FlowKey::tcp(client, service)
 }
 
 /// In one fleet of four, connections expire while their balancer is away.

@@ -17,7 +17,6 @@ use crate::{
         counters::CounterView,
         drain::DrainView,
         external::{BalancerView, Carried},
-        fleet::state::FleetState,
         health::{Health, HealthStatus},
         live_nodes::Moment,
         registers::TableWrite,
@@ -65,6 +64,7 @@ impl CachedViews {
         let health = tables.fleet.health.views();
         let drains = tables.fleet.drains.views();
         let status_of = |name| health.look(name, |view| view.map(|view| view.status));
+
         Self {
             is_down: BACKENDS.map(|name| status_of(name) == Some(HealthStatus::Unhealthy)),
             drains: BACKENDS.map(|name| drains.get(name)),
@@ -73,14 +73,14 @@ impl CachedViews {
     }
 }
 
-/// A balancer's knowledge of one backend at a look of the checkers, read from its tables and not
-/// from its steering.
+/// A balancer's knowledge of one backend when the invariants are checked. It is read from the
+/// balancer's tables, and not from its steering.
 #[derive(Clone, Copy)]
 #[expect(clippy::struct_excessive_bools, reason = "independent findings")]
 pub(super) struct BackendLook {
-    /// It has obeyed a drain.
+    /// The balancer has applied a drain.
     pub(super) is_out: bool,
-    /// No report and no circuit speaks against the backend.
+    /// No report calls the backend unhealthy, and it has no circuit.
     pub(super) is_sound: bool,
     /// The backend's last check has failed: the balancer's own, or else the fleet's.
     pub(super) fails: bool,
@@ -93,19 +93,19 @@ pub(crate) struct SimBalancer {
     views: CachedViews,
     /// Its name in the drain table, if the table counts its connections, as it does for a `Fleet`.
     counted_as: Option<String>,
-    /// The load that the table was told last.
+    /// The load that was last reported to the table.
     told: [Option<Carried>; BACKENDS.len()],
     /// Its node has stopped, and will start again in the same process.
     pub(super) restarts_in_place: bool,
-    /// The backends that it has, each with when it is checked next.
+    /// The configured backends, each with the time of its next check.
     has: Vec<(usize, u64)>,
     /// Whether it reports only what has changed.
     is_terse: bool,
-    /// Checks under way: when each ends, and how.
+    /// The checks in progress, each with its end time and result.
     checks: BTreeMap<usize, (u64, HealthStatus)>,
     /// The result of its own checks of each backend, and since when.
     pub(super) found: BTreeMap<usize, (HealthStatus, u64)>,
-    /// Connections to each backend, by when they end.
+    /// The end times of the open connections to each backend.
     pub(super) open: [Vec<u64>; BACKENDS.len()],
     pub(super) defect: Option<Defect>,
     pub(super) looks: [Option<BackendLook>; BACKENDS.len()],
@@ -124,25 +124,30 @@ impl SimBalancer {
             PoolMember::Unchecked
         };
         tables.configure(backends, member, Duration::from_micros(now));
+
         // Stagger the balancers' checks.
-        let phase = |backend: usize| {
+        let first_check_at = |backend: usize| {
             now + (backend as u64 * 1_700_000 + tables.pid as u64 * 900_000) % 5_000_000
         };
-        let has = backends
+        let next_checks = backends
             .iter()
-            .map(|backend| (*backend, phase(*backend)))
+            .map(|&backend| (backend, first_check_at(backend)))
             .collect();
+
+        let counted_as = if tables.pid.is_multiple_of(2) {
+            Some(tables.fleet.drains.locals.add("proxy"))
+        } else {
+            None
+        };
+
         Self {
             has_own_checks,
             views: CachedViews::default(),
-            counted_as: tables
-                .pid
-                .is_multiple_of(2)
-                .then(|| tables.fleet.drains.locals.add("proxy")),
+            counted_as,
             told: Default::default(),
             restarts_in_place: false,
             tables,
-            has,
+            has: next_checks,
             is_terse: reports_only_changes,
             checks: BTreeMap::new(),
             found: BTreeMap::new(),
@@ -156,29 +161,34 @@ impl SimBalancer {
         if self.does(Defect::SeesNobodyGo) {
             self.tables.look_away(process);
         }
+
         let writes = self.tables.hear(process, now);
-        if std::mem::take(&mut self.tables.is_touched) {
+        if self.tables.is_touched {
+            self.tables.is_touched = false;
             self.views = CachedViews::of(&self.tables);
         }
+
         writes
     }
 
-    /// Renews the copies after a report of its own.
+    /// Refreshes the cached views after the balancer's own reports.
     fn read_own_reports(&mut self) {
         if self.tables.fleet.tables_with_writes() > 0 || self.tables.counters.has_writes() {
             self.views = CachedViews::of(&self.tables);
         }
     }
 
-    /// Prepares for its node's leave. A goodbye says that nothing is open, except what a drain
-    /// under way has counted.
+    /// Prepares for its node's leave. A leave implies that no connection is open, except those that
+    /// a drain in progress has counted.
     pub(super) fn leave(&mut self, in_place: bool, now: u64) {
         let is_counted = self.counted_as.is_some() && !self.tables.fleet.drains.has_writes();
+
         for (connections, drain) in self.open.iter_mut().zip(&self.views.drains) {
             if !is_counted || drain.is_none() {
                 connections.clear();
             }
         }
+
         self.checks.clear();
         self.restarts_in_place = in_place;
         self.tables.stop(Duration::from_micros(now));
@@ -203,60 +213,64 @@ impl SimBalancer {
         } else {
             self.fails_here(backend)
         };
+
         !self.tables.is(backend, |decision| decision.is_drained) && !is_failing
     }
 
-    /// Whether a checker that is gone found the backend healthy no earlier than another one found
-    /// it unhealthy.
+    /// Whether a former checker found the backend healthy no earlier than another checker found it
+    /// unhealthy.
     pub(super) fn has_standing_objection(&self, backend: usize) -> bool {
         let opinions = self.tables.fleet.health.status(BACKENDS[backend]).opinions;
-        let with = |status| {
-            opinions
-                .iter()
-                .filter(move |opinion| opinion.health.status == status)
-        };
-        let is_later =
-            |version| with(HealthStatus::Unhealthy).any(|against| against.version <= version);
-        with(HealthStatus::Healthy).any(|opinion| opinion.is_past && is_later(opinion.version))
+
+        opinions
+            .iter()
+            .filter(|opinion| opinion.is_past && opinion.health.status == HealthStatus::Healthy)
+            .any(|healthy| {
+                opinions.iter().any(|other| {
+                    other.health.status == HealthStatus::Unhealthy
+                        && other.version <= healthy.version
+                })
+            })
     }
 
     pub(super) fn look_at(&self, backend: usize) -> BackendLook {
-        let Tables {
-            fleet: FleetState {
-                health, circuits, ..
-            },
-            live,
-            ..
-        } = &self.tables;
-        let view = health.status(BACKENDS[backend]);
-        let circuit = circuits.view(BACKENDS[backend]);
-        let against = || {
-            view.opinions
-                .iter()
-                .filter(|decision| decision.health.status == HealthStatus::Unhealthy)
-        };
-        // A report outlasts the check that it came from, as when the node was paused.
-        let own = view
+        let local_id = &self.tables.live.me;
+        let view = self.tables.fleet.health.status(BACKENDS[backend]);
+        let circuit = self.tables.fleet.circuits.view(BACKENDS[backend]);
+
+        let has_unhealthy_report = view
             .opinions
             .iter()
-            .find(|decision| decision.node == live.me && !decision.is_past)
-            .map(|decision| &decision.health);
-        let has_opened = circuit.as_ref().is_some_and(|decision| {
-            decision
-                .opinions
-                .iter()
-                .any(|decision| decision.node == live.me)
-        });
+            .any(|opinion| opinion.health.status == HealthStatus::Unhealthy);
+
+        // A report outlasts the check that it came from, as when the node was paused.
+        let own_report = view
+            .opinions
+            .iter()
+            .find(|opinion| opinion.node == *local_id && !opinion.is_past)
+            .map(|opinion| &opinion.health);
+        let status = own_report.map_or(view.verdict, |report| report.status);
+
+        let has_opened_circuit = circuit
+            .iter()
+            .flat_map(|circuit| &circuit.opinions)
+            .any(|opinion| opinion.node == *local_id);
+        let has_reported_unreachable = own_report.is_some_and(|report| report.is_unreachable);
+
+        let is_drained = self.tables.is(backend, |decision| decision.is_drained);
+
         BackendLook {
-            is_out: self.tables.is(backend, |decision| decision.is_drained)
-                && !self
-                    .tables
-                    .is(backend, |decision| decision.drain_hold.is_some()),
-            is_sound: against().next().is_none() && circuit.is_none(),
-            fails: !self.has_own_checks
-                && own.map_or(view.verdict, |own| own.status) == HealthStatus::Unhealthy,
-            is_unreachable: has_opened || own.is_some_and(|own| own.is_unreachable),
+            is_out: is_drained && !self.has_drain_hold(backend),
+            is_sound: !has_unhealthy_report && circuit.is_none(),
+            fails: !self.has_own_checks && status == HealthStatus::Unhealthy,
+            is_unreachable: has_opened_circuit || has_reported_unreachable,
         }
+    }
+
+    /// Whether steering holds back a drain of the backend.
+    pub(super) fn has_drain_hold(&self, backend: usize) -> bool {
+        self.tables
+            .is(backend, |decision| decision.drain_hold.is_some())
     }
 
     /// Whether its own last check of the backend failed.
@@ -268,8 +282,8 @@ impl SimBalancer {
 
     /// Whether the fleet's verdict, as it sees it, leaves the backend in use.
     pub(super) fn sends_to(&self, backend: usize) -> bool {
-        (!self.views.is_down[backend] || self.does(Defect::IgnoresHealth))
-            && !self.does(Defect::SendsNothing)
+        let is_allowed = !self.views.is_down[backend] || self.does(Defect::IgnoresHealth);
+        is_allowed && !self.does(Defect::SendsNothing)
     }
 
     pub(super) fn does(&self, defect: Defect) -> bool {
@@ -292,96 +306,122 @@ impl SimBalancer {
             self.check(now, conditions);
             self.read_own_reports();
         }
+
         if self.tables.is_synced() {
             self.serve(now, rng);
         }
+
         self.tell(now);
         self.read_own_reports();
+
         debug_assert_eq!(self.views, CachedViews::of(&self.tables));
     }
 
     fn check(&mut self, now: u64, conditions: [Condition; BACKENDS.len()]) {
-        let moment = Duration::from_micros(now);
-        let told = std::mem::take(&mut *self.tables.due.lock().expect("no thread panics with it"));
-        for (backend, next) in &mut self.has {
-            if told.iter().any(|target| **target == *BACKENDS[*backend]) {
-                *next = now; // at once
+        self.advance_requested_checks(now);
+        self.finish_checks(now, conditions);
+        self.start_checks(now, conditions);
+    }
+
+    /// Makes the checks that the health table has requested due immediately.
+    fn advance_requested_checks(&mut self, now: u64) {
+        let mut mailbox = self.tables.due.lock().expect("no thread panics with it");
+        let requested = std::mem::take(&mut *mailbox);
+        drop(mailbox);
+
+        for (backend, next_check_at) in &mut self.has {
+            let name = BACKENDS[*backend];
+            if requested.iter().any(|target| **target == *name) {
+                *next_check_at = now;
             }
         }
-        let has_ended = |(_, (ends, _)): &(&usize, &(u64, _))| *ends <= now;
-        let ended: Vec<_> = self
+    }
+
+    /// Records and reports the results of the checks that have ended.
+    fn finish_checks(&mut self, now: u64, conditions: [Condition; BACKENDS.len()]) {
+        let finished: Vec<_> = self
             .checks
             .iter()
-            .filter(has_ended)
-            .map(|(at, (_, status))| (*at, *status))
+            .filter(|(_, (ends_at, _))| *ends_at <= now)
+            .map(|(backend, (_, status))| (*backend, *status))
             .collect();
-        for (backend, status) in ended {
+
+        for (backend, status) in finished {
             self.checks.remove(&backend);
-            let name = BACKENDS[backend];
-            if self
-                .found
-                .get(&backend)
-                .is_none_or(|(found, _)| *found != status)
-            {
+            let previous = self.found.get(&backend).map(|(previous, _)| *previous);
+            if previous != Some(status) {
                 self.found.insert(backend, (status, now));
             }
-            let is_news = self
-                .tables
-                .fleet
-                .health
-                .reported(name)
-                .is_none_or(|said| said.status != status);
-            if is_news || !self.is_terse || self.has_own_checks {
-                let mut health = Health::new(status, "checked");
-                health.is_unreachable =
-                    status == HealthStatus::Unhealthy && conditions[backend] == Condition::Refuses;
-                self.tables.step(moment, |fleet, effects| {
-                    fleet.health.report(name, health, 1, &mut effects.health);
-                });
+
+            let name = BACKENDS[backend];
+            let reported = self.tables.fleet.health.reported(name);
+            let has_changed = reported.is_none_or(|health| health.status != status);
+            if self.is_terse && !self.has_own_checks && !has_changed {
+                continue;
             }
+
+            let mut health = Health::new(status, "checked");
+            health.is_unreachable =
+                status == HealthStatus::Unhealthy && conditions[backend] == Condition::Refuses;
+            let mono_now = Duration::from_micros(now);
+            self.tables.step(mono_now, |fleet, effects| {
+                fleet.health.report(name, health, 1, &mut effects.health);
+            });
         }
-        for (backend, next) in &mut self.has {
-            if *next > now || self.checks.contains_key(backend) {
+    }
+
+    /// Starts the checks that are due, unless the health table assigns them to other nodes.
+    fn start_checks(&mut self, now: u64, conditions: [Condition; BACKENDS.len()]) {
+        let mono_now = Duration::from_micros(now);
+        for (backend, next_check_at) in &mut self.has {
+            if *next_check_at > now || self.checks.contains_key(backend) {
                 continue;
             }
-            *next = now + micros(INTERVAL);
-            if !self.has_own_checks
-                && !self.tables.step(moment, |fleet, effects| {
-                    fleet
-                        .health
-                        .take_turn(BACKENDS[*backend], moment, &mut effects.health)
-                })
-            {
-                self.found.remove(backend);
-                continue;
+            *next_check_at = now + micros(INTERVAL);
+
+            if !self.has_own_checks {
+                let name = BACKENDS[*backend];
+                let is_assigned = self.tables.step(mono_now, |fleet, effects| {
+                    fleet.health.take_turn(name, mono_now, &mut effects.health)
+                });
+                if !is_assigned {
+                    self.found.remove(backend);
+                    continue;
+                }
             }
-            let (status, takes) = match conditions[*backend] {
+
+            let (status, duration) = match conditions[*backend] {
                 Condition::Well => (HealthStatus::Healthy, Duration::from_millis(1)),
                 Condition::Refuses => (HealthStatus::Unhealthy, Duration::from_millis(1)),
                 Condition::Hangs => (HealthStatus::Unhealthy, TIMEOUT),
             };
-            self.checks.insert(*backend, (now + micros(takes), status));
+            let ends_at = now + micros(duration);
+            self.checks.insert(*backend, (ends_at, status));
         }
     }
 
-    /// Opens connections, and ends those whose time has come.
+    /// Closes the connections that have ended, and opens a new one.
     fn serve(&mut self, now: u64, rng: &mut fastrand::Rng) {
-        for ends in &mut self.open {
-            ends.retain(|ends| *ends > now);
+        for connections in &mut self.open {
+            connections.retain(|ends_at| *ends_at > now);
         }
+
         let (backend, _) = self.has[rng.usize(..self.has.len())];
         if self.tables.is(backend, |decision| decision.is_drained) {
-            let asked = self.tables.fleet.drains.asked();
-            asked.look(BACKENDS[backend], |asked| {
-                _ = asked.map(|asked| asked.store(true, SeqCst));
+            let queried_flags = self.tables.fleet.drains.asked();
+            queried_flags.look(BACKENDS[backend], |flag| {
+                if let Some(flag) = flag {
+                    flag.store(true, SeqCst);
+                }
             });
         } else if self.uses(backend) {
-            let lasts = if rng.u32(..10) == 0 {
+            let is_long = rng.u32(..10) == 0;
+            let seconds = if is_long {
                 rng.u64(1..100)
             } else {
                 rng.u64(1..5)
             };
-            self.open[backend].push(now + lasts * 1_000_000);
+            self.open[backend].push(now + seconds * 1_000_000);
         }
     }
 
@@ -390,80 +430,100 @@ impl SimBalancer {
         for index in 0..self.has.len() {
             self.tell_progress(self.has[index].0, now);
         }
+
         if !self.counts(&self.tables.live.me) {
-            self.tables
-                .counters
-                .set(BALANCERS, 1, &mut Changes::new(false));
+            let mut changes = Changes::new(false);
+            self.tables.counters.set(BALANCERS, 1, &mut changes);
             self.views = CachedViews::of(&self.tables);
         }
     }
 
     fn tell_progress(&mut self, backend: usize, now: u64) {
-        let load = match self.drain(backend) {
-            Some(_) => Carried {
-                open: if self.does(Defect::HidesConnections) {
-                    0
-                } else {
-                    self.open_at(backend) as u64
-                },
-                obeys: !self.does(Defect::IsNeverDone),
-            },
-            None => Carried::default(),
-        };
+        let load = self.drain_load(backend);
         let now = Duration::from_micros(now);
-        if let Some(balancer) = &self.counted_as {
-            if self.told[backend].replace(load) != Some(load) {
-                let told = |(at, _): &(usize, u64)| {
-                    (BACKENDS[*at].into(), self.told[*at].unwrap_or_default())
-                };
-                let carried = self.has.iter().map(told).collect();
-                let report = BalancerView {
-                    carried,
-                    ..BalancerView::default()
-                };
-                self.tables
-                    .fleet
-                    .drains
-                    .locals
-                    .balancers
-                    .insert(balancer.clone(), Arc::new(report));
-                self.tables
-                    .step(now, |fleet, _| fleet.drains.note_locals(None));
-            }
-        } else if let Some(view) = &self.views.drains[backend] {
-            let done = load.open == 0 && load.obeys;
-            let said = view
-                .nodes
-                .get(&self.tables.live.me)
-                .map(|said| (said.open, said.done));
-            if said != Some((Some(load.open), done)) {
-                self.tables.step(now, |fleet, effects| {
-                    fleet
-                        .drains
-                        .advance(BACKENDS[backend], load.open, done, &mut effects.drains)
-                });
-            }
+
+        if self.counted_as.is_some() {
+            self.report_load(backend, load, now);
+        } else {
+            self.advance_drain(backend, load, now);
         }
     }
 
-    /// A packet of a connection has come.
+    /// The load to report for a backend, which is the default unless the backend is draining.
+    fn drain_load(&self, backend: usize) -> Carried {
+        if self.drain(backend).is_none() {
+            return Carried::default();
+        }
+
+        let open = if self.does(Defect::HidesConnections) {
+            0
+        } else {
+            self.open_at(backend) as u64
+        };
+        Carried {
+            open,
+            obeys: !self.does(Defect::IsNeverDone),
+        }
+    }
+
+    /// Reports a changed load to a drain table that counts this balancer's connections.
+    fn report_load(&mut self, backend: usize, load: Carried, now: Moment) {
+        let Some(name) = &self.counted_as else {
+            return;
+        };
+        let previous = self.told[backend].replace(load);
+        if previous == Some(load) {
+            return;
+        }
+
+        let mut report = BalancerView::default();
+        for &(backend, _) in &self.has {
+            let load = self.told[backend].unwrap_or_default();
+            report.carried.insert(BACKENDS[backend].into(), load);
+        }
+
+        let balancers = &mut self.tables.fleet.drains.locals.balancers;
+        balancers.insert(name.clone(), Arc::new(report));
+        self.tables
+            .step(now, |fleet, _| fleet.drains.note_locals(None));
+    }
+
+    /// Reports changed progress to a drain table that does not count this balancer's connections.
+    fn advance_drain(&mut self, backend: usize, load: Carried, now: Moment) {
+        let Some(view) = self.drain(backend) else {
+            return;
+        };
+
+        let is_done = load.open == 0 && load.obeys;
+        let reported = view.nodes.get(&self.tables.live.me);
+        if reported
+            .is_some_and(|progress| progress.open == Some(load.open) && progress.done == is_done)
+        {
+            return;
+        }
+
+        let name = BACKENDS[backend];
+        self.tables.step(now, |fleet, effects| {
+            fleet
+                .drains
+                .advance(name, load.open, is_done, &mut effects.drains)
+        });
+    }
+
+    /// Handles a packet of a client's connection.
     pub(super) fn forward(&mut self, client: u16, now: u64) {
         let key = flow_key(client);
-        let moment = Duration::from_micros(now);
-        let quiet = &mut Changes::new(false);
-        self.tables
-            .flows
-            .route(&key, moment, quiet, |flow| flow.packets += 1);
-        if self.tables.flows.view(&key).is_none() {
-            self.tables.flows.insert(
-                key,
-                Flow {
-                    packets: 10,
-                    ..Flow::new(None)
-                },
-                moment,
-                quiet,
-            );
+        let now = Duration::from_micros(now);
+        let changes = &mut Changes::new(false);
+        let flows = &mut self.tables.flows;
+
+        flows.route(&key, now, changes, |flow| flow.packets += 1);
+        if flows.view(&key).is_none() {
+            let flow = Flow {
+                packets: 10,
+                ..Flow::new(None)
+            };
+            flows.insert(key, flow, now, changes);
         }
     }
 

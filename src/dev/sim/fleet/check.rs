@@ -5,22 +5,22 @@ use std::time::Duration;
 use super::balancer::INTERVAL;
 use crate::lb::live_nodes::ABSENCE;
 
-/// Allows for a check and its timeout, another interval for a program that reports only changes,
+/// Allows for a check and its timeout, another interval for a balancer that reports only changes,
 /// and the network.
 pub(crate) const FOUND_BY: Duration = Duration::from_secs(15);
 /// Allows 10 s for a vanished checker's successor, and then for a check and its report.
 pub(crate) const REPLACED_BY: Duration = FOUND_BY.saturating_add(Duration::from_secs(10));
 /// Some node must check a backend before its last verdict expires.
 pub(crate) const CHECKED_BY: Duration = ABSENCE;
-/// How long it may take until the connections of a balancer that can be reached are known.
+/// The time limit for the connections of a reachable balancer to become known.
 pub(crate) const KNOWN_BY: Duration = Duration::from_secs(5);
-/// The limit for an idle drain without faults: balancers that lack the backend take a minute, and
+/// The limit for an idle drain without faults: balancers without the backend take a minute, and
 /// so do vanished ones.
 pub(crate) const DRAINED_BY: Duration = Duration::from_secs(180);
 /// How long a connection may have two owners.
 pub(crate) const OWNED_BY: Duration = Duration::from_secs(3);
-/// A node that loses all peers at once needs 46 s to declare them dead, and doubts that for a
-/// minute.
+/// A node that loses all peers simultaneously needs 46 s to declare them dead, and then treats
+/// their deaths as uncertain for a minute.
 pub(crate) const SURE_BY: Duration = Duration::from_secs(120);
 
 /// A balancer must follow a result on which all live checkers agree, within one interval of checks.
@@ -44,16 +44,15 @@ pub(crate) fn sends(
 #[derive(Clone, Copy, Debug, Default)]
 pub(crate) struct PoolUse {
     pub(crate) floor: usize,
-    /// The backends that no obeyed order excludes.
+    /// The backends that no applied order excludes.
     pub(crate) allowed: usize,
     pub(crate) used: usize,
     /// The allowed backends that are unused, although the balancer has not failed to connect to
-    /// them. If it has checks of its own, those that pass them.
+    /// them. For a balancer with checks of its own, only the backends that pass them count.
     pub(crate) unused_without_ground: usize,
-    /// Since the last look, the balancer has obeyed an order on a backend against which nothing
-    /// spoke.
+    /// Whether the balancer has applied an order to a working backend since the last observation.
     pub(crate) has_lost_working: bool,
-    /// The allowed backends that have not failed at both looks.
+    /// The allowed backends that have not failed at both of the last two observations.
     pub(crate) may_work: usize,
 }
 
@@ -62,6 +61,7 @@ pub(crate) fn room(pool: PoolUse) -> Result<(), String> {
     if pool.has_lost_working && pool.may_work < pool.floor {
         return Err(format!("an order has taken it below its floor: {pool:?}"));
     }
+
     Ok(())
 }
 
@@ -75,9 +75,13 @@ pub(crate) fn floor(pool: PoolUse) -> Result<(), String> {
         unused_without_ground,
         ..
     } = pool;
-    if (used == 0 && allowed > 0) || (used < floor && unused_without_ground > 0) {
+
+    let is_empty = used == 0 && allowed > 0;
+    let is_needlessly_below_floor = used < floor && unused_without_ground > 0;
+    if is_empty || is_needlessly_below_floor {
         return Err(format!("it is below its floor: {pool:?}"));
     }
+
     Ok(())
 }
 
@@ -89,6 +93,7 @@ pub(crate) fn judges(pool: PoolUse) -> Result<(), String> {
             "it is worse off than with the balancer alone: {pool:?}"
         ));
     }
+
     Ok(())
 }
 
@@ -97,6 +102,7 @@ pub(crate) fn checked(unchecked_for: Duration) -> Result<(), String> {
     if unchecked_for > CHECKED_BY {
         return Err(format!("nobody has checked it for {unchecked_for:?}"));
     }
+
     Ok(())
 }
 
@@ -109,16 +115,19 @@ pub(crate) fn drained(open: usize, is_reachable: bool, path_age: Duration) -> Re
     } else {
         path_age < ABSENCE
     };
+
     if open > 0 && must_wait {
         let reachability = if is_reachable {
             "is there"
         } else {
             "may come back"
         };
+
         return Err(format!(
             "it is drained, and a balancer that {reachability} has {open} connections there"
         ));
     }
+
     Ok(())
 }
 
@@ -129,24 +138,27 @@ pub(crate) fn drains(idle_for: Duration) -> Result<(), String> {
             "it still drains, after {idle_for:?} without a connection"
         ));
     }
+
     Ok(())
 }
 
-/// A connection must have one owner: the balancer that gets its packets. The previous owner keeps it
-/// for a tenth of the time to live, from the arrival of its claim.
+/// A connection must have one owner: the balancer that gets its packets. The previous owner keeps
+/// it for a tenth of the time to live, from the arrival of its claim.
 pub(crate) fn carried(
     owners: usize,
     is_receiver_owner: bool,
     routed_for: Duration,
     ttl: Duration,
 ) -> Result<(), String> {
-    let is_doubled = owners > 1 && routed_for > OWNED_BY;
-    let is_elsewhere = !is_receiver_owner && routed_for > KNOWN_BY + ttl / 10;
-    if is_doubled || is_elsewhere {
+    let has_two_owners = owners > 1 && routed_for > OWNED_BY;
+    let has_wrong_owner = !is_receiver_owner && routed_for > KNOWN_BY + ttl / 10;
+
+    if has_two_owners || has_wrong_owner {
         return Err(format!(
             "it has {owners} owners after {routed_for:?}, the one that gets its packets among them: {is_receiver_owner}"
         ));
     }
+
     Ok(())
 }
 
@@ -157,6 +169,7 @@ pub(crate) fn counted(dead_for: Duration) -> Result<(), String> {
             "it has the part of a balancer that is gone for {dead_for:?}"
         ));
     }
+
     Ok(())
 }
 
@@ -165,16 +178,18 @@ pub(crate) fn open(overdue: Duration) -> Result<(), String> {
     if overdue > KNOWN_BY {
         return Err(format!("a circuit is open {overdue:?} after its period"));
     }
+
     Ok(())
 }
 
-/// A circuit that a balancer has seen, or had time to see, must stay open whatever becomes of the
-/// one that opened it.
+/// A circuit that a balancer has seen, or had time to see, must stay open whatever happens to the
+/// balancer that opened it.
 pub(crate) fn closed(is_known: bool, remaining: Duration) -> Result<(), String> {
     if is_known && remaining > Duration::from_secs(1) {
         return Err(format!(
             "a circuit is closed with {remaining:?} of its period left"
         ));
     }
+
     Ok(())
 }

@@ -3,7 +3,7 @@
 
 use std::{collections::BTreeSet, time::Duration};
 
-use super::{BACKENDS, Host, SimFleet, check};
+use super::{BACKENDS, SimFleet, check};
 use crate::{
     dev::sim::{Pid, World, micros},
     lb::{Breaker, CircuitState},
@@ -16,15 +16,15 @@ pub(super) struct OpenedCircuit {
     pid: Pid,
     since: u64,
     ends: u64,
-    /// The time of pauses and partitions since. A receiver cannot know how long a record's time to
-    /// live was under way.
+    /// The total duration of pauses and partitions since the circuit opened. A receiver cannot know
+    /// how much of a record's time to live was spent in flight.
     held_up: u64,
-    /// The processes that have shown it.
+    /// The processes that have seen the circuit open.
     known_to: BTreeSet<Pid>,
 }
 
 impl SimFleet {
-    /// Has a balancer open a breaker, unless the last one is still being checked.
+    /// Makes a balancer open a breaker, unless the last one is still being checked.
     pub(super) fn trip(&mut self, world: &mut World, host: usize, period: Duration) {
         let opened_at = world.now;
         let ends_at = world.now + micros(period);
@@ -36,6 +36,7 @@ impl SimFleet {
         let Some(balancer) = &mut self.hosts[host].balancer else {
             return;
         };
+
         let breaker = Breaker {
             state: CircuitState::Open,
             error_rate: 1.0,
@@ -45,10 +46,12 @@ impl SimFleet {
         let tables = &mut balancer.tables;
         let until = Some(Duration::from_micros(ends_at));
         tables.step(Duration::from_micros(opened_at), |fleet, effects| {
+            let name = BACKENDS[backend];
             fleet
                 .circuits
-                .report(BACKENDS[backend], breaker, until, &mut effects.circuits);
+                .report(name, breaker, until, &mut effects.circuits);
         });
+
         self.circuit = Some(OpenedCircuit {
             backend,
             host,
@@ -60,16 +63,18 @@ impl SimFleet {
         });
     }
 
-    /// Notes that `span` microseconds are about to pass.
+    /// Adds the next `span` microseconds to the circuit's delay, if a pause or partition is active.
     pub(super) fn note_delay(&mut self, world: &World, span: u64) {
-        let is_paused = |host: &Host| {
-            host.balancer
-                .as_ref()
-                .is_some_and(|it| world.procs[it.tables.pid].paused)
+        let Some(circuit) = &mut self.circuit else {
+            return;
         };
-        if let Some(circuit) = &mut self.circuit
-            && (!world.cuts.is_empty() || self.hosts.iter().any(is_paused))
-        {
+
+        let has_paused_balancer = self
+            .hosts
+            .iter()
+            .filter_map(|host| host.balancer.as_ref())
+            .any(|balancer| world.procs[balancer.tables.pid].paused);
+        if has_paused_balancer || !world.cuts.is_empty() {
             circuit.held_up += span;
         }
     }
@@ -79,6 +84,7 @@ impl SimFleet {
         else {
             return Ok(());
         };
+
         let opener = &self.hosts[circuit.host];
         let path = self.paths[host][circuit.host];
         let is_open = balancer.sees_breaker(circuit.backend);
@@ -89,20 +95,19 @@ impl SimFleet {
                 Ok(())
             };
         }
+
         if is_open {
             self.seen.circuits += 1;
             circuit.known_to.insert(balancer.tables.pid);
-            return check::open(Duration::from_micros(
-                world.now.saturating_sub(circuit.ends + circuit.held_up),
-            ));
+            let overdue = world.now.saturating_sub(circuit.ends + circuit.held_up);
+            return check::open(Duration::from_micros(overdue));
         }
+
         let has_had_time = path.is_open
             && world.pid_of(&opener.id) == circuit.pid
             && world.now - path.since.max(circuit.since) > micros(check::FOUND_BY);
         let is_known = has_had_time || circuit.known_to.contains(&balancer.tables.pid);
-        check::closed(
-            is_known,
-            Duration::from_micros(circuit.ends.saturating_sub(world.now)),
-        )
+        let remaining = Duration::from_micros(circuit.ends.saturating_sub(world.now));
+        check::closed(is_known, remaining)
     }
 }

@@ -7,6 +7,7 @@ use super::Defect;
 use super::{
     BACKENDS, CLIENTS, FLOOR, Host, POOLS, Path, QUIET, SimBalancer, SimFleet, acts,
     check::{self, PoolUse},
+    flow_ttl,
 };
 use crate::{
     dev::sim::{World, micros},
@@ -17,58 +18,64 @@ use crate::{
     },
 };
 
-/// The network sends packets elsewhere when a balancer has not answered for so long.
+/// The time in microseconds after which the network reroutes the packets of a silent balancer.
 const REROUTED_AFTER: u64 = 3_000_000;
 
 impl SimFleet {
     pub(super) fn look(&mut self, world: &mut World) {
         self.note_hosts(world);
-        self.note(world);
+        self.track_paths(world);
+        self.track_backends(world.now);
         self.route(world);
+
         for host in 0..self.hosts.len() {
             if !self.is_synced(world, host) {
                 continue;
             }
-            let said = (0..BACKENDS.len()).try_for_each(|backend| {
-                let said = self.check_use(world, host, backend);
-                let said = said.and_then(|()| self.check_drain(world, host, backend));
-                said.map_err(|fault| {
-                    format!(
-                        "{}: {fault}; {}",
-                        BACKENDS[backend],
-                        self.known_of(host, backend)
-                    )
-                })
-            });
-            let said = said.and_then(|()| {
-                ["web", "api"]
-                    .iter()
-                    .try_for_each(|pool| self.check_pool(host, pool))
-            });
-            let said = said.and_then(|()| self.check_sum(world, host));
-            let said = said.and_then(|()| self.check_circuit(world, host));
-            if said.is_err() {
-                world.require(self.hosts[host].id.clone().as_str(), said);
+
+            let result = self.check_host(world, host);
+            if result.is_err() {
+                world.require(self.hosts[host].id.as_str(), result);
             }
         }
+
         for client in 0..CLIENTS {
-            let said = self
+            let result = self
                 .check_client(world, client)
-                .map_err(|fault| format!("client {client}: {fault}"));
-            world.require("fleet", said);
+                .map_err(|error| format!("client {client}: {error}"));
+            world.require("fleet", result);
         }
+    }
+
+    fn check_host(&mut self, world: &World, host: usize) -> Result<(), String> {
+        for (backend, name) in BACKENDS.iter().enumerate() {
+            if let Err(error) = self.check_backend(world, host, backend) {
+                let health = self.known_of(host, backend);
+                return Err(format!("{name}: {error}; {health}"));
+            }
+        }
+
+        for pool in ["web", "api"] {
+            self.check_pool(host, pool)?;
+        }
+
+        self.check_sum(world, host)?;
+        self.check_circuit(world, host)
+    }
+
+    fn check_backend(&mut self, world: &World, host: usize, backend: usize) -> Result<(), String> {
+        self.check_use(world, host, backend)?;
+        self.check_drain(world, host, backend)
     }
 
     fn is_synced(&self, world: &World, host: usize) -> bool {
         let Host { id, balancer, .. } = &self.hosts[host];
-        acts(world, id)
-            && balancer
-                .as_ref()
-                .is_some_and(|balancer| balancer.tables.is_synced())
+        let balancer = balancer.as_ref();
+        acts(world, id) && balancer.is_some_and(|balancer| balancer.tables.is_synced())
     }
 
-    /// Records which hosts run. Follows every event, since a process may start and die between two
-    /// checks.
+    /// Records which hosts run. It is called after every event, since a process may start and die
+    /// between two checks.
     pub(super) fn note_hosts(&mut self, world: &World) {
         for host in &mut self.hosts {
             let is_up = world.is_up(&host.id) && !world.process(&host.id).leaving;
@@ -79,9 +86,8 @@ impl SimFleet {
         }
     }
 
-    /// Records which paths are open, and which backends are used and checked.
-    fn note(&mut self, world: &World) {
-        let now = world.now;
+    /// Records which paths are open.
+    fn track_paths(&mut self, world: &World) {
         let addresses: Vec<_> = self
             .hosts
             .iter()
@@ -92,36 +98,47 @@ impl SimFleet {
             .iter()
             .map(|host| acts(world, &host.id))
             .collect();
+
         for (from, paths) in self.paths.iter_mut().enumerate() {
             for (to, path) in paths.iter_mut().enumerate() {
-                let ends = (addresses[from], addresses[to]);
-                let is_cut = !world.cuts.is_empty()
-                    && (world.cuts.contains(&ends) || world.cuts.contains(&(ends.1, ends.0)));
+                let is_cut = world.cuts.contains(&(addresses[from], addresses[to]))
+                    || world.cuts.contains(&(addresses[to], addresses[from]));
                 let is_open = !is_cut && active[from] && active[to];
+
                 if path.is_open != is_open {
-                    *path = Path {
-                        is_open,
-                        since: now,
-                    };
+                    path.is_open = is_open;
+                    path.since = world.now;
                 }
             }
         }
+    }
+
+    /// Records which backends are used and checked.
+    fn track_backends(&mut self, now: u64) {
         for backend in 0..BACKENDS.len() {
-            if self.running().any(|(_, balancer)| {
-                balancer.open_at(backend) > 0
-                    || balancer.tables.is(backend, |it| it.drain_hold.is_some())
-            }) {
+            if self.is_in_use(backend) {
                 self.used[backend] = now;
             }
+
             for zone in 0..self.checked.len() {
-                let near = || self.running().filter(|(host, _)| host.zone == zone);
-                if near().any(|(_, balancer)| balancer.found.contains_key(&backend))
-                    || !near().any(|(host, _)| host.list.contains(&backend))
-                {
+                if !self.is_missing_checker(zone, backend) {
                     self.checked[zone][backend] = now;
                 }
             }
         }
+    }
+
+    fn is_in_use(&self, backend: usize) -> bool {
+        self.running()
+            .any(|(_, balancer)| balancer.open_at(backend) > 0 || balancer.has_drain_hold(backend))
+    }
+
+    /// Whether some balancer of the zone has the backend, but none checks it.
+    fn is_missing_checker(&self, zone: usize, backend: usize) -> bool {
+        let in_zone = || self.running().filter(|(host, _)| host.zone == zone);
+
+        let has_checker = in_zone().any(|(_, balancer)| balancer.found.contains_key(&backend));
+        !has_checker && in_zone().any(|(host, _)| host.list.contains(&backend))
     }
 
     /// Balancers whose process runs, though it may hang or leave.
@@ -137,28 +154,29 @@ impl SimFleet {
         let now = world.now;
         for number in 0..CLIENTS {
             let client = usize::from(number);
-            let (to, _) = self.clients[client];
-            let path = self.paths[to][to];
-            if !path.is_open
-                && now - path.since >= REROUTED_AFTER
-                && let Some(other) = self.any(world)
-            {
+            let (receiver, _) = self.clients[client];
+
+            // A host's path to itself is open while its balancer is active.
+            let path = self.paths[receiver][receiver];
+            let should_reroute = !path.is_open && now - path.since >= REROUTED_AFTER;
+            if should_reroute && let Some(other) = self.any(world) {
                 self.clients[client] = (other, now);
             }
-            let (to, _) = self.clients[client];
-            if !acts(world, &self.hosts[to].id) {
-                self.clients[client].1 = now;
-            } else if let Some(balancer) = &mut self.hosts[to].balancer {
+
+            let (receiver, routed_since) = &mut self.clients[client];
+            let host = &mut self.hosts[*receiver];
+            if !acts(world, &host.id) {
+                *routed_since = now;
+            } else if let Some(balancer) = &mut host.balancer {
                 balancer.forward(number, now);
             }
+
             #[cfg(test)]
-            for thief in self
-                .hosts
-                .iter_mut()
-                .filter_map(|host| host.balancer.as_mut())
-            {
-                if thief.does(Defect::TakesClients) {
-                    thief.forward(number, now);
+            for host in &mut self.hosts {
+                if let Some(balancer) = &mut host.balancer
+                    && balancer.does(Defect::TakesClients)
+                {
+                    balancer.forward(number, now);
                 }
             }
         }
@@ -166,285 +184,356 @@ impl SimFleet {
 
     /// Describes the reports and check results for a backend, for a failure message.
     fn known_of(&self, host: usize, backend: usize) -> String {
-        let said = self.hosts[host].balancer.as_ref().map(|balancer| {
+        let mut reports = Vec::new();
+        if let Some(balancer) = &self.hosts[host].balancer {
             let view = balancer.tables.fleet.health.status(BACKENDS[backend]);
-            view.opinions
-                .into_iter()
-                .map(|said| (said.node, said.health.status, said.is_past))
-                .collect::<Vec<_>>()
-        });
-        let found = self
+            for opinion in view.opinions {
+                reports.push((opinion.node, opinion.health.status, opinion.is_past));
+            }
+        }
+
+        let results: Vec<_> = self
             .running()
-            .map(|(host, it)| (host.id.as_str(), it.found.get(&backend)));
-        format!(
-            "{:?}; found by {:?}",
-            said.unwrap_or_default(),
-            found.collect::<Vec<_>>()
-        )
+            .map(|(host, balancer)| (host.id.as_str(), balancer.found.get(&backend)))
+            .collect();
+
+        format!("{reports:?}; found by {results:?}")
     }
 
     fn check_use(&mut self, world: &World, host: usize, backend: usize) -> Result<(), String> {
-        let Host {
-            zone,
-            list,
-            balancer,
-            ..
-        } = &self.hosts[host];
-        let Some(balancer) = balancer.as_ref().filter(|_| list.contains(&backend)) else {
+        let Some(balancer) = &self.hosts[host].balancer else {
             return Ok(());
         };
-        let calm = self.troubled.max(self.checked[*zone][backend]);
-        check::checked(Duration::from_micros(world.now - calm))?;
-        let mut since = None;
-        for (other, path) in self
-            .hosts
-            .iter()
-            .zip(&self.paths[host])
-            .filter(|(other, _)| other.zone == *zone)
-        {
-            if !balancer
-                .tables
-                .live
-                .nodes
-                .get(&other.id)
-                .is_some_and(LiveNode::is_here)
-            {
-                continue;
-            }
-            // A peer that is or recently was unreachable may have a different report here.
-            if !path.is_open || world.now - path.since <= micros(check::FOUND_BY) {
-                return Ok(());
-            }
-            let found = other
-                .balancer
-                .as_ref()
-                .and_then(|balancer| balancer.found.get(&backend));
-            let Some((status, at)) = found else { continue };
-            match since {
-                Some((before, _)) if before != *status => return Ok(()),
-                Some((_, before)) if before >= *at => {}
-                _ => since = Some((*status, *at)),
-            }
+        if !self.hosts[host].list.contains(&backend) {
+            return Ok(());
         }
-        let Some((status, at)) = since else {
+
+        let zone = self.hosts[host].zone;
+        let unchecked_since = self.troubled.max(self.checked[zone][backend]);
+        check::checked(Duration::from_micros(world.now - unchecked_since))?;
+
+        let Some((status, since)) = self.unanimous_result(world, host, backend) else {
             return Ok(());
         };
+
         // A checker that just left may have been the only one to see the latest change.
-        let changed = self.changed[*zone][backend];
-        if at < changed && world.now - changed <= micros(check::FOUND_BY) {
+        let changed_at = self.changed[zone][backend];
+        if since < changed_at && world.now - changed_at <= micros(check::FOUND_BY) {
             return Ok(());
         }
+
         // Only another check can show that a later result is wrong, if its checker has just
         // vanished.
-        let found_later = |(other, path): (&Host, &Path)| {
-            let found = other
-                .balancer
-                .as_ref()
-                .and_then(|balancer| balancer.found.get(&backend));
-            let has_vanished =
-                !path.is_open && world.now - path.since <= 2 * micros(check::FOUND_BY);
-            let differs =
-                |(theirs, since): &(_, u64)| *theirs != status && (at..=path.since).contains(since);
-            other.zone == *zone && has_vanished && found.is_some_and(differs)
-        };
-        if self.hosts.iter().zip(&self.paths[host]).any(found_later) {
+        if self.vanished_checker_disagrees(world, host, backend, (status, since)) {
             return Ok(());
         }
-        // The last word of a checker that disagreed stands while another node may take its place.
-        let is_moving = |(_, it): (&Host, &SimBalancer)| {
-            world.now - micros(it.tables.live_since) <= micros(check::REPLACED_BY)
-        };
-        if status == HealthStatus::Unhealthy
+
+        // The last report of a checker that disagreed counts while another node may replace it.
+        let is_dead = status == HealthStatus::Unhealthy;
+        if is_dead
             && balancer.has_standing_objection(backend)
-            && self.running().any(is_moving)
+            && self.may_be_replacing_checker(world)
         {
             return Ok(());
         }
-        let lasted = Some(Duration::from_micros(world.now - at));
-        let is_dead = status == HealthStatus::Unhealthy;
+
         self.seen.dead += u64::from(is_dead);
-        check::sends(
-            balancer.sends_to(backend),
-            lasted.filter(|_| is_dead),
-            lasted.filter(|_| !is_dead),
-        )
+        let is_in_use = balancer.sends_to(backend);
+        let elapsed = Duration::from_micros(world.now - since);
+        if is_dead {
+            check::sends(is_in_use, Some(elapsed), None)
+        } else {
+            check::sends(is_in_use, None, Some(elapsed))
+        }
+    }
+
+    /// The check result on which the host's live peers in its zone agree, and since when they
+    /// agree.
+    fn unanimous_result(
+        &self,
+        world: &World,
+        host: usize,
+        backend: usize,
+    ) -> Option<(HealthStatus, u64)> {
+        let zone = self.hosts[host].zone;
+        let live = &self.hosts[host].balancer.as_ref()?.tables.live;
+
+        let mut agreed = None;
+        for (other, path) in self.paths_from(host) {
+            let is_live = live.nodes.get(&other.id).is_some_and(LiveNode::is_here);
+            if other.zone != zone || !is_live {
+                continue;
+            }
+
+            // A peer that is or recently was unreachable may have a different report here.
+            if !path.is_open || world.now - path.since <= micros(check::FOUND_BY) {
+                return None;
+            }
+
+            let Some((status, since)) = other.check_result(backend) else {
+                continue;
+            };
+            match agreed {
+                Some((agreed_status, _)) if agreed_status != status => return None,
+                Some((_, agreed_since)) if agreed_since >= since => {}
+                _ => agreed = Some((status, since)),
+            }
+        }
+
+        agreed
+    }
+
+    /// Whether a checker of the host's zone got a later, different result, and has just vanished.
+    fn vanished_checker_disagrees(
+        &self,
+        world: &World,
+        host: usize,
+        backend: usize,
+        (agreed_status, agreed_since): (HealthStatus, u64),
+    ) -> bool {
+        let zone = self.hosts[host].zone;
+
+        self.paths_from(host).any(|(other, path)| {
+            let Some((status, since)) = other.check_result(backend) else {
+                return false;
+            };
+
+            let has_vanished =
+                !path.is_open && world.now - path.since <= 2 * micros(check::FOUND_BY);
+            let is_later = (agreed_since..=path.since).contains(&since);
+            other.zone == zone && has_vanished && is_later && status != agreed_status
+        })
+    }
+
+    /// Whether some balancer's view of the members has changed too recently for a new checker to
+    /// have reported.
+    fn may_be_replacing_checker(&self, world: &World) -> bool {
+        self.running().any(|(_, balancer)| {
+            let unchanged_for = world.now - micros(balancer.tables.live_since);
+            unchanged_for <= micros(check::REPLACED_BY)
+        })
+    }
+
+    /// Every host, with the path that leads to it from `host`.
+    fn paths_from(&self, host: usize) -> impl Iterator<Item = (&Host, &Path)> {
+        self.hosts.iter().zip(&self.paths[host])
     }
 
     fn check_pool(&mut self, host: usize, pool: &str) -> Result<(), String> {
-        let Host {
-            list,
-            balancer: Some(balancer),
-            ..
-        } = &mut self.hosts[host]
-        else {
+        let host = &mut self.hosts[host];
+        let Some(balancer) = &mut host.balancer else {
             return Ok(());
         };
-        let members = || {
-            list.iter()
-                .copied()
-                .filter(|backend| POOLS[*backend] == pool)
-        };
-        let mut found = PoolUse {
-            floor: FLOOR.of(members().count()),
-            ..PoolUse::default()
-        };
-        for backend in members() {
-            let now = balancer.look_at(backend);
-            let before = balancer.looks[backend].replace(now).unwrap_or(now);
-            found.has_lost_working |=
-                now.is_out && !before.is_out && now.is_sound && before.is_sound;
-            found.may_work += usize::from(!(now.is_out || (now.fails && before.fails)));
-            if balancer.tables.is(backend, |it| it.is_drained) {
-                continue;
-            }
-            let has_ground = if balancer.has_own_checks {
-                balancer.fails_here(backend)
-            } else {
-                now.is_unreachable
-            };
-            found.allowed += 1;
-            found.used += usize::from(balancer.uses(backend));
-            found.unused_without_ground += usize::from(!balancer.uses(backend) && !has_ground);
+
+        let backends = host.list.iter().copied();
+        let mut members = backends.filter(|backend| POOLS[*backend] == pool);
+        let pool_use = observe_pool(balancer, members.clone());
+
+        if !balancer.has_own_checks && members.any(|backend| is_kept_by_floor(balancer, backend)) {
+            self.seen.floors += 1;
         }
-        let is_kept = |backend: usize| {
-            balancer.uses(backend)
-                && (!balancer.sends_to(backend) || balancer.drain(backend).is_some())
-        };
-        self.seen.floors += u64::from(!balancer.has_own_checks && members().any(is_kept));
-        let said = if balancer.has_own_checks {
-            check::judges(found)
+
+        let health_result = if balancer.has_own_checks {
+            check::judges(pool_use)
         } else {
-            check::floor(found)
+            check::floor(pool_use)
         };
-        check::room(found)
-            .and(said)
-            .map_err(|fault| format!("pool {pool}: {fault}"))
+        check::room(pool_use)
+            .and(health_result)
+            .map_err(|error| format!("pool {pool}: {error}"))
     }
 
     fn check_drain(&mut self, world: &World, host: usize, backend: usize) -> Result<(), String> {
-        let Host {
-            balancer, since, ..
-        } = &self.hosts[host];
-        let view = balancer.as_ref().and_then(|it| it.drain(backend));
-        let Some(view) = view else { return Ok(()) };
+        let Some(balancer) = &self.hosts[host].balancer else {
+            return Ok(());
+        };
+        let Some(view) = balancer.drain(backend) else {
+            return Ok(());
+        };
+        let started_at = self.hosts[host].since;
+
         if view.state != DrainState::Drained {
-            let calm = self
+            let idle_since = self
                 .troubled
                 .max(self.used[backend])
                 .max(self.ordered[backend])
-                .max(*since);
-            return check::drains(Duration::from_micros(world.now - calm))
-                .map_err(|fault| format!("{fault}; it waits for {:?}", view.waiting_for));
+                .max(started_at);
+            return check::drains(Duration::from_micros(world.now - idle_since))
+                .map_err(|error| format!("{error}; it waits for {:?}", view.waiting_for));
         }
+
         self.seen.drained += 1;
-        let mut cancelled = self.cancelled[backend];
-        if cancelled > self.ordered[backend] {
-            cancelled = cancelled.max(self.troubled); // it may spread only since then
+
+        // A cancel may have been unable to spread until the last fault ended.
+        let mut cancelled_at = self.cancelled[backend];
+        if cancelled_at > self.ordered[backend] {
+            cancelled_at = cancelled_at.max(self.troubled);
         }
+
         for (other, path) in self.hosts.iter().zip(&self.paths[host]) {
-            let runs = |it: &&SimBalancer| it.restarts_in_place || world.is_up(&other.id);
-            let open = other
-                .balancer
-                .as_ref()
-                .filter(runs)
-                .map_or(0, |it| it.open_at(backend));
             // The other host may use the backend again after a cancel that has not arrived here.
             // Partitions are recorded up to one check late.
-            let heard = if path.is_open { world.now } else { path.since };
-            if cancelled + QUIET.look >= heard {
+            let last_heard = if path.is_open { world.now } else { path.since };
+            if cancelled_at + QUIET.look >= last_heard {
                 continue;
             }
+
             // A process that started behind a partition knows no order, and this side cannot know
             // that it runs.
             if !path.is_open && other.since > path.since {
                 continue;
             }
+
             // Nor can a new process wait for one that neither it nor its peers have met.
-            let known = balancer
-                .as_ref()
-                .and_then(|it| it.tables.live.nodes.get(&other.id));
-            let is_unmet = || known.is_none_or(|peer| peer.epoch < world.process(&other.id).epoch);
-            if !path.is_open && *since > path.since && is_unmet() {
+            if !path.is_open && started_at > path.since && !has_met(world, balancer, other) {
                 continue;
             }
-            check::drained(
-                open,
-                path.is_open,
-                Duration::from_micros(world.now - path.since),
-            )
-            .map_err(|fault| format!("{fault}: {}", other.id))?;
+
+            let connections = other.connection_count(world, backend);
+            let path_age = Duration::from_micros(world.now - path.since);
+            check::drained(connections, path.is_open, path_age)
+                .map_err(|error| format!("{error}: {}", other.id))?;
         }
+
         Ok(())
     }
 
     fn check_sum(&self, world: &World, host: usize) -> Result<(), String> {
-        let Host {
-            balancer: Some(balancer),
-            since,
-            ..
-        } = &self.hosts[host]
-        else {
+        let Some(balancer) = &self.hosts[host].balancer else {
             return Ok(());
         };
-        for other in self
-            .hosts
-            .iter()
-            .filter(|other| !other.is_up && balancer.counts(&other.id))
-        {
-            // Members of an unreachable zone are not declared dead.
-            let standing = balancer
-                .tables
-                .live
-                .nodes
-                .get(&other.id)
-                .map(|peer| peer.liveness);
-            let reached = self
-                .reached(host, other.zone)
-                .filter(|_| standing != Some(Liveness::Unreachable));
-            if let Some(reached) = reached {
-                let gone = world.now - other.since.max(*since).max(reached);
-                check::counted(Duration::from_micros(gone))
-                    .map_err(|fault| format!("{fault}: {}", other.id))?;
+        let started_at = self.hosts[host].since;
+
+        for other in &self.hosts {
+            if other.is_up || !balancer.counts(&other.id) {
+                continue;
             }
+
+            // Members of an unreachable zone are not declared dead.
+            let peer = balancer.tables.live.nodes.get(&other.id);
+            if peer.is_some_and(|peer| peer.liveness == Liveness::Unreachable) {
+                continue;
+            }
+            let Some(reachable_since) = self.reached(host, other.zone) else {
+                continue;
+            };
+
+            let dead_for = world.now - other.since.max(started_at).max(reachable_since);
+            check::counted(Duration::from_micros(dead_for))
+                .map_err(|error| format!("{error}: {}", other.id))?;
         }
+
         Ok(())
     }
 
-    /// Since when a host has been able to reach somebody of a zone.
+    /// The time since which a host has been able to reach some host of a zone.
     fn reached(&self, host: usize, zone: usize) -> Option<u64> {
-        let near = self
-            .hosts
-            .iter()
-            .zip(&self.paths[host])
-            .filter(|(other, _)| other.zone == zone);
-        near.filter(|(_, path)| path.is_open)
+        self.paths_from(host)
+            .filter(|(other, path)| other.zone == zone && path.is_open)
             .map(|(_, path)| path.since)
             .min()
     }
 
     fn check_client(&self, world: &World, client: u16) -> Result<(), String> {
-        let (to, since) = self.clients[usize::from(client)];
-        if !acts(world, &self.hosts[to].id) {
+        let (receiver, routed_since) = self.clients[usize::from(client)];
+        if !acts(world, &self.hosts[receiver].id) {
             return Ok(());
         }
-        let carries = |host: &Host| {
-            host.balancer
-                .as_ref()
-                .is_some_and(|balancer| balancer.carries(client))
-        };
-        // After a cut, both sides first have to hear which connections the other one has taken
-        // over.
-        let both = micros(check::KNOWN_BY + check::OWNED_BY);
-        let is_near = |path: &Path| path.is_open && world.now - path.since > both;
-        let near = self.hosts.iter().zip(&self.paths[to]).enumerate();
-        let near = near.filter(|(host, (_, path))| *host == to || is_near(path));
-        let owners = near.filter(|(_, (host, _))| carries(host)).count();
-        let routed = world.now - since.max(self.paths[to][to].since).max(self.troubled);
-        check::carried(
-            owners,
-            carries(&self.hosts[to]),
-            Duration::from_micros(routed),
-            super::flow_ttl(world),
-        )
+
+        // After a cut, each side first has to learn which connections the other one has taken over.
+        let catch_up_delay = micros(check::KNOWN_BY + check::OWNED_BY);
+        let mut owners = 0;
+        for (index, (host, path)) in self.paths_from(receiver).enumerate() {
+            let has_caught_up = path.is_open && world.now - path.since > catch_up_delay;
+            if (index == receiver || has_caught_up) && host.owns_client_flow(client) {
+                owners += 1;
+            }
+        }
+
+        let active_since = self.paths[receiver][receiver].since;
+        let stable_since = routed_since.max(active_since).max(self.troubled);
+        let routed_for = Duration::from_micros(world.now - stable_since);
+        let is_receiver_owner = self.hosts[receiver].owns_client_flow(client);
+        check::carried(owners, is_receiver_owner, routed_for, flow_ttl(world))
     }
+}
+
+impl Host {
+    /// The result of the balancer's own checks of a backend, and since when it has had that result.
+    fn check_result(&self, backend: usize) -> Option<(HealthStatus, u64)> {
+        self.balancer.as_ref()?.found.get(&backend).copied()
+    }
+
+    /// The number of connections to a backend. A process that has ended has none.
+    fn connection_count(&self, world: &World, backend: usize) -> usize {
+        let Some(balancer) = &self.balancer else {
+            return 0;
+        };
+
+        let is_running = balancer.restarts_in_place || world.is_up(&self.id);
+        if is_running {
+            balancer.open_at(backend)
+        } else {
+            0
+        }
+    }
+
+    fn owns_client_flow(&self, client: u16) -> bool {
+        let balancer = self.balancer.as_ref();
+        balancer.is_some_and(|balancer| balancer.carries(client))
+    }
+}
+
+/// Counts how a balancer uses the members of a pool, and stores each observation for the next call.
+fn observe_pool(
+    balancer: &mut SimBalancer,
+    members: impl Iterator<Item = usize> + Clone,
+) -> PoolUse {
+    let mut pool_use = PoolUse {
+        floor: FLOOR.of(members.clone().count()),
+        ..PoolUse::default()
+    };
+
+    for backend in members {
+        let current = balancer.look_at(backend);
+        let previous = balancer.looks[backend].replace(current).unwrap_or(current);
+
+        let is_newly_drained = current.is_out && !previous.is_out;
+        pool_use.has_lost_working |= is_newly_drained && current.is_sound && previous.is_sound;
+
+        let has_failed_twice = current.fails && previous.fails;
+        if !current.is_out && !has_failed_twice {
+            pool_use.may_work += 1;
+        }
+
+        if balancer.tables.is(backend, |decision| decision.is_drained) {
+            continue;
+        }
+        pool_use.allowed += 1;
+
+        let has_reason = if balancer.has_own_checks {
+            balancer.fails_here(backend)
+        } else {
+            current.is_unreachable
+        };
+        if balancer.uses(backend) {
+            pool_use.used += 1;
+        } else if !has_reason {
+            pool_use.unused_without_ground += 1;
+        }
+    }
+
+    pool_use
+}
+
+/// Whether the balancer uses a backend against a verdict or an order.
+fn is_kept_by_floor(balancer: &SimBalancer, backend: usize) -> bool {
+    let is_excluded = !balancer.sends_to(backend) || balancer.drain(backend).is_some();
+    is_excluded && balancer.uses(backend)
+}
+
+/// Whether the balancer knows of the current process on the other host.
+fn has_met(world: &World, balancer: &SimBalancer, other: &Host) -> bool {
+    let peer = balancer.tables.live.nodes.get(&other.id);
+    peer.is_some_and(|peer| peer.epoch >= world.process(&other.id).epoch)
 }

@@ -12,6 +12,7 @@ fn a_flow_stays_with_the_node_that_gets_its_packets() {
     seeds(101..102, |world| {
         let mut fleet = SimFleet::start(world);
         fleet.trouble(world);
+
         fleet.run(world, Duration::from_secs(600));
     });
 }

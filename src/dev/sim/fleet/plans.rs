@@ -1,11 +1,11 @@
 //! Random events in a fleet: restarts, pauses, partitions, deaths, backend failures and drains.
 
-use std::time::Duration;
+use std::{ops::Range, time::Duration};
 
 use super::{BACKENDS, Condition, SimFleet, acts};
 use crate::{
-    Options, StateType, Value,
-    dev::sim::World,
+    NodeId, Options, StateType, Value,
+    dev::sim::{World, micros},
     lb::drain::Drain,
     types::drain_key::{key_of, name_of},
 };
@@ -20,7 +20,7 @@ pub(super) enum FleetEvent {
     Trouble,
     /// A backend gets better or worse.
     Backend,
-    /// A host loses its route to all backends, or gets it back.
+    /// A random host loses its route to all backends (`None`), or the given host gets it back.
     Route(Option<usize>),
     Order,
     Cancel(usize),
@@ -39,23 +39,28 @@ impl SimFleet {
         }
     }
 
-    fn soon(&mut self, world: &mut World, wait_ms: std::ops::Range<u64>, event: FleetEvent) {
-        let mut at = world.now + world.rng.u64(wait_ms) * 1_000;
-        while self.plans.contains_key(&at) {
-            at += 1_000;
+    /// Schedules an event after a random delay from the range.
+    fn soon(&mut self, world: &mut World, delay_ms: Range<u64>, event: FleetEvent) {
+        let time = world.now + world.rng.u64(delay_ms) * 1_000;
+        self.schedule_at(time, event);
+    }
+
+    /// Schedules an event at `time`, or as many milliseconds later as it takes to find a free slot.
+    fn schedule_at(&mut self, mut time: u64, event: FleetEvent) {
+        while self.plans.contains_key(&time) {
+            time += 1_000;
         }
-        self.plans.insert(at, event);
+
+        self.plans.insert(time, event);
     }
 
     pub(super) fn carry_out(&mut self, world: &mut World, event: FleetEvent) {
         match event {
             FleetEvent::Trouble => {
                 self.strike(world);
-                self.soon(
-                    world,
-                    5_000..(crate::dev::sim::micros(self.gap) / 1_000).max(5_001),
-                    FleetEvent::Trouble,
-                );
+
+                let delay_max_ms = (micros(self.gap) / 1_000).max(5_001);
+                self.soon(world, 5_000..delay_max_ms, FleetEvent::Trouble);
             }
             FleetEvent::Start(host) => {
                 let id = &self.hosts[host].id;
@@ -67,7 +72,7 @@ impl SimFleet {
             FleetEvent::Awake(host) => {
                 self.troubled = world.now;
                 if let Some(balancer) = &mut self.hosts[host].balancer {
-                    balancer.found.clear(); // what it found before is old
+                    balancer.found.clear(); // The results from before the pause are stale.
                 }
             }
             FleetEvent::Heal => {
@@ -75,47 +80,60 @@ impl SimFleet {
                 self.troubled = world.now;
             }
             FleetEvent::Backend => {
-                let backend = world.rng.usize(..BACKENDS.len());
-                let zone = world.rng.usize(..self.backends.len());
-                let is_everywhere = world.rng.bool();
-                let state = match (self.backends[zone][backend], world.rng.bool()) {
-                    (Condition::Well, true) => Condition::Hangs,
-                    (Condition::Well, false) => Condition::Refuses,
-                    _ => Condition::Well,
-                };
-                // The failure may be in one zone's network path.
-                let zones = if is_everywhere {
-                    0..self.backends.len()
-                } else {
-                    zone..zone + 1
-                };
-                for zone in zones {
-                    self.backends[zone][backend] = state;
-                    self.changed[zone][backend] = world.now;
-                }
+                self.change_backend(world);
+
                 if let Some(host) = self.any(world) {
                     let period = Duration::from_secs(world.rng.u64(10..300));
                     self.trip(world, host, period);
                 }
+
                 self.soon(world, 5_000..200_000, FleetEvent::Backend);
             }
-            FleetEvent::Route(lost) => {
-                let host = lost.unwrap_or_else(|| world.rng.usize(..self.hosts.len()));
-                self.hosts[host].is_blind = lost.is_none();
+            FleetEvent::Route(cut_off_host) => {
+                let host = cut_off_host.unwrap_or_else(|| world.rng.usize(..self.hosts.len()));
+                self.hosts[host].is_blind = cut_off_host.is_none();
                 self.changed[self.hosts[host].zone] = [world.now; BACKENDS.len()];
-                match lost {
+
+                match cut_off_host {
                     None => self.soon(world, 10_000..300_000, FleetEvent::Route(Some(host))),
                     Some(_) => self.soon(world, 100_000..1_500_000, FleetEvent::Route(None)),
                 }
             }
             FleetEvent::Order => {
                 let backend = world.rng.usize(..BACKENDS.len());
-                if self.order(world, backend) {
+                let is_ordered = self.order(world, backend);
+                if is_ordered {
                     self.soon(world, 30_000..900_000, FleetEvent::Cancel(backend));
                 }
+
                 self.soon(world, 30_000..400_000, FleetEvent::Order);
             }
             FleetEvent::Cancel(backend) => self.cancel(world, backend),
+        }
+    }
+
+    /// Makes a random backend fail or recover.
+    fn change_backend(&mut self, world: &mut World) {
+        let backend = world.rng.usize(..BACKENDS.len());
+        let zone = world.rng.usize(..self.backends.len());
+        let is_everywhere = world.rng.bool();
+        let hangs = world.rng.bool();
+
+        let condition = match self.backends[zone][backend] {
+            Condition::Well if hangs => Condition::Hangs,
+            Condition::Well => Condition::Refuses,
+            Condition::Refuses | Condition::Hangs => Condition::Well,
+        };
+
+        // The failure may be in one zone's network path.
+        let zones = if is_everywhere {
+            0..self.backends.len()
+        } else {
+            zone..zone + 1
+        };
+        for zone in zones {
+            self.backends[zone][backend] = condition;
+            self.changed[zone][backend] = world.now;
         }
     }
 
@@ -126,32 +144,40 @@ impl SimFleet {
     }
 
     pub(super) fn any(&self, world: &mut World) -> Option<usize> {
-        let all = self.active(world);
-        (!all.is_empty()).then(|| all[world.rng.usize(..all.len())])
+        let active = self.active(world);
+        if active.is_empty() {
+            return None;
+        }
+
+        Some(active[world.rng.usize(..active.len())])
     }
 
-    /// An operator drains a backend through some balancer; `false` if it is drained already.
+    /// Drains a backend through a random balancer, as an operator would. Returns `false` if the
+    /// backend already has a drain, or if there is no balancer to take the order.
     pub(super) fn order(&mut self, world: &mut World, backend: usize) -> bool {
         let Some(host) = self.any(world) else {
             return false;
         };
+
         let now = Duration::from_micros(world.now);
         let host = &mut self.hosts[host];
         let target = BACKENDS[backend];
-        let Some(balancer) = host
-            .balancer
-            .as_mut()
-            .filter(|it| it.tables.fleet.drains.keys(target).is_empty())
-        else {
+        let Some(balancer) = &mut host.balancer else {
             return false;
         };
-        let key = key_of(target, &name_of((world.rng.u64(..), world.rng.u64(..))));
+        if !balancer.tables.fleet.drains.keys(target).is_empty() {
+            return false;
+        }
+
+        let name = name_of((world.rng.u64(..), world.rng.u64(..)));
+        let key = key_of(target, &name);
         let drain = Value::encode(&Drain::new("web", "test", "")).expect("an order can be encoded");
         let urgent = Options {
             ttl: None,
             urgent: true,
         };
         let written = world.broadcast_with(&host.id, &StateType::DRAIN, &key, drain, urgent);
+
         balancer.tables.step(now, |fleet, effects| {
             fleet.drains.put_order(&written, now, &mut effects.drains);
         });
@@ -161,16 +187,19 @@ impl SimFleet {
 
     fn cancel(&mut self, world: &mut World, backend: usize) {
         let Some(host) = self.any(world) else {
-            return self.soon(world, 1_000..9_000, FleetEvent::Cancel(backend));
+            self.soon(world, 1_000..9_000, FleetEvent::Cancel(backend));
+            return;
         };
         let host = &mut self.hosts[host];
         let Some(balancer) = &mut host.balancer else {
             return;
         };
+
         self.cancelled[backend] = world.now;
         let now = Duration::from_micros(world.now);
         for key in balancer.tables.fleet.drains.keys(BACKENDS[backend]) {
-            if world.remove(&host.id, &StateType::DRAIN, &key).is_some() {
+            let removal = world.remove(&host.id, &StateType::DRAIN, &key);
+            if removal.is_some() {
                 balancer.tables.step(now, |fleet, effects| {
                     fleet.drains.take_back(&key, &mut effects.drains);
                 });
@@ -183,14 +212,17 @@ impl SimFleet {
         if active.len() < 2 {
             return;
         }
+
         self.seen.troubles += 1;
         self.troubled = world.now;
         let victim = active[world.rng.usize(..active.len())];
         let id = self.hosts[victim].id.clone();
+
         match world.rng.u32(..6) {
             kind @ (0 | 1) => {
                 if let Some(balancer) = &mut self.hosts[victim].balancer {
-                    balancer.leave(kind == 1, world.now);
+                    let restarts_in_place = kind == 1;
+                    balancer.leave(restarts_in_place, world.now);
                 }
                 world.leave(&id);
                 self.soon(world, 3_000..20_000, FleetEvent::Start(victim));
@@ -201,12 +233,9 @@ impl SimFleet {
             }
             3 => {
                 // Sometimes for longer than the grace period.
-                let most = if world.rng.u32(..4) == 0 {
-                    150_000
-                } else {
-                    30_000
-                };
-                let span = Duration::from_millis(world.rng.u64(500..most));
+                let is_long = world.rng.u32(..4) == 0;
+                let max_ms = if is_long { 150_000 } else { 30_000 };
+                let span = Duration::from_millis(world.rng.u64(500..max_ms));
                 self.pause(world, victim, span);
             }
             4 => {
@@ -225,29 +254,30 @@ impl SimFleet {
 
     pub(super) fn pause(&mut self, world: &mut World, host: usize, span: Duration) {
         world.pause(&self.hosts[host].id, span);
-        let mut end = world.now + crate::dev::sim::micros(span);
-        while self.plans.contains_key(&end) {
-            end += 1_000;
-        }
-        self.plans.insert(end, FleetEvent::Awake(host));
+        self.schedule_at(world.now + micros(span), FleetEvent::Awake(host));
     }
 
-    /// Cuts some balancers off from the others, or where there are zones mostly one from the other.
+    /// Cuts some balancers off from the others. With zones, the cut usually runs between the zones.
     fn cut(&mut self, world: &mut World) {
         let mut names = world.names.clone();
         world.rng.shuffle(&mut names);
-        let mut at = world.rng.usize(1..names.len());
-        if self.backends.len() > 1 && world.rng.u32(..3) > 0 {
-            let zone = |id: &crate::NodeId| {
-                self.hosts
-                    .iter()
-                    .find(|host| host.id == *id)
-                    .map(|host| host.zone)
-            };
-            names.sort_by_key(zone);
-            at = names.iter().filter(|id| zone(id) == Some(0)).count();
+        let mut split = world.rng.usize(1..names.len());
+
+        let has_zones = self.backends.len() > 1;
+        if has_zones && world.rng.u32(..3) > 0 {
+            names.sort_by_key(|id| self.zone_of(id));
+            split = names
+                .iter()
+                .filter(|id| self.zone_of(id) == Some(0))
+                .count();
         }
+
         world.heal();
-        world.partition(&[&names[..at], &names[at..]]);
+        world.partition(&[&names[..split], &names[split..]]);
+    }
+
+    fn zone_of(&self, id: &NodeId) -> Option<usize> {
+        let host = self.hosts.iter().find(|host| host.id == *id)?;
+        Some(host.zone)
     }
 }

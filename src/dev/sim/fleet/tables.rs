@@ -43,7 +43,7 @@ pub(crate) struct Tables {
     /// When `live` last changed.
     pub(super) live_since: Moment,
     live_until: Option<Moment>,
-    /// Until the process is synced: the deadline for waiting.
+    /// The deadline for waiting to be synced. It is `None` once the process is synced.
     joining: Option<Moment>,
     /// Set by every input, timer and write that may have changed a view.
     pub(super) is_touched: bool,
@@ -52,9 +52,9 @@ pub(crate) struct Tables {
     program: ProgramLoad,
     pub(crate) counters: CounterLogic,
     pub(crate) flows: Flows,
-    /// Targets that the program should check at once.
+    /// The targets that the balancer should check immediately.
     pub(crate) due: Mailbox<Arc<str>>,
-    /// Flows that came to this node.
+    /// The flows that this node has taken over.
     pub(crate) promoted: Mailbox<FlowKey>,
 }
 
@@ -62,23 +62,11 @@ impl Tables {
     pub(crate) fn new(id: &NodeId, pid: Pid, ttl: Duration, now: Moment) -> Self {
         let requested_checks = Mailbox::default();
         let promoted_flows = Mailbox::default();
-        let turns = Arc::clone(&requested_checks);
-        let taken = Arc::clone(&promoted_flows);
-        let turns = move |targets: Vec<_>| {
-            turns
-                .lock()
-                .expect("no thread panics with it")
-                .extend(targets);
-        };
-        let taken = move |flows: Vec<(FlowKey, Handover)>| {
-            let flows = flows
-                .into_iter()
-                .filter(|(_, handover)| matches!(handover, Handover::Taken { .. }));
-            taken
-                .lock()
-                .expect("no thread panics with it")
-                .extend(flows.map(|(key, _)| key));
-        };
+        let check_mailbox = Arc::clone(&requested_checks);
+        let flow_mailbox = Arc::clone(&promoted_flows);
+        let on_turn = Box::new(move |targets: Vec<_>| deliver(&check_mailbox, targets));
+        let on_handover = Box::new(move |flows: Vec<_>| deliver(&flow_mailbox, taken_flows(flows)));
+
         let rules = ConntrackRules {
             ttl,
             min_age: Duration::from_millis(100),
@@ -94,17 +82,18 @@ impl Tables {
             is_touched: true,
             fleet: FleetState::new(
                 id.clone(),
-                HealthLogic::new(HealthRules::default(), id.clone(), Box::new(turns)),
+                HealthLogic::new(HealthRules::default(), id.clone(), on_turn),
                 CircuitRule::AtLeast(2),
                 DrainLogic::new(id.clone(), DrainRules::default()),
                 Steering::default(),
             ),
             program: ProgramLoad::default(),
             counters: CounterLogic::new(id.clone()),
-            flows: Flows::new(rules, id.clone(), Box::new(taken)),
+            flows: Flows::new(rules, id.clone(), on_handover),
             due: requested_checks,
             promoted: promoted_flows,
         };
+
         tables.start(pid, now);
         tables
     }
@@ -124,6 +113,7 @@ impl Tables {
             floors,
             ..SteeringRules::default()
         });
+
         if let Some(memory) = memory {
             self.step(now, |fleet, _| fleet.steering.restore(memory, now));
         }
@@ -138,11 +128,10 @@ impl Tables {
     ) {
         let mut pools = Pools::new();
         for backend in backends {
-            pools
-                .entry(POOLS[*backend].into())
-                .or_default()
-                .insert(BACKENDS[*backend].into(), member);
+            let pool = pools.entry(POOLS[*backend].into()).or_default();
+            pool.insert(BACKENDS[*backend].into(), member);
         }
+
         self.step(now, |fleet, _| {
             fleet.steering.configure("proxy", pools, now);
         });
@@ -156,7 +145,7 @@ impl Tables {
         predicate(&self.fleet.row(BACKENDS[backend]).decision)
     }
 
-    /// Tells the tables that their node has stopped, while the process goes on.
+    /// Notifies the tables that their node has stopped, while the process continues.
     pub(super) fn stop(&mut self, now: Moment) {
         let live = Arc::new(self.live.stopped());
         self.feed_each(now, |state_type| FeedInput::Members(state_type, &live));
@@ -168,6 +157,7 @@ impl Tables {
         self.pid = pid;
         self.revision = u64::MAX;
         self.joining = Some(now + ABSENCE);
+
         self.run_timers(now);
         self.feed_each(now, |state_type| FeedInput::BeginReading {
             of: state_type,
@@ -182,8 +172,9 @@ impl Tables {
     ) -> R {
         let mut effects = FleetEffects::default();
         let result = input(&mut self.fleet, &mut effects);
-        self.fleet
-            .decide(now, SystemTime::UNIX_EPOCH + now, &mut effects);
+
+        let wall_time = SystemTime::UNIX_EPOCH + now;
+        self.fleet.decide(now, wall_time, &mut effects);
         self.fleet.confirm(&self.program, now, &mut effects);
         self.is_touched = true;
         result
@@ -191,6 +182,7 @@ impl Tables {
 
     fn feed(&mut self, input: &FeedInput<'_>, now: Moment) {
         self.step(now, |fleet, effects| fleet.handle(input, now, effects));
+
         if input.is_for(CounterLogic::TYPES) {
             self.counters.handle(input, now, &mut Changes::new(false));
         }
@@ -206,13 +198,15 @@ impl Tables {
     }
 
     fn run_timers(&mut self, now: Moment) {
-        let is_due = |next: Option<Moment>| next.is_some_and(|next| next <= now);
-        while is_due(self.fleet.next_timeout())
-            || is_due(self.counters.next_timeout())
-            || is_due(self.flows.next_timeout())
-        {
+        while self.has_due_timer(now) {
             self.feed(&FeedInput::Timeout, now);
         }
+    }
+
+    fn has_due_timer(&self, now: Moment) -> bool {
+        is_due(self.fleet.next_timeout(), now)
+            || is_due(self.counters.next_timeout(), now)
+            || is_due(self.flows.next_timeout(), now)
     }
 
     pub(crate) const fn is_synced(&self) -> bool {
@@ -227,57 +221,83 @@ impl Tables {
 
     /// Applies the core's new changes and returns the pending writes.
     pub(crate) fn hear(&mut self, process: &mut Process, now: Moment) -> Vec<TableWrite> {
-        let revision = process.core.presence_revision();
-        let has_joined =
-            process.record.synced.is_some() || self.joining.is_some_and(|until| until <= now);
-        let has_joined = has_joined && self.joining.take().is_some();
-        let is_outdated = self.live_until.is_some_and(|until| until <= now);
-        let live = (revision != self.revision || has_joined || is_outdated)
-            .then(|| self.look(process, now));
-        self.revision = revision;
-        if let Some(live) = &live {
-            self.feed_each(now, |state_type| FeedInput::Members(state_type, live));
+        let is_ready = process.record.synced.is_some() || is_due(self.joining, now);
+        let has_joined = is_ready && self.joining.is_some();
+        if has_joined {
+            self.joining = None;
         }
+
+        let revision = process.core.presence_revision();
+        if revision != self.revision || has_joined || is_due(self.live_until, now) {
+            let live = self.look(process, now);
+            self.revision = revision;
+            self.feed_each(now, |state_type| FeedInput::Members(state_type, &live));
+        }
+
         for (change, epoch) in std::mem::take(&mut process.record.stored) {
             self.feed(&FeedInput::Record(&change, epoch), now);
         }
+
         if has_joined {
             self.feed_each(now, FeedInput::EndReading);
             self.feed(&FeedInput::Synced, now);
         }
+
         self.run_timers(now);
+        self.take_writes(now)
+    }
+
+    fn take_writes(&mut self, now: Moment) -> Vec<TableWrite> {
         let mut writes = Vec::new();
-        while self.fleet.tables_with_writes() > 0
-            || self.counters.has_writes()
-            || self.flows.has_writes()
-        {
+        while self.has_writes() {
             writes.extend(self.fleet.take_writes(now));
             writes.extend(self.counters.take_writes(now));
             writes.extend(self.flows.take_writes(now));
             self.is_touched = true;
         }
+
         writes
     }
 
-    /// The members as its core sees them.
+    fn has_writes(&self) -> bool {
+        self.fleet.tables_with_writes() > 0 || self.counters.has_writes() || self.flows.has_writes()
+    }
+
+    /// Rebuilds `live` from the members as the core sees them, and returns it.
     fn look(&mut self, process: &Process, now: Moment) -> Arc<Live> {
-        let members = process
-            .core
-            .presences(|_| true)
-            .into_iter()
-            .map(|(id, presence)| {
-                let ends = Duration::from_micros(process.world_time(presence.since + ABSENCE));
-                (id, presence, ends)
-            });
+        let presences = process.core.presences(|_| true);
+        let members = presences.into_iter().map(|(id, presence)| {
+            let absence_end = process.world_time(presence.since + ABSENCE);
+            (id, presence, Duration::from_micros(absence_end))
+        });
+
         let (live, until) = Live::of(process.id.clone(), members, now);
         let live = if self.joining.is_some() {
             live.joining(&self.live)
         } else {
             live
         };
+
         self.live_since = now;
         self.live_until = until;
         self.live = Arc::new(live);
         Arc::clone(&self.live)
     }
+}
+
+fn is_due(deadline: Option<Moment>, now: Moment) -> bool {
+    deadline.is_some_and(|deadline| deadline <= now)
+}
+
+fn deliver<T>(mailbox: &Mailbox<T>, items: impl IntoIterator<Item = T>) {
+    let mut mailbox = mailbox.lock().expect("no thread panics with it");
+    mailbox.extend(items);
+}
+
+/// The keys of the flows that this node has taken over.
+fn taken_flows(handovers: Vec<(FlowKey, Handover)>) -> impl Iterator<Item = FlowKey> {
+    handovers
+        .into_iter()
+        .filter(|(_, handover)| matches!(handover, Handover::Taken { .. }))
+        .map(|(key, _)| key)
 }

@@ -14,30 +14,41 @@ use crate::{
     lb::MinReady,
 };
 
+/// A fault to inject into a running fleet.
+type FleetFault = fn(&mut SimFleet, &mut World);
+
 const fn secs(secs: u64) -> Duration {
     Duration::from_secs(secs)
 }
 
 /// The violation reported for a fleet of three with a defective balancer and an optional fault.
-fn complaint(defect: Defect, fault: Option<fn(&mut SimFleet, &mut World)>) -> String {
+fn complaint(defect: Defect, fault: Option<FleetFault>) -> String {
     let mut world = World::new(1);
     let mut fleet = SimFleet::start_of(&mut world, 3, 1, FLOOR);
     fleet.run(&mut world, secs(30));
+
     fleet.inject(1, defect);
     if defect == Defect::NeverChecks {
-        (0..3).for_each(|host| fleet.inject(host, defect));
+        for host in 0..3 {
+            fleet.inject(host, defect);
+        }
     }
+
     fleet.backends[0][0] = Condition::Hangs;
-    // A connection that outlasts those of the others at the backend that is drained, whatever the
+
+    // This connection to the drained backend outlasts those of the other balancers, whatever the
     // seed.
     let balancer = fleet.hosts[1].balancer.as_mut().expect("it runs");
     balancer.open[1].push(world.now + 100_000_000);
-    // Those of the others end just after the fault.
+
+    // The connections of the other balancers end just after the fault.
     for other in [0, 2] {
-        fleet.hosts[other].balancer.as_mut().expect("it runs").open[1] =
-            vec![world.now + 3_000_000];
+        let balancer = fleet.hosts[other].balancer.as_mut().expect("it runs");
+        balancer.open[1] = vec![world.now + 3_000_000];
     }
+
     assert!(fleet.order(&mut world, 1));
+
     let outcome = catch_unwind(AssertUnwindSafe(|| {
         if let Some(fault) = fault {
             fleet.run(&mut world, secs(2));
@@ -45,27 +56,33 @@ fn complaint(defect: Defect, fault: Option<fn(&mut SimFleet, &mut World)>) -> St
         }
         fleet.run(&mut world, secs(400));
     }));
+
     let panic = outcome.expect_err("nobody complains");
     panic.downcast_ref::<String>().cloned().unwrap_or_default()
 }
 
-/// The violation reported for a fleet of three in which only one balancer, of this kind, still
-/// reaches the backends.
+/// The violation reported for a fleet of three in which only the first balancer still reaches the
+/// backends. That balancer has the defect, if one is given.
 fn complaint_of_survivor(floor: MinReady, defect: Option<Defect>) -> Option<String> {
     let mut world = World::new(1);
     let mut fleet = SimFleet::start_of(&mut world, 3, 1, floor);
+
     for (index, host) in fleet.hosts.iter_mut().enumerate() {
         let balancer = host.balancer.as_mut().expect("it runs");
         host.is_blind = index > 0;
         balancer.has_own_checks = index > 0 || defect.is_some();
+
+        // The balancer may have reported on assigned checks so far.
+        let now = Duration::from_micros(world.now);
         for name in BACKENDS {
-            balancer.tables.step(
-                std::time::Duration::from_micros(world.now),
-                |fleet, effects| fleet.health.withdraw(name, &mut effects.health),
-            ); // it may have taken turns so far
+            balancer.tables.step(now, |fleet, effects| {
+                fleet.health.withdraw(name, &mut effects.health)
+            });
         }
-        balancer.defect = defect.filter(|_| index == 0);
+
+        balancer.defect = if index == 0 { defect } else { None };
     }
+
     let panic = catch_unwind(AssertUnwindSafe(|| fleet.run(&mut world, secs(60)))).err()?;
     panic.downcast_ref::<String>().cloned()
 }
@@ -73,13 +90,12 @@ fn complaint_of_survivor(floor: MinReady, defect: Option<Defect>) -> Option<Stri
 #[test]
 fn the_checker_of_the_floor_fires_when_the_floor_is_switched_off() {
     assert_eq!(complaint_of_survivor(FLOOR, None), None);
-    assert!(
-        complaint_of_survivor(MinReady::NONE, None)
-            .unwrap()
-            .contains("below its floor")
-    );
-    let doubts = complaint_of_survivor(MinReady::NONE, Some(Defect::DoubtsOwnChecks));
-    assert!(doubts.unwrap().contains("than with the balancer alone"));
+
+    let violation = complaint_of_survivor(MinReady::NONE, None);
+    assert!(violation.unwrap().contains("below its floor"));
+
+    let violation = complaint_of_survivor(MinReady::NONE, Some(Defect::DoubtsOwnChecks));
+    assert!(violation.unwrap().contains("than with the balancer alone"));
 }
 
 #[test]
@@ -91,23 +107,20 @@ fn the_checkers_of_the_floor_count_only_working_backends_and_failures_to_connect
         may_work: 1,
         ..PoolUse::default()
     };
-    assert!(
-        check::room(pool).is_ok()
-            && check::room(PoolUse {
-                has_lost_working: true,
-                ..pool
-            })
-            .is_err()
-    );
+    let after_order = PoolUse {
+        has_lost_working: true,
+        ..pool
+    };
+    assert!(check::room(pool).is_ok());
+    assert!(check::room(after_order).is_err());
+
     let pool = PoolUse { used: 1, ..pool };
-    assert!(
-        check::floor(pool).is_ok()
-            && check::floor(PoolUse {
-                unused_without_ground: 1,
-                ..pool
-            })
-            .is_err()
-    );
+    let with_needlessly_unused = PoolUse {
+        unused_without_ground: 1,
+        ..pool
+    };
+    assert!(check::floor(pool).is_ok());
+    assert!(check::floor(with_needlessly_unused).is_err());
 }
 
 #[test]
@@ -115,8 +128,11 @@ fn tables_stay_correct_through_restarts_pauses_partitions_and_deaths() {
     seeds(0..12, |world| {
         let mut fleet = SimFleet::start(world);
         fleet.trouble(world);
+
         fleet.run(world, secs(600));
-        assert!(fleet.seen.troubles > 0 && fleet.seen.dead + fleet.seen.drained > 0);
+
+        assert!(fleet.seen.troubles > 0);
+        assert!(fleet.seen.dead + fleet.seen.drained > 0);
     });
 }
 
@@ -125,9 +141,10 @@ mod slow {
 
     #[test]
     fn each_check_fires() {
-        let hangs: fn(&mut SimFleet, &mut World) = |fleet, world| fleet.pause(world, 1, secs(50));
-        let dies: fn(&mut SimFleet, &mut World) = |fleet, world| world.crash(&fleet.hosts[2].id);
-        let trips: fn(&mut SimFleet, &mut World) = |fleet, world| fleet.trip(world, 0, secs(30));
+        let hangs: FleetFault = |fleet, world| fleet.pause(world, 1, secs(50));
+        let dies: FleetFault = |fleet, world| world.crash(&fleet.hosts[2].id);
+        let trips: FleetFault = |fleet, world| fleet.trip(world, 0, secs(30));
+
         for (defect, fault, expected) in [
             (
                 Defect::IgnoresHealth,
@@ -176,7 +193,9 @@ mod slow {
         let mut world = World::for_counting(952);
         let mut fleet = SimFleet::start(&mut world);
         fleet.trouble(&mut world);
+
         fleet.run(&mut world, secs(1_750));
+
         assert!(fleet.seen.dead > 0);
     }
 }

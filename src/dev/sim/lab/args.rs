@@ -10,7 +10,7 @@ use std::{
 
 use super::Failure;
 
-/// The given options, with defaults for the rest.
+/// The options from the command line, with defaults for the rest.
 pub(super) struct Args {
     values: BTreeMap<&'static str, String>,
 }
@@ -24,25 +24,27 @@ impl Args {
             .iter()
             .map(|(name, default, _)| (*name, (*default).to_owned()))
             .collect();
+
         let mut words = words.iter();
         while let Some(word) = words.next() {
-            let known = options
+            let option = options
                 .iter()
                 .find(|(name, ..)| word.strip_prefix("--") == Some(name));
-            let Some((name, ..)) = known else {
+            let Some((name, ..)) = option else {
                 let names: Vec<_> = options
                     .iter()
                     .map(|(name, ..)| format!("--{name}"))
                     .collect();
-                return Err(
-                    format!("unknown option {word}; use one of {}", names.join(", ")).into(),
-                );
+                let message = format!("unknown option {word}; use one of {}", names.join(", "));
+                return Err(message.into());
             };
+
             let value = words
                 .next()
                 .ok_or_else(|| format!("--{name} needs a value"))?;
             values.insert(name, value.clone());
         }
+
         Ok(Self { values })
     }
 
@@ -57,45 +59,45 @@ impl Args {
             .map_err(|_| format!("invalid value {value} for --{name}").into())
     }
 
-    /// Values separated by commas.
+    /// Parses values that are separated by commas.
     pub(super) fn list<T: FromStr>(&self, name: &str) -> Result<Vec<T>, Failure> {
-        let values = self.text(name).split(',');
-        let read = |value: &str| {
-            value
+        let mut items = Vec::new();
+        for value in self.text(name).split(',') {
+            let item = value
                 .parse()
-                .map_err(|_| format!("invalid value {value} in --{name}").into())
-        };
-        values.map(read).collect()
+                .map_err(|_| format!("invalid value {value} in --{name}"))?;
+            items.push(item);
+        }
+
+        Ok(items)
     }
 
-    /// A list of names of `all`'s variants, or `all`. `None` for `drawn`, which leaves the choice
-    /// to each seed.
+    /// Parses a list of names of the variants in `all`, or the word `all`. Returns `None` for
+    /// `drawn`, which leaves the choice to each seed.
     pub(super) fn kinds<T: Copy + Debug + Ord>(
         &self,
         name: &str,
         all: BTreeSet<T>,
     ) -> Result<Option<BTreeSet<T>>, Failure> {
-        let named = |value: &str| {
-            let found = all
-                .iter()
-                .copied()
-                .find(|kind| format!("{kind:?}").eq_ignore_ascii_case(value));
-            found.ok_or_else(|| {
-                format!("invalid value {value} in --{name}; use any of {all:?}").into()
-            })
+        let list = match self.text(name) {
+            "drawn" => return Ok(None),
+            "all" => return Ok(Some(all)),
+            list => list,
         };
-        match self.text(name) {
-            "drawn" => Ok(None),
-            "all" => Ok(Some(all)),
-            list => list
-                .split(',')
-                .map(named)
-                .collect::<Result<_, _>>()
-                .map(Some),
+
+        let mut kinds = BTreeSet::new();
+        for value in list.split(',') {
+            let kind = all
+                .iter()
+                .find(|kind| format!("{kind:?}").eq_ignore_ascii_case(value))
+                .ok_or_else(|| format!("invalid value {value} in --{name}; use any of {all:?}"))?;
+            kinds.insert(*kind);
         }
+
+        Ok(Some(kinds))
     }
 
-    /// These options with their values, as on a command line.
+    /// Formats the named options with their values, as on a command line.
     pub(super) fn quote(&self, names: &[&str]) -> String {
         names
             .iter()
@@ -104,20 +106,18 @@ impl Args {
             .join(" ")
     }
 
-    /// Seeds, such as `0..200`, or one alone.
+    /// Parses a range of seeds, such as `0..200`, or a single seed.
     pub(super) fn seeds(&self) -> Result<Range<u64>, Failure> {
         let text = self.text("seeds");
-        let number = |text: &str| {
-            text.parse::<u64>()
-                .map_err(|_| format!("invalid number {text} in --seeds"))
-        };
-        match text.split_once("..") {
-            Some((from, to)) => Ok(number(from)?..number(to)?),
-            None => number(text).map(|seed| Ok(seed..seed + 1))?,
+        if let Some((start, end)) = text.split_once("..") {
+            return Ok(parse_seed(start)?..parse_seed(end)?);
         }
+
+        let seed = parse_seed(text)?;
+        Ok(seed..seed + 1)
     }
 
-    /// A span such as `90s`, `10m` or `1h`.
+    /// Parses a duration such as `90s`, `10m` or `1h`.
     pub(super) fn span(&self, name: &str) -> Result<Duration, Failure> {
         let text = self.text(name);
         let unit_seconds = match text.chars().last() {
@@ -125,14 +125,19 @@ impl Args {
             Some('m') => 60,
             Some('h') => 3_600,
             _ => {
-                return Err(
-                    format!("--{name} is a span such as 90s, 10m or 1h, not {text}").into(),
-                );
+                let message = format!("--{name} is a span such as 90s, 10m or 1h, not {text}");
+                return Err(message.into());
             }
         };
+
         let number: u64 = text[..text.len() - 1]
             .parse()
             .map_err(|_| format!("invalid value {text} for --{name}"))?;
         Ok(Duration::from_secs(number * unit_seconds))
     }
+}
+
+fn parse_seed(text: &str) -> Result<u64, String> {
+    text.parse()
+        .map_err(|_| format!("invalid number {text} in --seeds"))
 }

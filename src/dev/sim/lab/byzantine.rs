@@ -5,7 +5,7 @@ use std::{collections::BTreeMap, time::Duration};
 
 use super::{
     Args, Command, Failure, parallel,
-    table::{Table, percentile, sorted},
+    table::{Table, describe_seconds, sorted},
 };
 use crate::{
     dev::sim::{
@@ -47,7 +47,7 @@ pub(super) const COMMAND: Command = Command {
     run,
 };
 
-/// In a smaller cluster, nodes can identify neither the liar nor their own isolation.
+/// In a smaller cluster, nodes can identify neither the malicious peer nor their own isolation.
 const NODES_MIN: usize = 4;
 
 type Counted = fn(&ProtoCounters) -> u64;
@@ -97,23 +97,24 @@ struct Run {
 
 fn run(args: &Args) -> Result<(), Failure> {
     let seeds: Vec<u64> = args.seeds()?.collect();
-    let (span, trace) = (args.span("span")?, args.text("trace") == "yes");
+    let span = args.span("span")?;
+    let trace = args.text("trace") == "yes";
     let options = terms(args)?;
     if seeds.is_empty() || options.nodes.is_some_and(|nodes| nodes < NODES_MIN) {
         return Err(format!("a run needs a seed and {NODES_MIN} nodes at least").into());
     }
+
     if !trace {
-        std::panic::set_hook(Box::new(|_| {})); // failures are reported once, at the end
+        parallel::silence_panics();
     }
     let started_at = clock::monotonic();
     let runs = parallel::work("seeds", args.get("threads")?, &seeds, |seed| {
         run_seed(*seed, span, &options, trace)
     });
+
     println!("{}", summary(&runs, started_at.elapsed()));
-    let command = format!(
-        "byzantine {}",
-        args.quote(&["nodes", "span", "lies", "signed"])
-    );
+    let arguments = args.quote(&["nodes", "span", "lies", "signed"]);
+    let command = format!("byzantine {arguments}");
     parallel::report_failures(&command, &seeds, runs.iter().map(|run| &run.outcome))
 }
 
@@ -124,10 +125,14 @@ fn terms(args: &Args) -> Result<LiarOptions, Failure> {
         "no" => Some(false),
         other => return Err(format!("--signed is yes, no or drawn, not {other}").into()),
     };
+
+    let nodes = match args.text("nodes") {
+        "drawn" => None,
+        _ => Some(args.get("nodes")?),
+    };
+
     Ok(LiarOptions {
-        nodes: (args.text("nodes") != "drawn")
-            .then(|| args.get("nodes"))
-            .transpose()?,
+        nodes,
         lies: args.kinds("lies", Lie::all().collect())?,
         signed,
     })
@@ -138,6 +143,7 @@ fn run_seed(seed: u64, span: Duration, options: &LiarOptions, trace: bool) -> Ru
     let (world, outcome) =
         parallel::run_checked(seed, trace, |world| run_with_liar(world, span, options));
     let outcome = outcome.map_err(|reason| format!("{reason}\n{}\n", world.last_lines()));
+
     Run {
         outcome,
         taken: started_at.elapsed(),
@@ -150,88 +156,79 @@ fn run_seed(seed: u64, span: Duration, options: &LiarOptions, trace: bool) -> Ru
     }
 }
 
-fn summary(runs: &[Run], taken: Duration) -> String {
-    let core_minutes = runs.iter().map(|run| run.taken.as_secs_f64()).sum::<f64>() / 60.0;
-    let hours = runs.iter().map(|run| run.lived.as_secs_f64()).sum::<f64>() / 3_600.0;
-    let good: Vec<_> = runs
+fn summary(runs: &[Run], elapsed: Duration) -> String {
+    let passed: Vec<_> = runs
         .iter()
         .filter_map(|run| run.outcome.as_ref().ok())
         .collect();
-    let agreed = sorted(
-        good.iter()
-            .map(|outcome| outcome.agreed_after.as_secs_f64())
-            .collect(),
-    );
-    let arrived = sorted(
-        good.iter()
-            .map(|outcome| outcome.slowest.as_secs_f64())
-            .collect(),
-    );
-    let spread = |of: &[f64]| {
-        let at = |percent| percentile(of, percent);
-        format!(
-            "median {:.2} s, p99 {:.2} s, worst {:.2} s",
-            at(50.0),
-            at(99.0),
-            at(100.0)
-        )
-    };
+
+    let totals = totals_table(runs, &passed, elapsed).markdown();
+    let lies = lies_table(runs, &passed).markdown();
+    let refusals = refusals_table(runs).markdown();
+    format!("{totals}\n{lies}\n{refusals}")
+}
+
+fn totals_table(runs: &[Run], passed: &[&LiarOutcome], elapsed: Duration) -> Table {
+    let failures = runs.len() - passed.len();
+    let minutes = elapsed.as_secs_f64() / 60.0;
+    let core_minutes = runs.iter().map(|run| run.taken.as_secs_f64()).sum::<f64>() / 60.0;
+    let hours = runs.iter().map(|run| run.lived.as_secs_f64()).sum::<f64>() / 3_600.0;
+    let speed = hours / core_minutes;
+
+    let signed_worlds = passed.iter().filter(|outcome| outcome.signed).count();
+    let writes: u64 = passed.iter().map(|outcome| outcome.writes).sum();
+    let arrival = sorted(passed.iter().map(|outcome| outcome.slowest));
+    let agreement = sorted(passed.iter().map(|outcome| outcome.agreed_after));
+
     let mut table = Table::new(&["of all worlds", ""]);
-    let mut row = |what: &str, value: String| table.row(vec![what.into(), value]);
-    row(
-        "seeds, failed",
-        format!("{}, {}", runs.len(), runs.len() - good.len()),
-    );
+    let mut row = |label: &str, value: String| table.row(vec![label.into(), value]);
+    row("seeds, failed", format!("{}, {failures}", runs.len()));
     row("cluster-hours", format!("{hours:.1}"));
     row(
         "taken",
-        format!(
-            "{:.1} min, {core_minutes:.1} min of cores",
-            taken.as_secs_f64() / 60.0
-        ),
+        format!("{minutes:.1} min, {core_minutes:.1} min of cores"),
     );
     row(
         "cluster-hours in a minute of one core",
-        format!("{:.1}", hours / core_minutes),
+        format!("{speed:.1}"),
+    );
+    row("worlds with signed records", signed_worlds.to_string());
+    row("writes", writes.to_string());
+    row(
+        "the slowest arrival of each world",
+        describe_seconds(&arrival),
     );
     row(
-        "worlds with signed records",
-        good.iter()
-            .filter(|outcome| outcome.signed)
-            .count()
-            .to_string(),
+        "agreement after the revocation",
+        describe_seconds(&agreement),
     );
-    row(
-        "writes",
-        good.iter()
-            .map(|outcome| outcome.writes)
-            .sum::<u64>()
-            .to_string(),
-    );
-    row("the slowest arrival of each world", spread(&arrived));
-    row("agreement after the revocation", spread(&agreed));
-    let mut sent = Table::new(&["kind of lie", "worlds", "sent"]);
+    table
+}
+
+fn lies_table(runs: &[Run], passed: &[&LiarOutcome]) -> Table {
+    let mut table = Table::new(&["kind of lie", "worlds", "sent"]);
     for lie in Lie::all() {
-        let worlds = good
+        let worlds = passed
             .iter()
             .filter(|outcome| outcome.lies.contains(&lie))
             .count();
-        let times: u64 = runs.iter().filter_map(|run| run.sent.get(&lie)).sum();
-        sent.row(vec![
+        let count: u64 = runs.iter().filter_map(|run| run.sent.get(&lie)).sum();
+        table.row(vec![
             format!("{lie:?}"),
             worlds.to_string(),
-            times.to_string(),
+            count.to_string(),
         ]);
     }
-    let mut refused = Table::new(&["refused by the honest", ""]);
-    for (at, (what, _)) in REFUSALS.iter().enumerate() {
-        let times: u64 = runs.iter().map(|run| run.refused[at]).sum();
-        refused.row(vec![(*what).into(), times.to_string()]);
+
+    table
+}
+
+fn refusals_table(runs: &[Run]) -> Table {
+    let mut table = Table::new(&["refused by the honest", ""]);
+    for (index, (label, _)) in REFUSALS.iter().enumerate() {
+        let count: u64 = runs.iter().map(|run| run.refused[index]).sum();
+        table.row(vec![(*label).into(), count.to_string()]);
     }
-    format!(
-        "{}\n{}\n{}",
-        table.markdown(),
-        sent.markdown(),
-        refused.markdown()
-    )
+
+    table
 }

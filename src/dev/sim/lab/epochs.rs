@@ -19,18 +19,20 @@ pub(super) const COMMAND: Command = Command {
 const DAY: Duration = Duration::from_secs(86_400);
 /// The number of keys that are overwritten and removed.
 const KEYS: u32 = 16;
+/// The number of rows in the printed table.
 const ROWS: u64 = 10;
 
 fn run(args: &Args) -> Result<(), Failure> {
-    let (count, restarts) = (args.get::<u32>("nodes")?, args.get::<u64>("restarts")?);
+    let count: u32 = args.get("nodes")?;
+    let restarts: u64 = args.get("restarts")?;
     if count < 3 || restarts < ROWS {
         return Err("there must be three nodes and ten restarts at least".into());
     }
-    let (nodes, state_type) = (count as usize, StateType::shared("routes"));
-    let (mut cluster, mut rng) = (
-        Lockstep::new(nodes, |_| ()),
-        fastrand::Rng::with_seed(restarts),
-    );
+
+    let nodes = count as usize;
+    let state_type = StateType::shared("routes");
+    let mut cluster = Lockstep::new(nodes, |_| ());
+    let mut rng = fastrand::Rng::with_seed(restarts);
     let mut table = Table::new(&[
         "restarts",
         "vector entries",
@@ -38,20 +40,23 @@ fn run(args: &Args) -> Result<(), Failure> {
         "state file, B",
         "join, B",
     ]);
-    let (mut model, mut peer) = (BTreeMap::new(), nodes - 1);
+    let mut model = BTreeMap::new();
+    let mut peer = nodes - 1;
+
     for (restart, node) in (1..=restarts).zip((0..nodes).cycle()) {
         cluster.pass(DAY / count);
         cluster.restart(node);
         let join_bytes = cluster.exchange(node, peer);
         check(&cluster, node, &state_type, &model)?;
-        let (key, value) = (
-            format!("k{}", rng.u32(..KEYS)),
-            (rng.u8(..4) > 0).then_some(restart),
-        );
+
+        let key = format!("k{}", rng.u32(..KEYS));
+        let is_removal = rng.u8(..4) == 0;
+        let value = if is_removal { None } else { Some(restart) };
         cluster.write(node, &state_type, &key, Some(restart));
         cluster.write(node, &state_type, &key, value);
         model.insert(key, value);
         cluster.sweep(node);
+
         if rng.u8(..8) == 0 {
             // Another node, up to a day behind, offers what has been retired and deleted since.
             let lagging_node = (node + rng.usize(1..nodes)) % nodes;
@@ -59,16 +64,21 @@ fn run(args: &Args) -> Result<(), Failure> {
             check(&cluster, lagging_node, &state_type, &model)?;
         }
         peer = node;
+
         if restart % (restarts / ROWS) == 0 {
             let size = cluster.cores[node].footprint(cluster.now());
             if size.entries > 3 * nodes + 2 * KEYS as usize {
                 return Err(format!("{size:?} after {restart} restarts").into());
             }
-            let sizes = [size.entries, size.stored, size.file_bytes, join_bytes]
-                .map(|size| size.to_string());
-            table.row([restart.to_string()].into_iter().chain(sizes).collect());
+
+            let mut cells = vec![restart.to_string()];
+            for value in [size.entries, size.stored, size.file_bytes, join_bytes] {
+                cells.push(value.to_string());
+            }
+            table.row(cells);
         }
     }
+
     println!("{}", table.markdown());
     Ok(())
 }
@@ -88,5 +98,6 @@ fn check(
             return Err(format!("node {node} has {stored:?} under {key}, not {expected:?}").into());
         }
     }
+
     Ok(())
 }

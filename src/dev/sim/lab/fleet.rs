@@ -40,75 +40,70 @@ pub(super) const COMMAND: Command = Command {
 
 fn run(args: &Args) -> Result<(), Failure> {
     let seeds: Vec<u64> = args.seeds()?.collect();
-    let (span, gap, trace) = (
-        args.span("span")?,
-        args.span("gap")?,
-        args.text("trace") == "yes",
-    );
+    let span = args.span("span")?;
+    let gap = args.span("gap")?;
+    let trace = args.text("trace") == "yes";
     let has_floor = args.text("floor") != "no";
+
     if !trace {
-        std::panic::set_hook(Box::new(|_| {})); // a failure is printed once, at the end
+        parallel::silence_panics();
     }
+
     let started_at = clock::monotonic();
     let runs = parallel::work("seeds", args.get("threads")?, &seeds, |seed| {
         (*seed, live_through(*seed, span, gap, (has_floor, trace)))
     });
-    let total = |of: fn(&FleetStats) -> u64| {
-        runs.iter()
-            .filter_map(|(_, run)| run.as_ref().ok())
-            .map(of)
-            .sum::<u64>()
-    };
+
     let failed: Vec<_> = runs
         .iter()
         .filter_map(|(seed, run)| Some((seed, run.as_ref().err()?)))
         .collect();
-    let mut table = Table::new(&["of all fleets", ""]);
-    let mut row = |what: &str, value: String| table.row(vec![what.into(), value]);
-    row(
-        "seeds, violations",
-        format!("{}, {}", runs.len(), failed.len()),
-    );
-    row(
-        "virtual time without one",
-        format!("{} h", total(|seen| seen.micros) / 3_600_000_000),
-    );
-    row("taken", format!("{:.1?}", started_at.elapsed()));
-    row(
-        "restarts, pauses, cuts and deaths",
-        total(|seen| seen.troubles).to_string(),
-    );
-    row(
-        "checks of backends found dead",
-        total(|seen| seen.dead).to_string(),
-    );
-    row(
-        "checks of completed drains",
-        total(|seen| seen.drained).to_string(),
-    );
-    row(
-        "checks of open circuits",
-        total(|seen| seen.circuits).to_string(),
-    );
-    row(
-        "checks of pools that the floor kept up",
-        total(|seen| seen.floors).to_string(),
-    );
-    println!("{}", table.markdown());
+
+    print_totals(&runs, failed.len(), started_at.elapsed());
     for (seed, reason) in &failed {
         println!("seed {seed}: {reason}");
     }
-    match failed.first() {
-        None => Ok(()),
-        Some((seed, _)) => Err(format!(
-            "{} of {} seeds failed; the first again, with every step: cargo run --release --features sim --example \
-             simulate -- fleet --span {}s --gap {}s --floor {} --seeds {seed} --trace yes",
-            failed.len(),
-            runs.len(),
-            span.as_secs(), gap.as_secs(), args.text("floor")
-        )
-        .into()),
-    }
+
+    let Some((seed, _)) = failed.first() else {
+        return Ok(());
+    };
+    let message = format!(
+        "{} of {} seeds failed; the first again, with every step: cargo run --release --features sim --example \
+         simulate -- fleet --span {}s --gap {}s --floor {} --seeds {seed} --trace yes",
+        failed.len(),
+        runs.len(),
+        span.as_secs(),
+        gap.as_secs(),
+        args.text("floor")
+    );
+    Err(message.into())
+}
+
+fn print_totals(runs: &[(u64, Result<FleetStats, String>)], violations: usize, elapsed: Duration) {
+    let passed = || runs.iter().filter_map(|(_, run)| run.as_ref().ok());
+    let total = |field: fn(&FleetStats) -> u64| passed().map(field).sum::<u64>();
+    let hours = total(|stats| stats.micros) / 3_600_000_000;
+    let faults = total(|stats| stats.troubles);
+    let dead_checks = total(|stats| stats.dead);
+    let drain_checks = total(|stats| stats.drained);
+    let circuit_checks = total(|stats| stats.circuits);
+    let floor_checks = total(|stats| stats.floors);
+
+    let mut table = Table::new(&["of all fleets", ""]);
+    let mut row = |label: &str, value: String| table.row(vec![label.into(), value]);
+    row("seeds, violations", format!("{}, {violations}", runs.len()));
+    row("virtual time without one", format!("{hours} h"));
+    row("taken", format!("{elapsed:.1?}"));
+    row("restarts, pauses, cuts and deaths", faults.to_string());
+    row("checks of backends found dead", dead_checks.to_string());
+    row("checks of completed drains", drain_checks.to_string());
+    row("checks of open circuits", circuit_checks.to_string());
+    row(
+        "checks of pools that the floor kept up",
+        floor_checks.to_string(),
+    );
+
+    println!("{}", table.markdown());
 }
 
 fn live_through(
@@ -121,22 +116,19 @@ fn live_through(
     if trace {
         world.print_trace();
     }
+
     let outcome = catch_unwind(AssertUnwindSafe(|| {
         let mut fleet = if has_floor {
             SimFleet::start(&mut world)
         } else {
             SimFleet::start_with(&mut world, MinReady::NONE)
         };
+
         fleet.gap = gap;
         fleet.trouble(&mut world);
         fleet.run(&mut world, span);
         fleet.seen
     }));
-    outcome.map_err(|panic| {
-        let text = panic.downcast_ref::<String>().map(String::as_str);
-        let reason = text
-            .or_else(|| panic.downcast_ref::<&str>().copied())
-            .unwrap_or("a panic");
-        format!("at {:?}: {reason}", Duration::from_micros(world.now))
-    })
+
+    outcome.map_err(|panic| parallel::describe_panic(&world, &*panic))
 }

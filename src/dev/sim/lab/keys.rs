@@ -1,5 +1,5 @@
-//! `simulate keys`: runs the scenario of lasting and deleted keys for each seed, and prints how to
-//! replay each violation.
+//! `simulate keys`: runs the scenario of permanent and deleted keys for each seed, and prints how
+//! to replay each violation.
 
 use std::{
     panic::{AssertUnwindSafe, catch_unwind},
@@ -21,75 +21,75 @@ pub(super) const COMMAND: Command = Command {
     run,
 };
 
+/// The totals of a seed that had no violation.
+struct Run {
+    /// The virtual time, in microseconds.
+    micros: u64,
+    keys_written: u64,
+    keys_deleted: u64,
+}
+
 fn run(args: &Args) -> Result<(), Failure> {
     let seeds: Vec<u64> = args.seeds()?.collect();
-    let (span, trace) = (args.span("span")?, args.text("trace") == "yes");
+    let span = args.span("span")?;
+    let trace = args.text("trace") == "yes";
+
     if !trace {
-        std::panic::set_hook(Box::new(|_| {})); // a failure is printed once, at the end
+        parallel::silence_panics();
     }
     let runs = parallel::work("seeds", args.get("threads")?, &seeds, |seed| {
         (*seed, live_through(*seed, span, trace))
     });
-    let total = |at: usize| {
-        runs.iter()
-            .filter_map(|(_, run)| Some(run.as_ref().ok()?[at]))
-            .sum::<u64>()
-    };
     let failed: Vec<_> = runs
         .iter()
         .filter_map(|(seed, run)| Some((seed, run.as_ref().err()?)))
         .collect();
-    let mut table = Table::new(&["of all clusters", ""]);
-    let mut row = |what: &str, value: String| table.row(vec![what.into(), value]);
-    row(
-        "seeds, violations",
-        format!("{}, {}", runs.len(), failed.len()),
-    );
-    row(
-        "virtual time without one",
-        format!("{} h", total(0) / 3_600_000_000),
-    );
-    row(
-        "keys written, deleted",
-        format!("{}, {}", total(1), total(2)),
-    );
-    println!("{}", table.markdown());
+
+    print_totals(&runs, failed.len());
     for (seed, reason) in &failed {
         println!("seed {seed}: {reason}");
     }
-    failed.first().map_or(Ok(()), |(seed, _)| {
-        let again = format!("keys --span {}s --seeds {seed} --trace yes", span.as_secs());
-        Err(format!(
-            "{} of {} seeds failed; the first again, with every step: {again}",
-            failed.len(),
-            runs.len()
-        )
-        .into())
-    })
+
+    let Some((seed, _)) = failed.first() else {
+        return Ok(());
+    };
+    let replay = format!("keys --span {}s --seeds {seed} --trace yes", span.as_secs());
+    let message = format!(
+        "{} of {} seeds failed; the first again, with every step: {replay}",
+        failed.len(),
+        runs.len()
+    );
+    Err(message.into())
 }
 
-/// Returns the microseconds simulated, and the keys written and deleted.
-fn live_through(seed: u64, span: Duration, trace: bool) -> Result<[u64; 3], String> {
+fn print_totals(runs: &[(u64, Result<Run, String>)], violations: usize) {
+    let passed = || runs.iter().filter_map(|(_, run)| run.as_ref().ok());
+    let hours = passed().map(|run| run.micros).sum::<u64>() / 3_600_000_000;
+    let written: u64 = passed().map(|run| run.keys_written).sum();
+    let deleted: u64 = passed().map(|run| run.keys_deleted).sum();
+
+    let mut table = Table::new(&["of all clusters", ""]);
+    let mut row = |label: &str, value: String| table.row(vec![label.into(), value]);
+    row("seeds, violations", format!("{}, {violations}", runs.len()));
+    row("virtual time without one", format!("{hours} h"));
+    row("keys written, deleted", format!("{written}, {deleted}"));
+
+    println!("{}", table.markdown());
+}
+
+fn live_through(seed: u64, span: Duration, trace: bool) -> Result<Run, String> {
     let mut world = World::for_counting(seed);
     if trace {
         world.print_trace();
     }
+
     let nodes = world.rng.usize(3..6);
-    match catch_unwind(AssertUnwindSafe(|| keep_keys(&mut world, nodes, span))) {
-        Ok(ledger) => Ok([
-            world.now,
-            ledger.written as u64,
-            ledger.deleted.len() as u64,
-        ]),
-        Err(panic) => {
-            let text = panic.downcast_ref::<String>().map(String::as_str);
-            let reason = text
-                .or_else(|| panic.downcast_ref::<&str>().copied())
-                .unwrap_or("a panic");
-            Err(format!(
-                "at {:?}: {reason}",
-                Duration::from_micros(world.now)
-            ))
-        }
-    }
+    let outcome = catch_unwind(AssertUnwindSafe(|| keep_keys(&mut world, nodes, span)));
+    let ledger = outcome.map_err(|panic| parallel::describe_panic(&world, &*panic))?;
+
+    Ok(Run {
+        micros: world.now,
+        keys_written: ledger.written as u64,
+        keys_deleted: ledger.deleted.len() as u64,
+    })
 }

@@ -8,7 +8,7 @@ use std::{
 
 use super::{
     Args, Command, Failure, parallel,
-    table::{Table, percentile, sorted},
+    table::{Table, describe_seconds, sorted},
 };
 use crate::{
     dev::sim::{fault_kinds::Trouble, fault_scenario},
@@ -58,21 +58,18 @@ struct Run {
 fn run(args: &Args) -> Result<(), Failure> {
     let kept_connections = args.get("kept")?;
     let seeds: Vec<u64> = args.seeds()?.collect();
-    let (nodes, span, trace) = (
-        args.get("nodes")?,
-        args.span("span")?,
-        args.text("trace") == "yes",
-    );
+    let nodes = args.get("nodes")?;
+    let span = args.span("span")?;
+    let trace = args.text("trace") == "yes";
     if seeds.is_empty() || nodes < NODES_MIN || span < SPAN_MIN {
-        return Err(format!(
-            "a run needs a seed, {NODES_MIN} nodes and {} s at least",
-            SPAN_MIN.as_secs()
-        )
-        .into());
+        let seconds_min = SPAN_MIN.as_secs();
+        let message = format!("a run needs a seed, {NODES_MIN} nodes and {seconds_min} s at least");
+        return Err(message.into());
     }
     let kinds = args.kinds("troubles", Trouble::all().collect())?;
+
     if !trace {
-        std::panic::set_hook(Box::new(|_| {})); // failures are reported once, at the end
+        parallel::silence_panics();
     }
     let started_at = clock::monotonic();
     let runs = parallel::work("seeds", args.get("threads")?, &seeds, |seed| {
@@ -85,6 +82,7 @@ fn run(args: &Args) -> Result<(), Failure> {
         )
     });
     let elapsed = started_at.elapsed();
+
     println!("{}", summary(&runs, elapsed));
     let command = format!("run {}", args.quote(&["nodes", "kept", "span", "troubles"]));
     parallel::report_failures(&command, &seeds, runs.iter().map(|run| &run.outcome))
@@ -102,6 +100,7 @@ fn run_seed(
         world.settings.kept_connections = kept_connections;
         fault_scenario::storm(world, nodes, span, kinds)
     });
+
     let counters: Vec<_> = world
         .procs
         .iter()
@@ -110,6 +109,7 @@ fn run_seed(
     let virtual_time = Duration::from_micros(world.now);
     #[expect(clippy::cast_precision_loss, reason = "a cluster has few nodes")]
     let node_seconds = virtual_time.as_secs_f64() * nodes as f64;
+
     Run {
         outcome,
         taken: started_at.elapsed(),
@@ -123,80 +123,62 @@ fn run_seed(
     }
 }
 
-#[expect(clippy::cast_precision_loss, reason = "counts are far below 2^52")]
 fn summary(runs: &[Run], elapsed: Duration) -> String {
-    let sum = |of: fn(&Run) -> u64| runs.iter().map(of).sum::<u64>() as f64;
-    let core_seconds: f64 = runs.iter().map(|run| run.taken.as_secs_f64()).sum();
-    let lived: f64 = runs.iter().map(|run| run.lived.as_secs_f64()).sum();
-    let node_seconds: f64 = runs.iter().map(|run| run.node_seconds).sum();
-    let good: Vec<_> = runs
+    let passed: Vec<_> = runs
         .iter()
         .filter_map(|run| run.outcome.as_ref().ok())
         .collect();
-    let agreed = sorted(
-        good.iter()
-            .map(|outcome| outcome.agreed_after.as_secs_f64())
-            .collect(),
-    );
-    let mut drawn: BTreeMap<Trouble, u64> = BTreeMap::new();
-    for trouble in good.iter().flat_map(|outcome| &outcome.troubles) {
-        *drawn.entry(*trouble).or_default() += 1;
+    let totals = totals_table(runs, &passed, elapsed).markdown();
+
+    let mut worlds_by_kind: BTreeMap<Trouble, u64> = BTreeMap::new();
+    for kind in passed.iter().flat_map(|outcome| &outcome.troubles) {
+        *worlds_by_kind.entry(*kind).or_default() += 1;
     }
+    let counts: Vec<_> = worlds_by_kind
+        .iter()
+        .map(|(kind, count)| format!("{kind:?} {count}"))
+        .collect();
+
+    format!("{totals}\nworlds with each trouble: {}", counts.join(", "))
+}
+
+#[expect(clippy::cast_precision_loss, reason = "counts are far below 2^52")]
+fn totals_table(
+    runs: &[Run],
+    passed: &[&fault_scenario::StormOutcome],
+    elapsed: Duration,
+) -> Table {
+    let sum = |field: fn(&Run) -> u64| runs.iter().map(field).sum::<u64>() as f64;
+    let seconds = elapsed.as_secs_f64();
+    let core_seconds: f64 = runs.iter().map(|run| run.taken.as_secs_f64()).sum();
+    let virtual_seconds: f64 = runs.iter().map(|run| run.lived.as_secs_f64()).sum();
+    let node_seconds: f64 = runs.iter().map(|run| run.node_seconds).sum();
+
+    let virtual_hours = virtual_seconds / 3_600.0;
+    let speedup = virtual_seconds / core_seconds;
+    let step_rate = sum(|run| run.steps) / core_seconds;
+    let message_rate = sum(|run| run.messages) / node_seconds;
+    let byte_rate = sum(|run| run.bytes) / node_seconds;
+
+    let failures = runs.len() - passed.len();
+    let writes: u64 = passed.iter().map(|outcome| outcome.writes).sum();
+    let agreement = sorted(passed.iter().map(|outcome| outcome.agreed_after));
+
     let mut table = Table::new(&["of all worlds", ""]);
-    let mut row = |what: &str, value: String| table.row(vec![what.into(), value]);
-    row(
-        "seeds, failed",
-        format!("{}, {}", runs.len(), runs.len() - good.len()),
-    );
-    row("virtual time", format!("{:.1} h", lived / 3_600.0));
+    let mut row = |label: &str, value: String| table.row(vec![label.into(), value]);
+    row("seeds, failed", format!("{}, {failures}", runs.len()));
+    row("virtual time", format!("{virtual_hours:.1} h"));
     row(
         "taken",
-        format!(
-            "{:.1} s, {core_seconds:.1} s of cores",
-            elapsed.as_secs_f64()
-        ),
+        format!("{seconds:.1} s, {core_seconds:.1} s of cores"),
     );
-    row(
-        "virtual to real, on one core",
-        format!("{:.0}", lived / core_seconds),
-    );
-    row(
-        "steps per second of one core",
-        format!("{:.0}", sum(|run| run.steps) / core_seconds),
-    );
+    row("virtual to real, on one core", format!("{speedup:.0}"));
+    row("steps per second of one core", format!("{step_rate:.0}"));
     row("inputs to cores", format!("{:.0}", sum(|run| run.inputs)));
-    row(
-        "messages per node and second",
-        format!("{:.2}", sum(|run| run.messages) / node_seconds),
-    );
-    row(
-        "bytes per node and second",
-        format!("{:.0}", sum(|run| run.bytes) / node_seconds),
-    );
+    row("messages per node and second", format!("{message_rate:.2}"));
+    row("bytes per node and second", format!("{byte_rate:.0}"));
     row("faults injected", format!("{:.0}", sum(|run| run.faults)));
-    row(
-        "writes",
-        good.iter()
-            .map(|outcome| outcome.writes)
-            .sum::<u64>()
-            .to_string(),
-    );
-    row(
-        "agreement after the troubles",
-        format!(
-            "median {:.2} s, p99 {:.2} s, worst {:.2} s",
-            percentile(&agreed, 50.0),
-            percentile(&agreed, 99.0),
-            percentile(&agreed, 100.0)
-        ),
-    );
-    let drawn: Vec<_> = drawn
-        .iter()
-        .map(|(trouble, count)| format!("{trouble:?} {count}"))
-        .collect();
-    format!(
-        "{}\nworlds with each trouble: {}",
-        table.markdown(),
-        drawn.join(", ")
-    )
+    row("writes", writes.to_string());
+    row("agreement after the troubles", describe_seconds(&agreement));
+    table
 }

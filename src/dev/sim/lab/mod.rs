@@ -45,16 +45,15 @@ pub fn simulate(args: impl Iterator<Item = String>) -> ExitCode {
     let name = args.first().map_or("help", String::as_str);
     let Some(command) = COMMANDS.iter().find(|command| command.name == name) else {
         print!("{}", help());
-        return ExitCode::from(if name == "help" || name == "--help" {
-            0
-        } else {
-            2
-        });
+        let is_help = name == "help" || name == "--help";
+        return ExitCode::from(if is_help { 0 } else { 2 });
     };
+
     if args[1..].iter().any(|word| word == "--help") {
         print!("{}", command.help());
         return ExitCode::SUCCESS;
     }
+
     let outcome = Args::parse(&args[1..], command.options).and_then(|args| (command.run)(&args));
     match outcome {
         Ok(()) => ExitCode::SUCCESS,
@@ -66,10 +65,13 @@ pub fn simulate(args: impl Iterator<Item = String>) -> ExitCode {
 }
 
 fn help() -> String {
-    let intro = "simulate <command> [--option value …]\n";
-    COMMANDS.iter().fold(intro.to_owned(), |text, command| {
-        text + "\n" + &command.help()
-    })
+    let mut text = "simulate <command> [--option value …]\n".to_owned();
+    for command in COMMANDS {
+        text.push('\n');
+        text.push_str(&command.help());
+    }
+
+    text
 }
 
 impl Command {
@@ -78,6 +80,7 @@ impl Command {
         for (name, default, description) in self.options {
             let _ = writeln!(text, "      --{name:<13} {description} [{default}]");
         }
+
         text
     }
 }

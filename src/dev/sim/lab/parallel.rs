@@ -2,6 +2,7 @@
 //! seeds.
 
 use std::{
+    any::Any,
     io::{IsTerminal as _, Write as _},
     panic::{AssertUnwindSafe, catch_unwind},
     sync::{
@@ -11,10 +12,17 @@ use std::{
     time::Duration,
 };
 
+use tokio::time::Instant;
+
 use super::Failure;
 use crate::{dev::sim::World, util::clock};
 
 const PROGRESS_EVERY: Duration = Duration::from_secs(5);
+
+struct Progress {
+    jobs_done: usize,
+    printed_at: Instant,
+}
 
 /// Returns the results in the order of `jobs`, whatever the number of threads.
 pub(super) fn work<J: Sync, R: Send>(
@@ -23,30 +31,38 @@ pub(super) fn work<J: Sync, R: Send>(
     jobs: &[J],
     run_job: impl Fn(&J) -> R + Sync,
 ) -> Vec<R> {
-    let next = AtomicUsize::new(0);
-    let done = Mutex::new((0_usize, clock::monotonic()));
+    let next_index = AtomicUsize::new(0);
+    let progress = Mutex::new(Progress {
+        jobs_done: 0,
+        printed_at: clock::monotonic(),
+    });
     let results: Mutex<Vec<Option<R>>> = Mutex::new(jobs.iter().map(|_| None).collect());
-    let begun = clock::monotonic();
+    let started_at = clock::monotonic();
+
     std::thread::scope(|scope| {
         for _ in 0..threads.clamp(1, jobs.len().max(1)) {
             scope.spawn(|| {
-                while let Some((place, job)) = {
-                    let place = next.fetch_add(1, Ordering::Relaxed);
-                    jobs.get(place).map(|job| (place, job))
-                } {
-                    let result = run_job(job);
-                    results.lock().expect("no job panics while it holds this")[place] =
-                        Some(result);
-                    let mut done = done.lock().expect("nobody panics while it holds this");
-                    done.0 += 1;
-                    if done.1.elapsed() >= PROGRESS_EVERY || done.0 == jobs.len() {
-                        done.1 = clock::monotonic();
-                        print_progress(label, done.0, jobs.len(), begun.elapsed());
+                loop {
+                    let index = next_index.fetch_add(1, Ordering::Relaxed);
+                    let Some(job) = jobs.get(index) else {
+                        break;
+                    };
+
+                    let result = Some(run_job(job));
+                    results.lock().expect("no job panics while it holds this")[index] = result;
+
+                    let mut progress = progress.lock().expect("nobody panics while it holds this");
+                    progress.jobs_done += 1;
+                    let is_due = progress.printed_at.elapsed() >= PROGRESS_EVERY;
+                    if is_due || progress.jobs_done == jobs.len() {
+                        progress.printed_at = clock::monotonic();
+                        print_progress(label, progress.jobs_done, jobs.len(), started_at.elapsed());
                     }
                 }
             });
         }
     });
+
     let results = results
         .into_inner()
         .expect("no job panics while it holds this");
@@ -57,16 +73,18 @@ pub(super) fn work<J: Sync, R: Send>(
 }
 
 fn print_progress(label: &str, done: usize, total: usize, elapsed: Duration) {
-    let end = if std::io::stderr().is_terminal() && done < total {
-        "\r"
-    } else {
-        "\n"
-    };
+    let overwrites_line = std::io::stderr().is_terminal() && done < total;
+    let end = if overwrites_line { "\r" } else { "\n" };
     let seconds = elapsed.as_secs();
     let _ = write!(
         std::io::stderr(),
         "{label}: {done} of {total} after {seconds} s{end}"
     );
+}
+
+/// Stops panics from being printed as they happen, since failures are reported once, at the end.
+pub(super) fn silence_panics() {
+    std::panic::set_hook(Box::new(|_| {}));
 }
 
 /// Runs a checked scenario in a new world. A panic becomes an error with its virtual time and
@@ -80,14 +98,20 @@ pub(super) fn run_checked<T>(
     if trace {
         world.print_trace();
     }
-    let outcome = catch_unwind(AssertUnwindSafe(|| scenario(&mut world))).map_err(|panic| {
-        let text = panic.downcast_ref::<String>().map(String::as_str);
-        let reason = text
-            .or_else(|| panic.downcast_ref::<&str>().copied())
-            .unwrap_or("a panic");
-        format!("at {:?}: {reason}", Duration::from_micros(world.now))
-    });
+
+    let outcome = catch_unwind(AssertUnwindSafe(|| scenario(&mut world)));
+    let outcome = outcome.map_err(|panic| describe_panic(&world, &*panic));
     (world, outcome)
+}
+
+/// Formats a caught panic with the virtual time at which it stopped the world.
+pub(super) fn describe_panic(world: &World, panic: &(dyn Any + Send)) -> String {
+    let reason = match panic.downcast_ref::<String>() {
+        Some(message) => message.as_str(),
+        None => panic.downcast_ref::<&str>().copied().unwrap_or("a panic"),
+    };
+
+    format!("at {:?}: {reason}", Duration::from_micros(world.now))
 }
 
 /// Prints the error of each failed seed. If there is any, fails with the line that replays the
@@ -105,16 +129,17 @@ pub(super) fn report_failures<'a, T: 'a>(
     for (seed, reason) in &failed {
         println!("seed {seed}: {reason}");
     }
+
     let Some((seed, _)) = failed.first() else {
         return Ok(());
     };
     let replay = format!(
         "cargo run --release --features sim --example simulate -- {command} --seeds {seed} --trace yes"
     );
-    Err(format!(
+    let message = format!(
         "{} of {} seeds failed; replay the first: {replay}",
         failed.len(),
         seeds.len()
-    )
-    .into())
+    );
+    Err(message.into())
 }

@@ -21,36 +21,50 @@ pub(super) const COMMAND: Command = Command {
     run,
 };
 
+/// The result of a seed that had no violation.
+struct Run {
+    virtual_time: Duration,
+    outcome: RolloutOutcome,
+}
+
 fn run(args: &Args) -> Result<(), Failure> {
     let seeds: Vec<u64> = args.seeds()?.collect();
-    let (sizes, span) = (args.list::<usize>("nodes")?, args.span("span")?);
+    let sizes: Vec<usize> = args.list("nodes")?;
+    let span = args.span("span")?;
     if seeds.is_empty() || sizes.iter().any(|size| *size < 2) {
         return Err("there must be a seed, and two nodes at least".into());
     }
+
     let trace = args.text("trace") == "yes";
     if !trace {
-        std::panic::set_hook(Box::new(|_| {})); // failures are reported once, at the end
+        parallel::silence_panics();
     }
     let runs = parallel::work("seeds", args.get("threads")?, &seeds, |seed| {
         let size = sizes[usize::try_from(*seed).unwrap_or(0) % sizes.len()];
         let (world, outcome) =
             parallel::run_checked(*seed, trace, |world| rollout::roll_out(world, size, span));
-        outcome.map(|outcome| (Duration::from_micros(world.now), outcome))
+        outcome.map(|outcome| Run {
+            virtual_time: Duration::from_micros(world.now),
+            outcome,
+        })
     });
+
     println!("{}", summary(&runs).markdown());
-    parallel::report_failures(
-        &format!("restarts {}", args.quote(&["nodes", "span"])),
-        &seeds,
-        runs.iter(),
-    )
+    let command = format!("restarts {}", args.quote(&["nodes", "span"]));
+    parallel::report_failures(&command, &seeds, runs.iter())
 }
 
-fn summary(runs: &[Result<(Duration, RolloutOutcome), String>]) -> Table {
-    let mut by_choice: BTreeMap<Option<Choice>, Vec<&(Duration, RolloutOutcome)>> = BTreeMap::new();
+fn summary(runs: &[Result<Run, String>]) -> Table {
+    // The group `None` has all runs.
+    let mut by_choice: BTreeMap<Option<Choice>, Vec<&Run>> = BTreeMap::new();
     for run in runs.iter().flatten() {
-        by_choice.entry(Some(run.1.choice)).or_default().push(run);
+        by_choice
+            .entry(Some(run.outcome.choice))
+            .or_default()
+            .push(run);
         by_choice.entry(None).or_default().push(run);
     }
+
     let mut table = Table::new(&[
         "seeds",
         "clusters",
@@ -61,37 +75,37 @@ fn summary(runs: &[Result<(Duration, RolloutOutcome), String>]) -> Table {
         "in sync after s: median, worst",
     ]);
     for (choice, runs) in by_choice {
-        let seconds = |of: fn(&RolloutOutcome) -> &Vec<Duration>| {
-            let all = runs
-                .iter()
-                .flat_map(|(_, outcome)| of(outcome))
-                .map(Duration::as_secs_f64);
-            let all = sorted(all.collect());
-            format!(
-                "{:.2}, {:.2}",
-                percentile(&all, 50.0),
-                percentile(&all, 100.0)
-            )
-        };
-        let hours: f64 = runs
-            .iter()
-            .map(|(lived, _)| lived.as_secs_f64() / 3_600.0)
-            .sum();
-        table.row(vec![
-            choice.map_or("all".into(), |choice| format!("{choice:?}")),
-            runs.len().to_string(),
-            format!("{hours:.1}"),
-            runs.iter()
-                .map(|(_, outcome)| outcome.met_after.len())
-                .sum::<usize>()
-                .to_string(),
-            runs.iter()
-                .map(|(_, outcome)| outcome.acknowledged)
-                .sum::<usize>()
-                .to_string(),
-            seconds(|outcome| &outcome.met_after),
-            seconds(|outcome| &outcome.synced_after),
-        ]);
+        table.row(summary_row(choice, &runs));
     }
+
     table
+}
+
+fn summary_row(choice: Option<Choice>, runs: &[&Run]) -> Vec<String> {
+    let label = choice.map_or("all".into(), |choice| format!("{choice:?}"));
+    let hours: f64 = runs
+        .iter()
+        .map(|run| run.virtual_time.as_secs_f64() / 3_600.0)
+        .sum();
+    let restarts: usize = runs.iter().map(|run| run.outcome.met_after.len()).sum();
+    let writes: usize = runs.iter().map(|run| run.outcome.acknowledged).sum();
+    let rejoin_times = runs.iter().flat_map(|run| &run.outcome.met_after);
+    let sync_times = runs.iter().flat_map(|run| &run.outcome.synced_after);
+
+    vec![
+        label,
+        runs.len().to_string(),
+        format!("{hours:.1}"),
+        restarts.to_string(),
+        writes.to_string(),
+        median_and_worst(rejoin_times),
+        median_and_worst(sync_times),
+    ]
+}
+
+fn median_and_worst<'a>(durations: impl Iterator<Item = &'a Duration>) -> String {
+    let seconds = sorted(durations.copied());
+    let median = percentile(&seconds, 50.0);
+    let worst = percentile(&seconds, 100.0);
+    format!("{median:.2}, {worst:.2}")
 }

@@ -1,4 +1,7 @@
-//! `simulate roles`: runs the scenario of orders, revoked operators and a liar over many seeds.
+//! `simulate roles`: runs the scenario of orders, revoked operators and a malicious peer over many
+//! seeds.
+
+use std::time::Duration;
 
 use super::{Args, Command, Failure, parallel, table::Table};
 use crate::dev::sim::{FaultKind, roles::give_orders};
@@ -15,69 +18,79 @@ pub(super) const COMMAND: Command = Command {
     run,
 };
 
+/// The result of a seed that had no violation.
+struct Run {
+    /// The virtual time, in microseconds.
+    micros: u64,
+    slowest_agreement: Duration,
+    /// Event counts with their labels, which are the same for every seed.
+    counts: [(&'static str, u64); 7],
+}
+
 fn run(args: &Args) -> Result<(), Failure> {
     let seeds: Vec<u64> = args.seeds()?.collect();
-    let (span, trace) = (args.span("span")?, args.text("trace") == "yes");
+    let span = args.span("span")?;
+    let trace = args.text("trace") == "yes";
+
     if !trace {
-        std::panic::set_hook(Box::new(|_| {})); // failures are reported once, at the end
+        parallel::silence_panics();
     }
     let runs = parallel::work("seeds", args.get("threads")?, &seeds, |seed| {
-        let (world, outcome) = parallel::run_checked(*seed, trace, |world| {
-            if !trace {
-                world.trace.turn_off();
-            }
-            give_orders(world, span)
-        });
-        outcome.map(|outcome| {
-            let counts = [
-                ("orders of operators", outcome.orders),
-                ("operators revoked", outcome.revocations),
-                ("partitions", world.count(FaultKind::Partition)),
-                ("restarts", world.count(FaultKind::Restart)),
-                ("lies", world.lies_sent().values().sum()),
-                (
-                    "orders refused",
-                    world.counted(|counters| counters.orders_refused),
-                ),
-                (
-                    "orders adopted",
-                    world.counted(|counters| counters.orders_adopted),
-                ),
-            ];
-            (world.now, outcome.slowest, counts)
-        })
+        run_seed(*seed, span, trace)
     });
-    let good: Vec<_> = runs.iter().flatten().collect();
+
+    println!("{}", summary(&runs).markdown());
+    let command = format!("roles {}", args.quote(&["span"]));
+    parallel::report_failures(&command, &seeds, runs.iter())
+}
+
+fn run_seed(seed: u64, span: Duration, trace: bool) -> Result<Run, String> {
+    let (world, outcome) = parallel::run_checked(seed, trace, |world| {
+        if !trace {
+            world.trace.turn_off();
+        }
+        give_orders(world, span)
+    });
+    let outcome = outcome?;
+
+    let orders_refused = world.counted(|counters| counters.orders_refused);
+    let orders_adopted = world.counted(|counters| counters.orders_adopted);
+    let counts = [
+        ("orders of operators", outcome.orders),
+        ("operators revoked", outcome.revocations),
+        ("partitions", world.count(FaultKind::Partition)),
+        ("restarts", world.count(FaultKind::Restart)),
+        ("lies", world.lies_sent().values().sum()),
+        ("orders refused", orders_refused),
+        ("orders adopted", orders_adopted),
+    ];
+
+    Ok(Run {
+        micros: world.now,
+        slowest_agreement: outcome.slowest,
+        counts,
+    })
+}
+
+fn summary(runs: &[Result<Run, String>]) -> Table {
+    let passed: Vec<_> = runs.iter().flatten().collect();
+    let violations = runs.len() - passed.len();
+    let hours = passed.iter().map(|run| run.micros).sum::<u64>() / 3_600_000_000;
+    let agreement_times = passed.iter().map(|run| run.slowest_agreement);
+    let slowest = agreement_times.max().unwrap_or_default();
+
     let mut table = Table::new(&["of all clusters", ""]);
-    let mut row = |what: &str, value: String| table.row(vec![what.into(), value]);
-    row(
-        "seeds, violations",
-        format!("{}, {}", runs.len(), runs.len() - good.len()),
-    );
-    row(
-        "virtual time without one",
-        format!(
-            "{} h",
-            good.iter().map(|run| run.0).sum::<u64>() / 3_600_000_000
-        ),
-    );
-    row(
-        "agreement after a round, at worst",
-        format!(
-            "{:?}",
-            good.iter().map(|run| run.1).max().unwrap_or_default()
-        ),
-    );
-    for (at, (what, _)) in good.first().into_iter().flat_map(|run| run.2).enumerate() {
-        row(
-            what,
-            good.iter().map(|run| run.2[at].1).sum::<u64>().to_string(),
-        );
+    let mut row = |label: &str, value: String| table.row(vec![label.into(), value]);
+    row("seeds, violations", format!("{}, {violations}", runs.len()));
+    row("virtual time without one", format!("{hours} h"));
+    row("agreement after a round, at worst", format!("{slowest:?}"));
+
+    if let Some(first) = passed.first() {
+        for (index, (label, _)) in first.counts.iter().enumerate() {
+            let total: u64 = passed.iter().map(|run| run.counts[index].1).sum();
+            row(label, total.to_string());
+        }
     }
-    println!("{}", table.markdown());
-    parallel::report_failures(
-        &format!("roles {}", args.quote(&["span"])),
-        &seeds,
-        runs.iter(),
-    )
+
+    table
 }

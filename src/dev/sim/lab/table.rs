@@ -1,6 +1,6 @@
 //! Formats tables of results as Markdown.
 
-use std::fmt::Write as _;
+use std::{fmt::Write as _, time::Duration};
 
 pub(super) struct Table {
     head: Vec<String>,
@@ -24,34 +24,44 @@ impl Table {
         self.rows.push(cells);
     }
 
-    /// Aligned columns, readable on a terminal and valid Markdown.
+    /// Formats the table with aligned columns, so that it is both valid Markdown and readable on a
+    /// terminal.
     pub(super) fn markdown(&self) -> String {
-        let width = |column: usize| {
-            let cells = self
-                .rows
-                .iter()
-                .chain([&self.head])
-                .map(|row| row[column].chars().count());
-            cells.max().unwrap_or(0)
-        };
-        let widths: Vec<_> = (0..self.head.len()).map(width).collect();
+        let widths: Vec<_> = (0..self.head.len())
+            .map(|column| self.column_width(column))
+            .collect();
+        let separator: Vec<_> = widths.iter().map(|width| "-".repeat(*width)).collect();
+
         let mut text = String::new();
-        let mut line = |cells: &[String]| {
-            for (cell, width) in cells.iter().zip(&widths) {
-                let _ = write!(text, "| {cell:<width$} ");
-            }
-            text.push_str("|\n");
-        };
-        line(&self.head);
-        line(
-            &widths
-                .iter()
-                .map(|width| "-".repeat(*width))
-                .collect::<Vec<_>>(),
-        );
-        self.rows.iter().for_each(|row| line(row));
+        write_line(&mut text, &self.head, &widths);
+        write_line(&mut text, &separator, &widths);
+        for row in &self.rows {
+            write_line(&mut text, row, &widths);
+        }
+
         text
     }
+
+    fn column_width(&self, column: usize) -> usize {
+        let rows = self.rows.iter().chain([&self.head]);
+        let widths = rows.map(|row| row[column].chars().count());
+        widths.max().unwrap_or(0)
+    }
+}
+
+fn write_line(text: &mut String, cells: &[String], widths: &[usize]) {
+    for (cell, width) in cells.iter().zip(widths) {
+        let _ = write!(text, "| {cell:<width$} ");
+    }
+    text.push_str("|\n");
+}
+
+/// Formats the median, the 99th percentile and the maximum of sorted durations in seconds.
+pub(super) fn describe_seconds(seconds: &[f64]) -> String {
+    let median = percentile(seconds, 50.0);
+    let p99 = percentile(seconds, 99.0);
+    let worst = percentile(seconds, 100.0);
+    format!("median {median:.2} s, p99 {p99:.2} s, worst {worst:.2} s")
 }
 
 /// The given percentile of sorted values, or NaN if there are none.
@@ -59,6 +69,7 @@ pub(super) fn percentile(sorted: &[f64], percent: f64) -> f64 {
     let Some(last) = sorted.len().checked_sub(1) else {
         return f64::NAN;
     };
+
     #[expect(
         clippy::cast_precision_loss,
         clippy::cast_possible_truncation,
@@ -68,7 +79,9 @@ pub(super) fn percentile(sorted: &[f64], percent: f64) -> f64 {
     sorted[index.min(last)]
 }
 
-pub(super) fn sorted(mut values: Vec<f64>) -> Vec<f64> {
-    values.sort_unstable_by(f64::total_cmp);
-    values
+/// Converts durations to seconds, in ascending order.
+pub(super) fn sorted(durations: impl Iterator<Item = Duration>) -> Vec<f64> {
+    let mut seconds: Vec<_> = durations.map(|duration| duration.as_secs_f64()).collect();
+    seconds.sort_unstable_by(f64::total_cmp);
+    seconds
 }

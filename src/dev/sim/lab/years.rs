@@ -21,20 +21,23 @@ pub(super) const COMMAND: Command = Command {
 const MONTH: usize = 30;
 
 fn run(args: &Args) -> Result<(), Failure> {
-    let (nodes, days) = (args.get("nodes")?, args.get("days")?);
+    let nodes = args.get("nodes")?;
+    let days = args.get("days")?;
     if nodes < 6 || nodes * days > 60_000 {
         return Err("there must be six nodes at least, and 60,000 restarts at most".into());
     }
+
     let mut world = World::for_counting(args.get("seed")?);
     world.settings.kept_connections = args.get("connections")?;
     let sizes = years::live(&mut world, nodes, days);
+
     let mut table = Table::new(&[&["most until day"], &DAY_SIZES[..]].concat());
     for (month, days) in sizes.chunks(MONTH).enumerate() {
-        let cells = [month * MONTH + days.len()]
-            .into_iter()
-            .chain(years::most(days));
+        let last_day = month * MONTH + days.len();
+        let cells = [last_day].into_iter().chain(years::most(days));
         table.row(cells.map(|cell| cell.to_string()).collect());
     }
     println!("{}", table.markdown());
+
     Ok(years::stays_flat(&sizes)?)
 }

@@ -20,12 +20,13 @@ mod slow {
 
     #[test]
     fn a_byzantine_run_replays_from_its_seed() {
-        let hash = |seed| {
-            let mut world = World::new(seed);
-            run_with_liar(&mut world, secs(20), &LiarOptions::default());
-            world.trace_hash()
-        };
-        assert_eq!(hash(3), hash(3));
-        assert_ne!(hash(3), hash(4));
+        assert_eq!(hash_of_run(3), hash_of_run(3));
+        assert_ne!(hash_of_run(3), hash_of_run(4));
+    }
+
+    fn hash_of_run(seed: u64) -> u64 {
+        let mut world = World::new(seed);
+        run_with_liar(&mut world, secs(20), &LiarOptions::default());
+        world.trace_hash()
     }
 }

@@ -32,29 +32,28 @@ fn a_decreasing_epoch_is_found() {
         checker.see_incarnation(1, &id("a"), (5, 3)).is_ok(),
         "observers are independent"
     );
+
     assert!(checker.see_incarnation(0, &id("a"), (5, 9)).is_err());
 }
 
 fn record(state_type: StateType, source: &str, version: u64) -> SyncableState {
-    SyncableState::new(
-        state_type,
-        "k",
-        Value::encode(&version).unwrap(),
-        version,
-        id(source),
-    )
+    let value = Value::encode(&version).unwrap();
+    SyncableState::new(state_type, "k", value, version, id(source))
 }
 
 #[test]
 fn a_version_applied_twice_is_found() {
     let mut checker = Checker::default();
     let mut record = record(StateType::DRAIN, "a", 1);
+
     assert!(checker.apply(0, &record).is_ok());
     assert!(checker.apply(1, &record).is_ok());
     assert!(checker.apply(0, &record).is_err());
+
     record.deleted = true;
     assert!(checker.apply(0, &record).is_ok(), "it has expired");
     assert!(checker.apply(0, &record).is_err());
+
     record.version = 2;
     record.deleted = false;
     assert!(checker.apply(0, &record).is_ok());
@@ -69,12 +68,14 @@ fn a_write_applied_out_of_order_is_found() {
         "the greater source wins"
     );
     assert!(checker.apply(0, &record(StateType::DRAIN, "a", 7)).is_err());
+
     let mut checker = Checker::default();
     let [early, late] = [9, 3].map(|version| record(StateType::CONNTRACK, "b", version));
     let other_writers = record(StateType::CONNTRACK, "a", 1);
     for write in [&early, &late, &other_writers] {
         checker.writes(7, 5, write, false);
     }
+
     assert!(checker.apply(0, &early).is_ok());
     assert!(
         checker.apply(0, &late).is_ok(),
@@ -84,8 +85,10 @@ fn a_write_applied_out_of_order_is_found() {
         checker.apply(0, &other_writers).is_ok(),
         "a register of its own"
     );
+
     assert!(checker.apply(1, &late).is_ok());
     assert!(checker.apply(1, &early).is_err());
+
     // A writer whose clock went back uses an epoch below the one that others know.
     let regressed = record(StateType::CONNTRACK, "b", 1);
     checker.writes(8, 4, &regressed, false);
@@ -96,11 +99,13 @@ fn a_write_applied_out_of_order_is_found() {
         checker.apply(2, &regressed).is_err(),
         "its writer has not gone beyond that epoch"
     );
+
     checker.claims(8, &id("b"), (6, 0));
     assert!(
         checker.apply(2, &regressed).is_ok(),
         "republished in a later epoch"
     );
+
     assert!(checker.apply(3, &late).is_ok());
     assert!(checker.apply(3, &early).is_err(), "of the same epoch");
 }
@@ -110,13 +115,16 @@ fn a_record_that_nobody_wrote_is_found() {
     let mut checker = Checker::default();
     let written = record(StateType::DRAIN, "a", 1);
     checker.writes(3, 5, &written, false);
+
     assert!(checker.apply(0, &written).is_ok());
-    for change in [
-        (|record| record.source_node = id("b")) as fn(&mut SyncableState),
+
+    let changes: [fn(&mut SyncableState); 4] = [
+        |record| record.source_node = id("b"),
         |record| record.value = Value::encode("other").unwrap(),
         |record| record.key = "x".into(),
         |record| record.deleted = true,
-    ] {
+    ];
+    for change in changes {
         let mut record = SyncableState {
             version: 2,
             ..written.clone()
@@ -124,12 +132,14 @@ fn a_record_that_nobody_wrote_is_found() {
         change(&mut record);
         assert!(checker.apply(0, &record).is_err(), "{record:?}");
     }
+
     let removed = SyncableState {
         version: 3,
         deleted: true,
         ..written
     };
     checker.removes(3, 5, (&StateType::DRAIN, "k", &id("a")));
+
     assert!(checker.apply(0, &removed).is_ok());
 }
 
@@ -138,6 +148,7 @@ fn a_record_that_comes_back_to_its_writer_is_found() {
     let mut checker = Checker::default();
     let written = record(StateType::DRAIN, "me", 1);
     checker.writes(3, 5, &written, false);
+
     assert!(checker.apply(3, &written).is_err());
     assert!(
         checker.apply(4, &written).is_ok(),
@@ -149,6 +160,7 @@ fn a_record_that_comes_back_to_its_writer_is_found() {
 fn an_incarnation_that_was_never_claimed_is_found() {
     let mut checker = Checker::default();
     checker.claims(3, &id("a"), (5, 2));
+
     assert!(checker.see_incarnation(0, &id("a"), (5, 2)).is_ok());
     assert!(checker.see_incarnation(1, &id("a"), (5, 3)).is_err());
 }
@@ -165,13 +177,20 @@ fn emit(checker: &mut Checker, kind: EventKind) -> Result<(), String> {
     checker.event(0, &id("me"), &event)
 }
 
+/// Whether the checker accepts all these events about the member `a`, in order.
+fn accepts_all(checker: &mut Checker, kinds: &[EventKind]) -> bool {
+    kinds.iter().all(|kind| emit(checker, *kind).is_ok())
+}
+
 #[test]
 fn a_left_member_declared_dead_is_found() {
     let path = [EventKind::NodeJoin, EventKind::NodeSuspect];
     let mut checker = Checker::default();
-    assert!(path.iter().all(|kind| emit(&mut checker, *kind).is_ok()));
+    assert!(accepts_all(&mut checker, &path));
+
     checker.leaves(&id("a"));
     assert!(emit(&mut checker, EventKind::NodeDead).is_err());
+
     checker.restarted(&id("a"));
     assert!(emit(&mut checker, EventKind::NodeDead).is_ok());
 }
@@ -179,6 +198,7 @@ fn a_left_member_declared_dead_is_found() {
 #[test]
 fn events_out_of_order_are_found() {
     use EventKind::{NodeAlive, NodeDead, NodeJoin, NodeLeave, NodeSuspect, NodeUpdate};
+
     let legal: [&[EventKind]; 4] = [
         &[
             NodeJoin,
@@ -195,11 +215,9 @@ fn events_out_of_order_are_found() {
     ];
     for path in legal {
         let mut checker = Checker::default();
-        assert!(
-            path.iter().all(|kind| emit(&mut checker, *kind).is_ok()),
-            "{path:?}"
-        );
+        assert!(accepts_all(&mut checker, path), "{path:?}");
     }
+
     let illegal: [&[EventKind]; 7] = [
         &[NodeDead],
         &[NodeUpdate],
@@ -212,12 +230,10 @@ fn events_out_of_order_are_found() {
     for path in illegal {
         let mut checker = Checker::default();
         let (last, prefix) = path.split_last().unwrap();
-        assert!(
-            prefix.iter().all(|kind| emit(&mut checker, *kind).is_ok()),
-            "{path:?}"
-        );
+        assert!(accepts_all(&mut checker, prefix), "{path:?}");
         assert!(emit(&mut checker, *last).is_err(), "{path:?}");
     }
+
     let mut checker = Checker::default();
     assert!(emit(&mut checker, NodeJoin).is_ok());
     checker.forgotten(&id("a"));
@@ -232,21 +248,25 @@ fn overdue_timers_and_endless_loops_are_found() {
     assert!(Checker::timers(Some(11), 10).is_ok());
     assert!(Checker::timers(None, 10).is_ok());
     assert!(Checker::timers(Some(10), 10).is_err());
+
     let mut checker = Checker::default();
     assert!((0..STEPS_AT_ONCE_MAX).all(|_| checker.step(5).is_ok()));
     assert!(checker.step(5).is_err());
     assert!(checker.step(6).is_ok());
+
     assert!(Checker::outputs(OUTPUTS_AT_ONCE_MAX).is_ok());
     assert!(Checker::outputs(OUTPUTS_AT_ONCE_MAX + 1).is_err());
+
     assert!(Checker::frames(FRAMES_WAITING_MAX).is_ok());
     assert!(Checker::frames(FRAMES_WAITING_MAX + 1).is_err());
 }
 
-/// Two nodes that agree that both live, that `dead` crashed and that `gone` left.
+/// The views of two nodes that agree that both are alive, that `dead` crashed and that `gone` left.
 fn agreed() -> (Vec<NodeSnapshot>, Checker, BTreeSet<NodeId>) {
     let mut checker = Checker::default();
     checker.crashed(&id("dead"), 1);
     checker.leaves(&id("gone"));
+
     let members = BTreeMap::from([
         (id("a"), (NodeStatus::Alive, 1, 0)),
         (id("b"), (NodeStatus::Alive, 1, 0)),
@@ -259,11 +279,10 @@ fn agreed() -> (Vec<NodeSnapshot>, Checker, BTreeSet<NodeId>) {
         members: members.clone(),
         states: states.clone(),
     };
-    (
-        vec![view("a"), view("b")],
-        checker,
-        BTreeSet::from([id("a"), id("b")]),
-    )
+
+    let views = vec![view("a"), view("b")];
+    let live = BTreeSet::from([id("a"), id("b")]);
+    (views, checker, live)
 }
 
 #[test]
@@ -277,9 +296,9 @@ fn a_node_whose_last_epoch_went_unnoticed_may_still_show_as_left() {
     let (mut views, mut checker, live) = agreed();
     checker.crashed(&id("gone"), 2);
     assert_eq!(disagreement(&views, &checker, &live), None);
-    views[0]
-        .members
-        .insert(id("gone"), (NodeStatus::Dead, 2, 0));
+
+    let members = &mut views[0].members;
+    members.insert(id("gone"), (NodeStatus::Dead, 2, 0));
     assert!(
         disagreement(&views, &checker, &live).is_some(),
         "one has heard of it, and the other has not"
@@ -297,11 +316,17 @@ fn every_difference_is_found() {
         |view| _ = view.members.insert(id("dead"), (NodeStatus::Alive, 1, 0)),
         |view| _ = view.members.insert(id("gone"), (NodeStatus::Dead, 1, 1)),
         |view| view.states.clear(),
-        |view| view.states.values_mut().for_each(|state| state.0 += 1),
+        |view| {
+            for (version, _) in view.states.values_mut() {
+                *version += 1;
+            }
+        },
     ];
+
     for (number, mutate) in mutations.iter().enumerate() {
         let (mut views, checker, live) = agreed();
         mutate(&mut views[1]);
+
         assert!(
             disagreement(&views, &checker, &live).is_some(),
             "lie {number} went unseen"
@@ -309,15 +334,11 @@ fn every_difference_is_found() {
     }
 }
 
-/// A world in which `liar` lies in these ways.
+/// A checker for a world in which the malicious peer `liar` sends these kinds of lies.
 fn with_liar(signed: &Signed, lies: &[Lie]) -> Checker {
     let mut checker = Checker::default();
-    checker.set_liar(
-        &id("liar"),
-        signed,
-        &lies.iter().copied().collect(),
-        super::secs(30),
-    );
+    let lies = lies.iter().copied().collect();
+    checker.set_liar(&id("liar"), signed, &lies, super::secs(30));
     checker
 }
 
@@ -325,18 +346,17 @@ fn with_liar(signed: &Signed, lies: &[Lie]) -> Checker {
 fn an_honest_node_that_a_lie_makes_dead_or_left_is_found() {
     for kind in [EventKind::NodeDead, EventKind::NodeLeave] {
         let mut checker = with_liar(&Signed::None, &[]);
-        assert!(
-            [EventKind::NodeJoin, EventKind::NodeSuspect]
-                .iter()
-                .all(|kind| emit(&mut checker, *kind).is_ok())
-        );
+        let path = [EventKind::NodeJoin, EventKind::NodeSuspect];
+        assert!(accepts_all(&mut checker, &path));
         assert!(emit(&mut checker, kind).is_err(), "{kind:?}");
+
         checker.leaves(&id("a"));
         assert!(
             emit(&mut checker, EventKind::NodeLeave).is_ok(),
             "it has left"
         );
     }
+
     let mut checker = with_liar(&Signed::None, &[]);
     for kind in [
         EventKind::NodeJoin,
@@ -354,27 +374,22 @@ fn an_honest_node_that_a_lie_makes_dead_or_left_is_found() {
 #[test]
 fn a_connection_that_one_honest_node_closes_to_another_is_found() {
     let checker = with_liar(&Signed::None, &[]);
-    assert!(
-        checker
-            .closes(&id("liar"), CloseCode::PROTOCOL_VIOLATION, "nonsense")
-            .is_ok()
-    );
-    assert!(
-        checker
-            .closes(&id("a"), CloseCode::PROTOCOL_VIOLATION, "nonsense")
-            .is_err()
-    );
-    assert!(
-        Checker::default()
-            .closes(&id("a"), CloseCode::UNSPECIFIED, "forgotten")
-            .is_ok()
-    );
+
+    let to_liar = checker.closes(&id("liar"), CloseCode::PROTOCOL_VIOLATION, "nonsense");
+    assert!(to_liar.is_ok());
+
+    let to_honest = checker.closes(&id("a"), CloseCode::PROTOCOL_VIOLATION, "nonsense");
+    assert!(to_honest.is_err());
+
+    let ordinary = Checker::default().closes(&id("a"), CloseCode::UNSPECIFIED, "forgotten");
+    assert!(ordinary.is_ok());
 }
 
 #[test]
 fn a_member_that_a_liar_has_invented_is_found() {
     let mut checker = with_liar(&Signed::None, &[]);
     assert!(checker.see_incarnation(0, &id("ghost"), (5, 0)).is_err());
+
     checker.signs(&id("liar"), (5, 1));
     assert!(
         checker.see_incarnation(0, &id("liar"), (5, 1)).is_ok(),
@@ -385,20 +400,25 @@ fn a_member_that_a_liar_has_invented_is_found() {
 
 #[test]
 fn a_deleted_record_comes_back_only_with_a_liar_and_after_its_tombstone_is_collected() {
+    let before_collection = apply_after_removal(with_liar(&Signed::All, &[]), 29);
+    assert!(before_collection.is_err());
+
+    let after_collection = apply_after_removal(with_liar(&Signed::All, &[]), 30);
+    assert!(after_collection.is_ok(), "the liar has kept it");
+
+    let without_liar = apply_after_removal(Checker::default(), 3_600);
+    assert!(without_liar.is_err());
+}
+
+/// Writes and removes a record, and applies it again `seconds` later.
+fn apply_after_removal(mut checker: Checker, seconds: u64) -> Result<(), String> {
     let written = record(StateType::DRAIN, "a", 1);
-    let back_after = |mut checker: Checker, seconds: u64| {
-        checker.writes(3, 5, &written, false);
-        checker.apply(0, &written).unwrap();
-        checker.removes(3, 5, (&StateType::DRAIN, "k", &id("a")));
-        checker.step(seconds * 1_000_000).unwrap();
-        checker.apply(0, &written)
-    };
-    assert!(back_after(with_liar(&Signed::All, &[]), 29).is_err());
-    assert!(
-        back_after(with_liar(&Signed::All, &[]), 30).is_ok(),
-        "the liar has kept it"
-    );
-    assert!(back_after(Checker::default(), 3_600).is_err());
+    checker.writes(3, 5, &written, false);
+    checker.apply(0, &written).unwrap();
+    checker.removes(3, 5, (&StateType::DRAIN, "k", &id("a")));
+
+    checker.step(seconds * 1_000_000).unwrap();
+    checker.apply(0, &written)
 }
 
 #[test]
@@ -413,29 +433,37 @@ fn a_record_that_a_liar_has_altered_is_found_where_records_are_signed() {
         deleted: true,
         ..written.clone()
     };
-    let apply = |signed: &Signed, lies: &[Lie], record: &SyncableState| {
-        let mut checker = with_liar(signed, lies);
-        checker.writes(3, 5, &written, false);
-        checker.apply(0, record)
-    };
-    assert!(apply(&Signed::All, &[Lie::Bygone], &altered).is_err());
-    assert!(
-        apply(&Signed::None, &[], &altered).is_ok(),
-        "nobody can tell"
+
+    let result = apply_instead(&written, &altered, with_liar(&Signed::All, &[Lie::Bygone]));
+    assert!(result.is_err());
+    let result = apply_instead(&written, &altered, with_liar(&Signed::None, &[]));
+    assert!(result.is_ok(), "nobody can tell");
+
+    let result = apply_instead(&written, &tombstone, with_liar(&Signed::All, &[]));
+    assert!(result.is_err());
+    let result = apply_instead(
+        &written,
+        &tombstone,
+        with_liar(&Signed::All, &[Lie::Bygone]),
     );
-    assert!(apply(&Signed::All, &[], &tombstone).is_err());
-    assert!(
-        apply(&Signed::All, &[Lie::Bygone], &tombstone).is_ok(),
-        "any member may say that it is gone"
-    );
+    assert!(result.is_ok(), "any member may say that it is gone");
+
     let liars_own = SyncableState {
         source_node: id("liar"),
         ..altered
     };
-    assert!(
-        apply(&Signed::All, &[], &liars_own).is_ok(),
-        "its own record"
-    );
+    let result = apply_instead(&written, &liars_own, with_liar(&Signed::All, &[]));
+    assert!(result.is_ok(), "its own record");
+}
+
+/// Writes one record, and applies another in its place.
+fn apply_instead(
+    written: &SyncableState,
+    applied: &SyncableState,
+    mut checker: Checker,
+) -> Result<(), String> {
+    checker.writes(3, 5, written, false);
+    checker.apply(0, applied)
 }
 
 #[test]
@@ -443,9 +471,11 @@ fn an_undelivered_write_is_found() {
     let mut arrivals = Arrivals::default();
     let [first, second] = [5, 8].map(|version| record(StateType::CONNTRACK, "a", version));
     arrivals.writes(100, &first);
+
     assert_eq!(arrivals.next_by(99), None);
     let write = arrivals.next_by(100).unwrap();
     assert_eq!(arrivals.delivered_at(0, &write), None);
+
     arrivals.delivers(150, 0, &record(StateType::CONNTRACK, "b", 9), true);
     arrivals.delivers(150, 0, &second, false);
     assert_eq!(
@@ -453,18 +483,16 @@ fn an_undelivered_write_is_found() {
         None,
         "of another, and forged"
     );
+
     arrivals.delivers(160, 0, &second, true);
-    assert_eq!(
-        (
-            arrivals.delivered_at(0, &write),
-            arrivals.delivered_at(1, &write)
-        ),
-        (Some(160), None)
-    );
+    assert_eq!(arrivals.delivered_at(0, &write), Some(160));
+    assert_eq!(arrivals.delivered_at(1, &write), None);
+
     arrivals.writes(200, &record(StateType::DRAIN, "a", 5));
     let write = arrivals.next_by(200).unwrap();
     arrivals.delivers(210, 0, &record(StateType::DRAIN, "b", 4), true);
     assert_eq!(arrivals.delivered_at(0, &write), None);
+
     arrivals.delivers(220, 0, &record(StateType::DRAIN, "b", 5), false);
     assert_eq!(
         arrivals.delivered_at(0, &write),

@@ -1,6 +1,6 @@
 //! Tests of wall clocks that are wrong for a while: at a write, and at a boot.
 
-use super::{ms, secs, settled};
+use super::{ms, record_count, secs, settled};
 use crate::{
     NodeId, Options, StateType, Value,
     dev::sim::{World, seeds},
@@ -21,8 +21,10 @@ fn later_write_wins(world: &mut World, nodes: &[NodeId], key: &str) {
     for _ in 0..5 {
         world.broadcast(&nodes[1], &routes(), key, "old");
     }
+
     world.run(secs(1));
     world.broadcast(&nodes[0], &routes(), key, "new");
+
     world.heal();
     world.run_to_agreement(secs(60));
     assert!(world.all_read(&routes(), key, Some("new")), "{key}");
@@ -32,25 +34,25 @@ fn later_write_wins(world: &mut World, nodes: &[NodeId], key: &str) {
 fn a_clock_that_was_years_ahead_is_named_and_later_writes_still_win() {
     seeds(0..10, |world| {
         let nodes = settled(world, 3);
+
         world.jump_clock(&nodes[2], TEN_YEARS_MS);
         world.broadcast(&nodes[2], &routes(), "its own", "from the future");
         world.run(secs(2));
         world.jump_clock(&nodes[2], -TEN_YEARS_MS);
+
         for node in &nodes[..2] {
             assert_eq!(world.process(node).record.wrong_clocks, [nodes[2].clone()]);
         }
+
         for key in ["another", "its own", "its own"] {
             later_write_wins(world, &nodes, key);
         }
+
         let written = world.broadcast(&nodes[2], &routes(), "third", "old");
         world.partition(&[&nodes[..2], &nodes[2..]]);
         world.run(secs(1));
-        assert!(
-            world
-                .broadcast(&nodes[0], &routes(), "fourth", "new")
-                .version
-                > written.version
-        );
+        let later = world.broadcast(&nodes[0], &routes(), "fourth", "new");
+        assert!(later.version > written.version);
     });
 }
 
@@ -59,16 +61,11 @@ fn lease(world: &mut World, node: &NodeId, key: &str, seconds: u64) {
         ttl: Some(secs(seconds)),
         ..Options::default()
     };
-    world.broadcast_with(
-        node,
-        &routes(),
-        key,
-        Value::encode("held").unwrap(),
-        options,
-    );
+    let value = Value::encode("held").unwrap();
+    world.broadcast_with(node, &routes(), key, value, options);
 }
 
-/// Restarts a node with its state file and a clock that is off by this much.
+/// Restarts a node with its state file, after its clock has jumped by `jump_ms`.
 fn boot(world: &mut World, node: &NodeId, jump_ms: i64) {
     let file = world.state_file(node);
     world.crash(node);
@@ -85,10 +82,12 @@ fn a_rolling_restart_with_clocks_ahead_neither_ends_nor_shortens_a_time_to_live(
             lease(world, &nodes[0], "seems expired", 100);
             lease(world, &nodes[0], "seems to end soon", 150);
             world.run(secs(1));
+
             for node in &nodes {
                 boot(world, node, 120_000);
                 world.run(secs(10));
             }
+
             for (wait, first, second) in [
                 (60, Some("held"), Some("held")),
                 (50, None, Some("held")),
@@ -119,12 +118,15 @@ fn a_boot_with_the_clock_behind_prolongs_no_time_to_live() {
             let nodes = settled(world, 3);
             lease(world, &nodes[0], "lease", 15);
             world.run(ms(100));
+
             let file = world.state_file(&nodes[2]);
             world.crash(&nodes[2]);
             world.run(secs(downtime));
-            world.jump_clock(&nodes[2], -i64::try_from(downtime * 1_000).unwrap());
+            let downtime_ms = i64::try_from(downtime * 1_000).unwrap();
+            world.jump_clock(&nodes[2], -downtime_ms);
             world.restart_from(&nodes[2], &file);
             assert!(world.text(&nodes[2], &routes(), "lease").is_some());
+
             world.run(secs(5));
             assert!(world.all_read(&routes(), "lease", None));
         });
@@ -137,13 +139,16 @@ fn a_cluster_that_boots_with_all_clocks_ahead_has_its_leases_once_they_are_set()
         let nodes = settled(world, 3);
         lease(world, &nodes[0], "lease", 3_600);
         world.run(secs(1));
+
         for node in &nodes {
             boot(world, node, 2 * HOUR_MS);
         }
         world.run(secs(20));
+
         boot(world, &nodes[1], 0);
         world.run(secs(5));
         assert!(world.all_read(&routes(), "lease", None));
+
         world.jump_clock(&nodes[1], -2 * HOUR_MS);
         world.run_until(secs(15), |world| {
             world.all_read(&routes(), "lease", Some("held"))
@@ -158,14 +163,16 @@ fn epoch_of(world: &World, node: &NodeId) -> u64 {
 #[test]
 fn a_corrected_epoch_follows_the_nodes_earlier_epochs() {
     seeds(0..5, |world| {
-        world.checked = false; // an epoch goes back
+        world.checked = false; // An epoch decreases.
         let nodes = settled(world, 2);
         world.partition(&[&nodes[..1], &nodes[1..]]);
+
         boot(world, &nodes[1], 12 * HOUR_MS);
         world.broadcast(&nodes[1], &routes(), "key", "hours ahead");
         boot(world, &nodes[1], TEN_YEARS_MS);
         world.jump_clock(&nodes[1], -TEN_YEARS_MS - 12 * HOUR_MS);
         world.run(secs(3));
+
         world.heal();
         world.run_to_agreement(secs(60));
         assert!(world.all_read(&routes(), "key", Some("hours ahead")));
@@ -179,9 +186,11 @@ fn start_among_two_wrong_clocks(world: &mut World) -> Vec<NodeId> {
     world.broadcast(&nodes[0], &routes(), "replaced", "old");
     world.broadcast(&nodes[0], &routes(), "removed", "old");
     world.run(secs(1));
-    world.checks.forgotten(&nodes[2]); // its epoch will go back
+
+    world.checks.forgotten(&nodes[2]); // Its epoch will decrease.
     world.jump_clock(&nodes[1], TEN_YEARS_MS);
     boot(world, &nodes[2], TEN_YEARS_MS);
+
     world.broadcast(&nodes[2], &routes(), "replaced", "new");
     world.broadcast(&nodes[2], &StateType::per_node("load"), "cpu", "high");
     world.remove(&nodes[2], &routes(), "removed");
@@ -194,10 +203,8 @@ fn start_among_two_wrong_clocks(world: &mut World) -> Vec<NodeId> {
 
 fn agree_on_the_writes_of_the_wrong_epoch(world: &mut World) {
     world.run_to_agreement(secs(90));
-    assert!(
-        world.all_read(&routes(), "replaced", Some("new"))
-            && world.all_read(&routes(), "removed", None)
-    );
+    assert!(world.all_read(&routes(), "replaced", Some("new")));
+    assert!(world.all_read(&routes(), "removed", None));
 }
 
 #[test]
@@ -206,10 +213,12 @@ fn a_member_whose_epoch_was_accepted_by_a_wrong_clock_can_restart() {
         seeds(0..5, |world| {
             world.settings.signed = signed.clone();
             let nodes = start_among_two_wrong_clocks(world);
+
             world.crash(&nodes[2]);
             world.jump_clock(&nodes[1], -TEN_YEARS_MS);
             world.jump_clock(&nodes[2], -TEN_YEARS_MS);
             world.restart(&nodes[2]);
+
             agree_on_the_writes_of_the_wrong_epoch(world);
         });
     }
@@ -219,6 +228,7 @@ fn a_member_whose_epoch_was_accepted_by_a_wrong_clock_can_restart() {
 fn a_wrong_epoch_of_a_member_that_never_returns_is_replaced_and_its_writes_stay() {
     seeds(0..5, |world| {
         let nodes = start_among_two_wrong_clocks(world);
+
         world.crash(&nodes[2]);
         world.jump_clock(&nodes[1], -TEN_YEARS_MS);
         agree_on_the_writes_of_the_wrong_epoch(world);
@@ -232,14 +242,8 @@ fn a_connected_node_corrects_its_epoch_once_a_peers_clock_refuses_it_too() {
         world.jump_clock(&nodes[1], -TEN_YEARS_MS);
         world.jump_clock(&nodes[2], -TEN_YEARS_MS);
         agree_on_the_writes_of_the_wrong_epoch(world);
-        assert_eq!(
-            world
-                .process(&nodes[0])
-                .core
-                .states(&StateType::per_node("load"))
-                .len(),
-            1
-        );
+        let load = StateType::per_node("load");
+        assert_eq!(record_count(world, &nodes[0], &load), 1);
     });
 }
 
@@ -250,11 +254,13 @@ fn one_clock_that_goes_back_by_years_changes_no_epoch_and_no_record() {
         let written = world.broadcast(&nodes[0], &routes(), "key", "value");
         world.run(secs(1));
         let epoch = epoch_of(world, &nodes[1]);
+
         world.jump_clock(&nodes[1], -TEN_YEARS_MS);
         world.restart(&nodes[2]);
         world.run(secs(60));
         world.jump_clock(&nodes[1], TEN_YEARS_MS);
         world.run_to_agreement(secs(90));
+
         assert_eq!(epoch_of(world, &nodes[1]), epoch);
         assert_eq!(world.process(&nodes[1]).core.states(&routes()), [written]);
     });
@@ -266,13 +272,16 @@ fn a_write_in_a_wrong_epoch_that_a_reboot_loses_deletes_nothing() {
         world.checked = false;
         world.settings.tombstone_ttl = secs(30);
         let nodes = settled(world, 3);
+
         world.broadcast(&nodes[0], &routes(), "key", "old");
         world.broadcast(&nodes[0], &routes(), "collected", "old");
         world.remove(&nodes[0], &routes(), "collected");
         world.run(secs(90));
+
         boot(world, &nodes[2], TEN_YEARS_MS);
         world.broadcast(&nodes[2], &routes(), "key", "new");
         boot(world, &nodes[2], -TEN_YEARS_MS);
+
         world.run_to_agreement(secs(90));
         assert!(world.all_read(&routes(), "key", Some("old")));
     });

@@ -1,14 +1,16 @@
 //! Tests that a closed port reveals a killed process early, and that false evidence causes no
 //! death.
 
-use super::{ms, secs, settled};
+use std::time::Duration;
+
+use super::{every_nth, has_declared_dead, ms, named_zones, secs, settled};
 use crate::{
     EventKind, NodeId, NodeStatus, StateType,
-    dev::sim::{World, Zones, link::PortFault, seeds},
+    dev::sim::{World, link::PortFault, seeds},
     proto::Protocol,
 };
 
-/// Writes at a node, whose hand-offs make it notice a silent peer at once.
+/// Writes at a node, whose hand-offs make it notice a silent peer immediately.
 fn write(world: &mut World, node: &NodeId) {
     world.broadcast(node, &StateType::DRAIN, "b1", "on");
 }
@@ -28,12 +30,15 @@ fn a_killed_process_is_known_to_all_soon_after_the_first_missed_ping() {
     for count in [2, 3, 8] {
         seeds(0..4, |world| {
             let nodes = settled(world, count);
+
             world.kill(&nodes[1]);
             world.run_until(ms(2_500), |world| {
                 world.all_see(&nodes[1], NodeStatus::Dead)
             });
-            let first = |kind| world.event_times(&nodes[0], kind, &nodes[1])[0];
-            assert!(first(EventKind::NodeSuspect) + 25_000 <= first(EventKind::NodeDead));
+
+            let suspected_at = world.event_times(&nodes[0], EventKind::NodeSuspect, &nodes[1])[0];
+            let dead_at = world.event_times(&nodes[0], EventKind::NodeDead, &nodes[1])[0];
+            assert!(suspected_at + 25_000 <= dead_at);
         });
     }
 }
@@ -43,6 +48,7 @@ fn one_refusal_after_a_missed_hand_off_suffices() {
     seeds(0..4, |world| {
         let nodes = settled(world, 8);
         world.falsify_port(&nodes, &nodes[5], PortFault::RateLimited { next: 0 });
+
         world.kill(&nodes[5]);
         write(world, &nodes[0]);
         world.run_until(ms(250), |world| world.all_see(&nodes[5], NodeStatus::Dead));
@@ -53,42 +59,54 @@ fn one_refusal_after_a_missed_hand_off_suffices() {
 fn a_slow_moment_in_the_past_does_not_delay_the_check() {
     seeds(0..4, |world| {
         let nodes = settled(world, 8);
-        let usual = std::mem::replace(&mut world.link.delay, ms(40));
-        world.run(secs(8));
-        world.link.delay = usual;
+
+        run_with_delay(world, ms(40), secs(8));
         world.run(secs(1));
+
         world.kill(&nodes[5]);
         write(world, &nodes[0]);
         world.run_until(ms(350), |world| world.all_see(&nodes[5], NodeStatus::Dead));
     });
 }
 
+/// Runs for `span` with this delay on all links, and then restores the usual delay.
+fn run_with_delay(world: &mut World, delay: Duration, span: Duration) {
+    let usual_delay = world.link.delay;
+    world.link.delay = delay;
+    world.run(span);
+    world.link.delay = usual_delay;
+}
+
 #[test]
 fn the_slow_acks_of_a_restart_do_not_delay_the_next_detection() {
     seeds(0..4, |world| {
         let nodes = settled(world, 8);
-        let (others, restarted) = nodes.split_at(7);
-        let slowest = |world: &World| {
-            others
-                .iter()
-                .filter_map(|node| world.info(node, &restarted[0])?.rtt)
-                .max()
-        };
-        world.kill(&restarted[0]);
+        let (others, restarted) = (&nodes[..7], &nodes[7]);
+
+        world.kill(restarted);
         world.run(secs(2));
-        world.restart(&restarted[0]);
+        world.restart(restarted);
         world.run(secs(1));
-        let usual = std::mem::replace(&mut world.link.delay, ms(50));
-        world.run(secs(2));
-        world.link.delay = usual;
-        assert!(slowest(world) > Some(ms(10)));
+        run_with_delay(world, ms(50), secs(2));
+        assert!(max_rtt(world, others, restarted) > Some(ms(10)));
+
         world.run(ms(1_200));
-        assert!(slowest(world) < Some(ms(2)), "{:?}", slowest(world));
-        world.kill(&restarted[0]);
+        let rtt = max_rtt(world, others, restarted);
+        assert!(rtt < Some(ms(2)), "{rtt:?}");
+
+        world.kill(restarted);
         world.run_until(ms(1_300), |world| {
-            world.all_see(&restarted[0], NodeStatus::Dead)
+            world.all_see(restarted, NodeStatus::Dead)
         });
     });
+}
+
+/// The longest round-trip time that any of the observers has measured to the member.
+fn max_rtt(world: &World, observers: &[NodeId], member: &NodeId) -> Option<Duration> {
+    observers
+        .iter()
+        .filter_map(|observer| world.info(observer, member)?.rtt)
+        .max()
 }
 
 #[test]
@@ -96,6 +114,7 @@ fn port_probes_can_be_turned_off() {
     let mut world = World::new(0);
     world.settings.port_probes = false;
     let nodes = settled(&mut world, 4);
+
     world.kill(&nodes[1]);
     world.run(secs(3));
     assert_no_death(&world);
@@ -106,11 +125,13 @@ fn a_pause_is_no_death_even_behind_a_nat_that_refuses_probes() {
     seeds(0..4, |world| {
         let nodes = world.start(6);
         world.falsify_port(&nodes, &nodes[5], PortFault::Refusing);
+
         for (node, pause) in [(5, 1), (5, 3), (4, 1), (4, 3)] {
             world.run(secs(10));
             world.pause(&nodes[node], secs(pause));
             write(world, &nodes[0]);
         }
+
         world.run(secs(10));
         assert_no_death(world);
     });
@@ -123,6 +144,7 @@ fn forged_refusals_on_a_lossy_network_cause_no_death() {
         for node in &nodes {
             world.falsify_port(&nodes, node, PortFault::Refusing);
         }
+
         world.link.loss = 0.05;
         world.run(secs(60));
         assert_no_death(world);
@@ -134,14 +156,14 @@ fn a_refusal_forged_during_a_pause_deceives_only_its_receiver() {
     seeds(0..8, |world| {
         let nodes = settled(world, 6);
         world.falsify_port(&nodes[..1], &nodes[5], PortFault::Refusing);
+
         world.pause(&nodes[5], secs(3));
         write(world, &nodes[0]);
         world.run(secs(6));
-        assert!(nodes[1..].iter().all(|id| {
-            world
-                .event_times(id, EventKind::NodeDead, &nodes[5])
-                .is_empty()
-        }));
+
+        for observer in &nodes[1..] {
+            assert!(!has_declared_dead(world, observer, &nodes[5]));
+        }
         assert!(world.all_see(&nodes[5], NodeStatus::Alive));
     });
 }
@@ -162,6 +184,7 @@ fn reject(world: &mut World, first_group: &[NodeId], second_group: &[NodeId]) {
 fn a_host_that_answers_for_a_member_on_one_path_causes_no_death() {
     seeds(0..4, |world| {
         let nodes = settled(world, 6);
+
         reject(world, &nodes[..1], &nodes[5..]);
         world.run(secs(20));
         assert_no_death(world);
@@ -172,6 +195,7 @@ fn a_host_that_answers_for_a_member_on_one_path_causes_no_death() {
 fn a_node_that_is_refused_everywhere_blames_nobody() {
     seeds(0..4, |world| {
         let nodes = settled(world, 6);
+
         reject(world, &nodes[..1], &nodes[1..]);
         world.run(secs(10));
         assert_eq!(world.process(&nodes[0]).core.counters().deaths, 0);
@@ -181,22 +205,12 @@ fn a_node_that_is_refused_everywhere_blames_nobody() {
 #[test]
 fn a_zone_behind_a_refusing_firewall_is_not_declared_dead() {
     seeds(0..4, |world| {
-        world.zones = Some(Zones {
-            count: 2,
-            far: world.link,
-            are_named: true,
-            bytes: 0,
-            copies: 0,
-        });
+        world.zones = Some(named_zones(2, world.link));
         let nodes = settled(world, 6);
-        let [one, other] = [0, 1].map(|first| {
-            nodes[first..]
-                .iter()
-                .step_by(2)
-                .cloned()
-                .collect::<Vec<_>>()
-        });
-        reject(world, &one, &other);
+        let first_zone = every_nth(&nodes, 0, 2);
+        let second_zone = every_nth(&nodes, 1, 2);
+
+        reject(world, &first_zone, &second_zone);
         world.run(secs(30));
         assert_no_death(world);
     });
@@ -209,6 +223,7 @@ fn a_peer_that_connects_during_a_hand_over_takes_the_closed_port_for_no_death() 
         world.command(world.pid_of(&nodes[1]), Protocol::announce_hand_over);
         let joiner = world.start(1).remove(0);
         world.run(secs(1));
+
         world.kill(&nodes[1]);
         write(world, &joiner);
         world.run(secs(2));
@@ -224,12 +239,14 @@ fn neither_a_restart_within_100_ms_nor_a_slow_hand_over_is_a_death() {
             if is_announced {
                 world.command(world.pid_of(&nodes[5]), Protocol::announce_hand_over);
             }
+
             world.kill(&nodes[5]);
             write(world, &nodes[0]);
             world.run(ms(downtime_ms));
             world.restart_with(&nodes[5], Vec::new());
             world.run(secs(10));
             assert_no_death(world);
+
             world.kill(&nodes[5]);
             world.run_until(ms(2_200), |world| {
                 world.all_see(&nodes[5], NodeStatus::Dead)
@@ -242,10 +259,12 @@ fn neither_a_restart_within_100_ms_nor_a_slow_hand_over_is_a_death() {
 fn quick_kills_and_restarts_are_no_isolation() {
     seeds(0..4, |world| {
         let nodes = settled(world, 3);
+
         for node in nodes[1..].iter().cycle().take(6) {
             world.kill(node);
             world.run_until(secs(3), |world| world.all_see(node, NodeStatus::Dead));
             assert!(!world.process(&nodes[0]).core.is_isolated());
+
             world.restart(node);
             world.run(secs(1));
         }
@@ -265,9 +284,11 @@ mod slow {
             seeds(0..4, |world| {
                 let nodes = settled(world, 8);
                 world.falsify_port(&nodes[..affected_count], &nodes[5], fault);
+
                 world.kill(&nodes[5]);
                 world.run(secs(3));
                 assert_ne!(world.status(&nodes[0], &nodes[5]), Some(NodeStatus::Dead));
+
                 world.run_until(secs(3), |world| world.all_see(&nodes[5], NodeStatus::Dead));
             });
         }

@@ -4,7 +4,7 @@ use std::{collections::BTreeSet, time::Duration};
 
 use super::secs;
 use crate::{
-    NodeStatus, StateType,
+    NodeId, NodeStatus, StateType,
     dev::{
         cases,
         sim::{LinkSettings, World, seeds},
@@ -15,8 +15,8 @@ const fn micros(micros: u64) -> Duration {
     Duration::from_micros(micros)
 }
 
-/// The order of the steps of two handshakes. A hello arrives after three one-way delays, its
-/// welcome after one more.
+/// The order of the steps of two handshakes, of which the second starts `offset` later. A hello
+/// arrives after three one-way delays, and its welcome after one more.
 fn order(outward_delay: u64, return_delay: u64, offset: u64) -> [&'static str; 4] {
     let mut steps = [
         (3 * outward_delay, "hello of a"),
@@ -24,6 +24,7 @@ fn order(outward_delay: u64, return_delay: u64, offset: u64) -> [&'static str; 4
         (offset + 3 * return_delay, "hello of b"),
         (offset + 3 * return_delay + outward_delay, "welcome of a"),
     ];
+
     steps.sort_unstable();
     steps.map(|(_, step)| step)
 }
@@ -35,70 +36,81 @@ mod slow {
     fn simultaneous_dials_end_with_one_connection_in_every_order_of_their_handshakes() {
         let mut orders = BTreeSet::new();
         let step = if cases::all() { 50 } else { 200 };
-        for (there, back) in [(100, 100), (100, 900), (900, 100), (250, 700), (700, 250)] {
-            for later in (0..4_000).step_by(step) {
-                orders.insert(order(there, back, later));
+        let delays = [(100, 100), (100, 900), (900, 100), (250, 700), (700, 250)];
+
+        for (outward_delay, return_delay) in delays {
+            for offset in (0..4_000).step_by(step) {
+                orders.insert(order(outward_delay, return_delay, offset));
                 seeds(0..1, |world| {
-                    let nodes = [world.start(1), world.start(1)].concat();
-                    let [a, b] = [world.pid_of(&nodes[0]), world.pid_of(&nodes[1])];
-                    for pid in [a, b] {
-                        world.procs[pid].seeds.clear();
-                    }
-                    let quiet = LinkSettings {
-                        jitter_percent: 0,
-                        ..world.link
-                    };
-                    for (from, to, delay) in [(0, 1, there), (1, 0, back)] {
-                        let link = LinkSettings {
-                            delay: micros(delay),
-                            ..quiet
-                        };
-                        world.bad_link(&nodes[from], &nodes[to], link);
-                    }
-                    world.dial(a, nodes[1].clone(), world.address_of(&nodes[1]));
-                    world.run(micros(later));
-                    world.dial(b, nodes[0].clone(), world.address_of(&nodes[0]));
-                    world.run(secs(3));
-                    let kept = [
-                        &world.procs[a].conns[&nodes[1]],
-                        &world.procs[b].conns[&nodes[0]],
-                    ];
-                    assert_eq!(kept[0], kept[1], "they kept different connections");
-                    assert_eq!(
-                        [world.procs[a].conns.len(), world.procs[b].conns.len()],
-                        [1, 1]
-                    );
-                    let record = world.broadcast(&nodes[0], &StateType::DRAIN, "x", "on");
-                    world.run(secs(1));
-                    assert!(world.all_read(&StateType::DRAIN, &record.key, Some("on")));
-                    assert!(world.all_agree(), "{:?}", world.disagreement());
-                    for (observer, member) in [(0, 1), (1, 0)] {
-                        let record = &world.process(&nodes[observer]).record;
-                        assert_eq!(
-                            record.events.len(),
-                            2,
-                            "joined and synced: {:?}",
-                            record.events
-                        );
-                        assert_eq!(
-                            record.changes.len(),
-                            1,
-                            "and one write: {:?}",
-                            record.changes
-                        );
-                        assert_eq!(
-                            world.status(&nodes[observer], &nodes[member]),
-                            Some(NodeStatus::Alive)
-                        );
-                    }
+                    let nodes = dial_each_other(world, outward_delay, return_delay, offset);
+                    assert_share_one_connection(world, &nodes);
+                    assert_one_join_and_one_write(world, &nodes);
                 });
             }
         }
+
         assert_eq!(
             orders.len(),
             6,
             "four steps, two of which follow upon the others: {orders:?}"
         );
+    }
+
+    /// Starts two nodes without seeds and lets each dial the other, the second `offset`
+    /// microseconds later.
+    fn dial_each_other(
+        world: &mut World,
+        outward_delay: u64,
+        return_delay: u64,
+        offset: u64,
+    ) -> Vec<NodeId> {
+        let nodes = [world.start(1), world.start(1)].concat();
+        let first = world.pid_of(&nodes[0]);
+        let second = world.pid_of(&nodes[1]);
+        for pid in [first, second] {
+            world.procs[pid].seeds.clear();
+        }
+
+        for (from, to, delay) in [(0, 1, outward_delay), (1, 0, return_delay)] {
+            let link = LinkSettings {
+                delay: micros(delay),
+                jitter_percent: 0,
+                ..world.link
+            };
+            world.bad_link(&nodes[from], &nodes[to], link);
+        }
+
+        world.dial(first, nodes[1].clone(), world.address_of(&nodes[1]));
+        world.run(micros(offset));
+        world.dial(second, nodes[0].clone(), world.address_of(&nodes[0]));
+        world.run(secs(3));
+        nodes
+    }
+
+    fn assert_share_one_connection(world: &World, nodes: &[NodeId]) {
+        let first = &world.process(&nodes[0]).conns;
+        let second = &world.process(&nodes[1]).conns;
+
+        assert_eq!(
+            first[&nodes[1]], second[&nodes[0]],
+            "they kept different connections"
+        );
+        assert_eq!([first.len(), second.len()], [1, 1]);
+    }
+
+    /// Writes a record, and asserts that each node has seen its peer join once and the write once.
+    fn assert_one_join_and_one_write(world: &mut World, nodes: &[NodeId]) {
+        let record = world.broadcast(&nodes[0], &StateType::DRAIN, "x", "on");
+        world.run(secs(1));
+        assert!(world.all_read(&StateType::DRAIN, &record.key, Some("on")));
+        assert!(world.all_agree(), "{:?}", world.disagreement());
+
+        for (observer, member) in [(&nodes[0], &nodes[1]), (&nodes[1], &nodes[0])] {
+            let log = &world.process(observer).record;
+            assert_eq!(log.events.len(), 2, "joined and synced: {:?}", log.events);
+            assert_eq!(log.changes.len(), 1, "and one write: {:?}", log.changes);
+            assert_eq!(world.status(observer, member), Some(NodeStatus::Alive));
+        }
     }
 
     #[test]
@@ -107,17 +119,17 @@ mod slow {
             world.settings.kept_connections = 32;
             let nodes = world.start(if cases::all() { 64 } else { 32 });
             world.run_until(Duration::from_millis(700), World::all_agree);
+
             let pair_count = nodes.len() * (nodes.len() - 1) / 2;
-            assert!(
-                world.conns.len() < pair_count / 4,
-                "{} connections",
-                world.conns.len()
-            );
+            let connections = world.conns.len();
+            assert!(connections < pair_count / 4, "{connections} connections");
+
             // A write reaches all nodes over the few connections that exist.
             let record = world.broadcast(&nodes[9], &StateType::DRAIN, "x", "on");
             world.run_until(Duration::from_millis(20), |world| {
                 world.all_read(&StateType::DRAIN, &record.key, Some("on"))
             });
+
             world.run(secs(10));
             assert!(world.conns.len() >= pair_count);
         });

@@ -1,23 +1,25 @@
 //! Tests of the per-node records of forgotten nodes.
 
-use super::{secs, settled};
-use crate::dev::sim::World;
-use crate::{NodeId, StateType};
+use super::{record_count, secs, settled};
+use crate::{NodeId, StateType, dev::sim::World};
 
 fn notes() -> StateType {
     StateType::per_node("notes")
 }
 
-/// Four nodes, each with a note. The checkers are off, since they expect every write to stay.
+/// Starts four nodes, each with a per-node record of the type "notes". The checkers are off, since
+/// they expect every write to stay.
 fn with_notes() -> (World, Vec<NodeId>) {
     let mut world = World::for_counting(0);
     world.settings.dead_node_reclaim = secs(120);
     let nodes = settled(&mut world, 4);
+
     for node in &nodes {
         world.broadcast(node, &notes(), "k", "v");
     }
     world.broadcast(&nodes[3], &StateType::shared("notes"), "k", "shared");
     world.run(secs(1));
+
     (world, nodes)
 }
 
@@ -30,7 +32,7 @@ fn forget(world: &mut World, operator: &NodeId, node: &NodeId) -> Result<(), cra
 fn all_count(world: &World, nodes: &[NodeId], count: usize) -> bool {
     nodes
         .iter()
-        .all(|node| world.process(node).core.states(&notes()).len() == count)
+        .all(|node| record_count(world, node, &notes()) == count)
 }
 
 #[test]
@@ -39,14 +41,17 @@ fn forget_drops_the_registers_also_at_a_node_that_was_away_and_keeps_shared_reco
     world.leave(&nodes[3]);
     world.run(secs(3));
     world.partition(&[&nodes[..2], &nodes[2..3]]);
+
     forget(&mut world, &nodes[0], &nodes[3]).unwrap();
     world.run_until(secs(1), |world| all_count(world, &nodes[..2], 3));
+
     world.run(secs(20));
     world.heal();
     world.run_until(secs(30), |world| {
         assert!(all_count(world, &nodes[..2], 3), "the note has come back");
         all_count(world, &nodes[..3], 3)
     });
+
     world.run(secs(150));
     world.start(1);
     world.run_to_agreement(secs(30));
@@ -59,8 +64,10 @@ fn a_forgotten_node_that_was_only_cut_off_returns_with_its_registers() {
     let (mut world, nodes) = with_notes();
     world.partition(&[&nodes[..3], &nodes[3..]]);
     world.run(secs(30));
+
     forget(&mut world, &nodes[0], &nodes[3]).unwrap();
     world.run_until(secs(1), |world| all_count(world, &nodes[..3], 3));
+
     world.heal();
     world.run_until(secs(15), |world| all_count(world, &nodes, 4));
 }
@@ -74,9 +81,8 @@ fn the_order_to_drop_records_has_the_key_and_the_bytes_of_0_1_4() {
     forget(&mut world, &nodes[0], &nodes[3]).unwrap();
 
     let core = &world.process(&nodes[0]).core;
-    let order = core
-        .get(&StateType::shared("lb-forget"), "records/n03")
-        .unwrap();
+    let order_type = StateType::shared("lb-forget");
+    let order = core.get(&order_type, "records/n03").unwrap();
 
     // A list of one pair: the type's name, and the epoch.
     let released = [&b"\x91\x92\xa5notes\xcf"[..], &epoch.to_be_bytes()].concat();
@@ -90,8 +96,10 @@ fn registers_outlast_their_member_until_an_operator_forgets_it() {
     world.run(secs(150));
     assert_eq!(world.status(&nodes[0], &nodes[3]), None);
     assert!(all_count(&world, &nodes[..3], 4));
+
     forget(&mut world, &nodes[0], &nodes[3]).unwrap();
     world.run_until(secs(1), |world| all_count(world, &nodes[..3], 3));
+
     assert!(
         forget(&mut world, &nodes[0], &nodes[3]).is_err(),
         "nothing is left to forget"
@@ -109,8 +117,10 @@ fn a_node_that_restarts_from_its_state_file_is_synced_without_the_forgotten_regi
     world.leave(&nodes[2]);
     world.leave(&nodes[3]);
     world.run(secs(3));
+
     forget(&mut world, &nodes[0], &nodes[3]).unwrap();
     world.run(secs(1));
+
     world.restart_from(&nodes[2], &file);
     world.run_until(secs(10), |world| world.process(&nodes[2]).core.is_synced());
     assert!(all_count(&world, &nodes[..3], 3));

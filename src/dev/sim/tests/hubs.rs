@@ -4,7 +4,7 @@ use std::time::Duration;
 
 use bytes::Bytes;
 
-use super::{ms, secs};
+use super::{every_nth, ms, named_zones, secs};
 use crate::{
     EventKind, Holders, NodeId, NodeStatus, Options, StateType, Value,
     dev::sim::{LinkSettings, World, Zones, seeds},
@@ -28,26 +28,21 @@ struct Star {
 }
 
 impl Star {
-    /// Starts a hub and `spokes` further sites of `each` nodes, all connected.
+    /// Starts a hub and `spokes` further sites of `site_size` nodes, all connected.
     fn start(world: &mut World, spokes: usize, site_size: usize, are_named: bool) -> Self {
-        let (count, far) = (
-            spokes + 1,
-            LinkSettings {
-                delay: ms(40),
-                jitter_percent: 5,
-                ..world.link
-            },
-        );
+        let count = spokes + 1;
+        let link = LinkSettings {
+            delay: ms(40),
+            jitter_percent: 5,
+            ..world.link
+        };
         world.zones = Some(Zones {
-            count,
-            far,
             are_named,
-            bytes: 0,
-            copies: 0,
+            ..named_zones(count, link)
         });
+
         let nodes = world.start(count * site_size);
-        let mut sites =
-            (0..count).map(|site| nodes[site..].iter().step_by(count).cloned().collect());
+        let mut sites = (0..count).map(|site| every_nth(&nodes, site, count));
         Self {
             hub: sites.next().unwrap(),
             spokes: sites.collect(),
@@ -63,12 +58,26 @@ impl Star {
     }
 
     fn cut(&self, world: &mut World) {
-        world.partition(&self.spokes.iter().map(Vec::as_slice).collect::<Vec<_>>());
+        let groups: Vec<_> = self.spokes.iter().map(Vec::as_slice).collect();
+        world.partition(&groups);
     }
 
     /// The first node of the first spoke, and that of the second.
     fn ends(&self) -> (&NodeId, &NodeId) {
         (&self.spokes[0][0], &self.spokes[1][0])
+    }
+
+    /// Every pair of a node of the first spoke and a node of the second, in both directions.
+    fn cross_pairs(&self) -> Vec<(&NodeId, &NodeId)> {
+        let mut pairs = Vec::new();
+        for first in &self.spokes[0] {
+            for second in &self.spokes[1] {
+                pairs.push((first, second));
+                pairs.push((second, first));
+            }
+        }
+
+        pairs
     }
 }
 
@@ -78,16 +87,20 @@ fn helper(world: &World, observer: &NodeId, member: &NodeId) -> Option<NodeId> {
 
 /// Writes a record, and returns the time until all nodes have it.
 pub(super) fn time_to_all(world: &mut World, writer: &NodeId, options: Options) -> Duration {
-    let (of, key) = (StateType::shared("routes"), world.now.to_string());
-    world.broadcast_with(writer, &of, &key, Value::encode("on").unwrap(), options);
-    // In fixed steps: `run_until` may look only at the next event, which on a quiet network comes
-    // much later.
+    let state_type = StateType::shared("routes");
+    let key = world.now.to_string();
+    let value = Value::encode("on").unwrap();
+    world.broadcast_with(writer, &state_type, &key, value, options);
+
+    // Advance in fixed steps, since `run_until` may test its condition only at the next event,
+    // which on a quiet network comes much later.
     let mut elapsed = Duration::ZERO;
-    while !world.all_read(&of, &key, Some("on")) {
+    while !world.all_read(&state_type, &key, Some("on")) {
         assert!(elapsed < secs(20), "the write does not reach all");
         world.run(ms(1));
         elapsed += ms(1);
     }
+
     elapsed
 }
 
@@ -100,11 +113,13 @@ fn measure_paths(world: &mut World, writer: &NodeId) {
 }
 
 fn confirmed_write(world: &mut World, writer: &NodeId) -> Holders {
-    let (of, ticket) = (StateType::shared("routes"), world.now);
-    world.broadcast(writer, &of, "confirmed", &ticket.to_string());
+    let state_type = StateType::shared("routes");
+    let ticket = world.now;
+    world.broadcast(writer, &state_type, "confirmed", &ticket.to_string());
     world.command(world.pid_of(writer), |core, now| {
-        core.confirm(&of, "confirmed", secs(5), ticket, now);
+        core.confirm(&state_type, "confirmed", secs(5), ticket, now);
     });
+
     world.run_until(secs(6), |world| {
         world.process(writer).record.holders.contains_key(&ticket)
     });
@@ -120,12 +135,12 @@ fn assert_nobody_was(world: &World, kind: EventKind) {
 #[test]
 fn an_update_reaches_the_other_spokes_in_two_crossings() {
     // Without zones, a relay's range mixes the sites from ten nodes on.
-    for (spokes, site_size, are_named, signed) in
-        [(2, 2, true, Signed::All), (3, 3, false, Signed::None)]
-    {
+    let layouts = [(2, 2, true, Signed::All), (3, 3, false, Signed::None)];
+    for (spokes, site_size, are_named, signed) in layouts {
         seeds(0..4, |world| {
             world.settings.signed = signed.clone();
             let star = Star::formed(world, spokes, site_size, are_named);
+
             for writer in world.live() {
                 let elapsed = time_to_all(world, &writer, Options::default());
                 let limit = if star.hub.contains(&writer) {
@@ -135,6 +150,7 @@ fn an_update_reaches_the_other_spokes_in_two_crossings() {
                 };
                 assert!(elapsed <= limit, "{elapsed:?} from {writer}");
             }
+
             assert_nobody_was(world, EventKind::NodeDead);
         });
     }
@@ -145,6 +161,7 @@ fn a_small_update_crosses_twice_for_the_hub_and_once_on_each_leg_for_a_spoke() {
     seeds(0..4, |world| {
         let star = Star::formed(world, 2, 3, true);
         let copies_before = world.zones.unwrap().copies;
+
         time_to_all(world, star.ends().0, Options::default());
         assert_eq!(world.zones.unwrap().copies - copies_before, 4);
     });
@@ -157,16 +174,16 @@ fn losing_a_hub_node_costs_one_retry_and_an_urgent_update_none() {
             let star = Star::formed(world, 2, 2, true);
             let (source, target) = star.ends();
             measure_paths(world, source);
-            world.crash(&helper(world, source, target).unwrap());
-            let elapsed = time_to_all(
-                world,
-                source,
-                Options {
-                    urgent,
-                    ..Options::default()
-                },
-            );
+
+            let hub_node = helper(world, source, target).unwrap();
+            world.crash(&hub_node);
+            let options = Options {
+                urgent,
+                ..Options::default()
+            };
+            let elapsed = time_to_all(world, source, options);
             assert!(elapsed <= limit, "{elapsed:?}");
+
             assert_eq!(confirmed_write(world, source).second_hand.len(), 2);
             assert!(time_to_all(world, source, Options::default()) <= TWO_CROSSINGS);
         });
@@ -178,19 +195,19 @@ fn a_confirmed_write_completes_with_second_hand_answers() {
     for are_named in [true, false] {
         seeds(0..4, |world| {
             let star = Star::formed(world, 2, 2, are_named);
-            let (began, holders) = (world.now, confirmed_write(world, star.ends().0));
-            assert!(world.now - began < 200_000, "four crossings");
+
+            let started_at = world.now;
+            let holders = confirmed_write(world, star.ends().0);
+
+            assert!(world.now - started_at < 200_000, "four crossings");
             assert_eq!(holders.confirmed.len(), 6, "{holders:?}");
             assert!(
                 holders.second_hand.keys().eq(&star.spokes[1]),
                 "{holders:?}"
             );
-            assert!(
-                holders
-                    .second_hand
-                    .values()
-                    .all(|helper| star.hub.contains(helper))
-            );
+            for helper in holders.second_hand.values() {
+                assert!(star.hub.contains(helper));
+            }
         });
     }
 }
@@ -200,10 +217,14 @@ fn a_hub_confirms_nothing_for_a_member_that_it_does_not_reach() {
     seeds(0..4, |world| {
         let star = Star::formed(world, 2, 2, true);
         let (source, target) = star.ends();
+
         world.pause(target, secs(3));
-        let (began, holders) = (world.now, confirmed_write(world, source));
+        let started_at = world.now;
+        let holders = confirmed_write(world, source);
+
+        let has_resumed = world.now - started_at >= 3_000_000;
         assert!(
-            world.now - began >= 3_000_000 || !holders.confirmed.contains(target),
+            has_resumed || !holders.confirmed.contains(target),
             "{holders:?}"
         );
     });
@@ -216,9 +237,11 @@ fn a_node_behind_nat_that_reaches_one_peer_is_synced() {
         world.put_behind_nat(&nodes[1]);
         world.run(secs(6));
         world.broadcast(&nodes[1], &StateType::DRAIN, "x", "on");
+
         let joiner = world.start(1).remove(0);
         world.put_behind_nat(&joiner);
         world.run_until(secs(10), |world| world.process(&joiner).core.is_synced());
+
         assert!(world.all_read(&StateType::DRAIN, "x", Some("on")));
         assert_eq!(helper(world, &joiner, &nodes[1]).as_ref(), Some(&nodes[0]));
     });
@@ -230,20 +253,25 @@ fn paths_are_found_after_a_cut_and_direct_ones_return_within_a_minute() {
         seeds(0..4, |world| {
             let star = Star::start(world, 2, 2, are_named);
             world.run(secs(10));
+
             star.cut(world);
-            let pairs = || {
-                star.spokes[0]
-                    .iter()
-                    .flat_map(|a| star.spokes[1].iter().flat_map(move |b| [(a, b), (b, a)]))
-            };
+            let pairs = star.cross_pairs();
             world.run_until(secs(25), |world| {
-                pairs().all(|(a, b)| helper(world, a, b).is_some())
+                pairs
+                    .iter()
+                    .all(|(from, to)| helper(world, from, to).is_some())
             });
+
             assert!(time_to_all(world, star.ends().0, Options::default()) <= TWO_CROSSINGS);
-            world.run(secs(60)); // the connections time out, and the dials back off
+
+            // The connections time out, and the dials back off.
+            world.run(secs(60));
+
             world.heal();
             world.run_until(secs(60), |world| {
-                pairs().all(|(a, b)| helper(world, a, b).is_none())
+                pairs
+                    .iter()
+                    .all(|(from, to)| helper(world, from, to).is_none())
             });
             assert!(time_to_all(world, star.ends().0, Options::default()) <= ms(45));
             assert_nobody_was(world, EventKind::NodeDead);
@@ -256,6 +284,7 @@ fn a_crash_in_another_spoke_is_a_death_and_not_the_loss_of_its_zone() {
     seeds(0..4, |world| {
         let star = Star::formed(world, 2, 2, true);
         let (source, target) = star.ends();
+
         world.crash(target);
         world.run_until(secs(40), |world| world.all_see(target, NodeStatus::Dead));
         assert_eq!(world.process(source).core.counters().zones_lost, 0);
@@ -266,18 +295,20 @@ fn a_crash_in_another_spoke_is_a_death_and_not_the_loss_of_its_zone() {
 fn a_liar_cannot_evict_a_member_that_is_reached_through_a_hub() {
     seeds(0..4, |world| {
         let star = Star::formed(world, 2, 2, false);
-        let ((source, target), liar) = (star.ends(), &star.spokes[0][1]);
+        let (source, target) = star.ends();
+        let liar = &star.spokes[0][1];
+
         let info = world.info(source, target).unwrap();
-        let (node_id, epoch, incarnation) = (target.clone(), info.epoch, info.incarnation);
         let lie = Accusation {
-            node_id,
-            epoch,
-            incarnation,
+            node_id: target.clone(),
+            epoch: info.epoch,
+            incarnation: info.incarnation,
             dead: true,
             accuser: liar.clone(),
         };
         world.inject(liar, source, message(kind::ACCUSATION, &lie));
         world.run(secs(3));
+
         assert_nobody_was(world, EventKind::NodeDead);
     });
 }
@@ -293,12 +324,15 @@ fn an_older_hub_relays_updates_and_confirms_nothing_second_hand() {
                 packet.push_raw(kind, &[&body]);
             }
         }
+
         packet.into_bytes()
     }
+
     seeds(0..4, |world| {
         let star = Star::formed(world, 2, 1, true);
         let (source, target) = star.ends();
         world.alters.insert(source.clone(), without_new_parts);
+
         assert!(time_to_all(world, source, Options::default()) <= TWO_CROSSINGS);
         assert!(confirmed_write(world, source).silent.iter().eq([target]));
     });
@@ -311,53 +345,49 @@ mod slow {
     fn a_hub_serves_the_ranges_that_its_relays_hand_back_and_then_does_without_them() {
         seeds(0..4, |world| {
             let star = Star::formed(world, 4, 5, false);
+
             for limit in [ms(130), ms(45)] {
                 for writer in &star.hub {
                     let elapsed = time_to_all(world, writer, Options::default());
+
                     // A hub node that no spoke has asked for help learns nothing.
-                    let is_helper = world
-                        .live()
-                        .iter()
-                        .any(|id| helper(world, id, star.ends().0).as_ref() == Some(writer));
-                    assert!(
-                        elapsed <= if is_helper { limit } else { ms(130) },
-                        "{elapsed:?} from {writer}"
-                    );
+                    let is_helper = is_helper_for(world, writer, star.ends().0);
+                    let limit = if is_helper { limit } else { ms(130) };
+                    assert!(elapsed <= limit, "{elapsed:?} from {writer}");
                 }
+
                 world.run(secs(45));
             }
         });
     }
 
-    /// The probe schedule of this cluster comes to a remote member once a minute, and dials back
+    /// Whether some live node reaches the member through `hub_node`.
+    fn is_helper_for(world: &World, hub_node: &NodeId, member: &NodeId) -> bool {
+        let observers = world.live();
+        observers
+            .iter()
+            .any(|observer| helper(world, observer, member).as_ref() == Some(hub_node))
+    }
+
+    /// The probe schedule of this cluster reaches a remote member once a minute, and dials back
     /// off for longer.
     #[test]
     fn every_direct_path_is_tried_again_within_45_seconds() {
         seeds(0..2, |world| {
             let star = Star::formed(world, 3, 5, true);
-            let probes = |world: &World| {
-                let last = |id| {
-                    world
-                        .info(star.ends().0, id)
-                        .unwrap()
-                        .last_probe
-                        .unwrap()
-                        .at
-                };
-                star.spokes[1..]
-                    .iter()
-                    .flatten()
-                    .map(last)
-                    .collect::<Vec<_>>()
-            };
-            let before = probes(world);
+            let observer = star.ends().0;
+            let remote_members = star.spokes[1..].concat();
+            let earlier: Vec<_> = remote_members
+                .iter()
+                .map(|member| world.info(observer, member).unwrap().last_probe.unwrap())
+                .collect();
+
             world.run(secs(45));
-            assert!(
-                probes(world)
-                    .iter()
-                    .zip(&before)
-                    .all(|(now, before)| now > before)
-            );
+
+            for (member, earlier) in remote_members.iter().zip(earlier) {
+                let latest = world.info(observer, member).unwrap().last_probe.unwrap();
+                assert!(latest.at > earlier.at);
+            }
         });
     }
 
@@ -366,16 +396,19 @@ mod slow {
         seeds(0..4, |world| {
             let star = Star::formed(world, 2, 2, true);
             let (source, target) = star.ends();
+
             world.partition(&[&star.hub, &star.spokes[1]]);
             world.run_until(secs(60), |world| {
                 world.process(source).core.lost_zones().count() == 1
             });
             assert_eq!(helper(world, source, target), None);
+
             world.heal();
             star.cut(world);
             world.run_until(secs(60), |world| {
                 world.process(source).core.lost_zones().count() == 0
             });
+
             world.run(secs(10));
             assert!(time_to_all(world, source, Options::default()) <= TWO_CROSSINGS);
         });
@@ -389,6 +422,7 @@ mod slow {
                 world.settings.kept_connections = 6;
                 let mut star = Star::start(world, 3, hub_size, true);
                 world.is_nat_shared = true;
+
                 for spoke in &mut star.spokes {
                     for node in spoke.split_off(spoke_size) {
                         world.crash(&node);
@@ -397,19 +431,21 @@ mod slow {
                         world.put_behind_nat(node);
                     }
                 }
+
                 world.run(secs(20));
-                world.crash(&star.hub[0]); // the seed, to which all are connected
+
+                // This is the seed, to which all nodes are connected.
+                world.crash(&star.hub[0]);
                 world.run(secs(60));
+
                 for writer in star.spokes.concat() {
                     let elapsed = time_to_all(world, &writer, Options::default());
                     assert!(elapsed <= TWO_CROSSINGS, "{elapsed:?} from {writer}");
                 }
+
                 let holders = confirmed_write(world, star.ends().0);
-                assert_eq!(
-                    (holders.silent.len(), holders.second_hand.len()),
-                    (0, 2 * spoke_size),
-                    "{holders:?}"
-                );
+                assert_eq!(holders.silent.len(), 0, "{holders:?}");
+                assert_eq!(holders.second_hand.len(), 2 * spoke_size, "{holders:?}");
                 assert_nobody_was(world, EventKind::NodeDead);
             });
         }

@@ -25,8 +25,12 @@ impl Ledger {
     /// Lets one of the nodes write or remove a key, and returns the key.
     fn write(&mut self, world: &mut World, nodes: &[NodeId]) -> String {
         let node = world.rng.choice(nodes).unwrap();
-        let (key, text) = (format!("k{}", world.rng.u32(..KEYS)), world.now.to_string());
-        self.replaced.extend(world.text(node, &self.of, &key));
+        let key = format!("k{}", world.rng.u32(..KEYS));
+        let text = world.now.to_string();
+        if let Some(previous) = world.text(node, &self.of, &key) {
+            self.replaced.insert(previous);
+        }
+
         match world.rng.u32(..10) {
             0..4 => {
                 world.remove(node, &self.of, &key);
@@ -38,8 +42,11 @@ impl Ledger {
                     ttl: Some(ms(ttl_ms)),
                     urgent: false,
                 };
-                world.broadcast_with(node, &self.of, &key, Value::encode(&text).unwrap(), options);
-                self.ends.insert(text, world.now + (ttl_ms + 2_000) * 1_000);
+                let value = Value::encode(&text).unwrap();
+                world.broadcast_with(node, &self.of, &key, value, options);
+
+                let deadline = world.now + (ttl_ms + 2_000) * 1_000;
+                self.ends.insert(text, deadline);
                 self.agreed.remove(&key);
             }
             _ => {
@@ -47,6 +54,7 @@ impl Ledger {
                 self.agreed.insert(key.clone(), Some(text));
             }
         }
+
         let delay_ms = world.rng.u64(2_000..25_000);
         world.run(ms(delay_ms));
         key
@@ -55,43 +63,47 @@ impl Ledger {
     fn write_in_partition(&mut self, world: &mut World, nodes: &[NodeId]) {
         let (first_side, second_side) = nodes.split_at(world.rng.usize(1..nodes.len()));
         world.partition(&[first_side, second_side]);
+
         for _ in 0..world.rng.u32(1..8) {
             let key = self.write(world, nodes);
             self.agreed.remove(&key);
         }
+
         world.heal();
     }
 
     /// Writes while the first node does not replicate the type.
     fn write_while_switched_off(&mut self, world: &mut World, nodes: &[NodeId]) {
-        let (pid, mut next) = (world.pid_of(&nodes[0]), Some(0));
+        let pid = world.pid_of(&nodes[0]);
         world.command(pid, |core, now| core.set_sync(&self.of, false, now));
-        while let Some(first) = next {
-            next = world.command(pid, |core, now| core.drop_page(&self.of, first, now));
+
+        let mut next_page = Some(0);
+        while let Some(page) = next_page {
+            next_page = world.command(pid, |core, now| core.drop_page(&self.of, page, now));
         }
+
         for _ in 0..world.rng.u32(1..6) {
             self.write(world, &nodes[1..]);
         }
+
         world.command(pid, |core, now| core.set_sync(&self.of, true, now));
     }
 
     fn check(&self, world: &World, node: &NodeId) {
         for key in (0..KEYS).map(|key| format!("k{key}")) {
             let text = world.text(node, &self.of, &key);
-            assert_eq!(
-                &text,
-                self.agreed.get(&key).unwrap_or(&text),
-                "{key} at {node}"
-            );
+            if let Some(agreed) = self.agreed.get(&key) {
+                assert_eq!(&text, agreed, "{key} at {node}");
+            }
+
             let Some(text) = text else { continue };
             assert!(
                 !self.replaced.contains(&text),
                 "{key} = {text} is back at {node}"
             );
-            assert!(
-                self.ends.get(&text).is_none_or(|end| world.now <= *end),
-                "{key} has not expired at {node}"
-            );
+            if let Some(deadline) = self.ends.get(&text) {
+                assert!(world.now <= *deadline, "{key} has not expired at {node}");
+            }
         }
     }
 }
@@ -102,9 +114,10 @@ mod slow {
     #[test]
     fn agreed_values_stay_and_replaced_ones_never_return_however_long_a_node_is_away() {
         seeds(0..12, |world| {
-            world.checked = false; // those checkers assume that nothing is learnt twice
+            world.checked = false; // The checkers assume that nothing is learnt twice.
             world.settings.tombstone_ttl = secs(20);
             world.settings.dead_node_reclaim = secs(40);
+
             let state_type = if world.rng.bool() {
                 StateType::DRAIN
             } else {
@@ -116,8 +129,10 @@ mod slow {
                 replaced: BTreeSet::new(),
                 ends: BTreeMap::new(),
             };
+
             let count = world.rng.usize(2..6);
             let mut nodes = settled(world, count);
+
             for _ in 0..14 {
                 world.rng.shuffle(&mut nodes);
                 match world.rng.u32(..5) {
@@ -130,12 +145,14 @@ mod slow {
                     }
                     _ => ledger.write_in_partition(world, &nodes),
                 }
+
                 world.run_to_agreement(secs(300));
                 world.run(secs(3));
                 world.run_to_agreement(secs(60));
                 for node in &nodes {
                     ledger.check(world, node);
                 }
+
                 for _ in 0..world.rng.u32(..4) {
                     ledger.write(world, &nodes);
                 }

@@ -2,7 +2,7 @@
 
 use bytes::Bytes;
 
-use super::{secs, settled};
+use super::{ms, secs, settled};
 use crate::{
     EventKind, NodeStatus,
     dev::sim::seeds,
@@ -17,11 +17,13 @@ fn a_liar_cannot_evict_a_healthy_node() {
     seeds(0..4, |world| {
         let nodes = settled(world, 6);
         let (liar, victim) = (&nodes[1], &nodes[4]);
+
         for _ in 0..100 {
             for listener in nodes.iter().filter(|id| *id != liar) {
                 let Some(info) = world.info(listener, victim) else {
                     continue;
                 };
+
                 let accusers = nodes.iter().filter(|id| *id != victim);
                 let mut packet = Packet::new();
                 for accuser in accusers {
@@ -34,10 +36,13 @@ fn a_liar_cannot_evict_a_healthy_node() {
                     };
                     packet.push(kind::ACCUSATION, &accusation);
                 }
+
                 world.inject(liar, listener, packet.into_bytes());
             }
-            world.run(std::time::Duration::from_millis(300));
+
+            world.run(ms(300));
         }
+
         assert!(!world.any_emitted(EventKind::NodeDead, victim));
         world.run_until(secs(20), |world| world.all_see(victim, NodeStatus::Alive));
     });
@@ -48,6 +53,7 @@ fn a_forged_claim_changes_nothing() {
     seeds(0..4, |world| {
         let nodes = settled(world, 4);
         let before = world.info(&nodes[0], &nodes[2]).unwrap();
+
         let body = ClaimBody {
             node_id: nodes[2].clone(),
             epoch: before.epoch + 1,
@@ -63,19 +69,18 @@ fn a_forged_claim_changes_nothing() {
             chain_hash: 0,
             chain: Some(Bytes::copy_from_slice(nodes[2].as_str().as_bytes())),
         };
+
         let mut packet = Packet::new();
         packet.push(kind::CLAIM, &claim);
         world.inject(&nodes[1], &nodes[0], packet.into_bytes());
         world.run(secs(5));
+
         let after = world.info(&nodes[0], &nodes[2]).unwrap();
-        assert_eq!(
-            (after.epoch, after.incarnation),
-            (before.epoch, before.incarnation)
-        );
+        assert_eq!(after.epoch, before.epoch);
+        assert_eq!(after.incarnation, before.incarnation);
         assert_eq!(after.status, NodeStatus::Alive);
-        assert!(
-            world.process(&nodes[0]).core.counters().claims_forged > 0,
-            "it was never looked at"
-        );
+
+        let counters = world.process(&nodes[0]).core.counters();
+        assert!(counters.claims_forged > 0, "it was never looked at");
     });
 }

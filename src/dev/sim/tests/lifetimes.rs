@@ -5,11 +5,11 @@ use std::time::Duration;
 
 use super::{secs, settled};
 use crate::{
-    NodeId, StateType,
+    NodeId, StateType, SyncableState,
     dev::sim::{World, seeds},
 };
 
-/// How long tombstones are kept here.
+/// The time to live of tombstones in these tests.
 const KEPT: Duration = secs(20);
 
 fn routes() -> StateType {
@@ -24,6 +24,7 @@ fn own() -> StateType {
 fn forgetful(world: &mut World, count: usize) -> Vec<NodeId> {
     world.settings.tombstone_ttl = KEPT;
     let nodes = settled(world, count);
+
     for (node, key) in [(0, "of-a"), (count - 1, "of-z"), (1, "kept")] {
         world.broadcast(&nodes[node], &routes(), key, "old");
     }
@@ -38,8 +39,10 @@ fn delete_meanwhile(world: &mut World, deleter: &NodeId, cut_off_node: &NodeId) 
     world.remove(deleter, &routes(), "of-a");
     world.remove(deleter, &routes(), "of-z");
     world.remove(deleter, &own(), "x");
+
     world.broadcast(deleter, &routes(), "here", "new");
     world.broadcast(cut_off_node, &routes(), "away", "new");
+
     world.run(KEPT * 3);
 }
 
@@ -53,6 +56,7 @@ fn is_as_deleted(world: &World, owner: &NodeId) {
     ] {
         assert!(world.all_read(&routes(), key, text), "{key}");
     }
+
     for node in world.live() {
         let registers = world.process(&node).core.states(&own());
         assert!(
@@ -68,24 +72,25 @@ fn a_deletion_reaches_a_node_that_was_away_for_longer_than_tombstones_are_kept()
         let nodes = forgetful(world, 5);
         world.partition(&[&nodes[..4], &nodes[4..]]);
         world.run(secs(1));
+
         delete_meanwhile(world, &nodes[0], &nodes[4]);
         assert_eq!(
             world.text(&nodes[4], &routes(), "of-a").as_deref(),
             Some("old"),
             "still cut off"
         );
+
         world.heal();
         world.run_to_agreement(secs(120));
         is_as_deleted(world, &nodes[0]);
+
         let counters = world.process(&nodes[4]).core.counters();
         assert!(counters.records_bygone >= 3, "{}", counters.records_bygone);
+
         // Its provider received the deletion.
         let applied = &world.process(&nodes[4]).record.applied;
-        assert!(
-            applied
-                .iter()
-                .any(|record| record.deleted && record.key == "of-a")
-        );
+        let is_deletion = |record: &SyncableState| record.deleted && record.key == "of-a";
+        assert!(applied.iter().any(is_deletion));
     });
 }
 
@@ -95,7 +100,9 @@ fn halves_that_were_apart_for_longer_than_tombstones_are_kept_agree() {
         let nodes = forgetful(world, 6);
         world.partition(&[&nodes[..3], &nodes[3..]]);
         world.run(secs(1));
+
         delete_meanwhile(world, &nodes[0], &nodes[5]);
+
         world.heal();
         world.run_to_agreement(secs(120));
         is_as_deleted(world, &nodes[0]);
@@ -108,22 +115,30 @@ fn a_node_that_joined_after_a_tombstone_was_collected_passes_the_deletion_on() {
         let nodes = forgetful(world, 4);
         world.partition(&[&nodes[..3], &nodes[3..]]);
         world.run(secs(1));
+
         delete_meanwhile(world, &nodes[0], &nodes[3]);
         let joiner = world.start(1).remove(0);
         world.run(secs(20));
+
         // The returning node meets only the joiner, which never stored the tombstones.
         for node in &nodes[..3] {
             world.crash(node);
         }
         world.run(secs(60));
+
         world.heal();
         world.run_until(secs(120), |world| {
-            [&joiner, &nodes[3]].iter().all(|node| {
-                world.text(node, &routes(), "of-a").is_none()
-                    && world.text(node, &routes(), "of-z").is_none()
-                    && world.text(node, &routes(), "kept").as_deref() == Some("old")
-                    && world.text(node, &routes(), "away").as_deref() == Some("new")
-            })
+            is_up_to_date(world, &joiner) && is_up_to_date(world, &nodes[3])
         });
     });
+}
+
+/// Whether the node has dropped the deleted routes, and has the others.
+fn is_up_to_date(world: &World, node: &NodeId) -> bool {
+    let text = |key| world.text(node, &routes(), key);
+
+    let has_deletions = text("of-a").is_none() && text("of-z").is_none();
+    let has_old_record = text("kept").as_deref() == Some("old");
+    let has_new_record = text("away").as_deref() == Some("new");
+    has_deletions && has_old_record && has_new_record
 }

@@ -1,7 +1,11 @@
 //! Tests that a revocation list given to one node reaches all, including those that were away.
 
 use super::{ms, secs, settled};
-use crate::dev::sim::{FaultKind, World, seeds};
+use crate::{
+    NodeId,
+    dev::sim::{FaultKind, World, seeds},
+    proto::ProtoCounters,
+};
 
 fn all_have(world: &World, number: u64) -> bool {
     world
@@ -10,11 +14,18 @@ fn all_have(world: &World, number: u64) -> bool {
         .all(|node| world.list_at(node, 1) == Some(number))
 }
 
+/// The sum of a counter over the current processes of these nodes.
+fn sum_counter(world: &World, nodes: &[NodeId], read: fn(&ProtoCounters) -> u64) -> u64 {
+    let cores = nodes.iter().map(|node| &world.process(node).core);
+    cores.map(|core| read(&core.counters())).sum()
+}
+
 #[test]
 fn a_list_spreads_despite_lost_announcements() {
     seeds(0..4, |world| {
         let nodes = settled(world, 12);
         world.link.loss = 0.3;
+
         world.give_list(&nodes[0], 1, 7);
         world.run_until(secs(30), |world| all_have(world, 7));
         assert!(world.count(FaultKind::Loss) > 0);
@@ -26,16 +37,17 @@ fn a_node_that_was_cut_off_or_joins_later_gets_the_newest_list() {
     seeds(0..8, |world| {
         let nodes = settled(world, 6);
         world.partition(&[&nodes[..4], &nodes[4..]]);
-        world.run(secs(40)); // all connections across the partition time out
+        world.run(secs(40)); // All connections across the partition time out.
+
         world.give_list(&nodes[0], 1, 7);
         world.give_list(&nodes[5], 1, 6);
         world.run(secs(5));
-        assert_eq!(
-            (world.list_at(&nodes[3], 1), world.list_at(&nodes[4], 1)),
-            (Some(7), Some(6))
-        );
+        assert_eq!(world.list_at(&nodes[3], 1), Some(7));
+        assert_eq!(world.list_at(&nodes[4], 1), Some(6));
+
         world.heal();
         world.run_until(secs(30), |world| all_have(world, 7));
+
         world.restart(&nodes[2]);
         let joiner = world.start(1).remove(0);
         world.run_until(secs(10), |world| all_have(world, 7));
@@ -49,19 +61,16 @@ fn an_older_list_stays_where_it_was_given() {
         let nodes = settled(world, 5);
         world.give_list(&nodes[0], 1, 7);
         world.run_until(secs(1), |world| all_have(world, 7));
-        let taken = |world: &World| -> u64 {
-            nodes
-                .iter()
-                .map(|id| world.process(id).core.counters().lists_taken)
-                .sum()
-        };
-        let before = taken(world);
+        let accepted_before = sum_counter(world, &nodes, |counters| counters.lists_taken);
+
         world.give_list(&nodes[1], 1, 3);
         world.run(secs(30));
-        // The real driver refuses an older list. The simulated one takes it, and peers restore the
-        // newer one.
+
+        // The real driver refuses an older list. The simulated one accepts it, and peers restore
+        // the newer one.
         assert!(all_have(world, 7));
-        assert_eq!(taken(world), before + 1);
+        let accepted = sum_counter(world, &nodes, |counters| counters.lists_taken);
+        assert_eq!(accepted, accepted_before + 1);
     });
 }
 
@@ -72,13 +81,12 @@ mod slow {
     fn a_list_given_to_one_node_is_everywhere_within_a_gossip_round() {
         seeds(0..8, |world| {
             let nodes = settled(world, 24);
+
             world.give_list(&nodes[5], 1, 7);
             world.run_until(ms(200), |world| all_have(world, 7));
-            let served: u64 = nodes
-                .iter()
-                .map(|id| world.process(id).core.counters().lists_served)
-                .sum();
+            let served = sum_counter(world, &nodes, |counters| counters.lists_served);
             assert_eq!(served, 23, "it crosses to each node once");
+
             world.give_list(&nodes[9], 1, 8);
             world.run_until(ms(200), |world| all_have(world, 8));
         });

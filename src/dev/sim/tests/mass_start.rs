@@ -17,15 +17,13 @@ fn handoffs(world: &World) -> usize {
     usize::try_from(total).unwrap()
 }
 
-/// Starts the nodes, and returns as soon as all see all.
+/// Starts the nodes, and returns as soon as each sees all the others.
 fn started(world: &mut World) -> Vec<NodeId> {
     world.zones = None;
     let nodes = world.start(NODES);
     world.run_until(secs(1), |world| {
-        world
-            .procs
-            .iter()
-            .all(|it| it.core.lives().count() == NODES)
+        let mut cores = world.procs.iter().map(|process| &process.core);
+        cores.all(|core| core.lives().count() == NODES)
     });
     nodes
 }
@@ -38,6 +36,7 @@ mod slow {
         seeds(0..3, |world| {
             let nodes = started(world);
             world.run(ms(100));
+
             world.crash(&nodes[0]);
             world.broadcast(&nodes[9], &StateType::DRAIN, "b1", "on");
             world.run_until(secs(3), |world| {
@@ -50,6 +49,7 @@ mod slow {
     fn an_update_right_after_a_mass_start_waits_for_no_timer() {
         seeds(0..1, |world| {
             let nodes = started(world);
+
             for (round, origin) in nodes.iter().take(10).enumerate() {
                 let value = round.to_string();
                 world.broadcast(origin, &StateType::DRAIN, "b1", &value);
@@ -67,21 +67,28 @@ mod slow {
             world.zones = None;
             let nodes = settled(world, NODES);
             world.run(secs(30));
+
             world.link.delay = ms(150);
-            let mut round = || {
-                let before = handoffs(world);
-                for origin in &nodes {
-                    world.broadcast(origin, &StateType::DRAIN, "b1", "on");
-                    world.run(ms(100));
-                }
-                (handoffs(world) - before) / NODES
-            };
+
             // The first round also has the suspicions that the sudden delay causes.
-            let handoffs_per_update = [round(), round()];
+            let first = handoffs_per_update(world, &nodes);
+            let second = handoffs_per_update(world, &nodes);
             assert!(
-                handoffs_per_update[1] < NODES * 7 / 4,
-                "hand-offs per update: {handoffs_per_update:?}"
+                second < NODES * 7 / 4,
+                "hand-offs per update: {:?}",
+                [first, second]
             );
         });
+    }
+
+    /// Lets each node write once, and returns the mean number of hand-offs for a write.
+    fn handoffs_per_update(world: &mut World, nodes: &[NodeId]) -> usize {
+        let before = handoffs(world);
+        for origin in nodes {
+            world.broadcast(origin, &StateType::DRAIN, "b1", "on");
+            world.run(ms(100));
+        }
+
+        (handoffs(world) - before) / NODES
     }
 }

@@ -2,9 +2,9 @@
 
 use std::collections::BTreeMap;
 
-use super::{ms, secs, settled};
+use super::{assert_never_emitted, ms, secs, settled};
 use crate::{
-    EventKind, NodeStatus,
+    EventKind, NodeId, NodeStatus,
     dev::sim::{FaultKind, World, seeds},
     wire::CloseCode,
 };
@@ -13,12 +13,15 @@ use crate::{
 fn a_crash_is_seen_by_all_within_the_longest_suspicion_and_not_before_the_shortest() {
     seeds(0..8, |world| {
         let nodes = settled(world, 8);
+
         world.crash(&nodes[3]);
         let crashed_at = world.now;
+
         // A round of probes over 8 members, the longest suspicion, and the last check.
         world.run_until(secs(8 + 18 + 2), |world| {
             world.all_see(&nodes[3], NodeStatus::Dead)
         });
+
         for observer in world.live() {
             let dead_at = world.event_times(&observer, EventKind::NodeDead, &nodes[3])[0];
             assert!(
@@ -34,8 +37,10 @@ fn a_crash_is_seen_by_all_within_the_longest_suspicion_and_not_before_the_shorte
 fn a_leave_is_known_to_all_within_100_ms_and_is_never_a_death() {
     seeds(0..8, |world| {
         let nodes = settled(world, 8);
+
         world.leave(&nodes[3]);
         world.run_until(ms(100), |world| world.all_see(&nodes[3], NodeStatus::Left));
+
         world.run(secs(60));
         assert!(!world.is_up(&nodes[3]), "the leave never ended");
         assert!(world.all_see(&nodes[3], NodeStatus::Left));
@@ -47,14 +52,16 @@ fn a_leave_is_known_to_all_within_100_ms_and_is_never_a_death() {
 fn a_restarted_node_is_alive_everywhere_within_a_second_in_its_new_epoch() {
     seeds(0..8, |world| {
         let nodes = settled(world, 8);
+
         world.crash(&nodes[3]);
         world.run(secs(1));
         world.restart(&nodes[3]);
+
         let epoch = world.process(&nodes[3]).epoch;
         world.run_until(secs(1), |world| {
-            let others = world.names.iter().filter(|id| **id != nodes[3]);
-            let mut seen = others.map(|id| world.info(id, &nodes[3]));
-            seen.all(|info| {
+            let mut others = world.names.iter().filter(|id| **id != nodes[3]);
+            others.all(|observer| {
+                let info = world.info(observer, &nodes[3]);
                 info.is_some_and(|info| info.epoch == epoch && info.status == NodeStatus::Alive)
             })
         });
@@ -66,9 +73,11 @@ fn a_restarted_node_is_alive_everywhere_within_a_second_in_its_new_epoch() {
 fn a_node_that_was_declared_dead_comes_back() {
     seeds(0..4, |world| {
         let nodes = settled(world, 6);
+
         world.crash(&nodes[2]);
         world.run(secs(40));
         assert!(world.all_see(&nodes[2], NodeStatus::Dead));
+
         world.restart(&nodes[2]);
         world.run_until(secs(1), |world| world.all_see(&nodes[2], NodeStatus::Alive));
     });
@@ -78,14 +87,14 @@ fn a_node_that_was_declared_dead_comes_back() {
 fn a_long_partition_heals_without_an_operator() {
     seeds(0..8, |world| {
         let nodes = settled(world, 6);
+
         world.partition(&[&nodes[..3], &nodes[3..]]);
         world.run(secs(120));
         for (observer, member) in [(0, 5), (5, 0)] {
-            assert_eq!(
-                world.status(&nodes[observer], &nodes[member]),
-                Some(NodeStatus::Dead)
-            );
+            let status = world.status(&nodes[observer], &nodes[member]);
+            assert_eq!(status, Some(NodeStatus::Dead));
         }
+
         world.heal();
         world.run_until(secs(60), World::all_agree);
         assert!(world.count(FaultKind::Partition) > 0);
@@ -96,10 +105,12 @@ fn a_long_partition_heals_without_an_operator() {
 fn a_cut_in_one_direction_causes_no_false_death() {
     seeds(0..4, |world| {
         let nodes = settled(world, 6);
+
         world.cut(&nodes[1], &nodes[4]);
         world.run(secs(90));
         world.heal();
         world.run_until(secs(30), World::all_agree);
+
         assert!(!world.any_emitted(EventKind::NodeDead, &nodes[4]));
         assert!(!world.any_emitted(EventKind::NodeDead, &nodes[1]));
     });
@@ -112,12 +123,10 @@ fn ten_percent_of_loss_kill_nobody() {
         let nodes = world.start(8);
         // A lost handshake costs a second, and then another.
         world.run_until(secs(60), World::all_agree);
+
         world.run(secs(120));
-        assert!(
-            nodes
-                .iter()
-                .all(|id| !world.any_emitted(EventKind::NodeDead, id))
-        );
+
+        assert_never_emitted(world, EventKind::NodeDead, &nodes);
         assert!(world.count(FaultKind::Loss) > 0);
     });
 }
@@ -126,14 +135,12 @@ fn ten_percent_of_loss_kill_nobody() {
 fn a_node_that_paused_for_three_seconds_is_not_declared_dead() {
     seeds(0..8, |world| {
         let nodes = settled(world, 6);
+
         world.pause(&nodes[2], secs(3));
         world.run(secs(30));
+
         assert!(world.all_agree(), "{:?}", world.disagreement());
-        assert!(
-            nodes
-                .iter()
-                .all(|id| !world.any_emitted(EventKind::NodeDead, id))
-        );
+        assert_never_emitted(world, EventKind::NodeDead, &nodes);
     });
 }
 
@@ -142,23 +149,22 @@ fn a_second_process_with_an_id_that_lives_is_refused() {
     seeds(0..4, |world| {
         let nodes = settled(world, 4);
         let epoch = world.process(&nodes[2]).epoch;
+
         let twin = world.start_twin(&nodes[2]);
         world.run(secs(10));
-        assert!(
-            world.procs[twin].core.nodes().len() == 1,
-            "the twin has got in"
-        );
-        assert!(
-            world
-                .refused
-                .iter()
-                .any(|(_, pid, _, code)| *pid == twin && *code == CloseCode::DUPLICATE_ID)
-        );
+
+        let known_nodes = world.procs[twin].core.nodes().len();
+        assert_eq!(known_nodes, 1, "the twin has got in");
+
+        let is_refused_as_duplicate = world
+            .refused
+            .iter()
+            .any(|(_, pid, _, code)| *pid == twin && *code == CloseCode::DUPLICATE_ID);
+        assert!(is_refused_as_duplicate);
+
         for observer in world.live() {
-            assert_eq!(
-                world.info(&observer, &nodes[2]).map(|info| info.epoch),
-                Some(epoch)
-            );
+            let seen_epoch = world.info(&observer, &nodes[2]).map(|info| info.epoch);
+            assert_eq!(seen_epoch, Some(epoch));
         }
     });
 }
@@ -169,32 +175,42 @@ fn a_forgotten_node_is_gone_everywhere_until_it_comes_back() {
         let nodes = settled(world, 5);
         world.crash(&nodes[4]);
         world.run_until(secs(40), |world| world.all_see(&nodes[4], NodeStatus::Dead));
+
         world.forget(&nodes[1], &nodes[4]);
-        let gone = |world: &World| {
-            nodes[..4]
-                .iter()
-                .all(|id| world.info(id, &nodes[4]).is_none())
-        };
-        world.run_until(secs(2), gone);
+        world.run_until(secs(2), |world| {
+            is_unknown_to(world, &nodes[..4], &nodes[4])
+        });
+
         world.run(secs(60));
-        assert!(gone(world), "the forgotten member reappeared");
+        assert!(
+            is_unknown_to(world, &nodes[..4], &nodes[4]),
+            "the forgotten member reappeared"
+        );
+
         world.restart(&nodes[4]);
         world.run_until(secs(2), World::all_agree);
     });
+}
+
+fn is_unknown_to(world: &World, observers: &[NodeId], member: &NodeId) -> bool {
+    observers
+        .iter()
+        .all(|observer| world.info(observer, member).is_none())
 }
 
 #[test]
 fn new_tags_reach_everybody() {
     seeds(0..4, |world| {
         let nodes = settled(world, 8);
+
         let tags = BTreeMap::from([("rack".to_owned(), "r7".to_owned())]);
         let pid = world.pid_of(&nodes[5]);
         world.command(pid, |core, now| core.set_tags(tags.clone(), now));
+
         world.run_until(secs(1), |world| {
-            nodes.iter().all(|id| {
-                world
-                    .info(id, &nodes[5])
-                    .is_some_and(|info| info.tags == tags)
+            nodes.iter().all(|observer| {
+                let info = world.info(observer, &nodes[5]);
+                info.is_some_and(|info| info.tags == tags)
             })
         });
     });
@@ -205,24 +221,30 @@ fn new_tags_reach_everybody() {
 fn a_partition_shorter_than_its_connections_heals() {
     seeds(0..4, |world| {
         let nodes = settled(world, 6);
-        world.partition(&[&nodes[..3], &nodes[3..]]);
-        let parted = |world: &World| {
-            nodes[..3].iter().all(|near| {
-                nodes[3..].iter().all(|far| {
-                    world.status(near, far) == Some(NodeStatus::Dead)
-                        && world.status(far, near) == Some(NodeStatus::Dead)
-                })
-            })
-        };
-        assert!(
-            world.run_until(secs(28), parted) < secs(28),
-            "the connections have not timed out yet"
-        );
+
+        let (first_half, second_half) = nodes.split_at(3);
+
+        world.partition(&[first_half, second_half]);
+        let elapsed = world.run_until(secs(28), |world| {
+            sees_all_dead(world, first_half, second_half)
+                && sees_all_dead(world, second_half, first_half)
+        });
+        assert!(elapsed < secs(28), "the connections have not timed out yet");
+
         // Wait until no message is in flight that could merge them by chance.
         world.run(secs(5));
         world.heal();
         world.run_until(secs(15), World::all_agree);
     });
+}
+
+/// Whether each observer sees each of the members as dead.
+fn sees_all_dead(world: &World, observers: &[NodeId], members: &[NodeId]) -> bool {
+    observers.iter().all(|observer| {
+        members
+            .iter()
+            .all(|member| world.status(observer, member) == Some(NodeStatus::Dead))
+    })
 }
 
 mod slow {
@@ -233,10 +255,12 @@ mod slow {
         seeds(0..4, |world| {
             world.settings = world.settings.clone().detecting_fast();
             let nodes = settled(world, 16);
+
             world.link.loss = 0.05;
             world.half_connect(&nodes[5], 0.8);
             world.pause(&nodes[6], ms(2_000));
             world.run(secs(20));
+
             let healthy = nodes
                 .iter()
                 .filter(|node| ![&nodes[5], &nodes[6]].contains(node));
@@ -246,9 +270,11 @@ mod slow {
                     "{node} was healthy"
                 );
             }
+
             world.link.loss = 0.0;
             world.half_connect(&nodes[5], 0.0);
             world.run_until(secs(60), World::all_agree);
+
             world.crash(&nodes[3]);
             world.run_until(secs(1), |world| world.all_see(&nodes[3], NodeStatus::Dead));
         });

@@ -39,7 +39,10 @@ mod zones;
 
 use std::time::Duration;
 
-use crate::{NodeId, dev::sim::World};
+use crate::{
+    EventKind, NodeId, StateType,
+    dev::sim::{LinkSettings, World, Zones},
+};
 
 const fn secs(secs: u64) -> Duration {
     Duration::from_secs(secs)
@@ -55,4 +58,39 @@ fn settled(world: &mut World, count: usize) -> Vec<NodeId> {
     world.run_until(secs(10), World::all_agree);
     world.run(secs(5));
     nodes
+}
+
+/// Zones that the nodes know by name, with `link` between any two of them.
+const fn named_zones(count: usize, link: LinkSettings) -> Zones {
+    Zones {
+        count,
+        far: link,
+        are_named: true,
+        bytes: 0,
+        copies: 0,
+    }
+}
+
+/// Every `step`th node from `first` on. Nodes are assigned to zones in this pattern.
+fn every_nth(nodes: &[NodeId], first: usize, step: usize) -> Vec<NodeId> {
+    nodes[first..].iter().step_by(step).cloned().collect()
+}
+
+/// The number of records of a type that a node stores.
+fn record_count(world: &World, node: &NodeId, state_type: &StateType) -> usize {
+    world.process(node).core.states(state_type).len()
+}
+
+/// Whether the observer has emitted an event for the member's death.
+fn has_declared_dead(world: &World, observer: &NodeId, member: &NodeId) -> bool {
+    let deaths = world.event_times(observer, EventKind::NodeDead, member);
+    !deaths.is_empty()
+}
+
+/// Asserts that no node has emitted an event of this kind about any of the members.
+#[track_caller]
+fn assert_never_emitted(world: &World, kind: EventKind, members: &[NodeId]) {
+    for member in members {
+        assert!(!world.any_emitted(kind, member), "{kind:?}: {member}");
+    }
 }

@@ -2,7 +2,7 @@
 
 use std::collections::BTreeSet;
 
-use super::{ms, secs, settled};
+use super::{ms, record_count, secs, settled};
 use crate::{
     NodeId, StateType,
     dev::sim::{World, keys, seeds},
@@ -13,19 +13,23 @@ fn routes() -> StateType {
     StateType::shared("routes")
 }
 
-/// Three nodes for which a day is 30 s. Returns them with the last one's state file, which has two
-/// keys.
+/// Starts three nodes for which a day is 30 s. Returns them with the last one's state file, which
+/// has two keys.
 fn with_backup(world: &mut World) -> (Vec<NodeId>, SavedSlices) {
     world.checked = false;
     world.settings.tombstone_ttl = secs(30);
     let nodes = settled(world, 3);
-    world.restart(&nodes[0]); // the entries of the founders' epochs stay for absent nodes
+
+    // The entries of the founders' epochs are retained for absent nodes.
+    world.restart(&nodes[0]);
     world.run(secs(10));
     world.restart(&nodes[0]);
     world.run(ms(100));
+
     world.broadcast(&nodes[0], &routes(), "deleted", "old");
     world.broadcast(&nodes[1], &routes(), "kept", "old");
     world.run(ms(100));
+
     let file = world.state_file(&nodes[2]);
     (nodes, file)
 }
@@ -40,21 +44,21 @@ fn delete_and_forget(world: &mut World, writer: &NodeId) {
         world.restart(writer);
         world.run(secs(5));
     }
+
     world.run_until(secs(200), |world| {
-        world
-            .live()
-            .iter()
-            .all(|node| !world.process(node).core.has_entry(&routes(), writer, epoch))
+        world.live().iter().all(|node| {
+            let core = &world.process(node).core;
+            !core.has_entry(&routes(), writer, epoch)
+        })
     });
 }
 
 fn assert_keys(world: &mut World) {
     world.run(secs(10));
     world.run_to_agreement(secs(60));
-    assert!(
-        world.all_read(&routes(), "deleted", None)
-            && world.all_read(&routes(), "kept", Some("old"))
-    );
+
+    assert!(world.all_read(&routes(), "deleted", None));
+    assert!(world.all_read(&routes(), "kept", Some("old")));
 }
 
 #[test]
@@ -64,11 +68,13 @@ fn a_backup_that_is_older_than_the_clusters_memory_revives_nothing() {
             world.settings.signed = signed.clone();
             let (nodes, backup) = with_backup(world);
             delete_and_forget(world, &nodes[0]);
+
             // The memory must outlive the nodes that retired the entry.
             for node in &nodes {
                 world.restart(node);
                 world.run(secs(3));
             }
+
             world.restart_from(&nodes[2], &backup);
             assert_keys(world);
         });
@@ -80,20 +86,22 @@ fn an_old_file_revives_nothing_through_a_joiner_or_a_second_restart() {
     seeds(0..10, |world| {
         let (nodes, backup) = with_backup(world);
         delete_and_forget(world, &nodes[0]);
+
         world.crash(&nodes[2]);
         let joiner = world.start(1).swap_remove(0);
         world.partition(&[&nodes[..2], &[nodes[2].clone(), joiner.clone()]]);
+
+        // The node restarts first from the backup, and then from its latest state file.
         for file in [Some(backup), None] {
             let file = file.unwrap_or_else(|| world.state_file(&nodes[2]));
             world.restart_from(&nodes[2], &file);
             world.crash(&joiner);
-            world.restart_with(
-                &joiner,
-                nodes.iter().map(|node| world.address_of(node)).collect(),
-            );
+            let addresses = nodes.iter().map(|node| world.address_of(node)).collect();
+            world.restart_with(&joiner, addresses);
             world.run(secs(2));
             assert!(world.status(&joiner, &nodes[2]).is_some());
         }
+
         world.heal();
         assert_keys(world);
     });
@@ -104,6 +112,7 @@ fn an_old_file_revives_nothing_when_the_whole_cluster_restarts() {
     seeds(0..10, |world| {
         let (nodes, backup) = with_backup(world);
         delete_and_forget(world, &nodes[0]);
+
         let files = [
             world.state_file(&nodes[0]),
             world.state_file(&nodes[1]),
@@ -124,11 +133,15 @@ fn an_old_file_that_is_the_only_copy_is_taken_whole_before_a_new_node_is_synced(
             world.crash(node);
         }
         world.run(secs(200));
+
         world.restart_from(&nodes[2], &backup);
-        nodes[..2].iter().for_each(|node| world.restart(node));
+        for node in &nodes[..2] {
+            world.restart(node);
+        }
         world.run_until(secs(30), |world| {
             world.process(&nodes[0]).record.synced.is_some()
         });
+
         assert!(world.text(&nodes[0], &routes(), "deleted").is_some());
     });
 }
@@ -139,6 +152,7 @@ fn nodes_that_sync_only_with_old_files_say_so_and_rejoin_safely_without_them() {
         let (nodes, _) = with_backup(world);
         let backups = [1, 2].map(|node| world.state_file(&nodes[node]));
         delete_and_forget(world, &nodes[0]);
+
         world.restart_from(&nodes[2], &backups[1]);
         assert_keys(world);
         assert!(
@@ -173,15 +187,18 @@ fn nodes_that_sync_only_with_old_files_say_so_and_rejoin_safely_without_them() {
 fn a_write_that_only_an_absent_nodes_file_has_is_kept() {
     seeds(0..5, |world| {
         let (nodes, _) = with_backup(world);
+
         world.partition(&[&nodes[..2], &nodes[2..]]);
         world.broadcast(&nodes[2], &routes(), "unspread", "only copy");
         world.run(ms(100));
         let file = world.state_file(&nodes[2]);
         world.crash(&nodes[2]);
+
         world.run(secs(20));
         world.restart(&nodes[0]);
         world.run(secs(5));
         delete_and_forget(world, &nodes[0]);
+
         world.heal();
         world.restart_from(&nodes[2], &file);
         assert_keys(world);
@@ -191,61 +208,66 @@ fn a_write_that_only_an_absent_nodes_file_has_is_kept() {
 
 #[test]
 fn a_lost_and_a_returned_key_are_detected() {
-    let (mut ledger, held) = (keys::KeyLedger::default(), BTreeSet::from(["a".to_owned()]));
-    assert_eq!(ledger.see(held.clone(), |_| false), Ok(()));
-    assert_eq!(
-        ledger.see(BTreeSet::new(), |_| false),
-        Err("the key a is lost".into())
-    );
+    let mut ledger = keys::KeyLedger::default();
+    let stored = BTreeSet::from(["a".to_owned()]);
+    assert_eq!(ledger.see(stored.clone(), |_| false), Ok(()));
+
+    let after_loss = ledger.see(BTreeSet::new(), |_| false);
+    assert_eq!(after_loss, Err("the key a is lost".into()));
+
     ledger.deleted.insert("a".into());
-    assert_eq!(
-        ledger.see(held, |_| false),
-        Err("the deleted key a has returned".into())
-    );
+    let after_return = ledger.see(stored, |_| false);
+    assert_eq!(after_return, Err("the deleted key a has returned".into()));
 }
 
 #[test]
 fn a_deleted_key_does_not_return_through_a_joiner_that_meets_a_stale_node_halfway() {
     // A signed type has no divergence repair to fall back on. The stale node has run all along, and
-    // so sends at once.
+    // so sends immediately.
     seeds(0..10, |world| {
         world.checked = false;
         world.settings.tombstone_ttl = secs(3);
         world.settings.signed = Signed::All;
         world.settings.push_pull_interval = secs(120);
+
         let nodes = settled(world, 2);
         world.broadcast(&nodes[0], &routes(), "deleted", "old");
         world.broadcast(&nodes[0], &routes(), "kept", "old");
         world.run(secs(1));
+
         world.partition(&[&nodes[..1], &nodes[1..]]);
         world.remove(&nodes[0], &routes(), "deleted");
+        let large_value = "x".repeat(3_000);
         for number in 0..300 {
-            world.broadcast(
-                &nodes[0],
-                &routes(),
-                &number.to_string(),
-                &"x".repeat(3_000),
-            );
+            world.broadcast(&nodes[0], &routes(), &number.to_string(), &large_value);
         }
+
         world.run(secs(12));
+
+        // The joiner syncs over a slow link, and gets only a part of the records.
         world.set_bandwidth(&nodes[0], Some(100_000));
         let joiner = world.start(1).swap_remove(0);
         world.partition(&[&nodes[1..], std::slice::from_ref(&joiner)]);
         world.run_until(secs(5), |world| {
-            world.process(&joiner).core.states(&routes()).len() > 10
+            record_count(world, &joiner, &routes()) > 10
         });
-        let (stale, of) = (world.process(&nodes[1]), routes());
-        let bytes = stale
+
+        // The stale node sends it the deleted key.
+        let stale_now = world.now_of(world.pid_of(&nodes[1]));
+        let bytes = world
+            .process(&nodes[1])
             .core
-            .packet_of(&of, world.now_of(world.pid_of(&nodes[1])));
+            .packet_of(&routes(), stale_now);
         world.command(world.pid_of(&joiner), |core, now| {
             core.handle_message(&nodes[1], &bytes, now);
         });
-        assert!(world.text(&joiner, &of, "deleted").is_some());
+        assert!(world.text(&joiner, &routes(), "deleted").is_some());
+
         world.run_until(secs(30), |world| {
             world.process(&joiner).record.synced.is_some()
         });
-        assert_eq!(world.text(&joiner, &of, "deleted"), None);
+        assert_eq!(world.text(&joiner, &routes(), "deleted"), None);
+
         world.heal();
         assert_keys(world);
     });
@@ -257,7 +279,8 @@ mod slow {
     #[test]
     fn no_key_is_lost_and_none_returns_through_old_files_wrong_clocks_and_bad_links() {
         seeds(1..7, |world| {
-            assert!(!keys::keep_keys(world, 4, secs(300)).deleted.is_empty());
+            let ledger = keys::keep_keys(world, 4, secs(300));
+            assert!(!ledger.deleted.is_empty());
         });
     }
 }

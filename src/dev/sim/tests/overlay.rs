@@ -1,6 +1,6 @@
 //! Tests of clusters that are too large for a full mesh.
 
-use super::{ms, secs, settled};
+use super::{assert_never_emitted, ms, secs, settled};
 use crate::{
     EventKind, NodeId, NodeStatus, StateType,
     dev::sim::{World, Zones, fault_scenario::storm, link::PortFault, seeds},
@@ -9,16 +9,16 @@ use crate::{
 const NODES: usize = 24;
 const KEPT: usize = 10;
 
-/// A cluster that has released the connections of its start.
+/// Starts a cluster, and waits until it has released the connections that it opened to form.
 fn with_overlay(world: &mut World) -> Vec<NodeId> {
     world.settings.kept_connections = KEPT;
     let nodes = settled(world, NODES);
     world.run(secs(30));
-    assert!(
-        nodes
-            .iter()
-            .all(|node| world.process(node).core.is_synced())
-    );
+
+    for node in &nodes {
+        assert!(world.process(node).core.is_synced());
+    }
+
     nodes
 }
 
@@ -46,11 +46,13 @@ mod slow {
                 nodes.iter().all(|node| open(world, node) < NODES - 1),
                 "not even the seed keeps all"
             );
+
             let connections_before = world.conns.len();
             for origin in &nodes {
                 spreads_within(world, origin, 40);
             }
             world.run(secs(40));
+
             assert_eq!(world.conns.len(), connections_before);
         });
     }
@@ -60,10 +62,12 @@ mod slow {
         seeds(0..6, |world| {
             let nodes = with_overlay(world);
             let connections_before = world.conns.len();
+
             world.crash(&nodes[0]);
             for origin in &nodes[1..12] {
                 spreads_within(world, origin, 20);
             }
+
             assert_eq!(world.conns.len(), connections_before);
         });
     }
@@ -72,17 +76,16 @@ mod slow {
     fn unconnected_members_know_of_a_kill_at_once_and_spare_a_pause() {
         seeds(0..6, |world| {
             let nodes = with_overlay(world);
+
             world.pause(&nodes[2], secs(3));
             world.falsify_port(&nodes, &nodes[3], PortFault::Refusing);
             world.run(secs(10));
+
             world.kill(&nodes[1]);
             spreads_within(world, &nodes[0], 20);
             world.run_until(ms(300), |world| world.all_see(&nodes[1], NodeStatus::Dead));
-            assert!(
-                nodes[2..]
-                    .iter()
-                    .all(|node| !world.any_emitted(EventKind::NodeDead, node))
-            );
+
+            assert_never_emitted(world, EventKind::NodeDead, &nodes[2..]);
         });
     }
 
@@ -90,15 +93,20 @@ mod slow {
     fn a_cluster_that_shrinks_becomes_a_full_mesh_again() {
         seeds(0..4, |world| {
             let nodes = with_overlay(world);
+
             for node in &nodes[..NODES - 6] {
                 world.crash(node);
             }
             world.run_to_agreement(secs(120));
             world.run(secs(5));
+
             let live = world.live();
-            let is_linked =
-                |a: &NodeId, b: &NodeId| a == b || world.process(a).conns.contains_key(b);
-            assert!(live.iter().all(|a| live.iter().all(|b| is_linked(a, b))));
+            for node in &live {
+                let connections = &world.process(node).conns;
+                for peer in &live {
+                    assert!(peer == node || connections.contains_key(peer));
+                }
+            }
         });
     }
 
@@ -109,15 +117,14 @@ mod slow {
                 world.settings.kept_connections = kept_connections;
                 world.start(1);
                 world.run(secs(5));
+
                 world.start(39);
                 world.run_until(secs(8), |world| {
                     world.procs.iter().all(|process| process.core.is_synced())
                 });
-                assert!(
-                    world.conns.len() < 40 * (kept_connections + 4),
-                    "{}",
-                    world.conns.len()
-                );
+
+                let connections = world.conns.len();
+                assert!(connections < 40 * (kept_connections + 4), "{connections}");
             });
         }
     }
@@ -136,9 +143,11 @@ mod slow {
                 .filter(|node| *node != unconnected)
                 .cloned()
                 .collect();
+
             world.partition(&[&rest, std::slice::from_ref(unconnected)]);
             world.crash(crashed);
             world.run(secs(20));
+
             world.forget(&nodes[0], crashed);
             world.run(secs(1));
             world.heal();
@@ -152,11 +161,13 @@ mod slow {
     fn a_confirmed_write_reaches_unconnected_members() {
         seeds(0..2, |world| {
             let nodes = with_overlay(world);
+
             world.broadcast(&nodes[5], &StateType::DRAIN, "b1", "on");
             let pid = world.pid_of(&nodes[5]);
             world.command(pid, |core, now| {
                 core.confirm(&StateType::DRAIN, "b1", secs(5), 1, now);
             });
+
             world.run_until(ms(50), |world| {
                 world.procs[pid].record.confirmed.contains_key(&1)
             });
@@ -167,7 +178,8 @@ mod slow {
     fn the_thinnest_overlay_converges_after_any_faults() {
         seeds(0..12, |world| {
             world.settings.kept_connections = 4;
-            assert!(storm(world, 14, secs(30), None).agreed_after < secs(150));
+            let outcome = storm(world, 14, secs(30), None);
+            assert!(outcome.agreed_after < secs(150));
         });
     }
 }

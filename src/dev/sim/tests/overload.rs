@@ -1,6 +1,8 @@
 //! Tests that delays neither cause accusations nor slow the detection of real failures.
 
-use super::{ms, secs, settled};
+use std::time::Duration;
+
+use super::{assert_never_emitted, ms, secs, settled};
 use crate::{
     EventKind, NodeId, NodeStatus,
     dev::sim::{World, seeds},
@@ -17,13 +19,11 @@ fn at_rest(world: &mut World, count: usize) -> Vec<NodeId> {
 fn a_sudden_delay_on_all_paths_causes_no_suspicion() {
     seeds(0..4, |world| {
         let nodes = at_rest(world, 8);
+
         world.link.delay = ms(150);
         world.run(secs(10));
-        assert!(
-            nodes
-                .iter()
-                .all(|node| !world.any_emitted(EventKind::NodeSuspect, node))
-        );
+
+        assert_never_emitted(world, EventKind::NodeSuspect, &nodes);
     });
 }
 
@@ -31,19 +31,26 @@ fn a_sudden_delay_on_all_paths_causes_no_suspicion() {
 fn false_alarms_about_several_members_delay_accusations_for_a_while() {
     seeds(0..4, |world| {
         let nodes = at_rest(world, 8);
-        let mut is_suspected = |node, pause, then| {
-            world.pause(node, pause);
-            world.run(pause + then);
-            world.any_emitted(EventKind::NodeSuspect, node)
-        };
-        assert!(
-            nodes[..5]
-                .iter()
-                .all(|node| is_suspected(node, ms(2_800), secs(1)))
-        );
-        assert!(!is_suspected(&nodes[5], ms(1_300), secs(35)));
-        assert!(is_suspected(&nodes[6], ms(1_300), secs(1)));
+
+        for node in &nodes[..5] {
+            pause_and_wait(world, node, ms(2_800), secs(1));
+            assert!(world.any_emitted(EventKind::NodeSuspect, node));
+        }
+
+        // Right after the false alarms, a shorter pause causes no suspicion.
+        pause_and_wait(world, &nodes[5], ms(1_300), secs(35));
+        assert!(!world.any_emitted(EventKind::NodeSuspect, &nodes[5]));
+
+        // Later, the same pause does.
+        pause_and_wait(world, &nodes[6], ms(1_300), secs(1));
+        assert!(world.any_emitted(EventKind::NodeSuspect, &nodes[6]));
     });
+}
+
+/// Pauses a node, and runs until `wait` after it has resumed.
+fn pause_and_wait(world: &mut World, node: &NodeId, pause: Duration, wait: Duration) {
+    world.pause(node, pause);
+    world.run(pause + wait);
 }
 
 #[test]
@@ -57,6 +64,7 @@ fn a_kill_is_known_at_once_right_after_a_busy_spell() {
             world.run(ms(2_010));
         }
         world.run(secs(2));
+
         world.kill(&nodes[3]);
         world.run_until(ms(1_500), |world| {
             world.all_see(&nodes[3], NodeStatus::Dead)
@@ -68,10 +76,12 @@ fn a_kill_is_known_at_once_right_after_a_busy_spell() {
 fn members_that_heard_a_crashed_node_last_declare_it_dead_with_the_others() {
     seeds(0..8, |world| {
         let nodes = at_rest(world, 8);
+
         world.crash(&nodes[3]);
         world.run_until(secs(5), |world| {
             world.any_emitted(EventKind::NodeDead, &nodes[3])
         });
+
         world.run_until(ms(250), |world| world.all_see(&nodes[3], NodeStatus::Dead));
     });
 }

@@ -2,7 +2,7 @@
 
 use super::{secs, settled};
 use crate::{
-    EventKind, StateType,
+    EventKind, NodeId, StateType,
     dev::sim::{World, seeds},
 };
 
@@ -11,17 +11,21 @@ fn a_member_behind_silent_connections_is_redialled_and_never_declared_dead() {
     seeds(0..8, |world| {
         let count = [2, 3, 6, 12][usize::try_from(world.seed % 4).unwrap()];
         let nodes = settled(world, count);
+
         for node in [&nodes[0], &nodes[count - 1]] {
             world.forget_connections(node);
             world.broadcast(node, &StateType::HEALTH, node.as_str(), "up");
-            // Well before the idle time-out.
+
+            // The limit is well below the idle timeout.
             world.run_until(secs(15), |world| {
-                let has_it = |id| world.process(id).core.states(&StateType::HEALTH);
-                let has_record = |id| has_it(id).iter().any(|record| record.source_node == *node);
-                world.all_agree() && nodes.iter().all(has_record)
+                world.all_agree()
+                    && nodes
+                        .iter()
+                        .all(|id| has_health_record_from(world, id, node))
             });
             world.run(secs(30));
         }
+
         for id in &nodes {
             assert!(
                 !world.any_emitted(EventKind::NodeDead, id),
@@ -29,6 +33,11 @@ fn a_member_behind_silent_connections_is_redialled_and_never_declared_dead() {
             );
         }
     });
+}
+
+fn has_health_record_from(world: &World, node: &NodeId, writer: &NodeId) -> bool {
+    let records = world.process(node).core.states(&StateType::HEALTH);
+    records.iter().any(|record| record.source_node == *writer)
 }
 
 mod slow {
@@ -40,15 +49,14 @@ mod slow {
             world.link.loss = 0.01;
             let nodes = settled(world, 12);
             world.run(secs(600));
+
             let saved: u64 = nodes
                 .iter()
                 .map(|id| world.process(id).core.counters().probes_saved)
                 .sum();
-            assert!(
-                saved > 50 && world.redials * 10 < saved,
-                "{} of {saved}",
-                world.redials
-            );
+            let redials = world.redials;
+            assert!(saved > 50 && redials * 10 < saved, "{redials} of {saved}");
+
             world.run_until(secs(10), World::all_agree);
         });
     }

@@ -1,4 +1,5 @@
-//! After a writer's certificate is renewed, every replica gets new signatures for its records.
+//! Tests that every replica gets new signatures for a writer's records after its certificate is
+//! renewed.
 
 use std::sync::atomic::Ordering;
 
@@ -9,23 +10,26 @@ use crate::{
     proto::{Protocol, Signed},
 };
 
-/// More than one page and one pull of each type.
+/// The number of keys, which needs more than one page and one pull for each type.
 const KEYS: usize = 150;
 
 fn types() -> [StateType; 2] {
     [StateType::shared("routes"), StateType::shared("weights")]
 }
 
-/// A cluster that has the first node's signed records, and the hash of the chain that signed them.
+/// Starts a cluster that has the first node's signed records. Returns the nodes, and the hash of
+/// the chain that signed the records.
 fn written(world: &mut World, count: usize, keys: usize) -> (Vec<NodeId>, u64) {
     world.settings.signed = Signed::All;
     let nodes = settled(world, count);
+
     for state_type in types() {
         for number in 0..keys {
             world.broadcast(&nodes[0], &state_type, &format!("k{number}"), "on");
         }
     }
     world.run_to_agreement(secs(60));
+
     let chain = world.process(&nodes[0]).core.own_chain_hash();
     (nodes, chain)
 }
@@ -40,6 +44,7 @@ fn renew(world: &mut World, node: &NodeId) {
     world.command(world.pid_of(node), Protocol::on_new_certificate);
 }
 
+/// The number of live nodes that store records which the writer signed with this chain.
 fn holders(world: &World, writer: &NodeId, chain: u64) -> usize {
     world
         .live()
@@ -61,9 +66,11 @@ fn a_renewal_that_reaches_everybody_causes_no_pull() {
     seeds(0..2, |world| {
         let (nodes, old_chain) = written(world, 4, KEYS);
         let pulls_before = pulls(world);
+
         renew(world, &nodes[0]);
         world.run(secs(1));
         assert_eq!(holders(world, &nodes[0], old_chain), 0);
+
         world.run(secs(30));
         assert_eq!(pulls(world), pulls_before);
     });
@@ -75,16 +82,16 @@ fn nodes_that_were_cut_off_during_a_renewal_pull_the_new_signatures() {
         let (nodes, old_chain) = written(world, 4, KEYS);
         world.partition(&[&nodes[..2], &nodes[2..]]);
         world.run(secs(40));
+
         renew(world, &nodes[0]);
         world.run(secs(10));
         assert_eq!(holders(world, &nodes[0], old_chain), 2);
+
         world.heal();
         world.run_to_agreement(secs(60));
         world.run_until(secs(15), |world| holders(world, &nodes[0], old_chain) == 0);
-        assert_eq!(
-            world.process(&nodes[3]).core.counters().records_renewed,
-            2 * KEYS as u64
-        );
+        let counters = world.process(&nodes[3]).core.counters();
+        assert_eq!(counters.records_renewed, 2 * KEYS as u64);
     });
 }
 
@@ -94,11 +101,13 @@ fn the_new_signatures_of_a_writer_that_has_left_come_from_other_nodes() {
         let (nodes, old_chain) = written(world, 3, KEYS);
         world.partition(&[&nodes[..2], &nodes[2..]]);
         world.run(secs(40));
+
         renew(world, &nodes[0]);
         world.run(secs(1));
         world.leave(&nodes[0]);
         world.run(secs(5));
         assert_eq!(holders(world, &nodes[0], old_chain), 1);
+
         world.heal();
         world.run_until(secs(90), |world| holders(world, &nodes[0], old_chain) == 0);
     });
@@ -108,9 +117,11 @@ fn the_new_signatures_of_a_writer_that_has_left_come_from_other_nodes() {
 fn records_of_an_earlier_epoch_are_signed_again_after_a_restart_with_a_new_certificate() {
     seeds(0..2, |world| {
         let (nodes, old_chain) = written(world, 3, KEYS);
+
         world.crash(&nodes[0]);
         issue(world, &nodes[0]);
         world.restart(&nodes[0]);
+
         world.run_to_agreement(secs(60));
         world.run_until(secs(30), |world| holders(world, &nodes[0], old_chain) == 0);
     });
@@ -125,14 +136,13 @@ fn signatures_that_nobody_has_are_requested_less_and_less_often() {
         world.restart(&nodes[0]);
         world.run(ms(100));
         world.leave(&nodes[0]);
+
         let pulls_before = pulls(world);
         world.run(secs(600));
+
         assert_eq!(holders(world, &nodes[0], old_chain), 2);
-        assert!(
-            (2..=2 * 9).contains(&(pulls(world) - pulls_before)),
-            "{}",
-            pulls(world) - pulls_before
-        );
+        let new_pulls = pulls(world) - pulls_before;
+        assert!((2..=2 * 9).contains(&new_pulls), "{new_pulls}");
     });
 }
 
@@ -144,9 +154,11 @@ mod slow {
         seeds(0..3, |world| {
             let (nodes, old_chain) = written(world, 100, 40);
             world.link.loss = 0.02;
+
             world.crash(&nodes[0]);
             issue(world, &nodes[0]);
             world.restart(&nodes[0]);
+
             world.run_until(secs(240), |world| holders(world, &nodes[0], old_chain) == 0);
         });
     }

@@ -1,11 +1,11 @@
 //! Tests that restarted nodes rejoin quickly and lose no write, with any choice of seeds.
 
-use std::{collections::BTreeMap, time::Duration};
+use std::collections::BTreeMap;
 
-use super::{ms, secs, settled};
+use super::{ms, named_zones, secs, settled};
 use crate::{
-    StateType,
-    dev::sim::{World, Zones, check, rollout::roll_out, seeds},
+    NodeId, StateType,
+    dev::sim::{World, check, rollout::roll_out, seeds},
 };
 
 #[test]
@@ -24,6 +24,7 @@ fn a_restarted_nodes_first_write_reaches_a_small_cluster_at_once() {
         world.crash(&nodes[4]);
         world.restart(&nodes[4]);
         world.run_until(secs(5), |world| world.is_in_sync(&nodes[4]));
+
         world.broadcast(&nodes[4], &StateType::DRAIN, "b1", "on");
         world.run_until(ms(20), |world| {
             world.all_read(&StateType::DRAIN, "b1", Some("on"))
@@ -39,12 +40,12 @@ fn a_synced_node_has_the_records_that_only_a_third_peer_has() {
         world.partition(&[&nodes[..4], &nodes[4..5]]);
         world.broadcast(&nodes[4], &StateType::DRAIN, "b1", "on");
         world.run(ms(100));
+
         world.restart(&nodes[5]);
         world.run_until(secs(1), |world| world.is_in_sync(&nodes[5]));
-        assert_eq!(
-            world.text(&nodes[5], &StateType::DRAIN, "b1").as_deref(),
-            Some("on")
-        );
+
+        let text = world.text(&nodes[5], &StateType::DRAIN, "b1");
+        assert_eq!(text.as_deref(), Some("on"));
     });
 }
 
@@ -54,16 +55,20 @@ fn nodes_that_were_down_for_long_and_know_only_each_other_are_back_within_a_seco
         let nodes = settled(world, 4);
         world.is_rollout = true;
         world.broadcast(&nodes[2], &StateType::DRAIN, "b1", "on");
+
         world.leave(&nodes[0]);
         world.leave(&nodes[1]);
-        // The processes that saw them go do not stay either.
+
+        // The processes that saw them leave are replaced too.
         for other in &nodes[2..] {
             world.run(secs(70));
             world.restart(other);
         }
         world.run(secs(10));
+
         world.restart_with(&nodes[0], vec![world.address_of(&nodes[1])]);
         world.restart_with(&nodes[1], vec![world.address_of(&nodes[0])]);
+
         world.run_until(ms(1_200), |world| {
             nodes
                 .iter()
@@ -78,6 +83,7 @@ fn unsynced_nodes_do_not_repeat_their_exchange_without_a_pause() {
     let mut world = World::new(0);
     let nodes = world.start(5);
     world.run(secs(1));
+
     let exchanges: u64 = nodes
         .iter()
         .map(|id| world.process(id).core.counters().exchanges_begun)
@@ -88,16 +94,12 @@ fn unsynced_nodes_do_not_repeat_their_exchange_without_a_pause() {
 #[test]
 fn a_lost_zone_does_not_keep_a_node_from_syncing_with_its_only_peer() {
     seeds(0..4, |world| {
-        world.zones = Some(Zones {
-            count: 2,
-            far: world.link,
-            are_named: true,
-            bytes: 0,
-            copies: 0,
-        });
+        world.zones = Some(named_zones(2, world.link));
         let nodes = settled(world, 4);
+
         world.crash(&nodes[1]);
         world.crash(&nodes[3]);
+
         world.restart(&nodes[2]);
         world.run_until(secs(60), |world| world.is_in_sync(&nodes[2]));
     });
@@ -105,32 +107,37 @@ fn a_lost_zone_does_not_keep_a_node_from_syncing_with_its_only_peer() {
 
 #[test]
 fn a_premature_synced_is_found() {
-    let peer = crate::NodeId::new("n00").unwrap();
-    let records = |keys: &[(&str, u64)]| -> BTreeMap<String, u64> {
-        keys.iter()
-            .map(|(key, at)| ((*key).to_owned(), *at))
-            .collect()
-    };
-    let theirs = records(&[("old", 1), ("new", 4_900_000)]);
-    assert_eq!(
-        check::synced(&records(&[("old", 1)]), &peer, &theirs, 5_000_000),
-        Ok(())
-    );
-    let early =
-        check::synced(&records(&[("new", 4_900_000)]), &peer, &theirs, 5_000_000).unwrap_err();
-    assert!(early.contains("lacks 1 of 2 records of n00"), "{early}");
+    let peer = NodeId::new("n00").unwrap();
+    let remote = write_times(&[("old", 1), ("new", 4_900_000)]);
+
+    let without_recent = write_times(&[("old", 1)]);
+    let result = check::synced(&without_recent, &peer, &remote, 5_000_000);
+    assert_eq!(result, Ok(()));
+
+    let without_old = write_times(&[("new", 4_900_000)]);
+    let error = check::synced(&without_old, &peer, &remote, 5_000_000).unwrap_err();
+    assert!(error.contains("lacks 1 of 2 records of n00"), "{error}");
+}
+
+/// Maps each key to the time of its write.
+fn write_times(writes: &[(&str, u64)]) -> BTreeMap<String, u64> {
+    writes
+        .iter()
+        .map(|(key, time)| ((*key).to_owned(), *time))
+        .collect()
 }
 
 #[test]
 fn an_acknowledged_write_that_is_lost_is_found() {
-    let written = BTreeMap::from([("w1".to_owned(), 1), ("w2".to_owned(), 4_900_000)]);
-    let held = |key: &str| BTreeMap::from([(key.to_owned(), 1)]);
-    assert_eq!(
-        check::acknowledged(&written, &held("w1"), 5_000_000),
-        Ok(())
-    );
-    let lost = check::acknowledged(&written, &held("w2"), 5_000_000).unwrap_err();
-    assert!(lost.contains("has lost w1"), "{lost}");
+    let written = write_times(&[("w1", 1), ("w2", 4_900_000)]);
+
+    let without_recent = write_times(&[("w1", 1)]);
+    let result = check::acknowledged(&written, &without_recent, 5_000_000);
+    assert_eq!(result, Ok(()));
+
+    let without_old = write_times(&[("w2", 1)]);
+    let error = check::acknowledged(&written, &without_old, 5_000_000).unwrap_err();
+    assert!(error.contains("has lost w1"), "{error}");
 }
 
 #[test]
@@ -138,10 +145,7 @@ fn the_first_node_of_a_cluster_is_in_sync_after_a_few_seconds() {
     seeds(0..4, |world| {
         let first = world.start(1).remove(0);
         let elapsed = world.run_until(secs(10), |world| world.is_in_sync(&first));
-        assert!(
-            (Duration::from_secs(3)..Duration::from_secs(4)).contains(&elapsed),
-            "{elapsed:?}"
-        );
+        assert!((secs(3)..secs(4)).contains(&elapsed), "{elapsed:?}");
     });
 }
 

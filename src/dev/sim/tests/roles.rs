@@ -1,27 +1,33 @@
 //! Tests that only signers with a grant give orders, and that revoking one changes no view.
 
+use std::slice;
+
 use bytes::Bytes;
 
-use super::secs;
-use crate::dev::sim::roles::{OrderLedger, OrderView, backend, give_orders};
-use crate::dev::sim::{WALL_BASE_MS, World, seeds};
-use crate::proto::Protocol;
-use crate::util::sync::lock;
-use crate::wire::{
-    Bygone, Covers, Dots, ExchangeOpen, Forget, Packet, RecordBatch, StreamId, kind,
-};
+use super::{record_count, secs};
 use crate::{
     Error, EventKind, Grants, NodeId, NodeStatus, Options, Roles, RolesStatus, StateType, Value,
+    dev::sim::{
+        WALL_BASE_MS, World,
+        roles::{OrderLedger, OrderView, backend, give_orders},
+        seeds,
+    },
+    proto::Protocol,
+    util::sync::lock,
+    wire::{Bygone, Covers, Dots, ExchangeOpen, Forget, Packet, RecordBatch, StreamId, kind},
 };
 
-/// Four plain members and an operator, which has listed web-1. Tombstones of other types last for
-/// 30 s.
+/// Starts four members without grants and an operator, which has listed web-1. Tombstones of other
+/// types last for 30 s.
 fn cluster(world: &mut World, mode: Roles) -> (Vec<NodeId>, NodeId) {
     world.checked = false;
     world.settings.roles.mode = mode;
     world.settings.tombstone_ttl = secs(30);
-    let (members, operator) = (world.start(4), world.start_granted(Grants::operator()));
+
+    let members = world.start(4);
+    let operator = world.start_granted(Grants::operator());
     world.run(secs(10));
+
     order(world, &operator, "web-1", "first");
     (members, operator)
 }
@@ -57,23 +63,25 @@ fn status(world: &mut World, node: &NodeId) -> RolesStatus {
 }
 
 fn try_to_write(world: &mut World, node: &NodeId, type_name: &str) -> Result<(), Error> {
-    let (of, value) = (
-        StateType::shared(type_name.to_owned()),
-        Value::encode("x").unwrap(),
-    );
+    let state_type = StateType::shared(type_name.to_owned());
+    let value = Value::encode("x").unwrap();
+
     world.command(world.pid_of(node), |core, now| {
-        core.broadcast(&of, "k", value, Options::default(), now)
-            .map(drop)
-    })
+        core.broadcast(&state_type, "k", value, Options::default(), now)
+    })?;
+    Ok(())
+}
+
+/// The message of the error with which a write must fail.
+#[track_caller]
+fn write_error(world: &mut World, node: &NodeId, type_name: &str) -> String {
+    let error = try_to_write(world, node, type_name).unwrap_err();
+    error.to_string()
 }
 
 fn all_dots_of(world: &World, node: &NodeId) -> Dots {
-    Dots::new(
-        &backend(),
-        node,
-        world.process(node).epoch,
-        vec![(1, 1_000)],
-    )
+    let epoch = world.process(node).epoch;
+    Dots::new(&backend(), node, epoch, vec![(1, 1_000)])
 }
 
 #[test]
@@ -83,39 +91,34 @@ fn a_forbidden_write_fails_locally_and_names_the_live_operators() {
         let (members, operator) = cluster(world, Roles::Enforce);
         let job = world.start_granted(Grants::writes("drain").unwrap());
         world.run(secs(3));
-        for of in [
+
+        let guarded_types = [
             "backend",
             "lb-limit-rule",
             "lb-below-floor",
             "lb-forget",
             "routes",
-        ] {
-            let text = try_to_write(world, &job, of).unwrap_err().to_string();
+        ];
+        for type_name in guarded_types {
+            let text = write_error(world, &job, type_name);
             assert!(
                 text.ends_with("lacks the grant; give the order at an operator: n04"),
                 "{text}"
             );
         }
-        assert!(
-            ["drain", "lb-order", "other"]
-                .iter()
-                .all(|of| try_to_write(world, &job, of).is_ok())
-        );
-        assert!(
-            try_to_write(world, &members[0], "drain")
-                .unwrap_err()
-                .to_string()
-                .ends_with("n04, n05")
-        );
+        for type_name in ["drain", "lb-order", "other"] {
+            assert!(try_to_write(world, &job, type_name).is_ok());
+        }
+
+        let text = write_error(world, &members[0], "drain");
+        assert!(text.ends_with("n04, n05"));
+
         assert_eq!(world.remove(&members[0], &backend(), "web-1"), None);
+
         world.leave(&operator);
         world.run(secs(3));
-        assert!(
-            try_to_write(world, &job, "backend")
-                .unwrap_err()
-                .to_string()
-                .contains("no operator is alive")
-        );
+        let text = write_error(world, &job, "backend");
+        assert!(text.contains("no operator is alive"));
     });
 }
 
@@ -123,18 +126,20 @@ fn a_forbidden_write_fails_locally_and_names_the_live_operators() {
 fn an_order_or_deletion_of_a_plain_member_is_refused_and_reported_like_a_forgery() {
     seeds(0..2, |world| {
         let (members, _) = cluster(world, Roles::Enforce);
+
         for (value, is_signed) in [
             (Some("forged"), true),
             (None, true),
             (Some("forged"), false),
         ] {
             let mut batch = world.forged_order(&members[0], "web-1", value);
-            batch.records[0]
-                .proof
-                .truncate(if is_signed { usize::MAX } else { 0 });
+            if !is_signed {
+                batch.records[0].proof.clear();
+            }
             world.push_orders(&members[0], &batch);
             world.run(secs(1));
         }
+
         assert_eq!(world.process(&members[1]).core.counters().orders_refused, 3);
         assert!(world.any_emitted(EventKind::RecordForged, &members[0]));
         all_agree_on(world, &[("web-1", "first")]);
@@ -150,101 +155,92 @@ fn no_majority_of_plain_members_gives_an_order_but_an_operator_can_adopt_it() {
             world.push_orders(node, &batch);
         }
         world.run(secs(60));
-        all_have(
-            world,
-            std::slice::from_ref(&operator),
-            &[("web-1", "first")],
-        );
+
+        all_have(world, slice::from_ref(&operator), &[("web-1", "first")]);
+
         assert_eq!(status(world, &operator).disputed[0].holders.len(), 3);
-        let mut adopt =
-            |at, from| world.command(world.pid_of(at), |core, now| core.adopt_from(from, now));
-        assert!(matches!(
-            adopt(&members[0], &members[1]),
-            Err(Error::Forbidden { .. })
-        ));
-        assert!(matches!(
-            adopt(&operator, &operator),
-            Err(Error::NotCompared { .. })
-        ));
-        assert_eq!(adopt(&operator, &members[1]).unwrap(), 1);
+
+        let by_member = adopt(world, &members[0], &members[1]);
+        assert!(matches!(by_member, Err(Error::Forbidden { .. })));
+        let from_itself = adopt(world, &operator, &operator);
+        assert!(matches!(from_itself, Err(Error::NotCompared { .. })));
+
+        assert_eq!(adopt(world, &operator, &members[1]).unwrap(), 1);
         all_agree_on(world, &[("web-1", "first"), ("web-2", "theirs")]);
     });
+}
+
+/// Asks `node` to adopt the orders that `source` stores.
+fn adopt(world: &mut World, node: &NodeId, source: &NodeId) -> Result<usize, Error> {
+    world.command(world.pid_of(node), |core, now| core.adopt_from(source, now))
 }
 
 #[test]
 fn false_coverage_and_bygone_dots_neither_erase_nor_hide_an_order() {
     seeds(0..2, |world| {
         let (members, operator) = cluster(world, Roles::Enforce);
-        let (pid, stream, dots) = (
-            world.pid_of(&members[0]),
-            StreamId(1 << 40 | 1),
-            all_dots_of(world, &operator),
-        );
-        let mut frame = Packet::of(
-            kind::OPEN,
-            &ExchangeOpen {
-                clock: 0,
-                members: 0,
-                types: vec![],
-                disabled: vec![],
-            },
-        );
-        let empty: RecordBatch = RecordBatch::new(&backend(), &operator, dots.epoch, Vec::new());
-        frame.push(
-            kind::RECORDS,
-            &RecordBatch {
-                carried: dots.ranges.clone(),
-                ..empty
-            },
-        );
-        frame.push(
-            kind::BYGONE,
-            &Bygone {
-                dots: vec![dots.clone()],
-            },
-        );
-        frame.push(
-            kind::COVERS,
-            &Covers {
-                vectors: vec![dots.clone()],
-                floors: vec![1_000],
-            },
-        );
-        frame.push_raw(kind::DONE, &[]);
+
+        let pid = world.pid_of(&members[0]);
+        let stream = StreamId(1 << 40 | 1);
+        let frame = erasing_exchange(&operator, &all_dots_of(world, &operator));
         world.open_stream(pid, &members[1], stream);
-        world.transmit_frame(pid, stream, frame.into_bytes());
+        world.transmit_frame(pid, stream, frame);
         world.run(secs(15));
+
         assert_eq!(world.counted(|counters| counters.records_bygone), 0);
+
         order(world, &operator, "web-2", "second");
         all_have(world, &members, &[("web-1", "first"), ("web-2", "second")]);
-        assert_eq!(
-            world.counted(|counters| counters.impersonations + counters.records_healed),
-            0
-        );
+        let alarms = world.counted(|counters| counters.impersonations + counters.records_healed);
+        assert_eq!(alarms, 0);
     });
+}
+
+/// An exchange that falsely reports the operator's dots as superseded, deleted and covered.
+fn erasing_exchange(operator: &NodeId, dots: &Dots) -> Bytes {
+    let open = ExchangeOpen {
+        clock: 0,
+        members: 0,
+        types: vec![],
+        disabled: vec![],
+    };
+    let mut batch: RecordBatch = RecordBatch::new(&backend(), operator, dots.epoch, Vec::new());
+    batch.carried.clone_from(&dots.ranges);
+    let bygone = Bygone {
+        dots: vec![dots.clone()],
+    };
+    let covers = Covers {
+        vectors: vec![dots.clone()],
+        floors: vec![1_000],
+    };
+
+    let mut frame = Packet::of(kind::OPEN, &open);
+    frame.push(kind::RECORDS, &batch);
+    frame.push(kind::BYGONE, &bygone);
+    frame.push(kind::COVERS, &covers);
+    frame.push_raw(kind::DONE, &[]);
+    frame.into_bytes()
 }
 
 #[test]
 fn an_order_that_is_dated_after_its_certificate_is_refused_and_earlier_ones_stay() {
     seeds(0..1, |world| {
+        let operator_id = NodeId::new("n04").unwrap();
+        let expires_at_ms = WALL_BASE_MS + 12_000;
         lock(&world.authority)
             .ends_ms
-            .insert(NodeId::new("n04").unwrap(), WALL_BASE_MS + 12_000);
+            .insert(operator_id, expires_at_ms);
         let (members, operator) = cluster(world, Roles::Enforce);
         world.run(secs(2));
-        assert!(
-            try_to_write(world, &operator, "backend")
-                .unwrap_err()
-                .to_string()
-                .contains("has expired")
-        );
+
+        let text = write_error(world, &operator, "backend");
+        assert!(text.contains("has expired"));
+
         world.crash(&operator);
         let late_order = world.forged_order(&operator, "web-1", Some("late"));
-        world.inject(
-            &members[0],
-            &members[1],
-            Packet::of(kind::RECORDS, &late_order).into_bytes(),
-        );
+        let packet = Packet::of(kind::RECORDS, &late_order).into_bytes();
+        world.inject(&members[0], &members[1], packet);
+
         world.start(1);
         all_agree_on(world, &[("web-1", "first")]);
     });
@@ -256,13 +252,16 @@ fn a_running_operator_adopts_the_orders_of_a_revoked_one_and_no_later_one() {
         let (members, revoked) = cluster(world, Roles::Enforce);
         let operator = world.start_granted(Grants::operator());
         world.run(secs(3));
+
         world.crash(&revoked);
         world.revoke_at(&revoked, &members[0]);
         all_agree_on(world, &[("web-1", "first")]);
+
         let forged = world.forged_order(&revoked, "web-1", Some("stolen"));
         world.push_orders(&members[0], &forged);
         world.start_granted(Grants::default());
         all_agree_on(world, &[("web-1", "first")]);
+
         let adopted = status(world, &operator).adopted;
         assert!(
             matches!(&adopted[..], [order] if order.key == "web-1" && order.writer == revoked),
@@ -277,10 +276,11 @@ fn orders_that_a_revoked_operator_gave_a_minority_are_overruled() {
         let (members, operator) = cluster(world, Roles::Enforce);
         let revoked = world.start_granted(Grants::operator());
         world.run(secs(3));
-        world.partition(&[
-            &[members[0].clone(), revoked.clone()],
-            &[&members[1..], &[operator]].concat(),
-        ]);
+
+        let minority = [members[0].clone(), revoked.clone()];
+        let majority = [&members[1..], &[operator]].concat();
+        world.partition(&[&minority, &majority]);
+
         world.revoke_at(&revoked, &members[1]);
         order(world, &revoked, "web-1", "late");
         order(world, &revoked, "web-2", "late");
@@ -290,6 +290,7 @@ fn orders_that_a_revoked_operator_gave_a_minority_are_overruled() {
             &members[..1],
             &[("web-1", "late"), ("web-2", "late")],
         );
+
         world.crash(&revoked);
         world.heal();
         all_agree_on(world, &[("web-1", "first")]);
@@ -315,7 +316,7 @@ fn holders_of_one_order_under_different_dots_vote_together() {
 
         // Each half of the members gets one copy. Neither is a majority, and the operator has none.
         let (first_half, second_half) = members.split_at(2);
-        world.partition(&[first_half, second_half, std::slice::from_ref(&operator)]);
+        world.partition(&[first_half, second_half, slice::from_ref(&operator)]);
         for (half, copy) in [(first_half, &original), (second_half, &repeated)] {
             for node in half {
                 world.push_orders(node, copy);
@@ -329,11 +330,7 @@ fn holders_of_one_order_under_different_dots_vote_together() {
         }
         world.run(secs(1));
         all_have(world, &members, &[("web-1", "first"), ("web-2", "second")]);
-        all_have(
-            world,
-            std::slice::from_ref(&operator),
-            &[("web-1", "first")],
-        );
+        all_have(world, slice::from_ref(&operator), &[("web-1", "first")]);
 
         world.heal();
         all_agree_on(world, &[("web-1", "first"), ("web-2", "second")]);
@@ -344,11 +341,11 @@ fn holders_of_one_order_under_different_dots_vote_together() {
 fn not_even_an_operator_overrules_an_order_that_counts() {
     seeds(0..1, |world| {
         let (members, operator) = cluster(world, Roles::Enforce);
-        world.inject(
-            &operator,
-            &members[0],
-            Packet::of(kind::OVERRULE, &all_dots_of(world, &operator)).into_bytes(),
-        );
+
+        let dots = all_dots_of(world, &operator);
+        let overrule = Packet::of(kind::OVERRULE, &dots).into_bytes();
+        world.inject(&operator, &members[0], overrule);
+
         world.run(secs(1));
         assert_eq!(world.counted(|counters| counters.orders_overruled), 0);
     });
@@ -358,25 +355,29 @@ fn not_even_an_operator_overrules_an_order_that_counts() {
 fn all_nodes_drop_the_per_node_orders_of_a_revoked_signer() {
     seeds(0..1, |world| {
         world.settings.roles.further.insert("quota".into());
-        let ((members, operator), of) =
-            (cluster(world, Roles::Enforce), StateType::per_node("quota"));
-        let held = |world: &World| {
-            members
-                .iter()
-                .map(|node| world.process(node).core.states(&of).len())
-                .sum::<usize>()
-        };
-        world.broadcast(&operator, &of, "k", "v");
-        world.run_until(secs(5), |world| held(world) == 4);
+        let (members, operator) = cluster(world, Roles::Enforce);
+        let quota = StateType::per_node("quota");
+
+        world.broadcast(&operator, &quota, "k", "v");
+        world.run_until(secs(5), |world| total_records(world, &members, &quota) == 4);
+
         world.revoke_at(&operator, &members[0]);
-        world.run_until(secs(5), |world| held(world) == 0);
+        world.run_until(secs(5), |world| total_records(world, &members, &quota) == 0);
     });
+}
+
+fn total_records(world: &World, nodes: &[NodeId], state_type: &StateType) -> usize {
+    nodes
+        .iter()
+        .map(|node| record_count(world, node, state_type))
+        .sum()
 }
 
 #[test]
 fn a_member_reports_only_in_its_own_name() {
     seeds(0..1, |world| {
         let (members, _) = cluster(world, Roles::Enforce);
+
         for state_type in [
             StateType::HEALTH,
             StateType::CIRCUIT_BREAKER,
@@ -387,17 +388,13 @@ fn a_member_reports_only_in_its_own_name() {
                 ..world.forged_order(&members[2], "web-1", Some("down"))
             };
             batch.records[0].proof = Bytes::new();
-            world.inject(
-                &members[0],
-                &members[1],
-                Packet::of(kind::RECORDS, &batch).into_bytes(),
-            );
+            let packet = Packet::of(kind::RECORDS, &batch).into_bytes();
+            world.inject(&members[0], &members[1], packet);
+
             let own_report = world.broadcast(&members[0], &state_type, "web-1", "down");
             world.run(secs(1));
-            assert_eq!(
-                world.process(&members[1]).core.states(&state_type),
-                [own_report]
-            );
+            let stored = world.process(&members[1]).core.states(&state_type);
+            assert_eq!(stored, [own_report]);
         }
     });
 }
@@ -410,54 +407,53 @@ fn only_an_operator_has_a_member_forgotten() {
         world.run_until(secs(60), |world| {
             world.all_see(&members[3], NodeStatus::Dead)
         });
-        let forget = |world: &mut World, at| {
-            world.command(world.pid_of(at), |core, now| {
-                core.order_forget(&members[3], now)
-            })
-        };
-        assert!(matches!(
-            forget(world, &members[0]),
-            Err(Error::Forbidden { .. })
-        ));
+
+        let by_member = order_forget(world, &members[0], &members[3]);
+        assert!(matches!(by_member, Err(Error::Forbidden { .. })));
+
         world.forget(&members[0], &members[3]);
         let unsigned = Forget {
             node_id: members[3].clone(),
             epoch: u64::MAX,
             incarnation: 0,
         };
-        world.inject(
-            &members[0],
-            &members[1],
-            Packet::of(kind::FORGET, &unsigned).into_bytes(),
-        );
+        let packet = Packet::of(kind::FORGET, &unsigned).into_bytes();
+        world.inject(&members[0], &members[1], packet);
         world.run(secs(30));
         assert_eq!(
             world.status(&members[1], &members[3]),
             Some(NodeStatus::Dead)
         );
-        forget(world, &operator).unwrap();
+
+        order_forget(world, &operator, &members[3]).unwrap();
         world.run_until(secs(5), |world| {
-            world
-                .live()
-                .iter()
+            let live = world.live();
+            live.iter()
                 .all(|node| world.info(node, &members[3]).is_none())
         });
     });
 }
 
+/// Asks `node` to order that `member` is forgotten.
+fn order_forget(world: &mut World, node: &NodeId, member: &NodeId) -> Result<(), Error> {
+    world.command(world.pid_of(node), |core, now| {
+        core.order_forget(member, now)
+    })
+}
+
 #[test]
 fn the_ledger_of_orders_finds_a_forged_an_overdue_and_a_lost_one() {
-    let given = [
+    let orders = [
         (("a".into(), "order".into()), u64::MAX),
         (("b".into(), "lease".into()), 5),
-    ]
-    .into();
+    ];
     let ledger = OrderLedger {
-        given,
+        given: orders.into(),
         settled: view(&[("a", "order")]),
         ..OrderLedger::default()
     };
     let both = view(&[("a", "order"), ("b", "lease")]);
+
     assert_eq!(ledger.check(&both, true, 5), Ok(()));
     assert!(ledger.check(&both, true, 6).is_err());
     assert!(ledger.check(&view(&[("a", "forged")]), false, 0).is_err());
@@ -478,25 +474,25 @@ mod slow {
     fn all_nodes_keep_the_same_latest_tombstones_of_a_guarded_type() {
         seeds(0..1, |world| {
             let (members, operator) = cluster(world, Roles::Enforce);
+
             // Each write is replaced before it is sent, and leaves a gap in the peers' vectors.
             for round in 0..200 {
                 world.command(world.pid_of(&operator), |core, now| {
-                    for key in (0..100).map(|number| format!("{round}-{number}")) {
-                        core.broadcast(
-                            &backend(),
-                            &key,
-                            Value::encode(&0).unwrap(),
-                            Options::default(),
-                            now,
-                        )
-                        .unwrap();
+                    for number in 0..100 {
+                        let key = format!("{round}-{number}");
+                        let value = Value::encode(&0).unwrap();
+                        let options = Options::default();
+                        core.broadcast(&backend(), &key, value, options, now)
+                            .unwrap();
                         core.remove(&backend(), &key, now);
                     }
                 });
                 world.run(secs(1) / 10);
             }
+
             world.run(secs(60));
             all_agree_on(world, &[("web-1", "first")]);
+
             let stored: usize = world
                 .copy_orders(&members[0])
                 .iter()
@@ -510,12 +506,14 @@ mod slow {
     fn a_later_operator_adopts_ten_thousand_orders_of_a_revoked_one() {
         seeds(0..1, |world| {
             let (members, revoked) = cluster(world, Roles::Enforce);
-            (2..=10_000).for_each(|number| {
-                drop(world.broadcast(&revoked, &backend(), &format!("web-{number}"), "x"));
-            });
+            for number in 2..=10_000 {
+                world.broadcast(&revoked, &backend(), &format!("web-{number}"), "x");
+            }
             world.run(secs(5));
+
             world.crash(&revoked);
             world.revoke_at(&revoked, &members[0]);
+
             let operator = world.start_granted(Grants::operator());
             world.run_until(secs(120), |world| world.agree_on_orders(&world.live()));
             assert_eq!(world.orders_at(&operator).len(), 10_000);
@@ -526,33 +524,31 @@ mod slow {
     fn a_replay_revives_neither_a_deleted_order_nor_a_lease_at_a_node_that_joins_much_later() {
         seeds(0..2, |world| {
             let (members, operator) = cluster(world, Roles::Enforce);
+
             let lease = Options {
                 ttl: Some(secs(100)),
                 urgent: true,
             };
-            world.broadcast_with(
-                &operator,
-                &backend(),
-                "web-2",
-                Value::encode("lease").unwrap(),
-                lease,
-            );
+            let value = Value::encode("lease").unwrap();
+            world.broadcast_with(&operator, &backend(), "web-2", value, lease);
             world.run(secs(1));
             let old_orders = world.copy_orders(&members[0]).remove(0);
+
             world.remove(&operator, &backend(), "web-1");
             world.run(secs(200));
+
             let joiner = world.start_granted(Grants::default());
             world.run_until(secs(5), |world| world.info(&joiner, &operator).is_some());
+            let replay = Packet::of(kind::RECORDS, &old_orders).into_bytes();
             world.command(world.pid_of(&joiner), |core, now| {
-                core.drop_page(&backend(), 0, now); // the liar is first
-                core.handle_message(
-                    &operator,
-                    &Packet::of(kind::RECORDS, &old_orders).into_bytes(),
-                    now,
-                );
+                // Drop what the joiner has synced, so that the replay arrives first.
+                core.drop_page(&backend(), 0, now);
+                core.handle_message(&operator, &replay, now);
             });
             all_have(world, &[joiner], &[("web-1", "first")]);
+
             all_agree_on(world, &[]);
+
             world.push_orders(&members[0], &old_orders);
             world.run(secs(1));
             all_have(world, &world.live(), &[]);
@@ -566,46 +562,48 @@ mod slow {
             order(world, &members[0], "web-2", "unsigned");
             world.remove(&members[1], &backend(), "web-1");
             world.run(secs(1));
-            world.has_disk = world
-                .live()
-                .into_iter()
-                .filter(|_| world.rng.bool())
-                .collect();
+
+            world.has_disk.clear();
+            for node in world.live() {
+                if world.rng.bool() {
+                    world.has_disk.insert(node);
+                }
+            }
+
             let mut expected = view(&[("web-2", "unsigned")]);
             for mode in [Roles::Report, Roles::Enforce] {
-                assert_eq!(
-                    status(world, &operator).obstacles.is_empty(),
-                    mode == Roles::Enforce
-                );
+                let is_ready = status(world, &operator).obstacles.is_empty();
+                assert_eq!(is_ready, mode == Roles::Enforce);
+
                 world.settings.roles.mode = mode;
                 let mut nodes = world.live();
                 world.rng.shuffle(&mut nodes);
+
                 for node in nodes {
                     world.restart(&node);
                     world.run_until(secs(30), |world| world.process(&node).core.is_synced());
                     assert_eq!(world.orders_at(&node), expected, "{node} in {mode}");
-                    let (writer, key) = (
-                        if mode == Roles::Report {
-                            &node
-                        } else {
-                            &operator
-                        },
-                        format!("{node} {mode}"),
-                    );
+
+                    let writer = if mode == Roles::Report {
+                        &node
+                    } else {
+                        &operator
+                    };
+                    let key = format!("{node} {mode}");
+
                     order(world, writer, &key, "meanwhile");
                     expected.insert(key, "meanwhile".into());
                     world.run(secs(2));
                 }
                 world.run(secs(30));
             }
-            assert!(
-                world.agree_on_orders(&world.live()) && world.orders_at(&members[0]) == expected
-            );
+
+            assert!(world.agree_on_orders(&world.live()));
+            assert_eq!(world.orders_at(&members[0]), expected);
             assert!(world.counted(|counters| counters.orders_tolerated) > 0);
-            assert_eq!(
-                world.counted(|counters| counters.orders_refused + counters.records_forged),
-                0
-            );
+            let rejected =
+                world.counted(|counters| counters.orders_refused + counters.records_forged);
+            assert_eq!(rejected, 0);
         });
     }
 
@@ -613,15 +611,18 @@ mod slow {
     fn a_joiner_is_not_synced_until_a_later_operator_has_adopted_what_most_members_hold() {
         seeds(0..3, |world| {
             let (members, revoked) = cluster(world, Roles::Enforce);
+
             world.crash(&revoked);
             world.revoke_at(&revoked, &members[0]);
             let joiner = world.start_granted(Grants::default());
             world.run(secs(30));
+
             let overrule = Packet::of(kind::OVERRULE, &all_dots_of(world, &revoked)).into_bytes();
             world.inject(&members[0], &members[1], overrule);
             world.run(secs(1));
             assert!(!world.process(&joiner).core.is_synced());
             all_have(world, &members, &[("web-1", "first")]);
+
             world.start_granted(Grants::operator());
             all_agree_on(world, &[("web-1", "first")]);
         });

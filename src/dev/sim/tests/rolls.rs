@@ -13,7 +13,7 @@ const TICK: Duration = ms(20);
 /// After a partition, the halves have met and exchanged their records within this time.
 const HEALS_WITHIN: Duration = secs(20);
 
-/// A client that rolls again and again, with the requests of the real one.
+/// A client that rolls repeatedly, with the same requests as the real client.
 struct Client {
     node: NodeId,
     /// The process to which it is connected.
@@ -31,38 +31,29 @@ enum Phase {
 
 struct Deploys {
     clients: Vec<Client>,
-    /// Clients look for rivals only once their claim is confirmed.
+    /// Whether clients look for rivals only once their claim is confirmed.
     waits: bool,
     attempts: u64,
     started: u64,
-    /// The last moment at which two rolls of one pool ran.
+    /// The last time at which two rolls of one pool ran.
     overlap: Option<u64>,
 }
 
 impl Deploys {
-    /// Five nodes that are far apart and lose packets. Two of the four clients share a node.
+    /// Starts five nodes with slow, lossy links. Two of the four clients share a node.
     fn new(world: &mut World) -> Self {
         world.link.delay = ms(40);
         let nodes = settled(world, 5);
         world.link.loss = 0.05;
-        let client = |(node, pools): (usize, &[&str])| Client {
-            node: nodes[node].clone(),
-            pid: world.pid_of(&nodes[node]),
-            claim: RollClaim {
-                pools: pools.iter().map(|pool| (*pool).into()).collect(),
-                ..RollClaim::default()
-            },
-            phase: Phase::Idle { until: 0 },
-        };
-        let clients = [
-            (0, &["web"][..]),
-            (0, &["web"]),
-            (2, &["web", "api"]),
-            (4, &["web"]),
-        ]
-        .map(client);
+
+        let clients = vec![
+            Client::new(world, &nodes[0], &["web"]),
+            Client::new(world, &nodes[0], &["web"]),
+            Client::new(world, &nodes[2], &["web", "api"]),
+            Client::new(world, &nodes[4], &["web"]),
+        ];
         Self {
-            clients: clients.into(),
+            clients,
             waits: true,
             attempts: 0,
             started: 0,
@@ -77,6 +68,7 @@ impl Deploys {
             for index in 0..self.clients.len() {
                 self.clients[index].phase = self.advance(world, index);
             }
+
             if self.running() > 1 {
                 self.overlap = Some(world.now);
             }
@@ -96,22 +88,29 @@ impl Deploys {
             client.pid = world.pid_of(&client.node);
             return Phase::Idle { until: world.now };
         }
+
         match client.phase {
-            Phase::Idle { until }
-                if world.now >= until && world.procs[client.pid].core.is_synced() =>
-            {
+            Phase::Idle { until } => {
+                let is_due = world.now >= until;
+                if !is_due || !world.procs[client.pid].core.is_synced() {
+                    return client.phase;
+                }
+
                 self.attempts += 1;
                 client.begin(world, self.attempts)
             }
             Phase::Confirming { ticket } => {
-                let confirmed = world.procs[client.pid].record.holders.get(&ticket).cloned();
-                let Some(holders) = confirmed.or_else(|| (!self.waits).then(Holders::default))
-                else {
-                    return client.phase;
+                let holders = match world.procs[client.pid].record.holders.get(&ticket) {
+                    Some(holders) => holders.clone(),
+                    None if self.waits => return client.phase,
+                    None => Holders::default(),
                 };
-                if client.claim.contest(&holders, &client.claims(world)) != Contest::Won {
+
+                let contest = client.claim.contest(&holders, &client.claims(world));
+                if contest != Contest::Won {
                     return client.withdraw(world);
                 }
+
                 self.started += 1;
                 client.claim.is_running = true;
                 client.write(world);
@@ -124,16 +123,30 @@ impl Deploys {
                 until,
                 renewed: renewed_at,
             } => client.go_on(world, until, renewed_at),
-            Phase::Idle { .. } => client.phase,
         }
     }
 }
 
 impl Client {
+    fn new(world: &World, node: &NodeId, pools: &[&str]) -> Self {
+        let claim = RollClaim {
+            pools: pools.iter().map(|pool| (*pool).into()).collect(),
+            ..RollClaim::default()
+        };
+
+        Self {
+            node: node.clone(),
+            pid: world.pid_of(node),
+            claim,
+            phase: Phase::Idle { until: 0 },
+        }
+    }
+
     fn begin(&mut self, world: &mut World, ticket: u64) -> Phase {
         self.claim.id = ticket.to_string();
         self.claim.is_running = false;
         self.write(world);
+
         let state_type = RollClaim::state_type();
         world.command(self.pid, |core, now| {
             core.confirm(&state_type, &self.claim.id, secs(3), ticket, now);
@@ -145,9 +158,11 @@ impl Client {
         if world.now >= until || self.claim.running_rival(&self.claims(world)).is_some() {
             return self.withdraw(world);
         }
+
         if world.now - renewed_at < micros(RENEW_AFTER) {
             return self.phase;
         }
+
         self.write(world);
         Phase::Running {
             until,
@@ -158,13 +173,8 @@ impl Client {
     fn write(&mut self, world: &mut World) {
         self.claim.epoch = world.procs[self.pid].core.local_node().epoch;
         let value = Value::encode(&self.claim).unwrap();
-        world.broadcast_with(
-            &self.node,
-            &RollClaim::state_type(),
-            &self.claim.id,
-            value,
-            OPTIONS,
-        );
+        let state_type = RollClaim::state_type();
+        world.broadcast_with(&self.node, &state_type, &self.claim.id, value, OPTIONS);
     }
 
     fn withdraw(&self, world: &mut World) -> Phase {
@@ -184,6 +194,7 @@ impl Client {
 fn of_rolls_that_claim_a_pool_at_once_one_starts() {
     seeds(0..20, |world| {
         let mut deploys = Deploys::new(world);
+
         deploys.run(world, secs(15));
         assert!(deploys.started > 0);
         assert_eq!(deploys.overlap, None);
@@ -196,6 +207,7 @@ fn rolls_that_look_for_rivals_before_their_claim_is_confirmed_both_start() {
         let mut deploys = Deploys::new(world);
         deploys.waits = false;
         deploys.clients.remove(0);
+
         deploys.run(world, secs(1));
         assert!(deploys.overlap.is_some());
     });
@@ -208,6 +220,7 @@ mod slow {
     fn no_two_rolls_of_a_pool_run_while_nodes_crash_and_restart() {
         seeds(0..20, |world| {
             let mut deploys = Deploys::new(world);
+
             for _ in 0..6 {
                 let node = world.names[world.rng.usize(..5)].clone();
                 world.crash(&node);
@@ -216,6 +229,7 @@ mod slow {
                 world.restart(&node);
                 deploys.run(world, secs(5));
             }
+
             assert!(deploys.started > 1, "the claims of crashed nodes end");
             assert_eq!(deploys.overlap, None);
         });
@@ -225,6 +239,7 @@ mod slow {
     fn at_most_one_roll_of_a_pool_goes_on_after_a_partition() {
         seeds(0..20, |world| {
             let mut deploys = Deploys::new(world);
+
             for _ in 0..3 {
                 let mut nodes = world.names.clone();
                 world.rng.shuffle(&mut nodes);
@@ -232,12 +247,15 @@ mod slow {
                 world.partition(&[first_side, second_side]);
                 let outage = ms(world.rng.u64(..60_000));
                 deploys.run(world, outage);
+
                 world.heal();
                 deploys.run(world, HEALS_WITHIN);
+
                 deploys.overlap = None;
                 deploys.run(world, secs(20));
                 assert_eq!(deploys.overlap, None);
             }
+
             assert!(deploys.started > 1);
         });
     }

@@ -1,4 +1,6 @@
-//! Signed records in clusters with members that alter what they relay.
+//! Tests signed records in clusters with members that alter what they relay.
+
+use std::panic::{AssertUnwindSafe, catch_unwind};
 
 use bytes::Bytes;
 
@@ -13,7 +15,7 @@ use crate::{
     },
 };
 
-/// Replaces the value of every record that `liar` relays.
+/// Replaces the value of every record that `relay` forwards.
 fn altered(relay: &NodeId, packet: &Bytes) -> Bytes {
     let mut altered = Packet::new();
     for (part, body) in codec::parts(packet).expect("a core makes packets") {
@@ -24,14 +26,14 @@ fn altered(relay: &NodeId, packet: &Bytes) -> Bytes {
                 for (part, body) in codec::bare_parts(&rest).expect("and parts") {
                     push_altered(&mut inner, relay, part, &body);
                 }
-                altered.push_raw(
-                    kind::SPREAD,
-                    &[&codec::prefix(head.len()), &head, &inner.into_parts()],
-                );
+
+                let prefix = codec::prefix(head.len());
+                altered.push_raw(kind::SPREAD, &[&prefix, &head, &inner.into_parts()]);
             }
             part => push_altered(&mut altered, relay, part, &body),
         }
     }
+
     altered.into_bytes()
 }
 
@@ -56,35 +58,37 @@ fn signed_clusters_converge_through_crashes_partitions_and_restarts() {
     seeds(0..6, |world| {
         world.settings.signed = Signed::All;
         let nodes = settled(world, 8);
+
         for (number, node) in nodes.iter().enumerate() {
             world.broadcast(node, &StateType::DRAIN, &format!("b{number}"), "on");
             world.broadcast(node, &StateType::CONNTRACK, "c", node.as_str());
         }
         world.run(secs(1));
+
         world.partition(&[&nodes[..4], &nodes[4..]]);
         world.crash(&nodes[1]);
-        for (number, node) in nodes.iter().enumerate().filter(|(number, _)| *number != 1) {
-            world.broadcast(node, &StateType::DRAIN, "shared", &number.to_string());
+        for (number, node) in nodes.iter().enumerate() {
+            if number != 1 {
+                world.broadcast(node, &StateType::DRAIN, "shared", &number.to_string());
+            }
         }
         world.remove(&nodes[6], &StateType::DRAIN, "b6");
         world.run(secs(40));
+
         world.restart(&nodes[1]);
         world.heal();
         world.run_to_agreement(secs(120));
+
         // A late joiner must also be able to verify the records of past epochs.
         let joiner = world.start(1).remove(0);
         world.run_to_agreement(secs(60));
-        assert_eq!(
-            world.text(&joiner, &StateType::DRAIN, "b1").as_deref(),
-            Some("on")
-        );
+        let text = world.text(&joiner, &StateType::DRAIN, "b1");
+        assert_eq!(text.as_deref(), Some("on"));
+
         for node in nodes.iter().chain([&joiner]) {
             let counters = world.process(node).core.counters();
-            assert_eq!(
-                (counters.records_forged, counters.records_unsigned),
-                (0, 0),
-                "{node}"
-            );
+            assert_eq!(counters.records_forged, 0, "{node}");
+            assert_eq!(counters.records_unsigned, 0, "{node}");
         }
     });
 }
@@ -92,7 +96,7 @@ fn signed_clusters_converge_through_crashes_partitions_and_restarts() {
 mod slow {
     use super::*;
 
-    /// More than a full mesh has, in which single writes need no relay.
+    /// The cluster is too large for a full mesh, in which single writes would need no relay.
     const NODES: usize = 36;
 
     #[test]
@@ -103,11 +107,9 @@ mod slow {
             let nodes = settled(world, NODES);
             let malicious_relay = &nodes[5];
             world.alters.insert(malicious_relay.clone(), altered);
-            for number in 0..40 {
-                let writer = &nodes[number % 5];
-                world.broadcast(writer, &StateType::DRAIN, &format!("b{number}"), "on");
-                world.run(ms(50));
-            }
+
+            write_drains(world, &nodes);
+
             world.run_until(secs(60), |world| {
                 (0..40).all(|number| {
                     world.all_read(&StateType::DRAIN, &format!("b{number}"), Some("on"))
@@ -115,23 +117,30 @@ mod slow {
             });
             world.run_to_agreement(secs(60));
             assert!(world.count(FaultKind::Loss) > 0);
+
             let detectors: Vec<_> = nodes.iter().filter(|id| forged(world, id) > 0).collect();
             assert!(
                 !detectors.is_empty(),
                 "nothing was altered on the way to an honest node"
             );
             for node in &nodes {
-                let by_liar = !world
-                    .event_times(node, EventKind::RecordForged, malicious_relay)
-                    .is_empty();
-                assert_eq!(by_liar, forged(world, node) > 0, "{node}");
-                assert_eq!(
-                    world.event_times_of_others(node, EventKind::RecordForged, malicious_relay),
-                    [0_u64; 0],
-                    "{node}"
-                );
+                let reports = world.event_times(node, EventKind::RecordForged, malicious_relay);
+                assert_eq!(!reports.is_empty(), forged(world, node) > 0, "{node}");
+
+                let false_reports =
+                    world.event_times_of_others(node, EventKind::RecordForged, malicious_relay);
+                assert_eq!(false_reports, [0_u64; 0], "{node}");
             }
         });
+    }
+
+    /// Lets the first five nodes take turns to write 40 records.
+    fn write_drains(world: &mut World, nodes: &[NodeId]) {
+        for number in 0..40 {
+            let writer = &nodes[number % 5];
+            world.broadcast(writer, &StateType::DRAIN, &format!("b{number}"), "on");
+            world.run(ms(50));
+        }
     }
 
     #[test]
@@ -139,18 +148,9 @@ mod slow {
         seeds(0..2, |world| {
             let nodes = settled(world, NODES);
             world.alters.insert(nodes[5].clone(), altered);
+
             // The simulator's checks panic when an altered record is delivered.
-            let outcome = std::panic::catch_unwind(std::panic::AssertUnwindSafe(|| {
-                for number in 0..40 {
-                    world.broadcast(
-                        &nodes[number % 5],
-                        &StateType::DRAIN,
-                        &format!("b{number}"),
-                        "on",
-                    );
-                    world.run(ms(50));
-                }
-            }));
+            let outcome = catch_unwind(AssertUnwindSafe(|| write_drains(world, &nodes)));
             assert!(outcome.is_err(), "the test above proves nothing");
         });
     }

@@ -2,13 +2,13 @@
 
 use std::time::Duration;
 
-use super::{ms, secs, settled};
+use super::{ms, record_count, secs, settled};
 use crate::{
     EventKind, NodeId, NodeStatus, StateType,
     dev::sim::{World, seeds},
 };
 
-/// 128 kbit/s.
+/// 128 kbit/s, in bytes per second.
 const RATE: u64 = 16_000;
 const LARGE: usize = 250_000;
 
@@ -38,14 +38,14 @@ fn join(world: &mut World, rate: Option<u64>) -> NodeId {
 }
 
 fn stored(world: &World, node: &NodeId) -> usize {
-    world.process(node).core.states(&blobs()).len()
+    record_count(world, node, &blobs())
 }
 
 fn until_synced(world: &mut World, node: &NodeId, limit: Duration) -> Duration {
     world.run_until(limit, |world| world.process(node).core.is_synced())
 }
 
-/// The time that bytes take if this percentage of the rate is useful.
+/// The time that a transfer takes if this percentage of the rate carries useful data.
 fn time_of(bytes: usize, rate: u64, percent: u64) -> Duration {
     ms(bytes as u64 * 100_000 / rate / percent)
 }
@@ -54,8 +54,10 @@ fn time_of(bytes: usize, rate: u64, percent: u64) -> Duration {
 fn a_sender_waits_while_a_slow_link_empties_its_window() {
     seeds(0..3, |world| {
         let nodes = storing(world, 1, LARGE, 2_000_000);
+
         let joiner = join(world, Some(RATE));
         until_synced(world, &joiner, time_of(2_000_000, RATE, 85));
+
         assert_eq!(world.process(&nodes[0]).core.counters().records_synced, 0);
         assert_eq!(world.process(&joiner).core.counters().records_synced, 8);
     });
@@ -81,6 +83,7 @@ fn a_slow_peer_does_not_hold_up_a_joiner_whose_other_peer_is_fast() {
         seeds(0..3, |world| {
             let nodes = storing(world, 2, LARGE, 1_000_000);
             world.set_bandwidth(&nodes[slow_peer], Some(RATE));
+
             let joiner = join(world, joiner_rate);
             world.run_until(secs(10), |world| stored(world, &joiner) == 4);
             until_synced(world, &joiner, secs(10));
@@ -93,6 +96,7 @@ fn a_slow_seed_does_not_hold_up_a_joiner_that_knows_no_other() {
     seeds(0..4, |world| {
         let nodes = storing(world, 3, 8_000, 500_000);
         world.set_bandwidth(&nodes[0], Some(RATE));
+
         let joiner = join(world, None);
         world.crash(&joiner);
         world.restart_with(&joiner, vec![world.address_of(&nodes[0])]);
@@ -110,14 +114,15 @@ fn small_records_arrive_before_large_ones_of_any_type() {
             world.broadcast(&nodes[0], state_type, "small", "x");
         }
         world.run(secs(2));
+
         let joiner = join(world, Some(RATE));
-        let has_all = |world: &World, key| {
-            types
-                .iter()
-                .all(|of| world.text(&joiner, of, key).is_some())
-        };
-        world.run_until(secs(1), |world| has_all(world, "small"));
-        world.run_until(secs(4), |world| has_all(world, "medium"));
+        world.run_until(secs(1), |world| {
+            has_key_in_all(world, &joiner, &types, "small")
+        });
+        world.run_until(secs(4), |world| {
+            has_key_in_all(world, &joiner, &types, "medium")
+        });
+
         world.broadcast(&nodes[1], &StateType::DRAIN, "web-1", "draining");
         world.run_until(ms(500), |world| {
             world.text(&joiner, &StateType::DRAIN, "web-1").is_some()
@@ -127,8 +132,16 @@ fn small_records_arrive_before_large_ones_of_any_type() {
             2,
             "the large values are still on their way"
         );
+
         world.run_to_agreement(secs(60));
     });
+}
+
+/// Whether the node stores the key in each of the types.
+fn has_key_in_all(world: &World, node: &NodeId, types: &[StateType], key: &str) -> bool {
+    types
+        .iter()
+        .all(|state_type| world.text(node, state_type, key).is_some())
 }
 
 #[test]
@@ -136,10 +149,12 @@ fn a_synced_node_behind_a_slow_link_receives_a_large_value_once() {
     seeds(0..3, |world| {
         let nodes = settled(world, 5);
         world.set_bandwidth(&nodes[4], Some(RATE));
+
         write(world, &nodes[0], LARGE, LARGE);
         world.run_until(time_of(LARGE, RATE, 75), |world| {
             stored(world, &nodes[4]) == 1
         });
+
         world.run(secs(60));
         let [received, _] = world.carried(&nodes[4]);
         assert!(received < 3 * LARGE as u64 / 2, "{received} bytes");
@@ -151,9 +166,11 @@ fn a_node_behind_a_slow_link_sends_a_large_value() {
     seeds(0..3, |world| {
         let nodes = settled(world, 3);
         world.set_bandwidth(&nodes[2], Some(RATE));
+
         write(world, &nodes[2], LARGE, LARGE);
-        // Each peer gets it from a hand-off.
+        // Each peer gets the value from a hand-off.
         world.run_to_agreement(time_of(2 * LARGE, RATE, 75));
+
         world.run(secs(60));
         let [_, sent] = world.carried(&nodes[2]);
         assert!(sent < 3 * LARGE as u64, "{sent} bytes");
@@ -166,10 +183,12 @@ fn a_joiner_detects_a_crash_during_a_slow_sync_and_completes_it() {
         let nodes = storing(world, 3, LARGE, 1_000_000);
         let joiner = join(world, Some(RATE));
         world.run(secs(10));
+
         world.crash(&nodes[2]);
         world.run_until(secs(20), |world| {
             world.status(&joiner, &nodes[2]) == Some(NodeStatus::Dead)
         });
+
         until_synced(world, &joiner, secs(100));
     });
 }
@@ -181,6 +200,7 @@ fn a_transfer_speeds_up_when_the_limit_is_lifted() {
         let joiner = join(world, Some(RATE));
         world.run(secs(5));
         assert_eq!(stored(world, &joiner), 0);
+
         world.set_bandwidth(&joiner, None);
         until_synced(world, &joiner, secs(2));
     });
@@ -194,8 +214,10 @@ mod slow {
         for (peers, len) in [(1, LARGE), (2, 8_000), (5, LARGE)] {
             seeds(0..3, |world| {
                 storing(world, peers, len, 1_000_000);
+
                 let joiner = join(world, Some(RATE));
                 until_synced(world, &joiner, time_of(1_000_000, RATE, 75));
+
                 assert_eq!(stored(world, &joiner), 1_000_000 / len);
                 assert!(!world.any_emitted(EventKind::NodeSuspect, &joiner));
             });

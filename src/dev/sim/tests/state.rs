@@ -1,24 +1,27 @@
 //! Tests the replication of records: reach, speed, priority and confirmation.
 
-use std::time::Duration;
+use std::{collections::BTreeSet, time::Duration};
 
-use super::{ms, secs, settled};
+use super::{assert_never_emitted, ms, record_count, secs, settled};
 use crate::{
     EventKind, NodeId, StateType, SyncableState, Value,
     dev::{
         cases,
         sim::{FaultKind, World, seeds},
     },
+    proto::{Now, Protocol},
 };
 
 #[test]
 fn a_restarted_node_gets_what_it_missed() {
     seeds(0..4, |world| {
         let nodes = settled(world, 5);
+
         world.crash(&nodes[4]);
         world.run(secs(5));
         world.broadcast(&nodes[1], &StateType::DRAIN, "b1", "on");
         world.run(secs(5));
+
         world.restart(&nodes[4]);
         world.run_until(secs(2), |world| {
             world.all_read(&StateType::DRAIN, "b1", Some("on"))
@@ -32,9 +35,11 @@ fn both_halves_of_a_partition_get_what_the_other_wrote() {
         let nodes = settled(world, 6);
         world.partition(&[&nodes[..3], &nodes[3..]]);
         world.run(secs(40));
+
         world.broadcast(&nodes[0], &StateType::DRAIN, "left", "on");
         world.broadcast(&nodes[5], &StateType::DRAIN, "right", "on");
         world.run(secs(5));
+
         world.heal();
         world.run_until(secs(60), |world| {
             ["left", "right"]
@@ -50,19 +55,21 @@ fn a_removal_reaches_everybody_and_an_old_record_does_not_undo_it() {
         let nodes = settled(world, 6);
         world.broadcast(&nodes[1], &StateType::DRAIN, "b1", "on");
         world.run(secs(1));
-        // One node misses the removal, and holds the old record when it comes back.
+
+        // One node misses the removal, and stores the old record when it comes back.
         world.partition(&[&nodes[..5], &nodes[5..]]);
         world.run(secs(1));
-        assert!(world.remove(&nodes[2], &StateType::DRAIN, "b1").is_some());
+        let removal = world.remove(&nodes[2], &StateType::DRAIN, "b1");
+        assert!(removal.is_some());
         world.run(secs(30));
-        assert_eq!(
-            world.text(&nodes[5], &StateType::DRAIN, "b1").as_deref(),
-            Some("on")
-        );
+        let text = world.text(&nodes[5], &StateType::DRAIN, "b1");
+        assert_eq!(text.as_deref(), Some("on"));
+
         world.heal();
         world.run_until(secs(60), |world| {
             world.all_read(&StateType::DRAIN, "b1", None)
         });
+
         world.run(secs(30));
         assert!(world.all_read(&StateType::DRAIN, "b1", None));
     });
@@ -72,13 +79,15 @@ fn a_removal_reaches_everybody_and_an_old_record_does_not_undo_it() {
 fn each_node_has_a_register_of_its_own() {
     seeds(0..4, |world| {
         let nodes = settled(world, 4);
+
         for node in &nodes {
             world.broadcast(node, &StateType::CONNTRACK, "c", node.as_str());
         }
+
         world.run_until(secs(1), |world| {
             nodes
                 .iter()
-                .all(|id| world.process(id).core.states(&StateType::CONNTRACK).len() == nodes.len())
+                .all(|id| record_count(world, id, &StateType::CONNTRACK) == nodes.len())
         });
         world.run_until(secs(1), World::all_agree);
     });
@@ -87,23 +96,25 @@ fn each_node_has_a_register_of_its_own() {
 /// Writes a record, and returns the time until all live nodes have it.
 fn spread_of(world: &mut World, node: &NodeId, state_type: &StateType, key: &str) -> Duration {
     world.broadcast(node, state_type, key, "open");
-    // `run_until` looks only at an event that follows a pause of 500 µs, which is as long as the
-    // spread itself.
+
+    // Advance in fixed steps: `run_until` tests its condition only at an event that follows a gap
+    // of 500 µs, which is as long as the spread itself.
     let step = Duration::from_micros(50);
     let mut elapsed = Duration::ZERO;
-    while !world.live().iter().all(|id| {
-        world
-            .process(id)
-            .core
-            .states(state_type)
-            .iter()
-            .any(|record| record.key == key)
-    }) {
+    while !all_store_key(world, state_type, key) {
         assert!(elapsed < secs(10), "{key} has not spread");
         world.run(step);
         elapsed += step;
     }
+
     elapsed
+}
+
+fn all_store_key(world: &World, state_type: &StateType, key: &str) -> bool {
+    world.live().iter().all(|node| {
+        let records = world.process(node).core.states(state_type);
+        records.iter().any(|record| record.key == key)
+    })
 }
 
 /// A value of the typical size of a flow's.
@@ -112,76 +123,92 @@ const FLOW: &str = "0123456789abcdef01234567";
 #[test]
 fn a_type_that_is_switched_off_and_on_comes_back_whole() {
     const TYPES: [StateType; 3] = [StateType::HEALTH, StateType::DRAIN, StateType::CONNTRACK];
+
     seeds(0..12, |world| {
         let nodes = settled(world, 4);
         world.link.loss = 0.02;
         let pid = world.pid_of(&nodes[1]);
-        let mut disabled = std::collections::BTreeSet::new();
+        let mut disabled = BTreeSet::new();
+
         for _ in 0..150 {
             let span = ms(world.rng.u64(1..200));
             world.run(span);
+
             let state_type = &TYPES[world.rng.usize(..TYPES.len())];
-            let (writer, key) = (world.rng.usize(..4), format!("k{}", world.rng.u8(..5)));
+            let writer = world.rng.usize(..4);
+            let key = format!("k{}", world.rng.u8(..5));
+            let can_write = writer != 1 || !disabled.contains(state_type);
             match world.rng.u32(..8) {
-                0 => {
-                    let on = disabled.contains(state_type);
-                    world.checks.relearns(pid, state_type);
-                    let epoch = world.process(&nodes[1]).core.local_node().epoch;
-                    for key in (0..5).map(|key| format!("k{key}")) {
-                        // Disabling withdraws its observations.
-                        world
-                            .checks
-                            .removes(pid, epoch, (state_type, &key, &nodes[1]));
-                    }
-                    world.command(pid, |core, now| core.set_sync(state_type, on, now));
-                    if on {
-                        disabled.remove(state_type);
-                    } else {
-                        disabled.insert(state_type.clone());
-                        let mut next = Some(0);
-                        while let Some(first) = next {
-                            next = world
-                                .command(pid, |core, now| core.drop_page(state_type, first, now));
-                        }
-                    }
-                }
-                1 if writer != 1 || !disabled.contains(state_type) => {
-                    _ = world.remove(&nodes[writer], state_type, &key)
-                }
-                _ if writer != 1 || !disabled.contains(state_type) => {
+                0 => toggle_sync(world, &nodes[1], state_type, &mut disabled),
+                _ if !can_write => {}
+                1 => _ = world.remove(&nodes[writer], state_type, &key),
+                _ => {
                     let value = world.rng.u32(..).to_string();
                     world.broadcast(&nodes[writer], state_type, &key, &value);
                 }
-                _ => {}
             }
+
             let core = &world.process(&nodes[1]).core;
             for state_type in &disabled {
-                assert!(
-                    core.states(state_type).is_empty() && core.get(state_type, &key).is_none(),
-                    "{state_type} is readable though disabled"
-                );
+                let is_empty =
+                    core.states(state_type).is_empty() && core.get(state_type, &key).is_none();
+                assert!(is_empty, "{state_type} is readable though disabled");
             }
         }
+
         for state_type in &disabled {
             world.command(pid, |core, now| core.set_sync(state_type, true, now));
         }
         world.run_until(secs(60), World::all_agree);
-        assert!(
-            nodes
-                .iter()
-                .all(|id| !world.any_emitted(EventKind::NodeConflict, id)),
-            "taken for a forgery"
-        );
+        for node in &nodes {
+            assert!(
+                !world.any_emitted(EventKind::NodeConflict, node),
+                "taken for a forgery"
+            );
+        }
     });
+}
+
+/// Switches a node's replication of the type on if it is in `disabled`, and otherwise off.
+fn toggle_sync(
+    world: &mut World,
+    node: &NodeId,
+    state_type: &StateType,
+    disabled: &mut BTreeSet<StateType>,
+) {
+    let pid = world.pid_of(node);
+    let enable = disabled.contains(state_type);
+
+    // Disabling withdraws the node's observations, and enabling applies records again.
+    world.checks.relearns(pid, state_type);
+    let epoch = world.process(node).core.local_node().epoch;
+    for number in 0..5 {
+        let key = format!("k{number}");
+        world.checks.removes(pid, epoch, (state_type, &key, node));
+    }
+
+    world.command(pid, |core, now| core.set_sync(state_type, enable, now));
+    if enable {
+        disabled.remove(state_type);
+        return;
+    }
+
+    disabled.insert(state_type.clone());
+    let mut next_page = Some(0);
+    while let Some(page) = next_page {
+        next_page = world.command(pid, |core, now| core.drop_page(state_type, page, now));
+    }
 }
 
 #[test]
 fn a_confirmation_lists_the_reached_and_the_missing_nodes() {
     seeds(0..4, |world| {
         let nodes = settled(world, 5);
+
         world.partition(&[&nodes[..4], &nodes[4..]]);
         world.broadcast(&nodes[0], &StateType::DRAIN, "b1", "on");
         let pid = world.pid_of(&nodes[0]);
+
         // Before anyone is suspected: a suspect is neither among the reached nor among the missing.
         world.command(pid, |core, now| {
             core.confirm(&StateType::DRAIN, "b1", ms(400), 7, now);
@@ -192,6 +219,7 @@ fn a_confirmation_lists_the_reached_and_the_missing_nodes() {
         let (_, spread) = &world.process(&nodes[0]).record.confirmed[&7];
         assert_eq!(spread.reached, nodes[..4].iter().cloned().collect());
         assert_eq!(spread.missing, nodes[4..].iter().cloned().collect());
+
         world.heal();
         world.run(secs(20));
         world.command(pid, |core, now| {
@@ -227,6 +255,7 @@ mod slow {
         seeds(0..4, |world| {
             let nodes = settled(world, 32);
             world.link.loss = 0.05;
+
             for node in &nodes[..10] {
                 let key = format!("of {node}");
                 world.broadcast(node, &StateType::DRAIN, &key, "on");
@@ -234,6 +263,7 @@ mod slow {
                     world.all_read(&StateType::DRAIN, &key, Some("on"))
                 });
             }
+
             assert!(world.count(FaultKind::Loss) > 0);
         });
     }
@@ -242,27 +272,19 @@ mod slow {
     fn a_late_joiner_has_all_records_when_it_reports_synced() {
         seeds(0..4, |world| {
             let nodes = settled(world, 4);
+
             for key in 0..2_000 {
-                world.broadcast(
-                    &nodes[key % 4],
-                    &StateType::CONNTRACK,
-                    &format!("c{key}"),
-                    "up",
-                );
+                let writer = &nodes[key % 4];
+                world.broadcast(writer, &StateType::CONNTRACK, &format!("c{key}"), "up");
             }
             world.run_until(secs(20), World::all_agree);
+
             let joiner = world.start(1).remove(0);
             world.run_until(secs(5), |world| {
                 world.process(&joiner).record.synced.is_some()
             });
-            assert_eq!(
-                world
-                    .process(&joiner)
-                    .core
-                    .states(&StateType::CONNTRACK)
-                    .len(),
-                2_000
-            );
+
+            assert_eq!(record_count(world, &joiner, &StateType::CONNTRACK), 2_000);
             assert_eq!(world.all_applied(), Ok(()));
         });
     }
@@ -272,56 +294,47 @@ mod slow {
         seeds(0..2, |world| {
             let nodes = settled(world, 10);
             let circuits = StateType::CIRCUIT_BREAKER;
+
             let mut worst_idle = Duration::ZERO;
             for round in 0..8 {
-                worst_idle = worst_idle.max(spread_of(
-                    world,
-                    &nodes[0],
-                    &circuits,
-                    &format!("idle-{round}"),
-                ));
+                let key = format!("idle-{round}");
+                let elapsed = spread_of(world, &nodes[0], &circuits, &key);
+                worst_idle = worst_idle.max(elapsed);
                 world.run(secs(1));
             }
+
             let mut worst_in_flood = Duration::ZERO;
             let rounds = if cases::all() { 2 } else { 1 };
             for round in 0..rounds {
                 for flow in 0..12_000 {
-                    world.broadcast(
-                        &nodes[0],
-                        &StateType::CONNTRACK,
-                        &format!("{round}-{flow:012}"),
-                        FLOW,
-                    );
+                    let key = format!("{round}-{flow:012}");
+                    world.broadcast(&nodes[0], &StateType::CONNTRACK, &key, FLOW);
                 }
                 let waiting = world.process(&nodes[0]).core.unspread_bytes();
                 assert!(
                     waiting > 500_000,
                     "the flood is over before the circuits: {waiting} bytes"
                 );
+
                 // From the node that floods, and from one that only passes the flood on.
                 for writer in [0, 9] {
                     let key = format!("{round}-{writer}");
-                    worst_in_flood =
-                        worst_in_flood.max(spread_of(world, &nodes[writer], &circuits, &key));
+                    let elapsed = spread_of(world, &nodes[writer], &circuits, &key);
+                    worst_in_flood = worst_in_flood.max(elapsed);
                 }
             }
+
             assert!(
                 worst_in_flood <= worst_idle * 2,
                 "{worst_in_flood:?} in the flood, {worst_idle:?} without"
             );
+
             world.run(secs(10));
             for id in &nodes {
-                assert_eq!(
-                    world.process(id).core.states(&StateType::CONNTRACK).len(),
-                    rounds * 12_000,
-                    "{id}"
-                );
+                let stored = record_count(world, id, &StateType::CONNTRACK);
+                assert_eq!(stored, rounds * 12_000, "{id}");
             }
-            assert!(
-                nodes
-                    .iter()
-                    .all(|id| !world.any_emitted(EventKind::NodeSuspect, id))
-            );
+            assert_never_emitted(world, EventKind::NodeSuspect, &nodes);
         });
     }
 
@@ -331,36 +344,35 @@ mod slow {
             let nodes = settled(world, 4);
             let pid = world.pid_of(&nodes[0]);
             let before = world.process(&nodes[0]).core.counters();
+
             let written = world.command(pid, |core, now| {
-                let record = |number: u32| {
-                    let value = Value::encode(FLOW).unwrap();
-                    let version = core.next_version(now);
-                    SyncableState::new(
-                        StateType::CONNTRACK,
-                        format!("{number:016}"),
-                        value,
-                        version,
-                        core.id().clone(),
-                    )
-                };
-                let records = (0..10_000).map(record).collect();
+                let records = (0..10_000)
+                    .map(|number| flow_record(core, number, now))
+                    .collect();
                 core.broadcast_many(records, now)
             });
             assert_eq!(written.unwrap(), 10_000);
+
             world.run(secs(2));
             for id in &nodes {
-                assert_eq!(
-                    world.process(id).core.states(&StateType::CONNTRACK).len(),
-                    10_000,
-                    "{id}"
-                );
+                let stored = record_count(world, id, &StateType::CONNTRACK);
+                assert_eq!(stored, 10_000, "{id}");
             }
-            let batches =
-                world.process(&nodes[0]).core.counters().batches_spread - before.batches_spread;
+
+            let after = world.process(&nodes[0]).core.counters();
+            let batches = after.batches_spread - before.batches_spread;
             assert!(
                 batches <= 40,
                 "{batches} batches for 10,000 records of 80 bytes"
             );
         });
+    }
+
+    /// A record of a flow, with the node's next version.
+    fn flow_record(core: &mut Protocol, number: u32, now: Now) -> SyncableState {
+        let key = format!("{number:016}");
+        let value = Value::encode(FLOW).unwrap();
+        let version = core.next_version(now);
+        SyncableState::new(StateType::CONNTRACK, key, value, version, core.id().clone())
     }
 }

@@ -1,9 +1,12 @@
 //! Tests that the cost of a push-pull depends on the delta, not on the size of the store.
 
-use super::{ms, secs, settled};
+use std::ops::Range;
+
+use super::{ms, record_count, secs, settled};
 use crate::{
     NodeId, StateType, SyncableState, Value,
     dev::sim::{World, seeds},
+    proto::{Now, Protocol},
     wire::limits,
 };
 
@@ -14,40 +17,48 @@ fn value(number: u32) -> Value {
 }
 
 /// Writes records with keys of 16 bytes and values of 32.
-fn write(world: &mut World, node: &NodeId, numbers: std::ops::Range<u32>, round: u32) {
+fn write(world: &mut World, node: &NodeId, numbers: Range<u32>, round: u32) {
     let pid = world.pid_of(node);
     for first in numbers.clone().step_by(1_000) {
-        let taken = world.command(pid, |core, now| {
-            let record = |number: u32| {
-                let (key, value) = (format!("{number:016}"), value(number ^ round << 24));
-                SyncableState::new(OF, key, value, core.next_version(now), core.id().clone())
-            };
-            let records = (first..numbers.end.min(first + 1_000))
-                .map(record)
+        let batch = first..numbers.end.min(first + 1_000);
+        let result = world.command(pid, |core, now| {
+            let records = batch
+                .map(|number| numbered_record(core, number, round, now))
                 .collect();
             core.broadcast_many(records, now)
         });
-        taken.unwrap();
+        result.unwrap();
+
         world.run(ms(50));
     }
 }
 
+/// A record with the node's next version. Its value depends on the round.
+fn numbered_record(core: &mut Protocol, number: u32, round: u32, now: Now) -> SyncableState {
+    let key = format!("{number:016}");
+    let value = value(number ^ (round << 24));
+    SyncableState::new(OF, key, value, core.next_version(now), core.id().clone())
+}
+
 fn stored(world: &World, node: &NodeId) -> usize {
-    world.process(node).core.states(&OF).len()
+    record_count(world, node, &OF)
 }
 
-/// Bytes sent in exchanges by all, and exchanges begun.
+/// The bytes that the nodes have sent in exchanges, and the number of exchanges that they have
+/// started.
 fn sync(world: &World, nodes: &[NodeId]) -> (u64, u64) {
-    nodes.iter().fold((0, 0), |(bytes, begun), id| {
-        let counters = world.process(id).core.counters();
-        (
-            bytes + counters.sync_bytes_sent,
-            begun + counters.exchanges_begun,
-        )
-    })
+    let mut bytes = 0;
+    let mut exchanges = 0;
+    for node in nodes {
+        let counters = world.process(node).core.counters();
+        bytes += counters.sync_bytes_sent;
+        exchanges += counters.exchanges_begun;
+    }
+
+    (bytes, exchanges)
 }
 
-/// Records that arrived in exchanges.
+/// The number of records that arrived in exchanges.
 fn received(world: &World, node: &NodeId) -> u64 {
     world.process(node).core.counters().records_synced
 }
@@ -57,24 +68,21 @@ fn a_joiner_receives_the_maximum_number_of_types_and_the_built_in_ones_beyond_it
     seeds(0..1, |world| {
         let nodes = settled(world, 2);
         for number in 0..limits::TYPES_MAX {
-            world.broadcast(
-                &nodes[0],
-                &StateType::shared(format!("t{number}")),
-                "k",
-                "v",
-            );
+            let state_type = StateType::shared(format!("t{number}"));
+            world.broadcast(&nodes[0], &state_type, "k", "v");
         }
         world.run(secs(3));
+
         world.broadcast(&nodes[1], &StateType::DRAIN, "web-1", "on");
         world.run_until(secs(1), |world| {
             world.all_read(&StateType::DRAIN, "web-1", Some("on"))
         });
+
         let joiner = world.start(1).remove(0);
         world.run_until(secs(10), |world| world.process(&joiner).core.is_synced());
-        assert_eq!(
-            world.process(&joiner).core.state_types().len(),
-            limits::TYPES_MAX + 1
-        );
+        let type_count = world.process(&joiner).core.state_types().len();
+        assert_eq!(type_count, limits::TYPES_MAX + 1);
+
         world.run_to_agreement(secs(30));
         let last = StateType::shared(format!("t{}", limits::TYPES_MAX - 1));
         assert_eq!(world.text(&joiner, &last, "k").as_deref(), Some("v"));
@@ -92,12 +100,14 @@ mod slow {
                 write(world, &nodes[0], 0..records, 0);
                 world.run(secs(30));
                 assert_eq!(stored(world, &nodes[1]), records as usize);
+
                 let (bytes_before, exchanges_before) = sync(world, &nodes);
                 world.run(secs(100));
                 let (bytes_after, exchanges_after) = sync(world, &nodes);
+
                 assert!(exchanges_after >= exchanges_before + 10, "push-pulls go on");
-                let each_way =
-                    (bytes_after - bytes_before) / (exchanges_after - exchanges_before) / 2;
+                let exchanges = exchanges_after - exchanges_before;
+                let each_way = (bytes_after - bytes_before) / exchanges / 2;
                 assert!(
                     each_way < 200,
                     "{each_way} bytes each way for {records} records"
@@ -114,31 +124,24 @@ mod slow {
                 write(world, &nodes[0], 0..20_000, 0);
                 world.run(secs(15));
                 assert_eq!(stored(world, &nodes[1]), 20_000);
+
                 // A record on the wire: key, value, and 30 bytes of dot, version, timestamp and
                 // flags.
                 let wire_bytes = u64::from(changes) * (16 + 32 + 30);
+
+                // Wait until no connection is left in which writes could queue.
                 world.partition(&[&nodes[..1], &nodes[1..]]);
-                world.run(secs(60)); // no connection is left, on which writes would wait
+                world.run(secs(60));
                 write(world, &nodes[0], 0..changes, 1);
-                let newest = |world: &World| {
-                    let records = world.process(&nodes[1]).core.states(&OF);
-                    records
-                        .iter()
-                        .filter(|record| record.value == value(1 << 24))
-                        .count()
-                };
-                assert_eq!(newest(world), 0);
-                let total = |world: &World| {
-                    let sent = |id| world.process(id).core.counters();
-                    nodes
-                        .iter()
-                        .map(|id| sent(id).sync_bytes_sent + sent(id).bytes_sent)
-                        .sum::<u64>()
-                };
+                let records = world.process(&nodes[1]).core.states(&OF);
+                let first_change = value(1 << 24);
+                assert!(records.iter().all(|record| record.value != first_change));
+
                 world.heal();
-                let before = total(world);
+                let before = total_bytes_sent(world, &nodes);
                 world.run_until(secs(60), World::all_agree);
-                let cost = total(world) - before;
+                let cost = total_bytes_sent(world, &nodes) - before;
+
                 // The constant allows for membership traffic and the openings of exchanges.
                 assert!(
                     cost < wire_bytes * 13 / 10 + 1_400,
@@ -146,6 +149,15 @@ mod slow {
                 );
             });
         }
+    }
+
+    /// The bytes that the nodes have sent, in exchanges and in messages.
+    fn total_bytes_sent(world: &World, nodes: &[NodeId]) -> u64 {
+        nodes
+            .iter()
+            .map(|node| world.process(node).core.counters())
+            .map(|counters| counters.sync_bytes_sent + counters.bytes_sent)
+            .sum()
     }
 
     #[test]
@@ -156,8 +168,10 @@ mod slow {
                 let nodes = settled(world, members);
                 write(world, &nodes[0], 0..RECORDS, 0);
                 world.run(secs(30));
+
                 let joiner = world.start(1).remove(0);
                 world.run_until(secs(60), World::all_agree);
+
                 assert_eq!(stored(world, &joiner), RECORDS as usize);
                 let received = received(world, &joiner);
                 assert!(
@@ -174,6 +188,7 @@ mod slow {
         seeds(0..3, |world| {
             let nodes = settled(world, 1);
             write(world, &nodes[0], 0..RECORDS, 0);
+
             let joiner = world.start(1).remove(0);
             world.run_until(secs(10), |world| {
                 received(world, &joiner) > u64::from(RECORDS) / 2
@@ -182,10 +197,12 @@ mod slow {
                 received(world, &joiner) < u64::from(RECORDS) * 9 / 10,
                 "cut half way"
             );
+
             world.partition(&[&nodes[..1], std::slice::from_ref(&joiner)]);
             world.run(secs(60));
             world.heal();
             world.run_until(secs(60), World::all_agree);
+
             assert_eq!(stored(world, &joiner), RECORDS as usize);
             let received = received(world, &joiner);
             assert!(

@@ -1,30 +1,30 @@
-//! Tests that members are watched twice a period with one probe each, and what happens if clocks
+//! Tests that members are monitored twice a period with one probe each, and what happens if clocks
 //! differ.
 
-use super::{ms, secs, settled};
+use super::{assert_never_emitted, ms, secs, settled};
 use crate::{
     EventKind, NodeStatus,
     dev::sim::{World, seeds},
 };
 
-/// The probes of all nodes in the next seconds, and how many of them followed a missed ping.
+/// Runs for `seconds`. Returns the number of probes of all nodes in that time, and the number of
+/// missed pings.
 fn probes_within(world: &mut World, seconds: u64) -> (u64, u64) {
-    let sums = |world: &World| {
-        let counters = world.procs.iter().map(|process| process.core.counters());
-        counters.fold((0, 0), |all, one| {
-            (all.0 + one.probes, all.1 + one.pings_missed)
-        })
-    };
-    let before = sums(world);
+    let probes_before = world.counted(|counters| counters.probes);
+    let missed_before = world.counted(|counters| counters.pings_missed);
+
     world.run(secs(seconds));
-    let after = sums(world);
-    (after.0 - before.0, after.1 - before.1)
+
+    let probes = world.counted(|counters| counters.probes) - probes_before;
+    let missed = world.counted(|counters| counters.pings_missed) - missed_before;
+    (probes, missed)
 }
 
 #[test]
 fn with_equal_clocks_a_node_probes_once_a_period() {
     seeds(0..4, |world| {
         settled(world, 7);
+
         let (probes, missed) = probes_within(world, 20);
         assert!(
             probes.abs_diff(7 * 20) <= 7 && missed == 0,
@@ -40,16 +40,13 @@ fn clocks_that_differ_cost_at_most_one_more_probe_a_period_and_no_suspicion() {
         for (node, jump_ms) in nodes.iter().zip([200, -450, 700, 86_000, -3_600_000]) {
             world.jump_clock(node, jump_ms);
         }
+
         let (probes, missed) = probes_within(world, 20);
         assert!(
             missed > 0 && (7 * 19..=7 * 41).contains(&probes),
             "{probes} probes, {missed} pings missed"
         );
-        assert!(
-            nodes
-                .iter()
-                .all(|node| !world.any_emitted(EventKind::NodeSuspect, node))
-        );
+        assert_never_emitted(world, EventKind::NodeSuspect, &nodes);
     });
 }
 
@@ -62,19 +59,22 @@ mod slow {
             seeds(0..4, |world| {
                 world.settings.kept_connections = kept_connections;
                 let nodes = settled(world, count);
+
                 let mut times = Vec::new();
                 for phase in (0..1_000).step_by(125) {
                     let into_period = world.now / 1_000 % 1_000;
                     world.run(ms(6_000 + phase - into_period));
+
                     world.kill(&nodes[1]);
-                    times
-                        .push(world.run_until(secs(1), |world| {
-                            world.all_see(&nodes[1], NodeStatus::Dead)
-                        }));
+                    let elapsed = world
+                        .run_until(secs(1), |world| world.all_see(&nodes[1], NodeStatus::Dead));
+                    times.push(elapsed);
                     world.restart(&nodes[1]);
                 }
+
                 times.sort_unstable();
-                assert!(times[times.len() / 2] < ms(650), "{times:?}");
+                let median = times[times.len() / 2];
+                assert!(median < ms(650), "{times:?}");
             });
         }
     }

@@ -17,9 +17,11 @@ fn roll_out(world: &mut World, nodes: &[NodeId], versions: (u16, u16)) {
     for (number, node) in nodes.iter().enumerate() {
         world.leave(node);
         world.run(secs(3));
+
         let writer = &nodes[(number + 1) % nodes.len()];
         let text = format!("{versions:?}");
         world.broadcast(writer, &routes(), node.as_str(), text.as_str());
+
         world.restart(node);
         world.run_until(secs(20), |world| {
             world.all_agree() && world.all_read(&routes(), node.as_str(), Some(text.as_str()))
@@ -32,8 +34,10 @@ fn a_cluster_is_upgraded_node_by_node_and_back() {
     seeds(0..6, |world| {
         world.link.loss = 0.01;
         let nodes = settled(world, 7);
+
         for versions in [(VERSION_MIN, VERSION_NEXT), (VERSION_MIN, VERSION_MAX)] {
             roll_out(world, &nodes, versions);
+
             for id in &nodes {
                 let counters = world.process(id).core.counters();
                 assert_eq!(counters.malformed, 0, "{id} received a malformed packet");
@@ -54,15 +58,15 @@ fn two_nodes_that_know_the_next_version_speak_it() {
         world.settings.versions = (VERSION_MIN, VERSION_MAX);
         let old = world.start(1);
         world.run_until(secs(10), World::all_agree);
-        let with =
-            |one: &NodeId, other: &NodeId| u16::from(world.process(one).core.version_with(other));
-        assert_eq!(
-            [with(&new[0], &new[1]), with(&new[1], &new[0])],
-            [VERSION_NEXT; 2]
-        );
-        assert_eq!(
-            [with(&new[0], &old[0]), with(&old[0], &new[0])],
-            [VERSION_MAX; 2]
-        );
+
+        assert_eq!(version_between(world, &new[0], &new[1]), VERSION_NEXT);
+        assert_eq!(version_between(world, &new[1], &new[0]), VERSION_NEXT);
+        assert_eq!(version_between(world, &new[0], &old[0]), VERSION_MAX);
+        assert_eq!(version_between(world, &old[0], &new[0]), VERSION_MAX);
     });
+}
+
+/// The wire version in which `sender` writes to `receiver`.
+fn version_between(world: &World, sender: &NodeId, receiver: &NodeId) -> u16 {
+    u16::from(world.process(sender).core.version_with(receiver))
 }

@@ -10,8 +10,10 @@ fn five_nodes_join_through_one_seed() {
         world.start(5);
         world.run_until(Duration::from_secs(5), World::all_agree);
         world.run(Duration::from_secs(4));
-        let synced = |id| world.process(id).record.synced.is_some();
-        assert!(world.names[1..].iter().all(synced));
+
+        for node in &world.names[1..] {
+            assert!(world.process(node).record.synced.is_some());
+        }
     });
 }
 
@@ -20,12 +22,13 @@ mod slow {
 
     #[test]
     fn the_same_seed_gives_the_same_trace() {
-        let hash = |seed| {
-            let mut world = World::new(seed);
-            storm(&mut world, 8, Duration::from_secs(20), None);
-            world.trace_hash()
-        };
-        assert_eq!(hash(7), hash(7));
-        assert_ne!(hash(7), hash(8));
+        assert_eq!(hash_of_run(7), hash_of_run(7));
+        assert_ne!(hash_of_run(7), hash_of_run(8));
+    }
+
+    fn hash_of_run(seed: u64) -> u64 {
+        let mut world = World::new(seed);
+        storm(&mut world, 8, Duration::from_secs(20), None);
+        world.trace_hash()
     }
 }

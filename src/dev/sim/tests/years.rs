@@ -24,7 +24,8 @@ mod slow {
         // must cost no key.
         let days = if cases::all() { 60 } else { 14 };
         seeds(0..1, |world| {
-            assert_eq!(years::stays_flat(&years::live(world, 6, days)), Ok(()));
+            let sizes = years::live(world, 6, days);
+            assert_eq!(years::stays_flat(&sizes), Ok(()));
         });
     }
 
@@ -35,8 +36,10 @@ mod slow {
             world.checked = false;
             world.settings.tombstone_ttl = secs(20);
             world.settings.dead_node_reclaim = secs(30);
+
             let nodes = world.rng.usize(3..8);
-            assert!(storm(world, nodes, secs(240), None).agreed_after < secs(120));
+            let outcome = storm(world, nodes, secs(240), None);
+            assert!(outcome.agreed_after < secs(120));
         });
     }
 }

@@ -2,13 +2,13 @@
 
 use std::{collections::BTreeSet, time::Duration};
 
-use super::{hubs::time_to_all, ms, secs};
+use super::{assert_never_emitted, every_nth, hubs::time_to_all, ms, named_zones, secs};
 use crate::{
     ClusterView, EventData, EventKind, NodeId, NodeStatus, Options, StateType,
-    dev::sim::{LinkSettings, World, Zones, seeds},
+    dev::sim::{LinkSettings, World, seeds},
 };
 
-/// Starts three zones of `each` nodes, with a round trip of 80 ms between them.
+/// Starts three zones of `zone_size` nodes, with a round trip of 80 ms between them.
 fn three_zones(world: &mut World, zone_size: usize, loss: f64) -> [Vec<NodeId>; 3] {
     let link = LinkSettings {
         delay: ms(40),
@@ -24,38 +24,41 @@ fn three_zones_with_link(
     zone_size: usize,
     link: LinkSettings,
 ) -> [Vec<NodeId>; 3] {
-    world.zones = Some(Zones {
-        count: 3,
-        far: link,
-        are_named: true,
-        bytes: 0,
-        copies: 0,
-    });
+    world.zones = Some(named_zones(3, link));
     let nodes = world.start(3 * zone_size);
     world.run_until(secs(30), World::all_agree);
     world.run(secs(5));
-    std::array::from_fn(|zone| {
-        let name = format!("zone-{zone}");
-        let of_it = |id: &&NodeId| {
-            world.info(id, id).and_then(|info| info.zone).as_deref() == Some(name.as_str())
-        };
-        nodes.iter().filter(of_it).cloned().collect()
-    })
+
+    std::array::from_fn(|zone| members_of_zone(world, &nodes, &format!("zone-{zone}")))
+}
+
+/// The nodes that report this zone as their own.
+fn members_of_zone(world: &World, nodes: &[NodeId], name: &str) -> Vec<NodeId> {
+    let mut members = Vec::new();
+    for node in nodes {
+        let zone = world.info(node, node).and_then(|info| info.zone);
+        if zone.as_deref() == Some(name) {
+            members.push(node.clone());
+        }
+    }
+
+    members
 }
 
 /// The zones named in an observer's events of this kind.
 fn zones_reported(world: &World, observer: &NodeId, kind: EventKind) -> BTreeSet<String> {
-    let events = world
-        .process(observer)
-        .record
-        .events
-        .iter()
-        .filter(|(_, event)| event.kind == kind);
-    let zone = |data: &EventData| match data {
-        EventData::Zone { zone, .. } => zone.clone(),
-        _ => None,
-    };
-    events.filter_map(|(_, event)| zone(&event.data)).collect()
+    let mut zones = BTreeSet::new();
+    for (_, event) in &world.process(observer).record.events {
+        if event.kind == kind
+            && let EventData::Zone {
+                zone: Some(zone), ..
+            } = &event.data
+        {
+            zones.insert(zone.clone());
+        }
+    }
+
+    zones
 }
 
 #[test]
@@ -66,23 +69,15 @@ fn a_node_that_alone_cannot_reach_the_other_zone_causes_no_suspicion() {
             jitter_percent: 5,
             ..world.link
         };
-        world.zones = Some(Zones {
-            count: 2,
-            far: link,
-            are_named: true,
-            bytes: 0,
-            copies: 0,
-        });
+        world.zones = Some(named_zones(2, link));
         let nodes = world.start(8);
         world.run(secs(20));
-        let other_zone: Vec<_> = nodes[1..].iter().step_by(2).cloned().collect();
+
+        let other_zone = every_nth(&nodes, 1, 2);
         world.partition(&[&nodes[..1], &other_zone]);
         world.run(secs(30));
-        assert!(
-            nodes
-                .iter()
-                .all(|node| !world.any_emitted(EventKind::NodeSuspect, node))
-        );
+
+        assert_never_emitted(world, EventKind::NodeSuspect, &nodes);
     });
 }
 
@@ -95,30 +90,19 @@ fn no_hand_off_is_repeated_before_its_ack_can_be_back() {
             loss: 0.0,
             ..world.link
         };
-        world.zones = Some(Zones {
-            count: 2,
-            far: link,
-            are_named: true,
-            bytes: 0,
-            copies: 0,
-        });
+        world.zones = Some(named_zones(2, link));
         let nodes = world.start(4);
         world.run(secs(30));
+
         let copies_before = world.zones.unwrap().copies;
         for len in [10, 2_000] {
-            world.broadcast(
-                &nodes[0],
-                &StateType::shared("routes"),
-                "web",
-                &"x".repeat(len),
-            );
+            let value = "x".repeat(len);
+            world.broadcast(&nodes[0], &StateType::shared("routes"), "web", &value);
             world.run(secs(2));
         }
-        assert_eq!(
-            world.zones.unwrap().copies - copies_before,
-            3,
-            "only the small one has a second copy"
-        );
+
+        let copies = world.zones.unwrap().copies - copies_before;
+        assert_eq!(copies, 3, "only the small one has a second copy");
     });
 }
 
@@ -126,15 +110,14 @@ fn no_hand_off_is_repeated_before_its_ack_can_be_back() {
 fn a_crash_in_another_zone_is_a_death_there_and_everywhere() {
     seeds(0..4, |world| {
         let [zone, ..] = three_zones(world, 6, 0.01);
+
         world.crash(&zone[2]);
         world.run_until(secs(40), |world| world.all_see(&zone[2], NodeStatus::Dead));
         world.run_until(secs(30), World::all_agree);
-        assert!(
-            world
-                .names
-                .iter()
-                .all(|id| zones_reported(world, id, EventKind::ZoneUnreachable).is_empty())
-        );
+
+        for node in &world.names {
+            assert!(zones_reported(world, node, EventKind::ZoneUnreachable).is_empty());
+        }
     });
 }
 
@@ -158,24 +141,25 @@ fn updates_pass_through_a_third_zone_while_packets_are_lost_in_one_direction() {
             }
         }
         world.run(secs(5));
+
         let mut times = Vec::new();
         for _ in 0..20 {
             times.push(time_to_all(world, &local_zone[0], Options::default()));
             world.run(secs(1));
         }
+
         // The first update after the cut may have to find the path.
         assert!(
             times[1..].iter().all(|elapsed| *elapsed <= ms(200)),
             "{times:?}"
         );
+
         world.heal();
-        let is_direct = |world: &World, id| {
-            world
-                .info(&local_zone[0], id)
-                .is_some_and(|it| it.reached_through.is_none())
-        };
         world.run_until(secs(45), |world| {
-            remote_zone.iter().all(|id| is_direct(world, id))
+            remote_zone.iter().all(|member| {
+                let info = world.info(&local_zone[0], member);
+                info.is_some_and(|info| info.reached_through.is_none())
+            })
         });
     });
 }
@@ -183,32 +167,33 @@ fn updates_pass_through_a_third_zone_while_packets_are_lost_in_one_direction() {
 #[test]
 fn a_node_that_restarts_while_a_zone_is_lost_suspects_it_and_syncs_with_its_one_peer() {
     seeds(0..8, |world| {
-        let [local_zone, lost, link] = three_zones(world, 2, 0.0);
-        let lost = [lost, link].concat();
+        let [local_zone, second_zone, third_zone] = three_zones(world, 2, 0.0);
+        let lost = [second_zone, third_zone].concat();
         world.partition(&[&local_zone, &lost]);
         world.run_until(secs(60), |world| {
             world.process(&local_zone[1]).core.lost_zones().count() == 2
         });
+
         world.crash(&local_zone[0]);
-        world.restart_with(
-            &local_zone[0],
-            world.names.iter().map(|id| world.address_of(id)).collect(),
-        );
+        let addresses = world.names.iter().map(|id| world.address_of(id)).collect();
+        world.restart_with(&local_zone[0], addresses);
         world.run_until(secs(3), |world| {
             world.process(&local_zone[0]).record.synced.is_some()
         });
-        assert!(
-            lost.iter()
-                .all(|id| world.status(&local_zone[0], id) == Some(NodeStatus::Suspect))
-        );
+        assert_suspects(world, &local_zone[0], &lost);
+
         world.run(secs(60));
         world.heal();
         world.run_until(secs(30), World::all_agree);
-        assert!(
-            lost.iter()
-                .all(|id| !world.any_emitted(EventKind::NodeDead, id))
-        );
+        assert_never_emitted(world, EventKind::NodeDead, &lost);
     });
+}
+
+#[track_caller]
+fn assert_suspects(world: &World, observer: &NodeId, members: &[NodeId]) {
+    for member in members {
+        assert_eq!(world.status(observer, member), Some(NodeStatus::Suspect));
+    }
 }
 
 mod slow {
@@ -217,46 +202,35 @@ mod slow {
     #[test]
     fn a_zone_that_is_cut_off_is_unreachable_and_none_of_its_nodes_is_declared_dead() {
         seeds(0..4, |world| {
-            let [lost_zone, local_zone, remote_zone] = three_zones(world, 6, 0.01);
-            let rest = [local_zone.clone(), remote_zone.clone()].concat();
+            let [lost_zone, second_zone, third_zone] = three_zones(world, 6, 0.01);
+            let rest = [second_zone, third_zone].concat();
             world.broadcast(&lost_zone[0], &StateType::HEALTH, "b", "up");
             world.run(secs(2));
+
             world.partition(&[&lost_zone, &rest]);
-            let all_know = |world: &World| {
-                let knows = |id: &NodeId, zones: &[&str]| {
-                    zones_reported(world, id, EventKind::ZoneUnreachable)
-                        == zones.iter().map(|z| (*z).into()).collect()
-                };
-                rest.iter().all(|id| knows(id, &["zone-0"]))
-                    && lost_zone.iter().all(|id| knows(id, &["zone-1", "zone-2"]))
-            };
-            world.run_until(secs(60), all_know);
+            world.run_until(secs(60), |world| {
+                all_report_unreachable(world, &rest, &["zone-0"])
+                    && all_report_unreachable(world, &lost_zone, &["zone-1", "zone-2"])
+            });
+
             world.run(secs(60));
-            for (observers, unreachable, should_be_isolated) in
-                [(&rest, &lost_zone, false), (&lost_zone, &rest, true)]
-            {
+            let sides = [(&rest, &lost_zone, false), (&lost_zone, &rest, true)];
+            for (observers, unreachable, should_be_isolated) in sides {
                 for observer in observers {
-                    assert!(
-                        unreachable
-                            .iter()
-                            .all(|id| world.status(observer, id) == Some(NodeStatus::Suspect))
-                    );
+                    assert_suspects(world, observer, unreachable);
+
                     let core = &world.process(observer).core;
-                    assert_eq!(
-                        matches!(core.view(), ClusterView::Isolated(_)),
-                        should_be_isolated,
-                        "{observer}"
-                    );
-                    assert_eq!(
-                        core.states(&StateType::HEALTH).len(),
-                        1,
-                        "its observation still counts"
-                    );
+                    let is_isolated = matches!(core.view(), ClusterView::Isolated(_));
+                    assert_eq!(is_isolated, should_be_isolated, "{observer}");
+                    let reports = core.states(&StateType::HEALTH);
+                    assert_eq!(reports.len(), 1, "its observation still counts");
                 }
             }
-            // Both sides go on.
+
+            // Both sides continue to write.
             world.broadcast(&lost_zone[1], &StateType::DRAIN, "x", "lost");
             world.broadcast(&rest[1], &StateType::DRAIN, "y", "rest");
+
             world.heal();
             world.run_until(secs(10), |world| {
                 world.all_read(&StateType::DRAIN, "x", Some("lost"))
@@ -266,6 +240,7 @@ mod slow {
                 let sees_all = |id| world.process(id).core.lost_zones().next().is_none();
                 world.all_agree() && world.names.iter().all(sees_all)
             });
+
             for id in &world.names {
                 assert!(
                     !world.any_emitted(EventKind::NodeDead, id),
@@ -279,15 +254,25 @@ mod slow {
         });
     }
 
+    /// Whether each observer has reported exactly these zones as unreachable.
+    fn all_report_unreachable(world: &World, observers: &[NodeId], zones: &[&str]) -> bool {
+        let expected: BTreeSet<String> = zones.iter().map(|zone| (*zone).into()).collect();
+        observers
+            .iter()
+            .all(|observer| zones_reported(world, observer, EventKind::ZoneUnreachable) == expected)
+    }
+
     /// Other zones must not wait for an accusation that was sent during the partition.
     #[test]
     fn a_crash_in_a_zone_that_is_cut_off_is_known_to_all_once_it_is_back() {
         seeds(0..4, |world| {
-            let [zone, local_zone, remote_zone] = three_zones(world, 6, 0.01);
-            world.partition(&[&zone, &[local_zone, remote_zone].concat()]);
+            let [zone, second_zone, third_zone] = three_zones(world, 6, 0.01);
+            world.partition(&[&zone, &[second_zone, third_zone].concat()]);
             world.run(secs(40));
+
             world.crash(&zone[2]);
             world.run(secs(40));
+
             world.heal();
             world.run_until(secs(60), |world| world.all_see(&zone[2], NodeStatus::Dead));
             world.run_until(secs(30), World::all_agree);
@@ -301,10 +286,12 @@ mod slow {
             let [first_zone, second_zone, _] = three_zones(world, 6, 0.0);
             world.partition(&[&first_zone, &second_zone]);
             world.run(secs(90));
+
             world.broadcast(&first_zone[0], &StateType::DRAIN, "x", "on");
             world.run_until(secs(20), |world| {
                 world.all_read(&StateType::DRAIN, "x", Some("on"))
             });
+
             world.heal();
             world.run_until(secs(30), World::all_agree);
             for id in &world.names {
@@ -321,6 +308,7 @@ mod slow {
         let mut world = World::new(3);
         world.settings.dead_node_reclaim = secs(120);
         let [lost_zone, local_zone, _] = three_zones(&mut world, 3, 0.0);
+
         for id in &lost_zone {
             world.crash(id);
         }
@@ -329,14 +317,13 @@ mod slow {
             world.status(&local_zone[0], &lost_zone[0]),
             Some(NodeStatus::Suspect)
         );
+
         world.forget(&local_zone[0], &lost_zone[0]);
         world.run(secs(2));
-        assert!(
-            world
-                .live()
-                .iter()
-                .all(|id| world.info(id, &lost_zone[0]).is_none())
-        );
+        for node in world.live() {
+            assert!(world.info(&node, &lost_zone[0]).is_none());
+        }
+
         // The others are declared dead in the end, and then removed like any dead member.
         world.run(secs(120));
         assert!(
@@ -344,13 +331,11 @@ mod slow {
             "{:?}",
             world.status(&local_zone[0], &lost_zone[1])
         );
+
         world.run(secs(150));
-        assert!(
-            world
-                .live()
-                .iter()
-                .all(|id| world.info(id, &lost_zone[1]).is_none())
-        );
+        for node in world.live() {
+            assert!(world.info(&node, &lost_zone[1]).is_none());
+        }
     }
 
     #[test]
@@ -372,7 +357,9 @@ mod slow {
                 ..world.link
             };
             let [first_zone, ..] = three_zones_with_link(world, 4, near);
-            world.run(secs(30)); // so that the writer has measured each round trip
+
+            // Wait until the writer has measured each round trip.
+            world.run(secs(30));
 
             let copies = copies_of_300_updates(world, &first_zone[0], ms(50));
             assert!((600..=660).contains(&copies), "{copies} copies");
