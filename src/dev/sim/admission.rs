@@ -60,9 +60,9 @@ impl World {
         }
     }
 
-    pub(super) fn begin_dial(&mut self, pid: Pid, why: DialReason, address: SocketAddr) {
+    pub(super) fn begin_dial(&mut self, pid: Pid, reason: DialReason, address: SocketAddr) {
         let number = self.dials.len();
-        if let DialReason::Wanted(to) = &why {
+        if let DialReason::Wanted(to) = &reason {
             self.procs[pid]
                 .dialling
                 .insert(to.clone(), (number, Vec::new()));
@@ -70,7 +70,7 @@ impl World {
         let started = self.now;
         self.dials.push(Dial {
             from: pid,
-            why,
+            why: reason,
             address,
             started,
             asked_incumbent: false,
@@ -175,7 +175,11 @@ impl World {
 
     /// The welcome reaches the dialler.
     pub(super) fn welcome_arrives(&mut self, number: usize) {
-        let Dial { from, started, .. } = self.dials[number];
+        let Dial {
+            from,
+            started: started_at,
+            ..
+        } = self.dials[number];
         let Some((conn, _)) = self.dials[number].accepted else {
             return;
         };
@@ -184,7 +188,7 @@ impl World {
             return;
         }
         if !self.passes(target, from) || self.procs[from].paused {
-            if self.now < started + micros(DIAL_LIMIT) {
+            if self.now < started_at + micros(DIAL_LIMIT) {
                 return self.at(RETRY, Step::Welcome(number));
             }
             self.conns[conn].ends[0] = EndState::Closed;
@@ -247,14 +251,14 @@ impl World {
             }
         }
         // A pending dial of the acceptor will find this connection.
-        let waiting = match self.procs[pid].dialling.get_mut(&peer) {
-            Some((_, waiting)) => std::mem::take(waiting),
+        let queued = match self.procs[pid].dialling.get_mut(&peer) {
+            Some((_, queued)) => std::mem::take(queued),
             None => Vec::new(),
         };
         if end == 0 {
             self.procs[pid].dialling.remove(&peer);
         }
-        for bytes in waiting {
+        for bytes in queued {
             self.send(pid, &peer, bytes);
         }
     }
@@ -272,11 +276,11 @@ impl World {
     fn spare_dial(&mut self, number: usize, target: Pid) {
         let from = self.dials[number].from;
         if let DialReason::Wanted(to) = self.dials[number].why.clone() {
-            let waiting = self.procs[from]
+            let queued = self.procs[from]
                 .dialling
                 .remove(&to)
-                .map(|(_, waiting)| waiting);
-            for bytes in waiting.into_iter().flatten() {
+                .map(|(_, queued)| queued);
+            for bytes in queued.into_iter().flatten() {
                 self.send(from, &to, bytes);
             }
         }
@@ -299,8 +303,8 @@ impl World {
         let from = self.dials[number].from;
         let peer = match self.dials[number].why.clone() {
             DialReason::Wanted(peer) => {
-                if let Some((_, waiting)) = self.procs[from].dialling.remove(&peer) {
-                    self.unsent += waiting.len() as u64;
+                if let Some((_, queued)) = self.procs[from].dialling.remove(&peer) {
+                    self.unsent += queued.len() as u64;
                 }
                 (!self.procs[from].conns.contains_key(&peer)).then_some(peer)
             }
@@ -323,12 +327,12 @@ impl World {
     }
 
     /// Reports the result to the dialler, if it dialled a seed.
-    fn answer_seed(&mut self, number: usize, answer: Answer) {
+    fn answer_seed(&mut self, dial_number: usize, answer: Answer) {
         if let Dial {
             from,
             why: DialReason::Seed(number),
             ..
-        } = self.dials[number]
+        } = self.dials[dial_number]
         {
             self.at(
                 Duration::ZERO,

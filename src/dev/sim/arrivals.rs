@@ -29,11 +29,11 @@ pub(crate) struct AwaitedWrite {
 
 impl Arrivals {
     /// Records an honest node's write that has no time to live.
-    pub(crate) fn writes(&mut self, at: u64, record: &SyncableState) {
+    pub(crate) fn writes(&mut self, now: u64, record: &SyncableState) {
         let place = (record.state_type.clone(), record.key.clone());
         let (source, version) = (record.source_node.clone(), record.version);
         self.awaited.push_back(AwaitedWrite {
-            at,
+            at: now,
             place,
             source,
             version,
@@ -43,7 +43,7 @@ impl Arrivals {
     /// Records a delivery. `is_genuine` is whether the record's source really wrote it.
     pub(crate) fn delivers(
         &mut self,
-        at: u64,
+        now: u64,
         observer: Pid,
         record: &SyncableState,
         is_genuine: bool,
@@ -52,9 +52,9 @@ impl Arrivals {
         let (version, source) = (record.version, &record.source_node);
         if !record.state_type.is_per_node() {
             let highest = self.highest.entry((observer, place.clone()));
-            let highest = highest.or_insert_with(|| (0, source.clone(), at));
+            let highest = highest.or_insert_with(|| (0, source.clone(), now));
             if (version, source) > (highest.0, &highest.1) {
-                *highest = (version, source.clone(), at);
+                *highest = (version, source.clone(), now);
             }
         }
         if is_genuine {
@@ -63,14 +63,14 @@ impl Arrivals {
                 .entry((observer, place, source.clone()))
                 .or_default();
             if version > latest.0 {
-                *latest = (version, at);
+                *latest = (version, now);
             }
         }
     }
 
     /// Pops the oldest write if it was made by `at`.
-    pub(crate) fn next_by(&mut self, at: u64) -> Option<AwaitedWrite> {
-        self.awaited.front().filter(|write| write.at <= at)?;
+    pub(crate) fn next_by(&mut self, time: u64) -> Option<AwaitedWrite> {
+        self.awaited.front().filter(|write| write.at <= time)?;
         self.awaited.pop_front()
     }
 

@@ -21,25 +21,25 @@ pub(super) struct SimAuthority {
 impl SimAuthority {
     pub(super) fn note_list(&mut self, node: &NodeId, issuer: u64, number: u64) {
         if issuer == ISSUER {
-            let known = self.lists.entry(node.clone()).or_default();
-            *known = number.max(*known);
+            let list_number = self.lists.entry(node.clone()).or_default();
+            *list_number = number.max(*list_number);
         }
     }
 
-    pub(super) fn is_revoked_at(&self, judge: &NodeId, signer: &NodeId) -> bool {
-        let known = self.lists.get(judge).copied().unwrap_or(0);
+    pub(super) fn is_revoked_at(&self, verifier: &NodeId, signer: &NodeId) -> bool {
+        let list_number = self.lists.get(verifier).copied().unwrap_or(0);
         self.revoked
             .iter()
-            .zip(0..known)
+            .zip(0..list_number)
             .any(|(revoked, _)| revoked == signer)
     }
 
-    pub(super) fn rights(&self, judge: &NodeId, signer: &NodeId) -> SignerRights {
+    pub(super) fn rights(&self, verifier: &NodeId, signer: &NodeId) -> SignerRights {
         SignerRights {
             grants: self.grants.get(signer).cloned().unwrap_or_default(),
             serial: String::new(),
             end_ms: self.ends_ms.get(signer).copied().unwrap_or(u64::MAX),
-            is_revoked: self.is_revoked_at(judge, signer),
+            is_revoked: self.is_revoked_at(verifier, signer),
         }
     }
 }

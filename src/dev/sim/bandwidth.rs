@@ -78,9 +78,9 @@ impl World {
     /// It outlasts restarts.
     pub(crate) fn set_bandwidth(&mut self, node: &NodeId, rate: Option<u64>) {
         let address = self.address_of(node);
-        for is_inward in [false, true] {
-            let line = self.lines.lines.entry((address, is_inward)).or_default();
-            line.rate = rate.unwrap_or(UNLIMITED).max(1);
+        for is_inbound in [false, true] {
+            let throttle = self.lines.lines.entry((address, is_inbound)).or_default();
+            throttle.rate = rate.unwrap_or(UNLIMITED).max(1);
         }
         self.note(node, &format!("its bandwidth is {rate:?} bytes a second"));
         if rate.is_some() {
@@ -91,7 +91,8 @@ impl World {
     /// The bytes that a limited host has received and sent, with headers.
     #[cfg(test)]
     pub(crate) fn carried(&self, node: &NodeId) -> [u64; 2] {
-        [true, false].map(|is_inward| self.lines.lines[&(self.address_of(node), is_inward)].carried)
+        [true, false]
+            .map(|is_inbound| self.lines.lines[&(self.address_of(node), is_inbound)].carried)
     }
 
     /// Reports the connections of a process on which a line is passing a stream. QUIC's acks are
@@ -134,24 +135,26 @@ impl World {
     /// When a datagram will have passed the line, or `None` if it is dropped.
     pub(super) fn pass_datagram(&mut self, from: Pid, to: Pid, len: usize) -> Option<u64> {
         let now = self.now;
-        let line = self
+        let throttle = self
             .line_between(from, to)
             .and_then(|key| self.lines.lines.get_mut(&key));
-        let Some(line) = line else { return Some(now) };
-        (line.free_at <= now + micros(QUEUE_MAX)).then(|| line.carry(len, now))
+        let Some(throttle) = throttle else {
+            return Some(now);
+        };
+        (throttle.free_at <= now + micros(QUEUE_MAX)).then(|| throttle.carry(len, now))
     }
 
     /// Queues a parcel for its line, or returns it if there is no limit. The line reports `Sent`
     /// for a queued frame.
-    pub(super) fn queue_parcel(&mut self, lane_key: LaneKey, parcel: Parcel) -> Option<Parcel> {
+    pub(super) fn queue_parcel(&mut self, lane_key: LaneKey, chunk: Parcel) -> Option<Parcel> {
         if !self.lines.backlogs.contains_key(&lane_key) {
             let [from, to] = self.conns[lane_key.0].seen_from(lane_key.1);
             let Some(key) = self.line_between(from, to) else {
-                return Some(parcel);
+                return Some(chunk);
             };
-            let line = self.lines.lines.entry(key).or_default();
-            line.turns.push_back(lane_key);
-            if let Some(free_at) = (line.turns.len() == 1).then_some(line.free_at) {
+            let throttle = self.lines.lines.entry(key).or_default();
+            throttle.turns.push_back(lane_key);
+            if let Some(free_at) = (throttle.turns.len() == 1).then_some(throttle.free_at) {
                 self.at_micros(free_at, Step::Packet(key));
             }
         }
@@ -160,16 +163,16 @@ impl World {
             ..Backlog::default()
         };
         let backlog = self.lines.backlogs.entry(lane_key).or_insert_with(fresh);
-        if matches!(parcel, Parcel::Message(_))
-            && backlog.len + parcel.len() > MESSAGES_MAX
+        if matches!(chunk, Parcel::Message(_))
+            && backlog.len + chunk.len() > MESSAGES_MAX
             && backlog.len > 0
         {
             self.unsent += 1;
             return None;
         }
-        backlog.len += parcel.len();
-        backlog.unreported += usize::from(matches!(parcel, Parcel::Frame(_)));
-        backlog.parcels.push_back(parcel);
+        backlog.len += chunk.len();
+        backlog.unreported += usize::from(matches!(chunk, Parcel::Frame(_)));
+        backlog.parcels.push_back(chunk);
         self.report_sent(lane_key);
         None
     }
@@ -180,7 +183,7 @@ impl World {
             // The opening stays, since the peer learns of a stream even from its reset.
             backlog
                 .parcels
-                .retain(|parcel| matches!(parcel, Parcel::Open));
+                .retain(|chunk| matches!(chunk, Parcel::Open));
             backlog.parcels.push_back(Parcel::Reset);
             backlog.len = backlog.parcels.len();
             backlog.passed = 0;
@@ -194,7 +197,7 @@ impl World {
             .lines
             .lines
             .get_mut(&key)
-            .and_then(|line| line.turns.pop_front())
+            .and_then(|throttle| throttle.turns.pop_front())
         else {
             return;
         };
@@ -205,15 +208,15 @@ impl World {
         } else if self.passes(from, to) && !self.conns[lane_key.0].forgotten {
             len = self.fill_packet(lane_key);
         }
-        let line = self.lines.lines.entry(key).or_default();
+        let throttle = self.lines.lines.entry(key).or_default();
         if self.lines.backlogs.contains_key(&lane_key) {
-            line.turns.push_back(lane_key);
+            throttle.turns.push_back(lane_key);
         }
         // A stream on a cut link only sends probes, which must not keep the simulator busy.
-        let next = line
+        let next = throttle
             .carry(len, self.now)
             .max(self.now + if len == 0 { 5_000 } else { 0 });
-        if !line.turns.is_empty() {
+        if !throttle.turns.is_empty() {
             self.at_micros(next, Step::Packet(key));
         }
     }
@@ -254,8 +257,8 @@ impl World {
         if is_empty {
             self.lines.backlogs.remove(&lane_key);
         }
-        for parcel in whole {
-            self.launch_parcel(lane_key, parcel);
+        for chunk in whole {
+            self.launch_parcel(lane_key, chunk);
         }
         len
     }
@@ -272,12 +275,12 @@ impl World {
         }
     }
 
-    fn report_to_sender(&mut self, (conn, end, place): LaneKey, input: StreamEvent) {
+    fn report_to_sender(&mut self, (conn, end, lane_number): LaneKey, event: StreamEvent) {
         let [from, to] = self.conns[conn].seen_from(end);
         let stream = self.procs[from]
             .streams
             .iter()
-            .find(|(_, at)| **at == (conn, place));
+            .find(|(_, at)| **at == (conn, lane_number));
         if let Some((&stream, _)) = stream {
             let peer = self.procs[to].id.clone();
             self.at(
@@ -287,7 +290,7 @@ impl World {
                     CoreInput::Stream {
                         peer,
                         stream,
-                        input,
+                        input: event,
                     },
                 ),
             );

@@ -46,28 +46,31 @@ enum Fate {
 }
 
 impl World {
-    pub(crate) fn draw_lies(&mut self, from: &BTreeSet<Lie>) -> BTreeSet<Lie> {
-        let mut drawn = BTreeSet::new();
-        while drawn.is_empty() {
+    pub(crate) fn draw_lies(&mut self, candidates: &BTreeSet<Lie>) -> BTreeSet<Lie> {
+        let mut lies = BTreeSet::new();
+        while lies.is_empty() {
             let chance = self.rng.u32(5..60);
-            drawn = from
+            lies = candidates
                 .iter()
                 .copied()
                 .filter(|_| self.rng.u32(..100) < chance)
                 .collect();
         }
-        drawn
+        lies
     }
 
     /// Makes `node` the liar.
     pub(crate) fn make_liar(&mut self, node: &NodeId, lies: &BTreeSet<Lie>) {
-        let invented: Vec<_> = lies
+        let forging_lies: Vec<_> = lies
             .iter()
             .copied()
             .filter(|lie| !lie.is_spoiling())
             .collect();
-        let pace_ms = PACES_MS[self.rng.usize(..PACES_MS.len())];
-        self.note(node, &format!("starts lying: {lies:?}, every {pace_ms} ms"));
+        let interval_ms = PACES_MS[self.rng.usize(..PACES_MS.len())];
+        self.note(
+            node,
+            &format!("starts lying: {lies:?}, every {interval_ms} ms"),
+        );
         self.checks.set_liar(
             node,
             &self.settings.signed,
@@ -77,8 +80,8 @@ impl World {
         self.liar = Some(Liar {
             pid: self.pid_of(node),
             lies: lies.clone(),
-            invented,
-            pace_ms,
+            invented: forging_lies,
+            pace_ms: interval_ms,
             spoilt_percent: self.rng.u32(1..40),
             hoards: lies.contains(&Lie::Silence) && self.rng.bool(),
             memory: CapturedTraffic::default(),
@@ -103,22 +106,24 @@ impl World {
     }
 
     pub(super) fn is_liar(&self, pid: Pid) -> bool {
-        self.liar.as_ref().is_some_and(|liar| liar.pid == pid)
+        self.liar
+            .as_ref()
+            .is_some_and(|adversary| adversary.pid == pid)
     }
 
     /// Captures the input of the liar's core.
     pub(super) fn capture(&mut self, pid: Pid, input: &CoreInput) {
-        let Some(liar) = self.liar.as_mut().filter(|liar| liar.pid == pid) else {
+        let Some(adversary) = self.liar.as_mut().filter(|adversary| adversary.pid == pid) else {
             return;
         };
         match input {
             CoreInput::Datagram { bytes, .. } | CoreInput::Message { bytes, .. } => {
-                liar.memory.learn(bytes);
+                adversary.memory.learn(bytes);
             }
             CoreInput::Stream {
                 input: StreamEvent::Frame(bytes),
                 ..
-            } => liar.memory.learn_parts(bytes),
+            } => adversary.memory.learn_parts(bytes),
             _ => {}
         }
     }
@@ -137,14 +142,14 @@ impl World {
 impl World {
     /// Sends a message of the liar's core, possibly corrupted.
     pub(super) fn send_corrupted(&mut self, to: &NodeId, bytes: Bytes) {
-        let Some(mut liar) = self.liar.take() else {
+        let Some(mut adversary) = self.liar.take() else {
             return;
         };
-        let pid = liar.pid;
-        liar.memory.learn(&bytes);
-        let fate = self.spoil(&liar, bytes);
-        self.liar = Some(liar);
-        match fate {
+        let pid = adversary.pid;
+        adversary.memory.learn(&bytes);
+        let treatment = self.spoil(&adversary, bytes);
+        self.liar = Some(adversary);
+        match treatment {
             Fate::Dropped => {}
             Fate::Sent(bytes) => self.transmit(pid, to, bytes),
             Fate::Twice(bytes) => {
@@ -152,14 +157,14 @@ impl World {
                 self.transmit(pid, to, bytes);
             }
             Fate::Later(bytes) => {
-                let wait = Duration::from_millis(self.rng.u64(1..120_000));
-                self.at(wait, Step::Say(pid, to.clone(), bytes));
+                let delay = Duration::from_millis(self.rng.u64(1..120_000));
+                self.at(delay, Step::Say(pid, to.clone(), bytes));
             }
             Fate::ToAnother(bytes) => {
                 let peers: Vec<_> = self.procs[pid].conns.keys().cloned().collect();
                 if !peers.is_empty() {
-                    let other = self.rng.usize(..peers.len());
-                    self.transmit(pid, &peers[other], bytes);
+                    let index = self.rng.usize(..peers.len());
+                    self.transmit(pid, &peers[index], bytes);
                 }
             }
         }
@@ -167,45 +172,45 @@ impl World {
 
     /// Returns the frames that the liar sends in place of one from its core.
     pub(super) fn corrupt_frame(&mut self, bytes: Bytes) -> Vec<Bytes> {
-        let Some(mut liar) = self.liar.take() else {
+        let Some(mut adversary) = self.liar.take() else {
             return vec![bytes];
         };
-        liar.memory.learn_parts(&bytes);
-        let fate = self.spoil(&liar, bytes);
-        let mut frames = match fate {
+        adversary.memory.learn_parts(&bytes);
+        let treatment = self.spoil(&adversary, bytes);
+        let mut frames = match treatment {
             Fate::Dropped | Fate::Later(_) => Vec::new(),
             Fate::Sent(bytes) | Fate::ToAnother(bytes) => vec![bytes],
             Fate::Twice(bytes) => vec![bytes.clone(), bytes],
         };
-        if !liar.invented.is_empty() && self.rng.u32(..100) < liar.spoilt_percent {
-            let lie = liar.invented[self.rng.usize(..liar.invented.len())];
-            frames.insert(0, self.forger(&mut liar).frame(lie));
+        if !adversary.invented.is_empty() && self.rng.u32(..100) < adversary.spoilt_percent {
+            let lie = adversary.invented[self.rng.usize(..adversary.invented.len())];
+            frames.insert(0, self.forger(&mut adversary).frame(lie));
             self.count_lie(lie);
-            self.note_signed(&mut liar);
+            self.note_signed(&mut adversary);
         }
-        self.liar = Some(liar);
+        self.liar = Some(adversary);
         frames
     }
 
-    fn spoil(&mut self, liar: &Liar, bytes: Bytes) -> Fate {
+    fn spoil(&mut self, adversary: &Liar, bytes: Bytes) -> Fate {
         let is_passed_on = || {
             let parts = codec::parts(&bytes).unwrap_or_default();
             parts.iter().any(|(part, _)| *part == kind::SPREAD)
         };
-        if liar.hoards && is_passed_on() {
+        if adversary.hoards && is_passed_on() {
             self.count_lie(Lie::Silence);
             return Fate::Dropped;
         }
-        let spoiling: Vec<_> = liar
+        let corruptions: Vec<_> = adversary
             .lies
             .iter()
             .copied()
             .filter(|lie| lie.is_spoiling())
             .collect();
-        if spoiling.is_empty() || self.rng.u32(..100) >= liar.spoilt_percent {
+        if corruptions.is_empty() || self.rng.u32(..100) >= adversary.spoilt_percent {
             return Fate::Sent(bytes);
         }
-        let lie = spoiling[self.rng.usize(..spoiling.len())];
+        let lie = corruptions[self.rng.usize(..corruptions.len())];
         self.count_lie(lie);
         match (lie, self.rng.u32(..3)) {
             (Lie::Echoes, 0) => Fate::Twice(bytes),
@@ -221,8 +226,8 @@ impl World {
     fn flip(&mut self, bytes: &Bytes) -> Bytes {
         let mut flipped = BytesMut::from(&bytes[..]);
         if !flipped.is_empty() {
-            let at = self.rng.usize(..flipped.len());
-            flipped[at] ^= 1 << self.rng.u32(..8);
+            let offset = self.rng.usize(..flipped.len());
+            flipped[offset] ^= 1 << self.rng.u32(..8);
         }
         flipped.freeze()
     }
@@ -251,15 +256,15 @@ impl World {
         out.into_bytes()
     }
 
-    fn alter_part(&mut self, part: u8, body: &Bytes, out: &mut Packet) {
+    fn alter_part(&mut self, part: u8, body: &Bytes, packet: &mut Packet) {
         match codec::decode::<RecordBatch>(body) {
             Ok(mut batch) if matches!(part, kind::RECORDS | kind::ANEW) => {
                 for record in batch.records.iter_mut().filter(|record| !record.deleted) {
                     record.value = Bytes::copy_from_slice(&[self.rng.u8(..100)]);
                 }
-                out.push(part, &batch);
+                packet.push(part, &batch);
             }
-            _ => out.push_raw(part, &[body]),
+            _ => packet.push_raw(part, &[body]),
         }
     }
 }
@@ -267,26 +272,26 @@ impl World {
 /// Injection of forged messages.
 impl World {
     pub(super) fn lie(&mut self) {
-        let Some(mut liar) = self.liar.take() else {
+        let Some(mut adversary) = self.liar.take() else {
             return;
         };
-        if !liar.invented.is_empty() {
+        if !adversary.invented.is_empty() {
             // An occasional burst.
-            let many = if self.rng.u32(..32) == 0 { 30 } else { 1 };
-            for _ in 0..many {
-                let lie = liar.invented[self.rng.usize(..liar.invented.len())];
-                self.send_lie(&mut liar, lie);
+            let count = if self.rng.u32(..32) == 0 { 30 } else { 1 };
+            for _ in 0..count {
+                let lie = adversary.invented[self.rng.usize(..adversary.invented.len())];
+                self.send_lie(&mut adversary, lie);
             }
         }
-        self.dial_again(liar.pid);
-        let wait = Duration::from_millis(self.rng.u64(1..2 * liar.pace_ms));
-        self.liar = Some(liar);
-        self.at(wait, Step::Lie);
+        self.dial_again(adversary.pid);
+        let delay = Duration::from_millis(self.rng.u64(1..2 * adversary.pace_ms));
+        self.liar = Some(adversary);
+        self.at(delay, Step::Lie);
     }
 
     /// Sends a lie to one peer or all, either identical or forged separately for each.
-    fn send_lie(&mut self, liar: &mut Liar, lie: Lie) {
-        let mut peers: Vec<_> = self.procs[liar.pid].conns.keys().cloned().collect();
+    fn send_lie(&mut self, adversary: &mut Liar, lie: Lie) {
+        let mut peers: Vec<_> = self.procs[adversary.pid].conns.keys().cloned().collect();
         self.rng.shuffle(&mut peers);
         let most = if self.rng.bool() { 1 } else { peers.len() };
         let (streams, each) = (self.rng.u32(..3) == 0, self.rng.bool());
@@ -294,7 +299,7 @@ impl World {
         for peer in peers.iter().take(most) {
             self.count_lie(lie);
             let packets = shared.take().unwrap_or_else(|| {
-                let mut forger = self.forger(liar);
+                let mut forger = self.forger(adversary);
                 if streams {
                     forger.exchange(lie)
                 } else {
@@ -302,46 +307,46 @@ impl World {
                 }
             });
             if streams {
-                self.inject_stream(liar, peer, &packets);
+                self.inject_stream(adversary, peer, &packets);
             } else {
                 for packet in &packets {
-                    self.transmit(liar.pid, peer, packet.clone());
+                    self.transmit(adversary.pid, peer, packet.clone());
                 }
             }
             shared = Some(packets).filter(|_| !each);
         }
-        self.note_signed(liar);
+        self.note_signed(adversary);
     }
 
-    fn note_signed(&mut self, liar: &mut Liar) {
-        let name = &self.procs[liar.pid].id;
-        for life in &liar.forgeries.lives {
+    fn note_signed(&mut self, adversary: &mut Liar) {
+        let name = &self.procs[adversary.pid].id;
+        for life in &adversary.forgeries.lives {
             self.checks.signs(name, *life);
         }
-        let old = liar.forgeries.lives.len().saturating_sub(LIVES_KEPT);
-        liar.forgeries.lives.drain(..old);
+        let old = adversary.forgeries.lives.len().saturating_sub(LIVES_KEPT);
+        adversary.forgeries.lives.drain(..old);
     }
 
-    fn inject_stream(&mut self, liar: &mut Liar, peer: &NodeId, frames: &[Bytes]) {
-        liar.last_stream += 2;
-        let stream = StreamId(liar.last_stream);
-        self.open_stream(liar.pid, peer, stream);
+    fn inject_stream(&mut self, adversary: &mut Liar, peer: &NodeId, frames: &[Bytes]) {
+        adversary.last_stream += 2;
+        let stream = StreamId(adversary.last_stream);
+        self.open_stream(adversary.pid, peer, stream);
         for frame in frames {
-            self.transmit_frame(liar.pid, stream, frame.clone());
+            self.transmit_frame(adversary.pid, stream, frame.clone());
         }
         match self.rng.u32(..4) {
-            0 => self.reset_stream(liar.pid, stream),
+            0 => self.reset_stream(adversary.pid, stream),
             1 => {} // stays open
-            _ => self.finish_stream(liar.pid, stream),
+            _ => self.finish_stream(adversary.pid, stream),
         }
     }
 
-    fn forger<'a>(&'a mut self, liar: &'a mut Liar) -> Forger<'a> {
-        let now = self.now_of(liar.pid);
+    fn forger<'a>(&'a mut self, adversary: &'a mut Liar) -> Forger<'a> {
+        let now = self.now_of(adversary.pid);
         let types: Vec<StateType> = self.types.iter().cloned().collect();
-        let core = &mut self.procs[liar.pid].core;
+        let core = &mut self.procs[adversary.pid].core;
         let members = core.nodes().into_values().collect();
-        let (memory, forgeries) = (&liar.memory, &mut liar.forgeries);
+        let (memory, forgeries) = (&adversary.memory, &mut adversary.forgeries);
         Forger {
             rng: &mut self.rng,
             core,

@@ -141,18 +141,18 @@ impl Checker {
         &mut self,
         observer: Pid,
         member: &NodeId,
-        life: (u64, u64),
+        incarnation: (u64, u64),
     ) -> Result<(), String> {
-        let seen = self.lives.entry((observer, member.clone())).or_default();
-        if life < *seen && !self.forgotten.contains(member) {
+        let previous = self.lives.entry((observer, member.clone())).or_default();
+        if incarnation < *previous && !self.forgotten.contains(member) {
             return Err(format!(
-                "{member} went back from epoch and incarnation {seen:?} to {life:?}"
+                "{member} went back from epoch and incarnation {previous:?} to {incarnation:?}"
             ));
         }
-        *seen = life;
+        *previous = incarnation;
         match self.claimed.get(member) {
-            Some(claimed) if life > *claimed => Err(format!(
-                "{member} is seen at {life:?}, but has claimed at most {claimed:?}"
+            Some(claimed) if incarnation > *claimed => Err(format!(
+                "{member} is seen at {incarnation:?}, but has claimed at most {claimed:?}"
             )),
             None if self.bad.is_some() => {
                 Err(format!("{member} is a member, and there is no such node"))
@@ -170,15 +170,15 @@ impl Checker {
         lies: &BTreeSet<Lie>,
         tombstone_ttl: Duration,
     ) {
-        let hides = lies.contains(&Lie::Bygone) || lies.contains(&Lie::Coverage);
+        let hides_records = lies.contains(&Lie::Bygone) || lies.contains(&Lie::Coverage);
         let forgets_members = lies.contains(&Lie::Forgets);
-        let forgets_after = micros(tombstone_ttl);
+        let tombstone_ttl_micros = micros(tombstone_ttl);
         self.bad = Some(BadMember {
             id: node.clone(),
             signed: signed.clone(),
-            hides,
+            hides: hides_records,
             forgets_members,
-            forgets_after,
+            forgets_after: tombstone_ttl_micros,
         });
         if forgets_members {
             self.forgotten(node); // it may claim to have left first
@@ -189,18 +189,18 @@ impl Checker {
     pub(crate) fn may_differ_for_a_while(&self, record: &SyncableState) -> bool {
         self.bad
             .as_ref()
-            .is_some_and(|bad| bad.may_bring_back(record))
+            .is_some_and(|adversary| adversary.may_bring_back(record))
     }
 
     /// Whether the liar reports dots falsely as deleted or known.
     pub(crate) fn may_be_hidden(&self) -> bool {
-        self.bad.as_ref().is_some_and(|bad| bad.hides)
+        self.bad.as_ref().is_some_and(|adversary| adversary.hides)
     }
 
     /// Records an epoch and incarnation that `node` has signed.
-    pub(crate) fn signs(&mut self, node: &NodeId, life: (u64, u64)) {
+    pub(crate) fn signs(&mut self, node: &NodeId, incarnation: (u64, u64)) {
         let claimed = self.claimed.entry(node.clone()).or_default();
-        *claimed = life.max(*claimed);
+        *claimed = incarnation.max(*claimed);
     }
 
     /// Checks that no lie makes an honest node close the connection of another that has not left.
@@ -211,7 +211,9 @@ impl Checker {
         reason: &str,
     ) -> Result<(), String> {
         match &self.bad {
-            Some(bad) if bad.id != *peer && self.ends.get(peer) != Some(&Exit::Left) => {
+            Some(adversary)
+                if adversary.id != *peer && self.ends.get(peer) != Some(&Exit::Left) =>
+            {
                 Err(format!(
                     "closes the connection of {peer}, who is honest: {}, {reason}",
                     code.name()
@@ -222,13 +224,13 @@ impl Checker {
     }
 
     /// Records a process's own epoch and incarnation.
-    pub(crate) fn claims(&mut self, pid: Pid, node: &NodeId, life: (u64, u64)) {
-        self.epochs.insert(pid, life.0);
-        if life.0 > WALL_BASE_MS + YEAR_MS {
+    pub(crate) fn claims(&mut self, pid: Pid, node: &NodeId, incarnation: (u64, u64)) {
+        self.epochs.insert(pid, incarnation.0);
+        if incarnation.0 > WALL_BASE_MS + YEAR_MS {
             self.years_ahead.insert(node.clone());
         }
         let claimed = self.claimed.entry(node.clone()).or_default();
-        *claimed = life.max(*claimed);
+        *claimed = incarnation.max(*claimed);
     }
 
     /// Records a user's write.
@@ -253,7 +255,7 @@ impl Checker {
         } else if self
             .bad
             .as_ref()
-            .is_some_and(|bad| bad.id != record.source_node)
+            .is_some_and(|adversary| adversary.id != record.source_node)
         {
             self.arrivals.writes(self.instant.0, record);
         }
@@ -318,25 +320,26 @@ impl Checker {
             self.gone.insert(gone.clone(), self.instant.0);
         }
         let gone = self.gone.get(&gone).copied();
-        let bad = self.bad.as_ref();
-        let is_forgotten = |bad: &BadMember| {
-            gone.is_some_and(|gone| self.instant.0.saturating_sub(gone) >= bad.forgets_after)
+        let adversary = self.bad.as_ref();
+        let is_forgotten = |adversary: &BadMember| {
+            gone.is_some_and(|gone| self.instant.0.saturating_sub(gone) >= adversary.forgets_after)
         };
         let (invented, back) = (
-            bad.is_some_and(|bad| bad.may_invent(record)),
-            bad.is_some_and(|bad| is_forgotten(bad) || bad.may_bring_back(record))
-                || self.may_be_retired(record),
+            adversary.is_some_and(|adversary| adversary.may_invent(record)),
+            adversary.is_some_and(|adversary| {
+                is_forgotten(adversary) || adversary.may_bring_back(record)
+            }) || self.may_be_retired(record),
         );
         if write.is_none() && !bygone && !invented && !self.written.is_empty() {
             return Err(format!("{what} was written by nobody"));
         }
-        if bad.is_some() {
+        if adversary.is_some() {
             self.arrivals
                 .delivers(self.instant.0, observer, record, write.is_some());
         }
         // With a liar, tombstones may repeat: a divergence repair resends collected ones, and a
         // writer that raises its epoch republishes its own.
-        let resent = record.deleted && bad.is_some();
+        let resent = record.deleted && adversary.is_some();
         // A record also expires at its writer, and its tombstone may arrive again after it was
         // collected.
         let ends = record.deleted && write.is_some_and(|write| write.expires);
@@ -392,16 +395,16 @@ impl Checker {
     /// Checks that a record may follow the one that its register had before.
     fn check_order(
         &self,
-        before: &Applied,
+        previous: &Applied,
         record: &SyncableState,
         write: Option<Write>,
     ) -> Result<(), String> {
         let Applied {
             version, source, ..
-        } = before;
+        } = previous;
 
         if !record.state_type.is_per_node() {
-            let has_expiry = before.write.is_some_and(|write| write.expires);
+            let has_expiry = previous.write.is_some_and(|write| write.expires);
             if !has_expiry && (*version, source) > (record.version, &record.source_node) {
                 return Err(format!("was applied after version {version} of {source}"));
             }
@@ -410,8 +413,8 @@ impl Checker {
 
         // A restarted writer's versions may be lower although its writes are later. Records of a
         // greater epoch still win, until the writer learns of that epoch and moves beyond it.
-        if let Some((late, write)) = before.write.zip(write)
-            && !before.deleted
+        if let Some((late, write)) = previous.write.zip(write)
+            && !previous.deleted
             && !record.deleted
             && write.number < late.number
             && self.last_epoch(write) <= late.epoch
@@ -504,10 +507,10 @@ impl Checker {
     pub(crate) fn event(
         &mut self,
         observer: Pid,
-        me: &NodeId,
+        observer_id: &NodeId,
         event: &ClusterEvent,
     ) -> Result<(), String> {
-        let Some(node) = event.node_id.as_ref().filter(|node| *node != me) else {
+        let Some(node) = event.node_id.as_ref().filter(|node| *node != observer_id) else {
             return Ok(());
         };
         // The liar can replay a forgotten member's claim to a joining node, which then finds that
@@ -521,7 +524,10 @@ impl Checker {
         let is_gone = matches!(event.kind, EventKind::NodeDead | EventKind::NodeLeave);
         if is_gone
             && !self.ends.contains_key(node)
-            && self.bad.as_ref().is_some_and(|bad| bad.id != *node)
+            && self
+                .bad
+                .as_ref()
+                .is_some_and(|adversary| adversary.id != *node)
         {
             return Err(format!(
                 "{node} is running and honest, but got the event: {event}"
@@ -584,9 +590,11 @@ impl Checker {
     }
 
     /// After `handle_timeout` nothing is due any more.
-    pub(crate) fn timers(due: Option<u64>, now: u64) -> Result<(), String> {
-        match due {
-            Some(due) if due <= now => Err(format!("a timer of {due} µs is still due at {now} µs")),
+    pub(crate) fn timers(deadline: Option<u64>, now: u64) -> Result<(), String> {
+        match deadline {
+            Some(deadline) if deadline <= now => {
+                Err(format!("a timer of {deadline} µs is still due at {now} µs"))
+            }
             _ => Ok(()),
         }
     }
@@ -612,7 +620,11 @@ impl Checker {
 
     pub(crate) fn leaves(&mut self, node: &NodeId) {
         self.ends.insert(node.clone(), Exit::Left);
-        if self.bad.as_ref().is_some_and(|bad| bad.forgets_members) {
+        if self
+            .bad
+            .as_ref()
+            .is_some_and(|adversary| adversary.forgets_members)
+        {
             self.forgotten(node);
         }
     }

@@ -14,54 +14,56 @@ pub(crate) struct DriftClock {
 }
 
 impl DriftClock {
-    pub(crate) fn started(at: u64) -> Self {
+    pub(crate) fn started(world_time: u64) -> Self {
         Self {
-            world: at,
+            world: world_time,
             shown: 0,
             fast_ppm: 0,
         }
     }
 
     /// The reading at a world time.
-    pub(crate) fn at(&self, world: u64) -> u64 {
+    pub(crate) fn at(&self, world_time: u64) -> u64 {
         if self.fast_ppm == 0 {
-            return self.shown + world.saturating_sub(self.world); // 128-bit division is slow
+            return self.shown + world_time.saturating_sub(self.world); // 128-bit division is slow
         }
-        let passed = i128::from(world.saturating_sub(self.world));
+        let passed = i128::from(world_time.saturating_sub(self.world));
         self.shown
             + u64::try_from(passed * (MILLION + i128::from(self.fast_ppm)) / MILLION).unwrap_or(0)
     }
 
     /// The first world time at which the reading is at least `shown`.
-    pub(crate) fn when(&self, shown: u64) -> u64 {
+    pub(crate) fn when(&self, reading: u64) -> u64 {
         if self.fast_ppm == 0 {
-            return self.world.saturating_add(shown.saturating_sub(self.shown));
+            return self
+                .world
+                .saturating_add(reading.saturating_sub(self.shown));
         }
         let rate = MILLION + i128::from(self.fast_ppm);
-        let wait = (i128::from(shown.saturating_sub(self.shown)) * MILLION + rate - 1) / rate;
+        let wait = (i128::from(reading.saturating_sub(self.shown)) * MILLION + rate - 1) / rate;
         self.world
             .saturating_add(u64::try_from(wait).unwrap_or(u64::MAX))
     }
 
     /// Changes the drift from time `world` on.
-    pub(crate) fn drift(&mut self, world: u64, fast_ppm: i64) {
+    pub(crate) fn drift(&mut self, world_time: u64, drift_ppm: i64) {
         *self = Self {
-            world,
-            shown: self.at(world),
-            fast_ppm,
+            world: world_time,
+            shown: self.at(world_time),
+            fast_ppm: drift_ppm,
         };
     }
 
-    pub(crate) fn now(&self, world: u64, wall_ms: u64) -> Now {
+    pub(crate) fn now(&self, world_time: u64, wall_ms: u64) -> Now {
         Now {
-            time: Time::from_micros(self.at(world)),
+            time: Time::from_micros(self.at(world_time)),
             wall_ms,
         }
     }
 }
 
-pub(super) fn micros(span: std::time::Duration) -> u64 {
-    u64::try_from(span.as_micros()).unwrap_or(u64::MAX)
+pub(super) fn micros(duration: std::time::Duration) -> u64 {
+    u64::try_from(duration.as_micros()).unwrap_or(u64::MAX)
 }
 
 #[cfg(test)]
@@ -74,11 +76,11 @@ mod tests {
             let mut clock = DriftClock::started(1_000);
             assert_eq!((clock.at(1_000), clock.at(501_000)), (0, 500_000));
             clock.drift(501_000, ppm);
-            for shown in [500_001, 777_777, 900_000_000] {
-                let when = clock.when(shown);
+            for reading in [500_001, 777_777, 900_000_000] {
+                let when = clock.when(reading);
                 assert!(
-                    clock.at(when) >= shown && clock.at(when - 1) < shown,
-                    "{ppm} {shown}"
+                    clock.at(when) >= reading && clock.at(when - 1) < reading,
+                    "{ppm} {reading}"
                 );
             }
         }

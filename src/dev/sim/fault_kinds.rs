@@ -101,7 +101,7 @@ pub(super) const TROUBLES: [(Trouble, u64); 22] = [
 
 impl Trouble {
     pub(crate) fn all() -> impl Iterator<Item = Self> {
-        TROUBLES.into_iter().map(|(trouble, _)| trouble)
+        TROUBLES.into_iter().map(|(kind, _)| kind)
     }
 }
 

@@ -29,27 +29,27 @@ pub(crate) struct StormOutcome {
 pub(crate) fn storm(
     world: &mut World,
     nodes: usize,
-    span: Duration,
+    duration: Duration,
     kinds: Option<&BTreeSet<Trouble>>,
 ) -> StormOutcome {
     world.zones = Zones::drawn(world.seed, world.link);
     world.start(nodes);
     world.run_to_agreement(Duration::from_secs(60));
-    let troubles = match kinds {
-        None => world.draw_troubles(span),
+    let fault_kinds = match kinds {
+        None => world.draw_troubles(duration),
         Some(kinds) => {
-            world.plan(kinds, span);
+            world.plan(kinds, duration);
             kinds.clone()
         }
     };
-    let pace = draw_pace(world);
-    let end = world.now + super::micros(span);
+    let interval_ms = draw_pace(world);
+    let end = world.now + super::micros(duration);
     let mut writes = 0;
     while world.now < end {
         write_something(world);
         writes += 1;
-        let wait = world.rng.u64(1..2 * pace);
-        world.run(Duration::from_millis(wait));
+        let delay_ms = world.rng.u64(1..2 * interval_ms);
+        world.run(Duration::from_millis(delay_ms));
     }
     world.run(Duration::from_millis(1));
     let agreed_after = world.run_to_agreement(AGREE_WITHIN);
@@ -58,10 +58,10 @@ pub(crate) fn storm(
     }
     assert!(
         world.injected() > 0,
-        "{troubles:?} were drawn, but no fault was injected"
+        "{fault_kinds:?} were drawn, but no fault was injected"
     );
     StormOutcome {
-        troubles,
+        troubles: fault_kinds,
         agreed_after,
         writes,
     }

@@ -30,54 +30,58 @@ const JOINS_MAX: usize = 8;
 impl World {
     /// Draws kinds of faults and schedules them over `span`. At its end, cuts, bad links, lags and
     /// drift are removed.
-    pub(crate) fn draw_troubles(&mut self, span: Duration) -> BTreeSet<Trouble> {
-        let mut drawn = BTreeSet::new();
-        while drawn.len() < 2 {
+    pub(crate) fn draw_troubles(&mut self, duration: Duration) -> BTreeSet<Trouble> {
+        let mut kinds = BTreeSet::new();
+        while kinds.len() < 2 {
             let chance = self.rng.u32(15..60);
-            drawn = Trouble::all()
+            kinds = Trouble::all()
                 .filter(|_| self.rng.u32(..100) < chance)
                 .collect();
         }
-        self.plan(&drawn, span);
-        drawn
+        self.plan(&kinds, duration);
+        kinds
     }
 
-    pub(crate) fn plan(&mut self, drawn: &BTreeSet<Trouble>, span: Duration) {
-        if HIDING_LEAVES.iter().any(|trouble| drawn.contains(trouble)) {
+    pub(crate) fn plan(&mut self, kinds: &BTreeSet<Trouble>, duration: Duration) {
+        if HIDING_LEAVES.iter().any(|kind| kinds.contains(kind)) {
             self.checks.allow_lost_leaves();
         }
-        let end = u64::try_from(span.as_millis()).unwrap_or(u64::MAX);
-        for (trouble, seconds) in TROUBLES
+        let end = u64::try_from(duration.as_millis()).unwrap_or(u64::MAX);
+        for (kind, seconds) in TROUBLES
             .into_iter()
-            .filter(|(trouble, _)| drawn.contains(trouble))
+            .filter(|(kind, _)| kinds.contains(kind))
         {
             // Each kind occurs at least once, in the first quarter.
             let mut at = self.rng.u64(..end / 4);
             while at < end {
                 self.at(
                     Duration::from_millis(at),
-                    Step::Fault(Planned::Strike(trouble)),
+                    Step::Fault(Planned::Strike(kind)),
                 );
                 at += self.rng.u64(1..seconds * 2_000);
             }
         }
         self.calm = false;
         self.joins_left = JOINS_MAX;
-        self.note(&"world", &format!("troubles: {drawn:?}"));
-        self.at(span, Step::Fault(Planned::End));
+        self.note(&"world", &format!("troubles: {kinds:?}"));
+        self.at(duration, Step::Fault(Planned::End));
     }
 
-    pub(crate) fn carry_out(&mut self, planned: Planned) {
-        match planned {
+    pub(crate) fn carry_out(&mut self, action: Planned) {
+        match action {
             Planned::Strike(_)
             | Planned::Flap { .. }
             | Planned::Restart(_)
             | Planned::Bounce(_)
             | Planned::Restore(..)
                 if self.calm => {}
-            Planned::Strike(trouble) => self.strike(trouble),
+            Planned::Strike(kind) => self.strike(kind),
             Planned::RestoreLink(from, to) => self.restore_link(&from, &to),
-            Planned::Flap { from, to, left } => self.flap(&from, &to, left),
+            Planned::Flap {
+                from,
+                to,
+                left: remaining,
+            } => self.flap(&from, &to, remaining),
             Planned::Heal => self.heal(),
             Planned::RestoreHost(node) => self.half_connect(&node, 0.0),
             Planned::RemoveNat(node) => self.remove_nat(&node),
@@ -110,38 +114,38 @@ impl World {
         }
     }
 
-    fn strike(&mut self, trouble: Trouble) {
+    fn strike(&mut self, kind: Trouble) {
         let live = self.live();
-        let many = live.len() * 2 > self.names.len() && live.len() > 2;
-        let Some((a, b)) = self.any_two(&live) else {
+        let can_lose_node = live.len() * 2 > self.names.len() && live.len() > 2;
+        let Some((node, peer)) = self.any_two(&live) else {
             return;
         };
-        match trouble {
-            Trouble::Crashes | Trouble::LostEpochs | Trouble::Leaves if many => {
-                self.strike_down(trouble, a);
+        match kind {
+            Trouble::Crashes | Trouble::LostEpochs | Trouble::Leaves if can_lose_node => {
+                self.strike_down(kind, node);
             }
             Trouble::Pauses | Trouble::Lags | Trouble::ClockDrift | Trouble::ClockJumps => {
-                self.strike_slow(trouble, a);
+                self.strike_slow(kind, node);
             }
             Trouble::BadNetwork => self.turn_network_bad(),
             Trouble::BadLinks => {
                 let link = self.any_bad_link();
-                self.bad_link(&a, &b, link);
-                self.soon(1..40_000, Planned::RestoreLink(a, b));
+                self.bad_link(&node, &peer, link);
+                self.soon(1..40_000, Planned::RestoreLink(node, peer));
             }
             Trouble::Flapping => {
-                let left = self.rng.u32(3..20);
-                self.flap(&a, &b, left);
+                let remaining = self.rng.u32(3..20);
+                self.flap(&node, &peer, remaining);
             }
             Trouble::OneWayCuts => {
-                self.cut(&a, &b);
-                self.soon(500..40_000, Planned::RestoreLink(a, b));
+                self.cut(&node, &peer);
+                self.soon(500..40_000, Planned::RestoreLink(node, peer));
             }
             Trouble::PartialCuts => {
-                self.cut(&a, &b);
-                self.cut(&b, &a);
-                let (from, to) = (b.clone(), a.clone());
-                self.soon(500..60_000, Planned::RestoreLink(a, b));
+                self.cut(&node, &peer);
+                self.cut(&peer, &node);
+                let (from, to) = (peer.clone(), node.clone());
+                self.soon(500..60_000, Planned::RestoreLink(node, peer));
                 self.soon(500..60_000, Planned::RestoreLink(from, to));
             }
             Trouble::Partitions if self.cuts.is_empty() => {
@@ -153,22 +157,22 @@ impl World {
             }
             Trouble::HalfConnected => {
                 let loss = f64::from(self.rng.u32(20..95)) / 100.0;
-                self.half_connect(&a, loss);
-                self.soon(1_000..60_000, Planned::RestoreHost(a));
+                self.half_connect(&node, loss);
+                self.soon(1_000..60_000, Planned::RestoreHost(node));
             }
             Trouble::Nats => {
-                self.put_behind_nat(&a);
-                self.soon(5_000..120_000, Planned::RemoveNat(a));
+                self.put_behind_nat(&node);
+                self.soon(5_000..120_000, Planned::RemoveNat(node));
             }
             Trouble::SlowLinks => {
                 let rate = self.rng.u64(16_000..250_000);
-                self.set_bandwidth(&a, Some(rate));
-                self.soon(5_000..120_000, Planned::RestoreBandwidth(a));
+                self.set_bandwidth(&node, Some(rate));
+                self.soon(5_000..120_000, Planned::RestoreBandwidth(node));
             }
-            Trouble::ClockSteps => self.step_clock(a),
-            Trouble::OldFiles if !self.has_disk.contains(&a) => {
-                let file = self.state_file(&a);
-                self.soon(1_000..300_000, Planned::Restore(a, file));
+            Trouble::ClockSteps => self.step_clock(node),
+            Trouble::OldFiles if !self.has_disk.contains(&node) => {
+                let file = self.state_file(&node);
+                self.soon(1_000..300_000, Planned::Restore(node, file));
             }
             Trouble::RestartStorms => {
                 for node in live {
@@ -183,16 +187,16 @@ impl World {
                 self.fault(super::FaultKind::Join);
             }
             Trouble::Twins => {
-                let twin = self.start_twin(&a);
+                let duplicate = self.start_twin(&node);
                 self.fault(super::FaultKind::Twin);
-                self.soon(1_000..30_000, Planned::StopTwin(twin));
+                self.soon(1_000..30_000, Planned::StopTwin(duplicate));
             }
             Trouble::Forgets => {
                 let dead = self.names.iter().find(|name| {
-                    !self.is_up(name) && self.status(&a, name) == Some(NodeStatus::Dead)
+                    !self.is_up(name) && self.status(&node, name) == Some(NodeStatus::Dead)
                 });
                 if let Some(dead) = dead.cloned() {
-                    self.forget(&a, &dead);
+                    self.forget(&node, &dead);
                     self.fault(super::FaultKind::Forget);
                 }
             }
@@ -208,30 +212,30 @@ impl World {
 
 /// Faults of one process.
 impl World {
-    fn strike_down(&mut self, trouble: Trouble, a: NodeId) {
-        match trouble {
+    fn strike_down(&mut self, kind: Trouble, node: NodeId) {
+        match kind {
             Trouble::Crashes => {
-                self.kill_or_crash(&a);
+                self.kill_or_crash(&node);
                 if self.rng.u32(..10) > 0 {
-                    self.soon(100..60_000, Planned::Restart(a));
+                    self.soon(100..60_000, Planned::Restart(node));
                 }
             }
             Trouble::LostEpochs => {
-                self.crash(&a);
-                let behind = self.rng.i64(1..7_200_000);
-                self.jump_clock(&a, -behind);
-                self.soon(100..20_000, Planned::Restart(a));
+                self.crash(&node);
+                let behind_ms = self.rng.i64(1..7_200_000);
+                self.jump_clock(&node, -behind_ms);
+                self.soon(100..20_000, Planned::Restart(node));
             }
             _ => {
-                self.leave(&a);
+                self.leave(&node);
                 if self.rng.bool() {
-                    self.soon(3_000..60_000, Planned::Restart(a));
+                    self.soon(3_000..60_000, Planned::Restart(node));
                 }
             }
         }
     }
 
-    fn step_clock(&mut self, a: NodeId) {
+    fn step_clock(&mut self, node: NodeId) {
         const TEN_YEARS_MS: i64 = 3_650 * 24 * 3_600_000;
         // Hours are parts of a day, which some scenarios shorten.
         let hour_ms = i64::try_from(self.settings.tombstone_ttl.as_millis() / 24).unwrap_or(0);
@@ -243,22 +247,22 @@ impl World {
         // Steps of hours must not add up to more than the day by which clocks may differ.
         if self
             .wall_offsets
-            .get(&a)
+            .get(&node)
             .is_some_and(|offset| *offset > hour_ms)
         {
             return;
         }
-        self.checks.forgotten(&a); // an epoch that it begins meanwhile may go back
-        let file = is_boot.then(|| self.state_file(&a));
-        self.jump_clock(&a, by_ms);
+        self.checks.forgotten(&node); // an epoch that it begins meanwhile may go back
+        let file = is_boot.then(|| self.state_file(&node));
+        self.jump_clock(&node, by_ms);
         if let Some(file) = file {
-            self.restart_from(&a, &file);
+            self.restart_from(&node, &file);
         }
-        self.soon(500..5_000, Planned::SetClockBack(a, by_ms));
+        self.soon(500..5_000, Planned::SetClockBack(node, by_ms));
     }
 
-    fn strike_slow(&mut self, trouble: Trouble, a: NodeId) {
-        match trouble {
+    fn strike_slow(&mut self, kind: Trouble, node: NodeId) {
+        match kind {
             Trouble::Pauses => {
                 let span = if self.rng.u32(..4) == 0 {
                     20_000
@@ -266,22 +270,22 @@ impl World {
                     3_000
                 };
                 let span = Duration::from_millis(self.rng.u64(50..span));
-                self.pause(&a, span);
+                self.pause(&node, span);
             }
             Trouble::Lags => {
                 let cost = Duration::from_micros(self.rng.u64(500..30_000));
-                self.lag(&a, cost);
-                self.soon(1_000..20_000, Planned::KeepUp(a));
+                self.lag(&node, cost);
+                self.soon(1_000..20_000, Planned::KeepUp(node));
             }
             Trouble::ClockDrift => {
                 let ppm = if self.rng.u32(..4) == 0 { 100_000 } else { 500 };
                 let ppm = self.rng.i64(-ppm..ppm);
-                self.drift_clock(&a, ppm);
-                self.soon(1_000..120_000, Planned::RestoreClock(a));
+                self.drift_clock(&node, ppm);
+                self.soon(1_000..120_000, Planned::RestoreClock(node));
             }
             _ => {
-                let by = self.rng.i64(-3_600_000..3_600_000);
-                self.jump_clock(&a, by);
+                let by_ms = self.rng.i64(-3_600_000..3_600_000);
+                self.jump_clock(&node, by_ms);
             }
         }
     }
@@ -289,7 +293,7 @@ impl World {
 
 impl World {
     fn turn_network_bad(&mut self) {
-        let before = self.link;
+        let previous = self.link;
         let percent = |world: &mut Self, most: u32| f64::from(world.rng.u32(..most)) / 100.0;
         self.link = LinkSettings {
             delay: Duration::from_micros(self.rng.u64(100..20_000)),
@@ -300,7 +304,7 @@ impl World {
         };
         self.note(&"world", &format!("the network turns bad: {:?}", self.link));
         self.fault(super::FaultKind::BadLink);
-        self.soon(2_000..60_000, Planned::GoodNetwork(before));
+        self.soon(2_000..60_000, Planned::GoodNetwork(previous));
     }
 
     fn any_bad_link(&mut self) -> LinkSettings {
@@ -319,26 +323,26 @@ impl World {
     }
 
     /// Toggles a link, and schedules `left` more toggles.
-    fn flap(&mut self, from: &NodeId, to: &NodeId, left: u32) {
-        if left.is_multiple_of(2) {
+    fn flap(&mut self, from: &NodeId, to: &NodeId, remaining: u32) {
+        if remaining.is_multiple_of(2) {
             self.restore_link(from, to);
         } else {
             self.cut(from, to);
         }
-        if left > 0 {
+        if remaining > 0 {
             let next = Planned::Flap {
                 from: from.clone(),
                 to: to.clone(),
-                left: left - 1,
+                left: remaining - 1,
             };
             self.soon(20..4_000, next);
         }
     }
 
     /// Schedules `planned` after a random number of milliseconds from `span`.
-    fn soon(&mut self, span: std::ops::Range<u64>, planned: Planned) {
-        let wait = Duration::from_millis(self.rng.u64(span));
-        self.at(wait, Step::Fault(planned));
+    fn soon(&mut self, delay_ms: std::ops::Range<u64>, action: Planned) {
+        let delay = Duration::from_millis(self.rng.u64(delay_ms));
+        self.at(delay, Step::Fault(action));
     }
 
     fn any_two(&mut self, names: &[NodeId]) -> Option<(NodeId, NodeId)> {

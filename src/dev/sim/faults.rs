@@ -88,12 +88,12 @@ impl World {
     }
 
     /// Sets the drift of the node's monotonic clock; negative is slow.
-    pub(crate) fn drift_clock(&mut self, node: &NodeId, fast_ppm: i64) {
+    pub(crate) fn drift_clock(&mut self, node: &NodeId, drift_ppm: i64) {
         let (pid, now) = (self.pid_of(node), self.now);
-        self.procs[pid].clock.drift(now, fast_ppm);
+        self.procs[pid].clock.drift(now, drift_ppm);
         self.procs[pid].wake_at = None;
         self.wake(pid);
-        self.note(node, &format!("its clock runs {fast_ppm} ppm fast"));
+        self.note(node, &format!("its clock runs {drift_ppm} ppm fast"));
         self.fault(FaultKind::ClockDrift);
     }
 
@@ -137,8 +137,8 @@ impl World {
         self.command(self.pid_of(node), |core, now| core.load(file, now));
         // A wrong clock lets a restored tombstone be collected early, and a peer may then send it
         // again.
-        for of in self.types.clone() {
-            self.checks.relearns(self.pid_of(node), &of);
+        for state_type in self.types.clone() {
+            self.checks.relearns(self.pid_of(node), &state_type);
         }
         self.fault(FaultKind::OldFile);
     }
@@ -164,12 +164,12 @@ impl World {
     }
 
     /// Suspends the process: its inputs queue up and its timers fire late.
-    pub(crate) fn pause(&mut self, node: &NodeId, span: Duration) {
+    pub(crate) fn pause(&mut self, node: &NodeId, duration: Duration) {
         let pid = self.pid_of(node);
         self.procs[pid].paused = true;
         self.note(node, "pauses");
         self.fault(FaultKind::Pause);
-        self.at(span, Step::Resume(pid));
+        self.at(duration, Step::Resume(pid));
     }
 
     /// Makes the node leave. Its process stops once the core reports that the leave has spread.
@@ -182,12 +182,12 @@ impl World {
         self.command(pid, Protocol::leave);
     }
 
-    pub(crate) fn fault(&mut self, fault: FaultKind) {
-        *self.faults.entry(fault).or_default() += 1;
+    pub(crate) fn fault(&mut self, kind: FaultKind) {
+        *self.faults.entry(kind).or_default() += 1;
     }
 
-    pub(crate) fn count(&self, fault: FaultKind) -> u64 {
-        self.faults.get(&fault).copied().unwrap_or(0)
+    pub(crate) fn count(&self, kind: FaultKind) -> u64 {
+        self.faults.get(&kind).copied().unwrap_or(0)
     }
 
     /// Resumes a paused process: timers first, as in the driver, then queued inputs.

@@ -138,12 +138,12 @@ impl World {
     pub(crate) fn command<T>(
         &mut self,
         pid: Pid,
-        order: impl FnOnce(&mut Protocol, Now) -> T,
+        action: impl FnOnce(&mut Protocol, Now) -> T,
     ) -> T {
         let now = self.now_of(pid);
-        let answer = order(&mut self.procs[pid].core, now);
+        let result = action(&mut self.procs[pid].core, now);
         self.wake(pid);
-        answer
+        result
     }
 
     /// Delivers an input, or queues it if the process is behind.
@@ -249,9 +249,13 @@ impl World {
                 core.handle_dial_failed(&peer, refused, now);
                 TraceLine::Text(format!("{name}: dial of {peer} failed"))
             }
-            CoreInput::Port { of, probe, is_open } => {
-                core.handle_port(&of, probe, is_open, now);
-                TraceLine::Text(format!("{name}: port of {of} is open: {is_open}"))
+            CoreInput::Port {
+                of: target,
+                probe,
+                is_open,
+            } => {
+                core.handle_port(&target, probe, is_open, now);
+                TraceLine::Text(format!("{name}: port of {target} is open: {is_open}"))
             }
             CoreInput::Seed { number, answer } => {
                 let line = TraceLine::Text(format!("{name}: seed {number}: {answer:?}"));
@@ -328,7 +332,7 @@ impl World {
     fn perform(&mut self, pid: Pid, output: Output) {
         let now = self.now;
         let name = self.procs[pid].id.clone();
-        let (checked, record) = (
+        let (checked, log) = (
             self.checked && !self.is_liar(pid),
             &mut self.procs[pid].record,
         );
@@ -339,14 +343,21 @@ impl World {
             Output::DialMissing { to, address } => {
                 self.begin_dial(pid, DialReason::Missing(to), address);
             }
-            Output::ProbePort { of, address, probe } => self.probe_port(pid, of, address, probe),
+            Output::ProbePort {
+                of: target,
+                address,
+                probe,
+            } => self.probe_port(pid, target, address, probe),
             Output::AskSeed { number } => self.at(Duration::ZERO, Step::AskSeed(pid, number)),
             Output::Redial { to, address } => self.redial(pid, to, address),
-            Output::SeenAt { by, address } => {
-                self.note(&name, &format!("is seen at {address} by {by}"));
+            Output::SeenAt {
+                by: observer,
+                address,
+            } => {
+                self.note(&name, &format!("is seen at {address} by {observer}"));
             }
-            Output::ClockDiffers { node, .. } => record.wrong_clocks.push(node),
-            Output::OldState(_) => record.has_old_state = true,
+            Output::ClockDiffers { node, .. } => log.wrong_clocks.push(node),
+            Output::OldState(_) => log.has_old_state = true,
             Output::Release { peer } => self.release(pid, &peer),
             Output::Probed { .. }
             | Output::Decided(_)
@@ -356,13 +367,13 @@ impl World {
             | Output::Founded
             | Output::Forgotten(_)
             | Output::Arrived { .. } => {}
-            Output::Orders(news) => self.note(&name, &format!("{news:?}")),
+            Output::Orders(changes) => self.note(&name, &format!("{changes:?}")),
             Output::OpenStream { to, stream } => self.open_stream(pid, &to, stream),
             Output::Frame { stream, bytes } => self.send_frame(pid, stream, bytes),
             Output::Finish { stream } => self.finish_stream(pid, stream),
             Output::Reset { stream } => self.reset_stream(pid, stream),
             Output::Close { peer, code, reason } => {
-                record.closes.push((peer.clone(), code, reason));
+                log.closes.push((peer.clone(), code, reason));
                 self.note(&name, &format!("closes {peer}: {}, {reason}", code.name()));
                 let result = if checked {
                     self.checks.closes(&peer, code, reason)
@@ -397,39 +408,39 @@ impl World {
                 }
             }
             Output::Change(change) => {
-                let of = change.record().map(|record| &record.state_type);
+                let of = change.record().map(|log| &log.state_type);
                 if self.has_tables && of.is_some_and(|of| !of.stops_counting_at_death()) {
-                    record.stored.push((change.clone(), 0));
+                    log.stored.push((change.clone(), 0));
                 }
                 if checked {
-                    record.changes.push(change);
+                    log.changes.push(change);
                 }
             }
             Output::Stored(change, epoch) => {
                 if self.has_tables {
-                    record.stored.push((change, epoch));
+                    log.stored.push((change, epoch));
                 }
             }
             Output::Mapped(_) => unreachable!("no simulated node has a map"),
-            Output::NodeFailed(node) => record.failed.push(node),
-            Output::AskProviders => record.asked_providers += 1,
+            Output::NodeFailed(node) => log.failed.push(node),
+            Output::AskProviders => log.asked_providers += 1,
             Output::Confirmed { ticket, holders } => {
-                record.holders.insert(ticket, holders.clone());
-                let before = record.confirmed.insert(ticket, (now, holders.into()));
+                log.holders.insert(ticket, holders.clone());
+                let previous = log.confirmed.insert(ticket, (now, holders.into()));
                 assert!(
-                    before.is_none(),
+                    previous.is_none(),
                     "{name}: ticket {ticket} was confirmed twice"
                 );
             }
             Output::Synced { peers } => {
-                assert!(record.synced.is_none(), "{name}: synced twice");
-                record.synced = Some(peers);
-                let checked = self.check_sync_of(pid);
-                self.require(name.as_str(), checked);
+                assert!(log.synced.is_none(), "{name}: synced twice");
+                log.synced = Some(peers);
+                let result = self.check_sync_of(pid);
+                self.require(name.as_str(), result);
             }
             Output::List { from, list } => self.judge_list(pid, &from, &list),
             Output::LeaveSpread => {
-                record.leave_spread = true;
+                log.leave_spread = true;
                 self.note(&name, "has left");
                 let peers: Vec<_> = self.procs[pid].conns.keys().cloned().collect();
                 for peer in peers {

@@ -47,24 +47,24 @@ impl KeyLedger {
     /// Takes note of the witness's keys. It may lack `excused` ones for the moment.
     pub(crate) fn see(
         &mut self,
-        mut held: BTreeSet<String>,
+        mut stored: BTreeSet<String>,
         is_excused: impl Fn(&str) -> bool,
     ) -> Result<(), String> {
-        held.retain(|key| !self.undecided.contains(key));
-        if let Some(key) = held.intersection(&self.deleted).next() {
+        stored.retain(|key| !self.undecided.contains(key));
+        if let Some(key) = stored.intersection(&self.deleted).next() {
             return Err(format!("the deleted key {key} has returned"));
         }
-        if let Some(key) = self.kept.difference(&held).find(|key| !is_excused(key)) {
+        if let Some(key) = self.kept.difference(&stored).find(|key| !is_excused(key)) {
             return Err(format!("the key {key} is lost"));
         }
-        let is_gone = |key: &String| !held.contains(key) && !is_excused(key);
+        let is_gone = |key: &String| !stored.contains(key) && !is_excused(key);
         let (gone, pending): (BTreeSet<_>, _) = std::mem::take(&mut self.removed)
             .into_iter()
             .partition(is_gone);
         self.removed = pending;
         self.deleted.extend(gone);
         self.kept
-            .extend(held.into_iter().filter(|key| !self.removed.contains(key)));
+            .extend(stored.into_iter().filter(|key| !self.removed.contains(key)));
         Ok(())
     }
 }
@@ -77,36 +77,38 @@ fn routes() -> StateType {
 ///
 /// # Panics
 /// If a key is lost or returns, or the nodes do not agree in the end.
-pub(crate) fn keep_keys(world: &mut World, nodes: usize, span: Duration) -> KeyLedger {
+pub(crate) fn keep_keys(world: &mut World, nodes: usize, duration: Duration) -> KeyLedger {
     world.checked = false; // the checkers of each step assume that no record is learnt twice
-    let is_short = !world.seed.is_multiple_of(3);
-    if is_short {
+    let has_short_day = !world.seed.is_multiple_of(3);
+    if has_short_day {
         world.settings.tombstone_ttl = SHORT_DAY;
         world.settings.dead_node_reclaim = SHORT_DAY * 2;
     }
     world.zones = Zones::drawn(world.seed, world.link);
-    let witness = world.start(nodes).swap_remove(0);
-    world.has_disk.insert(witness.clone());
+    let reference = world.start(nodes).swap_remove(0);
+    world.has_disk.insert(reference.clone());
     world.run_to_agreement(Duration::from_secs(60));
-    let mut troubles: BTreeSet<_> = Trouble::all()
+    let mut fault_kinds: BTreeSet<_> = Trouble::all()
         .filter(|_| world.rng.u32(..100) < 35)
         .collect();
-    troubles.extend([
+    fault_kinds.extend([
         Trouble::OldFiles,
         Trouble::ClockSteps,
         Trouble::Nats,
         Trouble::SlowLinks,
         Trouble::Joins,
     ]);
-    troubles.retain(|trouble| !is_short || !BEYOND_SHORT_DAYS.contains(trouble));
-    world.plan(&troubles, span);
+    fault_kinds.retain(|kind| !has_short_day || !BEYOND_SHORT_DAYS.contains(kind));
+    world.plan(&fault_kinds, duration);
     world.joins_left = 2;
-    let (mut ledger, end) = (KeyLedger::default(), world.now + micros(span));
+    let (mut ledger, end) = (KeyLedger::default(), world.now + micros(duration));
     while world.now < end {
-        write(world, &witness, &mut ledger);
+        write(world, &reference, &mut ledger);
         for _ in 0..world.rng.u32(1..8) {
             world.run(Duration::from_millis(500));
-            look(world, &witness, &mut ledger, |key| key.starts_with("lease"));
+            look(world, &reference, &mut ledger, |key| {
+                key.starts_with("lease")
+            });
         }
     }
     // The members of a lost zone would stay suspect.
@@ -122,24 +124,29 @@ pub(crate) fn keep_keys(world: &mut World, nodes: usize, span: Duration) -> KeyL
         }
     }
     world.run_to_agreement(AGREE_WITHIN);
-    look(world, &witness, &mut ledger, |_| false);
+    look(world, &reference, &mut ledger, |_| false);
     ledger
 }
 
 /// Leases are excused during faults: after a boot with a wrong clock they are absent until a peer
 /// answers.
-fn look(world: &mut World, witness: &NodeId, ledger: &mut KeyLedger, is_excused: fn(&str) -> bool) {
-    let held = world
-        .process(witness)
+fn look(
+    world: &mut World,
+    reference: &NodeId,
+    ledger: &mut KeyLedger,
+    is_excused: fn(&str) -> bool,
+) {
+    let stored = world
+        .process(reference)
         .core
         .states(&routes())
         .into_iter()
         .map(|record| record.key);
-    let seen = ledger.see(held.collect(), is_excused);
-    world.require(witness.as_str(), seen);
+    let seen = ledger.see(stored.collect(), is_excused);
+    world.require(reference.as_str(), seen);
 }
 
-fn write(world: &mut World, witness: &NodeId, ledger: &mut KeyLedger) {
+fn write(world: &mut World, reference: &NodeId, ledger: &mut KeyLedger) {
     let live = world.live();
     let Some(writer) = world.rng.choice(live) else {
         return;
@@ -150,7 +157,7 @@ fn write(world: &mut World, witness: &NodeId, ledger: &mut KeyLedger) {
         {
             ledger.kept.remove(&key);
             let (epoch, _) = world.process(&writer).core.epoch_and_clock();
-            let is_refused = writer == *witness && epoch > WALL_BASE_MS + REFUSED_FROM_MS;
+            let is_refused = writer == *reference && epoch > WALL_BASE_MS + REFUSED_FROM_MS;
             if is_refused {
                 &mut ledger.undecided
             } else {

@@ -84,15 +84,15 @@ impl CapturedTraffic {
     }
 }
 
-fn keep_read<T: serde::de::DeserializeOwned>(kept: &mut VecDeque<T>, body: &Bytes) {
-    if let Ok(read) = codec::decode(body) {
-        keep(kept, read);
+fn keep_read<T: serde::de::DeserializeOwned>(queue: &mut VecDeque<T>, body: &Bytes) {
+    if let Ok(item) = codec::decode(body) {
+        keep(queue, item);
     }
 }
 
-fn keep<T>(kept: &mut VecDeque<T>, new: T) {
-    if kept.len() == KEPT {
-        kept.pop_front();
+fn keep<T>(queue: &mut VecDeque<T>, item: T) {
+    if queue.len() == KEPT {
+        queue.pop_front();
     }
-    kept.push_back(new);
+    queue.push_back(item);
 }

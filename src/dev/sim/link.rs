@@ -56,10 +56,10 @@ pub(crate) struct Zones {
 
 impl Zones {
     /// Gives every fourth sim seed two to four zones, with a round trip of 40 ms between them.
-    pub(super) fn drawn(seed: u64, near: LinkSettings) -> Option<Self> {
+    pub(super) fn drawn(seed: u64, local_link: LinkSettings) -> Option<Self> {
         let far = LinkSettings {
             delay: Duration::from_millis(20),
-            ..near
+            ..local_link
         };
         let count = 2 + usize::try_from(seed / 4 % 3).unwrap_or_default();
         (seed % 4 == 3).then_some(Self {

@@ -204,8 +204,8 @@ impl World {
     }
 
     /// Lets virtual time pass.
-    pub(crate) fn run(&mut self, span: Duration) {
-        let end = self.now + micros(span);
+    pub(crate) fn run(&mut self, duration: Duration) {
+        let end = self.now + micros(duration);
         while self.step_before(end) {}
         self.now = end;
     }
@@ -245,18 +245,18 @@ impl World {
     }
 
     fn step_before(&mut self, end: u64) -> bool {
-        let Some((at, step)) = self.queue.pop_by(end) else {
+        let Some((time, step)) = self.queue.pop_by(end) else {
             return false;
         };
-        self.now = at;
+        self.now = time;
         self.steps += 1;
         // A wake-up that has been moved does nothing. Thousands of nodes that start together leave
         // many at one instant.
-        if matches!(step, Step::Wake(pid) if self.procs[pid].wake_at != Some(at)) {
+        if matches!(step, Step::Wake(pid) if self.procs[pid].wake_at != Some(time)) {
             return true;
         }
-        let checked = self.checks.step(at);
-        self.require("world", checked);
+        let result = self.checks.step(time);
+        self.require("world", result);
         match step {
             Step::Wake(pid) => {
                 let process = &mut self.procs[pid];
@@ -293,8 +293,8 @@ impl World {
         self.queue.push_regular(self.now + micros(delay), step);
     }
 
-    fn at_micros(&mut self, at: u64, step: Step) {
-        self.queue.push(at.max(self.now), step);
+    fn at_micros(&mut self, time: u64, step: Step) {
+        self.queue.push(time.max(self.now), step);
     }
 
     fn note(&mut self, who: &dyn Display, what: &str) {

@@ -63,8 +63,8 @@ impl World {
 
     pub(super) fn one_way(&mut self, link: &LinkSettings) -> u64 {
         let delay = micros(link.delay);
-        let swing = delay * link.jitter_percent / 100;
-        delay - swing + self.rng.u64(0..=2 * swing)
+        let jitter = delay * link.jitter_percent / 100;
+        delay - jitter + self.rng.u64(0..=2 * jitter)
     }
 
     pub(super) fn draw(&mut self, chance: f64) -> bool {
@@ -91,15 +91,15 @@ impl World {
         if self.lossy.is_empty() {
             return loss;
         }
-        let of = |host: SocketAddr| self.lossy.get(&host).copied().unwrap_or(0.0);
-        1.0 - (1.0 - loss) * (1.0 - of(from)) * (1.0 - of(to))
+        let host_loss = |host: SocketAddr| self.lossy.get(&host).copied().unwrap_or(0.0);
+        1.0 - (1.0 - loss) * (1.0 - host_loss(from)) * (1.0 - host_loss(to))
     }
 
     /// Applies the node's entry in `alters`, if any.
     fn altered(&self, pid: Pid, bytes: Bytes) -> Bytes {
         let id = &self.procs[pid].id;
         match self.alters.get(id) {
-            Some(alter) => alter(id, &bytes),
+            Some(rewrite) => rewrite(id, &bytes),
             None => bytes,
         }
     }
@@ -186,9 +186,9 @@ impl World {
                 self.feed(to_pid, CoreInput::Datagram { from, bytes });
             }
             EndState::Pending => {
-                let early = &mut self.conns[conn].early;
-                if early.len() < WAITING_MAX {
-                    early.push(bytes);
+                let datagrams = &mut self.conns[conn].early;
+                if datagrams.len() < WAITING_MAX {
+                    datagrams.push(bytes);
                 }
             }
             EndState::Closed => self.answer_stray(conn, to),
@@ -220,10 +220,10 @@ impl World {
 
     /// Returns the time at which the parcel will have been transmitted, unless it waits for a
     /// bandwidth limit.
-    fn put_parcel(&mut self, key: LaneKey, parcel: Parcel) -> Option<u64> {
-        let parcel = self.queue_parcel(key, parcel)?;
-        let is_frame = matches!(parcel, Parcel::Frame(_));
-        let sent = self.launch_parcel(key, parcel);
+    fn put_parcel(&mut self, key: LaneKey, chunk: Parcel) -> Option<u64> {
+        let chunk = self.queue_parcel(key, chunk)?;
+        let is_frame = matches!(chunk, Parcel::Frame(_));
+        let sent = self.launch_parcel(key, chunk);
         if is_frame {
             let [from, _] = self.conns[key.0].seen_from(key.1);
             self.require_of(from, Checker::frames(self.lanes[&key].handed.len()));
@@ -232,14 +232,14 @@ impl World {
     }
 
     /// Schedules a parcel's arrival, and returns the time at which it will have been transmitted.
-    pub(super) fn launch_parcel(&mut self, key: LaneKey, parcel: Parcel) -> u64 {
-        let size = parcel.len();
+    pub(super) fn launch_parcel(&mut self, key: LaneKey, chunk: Parcel) -> u64 {
+        let size = chunk.len();
         let [from, to] = self.conns[key.0].seen_from(key.1);
         let (now, loss) = (
             self.now,
             self.loss_between(self.procs[from].address, self.procs[to].address),
         );
-        if let Parcel::Message(bytes) | Parcel::Frame(bytes) = &parcel {
+        if let Parcel::Message(bytes) | Parcel::Frame(bytes) = &chunk {
             self.count_cross_zone(from, to, bytes);
         }
         let lane = self.lanes.entry(key).or_default();
@@ -265,7 +265,7 @@ impl World {
         let lane = self.lanes.entry(key).or_default();
         due = due.max(lane.last_due);
         lane.last_due = due;
-        lane.parcels.push_back(parcel);
+        lane.parcels.push_back(chunk);
         self.at_micros(due, Step::Parcel(key));
         sent
     }
@@ -285,31 +285,31 @@ impl World {
         if !self.passes(from_pid, to_pid) || is_held_up {
             return self.at(RETRY, Step::Parcel(*key));
         }
-        let Some(parcel) = self
+        let Some(chunk) = self
             .lanes
             .get_mut(key)
             .and_then(|lane| lane.parcels.pop_front())
         else {
             return;
         };
-        if matches!(parcel, Parcel::Finish | Parcel::Reset) && self.lanes[key].parcels.is_empty() {
+        if matches!(chunk, Parcel::Finish | Parcel::Reset) && self.lanes[key].parcels.is_empty() {
             self.lanes.remove(key);
         }
         self.conns[conn].heard[1 - from] = self.now;
         let peer = self.procs[from_pid].id.clone();
-        if let Parcel::Message(bytes) = parcel {
+        if let Parcel::Message(bytes) = chunk {
             return self.feed(to_pid, CoreInput::Message { from: peer, bytes });
         }
         if place == 0 {
             return self.feed(to_pid, CoreInput::PartOfMessage { from: peer });
         }
         let to = 1 - from;
-        if matches!(parcel, Parcel::Reset) {
+        if matches!(chunk, Parcel::Reset) {
             self.discard_backlog((conn, to, place));
         }
         let stream = &mut self.conns[conn].streams[index(place)];
         let receiver = &mut self.procs[to_pid];
-        if matches!(parcel, Parcel::Open) {
+        if matches!(chunk, Parcel::Open) {
             receiver.last_stream += 2;
             let id = StreamId(receiver.last_stream);
             stream.ids[to] = Some(id);
@@ -318,7 +318,7 @@ impl World {
         let Some(id) = stream.ids[to].filter(|id| receiver.streams.contains_key(id)) else {
             return;
         };
-        let input = match parcel {
+        let input = match chunk {
             Parcel::Message(_) => return,
             Parcel::Open => StreamEvent::Opened,
             Parcel::Frame(bytes) => StreamEvent::Frame(bytes),
@@ -362,14 +362,14 @@ impl World {
             finished: [false; 2],
             peer_finished: [false; 2],
         });
-        let place = self.conns[conn].streams.len() as u64;
-        let before = self.procs[pid].streams.insert(stream, (conn, place));
+        let lane_number = self.conns[conn].streams.len() as u64;
+        let previous = self.procs[pid].streams.insert(stream, (conn, lane_number));
         assert!(
-            before.is_none(),
+            previous.is_none(),
             "stream number {} was used twice",
             stream.0
         );
-        self.put_parcel((conn, end, place), Parcel::Open);
+        self.put_parcel((conn, end, lane_number), Parcel::Open);
     }
 
     /// Sends a frame from a core, which gets `Sent` when there is room for another.
@@ -380,21 +380,21 @@ impl World {
         let end = self.conns[conn].end_of(pid);
         let peer = self.procs[self.conns[conn].pids[1 - end]].id.clone();
         let bytes = self.altered(pid, bytes);
-        let mut sent = Some(self.now);
+        let mut sent_at = Some(self.now);
         if self.is_liar(pid) {
             for bytes in self.corrupt_frame(bytes) {
-                sent = self.transmit_frame(pid, stream, bytes);
+                sent_at = self.transmit_frame(pid, stream, bytes);
             }
         } else {
-            sent = self.transmit_frame(pid, stream, bytes);
+            sent_at = self.transmit_frame(pid, stream, bytes);
         }
-        if let Some(sent) = sent {
+        if let Some(sent_at) = sent_at {
             let input = CoreInput::Stream {
                 peer,
                 stream,
                 input: StreamEvent::Sent,
             };
-            self.at_micros(sent, Step::Input(pid, input));
+            self.at_micros(sent_at, Step::Input(pid, input));
         }
     }
 
@@ -406,20 +406,20 @@ impl World {
         stream: StreamId,
         bytes: Bytes,
     ) -> Option<u64> {
-        let Some(&(conn, place)) = self.procs[pid].streams.get(&stream) else {
+        let Some(&(conn, lane_number)) = self.procs[pid].streams.get(&stream) else {
             return Some(self.now);
         };
         let end = self.conns[conn].end_of(pid);
-        self.put_parcel((conn, end, place), Parcel::Frame(bytes))
+        self.put_parcel((conn, end, lane_number), Parcel::Frame(bytes))
     }
 
     pub(super) fn finish_stream(&mut self, pid: Pid, stream: StreamId) {
-        let Some(&(conn, place)) = self.procs[pid].streams.get(&stream) else {
+        let Some(&(conn, lane_number)) = self.procs[pid].streams.get(&stream) else {
             return;
         };
         let end = self.conns[conn].end_of(pid);
-        self.put_parcel((conn, end, place), Parcel::Finish);
-        let state = &mut self.conns[conn].streams[index(place)];
+        self.put_parcel((conn, end, lane_number), Parcel::Finish);
+        let state = &mut self.conns[conn].streams[index(lane_number)];
         state.finished[end] = true;
         if state.peer_finished[end] {
             self.procs[pid].streams.remove(&stream);
@@ -427,12 +427,12 @@ impl World {
     }
 
     pub(super) fn reset_stream(&mut self, pid: Pid, stream: StreamId) {
-        let Some((conn, place)) = self.procs[pid].streams.remove(&stream) else {
+        let Some((conn, lane_number)) = self.procs[pid].streams.remove(&stream) else {
             return;
         };
         let end = self.conns[conn].end_of(pid);
-        self.discard_backlog((conn, end, place));
-        self.put_parcel((conn, end, place), Parcel::Reset);
+        self.discard_backlog((conn, end, lane_number));
+        self.put_parcel((conn, end, lane_number), Parcel::Reset);
     }
 }
 
@@ -483,10 +483,10 @@ impl World {
     }
 
     fn end_connection(&mut self, conn: usize, end: usize, code: CloseCode, by_peer: bool) {
-        let was = std::mem::replace(&mut self.conns[conn].ends[end], EndState::Closed);
+        let previous = std::mem::replace(&mut self.conns[conn].ends[end], EndState::Closed);
         let [pid, peer_pid] = self.conns[conn].seen_from(end);
         let peer = self.procs[peer_pid].id.clone();
-        if was != EndState::Open || self.procs[pid].conns.get(&peer) != Some(&conn) {
+        if previous != EndState::Open || self.procs[pid].conns.get(&peer) != Some(&conn) {
             return;
         }
         self.procs[pid].conns.remove(&peer);
@@ -536,8 +536,8 @@ impl World {
             if self.conns[conn].ends[end] != EndState::Open {
                 continue;
             }
-            let passes = self.passes(pid, other) && self.passes(other, pid);
-            let works = passes && !self.conns[conn].forgotten;
+            let is_reachable = self.passes(pid, other) && self.passes(other, pid);
+            let works = is_reachable && !self.conns[conn].forgotten;
             match self.conns[conn].ends[1 - end] {
                 EndState::Open if works && !self.procs[other].paused => {
                     self.conns[conn].heard[end] = self.now;
@@ -556,6 +556,6 @@ impl World {
 }
 
 /// Converts a lane number to an index into `SimConn::streams`. Lane 0 is the message stream.
-fn index(place: u64) -> usize {
-    usize::try_from(place).unwrap_or(usize::MAX) - 1
+fn index(lane_number: u64) -> usize {
+    usize::try_from(lane_number).unwrap_or(usize::MAX) - 1
 }

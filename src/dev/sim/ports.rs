@@ -34,24 +34,34 @@ impl World {
         }
     }
 
-    pub(super) fn probe_port(&mut self, pid: Pid, of: NodeId, address: SocketAddr, probe: u64) {
+    pub(super) fn probe_port(&mut self, pid: Pid, target: NodeId, address: SocketAddr, probe: u64) {
         let from = self.procs[pid].address;
         let Some(is_open) = self.port_answer(from, address) else {
             return;
         };
-        let mut at = self.now;
+        let mut arrives_at = self.now;
         for (from, to) in [(from, address), (address, from)] {
             if self.draw(self.loss_between(from, to)) {
                 return;
             }
-            at += self.one_way(&self.link_between(from, to));
+            arrives_at += self.one_way(&self.link_between(from, to));
         }
-        self.at_micros(at, Step::Input(pid, CoreInput::Port { of, probe, is_open }));
+        self.at_micros(
+            arrives_at,
+            Step::Input(
+                pid,
+                CoreInput::Port {
+                    of: target,
+                    probe,
+                    is_open,
+                },
+            ),
+        );
     }
 
     /// Whether the port appears open; `None` is silence.
     fn port_answer(&mut self, from: SocketAddr, to: SocketAddr) -> Option<bool> {
-        let truth = match self.at_address.get(&to) {
+        let real_answer = match self.at_address.get(&to) {
             _ if !self.can_dial(from, to) => None,
             Some(pid) => (!self.procs[*pid].paused).then_some(true),
             None => self.closed_ports.contains(&to).then_some(false),
@@ -59,13 +69,14 @@ impl World {
         match self.port_faults.get_mut(&(from, to)) {
             Some(PortFault::Refusing) => Some(false),
             Some(PortFault::Answering) => Some(true),
-            Some(PortFault::Filtered) => truth.filter(|is_open| *is_open),
-            Some(PortFault::RateLimited { next }) if truth == Some(false) => (*next <= self.now)
-                .then(|| {
+            Some(PortFault::Filtered) => real_answer.filter(|is_open| *is_open),
+            Some(PortFault::RateLimited { next }) if real_answer == Some(false) => {
+                (*next <= self.now).then(|| {
                     *next = self.now + REFUSAL_EVERY;
                     false
-                }),
-            _ => truth,
+                })
+            }
+            _ => real_answer,
         }
     }
 }

@@ -69,46 +69,46 @@ pub(crate) struct StepQueue {
 }
 
 impl StepQueue {
-    pub(crate) fn push(&mut self, at: u64, step: Step) {
-        let entry = self.entry(at, step);
+    pub(crate) fn push(&mut self, time: u64, step: Step) {
+        let entry = self.entry(time, step);
         self.heap.push(Reverse(entry));
     }
 
     /// Like `push`, but faster if `at` is no earlier than in previous calls.
-    pub(crate) fn push_regular(&mut self, at: u64, step: Step) {
-        let entry = self.entry(at, step);
-        if self.regular.back().is_none_or(|last| last.0 <= at) {
+    pub(crate) fn push_regular(&mut self, time: u64, step: Step) {
+        let entry = self.entry(time, step);
+        if self.regular.back().is_none_or(|last| last.0 <= time) {
             self.regular.push_back(entry);
         } else {
             self.heap.push(Reverse(entry));
         }
     }
 
-    fn entry(&mut self, at: u64, step: Step) -> Entry {
+    fn entry(&mut self, time: u64, step: Step) -> Entry {
         self.planned += 1;
         let place = self.free.pop().unwrap_or_else(|| {
             self.steps.push(None);
             self.steps.len() - 1
         });
         self.steps[place] = Some(step);
-        (at, self.planned, place)
+        (time, self.planned, place)
     }
 
     /// The next step, if it is due by `end`.
     pub(crate) fn pop_by(&mut self, end: u64) -> Option<(u64, Step)> {
         let first = self.heap.peek().map(|Reverse(entry)| *entry);
         let regular = self.regular.front().copied();
-        let (at, number, place) = first
+        let (time, number, place) = first
             .into_iter()
             .chain(regular)
             .min()
-            .filter(|(at, ..)| *at <= end)?;
+            .filter(|(time, ..)| *time <= end)?;
         if regular.is_some_and(|regular| regular.1 == number) {
             self.regular.pop_front();
         } else {
             self.heap.pop();
         }
         self.free.push(place);
-        Some((at, self.steps[place].take()?))
+        Some((time, self.steps[place].take()?))
     }
 }

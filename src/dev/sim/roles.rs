@@ -51,11 +51,16 @@ pub(super) struct OrderLedger {
 impl OrderLedger {
     /// Checks a node's orders. One that has just lost its state may have synced with the liar
     /// alone, and lack some.
-    pub(super) fn check(&self, view: &OrderView, is_whole: bool, now: u64) -> Result<(), String> {
+    pub(super) fn check(
+        &self,
+        view: &OrderView,
+        is_complete: bool,
+        now: u64,
+    ) -> Result<(), String> {
         for (key, value) in view {
             match self.given.get(&(key.clone(), value.clone())) {
                 None => return Err(format!("no operator has given {key} = {value}")),
-                Some(end) if *end < now => {
+                Some(expires_at) if *expires_at < now => {
                     return Err(format!("{key} = {value} has outlasted its lease"));
                 }
                 Some(_) => {}
@@ -66,7 +71,7 @@ impl OrderLedger {
             .keys()
             .chain(self.settled.keys())
             .filter(|key| !self.written.contains_key(*key));
-        match untouched.find(|key| is_whole && lasting.get(*key) != self.settled.get(*key)) {
+        match untouched.find(|key| is_complete && lasting.get(*key) != self.settled.get(*key)) {
             Some(key) => Err(format!(
                 "{key} went from {:?} to {:?} without an order",
                 self.settled.get(key),
@@ -197,7 +202,7 @@ struct RolesRun<'a> {
 /// # Panics
 /// If an order counts that no operator gave, an order is lost, or the honest nodes do not agree
 /// after a round.
-pub(crate) fn give_orders(world: &mut World, span: Duration) -> RolesOutcome {
+pub(crate) fn give_orders(world: &mut World, duration: Duration) -> RolesOutcome {
     world.checked = false; // the checkers of each step assume that only its writer repeats a record
     world.settings.roles.mode = Roles::Enforce;
     if world.rng.bool() {
@@ -211,7 +216,7 @@ pub(crate) fn give_orders(world: &mut World, span: Duration) -> RolesOutcome {
     world.run(Duration::from_secs(10));
     let lies = world.draw_lies(&Lie::all().collect());
     world.make_liar(&liar, &lies);
-    let (end, stolen) = (world.now + micros(span), vec![liar.clone()]);
+    let (end, stolen) = (world.now + micros(duration), vec![liar.clone()]);
     let (hoard, exempt, ledger, outcome) = Default::default();
     let mut run = RolesRun {
         world,
@@ -301,8 +306,8 @@ impl RolesRun<'_> {
             if self.world.is_up(&writer) && !self.ledger.written.contains_key(&key) {
                 self.order(writer, key);
             }
-            let wait = self.world.rng.u64(..20_000);
-            self.pass(Duration::from_millis(wait));
+            let delay_ms = self.world.rng.u64(..20_000);
+            self.pass(Duration::from_millis(delay_ms));
         }
     }
 
@@ -351,7 +356,7 @@ impl RolesRun<'_> {
     }
 
     /// Lets the liar act and time pass, and checks every honest node.
-    fn pass(&mut self, span: Duration) {
+    fn pass(&mut self, duration: Duration) {
         let batch = match self.world.rng.u32(..8) {
             0 | 1 => self.world.rng.choice(&self.hoard).cloned(),
             2 => {
@@ -371,7 +376,7 @@ impl RolesRun<'_> {
         if let Some(batch) = batch {
             self.world.push_orders(&self.liar, &batch);
         }
-        self.world.run(span);
+        self.world.run(duration);
         for node in self.honest() {
             let checked = self.ledger.check(
                 &self.world.orders_at(&node),

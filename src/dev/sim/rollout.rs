@@ -82,7 +82,7 @@ struct Rollout<'a> {
 ///
 /// # Panics
 /// If an invariant is violated.
-pub(crate) fn roll_out(world: &mut World, nodes: usize, span: Duration) -> RolloutOutcome {
+pub(crate) fn roll_out(world: &mut World, nodes: usize, duration: Duration) -> RolloutOutcome {
     let choice = CHOICES[world.rng.usize(..CHOICES.len())];
     world.start(nodes); // all join through the first, whatever their later seeds
     world.run_to_agreement(Duration::from_secs(60));
@@ -91,19 +91,19 @@ pub(crate) fn roll_out(world: &mut World, nodes: usize, span: Duration) -> Rollo
     });
     world.is_rollout = true;
     // Some clusters are restarted all the time, others now and then, as in a rollout.
-    let rest = [3_000, 60_000, 600_000][world.rng.usize(..3)];
-    let pace = world.rng.u64(10..1_000) * rest / 3_000;
+    let max_gap_ms = [3_000, 60_000, 600_000][world.rng.usize(..3)];
+    let write_interval_ms = world.rng.u64(10..1_000) * max_gap_ms / 3_000;
     let outcome = RolloutOutcome {
         choice,
         acknowledged: 0,
         met_after: Vec::new(),
         synced_after: Vec::new(),
     };
-    let (next_write, end) = (world.now, world.now + micros(span));
+    let (next_write, end) = (world.now, world.now + micros(duration));
     let mut rollout = Rollout {
         world,
         outcome,
-        pace,
+        pace: write_interval_ms,
         next_write,
         written: 0,
         watched: Vec::new(),
@@ -112,8 +112,8 @@ pub(crate) fn roll_out(world: &mut World, nodes: usize, span: Duration) -> Rollo
     };
     while rollout.world.now < end {
         rollout.restart_some();
-        let pause = rollout.world.rng.u64(..rest);
-        rollout.write_for(Duration::from_millis(pause));
+        let gap_ms = rollout.world.rng.u64(..max_gap_ms);
+        rollout.write_for(Duration::from_millis(gap_ms));
         rollout.check();
     }
     rollout.outcome.acknowledged = rollout.acknowledged.len();
@@ -126,12 +126,12 @@ impl Rollout<'_> {
         let mut names = self.world.names.clone();
         self.world.rng.shuffle(&mut names);
         // At least one node stays up. Usually only one restarts.
-        let most = if self.world.rng.u32(..4) == 0 {
+        let max_count = if self.world.rng.u32(..4) == 0 {
             names.len() - 1
         } else {
             1
         };
-        names.truncate(self.world.rng.usize(1..=most));
+        names.truncate(self.world.rng.usize(1..=max_count));
         for name in &names {
             if self.world.rng.bool() {
                 self.world.leave(name);
@@ -140,12 +140,12 @@ impl Rollout<'_> {
             } else {
                 self.world.kill_or_crash(name);
             }
-            let gap = self.world.rng.u64(..300);
-            self.write_for(Duration::from_millis(gap));
+            let gap_ms = self.world.rng.u64(..300);
+            self.write_for(Duration::from_millis(gap_ms));
         }
         for id in names {
-            let down = self.downtime();
-            self.write_for(down);
+            let downtime = self.downtime();
+            self.write_for(downtime);
             let seeds = self.seeds_of(&id);
             self.world.restart_with(&id, seeds);
             self.watched.push(Watched {
@@ -154,13 +154,18 @@ impl Rollout<'_> {
                 is_met: false,
             });
         }
-        let last = self.world.now;
-        while let Some(Watched { id, is_met, .. }) = self.watched.first() {
-            let waited = Duration::from_micros(self.world.now - last);
+        let last_restart = self.world.now;
+        while let Some(Watched {
+            id,
+            is_met: has_rejoined,
+            ..
+        }) = self.watched.first()
+        {
+            let waited = Duration::from_micros(self.world.now - last_restart);
             let choice = self.outcome.choice;
             assert!(
                 waited < SYNCED_WITHIN,
-                "{id}, with seeds by {choice:?}, is not back; met by all: {is_met}"
+                "{id}, with seeds by {choice:?}, is not back; met by all: {has_rejoined}"
             );
             self.write_for(Duration::from_millis(100));
         }
@@ -170,36 +175,36 @@ impl Rollout<'_> {
     fn look_after_restarts(&mut self) {
         let (world, outcome) = (&self.world, &mut self.outcome);
         self.watched.retain_mut(|node| {
-            let after = Duration::from_micros(world.now - node.begun);
+            let elapsed = Duration::from_micros(world.now - node.begun);
             if !node.is_met && world.is_met_by_all(&node.id) {
                 node.is_met = true;
-                outcome.met_after.push(after);
+                outcome.met_after.push(elapsed);
             }
             let is_done = node.is_met && world.is_in_sync(&node.id);
-            outcome.synced_after.extend(is_done.then_some(after));
+            outcome.synced_after.extend(is_done.then_some(elapsed));
             !is_done
         });
     }
 
     /// Draws a downtime: usually that of a process start, sometimes that of a slow upgrade.
     fn downtime(&mut self) -> Duration {
-        let most = match self.world.rng.u32(..10) {
+        let max_ms = match self.world.rng.u32(..10) {
             0 => 300_000,
             1 => 20_000,
             _ => 1_000,
         };
-        Duration::from_millis(self.world.rng.u64(20..most))
+        Duration::from_millis(self.world.rng.u64(20..max_ms))
     }
 
     fn seeds_of(&self, name: &NodeId) -> Vec<SocketAddr> {
         let names = &self.world.names;
-        let at = names.iter().position(|other| other == name).unwrap_or(0);
+        let index = names.iter().position(|other| other == name).unwrap_or(0);
         let seeds: Vec<_> = match self.outcome.choice {
             Choice::First => vec![&names[0]],
             Choice::All => names.iter().collect(),
             Choice::Two => names.iter().take(2).collect(),
             Choice::Itself => vec![name],
-            Choice::Next => vec![&names[(at + 1) % names.len()]],
+            Choice::Next => vec![&names[(index + 1) % names.len()]],
             Choice::Nobody => Vec::new(),
         };
         seeds
@@ -209,8 +214,8 @@ impl Rollout<'_> {
     }
 
     /// Lets time pass while users write, each key once.
-    fn write_for(&mut self, span: Duration) {
-        let end = self.world.now + micros(span);
+    fn write_for(&mut self, duration: Duration) {
+        let end = self.world.now + micros(duration);
         while self.world.now < end {
             let look = if self.watched.is_empty() {
                 end
@@ -246,11 +251,11 @@ impl Rollout<'_> {
         let (world, acknowledged) = (&self.world, &mut self.acknowledged);
         self.pending.retain(|pending| {
             let process = &world.procs[pending.pid];
-            let Some((at, spread)) = process.record.confirmed.get(&pending.ticket) else {
+            let Some((confirmed_at, spread)) = process.record.confirmed.get(&pending.ticket) else {
                 return process.is_running();
             };
             if spread.missing.is_empty() {
-                acknowledged.insert(pending.key.clone(), *at);
+                acknowledged.insert(pending.key.clone(), *confirmed_at);
             }
             false
         });
@@ -262,8 +267,8 @@ impl Rollout<'_> {
         for name in self.world.live() {
             if self.world.is_in_sync(&name) {
                 let stored = self.world.stored_at(self.world.pid_of(&name));
-                let checked = check::acknowledged(&self.acknowledged, &stored, self.world.now);
-                self.world.require(name.as_str(), checked);
+                let result = check::acknowledged(&self.acknowledged, &stored, self.world.now);
+                self.world.require(name.as_str(), result);
             }
         }
     }

@@ -39,11 +39,11 @@ pub(crate) struct Trace {
 
 impl Trace {
     pub(crate) fn new() -> Self {
-        let whole = std::env::var_os("PHALANX_SIM_TRACE").is_some();
+        let is_printed = std::env::var_os("PHALANX_SIM_TRACE").is_some();
         Self {
             lines: VecDeque::new(),
             hasher: SipHasher13::new(),
-            whole,
+            whole: is_printed,
             on: true,
         }
     }
@@ -74,9 +74,12 @@ impl Trace {
                 self.hasher.write(bytes);
             }
             TraceLine::Stream {
-                at, stream, input, ..
+                at: node,
+                stream,
+                input,
+                ..
             } => {
-                self.hasher.write(at.as_str().as_bytes());
+                self.hasher.write(node.as_str().as_bytes());
                 self.hasher.write_u64(*stream);
                 if let StreamEvent::Frame(bytes) = input {
                     self.hasher.write(bytes);
@@ -98,12 +101,12 @@ impl Trace {
 
     /// The last lines, oldest first.
     pub(crate) fn tail(&self) -> String {
-        let shown: Vec<_> = self
+        let lines: Vec<_> = self
             .lines
             .iter()
             .map(|(micros, line)| Shown(*micros, line).to_string())
             .collect();
-        shown.join("\n")
+        lines.join("\n")
     }
 }
 
@@ -124,24 +127,24 @@ impl fmt::Display for Shown<'_> {
                 )
             }
             TraceLine::Stream {
-                at,
+                at: node,
                 peer,
                 stream,
                 input: StreamEvent::Frame(bytes),
             } => {
                 write!(
                     f,
-                    "{at}: stream {stream} with {peer}: frame of {}",
+                    "{node}: stream {stream} with {peer}: frame of {}",
                     bytes.len()
                 )
             }
             TraceLine::Stream {
-                at,
+                at: node,
                 peer,
                 stream,
                 input,
             } => {
-                write!(f, "{at}: stream {stream} with {peer}: {input:?}")
+                write!(f, "{node}: stream {stream} with {peer}: {input:?}")
             }
         }
     }

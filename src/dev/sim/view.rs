@@ -50,9 +50,9 @@ impl World {
         let [.., high, low] = self.procs.len().to_be_bytes(); // one address holds one process
         let address = ([10, 9, high, low], 7946).into();
         let seeds = self.seed_addresses();
-        let twin = self.start_process(id.clone(), address, seeds);
+        let duplicate = self.start_process(id.clone(), address, seeds);
         self.current.insert(id.clone(), first);
-        twin
+        duplicate
     }
 
     pub(crate) fn seed_addresses(&self) -> Vec<SocketAddr> {
@@ -84,8 +84,8 @@ impl World {
 
     /// Nodes that run and are not about to leave.
     pub(crate) fn live(&self) -> Vec<NodeId> {
-        let live = |id: &&NodeId| self.is_up(id) && !self.process(id).leaving;
-        self.names.iter().filter(live).cloned().collect()
+        let is_live = |id: &&NodeId| self.is_up(id) && !self.process(id).leaving;
+        self.names.iter().filter(is_live).cloned().collect()
     }
 
     pub(crate) fn info(&self, observer: &NodeId, member: &NodeId) -> Option<NodeInfo> {
@@ -125,10 +125,10 @@ impl World {
     ) -> SyncableState {
         self.types.insert(state_type.clone());
         let pid = self.pid_of(node);
-        let written = self.command(pid, |core, now| {
+        let record = self.command(pid, |core, now| {
             core.broadcast(state_type, key, value, options, now)
         });
-        let written = written.expect("a short record is accepted");
+        let written = record.expect("a short record is accepted");
         let epoch = self.process(node).core.local_node().epoch;
         self.note_record(node, "writes", &written);
         self.checks
@@ -256,12 +256,12 @@ impl World {
     /// Runs until all nodes agree, and returns the time taken. The full comparison is expensive, so
     /// it runs at most five times a second.
     pub(crate) fn run_to_agreement(&mut self, limit: Duration) -> Duration {
-        let mut look_again = self.now;
+        let mut next_comparison = self.now;
         self.run_until(limit, |world| {
-            if world.now < look_again || !world.seem_to_agree() {
+            if world.now < next_comparison || !world.seem_to_agree() {
                 return false;
             }
-            look_again = world.now + 200_000;
+            next_comparison = world.now + 200_000;
             world.disagreement().is_none()
         })
     }

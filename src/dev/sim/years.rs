@@ -58,11 +58,11 @@ pub(crate) fn live(world: &mut World, nodes: usize, days: usize) -> Vec<DaySizes
     };
     pods.hosts = (0..nodes).map(|host| pods.start(host, None)).collect();
     pods.world.run(DAY / 4);
-    let (mut shelved, mut sizes) = (None, Vec::new());
+    let (mut old_state_file, mut sizes) = (None, Vec::new());
     for day in 0..days {
         match day % SEASON {
-            2 => shelved = Some(pods.save(nodes - 1)),
-            22 => pods.replace(nodes - 1, shelved.as_ref()),
+            2 => old_state_file = Some(pods.save(nodes - 1)),
+            22 => pods.replace(nodes - 1, old_state_file.as_ref()),
             6 | 33 => pods.cut(3),
             12 => pods.lose_power(DAY * 5 / 2),
             _ => {}
@@ -120,10 +120,10 @@ impl Pods<'_> {
 
     /// Kills a host's process if it still runs, and starts one with a new name.
     fn replace(&mut self, host: usize, saved: Option<&SavedSlices>) {
-        let old = self.hosts[host];
-        self.world.stop_process(old);
+        let old_pid = self.hosts[host];
+        self.world.stop_process(old_pid);
         // The world keeps every process, and a year of cores would not fit in memory.
-        let process = &mut self.world.procs[old];
+        let process = &mut self.world.procs[old_pid];
         process.core = fixtures::core_with("ended", |_| ());
         process.record = OutputLog::default();
         self.hosts[host] = self.start(host, saved);
@@ -165,12 +165,12 @@ impl Pods<'_> {
             self.keys.insert(key.clone());
         }
         self.world.command(pid, |core, now| {
-            for (of, ttl) in writes {
+            for (state_type, ttl) in writes {
                 let options = Options {
                     ttl,
                     ..Options::default()
                 };
-                core.broadcast(&of, &key, Value::NIL, options, now)
+                core.broadcast(&state_type, &key, Value::NIL, options, now)
                     .expect("there is room");
             }
         });
@@ -190,12 +190,12 @@ impl Pods<'_> {
         self.world.run(DAY);
     }
 
-    fn lose_power(&mut self, span: Duration) {
+    fn lose_power(&mut self, duration: Duration) {
         let saved: Vec<_> = (0..self.hosts.len()).map(|host| self.save(host)).collect();
         for pid in &self.hosts {
             self.world.stop_process(*pid);
         }
-        self.world.run(span);
+        self.world.run(duration);
         for (host, saved) in saved.iter().enumerate() {
             self.replace(host, Some(saved));
         }

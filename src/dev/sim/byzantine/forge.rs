@@ -48,12 +48,12 @@ pub(super) struct Forger<'a> {
 
 /// Names and numbers.
 impl Forger<'_> {
-    pub(super) fn one_in(&mut self, of: u32) -> bool {
-        self.rng.u32(..of) == 0
+    pub(super) fn one_in(&mut self, odds: u32) -> bool {
+        self.rng.u32(..odds) == 0
     }
 
-    pub(super) fn pick<T: Clone>(&mut self, from: &[T]) -> Option<T> {
-        (!from.is_empty()).then(|| from[self.rng.usize(..from.len())].clone())
+    pub(super) fn pick<T: Clone>(&mut self, items: &[T]) -> Option<T> {
+        (!items.is_empty()).then(|| items[self.rng.usize(..items.len())].clone())
     }
 
     /// A number that has not been used before.
@@ -63,22 +63,22 @@ impl Forger<'_> {
     }
 
     /// Returns `truth` most often, else a nearby, extreme or random number.
-    pub(super) fn near(&mut self, truth: u64) -> u64 {
+    pub(super) fn near(&mut self, actual: u64) -> u64 {
         match self.rng.u32(..16) {
-            0..=8 => truth,
-            9..=11 => truth.saturating_add(self.rng.u64(1..4)),
-            12..=13 => truth.saturating_sub(self.rng.u64(1..4)),
+            0..=8 => actual,
+            9..=11 => actual.saturating_add(self.rng.u64(1..4)),
+            12..=13 => actual.saturating_sub(self.rng.u64(1..4)),
             14 => BORDERS[self.rng.usize(..BORDERS.len())],
             _ => self.rng.u64(..),
         }
     }
 
     /// An epoch or incarnation: near `truth`, or around the limit of one day ahead of the clock.
-    pub(super) fn moment(&mut self, truth: u64) -> u64 {
+    pub(super) fn moment(&mut self, actual: u64) -> u64 {
         if self.one_in(8) {
             self.now.wall_ms + DAY_MS - 2 + self.rng.u64(..4)
         } else {
-            self.near(truth)
+            self.near(actual)
         }
     }
 
@@ -87,19 +87,19 @@ impl Forger<'_> {
     }
 
     pub(super) fn node(&mut self) -> NodeId {
-        let known = self.rng.usize(..self.members.len());
+        let index = self.rng.usize(..self.members.len());
         if self.one_in(16) {
             self.ghost()
         } else {
-            self.members[known].node_id.clone()
+            self.members[index].node_id.clone()
         }
     }
 
     /// A node with an epoch and an incarnation.
     pub(super) fn life(&mut self) -> (NodeId, u64, u64) {
         let node_id = self.node();
-        let known = self.members.iter().find(|info| info.node_id == node_id);
-        let (epoch, incarnation) = known.map_or((0, 0), |info| (info.epoch, info.incarnation));
+        let member = self.members.iter().find(|info| info.node_id == node_id);
+        let (epoch, incarnation) = member.map_or((0, 0), |info| (info.epoch, info.incarnation));
         if self.one_in(2) {
             return (node_id, epoch, incarnation);
         }
@@ -387,7 +387,7 @@ impl Forger<'_> {
         for _ in 0..=self.rng.usize(..3) {
             self.part(lie, &mut packet);
         }
-        let news = matches!(
+        let is_disseminated = matches!(
             lie,
             Lie::OwnClaims
                 | Lie::TwoClaims
@@ -398,7 +398,7 @@ impl Forger<'_> {
                 | Lie::OthersRecords
                 | Lie::Coverage
         );
-        if news && self.rng.bool() {
+        if is_disseminated && self.rng.bool() {
             return self.spread(packet, false);
         }
         packet.into_bytes()
@@ -471,8 +471,8 @@ impl Forger<'_> {
     }
 
     fn probe(&mut self, packet: &mut Packet) {
-        let heard = self.memory.pings.back().copied().unwrap_or(1);
-        let seq = self.near(heard);
+        let last_seq = self.memory.pings.back().copied().unwrap_or(1);
+        let seq = self.near(last_seq);
         let (state, members) = self.core.fingerprint();
         let digests = Digests {
             state: self.near(state),
@@ -580,8 +580,8 @@ impl Forger<'_> {
 
     fn papers(&mut self, packet: &mut Packet) {
         let lists = self.core.lists();
-        let known = self.pick(&lists).map_or(1, |list| list.issuer);
-        let issuer = self.near(known);
+        let real_issuer = self.pick(&lists).map_or(1, |list| list.issuer);
+        let issuer = self.near(real_issuer);
         let node_id = self.node();
         match self.rng.u32(..6) {
             0 | 1 => {

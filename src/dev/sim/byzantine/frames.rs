@@ -83,7 +83,7 @@ impl Forger<'_> {
             members: self.near(members),
             types: types
                 .iter()
-                .map(|of| (of.into(), self.near(state)))
+                .map(|state_type| (state_type.into(), self.near(state)))
                 .collect(),
             disabled: if self.one_in(16) {
                 vec![self.type_name()]
@@ -165,20 +165,20 @@ impl Forger<'_> {
 
     fn row(&mut self) -> MemberRow {
         let (node_id, epoch, incarnation) = self.life();
-        let standings = [
+        let statuses = [
             RowStatus::Alive,
             RowStatus::Suspect,
             RowStatus::Dead,
             RowStatus::Left,
             RowStatus::Closed,
         ];
-        let standing = standings[self.rng.usize(..standings.len())];
+        let status = statuses[self.rng.usize(..statuses.len())];
         MemberRow {
             node_id,
             epoch,
             incarnation,
             claim: self.rng.u64(..),
-            standing,
+            standing: status,
             since_ms: self.near(1_000),
         }
     }
@@ -187,13 +187,13 @@ impl Forger<'_> {
 /// Adds records and a `Covers` for their dots.
 fn push_covered(batch: &RecordBatch, packet: &mut Packet) {
     packet.push(kind::RECORDS, batch);
-    let mut seqs: Vec<_> = batch
+    let mut ranges: Vec<_> = batch
         .records
         .iter()
         .map(|record| (record.seq, record.seq))
         .collect();
-    seqs.sort_unstable();
-    seqs.dedup();
+    ranges.sort_unstable();
+    ranges.dedup();
     let RecordBatch {
         state_type,
         source,
@@ -204,7 +204,7 @@ fn push_covered(batch: &RecordBatch, packet: &mut Packet) {
         state_type,
         source,
         epoch,
-        ranges: seqs,
+        ranges,
     }];
     packet.push(
         kind::COVERS,

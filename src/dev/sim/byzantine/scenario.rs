@@ -45,23 +45,27 @@ pub(crate) struct LiarOutcome {
 ///
 /// # Panics
 /// As soon as a check fails.
-pub(crate) fn run_with_liar(world: &mut World, span: Duration, terms: &LiarOptions) -> LiarOutcome {
-    let signed = terms.signed.unwrap_or_else(|| world.rng.bool());
+pub(crate) fn run_with_liar(
+    world: &mut World,
+    duration: Duration,
+    options: &LiarOptions,
+) -> LiarOutcome {
+    let signed = options.signed.unwrap_or_else(|| world.rng.bool());
     world.settings.signed = if signed { Signed::All } else { Signed::None };
     if world.rng.bool() {
         world.settings.tombstone_ttl = Duration::from_secs(world.rng.u64(20..600));
     }
-    let drawn = world.rng.usize(4..=8);
-    let nodes = world.start(terms.nodes.unwrap_or(drawn));
+    let default_count = world.rng.usize(4..=8);
+    let nodes = world.start(options.nodes.unwrap_or(default_count));
     world.run_to_agreement(Duration::from_secs(60));
-    let lies = terms
+    let lies = options
         .lies
         .clone()
         .unwrap_or_else(|| world.draw_lies(&Lie::all().collect()));
-    let liar = nodes[world.rng.usize(..nodes.len())].clone();
-    world.make_liar(&liar, &lies);
-    let (writes, slowest) = write_meanwhile(world, span);
-    world.revoke(&liar);
+    let adversary = nodes[world.rng.usize(..nodes.len())].clone();
+    world.make_liar(&adversary, &lies);
+    let (writes, slowest) = write_meanwhile(world, duration);
+    world.revoke(&adversary);
     let agreed_after = world.run_to_agreement(AGREE_WITHIN);
     assert_eq!(world.all_applied(), Ok(()));
     let slowest = Duration::from_micros(slowest);
@@ -76,21 +80,21 @@ pub(crate) fn run_with_liar(world: &mut World, span: Duration, terms: &LiarOptio
 
 /// Writes for `span`. Returns the number of writes and the longest propagation time, in
 /// microseconds.
-fn write_meanwhile(world: &mut World, span: Duration) -> (u64, u64) {
-    let pace = fault_scenario::draw_pace(world);
+fn write_meanwhile(world: &mut World, duration: Duration) -> (u64, u64) {
+    let interval_ms = fault_scenario::draw_pace(world);
     let has_churn = world.rng.bool();
-    let end = world.now + micros(span);
-    let mut next_change = world.now;
+    let end = world.now + micros(duration);
+    let mut next_churn = world.now;
     let (mut writes, mut slowest) = (0, 0);
     while world.now < end {
-        if has_churn && world.now >= next_change {
+        if has_churn && world.now >= next_churn {
             world.churn();
-            next_change = world.now + world.rng.u64(..2 * micros(CHANGE_EVERY));
+            next_churn = world.now + world.rng.u64(..2 * micros(CHANGE_EVERY));
         }
         fault_scenario::write_something(world);
         writes += 1;
-        let wait = world.rng.u64(1..2 * pace);
-        world.run(Duration::from_millis(wait));
+        let delay_ms = world.rng.u64(1..2 * interval_ms);
+        world.run(Duration::from_millis(delay_ms));
         slowest = slowest.max(world.check_arrivals());
     }
     (writes, slowest)
@@ -101,11 +105,11 @@ impl World {
     fn churn(&mut self) {
         let mut honest = self.live();
         honest.retain(|id| !self.is_liar(self.pid_of(id)));
-        let one = honest[self.rng.usize(..honest.len())].clone();
+        let node = honest[self.rng.usize(..honest.len())].clone();
         match self.rng.u32(..3) {
             0 if honest.len() < HONEST_MAX => _ = self.start(1),
-            1 if honest.len() > HONEST_MIN => self.leave(&one),
-            _ => self.restart(&one),
+            1 if honest.len() > HONEST_MIN => self.leave(&node),
+            _ => self.restart(&node),
         }
     }
 
@@ -147,11 +151,13 @@ impl World {
     }
 
     /// Sums a counter over all honest nodes.
-    pub(crate) fn counted(&self, of: impl Fn(&ProtoCounters) -> u64) -> u64 {
+    pub(crate) fn counted(&self, counter: impl Fn(&ProtoCounters) -> u64) -> u64 {
         let honest = self
             .procs
             .iter()
             .filter(|process| self.revoked.get() != Some(&process.id));
-        honest.map(|process| of(&process.core.counters())).sum()
+        honest
+            .map(|process| counter(&process.core.counters()))
+            .sum()
     }
 }
