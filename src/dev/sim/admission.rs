@@ -18,7 +18,7 @@ use crate::{
 
 /// Retransmission delay of a lost handshake packet.
 const HANDSHAKE_REPEAT: Duration = Duration::from_secs(1);
-/// Time for an older process with a newcomer's id to answer.
+/// The time for which an acceptor waits for an older process with the dialler's id to answer.
 const INCUMBENT_LIMIT: Duration = Duration::from_millis(500);
 
 impl World {
@@ -31,25 +31,32 @@ impl World {
 
     /// Whether a first packet gets from one address to the other, and its answer back.
     pub(super) fn can_dial(&self, from: SocketAddr, to: SocketAddr) -> bool {
-        let is_inside = self.is_nat_shared
-            && self
-                .zones
-                .is_some_and(|zones| zones.number(from) == zones.number(to));
-        (is_inside || !self.behind_nat.contains(&to))
-            && !self.cuts.contains(&(from, to))
-            && !self.cuts.contains(&(to, from))
+        let shares_nat = self.is_nat_shared && self.is_same_zone(from, to);
+        if self.behind_nat.contains(&to) && !shares_nat {
+            return false;
+        }
+
+        !self.cuts.contains(&(from, to)) && !self.cuts.contains(&(to, from))
+    }
+
+    /// Whether the world has zones, and both addresses are in the same one.
+    fn is_same_zone(&self, a: SocketAddr, b: SocketAddr) -> bool {
+        self.zones
+            .is_some_and(|zones| zones.number(a) == zones.number(b))
     }
 
     /// The connected peer of `pid` that listens at `address`.
     pub(super) fn peer_at(&self, pid: Pid, address: SocketAddr) -> Option<NodeId> {
-        let other = |conn: &usize| {
-            let conn = &self.conns[*conn];
-            &self.procs[conn.pids[1 - conn.end_of(pid)]]
-        };
-        let mut others = self.procs[pid].conns.values().map(other);
-        others
-            .find(|other| other.address == address)
-            .map(|other| other.id.clone())
+        for &conn in self.procs[pid].conns.values() {
+            let conn = &self.conns[conn];
+            let [_, peer_pid] = conn.seen_from(conn.end_of(pid));
+            let peer = &self.procs[peer_pid];
+            if peer.address == address {
+                return Some(peer.id.clone());
+            }
+        }
+
+        None
     }
 
     /// Dials although a connection exists. If that one works, it stays.
@@ -63,117 +70,142 @@ impl World {
     pub(super) fn begin_dial(&mut self, pid: Pid, reason: DialReason, address: SocketAddr) {
         let number = self.dials.len();
         if let DialReason::Wanted(to) = &reason {
-            self.procs[pid]
-                .dialling
-                .insert(to.clone(), (number, Vec::new()));
+            let dialling = &mut self.procs[pid].dialling;
+            dialling.insert(to.clone(), (number, Vec::new()));
         }
-        let started = self.now;
+
         self.dials.push(Dial {
             from: pid,
             why: reason,
             address,
-            started,
+            started: self.now,
             asked_incumbent: false,
             accepted: None,
         });
-        let mut at = self.now;
-        let (loss, limit) = (
-            self.loss_between(self.procs[pid].address, address),
-            at + micros(DIAL_LIMIT),
-        );
-        let link = self.link_between(self.procs[pid].address, address);
+
+        let hello_arrives_at = self.draw_hello_arrival(self.procs[pid].address, address);
+        self.at_micros(hello_arrives_at, Step::Dial(number));
+    }
+
+    /// Draws the time at which the hello of a new dial arrives: after three one-way trips, each of
+    /// which may need retransmissions.
+    fn draw_hello_arrival(&mut self, from: SocketAddr, to: SocketAddr) -> u64 {
+        let loss = self.loss_between(from, to);
+        let link = self.link_between(from, to);
+        let deadline = self.now + micros(DIAL_LIMIT);
+
+        let mut time = self.now;
         for _ in 0..3 {
-            at += self.one_way(&link);
-            while self.draw(loss) && at < limit {
-                at += micros(HANDSHAKE_REPEAT);
+            time += self.one_way(&link);
+            while self.draw(loss) && time < deadline {
+                time += micros(HANDSHAKE_REPEAT);
                 self.fault(FaultKind::Loss);
             }
         }
-        self.at_micros(at, Step::Dial(number));
+
+        time
     }
 
-    /// A dialler's hello reaches the other side.
+    /// Handles a dialler's hello at the address that it dialled.
     pub(super) fn dial_arrives(&mut self, number: usize) {
-        let Dial {
-            from,
-            address,
-            started,
-            ..
-        } = self.dials[number];
+        let dial = &self.dials[number];
+        let from = dial.from;
         if !self.procs[from].running {
             return;
         }
-        let here = self.procs[from].address;
-        let cut = !self.can_dial(here, address);
-        let target = self.at_address.get(&address).copied();
-        let late = self.now >= started + micros(self.dials[number].why.limit());
-        if late
-            || cut
-            || self.procs[from].paused
-            || target.is_some_and(|target| self.procs[target].paused)
-        {
-            if late {
-                return self.fail_dial(number);
-            }
+        if self.now >= dial.started + micros(dial.why.limit()) {
+            return self.fail_dial(number);
+        }
+
+        let target = self.at_address.get(&dial.address).copied();
+        let is_cut = !self.can_dial(self.procs[from].address, dial.address);
+        let is_target_paused = target.is_some_and(|target| self.procs[target].paused);
+        if is_cut || self.procs[from].paused || is_target_paused {
             return self.at(RETRY, Step::Dial(number));
         }
+
         let Some(target) = target.filter(|target| *target != from) else {
             return self.fail_dial(number);
         };
-        let wanted = self.dials[number].why.peer();
-        if wanted.is_some_and(|wanted| *wanted != self.procs[target].id) {
+        let expected_id = dial.why.peer();
+        if expected_id.is_some_and(|id| *id != self.procs[target].id) {
             return self.refuse_dial(number, CloseCode::IDENTITY_MISMATCH);
         }
-        if self.both_stand(from, target) {
-            return self.spare_dial(number, target);
+        if self.are_connected(from, target) {
+            return self.reuse_connection(number, target);
         }
-        let (dialler, acceptor) = (self.procs[from].id.clone(), self.procs[target].id.clone());
-        let hello = self.procs[from].core.introduction(wanted);
+
+        let hello = self.procs[from].core.introduction(expected_id);
+        self.answer_hello(number, target, hello);
+    }
+
+    /// Accepts, refuses or postpones a dial, as the acceptor's core decides.
+    fn answer_hello(&mut self, number: usize, target: Pid, hello: Introduction) {
+        let from = self.dials[number].from;
+        let dialler = self.procs[from].id.clone();
+        let acceptor = self.procs[target].id.clone();
+
         match self.procs[target].core.judge(&hello, self.now_of(target)) {
             Judgement::Admit => {}
             // The newcomer dials from the incumbent's address.
-            Judgement::Incumbent { address, .. } if address == here => {}
+            Judgement::Incumbent { address, .. } if address == self.procs[from].address => {}
             Judgement::Refuse(code, reason) => {
-                self.note(
-                    &acceptor,
-                    &format!("refuses {dialler}: {}, {reason}", code.name()),
-                );
+                let message = format!("refuses {dialler}: {}, {reason}", code.name());
+                self.note(&acceptor, &message);
                 return self.refuse_dial(number, code);
             }
             Judgement::Incumbent { epoch, address } => {
-                let old = self.at_address.get(&address).map(|old| &self.procs[*old]);
-                let lives = old.is_some_and(|old| {
-                    let at = self.procs[target].address;
-                    let reached = self.can_dial(at, address);
-                    old.id == dialler
-                        && old.core.local_node().epoch == epoch
-                        && !old.paused
-                        && reached
-                });
-                if lives {
-                    self.note(
-                        &acceptor,
-                        &format!("refuses {dialler}: an older process with that id lives"),
-                    );
+                if self.incumbent_answers(target, &dialler, epoch, address) {
+                    let message = format!("refuses {dialler}: an older process with that id lives");
+                    self.note(&acceptor, &message);
                     return self.refuse_dial(number, CloseCode::DUPLICATE_ID);
                 }
-                if !std::mem::replace(&mut self.dials[number].asked_incumbent, true) {
+
+                if !self.dials[number].asked_incumbent {
+                    self.dials[number].asked_incumbent = true;
                     return self.at(INCUMBENT_LIMIT, Step::Dial(number));
                 }
             }
         }
-        let welcome = self.procs[target].core.introduction(Some(&dialler));
+
+        self.accept_dial(number, target, hello);
+    }
+
+    /// Whether a process with this id and epoch would answer `acceptor` at `address`.
+    fn incumbent_answers(
+        &self,
+        acceptor: Pid,
+        id: &NodeId,
+        epoch: u64,
+        address: SocketAddr,
+    ) -> bool {
+        let Some(&listener) = self.at_address.get(&address) else {
+            return false;
+        };
+
+        let listener = &self.procs[listener];
+        let is_incumbent = listener.id == *id && listener.core.local_node().epoch == epoch;
+        is_incumbent && !listener.paused && self.can_dial(self.procs[acceptor].address, address)
+    }
+
+    /// Opens the acceptor's end of a new connection, and sends the welcome.
+    fn accept_dial(&mut self, number: usize, target: Pid, hello: Introduction) {
+        let Dial { from, address, .. } = self.dials[number];
+        let dialler = &self.procs[from].id;
+        let welcome = self.procs[target].core.introduction(Some(dialler));
+
         let conn = self.conns.len();
         self.conns.push(SimConn::new([from, target], self.now));
         self.dials[number].accepted = Some((conn, Box::new(welcome)));
         self.enter(conn, 1, hello);
         self.at_regular(KEEP_ALIVE, Step::KeepAlive(conn));
-        let link = self.link_between(address, here);
-        let at = self.now + self.one_way(&link);
-        self.at_micros(at, Step::Welcome(number));
+
+        let link = self.link_between(address, self.procs[from].address);
+        let arrives_at = self.now + self.one_way(&link);
+        self.at_micros(arrives_at, Step::Welcome(number));
     }
 
-    /// The welcome reaches the dialler.
+    /// Handles the acceptor's welcome at the dialler.
     pub(super) fn welcome_arrives(&mut self, number: usize) {
         let Dial {
             from,
@@ -187,31 +219,34 @@ impl World {
         if !self.procs[from].running || self.conns[conn].ends[0] == EndState::Closed {
             return;
         }
+
         if !self.passes(target, from) || self.procs[from].paused {
             if self.now < started_at + micros(DIAL_LIMIT) {
                 return self.at(RETRY, Step::Welcome(number));
             }
+
             self.conns[conn].ends[0] = EndState::Closed;
             return self.fail_dial(number);
         }
+
         let Some((_, welcome)) = self.dials[number].accepted.take() else {
             return;
         };
-        if let Judgement::Refuse(code, reason) =
-            self.procs[from].core.judge(&welcome, self.now_of(from))
-        {
+        let decision = self.procs[from].core.judge(&welcome, self.now_of(from));
+        if let Judgement::Refuse(code, reason) = decision {
             let name = self.procs[from].id.clone();
-            self.note(
-                &name,
-                &format!("refuses the welcome of {}: {reason}", welcome.node_id),
-            );
+            let message = format!("refuses the welcome of {}: {reason}", welcome.node_id);
+            self.note(&name, &message);
+
             self.conns[conn].ends[0] = EndState::Closed;
             self.conns[conn].code = Some(code);
-            let link = self.link_between(self.procs[from].address, self.procs[target].address);
-            let at = self.now + self.one_way(&link);
-            self.at_micros(at, Step::Closed { conn, end: 1, code });
+
+            let link = self.link_of(from, target);
+            let arrives_at = self.now + self.one_way(&link);
+            self.at_micros(arrives_at, Step::Closed { conn, end: 1, code });
             return self.end_dial(number, Some(code));
         }
+
         self.conns[conn].ends[0] = EndState::Open;
         let peer = welcome.node_id.clone();
         self.enter(conn, 0, *welcome);
@@ -220,18 +255,19 @@ impl World {
 
     /// Establishes one end of a connection and notifies its core.
     fn enter(&mut self, conn: usize, end: usize, introduction: Introduction) {
-        let [peer_pid, pid] = self.conns[conn].seen_from(1 - end);
+        let [pid, peer_pid] = self.conns[conn].seen_from(end);
         let peer = introduction.node_id.clone();
-        if let Some(old) = self.procs[pid].conns.insert(peer.clone(), conn) {
-            let old_end = self.conns[old].end_of(pid);
-            self.conns[old].ends[old_end] = EndState::Closed;
-            self.lose_streams(old, pid);
+        let is_dialler = end == 0;
+
+        let replaced = self.procs[pid].conns.insert(peer.clone(), conn);
+        if let Some(replaced) = replaced {
+            self.silence(replaced, pid);
+            self.lose_streams(replaced, pid);
         }
         self.conns[conn].heard[end] = self.now;
+
         let remote = self.procs[peer_pid].address;
-        let there = self.link_between(self.procs[pid].address, remote);
-        let back = self.link_between(remote, self.procs[pid].address);
-        let rtt = there.delay + back.delay;
+        let rtt = self.link_of(pid, peer_pid).delay + self.link_of(peer_pid, pid).delay;
         let input = CoreInput::Connected {
             peer: peer.clone(),
             introduction: Box::new(introduction),
@@ -239,58 +275,61 @@ impl World {
             rtt,
         };
         self.feed(pid, input);
-        if end == 0 {
+
+        if is_dialler {
             for bytes in std::mem::take(&mut self.conns[conn].early) {
-                self.feed(
-                    pid,
-                    CoreInput::Datagram {
-                        from: peer.clone(),
-                        bytes,
-                    },
-                );
+                let from = peer.clone();
+                self.feed(pid, CoreInput::Datagram { from, bytes });
             }
         }
+
         // A pending dial of the acceptor will find this connection.
         let queued = match self.procs[pid].dialling.get_mut(&peer) {
             Some((_, queued)) => std::mem::take(queued),
             None => Vec::new(),
         };
-        if end == 0 {
+        if is_dialler {
             self.procs[pid].dialling.remove(&peer);
         }
+
         for bytes in queued {
             self.send(pid, &peer, bytes);
         }
     }
 
-    fn both_stand(&self, a: Pid, b: Pid) -> bool {
-        let of = |pid: Pid, id: &NodeId| self.procs[pid].conns.get(id);
-        let conns = [of(a, &self.procs[b].id), of(b, &self.procs[a].id)];
-        conns.into_iter().flatten().any(|conn| {
-            let conn = &self.conns[*conn];
-            let is_open = !conn.forgotten && !conn.ends.contains(&EndState::Closed);
-            is_open && conn.pids.contains(&a) && conn.pids.contains(&b)
-        })
+    /// Whether either process has a working connection to the other.
+    fn are_connected(&self, a: Pid, b: Pid) -> bool {
+        self.has_working_connection(a, b) || self.has_working_connection(b, a)
     }
 
-    fn spare_dial(&mut self, number: usize, target: Pid) {
+    fn has_working_connection(&self, pid: Pid, peer: Pid) -> bool {
+        let Some(&conn) = self.procs[pid].conns.get(&self.procs[peer].id) else {
+            return false;
+        };
+
+        let conn = &self.conns[conn];
+        let is_open = !conn.forgotten && !conn.ends.contains(&EndState::Closed);
+        is_open && conn.pids.contains(&pid) && conn.pids.contains(&peer)
+    }
+
+    /// Ends a dial that an existing connection has made unnecessary, and sends its queued messages.
+    fn reuse_connection(&mut self, number: usize, target: Pid) {
         let from = self.dials[number].from;
         if let DialReason::Wanted(to) = self.dials[number].why.clone() {
-            let queued = self.procs[from]
-                .dialling
-                .remove(&to)
-                .map(|(_, queued)| queued);
-            for bytes in queued.into_iter().flatten() {
+            let (_, queued) = self.procs[from].dialling.remove(&to).unwrap_or_default();
+            for bytes in queued {
                 self.send(from, &to, bytes);
             }
         }
-        self.answer_seed(number, Answer::Member(self.procs[target].id.clone()));
+
+        let peer = self.procs[target].id.clone();
+        self.answer_seed(number, Answer::Member(peer));
     }
 
     fn refuse_dial(&mut self, number: usize, code: CloseCode) {
         let Dial { from, address, .. } = self.dials[number];
-        self.refused
-            .push((self.procs[from].id.clone(), from, address, code));
+        let dialler = self.procs[from].id.clone();
+        self.refused.push((dialler, from, address, code));
         self.end_dial(number, Some(code));
     }
 
@@ -301,43 +340,38 @@ impl World {
     /// Ends a failed dial. `refused` is the close code, if there was one.
     fn end_dial(&mut self, number: usize, refused: Option<CloseCode>) {
         let from = self.dials[number].from;
-        let peer = match self.dials[number].why.clone() {
+        match self.dials[number].why.clone() {
             DialReason::Wanted(peer) => {
-                if let Some((_, queued)) = self.procs[from].dialling.remove(&peer) {
+                let pending_dial = self.procs[from].dialling.remove(&peer);
+                if let Some((_, queued)) = pending_dial {
                     self.unsent += queued.len() as u64;
                 }
-                (!self.procs[from].conns.contains_key(&peer)).then_some(peer)
+
+                if !self.procs[from].conns.contains_key(&peer) {
+                    self.schedule_input(from, CoreInput::DialFailed { peer, refused });
+                }
             }
-            DialReason::Missing(peer) => refused.is_some().then_some(peer),
+            DialReason::Missing(peer) => {
+                if refused.is_some() {
+                    self.schedule_input(from, CoreInput::DialFailed { peer, refused });
+                }
+            }
             DialReason::Seed(_) => {
                 let answer = if refused.is_some() {
                     Answer::Refused
                 } else {
                     Answer::Silence
                 };
-                return self.answer_seed(number, answer);
+                self.answer_seed(number, answer);
             }
-        };
-        if let Some(peer) = peer {
-            self.at(
-                Duration::ZERO,
-                Step::Input(from, CoreInput::DialFailed { peer, refused }),
-            );
         }
     }
 
     /// Reports the result to the dialler, if it dialled a seed.
     fn answer_seed(&mut self, dial_number: usize, answer: Answer) {
-        if let Dial {
-            from,
-            why: DialReason::Seed(number),
-            ..
-        } = self.dials[dial_number]
-        {
-            self.at(
-                Duration::ZERO,
-                Step::Input(from, CoreInput::Seed { number, answer }),
-            );
+        let dial = &self.dials[dial_number];
+        if let DialReason::Seed(number) = dial.why {
+            self.schedule_input(dial.from, CoreInput::Seed { number, answer });
         }
     }
 }

@@ -5,24 +5,30 @@ use std::collections::{HashMap, VecDeque};
 
 use crate::{NodeId, StateType, SyncableState, dev::sim::process::Pid};
 
-/// Type and key.
-type Place = (StateType, String);
+type TypeAndKey = (StateType, String);
 
 /// Writes and their deliveries. The maps are never iterated, so their order cannot affect a run.
 #[derive(Debug, Default)]
 pub(crate) struct Arrivals {
-    /// The latest genuine version delivered to a process, by key and writer, and its time.
-    delivered: HashMap<(Pid, Place, NodeId), (u64, u64)>,
-    /// For shared types, the greatest version and source delivered to a process, and its time.
-    highest: HashMap<(Pid, Place), (u64, NodeId, u64)>,
+    /// The latest genuine version delivered to a process, by key and writer.
+    delivered: HashMap<(Pid, TypeAndKey, NodeId), DeliveredVersion>,
+    /// For shared types, the greatest version and source delivered to a process.
+    highest: HashMap<(Pid, TypeAndKey), (DeliveredVersion, NodeId)>,
     awaited: VecDeque<AwaitedWrite>,
+}
+
+#[derive(Clone, Copy, Debug, Default)]
+struct DeliveredVersion {
+    version: u64,
+    /// The world time of the first delivery.
+    time: u64,
 }
 
 /// A write that must reach every honest node.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(crate) struct AwaitedWrite {
     pub(crate) at: u64,
-    pub(crate) place: Place,
+    pub(crate) place: TypeAndKey,
     pub(crate) source: NodeId,
     pub(crate) version: u64,
 }
@@ -30,13 +36,11 @@ pub(crate) struct AwaitedWrite {
 impl Arrivals {
     /// Records an honest node's write that has no time to live.
     pub(crate) fn writes(&mut self, now: u64, record: &SyncableState) {
-        let place = (record.state_type.clone(), record.key.clone());
-        let (source, version) = (record.source_node.clone(), record.version);
         self.awaited.push_back(AwaitedWrite {
             at: now,
-            place,
-            source,
-            version,
+            place: (record.state_type.clone(), record.key.clone()),
+            source: record.source_node.clone(),
+            version: record.version,
         });
     }
 
@@ -48,49 +52,56 @@ impl Arrivals {
         record: &SyncableState,
         is_genuine: bool,
     ) {
-        let place = (record.state_type.clone(), record.key.clone());
-        let (version, source) = (record.version, &record.source_node);
+        let type_and_key = (record.state_type.clone(), record.key.clone());
+        let source = &record.source_node;
+        let delivery = DeliveredVersion {
+            version: record.version,
+            time: now,
+        };
+
         if !record.state_type.is_per_node() {
-            let highest = self.highest.entry((observer, place.clone()));
-            let highest = highest.or_insert_with(|| (0, source.clone(), now));
-            if (version, source) > (highest.0, &highest.1) {
-                *highest = (version, source.clone(), now);
+            let initial = DeliveredVersion {
+                version: 0,
+                time: now,
+            };
+            let entry = self.highest.entry((observer, type_and_key.clone()));
+            let (highest, highest_source) = entry.or_insert_with(|| (initial, source.clone()));
+            if (delivery.version, source) > (highest.version, &*highest_source) {
+                *highest = delivery;
+                *highest_source = source.clone();
             }
         }
+
         if is_genuine {
-            let latest = self
-                .delivered
-                .entry((observer, place, source.clone()))
-                .or_default();
-            if version > latest.0 {
-                *latest = (version, now);
+            let key = (observer, type_and_key, source.clone());
+            let latest = self.delivered.entry(key).or_default();
+            if delivery.version > latest.version {
+                *latest = delivery;
             }
         }
     }
 
-    /// Pops the oldest write if it was made by `at`.
+    /// Pops the oldest write if it was made by `time`.
     pub(crate) fn next_by(&mut self, time: u64) -> Option<AwaitedWrite> {
-        self.awaited.front().filter(|write| write.at <= time)?;
+        let oldest = self.awaited.front()?;
+        if oldest.at > time {
+            return None;
+        }
+
         self.awaited.pop_front()
     }
 
     /// When `observer` received `write`, or a record that supersedes it.
     pub(crate) fn delivered_at(&self, observer: Pid, write: &AwaitedWrite) -> Option<u64> {
-        let AwaitedWrite {
-            place,
-            source,
-            version,
-            ..
-        } = write;
-        let latest = self
-            .delivered
-            .get(&(observer, place.clone(), source.clone()));
-        let latest = latest
-            .filter(|latest| latest.0 >= *version)
-            .map(|latest| latest.1);
-        latest.or_else(|| {
-            let highest = self.highest.get(&(observer, place.clone()))?;
-            ((highest.0, &highest.1) >= (*version, source)).then_some(highest.2)
-        })
+        let key = (observer, write.place.clone(), write.source.clone());
+        if let Some(latest) = self.delivered.get(&key)
+            && latest.version >= write.version
+        {
+            return Some(latest.time);
+        }
+
+        let (highest, source) = self.highest.get(&(observer, write.place.clone()))?;
+        let supersedes = (highest.version, source) >= (write.version, &write.source);
+        supersedes.then_some(highest.time)
     }
 }

@@ -5,13 +5,13 @@ use std::collections::BTreeMap;
 
 use crate::{Grants, NodeId, types::grants::SignerRights};
 
-/// The issuer whose list with the number n has the first n revocations.
+/// The issuer of the revocation lists. Its list number n contains the first n revocations.
 pub(super) const ISSUER: u64 = 1;
 
 #[derive(Debug, Default)]
 pub(super) struct SimAuthority {
     pub(super) grants: BTreeMap<NodeId, Grants>,
-    /// The end of a node's certificates, if they have one.
+    /// The expiry time of each node's certificates, if they have one.
     pub(super) ends_ms: BTreeMap<NodeId, u64>,
     pub(super) revoked: Vec<NodeId>,
     /// The number of each node's list. It outlasts a restart, as with a `state-dir`.
@@ -26,6 +26,7 @@ impl SimAuthority {
         }
     }
 
+    /// Whether the list that `verifier` has installed revokes `signer`.
     pub(super) fn is_revoked_at(&self, verifier: &NodeId, signer: &NodeId) -> bool {
         let list_number = self.lists.get(verifier).copied().unwrap_or(0);
         self.revoked

@@ -1,13 +1,14 @@
-//! Simulates a Byzantine member, the *liar*. It runs a real core with a valid key, so it stays
+//! Simulates a Byzantine member, the *adversary*. It runs a real core with a valid key, so it stays
 //! connected and answers probes. Its host corrupts the core's output and injects forged messages.
-//! Each sim seed draws a subset of the kinds of lies, so that each kind also runs alone for long.
-//! The invariants are in `check` and `arrivals`.
+//! Each sim seed draws a subset of the kinds of lies, so that each kind also runs alone for a long
+//! time. The invariants are in `check` and `arrivals`.
 //!
-//! `memory` what it has heard and said · `words`, `frames` what it makes of that · `life` a cluster
-//! that lives with it
+//! `forge`, `records` and `frames` build the forgeries, and `scenario` runs a cluster with an
+//! adversary.
 
 mod forge;
 mod frames;
+mod records;
 pub(crate) mod scenario;
 
 use std::{
@@ -17,7 +18,7 @@ use std::{
 
 use bytes::{Bytes, BytesMut};
 
-use self::forge::Forger;
+use self::forge::{Forger, push_hand_off};
 use super::liar::{CapturedTraffic, Forgeries, Liar};
 use crate::{
     NodeId, StateType,
@@ -29,14 +30,14 @@ use crate::{
     },
 };
 
-/// Mean intervals between lies, of which a seed draws one. With long ones nodes settle in between;
-/// with short ones never.
+/// Mean intervals between lies, of which a seed draws one. With long ones nodes converge in
+/// between; with short ones never.
 const PACES_MS: [u64; 6] = [200, 1_000, 4_000, 15_000, 30_000, 60_000];
 
-/// How many of its own claims the liar remembers, to contradict them.
+/// How many of its own claims the adversary remembers, to contradict them.
 const LIVES_KEPT: usize = 16;
 
-/// The treatment of one message from the liar's core.
+/// The treatment of one message from the adversary's core.
 enum Fate {
     Sent(Bytes),
     Dropped,
@@ -46,20 +47,18 @@ enum Fate {
 }
 
 impl World {
+    /// Draws a subset of `candidates` that is not empty.
     pub(crate) fn draw_lies(&mut self, candidates: &BTreeSet<Lie>) -> BTreeSet<Lie> {
         let mut lies = BTreeSet::new();
         while lies.is_empty() {
-            let chance = self.rng.u32(5..60);
-            lies = candidates
-                .iter()
-                .copied()
-                .filter(|_| self.rng.u32(..100) < chance)
-                .collect();
+            let percent = self.rng.u32(5..60);
+            lies = self.draw_subset(candidates.iter().copied(), percent);
         }
+
         lies
     }
 
-    /// Makes `node` the liar.
+    /// Makes `node` the adversary.
     pub(crate) fn make_liar(&mut self, node: &NodeId, lies: &BTreeSet<Lie>) {
         let forging_lies: Vec<_> = lies
             .iter()
@@ -67,16 +66,13 @@ impl World {
             .filter(|lie| !lie.is_spoiling())
             .collect();
         let interval_ms = PACES_MS[self.rng.usize(..PACES_MS.len())];
-        self.note(
-            node,
-            &format!("starts lying: {lies:?}, every {interval_ms} ms"),
-        );
-        self.checks.set_liar(
-            node,
-            &self.settings.signed,
-            lies,
-            self.settings.tombstone_ttl,
-        );
+        let message = format!("starts lying: {lies:?}, every {interval_ms} ms");
+        self.note(node, &message);
+
+        let settings = &self.settings;
+        self.checks
+            .set_liar(node, &settings.signed, lies, settings.tombstone_ttl);
+
         self.liar = Some(Liar {
             pid: self.pid_of(node),
             lies: lies.clone(),
@@ -91,13 +87,15 @@ impl World {
         self.at(Duration::ZERO, Step::Lie);
     }
 
-    /// Revokes the node's certificate everywhere at once, closes its connections and stops it.
+    /// Revokes the node's certificate at all nodes simultaneously, closes its connections and stops
+    /// it.
     pub(crate) fn revoke(&mut self, node: &NodeId) {
         self.note(node, "is revoked");
         self.revoked
             .set(node.clone())
             .expect("one node is revoked in a world");
         self.liar = None;
+
         let pid = self.pid_of(node);
         for other in (0..self.procs.len()).filter(|other| *other != pid) {
             self.close(other, node, CloseCode::NO_LONGER_TRUSTED);
@@ -111,11 +109,12 @@ impl World {
             .is_some_and(|adversary| adversary.pid == pid)
     }
 
-    /// Captures the input of the liar's core.
+    /// Captures the input of the adversary's core.
     pub(super) fn capture(&mut self, pid: Pid, input: &CoreInput) {
         let Some(adversary) = self.liar.as_mut().filter(|adversary| adversary.pid == pid) else {
             return;
         };
+
         match input {
             CoreInput::Datagram { bytes, .. } | CoreInput::Message { bytes, .. } => {
                 adversary.memory.learn(bytes);
@@ -140,15 +139,17 @@ impl World {
 
 /// Corruption of the core's output.
 impl World {
-    /// Sends a message of the liar's core, possibly corrupted.
+    /// Sends a message of the adversary's core, possibly corrupted.
     pub(super) fn send_corrupted(&mut self, to: &NodeId, bytes: Bytes) {
         let Some(mut adversary) = self.liar.take() else {
             return;
         };
+
         let pid = adversary.pid;
         adversary.memory.learn(&bytes);
         let treatment = self.spoil(&adversary, bytes);
         self.liar = Some(adversary);
+
         match treatment {
             Fate::Dropped => {}
             Fate::Sent(bytes) => self.transmit(pid, to, bytes),
@@ -161,7 +162,7 @@ impl World {
                 self.at(delay, Step::Say(pid, to.clone(), bytes));
             }
             Fate::ToAnother(bytes) => {
-                let peers: Vec<_> = self.procs[pid].conns.keys().cloned().collect();
+                let peers = self.procs[pid].peers();
                 if !peers.is_empty() {
                     let index = self.rng.usize(..peers.len());
                     self.transmit(pid, &peers[index], bytes);
@@ -170,11 +171,12 @@ impl World {
         }
     }
 
-    /// Returns the frames that the liar sends in place of one from its core.
+    /// Returns the frames that the adversary sends in place of one from its core.
     pub(super) fn corrupt_frame(&mut self, bytes: Bytes) -> Vec<Bytes> {
         let Some(mut adversary) = self.liar.take() else {
             return vec![bytes];
         };
+
         adversary.memory.learn_parts(&bytes);
         let treatment = self.spoil(&adversary, bytes);
         let mut frames = match treatment {
@@ -182,25 +184,26 @@ impl World {
             Fate::Sent(bytes) | Fate::ToAnother(bytes) => vec![bytes],
             Fate::Twice(bytes) => vec![bytes.clone(), bytes],
         };
-        if !adversary.invented.is_empty() && self.rng.u32(..100) < adversary.spoilt_percent {
-            let lie = adversary.invented[self.rng.usize(..adversary.invented.len())];
-            frames.insert(0, self.forger(&mut adversary).frame(lie));
+
+        let can_forge = !adversary.invented.is_empty();
+        if can_forge && self.rng.u32(..100) < adversary.spoilt_percent {
+            let lie = self.draw_forging_lie(&adversary);
+            let forged = self.forger(&mut adversary).frame(lie);
+            frames.insert(0, forged);
             self.count_lie(lie);
             self.note_signed(&mut adversary);
         }
+
         self.liar = Some(adversary);
         frames
     }
 
     fn spoil(&mut self, adversary: &Liar, bytes: Bytes) -> Fate {
-        let is_passed_on = || {
-            let parts = codec::parts(&bytes).unwrap_or_default();
-            parts.iter().any(|(part, _)| *part == kind::SPREAD)
-        };
-        if adversary.hoards && is_passed_on() {
+        if adversary.hoards && has_hand_off(&bytes) {
             self.count_lie(Lie::Silence);
             return Fate::Dropped;
         }
+
         let corruptions: Vec<_> = adversary
             .lies
             .iter()
@@ -210,13 +213,18 @@ impl World {
         if corruptions.is_empty() || self.rng.u32(..100) >= adversary.spoilt_percent {
             return Fate::Sent(bytes);
         }
+
         let lie = corruptions[self.rng.usize(..corruptions.len())];
         self.count_lie(lie);
+
         match (lie, self.rng.u32(..3)) {
             (Lie::Echoes, 0) => Fate::Twice(bytes),
             (Lie::Echoes, 1) => Fate::Later(bytes),
             (Lie::Echoes, _) => Fate::ToAnother(bytes),
-            (Lie::Noise, 0) => Fate::Sent(bytes.slice(..self.rng.usize(..=bytes.len()))),
+            (Lie::Noise, 0) => {
+                let len = self.rng.usize(..=bytes.len());
+                Fate::Sent(bytes.slice(..len))
+            }
             (Lie::Noise, _) => Fate::Sent(self.flip(&bytes)),
             (Lie::Alterations, _) => Fate::Sent(self.alter(&bytes)),
             _ => Fate::Dropped,
@@ -229,6 +237,7 @@ impl World {
             let offset = self.rng.usize(..flipped.len());
             flipped[offset] ^= 1 << self.rng.u32(..8);
         }
+
         flipped.freeze()
     }
 
@@ -237,23 +246,24 @@ impl World {
         let Ok(parts) = codec::parts(bytes) else {
             return bytes.clone();
         };
-        let mut out = Packet::new();
+
+        let mut packet = Packet::new();
         for (part, body) in parts {
-            match codec::head_and_rest(&body).map(|(head, rest)| (head, codec::bare_parts(&rest))) {
-                Ok((head, Ok(inner))) if part == kind::SPREAD => {
-                    let mut payload = Packet::new();
-                    for (part, body) in inner {
-                        self.alter_part(part, &body, &mut payload);
-                    }
-                    out.push_raw(
-                        part,
-                        &[&codec::prefix(head.len()), &head, &payload.into_parts()],
-                    );
+            if part == kind::SPREAD
+                && let Ok((head, payload)) = codec::head_and_rest(&body)
+                && let Ok(inner_parts) = codec::bare_parts(&payload)
+            {
+                let mut altered = Packet::new();
+                for (part, body) in inner_parts {
+                    self.alter_part(part, &body, &mut altered);
                 }
-                _ => self.alter_part(part, &body, &mut out),
+                push_hand_off(&mut packet, &head, altered);
+            } else {
+                self.alter_part(part, &body, &mut packet);
             }
         }
-        out.into_bytes()
+
+        packet.into_bytes()
     }
 
     fn alter_part(&mut self, part: u8, body: &Bytes, packet: &mut Packet) {
@@ -271,69 +281,89 @@ impl World {
 
 /// Injection of forged messages.
 impl World {
+    /// Sends the adversary's next forged messages, and schedules the following ones.
     pub(super) fn lie(&mut self) {
         let Some(mut adversary) = self.liar.take() else {
             return;
         };
+
         if !adversary.invented.is_empty() {
             // An occasional burst.
             let count = if self.rng.u32(..32) == 0 { 30 } else { 1 };
             for _ in 0..count {
-                let lie = adversary.invented[self.rng.usize(..adversary.invented.len())];
+                let lie = self.draw_forging_lie(&adversary);
                 self.send_lie(&mut adversary, lie);
             }
         }
+
         self.dial_again(adversary.pid);
+
         let delay = Duration::from_millis(self.rng.u64(1..2 * adversary.pace_ms));
         self.liar = Some(adversary);
         self.at(delay, Step::Lie);
     }
 
+    fn draw_forging_lie(&mut self, adversary: &Liar) -> Lie {
+        let lies = &adversary.invented;
+        lies[self.rng.usize(..lies.len())]
+    }
+
     /// Sends a lie to one peer or all, either identical or forged separately for each.
     fn send_lie(&mut self, adversary: &mut Liar, lie: Lie) {
-        let mut peers: Vec<_> = self.procs[adversary.pid].conns.keys().cloned().collect();
+        let mut peers = self.procs[adversary.pid].peers();
         self.rng.shuffle(&mut peers);
-        let most = if self.rng.bool() { 1 } else { peers.len() };
-        let (streams, each) = (self.rng.u32(..3) == 0, self.rng.bool());
-        let mut shared: Option<Vec<Bytes>> = None;
-        for peer in peers.iter().take(most) {
+        if self.rng.bool() {
+            peers.truncate(1);
+        }
+
+        let uses_stream = self.rng.u32(..3) == 0;
+        let differs_per_peer = self.rng.bool();
+
+        let mut packets = Vec::new();
+        for (index, peer) in peers.iter().enumerate() {
             self.count_lie(lie);
-            let packets = shared.take().unwrap_or_else(|| {
+            if index == 0 || differs_per_peer {
                 let mut forger = self.forger(adversary);
-                if streams {
+                packets = if uses_stream {
                     forger.exchange(lie)
                 } else {
                     vec![forger.message(lie)]
-                }
-            });
-            if streams {
+                };
+            }
+
+            if uses_stream {
                 self.inject_stream(adversary, peer, &packets);
             } else {
                 for packet in &packets {
                     self.transmit(adversary.pid, peer, packet.clone());
                 }
             }
-            shared = Some(packets).filter(|_| !each);
         }
+
         self.note_signed(adversary);
     }
 
+    /// Reports the claims that the adversary has signed to the checker, and discards the oldest.
     fn note_signed(&mut self, adversary: &mut Liar) {
         let name = &self.procs[adversary.pid].id;
-        for life in &adversary.forgeries.lives {
-            self.checks.signs(name, *life);
+        let incarnations = &mut adversary.forgeries.lives;
+        for incarnation in &*incarnations {
+            self.checks.signs(name, *incarnation);
         }
-        let old = adversary.forgeries.lives.len().saturating_sub(LIVES_KEPT);
-        adversary.forgeries.lives.drain(..old);
+
+        let excess = incarnations.len().saturating_sub(LIVES_KEPT);
+        incarnations.drain(..excess);
     }
 
     fn inject_stream(&mut self, adversary: &mut Liar, peer: &NodeId, frames: &[Bytes]) {
         adversary.last_stream += 2;
         let stream = StreamId(adversary.last_stream);
         self.open_stream(adversary.pid, peer, stream);
+
         for frame in frames {
             self.transmit_frame(adversary.pid, stream, frame.clone());
         }
+
         match self.rng.u32(..4) {
             0 => self.reset_stream(adversary.pid, stream),
             1 => {} // stays open
@@ -346,25 +376,31 @@ impl World {
         let types: Vec<StateType> = self.types.iter().cloned().collect();
         let core = &mut self.procs[adversary.pid].core;
         let members = core.nodes().into_values().collect();
-        let (memory, forgeries) = (&adversary.memory, &mut adversary.forgeries);
+
         Forger {
             rng: &mut self.rng,
             core,
-            memory,
-            forgeries,
+            memory: &adversary.memory,
+            forgeries: &mut adversary.forgeries,
             types,
             members,
             now,
         }
     }
 
-    /// Redials at once every member that has closed its connection.
+    /// Immediately redials every member that has closed its connection.
     fn dial_again(&mut self, pid: Pid) {
         let process = &self.procs[pid];
         let mut members = process.core.nodes();
         members.retain(|id, _| *id != process.id && !process.conns.contains_key(id));
+
         for (id, info) in members {
             self.dial(pid, id, info.address);
         }
     }
+}
+
+fn has_hand_off(packet: &Bytes) -> bool {
+    let parts = codec::parts(packet).unwrap_or_default();
+    parts.iter().any(|(part, _)| *part == kind::SPREAD)
 }

@@ -1,11 +1,16 @@
-//! The simulator's invariants: safety after each step, and convergence once faults have ended. Each
-//! check depends only on the observations it is given, so that a test can make it fire.
+//! The simulator's safety invariants, which are checked after each step. `convergence` has those
+//! that apply once faults have ended. Each check depends only on the observations passed to it, so
+//! that a test can make it fire.
+
+mod convergence;
 
 use std::{
-    collections::{BTreeMap, BTreeSet, HashMap, HashSet},
+    collections::{BTreeSet, HashMap, HashSet},
+    ops::Range,
     time::{Duration, SystemTime},
 };
 
+pub(crate) use self::convergence::{NodeSnapshot, acknowledged, disagreement, synced};
 use crate::{
     ClusterEvent, EventKind, NodeId, NodeStatus, StateType, SyncableState,
     dev::sim::{WALL_BASE_MS, arrivals::Arrivals, clock::micros, fault_kinds::Lie, process::Pid},
@@ -13,12 +18,12 @@ use crate::{
     wire::CloseCode,
 };
 
-/// Steps that may happen at one instant before it counts as a loop.
+/// The maximum number of steps at one instant. More count as an endless loop.
 pub(crate) const STEPS_AT_ONCE_MAX: u64 = 20_000;
-/// Outputs of one input before it counts as a loop: a frame full of the smallest records gives some
-/// 50,000.
+/// The maximum number of outputs of one input. More count as an endless loop. A frame full of the
+/// smallest records causes some 50,000.
 pub(crate) const OUTPUTS_AT_ONCE_MAX: u64 = 100_000;
-/// Frames that may be queued on one stream. The transport ends the stream beyond this.
+/// The maximum number of frames queued on one stream. The transport ends the stream beyond this.
 pub(crate) const FRAMES_WAITING_MAX: usize = 32;
 
 const YEAR_MS: u64 = 365 * 24 * 3_600_000;
@@ -55,7 +60,7 @@ struct Write {
     epoch: u64,
     /// Position among all writes of the run.
     number: u64,
-    /// Whether it has a time to live. After its expiry any record may follow.
+    /// Whether the record has a time to live. After its expiry any record may follow.
     expires: bool,
 }
 
@@ -63,31 +68,37 @@ struct Write {
 type WriteKey = (StateType, String, NodeId);
 /// A value and its version.
 type Versioned = (Vec<u8>, u64);
+/// The latest write of each value and version of one key. `None` represents a removal of any
+/// version.
+type KeyWrites = HashMap<Option<Versioned>, Write>;
 
-/// The liar, and the anomalies that it can cause at honest nodes.
+/// The adversary, and the anomalies that it can cause at honest nodes.
 #[derive(Debug)]
 struct BadMember {
     id: NodeId,
-    /// Types in which it cannot alter or forge other nodes' records.
+    /// The types in which the adversary cannot alter or forge other nodes' records.
     signed: Signed,
-    /// Whether it reports dots falsely as deleted or known. A node can then miss a superseding
-    /// record, and store neither version until the divergence is repaired.
+    /// Whether the adversary reports dots falsely as deleted or known. A node can then miss a
+    /// superseding record, and store neither version until the divergence is repaired.
     hides: bool,
-    /// Whether it makes others forget dead or left members.
+    /// Whether the adversary makes others forget dead or left members.
     forgets_members: bool,
-    /// The tombstone lifetime in microseconds. After it, the liar can resurrect a deleted record.
+    /// The tombstone lifetime in microseconds. After it, the adversary can resurrect a deleted
+    /// record.
     forgets_after: u64,
 }
 
 impl BadMember {
-    /// Whether the liar can cause `record` to be delivered although nobody wrote it.
+    /// Whether the adversary can cause `record` to be delivered although nobody wrote it.
     fn may_invent(&self, record: &SyncableState) -> bool {
-        let forgot = self.hides && record.deleted;
-        record.source_node == self.id || !self.signed.covers(record.state_type.as_str()) || forgot
+        let is_own = record.source_node == self.id;
+        let is_signed = self.signed.covers(record.state_type.as_str());
+        let is_false_deletion = self.hides && record.deleted;
+        is_own || !is_signed || is_false_deletion
     }
 
-    /// Whether the liar can cause `record` to be delivered again or late, by having its successor
-    /// dropped.
+    /// Whether the adversary can cause `record` to be delivered again or late, by having its
+    /// successor dropped.
     fn may_bring_back(&self, record: &SyncableState) -> bool {
         self.may_invent(record) || self.hides
     }
@@ -103,8 +114,7 @@ pub(crate) struct Checker {
     claimed: HashMap<NodeId, (u64, u64)>,
     /// The latest epoch of each process.
     epochs: HashMap<Pid, u64>,
-    /// The latest write of each value and version. `None` stands for a removal of any version.
-    written: HashMap<WriteKey, HashMap<Option<Versioned>, Write>>,
+    written: HashMap<WriteKey, KeyWrites>,
     /// Removed keys. A node that was away for longer than the tombstone lived sees the removal with
     /// its old version.
     removed: HashSet<(StateType, String)>,
@@ -127,11 +137,14 @@ pub(crate) struct Checker {
     /// Nodes that have begun an epoch years ahead. A peer that accepted it repeats their shared
     /// writes with the next version, and drops their registers.
     years_ahead: BTreeSet<NodeId>,
+    /// How each stopped node ended.
     ends: HashMap<NodeId, Exit>,
     bad: Option<BadMember>,
     pub(crate) arrivals: Arrivals,
-    /// Steps so far at the present instant.
-    instant: (u64, u64),
+    /// The time of the latest step.
+    now: u64,
+    /// The number of steps so far at that time.
+    steps_at_now: u64,
 }
 
 impl Checker {
@@ -150,6 +163,7 @@ impl Checker {
             ));
         }
         *previous = incarnation;
+
         match self.claimed.get(member) {
             Some(claimed) if incarnation > *claimed => Err(format!(
                 "{member} is seen at {incarnation:?}, but has claimed at most {claimed:?}"
@@ -161,8 +175,8 @@ impl Checker {
         }
     }
 
-    /// Records that `node` is the liar. Assumes that it is the only one and that the network has no
-    /// faults.
+    /// Records that `node` is the adversary. Assumes that it is the only one and that the network
+    /// has no faults.
     pub(crate) fn set_liar(
         &mut self,
         node: &NodeId,
@@ -173,6 +187,7 @@ impl Checker {
         let hides_records = lies.contains(&Lie::Bygone) || lies.contains(&Lie::Coverage);
         let forgets_members = lies.contains(&Lie::Forgets);
         let tombstone_ttl_micros = micros(tombstone_ttl);
+
         self.bad = Some(BadMember {
             id: node.clone(),
             signed: signed.clone(),
@@ -180,6 +195,7 @@ impl Checker {
             forgets_members,
             forgets_after: tombstone_ttl_micros,
         });
+
         if forgets_members {
             self.forgotten(node); // it may claim to have left first
         }
@@ -192,7 +208,7 @@ impl Checker {
             .is_some_and(|adversary| adversary.may_bring_back(record))
     }
 
-    /// Whether the liar reports dots falsely as deleted or known.
+    /// Whether the adversary reports dots falsely as deleted or known.
     pub(crate) fn may_be_hidden(&self) -> bool {
         self.bad.as_ref().is_some_and(|adversary| adversary.hides)
     }
@@ -210,27 +226,39 @@ impl Checker {
         code: CloseCode,
         reason: &str,
     ) -> Result<(), String> {
-        match &self.bad {
-            Some(adversary)
-                if adversary.id != *peer && self.ends.get(peer) != Some(&Exit::Left) =>
-            {
-                Err(format!(
-                    "closes the connection of {peer}, who is honest: {}, {reason}",
-                    code.name()
-                ))
-            }
-            _ => Ok(()),
+        let Some(adversary) = &self.bad else {
+            return Ok(());
+        };
+        if adversary.id == *peer || self.has_left(peer) {
+            return Ok(());
         }
+
+        Err(format!(
+            "closes the connection of {peer}, who is honest: {}, {reason}",
+            code.name()
+        ))
+    }
+
+    fn has_left(&self, node: &NodeId) -> bool {
+        self.ends.get(node) == Some(&Exit::Left)
+    }
+
+    /// Whether the run has an adversary, and `node` is another node.
+    fn is_potential_victim(&self, node: &NodeId) -> bool {
+        self.bad
+            .as_ref()
+            .is_some_and(|adversary| adversary.id != *node)
     }
 
     /// Records a process's own epoch and incarnation.
     pub(crate) fn claims(&mut self, pid: Pid, node: &NodeId, incarnation: (u64, u64)) {
-        self.epochs.insert(pid, incarnation.0);
-        if incarnation.0 > WALL_BASE_MS + YEAR_MS {
+        let (epoch, _) = incarnation;
+        self.epochs.insert(pid, epoch);
+        if epoch > WALL_BASE_MS + YEAR_MS {
             self.years_ahead.insert(node.clone());
         }
-        let claimed = self.claimed.entry(node.clone()).or_default();
-        *claimed = incarnation.max(*claimed);
+
+        self.signs(node, incarnation);
     }
 
     /// Records a user's write.
@@ -242,25 +270,23 @@ impl Checker {
             number: self.writes,
             expires,
         };
+
+        let value = (record.value.as_bytes().to_vec(), record.version);
         let written = self.written.entry(write_key(record)).or_default();
-        written.insert(
-            Some((record.value.as_bytes().to_vec(), record.version)),
-            write,
-        );
+        written.insert(Some(value), write);
+
         if expires {
             written.insert(None, write);
-            // Once it expires, the records that it superseded may be applied again.
-            self.registers
-                .remove(&(pid, record.state_type.clone(), record.key.clone(), None));
-        } else if self
-            .bad
-            .as_ref()
-            .is_some_and(|adversary| adversary.id != record.source_node)
-        {
-            self.arrivals.writes(self.instant.0, record);
+
+            // Once the record expires, the records that it superseded may be applied again.
+            let register = (pid, record.state_type.clone(), record.key.clone(), None);
+            self.registers.remove(&register);
+        } else if self.is_potential_victim(&record.source_node) {
+            self.arrivals.writes(self.now, record);
         }
-        self.own
-            .insert((pid, write_key(record), record.version, record.timestamp));
+
+        let own_write = (pid, write_key(record), record.version, record.timestamp);
+        self.own.insert(own_write);
     }
 
     /// Records a user's removal of a key.
@@ -271,17 +297,19 @@ impl Checker {
         (state_type, key, node): (&StateType, &str, &NodeId),
     ) {
         self.writes += 1;
-        let place = (state_type.clone(), key.into(), node.clone());
         let write = Write {
             writer: pid,
             epoch,
             number: self.writes,
             expires: false,
         };
-        self.written.entry(place).or_default().insert(None, write);
+
+        let write_key = (state_type.clone(), key.into(), node.clone());
+        let written = self.written.entry(write_key).or_default();
+        written.insert(None, write);
+
         self.removed.insert((state_type.clone(), key.into()));
-        self.gone
-            .insert((state_type.clone(), key.into()), self.instant.0);
+        self.gone.insert((state_type.clone(), key.into()), self.now);
     }
 
     /// Records that a process drops a type and will receive it again.
@@ -297,99 +325,118 @@ impl Checker {
     /// Checks a delivery to a provider: the record was written, arrives once per process and in its
     /// register's order, and is not the process's own, except as its expiry.
     pub(crate) fn apply(&mut self, observer: Pid, record: &SyncableState) -> Result<(), String> {
-        let SyncableState {
-            state_type,
-            key,
-            version,
-            source_node,
-            ..
-        } = record;
-        let removed = if record.deleted { " (removed)" } else { "" };
-        let what = format!("{state_type}/{key} of {source_node}, version {version}{removed},");
-        let write = self
-            .write_of(record, source_node, *version)
-            .or_else(|| self.repeated_write(record));
-        let write = write.or_else(|| self.rewritten(record));
-        let dropped = state_type.is_per_node() && self.years_ahead.contains(source_node)
-            || self.may_be_retired(record);
-        let bygone = record.deleted
-            && write.is_none()
-            && (dropped || self.removed.contains(&(state_type.clone(), key.clone())));
-        let gone = (state_type.clone(), key.clone());
+        let state_type = &record.state_type;
+        let label = describe(record);
+        let write = self.originating_write(record);
+        let may_be_dropped = self.may_be_dropped(record);
+
+        let type_and_key = (state_type.clone(), record.key.clone());
+        let may_be_removed = may_be_dropped || self.removed.contains(&type_and_key);
+        let is_implied_removal = record.deleted && write.is_none() && may_be_removed;
         if record.deleted {
-            self.gone.insert(gone.clone(), self.instant.0);
+            self.gone.insert(type_and_key.clone(), self.now);
         }
-        let gone = self.gone.get(&gone).copied();
+        let may_resurface = self.may_resurface(record, &type_and_key);
+
+        // Somebody must have written the record.
         let adversary = self.bad.as_ref();
-        let is_forgotten = |adversary: &BadMember| {
-            gone.is_some_and(|gone| self.instant.0.saturating_sub(gone) >= adversary.forgets_after)
-        };
-        let (invented, back) = (
-            adversary.is_some_and(|adversary| adversary.may_invent(record)),
-            adversary.is_some_and(|adversary| {
-                is_forgotten(adversary) || adversary.may_bring_back(record)
-            }) || self.may_be_retired(record),
-        );
-        if write.is_none() && !bygone && !invented && !self.written.is_empty() {
-            return Err(format!("{what} was written by nobody"));
-        }
-        if adversary.is_some() {
-            self.arrivals
-                .delivers(self.instant.0, observer, record, write.is_some());
-        }
-        // With a liar, tombstones may repeat: a divergence repair resends collected ones, and a
-        // writer that raises its epoch republishes its own.
-        let resent = record.deleted && adversary.is_some();
-        // A record also expires at its writer, and its tombstone may arrive again after it was
-        // collected.
-        let ends = record.deleted && write.is_some_and(|write| write.expires);
-        if !bygone
-            && !back
-            && !resent
-            && !ends
-            && self
-                .own
-                .contains(&(observer, write_key(record), *version, record.timestamp))
-        {
-            return Err(format!("{what} came back to its writer"));
-        }
-        let per_node = state_type.is_per_node();
-        let register = (
-            observer,
-            state_type.clone(),
-            key.clone(),
-            per_node.then(|| source_node.clone()),
-        );
-        // A writer whose clock went back republishes its records once it has raised its epoch.
-        let both = self
-            .registers
-            .get(&register)
-            .and_then(|before| before.write.zip(write));
-        let again = both.is_some_and(|(before, write)| {
-            per_node
-                && self.last_epoch(before) > write.epoch
-                && self.last_epoch(write) >= before.epoch
-        });
-        let relearns = self.relearning.contains(&(observer, state_type.clone()));
-        let may_be_again = again || dropped || relearns || back || resent || ends;
-        if !self.applied.insert(applied_key(observer, record)) && !may_be_again {
-            return Err(format!("{what} was applied twice"));
+        let may_be_forged = adversary.is_some_and(|adversary| adversary.may_invent(record));
+        let is_explained = write.is_some() || is_implied_removal || may_be_forged;
+        if !is_explained && !self.written.is_empty() {
+            return Err(format!("{label} was written by nobody"));
         }
 
+        if adversary.is_some() {
+            let is_genuine = write.is_some();
+            self.arrivals
+                .delivers(self.now, observer, record, is_genuine);
+        }
+
+        // With an adversary, tombstones may repeat: a divergence repair resends collected ones, and
+        // a writer that raises its epoch republishes its own.
+        let may_be_resent = record.deleted && adversary.is_some();
+        // A record also expires at its writer, and its tombstone may arrive again after it was
+        // collected.
+        let is_expiry = record.deleted && write.is_some_and(|write| write.expires);
+        let may_repeat = may_resurface || may_be_resent || is_expiry;
+
+        // The record must not return to its writer.
+        if !is_implied_removal && !may_repeat && self.is_own_write(observer, record) {
+            return Err(format!("{label} came back to its writer"));
+        }
+
+        // The record must be applied only once.
+        let register = register_key(observer, record);
+        let is_republished = state_type.is_per_node() && self.is_republished(&register, write);
+        let is_relearning = self.relearning.contains(&(observer, state_type.clone()));
+        let may_apply_again = may_repeat || may_be_dropped || is_republished || is_relearning;
+        let is_new = self.applied.insert(applied_key(observer, record));
+        if !is_new && !may_apply_again {
+            return Err(format!("{label} was applied twice"));
+        }
+
+        // The record must be applied in its register's order.
         let applied = Applied {
-            version: *version,
-            source: source_node.clone(),
+            version: record.version,
+            source: record.source_node.clone(),
             deleted: record.deleted,
             write,
         };
-        let Some(before) = self.registers.insert(register, applied) else {
+        let Some(previous) = self.registers.insert(register, applied) else {
             return Ok(());
         };
-        if back || (per_node && relearns) {
+        if may_resurface || (state_type.is_per_node() && is_relearning) {
             return Ok(());
         }
-        self.check_order(&before, record, write)
-            .map_err(|reason| format!("{what} {reason}"))
+
+        self.check_order(&previous, record, write)
+            .map_err(|reason| format!("{label} {reason}"))
+    }
+
+    /// The user's write that produced `record`.
+    fn originating_write(&self, record: &SyncableState) -> Option<Write> {
+        self.write_of(record, &record.source_node, record.version)
+            .or_else(|| self.repeated_write(record))
+            .or_else(|| self.rewritten(record))
+    }
+
+    /// Whether a node may drop `record` although nobody has removed it.
+    fn may_be_dropped(&self, record: &SyncableState) -> bool {
+        let is_years_ahead = self.years_ahead.contains(&record.source_node);
+        (record.state_type.is_per_node() && is_years_ahead) || self.may_be_retired(record)
+    }
+
+    /// Whether the adversary can cause `record` to be delivered again or late.
+    fn may_resurface(&self, record: &SyncableState, type_and_key: &(StateType, String)) -> bool {
+        let Some(adversary) = &self.bad else {
+            return false;
+        };
+
+        if let Some(&removed_at) = self.gone.get(type_and_key) {
+            let tombstone_age = self.now.saturating_sub(removed_at);
+            if tombstone_age >= adversary.forgets_after {
+                return true;
+            }
+        }
+
+        adversary.may_bring_back(record) || self.may_be_retired(record)
+    }
+
+    fn is_own_write(&self, pid: Pid, record: &SyncableState) -> bool {
+        let own_write = (pid, write_key(record), record.version, record.timestamp);
+        self.own.contains(&own_write)
+    }
+
+    /// Whether `write` may have been published again. A writer whose clock went back republishes
+    /// its records once it has raised its epoch.
+    fn is_republished(&self, register: &RegisterKey, write: Option<Write>) -> bool {
+        let applied = self.registers.get(register);
+        let previous = applied.and_then(|applied| applied.write);
+        let (Some(previous), Some(write)) = (previous, write) else {
+            return false;
+        };
+
+        self.last_epoch(previous) > write.epoch && self.last_epoch(write) >= previous.epoch
     }
 
     /// Checks that a record may follow the one that its register had before.
@@ -413,54 +460,62 @@ impl Checker {
 
         // A restarted writer's versions may be lower although its writes are later. Records of a
         // greater epoch still win, until the writer learns of that epoch and moves beyond it.
-        if let Some((late, write)) = previous.write.zip(write)
-            && !previous.deleted
-            && !record.deleted
-            && write.number < late.number
-            && self.last_epoch(write) <= late.epoch
-        {
+        let (Some(previous_write), Some(write)) = (previous.write, write) else {
+            return Ok(());
+        };
+        let has_tombstone = previous.deleted || record.deleted;
+        let is_earlier = write.number < previous_write.number;
+        if !has_tombstone && is_earlier && self.last_epoch(write) <= previous_write.epoch {
             return Err(format!(
                 "was applied after a later write, version {version}"
             ));
         }
+
         Ok(())
     }
 
     fn write_of(&self, record: &SyncableState, writer: &NodeId, version: u64) -> Option<Write> {
-        let written = self.written.get(&(
+        let key = (
             record.state_type.clone(),
             record.key.clone(),
             writer.clone(),
-        ))?;
-        written
-            .get(&(!record.deleted).then(|| (record.value.as_bytes().to_vec(), version)))
-            .copied()
+        );
+        let written = self.written.get(&key)?;
+
+        let value = if record.deleted {
+            None
+        } else {
+            Some((record.value.as_bytes().to_vec(), version))
+        };
+        written.get(&value).copied()
     }
 
-    /// Whether this is an observation of a run that has ended. A liar can advance a node's
-    /// calendar, so that the node retires it early, and gets it again from a peer.
+    /// Whether `record` is an observation by a process that has ended. The adversary can advance a
+    /// node's cluster clock, so that the node retires the record early, and gets it again from a
+    /// peer.
     fn may_be_retired(&self, record: &SyncableState) -> bool {
         if self.bad.is_none() || !record.state_type.stops_counting_at_death() {
             return false;
         }
-        let Some((latest, _)) = self.claimed.get(&record.source_node) else {
+        let Some(&(latest_epoch, _)) = self.claimed.get(&record.source_node) else {
             return false;
         };
-        let mut writes = self.written.get(&write_key(record)).into_iter().flatten();
-        writes.any(|(value, write)| {
-            value
-                .as_ref()
-                .is_some_and(|(_, version)| *version == record.version)
-                && self.last_epoch(*write) < *latest
-        })
+        let Some(written) = self.written.get(&write_key(record)) else {
+            return false;
+        };
+
+        value_writes(written)
+            .filter(|((_, version), _)| *version == record.version)
+            .any(|(_, write)| self.last_epoch(write) < latest_epoch)
     }
 
     /// The write in a wrong epoch that the record's source has taken over.
     fn repeated_write(&self, record: &SyncableState) -> Option<Write> {
-        let version = record
-            .version
-            .checked_sub(1)
-            .filter(|_| !record.state_type.is_per_node())?;
+        if record.state_type.is_per_node() {
+            return None;
+        }
+
+        let version = record.version.checked_sub(1)?;
         self.years_ahead
             .iter()
             .find_map(|writer| self.write_of(record, writer, version))
@@ -469,33 +524,24 @@ impl Checker {
     /// The write that the record's source has repeated with a higher version, to supersede one of
     /// its earlier run.
     fn rewritten(&self, record: &SyncableState) -> Option<Write> {
-        let written = self
-            .written
-            .get(&write_key(record))
-            .filter(|_| !record.deleted)?;
-        let values = || {
-            written
-                .iter()
-                .filter_map(|(value, write)| Some((value.as_ref()?, *write)))
-        };
-        let is_beaten = |version: u64, write: Write| {
-            values().any(|((_, other), earlier)| {
-                earlier.writer != write.writer
-                    && earlier.number < write.number
-                    && (version..record.version).contains(other)
-            })
-        };
-        let same = values().filter(|((value, _), _)| value[..] == *record.value.as_bytes());
-        same.filter(|((_, version), write)| is_beaten(*version, *write))
+        if record.deleted {
+            return None;
+        }
+
+        let written = self.written.get(&write_key(record))?;
+        value_writes(written)
+            .filter(|((value, _), _)| value[..] == *record.value.as_bytes())
+            .filter(|((_, version), write)| is_outranked(written, *write, *version..record.version))
             .map(|(_, write)| write)
             .max_by_key(|write| write.number)
     }
 
     /// The latest epoch under which a write can have been published.
     fn last_epoch(&self, write: Write) -> u64 {
-        self.epochs
-            .get(&write.writer)
-            .map_or(write.epoch, |last| write.epoch.max(*last))
+        match self.epochs.get(&write.writer) {
+            Some(&writer_epoch) => write.epoch.max(writer_epoch),
+            None => write.epoch,
+        }
     }
 
     pub(crate) fn was_applied(&self, observer: Pid, record: &SyncableState) -> bool {
@@ -513,45 +559,58 @@ impl Checker {
         let Some(node) = event.node_id.as_ref().filter(|node| *node != observer_id) else {
             return Ok(());
         };
-        // The liar can replay a forgotten member's claim to a joining node, which then finds that
-        // member silent.
-        let taken_back = self.bad.is_some() && self.forgotten.contains(node);
-        let left = !self.goodbyes_lost && !taken_back && self.ends.get(node) == Some(&Exit::Left);
-        if event.kind == EventKind::NodeDead && left {
+
+        // The adversary can replay a forgotten member's claim to a joining node, which then finds
+        // that member silent.
+        let may_be_replayed = self.bad.is_some() && self.forgotten.contains(node);
+        let must_stay_left = self.has_left(node) && !self.goodbyes_lost && !may_be_replayed;
+        if event.kind == EventKind::NodeDead && must_stay_left {
             return Err(format!("{node} left, and was declared dead: {event}"));
         }
-        // Runs with a liar have no network faults, so only a lie can be the cause.
-        let is_gone = matches!(event.kind, EventKind::NodeDead | EventKind::NodeLeave);
-        if is_gone
-            && !self.ends.contains_key(node)
-            && self
-                .bad
-                .as_ref()
-                .is_some_and(|adversary| adversary.id != *node)
-        {
+
+        // Runs with an adversary have no network faults, so only a lie can be the cause.
+        let is_departure = matches!(event.kind, EventKind::NodeDead | EventKind::NodeLeave);
+        let is_running = !self.ends.contains_key(node);
+        if is_departure && is_running && self.is_potential_victim(node) {
             return Err(format!(
                 "{node} is running and honest, but got the event: {event}"
             ));
         }
-        let was = self.paths.get(&(observer, node.clone())).copied();
-        let (is, legal) = match event.kind {
+
+        self.check_transition(observer, node, event)
+    }
+
+    /// Checks that `event` may follow the member's previous event, and records the new status.
+    fn check_transition(
+        &mut self,
+        observer: Pid,
+        node: &NodeId,
+        event: &ClusterEvent,
+    ) -> Result<(), String> {
+        let previous = self.paths.get(&(observer, node.clone())).copied();
+        let was_alive = previous == Some(NodeStatus::Alive);
+        let was_suspect = previous == Some(NodeStatus::Suspect);
+
+        let (status, is_legal) = match event.kind {
             EventKind::NodeJoin => {
-                let gone = matches!(was, None | Some(NodeStatus::Dead | NodeStatus::Left));
-                (NodeStatus::Alive, gone || self.forgotten.contains(node))
+                let was_absent = !was_alive && !was_suspect;
+                let may_join = was_absent || self.forgotten.contains(node);
+                (NodeStatus::Alive, may_join)
             }
-            EventKind::NodeSuspect => (NodeStatus::Suspect, was == Some(NodeStatus::Alive)),
-            EventKind::NodeAlive => (NodeStatus::Alive, was == Some(NodeStatus::Suspect)),
-            EventKind::NodeUpdate => (NodeStatus::Alive, was == Some(NodeStatus::Alive)),
-            EventKind::NodeDead => (NodeStatus::Dead, was == Some(NodeStatus::Suspect)),
+            EventKind::NodeSuspect => (NodeStatus::Suspect, was_alive),
+            EventKind::NodeAlive => (NodeStatus::Alive, was_suspect),
+            EventKind::NodeUpdate => (NodeStatus::Alive, was_alive),
+            EventKind::NodeDead => (NodeStatus::Dead, was_suspect),
             // A member that was first seen as dead has had no join event.
-            EventKind::NodeLeave => (NodeStatus::Left, was != Some(NodeStatus::Left)),
+            EventKind::NodeLeave => (NodeStatus::Left, previous != Some(NodeStatus::Left)),
             _ => return Ok(()),
         };
-        if !legal {
-            let was = was.map_or("unheard of", NodeStatus::as_str);
-            return Err(format!("{node} was {was}, and then came: {event}"));
+        if !is_legal {
+            let previous = previous.map_or("unheard of", NodeStatus::as_str);
+            return Err(format!("{node} was {previous}, and then came: {event}"));
         }
-        self.paths.insert((observer, node.clone()), is);
+
+        self.paths.insert((observer, node.clone()), status);
         Ok(())
     }
 
@@ -562,21 +621,25 @@ impl Checker {
                 "more than {OUTPUTS_AT_ONCE_MAX} outputs of one input: a loop"
             ));
         }
+
         Ok(())
     }
 
-    /// No queue grows beyond what a small cluster can need.
+    /// Checks that no queue grows beyond what a small cluster can need.
     pub(crate) fn queues(queues: &[(&'static str, usize)]) -> Result<(), String> {
-        let over = queues.iter().find(|(name, len)| {
-            let most = match *name {
+        for &(name, len) in queues {
+            let max_len = match name {
                 "exchanges" => 16,
                 "pings" => 1_000,
                 "news" | "hand-offs" => 5_000,
                 _ => 300,
             };
-            *len > most
-        });
-        over.map_or(Ok(()), |(name, len)| Err(format!("{len} {name} wait")))
+            if len > max_len {
+                return Err(format!("{len} {name} wait"));
+            }
+        }
+
+        Ok(())
     }
 
     /// Checks that a core respects a stream's back-pressure.
@@ -586,10 +649,11 @@ impl Checker {
                 "{waiting} frames of one stream wait; the transport would end it"
             ));
         }
+
         Ok(())
     }
 
-    /// After `handle_timeout` nothing is due any more.
+    /// Checks that no timer is still due after `handle_timeout`.
     pub(crate) fn timers(deadline: Option<u64>, now: u64) -> Result<(), String> {
         match deadline {
             Some(deadline) if deadline <= now => {
@@ -601,15 +665,18 @@ impl Checker {
 
     /// Checks that virtual time advances.
     pub(crate) fn step(&mut self, now: u64) -> Result<(), String> {
-        if self.instant.0 != now {
-            self.instant = (now, 0);
+        if self.now != now {
+            self.now = now;
+            self.steps_at_now = 0;
         }
-        self.instant.1 += 1;
-        if self.instant.1 > STEPS_AT_ONCE_MAX {
+
+        self.steps_at_now += 1;
+        if self.steps_at_now > STEPS_AT_ONCE_MAX {
             return Err(format!(
                 "more than {STEPS_AT_ONCE_MAX} steps at {now} µs: a loop"
             ));
         }
+
         Ok(())
     }
 
@@ -620,10 +687,9 @@ impl Checker {
 
     pub(crate) fn leaves(&mut self, node: &NodeId) {
         self.ends.insert(node.clone(), Exit::Left);
-        if self
-            .bad
-            .as_ref()
-            .is_some_and(|adversary| adversary.forgets_members)
+
+        if let Some(adversary) = &self.bad
+            && adversary.forgets_members
         {
             self.forgotten(node);
         }
@@ -636,24 +702,40 @@ impl Checker {
     pub(crate) fn forgotten(&mut self, node: &NodeId) {
         self.forgotten.insert(node.clone());
     }
+}
 
-    /// Checks a belief about a stopped node against how it stopped. The error is the expected
-    /// status.
-    fn fits(&self, node: &NodeId, (status, epoch, _): Belief) -> Result<(), NodeStatus> {
-        let (fits, expected) = match self.ends.get(node) {
-            None => return Ok(()),
-            Some(Exit::Left) => {
-                let unheard = self.goodbyes_lost && status == NodeStatus::Dead;
-                (status == NodeStatus::Left || unheard, NodeStatus::Left)
-            }
-            // It may have left, restarted and crashed before any surviving node noticed.
-            Some(Exit::Crashed(life)) => {
-                let before = status == NodeStatus::Left && epoch != *life;
-                (status == NodeStatus::Dead || before, NodeStatus::Dead)
-            }
-        };
-        if fits { Ok(()) } else { Err(expected) }
-    }
+/// Names a record at the start of an error message.
+fn describe(record: &SyncableState) -> String {
+    let SyncableState {
+        state_type,
+        key,
+        version,
+        source_node,
+        ..
+    } = record;
+    let removed = if record.deleted { " (removed)" } else { "" };
+
+    format!("{state_type}/{key} of {source_node}, version {version}{removed},")
+}
+
+/// The writes of a key without its removals.
+fn value_writes(written: &KeyWrites) -> impl Iterator<Item = (&Versioned, Write)> {
+    written
+        .iter()
+        .filter_map(|(value, write)| Some((value.as_ref()?, *write)))
+}
+
+/// Whether another process wrote one of `versions` before `write` was made.
+fn is_outranked(written: &KeyWrites, write: Write, versions: Range<u64>) -> bool {
+    value_writes(written)
+        .filter(|(_, other)| other.writer != write.writer && other.number < write.number)
+        .any(|((_, version), _)| versions.contains(version))
+}
+
+fn register_key(observer: Pid, record: &SyncableState) -> RegisterKey {
+    let state_type = &record.state_type;
+    let writer = state_type.is_per_node().then(|| record.source_node.clone());
+    (observer, state_type.clone(), record.key.clone(), writer)
 }
 
 fn write_key(record: &SyncableState) -> WriteKey {
@@ -674,6 +756,7 @@ fn applied_key(observer: Pid, record: &SyncableState) -> AppliedKey {
         deleted,
         ..
     } = record.clone();
+
     (
         observer,
         state_type,
@@ -683,115 +766,4 @@ fn applied_key(observer: Pid, record: &SyncableState) -> AppliedKey {
         timestamp,
         deleted,
     )
-}
-
-/// Time allowed for a write to propagate, in microseconds.
-const PROPAGATION: u64 = 1_000_000;
-
-/// Checks that a node that reports `synced` has all but the newest records of a peer. Both maps
-/// give write times.
-pub(crate) fn synced(
-    stored: &BTreeMap<String, u64>,
-    peer: &NodeId,
-    theirs: &BTreeMap<String, u64>,
-    now: u64,
-) -> Result<(), String> {
-    let is_old = |at: u64| at + PROPAGATION < now;
-    let lacks = theirs
-        .iter()
-        .filter(|(key, at)| is_old(**at) && !stored.contains_key(*key))
-        .count();
-    if lacks > 0 {
-        return Err(format!(
-            "reports synced, but lacks {lacks} of {} records of {peer}",
-            theirs.len()
-        ));
-    }
-    Ok(())
-}
-
-/// Checks that a synced node has all but the newest acknowledged writes.
-pub(crate) fn acknowledged(
-    acknowledged: &BTreeMap<String, u64>,
-    stored: &BTreeMap<String, u64>,
-    now: u64,
-) -> Result<(), String> {
-    let lost = acknowledged
-        .iter()
-        .find(|(key, at)| **at + PROPAGATION < now && !stored.contains_key(*key));
-    match lost {
-        Some((key, at)) => Err(format!("has lost {key}, which was acknowledged at {at} µs")),
-        None => Ok(()),
-    }
-}
-
-/// A member's status, epoch and incarnation, as one node sees them.
-pub(crate) type Belief = (NodeStatus, u64, u64);
-
-/// The members and records of one live node.
-#[derive(Clone, Debug, Default, PartialEq, Eq)]
-pub(crate) struct NodeSnapshot {
-    pub(crate) observer: String,
-    pub(crate) members: BTreeMap<NodeId, Belief>,
-    /// Version and value, by type, key and (for per-node types) source.
-    pub(crate) states: BTreeMap<(StateType, String, NodeId), (u64, Vec<u8>)>,
-}
-
-/// Describes the first difference among live nodes, or between one of them and the truth.
-pub(crate) fn disagreement(
-    views: &[NodeSnapshot],
-    ends: &Checker,
-    live: &BTreeSet<NodeId>,
-) -> Option<String> {
-    for view in views {
-        let observer = &view.observer;
-        if let Some(missing) = live.iter().find(|id| !view.members.contains_key(*id)) {
-            return Some(format!("{observer} does not know {missing}"));
-        }
-        for (member, belief) in &view.members {
-            let status = belief.0;
-            let fits = match (live.contains(member), status) {
-                (true, NodeStatus::Alive) => Ok(()),
-                (true, _) => Err(NodeStatus::Alive),
-                (false, _) => ends.fits(member, *belief),
-            };
-            if let Err(expected) = fits {
-                return Some(format!(
-                    "{observer} sees {member} as {status} instead of {expected}"
-                ));
-            }
-        }
-    }
-    let first = views.first()?;
-    views
-        .iter()
-        .skip(1)
-        .find_map(|view| difference(first, view))
-}
-
-fn difference(a: &NodeSnapshot, b: &NodeSnapshot) -> Option<String> {
-    let who = format!("{} and {}", a.observer, b.observer);
-    if a.members != b.members {
-        let ids: BTreeSet<_> = a.members.keys().chain(b.members.keys()).collect();
-        let id = ids
-            .into_iter()
-            .find(|id| a.members.get(*id) != b.members.get(*id))?;
-        return Some(format!(
-            "{who} differ in {id}: {:?}, {:?}",
-            a.members.get(id),
-            b.members.get(id)
-        ));
-    }
-    if a.states != b.states {
-        let keys: BTreeSet<_> = a.states.keys().chain(b.states.keys()).collect();
-        let key = keys
-            .into_iter()
-            .find(|key| a.states.get(*key) != b.states.get(*key))?;
-        return Some(format!(
-            "{who} differ in {key:?}: {:?}, {:?}",
-            a.states.get(key),
-            b.states.get(key)
-        ));
-    }
-    None
 }

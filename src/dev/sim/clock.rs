@@ -24,28 +24,35 @@ impl DriftClock {
 
     /// The reading at a world time.
     pub(crate) fn at(&self, world_time: u64) -> u64 {
+        let elapsed = world_time.saturating_sub(self.world);
         if self.fast_ppm == 0 {
-            return self.shown + world_time.saturating_sub(self.world); // 128-bit division is slow
+            return self.shown + elapsed; // 128-bit division is slow
         }
-        let passed = i128::from(world_time.saturating_sub(self.world));
-        self.shown
-            + u64::try_from(passed * (MILLION + i128::from(self.fast_ppm)) / MILLION).unwrap_or(0)
+
+        let scaled = i128::from(elapsed) * self.rate_ppm() / MILLION;
+        self.shown + u64::try_from(scaled).unwrap_or(0)
     }
 
-    /// The first world time at which the reading is at least `shown`.
+    /// The first world time at which the clock shows at least `reading`.
     pub(crate) fn when(&self, reading: u64) -> u64 {
+        let elapsed = reading.saturating_sub(self.shown);
         if self.fast_ppm == 0 {
-            return self
-                .world
-                .saturating_add(reading.saturating_sub(self.shown));
+            return self.world.saturating_add(elapsed);
         }
-        let rate = MILLION + i128::from(self.fast_ppm);
-        let wait = (i128::from(reading.saturating_sub(self.shown)) * MILLION + rate - 1) / rate;
-        self.world
-            .saturating_add(u64::try_from(wait).unwrap_or(u64::MAX))
+
+        // The division rounds up.
+        let rate = self.rate_ppm();
+        let scaled = (i128::from(elapsed) * MILLION + rate - 1) / rate;
+        let scaled = u64::try_from(scaled).unwrap_or(u64::MAX);
+        self.world.saturating_add(scaled)
     }
 
-    /// Changes the drift from time `world` on.
+    /// The clock's speed, in millionths of the speed of world time.
+    fn rate_ppm(&self) -> i128 {
+        MILLION + i128::from(self.fast_ppm)
+    }
+
+    /// Changes the drift from `world_time` on.
     pub(crate) fn drift(&mut self, world_time: u64, drift_ppm: i64) {
         *self = Self {
             world: world_time,
@@ -75,13 +82,12 @@ mod tests {
         for ppm in [-100_000, -300, 0, 7, 100_000] {
             let mut clock = DriftClock::started(1_000);
             assert_eq!((clock.at(1_000), clock.at(501_000)), (0, 500_000));
+
             clock.drift(501_000, ppm);
             for reading in [500_001, 777_777, 900_000_000] {
-                let when = clock.when(reading);
-                assert!(
-                    clock.at(when) >= reading && clock.at(when - 1) < reading,
-                    "{ppm} {reading}"
-                );
+                let time = clock.when(reading);
+                assert!(clock.at(time) >= reading, "{ppm} {reading}");
+                assert!(clock.at(time - 1) < reading, "{ppm} {reading}");
             }
         }
     }

@@ -18,7 +18,7 @@ pub(crate) enum FaultKind {
     Crash,
     Restart,
     Pause,
-    /// A process that takes long for each input.
+    /// A process that needs a long time for each input.
     Lag,
     Join,
     Leave,
@@ -108,6 +108,7 @@ impl Trouble {
 /// An entry of the fault schedule.
 #[derive(Clone, Debug)]
 pub(crate) enum Planned {
+    /// Injects a fault of this kind at random nodes.
     Strike(Trouble),
     /// A cut or bad link works again.
     RestoreLink(NodeId, NodeId),
@@ -126,6 +127,7 @@ pub(crate) enum Planned {
     Restore(NodeId, SavedSlices),
     KeepUp(NodeId),
     RestoreClock(NodeId),
+    /// Restarts a stopped process.
     Restart(NodeId),
     /// Restarts a running process.
     Bounce(NodeId),

@@ -9,8 +9,8 @@ use crate::{
 };
 
 const AGREE_WITHIN: Duration = Duration::from_secs(300);
-/// Mean intervals between writes, of which a seed draws one. With short ones digests never settle;
-/// with long ones writes never overlap.
+/// Mean intervals between writes, of which a seed draws one. With short ones digests never
+/// stabilise; with long ones writes never overlap.
 const WRITE_EVERY_MS: [u64; 5] = [100, 300, 1_000, 3_000, 10_000];
 
 #[derive(Debug)]
@@ -21,11 +21,11 @@ pub(crate) struct StormOutcome {
     pub(crate) writes: u64,
 }
 
-/// Runs `nodes` nodes through `span` of faults of the given `kinds`, or of kinds that the seed
+/// Runs `nodes` nodes through `duration` of faults of the given `kinds`, or of kinds that the seed
 /// draws.
 ///
 /// # Panics
-/// As soon as a check fails, or if they do not agree in the end.
+/// As soon as a check fails, or if the nodes do not agree in the end.
 pub(crate) fn storm(
     world: &mut World,
     nodes: usize,
@@ -35,6 +35,7 @@ pub(crate) fn storm(
     world.zones = Zones::drawn(world.seed, world.link);
     world.start(nodes);
     world.run_to_agreement(Duration::from_secs(60));
+
     let fault_kinds = match kinds {
         None => world.draw_troubles(duration),
         Some(kinds) => {
@@ -42,24 +43,29 @@ pub(crate) fn storm(
             kinds.clone()
         }
     };
+
     let interval_ms = draw_pace(world);
     let end = world.now + super::micros(duration);
     let mut writes = 0;
     while world.now < end {
         write_something(world);
         writes += 1;
+
         let delay_ms = world.rng.u64(1..2 * interval_ms);
         world.run(Duration::from_millis(delay_ms));
     }
+
     world.run(Duration::from_millis(1));
     let agreed_after = world.run_to_agreement(AGREE_WITHIN);
     if world.checked {
         assert_eq!(world.all_applied(), Ok(()));
     }
+
     assert!(
         world.injected() > 0,
         "{fault_kinds:?} were drawn, but no fault was injected"
     );
+
     StormOutcome {
         troubles: fault_kinds,
         agreed_after,
@@ -79,6 +85,7 @@ pub(super) fn write_something(world: &mut World) {
     if live.is_empty() {
         return;
     }
+
     let writer: NodeId = live[world.rng.usize(..live.len())].clone();
     let types = [
         StateType::DRAIN,
@@ -88,21 +95,17 @@ pub(super) fn write_something(world: &mut World) {
     ];
     let state_type = &types[world.rng.usize(..types.len())];
     let key = format!("k{}", world.rng.u32(..40));
+
     match world.rng.u32(..20) {
         0..=2 => _ = world.remove(&writer, state_type, &key),
         3 => {
             let ttl = Some(Duration::from_millis(world.rng.u64(100..20_000)));
             let value = Value::encode(&world.now).expect("a number can be encoded");
-            world.broadcast_with(
-                &writer,
-                state_type,
-                &key,
-                value,
-                Options {
-                    ttl,
-                    ..Options::default()
-                },
-            );
+            let options = Options {
+                ttl,
+                ..Options::default()
+            };
+            world.broadcast_with(&writer, state_type, &key, value, options);
         }
         _ => {
             let text = format!("{} at {}", writer, world.now);

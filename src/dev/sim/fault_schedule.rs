@@ -1,12 +1,13 @@
 //! Draws a fault schedule from the sim seed: first a subset of the kinds, so that rare combinations
-//! occur (swarm testing, Groce et al., 2012), then their times, and their victims when they strike.
+//! occur (swarm testing, Groce et al., 2012), then their times. The affected nodes are drawn when a
+//! fault is injected.
 
-use std::{collections::BTreeSet, time::Duration};
+use std::{collections::BTreeSet, ops::Range, time::Duration};
 
 use super::fault_kinds::{Planned, TROUBLES, Trouble};
 use crate::{
     NodeId, NodeStatus,
-    dev::sim::{LinkSettings, Step, World},
+    dev::sim::{FaultKind, LinkSettings, Step, World},
 };
 
 /// Kinds with which a leave may go unnoticed, and look like a death.
@@ -28,39 +29,56 @@ const HIDING_LEAVES: [Trouble; 12] = [
 const JOINS_MAX: usize = 8;
 
 impl World {
-    /// Draws kinds of faults and schedules them over `span`. At its end, cuts, bad links, lags and
-    /// drift are removed.
+    /// Draws kinds of faults and schedules them over `duration`. At its end, cuts, bad links, lags
+    /// and drift are removed.
     pub(crate) fn draw_troubles(&mut self, duration: Duration) -> BTreeSet<Trouble> {
         let mut kinds = BTreeSet::new();
         while kinds.len() < 2 {
-            let chance = self.rng.u32(15..60);
-            kinds = Trouble::all()
-                .filter(|_| self.rng.u32(..100) < chance)
-                .collect();
+            let percent = self.rng.u32(15..60);
+            kinds = self.draw_subset(Trouble::all(), percent);
         }
+
         self.plan(&kinds, duration);
         kinds
     }
 
+    /// Draws a subset of `items`, which includes each with a probability of `percent` in 100.
+    pub(super) fn draw_subset<T: Ord>(
+        &mut self,
+        items: impl Iterator<Item = T>,
+        percent: u32,
+    ) -> BTreeSet<T> {
+        let mut subset = BTreeSet::new();
+        for item in items {
+            if self.rng.u32(..100) < percent {
+                subset.insert(item);
+            }
+        }
+
+        subset
+    }
+
+    /// Schedules faults of these kinds over `duration`.
     pub(crate) fn plan(&mut self, kinds: &BTreeSet<Trouble>, duration: Duration) {
         if HIDING_LEAVES.iter().any(|kind| kinds.contains(kind)) {
             self.checks.allow_lost_leaves();
         }
-        let end = u64::try_from(duration.as_millis()).unwrap_or(u64::MAX);
-        for (kind, seconds) in TROUBLES
-            .into_iter()
-            .filter(|(kind, _)| kinds.contains(kind))
-        {
+
+        let end_ms = u64::try_from(duration.as_millis()).unwrap_or(u64::MAX);
+        for (kind, interval_secs) in TROUBLES {
+            if !kinds.contains(&kind) {
+                continue;
+            }
+
             // Each kind occurs at least once, in the first quarter.
-            let mut at = self.rng.u64(..end / 4);
-            while at < end {
-                self.at(
-                    Duration::from_millis(at),
-                    Step::Fault(Planned::Strike(kind)),
-                );
-                at += self.rng.u64(1..seconds * 2_000);
+            let mut time_ms = self.rng.u64(..end_ms / 4);
+            while time_ms < end_ms {
+                let step = Step::Fault(Planned::Strike(kind));
+                self.at(Duration::from_millis(time_ms), step);
+                time_ms += self.rng.u64(1..interval_secs * 2_000);
             }
         }
+
         self.calm = false;
         self.joins_left = JOINS_MAX;
         self.note(&"world", &format!("troubles: {kinds:?}"));
@@ -120,6 +138,7 @@ impl World {
         let Some((node, peer)) = self.any_two(&live) else {
             return;
         };
+
         match kind {
             Trouble::Crashes | Trouble::LostEpochs | Trouble::Leaves if can_lose_node => {
                 self.strike_down(kind, node);
@@ -144,17 +163,11 @@ impl World {
             Trouble::PartialCuts => {
                 self.cut(&node, &peer);
                 self.cut(&peer, &node);
-                let (from, to) = (peer.clone(), node.clone());
+                let reverse = Planned::RestoreLink(peer.clone(), node.clone());
                 self.soon(500..60_000, Planned::RestoreLink(node, peer));
-                self.soon(500..60_000, Planned::RestoreLink(from, to));
+                self.soon(500..60_000, reverse);
             }
-            Trouble::Partitions if self.cuts.is_empty() => {
-                let mut names = self.names.clone();
-                self.rng.shuffle(&mut names);
-                let at = self.rng.usize(1..names.len());
-                self.partition(&[&names[..at], &names[at..]]);
-                self.soon(2_000..60_000, Planned::Heal);
-            }
+            Trouble::Partitions if self.cuts.is_empty() => self.partition_randomly(),
             Trouble::HalfConnected => {
                 let loss = f64::from(self.rng.u32(20..95)) / 100.0;
                 self.half_connect(&node, loss);
@@ -184,28 +197,44 @@ impl World {
             Trouble::Joins if self.joins_left > 0 => {
                 self.joins_left -= 1;
                 self.start(1);
-                self.fault(super::FaultKind::Join);
+                self.fault(FaultKind::Join);
             }
             Trouble::Twins => {
                 let duplicate = self.start_twin(&node);
-                self.fault(super::FaultKind::Twin);
+                self.fault(FaultKind::Twin);
                 self.soon(1_000..30_000, Planned::StopTwin(duplicate));
             }
-            Trouble::Forgets => {
-                let dead = self.names.iter().find(|name| {
-                    !self.is_up(name) && self.status(&node, name) == Some(NodeStatus::Dead)
-                });
-                if let Some(dead) = dead.cloned() {
-                    self.forget(&node, &dead);
-                    self.fault(super::FaultKind::Forget);
-                }
-            }
+            Trouble::Forgets => self.forget_dead_member(&node),
             Trouble::Partitions
             | Trouble::Crashes
             | Trouble::LostEpochs
             | Trouble::Joins
             | Trouble::OldFiles
             | Trouble::Leaves => {}
+        }
+    }
+
+    fn partition_randomly(&mut self) {
+        let mut names = self.names.clone();
+        self.rng.shuffle(&mut names);
+        let first_len = self.rng.usize(1..names.len());
+        let (first, second) = names.split_at(first_len);
+
+        self.partition(&[first, second]);
+        self.soon(2_000..60_000, Planned::Heal);
+    }
+
+    /// Makes `node` forget the first stopped member that it sees as dead.
+    fn forget_dead_member(&mut self, node: &NodeId) {
+        let dead_member = self
+            .names
+            .iter()
+            .filter(|member| !self.is_up(member))
+            .find(|member| self.status(node, member) == Some(NodeStatus::Dead));
+
+        if let Some(member) = dead_member.cloned() {
+            self.forget(node, &member);
+            self.fault(FaultKind::Forget);
         }
     }
 }
@@ -237,6 +266,7 @@ impl World {
 
     fn step_clock(&mut self, node: NodeId) {
         const TEN_YEARS_MS: i64 = 3_650 * 24 * 3_600_000;
+
         // Hours are parts of a day, which some scenarios shorten.
         let hour_ms = i64::try_from(self.settings.tombstone_ttl.as_millis() / 24).unwrap_or(0);
         let (is_boot, by_ms) = match self.rng.u32(..3) {
@@ -244,33 +274,34 @@ impl World {
             1 => (false, 2 * hour_ms),
             _ => (false, TEN_YEARS_MS),
         };
+
         // Steps of hours must not add up to more than the day by which clocks may differ.
-        if self
-            .wall_offsets
-            .get(&node)
-            .is_some_and(|offset| *offset > hour_ms)
-        {
+        let offset = self.wall_offsets.get(&node);
+        if offset.is_some_and(|offset| *offset > hour_ms) {
             return;
         }
+
         self.checks.forgotten(&node); // an epoch that it begins meanwhile may go back
-        let file = is_boot.then(|| self.state_file(&node));
+        let file = if is_boot {
+            Some(self.state_file(&node))
+        } else {
+            None
+        };
         self.jump_clock(&node, by_ms);
         if let Some(file) = file {
             self.restart_from(&node, &file);
         }
+
         self.soon(500..5_000, Planned::SetClockBack(node, by_ms));
     }
 
     fn strike_slow(&mut self, kind: Trouble, node: NodeId) {
         match kind {
             Trouble::Pauses => {
-                let span = if self.rng.u32(..4) == 0 {
-                    20_000
-                } else {
-                    3_000
-                };
-                let span = Duration::from_millis(self.rng.u64(50..span));
-                self.pause(&node, span);
+                let is_long = self.rng.u32(..4) == 0;
+                let max_ms = if is_long { 20_000 } else { 3_000 };
+                let duration = Duration::from_millis(self.rng.u64(50..max_ms));
+                self.pause(&node, duration);
             }
             Trouble::Lags => {
                 let cost = Duration::from_micros(self.rng.u64(500..30_000));
@@ -278,8 +309,8 @@ impl World {
                 self.soon(1_000..20_000, Planned::KeepUp(node));
             }
             Trouble::ClockDrift => {
-                let ppm = if self.rng.u32(..4) == 0 { 100_000 } else { 500 };
-                let ppm = self.rng.i64(-ppm..ppm);
+                let max_ppm = if self.rng.u32(..4) == 0 { 100_000 } else { 500 };
+                let ppm = self.rng.i64(-max_ppm..max_ppm);
                 self.drift_clock(&node, ppm);
                 self.soon(1_000..120_000, Planned::RestoreClock(node));
             }
@@ -291,44 +322,56 @@ impl World {
     }
 }
 
+/// Faults of the network, and the end of all faults.
 impl World {
     fn turn_network_bad(&mut self) {
         let previous = self.link;
-        let percent = |world: &mut Self, most: u32| f64::from(world.rng.u32(..most)) / 100.0;
         self.link = LinkSettings {
             delay: Duration::from_micros(self.rng.u64(100..20_000)),
             jitter_percent: self.rng.u64(..100),
-            loss: percent(self, 15),
-            duplicate: percent(self, 10),
-            reorder: percent(self, 20),
+            loss: self.draw_probability(15),
+            duplicate: self.draw_probability(10),
+            reorder: self.draw_probability(20),
         };
+
         self.note(&"world", &format!("the network turns bad: {:?}", self.link));
-        self.fault(super::FaultKind::BadLink);
+        self.fault(FaultKind::BadLink);
         self.soon(2_000..60_000, Planned::GoodNetwork(previous));
     }
 
+    /// Draws a probability below `max_percent` in 100.
+    fn draw_probability(&mut self, max_percent: u32) -> f64 {
+        f64::from(self.rng.u32(..max_percent)) / 100.0
+    }
+
     fn any_bad_link(&mut self) -> LinkSettings {
-        let percent = f64::from(self.rng.u32(..100)) / 100.0;
+        let probability = self.draw_probability(100);
+
         let mut link = self.link;
         match self.rng.u32(..4) {
-            0 => link.loss = percent,
+            0 => link.loss = probability,
             1 => link.delay = Duration::from_millis(self.rng.u64(1..400)),
             2 => {
-                (link.delay, link.jitter_percent) =
-                    (Duration::from_millis(self.rng.u64(1..100)), 100);
+                link.delay = Duration::from_millis(self.rng.u64(1..100));
+                link.jitter_percent = 100;
             }
-            _ => (link.duplicate, link.reorder) = (percent, percent),
+            _ => {
+                link.duplicate = probability;
+                link.reorder = probability;
+            }
         }
+
         link
     }
 
-    /// Toggles a link, and schedules `left` more toggles.
+    /// Toggles a link, and schedules `remaining` more toggles.
     fn flap(&mut self, from: &NodeId, to: &NodeId, remaining: u32) {
         if remaining.is_multiple_of(2) {
             self.restore_link(from, to);
         } else {
             self.cut(from, to);
         }
+
         if remaining > 0 {
             let next = Planned::Flap {
                 from: from.clone(),
@@ -339,8 +382,8 @@ impl World {
         }
     }
 
-    /// Schedules `planned` after a random number of milliseconds from `span`.
-    fn soon(&mut self, delay_ms: std::ops::Range<u64>, action: Planned) {
+    /// Schedules `action` after a random number of milliseconds from `delay_ms`.
+    fn soon(&mut self, delay_ms: Range<u64>, action: Planned) {
         let delay = Duration::from_millis(self.rng.u64(delay_ms));
         self.at(delay, Step::Fault(action));
     }
@@ -349,6 +392,7 @@ impl World {
         if names.len() < 2 {
             return None;
         }
+
         let first = self.rng.usize(..names.len());
         let second = (first + self.rng.usize(1..names.len())) % names.len();
         Some((names[first].clone(), names[second].clone()))
@@ -357,16 +401,20 @@ impl World {
     fn end_troubles(&mut self) {
         self.note(&"world", "troubles end");
         self.calm = true;
+
         self.heal();
         self.links.clear();
         self.lossy.clear();
         self.behind_nat.clear();
+
         for pid in 0..self.procs.len() {
             let name = self.procs[pid].id.clone();
-            if self.pid_of(&name) != pid && self.procs[pid].is_running() {
-                self.stop_process(pid); // a twin
+            let is_duplicate = self.pid_of(&name) != pid;
+            if is_duplicate && self.procs[pid].is_running() {
+                self.stop_process(pid);
             }
         }
+
         for name in self.names.clone() {
             self.set_bandwidth(&name, None);
             if self.is_up(&name) {

@@ -10,10 +10,10 @@ use crate::{
 };
 
 impl World {
-    /// Packets from `from` to `to` are lost; the other direction stays.
+    /// Drops all packets from `from` to `to`. The other direction keeps working.
     pub(crate) fn cut(&mut self, from: &NodeId, to: &NodeId) {
-        let (from, to) = (self.address_of(from), self.address_of(to));
-        self.cuts.insert((from, to));
+        let link = (self.address_of(from), self.address_of(to));
+        self.cuts.insert(link);
         self.fault(FaultKind::Cut);
     }
 
@@ -26,26 +26,35 @@ impl World {
 
     /// Overrides the settings of the link from `from` to `to`.
     pub(crate) fn bad_link(&mut self, from: &NodeId, to: &NodeId, link: LinkSettings) {
-        self.links
-            .insert((self.address_of(from), self.address_of(to)), link);
+        let direction = (self.address_of(from), self.address_of(to));
+        self.links.insert(direction, link);
+
         self.note(from, &format!("its link to {to} turns bad: {link:?}"));
         self.fault(FaultKind::BadLink);
     }
 
-    /// No packet passes between nodes of different groups. A node in no group reaches everybody.
+    /// Drops all packets between nodes of different groups. A node in no group reaches every node.
     pub(crate) fn partition(&mut self, groups: &[&[NodeId]]) {
         for (index, group) in groups.iter().enumerate() {
-            for other in groups.iter().skip(index + 1) {
-                for (a, b) in group.iter().flat_map(|a| other.iter().map(move |b| (a, b))) {
-                    let (a, b) = (self.address_of(a), self.address_of(b));
-                    self.cuts.insert((a, b));
-                    self.cuts.insert((b, a));
-                }
+            for other in &groups[index + 1..] {
+                self.cut_between(group, other);
             }
         }
+
         let sizes: Vec<_> = groups.iter().map(|group| group.len()).collect();
         self.note(&"world", &format!("partition {sizes:?}"));
         self.fault(FaultKind::Partition);
+    }
+
+    fn cut_between(&mut self, group: &[NodeId], other: &[NodeId]) {
+        for a in group {
+            for b in other {
+                let a = self.address_of(a);
+                let b = self.address_of(b);
+                self.cuts.insert((a, b));
+                self.cuts.insert((b, a));
+            }
+        }
     }
 
     /// Removes all cuts.
@@ -62,6 +71,7 @@ impl World {
     pub(crate) fn put_behind_nat(&mut self, node: &NodeId) {
         self.behind_nat.insert(self.address_of(node));
         self.forget_connections(node);
+
         self.note(node, "is behind NAT");
         self.fault(FaultKind::Nat);
     }
@@ -74,6 +84,7 @@ impl World {
     pub(crate) fn half_connect(&mut self, node: &NodeId, loss: f64) {
         let address = self.address_of(node);
         self.lossy.insert(address, loss);
+
         self.note(node, &format!("loses {loss} of its packets"));
         self.fault(FaultKind::HalfConnected);
     }
@@ -81,6 +92,7 @@ impl World {
     pub(crate) fn jump_clock(&mut self, node: &NodeId, by_ms: i64) {
         *self.wall_offsets.entry(node.clone()).or_default() += by_ms;
         self.note(node, &format!("its clock jumps by {by_ms} ms"));
+
         if self.is_up(node) {
             self.command(self.pid_of(node), Protocol::handle_clock_step);
         }
@@ -89,10 +101,11 @@ impl World {
 
     /// Sets the drift of the node's monotonic clock; negative is slow.
     pub(crate) fn drift_clock(&mut self, node: &NodeId, drift_ppm: i64) {
-        let (pid, now) = (self.pid_of(node), self.now);
-        self.procs[pid].clock.drift(now, drift_ppm);
+        let pid = self.pid_of(node);
+        self.procs[pid].clock.drift(self.now, drift_ppm);
         self.procs[pid].wake_at = None;
         self.wake(pid);
+
         self.note(node, &format!("its clock runs {drift_ppm} ppm fast"));
         self.fault(FaultKind::ClockDrift);
     }
@@ -110,9 +123,11 @@ impl World {
     pub(crate) fn crash(&mut self, node: &NodeId) {
         let pid = self.pid_of(node);
         self.note(node, "crashes");
+
         self.stop_process(pid);
-        self.checks
-            .crashed(node, self.procs[pid].core.local_node().epoch);
+
+        let epoch = self.procs[pid].core.local_node().epoch;
+        self.checks.crashed(node, epoch);
         self.fault(FaultKind::Crash);
     }
 
@@ -123,18 +138,21 @@ impl World {
             let file = self.state_file(node);
             return self.restart_from(node, &file);
         }
+
         self.restart_empty(node);
     }
 
     /// The state file that the node's latest process would write now.
     pub(crate) fn state_file(&self, node: &NodeId) -> SavedSlices {
-        self.process(node).core.save(self.now_of(self.pid_of(node)))
+        let now = self.now_of(self.pid_of(node));
+        self.process(node).core.save(now)
     }
 
     /// Restarts a node with a state file of any age.
     pub(crate) fn restart_from(&mut self, node: &NodeId, file: &SavedSlices) {
         self.restart_empty(node);
         self.command(self.pid_of(node), |core, now| core.load(file, now));
+
         // A wrong clock lets a restored tombstone be collected early, and a peer may then send it
         // again.
         for state_type in self.types.clone() {
@@ -148,11 +166,11 @@ impl World {
         if self.procs[pid].is_running() {
             self.crash(node);
         }
-        let (address, seeds) = (self.procs[pid].address, self.seed_addresses());
-        self.restart_with(
-            node,
-            seeds.into_iter().filter(|seed| *seed != address).collect(),
-        );
+
+        let address = self.procs[pid].address;
+        let mut seeds = self.seed_addresses();
+        seeds.retain(|seed| *seed != address);
+        self.restart_with(node, seeds);
     }
 
     /// Restarts a stopped node with the given seeds.
@@ -178,6 +196,7 @@ impl World {
         self.note(node, "leaves");
         self.fault(FaultKind::Leave);
         self.checks.leaves(node);
+
         self.procs[pid].leaving = true;
         self.command(pid, Protocol::leave);
     }
@@ -192,11 +211,14 @@ impl World {
 
     /// Resumes a paused process: timers first, as in the driver, then queued inputs.
     pub(crate) fn resume(&mut self, pid: Pid) {
-        if !std::mem::replace(&mut self.procs[pid].paused, false) || !self.procs[pid].running {
+        let was_paused = std::mem::replace(&mut self.procs[pid].paused, false);
+        if !was_paused || !self.procs[pid].running {
             return;
         }
+
         let name = self.procs[pid].id.clone();
         self.note(&name, "resumes");
+
         self.wake(pid);
         for input in std::mem::take(&mut self.procs[pid].inbox) {
             self.feed(pid, input);

@@ -3,35 +3,28 @@
 
 use std::{
     collections::{BTreeMap, VecDeque},
-    hash::Hasher as _,
     net::SocketAddr,
-    sync::{
-        Arc, Mutex, OnceLock,
-        atomic::{AtomicU64, Ordering},
-    },
-    time::Duration,
+    sync::Arc,
+    time::{Duration, UNIX_EPOCH},
 };
 
-use bytes::Bytes;
-use siphasher::sip::SipHasher13;
-
 use crate::{
-    EventData, NodeId,
+    ClusterEvent, EventData, NodeId, StateChange,
     dev::sim::{
         FaultKind, Pid, Step, WALL_BASE_MS, World,
-        authority::SimAuthority,
         check::Checker,
         clock::DriftClock,
+        crypto::{KeyedHashes, signed_list},
         link::DialReason,
         process::{CoreInput, OutputLog, Process},
         trace::TraceLine,
     },
     proto::{
-        CoreCrypto, Now, Output, Protocol, ProtocolConfig, Time,
+        Now, Output, Protocol, ProtocolConfig, Time,
         membership::links::seeds::Answer,
         revocation_lists::{List, ListVerdict},
+        time,
     },
-    types::grants::SignerRights,
     util::sync::lock,
     wire::CloseCode,
 };
@@ -58,38 +51,31 @@ impl World {
         age: Duration,
     ) -> Pid {
         let pid = self.procs.len();
-        let count = seeds.len() as u64;
+        let seed_count = seeds.len() as u64;
         let wall_ms = self.wall_ms(&id);
-        let epoch = wall_ms - crate::proto::time::wall_ms(std::time::UNIX_EPOCH + age);
+        let epoch = wall_ms - time::wall_ms(UNIX_EPOCH + age);
+
         let mut config = ProtocolConfig {
             node_id: id.clone(),
             address,
             epoch,
             ..self.settings.clone()
         };
-        if let Some(zones) = self.zones.filter(|zones| zones.are_named) {
+        if let Some(zones) = self.zones
+            && zones.are_named
+        {
             config.zone = Some(format!("zone-{}", zones.number(address)));
         }
-        let (secret, revoked) = (self.secret, Arc::clone(&self.revoked));
-        let renewals = Arc::clone(self.renewals.entry(id.clone()).or_default());
-        let crypto = Arc::new(KeyedHashes {
-            id: id.clone(),
-            renewals,
-            secret,
-            revoked,
-            authority: Arc::clone(&self.authority),
-        });
-        let seed = self.rng.u64(..);
-        let core = Protocol::new(
-            config,
-            crypto,
-            seed,
-            Now {
-                time: Time::ZERO,
-                wall_ms,
-            },
-        );
+
+        let crypto = Arc::new(self.new_crypto(&id));
+        let rng_seed = self.rng.u64(..);
+        let now = Now {
+            time: Time::ZERO,
+            wall_ms,
+        };
+        let core = Protocol::new(config, crypto, rng_seed, now);
         self.note(&id, &format!("starts with epoch {epoch}"));
+
         self.procs.push(Process {
             id: id.clone(),
             epoch,
@@ -115,13 +101,26 @@ impl World {
         self.at_address.insert(address, pid);
         self.closed_ports.remove(&address);
         self.current.insert(id, pid);
+
         self.command(pid, |core, now| {
-            for number in 0..count {
+            for number in 0..seed_count {
                 core.add_seed(number, now);
             }
             core.look_for_others(now);
         });
+
         pid
+    }
+
+    fn new_crypto(&mut self, id: &NodeId) -> KeyedHashes {
+        let renewals = self.renewals.entry(id.clone()).or_default();
+        KeyedHashes {
+            id: id.clone(),
+            renewals: Arc::clone(renewals),
+            secret: self.secret,
+            revoked: Arc::clone(&self.revoked),
+            authority: Arc::clone(&self.authority),
+        }
     }
 
     fn wall_ms(&self, id: &NodeId) -> u64 {
@@ -129,6 +128,7 @@ impl World {
         (WALL_BASE_MS + self.now / 1_000).saturating_add_signed(offset)
     }
 
+    /// The time according to a process's own clocks.
     pub(super) fn now_of(&self, pid: Pid) -> Now {
         let process = &self.procs[pid];
         process.clock.now(self.now, self.wall_ms(&process.id))
@@ -152,12 +152,15 @@ impl World {
         if !process.running {
             return;
         }
+
         if !process.is_behind() {
             return self.take_in(pid, input);
         }
+
         if process.inbox.len() >= INBOX_MAX && matches!(input, CoreInput::Datagram { .. }) {
             return self.fault(FaultKind::Overflow);
         }
+
         process.inbox.push_back(input);
         self.work_on(pid);
     }
@@ -165,32 +168,40 @@ impl World {
     /// Schedules a slow process's next step.
     pub(super) fn work_on(&mut self, pid: Pid) {
         let process = &mut self.procs[pid];
-        let may = process.running && !process.paused && !process.inbox.is_empty();
-        if may && !std::mem::replace(&mut process.working, true) {
-            let cost = process.cost;
-            self.at(cost, Step::Work(pid));
+        let is_ready = process.running && !process.paused && !process.inbox.is_empty();
+        if !is_ready || process.working {
+            return;
         }
+
+        process.working = true;
+        let cost = process.cost;
+        self.at(cost, Step::Work(pid));
     }
 
+    /// Lets a slow process handle the next input in its inbox.
     pub(super) fn work(&mut self, pid: Pid) {
         let process = &mut self.procs[pid];
         process.working = false;
-        if process.running
-            && !process.paused
-            && let Some(input) = process.inbox.pop_front()
-        {
+        if !process.running || process.paused {
+            return;
+        }
+
+        if let Some(input) = process.inbox.pop_front() {
             self.take_in(pid, input);
             self.work_on(pid);
         }
     }
 
+    /// Passes an input to a core, traces it, and performs the resulting outputs.
     fn take_in(&mut self, pid: Pid, input: CoreInput) {
         self.capture(pid, &input);
+
         let now = self.now_of(pid);
         let process = &mut self.procs[pid];
         let name = process.id.clone();
         let core = &mut process.core;
         self.inputs += 1;
+
         let line = match input {
             CoreInput::Datagram { from, bytes } => {
                 core.handle_datagram(&from, &bytes, now);
@@ -240,9 +251,9 @@ impl World {
                 by_peer,
             } => {
                 core.handle_disconnected(&peer, code, by_peer, now);
+                let reason = code.name();
                 TraceLine::Text(format!(
-                    "{name}: disconnected from {peer}: {}, by peer {by_peer}",
-                    code.name()
+                    "{name}: disconnected from {peer}: {reason}, by peer {by_peer}"
                 ))
             }
             CoreInput::DialFailed { peer, refused } => {
@@ -263,6 +274,7 @@ impl World {
                 line
             }
         };
+
         self.trace.add(self.now, line);
         self.wake(pid);
     }
@@ -272,37 +284,43 @@ impl World {
         if !self.procs[pid].running || self.procs[pid].paused {
             return;
         }
+
         let now = self.now_of(pid);
         let paths = self.paths_of(pid);
-        let process = &mut self.procs[pid];
-        process
-            .core
-            .handle_timeout_on(&|peer| paths.get(peer).copied(), now);
-        let due = process.core.poll_timeout();
-        self.require_of(
-            pid,
-            Checker::timers(due.map(Time::as_micros), now.time.as_micros()),
-        );
+        let core = &mut self.procs[pid].core;
+        core.handle_timeout_on(&|peer| paths.get(peer).copied(), now);
+
+        let next_timeout = core.poll_timeout().map(Time::as_micros);
+        self.require_of(pid, Checker::timers(next_timeout, now.time.as_micros()));
         if self.checked {
             self.check_members(pid); // before its outputs are sent or stop it
         }
-        let mut outputs = 0;
+
+        let mut output_count = 0;
         while let Some(output) = self.procs[pid].core.poll_output() {
-            outputs += 1;
-            self.require_of(pid, Checker::outputs(outputs));
+            output_count += 1;
+            self.require_of(pid, Checker::outputs(output_count));
+
             self.perform(pid, output);
             if !self.procs[pid].running {
                 return;
             }
         }
+
+        self.schedule_wake_up(pid);
+    }
+
+    fn schedule_wake_up(&mut self, pid: Pid) {
         let process = &mut self.procs[pid];
-        let due = process.core.poll_timeout();
-        let wake_at = due.map(|due| process.clock.when(due.as_micros()));
-        if process.wake_at != wake_at {
-            process.wake_at = wake_at;
-            if let Some(at) = wake_at {
-                self.at_micros(at, Step::Wake(pid));
-            }
+        let next_timeout = process.core.poll_timeout();
+        let wake_at = next_timeout.map(|timeout| process.world_time(timeout));
+        if process.wake_at == wake_at {
+            return;
+        }
+
+        process.wake_at = wake_at;
+        if let Some(wake_at) = wake_at {
+            self.at_micros(wake_at, Step::Wake(pid));
         }
     }
 
@@ -311,31 +329,34 @@ impl World {
         let process = &mut self.procs[pid];
         let name = process.id.clone();
         let (hash, _) = process.core.fingerprint();
-        if std::mem::replace(&mut process.checked_hash, hash) == hash {
+        if process.checked_hash == hash {
             return;
         }
-        let me = process.core.local_node();
-        self.checks.claims(pid, &name, (me.epoch, me.incarnation));
+        process.checked_hash = hash;
+
+        let local = process.core.local_node();
+        self.checks
+            .claims(pid, &name, (local.epoch, local.incarnation));
         if self.is_liar(pid) {
-            return; // the liar's view need not be correct
+            return; // the adversary's view need not be correct
         }
+
         let core = &self.procs[pid].core;
-        let checked = core
+        let result = core
             .lives()
-            .try_for_each(|(id, life)| self.checks.see_incarnation(pid, id, life));
-        self.require(name.as_str(), checked);
-        let checked = Checker::queues(&self.procs[pid].core.queues());
-        self.require(name.as_str(), checked);
+            .try_for_each(|(id, incarnation)| self.checks.see_incarnation(pid, id, incarnation));
+        self.require(name.as_str(), result);
+
+        let result = Checker::queues(&self.procs[pid].core.queues());
+        self.require(name.as_str(), result);
     }
 
-    #[expect(clippy::too_many_lines, reason = "one arm for each output")]
     fn perform(&mut self, pid: Pid, output: Output) {
         let now = self.now;
         let name = self.procs[pid].id.clone();
-        let (checked, log) = (
-            self.checked && !self.is_liar(pid),
-            &mut self.procs[pid].record,
-        );
+        let is_checked = self.should_check(pid);
+        let log = &mut self.procs[pid].record;
+
         match output {
             Output::Send { to, bytes } => self.send(pid, &to, bytes),
             Output::SendOnStream { to, bytes } => self.send_on_stream(pid, &to, bytes),
@@ -375,30 +396,14 @@ impl World {
             Output::Close { peer, code, reason } => {
                 log.closes.push((peer.clone(), code, reason));
                 self.note(&name, &format!("closes {peer}: {}, {reason}", code.name()));
-                let result = if checked {
-                    self.checks.closes(&peer, code, reason)
-                } else {
-                    Ok(())
-                };
-                self.require(name.as_str(), result);
+                if is_checked {
+                    let result = self.checks.closes(&peer, code, reason);
+                    self.require(name.as_str(), result);
+                }
                 self.close(pid, &peer, code);
             }
-            Output::Event(event) => {
-                if !matches!(event.data, EventData::State { .. }) {
-                    self.note(&name, &format!("event {event}"));
-                }
-                let member = !matches!(event.data, EventData::State { .. });
-                let result = if checked {
-                    self.checks.event(pid, &name, &event)
-                } else {
-                    Ok(())
-                };
-                if checked || member {
-                    self.procs[pid].record.events.push((now, event));
-                }
-                self.require(name.as_str(), result);
-            }
-            Output::Apply(_) if !checked => {}
+            Output::Event(event) => self.on_event(pid, &name, event),
+            Output::Apply(_) if !is_checked => {}
             Output::Apply(delivery) => {
                 for state in delivery.records() {
                     let result = self.checks.apply(pid, &state);
@@ -407,15 +412,7 @@ impl World {
                     self.require(name.as_str(), result);
                 }
             }
-            Output::Change(change) => {
-                let of = change.record().map(|log| &log.state_type);
-                if self.has_tables && of.is_some_and(|of| !of.stops_counting_at_death()) {
-                    log.stored.push((change.clone(), 0));
-                }
-                if checked {
-                    log.changes.push(change);
-                }
-            }
+            Output::Change(change) => self.on_change(pid, change),
             Output::Stored(change, epoch) => {
                 if self.has_tables {
                     log.stored.push((change, epoch));
@@ -435,39 +432,86 @@ impl World {
             Output::Synced { peers } => {
                 assert!(log.synced.is_none(), "{name}: synced twice");
                 log.synced = Some(peers);
+
                 let result = self.check_sync_of(pid);
                 self.require(name.as_str(), result);
             }
             Output::List { from, list } => self.judge_list(pid, &from, &list),
-            Output::LeaveSpread => {
-                log.leave_spread = true;
-                self.note(&name, "has left");
-                let peers: Vec<_> = self.procs[pid].conns.keys().cloned().collect();
-                for peer in peers {
-                    self.close(pid, &peer, CloseCode::LEFT);
-                }
-                self.stop_process(pid);
-                self.closed_ports.insert(self.procs[pid].address);
-            }
+            Output::LeaveSpread => self.finish_leave(pid, &name),
         }
+    }
+
+    /// Whether the outputs of a process are checked.
+    fn should_check(&self, pid: Pid) -> bool {
+        self.checked && !self.is_liar(pid)
+    }
+
+    fn on_event(&mut self, pid: Pid, name: &NodeId, event: ClusterEvent) {
+        let is_state_event = matches!(event.data, EventData::State { .. });
+        if !is_state_event {
+            self.note(name, &format!("event {event}"));
+        }
+
+        let is_checked = self.should_check(pid);
+        let result = if is_checked {
+            self.checks.event(pid, name, &event)
+        } else {
+            Ok(())
+        };
+
+        if is_checked || !is_state_event {
+            self.procs[pid].record.events.push((self.now, event));
+        }
+        self.require(name.as_str(), result);
+    }
+
+    fn on_change(&mut self, pid: Pid, change: StateChange) {
+        let is_checked = self.should_check(pid);
+        let log = &mut self.procs[pid].record;
+
+        if self.has_tables
+            && let Some(record) = change.record()
+            && !record.state_type.stops_counting_at_death()
+        {
+            log.stored.push((change.clone(), 0));
+        }
+
+        if is_checked {
+            log.changes.push(change);
+        }
+    }
+
+    /// Closes the connections of a process whose leave has spread, and stops it.
+    fn finish_leave(&mut self, pid: Pid, name: &NodeId) {
+        self.procs[pid].record.leave_spread = true;
+        self.note(name, "has left");
+
+        for peer in self.procs[pid].peers() {
+            self.close(pid, &peer, CloseCode::LEFT);
+        }
+
+        self.stop_process(pid);
+        self.closed_ports.insert(self.procs[pid].address);
     }
 
     /// Verifies and installs a revocation list from a peer, as the driver does.
     fn judge_list(&mut self, pid: Pid, from: &NodeId, received: &List) {
         let now = self.now_of(pid);
-        let number = received
-            .bytes
-            .first_chunk::<8>()
-            .map_or(0, |number| u64::from_be_bytes(*number));
-        let good = sealed_list(self.secret, received.issuer, number);
+        let number_bytes = received.bytes.first_chunk::<8>();
+        let number = number_bytes.map_or(0, |bytes| u64::from_be_bytes(*bytes));
+        let genuine = signed_list(self.secret, received.issuer, number);
+
         let core = &mut self.procs[pid].core;
-        if good.bytes != received.bytes || good.age < received.age {
+        if genuine.bytes != received.bytes || genuine.age < received.age {
             return core.list_judged(from, ListVerdict::Bad, now);
         }
-        lock(&self.authority).note_list(&core.local_node().node_id, good.issuer, number);
+
+        let node_id = core.local_node().node_id;
+        lock(&self.authority).note_list(&node_id, genuine.issuer, number);
+
         let mut lists = core.lists();
-        lists.retain(|list| list.issuer != good.issuer);
-        lists.push(good);
+        lists.retain(|list| list.issuer != genuine.issuer);
+        lists.push(genuine);
         core.list_judged(from, ListVerdict::News, now);
         core.take_lists(lists, now);
     }
@@ -480,10 +524,13 @@ impl World {
         process.inbox.clear();
         process.streams.clear();
         process.dialling.clear();
-        let (address, conns) = (process.address, std::mem::take(&mut process.conns));
+
+        let address = process.address;
+        let conns = std::mem::take(&mut process.conns);
         for conn in conns.into_values() {
             self.silence(conn, pid);
         }
+
         if self.at_address.get(&address) == Some(&pid) {
             self.at_address.remove(&address);
         }
@@ -491,135 +538,52 @@ impl World {
 
     /// Contacts one of a process's seeds, as the driver does.
     pub(super) fn ask_seed(&mut self, pid: Pid, number: u64) {
-        let Process {
-            seeds, address: me, ..
-        } = &self.procs[pid];
-        let me = *me;
-        // Models DNS: once all seeds are gone, their names resolve to other nodes.
-        if !self.is_rollout
-            && !seeds.iter().any(|seed| self.at_address.contains_key(seed))
-            && !seeds.is_empty()
-        {
-            let mut others = self.seed_addresses();
-            others.retain(|seed| *seed != me);
-            self.procs[pid].seeds = others;
-        }
-        let seeds = &self.procs[pid].seeds;
-        let at = usize::try_from(number).unwrap_or(0) % seeds.len().max(1);
-        let Some(address) = seeds.get(at).copied().filter(|seed| *seed != me) else {
-            return self.feed(
-                pid,
-                CoreInput::Seed {
-                    number,
-                    answer: Answer::NobodyElse,
-                },
-            );
+        self.replace_stopped_seeds(pid);
+
+        let process = &self.procs[pid];
+        let index = usize::try_from(number).unwrap_or(0) % process.seeds.len().max(1);
+        let seed = process.seeds.get(index).copied();
+        let Some(address) = seed.filter(|seed| *seed != process.address) else {
+            let answer = Answer::NobodyElse;
+            return self.feed(pid, CoreInput::Seed { number, answer });
         };
-        let core = &self.procs[pid].core;
-        let there = self
-            .at_address
-            .get(&address)
-            .map(|there| &self.procs[*there].id);
-        let member = || {
-            there
-                .filter(|id| core.has_overlay() && core.alive().contains(*id))
-                .cloned()
-        };
-        match self.peer_at(pid, address).or_else(member) {
-            Some(peer) => self.feed(
-                pid,
-                CoreInput::Seed {
-                    number,
-                    answer: Answer::Member(peer),
-                },
-            ),
+
+        match self.known_member_at(pid, address) {
+            Some(peer) => {
+                let answer = Answer::Member(peer);
+                self.feed(pid, CoreInput::Seed { number, answer });
+            }
             None => self.begin_dial(pid, DialReason::Seed(number), address),
         }
     }
-}
 
-/// A revocation list as a number and a keyed hash.
-pub(super) fn sealed_list(secret: u64, issuer: u64, number: u64) -> List {
-    let age = Bytes::copy_from_slice(&number.to_be_bytes());
-    let seal = keyed_hash(secret, &format!("list of {issuer}"), &age);
-    List {
-        issuer,
-        bytes: [&age[..], &seal[..]].concat().into(),
-        age,
-        is_alias: false,
-    }
-}
-
-/// Cheap stand-ins for certificates and signatures: hashes keyed with the world's secret.
-pub(crate) struct KeyedHashes {
-    id: NodeId,
-    renewals: Arc<AtomicU64>,
-    secret: u64,
-    revoked: Arc<OnceLock<NodeId>>,
-    authority: Arc<Mutex<SimAuthority>>,
-}
-
-impl KeyedHashes {
-    /// The node's id, followed by `#` and a number once it was renewed.
-    fn certificate(&self) -> String {
-        match self.renewals.load(Ordering::Relaxed) {
-            0 => self.id.to_string(),
-            number => format!("{}#{number}", self.id),
+    /// Models DNS: once all seeds of a process have stopped, their names resolve to other nodes.
+    fn replace_stopped_seeds(&mut self, pid: Pid) {
+        let process = &self.procs[pid];
+        if self.is_rollout || process.seeds.is_empty() {
+            return;
         }
-    }
-}
 
-fn keyed_hash(secret: u64, node: &str, message: &[u8]) -> [u8; 8] {
-    let mut hasher = SipHasher13::new_with_keys(secret, 1);
-    hasher.write(node.as_bytes());
-    hasher.write_u8(0);
-    hasher.write(message);
-    hasher.finish().to_be_bytes()
-}
+        let is_listening = |seed| self.at_address.contains_key(seed);
+        if process.seeds.iter().any(is_listening) {
+            return;
+        }
 
-impl CoreCrypto for KeyedHashes {
-    fn chain(&self) -> Bytes {
-        self.certificate().into()
+        let mut others = self.seed_addresses();
+        others.retain(|seed| *seed != process.address);
+        self.procs[pid].seeds = others;
     }
 
-    fn sign(&self, message: &[u8]) -> Option<Bytes> {
-        Some(Bytes::copy_from_slice(&keyed_hash(
-            self.secret,
-            &self.certificate(),
-            message,
-        )))
-    }
+    /// The node at `address`, if `pid` is connected to it, or has an overlay and sees it as alive.
+    fn known_member_at(&self, pid: Pid, address: SocketAddr) -> Option<NodeId> {
+        if let Some(peer) = self.peer_at(pid, address) {
+            return Some(peer);
+        }
 
-    fn verify(
-        &self,
-        (node, _): (&NodeId, Option<&str>),
-        chain: &[u8],
-        message: &[u8],
-        signature: &[u8],
-    ) -> bool {
-        let good = self.has_issued(node, chain) && self.revoked.get() != Some(node);
-        good && !lock(&self.authority).is_revoked_at(&self.id, node)
-            && self.is_by(chain, message, signature)
-    }
-
-    fn digest(&self, bytes: &[u8]) -> Bytes {
-        Bytes::copy_from_slice(&keyed_hash(self.secret, "", bytes))
-    }
-
-    fn has_issued(&self, node: &NodeId, chain: &[u8]) -> bool {
-        chain.split(|byte| *byte == b'#').next() == Some(node.as_str().as_bytes())
-    }
-
-    fn judge_signer(&self, node: &NodeId, chain: &[u8]) -> Option<SignerRights> {
-        self.has_issued(node, chain)
-            .then(|| lock(&self.authority).rights(&self.id, node))
-    }
-
-    fn is_by(&self, chain: &[u8], message: &[u8], signature: &[u8]) -> bool {
-        str::from_utf8(chain).is_ok_and(|name| signature == keyed_hash(self.secret, name, message))
-    }
-
-    fn trusts_issuer(&self, _issuer: u64) -> bool {
-        true
+        let listener = *self.at_address.get(&address)?;
+        let id = &self.procs[listener].id;
+        let core = &self.procs[pid].core;
+        let is_member = core.has_overlay() && core.alive().contains(id);
+        is_member.then(|| id.clone())
     }
 }

@@ -1,9 +1,9 @@
 //! The scenario of `simulate keys`: through all faults, no key is lost and no deleted key returns.
 //!
 //! Each key is written once, and removed at most once. Most nodes restart without state or with an
-//! old state file, so a write counts only from when the *witness* has it: the first node, whose
-//! disk always works. In two of three runs a day is 30 s, so that faults outlast tombstones and the
-//! memory of ended epochs.
+//! old state file, so a write counts only from when the *reference node* has it: the first node,
+//! whose disk always works. In two of three runs a day is 30 s, so that faults outlast tombstones
+//! and the memory of ended epochs.
 
 use std::{collections::BTreeSet, time::Duration};
 
@@ -19,9 +19,10 @@ const LEASE: Duration = Duration::from_secs(10 * 3_600);
 const KEYS: usize = 8;
 /// A value of this length takes seconds on a slow link.
 const LARGE: usize = 40_000;
-/// Only a clock that is years ahead begins an epoch this long after the start of the run.
+/// Peers refuse an epoch that begins so long after the start of the run. Only a clock that is years
+/// ahead produces one.
 const REFUSED_FROM_MS: u64 = 365 * 86_400_000;
-/// A clock that has gone back further is set right in the end. With a boot 12 h ahead, it would
+/// A clock that has gone back further is corrected at the end. With a boot 12 h ahead, it would
 /// exceed the day by which clocks may differ.
 const BEHIND_MAX_MS: i64 = 8 * 3_600_000;
 const AGREE_WITHIN: Duration = Duration::from_secs(300);
@@ -29,42 +30,49 @@ const AGREE_WITHIN: Duration = Duration::from_secs(300);
 /// short days. Behind a cut that outlasts a tombstone, either is allowed to bring a key back.
 const BEYOND_SHORT_DAYS: [Trouble; 3] = [Trouble::ClockJumps, Trouble::LostEpochs, Trouble::Twins];
 
-/// The keys by the witness's knowledge.
+/// The state of each key, as the reference node has observed it.
 #[derive(Debug, Default)]
 pub(crate) struct KeyLedger {
+    /// The number of keys written.
     pub(crate) written: usize,
-    /// Keys that it has had, and that nobody has removed.
+    /// Keys that the reference node has stored, and that nobody has removed.
     pub(crate) kept: BTreeSet<String>,
-    /// Keys that were removed, and that it still has.
+    /// Keys that were removed, and that the reference node still stores.
     removed: BTreeSet<String>,
+    /// Keys that were removed, and that the reference node no longer stores.
     pub(crate) deleted: BTreeSet<String>,
-    /// Keys that it removed while peers refused its epoch. A restart loses such writes, so either
-    /// outcome is right.
+    /// Keys that the reference node removed while peers refused its epoch. A restart loses such
+    /// writes, so either outcome is right.
     undecided: BTreeSet<String>,
 }
 
 impl KeyLedger {
-    /// Takes note of the witness's keys. It may lack `excused` ones for the moment.
+    /// Checks the keys that the reference node stores, and updates the ledger. Keys for which
+    /// `is_excused` holds may be missing temporarily.
     pub(crate) fn see(
         &mut self,
         mut stored: BTreeSet<String>,
         is_excused: impl Fn(&str) -> bool,
     ) -> Result<(), String> {
         stored.retain(|key| !self.undecided.contains(key));
+
         if let Some(key) = stored.intersection(&self.deleted).next() {
             return Err(format!("the deleted key {key} has returned"));
         }
         if let Some(key) = self.kept.difference(&stored).find(|key| !is_excused(key)) {
             return Err(format!("the key {key} is lost"));
         }
-        let is_gone = |key: &String| !stored.contains(key) && !is_excused(key);
-        let (gone, pending): (BTreeSet<_>, _) = std::mem::take(&mut self.removed)
-            .into_iter()
-            .partition(is_gone);
-        self.removed = pending;
-        self.deleted.extend(gone);
-        self.kept
-            .extend(stored.into_iter().filter(|key| !self.removed.contains(key)));
+
+        for key in std::mem::take(&mut self.removed) {
+            if stored.contains(&key) || is_excused(&key) {
+                self.removed.insert(key);
+            } else {
+                self.deleted.insert(key);
+            }
+        }
+
+        stored.retain(|key| !self.removed.contains(key));
+        self.kept.extend(stored);
         Ok(())
     }
 }
@@ -73,7 +81,7 @@ fn routes() -> StateType {
     StateType::shared("routes")
 }
 
-/// Runs `nodes` nodes through `span` of faults.
+/// Runs `nodes` nodes through `duration` of faults.
 ///
 /// # Panics
 /// If a key is lost or returns, or the nodes do not agree in the end.
@@ -85,12 +93,12 @@ pub(crate) fn keep_keys(world: &mut World, nodes: usize, duration: Duration) -> 
         world.settings.dead_node_reclaim = SHORT_DAY * 2;
     }
     world.zones = Zones::drawn(world.seed, world.link);
+
     let reference = world.start(nodes).swap_remove(0);
     world.has_disk.insert(reference.clone());
     world.run_to_agreement(Duration::from_secs(60));
-    let mut fault_kinds: BTreeSet<_> = Trouble::all()
-        .filter(|_| world.rng.u32(..100) < 35)
-        .collect();
+
+    let mut fault_kinds = world.draw_subset(Trouble::all(), 35);
     fault_kinds.extend([
         Trouble::OldFiles,
         Trouble::ClockSteps,
@@ -98,92 +106,106 @@ pub(crate) fn keep_keys(world: &mut World, nodes: usize, duration: Duration) -> 
         Trouble::SlowLinks,
         Trouble::Joins,
     ]);
-    fault_kinds.retain(|kind| !has_short_day || !BEYOND_SHORT_DAYS.contains(kind));
+    if has_short_day {
+        fault_kinds.retain(|kind| !BEYOND_SHORT_DAYS.contains(kind));
+    }
     world.plan(&fault_kinds, duration);
     world.joins_left = 2;
-    let (mut ledger, end) = (KeyLedger::default(), world.now + micros(duration));
+
+    let mut ledger = KeyLedger::default();
+    let end = world.now + micros(duration);
     while world.now < end {
         write(world, &reference, &mut ledger);
         for _ in 0..world.rng.u32(1..8) {
             world.run(Duration::from_millis(500));
-            look(world, &reference, &mut ledger, |key| {
-                key.starts_with("lease")
-            });
+            look(world, &reference, &mut ledger, is_lease);
         }
     }
+
     // The members of a lost zone would stay suspect.
     for node in world.names.clone() {
         if !world.is_up(&node) {
             world.restart(&node);
         }
     }
+
     world.run(Duration::from_secs(10)); // until the last clock is set back
     for (node, offset) in world.wall_offsets.clone() {
         if offset < -BEHIND_MAX_MS {
             world.jump_clock(&node, -offset);
         }
     }
+
     world.run_to_agreement(AGREE_WITHIN);
     look(world, &reference, &mut ledger, |_| false);
     ledger
 }
 
-/// Leases are excused during faults: after a boot with a wrong clock they are absent until a peer
-/// answers.
+fn is_lease(key: &str) -> bool {
+    key.starts_with("lease")
+}
+
+/// Checks the reference node's keys against the ledger. Leases are excused during faults: after a
+/// boot with a wrong clock they are absent until a peer answers.
 fn look(
     world: &mut World,
     reference: &NodeId,
     ledger: &mut KeyLedger,
     is_excused: fn(&str) -> bool,
 ) {
-    let stored = world
-        .process(reference)
-        .core
-        .states(&routes())
-        .into_iter()
-        .map(|record| record.key);
-    let seen = ledger.see(stored.collect(), is_excused);
-    world.require(reference.as_str(), seen);
+    let records = world.process(reference).core.states(&routes());
+    let stored = records.into_iter().map(|record| record.key).collect();
+
+    let result = ledger.see(stored, is_excused);
+    world.require(reference.as_str(), result);
 }
 
+/// Adds a key at a random node, or removes one if there are enough.
 fn write(world: &mut World, reference: &NodeId, ledger: &mut KeyLedger) {
     let live = world.live();
     let Some(writer) = world.rng.choice(live) else {
         return;
     };
+
     if ledger.kept.len() > KEYS {
-        if let Some(key) = world.rng.choice(&ledger.kept).cloned()
-            && world.remove(&writer, &routes(), &key).is_some()
-        {
-            ledger.kept.remove(&key);
-            let (epoch, _) = world.process(&writer).core.epoch_and_clock();
-            let is_refused = writer == *reference && epoch > WALL_BASE_MS + REFUSED_FROM_MS;
-            if is_refused {
-                &mut ledger.undecided
-            } else {
-                &mut ledger.removed
-            }
-            .insert(key);
-        }
+        remove_key(world, &writer, reference, ledger);
+    } else {
+        add_key(world, &writer, ledger);
+    }
+}
+
+fn remove_key(world: &mut World, writer: &NodeId, reference: &NodeId, ledger: &mut KeyLedger) {
+    let Some(key) = world.rng.choice(&ledger.kept).cloned() else {
+        return;
+    };
+    let tombstone = world.remove(writer, &routes(), &key);
+    if tombstone.is_none() {
         return;
     }
+
+    ledger.kept.remove(&key);
+
+    let (epoch, _) = world.process(writer).core.epoch_and_clock();
+    let is_refused = writer == reference && epoch > WALL_BASE_MS + REFUSED_FROM_MS;
+    if is_refused {
+        ledger.undecided.insert(key);
+    } else {
+        ledger.removed.insert(key);
+    }
+}
+
+fn add_key(world: &mut World, writer: &NodeId, ledger: &mut KeyLedger) {
     ledger.written += 1;
-    let ttl = (world.rng.u32(..4) == 0).then_some(LEASE);
-    let key = format!(
-        "{}-{}",
-        if ttl.is_some() { "lease" } else { "key" },
-        ledger.written
-    );
+    let has_lease = world.rng.u32(..4) == 0;
+    let prefix = if has_lease { "lease" } else { "key" };
+    let key = format!("{prefix}-{}", ledger.written);
+
     let len = if world.rng.u32(..16) == 0 { LARGE } else { 1 };
     let value = Value::encode(&"x".repeat(len)).expect("a text can be encoded");
-    world.broadcast_with(
-        &writer,
-        &routes(),
-        &key,
-        value,
-        Options {
-            ttl,
-            ..Options::default()
-        },
-    );
+
+    let options = Options {
+        ttl: has_lease.then_some(LEASE),
+        ..Options::default()
+    };
+    world.broadcast_with(writer, &routes(), &key, value, options);
 }

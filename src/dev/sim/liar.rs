@@ -1,5 +1,5 @@
-//! The state of the Byzantine member, including the captured traffic that it replays and forges
-//! from.
+//! The state of the adversary, which is the Byzantine member. It includes the captured traffic from
+//! which the adversary replays and forges messages.
 
 use std::collections::{BTreeSet, VecDeque};
 
@@ -8,10 +8,10 @@ use bytes::Bytes;
 use super::{fault_kinds::Lie, process::Pid};
 use crate::wire::{
     codec,
-    message::{Ping, RecordBatch, SignedClaim, SpreadHead, kind},
+    message::{Ping, RecordBatch, SignedClaim, SpreadHead, WireRecord, kind},
 };
 
-/// Entries kept in each queue, the most recent.
+/// The maximum number of entries in each queue of captured traffic. The oldest is dropped first.
 const KEPT: usize = 48;
 
 pub(crate) struct Liar {
@@ -19,21 +19,23 @@ pub(crate) struct Liar {
     pub(super) lies: BTreeSet<Lie>,
     /// The subset of `lies` that forge messages.
     pub(super) invented: Vec<Lie>,
+    /// The mean interval between forged messages.
     pub(super) pace_ms: u64,
     /// The share of the core's output that is corrupted.
     pub(super) spoilt_percent: u32,
-    /// Whether it drops all hand-offs.
+    /// Whether the adversary drops all hand-offs.
     pub(super) hoards: bool,
     pub(super) memory: CapturedTraffic,
     pub(super) forgeries: Forgeries,
     pub(super) last_stream: u64,
 }
 
-/// The liar's record of its own forgeries.
+/// The adversary's record of its own forgeries.
 #[derive(Debug, Default)]
 pub(super) struct Forgeries {
     /// Epochs and incarnations of claims that its host has signed.
     pub(super) lives: Vec<(u64, u64)>,
+    /// The counter from which unused numbers are made.
     pub(super) fresh: u64,
 }
 
@@ -48,6 +50,11 @@ pub(super) struct CapturedTraffic {
 }
 
 impl CapturedTraffic {
+    /// The records of all captured batches.
+    pub(super) fn records(&self) -> impl Iterator<Item = &WireRecord> {
+        self.batches.iter().flat_map(|batch| &batch.records)
+    }
+
     pub(super) fn learn(&mut self, message: &Bytes) {
         keep(&mut self.messages, message.clone());
         self.learn_parts(message);
@@ -73,6 +80,7 @@ impl CapturedTraffic {
                     return;
                 };
                 keep_read(&mut self.heads, &head);
+
                 for (part, body) in codec::bare_parts(&payload).unwrap_or_default() {
                     if part != kind::SPREAD {
                         self.learn_part(part, &body);

@@ -27,7 +27,7 @@ pub(crate) struct LinkSettings {
     pub(crate) reorder: f64,
 }
 
-/// A reason why port probes on one path do not show the truth.
+/// A reason why port probes on one path give a wrong result.
 #[derive(Clone, Copy, Debug)]
 pub(crate) enum PortFault {
     /// Every probe is refused: by a forger, a firewall, a NAT, or a host that answers for another.
@@ -57,14 +57,18 @@ pub(crate) struct Zones {
 impl Zones {
     /// Gives every fourth sim seed two to four zones, with a round trip of 40 ms between them.
     pub(super) fn drawn(seed: u64, local_link: LinkSettings) -> Option<Self> {
-        let far = LinkSettings {
+        if seed % 4 != 3 {
+            return None;
+        }
+
+        let cross_zone_link = LinkSettings {
             delay: Duration::from_millis(20),
             ..local_link
         };
         let count = 2 + usize::try_from(seed / 4 % 3).unwrap_or_default();
-        (seed % 4 == 3).then_some(Self {
+        Some(Self {
             count,
-            far,
+            far: cross_zone_link,
             are_named: true,
             bytes: 0,
             copies: 0,
@@ -76,6 +80,7 @@ impl Zones {
         let IpAddr::V4(ip) = address.ip() else {
             return 0;
         };
+
         let [.., high, low] = ip.octets();
         (usize::from(high) * 256 + usize::from(low)) % self.count
     }
@@ -114,7 +119,9 @@ pub(crate) struct Dial {
     pub(super) why: DialReason,
     pub(super) address: SocketAddr,
     pub(super) started: u64,
+    /// Whether the acceptor has already waited for an older process with the dialler's id.
     pub(super) asked_incumbent: bool,
+    /// The connection and the welcome, while the welcome is in flight.
     pub(super) accepted: Option<(usize, Box<Introduction>)>,
 }
 
@@ -173,24 +180,45 @@ pub(super) struct SimStream {
     pub(super) peer_finished: [bool; 2],
 }
 
-/// Connection, sending end, and 0 for the message stream or a stream's index plus one.
+/// Connection, sending end and lane number. A lane is one direction of one stream. Its number is
+/// `MESSAGE_LANE`, or the stream's index plus one.
 pub(crate) type LaneKey = (usize, usize, u64);
+
+/// The lane number of a connection's message stream.
+pub(super) const MESSAGE_LANE: u64 = 0;
 
 /// The data in flight in one direction of one stream.
 #[derive(Debug, Default)]
 pub(crate) struct StreamLane {
     pub(super) parcels: VecDeque<Parcel>,
+    /// The arrival time of the last chunk.
     pub(super) last_due: u64,
-    /// When each queued parcel will have been transmitted, in order.
+    /// When each queued chunk will have been transmitted, in order.
     pub(super) handed: VecDeque<u64>,
 }
 
+impl StreamLane {
+    /// Queues a transmission that takes `duration`, and returns the time at which it ends. A lane
+    /// transmits one chunk at a time.
+    pub(super) fn reserve_transmission(&mut self, duration: u64, now: u64) -> u64 {
+        while self.handed.front().is_some_and(|sent_at| *sent_at <= now) {
+            self.handed.pop_front();
+        }
+
+        let starts_at = self.handed.back().copied().unwrap_or(now);
+        let sent_at = starts_at + duration;
+        self.handed.push_back(sent_at);
+        sent_at
+    }
+}
+
+/// A unit of data or signalling on a lane.
 #[derive(Debug)]
 pub(super) enum Parcel {
     Message(Bytes),
     Open,
     Frame(Bytes),
-    /// This many bytes of the next frame or message have arrived.
+    /// The number of bytes of the next frame or message that have arrived.
     Part(usize),
     Finish,
     Reset,

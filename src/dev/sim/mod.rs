@@ -3,8 +3,8 @@
 //!
 //! - State: `World` holds that of `queue`, `process`, `clock`, `link`, `liar`, `authority` and
 //!   `trace`.
-//! - Behaviour: `host` runs the cores, `admission`, `network`, `bandwidth` and `ports` connect
-//!   them, `view` serves tests.
+//! - Behaviour: `host` runs the cores, with `crypto` for their signatures. `admission`, `network`,
+//!   `bandwidth` and `ports` connect them. `view` is the interface for tests.
 //! - Faults: `faults`, scheduled by `fault_schedule`; `byzantine`. Invariants: `check`, `arrivals`.
 //! - Scenarios: `fault_scenario`, `keys`, `roles`, `rollout`, `fleet`, `years`. `lab` is the
 //!   `simulate` command.
@@ -16,6 +16,7 @@ mod bandwidth;
 mod byzantine;
 mod check;
 mod clock;
+mod crypto;
 mod fault_kinds;
 mod fault_scenario;
 mod fault_schedule;
@@ -59,13 +60,13 @@ use self::{
     fault_kinds::{FaultKind, Lie},
     liar::Liar,
     link::{Dial, LaneKey, LinkSettings, PortFault, SimConn, StreamLane, Zones},
-    process::{Pid, Process},
+    process::{CoreInput, Pid, Process},
     queue::{Step, StepQueue},
     trace::{Trace, TraceLine},
 };
 use crate::{NodeId, StateType, SyncableState, dev::cases, proto::ProtocolConfig, wire::CloseCode};
 
-/// The virtual wall clock at the world's beginning: 2026-01-01.
+/// The virtual wall clock at the start of the simulation: 2026-01-01.
 const WALL_BASE_MS: u64 = 1_767_225_600_000;
 
 /// The simulated nodes, their network, and the record of the run.
@@ -73,34 +74,39 @@ const WALL_BASE_MS: u64 = 1_767_225_600_000;
 pub(crate) struct World {
     pub(crate) seed: u64,
     pub(crate) rng: fastrand::Rng,
-    /// Microseconds since the world's beginning.
+    /// Microseconds since the start of the simulation.
     pub(crate) now: u64,
     queue: StepQueue,
+    /// The key of all simulated signatures.
     secret: u64,
     /// Whether everything is recorded and checked. Scenarios with checks of their own only count.
     checked: bool,
     /// Whether nodes have `lb` tables, which receive every change.
     pub(crate) has_tables: bool,
-    /// Steps taken, and inputs that cores were fed.
+    /// The number of steps executed.
     pub(crate) steps: u64,
+    /// The number of inputs delivered to cores.
     pub(crate) inputs: u64,
     /// The configuration of new nodes; id, address and epoch are set for each.
     pub(crate) settings: ProtocolConfig,
     pub(crate) link: LinkSettings,
-    /// How far nodes' wall clocks are off, by name.
+    /// The offset of each node's wall clock, in milliseconds.
     pub(crate) wall_offsets: BTreeMap<NodeId, i64>,
 
     /// Every name that was started, in order.
     pub(crate) names: Vec<NodeId>,
+    /// The latest process of each node.
     current: BTreeMap<NodeId, Pid>,
+    /// The process that listens at each address.
     at_address: BTreeMap<SocketAddr, Pid>,
     pub(crate) procs: Vec<Process>,
     conns: Vec<SimConn>,
     dials: Vec<Dial>,
     lanes: BTreeMap<LaneKey, StreamLane>,
     lines: Lines,
+    /// The links that drop every packet, by source and destination.
     cuts: BTreeSet<(SocketAddr, SocketAddr)>,
-    /// Nodes that restart with a state file of their last moment.
+    /// Nodes that restart with an up-to-date state file.
     pub(crate) has_disk: BTreeSet<NodeId>,
     /// Addresses behind NAT: they can dial, and cannot be dialled.
     behind_nat: BTreeSet<SocketAddr>,
@@ -126,7 +132,7 @@ pub(crate) struct World {
     links: BTreeMap<(SocketAddr, SocketAddr), LinkSettings>,
     /// Refused dials: the dialler's id and process, the address, and the close code.
     pub(crate) refused: Vec<(NodeId, Pid, SocketAddr, CloseCode)>,
-    /// Messages dropped for lack of a connection.
+    /// The number of messages dropped because there was no connection, or a queue was full.
     pub(crate) unsent: u64,
     /// Times a node redialled because it considered an open connection dead.
     pub(crate) redials: u64,
@@ -136,10 +142,11 @@ pub(crate) struct World {
     is_rollout: bool,
     /// Whether the fault schedule has ended.
     calm: bool,
-    /// The nodes that the fault schedule may still add.
+    /// The number of nodes that the fault schedule may still add.
     joins_left: usize,
     checks: Checker,
     trace: Trace,
+    /// The record types that have been written.
     types: BTreeSet<StateType>,
 }
 
@@ -148,6 +155,7 @@ impl World {
         let mut rng = fastrand::Rng::with_seed(seed ^ 0x7068_616c_616e_7801);
         let secret = rng.u64(..);
         let delay = Duration::from_micros(250);
+
         Self {
             seed,
             rng,
@@ -216,47 +224,55 @@ impl World {
         limit: Duration,
         mut done: impl FnMut(&Self) -> bool,
     ) -> Duration {
-        let (begin, end) = (self.now, self.now + micros(limit));
+        let started_at = self.now;
+        let deadline = started_at + micros(limit);
+
         // `done` may inspect every node, which is too expensive for each step.
-        let mut next_look = self.now;
+        let mut next_poll = started_at;
         loop {
-            if self.now >= next_look {
+            if self.now >= next_poll {
+                let elapsed = self.now - started_at;
                 if done(self) {
-                    return Duration::from_micros(self.now - begin);
+                    return Duration::from_micros(elapsed);
                 }
-                next_look = self.now
-                    + if self.now - begin < 1_000_000 {
-                        500
-                    } else {
-                        20_000
-                    };
+
+                let poll_interval = if elapsed < 1_000_000 { 500 } else { 20_000 };
+                next_poll = self.now + poll_interval;
             }
-            if !self.step_before(end) {
-                self.now = end;
-                if done(self) {
-                    return limit;
-                }
-                let differ = self
-                    .disagreement()
-                    .unwrap_or_else(|| "all agree, though".into());
-                panic!("not within {limit:?}; {differ}");
+
+            if !self.step_before(deadline) {
+                break;
             }
         }
+
+        self.now = deadline;
+        if done(self) {
+            return limit;
+        }
+
+        let disagreement = self.disagreement();
+        let difference = disagreement.as_deref().unwrap_or("all agree, though");
+        panic!("not within {limit:?}; {difference}");
     }
 
+    /// Executes the next step that is due by `end`. Returns whether there was one.
     fn step_before(&mut self, end: u64) -> bool {
         let Some((time, step)) = self.queue.pop_by(end) else {
             return false;
         };
+
         self.now = time;
         self.steps += 1;
-        // A wake-up that has been moved does nothing. Thousands of nodes that start together leave
-        // many at one instant.
+
+        // A wake-up that has been rescheduled does nothing. Thousands of nodes that start together
+        // leave many of these at one instant.
         if matches!(step, Step::Wake(pid) if self.procs[pid].wake_at != Some(time)) {
             return true;
         }
+
         let result = self.checks.step(time);
         self.require("world", result);
+
         match step {
             Step::Wake(pid) => {
                 let process = &mut self.procs[pid];
@@ -282,6 +298,7 @@ impl World {
             Step::Lie => self.lie(),
             Step::Say(pid, to, bytes) => self.transmit(pid, &to, bytes),
         }
+
         true
     }
 
@@ -289,6 +306,7 @@ impl World {
         self.at_micros(self.now + micros(delay), step);
     }
 
+    /// Schedules a step that recurs at a fixed interval, which the queue handles faster.
     fn at_regular(&mut self, delay: Duration, step: Step) {
         self.queue.push_regular(self.now + micros(delay), step);
     }
@@ -297,46 +315,54 @@ impl World {
         self.queue.push(time.max(self.now), step);
     }
 
-    fn note(&mut self, who: &dyn Display, what: &str) {
-        self.trace
-            .add(self.now, TraceLine::Text(format!("{who}: {what}")));
+    /// Delivers an input to a process at the present time, after the steps that are already due.
+    fn schedule_input(&mut self, pid: Pid, input: CoreInput) {
+        self.at(Duration::ZERO, Step::Input(pid, input));
+    }
+
+    fn note(&mut self, subject: &dyn Display, message: &str) {
+        let line = TraceLine::Text(format!("{subject}: {message}"));
+        self.trace.add(self.now, line);
     }
 
     /// Traces a record, but only if the trace is printed: formatting every record is slow.
-    fn note_record(&mut self, who: &NodeId, what: &str, record: &SyncableState) {
-        if self.trace.is_whole() {
-            let SyncableState {
-                state_type,
-                key,
-                version,
-                source_node,
-                value,
-                ..
-            } = record;
-            let value = if record.deleted {
-                "removed".into()
-            } else {
-                format!("{value:?}")
-            };
-            self.note(
-                who,
-                &format!("{what} {state_type}/{key} of {source_node}, version {version}: {value}"),
-            );
+    fn note_record(&mut self, node: &NodeId, action: &str, record: &SyncableState) {
+        if !self.trace.is_whole() {
+            return;
         }
+
+        let SyncableState {
+            state_type,
+            key,
+            version,
+            source_node,
+            value,
+            ..
+        } = record;
+        let value = if record.deleted {
+            "removed".into()
+        } else {
+            format!("{value:?}")
+        };
+
+        let message =
+            format!("{action} {state_type}/{key} of {source_node}, version {version}: {value}");
+        self.note(node, &message);
     }
 
     /// Ends the run if a check has failed.
-    fn require(&mut self, who: &str, checked: Result<(), String>) {
-        if let Err(fault) = checked {
-            self.note(&who, &fault);
-            panic!("{who}: {fault}");
+    fn require(&mut self, subject: &str, result: Result<(), String>) {
+        if let Err(reason) = result {
+            self.note(&subject, &reason);
+            panic!("{subject}: {reason}");
         }
     }
 
     /// Ends the run if a check of a process has failed.
-    fn require_of(&mut self, pid: Pid, checked: Result<(), String>) {
-        if checked.is_err() {
-            self.require(self.procs[pid].id.clone().as_str(), checked);
+    fn require_of(&mut self, pid: Pid, result: Result<(), String>) {
+        if result.is_err() {
+            let id = self.procs[pid].id.clone();
+            self.require(id.as_str(), result);
         }
     }
 
@@ -366,55 +392,61 @@ impl World {
     }
 }
 
-/// Runs `test` for the first sim seed of `band`, or for each with `PHALANX_ALL_CASES=1`.
-/// `PHALANX_SIM_SEED=7` and `PHALANX_SIM_SEEDS=0..200` override the band.
-pub(crate) fn seeds(band: Range<u64>, test: impl Fn(&mut World)) {
-    let band = if cases::all() {
-        band
+/// Runs `test` for the first sim seed of `range`, or for each with `PHALANX_ALL_CASES=1`.
+/// `PHALANX_SIM_SEED=7` and `PHALANX_SIM_SEEDS=0..200` override the range.
+pub(crate) fn seeds(range: Range<u64>, test: impl Fn(&mut World)) {
+    let default_range = if cases::all() {
+        range
     } else {
-        band.start..band.end.min(band.start + 1)
+        range.start..range.end.min(range.start + 1)
     };
-    for seed in band_asked_for().unwrap_or(band) {
+
+    for seed in band_asked_for().unwrap_or(default_range) {
         let mut world = World::new(seed);
-        if let Err(panic) = catch_unwind(AssertUnwindSafe(|| test(&mut world))) {
-            report(&world);
+        let result = catch_unwind(AssertUnwindSafe(|| test(&mut world)));
+        if let Err(panic) = result {
+            report_failure(&world);
             resume_unwind(panic);
         }
     }
 }
 
 #[expect(clippy::print_stderr, reason = "a failed run prints how to replay it")]
-fn report(world: &World) {
+fn report_failure(world: &World) {
     let thread = std::thread::current();
     let name = thread.name().unwrap_or("sim");
-    let at = Duration::from_micros(world.now);
+    let time = Duration::from_micros(world.now);
+    let all_cases = if cases::all() {
+        " PHALANX_ALL_CASES=1"
+    } else {
+        ""
+    };
+
     eprintln!(
-        "sim seed {} failed at {at:?} of virtual time; the last lines:\n{}\nfaults: {:?}\n\
-         replay: PHALANX_SIM_SEED={}{} cargo test --lib {name}",
+        "sim seed {} failed at {time:?} of virtual time; the last lines:\n{}\nfaults: {:?}\n\
+         replay: PHALANX_SIM_SEED={}{all_cases} cargo test --lib {name}",
         world.seed,
         world.trace.tail(),
         world.faults,
         world.seed,
-        if cases::all() {
-            " PHALANX_ALL_CASES=1"
-        } else {
-            ""
-        },
     );
 }
 
+/// The sim seeds that `PHALANX_SIM_SEED` or `PHALANX_SIM_SEEDS` selects, if either is set.
 pub(crate) fn band_asked_for() -> Option<Range<u64>> {
     if let Ok(seed) = std::env::var("PHALANX_SIM_SEED") {
         let seed: u64 = seed.parse().expect("PHALANX_SIM_SEED is a number");
         return Some(seed..seed + 1);
     }
-    let band = std::env::var("PHALANX_SIM_SEEDS").ok()?;
-    let (from, to) = band
+
+    let range = std::env::var("PHALANX_SIM_SEEDS").ok()?;
+    let (start, end) = range
         .split_once("..")
         .expect("PHALANX_SIM_SEEDS is a range such as 0..200");
-    let number = |text: &str| {
-        text.parse()
-            .expect("PHALANX_SIM_SEEDS is a range of numbers")
-    };
-    Some(number(from)..number(to))
+    Some(parse_bound(start)..parse_bound(end))
+}
+
+fn parse_bound(text: &str) -> u64 {
+    text.parse()
+        .expect("PHALANX_SIM_SEEDS is a range of numbers")
 }

@@ -5,7 +5,7 @@ use std::{net::SocketAddr, time::Duration};
 
 use bytes::Bytes;
 
-use super::link::{EndState, LaneKey, Parcel, SimStream};
+use super::link::{EndState, LaneKey, MESSAGE_LANE, Parcel, SimStream};
 use crate::{
     NodeId,
     dev::sim::{
@@ -16,73 +16,79 @@ use crate::{
 
 /// A larger message travels on the peer's message stream.
 pub(super) const DATAGRAM_MAX: usize = 1_200;
-/// Messages that may be queued for a pending dial.
+/// The maximum number of messages queued for a pending dial.
 const WAITING_MAX: usize = 32;
 const IDLE_LIMIT: Duration = Duration::from_secs(30);
 pub(super) const KEEP_ALIVE: Duration = Duration::from_secs(2);
 /// Retransmission delay of a lost stream packet, in addition to the round trip.
 const STREAM_REPEAT: Duration = Duration::from_millis(25);
-/// The wait doubles with each loss, up to this.
+/// The retransmission delay doubles with each loss, up to this limit.
 const STREAM_REPEAT_MAX: Duration = Duration::from_secs(1);
 /// Retry interval on a cut link.
 pub(super) const RETRY: Duration = Duration::from_millis(100);
-/// 100 MB/s.
+/// The rate of a link without a bandwidth limit: 100 MB/s.
 pub(super) const BYTES_PER_MICRO: u64 = 100;
 
 /// Datagrams and streams.
 impl World {
     pub(super) fn link_between(&self, from: SocketAddr, to: SocketAddr) -> LinkSettings {
-        let usual = match &self.zones {
+        if let Some(link) = self.links.get(&(from, to)) {
+            return *link;
+        }
+
+        match &self.zones {
             Some(zones) if zones.number(from) != zones.number(to) => zones.far,
             _ => self.link,
-        };
-        if self.links.is_empty() {
-            usual
-        } else {
-            self.links.get(&(from, to)).copied().unwrap_or(usual)
         }
     }
 
     /// Counts traffic between zones.
     fn count_cross_zone(&mut self, from: Pid, to: Pid, bytes: &Bytes) {
-        let [from, to] = [from, to].map(|pid| self.procs[pid].address);
-        if let Some(zones) = self
-            .zones
-            .as_mut()
-            .filter(|zones| zones.number(from) != zones.number(to))
-        {
-            let parts = codec::parts(bytes).unwrap_or_default();
-            zones.bytes += bytes.len() as u64;
-            zones.copies += u64::from(parts.iter().any(|(kind, _)| *kind == kind::SPREAD));
+        let Some(zones) = &mut self.zones else {
+            return;
+        };
+        if zones.number(self.procs[from].address) == zones.number(self.procs[to].address) {
+            return;
         }
+
+        let parts = codec::parts(bytes).unwrap_or_default();
+        let has_hand_off = parts.iter().any(|(kind, _)| *kind == kind::SPREAD);
+        zones.bytes += bytes.len() as u64;
+        zones.copies += u64::from(has_hand_off);
     }
 
     pub(super) fn link_of(&self, from: Pid, to: Pid) -> LinkSettings {
         self.link_between(self.procs[from].address, self.procs[to].address)
     }
 
+    /// Draws the one-way delay of a packet, in microseconds.
     pub(super) fn one_way(&mut self, link: &LinkSettings) -> u64 {
         let delay = micros(link.delay);
         let jitter = delay * link.jitter_percent / 100;
         delay - jitter + self.rng.u64(0..=2 * jitter)
     }
 
+    /// Returns `true` with this probability.
     pub(super) fn draw(&mut self, chance: f64) -> bool {
         chance > 0.0 && self.rng.f64() < chance
     }
 
     /// Resets a NAT in front of the node: its open connections stop working, and new ones work.
     pub(crate) fn forget_connections(&mut self, id: &NodeId) {
-        for conn in self.procs[self.pid_of(id)].conns.clone().into_values() {
+        let pid = self.pid_of(id);
+        for &conn in self.procs[pid].conns.values() {
             self.conns[conn].forgotten = true;
         }
     }
 
+    /// Whether the link from one process to another is not cut.
     pub(super) fn passes(&self, from: Pid, to: Pid) -> bool {
-        self.cuts.is_empty()
-            || !self
-                .cuts
-                .contains(&(self.procs[from].address, self.procs[to].address))
+        if self.cuts.is_empty() {
+            return true;
+        }
+
+        let link = (self.procs[from].address, self.procs[to].address);
+        !self.cuts.contains(&link)
     }
 
     /// The chance that a packet between two hosts is lost: by the network, or by either of them.
@@ -91,6 +97,7 @@ impl World {
         if self.lossy.is_empty() {
             return loss;
         }
+
         let host_loss = |host: SocketAddr| self.lossy.get(&host).copied().unwrap_or(0.0);
         1.0 - (1.0 - loss) * (1.0 - host_loss(from)) * (1.0 - host_loss(to))
     }
@@ -118,60 +125,61 @@ impl World {
         match self.procs[pid].conns.get(to) {
             Some(&conn) if !self.is_liar(pid) => {
                 let message = Parcel::Message(self.altered(pid, bytes));
-                self.put_parcel((conn, self.conns[conn].end_of(pid), 0), message);
+                let end = self.conns[conn].end_of(pid);
+                self.put_parcel((conn, end, MESSAGE_LANE), message);
             }
             _ => self.send(pid, to, bytes),
         }
     }
 
+    /// Sends a message as it is. Without a connection, the message is queued for a pending dial, or
+    /// dropped.
     pub(super) fn transmit(&mut self, pid: Pid, to: &NodeId, bytes: Bytes) {
         let Some(&conn) = self.procs[pid].conns.get(to) else {
             match self.procs[pid].dialling.get_mut(to) {
-                Some((_, waiting)) if waiting.len() < WAITING_MAX => waiting.push(bytes),
+                Some((_, queued)) if queued.len() < WAITING_MAX => queued.push(bytes),
                 _ => self.unsent += 1,
             }
             return;
         };
+
         let end = self.conns[conn].end_of(pid);
         if bytes.len() > DATAGRAM_MAX {
-            self.put_parcel((conn, end, 0), Parcel::Message(bytes));
-            return;
+            self.put_parcel((conn, end, MESSAGE_LANE), Parcel::Message(bytes));
+        } else {
+            self.send_datagram(conn, end, bytes);
         }
-        let [_, other] = self.conns[conn].seen_from(end);
-        self.count_cross_zone(pid, other, &bytes);
-        if self.draw(self.loss_between(self.procs[pid].address, self.procs[other].address)) {
-            self.fault(FaultKind::Loss);
-            return;
+    }
+
+    /// Sends a datagram from one end of a connection. The link may lose, delay or duplicate it.
+    fn send_datagram(&mut self, conn: usize, end: usize, bytes: Bytes) {
+        let [sender, receiver] = self.conns[conn].seen_from(end);
+        self.count_cross_zone(sender, receiver, &bytes);
+
+        let loss = self.loss_between(self.procs[sender].address, self.procs[receiver].address);
+        if self.draw(loss) {
+            return self.fault(FaultKind::Loss);
         }
-        let Some(passed) = self.pass_datagram(pid, other, bytes.len()) else {
+        let Some(sent_at) = self.pass_datagram(sender, receiver, bytes.len()) else {
             return self.fault(FaultKind::Loss);
         };
-        let link = self.link_of(pid, other);
-        let mut at = passed + self.one_way(&link);
+
+        let link = self.link_of(sender, receiver);
+        let mut arrives_at = sent_at + self.one_way(&link);
         if self.draw(link.reorder) {
-            at += self.rng.u64(0..=5_000);
+            arrives_at += self.rng.u64(0..=5_000);
             self.fault(FaultKind::Reorder);
         }
+
+        let to = 1 - end;
         if self.draw(link.duplicate) {
-            let again = at + self.rng.u64(0..=5_000);
-            self.at_micros(
-                again,
-                Step::Datagram {
-                    conn,
-                    to: 1 - end,
-                    bytes: bytes.clone(),
-                },
-            );
+            let copy_arrives_at = arrives_at + self.rng.u64(0..=5_000);
+            let bytes = bytes.clone();
+            self.at_micros(copy_arrives_at, Step::Datagram { conn, to, bytes });
             self.fault(FaultKind::Duplicate);
         }
-        self.at_micros(
-            at,
-            Step::Datagram {
-                conn,
-                to: 1 - end,
-                bytes,
-            },
-        );
+
+        self.at_micros(arrives_at, Step::Datagram { conn, to, bytes });
     }
 
     pub(super) fn datagram_arrives(&mut self, conn: usize, to: usize, bytes: Bytes) {
@@ -179,6 +187,7 @@ impl World {
         if !self.passes(from_pid, to_pid) || self.conns[conn].forgotten {
             return;
         }
+
         match self.conns[conn].ends[to] {
             EndState::Open => {
                 self.conns[conn].heard[to] = self.now;
@@ -198,127 +207,156 @@ impl World {
     /// Answers a packet to a closed end with a close frame or a stateless reset, if a process
     /// listens there.
     fn answer_stray(&mut self, conn: usize, end: usize) {
-        let [pid, stray] = self.conns[conn].seen_from(end);
-        let serves = self.at_address.get(&self.procs[pid].address).copied();
-        let Some(serves) =
-            serves.filter(|serves| !self.procs[*serves].paused && self.passes(pid, stray))
-        else {
+        let [pid, sender] = self.conns[conn].seen_from(end);
+        let Some(&listener) = self.at_address.get(&self.procs[pid].address) else {
             return;
         };
-        let link = self.link_of(pid, stray);
-        let at = self.now + self.one_way(&link);
+        if self.procs[listener].paused || !self.passes(pid, sender) {
+            return;
+        }
+
+        let link = self.link_of(pid, sender);
+        let arrives_at = self.now + self.one_way(&link);
+
+        // Only the process that had the connection knows its close code.
+        let end = 1 - end;
         let step = match self.conns[conn].code {
-            Some(code) if serves == pid => Step::Closed {
-                conn,
-                end: 1 - end,
-                code,
-            },
-            _ => Step::StatelessReset { conn, end: 1 - end },
+            Some(code) if listener == pid => Step::Closed { conn, end, code },
+            _ => Step::StatelessReset { conn, end },
         };
-        self.at_micros(at, step);
+        self.at_micros(arrives_at, step);
     }
 
-    /// Returns the time at which the parcel will have been transmitted, unless it waits for a
-    /// bandwidth limit.
+    /// Sends a chunk on a lane. Returns the time at which it will have been transmitted, unless it
+    /// waits for a bandwidth limit.
     fn put_parcel(&mut self, key: LaneKey, chunk: Parcel) -> Option<u64> {
         let chunk = self.queue_parcel(key, chunk)?;
         let is_frame = matches!(chunk, Parcel::Frame(_));
-        let sent = self.launch_parcel(key, chunk);
+        let sent_at = self.launch_parcel(key, chunk);
+
         if is_frame {
-            let [from, _] = self.conns[key.0].seen_from(key.1);
-            self.require_of(from, Checker::frames(self.lanes[&key].handed.len()));
+            let (conn, end, _) = key;
+            let sender = self.conns[conn].pids[end];
+            let queued_frames = self.lanes[&key].handed.len();
+            self.require_of(sender, Checker::frames(queued_frames));
         }
-        Some(sent)
+
+        Some(sent_at)
     }
 
-    /// Schedules a parcel's arrival, and returns the time at which it will have been transmitted.
+    /// Schedules a chunk's arrival, and returns the time at which it will have been transmitted.
     pub(super) fn launch_parcel(&mut self, key: LaneKey, chunk: Parcel) -> u64 {
-        let size = chunk.len();
-        let [from, to] = self.conns[key.0].seen_from(key.1);
-        let (now, loss) = (
-            self.now,
-            self.loss_between(self.procs[from].address, self.procs[to].address),
-        );
+        let len = chunk.len();
+        let (conn, end, _) = key;
+        let [from, to] = self.conns[conn].seen_from(end);
         if let Parcel::Message(bytes) | Parcel::Frame(bytes) = &chunk {
             self.count_cross_zone(from, to, bytes);
         }
+
         let lane = self.lanes.entry(key).or_default();
-        while lane.handed.front().is_some_and(|handed| *handed <= now) {
-            lane.handed.pop_front();
-        }
-        // A lane transmits one parcel at a time.
-        let sent = lane.handed.back().copied().unwrap_or(now) + size as u64 / BYTES_PER_MICRO;
-        lane.handed.push_back(sent);
+        let sent_at = lane.reserve_transmission(len as u64 / BYTES_PER_MICRO, self.now);
+        let arrives_at = self.draw_arrival(from, to, len, sent_at);
+
+        // A stream delivers its chunks in order.
+        let lane = self.lanes.entry(key).or_default();
+        let arrives_at = arrives_at.max(lane.last_due);
+        lane.last_due = arrives_at;
+        lane.parcels.push_back(chunk);
+        self.at_micros(arrives_at, Step::Parcel(key));
+
+        sent_at
+    }
+
+    /// Draws the time at which `len` bytes of a stream arrive, including retransmissions.
+    fn draw_arrival(&mut self, from: Pid, to: Pid, len: usize, sent_at: u64) -> u64 {
+        let loss = self.loss_between(self.procs[from].address, self.procs[to].address);
         let link = self.link_of(from, to);
-        let mut due = sent + self.one_way(&link);
+        let mut arrives_at = sent_at + self.one_way(&link);
+
         // Packets are retransmitted in parallel, so the last to arrive decides.
-        for _ in 0..=size / DATAGRAM_MAX {
-            let mut through = sent + micros(link.delay);
-            let mut repeat = 2 * micros(link.delay) + micros(STREAM_REPEAT);
+        for _ in 0..=len / DATAGRAM_MAX {
+            let mut packet_arrives_at = sent_at + micros(link.delay);
+            let mut backoff = 2 * micros(link.delay) + micros(STREAM_REPEAT);
             while self.draw(loss) {
-                through += repeat;
-                repeat = (repeat * 2).min(micros(STREAM_REPEAT_MAX));
+                packet_arrives_at += backoff;
+                backoff = (backoff * 2).min(micros(STREAM_REPEAT_MAX));
                 self.fault(FaultKind::Loss);
             }
-            due = due.max(through);
+
+            arrives_at = arrives_at.max(packet_arrives_at);
         }
-        let lane = self.lanes.entry(key).or_default();
-        due = due.max(lane.last_due);
-        lane.last_due = due;
-        lane.parcels.push_back(chunk);
-        self.at_micros(due, Step::Parcel(key));
-        sent
+
+        arrives_at
     }
 
     pub(super) fn parcel_arrives(&mut self, key: &LaneKey) {
-        let (conn, from, place) = *key;
+        let (conn, from, lane_number) = *key;
+        let to = 1 - from;
         let [from_pid, to_pid] = self.conns[conn].seen_from(from);
+
         let ends = self.conns[conn].ends;
-        if ends[from] == EndState::Closed || ends[1 - from] == EndState::Closed {
+        if ends.contains(&EndState::Closed) {
             self.lanes.remove(key);
             if self.passes(from_pid, to_pid) && ends[from] != EndState::Closed {
-                self.answer_stray(conn, 1 - from);
+                self.answer_stray(conn, to);
             }
             return;
         }
-        let is_held_up = ends[1 - from] == EndState::Pending || self.conns[conn].forgotten;
-        if !self.passes(from_pid, to_pid) || is_held_up {
+
+        let is_blocked = ends[to] == EndState::Pending || self.conns[conn].forgotten;
+        if !self.passes(from_pid, to_pid) || is_blocked {
             return self.at(RETRY, Step::Parcel(*key));
         }
-        let Some(chunk) = self
-            .lanes
-            .get_mut(key)
-            .and_then(|lane| lane.parcels.pop_front())
-        else {
+
+        let Some(chunk) = self.pop_chunk(key) else {
             return;
         };
-        if matches!(chunk, Parcel::Finish | Parcel::Reset) && self.lanes[key].parcels.is_empty() {
+        self.conns[conn].heard[to] = self.now;
+
+        if let Parcel::Message(bytes) = chunk {
+            let from = self.procs[from_pid].id.clone();
+            self.feed(to_pid, CoreInput::Message { from, bytes });
+        } else if lane_number == MESSAGE_LANE {
+            let from = self.procs[from_pid].id.clone();
+            self.feed(to_pid, CoreInput::PartOfMessage { from });
+        } else {
+            self.deliver_to_stream(*key, chunk);
+        }
+    }
+
+    /// Removes the first chunk of a lane, and the lane itself if that chunk ends it.
+    fn pop_chunk(&mut self, key: &LaneKey) -> Option<Parcel> {
+        let lane = self.lanes.get_mut(key)?;
+        let chunk = lane.parcels.pop_front()?;
+
+        if matches!(chunk, Parcel::Finish | Parcel::Reset) && lane.parcels.is_empty() {
             self.lanes.remove(key);
         }
-        self.conns[conn].heard[1 - from] = self.now;
-        let peer = self.procs[from_pid].id.clone();
-        if let Parcel::Message(bytes) = chunk {
-            return self.feed(to_pid, CoreInput::Message { from: peer, bytes });
-        }
-        if place == 0 {
-            return self.feed(to_pid, CoreInput::PartOfMessage { from: peer });
-        }
+
+        Some(chunk)
+    }
+
+    /// Updates the receiving end of a stream for a chunk that has arrived, and notifies its core.
+    fn deliver_to_stream(&mut self, (conn, from, lane_number): LaneKey, chunk: Parcel) {
         let to = 1 - from;
+        let [from_pid, to_pid] = self.conns[conn].seen_from(from);
         if matches!(chunk, Parcel::Reset) {
-            self.discard_backlog((conn, to, place));
+            self.discard_backlog((conn, to, lane_number));
         }
-        let stream = &mut self.conns[conn].streams[index(place)];
+
+        let stream = &mut self.conns[conn].streams[index(lane_number)];
         let receiver = &mut self.procs[to_pid];
         if matches!(chunk, Parcel::Open) {
             receiver.last_stream += 2;
             let id = StreamId(receiver.last_stream);
             stream.ids[to] = Some(id);
-            receiver.streams.insert(id, (conn, place));
+            receiver.streams.insert(id, (conn, lane_number));
         }
+
         let Some(id) = stream.ids[to].filter(|id| receiver.streams.contains_key(id)) else {
             return;
         };
-        let input = match chunk {
+        let event = match chunk {
             Parcel::Message(_) => return,
             Parcel::Open => StreamEvent::Opened,
             Parcel::Frame(bytes) => StreamEvent::Frame(bytes),
@@ -335,14 +373,13 @@ impl World {
                 StreamEvent::Lost
             }
         };
-        self.feed(
-            to_pid,
-            CoreInput::Stream {
-                peer,
-                stream: id,
-                input,
-            },
-        );
+
+        let input = CoreInput::Stream {
+            peer: self.procs[from_pid].id.clone(),
+            stream: id,
+            input: event,
+        };
+        self.feed(to_pid, input);
     }
 
     pub(super) fn open_stream(&mut self, pid: Pid, to: &NodeId, stream: StreamId) {
@@ -352,8 +389,9 @@ impl World {
                 stream,
                 input: StreamEvent::Lost,
             };
-            return self.at(Duration::ZERO, Step::Input(pid, input));
+            return self.schedule_input(pid, input);
         };
+
         let end = self.conns[conn].end_of(pid);
         let mut ids = [None; 2];
         ids[end] = Some(stream);
@@ -362,6 +400,7 @@ impl World {
             finished: [false; 2],
             peer_finished: [false; 2],
         });
+
         let lane_number = self.conns[conn].streams.len() as u64;
         let previous = self.procs[pid].streams.insert(stream, (conn, lane_number));
         assert!(
@@ -369,17 +408,20 @@ impl World {
             "stream number {} was used twice",
             stream.0
         );
+
         self.put_parcel((conn, end, lane_number), Parcel::Open);
     }
 
-    /// Sends a frame from a core, which gets `Sent` when there is room for another.
+    /// Sends a frame from a core, which gets `Sent` when the stream can accept another.
     pub(super) fn send_frame(&mut self, pid: Pid, stream: StreamId, bytes: Bytes) {
         let Some(&(conn, _)) = self.procs[pid].streams.get(&stream) else {
             return;
         };
+
         let end = self.conns[conn].end_of(pid);
         let peer = self.procs[self.conns[conn].pids[1 - end]].id.clone();
         let bytes = self.altered(pid, bytes);
+
         let mut sent_at = Some(self.now);
         if self.is_liar(pid) {
             for bytes in self.corrupt_frame(bytes) {
@@ -388,6 +430,7 @@ impl World {
         } else {
             sent_at = self.transmit_frame(pid, stream, bytes);
         }
+
         if let Some(sent_at) = sent_at {
             let input = CoreInput::Stream {
                 peer,
@@ -409,6 +452,7 @@ impl World {
         let Some(&(conn, lane_number)) = self.procs[pid].streams.get(&stream) else {
             return Some(self.now);
         };
+
         let end = self.conns[conn].end_of(pid);
         self.put_parcel((conn, end, lane_number), Parcel::Frame(bytes))
     }
@@ -417,8 +461,10 @@ impl World {
         let Some(&(conn, lane_number)) = self.procs[pid].streams.get(&stream) else {
             return;
         };
+
         let end = self.conns[conn].end_of(pid);
         self.put_parcel((conn, end, lane_number), Parcel::Finish);
+
         let state = &mut self.conns[conn].streams[index(lane_number)];
         state.finished[end] = true;
         if state.peer_finished[end] {
@@ -430,6 +476,7 @@ impl World {
         let Some((conn, lane_number)) = self.procs[pid].streams.remove(&stream) else {
             return;
         };
+
         let end = self.conns[conn].end_of(pid);
         self.discard_backlog((conn, end, lane_number));
         self.put_parcel((conn, end, lane_number), Parcel::Reset);
@@ -438,34 +485,33 @@ impl World {
 
 /// How connections end.
 impl World {
-    /// A side closes: it knows at once, the other when the close frame arrives.
+    /// Closes a connection. The closing side is notified immediately, and its peer when the close
+    /// frame arrives.
     pub(super) fn close(&mut self, pid: Pid, peer: &NodeId, code: CloseCode) {
         let Some(&conn) = self.procs[pid].conns.get(peer) else {
             return;
         };
+
         let end = self.conns[conn].end_of(pid);
         self.conns[conn].code = Some(code);
         self.end_connection(conn, end, code, false);
+
         let [_, other] = self.conns[conn].seen_from(end);
         let link = self.link_of(pid, other);
-        let at = self.now + self.one_way(&link);
-        self.at_micros(
-            at,
-            Step::Closed {
-                conn,
-                end: 1 - end,
-                code,
-            },
-        );
+        let arrives_at = self.now + self.one_way(&link);
+        let end = 1 - end;
+        self.at_micros(arrives_at, Step::Closed { conn, end, code });
     }
 
     /// Closes a connection that the process dialled, unless an exchange runs on it.
     pub(super) fn release(&mut self, pid: Pid, peer: &NodeId) {
         let process = &self.procs[pid];
-        let is_spare = |conn: &usize| {
-            self.conns[*conn].pids[0] == pid && process.streams.values().all(|(on, _)| on != conn)
+        let Some(&conn) = process.conns.get(peer) else {
+            return;
         };
-        if process.conns.get(peer).is_some_and(is_spare) {
+
+        let is_dialler = self.conns[conn].pids[0] == pid;
+        if is_dialler && process.streams_on(conn).next().is_none() {
             self.close(pid, peer, CloseCode::TOO_MANY_CONNECTIONS);
         }
     }
@@ -489,37 +535,32 @@ impl World {
         if previous != EndState::Open || self.procs[pid].conns.get(&peer) != Some(&conn) {
             return;
         }
+
         self.procs[pid].conns.remove(&peer);
         self.lose_streams(conn, pid);
-        self.at(
-            Duration::ZERO,
-            Step::Input(
-                pid,
-                CoreInput::Disconnected {
-                    peer,
-                    code,
-                    by_peer,
-                },
-            ),
-        );
+
+        let input = CoreInput::Disconnected {
+            peer,
+            code,
+            by_peer,
+        };
+        self.schedule_input(pid, input);
     }
 
+    /// Removes a process's streams on a connection, and reports them to its core as lost.
     pub(super) fn lose_streams(&mut self, conn: usize, pid: Pid) {
         let end = self.conns[conn].end_of(pid);
         let peer = self.procs[self.conns[conn].pids[1 - end]].id.clone();
-        let of_conn = self.procs[pid]
-            .streams
-            .iter()
-            .filter(|(_, (of, _))| *of == conn);
-        let lost: Vec<StreamId> = of_conn.map(|(stream, _)| *stream).collect();
-        for stream in lost {
+
+        let lost_streams: Vec<StreamId> = self.procs[pid].streams_on(conn).collect();
+        for stream in lost_streams {
             self.procs[pid].streams.remove(&stream);
             let input = CoreInput::Stream {
                 peer: peer.clone(),
                 stream,
                 input: StreamEvent::Lost,
             };
-            self.at(Duration::ZERO, Step::Input(pid, input));
+            self.schedule_input(pid, input);
         }
     }
 
@@ -536,6 +577,7 @@ impl World {
             if self.conns[conn].ends[end] != EndState::Open {
                 continue;
             }
+
             let is_reachable = self.passes(pid, other) && self.passes(other, pid);
             let works = is_reachable && !self.conns[conn].forgotten;
             match self.conns[conn].ends[1 - end] {
@@ -545,10 +587,12 @@ impl World {
                 EndState::Closed if works => self.answer_stray(conn, 1 - end),
                 _ => {}
             }
+
             if self.now >= self.conns[conn].heard[end] + micros(IDLE_LIMIT) {
                 self.lose_end(conn, end);
             }
         }
+
         if self.conns[conn].ends.contains(&EndState::Open) {
             self.at_regular(KEEP_ALIVE, Step::KeepAlive(conn));
         }

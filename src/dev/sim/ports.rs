@@ -29,8 +29,8 @@ impl World {
     /// Falsifies the answers to some nodes' probes of another's port.
     pub(crate) fn falsify_port(&mut self, probers: &[NodeId], target: &NodeId, fault: PortFault) {
         for prober in probers {
-            self.port_faults
-                .insert((self.address_of(prober), self.address_of(target)), fault);
+            let path = (self.address_of(prober), self.address_of(target));
+            self.port_faults.insert(path, fault);
         }
     }
 
@@ -39,6 +39,8 @@ impl World {
         let Some(is_open) = self.port_answer(from, address) else {
             return;
         };
+
+        // The probe or its answer may be lost.
         let mut arrives_at = self.now;
         for (from, to) in [(from, address), (address, from)] {
             if self.draw(self.loss_between(from, to)) {
@@ -46,17 +48,13 @@ impl World {
             }
             arrives_at += self.one_way(&self.link_between(from, to));
         }
-        self.at_micros(
-            arrives_at,
-            Step::Input(
-                pid,
-                CoreInput::Port {
-                    of: target,
-                    probe,
-                    is_open,
-                },
-            ),
-        );
+
+        let input = CoreInput::Port {
+            of: target,
+            probe,
+            is_open,
+        };
+        self.at_micros(arrives_at, Step::Input(pid, input));
     }
 
     /// Whether the port appears open; `None` is silence.
@@ -66,15 +64,18 @@ impl World {
             Some(pid) => (!self.procs[*pid].paused).then_some(true),
             None => self.closed_ports.contains(&to).then_some(false),
         };
+
         match self.port_faults.get_mut(&(from, to)) {
             Some(PortFault::Refusing) => Some(false),
             Some(PortFault::Answering) => Some(true),
             Some(PortFault::Filtered) => real_answer.filter(|is_open| *is_open),
             Some(PortFault::RateLimited { next }) if real_answer == Some(false) => {
-                (*next <= self.now).then(|| {
-                    *next = self.now + REFUSAL_EVERY;
-                    false
-                })
+                if self.now < *next {
+                    return None;
+                }
+
+                *next = self.now + REFUSAL_EVERY;
+                Some(false)
             }
             _ => real_answer,
         }

@@ -65,7 +65,7 @@ pub(crate) enum CoreInput {
     },
 }
 
-/// The outputs of a core, in order.
+/// The outputs of a core, by kind and in order.
 #[derive(Debug, Default)]
 pub(crate) struct OutputLog {
     /// Events with their world time.
@@ -78,9 +78,11 @@ pub(crate) struct OutputLog {
     pub(crate) wrong_clocks: Vec<NodeId>,
     pub(crate) has_old_state: bool,
     pub(crate) asked_providers: u64,
+    /// The world time and the result of each confirmed write, by ticket.
     pub(crate) confirmed: BTreeMap<u64, (u64, Spread)>,
     /// The answers to each confirmed write in detail.
     pub(crate) holders: BTreeMap<u64, Holders>,
+    /// The number of peers that the core reported when it became synced.
     pub(crate) synced: Option<usize>,
     pub(crate) leave_spread: bool,
     pub(crate) closes: Vec<(NodeId, CloseCode, &'static str)>,
@@ -130,5 +132,18 @@ impl Process {
     /// Whether inputs must be queued.
     pub(super) fn is_behind(&self) -> bool {
         self.paused || !self.cost.is_zero() || !self.inbox.is_empty()
+    }
+
+    /// The nodes to which this process has a connection.
+    pub(super) fn peers(&self) -> Vec<NodeId> {
+        self.conns.keys().cloned().collect()
+    }
+
+    /// This process's open streams on a connection.
+    pub(super) fn streams_on(&self, conn: usize) -> impl Iterator<Item = StreamId> {
+        self.streams
+            .iter()
+            .filter(move |(_, (stream_conn, _))| *stream_conn == conn)
+            .map(|(stream, _)| *stream)
     }
 }

@@ -28,9 +28,9 @@ pub(crate) enum Step {
         to: usize,
         bytes: bytes::Bytes,
     },
-    /// The next parcel of a stream is due.
+    /// The next chunk of a stream is due.
     Parcel(LaneKey),
-    /// A line with a bandwidth limit is free for the next packet of a stream.
+    /// A throttle is free for the next packet of a stream.
     Packet(LineKey),
     Dial(usize),
     Welcome(usize),
@@ -47,9 +47,9 @@ pub(crate) enum Step {
     },
     KeepAlive(usize),
     Fault(Planned),
-    /// The liar sends its next forged message.
+    /// The adversary sends its next forged message.
     Lie,
-    /// The liar sends a message that it has delayed.
+    /// The adversary sends a message that it has delayed.
     Say(Pid, NodeId, bytes::Bytes),
 }
 
@@ -62,9 +62,11 @@ pub(crate) struct StepQueue {
     /// Entries that were pushed in time order, such as keep-alives, which are most steps of a large
     /// cluster.
     regular: VecDeque<Entry>,
+    /// The number of steps pushed so far.
     planned: u64,
     /// The steps themselves, which are too large to be moved about in a heap.
     steps: Vec<Option<Step>>,
+    /// The unused indices of `steps`.
     free: Vec<usize>,
 }
 
@@ -74,7 +76,7 @@ impl StepQueue {
         self.heap.push(Reverse(entry));
     }
 
-    /// Like `push`, but faster if `at` is no earlier than in previous calls.
+    /// Like `push`, but faster if `time` is no earlier than in previous calls.
     pub(crate) fn push_regular(&mut self, time: u64, step: Step) {
         let entry = self.entry(time, step);
         if self.regular.back().is_none_or(|last| last.0 <= time) {
@@ -85,30 +87,37 @@ impl StepQueue {
     }
 
     fn entry(&mut self, time: u64, step: Step) -> Entry {
-        self.planned += 1;
-        let place = self.free.pop().unwrap_or_else(|| {
+        let index = if let Some(index) = self.free.pop() {
+            index
+        } else {
             self.steps.push(None);
             self.steps.len() - 1
-        });
-        self.steps[place] = Some(step);
-        (time, self.planned, place)
+        };
+        self.steps[index] = Some(step);
+
+        self.planned += 1;
+        (time, self.planned, index)
     }
 
-    /// The next step, if it is due by `end`.
+    /// Removes and returns the next step, if it is due by `end`.
     pub(crate) fn pop_by(&mut self, end: u64) -> Option<(u64, Step)> {
-        let first = self.heap.peek().map(|Reverse(entry)| *entry);
-        let regular = self.regular.front().copied();
-        let (time, number, place) = first
-            .into_iter()
-            .chain(regular)
-            .min()
-            .filter(|(time, ..)| *time <= end)?;
-        if regular.is_some_and(|regular| regular.1 == number) {
+        let next_in_heap = self.heap.peek().map(|Reverse(entry)| *entry);
+        let next_regular = self.regular.front().copied();
+        let next = next_in_heap.into_iter().chain(next_regular).min()?;
+
+        let (time, _, index) = next;
+        if time > end {
+            return None;
+        }
+
+        if next_regular == Some(next) {
             self.regular.pop_front();
         } else {
             self.heap.pop();
         }
-        self.free.push(place);
-        Some((time, self.steps[place].take()?))
+
+        self.free.push(index);
+        let step = self.steps[index].take()?;
+        Some((time, step))
     }
 }

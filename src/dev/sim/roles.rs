@@ -1,28 +1,32 @@
-//! The scenario of `simulate roles`: two operators, four plain members and a liar, with roles
+//! The scenario of `simulate roles`: two operators, four plain members and an adversary, with roles
 //! enforced.
 //!
 //! Each round has orders, and may have a partition, a restart and the revocation of an operator.
-//! Besides its usual lies, the liar replays old orders, gives its own, and signs with the keys of
-//! the operators that were revoked in earlier rounds. It is never revoked, and the honest nodes
+//! Besides its usual lies, the adversary replays old orders, gives its own, and signs with the keys
+//! of the operators that were revoked in earlier rounds. It is never revoked, and the honest nodes
 //! must agree at the end of every round.
 
-use std::collections::{BTreeMap, BTreeSet};
-use std::time::Duration;
+use std::{
+    collections::{BTreeMap, BTreeSet},
+    time::Duration,
+};
 
 use bytes::Bytes;
 
 use super::{World, authority::ISSUER, fault_kinds::Lie, micros};
-use crate::proto::store::lamport;
-use crate::util::sync::lock;
-use crate::wire::{Packet, RecordBatch, WireRecord, kind};
-use crate::{Grants, NodeId, Options, Roles, StateType, Value};
+use crate::{
+    Grants, NodeId, Options, Roles, StateType, Value,
+    proto::store::lamport,
+    util::sync::lock,
+    wire::{Packet, RecordBatch, WireRecord, kind},
+};
 
 const KEYS: u32 = 16;
 const PLAIN: usize = 4;
 const LEASE: Duration = Duration::from_secs(20);
 const AGREE_WITHIN: Duration = Duration::from_secs(300);
 
-/// The values by key.
+/// The orders that one node stores: the value of each key.
 pub(super) type OrderView = BTreeMap<String, String>;
 
 pub(super) fn backend() -> StateType {
@@ -42,15 +46,15 @@ pub(crate) struct RolesOutcome {
 pub(super) struct OrderLedger {
     /// Every key and value, with the world time at which it has certainly expired.
     pub(super) given: BTreeMap<(String, String), u64>,
-    /// The lasting orders at the end of the last round.
+    /// The permanent orders at the end of the last round.
     pub(super) settled: OrderView,
-    /// The keys written in this round, each once, with the writer and the lasting value.
+    /// The keys written in this round, each once, with the writer and the permanent value.
     pub(super) written: BTreeMap<String, (NodeId, Option<String>)>,
 }
 
 impl OrderLedger {
-    /// Checks a node's orders. One that has just lost its state may have synced with the liar
-    /// alone, and lack some.
+    /// Checks a node's orders. `is_complete` is false for a node that has just lost its state: it
+    /// may have synced with the adversary alone, and be missing some orders.
     pub(super) fn check(
         &self,
         view: &OrderView,
@@ -66,19 +70,26 @@ impl OrderLedger {
                 Some(_) => {}
             }
         }
-        let lasting = lasting(view);
-        let mut untouched = lasting
+
+        if !is_complete {
+            return Ok(());
+        }
+
+        let permanent = lasting(view);
+        let changed_key = permanent
             .keys()
             .chain(self.settled.keys())
-            .filter(|key| !self.written.contains_key(*key));
-        match untouched.find(|key| is_complete && lasting.get(*key) != self.settled.get(*key)) {
-            Some(key) => Err(format!(
+            .filter(|key| !self.written.contains_key(*key))
+            .find(|key| permanent.get(*key) != self.settled.get(*key));
+        if let Some(key) = changed_key {
+            return Err(format!(
                 "{key} went from {:?} to {:?} without an order",
                 self.settled.get(key),
                 view.get(key)
-            )),
-            None => Ok(()),
+            ));
         }
+
+        Ok(())
     }
 }
 
@@ -92,9 +103,9 @@ fn lasting(view: &OrderView) -> OrderView {
 impl World {
     /// Starts a node that has the current revocation list.
     pub(super) fn start_granted(&mut self, grants: Grants) -> NodeId {
-        let id = NodeId::new(format!("n{:02}", self.names.len()))
-            .expect("a short name of letters and digits");
+        let id = self.next_node_id();
         lock(&self.authority).grants.insert(id.clone(), grants);
+
         self.start(1);
         self.give_revocations(&id);
         id
@@ -105,8 +116,8 @@ impl World {
         self.give_list(node, ISSUER, number);
     }
 
-    /// Revokes a node, and gives the list to one other. Its connections stay, as if it used a
-    /// second member's.
+    /// Revokes a node, and installs the new list at `first` only. The revoked node's connections
+    /// stay open, as if it used those of a second member.
     pub(super) fn revoke_at(&mut self, revoked: &NodeId, first: &NodeId) {
         self.note(revoked, "is revoked");
         lock(&self.authority).revoked.push(revoked.clone());
@@ -120,21 +131,25 @@ impl World {
             .collect()
     }
 
-    /// Whether these nodes are synced, know all revocations, and hold the same orders, all of which
-    /// count.
+    /// Whether these nodes are synced, know all revocations, and store the same orders, all of
+    /// which count.
     pub(super) fn agree_on_orders(&self, nodes: &[NodeId]) -> bool {
-        let digests: BTreeSet<_> = nodes
-            .iter()
-            .map(|node| self.process(node).core.settled_digest(&backend()))
-            .collect();
+        let digests: BTreeSet<_> = nodes.iter().map(|node| self.order_digest(node)).collect();
+        if digests.len() != 1 || digests.contains(&None) {
+            return false;
+        }
+
         let authority = lock(&self.authority);
-        let knows_all = |node| {
-            authority
-                .revoked
-                .last()
-                .is_none_or(|last| authority.is_revoked_at(node, last))
+        let Some(last_revoked) = authority.revoked.last() else {
+            return true;
         };
-        digests.len() == 1 && !digests.contains(&None) && nodes.iter().all(knows_all)
+        nodes
+            .iter()
+            .all(|node| authority.is_revoked_at(node, last_revoked))
+    }
+
+    fn order_digest(&self, node: &NodeId) -> Option<u64> {
+        self.process(node).core.settled_digest(&backend())
     }
 
     /// An order or a deletion with a version an hour ahead, signed with the key of `signer`, which
@@ -145,8 +160,11 @@ impl World {
         key: &str,
         value: Option<&str>,
     ) -> RecordBatch {
-        let (pid, seq) = (self.pid_of(signer), self.rng.u64(1..1 << 20));
+        let pid = self.pid_of(signer);
         let now = self.now_of(pid);
+
+        let seq = self.rng.u64(1..1 << 20);
+        let encoded = value.and_then(|text| Value::encode(text).ok());
         let record = WireRecord {
             seq,
             key: key.into(),
@@ -154,32 +172,30 @@ impl World {
             timestamp_ms: now.wall_ms,
             deleted: value.is_none(),
             ttl_ms: None,
-            value: value
-                .and_then(|text| Value::encode(text).ok())
-                .map(Value::into_bytes)
-                .unwrap_or_default(),
+            value: encoded.map(Value::into_bytes).unwrap_or_default(),
             proof: Bytes::new(),
         };
+
         let core = &mut self.procs[pid].core;
         let mut batch = RecordBatch::new(&backend(), signer, core.local_node().epoch, vec![record]);
         core.forge_records(&mut batch, now);
         batch
     }
 
-    /// Has a node store orders unchecked, so that it offers them in push-pulls, and send them to
+    /// Makes a node store orders unchecked, so that it offers them in push-pulls, and send them to
     /// all its peers.
     pub(super) fn push_orders(&mut self, from: &NodeId, batch: &RecordBatch) {
         let pid = self.pid_of(from);
         self.command(pid, |core, now| core.store_unchecked(batch, now));
-        for peer in self.procs[pid].conns.keys().cloned().collect::<Vec<_>>() {
+
+        for peer in self.procs[pid].peers() {
             self.transmit(pid, &peer, Packet::of(kind::RECORDS, batch).into_bytes());
         }
     }
 
     pub(super) fn copy_orders(&self, node: &NodeId) -> Vec<RecordBatch> {
-        self.process(node)
-            .core
-            .stored_batches(&backend(), self.now_of(self.pid_of(node)))
+        let now = self.now_of(self.pid_of(node));
+        self.process(node).core.stored_batches(&backend(), now)
     }
 }
 
@@ -188,8 +204,9 @@ struct RolesRun<'a> {
     operators: Vec<NodeId>,
     plain: Vec<NodeId>,
     liar: NodeId,
-    /// The nodes whose keys the liar has.
+    /// The nodes whose keys the adversary has.
     stolen: Vec<NodeId>,
+    /// Old orders, which the adversary replays.
     hoard: Vec<RecordBatch>,
     /// The nodes that have lost their state in this round, or were revoked in it.
     exempt: BTreeSet<NodeId>,
@@ -197,7 +214,7 @@ struct RolesRun<'a> {
     outcome: RolesOutcome,
 }
 
-/// Runs rounds for `span`.
+/// Runs rounds for `duration`.
 ///
 /// # Panics
 /// If an order counts that no operator gave, an order is lost, or the honest nodes do not agree
@@ -208,82 +225,116 @@ pub(crate) fn give_orders(world: &mut World, duration: Duration) -> RolesOutcome
     if world.rng.bool() {
         world.settings.tombstone_ttl = Duration::from_secs(30);
     }
-    let (plain, liar) = (world.start(PLAIN), world.start_granted(Grants::default()));
-    let operators = [(); 2]
-        .map(|()| world.start_granted(Grants::operator()))
-        .into();
+
+    let plain_members = world.start(PLAIN);
+    let adversary = world.start_granted(Grants::default());
+    let operators = vec![
+        world.start_granted(Grants::operator()),
+        world.start_granted(Grants::operator()),
+    ];
     world.run_to_agreement(Duration::from_secs(60));
     world.run(Duration::from_secs(10));
+
     let lies = world.draw_lies(&Lie::all().collect());
-    world.make_liar(&liar, &lies);
-    let (end, stolen) = (world.now + micros(duration), vec![liar.clone()]);
-    let (hoard, exempt, ledger, outcome) = Default::default();
+    world.make_liar(&adversary, &lies);
+
+    let end = world.now + micros(duration);
     let mut run = RolesRun {
         world,
         operators,
-        plain,
-        liar,
-        stolen,
-        hoard,
-        exempt,
-        ledger,
-        outcome,
+        plain: plain_members,
+        stolen: vec![adversary.clone()],
+        liar: adversary,
+        hoard: Vec::new(),
+        exempt: BTreeSet::new(),
+        ledger: OrderLedger::default(),
+        outcome: RolesOutcome::default(),
     };
     while run.world.now < end {
-        run.round();
+        run.run_round();
     }
+
     run.outcome
 }
 
 impl RolesRun<'_> {
-    fn round(&mut self) {
+    fn run_round(&mut self) {
+        // The first operator may crash and restart in this round, and the second may be revoked.
         self.world.rng.shuffle(&mut self.operators);
-        let [stays, goes] = [0, 1].map(|at| self.operators[at].clone());
-        let [is_cut, is_away, restarts, revokes] =
-            [2, 4, 2, 3].map(|odds| self.world.rng.u32(..odds) == 0);
-        if is_cut {
-            let (one, other): (Vec<_>, Vec<_>) = self
-                .world
-                .live()
-                .into_iter()
-                .partition(|_| self.world.rng.bool());
-            self.world.partition(&[&one, &other]);
+        let first = self.operators[0].clone();
+        let second = self.operators[1].clone();
+
+        let has_partition = self.one_in(2);
+        let crashes_first = self.one_in(4);
+        let restarts_member = self.one_in(2);
+        let revokes_second = self.one_in(3);
+
+        if has_partition {
+            self.partition_randomly();
         }
-        if is_away {
-            self.world.crash(&stays);
+        if crashes_first {
+            self.world.crash(&first);
         }
         self.order_for_a_while();
-        if revokes {
-            let first = self.plain[self.world.rng.usize(..PLAIN)].clone();
-            self.world.revoke_at(&goes, &first);
-            self.exempt.insert(goes.clone());
+
+        if revokes_second {
+            let member = self.draw_plain_member();
+            self.world.revoke_at(&second, &member);
+            self.exempt.insert(second.clone());
             self.outcome.revocations += 1;
         }
         self.order_for_a_while();
-        if restarts {
-            let node = self.plain[self.world.rng.usize(..PLAIN)].clone();
-            self.restart(&node);
+
+        if restarts_member {
+            let member = self.draw_plain_member();
+            self.restart(&member);
         }
         self.order_for_a_while();
-        if is_away {
-            self.restart(&stays);
+
+        // End the round's faults.
+        if crashes_first {
+            self.restart(&first);
         }
         self.world.heal();
-        if revokes {
-            self.world.crash(&goes);
+        if revokes_second {
+            self.world.crash(&second);
             self.operators.pop();
         }
         self.settle();
-        if revokes {
-            let _ = self.world.command(self.world.pid_of(&stays), |core, now| {
-                core.order_forget(&goes, now)
-            });
-            self.stolen.push(goes);
-            self.operators
-                .push(self.world.start_granted(Grants::operator()));
-            self.exempt.extend(self.operators.last().cloned());
+
+        if revokes_second {
+            self.replace_operator(second, &first);
             self.settle();
         }
+    }
+
+    fn one_in(&mut self, odds: u32) -> bool {
+        self.world.rng.u32(..odds) == 0
+    }
+
+    fn draw_plain_member(&mut self) -> NodeId {
+        let index = self.world.rng.usize(..PLAIN);
+        self.plain[index].clone()
+    }
+
+    fn partition_randomly(&mut self) {
+        let live = self.world.live().into_iter();
+        let (side, other_side): (Vec<_>, Vec<_>) = live.partition(|_| self.world.rng.bool());
+        self.world.partition(&[&side, &other_side]);
+    }
+
+    /// Makes `operator` order the cluster to forget `revoked`, whose key the adversary gets, and
+    /// starts a new operator.
+    fn replace_operator(&mut self, revoked: NodeId, operator: &NodeId) {
+        let pid = self.world.pid_of(operator);
+        let _ = self
+            .world
+            .command(pid, |core, now| core.order_forget(&revoked, now));
+        self.stolen.push(revoked);
+
+        let replacement = self.world.start_granted(Grants::operator());
+        self.operators.push(replacement.clone());
+        self.exempt.insert(replacement);
     }
 
     fn restart(&mut self, node: &NodeId) {
@@ -294,18 +345,18 @@ impl RolesRun<'_> {
             self.world.restart(node);
             self.exempt.insert(node.clone());
         }
+
         self.world.give_revocations(node);
     }
 
     fn order_for_a_while(&mut self) {
         for _ in 0..self.world.rng.u32(..8) {
-            let (writer, key) = (
-                self.operators[self.world.rng.usize(..2)].clone(),
-                self.draw_key(),
-            );
+            let writer = self.operators[self.world.rng.usize(..2)].clone();
+            let key = self.draw_key();
             if self.world.is_up(&writer) && !self.ledger.written.contains_key(&key) {
                 self.order(writer, key);
             }
+
             let delay_ms = self.world.rng.u64(..20_000);
             self.pass(Duration::from_millis(delay_ms));
         }
@@ -315,75 +366,84 @@ impl RolesRun<'_> {
         format!("web-{}", self.world.rng.u32(..KEYS))
     }
 
+    /// Makes `writer` delete `key`, or write it with or without a lease, if it has the grant.
     fn order(&mut self, writer: NodeId, key: String) {
         let pid = self.world.pid_of(&writer);
-        if self
+        let grant = self
             .world
-            .command(pid, |core, now| core.check_grant(&backend(), now))
-            .is_err()
-        {
+            .command(pid, |core, now| core.check_grant(&backend(), now));
+        if grant.is_err() {
             return;
         }
-        self.outcome.orders += 1;
-        let kind = self.world.rng.u32(..4);
-        let text = format!(
-            "{} {}",
-            if kind == 1 { "lease" } else { "order" },
-            self.outcome.orders
-        );
-        if kind == 0 {
-            self.world.remove(&writer, &backend(), &key);
-        } else {
-            let (value, ttl) = (
-                Value::encode(&text).expect("a text can be encoded"),
-                (kind == 1).then_some(LEASE),
-            );
-            self.world.broadcast_with(
-                &writer,
-                &backend(),
-                &key,
-                value,
-                Options { ttl, urgent: true },
-            );
-            let end = ttl.map_or(u64::MAX, |ttl| {
-                self.world.now + micros(ttl + Duration::from_secs(1))
-            });
-            self.ledger.given.insert((key.clone(), text.clone()), end);
-        }
-        self.ledger
-            .written
-            .insert(key, (writer, (kind > 1).then_some(text)));
-    }
 
-    /// Lets the liar act and time pass, and checks every honest node.
-    fn pass(&mut self, duration: Duration) {
-        let batch = match self.world.rng.u32(..8) {
-            0 | 1 => self.world.rng.choice(&self.hoard).cloned(),
-            2 => {
-                let (signer, key) = (
-                    self.stolen[self.world.rng.usize(..self.stolen.len())].clone(),
-                    self.draw_key(),
-                );
-                let value = self.world.rng.bool().then_some("forged");
-                Some(self.world.forged_order(&signer, &key, value))
-            }
-            3 => {
-                self.hoard.extend(self.world.copy_orders(&self.plain[0]));
+        self.outcome.orders += 1;
+        let number = self.outcome.orders;
+        let permanent_value = match self.world.rng.u32(..4) {
+            0 => {
+                self.world.remove(&writer, &backend(), &key);
                 None
             }
-            _ => None,
+            kind => {
+                let is_lease = kind == 1;
+                let prefix = if is_lease { "lease" } else { "order" };
+                let text = format!("{prefix} {number}");
+                self.write_order(&writer, &key, &text, is_lease.then_some(LEASE));
+                (!is_lease).then_some(text)
+            }
         };
-        if let Some(batch) = batch {
-            self.world.push_orders(&self.liar, &batch);
-        }
+
+        self.ledger.written.insert(key, (writer, permanent_value));
+    }
+
+    fn write_order(&mut self, writer: &NodeId, key: &str, text: &str, ttl: Option<Duration>) {
+        let value = Value::encode(text).expect("a text can be encoded");
+        let options = Options { ttl, urgent: true };
+        self.world
+            .broadcast_with(writer, &backend(), key, value, options);
+
+        let expires_at = match ttl {
+            Some(ttl) => self.world.now + micros(ttl + Duration::from_secs(1)),
+            None => u64::MAX,
+        };
+        let order = (key.to_owned(), text.to_owned());
+        self.ledger.given.insert(order, expires_at);
+    }
+
+    /// Lets the adversary act and time pass, and checks every honest node.
+    fn pass(&mut self, duration: Duration) {
+        self.run_adversary();
         self.world.run(duration);
+
         for node in self.honest() {
-            let checked = self.ledger.check(
-                &self.world.orders_at(&node),
-                !self.exempt.contains(&node),
-                self.world.now,
-            );
-            self.world.require(node.as_str(), checked);
+            let view = self.world.orders_at(&node);
+            let is_complete = !self.exempt.contains(&node);
+            let result = self.ledger.check(&view, is_complete, self.world.now);
+            self.world.require(node.as_str(), result);
+        }
+    }
+
+    /// Lets the adversary replay, forge or capture orders, or do nothing.
+    fn run_adversary(&mut self) {
+        match self.world.rng.u32(..8) {
+            0 | 1 => {
+                if let Some(batch) = self.world.rng.choice(&self.hoard) {
+                    self.world.push_orders(&self.liar, batch);
+                }
+            }
+            2 => {
+                let signer_index = self.world.rng.usize(..self.stolen.len());
+                let key = self.draw_key();
+                let value = self.world.rng.bool().then_some("forged");
+
+                let signer = &self.stolen[signer_index];
+                let batch = self.world.forged_order(signer, &key, value);
+                self.world.push_orders(&self.liar, &batch);
+            }
+            3 => {
+                let orders = self.world.copy_orders(&self.plain[0]);
+                self.hoard.extend(orders);
+            }
+            _ => {}
         }
     }
 
@@ -396,44 +456,53 @@ impl RolesRun<'_> {
             .collect()
     }
 
-    /// Waits for agreement, and checks that it has the orders of every operator that was not
-    /// revoked meanwhile.
+    /// Waits for agreement, and checks that the agreed state has the orders of every operator that
+    /// was not revoked meanwhile.
     fn settle(&mut self) {
-        let (begun, honest) = (self.world.now, self.honest());
-        loop {
-            self.pass(Duration::from_secs(1));
-            let took = Duration::from_micros(self.world.now - begun);
-            self.outcome.slowest = self.outcome.slowest.max(took);
-            if self.world.agree_on_orders(&honest) {
-                break;
-            }
-            let digest = |node| {
-                (
-                    node,
-                    self.world.process(node).core.settled_digest(&backend()),
-                )
-            };
-            assert!(
-                took < AGREE_WITHIN,
-                "no agreement: {:?}",
-                honest.iter().map(digest).collect::<Vec<_>>()
-            );
-        }
+        let honest = self.honest();
+        self.wait_for_agreement(&honest);
+
         let view = lasting(&self.world.orders_at(&honest[0]));
-        assert!(
-            honest
-                .iter()
-                .all(|node| lasting(&self.world.orders_at(node)) == view),
-            "equal digests hide a difference"
-        );
+        for node in &honest {
+            let is_equal = lasting(&self.world.orders_at(node)) == view;
+            assert!(is_equal, "equal digests hide a difference");
+        }
         assert_eq!(self.ledger.check(&view, true, self.world.now), Ok(()));
+
         for (key, (writer, value)) in std::mem::take(&mut self.ledger.written) {
             assert!(
                 self.exempt.contains(&writer) || view.get(&key) == value.as_ref(),
                 "the order of {writer} for {key} is lost"
             );
         }
+
         self.ledger.settled = view;
         self.exempt.clear();
+    }
+
+    fn wait_for_agreement(&mut self, nodes: &[NodeId]) {
+        let started_at = self.world.now;
+        loop {
+            self.pass(Duration::from_secs(1));
+
+            let elapsed = Duration::from_micros(self.world.now - started_at);
+            self.outcome.slowest = self.outcome.slowest.max(elapsed);
+            if self.world.agree_on_orders(nodes) {
+                return;
+            }
+
+            assert!(
+                elapsed < AGREE_WITHIN,
+                "no agreement: {:?}",
+                self.digests(nodes)
+            );
+        }
+    }
+
+    fn digests<'n>(&self, nodes: &'n [NodeId]) -> Vec<(&'n NodeId, Option<u64>)> {
+        nodes
+            .iter()
+            .map(|node| (node, self.world.order_digest(node)))
+            .collect()
     }
 }

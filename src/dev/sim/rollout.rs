@@ -6,7 +6,8 @@ use std::{collections::BTreeMap, net::SocketAddr, time::Duration};
 
 use crate::{
     NodeId, NodeStatus, StateType,
-    dev::sim::{Pid, World, check, micros},
+    dev::sim::{Pid, WALL_BASE_MS, World, check, micros},
+    proto::time::wall_ms,
 };
 
 /// The seeds with which each node restarts.
@@ -57,10 +58,11 @@ struct Pending {
     key: String,
 }
 
-/// A restarted node.
+/// A node that has restarted, and is not synced yet.
 struct Watched {
     id: NodeId,
     begun: u64,
+    /// Whether this node and all others see one another as alive.
     is_met: bool,
 }
 
@@ -78,28 +80,32 @@ struct Rollout<'a> {
     acknowledged: BTreeMap<String, u64>,
 }
 
-/// Restarts nodes for `span`.
+/// Restarts nodes for `duration`.
 ///
 /// # Panics
 /// If an invariant is violated.
 pub(crate) fn roll_out(world: &mut World, nodes: usize, duration: Duration) -> RolloutOutcome {
     let choice = CHOICES[world.rng.usize(..CHOICES.len())];
+
     world.start(nodes); // all join through the first, whatever their later seeds
     world.run_to_agreement(Duration::from_secs(60));
     world.run_until(Duration::from_secs(60), |world| {
         world.names.iter().all(|id| world.is_in_sync(id))
     });
     world.is_rollout = true;
+
     // Some clusters are restarted all the time, others now and then, as in a rollout.
     let max_gap_ms = [3_000, 60_000, 600_000][world.rng.usize(..3)];
     let write_interval_ms = world.rng.u64(10..1_000) * max_gap_ms / 3_000;
+
     let outcome = RolloutOutcome {
         choice,
         acknowledged: 0,
         met_after: Vec::new(),
         synced_after: Vec::new(),
     };
-    let (next_write, end) = (world.now, world.now + micros(duration));
+    let next_write = world.now;
+    let end = world.now + micros(duration);
     let mut rollout = Rollout {
         world,
         outcome,
@@ -110,12 +116,14 @@ pub(crate) fn roll_out(world: &mut World, nodes: usize, duration: Duration) -> R
         pending: Vec::new(),
         acknowledged: BTreeMap::new(),
     };
+
     while rollout.world.now < end {
         rollout.restart_some();
         let gap_ms = rollout.world.rng.u64(..max_gap_ms);
         rollout.write_for(Duration::from_millis(gap_ms));
         rollout.check();
     }
+
     rollout.outcome.acknowledged = rollout.acknowledged.len();
     rollout.outcome
 }
@@ -125,6 +133,7 @@ impl Rollout<'_> {
     fn restart_some(&mut self) {
         let mut names = self.world.names.clone();
         self.world.rng.shuffle(&mut names);
+
         // At least one node stays up. Usually only one restarts.
         let max_count = if self.world.rng.u32(..4) == 0 {
             names.len() - 1
@@ -132,20 +141,17 @@ impl Rollout<'_> {
             1
         };
         names.truncate(self.world.rng.usize(1..=max_count));
+
         for name in &names {
-            if self.world.rng.bool() {
-                self.world.leave(name);
-                self.world
-                    .run_until(Duration::from_secs(5), |world| !world.is_up(name));
-            } else {
-                self.world.kill_or_crash(name);
-            }
+            self.stop(name);
             let gap_ms = self.world.rng.u64(..300);
             self.write_for(Duration::from_millis(gap_ms));
         }
+
         for id in names {
             let downtime = self.downtime();
             self.write_for(downtime);
+
             let seeds = self.seeds_of(&id);
             self.world.restart_with(&id, seeds);
             self.watched.push(Watched {
@@ -154,13 +160,11 @@ impl Rollout<'_> {
                 is_met: false,
             });
         }
+
         let last_restart = self.world.now;
-        while let Some(Watched {
-            id,
-            is_met: has_rejoined,
-            ..
-        }) = self.watched.first()
-        {
+        while let Some(node) = self.watched.first() {
+            let id = &node.id;
+            let has_rejoined = node.is_met;
             let waited = Duration::from_micros(self.world.now - last_restart);
             let choice = self.outcome.choice;
             assert!(
@@ -171,17 +175,33 @@ impl Rollout<'_> {
         }
     }
 
+    /// Makes a node leave, or ends its process abruptly.
+    fn stop(&mut self, name: &NodeId) {
+        if self.world.rng.bool() {
+            self.world.leave(name);
+            let timeout = Duration::from_secs(5);
+            self.world.run_until(timeout, |world| !world.is_up(name));
+        } else {
+            self.world.kill_or_crash(name);
+        }
+    }
+
     /// Records which restarted nodes are known to all others, and which are synced.
     fn look_after_restarts(&mut self) {
-        let (world, outcome) = (&self.world, &mut self.outcome);
+        let world = &self.world;
+        let outcome = &mut self.outcome;
+
         self.watched.retain_mut(|node| {
             let elapsed = Duration::from_micros(world.now - node.begun);
             if !node.is_met && world.is_met_by_all(&node.id) {
                 node.is_met = true;
                 outcome.met_after.push(elapsed);
             }
+
             let is_done = node.is_met && world.is_in_sync(&node.id);
-            outcome.synced_after.extend(is_done.then_some(elapsed));
+            if is_done {
+                outcome.synced_after.push(elapsed);
+            }
             !is_done
         });
     }
@@ -207,6 +227,7 @@ impl Rollout<'_> {
             Choice::Next => vec![&names[(index + 1) % names.len()]],
             Choice::Nobody => Vec::new(),
         };
+
         seeds
             .into_iter()
             .map(|seed| self.world.address_of(seed))
@@ -217,30 +238,33 @@ impl Rollout<'_> {
     fn write_for(&mut self, duration: Duration) {
         let end = self.world.now + micros(duration);
         while self.world.now < end {
-            let look = if self.watched.is_empty() {
-                end
-            } else {
-                end.min(self.world.now + LOOK)
-            };
-            let next = look.min(self.next_write);
-            self.world
-                .run(Duration::from_micros(next.saturating_sub(self.world.now)));
+            let mut stop_at = end.min(self.next_write);
+            if !self.watched.is_empty() {
+                stop_at = stop_at.min(self.world.now + LOOK);
+            }
+            let step = Duration::from_micros(stop_at.saturating_sub(self.world.now));
+            self.world.run(step);
+
             self.look_after_restarts();
             if self.world.now >= self.next_write {
                 self.write();
-                self.next_write = self.world.now + self.world.rng.u64(1..2 * self.pace) * 1_000;
+                let delay_ms = self.world.rng.u64(1..2 * self.pace);
+                self.next_write = self.world.now + delay_ms * 1_000;
             }
         }
     }
 
     fn write(&mut self) {
         self.take_acknowledgements();
+
         let live = self.world.live();
         let writer = live[self.world.rng.usize(..live.len())].clone();
         self.written += 1;
         let key = format!("w{}", self.written);
         self.world.broadcast(&writer, &OF, &key, "on");
-        let (pid, ticket) = (self.world.pid_of(&writer), self.written);
+
+        let pid = self.world.pid_of(&writer);
+        let ticket = self.written;
         self.world
             .command(pid, |core, now| core.confirm(&OF, &key, LIMIT, ticket, now));
         self.pending.push(Pending { pid, ticket, key });
@@ -248,14 +272,14 @@ impl Rollout<'_> {
 
     /// Collects acknowledgements, including those of processes that have since crashed.
     fn take_acknowledgements(&mut self) {
-        let (world, acknowledged) = (&self.world, &mut self.acknowledged);
         self.pending.retain(|pending| {
-            let process = &world.procs[pending.pid];
+            let process = &self.world.procs[pending.pid];
             let Some((confirmed_at, spread)) = process.record.confirmed.get(&pending.ticket) else {
                 return process.is_running();
             };
+
             if spread.missing.is_empty() {
-                acknowledged.insert(pending.key.clone(), *confirmed_at);
+                self.acknowledged.insert(pending.key.clone(), *confirmed_at);
             }
             false
         });
@@ -264,6 +288,7 @@ impl Rollout<'_> {
     /// Checks that every synced node has every acknowledged write.
     fn check(&mut self) {
         self.take_acknowledgements();
+
         for name in self.world.live() {
             if self.world.is_in_sync(&name) {
                 let stored = self.world.stored_at(self.world.pid_of(&name));
@@ -281,31 +306,30 @@ impl World {
 
     /// Whether a node and all other live nodes see one another alive in their current epochs.
     pub(super) fn is_met_by_all(&self, id: &NodeId) -> bool {
-        let knows = |observer: &NodeId, member: &NodeId| {
-            let epoch = self.process(member).core.local_node().epoch;
-            self.info(observer, member)
-                .is_some_and(|info| info.status == NodeStatus::Alive && info.epoch == epoch)
-        };
         self.live()
             .iter()
-            .all(|other| knows(id, other) && knows(other, id))
+            .all(|other| self.sees_current_epoch(id, other) && self.sees_current_epoch(other, id))
+    }
+
+    /// Whether `observer` sees `member` alive in its current epoch.
+    fn sees_current_epoch(&self, observer: &NodeId, member: &NodeId) -> bool {
+        let Some(info) = self.info(observer, member) else {
+            return false;
+        };
+
+        let epoch = self.process(member).core.local_node().epoch;
+        info.status == NodeStatus::Alive && info.epoch == epoch
     }
 
     /// The keys that a process stores, with the world time at which each was written.
     pub(super) fn stored_at(&self, pid: Pid) -> BTreeMap<String, u64> {
-        let written = |record: &crate::SyncableState| {
-            let ms = crate::proto::time::wall_ms(record.timestamp);
-            (
-                record.key.clone(),
-                ms.saturating_sub(super::WALL_BASE_MS) * 1_000,
-            )
-        };
-        self.procs[pid]
-            .core
-            .states(&OF)
-            .iter()
-            .map(written)
-            .collect()
+        let mut keys = BTreeMap::new();
+        for record in self.procs[pid].core.states(&OF) {
+            let written_ms = wall_ms(record.timestamp).saturating_sub(WALL_BASE_MS);
+            keys.insert(record.key, written_ms * 1_000);
+        }
+
+        keys
     }
 
     /// Checks a process that reports `synced` against the records of all other synced nodes.
@@ -313,14 +337,16 @@ impl World {
         if !self.is_rollout {
             return Ok(());
         }
+
         let stored = self.stored_at(pid);
-        let others = self
-            .live()
-            .into_iter()
-            .filter(|id| self.pid_of(id) != pid && self.is_in_sync(id));
-        others.into_iter().try_for_each(|id| {
-            let theirs = self.stored_at(self.pid_of(&id));
-            check::synced(&stored, &id, &theirs, self.now)
-        })
+        for id in self.live() {
+            let peer_pid = self.pid_of(&id);
+            if peer_pid != pid && self.is_in_sync(&id) {
+                let peer_records = self.stored_at(peer_pid);
+                check::synced(&stored, &id, &peer_records, self.now)?;
+            }
+        }
+
+        Ok(())
     }
 }

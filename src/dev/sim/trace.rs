@@ -8,7 +8,7 @@ use siphasher::sip::SipHasher13;
 
 use crate::{NodeId, wire::StreamEvent};
 
-/// Lines kept for a failure's report.
+/// The number of lines in a failure's report.
 const LINES_KEPT: usize = 60;
 
 #[derive(Debug)]
@@ -33,7 +33,7 @@ pub(crate) struct Trace {
     hasher: SipHasher13,
     /// Whether every line is printed: `PHALANX_SIM_TRACE=1`, with `-- --nocapture`.
     whole: bool,
-    /// Whether lines are kept and hashed at all.
+    /// Whether lines are stored and hashed at all.
     on: bool,
 }
 
@@ -66,8 +66,22 @@ impl Trace {
         if !self.on {
             return;
         }
+
+        self.hash_line(micros, &line);
+        if self.whole {
+            println!("{}", Shown(micros, &line));
+        }
+
+        if self.lines.len() == LINES_KEPT {
+            self.lines.pop_front();
+        }
+        self.lines.push_back((micros, line));
+    }
+
+    fn hash_line(&mut self, micros: u64, line: &TraceLine) {
         self.hasher.write_u64(micros);
-        match &line {
+
+        match line {
             TraceLine::Text(text) => self.hasher.write(text.as_bytes()),
             TraceLine::Message { to, bytes, .. } => {
                 self.hasher.write(to.as_str().as_bytes());
@@ -86,13 +100,6 @@ impl Trace {
                 }
             }
         }
-        if self.whole {
-            println!("{}", Shown(micros, &line));
-        }
-        if self.lines.len() == LINES_KEPT {
-            self.lines.pop_front();
-        }
-        self.lines.push_back((micros, line));
     }
 
     pub(crate) fn hash(&self) -> u64 {
@@ -110,13 +117,17 @@ impl Trace {
     }
 }
 
+/// Formats a line with its time in microseconds.
 struct Shown<'a>(u64, &'a TraceLine);
 
 impl fmt::Display for Shown<'_> {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        let (seconds, rest) = (self.0 / 1_000_000, self.0 % 1_000_000);
-        write!(f, "{seconds:>5}.{rest:06} ")?;
-        match self.1 {
+        let Self(micros, line) = *self;
+        let seconds = micros / 1_000_000;
+        let fraction = micros % 1_000_000;
+        write!(f, "{seconds:>5}.{fraction:06} ")?;
+
+        match line {
             TraceLine::Text(text) => f.write_str(text),
             TraceLine::Message { to, from, bytes } => {
                 write!(
@@ -150,7 +161,7 @@ impl fmt::Display for Shown<'_> {
     }
 }
 
-/// A short hash of a message's bytes: enough to tell two apart in a trace.
+/// A short hash of a message's bytes: enough to distinguish two messages in a trace.
 fn digest(bytes: &[u8]) -> u16 {
     let mut hasher = SipHasher13::new();
     hasher.write(bytes);

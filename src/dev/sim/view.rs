@@ -14,34 +14,43 @@ use crate::{
     dev::sim::{
         Pid, World,
         check::{self, NodeSnapshot},
-        host::sealed_list,
+        crypto::signed_list,
         process::Process,
     },
+    proto::Protocol,
+    util::sync::lock,
 };
 
-/// A new node's seeds are the first live nodes, up to this many.
+/// The maximum number of seeds of a new node. They are the first live nodes.
 const SEEDS: usize = 3;
 
 impl World {
     /// Starts `count` nodes; the first is the seed of the others.
     pub(crate) fn start(&mut self, count: usize) -> Vec<NodeId> {
-        let known = self.seed_addresses();
-        (0..count)
-            .map(|_| {
-                let number = self.names.len();
-                let id = NodeId::new(format!("n{number:02}"))
-                    .expect("a short name of letters and digits");
-                let address = address_number(number);
-                let seeds = match number {
-                    0 => Vec::new(),
-                    _ if known.is_empty() => vec![address_number(0)],
-                    _ => known.clone(),
-                };
-                self.names.push(id.clone());
-                self.start_process(id.clone(), address, seeds);
-                id
-            })
-            .collect()
+        let live_seeds = self.seed_addresses();
+
+        let mut ids = Vec::with_capacity(count);
+        for _ in 0..count {
+            let number = self.names.len();
+            let id = self.next_node_id();
+            let seeds = match number {
+                0 => Vec::new(),
+                _ if live_seeds.is_empty() => vec![address_number(0)],
+                _ => live_seeds.clone(),
+            };
+
+            self.names.push(id.clone());
+            self.start_process(id.clone(), address_number(number), seeds);
+            ids.push(id);
+        }
+
+        ids
+    }
+
+    /// The id that `start` gives to the next node.
+    pub(super) fn next_node_id(&self) -> NodeId {
+        let number = self.names.len();
+        NodeId::new(format!("n{number:02}")).expect("a short name of letters and digits")
     }
 
     /// Starts a second process with this id at another address. The id still refers to the first.
@@ -50,6 +59,7 @@ impl World {
         let [.., high, low] = self.procs.len().to_be_bytes(); // one address holds one process
         let address = ([10, 9, high, low], 7946).into();
         let seeds = self.seed_addresses();
+
         let duplicate = self.start_process(id.clone(), address, seeds);
         self.current.insert(id.clone(), first);
         duplicate
@@ -128,18 +138,22 @@ impl World {
         let record = self.command(pid, |core, now| {
             core.broadcast(state_type, key, value, options, now)
         });
-        let written = record.expect("a short record is accepted");
+        let record = record.expect("a short record is accepted");
+
         let epoch = self.process(node).core.local_node().epoch;
-        self.note_record(node, "writes", &written);
-        self.checks
-            .writes(pid, epoch, &written, options.ttl.is_some());
-        written
+        let expires = options.ttl.is_some();
+        self.note_record(node, "writes", &record);
+        self.checks.writes(pid, epoch, &record, expires);
+
+        record
     }
 
-    /// Gives `node` an authority's revocation list, as its operator does.
+    /// Installs an authority's revocation list at `node`, as its operator does.
     pub(crate) fn give_list(&mut self, node: &NodeId, issuer: u64, number: u64) {
-        let (pid, list) = (self.pid_of(node), sealed_list(self.secret, issuer, number));
-        crate::util::sync::lock(&self.authority).note_list(node, issuer, number);
+        let pid = self.pid_of(node);
+        let list = signed_list(self.secret, issuer, number);
+        lock(&self.authority).note_list(node, issuer, number);
+
         self.command(pid, |core, now| {
             let mut lists = core.lists();
             lists.retain(|list| list.issuer != issuer);
@@ -155,9 +169,10 @@ impl World {
         Some(u64::from_be_bytes(*list.bytes.first_chunk()?))
     }
 
-    /// Has `node` forget a member, as its operator does.
+    /// Makes `node` forget a member, as its operator does.
     pub(crate) fn forget(&mut self, node: &NodeId, member: &NodeId) {
         self.checks.forgotten(member);
+
         let pid = self.pid_of(node);
         self.command(pid, |core, now| core.forget(member, now))
             .expect("the member is not alive");
@@ -171,24 +186,23 @@ impl World {
     ) -> Option<SyncableState> {
         let pid = self.pid_of(node);
         let removed = self.command(pid, |core, now| core.remove(state_type, key, now));
+
         let epoch = self.process(node).core.local_node().epoch;
         if let Some(removed) = &removed {
             self.note_record(node, "removes", removed);
         }
         self.checks.removes(pid, epoch, (state_type, key, node));
+
         removed
     }
 
-    /// The value that a reader at `node` gets, as text.
+    /// The value that a reader at `node` gets, as a string.
     pub(crate) fn text(&self, node: &NodeId, state_type: &StateType, key: &str) -> Option<String> {
-        self.process(node)
-            .core
-            .get(state_type, key)?
-            .value
-            .decode()
-            .ok()
+        let record = self.process(node).core.get(state_type, key)?;
+        record.value.decode().ok()
     }
 
+    /// Whether every live node reads `text` at this key.
     pub(crate) fn all_read(&self, state_type: &StateType, key: &str, text: Option<&str>) -> bool {
         self.live()
             .iter()
@@ -202,6 +216,7 @@ impl World {
             self.procs[pid].conns.contains_key(to),
             "{from} has no connection to {to}"
         );
+
         self.send(pid, to, bytes);
     }
 
@@ -212,10 +227,7 @@ impl World {
         kind: EventKind,
         member: &NodeId,
     ) -> Vec<u64> {
-        let events = self.process(observer).record.events.iter();
-        let of_it = events
-            .filter(|(_, event)| event.kind == kind && event.node_id.as_ref() == Some(member));
-        of_it.map(|(at, _)| *at).collect()
+        self.event_times_where(observer, kind, |node| node == Some(member))
     }
 
     /// The world times at which `observer` emitted this event for any node except `member`.
@@ -225,10 +237,21 @@ impl World {
         kind: EventKind,
         member: &NodeId,
     ) -> Vec<u64> {
-        let events = self.process(observer).record.events.iter();
-        let of = events
-            .filter(|(_, event)| event.kind == kind && event.node_id.as_ref() != Some(member));
-        of.map(|(at, _)| *at).collect()
+        self.event_times_where(observer, kind, |node| node != Some(member))
+    }
+
+    fn event_times_where(
+        &self,
+        observer: &NodeId,
+        kind: EventKind,
+        matches_node: impl Fn(Option<&NodeId>) -> bool,
+    ) -> Vec<u64> {
+        let events = &self.process(observer).record.events;
+        events
+            .iter()
+            .filter(|(_, event)| event.kind == kind && matches_node(event.node_id.as_ref()))
+            .map(|(time, _)| *time)
+            .collect()
     }
 
     /// Whether any process emitted this event for `member`.
@@ -247,10 +270,10 @@ impl World {
         let Some(first) = live.first() else {
             return true;
         };
-        let first = self.process(first).core.fingerprint();
-        live.iter()
-            .all(|id| self.process(id).core.fingerprint() == first)
-            && live.iter().all(|id| self.is_right(id))
+
+        let fingerprint = self.process(first).core.fingerprint();
+        let has_same_fingerprint = |id| self.process(id).core.fingerprint() == fingerprint;
+        live.iter().all(has_same_fingerprint) && live.iter().all(|id| self.is_right(id))
     }
 
     /// Runs until all nodes agree, and returns the time taken. The full comparison is expensive, so
@@ -261,6 +284,7 @@ impl World {
             if world.now < next_comparison || !world.seem_to_agree() {
                 return false;
             }
+
             next_comparison = world.now + 200_000;
             world.disagreement().is_none()
         })
@@ -268,62 +292,62 @@ impl World {
 
     /// Whether `observer` sees exactly the running nodes as alive.
     fn is_right(&self, observer: &NodeId) -> bool {
-        self.names
-            .iter()
-            .all(|name| match self.status(observer, name) {
-                Some(NodeStatus::Alive) => self.is_up(name),
-                Some(_) => !self.is_up(name),
-                None => !self.is_up(name) || self.process(name).leaving,
-            })
+        self.names.iter().all(|member| {
+            let is_up = self.is_up(member);
+            match self.status(observer, member) {
+                Some(NodeStatus::Alive) => is_up,
+                Some(_) => !is_up,
+                None => !is_up || self.process(member).leaving,
+            }
+        })
     }
 
-    /// Describes the first difference among live nodes, or between one of them and the truth.
+    /// Describes the first difference among live nodes, or between one of them and what really
+    /// happened.
     pub(crate) fn disagreement(&self) -> Option<String> {
         let live: BTreeSet<_> = self.live().into_iter().collect();
-        let views: Vec<_> = live.iter().map(|id| self.view(id)).collect();
-        check::disagreement(&views, &self.checks, &live).or_else(|| {
-            let mut cores = live.iter().map(|id| (id, &self.process(id).core));
-            let (first, core) = cores.next()?;
-            let differs =
-                |(id, other)| Some(format!("{first} and {id}: {}", core.differs_from(other)?));
-            cores.find_map(differs)
+        let snapshots: Vec<_> = live.iter().map(|id| self.view(id)).collect();
+
+        check::disagreement(&snapshots, &self.checks, &live).or_else(|| self.core_difference(&live))
+    }
+
+    /// Describes the first difference between the internal states of these nodes' cores.
+    fn core_difference(&self, nodes: &BTreeSet<NodeId>) -> Option<String> {
+        let first = nodes.first()?;
+        let first_core = &self.process(first).core;
+
+        nodes.iter().skip(1).find_map(|id| {
+            let difference = first_core.differs_from(&self.process(id).core)?;
+            Some(format!("{first} and {id}: {difference}"))
         })
     }
 
     fn view(&self, id: &NodeId) -> NodeSnapshot {
         let core = &self.process(id).core;
-        let belief = |info: NodeInfo| (info.status, info.epoch, info.incarnation);
         let members = core
             .nodes()
             .into_iter()
-            .map(|(id, info)| (id, belief(info)))
+            .map(|(id, info)| (id, (info.status, info.epoch, info.incarnation)))
             .collect();
+
         let mut states = BTreeMap::new();
         for state_type in &self.types {
             for record in core.states(state_type) {
-                // An isolated node still shows the observations of members that it has declared
-                // dead.
-                if state_type.stops_counting_at_death() && core.is_isolated() {
-                    let owner = core.node(&record.source_node);
-                    if owner.is_none_or(|owner| owner.status == NodeStatus::Dead) {
-                        continue;
-                    }
-                }
-                if self.checks.may_differ_for_a_while(&record) && core.holds_for_a_while(&record) {
+                if self.may_differ(core, &record) {
                     continue;
                 }
+
                 let owner = if state_type.is_per_node() {
                     record.source_node.clone()
                 } else {
                     nobody()
                 };
+                let register = (record.state_type, record.key, owner);
                 let value = record.value.as_bytes().to_vec();
-                states.insert(
-                    (record.state_type, record.key, owner),
-                    (record.version, value),
-                );
+                states.insert(register, (record.version, value));
             }
         }
+
         NodeSnapshot {
             observer: id.to_string(),
             members,
@@ -331,30 +355,48 @@ impl World {
         }
     }
 
+    /// Whether converged nodes may still disagree on a record that `core` stores.
+    fn may_differ(&self, core: &Protocol, record: &SyncableState) -> bool {
+        // An isolated node still shows the observations of members that it has declared dead.
+        if record.state_type.stops_counting_at_death() && core.is_isolated() {
+            let owner = core.node(&record.source_node);
+            if owner.is_none_or(|owner| owner.status == NodeStatus::Dead) {
+                return true;
+            }
+        }
+
+        self.checks.may_differ_for_a_while(record) && core.holds_for_a_while(record)
+    }
+
     /// Checks that every remote record at a live node was delivered to its provider.
     pub(crate) fn all_applied(&self) -> Result<(), String> {
         for id in self.live() {
-            for record in self
+            let pid = self.pid_of(&id);
+            let core = &self.procs[pid].core;
+            let records = self
                 .types
                 .iter()
-                .flat_map(|state_type| self.process(&id).core.remote_states(state_type))
-            {
-                if !self.checks.was_applied(self.pid_of(&id), &record) {
+                .flat_map(|state_type| core.remote_states(state_type));
+
+            for record in records {
+                if !self.checks.was_applied(pid, &record) {
                     return Err(format!(
                         "{id} stores {record:?}, which no provider received"
                     ));
                 }
             }
         }
+
         Ok(())
     }
 }
 
-/// The owner of a shared type's registers.
+/// The placeholder for the owner of a shared type's registers.
 fn nobody() -> NodeId {
     NodeId::new("shared").expect("a valid name")
 }
 
+/// The address of the host with this number.
 pub(super) fn address_number(number: usize) -> SocketAddr {
     let [.., high, low] = (number + 1).to_be_bytes();
     ([10, 0, high, low], 7946).into()

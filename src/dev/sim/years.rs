@@ -4,7 +4,7 @@
 //! The whole protocol runs, but a day is one minute: `tombstone-ttl` and `dead-node-reclaim` are
 //! set to that.
 
-use std::{collections::BTreeSet, time::Duration};
+use std::{collections::BTreeSet, ops::Range, time::Duration};
 
 use crate::{
     NodeId, Options, StateType, Value,
@@ -16,16 +16,17 @@ use crate::{
 };
 
 const DAY: Duration = Duration::from_secs(60);
-/// The days after which the calendar of faults repeats.
+/// The number of days after which the schedule of faults repeats.
 const SEASON: usize = 45;
-/// The number of lasting keys down to which a writer removes before it adds one.
+/// A writer removes permanent keys down to this number before it adds one.
 const KEYS: usize = 12;
-/// The nodes that write a lasting key each day.
+/// The mean number of nodes that write a permanent key each day.
 const WRITERS: usize = 4;
-/// Seeds keep their addresses. The last is on the smaller side of every cut.
+/// The number of seeds. They keep their addresses, and the last is on the smaller side of every
+/// cut.
 const SEEDS: usize = 3;
 
-/// The names of a day's sizes.
+/// The names of the sizes that are measured each day.
 pub(crate) const DAY_SIZES: [&str; 5] = [
     "members",
     "vector entries",
@@ -35,6 +36,7 @@ pub(crate) const DAY_SIZES: [&str; 5] = [
 ];
 pub(crate) type DaySizes = [usize; DAY_SIZES.len()];
 
+/// A cluster whose nodes are replaced like the pods of a deployment.
 struct Pods<'a> {
     world: &'a mut World,
     /// The process on each host.
@@ -51,6 +53,7 @@ pub(crate) fn live(world: &mut World, nodes: usize, days: usize) -> Vec<DaySizes
     world.checked = false;
     world.settings.tombstone_ttl = DAY;
     world.settings.dead_node_reclaim = DAY;
+
     let mut pods = Pods {
         world,
         hosts: Vec::new(),
@@ -58,7 +61,9 @@ pub(crate) fn live(world: &mut World, nodes: usize, days: usize) -> Vec<DaySizes
     };
     pods.hosts = (0..nodes).map(|host| pods.start(host, None)).collect();
     pods.world.run(DAY / 4);
-    let (mut old_state_file, mut sizes) = (None, Vec::new());
+
+    let mut old_state_file = None;
+    let mut sizes = Vec::new();
     for day in 0..days {
         match day % SEASON {
             2 => old_state_file = Some(pods.save(nodes - 1)),
@@ -67,28 +72,34 @@ pub(crate) fn live(world: &mut World, nodes: usize, days: usize) -> Vec<DaySizes
             12 => pods.lose_power(DAY * 5 / 2),
             _ => {}
         }
+
         pods.work(0..nodes);
         pods.check(day);
         sizes.push(pods.measure());
     }
+
     sizes
 }
 
-/// The greatest of each size.
+/// The maximum of each size over these days.
 pub(crate) fn most(days: &[DaySizes]) -> DaySizes {
     std::array::from_fn(|size| days.iter().map(|day| day[size]).max().unwrap_or(0))
 }
 
-/// Checks that no size exceeds that of the first season by more than a quarter.
+/// Checks that no size exceeds that of the first cycle by more than a quarter.
 pub(crate) fn stays_flat(days: &[DaySizes]) -> Result<(), String> {
-    let (early, all) = (most(&days[..SEASON.min(days.len())]), most(days));
-    let grown = (0..DAY_SIZES.len()).find(|size| all[*size] > early[*size] * 5 / 4);
-    grown.map_or(Ok(()), |size| {
-        Err(format!(
-            "{} grew from {} to {}",
-            DAY_SIZES[size], early[size], all[size]
-        ))
-    })
+    let first_cycle = most(&days[..SEASON.min(days.len())]);
+    let overall = most(days);
+
+    for (index, name) in DAY_SIZES.iter().enumerate() {
+        let baseline = first_cycle[index];
+        let peak = overall[index];
+        if peak > baseline * 5 / 4 {
+            return Err(format!("{name} grew from {baseline} to {peak}"));
+        }
+    }
+
+    Ok(())
 }
 
 fn routes() -> StateType {
@@ -106,35 +117,48 @@ impl Pods<'_> {
             .filter(|seed| *seed != host)
             .map(address_number)
             .collect();
+
         let pid = self.world.start_process(id, address_number(host), seeds);
         if let Some(saved) = saved {
             self.world.command(pid, |core, now| core.load(saved, now));
         }
+
         pid
     }
 
     fn save(&mut self, host: usize) -> SavedSlices {
-        self.world
-            .command(self.hosts[host], |core, now| core.save(now))
+        let pid = self.hosts[host];
+        self.world.command(pid, |core, now| core.save(now))
     }
 
     /// Kills a host's process if it still runs, and starts one with a new name.
     fn replace(&mut self, host: usize, saved: Option<&SavedSlices>) {
         let old_pid = self.hosts[host];
         self.world.stop_process(old_pid);
+
         // The world keeps every process, and a year of cores would not fit in memory.
         let process = &mut self.world.procs[old_pid];
         process.core = fixtures::core_with("ended", |_| ());
         process.record = OutputLog::default();
+
         self.hosts[host] = self.start(host, saved);
     }
 
     /// Spends a day replacing these hosts' nodes, each of which writes first. One in ten is killed.
-    fn work(&mut self, hosts: std::ops::Range<usize>) {
+    fn work(&mut self, hosts: Range<usize>) {
         let step = DAY / u32::try_from(2 * hosts.len()).expect("a small cluster");
+
         for host in hosts.clone() {
-            self.write(hosts.start + (host + hosts.len() / 2) % hosts.len());
-            let saved = (host % 2 == 1).then(|| self.save(host));
+            let opposite_host = hosts.start + (host + hosts.len() / 2) % hosts.len();
+            self.write(opposite_host);
+
+            let keeps_state = host % 2 == 1;
+            let saved = if keeps_state {
+                Some(self.save(host))
+            } else {
+                None
+            };
+
             if self.world.rng.u8(..10) > 0 {
                 self.world.leave(&self.id(host));
             }
@@ -145,25 +169,19 @@ impl Pods<'_> {
     }
 
     fn write(&mut self, host: usize) {
-        let (pid, key) = (self.hosts[host], format!("k{:012}", self.world.now));
+        let pid = self.hosts[host];
+        let key = format!("k{:012}", self.world.now);
         let mut writes = vec![
             (StateType::HEALTH, None),
             (StateType::CONNTRACK, Some(DAY / 20)),
         ];
+
         if self.world.rng.usize(..self.hosts.len()) < WRITERS {
-            // A key from the other side of a cut cannot be removed. Later writers make up for that.
-            while self.keys.len() > KEYS
-                && let Some(old) = self.world.rng.choice(&self.keys).cloned()
-                && self
-                    .world
-                    .command(pid, |core, now| core.remove(&routes(), &old, now))
-                    .is_some()
-            {
-                self.keys.remove(&old);
-            }
+            self.remove_excess_keys(pid);
             writes.push((routes(), None));
             self.keys.insert(key.clone());
         }
+
         self.world.command(pid, |core, now| {
             for (state_type, ttl) in writes {
                 let options = Options {
@@ -176,16 +194,42 @@ impl Pods<'_> {
         });
     }
 
-    /// Cuts a third of the hosts off for some days, in which both sides go on working.
+    /// Removes random keys until `KEYS` remain.
+    fn remove_excess_keys(&mut self, pid: Pid) {
+        while self.keys.len() > KEYS {
+            let Some(key) = self.world.rng.choice(&self.keys).cloned() else {
+                return;
+            };
+
+            // A key from the other side of a cut cannot be removed. Later writers make up for that.
+            let tombstone = self
+                .world
+                .command(pid, |core, now| core.remove(&routes(), &key, now));
+            if tombstone.is_none() {
+                return;
+            }
+
+            self.keys.remove(&key);
+        }
+    }
+
+    /// Cuts a third of the hosts off for some days, in which both sides keep working.
     fn cut(&mut self, days: usize) {
-        let side =
-            |small| (0..self.hosts.len()).filter(move |host| (host % SEEDS == SEEDS - 1) == small);
-        let [small, large] =
-            [true, false].map(|small| side(small).map(|host| self.id(host)).collect::<Vec<_>>());
-        self.world.partition(&[&small, &large]);
+        let mut small_side = Vec::new();
+        let mut large_side = Vec::new();
+        for host in 0..self.hosts.len() {
+            if host % SEEDS == SEEDS - 1 {
+                small_side.push(self.id(host));
+            } else {
+                large_side.push(self.id(host));
+            }
+        }
+        self.world.partition(&[&small_side, &large_side]);
+
         for _ in 0..days {
             self.work(SEEDS..self.hosts.len());
         }
+
         self.world.heal();
         self.world.run(DAY);
     }
@@ -195,7 +239,9 @@ impl Pods<'_> {
         for pid in &self.hosts {
             self.world.stop_process(*pid);
         }
+
         self.world.run(duration);
+
         for (host, saved) in saved.iter().enumerate() {
             self.replace(host, Some(saved));
         }
@@ -204,43 +250,45 @@ impl Pods<'_> {
 
     /// Waits until every node has exactly the keys that were not removed.
     fn check(&mut self, day: usize) {
-        for waited in 0.. {
-            let wrong = self.hosts.iter().find_map(|pid| {
-                let process = &self.world.procs[*pid];
-                let keys: BTreeSet<_> = process
-                    .core
-                    .states(&routes())
-                    .into_iter()
-                    .map(|record| record.key)
-                    .collect();
-                (keys != self.keys).then(|| (&process.id, &self.keys - &keys, &keys - &self.keys))
-            });
-            let Some((id, lost, back)) = wrong else {
+        for waited_secs in 0.. {
+            let wrong_node = self
+                .hosts
+                .iter()
+                .map(|&pid| (pid, self.stored_keys(pid)))
+                .find(|(_, keys)| *keys != self.keys);
+            let Some((pid, keys)) = wrong_node else {
                 return;
             };
+
+            let id = &self.world.procs[pid].id;
+            let lost = &self.keys - &keys;
+            let resurrected = &keys - &self.keys;
             assert!(
-                waited < DAY.as_secs(),
-                "day {day}: {id} lacks {lost:?} and has the deleted {back:?}"
+                waited_secs < DAY.as_secs(),
+                "day {day}: {id} lacks {lost:?} and has the deleted {resurrected:?}"
             );
+
             self.world.run(Duration::from_secs(1));
         }
     }
 
+    fn stored_keys(&self, pid: Pid) -> BTreeSet<String> {
+        let records = self.world.procs[pid].core.states(&routes());
+        records.into_iter().map(|record| record.key).collect()
+    }
+
     fn measure(&mut self) -> DaySizes {
         let pid = self.hosts[0];
-        let (core, now) = (&self.world.procs[pid].core, self.world.now_of(pid));
+        let core = &self.world.procs[pid].core;
+        let now = self.world.now_of(pid);
         let Footprint {
             members,
             entries,
             stored,
             file_bytes,
         } = core.footprint(now);
-        [
-            members,
-            entries,
-            stored,
-            file_bytes,
-            file_bytes + core.membership_bytes(),
-        ]
+
+        let join_bytes = file_bytes + core.membership_bytes();
+        [members, entries, stored, file_bytes, join_bytes]
     }
 }

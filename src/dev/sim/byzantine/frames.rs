@@ -20,9 +20,11 @@ impl Forger<'_> {
         for _ in 0..=self.rng.usize(..3) {
             frames.push(self.frame(lie));
         }
+
         let mut done = Packet::new();
         done.push_raw(kind::DONE, &[]);
         frames.push(done.into_bytes());
+
         if lie == Lie::Nonsense {
             self.rng.shuffle(&mut frames);
         }
@@ -46,12 +48,8 @@ impl Forger<'_> {
             }
             Lie::Coverage => packet.push(kind::COVERS, &self.covers()),
             Lie::Bygone => {
-                packet.push(
-                    kind::BYGONE,
-                    &Bygone {
-                        dots: vec![self.dots()],
-                    },
-                );
+                let dots = vec![self.dots()];
+                packet.push(kind::BYGONE, &Bygone { dots });
                 packet.push(kind::COVERS, &self.covers());
             }
             Lie::OwnClaims | Lie::TwoClaims => packet.push(kind::CLAIM, &self.own_claim(lie)),
@@ -63,21 +61,28 @@ impl Forger<'_> {
             Lie::Nonsense => self.nonsense(&mut packet),
             _ => packet.push(kind::COVERS, &Covers::default()),
         }
+
         packet.into_bytes()
     }
 
+    /// Claims to cover random dots.
     fn covers(&mut self) -> Covers {
-        let vectors: Vec<_> = (0..=self.rng.usize(..2)).map(|_| self.dots()).collect();
-        let floors = vectors
-            .iter()
-            .map(|_| if self.rng.bool() { 0 } else { self.near(9) })
-            .collect();
+        let count = 1 + self.rng.usize(..2);
+        let vectors: Vec<_> = (0..count).map(|_| self.dots()).collect();
+
+        let mut floors = Vec::new();
+        for _ in &vectors {
+            let floor = if self.rng.bool() { 0 } else { self.near(9) };
+            floors.push(floor);
+        }
+
         Covers { vectors, floors }
     }
 
     fn open(&mut self) -> Bytes {
         let (state, members) = self.core.fingerprint();
         let types = self.types.clone();
+
         let open = ExchangeOpen {
             clock: self.near(1_000),
             members: self.near(members),
@@ -91,56 +96,70 @@ impl Forger<'_> {
                 Vec::new()
             },
         };
+
         let mut packet = Packet::new();
         packet.push(kind::OPEN, &open);
         packet.into_bytes()
     }
 
-    /// Forges the liar's version vectors and member table.
+    /// Forges the adversary's version vectors and member table.
     fn wants(&mut self, lie: Lie) -> Bytes {
-        let about_members = matches!(
+        let is_about_members = matches!(
             lie,
             Lie::OwnClaims | Lie::TwoClaims | Lie::OthersClaims | Lie::Accusations
         );
-        let rows = about_members.then(|| (0..self.rng.usize(..6)).map(|_| self.row()).collect());
-        let about_state = matches!(
+        let is_about_state = matches!(
             lie,
             Lie::Coverage | Lie::Bygone | Lie::Gossip | Lie::Nonsense
         );
-        let types = if about_state && self.rng.bool() {
+
+        let members = if is_about_members {
+            Some(self.member_rows())
+        } else {
+            None
+        };
+        let types = if is_about_state && self.rng.bool() {
             vec![self.type_name()]
         } else {
             Vec::new()
         };
-        let most = if about_state { 3 } else { 1 };
-        let dots = |forger: &mut Self| {
-            (0..forger.rng.usize(..most))
-                .map(|_| forger.dots())
-                .collect::<Vec<_>>()
+
+        let vector_limit = if is_about_state { 3 } else { 1 };
+        let vectors = self.version_vectors(vector_limit);
+        let permanent_hashes = vectors.iter().map(|_| self.rng.u64(..)).collect();
+        let digests = types.iter().map(|_| self.rng.u64(..)).collect();
+        let compared = if self.rng.bool() {
+            types.clone()
+        } else {
+            Vec::new()
         };
-        let vectors = dots(self);
+        let stored_dots = self.version_vectors(vector_limit);
+        let block_hashes = if is_about_state && self.rng.bool() {
+            self.sums()
+        } else {
+            Vec::new()
+        };
+
         let wants = Wants {
-            stays: vectors.iter().map(|_| self.rng.u64(..)).collect(),
-            digests: types.iter().map(|_| self.rng.u64(..)).collect(),
-            compared: if self.rng.bool() {
-                types.clone()
-            } else {
-                Vec::new()
-            },
+            stays: permanent_hashes,
+            digests,
+            compared,
             types,
-            held: dots(self),
-            sums: if about_state && self.rng.bool() {
-                self.sums()
-            } else {
-                Vec::new()
-            },
+            held: stored_dots,
+            sums: block_hashes,
             vectors,
-            members: rows,
+            members,
             last: true,
         };
         let mut packet = Packet::new();
         packet.push(kind::WANTS, &wants);
         packet.into_bytes()
+    }
+
+    /// Forges fewer than `limit` version vectors.
+    fn version_vectors(&mut self, limit: usize) -> Vec<Dots> {
+        let count = self.rng.usize(..limit);
+        (0..count).map(|_| self.dots()).collect()
     }
 
     /// Random block hashes.
@@ -151,16 +170,23 @@ impl Forger<'_> {
             epoch,
             ranges,
         } = self.dots();
+
         let blocks = ranges
             .into_iter()
             .map(|(first, _)| (first / 256, self.rng.u64(..)))
             .collect();
+
         vec![DotSums {
             state_type,
             source,
             epoch,
             blocks,
         }]
+    }
+
+    fn member_rows(&mut self) -> Vec<MemberRow> {
+        let count = self.rng.usize(..6);
+        (0..count).map(|_| self.row()).collect()
     }
 
     fn row(&mut self) -> MemberRow {
@@ -173,6 +199,7 @@ impl Forger<'_> {
             RowStatus::Closed,
         ];
         let status = statuses[self.rng.usize(..statuses.len())];
+
         MemberRow {
             node_id,
             epoch,
@@ -187,6 +214,7 @@ impl Forger<'_> {
 /// Adds records and a `Covers` for their dots.
 fn push_covered(batch: &RecordBatch, packet: &mut Packet) {
     packet.push(kind::RECORDS, batch);
+
     let mut ranges: Vec<_> = batch
         .records
         .iter()
@@ -194,23 +222,16 @@ fn push_covered(batch: &RecordBatch, packet: &mut Packet) {
         .collect();
     ranges.sort_unstable();
     ranges.dedup();
-    let RecordBatch {
-        state_type,
-        source,
-        epoch,
-        ..
-    } = batch.clone();
-    let vectors = vec![Dots {
-        state_type,
-        source,
-        epoch,
+
+    let dots = Dots {
+        state_type: batch.state_type.clone(),
+        source: batch.source.clone(),
+        epoch: batch.epoch,
         ranges,
-    }];
-    packet.push(
-        kind::COVERS,
-        &Covers {
-            vectors,
-            floors: vec![0],
-        },
-    );
+    };
+    let covers = Covers {
+        vectors: vec![dots],
+        floors: vec![0],
+    };
+    packet.push(kind::COVERS, &covers);
 }

@@ -1,11 +1,11 @@
-//! The Byzantine scenario: honest writes must spread despite the liar, and all must converge once
-//! it is revoked.
+//! The Byzantine scenario: honest writes must spread despite the adversary, and all must converge
+//! once it is revoked.
 
 use std::{collections::BTreeSet, time::Duration};
 
 use crate::{
     NodeId,
-    dev::sim::{World, fault_kinds::Lie, fault_scenario, micros},
+    dev::sim::{World, arrivals::AwaitedWrite, fault_kinds::Lie, fault_scenario, micros},
     proto::{ProtoCounters, Signed},
 };
 
@@ -23,7 +23,7 @@ const HONEST_MAX: usize = 8;
 /// Parameters of the scenario. The seed draws those that are `None`.
 #[derive(Clone, Debug, Default)]
 pub(crate) struct LiarOptions {
-    /// The number of nodes, including the liar.
+    /// The number of nodes, including the adversary.
     pub(crate) nodes: Option<usize>,
     pub(crate) lies: Option<BTreeSet<Lie>>,
     /// Whether all records are signed, or none.
@@ -35,13 +35,13 @@ pub(crate) struct LiarOutcome {
     pub(crate) lies: BTreeSet<Lie>,
     pub(crate) signed: bool,
     pub(crate) writes: u64,
-    /// The longest that a write took to another node.
+    /// The longest time that a write needed to reach another node.
     pub(crate) slowest: Duration,
-    /// From the liar's revocation to agreement.
+    /// The time from the adversary's revocation to agreement.
     pub(crate) agreed_after: Duration,
 }
 
-/// Runs a cluster with one liar for `span`.
+/// Runs a cluster with one adversary for `duration`.
 ///
 /// # Panics
 /// As soon as a check fails.
@@ -50,24 +50,32 @@ pub(crate) fn run_with_liar(
     duration: Duration,
     options: &LiarOptions,
 ) -> LiarOutcome {
-    let signed = options.signed.unwrap_or_else(|| world.rng.bool());
+    let signed = match options.signed {
+        Some(signed) => signed,
+        None => world.rng.bool(),
+    };
     world.settings.signed = if signed { Signed::All } else { Signed::None };
     if world.rng.bool() {
         world.settings.tombstone_ttl = Duration::from_secs(world.rng.u64(20..600));
     }
+
     let default_count = world.rng.usize(4..=8);
     let nodes = world.start(options.nodes.unwrap_or(default_count));
     world.run_to_agreement(Duration::from_secs(60));
-    let lies = options
-        .lies
-        .clone()
-        .unwrap_or_else(|| world.draw_lies(&Lie::all().collect()));
+
+    let lies = match &options.lies {
+        Some(lies) => lies.clone(),
+        None => world.draw_lies(&Lie::all().collect()),
+    };
     let adversary = nodes[world.rng.usize(..nodes.len())].clone();
     world.make_liar(&adversary, &lies);
+
     let (writes, slowest) = write_meanwhile(world, duration);
+
     world.revoke(&adversary);
     let agreed_after = world.run_to_agreement(AGREE_WITHIN);
     assert_eq!(world.all_applied(), Ok(()));
+
     let slowest = Duration::from_micros(slowest);
     LiarOutcome {
         lies,
@@ -78,34 +86,39 @@ pub(crate) fn run_with_liar(
     }
 }
 
-/// Writes for `span`. Returns the number of writes and the longest propagation time, in
+/// Writes for `duration`. Returns the number of writes and the longest propagation time, in
 /// microseconds.
 fn write_meanwhile(world: &mut World, duration: Duration) -> (u64, u64) {
     let interval_ms = fault_scenario::draw_pace(world);
     let has_churn = world.rng.bool();
     let end = world.now + micros(duration);
     let mut next_churn = world.now;
-    let (mut writes, mut slowest) = (0, 0);
+    let mut writes = 0;
+    let mut slowest = 0;
+
     while world.now < end {
         if has_churn && world.now >= next_churn {
             world.churn();
             next_churn = world.now + world.rng.u64(..2 * micros(CHANGE_EVERY));
         }
+
         fault_scenario::write_something(world);
         writes += 1;
+
         let delay_ms = world.rng.u64(1..2 * interval_ms);
         world.run(Duration::from_millis(delay_ms));
         slowest = slowest.max(world.check_arrivals());
     }
+
     (writes, slowest)
 }
 
 impl World {
-    /// An honest node joins, leaves, or restarts.
+    /// Makes an honest node join, leave or restart.
     fn churn(&mut self) {
-        let mut honest = self.live();
-        honest.retain(|id| !self.is_liar(self.pid_of(id)));
+        let honest = self.live_honest_nodes();
         let node = honest[self.rng.usize(..honest.len())].clone();
+
         match self.rng.u32(..3) {
             0 if honest.len() < HONEST_MAX => _ = self.start(1),
             1 if honest.len() > HONEST_MIN => self.leave(&node),
@@ -117,46 +130,62 @@ impl World {
     /// the longest delay.
     fn check_arrivals(&mut self) -> u64 {
         let mut slowest = 0;
-        let by = self.now.saturating_sub(micros(ARRIVES_WITHIN));
-        while let Some(write) = self.checks.arrivals.next_by(by) {
-            let got = self
-                .process(&write.source)
-                .core
-                .get(&write.place.0, &write.place.1);
-            let stands = got.is_some_and(|got| {
-                (&got.source_node, got.version) == (&write.source, write.version)
-            });
-            // The liar can alter unsigned shared records, and can report the records of a node that
-            // left as deleted.
-            let is_signed = write.place.0.is_per_node() || self.settings.signed != Signed::None;
-            let is_safe =
-                is_signed && !(self.checks.may_be_hidden() && self.process(&write.source).leaving);
-            let mut honest: Vec<NodeId> = self.live();
-            honest.retain(|id| {
-                // Nodes that started later get the record when they join.
-                let process = self.process(id);
-                *id != write.source && !self.is_liar(self.pid_of(id)) && process.started <= write.at
-            });
-            for node in honest.into_iter().filter(|_| stands && is_safe) {
-                let came = self
-                    .checks
-                    .arrivals
-                    .delivered_at(self.pid_of(&node), &write);
-                let late = || format!("has not received {write:?} within {ARRIVES_WITHIN:?}");
-                self.require(node.as_str(), came.map(drop).ok_or_else(late));
-                slowest = slowest.max(came.unwrap_or(0).saturating_sub(write.at));
+        let cutoff = self.now.saturating_sub(micros(ARRIVES_WITHIN));
+        while let Some(write) = self.checks.arrivals.next_by(cutoff) {
+            if !self.must_arrive(&write) {
+                continue;
+            }
+
+            for node in self.recipients(&write) {
+                let pid = self.pid_of(&node);
+                if let Some(delivered_at) = self.checks.arrivals.delivered_at(pid, &write) {
+                    slowest = slowest.max(delivered_at.saturating_sub(write.at));
+                } else {
+                    let reason = format!("has not received {write:?} within {ARRIVES_WITHIN:?}");
+                    self.require(node.as_str(), Err(reason));
+                }
             }
         }
+
         slowest
+    }
+
+    /// Whether a write is still current at its writer, and the adversary cannot suppress it.
+    fn must_arrive(&self, write: &AwaitedWrite) -> bool {
+        let (state_type, key) = &write.place;
+        let writer = self.process(&write.source);
+        let Some(stored) = writer.core.get(state_type, key) else {
+            return false;
+        };
+        if stored.source_node != write.source || stored.version != write.version {
+            return false;
+        }
+
+        // The adversary can alter unsigned shared records, and can report the records of a node
+        // that left as deleted.
+        let may_be_altered = !state_type.is_per_node() && self.settings.signed == Signed::None;
+        let may_be_hidden = self.checks.may_be_hidden() && writer.leaving;
+        !may_be_altered && !may_be_hidden
+    }
+
+    /// The honest nodes that must receive a write. Nodes that started later get it when they join.
+    fn recipients(&self, write: &AwaitedWrite) -> Vec<NodeId> {
+        let mut nodes = self.live_honest_nodes();
+        nodes.retain(|id| *id != write.source && self.process(id).started <= write.at);
+        nodes
+    }
+
+    fn live_honest_nodes(&self) -> Vec<NodeId> {
+        let mut nodes = self.live();
+        nodes.retain(|id| !self.is_liar(self.pid_of(id)));
+        nodes
     }
 
     /// Sums a counter over all honest nodes.
     pub(crate) fn counted(&self, counter: impl Fn(&ProtoCounters) -> u64) -> u64 {
-        let honest = self
-            .procs
+        self.procs
             .iter()
-            .filter(|process| self.revoked.get() != Some(&process.id));
-        honest
+            .filter(|process| self.revoked.get() != Some(&process.id))
             .map(|process| counter(&process.core.counters()))
             .sum()
     }

@@ -1,0 +1,258 @@
+//! Forges claims and records, in the adversary's own name and in the names of other members.
+
+use bytes::Bytes;
+
+use super::forge::{DAY_MS, Forger};
+use crate::{
+    Value,
+    dev::sim::fault_kinds::Lie,
+    proto::store::lamport,
+    wire::{
+        codec,
+        message::{ClaimBody, Dots, RecordBatch, SignedClaim, WireRecord},
+    },
+};
+
+/// Claims.
+impl Forger<'_> {
+    /// A validly signed claim about the adversary itself.
+    pub(super) fn own_claim(&mut self, lie: Lie) -> SignedClaim {
+        let local = self.core.local_node();
+        let (mut epoch, mut incarnation) = match self.rng.u32(..8) {
+            0 => (self.moment(local.epoch), self.fresh()),
+            1 => (local.epoch, self.now.wall_ms + DAY_MS),
+            _ => (local.epoch, self.fresh()),
+        };
+        if lie == Lie::TwoClaims {
+            let earlier_claim = self.pick(&self.forgeries.lives.clone());
+            (epoch, incarnation) = earlier_claim.unwrap_or((local.epoch, local.incarnation));
+        }
+
+        let member_index = self.rng.usize(..self.members.len());
+        let address = if self.one_in(8) {
+            self.members[member_index].address
+        } else {
+            local.address
+        };
+
+        let tags = [("lie".to_owned(), self.rng.u32(..3).to_string())];
+        let body = ClaimBody {
+            node_id: local.node_id,
+            epoch,
+            incarnation,
+            left: self.one_in(4),
+            address,
+            zone: self.false_zone(8),
+            tags: tags.into(),
+        };
+        self.sign(&body)
+    }
+
+    /// Another member's claim: current, replayed or forged.
+    pub(super) fn others_claim(&mut self) -> Option<SignedClaim> {
+        let member = self.node();
+        let captured = self.pick_captured(&self.memory.claims);
+        let mut claim = if self.rng.bool() {
+            captured?.clone()
+        } else {
+            self.core.claim_heard_of(&member)?
+        };
+
+        match self.rng.u32(..8) {
+            0..=2 => {}
+            3 => claim.chain = None,
+            4 => claim.chain_hash = self.rng.u64(..),
+            5 => claim.signature = Bytes::from_static(b"no such k"),
+            _ => claim = self.alter_claim(claim)?,
+        }
+
+        Some(claim)
+    }
+
+    /// Changes the body of a claim. The result has the old signature, or the adversary's.
+    fn alter_claim(&mut self, mut claim: SignedClaim) -> Option<SignedClaim> {
+        let mut body: ClaimBody = codec::decode(&claim.body).ok()?;
+        body.epoch = self.moment(body.epoch);
+        body.incarnation = self.moment(body.incarnation);
+        body.left ^= self.rng.bool();
+
+        if self.rng.bool() {
+            claim = self.sign(&body);
+        }
+
+        claim.body = codec::encode(&body).into();
+        Some(claim)
+    }
+
+    /// Signs a claim about any node with the adversary's key.
+    fn sign(&mut self, body: &ClaimBody) -> SignedClaim {
+        if body.node_id == self.core.local_node().node_id {
+            self.forgeries.lives.push((body.epoch, body.incarnation));
+        }
+
+        self.core.forge_claim(body)
+    }
+}
+
+/// Records.
+impl Forger<'_> {
+    /// The adversary's own records, with new dots or, for `TwoContents`, reused ones.
+    pub(super) fn own_records(&mut self, lie: Lie) -> RecordBatch {
+        let local = self.core.local_node();
+        let state_type = self.type_name();
+        let epoch = if self.one_in(8) {
+            self.moment(local.epoch)
+        } else {
+            local.epoch
+        };
+        let count = 1 + self.rng.usize(..3);
+        let records = (0..count).map(|_| self.record()).collect();
+
+        let mut batch = RecordBatch {
+            state_type,
+            epoch,
+            records,
+            source: local.node_id,
+            carried: Vec::new(),
+        };
+        if lie == Lie::TwoContents {
+            self.reuse_dots(&mut batch);
+        }
+
+        self.core.forge_records(&mut batch, self.now);
+        batch
+    }
+
+    /// Gives the records the dots of a captured batch from the same source, if there is one.
+    fn reuse_dots(&mut self, batch: &mut RecordBatch) {
+        let captured = self.memory.batches.iter();
+        let same_source: Vec<_> = captured
+            .filter(|other| other.source == batch.source)
+            .collect();
+        let Some(original) = self.pick(&same_source) else {
+            return;
+        };
+
+        batch.state_type = original.state_type.clone();
+        batch.epoch = original.epoch;
+        batch.records.truncate(original.records.len());
+
+        for (record, original) in batch.records.iter_mut().zip(&original.records) {
+            record.seq = original.seq;
+            if self.rng.bool() {
+                record.key = original.key.clone();
+                record.version = original.version;
+            }
+        }
+    }
+
+    /// Other members' records, replayed or altered.
+    pub(super) fn others_records(&mut self) -> RecordBatch {
+        let local_id = self.core.local_node().node_id;
+        let captured = self.memory.batches.iter();
+        let others: Vec<_> = captured.filter(|batch| batch.source != local_id).collect();
+        let Some(mut batch) = self.pick(&others).cloned() else {
+            return self.own_records(Lie::OwnRecords);
+        };
+
+        match self.rng.u32(..8) {
+            0 | 1 => {}
+            2 => batch.source = self.node(),
+            3 => batch.epoch = self.moment(batch.epoch),
+            4 => batch.state_type = self.type_name(),
+            _ => {
+                for record in &mut batch.records {
+                    self.alter_record(record);
+                }
+            }
+        }
+
+        batch
+    }
+
+    fn alter_record(&mut self, record: &mut WireRecord) {
+        let forged = self.record();
+        match self.rng.u32(..5) {
+            0 => record.value = forged.value,
+            1 => record.seq = self.near(record.seq),
+            2 => record.version = forged.version,
+            3 => {
+                record.deleted = !record.deleted;
+                record.value = Bytes::new();
+            }
+            _ => record.ttl_ms = forged.ttl_ms,
+        }
+    }
+
+    /// An empty batch that reports dots as superseded.
+    pub(super) fn superseded_batch(&mut self) -> RecordBatch {
+        let Dots {
+            state_type,
+            source,
+            epoch,
+            ranges,
+        } = self.dots();
+
+        RecordBatch {
+            state_type,
+            source,
+            epoch,
+            records: Vec::new(),
+            carried: ranges,
+        }
+    }
+
+    /// An unsigned record, under a captured key if there is one.
+    fn record(&mut self) -> WireRecord {
+        let captured = self.memory.records();
+        let keys: Vec<_> = captured.map(|record| record.key.clone()).collect();
+        let key = self.pick(&keys).unwrap_or_else(|| "k0".into());
+
+        let deleted = self.one_in(4);
+        let ttl_ms = match self.rng.u32(..8) {
+            0 => Some(self.rng.u64(..60_000)),
+            1 => Some(self.boundary_value()),
+            _ => None,
+        };
+        let seq = if self.one_in(16) {
+            (1 << 62) - self.fresh()
+        } else {
+            self.fresh()
+        };
+
+        WireRecord {
+            seq,
+            key,
+            version: self.version(),
+            timestamp_ms: self.near(self.now.wall_ms),
+            deleted,
+            ttl_ms: if deleted { None } else { ttl_ms },
+            value: if deleted { Bytes::new() } else { self.value() },
+            proof: Bytes::new(),
+        }
+    }
+
+    fn version(&mut self) -> u64 {
+        let bound = lamport::bound(self.now.wall_ms);
+        match self.rng.u32(..32) {
+            0 => bound,
+            1 => bound + 1,
+            2 => u64::MAX,
+            _ => {
+                let versions = self.memory.records().map(|record| record.version);
+                let highest = versions.filter(|version| *version < bound / 2).max();
+                self.near(highest.unwrap_or(1))
+            }
+        }
+    }
+
+    fn value(&mut self) -> Bytes {
+        if self.one_in(16) {
+            return Bytes::from_static(b"\xc1 is no value");
+        }
+
+        let text = format!("lie {}", self.rng.u32(..9));
+        let value = Value::encode(&text).expect("a text can be encoded");
+        value.into_bytes()
+    }
+}

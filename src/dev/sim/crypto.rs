@@ -1,0 +1,117 @@
+//! Cheap replacements for certificates, signatures and revocation lists: hashes keyed with the
+//! world's secret.
+
+use std::{
+    hash::Hasher as _,
+    sync::{
+        Arc, Mutex, OnceLock,
+        atomic::{AtomicU64, Ordering},
+    },
+};
+
+use bytes::Bytes;
+use siphasher::sip::SipHasher13;
+
+use crate::{
+    NodeId,
+    dev::sim::authority::SimAuthority,
+    proto::{CoreCrypto, revocation_lists::List},
+    types::grants::SignerRights,
+    util::sync::lock,
+};
+
+/// The cryptography of one simulated process.
+pub(super) struct KeyedHashes {
+    pub(super) id: NodeId,
+    pub(super) renewals: Arc<AtomicU64>,
+    pub(super) secret: u64,
+    pub(super) revoked: Arc<OnceLock<NodeId>>,
+    pub(super) authority: Arc<Mutex<SimAuthority>>,
+}
+
+impl KeyedHashes {
+    /// The node's id, followed by `#` and a number once it was renewed.
+    fn certificate(&self) -> String {
+        match self.renewals.load(Ordering::Relaxed) {
+            0 => self.id.to_string(),
+            number => format!("{}#{number}", self.id),
+        }
+    }
+
+    fn is_revoked(&self, node: &NodeId) -> bool {
+        self.revoked.get() == Some(node) || lock(&self.authority).is_revoked_at(&self.id, node)
+    }
+}
+
+impl CoreCrypto for KeyedHashes {
+    fn chain(&self) -> Bytes {
+        self.certificate().into()
+    }
+
+    fn sign(&self, message: &[u8]) -> Option<Bytes> {
+        let signature = keyed_hash(self.secret, &self.certificate(), message);
+        Some(Bytes::copy_from_slice(&signature))
+    }
+
+    fn verify(
+        &self,
+        (node, _): (&NodeId, Option<&str>),
+        chain: &[u8],
+        message: &[u8],
+        signature: &[u8],
+    ) -> bool {
+        let is_trusted = self.has_issued(node, chain) && !self.is_revoked(node);
+        is_trusted && self.is_by(chain, message, signature)
+    }
+
+    fn digest(&self, bytes: &[u8]) -> Bytes {
+        Bytes::copy_from_slice(&keyed_hash(self.secret, "", bytes))
+    }
+
+    fn has_issued(&self, node: &NodeId, chain: &[u8]) -> bool {
+        let subject = chain.split(|byte| *byte == b'#').next();
+        subject == Some(node.as_str().as_bytes())
+    }
+
+    fn judge_signer(&self, node: &NodeId, chain: &[u8]) -> Option<SignerRights> {
+        if !self.has_issued(node, chain) {
+            return None;
+        }
+
+        Some(lock(&self.authority).rights(&self.id, node))
+    }
+
+    fn is_by(&self, chain: &[u8], message: &[u8], signature: &[u8]) -> bool {
+        let Ok(certificate) = str::from_utf8(chain) else {
+            return false;
+        };
+
+        signature == keyed_hash(self.secret, certificate, message)
+    }
+
+    fn trusts_issuer(&self, _issuer: u64) -> bool {
+        true
+    }
+}
+
+/// Builds a revocation list, which consists of its number and a keyed hash.
+pub(super) fn signed_list(secret: u64, issuer: u64, number: u64) -> List {
+    let age = Bytes::copy_from_slice(&number.to_be_bytes());
+    let signature = keyed_hash(secret, &format!("list of {issuer}"), &age);
+    let bytes = [&age[..], &signature[..]].concat();
+
+    List {
+        issuer,
+        bytes: bytes.into(),
+        age,
+        is_alias: false,
+    }
+}
+
+fn keyed_hash(secret: u64, signer: &str, message: &[u8]) -> [u8; 8] {
+    let mut hasher = SipHasher13::new_with_keys(secret, 1);
+    hasher.write(signer.as_bytes());
+    hasher.write_u8(0);
+    hasher.write(message);
+    hasher.finish().to_be_bytes()
+}
