@@ -63,14 +63,14 @@ mod tests {
 
     use super::*;
 
-    async fn ask(app: &mut Router, content_type: &str) -> Response {
+    async fn send_request(app: &mut Router, content_type: &str) -> Response {
         let request = Request::get("/")
             .header("content-type", content_type)
             .body(Body::empty());
         app.call(request.unwrap()).await.unwrap()
     }
 
-    fn numbers(response: &Response) -> [&str; 3] {
+    fn rate_limit_headers(response: &Response) -> [&str; 3] {
         ["limit", "remaining", "reset"].map(|name| {
             let value = &response.headers()[format!("x-ratelimit-{name}")];
             value.to_str().unwrap()
@@ -95,16 +95,16 @@ mod tests {
             .layer(hourly_layer(&limits, 9))
             .layer(keyless);
 
-        let allowed = ask(&mut app, "text/plain").await;
+        let allowed = send_request(&mut app, "text/plain").await;
         assert_eq!(allowed.status(), 200);
-        assert_eq!(numbers(&allowed), ["1", "0", "3600"]);
+        assert_eq!(rate_limit_headers(&allowed), ["1", "0", "3600"]);
 
-        let denied = ask(&mut app, "text/plain").await;
+        let denied = send_request(&mut app, "text/plain").await;
         assert_eq!(denied.status(), 429);
         let retry_after = denied.headers()["retry-after"].to_str().unwrap();
-        assert_eq!(numbers(&denied), ["1", "0", retry_after]);
+        assert_eq!(rate_limit_headers(&denied), ["1", "0", retry_after]);
 
-        let grpc = ask(&mut app, "application/grpc").await;
+        let grpc = send_request(&mut app, "application/grpc").await;
         assert_eq!(grpc.status(), 200);
         assert_eq!(grpc.headers()["grpc-status"], "8");
     }

@@ -20,7 +20,7 @@ use tokio::net::TcpListener;
 use tokio::time::{sleep, timeout};
 
 /// The time limit of every wait.
-const LIMIT: Duration = Duration::from_secs(120);
+const WAIT_TIMEOUT: Duration = Duration::from_secs(120);
 
 type Error = Box<dyn std::error::Error>;
 
@@ -48,7 +48,7 @@ async fn start_proxy(config: Config, ban_time: Duration) -> Result<Proxy, Error>
     };
 
     cluster.start().await?;
-    cluster.wait_synced(LIMIT).await?; // so that the first request already meets every ban
+    cluster.wait_synced(WAIT_TIMEOUT).await?; // so that the first request already meets every ban
 
     let upstream = async || "hello\n"; // a real proxy forwards the request here
     let app = Router::new()
@@ -94,14 +94,14 @@ async fn guard(
 
 #[tokio::main]
 async fn main() -> Result<(), Error> {
-    story(Duration::from_secs(60)).await
+    run_scenario(Duration::from_secs(60)).await
 }
 
-async fn story(ban_time: Duration) -> Result<(), Error> {
+async fn run_scenario(ban_time: Duration) -> Result<(), Error> {
     let authority = Authority::generate("edge")?;
-    let config_1 = config(&authority, "proxy-1", None)?;
+    let config_1 = local_config(&authority, "proxy-1", None)?;
     let proxy_1 = start_proxy(config_1, ban_time).await?;
-    let config_2 = config(&authority, "proxy-2", Some(&proxy_1))?;
+    let config_2 = local_config(&authority, "proxy-2", Some(&proxy_1))?;
     let proxy_2 = start_proxy(config_2, ban_time).await?;
 
     assert_eq!(get(&proxy_2, "/").await?, StatusCode::OK);
@@ -111,17 +111,17 @@ async fn story(ban_time: Duration) -> Result<(), Error> {
     assert_eq!(get(&proxy_1, "/").await?, StatusCode::FORBIDDEN);
     println!("the client asks proxy-1 for /.env, and is banned for {ban_time:?}");
 
-    let refusal = until_status(&proxy_2, StatusCode::FORBIDDEN);
-    timeout(LIMIT, refusal).await??;
+    let refusal = wait_for_status(&proxy_2, StatusCode::FORBIDDEN);
+    timeout(WAIT_TIMEOUT, refusal).await??;
     println!("proxy-2 refuses it too");
 
-    let config_3 = config(&authority, "proxy-3", Some(&proxy_2))?;
+    let config_3 = local_config(&authority, "proxy-3", Some(&proxy_2))?;
     let proxy_3 = start_proxy(config_3, ban_time).await?;
     assert_eq!(get(&proxy_3, "/").await?, StatusCode::FORBIDDEN);
     println!("proxy-3 joins, and refuses its first request; waiting for the ban to end");
 
     for proxy in [proxy_1, proxy_2, proxy_3] {
-        timeout(LIMIT, until_status(&proxy, StatusCode::OK)).await??;
+        timeout(WAIT_TIMEOUT, wait_for_status(&proxy, StatusCode::OK)).await??;
         println!("{} serves the client again", proxy.cluster.node_id());
         proxy.cluster.stop().await?;
     }
@@ -130,7 +130,7 @@ async fn story(ban_time: Duration) -> Result<(), Error> {
 }
 
 /// Configures a node on a free port of this host. A real proxy uses `Config::load`.
-fn config(authority: &Authority, name: &str, seed: Option<&Proxy>) -> Result<Config, Error> {
+fn local_config(authority: &Authority, name: &str, seed: Option<&Proxy>) -> Result<Config, Error> {
     let identity = authority.issue(&NodeId::new(name)?)?;
     let mut config = Config::with_identity(identity);
     config.bind_address = Ipv4Addr::LOCALHOST.into();
@@ -151,7 +151,7 @@ async fn get(proxy: &Proxy, path: &str) -> Result<StatusCode, Error> {
     Ok(response.status())
 }
 
-async fn until_status(proxy: &Proxy, status: StatusCode) -> Result<(), Error> {
+async fn wait_for_status(proxy: &Proxy, status: StatusCode) -> Result<(), Error> {
     while get(proxy, "/").await? != status {
         sleep(Duration::from_millis(50)).await;
     }
@@ -163,6 +163,6 @@ mod slow {
     #[tokio::test]
     async fn a_ban_reaches_all_proxies_and_a_later_one_and_then_ends() {
         let ban_time = std::time::Duration::from_secs(12);
-        super::story(ban_time).await.unwrap();
+        super::run_scenario(ban_time).await.unwrap();
     }
 }

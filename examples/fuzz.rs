@@ -43,7 +43,7 @@ fn folder(kind: &str, target: &str) -> PathBuf {
         .join(target)
 }
 
-fn kept(name: &str) -> Vec<Vec<u8>> {
+fn load_corpus(name: &str) -> Vec<Vec<u8>> {
     let entries = fs::read_dir(folder("corpus", name)).into_iter().flatten();
     let mut paths: Vec<_> = entries.flatten().map(|entry| entry.path()).collect();
     paths.sort(); // a seed must select the same inputs on every file system
@@ -71,7 +71,7 @@ fn run(options: &[&str]) -> Result<(), String> {
         }
     }
 
-    let mut mutator = Mutator::new(seed, kept);
+    let mut mutator = Mutator::new(seed, load_corpus);
     let targets: Vec<_> = TARGETS
         .iter()
         .enumerate()
@@ -87,7 +87,7 @@ fn run(options: &[&str]) -> Result<(), String> {
         let mut runs = 0_u64;
         while started_at.elapsed() < time_per_target {
             if let Err(crash) = mutator.run(index, 16) {
-                let path = match keep(crash.target, &crash.input) {
+                let path = match save_crash(crash.target, &crash.input) {
                     Ok(path) => path.display().to_string(),
                     Err(error) => error.to_string(),
                 };
@@ -116,7 +116,7 @@ fn now() -> Instant {
     Instant::now()
 }
 
-fn keep(name: &str, input: &[u8]) -> std::io::Result<PathBuf> {
+fn save_crash(name: &str, input: &[u8]) -> std::io::Result<PathBuf> {
     let folder = folder("artifacts", name);
     fs::create_dir_all(&folder)?;
 

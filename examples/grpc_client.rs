@@ -77,7 +77,7 @@ pub(crate) fn channel(
 
     let backends = pool.client(move |_| Http2Client::new(connector.clone()));
     BoxCloneService::new(service_fn(move |request| {
-        let call_timeout = time_limit(&request).unwrap_or(Duration::MAX);
+        let call_timeout = grpc_timeout(&request).unwrap_or(Duration::MAX);
         let response = timeout(call_timeout, backends.clone().oneshot(request));
 
         async move {
@@ -92,7 +92,7 @@ pub(crate) fn channel(
 }
 
 /// Returns the timeout that the caller has set with `set_timeout`.
-fn time_limit(request: &Request<Body>) -> Option<Duration> {
+fn grpc_timeout(request: &Request<Body>) -> Option<Duration> {
     let text = request.headers().get("grpc-timeout")?.to_str().ok()?;
     let (count, unit) = text.split_at(text.len().checked_sub(1)?);
 

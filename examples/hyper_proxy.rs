@@ -36,13 +36,13 @@ use tokio::time::{sleep, timeout};
 use tower::{BoxError, ServiceBuilder, ServiceExt, util::BoxCloneSyncService};
 
 /// The time that a client has to send the head of a request. It also ends an idle connection.
-const HEAD_MAX: Duration = Duration::from_secs(30);
+const REQUEST_HEAD_TIMEOUT: Duration = Duration::from_secs(30);
 /// A client's connection ends after a period of this length in which no response made progress.
-const STALL_MAX: Duration = Duration::from_secs(3_600);
+const STALL_TIMEOUT: Duration = Duration::from_secs(3_600);
 /// The maximum lifetime of a `WebSocket`.
-const TUNNEL_MAX: Duration = Duration::from_secs(3_600);
+const TUNNEL_TTL: Duration = Duration::from_secs(3_600);
 /// The time that open requests have to finish when their connection shuts down.
-const GRACE: Duration = Duration::from_secs(30);
+const SHUTDOWN_TIMEOUT: Duration = Duration::from_secs(30);
 
 /// The headers that concern only one connection (RFC 9110, 7.6.1).
 const HOP_BY_HOP: [&str; 7] = [
@@ -55,8 +55,8 @@ const HOP_BY_HOP: [&str; 7] = [
     "upgrade",
 ];
 
-type Answer = Response<PoolBody<Incoming>>;
-type Upstreams = BoxCloneSyncService<Request<Incoming>, Answer, BoxError>;
+type ProxyResponse = Response<PoolBody<Incoming>>;
+type Upstreams = BoxCloneSyncService<Request<Incoming>, ProxyResponse, BoxError>;
 
 struct Proxy {
     /// The pools in the order of preference.
@@ -135,7 +135,7 @@ async fn open_pool(fleet: &Fleet, name: &str) -> Result<(Pool, Upstreams), BoxEr
 
     let path = env::var("CHECK_PATH");
     let path: PathAndQuery = path.as_deref().unwrap_or("/health").parse()?;
-    let check_backend = move |address| check(address, path.clone(), is_http2);
+    let check_backend = move |address| check_health(address, path.clone(), is_http2);
     tokio::spawn(pool.check_every(Duration::from_secs(2), check_backend));
     pool.wait_ready(Duration::from_secs(30)).await?;
 
@@ -168,7 +168,11 @@ async fn open_pool(fleet: &Fleet, name: &str) -> Result<(Pool, Upstreams), BoxEr
 
 /// Requests a page from a backend, on a new connection. A bad release or a frozen process would
 /// still pass a check that only connects.
-async fn check(address: SocketAddr, path: PathAndQuery, is_http2: bool) -> Result<(), BoxError> {
+async fn check_health(
+    address: SocketAddr,
+    path: PathAndQuery,
+    is_http2: bool,
+) -> Result<(), BoxError> {
     let client = Client::builder(TokioExecutor::new())
         .http2_only(is_http2)
         .build_http();
@@ -208,7 +212,7 @@ impl Proxy {
         let progress = Progress::default();
         let tracker = progress.clone();
         let service = ServiceBuilder::new()
-            .map_response(move |response: Answer| response.map(|body| tracker.follow(body)))
+            .map_response(move |response: ProxyResponse| response.map(|body| tracker.track(body)))
             .map_request(move |mut request: Request<Incoming>| {
                 request.extensions_mut().insert(client_ip);
                 request
@@ -219,7 +223,7 @@ impl Proxy {
 
         let mut server = http1::Builder::new();
         server.timer(TokioTimer::new());
-        server.header_read_timeout(HEAD_MAX);
+        server.header_read_timeout(REQUEST_HEAD_TIMEOUT);
         let connection = server.serve_connection(TokioIo::new(stream), service);
         let mut connection = pin!(connection.with_upgrades());
 
@@ -230,14 +234,14 @@ impl Proxy {
         }
 
         connection.as_mut().graceful_shutdown();
-        let _ = timeout(GRACE, connection).await;
+        let _ = timeout(SHUTDOWN_TIMEOUT, connection).await;
     }
 
     async fn forward(
         self: Arc<Self>,
         mut request: Request<Incoming>,
         client_ip: IpAddr,
-    ) -> hyper::http::Result<Answer> {
+    ) -> hyper::http::Result<ProxyResponse> {
         if request.method() == Method::CONNECT {
             return empty_response(StatusCode::METHOD_NOT_ALLOWED);
         }
@@ -257,7 +261,7 @@ impl Proxy {
         // hyper sends the client `100 Continue` itself, and does not wait for the backend's.
         headers.remove(EXPECT);
         if client_upgrade.is_some() {
-            add_upgrade(headers);
+            add_upgrade_headers(headers);
         }
         headers.insert("x-forwarded-for", client_ip.to_string().parse()?);
 
@@ -266,7 +270,7 @@ impl Proxy {
             Ok(response) => response,
             Err(error) => {
                 eprintln!("{error}");
-                return empty_response(status_of(&error));
+                return empty_response(status_for_error(&error));
             }
         };
 
@@ -275,7 +279,7 @@ impl Proxy {
 
         let picked = response.extensions_mut().remove::<Arc<Picked>>();
         if let Some((client_upgrade, picked)) = client_upgrade.zip(picked) {
-            add_upgrade(response.headers_mut());
+            add_upgrade_headers(response.headers_mut());
             let upgrades = [client_upgrade, hyper::upgrade::on(&mut response)];
             tokio::spawn(tunnel(upgrades, picked, self.is_stopping.subscribe()));
         }
@@ -307,7 +311,7 @@ async fn tunnel(
     tokio::select! {
         _ = tokio::io::copy_bidirectional(&mut client, &mut backend) => {}
         () = picked.draining() => {}
-        _ = timeout(TUNNEL_MAX, is_stopping.wait_for(|is_stopping| *is_stopping)) => {}
+        _ = timeout(TUNNEL_TTL, is_stopping.wait_for(|is_stopping| *is_stopping)) => {}
     }
 }
 
@@ -316,9 +320,9 @@ async fn tunnel(
 struct Progress(Arc<AtomicBool>);
 
 impl Progress {
-    fn follow(self, body: PoolBody<Incoming>) -> Followed {
+    fn track(self, body: PoolBody<Incoming>) -> TrackedBody {
         self.0.store(true, Relaxed);
-        Followed {
+        TrackedBody {
             body,
             progress: self,
         }
@@ -326,20 +330,20 @@ impl Progress {
 
     /// Returns after a full period without progress.
     async fn stalled(&self) {
-        sleep(STALL_MAX).await;
+        sleep(STALL_TIMEOUT).await;
         while self.0.swap(false, Relaxed) {
-            sleep(STALL_MAX).await;
+            sleep(STALL_TIMEOUT).await;
         }
     }
 }
 
 /// A response's body that reports its progress.
-struct Followed {
+struct TrackedBody {
     body: PoolBody<Incoming>,
     progress: Progress,
 }
 
-impl Body for Followed {
+impl Body for TrackedBody {
     type Data = Bytes;
     type Error = hyper::Error;
 
@@ -361,11 +365,11 @@ impl Body for Followed {
     }
 }
 
-fn empty_response(status: StatusCode) -> hyper::http::Result<Answer> {
+fn empty_response(status: StatusCode) -> hyper::http::Result<ProxyResponse> {
     Response::builder().status(status).body(PoolBody::default())
 }
 
-fn status_of(error: &BoxError) -> StatusCode {
+fn status_for_error(error: &BoxError) -> StatusCode {
     match error.downcast_ref::<UpstreamError>() {
         Some(error) if error.is_timeout() => StatusCode::GATEWAY_TIMEOUT,
         Some(_) => StatusCode::BAD_GATEWAY,
@@ -410,7 +414,7 @@ fn remove_hop_by_hop(headers: &mut HeaderMap) {
     }
 }
 
-fn add_upgrade(headers: &mut HeaderMap) {
+fn add_upgrade_headers(headers: &mut HeaderMap) {
     headers.insert(CONNECTION, HeaderValue::from_static("upgrade"));
     headers.insert(UPGRADE, HeaderValue::from_static("websocket"));
 }

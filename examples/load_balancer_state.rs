@@ -75,10 +75,10 @@ impl Balancer {
 }
 
 /// Waits for each step and prints it with the elapsed time.
-struct Story(Instant);
+struct Timeline(Instant);
 
-impl Story {
-    async fn tell(
+impl Timeline {
+    async fn wait_for(
         &self,
         description: &str,
         condition: impl Fn() -> bool,
@@ -98,7 +98,7 @@ impl Story {
 
 #[tokio::main]
 async fn main() -> Result<(), Box<dyn Error>> {
-    let timeline = Story(Instant::now());
+    let timeline = Timeline(Instant::now());
     let authority = Authority::generate("edge")?;
     let lb_1 = Balancer::start("lb-1", &authority, None).await?;
     let lb_2 = Balancer::start("lb-2", &authority, Some(&lb_1)).await?;
@@ -107,7 +107,7 @@ async fn main() -> Result<(), Box<dyn Error>> {
 
     let step = "three balancers see one another";
     let is_complete = || balancers.iter().all(|lb| lb.cluster.cluster_size() == 3);
-    timeline.tell(step, is_complete).await?;
+    timeline.wait_for(step, is_complete).await?;
 
     share_health(&timeline, balancers).await?;
     share_a_circuit_breaker(&timeline, balancers).await?;
@@ -130,7 +130,10 @@ async fn main() -> Result<(), Box<dyn Error>> {
 }
 
 /// The majority decides whether a backend is up.
-async fn share_health(timeline: &Story, balancers: [&Balancer; 3]) -> Result<(), Box<dyn Error>> {
+async fn share_health(
+    timeline: &Timeline,
+    balancers: [&Balancer; 3],
+) -> Result<(), Box<dyn Error>> {
     let [lb_1, lb_2, lb_3] = balancers;
 
     let refused = Health::unhealthy("connection refused");
@@ -141,13 +144,15 @@ async fn share_health(timeline: &Story, balancers: [&Balancer; 3]) -> Result<(),
     let has_both_reports = |lb: &&Balancer| lb.health.status("web-1").opinions.len() == 2;
     let all_have_both = || balancers.iter().all(has_both_reports);
     let is_up = || all_see_health(&balancers, "web-1", HealthStatus::Healthy);
-    timeline.tell(step, || all_have_both() && is_up()).await?;
+    timeline
+        .wait_for(step, || all_have_both() && is_up())
+        .await?;
 
     lb_3.health.report("web-1", Health::unhealthy("timeout"))?;
 
     let step = "lb-3 cannot either: for all it is down";
     let is_down = || all_see_health(&balancers, "web-1", HealthStatus::Unhealthy);
-    timeline.tell(step, is_down).await?;
+    timeline.wait_for(step, is_down).await?;
 
     println!("            because {}", lb_2.health.status("web-1").reason);
     Ok(())
@@ -155,7 +160,7 @@ async fn share_health(timeline: &Story, balancers: [&Balancer; 3]) -> Result<(),
 
 /// One balancer opens a circuit for all, and only one gets the trial.
 async fn share_a_circuit_breaker(
-    timeline: &Story,
+    timeline: &Timeline,
     balancers: [&Balancer; 3],
 ) -> Result<(), Box<dyn Error>> {
     let [_, lb_2, _] = balancers;
@@ -165,25 +170,30 @@ async fn share_a_circuit_breaker(
     let step = "lb-2 sees 70 % of errors from web-2 and opens the circuit: open for all";
     let is_open = |lb: &&Balancer| lb.circuits.state("web-2") == CircuitState::Open;
     let is_open_everywhere = || balancers.iter().all(is_open);
-    timeline.tell(step, is_open_everywhere).await?;
+    timeline.wait_for(step, is_open_everywhere).await?;
 
     lb_2.circuits.half_open("web-2")?;
 
     let step = "it half-opens: one of the three may try, and all agree which";
     let may_try = |lb: &&Balancer| lb.circuits.may_pass("web-2");
     let has_one_trial = || balancers.into_iter().filter(may_try).count() == 1;
-    timeline.tell(step, has_one_trial).await
+    timeline.wait_for(step, has_one_trial).await
 }
 
 /// Each balancer sets its own count, and all read the sum.
-async fn sum_counters(timeline: &Story, balancers: [&Balancer; 3]) -> Result<(), Box<dyn Error>> {
+async fn sum_counters(
+    timeline: &Timeline,
+    balancers: [&Balancer; 3],
+) -> Result<(), Box<dyn Error>> {
     for (lb, connections) in balancers.iter().zip([40, 35, 30]) {
         lb.counters.set("web-3/connections", connections)?;
     }
 
     let step = "together they have 105 connections to web-3";
     let has_sum = |lb: &&Balancer| lb.counters.sum("web-3/connections") == 105;
-    timeline.tell(step, || balancers.iter().all(has_sum)).await
+    timeline
+        .wait_for(step, || balancers.iter().all(has_sum))
+        .await
 }
 
 /// Counts the flows that these balancers take over from now on.
@@ -199,7 +209,7 @@ fn count_promotions(balancers: [&Balancer; 2]) -> Arc<AtomicUsize> {
 }
 
 /// One balancer owns the flows, and the others get a copy of each.
-async fn share_flows(timeline: &Story, balancers: [&Balancer; 3]) -> Result<(), Box<dyn Error>> {
+async fn share_flows(timeline: &Timeline, balancers: [&Balancer; 3]) -> Result<(), Box<dyn Error>> {
     let [lb_1, lb_2, lb_3] = balancers;
 
     let service = ([203, 0, 113, 1], 443).into();
@@ -213,12 +223,12 @@ async fn share_flows(timeline: &Story, balancers: [&Balancer; 3]) -> Result<(), 
     let step = "lb-3 carries 500 flows; the others know them";
     let has_copies = |lb: &Balancer| lb.flows.stats().shadows == 500;
     let are_shared = || has_copies(lb_1) && has_copies(lb_2);
-    timeline.tell(step, are_shared).await
+    timeline.wait_for(step, are_shared).await
 }
 
 /// A drain that is ordered at one balancer applies at all.
 async fn start_the_drain(
-    timeline: &Story,
+    timeline: &Timeline,
     balancers: [&Balancer; 3],
 ) -> Result<(), Box<dyn Error>> {
     let [_, _, lb_3] = balancers;
@@ -228,12 +238,12 @@ async fn start_the_drain(
 
     let step = "alice drains web-3 through lb-3: it drains everywhere";
     let is_draining = || all_see_draining(&balancers, "web-3");
-    timeline.tell(step, is_draining).await
+    timeline.wait_for(step, is_draining).await
 }
 
 /// The survivors take over the dead balancer's flows, ignore its health report, and keep its drain.
 async fn observe_the_failover(
-    timeline: &Story,
+    timeline: &Timeline,
     survivors: [&Balancer; 2],
     promotions: &AtomicUsize,
 ) -> Result<(), Box<dyn Error>> {
@@ -241,12 +251,12 @@ async fn observe_the_failover(
 
     let step = "the others find out";
     let is_detected = || survivors.iter().all(|lb| lb.cluster.cluster_size() == 2);
-    timeline.tell(step, is_detected).await?;
+    timeline.wait_for(step, is_detected).await?;
 
     let step = "each of its flows is carried by one of them, which was told";
     let owned_flows = || lb_1.flows.stats().own + lb_2.flows.stats().own;
     let are_taken_over = || owned_flows() == 500 && promotions.load(SeqCst) == 500;
-    timeline.tell(step, are_taken_over).await?;
+    timeline.wait_for(step, are_taken_over).await?;
     println!(
         "            lb-1 took {}, lb-2 took {}",
         lb_1.flows.stats().own,
@@ -255,15 +265,18 @@ async fn observe_the_failover(
 
     let step = "its opinion of web-1 counts no more: one of two is no majority, web-1 is up";
     let is_up = || all_see_health(&survivors, "web-1", HealthStatus::Healthy);
-    timeline.tell(step, is_up).await?;
+    timeline.wait_for(step, is_up).await?;
 
     let step = "alice's order stands, though the node it was given through is dead";
     let is_draining = || all_see_draining(&survivors, "web-3");
-    timeline.tell(step, is_draining).await
+    timeline.wait_for(step, is_draining).await
 }
 
 /// Completes the drain on the survivors. It also waits for the dead lb-3, until that is forgotten.
-async fn end_the_drain(timeline: &Story, survivors: [&Balancer; 2]) -> Result<(), Box<dyn Error>> {
+async fn end_the_drain(
+    timeline: &Timeline,
+    survivors: [&Balancer; 2],
+) -> Result<(), Box<dyn Error>> {
     let [lb_1, lb_2] = survivors;
 
     lb_1.drains.complete("web-3")?;
@@ -272,7 +285,7 @@ async fn end_the_drain(timeline: &Story, survivors: [&Balancer; 2]) -> Result<()
     let step =
         "lb-3 may only hang, and come back with connections to web-3: the drain waits for it";
     let is_waiting = || all_see_missing_node(&survivors, "web-3");
-    timeline.tell(step, is_waiting).await?;
+    timeline.wait_for(step, is_waiting).await?;
 
     println!("            alice knows that it is dead, and has the cluster forget it");
     lb_1.cluster.forget(&NodeId::new("lb-3")?)?;
@@ -282,7 +295,7 @@ async fn end_the_drain(timeline: &Story, survivors: [&Balancer; 2]) -> Result<()
     let step = "the two that are left have no connection to web-3 any more: it is drained";
     let is_drained_at_lb_2 = || lb_2.drains.status("web-3").state == DrainState::Drained;
     let is_drained = || view.waiting_for.is_empty() && is_drained_at_lb_2();
-    timeline.tell(step, is_drained).await
+    timeline.wait_for(step, is_drained).await
 }
 
 fn all_see_health(balancers: &[&Balancer], backend: &str, status: HealthStatus) -> bool {

@@ -17,7 +17,7 @@ use phalanx::{
 };
 
 /// The time that any step may take before the run fails.
-const LIMIT: Duration = Duration::from_secs(120);
+const STEP_TIMEOUT: Duration = Duration::from_secs(120);
 const BROADCASTS: usize = 100;
 
 type Error = Box<dyn std::error::Error>;
@@ -50,13 +50,13 @@ async fn run(nodes: usize) -> Result<(), Error> {
     let started_at = Instant::now();
     let (clusters, receipts) = start(nodes).await?;
     let start_time = started_at.elapsed();
-    let join_time = until_all_agree(&clusters).await?;
+    let join_time = wait_for_membership(&clusters).await?;
     println!(
         "{nodes} nodes started in {start_time:.2?}; all see all {join_time:.2?} after the last start"
     );
 
     // Wait for the full mesh, which a long-running cluster would have.
-    until_quiet(&clusters).await;
+    wait_for_full_mesh(&clusters).await;
 
     let mut times = Vec::new();
     for round in 0..BROADCASTS {
@@ -135,14 +135,16 @@ async fn start(nodes: usize) -> Result<(Vec<Cluster>, Receiver<Receipt>), Error>
 }
 
 /// Waits until every node sees all nodes, and returns the time that this took.
-async fn until_all_agree(clusters: &[Cluster]) -> Result<Duration, Error> {
+async fn wait_for_membership(clusters: &[Cluster]) -> Result<Duration, Error> {
     let started_at = Instant::now();
     let sees_all = |cluster: &Cluster| cluster.cluster_size() == clusters.len();
 
     while !clusters.iter().all(sees_all) {
-        if started_at.elapsed() > LIMIT {
+        if started_at.elapsed() > STEP_TIMEOUT {
             let sizes: Vec<_> = clusters.iter().map(Cluster::cluster_size).collect();
-            return Err(format!("after {LIMIT:?} the nodes see so many alive: {sizes:?}").into());
+            return Err(
+                format!("after {STEP_TIMEOUT:?} the nodes see so many alive: {sizes:?}").into(),
+            );
         }
         tokio::time::sleep(Duration::from_millis(5)).await;
     }
@@ -151,7 +153,7 @@ async fn until_all_agree(clusters: &[Cluster]) -> Result<Duration, Error> {
 }
 
 /// Waits until every pair of nodes is connected, or half a minute has passed.
-async fn until_quiet(clusters: &[Cluster]) {
+async fn wait_for_full_mesh(clusters: &[Cluster]) {
     let started_at = Instant::now();
     let timeout = Duration::from_secs(30);
 
@@ -182,8 +184,8 @@ fn broadcast(
 
     let mut last_received_at = started_at;
     for reached in 0..nodes {
-        let (_, _, received_at) = receipts.recv_timeout(LIMIT).map_err(|_| {
-            format!("broadcast {round} reached {reached} of {nodes} nodes within {LIMIT:?}")
+        let (_, _, received_at) = receipts.recv_timeout(STEP_TIMEOUT).map_err(|_| {
+            format!("broadcast {round} reached {reached} of {nodes} nodes within {STEP_TIMEOUT:?}")
         })?;
         last_received_at = last_received_at.max(received_at);
     }

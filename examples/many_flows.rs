@@ -23,12 +23,12 @@ type Fallible<T> = Result<T, Box<dyn Error>>;
 
 const NODES: u64 = 3;
 const BACKEND: SocketAddr = SocketAddr::new(std::net::IpAddr::V4(Ipv4Addr::new(192, 0, 2, 2)), 53);
-const STEP: Duration = Duration::from_millis(100);
-const STEPS_A_SECOND: u32 = 10;
+const STEP_INTERVAL: Duration = Duration::from_millis(100);
+const STEPS_PER_SECOND: u32 = 10;
 /// The number of flows that `open` starts each second.
 const OPEN_RATE: u32 = 25_000;
 /// The age in steps at which `churn` removes half of its flows. The others expire.
-const LIFE_STEPS: u32 = 20;
+const FLOW_LIFETIME_STEPS: u32 = 20;
 
 fn main() -> Fallible<()> {
     let args: Vec<_> = std::env::args().skip(1).collect();
@@ -56,26 +56,26 @@ async fn open(count: u32) -> Fallible<()> {
     let baseline = resident_bytes()?;
 
     for number in 0..count {
-        tables[0].insert(client(number), Flow::new(Some(BACKEND)));
-        if number % (OPEN_RATE / STEPS_A_SECOND) == 0 {
-            sleep(STEP).await;
+        tables[0].insert(flow_key(number), Flow::new(Some(BACKEND)));
+        if number % (OPEN_RATE / STEPS_PER_SECOND) == 0 {
+            sleep(STEP_INTERVAL).await;
         }
     }
 
     let has_all_flows = |table: &Conntrack| table.count(BACKEND) == count as usize;
-    until(|| tables.iter().all(has_all_flows)).await;
+    wait_until(|| tables.iter().all(has_all_flows)).await;
     let sent_bytes = bytes_sent(&nodes) / u64::from(count) / (NODES - 1);
     let idle_bytes = (resident_bytes()? - baseline) / u64::from(count) / NODES;
 
     for number in 0..count {
-        let backend = tables[0].route(&client(number), 100);
+        let backend = tables[0].route(&flow_key(number), 100);
         backend.ok_or("a flow is missing")?;
     }
     let busy_bytes = (resident_bytes()? - baseline) / u64::from(count) / NODES;
 
     let stopped_at = Instant::now();
     nodes[0].stop().await?;
-    until(|| owned_flows(&tables[1..]) >= count as usize).await;
+    wait_until(|| owned_flows(&tables[1..]) >= count as usize).await;
 
     println!(
         "{count} flows: {idle_bytes} resident bytes for each flow and node, and {busy_bytes} once each has had a packet"
@@ -92,22 +92,22 @@ async fn churn(rate: u32, minutes: u32) -> Fallible<()> {
     let tables = attach(&nodes, ConntrackRules::default().ttl)?;
     let baseline = resident_bytes()?;
 
-    let per_step = rate / STEPS_A_SECOND;
+    let per_step = rate / STEPS_PER_SECOND;
     let flows_in_step = |step: u32| step * per_step..(step + 1) * per_step;
-    let steps_per_minute = 60 * STEPS_A_SECOND;
+    let steps_per_minute = 60 * STEPS_PER_SECOND;
 
     for step in 0..minutes * steps_per_minute {
         for number in flows_in_step(step) {
-            tables[0].insert(client(number), Flow::new(Some(BACKEND)));
+            tables[0].insert(flow_key(number), Flow::new(Some(BACKEND)));
         }
 
-        if let Some(earlier_step) = step.checked_sub(LIFE_STEPS) {
+        if let Some(earlier_step) = step.checked_sub(FLOW_LIFETIME_STEPS) {
             for number in flows_in_step(earlier_step).step_by(2) {
-                tables[0].remove(&client(number));
+                tables[0].remove(&flow_key(number));
             }
         }
 
-        sleep(STEP).await;
+        sleep(STEP_INTERVAL).await;
 
         if (step + 1) % steps_per_minute == 0 {
             println!(
@@ -157,12 +157,12 @@ fn attach(nodes: &[Cluster], ttl: Duration) -> Result<Vec<Conntrack>, phalanx::E
         .collect()
 }
 
-fn client(number: u32) -> FlowKey {
+fn flow_key(number: u32) -> FlowKey {
     let source = SocketAddr::from((Ipv4Addr::from(0x0a00_0000 + number), 40_000));
     FlowKey::udp(source, ([192, 0, 2, 1], 53).into())
 }
 
-async fn until(condition: impl Fn() -> bool) {
+async fn wait_until(condition: impl Fn() -> bool) {
     while !condition() {
         sleep(Duration::from_millis(10)).await;
     }

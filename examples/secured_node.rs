@@ -66,7 +66,7 @@ pub(crate) async fn main() -> Result<(), Box<dyn Error>> {
     cluster.start().await?;
 
     // A read from the terminal cannot be cancelled, so on the runtime it would delay the exit.
-    thread::spawn(move || write_typed_sessions(&sessions));
+    thread::spawn(move || store_sessions_from_stdin(&sessions));
 
     tokio::signal::ctrl_c().await?;
 
@@ -118,7 +118,7 @@ async fn print_sessions(mut changes: MapChanges<String>) {
     }
 }
 
-fn write_typed_sessions(sessions: &Map<String>) {
+fn store_sessions_from_stdin(sessions: &Map<String>) {
     for line in io::stdin().lines().map_while(Result::ok) {
         let line = line.trim();
         let result = match line.split_once(' ') {

@@ -25,7 +25,7 @@ use tokio::net::UdpSocket;
 use tokio::signal::unix::{SignalKind, signal};
 use tokio::task::JoinHandle;
 
-type Failure = Box<dyn Error + Send + Sync>;
+type BoxError = Box<dyn Error + Send + Sync>;
 
 const DATAGRAM_MAX: usize = 65_535;
 const CHECK_INTERVAL: Duration = Duration::from_secs(2);
@@ -33,11 +33,11 @@ const SWEEP_INTERVAL: Duration = Duration::from_secs(1);
 const SYNC_TIMEOUT: Duration = Duration::from_secs(30);
 
 #[tokio::main]
-pub(crate) async fn main() -> Result<(), Failure> {
-    let address: SocketAddr = variable("LISTEN", "127.0.0.1:5300").parse()?;
-    let service = variable("SERVICE", &address.to_string()).parse()?;
+pub(crate) async fn main() -> Result<(), BoxError> {
+    let address: SocketAddr = env_or("LISTEN", "127.0.0.1:5300").parse()?;
+    let service = env_or("SERVICE", &address.to_string()).parse()?;
     let mut rules = ConntrackRules::default();
-    rules.ttl = Duration::from_secs(variable("IDLE_SECONDS", "60").parse()?);
+    rules.ttl = Duration::from_secs(env_or("IDLE_SECONDS", "60").parse()?);
 
     let cluster = Cluster::new(Config::load("cluster.toml")?)?;
     let fleet = Fleet::attach(&cluster)?;
@@ -56,13 +56,13 @@ pub(crate) async fn main() -> Result<(), Failure> {
     cluster.start().await?;
 
     let pool = fleet.pool("udp");
-    tokio::spawn(pool.check_every(CHECK_INTERVAL, check));
+    tokio::spawn(pool.check_every(CHECK_INTERVAL, check_health));
     pool.wait_ready(SYNC_TIMEOUT).await?;
     println!("serving at {address}");
 
     let balancer = Balancer {
         service,
-        front: listener,
+        listener,
         fleet,
         pool,
         flows,
@@ -72,7 +72,7 @@ pub(crate) async fn main() -> Result<(), Failure> {
     tokio::select! {
         result = balancer.serve() => result?,
         () = flow_counter => {}
-        result = time_to_exit(&cluster) => result?,
+        result = wait_for_exit(&cluster) => result?,
     }
 
     // Stopping passes on the flows that are too young to be shared.
@@ -82,7 +82,7 @@ pub(crate) async fn main() -> Result<(), Failure> {
 
 /// Returns at SIGTERM, or once the next process has taken over the node.
 #[cfg(unix)]
-async fn time_to_exit(cluster: &Cluster) -> io::Result<()> {
+async fn wait_for_exit(cluster: &Cluster) -> io::Result<()> {
     let mut terminate = signal(SignalKind::terminate())?;
     tokio::select! {
         _ = terminate.recv() => Ok(()),
@@ -91,11 +91,11 @@ async fn time_to_exit(cluster: &Cluster) -> io::Result<()> {
 }
 
 #[cfg(not(unix))]
-async fn time_to_exit(_: &Cluster) -> io::Result<()> {
+async fn wait_for_exit(_: &Cluster) -> io::Result<()> {
     tokio::signal::ctrl_c().await
 }
 
-fn variable(name: &str, default: &str) -> String {
+fn env_or(name: &str, default: &str) -> String {
     env::var(name).unwrap_or_else(|_| default.into())
 }
 
@@ -119,15 +119,15 @@ async fn connect(backend: SocketAddr) -> io::Result<UdpSocket> {
     Ok(socket)
 }
 
-async fn check(backend: SocketAddr) -> io::Result<usize> {
+async fn check_health(backend: SocketAddr) -> io::Result<usize> {
     let socket = connect(backend).await?;
-    socket.send(variable("CHECK", "ping").as_bytes()).await?;
+    socket.send(env_or("CHECK", "ping").as_bytes()).await?;
     socket.recv(&mut [0; 1]).await
 }
 
 struct Balancer {
     service: SocketAddr,
-    front: Arc<UdpSocket>,
+    listener: Arc<UdpSocket>,
     fleet: Fleet,
     pool: Pool,
     flows: Conntrack,
@@ -139,12 +139,12 @@ struct Balancer {
 struct Relay {
     backend: SocketAddr,
     socket: Arc<UdpSocket>,
-    answering: JoinHandle<()>,
+    reply_task: JoinHandle<()>,
 }
 
 impl Drop for Relay {
     fn drop(&mut self) {
-        self.answering.abort();
+        self.reply_task.abort();
     }
 }
 
@@ -155,7 +155,7 @@ impl Balancer {
 
         loop {
             tokio::select! {
-                received = self.front.recv_from(&mut packet) => {
+                received = self.listener.recv_from(&mut packet) => {
                     let (len, client) = received?;
                     if let Err(error) = self.forward(client, &packet[..len]).await {
                         eprintln!("dropped a packet of {client}: {error}");
@@ -166,7 +166,7 @@ impl Balancer {
         }
     }
 
-    async fn forward(&mut self, client: SocketAddr, packet: &[u8]) -> Result<(), Failure> {
+    async fn forward(&mut self, client: SocketAddr, packet: &[u8]) -> Result<(), BoxError> {
         let key = FlowKey::udp(client, self.service);
         let (backend, picked) = self.choose_backend(key, packet)?;
 
@@ -184,7 +184,7 @@ impl Balancer {
             return false;
         };
 
-        relay.backend == backend && !relay.answering.is_finished()
+        relay.backend == backend && !relay.reply_task.is_finished()
     }
 
     async fn open_relay(
@@ -195,14 +195,14 @@ impl Balancer {
     ) -> io::Result<Relay> {
         let socket = Arc::new(connect(backend).await?);
 
-        let listener = self.front.clone();
+        let listener = self.listener.clone();
         let flows = self.flows.clone();
-        let replies = return_answers(key, socket.clone(), listener, flows, picked);
+        let replies = relay_replies(key, socket.clone(), listener, flows, picked);
 
         Ok(Relay {
             backend,
             socket,
-            answering: tokio::spawn(replies),
+            reply_task: tokio::spawn(replies),
         })
     }
 
@@ -211,7 +211,7 @@ impl Balancer {
         &self,
         key: FlowKey,
         packet: &[u8],
-    ) -> Result<(SocketAddr, Option<Picked>), Failure> {
+    ) -> Result<(SocketAddr, Option<Picked>), BoxError> {
         if let Some(backend) = self.flows.route(&key, packet.len() as u64) {
             return Ok((backend, None));
         }
@@ -241,7 +241,7 @@ impl Balancer {
 
 /// Passes a backend's replies to the client. If the backend's port is closed, ends the flow, so
 /// that its next packet picks again.
-async fn return_answers(
+async fn relay_replies(
     key: FlowKey,
     socket: Arc<UdpSocket>,
     listener: Arc<UdpSocket>,

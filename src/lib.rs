@@ -234,12 +234,12 @@ pub mod for_command {
     #[cfg(feature = "authority")]
     pub use crate::driver::identity::enrolment::settings_of_issuer;
     pub use crate::types::built_in::BuiltIn;
-    pub use crate::util::{backoff, cold, files, human::duration, shown, task, utc};
+    pub use crate::util::{backoff, compact_sort, display, files, parse::duration, task, utc};
     #[cfg(feature = "agent")]
     pub use crate::{
         driver::discovery::srv::records as dns,
         lb::checks::{BackendCheck, CheckPlan, Probing, no_result, run_checks},
-        lb::{drain::log::log_standing_drains, fleet::Names, table::changes::follow},
+        lb::{drain::log::log_active_drains, fleet::Names, table::changes::follow},
     };
 
     /// Waits until the node does not run, or needs a new handle.
@@ -251,7 +251,7 @@ pub mod for_command {
     /// The metrics that the agent shares with applications that embed a node.
     #[cfg(feature = "agent")]
     pub mod gauges {
-        pub use crate::lb::gauges::{FleetGauge, SERIES_MAX, of_fleet, of_pools};
+        pub use crate::lb::gauges::{FleetGauge, SERIES_MAX, fleet_gauges, pool_gauges};
         pub use crate::lb::limit_meter::{CheckOutcome, LimitMeter};
     }
 }

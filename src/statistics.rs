@@ -80,7 +80,7 @@ pub struct ZoneStats {
 }
 
 impl ZoneStats {
-    pub(crate) fn of<'a>(
+    pub(crate) fn count_by_zone<'a>(
         nodes: impl Iterator<Item = &'a NodeInfo>,
         unreachable_zones: &BTreeSet<Option<String>>,
     ) -> BTreeMap<String, Self> {
@@ -152,7 +152,7 @@ impl ListStats {
     }
 
     /// A copy with `stale` evaluated at `now`.
-    pub(crate) fn at(&self, now: SystemTime) -> Self {
+    pub(crate) fn evaluated_at(&self, now: SystemTime) -> Self {
         Self {
             stale: self.next_update.is_some_and(|next| next < now),
             ..self.clone()

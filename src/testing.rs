@@ -51,18 +51,18 @@ use tokio::{
 use crate::{
     Authority, Cluster, Config, Error, NodeId,
     driver::test_clocks::TestClocks,
-    net::memory::{self, Bottleneck, Network, Weather},
+    net::memory::{self, Bottleneck, LinkConditions, Network},
     util::sync::lock,
 };
 
 const PORT: u16 = 7946;
 /// The maximum number of packets that wait for a limited link: the usual length of a queue on
 /// Linux.
-const QUEUE: usize = 1_000;
+const LINK_QUEUE_LEN: usize = 1_000;
 /// The virtual time limit of `until`.
-const LIMIT: Duration = Duration::from_secs(600);
+const CONDITION_TIMEOUT: Duration = Duration::from_secs(600);
 /// The time limit for a node's initial sync. A lone node whose seeds do not answer is never synced.
-const SYNC_LIMIT: Duration = Duration::from_secs(15);
+const SYNC_TIMEOUT: Duration = Duration::from_secs(15);
 
 /// A cluster of nodes `n0`, `n1` and so on, which dereferences to a slice of [`Cluster`]s.
 ///
@@ -86,7 +86,7 @@ pub struct TestCluster {
     network: Arc<Network>,
     nodes: Vec<Cluster>,
     /// The partition of each node, running or not; 0 by default.
-    parts: Mutex<BTreeMap<usize, u8>>,
+    partitions: Mutex<BTreeMap<usize, u8>>,
 }
 
 impl TestCluster {
@@ -122,14 +122,14 @@ impl TestCluster {
         );
 
         let authority = Authority::generate("test")?;
-        let network = Network::new(7, Weather::default());
+        let network = Network::new(7, LinkConditions::default());
         memory::enter(&network);
         // The nodes keep these clocks after the guard is dropped.
         let _clocks = TestClocks::enter();
         let mut cluster = Self {
             network,
             nodes: Vec::new(),
-            parts: Mutex::default(),
+            partitions: Mutex::default(),
         };
 
         for index in 0..nodes {
@@ -160,7 +160,7 @@ impl TestCluster {
         // Otherwise chance would decide whether the survivors of an early crash can found the
         // cluster.
         for node in &cluster.nodes {
-            let _ = node.wait_synced(SYNC_LIMIT).await;
+            let _ = node.wait_synced(SYNC_TIMEOUT).await;
         }
         Ok(cluster)
     }
@@ -174,23 +174,23 @@ impl TestCluster {
             }
         }
 
-        self.divide(partition_by_node);
+        self.set_partitions(partition_by_node);
     }
 
     /// Removes all partitions.
     pub fn heal(&self) {
-        self.divide(BTreeMap::new());
+        self.set_partitions(BTreeMap::new());
     }
 
-    fn divide(&self, partitions: BTreeMap<usize, u8>) {
+    fn set_partitions(&self, partitions: BTreeMap<usize, u8>) {
         for (index, node) in self.nodes.iter().enumerate() {
             if node.is_running() {
                 let partition = partitions.get(&index).copied().unwrap_or(0);
-                self.network.group(address(index), partition);
+                self.network.set_group(address(index), partition);
             }
         }
 
-        *lock(&self.parts) = partitions;
+        *lock(&self.partitions) = partitions;
     }
 
     /// Delays the packets between zones, which are given by node index, by `one_way`. Other packets
@@ -225,7 +225,7 @@ impl TestCluster {
             zone_by_address.extend(nodes.iter().map(|node| (address(*node), zone)));
         }
 
-        let bottleneck = Bottleneck::new(zone_by_address, bits_per_second, QUEUE);
+        let bottleneck = Bottleneck::new(zone_by_address, bits_per_second, LINK_QUEUE_LEN);
         self.network.set_bottleneck(bottleneck);
     }
 
@@ -246,8 +246,8 @@ impl TestCluster {
     /// Fails like [`Cluster::start`].
     pub async fn restart(&mut self, index: usize) -> Result<(), Error> {
         memory::enter(&self.network);
-        let partition = lock(&self.parts).get(&index).copied().unwrap_or(0);
-        self.network.group(address(index), partition);
+        let partition = lock(&self.partitions).get(&index).copied().unwrap_or(0);
+        self.network.set_group(address(index), partition);
 
         let node = &self.nodes[index];
         let mut config = node.config();
@@ -277,7 +277,7 @@ impl TestCluster {
         let started_at: Instant = crate::util::clock::monotonic();
         while !condition(&self.nodes) {
             assert!(
-                started_at.elapsed() < LIMIT,
+                started_at.elapsed() < CONDITION_TIMEOUT,
                 "condition not met in time: {label}"
             );
             sleep(Duration::from_millis(1)).await;
@@ -309,7 +309,7 @@ fn address(index: usize) -> SocketAddr {
 mod tests {
     use super::*;
 
-    fn has(node: &Cluster, key: &str) -> bool {
+    fn has_route(node: &Cluster, key: &str) -> bool {
         node.get(&"routes".into(), key).is_some()
     }
 
@@ -348,10 +348,14 @@ mod tests {
             .broadcast("routes", "large", &"x".repeat(200_000))
             .unwrap();
         let near = cluster
-            .until("the neighbour has it", |nodes| has(&nodes[1], "large"))
+            .until("the neighbour has it", |nodes| {
+                has_route(&nodes[1], "large")
+            })
             .await;
         let further_delay = cluster
-            .until("the other zone has it", |nodes| has(&nodes[2], "large"))
+            .until("the other zone has it", |nodes| {
+                has_route(&nodes[2], "large")
+            })
             .await;
         let far = near + further_delay;
 
@@ -362,7 +366,7 @@ mod tests {
     /// Among three nodes, a fixed probe target can leave a survivor that gets no answer at all, and
     /// so doubts its own health.
     #[tokio::test(start_paused = true)]
-    async fn a_crash_is_found_as_quickly_as_in_a_real_cluster() {
+    async fn a_crash_is_detected_as_quickly_as_in_a_real_cluster() {
         for victim in (0..3).cycle().take(24) {
             let mut cluster = TestCluster::start(3).await.unwrap();
             let id = cluster[victim].node_id();
@@ -392,7 +396,7 @@ mod tests {
     }
 
     #[tokio::test(start_paused = true)]
-    async fn a_node_comes_back_where_it_was_cut_off() {
+    async fn a_node_restarts_in_its_partition() {
         let mut cluster = TestCluster::start(3).await.unwrap();
         cluster.partition(&[&[0, 1], &[2]]);
 
@@ -401,9 +405,9 @@ mod tests {
 
         cluster[0].broadcast("routes", "web", "backend-3").unwrap();
         cluster
-            .until("it has its neighbour", |nodes| has(&nodes[1], "web"))
+            .until("it has its neighbour", |nodes| has_route(&nodes[1], "web"))
             .await;
-        assert!(!has(&cluster[2], "web"));
+        assert!(!has_route(&cluster[2], "web"));
 
         cluster.crash(1);
         cluster.heal();
@@ -416,7 +420,7 @@ mod tests {
     }
 
     #[tokio::test(start_paused = true)]
-    async fn a_handler_may_ask_others_and_one_that_never_answers_is_given_up() {
+    async fn a_handler_may_send_requests_and_one_that_never_answers_times_out() {
         let cluster = TestCluster::start(3).await.unwrap();
         let proxy_id = cluster[1].node_id();
         let origin_id = cluster[2].node_id();
@@ -448,7 +452,7 @@ mod tests {
     }
 
     #[tokio::test(start_paused = true)]
-    async fn the_first_node_comes_back_to_the_others_and_not_to_a_cluster_of_its_own() {
+    async fn the_first_node_rejoins_the_others_instead_of_founding_a_cluster() {
         let mut cluster = TestCluster::start(3).await.unwrap();
         cluster.crash(0);
         cluster[1].broadcast("routes", "web", "backend-3").unwrap();
@@ -459,9 +463,9 @@ mod tests {
             .await;
 
         cluster.restart(0).await.unwrap();
-        let synced = cluster[0].wait_synced(LIMIT).await.unwrap();
+        let synced = cluster[0].wait_synced(CONDITION_TIMEOUT).await.unwrap();
 
         assert!(synced.peers > 0);
-        assert!(has(&cluster[0], "web"));
+        assert!(has_route(&cluster[0], "web"));
     }
 }

@@ -12,62 +12,65 @@ use tokio::sync::mpsc::{Receiver, Sender, channel};
 /// An upper bound on the size of a UDP packet.
 pub(crate) const PACKET_MAX: usize = 65_536;
 /// Maximum packets in flight in one direction.
-const WAY_LEN: usize = 4_096;
+const IN_FLIGHT_MAX: usize = 4_096;
 /// Extra delay of a reordered packet.
-const LATE: Duration = Duration::from_millis(5);
+const REORDER_DELAY: Duration = Duration::from_millis(5);
 
 /// Packets that would queue for longer are dropped, as in a router.
-const QUEUE: Duration = Duration::from_millis(200);
+const QUEUE_DELAY_MAX: Duration = Duration::from_millis(200);
 
 /// The properties of all links between sites. Within a site there is no loss or delay.
 pub(crate) struct Links {
     /// One-way delay.
-    pub(crate) one_way: Duration,
+    pub(crate) delay: Duration,
     /// Lost packets per thousand.
-    pub(crate) lost: u32,
+    pub(crate) loss_per_mille: u32,
     /// Reordered packets per thousand.
-    pub(crate) overtaken: u32,
+    pub(crate) reorder_per_mille: u32,
     /// Bandwidth in bytes per millisecond; 0 is unlimited.
     pub(crate) rate: u32,
     /// The time until which each link is busy.
-    pub(crate) taken: Mutex<BTreeMap<(u8, u8), Instant>>,
+    pub(crate) busy_until: Mutex<BTreeMap<(u8, u8), Instant>>,
     /// A site that is cut off in both directions.
-    pub(crate) cut_off: Mutex<Option<u8>>,
-    pub(crate) chance: Mutex<fastrand::Rng>,
+    pub(crate) isolated_site: Mutex<Option<u8>>,
+    pub(crate) rng: Mutex<fastrand::Rng>,
 }
 
 /// A packet's arrival time, whether it is reordered, and its bytes.
-type Due = (Instant, bool, Vec<u8>);
+type ScheduledPacket = (Instant, bool, Vec<u8>);
 
 /// The packets in flight in one direction.
-pub(crate) struct Way(Sender<Due>);
+pub(crate) struct PacketPath(Sender<ScheduledPacket>);
 
 impl Links {
     pub(crate) fn new(one_way_delay: Duration) -> Self {
         Self {
-            one_way: one_way_delay,
-            lost: 0,
-            overtaken: 0,
+            delay: one_way_delay,
+            loss_per_mille: 0,
+            reorder_per_mille: 0,
             rate: 0,
-            taken: Mutex::default(),
-            cut_off: Mutex::default(),
-            chance: Mutex::new(fastrand::Rng::with_seed(1)),
+            busy_until: Mutex::default(),
+            isolated_site: Mutex::default(),
+            rng: Mutex::new(fastrand::Rng::with_seed(1)),
         }
     }
 
     /// Reserves the link for a packet. Returns its queueing and transmission delay, or `None` if
     /// the queue is full.
-    fn on_the_line(&self, sites: (u8, u8), bytes: usize) -> Option<Duration> {
+    fn reserve_link(&self, sites: (u8, u8), bytes: usize) -> Option<Duration> {
         let bytes = u32::try_from(bytes).unwrap_or(u32::MAX);
         let Some(micros) = bytes.saturating_mul(1_000).checked_div(self.rate) else {
             return Some(Duration::ZERO);
         };
 
         let now = Instant::now();
-        let mut busy_until = self.taken.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut busy_until = self
+            .busy_until
+            .lock()
+            .unwrap_or_else(PoisonError::into_inner);
         let idle_at = busy_until.entry(sites).or_insert(now);
         let starts_at = (*idle_at).max(now);
-        if starts_at - now > QUEUE {
+        if starts_at - now > QUEUE_DELAY_MAX {
             return None;
         }
 
@@ -76,8 +79,11 @@ impl Links {
     }
 
     /// Sends a packet from one site to another, unless it is lost.
-    pub(crate) fn carry(&self, (from, to): (u8, u8), packet: &[u8], path: &Way) {
-        let isolated_site = *self.cut_off.lock().unwrap_or_else(PoisonError::into_inner);
+    pub(crate) fn transmit(&self, (from, to): (u8, u8), packet: &[u8], path: &PacketPath) {
+        let isolated_site = *self
+            .isolated_site
+            .lock()
+            .unwrap_or_else(PoisonError::into_inner);
         let mut delay = Duration::ZERO;
         let mut is_reordered = false;
 
@@ -86,17 +92,17 @@ impl Links {
                 return;
             }
 
-            let mut rng = self.chance.lock().unwrap_or_else(PoisonError::into_inner);
-            let is_lost = rng.u32(..1_000) < self.lost;
+            let mut rng = self.rng.lock().unwrap_or_else(PoisonError::into_inner);
+            let is_lost = rng.u32(..1_000) < self.loss_per_mille;
             if is_lost {
                 return;
             }
 
-            let Some(send_delay) = self.on_the_line((from, to), packet.len()) else {
+            let Some(send_delay) = self.reserve_link((from, to), packet.len()) else {
                 return;
             };
-            delay = send_delay + self.one_way;
-            is_reordered = rng.u32(..1_000) < self.overtaken;
+            delay = send_delay + self.delay;
+            is_reordered = rng.u32(..1_000) < self.reorder_per_mille;
         }
 
         let scheduled = (Instant::now() + delay, is_reordered, packet.to_vec());
@@ -104,10 +110,10 @@ impl Links {
     }
 }
 
-impl Way {
+impl PacketPath {
     /// Creates a path that delivers through `send`. Send errors count as packet loss.
-    pub(crate) fn to(send: impl Fn(&[u8]) -> io::Result<()> + Send + Sync + 'static) -> Self {
-        let (path, packets) = channel(WAY_LEN);
+    pub(crate) fn new(send: impl Fn(&[u8]) -> io::Result<()> + Send + Sync + 'static) -> Self {
+        let (path, packets) = channel(IN_FLIGHT_MAX);
         tokio::spawn(deliver(packets, Arc::new(send)));
         Self(path)
     }
@@ -115,14 +121,14 @@ impl Way {
 
 /// Delivers each packet at its arrival time.
 async fn deliver(
-    mut packets: Receiver<Due>,
+    mut packets: Receiver<ScheduledPacket>,
     send: Arc<impl Fn(&[u8]) -> io::Result<()> + Send + Sync + 'static>,
 ) {
     while let Some((arrival, is_reordered, packet)) = packets.recv().await {
         if is_reordered {
             let send = Arc::clone(&send);
             tokio::spawn(async move {
-                tokio::time::sleep_until((arrival + LATE).into()).await;
+                tokio::time::sleep_until((arrival + REORDER_DELAY).into()).await;
                 let _ = send(&packet);
             });
             continue;

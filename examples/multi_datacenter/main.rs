@@ -28,8 +28,8 @@ use tokio::net::UdpSocket;
 use self::{links::Links, relay::Network};
 
 const ZONES: [&str; 3] = ["fra", "nyc", "sin"];
-const NODES_EACH: u8 = 2;
-const LIMIT: Duration = Duration::from_secs(30);
+const NODES_PER_ZONE: u8 = 2;
+const STEP_TIMEOUT: Duration = Duration::from_secs(30);
 
 struct Node {
     name: String,
@@ -86,7 +86,7 @@ impl Node {
         Ok((node, address))
     }
 
-    fn was_told(&self, kind: EventKind) -> usize {
+    fn count_events(&self, kind: EventKind) -> usize {
         let events = self.events.lock().unwrap_or_else(PoisonError::into_inner);
         events.iter().filter(|event| event.kind == kind).count()
     }
@@ -104,21 +104,22 @@ impl Node {
 }
 
 /// Prints each step with the elapsed time.
-struct Story(Instant);
+struct Timeline(Instant);
 
-impl Story {
+impl Timeline {
     /// Waits for a condition, and returns the time taken.
-    async fn tell(
+    async fn wait_for(
         &self,
         description: &str,
         condition: impl Fn() -> bool,
     ) -> Result<Duration, Box<dyn Error>> {
         let started_at = Instant::now();
         while !condition() {
-            if started_at.elapsed() > LIMIT {
-                return Err(
-                    format!("it did not come to pass within {LIMIT:?}: {description}").into(),
-                );
+            if started_at.elapsed() > STEP_TIMEOUT {
+                return Err(format!(
+                    "it did not come to pass within {STEP_TIMEOUT:?}: {description}"
+                )
+                .into());
             }
             tokio::time::sleep(Duration::from_micros(200)).await;
         }
@@ -131,21 +132,21 @@ impl Story {
         Ok(started_at.elapsed())
     }
 
-    fn note(&self, description: &str) {
+    fn print(&self, description: &str) {
         println!("{:6.2} s    {description}", self.0.elapsed().as_secs_f64());
     }
 }
 
 #[tokio::main]
 async fn main() -> Result<(), Box<dyn Error>> {
-    let timeline = Story(Instant::now());
+    let timeline = Timeline(Instant::now());
     let authority = Authority::generate("edge")?;
     let network = Network::new(Links::new(Duration::from_millis(40)));
 
     let mut nodes = Vec::new();
     let mut seed = None;
     for zone in 0..ZONES.len() {
-        for number in 1..=NODES_EACH {
+        for number in 1..=NODES_PER_ZONE {
             let (node, address) = Node::start(&authority, &network, (zone, number), seed).await?;
             seed.get_or_insert(address);
             nodes.push(node);
@@ -153,8 +154,8 @@ async fn main() -> Result<(), Box<dyn Error>> {
     }
 
     let step = "six nodes in three data centres see one another";
-    timeline.tell(step, || all_see_all(&nodes)).await?;
-    show_round_trips(&timeline, &nodes[0], &nodes[1..]);
+    timeline.wait_for(step, || all_see_all(&nodes)).await?;
+    print_round_trips(&timeline, &nodes[0], &nodes[1..]);
 
     spread_a_route(&timeline, &nodes).await?;
     partition(&timeline, &network, &nodes).await?;
@@ -162,12 +163,12 @@ async fn main() -> Result<(), Box<dyn Error>> {
 
     let deaths: usize = nodes
         .iter()
-        .map(|node| node.was_told(EventKind::NodeDead))
+        .map(|node| node.count_events(EventKind::NodeDead))
         .sum();
     if deaths > 0 {
         return Err(format!("{deaths} times a node was taken for dead that was not").into());
     }
-    timeline.note("nobody was ever taken for dead");
+    timeline.print("nobody was ever taken for dead");
 
     let stops = nodes.iter().map(|node| node.cluster.stop());
     futures_util::future::try_join_all(stops).await?;
@@ -175,64 +176,70 @@ async fn main() -> Result<(), Box<dyn Error>> {
 }
 
 /// Writes a record in one zone, and waits for it there and then in all zones.
-async fn spread_a_route(timeline: &Story, nodes: &[Node]) -> Result<(), Box<dyn Error>> {
+async fn spread_a_route(timeline: &Timeline, nodes: &[Node]) -> Result<(), Box<dyn Error>> {
     let writer = &nodes[0];
     writer.cluster.broadcast("routes", "/api", "v1")?;
     let has_route = |node: &Node| node.has_route("/api", "v1");
 
     let step = "what fra-1 writes is known in fra";
     let writer_zone = || nodes.iter().filter(|node| node.zone == writer.zone);
-    timeline.tell(step, || writer_zone().all(has_route)).await?;
+    timeline
+        .wait_for(step, || writer_zone().all(has_route))
+        .await?;
 
     let step = "and everywhere";
     let is_everywhere = || nodes.iter().all(has_route);
-    timeline.tell(step, is_everywhere).await?;
+    timeline.wait_for(step, is_everywhere).await?;
     Ok(())
 }
 
 /// Cuts off one zone, and writes a record on each side.
 async fn partition(
-    timeline: &Story,
+    timeline: &Timeline,
     network: &Network,
     nodes: &[Node],
 ) -> Result<(), Box<dyn Error>> {
     set_isolated_site(network, Some(2));
-    timeline.note("the links of nyc are cut");
+    timeline.print("the links of nyc are cut");
     let (minority, majority): (Vec<_>, Vec<_>) = nodes.iter().partition(|node| node.zone == "nyc");
 
     let step = "in fra and sin all know that nyc cannot be reached";
-    let sees_outage = |node: &&Node| node.was_told(EventKind::ZoneUnreachable) == 1;
+    let sees_outage = |node: &&Node| node.count_events(EventKind::ZoneUnreachable) == 1;
     let all_see_outage = || majority.iter().all(sees_outage);
-    timeline.tell(step, all_see_outage).await?;
+    timeline.wait_for(step, all_see_outage).await?;
 
     let step = "in nyc all know that they are cut off";
     let is_isolated = |node: &&Node| matches!(node.cluster.view(), ClusterView::Isolated(_));
     let all_are_isolated = || minority.iter().all(is_isolated);
-    timeline.tell(step, all_are_isolated).await?;
+    timeline.wait_for(step, all_are_isolated).await?;
 
     nodes[0].cluster.broadcast("routes", "/api", "v2")?;
     minority[0].cluster.broadcast("routes", "/status", "v1")?;
-    timeline.note("both sides go on: fra-1 writes /api, nyc-1 writes /status");
+    timeline.print("both sides go on: fra-1 writes /api, nyc-1 writes /status");
     Ok(())
 }
 
 /// Restores the links, and waits until the two sides have merged.
-async fn heal(timeline: &Story, network: &Network, nodes: &[Node]) -> Result<(), Box<dyn Error>> {
+async fn heal(
+    timeline: &Timeline,
+    network: &Network,
+    nodes: &[Node],
+) -> Result<(), Box<dyn Error>> {
     set_isolated_site(network, None);
-    timeline.note("the links are mended");
+    timeline.print("the links are mended");
 
     let step = "all six see one another again";
-    timeline.tell(step, || all_see_all(nodes)).await?;
+    timeline.wait_for(step, || all_see_all(nodes)).await?;
 
     let step = "and all have what both sides wrote";
     let has_both = |node: &Node| node.has_route("/api", "v2") && node.has_route("/status", "v1");
     let all_have_both = || nodes.iter().all(has_both);
-    timeline.tell(step, all_have_both).await?;
+    timeline.wait_for(step, all_have_both).await?;
     Ok(())
 }
 
 fn set_isolated_site(network: &Network, site: Option<u8>) {
-    let isolated_site = &network.links.cut_off;
+    let isolated_site = &network.links.isolated_site;
     *isolated_site.lock().unwrap_or_else(PoisonError::into_inner) = site;
 }
 
@@ -242,13 +249,13 @@ fn all_see_all(nodes: &[Node]) -> bool {
         .all(|node| node.cluster.cluster_size() == nodes.len())
 }
 
-fn show_round_trips(timeline: &Story, source: &Node, peers: &[Node]) {
+fn print_round_trips(timeline: &Timeline, source: &Node, peers: &[Node]) {
     for peer in peers {
         let members = source.cluster.all_nodes();
         let member = members.get(&peer.cluster.node_id());
         let rtt = member.and_then(|member| member.rtt).unwrap_or_default();
 
         let line = format!("{} to {} and back: {rtt:.1?}", source.name, peer.name);
-        timeline.note(&line);
+        timeline.print(&line);
     }
 }

@@ -9,7 +9,7 @@ use std::{
 
 use tokio::net::UdpSocket;
 
-use crate::links::{Links, PACKET_MAX, Way};
+use crate::links::{Links, PACKET_MAX, PacketPath};
 
 /// The links between the sites, and the nodes at each site.
 pub(crate) struct Network {
@@ -42,7 +42,7 @@ impl Network {
         front_socket: Arc<UdpSocket>,
         node: SocketAddr,
     ) -> io::Result<()> {
-        let mut clients: HashMap<SocketAddr, Way> = HashMap::new();
+        let mut clients: HashMap<SocketAddr, PacketPath> = HashMap::new();
         let mut packet = vec![0; PACKET_MAX];
 
         loop {
@@ -59,30 +59,32 @@ impl Network {
                 back_socket.connect(node).await?;
 
                 let socket = Arc::clone(&back_socket);
-                entry.insert(Way::to(move |packet| socket.try_send(packet).map(drop)));
+                entry.insert(PacketPath::new(move |packet| {
+                    socket.try_send(packet).map(drop)
+                }));
 
                 let socket = Arc::clone(&front_socket);
                 let reply_path =
-                    Way::to(move |packet| socket.try_send_to(packet, client).map(drop));
-                tokio::spawn(Arc::clone(&self).answer(back_socket, (to, from), reply_path));
+                    PacketPath::new(move |packet| socket.try_send_to(packet, client).map(drop));
+                tokio::spawn(Arc::clone(&self).relay_replies(back_socket, (to, from), reply_path));
             }
 
             let path = &clients[&client];
-            self.links.carry((from, to), &packet[..len], path);
+            self.links.transmit((from, to), &packet[..len], path);
         }
     }
 
     /// Passes the node's replies back to one client.
-    async fn answer(
+    async fn relay_replies(
         self: Arc<Self>,
         back_socket: Arc<UdpSocket>,
         sites: (u8, u8),
-        path: Way,
+        path: PacketPath,
     ) -> io::Result<()> {
         let mut packet = vec![0; PACKET_MAX];
         loop {
             let (len, _) = receive(&back_socket, &mut packet).await?;
-            self.links.carry(sites, &packet[..len], &path);
+            self.links.transmit(sites, &packet[..len], &path);
         }
     }
 

@@ -11,13 +11,13 @@ use tokio::{
     time::{sleep, timeout},
 };
 
-use crate::{Fault, notes::now, story::SOON};
+use crate::{BoxError, notes::now, story::STEP_TIMEOUT};
 
 pub(crate) const REQUEST: &str = "hello\n";
 pub(crate) const ANSWER: &str = "ok\n";
 /// The time that a request takes. It also paces the clients, so that 32 nodes fit on a small
 /// machine.
-const WORK: Duration = Duration::from_millis(100);
+const RESPONSE_DELAY: Duration = Duration::from_millis(100);
 
 pub(crate) struct Backend {
     pub(crate) name: &'static str,
@@ -29,9 +29,9 @@ pub(crate) struct Backend {
 #[derive(Default)]
 struct State {
     /// The time at which each request arrived.
-    arrivals: Vec<u64>,
+    arrival_times: Vec<u64>,
     /// The time at which each request was answered.
-    answers: Vec<u64>,
+    answer_times: Vec<u64>,
     is_stalled: bool,
 }
 
@@ -53,12 +53,12 @@ impl Backend {
     }
 
     /// Waits until `count` more requests have arrived.
-    pub(crate) async fn wait_for_requests(&self, count: usize) -> Result<(), Fault> {
-        let total = self.state.borrow().arrivals.len() + count;
+    pub(crate) async fn wait_for_requests(&self, count: usize) -> Result<(), BoxError> {
+        let total = self.state.borrow().arrival_times.len() + count;
         let mut state = self.state.subscribe();
 
-        let arrivals = state.wait_for(|state| state.arrivals.len() >= total);
-        let Ok(result) = timeout(SOON, arrivals).await else {
+        let arrivals = state.wait_for(|state| state.arrival_times.len() >= total);
+        let Ok(result) = timeout(STEP_TIMEOUT, arrivals).await else {
             return Err(format!("{} gets too few requests", self.name).into());
         };
         result?;
@@ -81,12 +81,12 @@ impl Backend {
 
     pub(crate) fn open_requests(&self) -> usize {
         let state = self.state.borrow();
-        state.arrivals.len() - state.answers.len()
+        state.arrival_times.len() - state.answer_times.len()
     }
 
     /// Counts the requests that were answered by `time`.
-    pub(crate) fn answers_by(&self, time: u64) -> usize {
-        let answer_times = &self.state.borrow().answers;
+    pub(crate) fn count_answers_by(&self, time: u64) -> usize {
+        let answer_times = &self.state.borrow().answer_times;
         answer_times
             .iter()
             .filter(|answer| **answer <= time)
@@ -94,8 +94,8 @@ impl Backend {
     }
 
     /// Counts the requests that arrived before `time`, and those that arrived from then on.
-    pub(crate) fn requests_around(&self, time: u64) -> (usize, usize) {
-        let arrival_times = &self.state.borrow().arrivals;
+    pub(crate) fn count_requests_around(&self, time: u64) -> (usize, usize) {
+        let arrival_times = &self.state.borrow().arrival_times;
         let before = arrival_times
             .iter()
             .filter(|arrival| **arrival < time)
@@ -107,20 +107,23 @@ impl Backend {
 async fn serve(listener: TcpListener, state: watch::Sender<State>) {
     let mut connections = JoinSet::new();
     while let Ok((stream, _)) = listener.accept().await {
-        connections.spawn(answer(stream, state.clone()));
+        connections.spawn(handle_request(stream, state.clone()));
     }
 }
 
-async fn answer(mut stream: TcpStream, state: watch::Sender<State>) -> Result<(), Fault> {
+async fn handle_request(
+    mut stream: TcpStream,
+    state: watch::Sender<State>,
+) -> Result<(), BoxError> {
     let mut request = String::new();
     BufReader::new(&mut stream).read_line(&mut request).await?;
-    state.send_modify(|state| state.arrivals.push(now()));
+    state.send_modify(|state| state.arrival_times.push(now()));
 
-    sleep(WORK).await;
+    sleep(RESPONSE_DELAY).await;
     let mut updates = state.subscribe();
     updates.wait_for(|state| !state.is_stalled).await?;
 
-    state.send_modify(|state| state.answers.push(now()));
+    state.send_modify(|state| state.answer_times.push(now()));
     stream.write_all(ANSWER.as_bytes()).await?;
     Ok(())
 }

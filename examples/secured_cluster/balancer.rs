@@ -22,11 +22,11 @@ use tokio::{
 };
 
 use crate::{
-    Fault,
+    BoxError,
     backend::{ANSWER, REQUEST},
-    node::Teller,
-    notes::Note,
-    story::SOON,
+    node::Emitter,
+    notes::NodeMessage,
+    story::STEP_TIMEOUT,
 };
 
 pub(crate) const POOL: &str = "web";
@@ -34,42 +34,42 @@ pub(crate) const BACKENDS: [&str; 3] = ["web-1", "web-2", "web-3"];
 /// The number of requests that a node has open at a time.
 const CLIENTS: usize = 4;
 /// The delay before a node picks from its pool again after a failure.
-const PAUSE: Duration = Duration::from_millis(10);
+const RETRY_DELAY: Duration = Duration::from_millis(10);
 
 pub(crate) struct Balancer {
     fleet: Fleet,
-    teller: Teller,
+    emitter: Emitter,
     is_stopped: Arc<AtomicBool>,
     tasks: JoinSet<()>,
 }
 
 impl Balancer {
-    pub(crate) fn attach(cluster: &Cluster, emitter: Teller) -> Result<Self, Error> {
+    pub(crate) fn attach(cluster: &Cluster, emitter: Emitter) -> Result<Self, Error> {
         let fleet = Fleet::attach(cluster)?;
         Ok(Self {
             fleet,
-            teller: emitter,
+            emitter,
             is_stopped: Arc::default(),
             tasks: JoinSet::new(),
         })
     }
 
     /// Handles a `pool` command from the parent process.
-    pub(crate) fn obey(&mut self, command: &str) -> Result<(), Error> {
+    pub(crate) fn handle_command(&mut self, command: &str) -> Result<(), Error> {
         let words: Vec<_> = command.split_whitespace().collect();
         match words[..] {
             ["add", name, address] => self.add(name, address)?,
             ["send"] => {
                 let pool = self.fleet.pool(POOL);
                 let is_stopped = Arc::clone(&self.is_stopped);
-                let task = send_requests(pool, is_stopped, self.teller);
+                let task = send_requests(pool, is_stopped, self.emitter);
                 self.tasks.spawn(task);
             }
             ["drain", name] => self.drain(name.into())?,
             ["stop"] => self.is_stopped.store(true, Ordering::Relaxed),
             _ => {
                 let error = "use add NAME ADDRESS, send, drain NAME or stop".into();
-                self.teller.tell(Note::Refused { error });
+                self.emitter.emit(NodeMessage::Refused { error });
             }
         }
 
@@ -88,16 +88,16 @@ impl Balancer {
         let drains = self.fleet.drains().clone();
         drains.start(&name, Drain::new(POOL, "alice", "update"))?;
 
-        let emitter = self.teller;
+        let emitter = self.emitter;
         self.tasks.spawn(async move {
-            match drains.wait_drained(&name, SOON * 2).await {
+            match drains.wait_drained(&name, STEP_TIMEOUT * 2).await {
                 Ok(view) => {
                     let confirmations = view.nodes.values().filter(|node| node.done).count();
-                    emitter.tell(Note::Drained { confirmations });
+                    emitter.emit(NodeMessage::Drained { confirmations });
                 }
                 Err(error) => {
                     let error = error.to_string();
-                    emitter.tell(Note::Refused { error });
+                    emitter.emit(NodeMessage::Refused { error });
                 }
             }
         });
@@ -106,37 +106,37 @@ impl Balancer {
     }
 }
 
-async fn send_requests(pool: Pool, is_stopped: Arc<AtomicBool>, emitter: Teller) {
+async fn send_requests(pool: Pool, is_stopped: Arc<AtomicBool>, emitter: Emitter) {
     // Another node has listed the backends a moment ago, so their records may still be in flight.
     for backend in BACKENDS {
         while pool.pick_where(|name, _| name == backend).is_err() {
-            sleep(PAUSE).await;
+            sleep(RETRY_DELAY).await;
         }
     }
 
-    emitter.tell(Note::Sends);
-    let clients = (0..CLIENTS).map(|_| client(&pool, &is_stopped, emitter));
+    emitter.emit(NodeMessage::Sends);
+    let clients = (0..CLIENTS).map(|_| run_client(&pool, &is_stopped, emitter));
     let requests = join_all(clients).await.iter().sum();
 
-    emitter.tell(Note::Sent { requests });
+    emitter.emit(NodeMessage::Sent { requests });
 }
 
 /// Sends one request after the other, and returns their number.
-async fn client(pool: &Pool, is_stopped: &AtomicBool, emitter: Teller) -> usize {
+async fn run_client(pool: &Pool, is_stopped: &AtomicBool, emitter: Emitter) -> usize {
     let mut requests = 0;
     while !is_stopped.load(Ordering::Relaxed) {
         requests += 1;
-        if let Err(error) = request(pool).await {
+        if let Err(error) = send_request(pool).await {
             let error = error.to_string();
-            emitter.tell(Note::Lost { error });
-            sleep(PAUSE).await;
+            emitter.emit(NodeMessage::Lost { error });
+            sleep(RETRY_DELAY).await;
         }
     }
 
     requests
 }
 
-async fn request(pool: &Pool) -> Result<(), Fault> {
+async fn send_request(pool: &Pool) -> Result<(), BoxError> {
     let picked = pool.pick()?;
     let mut stream = TcpStream::connect(picked.address())
         .await
@@ -150,11 +150,11 @@ async fn request(pool: &Pool) -> Result<(), Fault> {
     Ok(()) // a drain waits for this request until `picked` is dropped
 }
 
-async fn exchange(stream: &mut TcpStream) -> Result<(), Fault> {
+async fn exchange(stream: &mut TcpStream) -> Result<(), BoxError> {
     stream.write_all(REQUEST.as_bytes()).await?;
 
     let mut answer = String::new();
-    timeout(SOON * 2, stream.read_to_string(&mut answer)).await??;
+    timeout(STEP_TIMEOUT * 2, stream.read_to_string(&mut answer)).await??;
     if answer != ANSWER {
         return Err(format!("the backend answered {answer:?}").into());
     }

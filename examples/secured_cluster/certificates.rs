@@ -9,7 +9,7 @@ use std::{
 
 use phalanx::{NodeId, certs::Authority};
 
-use crate::Fault;
+use crate::BoxError;
 
 /// The authority's folder, below the cluster's. Real nodes never see it.
 const AUTHORITY: &str = "authority";
@@ -21,7 +21,7 @@ pub(crate) struct Certificates {
 
 impl Certificates {
     /// Makes the authority of a cluster below `dir`, or loads the one that is there.
-    pub(crate) fn open(dir: PathBuf, cluster: &str) -> Result<Self, Fault> {
+    pub(crate) fn open(dir: PathBuf, cluster: &str) -> Result<Self, BoxError> {
         let authority_dir = dir.join(AUTHORITY);
         let authority = if authority_dir.join("ca.key").exists() {
             Authority::load(&authority_dir)?
@@ -52,7 +52,7 @@ impl Certificates {
     pub(crate) fn make_nodes(
         &self,
         nodes: &[(String, u16)],
-    ) -> Result<BTreeMap<String, PathBuf>, Fault> {
+    ) -> Result<BTreeMap<String, PathBuf>, BoxError> {
         let ids: Vec<_> = nodes.iter().map(|(id, _)| id.as_str()).collect();
         if ids.contains(&AUTHORITY) {
             let message = format!(
@@ -63,7 +63,7 @@ impl Certificates {
 
         self.issue(&ids)?;
 
-        let seeds = seeds(nodes);
+        let seeds = seed_list(nodes);
         let mut configs = BTreeMap::new();
         for (id, port) in nodes {
             let path = self.write_config(id, id, *port, &seeds)?;
@@ -75,7 +75,7 @@ impl Certificates {
 
     /// Issues an identity for each node. The authority records them before their files exist, so
     /// every identity that is in use can be renewed and revoked.
-    fn issue(&self, ids: &[&str]) -> Result<(), Fault> {
+    fn issue(&self, ids: &[&str]) -> Result<(), BoxError> {
         let mut identities = Vec::new();
         for id in ids {
             let node_id = NodeId::new(*id)?;
@@ -94,7 +94,7 @@ impl Certificates {
     ///
     /// The stranger trusts both authorities, or it would reject the cluster before the cluster can
     /// refuse it.
-    pub(crate) fn make_stranger(&self, id: &str) -> Result<PathBuf, Fault> {
+    pub(crate) fn make_stranger(&self, id: &str) -> Result<PathBuf, BoxError> {
         let other_authority = Authority::generate(self.authority.cluster_name())?;
         let identity = other_authority.issue(&NodeId::new(id)?)?;
         let paths = identity.write_to(self.dir.join(id))?;
@@ -112,7 +112,7 @@ impl Certificates {
         id: &str,
         claimed_id: &str,
         seeds: &str,
-    ) -> Result<PathBuf, Fault> {
+    ) -> Result<PathBuf, BoxError> {
         self.issue(&[id])?;
         self.write_config(id, claimed_id, 0, seeds)
     }
@@ -123,7 +123,7 @@ impl Certificates {
         claimed_id: &str,
         port: u16,
         seeds: &str,
-    ) -> Result<PathBuf, Fault> {
+    ) -> Result<PathBuf, BoxError> {
         let path = self.dir.join(format!("{id}.toml"));
         let text = format!(
             "\
@@ -146,7 +146,7 @@ tls.key = \"{id}/key.pem\"
 }
 
 /// Formats the addresses of the first two nodes as the items of a TOML list.
-pub(crate) fn seeds(nodes: &[(String, u16)]) -> String {
+pub(crate) fn seed_list(nodes: &[(String, u16)]) -> String {
     let seeds: Vec<_> = nodes
         .iter()
         .take(2)
@@ -155,7 +155,7 @@ pub(crate) fn seeds(nodes: &[(String, u16)]) -> String {
     seeds.join(", ")
 }
 
-fn write(path: &Path, text: &str) -> Result<(), Fault> {
+fn write(path: &Path, text: &str) -> Result<(), BoxError> {
     fs::write(path, text)
         .map_err(|error| format!("cannot write {}: {error}", path.display()).into())
 }
@@ -165,7 +165,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn the_authority_can_revoke_what_it_issued_in_an_earlier_run() -> Result<(), Fault> {
+    fn the_authority_can_revoke_what_it_issued_in_an_earlier_run() -> Result<(), BoxError> {
         let dir = tempfile::tempdir()?;
         let certificates = Certificates::open(dir.path().into(), "edge")?;
         certificates.make_nodes(&[("lb-1".into(), 7946), ("lb-2".into(), 7947)])?;

@@ -8,16 +8,16 @@ use phalanx::{
 };
 
 use crate::{
-    Fault,
+    BoxError,
     certificates::Certificates,
     fleet::Journal,
-    notes::{now, optional_span, span},
+    notes::{format_elapsed, format_optional_elapsed, now},
     report::Check,
-    story::{SOON, Story},
+    story::{Demo, STEP_TIMEOUT},
 };
 
 const ISSUER: &str = "issuer";
-const NEWCOMER: &str = "lb-new";
+const NEW_NODE: &str = "lb-new";
 /// The node's key, certificate and roots go into its state directory. It learns its seeds from the
 /// issuer.
 const SETTINGS: &str = "\
@@ -29,13 +29,16 @@ state-dir = \"lb-new\"
 tls.token-file = \"lb-new.token\"
 ";
 
-impl Story {
-    pub(crate) async fn enrolment(&mut self, certificates: &Certificates) -> Result<(), Fault> {
-        self.report.act("A new host enrols");
+impl Demo {
+    pub(crate) async fn enrol_new_host(
+        &mut self,
+        certificates: &Certificates,
+    ) -> Result<(), BoxError> {
+        self.report.heading("A new host enrols");
         let issuer = self.start_issuer(certificates).await?;
 
         let authority = &certificates.authority;
-        let params = TokenTerms::for_node(NodeId::new(NEWCOMER)?);
+        let params = TokenTerms::for_node(NodeId::new(NEW_NODE)?);
         let token = authority.create_token(&params)?;
         authority.write_to(certificates.authority_dir())?;
         token.write_to(self.dir.join("lb-new.token"))?;
@@ -43,17 +46,17 @@ impl Story {
         fs::write(&config, SETTINGS)?;
 
         // The first use of the token enrols the host.
-        let started_at = self.fleet.start(NEWCOMER, &config)?;
-        self.alive.insert(NEWCOMER.into());
-        let join = self.fleet.until(SOON * 2, |journal| {
+        let started_at = self.fleet.start(NEW_NODE, &config)?;
+        self.alive.insert(NEW_NODE.into());
+        let join = self.fleet.wait_for(STEP_TIMEOUT * 2, |journal| {
             let mut nodes = self.alive.iter();
             nodes.all(|node| sees_new_nodes(journal, node)).then(now)
         });
         let joined_at = join.await;
 
         let passed = joined_at.is_some();
-        let text = format!("{NEWCOMER} has only a token: it gets a certificate, and all see it");
-        let measured = optional_span(started_at, joined_at);
+        let text = format!("{NEW_NODE} has only a token: it gets a certificate, and all see it");
+        let measured = format_optional_elapsed(started_at, joined_at);
         self.report.check(Check::Enrolled, passed, &text, &measured);
 
         // The second use is refused.
@@ -65,7 +68,7 @@ impl Story {
 
         let passed = outcome.contains("used already");
         let text = "a thief shows the same token, and is refused";
-        let measured = span(started_at, now());
+        let measured = format_elapsed(started_at, now());
         self.report.check(Check::TokenUsed, passed, text, &measured);
         self.report.quote("thief", &outcome);
 
@@ -74,7 +77,7 @@ impl Story {
     }
 
     /// Runs an issuer in this process. It has an intermediate key, so the root's can stay offline.
-    async fn start_issuer(&self, certificates: &Certificates) -> Result<Cluster, Fault> {
+    async fn start_issuer(&self, certificates: &Certificates) -> Result<Cluster, BoxError> {
         let authority = &certificates.authority;
         let socket = UdpSocket::bind("127.0.0.1:0")?;
         let address = socket.local_addr()?.to_string();
@@ -104,7 +107,7 @@ impl Story {
         node.serve_issuer(issuer, socket)?;
 
         let text = format!("an issuer serves at {address}");
-        self.report.tell(&text, "");
+        self.report.event(&text, "");
         Ok(node)
     }
 }
@@ -112,6 +115,6 @@ impl Story {
 /// Whether a node sees both the new host and the issuer alive.
 fn sees_new_nodes(journal: &Journal, node: &str) -> bool {
     journal
-        .view(node)
-        .is_some_and(|view| view.contains(NEWCOMER) && view.contains(ISSUER))
+        .format_view(node)
+        .is_some_and(|view| view.contains(NEW_NODE) && view.contains(ISSUER))
 }

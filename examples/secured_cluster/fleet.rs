@@ -19,14 +19,14 @@ use tokio::{
 };
 
 use crate::{
-    Fault,
-    notes::{Line, Note, now},
+    BoxError,
+    notes::{NodeMessage, TimedMessage, now},
 };
 
 pub(crate) struct Fleet {
     processes: BTreeMap<String, Process>,
-    told: mpsc::Sender<(String, Line)>,
-    inbox: mpsc::Receiver<(String, Line)>,
+    sender: mpsc::Sender<(String, TimedMessage)>,
+    inbox: mpsc::Receiver<(String, TimedMessage)>,
     pub(crate) journal: Journal,
     /// Makes the command that runs a node with a configuration file. A test has its own.
     pub(crate) node_command: fn(&Path) -> io::Result<Command>,
@@ -53,20 +53,20 @@ struct View {
 
 pub(crate) struct Entry {
     pub(crate) node: String,
-    pub(crate) at: u64,
-    pub(crate) note: Note,
+    pub(crate) time: u64,
+    pub(crate) message: NodeMessage,
 }
 
 /// A position in the journal.
 #[derive(Clone, Copy)]
-pub(crate) struct Mark(usize);
+pub(crate) struct JournalPosition(usize);
 
 impl Fleet {
     pub(crate) fn new() -> Self {
         let (sender, inbox) = mpsc::channel(1_024);
         Self {
             processes: BTreeMap::new(),
-            told: sender,
+            sender,
             inbox,
             journal: Journal::default(),
             node_command,
@@ -74,7 +74,7 @@ impl Fleet {
     }
 
     /// Starts a node by running this program again in a new process. Returns the start time.
-    pub(crate) fn start(&mut self, name: &str, config: &Path) -> Result<u64, Fault> {
+    pub(crate) fn start(&mut self, name: &str, config: &Path) -> Result<u64, BoxError> {
         let mut command = (self.node_command)(config)?;
         command
             .stdin(Stdio::piped())
@@ -101,12 +101,12 @@ impl Fleet {
         self.journal.views.remove(name);
         self.processes.insert(name.into(), Process { child, input });
 
-        tokio::spawn(read_output(name.to_owned(), output, self.told.clone()));
+        tokio::spawn(read_output(name.to_owned(), output, self.sender.clone()));
         Ok(started_at)
     }
 
     /// Writes a command to a node. Errors are ignored, since a later check notices a missing node.
-    pub(crate) async fn command(&mut self, name: &str, command: &str) {
+    pub(crate) async fn send_command(&mut self, name: &str, command: &str) {
         if let Some(process) = self.processes.get_mut(name) {
             let line = format!("{command}\n");
             let _ = process.input.write_all(line.as_bytes()).await;
@@ -115,7 +115,7 @@ impl Fleet {
     }
 
     /// Ends a node with SIGKILL. Returns the time of the kill.
-    pub(crate) fn kill(&mut self, name: &str) -> Result<u64, Fault> {
+    pub(crate) fn kill(&mut self, name: &str) -> Result<u64, BoxError> {
         let killed_at = now();
         if let Some(process) = self.processes.get_mut(name) {
             process.child.start_kill()?;
@@ -125,7 +125,7 @@ impl Fleet {
     }
 
     /// Waits until a node's process has ended. Returns whether it exited successfully and in time.
-    pub(crate) async fn ended(&mut self, name: &str, max_wait: Duration) -> bool {
+    pub(crate) async fn wait_for_exit(&mut self, name: &str, max_wait: Duration) -> bool {
         let Some(process) = self.processes.get_mut(name) else {
             return false;
         };
@@ -137,7 +137,7 @@ impl Fleet {
     }
 
     /// Receives messages until `find` returns a value for the journal, for at most `max_wait`.
-    pub(crate) async fn until<T>(
+    pub(crate) async fn wait_for<T>(
         &mut self,
         max_wait: Duration,
         mut find: impl FnMut(&Journal) -> Option<T>,
@@ -158,12 +158,16 @@ impl Fleet {
 }
 
 /// Forwards each line of a node's output to the fleet, and then reports that the process has ended.
-async fn read_output(name: String, output: ChildStdout, sender: mpsc::Sender<(String, Line)>) {
+async fn read_output(
+    name: String,
+    output: ChildStdout,
+    sender: mpsc::Sender<(String, TimedMessage)>,
+) {
     let mut lines = BufReader::new(output).lines();
     while let Ok(Some(text)) = lines.next_line().await {
         let line = match serde_json::from_str(&text) {
             Ok(line) => line,
-            Err(_) => Line::now(Note::Log { text }),
+            Err(_) => TimedMessage::now(NodeMessage::Log { text }),
         };
 
         if sender.send((name.clone(), line)).await.is_err() {
@@ -171,7 +175,9 @@ async fn read_output(name: String, output: ChildStdout, sender: mpsc::Sender<(St
         }
     }
 
-    let _ = sender.send((name, Line::now(Note::Gone))).await;
+    let _ = sender
+        .send((name, TimedMessage::now(NodeMessage::Gone)))
+        .await;
 }
 
 fn node_command(config: &Path) -> io::Result<Command> {
@@ -186,12 +192,12 @@ impl Journal {
     fn add(
         &mut self,
         node: String,
-        Line {
+        TimedMessage {
             at: time,
             note: message,
-        }: Line,
+        }: TimedMessage,
     ) {
-        if let Note::Started { alive } | Note::Member { alive, .. } = &message {
+        if let NodeMessage::Started { alive } | NodeMessage::Member { alive, .. } = &message {
             let view = self.views.entry(node.clone()).or_default();
             if view.alive != *alive {
                 view.alive.clone_from(alive);
@@ -201,16 +207,16 @@ impl Journal {
 
         self.entries.push(Entry {
             node,
-            at: time,
-            note: message,
+            time,
+            message,
         });
     }
 
-    pub(crate) fn mark(&self) -> Mark {
-        Mark(self.entries.len())
+    pub(crate) fn position(&self) -> JournalPosition {
+        JournalPosition(self.entries.len())
     }
 
-    pub(crate) fn since(&self, position: Mark) -> impl Iterator<Item = &Entry> {
+    pub(crate) fn since(&self, position: JournalPosition) -> impl Iterator<Item = &Entry> {
         self.entries.iter().skip(position.0)
     }
 
@@ -219,7 +225,7 @@ impl Journal {
     }
 
     /// Returns the time since which all of `nodes` see exactly one another alive.
-    pub(crate) fn agreed(&self, nodes: &BTreeSet<String>) -> Option<u64> {
+    pub(crate) fn agreed_since(&self, nodes: &BTreeSet<String>) -> Option<u64> {
         let mut agreed_at = 0;
         for node in nodes {
             let view = self.views.get(node)?;
@@ -232,7 +238,7 @@ impl Journal {
     }
 
     /// Lists the nodes that a node sees alive, separated by spaces.
-    pub(crate) fn view(&self, node: &str) -> Option<String> {
+    pub(crate) fn format_view(&self, node: &str) -> Option<String> {
         let view = self.views.get(node)?;
         let names: Vec<_> = view.alive.iter().map(String::as_str).collect();
         Some(names.join(" "))
@@ -240,16 +246,16 @@ impl Journal {
 
     /// Returns the sorted times at which each of `nodes` first sent a matching message, or `None`
     /// while one of them has not.
-    pub(crate) fn everywhere(
+    pub(crate) fn times_at_all_nodes(
         &self,
-        position: Mark,
+        position: JournalPosition,
         nodes: &BTreeSet<String>,
-        is_match: impl Fn(&Note) -> bool,
+        is_match: impl Fn(&NodeMessage) -> bool,
     ) -> Option<Vec<u64>> {
         let mut first_times: BTreeMap<&str, u64> = BTreeMap::new();
         for entry in self.since(position) {
-            if nodes.contains(&entry.node) && is_match(&entry.note) {
-                first_times.entry(&entry.node).or_insert(entry.at);
+            if nodes.contains(&entry.node) && is_match(&entry.message) {
+                first_times.entry(&entry.node).or_insert(entry.time);
             }
         }
 
@@ -264,16 +270,16 @@ impl Journal {
 
     /// Finds the first message of `node` from which `extract` gets a value. Returns the message's
     /// time and that value.
-    pub(crate) fn first<T>(
+    pub(crate) fn find_first<T>(
         &self,
-        position: Mark,
+        position: JournalPosition,
         node: &str,
-        extract: impl Fn(&Note) -> Option<T>,
+        extract: impl Fn(&NodeMessage) -> Option<T>,
     ) -> Option<(u64, T)> {
         let mut entries = self.since(position).filter(|entry| entry.node == node);
         entries.find_map(|entry| {
-            let value = extract(&entry.note)?;
-            Some((entry.at, value))
+            let value = extract(&entry.message)?;
+            Some((entry.time, value))
         })
     }
 }

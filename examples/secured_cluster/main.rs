@@ -42,16 +42,16 @@ use crate::{
     certificates::Certificates,
     options::{FIRST_PORT, Task, USAGE},
     report::Report,
-    story::Story,
+    story::Demo,
 };
 
 /// The time after which the demo is cancelled.
-const STORY_MAX: Duration = Duration::from_secs(56);
+const DEMO_TIMEOUT: Duration = Duration::from_secs(56);
 /// The time after which the process exits, even if it hangs.
-const PROCESS_MAX: Duration = Duration::from_secs(59);
+const WATCHDOG_TIMEOUT: Duration = Duration::from_secs(59);
 
 /// An error that is only printed.
-type Fault = Box<dyn std::error::Error + Send + Sync>;
+type BoxError = Box<dyn std::error::Error + Send + Sync>;
 
 fn main() -> ExitCode {
     let task = match options::parse(std::env::args().skip(1)) {
@@ -67,7 +67,7 @@ fn main() -> ExitCode {
             println!("{USAGE}");
             Ok(ExitCode::SUCCESS)
         }
-        Task::Story { nodes, certs } => tell_story(nodes, certs),
+        Task::Demo { nodes, certs } => run_demo(nodes, certs),
         Task::Node { config, control } => run_node(&config, control),
         Task::MakeCerts { dir, cluster, ids } => make_certificates(dir, &cluster, &ids),
     };
@@ -78,7 +78,7 @@ fn main() -> ExitCode {
     })
 }
 
-fn run_node(config: &Path, control: bool) -> Result<ExitCode, Fault> {
+fn run_node(config: &Path, control: bool) -> Result<ExitCode, BoxError> {
     Ok(runtime()?.block_on(node::run(config, control)))
 }
 
@@ -91,7 +91,7 @@ fn runtime() -> io::Result<tokio::runtime::Runtime> {
 
 /// Writes certificates and a configuration file for each node, for a cluster that is started by
 /// hand.
-fn make_certificates(dir: PathBuf, cluster: &str, ids: &[String]) -> Result<ExitCode, Fault> {
+fn make_certificates(dir: PathBuf, cluster: &str, ids: &[String]) -> Result<ExitCode, BoxError> {
     let certificates = Certificates::open(dir, cluster)?;
     let nodes: Vec<_> = ids.iter().cloned().zip(FIRST_PORT..).collect();
     let configs = certificates.make_nodes(&nodes)?;
@@ -113,7 +113,7 @@ fn make_certificates(dir: PathBuf, cluster: &str, ids: &[String]) -> Result<Exit
     Ok(ExitCode::SUCCESS)
 }
 
-fn tell_story(nodes: usize, certs: Option<PathBuf>) -> Result<ExitCode, Fault> {
+fn run_demo(nodes: usize, certs: Option<PathBuf>) -> Result<ExitCode, BoxError> {
     // The temporary folder is removed when it is dropped, on every path out of this function.
     let temp_dir = if certs.is_none() {
         Some(tempfile::tempdir()?)
@@ -124,21 +124,21 @@ fn tell_story(nodes: usize, certs: Option<PathBuf>) -> Result<ExitCode, Fault> {
     let dir = certs.or_else(|| temp_path.clone()).unwrap_or_default();
 
     let report = Report::new(nodes, &dir, temp_dir.is_none());
-    let watchdog = watch_over(report.clone(), temp_path);
+    let watchdog = spawn_watchdog(report.clone(), temp_path);
 
     let code = runtime()?.block_on(async {
         // The demo is dropped at the end of this block, which kills its processes.
-        let mut demo = Story::new(report.clone(), nodes, dir);
+        let mut demo = Demo::new(report.clone(), nodes, dir);
         tokio::select! {
-            result = tokio::time::timeout(STORY_MAX, demo.tell()) => match result {
-                Ok(Ok(())) => report.verdict(None),
-                Ok(Err(error)) => report.verdict(Some(&error.to_string())),
+            result = tokio::time::timeout(DEMO_TIMEOUT, demo.run()) => match result {
+                Ok(Ok(())) => report.print_summary(None),
+                Ok(Err(error)) => report.print_summary(Some(&error.to_string())),
                 Err(_) => {
-                    let error = format!("it took longer than {} s", STORY_MAX.as_secs());
-                    report.verdict(Some(&error))
+                    let error = format!("it took longer than {} s", DEMO_TIMEOUT.as_secs());
+                    report.print_summary(Some(&error))
                 }
             },
-            () = node::asked_to_end() => {
+            () = node::shutdown_signal() => {
                 eprintln!("interrupted; every process it started is ended");
                 ExitCode::from(130)
             }
@@ -151,11 +151,11 @@ fn tell_story(nodes: usize, certs: Option<PathBuf>) -> Result<ExitCode, Fault> {
 
 /// Starts a thread that ends a hanging process, unless the returned sender is dropped first. The
 /// nodes then see the end of their input, and exit as well.
-fn watch_over(report: Report, temp_dir: Option<PathBuf>) -> mpsc::Sender<()> {
+fn spawn_watchdog(report: Report, temp_dir: Option<PathBuf>) -> mpsc::Sender<()> {
     let (sender, receiver) = mpsc::channel();
     thread::spawn(move || {
-        if receiver.recv_timeout(PROCESS_MAX) == Err(RecvTimeoutError::Timeout) {
-            report.verdict(Some("it hangs"));
+        if receiver.recv_timeout(WATCHDOG_TIMEOUT) == Err(RecvTimeoutError::Timeout) {
+            report.print_summary(Some("it hangs"));
             if let Some(dir) = temp_dir {
                 let _ = fs::remove_dir_all(dir);
             }

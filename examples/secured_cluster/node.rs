@@ -22,7 +22,7 @@ use tracing_subscriber::EnvFilter;
 
 use crate::{
     balancer::Balancer,
-    notes::{Line, Note, Record, now},
+    notes::{NodeMessage, Record, TimedMessage, now},
     report,
 };
 
@@ -40,23 +40,23 @@ commands:
 
 /// Runs one node until a signal, `leave`, or with `control` the end of its input.
 pub(crate) async fn run(config: &Path, control: bool) -> ExitCode {
-    let emitter = Teller {
-        control,
-        begun: now(),
+    let emitter = Emitter {
+        is_child: control,
+        started_at: now(),
     };
-    log(emitter);
+    init_logging(emitter);
 
     match serve(config, emitter).await {
         Ok(()) => ExitCode::SUCCESS,
         Err(error) => {
             let error = error.to_string();
-            emitter.tell(Note::Failed { error });
+            emitter.emit(NodeMessage::Failed { error });
             ExitCode::FAILURE
         }
     }
 }
 
-async fn serve(config: &Path, emitter: Teller) -> Result<(), Error> {
+async fn serve(config: &Path, emitter: Emitter) -> Result<(), Error> {
     let cluster = Cluster::new(Config::load(config)?)?;
     let mut events = cluster.events(); // before the start, so that its event is seen too
     cluster.register_provider(Arc::new(Weights(emitter)))?;
@@ -65,7 +65,7 @@ async fn serve(config: &Path, emitter: Teller) -> Result<(), Error> {
     let mut has_input = true;
     let mut balancer = None;
 
-    let mut shutdown = pin!(asked_to_end());
+    let mut shutdown = pin!(shutdown_signal());
     let mut start = pin!(cluster.start());
     let mut is_starting = true;
 
@@ -77,35 +77,35 @@ async fn serve(config: &Path, emitter: Teller) -> Result<(), Error> {
                     eprintln!("enabled = false: this node takes no part");
                     return Ok(());
                 }
-                emitter.tell(Note::Started { alive: alive(&cluster) });
+                emitter.emit(NodeMessage::Started { alive: alive_names(&cluster) });
             }
-            Some(event) = events.next() => emitter.tell(note(&event, &cluster)),
+            Some(event) = events.next() => emitter.emit(message_for_event(&event, &cluster)),
             line = commands.recv(), if has_input => match line {
                 Some(line) if line.trim() == "leave" => break,
                 Some(line) => {
-                    if let Err(error) = obey(&line, &cluster, &mut balancer, emitter) {
-                        emitter.tell(Note::Refused { error: error.to_string() });
+                    if let Err(error) = handle_command(&line, &cluster, &mut balancer, emitter) {
+                        emitter.emit(NodeMessage::Refused { error: error.to_string() });
                     }
                 }
-                None if emitter.control => break, // the parent has exited
+                None if emitter.is_child => break, // the parent has exited
                 None => has_input = false,
             },
             () = &mut shutdown => break,
         }
     }
 
-    emitter.tell(Note::Leaves);
+    emitter.emit(NodeMessage::Leaves);
     cluster.stop().await?;
-    emitter.tell(Note::Stopped);
+    emitter.emit(NodeMessage::Stopped);
     Ok(())
 }
 
 /// Runs the command on one line of input.
-fn obey(
+fn handle_command(
     line: &str,
     cluster: &Cluster,
     balancer: &mut Option<Balancer>,
-    emitter: Teller,
+    emitter: Emitter,
 ) -> Result<(), Error> {
     if let Some(command) = line.strip_prefix("pool ") {
         // The earlier phases write plain records, so a node has no fleet until it needs one.
@@ -113,7 +113,7 @@ fn obey(
             Some(balancer) => balancer,
             None => balancer.insert(Balancer::attach(cluster, emitter)?),
         };
-        return balancer.obey(command);
+        return balancer.handle_command(command);
     }
 
     let mut words = line.splitn(4, ' ').map(str::trim);
@@ -127,7 +127,7 @@ fn obey(
             let time = now();
             let state = cluster.broadcast(state_type, key, &value)?;
             let record = Record::from(&state.ok_or(Error::NotRunning)?);
-            emitter.tell_at(time, Note::Wrote { record });
+            emitter.emit_at(time, NodeMessage::Wrote { record });
         }
         ("members", None, ..) => {
             for id in cluster.all_nodes().keys() {
@@ -135,12 +135,12 @@ fn obey(
                     Some(explanation) => explanation.to_string(),
                     None => id.to_string(),
                 };
-                emitter.tell(Note::Event { text });
+                emitter.emit(NodeMessage::Event { text });
             }
         }
         ("records", None, ..) => {
             let records = records(cluster);
-            emitter.tell(Note::Records { records });
+            emitter.emit(NodeMessage::Records { records });
         }
         ("refused", None, ..) => {
             let counts = cluster.stats().net.refused;
@@ -148,30 +148,30 @@ fn obey(
                 .iter()
                 .map(|(cause, count)| ((*cause).into(), *count))
                 .collect();
-            emitter.tell(Note::Counted { refused });
+            emitter.emit(NodeMessage::Counted { refused });
         }
         ("join", Some(address), None, _) => {
             // A join waits for an answer, and must not block the event loop.
             tokio::spawn(join(cluster.clone(), address.to_owned(), emitter));
         }
         ("", ..) => {}
-        _ => emitter.tell(Note::Event { text: HELP.into() }),
+        _ => emitter.emit(NodeMessage::Event { text: HELP.into() }),
     }
 
     Ok(())
 }
 
-async fn join(cluster: Cluster, address: String, emitter: Teller) {
+async fn join(cluster: Cluster, address: String, emitter: Emitter) {
     let message = match cluster.join(&[address]).await {
-        Ok(answered) => Note::Joined { answered },
-        Err(error) => Note::Refused {
+        Ok(answered) => NodeMessage::Joined { answered },
+        Err(error) => NodeMessage::Refused {
             error: error.to_string(),
         },
     };
-    emitter.tell(message);
+    emitter.emit(message);
 }
 
-fn alive(cluster: &Cluster) -> BTreeSet<String> {
+fn alive_names(cluster: &Cluster) -> BTreeSet<String> {
     cluster
         .alive_nodes()
         .iter()
@@ -197,31 +197,31 @@ fn records(cluster: &Cluster) -> Vec<Record> {
     records
 }
 
-fn note(event: &ClusterEvent, cluster: &Cluster) -> Note {
+fn message_for_event(event: &ClusterEvent, cluster: &Cluster) -> NodeMessage {
     match (&event.data, &event.node_id) {
-        (EventData::Started { address }, _) => Note::Serves {
+        (EventData::Started { address }, _) => NodeMessage::Serves {
             address: address.to_string(),
         },
-        (EventData::Member { cause, .. }, Some(about)) => Note::Member {
+        (EventData::Member { cause, .. }, Some(about)) => NodeMessage::Member {
             kind: event.kind.as_str().into(),
             about: about.to_string(),
             cause: cause.clone(),
-            alive: alive(cluster),
+            alive: alive_names(cluster),
         },
         (EventData::State { record, removed }, _) if event.kind == EventKind::StateChanged => {
-            Note::Record {
+            NodeMessage::Record {
                 record: Record::from(&**record),
                 removed: *removed,
             }
         }
-        _ => Note::Event {
+        _ => NodeMessage::Event {
             text: event.to_string(),
         },
     }
 }
 
 /// A provider of shared state. This one only reports the records that it receives.
-struct Weights(Teller);
+struct Weights(Emitter);
 
 impl StateProvider for Weights {
     fn provider_type(&self) -> StateType {
@@ -235,7 +235,7 @@ impl StateProvider for Weights {
     fn apply_remote_state(&self, states: Vec<SyncableState>) -> Applied {
         for state in &states {
             let record = Record::from(state);
-            self.0.tell(Note::Applied { record });
+            self.0.emit(NodeMessage::Applied { record });
         }
 
         Applied {
@@ -250,7 +250,7 @@ impl StateProvider for Weights {
 }
 
 /// Resolves on Ctrl-C, SIGINT or SIGTERM.
-pub(crate) async fn asked_to_end() {
+pub(crate) async fn shutdown_signal() {
     #[cfg(unix)]
     {
         use tokio::signal::unix::{SignalKind, signal};
@@ -283,26 +283,26 @@ fn read_input() -> mpsc::Receiver<String> {
 
 /// Prints a node's messages: as JSON lines for a parent process, and otherwise as plain text.
 #[derive(Clone, Copy)]
-pub(crate) struct Teller {
-    control: bool,
-    begun: u64,
+pub(crate) struct Emitter {
+    is_child: bool,
+    started_at: u64,
 }
 
-impl Teller {
-    pub(crate) fn tell(self, message: Note) {
-        self.tell_at(now(), message);
+impl Emitter {
+    pub(crate) fn emit(self, message: NodeMessage) {
+        self.emit_at(now(), message);
     }
 
-    fn tell_at(self, time: u64, message: Note) {
-        let text = if self.control {
-            serde_json::to_string(&Line {
+    fn emit_at(self, time: u64, message: NodeMessage) {
+        let text = if self.is_child {
+            serde_json::to_string(&TimedMessage {
                 at: time,
                 note: message,
             })
             .unwrap_or_default()
         } else {
-            let millis = time.saturating_sub(self.begun) / 1_000;
-            let text = in_words(&message).replace('\n', "\n              ");
+            let millis = time.saturating_sub(self.started_at) / 1_000;
+            let text = format_message(&message).replace('\n', "\n              ");
             format!("{:>6}.{:03} s  {text}", millis / 1_000, millis % 1_000)
         };
 
@@ -311,12 +311,12 @@ impl Teller {
     }
 }
 
-fn in_words(message: &Note) -> String {
+fn format_message(message: &NodeMessage) -> String {
     match message {
-        Note::Serves { address } => format!("serves at {address}"),
-        Note::Started { alive } => format!("started; alive: {}", list(alive)),
-        Note::Failed { error } => format!("failed: {error}"),
-        Note::Member {
+        NodeMessage::Serves { address } => format!("serves at {address}"),
+        NodeMessage::Started { alive } => format!("started; alive: {}", list(alive)),
+        NodeMessage::Failed { error } => format!("failed: {error}"),
+        NodeMessage::Member {
             kind,
             about,
             cause,
@@ -324,32 +324,36 @@ fn in_words(message: &Note) -> String {
         } => {
             format!("{kind} {about}: {cause}; alive: {}", list(alive))
         }
-        Note::Record {
+        NodeMessage::Record {
             record,
             removed: false,
         } => format!("state: {record}"),
-        Note::Record {
+        NodeMessage::Record {
             record,
             removed: true,
         } => format!("state removed: {record}"),
-        Note::Applied { record } => format!("the provider takes over {record}"),
-        Note::Event { text } | Note::Log { text } => text.clone(),
-        Note::Wrote { record } => format!("written: {record}"),
-        Note::Refused { error } => format!("not done: {error}"),
-        Note::Joined { answered } => format!("{answered} answered"),
-        Note::Records { records } if records.is_empty() => "no records".into(),
-        Note::Records { records } => {
+        NodeMessage::Applied { record } => format!("the provider takes over {record}"),
+        NodeMessage::Event { text } | NodeMessage::Log { text } => text.clone(),
+        NodeMessage::Wrote { record } => format!("written: {record}"),
+        NodeMessage::Refused { error } => format!("not done: {error}"),
+        NodeMessage::Joined { answered } => format!("{answered} answered"),
+        NodeMessage::Records { records } if records.is_empty() => "no records".into(),
+        NodeMessage::Records { records } => {
             let lines: Vec<_> = records.iter().map(ToString::to_string).collect();
             lines.join("\n")
         }
-        Note::Counted { refused } if refused.is_empty() => "no connection was refused".into(),
-        Note::Counted { refused } => format!("connections refused: {refused:?}"),
-        Note::Sends => "sends requests".into(),
-        Note::Lost { error } => format!("a request is lost: {error}"),
-        Note::Sent { requests } => format!("has sent {requests} requests"),
-        Note::Drained { confirmations } => format!("{confirmations} nodes confirm the drain"),
-        Note::Leaves => "leaves".into(),
-        Note::Stopped | Note::Gone => "has left".into(),
+        NodeMessage::Counted { refused } if refused.is_empty() => {
+            "no connection was refused".into()
+        }
+        NodeMessage::Counted { refused } => format!("connections refused: {refused:?}"),
+        NodeMessage::Sends => "sends requests".into(),
+        NodeMessage::Lost { error } => format!("a request is lost: {error}"),
+        NodeMessage::Sent { requests } => format!("has sent {requests} requests"),
+        NodeMessage::Drained { confirmations } => {
+            format!("{confirmations} nodes confirm the drain")
+        }
+        NodeMessage::Leaves => "leaves".into(),
+        NodeMessage::Stopped | NodeMessage::Gone => "has left".into(),
     }
 }
 
@@ -358,20 +362,20 @@ fn list(ids: &BTreeSet<String>) -> String {
 }
 
 /// Sends the library's log to the parent process, or else to the terminal.
-fn log(emitter: Teller) {
+fn init_logging(emitter: Emitter) {
     let filter = match EnvFilter::try_from_default_env() {
-        Ok(filter) if !emitter.control => filter,
+        Ok(filter) if !emitter.is_child => filter,
         _ => EnvFilter::new("phalanx=warn"),
     };
     let format = tracing_subscriber::fmt()
         .with_env_filter(filter)
         .with_target(false);
 
-    if emitter.control {
+    if emitter.is_child {
         format
             .without_time()
             .with_ansi(false)
-            .with_writer(move || Log(emitter))
+            .with_writer(move || LogWriter(emitter))
             .init();
     } else {
         let colour = report::has_colour(&io::stderr());
@@ -380,12 +384,12 @@ fn log(emitter: Teller) {
 }
 
 /// Turns each log line into a message. The logger writes each line in one call.
-struct Log(Teller);
+struct LogWriter(Emitter);
 
-impl Write for Log {
+impl Write for LogWriter {
     fn write(&mut self, bytes: &[u8]) -> io::Result<usize> {
         let text = String::from_utf8_lossy(bytes).trim().into();
-        self.0.tell(Note::Log { text });
+        self.0.emit(NodeMessage::Log { text });
         Ok(bytes.len())
     }
 

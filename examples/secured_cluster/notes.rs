@@ -11,14 +11,14 @@ use serde::{Deserialize, Serialize};
 /// A message with its time in microseconds since 1970. All processes run on one machine, so their
 /// times can be compared.
 #[derive(Clone, Debug, Serialize, Deserialize)]
-pub(crate) struct Line {
+pub(crate) struct TimedMessage {
     pub(crate) at: u64,
     #[serde(flatten)]
-    pub(crate) note: Note,
+    pub(crate) note: NodeMessage,
 }
 
-impl Line {
-    pub(crate) fn now(message: Note) -> Self {
+impl TimedMessage {
+    pub(crate) fn now(message: NodeMessage) -> Self {
         Self {
             at: now(),
             note: message,
@@ -28,7 +28,7 @@ impl Line {
 
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(tag = "note", rename_all = "kebab-case")]
-pub(crate) enum Note {
+pub(crate) enum NodeMessage {
     /// The socket is open; peers are served.
     Serves { address: String },
     /// `start` has returned, whether or not a seed admitted the node.
@@ -124,7 +124,7 @@ pub(crate) fn now() -> u64 {
 }
 
 /// Formats the time between two timestamps: `0.84 ms`, `183 ms`, `7.21 s`.
-pub(crate) fn span(from: u64, to: u64) -> String {
+pub(crate) fn format_elapsed(from: u64, to: u64) -> String {
     let elapsed = Duration::from_micros(to.saturating_sub(from));
     match elapsed.as_micros() {
         0..10_000 => format!("{:.2} ms", elapsed.as_secs_f64() * 1e3),
@@ -134,6 +134,6 @@ pub(crate) fn span(from: u64, to: u64) -> String {
 }
 
 /// Formats the time until an event, or returns an empty string if the event did not happen.
-pub(crate) fn optional_span(from: u64, to: Option<u64>) -> String {
-    to.map(|to| span(from, to)).unwrap_or_default()
+pub(crate) fn format_optional_elapsed(from: u64, to: Option<u64>) -> String {
+    to.map(|to| format_elapsed(from, to)).unwrap_or_default()
 }

@@ -21,7 +21,7 @@ usage:
 #[derive(Debug)]
 pub(crate) enum Task {
     Help,
-    Story {
+    Demo {
         nodes: usize,
         certs: Option<PathBuf>,
     },
@@ -38,7 +38,7 @@ pub(crate) enum Task {
 
 /// The options as they were written, before their combination is validated.
 #[derive(Default)]
-struct Given {
+struct RawOptions {
     help: bool,
     node: bool,
     control: bool,
@@ -51,7 +51,7 @@ struct Given {
 }
 
 pub(crate) fn parse(mut arguments: impl Iterator<Item = String>) -> Result<Task, String> {
-    let mut raw = Given::default();
+    let mut raw = RawOptions::default();
 
     while let Some(argument) = arguments.next() {
         let missing_value = || format!("{argument} wants a value");
@@ -72,7 +72,7 @@ pub(crate) fn parse(mut arguments: impl Iterator<Item = String>) -> Result<Task,
         }
     }
 
-    raw.task()
+    raw.into_task()
 }
 
 fn parse_node_count(text: &str) -> Result<usize, String> {
@@ -82,8 +82,8 @@ fn parse_node_count(text: &str) -> Result<usize, String> {
     }
 }
 
-impl Given {
-    fn task(self) -> Result<Task, String> {
+impl RawOptions {
+    fn into_task(self) -> Result<Task, String> {
         let task = match self {
             Self { help: true, .. } => Task::Help,
 
@@ -137,7 +137,7 @@ impl Given {
                 cluster: None,
                 ids,
                 ..
-            } if ids.is_empty() => Task::Story {
+            } if ids.is_empty() => Task::Demo {
                 nodes: nodes.unwrap_or(5),
                 certs,
             },

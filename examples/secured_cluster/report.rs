@@ -8,10 +8,10 @@ use std::{
     sync::{Arc, Mutex, MutexGuard, PoisonError},
 };
 
-use crate::notes::{now, span};
+use crate::notes::{format_elapsed, now};
 
 /// The width of a line's text, which precedes the measurement.
-const TEXT: usize = 68;
+const TEXT_WIDTH: usize = 68;
 
 /// An observation that the demo must make in order to succeed.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
@@ -20,8 +20,8 @@ pub(crate) enum Check {
     Health,
     CircuitBreaker,
     Drain,
-    Custom,
-    Hundred,
+    CustomType,
+    HundredBroadcasts,
     Suspected,
     Dead,
     Returned,
@@ -29,12 +29,12 @@ pub(crate) enum Check {
     Left,
     Stranger,
     Impostor,
-    Whole,
+    Intact,
     Enrolled,
     TokenUsed,
-    Confirmed,
-    NoneLate,
-    NoneLost,
+    DrainConfirmed,
+    NoLateRequest,
+    NoLostRequest,
 }
 
 impl Check {
@@ -50,10 +50,13 @@ impl Check {
         ),
         (Self::Drain, "a drain order arrives everywhere"),
         (
-            Self::Custom,
+            Self::CustomType,
             "a record of a type of the program's own arrives everywhere, at its provider too",
         ),
-        (Self::Hundred, "each of 100 broadcasts arrives everywhere"),
+        (
+            Self::HundredBroadcasts,
+            "each of 100 broadcasts arrives everywhere",
+        ),
         (Self::Suspected, "the killed node is suspected"),
         (
             Self::Dead,
@@ -80,7 +83,7 @@ impl Check {
             "an impostor whose certificate names another node is refused",
         ),
         (
-            Self::Whole,
+            Self::Intact,
             "the cluster is whole afterwards, and still spreads news",
         ),
         (
@@ -89,15 +92,15 @@ impl Check {
         ),
         (Self::TokenUsed, "the used token is refused"),
         (
-            Self::Confirmed,
+            Self::DrainConfirmed,
             "every node confirms a drain, and not before the open requests are answered",
         ),
         (
-            Self::NoneLate,
+            Self::NoLateRequest,
             "no request reaches the drained backend after the confirmation",
         ),
         (
-            Self::NoneLost,
+            Self::NoLostRequest,
             "no request is lost, although the drained backend is shut down",
         ),
     ];
@@ -106,17 +109,17 @@ impl Check {
 /// The printed report. Clones share the set of passed checks.
 #[derive(Clone)]
 pub(crate) struct Report {
-    begun: u64,
-    colour: bool,
-    seen: Arc<Mutex<BTreeSet<Check>>>,
+    started_at: u64,
+    has_colour: bool,
+    passed: Arc<Mutex<BTreeSet<Check>>>,
 }
 
 impl Report {
     pub(crate) fn new(nodes: usize, dir: &Path, keeps_dir: bool) -> Self {
         let report = Self {
-            begun: now(),
-            colour: has_colour(&io::stdout()),
-            seen: Arc::default(),
+            started_at: now(),
+            has_colour: has_colour(&io::stdout()),
+            passed: Arc::default(),
         };
 
         let retention = if keeps_dir {
@@ -138,36 +141,36 @@ impl Report {
     }
 
     /// Prints the title of a phase.
-    pub(crate) fn act(&self, title: &str) {
+    pub(crate) fn heading(&self, title: &str) {
         print(&format!("{}\n", self.paint("1", title)));
     }
 
     /// Prints an event with the current time.
-    pub(crate) fn tell(&self, text: &str, measured: &str) {
-        self.line(" ", text, measured);
+    pub(crate) fn event(&self, text: &str, measured: &str) {
+        self.print_line(" ", text, measured);
     }
 
     /// Records and prints the result of a check.
     pub(crate) fn check(&self, check: Check, passed: bool, text: &str, measured: &str) {
         if passed {
             self.lock_passed().insert(check);
-            self.line(&self.paint("32", "✓"), text, measured);
+            self.print_line(&self.paint("32", "✓"), text, measured);
         } else {
             let text = format!("not seen: {text}");
-            self.line(&self.paint("31", "✗"), &text, measured);
+            self.print_line(&self.paint("31", "✗"), &text, measured);
         }
     }
 
     /// Prints text from another source, such as a node's reason or error.
     pub(crate) fn quote(&self, source: &str, text: &str) {
-        for line in wrapped(text, 96) {
+        for line in wrap_lines(text, 96) {
             let line = self.paint("2", &format!("{source:>8} │ {line}"));
             print(&format!("{:11}{line}\n", ""));
         }
     }
 
-    fn line(&self, mark: &str, text: &str, measured: &str) {
-        let centis = now().saturating_sub(self.begun) / 10_000;
+    fn print_line(&self, mark: &str, text: &str, measured: &str) {
+        let centis = now().saturating_sub(self.started_at) / 10_000;
         let time = self.paint("2", &format!("{:>3}.{:02} s", centis / 100, centis % 100));
         let measured = if measured.is_empty() {
             String::new()
@@ -175,17 +178,17 @@ impl Report {
             self.paint("36", measured)
         };
 
-        let line = format!("{time}  {mark} {text:<TEXT$}  {measured}");
+        let line = format!("{time}  {mark} {text:<TEXT_WIDTH$}  {measured}");
         print(&format!("{}\n", line.trim_end()));
     }
 
     /// Prints whether all checks have passed, lists those that have not, and returns the exit code.
-    pub(crate) fn verdict(&self, error: Option<&str>) -> ExitCode {
+    pub(crate) fn print_summary(&self, error: Option<&str>) -> ExitCode {
         let missing: Vec<_> = Check::ALL
             .iter()
-            .filter(|(check, _)| !self.has_seen(*check))
+            .filter(|(check, _)| !self.has_passed(*check))
             .collect();
-        let elapsed = span(self.begun, now());
+        let elapsed = format_elapsed(self.started_at, now());
 
         if let Some(error) = error {
             let label = self.paint("31", "the story broke off:");
@@ -206,17 +209,17 @@ impl Report {
         ExitCode::FAILURE
     }
 
-    pub(crate) fn has_seen(&self, check: Check) -> bool {
+    pub(crate) fn has_passed(&self, check: Check) -> bool {
         self.lock_passed().contains(&check)
     }
 
     fn lock_passed(&self) -> MutexGuard<'_, BTreeSet<Check>> {
-        self.seen.lock().unwrap_or_else(PoisonError::into_inner)
+        self.passed.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
     /// Wraps a string in an ANSI style, if colours are enabled.
     fn paint(&self, code: &str, text: &str) -> String {
-        if self.colour {
+        if self.has_colour {
             format!("\u{1b}[{code}m{text}\u{1b}[0m")
         } else {
             text.into()
@@ -235,7 +238,7 @@ fn print(text: &str) {
     let _ = out.write_all(text.as_bytes()).and_then(|()| out.flush());
 }
 
-fn wrapped(text: &str, width: usize) -> Vec<String> {
+fn wrap_lines(text: &str, width: usize) -> Vec<String> {
     let mut lines = Vec::new();
     let mut line = String::new();
 

@@ -9,23 +9,23 @@ use std::{
 };
 
 use crate::{
-    Fault,
+    BoxError,
     certificates::Certificates,
-    fleet::{Fleet, Journal, Mark},
+    fleet::{Fleet, Journal, JournalPosition},
     node::WEIGHTS,
-    notes::{Note, Record, now, optional_span, span},
+    notes::{NodeMessage, Record, format_elapsed, format_optional_elapsed, now},
     options::FIRST_PORT,
     report::{Check, Report},
 };
 
 const CLUSTER: &str = "edge";
 /// The timeout of a step that takes milliseconds. It is generous, since machines may be busy.
-pub(crate) const SOON: Duration = Duration::from_secs(5);
+pub(crate) const STEP_TIMEOUT: Duration = Duration::from_secs(5);
 /// The time after the last start within which all nodes must see one another.
-const JOIN_MAX: Duration = Duration::from_secs(5);
+const JOIN_TIMEOUT: Duration = Duration::from_secs(5);
 /// The time within which a death must be confirmed. With default settings a suspect has from 3 to
 /// 18 s to refute the suspicion.
-const DEATH_MAX: Duration = Duration::from_secs(22);
+const DEATH_TIMEOUT: Duration = Duration::from_secs(22);
 
 /// A record that the demo broadcasts, as a sample of its type.
 struct Sample {
@@ -57,14 +57,14 @@ const SAMPLES: [Sample; 4] = [
         label: "drain: lb-3 drains backend-3",
     },
     Sample {
-        check: Check::Custom,
+        check: Check::CustomType,
         origin: 0,
         record: "weights pool-a {\"blue\":90,\"green\":10}",
         label: "weights: a type of this program's own",
     },
 ];
 
-pub(crate) struct Story {
+pub(crate) struct Demo {
     pub(crate) report: Report,
     pub(crate) fleet: Fleet,
     pub(crate) dir: PathBuf,
@@ -74,51 +74,51 @@ pub(crate) struct Story {
     pub(crate) alive: BTreeSet<String>,
     /// The journal's position when the killed node was restarted. No node may be declared dead
     /// after it.
-    pub(crate) back: Mark,
-    count: usize,
+    pub(crate) restart_position: JournalPosition,
+    node_count: usize,
 }
 
-impl Story {
+impl Demo {
     pub(crate) fn new(report: Report, count: usize, dir: PathBuf) -> Self {
         let fleet = Fleet::new();
         Self {
             report,
-            back: fleet.journal.mark(),
+            restart_position: fleet.journal.position(),
             fleet,
             dir,
             nodes: Vec::new(),
             configs: BTreeMap::new(),
             alive: BTreeSet::new(),
-            count,
+            node_count: count,
         }
     }
 
-    pub(crate) async fn tell(&mut self) -> Result<(), Fault> {
-        let certificates = self.begin().await?;
-        self.share().await;
-        self.hundred().await;
-        self.crash_and_return().await?;
+    pub(crate) async fn run(&mut self) -> Result<(), BoxError> {
+        let certificates = self.start_cluster().await?;
+        self.share_state().await;
+        self.time_broadcasts().await;
+        self.crash_and_restart().await?;
         self.leave().await;
-        self.trials(&certificates).await?;
-        self.enrolment(&certificates).await?;
-        self.traffic().await?;
-        self.end().await;
+        self.refuse_intruders(&certificates).await?;
+        self.enrol_new_host(&certificates).await?;
+        self.drain_under_traffic().await?;
+        self.stop_cluster().await;
         Ok(())
     }
 
     /// Makes the certificates, and starts the cluster.
-    pub(crate) async fn begin(&mut self) -> Result<Certificates, Fault> {
+    pub(crate) async fn start_cluster(&mut self) -> Result<Certificates, BoxError> {
         let started_at = now();
         let sockets = self.reserve_ports()?;
         let certificates = Certificates::open(self.dir.clone(), CLUSTER)?;
         self.configs = certificates.make_nodes(&self.nodes)?;
 
-        self.report.act("The cluster starts");
+        self.report.heading("The cluster starts");
         let text = format!(
             "an authority for cluster {CLUSTER:?}, certificates for {} nodes",
-            self.count
+            self.node_count
         );
-        self.report.tell(&text, &span(started_at, now()));
+        self.report.event(&text, &format_elapsed(started_at, now()));
 
         self.join(sockets).await?;
         Ok(certificates)
@@ -126,10 +126,10 @@ impl Story {
 
     /// Finds a free port for each node. The returned sockets reserve the ports until the nodes
     /// start.
-    fn reserve_ports(&mut self) -> Result<Vec<UdpSocket>, Fault> {
+    fn reserve_ports(&mut self) -> Result<Vec<UdpSocket>, BoxError> {
         let sockets: Vec<_> = (FIRST_PORT..FIRST_PORT + 4_000)
             .filter_map(|port| UdpSocket::bind(("127.0.0.1", port)).ok())
-            .take(self.count)
+            .take(self.node_count)
             .collect();
 
         for (socket, number) in sockets.iter().zip(1..) {
@@ -137,14 +137,16 @@ impl Story {
             self.nodes.push((format!("lb-{number}"), port));
         }
 
-        if self.nodes.len() < self.count {
-            return Err(format!("no {} free UDP ports from {FIRST_PORT} on", self.count).into());
+        if self.nodes.len() < self.node_count {
+            return Err(
+                format!("no {} free UDP ports from {FIRST_PORT} on", self.node_count).into(),
+            );
         }
         Ok(sockets)
     }
 
-    async fn join(&mut self, sockets: Vec<UdpSocket>) -> Result<(), Fault> {
-        let position = self.fleet.journal.mark();
+    async fn join(&mut self, sockets: Vec<UdpSocket>) -> Result<(), BoxError> {
+        let position = self.fleet.journal.position();
         let names: Vec<_> = self.nodes.iter().map(|(name, _)| name.clone()).collect();
         let mut first_start = u64::MAX;
         let mut last_start = 0;
@@ -153,10 +155,11 @@ impl Story {
             // A node that dials the two seeds before they listen has to retry a second later.
             if index == 2 {
                 let seeds: BTreeSet<_> = names[..2].iter().cloned().collect();
-                let is_serving = |message: &Note| matches!(message, Note::Serves { .. });
+                let is_serving =
+                    |message: &NodeMessage| matches!(message, NodeMessage::Serves { .. });
                 let all_serve =
-                    |journal: &Journal| journal.everywhere(position, &seeds, is_serving);
-                self.fleet.until(SOON, all_serve).await;
+                    |journal: &Journal| journal.times_at_all_nodes(position, &seeds, is_serving);
+                self.fleet.wait_for(STEP_TIMEOUT, all_serve).await;
             }
 
             drop(socket);
@@ -165,15 +168,15 @@ impl Story {
             self.alive.insert(name.clone());
         }
 
-        let agreed_at = self.wait_for_agreement(JOIN_MAX).await;
+        let agreed_at = self.wait_for_agreement(JOIN_TIMEOUT).await;
         for name in &names {
             self.report_address(position, name, first_start);
         }
 
         let passed = agreed_at.is_some();
-        let text = format!("all {} see one another alive", self.count);
+        let text = format!("all {} see one another alive", self.node_count);
         let measured = match agreed_at {
-            Some(time) => format!("{} after the last start", span(last_start, time)),
+            Some(time) => format!("{} after the last start", format_elapsed(last_start, time)),
             None => String::new(),
         };
         self.report.check(Check::Joined, passed, &text, &measured);
@@ -182,7 +185,7 @@ impl Story {
         }
 
         for name in &names {
-            let view = self.fleet.journal.view(name);
+            let view = self.fleet.journal.format_view(name);
             let view = view.unwrap_or_else(|| "nothing yet".into());
             self.report.quote(name, &format!("sees alive: {view}"));
         }
@@ -192,15 +195,15 @@ impl Story {
     /// Waits until the nodes that should be alive see exactly one another. Returns the time since
     /// which they do.
     pub(crate) async fn wait_for_agreement(&mut self, timeout: Duration) -> Option<u64> {
-        let agreement = |journal: &Journal| journal.agreed(&self.alive);
-        self.fleet.until(timeout, agreement).await
+        let agreement = |journal: &Journal| journal.agreed_since(&self.alive);
+        self.fleet.wait_for(timeout, agreement).await
     }
 
     /// Prints a node's address, or the reason why it did not start.
-    fn report_address(&self, position: Mark, name: &str, first_start: u64) {
+    fn report_address(&self, position: JournalPosition, name: &str, first_start: u64) {
         let journal = &self.fleet.journal;
-        let announcement = journal.first(position, name, |message| match message {
-            Note::Serves { address } => Some(address.clone()),
+        let announcement = journal.find_first(position, name, |message| match message {
+            NodeMessage::Serves { address } => Some(address.clone()),
             _ => None,
         });
         let Some((time, address)) = announcement else {
@@ -209,21 +212,22 @@ impl Story {
         };
 
         let text = format!("{name} serves at {address}");
-        self.report.tell(&text, &span(first_start, time));
+        self.report.event(&text, &format_elapsed(first_start, time));
     }
 
     /// Prints the errors and log lines of a node that did not start.
-    pub(crate) fn quote_failure(&self, position: Mark, name: &str) {
+    pub(crate) fn quote_failure(&self, position: JournalPosition, name: &str) {
         let entries = self.fleet.journal.since(position);
         for entry in entries.filter(|entry| entry.node == name) {
-            if let Note::Failed { error: text } | Note::Log { text } = &entry.note {
+            if let NodeMessage::Failed { error: text } | NodeMessage::Log { text } = &entry.message
+            {
                 self.report.quote(name, text);
             }
         }
     }
 
-    async fn share(&mut self) {
-        self.report.act("State is shared");
+    async fn share_state(&mut self) {
+        self.report.heading("State is shared");
 
         for sample in SAMPLES {
             let origin = self.nodes[sample.origin].0.clone();
@@ -233,7 +237,7 @@ impl Story {
 
             let passed = elapsed.is_some();
             let text = format!("{}; all {} know", sample.label, members.len());
-            let measured = optional_span(0, elapsed);
+            let measured = format_optional_elapsed(0, elapsed);
             self.report.check(sample.check, passed, &text, &measured);
         }
     }
@@ -248,15 +252,15 @@ impl Story {
         record: &str,
         members: &BTreeSet<String>,
     ) -> Option<(u64, Record)> {
-        let position = self.fleet.journal.mark();
+        let position = self.fleet.journal.position();
         let command = format!("broadcast {record}");
-        self.fleet.command(origin, &command).await;
+        self.fleet.send_command(origin, &command).await;
 
-        let result = |journal: &Journal| spread(journal, position, origin, members);
-        self.fleet.until(SOON, result).await
+        let result = |journal: &Journal| broadcast_result(journal, position, origin, members);
+        self.fleet.wait_for(STEP_TIMEOUT, result).await
     }
 
-    async fn hundred(&mut self) {
+    async fn time_broadcasts(&mut self) {
         let members = self.alive.clone();
         let names: Vec<_> = members.iter().cloned().collect();
 
@@ -277,37 +281,38 @@ impl Story {
             times.len()
         );
         let measured = format_percentiles(&times);
-        self.report.check(Check::Hundred, passed, &text, &measured);
+        self.report
+            .check(Check::HundredBroadcasts, passed, &text, &measured);
     }
 
-    async fn crash_and_return(&mut self) -> Result<(), Fault> {
-        self.report.act("A node crashes, and comes back");
-        let victim = self.nodes[self.count - 1].0.clone();
+    async fn crash_and_restart(&mut self) -> Result<(), BoxError> {
+        self.report.heading("A node crashes, and comes back");
+        let victim = self.nodes[self.node_count - 1].0.clone();
         let origin = self.nodes[0].0.clone();
 
-        let position = self.fleet.journal.mark();
+        let position = self.fleet.journal.position();
         let killed_at = self.fleet.kill(&victim)?;
         let text = format!("{victim} is killed (SIGKILL)");
-        self.report.tell(&text, "");
-        self.fleet.ended(&victim, SOON).await;
+        self.report.event(&text, "");
+        self.fleet.wait_for_exit(&victim, STEP_TIMEOUT).await;
         self.alive.remove(&victim);
 
         // The victim misses one record that is written right after the kill, and one that is
         // written after it is declared dead.
         let mut missed_records = Vec::new();
         let weights = format!("{WEIGHTS} pool-c 50");
-        missed_records.extend(self.while_away(&origin, &weights).await);
+        missed_records.extend(self.write_during_outage(&origin, &weights).await);
 
         self.check_suspicion(position, killed_at, &victim).await;
         self.check_death(position, killed_at, &victim).await;
 
         let drain = r#"drain backend-9 {"proxy_name":"web","who":"alice","why":"update"}"#;
-        missed_records.extend(self.while_away(&origin, drain).await);
+        missed_records.extend(self.write_during_outage(&origin, drain).await);
 
-        self.come_back(&victim, &missed_records).await
+        self.restart(&victim, &missed_records).await
     }
 
-    async fn while_away(&mut self, origin: &str, record: &str) -> Option<Record> {
+    async fn write_during_outage(&mut self, origin: &str, record: &str) -> Option<Record> {
         let survivors = self.alive.clone();
         let (elapsed, record) = self.broadcast(origin, record, &survivors).await?;
 
@@ -315,17 +320,17 @@ impl Story {
             "while it is away: {} {} = {}",
             record.state_type, record.key, record.value
         );
-        self.report.tell(&text, &span(0, elapsed));
+        self.report.event(&text, &format_elapsed(0, elapsed));
         Some(record)
     }
 
     /// Checks that some node suspects the killed one.
-    async fn check_suspicion(&mut self, position: Mark, killed_at: u64, victim: &str) {
-        let first_suspicion = self.fleet.until(DEATH_MAX / 2, |journal| {
+    async fn check_suspicion(&mut self, position: JournalPosition, killed_at: u64, victim: &str) {
+        let first_suspicion = self.fleet.wait_for(DEATH_TIMEOUT / 2, |journal| {
             journal
                 .since(position)
-                .filter(|entry| is_member(&entry.note, "node-suspect", victim))
-                .map(|entry| (entry.at, entry.node.clone()))
+                .filter(|entry| is_member_event(&entry.message, "node-suspect", victim))
+                .map(|entry| (entry.time, entry.node.clone()))
                 .min()
         });
         let suspicion = first_suspicion.await;
@@ -333,7 +338,7 @@ impl Story {
         let passed = suspicion.is_some();
         let (accuser, measured) = match &suspicion {
             Some((time, node)) => {
-                let measured = format!("{} after the kill", span(killed_at, *time));
+                let measured = format!("{} after the kill", format_elapsed(killed_at, *time));
                 (node.as_str(), measured)
             }
             None => ("anyone", String::new()),
@@ -344,17 +349,17 @@ impl Story {
     }
 
     /// Checks that all survivors declare the killed node dead, and no other node.
-    async fn check_death(&mut self, position: Mark, killed_at: u64, victim: &str) {
+    async fn check_death(&mut self, position: JournalPosition, killed_at: u64, victim: &str) {
         let survivors = &self.alive;
-        let is_victim_death = |message: &Note| is_member(message, "node-dead", victim);
+        let is_victim_death = |message: &NodeMessage| is_member_event(message, "node-dead", victim);
         let all_declare =
-            |journal: &Journal| journal.everywhere(position, survivors, is_victim_death);
-        let death_times = self.fleet.until(DEATH_MAX, all_declare).await;
+            |journal: &Journal| journal.times_at_all_nodes(position, survivors, is_victim_death);
+        let death_times = self.fleet.wait_for(DEATH_TIMEOUT, all_declare).await;
 
         let journal = &self.fleet.journal;
         let has_other_death = journal
             .since(position)
-            .any(|entry| is_death(&entry.note) && !is_victim_death(&entry.note));
+            .any(|entry| is_death(&entry.message) && !is_victim_death(&entry.message));
 
         let passed = death_times.is_some() && !has_other_death;
         let text = format!(
@@ -364,8 +369,8 @@ impl Story {
         let measured = match death_times.as_deref() {
             Some([first, .., last]) => format!(
                 "{} to {} after the kill",
-                span(killed_at, *first),
-                span(killed_at, *last)
+                format_elapsed(killed_at, *first),
+                format_elapsed(killed_at, *last)
             ),
             _ => String::new(),
         };
@@ -373,28 +378,28 @@ impl Story {
 
         let first_death = journal
             .since(position)
-            .find(|entry| is_victim_death(&entry.note));
+            .find(|entry| is_victim_death(&entry.message));
         if let Some(entry) = first_death
-            && let Note::Member { cause, .. } = &entry.note
+            && let NodeMessage::Member { cause, .. } = &entry.message
         {
             self.report.quote(&entry.node, cause);
         }
     }
 
     /// Restarts the killed node, and checks that it rejoins and catches up.
-    async fn come_back(&mut self, victim: &str, missed_records: &[Record]) -> Result<(), Fault> {
-        let position = self.fleet.journal.mark();
-        self.back = position;
+    async fn restart(&mut self, victim: &str, missed_records: &[Record]) -> Result<(), BoxError> {
+        let position = self.fleet.journal.position();
+        self.restart_position = position;
         let started_at = self.fleet.start(victim, &self.configs[victim])?;
         self.alive.insert(victim.into());
-        let since_start = |time| format!("{} after its start", span(started_at, time));
+        let since_start = |time| format!("{} after its start", format_elapsed(started_at, time));
 
-        let agreed_at = self.wait_for_agreement(SOON * 2).await;
+        let agreed_at = self.wait_for_agreement(STEP_TIMEOUT * 2).await;
 
         let passed = agreed_at.is_some();
         let text = format!(
             "{victim} is back with the same certificate; all {} agree",
-            self.count
+            self.node_count
         );
         let measured = agreed_at.map(since_start).unwrap_or_default();
         self.report.check(Check::Returned, passed, &text, &measured);
@@ -402,11 +407,11 @@ impl Story {
             self.quote_failure(position, victim);
         }
 
-        let catch_up = self.fleet.until(SOON * 2, |journal| {
+        let catch_up = self.fleet.wait_for(STEP_TIMEOUT * 2, |journal| {
             received_all_at(journal, position, victim, missed_records)
         });
         let received_at = catch_up.await;
-        let record_count = self.equal_records().await;
+        let record_count = self.wait_for_equal_records().await;
 
         // The check proves nothing unless both writes during the outage succeeded.
         let has_both_writes = missed_records.len() == 2;
@@ -422,64 +427,66 @@ impl Story {
 
     /// Queries all nodes for their records until these are equal. Returns their number, unless
     /// there are none.
-    pub(crate) async fn equal_records(&mut self) -> Option<usize> {
+    pub(crate) async fn wait_for_equal_records(&mut self) -> Option<usize> {
         for _ in 0..20 {
-            let position = self.fleet.journal.mark();
+            let position = self.fleet.journal.position();
             for name in &self.alive {
-                self.fleet.command(name, "records").await;
+                self.fleet.send_command(name, "records").await;
             }
 
             let all_answer = |journal: &Journal| listed_records(journal, position, &self.alive);
-            let answers = self.fleet.until(SOON, all_answer).await?;
+            let answers = self.fleet.wait_for(STEP_TIMEOUT, all_answer).await?;
             if answers.windows(2).all(|pair| pair[0] == pair[1]) {
                 return answers.first().map(Vec::len).filter(|count| *count > 0);
             }
 
-            tokio::time::sleep(SOON / 20).await;
+            tokio::time::sleep(STEP_TIMEOUT / 20).await;
         }
 
         None
     }
 
     async fn leave(&mut self) {
-        self.report.act("A node leaves");
-        let leaver = self.nodes[self.count - 2].0.clone();
+        self.report.heading("A node leaves");
+        let leaver = self.nodes[self.node_count - 2].0.clone();
         self.alive.remove(&leaver);
 
-        let position = self.fleet.journal.mark();
+        let position = self.fleet.journal.position();
         let started_at = now();
-        self.fleet.command(&leaver, "leave").await;
+        self.fleet.send_command(&leaver, "leave").await;
 
-        let is_leave = |message: &Note| is_member(message, "node-leave", &leaver);
-        let all_see_leave = |journal: &Journal| journal.everywhere(position, &self.alive, is_leave);
-        let leave_times = self.fleet.until(SOON, all_see_leave).await;
-        let exited_cleanly = self.fleet.ended(&leaver, SOON).await;
+        let is_leave = |message: &NodeMessage| is_member_event(message, "node-leave", &leaver);
+        let all_see_leave =
+            |journal: &Journal| journal.times_at_all_nodes(position, &self.alive, is_leave);
+        let leave_times = self.fleet.wait_for(STEP_TIMEOUT, all_see_leave).await;
+        let exited_cleanly = self.fleet.wait_for_exit(&leaver, STEP_TIMEOUT).await;
         let exited_at = now();
 
         let mut entries = self.fleet.journal.since(position);
-        let was_declared_dead = entries.any(|entry| is_member(&entry.note, "node-dead", &leaver));
+        let was_declared_dead =
+            entries.any(|entry| is_member_event(&entry.message, "node-dead", &leaver));
 
         let passed = leave_times.is_some() && exited_cleanly && !was_declared_dead;
         let text = format!(
             "{leaver} has left, say all {}; its process ended after {}",
             self.alive.len(),
-            span(started_at, exited_at)
+            format_elapsed(started_at, exited_at)
         );
         let last_leave_time = leave_times.and_then(|times| times.last().copied());
-        let measured = optional_span(started_at, last_leave_time);
+        let measured = format_optional_elapsed(started_at, last_leave_time);
         self.report.check(Check::Left, passed, &text, &measured);
     }
 
     /// Has all remaining nodes leave, and waits for their processes.
-    async fn end(&mut self) {
+    async fn stop_cluster(&mut self) {
         let started_at = now();
         for name in &self.alive {
-            self.fleet.command(name, "leave").await;
+            self.fleet.send_command(name, "leave").await;
         }
 
         let mut all_exited_cleanly = true;
         for name in &self.alive {
-            all_exited_cleanly &= self.fleet.ended(name, SOON).await;
+            all_exited_cleanly &= self.fleet.wait_for_exit(name, STEP_TIMEOUT).await;
         }
 
         let outcome = if all_exited_cleanly {
@@ -488,7 +495,7 @@ impl Story {
             "but not all gracefully"
         };
         let text = format!("the last {} leave, {outcome}", self.alive.len());
-        self.report.tell(&text, &span(started_at, now()));
+        self.report.event(&text, &format_elapsed(started_at, now()));
     }
 }
 
@@ -501,23 +508,23 @@ fn format_percentiles(sorted_times: &[u64]) -> String {
     let p90 = sorted_times[sorted_times.len() * 90 / 100];
     format!(
         "median {}, p90 {}, worst {}",
-        span(0, median),
-        span(0, p90),
-        span(0, *worst)
+        format_elapsed(0, median),
+        format_elapsed(0, p90),
+        format_elapsed(0, *worst)
     )
 }
 
 /// Returns the time by which `node` had received all of `records`.
 fn received_all_at(
     journal: &Journal,
-    position: Mark,
+    position: JournalPosition,
     node: &str,
     records: &[Record],
 ) -> Option<u64> {
     let mut last_time = 0;
     for expected in records {
-        let (time, ()) = journal.first(position, node, |message| match message {
-            Note::Record { record, .. } if record == expected => Some(()),
+        let (time, ()) = journal.find_first(position, node, |message| match message {
+            NodeMessage::Record { record, .. } if record == expected => Some(()),
             _ => None,
         })?;
         last_time = last_time.max(time);
@@ -529,13 +536,13 @@ fn received_all_at(
 /// Returns each member's answer to the `records` command, once all have answered.
 fn listed_records(
     journal: &Journal,
-    position: Mark,
+    position: JournalPosition,
     members: &BTreeSet<String>,
 ) -> Option<Vec<Vec<Record>>> {
     let mut answers = Vec::new();
     for name in members {
-        let (_, records) = journal.first(position, name, |message| match message {
-            Note::Records { records } => Some(records.clone()),
+        let (_, records) = journal.find_first(position, name, |message| match message {
+            NodeMessage::Records { records } => Some(records.clone()),
             _ => None,
         })?;
         answers.push(records);
@@ -544,23 +551,23 @@ fn listed_records(
     Some(answers)
 }
 
-/// Returns the result of [`Story::broadcast`], once all members have the record that `origin` wrote
+/// Returns the result of [`Demo::broadcast`], once all members have the record that `origin` wrote
 /// after `position`.
-fn spread(
+fn broadcast_result(
     journal: &Journal,
-    position: Mark,
+    position: JournalPosition,
     origin: &str,
     members: &BTreeSet<String>,
 ) -> Option<(u64, Record)> {
-    let (started_at, written) = journal.first(position, origin, |message| match message {
-        Note::Wrote { record } => Some(record.clone()),
+    let (started_at, written) = journal.find_first(position, origin, |message| match message {
+        NodeMessage::Wrote { record } => Some(record.clone()),
         _ => None,
     })?;
 
-    let times = journal.everywhere(
+    let times = journal.times_at_all_nodes(
         position,
         members,
-        |message| matches!(message, Note::Record { record, removed: false } if *record == written),
+        |message| matches!(message, NodeMessage::Record { record, removed: false } if *record == written),
     )?;
 
     if written.state_type == WEIGHTS {
@@ -569,10 +576,10 @@ fn spread(
             .filter(|name| *name != origin)
             .cloned()
             .collect();
-        journal.everywhere(
+        journal.times_at_all_nodes(
             position,
             &others,
-            |message| matches!(message, Note::Applied { record } if *record == written),
+            |message| matches!(message, NodeMessage::Applied { record } if *record == written),
         )?;
     }
 
@@ -581,11 +588,11 @@ fn spread(
 }
 
 /// Whether a message reports an event of this kind about this node.
-pub(crate) fn is_member(message: &Note, event_kind: &str, name: &str) -> bool {
-    matches!(message, Note::Member { kind, about, .. } if kind == event_kind && about == name)
+pub(crate) fn is_member_event(message: &NodeMessage, event_kind: &str, name: &str) -> bool {
+    matches!(message, NodeMessage::Member { kind, about, .. } if kind == event_kind && about == name)
 }
 
 /// Whether a message reports that any node was declared dead.
-pub(crate) fn is_death(message: &Note) -> bool {
-    matches!(message, Note::Member { kind, .. } if kind == "node-dead")
+pub(crate) fn is_death(message: &NodeMessage) -> bool {
+    matches!(message, NodeMessage::Member { kind, .. } if kind == "node-dead")
 }

@@ -2,17 +2,17 @@
 //! that arrive, and the balancers those that they send and lose.
 
 use crate::{
-    Fault,
+    BoxError,
     backend::Backend,
     balancer::{BACKENDS, POOL},
-    fleet::{Journal, Mark},
-    notes::{Note, now, span},
+    fleet::{Journal, JournalPosition},
+    notes::{NodeMessage, format_elapsed, now},
     report::Check,
-    story::{SOON, Story},
+    story::{Demo, STEP_TIMEOUT},
 };
 
 /// The number of requests for each balancer that web-2 must receive before a stage ends.
-const STAGE: usize = 10;
+const STAGE_REQUESTS: usize = 10;
 
 /// The request counts of this phase.
 #[derive(Debug)]
@@ -25,23 +25,23 @@ pub(crate) struct Counts {
     lost: usize,
 }
 
-impl Story {
-    pub(crate) async fn traffic(&mut self) -> Result<Counts, Fault> {
-        self.report.act("A backend is drained under traffic");
-        let position = self.fleet.journal.mark();
-        let stage_requests = STAGE * self.alive.len();
+impl Demo {
+    pub(crate) async fn drain_under_traffic(&mut self) -> Result<Counts, BoxError> {
+        self.report.heading("A backend is drained under traffic");
+        let position = self.fleet.journal.position();
+        let stage_requests = STAGE_REQUESTS * self.alive.len();
 
         let mut web_1 = self.add_backend(BACKENDS[0]).await?;
         let web_2 = self.add_backend(BACKENDS[1]).await?;
         let web_3 = self.add_backend(BACKENDS[2]).await?;
 
-        let is_sending = |message: &Note| matches!(message, Note::Sends);
+        let is_sending = |message: &NodeMessage| matches!(message, NodeMessage::Sends);
         self.command_all("pool send", is_sending).await?;
         let text = format!(
             "all {} nodes send requests through the pool {POOL}",
             self.alive.len()
         );
-        self.report.tell(&text, "");
+        self.report.event(&text, "");
         web_2.wait_for_requests(stage_requests).await?;
 
         let confirmed_at = self.drain(&web_1).await?;
@@ -50,27 +50,27 @@ impl Story {
 
         web_1.shut_down().await;
         let text = "web-1 is shut down, and the traffic goes on";
-        self.report.tell(text, "");
+        self.report.event(text, "");
         web_2.wait_for_requests(stage_requests).await?;
 
-        let has_stopped = |message: &Note| matches!(message, Note::Sent { .. });
+        let has_stopped = |message: &NodeMessage| matches!(message, NodeMessage::Sent { .. });
         self.command_all("pool stop", has_stopped).await?;
 
         let counts = self.count_requests(position, [&web_1, &web_2, &web_3], confirmed_at);
-        self.judge(position, &counts);
+        self.check_counts(position, &counts);
         Ok(counts)
     }
 
     /// Starts a backend in this process, and has lb-1 list it.
-    async fn add_backend(&mut self, name: &'static str) -> Result<Backend, Fault> {
+    async fn add_backend(&mut self, name: &'static str) -> Result<Backend, BoxError> {
         let backend = Backend::start(name).await?;
         let address = backend.address;
 
         let command = format!("pool add {name} {address}");
-        self.fleet.command("lb-1", &command).await;
+        self.fleet.send_command("lb-1", &command).await;
 
         let text = format!("{name} serves at {address}; lb-1 lists it in the pool {POOL}");
-        self.report.tell(&text, "");
+        self.report.event(&text, "");
         Ok(backend)
     }
 
@@ -78,56 +78,66 @@ impl Story {
     async fn command_all(
         &mut self,
         command: &str,
-        is_reply: fn(&Note) -> bool,
-    ) -> Result<(), Fault> {
-        let position = self.fleet.journal.mark();
+        is_reply: fn(&NodeMessage) -> bool,
+    ) -> Result<(), BoxError> {
+        let position = self.fleet.journal.position();
         for name in &self.alive {
-            self.fleet.command(name, command).await;
+            self.fleet.send_command(name, command).await;
         }
 
-        let all_reply = |journal: &Journal| journal.everywhere(position, &self.alive, is_reply);
-        let reply_times = self.fleet.until(SOON, all_reply).await;
+        let all_reply =
+            |journal: &Journal| journal.times_at_all_nodes(position, &self.alive, is_reply);
+        let reply_times = self.fleet.wait_for(STEP_TIMEOUT, all_reply).await;
         reply_times.ok_or_else(|| format!("a node has not replied to `{command}`"))?;
         Ok(())
     }
 
     /// Has lb-1 drain web-1, and returns the time of the confirmation.
-    async fn drain(&mut self, web_1: &Backend) -> Result<u64, Fault> {
+    async fn drain(&mut self, web_1: &Backend) -> Result<u64, BoxError> {
         // The stall makes sure that the order meets open requests, however slow the machine is.
         web_1.stall();
         web_1.wait_for_requests(1).await?;
 
-        let position = self.fleet.journal.mark();
+        let position = self.fleet.journal.position();
         let ordered_at = now();
-        self.fleet.command("lb-1", "pool drain web-1").await;
-        let all_know = |journal: &Journal| journal.everywhere(position, &self.alive, is_order);
-        let order_times = self.fleet.until(SOON, all_know).await;
+        self.fleet.send_command("lb-1", "pool drain web-1").await;
+        let all_know =
+            |journal: &Journal| journal.times_at_all_nodes(position, &self.alive, is_drain_order);
+        let order_times = self.fleet.wait_for(STEP_TIMEOUT, all_know).await;
         order_times.ok_or("the order to drain web-1 has not reached every node")?;
 
         let open_requests = web_1.open_requests();
         let text =
             format!("lb-1 drains web-1; all know; requests still open there: {open_requests}");
-        self.report.tell(&text, &span(ordered_at, now()));
+        self.report.event(&text, &format_elapsed(ordered_at, now()));
 
         web_1.resume();
-        let drain_ends = |journal: &Journal| journal.first(position, "lb-1", drain_outcome);
-        let outcome = self.fleet.until(SOON * 2, drain_ends).await;
+        let drain_ends = |journal: &Journal| journal.find_first(position, "lb-1", drain_outcome);
+        let outcome = self.fleet.wait_for(STEP_TIMEOUT * 2, drain_ends).await;
         let (confirmed_at, outcome) = outcome.ok_or("the drain of web-1 is not confirmed")?;
         let confirmations = outcome?;
 
-        let (arrived, _) = web_1.requests_around(confirmed_at);
-        let has_waited = open_requests > 0 && web_1.answers_by(confirmed_at) == arrived;
+        let (arrived, _) = web_1.count_requests_around(confirmed_at);
+        let has_waited = open_requests > 0 && web_1.count_answers_by(confirmed_at) == arrived;
         let passed = has_waited && confirmations == self.alive.len();
         let text = format!("web-1 has answered them, and {confirmations} nodes confirm the drain");
-        let measured = format!("{} after the order", span(ordered_at, confirmed_at));
+        let measured = format!(
+            "{} after the order",
+            format_elapsed(ordered_at, confirmed_at)
+        );
         self.report
-            .check(Check::Confirmed, passed, &text, &measured);
+            .check(Check::DrainConfirmed, passed, &text, &measured);
         Ok(confirmed_at)
     }
 
     /// Prints each backend's requests, and adds up those of backends and balancers.
-    fn count_requests(&self, position: Mark, backends: [&Backend; 3], confirmed_at: u64) -> Counts {
-        let (_, late) = backends[0].requests_around(confirmed_at);
+    fn count_requests(
+        &self,
+        position: JournalPosition,
+        backends: [&Backend; 3],
+        confirmed_at: u64,
+    ) -> Counts {
+        let (_, late) = backends[0].count_requests_around(confirmed_at);
         let mut counts = Counts {
             sent: 0,
             arrived: 0,
@@ -136,19 +146,19 @@ impl Story {
         };
 
         for backend in backends {
-            let (before, after) = backend.requests_around(confirmed_at);
+            let (before, after) = backend.count_requests_around(confirmed_at);
             let text = format!(
                 "{} got {before:>3} requests before the confirmation, {after:>3} after",
                 backend.name
             );
-            self.report.tell(&text, "");
+            self.report.event(&text, "");
             counts.arrived += before + after;
         }
 
         for entry in self.fleet.journal.since(position) {
-            match entry.note {
-                Note::Sent { requests } => counts.sent += requests,
-                Note::Lost { .. } => counts.lost += 1,
+            match entry.message {
+                NodeMessage::Sent { requests } => counts.sent += requests,
+                NodeMessage::Lost { .. } => counts.lost += 1,
                 _ => {}
             }
         }
@@ -156,7 +166,7 @@ impl Story {
         counts
     }
 
-    fn judge(&self, position: Mark, counts: &Counts) {
+    fn check_counts(&self, position: JournalPosition, counts: &Counts) {
         let Counts {
             sent,
             arrived,
@@ -167,15 +177,16 @@ impl Story {
         let text = "no request reached web-1 after the confirmation";
         let measured = format!("{late} late");
         self.report
-            .check(Check::NoneLate, late == 0, text, &measured);
+            .check(Check::NoLateRequest, late == 0, text, &measured);
 
         let measured = format!("{sent} sent, {arrived} arrived, {lost} lost");
         let passed = lost == 0 && arrived == sent;
         let text = "no request was lost, and none was repeated";
-        self.report.check(Check::NoneLost, passed, text, &measured);
+        self.report
+            .check(Check::NoLostRequest, passed, text, &measured);
 
         for entry in self.fleet.journal.since(position) {
-            if let Note::Lost { error } = &entry.note {
+            if let NodeMessage::Lost { error } = &entry.message {
                 self.report.quote(&entry.node, error);
                 break;
             }
@@ -183,8 +194,8 @@ impl Story {
     }
 }
 
-fn is_order(message: &Note) -> bool {
-    let Note::Record { record, .. } = message else {
+fn is_drain_order(message: &NodeMessage) -> bool {
+    let NodeMessage::Record { record, .. } = message else {
         return false;
     };
 
@@ -193,10 +204,10 @@ fn is_order(message: &Note) -> bool {
 
 /// Reads the end of a drain from a message: the number of nodes that confirmed it, or the library's
 /// error.
-fn drain_outcome(message: &Note) -> Option<Result<usize, String>> {
+fn drain_outcome(message: &NodeMessage) -> Option<Result<usize, String>> {
     match message {
-        Note::Drained { confirmations } => Some(Ok(*confirmations)),
-        Note::Refused { error } => Some(Err(error.clone())),
+        NodeMessage::Drained { confirmations } => Some(Ok(*confirmations)),
+        NodeMessage::Refused { error } => Some(Err(error.clone())),
         _ => None,
     }
 }
@@ -213,7 +224,7 @@ mod tests {
     const NODE_CONFIG: &str = "DEMO_NODE_CONFIG";
 
     #[test]
-    fn a_drained_backend_is_shut_down_and_no_request_is_lost() -> Result<(), Fault> {
+    fn a_drained_backend_is_shut_down_and_no_request_is_lost() -> Result<(), BoxError> {
         // This process is one of the nodes if the variable is set: see `this_test_as_a_node`.
         if let Some(config) = env::var_os(NODE_CONFIG) {
             runtime()?.block_on(node::run(config.as_ref(), true));
@@ -223,14 +234,14 @@ mod tests {
         let dir = tempfile::tempdir()?;
         let report = Report::new(3, dir.path(), false);
         let counts = runtime()?.block_on(async {
-            let mut demo = Story::new(report.clone(), 3, dir.path().into());
+            let mut demo = Demo::new(report.clone(), 3, dir.path().into());
             demo.fleet.node_command = this_test_as_a_node;
-            demo.begin().await?;
-            demo.traffic().await
+            demo.start_cluster().await?;
+            demo.drain_under_traffic().await
         })?;
 
-        assert!(report.has_seen(Check::Confirmed));
-        assert!(counts.sent >= 3 * 3 * STAGE, "{counts:?}");
+        assert!(report.has_passed(Check::DrainConfirmed));
+        assert!(counts.sent >= 3 * 3 * STAGE_REQUESTS, "{counts:?}");
         assert_eq!(counts.arrived, counts.sent);
         assert_eq!(counts.late, 0);
         assert_eq!(counts.lost, 0);

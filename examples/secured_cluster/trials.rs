@@ -4,42 +4,46 @@
 use std::collections::BTreeMap;
 
 use crate::{
-    Fault,
-    certificates::{Certificates, seeds},
-    fleet::{Journal, Mark},
+    BoxError,
+    certificates::{Certificates, seed_list},
+    fleet::{Journal, JournalPosition},
     node::WEIGHTS,
-    notes::{Note, now, optional_span},
+    notes::{NodeMessage, format_optional_elapsed, now},
     report::Check,
-    story::{SOON, Story, is_death, is_member},
+    story::{Demo, STEP_TIMEOUT, is_death, is_member_event},
 };
 
 const STRANGER: &str = "mallory";
 const IMPOSTOR: &str = "guest";
 
-impl Story {
-    pub(crate) async fn trials(&mut self, certificates: &Certificates) -> Result<(), Fault> {
-        self.report.act("Two intruders");
-        let earlier_refusals = self.refusals().await;
-        self.stranger(certificates, &earlier_refusals).await?;
-        self.impostor(certificates).await?;
-        self.whole().await;
+impl Demo {
+    pub(crate) async fn refuse_intruders(
+        &mut self,
+        certificates: &Certificates,
+    ) -> Result<(), BoxError> {
+        self.report.heading("Two intruders");
+        let earlier_refusals = self.count_refusals().await;
+        self.refuse_stranger(certificates, &earlier_refusals)
+            .await?;
+        self.refuse_impostor(certificates).await?;
+        self.check_cluster_intact().await;
         Ok(())
     }
 
     /// Dials a member with a certificate that no member's authority has issued.
-    async fn stranger(
+    async fn refuse_stranger(
         &mut self,
         certificates: &Certificates,
         earlier_refusals: &BTreeMap<String, u64>,
-    ) -> Result<(), Fault> {
+    ) -> Result<(), BoxError> {
         let config = certificates.make_stranger(STRANGER)?;
         let (member, port) = self.nodes[0].clone();
 
-        let position = self.fleet.journal.mark();
+        let position = self.fleet.journal.position();
         self.fleet.start(STRANGER, &config)?;
-        let startup = self.fleet.until(SOON, |journal| {
-            journal.first(position, STRANGER, |message| match message {
-                Note::Started { .. } => Some(()),
+        let startup = self.fleet.wait_for(STEP_TIMEOUT, |journal| {
+            journal.find_first(position, STRANGER, |message| match message {
+                NodeMessage::Started { .. } => Some(()),
                 _ => None,
             })
         });
@@ -47,23 +51,23 @@ impl Story {
 
         let started_at = now();
         let command = format!("join 127.0.0.1:{port}");
-        self.fleet.command(STRANGER, &command).await;
-        let join = self.fleet.until(SOON * 2, |journal| {
-            journal.first(position, STRANGER, |message| match message {
-                Note::Joined { answered } => Some(*answered),
+        self.fleet.send_command(STRANGER, &command).await;
+        let join = self.fleet.wait_for(STEP_TIMEOUT * 2, |journal| {
+            journal.find_first(position, STRANGER, |message| match message {
+                NodeMessage::Joined { answered } => Some(*answered),
                 _ => None,
             })
         });
         let (finished_at, answered) = join.await.unzip();
 
-        let refusals = self.new_refusals(earlier_refusals).await;
-        let member_log = self.log(position, &member);
-        let stranger_log = self.log(position, STRANGER);
+        let refusals = self.wait_for_new_refusals(earlier_refusals).await;
+        let member_log = self.logged_refusal(position, &member);
+        let stranger_log = self.logged_refusal(position, STRANGER);
 
         let passed = answered == Some(0) && !refusals.is_empty() && member_log.is_some();
         let text =
             format!("{STRANGER}, certified by another authority, dials {member} and is refused");
-        let measured = optional_span(started_at, finished_at);
+        let measured = format_optional_elapsed(started_at, finished_at);
         self.report.check(Check::Stranger, passed, &text, &measured);
 
         for (node, log) in [(STRANGER, stranger_log), (member.as_str(), member_log)] {
@@ -81,32 +85,32 @@ impl Story {
         }
 
         self.fleet.kill(STRANGER)?;
-        self.fleet.ended(STRANGER, SOON).await;
+        self.fleet.wait_for_exit(STRANGER, STEP_TIMEOUT).await;
         Ok(())
     }
 
     /// Starts a node under a member's name, with a certificate that names another node.
-    async fn impostor(&mut self, certificates: &Certificates) -> Result<(), Fault> {
+    async fn refuse_impostor(&mut self, certificates: &Certificates) -> Result<(), BoxError> {
         let member = self.nodes[0].0.clone();
-        let config = certificates.make_impostor(IMPOSTOR, &member, &seeds(&self.nodes))?;
+        let config = certificates.make_impostor(IMPOSTOR, &member, &seed_list(&self.nodes))?;
 
-        let position = self.fleet.journal.mark();
+        let position = self.fleet.journal.position();
         let started_at = self.fleet.start(IMPOSTOR, &config)?;
-        let failure = self.fleet.until(SOON, |journal| {
-            journal.first(position, IMPOSTOR, |message| match message {
-                Note::Failed { error } => Some(error.clone()),
+        let failure = self.fleet.wait_for(STEP_TIMEOUT, |journal| {
+            journal.find_first(position, IMPOSTOR, |message| match message {
+                NodeMessage::Failed { error } => Some(error.clone()),
                 _ => None,
             })
         });
         let (failed_at, error) = failure.await.unzip();
-        let exited_cleanly = self.fleet.ended(IMPOSTOR, SOON).await;
+        let exited_cleanly = self.fleet.wait_for_exit(IMPOSTOR, STEP_TIMEOUT).await;
 
         let is_name_mismatch = error
             .as_ref()
             .is_some_and(|error| error.contains("certificate names"));
         let passed = !exited_cleanly && is_name_mismatch;
         let text = format!("{IMPOSTOR} calls itself {member}; its own library refuses to start");
-        let measured = optional_span(started_at, failed_at);
+        let measured = format_optional_elapsed(started_at, failed_at);
         self.report.check(Check::Impostor, passed, &text, &measured);
 
         if let Some(error) = error {
@@ -116,11 +120,11 @@ impl Story {
     }
 
     /// Checks that no live node was declared dead, no intruder joined, and broadcasts still arrive.
-    async fn whole(&mut self) {
-        self.report.act("The cluster afterwards");
+    async fn check_cluster_intact(&mut self) {
+        self.report.heading("The cluster afterwards");
         let mut problems = Vec::new();
 
-        if self.wait_for_agreement(SOON).await.is_none() {
+        if self.wait_for_agreement(STEP_TIMEOUT).await.is_none() {
             problems.push("the members do not agree on who is alive");
         }
 
@@ -133,7 +137,7 @@ impl Story {
             problems.push("a broadcast does not reach all");
         }
 
-        if self.equal_records().await.is_none() {
+        if self.wait_for_equal_records().await.is_none() {
             problems.push("the members hold different records");
         }
         if self.has_false_death() {
@@ -148,8 +152,8 @@ impl Story {
             "all {} agree, no intruder came in, and news still spreads",
             members.len()
         );
-        let measured = optional_span(0, elapsed);
-        self.report.check(Check::Whole, passed, &text, &measured);
+        let measured = format_optional_elapsed(0, elapsed);
+        self.report.check(Check::Intact, passed, &text, &measured);
 
         for problem in problems {
             self.report.quote("why", problem);
@@ -160,41 +164,45 @@ impl Story {
     /// other than the killed one.
     fn has_false_death(&self) -> bool {
         let journal = &self.fleet.journal;
-        if journal.since(self.back).any(|entry| is_death(&entry.note)) {
+        if journal
+            .since(self.restart_position)
+            .any(|entry| is_death(&entry.message))
+        {
             return true;
         }
 
         let (victim, _) = &self.nodes[self.nodes.len() - 1];
         journal
             .all()
-            .filter(|entry| is_death(&entry.note))
-            .any(|entry| !is_member(&entry.note, "node-dead", victim))
+            .filter(|entry| is_death(&entry.message))
+            .any(|entry| !is_member_event(&entry.message, "node-dead", victim))
     }
 
     /// Returns the first line about a refusal that a node logged after `position`.
-    fn log(&self, position: Mark, node: &str) -> Option<String> {
+    fn logged_refusal(&self, position: JournalPosition, node: &str) -> Option<String> {
         let journal = &self.fleet.journal;
-        let (_, text) = journal.first(position, node, |message| match message {
-            Note::Log { text } if text.contains("refused") => Some(text.clone()),
+        let (_, text) = journal.find_first(position, node, |message| match message {
+            NodeMessage::Log { text } if text.contains("refused") => Some(text.clone()),
             _ => None,
         })?;
         Some(text)
     }
 
     /// Counts the connections that the members have refused, by cause.
-    async fn refusals(&mut self) -> BTreeMap<String, u64> {
-        let position = self.fleet.journal.mark();
+    async fn count_refusals(&mut self) -> BTreeMap<String, u64> {
+        let position = self.fleet.journal.position();
         for name in &self.alive {
-            self.fleet.command(name, "refused").await;
+            self.fleet.send_command(name, "refused").await;
         }
 
-        let is_reply = |message: &Note| matches!(message, Note::Counted { .. });
-        let all_reply = |journal: &Journal| journal.everywhere(position, &self.alive, is_reply);
-        self.fleet.until(SOON, all_reply).await;
+        let is_reply = |message: &NodeMessage| matches!(message, NodeMessage::Counted { .. });
+        let all_reply =
+            |journal: &Journal| journal.times_at_all_nodes(position, &self.alive, is_reply);
+        self.fleet.wait_for(STEP_TIMEOUT, all_reply).await;
 
         let mut totals = BTreeMap::new();
         for entry in self.fleet.journal.since(position) {
-            if let Note::Counted { refused } = &entry.note {
+            if let NodeMessage::Counted { refused } = &entry.message {
                 for (cause, count) in refused {
                     *totals.entry(cause.clone()).or_default() += count;
                 }
@@ -206,12 +214,12 @@ impl Story {
 
     /// Returns the refusals beyond `earlier_refusals`. It waits for the first, since the stranger
     /// may learn of a refusal before the member has counted it.
-    async fn new_refusals(
+    async fn wait_for_new_refusals(
         &mut self,
         earlier_refusals: &BTreeMap<String, u64>,
     ) -> BTreeMap<String, u64> {
         for _ in 0..20 {
-            let mut refused = self.refusals().await;
+            let mut refused = self.count_refusals().await;
             for (cause, count) in &mut refused {
                 let earlier_count = earlier_refusals.get(cause).copied().unwrap_or(0);
                 *count = count.saturating_sub(earlier_count);
@@ -222,7 +230,7 @@ impl Story {
                 return refused;
             }
 
-            tokio::time::sleep(SOON / 20).await;
+            tokio::time::sleep(STEP_TIMEOUT / 20).await;
         }
 
         BTreeMap::new()
@@ -234,8 +242,10 @@ fn has_admitted_intruder(journal: &Journal) -> bool {
     let is_intruder = |name: &String| name == STRANGER || name == IMPOSTOR;
 
     let mut entries = journal.all().filter(|entry| entry.node != STRANGER);
-    entries.any(|entry| match &entry.note {
-        Note::Member { about, alive, .. } => is_intruder(about) || alive.iter().any(is_intruder),
+    entries.any(|entry| match &entry.message {
+        NodeMessage::Member { about, alive, .. } => {
+            is_intruder(about) || alive.iter().any(is_intruder)
+        }
         _ => false,
     })
 }

@@ -8,13 +8,13 @@ use serde::{Serialize, de::DeserializeOwned};
 
 use crate::{
     Cluster, Error, NodeId, Subscription, Value,
-    driver::{DirectMessages, Work},
-    util::shown,
+    driver::{DirectMessages, HandlerFuture},
+    util::display,
     wire::{direct, limits},
 };
 
 /// How long [`Cluster::send`] waits for the peer to accept the message.
-const SEND_MAX: Duration = Duration::from_secs(10);
+const SEND_TIMEOUT: Duration = Duration::from_secs(10);
 
 /// # Direct messages
 ///
@@ -74,7 +74,7 @@ impl Cluster {
         channel: &str,
         message: impl Into<Bytes>,
     ) -> Result<(), Error> {
-        self.deliver(to, channel, false, message.into(), SEND_MAX)
+        self.deliver(to, channel, false, message.into(), SEND_TIMEOUT)
             .await?;
         Ok(())
     }
@@ -187,7 +187,7 @@ impl Cluster {
         check_channel(channel)?;
 
         let handler = Arc::new(handler);
-        let work = Box::new(move |from, bytes| -> Work {
+        let work = Box::new(move |from, bytes| -> HandlerFuture {
             // The handler is called inside the future, so that a panic before its first await is
             // contained too.
             let handler = Arc::clone(&handler);
@@ -292,6 +292,6 @@ fn check_channel(name: &str) -> Result<(), Error> {
     }
 
     Err(Error::InvalidChannel {
-        name: shown::beginning(name, limits::CHANNEL_LEN_MAX),
+        name: display::truncated(name, limits::CHANNEL_LEN_MAX),
     })
 }

@@ -12,12 +12,12 @@ use std::{
 use crate::{
     Config, ConfigFault, Error, Identity, NodeId,
     config::{
-        Advertise, Checked, Host, SEEDS_FILE_LEN_MAX, Seed, add_unreported, is_loopback,
-        read_bounded, seeds_in,
+        Advertise, CheckedConfig, Host, SEEDS_FILE_LEN_MAX, Seed, add_unreported, is_loopback,
+        parse_seeds_file, read_bounded,
     },
-    identity::{Phase, examine},
+    identity::{ExpiryPhase, diagnose},
     net::reachability,
-    util::{clock, files::Replacement, shown},
+    util::{clock, display, files::Replacement},
 };
 #[cfg(feature = "authority")]
 use crate::{driver::identity::enrolment::trial, identity::enrolment::contacts::Contacts};
@@ -25,7 +25,7 @@ use crate::{driver::identity::enrolment::trial, identity::enrolment::contacts::C
 /// The maximum number of seeds that are checked.
 const SEEDS_MAX: usize = 32;
 /// The time limit of each check that resolves names.
-const SEEDS_LOOK: Duration = Duration::from_secs(3);
+const RESOLVE_TIMEOUT: Duration = Duration::from_secs(3);
 
 /// The errors and warnings of a configuration file.
 ///
@@ -77,8 +77,8 @@ impl Diagnosis {
         let is_readable = errors.is_empty();
 
         let config = config.with_default_files();
-        let (mut setting_errors, checked) = config.examine();
-        let Checked {
+        let (mut setting_errors, checked) = config.diagnose();
+        let CheckedConfig {
             identity,
             enrolment,
             mut warnings,
@@ -95,7 +95,7 @@ impl Diagnosis {
         if config.enabled
             && let Some(dir) = &config.state_dir
         {
-            warnings.extend(unwritable(dir));
+            warnings.extend(state_dir_warning(dir));
         }
         if let Some(file) = &config.seeds_file {
             warnings.extend(seeds_file_warnings(file));
@@ -107,8 +107,8 @@ impl Diagnosis {
         #[cfg(feature = "authority")]
         if let Some(pending) = &enrolment {
             let (key, value) = config.token_setting();
-            if let Some(refusal) = trial::refusal_of_token(&pending.newcomer) {
-                errors.push(as_fault(key, &value, &refusal));
+            if let Some(refusal) = trial::refusal_of_token(&pending.enrollee) {
+                errors.push(config_error(key, &value, &refusal));
             }
         }
 
@@ -117,19 +117,19 @@ impl Diagnosis {
                 "the node has no valid certificate yet, and enrols with its token when it starts"
                     .into(),
             );
-        } else if identity.is_none() && config.enabled && !errors.iter().any(is_of_token) {
-            add_faults_in_files(&config, &mut errors);
+        } else if identity.is_none() && config.enabled && !errors.iter().any(is_token_error) {
+            diagnose_tls_files(&config, &mut errors);
         }
         if let Some(identity) = &identity {
-            add_findings_of_identity(&config, identity, &mut errors, &mut warnings);
+            diagnose_identity(&config, identity, &mut errors, &mut warnings);
         }
 
         if config.enabled {
             let address = SocketAddr::new(config.bind_address, config.bind_port);
-            errors.extend(unbindable(address));
-            warnings.extend(out_of_reach(&config));
+            errors.extend(bind_error(address));
+            warnings.extend(seed_route_warnings(&config));
             if let Some(advertise) = advertise {
-                warnings.extend(advertised_loopback(&config, advertise, seeds));
+                warnings.extend(loopback_warning(&config, advertise, seeds));
             }
         }
 
@@ -147,7 +147,7 @@ impl Diagnosis {
     fn unreadable(path: &Path, error: &Error) -> Self {
         let path = path.display().to_string();
         Self {
-            faults: vec![as_fault("configuration", &path, error)],
+            faults: vec![config_error("configuration", &path, error)],
             warnings: Vec::new(),
             node_id: None,
             cluster: None,
@@ -158,7 +158,7 @@ impl Diagnosis {
 }
 
 /// Checks that the node can start with its certificate, and that it can renew it in time.
-fn add_findings_of_identity(
+fn diagnose_identity(
     config: &Config,
     identity: &Identity,
     errors: &mut Vec<ConfigFault>,
@@ -183,33 +183,33 @@ fn add_findings_of_identity(
         refusal
     };
     if let Some(refusal) = refusal {
-        errors.push(as_fault("tls.cert", &cert, &refusal));
+        errors.push(config_error("tls.cert", &cert, &refusal));
     }
 
     warnings.extend(expiry_warnings(identity));
     if identity.is_enrolled()
         && let Some(file) = &config.tls.cert
     {
-        warnings.extend(unrenewable(file));
+        warnings.extend(renewal_warning(file));
     }
     #[cfg(feature = "authority")]
     if identity.is_enrolled() {
-        add_findings_of_issuers(config, identity, errors, warnings);
+        diagnose_issuers(config, identity, errors, warnings);
     }
 }
 
 /// Checks each file that has no reported error yet.
-fn add_faults_in_files(config: &Config, errors: &mut Vec<ConfigFault>) {
+fn diagnose_tls_files(config: &Config, errors: &mut Vec<ConfigFault>) {
     type FileCheck<'a> = &'a dyn Fn(&Path) -> Option<Error>;
 
     let tls = &config.tls;
     let rule = config.name_rule();
-    let check_certificate = |path: &Path| examine::fault_in_certificate(path, rule.as_ref());
+    let check_certificate = |path: &Path| diagnose::diagnose_certificate(path, rule.as_ref());
     let files: [(&str, &Option<PathBuf>, FileCheck<'_>); 4] = [
-        ("tls.ca", &tls.ca, &examine::fault_in_ca),
+        ("tls.ca", &tls.ca, &diagnose::diagnose_ca),
         ("tls.cert", &tls.cert, &check_certificate),
-        ("tls.key", &tls.key, &examine::fault_in_key),
-        ("tls.crl", &tls.crl, &examine::fault_in_lists),
+        ("tls.key", &tls.key, &diagnose::diagnose_key),
+        ("tls.crl", &tls.crl, &diagnose::diagnose_lists),
     ];
 
     for (key, path, check) in files {
@@ -222,7 +222,7 @@ fn add_faults_in_files(config: &Config, errors: &mut Vec<ConfigFault>) {
         }
 
         if let Some(error) = check(path) {
-            errors.push(as_fault(key, &path.display().to_string(), &error));
+            errors.push(config_error(key, &path.display().to_string(), &error));
         }
     }
 }
@@ -230,7 +230,7 @@ fn add_faults_in_files(config: &Config, errors: &mut Vec<ConfigFault>) {
 /// Checks an enrolled node against its issuers' saved answers, and asks them whether they would
 /// renew its certificate.
 #[cfg(feature = "authority")]
-fn add_findings_of_issuers(
+fn diagnose_issuers(
     config: &Config,
     identity: &Identity,
     errors: &mut Vec<ConfigFault>,
@@ -238,8 +238,8 @@ fn add_findings_of_issuers(
 ) {
     let Some(cert) = &config.tls.cert else { return };
 
-    if let Err(error) = Contacts::beside(cert).check_roles(config.roles) {
-        errors.push(as_fault("roles", "\"off\"", &error));
+    if let Err(error) = Contacts::read_beside(cert).check_roles(config.roles) {
+        errors.push(config_error("roles", "\"off\"", &error));
     }
 
     let remedy = config.new_token_remedy();
@@ -248,7 +248,11 @@ fn add_findings_of_issuers(
     };
 
     if identity.not_after() < clock::wall_now() && !config.has_valid_token() {
-        errors.push(as_fault("tls.cert", &cert.display().to_string(), &refusal));
+        errors.push(config_error(
+            "tls.cert",
+            &cert.display().to_string(),
+            &refusal,
+        ));
     } else {
         warnings.push(refusal.to_string());
     }
@@ -258,30 +262,30 @@ fn add_findings_of_issuers(
 fn expiry_warnings(identity: &Identity) -> Vec<String> {
     let now = clock::wall_now();
     identity
-        .endings()
+        .expiries()
         .iter()
-        .filter(|expiry| expiry.term.phase(now).0 != Phase::Good)
+        .filter(|expiry| expiry.validity.phase(now).0 != ExpiryPhase::Valid)
         .map(|expiry| expiry.explain(identity, now))
         .collect()
 }
 
 /// Whether an error concerns the token, in which case the node's files are not expected to exist.
-fn is_of_token(error: &ConfigFault) -> bool {
+fn is_token_error(error: &ConfigFault) -> bool {
     matches!(error.key.as_str(), "tls.token-file" | "PHALANX_TOKEN")
 }
 
 /// Warns if an enrolled node could not replace its certificate's file.
-fn unrenewable(cert: &Path) -> Option<String> {
+fn renewal_warning(cert: &Path) -> Option<String> {
     let error = try_writing(&cert.with_file_name("doctor.new")).err()?;
 
     Some(format!(
         "tls.cert = {}: the node cannot save its renewals there ({error})",
-        shown::path(cert)
+        display::path(cert)
     ))
 }
 
 /// Warns if the state directory exists but is not writable.
-fn unwritable(dir: &Path) -> Option<String> {
+fn state_dir_warning(dir: &Path) -> Option<String> {
     let error = try_writing(&dir.join("doctor.new")).err()?;
     if !dir.exists() {
         return None;
@@ -289,21 +293,21 @@ fn unwritable(dir: &Path) -> Option<String> {
 
     Some(format!(
         "state-dir = {}: nothing can be written there ({error}), so nothing is saved for the next start",
-        shown::path(dir)
+        display::path(dir)
     ))
 }
 
 /// Creates an empty file with a new name beside `probe`, and removes it.
 fn try_writing(probe: &Path) -> std::io::Result<()> {
-    Replacement::anew(probe, 0o600).map(drop)
+    Replacement::without_inheriting(probe, 0o600).map(drop)
 }
 
 /// Warns of invalid entries in the seeds file. A missing file is only a warning too: it may be
 /// written later.
 fn seeds_file_warnings(path: &Path) -> Vec<String> {
-    let name = shown::path(path);
+    let name = display::path(path);
     let lines = match read_bounded(path, SEEDS_FILE_LEN_MAX) {
-        Ok(bytes) => seeds_in(&bytes),
+        Ok(bytes) => parse_seeds_file(&bytes),
         Err(Error::File { source, .. }) => return vec![format!("seeds-file = {name}: {source}")],
         Err(error) => return vec![error.to_string()],
     };
@@ -316,7 +320,7 @@ fn seeds_file_warnings(path: &Path) -> Vec<String> {
 }
 
 /// Binds the address briefly, and returns the error if that fails.
-fn unbindable(address: SocketAddr) -> Option<ConfigFault> {
+fn bind_error(address: SocketAddr) -> Option<ConfigFault> {
     let source = UdpSocket::bind(address).err()?;
     let (key, value, remedy) = match source.kind() {
         std::io::ErrorKind::AddrInUse => (
@@ -346,18 +350,18 @@ fn unbindable(address: SocketAddr) -> Option<ConfigFault> {
 }
 
 /// Warns of seeds to which this host has no route.
-fn out_of_reach(config: &Config) -> Vec<String> {
+fn seed_route_warnings(config: &Config) -> Vec<String> {
     let (sender, results) = mpsc::channel();
     for seed in config.seeds.iter().take(SEEDS_MAX) {
         let seed = seed.clone();
         let bind_address = config.bind_address;
         let sender = sender.clone();
         // Each seed gets a thread, because name resolution has no timeout.
-        thread::spawn(move || sender.send(seed_out_of_reach(&seed, bind_address)));
+        thread::spawn(move || sender.send(seed_route_warning(&seed, bind_address)));
     }
     drop(sender);
 
-    let deadline = clock::monotonic() + SEEDS_LOOK;
+    let deadline = clock::monotonic() + RESOLVE_TIMEOUT;
     let mut warnings = Vec::new();
     loop {
         let remaining = deadline.saturating_duration_since(clock::monotonic());
@@ -370,25 +374,27 @@ fn out_of_reach(config: &Config) -> Vec<String> {
 
 /// Warns of a seed if each of its addresses has a lasting blocker. A closed port does not count as
 /// a blocker.
-fn seed_out_of_reach(seed: &str, bind_address: IpAddr) -> Option<String> {
+fn seed_route_warning(seed: &str, bind_address: IpAddr) -> Option<String> {
     let addresses = seed.to_socket_addrs().ok()?;
     let blockers: Vec<_> = addresses
-        .map(|address| reachability::obstacle_now(bind_address, address))
+        .map(|address| reachability::diagnose_blocking(bind_address, address))
         .collect();
 
-    let may_be_reachable = blockers
-        .iter()
-        .any(|blocker| blocker.as_ref().is_none_or(|blocker| blocker.is_absence));
+    let may_be_reachable = blockers.iter().any(|blocker| {
+        blocker
+            .as_ref()
+            .is_none_or(|blocker| blocker.is_port_closed)
+    });
     if may_be_reachable {
         return None;
     }
 
     let last = blockers.last()?.as_ref()?;
-    Some(format!("seeds = {}: {}", shown::quoted(seed), last.text))
+    Some(format!("seeds = {}: {}", display::quoted(seed), last.text))
 }
 
 /// Warns if `advertise-address` gives a loopback, unless the cluster is meant for one host.
-fn advertised_loopback(config: &Config, advertise: Advertise, seeds: Vec<Seed>) -> Option<String> {
+fn loopback_warning(config: &Config, advertise: Advertise, seeds: Vec<Seed>) -> Option<String> {
     let bind_address = config.bind_address;
 
     // `Config::warnings` already reports this case.
@@ -406,8 +412,11 @@ fn advertised_loopback(config: &Config, advertise: Advertise, seeds: Vec<Seed>) 
     });
 
     let configured_address = config.advertise_address.as_deref()?;
-    let setting = format!("advertise-address = {}", shown::quoted(configured_address));
-    let Ok(loopback) = result.recv_timeout(SEEDS_LOOK) else {
+    let setting = format!(
+        "advertise-address = {}",
+        display::quoted(configured_address)
+    );
+    let Ok(loopback) = result.recv_timeout(RESOLVE_TIMEOUT) else {
         return Some(format!(
             "{setting}: it was not checked, since DNS does not answer"
         ));
@@ -430,7 +439,7 @@ fn unintended_loopback(
     let (ip, is_deliberate) = match host {
         Host::Ip(ip) => (*ip, true),
         Host::Name(name) => {
-            let ip = Advertise::best_of(ips_of(name), bind_address, None)?;
+            let ip = Advertise::choose_address(resolve(name), bind_address, None)?;
             (ip, name == "localhost")
         }
     };
@@ -450,7 +459,7 @@ fn is_loopback_seed(seed: &Seed) -> bool {
     match seed {
         Seed::Address(address) => is_loopback(address.ip()),
         Seed::Host(name, _) => {
-            let ips: Vec<_> = ips_of(name).collect();
+            let ips: Vec<_> = resolve(name).collect();
             !ips.is_empty() && ips.into_iter().all(is_loopback)
         }
         #[cfg(feature = "srv")]
@@ -458,7 +467,7 @@ fn is_loopback_seed(seed: &Seed) -> bool {
     }
 }
 
-fn ips_of(name: &str) -> impl Iterator<Item = IpAddr> {
+fn resolve(name: &str) -> impl Iterator<Item = IpAddr> {
     (name, 0)
         .to_socket_addrs()
         .into_iter()
@@ -467,7 +476,7 @@ fn ips_of(name: &str) -> impl Iterator<Item = IpAddr> {
 }
 
 /// Converts an error into a configuration error of `key`.
-fn as_fault(key: &str, value: &str, error: &Error) -> ConfigFault {
+fn config_error(key: &str, value: &str, error: &Error) -> ConfigFault {
     let (reason, remedy) = match error {
         Error::Identity {
             what: subject,
@@ -486,13 +495,13 @@ mod tests {
     use super::*;
 
     #[test]
-    fn the_probe_of_a_directory_follows_no_link() {
+    fn the_write_check_of_a_directory_follows_no_symlink() {
         let dir = tempfile::tempdir().unwrap();
         let target = dir.path().join("target");
         std::fs::write(&target, "kept").unwrap();
         std::os::unix::fs::symlink(&target, dir.path().join("doctor.new")).unwrap();
 
-        assert_eq!(unwritable(dir.path()), None);
+        assert_eq!(state_dir_warning(dir.path()), None);
         assert_eq!(std::fs::read_to_string(&target).unwrap(), "kept");
         let file_count = std::fs::read_dir(dir.path()).unwrap().count();
         assert_eq!(file_count, 2, "nothing else is left");

@@ -13,13 +13,13 @@ impl Cluster {
     pub(crate) fn declared_type(&self, name: &str) -> Option<StateType> {
         self.driver()
             .provided_type(name)
-            .or_else(|| self.0.maps.named(name))
+            .or_else(|| self.0.maps.type_by_name(name))
     }
 
     /// Refuses a type that differs from a provider's or a map's only in its kind.
     pub(super) fn check_kind(&self, state_type: &StateType) -> Result<(), Error> {
         match self.declared_type(state_type.as_str()) {
-            Some(declared) if declared != *state_type => Err(declared.missed()),
+            Some(declared) if declared != *state_type => Err(declared.wrong_kind_error()),
             _ => Ok(()),
         }
     }
@@ -35,25 +35,25 @@ impl Cluster {
         };
 
         if self.get(&other, key).is_some() {
-            return Err(other.missed());
+            return Err(other.wrong_kind_error());
         }
 
-        self.warn_of_kind(Some(other));
+        self.warn_wrong_kind(Some(other));
         Ok(())
     }
 
     /// Logs that a call has missed the records of `other`, if there is such a type.
-    pub(super) fn warn_of_kind(&self, other: Option<StateType>) {
+    pub(super) fn warn_wrong_kind(&self, other: Option<StateType>) {
         let Some(other) = other else { return };
         if other.is_reserved() {
             return;
         }
 
-        let times = lock(&self.0.wrong_kinds).note(other.clone(), clock::monotonic());
+        let times = lock(&self.0.wrong_kind_warnings).record(other.clone(), clock::monotonic());
         if let Some(times) = times {
             tracing::warn!(
                 target: "phalanx::cluster::kinds",
-                fault = %other.missed(),
+                fault = %other.wrong_kind_error(),
                 times,
                 advice = "a plain name means a shared type; name the same kind in every call",
                 "a call names a type whose records are all of the other kind"

@@ -8,7 +8,7 @@ use std::{
 use super::{Cluster, Handle};
 use crate::{
     Config, ConfigFault, Error, SeedSource, Started, Status, Synced, config::Seed, driver::Driver,
-    map::OpenMaps, util::shown,
+    map::OpenMaps, util::display,
 };
 
 /// # Starting and stopping
@@ -33,7 +33,7 @@ impl Cluster {
         Ok(Self(Arc::new(Handle {
             driver,
             maps: OpenMaps::default(),
-            wrong_kinds: Mutex::default(),
+            wrong_kind_warnings: Mutex::default(),
         })))
     }
 
@@ -160,7 +160,7 @@ impl Cluster {
             match Seed::parse(address) {
                 Ok(seed) => seeds.push(seed),
                 Err((reason, remedy)) => {
-                    let value = shown::quoted(address);
+                    let value = display::quoted(address);
                     errors.push(ConfigFault::new("address", value, reason, remedy));
                 }
             }

@@ -34,7 +34,7 @@ use crate::{
     Error, StateType,
     driver::{Core, Driver},
     map::OpenMaps,
-    util::{log_backoff::Faults, shown},
+    util::{display, log_backoff::KeyedLogBackoff},
     wire::limits,
 };
 
@@ -64,13 +64,13 @@ pub struct Cluster(Arc<Handle>);
 struct Handle {
     driver: Arc<Driver>,
     maps: OpenMaps,
-    /// Limits how often `warn_of_kind` logs each type.
-    wrong_kinds: Mutex<Faults<StateType>>,
+    /// Limits how often `warn_wrong_kind` logs each type.
+    wrong_kind_warnings: Mutex<KeyedLogBackoff<StateType>>,
 }
 
 impl Drop for Handle {
     fn drop(&mut self) {
-        self.driver.abandon();
+        self.driver.close_all();
     }
 }
 
@@ -107,7 +107,7 @@ fn check_type(state_type: &StateType) -> Result<(), Error> {
     };
 
     Err(Error::InvalidStateType {
-        name: shown::beginning(name, limits::TYPE_LEN_MAX),
+        name: display::truncated(name, limits::TYPE_LEN_MAX),
         fault: reason,
     })
 }

@@ -21,7 +21,7 @@ impl Cluster {
     /// ```
     pub fn roles(&self) -> Result<RolesStatus, Error> {
         self.driver()
-            .command(crate::driver::Core::survey_roles)
+            .command(crate::driver::Core::collect_roles_status)
             .ok_or(Error::NotRunning)
     }
 

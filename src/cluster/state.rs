@@ -85,7 +85,7 @@ impl Cluster {
         value: &(impl Serialize + ?Sized),
         options: Options,
     ) -> Result<Option<SyncableState>, Error> {
-        let (state_type, key, value) = self.checked(state_type.into(), key.into(), value)?;
+        let (state_type, key, value) = self.prepare_write(state_type.into(), key.into(), value)?;
         self.write_checked(&state_type, &key, value, options)
     }
 
@@ -104,7 +104,7 @@ impl Cluster {
             protocol.broadcast(state_type, key, value, options, now)
         });
 
-        self.warn_of_kind(other_kind);
+        self.warn_wrong_kind(other_kind);
         result.transpose()
     }
 
@@ -170,7 +170,7 @@ impl Cluster {
         value: &(impl Serialize + ?Sized),
         timeout: Duration,
     ) -> Result<Spread, Error> {
-        let (state_type, key, value) = self.checked(state_type.into(), key.into(), value)?;
+        let (state_type, key, value) = self.prepare_write(state_type.into(), key.into(), value)?;
         let (_, confirmation) = self.write_confirmed(&state_type, &key, value, timeout)?;
         confirmation.holders_of_record().await.map(Spread::from)
     }
@@ -190,7 +190,7 @@ impl Cluster {
             protocol.broadcast(state_type, key, value, Options::default(), now)
         });
 
-        self.warn_of_kind(other_kind);
+        self.warn_wrong_kind(other_kind);
         result
     }
 
@@ -282,7 +282,7 @@ impl Cluster {
     /// # Ok::<(), phalanx::Error>(())
     /// ```
     pub fn broadcast_many(&self, states: Vec<SyncableState>) -> Result<usize, Error> {
-        self.check_many(&states)?;
+        self.check_batch(&states)?;
         self.driver().broadcast_many(states)
     }
 
@@ -304,11 +304,11 @@ impl Cluster {
         states: Vec<SyncableState>,
         timeout: Duration,
     ) -> Result<usize, Error> {
-        self.check_many(&states)?;
+        self.check_batch(&states)?;
         self.driver().broadcast_many_flushed(states, timeout).await
     }
 
-    fn check_many(&self, states: &[SyncableState]) -> Result<(), Error> {
+    fn check_batch(&self, states: &[SyncableState]) -> Result<(), Error> {
         let node_id = self.node_id();
         for (index, record) in states.iter().enumerate() {
             self.check_key(&record.state_type, &record.key)?;
@@ -391,7 +391,7 @@ impl Cluster {
     pub fn get(&self, state_type: &StateType, key: &str) -> Option<SyncableState> {
         let (record, other_kind) =
             self.read(|core| (core.get(state_type, key), core.other_kind(state_type)));
-        self.warn_of_kind(other_kind);
+        self.warn_wrong_kind(other_kind);
         record
     }
 
@@ -438,7 +438,7 @@ impl Cluster {
     /// ```
     pub fn for_each(&self, state_type: &StateType, mut visit: impl FnMut(SyncableState)) {
         let other_kind = self.read(|core| core.other_kind(state_type));
-        self.warn_of_kind(other_kind);
+        self.warn_wrong_kind(other_kind);
 
         let mut cursor = Some(0);
         while let Some(start) = cursor {
@@ -491,7 +491,7 @@ impl Cluster {
     /// ```
     pub fn watch(&self, state_type: &StateType) -> StateStream {
         let other_kind = self.read(|core| core.other_kind(state_type));
-        self.warn_of_kind(other_kind);
+        self.warn_wrong_kind(other_kind);
 
         self.driver().watch(state_type)
     }
@@ -556,7 +556,7 @@ impl Cluster {
     }
 
     /// Validates a write, and encodes its value.
-    pub(crate) fn checked(
+    pub(crate) fn prepare_write(
         &self,
         state_type: StateType,
         key: String,
@@ -573,7 +573,7 @@ impl Cluster {
 
     fn check_key(&self, state_type: &StateType, key: &str) -> Result<(), Error> {
         check_type(state_type)?;
-        if let Some(switch) = self.driver().switch_off(state_type) {
+        if let Some(switch) = self.driver().disabling_key(state_type) {
             return Err(Error::TypeDisabled {
                 state_type: state_type.to_string(),
                 key: switch,

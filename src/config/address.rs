@@ -2,7 +2,7 @@
 
 use std::net::{IpAddr, Ipv4Addr, Ipv6Addr, SocketAddr};
 
-use crate::util::shown;
+use crate::util::display;
 
 const SEED_REMEDY: &str = "use ip:port, [ipv6]:port or host:port";
 
@@ -48,7 +48,7 @@ impl Seed {
         if text.is_empty() {
             return Err(("it is empty".into(), SEED_REMEDY.into()));
         }
-        if shown::may_be_key(text) {
+        if display::may_be_key(text) {
             // The error must not quote any part of a private key.
             return Err(("it is not an address".into(), SEED_REMEDY.into()));
         }
@@ -63,13 +63,13 @@ impl Seed {
             && let Some(inner) = rest.strip_suffix(']')
         {
             if !is_ipv6_with_interface(inner) {
-                let reason = format!("{} is not an IPv6 address", shown::quoted(inner));
+                let reason = format!("{} is not an IPv6 address", display::quoted(inner));
                 return Err((reason, SEED_REMEDY.into()));
             }
             return Ok(Self::Host(inner.into(), port));
         }
 
-        match fault_in_host(host) {
+        match host_name_error(host) {
             None => Ok(Self::Host(host.into(), port)),
             Some(reason) => Err((reason, SEED_REMEDY.into())),
         }
@@ -98,7 +98,7 @@ impl Seed {
             None => (None, location),
             Some((server, name)) => {
                 let Ok(address) = server.parse::<SocketAddr>() else {
-                    let server = shown::quoted(server);
+                    let server = display::quoted(server);
                     return refuse(format!("{server} is not the address of a name server"));
                 };
                 check_target(address.ip(), Some(address.port()))?;
@@ -106,7 +106,7 @@ impl Seed {
             }
         };
 
-        match fault_in_host(name) {
+        match host_name_error(name) {
             None => Ok(Self::Service {
                 name: name.into(),
                 server,
@@ -120,7 +120,7 @@ impl Seed {
 fn check_common_mistakes(text: &str) -> Result<(), (String, String)> {
     if let Some((_, location)) = text.split_once("://") {
         let authority = location.split('/').next().unwrap_or(location);
-        let remedy = format!("write it as {}", shown::bare(authority));
+        let remedy = format!("write it as {}", display::escaped(authority));
         return Err(("it is a URL".into(), remedy));
     }
 
@@ -128,8 +128,8 @@ fn check_common_mistakes(text: &str) -> Result<(), (String, String)> {
         && first.contains(':')
         && rest.contains(':')
     {
-        let first = shown::quoted(first.trim());
-        let rest = shown::quoted(rest.trim());
+        let first = display::quoted(first.trim());
+        let rest = display::quoted(rest.trim());
         let remedy = format!("write each by itself: {first}, {rest}");
         return Err(("it is more than one address".into(), remedy));
     }
@@ -156,7 +156,7 @@ fn split_host_and_port(text: &str) -> Result<(&str, u16), (String, String)> {
     let (host, raw_port) = match text.rsplit_once(':') {
         Some(parts) if !text.ends_with(']') => parts,
         _ => {
-            let remedy = format!("write it as {}:7946", shown::bare(text));
+            let remedy = format!("write it as {}:7946", display::escaped(text));
             return Err(("it has no port".into(), remedy));
         }
     };
@@ -166,7 +166,7 @@ fn split_host_and_port(text: &str) -> Result<(&str, u16), (String, String)> {
     match raw_port.parse::<u16>() {
         Ok(port) if port > 0 && has_only_digits => Ok((host, port)),
         _ => {
-            let reason = format!("{} is not a port", shown::quoted(raw_port));
+            let reason = format!("{} is not a port", display::quoted(raw_port));
             Err((reason, "use a port from 1 to 65535".into()))
         }
     }
@@ -184,7 +184,7 @@ fn is_ipv6_with_interface(text: &str) -> bool {
 }
 
 /// The reason why `host` is not a valid host name, if there is one.
-fn fault_in_host(host: &str) -> Option<String> {
+fn host_name_error(host: &str) -> Option<String> {
     let name = host.strip_suffix('.').unwrap_or(host);
     if name.is_empty() {
         return Some("it has no host".into());
@@ -209,7 +209,7 @@ fn fault_in_host(host: &str) -> Option<String> {
     // A numeric last label means an IP address (RFC 3696 §2), and a valid one would have parsed.
     let last_label = name.rsplit('.').next().unwrap_or(name);
     if last_label.bytes().all(|byte| byte.is_ascii_digit()) {
-        return Some(format!("{} is not an IPv4 address", shown::quoted(name)));
+        return Some(format!("{} is not an IPv4 address", display::quoted(name)));
     }
 
     None
@@ -245,7 +245,7 @@ impl Advertise {
         }
 
         let remedy = "use ip:port or host:port, or leave the port out for the bound one";
-        match fault_in_host(text) {
+        match host_name_error(text) {
             None => Ok(Self {
                 host: Host::Name(text.into()),
                 port: None,
@@ -257,7 +257,7 @@ impl Advertise {
     /// Chooses among the addresses of the name. The criteria, in order of priority: the socket
     /// receives its family; it is not link-local; it is a loopback only if the socket is bound to
     /// one; it is the `current` one; it has the socket's own family.
-    pub(crate) fn best_of(
+    pub(crate) fn choose_address(
         candidates: impl Iterator<Item = IpAddr>,
         bound: IpAddr,
         current: Option<IpAddr>,
@@ -279,7 +279,7 @@ impl Advertise {
     }
 
     /// The address to advertise, given the host's `ip` and the socket's address.
-    pub(crate) fn at(&self, ip: IpAddr, bound: SocketAddr) -> SocketAddr {
+    pub(crate) fn socket_address(&self, ip: IpAddr, bound: SocketAddr) -> SocketAddr {
         SocketAddr::new(ip, self.port.unwrap_or(bound.port()))
     }
 }
@@ -403,7 +403,7 @@ mod tests {
 
     #[cfg(feature = "srv")]
     #[test]
-    fn a_service_is_a_name_and_perhaps_whom_to_ask_for_it() {
+    fn a_service_seed_has_a_name_and_an_optional_name_server() {
         let service = |server: Option<&str>| Seed::Service {
             name: "_phalanx._udp.example.com".into(),
             server: server.map(|server| server.parse().unwrap()),
@@ -449,7 +449,7 @@ mod tests {
     }
 
     #[test]
-    fn no_text_makes_the_parsers_panic() {
+    fn no_input_makes_the_parsers_panic() {
         use proptest::prelude::*;
         proptest!(|(text in "[\\[\\]:.%a-z0-9é\\-]{0,24}")| {
             let _ = Seed::parse(&text);
@@ -471,13 +471,16 @@ mod tests {
             let Host::Ip(ip) = advertise.host else {
                 panic!("{text} is an address")
             };
-            assert_eq!(advertise.at(ip, bound), address.parse().unwrap());
+            assert_eq!(
+                advertise.socket_address(ip, bound),
+                address.parse().unwrap()
+            );
         }
 
         for (text, port) in [("lb-1.example", 7_000), ("lb-1:7946", 7_946)] {
             let advertise = Advertise::parse(text).unwrap();
             assert!(matches!(&advertise.host, Host::Name(name) if text.starts_with(name.as_str())));
-            assert_eq!(advertise.at(bound.ip(), bound).port(), port);
+            assert_eq!(advertise.socket_address(bound.ip(), bound).port(), port);
         }
 
         for text in [
@@ -506,7 +509,8 @@ mod tests {
             ("10.0.0.1 fd00::1", "::", "", "fd00::1"),
         ] {
             let ips = resolved.split(' ').map(|ip| ip.parse().unwrap());
-            let chosen = Advertise::best_of(ips, bound.parse().unwrap(), current.parse().ok());
+            let chosen =
+                Advertise::choose_address(ips, bound.parse().unwrap(), current.parse().ok());
             assert_eq!(chosen.unwrap().to_string(), best, "{resolved} at {bound}");
         }
     }

@@ -6,7 +6,7 @@ use super::{Config, keys};
 
 /// Keys that need a restart: they determine the socket, the stored state, or settings that peers
 /// compare.
-const FIXED: [&str; 11] = [
+const RESTART_KEYS: [&str; 11] = [
     "enabled",
     "bind-address",
     "bind-port",
@@ -31,8 +31,8 @@ pub struct Updated {
 impl Config {
     /// The keys that differ in `new`. An identity supplied by the application is not compared.
     pub(crate) fn changes_to(&self, new: &Self) -> Vec<ConfigChange> {
-        let old_values = keys::written(self);
-        let new_values = keys::written(new);
+        let old_values = keys::toml_values(self);
+        let new_values = keys::toml_values(new);
 
         old_values
             .into_iter()
@@ -45,7 +45,7 @@ impl Config {
 
 impl ConfigChange {
     pub(crate) fn needs_restart(&self) -> bool {
-        FIXED.contains(&self.key.as_str())
+        RESTART_KEYS.contains(&self.key.as_str())
     }
 }
 
@@ -87,9 +87,9 @@ mod tests {
     }
 
     #[test]
-    fn every_fixed_key_is_one() {
-        let keys = keys::written(&Config::default());
-        for restart_key in FIXED {
+    fn every_restart_key_is_a_known_key() {
+        let keys = keys::toml_values(&Config::default());
+        for restart_key in RESTART_KEYS {
             assert!(
                 keys.iter().any(|(key, _)| *key == restart_key),
                 "{restart_key}"

@@ -12,13 +12,13 @@ use super::{
     Config,
     address::{Advertise, Seed},
     enrolment::PendingEnrolment,
-    faults::FaultList,
+    errors::ConfigErrors,
 };
 use crate::{ConfigFault, Error, Identity, NodeId};
 
 /// The values derived from a valid `Config`.
 #[derive(Debug)]
-pub(crate) struct Checked {
+pub(crate) struct CheckedConfig {
     /// The id: as configured, as certified, or a new UUID under a shared certificate.
     pub(crate) node_id: NodeId,
     /// `None` only if the config is not enabled, or the node has yet to enrol.
@@ -37,8 +37,8 @@ impl Config {
     ///
     /// # Errors
     /// [`Error::Config`] with every error, those of the certificate files included.
-    pub(crate) fn check(&self) -> Result<Checked, Error> {
-        let (errors, checked) = self.examine();
+    pub(crate) fn check(&self) -> Result<CheckedConfig, Error> {
+        let (errors, checked) = self.diagnose();
         if !errors.is_empty() {
             return Err(Error::Config { faults: errors });
         }
@@ -47,14 +47,14 @@ impl Config {
     }
 
     /// Like `check`, for diagnosis: returns the errors, and all that could be derived despite them.
-    pub(crate) fn examine(&self) -> (Vec<ConfigFault>, Checked) {
-        let mut errors = FaultList::default();
-        self.find_faults(&mut errors);
+    pub(crate) fn diagnose(&self) -> (Vec<ConfigFault>, CheckedConfig) {
+        let mut errors = ConfigErrors::default();
+        self.validate(&mut errors);
 
         let (identity, enrolment) = match self.pending_enrolment() {
             // An application that is not configured needs no certificate files.
             Ok(None) if self.enabled || self.identity.is_some() => {
-                (self.find_identity(&mut errors), None)
+                (self.resolve_identity(&mut errors), None)
             }
             Ok(enrolment) => (None, enrolment),
             Err(error) => {
@@ -64,9 +64,9 @@ impl Config {
             }
         };
 
-        let node_id = self.find_node_id(identity.as_ref(), enrolment.as_ref(), &mut errors);
-        let zone = self.find_zone(identity.as_ref(), enrolment.as_ref(), &mut errors);
-        let checked = Checked {
+        let node_id = self.resolve_node_id(identity.as_ref(), enrolment.as_ref(), &mut errors);
+        let zone = self.resolve_zone(identity.as_ref(), enrolment.as_ref(), &mut errors);
+        let checked = CheckedConfig {
             node_id,
             zone,
             seeds: self.parsed_seeds(),
@@ -80,28 +80,28 @@ impl Config {
     }
 
     /// The errors that can be found without reading a file.
-    pub(super) fn faults(&self) -> Vec<ConfigFault> {
-        let mut errors = FaultList::default();
-        self.find_faults(&mut errors);
+    pub(super) fn static_errors(&self) -> Vec<ConfigFault> {
+        let mut errors = ConfigErrors::default();
+        self.validate(&mut errors);
         errors.0
     }
 
     /// The errors in individual values, which do not depend on misspelt or missing keys.
-    pub(super) fn faults_of_values(&self) -> Vec<ConfigFault> {
-        let mut errors = FaultList::default();
-        self.find_faulty_values(&mut errors);
+    pub(super) fn value_errors(&self) -> Vec<ConfigFault> {
+        let mut errors = ConfigErrors::default();
+        self.validate_values(&mut errors);
         errors.0
     }
 
-    fn find_faults(&self, errors: &mut FaultList) {
-        self.find_faulty_values(errors);
-        self.find_contradictions(errors);
-        self.find_faulty_signing(errors);
-        self.find_faulty_roles(errors);
+    fn validate(&self, errors: &mut ConfigErrors) {
+        self.validate_values(errors);
+        self.validate_combinations(errors);
+        self.validate_signing(errors);
+        self.validate_roles(errors);
         if self.identity.is_none() {
-            self.tls.find_faults(self.enabled, self.has_token(), errors);
+            self.tls.validate(self.enabled, self.has_token(), errors);
         }
-        self.find_faulty_names(errors);
+        self.validate_name_rule(errors);
     }
 
     fn parsed_seeds(&self) -> Vec<Seed> {

@@ -9,12 +9,12 @@ use crate::{Error, NodeId};
 #[cfg(feature = "authority")]
 use crate::{
     Token,
-    identity::enrolment::host_files::{Newcomer, needs_token},
+    identity::enrolment::host_files::{EnrollingHost, needs_token},
     util::clock,
 };
 
 /// The environment variable that may hold a token.
-pub(super) const VARIABLE: &str = "PHALANX_TOKEN";
+pub(super) const TOKEN_VARIABLE: &str = "PHALANX_TOKEN";
 
 /// The enrolment that a node's start must begin with.
 #[derive(Debug)]
@@ -22,7 +22,7 @@ pub(crate) struct PendingEnrolment {
     pub(crate) node_id: NodeId,
     pub(super) zone: Option<String>,
     #[cfg(feature = "authority")]
-    pub(crate) newcomer: Arc<Newcomer>,
+    pub(crate) enrollee: Arc<EnrollingHost>,
 }
 
 impl Config {
@@ -57,8 +57,8 @@ impl Config {
     /// The key and value under which errors in the token are reported.
     pub(crate) fn token_setting(&self) -> (&'static str, String) {
         match (&self.token, &self.token_file) {
-            (None, Some(path)) => ("tls.token-file", crate::util::shown::path(path)),
-            _ => (VARIABLE, "…".into()),
+            (None, Some(path)) => ("tls.token-file", crate::util::display::path(path)),
+            _ => (TOKEN_VARIABLE, "…".into()),
         }
     }
 
@@ -80,8 +80,8 @@ impl Config {
     #[cfg(feature = "authority")]
     pub(crate) fn new_token_remedy(&self) -> String {
         let instruction = match (&self.token, &self.token_file) {
-            (None, Some(path)) => format!("put it into {}", crate::util::shown::path(path)),
-            (Some(_), _) => format!("restart the node with it in {VARIABLE}"),
+            (None, Some(path)) => format!("put it into {}", crate::util::display::path(path)),
+            (Some(_), _) => format!("restart the node with it in {TOKEN_VARIABLE}"),
             (None, None) => {
                 "restart the node with its file as tls.token-file or --token-file".into()
             }
@@ -106,11 +106,11 @@ impl Config {
 
         let token = self.read_token()?;
         let zone = token.info().zone.clone();
-        let newcomer = Arc::new(Newcomer::new(token, files, now)?);
+        let newcomer = Arc::new(EnrollingHost::new(token, files, now)?);
         Ok(Some(PendingEnrolment {
             node_id: newcomer.node_id(),
             zone,
-            newcomer,
+            enrollee: newcomer,
         }))
     }
 

@@ -6,7 +6,7 @@ use crate::Error;
 
 /// The reason and a remedy, unless `path` is a regular file. Opens nothing: a FIFO would wait for
 /// its writer.
-pub(super) fn fault_in_file(path: &Path) -> Option<(String, &'static str)> {
+pub(super) fn regular_file_error(path: &Path) -> Option<(String, &'static str)> {
     match std::fs::metadata(path) {
         Ok(metadata) if metadata.is_file() => None,
         Ok(metadata) if metadata.is_dir() => Some(("it is a directory".into(), "name a file")),
@@ -22,7 +22,7 @@ pub(super) fn fault_in_file(path: &Path) -> Option<(String, &'static str)> {
 /// A file's contents, read no further than one byte beyond `max`.
 pub(crate) fn read_bounded(path: &Path, max: u64) -> Result<Vec<u8>, Error> {
     let fail = |source, remedy: &str| Error::file("read", path, source, remedy);
-    if let Some((reason, remedy)) = fault_in_file(path) {
+    if let Some((reason, remedy)) = regular_file_error(path) {
         return Err(fail(std::io::Error::other(reason), remedy));
     }
 

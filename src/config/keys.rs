@@ -15,11 +15,11 @@ use toml::de::{DeArray, DeTable, DeValue};
 use super::{Config, Profile, Sign};
 use crate::{
     Roles,
-    util::{human::duration, shown},
+    util::{display, parse::duration},
 };
 
 /// The reason why a value is refused, and a remedy.
-pub(super) type FaultAndRemedy = (String, &'static str);
+pub(super) type ReasonAndRemedy = (String, &'static str);
 
 /// Every key, and the field it sets. The only list of keys; the environment's names are made from
 /// it.
@@ -168,7 +168,7 @@ const KEYS: [(&str, ConfigField); 46] = [
         "kept-connections",
         ConfigField::Size(|config| &mut config.kept_connections),
     ),
-    ("identity", ConfigField::Code),
+    ("identity", ConfigField::CodeOnly),
 ];
 
 /// The key that presets others, and is therefore applied first.
@@ -192,11 +192,11 @@ pub(super) enum ConfigField {
     Tags(fn(&mut Config) -> &mut BTreeMap<String, String>),
     File(fn(&mut Config) -> &mut Option<PathBuf>),
     /// Set by the application only.
-    Code,
+    CodeOnly,
 }
 
 /// A raw value from a file or a variable.
-pub(super) enum Given {
+pub(super) enum RawSetting {
     Flag(bool),
     Number(i128),
     Text(String),
@@ -213,94 +213,100 @@ pub(super) fn variable(key: &str) -> String {
     format!("PHALANX_{suffix}")
 }
 
-pub(super) fn slot(name: &str) -> Option<ConfigField> {
+pub(super) fn field_for(name: &str) -> Option<ConfigField> {
     KEYS.iter()
         .find(|(key, _)| *key == name)
         .map(|(_, field)| *field)
 }
 
 /// Every key that a file may set, with its value in `config`.
-pub(super) fn written(config: &Config) -> Vec<(&'static str, String)> {
+pub(super) fn toml_values(config: &Config) -> Vec<(&'static str, String)> {
     let mut config = config.clone();
     KEYS.iter()
-        .filter_map(|(key, field)| Some((*key, field.written(&mut config)?)))
+        .filter_map(|(key, field)| Some((*key, field.toml_value(&mut config)?)))
         .collect()
 }
 
 /// The keys that a file may set.
 pub(super) fn file_keys() -> impl Iterator<Item = &'static str> {
     KEYS.iter()
-        .filter(|(_, field)| !matches!(field, ConfigField::Code))
+        .filter(|(_, field)| !matches!(field, ConfigField::CodeOnly))
         .map(|(key, _)| *key)
 }
 
-fn toml(value: impl Into<toml::Value>) -> String {
+fn to_toml(value: impl Into<toml::Value>) -> String {
     value.into().to_string()
 }
 
 impl ConfigField {
     /// Stores a value in its field. A path is relative to `directory`, if there is one.
-    pub(super) fn put(
+    pub(super) fn set(
         self,
         config: &mut Config,
-        raw: Given,
+        raw: RawSetting,
         directory: Option<&Path>,
-    ) -> Result<(), FaultAndRemedy> {
-        if matches!(&raw, Given::Text(text) if shown::is_token(text)) {
+    ) -> Result<(), ReasonAndRemedy> {
+        if matches!(&raw, RawSetting::Text(text) if display::is_token(text)) {
             let remedy = "write it to a file and name that as tls.token-file, or set PHALANX_TOKEN";
             return Err(("it is a token".into(), remedy));
         }
-        if raw.holds_key() {
-            return Err(self.refusal_of_key());
+        if raw.contains_private_key() {
+            return Err(self.private_key_error());
         }
 
         match (self, raw.trimmed()) {
-            (Self::Flag(field), Given::Flag(flag)) => *field(config) = flag,
-            (Self::Text(field), Given::Text(text)) => *field(config) = text,
-            (Self::Optional(field), Given::Text(text)) => *field(config) = Some(text),
-            (Self::Address(field), Given::Text(text)) => {
+            (Self::Flag(field), RawSetting::Flag(flag)) => *field(config) = flag,
+            (Self::Text(field), RawSetting::Text(text)) => *field(config) = text,
+            (Self::Optional(field), RawSetting::Text(text)) => *field(config) = Some(text),
+            (Self::Address(field), RawSetting::Text(text)) => {
                 let address = text.parse();
                 *field(config) = address.map_err(|_| self.error("it is not an IP address"))?;
             }
-            (Self::Sign(field), Given::Text(text)) => {
+            (Self::Sign(field), RawSetting::Text(text)) => {
                 *field(config) = match text.as_str() {
                     "claims" => Sign::Claims,
                     "all" => Sign::All,
                     _ => return Err(self.error("there is no such value")),
                 };
             }
-            (Self::Roles, Given::Text(text)) => {
-                let roles = Roles::named(&text);
+            (Self::Roles, RawSetting::Text(text)) => {
+                let roles = Roles::from_name(&text);
                 config.roles = roles.ok_or_else(|| self.error("there is no such value"))?;
             }
-            (Self::Port(field), Given::Number(number)) => *field(config) = self.fit(number)?,
-            (Self::Count(field), Given::Number(number)) => *field(config) = self.fit(number)?,
-            (Self::Size(field), Given::Number(number)) => *field(config) = self.fit(number)?,
-            (Self::Millis(field), Given::Number(number)) => {
-                *field(config) = Duration::from_millis(self.fit(number)?);
+            (Self::Port(field), RawSetting::Number(number)) => {
+                *field(config) = self.narrow(number)?
             }
-            (Self::Millis(field), Given::Text(text)) => {
+            (Self::Count(field), RawSetting::Number(number)) => {
+                *field(config) = self.narrow(number)?
+            }
+            (Self::Size(field), RawSetting::Number(number)) => {
+                *field(config) = self.narrow(number)?
+            }
+            (Self::Millis(field), RawSetting::Number(number)) => {
+                *field(config) = Duration::from_millis(self.narrow(number)?);
+            }
+            (Self::Millis(field), RawSetting::Text(text)) => {
                 *field(config) = duration(&text).ok_or_else(|| self.error("it is a string"))?;
             }
-            (Self::List(field), Given::List(list)) => *field(config) = list,
-            (Self::Tags(field), Given::Tags(tags)) => *field(config) = tags,
-            (Self::File(field), Given::Path(path)) => *field(config) = Some(path),
-            (Self::File(_), Given::Text(text)) if shown::is_pem(&text) => {
+            (Self::List(field), RawSetting::List(list)) => *field(config) = list,
+            (Self::Tags(field), RawSetting::Tags(tags)) => *field(config) = tags,
+            (Self::File(field), RawSetting::Path(path)) => *field(config) = Some(path),
+            (Self::File(_), RawSetting::Text(text)) if display::is_pem(&text) => {
                 return Err((
                     "it is PEM, not the path of a file".into(),
                     "write it to a file, and name that file",
                 ));
             }
-            (Self::File(field), Given::Text(text)) => {
+            (Self::File(field), RawSetting::Text(text)) => {
                 *field(config) = Some(located(&text, directory));
             }
-            (Self::Profile, Given::Text(text)) => match text.as_str() {
-                "local" => Profile::Local.put_into(config),
-                "lan" => Profile::Lan.put_into(config),
-                "wan" => Profile::Wan.put_into(config),
+            (Self::Profile, RawSetting::Text(text)) => match text.as_str() {
+                "local" => Profile::Local.apply_to(config),
+                "lan" => Profile::Lan.apply_to(config),
+                "wan" => Profile::Wan.apply_to(config),
                 _ => return Err(self.error("there is no such profile")),
             },
-            (Self::Code, _) => return Err(self.error("it cannot be written in a file")),
+            (Self::CodeOnly, _) => return Err(self.error("it cannot be written in a file")),
             (_, raw) => return Err((format!("it is {}", raw.kind()), self.remedy())),
         }
 
@@ -311,11 +317,11 @@ impl ConfigField {
     pub(super) const fn has_syntax(self) -> bool {
         !matches!(
             self,
-            Self::Text(_) | Self::Optional(_) | Self::Tags(_) | Self::File(_) | Self::Code
+            Self::Text(_) | Self::Optional(_) | Self::Tags(_) | Self::File(_) | Self::CodeOnly
         )
     }
 
-    fn refusal_of_key(self) -> FaultAndRemedy {
+    fn private_key_error(self) -> ReasonAndRemedy {
         match self {
             Self::File(_) => (
                 "it is a private key, not the path of one".into(),
@@ -329,13 +335,13 @@ impl ConfigField {
     }
 
     /// The field's value in TOML notation; `None` if a file cannot set it.
-    fn written(self, config: &mut Config) -> Option<String> {
+    fn toml_value(self, config: &mut Config) -> Option<String> {
         let optional = |value: Option<String>| value.unwrap_or_else(|| "none".into());
 
         let notation = match self {
             Self::Flag(field) => field(config).to_string(),
-            Self::Text(field) => toml(field(config).as_str()),
-            Self::Optional(field) => optional(field(config).as_deref().map(toml)),
+            Self::Text(field) => to_toml(field(config).as_str()),
+            Self::Optional(field) => optional(field(config).as_deref().map(to_toml)),
             Self::Address(field) => format!("\"{}\"", field(config)),
             Self::Sign(field) => quoted_variant_name(*field(config)),
             Self::Roles => format!("\"{}\"", config.roles),
@@ -344,24 +350,24 @@ impl ConfigField {
             Self::Count(field) => field(config).to_string(),
             Self::Size(field) => field(config).to_string(),
             Self::Millis(field) => field(config).as_millis().to_string(),
-            Self::List(field) => toml(field(config).clone()),
+            Self::List(field) => to_toml(field(config).clone()),
             Self::Tags(field) => {
                 let tags = field(config)
                     .iter()
                     .map(|(name, value)| (name.clone(), value.as_str().into()));
-                toml(tags.collect::<toml::Table>())
+                to_toml(tags.collect::<toml::Table>())
             }
             Self::File(field) => {
                 let path = field(config).as_ref();
-                optional(path.map(|path| toml(path.display().to_string())))
+                optional(path.map(|path| to_toml(path.display().to_string())))
             }
-            Self::Code => return None,
+            Self::CodeOnly => return None,
         };
         Some(notation)
     }
 
     /// Converts a number to the integer type of the field.
-    fn fit<T: TryFrom<i128>>(self, number: i128) -> Result<T, FaultAndRemedy> {
+    fn narrow<T: TryFrom<i128>>(self, number: i128) -> Result<T, ReasonAndRemedy> {
         let reason = if number < 0 {
             "it is negative"
         } else {
@@ -370,7 +376,7 @@ impl ConfigField {
         T::try_from(number).map_err(|_| self.error(reason))
     }
 
-    fn error(self, reason: &str) -> FaultAndRemedy {
+    fn error(self, reason: &str) -> ReasonAndRemedy {
         (reason.to_owned(), self.remedy())
     }
 
@@ -388,7 +394,7 @@ impl ConfigField {
             Self::List(_) => "use a list of strings",
             Self::Tags(_) => "use a table of strings: { rack = \"r1\" }",
             Self::File(_) => "use the path of a file, a string",
-            Self::Code => "set tls.ca, tls.cert and tls.key",
+            Self::CodeOnly => "set tls.ca, tls.cert and tls.key",
         }
     }
 }
@@ -398,7 +404,7 @@ fn quoted_variant_name(variant: impl Debug) -> String {
     format!("{name:?}")
 }
 
-impl Given {
+impl RawSetting {
     pub(super) fn from_toml(value: &DeValue<'_>) -> Self {
         match value {
             DeValue::Boolean(flag) => Self::Flag(*flag),
@@ -422,10 +428,10 @@ impl Given {
     }
 
     /// Parses a variable's value as the type of its key.
-    pub(super) fn from_text(text: &str, field: ConfigField) -> Result<Self, FaultAndRemedy> {
-        if shown::is_key(text) {
+    pub(super) fn from_text(text: &str, field: ConfigField) -> Result<Self, ReasonAndRemedy> {
+        if display::is_key(text) {
             // Checked first, so that no other error can quote a part of the key.
-            return Err(field.refusal_of_key());
+            return Err(field.private_key_error());
         }
 
         Ok(match field {
@@ -451,18 +457,18 @@ impl Given {
             | ConfigField::Roles
             | ConfigField::Profile
             | ConfigField::File(_)
-            | ConfigField::Code => Self::Text(text.to_owned()),
+            | ConfigField::CodeOnly => Self::Text(text.to_owned()),
         })
     }
 
-    fn holds_key(&self) -> bool {
+    fn contains_private_key(&self) -> bool {
         match self {
-            Self::Text(text) => shown::is_key(text),
-            Self::List(list) => list.iter().any(|text| shown::is_key(text)),
+            Self::Text(text) => display::is_key(text),
+            Self::List(list) => list.iter().any(|text| display::is_key(text)),
             Self::Tags(tags) => tags
                 .iter()
-                .any(|(key, value)| shown::is_key(key) || shown::is_key(value)),
-            Self::Path(path) => shown::is_key(&path.to_string_lossy()),
+                .any(|(key, value)| display::is_key(key) || display::is_key(value)),
+            Self::Path(path) => display::is_key(&path.to_string_lossy()),
             Self::Flag(_) | Self::Number(_) | Self::Other(_) => false,
         }
     }
@@ -509,11 +515,11 @@ fn string_table(table: &DeTable<'_>) -> Option<BTreeMap<String, String>> {
 }
 
 /// Parses `rack=r1,model=x`.
-fn parse_tags(text: &str) -> Result<BTreeMap<String, String>, FaultAndRemedy> {
+fn parse_tags(text: &str) -> Result<BTreeMap<String, String>, ReasonAndRemedy> {
     let mut tags = BTreeMap::new();
     for item in list_items(text) {
         let Some((key, value)) = item.split_once('=') else {
-            let reason = format!("{} has no =", shown::quoted(item));
+            let reason = format!("{} has no =", display::quoted(item));
             return Err((reason, "use rack=r1,model=x"));
         };
         tags.insert(unquoted(key).to_owned(), unquoted(value).to_owned());

@@ -10,22 +10,22 @@ use toml::de::{DeTable, DeValue};
 
 use super::{
     Config, enrolment,
-    faults::{FaultList, add_unreported},
+    errors::{ConfigErrors, add_unreported},
     file::read_bounded,
-    keys::{ConfigField, Given, PROFILE, file_keys, slot, unquoted, variable},
+    keys::{ConfigField, PROFILE, RawSetting, field_for, file_keys, unquoted, variable},
     misplaced,
     suggestions::{distance, nearest},
-    syntax::{self, Source, line_at},
+    syntax::{self, Source, line_number_at},
 };
 use crate::{
     ConfigFault, Error,
-    util::{cold::ColdSort as _, shown},
+    util::{compact_sort::ColdSort as _, display},
 };
 
 /// The longest configuration file that is read, in bytes.
 const FILE_LEN_MAX: u64 = 1 << 20;
 /// The maximum number of syntax errors reported for a file: later ones often follow from the first.
-const SYNTAX_FAULTS_MAX: usize = 10;
+const SYNTAX_ERRORS_MAX: usize = 10;
 
 impl Config {
     /// Reads the `[cluster]` table of a TOML string. It ignores other tables and the environment,
@@ -48,11 +48,11 @@ impl Config {
             path: None,
             profile: None,
         };
-        let mut errors = FaultList::default();
+        let mut errors = ConfigErrors::default();
         let mut config = Self::default();
 
         read_toml(&source, &mut config, &mut errors);
-        config.unless_faulty(errors)
+        config.into_result(errors)
     }
 
     /// Reads a file, then applies the `PHALANX_*` environment variables on top.
@@ -99,7 +99,7 @@ impl Config {
         variables: impl IntoIterator<Item = (OsString, OsString)>,
     ) -> Result<Self, Error> {
         let (config, errors) = Self::load_leniently(path, variables)?;
-        config.unless_faulty(FaultList(errors))
+        config.into_result(ConfigErrors(errors))
     }
 
     /// Returns the configuration together with its syntax and type errors; an invalid setting keeps
@@ -111,7 +111,7 @@ impl Config {
         let bytes = read_bounded(path, FILE_LEN_MAX)?;
         let text = decode_utf8(path, &bytes)?;
 
-        let mut errors = FaultList::default();
+        let mut errors = ConfigErrors::default();
         let mut config = Self::default();
 
         // The profile is applied before the file's keys, even if a variable names it.
@@ -139,19 +139,19 @@ impl Config {
         mut self,
         variables: impl IntoIterator<Item = (OsString, OsString)>,
     ) -> Result<Self, Error> {
-        let mut errors = FaultList::default();
+        let mut errors = ConfigErrors::default();
         read_variables(variables, &mut self, &mut errors);
-        self.unless_faulty(errors)
+        self.into_result(errors)
     }
 
     /// Fails if there are errors, adding those in individual values. Contradictions are not checked
     /// while keys are unread.
-    fn unless_faulty(self, mut errors: FaultList) -> Result<Self, Error> {
+    fn into_result(self, mut errors: ConfigErrors) -> Result<Self, Error> {
         if errors.0.is_empty() {
             return Ok(self);
         }
 
-        add_unreported(&mut errors.0, self.faults_of_values());
+        add_unreported(&mut errors.0, self.value_errors());
         Err(Error::Config { faults: errors.0 })
     }
 }
@@ -162,7 +162,7 @@ fn decode_utf8<'a>(path: &Path, bytes: &'a [u8]) -> Result<&'a str, Error> {
         Err(error) => error.valid_up_to(),
     };
 
-    let line = line_at(bytes, offset);
+    let line = line_number_at(bytes, offset);
     let reason = match bytes {
         [0xff, 0xfe, ..] | [0xfe, 0xff, ..] => "it is UTF-16".into(),
         _ => format!("line {line} is not UTF-8 (byte {offset})"),
@@ -171,18 +171,18 @@ fn decode_utf8<'a>(path: &Path, bytes: &'a [u8]) -> Result<&'a str, Error> {
     Err(Error::file("read", path, source, "save it as UTF-8"))
 }
 
-fn read_toml(source: &Source<'_>, config: &mut Config, errors: &mut FaultList) {
+fn read_toml(source: &Source<'_>, config: &mut Config, errors: &mut ConfigErrors) {
     let (document, syntax_errors) = DeTable::parse_recoverable(source.text);
     if !syntax_errors.is_empty() {
         // The recovered document is only a guess, so it is not read.
-        add_syntax_faults(source, &syntax_errors, errors);
+        add_syntax_errors(source, &syntax_errors, errors);
         return;
     }
     let document = document.get_ref();
 
     let Some(cluster) = document.get("cluster") else {
         let location = match source.path {
-            Some(path) => format!(" in {}", shown::path(path)),
+            Some(path) => format!(" in {}", display::path(path)),
             None => String::new(),
         };
         let reason = format!("there is no such table{location}");
@@ -193,49 +193,54 @@ fn read_toml(source: &Source<'_>, config: &mut Config, errors: &mut FaultList) {
 
     let DeValue::Table(table) = cluster.get_ref() else {
         let offset = cluster.span().start;
-        let reason = not_a_table(cluster.get_ref(), &source.place(offset));
-        let line = shown::quoted(source.line(offset));
+        let reason = not_a_table_reason(cluster.get_ref(), &source.location(offset));
+        let line = display::quoted(source.line(offset));
         errors.add("cluster", line, reason, "put the settings under [cluster]");
         return;
     };
 
     read_table(source, "", table, config, errors);
 
-    let warnings = misplaced::remarks(source, document, table);
+    let warnings = misplaced::warnings(source, document, table);
     config.remarks.extend(warnings);
 }
 
 /// Reports one error per line, since further errors in a line follow from the first.
-fn add_syntax_faults(
+fn add_syntax_errors(
     source: &Source<'_>,
     syntax_errors: &[toml::de::Error],
-    errors: &mut FaultList,
+    errors: &mut ConfigErrors,
 ) {
     if let Some((reason, remedy)) = syntax::other_format(source.text) {
-        let name = source.path.map_or_else(|| "the text".into(), shown::path);
+        let name = source.path.map_or_else(|| "the text".into(), display::path);
         errors.add("configuration", name, reason, remedy);
         return;
     }
 
     // Only the whole document may reveal that a line is part of a private key.
-    let may_be_key = shown::may_be_key(source.text);
+    let may_be_key = display::may_be_key(source.text);
 
     let mut reported = Vec::new();
     for error in syntax_errors {
         let offset = error.span().map_or(source.text.len(), |span| span.start);
-        let location = source.place(offset);
+        let location = source.location(offset);
         let line = source.line(offset);
-        if reported.contains(&location) || reported.len() == SYNTAX_FAULTS_MAX {
+        if reported.contains(&location) || reported.len() == SYNTAX_ERRORS_MAX {
             continue;
         }
 
         let reason = error.message().lines().collect::<Vec<_>>().join(", ");
         let may_be_secret = may_be_key || source.may_be_header(offset);
         if may_be_secret {
-            errors.add(location.as_str(), shown::HIDDEN, reason, "correct the line");
+            errors.add(
+                location.as_str(),
+                display::HIDDEN,
+                reason,
+                "correct the line",
+            );
         } else {
-            let remedy = syntax::remedy(line, syntax::SyntaxFault::of(error));
-            errors.add(location.as_str(), shown::quoted(line), reason, remedy);
+            let remedy = syntax::remedy(line, syntax::SyntaxErrorKind::from_error(error));
+            errors.add(location.as_str(), display::quoted(line), reason, remedy);
         }
         reported.push(location);
     }
@@ -246,7 +251,7 @@ fn read_table(
     prefix: &str,
     table: &DeTable<'_>,
     config: &mut Config,
-    errors: &mut FaultList,
+    errors: &mut ConfigErrors,
 ) {
     let directory = source.path.and_then(Path::parent);
 
@@ -259,34 +264,34 @@ fn read_table(
         let name = format!("{prefix}{}", key.get_ref());
         let offset = key.span().start;
 
-        match (slot(&name), value.get_ref()) {
+        match (field_for(&name), value.get_ref()) {
             (Some(field), value) => {
-                let result = field.put(config, Given::from_toml(value), directory);
+                let result = field.set(config, RawSetting::from_toml(value), directory);
                 if let Err((reason, remedy)) = result {
-                    let (reason, remedy) =
-                        misplaced::in_tags(field, value).unwrap_or((reason, remedy.into()));
-                    let reason = format!("{reason} ({})", source.place(offset));
-                    errors.add(name, shown_toml(value), reason, remedy);
+                    let (reason, remedy) = misplaced::setting_in_tags_error(field, value)
+                        .unwrap_or((reason, remedy.into()));
+                    let reason = format!("{reason} ({})", source.location(offset));
+                    errors.add(name, display_value(value), reason, remedy);
                 } else if let (ConfigField::Profile, Some(profile)) = (field, source.profile) {
                     // The environment's profile overrides the file's.
-                    profile.put_into(config);
+                    profile.apply_to(config);
                 }
             }
             (None, DeValue::Table(table)) if name == "tls" => {
                 read_table(source, "tls.", table, config, errors);
             }
             (None, value) if name == "tls" => {
-                let reason = not_a_table(value, &source.place(offset));
+                let reason = not_a_table_reason(value, &source.location(offset));
                 let remedy = "set tls.ca, tls.cert and tls.key";
-                errors.add(name, shown_toml(value), reason, remedy);
+                errors.add(name, display_value(value), reason, remedy);
             }
             (None, value) => {
-                let reason = format!("there is no such key ({})", source.place(offset));
+                let reason = format!("there is no such key ({})", source.location(offset));
                 let remedy = match misplaced::remedy(&name) {
                     Some(remedy) => remedy,
-                    None => meant(nearest(&name, &all_keys())),
+                    None => unknown_name_remedy(nearest(&name, &all_keys())),
                 };
-                errors.add(shown_key(&name), shown_toml(value), reason, remedy);
+                errors.add(display_key(&name), display_value(value), reason, remedy);
             }
         }
     }
@@ -297,7 +302,7 @@ fn all_keys() -> Vec<&'static str> {
 }
 
 /// The remedy for an unknown name.
-fn meant(suggestion: Option<&str>) -> String {
+fn unknown_name_remedy(suggestion: Option<&str>) -> String {
     match suggestion {
         Some(suggestion) => format!("did you mean {suggestion}?"),
         None => "leave it out; docs/configuration.md lists all settings".into(),
@@ -307,11 +312,11 @@ fn meant(suggestion: Option<&str>) -> String {
 fn read_variables(
     variables: impl IntoIterator<Item = (OsString, OsString)>,
     config: &mut Config,
-    errors: &mut FaultList,
+    errors: &mut ConfigErrors,
 ) {
     let mut variables: Vec<_> = variables
         .into_iter()
-        .filter(|(name, _)| is_ours(name))
+        .filter(|(name, _)| may_be_setting(name))
         .collect();
 
     // The environment has no order of its own. The profile comes first, since it presets other
@@ -326,7 +331,7 @@ fn read_variables(
         let name = name.to_string_lossy();
         let text = value.to_string_lossy();
 
-        if name == enrolment::VARIABLE {
+        if name == enrolment::TOKEN_VARIABLE {
             config.token = if text.is_empty() {
                 None
             } else {
@@ -340,21 +345,21 @@ fn read_variables(
             continue;
         };
 
-        let field = slot(key).unwrap_or(ConfigField::Code);
+        let field = field_for(key).unwrap_or(ConfigField::CodeOnly);
         let raw = match (field, value.to_str().map(unquoted)) {
             (_, Some("")) => {
                 empty_names.push(name.into_owned());
                 continue;
             }
-            (_, Some(text)) => Given::from_text(text, field),
-            (ConfigField::File(_), None) => Ok(Given::Path(PathBuf::from(&value))),
+            (_, Some(text)) => RawSetting::from_text(text, field),
+            (ConfigField::File(_), None) => Ok(RawSetting::Path(PathBuf::from(&value))),
             (_, None) => Err(("it is not UTF-8".into(), "correct the variable")),
         };
 
-        let result = raw.and_then(|raw| field.put(config, raw, None));
+        let result = raw.and_then(|raw| field.set(config, raw, None));
         match result {
             Ok(()) => applied.push((key, name.into_owned())),
-            Err((reason, remedy)) => errors.add(name, shown::quoted(&text), reason, remedy),
+            Err((reason, remedy)) => errors.add(name, display::quoted(&text), reason, remedy),
         }
     }
 
@@ -370,7 +375,7 @@ fn read_variables(
     }
 
     // An out-of-range value is reported under its variable, which is what the user must change.
-    for error in config.faults() {
+    for error in config.static_errors() {
         if let Some((_, name)) = applied.iter().find(|(key, _)| *key == error.key) {
             errors.add(name.as_str(), error.value, error.fault, error.remedy);
         }
@@ -378,7 +383,7 @@ fn read_variables(
 }
 
 /// Whether a variable may be a setting. `PHALANX_SOCKET` belongs to the command line.
-fn is_ours(name: &OsStr) -> bool {
+fn may_be_setting(name: &OsStr) -> bool {
     name.as_encoded_bytes().starts_with(b"PHALANX_") && name != "PHALANX_SOCKET"
 }
 
@@ -390,22 +395,25 @@ fn report_unknown_variable(
     name: &str,
     value: &str,
     config: &mut Config,
-    errors: &mut FaultList,
+    errors: &mut ConfigErrors,
     kubernetes_names: &mut Vec<String>,
 ) {
     let suggestion = nearest(name.trim_start_matches("PHALANX_"), &all_keys()).map(variable);
 
     if is_misspelt(name, value) {
-        let remedy = meant(suggestion.as_deref());
-        errors.add(shown_key(name), "…", "there is no such variable", remedy);
-    } else if is_of_kubernetes(name, value) {
-        kubernetes_names.push(shown_key(name));
+        let remedy = unknown_name_remedy(suggestion.as_deref());
+        errors.add(display_key(name), "…", "there is no such variable", remedy);
+    } else if is_kubernetes_variable(name, value) {
+        kubernetes_names.push(display_key(name));
     } else {
         let remedy = match suggestion {
             Some(suggestion) => format!("; did you mean {suggestion}?"),
             None => String::new(),
         };
-        let warning = format!("{}: no setting has this variable{remedy}", shown_key(name));
+        let warning = format!(
+            "{}: no setting has this variable{remedy}",
+            display_key(name)
+        );
         config.remarks.push(warning);
     }
 }
@@ -413,20 +421,20 @@ fn report_unknown_variable(
 /// Whether a variable is a misspelt setting: its name is close to one, and its value has that
 /// setting's syntax.
 fn is_misspelt(name: &str, value: &str) -> bool {
-    let Some(field) = similar_key(name).and_then(slot) else {
+    let Some(field) = similar_key(name).and_then(field_for) else {
         return false;
     };
     if !field.has_syntax() {
         return false;
     }
 
-    let Ok(raw) = Given::from_text(unquoted(value), field) else {
+    let Ok(raw) = RawSetting::from_text(unquoted(value), field) else {
         return false;
     };
 
     let mut config = Config::default();
-    let result = field.put(&mut config, raw, None);
-    result.is_ok() && config.faults_of_values().is_empty()
+    let result = field.set(&mut config, raw, None);
+    result.is_ok() && config.value_errors().is_empty()
 }
 
 /// The first key whose variable differs from `name` in at most a quarter of its letters.
@@ -443,7 +451,7 @@ fn similar_key(name: &str) -> Option<&'static str> {
 
 /// Whether Kubernetes sets this variable for a service: `PHALANX_SERVICE_HOST`,
 /// `PHALANX_PORT_9946_TCP_ADDR`.
-fn is_of_kubernetes(name: &str, value: &str) -> bool {
+fn is_kubernetes_variable(name: &str, value: &str) -> bool {
     if name.ends_with("_SERVICE_HOST") || name.contains("_SERVICE_PORT") {
         return true;
     }
@@ -459,9 +467,9 @@ fn is_of_kubernetes(name: &str, value: &str) -> bool {
         .any(|protocol| suffix.contains(protocol))
 }
 
-fn shown_toml(value: &DeValue<'_>) -> String {
+fn display_value(value: &DeValue<'_>) -> String {
     match value {
-        DeValue::String(text) => shown::quoted(text),
+        DeValue::String(text) => display::quoted(text),
         DeValue::Integer(number) => number.to_string().chars().take(40).collect(),
         DeValue::Float(number) => number.to_string().chars().take(40).collect(),
         DeValue::Boolean(flag) => flag.to_string(),
@@ -472,16 +480,16 @@ fn shown_toml(value: &DeValue<'_>) -> String {
 }
 
 /// Formats a key, quoted and escaped unless it is plain.
-fn shown_key(key: &str) -> String {
+fn display_key(key: &str) -> String {
     let is_plain = |byte: u8| byte.is_ascii_alphanumeric() || matches!(byte, b'-' | b'_' | b'.');
     if key.len() <= 64 && key.bytes().all(is_plain) {
         key.into()
     } else {
-        shown::quoted(key)
+        display::quoted(key)
     }
 }
 
-fn not_a_table(value: &DeValue<'_>, location: &str) -> String {
+fn not_a_table_reason(value: &DeValue<'_>, location: &str) -> String {
     let noun = value.type_str();
     let article = if noun.starts_with(['a', 'e', 'i', 'o', 'u']) {
         "an"

@@ -4,17 +4,17 @@
 use toml::de::{DeTable, DeValue};
 
 use super::{
-    keys::{ConfigField, file_keys, slot},
+    keys::{ConfigField, field_for, file_keys},
     suggestions::nearest,
     syntax::Source,
 };
-use crate::util::cold::ColdSort as _;
+use crate::util::compact_sort::ColdSort as _;
 
 /// The keys of the `[agent]` table.
-const OF_AGENT: [&str; 5] = ["socket", "log", "ready-file", "metrics", "ui"];
+const AGENT_KEYS: [&str; 5] = ["socket", "log", "ready-file", "metrics", "ui"];
 
 /// A warning for each group of misplaced settings.
-pub(super) fn remarks(
+pub(super) fn warnings(
     source: &Source<'_>,
     document: &DeTable<'_>,
     cluster: &DeTable<'_>,
@@ -29,7 +29,7 @@ pub(super) fn remarks(
     let mut top_level_settings = Vec::new();
     for (key, value) in entries {
         let name: &str = key.get_ref();
-        let location = source.place(key.span().start);
+        let location = source.location(key.span().start);
 
         if let DeValue::Table(table) = value.get_ref() {
             warnings.extend(table_warning(name, table, cluster, &location));
@@ -46,7 +46,7 @@ pub(super) fn remarks(
         ));
     }
 
-    warnings.extend(tags_like_settings(source, cluster));
+    warnings.extend(warnings_for_settings_in_tags(source, cluster));
     warnings
 }
 
@@ -63,7 +63,7 @@ fn table_warning(
         ));
     }
 
-    let keys = lost_in(name, table, cluster);
+    let keys = ignored_keys(name, table, cluster);
     if keys.is_empty() {
         return None;
     }
@@ -89,7 +89,7 @@ fn is_misspelt_cluster(name: &str, table: &DeTable<'_>) -> bool {
 }
 
 /// The keys of a top-level table that are missing from the table of the same name in `[cluster]`.
-fn lost_in(name: &str, table: &DeTable<'_>, cluster: &DeTable<'_>) -> Vec<String> {
+fn ignored_keys(name: &str, table: &DeTable<'_>, cluster: &DeTable<'_>) -> Vec<String> {
     let nested = cluster
         .get(name)
         .and_then(|value| value.get_ref().as_table());
@@ -114,7 +114,7 @@ fn lost_in(name: &str, table: &DeTable<'_>, cluster: &DeTable<'_>) -> Vec<String
 }
 
 /// Warns of lines below `[cluster.tags]` that were probably intended as settings.
-fn tags_like_settings(source: &Source<'_>, cluster: &DeTable<'_>) -> Vec<String> {
+fn warnings_for_settings_in_tags(source: &Source<'_>, cluster: &DeTable<'_>) -> Vec<String> {
     let Some(DeValue::Table(tags)) = cluster.get("tags").map(toml::Spanned::get_ref) else {
         return Vec::new();
     };
@@ -127,7 +127,7 @@ fn tags_like_settings(source: &Source<'_>, cluster: &DeTable<'_>) -> Vec<String>
         // `tags = { zone = "x" }` and `tags.zone = "x"` are clearly tags.
         let is_own_line = source.line(offset).starts_with(name);
         if is_own_line && is_setting(name) && !cluster.contains_key(name) {
-            let location = source.place(offset);
+            let location = source.location(offset);
             warnings.push(format!(
                 "{name} ({location}) is a tag, not the setting: settings belong above [cluster.tags]"
             ));
@@ -138,7 +138,10 @@ fn tags_like_settings(source: &Source<'_>, cluster: &DeTable<'_>) -> Vec<String>
 }
 
 /// The reason and remedy for tags that are invalid because a setting is among them.
-pub(super) fn in_tags(field: ConfigField, value: &DeValue<'_>) -> Option<(String, String)> {
+pub(super) fn setting_in_tags_error(
+    field: ConfigField,
+    value: &DeValue<'_>,
+) -> Option<(String, String)> {
     let (ConfigField::Tags(_), DeValue::Table(tags)) = (field, value) else {
         return None;
     };
@@ -157,14 +160,14 @@ pub(super) fn in_tags(field: ConfigField, value: &DeValue<'_>) -> Option<(String
 /// The remedy for an unknown key that belongs in another table.
 pub(super) fn remedy(name: &str) -> Option<String> {
     if let Some(setting) = name.strip_prefix("tls.")
-        && slot(setting).is_some()
+        && field_for(setting).is_some()
     {
         return Some(format!(
             "{setting} is not part of tls: write it above [cluster.tls]"
         ));
     }
 
-    if OF_AGENT.contains(&name) {
+    if AGENT_KEYS.contains(&name) {
         return Some(format!(
             "{name} is a setting of phalanx agent: write it below [agent]"
         ));
@@ -179,7 +182,7 @@ pub(super) fn remedy_without_table(source: &Source<'_>, document: &DeTable<'_>) 
         .iter()
         .filter(|(_, value)| value.get_ref().as_table().is_some());
     match tables.find(|(name, _)| may_mean_cluster(name.get_ref())) {
-        Some((name, _)) => format!("write [cluster] in {}", source.place(name.span().start)),
+        Some((name, _)) => format!("write [cluster] in {}", source.location(name.span().start)),
         None => "put the settings under [cluster]".into(),
     }
 }

@@ -5,7 +5,7 @@ mod address;
 mod changes;
 mod check;
 mod enrolment;
-mod faults;
+mod errors;
 mod file;
 mod keys;
 mod load;
@@ -36,13 +36,13 @@ pub use self::keys::located;
 pub(crate) use self::suggestions::distance;
 pub(crate) use self::{
     address::{Advertise, Host, Seed, is_loopback},
-    check::Checked,
-    faults::add_unreported,
+    check::CheckedConfig,
+    errors::add_unreported,
     file::read_bounded,
-    seeds_file::{SEEDS_FILE_LEN_MAX, seeds_in},
+    seeds_file::{SEEDS_FILE_LEN_MAX, parse_seeds_file},
 };
 pub use self::{changes::Updated, profile::Profile, tls::TlsConfig, tls_options::TlsOptions};
-use crate::{Identity, Roles, util::shown};
+use crate::{Identity, Roles, util::display};
 
 /// The settings of a node.
 ///
@@ -411,8 +411,8 @@ pub struct Config {
 impl fmt::Debug for Config {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         let mut output = f.debug_struct("Config");
-        for (key, value) in keys::written(self) {
-            output.field(key, &format_args!("{}", shown::whole(value)));
+        for (key, value) in keys::toml_values(self) {
+            output.field(key, &format_args!("{}", display::redacted(value)));
         }
         output
             .field("identity", &self.identity)
@@ -449,12 +449,12 @@ impl Config {
         }
     }
 
-    pub(crate) fn bound(&self) -> SocketAddr {
+    pub(crate) fn bind_socket_address(&self) -> SocketAddr {
         SocketAddr::new(self.bind_address, self.bind_port)
     }
 
     /// Whether the id is taken from the certificate.
-    pub(crate) fn has_no_name(&self) -> bool {
+    pub(crate) fn has_auto_node_id(&self) -> bool {
         self.node_id == AUTO
     }
 }

@@ -32,7 +32,7 @@ pub enum Profile {
 }
 
 impl Profile {
-    pub(super) fn put_into(self, config: &mut Config) {
+    pub(super) fn apply_to(self, config: &mut Config) {
         let (gossip, fanout, push_pull, ping, timeout, mult) = match self {
             Self::Local => (100, 2, 10_000, 500, 200, 3),
             Self::Lan => (200, 2, 10_000, 1_000, 500, 3),
@@ -65,7 +65,7 @@ impl Config {
     #[must_use]
     pub fn for_profile(profile: Profile) -> Self {
         let mut config = Self::default();
-        profile.put_into(&mut config);
+        profile.apply_to(&mut config);
         config
     }
 }

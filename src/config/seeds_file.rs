@@ -1,19 +1,19 @@
 //! Parses the seeds file.
 
 use super::Seed;
-use crate::util::shown;
+use crate::util::display;
 
 /// The longest file that is read, in bytes.
 pub(crate) const SEEDS_FILE_LEN_MAX: u64 = 1 << 20;
 
 /// Parses seeds separated by newlines, commas or spaces. `#` starts a comment. Each error names its
 /// line.
-pub(crate) fn seeds_in(bytes: &[u8]) -> Vec<Result<Seed, String>> {
-    let text = text(bytes).replace("\r\n", "\n");
+pub(crate) fn parse_seeds_file(bytes: &[u8]) -> Vec<Result<Seed, String>> {
+    let text = decode(bytes).replace("\r\n", "\n");
 
     // If the file may be a private key, no line of it is quoted. The byte 2 is the DER tag of a
     // key's version.
-    let may_be_key = shown::may_be_key(&text) || text.contains('\u{2}');
+    let may_be_key = display::may_be_key(&text) || text.contains('\u{2}');
 
     let mut seeds = Vec::new();
     for (number, line) in (1_usize..).zip(text.split(['\n', '\r'])) {
@@ -37,22 +37,22 @@ fn parse_entry(entry: &str, line_number: usize, may_be_key: bool) -> Result<Seed
             "line {line_number}: it is not an address, and may be a part of a key"
         )),
         Err((reason, remedy)) => {
-            let entry = shown::quoted(entry);
+            let entry = display::quoted(entry);
             Err(format!("line {line_number}, {entry}: {reason}; {remedy}"))
         }
     }
 }
 
-fn utf16(bytes: &[u8], read: fn([u8; 2]) -> u16) -> String {
+fn decode_utf16(bytes: &[u8], read: fn([u8; 2]) -> u16) -> String {
     let units = bytes.chunks_exact(2).map(|pair| read([pair[0], pair[1]]));
     String::from_utf16_lossy(&units.collect::<Vec<_>>())
 }
 
 /// Decodes UTF-8 or UTF-16, dropping byte order marks.
-fn text(bytes: &[u8]) -> String {
+fn decode(bytes: &[u8]) -> String {
     let text = match bytes {
-        [0xff, 0xfe, ..] => utf16(bytes, u16::from_le_bytes),
-        [0xfe, 0xff, ..] => utf16(bytes, u16::from_be_bytes),
+        [0xff, 0xfe, ..] => decode_utf16(bytes, u16::from_le_bytes),
+        [0xfe, 0xff, ..] => decode_utf16(bytes, u16::from_be_bytes),
         _ => String::from_utf8_lossy(bytes).into_owned(),
     };
     text.replace('\u{feff}', "")
@@ -77,13 +77,13 @@ mod tests {
             "a:1, b:2\n[::1]:3,",
             "- a:1\n- \"b:2\"\n- '[::1]:3'\n",
         ] {
-            assert_eq!(seeds_in(text.as_bytes()), expected, "{text:?}");
+            assert_eq!(parse_seeds_file(text.as_bytes()), expected, "{text:?}");
 
             let with_bom = encode_utf16(&format!("\u{feff}{text}"));
-            assert_eq!(seeds_in(&with_bom), expected, "{text:?} in UTF-16");
+            assert_eq!(parse_seeds_file(&with_bom), expected, "{text:?} in UTF-16");
         }
 
-        assert_eq!(seeds_in(b""), []);
+        assert_eq!(parse_seeds_file(b""), []);
     }
 
     fn encode_utf16(text: &str) -> Vec<u8> {
@@ -91,8 +91,9 @@ mod tests {
     }
 
     #[test]
-    fn a_line_that_is_no_seed_is_named_and_the_others_count() {
-        let [Err(error), Ok(_)] = &seeds_in(b"\n127.0.0.1:1796l\n127.0.0.1:17961\n")[..] else {
+    fn an_invalid_line_is_reported_and_the_others_are_used() {
+        let [Err(error), Ok(_)] = &parse_seeds_file(b"\n127.0.0.1:1796l\n127.0.0.1:17961\n")[..]
+        else {
             panic!("one fault and one seed")
         };
         assert_eq!(
@@ -107,7 +108,7 @@ mod tests {
             "0w\x02\x01\x01\x04 5e:c4:e7",
             "Private-Key: (256 bit)\npriv:\n    5e:c4:e7",
         ] {
-            assert!(!format!("{:?}", seeds_in(key.as_bytes())).contains("5e:c4"));
+            assert!(!format!("{:?}", parse_seeds_file(key.as_bytes())).contains("5e:c4"));
         }
     }
 }

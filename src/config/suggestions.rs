@@ -1,7 +1,7 @@
 //! Suggests the setting that an unknown name probably means.
 
 /// Names that other systems use for a setting. Partial names need no entry.
-const OTHER_NAMES: [(&str, &str); 28] = [
+const ALIASES: [(&str, &str); 28] = [
     ("host", "bind-address"),
     ("listen", "bind-address"),
     ("interface", "bind-address"),
@@ -44,7 +44,7 @@ pub(super) fn nearest<'a>(name: &str, keys: &[&'a str]) -> Option<&'a str> {
     let name = file_stem.unwrap_or(&name);
 
     let key = by_exact_name(name, keys)
-        .or_else(|| by_other_name(name, keys))
+        .or_else(|| by_alias(name, keys))
         .or_else(|| by_words(name, keys))
         .or_else(|| by_spelling(name, keys))?;
 
@@ -56,18 +56,18 @@ pub(super) fn nearest<'a>(name: &str, keys: &[&'a str]) -> Option<&'a str> {
 }
 
 fn by_exact_name<'a>(name: &str, keys: &[&'a str]) -> Option<&'a str> {
-    keys.iter().copied().find(|key| plain(key) == name)
+    keys.iter().copied().find(|key| dashed(key) == name)
 }
 
 /// A key with dashes in place of its dots.
-fn plain(key: &str) -> String {
+fn dashed(key: &str) -> String {
     key.replace('.', "-")
 }
 
 /// The key that other systems call `name`.
-fn by_other_name<'a>(name: &str, keys: &[&'a str]) -> Option<&'a str> {
+fn by_alias<'a>(name: &str, keys: &[&'a str]) -> Option<&'a str> {
     let without_prefix = name.strip_prefix("tls-").unwrap_or(name);
-    let (_, key) = OTHER_NAMES
+    let (_, key) = ALIASES
         .iter()
         .find(|(other, _)| *other == name || *other == without_prefix)?;
     keys.iter().copied().find(|candidate| candidate == key)
@@ -78,11 +78,11 @@ fn by_words<'a>(name: &str, keys: &[&'a str]) -> Option<&'a str> {
     keys.iter()
         .copied()
         .filter(|key| has_all_words(key, name))
-        .min_by_key(|key| plain(key).split('-').count())
+        .min_by_key(|key| dashed(key).split('-').count())
 }
 
 fn has_all_words(key: &str, name: &str) -> bool {
-    let key = plain(key);
+    let key = dashed(key);
     name.split('-')
         .all(|word| key.split('-').any(|other| other == word))
 }
@@ -93,7 +93,7 @@ fn by_spelling<'a>(name: &str, keys: &[&'a str]) -> Option<&'a str> {
     let distances = keys
         .iter()
         .copied()
-        .map(|key| (distance(&letters, &plain(key)), key));
+        .map(|key| (distance(&letters, &dashed(key)), key));
     let (edits, key) = distances.min_by_key(|(edits, _)| *edits)?;
 
     (edits <= letters.len() / 3).then_some(key)
@@ -126,7 +126,7 @@ mod tests {
     }
 
     #[test]
-    fn a_word_leads_to_the_setting_that_was_meant_or_to_none() {
+    fn a_name_suggests_the_intended_setting_or_none() {
         const KEYS: [&str; 16] = [
             "enabled",
             "node-id",

@@ -3,7 +3,7 @@
 use std::path::Path;
 
 use super::Profile;
-use crate::util::shown;
+use crate::util::display;
 
 /// A TOML document and where it came from.
 pub(super) struct Source<'a> {
@@ -16,23 +16,23 @@ pub(super) struct Source<'a> {
 impl Source<'_> {
     /// Describes the location of a byte offset: `lb.toml line 3`, or only the line if there is no
     /// file.
-    pub(super) fn place(&self, offset: usize) -> String {
-        let line = line_at(self.text.as_bytes(), offset);
+    pub(super) fn location(&self, offset: usize) -> String {
+        let line = line_number_at(self.text.as_bytes(), offset);
         match self.path {
-            Some(path) => format!("{} line {line}", shown::path(path)),
+            Some(path) => format!("{} line {line}", display::path(path)),
             None => format!("line {line}"),
         }
     }
 
     pub(super) fn line(&self, offset: usize) -> &str {
-        let number = line_at(self.text.as_bytes(), offset);
+        let number = line_number_at(self.text.as_bytes(), offset);
         self.text.lines().nth(number - 1).unwrap_or("").trim()
     }
 
     /// Whether a line may contain the value of a health check's header, which can be a secret. That
     /// is so if `headers` occurs in the line, or above it in the same table.
     pub(super) fn may_be_header(&self, offset: usize) -> bool {
-        let number = line_at(self.text.as_bytes(), offset);
+        let number = line_number_at(self.text.as_bytes(), offset);
         let lines = self.text.lines().take(number).map(str::trim);
 
         let mut table_has_headers = false;
@@ -48,7 +48,7 @@ impl Source<'_> {
     }
 }
 
-pub(super) fn line_at(text: &[u8], offset: usize) -> usize {
+pub(super) fn line_number_at(text: &[u8], offset: usize) -> usize {
     text[..offset.min(text.len())]
         .split(|byte| *byte == b'\n')
         .count()
@@ -103,14 +103,14 @@ fn is_yaml_pair(line: &str) -> bool {
 
 /// The kind of a syntax error, as far as its line does not show it.
 #[derive(Clone, Copy, PartialEq, Eq)]
-pub(super) enum SyntaxFault {
+pub(super) enum SyntaxErrorKind {
     DuplicateKey,
     Other,
 }
 
-impl SyntaxFault {
+impl SyntaxErrorKind {
     /// Reads the parser's message, since its errors have no kinds.
-    pub(super) fn of(error: &toml::de::Error) -> Self {
+    pub(super) fn from_error(error: &toml::de::Error) -> Self {
         if error.message().contains("duplicate key") {
             Self::DuplicateKey
         } else {
@@ -120,7 +120,7 @@ impl SyntaxFault {
 }
 
 /// The remedy for a line with a syntax error.
-pub(super) fn remedy(line: &str, kind: SyntaxFault) -> String {
+pub(super) fn remedy(line: &str, kind: SyntaxErrorKind) -> String {
     const INVISIBLE: [char; 6] = [
         '\u{feff}', '\u{a0}', '\u{200b}', '\u{200c}', '\u{200d}', '\u{2060}',
     ];
@@ -138,7 +138,7 @@ pub(super) fn remedy(line: &str, kind: SyntaxFault) -> String {
         "use straight quotes: \""
     } else if line.contains(INVISIBLE) {
         "type the line again: it has a character that cannot be seen"
-    } else if kind == SyntaxFault::DuplicateKey {
+    } else if kind == SyntaxErrorKind::DuplicateKey {
         "leave one of the two out; each key and table may appear only once"
     } else if value.is_empty() && key.contains(':') {
         "write = between a setting and its value"
@@ -148,15 +148,15 @@ pub(super) fn remedy(line: &str, kind: SyntaxFault) -> String {
         "write a value with \\ in single quotes: 'C:\\certs\\ca.pem'"
     } else if looks_like_boolean(value) {
         "write true or false, in lower case"
-    } else if key.ends_with("-ms") && crate::util::human::duration(value).is_none() {
+    } else if key.ends_with("-ms") && crate::util::parse::duration(value).is_none() {
         "use a whole number of milliseconds, or a duration in quotes: \"2s\""
     } else if value.starts_with('[') && !value.contains(['"', '\'']) {
         "put each item in quotes: [\"lb-1:7946\", \"lb-2:7946\"]"
     } else if !value.is_empty() && !value.contains(['"', '\'', '[', '{']) {
         return format!(
             "put the value in quotes: {} = \"{}\"",
-            shown::bare(key),
-            shown::bare(value)
+            display::escaped(key),
+            display::escaped(value)
         );
     } else {
         "correct the line"

@@ -25,14 +25,14 @@ const DEFAULTS: &str = r#"{
 }"#;
 
 #[test]
-fn the_defaults_are_those_of_the_contract() {
+fn the_defaults_are_as_documented() {
     let documented: serde_json::Value = serde_json::from_str(DEFAULTS).unwrap();
     assert_eq!(serde_json::to_value(Config::default()).unwrap(), documented);
 }
 
 #[test]
-fn the_defaults_are_free_of_faults() {
-    assert_eq!(Config::default().faults(), []);
+fn the_defaults_are_valid() {
+    assert_eq!(Config::default().static_errors(), []);
 }
 
 #[test]

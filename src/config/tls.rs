@@ -6,7 +6,7 @@ use serde::{Deserialize, Serialize};
 
 use crate::{
     identity::{FilePaths, Policy},
-    util::shown,
+    util::display,
 };
 
 /// The TLS settings as a [`Config`](crate::Config) stores them. `ca`, `cert` and `key` must be set
@@ -87,7 +87,7 @@ impl fmt::Debug for TlsConfig {
         } = self;
 
         // The value may be a pasted key.
-        let path = |path: &Option<PathBuf>| path.as_deref().map(shown::path);
+        let path = |path: &Option<PathBuf>| path.as_deref().map(display::path);
         f.debug_struct("TlsConfig")
             .field("ca", &path(ca))
             .field("cert", &path(cert))

@@ -50,7 +50,7 @@ use self::{
         events::EventRow,
         node_answers::LatencyRow,
     },
-    status::{balancer_reports::OpenCache, history::History, journal::Journal},
+    status::{balancer_reports::BalancerReportCache, history::History, journal::Journal},
 };
 #[doc(hidden)]
 pub use self::{
@@ -64,8 +64,8 @@ use crate::{
 };
 
 /// Time allowed for a process that hands its node over to close its socket.
-const HANDED_OVER_WITHIN: Duration = Duration::from_secs(2);
-const POLL: Duration = Duration::from_millis(20);
+const HAND_OVER_TIMEOUT: Duration = Duration::from_secs(2);
+const OPEN_RETRY_INTERVAL: Duration = Duration::from_millis(20);
 
 /// Opens a control socket at `path`. Without a fleet, requests about backends are refused.
 ///
@@ -126,7 +126,7 @@ pub struct Control {
     leave: Option<Callback<Result<(), String>>>,
     history: History,
     journal: Journal,
-    end: Arc<watch::Sender<bool>>,
+    closed: Arc<watch::Sender<bool>>,
 }
 
 impl fmt::Debug for Control {
@@ -151,9 +151,9 @@ impl Control {
             watch_runtime: None,
             reload: None,
             leave: None,
-            history: History::of(cluster, Arc::clone(&closed)),
+            history: History::new(cluster, Arc::clone(&closed)),
             journal: Journal::new(),
-            end: closed,
+            closed,
         }
     }
 
@@ -226,7 +226,7 @@ impl Control {
         Handle::try_current().map_err(|_| Error::NoRuntime)?;
 
         // A predecessor may still have the socket open.
-        let opening = timeout(HANDED_OVER_WITHIN, open_when_free(path, self.readers));
+        let opening = timeout(HAND_OVER_TIMEOUT, open_when_free(path, self.readers));
         match opening.await {
             Ok(socket) => Ok(self.serve_at(socket?)),
             Err(_) => Err(Error::SocketTaken { path: path.into() }),
@@ -248,9 +248,9 @@ impl Control {
         let shared = Shared {
             control: self,
             socket: socket.path().into(),
-            everywhere: OpenCache::default(),
+            open_connections: BalancerReportCache::default(),
             pools: PoolCache::default(),
-            applying: Semaphore::new(1),
+            apply_permit: Semaphore::new(1),
         };
         let service = Service {
             shared: Arc::new(shared),
@@ -260,8 +260,8 @@ impl Control {
         let task = tokio::spawn(async move {
             tokio::join!(
                 status::latency::measure(&serving),
-                status::journal::keep(&serving),
-                handlers::balancers::share(&serving),
+                status::journal::log_orders(&serving),
+                handlers::balancers::keep_record_shared(&serving),
                 socket.serve(&serving)
             );
         });
@@ -277,7 +277,7 @@ impl Control {
 async fn open_when_free(path: &Path, readers: Option<u32>) -> Result<ControlSocket, Error> {
     loop {
         match ControlSocket::open_with(path, readers) {
-            Err(Error::SocketTaken { .. }) => sleep(POLL).await,
+            Err(Error::SocketTaken { .. }) => sleep(OPEN_RETRY_INTERVAL).await,
             result => return result,
         }
     }
@@ -318,7 +318,7 @@ pub struct Serving {
 impl Serving {
     /// Closes the socket and waits for requests in progress.
     pub async fn close(mut self) {
-        self.service.shared.control.end.send_replace(true);
+        self.service.shared.control.closed.send_replace(true);
         if let Some(task) = self.task.take() {
             // The task ends with its runtime at the latest.
             let _ = task.await;
@@ -334,7 +334,7 @@ impl Serving {
 
 impl Drop for Serving {
     fn drop(&mut self) {
-        self.service.shared.control.end.send_replace(true);
+        self.service.shared.control.closed.send_replace(true);
     }
 }
 
@@ -356,16 +356,16 @@ pub struct Service {
 struct Shared {
     control: Control,
     socket: PathBuf,
-    everywhere: OpenCache,
+    open_connections: BalancerReportCache,
     pools: PoolCache,
     /// Admits one `apply` at a time, so that each plans with the result of the last.
-    applying: Semaphore,
+    apply_permit: Semaphore,
 }
 
 impl Service {
     /// Returns once the socket closes.
     async fn stopped(&self) {
-        let mut receiver = self.shared.control.end.subscribe();
+        let mut receiver = self.shared.control.closed.subscribe();
         // The wait cannot fail, since `self` owns the sender.
         let _ = receiver.wait_for(|is_closed| *is_closed).await;
     }
@@ -386,7 +386,7 @@ impl Service {
     }
 
     /// Whether the records are only this node's own writes: it has not synced, nor saved a state.
-    fn lacks_state(&self) -> bool {
+    fn is_missing_state(&self) -> bool {
         let cluster = self.cluster();
         let is_synced = cluster.is_synced() || self.fleet().is_ok_and(Fleet::is_synced);
         let has_saved_state = cluster.driver().fallback().is_some();
@@ -401,7 +401,7 @@ impl Service {
 
     /// Whether this node has received the complete shared list, and is not cut off in a minority.
     /// The survivor of two nodes counts as isolated, but no other node could maintain its list.
-    fn has_whole_list(&self) -> bool {
+    fn has_complete_list(&self) -> bool {
         let Ok(fleet) = self.fleet() else {
             return false;
         };
@@ -450,7 +450,7 @@ impl Service {
     /// The one-line health summary.
     #[must_use]
     pub fn summary(&self) -> Summary {
-        status::summary::of(self.cluster(), self.shared.control.fleet.as_ref())
+        status::summary::from_replica(self.cluster(), self.shared.control.fleet.as_ref())
     }
 
     /// The rules of rate limits, and the keys that are being denied.
@@ -461,7 +461,7 @@ impl Service {
 
     /// All backends, with the open connections at each balancer.
     pub async fn backends(&self) -> BackendList {
-        status::backend_rows::all(self, None)
+        status::backend_rows::list(self, None)
             .await
             .unwrap_or_default()
     }
@@ -473,7 +473,7 @@ impl Service {
             return Vec::new();
         };
 
-        handlers::balancers::rows(&BalancerRecords::of(self.cluster(), fleet))
+        handlers::balancers::rows(&BalancerRecords::collect(self.cluster(), fleet))
     }
 
     /// The backends that a stopped roll has left drained. Queries no other node.
@@ -483,7 +483,7 @@ impl Service {
             return Vec::new();
         };
 
-        handlers::roll::left_drained(self.cluster(), fleet)
+        handlers::roll::abandoned_drains(self.cluster(), fleet)
             .into_keys()
             .collect()
     }

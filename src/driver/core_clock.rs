@@ -36,7 +36,7 @@ impl CoreClock {
 }
 
 /// The test runtime with paused time, if this thread's clusters use the in-memory network.
-pub(crate) fn paused() -> Option<tokio::runtime::Handle> {
+pub(crate) fn paused_runtime() -> Option<tokio::runtime::Handle> {
     #[cfg(any(test, feature = "testing"))]
     if crate::net::memory::current().is_some() {
         return tokio::runtime::Handle::try_current().ok();

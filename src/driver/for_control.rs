@@ -5,7 +5,8 @@ use std::sync::Arc;
 use super::{
     Driver, StateStream, Subscription,
     delivery::{
-        arrival_times::ArrivalTimes, bounded_queue::FEED_LEN_MAX, change_queue::ChangeReader,
+        arrival_times::ArrivalTimes, bounded_queue::DEFAULT_QUEUE_CAPACITY,
+        change_queue::ChangeReader,
     },
 };
 use crate::{ClusterEvent, StateType};
@@ -13,14 +14,21 @@ use crate::{ClusterEvent, StateType};
 impl Driver {
     /// Watches a type for a client that discards its copy after `Lagged`.
     pub(crate) fn watch_for_client(self: &Arc<Self>, state_type: &StateType) -> StateStream {
-        StateStream::new(self, state_type, FEED_LEN_MAX, ChangeReader::Client)
+        StateStream::new(
+            self,
+            state_type,
+            DEFAULT_QUEUE_CAPACITY,
+            ChangeReader::Client,
+        )
     }
 
     pub(crate) fn subscribe_without_records(
         &self,
         callback: Box<dyn Fn(&ClusterEvent) + Send + Sync>,
     ) -> Subscription {
-        self.subscribers.stream_without_records().follow(callback)
+        self.subscribers
+            .stream_without_records()
+            .spawn_callback(callback)
     }
 
     pub(crate) fn arrivals(&self) -> &ArrivalTimes {

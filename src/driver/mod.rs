@@ -14,8 +14,9 @@
 //! 4. `settings`
 //! 5. `Running::core`
 //! 6. The transport's locks; the maps of subscribers, watchers, providers and channels; `Threads`
-//! 7. Leaves: the readers' queues, `lifecycle`, `setup`, `off`, `tables`, `peers`, `enrolment`,
-//!    `last_seen`, `transitions`, `participant`, `arrivals` and the other fields of `Running`
+//! 7. Leaves: the readers' queues, `lifecycle`, `setup`, `disabled_types`, `tables`, `peers`,
+//!    `enrolment`, `last_seen`, `transitions`, `participant`, `arrivals` and the other fields of
+//!    `Running`
 
 pub(crate) mod core_clock;
 mod delivery;
@@ -50,13 +51,13 @@ use std::{
 
 use tokio::time::Instant;
 
-pub(crate) use self::delivery::direct::Work;
+pub(crate) use self::delivery::direct::HandlerFuture;
 #[cfg(all(feature = "control", unix))]
 pub(crate) use self::delivery::operator_writes::for_operator;
 use self::{
     delivery::{
         arrival_times::ArrivalTimes, direct::Channels, providers::Providers,
-        vanished_records::LastSeen, watchers::Watchers,
+        vanished_records::LastSeenRecords, watchers::Watchers,
     },
     discovery::{first_round::SeedSources, known_peers::KnownPeers},
     identity::{file_polling::PolledFiles, reload::Renewals},
@@ -69,18 +70,18 @@ use self::{
 pub(crate) use self::{
     delivery::{
         change_queue::TableInput,
-        events::{Listening, Publishable, Subscribers},
+        events::{Publishable, SubscriberStream, Subscribers},
         map_queue::{MapInput, MapQueue, MapReader, QueuedBatch},
         threads::Threads,
     },
     lifecycle::{
-        participant::{DutyReply, ParticipantDuties, ParticipantDuty},
+        participant::{LifecycleReply, LifecycleRequest, LifecycleRequests},
         transitions::{Transition, TransitionListener},
     },
     running::{Fallback, confirmations::Confirmation},
     table_access::{MemberValues, RecordEditor},
     table_types::{ANY_RECORD, RecordCheck},
-    yielding::StreamTurn,
+    yielding::StreamBudget,
 };
 pub use self::{
     delivery::{
@@ -105,10 +106,10 @@ use crate::{
 };
 
 /// How long `start` waits for a seed to answer.
-const FIRST_ROUND: Duration = Duration::from_secs(2);
-const READ_MAX: Duration = Duration::from_secs(10);
+const FIRST_ROUND_TIMEOUT: Duration = Duration::from_secs(2);
+const READ_TIMEOUT: Duration = Duration::from_secs(10);
 /// How long a stop waits for a provider's last call, and for a write of the state file.
-const QUIESCE_MAX: Duration = Duration::from_millis(500);
+const QUIESCE_TIMEOUT: Duration = Duration::from_millis(500);
 
 pub(crate) struct Driver {
     node_id: NodeId,
@@ -122,7 +123,7 @@ pub(crate) struct Driver {
     threads: Arc<Threads>,
     subscribers: Arc<Subscribers<ClusterEvent>>,
     /// The built-in types that this node does not share.
-    off: RwLock<BTreeSet<StateType>>,
+    disabled_types: RwLock<BTreeSet<StateType>>,
     sources: Mutex<SeedSources>,
     peers: Arc<KnownPeers>,
     /// Held while the state file is written.
@@ -131,7 +132,7 @@ pub(crate) struct Driver {
     watchers: Arc<Watchers>,
     arrivals: Arc<ArrivalTimes>,
     providers: Arc<Providers>,
-    last_seen: Mutex<LastSeen>,
+    last_seen: Mutex<LastSeenRecords>,
     transitions: Mutex<Transitions>,
     participant: Mutex<lifecycle::participant::ParticipantLink>,
     channels: Arc<Channels>,
@@ -141,11 +142,11 @@ pub(crate) struct Driver {
     versions: Lamport,
     #[cfg(feature = "testing")]
     test_clocks: Option<Arc<test_clocks::TestClocks>>,
-    made: SystemTime,
+    created_at: SystemTime,
     #[cfg(feature = "authority")]
     enrolment: identity::enrolment::EnrolmentState,
     #[cfg(feature = "metrics")]
-    reported: Mutex<monitoring::metrics_report::Reported>,
+    reported: Mutex<monitoring::metrics_report::ReportingState>,
 }
 
 /// Settings that can change at run time and carry over to the next start.
@@ -153,10 +154,10 @@ struct Settings {
     /// The current identity, with the newest revocation lists from the operator or from peers.
     identity: Option<Identity>,
     /// The identity that the operator last supplied. Its successor may not have older lists.
-    given: Option<Identity>,
+    supplied_identity: Option<Identity>,
     policy: Policy,
     renewals: Renewals,
-    watched: PolledFiles,
+    polled_files: PolledFiles,
     tags: BTreeMap<String, String>,
     last_epoch: u64,
 }
@@ -171,17 +172,17 @@ impl Driver {
 
         let settings = Settings {
             identity: checked.identity.clone(),
-            given: checked.identity.clone(),
+            supplied_identity: checked.identity.clone(),
             policy: config.tls.policy(),
-            renewals: Renewals::of(checked.identity.as_ref()),
-            watched: PolledFiles::new(),
+            renewals: Renewals::new(checked.identity.as_ref()),
+            polled_files: PolledFiles::new(),
             tags: config.tags.clone(),
             last_epoch: 0,
         };
 
         let threads = Arc::<Threads>::default();
         let lifecycle = Lifecycle::default();
-        lifecycle.note_enabled(config.enabled);
+        lifecycle.set_enabled(config.enabled);
 
         let versions = Lamport::default();
         #[cfg(feature = "testing")]
@@ -193,7 +194,7 @@ impl Driver {
         };
 
         Ok(Arc::new(Self {
-            off: RwLock::new(lifecycle::reconfigure::switched_off(&config)),
+            disabled_types: RwLock::new(lifecycle::reconfigure::disabled_types(&config)),
             sources: Mutex::default(),
             peers: Arc::default(),
             writing: Arc::default(),
@@ -217,7 +218,7 @@ impl Driver {
             versions,
             #[cfg(feature = "testing")]
             test_clocks,
-            made: clock::wall_now(),
+            created_at: clock::wall_now(),
             #[cfg(feature = "authority")]
             enrolment: identity::enrolment::EnrolmentState::default(),
             #[cfg(feature = "metrics")]
@@ -292,12 +293,12 @@ impl Driver {
 
         NodeInfo {
             node_id: self.node_id(),
-            address: setup.config.bound(),
+            address: setup.config.bind_socket_address(),
             incarnation: 0,
             epoch: 0,
             status: NodeStatus::Left,
-            join_time: self.made,
-            last_seen: self.made,
+            join_time: self.created_at,
+            last_seen: self.created_at,
             last_probe: None,
             reached_through: None,
             zone: setup.config.zone.clone(),
@@ -330,16 +331,16 @@ impl Driver {
 
     pub(crate) fn next_version(&self) -> u64 {
         let wall_ms = proto::time::wall_ms(clock::wall_now());
-        self.versions.tick_for_program(wall_ms)
+        self.versions.tick_for_application(wall_ms)
     }
 
     pub(crate) fn set_tags(&self, tags: BTreeMap<String, String>) {
         let _guard = lock(&self.updating);
-        self.put_tags(tags);
+        self.set_tags_locked(tags);
     }
 
     /// Like `set_tags`, for callers that hold `updating`.
-    fn put_tags(&self, tags: BTreeMap<String, String>) {
+    fn set_tags_locked(&self, tags: BTreeMap<String, String>) {
         // If the node is not running, the next start announces them.
         self.command(|protocol, now| protocol.set_tags(tags.clone(), now));
         lock(&self.settings).tags = tags;

@@ -130,7 +130,7 @@ impl Explanation {
             link.packets_lost, link.packets_sent
         )?;
 
-        let certificate_end = identity::written(link.certificate_end);
+        let certificate_end = identity::format_time(link.certificate_end);
         write!(f, ", certificate until {certificate_end}")?;
 
         // A crashed process does not close its connections.
@@ -158,7 +158,7 @@ impl Explanation {
             } else {
                 "this node"
             };
-            let closed_at = identity::written(close.at);
+            let closed_at = identity::format_time(close.at);
             write!(
                 f,
                 "\n  last closed at {closed_at} by {closer}: {} ({:#x}) {}",

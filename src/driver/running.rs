@@ -35,18 +35,18 @@ use crate::{
     driver::{
         Driver, Presence,
         core_clock::CoreClock,
-        discovery::{known_peers::KnownPeers, routes::AddressHints, seed_census::SeedCensus},
+        discovery::{known_peers::KnownPeers, routes::AddressHints, seed_tracker::SeedTracker},
         identity::crypto::IdentityCrypto,
         monitoring::{
             decision_log::DecisionLog, link_history::LinkHistory, unverified_nodes::UnverifiedNodes,
         },
         persistence::saved_crls::UnsavedLists,
-        yielding::WorkTurn,
+        yielding::WorkBudget,
     },
     net::Transport,
     proto::{Now, Protocol, ProtocolConfig, Time, revocation_lists::List},
     util::{
-        clock, log_backoff::Repeats, small_map::SmallMap, step_lock::StepLock, sync::lock,
+        clock, log_backoff::LogBackoff, small_map::SmallMap, step_lock::StepLock, sync::lock,
         task::boxed,
     },
 };
@@ -67,16 +67,16 @@ pub(crate) enum Fallback {
 
 /// A run's progress in saving.
 #[derive(Default)]
-pub(super) struct Saving {
+pub(super) struct SaveProgress {
     /// The saved state is loaded, so a new file would be complete.
     pub(super) is_restored: AtomicBool,
     /// The saved state had all of the cluster's records.
-    pub(super) was_whole: AtomicBool,
+    pub(super) was_complete: AtomicBool,
     /// A state file exists that this run could not read.
     pub(super) is_unread: AtomicBool,
     pub(super) lists: UnsavedLists,
     /// The reason why the last write has failed.
-    pub(super) fault: Mutex<Option<String>>,
+    pub(super) last_error: Mutex<Option<String>>,
 }
 
 pub(crate) struct Running {
@@ -85,42 +85,42 @@ pub(crate) struct Running {
     pub(super) run_id: u64,
     pub(super) clock: CoreClock,
     core: StepLock<Option<Core>>,
-    pub(super) turn: WorkTurn,
+    pub(super) work_budget: WorkBudget,
     /// No type of records is signed. That cannot change during a run.
     pub(super) signs_nothing: bool,
     pub(super) last_stream: AtomicU64,
     pub(super) peers: Arc<KnownPeers>,
-    pub(super) asked: Mutex<SeedWakers>,
-    pub(super) seed_census: Mutex<SeedCensus>,
+    pub(super) seed_wakers: Mutex<SeedWakers>,
+    pub(super) seed_tracker: Mutex<SeedTracker>,
     pub(super) unverified: Mutex<UnverifiedNodes>,
-    pub(super) signing_warnings: Mutex<Repeats>,
+    pub(super) signing_warnings: Mutex<LogBackoff>,
     /// Log back-off for records that are signed under an untrusted root.
-    pub(super) unknown_signer_warnings: Mutex<Repeats>,
+    pub(super) unknown_signer_warnings: Mutex<LogBackoff>,
     decisions: DecisionLog,
-    pub(super) saving: Saving,
+    pub(super) saving: SaveProgress,
     pub(super) fallback: OnceLock<Fallback>,
     pub(super) runtime: Handle,
     /// Another process has taken over the node.
     has_retired: AtomicBool,
     /// `None` once the run has ended.
     tasks: Mutex<Option<Vec<AbortHandle>>>,
-    leave_spread: watch::Sender<bool>,
+    leave_disseminated: watch::Sender<bool>,
     /// The number of peers in the first sync, once tables and providers have applied it.
     pub(super) synced: Arc<watch::Sender<Option<usize>>>,
     /// The number of the oldest local write still in the outbox. Only updated while it has
     /// receivers.
-    waiting: watch::Sender<u64>,
+    oldest_unsent: watch::Sender<u64>,
     pub(super) crypto: Arc<IdentityCrypto>,
     /// Revocation lists from peers, which are too slow to verify under the lock.
-    lists: mpsc::Sender<(NodeId, List)>,
+    unverified_lists: mpsc::Sender<(NodeId, List)>,
     pub(super) history: Mutex<SmallMap<NodeId, LinkHistory>>,
     /// The address of another live process with this node's id, according to a seed.
-    incumbent: Mutex<Option<String>>,
+    duplicate_address: Mutex<Option<String>>,
     /// A seed has admitted this node.
     is_admitted: AtomicBool,
     /// A peer has connected, in either direction.
     pub(super) is_connected: watch::Sender<bool>,
-    pub(super) bound: SocketAddr,
+    pub(super) bound_address: SocketAddr,
     pub(super) address_hints: AddressHints,
     pub(super) node_id: NodeId,
     pub(super) cluster: String,
@@ -134,21 +134,21 @@ struct Core {
     transport: Transport,
     /// The latest time passed to the core. In tests, threads outside the runtime read a different
     /// clock.
-    latest: Time,
+    latest_time: Time,
     /// Wakes the timer task. Inputs move it themselves, since waking the task for that would cost
     /// more than the input.
-    alarm: Pin<Box<Sleep>>,
-    /// The deadline of `alarm`; `None` once it has fired.
-    armed: Option<Time>,
+    timer: Pin<Box<Sleep>>,
+    /// The deadline of `timer`; `None` once it has fired.
+    timer_deadline: Option<Time>,
     /// The membership revision that tables were last notified of.
-    presence: u64,
+    presence_revision: u64,
     tickets: HashMap<u64, oneshot::Sender<Holders>>,
     last_ticket: u64,
     /// A hand-over is in progress, so commands would be lost.
     is_sealed: bool,
     /// The peak length of each protocol queue since the last report.
     #[cfg(feature = "metrics")]
-    longest: [usize; crate::proto::QUEUES],
+    peak_queue_lens: [usize; crate::proto::QUEUE_COUNT],
 }
 
 impl Running {
@@ -158,7 +158,7 @@ impl Running {
 
     pub(super) fn advertised(&self) -> SocketAddr {
         self.read_core(|protocol| protocol.local_node().address)
-            .unwrap_or(self.bound)
+            .unwrap_or(self.bound_address)
     }
 
     /// Spawns a task that is aborted when the run ends.
@@ -205,8 +205,8 @@ impl Running {
 
     /// Lets a thread that waits for the core go first. A long job calls this before each of its
     /// steps.
-    pub(super) fn give_way(&self) {
-        self.core.give_way();
+    pub(super) fn yield_core_lock(&self) {
+        self.core.yield_to_waiter();
     }
 
     fn step_if<R>(
@@ -222,11 +222,11 @@ impl Running {
 
         let now = core.now(self.clock);
         let result = input(core, now);
-        self.feed_key(&mut core.protocol, now);
-        let after_unlock = self.settle(core);
+        self.submit_to_key(&mut core.protocol, now);
+        let after_unlock = self.flush_outputs(core);
 
         #[cfg(feature = "metrics")]
-        core.note_queues();
+        core.track_queue_peaks();
         #[cfg(feature = "metrics")]
         let samples = core.protocol.take_samples();
 
@@ -255,13 +255,13 @@ impl Running {
         Some(with_instants.collect())
     }
 
-    pub(super) fn waiting(&self) -> watch::Receiver<u64> {
-        self.waiting.subscribe()
+    pub(super) fn watch_oldest_unsent(&self) -> watch::Receiver<u64> {
+        self.oldest_unsent.subscribe()
     }
 
     /// Wakes the receivers of `waiting`, because the key has answered or was replaced.
-    pub(super) fn note_progress(&self) {
-        self.waiting.send_modify(|_| ());
+    pub(super) fn notify_write_progress(&self) {
+        self.oldest_unsent.send_modify(|_| ());
     }
 
     pub(super) fn synced(&self) -> watch::Receiver<Option<usize>> {
@@ -272,8 +272,10 @@ impl Running {
         self.core.lock().as_ref().map(|core| core.transport.clone())
     }
 
-    pub(super) fn remote_of(&self, node: &NodeId) -> Option<SocketAddr> {
-        self.transport()?.link(node).map(|link| link.remote)
+    pub(super) fn remote_address(&self, node: &NodeId) -> Option<SocketAddr> {
+        self.transport()?
+            .connection_info(node)
+            .map(|link| link.remote)
     }
 
     /// The name, length and peak since the last call of each protocol and transport queue.
@@ -284,7 +286,7 @@ impl Running {
             return Vec::new();
         };
 
-        let peak_lens = std::mem::take(&mut core.longest);
+        let peak_lens = std::mem::take(&mut core.peak_queue_lens);
         let protocol_queues = core.protocol.queues().into_iter().zip(peak_lens);
         protocol_queues
             .map(|((name, length), peak_len)| (name, length, peak_len))
@@ -297,7 +299,7 @@ impl Running {
         not(feature = "metrics"),
         expect(unused_variables, reason = "only metrics tell the two apart")
     )]
-    pub(super) fn take(
+    pub(super) fn receive(
         &self,
         send_mode: &'static str,
         input: impl FnOnce(&mut Protocol, Now),
@@ -307,7 +309,7 @@ impl Running {
         let receive = |core: &mut Core, now| {
             #[cfg(feature = "metrics")]
             let started_at = clock::monotonic();
-            let count_before = core.protocol.records_taken();
+            let count_before = core.protocol.records_received();
 
             input(&mut core.protocol, now);
 
@@ -315,13 +317,13 @@ impl Running {
             {
                 elapsed = started_at.elapsed();
             }
-            core.protocol.records_taken() - count_before
+            core.protocol.records_received() - count_before
         };
         let record_count = self.step_if(|_| true, receive).unwrap_or(0);
 
         #[cfg(feature = "metrics")]
         if record_count > 0 {
-            self.meter.applied(send_mode, elapsed);
+            self.meter.record_apply(send_mode, elapsed);
         }
         record_count
     }
@@ -330,16 +332,16 @@ impl Running {
 impl Core {
     fn now(&mut self, clock: CoreClock) -> Now {
         let now = clock.now();
-        self.latest = self.latest.max(now.time);
+        self.latest_time = self.latest_time.max(now.time);
         Now {
-            time: self.latest,
+            time: self.latest_time,
             wall_ms: now.wall_ms,
         }
     }
 
     #[cfg(feature = "metrics")]
-    fn note_queues(&mut self) {
-        for (peak_len, (_, length)) in self.longest.iter_mut().zip(self.protocol.queues()) {
+    fn track_queue_peaks(&mut self) {
+        for (peak_len, (_, length)) in self.peak_queue_lens.iter_mut().zip(self.protocol.queues()) {
             *peak_len = length.max(*peak_len);
         }
     }
@@ -348,13 +350,13 @@ impl Core {
 /// Wakes the task of a seed when the core wants it dialled.
 #[derive(Default)]
 pub(super) struct SeedWakers {
-    pub(super) last: u64,
-    pub(super) waiting: SmallMap<u64, Arc<Notify>>,
+    pub(super) last_id: u64,
+    pub(super) wakers: SmallMap<u64, Arc<Notify>>,
 }
 
 impl SeedWakers {
     pub(super) fn wake(&self, number: u64) {
-        if let Some(waker) = self.waiting.get(&number) {
+        if let Some(waker) = self.wakers.get(&number) {
             waker.notify_one();
         }
     }

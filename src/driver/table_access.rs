@@ -71,7 +71,7 @@ impl Driver {
     }
 
     /// The reason why no direct answer can come from a node, if the membership knows one.
-    pub(crate) fn why_unreachable(&self, node: &NodeId) -> Option<String> {
+    pub(crate) fn unreachable_reason(&self, node: &NodeId) -> Option<String> {
         self.read_core(|protocol| {
             let member = protocol.node(node)?;
             if let Some(helper) = member.reached_through {

@@ -12,7 +12,7 @@ use crate::util::{clock, sync::lock};
 
 /// The maximum number of milliseconds that one call of `advance` adds. The clock cannot run more
 /// than a day ahead of the wall clock.
-const PAUSE_MAX_MS: u64 = 100;
+const STEP_MAX_MS: u64 = 100;
 
 thread_local! {
     static CURRENT: RefCell<Weak<TestClocks>> = const { RefCell::new(Weak::new()) };
@@ -22,7 +22,7 @@ pub(crate) struct TestClocks {
     versions: Lamport,
     runtime: Handle,
     created_at: Instant,
-    advanced: Mutex<Instant>,
+    advanced_at: Mutex<Instant>,
 }
 
 impl TestClocks {
@@ -33,7 +33,7 @@ impl TestClocks {
             versions: Lamport::default(),
             runtime: Handle::current(),
             created_at: clock::monotonic(),
-            advanced: advanced_at,
+            advanced_at,
         });
 
         CURRENT.set(Arc::downgrade(&clocks));
@@ -58,12 +58,12 @@ impl TestClocks {
     pub(super) fn advance(&self) {
         let _paused = self.runtime.enter(); // a provider's thread would read the real clock
 
-        let mut advanced_at = lock(&self.advanced);
-        let step_ms = millis(advanced_at.elapsed()).min(PAUSE_MAX_MS);
+        let mut advanced_at = lock(&self.advanced_at);
+        let step_ms = millis(advanced_at.elapsed()).min(STEP_MAX_MS);
         if step_ms > 0 {
             *advanced_at = clock::monotonic();
-            let version = self.versions.last() + step_ms * lamport::COUNTED_PER_MS;
-            self.versions.witness(version, wall_ms(clock::wall_now()));
+            let version = self.versions.last() + step_ms * lamport::VERSIONS_PER_MS;
+            self.versions.observe(version, wall_ms(clock::wall_now()));
         }
     }
 }

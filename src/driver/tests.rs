@@ -6,7 +6,7 @@ mod costs;
 mod founding;
 mod links;
 mod long_jobs;
-mod slow_key;
+mod signing_queue;
 
 use std::{
     collections::BTreeMap,
@@ -21,7 +21,7 @@ use tokio::time::{Instant, sleep};
 use crate::{
     Authority, Cluster, Config, Error, Identity, NodeId, NodeStatus, SignatureScheme, SigningKey,
     StateChange, StateStream, StateType, SyncableState, Validity,
-    net::memory::{self, Network, Weather},
+    net::memory::{self, LinkConditions, Network},
     util::{clock, sync::lock},
 };
 
@@ -35,21 +35,21 @@ pub(super) fn address(number: u8) -> SocketAddr {
     (Ipv4Addr::new(10, 0, 0, number), PORT).into()
 }
 
-struct World {
+struct TestEnv {
     network: Arc<Network>,
     authority: Authority,
 }
 
-fn world(conditions: Weather) -> World {
+fn test_env(conditions: LinkConditions) -> TestEnv {
     let network = Network::new(7, conditions);
     memory::enter(&network);
-    World {
+    TestEnv {
         network,
         authority: Authority::generate("edge").unwrap(),
     }
 }
 
-impl World {
+impl TestEnv {
     async fn node(&self, number: u8) -> Cluster {
         let seeds: Vec<_> = (1..number.min(3)).collect();
         started(self.config(&format!("n{number}"), number, &seeds)).await
@@ -99,7 +99,7 @@ pub(super) async fn until(label: &str, mut condition: impl FnMut() -> bool) -> D
     started_at.elapsed()
 }
 
-fn holds(cluster: &Cluster, node: &str, status: NodeStatus) -> bool {
+fn has_status(cluster: &Cluster, node: &str, status: NodeStatus) -> bool {
     cluster
         .all_nodes()
         .get(&id(node))
@@ -107,8 +107,8 @@ fn holds(cluster: &Cluster, node: &str, status: NodeStatus) -> bool {
 }
 
 #[tokio::test(start_paused = true)]
-async fn nodes_form_share_lose_one_and_take_it_back() {
-    let env = world(Weather::default());
+async fn nodes_share_records_and_readmit_a_node_that_was_declared_dead() {
+    let env = test_env(LinkConditions::default());
     let fleet = env.fleet(4).await;
 
     fleet[0].broadcast("routes", "x", "there").unwrap();
@@ -117,14 +117,14 @@ async fn nodes_form_share_lose_one_and_take_it_back() {
     assert!(elapsed < Duration::from_millis(100), "{elapsed:?}");
 
     // Cut n4 off. By default a suspect has three seconds at least, with four members.
-    env.network.group(address(4), 1);
-    let sees_death = |node: &Cluster| holds(node, "n4", NodeStatus::Dead);
+    env.network.set_group(address(4), 1);
+    let sees_death = |node: &Cluster| has_status(node, "n4", NodeStatus::Dead);
     let elapsed = until("it is dead", || fleet[..3].iter().all(sees_death)).await;
     assert!((3..30).contains(&elapsed.as_secs()), "{elapsed:?}");
 
     // Reconnect it, after a write that it has missed.
     fleet[1].broadcast("routes", "y", "there").unwrap();
-    env.network.group(address(4), 0);
+    env.network.set_group(address(4), 0);
     let sees_all = |node: &Cluster| node.cluster_size() == 4;
     until("it is back", || fleet.iter().all(sees_all)).await;
     let has_caught_up = || fleet[3].get(&"routes".into(), "y").is_some();
@@ -133,12 +133,12 @@ async fn nodes_form_share_lose_one_and_take_it_back() {
     fleet[2].stop().await.unwrap();
     let has_left = || fleet[0].all_nodes()[&id("n3")].status == NodeStatus::Left;
     until("it has left", has_left).await;
-    assert!(holds(&fleet[1], "n3", NodeStatus::Left) || !fleet[1].is_dead(&id("n3")));
+    assert!(has_status(&fleet[1], "n3", NodeStatus::Left) || !fleet[1].is_dead(&id("n3")));
 }
 
 #[tokio::test(start_paused = true)]
-async fn a_second_process_that_copies_its_address_too_does_not_take_a_living_nodes_place() {
-    let env = world(Weather::default());
+async fn a_second_process_with_the_same_id_and_address_does_not_replace_a_live_node() {
+    let env = test_env(LinkConditions::default());
     let fleet = env.fleet(3).await;
 
     let copied_address = Some(address(2).to_string());
@@ -158,8 +158,8 @@ async fn a_second_process_that_copies_its_address_too_does_not_take_a_living_nod
 
 /// A host whose clock was set back must not begin with an epoch that its peers have seen.
 #[tokio::test(start_paused = true)]
-async fn an_epoch_lies_beyond_the_one_that_is_remembered_unless_no_peer_would_let_that_in() {
-    let node = world(Weather::default()).node(1).await;
+async fn an_epoch_exceeds_the_saved_one_unless_peers_would_refuse_that() {
+    let node = test_env(LinkConditions::default()).node(1).await;
     let now = crate::proto::time::wall_ms(clock::wall_now());
     let next_epoch = |saved_epoch| node.driver().begin_epoch(saved_epoch).unwrap().1;
 
@@ -176,7 +176,7 @@ async fn an_epoch_lies_beyond_the_one_that_is_remembered_unless_no_peer_would_le
 /// Two runs in one epoch would reuse dots, and lose a write.
 #[tokio::test(start_paused = true)]
 async fn runs_that_start_from_one_file_with_an_epoch_ahead_of_the_clock_draw_their_epochs() {
-    let node = world(Weather::default()).node(1).await;
+    let node = test_env(LinkConditions::default()).node(1).await;
     let saved_epoch = crate::proto::time::wall_ms(clock::wall_now()) + 3_600_000;
 
     let epochs = [(); 8].map(|()| {
@@ -188,7 +188,11 @@ async fn runs_that_start_from_one_file_with_an_epoch_ahead_of_the_clock_draw_the
 }
 
 /// Applies up to `max_changes` ready changes to `copy`.
-fn fold(stream: &mut StateStream, copy: &mut BTreeMap<String, SyncableState>, max_changes: usize) {
+fn apply_changes(
+    stream: &mut StateStream,
+    copy: &mut BTreeMap<String, SyncableState>,
+    max_changes: usize,
+) {
     for change in std::iter::from_fn(|| stream.next().now_or_never()).take(max_changes) {
         match change.expect("the cluster stands") {
             StateChange::Put { new, old } => {
@@ -208,7 +212,7 @@ fn fold(stream: &mut StateStream, copy: &mut BTreeMap<String, SyncableState>, ma
 
 #[tokio::test(start_paused = true)]
 async fn a_watch_of_many_records_holds_no_more_than_a_page_of_them() {
-    let env = world(Weather::default());
+    let env = test_env(LinkConditions::default());
     let node = env.node(1).await;
     for key in 0..5_000 {
         node.broadcast("routes", key.to_string(), &key).unwrap();
@@ -217,7 +221,7 @@ async fn a_watch_of_many_records_holds_no_more_than_a_page_of_them() {
     let mut stream = node.watch(&"routes".into());
     let mut buffered = Vec::new();
     while stream.next().now_or_never().is_some() {
-        buffered.push(stream.waiting());
+        buffered.push(stream.ready_len());
     }
 
     assert_eq!(buffered.len(), 5_000);
@@ -226,8 +230,8 @@ async fn a_watch_of_many_records_holds_no_more_than_a_page_of_them() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn paused_time_stands_while_a_handler_works_on_its_thread() {
-    let fleet = world(Weather::default()).fleet(2).await;
+async fn paused_time_does_not_advance_while_a_handler_works() {
+    let fleet = test_env(LinkConditions::default()).fleet(2).await;
     fleet[1]
         .on_message("echo", |_, bytes| async move { Ok(bytes) })
         .unwrap();
@@ -246,7 +250,7 @@ async fn paused_time_stands_while_a_handler_works_on_its_thread() {
 
 #[tokio::test(start_paused = true)]
 async fn a_duplicate_id_fails_the_start_only_if_no_seed_admits_the_node() {
-    let env = world(Weather::default());
+    let env = test_env(LinkConditions::default());
     let _first_owner = started(env.config("x", 1, &[])).await;
     let good = started(env.config("good", 2, &[])).await;
     let x = started(env.config("x", 3, &[1, 2])).await;
@@ -284,18 +288,18 @@ async fn a_duplicate_id_fails_the_start_only_if_no_seed_admits_the_node() {
 }
 
 /// A key that runs a callback during its next signature.
-struct Busy {
+struct CallbackKey {
     key: Arc<dyn rustls::sign::SigningKey>,
-    meanwhile: Mutex<Option<Box<dyn FnOnce() + Send>>>,
+    during_next_signature: Mutex<Option<Box<dyn FnOnce() + Send>>>,
 }
 
-impl SigningKey for Busy {
+impl SigningKey for CallbackKey {
     fn scheme(&self) -> SignatureScheme {
         SignatureScheme::EcdsaP256Sha256
     }
 
     fn sign(&self, message: &[u8]) -> Result<Vec<u8>, Box<dyn std::error::Error + Send + Sync>> {
-        if let Some(callback) = lock(&self.meanwhile).take() {
+        if let Some(callback) = lock(&self.during_next_signature).take() {
             callback();
         }
 
@@ -306,8 +310,8 @@ impl SigningKey for Busy {
     }
 }
 
-/// Issues an identity whose key is a `Busy`.
-fn identity_with_callback_key(authority: &Authority, name: &str) -> (Identity, Arc<Busy>) {
+/// Issues an identity whose key is a `CallbackKey`.
+fn identity_with_callback_key(authority: &Authority, name: &str) -> (Identity, Arc<CallbackKey>) {
     let issued = authority.issue(&id(name)).unwrap();
     let dir = tempfile::tempdir().unwrap();
     let files = issued.write_to(dir.path()).unwrap();
@@ -315,9 +319,9 @@ fn identity_with_callback_key(authority: &Authority, name: &str) -> (Identity, A
 
     let secret = issued.secret().unwrap().clone_key();
     let key_provider = crate::identity::provider().key_provider;
-    let key = Arc::new(Busy {
+    let key = Arc::new(CallbackKey {
         key: key_provider.load_private_key(secret).unwrap(),
-        meanwhile: Mutex::default(),
+        during_next_signature: Mutex::default(),
     });
 
     let identity = Identity::from_signing_key(&ca, &cert, Arc::clone(&key) as _).unwrap();
@@ -326,7 +330,7 @@ fn identity_with_callback_key(authority: &Authority, name: &str) -> (Identity, A
 
 #[tokio::test(start_paused = true)]
 async fn changes_during_a_start_apply_after_it() {
-    let env = world(Weather::default());
+    let env = test_env(LinkConditions::default());
     let (identity, key) = identity_with_callback_key(&env.authority, "a");
     let config = Config {
         identity: Some(identity),
@@ -338,7 +342,7 @@ async fn changes_during_a_start_apply_after_it() {
     let validity = Validity::days(7);
     let renewed = env.authority.issue_for(&id("a"), validity).unwrap();
     let expires_at = renewed.not_after();
-    *lock(&key.meanwhile) = Some(Box::new(move || {
+    *lock(&key.during_next_signature) = Some(Box::new(move || {
         let (done, finished) = std::sync::mpsc::channel::<()>();
         std::thread::spawn(move || {
             let tags = BTreeMap::from([("role".into(), "edge".into())]);
@@ -372,8 +376,8 @@ async fn changes_during_a_start_apply_after_it() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn a_start_that_nobody_looks_at_any_more_holds_up_no_stop() {
-    let env = world(Weather::default());
+async fn a_start_that_is_no_longer_polled_does_not_delay_a_stop() {
+    let env = test_env(LinkConditions::default());
     let dir = tempfile::tempdir().unwrap();
     let config = Config {
         state_dir: Some(dir.path().into()),
@@ -403,7 +407,7 @@ async fn a_start_that_nobody_looks_at_any_more_holds_up_no_stop() {
 
 #[tokio::test(start_paused = true)]
 async fn a_node_does_not_start_in_another_zone_than_its_certificate_pins() {
-    let env = world(Weather::default());
+    let env = test_env(LinkConditions::default());
     let config = Config {
         zone: Some("fra".into()),
         ..env.config("a", 1, &[])
@@ -431,7 +435,7 @@ async fn a_node_does_not_start_in_another_zone_than_its_certificate_pins() {
 #[cfg(unix)]
 #[tokio::test(start_paused = true)]
 async fn take_over_does_not_replace_a_file_that_is_not_a_socket() {
-    let env = world(Weather::default());
+    let env = test_env(LinkConditions::default());
     let file = tempfile::NamedTempFile::new().unwrap();
     let cluster = Cluster::new(env.config("a", 1, &[])).unwrap();
 
@@ -472,20 +476,20 @@ mod recorded {
     }
 
     #[tokio::test(start_paused = true)]
-    async fn a_node_that_is_cut_off_says_so() {
+    async fn a_node_that_is_cut_off_reports_its_isolation() {
         let recorder = PrometheusBuilder::new().build_recorder();
         let _recorder_guard = metrics::set_default_local_recorder(&recorder);
-        let env = world(Weather::default());
+        let env = test_env(LinkConditions::default());
         let fleet = env.fleet(3).await;
         let isolated = || gauge(&recorder, &fleet[0], r#"phalanx_isolated{node_id="n1""#);
         assert_eq!(isolated(), 0);
 
-        env.network.group(address(1), 1);
+        env.network.set_group(address(1), 1);
         let is_cut_off = || fleet[0].view() != ClusterView::Connected;
         until("it is cut off", is_cut_off).await;
         assert_eq!(isolated(), 1);
 
-        env.network.group(address(1), 0);
+        env.network.set_group(address(1), 0);
         until("it is back", || fleet[0].view() == ClusterView::Connected).await;
         assert_eq!(isolated(), 0);
     }
@@ -494,10 +498,10 @@ mod recorded {
         use super::*;
 
         #[tokio::test(start_paused = true)]
-        async fn a_burst_shows_after_it_is_over() {
+        async fn a_burst_is_still_reported_after_it_is_over() {
             let recorder = PrometheusBuilder::new().build_recorder();
             let _recorder_guard = metrics::set_default_local_recorder(&recorder);
-            let fleet = world(Weather::default()).fleet(2).await;
+            let fleet = test_env(LinkConditions::default()).fleet(2).await;
             let length = |node, queue| queue_gauge(&recorder, node, "length", queue);
             let longest = |node, queue| queue_gauge(&recorder, node, "length_max", queue);
 
@@ -542,14 +546,14 @@ mod slow {
     }
 
     #[tokio::test(start_paused = true)]
-    async fn on_a_lossy_network_nobody_is_taken_for_dead_and_everything_arrives() {
-        let conditions = Weather {
+    async fn on_a_lossy_network_nobody_is_declared_dead_and_everything_arrives() {
+        let conditions = LinkConditions {
             loss: 0.03,
             duplication: 0.02,
             jitter: Duration::from_millis(2),
-            ..Weather::default()
+            ..LinkConditions::default()
         };
-        let env = world(conditions);
+        let env = test_env(conditions);
         let fleet = env.fleet(5).await;
 
         for round in 0..40_u32 {
@@ -571,8 +575,8 @@ mod slow {
     }
 
     #[tokio::test(start_paused = true)]
-    async fn a_watch_read_while_records_change_ends_with_what_there_is() {
-        let env = world(Weather::default());
+    async fn a_watch_read_while_records_change_ends_with_the_stored_records() {
+        let env = test_env(LinkConditions::default());
         let node = env.node(1).await;
         let state_type = StateType::shared("routes");
         for sim_seed in 0..20 {
@@ -594,10 +598,10 @@ mod slow {
                         node.remove(state_type.clone(), key).unwrap();
                     }
                 }
-                fold(&mut stream, &mut copy, rng.usize(..120));
+                apply_changes(&mut stream, &mut copy, rng.usize(..120));
             }
 
-            fold(&mut stream, &mut copy, usize::MAX);
+            apply_changes(&mut stream, &mut copy, usize::MAX);
             let stored: BTreeMap<_, _> = node
                 .states(&state_type)
                 .into_iter()

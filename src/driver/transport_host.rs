@@ -11,19 +11,19 @@ use bytes::Bytes;
 use crate::{
     Error, NodeId,
     driver::{CloseInfo, delivery::direct, running::Running},
-    net::{Closed, ConnectionInfo, HostWork, Reply, Taker, TransportHost, Way},
+    net::{BodyHandler, Closed, ConnectionInfo, HostWork, Reply, SendMode, TransportHost},
     proto::{Now, Protocol, SignedRecords, VerifiedSignatures},
     types::error::OneLine,
     util::{clock, sync::lock},
     wire::{
-        CloseCode, Judgement, StreamEvent, StreamId,
+        AdmissionDecision, CloseCode, StreamEvent, StreamId,
         hello::{Introduction, VERSION_MAX, VERSION_MIN},
     },
 };
 
 /// A packet of at least this length is a step of a long job. A shorter one is not worth a wait for
 /// another thread to wake up.
-const BULK_FROM: usize = 2 * 1024;
+const BULK_LEN_MIN: usize = 2 * 1024;
 
 /// The transport's reference to the run; weak, because the run owns the transport.
 struct RunHost(Mutex<Option<Weak<Running>>>);
@@ -59,18 +59,18 @@ impl RunHost {
         let Some(run) = self.run() else { return 0 };
         let mut verified = verify_unlocked(&run, from, packet).await;
 
-        if packet.len() >= BULK_FROM {
-            run.give_way();
+        if packet.len() >= BULK_LEN_MIN {
+            run.yield_core_lock();
         }
         if run.has_retired() {
             return 0;
         }
 
-        let record_count = run.take(metric_label, |protocol, now| {
-            verified.lend(protocol, |protocol| input(protocol, now));
+        let record_count = run.receive(metric_label, |protocol, now| {
+            verified.run_with(protocol, |protocol| input(protocol, now));
         });
 
-        run.turn.yield_if_over().await;
+        run.work_budget.yield_if_exhausted().await;
         record_count
     }
 }
@@ -92,8 +92,8 @@ pub(super) async fn verify_unlocked(
 
     let checks = run.step(|protocol, now| records.select(protocol, from, now));
     for check in checks.unwrap_or_default() {
-        run.turn.yield_if_over().await;
-        run.turn.note_verification();
+        run.work_budget.yield_if_exhausted().await;
+        run.work_budget.charge_verification();
 
         let is_valid = verified.verify(&*run.crypto, &run.cluster, check);
         if !is_valid {
@@ -113,40 +113,42 @@ impl TransportHost for RunHost {
     fn introduce(&self, peer: Option<&NodeId>) -> Introduction {
         // The transport briefly outlives its run. No peer admits this introduction.
         let Some(run) = self.run() else {
-            return bare_introduction("", NodeId::random(), 0);
+            return minimal_introduction("", NodeId::random(), 0);
         };
 
         // A stopping node's socket closes before a peer can act on the fallback.
         run.read_core(|protocol| protocol.introduction(peer))
-            .unwrap_or_else(|| bare_introduction(&run.cluster, run.node_id.clone(), run.epoch))
+            .unwrap_or_else(|| minimal_introduction(&run.cluster, run.node_id.clone(), run.epoch))
     }
 
-    fn judge(&self, peer: &Introduction) -> Judgement {
+    fn decide_admission(&self, peer: &Introduction) -> AdmissionDecision {
         let Some(run) = self.run() else {
             // Not `LEFT`: a peer that has just accepted our dial would conclude that the node is
             // gone.
-            return Judgement::Refuse(
+            return AdmissionDecision::Refuse(
                 CloseCode::RESTARTING,
                 "another process has this node".into(),
             );
         };
 
         if run.read_core(Protocol::has_signed_claim) == Some(false) {
-            return Judgement::Refuse(
+            return AdmissionDecision::Refuse(
                 CloseCode::RESTARTING,
                 "this node waits for its signing key".into(),
             );
         }
 
         let now = run.clock.now();
-        run.read_core(|protocol| protocol.judge(peer, now))
-            .unwrap_or_else(|| Judgement::Refuse(CloseCode::LEFT, "this node is stopping".into()))
+        run.read_core(|protocol| protocol.evaluate_admission(peer, now))
+            .unwrap_or_else(|| {
+                AdmissionDecision::Refuse(CloseCode::LEFT, "this node is stopping".into())
+            })
     }
 
     fn connected(&self, peer: &NodeId, introduction: Introduction, link: ConnectionInfo) {
         let Some(run) = self.run() else { return };
 
-        run.remember(peer, |history| {
+        run.update_link_history(peer, |history| {
             history.dial_error = None;
             history.unanswered_at = None;
         });
@@ -168,11 +170,11 @@ impl TransportHost for RunHost {
             by_peer: closed.by_peer,
             at: clock::wall_now(),
         };
-        run.remember(peer, |history| history.close = Some(close));
+        run.update_link_history(peer, |history| history.close = Some(close));
 
         #[cfg(feature = "authority")]
         if closed.by_peer {
-            run.note_refusal(closed.cause.number());
+            run.on_connection_refused(closed.cause.number());
         }
 
         run.step(|protocol, now| {
@@ -192,11 +194,11 @@ impl TransportHost for RunHost {
         );
 
         let is_unanswered = matches!(error, Error::Unreachable { .. });
-        run.remember(peer, |history| {
+        run.update_link_history(peer, |history| {
             history.dial_error = Some(error.to_string());
             history.unanswered_at = is_unanswered.then(clock::wall_now);
         });
-        run.note_unreachable(peer);
+        run.warn_if_unreachable(peer);
 
         let refusal_code = match error {
             Error::Refused { code, .. } => Some(CloseCode(*code)),
@@ -204,7 +206,7 @@ impl TransportHost for RunHost {
         };
         #[cfg(feature = "authority")]
         if let Some(CloseCode(code)) = refusal_code {
-            run.note_refusal(code);
+            run.on_connection_refused(code);
         }
 
         run.step(|protocol, now| protocol.handle_dial_failed(peer, refusal_code, now));
@@ -226,12 +228,12 @@ impl TransportHost for RunHost {
         &'a self,
         from: &'a NodeId,
         bytes: Bytes,
-        send_mode: Way,
+        send_mode: SendMode,
     ) -> HostWork<'a, usize> {
         Box::pin(async move {
             let input = |protocol: &mut Protocol, now| match send_mode {
-                Way::Datagram => protocol.handle_datagram(from, &bytes, now),
-                Way::Stream => protocol.handle_message(from, &bytes, now),
+                SendMode::Datagram => protocol.handle_datagram(from, &bytes, now),
+                SendMode::Stream => protocol.handle_message(from, &bytes, now),
             };
             let record_count = self.receive("message", from, &bytes, input).await;
             usize::try_from(record_count).unwrap_or(usize::MAX)
@@ -247,7 +249,7 @@ impl TransportHost for RunHost {
         })
     }
 
-    fn part_of_message(&self, from: &NodeId) {
+    fn message_progress(&self, from: &NodeId) {
         if let Some(run) = self.run() {
             run.step(|protocol, now| protocol.handle_part_of_message(from, now));
         }
@@ -255,14 +257,14 @@ impl TransportHost for RunHost {
 
     fn stream(&self, peer: &NodeId, stream: StreamId, event: StreamEvent) {
         if let Some(run) = self.run() {
-            run.give_way(); // each frame that is sent makes the core build the next
-            run.take("exchange", |protocol, now| {
+            run.yield_core_lock(); // each frame that is sent makes the core build the next
+            run.receive("exchange", |protocol, now| {
                 protocol.handle_stream(peer, stream, event, now);
             });
         }
     }
 
-    fn direct(&self, peer: &NodeId, head: &[u8], size: usize) -> Result<Taker, Reply> {
+    fn direct(&self, peer: &NodeId, head: &[u8], size: usize) -> Result<BodyHandler, Reply> {
         let Some(driver) = self.run().and_then(|run| run.driver()) else {
             return Err(direct::no_handler());
         };
@@ -281,7 +283,7 @@ impl TransportHost for RunHost {
     fn conflict(&self, node: &NodeId, reason: &str) {
         let Some(run) = self.run() else { return };
 
-        let is_new = run.step(|protocol, now| protocol.meet_conflict(node, reason, now));
+        let is_new = run.step(|protocol, now| protocol.report_duplicate_id(node, reason, now));
         if is_new == Some(true) {
             tracing::warn!(
                 target: "phalanx::driver::host",
@@ -296,12 +298,12 @@ impl TransportHost for RunHost {
     #[cfg(feature = "metrics")]
     fn handshake(&self, dialled: bool, result: &'static str, elapsed: Duration) {
         if let Some(run) = self.run() {
-            run.meter.handshake(dialled, result, elapsed);
+            run.meter.record_handshake(dialled, result, elapsed);
         }
     }
 }
 
-fn bare_introduction(cluster: &str, node_id: NodeId, epoch: u64) -> Introduction {
+fn minimal_introduction(cluster: &str, node_id: NodeId, epoch: u64) -> Introduction {
     Introduction {
         versions: (VERSION_MIN, VERSION_MAX),
         cluster: cluster.into(),

@@ -34,7 +34,7 @@ impl Driver {
             let peers = synced.wait_for(Option::is_some).await.ok()?;
             *peers
         };
-        match self.within(time_limit, first_sync).await? {
+        match self.wait_with_timeout(time_limit, first_sync).await? {
             Some(Some(peers)) => Ok(Synced {
                 peers,
                 silent_seeds: self.silent_seeds().map_or(0, |seeds| seeds.len()),
@@ -53,7 +53,7 @@ impl Driver {
     ///
     /// Runs on the node's runtime, since the caller may be on another or on none. `future` makes no
     /// progress after the return, so the caller can determine how far it got.
-    pub(crate) async fn within<R: Send + 'static>(
+    pub(crate) async fn wait_with_timeout<R: Send + 'static>(
         &self,
         time_limit: Duration,
         future: impl Future<Output = R> + Send + 'static,
@@ -85,7 +85,7 @@ impl Driver {
 
     /// A timer for a caller that may be on any executor. It runs on the node's runtime, or else on
     /// the caller's; without either it never ends.
-    pub(crate) fn expiry(
+    pub(crate) fn timer(
         driver: Option<&Self>,
         time_limit: Duration,
     ) -> impl Future<Output = ()> + use<> {

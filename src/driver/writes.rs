@@ -36,38 +36,38 @@ impl Driver {
         // declared dead.
         let samples = one_of_each_type(&states);
         for slice in states.chunks(BATCH_LEN).chain([&samples[..]]) {
-            let validation = self.step_of_batch(|protocol, now| protocol.check_many(slice, now));
+            let validation = self.batch_command(|protocol, now| protocol.check_many(slice, now));
             validation.unwrap_or(Ok(()))?;
         }
 
-        let admission = self.read_core(|protocol| protocol.refuse_many(&samples));
+        let admission = self.read_core(|protocol| protocol.check_backlog_for_many(&samples));
         admission.unwrap_or(Ok(()))?;
 
         let mut states = states.into_iter();
         let mut accepted = 0;
         while states.len() > 0 {
             let slice = states.by_ref().take(SLICE_LEN).collect();
-            let count = self.step_of_batch(|protocol, now| protocol.take_many(slice, now));
+            let count = self.batch_command(|protocol, now| protocol.write_many(slice, now));
             accepted += count.unwrap_or(0);
         }
         Ok(accepted)
     }
 
     /// Like `command`, but lets a thread that waits for the core go first.
-    fn step_of_batch<R>(&self, command: impl FnOnce(&mut Protocol, Now) -> R) -> Option<R> {
+    fn batch_command<R>(&self, command: impl FnOnce(&mut Protocol, Now) -> R) -> Option<R> {
         let run = self.run()?;
-        run.give_way();
+        run.yield_core_lock();
         run.command(command)
     }
 
     pub(super) fn offer(&self, records: Vec<SyncableState>) -> Option<Result<usize, Error>> {
         if let Some(record) = records.first()
-            && self.switch_off(&record.state_type).is_some()
+            && self.disabling_key(&record.state_type).is_some()
         {
             return Some(Ok(0)); // the type is not shared
         }
 
-        self.step_of_batch(|protocol, now| protocol.broadcast_many(records, now))
+        self.batch_command(|protocol, now| protocol.broadcast_many(records, now))
     }
 
     /// Writes records as the outbox has capacity for them, and waits until they have left it.
@@ -78,7 +78,7 @@ impl Driver {
     ) -> Result<usize, Error> {
         let samples = one_of_each_type(&states);
         for slice in states.chunks(BATCH_LEN).chain([&samples[..]]) {
-            let validation = self.step_of_batch(|protocol, now| protocol.check_many(slice, now));
+            let validation = self.batch_command(|protocol, now| protocol.check_many(slice, now));
             validation.ok_or(Error::NotRunning)??;
 
             if slice.len() == BATCH_LEN {
@@ -91,9 +91,12 @@ impl Driver {
         let flush = Flush {
             driver: Arc::downgrade(self),
             accepted: Arc::clone(&accepted),
-            oldest_unsent: self.run().ok_or(Error::NotRunning)?.waiting(),
+            oldest_unsent: self.run().ok_or(Error::NotRunning)?.watch_oldest_unsent(),
         };
-        if let Some(result) = self.within(timeout, flush.run(states, samples)).await? {
+        if let Some(result) = self
+            .wait_with_timeout(timeout, flush.run(states, samples))
+            .await?
+        {
             return result;
         }
 
@@ -173,7 +176,7 @@ impl Flush {
         unwritten: &mut vec::IntoIter<SyncableState>,
     ) -> Result<(usize, u64), Error> {
         let driver = self.driver.upgrade().ok_or(Error::NotRunning)?;
-        let result = driver.step_of_batch(|protocol, now| write_slice(protocol, unwritten, now));
+        let result = driver.batch_command(|protocol, now| write_slice(protocol, unwritten, now));
         result.ok_or(Error::NotRunning)?
     }
 
@@ -226,9 +229,9 @@ fn write_slice(
 ) -> Result<(usize, u64), Error> {
     let slice = &unwritten.as_slice()[..SLICE_LEN.min(unwritten.len())];
     protocol.check_many(slice, now)?;
-    protocol.refuse_many(slice)?;
+    protocol.check_backlog_for_many(slice)?;
 
-    let accepted = protocol.take_many(unwritten.take(SLICE_LEN).collect(), now);
-    let (last_number, _) = protocol.written_and_waiting();
+    let accepted = protocol.write_many(unwritten.take(SLICE_LEN).collect(), now);
+    let (last_number, _) = protocol.outbox_positions();
     Ok((accepted, last_number))
 }

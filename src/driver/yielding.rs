@@ -10,25 +10,25 @@ use tokio::task::yield_now;
 
 /// The work between two yields, in changes. A larger budget fills the queues of readers, and delays
 /// other tasks.
-const TURN: usize = 256;
+const WORK_BUDGET: usize = 256;
 /// The work of verifying a signature.
-const VERIFICATION: usize = TURN / 8;
+const VERIFICATION_COST: usize = WORK_BUDGET / 8;
 
 /// The work that a node's tasks have done since one of them yielded.
 #[derive(Default)]
-pub(super) struct WorkTurn(AtomicUsize);
+pub(super) struct WorkBudget(AtomicUsize);
 
-impl WorkTurn {
-    pub(super) fn note_changes(&self, count: usize) {
+impl WorkBudget {
+    pub(super) fn charge_changes(&self, count: usize) {
         self.0.fetch_add(count, Relaxed);
     }
 
-    pub(super) fn note_verification(&self) {
-        self.0.fetch_add(VERIFICATION, Relaxed);
+    pub(super) fn charge_verification(&self) {
+        self.0.fetch_add(VERIFICATION_COST, Relaxed);
     }
 
-    pub(super) async fn yield_if_over(&self) {
-        if self.0.load(Relaxed) >= TURN {
+    pub(super) async fn yield_if_exhausted(&self) {
+        if self.0.load(Relaxed) >= WORK_BUDGET {
             self.0.store(0, Relaxed);
             yield_now().await;
         }
@@ -37,16 +37,16 @@ impl WorkTurn {
 
 /// The number of items that a stream has produced since its reader's task last yielded.
 #[derive(Default)]
-pub(crate) struct StreamTurn(usize);
+pub(crate) struct StreamBudget(usize);
 
-impl StreamTurn {
+impl StreamBudget {
     /// Counts an item, or makes the reader's task yield first.
     pub(crate) fn poll_proceed(&mut self, cx: &Context<'_>) -> Poll<()> {
         self.0 += 1;
 
         // A waker without data belongs to no task. `now_or_never` has such a waker, and would
         // mistake `Pending` for the end of the ready items.
-        if self.0 <= TURN || cx.waker().data().is_null() {
+        if self.0 <= WORK_BUDGET || cx.waker().data().is_null() {
             return Poll::Ready(());
         }
 

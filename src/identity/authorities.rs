@@ -13,12 +13,12 @@ use webpki::VerifiedPath;
 
 use super::{
     CHAIN_LEN_MAX, CHAIN_MAX,
-    constraints::UriLimits,
+    constraints::UriConstraints,
     crl::RevocationList,
     crypto::is_signed_by,
-    file::fault,
+    file::identity_error,
     pem,
-    x509::{self, Facts, unix_time},
+    x509::{self, ParsedCertificate, unix_time},
 };
 use crate::{
     Error, Grants,
@@ -26,38 +26,38 @@ use crate::{
 };
 
 /// The maximum number of intermediate authorities learned from peers: far more than a cluster has.
-pub(super) const SHOWN_MAX: usize = 64;
+pub(super) const PEER_INTERMEDIATES_MAX: usize = 64;
 
 /// The authorities that a node trusts.
 pub(super) struct Authorities {
     anchors: Vec<TrustAnchor<'static>>,
     /// The certificate and URI constraints of each anchor, in the order of `anchors`.
-    roots: Vec<Facts>,
-    limits: Vec<UriLimits>,
+    roots: Vec<ParsedCertificate>,
+    uri_constraints: Vec<UriConstraints>,
     /// Intermediates: authorities issued by another one in the CA file.
-    below: Vec<CertificateDer<'static>>,
+    intermediates: Vec<CertificateDer<'static>>,
 }
 
 /// Intermediate authorities that peers presented and the identity does not know yet.
 #[derive(Default)]
 pub(crate) struct NewAuthorities {
-    new: Mutex<Vec<CertificateDer<'static>>>,
-    news: Notify,
+    pending: Mutex<Vec<CertificateDer<'static>>>,
+    added: Notify,
 }
 
 impl NewAuthorities {
     pub(super) fn add(&self, authority: CertificateDer<'_>) {
-        let mut pending = lock(&self.new);
-        if pending.len() < SHOWN_MAX && !pending.contains(&authority) {
+        let mut pending = lock(&self.pending);
+        if pending.len() < PEER_INTERMEDIATES_MAX && !pending.contains(&authority) {
             pending.push(authority.into_owned());
-            self.news.notify_one();
+            self.added.notify_one();
         }
     }
 
     /// Waits for new authorities and takes them.
     pub(crate) async fn next(&self) -> Vec<CertificateDer<'static>> {
-        self.news.notified().await;
-        std::mem::take(&mut *lock(&self.new))
+        self.added.notified().await;
+        std::mem::take(&mut *lock(&self.pending))
     }
 }
 
@@ -71,9 +71,9 @@ pub(super) struct PathRules<'a> {
 }
 
 pub(super) struct ValidPath {
-    pub(super) leaf: Facts,
+    pub(super) leaf: ParsedCertificate,
     /// The earliest expiry on the path.
-    pub(super) end: SystemTime,
+    pub(super) not_after: SystemTime,
     /// No other path can expire later.
     pub(super) is_longest: bool,
     /// The grants that the leaf and all intermediates of this path have.
@@ -85,7 +85,7 @@ impl Authorities {
     pub(super) fn new(certificates: &[CertificateDer<'static>]) -> Result<Self, String> {
         let parsed_certificates: Vec<_> = certificates
             .iter()
-            .map(x509::facts)
+            .map(x509::parse_certificate)
             .collect::<Result<_, _>>()?;
         let is_intermediate: Vec<_> = (0..parsed_certificates.len())
             .map(|index| is_below_a_root(index, &parsed_certificates))
@@ -94,23 +94,23 @@ impl Authorities {
         let mut authorities = Self {
             anchors: Vec::new(),
             roots: Vec::new(),
-            limits: Vec::new(),
-            below: Vec::new(),
+            uri_constraints: Vec::new(),
+            intermediates: Vec::new(),
         };
         for (index, certificate) in parsed_certificates.into_iter().enumerate() {
             let der = &certificates[index];
             if is_intermediate[index] {
                 // An intermediate is not an anchor, so that its root's expiry, revocations and
                 // constraints apply to it.
-                authorities.below.push(der.clone());
+                authorities.intermediates.push(der.clone());
                 continue;
             }
 
             let anchor =
                 webpki::anchor_from_trusted_cert(der).map_err(|error| error.to_string())?;
             let mut anchor = anchor.to_owned();
-            let constraints = UriLimits::take_from(&mut anchor);
-            authorities.limits.push(constraints);
+            let constraints = UriConstraints::take_from(&mut anchor);
+            authorities.uri_constraints.push(constraints);
             authorities.anchors.push(anchor);
             authorities.roots.push(certificate);
         }
@@ -126,18 +126,18 @@ impl Authorities {
     pub(super) fn anchor_names(&self) -> Vec<(String, SystemTime)> {
         self.roots
             .iter()
-            .map(|root| (x509::name(&root.subject), root.not_after))
+            .map(|root| (x509::format_name(&root.subject), root.not_after))
             .collect()
     }
 
     /// Whether a root itself signed a certificate.
     #[cfg(feature = "authority")]
-    pub(super) fn has_root_of(&self, certificate: &Facts) -> bool {
+    pub(super) fn has_root_of(&self, certificate: &ParsedCertificate) -> bool {
         self.roots.iter().any(|root| has_issued(root, certificate))
     }
 
-    pub(super) fn limits(&self) -> &[UriLimits] {
-        &self.limits
+    pub(super) fn uri_constraints(&self) -> &[UriConstraints] {
+        &self.uri_constraints
     }
 
     /// The intermediates that a peer sent, followed by those of the CA file.
@@ -146,7 +146,7 @@ impl Authorities {
         sent: &'a [CertificateDer<'_>],
     ) -> Vec<CertificateDer<'a>> {
         let was_sent = |der: &CertificateDer<'_>| sent.iter().any(|other| other[..] == der[..]);
-        let from_ca_file = self.below.iter().filter(|der| !was_sent(der));
+        let from_ca_file = self.intermediates.iter().filter(|der| !was_sent(der));
 
         sent.iter()
             .map(|der| &der[..])
@@ -168,7 +168,7 @@ impl Authorities {
             .ok_or(webpki::Error::UnknownIssuer)?;
         let root = &self.roots[index];
 
-        check_uri_constraints(path, &self.limits[index])?;
+        check_uri_constraints(path, &self.uri_constraints[index])?;
 
         let mut certificates = parse_path(path)?;
         let leaf = &certificates[0];
@@ -189,7 +189,7 @@ impl Authorities {
 
         Ok(ValidPath {
             leaf: certificates.swap_remove(0),
-            end: not_after,
+            not_after,
             is_longest,
             grants,
         })
@@ -211,7 +211,7 @@ impl PathRules<'_> {
 
 fn check_uri_constraints(
     path: &VerifiedPath<'_>,
-    constraints: &UriLimits,
+    constraints: &UriConstraints,
 ) -> Result<(), webpki::Error> {
     if !constraints.allow(&path.end_entity().der()) {
         return Err(webpki::Error::NameConstraintViolation);
@@ -226,8 +226,8 @@ fn check_uri_constraints(
 }
 
 /// Parses the leaf, followed by the intermediates.
-fn parse_path(path: &VerifiedPath<'_>) -> Result<Vec<Facts>, webpki::Error> {
-    let parse = |der| x509::facts(&der).map_err(|_| webpki::Error::BadDer);
+fn parse_path(path: &VerifiedPath<'_>) -> Result<Vec<ParsedCertificate>, webpki::Error> {
+    let parse = |der| x509::parse_certificate(&der).map_err(|_| webpki::Error::BadDer);
 
     let mut certificates = vec![parse(path.end_entity().der())?];
     for issuer in path.intermediate_certificates() {
@@ -237,7 +237,11 @@ fn parse_path(path: &VerifiedPath<'_>) -> Result<Vec<Facts>, webpki::Error> {
 }
 
 /// Checks each certificate of a path against its issuer.
-fn check_links(path: &[Facts], root: &Facts, rules: &PathRules<'_>) -> Result<(), webpki::Error> {
+fn check_links(
+    path: &[ParsedCertificate],
+    root: &ParsedCertificate,
+    rules: &PathRules<'_>,
+) -> Result<(), webpki::Error> {
     for (index, certificate) in path.iter().enumerate() {
         let issuer = path.get(index + 1).unwrap_or(root);
         let is_authority = index > 0;
@@ -257,16 +261,16 @@ fn check_links(path: &[Facts], root: &Facts, rules: &PathRules<'_>) -> Result<()
 
 /// Refuses an enrolled node that a list of the root revokes by its id or by its token.
 fn check_enrolment_revoked(
-    leaf: &Facts,
-    root: &Facts,
+    leaf: &ParsedCertificate,
+    root: &ParsedCertificate,
     rules: &PathRules<'_>,
 ) -> Result<(), webpki::Error> {
-    let Some(enrolment) = leaf.marks.enrolled() else {
+    let Some(enrolment) = leaf.attributes.enrolment_origin() else {
         return Ok(());
     };
 
     for list in rules.lists {
-        if list.revokes_enrolled(enrolment) && list.is_by(root) {
+        if list.revokes_enrolled(enrolment) && list.is_issued_by(root) {
             return Err(webpki::Error::CertRevoked);
         }
     }
@@ -275,8 +279,8 @@ fn check_enrolment_revoked(
 
 /// Checks the root's `pathLenConstraint`.
 fn check_path_len(
-    intermediates: &[Facts],
-    root: &Facts,
+    intermediates: &[ParsedCertificate],
+    root: &ParsedCertificate,
     rules: &PathRules<'_>,
 ) -> Result<(), webpki::Error> {
     // Self-issued certificates do not count (RFC 5280 §6.1.4 (l)).
@@ -291,7 +295,7 @@ fn check_path_len(
     Ok(())
 }
 
-fn check_root_validity(root: &Facts, time: UnixTime) -> Result<(), webpki::Error> {
+fn check_root_validity(root: &ParsedCertificate, time: UnixTime) -> Result<(), webpki::Error> {
     let not_before = unix_time(root.not_before);
     if time < not_before {
         return Err(webpki::Error::CertNotValidYet { time, not_before });
@@ -304,7 +308,7 @@ fn check_root_validity(root: &Facts, time: UnixTime) -> Result<(), webpki::Error
     Ok(())
 }
 
-fn grants_of_path(path: &[Facts], anchor: &Facts) -> Grants {
+fn grants_of_path(path: &[ParsedCertificate], anchor: &ParsedCertificate) -> Grants {
     // An intermediate needs the grant even where it acts as a root, or nodes that have its root
     // would decide otherwise.
     let ceiling = if anchor.subject == anchor.issuer {
@@ -321,14 +325,14 @@ fn grants_of_path(path: &[Facts], anchor: &Facts) -> Grants {
 /// Applies every list of the issuer, whatever distribution points the list and the certificate
 /// name.
 fn check_revoked(
-    certificate: &Facts,
-    issuer: &Facts,
+    certificate: &ParsedCertificate,
+    issuer: &ParsedCertificate,
     is_authority: bool,
     rules: &PathRules<'_>,
 ) -> Result<(), webpki::Error> {
     let mut has_list = false;
     for list in rules.lists {
-        let applies = list.is_about(is_authority) && list.is_by(issuer);
+        let applies = list.covers(is_authority) && list.is_issued_by(issuer);
         if !applies {
             continue;
         }
@@ -347,7 +351,7 @@ fn check_revoked(
 
 /// Completes a node's chain for peers: drops the root, and adds missing intermediates from the CA
 /// file if they fit.
-pub(super) fn as_sent(
+pub(super) fn chain_to_send(
     mut chain: Vec<CertificateDer<'static>>,
     ca_file: &[CertificateDer<'static>],
 ) -> Vec<CertificateDer<'static>> {
@@ -371,7 +375,7 @@ pub(super) fn as_sent(
 }
 
 fn is_self_signed(der: &CertificateDer<'_>) -> bool {
-    x509::facts(der).is_ok_and(|certificate| has_issued(&certificate, &certificate))
+    x509::parse_certificate(der).is_ok_and(|certificate| has_issued(&certificate, &certificate))
 }
 
 /// An intermediate in `ca_file` that has issued a certificate of `chain` whose issuer is missing
@@ -382,15 +386,15 @@ fn missing_issuer<'a>(
 ) -> Option<&'a CertificateDer<'static>> {
     let sent: Vec<_> = chain
         .iter()
-        .filter_map(|certificate| x509::facts(certificate).ok())
+        .filter_map(|certificate| x509::parse_certificate(certificate).ok())
         .collect();
     let has_issuer =
-        |certificate: &Facts| sent.iter().any(|issuer| has_issued(issuer, certificate));
+        |certificate: &ParsedCertificate| sent.iter().any(|issuer| has_issued(issuer, certificate));
     let now = clock::wall_now();
 
     let mut candidates = Vec::new();
     for der in ca_file {
-        let Ok(issuer) = x509::facts(der) else {
+        let Ok(issuer) = x509::parse_certificate(der) else {
             continue;
         };
 
@@ -410,7 +414,7 @@ fn missing_issuer<'a>(
 }
 
 /// Whether the authority at `index` chains to another of the `certificates` that acts as a root.
-fn is_below_a_root(index: usize, certificates: &[Facts]) -> bool {
+fn is_below_a_root(index: usize, certificates: &[ParsedCertificate]) -> bool {
     let mut path = vec![index];
     let mut last = index;
     loop {
@@ -433,9 +437,9 @@ fn is_below_a_root(index: usize, certificates: &[Facts]) -> bool {
 }
 
 /// Whether `issuer` signed a certificate, by name and by signature.
-pub(super) fn has_issued(issuer: &Facts, certificate: &Facts) -> bool {
+pub(super) fn has_issued(issuer: &ParsedCertificate, certificate: &ParsedCertificate) -> bool {
     issuer.subject == certificate.issuer
-        && is_signed_by(&certificate.signed, &certificate.signature, issuer)
+        && is_signed_by(&certificate.signed_part, &certificate.signature, issuer)
 }
 
 /// The length of a chain's wire form.
@@ -444,13 +448,16 @@ pub(super) fn encoded_len(chain: &[CertificateDer<'_>]) -> usize {
 }
 
 /// Parses the certificate authorities of a CA file, and drops duplicates.
-pub(super) fn roots(pem: &[u8], label: &str) -> Result<Vec<CertificateDer<'static>>, Error> {
+pub(super) fn parse_ca_file(
+    pem: &[u8],
+    label: &str,
+) -> Result<Vec<CertificateDer<'static>>, Error> {
     let mut roots = Vec::new();
     for (index, root) in pem::certificates(pem, label)?.into_iter().enumerate() {
         if let Err(reason) = check_authority(&root) {
             let reason = format!("certificate {} in it: {reason}", index + 1);
             let remedy = "list the authorities' certificates, and nothing else";
-            return Err(fault(label, reason, remedy));
+            return Err(identity_error(label, reason, remedy));
         }
 
         if !roots.contains(&root) {
@@ -461,7 +468,7 @@ pub(super) fn roots(pem: &[u8], label: &str) -> Result<Vec<CertificateDer<'stati
 }
 
 fn check_authority(certificate: &CertificateDer<'_>) -> Result<(), String> {
-    if !x509::facts(certificate)?.is_ca {
+    if !x509::parse_certificate(certificate)?.is_ca {
         return Err("it is not a certificate authority's".into());
     }
 

@@ -10,7 +10,7 @@ use zeroize::Zeroizing;
 
 use super::{
     Identity, Labels, NameRule,
-    file::{self, CRL_LEN_MAX, PEM_LEN_MAX, named},
+    file::{self, CRL_LEN_MAX, PEM_LEN_MAX, file_label},
 };
 use crate::Error;
 
@@ -70,14 +70,16 @@ impl<'a> Files<'a> {
     pub(crate) fn load(&self, rule: Option<&NameRule>) -> Result<Identity, Error> {
         let FilePaths { ca, cert, key, crl } = self.paths;
         let labels = Labels {
-            ca: named("CA file", ca),
-            cert: named("certificate", cert),
-            key: named("private key", key),
+            ca: file_label("CA file", ca),
+            cert: file_label("certificate", cert),
+            key: file_label("private key", key),
         };
 
         let identity = Identity::assemble(&self.ca, &self.cert, &self.key, rule, &labels)?;
         match (&self.crl, crl) {
-            (Some(list), Some(path)) => identity.with_crl(list, &named("revocation list", path)),
+            (Some(list), Some(path)) => {
+                identity.with_crl(list, &file_label("revocation list", path))
+            }
             _ => Ok(identity),
         }
     }

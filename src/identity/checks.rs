@@ -3,23 +3,24 @@
 use std::time::SystemTime;
 
 use super::{
-    ALLOW_ISSUERS, Identity, ListInForce, Policy, Rejection, RejectionKind, Role, Trust,
-    constraints, crl, faulty_issuer,
-    file::fault,
-    x509::{self, Facts},
+    ALLOW_ISSUERS, ActiveCrl, Identity, Policy, Rejection, RejectionKind, Role, Trust, constraints,
+    crl,
+    file::identity_error,
+    invalid_intermediate,
+    x509::{self, ParsedCertificate},
 };
 use crate::Error;
 
 impl Identity {
     /// A warning for each list whose issuer is unknown, and for grants without effect.
     pub(crate) fn warnings(&self) -> Vec<String> {
-        let signers = self.signer_facts();
+        let signers = self.parsed_signers();
 
         let mut warnings = Vec::new();
         for list in &*self.crls {
             // The issuers of enrolled nodes are expected to be unknown, until one of their nodes
             // connects.
-            if list.is_of_issuer() || ListInForce::of(list, &signers).is_some() {
+            if list.is_from_enrolment_issuer() || ActiveCrl::new(list, &signers).is_some() {
                 continue;
             }
 
@@ -40,17 +41,17 @@ impl Identity {
     pub(crate) fn roots_without_list(&self) -> Vec<String> {
         self.roots
             .iter()
-            .filter_map(|root| x509::facts(root).ok())
+            .filter_map(|root| x509::parse_certificate(root).ok())
             .filter(|root| !self.has_list_of(root))
-            .map(|root| x509::name(&root.subject))
+            .map(|root| x509::format_name(&root.subject))
             .collect()
     }
 
-    fn has_list_of(&self, authority: &Facts) -> bool {
+    fn has_list_of(&self, authority: &ParsedCertificate) -> bool {
         let signers = std::slice::from_ref(authority);
         self.crls
             .iter()
-            .any(|list| ListInForce::of(list, signers).is_some())
+            .any(|list| ActiveCrl::new(list, signers).is_some())
     }
 
     /// Checks that a node may start with this identity: it is valid at `now`, and its own roots
@@ -61,18 +62,18 @@ impl Identity {
         if policy.crl_required && self.crls.is_empty() {
             let reason = "tls.crl-required is on, and there is none";
             let remedy = "name the authority's list as tls.crl, or leave tls.crl-required off";
-            return Err(fault("revocation list", reason, remedy));
+            return Err(identity_error("revocation list", reason, remedy));
         }
 
         let trust = Trust::new(self, policy)?;
         for role in [Role::Dialled, Role::Dialler] {
-            if let Err(rejection) = trust.judge(self.chain(), role, x509::unix_time(now)) {
+            if let Err(rejection) = trust.authenticate(self.chain(), role, x509::unix_time(now)) {
                 let reason = format!(
                     "peers that trust the same CA file would refuse it: {}",
                     rejection.reason
                 );
                 let remedy = self.remedy_for(&rejection);
-                return Err(fault(self.certificate_label(), reason, remedy));
+                return Err(identity_error(self.certificate_label(), reason, remedy));
             }
         }
         Ok(())
@@ -80,11 +81,11 @@ impl Identity {
 
     /// Checks that the chain, and at least one certificate of the CA file, is valid at `now`.
     fn check_validity(&self, now: SystemTime) -> Result<(), Error> {
-        let clock = x509::written(now);
+        let clock = x509::format_time(now);
 
-        let expiries = self.endings();
-        if let Some(expiry) = expiries.iter().find(|expiry| expiry.term.end < now) {
-            let end = x509::written(expiry.term.end);
+        let expiries = self.expiries();
+        if let Some(expiry) = expiries.iter().find(|expiry| expiry.validity.end < now) {
+            let end = x509::format_time(expiry.validity.end);
             let reason = format!("it expired at {end}; the clock says {clock}");
             let (label, remedy) = match expiry.authority() {
                 None => (
@@ -96,20 +97,24 @@ impl Identity {
                     "name a CA file and a certificate of another one, or set the clock",
                 ),
             };
-            return Err(fault(label, reason, remedy));
+            return Err(identity_error(label, reason, remedy));
         }
 
         if now < self.own.not_before {
-            let since = x509::written(self.own.not_before);
+            let since = x509::format_time(self.own.not_before);
             let reason = format!("it is valid from {since} on; the clock says {clock}");
             let remedy = "set the clock, or issue a new one";
-            return Err(fault(self.certificate_label(), reason, remedy));
+            return Err(identity_error(self.certificate_label(), reason, remedy));
         }
 
-        let has_expired = |der| x509::facts(der).is_ok_and(|root| root.not_after < now);
+        let has_expired = |der| x509::parse_certificate(der).is_ok_and(|root| root.not_after < now);
         if self.roots.iter().all(has_expired) {
             let reason = "all its certificates have expired";
-            return Err(fault("CA file", reason, "name the authority's new one"));
+            return Err(identity_error(
+                "CA file",
+                reason,
+                "name the authority's new one",
+            ));
         }
         Ok(())
     }
@@ -121,7 +126,7 @@ impl Identity {
 
     fn remedy_for(&self, rejection: &Rejection) -> String {
         let remedy = match rejection.kind {
-            _ if rejection.is_of_intermediate => faulty_issuer::REMEDY,
+            _ if rejection.is_in_intermediate => invalid_intermediate::REMEDY,
             RejectionKind::Constraints => constraints::REMEDY,
             RejectionKind::Revoked if self.is_enrolled() => "enrol again with a new token",
             RejectionKind::Revoked => "issue a new certificate, with a new key",
@@ -148,9 +153,12 @@ impl Identity {
 
     /// The remedy for an unknown issuer, which names the authority at which the chain breaks off.
     fn remedy_for_unknown_issuer(&self) -> String {
-        let last = self.chain().last().and_then(|der| x509::facts(der).ok());
+        let last = self
+            .chain()
+            .last()
+            .and_then(|der| x509::parse_certificate(der).ok());
         let missing = last
-            .map(|last| x509::name(&last.issuer))
+            .map(|last| x509::format_name(&last.issuer))
             .unwrap_or_default();
 
         format!(
@@ -175,12 +183,12 @@ impl Identity {
         let reason = format!("it is for zone {pinned:?}, and the node's zone is {configured}");
         let remedy =
             format!("set zone = {pinned:?}, or issue a certificate for the node's own zone");
-        Err(fault(self.certificate_label(), reason, remedy))
+        Err(identity_error(self.certificate_label(), reason, remedy))
     }
 
     /// Checks that this identity may replace `current`: the same node and cluster, and no older
     /// revocation list.
-    pub(crate) fn check_successor(&self, current: &Self) -> Result<(), Error> {
+    pub(crate) fn check_replacement(&self, current: &Self) -> Result<(), Error> {
         self.check_same_node(current)?;
         crl::refuse_older(&self.lists(), &current.lists())
     }
@@ -194,7 +202,7 @@ impl Identity {
         if self.own.rule != current.own.rule {
             let reason = "it was read by another tls.names";
             let remedy = "load it with the rule that the node runs with, or restart the node";
-            return Err(fault("new certificate", reason, remedy));
+            return Err(identity_error("new certificate", reason, remedy));
         }
         if self.own.name.is_same_node(&current.own.name) {
             return Ok(());
@@ -205,6 +213,6 @@ impl Identity {
             self.own.name, current.own.name
         );
         let remedy = "issue one for this node; the old one stays in use";
-        Err(fault("new certificate", reason, remedy))
+        Err(identity_error("new certificate", reason, remedy))
     }
 }

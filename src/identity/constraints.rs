@@ -6,7 +6,7 @@ use x509_parser::extensions::{GeneralName, ParsedExtension};
 
 use super::{
     SpiffeName,
-    x509::{self, wrapped},
+    x509::{self, encode_der},
 };
 
 pub(super) const REMEDY: &str = "use a certificate of an authority that may issue it";
@@ -17,12 +17,12 @@ const URI: u8 = 0x86;
 
 /// The hosts whose URIs an authority may certify. A leading dot matches all subdomains.
 #[derive(Debug, Default)]
-pub(super) struct UriLimits {
+pub(super) struct UriConstraints {
     permitted: Vec<String>,
     excluded: Vec<String>,
 }
 
-impl UriLimits {
+impl UriConstraints {
     /// Removes the URI constraints from an anchor. Unreadable constraints stay, and webpki refuses
     /// them.
     pub(super) fn take_from(anchor: &mut TrustAnchor<'static>) -> Self {
@@ -60,17 +60,17 @@ impl UriLimits {
 
 /// Splits name constraints into those on URIs and the rest, in webpki's form without the outer
 /// sequence.
-fn split(mut constraints: &[u8]) -> Option<(UriLimits, Vec<u8>)> {
-    let mut uri_constraints = UriLimits::default();
+fn split(mut constraints: &[u8]) -> Option<(UriConstraints, Vec<u8>)> {
+    let mut uri_constraints = UriConstraints::default();
     let mut others = Vec::new();
     while !constraints.is_empty() {
-        let (list_tag, mut subtrees, after) = element(constraints)?;
+        let (list_tag, mut subtrees, after) = split_element(constraints)?;
         constraints = after;
         let mut other_subtrees = Vec::new();
 
         while !subtrees.is_empty() {
-            let (_, base, after) = element(subtrees)?;
-            if let (URI, host, []) = element(base)? {
+            let (_, base, after) = split_element(subtrees)?;
+            if let (URI, host, []) = split_element(base)? {
                 let hosts = if list_tag == EXCLUDED {
                     &mut uri_constraints.excluded
                 } else {
@@ -85,7 +85,7 @@ fn split(mut constraints: &[u8]) -> Option<(UriLimits, Vec<u8>)> {
         }
 
         if !other_subtrees.is_empty() {
-            others.extend(wrapped(list_tag, &other_subtrees));
+            others.extend(encode_der(list_tag, &other_subtrees));
         }
     }
     Some((uri_constraints, others))
@@ -93,7 +93,7 @@ fn split(mut constraints: &[u8]) -> Option<(UriLimits, Vec<u8>)> {
 
 /// Splits off the first element of some DER. Returns its tag, its contents, and the remaining
 /// bytes.
-fn element(der: &[u8]) -> Option<(u8, &[u8], &[u8])> {
+fn split_element(der: &[u8]) -> Option<(u8, &[u8], &[u8])> {
     let (&[tag, length], rest) = der.split_first_chunk::<2>()?;
     let (length, rest) = match length {
         0..=0x7f => (usize::from(length), rest),
@@ -132,7 +132,7 @@ fn is_within(host: &str, constraint: &str) -> bool {
 pub(super) fn explain(
     name: Option<&SpiffeName>,
     issuers: &[CertificateDer<'_>],
-    anchor_constraints: &[UriLimits],
+    anchor_constraints: &[UriConstraints],
 ) -> String {
     if let Some(name) = name
         && let Some(explanation) = explain_for_anchors(name, anchor_constraints)
@@ -140,7 +140,7 @@ pub(super) fn explain(
         return explanation;
     }
 
-    if issuers.iter().any(has_limits_on_uris) {
+    if issuers.iter().any(has_uri_constraints) {
         return "an authority between it and the root has name constraints on URIs, which can be checked only of \
                 authorities that the CA file names: name that one there, in place of the root above it"
             .into();
@@ -152,7 +152,7 @@ pub(super) fn explain(
 }
 
 /// Explains which anchor's URI constraints `name` violates, if any.
-fn explain_for_anchors(name: &SpiffeName, anchor_constraints: &[UriLimits]) -> Option<String> {
+fn explain_for_anchors(name: &SpiffeName, anchor_constraints: &[UriConstraints]) -> Option<String> {
     let violated = anchor_constraints
         .iter()
         .find(|constraints| !constraints.allow_uri(&name.to_string()))?;
@@ -170,8 +170,8 @@ fn explain_for_anchors(name: &SpiffeName, anchor_constraints: &[UriLimits]) -> O
     Some(explanation)
 }
 
-fn has_limits_on_uris(issuer: &CertificateDer<'_>) -> bool {
-    let Ok(issuer) = x509::parse(issuer) else {
+fn has_uri_constraints(issuer: &CertificateDer<'_>) -> bool {
+    let Ok(issuer) = x509::decode(issuer) else {
         return false;
     };
 
@@ -195,15 +195,15 @@ fn has_limits_on_uris(issuer: &CertificateDer<'_>) -> bool {
 mod tests {
     use super::*;
 
-    fn uri_constraints(permitted: &[&str], excluded: &[&str]) -> UriLimits {
-        UriLimits {
+    fn uri_constraints(permitted: &[&str], excluded: &[&str]) -> UriConstraints {
+        UriConstraints {
             permitted: permitted.iter().map(ToString::to_string).collect(),
             excluded: excluded.iter().map(ToString::to_string).collect(),
         }
     }
 
     #[test]
-    fn a_host_is_within_itself_and_below_a_dot() {
+    fn a_constraint_matches_its_host_and_with_a_leading_dot_its_subdomains() {
         let cases: [(&[&str], &[&str], &str, bool); 9] = [
             (&["edge"], &[], "spiffe://edge/node/a", true),
             (&["edge"], &[], "spiffe://Edge/node/a", true),
@@ -232,14 +232,14 @@ mod tests {
     }
 
     #[test]
-    fn whatever_is_read_as_constraints_ends_and_loses_no_other() {
-        let long = wrapped(0x30, &wrapped(0x82, &[b'x'; 300]));
-        let edge = wrapped(0x30, &wrapped(URI, b"edge"));
-        let both = wrapped(0xa0, &[long.as_slice(), &edge].concat());
+    fn splitting_constraints_keeps_other_names_and_refuses_truncated_input() {
+        let long = encode_der(0x30, &encode_der(0x82, &[b'x'; 300]));
+        let edge = encode_der(0x30, &encode_der(URI, b"edge"));
+        let both = encode_der(0xa0, &[long.as_slice(), &edge].concat());
 
         let (constraints, others) = split(&both).unwrap();
         assert_eq!(constraints.permitted, ["edge"]);
-        assert_eq!(others, wrapped(0xa0, &long));
+        assert_eq!(others, encode_der(0xa0, &long));
 
         for len in 1..both.len() {
             assert!(split(&both[..len]).is_none(), "{len}");

@@ -13,10 +13,10 @@ use siphasher::sip::SipHasher13;
 use webpki::BorrowedCertRevocationList;
 
 use super::{
-    crypto::{algorithm, digest, is_accepted, is_signed_by},
-    file::fault,
-    subject_terms::Enrolled,
-    x509::{self, Facts, ListFacts, Scope},
+    crypto::{describe_unsupported_algorithm, digest, is_accepted, is_signed_by},
+    file::identity_error,
+    subject_attributes::EnrolmentOrigin,
+    x509::{self, ParsedCertificate, ParsedCrl, Scope},
 };
 use crate::{
     Error,
@@ -24,9 +24,9 @@ use crate::{
 };
 
 /// The bits of an issuer id that distinguish its lists of different scopes.
-const PART: u64 = 0xff_ffff;
+const SCOPE_MASK: u64 = 0xff_ffff;
 /// The maximum number of signature checks cached for one list.
-const VERDICTS_MAX: usize = 64;
+const SIGNATURE_CACHE_MAX: usize = 64;
 
 /// A parsed revocation list.
 #[derive(Debug)]
@@ -37,14 +37,14 @@ pub(crate) struct RevocationList {
     key_id: Option<Vec<u8>>,
     scope: Scope,
     /// A sort key, which is greater for the newer of two lists.
-    age: Bytes,
+    recency: Bytes,
     /// The CRL number, for messages.
     number: String,
     next_update: Option<SystemTime>,
     /// Serial numbers, with the time of revocation in seconds since 1970.
     revoked: BTreeMap<Vec<u8>, i64>,
     /// Signature checks by issuer id, cached because checking a long list takes milliseconds.
-    verdicts: Mutex<SmallMap<u64, bool>>,
+    signature_cache: Mutex<SmallMap<u64, bool>>,
 }
 
 impl PartialEq for RevocationList {
@@ -55,26 +55,27 @@ impl PartialEq for RevocationList {
 
 impl RevocationList {
     /// Parses a list, whose issuer need not be among `signers`.
-    pub(super) fn read(
+    pub(super) fn parse(
         der: &CertificateRevocationListDer<'_>,
-        signers: &[Facts],
+        signers: &[ParsedCertificate],
         label: &str,
     ) -> Result<Arc<Self>, Error> {
         let remedy = "name the authority's complete list of nodes' certificates";
-        let parsed_list = x509::list_facts(der).map_err(|reason| fault(label, reason, remedy))?;
+        let parsed_list =
+            x509::parse_crl(der).map_err(|reason| identity_error(label, reason, remedy))?;
 
         let list = Self::new(Bytes::copy_from_slice(der), &parsed_list);
-        if list.signer(signers).is_none() {
+        if list.signer_index(signers).is_none() {
             check_unverified_list(&parsed_list, signers, label)?;
         }
         Ok(Arc::new(list))
     }
 
-    fn new(der: Bytes, parsed_list: &ListFacts) -> Self {
+    fn new(der: Bytes, parsed_list: &ParsedCrl) -> Self {
         let revoked = parsed_list
             .revoked
             .iter()
-            .map(|(serial, revoked_at)| (x509::significant(serial).to_vec(), *revoked_at))
+            .map(|(serial, revoked_at)| (x509::strip_leading_zeros(serial).to_vec(), *revoked_at))
             .collect();
 
         Self {
@@ -82,11 +83,11 @@ impl RevocationList {
             issuer: parsed_list.issuer.clone(),
             key_id: parsed_list.key_id.clone(),
             scope: parsed_list.scope.clone(),
-            age: age_in_bytes(parsed_list).into(),
-            number: parsed_list.number(),
+            recency: encode_recency(parsed_list).into(),
+            number: parsed_list.number_string(),
             next_update: parsed_list.next_update,
             revoked,
-            verdicts: Mutex::default(),
+            signature_cache: Mutex::default(),
         }
     }
 
@@ -95,19 +96,19 @@ impl RevocationList {
     }
 
     pub(super) fn issuer_name(&self) -> String {
-        x509::name(&self.issuer)
+        x509::format_name(&self.issuer)
     }
 
     /// Whether the list claims to come from an issuer of enrolled nodes.
-    pub(super) fn is_of_issuer(&self) -> bool {
+    pub(super) fn is_from_enrolment_issuer(&self) -> bool {
         self.issuer_name().starts_with("CN=phalanx issuer ")
     }
 
     /// Whether `authority` issued the list, by name and signature. `cRLSign` is not required: the
     /// holder of that key could issue certificates anyway.
-    pub(super) fn is_by(&self, authority: &Facts) -> bool {
-        let mut cache = lock(&self.verdicts);
-        if cache.len() >= VERDICTS_MAX {
+    pub(super) fn is_issued_by(&self, authority: &ParsedCertificate) -> bool {
+        let mut cache = lock(&self.signature_cache);
+        if cache.len() >= SIGNATURE_CACHE_MAX {
             cache.clear();
         }
 
@@ -115,49 +116,49 @@ impl RevocationList {
         *entry.or_insert_with(|| self.verify_issuer(authority))
     }
 
-    fn verify_issuer(&self, authority: &Facts) -> bool {
+    fn verify_issuer(&self, authority: &ParsedCertificate) -> bool {
         if !x509::is_same_name(&self.issuer, &authority.subject) {
             return false;
         }
 
-        let Ok(list) = x509::list_facts(&self.der) else {
+        let Ok(list) = x509::parse_crl(&self.der) else {
             return false;
         };
-        is_signed_by(&list.signed, &list.signature, authority)
+        is_signed_by(&list.signed_part, &list.signature, authority)
     }
 
     /// Whether the list's scope covers a certificate of an authority (`is_authority`) or of a node.
-    pub(super) fn is_about(&self, is_authority: bool) -> bool {
+    pub(super) fn covers(&self, is_authority: bool) -> bool {
         if is_authority {
-            self.scope.authorities
+            self.scope.covers_authorities
         } else {
-            self.scope.nodes
+            self.scope.covers_nodes
         }
     }
 
-    pub(super) fn revokes(&self, certificate: &Facts) -> bool {
+    pub(super) fn revokes(&self, certificate: &ParsedCertificate) -> bool {
         self.revoked.contains_key(&certificate.serial_number)
     }
 
     /// Whether the list revokes a node by its id, or with all nodes of its token.
-    pub(super) fn revokes_enrolled(&self, enrolled: Enrolled<'_>) -> bool {
-        let node_revoked_at = self.revoked.get(&entry_of_node(enrolled.node));
-        if node_revoked_at.is_some_and(|revoked_at| enrolled.since <= *revoked_at) {
+    pub(super) fn revokes_enrolled(&self, enrolled: EnrolmentOrigin<'_>) -> bool {
+        let node_revoked_at = self.revoked.get(&serial_for_node(enrolled.node));
+        if node_revoked_at.is_some_and(|revoked_at| enrolled.token_created_at <= *revoked_at) {
             return true;
         }
 
         self.revoked
-            .contains_key(&entry_of_nodes_of(enrolled.token))
+            .contains_key(&serial_for_token_nodes(enrolled.token))
     }
 
     /// The index of the list's issuer in `signers`.
-    fn signer(&self, signers: &[Facts]) -> Option<usize> {
-        signers.iter().position(|signer| self.is_by(signer))
+    fn signer_index(&self, signers: &[ParsedCertificate]) -> Option<usize> {
+        signers.iter().position(|signer| self.is_issued_by(signer))
     }
 
     /// Whether both lists have the same issuer and scope, so that one supersedes the other.
-    fn is_edition_of(&self, other: &Self, signers: &[Facts]) -> bool {
-        let has_same_issuer = match (self.signer(signers), other.signer(signers)) {
+    fn has_same_issuer_and_scope(&self, other: &Self, signers: &[ParsedCertificate]) -> bool {
+        let has_same_issuer = match (self.signer_index(signers), other.signer_index(signers)) {
             (None, None) => self.issuer == other.issuer && self.key_id == other.key_id,
             (index, other_index) => index == other_index,
         };
@@ -167,15 +168,24 @@ impl RevocationList {
 
 /// Checks a list whose signature none of `signers` verifies. Its issuer may simply be unknown, but
 /// a list that appears to come from one of them is refused.
-fn check_unverified_list(list: &ListFacts, signers: &[Facts], label: &str) -> Result<(), Error> {
-    let matches_name = |signer: &Facts| x509::is_same_name(&signer.subject, &list.issuer);
-    let matches_key = |signer: &Facts| signer.key_id.is_some() && signer.key_id == list.key_id;
+fn check_unverified_list(
+    list: &ParsedCrl,
+    signers: &[ParsedCertificate],
+    label: &str,
+) -> Result<(), Error> {
+    let matches_name =
+        |signer: &ParsedCertificate| x509::is_same_name(&signer.subject, &list.issuer);
+    let matches_key =
+        |signer: &ParsedCertificate| signer.key_id.is_some() && signer.key_id == list.key_id;
 
     if signers.iter().any(matches_name) && !is_accepted(&list.algorithm) {
-        let reason = format!("it is signed with {}", algorithm(&list.algorithm));
+        let reason = format!(
+            "it is signed with {}",
+            describe_unsupported_algorithm(&list.algorithm)
+        );
         let remedy =
             "have the authority sign it with SHA-256 (for RSA-PSS, with a salt of 32 bytes)";
-        return Err(fault(label, reason, remedy));
+        return Err(identity_error(label, reason, remedy));
     }
 
     let has_known_issuer = signers
@@ -183,20 +193,24 @@ fn check_unverified_list(list: &ListFacts, signers: &[Facts], label: &str) -> Re
         .any(|signer| matches_name(signer) && matches_key(signer));
     if has_known_issuer {
         let reason = "it was changed since its authority signed it";
-        return Err(fault(label, reason, "fetch the authority's list again"));
+        return Err(identity_error(
+            label,
+            reason,
+            "fetch the authority's list again",
+        ));
     }
     Ok(())
 }
 
 /// The serial number that revokes a node's certificates, if their token is no younger than the
 /// entry.
-pub(super) fn entry_of_node(node: &str) -> Vec<u8> {
-    entry(&format!("phalanx node {node}"))
+pub(super) fn serial_for_node(node: &str) -> Vec<u8> {
+    synthetic_serial(&format!("phalanx node {node}"))
 }
 
 /// The serial number that revokes all nodes of a token.
-pub(super) fn entry_of_nodes_of(token: &str) -> Vec<u8> {
-    entry(&format!("phalanx nodes of token {token}"))
+pub(super) fn serial_for_token_nodes(token: &str) -> Vec<u8> {
+    synthetic_serial(&format!("phalanx nodes of token {token}"))
 }
 
 /// A serial number derived from `name`. The root does not know the serial numbers of enrolled
@@ -204,7 +218,7 @@ pub(super) fn entry_of_nodes_of(token: &str) -> Vec<u8> {
 ///
 /// The number has seventeen bytes, is positive and has no leading zero. The authority's real serial
 /// numbers have sixteen bytes.
-fn entry(name: &str) -> Vec<u8> {
+fn synthetic_serial(name: &str) -> Vec<u8> {
     [&[1], &digest(name.as_bytes())[..16]].concat()
 }
 
@@ -213,17 +227,17 @@ fn entry(name: &str) -> Vec<u8> {
 pub(super) fn merge(
     current: &[Arc<RevocationList>],
     added: Vec<Arc<RevocationList>>,
-    signers: &[Facts],
+    signers: &[ParsedCertificate],
     label: &str,
 ) -> Result<Vec<Arc<RevocationList>>, Error> {
     let mut merged = current.to_vec();
     for list in newest_of_each_scope(added, signers) {
         let existing = merged
             .iter_mut()
-            .find(|other| other.is_edition_of(&list, signers));
+            .find(|other| other.has_same_issuer_and_scope(&list, signers));
         match existing {
-            Some(other) if other.age > list.age => {
-                return Err(older(label, &list.number, &other.number));
+            Some(other) if other.recency > list.recency => {
+                return Err(older_list_error(label, &list.number, &other.number));
             }
             Some(other) => *other = list,
             None => merged.push(list),
@@ -234,15 +248,15 @@ pub(super) fn merge(
 
 fn newest_of_each_scope(
     lists: Vec<Arc<RevocationList>>,
-    signers: &[Facts],
+    signers: &[ParsedCertificate],
 ) -> Vec<Arc<RevocationList>> {
     let mut newest: Vec<Arc<RevocationList>> = Vec::new();
     for list in lists {
         let existing = newest
             .iter_mut()
-            .find(|other| other.is_edition_of(&list, signers));
+            .find(|other| other.has_same_issuer_and_scope(&list, signers));
         match existing {
-            Some(other) if other.age < list.age => *other = list,
+            Some(other) if other.recency < list.recency => *other = list,
             Some(_) => {}
             None => newest.push(list),
         }
@@ -251,26 +265,30 @@ fn newest_of_each_scope(
 }
 
 /// Refuses `new` if it has an older list than `current`, of the same authority and scope.
-pub(super) fn refuse_older(new: &[ListInForce], current: &[ListInForce]) -> Result<(), Error> {
+pub(super) fn refuse_older(new: &[ActiveCrl], current: &[ActiveCrl]) -> Result<(), Error> {
     for list in new {
         let newer = current
             .iter()
-            .find(|other| other.part == list.part && other.age > list.age);
+            .find(|other| other.scope_id == list.scope_id && other.recency > list.recency);
         if let Some(newer) = newer {
-            return Err(older("revocation list", &list.number, &newer.number));
+            return Err(older_list_error(
+                "revocation list",
+                &list.number,
+                &newer.number,
+            ));
         }
     }
     Ok(())
 }
 
-fn older(label: &str, new: &str, current: &str) -> Error {
+fn older_list_error(label: &str, new: &str, current: &str) -> Error {
     let reason = format!("its number {new} is older than {current}, which is in force");
     let remedy = "fetch the authority's newest list; the newer one stays in force";
-    fault(label, reason, remedy)
+    identity_error(label, reason, remedy)
 }
 
 /// An id for an authority, derived from its name and key so that all nodes agree on it.
-pub(super) fn issuer_id(signer: &Facts) -> u64 {
+pub(super) fn issuer_id(signer: &ParsedCertificate) -> u64 {
     // Only trusted authorities get an id, so the hash need not resist collisions.
     let mut hasher = SipHasher13::new();
     hasher.write(&signer.subject);
@@ -280,49 +298,50 @@ pub(super) fn issuer_id(signer: &Facts) -> u64 {
 }
 
 /// Whether `list_id` belongs to the authority with `issuer_id`, in any scope.
-pub(super) fn is_part_of(list_id: u64, issuer_id: u64) -> bool {
-    list_id == issuer_id || (list_id ^ issuer_id) & !PART == 0
+pub(super) fn belongs_to_issuer(list_id: u64, issuer_id: u64) -> bool {
+    list_id == issuer_id || (list_id ^ issuer_id) & !SCOPE_MASK == 0
 }
 
 /// A list that is in use, as reported to operators and peers.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub(crate) struct ListInForce {
+pub(crate) struct ActiveCrl {
     pub(crate) issuer: u64,
     /// The id of the issuer's lists of this scope.
-    pub(crate) part: u64,
+    pub(crate) scope_id: u64,
     /// A sort key, which is greater for the newer of two lists.
-    pub(crate) age: Bytes,
+    pub(crate) recency: Bytes,
     pub(crate) der: Bytes,
     /// The CRL number, for messages.
     pub(crate) number: String,
     pub(crate) entries: usize,
     pub(crate) next_update: Option<SystemTime>,
     /// Nodes of version 0.1 can use this list.
-    pub(crate) is_plain: bool,
+    pub(crate) is_legacy_compatible: bool,
 }
 
-impl ListInForce {
+impl ActiveCrl {
     /// Returns `None` if none of `signers` issued the list.
-    pub(super) fn of(list: &RevocationList, signers: &[Facts]) -> Option<Self> {
-        let signer = &signers[list.signer(signers)?];
+    pub(super) fn new(list: &RevocationList, signers: &[ParsedCertificate]) -> Option<Self> {
+        let signer = &signers[list.signer_index(signers)?];
         let issuer = issuer_id(signer);
 
         let mut scope_hasher = SipHasher13::new();
-        scope_hasher.write(&list.scope.point);
-        let scope_id = (issuer & !PART) | (scope_hasher.finish() & PART);
+        scope_hasher.write(&list.scope.distribution_point);
+        let scope_id = (issuer & !SCOPE_MASK) | (scope_hasher.finish() & SCOPE_MASK);
 
-        let is_legacy_compatible =
-            list.scope.nodes && list.issuer == signer.subject && is_readable_by_webpki(&list.der);
+        let is_legacy_compatible = list.scope.covers_nodes
+            && list.issuer == signer.subject
+            && is_readable_by_webpki(&list.der);
 
         Some(Self {
             issuer,
-            part: scope_id,
-            age: list.age.clone(),
+            scope_id,
+            recency: list.recency.clone(),
             der: list.der.clone(),
             number: list.number.clone(),
             entries: list.revoked.len(),
             next_update: list.next_update,
-            is_plain: is_legacy_compatible,
+            is_legacy_compatible,
         })
     }
 }
@@ -331,9 +350,9 @@ fn is_readable_by_webpki(der: &[u8]) -> bool {
     BorrowedCertRevocationList::from_der(der).is_ok_and(|list| list.to_owned().is_ok())
 }
 
-/// Encodes `ListFacts::age`, preserving its order.
-fn age_in_bytes(parsed_list: &ListFacts) -> Vec<u8> {
-    let (len, number, time) = &parsed_list.age;
+/// Encodes `ParsedCrl::recency`, preserving its order.
+fn encode_recency(parsed_list: &ParsedCrl) -> Vec<u8> {
+    let (len, number, time) = &parsed_list.recency;
     let len = u16::try_from(*len).unwrap_or(u16::MAX).to_be_bytes();
     // Flipping the sign bit sorts times before 1970 first.
     let time = (time.cast_unsigned() ^ (1 << 63)).to_be_bytes();

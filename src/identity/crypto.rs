@@ -15,7 +15,7 @@ use rustls::{
     },
 };
 
-use super::x509::{self, Facts};
+use super::x509::{self, ParsedCertificate};
 
 /// The cryptography of every handshake and signature. This is aws-lc-rs, which prefers the
 /// post-quantum hybrid X25519MLKEM768. If that feature is off and ring's is on, it is ring, which
@@ -46,7 +46,7 @@ fn find_sha_256() -> &'static dyn Hash {
         .expect("TLS_AES_128_GCM_SHA256 is there")
 }
 
-pub(super) fn is_signed_by(message: &[u8], signature: &[u8], signer: &Facts) -> bool {
+pub(super) fn is_signed_by(message: &[u8], signature: &[u8], signer: &ParsedCertificate) -> bool {
     let algorithms = provider().signature_verification_algorithms.all;
     algorithms.iter().any(|algorithm| {
         let result = algorithm.verify_signature(&signer.key, message, signature);
@@ -63,7 +63,7 @@ pub(super) fn is_accepted(algorithm: &[u8]) -> bool {
 }
 
 /// Describes an unsupported signature algorithm, by name if it is a common one.
-pub(super) fn algorithm(identifier: &[u8]) -> String {
+pub(super) fn describe_unsupported_algorithm(identifier: &[u8]) -> String {
     const NAMES: [(&[u8], &str); 6] = [
         (
             &[0x2a, 0x86, 0x48, 0x86, 0xf7, 0x0d, 0x01, 0x01, 0x0a],

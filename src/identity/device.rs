@@ -20,15 +20,15 @@ use rustls::{
 
 use crate::util::{
     clock,
-    sync::{guarded, lock},
+    sync::{call_user_code, lock},
 };
 
 /// The longest wait for a handshake's signature; the peer gives up a second later.
-const SIGN_MAX: Duration = Duration::from_secs(4);
+const SIGN_TIMEOUT: Duration = Duration::from_secs(4);
 /// An incoming handshake gets a permit if those ahead of it should be done within this delay. A
 /// peer that dials a restarted node waits only a second, so a longer queue would be signed for
 /// peers that have given up.
-const TURN_WITHIN: Duration = Duration::from_millis(250);
+const QUEUE_DELAY_MAX: Duration = Duration::from_millis(250);
 /// The maximum number of requests queued for each purpose. Each handshake among them occupies a
 /// thread.
 const WAITING_MAX: usize = 32;
@@ -63,11 +63,11 @@ struct Worker {
 }
 
 /// An incoming handshake's permission to use the key, until dropped.
-pub(crate) struct KeyTurn(Arc<Mutex<Queue>>);
+pub(crate) struct KeyPermit(Arc<Mutex<Queue>>);
 
-impl Drop for KeyTurn {
+impl Drop for KeyPermit {
     fn drop(&mut self) {
-        lock(&self.0).turns -= 1;
+        lock(&self.0).permits -= 1;
     }
 }
 
@@ -86,21 +86,21 @@ impl Device {
     }
 
     /// Grants an incoming handshake the key, unless it would have to wait long.
-    pub(crate) fn try_turn(&self) -> Option<KeyTurn> {
+    pub(crate) fn try_permit(&self) -> Option<KeyPermit> {
         let mut queue = lock(&self.queue);
-        let ahead = queue.turns.max(queue.handshakes());
+        let ahead = queue.permits.max(queue.handshakes());
         // Half of the queue stays free for this node's own dials.
-        if ahead >= WAITING_MAX / 2 || queue.time_for(ahead) > TURN_WITHIN {
+        if ahead >= WAITING_MAX / 2 || queue.time_for(ahead) > QUEUE_DELAY_MAX {
             return None;
         }
 
-        queue.turns += 1;
-        Some(KeyTurn(Arc::clone(&self.queue)))
+        queue.permits += 1;
+        Some(KeyPermit(Arc::clone(&self.queue)))
     }
 
     /// Blocks until the message is signed, as rustls requires.
     pub(super) fn sign(&self, message: &[u8]) -> SignResult {
-        if lock(&self.queue).is_too_long() {
+        if lock(&self.queue).is_overloaded() {
             return Err("too many handshakes wait for it".into());
         }
 
@@ -108,12 +108,12 @@ impl Device {
         let job_id = self.submit(KeyUse::Handshake, message.to_vec(), move |result| {
             let _ = sender.try_send(result); // the wait may have timed out
         })?;
-        if let Ok(result) = receiver.recv_timeout(SIGN_MAX) {
+        if let Ok(result) = receiver.recv_timeout(SIGN_TIMEOUT) {
             return result;
         }
 
-        lock(&self.queue).jobs.retain(|job| job.number != job_id);
-        Err(format!("no answer within {SIGN_MAX:?}"))
+        lock(&self.queue).jobs.retain(|job| job.id != job_id);
+        Err(format!("no answer within {SIGN_TIMEOUT:?}"))
     }
 
     /// Queues a message and returns the job's id. `on_signed` runs on the key's thread, before the
@@ -135,13 +135,13 @@ impl Device {
             return Err("too many signatures wait for it".into());
         }
 
-        queue.last_number += 1;
-        let job_id = queue.last_number;
+        queue.last_job_id += 1;
+        let job_id = queue.last_job_id;
         queue.jobs.push_back(Job {
-            number: job_id,
+            id: job_id,
             usage,
             message,
-            answer: Box::new(on_signed),
+            on_signed: Box::new(on_signed),
         });
 
         let _ = worker.waker.try_send(()); // one pending wake-up is enough
@@ -205,25 +205,25 @@ impl Signer for Device {
 }
 
 struct Job {
-    number: u64,
+    id: u64,
     usage: KeyUse,
     message: Vec<u8>,
-    answer: Box<dyn FnOnce(SignResult) + Send>,
+    on_signed: Box<dyn FnOnce(SignResult) + Send>,
 }
 
 #[derive(Default)]
 struct Queue {
     jobs: VecDeque<Job>,
-    last_number: u64,
+    last_job_id: u64,
     /// The use of the latest job, and whether the key is still signing it.
-    latest: Option<KeyUse>,
+    latest_use: Option<KeyUse>,
     is_busy: bool,
     /// Signatures made since a record began to wait.
     overtaken: u32,
     /// The duration of the last signature.
-    pace: Duration,
-    /// The number of live `KeyTurn`s.
-    turns: usize,
+    signing_time: Duration,
+    /// The number of live `KeyPermit`s.
+    permits: usize,
 }
 
 impl Queue {
@@ -232,29 +232,29 @@ impl Queue {
     }
 
     fn handshakes(&self) -> usize {
-        let is_signing_one = self.is_busy && self.latest == Some(KeyUse::Handshake);
+        let is_signing_one = self.is_busy && self.latest_use == Some(KeyUse::Handshake);
         self.waiting(KeyUse::Handshake) + usize::from(is_signing_one)
     }
 
     fn time_for(&self, signatures: usize) -> Duration {
         let count = u32::try_from(signatures).unwrap_or(u32::MAX);
-        self.pace.saturating_mul(count)
+        self.signing_time.saturating_mul(count)
     }
 
     /// Whether one more handshake would time out, given that claims and records take some of the
     /// time.
-    fn is_too_long(&self) -> bool {
-        self.time_for(self.handshakes()) > SIGN_MAX / 2
+    fn is_overloaded(&self) -> bool {
+        self.time_for(self.handshakes()) > SIGN_TIMEOUT / 2
     }
 
     /// Removes the next job from the queue, and marks the key as busy with it.
-    fn next(&mut self) -> Option<Job> {
+    fn start_next(&mut self) -> Option<Job> {
         let index = (0..self.jobs.len()).min_by_key(|&index| self.rank(self.jobs[index].usage))?;
         let job = self.jobs.remove(index)?;
 
         let overtakes = job.usage != KeyUse::Record && self.waiting(KeyUse::Record) > 0;
         self.overtaken = if overtakes { self.overtaken + 1 } else { 0 };
-        self.latest = Some(job.usage);
+        self.latest_use = Some(job.usage);
         self.is_busy = true;
         Some(job)
     }
@@ -263,7 +263,7 @@ impl Queue {
     /// in a row.
     fn rank(&self, usage: KeyUse) -> u8 {
         match usage {
-            KeyUse::Claim if self.latest != Some(KeyUse::Claim) => 0,
+            KeyUse::Claim if self.latest_use != Some(KeyUse::Claim) => 0,
             KeyUse::Record if self.overtaken >= OVERTAKEN_MAX => 1,
             KeyUse::Handshake => 2,
             KeyUse::Record => 3,
@@ -275,7 +275,7 @@ impl Queue {
 fn serve(key: &SignFn, queue: &Mutex<Queue>, wakeups: &Receiver<()>) {
     while wakeups.recv().is_ok() {
         // The queue is unlocked while a job runs.
-        for job in std::iter::from_fn(|| lock(queue).next()) {
+        for job in std::iter::from_fn(|| lock(queue).start_next()) {
             run_job(key, queue, job);
         }
     }
@@ -287,12 +287,12 @@ fn run_job(key: &SignFn, queue: &Mutex<Queue>, job: Job) {
 
     {
         let mut queue = lock(queue);
-        queue.pace = started_at.elapsed();
+        queue.signing_time = started_at.elapsed();
         queue.is_busy = false;
     }
 
-    let on_signed = job.answer;
-    guarded("a log subscriber", || {
+    let on_signed = job.on_signed;
+    call_user_code("a log subscriber", || {
         on_signed(result.unwrap_or_else(|_| Err("it panicked".into())));
     });
 }
@@ -303,10 +303,10 @@ mod tests {
 
     fn job(usage: KeyUse) -> Job {
         Job {
-            number: 0,
+            id: 0,
             usage,
             message: Vec::new(),
-            answer: Box::new(drop),
+            on_signed: Box::new(drop),
         }
     }
 
@@ -317,7 +317,7 @@ mod tests {
             ..Queue::default()
         };
         std::array::from_fn(|_| {
-            let usage = queue.next().unwrap().usage;
+            let usage = queue.start_next().unwrap().usage;
             queue.jobs.push_back(job(usage));
             usage
         })
@@ -338,13 +338,13 @@ mod tests {
     }
 
     #[test]
-    fn a_slower_key_takes_fewer_handshakes_at_a_time() {
+    fn a_slower_key_permits_fewer_concurrent_handshakes() {
         let scheme = (SignatureScheme::ED25519, SignatureAlgorithm::ED25519);
         let device = Device::new(scheme, Arc::new(|_| Ok(Vec::new())));
 
         for (millis, expected) in [(1, 16), (100, 3), (500, 1)] {
-            lock(&device.queue).pace = Duration::from_millis(millis);
-            let permits: Vec<_> = std::iter::from_fn(|| device.try_turn()).collect();
+            lock(&device.queue).signing_time = Duration::from_millis(millis);
+            let permits: Vec<_> = std::iter::from_fn(|| device.try_permit()).collect();
             assert_eq!(permits.len(), expected, "at {millis} ms");
         }
 

@@ -14,8 +14,8 @@ use super::key_permissions;
 use crate::{
     Error,
     util::{
+        display,
         files::{self, Replacement},
-        shown,
     },
 };
 
@@ -25,7 +25,7 @@ pub(super) const PEM_LEN_MAX: u64 = 1 << 20;
 pub(super) const CRL_LEN_MAX: u64 = 16 << 20;
 
 /// An error about the certificate, key or list with this `label`.
-pub(crate) fn fault(
+pub(crate) fn identity_error(
     label: impl Into<String>,
     reason: impl Into<String>,
     remedy: impl Into<String>,
@@ -41,7 +41,7 @@ pub(crate) fn fault(
 /// The contents of a public file.
 pub(super) fn read(path: &Path, label: &str, len_max: u64) -> Result<Vec<u8>, Error> {
     let (file, _) = open(path, label)?;
-    read_open(file, path, label, len_max, Vec::new())
+    read_bounded(file, path, label, len_max, Vec::new())
 }
 
 /// The contents of a file that only its owner may read, wiped when they are dropped.
@@ -57,12 +57,12 @@ pub(super) fn read_secret(
     // The buffer is allocated once: a growing one leaves copies of the secret behind.
     let capacity = usize::try_from(metadata.len().min(len_max) + 1).unwrap_or(0);
     let buffer = Vec::with_capacity(capacity);
-    read_open(file, path, label, len_max, buffer).map(Zeroizing::new)
+    read_bounded(file, path, label, len_max, buffer).map(Zeroizing::new)
 }
 
 /// A file's label in error messages: `private key /etc/lb/key.pem`.
-pub(super) fn named(label: &str, path: &Path) -> String {
-    format!("{label} {}", shown::path(path))
+pub(super) fn file_label(label: &str, path: &Path) -> String {
+    format!("{label} {}", display::path(path))
 }
 
 fn open(path: &Path, label: &str) -> Result<(File, Metadata), Error> {
@@ -85,7 +85,7 @@ fn open(path: &Path, label: &str) -> Result<(File, Metadata), Error> {
     Ok((file, metadata))
 }
 
-fn read_open(
+fn read_bounded(
     file: File,
     path: &Path,
     label: &str,
@@ -98,7 +98,11 @@ fn read_open(
 
     if bytes.len() as u64 > len_max {
         let reason = format!("it has more than {len_max} bytes");
-        return Err(fault(named(label, path), reason, "name the right file"));
+        return Err(identity_error(
+            file_label(label, path),
+            reason,
+            "name the right file",
+        ));
     }
     Ok(bytes)
 }
@@ -113,7 +117,11 @@ fn check_regular_file(path: &Path, label: &str, metadata: &Metadata) -> Result<(
     } else {
         "it is not a regular file"
     };
-    Err(fault(named(label, path), kind, "name a PEM file"))
+    Err(identity_error(
+        file_label(label, path),
+        kind,
+        "name a PEM file",
+    ))
 }
 
 fn unreadable(path: &Path, source: io::Error) -> Error {
@@ -134,12 +142,12 @@ fn unreadable(path: &Path, source: io::Error) -> Error {
 fn check_key_mode(path: &Path, label: &str, metadata: &Metadata) -> Result<(), Error> {
     use std::os::unix::fs::MetadataExt;
 
-    let Some(reason) = mode_fault(metadata.mode(), metadata.uid()) else {
+    let Some(reason) = mode_problem(metadata.mode(), metadata.uid()) else {
         return Ok(());
     };
 
     let remedy = key_permissions::remedy(path, metadata.uid());
-    Err(fault(named(label, path), reason, remedy))
+    Err(identity_error(file_label(label, path), reason, remedy))
 }
 
 #[cfg(not(unix))]
@@ -153,7 +161,7 @@ fn check_key_mode(_: &Path, _: &str, _: &Metadata) -> Result<(), Error> {
 /// Only the owner may have access; but a key that root owns may be readable to its group (0640,
 /// 0440), as secret stores hand out keys to services that way.
 #[cfg(unix)]
-fn mode_fault(mode: u32, uid: u32) -> Option<String> {
+fn mode_problem(mode: u32, uid: u32) -> Option<String> {
     let allowed = if uid == 0 { 0o740 } else { 0o700 };
     let permissions = mode & 0o777;
     if permissions & !allowed == 0 {
@@ -163,16 +171,16 @@ fn mode_fault(mode: u32, uid: u32) -> Option<String> {
 }
 
 /// A file to be written.
-pub(super) struct Draft<'a> {
+pub(super) struct PendingFile<'a> {
     pub(super) name: &'a str,
     pub(super) bytes: Vec<u8>,
     /// Only the owner may read the file, and its bytes are wiped from memory on drop.
-    pub(super) secret: bool,
+    pub(super) is_secret: bool,
 }
 
-impl Drop for Draft<'_> {
+impl Drop for PendingFile<'_> {
     fn drop(&mut self) {
-        if self.secret {
+        if self.is_secret {
             self.bytes.zeroize();
         }
     }
@@ -180,8 +188,11 @@ impl Drop for Draft<'_> {
 
 /// Writes files into `dir`, creating it if needed. All go to temporary files first and are then
 /// renamed in order, so a crash leaves each file either old or complete.
-pub(super) fn write_all(dir: &Path, pending_files: &[Draft<'_>]) -> Result<Vec<PathBuf>, Error> {
-    prepare(dir)?;
+pub(super) fn write_all(
+    dir: &Path,
+    pending_files: &[PendingFile<'_>],
+) -> Result<Vec<PathBuf>, Error> {
+    prepare_dir(dir)?;
     let paths: Vec<_> = pending_files
         .iter()
         .map(|file| dir.join(file.name))
@@ -200,7 +211,7 @@ pub(super) fn write_all(dir: &Path, pending_files: &[Draft<'_>]) -> Result<Vec<P
         step();
     }
 
-    files::sync(dir).map_err(|source| unfinished(dir, source))?;
+    files::sync_dir(dir).map_err(|source| unfinished(dir, source))?;
     Ok(paths)
 }
 
@@ -215,7 +226,11 @@ pub(super) fn write(
     let name = path.file_name().and_then(|name| name.to_str());
     let (Some(dir), Some(name)) = (path.parent(), name) else {
         let reason = "it is not a file name";
-        return Err(fault(named(label, path), reason, "name a file"));
+        return Err(identity_error(
+            file_label(label, path),
+            reason,
+            "name a file",
+        ));
     };
     let dir = if dir.as_os_str().is_empty() {
         Path::new(".")
@@ -223,17 +238,17 @@ pub(super) fn write(
         dir
     };
 
-    let file = Draft {
+    let file = PendingFile {
         name,
         bytes,
-        secret: is_secret,
+        is_secret,
     };
     write_all(dir, &[file])?;
     Ok(())
 }
 
 /// Creates `dir` if it is missing, and refuses it if anyone may replace its files.
-fn prepare(dir: &Path) -> Result<(), Error> {
+fn prepare_dir(dir: &Path) -> Result<(), Error> {
     files::create_dir(dir).map_err(|source| unwritable(dir, source))?;
 
     #[cfg(unix)]
@@ -249,7 +264,7 @@ fn prepare(dir: &Path) -> Result<(), Error> {
         if is_world_writable && !is_sticky {
             let reason = format!("anyone may replace the files in it (mode {mode:04o})");
             let remedy = format!("run: chmod o-w {}", dir.display());
-            return Err(fault(named("directory", dir), reason, remedy));
+            return Err(identity_error(file_label("directory", dir), reason, remedy));
         }
     }
     Ok(())
@@ -269,9 +284,9 @@ fn unfinished(path: &Path, source: io::Error) -> Error {
 }
 
 /// Writes a file to disk under a hidden name.
-fn stage(target: &Path, file: &Draft<'_>) -> io::Result<Replacement> {
-    let mode = if file.secret { 0o600 } else { 0o644 };
-    let mut replacement = Replacement::anew(target, mode)?;
+fn stage(target: &Path, file: &PendingFile<'_>) -> io::Result<Replacement> {
+    let mode = if file.is_secret { 0o600 } else { 0o644 };
+    let mut replacement = Replacement::without_inheriting(target, mode)?;
     step();
 
     replacement.write_all(&file.bytes)?;
@@ -296,19 +311,19 @@ pub(super) mod killed {
     /// The exit code of such a process.
     pub(in super::super) const CODE: i32 = 87;
     /// The number of steps until the process exits; 0 means never.
-    static LEFT: AtomicU32 = AtomicU32::new(0);
+    static STEPS_REMAINING: AtomicU32 = AtomicU32::new(0);
 
     /// Exits at that step without running destructors, as if killed.
     pub(in super::super) fn die_at(step: u32) {
-        LEFT.store(step, SeqCst);
+        STEPS_REMAINING.store(step, SeqCst);
     }
 
     pub(in super::super) fn step() {
-        if LEFT.load(SeqCst) == 0 {
+        if STEPS_REMAINING.load(SeqCst) == 0 {
             return;
         }
 
-        let was_last = LEFT.fetch_sub(1, SeqCst) == 1;
+        let was_last = STEPS_REMAINING.fetch_sub(1, SeqCst) == 1;
         if was_last {
             std::process::exit(CODE);
         }
@@ -321,11 +336,11 @@ mod tests {
 
     use super::*;
 
-    fn pending_file<'a>(name: &'a str, text: &str, is_secret: bool) -> Draft<'a> {
-        Draft {
+    fn pending_file<'a>(name: &'a str, text: &str, is_secret: bool) -> PendingFile<'a> {
+        PendingFile {
             name,
             bytes: text.into(),
-            secret: is_secret,
+            is_secret,
         }
     }
 
@@ -335,7 +350,7 @@ mod tests {
     }
 
     #[test]
-    fn only_the_owner_may_read_a_key_and_roots_group() {
+    fn a_key_may_be_readable_only_to_its_owner_or_if_root_owns_it_to_its_group() {
         for (mode, uid, is_allowed) in [
             (0o100_600, 1000, true),
             (0o100_400, 1000, true),
@@ -347,13 +362,13 @@ mod tests {
             (0o100_660, 0, false),
             (0o100_601, 0, false),
         ] {
-            let problem = mode_fault(mode, uid);
+            let problem = mode_problem(mode, uid);
             assert_eq!(problem.is_none(), is_allowed, "{mode:o} of {uid}");
         }
     }
 
     #[test]
-    fn a_link_to_an_open_key_is_refused_by_its_target() {
+    fn a_link_to_a_world_readable_key_is_refused() {
         let dir = tempfile::tempdir().unwrap();
         let key = dir.path().join("key.pem");
         let link = dir.path().join("link.pem");
@@ -396,7 +411,7 @@ mod tests {
     }
 
     #[test]
-    fn files_are_replaced_whole_and_leave_nothing_beside_them() {
+    fn files_are_replaced_atomically_and_leave_no_temporary_files() {
         let dir = tempfile::tempdir().unwrap();
         let subdir = dir.path().join("a/b");
 
@@ -417,7 +432,7 @@ mod tests {
     }
 
     #[test]
-    fn a_failed_write_leaves_what_was_there() {
+    fn a_failed_write_leaves_the_existing_files() {
         let dir = tempfile::tempdir().unwrap();
         fs::write(dir.path().join("ca.pem"), "old").unwrap();
         fs::create_dir(dir.path().join("key.pem")).unwrap(); // a rename over a directory fails

@@ -8,7 +8,7 @@ use std::{
 use rustls::{SignatureAlgorithm, pki_types::PrivateKeyDer, sign::SigningKey as TlsKey};
 use zeroize::Zeroize;
 
-use super::{crypto::provider, device::Device, file::fault};
+use super::{crypto::provider, device::Device, file::identity_error};
 use crate::Error;
 
 /// The signature algorithm of a [`SigningKey`], from those of TLS 1.3 (RFC 8446 §4.2.3).
@@ -30,7 +30,7 @@ pub enum SignatureScheme {
 }
 
 impl SignatureScheme {
-    fn of_tls(self) -> (rustls::SignatureScheme, SignatureAlgorithm) {
+    fn to_tls(self) -> (rustls::SignatureScheme, SignatureAlgorithm) {
         use rustls::SignatureScheme as Tls;
 
         match self {
@@ -74,7 +74,7 @@ pub trait SigningKey: Send + Sync + 'static {
 #[derive(Clone)]
 pub(super) struct Key {
     secret: Option<Arc<Secret>>,
-    signing: Arc<dyn TlsKey>,
+    signing_key: Arc<dyn TlsKey>,
     device: Option<Device>,
 }
 
@@ -88,7 +88,7 @@ impl Drop for Secret {
 
 impl Key {
     /// Loads a key from its bytes; `label` names it in errors.
-    pub(super) fn of_bytes(key: PrivateKeyDer<'static>, label: &str) -> Result<Self, Error> {
+    pub(super) fn from_bytes(key: PrivateKeyDer<'static>, label: &str) -> Result<Self, Error> {
         let secret = Secret(key);
 
         // The provider takes its copy by value, and wipes that copy itself.
@@ -104,28 +104,32 @@ impl Key {
 
         Ok(Self {
             secret: Some(Arc::new(secret)),
-            signing: signing_key,
+            signing_key,
             device: None,
         })
     }
 
-    pub(super) fn of_device(key: Arc<dyn SigningKey>) -> Result<Self, Error> {
+    pub(super) fn from_device(key: Arc<dyn SigningKey>) -> Result<Self, Error> {
         let Ok(scheme) = catch_unwind(AssertUnwindSafe(|| key.scheme())) else {
             let reason = "it panics when asked for its scheme";
-            return Err(fault("signing key", reason, "fix its implementation"));
+            return Err(identity_error(
+                "signing key",
+                reason,
+                "fix its implementation",
+            ));
         };
 
         let sign = move |message: &[u8]| key.sign(message).map_err(|error| error.to_string());
-        let device = Device::new(scheme.of_tls(), Arc::new(sign));
+        let device = Device::new(scheme.to_tls(), Arc::new(sign));
         Ok(Self {
             secret: None,
-            signing: Arc::new(device.clone()),
+            signing_key: Arc::new(device.clone()),
             device: Some(device),
         })
     }
 
-    pub(super) fn signing(&self) -> &Arc<dyn TlsKey> {
-        &self.signing
+    pub(super) fn signing_key(&self) -> &Arc<dyn TlsKey> {
+        &self.signing_key
     }
 
     pub(super) fn device(&self) -> Option<&Device> {

@@ -6,10 +6,11 @@ use std::{path::Path, sync::Arc, time::SystemTime};
 use rustls::{pki_types::CertificateDer, sign::CertifiedKey};
 
 use super::{
-    CHAIN_LEN_MAX, CHAIN_MAX, FilePaths, Files, Identity, Labels, NameRule, Own, SigningKey,
-    authorities::{self, roots},
-    examine,
-    file::fault,
+    CHAIN_LEN_MAX, CHAIN_MAX, FilePaths, Files, Identity, Labels, NameRule, NodeCertificate,
+    SigningKey,
+    authorities::{self, parse_ca_file},
+    diagnose,
+    file::identity_error,
     key::Key,
     pem, signer, validity, x509,
 };
@@ -56,7 +57,7 @@ impl Identity {
     /// assert_eq!(error.to_string(), "CA file: it is empty; name the right file");
     /// ```
     pub fn from_pem(ca: &[u8], cert: &[u8], key: &[u8]) -> Result<Self, Error> {
-        Self::assemble(ca, cert, key, None, &Labels::of_texts())
+        Self::assemble(ca, cert, key, None, &Labels::for_strings())
     }
 
     /// Reads an identity as [`Identity::from_pem`] does, for certificates that name their nodes as
@@ -75,8 +76,8 @@ impl Identity {
     /// ```
     pub fn from_pem_named(ca: &[u8], cert: &[u8], key: &[u8], names: &str) -> Result<Self, Error> {
         let rule = NameRule::parse(names)
-            .map_err(|(reason, remedy)| fault("tls.names", reason, remedy))?;
-        Self::assemble(ca, cert, key, Some(&rule), &Labels::of_texts())
+            .map_err(|(reason, remedy)| identity_error("tls.names", reason, remedy))?;
+        Self::assemble(ca, cert, key, Some(&rule), &Labels::for_strings())
     }
 
     /// Creates an identity from two PEM strings and an external key, such as one in an HSM.
@@ -141,12 +142,12 @@ impl Identity {
     ) -> Result<Self, Error> {
         let labels = Labels {
             key: "signing key".into(),
-            ..Labels::of_texts()
+            ..Labels::for_strings()
         };
-        let roots = roots(ca, &labels.ca)?;
+        let roots = parse_ca_file(ca, &labels.ca)?;
         let chain = pem::certificates(cert, &labels.cert)?;
 
-        let key = Key::of_device(key)?;
+        let key = Key::from_device(key)?;
         let identity = Self::from_key(roots, chain, key, None, &labels)?;
         if let Some(device) = identity.device() {
             device.stop_thread(); // the application may still fork
@@ -161,12 +162,12 @@ impl Identity {
         rule: Option<&NameRule>,
         labels: &Labels,
     ) -> Result<Self, Error> {
-        let roots = roots(ca, &labels.ca)?;
+        let roots = parse_ca_file(ca, &labels.ca)?;
         let chain = pem::certificates(cert, &labels.cert)?;
         let (first_key, second_key) = pem::private_keys(key, &labels.key)?;
 
         let with_key = |der| {
-            let key = Key::of_bytes(der, &labels.key)?;
+            let key = Key::from_bytes(der, &labels.key)?;
             Self::from_key(roots.clone(), chain.clone(), key, rule, labels)
         };
         match (with_key(first_key), second_key) {
@@ -183,19 +184,19 @@ impl Identity {
         rule: Option<&NameRule>,
         labels: &Labels,
     ) -> Result<Self, Error> {
-        let chain = authorities::as_sent(chain, &roots);
-        let own = Own::new(chain, key, &roots, rule, labels)?;
+        let chain = authorities::chain_to_send(chain, &roots);
+        let own = NodeCertificate::new(chain, key, &roots, rule, labels)?;
 
         Ok(Self {
             own: Arc::new(own),
             roots: roots.into(),
             crls: Arc::new([]),
-            shown: Arc::new([]),
+            peer_intermediates: Arc::new([]),
         })
     }
 }
 
-impl Own {
+impl NodeCertificate {
     pub(super) fn new(
         chain: Vec<CertificateDer<'static>>,
         key: Key,
@@ -203,26 +204,26 @@ impl Own {
         rule: Option<&NameRule>,
         labels: &Labels,
     ) -> Result<Self, Error> {
-        let name = examine::name_in(&chain, rule, &labels.cert)?;
+        let name = diagnose::name_in(&chain, rule, &labels.cert)?;
         let certificates = parse_chain(&chain, &labels.cert)?;
         let leaf = &certificates[0];
 
         if let Some(weakness) = &leaf.weakness {
             let reason = format!("its key is {weakness}");
-            return Err(fault(&labels.cert, reason, "issue a new one"));
+            return Err(identity_error(&labels.cert, reason, "issue a new one"));
         }
         check_chain_size(&chain, &labels.cert)?;
         match key.secret() {
-            Some(_) => check_pair(&chain, &key, labels)?,
-            None => signer::check_signs_for(key.signing(), &chain[0], &labels.key)?,
+            Some(_) => check_key_matches(&chain, &key, labels)?,
+            None => signer::check_external_key(key.signing_key(), &chain[0], &labels.key)?,
         }
 
         let ca_file: Vec<_> = roots
             .iter()
-            .filter_map(|root| x509::facts(root).ok())
+            .filter_map(|root| x509::parse_certificate(root).ok())
             .collect();
-        let path = validity::path(&certificates, &ca_file, authorities::has_issued);
-        let expiries = validity::endings(&path);
+        let path = validity::path_to_root(&certificates, &ca_file, authorities::has_issued);
+        let expiries = validity::expiries(&path);
 
         let not_before = certificates
             .iter()
@@ -231,7 +232,7 @@ impl Own {
             .unwrap_or(SystemTime::UNIX_EPOCH);
         let not_after = expiries
             .iter()
-            .map(|expiry| expiry.term.end)
+            .map(|expiry| expiry.validity.end)
             .min()
             .unwrap_or(SystemTime::UNIX_EPOCH);
 
@@ -243,17 +244,20 @@ impl Own {
             rule: rule.cloned(),
             not_before,
             not_after,
-            endings: expiries,
+            expiries,
         })
     }
 }
 
-fn parse_chain(chain: &[CertificateDer<'_>], label: &str) -> Result<Vec<x509::Facts>, Error> {
+fn parse_chain(
+    chain: &[CertificateDer<'_>],
+    label: &str,
+) -> Result<Vec<x509::ParsedCertificate>, Error> {
     chain
         .iter()
-        .map(x509::facts)
+        .map(x509::parse_certificate)
         .collect::<Result<_, _>>()
-        .map_err(|reason| fault(label, reason, "name a PEM certificate file"))
+        .map_err(|reason| identity_error(label, reason, "name a PEM certificate file"))
 }
 
 fn check_chain_size(chain: &[CertificateDer<'_>], label: &str) -> Result<(), Error> {
@@ -267,11 +271,19 @@ fn check_chain_size(chain: &[CertificateDer<'_>], label: &str) -> Result<(), Err
         "its chain has {count} certificates and {len} bytes without the root; at most {CHAIN_MAX} and {CHAIN_LEN_MAX} \
          may be sent"
     );
-    Err(fault(label, reason, "leave out what peers do not need"))
+    Err(identity_error(
+        label,
+        reason,
+        "leave out what peers do not need",
+    ))
 }
 
-fn check_pair(chain: &[CertificateDer<'static>], key: &Key, labels: &Labels) -> Result<(), Error> {
-    let pair = CertifiedKey::new(chain.to_vec(), Arc::clone(key.signing()));
+fn check_key_matches(
+    chain: &[CertificateDer<'static>],
+    key: &Key,
+    labels: &Labels,
+) -> Result<(), Error> {
+    let pair = CertifiedKey::new(chain.to_vec(), Arc::clone(key.signing_key()));
     pair.keys_match().map_err(|source| Error::Identity {
         what: labels.key.clone(),
         fault: format!("it does not belong to the {}", labels.cert),

@@ -3,25 +3,26 @@
 //!
 //! - The node's own [`Identity`]: `load` reads it, `save` writes it, `revocation_lists` keeps its
 //!   revocation lists, and `checks` decides whether a node may run with it.
-//! - Peers: `trust` validates their chains, `rights` finds their grants, and `signer` signs and
-//!   verifies claims.
+//! - Peers: `trust` validates their chains, `chain_grants` finds their grants, and `signer` signs
+//!   and verifies claims.
 //! - New certificates: `authority` issues them, and `enrolment` has tokens and issuers.
 
 mod authorities;
 #[cfg(feature = "authority")]
 mod authority;
 mod bundle;
+mod chain_grants;
 mod checks;
 mod constraints;
 mod crl;
 mod crypto;
+mod current;
 mod device;
+pub(crate) mod diagnose;
 #[cfg(feature = "authority")]
 pub(crate) mod enrolment;
-pub(crate) mod examine;
-mod faulty_issuer;
 pub(crate) mod file;
-mod in_force;
+mod invalid_intermediate;
 mod key;
 #[cfg(unix)]
 mod key_permissions;
@@ -29,12 +30,11 @@ mod load;
 mod name_rule;
 mod pem;
 mod revocation_lists;
-mod rights;
 mod save;
 mod signer;
 pub(crate) mod spiffe;
+mod subject_attributes;
 mod subject_grants;
-mod subject_terms;
 mod trust;
 pub(crate) mod validity;
 mod x509;
@@ -58,21 +58,21 @@ use self::key::Key;
 pub(crate) use self::{
     authorities::NewAuthorities,
     bundle::{FilePaths, Files},
-    crl::{ListInForce, RevocationList},
+    crl::{ActiveCrl, RevocationList},
     crypto::{digest, provider},
+    current::{Credentials, CurrentCredentials},
     device::{Device, KeyUse},
-    in_force::{Credentials, InForce},
     name_rule::NameRule,
     revocation_lists::ListOutcome,
-    signer::{Signer, is_by},
+    signer::{Signer, is_signed_by_chain},
     spiffe::SpiffeName,
     trust::{Peer, Policy, Rejection, RejectionKind, Role, Trust},
-    validity::{Ending, Phase},
-    x509::written,
+    validity::{CertificateExpiry, ExpiryPhase},
+    x509::format_time,
 };
 #[cfg(any(all(test, feature = "authority"), feature = "fuzzing"))]
 pub(crate) use self::{
-    authority::request::key_of as requested_key,
+    authority::request::verified_key as requested_key,
     pem::{encode as armour, encode_key as armour_key},
     x509::unix_time,
 };
@@ -110,17 +110,17 @@ const ALLOW_ISSUERS: &str = "run phalanx ca allow-issuers, and give its ca.pem t
 /// ```
 #[derive(Clone)]
 pub struct Identity {
-    own: Arc<Own>,
+    own: Arc<NodeCertificate>,
     roots: Arc<[CertificateDer<'static>]>,
     /// The newest list of each issuer and scope. A list of an unknown issuer applies once a peer
     /// presents that issuer.
     crls: Arc<[Arc<RevocationList>]>,
     /// Intermediates that peers presented, whose lists apply as well.
-    shown: Arc<[CertificateDer<'static>]>,
+    peer_intermediates: Arc<[CertificateDer<'static>]>,
 }
 
 /// The node's own certificate and key, checked once.
-struct Own {
+struct NodeCertificate {
     /// The node's certificate first, then its issuers.
     chain: Vec<CertificateDer<'static>>,
     key: Key,
@@ -131,7 +131,7 @@ struct Own {
     not_before: SystemTime,
     not_after: SystemTime,
     /// The certificates whose expiry limits the identity; never empty.
-    endings: Vec<Ending>,
+    expiries: Vec<CertificateExpiry>,
 }
 
 impl Identity {
@@ -204,21 +204,21 @@ impl Identity {
 
     /// Whether the certificate comes from an enrolment issuer, in which case the node renews it.
     pub(crate) fn is_enrolled(&self) -> bool {
-        let leaf = x509::facts(&self.own.chain[0]);
-        leaf.is_ok_and(|leaf| leaf.marks.enrolled().is_some())
+        let leaf = x509::parse_certificate(&self.own.chain[0]);
+        leaf.is_ok_and(|leaf| leaf.attributes.enrolment_origin().is_some())
     }
 
     /// The certificates whose expiry limits the identity.
-    pub(crate) fn endings(&self) -> &[Ending] {
-        &self.own.endings
+    pub(crate) fn expiries(&self) -> &[CertificateExpiry] {
+        &self.own.expiries
     }
 
     /// The time by which the certificate or its authority should have been renewed.
     pub(crate) fn renew_by(&self) -> SystemTime {
         self.own
-            .endings
+            .expiries
             .iter()
-            .map(|expiry| expiry.term.renew_by())
+            .map(|expiry| expiry.validity.renew_by())
             .min()
             .unwrap_or(self.own.not_after)
     }
@@ -228,8 +228,8 @@ impl Identity {
         &self.own.chain
     }
 
-    pub(crate) fn signing(&self) -> &Arc<dyn rustls::sign::SigningKey> {
-        self.own.key.signing()
+    pub(crate) fn signing_key(&self) -> &Arc<dyn rustls::sign::SigningKey> {
+        self.own.key.signing_key()
     }
 
     pub(crate) fn device(&self) -> Option<&Device> {
@@ -262,7 +262,7 @@ impl Identity {
     }
 
     /// Whether this identity already contains everything in `other`.
-    pub(crate) fn holds(&self, other: &Self) -> bool {
+    pub(crate) fn includes(&self, other: &Self) -> bool {
         // Equal chains imply equal keys.
         self.chain() == other.chain()
             && self.roots == other.roots
@@ -272,7 +272,7 @@ impl Identity {
 
 impl fmt::Debug for Identity {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        let not_after = x509::written(self.own.not_after);
+        let not_after = x509::format_time(self.own.not_after);
 
         f.debug_struct("Identity")
             .field("name", &format_args!("{}", self.own.name))
@@ -301,7 +301,7 @@ impl fmt::Display for Identity {
             " of cluster {} (serial {}, valid until {}, {roots} root{}, {lists} revocation list{})",
             self.cluster_name(),
             self.serial(),
-            x509::written(self.not_after()),
+            x509::format_time(self.not_after()),
             plural(roots),
             plural(lists)
         )
@@ -316,7 +316,7 @@ struct Labels {
 }
 
 impl Labels {
-    fn of_texts() -> Self {
+    fn for_strings() -> Self {
         Self {
             ca: "CA file".into(),
             cert: "certificate".into(),

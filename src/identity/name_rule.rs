@@ -7,12 +7,12 @@ use rustls::pki_types::CertificateDer;
 use webpki::EndEntityCert;
 
 use super::{
-    spiffe::{SpiffeName, cluster_fault},
+    spiffe::{SpiffeName, cluster_name_problem},
     x509,
 };
 use crate::{
     NodeId,
-    util::{cold::ColdSort as _, shown},
+    util::{compact_sort::ColdSort as _, display},
 };
 
 const REMEDY: &str = "use a DNS pattern such as \"*.lb.example.com\", or a SPIFFE prefix such as \
@@ -26,8 +26,8 @@ pub(crate) enum NameRule {
     /// `<prefix>*<suffix>.<domain>`. The first label is the id, and the domain is the cluster's
     /// name.
     Dns {
-        before: String,
-        after: String,
+        prefix: String,
+        suffix: String,
         domain: String,
     },
     /// `spiffe://<domain><path>/<id>`. The trust domain is the cluster's name.
@@ -43,7 +43,7 @@ impl NameRule {
         };
         let rule = rule.map_err(|reason| (reason.to_owned(), REMEDY))?;
 
-        match cluster_fault(rule.cluster()) {
+        match cluster_name_problem(rule.cluster()) {
             Some(reason) => Err((
                 format!("its domain cannot name a cluster: {reason}"),
                 REMEDY,
@@ -85,8 +85,8 @@ impl NameRule {
         }
 
         Ok(Self::Dns {
-            before: prefix.into(),
-            after: suffix.into(),
+            prefix: prefix.into(),
+            suffix: suffix.into(),
             domain: domain.into(),
         })
     }
@@ -116,7 +116,7 @@ impl NameRule {
         nodes.dedup();
 
         match nodes.as_slice() {
-            [Named(node)] => Ok(SpiffeName {
+            [MatchedNode(node)] => Ok(SpiffeName {
                 cluster: rule.cluster().into(),
                 zone: None,
                 node: node.clone(),
@@ -136,11 +136,11 @@ impl NameRule {
     }
 
     /// `None` if the name is outside the rule.
-    fn node_of(&self, name: &str) -> Option<Named> {
+    fn node_of(&self, name: &str) -> Option<MatchedNode> {
         let id = match self {
             Self::Dns {
-                before: prefix,
-                after: suffix,
+                prefix,
+                suffix,
                 domain,
             } => {
                 let (label, rest) = name.split_once('.')?;
@@ -153,7 +153,7 @@ impl NameRule {
                     .strip_suffix(suffix.as_str())?;
                 match wildcard {
                     "" => return None,
-                    "*" => return Some(Named(None)),
+                    "*" => return Some(MatchedNode(None)),
                     _ => label,
                 }
             }
@@ -162,27 +162,27 @@ impl NameRule {
                     .strip_prefix("spiffe://")?
                     .strip_prefix(domain.as_str())?;
                 match rest.strip_prefix(path.as_str())? {
-                    "" if !path.is_empty() => return Some(Named(None)),
+                    "" if !path.is_empty() => return Some(MatchedNode(None)),
                     rest => rest.strip_prefix('/')?,
                 }
             }
         };
 
         // An id has no slash, so that two names never yield the same one.
-        NodeId::new(id).ok().map(|id| Named(Some(id)))
+        NodeId::new(id).ok().map(|id| MatchedNode(Some(id)))
     }
 }
 
 /// The node of a name within the rule. `None` if the name is the rule itself, which replicas share.
 #[derive(PartialEq, Eq, PartialOrd, Ord)]
-struct Named(Option<NodeId>);
+struct MatchedNode(Option<NodeId>);
 
 impl fmt::Display for NameRule {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         match self {
             Self::Dns {
-                before: prefix,
-                after: suffix,
+                prefix,
+                suffix,
                 domain,
             } => write!(f, "\"{prefix}*{suffix}.{domain}\""),
             Self::Spiffe { domain, path } => write!(f, "\"spiffe://{domain}{path}/*\""),
@@ -195,7 +195,7 @@ fn list_names(names: &[String]) -> String {
     let quoted: Vec<_> = names
         .iter()
         .take(LISTED_MAX)
-        .map(|name| shown::quoted(name))
+        .map(|name| display::quoted(name))
         .collect();
     quoted.join(", ")
 }
@@ -279,15 +279,15 @@ mod tests {
         ] {
             let actual = match NameRule::parse(rule).unwrap().node_of(name) {
                 None => outside.into(),
-                Some(Named(None)) => shared.into(),
-                Some(Named(Some(node))) => node.to_string(),
+                Some(MatchedNode(None)) => shared.into(),
+                Some(MatchedNode(Some(node))) => node.to_string(),
             };
             assert_eq!(actual, expected, "{name} by {rule}");
         }
     }
 
     #[test]
-    fn a_rule_that_could_admit_more_than_was_meant_is_refused() {
+    fn a_rule_that_could_admit_more_than_intended_is_refused() {
         for rule in [
             "",
             "*",

@@ -3,14 +3,14 @@
 //! around rustls-pki-types.
 
 mod blocks;
-mod foreign;
+mod other_formats;
 
 use rustls::pki_types::{CertificateDer, CertificateRevocationListDer, PrivateKeyDer};
 use rustls_pemfile::Item;
 use zeroize::Zeroizing;
 
 use self::blocks::{Damage, RawBlock};
-use super::file::fault;
+use super::file::identity_error;
 use crate::Error;
 
 /// The kind of a block, according to its label.
@@ -23,7 +23,7 @@ enum Kind {
     Request,
     Key,
     /// A key that a password protects.
-    LockedKey,
+    EncryptedKey,
     SshKey,
     PublicKey,
     /// Certificates and lists in one structure.
@@ -33,7 +33,7 @@ enum Kind {
     Other,
 }
 
-const KEEP_ONE: &str = "leave the one that belongs to the certificate";
+const KEEP_ONE_REMEDY: &str = "leave the one that belongs to the certificate";
 const LABELS: [(&str, Kind); 24] = [
     ("CERTIFICATE", Kind::Certificate),
     ("X509 CERTIFICATE", Kind::Certificate),
@@ -47,7 +47,7 @@ const LABELS: [(&str, Kind); 24] = [
     ("RSA PRIVATE KEY", Kind::Key),
     ("EC PRIVATE KEY", Kind::Key),
     ("DSA PRIVATE KEY", Kind::Key),
-    ("ENCRYPTED PRIVATE KEY", Kind::LockedKey),
+    ("ENCRYPTED PRIVATE KEY", Kind::EncryptedKey),
     ("OPENSSH PRIVATE KEY", Kind::SshKey),
     ("SSH2 ENCRYPTED PRIVATE KEY", Kind::SshKey),
     ("PUBLIC KEY", Kind::PublicKey),
@@ -62,9 +62,9 @@ const LABELS: [(&str, Kind); 24] = [
 ];
 
 /// The blocks expected in a file, and the wording of its errors.
-pub(super) struct Wanted {
+pub(super) struct ExpectedBlocks {
     /// The start of the error for a file that has only other blocks.
-    lacks: &'static str,
+    missing_message: &'static str,
     kinds: &'static [Kind],
     /// Unsupported kinds that may contain an expected item, and so must not be skipped.
     unreadable: &'static [Kind],
@@ -72,45 +72,45 @@ pub(super) struct Wanted {
     /// The openssl command that reads such an item in DER.
     command: &'static str,
     /// The openssl options that extract it from PKCS#12.
-    of_pkcs12: &'static str,
+    pkcs12_options: &'static str,
 }
 
-pub(super) const CERTIFICATES: Wanted = Wanted {
-    lacks: "it holds no certificate, but",
+pub(super) const CERTIFICATES: ExpectedBlocks = ExpectedBlocks {
+    missing_message: "it holds no certificate, but",
     kinds: &[Kind::Certificate, Kind::Trusted],
     unreadable: &[Kind::Pkcs7],
     remedy: "name a PEM certificate file",
     command: "openssl x509",
-    of_pkcs12: "-nokeys",
+    pkcs12_options: "-nokeys",
 };
-pub(super) const KEYS: Wanted = Wanted {
-    lacks: "it holds no private key, but",
+pub(super) const KEYS: ExpectedBlocks = ExpectedBlocks {
+    missing_message: "it holds no private key, but",
     kinds: &[Kind::Key],
-    unreadable: &[Kind::LockedKey],
+    unreadable: &[Kind::EncryptedKey],
     remedy: "name the PEM file of the private key",
     command: "openssl pkey",
-    of_pkcs12: "-nocerts -nodes",
+    pkcs12_options: "-nocerts -nodes",
 };
-pub(super) const LISTS: Wanted = Wanted {
-    lacks: "it holds no revocation list, but",
+pub(super) const LISTS: ExpectedBlocks = ExpectedBlocks {
+    missing_message: "it holds no revocation list, but",
     kinds: &[Kind::List],
     unreadable: &[Kind::Pkcs7],
     remedy: "name a PEM file of CRLs",
     command: "openssl crl",
-    of_pkcs12: "-nokeys",
+    pkcs12_options: "-nokeys",
 };
 #[cfg(feature = "authority")]
-const REQUESTS: Wanted = Wanted {
-    lacks: "it holds no signing request, but",
+const REQUESTS: ExpectedBlocks = ExpectedBlocks {
+    missing_message: "it holds no signing request, but",
     kinds: &[Kind::Request],
     unreadable: &[],
     remedy: "name the PEM file of the request; phalanx node csr writes node.csr",
     command: "openssl req",
-    of_pkcs12: "-nokeys",
+    pkcs12_options: "-nokeys",
 };
 #[cfg(feature = "authority")]
-const ANYTHING: Wanted = Wanted {
-    lacks: "nothing in it can be shown, it holds",
+const ANY_BLOCKS: ExpectedBlocks = ExpectedBlocks {
+    missing_message: "nothing in it can be shown, it holds",
     kinds: &[
         Kind::Certificate,
         Kind::Trusted,
@@ -121,10 +121,10 @@ const ANYTHING: Wanted = Wanted {
     unreadable: &[],
     remedy: "name a file with a certificate, revocation list, signing request or unencrypted key",
     command: "openssl x509",
-    of_pkcs12: "-nodes",
+    pkcs12_options: "-nodes",
 };
 
-impl Wanted {
+impl ExpectedBlocks {
     fn includes(&self, block: &RawBlock) -> bool {
         self.kinds.contains(&block.kind())
     }
@@ -146,15 +146,18 @@ fn into_certificate(item: Item) -> Option<CertificateDer<'static>> {
 /// Whether a file contains a certificate, even a damaged one.
 #[cfg(feature = "authority")]
 pub(super) fn may_hold_certificate(pem: &[u8]) -> bool {
-    match blocks::find(pem, is_known) {
+    match blocks::find(pem, is_known_label) {
         Ok(raw_blocks) => raw_blocks.iter().any(|block| CERTIFICATES.includes(block)),
         Err(_) => pem.windows(11).any(|part| part == b"CERTIFICATE"),
     }
 }
 
 /// The line and description of each block that is not expected.
-pub(super) fn others(pem: &[u8], expectations: &[&Wanted]) -> Vec<(usize, &'static str)> {
-    let raw_blocks = blocks::find(pem, is_known).unwrap_or_default();
+pub(super) fn unexpected_blocks(
+    pem: &[u8],
+    expectations: &[&ExpectedBlocks],
+) -> Vec<(usize, &'static str)> {
+    let raw_blocks = blocks::find(pem, is_known_label).unwrap_or_default();
     raw_blocks
         .iter()
         .filter(|block| block.kind() != Kind::Parameters)
@@ -168,7 +171,11 @@ pub(super) fn others(pem: &[u8], expectations: &[&Wanted]) -> Vec<(usize, &'stat
 pub(super) fn private_key(pem: &[u8], label: &str) -> Result<PrivateKeyDer<'static>, Error> {
     match private_keys(pem, label)? {
         (key, None) => Ok(key),
-        _ => Err(fault(label, "it holds more than one private key", KEEP_ONE)),
+        _ => Err(identity_error(
+            label,
+            "it holds more than one private key",
+            KEEP_ONE_REMEDY,
+        )),
     }
 }
 
@@ -177,22 +184,22 @@ pub(super) fn private_keys(
     pem: &[u8],
     label: &str,
 ) -> Result<(PrivateKeyDer<'static>, Option<PrivateKeyDer<'static>>), Error> {
-    let mut keys = read(pem, label, &KEYS)?.into_iter().filter_map(key);
+    let mut keys = read(pem, label, &KEYS)?.into_iter().filter_map(into_key);
     let first = keys.next();
     let second = keys.next();
     let third = keys.next();
 
     match (first, third) {
         (Some(first), None) => Ok((first, second)),
-        _ => Err(fault(
+        _ => Err(identity_error(
             label,
             "it holds more than two private keys",
-            KEEP_ONE,
+            KEEP_ONE_REMEDY,
         )),
     }
 }
 
-fn key(item: Item) -> Option<PrivateKeyDer<'static>> {
+fn into_key(item: Item) -> Option<PrivateKeyDer<'static>> {
     match item {
         Item::Pkcs1Key(key) => Some(key.into()),
         Item::Pkcs8Key(key) => Some(key.into()),
@@ -223,7 +230,7 @@ pub(super) fn signing_request(pem: &[u8], label: &str) -> Result<Vec<u8>, Error>
     let items = read(pem, label, &REQUESTS)?;
     let [Item::Csr(request)] = items.as_slice() else {
         let reason = "it holds more than one signing request";
-        return Err(fault(label, reason, "sign one at a time"));
+        return Err(identity_error(label, reason, "sign one at a time"));
     };
 
     Ok(request.to_vec())
@@ -240,7 +247,7 @@ pub(super) enum Block {
 /// All blocks of these kinds in a file that must hold at least one.
 #[cfg(feature = "authority")]
 pub(super) fn blocks(pem: &[u8], label: &str) -> Result<Vec<Block>, Error> {
-    let items = read(pem, label, &ANYTHING)?;
+    let items = read(pem, label, &ANY_BLOCKS)?;
     Ok(items.into_iter().filter_map(into_block).collect())
 }
 
@@ -250,35 +257,35 @@ fn into_block(item: Item) -> Option<Block> {
         Item::X509Certificate(der) => Some(Block::Certificate(der)),
         Item::Crl(der) => Some(Block::List(der)),
         Item::Csr(der) => Some(Block::Request(der.to_vec())),
-        item => key(item).map(Block::Key),
+        item => into_key(item).map(Block::Key),
     }
 }
 
 /// Decodes the expected blocks. Fails if there is none, or if a block that may contain an expected
 /// item is unreadable.
-fn read(pem: &[u8], label: &str, expected: &Wanted) -> Result<Vec<Item>, Error> {
+fn read(pem: &[u8], label: &str, expected: &ExpectedBlocks) -> Result<Vec<Item>, Error> {
     if pem.iter().all(u8::is_ascii_whitespace) {
-        return Err(fault(label, "it is empty", "name the right file"));
+        return Err(identity_error(label, "it is empty", "name the right file"));
     }
 
-    let raw_blocks = blocks::find(pem, is_known).map_err(|damage: Damage| {
+    let raw_blocks = blocks::find(pem, is_known_label).map_err(|damage: Damage| {
         let reason = format!(
             "its PEM is damaged in line {}: {}",
-            damage.line, damage.fault
+            damage.line, damage.reason
         );
-        fault(label, reason, "copy the file again")
+        identity_error(label, reason, "copy the file again")
     })?;
     if raw_blocks.is_empty() {
-        let (reason, remedy) = foreign::explain(pem, expected);
-        return Err(fault(label, reason, remedy));
+        let (reason, remedy) = other_formats::explain(pem, expected);
+        return Err(identity_error(label, reason, remedy));
     }
 
     let unreadable = raw_blocks
         .iter()
         .find(|block| expected.unreadable.contains(&block.kind()));
-    if let Some(block) = unreadable.or_else(|| instead(&raw_blocks, expected)) {
-        let (reason, remedy) = refusal(block, expected);
-        return Err(fault(label, reason, remedy));
+    if let Some(block) = unreadable.or_else(|| block_to_report(&raw_blocks, expected)) {
+        let (reason, remedy) = explain_unusable_block(block, expected);
+        return Err(identity_error(label, reason, remedy));
     }
 
     let mut items = Vec::new();
@@ -286,7 +293,7 @@ fn read(pem: &[u8], label: &str, expected: &Wanted) -> Result<Vec<Item>, Error> 
         let item = decode(block).map_err(|(cause, remedy)| {
             let line = block.line;
             let reason = format!("it cannot be read: {cause} in the block of line {line}");
-            fault(label, reason, remedy)
+            identity_error(label, reason, remedy)
         })?;
         items.push(item);
     }
@@ -294,12 +301,12 @@ fn read(pem: &[u8], label: &str, expected: &Wanted) -> Result<Vec<Item>, Error> 
 }
 
 /// The reason and remedy for a block that makes its file unusable.
-fn refusal(block: &RawBlock, expected: &Wanted) -> (String, &'static str) {
+fn explain_unusable_block(block: &RawBlock, expected: &ExpectedBlocks) -> (String, &'static str) {
     let line = block.line;
     let expects_key = expected.kinds.contains(&Kind::Key);
 
     match block.kind() {
-        Kind::LockedKey if expects_key => (
+        Kind::EncryptedKey if expects_key => (
             "it is encrypted".into(),
             "decrypt it: openssl pkey -in KEY -out key.pem && chmod 600 key.pem",
         ),
@@ -312,14 +319,17 @@ fn refusal(block: &RawBlock, expected: &Wanted) -> (String, &'static str) {
             "take the certificates out of it: openssl pkcs7 -print_certs -in FILE -out FILE.pem",
         ),
         kind => (
-            format!("{} {}", expected.lacks, kind.name()),
+            format!("{} {}", expected.missing_message, kind.name()),
             expected.remedy,
         ),
     }
 }
 
 /// The block to name in the error, if the file has no expected one.
-fn instead<'a>(raw_blocks: &'a [RawBlock], expected: &Wanted) -> Option<&'a RawBlock> {
+fn block_to_report<'a>(
+    raw_blocks: &'a [RawBlock],
+    expected: &ExpectedBlocks,
+) -> Option<&'a RawBlock> {
     if raw_blocks.iter().any(|block| expected.includes(block)) {
         return None;
     }
@@ -337,7 +347,7 @@ impl Kind {
             Self::List => "a revocation list",
             Self::Request => "a signing request",
             Self::Key => "a private key",
-            Self::LockedKey => "an encrypted private key",
+            Self::EncryptedKey => "an encrypted private key",
             Self::SshKey => "an SSH key",
             Self::PublicKey => "a public key",
             Self::Pkcs7 => "PKCS#7",
@@ -347,14 +357,14 @@ impl Kind {
     }
 }
 
-fn is_known(label: &str) -> bool {
+fn is_known_label(label: &str) -> bool {
     LABELS.iter().any(|(known_label, _)| *known_label == label)
 }
 
 impl RawBlock {
     fn kind(&self) -> Kind {
         match LABELS.iter().find(|(label, _)| *label == self.label) {
-            Some((_, Kind::Key)) if self.is_encrypted => Kind::LockedKey,
+            Some((_, Kind::Key)) if self.is_encrypted => Kind::EncryptedKey,
             Some((_, kind)) => *kind,
             None => Kind::Other,
         }
@@ -388,7 +398,7 @@ fn decode(block: &RawBlock) -> Result<Item, (&'static str, &'static str)> {
         _ => return Ok(item), // a key, which is checked when it is loaded
     };
 
-    let Some((header_len, content_len)) = foreign::sequence(der) else {
+    let Some((header_len, content_len)) = other_formats::sequence_lengths(der) else {
         return Ok(item);
     };
     let Some(trailing) = der.get(header_len + content_len..) else {
@@ -415,7 +425,7 @@ fn decode(block: &RawBlock) -> Result<Item, (&'static str, &'static str)> {
 
 /// Whether OpenSSL's auxiliary data after a certificate lists trusted or rejected uses.
 fn has_trust_limits(auxiliary: &[u8]) -> bool {
-    let Some((header_len, _)) = foreign::sequence(auxiliary) else {
+    let Some((header_len, _)) = other_formats::sequence_lengths(auxiliary) else {
         return false;
     };
 

@@ -6,8 +6,8 @@ use std::{collections::BTreeSet, path::Path, sync::Arc, time::SystemTime};
 use rustls::pki_types::{CertificateDer, CertificateRevocationListDer};
 
 use super::{
-    Identity, ListInForce, RevocationList, authorities, crl,
-    file::{self, CRL_LEN_MAX, fault, named},
+    ActiveCrl, Identity, RevocationList, authorities, crl,
+    file::{self, CRL_LEN_MAX, file_label, identity_error},
     pem, x509,
 };
 use crate::Error;
@@ -16,11 +16,11 @@ use crate::Error;
 #[derive(Debug)]
 pub(crate) enum ListOutcome {
     /// The list is newer; this identity includes it.
-    News(Box<Identity>),
+    Newer(Box<Identity>),
     /// The current list is at least as new.
-    Known,
+    NotNewer,
     /// The list is unreadable, has no trusted issuer, or is older than announced.
-    Bad(Error),
+    Invalid(Error),
 }
 
 impl Identity {
@@ -70,14 +70,14 @@ impl Identity {
     pub fn with_crl_file(self, path: impl AsRef<Path>) -> Result<Self, Error> {
         let path = path.as_ref();
         let pem = file::read(path, "revocation list", CRL_LEN_MAX)?;
-        self.with_crl(&pem, &named("revocation list", path))
+        self.with_crl(&pem, &file_label("revocation list", path))
     }
 
     pub(super) fn with_crl(self, pem: &[u8], label: &str) -> Result<Self, Error> {
         if pem.len() as u64 > CRL_LEN_MAX {
             let reason = format!("it has more than {CRL_LEN_MAX} bytes");
             let remedy = "use certificates of a shorter life instead";
-            return Err(fault(label, reason, remedy));
+            return Err(identity_error(label, reason, remedy));
         }
 
         let lists = pem::revocation_lists(pem, label)?;
@@ -89,10 +89,10 @@ impl Identity {
         lists: &[CertificateRevocationListDer<'_>],
         label: &str,
     ) -> Result<Self, Error> {
-        let signers = self.signer_facts();
+        let signers = self.parsed_signers();
         let added = lists
             .iter()
-            .map(|der| RevocationList::read(der, &signers, label))
+            .map(|der| RevocationList::parse(der, &signers, label))
             .collect::<Result<_, _>>()?;
 
         self.crls = crl::merge(&self.crls, added, &signers, label)?.into();
@@ -100,11 +100,11 @@ impl Identity {
     }
 
     /// The lists of known issuers, one for each issuer and scope.
-    pub(crate) fn lists(&self) -> Vec<ListInForce> {
-        let signers = self.signer_facts();
+    pub(crate) fn lists(&self) -> Vec<ActiveCrl> {
+        let signers = self.parsed_signers();
         self.crls
             .iter()
-            .filter_map(|list| ListInForce::of(list, &signers))
+            .filter_map(|list| ActiveCrl::new(list, &signers))
             .collect()
     }
 
@@ -113,50 +113,49 @@ impl Identity {
         const LABEL: &str = "revocation list of a peer";
         const REMEDY: &str = "none; the peer is not asked again for a while";
 
-        let signers = self.signer_facts();
-        let list = match RevocationList::read(&der.into(), &signers, LABEL) {
+        let signers = self.parsed_signers();
+        let list = match RevocationList::parse(&der.into(), &signers, LABEL) {
             Ok(list) => list,
-            Err(error) => return ListOutcome::Bad(error),
+            Err(error) => return ListOutcome::Invalid(error),
         };
 
-        let Some(received) = ListInForce::of(&list, &signers) else {
+        let Some(received) = ActiveCrl::new(&list, &signers) else {
             let reason = "none of the identity's certificate authorities signed it";
-            return ListOutcome::Bad(fault(LABEL, reason, REMEDY));
+            return ListOutcome::Invalid(identity_error(LABEL, reason, REMEDY));
         };
-        if received.age < announced {
+        if received.recency < announced {
             let reason = format!("its number {} is older than promised", received.number);
-            return ListOutcome::Bad(fault(LABEL, reason, REMEDY));
+            return ListOutcome::Invalid(identity_error(LABEL, reason, REMEDY));
         }
 
-        let is_superseded = self
-            .lists()
-            .iter()
-            .any(|current| current.part == received.part && current.age >= received.age);
+        let is_superseded = self.lists().iter().any(|current| {
+            current.scope_id == received.scope_id && current.recency >= received.recency
+        });
         if is_superseded {
-            return ListOutcome::Known;
+            return ListOutcome::NotNewer;
         }
 
         match crl::merge(&self.crls, vec![list], &signers, LABEL) {
-            Ok(lists) => ListOutcome::News(Box::new(Self {
+            Ok(lists) => ListOutcome::Newer(Box::new(Self {
                 crls: lists.into(),
                 ..self.clone()
             })),
-            Err(error) => ListOutcome::Bad(error),
+            Err(error) => ListOutcome::Invalid(error),
         }
     }
 
     /// Adds intermediates whose revocation lists apply from now on.
     pub(crate) fn with_authorities(&self, added: Vec<CertificateDer<'static>>) -> Self {
         let intermediates = self
-            .shown
+            .peer_intermediates
             .iter()
             .cloned()
             .chain(added)
-            .take(authorities::SHOWN_MAX)
+            .take(authorities::PEER_INTERMEDIATES_MAX)
             .collect();
 
         Self {
-            shown: intermediates,
+            peer_intermediates: intermediates,
             ..self.clone()
         }
     }
@@ -169,9 +168,9 @@ impl Identity {
         mut presented: Vec<CertificateDer<'static>>,
         now: SystemTime,
     ) -> Vec<CertificateDer<'static>> {
-        let mut known_ids: BTreeSet<_> = self.signer_facts().iter().map(crl::issuer_id).collect();
+        let mut known_ids: BTreeSet<_> = self.parsed_signers().iter().map(crl::issuer_id).collect();
         presented.retain(|der| {
-            let Ok(authority) = x509::facts(der) else {
+            let Ok(authority) = x509::parse_certificate(der) else {
                 return false;
             };
             if authority.not_after < now {
@@ -180,13 +179,14 @@ impl Identity {
             known_ids.insert(crl::issuer_id(&authority))
         });
 
-        let capacity = authorities::SHOWN_MAX.saturating_sub(self.shown.len());
+        let capacity =
+            authorities::PEER_INTERMEDIATES_MAX.saturating_sub(self.peer_intermediates.len());
         presented.truncate(capacity);
         presented
     }
 
-    pub(crate) fn shown_authorities(&self) -> &[CertificateDer<'static>] {
-        &self.shown
+    pub(crate) fn peer_intermediates(&self) -> &[CertificateDer<'static>] {
+        &self.peer_intermediates
     }
 
     /// Keeps the revocation lists of `current` where this identity has none of its own, so that no
@@ -196,13 +196,13 @@ impl Identity {
         // former intermediate.
         let keeps_all_roots = current.roots.iter().all(|root| self.roots.contains(root));
         if keeps_all_roots {
-            let mut former = [&current.own.chain[1..], &current.shown].concat();
-            former.retain(|issuer| !self.signers().contains(&issuer));
+            let mut former = [&current.own.chain[1..], &current.peer_intermediates].concat();
+            former.retain(|issuer| !self.signer_ders().contains(&issuer));
             former.retain(|issuer| current.has_list_by(issuer));
             self = self.with_authorities(former);
         }
 
-        let signers = self.signer_facts();
+        let signers = self.parsed_signers();
         for list in &*current.crls {
             let added = vec![Arc::clone(list)];
             // The merge fails if this identity has a newer list, which then stays.
@@ -214,26 +214,26 @@ impl Identity {
     }
 
     fn has_list_by(&self, issuer: &CertificateDer<'_>) -> bool {
-        let Ok(issuer) = x509::facts(issuer) else {
+        let Ok(issuer) = x509::parse_certificate(issuer) else {
             return false;
         };
-        self.crls.iter().any(|list| list.is_by(&issuer))
+        self.crls.iter().any(|list| list.is_issued_by(&issuer))
     }
 
     /// The known issuers of revocation lists: those in the CA file, in the node's own chain, and
     /// presented by peers.
-    fn signers(&self) -> Vec<&CertificateDer<'static>> {
+    fn signer_ders(&self) -> Vec<&CertificateDer<'static>> {
         self.roots
             .iter()
             .chain(&self.own.chain[1..])
-            .chain(&*self.shown)
+            .chain(&*self.peer_intermediates)
             .collect()
     }
 
-    pub(super) fn signer_facts(&self) -> Vec<x509::Facts> {
-        self.signers()
+    pub(super) fn parsed_signers(&self) -> Vec<x509::ParsedCertificate> {
+        self.signer_ders()
             .into_iter()
-            .filter_map(|signer| x509::facts(signer).ok())
+            .filter_map(|signer| x509::parse_certificate(signer).ok())
             .collect()
     }
 }

@@ -8,7 +8,7 @@ use zeroize::Zeroizing;
 
 use super::{
     FilePaths, Files, Identity,
-    file::{self, Draft, fault},
+    file::{self, PendingFile, identity_error},
     pem,
 };
 use crate::Error;
@@ -45,14 +45,18 @@ impl Identity {
     pub fn write_to(&self, dir: impl AsRef<Path>) -> Result<Paths, Error> {
         let Some(secret) = self.secret() else {
             let remedy = "write the two PEM texts that it was made of";
-            return Err(fault("private key", "it never leaves its device", remedy));
+            return Err(identity_error(
+                "private key",
+                "it never leaves its device",
+                remedy,
+            ));
         };
 
         let dir = dir.as_ref();
         let [ca, cert, key, crl] =
             ["ca.pem", "cert.pem", "key.pem", "crl.pem"].map(|name| dir.join(name));
-        let previous = self.predecessor_in(&ca, &cert, &key);
-        file::write_all(dir, &self.drafts(secret, previous.as_ref()))?;
+        let previous = self.previous_identity(&ca, &cert, &key);
+        file::write_all(dir, &self.pending_files(secret, previous.as_ref()))?;
 
         Ok(Paths {
             ca,
@@ -64,7 +68,7 @@ impl Identity {
 
     /// Loads the identity that these files contain now, whether it is named by this one's
     /// `tls.names` or by phalanx's own URI.
-    pub(super) fn predecessor_in(&self, ca: &Path, cert: &Path, key: &Path) -> Option<Self> {
+    pub(super) fn previous_identity(&self, ca: &Path, cert: &Path, key: &Path) -> Option<Self> {
         let paths = FilePaths {
             ca: ca.into(),
             cert: cert.into(),
@@ -81,7 +85,11 @@ impl Identity {
 
     /// The files in the order of writing. The key and roots of `previous` stay until its
     /// certificate is replaced.
-    fn drafts(&self, secret: &PrivateKeyDer<'_>, previous: Option<&Self>) -> Vec<Draft<'static>> {
+    fn pending_files(
+        &self,
+        secret: &PrivateKeyDer<'_>,
+        previous: Option<&Self>,
+    ) -> Vec<PendingFile<'static>> {
         let mut both_roots = self.roots.to_vec();
         let mut old_key = None;
         if let Some(previous) = previous {
@@ -95,55 +103,55 @@ impl Identity {
                 .filter(|old| old.secret_der() != secret.secret_der());
         }
 
-        let mut files = vec![roots_draft(&both_roots)];
+        let mut files = vec![ca_file(&both_roots)];
         match old_key {
-            Some(old) => files.push(keys_draft(&[old, secret])),
-            None => files.push(keys_draft(&[secret])),
+            Some(old) => files.push(key_file(&[old, secret])),
+            None => files.push(key_file(&[secret])),
         }
-        files.push(Draft {
+        files.push(PendingFile {
             name: "cert.pem",
             bytes: pem::certificates_pem(self.chain()),
-            secret: false,
+            is_secret: false,
         });
 
         if !self.crls.is_empty() {
             let bytes = pem::lists_pem(self.crls.iter().map(|list| &list.der()[..]));
-            files.push(Draft {
+            files.push(PendingFile {
                 name: "crl.pem",
                 bytes,
-                secret: false,
+                is_secret: false,
             });
         }
 
         // The new certificate is in place, so the old roots and the old key can go.
         if both_roots.len() > self.roots.len() {
-            files.push(roots_draft(&self.roots));
+            files.push(ca_file(&self.roots));
         }
         if old_key.is_some() {
-            files.push(keys_draft(&[secret]));
+            files.push(key_file(&[secret]));
         }
         files
     }
 }
 
-fn roots_draft(roots: &[CertificateDer<'static>]) -> Draft<'static> {
-    Draft {
+fn ca_file(roots: &[CertificateDer<'static>]) -> PendingFile<'static> {
+    PendingFile {
         name: "ca.pem",
         bytes: pem::certificates_pem(roots),
-        secret: false,
+        is_secret: false,
     }
 }
 
-fn keys_draft(keys: &[&PrivateKeyDer<'_>]) -> Draft<'static> {
+fn key_file(keys: &[&PrivateKeyDer<'_>]) -> PendingFile<'static> {
     let texts: Vec<_> = keys
         .iter()
         .map(|key| Zeroizing::new(pem::encode_key(key)))
         .collect();
     let parts: Vec<_> = texts.iter().map(|text| text.as_bytes()).collect();
 
-    Draft {
+    PendingFile {
         name: "key.pem",
         bytes: parts.concat(),
-        secret: true,
+        is_secret: true,
     }
 }

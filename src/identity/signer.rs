@@ -15,9 +15,9 @@ use super::{
     CHAIN_LEN_MAX, CHAIN_MAX, Identity, RejectionKind, Role, Trust,
     authorities::encoded_len,
     device::{Device, KeyUse, SignResult},
-    file::fault,
+    file::identity_error,
     validity,
-    x509::{self, Facts},
+    x509::{self, ParsedCertificate},
 };
 use crate::{Error, NodeId, types::grants::SignerRights};
 
@@ -37,7 +37,7 @@ const SCHEMES: [SignatureScheme; 7] = [
 
 /// The first time tried for signatures; `judge` moves the time into the chain's validity.
 const ANY_TIME: UnixTime = UnixTime::since_unix_epoch(std::time::Duration::ZERO);
-const UNFIT: &str = "its signature does not match the certificate";
+const SIGNATURE_MISMATCH: &str = "its signature does not match the certificate";
 
 /// Signs with this node's key.
 #[derive(Clone, Debug)]
@@ -47,7 +47,7 @@ pub(crate) struct Signer {
     device: Option<(Device, CertificateDer<'static>)>,
     chain: Bytes,
     /// The authorities of the CA file, whose expiry also limits peers' chains.
-    known: Arc<[Facts]>,
+    ca_file: Arc<[ParsedCertificate]>,
 }
 
 impl Signer {
@@ -58,30 +58,32 @@ impl Signer {
         let ca_file = identity
             .roots()
             .iter()
-            .filter_map(|root| x509::facts(root).ok())
+            .filter_map(|root| x509::parse_certificate(root).ok())
             .collect();
 
         Self {
-            key: Arc::clone(identity.signing()),
+            key: Arc::clone(identity.signing_key()),
             device,
             chain: encode_chain(identity.chain()),
-            known: ca_file,
+            ca_file,
         }
     }
 
     /// The expiry and renewal deadline of a peer's validated chain.
-    pub(crate) fn term_of(&self, chain: &[u8]) -> Option<(SystemTime, SystemTime)> {
-        let chain: Vec<Facts> = decode_chain(chain)?
+    pub(crate) fn expiry_of(&self, chain: &[u8]) -> Option<(SystemTime, SystemTime)> {
+        let chain: Vec<ParsedCertificate> = decode_chain(chain)?
             .iter()
-            .map(x509::facts)
+            .map(x509::parse_certificate)
             .collect::<Result<_, _>>()
             .ok()?;
 
         // The chain was validated, so comparing names is enough.
-        let has_issued = |issuer: &Facts, certificate: &Facts| issuer.subject == certificate.issuer;
-        let path = validity::path(&chain, &self.known, has_issued);
+        let has_issued = |issuer: &ParsedCertificate, certificate: &ParsedCertificate| {
+            issuer.subject == certificate.issuer
+        };
+        let path = validity::path_to_root(&chain, &self.ca_file, has_issued);
 
-        let periods = path.iter().map(|certificate| certificate.term());
+        let periods = path.iter().map(|certificate| certificate.validity());
         let not_after = periods.clone().map(|period| period.end).min()?;
         let renew_by = periods.map(|period| period.renew_by()).min()?;
         Some((not_after, renew_by))
@@ -96,7 +98,7 @@ impl Signer {
     /// are not logged here, because the caller may hold a lock.
     pub(crate) fn sign(&self, message: &[u8]) -> Result<Bytes, String> {
         if let Some((device, leaf)) = &self.device {
-            return checked(leaf, message, device.scheme(), device.sign(message));
+            return verify_device_signature(leaf, message, device.scheme(), device.sign(message));
         }
 
         let signer = self
@@ -119,14 +121,14 @@ impl Signer {
         let scheme = device.scheme();
 
         device.submit(usage, message.clone(), move |result| {
-            on_signed(checked(&leaf, &message, scheme, result));
+            on_signed(verify_device_signature(&leaf, &message, scheme, result));
         })?;
         Ok(())
     }
 }
 
 /// Verifies a device's signature before use: peers would count a wrong one as this node's forgery.
-fn checked(
+fn verify_device_signature(
     leaf: &CertificateDer<'_>,
     message: &[u8],
     scheme: SignatureScheme,
@@ -134,7 +136,7 @@ fn checked(
 ) -> Result<Bytes, String> {
     let signature = encode_signature(scheme, &result?);
     if !verify_signature(leaf, message, &signature) {
-        return Err(UNFIT.into());
+        return Err(SIGNATURE_MISMATCH.into());
     }
 
     Ok(signature)
@@ -163,7 +165,7 @@ impl Trust {
         let Some(chain) = decode_chain(chain) else {
             return false;
         };
-        let Ok(peer) = self.judge(&chain, Role::Signer, ANY_TIME) else {
+        let Ok(peer) = self.authenticate(&chain, Role::Signer, ANY_TIME) else {
             return false;
         };
 
@@ -177,7 +179,7 @@ impl Trust {
             return "its certificates cannot be read".into();
         };
 
-        match self.judge(&chain, Role::Signer, ANY_TIME) {
+        match self.authenticate(&chain, Role::Signer, ANY_TIME) {
             Err(rejection) => rejection.reason,
             Ok(_) => "its certificate is for another node or zone".into(),
         }
@@ -186,7 +188,7 @@ impl Trust {
     /// The kind of rejection with which `verify_claim` refuses a readable chain.
     pub(crate) fn rejection_of_claim(&self, chain: &[u8]) -> Option<RejectionKind> {
         let chain = decode_chain(chain)?;
-        let rejection = self.judge(&chain, Role::Signer, ANY_TIME).err()?;
+        let rejection = self.authenticate(&chain, Role::Signer, ANY_TIME).err()?;
         Some(rejection.kind)
     }
 
@@ -196,19 +198,19 @@ impl Trust {
         let Some(chain) = decode_chain(chain) else {
             return false;
         };
-        self.judge(&chain, Role::Writer, ANY_TIME)
+        self.authenticate(&chain, Role::Writer, ANY_TIME)
             .is_ok_and(|peer| peer.node.as_ref() == Some(node))
     }
 
     /// The rights of a chain that `has_issued` accepts. Only `is_revoked` depends on the revocation
     /// lists, and a missing list revokes nothing.
-    pub(crate) fn judge_signer(&self, node: &NodeId, chain: &[u8]) -> Option<SignerRights> {
+    pub(crate) fn signer_rights(&self, node: &NodeId, chain: &[u8]) -> Option<SignerRights> {
         if !self.has_issued(node, chain) {
             return None;
         }
 
         let chain = decode_chain(chain)?;
-        let leaf = x509::facts(&chain[0]).ok()?;
+        let leaf = x509::parse_certificate(&chain[0]).ok()?;
         let grants = self.grants_of(&chain);
         let end_secs = x509::unix_time(leaf.not_after).as_secs();
 
@@ -216,12 +218,12 @@ impl Trust {
             is_revoked: grants.is_revoked(),
             grants: grants.all,
             serial: leaf.serial,
-            end_ms: end_secs.saturating_mul(1_000),
+            not_after_ms: end_secs.saturating_mul(1_000),
         })
     }
 
     /// Whether `chain` names `node` or is shared, but leads to no trusted root.
-    pub(crate) fn is_of_unknown_root(&self, node: &NodeId, chain: &[u8]) -> bool {
+    pub(crate) fn has_unknown_root(&self, node: &NodeId, chain: &[u8]) -> bool {
         let Some(chain) = decode_chain(chain) else {
             return false;
         };
@@ -235,18 +237,18 @@ impl Trust {
             return false;
         }
 
-        self.judge(&chain, Role::Writer, ANY_TIME)
-            .is_err_and(|rejection| rejection.finds_no_root())
+        self.authenticate(&chain, Role::Writer, ANY_TIME)
+            .is_err_and(|rejection| rejection.may_have_unknown_root())
     }
 }
 
 /// Whether the key of a validated chain made `signature` over `message`.
-pub(crate) fn is_by(chain: &[u8], message: &[u8], signature: &[u8]) -> bool {
+pub(crate) fn is_signed_by_chain(chain: &[u8], message: &[u8], signature: &[u8]) -> bool {
     decode_chain(chain).is_some_and(|chain| verify_signature(&chain[0], message, signature))
 }
 
 /// Checks with a test signature that an external key matches the certificate.
-pub(super) fn check_signs_for(
+pub(super) fn check_external_key(
     key: &Arc<dyn SigningKey>,
     leaf: &CertificateDer<'_>,
     label: &str,
@@ -255,18 +257,18 @@ pub(super) fn check_signs_for(
 
     let Some(signer) = key.choose_scheme(&SCHEMES) else {
         let reason = "its scheme is not one of TLS 1.3";
-        return Err(fault(label, reason, "use another key"));
+        return Err(identity_error(label, reason, "use another key"));
     };
 
     let signature = signer.sign(MESSAGE).map_err(|error| {
         let reason = format!("it does not sign ({error})");
-        fault(label, reason, "check the device and the session with it")
+        identity_error(label, reason, "check the device and the session with it")
     })?;
 
-    if let Err(reason) = checked(leaf, MESSAGE, signer.scheme(), Ok(signature)) {
+    if let Err(reason) = verify_device_signature(leaf, MESSAGE, signer.scheme(), Ok(signature)) {
         let remedy =
             "use the key that the certificate was issued for, and the scheme that it signs with";
-        return Err(fault(label, reason, remedy));
+        return Err(identity_error(label, reason, remedy));
     }
     Ok(())
 }

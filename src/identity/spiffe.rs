@@ -8,12 +8,12 @@ use std::fmt;
 use rustls::pki_types::CertificateDer;
 
 use super::x509;
-use crate::{Error, NodeId, util::shown, wire::limits::ZONE_LEN_MAX};
+use crate::{Error, NodeId, util::display, wire::limits::ZONE_LEN_MAX};
 
 /// The longest cluster name, in bytes.
 const CLUSTER_LEN_MAX: usize = 255;
 /// The maximum number of characters of an invalid name that an error shows.
-const SHOWN_MAX: usize = 80;
+const DISPLAY_LEN_MAX: usize = 80;
 
 /// The identity that a certificate asserts.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -32,7 +32,7 @@ impl SpiffeName {
     }
 
     pub(crate) fn parse(uri: &str) -> Result<Self, String> {
-        let error = |reason: &str| format!("{} {reason}", shown::quoted(uri));
+        let error = |reason: &str| format!("{} {reason}", display::quoted(uri));
 
         let Some(name) = uri.strip_prefix("spiffe://") else {
             return Err(error("does not begin with spiffe://"));
@@ -40,13 +40,13 @@ impl SpiffeName {
         let Some((cluster, path)) = name.split_once('/') else {
             return Err(error("names no node"));
         };
-        if let Some(problem) = cluster_fault(cluster) {
+        if let Some(problem) = cluster_name_problem(cluster) {
             let reason = format!("has a cluster name that is invalid: {problem}");
             return Err(error(&reason));
         }
 
         let (zone, path) = split_zone(path);
-        if let Some(problem) = zone.and_then(zone_fault) {
+        if let Some(problem) = zone.and_then(zone_name_problem) {
             return Err(error(&format!("has a zone that is invalid: {problem}")));
         }
 
@@ -99,16 +99,16 @@ impl fmt::Display for SpiffeName {
     expect(dead_code, reason = "only an authority is given a bare name")
 )]
 pub(crate) fn check_cluster_name(name: &str) -> Result<(), Error> {
-    match cluster_fault(name) {
+    match cluster_name_problem(name) {
         None => Ok(()),
         Some(reason) => Err(Error::InvalidClusterName {
-            name: shown::beginning(name, SHOWN_MAX),
+            name: display::truncated(name, DISPLAY_LEN_MAX),
             fault: reason,
         }),
     }
 }
 
-pub(super) fn cluster_fault(name: &str) -> Option<String> {
+pub(super) fn cluster_name_problem(name: &str) -> Option<String> {
     if name.is_empty() {
         return Some("it is empty".into());
     }
@@ -125,7 +125,7 @@ pub(super) fn cluster_fault(name: &str) -> Option<String> {
 }
 
 /// Checks a zone's name against the characters that SPIFFE allows in a path.
-pub(crate) fn zone_fault(name: &str) -> Option<String> {
+pub(crate) fn zone_name_problem(name: &str) -> Option<String> {
     let is_allowed = |c: char| c.is_ascii_alphanumeric() || matches!(c, '.' | '_' | '-');
     if let Some(character) = name.chars().find(|c| !is_allowed(*c)) {
         return Some(format!("{character:?} is not allowed"));

@@ -15,13 +15,13 @@ pub(super) const PREFIX: &str = "phalanx:";
 pub(super) fn grants_in(subject: &X509Name<'_>) -> Grants {
     let words = subject
         .iter_organizational_unit()
-        .filter_map(text_of)
+        .filter_map(decode_string)
         .filter_map(|unit| unit.strip_prefix(PREFIX).map(Into::into));
-    Grants::of_words(words)
+    Grants::from_words(words)
 }
 
 /// Decodes a `DirectoryString` (RFC 5280 §4.1.2.4).
-fn text_of(unit: &AttributeTypeAndValue<'_>) -> Option<String> {
+fn decode_string(unit: &AttributeTypeAndValue<'_>) -> Option<String> {
     let width = match unit.attr_value().tag() {
         Tag::T61String => 1, // Latin-1 in practice
         Tag::BmpString => 2,

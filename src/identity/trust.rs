@@ -16,14 +16,14 @@ use self::chain_error::{ChainError, may_be_in_intermediate};
 use super::{
     CHAIN_MAX, Identity, SpiffeName,
     authorities::{Authorities, NewAuthorities, PathRules, ValidPath},
+    chain_grants::ChainGrants,
     constraints,
     crl::{self, RevocationList},
     crypto::provider,
-    faulty_issuer,
-    file::fault,
+    file::identity_error,
+    invalid_intermediate,
     name_rule::NameRule,
-    rights::ChainGrants,
-    x509::{self, Facts},
+    x509::{self, ParsedCertificate},
 };
 use crate::{Error, NodeId};
 
@@ -79,7 +79,7 @@ pub(crate) struct Rejection {
     /// One escaped line for the log.
     pub(crate) reason: String,
     /// The leaf is valid, and the error is in an intermediate authority.
-    pub(super) is_of_intermediate: bool,
+    pub(super) is_in_intermediate: bool,
 }
 
 impl Rejection {
@@ -87,7 +87,7 @@ impl Rejection {
     ///
     /// webpki finds issuers by name. If a trusted root has the same name as the chain's root, as
     /// after a rotation, webpki reports a signature that does not match the trusted root's key.
-    pub(super) const fn finds_no_root(&self) -> bool {
+    pub(super) const fn may_have_unknown_root(&self) -> bool {
         matches!(
             self.error,
             rustls::Error::InvalidCertificate(
@@ -128,9 +128,9 @@ pub(crate) struct Trust {
     pub(super) authorities: Authorities,
     lists: Vec<Arc<RevocationList>>,
     /// The ids of the authorities whose lists are accepted from peers.
-    issuers: Vec<u64>,
+    issuer_ids: Vec<u64>,
     /// Receives the intermediates that are not among `issuers`.
-    shown: Arc<NewAuthorities>,
+    new_authorities: Arc<NewAuthorities>,
     cluster: String,
     rule: Option<NameRule>,
     policy: Policy,
@@ -149,27 +149,31 @@ impl Trust {
     ) -> Result<Self, Error> {
         Ok(Self {
             lists: identity.crls().to_vec(),
-            issuers: identity.signer_facts().iter().map(crl::issuer_id).collect(),
-            shown: new_authorities,
+            issuer_ids: identity
+                .parsed_signers()
+                .iter()
+                .map(crl::issuer_id)
+                .collect(),
+            new_authorities,
             rule: identity.name_rule().cloned(),
             policy,
-            ..Self::of_roots(identity.roots(), identity.cluster_name())?
+            ..Self::from_roots(identity.roots(), identity.cluster_name())?
         })
     }
 
     /// Trusts everything that the roots have signed, for a host that has no revocation list yet.
-    pub(super) fn of_roots(
+    pub(super) fn from_roots(
         roots: &[CertificateDer<'static>],
         cluster: &str,
     ) -> Result<Self, Error> {
         let authorities = Authorities::new(roots)
-            .map_err(|reason| fault("CA file", reason, "load the identity again"))?;
+            .map_err(|reason| identity_error("CA file", reason, "load the identity again"))?;
 
         Ok(Self {
             authorities,
             lists: Vec::new(),
-            issuers: Vec::new(),
-            shown: Arc::default(),
+            issuer_ids: Vec::new(),
+            new_authorities: Arc::default(),
             cluster: cluster.into(),
             rule: None,
             policy: Policy::default(),
@@ -187,9 +191,9 @@ impl Trust {
 
     /// Whether revocation lists of that authority are accepted here.
     pub(crate) fn trusts_issuer(&self, issuer: u64) -> bool {
-        self.issuers
+        self.issuer_ids
             .iter()
-            .any(|trusted| crl::is_part_of(issuer, *trusted))
+            .any(|trusted| crl::belongs_to_issuer(issuer, *trusted))
     }
 
     /// Whether a list revokes a certificate of `chain`, whether or not it has expired.
@@ -199,7 +203,7 @@ impl Trust {
     }
 
     /// Validates `chain`, leaf first, for `role` at `now`.
-    pub(crate) fn judge(
+    pub(crate) fn authenticate(
         &self,
         chain: &[CertificateDer<'_>],
         role: Role,
@@ -218,14 +222,14 @@ impl Trust {
             cluster: name.cluster,
             zone: name.zone,
             node: name.node,
-            not_after: path.end,
+            not_after: path.not_after,
             serial: path.leaf.serial,
         })
     }
 
     /// The effective grants of a validated chain.
     pub(super) fn grants_of(&self, chain: &[CertificateDer<'_>]) -> ChainGrants {
-        ChainGrants::of(chain, &self.authorities, &self.lists)
+        ChainGrants::new(chain, &self.authorities, &self.lists)
     }
 
     /// Validates everything about a chain except its name. `name` is only used in messages.
@@ -241,7 +245,7 @@ impl Trust {
                 kind: RejectionKind::NoCertificate,
                 error: rustls::Error::NoCertificatesPresented,
                 reason: "the peer sent no certificate".into(),
-                is_of_intermediate: false,
+                is_in_intermediate: false,
             });
         };
 
@@ -268,12 +272,13 @@ impl Trust {
             Ok(path) => path,
             Err(webpki::Error::NameConstraintViolation) => {
                 let issuers = self.authorities.with_intermediates(issuers);
-                let reason = constraints::explain(name, &issuers, self.authorities.limits());
+                let reason =
+                    constraints::explain(name, &issuers, self.authorities.uri_constraints());
                 return Err(ChainError::other(RejectionKind::Constraints, reason));
             }
             Err(error) if may_be_in_intermediate(&error) => {
                 let error = ChainError::from_webpki(error, role);
-                return Err(self.locate(error, &leaf, issuers, role, now));
+                return Err(self.blame_intermediates(error, &leaf, issuers, role, now));
             }
             Err(error) => return Err(ChainError::from_webpki(error, role)),
         };
@@ -319,7 +324,7 @@ impl Trust {
     }
 
     /// Attributes a handshake's error to the intermediates, if the leaf is valid.
-    fn locate(
+    fn blame_intermediates(
         &self,
         error: ChainError,
         leaf: &EndEntityCert<'_>,
@@ -334,7 +339,9 @@ impl Trust {
         };
 
         let issuers = self.authorities.with_intermediates(issuers);
-        let Some(names) = faulty_issuer::above_valid_leaf(leaf, &issuers, now, usage) else {
+        let Some(names) =
+            invalid_intermediate::intermediates_above_valid_leaf(leaf, &issuers, now, usage)
+        else {
             return error;
         };
 
@@ -383,12 +390,12 @@ impl Trust {
         rules: &PathRules<'_>,
         longest: &Cell<Option<ValidPath>>,
     ) -> Result<(), webpki::Error> {
-        self.note_authorities(path, rules);
+        self.report_new_authorities(path, rules);
         let candidate = self.authorities.check(path, rules)?;
         let is_longest = candidate.is_longest;
 
         let best = match longest.take() {
-            Some(earlier) if earlier.end > candidate.end => earlier,
+            Some(earlier) if earlier.not_after > candidate.not_after => earlier,
             _ => candidate,
         };
         longest.set(Some(best));
@@ -407,7 +414,7 @@ impl Trust {
     /// may still be missing the list. A signature's intermediates count too: with `crl_required`,
     /// its signer is dialled only once the list is here. But any member can repeat an old
     /// signature, so it must not be revoked.
-    fn note_authorities(&self, path: &VerifiedPath<'_>, rules: &PathRules<'_>) {
+    fn report_new_authorities(&self, path: &VerifiedPath<'_>, rules: &PathRules<'_>) {
         let unknown: Vec<_> = path
             .intermediate_certificates()
             .map(webpki::Cert::der)
@@ -425,16 +432,16 @@ impl Trust {
         let is_handshake = rules.now.is_some();
         if is_handshake || self.authorities.check(path, &without_required_list).is_ok() {
             for issuer in unknown {
-                self.shown.add(issuer);
+                self.new_authorities.add(issuer);
             }
         }
     }
 
     fn is_unknown_issuer(&self, der: &CertificateDer<'_>) -> bool {
-        let Ok(issuer) = x509::facts(der) else {
+        let Ok(issuer) = x509::parse_certificate(der) else {
             return false;
         };
-        !self.issuers.contains(&crl::issuer_id(&issuer))
+        !self.issuer_ids.contains(&crl::issuer_id(&issuer))
     }
 
     /// Like `verify`, for either purpose and any time: retries at the edge of a certificate's
@@ -498,7 +505,7 @@ impl fmt::Debug for Trust {
 }
 
 /// Checks the leaf's key usages. webpki lets a leaf without any purpose pass in every role.
-fn check_purpose(leaf: &Facts, role: Role) -> Result<(), ChainError> {
+fn check_purpose(leaf: &ParsedCertificate, role: Role) -> Result<(), ChainError> {
     let reason = if !leaf.has_purposes {
         "it has no extended key usage; serverAuth and clientAuth are needed"
     } else if !leaf.may_sign {

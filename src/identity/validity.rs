@@ -5,7 +5,7 @@ use std::time::{Duration, SystemTime};
 
 use super::{
     CHAIN_MAX, Identity,
-    x509::{self, Facts},
+    x509::{self, ParsedCertificate},
 };
 
 const DAY: Duration = Duration::from_secs(24 * 60 * 60);
@@ -15,7 +15,7 @@ const DAY: Duration = Duration::from_secs(24 * 60 * 60);
 /// Automatic renewal comes before the first warning: cert-manager and `step ca renew` act with a
 /// third of the lifetime remaining, the kubelet with at least a tenth, Vault Agent with 8 to 13 %.
 /// The first warning comes six days before the end of 90, or 96 minutes before the end of 24 hours.
-const NOTICES: [(u32, Duration); 3] = [
+const WARNING_THRESHOLDS: [(u32, Duration); 3] = [
     (15, DAY.saturating_mul(30)),
     (60, DAY.saturating_mul(7)),
     (360, DAY),
@@ -23,48 +23,50 @@ const NOTICES: [(u32, Duration); 3] = [
 
 /// A validity period.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(crate) struct Term {
-    pub(crate) begin: SystemTime,
+pub(crate) struct ValidityPeriod {
+    pub(crate) start: SystemTime,
     pub(crate) end: SystemTime,
 }
 
 /// How close a certificate is to its expiry.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(crate) enum Phase {
-    Good,
+pub(crate) enum ExpiryPhase {
+    Valid,
     /// The certificate expires soon. Holds the number of warnings that are due.
-    Ending(usize),
-    Ended,
+    Expiring(usize),
+    Expired,
 }
 
-impl Facts {
-    pub(super) fn term(&self) -> Term {
-        Term {
-            begin: self.not_before,
+impl ParsedCertificate {
+    pub(super) fn validity(&self) -> ValidityPeriod {
+        ValidityPeriod {
+            start: self.not_before,
             end: self.not_after,
         }
     }
 }
 
-impl Term {
+impl ValidityPeriod {
     /// The time of the first warning.
     pub(crate) fn renew_by(&self) -> SystemTime {
-        self.end.checked_sub(self.notices()[0]).unwrap_or(self.end)
+        self.end
+            .checked_sub(self.warning_thresholds()[0])
+            .unwrap_or(self.end)
     }
 
-    fn notices(&self) -> [Duration; 3] {
-        let lifetime = self.end.duration_since(self.begin).unwrap_or_default();
-        NOTICES.map(|(divisor, max)| (lifetime / divisor).min(max))
+    fn warning_thresholds(&self) -> [Duration; 3] {
+        let lifetime = self.end.duration_since(self.start).unwrap_or_default();
+        WARNING_THRESHOLDS.map(|(divisor, max)| (lifetime / divisor).min(max))
     }
 
     /// The phase at `now`, and the time until the next one.
-    pub(crate) fn phase(&self, now: SystemTime) -> (Phase, Option<Duration>) {
+    pub(crate) fn phase(&self, now: SystemTime) -> (ExpiryPhase, Option<Duration>) {
         // A certificate is valid up to and including its last moment.
         let Ok(remaining) = self.end.duration_since(now) else {
-            return (Phase::Ended, None);
+            return (ExpiryPhase::Expired, None);
         };
 
-        let thresholds = self.notices();
+        let thresholds = self.warning_thresholds();
         let warnings_due = thresholds
             .iter()
             .filter(|threshold| remaining <= **threshold)
@@ -75,8 +77,8 @@ impl Term {
         };
 
         let phase = match warnings_due {
-            0 => Phase::Good,
-            count => Phase::Ending(count),
+            0 => ExpiryPhase::Valid,
+            count => ExpiryPhase::Expiring(count),
         };
         (phase, Some(until_next_phase))
     }
@@ -85,21 +87,21 @@ impl Term {
 /// The validity of a node's certificate or of one of its issuers. When either expires, peers refuse
 /// the node.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub(crate) struct Ending {
+pub(crate) struct CertificateExpiry {
     /// The authority's subject on one line; `None` for the node's own certificate.
     authority: Option<String>,
-    pub(crate) term: Term,
+    pub(crate) validity: ValidityPeriod,
 }
 
-impl Ending {
+impl CertificateExpiry {
     pub(crate) fn authority(&self) -> Option<&str> {
         self.authority.as_deref()
     }
 
     /// The text of the expiry warning for a node.
     pub(crate) fn explain(&self, identity: &Identity, now: SystemTime) -> String {
-        let end = x509::written(self.term.end);
-        let remaining = self.term.end.duration_since(now);
+        let end = x509::format_time(self.validity.end);
+        let remaining = self.validity.end.duration_since(now);
         let when = match remaining.map(|remaining| remaining.as_secs() / 60) {
             Ok(minutes @ 120..) => format!("ends at {end}, in {} hours", minutes / 60),
             Ok(minutes) => format!("ends at {end}, in {minutes} minutes"),
@@ -109,12 +111,12 @@ impl Ending {
         match &self.authority {
             None => format!(
                 "the certificate {when}, and peers refuse it from then on: {}",
-                identity.cure()
+                identity.renewal_remedy()
             ),
             Some(name) if self.is_of_limiting_issuer(identity) => {
                 format!(
                     "the certificate authority {name} {when}, and with it this certificate: {}",
-                    identity.cure()
+                    identity.renewal_remedy()
                 )
             }
             Some(name) => format!(
@@ -126,12 +128,12 @@ impl Ending {
 
     /// Whether this is the expiry of the enrolment issuer with which the node's certificate ends.
     fn is_of_limiting_issuer(&self, identity: &Identity) -> bool {
-        identity.ending_issuer().is_some() && self.term.end == identity.not_after()
+        identity.limiting_issuer().is_some() && self.validity.end == identity.not_after()
     }
 }
 
 /// The instructions for an issuer's yearly renewal, which also renews the certificate of its agent.
-pub(crate) fn issuer_cure(name: &str) -> String {
+pub(crate) fn issuer_remedy(name: &str) -> String {
     format!(
         "run phalanx issuer renew {name} --out DIR at the CA, copy the files to the issuer, and restart it"
     )
@@ -139,9 +141,9 @@ pub(crate) fn issuer_cure(name: &str) -> String {
 
 impl Identity {
     /// The instructions for getting the node its next certificate.
-    pub(crate) fn cure(&self) -> String {
-        if let Some(issuer) = self.ending_issuer() {
-            return issuer_cure(&issuer);
+    pub(crate) fn renewal_remedy(&self) -> String {
+        if let Some(issuer) = self.limiting_issuer() {
+            return issuer_remedy(&issuer);
         }
         if self.is_enrolled() {
             return "an issuer must renew it, and the log says why none has".into();
@@ -151,7 +153,7 @@ impl Identity {
             return "renew it".into();
         };
         if let Some(issuer) = node.as_str().strip_prefix("issuer-") {
-            return issuer_cure(issuer);
+            return issuer_remedy(issuer);
         }
 
         let lifetime = self.own.not_after.duration_since(self.own.not_before);
@@ -170,7 +172,7 @@ impl Identity {
     }
 
     /// The name of the node's issuer, if the certificate expires with that issuer.
-    fn ending_issuer(&self) -> Option<String> {
+    fn limiting_issuer(&self) -> Option<String> {
         if !self.is_enrolled() {
             return None;
         }
@@ -179,7 +181,7 @@ impl Identity {
         let uri = x509::only_uri(issuer).ok()?;
         let (_, name) = uri.split_once("/issuer/")?;
 
-        if x509::facts(issuer).ok()?.not_after > self.own.not_after {
+        if x509::parse_certificate(issuer).ok()?.not_after > self.own.not_after {
             return None;
         }
         Some(name.escape_debug().to_string())
@@ -188,11 +190,11 @@ impl Identity {
 
 /// A chain's first certificate and its issuers, as far as the chain and the CA file have them, up
 /// to the root.
-pub(super) fn path<'a>(
-    chain: &'a [Facts],
-    ca_file: &'a [Facts],
-    has_issued: fn(&Facts, &Facts) -> bool,
-) -> Vec<&'a Facts> {
+pub(super) fn path_to_root<'a>(
+    chain: &'a [ParsedCertificate],
+    ca_file: &'a [ParsedCertificate],
+    has_issued: fn(&ParsedCertificate, &ParsedCertificate) -> bool,
+) -> Vec<&'a ParsedCertificate> {
     let mut path: Vec<_> = chain.first().into_iter().collect();
     while let Some(&last) = path.last() {
         if has_issued(last, last) || path.len() > CHAIN_MAX {
@@ -215,7 +217,7 @@ pub(super) fn path<'a>(
 
 /// The expiries that limit a path. The leaf is omitted unless it expires first, since renewing it
 /// would not help.
-pub(super) fn endings(path: &[&Facts]) -> Vec<Ending> {
+pub(super) fn expiries(path: &[&ParsedCertificate]) -> Vec<CertificateExpiry> {
     let Some((leaf, issuers)) = path.split_first() else {
         return Vec::new();
     };
@@ -223,10 +225,10 @@ pub(super) fn endings(path: &[&Facts]) -> Vec<Ending> {
     let mut expiries = Vec::with_capacity(issuers.len());
     for issuer in issuers {
         // The name is untrusted, so it is escaped.
-        let name = format!("{:?}", x509::name(&issuer.subject));
-        expiries.push(Ending {
+        let name = format!("{:?}", x509::format_name(&issuer.subject));
+        expiries.push(CertificateExpiry {
             authority: Some(name),
-            term: issuer.term(),
+            validity: issuer.validity(),
         });
     }
 
@@ -234,9 +236,9 @@ pub(super) fn endings(path: &[&Facts]) -> Vec<Ending> {
         .iter()
         .all(|issuer| issuer.not_after > leaf.not_after);
     if leaf_expires_first {
-        expiries.push(Ending {
+        expiries.push(CertificateExpiry {
             authority: None,
-            term: leaf.term(),
+            validity: leaf.validity(),
         });
     }
     expiries
@@ -248,47 +250,53 @@ mod tests {
 
     const HOUR: Duration = Duration::from_secs(3_600);
 
-    fn term(lifetime: Duration) -> Term {
+    fn period(lifetime: Duration) -> ValidityPeriod {
         let start = SystemTime::UNIX_EPOCH + Duration::from_secs(1_800_000_000);
-        Term {
-            begin: start,
+        ValidityPeriod {
+            start,
             end: start + lifetime,
         }
     }
 
     #[test]
-    fn an_end_is_reported_three_times_and_of_a_long_life_thirty_seven_and_one_days_before() {
+    fn an_expiry_is_reported_three_times_at_most_30_7_and_1_days_ahead() {
         for (lifetime, thresholds) in [
             (3_650 * DAY, [30 * DAY, 7 * DAY, DAY]),
             (90 * DAY, [6 * DAY, 36 * HOUR, 6 * HOUR]),
             (DAY, [96 * HOUR / 60, 24 * HOUR / 60, 4 * HOUR / 60]),
         ] {
-            let validity = term(lifetime);
+            let validity = period(lifetime);
             let milli = Duration::from_millis(1);
             let phase_with = |remaining: Duration| validity.phase(validity.end - remaining);
 
             assert_eq!(validity.renew_by(), validity.end - thresholds[0]);
             let until_first_warning = lifetime.checked_sub(thresholds[0]);
-            assert_eq!(phase_with(lifetime), (Phase::Good, until_first_warning));
+            assert_eq!(
+                phase_with(lifetime),
+                (ExpiryPhase::Valid, until_first_warning)
+            );
 
-            let mut phase = Phase::Good;
+            let mut phase = ExpiryPhase::Valid;
             for (index, threshold) in thresholds.into_iter().enumerate() {
                 assert_eq!(phase_with(threshold + milli), (phase, Some(milli)));
-                phase = Phase::Ending(index + 1);
+                phase = ExpiryPhase::Expiring(index + 1);
                 assert_eq!(phase_with(threshold).0, phase);
             }
 
-            let last_phase = (Phase::Ending(3), Some(Duration::ZERO));
+            let last_phase = (ExpiryPhase::Expiring(3), Some(Duration::ZERO));
             assert_eq!(phase_with(Duration::ZERO), last_phase);
-            assert_eq!(validity.phase(validity.end + milli), (Phase::Ended, None));
+            assert_eq!(
+                validity.phase(validity.end + milli),
+                (ExpiryPhase::Expired, None)
+            );
         }
     }
 
     #[test]
-    fn no_warning_comes_before_a_program_that_renews_has_acted() {
+    fn no_warning_comes_before_automatic_renewal() {
         for hours in [1, 24, 7 * 24, 90 * 24, 365 * 24, 3_650 * 24] {
             let lifetime = hours * HOUR;
-            let validity = term(lifetime);
+            let validity = period(lifetime);
 
             for (tool, remaining) in [
                 ("cert-manager, step", lifetime / 3),
@@ -296,20 +304,20 @@ mod tests {
                 ("Vault", lifetime * 8 / 100),
             ] {
                 let (phase, _) = validity.phase(validity.end - remaining);
-                assert_eq!(phase, Phase::Good, "{tool}, {hours} h");
+                assert_eq!(phase, ExpiryPhase::Valid, "{tool}, {hours} h");
             }
         }
     }
 
     #[test]
-    fn a_term_that_makes_no_sense_harms_nobody() {
+    fn a_period_that_ends_before_it_starts_does_not_panic() {
         let now = SystemTime::UNIX_EPOCH;
-        let backwards = Term {
-            begin: now + DAY,
+        let backwards = ValidityPeriod {
+            start: now + DAY,
             end: now,
         };
 
         assert_eq!(backwards.renew_by(), now);
-        assert_eq!(backwards.phase(now).0, Phase::Ending(3));
+        assert_eq!(backwards.phase(now).0, ExpiryPhase::Expiring(3));
     }
 }

@@ -19,7 +19,7 @@ use x509_parser::{
     x509::{SubjectPublicKeyInfo, X509Name, X509Version},
 };
 
-use super::{subject_grants::grants_in, subject_terms::SubjectMarks};
+use super::{subject_attributes::SubjectAttributes, subject_grants::grants_in};
 use crate::Grants;
 
 /// The parsed fields of a certificate.
@@ -28,7 +28,7 @@ use crate::Grants;
     clippy::struct_excessive_bools,
     reason = "each is what one extension says"
 )]
-pub(super) struct Facts {
+pub(super) struct ParsedCertificate {
     pub(super) not_before: SystemTime,
     pub(super) not_after: SystemTime,
     /// In hexadecimal, without leading zeros.
@@ -55,15 +55,15 @@ pub(super) struct Facts {
     /// The issuer's name in DER.
     pub(super) issuer: Vec<u8>,
     /// The signed part and the signature.
-    pub(super) signed: Vec<u8>,
+    pub(super) signed_part: Vec<u8>,
     pub(super) signature: Vec<u8>,
-    pub(super) marks: SubjectMarks,
+    pub(super) attributes: SubjectAttributes,
     /// The grants that the subject names, whether or not the issuers have them.
     pub(super) grants: Grants,
 }
 
-pub(super) fn facts(der: &CertificateDer<'_>) -> Result<Facts, String> {
-    let certificate = parse(der)?;
+pub(super) fn parse_certificate(der: &CertificateDer<'_>) -> Result<ParsedCertificate, String> {
+    let certificate = decode(der)?;
     let unreadable = |error| format!("it has an unreadable extension ({error})");
     let constraints = certificate.basic_constraints().map_err(unreadable)?;
     let usage = certificate.key_usage().map_err(unreadable)?;
@@ -79,11 +79,11 @@ pub(super) fn facts(der: &CertificateDer<'_>) -> Result<Facts, String> {
         .as_ref()
         .is_none_or(|usage| usage.value.digital_signature());
 
-    Ok(Facts {
+    Ok(ParsedCertificate {
         not_before: system_time(certificate.validity().not_before),
         not_after: system_time(certificate.validity().not_after),
         serial: certificate.serial.to_str_radix(16),
-        serial_number: significant(certificate.raw_serial()).to_vec(),
+        serial_number: strip_leading_zeros(certificate.raw_serial()).to_vec(),
         is_ca: is_old_root || is_marked_ca,
         path_len: constraints.and_then(|constraints| constraints.value.path_len_constraint),
         may_sign,
@@ -94,9 +94,9 @@ pub(super) fn facts(der: &CertificateDer<'_>) -> Result<Facts, String> {
         key_id: subject_key_id(&certificate),
         subject: certificate.subject().as_raw().to_vec(),
         issuer: certificate.issuer().as_raw().to_vec(),
-        signed: certificate.tbs_certificate.as_ref().to_vec(),
+        signed_part: certificate.tbs_certificate.as_ref().to_vec(),
         signature: certificate.signature_value.data.to_vec(),
-        marks: SubjectMarks::of(certificate.subject()),
+        attributes: SubjectAttributes::from_subject(certificate.subject()),
         grants: grants_in(certificate.subject()),
     })
 }
@@ -111,7 +111,7 @@ fn subject_key_id(certificate: &X509Certificate<'_>) -> Option<Vec<u8>> {
 }
 
 /// Strips leading zeros from a serial number, since issuers differ in writing them.
-pub(super) fn significant(serial: &[u8]) -> &[u8] {
+pub(super) fn strip_leading_zeros(serial: &[u8]) -> &[u8] {
     let zeros = serial.iter().take_while(|byte| **byte == 0).count();
     &serial[zeros..]
 }
@@ -119,7 +119,7 @@ pub(super) fn significant(serial: &[u8]) -> &[u8] {
 /// A certificate's public key with its algorithm, in DER (`SubjectPublicKeyInfo`).
 #[cfg(feature = "authority")]
 pub(super) fn key_info(der: &CertificateDer<'_>) -> Result<Vec<u8>, String> {
-    Ok(parse(der)?.public_key().raw.to_vec())
+    Ok(decode(der)?.public_key().raw.to_vec())
 }
 
 /// The URIs among a certificate's names, and whether any name is of a form that cannot be read.
@@ -127,7 +127,7 @@ pub(super) fn key_info(der: &CertificateDer<'_>) -> Result<Vec<u8>, String> {
 /// webpki skips names that are not UTF-8 and stops at unreadable ones, which could hide a second
 /// name.
 pub(super) fn uris(der: &CertificateDer<'_>) -> Result<(Vec<String>, bool), String> {
-    let certificate = parse(der)?;
+    let certificate = decode(der)?;
     let names = certificate
         .subject_alternative_name()
         .map_err(|error| format!("its alternative names cannot be read ({error})"))?;
@@ -174,7 +174,7 @@ pub(super) fn only_uri(der: &CertificateDer<'_>) -> Result<String, String> {
     Ok(uri.clone())
 }
 
-pub(super) fn parse<'a>(der: &'a CertificateDer<'_>) -> Result<X509Certificate<'a>, String> {
+pub(super) fn decode<'a>(der: &'a CertificateDer<'_>) -> Result<X509Certificate<'a>, String> {
     match X509Certificate::from_der(der) {
         Ok(([], certificate)) => Ok(certificate),
         Ok(_) => Err("more bytes follow the certificate".into()),
@@ -194,7 +194,7 @@ pub(super) fn key_weakness(info: &SubjectPublicKeyInfo<'_>) -> Option<String> {
 
     match (info.parsed(), curve.as_deref()) {
         (Ok(PublicKey::RSA(key)), _) => {
-            let bits = significant(key.modulus).len() * 8;
+            let bits = strip_leading_zeros(key.modulus).len() * 8;
             if bits >= 2048 {
                 return None;
             }
@@ -208,27 +208,27 @@ pub(super) fn key_weakness(info: &SubjectPublicKeyInfo<'_>) -> Option<String> {
 }
 
 /// The parsed fields of a revocation list.
-pub(super) struct ListFacts {
+pub(super) struct ParsedCrl {
     /// The issuer's name in DER.
     pub(super) issuer: Vec<u8>,
     /// Orders lists by CRL number (length, then bytes), then by time of issue.
-    pub(super) age: (usize, Vec<u8>, i64),
+    pub(super) recency: (usize, Vec<u8>, i64),
     pub(super) next_update: Option<SystemTime>,
     pub(super) scope: Scope,
     /// The authority key identifier.
     pub(super) key_id: Option<Vec<u8>>,
     /// The signed part, the signature, and its algorithm in DER.
-    pub(super) signed: Vec<u8>,
+    pub(super) signed_part: Vec<u8>,
     pub(super) signature: Vec<u8>,
     pub(super) algorithm: Vec<u8>,
     /// The serial numbers as they are encoded, each with the time of its revocation.
     pub(super) revoked: Vec<(Vec<u8>, i64)>,
 }
 
-impl ListFacts {
+impl ParsedCrl {
     /// The CRL number, for messages.
-    pub(super) fn number(&self) -> String {
-        let (_, number, _) = &self.age;
+    pub(super) fn number_string(&self) -> String {
+        let (_, number, _) = &self.recency;
         if number.is_empty() {
             "none".into()
         } else {
@@ -238,8 +238,8 @@ impl ListFacts {
 
     /// The CRL number, if it fits into 64 bits.
     #[cfg(feature = "authority")]
-    pub(super) fn count(&self) -> Option<u64> {
-        let (len, bytes, _) = &self.age;
+    pub(super) fn number_u64(&self) -> Option<u64> {
+        let (len, bytes, _) = &self.recency;
         if *len > 8 {
             return None;
         }
@@ -255,13 +255,13 @@ impl ListFacts {
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(super) struct Scope {
     /// The raw extension, or empty. Lists that differ in it do not supersede each other.
-    pub(super) point: Vec<u8>,
-    pub(super) nodes: bool,
-    pub(super) authorities: bool,
+    pub(super) distribution_point: Vec<u8>,
+    pub(super) covers_nodes: bool,
+    pub(super) covers_authorities: bool,
 }
 
 /// Parses a revocation list. `Err` explains why it is malformed or unsupported.
-pub(super) fn list_facts(der: &[u8]) -> Result<ListFacts, String> {
+pub(super) fn parse_crl(der: &[u8]) -> Result<ParsedCrl, String> {
     let list = match CertificateRevocationList::from_der(der) {
         Ok(([], list)) => list,
         Ok(_) => return Err("more bytes follow the list".into()),
@@ -278,16 +278,16 @@ pub(super) fn list_facts(der: &[u8]) -> Result<ListFacts, String> {
     };
 
     let mut scope = Scope {
-        point: Vec::new(),
-        nodes: true,
-        authorities: true,
+        distribution_point: Vec::new(),
+        covers_nodes: true,
+        covers_authorities: true,
     };
     let mut key_id = None;
     let mut number = Vec::new();
     for extension in list.extensions() {
         let oid = extension.oid.to_id_string();
         match (oid.as_str(), extension.parsed_extension()) {
-            (OID_ISSUING_DISTRIBUTION_POINT, _) => scope = Scope::read(extension.value)?,
+            (OID_ISSUING_DISTRIBUTION_POINT, _) => scope = Scope::parse(extension.value)?,
             (OID_DELTA_CRL_INDICATOR, _) => {
                 return Err(
                     "it only has what has changed since another list (a delta list)".into(),
@@ -320,13 +320,13 @@ pub(super) fn list_facts(der: &[u8]) -> Result<ListFacts, String> {
         revoked.push((entry.raw_serial().to_vec(), revoked_at));
     }
 
-    Ok(ListFacts {
+    Ok(ParsedCrl {
         issuer: list.issuer().as_raw().to_vec(),
-        age: (number.len(), number, list.last_update().timestamp()),
+        recency: (number.len(), number, list.last_update().timestamp()),
         next_update: list.next_update().map(system_time),
         scope,
         key_id,
-        signed: list.tbs_cert_list.as_ref().to_vec(),
+        signed_part: list.tbs_cert_list.as_ref().to_vec(),
         signature: list.signature_value.data.to_vec(),
         algorithm,
         revoked,
@@ -386,7 +386,7 @@ const INDIRECT: &str = "it revokes certificates of several authorities (an indir
 impl Scope {
     /// Parses `issuingDistributionPoint`, since `x509_parser` skips what it does not understand.
     /// The distribution point and the revocation reasons do not limit the scope.
-    fn read(extension: &[u8]) -> Result<Self, String> {
+    fn parse(extension: &[u8]) -> Result<Self, String> {
         let unreadable = || "its scope (issuingDistributionPoint) cannot be read".to_owned();
         let Ok(([], point)) = Any::from_der(extension) else {
             return Err(unreadable());
@@ -436,15 +436,15 @@ impl Scope {
         }
 
         Ok(Self {
-            point: extension.to_vec(),
-            nodes: !only_authorities,
-            authorities: !only_nodes,
+            distribution_point: extension.to_vec(),
+            covers_nodes: !only_authorities,
+            covers_authorities: !only_nodes,
         })
     }
 }
 
 /// Encodes one DER element: the tag, the length and the content.
-pub(super) fn wrapped(tag: u8, content: &[u8]) -> Vec<u8> {
+pub(super) fn encode_der(tag: u8, content: &[u8]) -> Vec<u8> {
     let mut der = vec![tag];
     if let Ok(length @ ..0x80) = u8::try_from(content.len()) {
         der.push(length);
@@ -459,7 +459,7 @@ pub(super) fn wrapped(tag: u8, content: &[u8]) -> Vec<u8> {
 }
 
 /// Formats a DER name.
-pub(super) fn name(der: &[u8]) -> String {
+pub(super) fn format_name(der: &[u8]) -> String {
     match X509Name::from_der(der) {
         Ok((_, name)) => name.to_string(),
         Err(_) => hex(der),
@@ -468,7 +468,7 @@ pub(super) fn name(der: &[u8]) -> String {
 
 /// Compares DER names regardless of string type and case (RFC 5280 §7.1).
 pub(super) fn is_same_name(first: &[u8], second: &[u8]) -> bool {
-    first == second || name(first).eq_ignore_ascii_case(&name(second))
+    first == second || format_name(first).eq_ignore_ascii_case(&format_name(second))
 }
 
 pub(super) fn hex(bytes: &[u8]) -> String {
@@ -480,7 +480,7 @@ pub(super) fn hex(bytes: &[u8]) -> String {
 }
 
 /// Formats a time in UTC.
-pub(crate) fn written(time: SystemTime) -> String {
+pub(crate) fn format_time(time: SystemTime) -> String {
     let seconds = match time.duration_since(UNIX_EPOCH) {
         Ok(after) => i64::try_from(after.as_secs()).unwrap_or(i64::MAX),
         Err(before) => {
@@ -494,10 +494,10 @@ pub(crate) fn written(time: SystemTime) -> String {
     }
 }
 
-pub(super) fn written_unix(time: UnixTime) -> String {
+pub(super) fn format_unix_time(time: UnixTime) -> String {
     let since = Duration::from_secs(time.as_secs());
     match UNIX_EPOCH.checked_add(since) {
-        Some(time) => written(time),
+        Some(time) => format_time(time),
         None => format!("{since:?} after 1970"),
     }
 }

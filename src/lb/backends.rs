@@ -21,7 +21,7 @@ use std::{
 
 use serde::{Deserialize, Deserializer, Serialize, de};
 
-use self::fields::Stamped;
+use self::fields::VersionedListing;
 pub use self::labels::BackendLabels;
 #[cfg(all(feature = "control", unix))]
 pub(crate) use self::{
@@ -33,13 +33,13 @@ use super::{Change, ChangeStream, list::SharedList, record_check, validate};
 use crate::{
     Cluster, Error, StateType, Subscription, Value,
     types::built_in::BuiltIn,
-    util::{human, shown},
+    util::{display, parse},
 };
 
 /// The type of the list's records.
 pub(super) const TYPE: StateType = BuiltIn::Backend.state_type();
 /// The maximum number of pools that one backend is in.
-const OWN_POOLS_MAX: usize = 16;
+const POOLS_PER_BACKEND_MAX: usize = 16;
 
 /// An entry of the shared backend list. For a missing field, each balancer keeps its configured
 /// value.
@@ -144,7 +144,7 @@ impl Backend {
     }
 
     /// The reason why the entry disables the backend, if it does.
-    pub(crate) fn off(&self) -> Option<&str> {
+    pub(crate) fn disable_reason(&self) -> Option<&str> {
         match &self.disabled {
             Some(reason) => Some(reason.as_str()),
             None if self.weight == Some(0) => Some("its weight is 0"),
@@ -156,11 +156,15 @@ impl Backend {
     /// invalid pool or label.
     pub(crate) fn check_new(&self) -> Result<(), Error> {
         if let Some(address) = &self.address
-            && human::is_mistyped_ip(address)
+            && parse::is_mistyped_ip(address)
         {
-            let quoted_address = shown::quoted(address);
+            let quoted_address = display::quoted(address);
             let reason = "an IPv4 address has four numbers from 0 to 255, without leading zeros";
-            return Err(validate::refused("the address", quoted_address, reason));
+            return Err(validate::invalid_argument(
+                "the address",
+                quoted_address,
+                reason,
+            ));
         }
 
         self.check_pools()?;
@@ -171,7 +175,7 @@ impl Backend {
     /// Refuses a pool or a zone whose name is clearly mistyped. The error has the field's key and a
     /// message. The library and sources accept any name.
     #[cfg(all(feature = "control", unix))]
-    pub(crate) fn check_typed(&self) -> Result<(), (&'static str, String)> {
+    pub(crate) fn check_user_input(&self) -> Result<(), (&'static str, String)> {
         let pools = self.pools().map(|pool| ("pool", pool));
         let zone = self.zone.as_deref().map(|zone| ("zone", zone));
 
@@ -183,7 +187,10 @@ impl Backend {
             } else {
                 continue;
             };
-            return Err((key, format!("the {key} {}: {remedy}", shown::quoted(name))));
+            return Err((
+                key,
+                format!("the {key} {}: {remedy}", display::quoted(name)),
+            ));
         }
 
         Ok(())
@@ -191,14 +198,22 @@ impl Backend {
 
     fn check_pools(&self) -> Result<(), Error> {
         let count = self.pools().count();
-        if count > OWN_POOLS_MAX {
-            let reason = format!("a backend is in at most {OWN_POOLS_MAX} pools");
-            return Err(validate::refused("a count", count.to_string(), &reason));
+        if count > POOLS_PER_BACKEND_MAX {
+            let reason = format!("a backend is in at most {POOLS_PER_BACKEND_MAX} pools");
+            return Err(validate::invalid_argument(
+                "a count",
+                count.to_string(),
+                &reason,
+            ));
         }
 
         if count > 1 && self.pools().any(str::is_empty) {
             let reason = "each of several pools needs a name";
-            return Err(validate::refused("a pool name", "0 bytes".into(), reason));
+            return Err(validate::invalid_argument(
+                "a pool name",
+                "0 bytes".into(),
+                reason,
+            ));
         }
 
         for pool in &self.other_pools {
@@ -229,9 +244,13 @@ impl Backend {
         if let Some(address) = &self.address
             && !is_address(address)
         {
-            let quoted_address = shown::quoted(address);
+            let quoted_address = display::quoted(address);
             let reason = "use ip:port, [ipv6]:port or host:port";
-            return Err(validate::refused("the address", quoted_address, reason));
+            return Err(validate::invalid_argument(
+                "the address",
+                quoted_address,
+                reason,
+            ));
         }
 
         validate::text("the zone", self.zone.as_deref().unwrap_or_default())?;
@@ -279,9 +298,9 @@ fn or_default<'de, T: Deserialize<'de> + Default, D: Deserializer<'de>>(
 
 impl<'de> Deserialize<'de> for Backend {
     fn deserialize<D: Deserializer<'de>>(deserializer: D) -> Result<Self, D::Error> {
-        struct Written;
+        struct BackendVisitor;
 
-        impl<'de> de::Visitor<'de> for Written {
+        impl<'de> de::Visitor<'de> for BackendVisitor {
             type Value = Backend;
 
             fn expecting(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
@@ -334,7 +353,7 @@ impl<'de> Deserialize<'de> for Backend {
             }
         }
 
-        let backend = deserializer.deserialize_any(Written)?;
+        let backend = deserializer.deserialize_any(BackendVisitor)?;
         backend.check().map_err(de::Error::custom)?;
         Ok(backend)
     }
@@ -377,7 +396,7 @@ pub struct Backends(pub(super) Arc<AttachedTable<SharedList<Backend>>>);
 impl fmt::Debug for Backends {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         f.debug_struct("Backends")
-            .field("backends", &self.0.look(SharedList::len))
+            .field("backends", &self.0.with_state(SharedList::len))
             .finish()
     }
 }
@@ -413,15 +432,15 @@ impl Backends {
         }
 
         let driver = self.0.driver().ok_or(Error::NotRunning)?;
-        let prior = self.0.look(|list| list.past(name));
+        let prior = self.0.with_state(|list| list.prior_state(name));
         let version = driver.edit_records(|editor| {
             let last_write = editor.last_write(&TYPE, name);
             let current = prior.current(last_write.as_ref(), self.0.node());
-            editor.version_above(current.latest(), last_write.as_ref())
+            editor.version_above(current.latest_version(), last_write.as_ref())
         });
         let version = version.ok_or(Error::NotRunning)?;
 
-        let versioned = Stamped::whole(backend.normalised(), version);
+        let versioned = VersionedListing::from_entry(backend.normalised(), version);
         self.0.put(name, &versioned)
     }
 
@@ -461,7 +480,7 @@ impl Backends {
     /// The number of records that could not be read, and were left out.
     #[must_use]
     pub fn unreadable(&self) -> u64 {
-        self.0.look(TableLogic::unreadable)
+        self.0.with_state(TableLogic::unreadable)
     }
 }
 
@@ -472,5 +491,5 @@ pub(super) fn check_record(state_type: &StateType, key: &str, value: &Value) -> 
     value
         .decode::<Backend>()
         .map(drop)
-        .map_err(|cause| record_check::refusal(state_type, key, &cause, expected))
+        .map_err(|cause| record_check::unreadable_error(state_type, key, &cause, expected))
 }

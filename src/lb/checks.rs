@@ -24,9 +24,9 @@ pub struct BackendCheck {
     /// The address comes from the shared list, so the allowed networks apply.
     pub is_listed: bool,
     /// The interval between checks.
-    pub every: Duration,
+    pub interval: Duration,
     /// The delay between the first check, which runs immediately, and the second.
-    pub first_pause: Duration,
+    pub first_delay: Duration,
     /// The number of consecutive passed checks that mark the backend up.
     pub rise: u32,
     /// The number of consecutive failed checks that mark it down.
@@ -44,11 +44,11 @@ pub type Probing<'a> = Pin<Box<dyn Future<Output = Health> + Send + 'a>>;
 /// Decides which backends to check, and how.
 pub trait CheckPlan: Send + Sync {
     /// The backends that are checked even if they are missing from the shared list.
-    fn named(&self) -> Vec<String>;
+    fn unlisted_backends(&self) -> Vec<String>;
     /// Returns a backend's check, if it has one. Called whenever the backend's entry changes.
-    fn check_of(&self, name: &str, entry: &Backend) -> Option<BackendCheck>;
+    fn check_for(&self, name: &str, entry: &Backend) -> Option<BackendCheck>;
     /// The maximum number of concurrent checks in a new group, given the total number of groups.
-    fn places(&self, groups: usize) -> usize;
+    fn max_concurrent_checks(&self, groups: usize) -> usize;
     /// Checks one address, within a time limit.
     fn probe<'a>(
         &'a self,
@@ -62,15 +62,15 @@ pub trait CheckPlan: Send + Sync {
 /// when this future is dropped.
 pub async fn run_checks(fleet: Fleet, plan: Arc<dyn CheckPlan>) {
     let mut entries = fleet.entry_changes();
-    let mut turns = fleet.health().turns();
+    let mut turns = fleet.health().assignments();
     let mut checkers = Checkers {
         fleet,
         plan,
         running: BTreeMap::new(),
-        places: BTreeMap::new(),
+        group_permits: BTreeMap::new(),
         tasks: JoinSet::new(),
     };
-    checkers.revise_all();
+    checkers.reconcile_all();
 
     loop {
         tokio::select! {
@@ -83,7 +83,7 @@ pub async fn run_checks(fleet: Fleet, plan: Arc<dyn CheckPlan>) {
             }
             Some(Err(error)) = checkers.tasks.join_next() => {
                 if error.is_panic() {
-                    checkers.restart_ended();
+                    checkers.restart_panicked();
                 }
             }
         }
@@ -95,7 +95,7 @@ struct Checkers {
     plan: Arc<dyn CheckPlan>,
     running: BTreeMap<Arc<str>, (Arc<BackendChecker>, AbortHandle)>,
     /// Limits the concurrent checks of each group.
-    places: BTreeMap<(usize, Option<String>), Arc<Semaphore>>,
+    group_permits: BTreeMap<(usize, Option<String>), Arc<Semaphore>>,
     tasks: JoinSet<()>,
 }
 
@@ -104,34 +104,34 @@ impl Checkers {
         match change {
             Change::Changed { key, new, .. } => {
                 let entry = Arc::unwrap_or_clone(new.unwrap_or_default());
-                self.revise([(key, entry)]);
+                self.reconcile([(key, entry)]);
             }
-            Change::Lagged { .. } => self.revise_all(),
+            Change::Lagged { .. } => self.reconcile_all(),
         }
     }
 
     /// Makes a backend's checker, if it has one, run before its next interval.
     fn wake(&self, name: &str) {
         if let Some((checker, _)) = self.running.get(name) {
-            checker.due.notify_one();
+            checker.assigned.notify_one();
         }
     }
 
-    fn revise_all(&mut self) {
+    fn reconcile_all(&mut self) {
         let mut entries = self.fleet.entries();
         let running = self.running.keys().map(ToString::to_string);
-        for name in running.chain(self.plan.named()) {
+        for name in running.chain(self.plan.unlisted_backends()) {
             entries.entry(name).or_default();
         }
 
-        self.revise(entries);
+        self.reconcile(entries);
     }
 
     /// Starts and stops the checkers of these backends. An unlisted backend has an empty entry.
-    fn revise(&mut self, entries: impl IntoIterator<Item = (String, Backend)>) {
+    fn reconcile(&mut self, entries: impl IntoIterator<Item = (String, Backend)>) {
         let mut new_checks = Vec::new();
         for (name, entry) in entries {
-            let check = self.plan.check_of(&name, &entry);
+            let check = self.plan.check_for(&name, &entry);
             let current_check = self.running.get(&*name).map(|(checker, _)| &checker.check);
             if current_check == check.as_ref() {
                 continue;
@@ -150,12 +150,12 @@ impl Checkers {
         self.add_groups(groups);
 
         for (name, check) in new_checks {
-            let permits = Arc::clone(&self.places[&check.group]);
+            let permits = Arc::clone(&self.group_permits[&check.group]);
             let checker = BackendChecker {
                 fleet: self.fleet.clone(),
                 plan: Arc::clone(&self.plan),
-                places: permits,
-                due: Notify::new(),
+                permits,
+                assigned: Notify::new(),
                 name,
                 check,
             };
@@ -180,26 +180,28 @@ impl Checkers {
     fn add_groups(&mut self, groups: BTreeSet<&(usize, Option<String>)>) {
         let new_groups = groups
             .iter()
-            .filter(|group| !self.places.contains_key(group))
+            .filter(|group| !self.group_permits.contains_key(group))
             .count();
         if new_groups == 0 {
             return;
         }
 
         // Drop the groups that no checker uses.
-        self.places
+        self.group_permits
             .retain(|_, permits| Arc::strong_count(permits) > 1);
 
-        let count = self.plan.places(self.places.len() + new_groups);
+        let count = self
+            .plan
+            .max_concurrent_checks(self.group_permits.len() + new_groups);
         for group in groups {
-            self.places
+            self.group_permits
                 .entry(group.clone())
                 .or_insert_with(|| Semaphore::new(count).into());
         }
     }
 
     /// Restarts the checkers whose probes have panicked.
-    fn restart_ended(&mut self) {
+    fn restart_panicked(&mut self) {
         let panicked: Vec<_> = self
             .running
             .values()
@@ -208,7 +210,7 @@ impl Checkers {
             .collect();
 
         for checker in panicked {
-            let start_at = clock::monotonic() + checker.check.every;
+            let start_at = clock::monotonic() + checker.check.interval;
             self.start(checker, Some(start_at));
         }
     }
@@ -224,9 +226,9 @@ impl Checkers {
 struct BackendChecker {
     fleet: Fleet,
     plan: Arc<dyn CheckPlan>,
-    places: Arc<Semaphore>,
+    permits: Arc<Semaphore>,
     /// Notified when this node becomes one of the backend's checkers.
-    due: Notify,
+    assigned: Notify,
     name: Arc<str>,
     check: BackendCheck,
 }
@@ -238,15 +240,15 @@ impl BackendChecker {
             sleep_until(start_at).await;
         }
 
-        let second_check_at = clock::monotonic() + self.check.first_pause;
-        let mut ticks = interval_at(second_check_at, self.check.every);
+        let second_check_at = clock::monotonic() + self.check.first_delay;
+        let mut ticks = interval_at(second_check_at, self.check.interval);
         ticks.set_missed_tick_behavior(MissedTickBehavior::Skip);
 
-        let mut own_result = self.check.own_pool.as_ref().map(|pool| OwnResult {
+        let mut own_result = self.check.own_pool.as_ref().map(|pool| PoolCheckResult {
             checker: &self,
             pool,
             status: None,
-            against: 0,
+            contradictions: 0,
         });
 
         loop {
@@ -254,7 +256,7 @@ impl BackendChecker {
             if is_assigned || own_result.is_some() {
                 let health = self.check().await;
                 let passes_other_pool = match &mut own_result {
-                    Some(own_result) => own_result.note(&health),
+                    Some(own_result) => own_result.track_check(&health),
                     None => false,
                 };
 
@@ -269,7 +271,7 @@ impl BackendChecker {
             tokio::select! {
                 biased;
                 _ = ticks.tick() => {}
-                () = self.due.notified() => ticks.reset(),
+                () = self.assigned.notified() => ticks.reset(),
             }
         }
     }
@@ -294,12 +296,12 @@ impl BackendChecker {
         let names = Names::new(&self.fleet);
         let host_port = &self.check.address;
         let addresses = if self.check.is_listed {
-            names.of_listed(&self.name, host_port).await
+            names.listed_address(&self.name, host_port).await
         } else {
             names.resolve(host_port).await
         };
 
-        let _permit = self.places.acquire().await;
+        let _permit = self.permits.acquire().await;
         let mut first_failure = None;
         for address in addresses.into_iter().take(ADDRESSES_MAX) {
             let health = self.plan.probe(&self.name, &self.check, address).await;
@@ -327,17 +329,17 @@ pub fn no_result(reason: &str) -> Health {
 }
 
 /// One pool's result for a backend that has other pools too. It counts until it is dropped.
-struct OwnResult<'a> {
+struct PoolCheckResult<'a> {
     checker: &'a BackendChecker,
     pool: &'a str,
     status: Option<HealthStatus>,
     /// The number of consecutive checks that have contradicted `status`.
-    against: u32,
+    contradictions: u32,
 }
 
-impl OwnResult<'_> {
+impl PoolCheckResult<'_> {
     /// Counts a check. Returns whether the backend passes the check of another pool.
-    fn note(&mut self, health: &Health) -> bool {
+    fn track_check(&mut self, health: &Health) -> bool {
         let BackendChecker {
             fleet, name, check, ..
         } = self.checker;
@@ -347,21 +349,21 @@ impl OwnResult<'_> {
             check.fall
         };
 
-        self.against += 1;
+        self.contradictions += 1;
         let agrees = self.status.is_none_or(|status| status == health.status);
-        if agrees || self.against >= threshold {
+        if agrees || self.contradictions >= threshold {
             self.status = Some(health.status);
-            self.against = 0;
-            fleet.note_pool_check(self.pool, name, Some(health));
+            self.contradictions = 0;
+            fleet.set_pool_check(self.pool, name, Some(health));
         }
 
         fleet.passes_other_pool(self.pool, name)
     }
 }
 
-impl Drop for OwnResult<'_> {
+impl Drop for PoolCheckResult<'_> {
     fn drop(&mut self) {
         let BackendChecker { fleet, name, .. } = self.checker;
-        fleet.note_pool_check(self.pool, name, None);
+        fleet.set_pool_check(self.pool, name, None);
     }
 }

@@ -14,12 +14,12 @@ use std::{collections::BTreeMap, fmt, sync::Arc, time::Duration};
 
 use serde::{Deserialize, Serialize};
 
-use super::live_nodes::{Live, rank};
+use super::live_nodes::{LiveNodes, rank};
 use super::observations::{Observations, ViewRule};
 use super::registers::{NodeReports, Register};
 use super::table::{AttachedTable, TableLogic};
 use super::{Change, ChangeStream, record_check, validate};
-use crate::{Cluster, Error, NodeId, StateType, Subscription, Value, util::sync::DeferredLogs};
+use crate::{Cluster, Error, NodeId, StateType, Subscription, Value, util::sync::AfterUnlock};
 
 /// Whether requests pass. The order is that of severity.
 #[derive(
@@ -109,10 +109,10 @@ impl CircuitView {
         }
 
         let periods = self.opinions.iter().map(|opinion| opinion.breaker.period);
-        Some(periods.fold(RECOVERED, Duration::max))
+        Some(periods.fold(RECOVERY_TTL_MIN, Duration::max))
     }
 
-    pub(super) fn lets_pass(&self, node: &NodeId) -> bool {
+    pub(super) fn allows_requests_from(&self, node: &NodeId) -> bool {
         match self.state {
             CircuitState::Closed => true,
             CircuitState::HalfOpen => self.probers.contains(node),
@@ -151,7 +151,7 @@ pub enum CircuitRule {
 }
 
 impl CircuitRule {
-    pub(super) fn check(self) -> Result<(), Error> {
+    pub(super) fn validate(self) -> Result<(), Error> {
         match self {
             Self::MostSevere => Ok(()),
             Self::AtLeast(min) => validate::count("the rule AtLeast", min),
@@ -189,19 +189,19 @@ impl CircuitRule {
 
 /// The time for which a breaker stays half-open. It is longer than most requests take. A target
 /// that still fails costs some requests in each trial.
-const HALF_OPEN: Duration = Duration::from_secs(30);
+const HALF_OPEN_TTL: Duration = Duration::from_secs(30);
 
 /// The minimum time to live of a recovery report. A half-open breaker that outlasts the report
 /// counts again, and causes another trial.
-const RECOVERED: Duration = Duration::from_secs(60);
+const RECOVERY_TTL_MIN: Duration = Duration::from_secs(60);
 
-pub(crate) struct Circuits(pub(crate) CircuitRule);
+pub(crate) struct CircuitViewRule(pub(crate) CircuitRule);
 
 /// Only the breakers of this zone count, since another zone's failures may be due to its network
 /// path. They count until they expire, even if their node is gone.
-fn counts(node: &NodeId, live: &Live) -> bool {
+fn is_in_local_zone(node: &NodeId, live: &LiveNodes) -> bool {
     live.get(node)
-        .is_some_and(|peer| peer.zone.as_deref() == live.my_zone())
+        .is_some_and(|peer| peer.zone.as_deref() == live.local_zone())
 }
 
 fn open_breakers(opinions: &[BreakerOpinion]) -> impl Iterator<Item = &BreakerOpinion> {
@@ -211,8 +211,12 @@ fn open_breakers(opinions: &[BreakerOpinion]) -> impl Iterator<Item = &BreakerOp
 }
 
 /// Chooses the node that sends the trial requests, preferring one that has half-opened the circuit.
-fn choose_prober<'a>(key: &str, opinions: &[BreakerOpinion], live: &'a Live) -> Option<&'a NodeId> {
-    let candidates = live.alive_in(live.my_zone());
+fn choose_prober<'a>(
+    key: &str,
+    opinions: &[BreakerOpinion],
+    live: &'a LiveNodes,
+) -> Option<&'a NodeId> {
+    let candidates = live.alive_in(live.local_zone());
     candidates.max_by_key(|node| (has_half_opened(opinions, node), rank(node, key.as_bytes())))
 }
 
@@ -226,7 +230,7 @@ fn has_half_opened(opinions: &[BreakerOpinion], node: &NodeId) -> bool {
 fn are_all_on_trial(
     opinions: &[BreakerOpinion],
     reports: &NodeReports<Breaker>,
-    live: &Live,
+    live: &LiveNodes,
 ) -> bool {
     open_breakers(opinions).all(|opinion| {
         let register = reports.get(&opinion.node);
@@ -235,15 +239,19 @@ fn are_all_on_trial(
 }
 
 /// Whether some node has half-opened the circuit since this breaker opened.
-fn is_on_trial(register: &Register<Breaker>, reports: &NodeReports<Breaker>, live: &Live) -> bool {
+fn is_on_trial(
+    register: &Register<Breaker>,
+    reports: &NodeReports<Breaker>,
+    live: &LiveNodes,
+) -> bool {
     reports.iter().any(|(node, other)| {
         let is_later_trial =
             other.value.state == CircuitState::HalfOpen && other.version > register.version;
-        is_later_trial && counts(node, live)
+        is_later_trial && is_in_local_zone(node, live)
     })
 }
 
-impl ViewRule for Circuits {
+impl ViewRule for CircuitViewRule {
     type Value = Breaker;
     type View = CircuitView;
 
@@ -254,14 +262,14 @@ impl ViewRule for Circuits {
         &self,
         key: &str,
         reports: &NodeReports<Breaker>,
-        live: &Live,
-        _: &mut DeferredLogs<'_>,
+        live: &LiveNodes,
+        _: &mut AfterUnlock<'_>,
     ) -> Option<CircuitView> {
-        let zone = live.my_zone();
+        let zone = live.local_zone();
         let opinions: Vec<_> = reports
             .iter()
             .filter(|(node, register)| {
-                counts(node, live) && !Self::is_void(register, reports, live)
+                is_in_local_zone(node, live) && !Self::is_obsolete(register, reports, live)
             })
             .map(|(node, register)| BreakerOpinion {
                 node: node.clone(),
@@ -295,24 +303,28 @@ impl ViewRule for Circuits {
         })
     }
 
-    fn lasts(breaker: &Breaker) -> Option<Duration> {
+    fn ttl_max(breaker: &Breaker) -> Option<Duration> {
         Some(match breaker.state {
             CircuitState::Open => breaker.period,
-            CircuitState::HalfOpen => HALF_OPEN,
-            CircuitState::Closed => RECOVERED,
+            CircuitState::HalfOpen => HALF_OPEN_TTL,
+            CircuitState::Closed => RECOVERY_TTL_MIN,
         })
     }
 
     /// Whether a breaker was open or half-open before some node found that the target had
     /// recovered.
-    fn is_void(register: &Register<Breaker>, reports: &NodeReports<Breaker>, live: &Live) -> bool {
+    fn is_obsolete(
+        register: &Register<Breaker>,
+        reports: &NodeReports<Breaker>,
+        live: &LiveNodes,
+    ) -> bool {
         if register.value.state == CircuitState::Closed {
             return false;
         }
 
         reports.iter().any(|(node, other)| {
             let is_later_recovery = other.value.recovered && other.version >= register.version;
-            is_later_recovery && counts(node, live)
+            is_later_recovery && is_in_local_zone(node, live)
         })
     }
 }
@@ -350,11 +362,11 @@ impl ViewRule for Circuits {
 /// # Ok::<(), phalanx::Error>(())
 /// ```
 #[derive(Clone)]
-pub struct CircuitBreakers(pub(super) Arc<AttachedTable<Observations<Circuits>>>);
+pub struct CircuitBreakers(pub(super) Arc<AttachedTable<Observations<CircuitViewRule>>>);
 
 impl fmt::Debug for CircuitBreakers {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        let breakers = self.0.look(|logic| logic.registers.len());
+        let breakers = self.0.with_state(|logic| logic.registers.len());
         f.debug_struct("CircuitBreakers")
             .field("breakers", &breakers)
             .finish()
@@ -375,9 +387,9 @@ impl CircuitBreakers {
     /// # Errors
     /// [`Error::InvalidReport`] if the rule is out of range; any error of [`attach`](Self::attach).
     pub fn attach_with(cluster: &Cluster, rule: CircuitRule) -> Result<Self, Error> {
-        rule.check()?;
+        rule.validate()?;
 
-        let logic = Observations::new(Circuits(rule), cluster.node_id());
+        let logic = Observations::new(CircuitViewRule(rule), cluster.node_id());
         let table = AttachedTable::attach(cluster, logic, check_record)?;
         Ok(Self(Arc::new(table)))
     }
@@ -424,9 +436,9 @@ impl CircuitBreakers {
         let ttl = if breaker.state == CircuitState::Open {
             breaker.period
         } else {
-            HALF_OPEN
+            HALF_OPEN_TTL
         };
-        self.0.act(|logic, now, changes| {
+        self.0.update(|logic, now, changes| {
             logic.report(target, breaker, Some(now + ttl), changes);
         });
         Ok(())
@@ -434,7 +446,7 @@ impl CircuitBreakers {
 
     /// Closes only this node's breaker for a target. Returns whether it was open or half-open.
     pub fn close(&self, target: impl AsRef<str>) -> bool {
-        self.0.act(|logic, _, changes| {
+        self.0.update(|logic, _, changes| {
             let target = target.as_ref();
             let own = logic.own(target);
             let was_closed = own.is_none_or(|breaker| breaker.state == CircuitState::Closed);
@@ -448,9 +460,9 @@ impl CircuitBreakers {
     /// Reports a successful trial request, which closes the half-open circuit in this zone. Returns
     /// `false` and does nothing if the circuit is not half-open.
     pub fn recovered(&self, target: impl AsRef<str>) -> bool {
-        self.0.act(|logic, now, changes| {
+        self.0.update(|logic, now, changes| {
             let target = target.as_ref();
-            let Some(ttl) = logic.views().look(target, |view| view?.recovery_ttl()) else {
+            let Some(ttl) = logic.views().with_view(target, |view| view?.recovery_ttl()) else {
                 return false;
             };
 
@@ -466,7 +478,7 @@ impl CircuitBreakers {
     /// Whether requests to a target pass.
     #[must_use]
     pub fn state(&self, target: impl AsRef<str>) -> CircuitState {
-        self.0.views().look(target.as_ref(), |view| {
+        self.0.views().with_view(target.as_ref(), |view| {
             view.map(|view| view.state).unwrap_or_default()
         })
     }
@@ -475,7 +487,7 @@ impl CircuitBreakers {
     #[must_use]
     pub fn view(&self, target: impl AsRef<str>) -> CircuitView {
         let views = self.0.views();
-        views.look(target.as_ref(), |view| view.cloned().unwrap_or_default())
+        views.with_view(target.as_ref(), |view| view.cloned().unwrap_or_default())
     }
 
     /// Whether this node may send requests: the circuit is closed, or half-open with this node
@@ -483,15 +495,17 @@ impl CircuitBreakers {
     #[must_use]
     pub fn may_pass(&self, target: impl AsRef<str>) -> bool {
         let local_node = self.0.node();
-        self.0.views().look(target.as_ref(), |view| {
-            view.is_none_or(|view| view.lets_pass(local_node))
+        self.0.views().with_view(target.as_ref(), |view| {
+            view.is_none_or(|view| view.allows_requests_from(local_node))
         })
     }
 
     /// Returns this node's own breaker for a target; `None` if it is closed.
     #[must_use]
     pub fn own(&self, target: impl AsRef<str>) -> Option<Breaker> {
-        let own = self.0.look(|logic| logic.own(target.as_ref()).cloned());
+        let own = self
+            .0
+            .with_state(|logic| logic.own(target.as_ref()).cloned());
         own.filter(|breaker| breaker.state != CircuitState::Closed)
     }
 
@@ -522,15 +536,15 @@ impl CircuitBreakers {
     /// The number of other nodes' values that were skipped as unreadable.
     #[must_use]
     pub fn unreadable(&self) -> u64 {
-        self.0.look(TableLogic::unreadable)
+        self.0.with_state(TableLogic::unreadable)
     }
 }
 
 /// Refuses a local write that the table could not read.
 pub(super) fn check_record(state_type: &StateType, key: &str, value: &Value) -> Result<(), Error> {
     let expected = r#"{"state":"open","period_ms":30000}, "half-open" or "closed", as phalanx::lb::Breaker has it"#;
-    record_check::reads::<Breaker>(value)
-        .map_err(|cause| record_check::refusal(state_type, key, &cause, expected))
+    record_check::check_decodable::<Breaker>(value)
+        .map_err(|cause| record_check::unreadable_error(state_type, key, &cause, expected))
 }
 
 #[cfg(test)]

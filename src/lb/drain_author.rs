@@ -20,7 +20,7 @@ pub(crate) enum DrainAuthor<'a> {
 }
 
 impl<'a> DrainAuthor<'a> {
-    pub(crate) fn of(order: &'a Order) -> Self {
+    pub(crate) fn from_order(order: &'a Order) -> Self {
         Self::parse(&order.drain.who)
     }
 

@@ -3,43 +3,43 @@
 use std::sync::atomic::{AtomicU32, Ordering::Relaxed};
 
 /// Rates are in thousandths.
-const ALL: u32 = 1_000;
+const RATE_SCALE: u32 = 1_000;
 /// The latest request has one fifth of the weight. Four failures in a row then reach the threshold,
 /// and so does a run in which every second request fails.
-const LAST: u32 = 5;
+const SMOOTHING_DIVISOR: u32 = 5;
 /// The failure rate at which the circuit opens.
-const TOO_MUCH: u32 = ALL / 2;
+const OPEN_THRESHOLD: u32 = RATE_SCALE / 2;
 
 /// A moving average of a backend's failure rate.
 #[derive(Debug, Default)]
-pub(super) struct Failures(AtomicU32);
+pub(super) struct FailureRate(AtomicU32);
 
-impl Failures {
-    pub(super) fn note_success(&self) {
+impl FailureRate {
+    pub(super) fn track_success(&self) {
         // The rate is usually zero, and then nothing is written.
         let _ = self.0.fetch_update(Relaxed, Relaxed, |rate| match rate {
             0 => None,
-            _ => Some(rate - rate.div_ceil(LAST)),
+            _ => Some(rate - rate.div_ceil(SMOOTHING_DIVISOR)),
         });
     }
 
     /// Returns the rate if it reaches the threshold. The stored rate then stays just below, so that
     /// one more failure reopens the circuit.
-    pub(super) fn note_failure(&self) -> Option<f64> {
+    pub(super) fn track_failure(&self) -> Option<f64> {
         let (Ok(previous) | Err(previous)) = self.0.fetch_update(Relaxed, Relaxed, |rate| {
-            Some(after_failure(rate).min(TOO_MUCH - 1))
+            Some(after_failure(rate).min(OPEN_THRESHOLD - 1))
         });
 
         let rate = after_failure(previous);
-        if rate < TOO_MUCH {
+        if rate < OPEN_THRESHOLD {
             return None;
         }
-        Some(f64::from(rate) / f64::from(ALL))
+        Some(f64::from(rate) / f64::from(RATE_SCALE))
     }
 }
 
 const fn after_failure(rate: u32) -> u32 {
-    rate + (ALL - rate).div_ceil(LAST)
+    rate + (RATE_SCALE - rate).div_ceil(SMOOTHING_DIVISOR)
 }
 
 #[cfg(test)]
@@ -47,37 +47,37 @@ mod tests {
     use super::*;
 
     #[test]
-    fn four_failures_in_a_row_are_too_much_and_one_in_four_is_not() {
-        let failures = Failures::default();
+    fn four_failures_in_a_row_reach_the_threshold_and_one_in_four_does_not() {
+        let failures = FailureRate::default();
         for _ in 0..1_000 {
-            assert_eq!(failures.note_failure(), None);
+            assert_eq!(failures.track_failure(), None);
             for _ in 0..3 {
-                failures.note_success();
+                failures.track_success();
             }
         }
 
-        let failures = Failures::default();
+        let failures = FailureRate::default();
         for _ in 0..3 {
-            assert_eq!(failures.note_failure(), None);
+            assert_eq!(failures.track_failure(), None);
         }
-        let rate = failures.note_failure().unwrap();
+        let rate = failures.track_failure().unwrap();
         assert!((0.5..0.6).contains(&rate));
     }
 
     #[test]
     fn after_too_many_failures_the_next_one_is_enough_until_requests_succeed() {
-        let failures = Failures::default();
+        let failures = FailureRate::default();
         for _ in 0..4 {
-            _ = failures.note_failure();
+            _ = failures.track_failure();
         }
-        assert!(failures.note_failure().is_some());
+        assert!(failures.track_failure().is_some());
 
         for _ in 0..30 {
-            failures.note_success();
+            failures.track_success();
         }
         assert_eq!(failures.0.load(Relaxed), 0);
         for _ in 0..3 {
-            assert_eq!(failures.note_failure(), None);
+            assert_eq!(failures.track_failure(), None);
         }
     }
 }

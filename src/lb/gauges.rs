@@ -8,7 +8,7 @@ use metrics::{Label, describe_gauge, gauge};
 
 use super::{BackendState, BackendView, DrainState, DrainView, Fleet, HoldCause};
 use crate::NodeId;
-use crate::util::cold::ColdSort as _;
+use crate::util::compact_sort::ColdSort as _;
 
 /// The maximum number of series of one gauge. Any peer can add pools and balancers, and Prometheus
 /// stores each series once per node.
@@ -19,27 +19,27 @@ pub struct FleetGauge {
     /// The metric's name.
     pub name: &'static str,
     /// The metric's description.
-    pub meaning: &'static str,
+    pub description: &'static str,
     /// The label's name.
     pub label: Option<&'static str>,
     /// Each series' label and value, the most important first.
     pub samples: Vec<(String, u64)>,
     /// The labels of all its series, beside `node_id`. Only an application's gauges have any.
-    common: Vec<Label>,
+    common_labels: Vec<Label>,
 }
 
 impl FleetGauge {
     pub(super) fn single(name: &'static str, description: &'static str, value: usize) -> Self {
         Self {
             name,
-            meaning: description,
+            description,
             label: None,
             samples: vec![(String::new(), value as u64)],
-            common: Vec::new(),
+            common_labels: Vec::new(),
         }
     }
 
-    fn by(
+    fn by_label(
         label: &'static str,
         name: &'static str,
         description: &'static str,
@@ -52,17 +52,17 @@ impl FleetGauge {
 
         Self {
             name,
-            meaning: description,
+            description,
             label: Some(label),
             samples,
-            common: Vec::new(),
+            common_labels: Vec::new(),
         }
     }
 }
 
 /// Reads all gauges from this node's replica.
 #[must_use]
-pub fn of_fleet(fleet: &Fleet) -> Vec<FleetGauge> {
+pub fn fleet_gauges(fleet: &Fleet) -> Vec<FleetGauge> {
     let mut gauges = vec![
         FleetGauge::single(
             "phalanx_frozen",
@@ -81,13 +81,13 @@ pub fn of_fleet(fleet: &Fleet) -> Vec<FleetGauge> {
         ),
     ];
 
-    gauges.extend(of_backends(&fleet.look_at_all()));
-    gauges.extend(of_pools(fleet.pool_sizes()));
-    gauges.extend(of_drains(&fleet.drains().all()));
+    gauges.extend(backend_gauges(&fleet.peek_all()));
+    gauges.extend(pool_gauges(fleet.pool_sizes()));
+    gauges.extend(drain_gauges(&fleet.drains().all()));
     gauges
 }
 
-fn of_backends(backends: &BTreeMap<String, BackendView>) -> [FleetGauge; 2] {
+fn backend_gauges(backends: &BTreeMap<String, BackendView>) -> [FleetGauge; 2] {
     use BackendState::{Broken, Disabled, Down, Drained, Draining, Ready};
     use HoldCause::{Address, Frozen, Health, Order, Removal};
 
@@ -106,13 +106,13 @@ fn of_backends(backends: &BTreeMap<String, BackendView>) -> [FleetGauge; 2] {
     });
 
     [
-        FleetGauge::by(
+        FleetGauge::by_label(
             "state",
             "phalanx_backends",
             "Backends by their state at this node",
             states,
         ),
-        FleetGauge::by(
+        FleetGauge::by_label(
             "cause",
             "phalanx_backends_held",
             "Backends on which this node does not follow the fleet, by cause",
@@ -123,7 +123,7 @@ fn of_backends(backends: &BTreeMap<String, BackendView>) -> [FleetGauge; 2] {
 
 /// The gauges of pools, given the size of each and its ready backends.
 #[must_use]
-pub fn of_pools(sizes: BTreeMap<String, (usize, usize)>) -> [FleetGauge; 2] {
+pub fn pool_gauges(sizes: BTreeMap<String, (usize, usize)>) -> [FleetGauge; 2] {
     // The pools with the smallest ready share come first, so that the bound drops those that need
     // no alert.
     let mut pools: Vec<_> = sizes.into_iter().collect();
@@ -133,8 +133,8 @@ pub fn of_pools(sizes: BTreeMap<String, (usize, usize)>) -> [FleetGauge; 2] {
     let ready = pools.iter().map(|(pool, (_, ready))| (pool, *ready));
 
     [
-        FleetGauge::by("pool", "phalanx_pool_backends", "Backends in a pool", sizes),
-        FleetGauge::by(
+        FleetGauge::by_label("pool", "phalanx_pool_backends", "Backends in a pool", sizes),
+        FleetGauge::by_label(
             "pool",
             "phalanx_pool_backends_ready",
             "Backends of a pool that take requests at this node",
@@ -144,7 +144,7 @@ pub fn of_pools(sizes: BTreeMap<String, (usize, usize)>) -> [FleetGauge; 2] {
 }
 
 /// The gauge of the backends that an application's pools have ejected.
-pub(super) fn of_set_aside(node: &NodeId, backends: &BTreeSet<String>) -> FleetGauge {
+pub(super) fn ejected_backends_gauge(node: &NodeId, backends: &BTreeSet<String>) -> FleetGauge {
     let description = "1 for each backend that gets only trial requests at this balancer";
     let samples = backends.iter().map(|name| (name, 1));
     let common = vec![
@@ -153,22 +153,22 @@ pub(super) fn of_set_aside(node: &NodeId, backends: &BTreeSet<String>) -> FleetG
     ];
 
     FleetGauge {
-        common,
-        ..FleetGauge::by("backend", "phalanx_backend_unused", description, samples)
+        common_labels: common,
+        ..FleetGauge::by_label("backend", "phalanx_backend_unused", description, samples)
     }
 }
 
-fn of_drains(drains: &BTreeMap<String, DrainView>) -> [FleetGauge; 2] {
+fn drain_gauges(drains: &BTreeMap<String, DrainView>) -> [FleetGauge; 2] {
     let answers = ["drained", "open", "unknown", "unconfirmed"].map(|answer| {
         let count = active_drains(drains)
-            .filter(|(_, drain)| answer_of(drain) == answer)
+            .filter(|(_, drain)| answer_label(drain) == answer)
             .count();
         (answer, count)
     });
     let oldest = oldest_drain(drains);
 
     [
-        FleetGauge::by(
+        FleetGauge::by_label(
             "answer",
             "phalanx_drains",
             "Drains in force, by the answer of all balancers together",
@@ -176,10 +176,10 @@ fn of_drains(drains: &BTreeMap<String, DrainView>) -> [FleetGauge; 2] {
         ),
         FleetGauge {
             name: "phalanx_drain_oldest_timestamp_seconds",
-            meaning: "When the oldest drain in force was ordered",
+            description: "When the oldest drain in force was ordered",
             label: Some("backend"),
             samples: oldest.into_iter().collect(),
-            common: Vec::new(),
+            common_labels: Vec::new(),
         },
     ]
 }
@@ -203,7 +203,7 @@ fn oldest_drain(drains: &BTreeMap<String, DrainView>) -> Option<(String, u64)> {
 }
 
 /// The label `answer` of a drain.
-fn answer_of(drain: &DrainView) -> &'static str {
+fn answer_label(drain: &DrainView) -> &'static str {
     let has_unknown_progress = drain
         .waiting_for
         .iter()
@@ -251,11 +251,11 @@ impl RecordedSeries {
 
     fn record(&mut self, node: &NodeId, gauge: FleetGauge) {
         let name = gauge.name;
-        describe_gauge!(name, gauge.meaning);
+        describe_gauge!(name, gauge.description);
 
         for (label_value, value) in gauge.samples.into_iter().take(SERIES_MAX) {
             let mut labels = vec![Label::new("node_id", node.to_string())];
-            labels.extend_from_slice(&gauge.common);
+            labels.extend_from_slice(&gauge.common_labels);
             if let Some(label) = gauge.label {
                 labels.push(Label::new(label, label_value));
             }
@@ -283,10 +283,10 @@ mod tests {
             state: DrainState::Drained,
             ..DrainView::default()
         };
-        assert_eq!(answer_of(&drain), "drained");
+        assert_eq!(answer_label(&drain), "drained");
 
         drain.unconfirmed.insert(node.clone());
-        assert_eq!(answer_of(&drain), "unconfirmed");
+        assert_eq!(answer_label(&drain), "unconfirmed");
 
         drain.state = DrainState::Draining;
         drain.waiting_for.insert(node.clone());
@@ -305,7 +305,7 @@ mod tests {
             });
             let progress = serde_json::from_value(progress).unwrap();
             drain.nodes.insert(node.clone(), progress);
-            assert_eq!(answer_of(&drain), answer);
+            assert_eq!(answer_label(&drain), answer);
         }
     }
 }

@@ -12,8 +12,8 @@
 //! | read the verdict | [`HealthTable::is_usable`], or [`HealthTable::status`] with its reasons |
 //! | set how many reports take a target out | [`HealthRules`] |
 
-mod duty;
-mod judge;
+mod assignment;
+mod verdict;
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::{Arc, atomic::Ordering::SeqCst};
@@ -22,10 +22,10 @@ use std::{fmt, net::SocketAddr};
 
 use serde::{Deserialize, Serialize};
 
-pub(crate) use self::{duty::HealthLogic, judge::Judge};
+pub(crate) use self::{assignment::HealthLogic, verdict::HealthEvaluator};
 use super::table::{AttachedTable, TableLogic};
 use super::{Change, ChangeStream, record_check, registers::decode, validate};
-use crate::driver::{Driver, Listening, Publishable, Subscribers};
+use crate::driver::{Driver, Publishable, SubscriberStream, Subscribers};
 use crate::{Cluster, Error, NodeId, StateType, Subscription, Value, util::clock};
 
 /// Whether a target is up.
@@ -133,9 +133,9 @@ mod address {
 
 /// The time limit of [`HealthTable::check_with`]. It is long, so that a check's own time limit
 /// normally expires first.
-const CHECK_MAX: Duration = Duration::from_secs(30);
+const CHECK_TIMEOUT: Duration = Duration::from_secs(30);
 
-const SERVICE: &str = "service:";
+const SERVICE_PREFIX: &str = "service:";
 
 /// Returns the target under which to report on one service, if one backend name represents several
 /// services. A [`Fleet`](super::Fleet) does not treat such a target as a backend.
@@ -147,12 +147,12 @@ const SERVICE: &str = "service:";
 /// ```
 #[must_use]
 pub fn service_target(pool: &str, address: SocketAddr) -> String {
-    format!("{SERVICE}{pool}/{address}")
+    format!("{SERVICE_PREFIX}{pool}/{address}")
 }
 
 pub(super) fn is_service(target: &str) -> bool {
     let service = target
-        .strip_prefix(SERVICE)
+        .strip_prefix(SERVICE_PREFIX)
         .and_then(|service| service.rsplit_once('/'));
     service.is_some_and(|(_, address)| address.parse::<SocketAddr>().is_ok())
 }
@@ -192,7 +192,7 @@ impl Health {
     }
 
     /// The result of an application's check.
-    pub(super) fn of<T>(result: Result<T, impl fmt::Display>) -> Self {
+    pub(super) fn from_result<T>(result: Result<T, impl fmt::Display>) -> Self {
         match result {
             Ok(_) => Self::healthy(),
             Err(error) => {
@@ -218,7 +218,7 @@ impl Health {
             && self.pool == other.pool
     }
 
-    fn has_same_streak(&self, other: &Self) -> bool {
+    fn has_same_counters(&self, other: &Self) -> bool {
         self.consecutive_successes == other.consecutive_successes
             && self.consecutive_failures == other.consecutive_failures
     }
@@ -270,8 +270,8 @@ pub enum HealthRule {
     /// Unhealthy if more than half of the nodes with an opinion say so. The default.
     #[default]
     Majority,
-    /// Unhealthy if at least the given number of nodes say so. A target with fewer checkers is never
-    /// unhealthy.
+    /// Unhealthy if at least the given number of nodes say so. A target with fewer checkers is
+    /// never unhealthy.
     AtLeast(usize),
     /// Unhealthy if at least this share of the nodes with an opinion says so.
     Fraction(f64),
@@ -352,7 +352,7 @@ impl Default for HealthRules {
 
 impl HealthRules {
     /// Whether nodes of these two zones share their checks and their verdict.
-    fn joins(&self, zone: Option<&str>, other: Option<&str>) -> bool {
+    fn share_checks(&self, zone: Option<&str>, other: Option<&str>) -> bool {
         !self.per_zone || zone == other
     }
 
@@ -365,20 +365,20 @@ impl HealthRules {
 
         validate::share("unhealthy-max", self.unhealthy_max)?;
         validate::count("checkers", self.checkers)?;
-        check_times(self.rise, self.fall)
+        check_rise_and_fall(self.rise, self.fall)
     }
 }
 
-fn check_times(rise: u32, fall: u32) -> Result<(), Error> {
+fn check_rise_and_fall(rise: u32, fall: u32) -> Result<(), Error> {
     validate::count("rise", rise as usize)?;
     validate::count("fall", fall as usize)
 }
 
 /// Targets that this node is to check from now on.
 #[derive(Clone)]
-pub(super) struct CheckTurns(pub(super) Arc<[Arc<str>]>);
+pub(super) struct NewAssignments(pub(super) Arc<[Arc<str>]>);
 
-impl Publishable for CheckTurns {
+impl Publishable for NewAssignments {
     fn lagged(_: u64) -> Self {
         Self(Arc::default()) // missed targets are checked at their next interval
     }
@@ -419,20 +419,20 @@ pub struct HealthTable(Arc<Inner>);
 
 struct Inner {
     table: AttachedTable<HealthLogic>,
-    judge: Arc<Judge>,
-    turns: Arc<Subscribers<CheckTurns>>,
+    evaluator: Arc<HealthEvaluator>,
+    assignments: Arc<Subscribers<NewAssignments>>,
 }
 
 impl Drop for Inner {
     fn drop(&mut self) {
-        self.turns.close();
+        self.assignments.close();
     }
 }
 
 impl fmt::Debug for HealthTable {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         f.debug_struct("HealthTable")
-            .field("targets", &self.0.judge.targets.load(SeqCst))
+            .field("targets", &self.0.evaluator.targets.load(SeqCst))
             .finish()
     }
 }
@@ -466,15 +466,16 @@ impl HealthTable {
         let threads = Arc::clone(cluster.driver().threads());
         let assignments = Arc::new(Subscribers::new(threads));
         let subscribers = Arc::clone(&assignments);
-        let sink = Box::new(move |targets: Vec<_>| subscribers.publish(CheckTurns(targets.into())));
+        let sink =
+            Box::new(move |targets: Vec<_>| subscribers.publish(NewAssignments(targets.into())));
 
         let logic = HealthLogic::new(rules, cluster.node_id(), sink);
-        let evaluator = Arc::clone(logic.judge());
+        let evaluator = Arc::clone(logic.evaluator());
         Ok((logic, |table| {
             Self(Arc::new(Inner {
                 table,
-                judge: evaluator,
-                turns: assignments,
+                evaluator,
+                assignments,
             }))
         }))
     }
@@ -489,7 +490,7 @@ impl HealthTable {
     /// [`Error::InvalidKey`] unless the target's name has 1 to 512 bytes; [`Error::InvalidReport`]
     /// if the reason has more than 1,024.
     pub fn report(&self, target: impl AsRef<str>, health: Health) -> Result<(), Error> {
-        let HealthRules { rise, fall, .. } = self.0.judge.rules;
+        let HealthRules { rise, fall, .. } = self.0.evaluator.rules;
         self.report_after(target, health, rise, fall)
     }
 
@@ -507,7 +508,7 @@ impl HealthTable {
         validate::key(target.as_ref())?;
         validate::text("the reason", &health.reason)?;
         validate::text("the pool", health.pool.as_deref().unwrap_or_default())?;
-        check_times(rise, fall)?;
+        check_rise_and_fall(rise, fall)?;
 
         let required_checks = if health.status == HealthStatus::Healthy {
             rise
@@ -515,7 +516,7 @@ impl HealthTable {
             fall
         };
 
-        self.0.table.act(|logic, _, changes| {
+        self.0.table.update(|logic, _, changes| {
             logic.report(target.as_ref(), health, required_checks, changes);
         });
         Ok(())
@@ -526,14 +527,14 @@ impl HealthTable {
     pub fn withdraw(&self, target: impl AsRef<str>) -> bool {
         self.0
             .table
-            .act(|logic, _, changes| logic.withdraw(target.as_ref(), changes))
+            .update(|logic, _, changes| logic.withdraw(target.as_ref(), changes))
     }
 
     /// Returns the verdict on a target; `Unknown` if there are no reports.
     #[must_use]
     pub fn status(&self, target: impl AsRef<str>) -> HealthView {
         let view = self.0.table.views().get(target.as_ref());
-        self.0.judge.shown(view.as_deref())
+        self.0.evaluator.visible_view(view.as_deref())
     }
 
     /// Returns `false` if the target is known to be unhealthy. This does not take the table's lock,
@@ -541,8 +542,8 @@ impl HealthTable {
     #[must_use]
     pub fn is_usable(&self, target: impl AsRef<str>) -> bool {
         let views = self.0.table.views();
-        let is_down = views.look(target.as_ref(), has_unhealthy_verdict);
-        !is_down || self.0.judge.fails_open()
+        let is_down = views.with_view(target.as_ref(), has_unhealthy_verdict);
+        !is_down || self.0.evaluator.fails_open()
     }
 
     /// Returns this node's own report. After the node was declared dead, or restarted after a stop
@@ -551,7 +552,7 @@ impl HealthTable {
     pub fn reported(&self, target: impl AsRef<str>) -> Option<Health> {
         self.0
             .table
-            .look(|logic| logic.reported(target.as_ref()).cloned())
+            .with_state(|logic| logic.reported(target.as_ref()).cloned())
     }
 
     /// Returns the verdicts on all known targets.
@@ -559,7 +560,7 @@ impl HealthTable {
     pub fn all(&self) -> BTreeMap<String, HealthView> {
         let views = self.0.table.views().all().into_iter();
         views
-            .map(|(target, view)| (target, self.0.judge.shown(Some(&view))))
+            .map(|(target, view)| (target, self.0.evaluator.visible_view(Some(&view))))
             .collect()
     }
 
@@ -569,9 +570,9 @@ impl HealthTable {
     /// nodes do not have, and withdraws this node's report once another node takes over.
     #[must_use]
     pub fn assigned(&self, target: impl AsRef<str>) -> bool {
-        self.0.table.look(|logic| {
+        self.0.table.with_state(|logic| {
             let checkers = logic.checkers(target.as_ref());
-            checkers.contains(&logic.observations.live.me)
+            checkers.contains(&logic.observations.live.local_node)
         })
     }
 
@@ -601,7 +602,7 @@ impl HealthTable {
     pub fn should_check(&self, target: impl AsRef<str>) -> bool {
         self.0
             .table
-            .act(|logic, now, changes| logic.take_turn(target.as_ref(), now, changes))
+            .update(|logic, now, changes| logic.should_check(target.as_ref(), now, changes))
     }
 
     /// Runs `check` if it is this node's turn, and reports the result: healthy for `Ok`, otherwise
@@ -632,11 +633,11 @@ impl HealthTable {
             return Ok(());
         }
 
-        let expiry = Driver::expiry(self.0.table.driver().as_deref(), CHECK_MAX);
+        let expiry = Driver::timer(self.0.table.driver().as_deref(), CHECK_TIMEOUT);
         let health = tokio::select! {
             biased;
-            result = check => Health::of(result),
-            () = expiry => Health::timed_out(CHECK_MAX),
+            result = check => Health::from_result(result),
+            () = expiry => Health::timed_out(CHECK_TIMEOUT),
         };
 
         self.report(target, health)
@@ -646,7 +647,9 @@ impl HealthTable {
     /// by default of each zone.
     #[must_use]
     pub fn checkers(&self, target: impl AsRef<str>) -> BTreeSet<NodeId> {
-        self.0.table.look(|logic| logic.checkers(target.as_ref()))
+        self.0
+            .table
+            .with_state(|logic| logic.checkers(target.as_ref()))
     }
 
     /// Calls `callback` with a target's name when this node becomes its checker, or must check it
@@ -664,7 +667,7 @@ impl HealthTable {
     /// # }
     /// ```
     pub fn on_turn(&self, callback: impl Fn(&str) + Send + Sync + 'static) -> Subscription {
-        self.0.turns.subscribe(Box::new(move |assignments| {
+        self.0.assignments.subscribe(Box::new(move |assignments| {
             for target in &*assignments.0 {
                 callback(target);
             }
@@ -689,15 +692,15 @@ impl HealthTable {
     /// The number of other nodes' values that were skipped as unreadable.
     #[must_use]
     pub fn unreadable(&self) -> u64 {
-        self.0.table.look(TableLogic::unreadable)
+        self.0.table.with_state(TableLogic::unreadable)
     }
 
-    pub(super) fn turns(&self) -> Listening<CheckTurns> {
-        self.0.turns.stream(|_| true)
+    pub(super) fn assignments(&self) -> SubscriberStream<NewAssignments> {
+        self.0.assignments.stream(|_| true)
     }
 
-    pub(super) fn judge(&self) -> &Arc<Judge> {
-        &self.0.judge
+    pub(super) fn evaluator(&self) -> &Arc<HealthEvaluator> {
+        &self.0.evaluator
     }
 }
 
@@ -709,18 +712,19 @@ fn has_unhealthy_verdict(view: Option<&HealthView>) -> bool {
 pub(super) fn check_record(state_type: &StateType, key: &str, value: &Value) -> Result<(), Error> {
     let expected =
         r#"{"status":"healthy"}, "unhealthy" or "unknown", as phalanx::lb::Health has it"#;
-    read_strictly(value).map_err(|cause| record_check::refusal(state_type, key, &cause, expected))
+    read_strictly(value)
+        .map_err(|cause| record_check::unreadable_error(state_type, key, &cause, expected))
 }
 
 /// Tables read an unrecognised status as `Unknown`; in a local write it is a typo.
 fn read_strictly(value: &Value) -> Result<(), Error> {
     #[derive(Deserialize)]
-    struct Named {
+    struct RawStatus {
         status: String,
     }
 
     let health = decode::<Health>(value)?;
-    let Named { status } = decode(value)?;
+    let RawStatus { status } = decode(value)?;
 
     if health.status == HealthStatus::Unknown && status != "unknown" {
         return Err(Error::Decode {

@@ -47,7 +47,7 @@ impl LimitMeter {
             "Rate limit checks: allowed, denied, would_deny in a dry run, or unmatched by any rule"
         );
 
-        let unmatched = checks(node_id.as_str(), "", "unmatched");
+        let unmatched = check_counter(node_id.as_str(), "", "unmatched");
         Self {
             node_id: node_id.to_string(),
             unmatched,
@@ -66,7 +66,7 @@ impl LimitMeter {
 
         if !rules.contains_key(rule) {
             let outcomes = ["allowed", "denied", "would_deny"];
-            let counters = outcomes.map(|outcome| checks(&self.node_id, rule, outcome));
+            let counters = outcomes.map(|outcome| check_counter(&self.node_id, rule, outcome));
             rules.insert(rule.into(), counters);
         }
 
@@ -99,7 +99,7 @@ pub(super) fn report_keys(node_id: &NodeId, stats: &LimitStats) {
     counter!(UNANSWERED, "node_id" => node_id.to_string()).absolute(stats.unanswered);
 }
 
-fn checks(node_id: &str, rule: &str, outcome: &'static str) -> Counter {
+fn check_counter(node_id: &str, rule: &str, outcome: &'static str) -> Counter {
     counter!(CHECKS, "node_id" => node_id.to_owned(), "rule" => rule.to_owned(), "outcome" => outcome)
 }
 

@@ -4,16 +4,16 @@ use std::{collections::BTreeMap, sync::Arc};
 
 use serde::Serialize;
 
-use super::live_nodes::Moment;
-use super::registers::{TableWrite, Unreadable, shared_key};
+use super::live_nodes::MonoTime;
+use super::registers::{TableWrite, UnreadableValues, shared_key};
 use super::table::{AttachedTable, Changes, FeedInput, TableLogic};
 use crate::{Error, NodeId, Options, StateChange, StateType, SyncableState, Value};
-use crate::{lb::views::Views, map::link::FeedThread};
+use crate::{lb::views::Views, map::feed::FeedThread};
 
 /// A value that a list can hold.
 pub(crate) trait ListEntry: Clone + PartialEq + Send + Sync + 'static {
     /// The state from a name's earlier records that affects how the next one is read.
-    type Past: Clone + Default + Send + Sync;
+    type PriorState: Clone + Default + Send + Sync;
 
     /// A summary of all entries, which the list keeps up to date.
     type Index: Default + Send + Sync;
@@ -24,8 +24,8 @@ pub(crate) trait ListEntry: Clone + PartialEq + Send + Sync + 'static {
     fn read(
         record: &SyncableState,
         is_own: bool,
-        prior: &mut Self::Past,
-    ) -> Result<ReadEntry<Self>, Error>;
+        prior: &mut Self::PriorState,
+    ) -> Result<DecodedEntry<Self>, Error>;
 
     fn update_index(
         index: &mut Self::Index,
@@ -36,7 +36,7 @@ pub(crate) trait ListEntry: Clone + PartialEq + Send + Sync + 'static {
 }
 
 /// The meaning of a list's record.
-pub(crate) struct ReadEntry<V> {
+pub(crate) struct DecodedEntry<V> {
     pub(super) entry: Option<V>,
     /// The record to write instead, because this one is missing something that this node knows.
     pub(super) repair: Option<(Value, Options)>,
@@ -55,7 +55,7 @@ impl<V: ListEntry> AttachedTable<SharedList<V>> {
         let written = driver.write_record(&V::TYPE, name, value, options);
         let record = written.ok_or(Error::NotRunning)??;
 
-        self.act(|logic, _, changes| logic.put(&record, changes));
+        self.update(|logic, _, changes| logic.put(&record, changes));
         Ok(())
     }
 
@@ -67,7 +67,7 @@ impl<V: ListEntry> AttachedTable<SharedList<V>> {
     /// Sets or removes an entry of a private list. Returns whether it was listed.
     pub(super) fn set_private(&self, name: &str, entry: Option<V>) -> bool {
         self.host.handle(&FeedInput::Synced); // without a cluster there is nothing to wait for
-        self.act(|logic, _, changes| logic.set_private(name, entry, changes))
+        self.update(|logic, _, changes| logic.set_private(name, entry, changes))
     }
 
     /// Removes an entry. Returns whether it was listed.
@@ -82,23 +82,23 @@ impl<V: ListEntry> AttachedTable<SharedList<V>> {
             .ok_or(Error::NotRunning)??;
 
         if let Some(record) = &removed {
-            self.act(|logic, _, changes| logic.remove(record, false, changes));
+            self.update(|logic, _, changes| logic.remove(record, false, changes));
         }
         Ok(removed.is_some())
     }
 }
 
-struct Stored<V: ListEntry> {
+struct StoredRecord<V: ListEntry> {
     version: (u64, NodeId),
     /// Removed locally, and not yet confirmed by the store.
     is_removed: bool,
     /// The number of the last full read of the store that included the record.
-    reading: u64,
+    last_seen_read: u64,
     /// Boxed, because the nodes of the map are half empty.
-    past: Box<V::Past>,
+    prior: Box<V::PriorState>,
 }
 
-impl<V: ListEntry> Stored<V> {
+impl<V: ListEntry> StoredRecord<V> {
     /// Whether this record is newer than `version`, or is the local removal of that version.
     fn supersedes(&self, version: &(u64, NodeId)) -> bool {
         self.version > *version || (self.is_removed && self.version == *version)
@@ -106,26 +106,26 @@ impl<V: ListEntry> Stored<V> {
 }
 
 pub(crate) struct SharedList<V: ListEntry> {
-    me: NodeId,
-    stored: BTreeMap<Arc<str>, Stored<V>>,
+    local_node: NodeId,
+    stored: BTreeMap<Arc<str>, StoredRecord<V>>,
     repairs: BTreeMap<String, TableWrite>,
     views: Arc<Views<V>>,
     pub(super) index: V::Index,
     /// The number of the latest full read of the store.
-    reading: u64,
-    unreadable: Unreadable,
+    read_number: u64,
+    unreadable: UnreadableValues,
 }
 
 impl<V: ListEntry> SharedList<V> {
     pub(super) fn new(local_node: NodeId) -> Self {
         Self {
-            me: local_node,
+            local_node,
             stored: BTreeMap::new(),
             repairs: BTreeMap::new(),
             views: Arc::default(),
             index: V::Index::default(),
-            reading: 0,
-            unreadable: Unreadable::default(),
+            read_number: 0,
+            unreadable: UnreadableValues::default(),
         }
     }
 
@@ -133,17 +133,17 @@ impl<V: ListEntry> SharedList<V> {
         self.stored.len()
     }
 
-    pub(super) fn past(&self, name: &str) -> V::Past {
+    pub(super) fn prior_state(&self, name: &str) -> V::PriorState {
         self.stored
             .get(name)
-            .map(|stored| (*stored.past).clone())
+            .map(|stored| (*stored.prior).clone())
             .unwrap_or_default()
     }
 
-    pub(super) fn pasts(&self) -> impl Iterator<Item = (&str, &V::Past)> {
+    pub(super) fn prior_states(&self) -> impl Iterator<Item = (&str, &V::PriorState)> {
         self.stored
             .iter()
-            .map(|(name, stored)| (&**name, &*stored.past))
+            .map(|(name, stored)| (&**name, &*stored.prior))
     }
 
     pub(super) fn put(&mut self, record: &SyncableState, changes: &mut Changes<V>) {
@@ -159,14 +159,15 @@ impl<V: ListEntry> SharedList<V> {
 
         let key = shared_key(&self.stored, key);
         let previous = self.stored.remove(&key);
-        let mut prior = previous.map(|stored| stored.past).unwrap_or_default();
+        let mut prior = previous.map(|stored| stored.prior).unwrap_or_default();
 
-        let is_own = record.source_node == self.me;
+        let is_own = record.source_node == self.local_node;
         let (entry, repair) = match V::read(record, is_own, &mut prior) {
             Ok(decoded) => (decoded.entry, decoded.repair),
             Err(error) => {
-                self.unreadable.note(record, error, &mut changes.lines);
-                *prior = V::Past::default();
+                self.unreadable
+                    .track(record, error, &mut changes.after_unlock);
+                *prior = V::PriorState::default();
                 (None, None)
             }
         };
@@ -185,11 +186,11 @@ impl<V: ListEntry> SharedList<V> {
             self.repairs.insert(key.to_string(), write);
         }
 
-        let stored = Stored {
+        let stored = StoredRecord {
             version,
             is_removed: false,
-            reading: self.reading,
-            past: prior,
+            last_seen_read: self.read_number,
+            prior,
         };
         self.stored.insert(Arc::clone(&key), stored);
         self.set_view(&key, entry, changes);
@@ -215,11 +216,11 @@ impl<V: ListEntry> SharedList<V> {
         if is_confirmed {
             self.stored.remove(&key);
         } else {
-            let removal = Stored {
+            let removal = StoredRecord {
                 version,
                 is_removed: true,
-                reading: self.reading,
-                past: Box::default(),
+                last_seen_read: self.read_number,
+                prior: Box::default(),
             };
             self.stored.insert(Arc::clone(&key), removal);
         }
@@ -235,12 +236,12 @@ impl<V: ListEntry> SharedList<V> {
 
         self.stored.remove(&key);
         if entry.is_some() {
-            let version = (0, self.me.clone());
-            let stored = Stored {
+            let version = (0, self.local_node.clone());
+            let stored = StoredRecord {
                 version,
                 is_removed: false,
-                reading: self.reading,
-                past: Box::default(),
+                last_seen_read: self.read_number,
+                prior: Box::default(),
             };
             self.stored.insert(Arc::clone(&key), stored);
         }
@@ -262,7 +263,7 @@ impl<V: ListEntry> SharedList<V> {
         let unseen: Vec<_> = self
             .stored
             .iter()
-            .filter(|(_, stored)| stored.reading != self.reading)
+            .filter(|(_, stored)| stored.last_seen_read != self.read_number)
             .map(|(key, _)| Arc::clone(key))
             .collect();
 
@@ -284,19 +285,19 @@ impl<V: ListEntry> TableLogic for SharedList<V> {
         Arc::clone(&self.views)
     }
 
-    fn handle(&mut self, input: &FeedInput<'_>, _: Moment, changes: &mut Changes<V>) {
+    fn handle(&mut self, input: &FeedInput<'_>, _: MonoTime, changes: &mut Changes<V>) {
         match *input {
             FeedInput::Record(StateChange::Put { new, .. }, _) => self.put(new, changes),
             FeedInput::Record(StateChange::Removed { old } | StateChange::Expired { old }, _) => {
                 self.remove(old, true, changes);
             }
-            FeedInput::BeginReading { .. } => self.reading += 1,
+            FeedInput::BeginReading { .. } => self.read_number += 1,
             FeedInput::EndReading(_) => self.drop_unseen(changes),
             _ => {}
         }
     }
 
-    fn next_timeout(&self) -> Option<Moment> {
+    fn next_timeout(&self) -> Option<MonoTime> {
         None
     }
 
@@ -304,7 +305,7 @@ impl<V: ListEntry> TableLogic for SharedList<V> {
         !self.repairs.is_empty()
     }
 
-    fn take_writes(&mut self, _: Moment) -> Vec<TableWrite> {
+    fn take_writes(&mut self, _: MonoTime) -> Vec<TableWrite> {
         std::mem::take(&mut self.repairs).into_values().collect()
     }
 
@@ -326,22 +327,22 @@ mod tests {
 
     /// An entry whose record always needs a repair.
     #[derive(Clone, PartialEq)]
-    struct Lacking;
+    struct IncompleteEntry;
 
-    impl ListEntry for Lacking {
-        type Past = u8;
+    impl ListEntry for IncompleteEntry {
+        type PriorState = u8;
         type Index = ();
 
         const TYPE: StateType = crate::lb::backends::TYPE;
 
         fn update_index((): &mut (), _: &Arc<str>, _: Option<&Self>, _: Option<&Self>) {}
 
-        fn read(record: &SyncableState, _: bool, _: &mut u8) -> Result<ReadEntry<Self>, Error> {
+        fn read(record: &SyncableState, _: bool, _: &mut u8) -> Result<DecodedEntry<Self>, Error> {
             let options = Options {
                 ttl: None,
                 urgent: true,
             };
-            Ok(ReadEntry {
+            Ok(DecodedEntry {
                 entry: Some(Self),
                 repair: Some((record.value.clone(), options)),
             })
@@ -351,7 +352,7 @@ mod tests {
     #[test]
     fn an_entry_that_has_vanished_is_not_repaired() {
         let node = NodeId::new("lb-1").unwrap();
-        let mut list = SharedList::<Lacking>::new(node.clone());
+        let mut list = SharedList::<IncompleteEntry>::new(node.clone());
         let mut changes = Changes::new(false);
         let value = Value::encode(&1_u8).unwrap();
         let record = SyncableState::new("backend", "web-1", value, 1, node);
@@ -359,8 +360,8 @@ mod tests {
         list.put(&record, &mut changes);
         assert!(list.has_writes());
 
-        list.begin_reading(false, Moment::ZERO);
-        list.end_reading(Moment::ZERO, &mut changes);
+        list.begin_reading(false, MonoTime::ZERO);
+        list.end_reading(MonoTime::ZERO, &mut changes);
         assert!(!list.has_writes());
     }
 }

@@ -5,7 +5,7 @@ use std::{collections::BTreeMap, hash::Hasher as _, time::Duration};
 use siphasher::sip::SipHasher13;
 
 use crate::driver::Presence;
-pub(crate) use crate::map::link::Moment;
+pub(crate) use crate::map::feed::MonoTime;
 use crate::{NodeId, NodeStatus, util::small_map::SmallMap};
 
 /// The tag of a node that serves no traffic and has none of these tables, as `phalanx agent` sets
@@ -26,7 +26,7 @@ pub(crate) fn has_tables(tags: &BTreeMap<String, String>) -> bool {
 
 /// The grace period after a node is gone: its checks count until others replace them, drains wait
 /// for its connections, and a node that may itself be isolated treats it as alive.
-pub(crate) const ABSENCE: Duration = Duration::from_secs(60);
+pub(crate) const ABSENCE_TIMEOUT: Duration = Duration::from_secs(60);
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum Liveness {
@@ -42,12 +42,12 @@ pub(crate) enum Liveness {
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(crate) struct LiveNode {
     pub(crate) liveness: Liveness,
-    /// The node's status or epoch changed less than [`ABSENCE`] ago, or the table's own grace
-    /// period.
+    /// The node's status or epoch changed less than [`ABSENCE_TIMEOUT`] ago, or the table's own
+    /// grace period.
     pub(crate) is_recent: bool,
     pub(crate) epoch: u64,
     /// The number of times that the node was declared dead in this epoch and came back.
-    pub(crate) returns: u32,
+    pub(crate) return_count: u32,
     pub(crate) zone: Option<String>,
 }
 
@@ -58,58 +58,58 @@ impl LiveNode {
             liveness: Liveness::Alive,
             is_recent: false,
             epoch: 0,
-            returns: 0,
+            return_count: 0,
             zone,
         }
     }
 
     /// Whether the node takes part: its reports count, and it can be given work.
-    pub(crate) const fn is_here(&self) -> bool {
+    pub(crate) const fn is_present(&self) -> bool {
         matches!(self.liveness, Liveness::Alive | Liveness::Suspected)
     }
 
-    pub(crate) const fn may_live(&self) -> bool {
-        self.is_here() || matches!(self.liveness, Liveness::Unreachable)
+    pub(crate) const fn may_be_alive(&self) -> bool {
+        self.is_present() || matches!(self.liveness, Liveness::Unreachable)
     }
 }
 
 /// The state of this node's synchronisation with its cluster.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(crate) enum Sight {
+pub(crate) enum SyncPhase {
     /// The node is synced.
-    Whole,
+    Synced,
     /// The node has started and may not know all members yet.
     Joining,
     /// The node is stopped and keeps its last view.
-    None,
+    Stopped,
 }
 
 /// The nodes that have tables, as this node sees them: itself, and all that its cluster remembers.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub(crate) struct Live {
-    pub(crate) me: NodeId,
+pub(crate) struct LiveNodes {
+    pub(crate) local_node: NodeId,
     pub(crate) nodes: SmallMap<NodeId, LiveNode>,
-    pub(crate) sight: Sight,
+    pub(crate) phase: SyncPhase,
 }
 
-impl Live {
+impl LiveNodes {
     pub(crate) fn alone(local_node: NodeId) -> Self {
         Self {
             nodes: SmallMap::from([(local_node.clone(), LiveNode::alive(None))]),
-            me: local_node,
-            sight: Sight::Whole,
+            local_node,
+            phase: SyncPhase::Synced,
         }
     }
 
     /// Builds the view, and returns when it next changes by itself. Each member comes with the end
     /// of its grace period.
-    pub(crate) fn of(
+    pub(crate) fn from_members(
         local_node: NodeId,
-        members: impl IntoIterator<Item = (NodeId, Presence, Moment)>,
-        now: Moment,
-    ) -> (Self, Option<Moment>) {
+        members: impl IntoIterator<Item = (NodeId, Presence, MonoTime)>,
+        now: MonoTime,
+    ) -> (Self, Option<MonoTime>) {
         let mut nodes = SmallMap::new();
-        let mut next_change = None::<Moment>;
+        let mut next_change = None::<MonoTime>;
 
         for (id, presence, grace_ends_at) in members {
             let is_recent = now < grace_ends_at;
@@ -119,8 +119,8 @@ impl Live {
 
             let liveness = match presence.status {
                 _ if id == local_node => Liveness::Alive,
-                NodeStatus::Suspect if presence.is_doubtful => Liveness::Unreachable,
-                NodeStatus::Dead if presence.is_doubtful && is_recent => Liveness::Unreachable,
+                NodeStatus::Suspect if presence.may_be_alive => Liveness::Unreachable,
+                NodeStatus::Dead if presence.may_be_alive && is_recent => Liveness::Unreachable,
                 NodeStatus::Alive => Liveness::Alive,
                 NodeStatus::Suspect => Liveness::Suspected,
                 NodeStatus::Dead => Liveness::Dead,
@@ -130,16 +130,16 @@ impl Live {
                 liveness,
                 is_recent,
                 epoch: presence.epoch,
-                returns: presence.returns,
+                return_count: presence.returns,
                 zone: presence.zone,
             };
             nodes.insert(id, node);
         }
 
         let live = Self {
-            me: local_node,
+            local_node,
             nodes,
-            sight: Sight::Whole,
+            phase: SyncPhase::Synced,
         };
         (live, next_change)
     }
@@ -147,7 +147,7 @@ impl Live {
     /// Adds the nodes that were known before a restart: they may still be alive, and this node has
     /// not heard of all members yet.
     pub(crate) fn joining(mut self, previous: &Self) -> Self {
-        self.sight = Sight::Joining;
+        self.phase = SyncPhase::Joining;
         for (node, peer) in previous.stopped().nodes {
             self.nodes.entry(node).or_insert(peer);
         }
@@ -157,12 +157,12 @@ impl Live {
     /// The view of a stopped node: members that were alive at the stop may still be.
     pub(crate) fn stopped(&self) -> Self {
         let mut live = Self {
-            sight: Sight::None,
+            phase: SyncPhase::Stopped,
             ..self.clone()
         };
 
         for (node, peer) in live.nodes.iter_mut() {
-            if *node != self.me && peer.may_live() {
+            if *node != self.local_node && peer.may_be_alive() {
                 peer.liveness = Liveness::Unreachable;
                 peer.is_recent = true;
             }
@@ -175,8 +175,8 @@ impl Live {
         self.nodes.get(node)
     }
 
-    pub(super) fn my_zone(&self) -> Option<&str> {
-        self.nodes.get(&self.me)?.zone.as_deref()
+    pub(super) fn local_zone(&self) -> Option<&str> {
+        self.nodes.get(&self.local_node)?.zone.as_deref()
     }
 
     /// The nodes of a zone that can be given work. A suspected node is excluded, since it may be
@@ -199,17 +199,17 @@ impl Live {
     }
 
     /// The number of participating nodes that have a higher rank for `key` than `node`.
-    pub(super) fn turn_of(&self, node: &NodeId, key: &[u8]) -> usize {
+    pub(super) fn position_of(&self, node: &NodeId, key: &[u8]) -> usize {
         let node_rank = rank(node, key);
         self.nodes
             .iter()
-            .filter(|(other, peer)| peer.is_here() && rank(other, key) > node_rank)
+            .filter(|(other, peer)| peer.is_present() && rank(other, key) > node_rank)
             .count()
     }
 }
 
 /// The `count` nodes with the highest ranks for `key`, the highest first.
-pub(super) fn chosen<'a>(
+pub(super) fn highest_ranked<'a>(
     nodes: impl Iterator<Item = &'a NodeId>,
     key: &[u8],
     count: usize,
@@ -245,24 +245,24 @@ mod tests {
         NodeId::new(format!("lb-{number}")).unwrap()
     }
 
-    fn live(count: usize) -> Live {
+    fn alive_nodes(count: usize) -> LiveNodes {
         let nodes = (0..count)
             .map(|number| (id(number), LiveNode::alive(None)))
             .collect();
-        Live {
-            me: id(0),
+        LiveNodes {
+            local_node: id(0),
             nodes,
-            sight: Sight::Whole,
+            phase: SyncPhase::Synced,
         }
     }
 
-    fn first_choice<'a>(live: &'a Live, key: &[u8]) -> &'a NodeId {
-        chosen(live.alive_in(None), key, 1)[0]
+    fn first_choice<'a>(live: &'a LiveNodes, key: &[u8]) -> &'a NodeId {
+        highest_ranked(live.alive_in(None), key, 1)[0]
     }
 
     #[test]
     fn each_node_is_chosen_about_as_often_as_any_other() {
-        let live = live(10);
+        let live = alive_nodes(10);
         let mut times_chosen = SmallMap::<_, usize>::new();
 
         for key in 0..10_000_u32 {
@@ -278,7 +278,7 @@ mod tests {
 
     #[test]
     fn a_death_moves_only_the_keys_of_the_dead_node() {
-        let before = live(10);
+        let before = alive_nodes(10);
         let mut after = before.clone();
         let dead_node = id(3);
         after.nodes.get_mut(&dead_node).unwrap().liveness = Liveness::Dead;
@@ -288,29 +288,35 @@ mod tests {
             let old = first_choice(&before, &key);
             let new = first_choice(&after, &key);
             assert!(*old == dead_node || old == new);
-            assert_eq!(after.turn_of(new, &key), 0);
+            assert_eq!(after.position_of(new, &key), 0);
 
-            let fourth = chosen(before.alive_in(None), &key, 4)[3];
-            assert_eq!(before.turn_of(fourth, &key), 3);
+            let fourth = highest_ranked(before.alive_in(None), &key, 4)[3];
+            assert_eq!(before.position_of(fourth, &key), 3);
         }
     }
 
     #[test]
     fn no_work_is_assigned_to_unreachable_nodes_or_other_zones() {
-        let mut live = live(5).stopped();
+        let mut live = alive_nodes(5).stopped();
         let in_frankfurt = LiveNode::alive(Some("fra".into()));
         live.nodes.insert(id(4), in_frankfurt);
 
         for key in 0..100_u32 {
             let key = key.to_be_bytes();
-            assert_eq!(chosen(live.alive_in(None), &key, 2), [&live.me]);
-            assert_eq!(chosen(live.alive_in(Some("fra")), &key, 2), [&id(4)]);
+            assert_eq!(
+                highest_ranked(live.alive_in(None), &key, 2),
+                [&live.local_node]
+            );
+            assert_eq!(
+                highest_ranked(live.alive_in(Some("fra")), &key, 2),
+                [&id(4)]
+            );
         }
-        assert!(live.nodes.values().all(LiveNode::may_live));
+        assert!(live.nodes.values().all(LiveNode::may_be_alive));
     }
 
     #[test]
-    fn a_doubted_death_becomes_certain_after_the_grace_period() {
+    fn a_doubtful_death_becomes_certain_after_the_grace_period() {
         use Liveness::{Alive, Dead, Unreachable};
 
         let (liveness, next_change) = liveness_at(10);
@@ -326,7 +332,7 @@ mod tests {
     }
 
     /// The liveness of four members at a time in seconds, and the time of its next change.
-    fn liveness_at(seconds: u64) -> (Vec<Liveness>, Option<Moment>) {
+    fn liveness_at(seconds: u64) -> (Vec<Liveness>, Option<MonoTime>) {
         let members = [
             member(0, NodeStatus::Left, false, 0), // this node, which is leaving
             member(1, NodeStatus::Dead, true, 60),
@@ -334,7 +340,8 @@ mod tests {
             member(3, NodeStatus::Suspect, true, 50), // its zone cannot be reached
         ];
 
-        let (live, next_change) = Live::of(id(0), members, Duration::from_secs(seconds));
+        let (live, next_change) =
+            LiveNodes::from_members(id(0), members, Duration::from_secs(seconds));
         let liveness = live.nodes.values().map(|peer| peer.liveness).collect();
         (liveness, next_change)
     }
@@ -344,10 +351,10 @@ mod tests {
         status: NodeStatus,
         is_doubtful: bool,
         grace_seconds: u64,
-    ) -> (NodeId, Presence, Moment) {
+    ) -> (NodeId, Presence, MonoTime) {
         let presence = Presence {
             status,
-            is_doubtful,
+            may_be_alive: is_doubtful,
             since: crate::proto::Time::ZERO,
             epoch: 1,
             returns: 0,

@@ -87,11 +87,11 @@ pub(crate) mod backends;
 pub(crate) mod checks;
 pub mod circuit;
 pub mod conntrack;
+mod consecutive_errors;
 pub(crate) mod counters;
 pub mod drain;
 #[cfg(all(feature = "control", unix))]
 pub(crate) mod drain_author;
-mod error_streak;
 mod failure_rate;
 pub(crate) mod fleet;
 #[cfg(feature = "metrics")]
@@ -133,7 +133,7 @@ mod validate;
 pub(crate) mod views;
 
 #[cfg(all(feature = "control", unix))]
-pub(crate) use self::drain::evidence::are_apart;
+pub(crate) use self::drain::balancer_report::are_disjoint;
 pub use self::{
     backends::{Backend, BackendLabels, Backends},
     counters::{CounterPart, CounterView, Counters},
@@ -181,7 +181,7 @@ pub mod external {
     //! its requests itself does not need this module.
 
     pub use super::{
-        drain::evidence::{
+        drain::balancer_report::{
             BalancerCondition, BalancerStatus, BalancerView, Carried, DrainAnswer, PoolServer,
             Unused, UnusedCause,
         },
@@ -192,7 +192,7 @@ pub mod external {
 }
 
 #[cfg(all(feature = "control", unix))]
-pub(crate) use self::limits::rules::normalise as typed_limits;
+pub(crate) use self::limits::rules::normalise as limit_input;
 
 /// The tables are unwind safe, which the compiler cannot derive through their callbacks: every
 /// panic of user code is caught where it is called, and leaves the table consistent.

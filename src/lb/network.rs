@@ -5,7 +5,7 @@ use std::{fmt, net::IpAddr, str::FromStr};
 use serde::Deserialize;
 
 use crate::lb::validate;
-use crate::{Error, util::shown};
+use crate::{Error, util::display};
 
 /// An IP network such as `10.0.0.0/8` or `fd00::/8`, or a single address.
 ///
@@ -79,7 +79,7 @@ impl FromStr for IpNetwork {
     fn from_str(text: &str) -> Result<Self, Error> {
         let reason = "use an address with a prefix length, such as 10.0.0.0/8 or fd00::/8";
         Self::parse(text)
-            .ok_or_else(|| validate::refused("the network", shown::quoted(text), reason))
+            .ok_or_else(|| validate::invalid_argument("the network", display::quoted(text), reason))
     }
 }
 

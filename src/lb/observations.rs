@@ -6,15 +6,15 @@ use std::{sync::Arc, time::Duration};
 
 use serde::{Serialize, de::DeserializeOwned};
 
-use super::live_nodes::{Live, Moment, Sight};
+use super::live_nodes::{LiveNodes, MonoTime, SyncPhase};
 use super::registers::{NodeReports, Register, Registers, TableWrite};
 use super::table::{Changes, FeedInput, TableLogic};
 use crate::lb::views::Views;
-use crate::{NodeId, StateChange, StateType, util::sync::DeferredLogs};
+use crate::{NodeId, StateChange, StateType, util::sync::AfterUnlock};
 
 /// The maximum number of views recomputed in one call, which bounds how long a report waits for the
 /// lock.
-const PAGE: usize = 128;
+const VIEWS_PER_PAGE: usize = 128;
 
 /// Combines the nodes' reports under a key into one view.
 pub(crate) trait ViewRule: Send + Sync + 'static {
@@ -25,45 +25,45 @@ pub(crate) trait ViewRule: Send + Sync + 'static {
     /// Whether reports are sent ahead of other records.
     const URGENT: bool;
 
-    /// The view of a key that has reports; `None` if none counts. Must be pure, so that nodes with
-    /// equal records agree.
+    /// The view of a key that has reports; `Stopped` if none counts. Must be pure, so that nodes
+    /// with equal records agree.
     fn view(
         &self,
         key: &str,
         reports: &NodeReports<Self::Value>,
-        live: &Live,
-        logs: &mut DeferredLogs<'_>,
+        live: &LiveNodes,
+        logs: &mut AfterUnlock<'_>,
     ) -> Option<Self::View>;
 
     /// Whether another node's report made this node's obsolete, so that it can be withdrawn.
-    fn is_void(
+    fn is_obsolete(
         _own: &Register<Self::Value>,
         _reports: &NodeReports<Self::Value>,
-        _live: &Live,
+        _live: &LiveNodes,
     ) -> bool {
         false
     }
 
     /// The maximum time to live of a report, if it expires by itself.
-    fn lasts(_value: &Self::Value) -> Option<Duration> {
+    fn ttl_max(_value: &Self::Value) -> Option<Duration> {
         None
     }
 
     /// Called whenever a view was computed, which may equal the old one.
-    fn count(&self, _old: Option<&Self::View>, _new: Option<&Self::View>) {}
+    fn track_view(&self, _old: Option<&Self::View>, _new: Option<&Self::View>) {}
 }
 
 pub(crate) struct Observations<R: ViewRule> {
     pub(super) rules: Arc<R>,
-    pub(super) live: Arc<Live>,
+    pub(super) live: Arc<LiveNodes>,
     pub(super) registers: Registers<R::Value>,
     views: Arc<Views<R::View>>,
     /// Expiry times of other nodes' reports while this node is stopped and has no store to expire
     /// them.
-    ends: BTreeSet<(Moment, Arc<str>, NodeId)>,
+    peer_expiries: BTreeSet<(MonoTime, Arc<str>, NodeId)>,
     /// The keys whose views are older than the current view of the members.
     outdated: BTreeSet<Arc<str>>,
-    outdated_since: Moment,
+    outdated_since: MonoTime,
     /// The keys that wait for their views, if the caller computes the views.
     deferred: Option<BTreeSet<Arc<str>>>,
     /// The caller is computing the deferred views.
@@ -76,12 +76,12 @@ impl<R: ViewRule> Observations<R> {
     pub(crate) fn new(rules: R, local_node: NodeId) -> Self {
         Self {
             rules: Arc::new(rules),
-            live: Arc::new(Live::alone(local_node.clone())),
+            live: Arc::new(LiveNodes::alone(local_node.clone())),
             registers: Registers::new(R::TYPE, local_node),
             views: Arc::default(),
-            ends: BTreeSet::new(),
+            peer_expiries: BTreeSet::new(),
             outdated: BTreeSet::new(),
-            outdated_since: Moment::ZERO,
+            outdated_since: MonoTime::ZERO,
             deferred: None,
             is_computing: false,
         }
@@ -105,7 +105,7 @@ impl<R: ViewRule> Observations<R> {
         &mut self,
         key: &str,
         value: R::Value,
-        expires_at: Option<Moment>,
+        expires_at: Option<MonoTime>,
         changes: &mut Changes<R::View>,
     ) {
         if let Some(key) = self.registers.report(key, &value, expires_at) {
@@ -125,7 +125,7 @@ impl<R: ViewRule> Observations<R> {
 
     /// Withdraws this node's reports from earlier epochs that it has not repeated.
     pub(super) fn withdraw_earlier_epochs(&mut self, changes: &mut Changes<R::View>) {
-        for key in self.registers.earlier(&self.live) {
+        for key in self.registers.keys_from_earlier_epochs(&self.live) {
             self.withdraw(&key, changes);
         }
     }
@@ -143,7 +143,7 @@ impl<R: ViewRule> Observations<R> {
         let view = match reports {
             Some(reports) => self
                 .rules
-                .view(key, reports, &self.live, &mut changes.lines),
+                .view(key, reports, &self.live, &mut changes.after_unlock),
             None => None,
         };
         self.set_view(key, view, changes);
@@ -153,14 +153,14 @@ impl<R: ViewRule> Observations<R> {
         self.deferred = Some(BTreeSet::new());
     }
 
-    pub(super) fn awaits_views(&self) -> bool {
+    pub(super) fn has_pending_views(&self) -> bool {
         self.is_computing || self.deferred.as_ref().is_some_and(|keys| !keys.is_empty())
     }
 
     /// Returns the computation of the deferred views, whose result must go to `publish_deferred`.
     pub(super) fn take_deferred(
         &mut self,
-    ) -> impl FnOnce(&mut DeferredLogs<'_>) -> KeyViews<R::View> + use<R> {
+    ) -> impl FnOnce(&mut AfterUnlock<'_>) -> KeyViews<R::View> + use<R> {
         self.is_computing = true;
         let keys = self.deferred.replace(BTreeSet::new()).into_iter().flatten();
         let inputs: Vec<_> = keys
@@ -193,18 +193,18 @@ impl<R: ViewRule> Observations<R> {
 
     fn set_view(&self, key: &Arc<str>, new: Option<R::View>, changes: &mut Changes<R::View>) {
         let old = self.views.get(key);
-        self.rules.count(old.as_deref(), new.as_ref());
+        self.rules.track_view(old.as_deref(), new.as_ref());
         drop(old);
 
         changes.set_view(&self.views, key, new);
     }
 
     /// The latest possible expiry times of other nodes' reports.
-    fn lasting(&self, now: Moment) -> BTreeSet<(Moment, Arc<str>, NodeId)> {
+    fn latest_peer_expiries(&self, now: MonoTime) -> BTreeSet<(MonoTime, Arc<str>, NodeId)> {
         let mut expiries = BTreeSet::new();
         for (key, node, value) in self.registers.all() {
-            if *node != self.live.me
-                && let Some(ttl) = R::lasts(value)
+            if *node != self.live.local_node
+                && let Some(ttl) = R::ttl_max(value)
             {
                 expiries.insert((now + ttl, Arc::clone(key), node.clone()));
             }
@@ -212,8 +212,8 @@ impl<R: ViewRule> Observations<R> {
         expiries
     }
 
-    fn process_page(&mut self, changes: &mut Changes<R::View>) {
-        for _ in 0..PAGE {
+    fn recompute_page(&mut self, changes: &mut Changes<R::View>) {
+        for _ in 0..VIEWS_PER_PAGE {
             let Some(key) = self.outdated.pop_first() else {
                 return;
             };
@@ -222,13 +222,16 @@ impl<R: ViewRule> Observations<R> {
     }
 
     fn apply_record(&mut self, change: &StateChange, epoch: u64, changes: &mut Changes<R::View>) {
-        let Some(key) = self.registers.on_change(change, epoch, &mut changes.lines) else {
+        let Some(key) = self
+            .registers
+            .on_change(change, epoch, &mut changes.after_unlock)
+        else {
             return;
         };
 
         if let Some(reports) = self.registers.get(&key)
-            && let Some(own) = reports.get(&self.live.me)
-            && R::is_void(own, reports, &self.live)
+            && let Some(own) = reports.get(&self.live.local_node)
+            && R::is_obsolete(own, reports, &self.live)
         {
             self.registers.withdraw(&key);
         }
@@ -238,8 +241,8 @@ impl<R: ViewRule> Observations<R> {
 
     pub(super) fn apply_members(
         &mut self,
-        live: Arc<Live>,
-        now: Moment,
+        live: Arc<LiveNodes>,
+        now: MonoTime,
         changes: &mut Changes<R::View>,
     ) {
         let mut returned_nodes = Vec::new();
@@ -247,38 +250,39 @@ impl<R: ViewRule> Observations<R> {
             let Some(before) = self.live.get(node) else {
                 continue;
             };
-            let has_returned = before.epoch == peer.epoch && before.returns != peer.returns;
-            if *node != live.me && has_returned {
+            let has_returned =
+                before.epoch == peer.epoch && before.return_count != peer.return_count;
+            if *node != live.local_node && has_returned {
                 returned_nodes.push(node.clone());
             }
         }
-        self.registers.outdate(&returned_nodes);
+        self.registers.mark_outdated(&returned_nodes);
 
         self.live = live;
-        self.ends = if self.live.sight == Sight::None {
-            self.lasting(now)
+        self.peer_expiries = if self.live.phase == SyncPhase::Stopped {
+            self.latest_peer_expiries(now)
         } else {
             BTreeSet::new()
         };
 
         self.outdated = self.registers.keys().cloned().collect();
         self.outdated_since = now;
-        self.process_page(changes); // a small table is finished immediately
+        self.recompute_page(changes); // a small table is finished immediately
     }
 
-    fn run_timers(&mut self, now: Moment, changes: &mut Changes<R::View>) {
-        self.process_page(changes);
+    fn run_timers(&mut self, now: MonoTime, changes: &mut Changes<R::View>) {
+        self.recompute_page(changes);
 
-        for key in self.registers.end_own(now) {
+        for key in self.registers.expire_own(now) {
             self.update_view(&key, changes);
         }
 
-        while let Some((expires_at, key, node)) = self.ends.first()
+        while let Some((expires_at, key, node)) = self.peer_expiries.first()
             && *expires_at <= now
         {
             let key = Arc::clone(key);
             let node = node.clone();
-            self.ends.pop_first();
+            self.peer_expiries.pop_first();
 
             self.registers.remove(&key, &node);
             self.update_view(&key, changes);
@@ -295,7 +299,7 @@ impl<R: ViewRule> TableLogic for Observations<R> {
         Arc::clone(&self.views)
     }
 
-    fn handle(&mut self, input: &FeedInput<'_>, now: Moment, changes: &mut Changes<R::View>) {
+    fn handle(&mut self, input: &FeedInput<'_>, now: MonoTime, changes: &mut Changes<R::View>) {
         match *input {
             FeedInput::Record(change, epoch) => self.apply_record(change, epoch, changes),
             FeedInput::Members(_, live) => self.apply_members(Arc::clone(live), now, changes),
@@ -310,10 +314,13 @@ impl<R: ViewRule> TableLogic for Observations<R> {
         }
     }
 
-    fn next_timeout(&self) -> Option<Moment> {
+    fn next_timeout(&self) -> Option<MonoTime> {
         let recompute_at = (!self.outdated.is_empty()).then_some(self.outdated_since);
-        let peer_expiry = self.ends.first().map(|(expires_at, ..)| *expires_at);
-        let own_expiry = self.registers.next_end();
+        let peer_expiry = self
+            .peer_expiries
+            .first()
+            .map(|(expires_at, ..)| *expires_at);
+        let own_expiry = self.registers.next_expiry();
 
         [recompute_at, peer_expiry, own_expiry]
             .into_iter()
@@ -325,7 +332,7 @@ impl<R: ViewRule> TableLogic for Observations<R> {
         self.registers.has_writes()
     }
 
-    fn take_writes(&mut self, now: Moment) -> Vec<TableWrite> {
+    fn take_writes(&mut self, now: MonoTime) -> Vec<TableWrite> {
         self.registers.take_writes(R::URGENT, now)
     }
 

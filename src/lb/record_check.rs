@@ -6,12 +6,12 @@ use serde::de::DeserializeOwned;
 use super::registers::decode;
 use crate::{Error, StateType, Value};
 
-pub(super) fn reads<V: DeserializeOwned>(value: &Value) -> Result<(), Error> {
+pub(super) fn check_decodable<V: DeserializeOwned>(value: &Value) -> Result<(), Error> {
     decode::<V>(value).map(drop)
 }
 
 /// The error for a record that its table would leave out. `expected` shows a valid value.
-pub(super) fn refusal(
+pub(super) fn unreadable_error(
     state_type: &StateType,
     key: &str,
     cause: &Error,

@@ -6,8 +6,8 @@ use std::sync::Arc;
 
 use serde::{Serialize, de::DeserializeOwned};
 
-use super::live_nodes::{Live, LiveNode, Liveness, Moment};
-use crate::util::sync::DeferredLogs;
+use super::live_nodes::{LiveNode, LiveNodes, Liveness, MonoTime};
+use crate::util::sync::AfterUnlock;
 use crate::{
     Error, NodeId, Options, StateChange, StateType, SyncableState, Value, types::error::OneLine,
     util::small_map::SmallMap,
@@ -39,12 +39,12 @@ pub(crate) struct Register<V> {
     /// The node was declared dead and has come back since, but has not reported again.
     is_outdated: bool,
     /// The number of the last full read of the store that included the report.
-    reading: u64,
+    last_seen_read: u64,
 }
 
 impl<V> Register<V> {
     /// Whether the report is from its node's current epoch.
-    pub(super) const fn is_of(&self, peer: &LiveNode) -> bool {
+    pub(super) const fn is_from_current_epoch(&self, peer: &LiveNode) -> bool {
         self.epoch >= peer.epoch
     }
 
@@ -53,7 +53,7 @@ impl<V> Register<V> {
     pub(super) const fn is_current(&self, peer: &LiveNode) -> bool {
         let is_alive = matches!(peer.liveness, Liveness::Alive);
         let was_recently_absent = self.is_outdated && peer.is_recent;
-        is_alive && self.is_of(peer) && !was_recently_absent
+        is_alive && self.is_from_current_epoch(peer) && !was_recently_absent
     }
 }
 
@@ -61,7 +61,7 @@ impl<V> Register<V> {
 #[derive(Clone, Debug)]
 struct OwnReport {
     value: Value,
-    ends: Option<Moment>,
+    expires_at: Option<MonoTime>,
 }
 
 /// The registers of one per-node type.
@@ -71,24 +71,24 @@ struct OwnReport {
 #[derive(Debug)]
 pub(super) struct Registers<V> {
     state_type: StateType,
-    me: NodeId,
+    local_node: NodeId,
     keys: BTreeMap<Arc<str>, NodeReports<V>>,
     own: BTreeMap<Arc<str>, OwnReport>,
     /// The expiry times of `own`, the earliest first.
-    ends: BTreeSet<(Moment, Arc<str>)>,
+    expiries: BTreeSet<(MonoTime, Arc<str>)>,
     /// The keys of this node's reports that need writing.
     dirty: BTreeSet<Arc<str>>,
     /// Keys withdrawn locally, until the store confirms it: store changes that arrive earlier are
     /// stale.
     withdrawn: BTreeSet<Arc<str>>,
     /// The number of the latest full read of the store.
-    reading: u64,
+    read_number: u64,
     /// Whether a store has been attached, which confirms this node's writes.
-    linked: bool,
+    has_store: bool,
     /// The store has been read up to the initial sync, so no report of an earlier run is still to
     /// come.
     is_complete: bool,
-    pub(super) unreadable: Unreadable,
+    pub(super) unreadable: UnreadableValues,
 }
 
 /// Decodes a map of named fields. A positional list is refused, since it could match any type.
@@ -112,31 +112,31 @@ pub(super) fn shared_key<V>(map: &BTreeMap<Arc<str>, V>, key: &str) -> Arc<str> 
 
 /// Values that were not of the table's type.
 #[derive(Clone, Debug, Default)]
-pub(super) struct Unreadable {
+pub(super) struct UnreadableValues {
     pub(super) count: u64,
     /// Sources that were already logged.
-    sources: BTreeSet<NodeId>,
+    logged_sources: BTreeSet<NodeId>,
 }
 
 /// The maximum number of writes in one batch.
-const WRITES_LEN: usize = 512;
+const WRITE_BATCH_MAX: usize = 512;
 /// The maximum number of sources whose unreadable values are logged. Further ones are only counted.
-const REPORTED_MAX: usize = 256;
+const LOGGED_SOURCES_MAX: usize = 256;
 
-impl Unreadable {
+impl UnreadableValues {
     /// Counts a value, and logs the first one of each source.
-    pub(super) fn note(
+    pub(super) fn track(
         &mut self,
         record: &SyncableState,
         error: Error,
-        logs: &mut DeferredLogs<'_>,
+        logs: &mut AfterUnlock<'_>,
     ) {
         self.count += 1;
-        if self.sources.len() >= REPORTED_MAX {
+        if self.logged_sources.len() >= LOGGED_SOURCES_MAX {
             return;
         }
 
-        let is_new_source = self.sources.insert(record.source_node.clone());
+        let is_new_source = self.logged_sources.insert(record.source_node.clone());
         if !is_new_source {
             return;
         }
@@ -164,16 +164,16 @@ impl<V: Serialize + DeserializeOwned + Clone + PartialEq> Registers<V> {
     pub(super) fn new(state_type: StateType, local_node: NodeId) -> Self {
         Self {
             state_type,
-            me: local_node,
+            local_node,
             keys: BTreeMap::new(),
             own: BTreeMap::new(),
-            ends: BTreeSet::new(),
+            expiries: BTreeSet::new(),
             dirty: BTreeSet::new(),
             withdrawn: BTreeSet::new(),
-            reading: 0,
-            linked: false,
+            read_number: 0,
+            has_store: false,
             is_complete: false,
-            unreadable: Unreadable::default(),
+            unreadable: UnreadableValues::default(),
         }
     }
 
@@ -198,7 +198,7 @@ impl<V: Serialize + DeserializeOwned + Clone + PartialEq> Registers<V> {
     }
 
     pub(super) fn own(&self, key: &str) -> Option<&Register<V>> {
-        self.keys.get(key)?.get(&self.me)
+        self.keys.get(key)?.get(&self.local_node)
     }
 
     /// Applies a change of a record from `epoch`. Returns the key if its registers changed.
@@ -206,15 +206,15 @@ impl<V: Serialize + DeserializeOwned + Clone + PartialEq> Registers<V> {
         &mut self,
         change: &StateChange,
         epoch: u64,
-        logs: &mut DeferredLogs<'_>,
+        logs: &mut AfterUnlock<'_>,
     ) -> Option<Arc<str>> {
         let record = change.record()?;
         let key = record.key.as_str();
-        let is_own = record.source_node == self.me;
+        let is_own = record.source_node == self.local_node;
         let is_put = matches!(change, StateChange::Put { .. });
 
         if is_own && self.own.contains_key(key) {
-            return self.note_version(record);
+            return self.store_own_version(record);
         }
 
         if !is_put {
@@ -236,7 +236,7 @@ impl<V: Serialize + DeserializeOwned + Clone + PartialEq> Registers<V> {
                 Some(self.insert(key, node, value, record.version, epoch))
             }
             Err(error) => {
-                self.unreadable.note(record, error, logs);
+                self.unreadable.track(record, error, logs);
                 // The unreadable value still replaces the node's earlier report.
                 self.remove(key, &record.source_node)
             }
@@ -244,9 +244,9 @@ impl<V: Serialize + DeserializeOwned + Clone + PartialEq> Registers<V> {
     }
 
     /// Stores the version that the store assigned to this node's report.
-    fn note_version(&mut self, record: &SyncableState) -> Option<Arc<str>> {
+    fn store_own_version(&mut self, record: &SyncableState) -> Option<Arc<str>> {
         let reports = self.keys.get_mut(record.key.as_str())?;
-        let own = reports.get_mut(&self.me)?;
+        let own = reports.get_mut(&self.local_node)?;
         own.version = record.version;
 
         Some(shared_key(&self.keys, &record.key))
@@ -258,7 +258,7 @@ impl<V: Serialize + DeserializeOwned + Clone + PartialEq> Registers<V> {
             value,
             epoch,
             is_outdated: false,
-            reading: self.reading,
+            last_seen_read: self.read_number,
         };
 
         let key = shared_key(&self.keys, key);
@@ -280,7 +280,7 @@ impl<V: Serialize + DeserializeOwned + Clone + PartialEq> Registers<V> {
     }
 
     /// Marks the reports of nodes that were declared dead and came back.
-    pub(super) fn outdate(&mut self, nodes: &[NodeId]) {
+    pub(super) fn mark_outdated(&mut self, nodes: &[NodeId]) {
         if nodes.is_empty() {
             return;
         }
@@ -296,8 +296,8 @@ impl<V: Serialize + DeserializeOwned + Clone + PartialEq> Registers<V> {
 
     /// Starts a full read. If the store `is_new`, this node's reports are written again.
     pub(super) fn begin_reading(&mut self, is_new: bool) {
-        self.reading += 1;
-        self.linked = true;
+        self.read_number += 1;
+        self.has_store = true;
         self.is_complete = false;
         if is_new {
             self.dirty.extend(self.own.keys().cloned());
@@ -309,12 +309,12 @@ impl<V: Serialize + DeserializeOwned + Clone + PartialEq> Registers<V> {
         self.is_complete = true;
         self.withdrawn.retain(|key| self.dirty.contains(key));
 
-        let local_node = &self.me;
+        let local_node = &self.local_node;
         let mut changed = Vec::new();
         self.keys.retain(|key, registers| {
             let len_before = registers.len();
             registers.retain(|node, register| {
-                let was_seen = register.reading == self.reading;
+                let was_seen = register.last_seen_read == self.read_number;
                 was_seen || (node == local_node && self.own.contains_key(key))
             });
             if registers.len() != len_before {
@@ -332,7 +332,7 @@ impl<V: Serialize + DeserializeOwned + Clone + PartialEq> Registers<V> {
         &mut self,
         key: &str,
         report: &V,
-        expires_at: Option<Moment>,
+        expires_at: Option<MonoTime>,
     ) -> Option<Arc<str>> {
         let (decoded, value) = match encode_and_decode(report) {
             Ok(pair) => pair,
@@ -345,22 +345,17 @@ impl<V: Serialize + DeserializeOwned + Clone + PartialEq> Registers<V> {
 
         // Store the decoded value, so that times are rounded as on other nodes.
         // The report counts as the latest until the store has given it a version.
-        let key = self.insert(key, self.me.clone(), decoded, u64::MAX, u64::MAX);
+        let key = self.insert(key, self.local_node.clone(), decoded, u64::MAX, u64::MAX);
 
-        self.forget_own(&key);
+        self.remove_own_report(&key);
 
         self.withdrawn.remove(&key);
         if let Some(expires_at) = expires_at {
-            self.ends.insert((expires_at, Arc::clone(&key)));
+            self.expiries.insert((expires_at, Arc::clone(&key)));
         }
 
-        self.own.insert(
-            Arc::clone(&key),
-            OwnReport {
-                value,
-                ends: expires_at,
-            },
-        );
+        self.own
+            .insert(Arc::clone(&key), OwnReport { value, expires_at });
         self.dirty.insert(Arc::clone(&key));
         Some(key)
     }
@@ -373,15 +368,15 @@ impl<V: Serialize + DeserializeOwned + Clone + PartialEq> Registers<V> {
     }
 
     /// The keys where this node's report is from an earlier epoch.
-    pub(super) fn earlier(&self, live: &Live) -> Vec<Arc<str>> {
-        let Some(local_node) = live.get(&self.me) else {
+    pub(super) fn keys_from_earlier_epochs(&self, live: &LiveNodes) -> Vec<Arc<str>> {
+        let Some(local_node) = live.get(&self.local_node) else {
             return Vec::new();
         };
 
         let mut keys = Vec::new();
         for (key, reports) in &self.keys {
-            if let Some(own) = reports.get(&self.me)
-                && !own.is_of(local_node)
+            if let Some(own) = reports.get(&self.local_node)
+                && !own.is_from_current_epoch(local_node)
             {
                 keys.push(Arc::clone(key));
             }
@@ -392,17 +387,17 @@ impl<V: Serialize + DeserializeOwned + Clone + PartialEq> Registers<V> {
     /// Withdraws this node's report, and returns the key if there was one.
     pub(super) fn withdraw(&mut self, key: &str) -> Option<Arc<str>> {
         /// Bounds the table of a node that never starts.
-        const EARLY_MAX: usize = 4_096;
+        const EARLY_WITHDRAWALS_MAX: usize = 4_096;
 
-        if !self.is_complete && self.withdrawn.len() < EARLY_MAX {
+        if !self.is_complete && self.withdrawn.len() < EARLY_WITHDRAWALS_MAX {
             // The report may yet come from the store or from peers.
             self.withdrawn.insert(key.into());
         }
 
-        let key = self.remove(key, &self.me.clone())?;
-        self.forget_own(&key);
+        let key = self.remove(key, &self.local_node.clone())?;
+        self.remove_own_report(&key);
 
-        if self.linked {
+        if self.has_store {
             self.withdrawn.insert(Arc::clone(&key));
             self.dirty.insert(Arc::clone(&key));
         } else {
@@ -411,32 +406,32 @@ impl<V: Serialize + DeserializeOwned + Clone + PartialEq> Registers<V> {
         Some(key)
     }
 
-    fn forget_own(&mut self, key: &Arc<str>) {
+    fn remove_own_report(&mut self, key: &Arc<str>) {
         if let Some(report) = self.own.remove(key)
-            && let Some(expires_at) = report.ends
+            && let Some(expires_at) = report.expires_at
         {
-            self.ends.remove(&(expires_at, Arc::clone(key)));
+            self.expiries.remove(&(expires_at, Arc::clone(key)));
         }
     }
 
-    pub(super) fn next_end(&self) -> Option<Moment> {
-        self.ends.first().map(|(expires_at, _)| *expires_at)
+    pub(super) fn next_expiry(&self) -> Option<MonoTime> {
+        self.expiries.first().map(|(expires_at, _)| *expires_at)
     }
 
     /// Expires this node's reports and returns their keys. Written records expire everywhere by
     /// themselves; a pending write becomes a removal of the older record.
-    pub(super) fn end_own(&mut self, now: Moment) -> Vec<Arc<str>> {
+    pub(super) fn expire_own(&mut self, now: MonoTime) -> Vec<Arc<str>> {
         let mut expired = Vec::new();
-        while let Some((expires_at, key)) = self.ends.first()
+        while let Some((expires_at, key)) = self.expiries.first()
             && *expires_at <= now
         {
             let key = Arc::clone(key);
-            self.forget_own(&key);
+            self.remove_own_report(&key);
 
-            if self.linked {
+            if self.has_store {
                 self.withdrawn.insert(Arc::clone(&key));
             }
-            expired.extend(self.remove(&key, &self.me.clone()));
+            expired.extend(self.remove(&key, &self.local_node.clone()));
         }
 
         expired
@@ -451,13 +446,13 @@ impl<V: Serialize + DeserializeOwned + Clone + PartialEq> Registers<V> {
     }
 
     /// Dequeues the next pending writes, each with its newest value.
-    pub(super) fn take_writes(&mut self, urgent: bool, now: Moment) -> Vec<TableWrite> {
-        let mut writes = Vec::with_capacity(self.dirty.len().min(WRITES_LEN));
-        while writes.len() < WRITES_LEN
+    pub(super) fn take_writes(&mut self, urgent: bool, now: MonoTime) -> Vec<TableWrite> {
+        let mut writes = Vec::with_capacity(self.dirty.len().min(WRITE_BATCH_MAX));
+        while writes.len() < WRITE_BATCH_MAX
             && let Some(key) = self.dirty.pop_first()
         {
             let own = self.own.get(&key);
-            let expires_at = own.and_then(|own| own.ends);
+            let expires_at = own.and_then(|own| own.expires_at);
             let ttl = expires_at.map(|expires_at| expires_at.saturating_sub(now));
 
             writes.push(TableWrite {

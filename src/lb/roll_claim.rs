@@ -18,14 +18,14 @@ use crate::{
     Holders, NodeId, NodeInfo, NodeStatus, Options, StateType, SyncableState,
     lb::{Order, drain_author::DrainAuthor},
     types::built_in::BuiltIn,
-    util::shown::{bare, listed},
+    util::display::{escaped, short_list},
 };
 
 /// A claim expires, so that a roll whose agent is gone does not keep its pools indefinitely.
-pub(crate) const LASTS: Duration = Duration::from_secs(30);
-pub(crate) const RENEW_AFTER: Duration = Duration::from_secs(10);
+pub(crate) const CLAIM_TTL: Duration = Duration::from_secs(30);
+pub(crate) const RENEW_INTERVAL: Duration = Duration::from_secs(10);
 pub(crate) const OPTIONS: Options = Options {
-    ttl: Some(LASTS),
+    ttl: Some(CLAIM_TTL),
     urgent: true,
 };
 
@@ -58,7 +58,7 @@ pub struct RollClaim {
 
 /// The result of one attempt to claim pools.
 #[derive(Debug, PartialEq, Eq)]
-pub(crate) enum Contest {
+pub(crate) enum ClaimAttempt {
     Won,
     /// The roll must withdraw its claim, and may try again after a random delay.
     Undecided(String),
@@ -72,7 +72,7 @@ impl RollClaim {
     }
 
     /// The claims among these records whose node has neither left nor restarted.
-    pub(crate) fn standing(
+    pub(crate) fn active_claims(
         records: Vec<SyncableState>,
         nodes: &BTreeMap<NodeId, NodeInfo>,
     ) -> Vec<Self> {
@@ -103,16 +103,17 @@ impl RollClaim {
 
     /// Decides an attempt. `claims` must have been read after the `holders` of this claim were
     /// known.
-    pub(crate) fn contest(&self, holders: &Holders, claims: &[Self]) -> Contest {
+    pub(crate) fn evaluate_attempt(&self, holders: &Holders, claims: &[Self]) -> ClaimAttempt {
         let mut running_rivals = self.rivals(claims).filter(|rival| rival.is_running);
         if let Some(rival) = running_rivals.find(|rival| rival.is_node_among(holders)) {
-            return Contest::Lost(rival.clone());
+            return ClaimAttempt::Lost(rival.clone());
         }
 
         if let Some(rival) = self.rivals(claims).next() {
-            let reason =
-                format!("{rival} has a claim, which ends within {LASTS:?} unless that roll runs");
-            return Contest::Undecided(reason);
+            let reason = format!(
+                "{rival} has a claim, which ends within {CLAIM_TTL:?} unless that roll runs"
+            );
+            return ClaimAttempt::Undecided(reason);
         }
 
         let missing: Vec<_> = holders
@@ -121,9 +122,12 @@ impl RollClaim {
             .map(NodeId::as_str)
             .collect();
         if missing.is_empty() {
-            Contest::Won
+            ClaimAttempt::Won
         } else {
-            Contest::Undecided(format!("{} has not confirmed the claim", listed(missing)))
+            ClaimAttempt::Undecided(format!(
+                "{} has not confirmed the claim",
+                short_list(missing)
+            ))
         }
     }
 
@@ -157,8 +161,8 @@ impl RollClaim {
         author.to_string()
     }
 
-    pub(crate) fn has_given(&self, order: &Order) -> bool {
-        matches!(DrainAuthor::of(order), DrainAuthor::Roll { id, .. } if id == self.id)
+    pub(crate) fn is_author_of(&self, order: &Order) -> bool {
+        matches!(DrainAuthor::from_order(order), DrainAuthor::Roll { id, .. } if id == self.id)
     }
 
     /// Names the roll with its progress:
@@ -166,7 +170,7 @@ impl RollClaim {
     #[must_use]
     pub fn progress(&self) -> String {
         let Self { begun, total, .. } = self;
-        let backends = listed(self.backends.iter().map(|name| bare(name)));
+        let backends = short_list(self.backends.iter().map(|name| escaped(name)));
         let position = if backends.is_empty() {
             "under way".into()
         } else {
@@ -174,7 +178,7 @@ impl RollClaim {
         };
 
         let named_pools = self.pools.iter().filter(|pool| !pool.is_empty());
-        let pools = listed(named_pools.map(|pool| bare(pool)));
+        let pools = short_list(named_pools.map(|pool| escaped(pool)));
         let pools = if pools.is_empty() {
             pools
         } else {
@@ -184,7 +188,7 @@ impl RollClaim {
         let reason = if self.why.is_empty() {
             String::new()
         } else {
-            format!(": {}", bare(&self.why))
+            format!(": {}", escaped(&self.why))
         };
 
         format!("{self} is {position}{pools} ({begun} of {total}){reason}")
@@ -193,14 +197,14 @@ impl RollClaim {
 
 impl fmt::Display for RollClaim {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        write!(f, "roll {}", bare(&self.id))?;
+        write!(f, "roll {}", escaped(&self.id))?;
         if !self.who.is_empty() {
-            write!(f, " of {}", bare(&self.who))?;
+            write!(f, " of {}", escaped(&self.who))?;
         }
         write!(f, " at {}", self.node_id)
     }
 }
 
-pub(crate) fn is_of_roll(order: &Order) -> bool {
-    matches!(DrainAuthor::of(order), DrainAuthor::Roll { .. })
+pub(crate) fn is_roll_order(order: &Order) -> bool {
+    matches!(DrainAuthor::from_order(order), DrainAuthor::Roll { .. })
 }

@@ -12,7 +12,7 @@ mod writes;
 use std::sync::Arc;
 
 pub use self::changes::{Change, ChangeStream};
-use self::host::LoneTable;
+use self::host::StandaloneTable;
 pub(crate) use self::{
     changes::Changes,
     logic::{FeedInput, TableLogic},
@@ -22,7 +22,7 @@ pub(super) use self::{
     feed::{Attachment, Feed},
     host::{HasTable, HostedState, TableHost},
 };
-use super::{live_nodes::Moment, views::Views};
+use super::{live_nodes::MonoTime, views::Views};
 use crate::driver::{Driver, RecordCheck};
 use crate::{Cluster, Error, NodeId, Subscription};
 
@@ -39,7 +39,7 @@ impl<H: TableLogic> AttachedTable<H> {
     /// Attaches a table alone, and feeds it the cluster's current records.
     pub(super) fn attach(cluster: &Cluster, logic: H, check: RecordCheck) -> Result<Self, Error> {
         let driver = cluster.driver();
-        let table = LoneTable {
+        let table = StandaloneTable {
             logic,
             subscribers: table_subscribers(driver),
         };
@@ -59,20 +59,20 @@ impl<H: TableLogic> AttachedTable<H> {
         feed: &mut Feed,
         check: RecordCheck,
     ) -> Result<Self, Error> {
-        let absence = host.look(|state| state.table().absence());
+        let absence = host.with_state(|state| state.table().absence());
         Ok(Self {
             attachment: feed.attach(driver, H::TYPES, absence, check)?,
-            subscribers: host.look(|state| Arc::clone(state.subscribers())),
-            views: host.look(|state| state.table().views()),
+            subscribers: host.with_state(|state| Arc::clone(state.subscribers())),
+            views: host.with_state(|state| state.table().views()),
             node: driver.node_id(),
             host,
         })
     }
 
     /// Reads the logic under the host's lock, so `reader` must use no table.
-    pub(super) fn look<R>(&self, reader: impl FnOnce(&H) -> R) -> R {
+    pub(super) fn with_state<R>(&self, reader: impl FnOnce(&H) -> R) -> R {
         self.host.catch_up();
-        self.host.look(|state| reader(state.table()))
+        self.host.with_state(|state| reader(state.table()))
     }
 
     /// The views by key, for the request path: a reader does not wait for the host's lock.
@@ -86,15 +86,15 @@ impl<H: TableLogic> AttachedTable<H> {
     }
 
     /// Changes the logic, notifies subscribers and performs the resulting writes.
-    pub(super) fn act<R>(
+    pub(super) fn update<R>(
         &self,
-        change: impl FnOnce(&mut H, Moment, &mut Changes<H::View>) -> R,
+        change: impl FnOnce(&mut H, MonoTime, &mut Changes<H::View>) -> R,
     ) -> R {
         // The state is a trait object, which can neither accept an `FnOnce` nor return its result.
         let mut change = Some(change);
         let mut result = None;
 
-        self.host.act(|state, now, after_unlock| {
+        self.host.update(|state, now, after_unlock| {
             state.update_table(now, after_unlock, &mut |logic, changes| {
                 if let Some(change) = change.take() {
                     result = Some(change(logic, now, changes));

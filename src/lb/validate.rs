@@ -6,7 +6,7 @@ use std::time::Duration;
 use crate::Error;
 use crate::wire::limits;
 
-pub(super) fn refused(label: &str, value: String, reason: &str) -> Error {
+pub(super) fn invalid_argument(label: &str, value: String, reason: &str) -> Error {
     Error::InvalidReport {
         what: label.into(),
         value,
@@ -20,7 +20,7 @@ pub(super) fn share(label: &str, share: f64) -> Result<(), Error> {
     }
 
     let reason = "a share is over 0 and at most 1";
-    Err(refused(label, share.to_string(), reason))
+    Err(invalid_argument(label, share.to_string(), reason))
 }
 
 /// Validates an error rate, which is from 0 to 1. It must not be -0, which equals 0 but is another
@@ -31,7 +31,7 @@ pub(super) fn rate(label: &str, rate: f64) -> Result<(), Error> {
     }
 
     let reason = "a rate is from 0 to 1, without a sign";
-    Err(refused(label, rate.to_string(), reason))
+    Err(invalid_argument(label, rate.to_string(), reason))
 }
 
 pub(super) fn count(label: &str, count: usize) -> Result<(), Error> {
@@ -39,7 +39,11 @@ pub(super) fn count(label: &str, count: usize) -> Result<(), Error> {
         return Ok(());
     }
 
-    Err(refused(label, count.to_string(), "at least 1 is needed"))
+    Err(invalid_argument(
+        label,
+        count.to_string(),
+        "at least 1 is needed",
+    ))
 }
 
 /// The longest period; anything longer needs no expiry.
@@ -51,15 +55,15 @@ pub(super) fn period(label: &str, period: Duration) -> Result<(), Error> {
     }
 
     let reason = "a period has 1 ms to 366 days";
-    Err(refused(label, format!("{period:?}"), reason))
+    Err(invalid_argument(label, format!("{period:?}"), reason))
 }
 
 pub(super) fn key(key: &str) -> Result<(), Error> {
-    key_within(key, limits::KEY_LEN_MAX)
+    key_with_limit(key, limits::KEY_LEN_MAX)
 }
 
 /// Validates a key against a lower limit, for a table that makes its keys longer.
-pub(super) fn key_within(key: &str, limit: usize) -> Result<(), Error> {
+pub(super) fn key_with_limit(key: &str, limit: usize) -> Result<(), Error> {
     if (1..=limit).contains(&key.len()) {
         return Ok(());
     }
@@ -78,7 +82,11 @@ pub(super) fn text(label: &str, text: &str) -> Result<(), Error> {
     }
 
     let reason = "at most 1,024 bytes are shared; shorten it";
-    Err(refused(label, format!("{} bytes", text.len()), reason))
+    Err(invalid_argument(
+        label,
+        format!("{} bytes", text.len()),
+        reason,
+    ))
 }
 
 #[cfg(test)]

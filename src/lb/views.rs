@@ -29,15 +29,15 @@ impl<V> Default for Views<V> {
 impl<V> Views<V> {
     #[inline]
     pub(crate) fn get(&self, key: &str) -> Option<Arc<V>> {
-        let (hash, shard) = self.shards.place(key);
+        let (hash, shard) = self.shards.locate(key);
         read(shard)
             .find(hash, has_key(key))
             .map(|(_, view)| Arc::clone(view))
     }
 
     /// Calls `inspect` with a key's view. It runs under the lock of the shard, so it must be quick.
-    pub(crate) fn look<R>(&self, key: &str, inspect: impl FnOnce(Option<&V>) -> R) -> R {
-        let (hash, shard) = self.shards.place(key);
+    pub(crate) fn with_view<R>(&self, key: &str, inspect: impl FnOnce(Option<&V>) -> R) -> R {
+        let (hash, shard) = self.shards.locate(key);
         let rows = read(shard);
         let row = rows.find(hash, has_key(key));
         inspect(row.map(|(_, view)| view.borrow()))
@@ -45,13 +45,13 @@ impl<V> Views<V> {
 
     /// Returns a key's view, which `make` creates if there is none. The view cannot be removed
     /// between the lookup and the call of `touch`.
-    pub(crate) fn get_or(
+    pub(crate) fn get_or_insert_with(
         &self,
         key: &str,
         make: impl FnOnce(Arc<str>) -> V,
         touch: impl FnOnce(&V),
     ) -> Arc<V> {
-        let (hash, shard) = self.shards.place(key);
+        let (hash, shard) = self.shards.locate(key);
         if let Some((_, stored)) = read(shard).find(hash, has_key(key)) {
             touch(stored);
             return Arc::clone(stored);
@@ -59,7 +59,7 @@ impl<V> Views<V> {
 
         let key: Arc<str> = key.into();
         let mut shard = write(shard);
-        let entry = shard.entry(hash, has_key(&key), |row| self.hash_of(row));
+        let entry = shard.entry(hash, has_key(&key), |row| self.row_hash(row));
         let (_, stored) = entry
             .or_insert_with(|| (Arc::clone(&key), Arc::new(make(key))))
             .into_mut();
@@ -69,7 +69,7 @@ impl<V> Views<V> {
 
     /// Removes a key's view if it is obsolete.
     pub(crate) fn remove_if(&self, key: &str, is_obsolete: impl FnOnce(&V) -> bool) {
-        let (hash, shard) = self.shards.place(key);
+        let (hash, shard) = self.shards.locate(key);
         if let Ok(entry) = write(shard).find_entry(hash, has_key(key))
             && is_obsolete(&entry.get().1)
         {
@@ -90,10 +90,10 @@ impl<V> Views<V> {
             return self.remove_if(key, |_| true);
         };
 
-        let (hash, shard) = self.shards.place(key);
+        let (hash, shard) = self.shards.locate(key);
         let row = (Arc::clone(key), Arc::clone(view));
         write(shard)
-            .entry(hash, has_key(key), |row| self.hash_of(row))
+            .entry(hash, has_key(key), |row| self.row_hash(row))
             .insert(row);
     }
 
@@ -118,8 +118,8 @@ impl<V> Views<V> {
             .collect()
     }
 
-    fn hash_of(&self, (key, _): &Row<V>) -> u64 {
-        self.shards.place(key).0
+    fn row_hash(&self, (key, _): &Row<V>) -> u64 {
+        self.shards.locate(key).0
     }
 }
 

@@ -6,7 +6,7 @@ use std::{fmt, pin::Pin, sync::Arc};
 use futures_core::Stream;
 
 use super::{entries::MapEntries, replica::ReplicaHandle};
-use crate::driver::StreamTurn;
+use crate::driver::StreamBudget;
 
 /// A stream of a map's current entries, followed by its changes.
 /// [`Map::changes`](crate::Map::changes) returns it.
@@ -19,7 +19,7 @@ pub struct MapChanges<V> {
     replica: ReplicaHandle,
     entries: Arc<MapEntries<V>>,
     id: u64,
-    turn: StreamTurn,
+    budget: StreamBudget,
 }
 
 impl<V> MapChanges<V> {
@@ -30,7 +30,7 @@ impl<V> MapChanges<V> {
             replica: replica.clone(),
             entries: Arc::clone(entries),
             id: entries.add_stream(),
-            turn: StreamTurn::default(),
+            budget: StreamBudget::default(),
         }
     }
 }
@@ -39,7 +39,7 @@ impl<V> Stream for MapChanges<V> {
     type Item = (String, Option<Arc<V>>);
 
     fn poll_next(mut self: Pin<&mut Self>, cx: &mut Context<'_>) -> Poll<Option<Self::Item>> {
-        ready!(self.turn.poll_proceed(cx));
+        ready!(self.budget.poll_proceed(cx));
         self.replica.expire_local();
         self.entries.poll_stream(self.id, cx)
     }

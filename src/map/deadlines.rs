@@ -4,11 +4,11 @@ use std::collections::{BTreeMap, HashMap};
 
 use smol_str::SmolStr;
 
-use super::link::Moment;
+use super::feed::MonoTime;
 
 pub(super) struct Deadlines<T> {
-    by_time: BTreeMap<(Moment, SmolStr), T>,
-    by_key: HashMap<SmolStr, Moment>,
+    by_time: BTreeMap<(MonoTime, SmolStr), T>,
+    by_key: HashMap<SmolStr, MonoTime>,
 }
 
 impl<T> Default for Deadlines<T> {
@@ -22,7 +22,7 @@ impl<T> Default for Deadlines<T> {
 
 impl<T> Deadlines<T> {
     /// Replaces a key's deadline. Returns whether it is now the earliest.
-    pub(super) fn set(&mut self, key: &str, deadline: Moment, payload: T) -> bool {
+    pub(super) fn set(&mut self, key: &str, deadline: MonoTime, payload: T) -> bool {
         self.clear(key);
         let is_earliest = self.next().is_none_or(|next| deadline < next);
 
@@ -40,17 +40,17 @@ impl<T> Deadlines<T> {
         self.by_time.remove(&(deadline, key))
     }
 
-    pub(super) fn get(&self, key: &str) -> Option<Moment> {
+    pub(super) fn get(&self, key: &str) -> Option<MonoTime> {
         self.by_key.get(key).copied()
     }
 
-    pub(super) fn next(&self) -> Option<Moment> {
+    pub(super) fn next(&self) -> Option<MonoTime> {
         let ((deadline, _), _) = self.by_time.first_key_value()?;
         Some(*deadline)
     }
 
     /// Removes and returns the earliest entry, if its deadline has passed.
-    pub(super) fn pop_due(&mut self, now: Moment) -> Option<(SmolStr, T)> {
+    pub(super) fn pop_due(&mut self, now: MonoTime) -> Option<(SmolStr, T)> {
         let first = self.by_time.first_entry()?;
         let (deadline, _) = first.key();
         if *deadline > now {

@@ -11,12 +11,12 @@ use smol_str::SmolStr;
 
 use super::rows::{MapRow, RowSource, Rows};
 use super::sharded::SHARDS;
-use crate::util::sync::{guarded, lock};
+use crate::util::sync::{call_user_code, lock};
 use crate::{Error, NodeId, Value, util::small_map::SmallMap};
 
 /// The number of keys that a new stream lists in one step. The stream lists the others as it is
 /// read, so that it never holds up a writer.
-const LISTED_AT_ONCE: usize = 1_024;
+const LIST_BATCH_LEN: usize = 1_024;
 
 /// A value of the application's type.
 pub(super) type AnyEntry = Arc<dyn Any + Send + Sync>;
@@ -45,9 +45,9 @@ pub(super) trait TypedEntries: Any + Send + Sync {
     fn drop_rows_below(&self, sequence: u64);
 
     /// Shows and hides entries according to the current members.
-    fn follow_members(&self) {}
+    fn refresh_members(&self) {}
 
-    fn unreadable(&self) -> usize;
+    fn unreadable_entries(&self) -> usize;
 
     /// Whether there is no entry, not even a hidden or unreadable one.
     fn is_empty(&self) -> bool;
@@ -66,25 +66,25 @@ pub(super) struct MapEntries<V> {
 
 #[derive(Default)]
 struct Streams {
-    by_id: SmallMap<u64, Unreported>,
+    by_id: SmallMap<u64, StreamBacklog>,
     /// The number of rows that have a value, which `Rows` could only count by locking every shard.
-    entries: usize,
+    entry_count: usize,
     last_id: u64,
     is_closed: bool,
 }
 
 /// The keys that one stream has yet to report. A value is read only when its key is reported.
 #[derive(Default)]
-struct Unreported {
+struct StreamBacklog {
     /// The first shard whose keys are not listed yet. Changes in that shard and in later ones need
     /// not be queued.
     next_shard: usize,
     /// The listed keys that the stream has yet to report as its initial entries.
-    listed: Vec<SmolStr>,
-    changed: BTreeMap<SmolStr, PendingChange>,
+    initial_keys: Vec<SmolStr>,
+    pending_changes: BTreeMap<SmolStr, PendingChange>,
     /// The changed keys, in the order in which they will be reported.
-    turns: BTreeMap<u64, SmolStr>,
-    last_turn: u64,
+    keys_by_position: BTreeMap<u64, SmolStr>,
+    last_position: u64,
     waker: Option<Waker>,
 }
 
@@ -111,7 +111,7 @@ impl<T: DeserializeOwned + Send + Sync + 'static> TypedEntries for MapEntries<T>
     }
 
     fn apply(&self, change: RowChange<'_>) -> Option<AnyEntry> {
-        let superseded = self.set(change.key, change.row.typed(), change.source)?;
+        let superseded = self.set(change.key, change.row.downcast(), change.source)?;
         Some(superseded)
     }
 
@@ -124,12 +124,12 @@ impl<T: DeserializeOwned + Send + Sync + 'static> TypedEntries for MapEntries<T>
         }
     }
 
-    fn unreadable(&self) -> usize {
+    fn unreadable_entries(&self) -> usize {
         self.unreadable_count()
     }
 
     fn is_empty(&self) -> bool {
-        lock(&self.streams).entries == 0 && self.unreadable_count() == 0
+        lock(&self.streams).entry_count == 0 && self.unreadable_count() == 0
     }
 
     fn close(&self) {
@@ -146,7 +146,7 @@ impl<V> MapEntries<V> {
         self.unreadable.load(Relaxed)
     }
 
-    pub(super) fn count_unreadable(&self, was_unreadable: bool, is_unreadable: bool) {
+    pub(super) fn update_unreadable_count(&self, was_unreadable: bool, is_unreadable: bool) {
         if is_unreadable && !was_unreadable {
             self.unreadable.fetch_add(1, Relaxed);
         } else if was_unreadable && !is_unreadable {
@@ -158,7 +158,7 @@ impl<V> MapEntries<V> {
     pub(super) fn replace(&self, key: &str, value: Option<Arc<V>>) {
         // A removal from the queue leaves no empty row behind.
         let source = match value {
-            Some(_) => RowSource::Program,
+            Some(_) => RowSource::Application,
             None => RowSource::Queue,
         };
         let row = MapRow {
@@ -180,15 +180,15 @@ impl<V> MapEntries<V> {
 
         // `row` now contains the previous row.
         let was_present = row.value.is_some();
-        streams.entries += usize::from(is_present);
-        streams.entries -= usize::from(was_present);
-        self.count_unreadable(row.is_unreadable(), is_unreadable);
+        streams.entry_count += usize::from(is_present);
+        streams.entry_count -= usize::from(was_present);
+        self.update_unreadable_count(row.is_unreadable(), is_unreadable);
 
         for stream in streams.by_id.values_mut() {
             let is_listed =
                 stream.next_shard == SHARDS || self.rows.shard_of(key) < stream.next_shard;
             if is_listed && (was_present || is_present) {
-                stream.note(key, was_present, is_present);
+                stream.on_change(key, was_present, is_present);
             }
         }
 
@@ -197,7 +197,7 @@ impl<V> MapEntries<V> {
 
     pub(super) fn add_stream(&self) -> u64 {
         let mut streams = lock(&self.streams);
-        let mut stream = Unreported::default();
+        let mut stream = StreamBacklog::default();
         stream.list_keys(&self.rows);
 
         streams.last_id += 1;
@@ -219,8 +219,8 @@ impl<V> MapEntries<V> {
         };
 
         let change = stream
-            .next_present(&self.rows)
-            .or_else(|| stream.next_changed(&self.rows));
+            .next_initial_entry(&self.rows)
+            .or_else(|| stream.next_change(&self.rows));
 
         if change.is_none() && !is_closed {
             stream.waker = Some(cx.waker().clone());
@@ -239,50 +239,51 @@ impl<V> MapEntries<V> {
     }
 }
 
-impl Unreported {
-    fn note(&mut self, key: &str, was_present: bool, is_present: bool) {
-        match self.changed.get(key) {
+impl StreamBacklog {
+    fn on_change(&mut self, key: &str, was_present: bool, is_present: bool) {
+        match self.pending_changes.get(key) {
             // The key was added and removed before the reader saw it. Forgetting it bounds the
             // memory of a reader that has stalled.
             Some(change) if !change.was_present && !is_present => self.forget(key),
             Some(_) => {}
             None => {
-                self.last_turn += 1;
-                let position = self.last_turn;
+                self.last_position += 1;
+                let position = self.last_position;
                 let change = PendingChange {
                     position,
                     was_present,
                 };
 
                 let key = SmolStr::new(key);
-                self.changed.insert(key.clone(), change);
-                self.turns.insert(position, key);
+                self.pending_changes.insert(key.clone(), change);
+                self.keys_by_position.insert(position, key);
                 self.wake();
             }
         }
     }
 
     fn forget(&mut self, key: &str) {
-        if let Some(change) = self.changed.remove(key) {
-            self.turns.remove(&change.position);
+        if let Some(change) = self.pending_changes.remove(key) {
+            self.keys_by_position.remove(&change.position);
         }
     }
 
     fn list_keys<V>(&mut self, rows: &Rows<V>) {
-        while self.next_shard < SHARDS && self.listed.len() < LISTED_AT_ONCE {
-            self.listed.extend(rows.keys_in(self.next_shard, u64::MAX));
+        while self.next_shard < SHARDS && self.initial_keys.len() < LIST_BATCH_LEN {
+            self.initial_keys
+                .extend(rows.keys_in(self.next_shard, u64::MAX));
             self.next_shard += 1;
         }
     }
 
     /// Returns the next of the entries with which the stream begins.
-    fn next_present<V>(&mut self, rows: &Rows<V>) -> Option<KeyChange<V>> {
+    fn next_initial_entry<V>(&mut self, rows: &Rows<V>) -> Option<KeyChange<V>> {
         loop {
-            if self.listed.is_empty() {
+            if self.initial_keys.is_empty() {
                 self.list_keys(rows);
             }
 
-            let key = self.listed.pop()?;
+            let key = self.initial_keys.pop()?;
             self.forget(&key);
             if let Some(value) = rows.get(&key) {
                 return Some((key.as_str().into(), Some(value)));
@@ -290,9 +291,9 @@ impl Unreported {
         }
     }
 
-    fn next_changed<V>(&mut self, rows: &Rows<V>) -> Option<KeyChange<V>> {
-        let (_, key) = self.turns.pop_first()?;
-        self.changed.remove(&key);
+    fn next_change<V>(&mut self, rows: &Rows<V>) -> Option<KeyChange<V>> {
+        let (_, key) = self.keys_by_position.pop_first()?;
+        self.pending_changes.remove(&key);
         Some((key.as_str().into(), rows.get(&key)))
     }
 
@@ -305,5 +306,5 @@ impl Unreported {
 
 /// Drops values of the application, whose `Drop` may panic.
 pub(super) fn discard<T>(values: T) {
-    guarded("the drop of a map's value", || drop(values));
+    call_user_code("the drop of a map's value", || drop(values));
 }

@@ -6,13 +6,13 @@
 //!
 //! A `replica` decodes the changes of one type, and performs the application's writes. `entries`
 //! reports the changes to the streams, and `node_entries` hides the entries of departed nodes.
-//! `open_maps` lists a node's maps, and `link` runs their thread. The tables of `lb` use `link` and
+//! `open_maps` lists a node's maps, and `feed` runs their thread. The tables of `lb` use `feed` and
 //! `sharded` too.
 
 mod changes;
 mod deadlines;
 mod entries;
-pub(crate) mod link;
+pub(crate) mod feed;
 mod node_entries;
 mod open_maps;
 mod per_node;

@@ -19,16 +19,16 @@ use crate::{Error, Membership, NodeId, Value};
 /// members.
 pub(super) const LOCAL_EPOCH: u64 = u64::MAX;
 /// The maximum number of rows that are refreshed under one lock.
-const SLICE: usize = 512;
+const REFRESH_BATCH_LEN: usize = 512;
 
 /// The values of one key, by the node that wrote each.
 pub(super) type ByNode<T> = BTreeMap<NodeId, Arc<T>>;
 
 pub(super) struct NodeEntries<T> {
     /// Invariant: no entry is empty.
-    pub(super) shown: Arc<MapEntries<ByNode<T>>>,
+    pub(super) visible: Arc<MapEntries<ByNode<T>>>,
     /// The shared result for an absent key.
-    pub(super) nobody: Arc<ByNode<T>>,
+    pub(super) no_values: Arc<ByNode<T>>,
     writers: Mutex<Writers<T>>,
 }
 
@@ -37,25 +37,26 @@ struct Writers<T> {
     rows: SmallMap<NodeId, BTreeMap<SmolStr, NodeRow<T>>>,
     members: Membership,
     /// The nodes whose rows must be refreshed, each with the last key that has been refreshed.
-    unreviewed: SmallMap<NodeId, SmolStr>,
+    refresh_cursors: SmallMap<NodeId, SmolStr>,
 }
 
 struct NodeRow<T> {
     row: MapRow<T>,
     epoch: u64,
     /// Whether the row is counted among the map's unreadable entries.
-    is_counted: bool,
+    is_counted_unreadable: bool,
 }
 
 impl<T> Writers<T> {
     fn update_members(&mut self) {
-        let Some(members) = self.members.newer() else {
+        let Some(members) = self.members.newer_snapshot() else {
             return;
         };
 
         for node in self.rows.keys() {
-            if first_epoch(&members, node) != first_epoch(&self.members, node) {
-                self.unreviewed.insert(node.clone(), SmolStr::default());
+            if min_visible_epoch(&members, node) != min_visible_epoch(&self.members, node) {
+                self.refresh_cursors
+                    .insert(node.clone(), SmolStr::default());
             }
         }
         self.members = members;
@@ -78,31 +79,37 @@ impl<T: Send + Sync + 'static> NodeEntries<T> {
         let writers = Writers {
             rows: SmallMap::new(),
             members,
-            unreviewed: SmallMap::new(),
+            refresh_cursors: SmallMap::new(),
         };
         Self {
-            shown: Arc::default(),
-            nobody: Arc::default(),
+            visible: Arc::default(),
+            no_values: Arc::default(),
             writers: Mutex::new(writers),
         }
     }
 
     /// Shows or hides a row. The caller owns the value that this replaces, so no value is dropped
     /// here.
-    fn show(&self, node: &NodeId, key: &str, stored: &mut NodeRow<T>, members: &Membership) {
-        let is_visible = stored.epoch >= first_epoch(members, node);
+    fn update_visibility(
+        &self,
+        node: &NodeId,
+        key: &str,
+        stored: &mut NodeRow<T>,
+        members: &Membership,
+    ) {
+        let is_visible = stored.epoch >= min_visible_epoch(members, node);
         let is_counted_unreadable = is_visible && stored.row.is_unreadable();
-        self.shown
-            .count_unreadable(stored.is_counted, is_counted_unreadable);
-        stored.is_counted = is_counted_unreadable;
+        self.visible
+            .update_unreadable_count(stored.is_counted_unreadable, is_counted_unreadable);
+        stored.is_counted_unreadable = is_counted_unreadable;
 
         let value = if is_visible {
             stored.row.value.as_ref()
         } else {
             None
         };
-        let visible_nodes = self.shown.rows().get(key);
-        let nodes = visible_nodes.unwrap_or_else(|| Arc::clone(&self.nobody));
+        let visible_nodes = self.visible.rows().get(key);
+        let nodes = visible_nodes.unwrap_or_else(|| Arc::clone(&self.no_values));
         if nodes.get(node).map(Arc::as_ptr) == value.map(Arc::as_ptr) {
             return;
         }
@@ -114,19 +121,19 @@ impl<T: Send + Sync + 'static> NodeEntries<T> {
         };
 
         if nodes.is_empty() {
-            self.shown.replace(key, None);
+            self.visible.replace(key, None);
         } else {
-            self.shown.replace(key, Some(Arc::new(nodes)));
+            self.visible.replace(key, Some(Arc::new(nodes)));
         }
     }
 
     /// Refreshes the visibility of some rows, and drops those below `min_sequence`. Returns the
     /// dropped values, or `None` once all rows are refreshed.
-    fn review_slice(&self, min_sequence: u64) -> Option<Vec<AnyEntry>> {
+    fn refresh_batch(&self, min_sequence: u64) -> Option<Vec<AnyEntry>> {
         let writers = &mut *lock(&self.writers);
         writers.update_members();
 
-        let (node, cursor) = writers.unreviewed.pop_first()?;
+        let (node, cursor) = writers.refresh_cursors.pop_first()?;
         let Some(rows) = writers.rows.get_mut(&node) else {
             return Some(Vec::new());
         };
@@ -134,15 +141,15 @@ impl<T: Send + Sync + 'static> NodeEntries<T> {
         let mut outdated_keys = Vec::new();
         let mut dropped_values = Vec::new();
         let remaining_rows = rows.range_mut((Excluded(cursor), Unbounded));
-        for (key, stored) in remaining_rows.take(SLICE) {
-            if stored.row.number < min_sequence {
+        for (key, stored) in remaining_rows.take(REFRESH_BATCH_LEN) {
+            if stored.row.sequence < min_sequence {
                 let old = std::mem::replace(&mut stored.row, MapRow::empty(min_sequence));
                 dropped_values.extend(old.value.map(|value| value as AnyEntry));
                 outdated_keys.push(key.clone());
             }
 
-            self.show(&node, key, stored, &writers.members);
-            writers.unreviewed.insert(node.clone(), key.clone());
+            self.update_visibility(&node, key, stored, &writers.members);
+            writers.refresh_cursors.insert(node.clone(), key.clone());
         }
 
         for key in outdated_keys {
@@ -151,8 +158,8 @@ impl<T: Send + Sync + 'static> NodeEntries<T> {
         Some(dropped_values)
     }
 
-    fn review(&self, min_sequence: u64) {
-        while let Some(values) = self.review_slice(min_sequence) {
+    fn refresh(&self, min_sequence: u64) {
+        while let Some(values) = self.refresh_batch(min_sequence) {
             discard(values);
         }
     }
@@ -171,7 +178,7 @@ impl<T: DeserializeOwned + Send + Sync + 'static> TypedEntries for NodeEntries<T
             source,
             row,
         } = change;
-        let mut row = row.typed();
+        let mut row = row.downcast();
 
         let writers = &mut *lock(&self.writers);
         writers.update_members();
@@ -180,14 +187,14 @@ impl<T: DeserializeOwned + Send + Sync + 'static> TypedEntries for NodeEntries<T
         let stored = rows.entry(key.into()).or_insert(NodeRow {
             row: MapRow::empty(0),
             epoch,
-            is_counted: false,
+            is_counted_unreadable: false,
         });
 
-        if row.number >= stored.row.number {
+        if row.sequence >= stored.row.sequence {
             stored.epoch = epoch;
             stored.row.swap_if_later(&mut row, source);
-            self.show(node, key, stored, &writers.members);
-            if !stored.row.stays(source) {
+            self.update_visibility(node, key, stored, &writers.members);
+            if !stored.row.leaves_row(source) {
                 writers.remove(node, key);
             }
         }
@@ -197,22 +204,22 @@ impl<T: DeserializeOwned + Send + Sync + 'static> TypedEntries for NodeEntries<T
 
     fn drop_rows_below(&self, sequence: u64) {
         let mut writers = lock(&self.writers);
-        writers.unreviewed = writers
+        writers.refresh_cursors = writers
             .rows
             .keys()
             .map(|node| (node.clone(), SmolStr::default()))
             .collect();
         drop(writers);
 
-        self.review(sequence);
+        self.refresh(sequence);
     }
 
-    fn follow_members(&self) {
-        self.review(0);
+    fn refresh_members(&self) {
+        self.refresh(0);
     }
 
-    fn unreadable(&self) -> usize {
-        self.shown.unreadable_count()
+    fn unreadable_entries(&self) -> usize {
+        self.visible.unreadable_count()
     }
 
     fn is_empty(&self) -> bool {
@@ -220,11 +227,11 @@ impl<T: DeserializeOwned + Send + Sync + 'static> TypedEntries for NodeEntries<T
     }
 
     fn close(&self) {
-        self.shown.end_streams();
+        self.visible.end_streams();
     }
 }
 
 /// The epoch from which a node's rows are visible.
-fn first_epoch(members: &Membership, node: &NodeId) -> u64 {
+fn min_visible_epoch(members: &Membership, node: &NodeId) -> u64 {
     members.get(node).map_or(LOCAL_EPOCH, |member| member.epoch)
 }

@@ -6,7 +6,7 @@ use std::collections::BTreeSet;
 use std::ops::ControlFlow;
 use std::sync::{Arc, Mutex, RwLock};
 
-use super::link::{FeedLink, FeedThread, NextTurn};
+use super::feed::{FeedLink, FeedThread, NextWake};
 use super::{
     entries::TypedEntries,
     replica::{Replica, ReplicaHandle, check_kind},
@@ -25,7 +25,7 @@ type Replicas = SmallMap<(StateType, TypeId), OpenMap>;
 struct OpenMap {
     replica: Arc<Replica>,
     /// Maps that were opened later have higher sequence numbers.
-    number: u64,
+    sequence: u64,
 }
 
 #[derive(Default)]
@@ -54,7 +54,7 @@ impl OpenMaps {
     }
 
     /// The type of the map with this name, if that is in use.
-    pub(crate) fn named(&self, name: &str) -> Option<StateType> {
+    pub(crate) fn type_by_name(&self, name: &str) -> Option<StateType> {
         let maps = read(&self.replicas);
         for ((state_type, _), map) in maps.iter() {
             if state_type.as_str() == name && map.replica.is_in_use() {
@@ -82,10 +82,10 @@ impl OpenMaps {
         let link = self.start_thread(driver)?;
 
         let mut replicas = write(&self.replicas);
-        let last_sequence = replicas.values().map(|map| map.number).max();
+        let last_sequence = replicas.values().map(|map| map.sequence).max();
         let map = replicas.entry(id).or_insert_with(|| OpenMap {
             replica: Replica::new(driver, link, state_type, new_entries()),
-            number: last_sequence.map_or(0, |last| last + 1),
+            sequence: last_sequence.map_or(0, |last| last + 1),
         });
         let handle = ReplicaHandle::new(&map.replica);
 
@@ -104,8 +104,8 @@ impl OpenMaps {
         let feed_link = Arc::clone(&link);
         let replicas = Arc::clone(&self.replicas);
         link.spawn(
-            FeedThread::Own("phalanx-map"),
-            Box::new(move |cx| work(&feed_link, &replicas, cx)),
+            FeedThread::Dedicated("phalanx-map"),
+            Box::new(move |cx| run_maps(&feed_link, &replicas, cx)),
         )?;
 
         *link_slot = Some(Arc::clone(&link));
@@ -131,14 +131,14 @@ fn close_idle(driver: &Driver, replicas: &mut Replicas) {
     let idle: BTreeSet<_> = replicas
         .values()
         .filter(|map| map.replica.is_idle())
-        .map(|map| map.number)
+        .map(|map| map.sequence)
         .collect();
     let Some(&last_closed) = idle.iter().nth_back(IDLE_MAX) else {
         return;
     };
 
     replicas.retain(|_, map| {
-        let should_close = map.number <= last_closed && idle.contains(&map.number);
+        let should_close = map.sequence <= last_closed && idle.contains(&map.sequence);
         if should_close {
             map.replica.close(driver);
         }
@@ -147,7 +147,11 @@ fn close_idle(driver: &Driver, replicas: &mut Replicas) {
 }
 
 /// Serves the maps in turn, until none has work.
-fn work(link: &FeedLink, open_maps: &RwLock<Replicas>, cx: &std::task::Context<'_>) -> NextTurn {
+fn run_maps(
+    link: &FeedLink,
+    open_maps: &RwLock<Replicas>,
+    cx: &std::task::Context<'_>,
+) -> NextWake {
     link.set_waker(cx);
 
     while !link.is_closed()
@@ -161,7 +165,7 @@ fn work(link: &FeedLink, open_maps: &RwLock<Replicas>, cx: &std::task::Context<'
 
         let mut next_deadline = None;
         for replica in &replicas {
-            let Some(deadline) = replica.work(&driver) else {
+            let Some(deadline) = replica.run_once(&driver) else {
                 continue;
             };
             if next_deadline.is_none_or(|earliest| deadline < earliest) {

@@ -39,7 +39,7 @@ use crate::{Error, Spread, StateType, Value, WriteOptions, driver::Driver};
 /// ```
 pub struct NodeMap<T> {
     replica: ReplicaHandle,
-    typed: Arc<NodeEntries<T>>,
+    entries: Arc<NodeEntries<T>>,
 }
 
 /// # Reading
@@ -50,7 +50,7 @@ impl<T> NodeMap<T> {
     pub fn get(&self, key: &str) -> Arc<ByNode<T>> {
         self.rows()
             .get(key)
-            .unwrap_or_else(|| Arc::clone(&self.typed.nobody))
+            .unwrap_or_else(|| Arc::clone(&self.entries.no_values))
     }
 
     /// Returns whether any node has a key.
@@ -82,19 +82,19 @@ impl<T> NodeMap<T> {
     /// does. Each item has all values of its key, or `None` once no node has the key. A peer that
     /// writes an equal value again causes no item.
     pub fn changes(&self) -> MapChanges<ByNode<T>> {
-        MapChanges::new(&self.replica, &self.typed.shown)
+        MapChanges::new(&self.replica, &self.entries.visible)
     }
 
     /// Returns the number of the members' entries that do not decode into `T`. See
     /// [`Map::unreadable`](crate::Map::unreadable).
     #[must_use]
     pub fn unreadable(&self) -> usize {
-        self.typed.shown.unreadable_count()
+        self.entries.visible.unreadable_count()
     }
 
     fn rows(&self) -> &Rows<ByNode<T>> {
         self.replica.expire_local();
-        self.typed.shown.rows()
+        self.entries.visible.rows()
     }
 }
 
@@ -153,10 +153,7 @@ impl<T: Serialize + DeserializeOwned + Send + Sync + 'static> NodeMap<T> {
     ) -> Result<Self, Error> {
         let (replica, entries) =
             maps.open(driver, state_type, || NodeEntries::new(driver.members()))?;
-        Ok(Self {
-            replica,
-            typed: entries,
-        })
+        Ok(Self { replica, entries })
     }
 }
 
@@ -164,7 +161,7 @@ impl<T> Clone for NodeMap<T> {
     fn clone(&self) -> Self {
         Self {
             replica: self.replica.clone(),
-            typed: Arc::clone(&self.typed),
+            entries: Arc::clone(&self.entries),
         }
     }
 }

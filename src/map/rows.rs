@@ -7,14 +7,14 @@ use std::{any::Any, collections::BTreeMap, num::NonZeroU64};
 use hashbrown::HashTable;
 use smol_str::SmolStr;
 
-use super::link::Moment;
-use super::sharded::{Sharded, shard_number};
+use super::feed::MonoTime;
+use super::sharded::{Sharded, shard_index};
 use crate::util::sync::{read, write};
 
 /// The state of one record in a map.
 pub(super) struct MapRow<V: ?Sized> {
     /// The sequence number of the change that created this row. The higher number wins.
-    pub(super) number: u64,
+    pub(super) sequence: u64,
     /// Identifies the write, so that reading it again is no change. `None` for a removal.
     pub(super) hash: Option<NonZeroU64>,
     /// `None` also if the value does not decode.
@@ -23,20 +23,20 @@ pub(super) struct MapRow<V: ?Sized> {
     pub(super) expiry: Expiry,
 }
 
-/// An optional `Moment`, packed into eight bytes.
+/// An optional `MonoTime`, packed into eight bytes.
 #[derive(Clone, Copy, PartialEq, Eq)]
 pub(super) struct Expiry(u64);
 
 impl Expiry {
     pub(super) const NEVER: Self = Self(u64::MAX);
 
-    pub(super) fn at(time: Moment) -> Self {
+    pub(super) fn at(time: MonoTime) -> Self {
         u64::try_from(time.as_micros()).map_or(Self::NEVER, Self)
     }
 
     #[inline]
-    pub(super) fn moment(self) -> Option<Moment> {
-        (self != Self::NEVER).then(|| Moment::from_micros(self.0))
+    pub(super) fn time(self) -> Option<MonoTime> {
+        (self != Self::NEVER).then(|| MonoTime::from_micros(self.0))
     }
 }
 
@@ -46,13 +46,13 @@ pub(super) enum RowSource {
     Queue,
     /// The application's write overtakes the queue, so a removal leaves an empty row until the
     /// queue has passed it.
-    Program,
+    Application,
 }
 
 impl<V: ?Sized> MapRow<V> {
     pub(super) fn empty(sequence: u64) -> Self {
         Self {
-            number: sequence,
+            sequence,
             hash: None,
             value: None,
             expiry: Expiry::NEVER,
@@ -65,13 +65,13 @@ impl<V: ?Sized> MapRow<V> {
 
     /// Swaps this row with a later one that differs, and returns whether it did.
     pub(super) fn swap_if_later(&mut self, other: &mut Self, source: RowSource) -> bool {
-        if other.number < self.number {
+        if other.sequence < self.sequence {
             return false;
         }
 
         let is_same_write = other.hash.is_some() && self.hash == other.hash;
         if is_same_write && self.value.is_some() && source == RowSource::Queue {
-            self.number = other.number;
+            self.sequence = other.sequence;
             self.expiry = other.expiry;
             return false;
         }
@@ -81,18 +81,18 @@ impl<V: ?Sized> MapRow<V> {
     }
 
     /// Whether the change leaves a row.
-    pub(super) fn stays(&self, source: RowSource) -> bool {
-        self.hash.is_some() || source == RowSource::Program
+    pub(super) fn leaves_row(&self, source: RowSource) -> bool {
+        self.hash.is_some() || source == RowSource::Application
     }
 }
 
 impl MapRow<dyn Any + Send + Sync> {
-    pub(super) fn typed<T: Send + Sync + 'static>(self) -> MapRow<T> {
+    pub(super) fn downcast<T: Send + Sync + 'static>(self) -> MapRow<T> {
         let value = self
             .value
             .map(|value| value.downcast().expect("the same map has decoded it"));
         MapRow {
-            number: self.number,
+            sequence: self.sequence,
             hash: self.hash,
             value,
             expiry: self.expiry,
@@ -109,20 +109,20 @@ struct RowShard<V> {
     heads: Vec<RowHead>,
     expiries: Expiries,
     /// Invariant: the number of rows that have a value.
-    shown: usize,
+    value_count: usize,
 }
 
 struct IndexedValue<V> {
     /// The lower half of the key's hash.
-    half: u32,
+    short_hash: u32,
     /// The index of the row's head in `heads`.
-    place: u32,
+    head_index: u32,
     value: Option<Arc<V>>,
 }
 
 struct RowHead {
     key: SmolStr,
-    number: u64,
+    sequence: u64,
     hash: Option<NonZeroU64>,
 }
 
@@ -166,7 +166,7 @@ impl<V> Default for RowShard<V> {
             index: HashTable::new(),
             heads: Vec::new(),
             expiries: Expiries::default(),
-            shown: 0,
+            value_count: 0,
         }
     }
 }
@@ -174,37 +174,40 @@ impl<V> Default for RowShard<V> {
 impl<V> Rows<V> {
     #[inline]
     pub(super) fn get(&self, key: &str) -> Option<Arc<V>> {
-        let (hash, shard) = self.0.place(key);
+        let (hash, shard) = self.0.locate(key);
         read(shard).value(hash, key).cloned()
     }
 
     pub(super) fn contains_key(&self, key: &str) -> bool {
-        let (hash, shard) = self.0.place(key);
+        let (hash, shard) = self.0.locate(key);
         read(shard).value(hash, key).is_some()
     }
 
     /// Whether a key has a value, and the expiry of its record.
     #[inline]
     pub(super) fn presence(&self, key: &str) -> (bool, Expiry) {
-        let (hash, shard) = self.0.place(key);
+        let (hash, shard) = self.0.locate(key);
         let shard = read(shard);
         let Some(row) = shard.find(hash, key) else {
             return (false, Expiry::NEVER);
         };
 
-        (row.value.is_some(), shard.expiries.get(row.place as usize))
+        (
+            row.value.is_some(),
+            shard.expiries.get(row.head_index as usize),
+        )
     }
 
     /// Applies `MapRow::swap_if_later` to the row of a key.
     pub(super) fn swap_if_later(&self, key: &str, row: &mut MapRow<V>, source: RowSource) -> bool {
-        let (hash, shard) = self.0.place(key);
+        let (hash, shard) = self.0.locate(key);
         let shard = &mut *write(shard);
-        let leaves_row = row.stays(source);
+        let leaves_row = row.leaves_row(source);
 
         let (head, indexed, expiries) = shard.find_or_add(hash, key);
-        let head_index = indexed.place as usize;
+        let head_index = indexed.head_index as usize;
         let mut stored = MapRow {
-            number: head.number,
+            sequence: head.sequence,
             hash: head.hash,
             value: indexed.value.take(),
             expiry: expiries.get(head_index),
@@ -212,7 +215,7 @@ impl<V> Rows<V> {
 
         let is_swapped = stored.swap_if_later(row, source);
         let has_value = stored.value.is_some();
-        head.number = stored.number;
+        head.sequence = stored.sequence;
         head.hash = stored.hash;
         indexed.value = stored.value;
         expiries.set(head_index, stored.expiry);
@@ -221,10 +224,10 @@ impl<V> Rows<V> {
             return false;
         }
 
-        shard.shown += usize::from(has_value);
-        shard.shown -= usize::from(row.value.is_some());
+        shard.value_count += usize::from(has_value);
+        shard.value_count -= usize::from(row.value.is_some());
         if !leaves_row {
-            shard.remove(head_index, |key| self.0.place(key).0);
+            shard.remove(head_index, |key| self.0.locate(key).0);
         }
         true
     }
@@ -234,18 +237,22 @@ impl<V> Rows<V> {
         for shard in self.0.all() {
             // The rows are sorted after the lock is released, because a writer that waits for the
             // lock holds up the readers.
-            let rows = read(shard).copy();
+            let rows = read(shard).clone_entries();
             entries.extend(rows.into_iter().map(|(key, value)| (key.into(), value)));
         }
         entries
     }
 
     pub(super) fn len(&self) -> usize {
-        self.0.all().iter().map(|shard| read(shard).shown).sum()
+        self.0
+            .all()
+            .iter()
+            .map(|shard| read(shard).value_count)
+            .sum()
     }
 
     pub(super) fn shard_of(&self, key: &str) -> usize {
-        shard_number(self.0.place(key).0)
+        shard_index(self.0.locate(key).0)
     }
 
     /// The keys of a shard's rows whose sequence numbers are below a limit.
@@ -254,7 +261,7 @@ impl<V> Rows<V> {
         shard
             .heads
             .iter()
-            .filter(|head| head.number < sequence_limit)
+            .filter(|head| head.sequence < sequence_limit)
             .map(|head| head.key.clone())
             .collect()
     }
@@ -272,18 +279,18 @@ impl<V> RowShard<V> {
 
     #[inline]
     fn find(&self, hash: u64, key: &str) -> Option<&IndexedValue<V>> {
-        self.index.find(doubled(hash as u32), |indexed| {
+        self.index.find(table_hash(hash as u32), |indexed| {
             // Loading the value together with the key makes the two cache misses overlap.
             std::hint::black_box(indexed.value.as_ref().map(Arc::strong_count));
-            self.heads[indexed.place as usize].key.as_str() == key
+            self.heads[indexed.head_index as usize].key.as_str() == key
         })
     }
 
-    fn copy(&self) -> Vec<(SmolStr, Arc<V>)> {
+    fn clone_entries(&self) -> Vec<(SmolStr, Arc<V>)> {
         self.index
             .iter()
             .filter_map(|indexed| {
-                let head = &self.heads[indexed.place as usize];
+                let head = &self.heads[indexed.head_index as usize];
                 Some((head.key.clone(), indexed.value.clone()?))
             })
             .collect()
@@ -297,29 +304,29 @@ impl<V> RowShard<V> {
     ) -> (&mut RowHead, &mut IndexedValue<V>, &mut Expiries) {
         let short_hash = hash as u32;
         let entry = self.index.entry(
-            doubled(short_hash),
+            table_hash(short_hash),
             |indexed| {
-                let head_index = indexed.place as usize;
-                indexed.half == short_hash && self.heads[head_index].key.as_str() == key
+                let head_index = indexed.head_index as usize;
+                indexed.short_hash == short_hash && self.heads[head_index].key.as_str() == key
             },
-            |indexed| doubled(indexed.half),
+            |indexed| table_hash(indexed.short_hash),
         );
 
         let vacant_row = IndexedValue {
-            half: short_hash,
-            place: self.heads.len() as u32,
+            short_hash,
+            head_index: self.heads.len() as u32,
             value: None,
         };
         let indexed = entry.or_insert(vacant_row).into_mut();
-        if indexed.place as usize == self.heads.len() {
+        if indexed.head_index as usize == self.heads.len() {
             self.heads.push(RowHead {
                 key: key.into(),
-                number: 0,
+                sequence: 0,
                 hash: None,
             });
         }
 
-        let head = &mut self.heads[indexed.place as usize];
+        let head = &mut self.heads[indexed.head_index as usize];
         (head, indexed, &mut self.expiries)
     }
 
@@ -329,18 +336,18 @@ impl<V> RowShard<V> {
         let len = self.heads.len();
         self.expiries.swap_remove(head_index, len);
 
-        let removed_hash = doubled(hash_key(&removed.key) as u32);
-        let is_removed = |indexed: &IndexedValue<V>| indexed.place as usize == head_index;
+        let removed_hash = table_hash(hash_key(&removed.key) as u32);
+        let is_removed = |indexed: &IndexedValue<V>| indexed.head_index as usize == head_index;
         if let Ok(entry) = self.index.find_entry(removed_hash, is_removed) {
             entry.remove();
         }
 
         // The table still points to the old index of the head that was last.
         if let Some(moved) = self.heads.get(head_index) {
-            let moved_hash = doubled(hash_key(&moved.key) as u32);
-            let is_moved = |indexed: &IndexedValue<V>| indexed.place as usize == len;
+            let moved_hash = table_hash(hash_key(&moved.key) as u32);
+            let is_moved = |indexed: &IndexedValue<V>| indexed.head_index as usize == len;
             if let Some(indexed) = self.index.find_mut(moved_hash, is_moved) {
-                indexed.place = head_index as u32;
+                indexed.head_index = head_index as u32;
             }
         }
 
@@ -348,13 +355,13 @@ impl<V> RowShard<V> {
             self.heads.shrink_to(2 * len);
             self.expiries.0.shrink_to(2 * len);
             self.index
-                .shrink_to(2 * len, |indexed| doubled(indexed.half));
+                .shrink_to(2 * len, |indexed| table_hash(indexed.short_hash));
         }
     }
 }
 
 /// Repeats a short hash in both halves, because a hash table uses the highest and the lowest bits.
 #[inline]
-fn doubled(short_hash: u32) -> u64 {
+fn table_hash(short_hash: u32) -> u64 {
     u64::from(short_hash) << 32 | u64::from(short_hash)
 }

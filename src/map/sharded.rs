@@ -30,13 +30,13 @@ impl<T: Default> Default for Sharded<T> {
 impl<T> Sharded<T> {
     /// Returns a key's hash and its shard.
     #[inline]
-    pub(crate) fn place(&self, key: &str) -> (u64, &T) {
+    pub(crate) fn locate(&self, key: &str) -> (u64, &T) {
         let hash = self.hasher.hash(key.as_bytes());
-        (hash, &self.shards[shard_number(hash)])
+        (hash, &self.shards[shard_index(hash)])
     }
 
-    pub(crate) fn of(&self, key: &str) -> &T {
-        self.place(key).1
+    pub(crate) fn shard_for(&self, key: &str) -> &T {
+        self.locate(key).1
     }
 
     pub(crate) fn all(&self) -> &[T] {
@@ -45,6 +45,6 @@ impl<T> Sharded<T> {
 }
 
 /// The shard of a hash. A hash table within the shard uses the highest and the lowest bits.
-pub(super) const fn shard_number(hash: u64) -> usize {
+pub(super) const fn shard_index(hash: u64) -> usize {
     (hash >> 32) as usize % SHARDS
 }

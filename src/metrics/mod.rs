@@ -125,21 +125,21 @@ const HISTOGRAMS: [(&str, Unit, &str); 8] = [
 
 /// Gauge values that `Stats` does not have.
 #[derive(Default)]
-pub(crate) struct Levels {
+pub(crate) struct GaugeValues {
     pub(crate) sizes: Vec<(StateType, TypeSize)>,
     /// The number of entries that each map cannot decode.
     pub(crate) unreadable: Vec<(StateType, usize)>,
-    pub(crate) unspread_bytes: usize,
-    pub(crate) queues: Vec<Queue>,
+    pub(crate) unsent_bytes: usize,
+    pub(crate) queues: Vec<QueueLength>,
     pub(crate) connections: usize,
     pub(crate) is_isolated: bool,
 }
 
-pub(crate) struct Queue {
+pub(crate) struct QueueLength {
     pub(crate) name: &'static str,
     pub(crate) length: usize,
     /// The greatest length in the last one to two minutes.
-    pub(crate) longest: usize,
+    pub(crate) peak_length: usize,
 }
 
 /// Handles of a running node's frequently written histograms.
@@ -173,13 +173,13 @@ impl Meter {
                 Sample::RoundTrip(elapsed) => self.round_trip.record(elapsed),
                 Sample::Spread(elapsed) => self.latency.record(elapsed),
                 Sample::Exchange {
-                    took: elapsed,
+                    elapsed,
                     sent,
                     received,
                 } => {
                     self.exchange_duration.record(elapsed);
-                    self.exchange_sent.record(bytes(sent));
-                    self.exchange_received.record(bytes(received));
+                    self.exchange_sent.record(bytes_as_f64(sent));
+                    self.exchange_received.record(bytes_as_f64(received));
                 }
             }
         }
@@ -187,11 +187,11 @@ impl Meter {
 
     /// Records the duration of a merge. `path` says whether the records arrived in a message or in
     /// an exchange.
-    pub(crate) fn applied(&self, path: &'static str, elapsed: Duration) {
+    pub(crate) fn record_apply(&self, path: &'static str, elapsed: Duration) {
         histogram!(APPLY, "node_id" => self.node_id.clone(), "way" => path).record(elapsed);
     }
 
-    pub(crate) fn handshake(&self, dialled: bool, result: &'static str, elapsed: Duration) {
+    pub(crate) fn record_handshake(&self, dialled: bool, result: &'static str, elapsed: Duration) {
         let direction = if dialled { "outbound" } else { "inbound" };
         let node_id = self.node_id.clone();
         histogram!(HANDSHAKE, "node_id" => node_id, "direction" => direction, "result" => result)
@@ -200,7 +200,7 @@ impl Meter {
 }
 
 /// Records the time a provider took to apply a batch.
-pub(crate) fn applied(node_id: &NodeId, state_type: &StateType, elapsed: Duration) {
+pub(crate) fn record_provider_apply(node_id: &NodeId, state_type: &StateType, elapsed: Duration) {
     let node_id = node_id.to_string();
     let state_type = state_type.to_string();
     histogram!(PROVIDER_APPLY, "node_id" => node_id, "type" => state_type).record(elapsed);
@@ -210,6 +210,6 @@ pub(crate) fn applied(node_id: &NodeId, state_type: &StateType, elapsed: Duratio
     clippy::cast_precision_loss,
     reason = "a histogram's value; exact up to 2^53"
 )]
-fn bytes(count: usize) -> f64 {
+fn bytes_as_f64(count: usize) -> f64 {
     count as f64
 }

@@ -8,22 +8,22 @@ use std::{
 
 use metrics::{Label, Unit, counter, gauge, with_recorder};
 
-use super::{HISTOGRAMS, Levels};
+use super::{GaugeValues, HISTOGRAMS};
 use crate::{NodeStatus, ProviderStats, Stats, util::small_map::SmallMap};
 
 /// The maximum number of distinct values of a label that peers choose. Recorders keep every series
 /// indefinitely.
-const NAMES_MAX: usize = 64;
+const LABEL_VALUES_MAX: usize = 64;
 const OTHER: &str = "other";
 /// Fields of `ProtoCounters` that are gauges.
-const LEVELS: [&str; 2] = ["health_score", "records_held"];
+const GAUGE_FIELDS: [&str; 2] = ["health_score", "records_held"];
 
 type Labels<'a> = &'a [(&'static str, &'a str)];
-type Count = fn(&ProviderStats) -> u64;
+type ProviderCounter = fn(&ProviderStats) -> u64;
 type Series = (String, Vec<(&'static str, String)>);
 
 /// The field, description and accessor of each counter of a provider.
-const PROVIDER_COUNTERS: [(&str, &str, Count); 6] = [
+const PROVIDER_COUNTERS: [(&str, &str, ProviderCounter); 6] = [
     ("calls", "Calls to a provider.", |stats| stats.calls),
     ("applied", "Records a provider applied.", |stats| {
         stats.applied
@@ -50,25 +50,25 @@ pub(crate) struct Reporter {
     counters: SmallMap<Series, u64>,
     /// Whether each gauge was set in this update; the others fall to zero.
     gauges: SmallMap<Series, bool>,
-    zones: Names,
-    types: Names,
+    zones: LabelValues,
+    types: LabelValues,
 }
 
 impl Reporter {
     /// Reports to the current recorder. The descriptions are repeated each time, since the recorder
     /// may have been installed late.
-    pub(crate) fn update(&mut self, stats: &Stats, values: &Levels) {
+    pub(crate) fn update(&mut self, stats: &Stats, values: &GaugeValues) {
         self.node_id = stats.membership.node_id.to_string();
 
-        self.count_protocol(stats);
-        self.count_net(stats);
-        self.count_rest(stats);
+        self.report_protocol_counters(stats);
+        self.report_net_counters(stats);
+        self.report_node_counters(stats);
         self.report_provider_counters(stats);
 
-        self.measure_members(stats);
-        self.measure_identity(stats);
+        self.report_members(stats);
+        self.report_identity(stats);
         self.report_revocation_lists(stats);
-        self.measure_levels(stats, values);
+        self.report_node_gauges(stats, values);
 
         for (name, unit, description) in HISTOGRAMS {
             with_recorder(|recorder| {
@@ -76,24 +76,24 @@ impl Reporter {
             });
         }
 
-        self.drop_gone();
+        self.reset_stale_gauges();
     }
 
-    fn count_protocol(&mut self, stats: &Stats) {
+    fn report_protocol_counters(&mut self, stats: &Stats) {
         stats.gossip.counters.for_each(|field, description, value| {
-            if !LEVELS.contains(&field) {
+            if !GAUGE_FIELDS.contains(&field) {
                 let name = counter_name("phalanx", field);
                 describe_counter(&name, description);
-                self.count(&name, &[], value);
+                self.update_counter(&name, &[], value);
             }
         });
     }
 
-    fn count_net(&mut self, stats: &Stats) {
+    fn report_net_counters(&mut self, stats: &Stats) {
         stats.net.for_each(|field, description, value| {
             let name = counter_name("phalanx_net", field);
             describe_counter(&name, description);
-            self.count(&name, &[], value);
+            self.update_counter(&name, &[], value);
         });
 
         let refused = "Connections refused by either side.";
@@ -105,12 +105,12 @@ impl Reporter {
         for (name, description, causes) in counters {
             describe_counter(name, description);
             for (reason, count) in causes {
-                self.count(name, &[("reason", reason)], *count);
+                self.update_counter(name, &[("reason", reason)], *count);
             }
         }
     }
 
-    fn count_rest(&mut self, stats: &Stats) {
+    fn report_node_counters(&mut self, stats: &Stats) {
         let identity = &stats.identity;
         let counters = [
             (
@@ -142,7 +142,7 @@ impl Reporter {
 
         for (name, description, value) in counters {
             describe_counter(name, description);
-            self.count(name, &[], value);
+            self.update_counter(name, &[], value);
         }
     }
 
@@ -151,12 +151,12 @@ impl Reporter {
             let name = counter_name("phalanx_provider", field);
             describe_counter(&name, description);
             for (state_type, provider) in &stats.providers {
-                self.count(&name, &[("type", state_type)], count(provider));
+                self.update_counter(&name, &[("type", state_type)], count(provider));
             }
         }
     }
 
-    fn measure_members(&mut self, stats: &Stats) {
+    fn report_members(&mut self, stats: &Stats) {
         describe_gauge(
             "phalanx_members",
             Unit::Count,
@@ -172,7 +172,7 @@ impl Reporter {
         let mut members = SmallMap::<_, usize>::new();
         let mut unreachable_zones = SmallMap::<_, bool>::new();
         for (zone, zone_stats) in &stats.membership.zones {
-            let zone = self.zones.bounded(zone);
+            let zone = self.zones.admit(zone);
             let counts = [
                 (NodeStatus::Alive, zone_stats.alive_count),
                 (NodeStatus::Suspect, zone_stats.suspected_count),
@@ -187,15 +187,15 @@ impl Reporter {
 
         for ((zone, status), count) in members {
             let labels = [("zone", zone), ("status", status)];
-            self.measure("phalanx_members", &labels, count);
+            self.set_gauge("phalanx_members", &labels, count);
         }
         for (zone, is_unreachable) in unreachable_zones {
             let value = usize::from(is_unreachable);
-            self.measure("phalanx_zone_unreachable", &[("zone", zone)], value);
+            self.set_gauge("phalanx_zone_unreachable", &[("zone", zone)], value);
         }
     }
 
-    fn measure_identity(&mut self, stats: &Stats) {
+    fn report_identity(&mut self, stats: &Stats) {
         let identity = &stats.identity;
         let timestamps = [
             (
@@ -222,7 +222,7 @@ impl Reporter {
 
         for (name, description, time) in timestamps {
             describe_gauge(name, Unit::Seconds, description);
-            self.measure(name, &[], time.map_or(0, unix_seconds));
+            self.set_gauge(name, &[], time.map_or(0, unix_seconds));
         }
     }
 
@@ -250,11 +250,11 @@ impl Reporter {
 
         for (name, description, value) in gauges {
             describe_gauge(name, Unit::Count, description);
-            self.measure(name, &[], value);
+            self.set_gauge(name, &[], value);
         }
     }
 
-    fn measure_levels(&mut self, stats: &Stats, values: &Levels) {
+    fn report_node_gauges(&mut self, stats: &Stats, values: &GaugeValues) {
         let score = usize::try_from(stats.gossip.counters.health_score).unwrap_or(usize::MAX);
         let running = usize::from(stats.gossip.running);
         let isolated = usize::from(values.is_isolated);
@@ -287,20 +287,20 @@ impl Reporter {
                 "phalanx_unspread_bytes",
                 Unit::Bytes,
                 "Local writes not yet sent; the limit is 16 MiB.",
-                values.unspread_bytes,
+                values.unsent_bytes,
             ),
         ];
 
         for (name, unit, description, value) in gauges {
             describe_gauge(name, unit, description);
-            self.measure(name, &[], value);
+            self.set_gauge(name, &[], value);
         }
 
-        self.measure_store(values);
-        self.measure_queues(stats, values);
+        self.report_store(values);
+        self.report_queues(stats, values);
     }
 
-    fn measure_store(&mut self, values: &Levels) {
+    fn report_store(&mut self, values: &GaugeValues) {
         describe_gauge(
             "phalanx_records",
             Unit::Count,
@@ -324,7 +324,7 @@ impl Reporter {
                 continue;
             }
 
-            let label = self.types.bounded(state_type.as_str());
+            let label = self.types.admit(state_type.as_str());
             *totals.entry(("phalanx_records", label)).or_default() += size.records;
             *totals.entry(("phalanx_tombstones", label)).or_default() += size.tombstones;
             *totals.entry(("phalanx_stored_bytes", label)).or_default() += size.bytes;
@@ -335,17 +335,17 @@ impl Reporter {
         }
 
         for (state_type, count) in &values.unreadable {
-            let label = self.types.bounded(state_type.as_str());
+            let label = self.types.admit(state_type.as_str());
             let series = ("phalanx_unreadable_entries", label);
             *totals.entry(series).or_default() += count;
         }
 
         for ((name, label), total) in totals {
-            self.measure(name, &[("type", label)], total);
+            self.set_gauge(name, &[("type", label)], total);
         }
     }
 
-    fn measure_queues(&mut self, stats: &Stats, values: &Levels) {
+    fn report_queues(&mut self, stats: &Stats, values: &GaugeValues) {
         let length_help =
             "Length of an internal queue; the longest, if each peer or reader has one.";
         let peak_help = "Peak queue length in the last one to two minutes.";
@@ -354,8 +354,8 @@ impl Reporter {
 
         for queue in &values.queues {
             let labels = [("queue", queue.name)];
-            self.measure("phalanx_queue_length", &labels, queue.length);
-            self.measure("phalanx_queue_length_max", &labels, queue.longest);
+            self.set_gauge("phalanx_queue_length", &labels, queue.length);
+            self.set_gauge("phalanx_queue_length_max", &labels, queue.peak_length);
         }
 
         describe_gauge(
@@ -365,11 +365,11 @@ impl Reporter {
         );
         for (state_type, provider) in &stats.providers {
             let labels = [("type", state_type.as_str())];
-            self.measure("phalanx_provider_pending", &labels, provider.pending);
+            self.set_gauge("phalanx_provider_pending", &labels, provider.pending);
         }
     }
 
-    fn count(&mut self, name: &str, labels: Labels<'_>, value: u64) {
+    fn update_counter(&mut self, name: &str, labels: Labels<'_>, value: u64) {
         let last = self.counters.entry(series(name, labels)).or_default();
         // The node's counters restart at zero with each run.
         let increase = value.checked_sub(*last).unwrap_or(value);
@@ -378,7 +378,7 @@ impl Reporter {
         counter!(name.to_owned(), self.labels(labels)).increment(increase);
     }
 
-    fn measure(&mut self, name: &str, labels: Labels<'_>, value: usize) {
+    fn set_gauge(&mut self, name: &str, labels: Labels<'_>, value: usize) {
         self.gauges.insert(series(name, labels), true);
         #[expect(
             clippy::cast_precision_loss,
@@ -388,7 +388,7 @@ impl Reporter {
     }
 
     /// Zeroes and forgets the gauges that this update has not set.
-    fn drop_gone(&mut self) {
+    fn reset_stale_gauges(&mut self) {
         for ((name, labels), was_set) in std::mem::take(&mut self.gauges) {
             if was_set {
                 self.gauges.insert((name, labels), false);
@@ -414,13 +414,13 @@ impl Reporter {
 
 /// The values seen so far of a label that peers choose.
 #[derive(Default)]
-struct Names(BTreeSet<String>);
+struct LabelValues(BTreeSet<String>);
 
-impl Names {
+impl LabelValues {
     /// Returns `name`, or `OTHER` if it is new and the limit has been reached.
-    fn bounded<'a>(&mut self, name: &'a str) -> &'a str {
+    fn admit<'a>(&mut self, name: &'a str) -> &'a str {
         if !self.0.contains(name) {
-            if self.0.len() >= NAMES_MAX {
+            if self.0.len() >= LABEL_VALUES_MAX {
                 return OTHER;
             }
             self.0.insert(name.to_owned());

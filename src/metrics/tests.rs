@@ -21,7 +21,7 @@ use crate::{
 };
 
 /// Statistics in which all numbers differ, except timestamps and derived values.
-fn numbered() -> (Stats, Levels) {
+fn distinct_stats() -> (Stats, GaugeValues) {
     let mut last = 1_000;
     let mut next = || {
         last += 1;
@@ -85,14 +85,14 @@ fn numbered() -> (Stats, Levels) {
         tombstones: next() as usize,
         bytes: next() as usize,
     };
-    let gauges = Levels {
+    let gauges = GaugeValues {
         sizes: vec![(StateType::HEALTH, size)],
         unreadable: vec![(StateType::HEALTH, next() as usize)],
-        unspread_bytes: next() as usize,
-        queues: vec![Queue {
+        unsent_bytes: next() as usize,
+        queues: vec![QueueLength {
             name: "pings",
             length: next() as usize,
-            longest: next() as usize,
+            peak_length: next() as usize,
         }],
         connections: next() as usize,
         is_isolated: true,
@@ -102,19 +102,19 @@ fn numbered() -> (Stats, Levels) {
 }
 
 /// Collects every number outside the configuration, by its JSON path.
-fn numbers(value: &Value, path: &str, numbers_by_path: &mut BTreeMap<String, u64>) {
+fn collect_numbers(value: &Value, path: &str, numbers_by_path: &mut BTreeMap<String, u64>) {
     match value {
         Value::Number(number) => {
             numbers_by_path.insert(path.to_owned(), number.as_u64().unwrap());
         }
         Value::Object(fields) => {
             for (name, value) in fields.iter().filter(|(name, _)| *name != "config") {
-                numbers(value, &format!("{path}.{name}"), numbers_by_path);
+                collect_numbers(value, &format!("{path}.{name}"), numbers_by_path);
             }
         }
         Value::Array(items) => {
             for item in items {
-                numbers(item, path, numbers_by_path);
+                collect_numbers(item, path, numbers_by_path);
             }
         }
         _ => {}
@@ -126,7 +126,7 @@ fn numbers(value: &Value, path: &str, numbers_by_path: &mut BTreeMap<String, u64
     clippy::cast_sign_loss,
     reason = "whole numbers, and small ones"
 )]
-fn reported(snapshotter: &Snapshotter) -> BTreeMap<String, u64> {
+fn reported_values(snapshotter: &Snapshotter) -> BTreeMap<String, u64> {
     let mut values = BTreeMap::new();
     for (key, _, description, value) in snapshotter.snapshot().into_vec() {
         assert!(description.is_some(), "{key:?} is not described");
@@ -152,13 +152,15 @@ fn reported(snapshotter: &Snapshotter) -> BTreeMap<String, u64> {
 fn every_number_of_stats_is_reported() {
     let recorder = DebuggingRecorder::new();
     let mut reporter = Reporter::default();
-    let (stats, gauges) = numbered();
+    let (stats, gauges) = distinct_stats();
 
     metrics::with_local_recorder(&recorder, || reporter.update(&stats, &gauges));
-    let actual: BTreeSet<_> = reported(&recorder.snapshotter()).into_values().collect();
+    let actual: BTreeSet<_> = reported_values(&recorder.snapshotter())
+        .into_values()
+        .collect();
 
     let mut expected = BTreeMap::new();
-    numbers(&serde_json::to_value(&stats).unwrap(), "", &mut expected);
+    collect_numbers(&serde_json::to_value(&stats).unwrap(), "", &mut expected);
     expected.retain(|path, _| !path.ends_with("provider_count"));
     assert!(expected.len() > 100, "{expected:?}");
 
@@ -172,9 +174,9 @@ fn every_number_of_stats_is_reported() {
     let (_, size) = gauges.sizes[0];
     let (_, unreadable) = gauges.unreadable[0];
     let expected_gauges = [
-        gauges.unspread_bytes,
+        gauges.unsent_bytes,
         queue.length,
-        queue.longest,
+        queue.peak_length,
         gauges.connections,
         size.tombstones,
         size.bytes,
@@ -189,7 +191,7 @@ fn every_number_of_stats_is_reported() {
 fn counters_report_increments_across_a_restart() {
     let recorder = DebuggingRecorder::new();
     let mut reporter = Reporter::default();
-    let (mut stats, gauges) = numbered();
+    let (mut stats, gauges) = distinct_stats();
 
     // The counter falls to zero when the node is stopped.
     for (probes, increase) in [(5, 5), (7, 2), (7, 0), (0, 0), (3, 3)] {
@@ -197,7 +199,7 @@ fn counters_report_increments_across_a_restart() {
         metrics::with_local_recorder(&recorder, || reporter.update(&stats, &gauges));
 
         // Taking a snapshot resets the recorder's counters.
-        let values = reported(&recorder.snapshotter());
+        let values = reported_values(&recorder.snapshotter());
         assert_eq!(values["phalanx_probes_total{node_id=a}"], increase);
     }
 }
@@ -206,7 +208,7 @@ fn counters_report_increments_across_a_restart() {
 fn stale_gauges_fall_to_zero_and_label_values_are_bounded() {
     let recorder = PrometheusBuilder::new().build_recorder();
     let mut reporter = Reporter::default();
-    let (mut stats, gauges) = numbered();
+    let (mut stats, gauges) = distinct_stats();
     let zone = stats.membership.zones["fra"];
 
     for round in 0..100 {
@@ -227,7 +229,7 @@ fn stale_gauges_fall_to_zero_and_label_values_are_bounded() {
 
 /// A recorder that collects the metrics' descriptions by name.
 #[derive(Default)]
-struct Lister(Mutex<BTreeMap<String, MetricDescription>>);
+struct DescriptionRecorder(Mutex<BTreeMap<String, MetricDescription>>);
 
 #[derive(Default)]
 struct MetricDescription {
@@ -236,7 +238,7 @@ struct MetricDescription {
     labels: BTreeSet<String>,
 }
 
-impl Lister {
+impl DescriptionRecorder {
     fn describe(&self, key: &KeyName, kind: &'static str, description: &SharedString) {
         let mut metrics = self.0.lock().unwrap();
         let metric = metrics.entry(key.as_str().into()).or_default();
@@ -256,7 +258,7 @@ impl Lister {
     }
 }
 
-impl Recorder for Lister {
+impl Recorder for DescriptionRecorder {
     fn describe_counter(&self, key: KeyName, _: Option<Unit>, description: SharedString) {
         self.describe(&key, "Counters", &description);
     }
@@ -309,17 +311,17 @@ const STABLE_COUNTERS: [&str; 18] = [
 ];
 
 /// Renders the tables of `docs/metrics.md`, one per kind of metric.
-fn table() -> String {
-    let recorder = Lister::default();
+fn render_tables() -> String {
+    let recorder = DescriptionRecorder::default();
     metrics::with_local_recorder(&recorder, || {
-        let (stats, gauges) = numbered();
+        let (stats, gauges) = distinct_stats();
         Reporter::default().update(&stats, &gauges);
 
         let node_id = &stats.membership.node_id;
         let meter = Meter::new(node_id);
-        meter.handshake(true, "admitted", Duration::ZERO);
-        meter.applied("message", Duration::ZERO);
-        applied(node_id, &StateType::HEALTH, Duration::ZERO);
+        meter.record_handshake(true, "admitted", Duration::ZERO);
+        meter.record_apply("message", Duration::ZERO);
+        record_provider_apply(node_id, &StateType::HEALTH, Duration::ZERO);
     });
 
     let descriptions = recorder.0.into_inner().unwrap();
@@ -362,7 +364,7 @@ fn the_table_of_the_documentation_is_complete() {
     let (head, _) = page
         .split_once(marker)
         .expect("the page marks where its tables begin");
-    let expected = format!("{head}{marker}{}", table());
+    let expected = format!("{head}{marker}{}", render_tables());
 
     if std::env::var_os("METRICS_TABLE").is_some_and(|mode| mode == "write") {
         fs::write(&path, &expected).unwrap();

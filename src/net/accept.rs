@@ -18,10 +18,10 @@ pub(super) async fn accept(shared: Arc<Shared>, endpoint: Endpoint) {
 }
 
 fn on_incoming(shared: &Arc<Shared>, incoming: Incoming) {
-    shared.counters.handshakes_seen.one();
+    shared.counters.handshakes_seen.increment();
 
-    let Ok(admission_permit) = Arc::clone(&shared.unwelcomed).try_acquire_owned() else {
-        shared.counters.handshakes_ignored.one();
+    let Ok(admission_permit) = Arc::clone(&shared.admission_permits).try_acquire_owned() else {
+        shared.counters.handshakes_ignored.increment();
         incoming.ignore();
         return;
     };
@@ -29,20 +29,22 @@ fn on_incoming(shared: &Arc<Shared>, incoming: Incoming) {
     let now = clock::monotonic();
     let mut unvalidated_permit = None;
     if incoming.remote_address_validated() {
-        let is_allowed = lock(&shared.gate).take(incoming.remote_address().ip(), now);
+        let is_allowed = lock(&shared.handshake_gate).take(incoming.remote_address().ip(), now);
         if !is_allowed {
-            shared.counters.handshakes_ignored.one();
+            shared.counters.handshakes_ignored.increment();
             incoming.ignore(); // an honest peer retransmits
             return;
         }
     } else {
-        unvalidated_permit = Arc::clone(&shared.unvalidated).try_acquire_owned().ok();
+        unvalidated_permit = Arc::clone(&shared.unvalidated_permits)
+            .try_acquire_owned()
+            .ok();
         let is_allowed = match unvalidated_permit {
-            Some(_) => lock(&shared.gate).take_unproven(now),
+            Some(_) => lock(&shared.handshake_gate).take_unvalidated(now),
             None => false,
         };
         if !is_allowed {
-            shared.counters.handshakes_retried.one();
+            shared.counters.handshakes_retried.increment();
             let _ = incoming.retry(); // an honest peer returns with the token
             return;
         }

@@ -13,44 +13,45 @@ use crate::{
 };
 
 /// How long sent data may stay unacknowledged.
-pub(super) const SILENCE_MAX: Duration = Duration::from_secs(25);
-const CHECK: Duration = Duration::from_secs(5);
+pub(super) const SILENCE_TIMEOUT: Duration = Duration::from_secs(25);
+const CHECK_INTERVAL: Duration = Duration::from_secs(5);
 
 /// The age of a connection at which `endpoint::establish_flow` is called.
-const FLOW: std::ops::Range<Duration> = Duration::from_secs(3)..Duration::from_secs(20);
+const ESTABLISH_FLOW_AGE: std::ops::Range<Duration> =
+    Duration::from_secs(3)..Duration::from_secs(20);
 
 #[derive(Debug, Default)]
 pub(super) struct SilenceDetector {
     /// UDP datagrams received.
-    came: u64,
+    packets_received: u64,
     /// Ack-eliciting frames sent.
-    asked: u64,
+    frames_sent: u64,
     /// The time since which frames have been sent without any packet arriving.
-    since: Option<Instant>,
+    silent_since: Option<Instant>,
 }
 
 impl SilenceDetector {
     /// Stores the connection's counts, and returns whether the peer has been silent for too long.
     /// quinn retransmits, so a frame sent just before the last received packet is not overlooked.
     fn sample(&mut self, packets_received: u64, frames_sent: u64, now: Instant) -> bool {
-        if packets_received != self.came {
+        if packets_received != self.packets_received {
             *self = Self {
-                came: packets_received,
-                asked: frames_sent,
-                since: None,
+                packets_received,
+                frames_sent,
+                silent_since: None,
             };
-        } else if frames_sent != self.asked {
-            self.asked = frames_sent;
-            self.since.get_or_insert(now);
+        } else if frames_sent != self.frames_sent {
+            self.frames_sent = frames_sent;
+            self.silent_since.get_or_insert(now);
         }
 
-        self.since
-            .is_some_and(|since| now.saturating_duration_since(since) >= SILENCE_MAX)
+        self.silent_since
+            .is_some_and(|since| now.saturating_duration_since(since) >= SILENCE_TIMEOUT)
     }
 }
 
 /// Counts ack-eliciting frames, except MTU probes, which many paths drop.
-fn asked(stats: &ConnectionStats) -> u64 {
+fn ack_eliciting_frames(stats: &ConnectionStats) -> u64 {
     let sent = &stats.frame_tx;
     (sent.datagram + sent.stream + sent.ping).saturating_sub(stats.path.sent_plpmtud_probes)
 }
@@ -60,16 +61,16 @@ fn asked(stats: &ConnectionStats) -> u64 {
 pub(super) async fn watch(shared: Arc<Shared>) {
     let mut last_check = clock::monotonic();
     loop {
-        tokio::time::sleep(CHECK).await;
+        tokio::time::sleep(CHECK_INTERVAL).await;
 
         let now = clock::monotonic();
         // If this process was suspended, answers may be waiting unread.
-        let was_suspended = now.saturating_duration_since(last_check) > 2 * CHECK;
+        let was_suspended = now.saturating_duration_since(last_check) > 2 * CHECK_INTERVAL;
         last_check = now;
 
-        lock(&shared.peers).sweep(now);
-        lock(&shared.penalties).sweep(now);
-        lock(&shared.gate).sweep(now);
+        lock(&shared.peer_budgets).sweep(now);
+        lock(&shared.bans).sweep(now);
+        lock(&shared.handshake_gate).sweep(now);
 
         let conns = lock(&shared.pool).all();
         for conn in conns {
@@ -79,8 +80,8 @@ pub(super) async fn watch(shared: Arc<Shared>) {
 }
 
 fn check_connection(shared: &Shared, conn: &Conn, now: Instant, was_suspended: bool) {
-    let age = now.saturating_duration_since(conn.since);
-    if conn.dialled && FLOW.contains(&age) {
+    let age = now.saturating_duration_since(conn.admitted_at);
+    if conn.dialled && ESTABLISH_FLOW_AGE.contains(&age) {
         endpoint::establish_flow(&conn.connection); // nothing happens the second time
     }
 
@@ -88,20 +89,21 @@ fn check_connection(shared: &Shared, conn: &Conn, now: Instant, was_suspended: b
     let remote = conn.connection.remote_address();
     shared
         .far_dials
-        .note_connected(remote, stats.path.min_rtt, stats.path.rtt);
-    if age < FLOW.end {
+        .on_connected(remote, stats.path.min_rtt, stats.path.rtt);
+    if age < ESTABLISH_FLOW_AGE.end {
         shared.host.round_trip(&conn.peer, stats.path.min_rtt);
     }
 
     if was_suspended {
-        lock(&conn.silence).since = None;
+        lock(&conn.silence).silent_since = None;
         return;
     }
 
-    let is_silent = lock(&conn.silence).sample(stats.udp_rx.datagrams, asked(&stats), now);
+    let is_silent =
+        lock(&conn.silence).sample(stats.udp_rx.datagrams, ack_eliciting_frames(&stats), now);
     if is_silent {
-        let reason = format!("no answer for {} s", SILENCE_MAX.as_secs());
-        conn.close(Closed::ours(CloseCode::UNSPECIFIED, reason));
+        let reason = format!("no answer for {} s", SILENCE_TIMEOUT.as_secs());
+        conn.close(Closed::local(CloseCode::UNSPECIFIED, reason));
     }
 }
 
@@ -110,7 +112,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn only_an_unanswered_question_makes_silence() {
+    fn only_an_unacknowledged_frame_starts_the_silence_timeout() {
         let mut silence = SilenceDetector::default();
         let started_at = clock::monotonic();
         let after = |seconds| started_at + Duration::from_secs(seconds);

@@ -20,22 +20,22 @@ use crate::{
 const ADDRESSES_MAX: usize = 4_096;
 /// The number of addresses whose budget an IPv6 /64 gets: it may belong to one host, or to a whole
 /// cluster.
-const NETWORK: u32 = 5;
+const ADDRESSES_PER_NETWORK: u32 = 5;
 /// The maximum number of peers tracked. At the limit, disconnected peers with full buckets are
 /// forgotten.
 const PEERS_MAX: usize = 4_096;
 /// The maximum number of bans remembered. At the limit, the one that ends first is forgotten.
-const PENALTIES_MAX: usize = 4_096;
+const BANS_MAX: usize = 4_096;
 /// The shortest pause in reading from a peer, so that there is not one timer per datagram.
-const PAUSE_MIN: Duration = Duration::from_millis(50);
+const READ_DELAY_MIN: Duration = Duration::from_millis(50);
 
 /// A token bucket.
 #[derive(Clone, Debug)]
 pub(crate) struct Bucket {
     per_second: f64,
     burst: f64,
-    left: f64,
-    at: Instant,
+    tokens: f64,
+    refilled_at: Instant,
 }
 
 impl Bucket {
@@ -43,17 +43,17 @@ impl Bucket {
         Self {
             per_second: per_second.into(),
             burst: burst.into(),
-            left: burst.into(),
-            at: now,
+            tokens: burst.into(),
+            refilled_at: now,
         }
     }
 
     pub(crate) fn take(&mut self, now: Instant) -> bool {
         self.refill(now);
 
-        let has_token = self.left >= 1.0;
+        let has_token = self.tokens >= 1.0;
         if has_token {
-            self.left -= 1.0;
+            self.tokens -= 1.0;
         }
 
         has_token
@@ -61,25 +61,25 @@ impl Bucket {
 
     /// Takes tokens on credit, since a message's cost is only known afterwards. Returns when the
     /// debt is paid.
-    pub(crate) fn owe(&mut self, amount: usize, now: Instant) -> Option<Instant> {
+    pub(crate) fn take_on_credit(&mut self, amount: usize, now: Instant) -> Option<Instant> {
         self.refill(now);
 
-        self.left -= u32::try_from(amount).map_or(f64::from(u32::MAX), f64::from);
+        self.tokens -= u32::try_from(amount).map_or(f64::from(u32::MAX), f64::from);
 
-        let debt = Duration::from_secs_f64((-self.left).max(0.0) / self.per_second);
+        let debt = Duration::from_secs_f64((-self.tokens).max(0.0) / self.per_second);
         if debt.is_zero() {
             return None;
         }
 
-        Some(now + debt.max(PAUSE_MIN))
+        Some(now + debt.max(READ_DELAY_MIN))
     }
 
     pub(super) fn is_full(&self, now: Instant) -> bool {
-        self.left_at(now) >= self.burst
+        self.tokens_at(now) >= self.burst
     }
 
     /// Takes a token, or returns when to try again.
-    pub(crate) fn pause(&mut self, now: Instant) -> Option<Instant> {
+    pub(crate) fn take_or_retry_at(&mut self, now: Instant) -> Option<Instant> {
         let has_token = self.take(now);
         if has_token {
             return None;
@@ -89,56 +89,60 @@ impl Bucket {
     }
 
     fn refill(&mut self, now: Instant) {
-        self.left = self.left_at(now);
-        self.at = now;
+        self.tokens = self.tokens_at(now);
+        self.refilled_at = now;
     }
 
-    fn left_at(&self, now: Instant) -> f64 {
-        let elapsed = now.saturating_duration_since(self.at).as_secs_f64();
-        elapsed.mul_add(self.per_second, self.left).min(self.burst)
+    fn tokens_at(&self, now: Instant) -> f64 {
+        let elapsed = now
+            .saturating_duration_since(self.refilled_at)
+            .as_secs_f64();
+        elapsed
+            .mul_add(self.per_second, self.tokens)
+            .min(self.burst)
     }
 }
 
 /// The result of charging a `Budget`.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(crate) enum Spent {
-    Fine,
+pub(crate) enum BudgetStatus {
+    Available,
     /// Stop reading from the peer until then.
-    Wait(Instant),
+    PausedUntil(Instant),
     /// The peer has been over budget for too long, and must be disconnected.
-    Over,
+    Exceeded,
 }
 
 /// A budget for traffic without flow control, where pausing reads does not slow the sender.
 pub(crate) struct Budget {
     bucket: Bucket,
     /// When the bucket ran empty, unless it has been half full since.
-    dry: Option<Instant>,
+    empty_since: Option<Instant>,
 }
 
 impl Budget {
     pub(crate) fn new(rate: RateBudget, now: Instant) -> Self {
         Self {
             bucket: Bucket::new(rate.per_second, rate.burst, now),
-            dry: None,
+            empty_since: None,
         }
     }
 
-    pub(crate) fn spend(&mut self, amount: usize, now: Instant) -> Spent {
-        let resume_at = self.bucket.owe(amount, now);
-        if self.bucket.left >= self.bucket.burst / 2.0 {
-            self.dry = None;
+    pub(crate) fn spend(&mut self, amount: usize, now: Instant) -> BudgetStatus {
+        let resume_at = self.bucket.take_on_credit(amount, now);
+        if self.bucket.tokens >= self.bucket.burst / 2.0 {
+            self.empty_since = None;
         }
 
         let Some(until) = resume_at else {
-            return Spent::Fine;
+            return BudgetStatus::Available;
         };
 
-        let empty_since = *self.dry.get_or_insert(now);
-        if now - empty_since > limits::OVER_BUDGET {
-            Spent::Over
+        let empty_since = *self.empty_since.get_or_insert(now);
+        if now - empty_since > limits::OVER_BUDGET_TIMEOUT {
+            BudgetStatus::Exceeded
         } else {
-            Spent::Wait(until)
+            BudgetStatus::PausedUntil(until)
         }
     }
 }
@@ -170,11 +174,11 @@ impl Budgets {
 
     /// Charges for received records, and returns when to read again. Never leads to a close:
     /// streams have flow control, and datagrams their own budget.
-    pub(crate) fn take_records(&mut self, records: usize, now: Instant) -> Option<Instant> {
-        self.records.owe(records, now)
+    pub(crate) fn charge_records(&mut self, records: usize, now: Instant) -> Option<Instant> {
+        self.records.take_on_credit(records, now)
     }
 
-    pub(crate) fn take_datagram(&mut self, now: Instant) -> Spent {
+    pub(crate) fn charge_datagram(&mut self, now: Instant) -> BudgetStatus {
         self.datagrams.spend(1, now)
     }
 
@@ -233,25 +237,25 @@ impl PeerBudgets {
 
 /// Peers disconnected for exceeding a budget: how often, and until when they are refused.
 #[derive(Default)]
-pub(crate) struct Penalties(SmallMap<NodeId, (u32, Instant)>);
+pub(crate) struct Bans(SmallMap<NodeId, (u32, Instant)>);
 
-impl Penalties {
+impl Bans {
     /// Forgets peers that have behaved for the length of the longest ban.
     pub(crate) fn sweep(&mut self, now: Instant) {
         self.0
-            .retain(|_, (_, until)| now < *until + limits::BAN_MAX);
+            .retain(|_, (_, until)| now < *until + limits::BAN_TTL_MAX);
     }
 
     pub(crate) fn ban(&mut self, peer: &NodeId, now: Instant) {
         self.sweep(now);
-        if self.0.len() >= PENALTIES_MAX
+        if self.0.len() >= BANS_MAX
             && let Some(evicted) = self.first_to_end()
         {
             self.0.remove(&evicted);
         }
 
         let (count, until) = self.0.entry(peer.clone()).or_insert((0, now));
-        *until = now + backoff::after(*count, limits::BAN_MIN, limits::BAN_MAX);
+        *until = now + backoff::after_doublings(*count, limits::BAN_TTL_MIN, limits::BAN_TTL_MAX);
         *count += 1;
     }
 
@@ -262,7 +266,7 @@ impl Penalties {
     }
 
     /// The remaining time of the peer's ban.
-    pub(crate) fn left(&self, peer: &NodeId, now: Instant) -> Option<Duration> {
+    pub(crate) fn remaining(&self, peer: &NodeId, now: Instant) -> Option<Duration> {
         let (_, until) = self.0.get(peer)?;
         until
             .checked_duration_since(now)
@@ -275,8 +279,8 @@ impl Penalties {
 pub(crate) struct HandshakeGate {
     per_second: u32,
     burst: u32,
-    all: Bucket,
-    unproven: Bucket,
+    all_validated: Bucket,
+    all_unvalidated: Bucket,
     addresses: BTreeMap<IpAddr, Bucket>,
 }
 
@@ -286,23 +290,23 @@ impl HandshakeGate {
         Self {
             per_second,
             burst,
-            all: Bucket::new(total_per_second, total_per_second, now),
-            unproven: Bucket::new(per_second, burst, now),
+            all_validated: Bucket::new(total_per_second, total_per_second, now),
+            all_unvalidated: Bucket::new(per_second, burst, now),
             addresses: BTreeMap::new(),
         }
     }
 
     /// Takes a token for a handshake from an unvalidated address. Returns whether it may begin.
-    pub(crate) fn take_unproven(&mut self, now: Instant) -> bool {
-        self.unproven.take(now)
+    pub(crate) fn take_unvalidated(&mut self, now: Instant) -> bool {
+        self.all_unvalidated.take(now)
     }
 
     /// Charges an address that its completed handshake has validated.
-    pub(crate) fn prove(&mut self, address: IpAddr, now: Instant) {
+    pub(crate) fn charge_validated(&mut self, address: IpAddr, now: Instant) {
         if let Some(bucket) = self.bucket(address, now) {
-            bucket.owe(1, now);
+            bucket.take_on_credit(1, now);
         }
-        self.all.owe(1, now);
+        self.all_validated.take_on_credit(1, now);
     }
 
     /// Takes the tokens for a handshake from a validated address. Returns whether it may begin.
@@ -311,7 +315,7 @@ impl HandshakeGate {
             return false;
         };
 
-        bucket.take(now) && self.all.take(now)
+        bucket.take(now) && self.all_validated.take(now)
     }
 
     /// Forgets addresses whose buckets are full.
@@ -324,7 +328,7 @@ impl HandshakeGate {
         let (address, share) = match address.to_canonical() {
             IpAddr::V6(ip) => {
                 let network = Ipv6Addr::from_bits(ip.to_bits() >> 64 << 64);
-                (network.into(), NETWORK)
+                (network.into(), ADDRESSES_PER_NETWORK)
             }
             ip @ IpAddr::V4(_) => (ip, 1),
         };
@@ -378,20 +382,20 @@ mod tests {
         };
         let mut budget = Budget::new(rate, now);
 
-        assert_eq!(budget.spend(200, now), Spent::Fine);
-        assert_eq!(budget.spend(1, now), Spent::Wait(after(50)));
+        assert_eq!(budget.spend(200, now), BudgetStatus::Available);
+        assert_eq!(budget.spend(1, now), BudgetStatus::PausedUntil(after(50)));
         assert_eq!(
             budget.spend(100, after(1_000)),
-            Spent::Wait(after(1_050)),
+            BudgetStatus::PausedUntil(after(1_050)),
             "one over, for a second"
         );
-        assert_eq!(budget.spend(300, after(2_001)), Spent::Over);
+        assert_eq!(budget.spend(300, after(2_001)), BudgetStatus::Exceeded);
 
         // A long idle time resets the budget.
-        assert_eq!(budget.spend(1, after(9_000)), Spent::Fine);
+        assert_eq!(budget.spend(1, after(9_000)), BudgetStatus::Available);
         assert_eq!(
             budget.spend(300, after(9_000)),
-            Spent::Wait(after(10_010)),
+            BudgetStatus::PausedUntil(after(10_010)),
             "a debt is paid in full"
         );
     }
@@ -404,7 +408,7 @@ mod tests {
 
         let mut charged = 0;
         while now < started_at + Duration::from_secs(60) {
-            now = budgets.take_records(50_000, now).unwrap_or(now);
+            now = budgets.charge_records(50_000, now).unwrap_or(now);
             charged += 50_000;
         }
 
@@ -413,12 +417,12 @@ mod tests {
     }
 
     #[test]
-    fn a_peers_budgets_are_kept_until_they_are_full_again() {
+    fn a_peers_budgets_are_retained_until_they_are_full_again() {
         let now = clock::monotonic();
         let peer = |number: usize| NodeId::new(format!("n{number}")).unwrap();
         let mut peers = PeerBudgets::default();
         let connected_budgets = peers.budgets(&peer(0), now);
-        lock(&peers.budgets(&peer(1), now)).take_records(300_000, now);
+        lock(&peers.budgets(&peer(1), now)).charge_records(300_000, now);
         for number in 2..PEERS_MAX {
             peers.budgets(&peer(number), now);
         }
@@ -435,7 +439,7 @@ mod tests {
             &peers.budgets(&peer(0), now)
         ));
 
-        let resume_at = lock(&peers.budgets(&peer(1), now)).take_records(1, now);
+        let resume_at = lock(&peers.budgets(&peer(1), now)).charge_records(1, now);
         assert!(resume_at.is_some(), "it is not forgiven");
     }
 
@@ -453,16 +457,16 @@ mod tests {
     }
 
     #[test]
-    fn an_address_has_its_share_once_whether_it_was_proved_before_or_by_the_handshake() {
+    fn an_address_has_one_share_whether_it_was_validated_before_or_by_the_handshake() {
         let now = clock::monotonic();
         let address = IpAddr::V4(Ipv4Addr::LOCALHOST);
         let mut gate = HandshakeGate::new(HANDSHAKE_RATE, 500, now);
 
-        assert_eq!((0..99).filter(|_| gate.take_unproven(now)).count(), 20);
+        assert_eq!((0..99).filter(|_| gate.take_unvalidated(now)).count(), 20);
         assert!(gate.take(address, now), "whoever they were");
 
         for _ in 0..20 {
-            gate.prove(address, now);
+            gate.charge_validated(address, now);
         }
         assert!(
             !gate.take(address, now + Duration::from_millis(90)),
@@ -479,27 +483,27 @@ mod tests {
             let now = clock::monotonic();
             let banned = NodeId::new("a").unwrap();
             let other = NodeId::new("b").unwrap();
-            let mut bans = Penalties::default();
+            let mut bans = Bans::default();
 
             let mut durations = Vec::new();
             for _ in 0..8 {
                 bans.ban(&banned, now);
-                durations.push(bans.left(&banned, now).unwrap().as_secs());
+                durations.push(bans.remaining(&banned, now).unwrap().as_secs());
             }
 
             assert_eq!(durations, [1, 2, 4, 8, 16, 32, 60, 60]);
-            assert_eq!(bans.left(&other, now), None);
-            assert_eq!(bans.left(&banned, now + Duration::from_secs(60)), None);
+            assert_eq!(bans.remaining(&other, now), None);
+            assert_eq!(bans.remaining(&banned, now + Duration::from_secs(60)), None);
 
             let later = now + Duration::from_secs(120);
             bans.ban(&banned, later);
-            assert_eq!(bans.left(&banned, later), Some(Duration::from_secs(1)));
+            assert_eq!(bans.remaining(&banned, later), Some(Duration::from_secs(1)));
 
             for number in 0..5_000 {
                 let peer = NodeId::new(format!("n{number}")).unwrap();
                 bans.ban(&peer, later);
             }
-            assert!(bans.0.len() <= PENALTIES_MAX);
+            assert!(bans.0.len() <= BANS_MAX);
         }
 
         #[test]

@@ -14,18 +14,18 @@ use crate::{
 /// The permits for messages to one node, in one semaphore for each header. So a `send`, which waits
 /// only for its receipt, does not queue behind the requests of its channel.
 #[derive(Default)]
-pub(crate) struct ChannelLanes(Mutex<SmallMap<Bytes, Weak<Semaphore>>>);
+pub(crate) struct ChannelPermits(Mutex<SmallMap<Bytes, Weak<Semaphore>>>);
 
-impl ChannelLanes {
+impl ChannelPermits {
     /// Waits for a permit of the channel with this header.
-    pub(crate) async fn enter(&self, head: &Bytes) -> OwnedSemaphorePermit {
-        self.lane(head)
+    pub(crate) async fn acquire(&self, head: &Bytes) -> OwnedSemaphorePermit {
+        self.semaphore(head)
             .acquire_owned()
             .await
             .expect("nothing closes a lane")
     }
 
-    fn lane(&self, head: &Bytes) -> Arc<Semaphore> {
+    fn semaphore(&self, head: &Bytes) -> Arc<Semaphore> {
         let mut semaphores = lock(&self.0);
         if let Some(semaphore) = semaphores.get(head).and_then(Weak::upgrade) {
             return semaphore;

@@ -114,7 +114,7 @@ impl Session for GatedSession {
                 return None;
             }
 
-            let _key_permit = gate.device.try_turn()?;
+            let _key_permit = gate.device.try_permit()?;
             let hello = std::mem::take(&mut self.withheld);
             if let Err(error) = self.tls.read_handshake(&hello) {
                 gate.is_open.store(false, SeqCst);

@@ -5,7 +5,7 @@ use std::net::SocketAddr;
 
 use quinn::{ConnectionError, RecvStream, SendStream, VarInt};
 
-use crate::{Error, util::shown::one_line, wire::CloseCode};
+use crate::{Error, util::display::one_line, wire::CloseCode};
 
 /// QUIC carries TLS alerts as 0x100 + the alert.
 const TLS_ALERT: u64 = 0x100;
@@ -23,7 +23,7 @@ pub(crate) enum CloseCause {
 }
 
 impl CloseCause {
-    fn of_quic(code: u64) -> Self {
+    fn from_quic_code(code: u64) -> Self {
         let alert = code
             .checked_sub(TLS_ALERT)
             .and_then(|alert| u8::try_from(alert).ok());
@@ -75,7 +75,7 @@ pub(crate) struct Closed {
 
 impl Closed {
     /// A close by this node.
-    pub(crate) fn ours(code: CloseCode, reason: impl AsRef<str>) -> Self {
+    pub(crate) fn local(code: CloseCode, reason: impl AsRef<str>) -> Self {
         Self {
             cause: CloseCause::Node(code),
             reason: one_line(reason.as_ref()),
@@ -100,7 +100,7 @@ impl Closed {
     }
 
     /// Converts to the error of a dial.
-    pub(crate) fn refusal(self, address: SocketAddr) -> Error {
+    pub(crate) fn into_dial_error(self, address: SocketAddr) -> Error {
         let address = address.to_string();
         let reason = self.reason.clone();
 
@@ -135,7 +135,7 @@ impl Closed {
             other => return Self::lost(other.to_string()),
         };
 
-        let cause = CloseCause::of_quic(code.into());
+        let cause = CloseCause::from_quic_code(code.into());
         let label = match cause {
             CloseCause::Tls(alert) => format!("TLS alert {}", alert_name(alert)),
             _ => format!("QUIC: {code}"),
@@ -157,9 +157,9 @@ impl Closed {
 /// Whether the number of a close means that a certificate was refused, by TLS or after the
 /// handshake.
 #[cfg(feature = "authority")]
-pub(crate) fn is_of_certificate(number: u64) -> bool {
+pub(crate) fn is_certificate_refusal(number: u64) -> bool {
     number == CloseCode::NO_LONGER_TRUSTED.0
-        || matches!(CloseCause::of_quic(number), CloseCause::Tls(_))
+        || matches!(CloseCause::from_quic_code(number), CloseCause::Tls(_))
 }
 
 /// The code as QUIC's variable-length integer; all of phalanx's codes fit.
@@ -211,14 +211,14 @@ mod tests {
     #[test]
     fn a_peers_reason_stays_on_one_line() {
         assert_eq!(one_line("a\n\u{1b}[31mb"), "a\\n\\u{1b}[31mb");
-        assert!(one_line(&"\n".repeat(1 << 16)).len() <= 2 * crate::util::shown::REASON_LEN_MAX);
+        assert!(one_line(&"\n".repeat(1 << 16)).len() <= 2 * crate::util::display::REASON_LEN_MAX);
         assert_eq!(one_line("it is \"x\""), "it is \"x\"");
     }
 
     #[test]
-    fn a_code_of_quic_is_never_taken_for_one_of_phalanx() {
+    fn a_quic_error_code_is_never_read_as_an_application_code() {
         for code in 0..0x400 {
-            let cause = CloseCause::of_quic(code);
+            let cause = CloseCause::from_quic_code(code);
             let is_tls_alert = (0x100..0x200).contains(&code);
             let expected_number = if is_tls_alert { code } else { 0 };
 
@@ -232,13 +232,17 @@ mod tests {
 
     #[test]
     fn causes_have_names() {
-        let unknown_ca = CloseCause::of_quic(0x130);
-        let certificate_required = CloseCause::of_quic(0x174);
+        let unknown_ca = CloseCause::from_quic_code(0x130);
+        let certificate_required = CloseCause::from_quic_code(0x174);
         let duplicate_id = CloseCause::Node(CloseCode::DUPLICATE_ID);
         let cases = [
             (unknown_ca, "tls-alert", "unknown_ca"),
             (certificate_required, "tls-alert", "certificate_required"),
-            (CloseCause::of_quic(0x0c), "unspecified", "unspecified"),
+            (
+                CloseCause::from_quic_code(0x0c),
+                "unspecified",
+                "unspecified",
+            ),
             (duplicate_id, "duplicate-id", "duplicate-id"),
             (CloseCause::Node(CloseCode(77_777)), "unknown", "unknown"),
         ];

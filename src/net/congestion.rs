@@ -14,13 +14,13 @@ use crate::{net::path::AckHistory, util::clock};
 
 /// The number of probe delays after which a connection is idle, if it has neither filled its window
 /// nor lost a packet.
-const IDLE_PAUSES: u32 = 2;
+const PROBE_DELAYS_UNTIL_IDLE: u32 = 2;
 /// A packet with a longer round trip does not widen the window. The queue of a low-bandwidth link
 /// can hold most of a minute without any loss, and pings would wait in it until nodes are
 /// suspected.
-const GROWS_UP_TO: Duration = Duration::from_millis(1_500);
+const GROWTH_RTT_MAX: Duration = Duration::from_millis(1_500);
 /// The shortest delay after which one packet may exceed the window.
-const PAUSE_MIN: Duration = Duration::from_millis(200);
+const PROBE_DELAY_MIN: Duration = Duration::from_millis(200);
 
 #[derive(Default)]
 pub(super) struct CongestionFactory(Arc<CubicConfig>);
@@ -58,29 +58,30 @@ pub(super) struct Congestion {
 
 impl Congestion {
     /// Whether the window has capacity for one more packet.
-    fn has_room(&self) -> bool {
+    fn has_capacity(&self) -> bool {
         self.in_flight + u64::from(self.mtu) < self.cubic.window()
     }
 
     /// The delay after which one packet may exceed the window: two round trips. The first ack after
     /// an outage may measure the outage, so the lesser of two samples counts.
-    fn pause(&self) -> Duration {
+    fn probe_delay(&self) -> Duration {
         let [latest, previous] = self.recent_rtts;
-        PAUSE_MIN.max(latest.min(previous) * 2)
+        PROBE_DELAY_MIN.max(latest.min(previous) * 2)
     }
 }
 
 impl Controller for Congestion {
     fn on_sent(&mut self, now: Instant, bytes: u64, _last_packet: u64) {
         // Each lost ping shrinks the window, and an unused window never grows.
-        let is_idle = self.has_room() && now >= self.last_busy + self.pause() * IDLE_PAUSES;
+        let is_idle = self.has_capacity()
+            && now >= self.last_busy + self.probe_delay() * PROBE_DELAYS_UNTIL_IDLE;
         if is_idle && self.cubic.window() < self.cubic.initial_window() {
             self.cubic = Cubic::new(Arc::clone(&self.config), now, self.mtu);
         }
 
         self.in_flight += bytes;
         self.last_sent = now;
-        if !self.has_room() {
+        if !self.has_capacity() {
             self.last_busy = now;
         }
     }
@@ -94,9 +95,9 @@ impl Controller for Congestion {
         rtt: &RttEstimator,
     ) {
         // Cubic does not widen the window for a packet that counts as application-limited.
-        let must_not_grow = app_limited || now > sent + GROWS_UP_TO;
+        let must_not_grow = app_limited || now > sent + GROWTH_RTT_MAX;
         self.cubic.on_ack(now, sent, bytes, must_not_grow, rtt);
-        self.history.note_ack(now, sent, bytes);
+        self.history.on_ack(now, sent, bytes);
     }
 
     fn on_end_acks(
@@ -136,7 +137,9 @@ impl Controller for Congestion {
     /// nor acks until its next probe, whose back-off doubles: after an outage of ten seconds, a
     /// connection could stay silent for ten more.
     fn window(&self) -> u64 {
-        if self.has_room() || clock::monotonic().into_std() < self.last_sent + self.pause() {
+        if self.has_capacity()
+            || clock::monotonic().into_std() < self.last_sent + self.probe_delay()
+        {
             return self.cubic.window();
         }
 
@@ -166,14 +169,14 @@ mod tests {
         let mut controller = Arc::new(CongestionFactory::default()).build(now, 1_200);
 
         for _ in 0..20 {
-            now += PAUSE_MIN;
+            now += PROBE_DELAY_MIN;
             controller.on_sent(now, 100, 0);
             controller.on_congestion_event(now, now, false, 100);
         }
 
         assert_eq!(controller.window(), 2_400);
 
-        controller.on_sent(now + PAUSE_MIN * IDLE_PAUSES, 100, 0);
+        controller.on_sent(now + PROBE_DELAY_MIN * PROBE_DELAYS_UNTIL_IDLE, 100, 0);
         assert_eq!(controller.window(), controller.initial_window());
     }
 }

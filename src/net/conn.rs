@@ -18,7 +18,7 @@ use tokio::{
 use crate::{
     NodeId,
     net::{
-        ChannelLanes, Closed, ConnectionInfo, Shared, ack_timeout::SilenceDetector,
+        ChannelPermits, Closed, ConnectionInfo, Shared, ack_timeout::SilenceDetector,
         budget::Budgets, close, congestion::Congestion, own_certificate::OwnCertificate,
         path::FrameArrivals,
     },
@@ -38,7 +38,7 @@ pub(crate) struct Conn {
     pub(crate) zone: Option<String>,
     pub(crate) epoch: u64,
     pub(crate) dialled: bool,
-    pub(super) since: Instant,
+    pub(super) admitted_at: Instant,
     pub(crate) connection: quinn::Connection,
     /// When the chain expires, given the current roots.
     pub(super) not_after: Mutex<SystemTime>,
@@ -49,19 +49,19 @@ pub(crate) struct Conn {
     /// This node has a newer certificate, and `renewal` is replacing the connection.
     pub(super) is_outdated: AtomicBool,
     pub(crate) messages: MessageQueue,
-    pub(crate) directs: Directs,
+    pub(crate) directs: DirectState,
     /// Limits the peer's concurrent streams, other than direct messages.
-    pub(crate) streams: Semaphore,
+    pub(crate) stream_permits: Semaphore,
     /// Shared by all connections of the peer.
     pub(crate) budgets: Arc<Mutex<Budgets>>,
     /// The pool's use count when the connection was last used, which decides the order of eviction.
-    pub(super) used: AtomicU64,
+    pub(super) last_used: AtomicU64,
     pub(super) silence: Mutex<SilenceDetector>,
     arrivals: Mutex<FrameArrivals>,
     /// Whether `shaper::watch` runs.
     pub(super) is_watched: Arc<AtomicBool>,
     /// The cause of a local close, which quinn does not keep.
-    pub(super) closing: Mutex<Option<Closed>>,
+    pub(super) local_close: Mutex<Option<Closed>>,
 }
 
 impl Conn {
@@ -78,31 +78,31 @@ impl Conn {
 
         Arc::new(Self {
             id: NEXT_ID.fetch_add(1, Relaxed),
-            budgets: lock(&shared.peers).budgets(&introduction.node_id, now),
+            budgets: lock(&shared.peer_budgets).budgets(&introduction.node_id, now),
             peer: introduction.node_id.clone(),
             zone: introduction.zone.clone(),
             epoch: introduction.epoch,
             dialled,
-            since: now,
+            admitted_at: now,
             connection,
             not_after: Mutex::new(admission.not_after),
             generation: admission.generation,
             own_certificate,
             is_outdated: AtomicBool::new(false),
             messages: MessageQueue::default(),
-            directs: Directs::new(),
-            streams: Semaphore::new(limits::STREAMS_OPEN_MAX as usize),
-            used: AtomicU64::new(0),
+            directs: DirectState::new(),
+            stream_permits: Semaphore::new(limits::STREAMS_OPEN_MAX as usize),
+            last_used: AtomicU64::new(0),
             silence: Mutex::default(),
             arrivals: Mutex::new(FrameArrivals::new(now.into_std())),
             is_watched: Arc::default(),
-            closing: Mutex::default(),
+            local_close: Mutex::default(),
         })
     }
 
     /// Closes the connection; the first cause wins. The connection's task notifies the host.
     pub(crate) fn close(&self, closed: Closed) {
-        let closed = lock(&self.closing).get_or_insert(closed).clone();
+        let closed = lock(&self.local_close).get_or_insert(closed).clone();
         close::close(&self.connection, &closed);
     }
 
@@ -114,10 +114,12 @@ impl Conn {
     /// Waits while the peer opens streams too fast.
     pub(crate) async fn pace_stream(&self, shared: &Shared) {
         loop {
-            let retry_at = lock(&self.budgets).exchanges.pause(clock::monotonic());
+            let retry_at = lock(&self.budgets)
+                .exchanges
+                .take_or_retry_at(clock::monotonic());
             let Some(until) = retry_at else { return };
 
-            shared.counters.streams_paused.one();
+            shared.counters.streams_paused.increment();
             sleep_until(until).await;
         }
     }
@@ -145,7 +147,7 @@ impl Conn {
         Some(congestion.history.report(arrived_at, stats.path.rtt, now))
     }
 
-    pub(super) fn link(&self) -> ConnectionInfo {
+    pub(super) fn info(&self) -> ConnectionInfo {
         let stats = self.connection.stats();
         ConnectionInfo {
             remote: self.connection.remote_address(),
@@ -179,7 +181,7 @@ pub(crate) struct MessageQueue {
     pub(super) sender: OnceLock<mpsc::Sender<Bytes>>,
     pub(super) bytes: AtomicUsize,
     /// The peer has its one message stream open.
-    pub(super) receiving: AtomicBool,
+    pub(super) is_receiving: AtomicBool,
 }
 
 impl MessageQueue {
@@ -191,53 +193,53 @@ impl MessageQueue {
 }
 
 /// The direct-message state of one connection.
-pub(crate) struct Directs {
-    pub(super) lanes: ChannelLanes,
+pub(crate) struct DirectState {
+    pub(super) channel_permits: ChannelPermits,
     /// Limits the outgoing messages of all channels, so that the peer's stream limit leaves
     /// capacity for exchanges.
-    pub(super) places: Semaphore,
+    pub(super) stream_permits: Semaphore,
     /// This node has requested a higher stream limit from the peer.
-    pub(super) has_asked_to_widen: AtomicBool,
+    pub(super) has_requested_more_streams: AtomicBool,
     /// Limits unacknowledged bytes, which would otherwise fill the connection's send window.
-    room: Semaphore,
-    pub(super) unsupported: AtomicBool,
+    window_permits: Semaphore,
+    pub(super) is_unsupported: AtomicBool,
     /// This node has chosen the connection for a direct message.
-    pub(super) chosen: AtomicBool,
+    pub(super) was_chosen: AtomicBool,
     /// The peer's stream limit; 0 until it has been raised.
-    pub(super) granted: Mutex<u32>,
+    pub(super) granted_streams: Mutex<u32>,
     /// Messages and exchanges, in both directions, that a close would interrupt.
-    running: AtomicUsize,
+    in_progress: AtomicUsize,
     /// Outgoing messages that await a reply.
     pub(super) sending: AtomicUsize,
 }
 
-impl Directs {
+impl DirectState {
     pub(crate) fn new() -> Self {
         Self {
-            lanes: ChannelLanes::default(),
-            has_asked_to_widen: AtomicBool::new(false),
-            places: Semaphore::new(DIRECT_OPEN_MAX as usize),
-            room: Semaphore::new(DIRECT_BYTES_SENT),
-            unsupported: AtomicBool::new(false),
-            chosen: AtomicBool::new(false),
-            granted: Mutex::new(0),
-            running: AtomicUsize::new(0),
+            channel_permits: ChannelPermits::default(),
+            has_requested_more_streams: AtomicBool::new(false),
+            stream_permits: Semaphore::new(DIRECT_OPEN_MAX as usize),
+            window_permits: Semaphore::new(DIRECT_BYTES_SENT),
+            is_unsupported: AtomicBool::new(false),
+            was_chosen: AtomicBool::new(false),
+            granted_streams: Mutex::new(0),
+            in_progress: AtomicUsize::new(0),
             sending: AtomicUsize::new(0),
         }
     }
 
     pub(crate) fn is_idle(&self) -> bool {
-        self.running.load(Relaxed) == 0
+        self.in_progress.load(Relaxed) == 0
     }
 
     /// Whether the connection is idle, and no direct message has passed in either direction.
     pub(super) fn is_unused(&self) -> bool {
-        self.is_idle() && !self.chosen.load(Relaxed) && *lock(&self.granted) == 0
+        self.is_idle() && !self.was_chosen.load(Relaxed) && *lock(&self.granted_streams) == 0
     }
 
     /// Counts a message or an exchange as in progress until the result is dropped.
-    pub(super) fn run(&self) -> InFlight<'_> {
-        InFlight::begin(&self.running)
+    pub(super) fn track_in_progress(&self) -> InFlight<'_> {
+        InFlight::begin(&self.in_progress)
     }
 
     pub(super) fn sending(&self) -> usize {
@@ -245,9 +247,9 @@ impl Directs {
     }
 
     /// Reserves send window for a frame. Hold the permit until the frame is acknowledged.
-    pub(super) async fn room(&self, bytes: usize) -> Option<SemaphorePermit<'_>> {
+    pub(super) async fn reserve_window(&self, bytes: usize) -> Option<SemaphorePermit<'_>> {
         let bytes = u32::try_from(bytes.clamp(1, DIRECT_BYTES_SENT)).ok()?;
-        self.room.acquire_many(bytes).await.ok()
+        self.window_permits.acquire_many(bytes).await.ok()
     }
 }
 

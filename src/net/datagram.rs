@@ -23,19 +23,19 @@ pub(crate) fn send(shared: &Arc<Shared>, conn: &Arc<Conn>, bytes: Bytes) -> bool
     // instead.
     let is_within_budget = conn.charge_datagram();
     if !is_within_budget {
-        shared.counters.datagrams_held_back.one();
+        shared.counters.datagrams_held_back.increment();
         return stream::send_message(shared, conn, bytes);
     }
 
     // quinn silently drops the oldest datagram when its buffer is full.
     if conn.connection.datagram_send_buffer_space() < size {
-        shared.counters.datagram_buffer_full.one();
+        shared.counters.datagram_buffer_full.increment();
         return stream::send_message(shared, conn, bytes);
     }
 
     match conn.connection.send_datagram(bytes.clone()) {
         Ok(()) => {
-            shared.counters.datagrams_sent.one();
+            shared.counters.datagrams_sent.increment();
             shared.counters.datagram_bytes_sent.add(size);
             true
         }

@@ -22,35 +22,37 @@ use crate::{
         Shared, close,
         conn::{Conn, InFlight},
         endpoint::{STREAMS_WIDE, STREAMS_WITH_DIRECT},
-        frame::{DIRECT, FrameFault, WIDEN, read_body, read_len, within, write_kind},
-        pool::Arrival,
+        frame::{DIRECT, FrameError, WIDEN, read_body, read_len, with_timeout, write_kind},
+        pool::ConnectionLookup,
         progress::write_long,
     },
     util::{clock, sync::lock},
     wire::{
         CloseCode,
         direct::HEAD_LEN_MAX,
-        limits::{DIRECT_COMES, DIRECT_LEN_MAX, DIRECT_OPEN_MAX, DIRECT_WIDE_MAX, FRAME},
+        limits::{
+            DIRECT_FRAME_TIMEOUT, DIRECT_LEN_MAX, DIRECT_OPEN_MAX, DIRECT_WIDE_MAX, FRAME_TIMEOUT,
+        },
     },
 };
 
 /// A longer body yields to all other streams. A shorter one shares the connection with them, or the
 /// requests of a command and of a rate limit would wait for the end of a bulk transfer.
-const SHORT: usize = 16 * 1024;
+const SHORT_BODY_LEN_MAX: usize = 16 * 1024;
 /// Below all other streams, which have priority 0.
 const LOW_PRIORITY: i32 = -1;
 /// Connections tried per message: one may be replaced or evicted before the message is written.
-const CONNECTIONS: usize = 4;
+const ATTEMPTS_MAX: usize = 4;
 /// How long a reply may wait for send window.
-const ROOM_WITHIN: Duration = Duration::from_secs(60);
+const SEND_WINDOW_TIMEOUT: Duration = Duration::from_secs(60);
 /// How long an unacknowledged reply keeps its reservation.
-const ACKNOWLEDGED: Duration = FRAME;
+const REPLY_ACK_TIMEOUT: Duration = FRAME_TIMEOUT;
 
 /// An outcome byte and its payload.
 pub(crate) type Reply = (u8, Bytes);
 /// Consumes a message's body and returns the receiver of the reply. Dropping the receiver cancels
 /// the request.
-pub(crate) type Taker = Box<dyn FnOnce(Bytes) -> oneshot::Receiver<Reply> + Send>;
+pub(crate) type BodyHandler = Box<dyn FnOnce(Bytes) -> oneshot::Receiver<Reply> + Send>;
 
 /// The connection ended before the reply. The caller learns from `is_sent` whether the message can
 /// have arrived.
@@ -62,7 +64,9 @@ pub(super) const LOST: DirectFault = DirectFault::Lost {
 /// exchanges.
 async fn pace(conn: &Conn) {
     loop {
-        let retry_at = lock(&conn.budgets).directs_sent.pause(clock::monotonic());
+        let retry_at = lock(&conn.budgets)
+            .directs_sent
+            .take_or_retry_at(clock::monotonic());
         let Some(until) = retry_at else { return };
         sleep_until(until).await;
     }
@@ -70,7 +74,7 @@ async fn pace(conn: &Conn) {
 
 /// Sends a message, dialling if needed, and awaits the reply. Sets `is_sent` once the peer may have
 /// all of it.
-pub(crate) async fn ask(
+pub(crate) async fn request(
     shared: &Arc<Shared>,
     peer: &NodeId,
     address: SocketAddr,
@@ -78,8 +82,8 @@ pub(crate) async fn ask(
     is_sent: &AtomicBool,
 ) -> Result<Reply, DirectFault> {
     let mut reply = Err(LOST);
-    for _ in 0..CONNECTIONS {
-        reply = ask_once(shared, peer, address, message.clone(), is_sent).await;
+    for _ in 0..ATTEMPTS_MAX {
+        reply = request_once(shared, peer, address, message.clone(), is_sent).await;
         if reply != Err(LOST) || is_sent.load(Relaxed) {
             break;
         }
@@ -88,51 +92,51 @@ pub(crate) async fn ask(
     reply
 }
 
-async fn ask_once(
+async fn request_once(
     shared: &Arc<Shared>,
     peer: &NodeId,
     address: SocketAddr,
     (head, body): (Bytes, Bytes),
     is_sent: &AtomicBool,
 ) -> Result<Reply, DirectFault> {
-    let conn = connection(shared, peer, address).await?;
+    let conn = get_or_dial(shared, peer, address).await?;
 
     let directs = &conn.directs;
-    directs.chosen.store(true, Relaxed);
-    let _in_progress = directs.run();
+    directs.was_chosen.store(true, Relaxed);
+    let _in_progress = directs.track_in_progress();
     let _sending = InFlight::begin(&directs.sending);
-    shared.counters.directs_waiting.note(directs.sending());
+    shared.counters.directs_waiting.track(directs.sending());
 
-    let _channel_permit = directs.lanes.enter(&head).await;
-    let _stream_permit = directs.places.acquire().await.map_err(|_| LOST)?;
-    if directs.places.available_permits() == 0 {
-        let was_requested = directs.has_asked_to_widen.swap(true, Relaxed);
+    let _channel_permit = directs.channel_permits.acquire(&head).await;
+    let _stream_permit = directs.stream_permits.acquire().await.map_err(|_| LOST)?;
+    if directs.stream_permits.available_permits() == 0 {
+        let was_requested = directs.has_requested_more_streams.swap(true, Relaxed);
         if !was_requested {
-            shared.spawn(ask_to_widen(Arc::clone(&conn)));
+            shared.spawn(request_more_streams(Arc::clone(&conn)));
         }
     }
 
-    if directs.unsupported.load(Relaxed) {
+    if directs.is_unsupported.load(Relaxed) {
         return Err(DirectFault::Unsupported);
     }
 
     pace(&conn).await;
-    let window_permit = directs.room(body.len()).await;
+    let window_permit = directs.reserve_window(body.len()).await;
     let (mut send, mut recv) = conn.connection.open_bi().await.map_err(|_| LOST)?;
     // Before lowering the priority: the peer expects the stream's kind promptly.
     write_kind(&mut send, DIRECT).await.map_err(|_| LOST)?;
     yield_if_long(&send, &body);
-    shared.counters.directs_sent.one();
+    shared.counters.directs_sent.increment();
 
     let write = async {
-        write_long(shared, &conn, DIRECT_COMES, &mut send, head).await?;
+        write_long(shared, &conn, DIRECT_FRAME_TIMEOUT, &mut send, head).await?;
         shared.expect_frame(body.len());
-        write_long(shared, &conn, DIRECT_COMES, &mut send, body).await?;
+        write_long(shared, &conn, DIRECT_FRAME_TIMEOUT, &mut send, body).await?;
         is_sent.store(true, Relaxed);
         let _ = send.finish();
         let _ = send.stopped().await;
         drop(window_permit);
-        Ok::<(), FrameFault>(())
+        Ok::<(), FrameError>(())
     };
     // A refusal can arrive mid-write and fail the write. Any other failure also fails the read.
     let write_then_wait = async {
@@ -144,7 +148,7 @@ async fn ask_once(
         biased;
         reply = read_reply(&mut recv) => {
             if reply == Err(DirectFault::Unsupported) {
-                directs.unsupported.store(true, Relaxed);
+                directs.is_unsupported.store(true, Relaxed);
             }
             reply
         }
@@ -154,7 +158,7 @@ async fn ask_once(
 
 /// Requests enough streams from the peer for more than one full channel. Releases up to 0.1.2 reset
 /// the stream.
-async fn ask_to_widen(conn: Arc<Conn>) {
+async fn request_more_streams(conn: Arc<Conn>) {
     let Ok((mut send, mut recv)) = conn.connection.open_bi().await else {
         return;
     };
@@ -165,19 +169,19 @@ async fn ask_to_widen(conn: Arc<Conn>) {
     let is_granted = recv.read_to_end(0).await.is_ok();
     if is_granted {
         let extra_streams = (DIRECT_WIDE_MAX - DIRECT_OPEN_MAX) as usize;
-        conn.directs.places.add_permits(extra_streams);
+        conn.directs.stream_permits.add_permits(extra_streams);
     }
 }
 
-/// Answers `ask_to_widen`.
-pub(super) fn widen(conn: &Conn, send: &mut SendStream) {
+/// Answers `request_more_streams`.
+pub(super) fn grant_more_streams(conn: &Conn, send: &mut SendStream) {
     grant_streams(conn, STREAMS_WIDE);
     let _ = send.finish();
 }
 
 /// Raises the peer's stream limit, unless it is higher already.
 fn grant_streams(conn: &Conn, streams: u32) {
-    let mut granted = lock(&conn.directs.granted);
+    let mut granted = lock(&conn.directs.granted_streams);
     if *granted < streams {
         *granted = streams;
         conn.connection
@@ -186,7 +190,7 @@ fn grant_streams(conn: &Conn, streams: u32) {
 }
 
 fn yield_if_long(stream: &SendStream, body: &Bytes) {
-    if body.len() > SHORT {
+    if body.len() > SHORT_BODY_LEN_MAX {
         let _ = stream.set_priority(LOW_PRIORITY); // if the stream has ended, the next write fails
     }
 }
@@ -205,33 +209,33 @@ pub(super) async fn read_reply(recv: &mut RecvStream) -> Result<Reply, DirectFau
     }
 
     let size = read_size(recv, DIRECT_LEN_MAX).await.map_err(|_| LOST)?;
-    let bytes = read_slow(recv, size).await.map_err(|_| LOST)?;
+    let bytes = read_bytes(recv, size).await.map_err(|_| LOST)?;
     Ok((outcome[0], bytes))
 }
 
-async fn read_size(recv: &mut RecvStream, max: usize) -> Result<usize, FrameFault> {
-    read_len(recv, DIRECT_COMES, || DIRECT_COMES, max)
+async fn read_size(recv: &mut RecvStream, max: usize) -> Result<usize, FrameError> {
+    read_len(recv, DIRECT_FRAME_TIMEOUT, || DIRECT_FRAME_TIMEOUT, max)
         .await?
-        .ok_or(FrameFault::Lost)
+        .ok_or(FrameError::Lost)
 }
 
-async fn read_slow(recv: &mut RecvStream, size: usize) -> Result<Bytes, FrameFault> {
-    read_body(recv, size, DIRECT_COMES, |_| Ok(())).await
+async fn read_bytes(recv: &mut RecvStream, size: usize) -> Result<Bytes, FrameError> {
+    read_body(recv, size, DIRECT_FRAME_TIMEOUT, |_| Ok(())).await
 }
 
 /// Returns the peer's connection, after a dial if it has none.
-async fn connection(
+async fn get_or_dial(
     shared: &Arc<Shared>,
     peer: &NodeId,
     address: SocketAddr,
 ) -> Result<Arc<Conn>, DirectFault> {
-    let (must_dial, receiver) = match lock(&shared.pool).arrival(peer) {
-        Arrival::Is(conn) => return Ok(conn),
-        Arrival::Comes {
-            dials: must_dial,
-            arrival: receiver,
+    let (must_dial, receiver) = match lock(&shared.pool).get_or_wait(peer) {
+        ConnectionLookup::Ready(conn) => return Ok(conn),
+        ConnectionLookup::Pending {
+            must_dial,
+            receiver,
         } => (must_dial, receiver),
-        Arrival::Never => return Err(LOST),
+        ConnectionLookup::Stopped => return Err(LOST),
     };
 
     if must_dial {
@@ -251,59 +255,62 @@ pub(crate) async fn answer(
     mut send: SendStream,
     mut recv: RecvStream,
 ) {
-    let _in_progress = conn.directs.run();
+    let _in_progress = conn.directs.track_in_progress();
     grant_streams(conn, STREAMS_WITH_DIRECT);
-    shared.counters.directs_received.one();
+    shared.counters.directs_received.increment();
 
-    if let Err(error) = take(shared, conn, &mut send, &mut recv).await {
-        shared.count_fault(&error);
-        shared.counters.streams_lost.one();
+    if let Err(error) = receive_and_reply(shared, conn, &mut send, &mut recv).await {
+        shared.count_frame_error(&error);
+        shared.counters.streams_lost.increment();
         close::reset(&mut send, &mut recv, CloseCode::UNSPECIFIED);
     }
 }
 
-async fn take(
+async fn receive_and_reply(
     shared: &Shared,
     conn: &Conn,
     send: &mut SendStream,
     recv: &mut RecvStream,
-) -> Result<(), FrameFault> {
+) -> Result<(), FrameError> {
     let size = read_size(recv, HEAD_LEN_MAX).await?;
-    let head = read_slow(recv, size).await?;
+    let head = read_bytes(recv, size).await?;
     let size = read_size(recv, DIRECT_LEN_MAX).await?;
 
     let (outcome, bytes) = match shared.host.direct(&conn.peer, &head, size) {
         Ok(handler) => {
-            let body = read_slow(recv, size).await?;
+            let body = read_bytes(recv, size).await?;
             let reply = handler(body);
             tokio::select! {
                 biased;
-                reply = reply => reply.map_err(|_| FrameFault::Lost)?,
-                _ = send.stopped() => return Err(FrameFault::Lost), // nobody waits for it any more
+                reply = reply => reply.map_err(|_| FrameError::Lost)?,
+                _ = send.stopped() => return Err(FrameError::Lost), // nobody waits for it any more
             }
         }
         Err(refusal) => {
             // Discard the body, or it would occupy the receive window that all streams share.
             let _ = recv.stop(close::varint(CloseCode::UNSPECIFIED));
-            shared.counters.directs_refused.one();
+            shared.counters.directs_refused.increment();
             refusal
         }
     };
 
     // Bounds the replies buffered for a peer that does not read them.
-    let reservation = timeout(ROOM_WITHIN, conn.directs.room(bytes.len()));
+    let reservation = timeout(
+        SEND_WINDOW_TIMEOUT,
+        conn.directs.reserve_window(bytes.len()),
+    );
     let _window_permit = tokio::select! {
         biased;
-        result = reservation => result.map_err(|_| FrameFault::TooSlow)?,
-        _ = send.stopped() => return Err(FrameFault::Lost),
+        result = reservation => result.map_err(|_| FrameError::TooSlow)?,
+        _ = send.stopped() => return Err(FrameError::Lost),
     };
 
     yield_if_long(send, &bytes);
-    within(DIRECT_COMES, send.write_all(&[outcome])).await?;
+    with_timeout(DIRECT_FRAME_TIMEOUT, send.write_all(&[outcome])).await?;
     shared.expect_frame(bytes.len());
-    write_long(shared, conn, DIRECT_COMES, send, bytes).await?;
+    write_long(shared, conn, DIRECT_FRAME_TIMEOUT, send, bytes).await?;
 
     let _ = send.finish();
-    let _ = timeout(ACKNOWLEDGED, send.stopped()).await;
+    let _ = timeout(REPLY_ACK_TIMEOUT, send.stopped()).await;
     Ok(())
 }

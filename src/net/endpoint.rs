@@ -26,46 +26,46 @@ use crate::{
 
 /// Long, so that keep-alives cost little even with many connections. `ack_timeout` detects dead
 /// peers sooner.
-const IDLE: Duration = Duration::from_secs(300);
+const IDLE_TIMEOUT: Duration = Duration::from_secs(300);
 /// Sent by the dialler only, and only on an idle connection. Below the 120 s after which Linux
 /// drops a NAT entry.
-const KEEP_ALIVE: Duration = Duration::from_secs(100);
+const KEEP_ALIVE_INTERVAL: Duration = Duration::from_secs(100);
 /// Receive windows per stream and per connection. A frame fits.
 const STREAM_WINDOW: u32 = 1 << 20;
-const WINDOW: u32 = 4 << 20;
+const CONNECTION_WINDOW: u32 = 4 << 20;
 /// The connection's receive window before admission: enough for a hello and echoes.
 const WINDOW_UNADMITTED: u32 = 64 * 1024;
 /// A peer's stream limit, before and after its first direct message. quinn preallocates for each
 /// allowed stream, which adds up over a thousand idle connections.
-const STREAMS: u32 = places(STREAMS_OPEN_MAX + 1);
-pub(super) const STREAMS_WITH_DIRECT: u32 = places(STREAMS_OPEN_MAX + DIRECT_OPEN_MAX);
+const STREAMS: u32 = stream_limit(STREAMS_OPEN_MAX + 1);
+pub(super) const STREAMS_WITH_DIRECT: u32 = stream_limit(STREAMS_OPEN_MAX + DIRECT_OPEN_MAX);
 /// The limit of a peer that has used all of those, and requested more.
-pub(super) const STREAMS_WIDE: u32 = places(STREAMS_OPEN_MAX + DIRECT_WIDE_MAX);
+pub(super) const STREAMS_WIDE: u32 = stream_limit(STREAMS_OPEN_MAX + DIRECT_WIDE_MAX);
 
 /// The limit that keeps `streams` available, given that quinn only returns credit once over an
 /// eighth is free.
-const fn places(streams: u32) -> u32 {
+const fn stream_limit(streams: u32) -> u32 {
     streams * 8 / 7 + 1
 }
 
 /// Bytes of unread datagrams, beyond which quinn drops the oldest.
-const DATAGRAMS_UNREAD: usize = 256 * 1024;
+const DATAGRAM_RECEIVE_BUFFER: usize = 256 * 1024;
 /// Small, because datagrams go before streams and cannot be recalled: after an outage they would
 /// all be stale.
-const DATAGRAMS_UNSENT: usize = 64 * 1024;
+const DATAGRAM_SEND_BUFFER: usize = 64 * 1024;
 /// Bytes that quinn buffers for handshakes not yet accepted, each and in total.
 pub(super) const INCOMING_BYTES: u64 = 64 * 1024;
-pub(super) const INCOMING_BYTES_ALL: u64 = 4 << 20;
+pub(super) const INCOMING_BYTES_TOTAL: u64 = 4 << 20;
 
 /// A lost first packet is resent after three times this, then with back-off. quinn's 333 ms would
 /// make that a second.
-pub(super) const FIRST_RTT: Duration = Duration::from_millis(100);
+pub(super) const INITIAL_RTT: Duration = Duration::from_millis(100);
 /// The initial RTT when dialling a peer that may start at any moment: with a dial each second, it
 /// is found in 0.4 s.
-const FIRST_RTT_OF_MISSING: Duration = Duration::from_millis(33);
+const MISSING_PEER_INITIAL_RTT: Duration = Duration::from_millis(33);
 /// The initial RTT towards another site, where needless repeats may fill a low-bandwidth link (RFC
 /// 9002 §6.2.2).
-const FIRST_RTT_OF_FAR: Duration = Duration::from_millis(333);
+const FAR_INITIAL_RTT: Duration = Duration::from_millis(333);
 
 /// An overtaken packet counts as lost after this number of later packets, or of round trips. With
 /// quinn's 3 and 1.125, jitter looks like loss and keeps the window small. quinn's receiver drops a
@@ -73,11 +73,11 @@ const FIRST_RTT_OF_FAR: Duration = Duration::from_millis(333);
 const LOST_AFTER_PACKETS: u32 = 128;
 const LOST_AFTER_RTTS: f32 = 1.5;
 
-fn transport(dialled: bool, initial_rtt: Duration) -> Arc<TransportConfig> {
+fn transport_config(dialled: bool, initial_rtt: Duration) -> Arc<TransportConfig> {
     let mut config = TransportConfig::default();
     config
-        .max_idle_timeout(IdleTimeout::try_from(IDLE).ok())
-        .keep_alive_interval(dialled.then_some(KEEP_ALIVE))
+        .max_idle_timeout(IdleTimeout::try_from(IDLE_TIMEOUT).ok())
+        .keep_alive_interval(dialled.then_some(KEEP_ALIVE_INTERVAL))
         .initial_rtt(initial_rtt)
         .packet_threshold(LOST_AFTER_PACKETS)
         .time_threshold(LOST_AFTER_RTTS)
@@ -86,34 +86,34 @@ fn transport(dialled: bool, initial_rtt: Duration) -> Arc<TransportConfig> {
         .max_concurrent_uni_streams(VarInt::from_u32(0))
         .stream_receive_window(VarInt::from_u32(STREAM_WINDOW))
         .receive_window(VarInt::from_u32(WINDOW_UNADMITTED))
-        .send_window(WINDOW.into())
-        .datagram_receive_buffer_size(Some(DATAGRAMS_UNREAD))
-        .datagram_send_buffer_size(DATAGRAMS_UNSENT);
+        .send_window(CONNECTION_WINDOW.into())
+        .datagram_receive_buffer_size(Some(DATAGRAM_RECEIVE_BUFFER))
+        .datagram_send_buffer_size(DATAGRAM_SEND_BUFFER);
     Arc::new(config)
 }
 
 /// Widens the receive window of an admitted peer.
-pub(crate) fn welcome(connection: &Connection) {
-    connection.set_receive_window(VarInt::from_u32(WINDOW));
+pub(crate) fn widen_window(connection: &Connection) {
+    connection.set_receive_window(VarInt::from_u32(CONNECTION_WINDOW));
 }
 
 /// Sends one ack-eliciting packet by growing the window by a byte. Further calls do nothing.
 ///
 /// Linux drops a UDP conntrack entry after 30 s, unless packets pass more than two seconds after
-/// its creation. Then the timeout is 120 s (`nf_conntrack_udp_timeout_stream`), which `KEEP_ALIVE`
-/// stays below.
+/// its creation. Then the timeout is 120 s (`nf_conntrack_udp_timeout_stream`), which
+/// `KEEP_ALIVE_INTERVAL` stays below.
 pub(crate) fn establish_flow(connection: &Connection) {
-    connection.set_receive_window(VarInt::from_u32(WINDOW + 1));
+    connection.set_receive_window(VarInt::from_u32(CONNECTION_WINDOW + 1));
 }
 
 /// The configurations for `Transport::dial`, for `Transport::dial_missing`, and for far hosts.
 pub(crate) fn client_configs(tls: &Arc<Tls>) -> Result<[ClientConfig; 3], Error> {
     let tls = Arc::new(tls.client_config()?);
-    let initial_rtts = [FIRST_RTT, FIRST_RTT_OF_MISSING, FIRST_RTT_OF_FAR];
+    let initial_rtts = [INITIAL_RTT, MISSING_PEER_INITIAL_RTT, FAR_INITIAL_RTT];
 
     Ok(initial_rtts.map(|initial_rtt| {
         let mut config = ClientConfig::new(Arc::clone(&tls) as _);
-        config.transport_config(transport(true, initial_rtt));
+        config.transport_config(transport_config(true, initial_rtt));
         config
     }))
 }
@@ -124,11 +124,11 @@ pub(crate) fn server_config(tls: &Arc<Tls>) -> Result<ServerConfig, Error> {
 
     // Allow migration, which quinn validates: a NAT may rebind, or a host change its address.
     config
-        .transport_config(transport(false, FIRST_RTT))
+        .transport_config(transport_config(false, INITIAL_RTT))
         .migration(true)
         .max_incoming(UNWELCOMED_MAX)
         .incoming_buffer_size(INCOMING_BYTES)
-        .incoming_buffer_size_total(INCOMING_BYTES_ALL)
+        .incoming_buffer_size_total(INCOMING_BYTES_TOTAL)
         .time_source(Arc::new(WallClock));
     Ok(config)
 }
@@ -144,7 +144,7 @@ impl TimeSource for WallClock {
 
 pub(crate) fn for_far_clients(server: &ServerConfig) -> ServerConfig {
     let mut config = server.clone();
-    config.transport_config(transport(false, FIRST_RTT_OF_FAR));
+    config.transport_config(transport_config(false, FAR_INITIAL_RTT));
     config
 }
 
@@ -237,22 +237,29 @@ impl HmacKey for ResetKey {
 mod tests {
     use super::*;
     use crate::{
-        net::ack_timeout::SILENCE_MAX,
+        net::ack_timeout::SILENCE_TIMEOUT,
         wire::limits::{
-            DIRECT_BYTES_SENT, DIRECT_LEN_MAX, DIRECT_SENT, EXCHANGE_AGE, FRAME, FRAME_LEN_MAX,
-            HANDSHAKE, HEADER, HELLO, HELLO_LEN_MAX, OVER_BUDGET, STILL, STREAMS_ALL,
+            DIRECT_BYTES_SENT, DIRECT_LEN_MAX, DIRECT_SENT, EXCHANGE_IDLE_TIMEOUT,
+            EXCHANGE_RATE_CHECK_DELAY, FRAME_LEN_MAX, FRAME_TIMEOUT, HANDSHAKE_TIMEOUT,
+            HEADER_TIMEOUT, HELLO_LEN_MAX, HELLO_TIMEOUT, OVER_BUDGET_TIMEOUT, STREAMS_ALL,
             UNVALIDATED_MAX,
         },
     };
 
     #[test]
-    fn our_limits_are_met_before_quinns() {
-        for time in [HANDSHAKE, HELLO, HEADER, FRAME, OVER_BUDGET] {
-            assert!(time < SILENCE_MAX, "{time:?}");
+    fn the_limits_of_phalanx_are_reached_before_those_of_quinn() {
+        for time in [
+            HANDSHAKE_TIMEOUT,
+            HELLO_TIMEOUT,
+            HEADER_TIMEOUT,
+            FRAME_TIMEOUT,
+            OVER_BUDGET_TIMEOUT,
+        ] {
+            assert!(time < SILENCE_TIMEOUT, "{time:?}");
         }
-        assert!(KEEP_ALIVE * 2 < IDLE);
-        assert!(SILENCE_MAX <= STILL);
-        assert!(STILL < EXCHANGE_AGE);
+        assert!(KEEP_ALIVE_INTERVAL * 2 < IDLE_TIMEOUT);
+        assert!(SILENCE_TIMEOUT <= EXCHANGE_IDLE_TIMEOUT);
+        assert!(EXCHANGE_IDLE_TIMEOUT < EXCHANGE_RATE_CHECK_DELAY);
 
         // Windows and buffers.
         const {
@@ -260,9 +267,9 @@ mod tests {
             assert!(FRAME_LEN_MAX <= STREAM_WINDOW as usize);
             assert!(HELLO_LEN_MAX < WINDOW_UNADMITTED as usize);
             assert!(WINDOW_UNADMITTED < STREAM_WINDOW);
-            assert!(STREAM_WINDOW < WINDOW);
-            assert!(DATAGRAMS_UNSENT < DATAGRAMS_UNREAD);
-            assert!(DIRECT_BYTES_SENT <= WINDOW as usize / 2);
+            assert!(STREAM_WINDOW < CONNECTION_WINDOW);
+            assert!(DATAGRAM_SEND_BUFFER < DATAGRAM_RECEIVE_BUFFER);
+            assert!(DIRECT_BYTES_SENT <= CONNECTION_WINDOW as usize / 2);
             assert!(DIRECT_LEN_MAX <= DIRECT_BYTES_SENT);
         }
 

@@ -43,7 +43,7 @@ fn close_expired(conns: Vec<Arc<Conn>>, now: SystemTime) -> Duration {
             next_check_in = next_check_in.min(remaining + CHECK_DELAY);
         } else {
             let reason = format!("the certificate of {} has expired", conn.peer);
-            conn.close(Closed::ours(CloseCode::NO_LONGER_TRUSTED, reason));
+            conn.close(Closed::local(CloseCode::NO_LONGER_TRUSTED, reason));
         }
     }
 

@@ -22,26 +22,26 @@ use tokio::time::{Instant, sleep_until};
 
 use crate::{
     util::{clock, small_map::SmallMap, sync::lock},
-    wire::{limits::HANDSHAKE, path::FAR},
+    wire::{limits::HANDSHAKE_TIMEOUT, path::FAR_RTT_MIN},
 };
 
 /// The maximum number of hosts, and of addresses, that are remembered. Beyond it, all are forgotten
 /// and learnt again.
-const KNOWN_MAX: usize = 4_096;
+const ENTRIES_MAX: usize = 4_096;
 /// From this smoothed round trip on, a near host counts as far. Quick dials would keep the queue of
 /// its low-bandwidth link full.
-const CONGESTED: Duration = Duration::from_millis(500);
+const CONGESTED_RTT: Duration = Duration::from_millis(500);
 /// The timeout of a brief dial to a far host. Its first packets go out twice, so a series of such
 /// dials makes one attempt each second.
-const ANSWER_FAR: Duration = Duration::from_millis(1_950);
+const FAR_ANSWER_TIMEOUT: Duration = Duration::from_millis(1_950);
 /// The time that a full link gets to empty its queue.
-const PAUSE: Duration = Duration::from_secs(8);
+const FULL_LINK_DELAY: Duration = Duration::from_secs(8);
 /// The longest delay before one dial. A path that works in one direction only looks like a full
 /// link indefinitely.
-const PAUSE_MAX: Duration = PAUSE.saturating_mul(3);
+const FULL_LINK_DELAY_MAX: Duration = FULL_LINK_DELAY.saturating_mul(3);
 /// The time after that delay during which dials run one at a time, or they would fill the link
 /// again immediately.
-const TURNS_FOR: Duration = Duration::from_secs(60);
+const SERIAL_DIALS_TTL: Duration = Duration::from_secs(60);
 /// An address is *silent* once its dials have had no answer within this timeout. Restarts and short
 /// outages end sooner, so their dials stay quick.
 const SILENCE_TIMEOUT: Duration = Duration::from_secs(60);
@@ -55,33 +55,33 @@ pub(super) struct FarDials {
     /// The addresses whose latest dial has had no answer, or none yet.
     unanswered: Mutex<SmallMap<SocketAddr, UnansweredDials>>,
     /// The host that was last too slow for a handshake, and the time of that.
-    stalled: Mutex<Option<(SocketAddr, Instant)>>,
+    last_stall: Mutex<Option<(SocketAddr, Instant)>>,
     /// When a link was last found full.
     full_at: Mutex<Option<Instant>>,
     /// Held by the one dial that may run after a link was full.
-    turn: tokio::sync::Mutex<()>,
+    dial_lock: tokio::sync::Mutex<()>,
 }
 
 /// A series of dials to one address, none of which has had an answer.
 struct UnansweredDials {
     since: Instant,
-    last_at: Instant,
+    last_dial_at: Instant,
     /// The earliest start of the next dial, once the address is silent.
-    next_at: Instant,
+    next_dial_at: Instant,
 }
 
 impl UnansweredDials {
     fn new(now: Instant) -> Self {
         Self {
             since: now,
-            last_at: now,
-            next_at: now,
+            last_dial_at: now,
+            next_dial_at: now,
         }
     }
 
     /// Whether the dials have stopped, for example because an old connection works again.
     fn has_ended(&self) -> bool {
-        self.last_at.elapsed() >= SILENCE_TIMEOUT
+        self.last_dial_at.elapsed() >= SILENCE_TIMEOUT
     }
 
     fn is_silent(&self) -> bool {
@@ -97,70 +97,70 @@ impl FarDials {
         }
     }
 
-    pub(super) fn note_connected(
+    pub(super) fn on_connected(
         &self,
         address: SocketAddr,
         min_rtt: Duration,
         smoothed_rtt: Duration,
     ) {
         let mut hosts = lock(&self.hosts);
-        if hosts.len() >= KNOWN_MAX {
+        if hosts.len() >= ENTRIES_MAX {
             hosts.clear();
         }
 
         let ip = canonical(address).ip();
-        let is_far = min_rtt >= FAR || smoothed_rtt >= CONGESTED;
+        let is_far = min_rtt >= FAR_RTT_MIN || smoothed_rtt >= CONGESTED_RTT;
         hosts.insert(ip, is_far && !ip.is_loopback());
     }
 
-    pub(super) fn note_dial(&self, address: SocketAddr) {
+    pub(super) fn on_dial(&self, address: SocketAddr) {
         let mut unanswered = lock(&self.unanswered);
-        if unanswered.len() >= KNOWN_MAX {
+        if unanswered.len() >= ENTRIES_MAX {
             unanswered.clear();
         }
 
         let address = canonical(address);
         let now = clock::monotonic();
         match unanswered.get_mut(&address) {
-            Some(dials) if !dials.has_ended() => dials.last_at = now,
+            Some(dials) if !dials.has_ended() => dials.last_dial_at = now,
             _ => _ = unanswered.insert(address, UnansweredDials::new(now)),
         }
     }
 
-    pub(super) fn note_answer(&self, address: SocketAddr) {
+    pub(super) fn on_answer(&self, address: SocketAddr) {
         lock(&self.unanswered).remove(&canonical(address));
     }
 
     /// Handles an incoming handshake that has failed. If it stalled, and dials to its address fail
     /// too, the link is full rather than cut.
-    pub(super) fn note_failed_accept(&self, address: SocketAddr, elapsed: Duration) {
+    pub(super) fn on_failed_accept(&self, address: SocketAddr, elapsed: Duration) {
         let is_mutual = lock(&self.unanswered).contains_key(&canonical(address));
         // The dialler may give up first, after its second attempt.
-        let has_stalled = elapsed > ANSWER_FAR / 2;
+        let has_stalled = elapsed > FAR_ANSWER_TIMEOUT / 2;
         if has_stalled && is_mutual {
-            self.note_stalled(address);
+            self.on_stalled(address);
         }
     }
 
-    fn note_stalled(&self, address: SocketAddr) {
+    fn on_stalled(&self, address: SocketAddr) {
         if self.is_far(address) == Some(false) {
             return;
         }
 
         let now = clock::monotonic();
-        let previous_stall = lock(&self.stalled).replace((address, now));
+        let previous_stall = lock(&self.last_stall).replace((address, now));
         if let Some((other, stalled_at)) = previous_stall
             && other != address
-            && now < stalled_at + TURNS_FOR
+            && now < stalled_at + SERIAL_DIALS_TTL
         {
             *lock(&self.full_at) = Some(now);
         }
     }
 
     /// The time that a dial waits for its answer, given the time that suits a near host.
-    pub(super) fn patience(&self, address: SocketAddr, near_timeout: Duration) -> Duration {
+    pub(super) fn answer_timeout(&self, address: SocketAddr, near_timeout: Duration) -> Duration {
         if self.is_slow(address, near_timeout) {
-            near_timeout.max(ANSWER_FAR)
+            near_timeout.max(FAR_ANSWER_TIMEOUT)
         } else {
             near_timeout
         }
@@ -182,7 +182,7 @@ impl FarDials {
         // Zones may be close together, so a zone alone does not slow the search for a node that is
         // starting.
         let may_be_far = self.has_zone && !is_brief(timeout);
-        may_be_far || self.end_of_pause(address).is_some()
+        may_be_far || self.end_of_delay(address).is_some()
     }
 
     /// Reserves the start of a dial to a silent address. Returns `None` if the dial need not wait.
@@ -197,21 +197,21 @@ impl FarDials {
         }
 
         let now = clock::monotonic();
-        let start = dials.next_at.max(now);
-        dials.next_at = start + ANSWER_FAR;
+        let start = dials.next_dial_at.max(now);
+        dials.next_dial_at = start + FAR_ANSWER_TIMEOUT;
         (start > now).then_some(start)
     }
 
     /// Waits until a dial may begin. Keep the result until the dial has ended.
-    pub(super) async fn turn(
+    pub(super) async fn acquire_permit(
         &self,
         address: SocketAddr,
     ) -> Option<tokio::sync::MutexGuard<'_, ()>> {
-        self.end_of_pause(address)?;
+        self.end_of_delay(address)?;
 
-        let permit = self.turn.lock().await;
-        let deadline = clock::monotonic() + PAUSE_MAX;
-        while let Some(end) = self.end_of_pause(address)
+        let permit = self.dial_lock.lock().await;
+        let deadline = clock::monotonic() + FULL_LINK_DELAY_MAX;
+        while let Some(end) = self.end_of_delay(address)
             && clock::monotonic() < end.min(deadline)
         {
             sleep_until(end.min(deadline)).await;
@@ -222,9 +222,9 @@ impl FarDials {
 
     /// The end of the delay after a full link, or `None` unless dials to the address run one at a
     /// time.
-    fn end_of_pause(&self, address: SocketAddr) -> Option<Instant> {
-        let end = (*lock(&self.full_at))? + PAUSE;
-        if end.elapsed() >= TURNS_FOR {
+    fn end_of_delay(&self, address: SocketAddr) -> Option<Instant> {
+        let end = (*lock(&self.full_at))? + FULL_LINK_DELAY;
+        if end.elapsed() >= SERIAL_DIALS_TTL {
             return None;
         }
 
@@ -245,7 +245,7 @@ impl FarDials {
 
 /// Whether a dial is one of a series, each of which gives up early.
 pub(super) fn is_brief(timeout: Duration) -> bool {
-    timeout < HANDSHAKE
+    timeout < HANDSHAKE_TIMEOUT
 }
 
 /// A socket of both families reports IPv4 addresses in the form of IPv6.
@@ -258,105 +258,109 @@ mod tests {
     use futures_util::FutureExt as _;
 
     use super::*;
-    use crate::wire::limits::ANSWER;
+    use crate::wire::limits::FIRST_RESPONSE_TIMEOUT;
 
-    fn at(host: u8) -> SocketAddr {
+    fn address(host: u8) -> SocketAddr {
         ([10, 0, 0, host], 7946).into()
     }
 
     /// The dials of a node that was connected to the near host 1, and to the far hosts 2 and 3. No
     /// host answers now.
-    fn after_a_cut() -> FarDials {
+    fn dials_after_an_outage() -> FarDials {
         let dials = FarDials::new(false);
-        dials.note_connected(at(1), FAR / 10, FAR);
-        dials.note_connected(at(2), FAR, FAR);
-        dials.note_connected(at(3), FAR, FAR);
+        dials.on_connected(address(1), FAR_RTT_MIN / 10, FAR_RTT_MIN);
+        dials.on_connected(address(2), FAR_RTT_MIN, FAR_RTT_MIN);
+        dials.on_connected(address(3), FAR_RTT_MIN, FAR_RTT_MIN);
         for host in 1..=5 {
-            dials.note_dial(at(host));
+            dials.on_dial(address(host));
         }
         dials
     }
 
     #[tokio::test(start_paused = true)]
     async fn stalled_handshakes_with_two_far_hosts_pause_the_far_dials_for_a_limited_time() {
-        let dials = after_a_cut();
-        let must_wait = |host| dials.turn(at(host)).now_or_never().is_none();
+        let dials = dials_after_an_outage();
+        let must_wait = |host| dials.acquire_permit(address(host)).now_or_never().is_none();
 
         for host in [1, 3, 3, 6] {
-            dials.note_failed_accept(at(host), HANDSHAKE);
+            dials.on_failed_accept(address(host), HANDSHAKE_TIMEOUT);
         }
         assert_eq!([1, 2, 6].map(must_wait), [false; 3]);
 
-        dials.note_failed_accept(at(4), HANDSHAKE);
+        dials.on_failed_accept(address(4), HANDSHAKE_TIMEOUT);
         assert_eq!([1, 2, 6].map(must_wait), [false, true, true]);
 
         let started_at = clock::monotonic();
         let stalling = async {
             loop {
-                dials.note_failed_accept(at(3), HANDSHAKE);
-                dials.note_failed_accept(at(4), HANDSHAKE);
-                tokio::time::sleep(HANDSHAKE).await;
+                dials.on_failed_accept(address(3), HANDSHAKE_TIMEOUT);
+                dials.on_failed_accept(address(4), HANDSHAKE_TIMEOUT);
+                tokio::time::sleep(HANDSHAKE_TIMEOUT).await;
             }
         };
         tokio::select! {
             biased;
             () = stalling => {}
-            _ = dials.turn(at(3)) => {}
+            _ = dials.acquire_permit(address(3)) => {}
         }
-        assert_eq!(started_at.elapsed(), PAUSE_MAX);
+        assert_eq!(started_at.elapsed(), FULL_LINK_DELAY_MAX);
     }
 
     #[tokio::test(start_paused = true)]
     async fn dials_to_a_silent_address_are_slow_and_spaced_until_it_answers() {
-        let dials = after_a_cut();
-        let starts = || [(); 3].map(|()| dials.reserve_start(at(1)));
+        let dials = dials_after_an_outage();
+        let starts = || [(); 3].map(|()| dials.reserve_start(address(1)));
 
         tokio::time::sleep(SILENCE_TIMEOUT / 2).await;
-        dials.note_dial(at(1));
-        assert!(!dials.is_slow(at(1), ANSWER));
+        dials.on_dial(address(1));
+        assert!(!dials.is_slow(address(1), FIRST_RESPONSE_TIMEOUT));
         assert_eq!(starts(), [None; 3]);
 
         tokio::time::sleep(SILENCE_TIMEOUT / 2).await;
         let now = clock::monotonic();
-        assert!(dials.is_slow(at(1), ANSWER));
+        assert!(dials.is_slow(address(1), FIRST_RESPONSE_TIMEOUT));
         assert_eq!(
             starts(),
-            [None, Some(now + ANSWER_FAR), Some(now + ANSWER_FAR * 2)]
+            [
+                None,
+                Some(now + FAR_ANSWER_TIMEOUT),
+                Some(now + FAR_ANSWER_TIMEOUT * 2)
+            ]
         );
 
-        dials.note_answer(at(1));
-        assert!(!dials.is_slow(at(1), ANSWER));
+        dials.on_answer(address(1));
+        assert!(!dials.is_slow(address(1), FIRST_RESPONSE_TIMEOUT));
         assert_eq!(starts(), [None; 3]);
     }
 
     #[tokio::test(start_paused = true)]
     async fn an_unanswered_dial_of_an_earlier_outage_slows_no_dial_of_the_next() {
-        let dials = after_a_cut();
+        let dials = dials_after_an_outage();
 
         tokio::time::sleep(SILENCE_TIMEOUT).await;
-        assert!(!dials.is_slow(at(1), ANSWER));
+        assert!(!dials.is_slow(address(1), FIRST_RESPONSE_TIMEOUT));
 
-        dials.note_dial(at(1));
-        assert!(!dials.is_slow(at(1), ANSWER));
+        dials.on_dial(address(1));
+        assert!(!dials.is_slow(address(1), FIRST_RESPONSE_TIMEOUT));
     }
 
     #[test]
     fn a_near_host_counts_as_far_until_its_queue_is_short_again() {
         let dials = FarDials::new(false);
 
-        dials.note_connected(at(1), FAR / 10, CONGESTED);
-        assert!(dials.is_slow(at(1), ANSWER));
+        dials.on_connected(address(1), FAR_RTT_MIN / 10, CONGESTED_RTT);
+        assert!(dials.is_slow(address(1), FIRST_RESPONSE_TIMEOUT));
 
-        dials.note_connected(at(1), FAR / 10, CONGESTED / 2);
-        assert!(!dials.is_slow(at(1), ANSWER));
+        dials.on_connected(address(1), FAR_RTT_MIN / 10, CONGESTED_RTT / 2);
+        assert!(!dials.is_slow(address(1), FIRST_RESPONSE_TIMEOUT));
     }
 
     #[test]
     fn a_zone_alone_slows_neither_brief_dials_nor_those_to_a_loopback() {
         let dials = FarDials::new(true);
 
-        assert!(dials.is_slow(at(1), HANDSHAKE));
-        assert!(!dials.is_slow(at(1), ANSWER));
-        assert!(!dials.is_slow(([127, 0, 0, 1], 7946).into(), HANDSHAKE));
+        assert!(dials.is_slow(address(1), HANDSHAKE_TIMEOUT));
+        assert!(!dials.is_slow(address(1), FIRST_RESPONSE_TIMEOUT));
+        assert!(!dials.is_slow(([127, 0, 0, 1], 7946).into(), HANDSHAKE_TIMEOUT));
     }
 }

@@ -10,7 +10,7 @@ use tokio::{
     time::timeout,
 };
 
-use crate::wire::limits::{FRAME, FRAME_STEP, HEADER};
+use crate::wire::limits::{FRAME_STEP, FRAME_TIMEOUT, HEADER_TIMEOUT};
 
 /// The first byte of a stream.
 pub(crate) const HELLO: u8 = 0;
@@ -20,11 +20,11 @@ pub(crate) const ECHO: u8 = 3;
 pub(crate) const DIRECT: u8 = 4;
 pub(crate) const WIDEN: u8 = 5;
 /// The initial size of a frame's buffer.
-const READ_MIN: usize = 16 * 1024;
+const BUFFER_LEN_MIN: usize = 16 * 1024;
 
 /// Why a stream cannot continue.
 #[derive(Debug, PartialEq, Eq)]
-pub(crate) enum FrameFault {
+pub(crate) enum FrameError {
     /// The stream was reset or truncated, or the connection is closed.
     Lost,
     /// No frame began in time.
@@ -39,10 +39,12 @@ pub(crate) async fn read_frame(
     recv: &mut (impl AsyncRead + Unpin),
     start_timeout: Duration,
     max: usize,
-) -> Result<Option<Bytes>, FrameFault> {
-    match read_len(recv, start_timeout, || HEADER, max).await? {
+) -> Result<Option<Bytes>, FrameError> {
+    match read_len(recv, start_timeout, || HEADER_TIMEOUT, max).await? {
         None => Ok(None),
-        Some(size) => read_body(recv, size, FRAME, |_| Ok(())).await.map(Some),
+        Some(size) => read_body(recv, size, FRAME_TIMEOUT, |_| Ok(()))
+            .await
+            .map(Some),
     }
 }
 
@@ -53,23 +55,23 @@ pub(crate) async fn read_len(
     start_timeout: Duration,
     rest_timeout: impl FnOnce() -> Duration,
     max: usize,
-) -> Result<Option<usize>, FrameFault> {
+) -> Result<Option<usize>, FrameError> {
     let mut header = [0; 4];
     let first_read = timeout(start_timeout, recv.read(&mut header))
         .await
-        .map_err(|_| FrameFault::Silent)?;
+        .map_err(|_| FrameError::Silent)?;
 
-    match first_read.map_err(|_| FrameFault::Lost)? {
+    match first_read.map_err(|_| FrameError::Lost)? {
         0 => return Ok(None),
         4 => {}
         read_len => {
-            within(rest_timeout(), recv.read_exact(&mut header[read_len..])).await?;
+            with_timeout(rest_timeout(), recv.read_exact(&mut header[read_len..])).await?;
         }
     }
 
     let size = u32::from_be_bytes(header) as usize;
     if size > max {
-        Err(FrameFault::TooLarge(size))
+        Err(FrameError::TooLarge(size))
     } else {
         Ok(Some(size))
     }
@@ -81,8 +83,8 @@ pub(crate) async fn read_body(
     recv: &mut (impl AsyncRead + Unpin),
     size: usize,
     step_timeout: Duration,
-    mut on_step: impl FnMut(usize) -> Result<(), FrameFault>,
-) -> Result<Bytes, FrameFault> {
+    mut on_step: impl FnMut(usize) -> Result<(), FrameError>,
+) -> Result<Bytes, FrameError> {
     let mut body = BytesMut::new();
     while body.len() < size {
         if !body.is_empty() {
@@ -91,7 +93,7 @@ pub(crate) async fn read_body(
 
         timeout(step_timeout, read_step(recv, &mut body, size))
             .await
-            .map_err(|_| FrameFault::TooSlow)??;
+            .map_err(|_| FrameError::TooSlow)??;
     }
 
     Ok(body.freeze())
@@ -102,18 +104,18 @@ async fn read_step(
     recv: &mut (impl AsyncRead + Unpin),
     body: &mut BytesMut,
     size: usize,
-) -> Result<(), FrameFault> {
+) -> Result<(), FrameError> {
     let end = size.min(body.len() + FRAME_STEP);
     while body.len() < end {
         let remaining = size - body.len();
         if body.len() == body.capacity() {
-            let growth = READ_MIN.max(3 * body.len());
+            let growth = BUFFER_LEN_MIN.max(3 * body.len());
             body.reserve(remaining.min(growth));
         }
 
         let mut unfilled = (&mut *body).limit(remaining);
         match recv.read_buf(&mut unfilled).await {
-            Ok(0) | Err(_) => return Err(FrameFault::Lost),
+            Ok(0) | Err(_) => return Err(FrameError::Lost),
             Ok(_) => {}
         }
     }
@@ -122,42 +124,45 @@ async fn read_step(
 }
 
 /// Writes a short frame.
-pub(crate) async fn write_frame(send: &mut SendStream, bytes: Bytes) -> Result<(), FrameFault> {
-    timeout(FRAME, write_unlimited(send, bytes))
+pub(crate) async fn write_frame(send: &mut SendStream, bytes: Bytes) -> Result<(), FrameError> {
+    timeout(FRAME_TIMEOUT, write_without_timeout(send, bytes))
         .await
-        .map_err(|_| FrameFault::TooSlow)?
+        .map_err(|_| FrameError::TooSlow)?
 }
 
 /// Writes a frame without a deadline, which the caller must add.
-pub(super) async fn write_unlimited(send: &mut SendStream, bytes: Bytes) -> Result<(), FrameFault> {
-    let size = u32::try_from(bytes.len()).map_err(|_| FrameFault::TooLarge(bytes.len()))?;
+pub(super) async fn write_without_timeout(
+    send: &mut SendStream,
+    bytes: Bytes,
+) -> Result<(), FrameError> {
+    let size = u32::try_from(bytes.len()).map_err(|_| FrameError::TooLarge(bytes.len()))?;
     let mut chunks = [Bytes::copy_from_slice(&size.to_be_bytes()), bytes];
     send.write_all_chunks(&mut chunks)
         .await
-        .map_err(|_| FrameFault::Lost)
+        .map_err(|_| FrameError::Lost)
 }
 
-pub(crate) async fn write_kind(send: &mut SendStream, kind: u8) -> Result<(), FrameFault> {
-    within(FRAME, send.write_all(&[kind])).await
+pub(crate) async fn write_kind(send: &mut SendStream, kind: u8) -> Result<(), FrameError> {
+    with_timeout(FRAME_TIMEOUT, send.write_all(&[kind])).await
 }
 
 /// Reads the first byte of a stream that the peer opened.
 pub(crate) async fn read_kind(
     recv: &mut RecvStream,
     time_limit: Duration,
-) -> Result<u8, FrameFault> {
+) -> Result<u8, FrameError> {
     let mut kind = [0];
-    within(time_limit, recv.read_exact(&mut kind)).await?;
+    with_timeout(time_limit, recv.read_exact(&mut kind)).await?;
     Ok(kind[0])
 }
 
 /// Awaits a stream operation with a deadline.
-pub(super) async fn within<T, E>(
+pub(super) async fn with_timeout<T, E>(
     time_limit: Duration,
     io: impl Future<Output = Result<T, E>>,
-) -> Result<T, FrameFault> {
+) -> Result<T, FrameError> {
     timeout(time_limit, io)
         .await
-        .map_err(|_| FrameFault::TooSlow)?
-        .map_err(|_| FrameFault::Lost)
+        .map_err(|_| FrameError::TooSlow)?
+        .map_err(|_| FrameError::Lost)
 }

@@ -28,10 +28,10 @@ use tokio::{
 use crate::{
     net::{Shared, client_hello::HelloGate, far_dials::is_brief},
     util::task::BoxedTask,
-    wire::limits::HANDSHAKE,
+    wire::limits::HANDSHAKE_TIMEOUT,
 };
 
-type Ended = Result<Result<Connection, ConnectionError>, Elapsed>;
+type HandshakeResult = Result<Result<Connection, ConnectionError>, Elapsed>;
 
 tokio::task_local! {
     /// While set, receives the future that quinn wants to spawn.
@@ -39,11 +39,11 @@ tokio::task_local! {
 }
 
 /// Completes an incoming handshake.
-pub(super) async fn accept(shared: &Shared, incoming: Incoming) -> Ended {
+pub(super) async fn accept(shared: &Shared, incoming: Incoming) -> HandshakeResult {
     let configs = shared.sessions.configs();
     let is_slow = shared
         .far_dials
-        .is_slow(incoming.remote_address(), HANDSHAKE);
+        .is_slow(incoming.remote_address(), HANDSHAKE_TIMEOUT);
     let config = if is_slow {
         Arc::clone(&configs.far_server)
     } else {
@@ -51,7 +51,10 @@ pub(super) async fn accept(shared: &Shared, incoming: Incoming) -> Ended {
     };
 
     let Some(device) = shared.tls.device() else {
-        return timeout(HANDSHAKE, async { incoming.accept_with(config)?.await }).await;
+        return timeout(HANDSHAKE_TIMEOUT, async {
+            incoming.accept_with(config)?.await
+        })
+        .await;
     };
 
     let mut config = Arc::unwrap_or_clone(config);
@@ -68,7 +71,7 @@ pub(super) async fn accept(shared: &Shared, incoming: Incoming) -> Ended {
             Some(error) = refusals.recv() => Err(error.into()),
         }
     };
-    complete(driver, timeout(HANDSHAKE, handshake)).await
+    complete(driver, timeout(HANDSHAKE_TIMEOUT, handshake)).await
 }
 
 /// Begins an outgoing handshake, which the peer has to answer within `answer_timeout`.
@@ -77,13 +80,13 @@ pub(super) fn connect(
     endpoint: &Endpoint,
     address: SocketAddr,
     answer_timeout: Duration,
-) -> Result<impl Future<Output = Ended> + use<>, ConnectError> {
+) -> Result<impl Future<Output = HandshakeResult> + use<>, ConnectError> {
     let configs = shared.sessions.configs();
 
     let config = if shared.far_dials.is_slow(address, answer_timeout) {
-        &configs.far
+        &configs.far_client
     } else if is_brief(answer_timeout) {
-        &configs.caller
+        &configs.brief_client
     } else {
         &configs.client
     };
@@ -100,7 +103,7 @@ pub(super) fn connect(
     let handshake = async move {
         // Only the timeout matters here: the second wait reports any other error.
         let _ = timeout(answer_timeout, connecting.handshake_data()).await?;
-        timeout(HANDSHAKE, connecting).await
+        timeout(HANDSHAKE_TIMEOUT, connecting).await
     };
     Ok(complete(driver, handshake))
 }
@@ -117,8 +120,8 @@ fn intercept<R>(create: impl FnOnce() -> R) -> (R, Option<BoxedTask>) {
 /// Awaits a handshake; on the blocking pool if its `driver` was intercepted.
 async fn complete(
     driver: Option<BoxedTask>,
-    handshake: impl Future<Output = Ended> + Send + 'static,
-) -> Ended {
+    handshake: impl Future<Output = HandshakeResult> + Send + 'static,
+) -> HandshakeResult {
     let Some(driver) = driver else {
         return handshake.await;
     };
@@ -143,7 +146,7 @@ async fn complete(
 
 /// Drives a connection: on the blocking pool during its handshake, then as an ordinary task.
 async fn drive(mut driver: BoxedTask, mut handshake: BoxedTask) {
-    let wake_signal = Arc::new(Woken::default());
+    let wake_signal = Arc::new(WakeSignal::default());
     loop {
         let waker = Waker::from(Arc::clone(&wake_signal));
         let polled = spawn_blocking(move || {
@@ -179,9 +182,9 @@ fn poll_once(mut task: BoxedTask, cx: &mut Context<'_>) -> Option<BoxedTask> {
 }
 
 #[derive(Default)]
-struct Woken(Notify);
+struct WakeSignal(Notify);
 
-impl Wake for Woken {
+impl Wake for WakeSignal {
     fn wake(self: Arc<Self>) {
         self.0.notify_one();
     }

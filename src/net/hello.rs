@@ -28,27 +28,27 @@ use crate::{
     net::{
         Closed, Shared, close,
         conn::{Admission, Conn, peer_chain},
-        frame::{self, FrameFault},
+        frame::{self, FrameError},
         handshake,
         own_certificate::OwnCertificate,
-        progress::on_path,
+        progress::with_recovery_time,
         reachability, stream,
     },
     util::{clock, sync::lock},
     wire::{
-        CloseCode, Judgement,
+        AdmissionDecision, CloseCode,
         codec::{self, Malformed},
         hello::Introduction,
-        limits::{CHAIN_LEN_MAX, HANDSHAKE, HEADER, HELLO, HELLO_LEN_MAX},
+        limits::{CHAIN_LEN_MAX, HANDSHAKE_TIMEOUT, HEADER_TIMEOUT, HELLO_LEN_MAX, HELLO_TIMEOUT},
     },
 };
 
 /// The time without an answer after which a dial is diagnosed with `reachability`.
-const PROMPT: Duration = Duration::from_secs(1);
+const DIAGNOSIS_DELAY: Duration = Duration::from_secs(1);
 /// How long an earlier process with the newcomer's id has to prove that it is alive.
-const INCUMBENT: Duration = Duration::from_millis(500);
+const INCUMBENT_TIMEOUT: Duration = Duration::from_millis(500);
 /// Time limit for the welcome, including the peer's check for an incumbent.
-const WELCOME: Duration = Duration::from_millis(2_000 + 500);
+const WELCOME_TIMEOUT: Duration = Duration::from_millis(2_000 + 500);
 /// The maximum number of echo requests allowed before the hello.
 const ECHOES_MAX: usize = 4;
 
@@ -60,22 +60,22 @@ pub(crate) async fn accept(
 ) {
     let remote = incoming.remote_address();
     let started_at = clock::monotonic();
-    let span = span(&shared, remote, false);
+    let span = handshake_span(&shared, remote, false);
 
     let outcome = admit(&shared, incoming, unvalidated_permit).await;
     close_span(&shared, &span, &outcome);
     #[cfg(feature = "metrics")]
     shared
         .host
-        .handshake(false, result(&outcome), started_at.elapsed());
+        .handshake(false, outcome_label(&outcome), started_at.elapsed());
 
     if let Err(closed) = outcome {
         shared
             .far_dials
-            .note_failed_accept(remote, started_at.elapsed());
-        shared.refused(remote, &closed);
+            .on_failed_accept(remote, started_at.elapsed());
+        shared.on_not_admitted(remote, &closed);
     } else {
-        shared.far_dials.note_answer(remote);
+        shared.far_dials.on_answer(remote);
     }
 }
 
@@ -84,14 +84,15 @@ async fn admit(
     incoming: Incoming,
     unvalidated_permit: Option<OwnedSemaphorePermit>,
 ) -> Result<NodeId, Closed> {
-    let own_certificate = OwnCertificate::in_force(shared);
+    let own_certificate = OwnCertificate::current(shared);
     let connection = handshake::accept(shared, incoming)
         .await
-        .map_err(|_| Closed::ours(CloseCode::TOO_SLOW, "the handshake did not end within 5 s"))?
+        .map_err(|_| Closed::local(CloseCode::TOO_SLOW, "the handshake did not end within 5 s"))?
         .map_err(|error| Closed::from_quinn(&error))?;
 
     if unvalidated_permit.is_some() {
-        lock(&shared.gate).prove(connection.remote_address().ip(), clock::monotonic());
+        lock(&shared.handshake_gate)
+            .charge_validated(connection.remote_address().ip(), clock::monotonic());
     }
     drop(unvalidated_permit);
 
@@ -104,7 +105,7 @@ async fn admit(
 
 /// The span of a handshake, including hello and welcome. Never entered: quinn would keep it for the
 /// whole connection.
-fn span(shared: &Shared, remote: SocketAddr, dialled: bool) -> Span {
+fn handshake_span(shared: &Shared, remote: SocketAddr, dialled: bool) -> Span {
     let node = &shared.config.node_id;
     tracing::debug_span!(
         target: "phalanx::net",
@@ -122,11 +123,11 @@ fn close_span(shared: &Shared, span: &Span, outcome: &Result<NodeId, Closed>) {
         let conn = lock(&shared.pool).current(peer);
         span.record("zone", conn.and_then(|conn| conn.zone.clone()));
     }
-    span.record("result", result(outcome));
+    span.record("result", outcome_label(outcome));
 }
 
 /// How a handshake ended, as one of a fixed set of names.
-fn result<T>(outcome: &Result<T, Closed>) -> &'static str {
+fn outcome_label<T>(outcome: &Result<T, Closed>) -> &'static str {
     match outcome {
         Ok(_) => "admitted",
         Err(closed) => closed.cause.label(),
@@ -140,18 +141,18 @@ async fn welcome(
     own_certificate: OwnCertificate,
 ) -> Result<NodeId, Closed> {
     let (certificate, admission) = identify(shared, connection, Role::Dialler)?;
-    let hello_timeout = on_path(HELLO, connection);
+    let hello_timeout = with_recovery_time(HELLO_TIMEOUT, connection);
     let (mut send, introduction) = timeout(hello_timeout, read_hello(shared, connection))
         .await
-        .map_err(|_| Closed::ours(CloseCode::TOO_SLOW, "no hello within 2 s"))??;
+        .map_err(|_| Closed::local(CloseCode::TOO_SLOW, "no hello within 2 s"))??;
 
     let node = certificate.node.as_ref().unwrap_or(&introduction.node_id);
-    if let Some(closed) = shared.ban_of(node) {
+    if let Some(closed) = shared.refusal_if_banned(node) {
         return Err(closed);
     }
-    vet(shared, &certificate, &introduction, connection).await?;
+    validate_introduction(shared, &certificate, &introduction, connection).await?;
 
-    if is_early(connection).await {
+    if has_sent_early_data(connection).await {
         return Err(protocol_violation("it did not wait for the welcome"));
     }
 
@@ -166,10 +167,10 @@ async fn welcome(
         connection.clone(),
     );
     shared.admit(&conn, introduction)?;
-    shared.counters.accepted.one();
+    shared.counters.accepted.increment();
 
     // A failed write means that the connection is gone, which its task will notice.
-    let _ = timeout(HELLO, frame::write_frame(&mut send, answer)).await;
+    let _ = timeout(HELLO_TIMEOUT, frame::write_frame(&mut send, answer)).await;
     let _ = send.finish();
     shared.notify_host();
     Ok(conn.peer.clone())
@@ -177,7 +178,7 @@ async fn welcome(
 
 /// Whether the peer sent anything but its hello before the welcome. None of that may reach the
 /// core.
-async fn is_early(connection: &Connection) -> bool {
+async fn has_sent_early_data(connection: &Connection) -> bool {
     let has_opened_stream = tokio::select! {
         biased;
         stream = connection.accept_bi() => stream.is_ok(),
@@ -198,7 +199,7 @@ async fn read_hello(
         let stream = connection.accept_bi().await;
         let (mut send, mut recv) = stream.map_err(|error| Closed::from_quinn(&error))?;
 
-        match frame::read_kind(&mut recv, on_path(HEADER, connection)).await {
+        match frame::read_kind(&mut recv, with_recovery_time(HEADER_TIMEOUT, connection)).await {
             Ok(frame::HELLO) => {
                 let introduction = read_introduction(connection, &mut recv).await?;
                 return Ok((send, introduction));
@@ -211,7 +212,7 @@ async fn read_hello(
                 stream::answer_echo(shared, None, &mut send).await;
             }
             Ok(_) => return Err(protocol_violation("the first stream is no hello")),
-            Err(error) => return Err(failed(connection, &error, "hello")),
+            Err(error) => return Err(closed_for_stream_error(connection, &error, "hello")),
         }
     }
 }
@@ -220,29 +221,39 @@ async fn read_introduction(
     connection: &Connection,
     recv: &mut RecvStream,
 ) -> Result<Introduction, Closed> {
-    match frame::read_frame(recv, on_path(WELCOME, connection), HELLO_LEN_MAX).await {
+    match frame::read_frame(
+        recv,
+        with_recovery_time(WELCOME_TIMEOUT, connection),
+        HELLO_LEN_MAX,
+    )
+    .await
+    {
         Ok(Some(bytes)) => decode(&bytes),
         Ok(None) => Err(protocol_violation("an empty hello")),
-        Err(error) => Err(failed(connection, &error, "hello or welcome")),
+        Err(error) => Err(closed_for_stream_error(
+            connection,
+            &error,
+            "hello or welcome",
+        )),
     }
 }
 
 fn protocol_violation(reason: impl AsRef<str>) -> Closed {
-    Closed::ours(CloseCode::PROTOCOL_VIOLATION, reason)
+    Closed::local(CloseCode::PROTOCOL_VIOLATION, reason)
 }
 
 /// Converts a stream's error to the cause of a close. `label` names the frame.
-fn failed(connection: &Connection, error: &FrameFault, label: &str) -> Closed {
+fn closed_for_stream_error(connection: &Connection, error: &FrameError, label: &str) -> Closed {
     match (error, connection.close_reason()) {
-        (FrameFault::Lost, Some(error)) => Closed::from_quinn(&error),
-        (FrameFault::Lost, None) => protocol_violation(format!("the {label} was cut")),
-        (FrameFault::TooLarge(size), _) => {
+        (FrameError::Lost, Some(error)) => Closed::from_quinn(&error),
+        (FrameError::Lost, None) => protocol_violation(format!("the {label} was cut")),
+        (FrameError::TooLarge(size), _) => {
             let reason = format!("a {label} of {size} bytes; the limit is {HELLO_LEN_MAX}");
-            Closed::ours(CloseCode::TOO_LARGE, reason)
+            Closed::local(CloseCode::TOO_LARGE, reason)
         }
-        (FrameFault::TooSlow | FrameFault::Silent, _) => {
+        (FrameError::TooSlow | FrameError::Silent, _) => {
             let reason = format!("the {label} was not complete in time");
-            Closed::ours(CloseCode::TOO_SLOW, reason)
+            Closed::local(CloseCode::TOO_SLOW, reason)
         }
     }
 }
@@ -250,7 +261,7 @@ fn failed(connection: &Connection, error: &FrameFault, label: &str) -> Closed {
 fn encode(introduction: &Introduction) -> Result<Bytes, Closed> {
     let bytes = rmp_serde::to_vec(introduction).map_err(|error| {
         let reason = format!("no introduction: {error}");
-        Closed::ours(CloseCode::INTERNAL_ERROR, reason)
+        Closed::local(CloseCode::INTERNAL_ERROR, reason)
     })?;
 
     if bytes.len() > HELLO_LEN_MAX {
@@ -258,7 +269,7 @@ fn encode(introduction: &Introduction) -> Result<Bytes, Closed> {
             "our own introduction has {} bytes; the limit is {HELLO_LEN_MAX}",
             bytes.len()
         );
-        return Err(Closed::ours(CloseCode::INTERNAL_ERROR, reason));
+        return Err(Closed::local(CloseCode::INTERNAL_ERROR, reason));
     }
 
     Ok(bytes.into())
@@ -278,20 +289,20 @@ fn identify(
 ) -> Result<(identity::Peer, Admission), Closed> {
     let generation = shared.generation.load(std::sync::atomic::Ordering::Relaxed);
     let chain = peer_chain(connection)
-        .ok_or_else(|| Closed::ours(CloseCode::IDENTITY_MISMATCH, "no certificate"))?;
+        .ok_or_else(|| Closed::local(CloseCode::IDENTITY_MISMATCH, "no certificate"))?;
 
     let chain_len: usize = chain.iter().map(|certificate| certificate.len()).sum();
     if chain_len > CHAIN_LEN_MAX {
         let reason = format!("a certificate chain over {CHAIN_LEN_MAX} bytes");
-        return Err(Closed::ours(CloseCode::TOO_LARGE, reason));
+        return Err(Closed::local(CloseCode::TOO_LARGE, reason));
     }
 
-    let peer = shared.tls.judge(&chain, role).map_err(|rejection| {
+    let peer = shared.tls.verify_chain(&chain, role).map_err(|rejection| {
         let code = match rejection.kind {
             RejectionKind::Cluster => CloseCode::WRONG_CLUSTER,
             _ => CloseCode::NO_LONGER_TRUSTED,
         };
-        Closed::ours(code, rejection.reason)
+        Closed::local(code, rejection.reason)
     })?;
 
     let admission = Admission {
@@ -302,7 +313,7 @@ fn identify(
 }
 
 /// Checks a peer's introduction against its certificate and this node, then lets the host decide.
-async fn vet(
+async fn validate_introduction(
     shared: &Arc<Shared>,
     certificate: &identity::Peer,
     remote: &Introduction,
@@ -314,20 +325,20 @@ async fn vet(
     check_against_certificate(remote, certificate)?;
 
     if *node == shared.config.node_id {
-        let is_own_dial = shared.own_dials.meet(connection);
+        let is_own_dial = shared.own_dials.mark_if_own(connection);
         if is_own_dial {
             let reason = "this node has dialled itself";
-            return Err(Closed::ours(CloseCode::DUPLICATE_CONNECTION, reason));
+            return Err(Closed::local(CloseCode::DUPLICATE_CONNECTION, reason));
         }
 
-        let own_address = local.listen.unwrap_or(shared.local);
+        let own_address = local.listen.unwrap_or(shared.local_address);
         return Err(report_conflict(shared, node, own_address));
     }
 
-    match shared.host.judge(remote) {
-        Judgement::Admit => Ok(()),
-        Judgement::Refuse(code, reason) => Err(Closed::ours(code, reason)),
-        Judgement::Incumbent { epoch, address } => {
+    match shared.host.decide_admission(remote) {
+        AdmissionDecision::Admit => Ok(()),
+        AdmissionDecision::Refuse(code, reason) => Err(Closed::local(code, reason)),
+        AdmissionDecision::Incumbent { epoch, address } => {
             check_incumbent(shared, connection, node, epoch, address).await
         }
     }
@@ -343,7 +354,7 @@ fn check_versions(remote: &Introduction, local: &Introduction) -> Result<(), Clo
     if is_empty || are_disjoint {
         let reason =
             format!("wire versions {min} to {max} of the one, {our_min} to {our_max} of the other");
-        return Err(Closed::ours(CloseCode::VERSION_UNSUPPORTED, reason));
+        return Err(Closed::local(CloseCode::VERSION_UNSUPPORTED, reason));
     }
 
     Ok(())
@@ -358,7 +369,7 @@ fn check_against_certificate(
         let claimed = &remote.cluster;
         let certified = &certificate.cluster;
         let reason = format!("said to be of cluster {claimed}, the certificate is of {certified}");
-        return Err(Closed::ours(CloseCode::WRONG_CLUSTER, reason));
+        return Err(Closed::local(CloseCode::WRONG_CLUSTER, reason));
     }
 
     // A certificate without a node name only gets here if shared certificates are allowed.
@@ -367,7 +378,7 @@ fn check_against_certificate(
         && certified != node
     {
         let reason = format!("said to be {node}, the certificate is of {certified}");
-        return Err(Closed::ours(CloseCode::IDENTITY_MISMATCH, reason));
+        return Err(Closed::local(CloseCode::IDENTITY_MISMATCH, reason));
     }
 
     if !certificate.may_be_in(remote.zone.as_deref()) {
@@ -375,7 +386,7 @@ fn check_against_certificate(
         let pinned = certificate.zone.as_deref().unwrap_or("none");
         let reason =
             format!("{node} is said to be in zone {claimed}, its certificate is for {pinned}");
-        return Err(Closed::ours(CloseCode::IDENTITY_MISMATCH, reason));
+        return Err(Closed::local(CloseCode::IDENTITY_MISMATCH, reason));
     }
 
     Ok(())
@@ -401,8 +412,8 @@ async fn check_incumbent(
         return Ok(());
     }
 
-    let probe = ask_incumbent(shared, node, epoch, address, old_conn);
-    match timeout(INCUMBENT, probe).await {
+    let probe = probe_incumbent(shared, node, epoch, address, old_conn);
+    match timeout(INCUMBENT_TIMEOUT, probe).await {
         Ok(Some(live_address)) => Err(report_conflict(shared, node, live_address)),
         Ok(None) | Err(_) => Ok(()),
     }
@@ -412,7 +423,7 @@ async fn check_incumbent(
 fn report_conflict(shared: &Shared, node: &NodeId, address: SocketAddr) -> Closed {
     let reason = format!("{node} is in use by a live process at {address}");
     shared.host.conflict(node, &reason);
-    Closed::ours(CloseCode::DUPLICATE_ID, reason)
+    Closed::local(CloseCode::DUPLICATE_ID, reason)
 }
 
 /// Makes IPv4 and IPv4-mapped addresses compare equal.
@@ -421,7 +432,7 @@ fn canonical(address: SocketAddr) -> (IpAddr, u16) {
 }
 
 /// The address at which a node's earlier epoch still answers, on its connection or on a new one.
-async fn ask_incumbent(
+async fn probe_incumbent(
     shared: &Arc<Shared>,
     node: &NodeId,
     epoch: u64,
@@ -434,11 +445,11 @@ async fn ask_incumbent(
 
     let probe_connection = async {
         let old = old_conn?;
-        let answer = stream::ask_echo(&old.connection).await?;
+        let answer = stream::request_echo(&old.connection).await?;
         is_answer_from(&answer, node, epoch).then(|| old.connection.remote_address())
     };
     let probe_address = async {
-        let answer = ask_at(shared, node, address).await?;
+        let answer = echo_on_new_connection(shared, node, address).await?;
         is_answer_from(&answer, node, epoch).then_some(address)
     };
 
@@ -456,8 +467,12 @@ fn is_answer_from(answer: &(NodeId, u64), node: &NodeId, epoch: u64) -> bool {
 }
 
 /// Queries the process at `address` for its node id and epoch.
-async fn ask_at(shared: &Arc<Shared>, node: &NodeId, address: SocketAddr) -> Option<(NodeId, u64)> {
-    let connecting = handshake::connect(shared, &shared.endpoint()?, address, HANDSHAKE);
+async fn echo_on_new_connection(
+    shared: &Arc<Shared>,
+    node: &NodeId,
+    address: SocketAddr,
+) -> Option<(NodeId, u64)> {
+    let connecting = handshake::connect(shared, &shared.endpoint()?, address, HANDSHAKE_TIMEOUT);
     let connection = connecting.ok()?.await.ok()?.ok()?;
 
     let may_be_node = match identify(shared, &connection, Role::Dialled) {
@@ -465,12 +480,12 @@ async fn ask_at(shared: &Arc<Shared>, node: &NodeId, address: SocketAddr) -> Opt
         Err(_) => false,
     };
     let answer = if may_be_node {
-        stream::ask_echo(&connection).await
+        stream::request_echo(&connection).await
     } else {
         None
     };
 
-    let closed = Closed::ours(CloseCode::DUPLICATE_CONNECTION, "only asked");
+    let closed = Closed::local(CloseCode::DUPLICATE_CONNECTION, "only asked");
     close::close(&connection, &closed);
     answer
 }
@@ -488,7 +503,7 @@ pub(crate) async fn dial(
     if let Some(start) = start {
         sleep_until(start).await;
     }
-    let permit = shared.far_dials.turn(address).await;
+    let permit = shared.far_dials.acquire_permit(address).await;
 
     let has_waited = start.is_some() || permit.is_some();
     if has_waited
@@ -498,37 +513,37 @@ pub(crate) async fn dial(
         return Ok(peer.clone()); // it has answered during the wait
     }
 
-    shared.counters.dials.one();
+    shared.counters.dials.increment();
     #[cfg(feature = "metrics")]
     let started_at = clock::monotonic();
-    let span = span(shared, address, true);
+    let span = handshake_span(shared, address, true);
 
-    shared.far_dials.note_dial(address);
+    shared.far_dials.on_dial(address);
     let outcome = dial_once(shared, address, expected, answer_timeout).await;
     let has_answered = outcome.as_ref().err().is_none_or(Closed::is_refusal);
     if has_answered {
-        shared.far_dials.note_answer(address);
+        shared.far_dials.on_answer(address);
     }
 
     close_span(shared, &span, &outcome);
     #[cfg(feature = "metrics")]
     shared
         .host
-        .handshake(true, result(&outcome), started_at.elapsed());
+        .handshake(true, outcome_label(&outcome), started_at.elapsed());
 
     match outcome {
         Ok(peer) => {
             if peer != shared.config.node_id {
-                shared.counters.dials_admitted.one();
+                shared.counters.dials_admitted.increment();
             }
             Ok(peer)
         }
         Err(closed) => {
-            shared.counters.dials_failed.one();
+            shared.counters.dials_failed.increment();
             if closed.is_refusal() {
-                shared.refused(address, &closed);
+                shared.on_not_admitted(address, &closed);
             }
-            Err(closed.refusal(address))
+            Err(closed.into_dial_error(address))
         }
     }
 }
@@ -542,15 +557,15 @@ async fn dial_once(
     let endpoint = shared
         .endpoint()
         .ok_or_else(|| Closed::lost("the node is stopping"))?;
-    if let Some(blocker) = reachability::wrong_family(shared.local.ip(), address) {
+    if let Some(blocker) = reachability::wrong_family(shared.local_address.ip(), address) {
         return Err(Closed::lost(blocker.text));
     }
 
-    let answer_timeout = shared.far_dials.patience(address, answer_timeout);
-    let own_certificate = OwnCertificate::in_force(shared);
+    let answer_timeout = shared.far_dials.answer_timeout(address, answer_timeout);
+    let own_certificate = OwnCertificate::current(shared);
     let handshake = handshake::connect(shared, &endpoint, address, answer_timeout)
         .map_err(|error| Closed::lost(error.to_string()))?;
-    let connection = answer(shared, address, answer_timeout, handshake)
+    let connection = await_answer(shared, address, answer_timeout, handshake)
         .await
         .map_err(Closed::lost)?
         .map_err(|error| Closed::from_quinn(&error))?;
@@ -560,8 +575,8 @@ async fn dial_once(
     } else {
         None
     };
-    let outcome = enter(shared, &connection, own_certificate, expected).await;
-    if own_dial.is_some_and(|dial| dial.came_in()) {
+    let outcome = greet(shared, &connection, own_certificate, expected).await;
+    if own_dial.is_some_and(|dial| dial.has_arrived()) {
         return Ok(shared.config.node_id.clone());
     }
 
@@ -572,13 +587,13 @@ async fn dial_once(
 }
 
 /// Awaits the answer to a dial. On a timeout, returns the diagnosed cause if there is one.
-async fn answer<R>(
+async fn await_answer<R>(
     shared: &Shared,
     address: SocketAddr,
     answer_timeout: Duration,
     dialling: impl Future<Output = Result<R, Elapsed>>,
 ) -> Result<R, String> {
-    let mut blocker: Option<reachability::Obstacle> = None;
+    let mut blocker: Option<reachability::UnreachableReason> = None;
     let mut dialling = pin!(dialling);
     let mut diagnosis = pin!(diagnose(shared, address));
 
@@ -597,17 +612,17 @@ async fn answer<R>(
 }
 
 /// Looks for the reason why a dial is unanswered. Completes only if it finds one.
-async fn diagnose(shared: &Shared, address: SocketAddr) -> reachability::Obstacle {
-    sleep(PROMPT).await;
+async fn diagnose(shared: &Shared, address: SocketAddr) -> reachability::UnreachableReason {
+    sleep(DIAGNOSIS_DELAY).await;
 
     match shared.socket {
-        Some(_) => reachability::obstacle(shared.local.ip(), address).await,
+        Some(_) => reachability::diagnose(shared.local_address.ip(), address).await,
         None => std::future::pending().await, // a network in memory
     }
 }
 
 /// Sends the hello of an outgoing connection, reads the welcome, and admits the peer.
-async fn enter(
+async fn greet(
     shared: &Arc<Shared>,
     connection: &Connection,
     own_certificate: OwnCertificate,
@@ -627,17 +642,17 @@ async fn enter(
         && *node != shared.config.node_id
         && lock(&shared.pool).open(node).is_some()
     {
-        let closed = Closed::ours(CloseCode::DUPLICATE_CONNECTION, "connected already");
+        let closed = Closed::local(CloseCode::DUPLICATE_CONNECTION, "connected already");
         close::close(connection, &closed);
         return Ok(node.clone());
     }
 
     let known_id = certificate.node.as_ref().or(expected);
-    let welcome_timeout = on_path(WELCOME, connection);
+    let welcome_timeout = with_recovery_time(WELCOME_TIMEOUT, connection);
     let exchange = exchange_hello(shared, connection, known_id);
     let introduction = timeout(welcome_timeout, exchange)
         .await
-        .map_err(|_| Closed::ours(CloseCode::TOO_SLOW, "no welcome within 2.5 s"))??;
+        .map_err(|_| Closed::local(CloseCode::TOO_SLOW, "no welcome within 2.5 s"))??;
 
     let peer = introduction.node_id.clone();
     if let Some(expected) = expected
@@ -646,7 +661,7 @@ async fn enter(
         return Err(wrong_peer(expected, &peer));
     }
 
-    vet(shared, &certificate, &introduction, connection).await?;
+    validate_introduction(shared, &certificate, &introduction, connection).await?;
     let conn = Conn::new(
         shared,
         admission,
@@ -663,7 +678,7 @@ async fn enter(
 
 fn wrong_peer(expected: &NodeId, answered: &NodeId) -> Closed {
     let reason = format!("{expected} was dialled, {answered} answered");
-    Closed::ours(CloseCode::IDENTITY_MISMATCH, reason)
+    Closed::local(CloseCode::IDENTITY_MISMATCH, reason)
 }
 
 async fn exchange_hello(
@@ -679,7 +694,7 @@ async fn exchange_hello(
         .await
         .map_err(|error| Closed::from_quinn(&error))?;
 
-    let to_closed = |error| failed(connection, &error, "hello");
+    let to_closed = |error| closed_for_stream_error(connection, &error, "hello");
     frame::write_kind(&mut send, frame::HELLO)
         .await
         .map_err(to_closed)?;
@@ -693,13 +708,13 @@ async fn exchange_hello(
 
 impl Shared {
     /// Counts a connection that was not admitted, and logs refusals with back-off.
-    fn refused(&self, remote: SocketAddr, closed: &Closed) {
+    fn on_not_admitted(&self, remote: SocketAddr, closed: &Closed) {
         if closed.cause.code() == CloseCode::DUPLICATE_CONNECTION {
             return; // an echo or a duplicate
         }
 
         let name = closed.cause.label();
-        self.counters.refused(name);
+        self.counters.count_refused(name);
         if !closed.is_refusal() {
             return;
         }
@@ -708,7 +723,7 @@ impl Shared {
         let by_peer = closed.by_peer;
         // If one peer refuses this node, all will: log that as one problem.
         let refused_ip = (!by_peer).then(|| remote.ip().to_canonical());
-        let times = lock(&self.refusals).note((name, refused_ip), clock::monotonic());
+        let times = lock(&self.refusal_log).record((name, refused_ip), clock::monotonic());
         if let Some(times) = times {
             tracing::warn!(
                 %remote,

@@ -28,7 +28,7 @@ impl ServerConfig for InitialFilter {
         dst_cid: &ConnectionId,
     ) -> Result<Keys, UnsupportedVersion> {
         let mut keys = self.0.initial_keys(version, dst_cid)?;
-        keys.packet.remote = Box::new(FirstPacket(keys.packet.remote));
+        keys.packet.remote = Box::new(FilteringKey(keys.packet.remote));
         Ok(keys)
     }
 
@@ -46,9 +46,9 @@ impl ServerConfig for InitialFilter {
 }
 
 /// The key of Initial packets, which fails to decrypt those with a close frame.
-struct FirstPacket(Box<dyn PacketKey>);
+struct FilteringKey(Box<dyn PacketKey>);
 
-impl PacketKey for FirstPacket {
+impl PacketKey for FilteringKey {
     fn encrypt(&self, packet: u64, buf: &mut [u8], header_len: usize) {
         self.0.encrypt(packet, buf, header_len);
     }
@@ -60,7 +60,7 @@ impl PacketKey for FirstPacket {
         payload: &mut BytesMut,
     ) -> Result<(), CryptoError> {
         self.0.decrypt(packet, header, payload)?;
-        if closes(payload) {
+        if has_close_frame(payload) {
             Err(CryptoError)
         } else {
             Ok(())
@@ -82,8 +82,8 @@ impl PacketKey for FirstPacket {
 
 /// Whether a frame closes the connection. Forbidden or truncated frames are left for quinn to
 /// refuse.
-fn closes(mut frames: &[u8]) -> bool {
-    while let Some(kind) = varint(&mut frames) {
+fn has_close_frame(mut frames: &[u8]) -> bool {
+    while let Some(kind) = read_varint(&mut frames) {
         let skipped = match kind {
             frame::CLOSE => return true,
             frame::PADDING | frame::PING => Some(()),
@@ -100,29 +100,29 @@ fn closes(mut frames: &[u8]) -> bool {
 }
 
 fn skip_crypto(frames: &mut &[u8]) -> Option<()> {
-    let _offset = varint(frames)?;
-    let len = varint(frames)?;
+    let _offset = read_varint(frames)?;
+    let len = read_varint(frames)?;
     *frames = frames.get(usize::try_from(len).ok()?..)?;
     Some(())
 }
 
 fn skip_ack(frames: &mut &[u8], kind: u64) -> Option<()> {
-    let _largest = varint(frames)?;
-    let _delay = varint(frames)?;
-    let ranges = varint(frames)?;
-    let _first = varint(frames)?;
+    let _largest = read_varint(frames)?;
+    let _delay = read_varint(frames)?;
+    let ranges = read_varint(frames)?;
+    let _first = read_varint(frames)?;
 
     let counts = if kind == frame::ACK_ECN { 3 } else { 0 };
     // Each varint takes at least a byte, so the packet's length bounds the loop.
     for _ in 0..ranges.checked_mul(2)?.checked_add(counts)? {
-        varint(frames)?;
+        read_varint(frames)?;
     }
 
     Some(())
 }
 
 /// Reads a QUIC variable-length integer.
-fn varint(bytes: &mut &[u8]) -> Option<u64> {
+fn read_varint(bytes: &mut &[u8]) -> Option<u64> {
     let width = 1_usize << (bytes.first()? >> 6);
     let (number, rest) = bytes.split_at_checked(width)?;
     *bytes = rest;
@@ -140,7 +140,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_close_is_found_behind_whatever_may_stand_before_it() {
+    fn a_close_frame_is_found_after_any_allowed_frame() {
         let close = [0x1c, 0, 0, 0];
         let crypto = [&[0x06, 0, 0x40, 0x40][..], &[0x1c; 64]].concat();
         let prefixes: [&[u8]; 6] = [
@@ -153,24 +153,24 @@ mod tests {
         ];
 
         for before in prefixes {
-            assert!(closes(&[before, &close].concat()), "{before:x?}");
-            assert!(!closes(before), "{before:x?}");
-            assert!(!closes(&[before, b"\0\0"].concat()), "{before:x?}");
+            assert!(has_close_frame(&[before, &close].concat()), "{before:x?}");
+            assert!(!has_close_frame(before), "{before:x?}");
+            assert!(!has_close_frame(&[before, b"\0\0"].concat()), "{before:x?}");
         }
 
         assert!(
-            !closes(b"\x08\x1c"),
+            !has_close_frame(b"\x08\x1c"),
             "a stream may not be there, and quinn says so"
         );
     }
 
     #[test]
-    fn no_bytes_make_the_reader_panic_or_stay() {
+    fn no_input_makes_the_parser_panic_or_hang() {
         use proptest::prelude::*;
-        proptest!(|(bytes: Vec<u8>)| { closes(&bytes); });
+        proptest!(|(bytes: Vec<u8>)| { has_close_frame(&bytes); });
 
         assert!(
-            !closes(b"\x02\0\0\xff\xff\xff\xff\xff\xff\xff\xff\0"),
+            !has_close_frame(b"\x02\0\0\xff\xff\xff\xff\xff\xff\xff\xff\0"),
             "as many ranges as numbers go"
         );
     }

@@ -26,7 +26,7 @@ pub(crate) use self::bottleneck::Bottleneck;
 use crate::util::{clock, sync::lock};
 
 /// The bytes of IPv4 and UDP around a packet.
-const HEADERS: usize = 28;
+const HEADERS_LEN: usize = 28;
 
 /// The addresses of a name, in order of priority.
 #[cfg(test)]
@@ -78,14 +78,14 @@ struct State {
     /// The packets that were sent since `begin_trace`, lost ones included.
     #[cfg(test)]
     trace: Option<Vec<TracedPacket>>,
-    weather: Weather,
+    conditions: LinkConditions,
     sent: u64,
     lost: u64,
 }
 
 /// The simulated latency and loss of every path.
 #[derive(Clone)]
-pub(crate) struct Weather {
+pub(crate) struct LinkConditions {
     pub(crate) latency: Duration,
     pub(crate) jitter: Duration,
     pub(crate) loss: f64,
@@ -93,7 +93,7 @@ pub(crate) struct Weather {
     pub(crate) mtu: usize,
 }
 
-impl Default for Weather {
+impl Default for LinkConditions {
     fn default() -> Self {
         Self {
             latency: Duration::from_millis(1),
@@ -115,7 +115,7 @@ struct Inbox {
 }
 
 impl Network {
-    pub(crate) fn new(seed: u64, conditions: Weather) -> Arc<Self> {
+    pub(crate) fn new(seed: u64, conditions: LinkConditions) -> Arc<Self> {
         Arc::new(Self(Mutex::new(State {
             rng: fastrand::Rng::with_seed(seed),
             sockets: BTreeMap::new(),
@@ -127,7 +127,7 @@ impl Network {
             names: BTreeMap::new(),
             #[cfg(test)]
             trace: None,
-            weather: conditions,
+            conditions,
             sent: 0,
             lost: 0,
         })))
@@ -145,12 +145,12 @@ impl Network {
         })
     }
 
-    pub(crate) fn group(&self, address: SocketAddr, group: u8) {
+    pub(crate) fn set_group(&self, address: SocketAddr, group: u8) {
         lock(&self.0).groups.insert(address, group);
     }
 
     pub(crate) fn set_loss(&self, loss: f64) {
-        lock(&self.0).weather.loss = loss;
+        lock(&self.0).conditions.loss = loss;
     }
 
     pub(crate) fn set_latencies(&self, latencies: BTreeMap<(SocketAddr, SocketAddr), Duration>) {
@@ -212,7 +212,7 @@ impl Network {
         lock(&self.0).sockets.remove(&address);
     }
 
-    fn carry(&self, socket: &MemorySocket, to: SocketAddr, bytes: &[u8]) {
+    fn transmit(&self, socket: &MemorySocket, to: SocketAddr, bytes: &[u8]) {
         let mut state = lock(&self.0);
         let state = &mut *state;
         let from = socket.address;
@@ -229,9 +229,9 @@ impl Network {
             trace.push((clock::wall_now(), from, to, bytes.len()));
         }
 
-        let conditions = &state.weather;
+        let conditions = &state.conditions;
         let group = |address| state.groups.get(&address).copied().unwrap_or(0);
-        let is_blocked = group(from) != group(to) || bytes.len() + HEADERS > conditions.mtu;
+        let is_blocked = group(from) != group(to) || bytes.len() + HEADERS_LEN > conditions.mtu;
         let is_lost = is_blocked || state.rng.f64() < conditions.loss;
         if is_lost {
             state.lost += 1;
@@ -240,7 +240,8 @@ impl Network {
 
         let mut leaves_at = clock::monotonic();
         for bottleneck in &mut state.bottlenecks {
-            let Some(passed_at) = bottleneck.pass(from, to, bytes.len() + HEADERS, leaves_at)
+            let Some(passed_at) =
+                bottleneck.enqueue(from, to, bytes.len() + HEADERS_LEN, leaves_at)
             else {
                 state.lost += 1;
                 return;
@@ -306,7 +307,7 @@ impl AsyncUdpSocket for MemorySocket {
             .max(1);
 
         for packet in transmit.contents.chunks(size) {
-            self.network.carry(self, transmit.destination, packet);
+            self.network.transmit(self, transmit.destination, packet);
         }
         Ok(())
     }

@@ -9,7 +9,7 @@
 //! (of certificates), `own_certificate` and `renewal` (after a new one), `ack_timeout`, `path`,
 //! `port_probe`.
 //!
-//! Traffic: `datagram`, `stream` and `direct`, built on `frame` and `progress`, limited by
+//! Traffic: `datagram`, `stream` and `send_direct`, built on `frame` and `progress`, limited by
 //! `budget`, `congestion` and `shaper`, and counted in `stats`.
 //!
 //! `enrolment` is an issuer's port and its client, independent of all of these.
@@ -78,7 +78,7 @@ use tokio::{
 pub use self::stats::NetStats;
 pub(crate) use self::stats::Peak;
 use self::{
-    budget::{HandshakeGate, PeerBudgets, Penalties},
+    budget::{Bans, HandshakeGate, PeerBudgets},
     conn::Conn,
     far_dials::FarDials,
     own_dials::OwnDials,
@@ -91,36 +91,37 @@ use self::{
     tls::Tls,
 };
 pub(crate) use self::{
-    channel_limits::ChannelLanes,
+    channel_limits::ChannelPermits,
     close::Closed,
-    direct::{Reply, Taker},
+    direct::{BodyHandler, Reply},
 };
 #[cfg(any(all(test, feature = "authority"), feature = "fuzzing"))]
 pub(crate) use self::{
-    frame::{FrameFault, read_frame},
+    frame::{FrameError, read_frame},
     hello::decode as decode_hello,
 };
 use crate::{
     DirectFault, Error, NodeId,
-    identity::InForce,
+    identity::CurrentCredentials,
     util::{
         clock,
-        log_backoff::{Faults, Repeats},
+        log_backoff::{KeyedLogBackoff, LogBackoff},
         sync::lock,
     },
     wire::{
-        CloseCode, Judgement, StreamEvent, StreamId, hello::Introduction, limits, path::PathReport,
+        AdmissionDecision, CloseCode, StreamEvent, StreamId, hello::Introduction, limits,
+        path::PathReport,
     },
 };
 
 /// A connection counts as receiving until this time has passed without a packet.
-const ARRIVING: Duration = Duration::from_secs(1);
+const RECEIVING_TIMEOUT: Duration = Duration::from_secs(1);
 /// The time that an ack may wait behind the first packets of a transfer on a low-bandwidth link.
-const ACK_DUE: Duration = Duration::from_secs(2);
+const QUEUED_ACK_TIMEOUT: Duration = Duration::from_secs(2);
 /// How long a shutdown waits for connections to drain.
-const DRAIN: Duration = Duration::from_secs(1);
+const DRAIN_TIMEOUT: Duration = Duration::from_secs(1);
 /// The delay before `Transport::dial_missing` tries again.
-const CALL_AGAIN: Duration = Duration::from_millis(100);
+const MISSING_DIAL_RETRY_DELAY: Duration = Duration::from_millis(100);
 
 #[derive(Clone, Debug)]
 pub(crate) struct NetConfig {
@@ -145,7 +146,7 @@ pub(crate) trait TransportHost: Send + Sync + 'static {
     fn introduce(&self, peer: Option<&NodeId>) -> Introduction;
 
     /// Decides whether to admit a peer whose identity has been verified.
-    fn judge(&self, peer: &Introduction) -> Judgement;
+    fn decide_admission(&self, peer: &Introduction) -> AdmissionDecision;
 
     fn connected(&self, peer: &NodeId, introduction: Introduction, link: ConnectionInfo);
 
@@ -161,10 +162,11 @@ pub(crate) trait TransportHost: Send + Sync + 'static {
     fn port_probed(&self, _peer: &NodeId, _probe: u64, _is_open: bool) {}
 
     /// Returns the number of records in the message.
-    fn message<'a>(&'a self, from: &'a NodeId, bytes: Bytes, mode: Way) -> HostWork<'a, usize>;
+    fn message<'a>(&'a self, from: &'a NodeId, bytes: Bytes, mode: SendMode)
+    -> HostWork<'a, usize>;
 
     /// Reports that more bytes of a slowly arriving message have been received.
-    fn part_of_message(&self, _from: &NodeId) {}
+    fn message_progress(&self, _from: &NodeId) {}
 
     fn frame<'a>(&'a self, peer: &'a NodeId, stream: StreamId, bytes: Bytes) -> HostWork<'a, ()>;
 
@@ -172,7 +174,7 @@ pub(crate) trait TransportHost: Send + Sync + 'static {
     fn stream(&self, peer: &NodeId, stream: StreamId, event: StreamEvent);
 
     /// Accepts or refuses a direct message before its body of `size` bytes is read.
-    fn direct(&self, peer: &NodeId, head: &[u8], size: usize) -> Result<Taker, Reply>;
+    fn direct(&self, peer: &NodeId, head: &[u8], size: usize) -> Result<BodyHandler, Reply>;
 
     /// A fresh number for a stream that a peer opened.
     fn stream_id(&self) -> StreamId;
@@ -187,7 +189,7 @@ pub(crate) trait TransportHost: Send + Sync + 'static {
 
 /// How a message travels on a connection.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(crate) enum Way {
+pub(crate) enum SendMode {
     Datagram,
     Stream,
 }
@@ -219,17 +221,17 @@ pub struct ConnectionInfo {
 #[derive(Clone)]
 pub(crate) struct Transport {
     shared: Arc<Shared>,
-    _last: Arc<Last>,
+    _halt_guard: Arc<HaltGuard>,
 }
 
-/// The state shared by all tasks. They keep it alive, so `Last` ends the transport.
+/// The state shared by all tasks. They keep it alive, so `HaltGuard` ends the transport.
 pub(crate) struct Shared {
     config: NetConfig,
     host: Arc<dyn TransportHost>,
     tls: Arc<Tls>,
     sessions: Sessions,
     runtime: Handle,
-    local: SocketAddr,
+    local_address: SocketAddr,
     /// Taken at the end, or quinn's own task would never end.
     endpoint: Mutex<Option<Endpoint>>,
     /// `None` on a network in memory.
@@ -243,18 +245,18 @@ pub(crate) struct Shared {
     events: HostEvents,
     streams: Streams,
     counters: NetCounters,
-    gate: Mutex<HandshakeGate>,
-    penalties: Mutex<Penalties>,
-    peers: Mutex<PeerBudgets>,
+    handshake_gate: Mutex<HandshakeGate>,
+    bans: Mutex<Bans>,
+    peer_budgets: Mutex<PeerBudgets>,
     /// Log back-off for refusals, by cause and refused address.
-    refusals: Mutex<Faults<(&'static str, Option<IpAddr>)>>,
+    refusal_log: Mutex<KeyedLogBackoff<(&'static str, Option<IpAddr>)>>,
     /// Log back-off for slow links.
-    slow_links: Mutex<Repeats>,
+    slow_link_log: Mutex<LogBackoff>,
     /// Limits the incoming connections that have not been admitted yet.
-    unwelcomed: Arc<Semaphore>,
+    admission_permits: Arc<Semaphore>,
     /// Limits the incoming handshakes from addresses that have not been validated.
-    unvalidated: Arc<Semaphore>,
-    port_probes: Arc<Semaphore>,
+    unvalidated_permits: Arc<Semaphore>,
+    port_probe_permits: Arc<Semaphore>,
     /// Counts identity reloads. A connection verified under an earlier generation is verified
     /// again.
     generation: AtomicU64,
@@ -263,9 +265,9 @@ pub(crate) struct Shared {
 }
 
 /// Halts the transport when its last handle is dropped.
-struct Last(Arc<Shared>);
+struct HaltGuard(Arc<Shared>);
 
-impl Drop for Last {
+impl Drop for HaltGuard {
     fn drop(&mut self) {
         self.0.halt();
     }
@@ -282,7 +284,7 @@ impl Transport {
     /// Binds the socket and serves. Must be called inside a tokio runtime.
     pub(crate) fn bind(
         config: NetConfig,
-        identity: InForce,
+        identity: CurrentCredentials,
         host: Arc<dyn TransportHost>,
     ) -> Result<Self, Error> {
         #[cfg(any(test, feature = "testing"))]
@@ -301,7 +303,7 @@ impl Transport {
     pub(crate) fn bind_on(
         socket: Arc<dyn AsyncUdpSocket>,
         config: NetConfig,
-        identity: InForce,
+        identity: CurrentCredentials,
         host: Arc<dyn TransportHost>,
     ) -> Result<Self, Error> {
         let runtime = Handle::try_current().map_err(|_| Error::NoRuntime)?;
@@ -310,7 +312,7 @@ impl Transport {
 
     fn serve(
         config: NetConfig,
-        identity: InForce,
+        identity: CurrentCredentials,
         host: Arc<dyn TransportHost>,
         runtime: Handle,
         socket: Arc<dyn AsyncUdpSocket>,
@@ -324,13 +326,13 @@ impl Transport {
         shared.spawn(ack_timeout::watch(Arc::clone(&shared)));
 
         Ok(Self {
-            _last: Arc::new(Last(Arc::clone(&shared))),
+            _halt_guard: Arc::new(HaltGuard(Arc::clone(&shared))),
             shared,
         })
     }
 
     pub(crate) fn local_address(&self) -> SocketAddr {
-        self.shared.local
+        self.shared.local_address
     }
 
     /// Dials in the background, unless connected or dialling already. Ends in `connected` or
@@ -345,8 +347,9 @@ impl Transport {
     /// Dials although a silent connection exists. The new one replaces it; a failure changes
     /// nothing.
     ///
-    /// A connection on which packets arrive first gets `ACK_DUE` to show that it works in both
-    /// directions. Its acks may wait behind the peer's transfer, which a new connection would end.
+    /// A connection on which packets arrive first gets `QUEUED_ACK_TIMEOUT` to show that it works
+    /// in both directions. Its acks may wait behind the peer's transfer, which a new connection
+    /// would end.
     pub(crate) fn redial(&self, peer: &NodeId, address: SocketAddr) {
         let is_registered = lock(&self.shared.pool).begin_redial(peer);
         if !is_registered {
@@ -371,7 +374,8 @@ impl Transport {
 
     #[cfg(test)]
     pub(crate) async fn dial_seed(&self, address: SocketAddr) -> Result<NodeId, Error> {
-        self.dial_seed_within(address, limits::HANDSHAKE).await
+        self.dial_seed_within(address, limits::HANDSHAKE_TIMEOUT)
+            .await
     }
 
     /// Dials an unknown node. Returns its id once welcomed, or this node's id if the address leads
@@ -398,16 +402,16 @@ impl Transport {
     ) -> bool {
         let shared = &self.shared;
         let routed = match lock(&shared.pool).route(peer) {
-            pool::Route::Through(conn) => Some((conn, bytes)),
-            pool::Route::Waits(waiting) => {
+            pool::Route::Connection(conn) => Some((conn, bytes)),
+            pool::Route::Queue(waiting) => {
                 if let Some(count) = waiting.push(bytes) {
-                    shared.counters.messages_queued.one();
-                    shared.counters.messages_waiting.note(count);
+                    shared.counters.messages_queued.increment();
+                    shared.counters.messages_waiting.track(count);
                     return true;
                 }
                 None
             }
-            pool::Route::Nowhere => None,
+            pool::Route::Unreachable => None,
         };
 
         if let Some((conn, bytes)) = routed {
@@ -417,7 +421,7 @@ impl Transport {
             }
         }
 
-        shared.counters.messages_dropped.one();
+        shared.counters.messages_dropped.increment();
         false
     }
 
@@ -432,8 +436,8 @@ impl Transport {
         self.shared.path(peer)
     }
 
-    /// Sends a direct message and waits for the reply: see `direct::ask`.
-    pub(crate) fn direct(
+    /// Sends a direct message and waits for the reply: see `direct::request`.
+    pub(crate) fn send_direct(
         &self,
         peer: NodeId,
         address: SocketAddr,
@@ -441,7 +445,7 @@ impl Transport {
         is_sent: Arc<AtomicBool>,
     ) -> impl Future<Output = Result<Reply, DirectFault>> + Send + use<> {
         let shared = Arc::clone(&self.shared);
-        async move { direct::ask(&shared, &peer, address, message, &is_sent).await }
+        async move { direct::request(&shared, &peer, address, message, &is_sent).await }
     }
 
     /// Opens a stream for an exchange. On failure `StreamEvent::Lost` follows.
@@ -450,11 +454,11 @@ impl Transport {
     }
 
     pub(crate) fn send_frame(&self, stream: StreamId, bytes: Bytes) {
-        self.shared.streams.order(stream, Some(bytes));
+        self.shared.streams.enqueue(stream, Some(bytes));
     }
 
     pub(crate) fn finish(&self, stream: StreamId) {
-        self.shared.streams.order(stream, None);
+        self.shared.streams.enqueue(stream, None);
     }
 
     /// Resets a stream. No further events are reported for it.
@@ -464,9 +468,9 @@ impl Transport {
 
     /// Closes the connections to a peer; `disconnected` follows.
     pub(crate) fn close(&self, peer: &NodeId, code: CloseCode, reason: &str) {
-        let conns = lock(&self.shared.pool).of(peer);
+        let conns = lock(&self.shared.pool).connections_to(peer);
         for conn in conns {
-            conn.close(Closed::ours(code, reason));
+            conn.close(Closed::local(code, reason));
         }
     }
 
@@ -479,7 +483,7 @@ impl Transport {
         };
 
         if conn.dialled && conn.directs.is_unused() {
-            let closed = Closed::ours(CloseCode::TOO_MANY_CONNECTIONS, "no longer needed");
+            let closed = Closed::local(CloseCode::TOO_MANY_CONNECTIONS, "no longer needed");
             conn.close(closed);
         }
     }
@@ -492,7 +496,7 @@ impl Transport {
     }
 
     /// Verifies all peers again after an identity reload. Returns the number of connections closed.
-    pub(crate) fn judge_again(&self) -> usize {
+    pub(crate) fn reverify_peers(&self) -> usize {
         let shared = &self.shared;
         shared.generation.fetch_add(1, Relaxed);
 
@@ -507,9 +511,9 @@ impl Transport {
         closed_count
     }
 
-    pub(crate) fn link(&self, peer: &NodeId) -> Option<ConnectionInfo> {
+    pub(crate) fn connection_info(&self, peer: &NodeId) -> Option<ConnectionInfo> {
         let conn = lock(&self.shared.pool).current(peer)?;
-        Some(conn.link())
+        Some(conn.info())
     }
 
     pub(crate) fn counters(&self) -> NetStats {
@@ -520,7 +524,7 @@ impl Transport {
     }
 
     /// The addresses of up to `max` connected peers.
-    pub(crate) fn remotes(&self, max: usize) -> Vec<SocketAddr> {
+    pub(crate) fn remote_addresses(&self, max: usize) -> Vec<SocketAddr> {
         let conns = lock(&self.shared.pool).all();
         conns
             .iter()
@@ -537,7 +541,7 @@ impl Transport {
     /// The name, length and peak since the last call of the longest per-peer queues.
     #[cfg(feature = "metrics")]
     pub(crate) fn queues(&self) -> [(&'static str, usize, usize); 2] {
-        let (messages, directs) = lock(&self.shared.pool).waiting();
+        let (messages, directs) = lock(&self.shared.pool).longest_queues();
         let counters = &self.shared.counters;
         let message_peak = counters.messages_waiting.take();
         let direct_peak = counters.directs_waiting.take();
@@ -559,7 +563,7 @@ impl Transport {
         let shared = &self.shared;
         let conns = lock(&shared.pool).stop();
 
-        let closed = Closed::ours(code, reason);
+        let closed = Closed::local(code, reason);
         for conn in &conns {
             conn.close(closed.clone());
         }
@@ -568,7 +572,7 @@ impl Transport {
         let endpoint = lock(&shared.endpoint).take();
         if let Some(endpoint) = endpoint {
             endpoint.close(close::varint(code), closed.reason.as_bytes());
-            let _ = tokio::time::timeout(DRAIN, endpoint.wait_idle()).await;
+            let _ = tokio::time::timeout(DRAIN_TIMEOUT, endpoint.wait_idle()).await;
         }
 
         let tasks = lock(&shared.tasks).take();
@@ -583,23 +587,23 @@ impl Transport {
 /// The task of `Transport::redial`.
 async fn redial_if_silent(shared: Arc<Shared>, peer: NodeId, address: SocketAddr) {
     let path = shared.path(&peer);
-    let is_receiving = path.is_some_and(|path| path.since_arrival < ARRIVING);
+    let is_receiving = path.is_some_and(|path| path.since_arrival < RECEIVING_TIMEOUT);
     if is_receiving {
-        tokio::time::sleep(ACK_DUE).await;
+        tokio::time::sleep(QUEUED_ACK_TIMEOUT).await;
 
-        if shared.has_acknowledged(&peer, ACK_DUE) {
-            shared.dial_ended(&peer, address, None);
+        if shared.has_acknowledged(&peer, QUEUED_ACK_TIMEOUT) {
+            shared.on_dial_ended(&peer, address, None);
             return;
         }
     }
 
-    shared.counters.dials_anew.one();
+    shared.counters.dials_anew.increment();
     shared.dial(&peer, address);
 }
 
 /// The task of `Transport::dial_missing`.
 async fn dial_with_retries(shared: Arc<Shared>, peer: NodeId, address: SocketAddr) {
-    let deadline = clock::monotonic() + limits::ANSWER;
+    let deadline = clock::monotonic() + limits::FIRST_RESPONSE_TIMEOUT;
 
     let failure = loop {
         let remaining = deadline.saturating_duration_since(clock::monotonic());
@@ -612,12 +616,12 @@ async fn dial_with_retries(shared: Arc<Shared>, peer: NodeId, address: SocketAdd
             Error::Refused { code, .. } => *code == CloseCode::LEFT.0,
             _ => true,
         };
-        if !is_temporary || clock::monotonic() + CALL_AGAIN >= deadline {
+        if !is_temporary || clock::monotonic() + MISSING_DIAL_RETRY_DELAY >= deadline {
             break Some(error);
         }
 
-        tokio::time::sleep(CALL_AGAIN).await;
+        tokio::time::sleep(MISSING_DIAL_RETRY_DELAY).await;
     };
 
-    shared.missing_dialled(&peer, address, failure);
+    shared.on_missing_dial_ended(&peer, address, failure);
 }

@@ -11,18 +11,18 @@ use crate::net::Shared;
 #[derive(Clone, Copy, Debug)]
 pub(super) struct OwnCertificate {
     chain_hash: u64,
-    pub(super) end: SystemTime,
+    pub(super) not_after: SystemTime,
 }
 
 impl OwnCertificate {
-    pub(super) fn in_force(shared: &Shared) -> Self {
-        let identity = &shared.tls.in_force().get().identity;
+    pub(super) fn current(shared: &Shared) -> Self {
+        let identity = &shared.tls.credentials().get().identity;
         let mut hasher = DefaultHasher::new();
         identity.chain().hash(&mut hasher);
 
         Self {
             chain_hash: hasher.finish(),
-            end: identity.not_after(),
+            not_after: identity.not_after(),
         }
     }
 

@@ -16,11 +16,11 @@ pub(super) struct OwnDials(Mutex<SmallMap<Secret, bool>>);
 
 /// Registers a dial until dropped.
 pub(super) struct OwnDial<'a> {
-    all: &'a OwnDials,
+    dials: &'a OwnDials,
     secret: Option<Secret>,
 }
 
-fn secret(connection: &Connection) -> Option<Secret> {
+fn export_secret(connection: &Connection) -> Option<Secret> {
     let mut secret = Secret::default();
     connection
         .export_keying_material(&mut secret, b"EXPORTER-phalanx-own-dial", b"")
@@ -30,19 +30,22 @@ fn secret(connection: &Connection) -> Option<Secret> {
 
 impl OwnDials {
     pub(super) fn begin(&self, connection: &Connection) -> OwnDial<'_> {
-        let secret = secret(connection);
+        let secret = export_secret(connection);
         if let Some(secret) = secret {
             lock(&self.0).insert(secret, false);
         }
 
-        OwnDial { all: self, secret }
+        OwnDial {
+            dials: self,
+            secret,
+        }
     }
 
     /// Whether an incoming connection is one of this node's own dials, which is then marked as
     /// arrived.
-    pub(super) fn meet(&self, connection: &Connection) -> bool {
+    pub(super) fn mark_if_own(&self, connection: &Connection) -> bool {
         let mut dials = lock(&self.0);
-        let Some(secret) = secret(connection) else {
+        let Some(secret) = export_secret(connection) else {
             return false;
         };
         let Some(has_arrived) = dials.get_mut(&secret) else {
@@ -55,19 +58,19 @@ impl OwnDials {
 }
 
 impl OwnDial<'_> {
-    pub(super) fn came_in(&self) -> bool {
+    pub(super) fn has_arrived(&self) -> bool {
         let Some(secret) = self.secret else {
             return false;
         };
 
-        lock(&self.all.0).get(&secret) == Some(&true)
+        lock(&self.dials.0).get(&secret) == Some(&true)
     }
 }
 
 impl Drop for OwnDial<'_> {
     fn drop(&mut self) {
         if let Some(secret) = self.secret {
-            lock(&self.all.0).remove(&secret);
+            lock(&self.dials.0).remove(&secret);
         }
     }
 }

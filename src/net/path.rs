@@ -8,54 +8,54 @@ use quinn::FrameStats;
 use crate::wire::path::PathReport;
 
 /// The length from which a packet counts as full. Pings and acks are much shorter.
-const FULL: u64 = 1_000;
+const FULL_PACKET_LEN: u64 = 1_000;
 /// A round trip this much above the shortest shows a queue. It is twice the time by which a peer
 /// may delay an ack.
-const QUEUED: Duration = Duration::from_millis(50);
+const QUEUEING_DELAY_MIN: Duration = Duration::from_millis(50);
 /// An older round trip says nothing about the queue.
-const QUEUE_KNOWN_FOR: Duration = Duration::from_secs(5);
+const RTT_SAMPLE_TTL: Duration = Duration::from_secs(5);
 /// The maximum time that a peer gains by feigning long round trips.
-const ANSWER_MAX: Duration = Duration::from_secs(4);
+const ANSWER_TIMEOUT_MAX: Duration = Duration::from_secs(4);
 
 /// The acks of one connection. quinn shows them only to the congestion controller, which therefore
 /// keeps this.
 #[derive(Clone)]
 pub(super) struct AckHistory {
-    acked: Instant,
+    last_ack_at: Instant,
     /// When a full packet was last acknowledged.
-    delivered: Instant,
+    last_delivery_at: Instant,
     /// The time at which the newest acknowledged packet was sent.
-    newest: Instant,
+    newest_sent_at: Instant,
     latest_rtt: Duration,
-    least_rtt: Duration,
+    min_rtt: Duration,
 }
 
 impl AckHistory {
     pub(super) fn new(now: Instant) -> Self {
         Self {
-            acked: now,
-            delivered: now,
-            newest: now,
+            last_ack_at: now,
+            last_delivery_at: now,
+            newest_sent_at: now,
             latest_rtt: Duration::ZERO,
-            least_rtt: Duration::MAX,
+            min_rtt: Duration::MAX,
         }
     }
 
-    pub(super) fn note_ack(&mut self, now: Instant, sent_at: Instant, bytes: u64) {
-        self.acked = now;
-        if bytes >= FULL {
-            self.delivered = now;
+    pub(super) fn on_ack(&mut self, now: Instant, sent_at: Instant, bytes: u64) {
+        self.last_ack_at = now;
+        if bytes >= FULL_PACKET_LEN {
+            self.last_delivery_at = now;
         }
 
-        if sent_at >= self.newest {
-            self.newest = sent_at;
+        if sent_at >= self.newest_sent_at {
+            self.newest_sent_at = sent_at;
             self.latest_rtt = now.saturating_duration_since(sent_at);
-            self.least_rtt = self.least_rtt.min(self.latest_rtt);
+            self.min_rtt = self.min_rtt.min(self.latest_rtt);
         }
     }
 
     pub(super) fn acked_at(&self) -> Instant {
-        self.acked
+        self.last_ack_at
     }
 
     pub(super) fn latest_rtt(&self) -> Duration {
@@ -70,20 +70,22 @@ impl AckHistory {
         now: Instant,
     ) -> PathReport {
         PathReport {
-            since_arrival: now.saturating_duration_since(arrived_at.max(self.acked)),
-            since_ack: now.saturating_duration_since(self.acked),
-            since_delivery: now.saturating_duration_since(self.delivered),
-            answer_within: self.answer_within(smoothed_rtt, now).min(ANSWER_MAX),
+            since_arrival: now.saturating_duration_since(arrived_at.max(self.last_ack_at)),
+            since_ack: now.saturating_duration_since(self.last_ack_at),
+            since_delivery: now.saturating_duration_since(self.last_delivery_at),
+            answer_timeout: self
+                .answer_timeout(smoothed_rtt, now)
+                .min(ANSWER_TIMEOUT_MAX),
             is_queued: self.is_queued(now),
         }
     }
 
     fn is_queued(&self, now: Instant) -> bool {
-        let queueing_delay = self.latest_rtt.saturating_sub(self.least_rtt);
-        queueing_delay > QUEUED && now < self.acked + QUEUE_KNOWN_FOR
+        let queueing_delay = self.latest_rtt.saturating_sub(self.min_rtt);
+        queueing_delay > QUEUEING_DELAY_MIN && now < self.last_ack_at + RTT_SAMPLE_TTL
     }
 
-    fn answer_within(&self, smoothed_rtt: Duration, now: Instant) -> Duration {
+    fn answer_timeout(&self, smoothed_rtt: Duration, now: Instant) -> Duration {
         if self.is_queued(now) {
             return self.latest_rtt * 2; // slow start doubles a queue in each round trip
         }
@@ -91,7 +93,7 @@ impl AckHistory {
         // The latest round trip includes the delay of its ack, and the smoothed one remembers old
         // queues.
         let rtt = smoothed_rtt.min(self.latest_rtt);
-        rtt + rtt.min(QUEUED + rtt / 8)
+        rtt + rtt.min(QUEUEING_DELAY_MIN + rtt / 8)
     }
 }
 
@@ -99,16 +101,16 @@ impl AckHistory {
 /// after the previous sample.
 pub(super) struct FrameArrivals {
     count: u64,
-    sampled: Instant,
-    latest: Instant,
+    sampled_at: Instant,
+    arrived_after: Instant,
 }
 
 impl FrameArrivals {
     pub(super) fn new(now: Instant) -> Self {
         Self {
             count: 0,
-            sampled: now,
-            latest: now,
+            sampled_at: now,
+            arrived_after: now,
         }
     }
 
@@ -116,11 +118,11 @@ impl FrameArrivals {
     pub(super) fn sample(&mut self, frames: &FrameStats, now: Instant) -> Instant {
         let count = frames.acks + frames.datagram + frames.ping + frames.stream;
         if count > self.count {
-            self.latest = self.sampled;
+            self.arrived_after = self.sampled_at;
         }
 
         self.count = count;
-        self.sampled = now;
-        self.latest
+        self.sampled_at = now;
+        self.arrived_after
     }
 }

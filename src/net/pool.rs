@@ -13,7 +13,7 @@ use tokio::sync::oneshot;
 use crate::{
     NodeId,
     net::{Closed, conn::Conn},
-    util::{cold::ColdSort as _, small_map::SmallMap},
+    util::{compact_sort::ColdSort as _, small_map::SmallMap},
     wire::CloseCode,
 };
 
@@ -22,24 +22,24 @@ const WAITING_MAX: usize = 64;
 const WAITING_BYTES_MAX: usize = 256 * 1024;
 
 /// The longest a dial can take. Connections further apart were not dialled simultaneously.
-pub(super) const DIAL_MAX: Duration = Duration::from_secs(8);
+pub(super) const DIAL_DURATION_MAX: Duration = Duration::from_secs(8);
 
 #[derive(Default)]
 pub(crate) struct ConnectionPool {
     slots: SmallMap<NodeId, Slot>,
     /// Every admitted connection, those that are being closed included.
     all: SmallMap<u64, Arc<Conn>>,
-    stopped: bool,
+    is_stopped: bool,
     /// Counts the uses of all connections, which orders them for eviction.
-    uses: u64,
+    use_count: u64,
 }
 
 #[derive(Default)]
 struct Slot {
     current: Option<Arc<Conn>>,
-    dialling: bool,
-    /// A `Transport::dial_missing` is in progress, independently of `dialling`.
-    calling: bool,
+    is_dialling: bool,
+    /// A `Transport::dial_missing` is in progress, independently of `is_dialling`.
+    is_dialling_missing: bool,
     waiting: DialQueue,
 }
 
@@ -51,7 +51,7 @@ impl Slot {
     }
 
     fn is_unused(&self) -> bool {
-        self.current.is_none() && !self.dialling && !self.calling
+        self.current.is_none() && !self.is_dialling && !self.is_dialling_missing
     }
 }
 
@@ -81,26 +81,26 @@ impl DialQueue {
 
 /// The destination of a message to a peer.
 pub(crate) enum Route<'a> {
-    Through(Arc<Conn>),
-    Waits(&'a mut DialQueue),
-    Nowhere,
+    Connection(Arc<Conn>),
+    Queue(&'a mut DialQueue),
+    Unreachable,
 }
 
 /// The result of looking for a peer's connection.
-pub(crate) enum Arrival {
-    Is(Arc<Conn>),
-    /// `arrival` yields the connection or the failure. If `dials` is set, the caller must start the
-    /// dial.
-    Comes {
-        dials: bool,
-        arrival: oneshot::Receiver<Result<Arc<Conn>, String>>,
+pub(crate) enum ConnectionLookup {
+    Ready(Arc<Conn>),
+    /// `arrival` yields the connection or the failure. If `must_dial` is set, the caller must start
+    /// the dial.
+    Pending {
+        must_dial: bool,
+        receiver: oneshot::Receiver<Result<Arc<Conn>, String>>,
     },
     /// The transport has stopped.
-    Never,
+    Stopped,
 }
 
 /// The effect of a new connection on the peer's earlier one.
-pub(super) enum Inserted {
+pub(super) enum InsertOutcome {
     First,
     /// The peer has restarted; this is the connection of its previous epoch.
     Replaces(Arc<Conn>),
@@ -114,29 +114,29 @@ impl ConnectionPool {
         &mut self,
         conn: &Arc<Conn>,
         keeps_own_dial: bool,
-    ) -> Result<Inserted, Closed> {
-        if self.stopped {
-            return Err(Closed::ours(CloseCode::LEFT, "the node is stopping"));
+    ) -> Result<InsertOutcome, Closed> {
+        if self.is_stopped {
+            return Err(Closed::local(CloseCode::LEFT, "the node is stopping"));
         }
 
-        self.uses += 1;
-        conn.used.store(self.uses, Relaxed);
+        self.use_count += 1;
+        conn.last_used.store(self.use_count, Relaxed);
 
         let new = Arc::clone(conn);
         let (current, outcome) = match self.current(&conn.peer) {
-            None => (new, Inserted::First),
+            None => (new, InsertOutcome::First),
             Some(old) if is_live_successor(&old, conn) => {
                 let reason = format!(
                     "{} lives on with epoch {}, this is {}",
                     conn.peer, old.epoch, conn.epoch
                 );
-                return Err(Closed::ours(CloseCode::DUPLICATE_ID, reason));
+                return Err(Closed::local(CloseCode::DUPLICATE_ID, reason));
             }
-            Some(old) if old.epoch != conn.epoch => (new, Inserted::Replaces(old)),
+            Some(old) if old.epoch != conn.epoch => (new, InsertOutcome::Replaces(old)),
             Some(old) if replaces_duplicate(conn, &old, keeps_own_dial) => {
-                (new, Inserted::Duplicate(old))
+                (new, InsertOutcome::Duplicate(old))
             }
-            Some(old) => (old, Inserted::Duplicate(new)),
+            Some(old) => (old, InsertOutcome::Duplicate(new)),
         };
 
         self.slots.entry(conn.peer.clone()).or_default().current = Some(current);
@@ -165,7 +165,7 @@ impl ConnectionPool {
             was_last = slot.current.is_none();
         }
 
-        self.tidy(&conn.peer);
+        self.remove_slot_if_unused(&conn.peer);
         Some(was_last)
     }
 
@@ -176,19 +176,19 @@ impl ConnectionPool {
     }
 
     pub(super) fn is_stopped(&self) -> bool {
-        self.stopped
+        self.is_stopped
     }
 
     /// Returns the peer's open connection, or registers the caller to wait for a dial.
-    pub(crate) fn arrival(&mut self, peer: &NodeId) -> Arrival {
+    pub(crate) fn get_or_wait(&mut self, peer: &NodeId) -> ConnectionLookup {
         if let Some(conn) = self.open(peer) {
-            self.uses += 1;
-            conn.used.store(self.uses, Relaxed);
-            return Arrival::Is(conn);
+            self.use_count += 1;
+            conn.last_used.store(self.use_count, Relaxed);
+            return ConnectionLookup::Ready(conn);
         }
 
-        if self.stopped {
-            return Arrival::Never;
+        if self.is_stopped {
+            return ConnectionLookup::Stopped;
         }
 
         let must_dial = self.begin_dial(peer);
@@ -197,25 +197,25 @@ impl ConnectionPool {
         let waiting = &mut self.slots.entry(peer.clone()).or_default().waiting.callers;
         waiting.retain(|caller| !caller.is_closed());
         waiting.push(sender);
-        Arrival::Comes {
-            dials: must_dial,
-            arrival: receiver,
+        ConnectionLookup::Pending {
+            must_dial,
+            receiver,
         }
     }
 
     pub(crate) fn route(&mut self, peer: &NodeId) -> Route<'_> {
-        self.uses += 1;
+        self.use_count += 1;
         let Some(slot) = self.slots.get_mut(peer) else {
-            return Route::Nowhere;
+            return Route::Unreachable;
         };
 
         if let Some(conn) = &slot.current {
-            conn.used.store(self.uses, Relaxed);
-            Route::Through(Arc::clone(conn))
-        } else if slot.dialling {
-            Route::Waits(&mut slot.waiting)
+            conn.last_used.store(self.use_count, Relaxed);
+            Route::Connection(Arc::clone(conn))
+        } else if slot.is_dialling {
+            Route::Queue(&mut slot.waiting)
         } else {
-            Route::Nowhere
+            Route::Unreachable
         }
     }
 
@@ -228,7 +228,7 @@ impl ConnectionPool {
         self.current(peer).filter(|conn| conn.is_open())
     }
 
-    pub(crate) fn of(&self, peer: &NodeId) -> Vec<Arc<Conn>> {
+    pub(crate) fn connections_to(&self, peer: &NodeId) -> Vec<Arc<Conn>> {
         self.all
             .values()
             .filter(|conn| conn.peer == *peer)
@@ -251,50 +251,50 @@ impl ConnectionPool {
 
     /// Registers a dial even if the peer is connected.
     pub(crate) fn begin_redial(&mut self, peer: &NodeId) -> bool {
-        if self.stopped {
+        if self.is_stopped {
             return false;
         }
 
         let slot = self.slots.entry(peer.clone()).or_default();
-        let is_first = !slot.dialling;
-        slot.dialling = true;
+        let is_first = !slot.is_dialling;
+        slot.is_dialling = true;
         is_first
     }
 
     pub(super) fn end_dial(&mut self, peer: &NodeId) {
         if let Some(slot) = self.slots.get_mut(peer) {
-            slot.dialling = false;
+            slot.is_dialling = false;
         }
-        self.tidy(peer);
+        self.remove_slot_if_unused(peer);
     }
 
     /// Registers a `Transport::dial_missing`; `false` if one is in progress.
     pub(crate) fn begin_missing_dial(&mut self, peer: &NodeId) -> bool {
-        if self.stopped {
+        if self.is_stopped {
             return false;
         }
 
         let slot = self.slots.entry(peer.clone()).or_default();
-        let is_first = !slot.calling;
-        slot.calling = true;
+        let is_first = !slot.is_dialling_missing;
+        slot.is_dialling_missing = true;
         is_first
     }
 
     pub(super) fn end_missing_dial(&mut self, peer: &NodeId) {
         if let Some(slot) = self.slots.get_mut(peer) {
-            slot.calling = false;
+            slot.is_dialling_missing = false;
         }
-        self.tidy(peer);
+        self.remove_slot_if_unused(peer);
     }
 
     /// Refuses further connections and removes all current ones.
     pub(crate) fn stop(&mut self) -> Vec<Arc<Conn>> {
-        self.stopped = true;
+        self.is_stopped = true;
         self.slots.clear();
         std::mem::take(&mut self.all).into_values().collect()
     }
 
-    fn tidy(&mut self, peer: &NodeId) {
+    fn remove_slot_if_unused(&mut self, peer: &NodeId) {
         if self.slots.get(peer).is_some_and(Slot::is_unused) {
             self.slots.remove(peer);
         }
@@ -302,7 +302,7 @@ impl ConnectionPool {
 
     /// The longest per-peer queues of messages and of direct messages.
     #[cfg(feature = "metrics")]
-    pub(crate) fn waiting(&self) -> (usize, usize) {
+    pub(crate) fn longest_queues(&self) -> (usize, usize) {
         let on_connections = self.all.values().map(|conn| conn.messages.len());
         let during_dials = self.slots.values().map(|slot| slot.waiting.messages.len());
         let messages = on_connections.chain(during_dials).max();
@@ -325,7 +325,7 @@ impl ConnectionPool {
             .filter(|conn| conn.is_open() && Some(conn.id) != newest)
             .cloned()
             .collect();
-        oldest.cold_sort_by_key(|conn| (!conn.directs.is_idle(), conn.used.load(Relaxed)));
+        oldest.cold_sort_by_key(|conn| (!conn.directs.is_idle(), conn.last_used.load(Relaxed)));
         oldest.truncate(surplus);
         oldest
     }
@@ -349,7 +349,9 @@ fn replaces_duplicate(new: &Conn, old: &Conn, keeps_own_dial: bool) -> bool {
 
     // If both go in one direction or are far apart, the dialler knew that the older one is
     // useless.
-    if old.dialled == new.dialled || new.since.duration_since(old.since) > DIAL_MAX {
+    if old.dialled == new.dialled
+        || new.admitted_at.duration_since(old.admitted_at) > DIAL_DURATION_MAX
+    {
         return true;
     }
 

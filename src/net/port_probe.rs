@@ -18,7 +18,7 @@ use crate::{
 /// The maximum number of probes in flight. Further ones are dropped, which the core treats as
 /// silence.
 pub(super) const IN_FLIGHT_MAX: usize = 16;
-const ANSWER: Duration = Duration::from_millis(500);
+const ANSWER_TIMEOUT: Duration = Duration::from_millis(500);
 
 impl Transport {
     /// Probes a port in the background. Ends in `port_probed` if there is an answer.
@@ -26,13 +26,17 @@ impl Transport {
         if self.shared.socket.is_none() {
             return; // the addresses of a network in memory are not real
         }
-        let Ok(permit) = Arc::clone(&self.shared.port_probes).try_acquire_owned() else {
+        let Ok(permit) = Arc::clone(&self.shared.port_probe_permits).try_acquire_owned() else {
             return;
         };
 
         let shared = Arc::clone(&self.shared);
         self.shared.spawn(async move {
-            let answer = timeout(ANSWER, is_open(shared.local.ip(), address)).await;
+            let answer = timeout(
+                ANSWER_TIMEOUT,
+                check_port(shared.local_address.ip(), address),
+            )
+            .await;
             drop(permit);
             if let Ok(Some(is_open)) = answer {
                 shared.host.port_probed(&peer, probe, is_open);
@@ -43,10 +47,10 @@ impl Transport {
 
 /// Returns `true` if a process answers, `false` if the host reports a closed port, and `None` for
 /// any other error, such as a missing route.
-async fn is_open(bound: IpAddr, address: SocketAddr) -> Option<bool> {
+async fn check_port(bound: IpAddr, address: SocketAddr) -> Option<bool> {
     // Without the options of quinn's socket, which take a dozen system calls to set.
     let socket = reachability::connect(bound, address).ok()?;
-    socket.send(&reachability::question()).ok()?;
+    socket.send(&reachability::probe_packet()).ok()?;
 
     let socket = UdpSocket::from_std(socket).ok()?;
     match socket.recv(&mut [0; 128]).await {

@@ -15,11 +15,14 @@ use crate::{
     net::{
         Shared,
         conn::Conn,
-        frame::{FrameFault, read_body, read_len, write_unlimited},
+        frame::{FrameError, read_body, read_len, write_without_timeout},
         shaper,
     },
     util::{clock, sync::lock},
-    wire::limits::{EXCHANGE_RATE, FRAME, FRAME_LEN_MAX, FRAME_STEP, HEADER, PROGRESS},
+    wire::limits::{
+        EXCHANGE_RATE_MIN, FRAME_LEN_MAX, FRAME_STEP, FRAME_TIMEOUT, HEADER_TIMEOUT,
+        PROGRESS_INTERVAL,
+    },
 };
 
 /// A stream is logged if it delivers fewer bytes per second, about a megabit, over `SLOW_REPORTS`
@@ -27,30 +30,30 @@ use crate::{
 const SLOW_RATE: u128 = 128 * 1024;
 const SLOW_REPORTS: u32 = 12;
 /// From this length on, a frame has its connection watched for a policer.
-const LONG: usize = 8 * 1024;
+const LONG_FRAME_LEN: usize = 8 * 1024;
 /// An upper bound on the stream data in one packet.
 const PACKET_LEN_MAX: u64 = 1_500;
 /// The round trips in which QUIC repeats a packet that is lost twice.
-const REPAIR_TRIPS: u32 = 8;
+const RECOVERY_ROUND_TRIPS: u32 = 8;
 /// The maximum time that a peer gains by feigning long round trips.
-const REPAIR_MAX: Duration = Duration::from_secs(4);
+const RECOVERY_DELAY_MAX: Duration = Duration::from_secs(4);
 
 /// Extends the timeout for a few bytes by the time that the path takes to recover from losses.
-pub(super) fn on_path(base_timeout: Duration, connection: &Connection) -> Duration {
-    base_timeout + REPAIR_MAX.min(connection.rtt() * REPAIR_TRIPS)
+pub(super) fn with_recovery_time(base_timeout: Duration, connection: &Connection) -> Duration {
+    base_timeout + RECOVERY_DELAY_MAX.min(connection.rtt() * RECOVERY_ROUND_TRIPS)
 }
 
 /// Reads the frames of one stream, and measures those that take long.
 #[derive(Default)]
-pub(super) struct Inflow {
+pub(super) struct ReceiveProgress {
     /// The reports since the link was last evaluated, and the bytes and the time that they covered.
     reports: u32,
     bytes: usize,
-    took: Duration,
-    reported: Option<Instant>,
+    elapsed: Duration,
+    last_report_at: Option<Instant>,
 }
 
-impl Inflow {
+impl ReceiveProgress {
     /// Reads a frame that must begin within `start_timeout`, and passes its length so far to
     /// `report` while it takes long.
     pub(super) async fn read_frame(
@@ -59,9 +62,9 @@ impl Inflow {
         conn: &Conn,
         recv: &mut RecvStream,
         start_timeout: Duration,
-        mut report: impl FnMut(usize) -> Result<(), FrameFault>,
-    ) -> Result<Option<Bytes>, FrameFault> {
-        let header_timeout = || on_path(HEADER, &conn.connection);
+        mut report: impl FnMut(usize) -> Result<(), FrameError>,
+    ) -> Result<Option<Bytes>, FrameError> {
+        let header_timeout = || with_recovery_time(HEADER_TIMEOUT, &conn.connection);
         let Some(size) = read_len(recv, start_timeout, header_timeout, FRAME_LEN_MAX).await? else {
             return Ok(None);
         };
@@ -71,46 +74,48 @@ impl Inflow {
             let now = clock::monotonic();
             let (since, len_before) = *last_report.get_or_insert((now, len));
             let elapsed = now.saturating_duration_since(since);
-            if elapsed < PROGRESS {
+            if elapsed < PROGRESS_INTERVAL {
                 return Ok(());
             }
 
             last_report = Some((now, len));
-            if let Some(rate) = self.note(len - len_before, elapsed, now) {
+            if let Some(rate) = self.add_report(len - len_before, elapsed, now) {
                 shared.log_slow_link(conn, rate);
             }
             report(len)
         };
 
-        read_body(recv, size, FRAME, on_step).await.map(Some)
+        read_body(recv, size, FRAME_TIMEOUT, on_step)
+            .await
+            .map(Some)
     }
 
     /// Adds a report. Returns the bytes per second if enough reports in a row show a slow link.
-    fn note(&mut self, bytes: usize, elapsed: Duration, now: Instant) -> Option<u128> {
-        if let Some(reported_at) = self.reported
-            && now.saturating_duration_since(reported_at) > FRAME
+    fn add_report(&mut self, bytes: usize, elapsed: Duration, now: Instant) -> Option<u128> {
+        if let Some(reported_at) = self.last_report_at
+            && now.saturating_duration_since(reported_at) > FRAME_TIMEOUT
         {
             *self = Self::default();
         }
 
         self.reports += 1;
         self.bytes += bytes;
-        self.took += elapsed;
-        self.reported = Some(now);
+        self.elapsed += elapsed;
+        self.last_report_at = Some(now);
 
         if self.reports < SLOW_REPORTS {
             return None;
         }
 
         let totals = std::mem::take(self);
-        let rate = (totals.bytes as u128 * 1_000).checked_div(totals.took.as_millis())?;
+        let rate = (totals.bytes as u128 * 1_000).checked_div(totals.elapsed.as_millis())?;
         (rate < SLOW_RATE).then_some(rate)
     }
 }
 
 impl Shared {
     fn log_slow_link(&self, conn: &Conn, bytes_per_second: u128) {
-        let Some(times) = lock(&self.slow_links).note(clock::monotonic()) else {
+        let Some(times) = lock(&self.slow_link_log).record(clock::monotonic()) else {
             return;
         };
 
@@ -133,14 +138,14 @@ impl Shared {
 
 /// Detects whether a connection is delivering stream data. quinn reports acknowledgements neither
 /// per stream nor in bytes, but it sends only as they arrive.
-pub(super) struct Outflow {
+pub(super) struct SendProgress {
     bytes: u64,
     frames: u64,
     received: u64,
 }
 
-impl Outflow {
-    pub(super) fn of(connection: &Connection) -> Self {
+impl SendProgress {
+    pub(super) fn sample(connection: &Connection) -> Self {
         let stats = connection.stats();
         Self {
             bytes: stats.udp_tx.bytes.saturating_sub(stats.path.lost_bytes),
@@ -151,8 +156,8 @@ impl Outflow {
 
     /// Begins the next step, and returns `true`, if a step's worth of bytes has been delivered
     /// since this one began.
-    pub(super) fn take_step(&mut self, connection: &Connection) -> bool {
-        let current = Self::of(connection);
+    pub(super) fn try_advance(&mut self, connection: &Connection) -> bool {
+        let current = Self::sample(connection);
 
         // Only packets with a stream frame can have carried stream data.
         let sent_bytes = current.bytes.saturating_sub(self.bytes);
@@ -176,12 +181,12 @@ pub(super) async fn write_long(
     step_timeout: Duration,
     send: &mut SendStream,
     bytes: Bytes,
-) -> Result<(), FrameFault> {
-    if bytes.len() >= LONG {
+) -> Result<(), FrameError> {
+    if bytes.len() >= LONG_FRAME_LEN {
         watch_for_policer(shared, conn);
     }
 
-    let write = write_unlimited(send, bytes);
+    let write = write_without_timeout(send, bytes);
     while_delivering(&conn.connection, step_timeout, FRAME_LEN_MAX as u64, write).await
 }
 
@@ -206,29 +211,29 @@ pub(super) async fn while_delivering<T>(
     connection: &Connection,
     step_timeout: Duration,
     bytes_ahead: u64,
-    write: impl Future<Output = Result<T, FrameFault>>,
-) -> Result<T, FrameFault> {
+    write: impl Future<Output = Result<T, FrameError>>,
+) -> Result<T, FrameError> {
     let mut write = pin!(write);
 
     // Nearly all writes end here, without reading the statistics.
-    if let Ok(result) = timeout(PROGRESS, &mut write).await {
+    if let Ok(result) = timeout(PROGRESS_INTERVAL, &mut write).await {
         return result;
     }
 
-    let mut progress = Outflow::of(connection);
-    let last_step = bytes_ahead / EXCHANGE_RATE / step_timeout.as_secs().max(1);
+    let mut progress = SendProgress::sample(connection);
+    let last_step = bytes_ahead / EXCHANGE_RATE_MIN / step_timeout.as_secs().max(1);
     for _ in 0..=last_step {
         if let Ok(result) = timeout(step_timeout, &mut write).await {
             return result;
         }
 
-        let has_advanced = progress.take_step(connection);
+        let has_advanced = progress.try_advance(connection);
         if !has_advanced {
             break;
         }
     }
 
-    Err(FrameFault::TooSlow)
+    Err(FrameError::TooSlow)
 }
 
 #[cfg(test)]
@@ -238,19 +243,27 @@ mod tests {
     /// The slow rates that a series of reports of `bytes` each yields.
     fn slow_rates(bytes: usize, interval: Duration) -> Vec<u128> {
         let started_at = clock::monotonic();
-        let mut progress = Inflow::default();
+        let mut progress = ReceiveProgress::default();
 
         let mut rates = Vec::new();
         for index in 0..SLOW_REPORTS {
-            rates.extend(progress.note(bytes, PROGRESS, started_at + interval * index));
+            rates.extend(progress.add_report(
+                bytes,
+                PROGRESS_INTERVAL,
+                started_at + interval * index,
+            ));
         }
         rates
     }
 
     #[test]
     fn a_link_is_slow_only_if_many_reports_in_a_row_say_so() {
-        assert_eq!(slow_rates(4_000, PROGRESS), [16_000]);
-        assert_eq!(slow_rates(100_000, PROGRESS), [], "fast enough");
-        assert_eq!(slow_rates(4_000, FRAME * 2), [], "occasional losses");
+        assert_eq!(slow_rates(4_000, PROGRESS_INTERVAL), [16_000]);
+        assert_eq!(slow_rates(100_000, PROGRESS_INTERVAL), [], "fast enough");
+        assert_eq!(
+            slow_rates(4_000, FRAME_TIMEOUT * 2),
+            [],
+            "occasional losses"
+        );
     }
 }

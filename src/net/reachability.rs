@@ -10,27 +10,27 @@ use std::{
 use quinn::udp::UdpSocketState;
 
 /// The minimum size of a QUIC Initial datagram, which must not be fragmented (RFC 9000 §14).
-const FIRST_LEN: usize = 1_200;
+const INITIAL_PACKET_LEN: usize = 1_200;
 /// How long to wait for an ICMP error, which takes one round trip.
-const ANSWER: Duration = Duration::from_millis(500);
+const ANSWER_TIMEOUT: Duration = Duration::from_millis(500);
 
 /// The reason why an address is unreachable.
 #[derive(Debug)]
-pub(crate) struct Obstacle {
+pub(crate) struct UnreachableReason {
     pub(crate) text: String,
     /// The port is closed, which may be temporary.
-    pub(crate) is_absence: bool,
+    pub(crate) is_port_closed: bool,
 }
 
-impl Obstacle {
+impl UnreachableReason {
     fn new(text: impl Into<String>) -> Self {
         Self {
             text: text.into(),
-            is_absence: false,
+            is_port_closed: false,
         }
     }
 
-    fn of(error: &io::Error, address: SocketAddr) -> Self {
+    fn from_error(error: &io::Error, address: SocketAddr) -> Self {
         let family = if address.ip().to_canonical().is_ipv4() {
             "IPv4"
         } else {
@@ -41,7 +41,7 @@ impl Obstacle {
             // Windows reports a closed port as a reset.
             io::ErrorKind::ConnectionRefused | io::ErrorKind::ConnectionReset => Self {
                 text: format!("nobody listens there ({error})"),
-                is_absence: true,
+                is_port_closed: true,
             },
             io::ErrorKind::NetworkUnreachable | io::ErrorKind::AddrNotAvailable => {
                 let text = format!(
@@ -54,7 +54,7 @@ impl Obstacle {
                 "this host's firewall blocks packets to it ({error})"
             )),
             _ if is_too_long(error) => Self::new(format!(
-                "the path takes no packets of {FIRST_LEN} bytes, which QUIC needs ({error}); raise the MTU of the \
+                "the path takes no packets of {INITIAL_PACKET_LEN} bytes, which QUIC needs ({error}); raise the MTU of the \
                  interface or tunnel to 1280 or more"
             )),
             _ => Self::new(error.to_string()),
@@ -73,16 +73,18 @@ fn is_too_long(_: &io::Error) -> bool {
 }
 
 /// The reason, if a socket bound to `bound` cannot reach the address's family.
-pub(crate) fn wrong_family(bound: IpAddr, address: SocketAddr) -> Option<Obstacle> {
+pub(crate) fn wrong_family(bound: IpAddr, address: SocketAddr) -> Option<UnreachableReason> {
     match (bound, address.ip().to_canonical()) {
-        (IpAddr::V4(_), IpAddr::V6(_)) => Some(Obstacle::new(format!(
+        (IpAddr::V4(_), IpAddr::V6(_)) => Some(UnreachableReason::new(format!(
             "this is an IPv6 address, and the node speaks IPv4 alone, since its bind-address is {bound}; set that to \
              \"::\" for both"
         ))),
-        (IpAddr::V6(ip), IpAddr::V4(_)) if !ip.is_unspecified() => Some(Obstacle::new(format!(
-            "this is an IPv4 address, and the node speaks IPv6 alone, since its bind-address is {bound}; set that to \
+        (IpAddr::V6(ip), IpAddr::V4(_)) if !ip.is_unspecified() => {
+            Some(UnreachableReason::new(format!(
+                "this is an IPv4 address, and the node speaks IPv6 alone, since its bind-address is {bound}; set that to \
              \"::\" for both"
-        ))),
+            )))
+        }
         _ => None,
     }
 }
@@ -100,16 +102,16 @@ pub(super) fn connect(bound: IpAddr, address: SocketAddr) -> io::Result<UdpSocke
 }
 
 /// Sends a probe the size of an Initial packet from a connected socket.
-fn send(bound: IpAddr, address: SocketAddr) -> io::Result<UdpSocket> {
+fn send_probe(bound: IpAddr, address: SocketAddr) -> io::Result<UdpSocket> {
     let socket = connect(bound, address)?;
     UdpSocketState::new((&socket).into())?; // forbids fragmentation, as on quinn's socket
-    socket.send(&question())?;
+    socket.send(&probe_packet())?;
     Ok(socket)
 }
 
 /// A packet of a reserved QUIC version, which a listener answers statelessly (RFC 9000 §6.3).
-pub(super) fn question() -> [u8; FIRST_LEN] {
-    let mut packet = [0; FIRST_LEN];
+pub(super) fn probe_packet() -> [u8; INITIAL_PACKET_LEN] {
+    let mut packet = [0; INITIAL_PACKET_LEN];
     // A long header, the version, and two connection ids of eight bytes.
     packet[..6].copy_from_slice(&[0xc0, 0x1a, 0x2a, 0x3a, 0x4a, 8]);
     packet[14] = 8;
@@ -117,19 +119,19 @@ pub(super) fn question() -> [u8; FIRST_LEN] {
 }
 
 /// Probes an address. Completes only if it turns out to be unreachable.
-pub(crate) async fn obstacle(bound: IpAddr, address: SocketAddr) -> Obstacle {
+pub(crate) async fn diagnose(bound: IpAddr, address: SocketAddr) -> UnreachableReason {
     let probe = async {
-        let socket = tokio::net::UdpSocket::from_std(send(bound, address)?)?;
+        let socket = tokio::net::UdpSocket::from_std(send_probe(bound, address)?)?;
         socket.recv(&mut [0; 64]).await
     };
     match probe.await {
-        Err(error) => Obstacle::of(&error, address),
+        Err(error) => UnreachableReason::from_error(&error, address),
         Ok(_) => std::future::pending().await, // reachable
     }
 }
 
-/// Like `obstacle`, but blocks. Returns `None` if nothing is found within `ANSWER`.
-pub(crate) fn obstacle_now(bound: IpAddr, address: SocketAddr) -> Option<Obstacle> {
+/// Like `diagnose`, but blocks. Returns `None` if nothing is found within `ANSWER_TIMEOUT`.
+pub(crate) fn diagnose_blocking(bound: IpAddr, address: SocketAddr) -> Option<UnreachableReason> {
     if let Some(reason) = wrong_family(bound, address) {
         return Some(reason);
     }
@@ -142,15 +144,15 @@ pub(crate) fn obstacle_now(bound: IpAddr, address: SocketAddr) -> Option<Obstacl
     if is_silence {
         None
     } else {
-        Some(Obstacle::of(&error, address))
+        Some(UnreachableReason::from_error(&error, address))
     }
 }
 
-/// Sends a probe, and blocks until it is answered or `ANSWER` is over.
+/// Sends a probe, and blocks until it is answered or `ANSWER_TIMEOUT` is over.
 fn await_answer(bound: IpAddr, address: SocketAddr) -> io::Result<usize> {
-    let socket = send(bound, address)?;
+    let socket = send_probe(bound, address)?;
     socket.set_nonblocking(false)?;
-    socket.set_read_timeout(Some(ANSWER))?;
+    socket.set_read_timeout(Some(ANSWER_TIMEOUT))?;
     socket.recv(&mut [0; 64])
 }
 
@@ -184,8 +186,9 @@ mod tests {
             io::ErrorKind::ConnectionRefused,
             io::ErrorKind::ConnectionReset,
         ] {
-            let reason = Obstacle::of(&kind.into(), (Ipv4Addr::LOCALHOST, 9).into());
-            assert!(reason.is_absence, "{kind}");
+            let reason =
+                UnreachableReason::from_error(&kind.into(), (Ipv4Addr::LOCALHOST, 9).into());
+            assert!(reason.is_port_closed, "{kind}");
         }
     }
 
@@ -196,9 +199,9 @@ mod tests {
         let silent = UdpSocket::bind((localhost, 0)).unwrap();
         let address = silent.local_addr().unwrap();
 
-        assert!(obstacle_now(bound, address).is_none());
+        assert!(diagnose_blocking(bound, address).is_none());
 
         drop(silent);
-        assert!(obstacle_now(bound, address).unwrap().is_absence);
+        assert!(diagnose_blocking(bound, address).unwrap().is_port_closed);
     }
 }

@@ -12,28 +12,28 @@ use std::{
 use tokio::time::{sleep, sleep_until};
 
 use crate::{
-    net::{Shared, conn::Conn, hello, own_certificate::OwnCertificate, pool::DIAL_MAX},
+    net::{Shared, conn::Conn, hello, own_certificate::OwnCertificate, pool::DIAL_DURATION_MAX},
     util::{clock, sync::lock},
-    wire::limits::HANDSHAKE,
+    wire::limits::HANDSHAKE_TIMEOUT,
 };
 
 /// The shortest wait before a dial. If the peer renews meanwhile, one handshake serves both.
-const FIRST_WAIT: Duration = Duration::from_secs(1);
+const INITIAL_DELAY: Duration = Duration::from_secs(1);
 /// The mean time between two of a node's dials, unless its old certificate expires too soon for
 /// that.
-const SPACING: Duration = Duration::from_secs(1);
+const DIAL_INTERVAL: Duration = Duration::from_secs(1);
 /// The longest wait after a failed dial, apart from the spacing.
-const WAIT_MAX: Duration = Duration::from_secs(600);
+const RETRY_DELAY_MAX: Duration = Duration::from_secs(600);
 /// The shortest wait. A certificate that leaves less time than that hurries no dial.
-const WAIT_MIN: Duration = Duration::from_millis(100);
+const RETRY_DELAY_MIN: Duration = Duration::from_millis(100);
 /// The two ends of a connection admit it at most this far apart.
-const ADMISSION_GAP: Duration = Duration::from_secs(1);
+const ADMISSION_DELAY_MAX: Duration = Duration::from_secs(1);
 
 /// Starts to replace those connections that present an earlier certificate of this node.
 pub(super) fn replace_outdated(shared: &Arc<Shared>, conns: &[Arc<Conn>]) {
-    let current = OwnCertificate::in_force(shared);
+    let current = OwnCertificate::current(shared);
     let conn_count = u32::try_from(conns.len()).unwrap_or(u32::MAX);
-    let spread = SPACING.saturating_mul(conn_count);
+    let spread = DIAL_INTERVAL.saturating_mul(conn_count);
 
     for conn in conns {
         if conn.own_certificate.is_same(current) {
@@ -52,13 +52,13 @@ pub(super) fn replace_outdated(shared: &Arc<Shared>, conns: &[Arc<Conn>]) {
 async fn replace(shared: Arc<Shared>, conn: Arc<Conn>, spread: Duration) {
     // Of two young connections in opposite directions, the pool may keep the older one.
     if !conn.dialled && !shared.keeps_own_dial(&conn.peer) {
-        sleep_until(conn.since + DIAL_MAX + ADMISSION_GAP).await;
+        sleep_until(conn.admitted_at + DIAL_DURATION_MAX + ADMISSION_DELAY_MAX).await;
     }
 
     let mut rng = fastrand::Rng::with_seed(clock::entropy());
-    let mut backoff = FIRST_WAIT;
+    let mut backoff = INITIAL_DELAY;
     loop {
-        let limit = wait_limit(conn.own_certificate);
+        let limit = delay_limit(conn.own_certificate);
         let jitter = spread.min(limit).mul_f64(rng.f64());
         let delay = backoff.min(limit) + jitter;
         tokio::select! {
@@ -68,7 +68,7 @@ async fn replace(shared: Arc<Shared>, conn: Arc<Conn>, spread: Duration) {
         }
 
         dial_if_in_use(&shared, &conn).await;
-        backoff = WAIT_MAX.min(backoff * 2);
+        backoff = RETRY_DELAY_MAX.min(backoff * 2);
     }
 }
 
@@ -90,15 +90,15 @@ async fn dial_if_in_use(shared: &Arc<Shared>, conn: &Conn) {
 
     // A NAT or a stateful firewall passes packets to this address, whichever end has dialled.
     let address = conn.connection.remote_address();
-    let dialled = hello::dial(shared, address, Some(peer), HANDSHAKE).await;
-    shared.dial_ended(peer, address, dialled.err());
+    let dialled = hello::dial(shared, address, Some(peer), HANDSHAKE_TIMEOUT).await;
+    shared.on_dial_ended(peer, address, dialled.err());
 }
 
 /// The longest wait that leaves time for more dials before a certificate expires.
-fn wait_limit(certificate: OwnCertificate) -> Duration {
-    let remaining = certificate.end.duration_since(clock::wall_now());
+fn delay_limit(certificate: OwnCertificate) -> Duration {
+    let remaining = certificate.not_after.duration_since(clock::wall_now());
     match remaining.map(|remaining| remaining / 4) {
-        Ok(limit) if limit >= WAIT_MIN => limit,
+        Ok(limit) if limit >= RETRY_DELAY_MIN => limit,
         _ => Duration::MAX,
     }
 }

@@ -16,24 +16,25 @@ use tokio::time::{Instant, sleep, sleep_until, timeout};
 use crate::{
     Error, NodeId,
     net::{
-        Closed, Shared, Way, budget::Spent, conn::Conn, datagram, endpoint, pool::Inserted, stream,
+        Closed, SendMode, Shared, budget::BudgetStatus, conn::Conn, datagram, endpoint,
+        pool::InsertOutcome, stream,
     },
     util::{clock, sync::lock, task::race},
     wire::{CloseCode, hello::Introduction, limits},
 };
 
 /// How long the loser of two connections is still read.
-const LINGER: Duration = Duration::from_millis(500);
+const LINGER_TIMEOUT: Duration = Duration::from_millis(500);
 /// The linger time when the peer is the one that should close it.
-const LINGER_FOREIGN: Duration = Duration::from_secs(5);
+const PEER_CLOSE_TIMEOUT: Duration = Duration::from_secs(5);
 /// The longest extra wait for direct messages and exchanges in progress.
-const LINGER_DIRECT: Duration = Duration::from_secs(60);
+const IN_PROGRESS_TIMEOUT: Duration = Duration::from_secs(60);
 
 /// How long a replaced connection stays open.
 #[derive(Clone, Copy)]
 enum Linger {
     No,
-    /// For the given time, and up to `LINGER_DIRECT` more for its requests.
+    /// For the given time, and up to `IN_PROGRESS_TIMEOUT` more for its requests.
     For(Duration),
     /// Until its requests have finished, since it works and only a certificate was renewed.
     UntilIdle,
@@ -49,10 +50,10 @@ struct ReplacedConn {
 /// Events queued for the host, and whether a task is delivering them. One task at a time keeps them
 /// in order.
 #[derive(Default)]
-pub(crate) struct HostEvents(Mutex<Undelivered>);
+pub(crate) struct HostEvents(Mutex<EventQueue>);
 
 #[derive(Default)]
-struct Undelivered {
+struct EventQueue {
     events: VecDeque<HostEvent>,
     is_delivering: bool,
 }
@@ -79,7 +80,7 @@ impl HostEvents {
     }
 
     /// Makes the caller the delivering task. Returns `false` if another task is delivering.
-    fn begin(&self) -> bool {
+    fn begin_delivery(&self) -> bool {
         let mut queue = lock(&self.0);
         let was_free = !queue.is_delivering;
         queue.is_delivering = true;
@@ -94,7 +95,7 @@ impl Shared {
         conn: &Arc<Conn>,
         introduction: Introduction,
     ) -> Result<(), Closed> {
-        endpoint::welcome(&conn.connection);
+        endpoint::widen_window(&conn.connection);
 
         let mut pool = lock(&self.pool);
         let outcome = pool.insert(conn, self.keeps_own_dial(&conn.peer))?;
@@ -102,7 +103,7 @@ impl Shared {
         let surplus = pool.surplus(self.connections_max.load(Relaxed), Some(conn.id));
         let current = pool.current(&conn.peer);
         let peer_conns = if replaced.is_some() {
-            pool.of(&conn.peer)
+            pool.connections_to(&conn.peer)
         } else {
             Vec::new()
         };
@@ -132,18 +133,18 @@ impl Shared {
         &self,
         conn: &Arc<Conn>,
         introduction: Introduction,
-        outcome: Inserted,
+        outcome: InsertOutcome,
     ) -> Option<ReplacedConn> {
         let connected = HostEvent::Connected(Arc::clone(conn), Box::new(introduction));
 
         match outcome {
-            Inserted::First => {
+            InsertOutcome::First => {
                 self.events.add(connected);
                 None
             }
-            Inserted::Replaces(old) => {
+            InsertOutcome::Replaces(old) => {
                 let reason = format!("{} has started anew", conn.peer);
-                let closed = Closed::ours(CloseCode::RESTARTING, reason);
+                let closed = Closed::local(CloseCode::RESTARTING, reason);
                 let disconnected = HostEvent::Disconnected(conn.peer.clone(), closed.clone());
                 self.events.add(disconnected);
                 self.events.add(connected);
@@ -154,16 +155,16 @@ impl Shared {
                     linger: Linger::No,
                 })
             }
-            Inserted::Duplicate(loser) => {
-                self.counters.duplicates.one();
+            InsertOutcome::Duplicate(loser) => {
+                self.counters.duplicates.increment();
                 let closed =
-                    Closed::ours(CloseCode::DUPLICATE_CONNECTION, "one connection is enough");
+                    Closed::local(CloseCode::DUPLICATE_CONNECTION, "one connection is enough");
                 let linger = if loser.has_other_certificates(conn) {
                     Linger::UntilIdle
                 } else if self.keeps_own_dial(&conn.peer) {
-                    Linger::For(LINGER)
+                    Linger::For(LINGER_TIMEOUT)
                 } else {
-                    Linger::For(LINGER_FOREIGN)
+                    Linger::For(PEER_CLOSE_TIMEOUT)
                 };
                 self.events.add(HostEvent::Serve(Arc::clone(conn)));
 
@@ -178,10 +179,10 @@ impl Shared {
 
     pub(crate) fn evict(&self, surplus: &[Arc<Conn>]) {
         for conn in surplus {
-            self.counters.evicted.one();
+            self.counters.evicted.increment();
             let max = self.connections_max.load(Relaxed);
             let reason = format!("the least recently used of more than {max}");
-            conn.close(Closed::ours(CloseCode::TOO_MANY_CONNECTIONS, reason));
+            conn.close(Closed::local(CloseCode::TOO_MANY_CONNECTIONS, reason));
         }
     }
 
@@ -199,10 +200,10 @@ impl Shared {
                 Linger::No => {}
                 Linger::For(wait) => {
                     sleep(wait).await;
-                    let _ = timeout(LINGER_DIRECT, until_idle(&conn)).await;
+                    let _ = timeout(IN_PROGRESS_TIMEOUT, until_idle(&conn)).await;
                 }
                 Linger::UntilIdle => {
-                    sleep(LINGER_FOREIGN).await;
+                    sleep(PEER_CLOSE_TIMEOUT).await;
                     until_idle(&conn).await;
                 }
             }
@@ -217,7 +218,7 @@ impl Shared {
     }
 
     /// Finishes a dial. A failure is ignored if the peer has connected meanwhile.
-    pub(crate) fn dial_ended(
+    pub(crate) fn on_dial_ended(
         self: &Arc<Self>,
         peer: &NodeId,
         address: SocketAddr,
@@ -243,7 +244,7 @@ impl Shared {
     }
 
     /// Finishes a `Transport::dial_missing`. Only a refusal is reported, since silence is expected.
-    pub(crate) fn missing_dialled(
+    pub(crate) fn on_missing_dial_ended(
         self: &Arc<Self>,
         peer: &NodeId,
         address: SocketAddr,
@@ -260,7 +261,7 @@ impl Shared {
 
     /// Delivers queued events to the host, unless another task is doing so.
     pub(crate) fn notify_host(self: &Arc<Self>) {
-        let may_deliver = self.events.begin();
+        let may_deliver = self.events.begin_delivery();
         if !may_deliver {
             return;
         }
@@ -272,10 +273,10 @@ impl Shared {
 
             match event {
                 HostEvent::Connected(conn, introduction) => {
-                    self.host.connected(&conn.peer, *introduction, conn.link());
-                    self.begin(&conn);
+                    self.host.connected(&conn.peer, *introduction, conn.info());
+                    self.start_serving(&conn);
                 }
-                HostEvent::Serve(conn) => self.begin(&conn),
+                HostEvent::Serve(conn) => self.start_serving(&conn),
                 HostEvent::Disconnected(peer, closed) => self.host.disconnected(&peer, &closed),
                 HostEvent::DialFailed(peer, address, error) => {
                     self.host.dial_failed(&peer, address, &error);
@@ -285,7 +286,7 @@ impl Shared {
     }
 
     /// Sends the queued messages and starts reading.
-    fn begin(self: &Arc<Self>, conn: &Arc<Conn>) {
+    fn start_serving(self: &Arc<Self>, conn: &Arc<Conn>) {
         let waiting = lock(&self.pool)
             .take_waiting(&conn.peer)
             .unwrap_or_default();
@@ -297,7 +298,7 @@ impl Shared {
         for bytes in waiting.messages {
             let is_sent = datagram::send(self, conn, bytes);
             if !is_sent {
-                self.counters.messages_dropped.one();
+                self.counters.messages_dropped.increment();
             }
         }
 
@@ -305,8 +306,8 @@ impl Shared {
     }
 
     /// Removes a closed connection, and notifies the host if it was the peer's last.
-    fn gone(self: &Arc<Self>, conn: &Arc<Conn>, error: &ConnectionError) {
-        let local_close = lock(&conn.closing).clone();
+    fn on_closed(self: &Arc<Self>, conn: &Arc<Conn>, error: &ConnectionError) {
+        let local_close = lock(&conn.local_close).clone();
         let closed = match (error, local_close) {
             (ConnectionError::LocallyClosed, Some(closed)) => closed,
             _ => Closed::from_quinn(error),
@@ -322,7 +323,7 @@ impl Shared {
         }
         drop(pool);
 
-        self.counters.closed(closed.cause.label());
+        self.counters.count_closed(closed.cause.label());
         let node = &self.config.node_id;
         let peer = &conn.peer;
         let name = closed.cause.label();
@@ -355,7 +356,7 @@ fn close_older(peer_conns: &[Arc<Conn>], admitted: &Conn, current: Option<&Conn>
         // A connection from before this node's renewal is still finishing its requests if both
         // ends have dialled simultaneously.
         if conn.own_certificate.is_same(admitted.own_certificate) {
-            let closed = Closed::ours(CloseCode::DUPLICATE_CONNECTION, "two newer ones stand");
+            let closed = Closed::local(CloseCode::DUPLICATE_CONNECTION, "two newer ones stand");
             conn.close(closed);
         }
     }
@@ -363,7 +364,7 @@ fn close_older(peer_conns: &[Arc<Conn>], admitted: &Conn, current: Option<&Conn>
 
 async fn until_idle(conn: &Conn) {
     while !conn.directs.is_idle() && conn.is_open() {
-        sleep(LINGER).await;
+        sleep(LINGER_TIMEOUT).await;
     }
 }
 
@@ -377,7 +378,11 @@ enum ConnectionInput {
 
 /// Reads a connection to its end.
 async fn serve(shared: Arc<Shared>, conn: Arc<Conn>) {
-    let charge_stream = || lock(&conn.budgets).streams.pause(clock::monotonic());
+    let charge_stream = || {
+        lock(&conn.budgets)
+            .streams
+            .take_or_retry_at(clock::monotonic())
+    };
     let mut datagrams_resume_at = None;
     let mut streams_resume_at = None;
     let mut datagrams_read = 0;
@@ -395,18 +400,18 @@ async fn serve(shared: Arc<Shared>, conn: Arc<Conn>) {
             ConnectionInput::StreamsResumed => streams_resume_at = charge_stream(),
             ConnectionInput::Datagram(Ok(bytes)) => {
                 datagrams_read += 1;
-                datagrams_resume_at = take_datagram(&shared, &conn, bytes).await;
+                datagrams_resume_at = on_datagram(&shared, &conn, bytes).await;
                 was_over_budget |= datagrams_resume_at.is_some();
             }
             ConnectionInput::Stream(Ok((send, recv))) => {
                 accepting.set(conn.connection.accept_bi());
-                shared.counters.streams_accepted.one();
+                shared.counters.streams_accepted.increment();
                 let task = stream::serve(Arc::clone(&shared), Arc::clone(&conn), send, recv);
                 shared.spawn(task);
 
                 streams_resume_at = charge_stream();
                 if streams_resume_at.is_some() {
-                    shared.counters.streams_paused.one();
+                    shared.counters.streams_paused.increment();
                 }
             }
             ConnectionInput::Datagram(Err(error)) | ConnectionInput::Stream(Err(error)) => {
@@ -423,7 +428,7 @@ async fn serve(shared: Arc<Shared>, conn: Arc<Conn>) {
         shared.counters.datagrams_over_budget.add(dropped);
     }
 
-    shared.gone(&conn, &error);
+    shared.on_closed(&conn, &error);
 }
 
 /// Waits for a datagram, or for the end of the pause of a peer that is over budget.
@@ -451,32 +456,35 @@ async fn next_stream(
 }
 
 /// Passes a datagram to the host. Returns when to read the next, if the peer is over budget.
-async fn take_datagram(shared: &Shared, conn: &Conn, bytes: Bytes) -> Option<Instant> {
-    shared.counters.datagrams_received.one();
+async fn on_datagram(shared: &Shared, conn: &Conn, bytes: Bytes) -> Option<Instant> {
+    shared.counters.datagrams_received.increment();
     shared.counters.datagram_bytes_received.add(bytes.len());
-    let records = shared.host.message(&conn.peer, bytes, Way::Datagram).await;
+    let records = shared
+        .host
+        .message(&conn.peer, bytes, SendMode::Datagram)
+        .await;
 
     let mut budgets = lock(&conn.budgets);
     let now = clock::monotonic();
-    let status = budgets.take_datagram(now);
-    let resume_at = budgets.take_records(records, now);
+    let status = budgets.charge_datagram(now);
+    let resume_at = budgets.charge_records(records, now);
     drop(budgets);
 
     if resume_at.is_some() {
-        shared.counters.records_paused.one();
+        shared.counters.records_paused.increment();
     }
 
     match status {
-        Spent::Fine => resume_at,
-        Spent::Wait(until) => {
-            shared.counters.reads_paused.one();
+        BudgetStatus::Available => resume_at,
+        BudgetStatus::PausedUntil(until) => {
+            shared.counters.reads_paused.increment();
             resume_at.max(Some(until))
         }
-        Spent::Over => {
+        BudgetStatus::Exceeded => {
             let rate = limits::DATAGRAMS.per_second;
-            let seconds = limits::OVER_BUDGET.as_secs();
+            let seconds = limits::OVER_BUDGET_TIMEOUT.as_secs();
             let reason = format!("over {rate} datagrams a second for more than {seconds} s");
-            shared.limit(conn, reason);
+            shared.close_and_ban(conn, reason);
             None
         }
     }

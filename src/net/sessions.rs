@@ -26,16 +26,16 @@ pub(super) struct SessionConfigs {
     pub(super) server: Arc<ServerConfig>,
     pub(super) client: ClientConfig,
     /// The client configuration for `Transport::dial_missing`.
-    pub(super) caller: ClientConfig,
+    pub(super) brief_client: ClientConfig,
     /// The configurations for hosts that may be at another site.
-    pub(super) far: ClientConfig,
+    pub(super) far_client: ClientConfig,
     pub(super) far_server: Arc<ServerConfig>,
 }
 
 pub(super) struct Sessions {
     tls: Arc<Tls>,
     current: Mutex<Arc<SessionConfigs>>,
-    names: RandomState,
+    name_hasher: RandomState,
 }
 
 impl Sessions {
@@ -44,14 +44,14 @@ impl Sessions {
         Ok(Self {
             tls: Arc::clone(tls),
             current,
-            names: RandomState::new(),
+            name_hasher: RandomState::new(),
         })
     }
 
     /// The configurations for the current credentials.
     pub(super) fn configs(&self) -> Arc<SessionConfigs> {
         let mut current = lock(&self.current);
-        if !Arc::ptr_eq(&current.credentials, &self.tls.in_force().get()) {
+        if !Arc::ptr_eq(&current.credentials, &self.tls.credentials().get()) {
             *current = configure(&self.tls, Some(&current.server))
                 .expect("the same provider worked at the start");
         }
@@ -61,7 +61,7 @@ impl Sessions {
 
     /// The name under which rustls stores an address's ticket. It is neither sent nor checked.
     pub(super) fn server_name(&self, address: SocketAddr) -> String {
-        format!("n{:x}", self.names.hash_one(address))
+        format!("n{:x}", self.name_hasher.hash_one(address))
     }
 }
 
@@ -69,7 +69,7 @@ fn configure(
     tls: &Arc<Tls>,
     previous: Option<&ServerConfig>,
 ) -> Result<Arc<SessionConfigs>, Error> {
-    let credentials = Arc::clone(&tls.in_force().get());
+    let credentials = Arc::clone(&tls.credentials().get());
     let [client, brief_client, far_client] = endpoint::client_configs(tls)?;
 
     let mut server = endpoint::server_config(tls)?;
@@ -85,8 +85,8 @@ fn configure(
         credentials,
         server: Arc::new(server),
         client,
-        caller: brief_client,
-        far: far_client,
+        brief_client,
+        far_client,
         far_server,
     }))
 }

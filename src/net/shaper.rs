@@ -21,25 +21,25 @@ use tokio::time::{Instant, timeout};
 
 use crate::{
     util::{clock, small_map::SmallMap, sync::lock},
-    wire::limits::FRAME,
+    wire::limits::FRAME_TIMEOUT,
 };
 
 /// The shortest time that a sample spans.
-const SAMPLE_SPAN: Duration = Duration::from_millis(400);
+const SAMPLE_INTERVAL: Duration = Duration::from_millis(400);
 /// The minimum number of packets in a sample.
-const SAMPLE_PACKETS: u64 = 6;
+const SAMPLE_PACKETS_MIN: u64 = 6;
 /// The percentage of bytes lost in two samples in a row that starts shaping. Random loss seldom
 /// reaches it.
-const POLICED: u64 = 40;
+const POLICED_LOSS_PERCENT: u64 = 40;
 /// A round trip this much above twice the shortest shows a queue. QUIC adapts to one by itself.
-const QUEUED: Duration = Duration::from_millis(30);
+const QUEUEING_DELAY_MIN: Duration = Duration::from_millis(30);
 /// The percentage of lost bytes from which the rate falls to what arrives.
-const LOSSY: u64 = 15;
+const HEAVY_LOSS_PERCENT: u64 = 15;
 /// The rates in bytes per second. Below, a packet would hold up pings for too long; above, QUIC's
 /// own control works.
 const RATES: std::ops::Range<u64> = 4_000..256_000;
 /// Shorter packets, such as acks and pings, count against the rate but do not wait.
-const SHORT: usize = 300;
+const LONG_PACKET_LEN: usize = 300;
 
 thread_local! {
     /// The time until which the packet that this thread has just offered must wait. quinn does not
@@ -51,20 +51,20 @@ thread_local! {
 #[derive(Default)]
 pub(super) struct Shapers {
     /// Whether `peers` has any entry, so that other nodes take no lock for each packet.
-    is_any: AtomicBool,
+    is_active: AtomicBool,
     /// The rate, and when the packets so far will have passed at it.
     peers: Mutex<SmallMap<SocketAddr, (u64, Instant)>>,
 }
 
 impl Shapers {
-    pub(super) fn is_any(&self) -> bool {
-        self.is_any.load(Relaxed)
+    pub(super) fn is_active(&self) -> bool {
+        self.is_active.load(Relaxed)
     }
 
-    /// Charges a packet to its peer's rate. Returns `false` if it must wait, and `held_until` then
-    /// returns the end of the wait.
+    /// Charges a packet to its peer's rate. Returns `false` if it must wait, and
+    /// `take_delayed_until` then returns the end of the wait.
     pub(super) fn try_pass(&self, to: SocketAddr, len: usize) -> bool {
-        if !self.is_any() {
+        if !self.is_active() {
             return true;
         }
 
@@ -74,7 +74,7 @@ impl Shapers {
             return true;
         };
 
-        if now < *free_at && len >= SHORT {
+        if now < *free_at && len >= LONG_PACKET_LEN {
             DELAYED_UNTIL.set(Some(*free_at));
             return false;
         }
@@ -82,11 +82,11 @@ impl Shapers {
         // Short packets must not run up a debt that stops the long ones.
         let transmit_time = Duration::from_micros(len as u64 * 1_000_000 / *rate);
         let passed_at = now.max(*free_at) + transmit_time;
-        *free_at = passed_at.min(now + SAMPLE_SPAN);
+        *free_at = passed_at.min(now + SAMPLE_INTERVAL);
         true
     }
 
-    fn set(&self, peer: SocketAddr, rate: Option<u64>) {
+    fn set_rate(&self, peer: SocketAddr, rate: Option<u64>) {
         let mut peers = lock(&self.peers);
         if let Some(rate) = rate {
             let (stored_rate, _) = peers.entry(peer).or_insert((rate, clock::monotonic()));
@@ -95,25 +95,25 @@ impl Shapers {
             peers.remove(&peer);
         }
 
-        self.is_any.store(!peers.is_empty(), Relaxed);
+        self.is_active.store(!peers.is_empty(), Relaxed);
     }
 }
 
 /// The time until which the packet that `Shapers::try_pass` has just refused on this thread must
 /// wait.
-pub(super) fn held_until() -> Option<Instant> {
+pub(super) fn take_delayed_until() -> Option<Instant> {
     DELAYED_UNTIL.take()
 }
 
 /// Derives a connection's rate from its losses.
 #[derive(Default)]
-struct Estimate {
+struct RateEstimator {
     was_policed: bool,
     /// The rate and its minimum, while the connection is shaped.
     shaped: Option<(u64, u64)>,
 }
 
-impl Estimate {
+impl RateEstimator {
     /// Handles the bytes sent and lost in a sample, and returns the rate to shape to, if any.
     fn sample(&mut self, sent: u64, lost: u64, elapsed: Duration, has_queue: bool) -> Option<u64> {
         let loss_percent = lost * 100 / sent.max(1);
@@ -123,8 +123,8 @@ impl Estimate {
         let arrival_rate = sent.saturating_sub(lost) * 1_000 / millis;
 
         // The first sample includes the policer's burst.
-        let is_policed = self.was_policed && loss_percent >= POLICED;
-        self.was_policed = loss_percent >= POLICED;
+        let is_policed = self.was_policed && loss_percent >= POLICED_LOSS_PERCENT;
+        self.was_policed = loss_percent >= POLICED_LOSS_PERCENT;
 
         self.shaped = match self.shaped {
             None if is_policed && !has_queue => {
@@ -133,7 +133,7 @@ impl Estimate {
                 Some((rate, min_rate))
             }
             None => None,
-            Some((rate, min_rate)) if loss_percent >= LOSSY => {
+            Some((rate, min_rate)) if loss_percent >= HEAVY_LOSS_PERCENT => {
                 reduced_rate(rate, min_rate, arrival_rate).map(|rate| (rate, min_rate))
             }
             Some((rate, min_rate)) => {
@@ -166,15 +166,15 @@ pub(super) async fn watch(
     connection: Connection,
     is_watched: Arc<AtomicBool>,
 ) {
-    let mut estimator = Estimate::default();
+    let mut estimator = RateEstimator::default();
     let mut shaped_peer = None;
     let mut sampled_at = clock::monotonic();
     let mut previous = connection.stats();
     let mut busy_at = sampled_at;
 
     loop {
-        let is_closed = timeout(SAMPLE_SPAN, connection.closed()).await.is_ok();
-        if is_closed || clock::monotonic() >= busy_at + FRAME {
+        let is_closed = timeout(SAMPLE_INTERVAL, connection.closed()).await.is_ok();
+        if is_closed || clock::monotonic() >= busy_at + FRAME_TIMEOUT {
             break;
         }
 
@@ -182,21 +182,21 @@ pub(super) async fn watch(
         let stats = connection.stats();
         let sent = stats.udp_tx.bytes - previous.udp_tx.bytes;
         let packets = stats.udp_tx.datagrams - previous.udp_tx.datagrams;
-        if packets < SAMPLE_PACKETS {
+        if packets < SAMPLE_PACKETS_MIN {
             continue;
         }
 
-        if sent / packets >= SHORT as u64 {
+        if sent / packets >= LONG_PACKET_LEN as u64 {
             let lost = stats
                 .path
                 .lost_bytes
                 .saturating_sub(previous.path.lost_bytes);
-            let has_queue = stats.path.rtt > stats.path.min_rtt * 2 + QUEUED;
+            let has_queue = stats.path.rtt > stats.path.min_rtt * 2 + QUEUEING_DELAY_MIN;
             let elapsed = now.saturating_duration_since(sampled_at);
             let rate = estimator.sample(sent, lost, elapsed, has_queue);
 
             let peer = *shaped_peer.get_or_insert_with(|| connection.remote_address());
-            shapers.set(peer, rate);
+            shapers.set_rate(peer, rate);
             busy_at = now;
         }
 
@@ -205,7 +205,7 @@ pub(super) async fn watch(
     }
 
     if let Some(peer) = shaped_peer {
-        shapers.set(peer, None);
+        shapers.set_rate(peer, None);
     }
     is_watched.store(false, Relaxed);
 }
@@ -216,8 +216,8 @@ mod tests {
 
     /// The rates of a sender that offers 100 kB/s, on a path that delivers `delivered(rate)` of an
     /// offered rate.
-    fn rates(delivered: impl Fn(u64) -> u64) -> Vec<u64> {
-        let mut estimator = Estimate::default();
+    fn simulate_rates(delivered: impl Fn(u64) -> u64) -> Vec<u64> {
+        let mut estimator = RateEstimator::default();
         let mut rate = 100_000;
 
         let mut rates = Vec::new();
@@ -232,7 +232,7 @@ mod tests {
 
     #[test]
     fn a_sender_stays_near_the_rate_of_a_policer() {
-        let rates = rates(|offered| offered.min(16_000));
+        let rates = simulate_rates(|offered| offered.min(16_000));
 
         for rate in &rates[2..] {
             assert!((15_000..=20_000).contains(rate), "{rates:?}");
@@ -240,21 +240,21 @@ mod tests {
     }
 
     #[test]
-    fn random_loss_does_not_throttle_a_sender_for_good() {
-        let with_moderate_loss = rates(|offered| offered * 7 / 10);
+    fn random_loss_does_not_throttle_a_sender_permanently() {
+        let with_moderate_loss = simulate_rates(|offered| offered * 7 / 10);
         assert!(with_moderate_loss.iter().all(|rate| *rate == 100_000));
 
-        let rates = rates(|offered| offered / 2);
+        let rates = simulate_rates(|offered| offered / 2);
         assert!(rates.iter().all(|rate| *rate >= 12_500), "{rates:?}");
         assert!(rates[90..].contains(&100_000), "{rates:?}");
     }
 
     #[test]
-    fn an_overflowing_queue_is_not_taken_for_a_policer() {
-        let mut estimator = Estimate::default();
+    fn an_overflowing_queue_is_not_mistaken_for_a_policer() {
+        let mut estimator = RateEstimator::default();
 
         for _ in 0..5 {
-            let rate = estimator.sample(20_000, 15_000, SAMPLE_SPAN, true);
+            let rate = estimator.sample(20_000, 15_000, SAMPLE_INTERVAL, true);
             assert!(rate.is_none());
         }
     }
@@ -263,7 +263,7 @@ mod tests {
     async fn only_long_packets_to_a_shaped_peer_wait() {
         let shapers = Shapers::default();
         let [peer, other] = [1, 2].map(|port| ([127, 0, 0, 1], port).into());
-        shapers.set(peer, Some(10_000));
+        shapers.set_rate(peer, Some(10_000));
 
         assert!(shapers.try_pass(peer, 1_000));
         assert!(shapers.try_pass(peer, 100));
@@ -271,10 +271,10 @@ mod tests {
 
         assert!(!shapers.try_pass(peer, 1_000));
         let free_at = clock::monotonic() + Duration::from_millis(110);
-        assert_eq!(held_until(), Some(free_at));
+        assert_eq!(take_delayed_until(), Some(free_at));
 
-        shapers.set(peer, None);
+        shapers.set_rate(peer, None);
         assert!(shapers.try_pass(peer, 1_000));
-        assert!(held_until().is_none());
+        assert!(take_delayed_until().is_none());
     }
 }

@@ -22,7 +22,7 @@ use tokio::{
 
 use crate::{
     Error, NodeId,
-    identity::{InForce, Role},
+    identity::{CurrentCredentials, Role},
     net::{
         Closed, NetConfig, Shared, TransportHost,
         budget::HandshakeGate,
@@ -50,7 +50,7 @@ impl Shared {
     /// `closable_socket` is the same socket, or `None` if that is a test's.
     pub(super) fn new(
         config: NetConfig,
-        identity: InForce,
+        identity: CurrentCredentials,
         host: Arc<dyn TransportHost>,
         runtime: Handle,
         socket: Arc<dyn AsyncUdpSocket>,
@@ -79,7 +79,7 @@ impl Shared {
             tls,
             sessions,
             runtime,
-            local: local_address,
+            local_address,
             endpoint: Mutex::new(Some(endpoint.clone())),
             socket: closable_socket,
             tasks: Mutex::new(Some(JoinSet::new())),
@@ -88,14 +88,14 @@ impl Shared {
             events: HostEvents::default(),
             streams: Streams::default(),
             counters: NetCounters::default(),
-            gate: Mutex::new(gate),
-            penalties: Mutex::default(),
-            peers: Mutex::default(),
-            refusals: Mutex::default(),
-            slow_links: Mutex::default(),
-            unwelcomed: Arc::new(Semaphore::new(limits::UNWELCOMED_MAX)),
-            unvalidated: Arc::new(Semaphore::new(limits::UNVALIDATED_MAX)),
-            port_probes: Arc::new(Semaphore::new(port_probe::IN_FLIGHT_MAX)),
+            handshake_gate: Mutex::new(gate),
+            bans: Mutex::default(),
+            peer_budgets: Mutex::default(),
+            refusal_log: Mutex::default(),
+            slow_link_log: Mutex::default(),
+            admission_permits: Arc::new(Semaphore::new(limits::UNWELCOMED_MAX)),
+            unvalidated_permits: Arc::new(Semaphore::new(limits::UNVALIDATED_MAX)),
+            port_probe_permits: Arc::new(Semaphore::new(port_probe::IN_FLIGHT_MAX)),
             generation: AtomicU64::new(0),
             admitted: Notify::new(),
         });
@@ -119,14 +119,15 @@ impl Shared {
         let peer = peer.clone();
 
         self.spawn(async move {
-            let failure = if let Some(closed) = shared.ban_of(&peer) {
-                Some(closed.refusal(address))
+            let failure = if let Some(closed) = shared.refusal_if_banned(&peer) {
+                Some(closed.into_dial_error(address))
             } else {
-                let result = hello::dial(&shared, address, Some(&peer), limits::HANDSHAKE).await;
+                let result =
+                    hello::dial(&shared, address, Some(&peer), limits::HANDSHAKE_TIMEOUT).await;
                 result.err()
             };
 
-            shared.dial_ended(&peer, address, failure);
+            shared.on_dial_ended(&peer, address, failure);
         });
     }
 
@@ -176,7 +177,7 @@ impl Shared {
         };
         let chain = peer_chain(&conn.connection).unwrap_or_default();
 
-        let reason = match self.tls.judge(&chain, role) {
+        let reason = match self.tls.verify_chain(&chain, role) {
             Ok(peer) if peer.cluster == self.config.cluster => {
                 // The expiry depends on the roots, and one may have been added or removed.
                 *lock(&conn.not_after) = peer.not_after;
@@ -189,29 +190,29 @@ impl Shared {
             Err(rejection) => rejection.reason,
         };
 
-        conn.close(Closed::ours(CloseCode::NO_LONGER_TRUSTED, reason));
+        conn.close(Closed::local(CloseCode::NO_LONGER_TRUSTED, reason));
         false
     }
 
     /// The refusal for a peer that is banned for exceeding its budget.
-    pub(super) fn ban_of(&self, peer: &NodeId) -> Option<Closed> {
-        let remaining = lock(&self.penalties).left(peer, clock::monotonic())?;
+    pub(super) fn refusal_if_banned(&self, peer: &NodeId) -> Option<Closed> {
+        let remaining = lock(&self.bans).remaining(peer, clock::monotonic())?;
 
         let reason = format!(
             "{peer} was over its budget a moment ago; it may come back in {:.1} s",
             remaining.as_secs_f64()
         );
-        Some(Closed::ours(CloseCode::RATE_LIMITED, reason))
+        Some(Closed::local(CloseCode::RATE_LIMITED, reason))
     }
 
     /// Disconnects a peer that exceeds its budget, and bans it for a while.
-    pub(super) fn limit(&self, conn: &Conn, reason: String) {
+    pub(super) fn close_and_ban(&self, conn: &Conn, reason: String) {
         if !conn.is_open() {
             return; // buffered datagrams must not extend the ban
         }
 
-        lock(&self.penalties).ban(&conn.peer, clock::monotonic());
-        conn.close(Closed::ours(CloseCode::RATE_LIMITED, reason));
+        lock(&self.bans).ban(&conn.peer, clock::monotonic());
+        conn.close(Closed::local(CloseCode::RATE_LIMITED, reason));
     }
 }
 

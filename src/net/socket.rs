@@ -30,45 +30,45 @@ use crate::{
 /// (`net.core.rmem_max`).
 const SOCKET_BUFFER: usize = 4 << 20;
 /// Linux reports twice what programs may fill, since it counts its own overhead (socket(7)).
-const REPORTED: usize = if cfg!(target_os = "linux") { 2 } else { 1 };
+const REPORTED_SIZE_FACTOR: usize = if cfg!(target_os = "linux") { 2 } else { 1 };
 /// Whether one system call receives a batch of packets.
-const ALL_AT_ONCE: bool = cfg!(any(target_os = "linux", target_os = "android"));
+const RECEIVES_BATCHES: bool = cfg!(any(target_os = "linux", target_os = "android"));
 /// The usual limit of packets per system call. quinn offers 32 buffers, and each that was ever used
 /// stays resident.
-const RECEIVED_AT_ONCE: usize = 4;
+const BATCH_LEN: usize = 4;
 /// Full batches in a row, after which their size doubles. quinn yields after a batch or two, so on
 /// a busy runtime small ones would leave packets waiting for seconds.
-const DOUBLES_AFTER: usize = 6;
+const BATCHES_PER_DOUBLING: usize = 6;
 /// Enough for all of quinn's buffers.
 const DOUBLINGS_MAX: usize = 3;
 /// The smallest frame that is sent with segmentation offload. quinn gives every connection that
 /// sends while offload is on a buffer of ten packets, and never shrinks it.
-const OFFLOAD_FROM: usize = 8 * 1024;
+const OFFLOAD_LEN_MIN: usize = 8 * 1024;
 
 /// The node's UDP socket. Unlike quinn's own, it can be closed before connections have drained, and
 /// a receive error neither ends the endpoint nor causes a busy loop.
 pub(crate) struct ClosableSocket {
     /// Only borrowed for one system call, and never shared: another owner would keep the port in
     /// use after `close`.
-    live: RwLock<Option<Live>>,
+    inner: RwLock<Option<OpenSocket>>,
     writers: Arc<Writers>,
     address: SocketAddr,
     /// After an error, when to try again.
-    pause: Mutex<Option<Pin<Box<tokio::time::Sleep>>>>,
+    retry_timer: Mutex<Option<Pin<Box<tokio::time::Sleep>>>>,
     errors: AtomicU64,
     /// The bytes still to be sent with segmentation offload.
-    bulk: AtomicUsize,
+    offload_bytes: AtomicUsize,
     /// The batches received since the socket was last drained.
     full_batches: AtomicUsize,
     pub(super) shapers: Arc<Shapers>,
 }
 
-struct Live {
+struct OpenSocket {
     io: tokio::net::UdpSocket,
     state: UdpSocketState,
 }
 
-impl Live {
+impl OpenSocket {
     fn receive(&self, bufs: &mut [IoSliceMut<'_>], meta: &mut [RecvMeta]) -> io::Result<usize> {
         self.state.recv((&self.io).into(), bufs, meta)
     }
@@ -98,7 +98,7 @@ impl ClosableSocket {
 
         let bytes = socket
             .recv_buffer_size()
-            .map_or(SOCKET_BUFFER, |reported| reported / REPORTED);
+            .map_or(SOCKET_BUFFER, |reported| reported / REPORTED_SIZE_FACTOR);
         if bytes < SOCKET_BUFFER / 2 {
             tracing::info!(
                 bytes,
@@ -119,12 +119,12 @@ impl ClosableSocket {
         let io = tokio::net::UdpSocket::from_std(socket)?;
 
         Ok(Self {
-            live: RwLock::new(Some(Live { io, state })),
+            inner: RwLock::new(Some(OpenSocket { io, state })),
             writers: Arc::default(),
             address,
-            pause: Mutex::default(),
+            retry_timer: Mutex::default(),
             errors: AtomicU64::new(0),
-            bulk: AtomicUsize::new(0),
+            offload_bytes: AtomicUsize::new(0),
             full_batches: AtomicUsize::new(0),
             shapers: Arc::default(),
         })
@@ -132,15 +132,15 @@ impl ClosableSocket {
 
     /// Frees the port immediately. Later packets from quinn are dropped.
     pub(crate) fn close(&self) {
-        *write(&self.live) = None;
+        *write(&self.inner) = None;
         self.writers.wake_by_ref();
     }
 
     /// Turns segmentation offload on for a large frame, with a margin for packet headers.
     pub(crate) fn expect_frame(&self, len: usize) {
-        if len >= OFFLOAD_FROM {
+        if len >= OFFLOAD_LEN_MIN {
             let add = |bytes: usize| Some((bytes + len + len / 16).min(SOCKET_BUFFER));
-            let _ = self.bulk.fetch_update(Relaxed, Relaxed, add); // never fails
+            let _ = self.offload_bytes.fetch_update(Relaxed, Relaxed, add); // never fails
         }
     }
 
@@ -155,22 +155,26 @@ impl ClosableSocket {
         cx: &mut Context<'_>,
         bufs: &mut [IoSliceMut<'_>],
         meta: &mut [RecvMeta],
-        mut receive: impl FnMut(&Live, &mut [IoSliceMut<'_>], &mut [RecvMeta]) -> io::Result<usize>,
+        mut receive: impl FnMut(
+            &OpenSocket,
+            &mut [IoSliceMut<'_>],
+            &mut [RecvMeta],
+        ) -> io::Result<usize>,
     ) -> Poll<io::Result<usize>> {
-        let mut retry_timer = lock(&self.pause);
+        let mut retry_timer = lock(&self.retry_timer);
         if let Some(sleep) = retry_timer.as_mut() {
             ready!(sleep.as_mut().poll(cx));
             *retry_timer = None;
         }
 
         let full_batches = self.full_batches.swap(0, Relaxed);
-        let doublings = (full_batches / DOUBLES_AFTER).min(DOUBLINGS_MAX);
-        let batch_len = bufs.len().min(RECEIVED_AT_ONCE << doublings);
+        let doublings = (full_batches / BATCHES_PER_DOUBLING).min(DOUBLINGS_MAX);
+        let batch_len = bufs.len().min(BATCH_LEN << doublings);
         let bufs = &mut bufs[..batch_len];
         let meta = &mut meta[..batch_len];
 
         loop {
-            let guard = read(&self.live);
+            let guard = read(&self.inner);
             let Some(socket) = &*guard else {
                 return Poll::Pending;
             };
@@ -181,7 +185,7 @@ impl ClosableSocket {
             let result = socket.io.try_io(Interest::READABLE, || {
                 let count = receive(socket, bufs, meta)?;
                 received = Some(count);
-                if ALL_AT_ONCE && count < bufs.len() {
+                if RECEIVES_BATCHES && count < bufs.len() {
                     Err(io::ErrorKind::WouldBlock.into())
                 } else {
                     Ok(())
@@ -256,12 +260,12 @@ impl AsyncUdpSocket for ClosableSocket {
     fn create_io_poller(self: Arc<Self>) -> Pin<Box<dyn UdpPoller>> {
         Box::pin(Poller {
             socket: self,
-            held: None,
+            shaper_delay: None,
         })
     }
 
     fn try_send(&self, transmit: &Transmit<'_>) -> io::Result<()> {
-        let Some(socket) = &*read(&self.live) else {
+        let Some(socket) = &*read(&self.inner) else {
             return Ok(());
         };
 
@@ -272,7 +276,7 @@ impl AsyncUdpSocket for ClosableSocket {
         }
 
         let spend = |bytes: usize| (bytes > 0).then(|| bytes.saturating_sub(len));
-        let _ = self.bulk.fetch_update(Relaxed, Relaxed, spend); // usually there is none
+        let _ = self.offload_bytes.fetch_update(Relaxed, Relaxed, spend); // usually there is none
 
         // Some paths drop packets with ECN marks, and quinn stops marking only after an ack (RFC
         // 9000 §13.4.2).
@@ -291,7 +295,7 @@ impl AsyncUdpSocket for ClosableSocket {
         bufs: &mut [IoSliceMut<'_>],
         meta: &mut [RecvMeta],
     ) -> Poll<io::Result<usize>> {
-        self.poll_batch(cx, bufs, meta, Live::receive)
+        self.poll_batch(cx, bufs, meta, OpenSocket::receive)
     }
 
     fn local_addr(&self) -> io::Result<SocketAddr> {
@@ -300,23 +304,23 @@ impl AsyncUdpSocket for ClosableSocket {
 
     fn max_transmit_segments(&self) -> usize {
         // A policer would get a burst of ten packets.
-        if self.bulk.load(Relaxed) == 0 || self.shapers.is_any() {
+        if self.offload_bytes.load(Relaxed) == 0 || self.shapers.is_active() {
             return 1;
         }
 
-        read(&self.live)
+        read(&self.inner)
             .as_ref()
             .map_or(1, |socket| socket.state.max_gso_segments())
     }
 
     fn max_receive_segments(&self) -> usize {
-        read(&self.live)
+        read(&self.inner)
             .as_ref()
             .map_or(1, |socket| socket.state.gro_segments())
     }
 
     fn may_fragment(&self) -> bool {
-        read(&self.live)
+        read(&self.inner)
             .as_ref()
             .is_none_or(|socket| socket.state.may_fragment())
     }
@@ -351,20 +355,20 @@ impl Wake for Writers {
 struct Poller {
     socket: Arc<ClosableSocket>,
     /// The wait that a shaper has imposed.
-    held: Option<Pin<Box<tokio::time::Sleep>>>,
+    shaper_delay: Option<Pin<Box<tokio::time::Sleep>>>,
 }
 
 impl UdpPoller for Poller {
     fn poll_writable(mut self: Pin<&mut Self>, cx: &mut Context<'_>) -> Poll<io::Result<()>> {
-        if let Some(until) = shaper::held_until() {
-            self.held = Some(Box::pin(tokio::time::sleep_until(until)));
+        if let Some(until) = shaper::take_delayed_until() {
+            self.shaper_delay = Some(Box::pin(tokio::time::sleep_until(until)));
         }
-        if let Some(delay) = &mut self.held {
+        if let Some(delay) = &mut self.shaper_delay {
             ready!(delay.as_mut().poll(cx));
-            self.held = None;
+            self.shaper_delay = None;
         }
 
-        let Some(socket) = &*read(&self.socket.live) else {
+        let Some(socket) = &*read(&self.socket.inner) else {
             return Poll::Ready(Ok(()));
         };
 
@@ -462,7 +466,7 @@ mod tests {
     }
 
     #[tokio::test(start_paused = true)]
-    async fn any_other_receive_error_is_counted_and_retried_after_a_pause() {
+    async fn any_other_receive_error_is_counted_and_retried_after_a_delay() {
         assert_eq!(
             receive_after_errors(io::ErrorKind::OutOfMemory).await,
             (3, Duration::from_millis(30))
@@ -478,9 +482,9 @@ mod tests {
         let mut meta = [RecvMeta::default(); 32];
         let mut bufs = buffers.each_mut().map(|buffer| IoSliceMut::new(buffer));
         let cases = [
-            (DOUBLES_AFTER * (4 + 8 + 16) + 40, 32),
+            (BATCHES_PER_DOUBLING * (4 + 8 + 16) + 40, 32),
             (70, 8),
-            (20, RECEIVED_AT_ONCE),
+            (20, BATCH_LEN),
         ];
 
         for (packets, largest) in cases {
@@ -501,21 +505,21 @@ mod tests {
     #[tokio::test]
     async fn segmentation_offload_is_on_only_until_large_frames_are_sent() {
         let socket = ClosableSocket::bind((std::net::Ipv4Addr::LOCALHOST, 0).into()).unwrap();
-        let segments = read(&socket.live)
+        let segments = read(&socket.inner)
             .as_ref()
             .unwrap()
             .state
             .max_gso_segments();
         let mut poller = Arc::clone(&socket).create_io_poller();
 
-        socket.expect_frame(OFFLOAD_FROM - 1);
+        socket.expect_frame(OFFLOAD_LEN_MIN - 1);
         assert_eq!(socket.max_transmit_segments(), 1);
 
-        socket.expect_frame(OFFLOAD_FROM);
+        socket.expect_frame(OFFLOAD_LEN_MIN);
         assert_eq!(socket.max_transmit_segments(), segments);
 
         let destination = socket.address;
-        let contents = &[0; OFFLOAD_FROM / 8];
+        let contents = &[0; OFFLOAD_LEN_MIN / 8];
         for _ in 0..9 {
             std::future::poll_fn(|cx| poller.as_mut().poll_writable(cx))
                 .await

@@ -154,7 +154,7 @@ impl Counter {
         self.0.fetch_add(amount as u64, Relaxed);
     }
 
-    pub(crate) fn one(&self) {
+    pub(crate) fn increment(&self) {
         self.add(1);
     }
 }
@@ -164,7 +164,7 @@ impl Counter {
 pub(crate) struct Peak(AtomicUsize);
 
 impl Peak {
-    pub(crate) fn note(&self, length: usize) {
+    pub(crate) fn track(&self, length: usize) {
         self.0.fetch_max(length, Relaxed);
     }
 
@@ -175,11 +175,11 @@ impl Peak {
 }
 
 impl NetCounters {
-    pub(crate) fn refused(&self, cause: &'static str) {
+    pub(crate) fn count_refused(&self, cause: &'static str) {
         *lock(&self.refused).entry(cause).or_default() += 1;
     }
 
-    pub(crate) fn closed(&self, cause: &'static str) {
+    pub(crate) fn count_closed(&self, cause: &'static str) {
         *lock(&self.closed).entry(cause).or_default() += 1;
     }
 }

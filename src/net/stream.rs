@@ -22,21 +22,23 @@ use tracing::{Instrument as _, field::Empty};
 use crate::{
     NodeId,
     net::{
-        Closed, Shared, Way, close,
+        Closed, SendMode, Shared, close,
         conn::Conn,
         direct,
         frame::{
-            DIRECT, ECHO, EXCHANGE, FrameFault, HELLO, MESSAGES, WIDEN, read_frame, read_kind,
-            within, write_frame, write_kind,
+            DIRECT, ECHO, EXCHANGE, FrameError, HELLO, MESSAGES, WIDEN, read_frame, read_kind,
+            with_timeout, write_frame, write_kind,
         },
-        progress::{Inflow, Outflow, on_path, while_delivering, write_long},
+        progress::{
+            ReceiveProgress, SendProgress, while_delivering, with_recovery_time, write_long,
+        },
     },
     util::{clock, small_map::SmallMap, sync::lock},
     wire::{
         CloseCode, StreamEvent, StreamId, codec,
         limits::{
-            BACKLOG_LEN_MAX, BACKLOG_MAX, EXCHANGE_AGE, EXCHANGE_RATE, FRAME, FRAME_LEN_MAX,
-            HEADER, PROGRESS, STILL,
+            BACKLOG_LEN_MAX, BACKLOG_MAX, EXCHANGE_IDLE_TIMEOUT, EXCHANGE_RATE_CHECK_DELAY,
+            EXCHANGE_RATE_MIN, FRAME_LEN_MAX, FRAME_TIMEOUT, HEADER_TIMEOUT, PROGRESS_INTERVAL,
         },
     },
 };
@@ -45,30 +47,30 @@ use crate::{
 const FRAMES_MAX: usize = 32;
 /// The bytes after which an exchange uses segmentation offload. A short one would save a few system
 /// calls, and leave both nodes with larger buffers permanently.
-const LONG_EXCHANGE: u64 = 64 * 1024;
+const LONG_EXCHANGE_LEN: u64 = 64 * 1024;
 /// Fewer bytes fit QUIC's first congestion window, so a reset would save nothing.
-const SHORT_EXCHANGE: u64 = 12_000;
+const SHORT_EXCHANGE_LEN: u64 = 12_000;
 /// Limits on a message stream's queue. A larger message is accepted if the queue is empty.
 const MESSAGES_MAX: usize = 256;
 const MESSAGE_BYTES_MAX: usize = 256 * 1024;
 
 /// How long a task may process frames before it yields, so that pings are still answered.
-const TURN: Duration = Duration::from_millis(2);
+const YIELD_INTERVAL: Duration = Duration::from_millis(2);
 
 /// When the task last yielded.
-struct Turn(Instant);
+struct YieldTimer(Instant);
 
-impl Turn {
-    fn begin() -> Self {
+impl YieldTimer {
+    fn start() -> Self {
         Self(clock::monotonic())
     }
 
     /// Yielding after every frame would make this thread decrypt packets that another could handle
     /// in parallel.
-    async fn end_if_long(&mut self) {
-        if clock::monotonic().saturating_duration_since(self.0) >= TURN {
+    async fn yield_if_elapsed(&mut self) {
+        if clock::monotonic().saturating_duration_since(self.0) >= YIELD_INTERVAL {
             yield_now().await;
-            *self = Self::begin();
+            *self = Self::start();
         }
     }
 }
@@ -107,7 +109,7 @@ fn queue_message(shared: &Arc<Shared>, conn: &Arc<Conn>, bytes: Bytes, bytes_max
         queue.bytes.fetch_sub(size, Relaxed);
     }
 
-    shared.counters.messages_waiting.note(queue.len());
+    shared.counters.messages_waiting.track(queue.len());
     is_queued
 }
 
@@ -119,12 +121,12 @@ async fn write_messages(shared: Arc<Shared>, conn: Arc<Conn>, mut messages: mpsc
             let size = bytes.len();
             is_writing = true;
             shared.expect_frame(size);
-            write_long(&shared, &conn, FRAME, &mut send, bytes).await?;
+            write_long(&shared, &conn, FRAME_TIMEOUT, &mut send, bytes).await?;
             is_writing = false;
             conn.messages.bytes.fetch_sub(size, Relaxed);
-            shared.counters.stream_messages_sent.one();
+            shared.counters.stream_messages_sent.increment();
         }
-        Ok::<(), FrameFault>(())
+        Ok::<(), FrameError>(())
     };
 
     tokio::select! {
@@ -133,13 +135,13 @@ async fn write_messages(shared: Arc<Shared>, conn: Arc<Conn>, mut messages: mpsc
         _ = conn.connection.closed() => {}
         result = write => match result {
             Ok(()) => {}
-            Err(FrameFault::TooSlow) => {
+            Err(FrameError::TooSlow) => {
                 let reason = "no byte of a message was taken for 10 s";
-                conn.close(Closed::ours(CloseCode::TOO_SLOW, reason));
+                conn.close(Closed::local(CloseCode::TOO_SLOW, reason));
             }
             Err(_) => {
                 let reason = "the message stream was cut";
-                conn.close(Closed::ours(CloseCode::PROTOCOL_VIOLATION, reason));
+                conn.close(Closed::local(CloseCode::PROTOCOL_VIOLATION, reason));
             }
         },
     }
@@ -153,17 +155,17 @@ async fn write_messages(shared: Arc<Shared>, conn: Arc<Conn>, mut messages: mpsc
 }
 
 async fn read_messages(shared: &Arc<Shared>, conn: &Conn, mut recv: RecvStream) {
-    let was_receiving = conn.messages.receiving.swap(true, Relaxed);
+    let was_receiving = conn.messages.is_receiving.swap(true, Relaxed);
     if was_receiving {
         let reason = "a second message stream";
-        conn.close(Closed::ours(CloseCode::PROTOCOL_VIOLATION, reason));
+        conn.close(Closed::local(CloseCode::PROTOCOL_VIOLATION, reason));
         return;
     }
 
-    let mut yield_timer = Turn::begin();
-    let mut progress = Inflow::default();
+    let mut yield_timer = YieldTimer::start();
+    let mut progress = ReceiveProgress::default();
     let report = |_| {
-        shared.host.part_of_message(&conn.peer);
+        shared.host.message_progress(&conn.peer);
         Ok(())
     };
 
@@ -174,43 +176,46 @@ async fn read_messages(shared: &Arc<Shared>, conn: &Conn, mut recv: RecvStream) 
         match read.await {
             Ok(Some(bytes)) => {
                 on_message(shared, conn, bytes).await;
-                yield_timer.end_if_long().await;
+                yield_timer.yield_if_elapsed().await;
             }
-            Ok(None) | Err(FrameFault::Lost) => break,
+            Ok(None) | Err(FrameError::Lost) => break,
             Err(error) => {
-                shared.count_fault(&error);
+                shared.count_frame_error(&error);
                 conn.close(closed_for(&error));
                 break;
             }
         }
     }
 
-    conn.messages.receiving.store(false, Relaxed);
+    conn.messages.is_receiving.store(false, Relaxed);
 }
 
 /// Passes a message to the host, and then waits while the peer is over its budget of records.
 async fn on_message(shared: &Shared, conn: &Conn, bytes: Bytes) {
-    shared.counters.stream_messages_received.one();
-    let records = shared.host.message(&conn.peer, bytes, Way::Stream).await;
+    shared.counters.stream_messages_received.increment();
+    let records = shared
+        .host
+        .message(&conn.peer, bytes, SendMode::Stream)
+        .await;
 
-    let resume_at = lock(&conn.budgets).take_records(records, clock::monotonic());
+    let resume_at = lock(&conn.budgets).charge_records(records, clock::monotonic());
     if let Some(until) = resume_at {
-        shared.counters.records_paused.one();
+        shared.counters.records_paused.increment();
         tokio::time::sleep_until(until).await;
     }
 }
 
-fn closed_for(error: &FrameFault) -> Closed {
+fn closed_for(error: &FrameError) -> Closed {
     match error {
-        FrameFault::TooLarge(size) => {
+        FrameError::TooLarge(size) => {
             let reason = format!("a frame of {size} bytes; the limit is {FRAME_LEN_MAX}");
-            Closed::ours(CloseCode::TOO_LARGE, reason)
+            Closed::local(CloseCode::TOO_LARGE, reason)
         }
-        FrameFault::Silent => Closed::ours(CloseCode::TOO_SLOW, "nothing came for too long"),
-        FrameFault::TooSlow => {
-            Closed::ours(CloseCode::TOO_SLOW, "a frame was not complete in time")
+        FrameError::Silent => Closed::local(CloseCode::TOO_SLOW, "nothing came for too long"),
+        FrameError::TooSlow => {
+            Closed::local(CloseCode::TOO_SLOW, "a frame was not complete in time")
         }
-        FrameFault::Lost => Closed::ours(CloseCode::UNSPECIFIED, "the stream was cut"),
+        FrameError::Lost => Closed::local(CloseCode::UNSPECIFIED, "the stream was cut"),
     }
 }
 
@@ -218,37 +223,37 @@ fn closed_for(error: &FrameFault) -> Closed {
 
 /// The exchanges in progress, whichever side has opened them.
 #[derive(Default)]
-pub(crate) struct Streams(Mutex<SmallMap<StreamId, Handle>>);
+pub(crate) struct Streams(Mutex<SmallMap<StreamId, StreamHandle>>);
 
 /// The transport's end of an exchange. Dropping it resets the stream.
-struct Handle {
+struct StreamHandle {
     frames: mpsc::Sender<Option<Bytes>>,
     _alive: oneshot::Sender<()>,
     /// Set if the core overfills the queue. That is our bug, and ends the stream.
     overrun: Arc<AtomicBool>,
 }
 
-/// The task's end of a `Handle`.
-struct Orders {
+/// The task's end of a `StreamHandle`.
+struct StreamCommands {
     frames: mpsc::Receiver<Option<Bytes>>,
     dropped: oneshot::Receiver<()>,
     overrun: Arc<AtomicBool>,
 }
 
 impl Streams {
-    fn begin(&self, stream: StreamId) -> Orders {
+    fn register(&self, stream: StreamId) -> StreamCommands {
         let (frames, receiver) = mpsc::channel(FRAMES_MAX);
         let (alive, dropped) = oneshot::channel();
         let overrun = Arc::new(AtomicBool::new(false));
 
-        let handle = Handle {
+        let handle = StreamHandle {
             frames,
             _alive: alive,
             overrun: Arc::clone(&overrun),
         };
         lock(&self.0).insert(stream, handle);
 
-        Orders {
+        StreamCommands {
             frames: receiver,
             dropped,
             overrun,
@@ -256,7 +261,7 @@ impl Streams {
     }
 
     /// Queues a frame, or with `None` the end of the stream.
-    pub(crate) fn order(&self, stream: StreamId, frame: Option<Bytes>) {
+    pub(crate) fn enqueue(&self, stream: StreamId, frame: Option<Bytes>) {
         let handles = lock(&self.0);
         let Some(handle) = handles.get(&stream) else {
             return;
@@ -290,37 +295,37 @@ impl Streams {
 /// Opens an exchange stream, or reports `StreamEvent::Lost`.
 pub(crate) fn open(shared: &Arc<Shared>, peer: &NodeId, stream: StreamId) {
     let conn = lock(&shared.pool).current(peer);
-    let commands = shared.streams.begin(stream);
+    let commands = shared.streams.register(stream);
     let shared = Arc::clone(shared);
     let peer = peer.clone();
 
     shared.clone().spawn(async move {
         let Some(conn) = conn else {
-            lost(&shared, &peer, stream);
+            report_lost(&shared, &peer, stream);
             return;
         };
 
         match open_kind(&conn, EXCHANGE).await {
             Ok((send, recv)) => {
-                shared.counters.streams_opened.one();
+                shared.counters.streams_opened.increment();
                 let exchange = Exchange::new(&shared, &conn, stream);
                 exchange.run(send, recv, commands).await;
             }
-            Err(_) => lost(&shared, &peer, stream),
+            Err(_) => report_lost(&shared, &peer, stream),
         }
     });
 }
 
-async fn open_kind(conn: &Conn, kind: u8) -> Result<(SendStream, RecvStream), FrameFault> {
-    let (mut send, recv) = within(FRAME, conn.connection.open_bi()).await?;
+async fn open_kind(conn: &Conn, kind: u8) -> Result<(SendStream, RecvStream), FrameError> {
+    let (mut send, recv) = with_timeout(FRAME_TIMEOUT, conn.connection.open_bi()).await?;
     write_kind(&mut send, kind).await?;
     Ok((send, recv))
 }
 
-fn lost(shared: &Shared, peer: &NodeId, stream: StreamId) {
+fn report_lost(shared: &Shared, peer: &NodeId, stream: StreamId) {
     let was_registered = shared.streams.forget(stream);
     if was_registered {
-        shared.counters.streams_lost.one();
+        shared.counters.streams_lost.increment();
         shared.host.stream(peer, stream, StreamEvent::Lost);
     }
 }
@@ -332,11 +337,11 @@ impl Shared {
         }
     }
 
-    pub(crate) fn count_fault(&self, error: &FrameFault) {
+    pub(crate) fn count_frame_error(&self, error: &FrameError) {
         match error {
-            FrameFault::Silent | FrameFault::TooSlow => self.counters.streams_too_slow.one(),
-            FrameFault::TooLarge(_) => self.counters.frames_too_large.one(),
-            FrameFault::Lost => {}
+            FrameError::Silent | FrameError::TooSlow => self.counters.streams_too_slow.increment(),
+            FrameError::TooLarge(_) => self.counters.frames_too_large.increment(),
+            FrameError::Lost => {}
         }
     }
 }
@@ -347,7 +352,7 @@ struct Exchange<'a> {
     conn: &'a Conn,
     stream: StreamId,
     /// The bytes transferred in both directions.
-    moved: AtomicU64,
+    transferred: AtomicU64,
     written: AtomicU64,
     /// Whether any bytes were transferred since the reading half last checked.
     is_active: AtomicBool,
@@ -359,25 +364,25 @@ impl<'a> Exchange<'a> {
             shared,
             conn,
             stream,
-            moved: 0.into(),
+            transferred: 0.into(),
             written: 0.into(),
             is_active: false.into(),
         }
     }
 
-    async fn run(&self, mut send: SendStream, mut recv: RecvStream, commands: Orders) {
+    async fn run(&self, mut send: SendStream, mut recv: RecvStream, commands: StreamCommands) {
         let Self {
             shared,
             conn,
             stream,
             ..
         } = *self;
-        let Orders {
+        let StreamCommands {
             mut frames,
             mut dropped,
             overrun,
         } = commands;
-        let _in_progress = conn.directs.run(); // delays the close if the connection is replaced
+        let _in_progress = conn.directs.track_in_progress(); // delays the close if the connection is replaced
 
         let span = tracing::debug_span!(
             target: "phalanx::net",
@@ -396,24 +401,24 @@ impl<'a> Exchange<'a> {
             result = transfer.instrument(span.clone()) => Some(result),
             never = self.report_sending() => match never {},
         };
-        span.record("bytes", self.moved.load(Relaxed));
+        span.record("bytes", self.transferred.load(Relaxed));
 
         match outcome {
             Some(Ok(_)) => {
                 shared.streams.forget(stream);
             }
             Some(Err(error)) => {
-                shared.count_fault(&error);
+                shared.count_frame_error(&error);
                 let closed = closed_for(&error);
                 close::reset(&mut send, &mut recv, closed.cause.code());
-                if matches!(error, FrameFault::TooLarge(_)) {
+                if matches!(error, FrameError::TooLarge(_)) {
                     conn.close(closed);
                 }
-                lost(shared, &conn.peer, stream);
+                report_lost(shared, &conn.peer, stream);
             }
             None => {
                 close::reset(&mut send, &mut recv, CloseCode::UNSPECIFIED);
-                shared.counters.streams_lost.one();
+                shared.counters.streams_lost.increment();
             }
         }
     }
@@ -423,13 +428,13 @@ impl<'a> Exchange<'a> {
         send: &mut SendStream,
         frames: &mut mpsc::Receiver<Option<Bytes>>,
         overrun: &AtomicBool,
-    ) -> Result<(), FrameFault> {
+    ) -> Result<(), FrameError> {
         let Self { shared, conn, .. } = *self;
-        let mut yield_timer = Turn::begin();
+        let mut yield_timer = YieldTimer::start();
         while let Some(frame) = frames.recv().await {
             if overrun.load(Relaxed) {
                 tracing::error!(peer = %conn.peer, "the frame queue overflowed; resetting the stream");
-                return Err(FrameFault::Lost);
+                return Err(FrameError::Lost);
             }
 
             let Some(bytes) = frame else {
@@ -437,46 +442,47 @@ impl<'a> Exchange<'a> {
             };
 
             let size = bytes.len();
-            if self.moved.load(Relaxed) >= LONG_EXCHANGE {
+            if self.transferred.load(Relaxed) >= LONG_EXCHANGE_LEN {
                 shared.expect_frame(size);
             }
             self.written.fetch_add(size as u64, Relaxed);
-            write_long(shared, conn, FRAME, send, bytes).await?;
+            write_long(shared, conn, FRAME_TIMEOUT, send, bytes).await?;
 
-            self.note_moved(size);
-            shared.counters.frames_sent.one();
+            self.track_transferred(size);
+            shared.counters.frames_sent.increment();
             shared.counters.frame_bytes_sent.add(size);
             self.report(StreamEvent::Sent);
-            yield_timer.end_if_long().await;
+            yield_timer.yield_if_elapsed().await;
         }
-        Err(FrameFault::Lost)
+        Err(FrameError::Lost)
     }
 
     /// Reports that written frames are still being delivered: QUIC accepts a window of them long
     /// before the peer has them.
     async fn report_sending(&self) -> Infallible {
         let started_at = clock::monotonic();
-        tokio::time::sleep(PROGRESS).await;
-        let mut progress = Outflow::of(&self.conn.connection);
+        tokio::time::sleep(PROGRESS_INTERVAL).await;
+        let mut progress = SendProgress::sample(&self.conn.connection);
 
         loop {
-            tokio::time::sleep(PROGRESS).await;
+            tokio::time::sleep(PROGRESS_INTERVAL).await;
             // The progress may be another stream's, so it counts only for as long as these bytes
             // can take.
             let age = clock::monotonic().saturating_duration_since(started_at);
-            let has_advanced = progress.take_step(&self.conn.connection);
-            if has_advanced && self.written.load(Relaxed) > EXCHANGE_RATE * (age.as_secs() + 1) {
+            let has_advanced = progress.try_advance(&self.conn.connection);
+            if has_advanced && self.written.load(Relaxed) > EXCHANGE_RATE_MIN * (age.as_secs() + 1)
+            {
                 self.is_active.store(true, Relaxed);
                 self.report(StreamEvent::Sending);
             }
         }
     }
 
-    async fn read(&self, recv: &mut RecvStream) -> Result<(), FrameFault> {
+    async fn read(&self, recv: &mut RecvStream) -> Result<(), FrameError> {
         let Self { shared, conn, .. } = *self;
         let started_at = clock::monotonic();
-        let mut yield_timer = Turn::begin();
-        let mut progress = Inflow::default();
+        let mut yield_timer = YieldTimer::start();
+        let mut progress = ReceiveProgress::default();
 
         let report = |partial_len| {
             self.report(StreamEvent::Receiving(partial_len));
@@ -484,7 +490,9 @@ impl<'a> Exchange<'a> {
         };
 
         loop {
-            let read = progress.read_frame(shared, conn, recv, STILL, report).await;
+            let read = progress
+                .read_frame(shared, conn, recv, EXCHANGE_IDLE_TIMEOUT, report)
+                .await;
             let frame_len = if let Ok(Some(frame)) = &read {
                 frame.len()
             } else {
@@ -494,20 +502,20 @@ impl<'a> Exchange<'a> {
 
             match read {
                 // The peer only listens while we write.
-                Err(FrameFault::Silent) => {
+                Err(FrameError::Silent) => {
                     let was_active = self.is_active.swap(false, Relaxed);
                     if !was_active {
-                        return Err(FrameFault::Silent);
+                        return Err(FrameError::Silent);
                     }
                 }
                 Ok(Some(bytes)) => {
-                    self.note_moved(bytes.len());
-                    shared.counters.frames_received.one();
+                    self.track_transferred(bytes.len());
+                    shared.counters.frames_received.increment();
                     shared.counters.frame_bytes_received.add(bytes.len());
                     shared.host.frame(&conn.peer, self.stream, bytes).await;
                     // A whole window of frames may have come: pings are answered between two of
                     // them.
-                    yield_timer.end_if_long().await;
+                    yield_timer.yield_if_elapsed().await;
                 }
                 Ok(None) => {
                     self.report(StreamEvent::Finished);
@@ -520,20 +528,21 @@ impl<'a> Exchange<'a> {
 
     /// Fails an exchange that trickles, since it would block other peers' exchanges. `partial_len`
     /// bytes have arrived but are not counted yet.
-    fn check_rate(&self, started_at: Instant, partial_len: usize) -> Result<(), FrameFault> {
+    fn check_rate(&self, started_at: Instant, partial_len: usize) -> Result<(), FrameError> {
         let age = clock::monotonic().saturating_duration_since(started_at);
-        let transferred = self.moved.load(Relaxed) + partial_len as u64;
+        let transferred = self.transferred.load(Relaxed) + partial_len as u64;
 
-        let is_slow = age > EXCHANGE_AGE && transferred < EXCHANGE_RATE * age.as_secs();
+        let is_slow =
+            age > EXCHANGE_RATE_CHECK_DELAY && transferred < EXCHANGE_RATE_MIN * age.as_secs();
         if is_slow {
-            Err(FrameFault::TooSlow)
+            Err(FrameError::TooSlow)
         } else {
             Ok(())
         }
     }
 
-    fn note_moved(&self, bytes: usize) {
-        self.moved.fetch_add(bytes as u64, Relaxed);
+    fn track_transferred(&self, bytes: usize) {
+        self.transferred.fetch_add(bytes as u64, Relaxed);
         self.is_active.store(true, Relaxed);
     }
 
@@ -544,20 +553,20 @@ impl<'a> Exchange<'a> {
 
 /// Finishes a stream, and waits until the peer has its bytes. A dropped stream would go on sending
 /// them even if the peer stops it, and its connection would look idle.
-async fn finish(conn: &Conn, send: &mut SendStream, written: u64) -> Result<(), FrameFault> {
-    send.finish().map_err(|_| FrameFault::Lost)?;
-    if written < SHORT_EXCHANGE {
+async fn finish(conn: &Conn, send: &mut SendStream, written: u64) -> Result<(), FrameError> {
+    send.finish().map_err(|_| FrameError::Lost)?;
+    if written < SHORT_EXCHANGE_LEN {
         return Ok(());
     }
 
     let delivered = async {
         match send.stopped().await {
-            Ok(Some(_)) => Err(FrameFault::Lost),
+            Ok(Some(_)) => Err(FrameError::Lost),
             // The peer may close the connection as soon as it has everything.
             Ok(None) | Err(_) => Ok(()),
         }
     };
-    while_delivering(&conn.connection, STILL, written, delivered).await
+    while_delivering(&conn.connection, EXCHANGE_IDLE_TIMEOUT, written, delivered).await
 }
 
 // ---- incoming streams
@@ -569,14 +578,18 @@ pub(crate) async fn serve(
     mut send: SendStream,
     mut recv: RecvStream,
 ) {
-    let kind = read_kind(&mut recv, on_path(HEADER, &conn.connection)).await;
+    let kind = read_kind(
+        &mut recv,
+        with_recovery_time(HEADER_TIMEOUT, &conn.connection),
+    )
+    .await;
     if kind == Ok(DIRECT) {
         direct::answer(&shared, &conn, send, recv).await;
         return;
     }
 
     // All other kinds have tighter concurrency and rate limits.
-    let Ok(_permit) = conn.streams.acquire().await else {
+    let Ok(_permit) = conn.stream_permits.acquire().await else {
         return;
     };
     conn.pace_stream(&shared).await;
@@ -588,31 +601,31 @@ pub(crate) async fn serve(
         }
         Ok(EXCHANGE) => {
             let stream = shared.host.stream_id();
-            let commands = shared.streams.begin(stream);
+            let commands = shared.streams.register(stream);
             shared.host.stream(&conn.peer, stream, StreamEvent::Opened);
 
             let exchange = Exchange::new(&shared, &conn, stream);
             exchange.run(send, recv, commands).await;
         }
         Ok(ECHO) => answer_echo(&shared, Some(&conn.peer), &mut send).await,
-        Ok(WIDEN) => direct::widen(&conn, &mut send),
+        Ok(WIDEN) => direct::grant_more_streams(&conn, &mut send),
         Ok(HELLO) => {
             let reason = "a second hello";
-            conn.close(Closed::ours(CloseCode::PROTOCOL_VIOLATION, reason));
+            conn.close(Closed::local(CloseCode::PROTOCOL_VIOLATION, reason));
         }
         Ok(_) => refuse(&shared, &mut send, &mut recv, CloseCode::PROTOCOL_VIOLATION),
-        Err(FrameFault::TooSlow) => {
-            shared.count_fault(&FrameFault::TooSlow);
+        Err(FrameError::TooSlow) => {
+            shared.count_frame_error(&FrameError::TooSlow);
             refuse(&shared, &mut send, &mut recv, CloseCode::TOO_SLOW);
         }
-        Err(_) => shared.counters.streams_lost.one(),
+        Err(_) => shared.counters.streams_lost.increment(),
     }
 }
 
 /// Resets a stream of unknown or missing kind. The connection stays, since the peer may be a newer
 /// version.
 fn refuse(shared: &Shared, send: &mut SendStream, recv: &mut RecvStream, code: CloseCode) {
-    shared.counters.streams_refused.one();
+    shared.counters.streams_refused.increment();
     close::reset(send, recv, code);
 }
 
@@ -628,12 +641,12 @@ pub(crate) async fn answer_echo(shared: &Shared, peer: Option<&NodeId>, send: &m
 }
 
 /// Queries the process at the other end for its node id and epoch.
-pub(crate) async fn ask_echo(connection: &quinn::Connection) -> Option<(NodeId, u64)> {
+pub(crate) async fn request_echo(connection: &quinn::Connection) -> Option<(NodeId, u64)> {
     let (mut send, mut recv) = connection.open_bi().await.ok()?;
     write_kind(&mut send, ECHO).await.ok()?;
     let _ = send.finish();
 
-    let answer = read_frame(&mut recv, HEADER, 256).await.ok()??;
+    let answer = read_frame(&mut recv, HEADER_TIMEOUT, 256).await.ok()??;
     let (epoch, node) = answer.split_first_chunk::<8>()?;
     let node = NodeId::new(codec::last_name(node)?).ok()?;
     Some((node, u64::from_be_bytes(*epoch)))

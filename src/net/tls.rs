@@ -25,25 +25,25 @@ use rustls::{
 
 use crate::{
     Error,
-    identity::{self, Device, InForce, Peer, Rejection, RejectionKind, Role},
+    identity::{self, CurrentCredentials, Device, Peer, Rejection, RejectionKind, Role},
     net::unix_now,
-    util::{clock, log_backoff::Faults, shown::one_line, sync::lock},
+    util::{clock, display::one_line, log_backoff::KeyedLogBackoff, sync::lock},
 };
 
 /// The wire version, as the handshake negotiates it.
 const ALPN: &[u8] = b"phalanx/1";
 /// The maximum number of session tickets kept in each role. rustls reserves eight of a client's for
 /// each server.
-const TICKETS: usize = 48;
+const TICKETS_MAX: usize = 48;
 /// A server name for tests. It is never checked: the certificate's own name identifies the peer.
 #[cfg(test)]
 pub(crate) const SERVER_NAME: &str = "phalanx.cluster";
 
 /// Gives rustls the current identity.
 pub(crate) struct Tls {
-    in_force: InForce,
+    credentials: CurrentCredentials,
     /// Log back-off for refusals, by a hash of the refused chain.
-    refusals: Mutex<Faults<u64>>,
+    refusal_log: Mutex<KeyedLogBackoff<u64>>,
     hasher: RandomState,
     /// The handshakes in which a peer signed, which a resumed one skips.
     #[cfg(test)]
@@ -51,45 +51,48 @@ pub(crate) struct Tls {
 }
 
 impl Tls {
-    pub(crate) fn new(credentials: InForce) -> Arc<Self> {
+    pub(crate) fn new(credentials: CurrentCredentials) -> Arc<Self> {
         Arc::new(Self {
-            in_force: credentials,
-            refusals: Mutex::default(),
+            credentials,
+            refusal_log: Mutex::default(),
             hasher: RandomState::new(),
             #[cfg(test)]
             full_handshakes: 0.into(),
         })
     }
 
-    pub(crate) fn in_force(&self) -> &InForce {
-        &self.in_force
+    pub(crate) fn credentials(&self) -> &CurrentCredentials {
+        &self.credentials
     }
 
     /// The current key, if it is in a device.
     pub(crate) fn device(&self) -> Option<Device> {
-        self.in_force.get().identity.device().cloned()
+        self.credentials.get().identity.device().cloned()
     }
 
     /// Whether sessions are resumed. A ticket in memory must not replace a key that cannot
     /// leave its device.
-    fn resumes(&self) -> bool {
+    fn resumes_sessions(&self) -> bool {
         self.device().is_none()
     }
 
     /// Verifies a chain at the current time.
-    pub(crate) fn judge(
+    pub(crate) fn verify_chain(
         &self,
         chain: &[CertificateDer<'_>],
         role: Role,
     ) -> Result<Peer, Rejection> {
-        self.in_force.get().trust.judge(chain, role, unix_now())
+        self.credentials
+            .get()
+            .trust
+            .authenticate(chain, role, unix_now())
     }
 
     /// Logs the certificate and the cause, which are missing from the failed handshake's error.
     fn log_refusal(&self, chain: &[CertificateDer<'_>], rejection: &Rejection) {
         let reason = one_line(&rejection.reason);
         let chain_hash = self.hasher.hash_one(chain);
-        let times = lock(&self.refusals).note(chain_hash, clock::monotonic());
+        let times = lock(&self.refusal_log).record(chain_hash, clock::monotonic());
 
         if let Some(times) = times {
             tracing::warn!(
@@ -104,25 +107,25 @@ impl Tls {
     }
 
     pub(crate) fn client_config(self: &Arc<Self>) -> Result<QuicClientConfig, Error> {
-        QuicClientConfig::try_from(self.client(&[ALPN])?).map_err(unusable)
+        QuicClientConfig::try_from(self.client(&[ALPN])?).map_err(unusable_identity)
     }
 
     pub(super) fn client(self: &Arc<Self>, alpn: &[&[u8]]) -> Result<rustls::ClientConfig, Error> {
-        let mut config = client_of(Arc::clone(self) as _, alpn)?;
-        if self.resumes() {
-            config.resumption = Resumption::in_memory_sessions(8 * TICKETS);
+        let mut config = base_client_config(Arc::clone(self) as _, alpn)?;
+        if self.resumes_sessions() {
+            config.resumption = Resumption::in_memory_sessions(8 * TICKETS_MAX);
         }
         Ok(config)
     }
 
     pub(crate) fn server_config(self: &Arc<Self>) -> Result<QuicServerConfig, Error> {
-        QuicServerConfig::try_from(self.server()?).map_err(unusable)
+        QuicServerConfig::try_from(self.server()?).map_err(unusable_identity)
     }
 
     fn server(self: &Arc<Self>) -> Result<rustls::ServerConfig, Error> {
-        let mut config = server_of(Arc::clone(self) as _, ALPN)?;
-        config.session_storage = ServerSessionMemoryCache::new(TICKETS);
-        config.send_tls13_tickets = usize::from(self.resumes());
+        let mut config = base_server_config(Arc::clone(self) as _, ALPN)?;
+        config.session_storage = ServerSessionMemoryCache::new(TICKETS_MAX);
+        config.send_tls13_tickets = usize::from(self.resumes_sessions());
         Ok(config)
     }
 }
@@ -130,7 +133,7 @@ impl Tls {
 /// One side of handshakes: a node at the cluster's port, an issuer, or an issuer's client.
 pub(super) trait HandshakeSide: Send + Sync {
     /// The certificate that this side presents.
-    fn certified(&self) -> Arc<CertifiedKey>;
+    fn certified_key(&self) -> Arc<CertifiedKey>;
     /// Checks the other side's chain.
     fn check(
         &self,
@@ -139,12 +142,12 @@ pub(super) trait HandshakeSide: Send + Sync {
         now: UnixTime,
     ) -> Result<(), rustls::Error>;
     /// Lets tests count the handshakes that were not resumed.
-    fn note_signature(&self) {}
+    fn on_signature(&self) {}
 }
 
 impl HandshakeSide for Tls {
-    fn certified(&self) -> Arc<CertifiedKey> {
-        Arc::clone(&self.in_force.get().certified)
+    fn certified_key(&self) -> Arc<CertifiedKey> {
+        Arc::clone(&self.credentials.get().certified)
     }
 
     fn check(
@@ -153,7 +156,7 @@ impl HandshakeSide for Tls {
         role: Role,
         now: UnixTime,
     ) -> Result<(), rustls::Error> {
-        match self.in_force.get().trust.judge(chain, role, now) {
+        match self.credentials.get().trust.authenticate(chain, role, now) {
             Ok(_) => Ok(()),
             // No TLS alert means "wrong cluster". Admission refuses it with a code and reason
             // before reading any data.
@@ -166,21 +169,21 @@ impl HandshakeSide for Tls {
     }
 
     #[cfg(test)]
-    fn note_signature(&self) {
+    fn on_signature(&self) {
         self.full_handshakes
             .fetch_add(1, std::sync::atomic::Ordering::Relaxed);
     }
 }
 
 /// A client's configuration that resumes no session.
-pub(super) fn client_of(
+pub(super) fn base_client_config(
     side: Arc<dyn HandshakeSide>,
     alpn: &[&[u8]],
 ) -> Result<rustls::ClientConfig, Error> {
     let verifier = Arc::new(Verifier(side));
     let mut config = rustls::ClientConfig::builder_with_provider(identity::provider())
         .with_protocol_versions(&[&rustls::version::TLS13])
-        .map_err(unusable)?
+        .map_err(unusable_identity)?
         .dangerous()
         .with_custom_certificate_verifier(Arc::clone(&verifier) as _)
         .with_client_cert_resolver(verifier);
@@ -193,14 +196,14 @@ pub(super) fn client_of(
 }
 
 /// A server's configuration that issues no session ticket.
-pub(super) fn server_of(
+pub(super) fn base_server_config(
     side: Arc<dyn HandshakeSide>,
     alpn: &[u8],
 ) -> Result<rustls::ServerConfig, Error> {
     let verifier = Arc::new(Verifier(side));
     let mut config = rustls::ServerConfig::builder_with_provider(identity::provider())
         .with_protocol_versions(&[&rustls::version::TLS13])
-        .map_err(unusable)?
+        .map_err(unusable_identity)?
         .with_client_cert_verifier(Arc::clone(&verifier) as _)
         .with_cert_resolver(verifier);
 
@@ -210,7 +213,7 @@ pub(super) fn server_of(
     Ok(config)
 }
 
-pub(super) fn unusable(source: impl std::error::Error + Send + Sync + 'static) -> Error {
+pub(super) fn unusable_identity(source: impl std::error::Error + Send + Sync + 'static) -> Error {
     Error::Identity {
         what: "the node's identity".into(),
         fault: source.to_string(),
@@ -229,7 +232,7 @@ impl fmt::Debug for Verifier {
 }
 
 impl Verifier {
-    fn judge(
+    fn verify_chain(
         &self,
         leaf: &CertificateDer<'_>,
         intermediates: &[CertificateDer<'_>],
@@ -243,13 +246,13 @@ impl Verifier {
         self.0.check(&chain, role, now)
     }
 
-    fn signature(
+    fn verify_signature(
         &self,
         message: &[u8],
         certificate: &CertificateDer<'_>,
         signed: &DigitallySignedStruct,
     ) -> Result<HandshakeSignatureValid, rustls::Error> {
-        self.0.note_signature();
+        self.0.on_signature();
 
         let provider = identity::provider();
         let algorithms = &provider.signature_verification_algorithms;
@@ -277,7 +280,7 @@ impl ServerCertVerifier for Verifier {
         _ocsp: &[u8],
         now: UnixTime,
     ) -> Result<ServerCertVerified, rustls::Error> {
-        self.judge(leaf, intermediates, Role::Dialled, now)
+        self.verify_chain(leaf, intermediates, Role::Dialled, now)
             .map(|()| ServerCertVerified::assertion())
     }
 
@@ -296,7 +299,7 @@ impl ServerCertVerifier for Verifier {
         certificate: &CertificateDer<'_>,
         signed: &DigitallySignedStruct,
     ) -> Result<HandshakeSignatureValid, rustls::Error> {
-        self.signature(message, certificate, signed)
+        self.verify_signature(message, certificate, signed)
     }
 
     fn supported_verify_schemes(&self) -> Vec<SignatureScheme> {
@@ -320,7 +323,7 @@ impl ClientCertVerifier for Verifier {
         intermediates: &[CertificateDer<'_>],
         now: UnixTime,
     ) -> Result<ClientCertVerified, rustls::Error> {
-        self.judge(leaf, intermediates, Role::Dialler, now)
+        self.verify_chain(leaf, intermediates, Role::Dialler, now)
             .map(|()| ClientCertVerified::assertion())
     }
 
@@ -339,7 +342,7 @@ impl ClientCertVerifier for Verifier {
         certificate: &CertificateDer<'_>,
         signed: &DigitallySignedStruct,
     ) -> Result<HandshakeSignatureValid, rustls::Error> {
-        self.signature(message, certificate, signed)
+        self.verify_signature(message, certificate, signed)
     }
 
     fn supported_verify_schemes(&self) -> Vec<SignatureScheme> {
@@ -349,13 +352,13 @@ impl ClientCertVerifier for Verifier {
 
 impl ResolvesServerCert for Verifier {
     fn resolve(&self, _hello: ClientHello<'_>) -> Option<Arc<CertifiedKey>> {
-        Some(self.0.certified())
+        Some(self.0.certified_key())
     }
 }
 
 impl ResolvesClientCert for Verifier {
     fn resolve(&self, _hints: &[&[u8]], _schemes: &[SignatureScheme]) -> Option<Arc<CertifiedKey>> {
-        Some(self.0.certified())
+        Some(self.0.certified_key())
     }
 
     fn has_certs(&self) -> bool {
@@ -372,11 +375,11 @@ mod tests {
 
     fn tls(authority: &Authority, name: &str) -> Arc<Tls> {
         let identity = authority.issue(&NodeId::new(name).unwrap()).unwrap();
-        Tls::new(InForce::new(&identity, Policy::default()).unwrap())
+        Tls::new(CurrentCredentials::new(&identity, Policy::default()).unwrap())
     }
 
     /// One side's pending handshake data, split at key changes.
-    fn said(write: &mut dyn FnMut(&mut Vec<u8>) -> bool) -> Vec<Vec<u8>> {
+    fn pending_data(write: &mut dyn FnMut(&mut Vec<u8>) -> bool) -> Vec<Vec<u8>> {
         let mut parts = Vec::new();
         loop {
             let mut part = Vec::new();
@@ -393,7 +396,7 @@ mod tests {
 
     /// Runs a QUIC handshake until both sides are silent. Also returns the number of server
     /// messages after its end.
-    fn shake(
+    fn run_handshake(
         client: &Arc<rustls::ClientConfig>,
         server: &Arc<rustls::ServerConfig>,
     ) -> (quic::ClientConnection, quic::ServerConnection, usize) {
@@ -411,13 +414,13 @@ mod tests {
 
         let mut late_messages = 0;
         loop {
-            let to_acceptor = said(&mut |bytes| dialler.write_hs(bytes).is_some());
+            let to_acceptor = pending_data(&mut |bytes| dialler.write_hs(bytes).is_some());
             for part in &to_acceptor {
                 acceptor.read_hs(part).unwrap();
             }
 
             let is_finished = !dialler.is_handshaking() && !acceptor.is_handshaking();
-            let to_dialler = said(&mut |bytes| acceptor.write_hs(bytes).is_some());
+            let to_dialler = pending_data(&mut |bytes| acceptor.write_hs(bytes).is_some());
             if is_finished {
                 late_messages += to_dialler.len();
             }
@@ -442,7 +445,7 @@ mod tests {
             HandshakeKind::Resumed,
             HandshakeKind::Resumed,
         ] {
-            let (dialler, acceptor, late_messages) = shake(&client, &server);
+            let (dialler, acceptor, late_messages) = run_handshake(&client, &server);
 
             assert_eq!(dialler.handshake_kind(), Some(kind));
             assert_eq!(acceptor.handshake_kind(), Some(kind));
@@ -453,12 +456,12 @@ mod tests {
     }
 
     #[test]
-    fn keys_are_exchanged_so_that_no_quantum_computer_finds_them_where_the_provider_can() {
+    fn the_key_exchange_is_post_quantum_if_the_provider_supports_it() {
         let authority = Authority::generate("edge").unwrap();
         let client = Arc::new(tls(&authority, "a").client(&[ALPN]).unwrap());
         let server = Arc::new(tls(&authority, "b").server().unwrap());
 
-        let (dialler, acceptor, _) = shake(&client, &server);
+        let (dialler, acceptor, _) = run_handshake(&client, &server);
 
         let group = dialler.negotiated_key_exchange_group().unwrap().name();
         assert_eq!(

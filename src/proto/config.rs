@@ -49,7 +49,7 @@ pub(crate) struct ProtocolConfig {
     /// demand.
     pub(crate) max_connections: usize,
     /// The mean degree of the overlay. Up to twice as many nodes form a full mesh.
-    pub(crate) kept_connections: usize,
+    pub(crate) overlay_degree: usize,
     /// Types that this node neither publishes nor stores at its start. From then on the store has
     /// the set.
     pub(crate) disabled: BTreeSet<StateType>,
@@ -61,7 +61,7 @@ pub(crate) struct ProtocolConfig {
 impl ProtocolConfig {
     /// The defaults of the public configuration, for simulated nodes.
     #[cfg(any(test, feature = "sim", feature = "fuzzing", feature = "bench"))]
-    pub(crate) fn of_defaults(name: &str, epoch: u64) -> Self {
+    pub(crate) fn with_defaults(name: &str, epoch: u64) -> Self {
         Self {
             node_id: NodeId::new(name).expect("a valid name"),
             cluster: "edge".into(),
@@ -84,7 +84,7 @@ impl ProtocolConfig {
             dead_node_reclaim: Duration::from_secs(86_400),
             tombstone_ttl: Duration::from_secs(86_400),
             max_connections: 512,
-            kept_connections: 16,
+            overlay_degree: 16,
             disabled: BTreeSet::new(),
             signed: Signed::None,
             roles: RoleRules::default(),
@@ -92,7 +92,7 @@ impl ProtocolConfig {
     }
 
     /// Applies the `fast-detection` preset: about a second to detect a crash.
-    pub(crate) fn detecting_fast(self) -> Self {
+    pub(crate) fn with_fast_detection(self) -> Self {
         Self {
             ping_interval: Duration::from_millis(200),
             ping_timeout: Duration::from_millis(100),

@@ -6,7 +6,7 @@ use crate::{NodeId, types::grants::SignerRights};
 
 /// A certificate chain's expiry and renewal deadline, in milliseconds since 1970.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(crate) struct ChainTerm {
+pub(crate) struct ChainValidity {
     pub(crate) end_ms: u64,
     pub(crate) renew_by_ms: u64,
 }
@@ -39,8 +39,8 @@ pub(crate) trait CoreCrypto: Send + Sync {
     fn sign(&self, message: &[u8]) -> Option<Bytes>;
 
     /// Whether the key is too slow to wait for. The core then never calls `sign`: the host polls
-    /// `claim_to_sign` and `record_to_sign` after each input, and drops the answers that are
-    /// outstanding at `on_new_certificate`.
+    /// `take_claim_to_sign` and `poll_record_to_sign` after each input, and drops the answers that
+    /// are outstanding at `on_new_certificate`.
     fn is_slow(&self) -> bool {
         false
     }
@@ -68,12 +68,12 @@ pub(crate) trait CoreCrypto: Send + Sync {
     fn has_issued(&self, node: &NodeId, chain: &[u8]) -> bool;
 
     /// The grants of a chain for which `has_issued` holds, and whether a current list revokes it.
-    fn judge_signer(&self, _node: &NodeId, _chain: &[u8]) -> Option<SignerRights> {
+    fn signer_rights(&self, _node: &NodeId, _chain: &[u8]) -> Option<SignerRights> {
         None
     }
 
     /// Whether `chain` names `node` but leads to no trusted root, as after a root rotation.
-    fn is_of_unknown_root(&self, _node: &NodeId, _chain: &[u8]) -> bool {
+    fn has_unknown_root(&self, _node: &NodeId, _chain: &[u8]) -> bool {
         false
     }
 
@@ -83,13 +83,13 @@ pub(crate) trait CoreCrypto: Send + Sync {
     }
 
     /// The validity of an already verified chain.
-    fn term(&self, _chain: &[u8]) -> Option<ChainTerm> {
+    fn validity(&self, _chain: &[u8]) -> Option<ChainValidity> {
         None
     }
 
     /// Whether the key of `chain` signed `message`. Does not validate the chain. Must depend on the
     /// arguments alone, because the host may call it in advance.
-    fn is_by(&self, chain: &[u8], message: &[u8], signature: &[u8]) -> bool;
+    fn is_signed_by(&self, chain: &[u8], message: &[u8], signature: &[u8]) -> bool;
 
     /// Whether this node accepts revocation lists from the issuer.
     fn trusts_issuer(&self, issuer: u64) -> bool;

@@ -23,7 +23,7 @@ pub(super) enum MemberChange {
 }
 
 impl Protocol {
-    pub(super) fn on_member(&mut self, id: &NodeId, change: MemberChange) {
+    pub(super) fn on_member_change(&mut self, id: &NodeId, change: MemberChange) {
         match change {
             MemberChange::Introduced { is_new } => {
                 self.sync_state
@@ -32,14 +32,14 @@ impl Protocol {
                 self.sync_on_connection(id, is_new);
             }
             MemberChange::Disconnected => {
-                self.lose_exchanges_with(id);
-                self.spreader.hurry_handoffs_to(&mut self.cx, id);
+                self.drop_exchanges_with(id);
+                self.disseminator.expire_handoffs_to(&mut self.cx, id);
             }
             // A healed partition would otherwise wait a second or more for stable digests.
             MemberChange::Returned => self.begin_exchange(id),
             MemberChange::EpochWithdrawn => self.gossip.forget(id),
             MemberChange::Removed => {
-                self.spreader.forget(id);
+                self.disseminator.forget(id);
                 self.gossip.forget(id);
                 forgotten::drop_ordered(self); // the order may have come first
             }
@@ -53,7 +53,7 @@ impl Protocol {
 
     /// Spreads parts to every member, in one batch.
     pub(super) fn spread(&mut self, packet: Packet, urgent: bool) {
-        self.spreader.queue(packet, urgent);
+        self.disseminator.queue(packet, urgent);
         self.plan_flush();
     }
 
@@ -69,7 +69,7 @@ impl Protocol {
 
     /// Whether anything waits to be signed, sent or acknowledged.
     pub(super) fn has_unsent(&self) -> bool {
-        self.oldest_to_sign().is_some() || !self.spreader.is_idle() || self.store.has_unspread()
+        self.oldest_to_sign().is_some() || !self.disseminator.is_idle() || self.store.has_unsent()
     }
 
     /// Requests an exchange with a peer ahead of schedule.
@@ -88,7 +88,7 @@ impl Protocol {
         from: &NodeId,
         batch: &RecordBatch<WireRecord<K, B>>,
     ) {
-        self.sync.note_bypassing(&self.store, from, batch);
+        self.sync.track_unconfirmed(&self.store, from, batch);
     }
 
     /// Announces that an entry of the version vector has grown. A local write counts as spread.
@@ -99,12 +99,12 @@ impl Protocol {
         epoch: u64,
         path: RecordPath,
     ) {
-        self.sync_state.note_change(self.cx.now.time);
+        self.sync_state.mark_changed(self.cx.now.time);
 
         let key = (state_type.clone(), source.clone(), epoch);
         self.gossip.queue(&mut self.cx, key, path);
 
-        let polls = &mut self.spreader.kept_polls;
+        let polls = &mut self.disseminator.pending_polls;
         polls.answer(&mut self.cx, &self.store, source);
     }
 }

@@ -31,7 +31,7 @@ pub(super) enum Part {
     Spread(Bytes),
     AckLater,
     Took(Took),
-    News(DotList),
+    GossipDigest(DotList),
     Pull(DotList),
     Records(RecordBatch),
     Forget(Forget),
@@ -74,7 +74,7 @@ fn decode(kind: u8, body: &Bytes) -> Result<Part, Malformed> {
         kind::SPREAD => Part::Spread(body.clone()),
         kind::ACK_LATER => Part::AckLater,
         kind::TOOK => Part::Took(codec::decode(body)?),
-        kind::NEWS => Part::News(codec::decode(body)?),
+        kind::NEWS => Part::GossipDigest(codec::decode(body)?),
         kind::PULL => Part::Pull(codec::decode(body)?),
         kind::RECORDS => Part::Records(codec::decode_records(body)?),
         kind::PACKED => Part::Records(packed::decode(body)?),
@@ -110,7 +110,7 @@ fn decode(kind: u8, body: &Bytes) -> Result<Part, Malformed> {
 }
 
 /// Splits a packet or frame of any supported version into parts.
-pub(super) fn parts(
+pub(super) fn split_parts(
     config: &ProtocolConfig,
     packet: &Bytes,
 ) -> Result<Vec<(u8, Bytes)>, Malformed> {
@@ -123,7 +123,7 @@ pub(super) fn parts(
 
 /// Decodes all parts of a message or datagram.
 fn message_parts(config: &ProtocolConfig, packet: &Bytes) -> Result<Vec<Part>, Malformed> {
-    let parts = parts(config, packet)?;
+    let parts = split_parts(config, packet)?;
     if parts.len() > PARTS_MAX {
         return Err(Malformed("more parts than a message may have"));
     }
@@ -136,7 +136,7 @@ fn message_parts(config: &ProtocolConfig, packet: &Bytes) -> Result<Vec<Part>, M
 
 /// Decodes a relayed batch, refusing the kinds of parts that must not be relayed.
 pub(super) fn spread_parts(payload: &Bytes) -> Result<Vec<Part>, Malformed> {
-    let parts = codec::bare_parts(payload)?;
+    let parts = codec::nested_parts(payload)?;
     if parts.len() > SPREAD_PARTS_MAX {
         return Err(Malformed("more parts than a batch may have"));
     }
@@ -178,7 +178,7 @@ impl Protocol {
     /// Handles a message from a peer's stream. A malformed one corrupts the stream, so the
     /// connection is closed.
     pub(crate) fn handle_message(&mut self, from: &NodeId, bytes: &Bytes, now: Now) {
-        let result = self.take_message(from, bytes, now);
+        let result = self.receive_message(from, bytes, now);
         if let Err(Malformed(reason)) = result {
             self.cx.io.outputs.push_back(Output::Close {
                 peer: from.clone(),
@@ -190,19 +190,19 @@ impl Protocol {
 
     /// Handles a datagram. A malformed one is dropped as if lost, since no other depends on it.
     pub(crate) fn handle_datagram(&mut self, from: &NodeId, bytes: &Bytes, now: Now) {
-        let _ = self.take_message(from, bytes, now); // the error is counted
+        let _ = self.receive_message(from, bytes, now); // the error is counted
     }
 
     /// Records that more bytes of a long message have arrived.
     pub(crate) fn handle_part_of_message(&mut self, from: &NodeId, now: Now) {
         self.enter(now);
         if *from != self.me && self.cx.members.get(from).is_some() {
-            self.hear(from);
-            self.lists.note_arriving(from, now);
+            self.on_direct_message(from);
+            self.lists.mark_progress(from, now);
         }
     }
 
-    fn take_message(&mut self, from: &NodeId, bytes: &Bytes, now: Now) -> Result<(), Malformed> {
+    fn receive_message(&mut self, from: &NodeId, bytes: &Bytes, now: Now) -> Result<(), Malformed> {
         self.enter(now);
         self.cx.io.counters.messages_received += 1;
 
@@ -212,7 +212,7 @@ impl Protocol {
         }
 
         let result = self.handle_parts(from, bytes);
-        self.spreader.acknowledge(&mut self.cx, from);
+        self.disseminator.acknowledge(&mut self.cx, from);
 
         if result.is_err() {
             self.cx.io.counters.malformed += 1;
@@ -222,7 +222,7 @@ impl Protocol {
 
     fn handle_parts(&mut self, from: &NodeId, bytes: &Bytes) -> Result<(), Malformed> {
         let parts = message_parts(&self.cx.config, bytes)?;
-        self.hear(from);
+        self.on_direct_message(from);
 
         for part in parts {
             self.handle_part(from, part)?;
@@ -242,18 +242,21 @@ impl Protocol {
             Part::Solicit(solicit) => self.on_solicit(from, &solicit),
             Part::Spread(body) => self.on_spread(from, &body)?,
             Part::AckLater => {}
-            Part::Took(ack) => self.on_took(from, &ack),
-            Part::News(digest) => self.on_news(from, &digest),
+            Part::Took(ack) => self.on_handoff_acks(from, &ack),
+            Part::GossipDigest(digest) => self.on_gossip_digest(from, &digest),
             Part::Pull(pull) => self.on_pull(from, &pull),
             Part::AskHeld(request) => {
-                let polls = &mut self.spreader.kept_polls;
+                let polls = &mut self.disseminator.pending_polls;
                 polls.on_poll(&mut self.cx, &self.store, from, request);
             }
             Part::Held(answer) => self.on_poll_answer(from, answer, true),
             Part::Lacked(answer) => self.on_poll_answer(from, answer, false),
-            Part::AskHeldOf(request) => self.on_ask_held_of(from, request),
-            Part::HeldBy(answer) => self.on_held_by(from, answer),
-            Part::NeedsHelp => self.spreader.help_requests.note(&mut self.cx, from),
+            Part::AskHeldOf(request) => self.on_forward_request(from, request),
+            Part::HeldBy(answer) => self.on_forwarded_answer(from, answer),
+            Part::NeedsHelp => self
+                .disseminator
+                .help_requests
+                .on_request(&mut self.cx, from),
             Part::Overrule(dots) => self.on_overrule(from, &dots),
             Part::Gone => self.sync_early(from),
             Part::NeedChain(need) => {
@@ -284,7 +287,7 @@ impl Protocol {
             Part::Claim(signed) => self.deliver_claim(from, signed),
             Part::Accusation(accusation) => self.on_accusation(from, &accusation),
             Part::Records(batch) => {
-                self.take_records(from, batch);
+                self.verify_and_merge(from, batch);
             }
             Part::Forget(_) if self.cx.config.roles.is_enforcing() => {} // it has no signature
             Part::Forget(forget) => {
@@ -296,7 +299,9 @@ impl Protocol {
             }
             Part::PortClosed(report) => self.on_port_closed(from, &report),
             Part::InTransit(span) => {
-                self.spreader.in_transit.note(&self.cx, span, from);
+                self.disseminator
+                    .in_transit
+                    .add_notice(&self.cx, span, from);
             }
             Part::Unknown => self.cx.io.counters.parts_skipped += 1,
             _ => debug_assert!(false, "only updates are delivered"),
@@ -309,7 +314,7 @@ impl Protocol {
 
         // In a mass start of a large cluster, the claims would fill all pings for minutes.
         let is_worth_piggybacking = self.cx.is_meshed() || self.sync_state.is_synced();
-        if outcome != ClaimOutcome::News || !is_worth_piggybacking {
+        if outcome != ClaimOutcome::Changed || !is_worth_piggybacking {
             return;
         }
 

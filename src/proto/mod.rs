@@ -57,15 +57,15 @@ pub use self::io::counters::{MemberExplanation, ProtoCounters};
 pub(crate) use self::io::samples::Sample;
 pub(crate) use self::{
     config::{ProtocolConfig, Signed},
-    crypto::{ChainTerm, CoreCrypto, CrlRefusal},
-    membership::{own::epoch::EPOCH_STEP_MAX_MS, table::claims::AHEAD_MAX_MS},
+    crypto::{ChainValidity, CoreCrypto, CrlRefusal},
+    membership::{local_node::epoch::EPOCH_STEP_MAX_MS, table::claims::AHEAD_MAX_MS},
     output::Output,
     records::{precheck::SignedRecords, registers::Presence, signatures::VerifiedSignatures},
     role_rules::RoleRules,
     time::{Now, Time},
 };
 use self::{
-    dissemination::{Spreader, confirm::Confirms, gossip::Gossip},
+    dissemination::{Disseminator, confirm::Confirms, gossip::Gossip},
     hooks::MemberChange,
     membership::{Swim, links::seeds::Answer, wrong_clocks::WrongClocks},
     push_pull::{PushPull, bootstrap::Bootstrap},
@@ -87,14 +87,14 @@ use self::store::{Effect, EntryKey, Store, Vector, ranges::Ranges};
 use self::{sync_state::SyncState, timers::Timer};
 
 /// The longest interval between sweeps for old members, tombstones and unanswered pings.
-const SWEEP_MAX: Duration = Duration::from_secs(10);
+const SWEEP_INTERVAL_MAX: Duration = Duration::from_secs(10);
 /// A wake-up later than this means that the process was paused.
-const LATE: Duration = Duration::from_millis(100);
+const WAKEUP_DELAY_MAX: Duration = Duration::from_millis(100);
 /// The capacity for outputs that is retained after a burst.
-const OUTPUTS_KEPT: usize = 16;
+const OUTPUTS_CAPACITY: usize = 16;
 /// The length of `Protocol::queues`.
 #[cfg(any(test, feature = "sim", feature = "fuzzing", feature = "metrics"))]
-pub(crate) const QUEUES: usize = 10;
+pub(crate) const QUEUE_COUNT: usize = 10;
 
 /// The protocol state of one node.
 #[cfg_attr(any(test, feature = "fuzzing"), derive(Clone))]
@@ -110,8 +110,8 @@ pub(crate) struct Protocol {
     renewal: Renewal,
     guard: OrderGuard,
     restored: Restored,
-    unknown: UnknownRoots,
-    spreader: Spreader,
+    unknown_roots: UnknownRoots,
+    disseminator: Disseminator,
     gossip: Gossip,
     confirms: Confirms,
     sync: PushPull,
@@ -130,15 +130,15 @@ impl Protocol {
         now: Now,
     ) -> Self {
         let me = config.node_id.clone();
-        let hash_key = key_of(&config.cluster);
+        let hash_key = derive_hash_key(&config.cluster);
 
         let rng = fastrand::Rng::with_seed(seed);
         let mut index_rng = fastrand::Rng::with_seed(!seed);
 
         let store = Store::new(StoreConfig {
-            me: me.clone(),
+            local_id: me.clone(),
             epoch: config.epoch,
-            begun_ms: now.wall_ms,
+            started_ms: now.wall_ms,
             tombstone_ttl: config.tombstone_ttl,
             max_batch_size: config.max_batch_size,
             disabled: config.disabled.clone(),
@@ -163,7 +163,7 @@ impl Protocol {
             me,
             crypto,
             swim: Swim::new(hash_key, now.time),
-            spreader: Spreader::default(),
+            disseminator: Disseminator::default(),
             gossip: Gossip::default(),
             confirms: Confirms::default(),
             sync: PushPull::default(),
@@ -174,17 +174,17 @@ impl Protocol {
             renewal: Renewal::default(),
             guard: OrderGuard::default(),
             restored: Restored::default(),
-            unknown: UnknownRoots::default(),
+            unknown_roots: UnknownRoots::default(),
             #[cfg(feature = "metrics")]
             samples: Vec::new(),
         };
 
-        core.store.guard(&core.cx.config.roles);
+        core.store.apply_roles(&core.cx.config.roles);
         core.insert_self();
         core.on_trust_changed();
 
         // Random phases keep a fleet that starts together from ticking together.
-        for (timer, interval) in core.cx.config.ticks() {
+        for (timer, interval) in core.cx.config.periodic_timers() {
             let phase = core.cx.io.jitter(interval);
             core.cx.io.timers.set(timer, now.time + phase);
         }
@@ -211,12 +211,12 @@ impl Protocol {
             Timer::Period => self.begin_period(),
             Timer::ExpectedPing => self.check_expected_ping(),
             Timer::ProbeDirect(seq) => {
-                self.swim.prober.judge_path(&self.cx, seq, paths);
-                self.ask_helpers(seq, None);
+                self.swim.prober.evaluate_path(&self.cx, seq, paths);
+                self.request_indirect_pings(seq, None);
             }
             Timer::ProbeEnd(seq) => self.end_probe(seq, paths),
             Timer::HelpNack(ping) => self.swim.prober.send_nack(&mut self.cx, ping),
-            Timer::HelpEnd(ping) => self.swim.prober.end_help(ping),
+            Timer::HelpEnd(ping) => self.swim.prober.end_indirect_ping(ping),
             Timer::SolicitEnd(ping) => self.end_solicited(ping, paths),
             Timer::Suspicion(id) => self.begin_check(&id),
             Timer::EarlyCheck(id) => self.check_early(&id),
@@ -224,9 +224,10 @@ impl Protocol {
             Timer::PortCheck(id) => self.continue_port_check(&id),
             Timer::PortTest => {
                 let swim = &mut self.swim;
-                swim.port_tests.test_next(&mut self.cx, &mut swim.ports);
+                swim.port_tests
+                    .test_next(&mut self.cx, &mut swim.port_checks);
             }
-            Timer::Settled(id) => self.cx.members.forget_slow_start(&id),
+            Timer::WarmUpEnd(id) => self.cx.members.forget_slow_start(&id),
             Timer::ReportDeath(id) => self.report_death(&id),
             Timer::Refute => self.refute_now(),
             Timer::Sign => self.retry_signing(),
@@ -234,22 +235,22 @@ impl Protocol {
             Timer::Overlay => self.plan_overlay(),
             Timer::DialMissing(id) => self.dial_missing(&id),
             Timer::DialAbsent => self.swim.dial_absent(&mut self.cx),
-            Timer::Seed(number) => self.ask_seed(number),
+            Timer::Seed(number) => self.contact_seed(number),
             Timer::Bootstrap => self.poll_synced(),
             Timer::HealPartition => self.heal_partition(),
             Timer::Announce => self.announce(),
             Timer::Flush => self.flush(),
             Timer::Handoff(number) => self.review_handoff(number, paths),
             Timer::FollowUp(zone) => {
-                if let Some(relay) = self.spreader.follow_up(&mut self.cx, zone) {
+                if let Some(relay) = self.disseminator.follow_up(&mut self.cx, zone) {
                     self.begin_exchange(&relay);
                 }
             }
             Timer::Gossip => self.gossip(),
             Timer::PushPull => self.push_pull(),
-            Timer::Stalled(stream) => self.give_up_stalled(stream),
-            Timer::AskNext => self.ask_next(),
-            Timer::Confirm(ticket) => self.ask_again(ticket),
+            Timer::Stalled(stream) => self.abort_stalled_exchange(stream),
+            Timer::RequestNextDelta => self.request_next_delta(),
+            Timer::Confirm(ticket) => self.poll_members(ticket),
             Timer::Leave => self.swim.leave.end(&mut self.cx.io),
             Timer::Expire => {
                 self.expire();
@@ -267,7 +268,7 @@ impl Protocol {
         }
     }
 
-    /// Handles the result of an `Output::AskSeed`.
+    /// Handles the result of an `Output::ContactSeed`.
     pub(crate) fn seed_answered(&mut self, number: u64, answer: Answer, now: Now) {
         self.enter(now);
         self.on_seed_answer(number, answer);
@@ -293,9 +294,9 @@ impl Protocol {
         self.cx.io.timers.set(Timer::Sweep, next_sweep);
 
         self.sweep_membership();
-        self.spreader.sweep(now.time);
+        self.disseminator.sweep(now.time);
         self.signatures.sweep(now.time);
-        self.unknown.sweep(now.time);
+        self.unknown_roots.sweep(now.time);
 
         self.store.collect_guarded(now);
         cleanup::collect_page(&mut self.cx, &mut self.store, &mut self.restored.writes);
@@ -307,7 +308,7 @@ impl Protocol {
         self.sync.divergence.sweep(now);
         self.sweep_guesses();
 
-        self.cx.io.outputs.shrink_to(OUTPUTS_KEPT);
+        self.cx.io.outputs.shrink_to(OUTPUTS_CAPACITY);
     }
 }
 
@@ -320,27 +321,27 @@ impl Protocol {
 
         // A timer cannot have been late before the previous input.
         let io = &mut self.cx.io;
-        let expected_at = io.timers.next().map(|deadline| deadline.max(io.entered));
-        io.entered = io.entered.max(now.time);
+        let expected_at = io.timers.next().map(|deadline| deadline.max(io.last_input));
+        io.last_input = io.last_input.max(now.time);
 
         let delay = expected_at.map_or(Duration::ZERO, |time| now.time.since(time));
-        if delay > LATE {
+        if delay > WAKEUP_DELAY_MAX {
             self.on_late_wakeup(delay);
         }
     }
 
     /// Emits a membership event with the member's current state.
-    fn event(&mut self, kind: EventKind, id: &NodeId, cause: &str) {
+    fn emit_member_event(&mut self, kind: EventKind, id: &NodeId, cause: &str) {
         let Some(member) = self.cx.members.get(id) else {
             return;
         };
 
-        let info = self.swim.indirect.info_of(&self.cx.members, member);
+        let info = self.swim.indirect_paths.info_of(&self.cx.members, member);
         let data = EventData::Member {
             info: Box::new(info),
             cause: cause.into(),
         };
-        self.cx.event_data(kind, Some(id.clone()), data);
+        self.cx.emit_event(kind, Some(id.clone()), data);
     }
 }
 
@@ -352,14 +353,14 @@ impl Protocol {
 
     pub(crate) fn node(&self, id: &NodeId) -> Option<NodeInfo> {
         let member = self.cx.members.get(id)?;
-        Some(self.swim.indirect.info_of(&self.cx.members, member))
+        Some(self.swim.indirect_paths.info_of(&self.cx.members, member))
     }
 
     pub(crate) fn local_node(&self) -> NodeInfo {
         self.cx.members.me().info()
     }
 
-    pub(crate) fn alive(&self) -> BTreeSet<NodeId> {
+    pub(crate) fn alive_ids(&self) -> BTreeSet<NodeId> {
         self.cx
             .members
             .iter()
@@ -378,7 +379,7 @@ impl Protocol {
             .map(|(id, member)| {
                 let index = previous.binary_search_by(|entry| entry.node_id.cmp(id));
                 let previous_entry = index.ok().map(|index| &previous[index]);
-                let is_zone_lost = self.swim.lost.contains(&member.body.zone);
+                let is_zone_lost = self.swim.lost_zones.contains(&member.body.zone);
                 member.as_live(previous_entry, is_zone_lost)
             })
             .collect()
@@ -386,7 +387,7 @@ impl Protocol {
 
     pub(crate) fn explain(&self, id: &NodeId) -> Option<MemberExplanation> {
         let member = self.cx.members.get(id)?;
-        let now = self.cx.io.entered;
+        let now = self.cx.io.last_input;
 
         let suspicion = member.suspicion.as_ref();
         let accusers = suspicion
@@ -397,11 +398,11 @@ impl Protocol {
         Some(MemberExplanation {
             cause: member.cause.to_string(),
             since: now.since(member.since),
-            last_heard: member.heard.map(|time| now.since(time)),
-            connected: member.linked,
+            last_heard: member.last_heard.map(|time| now.since(time)),
+            connected: member.is_connected,
             accusers,
-            sees_this_node_at: self.cx.members.seen_elsewhere_by(id),
-            suspicion_ends_in: suspicion.map(|suspicion| suspicion.ends().since(now)),
+            sees_this_node_at: self.cx.members.mismatched_address_at(id),
+            suspicion_ends_in: suspicion.map(|suspicion| suspicion.deadline().since(now)),
         })
     }
 
@@ -416,7 +417,7 @@ impl Protocol {
     }
 
     /// The number of records received, whether accepted or not.
-    pub(crate) fn records_taken(&self) -> u64 {
+    pub(crate) fn records_received(&self) -> u64 {
         let counters = &self.cx.io.counters;
         counters.records_accepted
             + counters.records_superseded
@@ -432,7 +433,7 @@ impl Protocol {
 
     /// The epoch and incarnation of each member.
     #[cfg(any(test, feature = "sim", feature = "fuzzing"))]
-    pub(crate) fn lives(&self) -> impl Iterator<Item = (&NodeId, (u64, u64))> {
+    pub(crate) fn incarnations(&self) -> impl Iterator<Item = (&NodeId, (u64, u64))> {
         self.cx
             .members
             .iter()
@@ -441,18 +442,21 @@ impl Protocol {
 
     /// The name and length of each queue that peers or time can grow.
     #[cfg(any(test, feature = "sim", feature = "fuzzing", feature = "metrics"))]
-    pub(crate) fn queues(&self) -> [(&'static str, usize); QUEUES] {
+    pub(crate) fn queues(&self) -> [(&'static str, usize); QUEUE_COUNT] {
         [
             ("pings", self.swim.prober.pending_pings().len()),
             ("probes", self.swim.prober.running_probes().len()),
-            ("checks", self.swim.checks.suspects().len()),
+            ("checks", self.swim.last_checks.suspects().len()),
             ("claims asked for", self.swim.claim_requests.len()),
             ("rumours", self.swim.piggyback.updates().len()),
             ("exchanges", self.running_exchanges().len()),
-            ("news", self.gossip.waiting_for()),
-            ("hand-offs", self.spreader.waiting_for()),
-            ("lists asked for", self.lists.waiting_for()),
-            ("certificates asked for", self.signatures.waiting_for()),
+            ("news", self.gossip.queue_len()),
+            ("hand-offs", self.disseminator.handoff_count()),
+            ("lists asked for", self.lists.queue_len()),
+            (
+                "certificates asked for",
+                self.signatures.pending_chain_requests(),
+            ),
         ]
     }
 
@@ -474,7 +478,7 @@ impl Protocol {
 
 impl ProtocolConfig {
     /// The periodic timers and their intervals.
-    fn ticks(&self) -> [(Timer, Duration); 5] {
+    fn periodic_timers(&self) -> [(Timer, Duration); 5] {
         [
             (Timer::Period, self.ping_interval),
             (Timer::Gossip, self.gossip_interval),
@@ -486,12 +490,12 @@ impl ProtocolConfig {
 
     fn sweep_interval(&self) -> Duration {
         let shortest = self.dead_node_reclaim.min(self.tombstone_ttl) / 8;
-        shortest.clamp(Duration::from_millis(100), SWEEP_MAX)
+        shortest.clamp(Duration::from_millis(100), SWEEP_INTERVAL_MAX)
     }
 }
 
 /// Derives the key of all hashes that nodes compare from the cluster name, which only members know.
-fn key_of(cluster: &str) -> (u64, u64) {
+fn derive_hash_key(cluster: &str) -> (u64, u64) {
     (salted_hash(cluster, 1), salted_hash(cluster, 2))
 }
 

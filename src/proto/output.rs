@@ -35,18 +35,18 @@ pub(crate) enum Output {
     /// Find out whether a member's port is open, and pass the answer to `handle_port` if there is
     /// one.
     ProbePort {
-        of: NodeId,
+        member: NodeId,
         address: SocketAddr,
         probe: u64,
     },
     /// Contact a seed, then call `seed_answered`.
-    AskSeed { number: u64 },
+    ContactSeed { number: u64 },
     /// A peer sees this node at an address other than the advertised one.
     SeenAt { by: NodeId, address: SocketAddr },
     /// A node's wall clock is, or was at a write, ahead of this node's or behind it.
     ClockDiffers {
         node: NodeId,
-        by: Duration,
+        difference: Duration,
         is_ahead: bool,
     },
     /// A peer signs other types than this node, so the two exchange no records of those types.
@@ -60,7 +60,7 @@ pub(crate) enum Output {
     /// that no peer has checked.
     OldState(Duration),
     /// Log a decision on orders.
-    Orders(Box<OrderNews>),
+    Orders(Box<OrderDecision>),
     /// Explain a decision in the debug log.
     Decided(CoreDecision),
     /// Open a bidirectional push-pull stream to a connected peer.
@@ -84,7 +84,7 @@ pub(crate) enum Output {
     Probed {
         peer: NodeId,
         probe: u64,
-        took: Duration,
+        elapsed: Duration,
         outcome: ProbeOutcome,
     },
     /// Notify the subscribers.
@@ -109,7 +109,7 @@ pub(crate) enum Output {
     /// A member was removed from the table: drop all that is stored about it.
     Forgotten(NodeId),
     /// Poll the providers for records that were not broadcast, ahead of a push-pull.
-    AskProviders,
+    PollProviders,
     /// The result of a `broadcast_confirmed`.
     Confirmed { ticket: u64, holders: Holders },
     /// Peers have listed a node as live for a minute, but its claim is refused here for this
@@ -124,7 +124,7 @@ pub(crate) enum Output {
     /// The initial sync is complete, with the number of peers (0 for the first node). Emitted once.
     Synced { peers: usize },
     /// Verify a requested revocation list against its advertised age. If it is newer, apply it and
-    /// call `take_lists`. Then call `list_judged`.
+    /// call `set_lists`. Then call `on_list_verdict`.
     List { from: NodeId, list: List },
     /// The leave was acknowledged or timed out: connections may be closed.
     LeaveSpread,
@@ -138,23 +138,23 @@ pub(crate) enum CoreDecision {
     HandoffRepeated {
         relay: NodeId,
         next: NodeId,
-        why: &'static str,
+        reason: &'static str,
     },
     /// A hand-off that `relay` has not acknowledged is left to gossip and push-pull.
-    HandoffGivenUp { relay: NodeId, why: &'static str },
+    HandoffGivenUp { relay: NodeId, reason: &'static str },
     /// An order of `writer`, which `peer` has sent, was not stored.
     OrderRefused {
         peer: NodeId,
         writer: NodeId,
         state_type: StateType,
         key: String,
-        why: &'static str,
+        reason: &'static str,
     },
 }
 
 /// A decision on orders without a valid signer.
 #[derive(Clone, Debug, PartialEq)]
-pub(crate) enum OrderNews {
+pub(crate) enum OrderDecision {
     Adopted(ReviewedOrder),
     Dropped(SyncableState),
     /// The peer stores such orders, so its push-pull does not count for the initial sync.

@@ -12,7 +12,7 @@ impl Protocol {
 
         // A running exchange would mark dots as known whose records were skipped.
         self.sync.reset_all(&mut self.cx.io);
-        self.set_kept(state_type, is_enabled);
+        self.set_replicated(state_type, is_enabled);
         if is_enabled {
             self.push_pull(); // informs the peer and fetches missed records
         }
@@ -31,7 +31,7 @@ impl Protocol {
     pub(crate) fn reconfigure(&mut self, new: &ProtocolConfig, now: Now) {
         self.enter(now);
 
-        let old_timers = self.cx.config.ticks();
+        let old_timers = self.cx.config.periodic_timers();
         let old = self.cx.config.clone();
         self.cx.config = ProtocolConfig {
             node_id: old.node_id,
@@ -50,24 +50,24 @@ impl Protocol {
         self.store
             .reconfigure(config.tombstone_ttl, config.max_batch_size);
 
-        let new_timers = config.ticks();
+        let new_timers = config.periodic_timers();
         for ((timer, interval), (_, old_interval)) in new_timers.into_iter().zip(old_timers) {
             if interval != old_interval {
                 // A longer interval takes effect after the tick that is already scheduled.
                 let phase = self.cx.io.jitter(interval);
-                self.cx.io.timers.set_by(timer, now.time + phase);
+                self.cx.io.timers.set_at_latest(timer, now.time + phase);
             }
         }
 
         retime_suspicions(&mut self.cx);
 
         if !old.port_probes {
-            for id in self.cx.members.ids_where(|member| member.linked) {
-                self.swim.port_tests.plan(&mut self.cx, &id);
+            for id in self.cx.members.ids_where(|member| member.is_connected) {
+                self.swim.port_tests.schedule(&mut self.cx, &id);
             }
         }
 
-        let has_new_connection_limits = old.kept_connections != self.cx.config.kept_connections
+        let has_new_connection_limits = old.overlay_degree != self.cx.config.overlay_degree
             || old.max_connections != self.cx.config.max_connections;
         if has_new_connection_limits {
             self.plan_overlay();
@@ -78,15 +78,15 @@ impl Protocol {
 /// Recomputes the timeouts of running suspicions, so that a shorter ping interval shortens them
 /// too.
 fn retime_suspicions(cx: &mut Context) {
-    let live_count = cx.members.live();
+    let live_count = cx.members.live_count();
 
     for id in cx.members.ids_where(|member| member.suspicion.is_some()) {
         let mut deadlines = None;
-        cx.members.note(&id, |member| {
+        cx.members.update_local(&id, |member| {
             if let Some(suspicion) = &mut member.suspicion {
-                let old_deadline = suspicion.ends();
+                let old_deadline = suspicion.deadline();
                 suspicion.reconfigure(&cx.config, live_count);
-                deadlines = Some((old_deadline, suspicion.ends()));
+                deadlines = Some((old_deadline, suspicion.deadline()));
             }
         });
         let Some((old_deadline, new_deadline)) = deadlines else {
@@ -95,7 +95,7 @@ fn retime_suspicions(cx: &mut Context) {
 
         // A suspicion that already timed out keeps the timer for its next check.
         let timer = Timer::Suspicion(id);
-        if cx.io.timers.at(&timer) == Some(old_deadline) {
+        if cx.io.timers.deadline(&timer) == Some(old_deadline) {
             cx.io.timers.set(timer, new_deadline.max(cx.now.time));
         }
     }

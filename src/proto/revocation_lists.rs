@@ -27,29 +27,29 @@ const ISSUERS_MAX: usize = 64;
 const AGE_LEN_MAX: usize = 64;
 /// The delay before a list is requested again, from any peer. A shorter one fetches more lists
 /// twice.
-const WAIT: Duration = Duration::from_millis(500);
+const RETRY_DELAY: Duration = Duration::from_millis(500);
 /// The maximum number of requests to one peer for one list.
-const TIMES_MAX: u32 = 4;
+const ATTEMPTS_MAX: u32 = 4;
 /// The time without a byte of an answer after which it counts as unsolicited.
-const ANSWER_MAX: Duration = Duration::from_secs(30);
+const ANSWER_TIMEOUT: Duration = Duration::from_secs(30);
 /// The time for which a peer that sent an invalid or outdated list gets no requests.
-const DISTRUST: Duration = Duration::from_secs(60);
+const DISTRUST_TTL: Duration = Duration::from_secs(60);
 /// Limits repeats of a list to one peer: a request of a few bytes can fetch a megabyte.
-const SERVE_EVERY: Duration = Duration::from_millis(200);
+const SERVE_INTERVAL_MIN: Duration = Duration::from_millis(200);
 /// The length of a piece, which fits a frame.
 const PIECE_LEN: usize = 256 * 1024;
 /// The maximum number of pieces of a list: 16 MiB, the limit of a CRL file.
 const PIECES_MAX: u32 = 64;
 /// The delay before a piece is requested again: its time on a link of 1 Mbit/s.
-const PIECE_WAIT: Duration = Duration::from_secs(2);
+const PIECE_RETRY_DELAY: Duration = Duration::from_secs(2);
 /// The maximum number of lists being fetched in pieces, each from another peer.
 const DOWNLOADS_MAX: usize = 4;
 
 /// The host's verdict on a list from a peer.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum ListVerdict {
-    /// Newer, and applied through `take_lists`.
-    News,
+    /// Newer, and applied through `set_lists`.
+    Newer,
     /// No newer than the current list.
     Known,
     /// Not signed by a trusted issuer, or older than advertised.
@@ -57,15 +57,15 @@ pub(crate) enum ListVerdict {
 }
 
 #[derive(Clone, Debug)]
-struct Asked {
+struct ListRequest {
     /// The age that the peer advertised.
-    promised: Bytes,
-    first: Time,
-    last: Time,
+    advertised_age: Bytes,
+    first_sent: Time,
+    last_sent: Time,
     /// When bytes of a long message last arrived from the peer, which may be the answer or precede
     /// it.
-    arriving: Option<Time>,
-    times: u32,
+    last_progress: Option<Time>,
+    attempts: u32,
     /// The request has replaced a request to the same peer, whose answer may still come.
     follows_another: bool,
     /// The number of pieces received, and their bytes. Each piece renews the request.
@@ -73,14 +73,14 @@ struct Asked {
     bytes: Vec<u8>,
 }
 
-impl Asked {
+impl ListRequest {
     fn new(advertised_age: Bytes, now: Now) -> Self {
         Self {
-            promised: advertised_age,
-            first: now.time,
-            last: now.time,
-            arriving: None,
-            times: 1,
+            advertised_age,
+            first_sent: now.time,
+            last_sent: now.time,
+            last_progress: None,
+            attempts: 1,
             follows_another: false,
             pieces: 0,
             bytes: Vec::new(),
@@ -89,21 +89,27 @@ impl Asked {
 
     /// Whether the answer may still come.
     fn is_open(&self, now: Now) -> bool {
-        now.time.since(self.arriving.unwrap_or(self.first)) < ANSWER_MAX
+        now.time
+            .since(self.last_progress.unwrap_or(self.first_sent))
+            < ANSWER_TIMEOUT
     }
 
     /// Whether to send the request again, provided that the list is still missing.
     fn is_retry_due(&self, now: Time) -> bool {
         // A second copy would only queue behind the first.
         let is_arriving = self
-            .arriving
-            .is_some_and(|time| now.since(time) < limits::FRAME);
-        if is_arriving || self.times >= TIMES_MAX {
+            .last_progress
+            .is_some_and(|time| now.since(time) < limits::FRAME_TIMEOUT);
+        if is_arriving || self.attempts >= ATTEMPTS_MAX {
             return false;
         }
 
-        let delay = if self.pieces == 0 { WAIT } else { PIECE_WAIT };
-        now.since(self.last) >= delay
+        let delay = if self.pieces == 0 {
+            RETRY_DELAY
+        } else {
+            PIECE_RETRY_DELAY
+        };
+        now.since(self.last_sent) >= delay
     }
 }
 
@@ -118,32 +124,32 @@ struct ServedPiece {
 /// The current lists and the requests for newer ones.
 #[derive(Clone, Debug, Default)]
 pub(super) struct Lists {
-    held: SmallMap<u64, List>,
-    asked: SmallMap<(u64, NodeId), Asked>,
+    current: SmallMap<u64, List>,
+    requests: SmallMap<(u64, NodeId), ListRequest>,
     distrusted: SmallMap<NodeId, Time>,
     /// By issuer and peer.
     served: SmallMap<(u64, NodeId), ServedPiece>,
     /// Remaining gossip ticks that repeat the advertisement, in case it was lost.
-    ticks: u32,
+    repeats_left: u32,
 }
 
 impl Protocol {
     /// Replaces the current lists after a reload, and advertises them if any is newer.
-    pub(crate) fn take_lists(&mut self, lists: Vec<List>, now: Now) {
+    pub(crate) fn set_lists(&mut self, lists: Vec<List>, now: Now) {
         self.enter(now);
         self.on_trust_changed();
 
         let has_newer = self.lists.replace(lists);
-        if has_newer && !self.swim.leave.has_begun() {
+        if has_newer && !self.swim.leave.has_started() {
             self.lists.begin_advertising(&mut self.cx);
         }
     }
 
     /// Handles the host's verdict on an `Output::List`.
-    pub(crate) fn list_judged(&mut self, from: &NodeId, verdict: ListVerdict, now: Now) {
+    pub(crate) fn on_list_verdict(&mut self, from: &NodeId, verdict: ListVerdict, now: Now) {
         self.enter(now);
         match verdict {
-            ListVerdict::News => self.cx.io.counters.lists_taken += 1,
+            ListVerdict::Newer => self.cx.io.counters.lists_taken += 1,
             ListVerdict::Known => self.cx.io.counters.lists_known += 1,
             ListVerdict::Bad => self.lists.distrust(&mut self.cx, from),
         }
@@ -151,22 +157,22 @@ impl Protocol {
 
     /// Repeats requests and advertisements on the gossip tick, since either may be lost.
     pub(super) fn repeat_lists(&mut self) {
-        self.lists.ask_again(&mut self.cx);
+        self.lists.repeat_requests(&mut self.cx);
 
-        if self.lists.ticks > 0 {
-            self.lists.ticks -= 1;
+        if self.lists.repeats_left > 0 {
+            self.lists.repeats_left -= 1;
             let fanout = self.cx.config.gossip_fanout;
             self.lists.advertise(&mut self.cx, fanout);
         }
 
-        if self.lists.ticks > 0 || !self.lists.asked.is_empty() {
+        if self.lists.repeats_left > 0 || !self.lists.requests.is_empty() {
             self.cx.plan_gossip();
         }
     }
 
     #[cfg(any(test, feature = "sim"))]
     pub(crate) fn lists(&self) -> Vec<List> {
-        self.lists.held.values().cloned().collect()
+        self.lists.current.values().cloned().collect()
     }
 }
 
@@ -177,15 +183,15 @@ impl Lists {
         let has_newer = lists
             .iter()
             .any(|list| self.is_newer(list.issuer, &list.age));
-        self.held = lists.into_iter().map(|list| (list.issuer, list)).collect();
+        self.current = lists.into_iter().map(|list| (list.issuer, list)).collect();
 
         has_newer
     }
 
     /// Sends the first advertisement, and plans its repeats.
     fn begin_advertising(&mut self, cx: &mut Context) {
-        self.ticks = 2 * log10_ceil(cx.members.live() + 1);
-        self.asked.retain(|_, request| request.is_open(cx.now));
+        self.repeats_left = 2 * log10_ceil(cx.members.live_count() + 1);
+        self.requests.retain(|_, request| request.is_open(cx.now));
 
         self.advertise(cx, FIRST_FANOUT);
         cx.plan_gossip();
@@ -196,7 +202,7 @@ impl Lists {
 
         let peers = cx
             .members
-            .some_alive(&mut cx.io.rng, fanout, &BTreeSet::new());
+            .pick_alive(&mut cx.io.rng, fanout, &BTreeSet::new());
         for peer in peers {
             cx.send_part(&peer, kind::LISTS, &heads);
         }
@@ -219,7 +225,7 @@ impl Lists {
 
     fn heads(&self) -> Option<ListHeads> {
         let heads: Vec<_> = self
-            .held
+            .current
             .values()
             .filter(|list| !list.is_alias)
             .take(ISSUERS_MAX)
@@ -246,7 +252,7 @@ impl Lists {
     /// Sends a piece of a long list, or all of a short one.
     pub(super) fn on_need_piece(&mut self, cx: &mut Context, peer: &NodeId, need: NeedPiece) {
         let NeedPiece { issuer, index } = need;
-        let Some(current) = self.held.get(&issuer).cloned() else {
+        let Some(current) = self.current.get(&issuer).cloned() else {
             return;
         };
 
@@ -296,7 +302,7 @@ impl Lists {
 
         let is_long = list.bytes.len() > limits::LIST_LEN_MAX;
         let is_later_piece = is_long && index > served.index;
-        served.age == list.age && !is_later_piece && now.since(served.sent_at) < SERVE_EVERY
+        served.age == list.age && !is_later_piece && now.since(served.sent_at) < SERVE_INTERVAL_MIN
     }
 }
 
@@ -328,18 +334,18 @@ impl Lists {
     }
 
     fn request(&mut self, cx: &mut Context, peer: &NodeId, head: &ListHead) {
-        self.asked.retain(|_, request| request.is_open(cx.now));
+        self.requests.retain(|_, request| request.is_open(cx.now));
 
         let key = (head.issuer, peer.clone());
         if !self.may_request(&key, cx.now.time) {
             return;
         }
 
-        let request = Asked {
-            follows_another: self.asked.contains_key(&key),
-            ..Asked::new(head.age.clone(), cx.now)
+        let request = ListRequest {
+            follows_another: self.requests.contains_key(&key),
+            ..ListRequest::new(head.age.clone(), cx.now)
         };
-        self.asked.insert(key, request);
+        self.requests.insert(key, request);
 
         let issuer = head.issuer;
         cx.send_part(peer, kind::NEED_LIST, &NeedList { issuer });
@@ -351,33 +357,35 @@ impl Lists {
         let (issuer, peer) = key;
 
         let distrusted_since = self.distrusted.get(peer);
-        if distrusted_since.is_some_and(|since| now.since(*since) < DISTRUST) {
+        if distrusted_since.is_some_and(|since| now.since(*since) < DISTRUST_TTL) {
             return false;
         }
 
         // Retries run on a timer. If each advertisement renewed the request, one peer could shut
         // out all others. But a request for a list that has arrived meanwhile holds up nothing.
-        let is_unanswered = |request: &Asked| self.is_newer(*issuer, &request.promised);
-        if self.asked.get(key).is_some_and(is_unanswered) {
+        let is_unanswered = |request: &ListRequest| self.is_newer(*issuer, &request.advertised_age);
+        if self.requests.get(key).is_some_and(is_unanswered) {
             return false;
         }
 
-        let has_recent_request = self.asked.iter().any(|((other_issuer, _), request)| {
-            other_issuer == issuer && now.since(request.first) < WAIT && is_unanswered(request)
+        let has_recent_request = self.requests.iter().any(|((other_issuer, _), request)| {
+            other_issuer == issuer
+                && now.since(request.first_sent) < RETRY_DELAY
+                && is_unanswered(request)
         });
-        !has_recent_request && self.asked.len() < ISSUERS_MAX
+        !has_recent_request && self.requests.len() < ISSUERS_MAX
     }
 
-    fn ask_again(&mut self, cx: &mut Context) {
-        for (&(issuer, ref peer), request) in self.asked.iter_mut() {
-            let current = self.held.get(&issuer);
-            let is_missing = current.is_none_or(|current| current.age < request.promised);
+    fn repeat_requests(&mut self, cx: &mut Context) {
+        for (&(issuer, ref peer), request) in self.requests.iter_mut() {
+            let current = self.current.get(&issuer);
+            let is_missing = current.is_none_or(|current| current.age < request.advertised_age);
             if !is_missing || !request.is_retry_due(cx.now.time) {
                 continue;
             }
 
-            request.last = cx.now.time;
-            request.times += 1;
+            request.last_sent = cx.now.time;
+            request.attempts += 1;
 
             match request.pieces {
                 0 => cx.send_part(peer, kind::NEED_LIST, &NeedList { issuer }),
@@ -388,10 +396,10 @@ impl Lists {
 
     /// Keeps the requests to a peer open while its bytes arrive. Other peers still get requests, or
     /// a revoked node could hold back the list by sending slowly.
-    pub(super) fn note_arriving(&mut self, peer: &NodeId, now: Now) {
-        for ((_, sender), request) in self.asked.iter_mut() {
+    pub(super) fn mark_progress(&mut self, peer: &NodeId, now: Now) {
+        for ((_, sender), request) in self.requests.iter_mut() {
             if sender == peer {
-                request.arriving = Some(now.time);
+                request.last_progress = Some(now.time);
             }
         }
     }
@@ -406,13 +414,13 @@ impl Lists {
         }
 
         let is_expected =
-            |request: &Asked| request.is_open(cx.now) && request.pieces == piece.index;
-        if !self.asked.get(&key).is_some_and(is_expected) {
+            |request: &ListRequest| request.is_open(cx.now) && request.pieces == piece.index;
+        if !self.requests.get(&key).is_some_and(is_expected) {
             cx.io.counters.lists_unasked += 1;
             return;
         }
 
-        let Some(mut request) = self.asked.remove(&key) else {
+        let Some(mut request) = self.requests.remove(&key) else {
             return;
         };
         if piece.bytes.len() > PIECE_LEN || piece.index >= PIECES_MAX {
@@ -421,38 +429,44 @@ impl Lists {
         }
 
         // The request for a replaced list lapses, so that the peer cannot start over at will.
-        if piece.age != request.promised {
-            request.times = TIMES_MAX;
-            self.asked.insert(key, request);
+        if piece.age != request.advertised_age {
+            request.attempts = ATTEMPTS_MAX;
+            self.requests.insert(key, request);
             return;
         }
 
         // A busy node requests the piece again later.
         if !self.has_download_capacity(peer) {
-            self.asked.insert(key, request);
+            self.requests.insert(key, request);
             return;
         }
 
         request.bytes.extend_from_slice(&piece.bytes);
-        if piece.last || !self.is_newer(issuer, &request.promised) {
-            self.pass_to_host(cx, peer, issuer, request.promised, request.bytes.into());
+        if piece.last || !self.is_newer(issuer, &request.advertised_age) {
+            self.pass_to_host(
+                cx,
+                peer,
+                issuer,
+                request.advertised_age,
+                request.bytes.into(),
+            );
             return;
         }
 
         let index = piece.index + 1;
-        let next_request = Asked {
+        let next_request = ListRequest {
             pieces: index,
             bytes: request.bytes,
-            ..Asked::new(request.promised, cx.now)
+            ..ListRequest::new(request.advertised_age, cx.now)
         };
-        self.asked.insert(key, next_request);
+        self.requests.insert(key, next_request);
         cx.send_part(peer, kind::NEED_PIECE, &NeedPiece { issuer, index });
     }
 
     /// Whether another list may be fetched in pieces from a peer.
     fn has_download_capacity(&self, peer: &NodeId) -> bool {
         let mut senders = self
-            .asked
+            .requests
             .iter()
             .filter(|(_, request)| request.pieces > 0)
             .map(|((_, sender), _)| sender);
@@ -468,7 +482,7 @@ impl Lists {
             return;
         }
 
-        let request = self.asked.remove(&key);
+        let request = self.requests.remove(&key);
         let Some(request) = request.filter(|request| request.is_open(cx.now)) else {
             cx.io.counters.lists_unasked += 1;
             return;
@@ -479,18 +493,19 @@ impl Lists {
             return;
         }
 
-        self.pass_to_host(cx, peer, offer.issuer, request.promised, offer.list);
+        self.pass_to_host(cx, peer, offer.issuer, request.advertised_age, offer.list);
     }
 
     /// Whether a peer sends the current list while a newer one is requested from it. That answers
     /// an earlier request, so the later one stays open.
     fn is_late_answer(&self, key: &(u64, NodeId), is_sent: impl Fn(&List) -> bool) -> bool {
         let (issuer, _) = key;
-        let (Some(request), Some(current)) = (self.asked.get(key), self.held.get(issuer)) else {
+        let (Some(request), Some(current)) = (self.requests.get(key), self.current.get(issuer))
+        else {
             return false;
         };
 
-        request.follows_another && current.age < request.promised && is_sent(current)
+        request.follows_another && current.age < request.advertised_age && is_sent(current)
     }
 
     fn pass_to_host(&self, cx: &mut Context, peer: &NodeId, issuer: u64, age: Bytes, bytes: Bytes) {
@@ -513,7 +528,7 @@ impl Lists {
     }
 
     fn is_newer(&self, issuer: u64, age: &Bytes) -> bool {
-        self.held
+        self.current
             .get(&issuer)
             .is_none_or(|current| current.age < *age)
     }
@@ -527,15 +542,15 @@ impl Lists {
     }
 
     pub(super) fn sweep(&mut self, now: Now) {
-        self.asked.retain(|_, request| request.is_open(now));
+        self.requests.retain(|_, request| request.is_open(now));
         self.distrusted
-            .retain(|_, since| now.time.since(*since) < DISTRUST);
+            .retain(|_, since| now.time.since(*since) < DISTRUST_TTL);
         self.served
-            .retain(|_, served| now.time.since(served.sent_at) < SERVE_EVERY);
+            .retain(|_, served| now.time.since(served.sent_at) < SERVE_INTERVAL_MIN);
     }
 
     #[cfg(any(test, feature = "sim", feature = "fuzzing", feature = "metrics"))]
-    pub(super) fn waiting_for(&self) -> usize {
-        self.asked.len() + self.distrusted.len()
+    pub(super) fn queue_len(&self) -> usize {
+        self.requests.len() + self.distrusted.len()
     }
 }

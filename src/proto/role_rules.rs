@@ -12,7 +12,7 @@ use crate::{
 pub(crate) struct RoleRules {
     pub(crate) mode: Roles,
     /// The setting `guard-types`.
-    pub(crate) further: BTreeSet<String>,
+    pub(crate) extra_types: BTreeSet<String>,
 }
 
 impl RoleRules {
@@ -25,13 +25,13 @@ impl RoleRules {
     }
 
     /// The names of the types whose records are orders once roles are on.
-    pub(crate) fn guarded(&self) -> impl Iterator<Item = &str> {
+    pub(crate) fn guarded_types(&self) -> impl Iterator<Item = &str> {
         let built_in = BuiltIn::ALL
             .iter()
             .filter(|built_in| built_in.is_guarded())
             .map(|built_in| built_in.name());
 
-        built_in.chain(self.further.iter().map(String::as_str))
+        built_in.chain(self.extra_types.iter().map(String::as_str))
     }
 
     #[inline]
@@ -40,7 +40,7 @@ impl RoleRules {
             return false;
         }
 
-        BuiltIn::named(name).is_some_and(BuiltIn::is_guarded) || self.further.contains(name)
+        BuiltIn::from_name(name).is_some_and(BuiltIn::is_guarded) || self.extra_types.contains(name)
     }
 
     /// Whether this node learns about a type only from signed records: a peer's coverage of its
@@ -56,12 +56,12 @@ impl RoleRules {
             return false;
         }
 
-        BuiltIn::named(name).is_some_and(BuiltIn::is_signed) || self.further.contains(name)
+        BuiltIn::from_name(name).is_some_and(BuiltIn::is_signed) || self.extra_types.contains(name)
     }
 
     /// Whether coverage counts. A false one would hide orders, and would later make them look
     /// deleted.
-    pub(crate) fn believes(&self, covers: &Covers) -> bool {
+    pub(crate) fn trusts_coverage(&self, covers: &Covers) -> bool {
         let mut vectors = covers.vectors.iter();
         vectors.all(|dots| !self.enforces(&dots.state_type.name))
     }
@@ -79,7 +79,7 @@ impl RoleRules {
             .filter(|built_in| built_in.is_signed())
             .map(|built_in| built_in.name().into());
         names.extend(built_in);
-        names.extend(self.further.iter().cloned());
+        names.extend(self.extra_types.iter().cloned());
 
         Signed::Types(names)
     }
@@ -88,7 +88,7 @@ impl RoleRules {
 /// Whether grants allow records of a guarded type. The records that accompany an order need only
 /// that order's grant.
 pub(crate) fn permits(grants: &Grants, name: &str) -> bool {
-    match BuiltIn::named(name).map(BuiltIn::writer) {
+    match BuiltIn::from_name(name).map(BuiltIn::writer) {
         Some(Writer::GrantedFor(orders)) => {
             orders.iter().any(|order| grants.may_write(order.name()))
         }

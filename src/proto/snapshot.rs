@@ -7,7 +7,7 @@ use std::net::SocketAddr;
 use bytes::Bytes;
 
 use crate::proto::membership::table::{claims::is_future, stored_claim::chain_hash};
-use crate::proto::records::{expiry_guesses::ExpiryGuesses, roles::review_soon};
+use crate::proto::records::{expiry_guesses::ExpiryGuesses, roles::schedule_early_review};
 use crate::proto::{Context, Effect, EntryKey, Now, Protocol, Ranges, Store, Vector};
 use crate::wire::{Chain, Covers, Dots, Malformed, Packet, RecordBatch, SpentDates, codec, kind};
 use crate::{NodeId, StateType};
@@ -17,7 +17,7 @@ const SLICE_LEN: usize = 64 * 1024;
 
 /// Progress of one type's snapshot.
 #[derive(Default)]
-pub(crate) struct Written {
+pub(crate) struct SnapshotProgress {
     /// Dots that were written or have no record.
     dots: Vector,
     chains: BTreeSet<(NodeId, u64)>,
@@ -27,24 +27,24 @@ pub(crate) struct Written {
 
 /// The next part of a type's snapshot.
 pub(crate) enum Slice {
-    Some(Bytes),
+    Partial(Bytes),
     /// The final slice, which includes the version vector.
     Last(Bytes),
     /// The snapshot is invalid: earlier slices may contain records since dropped without a
     /// tombstone.
-    Void,
+    Invalid,
 }
 
 /// The parts of a snapshot that could not be restored.
 #[derive(Default)]
-pub(crate) struct Refused {
+pub(crate) struct RestoreFailures {
     dots: BTreeMap<EntryKey, Ranges>,
     /// A slice was unreadable. Later coverage may include its records, which would then count as
     /// deleted.
     is_incomplete: bool,
 }
 
-impl Refused {
+impl RestoreFailures {
     /// Merges a batch, and records the dots that stay unknown. Returns `None` if the type is not
     /// replicated here.
     fn restore_records(
@@ -55,7 +55,7 @@ impl Refused {
         mut batch: RecordBatch,
         written_ms: u64,
     ) -> Option<Vec<Effect>> {
-        let state_type = store.kept_type(&batch.state_type)?;
+        let state_type = store.replicated_type(&batch.state_type)?;
         let name = state_type.as_str();
         let mut refused_seqs: Vec<u64> = Vec::new();
 
@@ -98,7 +98,7 @@ impl Refused {
             .collect();
 
         for (dots, floor) in covers.vectors.iter().zip(&covers.floors) {
-            let Some((state_type, mut covered)) = store.kept_dots(dots) else {
+            let Some((state_type, mut covered)) = store.replicated_dots(dots) else {
                 continue;
             };
             if skipped_types.contains(&state_type) {
@@ -114,7 +114,7 @@ impl Refused {
             store.raise_floor(&state_type, &dots.source, dots.epoch, *floor);
         }
 
-        store.take_spent(&covers.vectors, spent, now);
+        store.apply_spent_dates(&covers.vectors, spent, now);
     }
 }
 
@@ -146,7 +146,7 @@ impl Protocol {
     /// The addresses of members that left. Empty while this node is leaving: the whole cluster may
     /// be stopping, and its nodes must find each other again.
     pub(crate) fn left_addresses(&self) -> BTreeSet<SocketAddr> {
-        if self.swim.leave.has_begun() {
+        if self.swim.leave.has_started() {
             return BTreeSet::new();
         }
 
@@ -170,7 +170,7 @@ impl Protocol {
         (members_hash, store_hash)
     }
 
-    pub(crate) fn kept_types(&self) -> Vec<StateType> {
+    pub(crate) fn replicated_types(&self) -> Vec<StateType> {
         self.store.types()
     }
 
@@ -178,13 +178,13 @@ impl Protocol {
     pub(crate) fn snapshot_slice(
         &self,
         state_type: &StateType,
-        progress: &mut Written,
+        progress: &mut SnapshotProgress,
         now: Now,
     ) -> Slice {
         let bygone = self.cx.io.counters.records_bygone;
         let bygone_at_start = *progress.bygone.get_or_insert(bygone);
         if bygone != bygone_at_start || self.sync_state.is_purging(state_type) {
-            return Slice::Void;
+            return Slice::Invalid;
         }
 
         let (batches, has_more) = self.store.delta(state_type, &progress.dots, SLICE_LEN, now);
@@ -203,14 +203,14 @@ impl Protocol {
         }
 
         if has_more {
-            return Slice::Some(packet.into_bytes());
+            return Slice::Partial(packet.into_bytes());
         }
 
         // Taken under the same lock as the last records, so that the vector covers only what was
         // written.
         let covers = coverage(&self.store, state_type);
         self.store
-            .add_spent(state_type, &covers.vectors, &mut packet);
+            .push_spent_dates(state_type, &covers.vectors, &mut packet);
         packet.push(kind::COVERS, &covers);
         Slice::Last(packet.into_bytes())
     }
@@ -220,7 +220,7 @@ impl Protocol {
         let mut packet = Packet::new();
         let mut written_chains = BTreeSet::new();
 
-        for batch in self.restored.guesses.lapsed(&self.store) {
+        for batch in self.restored.guesses.omitted_records(&self.store) {
             let chains = &self.signatures.chains;
             chains.add_all(&self.cx, &batch, &mut written_chains, &mut packet);
             packet.push(kind::LAPSED, &batch);
@@ -235,7 +235,7 @@ impl Protocol {
 
     /// Advances the version clock to that of the previous run.
     pub(crate) fn restore_clock(&mut self, version: u64, now: Now) {
-        self.store.witness_clock(version, now);
+        self.store.observe_version(version, now);
     }
 
     /// Restores a slice of a file that was written at the wall time `written_ms`.
@@ -243,18 +243,18 @@ impl Protocol {
         &mut self,
         slice: &Bytes,
         written_ms: u64,
-        failures: &mut Refused,
+        failures: &mut RestoreFailures,
         now: Now,
     ) -> Result<(), Malformed> {
         self.enter(now);
 
         // Running exchanges rely on version vectors that this makes stale.
         self.sync.reset_all(&mut self.cx.io);
-        self.restored.file.note_restored(written_ms);
-        self.sync_state.note_change(now.time);
+        self.restored.file.mark_restored(written_ms);
+        self.sync_state.mark_changed(now.time);
 
         if self.cx.config.roles.is_on() {
-            review_soon(&mut self.cx); // the last review saw none of these records
+            schedule_early_review(&mut self.cx); // the last review saw none of these records
         }
 
         let result = self.restore_parts(slice, written_ms, failures);
@@ -266,7 +266,7 @@ impl Protocol {
         &mut self,
         slice: &Bytes,
         written_ms: u64,
-        failures: &mut Refused,
+        failures: &mut RestoreFailures,
     ) -> Result<(), Malformed> {
         let mut spent = SpentDates::default();
         for (kind, body) in codec::parts(slice)? {
@@ -276,7 +276,7 @@ impl Protocol {
                     if self.crypto.has_issued(&node_id, &chain) {
                         let key = (node_id, chain_hash(&chain));
                         let chains = &mut self.signatures.chains;
-                        chains.keep(&self.store, &self.cx.members, &key, chain);
+                        chains.insert_verified(&self.store, &self.cx.members, &key, chain);
                     }
                 }
                 kind::SPENT => spent = codec::decode(&body)?,
@@ -296,7 +296,7 @@ impl Protocol {
                 kind::COVERS | kind::RETIRED if failures.is_incomplete => {}
                 kind::COVERS => {
                     let covers = codec::decode(&body)?;
-                    if self.cx.config.roles.believes(&covers) {
+                    if self.cx.config.roles.trusts_coverage(&covers) {
                         failures.restore_covers(&mut self.store, &covers, &spent, self.cx.now);
                     }
                 }
@@ -325,27 +325,33 @@ mod tests {
         },
     };
 
-    fn text(string: &str) -> Value {
+    fn string_value(string: &str) -> Value {
         Value::encode(string).unwrap()
     }
 
     fn write(core: &mut Protocol, key: &str, value: &str, ms: u64) {
         let state_type = "routes".into();
-        core.broadcast(&state_type, key, text(value), Options::default(), at(ms))
-            .unwrap();
+        core.broadcast(
+            &state_type,
+            key,
+            string_value(value),
+            Options::default(),
+            at(ms),
+        )
+        .unwrap();
     }
 
     /// Restores one core's snapshot into another.
-    fn pass_on(from: &Protocol, to: &mut Protocol, ms: u64) {
+    fn copy_snapshot(from: &Protocol, to: &mut Protocol, ms: u64) {
         let state_type = "routes".into();
-        let mut progress = Written::default();
-        let mut failures = Refused::default();
+        let mut progress = SnapshotProgress::default();
+        let mut failures = RestoreFailures::default();
 
         loop {
             let (slice, is_last) = match from.snapshot_slice(&state_type, &mut progress, at(ms)) {
-                Slice::Some(slice) => (slice, false),
+                Slice::Partial(slice) => (slice, false),
                 Slice::Last(slice) => (slice, true),
-                Slice::Void => panic!("nothing was dropped"),
+                Slice::Invalid => panic!("nothing was dropped"),
             };
 
             to.restore(&slice, at(ms).wall_ms, &mut failures, at(ms))
@@ -366,7 +372,7 @@ mod tests {
         before.remove(&"routes".into(), "k7", at(2));
 
         let mut after = core_with("a", |config| config.epoch += 5_000);
-        pass_on(&before, &mut after, 6_000);
+        copy_snapshot(&before, &mut after, 6_000);
         drain(&mut after);
 
         assert_eq!(after.states(&"routes".into()).len(), 2_999);
@@ -390,17 +396,17 @@ mod tests {
         write(&mut before, "k", "v", 1);
         drain(&mut before);
 
-        pass_on(&before, &mut after, 2);
+        copy_snapshot(&before, &mut after, 2);
         assert_eq!(after.states(&"routes".into()).len(), 1);
 
         // The chains survive a second snapshot.
-        pass_on(&after, &mut later, 3);
+        copy_snapshot(&after, &mut later, 3);
         assert_eq!(later.fingerprint().1, before.fingerprint().1);
 
         // Unsigned records of a signed type are not restored.
         let mut unsigned = core("d");
         write(&mut unsigned, "old", "v", 1);
-        pass_on(&unsigned, &mut after, 4);
+        copy_snapshot(&unsigned, &mut after, 4);
         assert_eq!(after.states(&"routes".into()).len(), 1);
     }
 
@@ -410,13 +416,13 @@ mod tests {
         write(&mut before, "k", "unsigned", 1);
         let mut after = core_with("b", |config| {
             config.roles.mode = Roles::Report;
-            config.roles.further.insert("routes".into());
+            config.roles.extra_types.insert("routes".into());
         });
 
         after.handle_timeout(at(1));
         assert_eq!(published_orphans(&after), 0);
 
-        pass_on(&before, &mut after, 2);
+        copy_snapshot(&before, &mut after, 2);
         after.handle_timeout(at(200));
         assert_eq!(published_orphans(&after), 1);
     }
@@ -437,12 +443,12 @@ mod tests {
         }
 
         let state_type = "routes".into();
-        let mut progress = Written::default();
-        let mut failures = Refused::default();
+        let mut progress = SnapshotProgress::default();
+        let mut failures = RestoreFailures::default();
         let mut slices = 0;
         loop {
             let slice = before.snapshot_slice(&state_type, &mut progress, at(2));
-            let (Slice::Some(bytes) | Slice::Last(bytes)) = &slice else {
+            let (Slice::Partial(bytes) | Slice::Last(bytes)) = &slice else {
                 panic!("nothing was dropped")
             };
 

@@ -10,9 +10,9 @@ use crate::proto::{EntryKey, Ranges, Time};
 pub(crate) struct SyncState {
     is_synced: bool,
     /// A synced peer has sent its members.
-    is_introduced: bool,
+    has_member_list: bool,
     /// When the store last changed.
-    changed: Time,
+    changed_at: Time,
     /// Dots of deleted records that are still to be dropped, a page at a time.
     pub(super) purges: VecDeque<(EntryKey, Ranges)>,
 }
@@ -21,8 +21,8 @@ impl SyncState {
     pub(super) fn new(now: Time) -> Self {
         Self {
             is_synced: false,
-            is_introduced: false,
-            changed: now,
+            has_member_list: false,
+            changed_at: now,
             purges: VecDeque::new(),
         }
     }
@@ -38,20 +38,20 @@ impl SyncState {
 
     /// Whether the members of the cluster are known, though perhaps not all of its state.
     pub(super) fn knows_members(&self) -> bool {
-        self.is_synced || self.is_introduced
+        self.is_synced || self.has_member_list
     }
 
-    pub(super) fn note_members_known(&mut self) {
-        self.is_introduced = true;
+    pub(super) fn mark_members_known(&mut self) {
+        self.has_member_list = true;
     }
 
     /// When the store last changed.
-    pub(super) fn changed(&self) -> Time {
-        self.changed
+    pub(super) fn changed_at(&self) -> Time {
+        self.changed_at
     }
 
-    pub(super) fn note_change(&mut self, now: Time) {
-        self.changed = now;
+    pub(super) fn mark_changed(&mut self, now: Time) {
+        self.changed_at = now;
     }
 
     /// Whether a type is being purged. It is not served meanwhile, since its vector is ahead of its

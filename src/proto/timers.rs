@@ -34,7 +34,7 @@ pub(crate) enum Timer {
     /// Probe the next untested port.
     PortTest,
     /// A member that joined or restarted has finished its warm-up.
-    Settled(NodeId),
+    WarmUpEnd(NodeId),
     /// Spread a death that a closed port revealed.
     ReportDeath(NodeId),
     /// Send a deferred refutation.
@@ -63,7 +63,7 @@ pub(crate) enum Timer {
     PushPull,
     Stalled(StreamId),
     /// Check whether a waiting exchange may request its delta.
-    AskNext,
+    RequestNextDelta,
     /// A confirmed write polls again or times out.
     Confirm(u64),
     Leave,
@@ -82,18 +82,18 @@ pub(crate) enum Timer {
     Review,
 }
 
-/// The maximum length of `Timers::few`: enough for a node of a healthy cluster.
-const FEW: usize = 16;
+/// The maximum length of `Timers::short_list`: enough for a node of a healthy cluster.
+const SHORT_LIST_MAX: usize = 16;
 
-/// Invariant: a timer is in `few` or in `due`, never in both.
+/// Invariant: a timer is in `short_list` or in `by_deadline`, never in both.
 #[derive(Clone, Debug, Default)]
 pub(crate) struct Timers {
     /// Sorted, the earliest last. Most inputs move a timer, which costs less in a short list than
     /// in two trees.
-    few: Vec<(Time, Timer)>,
-    due: BTreeSet<(Time, Timer)>,
-    /// Invariant: contains exactly the pairs of `due`.
-    at: BTreeMap<Timer, Time>,
+    short_list: Vec<(Time, Timer)>,
+    by_deadline: BTreeSet<(Time, Timer)>,
+    /// Invariant: contains exactly the pairs of `by_deadline`.
+    by_timer: BTreeMap<Timer, Time>,
 }
 
 impl Timers {
@@ -101,44 +101,53 @@ impl Timers {
         self.clear(&timer);
 
         let entry = (deadline, timer);
-        if self.few.len() < FEW {
-            let last_later = self.few.iter().rposition(|other| *other > entry);
+        if self.short_list.len() < SHORT_LIST_MAX {
+            let last_later = self.short_list.iter().rposition(|other| *other > entry);
             let index = last_later.map_or(0, |index| index + 1);
-            self.few.insert(index, entry);
+            self.short_list.insert(index, entry);
         } else {
-            self.at.insert(entry.1.clone(), deadline);
-            self.due.insert(entry);
+            self.by_timer.insert(entry.1.clone(), deadline);
+            self.by_deadline.insert(entry);
         }
     }
 
     /// Sets a timer unless it is already due earlier.
-    pub(crate) fn set_by(&mut self, timer: Timer, deadline: Time) {
-        if self.at(&timer).is_none_or(|current| deadline < current) {
+    pub(crate) fn set_at_latest(&mut self, timer: Timer, deadline: Time) {
+        if self
+            .deadline(&timer)
+            .is_none_or(|current| deadline < current)
+        {
             self.set(timer, deadline);
         }
     }
 
     pub(crate) fn clear(&mut self, timer: &Timer) {
-        if let Some(index) = self.place(timer) {
-            self.few.remove(index);
-        } else if let Some(deadline) = self.at.remove(timer) {
-            self.due.remove(&(deadline, timer.clone()));
+        if let Some(index) = self.short_list_index(timer) {
+            self.short_list.remove(index);
+        } else if let Some(deadline) = self.by_timer.remove(timer) {
+            self.by_deadline.remove(&(deadline, timer.clone()));
         }
     }
 
-    pub(crate) fn at(&self, timer: &Timer) -> Option<Time> {
-        match self.place(timer) {
-            Some(index) => Some(self.few[index].0),
-            None => self.at.get(timer).copied(),
+    pub(crate) fn deadline(&self, timer: &Timer) -> Option<Time> {
+        match self.short_list_index(timer) {
+            Some(index) => Some(self.short_list[index].0),
+            None => self.by_timer.get(timer).copied(),
         }
     }
 
-    fn place(&self, timer: &Timer) -> Option<usize> {
-        self.few.iter().rposition(|(_, other)| other == timer)
+    fn short_list_index(&self, timer: &Timer) -> Option<usize> {
+        self.short_list
+            .iter()
+            .rposition(|(_, other)| other == timer)
     }
 
     pub(crate) fn next(&self) -> Option<Time> {
-        let candidates = self.few.last().into_iter().chain(self.due.first());
+        let candidates = self
+            .short_list
+            .last()
+            .into_iter()
+            .chain(self.by_deadline.first());
         candidates.map(|(deadline, _)| *deadline).min()
     }
 
@@ -147,25 +156,25 @@ impl Timers {
             return None;
         }
 
-        let tree_first = self.due.first();
+        let tree_first = self.by_deadline.first();
         let from_list = self
-            .few
+            .short_list
             .pop_if(|last| tree_first.is_none_or(|first| *last < *first));
         if let Some((_, timer)) = from_list {
             return Some(timer);
         }
 
-        let (_, timer) = self.due.pop_first()?;
-        self.at.remove(&timer);
+        let (_, timer) = self.by_deadline.pop_first()?;
+        self.by_timer.remove(&timer);
         Some(timer)
     }
 
     /// Postpones the matching timers.
-    pub(crate) fn put_off(&mut self, delay: Duration, matches: impl Fn(&Timer) -> bool) {
+    pub(crate) fn postpone(&mut self, delay: Duration, matches: impl Fn(&Timer) -> bool) {
         let postponed: Vec<_> = self
-            .few
+            .short_list
             .iter()
-            .chain(&self.due)
+            .chain(&self.by_deadline)
             .filter(|(_, timer)| matches(timer))
             .cloned()
             .collect();
@@ -190,7 +199,7 @@ mod tests {
         timers.set(Timer::Gossip, ms(3));
         timers.set(Timer::Period, ms(1));
         timers.set(Timer::Gossip, ms(2));
-        timers.set_by(Timer::Period, ms(5));
+        timers.set_at_latest(Timer::Period, ms(5));
 
         assert_eq!(timers.next(), Some(ms(1)));
         assert_eq!(timers.pop_due(ms(0)), None);
@@ -206,9 +215,9 @@ mod tests {
         let mut rng = fastrand::Rng::with_seed(1);
 
         for _ in 0..5_000 {
-            let timer = Timer::Seed(rng.u64(..4 * FEW as u64));
+            let timer = Timer::Seed(rng.u64(..4 * SHORT_LIST_MAX as u64));
             let deadline = ms(rng.u64(..20));
-            assert_eq!(timers.at(&timer), model.get(&timer).copied());
+            assert_eq!(timers.deadline(&timer), model.get(&timer).copied());
 
             if rng.u8(..3) > 0 {
                 timers.set(timer.clone(), deadline);
@@ -234,9 +243,9 @@ mod tests {
         timers.set(Timer::Gossip, ms(1));
         timers.set(Timer::Leave, ms(1));
 
-        timers.put_off(Duration::from_millis(4), |timer| *timer == Timer::Leave);
+        timers.postpone(Duration::from_millis(4), |timer| *timer == Timer::Leave);
 
-        assert_eq!(timers.at(&Timer::Gossip), Some(ms(1)));
-        assert_eq!(timers.at(&Timer::Leave), Some(ms(5)));
+        assert_eq!(timers.deadline(&Timer::Gossip), Some(ms(1)));
+        assert_eq!(timers.deadline(&Timer::Leave), Some(ms(5)));
     }
 }

@@ -15,7 +15,7 @@ const REMEMBERED_MAX: usize = 4_096;
 /// The maximum number of ranges per entry.
 const RANGES_MAX: usize = 1_024;
 /// The time after which refused data is requested again, since it may have been re-signed.
-const ASK_AGAIN: Duration = Duration::from_secs(600);
+const REFUSAL_TTL: Duration = Duration::from_secs(600);
 
 #[derive(Clone, Debug, Default)]
 pub(super) struct UnknownRoots {
@@ -23,15 +23,15 @@ pub(super) struct UnknownRoots {
     chains: SmallMap<(NodeId, u64), Time>,
     counted: BTreeMap<EntryKey, Ranges>,
     /// Refused records by sender, so that one peer cannot block the genuine records from another.
-    refused: BTreeMap<(NodeId, EntryKey), Refused>,
+    refused: BTreeMap<(NodeId, EntryKey), RefusedRecords>,
 }
 
 #[derive(Clone, Debug)]
-struct Refused {
+struct RefusedRecords {
     dots: Ranges,
     since: Time,
     /// The peer's record hash for this source epoch, once it has sent one.
-    stays: Option<u64>,
+    permanent_hash: Option<u64>,
 }
 
 impl UnknownRoots {
@@ -46,10 +46,10 @@ impl UnknownRoots {
         now: Now,
     ) {
         let id = &claim.body.node_id;
-        let is_signed = || claim.names_chain() && claim.is_by_key(crypto);
+        let is_signed = || claim.names_chain() && claim.is_signed_by_key(crypto);
 
-        if crypto.is_of_unknown_root(id, claim.chain) && is_signed() {
-            let is_new = self.note_chain((id.clone(), claim.signed.chain_hash), now.time);
+        if crypto.has_unknown_root(id, claim.chain) && is_signed() {
+            let is_new = self.track_chain((id.clone(), claim.signed.chain_hash), now.time);
             io.counters.claims_unknown += u64::from(is_new);
         } else if crypto.crl_refusal(claim.chain).is_some() && claim.was_signed(crypto) {
             io.counters.claims_refused += 1;
@@ -59,7 +59,7 @@ impl UnknownRoots {
     }
 
     /// Remembers a chain and returns whether it is new.
-    pub(super) fn note_chain(&mut self, key: (NodeId, u64), now: Time) -> bool {
+    pub(super) fn track_chain(&mut self, key: (NodeId, u64), now: Time) -> bool {
         if self.chains.len() >= REMEMBERED_MAX && !self.chains.contains_key(&key) {
             return true;
         }
@@ -70,13 +70,13 @@ impl UnknownRoots {
 
     /// Whether the chain arrived recently. Hash collisions can be crafted, so this must only
     /// suppress requests.
-    pub(super) fn has_met(&self, node: &NodeId, chain_hash: u64, now: Time) -> bool {
+    pub(super) fn has_seen_chain(&self, node: &NodeId, chain_hash: u64, now: Time) -> bool {
         let last_seen = self.chains.get(&(node.clone(), chain_hash));
-        last_seen.is_some_and(|seen_at| now.since(*seen_at) < ASK_AGAIN)
+        last_seen.is_some_and(|seen_at| now.since(*seen_at) < REFUSAL_TTL)
     }
 
     /// Remembers a refused record and returns whether it is new.
-    pub(super) fn note_record(
+    pub(super) fn track_record(
         &mut self,
         peer: &NodeId,
         key: EntryKey,
@@ -85,11 +85,14 @@ impl UnknownRoots {
     ) -> bool {
         let sender_key = (peer.clone(), key.clone());
         if self.refused.len() < REMEMBERED_MAX || self.refused.contains_key(&sender_key) {
-            let refused = self.refused.entry(sender_key).or_insert_with(|| Refused {
-                dots: Ranges::default(),
-                since: now,
-                stays: None,
-            });
+            let refused = self
+                .refused
+                .entry(sender_key)
+                .or_insert_with(|| RefusedRecords {
+                    dots: Ranges::default(),
+                    since: now,
+                    permanent_hash: None,
+                });
             refused.dots.insert(seq);
             refused.dots.truncate(RANGES_MAX);
         }
@@ -106,18 +109,18 @@ impl UnknownRoots {
 
     /// The dots that a peer need not resend yet, with the hash to echo so that it sees no
     /// divergence.
-    pub(super) fn spared_by(
+    pub(super) fn suppressed_dots(
         &self,
         peer: &NodeId,
     ) -> impl Iterator<Item = (&EntryKey, &Ranges, u64)> {
         self.refused
             .iter()
             .filter(move |((sender, _), _)| sender == peer)
-            .filter_map(|((_, key), refused)| Some((key, &refused.dots, refused.stays?)))
+            .filter_map(|((_, key), refused)| Some((key, &refused.dots, refused.permanent_hash?)))
     }
 
     /// Stores the peer's record hashes.
-    pub(super) fn note_stays(&mut self, peer: &NodeId, wants: &Wants) {
+    pub(super) fn store_permanent_hashes(&mut self, peer: &NodeId, wants: &Wants) {
         if self.refused.is_empty() {
             return;
         }
@@ -125,14 +128,14 @@ impl UnknownRoots {
         for (dots, hash) in wants.vectors.iter().zip(&wants.stays) {
             let key = dots.entry_key();
             if let Some(refused) = self.refused.get_mut(&(peer.clone(), key)) {
-                refused.stays = Some(*hash);
+                refused.permanent_hash = Some(*hash);
             }
         }
     }
 
     pub(super) fn sweep(&mut self, now: Time) {
         self.refused
-            .retain(|_, refused| now.since(refused.since) < ASK_AGAIN);
+            .retain(|_, refused| now.since(refused.since) < REFUSAL_TTL);
     }
 }
 
@@ -141,7 +144,7 @@ impl Protocol {
     /// claims, so member tables would differ. Dead members stay, since they may be alive behind a
     /// partition.
     pub(super) fn on_roots_changed(&mut self) {
-        self.unknown = UnknownRoots::default();
+        self.unknown_roots = UnknownRoots::default();
 
         let members = &self.cx.members;
         let unverifiable = members.ids_where(|member| self.has_left_under_unknown_root(member));
@@ -155,8 +158,8 @@ impl Protocol {
             return false;
         }
 
-        let chain = self.cx.members.chain(member.signed.chain_hash);
-        chain.is_some_and(|chain| self.crypto.is_of_unknown_root(&member.body.node_id, &chain))
+        let chain = self.cx.members.chain(member.signed_claim.chain_hash);
+        chain.is_some_and(|chain| self.crypto.has_unknown_root(&member.body.node_id, &chain))
     }
 }
 
@@ -170,12 +173,13 @@ mod tests {
         let mut roots = UnknownRoots::default();
         let key = (StateType::shared("routes"), id("a"), 7);
 
-        let is_new = roots.note_record(&id("m"), key.clone(), 1, Time::ZERO);
+        let is_new = roots.track_record(&id("m"), key.clone(), 1, Time::ZERO);
         assert!(is_new, "it counts");
-        let is_new = roots.note_record(&id("b"), key.clone(), 1, Time::ZERO);
+        let is_new = roots.track_record(&id("b"), key.clone(), 1, Time::ZERO);
         assert!(!is_new, "once");
 
-        let suppressed = |roots: &UnknownRoots, peer: &str| roots.spared_by(&id(peer)).count();
+        let suppressed =
+            |roots: &UnknownRoots, peer: &str| roots.suppressed_dots(&id(peer)).count();
         assert_eq!(suppressed(&roots, "m"), 0, "it has not sent its hash yet");
 
         let dots = Dots {
@@ -189,11 +193,11 @@ mod tests {
             stays: vec![5],
             ..Wants::default()
         };
-        roots.note_stays(&id("m"), &wants);
+        roots.store_permanent_hashes(&id("m"), &wants);
         assert_eq!(suppressed(&roots, "m"), 1);
         assert_eq!(suppressed(&roots, "b"), 0);
 
-        roots.sweep(Time::ZERO + ASK_AGAIN);
+        roots.sweep(Time::ZERO + REFUSAL_TTL);
         assert_eq!(suppressed(&roots, "m"), 0);
     }
 }

@@ -75,7 +75,7 @@ macro_rules! table {
 
             /// The type of that name, if it is built in.
             #[must_use]
-            pub fn named(name: &str) -> Option<Self> {
+            pub fn from_name(name: &str) -> Option<Self> {
                 match name {
                     $($name => Some(Self::$variant),)*
                     _ => None,
@@ -117,11 +117,11 @@ table! {
     StickTable:     "haproxy-stick-table", PerNode, Member,       Unsigned, Ordinary, Public;
     Balancers:      "lb-balancers",        PerNode, Member,       Unsigned, Ordinary, Internal;
     IssuerNotice:   "lb-issuer",           PerNode, Member,       Unsigned, Ordinary, Internal;
-    LimitSeat:      "lb-limit-seat",       PerNode, Member,       Unsigned, Ordinary, Internal;
+    LimitShare:     "lb-limit-seat",       PerNode, Member,       Unsigned, Ordinary, Internal;
     Limited:        "lb-limited",          PerNode, Member,       Unsigned, Ordinary, Internal;
     RollClaim:      "lb-roll",             PerNode, Member,       Unsigned, Ordinary, Internal;
     SourceClaim:    "lb-source",           PerNode, Member,       Unsigned, Ordinary, Internal;
-    Continuity:     "lb-agent",            Shared,  Member,       Unsigned, Ordinary, Internal;
+    AgentMarker:    "lb-agent",            Shared,  Member,       Unsigned, Ordinary, Internal;
     Slots:          "lb-slots",            Shared,  Member,       Unsigned, Ordinary, Internal;
 }
 
@@ -168,7 +168,7 @@ mod tests {
         if condition { "yes" } else { "no" }
     }
 
-    fn in_words(writer: Writer) -> String {
+    fn describe_writer(writer: Writer) -> String {
         match writer {
             Member => "any member".into(),
             Granted => "its own grant".into(),
@@ -183,7 +183,7 @@ mod tests {
         }
     }
 
-    fn in_the_manual(built_in: BuiltIn) -> String {
+    fn manual_row(built_in: BuiltIn) -> String {
         let kind = if built_in.is_per_node() {
             "per-node"
         } else {
@@ -192,7 +192,7 @@ mod tests {
         let cells = [
             format!("`{}`", built_in.name()),
             kind.into(),
-            in_words(built_in.writer()),
+            describe_writer(built_in.writer()),
             yes_or_no(built_in.is_signed()).into(),
             format!("{:?}", built_in.priority()).to_lowercase(),
             yes_or_no(built_in.is_internal()).into(),
@@ -210,7 +210,7 @@ mod tests {
             .take_while(|line| line.starts_with('|'))
             .collect();
 
-        let expected: Vec<_> = BuiltIn::ALL.iter().copied().map(in_the_manual).collect();
+        let expected: Vec<_> = BuiltIn::ALL.iter().copied().map(manual_row).collect();
         assert_eq!(rows, expected);
     }
 

@@ -4,7 +4,7 @@
 use crate::wire::limits;
 
 /// Separates target and order name in a key.
-const DIVIDER: char = '#';
+const SEPARATOR: char = '#';
 
 /// An order's name is 128 random bits, so that a restarted node does not reuse one.
 const NAME_LEN: usize = 32;
@@ -12,18 +12,18 @@ const NAME_LEN: usize = 32;
 /// The maximum length of a target's name, so that its orders' keys are within the key limit.
 pub(crate) const TARGET_LEN_MAX: usize = limits::KEY_LEN_MAX - NAME_LEN - 1;
 
-pub(crate) fn name_of(random_bits: (u64, u64)) -> String {
+pub(crate) fn order_name(random_bits: (u64, u64)) -> String {
     format!("{:016x}{:016x}", random_bits.0, random_bits.1)
 }
 
-pub(crate) fn key_of(target: &str, name: &str) -> String {
-    format!("{target}{DIVIDER}{name}")
+pub(crate) fn order_key(target: &str, name: &str) -> String {
+    format!("{target}{SEPARATOR}{name}")
 }
 
 /// Splits a key into target and order name. The name is empty for an order written as a plain
 /// record.
-pub(crate) fn parts_of(key: &str) -> (&str, &str) {
-    match key.rsplit_once(DIVIDER) {
+pub(crate) fn split_key(key: &str) -> (&str, &str) {
+    match key.rsplit_once(SEPARATOR) {
         Some((target, name)) if !target.is_empty() && is_order_name(name) => (target, name),
         _ => (key, ""),
     }
@@ -36,6 +36,6 @@ fn is_order_name(name: &str) -> bool {
 /// Whether `key` is a named drain order for `target`. An operator who removes orders knows only the
 /// target.
 pub(crate) fn is_order_for(target: &str, key: &str) -> bool {
-    let (key_target, _) = parts_of(key);
+    let (key_target, _) = split_key(key);
     key != target && key_target == target
 }

@@ -11,7 +11,7 @@ use std::{
 };
 
 pub use self::kind::ErrorKind;
-use crate::{NodeId, NodeStatus, util::shown};
+use crate::{NodeId, NodeStatus, util::display};
 
 /// The cause of an error, kept for `source()`.
 pub(crate) type Cause = Box<dyn std::error::Error + Send + Sync>;
@@ -69,7 +69,7 @@ pub enum Error {
         changes: Vec<ConfigChange>,
     },
     /// A file could not be read or written.
-    #[error("cannot {action} {}: {source}; {remedy}", shown::path(path))]
+    #[error("cannot {action} {}: {source}; {remedy}", display::path(path))]
     File {
         /// The operation, such as `"read"` or `"write"`.
         action: &'static str,
@@ -371,7 +371,7 @@ pub enum Error {
         fault: DirectFault,
     },
     /// The control socket cannot be opened.
-    #[error("socket {}: {fault}", shown::path(path))]
+    #[error("socket {}: {fault}", display::path(path))]
     #[non_exhaustive]
     Socket {
         /// The socket's path.
@@ -382,7 +382,7 @@ pub enum Error {
     /// Another process is listening on the control socket.
     #[error(
         "socket {0}: an agent answers there already; stop it with `phalanx leave --socket {0}`, or name another path",
-        shown::path(path)
+        display::path(path)
     )]
     #[non_exhaustive]
     SocketTaken {
@@ -475,8 +475,8 @@ impl Error {
         source: std::io::Error,
         remedy: impl Into<String>,
     ) -> Self {
-        let path = if shown::may_be_key(&path.to_string_lossy()) {
-            Path::new(shown::HIDDEN)
+        let path = if display::may_be_key(&path.to_string_lossy()) {
+            Path::new(display::HIDDEN)
         } else {
             path
         };
@@ -603,8 +603,8 @@ impl ConfigChange {
     pub(crate) fn new(key: impl Into<String>, old: String, new: String) -> Self {
         Self {
             key: key.into(),
-            old: shown::whole(old),
-            new: shown::whole(new),
+            old: display::redacted(old),
+            new: display::redacted(new),
         }
     }
 }
@@ -637,10 +637,10 @@ impl ConfigFault {
         remedy: impl Into<String>,
     ) -> Self {
         Self {
-            key: shown::whole(key.into()),
-            value: shown::whole(value.to_string()),
-            fault: shown::whole(reason.into()),
-            remedy: shown::whole(remedy.into()),
+            key: display::redacted(key.into()),
+            value: display::redacted(value.to_string()),
+            fault: display::redacted(reason.into()),
+            remedy: display::redacted(remedy.into()),
         }
     }
 }
@@ -660,13 +660,13 @@ pub(crate) struct OneLine<T>(pub(crate) T);
 
 impl<T: Display> Display for OneLine<T> {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        write!(Escaping(f), "{}", self.0)
+        write!(EscapingWriter(f), "{}", self.0)
     }
 }
 
-struct Escaping<'a, 'b>(&'a mut fmt::Formatter<'b>);
+struct EscapingWriter<'a, 'b>(&'a mut fmt::Formatter<'b>);
 
-impl fmt::Write for Escaping<'_, '_> {
+impl fmt::Write for EscapingWriter<'_, '_> {
     fn write_str(&mut self, text: &str) -> fmt::Result {
         for piece in text.split_inclusive(needs_escape) {
             match piece.char_indices().next_back() {
@@ -690,7 +690,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_logged_value_has_one_line_whatever_is_in_it() {
+    fn a_logged_value_is_escaped_to_one_line() {
         let line = OneLine("a\nb\r\n\u{1b}[31mc\u{85}d\u{2028}e\tf, \"ß\"").to_string();
         assert_eq!(line, "a\\nb\\r\\n\\u{1b}[31mc\\u{85}d\\u{2028}e\\tf, \"ß\"");
     }

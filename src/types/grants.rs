@@ -5,7 +5,7 @@ use std::{collections::BTreeSet, fmt, str::FromStr};
 use serde::{Deserialize, Deserializer, Serialize, Serializer};
 
 use super::error::Error;
-use crate::{util::shown, wire::limits::TYPE_LEN_MAX};
+use crate::{util::display, wire::limits::TYPE_LEN_MAX};
 
 const OPERATOR: &str = "operator";
 const WRITES: &str = "writes:";
@@ -46,7 +46,7 @@ pub(crate) struct SignerRights {
     /// The serial number in hexadecimal, without leading zeros.
     pub(crate) serial: String,
     /// The end of the certificate's own validity, in milliseconds since 1970.
-    pub(crate) end_ms: u64,
+    pub(crate) not_after_ms: u64,
     pub(crate) is_revoked: bool,
 }
 
@@ -70,7 +70,7 @@ impl Grants {
             let word = format!("{WRITES}{type_name}");
             let remedy =
                 "use 1 to 64 bytes without control characters, commas, or spaces at either end";
-            return Err(invalid(&word, "its type's name is invalid", remedy));
+            return Err(invalid_grant(&word, "its type's name is invalid", remedy));
         }
 
         Ok(Self {
@@ -132,7 +132,7 @@ impl Grants {
         }
     }
 
-    pub(crate) fn words(&self) -> Vec<String> {
+    pub(crate) fn to_words(&self) -> Vec<String> {
         if self.is_operator {
             return vec![OPERATOR.into()];
         }
@@ -144,18 +144,18 @@ impl Grants {
     }
 
     /// Reads one grant from each word. An unknown word grants nothing.
-    pub(crate) fn of_words(words: impl IntoIterator<Item = String>) -> Self {
+    pub(crate) fn from_words(words: impl IntoIterator<Item = String>) -> Self {
         words
             .into_iter()
-            .filter_map(|word| Self::of_word(&word).ok())
+            .filter_map(|word| Self::from_word(&word).ok())
             .collect()
     }
 
-    fn of_word(word: &str) -> Result<Self, Error> {
+    fn from_word(word: &str) -> Result<Self, Error> {
         match word.strip_prefix(WRITES) {
             Some(type_name) => Self::writes(type_name),
             None if word == OPERATOR => Ok(Self::operator()),
-            None => Err(invalid(
+            None => Err(invalid_grant(
                 word,
                 "it is unknown",
                 "use operator, or writes:TYPE",
@@ -174,9 +174,9 @@ fn is_valid_type_name(name: &str) -> bool {
     !name.contains(|c: char| c.is_control() || c == ',')
 }
 
-fn invalid(word: &str, reason: &str, remedy: &str) -> Error {
+fn invalid_grant(word: &str, reason: &str, remedy: &str) -> Error {
     Error::Identity {
-        what: format!("grant {}", shown::quoted(word)),
+        what: format!("grant {}", display::quoted(word)),
         fault: reason.into(),
         remedy: remedy.into(),
         source: None,
@@ -206,7 +206,7 @@ impl fmt::Display for Grants {
         if self.is_empty() {
             f.pad(NONE)
         } else {
-            f.pad(&self.words().join(", "))
+            f.pad(&self.to_words().join(", "))
         }
     }
 }
@@ -222,7 +222,7 @@ impl FromStr for Grants {
 
         let grants = text
             .split(',')
-            .map(|word| Self::of_word(word.trim()))
+            .map(|word| Self::from_word(word.trim()))
             .collect::<Result<Vec<_>, _>>()?;
         Ok(Self::from_iter(grants))
     }
@@ -230,13 +230,13 @@ impl FromStr for Grants {
 
 impl Serialize for Grants {
     fn serialize<S: Serializer>(&self, serializer: S) -> Result<S::Ok, S::Error> {
-        self.words().serialize(serializer)
+        self.to_words().serialize(serializer)
     }
 }
 
 impl<'de> Deserialize<'de> for Grants {
     fn deserialize<D: Deserializer<'de>>(deserializer: D) -> Result<Self, D::Error> {
-        Vec::<String>::deserialize(deserializer).map(Self::of_words)
+        Vec::<String>::deserialize(deserializer).map(Self::from_words)
     }
 }
 
@@ -244,7 +244,7 @@ impl<'de> Deserialize<'de> for Grants {
 mod tests {
     use super::*;
 
-    const ALL: [&str; 5] = [
+    const SAMPLES: [&str; 5] = [
         "none",
         "writes:a",
         "writes:b",
@@ -254,7 +254,7 @@ mod tests {
 
     #[test]
     fn grants_combine_like_the_sets_of_types_that_they_allow() {
-        let samples = ALL.map(|text| text.parse::<Grants>().unwrap());
+        let samples = SAMPLES.map(|text| text.parse::<Grants>().unwrap());
         let type_counts = samples.each_ref().map(|grants| allowed_types(grants).len());
         assert_eq!(type_counts, [0, 1, 1, 2, 3]);
 
@@ -284,7 +284,7 @@ mod tests {
 
     #[test]
     fn grants_survive_text_and_serialisation_which_skips_unknown_words() {
-        for text in ALL {
+        for text in SAMPLES {
             let grants: Grants = text.parse().unwrap();
             let bytes = rmp_serde::to_vec(&grants).unwrap();
             let decoded: Grants = rmp_serde::from_slice(&bytes).unwrap();

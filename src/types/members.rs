@@ -18,12 +18,12 @@ pub(crate) type LiveMembers = Arc<[Arc<LiveMember>]>;
 #[derive(Clone, Default, PartialEq)]
 pub(crate) struct MemberSnapshot {
     pub(crate) members: LiveMembers,
-    pub(crate) jobs: JobShare,
+    pub(crate) jobs: JobOwnership,
 }
 
 /// The jobs that a node considers its own.
 #[derive(Clone, Default, PartialEq)]
-pub(crate) enum JobShare {
+pub(crate) enum JobOwnership {
     /// The node does not run, or may not know all members yet.
     #[default]
     Nothing,
@@ -50,7 +50,7 @@ pub struct LiveMember {
     /// Its metadata.
     pub tags: BTreeMap<String, String>,
     /// Whether it is suspect because its whole zone does not answer, which can last for a day.
-    pub(crate) is_in_lost_zone: bool,
+    pub(crate) is_in_unreachable_zone: bool,
     /// The `owner_hash` of its id.
     pub(crate) hash: u64,
 }
@@ -74,7 +74,7 @@ pub struct LiveMember {
 #[derive(Clone)]
 pub struct Membership {
     members: LiveMembers,
-    jobs: JobShare,
+    jobs: JobOwnership,
     latest: watch::Receiver<MemberSnapshot>,
 }
 
@@ -167,11 +167,11 @@ impl Membership {
         job: impl AsRef<[u8]>,
         mut is_eligible: impl FnMut(&LiveMember) -> bool,
     ) -> bool {
-        let can_work = |member: &LiveMember| !member.is_in_lost_zone && is_eligible(member);
+        let can_work = |member: &LiveMember| !member.is_in_unreachable_zone && is_eligible(member);
         match &self.jobs {
-            JobShare::Nothing => false,
-            JobShare::OwnedBy(local_id) => self.owner_where(job, can_work) == Some(local_id),
-            JobShare::All => true,
+            JobOwnership::Nothing => false,
+            JobOwnership::OwnedBy(local_id) => self.owner_where(job, can_work) == Some(local_id),
+            JobOwnership::All => true,
         }
     }
 
@@ -185,7 +185,7 @@ impl Membership {
     }
 
     /// Returns the latest snapshot, or `None` if this one is still current.
-    pub(crate) fn newer(&self) -> Option<Self> {
+    pub(crate) fn newer_snapshot(&self) -> Option<Self> {
         let has_changed = self.latest.has_changed().unwrap_or(true);
         if !has_changed {
             return None;
@@ -236,7 +236,7 @@ mod tests {
     fn members(count: usize) -> Membership {
         let snapshot = MemberSnapshot {
             members: (1..=count).map(member).collect(),
-            jobs: JobShare::Nothing,
+            jobs: JobOwnership::Nothing,
         };
         let (_, receiver) = watch::channel(snapshot);
         Membership::new(receiver)
@@ -252,7 +252,7 @@ mod tests {
             status: NodeStatus::Alive,
             zone: None,
             tags: BTreeMap::new(),
-            is_in_lost_zone: false,
+            is_in_unreachable_zone: false,
         })
     }
 
@@ -273,7 +273,7 @@ mod tests {
     }
 
     #[test]
-    fn a_join_moves_an_even_share_of_the_keys_and_only_to_the_newcomer() {
+    fn a_join_moves_an_even_share_of_the_keys_and_only_to_the_new_member() {
         let before = owners(&members(8), 18_000);
         let after = owners(&members(9), 18_000);
 

@@ -14,7 +14,7 @@ use std::{
 
 use serde::{Deserialize, Serialize, de};
 
-use crate::{Error, util::shown};
+use crate::{Error, util::display};
 
 /// A node's name: 1 to 128 characters of `A-Z a-z 0-9 . _ -`, but not `.` or `..`.
 ///
@@ -23,13 +23,13 @@ use crate::{Error, util::shown};
 pub struct NodeId {
     /// The first characters as a number, which decides most comparisons. Comparing ids is a hot
     /// path.
-    head: u64,
+    prefix: u64,
     text: Arc<str>, // checked once, in `new`; no other code checks again
 }
 
 const NODE_ID_LEN_MAX: usize = 128;
-/// The number of characters in `head`.
-const HEAD_LEN: usize = size_of::<u64>();
+/// The number of characters in `prefix`.
+const PREFIX_LEN: usize = size_of::<u64>();
 
 impl NodeId {
     /// Checks `id` and wraps it.
@@ -45,10 +45,10 @@ impl NodeId {
     /// ```
     pub fn new(id: impl Into<String>) -> Result<Self, Error> {
         let id = id.into();
-        match fault_in(&id) {
-            None => Ok(Self::of_checked(id.into())),
+        match broken_rule(&id) {
+            None => Ok(Self::from_checked(id.into())),
             Some(reason) => Err(Error::InvalidNodeId {
-                id: shown::beginning(&id, NODE_ID_LEN_MAX + 1),
+                id: display::truncated(&id, NODE_ID_LEN_MAX + 1),
                 fault: reason,
             }),
         }
@@ -62,7 +62,7 @@ impl NodeId {
     /// ```
     #[must_use]
     pub fn random() -> Self {
-        Self::of_checked(uuid::Uuid::new_v4().to_string().into())
+        Self::from_checked(uuid::Uuid::new_v4().to_string().into())
     }
 
     /// Returns the name as a string.
@@ -71,20 +71,20 @@ impl NodeId {
         &self.text
     }
 
-    fn of_checked(text: Arc<str>) -> Self {
-        let mut prefix = [0; HEAD_LEN];
-        let len = text.len().min(HEAD_LEN);
+    fn from_checked(text: Arc<str>) -> Self {
+        let mut prefix = [0; PREFIX_LEN];
+        let len = text.len().min(PREFIX_LEN);
         prefix[..len].copy_from_slice(&text.as_bytes()[..len]);
 
         Self {
-            head: u64::from_be_bytes(prefix),
+            prefix: u64::from_be_bytes(prefix),
             text,
         }
     }
 }
 
 /// Describes the first rule that `id` breaks, if any.
-fn fault_in(id: &str) -> Option<String> {
+fn broken_rule(id: &str) -> Option<String> {
     if id.is_empty() {
         return Some("it is empty".into());
     }
@@ -106,9 +106,9 @@ fn fault_in(id: &str) -> Option<String> {
 /// Orders ids as strings.
 impl Ord for NodeId {
     fn cmp(&self, other: &Self) -> Ordering {
-        self.head.cmp(&other.head).then_with(|| {
+        self.prefix.cmp(&other.prefix).then_with(|| {
             // No id contains a NUL, so short ids with equal prefixes are equal.
-            let are_short = self.text.len().max(other.text.len()) <= HEAD_LEN;
+            let are_short = self.text.len().max(other.text.len()) <= PREFIX_LEN;
             if are_short {
                 Ordering::Equal
             } else {
@@ -389,7 +389,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_name_holds_only_what_a_certificate_can_carry() {
+    fn an_id_contains_only_what_a_certificate_can_carry() {
         for good in ["a", "lb-1.fra", "A_b-9", "...", &"x".repeat(128)] {
             assert_eq!(NodeId::new(good).unwrap().as_str(), good);
         }
@@ -416,7 +416,7 @@ mod tests {
     }
 
     #[test]
-    fn names_are_ordered_and_hashed_as_their_texts() {
+    fn ids_are_ordered_and_hashed_as_strings() {
         let name = "[AB.]{1,10}";
         proptest!(|(a in name, b in name)| {
             let (Ok(id_a), Ok(id_b)) = (NodeId::new(a.as_str()), NodeId::new(b.as_str())) else {
@@ -432,7 +432,7 @@ mod tests {
     }
 
     #[test]
-    fn days_are_counted_down_to_the_last_and_beyond() {
+    fn days_left_is_zero_on_the_last_day_and_negative_after_it() {
         let end = SystemTime::UNIX_EPOCH + Duration::from_secs(1_000 * 86_400);
         let day = Duration::from_secs(86_400);
 

@@ -31,7 +31,7 @@ pub enum Roles {
 }
 
 impl Roles {
-    pub(crate) fn named(name: &str) -> Option<Self> {
+    pub(crate) fn from_name(name: &str) -> Option<Self> {
         [Self::Off, Self::Report, Self::Enforce]
             .into_iter()
             .find(|roles| roles.to_string() == name)
@@ -114,7 +114,7 @@ pub struct ReviewedOrder {
 
 impl RolesStatus {
     /// Fills `obstacles` with the problems in the members' roles, as the node `local_id` sees them.
-    pub(crate) fn find_obstacles(&mut self, local_id: &NodeId, is_synced: bool) {
+    pub(crate) fn find_blockers(&mut self, local_id: &NodeId, is_synced: bool) {
         let local_types = self.members.get(local_id).map(|local| &local.guard_types);
         let has_roles_on = |member: &MemberRole| member.roles > Some(Roles::Off);
 

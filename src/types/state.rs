@@ -120,18 +120,18 @@ impl StateType {
 
     /// Whether phalanx itself writes this type.
     pub(crate) fn is_built_in(&self) -> bool {
-        BuiltIn::named(self.as_str())
+        BuiltIn::from_name(self.as_str())
             .is_some_and(|built_in| built_in.is_per_node() == self.per_node)
     }
 
     /// Whether phalanx itself uses the name, or may come to use it.
     pub(crate) fn is_reserved(&self) -> bool {
         let name = self.as_str();
-        BuiltIn::named(name).is_some() || name.starts_with("lb-")
+        BuiltIn::from_name(name).is_some() || name.starts_with("lb-")
     }
 
     /// The error for a call that means this type, but names the other kind.
-    pub(crate) fn missed(&self) -> Error {
+    pub(crate) fn wrong_kind_error(&self) -> Error {
         Error::WrongKind {
             state_type: self.to_string(),
             is_per_node: self.per_node,
@@ -139,7 +139,7 @@ impl StateType {
     }
 
     /// The type with the same name and the other kind.
-    pub(crate) fn of_other_kind(&self) -> Self {
+    pub(crate) fn with_other_kind(&self) -> Self {
         Self {
             name: self.name.clone(),
             per_node: !self.per_node,
@@ -291,29 +291,29 @@ impl Value {
     /// - [`Error::ValueTooLarge`] if the result has more than 256 KiB.
     /// - [`Error::MalformedValue`] if it nests deeper than 32 levels.
     pub fn encode<T: Serialize + ?Sized>(value: &T) -> Result<Self, Error> {
-        let mut sink = limits::Capped::new(limits::VALUE_LEN_MAX);
+        let mut sink = limits::CappedWriter::new(limits::VALUE_LEN_MAX);
         let mut serializer = rmp_serde::Serializer::new(&mut sink).with_struct_map();
         let result = value.serialize(&mut serializer);
 
-        Self::of_sink(sink, result)?.unwrapped::<T>()
+        Self::from_sink(sink, result)?.unwrap_if_value::<T>()
     }
 
     /// Like `encode`, in serde's human-readable forms, where an address is text. Only those can be
     /// read under `tag`, `flatten` and `untagged`.
     pub(crate) fn encode_readable<T: Serialize>(value: &T) -> Result<Self, Error> {
-        let mut sink = limits::Capped::new(limits::VALUE_LEN_MAX);
+        let mut sink = limits::CappedWriter::new(limits::VALUE_LEN_MAX);
         let mut serializer = rmp_serde::Serializer::new(&mut sink)
             .with_struct_map()
             .with_human_readable();
         let result = value.serialize(&mut serializer);
 
-        Self::of_sink(sink, result)?.unwrapped::<T>()
+        Self::from_sink(sink, result)?.unwrap_if_value::<T>()
     }
 
     /// Builds the value from a serialiser's output. An exceeded limit is reported in preference to
     /// the serialiser's error.
-    fn of_sink(
-        sink: limits::Capped,
+    fn from_sink(
+        sink: limits::CappedWriter,
         result: Result<(), rmp_serde::encode::Error>,
     ) -> Result<Self, Error> {
         if let Some(size) = sink.overflow() {
@@ -322,7 +322,7 @@ impl Value {
                 limit: limits::VALUE_LEN_MAX,
             });
         }
-        if let Some(error) = sink.too_deep() {
+        if let Some(error) = sink.depth_error() {
             return Err(error);
         }
 
@@ -333,7 +333,7 @@ impl Value {
     }
 
     /// Undoes the second encoding of a `T` that is a `Value` itself.
-    fn unwrapped<T: ?Sized>(self) -> Result<Self, Error> {
+    fn unwrap_if_value<T: ?Sized>(self) -> Result<Self, Error> {
         match self.byte_string() {
             Some(inner) if is_value::<T>() => Self::from_bytes(inner),
             _ => Ok(self),
@@ -390,7 +390,7 @@ impl Value {
         } else {
             // If both forms fail, the first error is reported.
             rmp_serde::from_slice(&self.0)
-                .or_else(|first_error| Self::readable(&self.0).map_err(|_| first_error))
+                .or_else(|first_error| Self::deserialize_readable(&self.0).map_err(|_| first_error))
         };
 
         decoded.map_err(|source| Error::Decode {
@@ -419,14 +419,16 @@ impl Value {
             return Self(Bytes::copy_from_slice(bytes)).decode();
         }
 
-        let decoded = Self::readable(bytes)
+        let decoded = Self::deserialize_readable(bytes)
             .or_else(|first_error| rmp_serde::from_slice(bytes).map_err(|_| first_error));
         decoded.map_err(|source| Error::Decode {
             source: source.into(),
         })
     }
 
-    fn readable<T: DeserializeOwned>(bytes: &[u8]) -> Result<T, rmp_serde::decode::Error> {
+    fn deserialize_readable<T: DeserializeOwned>(
+        bytes: &[u8],
+    ) -> Result<T, rmp_serde::decode::Error> {
         let mut deserializer = rmp_serde::Deserializer::from_read_ref(bytes).with_human_readable();
         T::deserialize(&mut deserializer)
     }
@@ -510,7 +512,7 @@ impl SyncableState {
     }
 
     /// The deletion of this record, as providers receive it.
-    pub(crate) fn gone(&self) -> Self {
+    pub(crate) fn to_deletion(&self) -> Self {
         Self {
             value: Value::NIL,
             deleted: true,

@@ -30,7 +30,7 @@ pub(crate) fn wall_now() -> SystemTime {
 /// Makes this thread's wall clock advance with paused time. Otherwise its nodes look freshly
 /// started for the whole test.
 #[cfg(test)]
-pub(crate) fn let_wall_follow_tokio() {
+pub(crate) fn tie_wall_clock_to_tokio() {
     WALL_ORIGIN.set(Some((SystemTime::now(), monotonic())));
 }
 

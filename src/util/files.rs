@@ -3,10 +3,10 @@
 //! Every file that phalanx writes, or reads back, goes through these functions. They follow only
 //! the symbolic links of root and of the process's user, in any part of a path.
 
-#[cfg(unix)]
-mod place;
 #[cfg(not(unix))]
 mod plain_place;
+#[cfg(unix)]
+mod safe_path;
 
 use std::{
     ffi::OsString,
@@ -16,10 +16,10 @@ use std::{
     time::SystemTime,
 };
 
-#[cfg(unix)]
-use self::place::Place;
 #[cfg(not(unix))]
-use self::plain_place::PlainPlace as Place;
+use self::plain_place::PlainPath as Place;
+#[cfg(unix)]
+use self::safe_path::SafePath;
 
 /// The next contents of a file, in a hidden draft beside it. Dropping the replacement removes the
 /// draft and leaves the file unchanged.
@@ -27,8 +27,8 @@ use self::plain_place::PlainPlace as Place;
 pub struct Replacement {
     file: File,
     /// `None` once the draft has been renamed.
-    draft: Option<Place>,
-    target: Place,
+    draft: Option<SafePath>,
+    target: SafePath,
 }
 
 impl Replacement {
@@ -41,12 +41,12 @@ impl Replacement {
     ///
     /// # Errors
     /// If the draft cannot be created.
-    pub fn of(path: &Path, mode: u32) -> io::Result<Self> {
-        let target = Place::of_target(path)?;
+    pub fn new(path: &Path, mode: u32) -> io::Result<Self> {
+        let target = SafePath::for_target(path)?;
         let draft = target.sibling(&hidden_name(target.path(), ".phalanx-new"));
 
         let _ = draft.remove(); // if an old draft remains, the next step fails
-        let file = target.create_successor(&draft, mode)?;
+        let file = target.create_replacement(&draft, mode)?;
 
         Ok(Self {
             file,
@@ -60,8 +60,8 @@ impl Replacement {
     ///
     /// # Errors
     /// If the draft cannot be created.
-    pub fn anew(path: &Path, mode: u32) -> io::Result<Self> {
-        let target = Place::of_name(path)?;
+    pub fn without_inheriting(path: &Path, mode: u32) -> io::Result<Self> {
+        let target = SafePath::for_name(path)?;
         let suffix = format!(".{}.tmp", uuid::Uuid::new_v4().simple());
         let draft = target.sibling(&hidden_name(path, &suffix));
         let file = draft.create_new(mode)?;
@@ -129,12 +129,12 @@ impl Drop for Replacement {
     }
 }
 
-/// Replaces a file's contents as [`Replacement::of`] does, and returns its resolved path.
+/// Replaces a file's contents as [`Replacement::new`] does, and returns its resolved path.
 ///
 /// # Errors
 /// If the file cannot be written. It is then unchanged.
 pub fn replace(path: &Path, contents: &[u8]) -> io::Result<PathBuf> {
-    let mut replacement = Replacement::of(path, 0o666)?;
+    let mut replacement = Replacement::new(path, 0o666)?;
     replacement.write_all(contents)?;
     replacement.publish()
 }
@@ -162,7 +162,7 @@ pub fn read_text(path: &Path) -> io::Result<String> {
 /// # Errors
 /// Fails like [`read`].
 pub fn open(path: &Path) -> io::Result<File> {
-    let file = Place::of_target(path)?.open()?;
+    let file = SafePath::for_target(path)?.open()?;
     if !file.metadata()?.is_file() {
         return Err(io::Error::other("it is not a regular file"));
     }
@@ -175,7 +175,7 @@ pub fn open(path: &Path) -> io::Result<File> {
 /// # Errors
 /// If it cannot be created, or lies behind another user's link.
 pub fn create_marker(path: &Path) -> io::Result<File> {
-    Place::of_target(path)?.open_or_create(0o666)
+    SafePath::for_target(path)?.open_or_create(0o666)
 }
 
 /// Creates a file for reading and appending, with `mode` less the umask.
@@ -183,13 +183,13 @@ pub fn create_marker(path: &Path) -> io::Result<File> {
 /// # Errors
 /// If the name is taken, even by a link, or its folder lies behind another user's link.
 pub fn create_new(path: &Path, mode: u32) -> io::Result<File> {
-    Place::of_name(path)?.create_new(mode)
+    SafePath::for_name(path)?.create_new(mode)
 }
 
 /// Opens or creates a file to take a lock on. It is never a link.
 #[cfg(all(feature = "control", unix))]
 pub(crate) fn open_lock(path: &Path) -> io::Result<File> {
-    Place::of_name(path)?.open_or_create(0o600)
+    SafePath::for_name(path)?.open_or_create(0o600)
 }
 
 /// Removes a file, or a link and not its target.
@@ -197,12 +197,12 @@ pub(crate) fn open_lock(path: &Path) -> io::Result<File> {
 /// # Errors
 /// If it cannot be removed, or its folder lies behind another user's link.
 pub fn remove(path: &Path) -> io::Result<()> {
-    Place::of_name(path)?.remove()
+    SafePath::for_name(path)?.remove()
 }
 
 /// Removes an empty directory.
 pub(crate) fn remove_dir(dir: &Path) -> io::Result<()> {
-    Place::of_name(dir)?.remove_folder()
+    SafePath::for_name(dir)?.remove_folder()
 }
 
 /// Checks that `path` leads through no link of another user. This is for a diagnosis, and for a
@@ -211,25 +211,25 @@ pub(crate) fn remove_dir(dir: &Path) -> io::Result<()> {
 /// # Errors
 /// If it does, or a folder on the way cannot be entered.
 pub fn check_links(path: &Path) -> io::Result<()> {
-    Place::of_target(path).map(drop)
+    SafePath::for_target(path).map(drop)
 }
 
 /// Sets the mode of a socket or a directory, and never of a link's target.
 #[cfg(unix)]
 pub(crate) fn set_mode(path: &Path, mode: u32) -> io::Result<()> {
-    Place::of_name(path)?.set_mode(mode)
+    SafePath::for_name(path)?.set_mode(mode)
 }
 
 /// Sets the group of a file, and never of a link's target.
 #[cfg(all(feature = "control", unix))]
 pub(crate) fn set_group(path: &Path, group: u32) -> io::Result<()> {
-    Place::of_name(path)?.set_group(group)
+    SafePath::for_name(path)?.set_group(group)
 }
 
 /// Creates one directory that only this user may enter.
 #[cfg(all(feature = "control", unix))]
 pub(crate) fn create_private_dir(dir: &Path) -> io::Result<()> {
-    Place::of_name(dir)?.create_folder(0o700)
+    SafePath::for_name(dir)?.create_folder(0o700)
 }
 
 /// Whether a user is root or the user of this process.
@@ -240,7 +240,7 @@ pub(crate) fn is_trusted_user(user: u32) -> bool {
 
 /// A hidden path next to `path`, which patterns such as `include *.conf` do not match.
 #[must_use]
-pub fn beside(path: &Path, purpose: &str) -> PathBuf {
+pub fn hidden_sibling(path: &Path, purpose: &str) -> PathBuf {
     path.with_file_name(hidden_name(path, &format!(".phalanx-{purpose}")))
 }
 
@@ -265,7 +265,7 @@ pub struct FileStamp {
 impl FileStamp {
     /// The stamp of a regular file; `None` if there is none.
     #[must_use]
-    pub fn of(path: &Path) -> Option<Self> {
+    pub fn for_path(path: &Path) -> Option<Self> {
         #[cfg(unix)]
         use std::os::unix::fs::MetadataExt as _;
 
@@ -281,13 +281,13 @@ impl FileStamp {
 
 /// Renames a file durably, replacing `to`.
 pub(crate) fn rename(from: &Path, to: &Path) -> io::Result<()> {
-    Place::of_name(from)?.rename_to(&Place::of_name(to)?)?;
+    SafePath::for_name(from)?.rename_to(&SafePath::for_name(to)?)?;
     sync_name(to)
 }
 
 /// Makes a new name durable, by flushing its directory.
 pub(crate) fn sync_name(path: &Path) -> io::Result<()> {
-    sync(parent(path))
+    sync_dir(parent(path))
 }
 
 /// Creates a directory and its missing parents.
@@ -301,7 +301,7 @@ pub fn create_dir(dir: &Path) -> io::Result<()> {
         .map(Into::into)
         .collect();
 
-    Place::create_folders(dir)?;
+    SafePath::create_folders(dir)?;
     for created in &missing {
         sync_name(created)?;
     }
@@ -314,7 +314,7 @@ pub fn create_dir(dir: &Path) -> io::Result<()> {
     not(unix),
     allow(unused_variables, reason = "only Unix can flush a directory")
 )]
-pub(crate) fn sync(dir: &Path) -> io::Result<()> {
+pub(crate) fn sync_dir(dir: &Path) -> io::Result<()> {
     #[cfg(test)]
     tests::SYNCED.with_borrow_mut(|synced| synced.push(dir.into()));
 
@@ -385,7 +385,7 @@ pub(crate) mod tests {
 
     #[cfg(unix)]
     #[test]
-    fn own_links_are_followed_in_every_part_of_a_path_but_not_in_a_circle() {
+    fn own_links_are_followed_in_every_part_of_a_path_but_not_in_a_loop() {
         use std::os::unix::fs::symlink;
 
         let dir = tempfile::tempdir().unwrap();
@@ -410,7 +410,7 @@ pub(crate) mod tests {
         create_dir(&folder).unwrap();
         create_dir(&other).unwrap();
 
-        let replacement = Replacement::of(&folder.join("f"), 0o600).unwrap();
+        let replacement = Replacement::new(&folder.join("f"), 0o600).unwrap();
         fs::rename(&folder, &moved).unwrap();
         std::os::unix::fs::symlink(&other, &folder).unwrap();
         replacement.publish().unwrap();
@@ -456,24 +456,24 @@ pub(crate) mod tests {
         let dir = tempfile::tempdir().unwrap();
         let path = dir.path().join("f");
         replace(&path, b"old").unwrap();
-        let stamp = FileStamp::of(&path);
+        let stamp = FileStamp::for_path(&path);
 
-        let mut replacement = Replacement::anew(&path, 0o600).unwrap();
+        let mut replacement = Replacement::without_inheriting(&path, 0o600).unwrap();
         replacement.write_all(b"new").unwrap();
         let error = replacement.publish_if_absent().unwrap_err();
         assert_eq!(error.kind(), io::ErrorKind::AlreadyExists);
 
         drop(replacement);
         assert_eq!(fs::read(&path).unwrap(), b"old");
-        assert_eq!(FileStamp::of(&path), stamp);
+        assert_eq!(FileStamp::for_path(&path), stamp);
         assert_eq!(fs::read_dir(dir.path()).unwrap().count(), 1);
 
         replace(&path, b"new").unwrap();
-        assert_ne!(FileStamp::of(&path), stamp);
+        assert_ne!(FileStamp::for_path(&path), stamp);
     }
 
     #[test]
-    fn a_renamed_file_and_a_new_directory_are_synced_where_their_names_are() {
+    fn the_parent_of_a_renamed_file_or_a_new_directory_is_synced() {
         let dir = tempfile::tempdir().unwrap();
         let nested = dir.path().join("a/b");
 

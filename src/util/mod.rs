@@ -11,8 +11,13 @@ pub(crate) mod clock;
     not(feature = "cli"),
     allow(unreachable_pub, reason = "only `for_command` exports it")
 )]
-pub mod cold;
+pub mod compact_sort;
 pub(crate) mod debug_log;
+#[cfg_attr(
+    not(feature = "cli"),
+    allow(unreachable_pub, reason = "only `for_command` exports it")
+)]
+pub mod display;
 #[cfg_attr(
     not(feature = "cli"),
     allow(unreachable_pub, dead_code, reason = "`for_command` exports it")
@@ -20,13 +25,8 @@ pub(crate) mod debug_log;
 pub mod files;
 #[cfg(feature = "bench")]
 pub(crate) mod hold_probe;
-pub(crate) mod human;
 pub(crate) mod log_backoff;
-#[cfg_attr(
-    not(feature = "cli"),
-    allow(unreachable_pub, reason = "only `for_command` exports it")
-)]
-pub mod shown;
+pub(crate) mod parse;
 pub(crate) mod small_map;
 pub(crate) mod step_lock;
 pub(crate) mod sync;

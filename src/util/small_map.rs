@@ -42,7 +42,7 @@ impl<K, V> SmallMap<K, V> {
 
     pub(crate) fn retain(&mut self, mut predicate: impl FnMut(&K, &mut V) -> bool) {
         self.0.retain_mut(|(key, value)| predicate(key, value));
-        self.release_room();
+        self.release_capacity();
     }
 
     pub(crate) fn pop_first(&mut self) -> Option<(K, V)> {
@@ -90,13 +90,13 @@ impl<K, V> SmallMap<K, V> {
 
     fn remove_at(&mut self, index: usize) -> (K, V) {
         let entry = self.0.remove(index);
-        self.release_room();
+        self.release_capacity();
         entry
     }
 
     /// Frees the memory that a burst has allocated. Capacity for a few entries remains, so that a
     /// request need not allocate.
-    fn release_room(&mut self) {
+    fn release_capacity(&mut self) {
         if self.0.capacity() > 4 * self.len() + 8 {
             self.0.shrink_to_fit();
         }

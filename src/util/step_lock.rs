@@ -34,7 +34,7 @@ impl<T> StepLock<T> {
 
     /// Blocks until the first waiting thread, if there is one, has the lock. The caller must not
     /// hold the lock.
-    pub(crate) fn give_way(&self) {
+    pub(crate) fn yield_to_waiter(&self) {
         drop(lock(&self.queue));
     }
 
@@ -55,7 +55,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_waiting_thread_gets_the_lock_before_a_job_that_gives_way() {
+    fn a_waiting_thread_gets_the_lock_before_a_job_that_yields() {
         let counter = StepLock::new(0);
 
         for round in 1..=100 {
@@ -69,7 +69,7 @@ mod tests {
                 }
 
                 drop(guard);
-                counter.give_way();
+                counter.yield_to_waiter();
 
                 assert_eq!(*counter.lock(), round);
             });

@@ -8,7 +8,7 @@ use std::{
     },
 };
 
-use crate::util::{clock, log_backoff::Faults, shown::one_line};
+use crate::util::{clock, display::one_line, log_backoff::KeyedLogBackoff};
 
 /// Ignores poisoning: all checks precede the first change, so a panic leaves the data consistent.
 pub(crate) fn lock<T>(mutex: &Mutex<T>) -> MutexGuard<'_, T> {
@@ -34,15 +34,15 @@ pub(crate) fn write<T: ?Sized>(lock: &RwLock<T>) -> RwLockWriteGuard<'_, T> {
 
 /// Process-wide log back-off for panics in user code, by caller and message: peers may trigger one
 /// per record.
-static PANICS: Mutex<Faults<(&str, String)>> = Mutex::new(Faults::new());
+static PANICS: Mutex<KeyedLogBackoff<(&str, String)>> = Mutex::new(KeyedLogBackoff::new());
 
 /// Calls user code. If the code panics, logs the panic and returns `None`.
-pub(crate) fn guarded<R>(label: &'static str, call: impl FnOnce() -> R) -> Option<R> {
+pub(crate) fn call_user_code<R>(label: &'static str, call: impl FnOnce() -> R) -> Option<R> {
     match catch_unwind(AssertUnwindSafe(call)) {
         Ok(result) => Some(result),
         Err(payload) => {
             log_panic(label, &*payload);
-            discard(payload);
+            drop_panic_payload(payload);
             None
         }
     }
@@ -50,7 +50,7 @@ pub(crate) fn guarded<R>(label: &'static str, call: impl FnOnce() -> R) -> Optio
 
 fn log_panic(label: &'static str, payload: &(dyn Any + Send)) {
     let message = panic_message(payload);
-    let times = lock(&PANICS).note((label, one_line(&message)), clock::monotonic());
+    let times = lock(&PANICS).record((label, one_line(&message)), clock::monotonic());
 
     if let Some(times) = times {
         tracing::warn!(
@@ -74,7 +74,7 @@ pub(crate) fn panic_message(payload: &(dyn Any + Send)) -> String {
 }
 
 /// Drops a panic's payload, whose own drop may panic too.
-pub(crate) fn discard(payload: Box<dyn Any + Send>) {
+pub(crate) fn drop_panic_payload(payload: Box<dyn Any + Send>) {
     if let Err(second_payload) = catch_unwind(AssertUnwindSafe(|| drop(payload))) {
         std::mem::forget(second_payload);
     }
@@ -83,9 +83,9 @@ pub(crate) fn discard(payload: Box<dyn Any + Send>) {
 /// Calls, mostly log lines, that are collected under a lock and run on drop, after the lock is
 /// released. A blocked log must not block readers.
 #[derive(Default)]
-pub(crate) struct DeferredLogs<'a>(Vec<Box<dyn FnOnce() + 'a>>);
+pub(crate) struct AfterUnlock<'a>(Vec<Box<dyn FnOnce() + 'a>>);
 
-impl<'a> DeferredLogs<'a> {
+impl<'a> AfterUnlock<'a> {
     pub(crate) fn push(&mut self, call: impl FnOnce() + 'a) {
         self.0.push(Box::new(call));
     }
@@ -100,7 +100,7 @@ impl<'a> DeferredLogs<'a> {
     }
 }
 
-impl Drop for DeferredLogs<'_> {
+impl Drop for AfterUnlock<'_> {
     fn drop(&mut self) {
         for call in self.0.drain(..) {
             call();

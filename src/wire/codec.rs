@@ -47,7 +47,7 @@ impl Packet {
     }
 
     /// A packet of one part.
-    pub(crate) fn of<T: Serialize>(kind: u8, body: &T) -> Self {
+    pub(crate) fn with_part<T: Serialize>(kind: u8, body: &T) -> Self {
         let mut packet = Self::new();
         packet.push(kind, body);
         packet
@@ -200,7 +200,7 @@ pub(crate) fn parts(packet: &Bytes) -> Result<Vec<(u8, Bytes)>, Malformed> {
 pub(crate) fn parts_up_to(newest: u8, packet: &Bytes) -> Result<Vec<(u8, Bytes)>, Malformed> {
     match packet.first() {
         Some(version) if (PACKET_VERSION..=newest).contains(version) => {
-            bare_parts(&packet.slice(1..))
+            nested_parts(&packet.slice(1..))
         }
         Some(_) => Err(Malformed("a packet version this build does not speak")),
         None => Err(Malformed("empty")),
@@ -208,12 +208,12 @@ pub(crate) fn parts_up_to(newest: u8, packet: &Bytes) -> Result<Vec<(u8, Bytes)>
 }
 
 /// Splits parts that are nested in another part, and so have no version byte.
-pub(crate) fn bare_parts(bytes: &Bytes) -> Result<Vec<(u8, Bytes)>, Malformed> {
+pub(crate) fn nested_parts(bytes: &Bytes) -> Result<Vec<(u8, Bytes)>, Malformed> {
     let mut parts = Vec::new();
     let mut offset = 0;
     while offset < bytes.len() {
         let kind = bytes[offset];
-        let (len, width) = varint(&bytes[offset + 1..])?;
+        let (len, width) = read_varint(&bytes[offset + 1..])?;
 
         let start = offset + 1 + width;
         let end = start.checked_add(len).filter(|end| *end <= bytes.len());
@@ -228,7 +228,7 @@ pub(crate) fn bare_parts(bytes: &Bytes) -> Result<Vec<(u8, Bytes)>, Malformed> {
 
 /// Splits a body into its length-prefixed head and the rest.
 pub(crate) fn head_and_rest(body: &Bytes) -> Result<(Bytes, Bytes), Malformed> {
-    let (len, width) = varint(body)?;
+    let (len, width) = read_varint(body)?;
     let end = width.checked_add(len).filter(|end| *end <= body.len());
     let end = end.ok_or(Malformed("a head claims more than follows"))?;
 
@@ -252,7 +252,7 @@ fn put_varint(bytes: &mut Vec<u8>, mut value: usize) {
 }
 
 /// Returns the value of a LEB128 number, and its length in bytes.
-fn varint(bytes: &[u8]) -> Result<(usize, usize), Malformed> {
+fn read_varint(bytes: &[u8]) -> Result<(usize, usize), Malformed> {
     let mut value = 0_usize;
     for (index, byte) in bytes.iter().take(4).enumerate() {
         value |= usize::from(byte & 0x7f) << (7 * index);
@@ -295,16 +295,19 @@ mod tests {
             let mut expected = Packet::new();
             expected.push_raw(7, &[&encode(&body)]);
 
-            assert_eq!(Packet::of(7, &body).into_bytes(), expected.into_bytes());
+            assert_eq!(
+                Packet::with_part(7, &body).into_bytes(),
+                expected.into_bytes()
+            );
         }
     }
 
     #[test]
-    fn no_bytes_make_the_parts_panic() {
+    fn splitting_arbitrary_bytes_does_not_panic() {
         proptest!(|(bytes: Vec<u8>)| {
             let bytes = Bytes::from(bytes);
             let _ = parts(&bytes);
-            let _ = bare_parts(&bytes);
+            let _ = nested_parts(&bytes);
             let _ = head_and_rest(&bytes);
             let _ = decode::<(u64, String)>(&bytes);
         });

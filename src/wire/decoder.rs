@@ -47,7 +47,7 @@ pub(crate) fn from_slice<'de, T: Deserialize<'de>>(bytes: &'de [u8]) -> Result<T
 
 /// Decodes the first value of `bytes`, but returns it only if a later version has appended fields
 /// to one of its structs.
-pub(super) fn if_extended<'de, T: Deserialize<'de>>(bytes: &'de [u8]) -> Option<T> {
+pub(super) fn decode_if_extended<'de, T: Deserialize<'de>>(bytes: &'de [u8]) -> Option<T> {
     let mut decoder = Decoder::new(bytes);
     let value = T::deserialize(&mut decoder).ok()?;
     decoder.is_extended.then_some(value)
@@ -55,7 +55,7 @@ pub(super) fn if_extended<'de, T: Deserialize<'de>>(bytes: &'de [u8]) -> Option<
 
 struct Decoder<'de> {
     rest: &'de [u8],
-    depth_left: usize,
+    remaining_depth: usize,
     /// A struct had appended fields.
     is_extended: bool,
 }
@@ -64,7 +64,7 @@ impl<'de> Decoder<'de> {
     const fn new(bytes: &'de [u8]) -> Self {
         Self {
             rest: bytes,
-            depth_left: DEPTH_MAX,
+            remaining_depth: DEPTH_MAX,
             is_extended: false,
         }
     }
@@ -95,7 +95,7 @@ impl<'de> Decoder<'de> {
     }
 
     fn skip_value(&mut self) -> Result<()> {
-        let len = limits::scan(self.rest, self.depth_left).map_err(|_| Undecodable)?;
+        let len = limits::scan(self.rest, self.remaining_depth).map_err(|_| Undecodable)?;
         self.rest = &self.rest[len..];
         Ok(())
     }
@@ -114,7 +114,7 @@ impl<'de> Decoder<'de> {
         let mut remaining = len;
         let elements = Elements {
             decoder: self,
-            left: &mut remaining,
+            remaining: &mut remaining,
         };
         let value = visitor.visit_seq(elements)?;
 
@@ -129,7 +129,7 @@ impl<'de> Decoder<'de> {
         let mut remaining = len;
         let elements = Elements {
             decoder: self,
-            left: &mut remaining,
+            remaining: &mut remaining,
         };
         let value = visitor.visit_seq(elements)?;
 
@@ -144,7 +144,7 @@ impl<'de> Decoder<'de> {
         let mut remaining = len;
         let elements = Elements {
             decoder: self,
-            left: &mut remaining,
+            remaining: &mut remaining,
         };
         let value = visitor.visit_map(elements)?;
 
@@ -156,9 +156,9 @@ impl<'de> Decoder<'de> {
     }
 
     fn nested<T>(&mut self, visit: impl FnOnce(&mut Self) -> Result<T>) -> Result<T> {
-        self.depth_left = self.depth_left.checked_sub(1).ok_or(Undecodable)?;
+        self.remaining_depth = self.remaining_depth.checked_sub(1).ok_or(Undecodable)?;
         let value = visit(self);
-        self.depth_left += 1;
+        self.remaining_depth += 1;
         value
     }
 }
@@ -177,7 +177,7 @@ impl<'de> Deserializer<'de> for &mut Decoder<'de> {
             WireToken::Unsigned(number) => visitor.visit_u64(number),
             WireToken::Signed(number) => visitor.visit_i64(number),
             WireToken::Float(number) => visitor.visit_f64(number),
-            WireToken::Text(bytes) => visitor.visit_borrowed_str(text(bytes)?),
+            WireToken::Text(bytes) => visitor.visit_borrowed_str(to_str(bytes)?),
             WireToken::Bytes(bytes) => visitor.visit_borrowed_bytes(bytes),
             WireToken::Array(len) => self.nested(|decoder| decoder.visit_array(len, visitor)),
             WireToken::Map(len) => self.nested(|decoder| decoder.visit_map(len, visitor)),
@@ -251,7 +251,7 @@ impl<'de> Deserializer<'de> for &mut Decoder<'de> {
 
     fn deserialize_identifier<V: Visitor<'de>>(self, visitor: V) -> Result<V::Value> {
         match self.token()? {
-            WireToken::Text(name) => visitor.visit_str(text(name)?),
+            WireToken::Text(name) => visitor.visit_str(to_str(name)?),
             WireToken::Unsigned(index) => visitor.visit_u64(index),
             _ => Err(Undecodable),
         }
@@ -267,31 +267,31 @@ impl<'de> Deserializer<'de> for &mut Decoder<'de> {
     }
 }
 
-fn text(bytes: &[u8]) -> Result<&str> {
+fn to_str(bytes: &[u8]) -> Result<&str> {
     str::from_utf8(bytes).map_err(|_| Undecodable)
 }
 
 /// The unread elements of an array, or entries of a map.
 struct Elements<'a, 'de> {
     decoder: &'a mut Decoder<'de>,
-    left: &'a mut u32,
+    remaining: &'a mut u32,
 }
 
 impl<'de> SeqAccess<'de> for Elements<'_, 'de> {
     type Error = Undecodable;
 
     fn next_element_seed<S: DeserializeSeed<'de>>(&mut self, seed: S) -> Result<Option<S::Value>> {
-        if *self.left == 0 {
+        if *self.remaining == 0 {
             return Ok(None);
         }
 
-        *self.left -= 1;
+        *self.remaining -= 1;
         seed.deserialize(&mut *self.decoder).map(Some)
     }
 
     /// Each element takes at least one byte, whatever the header claims.
     fn size_hint(&self) -> Option<usize> {
-        Some(self.decoder.rest.len().min(*self.left as usize))
+        Some(self.decoder.rest.len().min(*self.remaining as usize))
     }
 }
 

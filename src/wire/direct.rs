@@ -50,7 +50,7 @@ pub(crate) fn is_channel(name: &str) -> bool {
 #[repr(u8)]
 pub(crate) enum Outcome {
     /// The message is queued for its handler. The frame is empty.
-    Taken = 0,
+    Queued = 0,
     /// The handler's answer.
     Answer = 1,
     /// The handler failed. The frame has its reason.
@@ -67,7 +67,7 @@ impl Outcome {
     /// Decodes statuses of later versions as `Unknown`.
     pub(crate) fn decode(byte: u8) -> Self {
         let outcomes = [
-            Self::Taken,
+            Self::Queued,
             Self::Answer,
             Self::Failed,
             Self::NoHandler,

@@ -14,7 +14,7 @@ pub(crate) const REQUEST_LEN_MAX: usize = 16 * 1024;
 /// The longest revocation list, and a mebibyte for the rest.
 pub(crate) const ANSWER_LEN_MAX: usize = 17 << 20;
 /// The time for a request and its answer, after the handshake.
-pub(crate) const REQUEST: Duration = Duration::from_secs(5);
+pub(crate) const REQUEST_TIMEOUT: Duration = Duration::from_secs(5);
 
 /// A request for a certificate. The client's certificate identifies the subject.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]

@@ -471,13 +471,13 @@ fn signed_batch() -> RecordBatch {
 }
 
 #[test]
-fn the_bytes_of_version_1_are_what_they_were() {
+fn the_bytes_of_version_1_are_unchanged() {
     let golden = include_str!("golden.txt");
     assert_golden(&version_1_samples(), "golden.txt", golden);
 }
 
 #[test]
-fn the_other_bytes_of_0_1_1_are_what_they_were() {
+fn the_other_bytes_of_0_1_1_are_unchanged() {
     let golden = include_str!("golden-0.1.1.txt");
     assert_golden(&other_samples(), "golden-0.1.1.txt", golden);
 }

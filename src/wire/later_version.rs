@@ -3,10 +3,10 @@
 
 use serde::Serialize;
 
-use crate::wire::{codec, limits::msgpack::head};
+use crate::wire::{codec, limits::msgpack::scan_header};
 
 /// Two fields: a number, and a map that contains a string, bytes and nil.
-const MORE: &[u8] = b"\x2a\x81\xa1k\x93\xa1x\xc4\x01\xff\xc0";
+const EXTRA_FIELDS: &[u8] = b"\x2a\x81\xa1k\x93\xa1x\xc4\x01\xff\xc0";
 
 pub(crate) fn with_more_fields<T: Serialize>(value: &T) -> Vec<u8> {
     let plain = codec::encode(value);
@@ -19,8 +19,8 @@ pub(crate) fn with_more_fields<T: Serialize>(value: &T) -> Vec<u8> {
 
 /// Copies one value. A struct is an array in the `plain` encoding and a map in the `named` one.
 fn extend(plain: &mut &[u8], named: &mut &[u8], out: &mut Vec<u8>) {
-    let (header, children) = take(plain);
-    let (named_header, _) = take(named);
+    let (header, children) = take_header(plain);
+    let (named_header, _) = take_header(named);
 
     let is_struct = header != named_header;
     if !is_struct {
@@ -35,7 +35,7 @@ fn extend(plain: &mut &[u8], named: &mut &[u8], out: &mut Vec<u8>) {
     let mut keys = Vec::new();
     for _ in 0..children {
         // A key is a short string, whose first byte is its marker.
-        let (key, _) = take(named);
+        let (key, _) = take_header(named);
         keys.push(str::from_utf8(&key[1..]).unwrap());
         extend(plain, named, &mut fields);
     }
@@ -51,11 +51,11 @@ fn extend(plain: &mut &[u8], named: &mut &[u8], out: &mut Vec<u8>) {
     out.extend([0xdc, 0, field_count]);
     out.extend(fields);
     out.extend(omitted);
-    out.extend(MORE);
+    out.extend(EXTRA_FIELDS);
 }
 
 /// Consumes a scalar, or the header of an array or map, and returns it with its number of children.
-fn take<'a>(bytes: &mut &'a [u8]) -> (&'a [u8], u64) {
-    let (end, children) = head(bytes, 0).unwrap();
+fn take_header<'a>(bytes: &mut &'a [u8]) -> (&'a [u8], u64) {
+    let (end, children) = scan_header(bytes, 0).unwrap();
     (bytes.split_off(..end).unwrap(), children)
 }

@@ -5,7 +5,7 @@ pub(super) mod msgpack;
 
 use std::{collections::BTreeMap, time::Duration};
 
-pub(crate) use self::msgpack::{Capped, check_value, scan};
+pub(crate) use self::msgpack::{CappedWriter, check_value, scan};
 use crate::Error;
 
 /// The longest key, in bytes.
@@ -80,7 +80,7 @@ pub(crate) const RECORDS: RateBudget = RateBudget {
 };
 /// Claims, accusations and requests about other members, from one peer. The burst covers a node's
 /// share of the claims when a thousand nodes start together.
-pub(crate) const HEARSAY: RateBudget = RateBudget {
+pub(crate) const MEMBER_REPORTS: RateBudget = RateBudget {
     per_second: 200,
     burst: 2_000,
 };
@@ -116,9 +116,9 @@ pub(crate) const DIRECT_WAITING_MAX: usize = 1_024;
 pub(crate) const DIRECT_WAITING_BYTES_MAX: usize = 16 << 20;
 /// The part of both limits that one peer may use: a quarter.
 pub(crate) const DIRECT_WAITING_SHARES: usize = 4;
-/// [`FRAME`] for direct messages and replies, of which long ones have the lowest priority. The
-/// sender has its own time-out.
-pub(crate) const DIRECT_COMES: Duration = Duration::from_secs(20);
+/// [`FRAME_TIMEOUT`] for direct messages and replies, of which long ones have the lowest priority.
+/// The sender has its own time-out.
+pub(crate) const DIRECT_FRAME_TIMEOUT: Duration = Duration::from_secs(20);
 /// Direct messages that one handler works on at a time.
 pub(crate) const DIRECT_RUNNING_MAX: usize = 64;
 /// Concurrent push-pull exchanges in each direction. Incoming ones must be from different peers.
@@ -144,33 +144,33 @@ pub(crate) const UNWELCOMED_MAX: usize = 1_024;
 pub(crate) const UNVALIDATED_MAX: usize = 64;
 
 /// How long a handshake may take.
-pub(crate) const HANDSHAKE: Duration = Duration::from_secs(5);
+pub(crate) const HANDSHAKE_TIMEOUT: Duration = Duration::from_secs(5);
 /// Time for the first response to a dial that is repeated every second. By then quinn has sent its
 /// fourth packet.
-pub(crate) const ANSWER: Duration = Duration::from_millis(950);
+pub(crate) const FIRST_RESPONSE_TIMEOUT: Duration = Duration::from_millis(950);
 /// Time for the hello, from the end of the handshake.
-pub(crate) const HELLO: Duration = Duration::from_secs(2);
+pub(crate) const HELLO_TIMEOUT: Duration = Duration::from_secs(2);
 /// Time for a stream's first byte, and for the rest of a frame header once it has begun. A long
 /// path gets more.
-pub(crate) const HEADER: Duration = Duration::from_secs(2);
+pub(crate) const HEADER_TIMEOUT: Duration = Duration::from_secs(2);
 /// Time for the next [`FRAME_STEP`] bytes of a frame's body, or for its end.
-pub(crate) const FRAME: Duration = Duration::from_secs(10);
+pub(crate) const FRAME_TIMEOUT: Duration = Duration::from_secs(10);
 /// The bytes that count as progress: about a packet.
 pub(crate) const FRAME_STEP: usize = 1_024;
 /// The shortest interval at which the transport reports the progress of a frame.
-pub(crate) const PROGRESS: Duration = Duration::from_millis(250);
+pub(crate) const PROGRESS_INTERVAL: Duration = Duration::from_millis(250);
 /// How long an exchange may be idle in both directions.
-pub(crate) const STILL: Duration = Duration::from_secs(30);
-/// From this age on, an exchange must have moved [`EXCHANGE_RATE`] on average.
-pub(crate) const EXCHANGE_AGE: Duration = Duration::from_secs(60);
+pub(crate) const EXCHANGE_IDLE_TIMEOUT: Duration = Duration::from_secs(30);
+/// From this age on, an exchange must have moved [`EXCHANGE_RATE_MIN`] on average.
+pub(crate) const EXCHANGE_RATE_CHECK_DELAY: Duration = Duration::from_secs(60);
 /// Bytes a second, both directions together.
-pub(crate) const EXCHANGE_RATE: u64 = 1_024;
+pub(crate) const EXCHANGE_RATE_MIN: u64 = 1_024;
 /// How long a peer may stay over its budget of datagrams.
-pub(crate) const OVER_BUDGET: Duration = Duration::from_secs(2);
+pub(crate) const OVER_BUDGET_TIMEOUT: Duration = Duration::from_secs(2);
 /// The first ban of a peer that was closed for exceeding its budget. The ban doubles each time.
-pub(crate) const BAN_MIN: Duration = Duration::from_secs(1);
+pub(crate) const BAN_TTL_MIN: Duration = Duration::from_secs(1);
 /// The longest ban.
-pub(crate) const BAN_MAX: Duration = Duration::from_secs(60);
+pub(crate) const BAN_TTL_MAX: Duration = Duration::from_secs(60);
 
 /// Refuses a key that is empty or too long.
 pub(crate) fn check_key(key: &str) -> Result<(), Error> {

@@ -607,7 +607,7 @@ pub(crate) enum RowStatus {
 impl RowStatus {
     /// Whether the member is absent without a signed claim, and so may return without a new
     /// incarnation.
-    pub(crate) fn is_gone_unsigned(self) -> bool {
+    pub(crate) fn is_absent_unsigned(self) -> bool {
         matches!(self, Self::Dead | Self::Closed)
     }
 }

@@ -57,7 +57,7 @@ pub(crate) enum StreamEvent {
 
 /// The core's decision on a peer's introduction.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub(crate) enum Judgement {
+pub(crate) enum AdmissionDecision {
     Admit,
     Refuse(CloseCode, String),
     /// A member with this id is alive in another epoch. It must be found silent first, unless the

@@ -33,7 +33,7 @@ const STEPS: Numbers = [1, 1, 0, 0, 0, 0];
 const DELETED: u8 = 1 << 6;
 const HAS_TTL: u8 = 1 << 7;
 
-const CUT: Malformed = Malformed("packed records that end in the middle");
+const TRUNCATED: Malformed = Malformed("packed records that end in the middle");
 const BAD_KEY: Malformed = Malformed("a packed key with an impossible prefix, or that is no text");
 
 #[derive(Serialize, Deserialize)]
@@ -166,9 +166,9 @@ fn take_step(bytes: &mut &[u8]) -> Result<u64, Malformed> {
 
 fn take<'a>(bytes: &mut &'a [u8], len: u64) -> Result<&'a [u8], Malformed> {
     let Ok(len) = usize::try_from(len) else {
-        return Err(CUT);
+        return Err(TRUNCATED);
     };
-    bytes.split_off(..len).ok_or(CUT)
+    bytes.split_off(..len).ok_or(TRUNCATED)
 }
 
 /// Decodes a packed batch into records that share its buffer.
@@ -211,7 +211,7 @@ fn unpack(body: &[u8]) -> Result<(Unpacked<'_>, String), Malformed> {
         }
 
         let &[flags, prefix] = take(&mut rest, 2)? else {
-            return Err(CUT);
+            return Err(TRUNCATED);
         };
         for (index, number) in numbers.iter_mut().enumerate() {
             let step = if flags & (1 << index) == 0 {
@@ -317,14 +317,14 @@ mod tests {
         }
     }
 
-    fn run(value_len: usize) -> RecordBatch {
+    fn sample_batch(value_len: usize) -> RecordBatch {
         let records = (0..100)
             .map(|seq| record(seq, &format!("{seq:016x}"), vec![1; value_len]))
             .collect();
         batch(records)
     }
 
-    fn parts_of(batch: &RecordBatch) -> Option<Bytes> {
+    fn packed_parts(batch: &RecordBatch) -> Option<Bytes> {
         let mut packet = Packet::new();
         let was_packed = push(&mut packet, batch);
         was_packed.then(|| packet.into_parts())
@@ -359,7 +359,7 @@ mod tests {
     }
 
     #[test]
-    fn any_records_are_unpacked_as_they_were() {
+    fn any_records_round_trip() {
         let any_records = prop::collection::vec(any_record(), 0..20);
 
         proptest!(ProptestConfig::with_cases(32), |(records in any_records)| {
@@ -384,26 +384,26 @@ mod tests {
 
     #[test]
     fn signed_short_and_tiny_runs_stay_unpacked() {
-        let mut signed = run(32);
+        let mut signed = sample_batch(32);
         signed.records[99].proof = Bytes::from_static(b"proof");
-        let mut short = run(32);
+        let mut short = sample_batch(32);
         short.records.truncate(RECORDS_MIN - 1);
-        let tiny = run(1);
+        let tiny = sample_batch(1);
 
-        assert_eq!(parts_of(&signed), None);
-        assert_eq!(parts_of(&short), None);
-        assert_eq!(parts_of(&tiny), None);
-        assert!(parts_of(&run(32)).unwrap().len() < 100 * 36);
+        assert_eq!(packed_parts(&signed), None);
+        assert_eq!(packed_parts(&short), None);
+        assert_eq!(packed_parts(&tiny), None);
+        assert!(packed_parts(&sample_batch(32)).unwrap().len() < 100 * 36);
     }
 
     #[test]
     fn a_relay_unpacks_for_wire_version_1() {
-        let packed = parts_of(&run(32)).unwrap();
+        let packed = packed_parts(&sample_batch(32)).unwrap();
 
         let relayed = version_1::without_unknown_fields(&packed);
 
-        let expected = vec![(kind::RECORDS, codec::encode(&run(32)).into())];
-        assert_eq!(codec::bare_parts(&relayed), Ok(expected));
+        let expected = vec![(kind::RECORDS, codec::encode(&sample_batch(32)).into())];
+        assert_eq!(codec::nested_parts(&relayed), Ok(expected));
     }
 
     #[test]
@@ -420,11 +420,11 @@ mod tests {
             assert!(decode(&body_with(bytes)).is_err(), "{bytes:x?}");
         }
 
-        let valid = pack(&run(9).records);
+        let valid = pack(&sample_batch(9).records);
         proptest!(|(index in 0..valid.len(), flipped_bits in 1..=u8::MAX)| {
             let mut bytes = valid.clone();
             bytes[index] ^= flipped_bits;
-            prop_assert_ne!(decode(&body_with(&bytes)), Ok(run(9)));
+            prop_assert_ne!(decode(&body_with(&bytes)), Ok(sample_batch(9)));
         });
     }
 }

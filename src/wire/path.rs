@@ -4,7 +4,7 @@
 use std::time::Duration;
 
 /// A path whose shortest round trip is no shorter leads to another site.
-pub(crate) const FAR: Duration = Duration::from_millis(10);
+pub(crate) const FAR_RTT_MIN: Duration = Duration::from_millis(10);
 
 /// The state of a connection, as QUIC sees it. The time since an event that has not happened is the
 /// connection's age.
@@ -17,7 +17,7 @@ pub(crate) struct PathReport {
     /// The time since the peer acknowledged a full packet, such as those of a stream.
     pub(crate) since_delivery: Duration,
     /// The time within which a packet should be answered at present.
-    pub(crate) answer_within: Duration,
+    pub(crate) answer_timeout: Duration,
     /// Packets wait in a queue on the path.
     pub(crate) is_queued: bool,
 }

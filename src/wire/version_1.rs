@@ -45,7 +45,7 @@ pub(crate) fn is_later_claim(body: &[u8]) -> bool {
 /// relay's connection.
 pub(crate) fn without_unknown_fields(payload: &Bytes) -> Bytes {
     let mut packet = Packet::new();
-    for (kind, body) in codec::bare_parts(payload).unwrap_or_default() {
+    for (kind, body) in codec::nested_parts(payload).unwrap_or_default() {
         if kind == kind::PACKED
             && let Ok(batch) = packed::decode(&body)
         {
@@ -69,6 +69,6 @@ pub(crate) fn without_unknown_fields(payload: &Bytes) -> Bytes {
 
 /// Encodes an already validated body again if it has unknown fields.
 fn known_fields<'a, T: Deserialize<'a> + Serialize>(body: &'a [u8]) -> Option<Vec<u8>> {
-    let value = decoder::if_extended::<T>(body)?;
+    let value = decoder::decode_if_extended::<T>(body)?;
     Some(codec::encode(&value))
 }

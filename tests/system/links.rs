@@ -83,7 +83,11 @@ fn no_operation_follows_another_users_link_in_any_part_of_a_path() {
         files::create_dir,
     ];
     let of_names: [Operation; 3] = [
-        |path| Replacement::anew(path, 0o600)?.publish().map(drop),
+        |path| {
+            Replacement::without_inheriting(path, 0o600)?
+                .publish()
+                .map(drop)
+        },
         |path| files::create_new(path, 0o600).map(drop),
         files::remove,
     ];

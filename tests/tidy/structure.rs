@@ -18,7 +18,7 @@ const BACK_REFERENCES: [&str; 11] = [
 /// The core's rooms from the top, each with its fields of `Protocol`. Calls go down this list.
 const ROOMS: [(&str, &[&str]); 5] = [
     ("push_pull", &["sync", "bootstrap"]),
-    ("dissemination", &["spreader", "gossip", "confirms"]),
+    ("dissemination", &["disseminator", "gossip", "confirms"]),
     (
         "records",
         &["retirement", "signatures", "renewal", "guard", "restored"],

@@ -86,7 +86,7 @@ fn with_better_tip(mut error: Error, name: &str) -> Error {
             error.remove(guess);
         }
 
-        if program.find_subcommand(name).is_some_and(has_why) {
+        if program.find_subcommand(name).is_some_and(has_why_option) {
             let suggestion = ContextValue::String("--why".into());
             error.insert(ContextKind::SuggestedArg, suggestion);
         }
@@ -95,7 +95,7 @@ fn with_better_tip(mut error: Error, name: &str) -> Error {
     error
 }
 
-fn has_why(command: &Command) -> bool {
+fn has_why_option(command: &Command) -> bool {
     command
         .get_arguments()
         .any(|argument| argument.get_long() == Some("why"))

@@ -13,21 +13,21 @@ use x509_parser::prelude::{FromDer as _, GeneralName, X509Certificate};
 
 use crate::{
     ca::fetch_certificate,
-    report::{Report, shell, utc},
+    report::{Report, shell_quoted, utc},
 };
 
 /// The key under which an unavailable port is reported.
-const PORT: &str = "bind-port";
+const PORT_KEY: &str = "bind-port";
 
 pub(crate) fn doctor(config: &Path) -> Report {
     let mut diagnosis = Diagnosis::of_file(config);
     #[cfg(feature = "agent")]
     let crate::agent::AgentDiagnosis {
-        faults: mut agent_faults,
-        balancer_faults,
+        errors: mut agent_faults,
+        balancer_errors: balancer_faults,
         warnings: agent_warnings,
         is_running,
-    } = crate::agent::examine(config);
+    } = crate::agent::diagnose(config);
     #[cfg(not(feature = "agent"))]
     let mut agent_faults = Vec::<String>::new();
     #[cfg(not(feature = "agent"))]
@@ -37,10 +37,10 @@ pub(crate) fn doctor(config: &Path) -> Report {
     #[cfg(not(feature = "agent"))]
     let is_running = false;
 
-    let running_at = running(config, &diagnosis, is_running);
+    let running_at = running_address(config, &diagnosis, is_running);
     // A busy port is no fault if the configured node itself is using it.
     if running_at.is_some() {
-        diagnosis.faults.retain(|fault| fault.key != PORT);
+        diagnosis.faults.retain(|fault| fault.key != PORT_KEY);
     }
 
     let Diagnosis {
@@ -113,8 +113,11 @@ pub(crate) fn doctor(config: &Path) -> Report {
         return report.next(next);
     }
 
-    let next = format!("fix these, then: phalanx doctor --config {}", shell(config));
-    report.next(next).no()
+    let next = format!(
+        "fix these, then: phalanx doctor --config {}",
+        shell_quoted(config)
+    );
+    report.next(next).negative()
 }
 
 fn faults_as_json(node_faults: &[ConfigFault], agent_faults: &[String]) -> Vec<serde_json::Value> {
@@ -145,8 +148,8 @@ fn anchor_as_json((subject, expires_at): &(String, SystemTime)) -> serde_json::V
 /// The address of the configured node, if it is running: either its agent reports that, or the
 /// process on its port presents the same name. The handshake comes last, because the node logs it
 /// as a connection from an unknown peer.
-fn running(path: &Path, diagnosis: &Diagnosis, has_agent: bool) -> Option<SocketAddr> {
-    if !diagnosis.faults.iter().any(|fault| fault.key == PORT) {
+fn running_address(path: &Path, diagnosis: &Diagnosis, has_agent: bool) -> Option<SocketAddr> {
+    if !diagnosis.faults.iter().any(|fault| fault.key == PORT_KEY) {
         return None;
     }
 

@@ -23,7 +23,7 @@ mod systemd_unit;
 use std::{env, process::ExitCode};
 
 use clap::{ArgMatches, CommandFactory, FromArgMatches};
-use phalanx::for_command::{shown, utc};
+use phalanx::for_command::{display, utc};
 
 use self::{
     ca::{authority, enrol, inspect, issuer, node, rotate, token},
@@ -33,7 +33,7 @@ use self::{
 
 fn main() -> ExitCode {
     #[cfg(feature = "agent")]
-    if let Err(code) = shell::become_session_if_asked() {
+    if let Err(code) = shell::exec_in_new_session_if_requested() {
         return code;
     }
 
@@ -59,12 +59,15 @@ fn options() -> Result<(Cli, String), ExitCode> {
         .collect();
     let has_key_material = match &parsed {
         Ok((options, _)) => {
-            !options.names_state() && arguments.iter().any(|argument| shown::is_pem(argument))
+            !options.has_state_argument()
+                && arguments.iter().any(|argument| display::is_pem(argument))
         }
-        Err(_) => arguments.iter().any(|argument| shown::may_be_key(argument)),
+        Err(_) => arguments
+            .iter()
+            .any(|argument| display::may_be_key(argument)),
     };
 
-    if has_key_material && arguments.iter().any(|argument| shown::is_token(argument)) {
+    if has_key_material && arguments.iter().any(|argument| display::is_token(argument)) {
         eprintln!(
             "error: an argument is a token, which other users can see there; put it in a file or in PHALANX_TOKEN"
         );
@@ -130,7 +133,7 @@ fn run_agent_command(
             ))),
         },
         AgentCommand::Agent(options) => {
-            enrol::if_unconfigured(options.token_file.as_deref(), &options.config)?;
+            enrol::enrol_if_unconfigured(options.token_file.as_deref(), &options.config)?;
 
             let Err(error) = agent::run(&options, socket) else {
                 return Ok(ExitCode::SUCCESS);
@@ -142,7 +145,7 @@ fn run_agent_command(
             clap_complete::generate(shell, &mut Cli::command(), "phalanx", &mut script);
 
             let written = stdout().write_all(&script).and_then(|()| stdout().flush());
-            report::is_read(written)?;
+            report::has_reader(written)?;
             Ok(ExitCode::SUCCESS)
         }
     }

@@ -11,7 +11,7 @@ use phalanx::for_command::files;
 
 use crate::{
     options::Cli,
-    report::{Failure, Report, shell},
+    report::{Failure, Report, shell_quoted},
 };
 
 /// The end of `phalanx(1)`, in roff.
@@ -40,7 +40,7 @@ pub(crate) fn write(out: &Path) -> Result<Report, Failure> {
         .map_err(|error| unwritable_dir(out, &error))?;
 
     let report = Report::new(format!("wrote {count} manual pages to {}", out.display()))
-        .next(format!("man -l {}", shell(&out.join("phalanx.1"))))
+        .next(format!("man -l {}", shell_quoted(&out.join("phalanx.1"))))
         .field("dir", out.display().to_string())
         .field("count", count);
     Ok(report)

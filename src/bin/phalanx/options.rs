@@ -137,19 +137,19 @@ impl Cli {
         not(feature = "agent"),
         expect(clippy::unused_self, reason = "only the agent has state")
     )]
-    pub(crate) fn names_state(&self) -> bool {
+    pub(crate) fn has_state_argument(&self) -> bool {
         #[cfg(feature = "agent")]
         if let CliCommand::Agent(crate::client::options::AgentCommand::Ask(request)) = &self.command
         {
-            use crate::client::options::Ask;
+            use crate::client::options::ClientCommand;
 
             return matches!(
                 request,
-                Ask::Set { .. }
-                    | Ask::Get { .. }
-                    | Ask::Remove { .. }
-                    | Ask::Keys { .. }
-                    | Ask::Watch { .. }
+                ClientCommand::Set { .. }
+                    | ClientCommand::Get { .. }
+                    | ClientCommand::Remove { .. }
+                    | ClientCommand::Keys { .. }
+                    | ClientCommand::Watch { .. }
             );
         }
         false
@@ -157,19 +157,19 @@ impl Cli {
 }
 
 #[derive(Debug, Args)]
-pub(crate) struct Home {
+pub(crate) struct AuthorityDir {
     /// The directory of the certificate authority (CA); keep it away from the nodes
     #[arg(long = "dir", value_name = "DIR", default_value = "ca")]
     pub(crate) dir: PathBuf,
 }
 
 #[derive(Debug, Args)]
-pub(crate) struct Revoking {
+pub(crate) struct RevokeOptions {
     /// Revoke even the last operator, although no other operator can then re-sign its orders
     #[arg(long)]
     pub(crate) last_operator: bool,
     #[command(flatten)]
-    pub(crate) home: Home,
+    pub(crate) home: AuthorityDir,
 }
 
 #[derive(Debug, Subcommand)]
@@ -180,7 +180,7 @@ pub(crate) enum Ca {
         /// The cluster's name: 1 to 255 of a-z 0-9 . _ -
         cluster: String,
         #[command(flatten)]
-        home: Home,
+        home: AuthorityDir,
     },
     /// Re-sign a root certificate of 0.1.0, with the same key and name, so that it can have issuers
     ///
@@ -188,7 +188,7 @@ pub(crate) enum Ca {
     /// enrols.
     AllowIssuers {
         #[command(flatten)]
-        home: Home,
+        home: AuthorityDir,
     },
     /// Replace the root certificate while the cluster runs
     #[command(subcommand)]
@@ -203,14 +203,14 @@ pub(crate) enum Rotate {
     /// root.
     Begin {
         #[command(flatten)]
-        home: Home,
+        home: AuthorityDir,
     },
     /// List the nodes that may still use a certificate of the old root
     Status {
         #[command(flatten)]
-        home: Home,
+        home: AuthorityDir,
         #[command(flatten)]
-        seen: Seen,
+        seen: RotationEvidence,
     },
     /// Drop the old root; refused while a node may still use one of its certificates
     ///
@@ -221,15 +221,15 @@ pub(crate) enum Rotate {
     /// CA has no record of it.
     Finish {
         #[command(flatten)]
-        home: Home,
+        home: AuthorityDir,
         #[command(flatten)]
-        seen: Seen,
+        seen: RotationEvidence,
     },
 }
 
 /// Evidence of the certificates that nodes use.
 #[derive(Debug, Args)]
-pub(crate) struct Seen {
+pub(crate) struct RotationEvidence {
     /// A certificate in use on a node, or a directory searched for .pem and .crt files (skipping an
     /// authority's own records); may be repeated
     #[arg(long, value_name = "PATH")]
@@ -241,7 +241,7 @@ pub(crate) struct Seen {
 
 /// Validity, zone and grants of a new certificate.
 #[derive(Debug, Args)]
-pub(crate) struct Terms {
+pub(crate) struct CertificateOptions {
     /// Validity in days, randomly shortened by up to a tenth so that a fleet does not expire at
     /// once. A certificate never expires after its CA, nor before the certificate that it replaces
     // Ten years: the authority itself lasts no longer.
@@ -270,9 +270,9 @@ Examples:
         #[arg(long, value_name = "DIR")]
         out: PathBuf,
         #[command(flatten)]
-        terms: Terms,
+        terms: CertificateOptions,
         #[command(flatten)]
-        home: Home,
+        home: AuthorityDir,
     },
     /// On the node: create a key that stays there, and a signing request for the authority
     #[command(after_help = "Example:\n  phalanx node csr lb-1 --out lb-1")]
@@ -301,9 +301,9 @@ Examples:
         #[arg(long, value_name = "DIR")]
         out: PathBuf,
         #[command(flatten)]
-        terms: Terms,
+        terms: CertificateOptions,
         #[command(flatten)]
-        home: Home,
+        home: AuthorityDir,
     },
     /// Renew a node's certificate, with a new serial number and a new key
     ///
@@ -317,12 +317,12 @@ Examples:
         #[arg(long, value_name = "DIR")]
         out: PathBuf,
         #[command(flatten)]
-        terms: Terms,
+        terms: CertificateOptions,
         /// Certify the node's current key; no key.pem is written
         #[arg(long)]
         keep_key: bool,
         #[command(flatten)]
-        home: Home,
+        home: AuthorityDir,
     },
     /// Revoke all certificates of a node, or one by its serial number
     #[command(after_help = "Example:\n  phalanx node revoke lb-1")]
@@ -341,12 +341,12 @@ Examples:
         #[arg(long, conflicts_with = "cert")]
         force: bool,
         #[command(flatten)]
-        revoking: Revoking,
+        revoking: RevokeOptions,
     },
     /// List issued certificates with node, serial number, expiry, status and grants
     List {
         #[command(flatten)]
-        home: Home,
+        home: AuthorityDir,
     },
 }
 
@@ -362,7 +362,7 @@ pub(crate) enum Crl {
         #[arg(long)]
         with_issuers: bool,
         #[command(flatten)]
-        home: Home,
+        home: AuthorityDir,
     },
 }
 
@@ -390,12 +390,12 @@ pub(crate) enum IssuerCommand {
         #[arg(long, default_value_t = 400, value_parser = clap::value_parser!(u32).range(1..=3_650))]
         days: u32,
         #[command(flatten)]
-        home: Home,
+        home: AuthorityDir,
     },
     /// List the issuers with address, expiry and status
     List {
         #[command(flatten)]
-        home: Home,
+        home: AuthorityDir,
     },
     /// Revoke an issuer, and with it every certificate that it made
     ///
@@ -406,7 +406,7 @@ pub(crate) enum IssuerCommand {
         #[arg(value_name = "NAME|SERIAL")]
         what: String,
         #[command(flatten)]
-        revoking: Revoking,
+        revoking: RevokeOptions,
     },
 }
 
@@ -440,7 +440,7 @@ pub(crate) struct NewIssuer {
     #[arg(long)]
     pub(crate) grant: Vec<Grants>,
     #[command(flatten)]
-    pub(crate) home: Home,
+    pub(crate) home: AuthorityDir,
 }
 
 #[derive(Debug, Args)]
@@ -459,7 +459,7 @@ pub(crate) struct TokenOptions {
     #[arg(long, default_value_t = 100, requires = "group", conflicts_with = "id")]
     pub(crate) uses: u32,
     /// The time until the token expires, such as 1h or 90d
-    #[arg(long = "for", value_name = "TIME", default_value = "1h", value_parser = time)]
+    #[arg(long = "for", value_name = "TIME", default_value = "1h", value_parser = parse_lifetime)]
     pub(crate) lifetime: Duration,
     /// Restrict the token's nodes to this zone. They then need no zone in their configuration
     #[arg(long)]
@@ -476,7 +476,7 @@ pub(crate) struct TokenOptions {
     #[arg(long, value_name = "FILE")]
     pub(crate) out: Option<PathBuf>,
     #[command(flatten)]
-    pub(crate) home: Home,
+    pub(crate) home: AuthorityDir,
 }
 
 #[derive(Debug, Subcommand)]
@@ -484,7 +484,7 @@ pub(crate) enum TokenCommand {
     /// List the tokens with serial number, expiry and status; only the issuers know which were used
     List {
         #[command(flatten)]
-        home: Home,
+        home: AuthorityDir,
     },
     /// Revoke a token, so that it enrols nobody
     Revoke {
@@ -495,11 +495,11 @@ pub(crate) enum TokenCommand {
         #[arg(long)]
         with_nodes: bool,
         #[command(flatten)]
-        revoking: Revoking,
+        revoking: RevokeOptions,
     },
 }
 
-fn time(text: &str) -> Result<Duration, &'static str> {
+fn parse_lifetime(text: &str) -> Result<Duration, &'static str> {
     phalanx::for_command::duration(text).ok_or("use a number with a unit, such as 30m, 1h or 90d")
 }
 

@@ -15,14 +15,14 @@ use serde_json::{Map, Value, json};
 pub(crate) use crate::utc::utc;
 
 /// Exit code of a negative answer, such as "not found".
-const NO: u8 = 1;
-const FAILED: u8 = 3;
+const EXIT_NEGATIVE: u8 = 1;
+const EXIT_FAILED: u8 = 3;
 /// Exit code if no agent answers.
 #[cfg(feature = "agent")]
-const UNHEARD: u8 = 4;
+const EXIT_NO_AGENT: u8 = 4;
 /// Exit code of a roll that has left a backend out of use.
 #[cfg(feature = "agent")]
-const LEFT_OUT: u8 = 5;
+const EXIT_BACKEND_OUT_OF_USE: u8 = 5;
 
 /// The output of a command that ran to its end.
 pub(crate) struct Report {
@@ -33,8 +33,8 @@ pub(crate) struct Report {
     fields: Map<String, Value>,
     warning: Option<String>,
     /// The only text for standard output, if any. The lines then go to standard error.
-    product: Option<String>,
-    is_no: bool,
+    payload: Option<String>,
+    is_negative: bool,
     /// Standard output stays empty, because a script would take any text there for a value.
     has_no_output: bool,
 }
@@ -47,8 +47,8 @@ impl Report {
             next: Vec::new(),
             fields: Map::new(),
             warning: None,
-            product: None,
-            is_no: false,
+            payload: None,
+            is_negative: false,
             has_no_output: false,
         }
     }
@@ -95,8 +95,8 @@ impl Report {
     }
 
     /// Sets the command's payload, so that redirecting the output yields a file with nothing else.
-    pub(crate) fn product(mut self, payload: String) -> Self {
-        self.product = Some(payload);
+    pub(crate) fn payload(mut self, payload: String) -> Self {
+        self.payload = Some(payload);
         self
     }
 
@@ -109,7 +109,7 @@ impl Report {
 
     /// Adds this command's `--socket` to each suggested command, before any remark that follows it.
     #[cfg(feature = "agent")]
-    pub(crate) fn next_at(mut self, socket: Option<&Path>) -> Self {
+    pub(crate) fn with_socket(mut self, socket: Option<&Path>) -> Self {
         let Some(socket) = socket else { return self };
 
         for next in &mut self.next {
@@ -119,7 +119,7 @@ impl Report {
 
             let remark_starts = ["   (", ", or connect", ", and connect"];
             let remark = remark_starts.iter().find_map(|start| next.rfind(start));
-            let option = format!(" --socket {}", shell(socket));
+            let option = format!(" --socket {}", shell_quoted(socket));
             next.insert_str(remark.unwrap_or(next.len()), &option);
         }
 
@@ -127,14 +127,14 @@ impl Report {
     }
 
     /// Marks the answer as negative (exit code 1).
-    pub(crate) fn no(mut self) -> Self {
-        self.is_no = true;
+    pub(crate) fn negative(mut self) -> Self {
+        self.is_negative = true;
         self
     }
 
     #[cfg(feature = "agent")]
-    pub(crate) const fn is_no(&self) -> bool {
-        self.is_no
+    pub(crate) const fn is_negative(&self) -> bool {
+        self.is_negative
     }
 
     /// The text output, without the next steps.
@@ -146,7 +146,7 @@ impl Report {
     pub(crate) fn into_json(self, command: &str) -> Value {
         let mut object = self.fields;
         object.insert("command".into(), command.into());
-        object.insert("ok".into(), (!self.is_no).into());
+        object.insert("ok".into(), (!self.is_negative).into());
         object.insert("message".into(), self.lines[0].clone().into());
         object.insert("next".into(), self.next.into());
         if let Some(warning) = self.warning {
@@ -156,12 +156,12 @@ impl Report {
     }
 
     pub(crate) fn print(mut self, command: &str, json: bool) -> ExitCode {
-        let code = if self.is_no { NO } else { 0 };
+        let code = if self.is_negative { EXIT_NEGATIVE } else { 0 };
         if let Some(warning) = &self.warning {
             let _ = writeln!(io::stderr(), "warning: {warning}"); // nowhere else to report it
         }
 
-        let text = match self.product.take() {
+        let text = match self.payload.take() {
             _ if json => self.into_json(command).to_string(),
             None if self.has_no_output => {
                 // A failed write is ignored, because the exit code carries the result.
@@ -176,7 +176,7 @@ impl Report {
             }
         };
 
-        match is_read(writeln!(stdout(), "{text}")) {
+        match has_reader(writeln!(stdout(), "{text}")) {
             Ok(_) => ExitCode::from(code),
             // Standard output may hold part of an object.
             Err(failure) => failure.print(command, false),
@@ -207,7 +207,7 @@ impl Failure {
     pub(crate) fn new(error: impl Display) -> Self {
         Self {
             message: error.to_string(),
-            code: FAILED,
+            code: EXIT_FAILED,
             next: None,
             fields: Map::new(),
         }
@@ -215,9 +215,9 @@ impl Failure {
 
     /// A negative answer (exit code 1).
     #[cfg(feature = "agent")]
-    pub(crate) fn no(error: impl Display) -> Self {
+    pub(crate) fn negative(error: impl Display) -> Self {
         Self {
-            code: NO,
+            code: EXIT_NEGATIVE,
             ..Self::new(error)
         }
     }
@@ -233,9 +233,9 @@ impl Failure {
 
     /// No agent answers (exit code 4).
     #[cfg(feature = "agent")]
-    pub(crate) fn unheard(error: impl Display) -> Self {
+    pub(crate) fn no_agent(error: impl Display) -> Self {
         Self {
-            code: UNHEARD,
+            code: EXIT_NO_AGENT,
             ..Self::new(error)
         }
     }
@@ -264,15 +264,15 @@ impl Failure {
 #[cfg(feature = "agent")]
 impl Failure {
     /// A roll has left a backend out of use (exit code 5).
-    pub(crate) fn left_out(error: impl Display) -> Self {
+    pub(crate) fn backend_out_of_use(error: impl Display) -> Self {
         Self {
-            code: LEFT_OUT,
+            code: EXIT_BACKEND_OUT_OF_USE,
             ..Self::new(error)
         }
     }
 
     /// A failure with this one's exit code.
-    pub(crate) fn reworded(&self, error: impl Display) -> Self {
+    pub(crate) fn with_message(&self, error: impl Display) -> Self {
         Self {
             code: self.code,
             ..Self::new(error)
@@ -298,8 +298,8 @@ impl Failure {
         &self.message
     }
 
-    pub(crate) const fn is_unheard(&self) -> bool {
-        self.code == UNHEARD
+    pub(crate) const fn is_no_agent(&self) -> bool {
+        self.code == EXIT_NO_AGENT
     }
 
     /// Prints the failure, but gives up after `timeout`, so that a full pipe cannot keep a service
@@ -327,7 +327,7 @@ impl From<Error> for Failure {
 }
 
 /// Whether standard output still has a reader. A closed pipe is not an error, but a full disk is.
-pub(crate) fn is_read(written: io::Result<()>) -> Result<bool, Failure> {
+pub(crate) fn has_reader(written: io::Result<()>) -> Result<bool, Failure> {
     match written {
         Ok(()) => Ok(true),
         Err(error) if error.kind() == io::ErrorKind::BrokenPipe => Ok(false),
@@ -338,7 +338,7 @@ pub(crate) fn is_read(written: io::Result<()>) -> Result<bool, Failure> {
 }
 
 /// Quotes a path for the shell.
-pub(crate) fn shell(path: &Path) -> String {
+pub(crate) fn shell_quoted(path: &Path) -> String {
     let text = path.display().to_string();
     let is_plain =
         |c: char| c.is_ascii_alphanumeric() || matches!(c, '/' | '.' | '_' | '-' | '+' | ',' | '=');
@@ -354,6 +354,6 @@ pub(crate) fn dir_option(dir: &Path) -> String {
     if dir == Path::new("ca") {
         String::new()
     } else {
-        format!(" --dir {}", shell(dir))
+        format!(" --dir {}", shell_quoted(dir))
     }
 }

@@ -20,14 +20,14 @@ use tokio::{
     time::timeout,
 };
 
-use crate::shown;
+use crate::display;
 
 /// The time limit of a command that has no setting for it.
-const LIMIT: Duration = Duration::from_secs(30);
+const DEFAULT_TIMEOUT: Duration = Duration::from_secs(30);
 /// The maximum number of bytes of a failed command's output that are logged.
 const OUTPUT_MAX: u64 = 1_000;
 /// The name under which this program starts itself to run a command in a new session.
-const SESSION: &str = "phalanx (new session)";
+const NEW_SESSION_ARG0: &str = "phalanx (new session)";
 const OWN_PROGRAM: &str = "/proc/self/exe";
 
 /// The reason why a command has no exit status.
@@ -42,7 +42,7 @@ pub(crate) enum ShellError {
 /// A running command. Dropping it ends all its processes, unless the command has ended by itself.
 pub(crate) struct ShellCommand {
     pub(crate) child: Child,
-    end: watch::Sender<bool>,
+    has_ended: watch::Sender<bool>,
 }
 
 impl ShellCommand {
@@ -72,7 +72,7 @@ impl ShellCommand {
     /// A command that is only in a process group of its own would be stopped at its prompt. The
     /// answer, which may be a password, would then be echoed and left for the user's shell. Only a
     /// new process can begin a session without `unsafe`, so this program starts itself: see
-    /// [`become_session_if_asked`].
+    /// [`exec_in_new_session_if_requested`].
     pub(crate) fn start_without_terminal(
         line: &str,
         variables: &[(&str, &str)],
@@ -91,7 +91,7 @@ impl ShellCommand {
         };
 
         let mut command = Command::new(program);
-        command.arg0(SESSION).arg(line);
+        command.arg0(NEW_SESSION_ARG0).arg(line);
         Self::spawn(command, variables, stdout, stderr)
     }
 
@@ -102,19 +102,19 @@ impl ShellCommand {
         stderr: Stdio,
     ) -> io::Result<Self> {
         command.envs(variables.iter().copied());
-        command.env_remove(crate::ca::enrol::VARIABLE); // the command's output is logged
+        command.env_remove(crate::ca::enrol::TOKEN_VARIABLE); // the command's output is logged
         command.env_remove("NOTIFY_SOCKET"); // a daemon would report its own state as the agent's
         command.stdin(Stdio::null()).stdout(stdout).stderr(stderr);
 
         Ok(Self {
             child: command.spawn()?,
-            end: watch::Sender::new(false),
+            has_ended: watch::Sender::new(false),
         })
     }
 
     /// A flag that `finish` sets when the shell has ended.
-    pub(crate) fn ended(&self) -> watch::Receiver<bool> {
-        self.end.subscribe()
+    pub(crate) fn subscribe_to_end(&self) -> watch::Receiver<bool> {
+        self.has_ended.subscribe()
     }
 
     /// Awaits the command's end, and `reading`, which empties its pipes. The limit covers both. If
@@ -135,13 +135,13 @@ impl ShellCommand {
 
     /// Awaits the end of a command without pipes, with the default timeout.
     async fn status(self) -> Result<ExitStatus, ShellError> {
-        let (status, ()) = self.finish(LIMIT, ready(Ok(()))).await?;
+        let (status, ()) = self.finish(DEFAULT_TIMEOUT, ready(Ok(()))).await?;
         Ok(status)
     }
 
     async fn wait(&mut self) -> io::Result<ExitStatus> {
         let status = self.child.wait().await;
-        self.end.send_replace(true);
+        self.has_ended.send_replace(true);
         status
     }
 
@@ -176,9 +176,9 @@ pub(crate) fn has_terminal() -> bool {
 
 /// Begins a session and replaces this process with a command's shell, if the program was started
 /// for that purpose. In that case it returns only on failure.
-pub(crate) fn become_session_if_asked() -> Result<(), ExitCode> {
+pub(crate) fn exec_in_new_session_if_requested() -> Result<(), ExitCode> {
     let mut arguments = env::args_os();
-    if arguments.next().is_none_or(|name| name != SESSION) {
+    if arguments.next().is_none_or(|name| name != NEW_SESSION_ARG0) {
         return Ok(());
     }
 
@@ -201,7 +201,7 @@ pub(crate) async fn check(line: &str) -> Result<(), String> {
     let Some(program) = line.split_whitespace().next() else {
         return Err("it is empty; give a shell command".into());
     };
-    if !holds(r#"sh -n -c "$TEXT""#, line).await? {
+    if !succeeds(r#"sh -n -c "$TEXT""#, line).await? {
         return Err("the shell cannot read it; check its quotes and brackets".into());
     }
 
@@ -214,10 +214,10 @@ pub(crate) async fn check(line: &str) -> Result<(), String> {
     } else {
         r#"command -v -- "$TEXT""#
     };
-    if is_plain && !holds(lookup, program).await? {
+    if is_plain && !succeeds(lookup, program).await? {
         return Err(format!(
             "there is no program {}; check its name, its mode and the PATH",
-            shown::quoted(program)
+            display::quoted(program)
         ));
     }
 
@@ -226,11 +226,11 @@ pub(crate) async fn check(line: &str) -> Result<(), String> {
 
 /// Whether this process ignores SIGHUP, as under `nohup`. A shell inherits that.
 pub(crate) async fn ignores_hangups() -> bool {
-    holds("kill -HUP $$", "").await.unwrap_or_default()
+    succeeds("kill -HUP $$", "").await.unwrap_or_default()
 }
 
-/// Runs a command with `text` in the variable `TEXT`, and returns whether it has succeeded.
-async fn holds(line: &str, text: &str) -> Result<bool, String> {
+/// Runs a command with `text` in the variable `TEXT_WIDTH`, and returns whether it has succeeded.
+async fn succeeds(line: &str, text: &str) -> Result<bool, String> {
     let spawned = ShellCommand::start_with(
         line,
         Path::new("."),

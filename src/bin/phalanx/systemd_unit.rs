@@ -8,11 +8,11 @@ use std::{
     path::{Path, PathBuf},
 };
 
-pub(crate) const START: &str = "systemctl start phalanx-agent";
-const AGENT: &str = "phalanx-agent.service";
+pub(crate) const START_COMMAND: &str = "systemctl start phalanx-agent";
+const AGENT_UNIT: &str = "phalanx-agent.service";
 
 /// The directories of the system's units, relative to the root.
-const DIRS: [&str; 5] = [
+const UNIT_DIRS: [&str; 5] = [
     "etc/systemd/system",
     "run/systemd/system",
     "usr/local/lib/systemd/system",
@@ -22,19 +22,19 @@ const DIRS: [&str; 5] = [
 
 /// Whether the system below `root` has the unit. The file of a masked unit is a device.
 pub(crate) fn is_installed(root: &Path) -> bool {
-    unit_file(root, AGENT).is_some_and(|file| file.is_file())
+    unit_file(root, AGENT_UNIT).is_some_and(|file| file.is_file())
 }
 
 /// Returns a warning for each unit that is ordered both before and after the agent.
 pub(crate) fn ordering_cycles(root: &Path) -> Vec<String> {
-    let after = ordered_units(root, AGENT, "After");
+    let after = ordered_units(root, AGENT_UNIT, "After");
     let mut warnings = Vec::new();
 
-    for unit in ordered_units(root, AGENT, "Before") {
+    for unit in ordered_units(root, AGENT_UNIT, "Before") {
         let remedy = if after.contains(&unit) {
-            format!("remove After={unit} from {AGENT}")
-        } else if ordered_units(root, &unit, "Before").contains(AGENT) {
-            format!("remove Before={AGENT} from {unit}")
+            format!("remove After={unit} from {AGENT_UNIT}")
+        } else if ordered_units(root, &unit, "Before").contains(AGENT_UNIT) {
+            format!("remove Before={AGENT_UNIT} from {unit}")
         } else {
             continue;
         };
@@ -48,14 +48,14 @@ pub(crate) fn ordering_cycles(root: &Path) -> Vec<String> {
 
 /// The first file with a unit's name, which hides the others.
 fn unit_file(root: &Path, unit: &str) -> Option<PathBuf> {
-    let mut files = DIRS.iter().map(|dir| root.join(dir).join(unit));
+    let mut files = UNIT_DIRS.iter().map(|dir| root.join(dir).join(unit));
     files.find(|file| file.exists())
 }
 
 /// A unit's drop-ins. Among drop-ins with the same name, the first hides the others.
 fn drop_ins(root: &Path, unit: &str) -> impl Iterator<Item = PathBuf> {
     let mut by_name = BTreeMap::new();
-    for dir in DIRS {
+    for dir in UNIT_DIRS {
         let entries = fs::read_dir(root.join(dir).join(format!("{unit}.d")));
         for entry in entries.into_iter().flatten().flatten() {
             by_name.entry(entry.file_name()).or_insert(entry.path());
@@ -107,7 +107,7 @@ mod tests {
     fn cycles_with(file: &str, text: &str) -> Vec<String> {
         let root = root_with_unit();
         let shipped = include_str!("../../../contrib/phalanx-agent.service");
-        fs::write(unit_file(root.path(), AGENT).unwrap(), shipped).unwrap();
+        fs::write(unit_file(root.path(), AGENT_UNIT).unwrap(), shipped).unwrap();
 
         let path = root.path().join("etc/systemd/system").join(file);
         fs::create_dir_all(path.parent().unwrap()).unwrap();

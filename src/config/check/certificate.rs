@@ -5,15 +5,15 @@ use std::path::Path;
 use crate::{
     Error, Identity, NodeId,
     config::{
-        AUTO, Config, TlsConfig, enrolment::PendingEnrolment, faults::FaultList,
-        file::fault_in_file,
+        AUTO, Config, TlsConfig, enrolment::PendingEnrolment, errors::ConfigErrors,
+        file::regular_file_error,
     },
     identity::{FilePaths, Files, NameRule},
-    util::shown,
+    util::display,
 };
 
 impl Config {
-    pub(super) fn find_faulty_names(&self, errors: &mut FaultList) {
+    pub(super) fn validate_name_rule(&self, errors: &mut ConfigErrors) {
         let Some(names) = &self.names else { return };
 
         let (reason, remedy) = match NameRule::parse(names) {
@@ -28,7 +28,7 @@ impl Config {
             ),
             Ok(_) => return,
         };
-        errors.add("tls.names", shown::quoted(names), reason, remedy);
+        errors.add("tls.names", display::quoted(names), reason, remedy);
     }
 
     /// Whether the application supplied an identity that was not read with `rule`.
@@ -43,26 +43,26 @@ impl Config {
         NameRule::parse(self.names.as_deref()?).ok()
     }
 
-    pub(super) fn find_identity(&self, errors: &mut FaultList) -> Option<Identity> {
+    pub(super) fn resolve_identity(&self, errors: &mut ConfigErrors) -> Option<Identity> {
         if self.identity.is_some() {
             return self.identity.clone();
         }
 
-        // `find_faults` reports files that are not set, and an invalid rule.
+        // `validate` reports files that are not set, and an invalid rule.
         let files = self.tls.files()?;
         let rule = self.name_rule();
         if self.names.is_some() && rule.is_none() {
             return None;
         }
 
-        load(&files, rule.as_ref(), errors)
+        load_identity(&files, rule.as_ref(), errors)
     }
 
-    pub(super) fn find_node_id(
+    pub(super) fn resolve_node_id(
         &self,
         identity: Option<&Identity>,
         enrolment: Option<&PendingEnrolment>,
-        errors: &mut FaultList,
+        errors: &mut ConfigErrors,
     ) -> NodeId {
         let configured = (self.node_id != AUTO).then_some(self.node_id.as_str());
         let certified = identity
@@ -75,7 +75,7 @@ impl Config {
             {
                 let reason = format!("the certificate names {certified}");
                 let remedy = "use \"auto\", or give the node its own certificate";
-                errors.add("node-id", shown::quoted(id), reason, remedy);
+                errors.add("node-id", display::quoted(id), reason, remedy);
             }
             return certified;
         }
@@ -98,11 +98,11 @@ impl Config {
             .unwrap_or_else(NodeId::random)
     }
 
-    pub(super) fn find_zone(
+    pub(super) fn resolve_zone(
         &self,
         identity: Option<&Identity>,
         enrolment: Option<&PendingEnrolment>,
-        errors: &mut FaultList,
+        errors: &mut ConfigErrors,
     ) -> Option<String> {
         let token_zone = match (identity, enrolment) {
             (Some(identity), _) if identity.is_enrolled() => identity.zone(),
@@ -111,7 +111,7 @@ impl Config {
         };
         let zone = self.zone.as_deref().or(token_zone);
 
-        let value = zone.map_or_else(|| "none".into(), shown::quoted);
+        let value = zone.map_or_else(|| "none".into(), display::quoted);
         if let Some(pinned) = token_zone
             && zone != Some(pinned)
         {
@@ -128,7 +128,7 @@ impl Config {
 }
 
 impl TlsConfig {
-    pub(super) fn find_faults(&self, enabled: bool, has_token: bool, errors: &mut FaultList) {
+    pub(super) fn validate(&self, enabled: bool, has_token: bool, errors: &mut ConfigErrors) {
         let files = [
             ("tls.ca", &self.ca),
             ("tls.cert", &self.cert),
@@ -181,7 +181,11 @@ impl TlsConfig {
 }
 
 /// Loads the identity, reporting each error under the key that names its file.
-fn load(paths: &FilePaths, rule: Option<&NameRule>, errors: &mut FaultList) -> Option<Identity> {
+fn load_identity(
+    paths: &FilePaths,
+    rule: Option<&NameRule>,
+    errors: &mut ConfigErrors,
+) -> Option<Identity> {
     let FilePaths { ca, cert, key, crl } = paths;
     let files = [
         ("tls.ca", ca.as_path()),
@@ -193,7 +197,7 @@ fn load(paths: &FilePaths, rule: Option<&NameRule>, errors: &mut FaultList) -> O
     // Each file is checked by itself first, so that all missing files are reported together.
     let errors_before = errors.0.len();
     for (key, path) in files.into_iter().chain(crl_file) {
-        if let Some((reason, remedy)) = fault_in_file(path) {
+        if let Some((reason, remedy)) = regular_file_error(path) {
             errors.add(key, path.display(), reason, remedy);
         }
     }
@@ -208,7 +212,7 @@ fn load(paths: &FilePaths, rule: Option<&NameRule>, errors: &mut FaultList) -> O
     let identity = match Files::read(&without_crl).and_then(|files| files.load(rule)) {
         Ok(identity) => identity,
         Err(error) => {
-            let (name, path) = blamed(&error, &files);
+            let (name, path) = file_for_error(&error, &files);
             errors.add_error(name, path.display(), &error);
             return None;
         }
@@ -227,24 +231,27 @@ fn load(paths: &FilePaths, rule: Option<&NameRule>, errors: &mut FaultList) -> O
 }
 
 /// The file that an error names, or else the certificate, which everything must match.
-fn blamed<'a>(error: &Error, files: &[(&'static str, &'a Path); 3]) -> (&'static str, &'a Path) {
+fn file_for_error<'a>(
+    error: &Error,
+    files: &[(&'static str, &'a Path); 3],
+) -> (&'static str, &'a Path) {
     let [_, cert, _] = *files;
 
     // The longest path wins, since one path may be a prefix of another.
     files
         .iter()
         .copied()
-        .filter(|(_, path)| is_about(error, path))
+        .filter(|(_, path)| error_names_file(error, path))
         .min_by_key(|(_, path)| std::cmp::Reverse(path.as_os_str().len()))
         .unwrap_or(cert)
 }
 
-fn is_about(error: &Error, path: &Path) -> bool {
+fn error_names_file(error: &Error, path: &Path) -> bool {
     match error {
         Error::File {
             path: error_path, ..
         } => error_path == path,
-        Error::Identity { what, .. } => what.contains(&shown::path(path)),
+        Error::Identity { what, .. } => what.contains(&display::path(path)),
         _ => false,
     }
 }

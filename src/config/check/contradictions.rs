@@ -4,14 +4,14 @@ use std::time::Duration;
 
 use crate::{
     Roles, StateType,
-    config::{Config, Profile, Sign, faults::FaultList},
+    config::{Config, Profile, Sign, errors::ConfigErrors},
     types::built_in::BuiltIn,
-    util::shown,
+    util::display,
     wire::limits,
 };
 
 impl Config {
-    pub(super) fn find_contradictions(&self, errors: &mut FaultList) {
+    pub(super) fn validate_combinations(&self, errors: &mut ConfigErrors) {
         if self.ping_timeout >= self.ping_interval {
             let interval = self.ping_interval.as_millis();
             errors.add(
@@ -51,7 +51,7 @@ impl Config {
 
     /// Reports each setting that `fast-detection` overrides, if it differs from the profile's
     /// preset.
-    fn validate_fast_detection(&self, errors: &mut FaultList) {
+    fn validate_fast_detection(&self, errors: &mut ConfigErrors) {
         let preset = Self::for_profile(self.profile);
         let reason = "fast-detection = true sets it";
         let remedy = "leave one of the two out";
@@ -69,7 +69,7 @@ impl Config {
         }
     }
 
-    pub(super) fn find_faulty_signing(&self, errors: &mut FaultList) {
+    pub(super) fn validate_signing(&self, errors: &mut ConfigErrors) {
         let types = self.sign_types.len();
         if types > limits::TYPES_MAX {
             let remedy = format!("use at most {}, or sign = \"all\"", limits::TYPES_MAX);
@@ -105,7 +105,7 @@ impl Config {
         }
     }
 
-    pub(super) fn find_faulty_roles(&self, errors: &mut FaultList) {
+    pub(super) fn validate_roles(&self, errors: &mut ConfigErrors) {
         // Each guarded type counts permanently against the cluster's limit of types.
         let types = self.guard_types.len();
         let max = limits::TYPES_MAX / 2;
@@ -125,7 +125,7 @@ impl Config {
             if name.starts_with("lb-") || StateType::shared(name.clone()).is_per_node() {
                 errors.add(
                     "guard-types",
-                    shown::quoted(name),
+                    display::quoted(name),
                     "phalanx writes that type itself",
                     "list only your own types",
                 );
@@ -143,7 +143,7 @@ impl Config {
     }
 }
 
-fn validate_type_names(key: &str, names: &[String], errors: &mut FaultList) {
+fn validate_type_names(key: &str, names: &[String], errors: &mut ConfigErrors) {
     for name in names {
         let has_valid_length = (1..=limits::TYPE_LEN_MAX).contains(&name.len());
         if has_valid_length && !name.chars().any(char::is_control) {
@@ -155,6 +155,6 @@ fn validate_type_names(key: &str, names: &[String], errors: &mut FaultList) {
             "use names of 1 to {} bytes without control characters",
             limits::TYPE_LEN_MAX
         );
-        errors.add(key, shown::quoted(name), reason, remedy);
+        errors.add(key, display::quoted(name), reason, remedy);
     }
 }

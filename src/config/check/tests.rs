@@ -7,15 +7,19 @@ use super::{
     *,
 };
 #[cfg(unix)]
-use crate::config::file::{fault_in_file, read_bounded};
+use crate::config::file::{read_bounded, regular_file_error};
 use crate::config::{Profile, Sign};
 
 /// Each error of the config, as its user reads it.
-fn told(config: &Config) -> Vec<String> {
-    config.faults().iter().map(ToString::to_string).collect()
+fn error_messages(config: &Config) -> Vec<String> {
+    config
+        .static_errors()
+        .iter()
+        .map(ToString::to_string)
+        .collect()
 }
 
-fn with(change: impl FnOnce(&mut Config)) -> Config {
+fn config_with(change: impl FnOnce(&mut Config)) -> Config {
     let mut config = Config::default();
     change(&mut config);
     config
@@ -35,7 +39,7 @@ fn ms(interval: u64) -> Duration {
 
 #[test]
 #[expect(clippy::too_many_lines, reason = "a table")]
-fn each_fault_is_told_with_key_value_fault_and_remedy() {
+fn each_error_is_reported_with_key_value_reason_and_remedy() {
     type Case = (fn(&mut Config), &'static str);
     let cases: &[Case] = &[
         (
@@ -217,7 +221,7 @@ fn each_fault_is_told_with_key_value_fault_and_remedy() {
     ];
 
     for (change, expected) in cases {
-        let messages = told(&with(change));
+        let messages = error_messages(&config_with(change));
         assert_eq!(messages.len(), 1, "{expected}: {messages:#?}");
         assert!(
             messages[0].ends_with(expected),
@@ -228,10 +232,13 @@ fn each_fault_is_told_with_key_value_fault_and_remedy() {
 }
 
 #[test]
-fn fast_detection_contradicts_what_it_sets() {
-    assert_eq!(told(&with(|config| config.fast_detection = true)), [""; 0]);
+fn fast_detection_conflicts_with_the_settings_it_overrides() {
+    assert_eq!(
+        error_messages(&config_with(|config| config.fast_detection = true)),
+        [""; 0]
+    );
 
-    let config = with(|config| {
+    let config = config_with(|config| {
         config.fast_detection = true;
         config.ping_interval = ms(900);
         config.ping_timeout = ms(300);
@@ -247,7 +254,7 @@ fn fast_detection_contradicts_what_it_sets() {
     ]
     .map(message_for);
 
-    let messages = told(&config);
+    let messages = error_messages(&config);
     assert_eq!(messages.len(), expected.len(), "{messages:#?}");
     for (message, expected) in messages.iter().zip(&expected) {
         assert!(message.ends_with(expected), "{messages:#?}");
@@ -255,7 +262,7 @@ fn fast_detection_contradicts_what_it_sets() {
 }
 
 #[test]
-fn what_is_signed_is_named_once_and_by_names_that_types_can_have() {
+fn invalid_signing_and_role_settings_are_reported() {
     type Case = (fn(&mut Config), &'static [&'static str]);
     let cases: [Case; 11] = [
         (|config| config.sign = Sign::All, &[]),
@@ -331,13 +338,13 @@ fn what_is_signed_is_named_once_and_by_names_that_types_can_have() {
     ];
 
     for (change, expected) in cases {
-        assert_eq!(told(&with(change)), expected);
+        assert_eq!(error_messages(&config_with(change)), expected);
     }
 }
 
 #[test]
 fn the_bounds_themselves_are_allowed() {
-    let low = with(|config| {
+    let low = config_with(|config| {
         config.gossip_interval = ms(1);
         config.push_pull_interval = ms(1);
         config.ping_timeout = ms(1);
@@ -350,9 +357,9 @@ fn the_bounds_themselves_are_allowed() {
         config.suspicion_mult = 1;
         config.max_connections = 1;
     });
-    assert_eq!(told(&low), [""; 0]);
+    assert_eq!(error_messages(&low), [""; 0]);
 
-    let high = with(|config| {
+    let high = config_with(|config| {
         config.gossip_interval = DAY;
         config.push_pull_interval = DAY;
         config.ping_interval = DAY;
@@ -369,12 +376,12 @@ fn the_bounds_themselves_are_allowed() {
         config.node_id = "n".repeat(128);
         config.bind_port = 0;
     });
-    assert_eq!(told(&high), [""; 0]);
+    assert_eq!(error_messages(&high), [""; 0]);
 }
 
 #[test]
-fn all_faults_are_told_at_once() {
-    let config = with(|config| {
+fn all_errors_are_reported_together() {
+    let config = config_with(|config| {
         config.enabled = true;
         config.gossip_fanout = 0;
         config.ping_interval = ms(0);
@@ -398,35 +405,40 @@ fn all_faults_are_told_at_once() {
 }
 
 #[test]
-fn tls_given_in_part_names_what_is_missing() {
-    let config = with(|config| config.tls.cert = Some("cert.pem".into()));
+fn incomplete_tls_settings_name_the_missing_keys() {
+    let config = config_with(|config| config.tls.cert = Some("cert.pem".into()));
     assert_eq!(
-        told(&config),
+        error_messages(&config),
         [
             "tls.ca = none: it is required with tls.cert; tls.ca, tls.cert and tls.key belong together",
             "tls.key = none: it is required with tls.cert; tls.ca, tls.cert and tls.key belong together",
         ]
     );
 
-    let config = with(|config| {
+    let config = config_with(|config| {
         config.enabled = true;
         config.tls.ca = Some("ca.pem".into());
         config.tls.cert = Some("cert.pem".into());
     });
     assert_eq!(
-        told(&config),
+        error_messages(&config),
         [
             "tls.key = none: it is required with tls.ca and tls.cert; tls.ca, tls.cert and tls.key belong together"
         ]
     );
 
-    let config = with(|config| config.tls.crl = Some("crl.pem".into()));
-    assert_eq!(told(&config).len(), 3, "{:#?}", told(&config));
+    let config = config_with(|config| config.tls.crl = Some("crl.pem".into()));
+    assert_eq!(
+        error_messages(&config).len(),
+        3,
+        "{:#?}",
+        error_messages(&config)
+    );
 }
 
 #[test]
 fn a_config_that_is_not_enabled_reads_no_file() {
-    let config = with(|config| {
+    let config = config_with(|config| {
         let missing = Some("/does/not/exist".into());
         config.tls.ca = missing.clone();
         config.tls.cert = missing.clone();
@@ -437,9 +449,9 @@ fn a_config_that_is_not_enabled_reads_no_file() {
 }
 
 #[test]
-fn missing_files_and_other_faults_are_told_together() {
+fn missing_files_and_other_errors_are_reported_together() {
     let dir = tempfile::tempdir().unwrap();
-    let config = with(|config| {
+    let config = config_with(|config| {
         config.enabled = true;
         config.gossip_fanout = 0;
         config.tls.ca = Some(dir.path().join("ca.pem"));
@@ -470,7 +482,7 @@ mod with_an_authority {
     use super::*;
     use crate::Authority;
 
-    fn enabled(identity: Option<Identity>) -> Config {
+    fn enabled_config(identity: Option<Identity>) -> Config {
         Config {
             enabled: true,
             identity,
@@ -478,14 +490,14 @@ mod with_an_authority {
         }
     }
 
-    fn issued(id: &str) -> Identity {
+    fn identity_for(id: &str) -> Identity {
         Authority::generate("edge")
             .unwrap()
             .issue(&NodeId::new(id).unwrap())
             .unwrap()
     }
 
-    fn only_fault(config: &Config) -> ConfigFault {
+    fn only_error(config: &Config) -> ConfigFault {
         let errors = check_errors(config);
         assert_eq!(errors.len(), 1, "{errors:#?}");
         errors[0].clone()
@@ -493,20 +505,20 @@ mod with_an_authority {
 
     #[test]
     fn auto_takes_the_id_of_the_certificate() {
-        let checked = enabled(Some(issued("lb-1"))).check().unwrap();
+        let checked = enabled_config(Some(identity_for("lb-1"))).check().unwrap();
         assert_eq!(checked.node_id.as_str(), "lb-1");
         assert!(checked.identity.is_some());
     }
 
     #[test]
     fn an_id_that_the_certificate_does_not_name_is_refused() {
-        let mut config = enabled(Some(issued("lb-1")));
+        let mut config = enabled_config(Some(identity_for("lb-1")));
         config.node_id = "lb-1".into();
         assert!(config.check().is_ok());
 
         config.node_id = "lb-2".into();
         assert_eq!(
-            only_fault(&config).to_string(),
+            only_error(&config).to_string(),
             "node-id = \"lb-2\": the certificate names lb-1; use \"auto\", or give the node its own certificate"
         );
     }
@@ -516,27 +528,27 @@ mod with_an_authority {
         let authority = Authority::generate("edge").unwrap();
         let id = NodeId::new("lb-1").unwrap();
         authority.pin_zone(&id, Some("fra")).unwrap();
-        let mut config = enabled(Some(authority.issue(&id).unwrap()));
+        let mut config = enabled_config(Some(authority.issue(&id).unwrap()));
 
         config.zone = Some("fra".into());
         assert!(config.check().is_ok());
 
         config.zone = Some("ams".into());
         assert_eq!(
-            only_fault(&config).to_string(),
+            only_error(&config).to_string(),
             "zone = \"ams\": certificate of spiffe://edge/zone/fra/node/lb-1: it is for zone \"fra\", and the node's \
              zone is \"ams\"; set zone = \"fra\", or issue a certificate for the node's own zone"
         );
 
         config.zone = None;
-        assert_eq!(only_fault(&config).value, "none");
+        assert_eq!(only_error(&config).value, "none");
     }
 
     #[test]
     fn a_shared_certificate_needs_the_switch_and_makes_an_id() {
         let shared = Authority::generate("edge").unwrap().issue_shared().unwrap();
-        let mut config = enabled(Some(shared));
-        let error = only_fault(&config);
+        let mut config = enabled_config(Some(shared));
+        let error = only_error(&config);
         assert_eq!(
             (error.key.as_str(), error.value.as_str()),
             ("tls.shared-certificate", "false")
@@ -551,14 +563,14 @@ mod with_an_authority {
     }
 
     #[test]
-    fn the_identity_is_loaded_from_files_with_its_list() {
+    fn the_identity_is_loaded_from_files_with_its_crl() {
         let authority = Authority::generate("edge").unwrap();
         let dir = tempfile::tempdir().unwrap();
         let identity = authority.issue(&NodeId::new("lb-1").unwrap()).unwrap();
         identity.write_to(dir.path()).unwrap();
         std::fs::write(dir.path().join("list.pem"), authority.crl_pem()).unwrap();
 
-        let mut config = enabled(None);
+        let mut config = enabled_config(None);
         let file = |name: &str| Some(dir.path().join(name));
         config.tls.ca = file("ca.pem");
         config.tls.cert = file("cert.pem");
@@ -567,19 +579,19 @@ mod with_an_authority {
         assert_eq!(config.check().unwrap().node_id.as_str(), "lb-1");
 
         std::fs::write(dir.path().join("list.pem"), "garbage").unwrap();
-        assert_eq!(only_fault(&config).key, "tls.crl");
+        assert_eq!(only_error(&config).key, "tls.crl");
 
         config.tls.crl = None;
         std::fs::write(dir.path().join("key.pem"), "garbage").unwrap();
-        assert_eq!(only_fault(&config).key, "tls.key");
+        assert_eq!(only_error(&config).key, "tls.key");
 
         std::fs::write(dir.path().join("ca.pem"), "").unwrap();
-        assert_eq!(only_fault(&config).key, "tls.ca");
+        assert_eq!(only_error(&config).key, "tls.ca");
     }
 
     #[test]
-    fn an_identity_of_the_programs_own_wins_over_the_files() {
-        let mut config = enabled(Some(issued("lb-1")));
+    fn an_identity_from_the_application_overrides_the_files() {
+        let mut config = enabled_config(Some(identity_for("lb-1")));
         config.tls.ca = Some("/does/not/exist".into());
 
         let checked = config.check().unwrap();
@@ -589,11 +601,11 @@ mod with_an_authority {
 
     #[test]
     fn neither_debug_nor_serde_shows_the_key() {
-        let identity = issued("lb-1");
+        let identity = identity_for("lb-1");
         let dir = tempfile::tempdir().unwrap();
         identity.write_to(dir.path()).unwrap();
         let pem = std::fs::read_to_string(dir.path().join("key.pem")).unwrap();
-        let config = enabled(Some(identity));
+        let config = enabled_config(Some(identity));
 
         let output = format!(
             "{config:?} {config:#?} {}",
@@ -607,8 +619,8 @@ mod with_an_authority {
 }
 
 #[test]
-fn an_address_that_others_cannot_reach_is_warned_of() {
-    let config = with(|config| {
+fn an_address_that_peers_cannot_reach_causes_a_warning() {
+    let config = config_with(|config| {
         config.advertise_address = Some("127.0.0.1".into());
         config.seeds = vec!["10.0.0.1:7946".into()];
     });
@@ -619,7 +631,7 @@ fn an_address_that_others_cannot_reach_is_warned_of() {
         "{warnings:?}"
     );
 
-    let config = with(|config| config.seeds = vec!["10.0.0.1:7946".into(), "lb-1:1".into()]);
+    let config = config_with(|config| config.seeds = vec!["10.0.0.1:7946".into(), "lb-1:1".into()]);
     assert_eq!(config.check().unwrap().warnings, [""; 0]);
 }
 
@@ -631,6 +643,9 @@ fn a_pipe_is_refused_without_waiting_for_its_writer() {
     let mkfifo = std::process::Command::new("mkfifo").arg(&pipe).status();
     assert!(mkfifo.unwrap().success());
 
-    assert_eq!(fault_in_file(&pipe).unwrap().0, "it is not a regular file");
+    assert_eq!(
+        regular_file_error(&pipe).unwrap().0,
+        "it is not a regular file"
+    );
     assert!(read_bounded(&pipe, 10).is_err());
 }

@@ -10,34 +10,34 @@ use crate::{
     config::{
         AUTO, Config,
         address::{Advertise, Seed},
-        faults::FaultList,
+        errors::ConfigErrors,
         keys,
     },
-    util::shown,
+    util::display,
     wire::limits,
 };
 
 pub(super) const DAY: Duration = Duration::from_secs(24 * 60 * 60);
 pub(super) const YEAR: Duration = Duration::from_secs(365 * 24 * 60 * 60);
 /// The shortest interval for watching files.
-const WATCH_MIN: Duration = Duration::from_millis(100);
+const WATCH_INTERVAL_MIN: Duration = Duration::from_millis(100);
 
 impl Config {
-    pub(super) fn find_faulty_values(&self, errors: &mut FaultList) {
-        for (key, value) in keys::written(self) {
-            if shown::is_key(&value) {
+    pub(super) fn validate_values(&self, errors: &mut ConfigErrors) {
+        for (key, value) in keys::toml_values(self) {
+            if display::is_key(&value) {
                 let remedy = "take it out; tls.key names the file of the node's key";
-                errors.add(key, shown::HIDDEN, "it holds a private key", remedy);
+                errors.add(key, display::HIDDEN, "it holds a private key", remedy);
             }
         }
 
-        self.find_faulty_intervals(errors);
-        self.find_faulty_numbers(errors);
-        self.find_faulty_metadata(errors);
-        self.find_faulty_addresses(errors);
+        self.validate_intervals(errors);
+        self.validate_numbers(errors);
+        self.validate_metadata(errors);
+        self.validate_addresses(errors);
     }
 
-    fn find_faulty_intervals(&self, errors: &mut FaultList) {
+    fn validate_intervals(&self, errors: &mut ConfigErrors) {
         let day = "at most 86400000 (a day)";
         let year = "at most 31536000000 (a year)";
         for (key, interval, max, bound) in [
@@ -64,7 +64,7 @@ impl Config {
 
         // An interval under a millisecond has been reported above.
         let watch_interval = self.tls.watch_interval;
-        if watch_interval >= Duration::from_millis(1) && watch_interval < WATCH_MIN {
+        if watch_interval >= Duration::from_millis(1) && watch_interval < WATCH_INTERVAL_MIN {
             errors.add(
                 "tls.watch-interval-ms",
                 watch_interval.as_millis(),
@@ -74,7 +74,7 @@ impl Config {
         }
     }
 
-    fn find_faulty_numbers(&self, errors: &mut FaultList) {
+    fn validate_numbers(&self, errors: &mut ConfigErrors) {
         let mult = usize::try_from(self.suspicion_mult).unwrap_or(usize::MAX);
         for (key, number, min, max) in [
             ("gossip-fanout", self.gossip_fanout, 1, 64),
@@ -95,13 +95,13 @@ impl Config {
         }
     }
 
-    fn find_faulty_metadata(&self, errors: &mut FaultList) {
+    fn validate_metadata(&self, errors: &mut ConfigErrors) {
         if self.node_id != AUTO
             && let Err(Error::InvalidNodeId { fault: reason, .. }) =
                 NodeId::new(self.node_id.as_str())
         {
             let remedy = "use \"auto\" or 1 to 128 of A-Z a-z 0-9 . _ -";
-            errors.add("node-id", shown::quoted(&self.node_id), reason, remedy);
+            errors.add("node-id", display::quoted(&self.node_id), reason, remedy);
         }
 
         if let Some(zone) = &self.zone {
@@ -110,7 +110,7 @@ impl Config {
         self.validate_tags(errors);
     }
 
-    fn validate_tags(&self, errors: &mut FaultList) {
+    fn validate_tags(&self, errors: &mut ConfigErrors) {
         let tags = self.tags.len();
         if tags > limits::TAGS_MAX {
             let remedy = format!("use at most {} tags", limits::TAGS_MAX);
@@ -143,14 +143,14 @@ impl Config {
         if let Some(value) = self.tags.get("") {
             errors.add(
                 "tags",
-                format_args!("\"\" = {}", shown::quoted(value)),
+                format_args!("\"\" = {}", display::quoted(value)),
                 "a tag has no name",
                 "name it",
             );
         }
     }
 
-    fn find_faulty_addresses(&self, errors: &mut FaultList) {
+    fn validate_addresses(&self, errors: &mut ConfigErrors) {
         let bind = self.bind_address;
         if bind.is_multicast() || bind == IpAddr::V4(Ipv4Addr::BROADCAST) {
             let remedy = "use an address of this host, or 0.0.0.0 or :: for all of them";
@@ -159,28 +159,28 @@ impl Config {
 
         for seed in &self.seeds {
             if let Err((reason, remedy)) = Seed::parse(seed) {
-                errors.add("seeds", shown::quoted(seed), reason, remedy);
+                errors.add("seeds", display::quoted(seed), reason, remedy);
             }
         }
 
         if let Some(text) = &self.advertise_address
             && let Err((reason, remedy)) = Advertise::parse(text)
         {
-            errors.add("advertise-address", shown::quoted(text), reason, remedy);
+            errors.add("advertise-address", display::quoted(text), reason, remedy);
         }
     }
 }
 
-fn validate_zone(zone: &str, errors: &mut FaultList) {
+fn validate_zone(zone: &str, errors: &mut ConfigErrors) {
     if zone.is_empty() {
         let remedy = "name a zone or leave the key out";
-        errors.add("zone", shown::quoted(zone), "it is empty", remedy);
+        errors.add("zone", display::quoted(zone), "it is empty", remedy);
     } else if zone.len() > limits::ZONE_LEN_MAX {
         let reason = format!("it has {} bytes", zone.len());
         let remedy = format!("use at most {} bytes", limits::ZONE_LEN_MAX);
-        errors.add("zone", shown::quoted(zone), reason, remedy);
+        errors.add("zone", display::quoted(zone), reason, remedy);
     } else if let Some(invalid) = limits::find_disruptive(zone) {
         let reason = format!("{invalid:?} is not allowed");
-        errors.add("zone", shown::quoted(zone), reason, "leave it out");
+        errors.add("zone", display::quoted(zone), reason, "leave it out");
     }
 }

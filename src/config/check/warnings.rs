@@ -7,8 +7,8 @@ use crate::{
         address::{Host, Seed, is_loopback},
         suggestions,
     },
-    identity::examine::left_out,
-    util::shown,
+    identity::diagnose::ignored_block_warnings,
+    util::display,
 };
 
 impl Config {
@@ -23,14 +23,14 @@ impl Config {
             && self.identity.is_none()
             && let Some(files) = self.tls.files()
         {
-            warnings.extend(left_out(&files));
+            warnings.extend(ignored_block_warnings(&files));
         }
         if let Some(identity) = identity {
-            warnings.extend(self.missing_lists(identity));
+            warnings.extend(self.missing_crl_warning(identity));
         }
 
-        warnings.extend(self.misspelt_types());
-        warnings.extend(self.unfilled());
+        warnings.extend(self.type_warnings());
+        warnings.extend(self.placeholder_warnings());
         self.add_loopback_warnings(&mut warnings);
         self.add_tls_warnings(identity, &mut warnings);
         warnings
@@ -86,7 +86,7 @@ impl Config {
     }
 
     /// Warns of a new root whose CRL was forgotten. An enrolled node gets its CRLs from peers.
-    fn missing_lists(&self, identity: &Identity) -> Option<String> {
+    fn missing_crl_warning(&self, identity: &Identity) -> Option<String> {
         if !self.tls.crl_required || identity.is_enrolled() {
             return None;
         }
@@ -99,13 +99,13 @@ impl Config {
         Some(format!(
             "tls.crl-required is on, and tls.crl has no list of {}: this node refuses that \
              authority's nodes until a peer sends one; publish a new list",
-            shown::listed(&roots)
+            display::short_list(&roots)
         ))
     }
 
     /// Warns of names in `sign-types` that resemble built-in types, and of `guard-types` without
     /// roles.
-    fn misspelt_types(&self) -> Vec<String> {
+    fn type_warnings(&self) -> Vec<String> {
         let built_in = StateType::BUILT_IN.map(|state_type| state_type.to_string());
         let built_in = built_in.each_ref().map(String::as_str);
 
@@ -114,7 +114,7 @@ impl Config {
             if let Some(suggestion) = suggestions::nearest(name, &built_in)
                 && suggestion != name.as_str()
             {
-                let name = shown::quoted(name);
+                let name = display::quoted(name);
                 warnings.push(format!(
                     "sign-types: {name} is not a built-in type; did you mean {suggestion}?"
                 ));
@@ -129,7 +129,7 @@ impl Config {
     }
 
     /// Warns of unexpanded placeholders in paths and the zone.
-    pub(in crate::config) fn unfilled(&self) -> Vec<String> {
+    pub(in crate::config) fn placeholder_warnings(&self) -> Vec<String> {
         let TlsConfig {
             ca, cert, key, crl, ..
         } = &self.tls;
@@ -146,11 +146,11 @@ impl Config {
         let mut warnings = Vec::new();
         for (key, path) in files {
             if let Some(path) = path {
-                warnings.extend(taken_literally(key, &path.to_string_lossy()));
+                warnings.extend(literal_value_warning(key, &path.to_string_lossy()));
             }
         }
         if let Some(zone) = &self.zone {
-            warnings.extend(taken_literally("zone", zone));
+            warnings.extend(literal_value_warning("zone", zone));
         }
 
         warnings
@@ -158,7 +158,7 @@ impl Config {
 }
 
 /// A warning if a value looks as if its writer expected a shell or a template to process it.
-fn taken_literally(key: &str, text: &str) -> Option<String> {
+fn literal_value_warning(key: &str, text: &str) -> Option<String> {
     let has_placeholder = text.contains("${")
         || text.contains("{{")
         || text.split('/').any(|part| part.starts_with(['~', '$']));
@@ -171,5 +171,5 @@ fn taken_literally(key: &str, text: &str) -> Option<String> {
         return None;
     };
 
-    Some(format!("{key} = {}: {reason}", shown::quoted(text)))
+    Some(format!("{key} = {}: {reason}", display::quoted(text)))
 }

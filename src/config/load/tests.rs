@@ -4,7 +4,7 @@ use std::collections::BTreeMap;
 
 use super::*;
 
-fn faults(result: Result<Config, Error>) -> Vec<String> {
+fn error_messages(result: Result<Config, Error>) -> Vec<String> {
     match result.unwrap_err() {
         Error::Config { faults } => faults.iter().map(ToString::to_string).collect(),
         other => panic!("{other}"),
@@ -23,12 +23,12 @@ fn from_env(pairs: &[(&str, &str)]) -> Result<Config, Error> {
 }
 
 /// The keys of a serialised table, dotted.
-fn keys(prefix: &str, value: &serde_json::Value) -> Vec<String> {
+fn dotted_keys(prefix: &str, value: &serde_json::Value) -> Vec<String> {
     let mut names = Vec::new();
     for (key, value) in value.as_object().unwrap() {
         let key = format!("{prefix}{key}");
         if key == "tls" {
-            names.extend(keys("tls.", value));
+            names.extend(dotted_keys("tls.", value));
         } else {
             names.push(key);
         }
@@ -39,7 +39,7 @@ fn keys(prefix: &str, value: &serde_json::Value) -> Vec<String> {
 }
 
 #[test]
-fn the_keys_of_the_loader_are_those_of_serde() {
+fn the_loader_and_serde_have_the_same_keys() {
     let mut loader_keys: Vec<_> = file_keys().map(str::to_owned).collect();
     loader_keys.sort();
 
@@ -51,7 +51,7 @@ fn the_keys_of_the_loader_are_those_of_serde() {
     };
 
     assert_eq!(
-        keys("", &serde_json::to_value(config).unwrap()),
+        dotted_keys("", &serde_json::to_value(config).unwrap()),
         loader_keys
     );
 }
@@ -151,13 +151,13 @@ fn every_key_sets_its_own_field() {
 
     // The values are out of bounds for `check`, which is not called here.
     let mut config = Config::default();
-    let mut errors = FaultList::default();
+    let mut errors = ConfigErrors::default();
     read_variables(pairs, &mut config, &mut errors);
     assert_eq!(serde_json::to_value(config).unwrap(), expected);
 }
 
 #[test]
-fn a_profile_goes_before_every_other_key_wherever_it_is_named() {
+fn a_profile_is_applied_before_every_other_key_wherever_it_is_named() {
     let dir = tempfile::tempdir().unwrap();
     let path = dir.path().join("lb.toml");
     let text = "[cluster]\ngossip-interval-ms = 7\nprofile = 'local'\nping-interval-ms = 1000";
@@ -187,7 +187,7 @@ fn load_timings(path: &Path, env: &[(&str, &str)]) -> [u128; 3] {
 
 #[test]
 #[expect(clippy::too_many_lines, reason = "a table")]
-fn what_a_file_holds_wrongly_is_told_with_its_line() {
+fn an_invalid_setting_in_a_file_is_reported_with_its_line() {
     for (line, expected) in [
         (
             "bind-prot = 1",
@@ -295,14 +295,14 @@ fn what_a_file_holds_wrongly_is_told_with_its_line() {
         ),
     ] {
         let text = format!("[cluster]\n{line}\n");
-        assert_eq!(faults(Config::from_toml(&text)), [expected]);
+        assert_eq!(error_messages(Config::from_toml(&text)), [expected]);
     }
 }
 
 #[test]
-fn values_out_of_their_bounds_are_reported_together_with_faults_of_form() {
+fn out_of_range_values_are_reported_together_with_parse_errors() {
     let text = "[cluster]\nbind-port = 70000\ngossip-fanout = 0\nzone = ''";
-    let messages = faults(Config::from_toml(text));
+    let messages = error_messages(Config::from_toml(text));
 
     let prefixes = ["bind-port = 70000", "gossip-fanout = 0", "zone = \"\""];
     assert_eq!(messages.len(), 3, "{messages:?}");
@@ -317,7 +317,7 @@ fn values_out_of_their_bounds_are_reported_together_with_faults_of_form() {
         "persist-state = true\nstate-dir = 5",
         "ping-intervall-ms = 5000\nping-timeout-ms = 2000",
     ] {
-        let messages = faults(Config::from_toml(&format!("[cluster]\n{text}")));
+        let messages = error_messages(Config::from_toml(&format!("[cluster]\n{text}")));
         assert_eq!(messages.len(), 1, "{messages:?}");
     }
 }
@@ -335,7 +335,7 @@ fn bad_syntax_and_duplicate_keys_name_their_line() {
         ("[cluster\nbind-port = 1", "line 1 = \"[cluster\"", ""),
         ("[cluster]\n[cluster]", "line 2 = ", "duplicate key"),
     ] {
-        let messages = faults(Config::from_toml(text));
+        let messages = error_messages(Config::from_toml(text));
         assert!(messages[0].starts_with(line), "{text}: {messages:?}");
         assert!(messages[0].contains(reason), "{text}: {messages:?}");
         assert_eq!(messages[0].lines().count(), 1, "{messages:?}");
@@ -343,33 +343,33 @@ fn bad_syntax_and_duplicate_keys_name_their_line() {
 }
 
 #[test]
-fn a_text_without_the_table_is_refused() {
+fn a_document_without_the_cluster_table_is_refused() {
     for text in ["", "bind-port = 1", "[custer]\nbind-port = 1"] {
         assert_eq!(
-            faults(Config::from_toml(text)),
+            error_messages(Config::from_toml(text)),
             ["[cluster] = none: there is no such table; put the settings under [cluster]"]
         );
     }
 
     assert_eq!(
-        faults(Config::from_toml("\ncluster = 1")),
+        error_messages(Config::from_toml("\ncluster = 1")),
         [
             "cluster = \"cluster = 1\": it is an integer, not a table (line 2); put the settings under [cluster]"
         ]
     );
 
-    let messages = faults(Config::from_toml("[[cluster]]\n"));
+    let messages = error_messages(Config::from_toml("[[cluster]]\n"));
     assert!(messages[0].contains("it is an array, not a table"));
 }
 
 #[test]
-fn all_faults_of_file_and_environment_are_told_at_once() {
+fn all_errors_in_file_and_environment_are_reported_together() {
     let dir = tempfile::tempdir().unwrap();
     let path = dir.path().join("lb.toml");
     std::fs::write(&path, "[cluster]\nzone = 1\nbind-port = 70000\n").unwrap();
     let env = variables(&[("PHALANX_ENABLED", "yes")]);
 
-    let messages = faults(Config::load_with(&path, env));
+    let messages = error_messages(Config::load_with(&path, env));
 
     assert_eq!(messages.len(), 3, "{messages:?}");
     let location = format!("({} line 2)", path.display());
@@ -382,7 +382,7 @@ fn all_faults_of_file_and_environment_are_told_at_once() {
 }
 
 #[test]
-fn the_environment_goes_over_the_file() {
+fn the_environment_overrides_the_file() {
     let dir = tempfile::tempdir().unwrap();
     let path = dir.path().join("lb.toml");
     let text = "[cluster]\nbind-port = 1\ngossip-fanout = 5\ntls.ca = 'ca.pem'\ntls.key = '/k.pem'";
@@ -467,12 +467,12 @@ fn a_bad_variable_is_named() {
             "PHALANX_SEEDS = \"lb-1\": it has no port; write it as lb-1:7946",
         ),
     ] {
-        assert_eq!(faults(from_env(&[(name, value)])), [expected]);
+        assert_eq!(error_messages(from_env(&[(name, value)])), [expected]);
     }
 }
 
 #[test]
-fn a_variable_of_somebody_else_is_named_in_a_warning() {
+fn an_unrelated_variable_is_named_in_a_warning() {
     for (variables, warning) in [
         (
             &[("PHALANX_VERSION", "1.2.3")][..],
@@ -518,7 +518,7 @@ fn a_variable_of_somebody_else_is_named_in_a_warning() {
 }
 
 #[test]
-fn blanks_and_quotes_around_a_name_are_no_part_of_it() {
+fn whitespace_and_quotes_around_a_value_are_stripped() {
     let from_file = |line: &str| Config::from_toml(&format!("[cluster]\n{line}")).unwrap();
     for config in [
         from_file("zone = ' fra '\nseeds = ['a:1 ', ' b:2']\ntls.ca = ' ca.pem'"),
@@ -573,20 +573,20 @@ fn a_tilde_is_the_home_directory_unless_there_is_one_of_that_name() {
         Some(dir.path().join("~/phalanx")),
         "its state is there"
     );
-    assert!(load().unfilled()[0].contains("it is used literally"));
+    assert!(load().placeholder_warnings()[0].contains("it is used literally"));
 }
 
 #[test]
-fn a_placeholder_in_the_path_of_the_token_is_warned_of() {
+fn a_placeholder_in_the_token_path_causes_a_warning() {
     let config = Config {
         token_file: Some("${TOKEN}".into()),
         ..Config::default()
     };
-    assert!(config.unfilled()[0].starts_with("tls.token-file = "));
+    assert!(config.placeholder_warnings()[0].starts_with("tls.token-file = "));
 }
 
 #[test]
-fn settings_in_the_wrong_place_are_named_and_those_of_other_programs_are_not() {
+fn misplaced_settings_cause_a_warning_and_unrelated_ones_do_not() {
     let warnings = |text: &str| Config::from_toml(text).unwrap().warnings(None);
     for (text, warning) in [
         (
@@ -640,7 +640,7 @@ fn settings_in_the_wrong_place_are_named_and_those_of_other_programs_are_not() {
 }
 
 #[test]
-fn a_private_key_is_the_value_of_no_setting_and_is_not_shown() {
+fn a_private_key_is_refused_as_a_value_and_never_displayed() {
     // The key of RFC 8410, section 10.3.
     let key = "MC4CAQAwBQYDK2VwBCIEIJ1hsZ3v/VpguoRK9JLsLMREScVpezJpGXA7rAMcrn9g";
     let pem = format!("-----BEGIN PRIVATE KEY-----\n{key}\n-----END PRIVATE KEY-----\n");
@@ -658,7 +658,7 @@ fn a_private_key_is_the_value_of_no_setting_and_is_not_shown() {
             "tls.key = KEY",
         ] {
             let document = format!("[cluster]\n{}", line.replace("KEY", text));
-            let messages = faults(Config::from_toml(&document));
+            let messages = error_messages(Config::from_toml(&document));
             for message in &messages {
                 assert!(!message.contains(&key[20..30]), "{line}: {messages:?}");
             }
@@ -674,7 +674,7 @@ fn a_variable_that_is_not_utf8_is_named() {
     let bytes = OsString::from_vec(vec![b'a', 0xff]);
 
     let env = [("PHALANX_ZONE".into(), bytes.clone())];
-    let messages = faults(Config::default().with_variables(env));
+    let messages = error_messages(Config::default().with_variables(env));
     assert!(messages[0].starts_with("PHALANX_ZONE = "), "{messages:?}");
     assert!(messages[0].contains("it is not UTF-8"), "{messages:?}");
 
@@ -715,7 +715,7 @@ fn files_that_cannot_be_read_are_refused_with_the_reason() {
 }
 
 #[test]
-fn no_text_makes_the_loader_panic() {
+fn no_input_makes_the_loader_panic() {
     use proptest::prelude::*;
     proptest!(|(text in "(\\[cluster\\]\n)?([a-z.\"-]{1,8} ?= ?[\\[\\]{}\"0-9a-z.,=\n-]{0,12}\n){0,4}")| {
         let _ = Config::from_toml(&text);
@@ -723,14 +723,14 @@ fn no_text_makes_the_loader_panic() {
 }
 
 #[test]
-fn equal_faults_of_different_keys_are_all_reported() {
+fn equal_errors_of_different_keys_are_all_reported() {
     let text = "[cluster]\nx = 1\ngossip-fanout = 0\nmax-batch-size = 0";
-    assert_eq!(faults(Config::from_toml(text)).len(), 3);
+    assert_eq!(error_messages(Config::from_toml(text)).len(), 3);
 }
 
 #[test]
 fn an_interval_with_a_unit_gets_a_remedy_that_works() {
-    let messages = faults(Config::from_toml("[cluster]\nping-interval-ms = 2s"));
+    let messages = error_messages(Config::from_toml("[cluster]\nping-interval-ms = 2s"));
     assert!(messages[0].ends_with("= \"2s\""));
 
     let config = Config::from_toml("[cluster]\nping-interval-ms = '2s'").unwrap();
@@ -740,7 +740,7 @@ fn an_interval_with_a_unit_gets_a_remedy_that_works() {
 #[test]
 fn the_parsers_error_for_a_duplicate_key_or_table_is_recognised() {
     for text in ["[cluster]\nzone = 'a'\nzone = 'b'", "[cluster]\n[cluster]"] {
-        let errors = faults(Config::from_toml(text));
+        let errors = error_messages(Config::from_toml(text));
         assert!(errors[0].ends_with("may appear only once"), "{errors:?}");
     }
 }

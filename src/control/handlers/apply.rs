@@ -10,15 +10,15 @@ use super::{floor, limits, list_plan};
 use crate::{
     Cluster,
     control::{
-        POLL, Service,
+        OPEN_RETRY_INTERVAL, Service,
         messages::{
             declarations::{
-                AppliedChanges, ApplyReport, ApplyRequest, BACKENDS_MAX, DeclaredBackend,
-                DeclaredMistake, DeclaredRule, KeyFault, RULES_MAX,
+                AppliedChanges, ApplyReport, ApplyRequest, BACKENDS_MAX, DeclarationError,
+                DeclaredBackend, DeclaredMistake, DeclaredRule, RULES_MAX,
             },
             node_answers::EmptyAnswer,
             protocol::{BACKENDS, LIMIT_RULES},
-            refusal::{Refusal, sent},
+            refusal::{Refusal, to_answer},
         },
         server::connection::{ControlClient, item},
         sources,
@@ -28,17 +28,17 @@ use crate::{
         Backend, Fleet, LimitRule,
         backends::{EntryField, EntryOwner, EntryWrite, Listing},
         fleet::{FloorAnswers, PoolChange},
-        typed_limits,
+        limit_input,
     },
-    util::{cold::ColdSort as _, shown},
+    util::{compact_sort::ColdSort as _, display},
 };
 
 /// The first node of a cluster is synced three seconds after its start.
-const SYNC_WITHIN: Duration = Duration::from_secs(5);
+const SYNC_TIMEOUT: Duration = Duration::from_secs(5);
 /// The maximum number of parts of one request. It bounds the memory that a client can hold.
 const PARTS_MAX: usize = 64;
 /// The number of backends in one item of an export.
-const ITEM_LEN: usize = 250;
+const BACKENDS_PER_ITEM: usize = 250;
 
 /// A rule to set, or `None` to remove it.
 type RuleWrite = (String, Option<LimitRule>);
@@ -62,9 +62,9 @@ pub(super) async fn export(
     };
 
     let backends = fleet.backends().select(|name, listing| {
-        belongs_in_file(listing).then(|| DeclaredBackend::of(name, &listing.entry))
+        belongs_in_file(listing).then(|| DeclaredBackend::from_entry(name, &listing.entry))
     });
-    for part in backends.chunks(ITEM_LEN) {
+    for part in backends.chunks(BACKENDS_PER_ITEM) {
         client.send(&item(&ExportItem::Backends(part))).await?;
     }
 
@@ -89,16 +89,16 @@ async fn synced_fleet(service: &Service) -> Result<&Fleet, Refusal> {
     let fleet = service.fleet()?;
 
     let synced = async {
-        while !service.has_whole_list() {
-            sleep(POLL).await;
+        while !service.has_complete_list() {
+            sleep(OPEN_RETRY_INTERVAL).await;
         }
     };
 
     let reason = "this node is not in sync with its cluster, so its list may be incomplete; nothing was changed: \
                  try again later, or at another agent";
-    timeout(SYNC_WITHIN, synced)
+    timeout(SYNC_TIMEOUT, synced)
         .await
-        .map_err(|_| Refusal::Fault(reason.into()))?;
+        .map_err(|_| Refusal::Failed(reason.into()))?;
 
     Ok(fleet)
 }
@@ -121,7 +121,7 @@ pub(super) async fn receive(
         return Ok(json!(EmptyAnswer {}));
     }
 
-    sent(apply(service, request).await)
+    to_answer(apply(service, request).await)
 }
 
 fn prepend_earlier_parts(
@@ -129,7 +129,7 @@ fn prepend_earlier_parts(
     earlier: Option<ApplyRequest>,
 ) -> Result<(), Refusal> {
     let Some(mut earlier) = earlier.filter(|earlier| earlier.part + 1 == request.part) else {
-        return Err(Refusal::Fault(
+        return Err(Refusal::Failed(
             "an earlier part is missing; nothing was changed: begin with part 0".into(),
         ));
     };
@@ -160,7 +160,7 @@ fn check_size(request: &ApplyRequest) -> Result<(), String> {
 
 async fn apply(service: &Service, mut request: ApplyRequest) -> Result<ApplyReport, Refusal> {
     let fleet = synced_fleet(service).await?;
-    let _permit = service.shared.applying.acquire().await;
+    let _permit = service.shared.apply_permit.acquire().await;
 
     let mut report = ApplyReport {
         dry_run: request.dry_run,
@@ -174,9 +174,9 @@ async fn apply(service: &Service, mut request: ApplyRequest) -> Result<ApplyRepo
     check_write_access(service, &request, &writes, &rules, &mut report)?;
 
     request.backends = Vec::new(); // the writes need their memory
-    fleet.backends().check_room(&writes)?;
+    fleet.backends().check_capacity(&writes)?;
 
-    let change = PoolChange::of(&writes, true);
+    let change = PoolChange::from_writes(&writes, true);
     let outcome = floor::check(
         service,
         &change,
@@ -189,9 +189,9 @@ async fn apply(service: &Service, mut request: ApplyRequest) -> Result<ApplyRepo
     if report.changed && !request.dry_run {
         let count = writes.len() + rules.len();
         // Balancers apply the writes one by one, and a pool must not be empty in between.
-        writes.cold_sort_by_key(EntryWrite::leaves_a_pool);
+        writes.cold_sort_by_key(EntryWrite::removes_from_a_pool);
         write(service, &request, writes, rules)?;
-        OrderLine::of_apply(count).note_author(service.cluster(), &request.who);
+        OrderLine::for_apply(count).publish_author(service.cluster(), &request.who);
     }
 
     report.emptied = outcome.emptied;
@@ -235,21 +235,21 @@ fn check_may_write(cluster: &Cluster, state_type: &str) -> Result<(), String> {
     cluster
         .check_grant(&state_type.into())
         .map_err(|error| error.to_string())?;
-    roles::check_obeyed(cluster, state_type)
+    roles::check_order_is_accepted(cluster, state_type)
 }
 
-fn mistake(index: usize, (key, reason): KeyFault) -> Refusal {
-    Refusal::Mistake(DeclaredMistake {
+fn mistake(index: usize, (key, reason): DeclarationError) -> Refusal {
+    Refusal::InvalidDeclaration(DeclaredMistake {
         index,
         key: key.into(),
         fault: reason,
     })
 }
 
-fn named_twice(index: usize, name: &str) -> Refusal {
+fn duplicate_name(index: usize, name: &str) -> Refusal {
     let reason = format!(
         "the name {} is declared twice; remove or rename one",
-        shown::quoted(name)
+        display::quoted(name)
     );
     mistake(index, ("name", reason))
 }
@@ -273,7 +273,7 @@ fn plan_backends(
         let name = &declared.name;
         let old = fleet.backends().listing(&declared.name);
         if !names.insert(name.as_str()) {
-            return Err(named_twice(index, name));
+            return Err(duplicate_name(index, name));
         }
 
         if let EntryOwner::Source(source) = &old.owner
@@ -281,7 +281,7 @@ fn plan_backends(
         {
             let reason = format!(
                 "source {} keeps this backend; take it out of the file",
-                shown::bare(source)
+                display::escaped(source)
             );
             return Err(mistake(index, ("name", reason)));
         }
@@ -299,7 +299,7 @@ fn plan_backends(
         if write.is_some() || !list_plan::is_declared(&old) {
             declared
                 .check()
-                .and(declared.entry().check_typed())
+                .and(declared.entry().check_user_input())
                 .map_err(|error| mistake(index, error))?;
         }
 
@@ -312,7 +312,7 @@ fn plan_backends(
         }
 
         let listing = write.as_ref().map_or(&old, |write| &write.new);
-        notes.extend(standing_orders(fleet, name, listing));
+        notes.extend(active_order_notes(fleet, name, listing));
         writes.extend(write);
     }
 
@@ -320,11 +320,11 @@ fn plan_backends(
         let is_undeclared = belongs_in_file(listing) && !names.contains(name);
         is_undeclared.then(|| name.to_owned())
     });
-    note_undeclared(changes, undeclared, request);
+    report_undeclared(changes, undeclared, request);
 
     for name in &changes.removed {
         let write = list_plan::withdraw(name, fleet.backends().listing(name));
-        notes.extend(standing_orders(fleet, name, &write.new));
+        notes.extend(active_order_notes(fleet, name, &write.new));
         writes.push(write);
     }
 
@@ -353,11 +353,11 @@ fn plan_rules(
         let name = &declared.name;
         let old = stored.remove(&declared.name);
         if !names.insert(name) {
-            return Err(named_twice(index, name));
+            return Err(duplicate_name(index, name));
         }
 
-        let new =
-            limits::declared(declared, old.as_ref()).map_err(|error| mistake(index, error))?;
+        let new = limits::rule_from_declaration(declared, old.as_ref())
+            .map_err(|error| mistake(index, error))?;
         match old {
             Some(old) if old == new => {
                 changes.unchanged += 1;
@@ -371,18 +371,18 @@ fn plan_rules(
             None => changes.added.push(name.clone()),
         }
 
-        if let Some(warning) = typed_limits::warning(&new.keys) {
+        if let Some(warning) = limit_input::warning(&new.keys) {
             notes.push(format!("{name}: {warning}"));
         }
         writes.push((name.clone(), Some(new)));
     }
 
-    note_undeclared(changes, stored.into_keys().collect(), request);
+    report_undeclared(changes, stored.into_keys().collect(), request);
     writes.extend(changes.removed.iter().map(|name| (name.clone(), None)));
     Ok(writes)
 }
 
-fn note_undeclared(changes: &mut AppliedChanges, names: Vec<String>, request: &ApplyRequest) {
+fn report_undeclared(changes: &mut AppliedChanges, names: Vec<String>, request: &ApplyRequest) {
     if request.prune {
         changes.removed = names;
     } else {
@@ -446,7 +446,7 @@ fn differences(EntryWrite { old, new, .. }: &EntryWrite) -> String {
 }
 
 /// The notes on the operators' orders that remain active for a backend.
-fn standing_orders(fleet: &Fleet, name: &str, listing: &Listing) -> Vec<String> {
+fn active_order_notes(fleet: &Fleet, name: &str, listing: &Listing) -> Vec<String> {
     let mut notes = Vec::new();
     if !fleet.drains().status(name).orders.is_empty() {
         notes.push(format!(
@@ -482,7 +482,7 @@ fn write(
             if write.switches_off() {
                 write.new.entry.below_floor = true;
                 write.fields.push(EntryField::BelowFloor);
-            } else if write.leaves_a_pool() {
+            } else if write.removes_from_a_pool() {
                 fleet.waive_floor(&write.name)?;
             }
         }
@@ -492,7 +492,7 @@ fn write(
 
     for (index, (name, rule)) in rules.into_iter().enumerate() {
         let table = service.limit_rules()?;
-        let line = OrderLine::of_rule(&name, rule.as_ref());
+        let line = OrderLine::for_rule(&name, rule.as_ref());
         let result = match rule {
             Some(rule) => table.set(&name, rule),
             None => table.remove(&name).map(drop),
@@ -501,8 +501,8 @@ fn write(
             format!("{error}; the backends were applied, but not all rules: apply the file again")
         })?;
 
-        if index < list_plan::NOTED_MAX {
-            line.note_author(service.cluster(), &request.who);
+        if index < list_plan::ATTRIBUTED_WRITES_MAX {
+            line.publish_author(service.cluster(), &request.who);
         }
     }
 

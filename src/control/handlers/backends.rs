@@ -15,20 +15,20 @@ use super::{
     drains::{self, DrainRequest},
     list_edits::{self, EntryEdit, EntryOrder},
     roll,
-    targets::{self, Named, OrderTarget, Purpose},
+    targets::{self, BackendSelection, OrderTarget, Purpose},
 };
 use crate::{
     control::{
         Service,
         messages::{
             answers::{EntryChange, ForEach, FreezeState, MarginList},
-            events::{BackendChange, GoneBackend},
+            events::{BackendChange, RemovedBackend},
             json::moment,
             protocol::Request,
-            refusal::{Refusal, sent},
+            refusal::{Refusal, to_answer},
         },
         server::connection::{ControlClient, item, next},
-        status::backend_rows::{self, brief},
+        status::backend_rows::{self, brief_json},
     },
     lb::{
         Backend, BackendState, BackendView, Change, ChangeStream, Drain, Fleet, fleet::FloorAnswers,
@@ -37,7 +37,7 @@ use crate::{
 };
 
 /// Interval at which a watch checks whether the node has synced, and whether its client is gone.
-const POLL: Duration = Duration::from_millis(100);
+const POLL_INTERVAL: Duration = Duration::from_millis(100);
 
 /// A backend as a watch has last sent it.
 struct SentBackend {
@@ -53,8 +53,10 @@ pub(super) async fn answer(
     client: &mut ControlClient,
 ) -> io::Result<Option<Result<Value, Refusal>>> {
     Ok(Some(match request {
-        Request::Backends { backend } => sent(backend_rows::all(service, backend.as_deref()).await),
-        Request::Balancers {} => sent(balancers::list(service).await),
+        Request::Backends { backend } => {
+            to_answer(backend_rows::list(service, backend.as_deref()).await)
+        }
+        Request::Balancers {} => to_answer(balancers::list(service).await),
         Request::AddBackend {
             backend,
             who,
@@ -80,13 +82,13 @@ pub(super) async fn answer(
                 below_floor,
             };
             let targets = [OrderTarget::new(backend)];
-            sent(list_edits::edit(service, &targets, FloorAnswers::default(), &edit).await)
+            to_answer(list_edits::edit(service, &targets, FloorAnswers::default(), &edit).await)
         }
         Request::RemoveBackend {
             backend,
             who,
             below_floor,
-        } => sent(list_edits::remove(service, &backend, &who, below_floor).await),
+        } => to_answer(list_edits::remove(service, &backend, &who, below_floor).await),
         Request::Enable {
             backend,
             also,
@@ -98,8 +100,8 @@ pub(super) async fn answer(
                 who,
                 below_floor: false,
             };
-            let selection = Named::new(backend, also, zone);
-            sent(change(service, &selection, Purpose::Enable, &edit).await)
+            let selection = BackendSelection::new(backend, also, zone);
+            to_answer(edit_selected(service, &selection, Purpose::Enable, &edit).await)
         }
         Request::Disable {
             backend,
@@ -111,12 +113,12 @@ pub(super) async fn answer(
             below_floor,
         } => {
             let edit = EntryEdit {
-                order: EntryOrder::Disable(Some(reason(why, &who))),
+                order: EntryOrder::Disable(Some(disable_reason(why, &who))),
                 who,
                 below_floor,
             };
-            let selection = Named::new(backend, also, zone);
-            sent(change(service, &selection, Purpose::Give { force }, &edit).await)
+            let selection = BackendSelection::new(backend, also, zone);
+            to_answer(edit_selected(service, &selection, Purpose::Issue { force }, &edit).await)
         }
         Request::Weight {
             backend,
@@ -132,8 +134,8 @@ pub(super) async fn answer(
                 who,
                 below_floor,
             };
-            let selection = Named::new(backend, also, zone);
-            sent(change(service, &selection, Purpose::Give { force }, &edit).await)
+            let selection = BackendSelection::new(backend, also, zone);
+            to_answer(edit_selected(service, &selection, Purpose::Issue { force }, &edit).await)
         }
         Request::Drain {
             backend,
@@ -165,14 +167,16 @@ pub(super) async fn answer(
                 includes_old_workers: strict,
             };
             let request = DrainRequest {
-                named: Named::new(backend, also, zone),
+                selection: BackendSelection::new(backend, also, zone),
                 drain,
                 wait,
                 force,
                 strict,
             };
 
-            return Ok(drains::drain(service, &request, client).await?.map(sent));
+            return Ok(drains::drain(service, &request, client)
+                .await?
+                .map(to_answer));
         }
         Request::Undrain {
             backend,
@@ -181,16 +185,16 @@ pub(super) async fn answer(
             who,
         } => {
             let running = roll::running(service.cluster());
-            let selection = Named::new(backend, also, zone);
-            sent(drains::undrain(service, &selection, &who, &running).await)
+            let selection = BackendSelection::new(backend, also, zone);
+            to_answer(drains::undrain(service, &selection, &who, &running).await)
         }
         Request::Margins {
             backend,
             also,
             zone,
-        } => sent(margins(service, &Named::new(backend, also, zone)).await),
-        Request::Freeze {} => sent(set_frozen(service, true)),
-        Request::Thaw {} => sent(set_frozen(service, false)),
+        } => to_answer(margins(service, &BackendSelection::new(backend, also, zone)).await),
+        Request::Freeze {} => to_answer(set_frozen(service, true)),
+        Request::Thaw {} => to_answer(set_frozen(service, false)),
         Request::Watch { .. } => match service.fleet() {
             Ok(fleet) => return watch(service, fleet, client).await.map(|()| None),
             Err(error) => Err(error.into()),
@@ -199,9 +203,9 @@ pub(super) async fn answer(
     }))
 }
 
-async fn change(
+async fn edit_selected(
     service: &Service,
-    selection: &Named,
+    selection: &BackendSelection,
     purpose: Purpose,
     edit: &EntryEdit,
 ) -> Result<ForEach<EntryChange>, Refusal> {
@@ -212,13 +216,13 @@ async fn change(
     list_edits::edit(service, &targets, floors, edit).await
 }
 
-async fn margins(service: &Service, selection: &Named) -> Result<MarginList, Refusal> {
-    let purpose = Purpose::Give { force: true };
+async fn margins(service: &Service, selection: &BackendSelection) -> Result<MarginList, Refusal> {
+    let purpose = Purpose::Issue { force: true };
     let (targets, floors) =
         targets::resolve_with_floors(service, selection, purpose, &|_| true).await?;
 
     let fleet = service.fleet()?;
-    let change = targets::taking(&targets);
+    let change = targets::take_out_change(&targets);
     let (margins, _) = fleet
         .margins_everywhere(service.cluster(), &change, floors)
         .await;
@@ -226,7 +230,7 @@ async fn margins(service: &Service, selection: &Named) -> Result<MarginList, Ref
 }
 
 /// The reason that a `disable` stores, which ends in its author.
-fn reason(text: String, who: &str) -> String {
+fn disable_reason(text: String, who: &str) -> String {
     match (text.is_empty(), who.is_empty()) {
         (_, true) => text,
         (true, false) => format!("by {who}"),
@@ -256,7 +260,7 @@ fn set_frozen(service: &Service, frozen: bool) -> Result<FreezeState, Refusal> {
 async fn watch(service: &Service, fleet: &Fleet, client: &mut ControlClient) -> io::Result<()> {
     let mut sent = BTreeMap::new();
     let mut changes = resync(fleet, &mut sent, client).await?;
-    let mut polls = interval(POLL);
+    let mut polls = interval(POLL_INTERVAL);
     let mut is_complete = false;
 
     loop {
@@ -268,7 +272,7 @@ async fn watch(service: &Service, fleet: &Fleet, client: &mut ControlClient) -> 
                         Change::Lagged { .. } => changes = resync(fleet, &mut sent, client).await?,
                     },
                     _ = polls.tick() => {
-                        if client.is_gone().await {
+                        if client.is_disconnected().await {
                             return Ok(());
                         }
 
@@ -294,8 +298,8 @@ async fn resync(
     sent: &mut BTreeMap<String, SentBackend>,
     client: &mut ControlClient,
 ) -> io::Result<ChangeStream<BackendView>> {
-    let changes = fleet.look_at_changes();
-    let views = fleet.look_at_all();
+    let changes = fleet.peek_changes();
+    let views = fleet.peek_all();
 
     let names: BTreeSet<_> = sent.keys().chain(views.keys()).cloned().collect();
     for name in names {
@@ -324,12 +328,12 @@ async fn send_change(
         let line = item(&BackendChange::Gone {
             timestamp,
             was: old_state,
-            backend: GoneBackend { name: &name },
+            backend: RemovedBackend { name: &name },
         });
         return client.send_untimed(&line).await;
     };
 
-    let fields = brief(view);
+    let fields = brief_json(view);
     if old.is_some_and(|old| old.fields == fields) {
         return Ok(());
     }

@@ -21,27 +21,30 @@ use crate::{
         BalancerCondition, BalancerStatus, DrainAnswer, DrainView, Fleet,
         fleet::{BalancerRecords, MemberRecord},
     },
-    util::{clock, cold::ColdSort as _, shown::listed, sync::lock},
+    util::{clock, compact_sort::ColdSort as _, display::short_list, sync::lock},
 };
 
 /// The minimum time between two records of a node.
-const EVERY: Duration = Duration::from_millis(500);
+const SHARE_INTERVAL: Duration = Duration::from_millis(500);
 /// The interval at which the record is checked while the fleet does not change. The record must be
 /// renewed, and it reports disk errors.
-const IDLE: Duration = Duration::from_secs(4);
-/// Short compared with [`EVERY`], by which the records lag anyway.
-const POOLS_FRESH: Duration = Duration::from_millis(20);
+const IDLE_SHARE_INTERVAL: Duration = Duration::from_secs(4);
+/// Short compared with [`SHARE_INTERVAL`], by which the records lag anyway.
+const POOL_CACHE_TTL: Duration = Duration::from_millis(20);
 
 /// Keeps this node's record up to date, and saves new drains, until the socket closes.
-pub(in crate::control) async fn share(service: &Service) {
+pub(in crate::control) async fn keep_record_shared(service: &Service) {
     let Ok(fleet) = service.fleet() else { return };
 
     let sharing = async {
         loop {
             fleet.share_record(service.cluster());
-            sleep(EVERY).await;
+            sleep(SHARE_INTERVAL).await;
 
-            while timeout(IDLE, fleet.next_step()).await.is_err() {
+            while timeout(IDLE_SHARE_INTERVAL, fleet.next_step())
+                .await
+                .is_err()
+            {
                 fleet.share_record(service.cluster());
             }
         }
@@ -59,8 +62,14 @@ pub(in crate::control) async fn share(service: &Service) {
 pub(in crate::control) struct PoolCache(Mutex<Option<(Instant, Arc<BalancerRecords>)>>);
 
 impl PoolCache {
-    pub(in crate::control) fn lacks(&self, cluster: &Cluster, fleet: &Fleet, pool: &str) -> bool {
-        self.records(cluster, fleet).lack(pool)
+    pub(in crate::control) fn is_pool_missing(
+        &self,
+        cluster: &Cluster,
+        fleet: &Fleet,
+        pool: &str,
+    ) -> bool {
+        self.records(cluster, fleet)
+            .is_pool_missing_everywhere(pool)
     }
 
     pub(in crate::control) fn records(
@@ -70,10 +79,10 @@ impl PoolCache {
     ) -> Arc<BalancerRecords> {
         let cached = lock(&self.0).clone();
         let (read_at, records) = match cached {
-            Some((read_at, records)) if read_at.elapsed() < POOLS_FRESH => (read_at, records),
+            Some((read_at, records)) if read_at.elapsed() < POOL_CACHE_TTL => (read_at, records),
             _ => (
                 clock::monotonic(),
-                BalancerRecords::of(cluster, fleet).into(),
+                BalancerRecords::collect(cluster, fleet).into(),
             ),
         };
 
@@ -83,7 +92,7 @@ impl PoolCache {
 }
 
 /// The live nodes whose balancers only observe or are frozen.
-pub(in crate::control) fn ignoring(
+pub(in crate::control) fn ignoring_nodes(
     records: &BalancerRecords,
     cluster: &Cluster,
     fleet: &Fleet,
@@ -96,7 +105,7 @@ pub(in crate::control) fn ignoring(
         // A record reports a balancer's error instead of its node's mode, but this node knows its
         // own mode.
         let is_local = *node == local_id;
-        let Some(record) = &member.last else {
+        let Some(record) = &member.last_record else {
             continue;
         };
 
@@ -120,7 +129,7 @@ pub(in crate::control) fn ignoring(
 }
 
 /// The balancers that a drain has not heard from, because their node does not answer.
-pub(in crate::control) fn unanswered(
+pub(in crate::control) fn unanswered_balancers(
     records: &BalancerRecords,
     drain: &DrainView,
     reports: &BalancerReports,
@@ -132,7 +141,7 @@ pub(in crate::control) fn unanswered(
         }
         let Some(MemberRecord {
             info,
-            last: Some(record),
+            last_record: Some(record),
         }) = records.0.get(node)
         else {
             continue;
@@ -143,7 +152,7 @@ pub(in crate::control) fn unanswered(
             balancer: name.clone(),
             silent: true,
             answer: Some(DrainAnswer::Unknown {
-                because: why_gone(info),
+                because: absence_reason(info),
             }),
             ..AtBalancer::default()
         }));
@@ -156,13 +165,20 @@ pub(in crate::control) fn unanswered(
 ///
 /// No drain waits for these nodes. They are listed anyway, because no node can distinguish a
 /// scale-in from a host whose balancer has booted again without its agent.
-pub(super) fn departed(records: &BalancerRecords) -> impl Iterator<Item = &MemberRecord> {
-    records.0.values().filter(|member| member.has_departed())
+pub(super) fn departed_members(records: &BalancerRecords) -> impl Iterator<Item = &MemberRecord> {
+    records
+        .0
+        .values()
+        .filter(|member| member.has_left_cleanly())
 }
 
 fn departed_rows(records: &BalancerRecords) -> Vec<BalancerRow> {
     let mut rows = Vec::new();
-    for MemberRecord { info, last } in departed(records) {
+    for MemberRecord {
+        info,
+        last_record: last,
+    } in departed_members(records)
+    {
         let reason = format!(
             "it had stopped when its agent left; if the host is gone for good: phalanx forget {}",
             info.node_id
@@ -184,10 +200,18 @@ fn departed_rows(records: &BalancerRecords) -> Vec<BalancerRow> {
 /// The balancers as the records describe them, without those of departed hosts.
 pub(in crate::control) fn rows(records: &BalancerRecords) -> Vec<BalancerRow> {
     let mut rows = Vec::new();
-    for member in records.0.values().filter(|member| !member.has_departed()) {
-        for (name, status) in member.last.iter().flat_map(|record| &record.balancers) {
-            let status = if member.is_gone() {
-                BalancerStatus::new(BalancerCondition::Unattended, why_gone(&member.info))
+    for member in records
+        .0
+        .values()
+        .filter(|member| !member.has_left_cleanly())
+    {
+        for (name, status) in member
+            .last_record
+            .iter()
+            .flat_map(|record| &record.balancers)
+        {
+            let status = if member.is_dead_or_left() {
+                BalancerStatus::new(BalancerCondition::Unattended, absence_reason(&member.info))
             } else {
                 status.clone()
             };
@@ -198,11 +222,13 @@ pub(in crate::control) fn rows(records: &BalancerRecords) -> Vec<BalancerRow> {
     rows
 }
 
-pub(in crate::control) fn no_backend_in<'a>(pools: impl IntoIterator<Item = &'a String>) -> String {
+pub(in crate::control) fn empty_pools_message<'a>(
+    pools: impl IntoIterator<Item = &'a String>,
+) -> String {
     let pools = pools
         .into_iter()
         .map(|pool| if pool.is_empty() { "(no name)" } else { pool });
-    format!("no backend takes requests in pool {}", listed(pools))
+    format!("no backend takes requests in pool {}", short_list(pools))
 }
 
 /// Whether a node's records arrive although it cannot be queried.
@@ -211,7 +237,7 @@ pub(super) fn is_behind_hub(node: &NodeInfo) -> bool {
 }
 
 /// Explains why a node that is gone or silent does not steer its balancers.
-pub(super) fn why_gone(node: &NodeInfo) -> String {
+pub(super) fn absence_reason(node: &NodeInfo) -> String {
     if is_behind_hub(node)
         && let Some(helper) = &node.reached_through
     {
@@ -260,19 +286,23 @@ fn row(
 /// older agents have no record, but answer the query.
 pub(in crate::control) async fn list(service: &Service) -> Result<BalancerList, Refusal> {
     let fleet = service.fleet()?;
-    let reports = service.shared.everywhere.ask(fleet).await?;
+    let reports = service.shared.open_connections.get_or_query(fleet).await?;
 
     // A script may stop this agent as soon as it reads `stopped`. An outdated record would leave
     // the balancer `unattended`.
     fleet.share_record(service.cluster());
-    let records = BalancerRecords::of(service.cluster(), fleet);
+    let records = BalancerRecords::collect(service.cluster(), fleet);
 
     let mut balancers = rows(&records);
     balancers.retain(|row| !reports.nodes.contains_key(row.node_id.as_str()));
     mark_silent_rows(&mut balancers, &records, &reports);
 
     for (node, name, view) in reports.balancers() {
-        let Some(MemberRecord { info, last }) = records.0.get(node) else {
+        let Some(MemberRecord {
+            info,
+            last_record: last,
+        }) = records.0.get(node)
+        else {
             continue;
         };
 
@@ -288,7 +318,7 @@ pub(in crate::control) async fn list(service: &Service) -> Result<BalancerList, 
             && !record.empty.is_empty()
         {
             row.level = SummaryLevel::Bad;
-            row.why = no_backend_in(&record.empty);
+            row.why = empty_pools_message(&record.empty);
         }
 
         balancers.push(row);

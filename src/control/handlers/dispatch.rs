@@ -25,11 +25,11 @@ use crate::{
                 MemberPart, NodeDescription, ReloadAnswer, StatsAnswer,
             },
             protocol::{ApplyRequest, Request},
-            refusal::{Refusal, failure, sent},
+            refusal::{Refusal, failure, to_answer},
         },
         server::{
             access::{self, ClientAccess},
-            connection::{ControlClient, good},
+            connection::{ControlClient, success},
             refusal_log::RefusalLog,
         },
         sources,
@@ -41,7 +41,7 @@ use crate::{
 #[derive(Default)]
 pub(in crate::control) struct ClientState {
     /// The parts of an `apply` that the client has sent so far.
-    unapplied: Option<ApplyRequest>,
+    pending_apply: Option<ApplyRequest>,
     roll: Option<ClaimedRoll>,
     /// The watch that takes the connection over.
     pub(in crate::control) watch: Option<ClientWatch>,
@@ -57,10 +57,10 @@ pub(in crate::control) async fn answer(
     state: &mut ClientState,
 ) -> io::Result<()> {
     let cluster = service.cluster();
-    let refusals = RefusalLog::of(&request);
+    let refusals = RefusalLog::for_request(&request);
     if let Err(error) = access.check(&request, cluster) {
         let line = failure(&error);
-        refusals.note(cluster, &line);
+        refusals.log_if_refused(cluster, &line);
         return client.send(&line).await;
     }
 
@@ -76,11 +76,11 @@ pub(in crate::control) async fn answer(
             let counters = plain(&cluster.stats());
             Ok(json!(StatsAnswer { stats: counters }))
         }
-        Request::Explain { node } => sent(explain(cluster, &node)),
-        Request::Forget { node, who } => sent(forget(cluster, &node, &who)),
-        Request::Join { addresses } => sent(join(cluster, &addresses).await),
-        Request::Leave {} => sent(leave(service).await),
-        Request::Reload {} => sent(reload(service).await),
+        Request::Explain { node } => to_answer(explain(cluster, &node)),
+        Request::Forget { node, who } => to_answer(forget(cluster, &node, &who)),
+        Request::Join { addresses } => to_answer(join(cluster, &addresses).await),
+        Request::Leave {} => to_answer(leave(service).await),
+        Request::Reload {} => to_answer(reload(service).await),
         Request::Events { limit } => {
             let events = service.shared.control.history.last(limit);
             Ok(json!(EventList { events }))
@@ -119,11 +119,13 @@ pub(in crate::control) async fn answer(
 
             tokio::select! {
                 biased; // write the record even if the client has disconnected
-                set = set(service, state_type, key, value, options, wait) => sent(set),
+                set = set(service, state_type, key, value, options, wait) => to_answer(set),
                 () = client.hung_up() => return Ok(()),
             }
         }
-        Request::Remove { state_type, key } => sent(records::remove(service, &state_type, key)),
+        Request::Remove { state_type, key } => {
+            to_answer(records::remove(service, &state_type, key))
+        }
         Request::Watch {
             state_type,
             nodes,
@@ -134,7 +136,7 @@ pub(in crate::control) async fn answer(
             state.watch = Some(ClientWatch::new(cluster, records, nodes));
             return Ok(());
         }
-        Request::Limits {} => sent(limits::all(service)),
+        Request::Limits {} => to_answer(limits::all(service)),
         Request::SetLimit {
             name,
             keys,
@@ -145,7 +147,7 @@ pub(in crate::control) async fn answer(
             debt,
             who,
         } => {
-            let rule = limits::TypedRule {
+            let rule = limits::RawRule {
                 keys,
                 rate,
                 shared,
@@ -153,26 +155,28 @@ pub(in crate::control) async fn answer(
                 dry_run,
                 debt,
             };
-            sent(limits::set(service, &name, &rule, &who))
+            to_answer(limits::set(service, &name, &rule, &who))
         }
-        Request::ShowLimit { key } => sent(limits::show(service, &key).await),
+        Request::ShowLimit { key } => to_answer(limits::show(service, &key).await),
         Request::ResetLimit { key, rule, who } => {
-            sent(limits::reset(service, &key, rule.as_deref(), &who).await)
+            to_answer(limits::reset(service, &key, rule.as_deref(), &who).await)
         }
-        Request::RemoveLimit { name, who } => sent(limits::remove(service, &name, &who)),
-        Request::Roles {} => sent(roles::status(cluster).map_err(Refusal::from)),
-        Request::AdoptOrders { from } => sent(adopt_orders(cluster, &from)),
+        Request::RemoveLimit { name, who } => to_answer(limits::remove(service, &name, &who)),
+        Request::Roles {} => to_answer(roles::status(cluster).map_err(Refusal::from)),
+        Request::AdoptOrders { from } => to_answer(adopt_orders(cluster, &from)),
         Request::CheckWrite { state_type } => {
             let refusal = access.check_write(&state_type, cluster).err();
             Ok(json!(WriteCheck { refusal }))
         }
         Request::Export {} => apply::export(service, client).await?,
-        Request::Apply(part) => apply::receive(service, part, &mut state.unapplied).await,
+        Request::Apply(part) => apply::receive(service, part, &mut state.pending_apply).await,
         Request::Sources {} => Ok(json!(sources::list(cluster))),
-        Request::PlanRoll(params) => sent(roll::plan(service, &params).await),
-        Request::ClaimRoll(params) => sent(roll::claim(service, params, &mut state.roll).await),
+        Request::PlanRoll(params) => to_answer(roll::plan(service, &params).await),
+        Request::ClaimRoll(params) => {
+            to_answer(roll::claim(service, params, &mut state.roll).await)
+        }
         Request::RollStep { step, backend } => {
-            sent(roll::step(state.roll.as_mut(), step, &backend).await)
+            to_answer(roll::step(state.roll.as_mut(), step, &backend).await)
         }
         backend_request => match backends::answer(backend_request, service, client).await? {
             Some(result) => result,
@@ -189,15 +193,15 @@ pub(in crate::control) async fn answer(
     }
 
     let line = match result {
-        Ok(fields) => good(fields),
+        Ok(fields) => success(fields),
         Err(refusal) => refusal.to_json(),
     };
-    refusals.note(cluster, &line);
+    refusals.log_if_refused(cluster, &line);
     client.send(&line).await
 }
 
 /// The error for a request for which the embedding application has no callback.
-fn not_by_socket(behaviour: &str) -> String {
+fn no_callback_message(behaviour: &str) -> String {
     format!(
         "this node is part of a program (process {}), which {behaviour}; use that program's own controls",
         std::process::id()
@@ -254,7 +258,7 @@ fn info(service: &Service) -> NodeDescription {
         tags: local.tags,
         view: plain(&cluster.view()),
         synced: cluster.is_synced(),
-        lacks_state: service.lacks_state().then_some(true),
+        lacks_state: service.is_missing_state().then_some(true),
         alive: stats.membership.alive_count,
         records: stats.gossip.counters.records_held,
         started: moment(local.join_time),
@@ -286,7 +290,7 @@ fn explain(cluster: &Cluster, node: &str) -> Result<ExplainAnswer, Refusal> {
 fn forget(cluster: &Cluster, node: &str, who: &str) -> Result<EmptyAnswer, Refusal> {
     let node = NodeId::new(node)?;
     cluster.forget(&node)?;
-    OrderLine::of_forget(&node).note_author(cluster, who);
+    OrderLine::for_forget(&node).publish_author(cluster, who);
     Ok(EmptyAnswer {})
 }
 
@@ -297,7 +301,7 @@ async fn join(cluster: &Cluster, addresses: &[String]) -> Result<JoinAnswer, Ref
 
 async fn leave(service: &Service) -> Result<EmptyAnswer, Refusal> {
     let Some(handler) = &service.shared.control.leave else {
-        return Err(not_by_socket("leaves the cluster when it ends").into());
+        return Err(no_callback_message("leaves the cluster when it ends").into());
     };
 
     handler().await?;
@@ -306,7 +310,7 @@ async fn leave(service: &Service) -> Result<EmptyAnswer, Refusal> {
 
 async fn reload(service: &Service) -> Result<ReloadAnswer, Refusal> {
     let Some(handler) = &service.shared.control.reload else {
-        return Err(not_by_socket("reads its configuration when it starts").into());
+        return Err(no_callback_message("reads its configuration when it starts").into());
     };
 
     let Reloaded {

@@ -3,7 +3,7 @@
 use std::collections::{BTreeMap, BTreeSet};
 
 use super::{
-    balancers::{is_behind_hub, why_gone},
+    balancers::{absence_reason, is_behind_hub},
     targets::{self, OrderTarget},
 };
 use crate::{
@@ -17,7 +17,7 @@ use crate::{
         status::balancer_reports::BalancerReports,
     },
     lb::{DrainAnswer, DrainState, DrainView, NodeProgress},
-    util::cold::CollectMap as _,
+    util::compact_sort::CollectMap as _,
 };
 
 /// The uncertainties that keep a drain from succeeding, instead of only being reported.
@@ -95,14 +95,14 @@ pub(super) fn progress(service: &Service, backend: &str, view: &DrainView) -> Dr
         if progress.is_missing
             && let Some(info) = service.cluster().all_nodes().get(node)
         {
-            unknown.insert(node.clone(), why_gone(info));
+            unknown.insert(node.clone(), absence_reason(info));
         } else if let Some(reason) = &progress.unknown {
             unknown.insert(node.clone(), reason.clone());
         }
     }
 
     let mut caveats = notes_by_node(view, |progress| &progress.caveat);
-    for blind_spot in service.cluster().driver().blind_spots() {
+    for blind_spot in service.cluster().driver().visibility_warnings() {
         let caveat = caveats.entry(service.cluster().node_id()).or_default();
         let label = if caveat.is_empty() { "agent: " } else { "; " };
         caveat.extend([label, &blind_spot]);
@@ -164,7 +164,7 @@ async fn unproven_reason(
     }
 
     if strict.includes_lost_nodes {
-        let blind_spots = service.cluster().driver().blind_spots();
+        let blind_spots = service.cluster().driver().visibility_warnings();
         if let Some(blind_spot) = blind_spots.into_iter().next() {
             return Some(blind_spot);
         }
@@ -174,7 +174,7 @@ async fn unproven_reason(
     let is_isolated = service.cluster().view() != ClusterView::Connected;
     let needs_confirmation = strict.includes_lost_nodes || is_isolated;
     if lost_nodes.is_empty() || !needs_confirmation {
-        return targets::blind_balancer(service, target).await;
+        return targets::find_scope_unaware_balancer(service, target).await;
     }
 
     let cause = if is_isolated {
@@ -194,7 +194,7 @@ pub(super) fn pending_balancers(
     backend: &str,
     view: &DrainView,
 ) -> Vec<AtBalancer> {
-    let mut balancers = reports.of(backend, Some(view));
+    let mut balancers = reports.for_backend(backend, Some(view));
     balancers.retain(|balancer| {
         let mut pending_nodes = view.waiting_for.iter();
         balancer.answer != Some(DrainAnswer::Drained)

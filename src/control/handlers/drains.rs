@@ -5,10 +5,10 @@ use std::{collections::BTreeSet, io, slice, time::Duration};
 use tokio::time::{interval, sleep};
 
 use super::{
-    balancers::{departed, ignoring},
+    balancers::{departed_members, ignoring_nodes},
     drain_report::{self, Strictness},
-    floor::{self, Passed},
-    targets::{self, Named, OrderTarget, Purpose},
+    floor::{self, FloorOutcome},
+    targets::{self, BackendSelection, OrderTarget, Purpose},
 };
 use crate::{
     control::{
@@ -31,13 +31,13 @@ use crate::{
 };
 
 /// Interval between progress reports to a client that waits for a drain.
-const PROGRESS: Duration = Duration::from_secs(1);
+const PROGRESS_INTERVAL: Duration = Duration::from_secs(1);
 /// With more backends, a drain that does not wait names only the pending nodes, and not their
 /// balancers. Each balancer would have to count and send the connections of all its backends.
 const DETAILED_MAX: usize = 500;
 
 pub(super) struct DrainRequest {
-    pub(super) named: Named,
+    pub(super) selection: BackendSelection,
     /// The order as it was requested; its pool is filled in later.
     pub(super) drain: Drain,
     pub(super) wait: Option<Duration>,
@@ -49,7 +49,7 @@ pub(super) struct DrainRequest {
 enum Abort {
     Refused(Refusal),
     /// The client has disconnected, perhaps with an error.
-    Gone(io::Result<()>),
+    Disconnected(io::Result<()>),
 }
 
 impl<T: Into<Refusal>> From<T> for Abort {
@@ -65,21 +65,21 @@ pub(super) async fn drain(
     request: &DrainRequest,
     client: &mut ControlClient,
 ) -> io::Result<Option<Result<ForEach<DrainReport>, Refusal>>> {
-    match carry_out(service, request, client).await {
+    match order_and_wait(service, request, client).await {
         Ok(answer) => Ok(Some(Ok(answer))),
         Err(Abort::Refused(refusal)) => Ok(Some(Err(refusal))),
-        Err(Abort::Gone(result)) => result.map(|()| None),
+        Err(Abort::Disconnected(result)) => result.map(|()| None),
     }
 }
 
-async fn carry_out(
+async fn order_and_wait(
     service: &Service,
     request: &DrainRequest,
     client: &mut ControlClient,
 ) -> Result<ForEach<DrainReport>, Abort> {
     let fleet = service.fleet()?;
-    let mut orders = GivenOrders::default();
-    let purpose = Purpose::Give {
+    let mut orders = IssuedOrders::default();
+    let purpose = Purpose::Issue {
         force: request.force,
     };
     orders.extend(service, request, purpose).await?;
@@ -88,21 +88,21 @@ async fn carry_out(
         Some(timeout) => wait(service, request, &mut orders, timeout, client).await?,
         None => orders.views(fleet),
     };
-    let GivenOrders {
+    let IssuedOrders {
         targets,
-        passed: floor_outcome,
+        floor_outcome,
     } = orders;
 
     let is_waiting = views.iter().any(|view| !view.waiting_for.is_empty());
     let balancer_reports = if is_waiting && (request.wait.is_some() || is_small_fleet(fleet)) {
-        BalancerReports::ask(fleet).await.ok()
+        BalancerReports::query(fleet).await.ok()
     } else {
         None
     };
     let balancer_reports = balancer_reports.as_ref();
 
-    let records = BalancerRecords::of(service.cluster(), fleet);
-    let departed_nodes: BTreeSet<_> = departed(&records)
+    let records = BalancerRecords::collect(service.cluster(), fleet);
+    let departed_nodes: BTreeSet<_> = departed_members(&records)
         .map(|member| member.info.node_id.clone())
         .collect();
 
@@ -124,8 +124,8 @@ async fn carry_out(
         reports.push(report);
     }
 
-    let ignored_by = ignoring(&records, service.cluster(), fleet);
-    Ok(for_each(fleet, reports, floor_outcome, ignored_by))
+    let ignored_by = ignoring_nodes(&records, service.cluster(), fleet);
+    Ok(combine_answers(fleet, reports, floor_outcome, ignored_by))
 }
 
 fn is_small_fleet(fleet: &Fleet) -> bool {
@@ -146,8 +146,8 @@ fn add_ignoring_nodes(
             continue;
         }
 
-        let reported = balancer_reports.and_then(|reports| reports.why_ignoring(node));
-        if let Some(reason) = reported.or_else(|| records.why_ignoring(node)) {
+        let reported = balancer_reports.and_then(|reports| reports.reason_for_ignoring(node));
+        if let Some(reason) = reported.or_else(|| records.reason_for_ignoring_orders(node)) {
             report.progress.held_by.insert(node.clone(), reason);
         }
     }
@@ -157,14 +157,14 @@ fn add_ignoring_nodes(
 async fn wait(
     service: &Service,
     request: &DrainRequest,
-    orders: &mut GivenOrders,
+    orders: &mut IssuedOrders,
     deadline: Duration,
     client: &mut ControlClient,
 ) -> Result<Vec<DrainView>, Abort> {
     let fleet = service.fleet()?;
     let mut changes = fleet.drains().changes();
     let mut deadline = std::pin::pin!(sleep(deadline));
-    let mut ticks = interval(PROGRESS);
+    let mut ticks = interval(PROGRESS_INTERVAL);
     let mut last_sent = None;
     let mut has_timed_out = false;
 
@@ -202,18 +202,18 @@ async fn wait(
             }
             () = &mut deadline => has_timed_out = true,
             _ = ticks.tick() => {
-                if client.is_gone().await {
-                    return Err(Abort::Gone(Ok(())));
+                if client.is_disconnected().await {
+                    return Err(Abort::Disconnected(Ok(())));
                 }
 
                 let progress = Some(drain_report::progress(service, key, &views[index]));
                 if progress != last_sent {
                     let result = client.send(&item(&progress)).await;
-                    result.map_err(|error| Abort::Gone(Err(error)))?;
+                    result.map_err(|error| Abort::Disconnected(Err(error)))?;
                     last_sent = progress;
                 }
 
-                if !request.named.are_names_of(&orders.targets) {
+                if !request.selection.has_only_keys_of(&orders.targets) {
                     orders.extend(service, request, Purpose::Extend).await?;
                 }
             }
@@ -223,10 +223,10 @@ async fn wait(
 }
 
 /// Combines the answers for several targets.
-pub(super) fn for_each<T: Default>(
+pub(super) fn combine_answers<T: Default>(
     fleet: &Fleet,
     answers: Vec<T>,
-    floor_outcome: Passed,
+    floor_outcome: FloorOutcome,
     ignored_by: IgnoringNodes,
 ) -> ForEach<T> {
     let mut answers = answers.into_iter();
@@ -251,12 +251,12 @@ fn is_pending(view: &DrainView, request: &DrainRequest) -> bool {
 
 /// The targets of a request that have its order, and the consequences of those orders.
 #[derive(Default)]
-struct GivenOrders {
+struct IssuedOrders {
     targets: Vec<OrderTarget>,
-    passed: Passed,
+    floor_outcome: FloorOutcome,
 }
 
-impl GivenOrders {
+impl IssuedOrders {
     fn views(&self, fleet: &Fleet) -> Vec<DrainView> {
         self.targets
             .iter()
@@ -274,23 +274,26 @@ impl GivenOrders {
         let fleet = service.fleet()?;
         let takes_out = |key: &str| fleet.drains().status(key).orders.is_empty();
         let (mut targets, floors) =
-            targets::resolve_with_floors(service, &request.named, purpose, &takes_out).await?;
+            targets::resolve_with_floors(service, &request.selection, purpose, &takes_out).await?;
 
         let existing_keys: BTreeSet<_> = self.targets.iter().map(|target| &target.key).collect();
         targets.retain(|target| !existing_keys.contains(&target.key));
 
-        let change = targets::taking(targets.iter().filter(|target| takes_out(&target.key)));
+        let change =
+            targets::take_out_change(targets.iter().filter(|target| takes_out(&target.key)));
         let mut floor_outcome =
             floor::check(service, &change, floors, request.drain.below_floor).await?;
-        self.passed.emptied.append(&mut floor_outcome.emptied);
-        self.passed.silent.append(&mut floor_outcome.silent);
+        self.floor_outcome
+            .emptied
+            .append(&mut floor_outcome.emptied);
+        self.floor_outcome.silent.append(&mut floor_outcome.silent);
 
         for target in targets {
             let drain = Drain {
                 pools: target.pools.clone(),
                 ..request.drain.clone()
             };
-            give(fleet, &target.key, drain)?;
+            issue_order(fleet, &target.key, drain)?;
             self.targets.push(target);
         }
 
@@ -305,7 +308,7 @@ impl GivenOrders {
 ///
 /// The other orders are written again. This node may have missed their end, and then the progress
 /// on them is stale too.
-fn give(fleet: &Fleet, target: &str, mut drain: Drain) -> Result<(), Refusal> {
+fn issue_order(fleet: &Fleet, target: &str, mut drain: Drain) -> Result<(), Refusal> {
     let entry = fleet.backends().get(target);
     drain.proxy_name = entry.and_then(|entry| entry.pool).unwrap_or_default();
 
@@ -377,7 +380,7 @@ fn inherit_settings(drain: &mut Drain, earlier: &Order) {
 /// `running` rolls.
 pub(super) async fn undrain(
     service: &Service,
-    selection: &Named,
+    selection: &BackendSelection,
     who: &str,
     running: &[RollClaim],
 ) -> Result<ForEach<Undrained>, Refusal> {
@@ -387,25 +390,30 @@ pub(super) async fn undrain(
         let line = OrderLine::undrain(&key);
         let active_orders = fleet.drains().status(&key).orders;
         let mut rolls = running.to_vec();
-        rolls.retain(|roll| active_orders.iter().any(|order| roll.has_given(order)));
+        rolls.retain(|roll| active_orders.iter().any(|order| roll.is_author_of(order)));
         let orders = active_orders.iter().map(readable_as).collect();
 
         let undrained = fleet.drains().cancel(&key)?;
         if undrained {
-            line.note_author(service.cluster(), who);
+            line.publish_author(service.cluster(), who);
         }
 
         answers.push(Undrained {
             undrained,
-            state: fleet.look(&key).state,
+            state: fleet.peek(&key).state,
             backend: key,
             orders,
             rolls,
         });
     }
 
-    service.shared.everywhere.clear().await;
-    let records = BalancerRecords::of(service.cluster(), fleet);
-    let ignored_by = ignoring(&records, service.cluster(), fleet);
-    Ok(for_each(fleet, answers, Passed::default(), ignored_by))
+    service.shared.open_connections.clear().await;
+    let records = BalancerRecords::collect(service.cluster(), fleet);
+    let ignored_by = ignoring_nodes(&records, service.cluster(), fleet);
+    Ok(combine_answers(
+        fleet,
+        answers,
+        FloorOutcome::default(),
+        ignored_by,
+    ))
 }

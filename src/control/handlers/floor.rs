@@ -14,7 +14,7 @@ use crate::{
 
 /// The consequences of an order that has passed the floor check.
 #[derive(Default)]
-pub(super) struct Passed {
+pub(super) struct FloorOutcome {
     /// The pools that the order leaves without a working backend.
     pub(super) emptied: Vec<PoolMargin>,
     /// The live nodes whose floors could not be checked.
@@ -28,7 +28,7 @@ pub(super) async fn check(
     change: &PoolChange,
     answers: FloorAnswers,
     below_floor: bool,
-) -> Result<Passed, Refusal> {
+) -> Result<FloorOutcome, Refusal> {
     let (mut margins, silent) = service
         .fleet()?
         .margins_everywhere(service.cluster(), change, answers)
@@ -45,7 +45,7 @@ pub(super) async fn check(
     }
 
     margins.retain(|margin| margin.is_last);
-    Ok(Passed {
+    Ok(FloorOutcome {
         emptied: margins,
         silent,
     })

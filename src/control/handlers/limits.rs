@@ -12,19 +12,19 @@ use crate::{
                 KeyUsage, LimitList, LimitedRow, RuleChange, RuleRemoval, RuleRow, RuleUsage,
                 UsageRow,
             },
-            declarations::{DeclaredRule, KeyFault},
+            declarations::{DeclarationError, DeclaredRule},
             json::readable_as,
             refusal::Refusal,
         },
         status::journal::OrderLine,
     },
-    lb::{LimitRule, LimitUsage, Limits, Rate, typed_limits},
-    util::shown,
+    lb::{LimitRule, LimitUsage, Limits, Rate, limit_input},
+    util::display,
 };
 
 /// A rule as a request specifies it, not yet validated.
 #[expect(clippy::struct_excessive_bools, reason = "the flags of `limits set`")]
-pub(in crate::control) struct TypedRule {
+pub(in crate::control) struct RawRule {
     pub(in crate::control) keys: String,
     pub(in crate::control) rate: Option<Rate>,
     pub(in crate::control) shared: bool,
@@ -33,9 +33,9 @@ pub(in crate::control) struct TypedRule {
     pub(in crate::control) debt: bool,
 }
 
-impl TypedRule {
-    fn checked(&self) -> Result<LimitRule, String> {
-        self.with_pattern(typed_limits::pattern(&self.keys)?)
+impl RawRule {
+    fn validate(&self) -> Result<LimitRule, String> {
+        self.with_pattern(limit_input::pattern(&self.keys)?)
     }
 
     fn with_pattern(&self, keys: String) -> Result<LimitRule, String> {
@@ -68,7 +68,7 @@ pub(super) fn declaration(name: &str, rule: &LimitRule) -> DeclaredRule {
         dry_run,
         debt,
         ..
-    } = of_rule(name, rule);
+    } = rule_row(name, rule);
     DeclaredRule {
         name,
         keys,
@@ -81,10 +81,10 @@ pub(super) fn declaration(name: &str, rule: &LimitRule) -> DeclaredRule {
 
 /// Validates a file's rule. The `stored` rule passes unchanged, because an application's pattern
 /// need not be in normal form.
-pub(super) fn declared(
+pub(super) fn rule_from_declaration(
     rule: &DeclaredRule,
     stored: Option<&LimitRule>,
-) -> Result<LimitRule, KeyFault> {
+) -> Result<LimitRule, DeclarationError> {
     if let Some(stored) = stored
         && declaration(&rule.name, stored) == *rule
     {
@@ -99,13 +99,13 @@ pub(super) fn declared(
         dry_run,
         debt,
     } = rule.clone();
-    typed_limits::check_name(&name).map_err(|error| ("name", error.to_string()))?;
+    limit_input::check_name(&name).map_err(|error| ("name", error.to_string()))?;
 
     let pattern = match stored {
         Some(stored) if stored.keys == keys => keys.clone(),
-        _ => typed_limits::pattern(&keys).map_err(|reason| ("keys", reason))?,
+        _ => limit_input::pattern(&keys).map_err(|reason| ("keys", reason))?,
     };
-    typed_limits::check_pattern(&pattern).map_err(|error| ("keys", error.to_string()))?;
+    limit_input::check_pattern(&pattern).map_err(|error| ("keys", error.to_string()))?;
 
     let unlimited = rate == "unlimited";
     let rate = if unlimited {
@@ -115,7 +115,7 @@ pub(super) fn declared(
         Some(parsed.map_err(|error| ("rate", error.to_string()))?)
     };
 
-    let raw = TypedRule {
+    let raw = RawRule {
         keys,
         rate,
         shared,
@@ -136,7 +136,7 @@ pub(in crate::control) fn all(service: &Service) -> Result<LimitList, Refusal> {
 
     let rules = rules
         .iter()
-        .map(|(name, rule)| of_rule(name, rule))
+        .map(|(name, rule)| rule_row(name, rule))
         .collect();
     Ok(LimitList { rules, limited })
 }
@@ -159,22 +159,22 @@ fn rule_of_bucket<'a>(
 pub(super) fn set(
     service: &Service,
     name: &str,
-    rule: &TypedRule,
+    rule: &RawRule,
     who: &str,
 ) -> Result<RuleChange, Refusal> {
-    let rule = rule.checked()?;
+    let rule = rule.validate()?;
     let rules = service.limit_rules()?;
 
-    let line = OrderLine::of_rule(name, Some(&rule));
+    let line = OrderLine::for_rule(name, Some(&rule));
     let answer = RuleChange {
-        rule: of_rule(name, &rule),
-        old: rules.get(name).map(|old| of_rule(name, &old)),
-        warning: typed_limits::warning(&rule.keys),
+        rule: rule_row(name, &rule),
+        old: rules.get(name).map(|old| rule_row(name, &old)),
+        warning: limit_input::warning(&rule.keys),
     };
 
     rules.set(name, rule)?;
     if answer.old.as_ref() != Some(&answer.rule) {
-        line.note_author(service.cluster(), who);
+        line.publish_author(service.cluster(), who);
     }
 
     Ok(answer)
@@ -185,10 +185,10 @@ pub(in crate::control) fn remove(
     name: &str,
     who: &str,
 ) -> Result<RuleRemoval, Refusal> {
-    let line = OrderLine::of_rule(name, None);
+    let line = OrderLine::for_rule(name, None);
     let removed = service.limit_rules()?.remove(name)?;
     if removed {
-        line.note_author(service.cluster(), who);
+        line.publish_author(service.cluster(), who);
     }
     Ok(RuleRemoval {
         removed,
@@ -198,8 +198,8 @@ pub(in crate::control) fn remove(
 
 /// The rules that apply to a key, each with its bucket.
 pub(super) async fn show(service: &Service, key: &str) -> Result<KeyUsage, Refusal> {
-    let key = typed_limits::key(key)?;
-    let lower_key = typed_limits::with_lower_names(&key);
+    let key = limit_input::key(key)?;
+    let lower_key = limit_input::with_lower_names(&key);
     let exact_usage = usage(service, key).await?;
 
     // Envoy's keys keep the case of their names, and those of checks over HTTP do not.
@@ -236,17 +236,17 @@ pub(super) async fn reset(
     let mut failures = Vec::new();
     for (name, rule) in selected_rules {
         match Limits::reset(service.cluster(), &rule.charge(&name, &key)).await {
-            Ok(usage) => rules.push(of_usage(&name, &rule, Some(&usage))),
+            Ok(usage) => rules.push(rule_usage(&name, &rule, Some(&usage))),
             Err(error) => failures.push((name, error)),
         }
     }
 
     if !rules.is_empty() {
-        OrderLine::of_reset(&key, only_rule).note_author(service.cluster(), who);
+        OrderLine::for_reset(&key, only_rule).publish_author(service.cluster(), who);
     }
 
     if !failures.is_empty() {
-        return Err(not_reset(&failures).into());
+        return Err(reset_failure_message(&failures).into());
     }
 
     Ok(KeyUsage {
@@ -257,10 +257,10 @@ pub(super) async fn reset(
 }
 
 /// Names each rule that was not reset, with its error.
-fn not_reset(failures: &[(Arc<str>, Error)]) -> String {
+fn reset_failure_message(failures: &[(Arc<str>, Error)]) -> String {
     let messages = failures
         .iter()
-        .map(|(name, error)| format!("the rule {} was not reset: {error}", shown::quoted(name)));
+        .map(|(name, error)| format!("the rule {} was not reset: {error}", display::quoted(name)));
     messages.collect::<Vec<_>>().join("; ")
 }
 
@@ -272,7 +272,7 @@ async fn usage(service: &Service, key: String) -> Result<KeyUsage, Refusal> {
         } else {
             Some(Limits::usage(service.cluster(), &rule.charge(&name, &key)).await?)
         };
-        rules.push(of_usage(&name, &rule, usage.as_ref()));
+        rules.push(rule_usage(&name, &rule, usage.as_ref()));
     }
 
     Ok(KeyUsage {
@@ -288,9 +288,9 @@ fn is_used(key: &KeyUsage) -> bool {
         .any(|row| !row.rule.shared && row.usage.as_ref().is_some_and(|usage| usage.used > 0))
 }
 
-fn of_usage(name: &str, rule: &LimitRule, usage: Option<&LimitUsage>) -> RuleUsage {
+fn rule_usage(name: &str, rule: &LimitRule, usage: Option<&LimitUsage>) -> RuleUsage {
     RuleUsage {
-        rule: of_rule(name, rule),
+        rule: rule_row(name, rule),
         usage: usage.map(usage_row),
     }
 }
@@ -304,7 +304,7 @@ fn usage_row(usage: &LimitUsage) -> UsageRow {
     }
 }
 
-fn of_rule(name: &str, rule: &LimitRule) -> RuleRow {
+fn rule_row(name: &str, rule: &LimitRule) -> RuleRow {
     RuleRow {
         name: name.into(),
         keys: rule.keys.clone(),
@@ -330,7 +330,7 @@ mod tests {
 
     #[test]
     fn every_rule_that_was_not_reset_is_named() {
-        let reason = not_reset(&[
+        let reason = reset_failure_message(&[
             ("login".into(), Error::NotRunning),
             ("search".into(), Error::NotRunning),
         ]);

@@ -6,7 +6,7 @@ use serde::Deserialize as _;
 
 use super::{
     balancers,
-    drains::for_each,
+    drains::combine_answers,
     floor, list_plan,
     targets::{self, OrderTarget},
 };
@@ -26,12 +26,12 @@ use crate::{
         backends::{Author, EntryField, EntryOwner, EntryWrite},
         fleet::{BalancerRecords, FloorAnswers, PoolChange},
     },
-    util::{clock, shown},
+    util::{clock, display},
 };
 
 /// The time that a node that has just started waits to learn an entry before it writes a new one.
 /// If only agents of an earlier release store the entry, no node could merge the two.
-const SYNC_WITHIN: Duration = Duration::from_secs(2);
+const SYNC_TIMEOUT: Duration = Duration::from_secs(2);
 
 pub(super) struct EntryEdit {
     pub(super) order: EntryOrder,
@@ -76,7 +76,7 @@ impl EntryEdit {
 
     fn set_author(&self, write: &mut EntryWrite) {
         let author = Author {
-            who: shown::beginning(&self.who, 120),
+            who: display::truncated(&self.who, 120),
             at_ms: unix_millis(clock::wall_now()),
         };
 
@@ -89,7 +89,7 @@ impl EntryEdit {
 
     fn set_below_floor(&self, write: &mut EntryWrite) {
         let was_below_floor = write.old.entry.below_floor;
-        let is_below_floor = write.new.is_off() && (was_below_floor || self.below_floor);
+        let is_below_floor = write.new.is_disabled() && (was_below_floor || self.below_floor);
 
         write.new.entry.below_floor = is_below_floor;
         if is_below_floor != was_below_floor {
@@ -145,7 +145,7 @@ fn add(
     requested.entry.labels.extend(new_labels);
 
     requested.entry.check_new()?;
-    values.check_typed().map_err(|(_, reason)| reason)?;
+    values.check_user_input().map_err(|(_, reason)| reason)?;
 
     // A file or a source would overwrite a declared weight.
     requested.operator_weight = if requested.owner.is_hand() {
@@ -171,7 +171,7 @@ fn add(
     }
 
     if write.fields.is_empty() {
-        return Err(Refusal::Fault(
+        return Err(Refusal::Failed(
             "nothing to add; give an address, a weight, a zone, a pool or a label".into(),
         ));
     }
@@ -189,7 +189,7 @@ pub(super) async fn edit(
     let cluster = service.cluster();
     let fleet = service.fleet()?;
     if !fleet.has_synced() && !cluster.config().seeds.is_empty() {
-        let _ = cluster.wait_synced(SYNC_WITHIN).await; // the edit is merged later
+        let _ = cluster.wait_synced(SYNC_TIMEOUT).await; // the edit is merged later
     }
 
     let writes = targets
@@ -199,16 +199,16 @@ pub(super) async fn edit(
 
     // A full list must not keep an operator from switching a backend off.
     if matches!(edit.order, EntryOrder::Add(..)) {
-        fleet.backends().check_room(&writes)?;
+        fleet.backends().check_capacity(&writes)?;
     }
 
-    let mut change = PoolChange::of(&writes, false);
+    let mut change = PoolChange::from_writes(&writes, false);
     let switched_off = targets
         .iter()
         .zip(&writes)
         .filter(|(_, write)| write.switches_off())
         .map(|(target, _)| target);
-    change.taken = targets::taking(switched_off).taken;
+    change.excluded = targets::take_out_change(switched_off).excluded;
     let floor_outcome = floor::check(service, &change, floors, edit.below_floor).await?;
 
     if edit.below_floor {
@@ -222,9 +222,9 @@ pub(super) async fn edit(
     // Scripts add thousands of backends in a row.
     let records = match edit.order {
         EntryOrder::Add(..) => service.shared.pools.records(cluster, fleet),
-        _ => BalancerRecords::of(cluster, fleet).into(),
+        _ => BalancerRecords::collect(cluster, fleet).into(),
     };
-    let ignored_by = balancers::ignoring(&records, cluster, fleet);
+    let ignored_by = balancers::ignoring_nodes(&records, cluster, fleet);
     let weighted_balancers = match edit.order {
         EntryOrder::Weight(Some(1..)) => {
             Some(obeying_balancers(service, fleet, &ignored_by).await?)
@@ -235,10 +235,10 @@ pub(super) async fn edit(
     let mut answers = Vec::new();
     for write in &writes {
         let name = &write.name;
-        let view = fleet.look(name);
+        let view = fleet.peek(name);
 
         let entry = fleet.backends().get(name).unwrap_or_default();
-        let mut notes = notes(service, fleet, write);
+        let mut notes = operator_notes(service, fleet, write);
         if let Some(balancers) = &weighted_balancers {
             notes.extend(fleet.shares(balancers, name));
         }
@@ -253,7 +253,7 @@ pub(super) async fn edit(
         });
     }
 
-    Ok(for_each(fleet, answers, floor_outcome, ignored_by))
+    Ok(combine_answers(fleet, answers, floor_outcome, ignored_by))
 }
 
 /// The balancers at which a new weight takes effect now, by node.
@@ -262,7 +262,13 @@ async fn obeying_balancers(
     fleet: &Fleet,
     ignoring: &IgnoringNodes,
 ) -> Result<BTreeMap<NodeId, BTreeMap<String, BalancerView>>, Refusal> {
-    let mut nodes = service.shared.everywhere.ask(fleet).await?.nodes.clone();
+    let mut nodes = service
+        .shared
+        .open_connections
+        .get_or_query(fleet)
+        .await?
+        .nodes
+        .clone();
     nodes.retain(|node, _| !ignoring.observing.contains(node) && !ignoring.frozen.contains(node));
 
     for balancers in nodes.values_mut() {
@@ -272,7 +278,7 @@ async fn obeying_balancers(
     Ok(nodes)
 }
 
-fn notes(service: &Service, fleet: &Fleet, write: &EntryWrite) -> Vec<String> {
+fn operator_notes(service: &Service, fleet: &Fleet, write: &EntryWrite) -> Vec<String> {
     use EntryField::{Address, Labels, Pool, Zone};
 
     let mut notes = Vec::new();
@@ -280,17 +286,21 @@ fn notes(service: &Service, fleet: &Fleet, write: &EntryWrite) -> Vec<String> {
         if write.new.entry.pools().all(|new_pool| new_pool != pool) {
             notes.push(format!(
                 "it has left pool {}: to keep it in several, give --pool for each",
-                shown::bare(pool)
+                display::escaped(pool)
             ));
         }
     }
 
     if write.fields.contains(&Pool) {
         for pool in write.new.entry.pools() {
-            if service.shared.pools.lacks(service.cluster(), fleet, pool) {
+            if service
+                .shared
+                .pools
+                .is_pool_missing(service.cluster(), fleet, pool)
+            {
                 notes.push(format!(
                     "no balancer has pool {}, so it gets no requests",
-                    shown::bare(pool)
+                    display::escaped(pool)
                 ));
             }
         }
@@ -312,7 +322,7 @@ fn notes(service: &Service, fleet: &Fleet, write: &EntryWrite) -> Vec<String> {
         EntryOwner::Source(source) => {
             notes.push(format!(
                 "source {} keeps it, and will undo this",
-                shown::bare(source)
+                display::escaped(source)
             ));
         }
     }
@@ -338,7 +348,7 @@ pub(super) fn check_room_for_record(
         old,
         new,
     };
-    fleet.backends().check_room(&[write])
+    fleet.backends().check_capacity(&[write])
 }
 
 pub(super) async fn remove(
@@ -350,16 +360,16 @@ pub(super) async fn remove(
     let cluster = service.cluster();
     let fleet = service.fleet()?;
     if fleet.backends().get(name).is_none() && !fleet.has_synced() {
-        let _ = cluster.wait_synced(SYNC_WITHIN).await; // the entry may still come
+        let _ = cluster.wait_synced(SYNC_TIMEOUT).await; // the entry may still come
     }
 
     let entry = fleet.backends().get(name);
     if entry.is_none() {
         // A balancer may still hold an entry that is no longer listed.
-        let is_retained = below_floor && targets::known(service, name, false).await.is_ok();
+        let is_retained = below_floor && targets::check_known(service, name, false).await.is_ok();
         if !is_retained {
             check_not_configured(service, fleet, name).await?;
-            targets::check_no_node(service, name)?;
+            targets::check_not_a_node(service, name)?;
             return Err(not_listed(fleet, name));
         }
     }
@@ -368,11 +378,11 @@ pub(super) async fn remove(
         removed: vec![(name.into(), None)],
         ..PoolChange::default()
     };
-    let floor::Passed { emptied, silent } =
+    let floor::FloorOutcome { emptied, silent } =
         floor::check(service, &change, FloorAnswers::default(), below_floor).await?;
 
     let old = entry.clone().unwrap_or_default();
-    let lines = OrderLine::of_entry(name, &old, &Backend::default());
+    let lines = OrderLine::for_entry(name, &old, &Backend::default());
     if below_floor {
         fleet.remove_below_floor(name)?;
     } else {
@@ -380,7 +390,7 @@ pub(super) async fn remove(
     }
 
     for line in lines {
-        line.note_author(cluster, who);
+        line.publish_author(cluster, who);
     }
 
     Ok(EntryRemoval {
@@ -393,7 +403,7 @@ pub(super) async fn remove(
 
 /// The refusal for a name that is missing from the shared list.
 fn not_listed(fleet: &Fleet, name: &str) -> Refusal {
-    let suggestion = targets::near(name, fleet.backends().all().keys());
+    let suggestion = targets::closest_name(name, fleet.backends().all().keys());
     if !fleet.is_current() {
         return Refusal::UnknownHere {
             backend: name.into(),
@@ -410,24 +420,24 @@ fn not_listed(fleet: &Fleet, name: &str) -> Refusal {
 
 /// Fails if a backend that is missing from the list is a server of a balancer's own configuration.
 async fn check_not_configured(service: &Service, fleet: &Fleet, name: &str) -> Result<(), Refusal> {
-    let reports = service.shared.everywhere.ask(fleet).await?;
+    let reports = service.shared.open_connections.get_or_query(fleet).await?;
     let has_server =
         |view: &BalancerView| view.members.values().flatten().any(|member| member == name);
     let owners = reports.balancers().filter(|(.., view)| has_server(view));
     let locations: Vec<_> = owners
-        .map(|(node, balancer, _)| format!("{node}/{}", shown::bare(balancer)))
+        .map(|(node, balancer, _)| format!("{node}/{}", display::escaped(balancer)))
         .collect();
     if locations.is_empty() {
         return Ok(());
     }
 
-    let display_name = shown::bare(name);
+    let display_name = display::escaped(name);
     let error = format!(
         "{display_name} is not in the shared list: it comes from the configuration of {}, unless it is just being removed; \
          remove it there, or switch it off with phalanx disable {display_name}",
-        shown::listed(locations)
+        display::short_list(locations)
     );
-    Err(Refusal::Mistaken {
+    Err(Refusal::WrongKindOfName {
         backend: name.into(),
         error,
     })

@@ -12,7 +12,7 @@ use crate::{
 
 /// The maximum number of writes in one step whose log lines name their author. Each attribution is
 /// a record that every node stores for an hour.
-pub(super) const NOTED_MAX: usize = 100;
+pub(super) const ATTRIBUTED_WRITES_MAX: usize = 100;
 
 /// Whether an entry declares a backend, rather than only carrying an order for a backend of a
 /// balancer's own configuration.
@@ -62,7 +62,7 @@ pub(in crate::control) fn declare(
         owner: owner.clone(),
         ..old.clone()
     };
-    new.entry.below_floor &= new.is_off();
+    new.entry.below_floor &= new.is_disabled();
 
     Some(EntryWrite {
         name: name.into(),
@@ -84,9 +84,9 @@ pub(in crate::control) fn withdraw(name: &str, old: Listing) -> EntryWrite {
         new.operator_weight = None;
     }
     new.entry.disabled.clone_from(&old.entry.disabled);
-    new.entry.below_floor = old.entry.below_floor && new.is_off();
+    new.entry.below_floor = old.entry.below_floor && new.is_disabled();
 
-    let fields = if new.is_off() {
+    let fields = if new.is_disabled() {
         old.differences(&new)
     } else {
         Vec::new()
@@ -113,9 +113,10 @@ pub(in crate::control) fn commit(
     let started_at = clock::wall_now();
     fleet.backends().write_all(writes)?;
 
-    for EntryWrite { name, old, new, .. } in writes.iter().take(NOTED_MAX) {
-        for line in OrderLine::of_entry(name, &old.effective(), &new.effective()) {
-            line.at(started_at).note_author(service.cluster(), who);
+    for EntryWrite { name, old, new, .. } in writes.iter().take(ATTRIBUTED_WRITES_MAX) {
+        for line in OrderLine::for_entry(name, &old.effective(), &new.effective()) {
+            line.with_time(started_at)
+                .publish_author(service.cluster(), who);
         }
     }
 

@@ -38,7 +38,7 @@ struct PlainWrite<'a> {
 }
 
 impl<'a> PlainWrite<'a> {
-    fn of(line: &'a str) -> Option<Self> {
+    fn parse(line: &'a str) -> Option<Self> {
         let set: PlainSet<'_> = serde_json::from_str(line.strip_suffix('\n')?).ok()?;
         if set.command != "set" || !line.starts_with('{') {
             return None;
@@ -109,7 +109,7 @@ fn decode_batch<'a>(
 ) -> Option<(StateType, Vec<PlainWrite<'a>>)> {
     let text = str::from_utf8(input).or_else(|error| str::from_utf8(&input[..error.valid_up_to()]));
     let lines = text.ok()?.split_inclusive('\n').take(max);
-    let mut writes = lines.map_while(PlainWrite::of).peekable();
+    let mut writes = lines.map_while(PlainWrite::parse).peekable();
 
     let state_type = plain_type(cluster, writes.peek()?)?;
     let writes = writes
@@ -120,7 +120,9 @@ fn decode_batch<'a>(
 
 fn plain_type(cluster: &Cluster, first: &PlainWrite<'_>) -> Option<StateType> {
     let state_type = type_by_name(cluster, first.state_type);
-    let (state_type, ..) = cluster.checked(state_type, first.key.into(), &()).ok()?;
+    let (state_type, ..) = cluster
+        .prepare_write(state_type, first.key.into(), &())
+        .ok()?;
     (!state_type.is_reserved()).then_some(state_type)
 }
 

@@ -32,7 +32,7 @@ impl RecordWatch {
             marks_end,
             is_listing: false,
         };
-        watch.begin_if_due(service);
+        watch.begin_if_ready(service);
         watch
     }
 
@@ -40,21 +40,21 @@ impl RecordWatch {
     pub(super) async fn next(&mut self, service: &Service) -> Option<StateChange> {
         while self.streams.is_empty() {
             sleep(STATE_POLL_INTERVAL).await;
-            self.begin_if_due(service);
+            self.begin_if_ready(service);
         }
 
         poll_fn(|context| self.poll_next(service.cluster(), context)).await
     }
 
     /// A list that will be called complete begins only once the node has its cluster's state.
-    fn begin_if_due(&mut self, service: &Service) {
+    fn begin_if_ready(&mut self, service: &Service) {
         let cluster = service.cluster();
-        let has_state = cluster.is_running() && !service.lacks_state();
+        let has_state = cluster.is_running() && !service.is_missing_state();
         if self.marks_end && !has_state {
             return;
         }
 
-        for state_type in all_named(cluster, &self.name) {
+        for state_type in types_with_name(cluster, &self.name) {
             let stream = cluster.driver().watch_for_client(&state_type);
             self.streams.push((state_type, stream));
         }
@@ -102,7 +102,7 @@ impl RecordWatch {
 }
 
 /// The known types with this name, or both possible kinds if there is none yet.
-fn all_named(cluster: &Cluster, name: &str) -> Vec<StateType> {
+fn types_with_name(cluster: &Cluster, name: &str) -> Vec<StateType> {
     let matches: Vec<_> = cluster
         .state_types()
         .into_keys()

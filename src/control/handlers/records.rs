@@ -10,11 +10,11 @@ use crate::{
     control::{
         Service,
         messages::{
-            json::{millis, of_record},
+            json::{millis, record_row},
             node_answers::{RecordRemoval, RecordRow, ScanEnd, TypeList, TypeRow},
             refusal::Refusal,
         },
-        server::connection::{ControlClient, good, item},
+        server::connection::{ControlClient, item, success},
     },
 };
 
@@ -34,7 +34,7 @@ pub(super) fn type_by_name(cluster: &Cluster, name: &str) -> StateType {
 }
 
 pub(super) fn types(service: &Service) -> TypeList {
-    let is_state_missing = service.lacks_state();
+    let is_state_missing = service.is_missing_state();
 
     let mut types = Vec::new();
     for (state_type, records) in service.cluster().state_types() {
@@ -64,7 +64,7 @@ pub(super) fn remove(
     }
 
     Ok(RecordRemoval {
-        removed: removed.as_ref().map(of_record),
+        removed: removed.as_ref().map(record_row),
         current: service.is_current(),
     })
 }
@@ -98,7 +98,7 @@ async fn get_shared(
     key: &str,
     client: &mut ControlClient,
 ) -> io::Result<()> {
-    let is_state_missing = service.lacks_state();
+    let is_state_missing = service.is_missing_state();
     let record = service.cluster().get(state_type, key);
     if let Some(record) = &record {
         client.send(&item(&row_with_age(record))).await?;
@@ -110,7 +110,7 @@ async fn get_shared(
         per_node: false,
         lacks_state: is_state_missing && record.is_none(),
     };
-    client.send(&good(json!(end))).await
+    client.send(&success(json!(end))).await
 }
 
 /// A record with its age, according to its writer's clock.
@@ -118,7 +118,7 @@ fn row_with_age(record: &SyncableState) -> RecordRow {
     let age = millis(record.timestamp.elapsed().unwrap_or_default());
     RecordRow {
         age: Some(age),
-        ..of_record(record)
+        ..record_row(record)
     }
 }
 
@@ -156,7 +156,7 @@ async fn scan(
     let per_node = state_type.is_per_node();
 
     // Read before the scan, since the first sync may end during it.
-    let is_state_missing = service.lacks_state();
+    let is_state_missing = service.is_missing_state();
     let cluster = service.cluster().clone();
     let task = spawn_blocking(move || queue_lines(&cluster, &state_type, limit, to_line, &sender));
 
@@ -173,7 +173,7 @@ async fn scan(
         per_node,
         lacks_state: is_state_missing,
     };
-    client.send(&good(json!(end))).await
+    client.send(&success(json!(end))).await
 }
 
 /// Queues the lines of at most `limit` records, and returns whether there are more.

@@ -5,7 +5,7 @@ use std::time::Duration;
 use super::list_edits;
 use crate::control::Service;
 use crate::control::messages::{
-    json::of_record, node_answers::RecordWritten, protocol::BACKENDS, refusal::Refusal,
+    json::record_row, node_answers::RecordWritten, protocol::BACKENDS, refusal::Refusal,
 };
 use crate::types::built_in::BuiltIn;
 use crate::{Cluster, Error, Options, Spread, StateType, Value};
@@ -22,7 +22,7 @@ pub(super) async fn set(
         list_edits::check_room_for_record(service, &key, &value)?;
     }
     if wait.is_some() && options != Options::default() {
-        return Err(Refusal::Fault(
+        return Err(Refusal::Failed(
             "wait cannot be combined with ttl or urgent".into(),
         ));
     }
@@ -36,7 +36,7 @@ pub(super) async fn set(
         let record = cluster.write_checked(&state_type, &key, value, options)?;
         let record = record.ok_or(Error::NotRunning)?;
         RecordWritten {
-            record: Some(of_record(&record)),
+            record: Some(record_row(&record)),
             ..RecordWritten::default()
         }
     };
@@ -54,7 +54,7 @@ fn encode(
     key: &str,
     value: &serde_json::Value,
 ) -> Result<(Value, Option<String>), Refusal> {
-    match cluster.checked(state_type.clone(), key.into(), value) {
+    match cluster.prepare_write(state_type.clone(), key.into(), value) {
         Ok((.., encoded)) => Ok((encoded, None)),
         Err(Error::Unreadable {
             fault: reason,
@@ -95,7 +95,7 @@ async fn write_confirmed(
 
     let Spread { reached, missing } = holders.clone().into();
     Ok(RecordWritten {
-        record: Some(of_record(&record)),
+        record: Some(record_row(&record)),
         reached: Some(reached),
         missing: Some(missing),
         silent: Some(holders.silent),

@@ -10,7 +10,7 @@ mod search;
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use self::search::{FoundServers, ServerSearch};
+use self::search::{SearchResult, ServerSearch};
 use crate::{
     config,
     control::{
@@ -23,22 +23,22 @@ use crate::{
         Backend, Fleet, PoolServer,
         fleet::{FloorAnswers, PoolChange},
     },
-    util::shown,
+    util::display,
 };
 
 /// The maximum number of selectors of one order. Each is compared with every server.
 pub(super) const SELECTORS_MAX: usize = 1_000;
 
 /// A test of whether an order takes the target with this key out of use, so that floors apply.
-type TakesOut<'a> = &'a (dyn Fn(&str) -> bool + Sync);
+type TakesOutOfUse<'a> = &'a (dyn Fn(&str) -> bool + Sync);
 
 /// The backends as a request names them.
-pub(in crate::control) struct Named {
+pub(in crate::control) struct BackendSelection {
     selectors: Vec<String>,
     zone: Option<String>,
 }
 
-impl Named {
+impl BackendSelection {
     pub(in crate::control) fn new(
         backend: String,
         also: Vec<String>,
@@ -52,7 +52,7 @@ impl Named {
     }
 
     /// Whether each selector is the key of a target, and so selects no host and no zone.
-    pub(super) fn are_names_of(&self, targets: &[OrderTarget]) -> bool {
+    pub(super) fn has_only_keys_of(&self, targets: &[OrderTarget]) -> bool {
         if self.zone.is_some() {
             return false;
         }
@@ -66,7 +66,7 @@ impl Named {
 #[derive(Clone, Copy, PartialEq, Eq)]
 pub(in crate::control) enum Purpose {
     /// The order takes backends out or changes them. With `force`, any name passes.
-    Give { force: bool },
+    Issue { force: bool },
     /// The order has been issued, and is extended to whatever else its selectors match now. They
     /// may no longer match anything.
     Extend,
@@ -77,14 +77,14 @@ pub(in crate::control) enum Purpose {
 }
 
 impl Purpose {
-    const fn gives(self) -> bool {
-        matches!(self, Self::Give { .. } | Self::Extend)
+    const fn issues_order(self) -> bool {
+        matches!(self, Self::Issue { .. } | Self::Extend)
     }
 
     /// Whether there is an order under this key that the purpose would end.
     fn ends_order_of(self, fleet: &Fleet, key: &str) -> bool {
         match self {
-            Self::Give { .. } | Self::Extend => false,
+            Self::Issue { .. } | Self::Extend => false,
             Self::Undrain => !fleet.drains().status(key).orders.is_empty(),
             Self::Enable => {
                 let entry = fleet.backends().get(key);
@@ -115,9 +115,9 @@ impl OrderTarget {
     }
 
     /// The target for all servers of a name.
-    fn of_name(name: String, known_servers: &KnownServers) -> Self {
+    fn for_name(name: String, known_servers: &KnownServers) -> Self {
         let pools = known_servers
-            .named(&name)
+            .with_name(&name)
             .iter()
             .map(|known_server| known_server.server.pool.clone())
             .collect();
@@ -127,7 +127,7 @@ impl OrderTarget {
         }
     }
 
-    fn of_scope(key: String, servers: Vec<PoolServer>) -> Self {
+    fn for_scope(key: String, servers: Vec<PoolServer>) -> Self {
         let pools = servers.iter().map(|server| server.pool.clone()).collect();
         Self {
             key,
@@ -138,15 +138,17 @@ impl OrderTarget {
 }
 
 /// The change of an order that takes these targets out.
-pub(super) fn taking<'a>(targets: impl IntoIterator<Item = &'a OrderTarget>) -> PoolChange {
+pub(super) fn take_out_change<'a>(
+    targets: impl IntoIterator<Item = &'a OrderTarget>,
+) -> PoolChange {
     let mut change = PoolChange::default();
     for OrderTarget { key, servers, .. } in targets {
         if servers.is_empty() {
-            change.taken.push((key.clone(), None));
+            change.excluded.push((key.clone(), None));
         }
         for server in servers {
             change
-                .taken
+                .excluded
                 .push((server.name.clone(), Some(server.pool.clone())));
         }
     }
@@ -158,7 +160,7 @@ pub(super) fn taking<'a>(targets: impl IntoIterator<Item = &'a OrderTarget>) -> 
 /// an order.
 pub(super) async fn resolve(
     service: &Service,
-    selection: &Named,
+    selection: &BackendSelection,
     purpose: Purpose,
 ) -> Result<Vec<OrderTarget>, Refusal> {
     let (targets, _) = resolve_with_floors(service, selection, purpose, &|_| false).await?;
@@ -169,25 +171,25 @@ pub(super) async fn resolve(
 /// round trip.
 pub(super) async fn resolve_with_floors(
     service: &Service,
-    selection: &Named,
+    selection: &BackendSelection,
     purpose: Purpose,
-    takes_out: TakesOut<'_>,
+    takes_out: TakesOutOfUse<'_>,
 ) -> Result<(Vec<OrderTarget>, FloorAnswers), Refusal> {
-    match look_up(service, selection, purpose, takes_out).await {
+    match resolve_once(service, selection, purpose, takes_out).await {
         // The search for an unknown selector has made the agents read their balancers, where it may
         // be new.
-        Err(Refusal::Unknown { .. } | Refusal::UnknownHere { .. } | Refusal::Mistaken { .. }) => {
-            look_up(service, selection, purpose, takes_out).await
-        }
+        Err(
+            Refusal::Unknown { .. } | Refusal::UnknownHere { .. } | Refusal::WrongKindOfName { .. },
+        ) => resolve_once(service, selection, purpose, takes_out).await,
         result => result,
     }
 }
 
-async fn look_up(
+async fn resolve_once(
     service: &Service,
-    selection: &Named,
+    selection: &BackendSelection,
     purpose: Purpose,
-    takes_out: TakesOut<'_>,
+    takes_out: TakesOutOfUse<'_>,
 ) -> Result<(Vec<OrderTarget>, FloorAnswers), Refusal> {
     let fleet = service.fleet()?;
     if selection.selectors.len() > SELECTORS_MAX {
@@ -197,7 +199,7 @@ async fn look_up(
 
     let mut selectors = selection.selectors.clone();
     if let Some(zone) = &selection.zone {
-        match of_zone(fleet, zone) {
+        match backends_in_zone(fleet, zone) {
             Err(refusal) if purpose != Purpose::Extend => return Err(refusal),
             result => selectors.extend(result.unwrap_or_default()),
         }
@@ -210,12 +212,12 @@ async fn look_up(
         purpose,
         takes_out,
     };
-    let FoundServers {
+    let SearchResult {
         servers,
         silent,
         floors,
     } = search.run().await;
-    if purpose == (Purpose::Give { force: false }) && !silent.is_empty() {
+    if purpose == (Purpose::Issue { force: false }) && !silent.is_empty() {
         return Err(Refusal::Unanswered(silent));
     }
 
@@ -229,13 +231,13 @@ async fn look_up(
         }
     }
 
-    for name in twins(fleet, &keys) {
-        if purpose.gives() || purpose.ends_order_of(fleet, &name) {
+    for name in aliases(fleet, &keys) {
+        if purpose.issues_order() || purpose.ends_order_of(fleet, &name) {
             targets.push(OrderTarget::new(name));
         }
     }
 
-    if purpose.gives() {
+    if purpose.issues_order() {
         check_scopes_supported(service, &targets).await?;
     }
 
@@ -251,23 +253,24 @@ async fn resolve_selector(
     servers: &KnownServers,
     purpose: Purpose,
 ) -> Result<Vec<OrderTarget>, Refusal> {
-    let mut targets = lifted(selector, servers, |key| purpose.ends_order_of(fleet, key))?;
-    if targets.is_empty() && (purpose.gives() || fleet.backends().get(selector).is_none()) {
+    let mut targets =
+        targets_to_cancel(selector, servers, |key| purpose.ends_order_of(fleet, key))?;
+    if targets.is_empty() && (purpose.issues_order() || fleet.backends().get(selector).is_none()) {
         targets = targets_of(selector, servers, purpose)?;
     }
     if !targets.is_empty() || purpose == Purpose::Extend {
         return Ok(targets);
     }
 
-    if purpose != (Purpose::Give { force: true }) {
-        known(service, selector, purpose.gives()).await?;
+    if purpose != (Purpose::Issue { force: true }) {
+        check_known(service, selector, purpose.issues_order()).await?;
     }
     Ok(vec![OrderTarget::new(selector.to_owned())])
 }
 
 async fn check_scopes_supported(service: &Service, targets: &[OrderTarget]) -> Result<(), String> {
     for target in targets {
-        if let Some(reason) = blind_balancer(service, target).await {
+        if let Some(reason) = find_scope_unaware_balancer(service, target).await {
             return Err(format!(
                 "{reason}; nothing was changed: give the order for that name"
             ));
@@ -279,7 +282,7 @@ async fn check_scopes_supported(service: &Service, targets: &[OrderTarget]) -> R
 
 /// The other entries that a pool has for the address of one of these names. They are the same
 /// backend, and follow its orders.
-fn twins(fleet: &Fleet, names: &BTreeSet<String>) -> Vec<String> {
+fn aliases(fleet: &Fleet, names: &BTreeSet<String>) -> Vec<String> {
     let mut pools_by_address = BTreeMap::<String, BTreeSet<String>>::new();
     for entry in names.iter().filter_map(|name| fleet.backends().get(name)) {
         if let Some(address) = &entry.address {
@@ -304,7 +307,7 @@ fn pools_of(entry: &Backend) -> impl Iterator<Item = String> {
 }
 
 /// The names of the listed backends of a zone.
-pub(super) fn of_zone(fleet: &Fleet, zone: &str) -> Result<Vec<String>, Refusal> {
+pub(super) fn backends_in_zone(fleet: &Fleet, zone: &str) -> Result<Vec<String>, Refusal> {
     let names = fleet.backends().select(|name, listing| {
         let is_in_zone = listing.entry.zone.as_deref() == Some(zone);
         is_in_zone.then(|| name.into())
@@ -319,14 +322,14 @@ pub(super) fn of_zone(fleet: &Fleet, zone: &str) -> Result<Vec<String>, Refusal>
         .select(|_, listing| listing.entry.zone.clone());
     let zones = BTreeSet::from_iter(zones);
     if zones.is_empty() {
-        let zone = shown::bare(zone);
+        let zone = display::escaped(zone);
         let error = format!(
             "no backend in zone {zone}: no backend has a zone yet; give each its own with phalanx backends add NAME --zone {zone}"
         );
-        return Err(Refusal::Mistaken { backend, error });
+        return Err(Refusal::WrongKindOfName { backend, error });
     }
 
-    let suggestion = near(zone, &zones).map(|zone| format!("--zone {zone}"));
+    let suggestion = closest_name(zone, &zones).map(|zone| format!("--zone {zone}"));
     Err(Refusal::Unknown {
         backend,
         near: suggestion,
@@ -336,12 +339,12 @@ pub(super) fn of_zone(fleet: &Fleet, zone: &str) -> Result<Vec<String>, Refusal>
 
 /// The active orders that a selector ends: its own, and those for scopes of the one machine that
 /// has this name.
-fn lifted(
+fn targets_to_cancel(
     selector: &str,
     known_servers: &KnownServers,
     has_order: impl Fn(&str) -> bool,
 ) -> Result<Vec<OrderTarget>, Refusal> {
-    let same_name = known_servers.named(selector);
+    let same_name = known_servers.with_name(selector);
     let mut keys: BTreeSet<_> = same_name
         .iter()
         .flat_map(|known_server| known_server.server.scopes())
@@ -370,13 +373,13 @@ fn targets_of(
     known_servers: &KnownServers,
     purpose: Purpose,
 ) -> Result<Vec<OrderTarget>, Refusal> {
-    let matches = known_servers.meant_by(selector);
+    let matches = known_servers.matching(selector);
     if matches
         .iter()
         .any(|known_server| known_server.server.name == selector)
     {
         check_unambiguous(selector, &matches, purpose)?;
-        return Ok(vec![OrderTarget::of_name(selector.into(), known_servers)]);
+        return Ok(vec![OrderTarget::for_name(selector.into(), known_servers)]);
     }
 
     let is_pool_scope = matches.iter().all(|known_server| {
@@ -390,7 +393,7 @@ fn targets_of(
     let mut servers_by_key = BTreeMap::<String, Vec<PoolServer>>::new();
     for known_server in &matches {
         let server = &known_server.server;
-        let same_name = known_servers.named(&server.name);
+        let same_name = known_servers.with_name(&server.name);
         let is_covered = |other: &&KnownServer| covers(selector, known_server, other, &same_name);
 
         // The name serves as the key if the selector covers every server that has it.
@@ -414,9 +417,9 @@ fn targets_of(
 
     let targets = servers_by_key.into_iter().map(|(key, servers)| {
         if servers.is_empty() {
-            OrderTarget::of_name(key, known_servers)
+            OrderTarget::for_name(key, known_servers)
         } else {
-            OrderTarget::of_scope(key, servers)
+            OrderTarget::for_scope(key, servers)
         }
     });
     Ok(targets.collect())
@@ -430,7 +433,7 @@ fn covers(
     other: &KnownServer,
     same_name: &[&KnownServer],
 ) -> bool {
-    if other.is_meant_by(selector) {
+    if other.matches(selector) {
         return true;
     }
 
@@ -445,7 +448,7 @@ fn check_unambiguous(
     matches: &[&KnownServer],
     purpose: Purpose,
 ) -> Result<(), Refusal> {
-    if purpose == (Purpose::Give { force: false }) && are_several_machines(matches) {
+    if purpose == (Purpose::Issue { force: false }) && are_several_machines(matches) {
         return Err(Refusal::Ambiguous {
             backend: selector.into(),
             choices: choices(matches),
@@ -481,13 +484,21 @@ fn distinguishing_scope(known_server: &KnownServer, servers: &[&KnownServer]) ->
 
 /// Names a balancer that has a server of a scope, and knows backends only by their names. It would
 /// ignore the order, and report that it has no such backend.
-pub(super) async fn blind_balancer(service: &Service, target: &OrderTarget) -> Option<String> {
+pub(super) async fn find_scope_unaware_balancer(
+    service: &Service,
+    target: &OrderTarget,
+) -> Option<String> {
     if target.servers.is_empty() {
         return None;
     }
 
     let fleet = service.fleet().ok()?;
-    let reports = service.shared.everywhere.ask(fleet).await.ok()?;
+    let reports = service
+        .shared
+        .open_connections
+        .get_or_query(fleet)
+        .await
+        .ok()?;
     for (node, balancer, view) in reports.balancers() {
         if view.knows_scopes {
             continue;
@@ -496,7 +507,7 @@ pub(super) async fn blind_balancer(service: &Service, target: &OrderTarget) -> O
         let mut servers = target.servers.iter();
         if let Some(server) = servers.find(|server| view.carried.contains_key(&server.name)) {
             let [balancer, key, name] =
-                [balancer, &target.key, &server.name].map(|text| shown::bare(text));
+                [balancer, &target.key, &server.name].map(|text| display::escaped(text));
             return Some(format!(
                 "{node}/{balancer} is a program or an older agent, and knows {key} only as {name}"
             ));
@@ -508,35 +519,42 @@ pub(super) async fn blind_balancer(service: &Service, target: &OrderTarget) -> O
 
 /// Fails unless some node knows the backend. For an order, the nodes are queried again, and the
 /// refusal offers `--force`.
-pub(in crate::control) async fn known(
+pub(in crate::control) async fn check_known(
     service: &Service,
     name: &str,
     is_order: bool,
 ) -> Result<(), Refusal> {
     let fleet = service.fleet()?;
     let is_known_locally = fleet.backends().get(name).is_some()
-        || fleet.look(name).drain.is_some()
+        || fleet.peek(name).drain.is_some()
         || !fleet.margins(name).is_empty();
     if is_known_locally {
         return Ok(());
     }
 
-    let mut names: BTreeSet<String> = fleet.look_at_all().into_keys().collect();
+    let mut names: BTreeSet<String> = fleet.peek_all().into_keys().collect();
     if !names.contains(name) {
         // A backend without checks or orders is known only to the balancers that use it.
         if is_order {
             // The server may have just been added, so the cached reports will not do.
-            names.extend(BalancerReports::ask(fleet).await?.names());
+            names.extend(BalancerReports::query(fleet).await?.backend_names());
         } else {
-            names.extend(service.shared.everywhere.ask(fleet).await?.names());
+            names.extend(
+                service
+                    .shared
+                    .open_connections
+                    .get_or_query(fleet)
+                    .await?
+                    .backend_names(),
+            );
         }
     }
     if names.contains(name) {
         return Ok(());
     }
 
-    check_no_node(service, name)?;
-    let suggestion = near(name, &names);
+    check_not_a_node(service, name)?;
+    let suggestion = closest_name(name, &names);
     if service.is_joining() {
         return Err(Refusal::UnknownHere {
             backend: name.into(),
@@ -553,7 +571,7 @@ pub(in crate::control) async fn known(
 
 /// Fails if a name that no backend has is a node's. A backend of a similar name would be the wrong
 /// suggestion.
-pub(super) fn check_no_node(service: &Service, name: &str) -> Result<(), Refusal> {
+pub(super) fn check_not_a_node(service: &Service, name: &str) -> Result<(), Refusal> {
     if !service.cluster().all_nodes().contains_key(name) {
         return Ok(());
     }
@@ -561,14 +579,14 @@ pub(super) fn check_no_node(service: &Service, name: &str) -> Result<(), Refusal
     let error = format!(
         "{name} is a node, not a backend; phalanx backends lists the backends, and phalanx explain {name} describes the node"
     );
-    Err(Refusal::Mistaken {
+    Err(Refusal::WrongKindOfName {
         backend: name.into(),
         error,
     })
 }
 
 /// The closest known name, if it is close enough for a typo.
-pub(in crate::control) fn near<'a>(
+pub(in crate::control) fn closest_name<'a>(
     name: &str,
     names: impl IntoIterator<Item = &'a String>,
 ) -> Option<String> {
@@ -586,7 +604,7 @@ pub(in crate::control) fn near<'a>(
 mod tests {
     use super::*;
 
-    fn parsed(servers: &[&str]) -> KnownServers {
+    fn parse_servers(servers: &[&str]) -> KnownServers {
         let mut known_servers = KnownServers::default();
         for text in servers {
             known_servers.add(parse_server(text), &Backend::default());
@@ -608,12 +626,12 @@ mod tests {
     }
 
     fn keys(selector: &str, servers: &[&str]) -> String {
-        let purpose = Purpose::Give { force: false };
-        shown(targets_of(selector, &parsed(servers), purpose))
+        let purpose = Purpose::Issue { force: false };
+        format_targets(targets_of(selector, &parse_servers(servers), purpose))
     }
 
     /// The keys, or the choices after `!`.
-    fn shown(targets: Result<Vec<OrderTarget>, Refusal>) -> String {
+    fn format_targets(targets: Result<Vec<OrderTarget>, Refusal>) -> String {
         match targets {
             Ok(targets) => {
                 let keys: Vec<_> = targets.into_iter().map(|target| target.key).collect();
@@ -625,7 +643,7 @@ mod tests {
     }
 
     #[test]
-    fn an_order_is_written_for_the_name_wherever_that_means_the_same_servers() {
+    fn an_order_is_written_for_the_name_wherever_that_selects_the_same_servers() {
         let one_machine = [
             "web/a 10.0.0.1:80",
             "api/a 10.0.0.1:81",
@@ -655,13 +673,14 @@ mod tests {
             (two_machines, &["api/a"], "! api/a"),
             (two_machines, &["a", "api/a"], "a"),
         ] {
-            let targets = lifted("a", &parsed(&servers), |key| active.contains(&key));
-            assert_eq!(shown(targets), ended);
+            let targets =
+                targets_to_cancel("a", &parse_servers(&servers), |key| active.contains(&key));
+            assert_eq!(format_targets(targets), ended);
         }
     }
 
     #[test]
-    fn a_name_that_stands_for_different_machines_is_refused_with_the_choices() {
+    fn a_name_that_matches_different_machines_is_refused_with_the_choices() {
         assert_eq!(
             keys("srv1", &["web/srv1 10.0.0.1:80", "api/srv1 10.0.0.2:80"]),
             "! api/srv1 web/srv1"

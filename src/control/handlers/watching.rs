@@ -22,14 +22,16 @@ use crate::{
     Cluster, ClusterEvent, EventData, EventKind, EventStream, StateChange, SyncableState,
     control::{
         Service,
-        messages::{events::WatchEnd, json::of_event, record_lines::LineBuffer},
-        server::connection::{ANSWER_WITHIN, ControlClient, POLL, good, item, line, next},
+        messages::{events::WatchEnd, json::event_row, record_lines::LineBuffer},
+        server::connection::{
+            ANSWER_TIMEOUT, ControlClient, DISCONNECT_POLL_INTERVAL, item, line, next, success,
+        },
     },
 };
 
 /// The number of bytes that a watch sends in one write, and between two yields: about as many
 /// changes as the node handles in one iteration of its loop.
-const TURN_LEN: usize = 256 * 1024;
+const BATCH_LEN: usize = 256 * 1024;
 /// The maximum length of a value that a watch converts on its own task.
 const VALUE_LEN_MAX: usize = 8 * 1024;
 
@@ -82,7 +84,7 @@ impl ClientWatch {
                 () = &mut stopped => break,
             };
 
-            let lines = self.lines_from(watched, &service).await?;
+            let lines = self.collect_lines(watched, &service).await?;
             tokio::select! {
                 biased;
                 sent = socket.write_all(&lines) => sent?,
@@ -90,7 +92,7 @@ impl ClientWatch {
             }
 
             sent_since_yield += lines.len();
-            if sent_since_yield > TURN_LEN {
+            if sent_since_yield > BATCH_LEN {
                 sent_since_yield = 0;
                 yield_now().await;
             }
@@ -99,12 +101,12 @@ impl ClientWatch {
         let end = WatchEnd {
             ended: "the agent is ending",
         };
-        let last_line = line(&good(json!(end)));
-        timeout(ANSWER_WITHIN, socket.write_all(&last_line)).await?
+        let last_line = line(&success(json!(end)));
+        timeout(ANSWER_TIMEOUT, socket.write_all(&last_line)).await?
     }
 
     /// The lines of an item, and of those that already wait behind it.
-    async fn lines_from(
+    async fn collect_lines(
         &mut self,
         mut watched: WatchedItem,
         service: &Service,
@@ -119,7 +121,7 @@ impl ClientWatch {
             lines = watched.add_to(lines);
             watched = tokio::select! {
                 biased;
-                next = self.next_item(service), if lines.bytes.len() < TURN_LEN => next,
+                next = self.next_item(service), if lines.bytes.len() < BATCH_LEN => next,
                 () = std::future::ready(()) => return Ok(lines.bytes),
             };
         }
@@ -166,7 +168,7 @@ impl WatchedItem {
 
     fn add_to(&self, mut lines: LineBuffer) -> LineBuffer {
         match self {
-            Self::Event(event) => lines.push(&item(&of_event(event))),
+            Self::Event(event) => lines.push(&item(&event_row(event))),
             Self::Change(change) => lines.push_change(change),
             Self::EndOfList => lines.push(&item(&json!({ "kind": "complete" }))),
         }
@@ -203,14 +205,14 @@ impl WatchSocket {
         }
 
         while !self.writable().await?.is_write_closed() {
-            sleep(POLL).await;
+            sleep(DISCONNECT_POLL_INTERVAL).await;
         }
         Ok(())
     }
 
     async fn writable(&self) -> io::Result<Ready> {
         let Ok(copy) = self.0.try_clone() else {
-            sleep(POLL).await; // the process is out of file descriptors, which must not end a watch
+            sleep(DISCONNECT_POLL_INTERVAL).await; // the process is out of file descriptors, which must not end a watch
             return Ok(Ready::EMPTY);
         };
 

@@ -11,7 +11,7 @@ use crate::{
     NodeId,
     lb::{
         Backend, BackendState, BalancerCondition, DrainAnswer, DrainState, Hold, PoolMargin,
-        PoolServer, are_apart, external::Unused, roll_claim::RollClaim,
+        PoolServer, are_disjoint, external::Unused, roll_claim::RollClaim,
     },
 };
 
@@ -94,8 +94,8 @@ pub struct UnreadBalancer {
 impl UnreadBalancer {
     /// The reason why the balancer's use of backends in these pools is not known. `None` if the
     /// balancer cannot serve them.
-    pub(in crate::control) fn doubt_on(&self, pools: &BTreeSet<String>) -> Option<String> {
-        if are_apart(pools, self.pools.as_ref()) {
+    pub(in crate::control) fn uncertainty_about(&self, pools: &BTreeSet<String>) -> Option<String> {
+        if are_disjoint(pools, self.pools.as_ref()) {
             return None;
         }
 
@@ -341,7 +341,7 @@ impl IgnoringNodes {
             .into_iter()
             .filter(|(nodes, _)| !nodes.is_empty())
             .map(|(nodes, cause)| {
-                let nodes = crate::util::shown::listed(nodes.iter().map(NodeId::as_str));
+                let nodes = crate::util::display::short_list(nodes.iter().map(NodeId::as_str));
                 format!("nothing changes at {nodes}: the balancers there {cause}")
             })
             .collect()
@@ -442,17 +442,17 @@ impl DrainProgress {
             "{} connection{plural} open; waiting for {pending}",
             self.open
         );
-        text + &self.clauses(&self.held_by)
+        text + &self.reason_clauses(&self.held_by)
     }
 
     /// Like [`still_open`](Self::still_open), with the causes of unknown answers.
     #[must_use]
     pub fn still_open_or_unknown(&self) -> String {
-        self.still_open() + &self.clauses(&self.unknown)
+        self.still_open() + &self.reason_clauses(&self.unknown)
     }
 
     /// Lists each reason once, with its nodes.
-    fn clauses(&self, reasons: &BTreeMap<NodeId, String>) -> String {
+    fn reason_clauses(&self, reasons: &BTreeMap<NodeId, String>) -> String {
         let mut groups: Vec<(&str, Vec<&str>)> = Vec::new();
         for (node, reason) in reasons {
             match groups
@@ -702,7 +702,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_drain_gives_each_reason_once() {
+    fn a_drain_lists_each_reason_once() {
         for (reasons, clauses) in [
             (json!({ "a": "x" }), "; at a, x"),
             (

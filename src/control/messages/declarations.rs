@@ -18,7 +18,7 @@ pub const BACKENDS_MAX: usize = backends::BACKENDS_MAX;
 pub const RULES_MAX: usize = 10_000;
 
 /// A key of a declaration, and the reason why its value is refused.
-pub(in crate::control) type KeyFault = (&'static str, String);
+pub(in crate::control) type DeclarationError = (&'static str, String);
 
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(
@@ -46,7 +46,7 @@ pub struct DeclaredBackend {
 }
 
 impl DeclaredBackend {
-    pub(in crate::control) fn of(name: &str, entry: &Backend) -> Self {
+    pub(in crate::control) fn from_entry(name: &str, entry: &Backend) -> Self {
         let Backend {
             address,
             weight,
@@ -90,7 +90,7 @@ impl DeclaredBackend {
     ///
     /// # Errors
     /// The key whose value is wrong, and the reason.
-    pub fn check(&self) -> Result<(), KeyFault> {
+    pub fn check(&self) -> Result<(), DeclarationError> {
         if Backends::check_name(&self.name).is_err() {
             return Err(("name", "a name has 1 to 479 bytes".into()));
         }

@@ -90,7 +90,7 @@ pub(in crate::control) enum BackendChange<'a> {
     Gone {
         timestamp: String,
         was: Option<BackendState>,
-        backend: GoneBackend<'a>,
+        backend: RemovedBackend<'a>,
     },
     Complete {
         backends: usize,
@@ -98,7 +98,7 @@ pub(in crate::control) enum BackendChange<'a> {
 }
 
 #[derive(Serialize)]
-pub(in crate::control) struct GoneBackend<'a> {
+pub(in crate::control) struct RemovedBackend<'a> {
     pub(in crate::control) name: &'a str,
 }
 

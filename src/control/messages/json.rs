@@ -20,7 +20,7 @@ use crate::{ClusterEvent, EventData, SyncableState, util::utc::utc};
 
 /// Serializes a value, with times in UTC (RFC 3339) and durations in milliseconds.
 pub fn plain(value: &impl Serialize) -> Value {
-    readable(serde_json::to_value(value).unwrap_or_default())
+    with_readable_times(serde_json::to_value(value).unwrap_or_default())
 }
 
 /// Converts a value to the type that an answer has for it, with the times of [`plain`].
@@ -41,9 +41,9 @@ pub(in crate::control) fn unix_millis(time: SystemTime) -> u64 {
     u64::try_from(since_epoch.as_millis()).unwrap_or(u64::MAX)
 }
 
-fn readable(value: Value) -> Value {
+fn with_readable_times(value: Value) -> Value {
     match value {
-        Value::Array(items) => items.into_iter().map(readable).collect(),
+        Value::Array(items) => items.into_iter().map(with_readable_times).collect(),
         Value::Object(fields) => {
             let since_epoch = duration_in(&fields, "secs_since_epoch", "nanos_since_epoch");
             if let Some(since_epoch) = since_epoch {
@@ -55,7 +55,7 @@ fn readable(value: Value) -> Value {
 
             let fields = fields
                 .into_iter()
-                .map(|(name, value)| (name, readable(value)));
+                .map(|(name, value)| (name, with_readable_times(value)));
             Value::Object(fields.collect())
         }
         other => other,
@@ -96,7 +96,7 @@ pub fn moment(time: SystemTime) -> String {
     format!("{}.{millis:03}Z", utc(time).trim_end_matches('Z'))
 }
 
-pub(in crate::control) fn of_record(record: &SyncableState) -> RecordRow {
+pub(in crate::control) fn record_row(record: &SyncableState) -> RecordRow {
     RecordRow {
         state_type: record.state_type.as_str().into(),
         key: record.key.clone(),
@@ -108,14 +108,14 @@ pub(in crate::control) fn of_record(record: &SyncableState) -> RecordRow {
     }
 }
 
-pub(in crate::control) fn of_event(event: &ClusterEvent) -> EventRow {
+pub(in crate::control) fn event_row(event: &ClusterEvent) -> EventRow {
     let data = match &event.data {
         EventData::Member { info, cause } => EventSubject::Member {
             info: plain(info),
             cause: cause.clone(),
         },
         EventData::State { record, removed } => EventSubject::State {
-            record: Box::new(of_record(record)),
+            record: Box::new(record_row(record)),
             removed: *removed,
         },
         EventData::Zone { zone, nodes } => EventSubject::Zone {
@@ -257,7 +257,7 @@ mod tests {
     }
 
     #[test]
-    fn any_messagepack_is_shown_also_what_json_lacks() {
+    fn any_messagepack_value_is_converted_even_if_json_cannot_express_it() {
         let document = json!({ "up": true, "list": [1, -2, 0.5, null], "deep": { "text": "ä" } });
         assert_eq!(
             of_value(&crate::Value::encode(&document).unwrap()),
@@ -291,7 +291,7 @@ mod tests {
     }
 
     #[test]
-    fn moments_are_rfc_3339_and_spans_milliseconds() {
+    fn times_are_rfc_3339_and_durations_are_milliseconds() {
         let durations = BTreeMap::from([("rtt", Some(Duration::from_micros(345))), ("none", None)]);
         assert_eq!(plain(&durations), json!({ "rtt": 0.345, "none": null }));
         assert_eq!(plain(&Duration::from_secs(2)), json!(2_000));

@@ -10,7 +10,7 @@ pub use super::{answers::*, declarations::*, events::*, node_answers::*};
 pub use crate::control::{handlers::roll::messages::*, selection::usage::ServerUsage};
 pub use crate::{
     config::located,
-    util::human::{duration, is_mistyped_ip},
+    util::parse::{duration, is_mistyped_ip},
 };
 use crate::{lb::Rate, types::built_in::BuiltIn};
 

@@ -22,63 +22,63 @@ pub(in crate::control) struct LineBuffer {
 
 impl LineBuffer {
     pub(in crate::control) fn push(&mut self, line: &Value) {
-        self.field("", line);
-        self.text("\n");
+        self.write_field("", line);
+        self.write_raw("\n");
     }
 
     pub(in crate::control) fn push_written(&mut self, record: &SyncableState) {
-        self.text(r#"{"ok":true,"record":"#);
-        self.record(record);
-        self.text("}\n");
+        self.write_raw(r#"{"ok":true,"record":"#);
+        self.write_record(record);
+        self.write_raw("}\n");
     }
 
     pub(in crate::control) fn push_change(&mut self, change: &StateChange) {
-        self.text(r#"{"item":{"kind":"#);
+        self.write_raw(r#"{"item":{"kind":"#);
 
         match change {
-            StateChange::Put { old: None, .. } => self.text(r#""put","old":null"#),
+            StateChange::Put { old: None, .. } => self.write_raw(r#""put","old":null"#),
             StateChange::Put { old: Some(old), .. } => {
-                self.text(r#""put","old":"#);
-                self.record(old);
+                self.write_raw(r#""put","old":"#);
+                self.write_record(old);
             }
-            StateChange::Removed { .. } => self.text(r#""removed""#),
-            StateChange::Expired { .. } => self.text(r#""expired""#),
-            StateChange::Lagged { missed } => self.field(r#""lagged","missed":"#, missed),
+            StateChange::Removed { .. } => self.write_raw(r#""removed""#),
+            StateChange::Expired { .. } => self.write_raw(r#""expired""#),
+            StateChange::Lagged { missed } => self.write_field(r#""lagged","missed":"#, missed),
         }
 
         if let Some(record) = change.record() {
-            self.text(r#","record":"#);
-            self.record(record);
+            self.write_raw(r#","record":"#);
+            self.write_record(record);
         }
 
-        self.text("}}\n");
+        self.write_raw("}}\n");
     }
 
-    fn record(&mut self, record: &SyncableState) {
-        self.field(r#"{"key":"#, &record.key);
-        self.field(r#","source_node":"#, record.source_node.as_str());
-        self.field(r#","state_type":"#, record.state_type.as_str());
+    fn write_record(&mut self, record: &SyncableState) {
+        self.write_field(r#"{"key":"#, &record.key);
+        self.write_field(r#","source_node":"#, record.source_node.as_str());
+        self.write_field(r#","state_type":"#, record.state_type.as_str());
 
         let cached = self.last_time.take();
         let (time, text) = match cached {
             Some((time, text)) if time == record.timestamp => (time, text),
             _ => (record.timestamp, moment(record.timestamp)),
         };
-        self.field(r#","timestamp":"#, &text);
+        self.write_field(r#","timestamp":"#, &text);
         self.last_time = Some((time, text));
 
-        self.field(r#","value":"#, &of_value(&record.value));
-        self.field(r#","version":"#, &record.version);
-        self.text("}");
+        self.write_field(r#","value":"#, &of_value(&record.value));
+        self.write_field(r#","version":"#, &record.version);
+        self.write_raw("}");
     }
 
-    fn field(&mut self, name: &str, value: &(impl Serialize + ?Sized)) {
-        self.text(name);
+    fn write_field(&mut self, name: &str, value: &(impl Serialize + ?Sized)) {
+        self.write_raw(name);
         serde_json::to_writer(&mut self.bytes, value)
             .expect("texts, numbers and JSON can be written to memory");
     }
 
-    fn text(&mut self, text: &str) {
+    fn write_raw(&mut self, text: &str) {
         self.bytes.extend_from_slice(text.as_bytes());
     }
 }
@@ -89,10 +89,10 @@ mod tests {
     use serde_json::json;
 
     use super::*;
-    use crate::{NodeId, control::messages::json::of_record};
+    use crate::{NodeId, control::messages::json::record_row};
 
     #[test]
-    fn the_lines_have_the_bytes_of_the_general_way() {
+    fn the_lines_have_the_same_bytes_as_generic_serialization() {
         proptest!(|(text: String, version: u64, number: f64)| {
         let (direct, generic) = write_both_ways(&text, version, number);
         prop_assert_eq!(String::from_utf8(direct.bytes), String::from_utf8(generic.bytes));
@@ -108,7 +108,7 @@ mod tests {
             timestamp: SystemTime::UNIX_EPOCH,
             ..new.clone()
         };
-        let record = of_record(&new);
+        let record = record_row(&new);
 
         let mut direct = LineBuffer::default();
         let mut generic = LineBuffer::default();
@@ -124,7 +124,7 @@ mod tests {
                 },
             ),
             (
-                json!({ "kind": "put", "record": record, "old": of_record(&old) }),
+                json!({ "kind": "put", "record": record, "old": record_row(&old) }),
                 StateChange::Put {
                     new: new.clone(),
                     old: Some(old),

@@ -9,13 +9,13 @@ use super::declarations::DeclaredMistake;
 use crate::{
     Error, NodeId,
     lb::PoolMargin,
-    util::shown::{self, listed},
+    util::display::{self, short_list},
 };
 
 pub(in crate::control) enum Refusal {
-    Fault(String),
+    Failed(String),
     /// A declaration has an invalid value.
-    Mistake(DeclaredMistake),
+    InvalidDeclaration(DeclaredMistake),
     /// No node knows a backend of this name.
     Unknown {
         backend: String,
@@ -29,7 +29,7 @@ pub(in crate::control) enum Refusal {
     },
     /// The name is not that of a backend which the request can mean, and `error` says what it is
     /// instead.
-    Mistaken {
+    WrongKindOfName {
         backend: String,
         error: String,
     },
@@ -55,13 +55,13 @@ struct RefusalAnswer<'a> {
     ok: bool,
     error: &'a str,
     #[serde(flatten)]
-    details: Option<Details<'a>>,
+    details: Option<RefusalDetails<'a>>,
 }
 
 /// The fields by which clients distinguish the refusals.
 #[derive(Serialize)]
 #[serde(untagged)]
-enum Details<'a> {
+enum RefusalDetails<'a> {
     Mistake {
         mistake: &'a DeclaredMistake,
     },
@@ -90,7 +90,7 @@ pub(in crate::control) fn failure(reason: &str) -> Value {
     })
 }
 
-fn detailed(error: &str, details: Details<'_>) -> Value {
+fn failure_with_details(error: &str, details: RefusalDetails<'_>) -> Value {
     json!(RefusalAnswer {
         ok: false,
         error,
@@ -100,25 +100,27 @@ fn detailed(error: &str, details: Details<'_>) -> Value {
 
 fn suggestion(near: Option<&str>) -> String {
     match near {
-        Some(near) => format!("; did you mean {}?", shown::bare(near)),
+        Some(near) => format!("; did you mean {}?", display::escaped(near)),
         None => String::new(),
     }
 }
 
 impl From<String> for Refusal {
     fn from(reason: String) -> Self {
-        Self::Fault(reason)
+        Self::Failed(reason)
     }
 }
 
 impl From<Error> for Refusal {
     fn from(error: Error) -> Self {
-        Self::Fault(error.to_string())
+        Self::Failed(error.to_string())
     }
 }
 
 /// Turns the result of a handler into the fields of its answer.
-pub(in crate::control) fn sent(answer: Result<impl Serialize, Refusal>) -> Result<Value, Refusal> {
+pub(in crate::control) fn to_answer(
+    answer: Result<impl Serialize, Refusal>,
+) -> Result<Value, Refusal> {
     answer.map(|answer| json!(answer))
 }
 
@@ -139,8 +141,8 @@ impl Refusal {
                 can_force: false,
             },
             Self::Unanswered(nodes) => {
-                let nodes = listed(nodes.iter().map(NodeId::as_str));
-                Self::Fault(format!("no answer from {nodes}; try again"))
+                let nodes = short_list(nodes.iter().map(NodeId::as_str));
+                Self::Failed(format!("no answer from {nodes}; try again"))
             }
             other => other,
         }
@@ -149,8 +151,10 @@ impl Refusal {
     /// Names come from peers and may end up on a terminal, so each is escaped.
     pub(in crate::control) fn to_json(&self) -> Value {
         match self {
-            Self::Fault(reason) => failure(reason),
-            Self::Mistake(mistake) => detailed(&mistake.fault, Details::Mistake { mistake }),
+            Self::Failed(reason) => failure(reason),
+            Self::InvalidDeclaration(mistake) => {
+                failure_with_details(&mistake.fault, RefusalDetails::Mistake { mistake })
+            }
             Self::Unknown {
                 backend,
                 near,
@@ -164,19 +168,19 @@ impl Refusal {
                 };
                 let error = format!(
                     "no backend {}{suggestion}{force_hint}",
-                    shown::bare(backend)
+                    display::escaped(backend)
                 );
                 unknown_backend(&error, backend, near.as_deref())
             }
             Self::UnknownHere { backend, near } => {
-                let name = shown::bare(backend);
+                let name = display::escaped(backend);
                 let suggestion = suggestion(near.as_deref());
                 let error = format!(
                     "no backend {name} at this node, which is not in sync with its cluster{suggestion}"
                 );
                 unknown_backend(&error, backend, near.as_deref())
             }
-            Self::Mistaken { backend, error } => unknown_backend(error, backend, None),
+            Self::WrongKindOfName { backend, error } => unknown_backend(error, backend, None),
             Self::Ambiguous {
                 backend,
                 choices,
@@ -193,16 +197,16 @@ impl Refusal {
 }
 
 fn unknown_backend(error: &str, backend: &str, near: Option<&str>) -> Value {
-    let details = Details::Unknown {
+    let details = RefusalDetails::Unknown {
         unknown: backend,
         near,
     };
-    detailed(error, details)
+    failure_with_details(error, details)
 }
 
 fn ambiguous_name(backend: &str, choices: &[String], can_force: bool) -> Value {
-    let name = shown::bare(backend);
-    let names = listed(choices.iter().map(|choice| shown::bare(choice)));
+    let name = display::escaped(backend);
+    let names = short_list(choices.iter().map(|choice| display::escaped(choice)));
     let force_hint = if can_force {
         " (--force means all of them)"
     } else {
@@ -212,27 +216,27 @@ fn ambiguous_name(backend: &str, choices: &[String], can_force: bool) -> Value {
     let error = format!(
         "{name} stands for different machines; name one of {names}; nothing was changed{force_hint}"
     );
-    detailed(&error, Details::Ambiguous { choices })
+    failure_with_details(&error, RefusalDetails::Ambiguous { choices })
 }
 
 fn unanswered(nodes: &BTreeSet<NodeId>) -> Value {
     let error = format!(
         "no answer from {}, where the order may mean another machine; nothing was changed: \
          try again (--force gives the order without that answer)",
-        listed(nodes.iter().map(NodeId::as_str))
+        short_list(nodes.iter().map(NodeId::as_str))
     );
 
-    let details = Details::Unanswered {
+    let details = RefusalDetails::Unanswered {
         choices: &[],
         silent: nodes,
     };
-    detailed(&error, details)
+    failure_with_details(&error, details)
 }
 
 fn below_floor(backends: &BTreeSet<String>, margins: &[PoolMargin], has_additions: bool) -> Value {
     let remaining: Vec<_> = margins.iter().map(ToString::to_string).collect();
     let remaining = remaining.join("; ");
-    let backends = listed(backends.iter().map(|name| shown::bare(name)));
+    let backends = short_list(backends.iter().map(|name| display::escaped(name)));
     let hint = if has_additions {
         ": add new backends first, and let them pass a check"
     } else {
@@ -242,7 +246,7 @@ fn below_floor(backends: &BTreeSet<String>, margins: &[PoolMargin], has_addition
     let error = format!(
         "without {backends}, {remaining}; nothing was changed{hint} (--below-floor overrides the floor)"
     );
-    detailed(&error, Details::Floor { margins })
+    failure_with_details(&error, RefusalDetails::Floor { margins })
 }
 
 #[cfg(test)]

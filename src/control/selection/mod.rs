@@ -3,7 +3,7 @@
 //!
 //! A *selector* is an argument that names backends: a name, `pool/name`, an address or a host.
 //!
-//! `drain`, `undrain --wait` and `roll` all use [`KnownServers::meant_by`]. They differ only in how
+//! `drain`, `undrain --wait` and `roll` all use [`KnownServers::matching`]. They differ only in how
 //! they gather the servers: an order queries those of its selectors, and the other two read the
 //! reports of all balancers.
 
@@ -53,17 +53,17 @@ impl KnownServers {
 
     /// The servers that a selector matches: by name, as `pool/name`, by address or by host. A match
     /// by name excludes all others.
-    pub(super) fn meant_by(&self, selector: &str) -> Vec<&KnownServer> {
+    pub(super) fn matching(&self, selector: &str) -> Vec<&KnownServer> {
         match self.0.get(selector) {
             Some(same_name) => same_name.iter().collect(),
             None => self
                 .all()
-                .filter(|known_server| known_server.is_meant_by(selector))
+                .filter(|known_server| known_server.matches(selector))
                 .collect(),
         }
     }
 
-    pub(super) fn named(&self, name: &str) -> Vec<&KnownServer> {
+    pub(super) fn with_name(&self, name: &str) -> Vec<&KnownServer> {
         self.0.get(name).into_iter().flatten().collect()
     }
 
@@ -79,12 +79,12 @@ impl KnownServers {
 
         // Applications, large balancers and earlier releases report only names.
         for pool in &row.pools {
-            let same_name = self.named(&row.name);
+            let same_name = self.with_name(&row.name);
             if same_name
                 .iter()
                 .all(|known_server| known_server.server.pool != *pool)
             {
-                self.add(by_name(pool, &row.name), &row.entry);
+                self.add(server_without_address(pool, &row.name), &row.entry);
             }
         }
     }
@@ -121,8 +121,8 @@ impl KnownServer {
         }
     }
 
-    pub(super) fn is_meant_by(&self, selector: &str) -> bool {
-        if self.server.is_meant_by(selector) {
+    pub(super) fn matches(&self, selector: &str) -> bool {
+        if self.server.matches_selector(selector) {
             return true;
         }
         if let Some(address) = &self.address {
@@ -136,7 +136,7 @@ impl KnownServer {
     }
 
     /// Whether both have one address, and so are one process.
-    pub(super) fn is_at(&self, other: &Self) -> bool {
+    pub(super) fn has_address_of(&self, other: &Self) -> bool {
         let is_same_text = self.address.is_some() && self.address == other.address;
         let is_same_socket =
             self.server.address.is_some() && self.server.address == other.server.address;
@@ -184,13 +184,13 @@ impl BackendList {
 
         let mut usage = ServerUsage::default();
         for selector in selectors {
-            let matches = known_servers.meant_by(selector);
+            let matches = known_servers.matching(selector);
             let mut servers: BTreeSet<_> = matches
                 .into_iter()
                 .map(|known_server| known_server.server.clone())
                 .collect();
             if servers.is_empty() {
-                servers.insert(by_name("", selector));
+                servers.insert(server_without_address("", selector));
             }
 
             usage.add(&servers, &use_of);
@@ -199,7 +199,7 @@ impl BackendList {
             let unread_reasons = self
                 .unread
                 .iter()
-                .filter_map(|balancer| balancer.doubt_on(&pools));
+                .filter_map(|balancer| balancer.uncertainty_about(&pools));
             usage.pending.extend(unread_reasons);
         }
 
@@ -208,7 +208,7 @@ impl BackendList {
 }
 
 /// A server whose address is not known.
-pub(super) fn by_name(pool: &str, name: &str) -> PoolServer {
+pub(super) fn server_without_address(pool: &str, name: &str) -> PoolServer {
     PoolServer {
         pool: pool.into(),
         name: name.into(),

@@ -33,7 +33,7 @@ pub struct ServerUsage {
 #[derive(Default)]
 pub(in crate::control) struct BackendUse {
     pub(in crate::control) state: BackendState,
-    pub(in crate::control) why: String,
+    pub(in crate::control) reason: String,
     pub(in crate::control) balancers: Vec<AtBalancer>,
 }
 
@@ -41,10 +41,10 @@ impl BackendUse {
     /// Describes the state as this node sees it.
     fn describe(&self, name: &str) -> String {
         let state = self.state;
-        if self.why.is_empty() {
+        if self.reason.is_empty() {
             format!("{name} is {state}")
         } else {
-            format!("{name} is {state}: {}", self.why)
+            format!("{name} is {state}: {}", self.reason)
         }
     }
 }
@@ -53,7 +53,7 @@ impl From<&BackendRow> for BackendUse {
     fn from(row: &BackendRow) -> Self {
         Self {
             state: row.state,
-            why: row.why.clone(),
+            reason: row.why.clone(),
             balancers: row.balancers.clone(),
         }
     }
@@ -187,11 +187,14 @@ mod tests {
     use UnusedCause::{Backup, Failing, Pending, SetAside};
 
     use super::*;
-    use crate::control::{messages::answers::BackendList, selection::by_name};
+    use crate::control::{messages::answers::BackendList, selection::server_without_address};
 
     /// A balancer has srv1 in the pools web and api.
     fn list(unused: Vec<Unused>) -> BackendList {
-        let servers = vec![by_name("web", "srv1"), by_name("api", "srv1")];
+        let servers = vec![
+            server_without_address("web", "srv1"),
+            server_without_address("api", "srv1"),
+        ];
         let balancers = vec![AtBalancer {
             unused,
             servers,

@@ -30,13 +30,13 @@ impl ClientAccess {
         request: &Request,
         cluster: &Cluster,
     ) -> Result<(), String> {
-        match Action::of(request) {
+        match Action::for_request(request) {
             Action::Read => Ok(()),
             Action::Manage if self == Self::Full => Ok(()),
             Action::Manage => Err(READ_ONLY.into()),
             Action::Write(state_type) if is_order(request) => {
                 self.check_write(state_type, cluster)?;
-                roles::check_obeyed(cluster, state_type)
+                roles::check_order_is_accepted(cluster, state_type)
             }
             Action::Write(state_type) => self.check_write(state_type, cluster),
         }
@@ -61,12 +61,12 @@ pub(in crate::control) fn is_order(request: &Request) -> bool {
     match request {
         Request::Set { .. } | Request::Remove { .. } => false,
         Request::Apply(part) => !part.dry_run && !part.more,
-        request => matches!(Action::of(request), Action::Write(_)),
+        request => matches!(Action::for_request(request), Action::Write(_)),
     }
 }
 
 pub(super) fn is_read(request: &Request) -> bool {
-    matches!(Action::of(request), Action::Read)
+    matches!(Action::for_request(request), Action::Read)
 }
 
 enum Action<'a> {
@@ -79,7 +79,7 @@ enum Action<'a> {
 
 impl<'a> Action<'a> {
     /// The match has no wildcard, so that a new request does not compile until it is classified.
-    fn of(request: &'a Request) -> Self {
+    fn for_request(request: &'a Request) -> Self {
         match request {
             Request::Members {}
             | Request::Info {}

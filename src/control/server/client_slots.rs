@@ -31,7 +31,7 @@ pub(super) struct ClientSlot {
 }
 
 struct SlotPool {
-    free: Arc<Semaphore>,
+    permits: Arc<Semaphore>,
     /// The last client was refused. The next ones do not wait, or a flood would hold up all others.
     is_exhausted: bool,
 }
@@ -46,18 +46,18 @@ impl ClientSlots {
     }
 
     /// Returns a slot, or the reason to refuse the client.
-    pub(super) async fn take(&mut self, access: ClientAccess) -> Result<ClientSlot, String> {
+    pub(super) async fn acquire(&mut self, access: ClientAccess) -> Result<ClientSlot, String> {
         if access == ClientAccess::ReadOnly {
-            let permit = self.read_only.take().await;
+            let permit = self.read_only.acquire().await;
             let permit = permit.ok_or_else(|| too_many(READERS_MAX, "readers"))?;
             return Ok(ClientSlot::new(permit, false));
         }
 
-        if let Some(permit) = self.full.take().await {
+        if let Some(permit) = self.full.acquire().await {
             return Ok(ClientSlot::new(permit, false));
         }
 
-        let permit = self.spare.take().await.ok_or_else(too_many_clients)?;
+        let permit = self.spare.acquire().await.ok_or_else(too_many_clients)?;
         Ok(ClientSlot::new(permit, true))
     }
 }
@@ -97,13 +97,13 @@ fn too_many(max: usize, kind: &str) -> String {
 impl SlotPool {
     fn new(max: usize) -> Self {
         Self {
-            free: Semaphore::new(max).into(),
+            permits: Semaphore::new(max).into(),
             is_exhausted: false,
         }
     }
 
-    async fn take(&mut self) -> Option<OwnedSemaphorePermit> {
-        let permits = Arc::clone(&self.free);
+    async fn acquire(&mut self) -> Option<OwnedSemaphorePermit> {
+        let permits = Arc::clone(&self.permits);
         let slot = if self.is_exhausted {
             permits.try_acquire_owned().ok()
         } else {
@@ -122,22 +122,22 @@ mod tests {
     use crate::util::clock;
 
     #[tokio::test(start_paused = true)]
-    async fn a_client_gets_the_slot_of_one_that_has_just_gone() {
+    async fn a_client_gets_the_slot_of_one_that_has_just_disconnected() {
         let mut pool = SlotPool::new(1);
-        let closing_slot = pool.take().await;
+        let closing_slot = pool.acquire().await;
         tokio::spawn(async move { drop(closing_slot) });
 
-        assert!(pool.take().await.is_some());
+        assert!(pool.acquire().await.is_some());
     }
 
     #[tokio::test(start_paused = true)]
     async fn a_flood_of_clients_waits_only_once() {
         let mut pool = SlotPool::new(1);
-        let _open = pool.take().await;
+        let _open = pool.acquire().await;
         let started_at = clock::monotonic();
 
         for _ in 0..100 {
-            assert!(pool.take().await.is_none());
+            assert!(pool.acquire().await.is_none());
         }
         assert_eq!(started_at.elapsed(), SLOT_TIMEOUT);
     }

@@ -16,9 +16,9 @@ use crate::control::messages::protocol::{REQUEST_LEN_MAX, Request};
 use crate::control::messages::record_lines::LineBuffer;
 
 /// Time allowed for reading a line of an answer. Watches are exempt.
-pub(in crate::control) const ANSWER_WITHIN: Duration = Duration::from_secs(30);
+pub(in crate::control) const ANSWER_TIMEOUT: Duration = Duration::from_secs(30);
 /// Interval at which an idle connection is checked for a disconnect.
-pub(in crate::control) const POLL: Duration = Duration::from_secs(1);
+pub(in crate::control) const DISCONNECT_POLL_INTERVAL: Duration = Duration::from_secs(1);
 
 /// The maximum number of bytes of requests in one read.
 const READ_LEN: usize = 32 * 1024;
@@ -29,7 +29,7 @@ pub(in crate::control) fn item(item: &impl Serialize) -> Value {
 }
 
 /// Marks the fields of an answer as a success.
-pub(in crate::control) fn good(mut answer: Value) -> Value {
+pub(in crate::control) fn success(mut answer: Value) -> Value {
     answer["ok"] = true.into();
     answer
 }
@@ -54,13 +54,13 @@ impl ControlClient {
     }
 
     /// Waits until a request has begun to arrive, or the client has disconnected.
-    pub(in crate::control) async fn arrival(&mut self) -> io::Result<()> {
+    pub(in crate::control) async fn wait_for_input(&mut self) -> io::Result<()> {
         self.0.fill_buf().await.map(drop)
     }
 
     /// Lets `answer` consume the buffered requests, and sends its answers together. Returns whether
     /// it consumed any.
-    pub(in crate::control) async fn answer_arrived(
+    pub(in crate::control) async fn answer_buffered(
         &mut self,
         answer: impl FnOnce(&[u8], &mut LineBuffer) -> usize,
     ) -> io::Result<bool> {
@@ -68,7 +68,7 @@ impl ControlClient {
         let consumed = answer(self.0.buffer(), &mut answers);
         self.0.consume(consumed);
 
-        timeout(ANSWER_WITHIN, self.0.write_all(&answers.bytes)).await??;
+        timeout(ANSWER_TIMEOUT, self.0.write_all(&answers.bytes)).await??;
         Ok(consumed > 0)
     }
 
@@ -111,7 +111,7 @@ impl ControlClient {
 
     /// Writes one line of an answer; fails if it is not read in time.
     pub(in crate::control) async fn send(&mut self, answer: &Value) -> io::Result<()> {
-        timeout(ANSWER_WITHIN, self.send_untimed(answer)).await?
+        timeout(ANSWER_TIMEOUT, self.send_untimed(answer)).await?
     }
 
     /// Writes one line without a timeout.
@@ -123,14 +123,14 @@ impl ControlClient {
     /// client still reads, and pending input belongs to the next request.
     pub(in crate::control) async fn hung_up(&self) {
         loop {
-            sleep(POLL).await;
-            if self.is_gone().await {
+            sleep(DISCONNECT_POLL_INTERVAL).await;
+            if self.is_disconnected().await {
                 return;
             }
         }
     }
 
-    pub(in crate::control) async fn is_gone(&self) -> bool {
+    pub(in crate::control) async fn is_disconnected(&self) -> bool {
         let ready = self.0.get_ref().ready(Interest::WRITABLE).await;
         ready.is_ok_and(Ready::is_write_closed)
     }

@@ -24,7 +24,7 @@ pub(super) struct PathLock {
 
 impl PathLock {
     /// Waits for the lock, which is only ever held for a few system calls.
-    pub(super) fn take(socket: &Path) -> io::Result<Self> {
+    pub(super) fn acquire(socket: &Path) -> io::Result<Self> {
         let mut path = socket.to_owned();
         path.as_mut_os_string().push(".binding");
 

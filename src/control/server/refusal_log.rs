@@ -10,7 +10,7 @@ use crate::{Cluster, control::messages::protocol::Request, util::debug_log};
 pub(in crate::control) struct RefusalLog(Option<Value>);
 
 impl RefusalLog {
-    pub(in crate::control) fn of(request: &Request) -> Self {
+    pub(in crate::control) fn for_request(request: &Request) -> Self {
         // A command on a terminal checks its grant first, and sends no order if that fails.
         let is_relevant =
             !access::is_read(request) || matches!(request, Request::CheckWrite { .. });
@@ -20,7 +20,7 @@ impl RefusalLog {
 
     /// Logs the answer if it is a refusal. The request's other fields are left out, since a value
     /// may be a secret.
-    pub(in crate::control) fn note(&self, cluster: &Cluster, answer: &Value) {
+    pub(in crate::control) fn log_if_refused(&self, cluster: &Cluster, answer: &Value) {
         let Some(request) = &self.0 else { return };
         let Some(reason) = answer["error"].as_str().or(answer["refusal"].as_str()) else {
             return;

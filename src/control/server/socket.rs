@@ -47,12 +47,12 @@ const BACKLOG: i32 = i32::MAX;
 /// The id that Linux reports for every user whom a user namespace does not map.
 const OVERFLOW_USER: u32 = 65_534;
 /// Time allowed for a complete request before the connection is closed.
-const REQUEST_WITHIN: Duration = Duration::from_secs(60);
+const REQUEST_TIMEOUT: Duration = Duration::from_secs(60);
 /// The time in which a spare connection must send its first request. Otherwise silent clients would
 /// occupy them all.
 const SPARE_TIMEOUT: Duration = Duration::from_secs(1);
 /// The delay after a failed `accept`, as when file descriptors run out.
-const ACCEPT_PAUSE: Duration = Duration::from_secs(1);
+const ACCEPT_RETRY_DELAY: Duration = Duration::from_secs(1);
 
 /// A bound control socket. Dropping it removes its file.
 ///
@@ -92,8 +92,8 @@ impl ControlSocket {
         // Only the file's mode keeps other users from reading, so the socket listens after that is
         // set.
         let inode = set_access(path, readers)?;
-        let listener =
-            listen(socket).map_err(|error| unusable(path, "it cannot be opened", &error))?;
+        let listener = listen(socket)
+            .map_err(|error| unusable_path_error(path, "it cannot be opened", &error))?;
 
         Ok(Self {
             listener,
@@ -142,7 +142,7 @@ impl ControlSocket {
                 Ok((stream, _)) => stream,
                 Err(error) => {
                     log_accept_failure(&mut failures, &error);
-                    sleep(ACCEPT_PAUSE).await;
+                    sleep(ACCEPT_RETRY_DELAY).await;
                     continue;
                 }
             };
@@ -174,7 +174,7 @@ impl ControlSocket {
         slots: &mut ClientSlots,
     ) -> Result<(ClientAccess, ClientSlot), String> {
         let access = self.access_of(stream)?;
-        let slot = slots.take(access).await?;
+        let slot = slots.acquire(access).await?;
         Ok((access, slot))
     }
 
@@ -204,7 +204,7 @@ impl Drop for ControlSocket {
 }
 
 fn log_accept_failure(limit: &mut LogLimit, error: &io::Error) {
-    if let Some(times) = limit.note() {
+    if let Some(times) = limit.count() {
         tracing::warn!(
             target: "phalanx::control::socket",
             error = %OneLine(error),
@@ -216,7 +216,7 @@ fn log_accept_failure(limit: &mut LogLimit, error: &io::Error) {
 }
 
 fn log_refusal(limit: &mut LogLimit, reason: &str) {
-    if let Some(times) = limit.note() {
+    if let Some(times) = limit.count() {
         tracing::warn!(
             target: "phalanx::control::socket",
             fault = reason,
@@ -240,13 +240,17 @@ fn bind(path: &Path, readers: Option<u32>) -> Result<(Socket, PathLock), Error> 
         if let Err(error) = result
             && !dir.is_dir()
         {
-            return Err(unusable(path, "its directory cannot be made", &error));
+            return Err(unusable_path_error(
+                path,
+                "its directory cannot be made",
+                &error,
+            ));
         }
     }
 
-    let open_error = |error| unusable(path, "it cannot be opened", &error);
+    let open_error = |error| unusable_path_error(path, "it cannot be opened", &error);
     // `bind` takes only a path. Taking the lock has then checked the links on the way to it.
-    let lock = PathLock::take(path).map_err(open_error)?;
+    let lock = PathLock::acquire(path).map_err(open_error)?;
     let address = SockAddr::unix(path).map_err(open_error)?;
     let socket = Socket::new(Domain::UNIX, Type::STREAM, None).map_err(open_error)?;
 
@@ -269,12 +273,12 @@ fn bind_and_remove(path: &Path) -> Result<(), Error> {
 
 /// Sets the group and mode of the socket's file, and returns its inode.
 fn set_access(path: &Path, readers: Option<u32>) -> Result<u64, Error> {
-    let mode_error = |error| unusable(path, "its mode cannot be set", &error);
+    let mode_error = |error| unusable_path_error(path, "its mode cannot be set", &error);
     let file = fs::symlink_metadata(path).map_err(mode_error)?;
 
     if readers.is_some() && me() == OVERFLOW_USER {
         let reason = "in a user namespace, readers look like the user nobody; run the program as a user of its own";
-        return Err(faulty(path, reason.into()));
+        return Err(socket_error(path, reason.into()));
     }
 
     // A sandbox may forbid the call, so it is made only if needed.
@@ -301,7 +305,7 @@ fn set_group(path: &Path, group: u32) -> Result<(), Error> {
     result.map_err(|error| {
         let remedy = "add this user to the group, and allow chown in its sandbox";
         let reason = format!("it cannot be opened to group {group} ({error}); {remedy}");
-        faulty(path, reason)
+        socket_error(path, reason)
     })
 }
 
@@ -316,11 +320,11 @@ fn missing_dir(path: &Path) -> Option<&Path> {
         .filter(|dir| !dir.as_os_str().is_empty() && !dir.exists())
 }
 
-fn unusable(path: &Path, problem: &str, error: &io::Error) -> Error {
-    faulty(path, format!("{problem} ({error}); name another path"))
+fn unusable_path_error(path: &Path, problem: &str, error: &io::Error) -> Error {
+    socket_error(path, format!("{problem} ({error}); name another path"))
 }
 
-fn faulty(path: &Path, reason: String) -> Error {
+fn socket_error(path: &Path, reason: String) -> Error {
     Error::Socket {
         path: path.into(),
         fault: reason,
@@ -332,21 +336,21 @@ fn remove_stale(path: &Path) -> Result<(), Error> {
     let is_socket = fs::symlink_metadata(path).is_ok_and(|file| file.file_type().is_socket());
     if !is_socket {
         let reason = "the file there is not a socket; name another path";
-        return Err(faulty(path, reason.into()));
+        return Err(socket_error(path, reason.into()));
     }
 
     match net::UnixStream::connect(path) {
         Err(error) if error.kind() == ErrorKind::ConnectionRefused => {
             files::remove(path).map_err(|error| {
                 let reason = format!("the stale socket cannot be removed ({error}); remove it");
-                faulty(path, reason)
+                socket_error(path, reason)
             })
         }
         Err(error) if error.kind() == ErrorKind::NotFound => Ok(()),
         Err(error) => {
             let reason =
                 format!("another user's program may listen there ({error}); name another path");
-            Err(faulty(path, reason))
+            Err(socket_error(path, reason))
         }
         Ok(_) => Err(Error::SocketTaken { path: path.into() }),
     }
@@ -355,7 +359,7 @@ fn remove_stale(path: &Path) -> Result<(), Error> {
 /// Sends a refused client the reason, without waiting for it to be read.
 async fn refuse(stream: UnixStream, reason: String) {
     // `try_write` needs a readiness event first.
-    let _ = timeout(ACCEPT_PAUSE, stream.writable()).await;
+    let _ = timeout(ACCEPT_RETRY_DELAY, stream.writable()).await;
     let _ = stream.try_write(&line(&failure(&reason))); // best effort
 }
 
@@ -367,7 +371,7 @@ async fn serve_client(
     service: &Service,
 ) -> io::Result<()> {
     if slot.is_spare {
-        let first_input = timeout(SPARE_TIMEOUT, client.arrival()).await;
+        let first_input = timeout(SPARE_TIMEOUT, client.wait_for_input()).await;
         if first_input.is_err() {
             return client.send(&failure(&too_many_clients())).await;
         }
@@ -377,14 +381,14 @@ async fn serve_client(
     let mut pipeline = Pipeline::default();
     let mut stopped = std::pin::pin!(service.stopped());
     loop {
-        let deadline = clock::monotonic() + REQUEST_WITHIN;
+        let deadline = clock::monotonic() + REQUEST_TIMEOUT;
         tokio::select! {
-            _ = timeout_at(deadline, client.arrival()) => {} // `read` reports any error
+            _ = timeout_at(deadline, client.wait_for_input()) => {} // `read` reports any error
             () = &mut stopped => return Ok(()),
         }
 
         if access == ClientAccess::Full && !slot.is_spare {
-            let has_answered = for_operator(client.answer_arrived(|input, answers| {
+            let has_answered = for_operator(client.answer_buffered(|input, answers| {
                 pipeline.answer_sets(service.cluster(), input, answers)
             }))
             .await?;
@@ -400,7 +404,7 @@ async fn serve_client(
         };
 
         let Ok(request) = read else {
-            let reason = format!("no complete request within {REQUEST_WITHIN:?}; connect again");
+            let reason = format!("no complete request within {REQUEST_TIMEOUT:?}; connect again");
             return client.send(&failure(&reason)).await;
         };
 
@@ -433,7 +437,7 @@ struct LogLimit(u64);
 
 impl LogLimit {
     /// Counts an occurrence, and returns the total if it is a power of ten.
-    fn note(&mut self) -> Option<u64> {
+    fn count(&mut self) -> Option<u64> {
         self.0 += 1;
         let is_power_of_ten = 10_u64.pow(self.0.ilog10()) == self.0;
         is_power_of_ten.then_some(self.0)
@@ -449,7 +453,7 @@ mod tests {
         let dir = tempfile::tempdir().unwrap();
         let path = dir.path().join("agent.sock");
         drop(net::UnixListener::bind(&path).unwrap());
-        let lock = PathLock::take(&path).unwrap();
+        let lock = PathLock::acquire(&path).unwrap();
 
         let second_path = path.clone();
         let mut second =
@@ -477,7 +481,7 @@ mod tests {
     fn repeated_events_are_logged_at_powers_of_ten() {
         let mut limit = LogLimit::default();
 
-        let logged: Vec<_> = (0..5_000).filter_map(|_| limit.note()).collect();
+        let logged: Vec<_> = (0..5_000).filter_map(|_| limit.count()).collect();
 
         assert_eq!(logged, [1, 10, 100, 1_000]);
     }

@@ -20,15 +20,15 @@ use crate::{
         },
     },
     types::built_in::BuiltIn,
-    util::{clock, cold::ColdSort as _, small_map::SmallMap},
+    util::{clock, compact_sort::ColdSort as _, small_map::SmallMap},
 };
 
 /// A record expires, so that a node that has restarted without the source loses its claim.
-const LASTS: Duration = Duration::from_secs(30);
-const RENEW_AFTER: Duration = Duration::from_secs(10);
+const RECORD_TTL: Duration = Duration::from_secs(30);
+const RENEW_INTERVAL: Duration = Duration::from_secs(10);
 /// The time between a claim and the first write, so that a concurrent claim from another continent
 /// can arrive.
-const SETTLES: Duration = Duration::from_millis(500);
+const FIRST_WRITE_DELAY: Duration = Duration::from_millis(500);
 
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(default)]
@@ -43,7 +43,7 @@ pub struct SourceCandidate {
     service: Service,
     name: String,
     claimed_at: Option<Instant>,
-    shared: Option<(SourceRecord, Instant)>,
+    last_shared: Option<(SourceRecord, Instant)>,
 }
 
 impl SourceCandidate {
@@ -54,17 +54,17 @@ impl SourceCandidate {
             service: service.clone(),
             name: name.into(),
             claimed_at: None,
-            shared: None,
+            last_shared: None,
         }
     }
 
     /// Shares this node's condition, given the size of its last answer or the error, and a writer's
     /// `problem`. Returns the time of its claim, if it may write now.
     pub fn update(&mut self, answer: Result<usize, &str>, problem: &str) -> Option<Instant> {
-        let (state, reason) = match (answer, self.obstacle()) {
+        let (state, reason) = match (answer, self.blocker()) {
             (Err(error), _) => (SourceState::Failing, error.into()),
             (Ok(_), Some(blocker)) => (SourceState::Unable, blocker),
-            (Ok(_), None) if self.has_turn() => (SourceState::Writing, problem.into()),
+            (Ok(_), None) if self.is_elected() => (SourceState::Writing, problem.into()),
             (Ok(_), None) => (SourceState::Standby, String::new()),
         };
 
@@ -83,19 +83,19 @@ impl SourceCandidate {
         if self.needs_sharing(&record) {
             self.share_record(record, now);
         }
-        if self.shared.is_none() {
+        if self.last_shared.is_none() {
             self.claimed_at = None; // the other nodes have not been notified of the claim
         }
 
         let claimed_at = self.claimed_at?;
         let may_write =
-            claimed_at.elapsed() >= SETTLES || self.service.cluster().cluster_size() == 1;
+            claimed_at.elapsed() >= FIRST_WRITE_DELAY || self.service.cluster().cluster_size() == 1;
         may_write.then_some(claimed_at)
     }
 
     fn needs_sharing(&self, record: &SourceRecord) -> bool {
-        match &self.shared {
-            Some((shared, shared_at)) => shared != record || shared_at.elapsed() >= RENEW_AFTER,
+        match &self.last_shared {
+            Some((shared, shared_at)) => shared != record || shared_at.elapsed() >= RENEW_INTERVAL,
             None => true,
         }
     }
@@ -104,16 +104,16 @@ impl SourceCandidate {
         let cluster = self.service.cluster();
         let state_type = BuiltIn::SourceClaim.state_type();
         let options = Options {
-            ttl: Some(LASTS),
+            ttl: Some(RECORD_TTL),
             urgent: true,
         };
 
         let result = cluster.broadcast_with(state_type, &self.name, &record, options);
-        self.shared = result.is_ok().then_some((record, now));
+        self.last_shared = result.is_ok().then_some((record, now));
     }
 
     /// The reason why this node cannot be the writer, if there is one.
-    fn obstacle(&self) -> Option<String> {
+    fn blocker(&self) -> Option<String> {
         let cluster = self.service.cluster();
         let has_grant = |state_type: &str| cluster.check_grant(&state_type.into()).is_ok();
 
@@ -124,13 +124,13 @@ impl SourceCandidate {
             }
             Ok(fleet) if fleet.is_observing() => "it only observes",
             Ok(fleet) if fleet.is_frozen() => "it is frozen",
-            Ok(_) if !self.service.has_whole_list() => "it is not in sync with its cluster",
+            Ok(_) if !self.service.has_complete_list() => "it is not in sync with its cluster",
             Ok(_) => return None,
         };
         Some(blocker.into())
     }
 
-    fn has_turn(&self) -> bool {
+    fn is_elected(&self) -> bool {
         let cluster = self.service.cluster();
         let local_id = cluster.node_id();
         let has_claim = self.claimed_at.is_some();
@@ -215,7 +215,7 @@ pub(in crate::control) fn running(cluster: &Cluster) -> BTreeSet<String> {
 }
 
 /// The names of the sources that no node can write, or whose writer cannot follow its answer.
-pub(in crate::control) fn troubles(cluster: &Cluster) -> Vec<String> {
+pub(in crate::control) fn with_problems(cluster: &Cluster) -> Vec<String> {
     // The list is sorted by state, so a source's first row is that of its best candidate.
     let mut reasons = SmallMap::new();
     for row in list(cluster).sources {

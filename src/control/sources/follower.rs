@@ -27,12 +27,12 @@ use crate::{
         drain_author::DrainAuthor,
         fleet::{FloorAnswers, PoolChange},
     },
-    util::{clock, shown},
+    util::{clock, display},
 };
 
 /// The time by which a drain outlasts its backend's removal. A node that learnt of the drain's end
 /// first would use the backend again.
-const DRAIN_LINGERS: Duration = Duration::from_secs(2);
+const DRAIN_REMOVAL_DELAY: Duration = Duration::from_secs(2);
 
 /// The writer's side of a source.
 pub struct SourceFollower {
@@ -45,7 +45,7 @@ pub struct SourceFollower {
     draining: BTreeMap<String, Instant>,
     /// The time since which each drain has been without its backend.
     lingering: BTreeMap<String, Instant>,
-    troubles: Vec<String>,
+    problems: Vec<String>,
 }
 
 impl SourceFollower {
@@ -60,7 +60,7 @@ impl SourceFollower {
             vanished: VanishedBackends::default(),
             draining: BTreeMap::new(),
             lingering: BTreeMap::new(),
-            troubles: Vec::new(),
+            problems: Vec::new(),
         }
     }
 
@@ -80,7 +80,7 @@ impl SourceFollower {
     /// The reasons why the last step could not follow the answer; empty if there were none.
     #[must_use]
     pub fn trouble(&self) -> String {
-        self.troubles.join("; ")
+        self.problems.join("; ")
     }
 
     /// The IP addresses of the source's listed backends.
@@ -103,12 +103,12 @@ impl SourceFollower {
         self.vanished.restart_holds();
         self.draining.clear();
         self.lingering.clear();
-        self.troubles.clear();
+        self.problems.clear();
     }
 
     /// Performs one step towards a validated answer. Returns whether another should follow soon.
     pub async fn step(&mut self, answer: &[DeclaredBackend]) -> bool {
-        self.troubles.clear();
+        self.problems.clear();
         let service = self.service.clone();
         let Ok(fleet) = service.fleet() else {
             return false;
@@ -117,7 +117,7 @@ impl SourceFollower {
         match self.try_step(fleet, answer).await {
             Ok(has_more) => has_more,
             Err(error) => {
-                self.troubles.push(error.to_string());
+                self.problems.push(error.to_string());
                 false
             }
         }
@@ -171,13 +171,13 @@ impl SourceFollower {
             writes.extend(write);
         }
 
-        self.note(
+        self.add_problem(
             "listed by hand, by a file or by another source, and left alone",
             &foreign,
         );
 
-        if let Err(reason) = fleet.backends().check_room(&writes) {
-            self.troubles.push(reason);
+        if let Err(reason) = fleet.backends().check_capacity(&writes) {
+            self.problems.push(reason);
             return Ok(None);
         }
 
@@ -209,10 +209,10 @@ impl SourceFollower {
 
                 let since = earlier.get(&name).copied().unwrap_or_else(clock::monotonic);
                 let is_desired = desired.contains(name.as_str());
-                if is_desired || since.elapsed() >= DRAIN_LINGERS {
+                if is_desired || since.elapsed() >= DRAIN_REMOVAL_DELAY {
                     // By its key, because an operator's concurrent order must stay.
                     cluster.remove(StateType::DRAIN, drain_key(&name, order))?;
-                    OrderLine::undrain(&name).note_author(cluster, &self.author);
+                    OrderLine::undrain(&name).publish_author(cluster, &self.author);
                     has_returned |= is_desired;
                 } else {
                     self.lingering.insert(name.clone(), since);
@@ -230,7 +230,7 @@ impl SourceFollower {
                 .draining
                 .entry(name.clone())
                 .or_insert_with(clock::monotonic);
-            if fleet.look(name).state == BackendState::Ready {
+            if fleet.peek(name).state == BackendState::Ready {
                 *since = clock::monotonic(); // this node is holding the drain back
                 continue;
             }
@@ -241,7 +241,7 @@ impl SourceFollower {
                     continue;
                 }
 
-                let backend = shown::bare(name);
+                let backend = display::escaped(name);
                 let open = drain.open;
                 tracing::warn!(
                     backend,
@@ -268,10 +268,10 @@ impl SourceFollower {
     ) -> Result<bool, Error> {
         let (mut ready, unused): (Vec<_>, Vec<_>) = names
             .into_iter()
-            .partition(|name| fleet.look(name).state == BackendState::Ready);
+            .partition(|name| fleet.peek(name).state == BackendState::Ready);
         let taken = ready.iter().map(|name| (name.clone(), None)).collect();
         let change = PoolChange {
-            taken,
+            excluded: taken,
             ..PoolChange::default()
         };
 
@@ -283,7 +283,7 @@ impl SourceFollower {
             .iter()
             .any(|margin| margin.is_last && (margin.floor > 0 || !is_answer_empty));
         if empties_a_pool {
-            self.note("gone, but kept by the floor", &ready);
+            self.add_problem("gone, but kept by the floor", &ready);
             ready.clear();
         }
 
@@ -313,7 +313,7 @@ impl SourceFollower {
         Ok(!(ready.is_empty() && unused.is_empty()))
     }
 
-    fn note(&mut self, problem: &str, names: &[String]) {
+    fn add_problem(&mut self, problem: &str, names: &[String]) {
         let [first, others @ ..] = names else {
             return;
         };
@@ -323,7 +323,7 @@ impl SourceFollower {
         } else {
             format!("and {} more are", others.len())
         };
-        let message = format!("{} {others_and_verb} {problem}", shown::bare(first));
-        self.troubles.push(message);
+        let message = format!("{} {others_and_verb} {problem}", display::escaped(first));
+        self.problems.push(message);
     }
 }

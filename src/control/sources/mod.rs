@@ -7,11 +7,11 @@ mod claims;
 mod follower;
 mod vanished;
 
-pub(super) use self::claims::{list, running, troubles, without_grant};
+pub(super) use self::claims::{list, running, with_problems, without_grant};
 pub use self::{claims::SourceCandidate, follower::SourceFollower};
 use crate::lb::{Order, drain_author::DrainAuthor};
 
 /// Whether a source has given a drain, and so will cancel it.
 pub(super) fn has_given(order: &Order) -> bool {
-    matches!(DrainAuthor::of(order), DrainAuthor::Source(_))
+    matches!(DrainAuthor::from_order(order), DrainAuthor::Source(_))
 }

@@ -22,33 +22,33 @@ use crate::{
         external::{Unused, UnusedCause},
         fleet::BalancerRecords,
     },
-    util::{shown::listed, small_map::SmallMap},
+    util::{display::short_list, small_map::SmallMap},
 };
 
 /// Lists all backends, or only one, with the open connections at each balancer.
-pub(in crate::control) async fn all(
+pub(in crate::control) async fn list(
     service: &Service,
     only: Option<&str>,
 ) -> Result<BackendList, Refusal> {
     let fleet = service.fleet()?;
-    let reports = service.shared.everywhere.ask(fleet).await?;
-    let records = BalancerRecords::of(service.cluster(), fleet);
+    let reports = service.shared.open_connections.get_or_query(fleet).await?;
+    let records = BalancerRecords::collect(service.cluster(), fleet);
     let unused = records.unused();
 
     let names: BTreeSet<String> = if let Some(name) = only {
-        targets::known(service, name, false).await?;
+        targets::check_known(service, name, false).await?;
         [name.to_owned()].into()
     } else {
-        let local_names = fleet.look_at_all().into_keys();
-        local_names.chain(reports.names()).collect()
+        let local_names = fleet.peek_all().into_keys();
+        local_names.chain(reports.backend_names()).collect()
     };
 
     let pools = pools_by_backend(&reports);
-    let has_no_verdict = records.speak_for(fleet);
+    let has_no_verdict = records.replace_verdicts_of(fleet);
 
     let mut backends = Vec::new();
     for name in &names {
-        let mut view = fleet.look(name);
+        let mut view = fleet.peek(name);
         let mut balancers = reporting_balancers(name, &view, &reports, &records);
         let open_counts = balancers.iter().map(|balancer| balancer.open);
         let open = open_counts.reduce(u64::saturating_add);
@@ -64,29 +64,36 @@ pub(in crate::control) async fn all(
             records.replace_verdict(&mut view);
         }
 
-        let mut row = described(view, fleet.backends().listing(name), only.is_some());
+        let mut row = local_row(view, fleet.backends().listing(name), only.is_some());
         if let Some(pools) = pools.get(name.as_str()) {
             row.pools.extend(pools.iter().cloned());
         }
         row.open = open;
         row.balancers = balancers;
-        add_use(&mut row);
+        add_usage(&mut row);
 
         if row.state == BackendState::Ready
-            && let Some(pool) = row.entry.pools().find(|pool| records.lack(pool))
+            && let Some(pool) = row
+                .entry
+                .pools()
+                .find(|pool| records.is_pool_missing_everywhere(pool))
         {
             row.why = format!("no balancer has pool {pool}");
         }
 
         let drain = fleet.drains().status(name);
-        let unanswered = balancers::unanswered(&records, &drain, &reports);
+        let unanswered = balancers::unanswered_balancers(&records, &drain, &reports);
         row.balancers.extend(unanswered);
         backends.push(row);
     }
 
     let summary = match only {
         Some(_) => None,
-        None => Some(summary::of_list(service.cluster(), fleet, &backends)),
+        None => Some(summary::from_backend_rows(
+            service.cluster(),
+            fleet,
+            &backends,
+        )),
     };
     Ok(BackendList {
         summary,
@@ -118,10 +125,10 @@ fn reporting_balancers(
     reports: &BalancerReports,
     records: &BalancerRecords,
 ) -> Vec<AtBalancer> {
-    let mut balancers = reports.of(name, view.drain.as_ref());
+    let mut balancers = reports.for_backend(name, view.drain.as_ref());
     for balancer in &mut balancers {
         let is_in_use = !balancer.obeys && balancer.why_unused().is_none();
-        balancer.kept = is_in_use && records.is_kept_at(&balancer.node_id, view);
+        balancer.kept = is_in_use && records.is_retained_by_floor_at(&balancer.node_id, view);
     }
     balancers
 }
@@ -137,7 +144,7 @@ fn silent_balancer(node: &NodeId, unused: &Unused) -> AtBalancer {
 }
 
 /// A backend's row as this node knows it.
-fn described(mut view: BackendView, listing: Listing, has_detail: bool) -> BackendRow {
+fn local_row(mut view: BackendView, listing: Listing, has_detail: bool) -> BackendRow {
     let mut authors = BTreeMap::new();
     let disabled_by = listing.entry.disabled.and(listing.disabled_by);
     let weight_by = listing.operator_weight.and(listing.weight_by);
@@ -160,9 +167,9 @@ fn described(mut view: BackendView, listing: Listing, has_detail: bool) -> Backe
     }
 
     let mut row = if has_detail {
-        whole(&view)
+        detailed_row(&view)
     } else {
-        readable_as(&brief(&view))
+        readable_as(&brief_json(&view))
     };
 
     row.since_ago = view
@@ -179,7 +186,7 @@ fn described(mut view: BackendView, listing: Listing, has_detail: bool) -> Backe
 
 /// Adds the number of balancers at which a backend takes requests, unless it does at all of them or
 /// an order keeps it out.
-fn add_use(row: &mut BackendRow) {
+fn add_usage(row: &mut BackendRow) {
     let mut locations_by_reason = SmallMap::<_, Vec<_>>::new();
     for balancer in &row.balancers {
         if let Some(reason) = balancer.why_unused() {
@@ -206,14 +213,14 @@ fn add_use(row: &mut BackendRow) {
     if used_count == 0 && row.balancers.iter().all(reports_failure) {
         if row.state == BackendState::Ready {
             row.state = BackendState::Down;
-            row.why = listed(locations_by_reason.keys());
+            row.why = short_list(locations_by_reason.keys());
         }
         return;
     }
 
     let mut parts = vec![format!("at {used_count} of {}", row.balancers.len())];
     for (reason, locations) in locations_by_reason.iter() {
-        parts.push(format!("{}: {reason}", listed(locations)));
+        parts.push(format!("{}: {reason}", short_list(locations)));
     }
     if !row.why.is_empty() {
         parts.push(row.why.clone());
@@ -228,7 +235,7 @@ fn reports_failure(balancer: &AtBalancer) -> bool {
 }
 
 /// A backend with each node's observation.
-fn whole(view: &BackendView) -> BackendRow {
+fn detailed_row(view: &BackendView) -> BackendRow {
     let mut row: BackendRow = readable_as(view);
 
     let parts = row.health.opinions.iter_mut().flatten();
@@ -243,7 +250,7 @@ fn whole(view: &BackendView) -> BackendRow {
 }
 
 /// A backend without per-node detail.
-pub(in crate::control) fn brief(view: &BackendView) -> Value {
+pub(in crate::control) fn brief_json(view: &BackendView) -> Value {
     let mut fields = plain(view);
     for (part, detail) in [
         ("health", "opinions"),

@@ -11,15 +11,15 @@ use crate::{
         BalancerView, Carried, DrainView, Fleet, PoolServer, external::Unused,
         steering::hold_of_all_drains,
     },
-    util::{clock, cold::ColdSort as _},
+    util::{clock, compact_sort::ColdSort as _},
 };
 
-const ANSWER_WITHIN: Duration = Duration::from_secs(1);
+const QUERY_TIMEOUT: Duration = Duration::from_secs(1);
 /// How long a result is reused, so that more clients do not cause more queries.
-const FRESH: Duration = Duration::from_millis(500);
+const CACHE_TTL: Duration = Duration::from_millis(500);
 
 #[derive(Default)]
-pub(in crate::control) struct OpenCache(Mutex<Option<(Instant, Arc<BalancerReports>)>>);
+pub(in crate::control) struct BalancerReportCache(Mutex<Option<(Instant, Arc<BalancerReports>)>>);
 
 #[derive(Default)]
 pub(in crate::control) struct BalancerReports {
@@ -28,33 +28,33 @@ pub(in crate::control) struct BalancerReports {
     pub(in crate::control) silent: Vec<NodeId>,
 }
 
-impl OpenCache {
+impl BalancerReportCache {
     /// Drops the cached result, which predates an order.
     pub(in crate::control) async fn clear(&self) {
         *self.0.lock().await = None;
     }
 
-    pub(in crate::control) async fn ask(
+    pub(in crate::control) async fn get_or_query(
         &self,
         fleet: &Fleet,
     ) -> Result<Arc<BalancerReports>, Error> {
         let mut cache = self.0.lock().await;
         if let Some((cached_at, reports)) = &*cache
-            && cached_at.elapsed() < FRESH
+            && cached_at.elapsed() < CACHE_TTL
         {
             return Ok(Arc::clone(reports));
         }
 
-        let reports = Arc::new(BalancerReports::ask(fleet).await?);
+        let reports = Arc::new(BalancerReports::query(fleet).await?);
         *cache = Some((clock::monotonic(), Arc::clone(&reports)));
         Ok(reports)
     }
 }
 
 impl BalancerReports {
-    pub(in crate::control) async fn ask(fleet: &Fleet) -> Result<Self, Error> {
+    pub(in crate::control) async fn query(fleet: &Fleet) -> Result<Self, Error> {
         let mut reports = Self::default();
-        for (node, balancers) in fleet.everywhere(ANSWER_WITHIN).await? {
+        for (node, balancers) in fleet.everywhere(QUERY_TIMEOUT).await? {
             match balancers {
                 Ok(mut balancers) => {
                     for view in balancers.values_mut() {
@@ -84,14 +84,14 @@ impl BalancerReports {
 
     /// The reason why a node's balancers apply no order, if the node observes or is frozen. Its
     /// record may lag behind this.
-    pub(in crate::control) fn why_ignoring(&self, node: &NodeId) -> Option<String> {
+    pub(in crate::control) fn reason_for_ignoring(&self, node: &NodeId) -> Option<String> {
         let mut statuses = self.nodes.get(node)?.values().map(BalancerView::status);
         statuses.find_map(|status| hold_of_all_drains(status.condition))
     }
 
     pub(in crate::control) fn unread(&self) -> impl Iterator<Item = UnreadBalancer> {
         self.balancers()
-            .filter(|(.., view)| view.is_unread())
+            .filter(|(.., view)| view.has_never_answered())
             .map(|(node, name, view)| UnreadBalancer {
                 place: format!("{node}/{name}"),
                 why: view.status().why,
@@ -100,14 +100,14 @@ impl BalancerReports {
     }
 
     /// The backends of all balancers, with repetitions.
-    pub(in crate::control) fn names(&self) -> impl Iterator<Item = String> {
+    pub(in crate::control) fn backend_names(&self) -> impl Iterator<Item = String> {
         self.balancers()
             .flat_map(|(.., view)| view.carried.keys().cloned())
     }
 
     /// The balancers that have a backend. If a `drain` is passed, each has its answer to the drain,
     /// and the balancers that may have the backend are included too.
-    pub(in crate::control) fn of(
+    pub(in crate::control) fn for_backend(
         &self,
         backend: &str,
         drain: Option<&DrainView>,
@@ -117,7 +117,7 @@ impl BalancerReports {
 
         for (node, balancer, view) in self.balancers() {
             let is_concerned =
-                order.is_some_and(|order| !view.is_unconcerned(backend, &order.drain));
+                order.is_some_and(|order| !view.is_irrelevant_to(backend, &order.drain));
             let answer = if is_concerned {
                 view.answer(backend)
             } else {

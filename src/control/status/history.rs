@@ -13,37 +13,37 @@ use crate::{
     Cluster, ClusterEvent, EventKind, Subscription,
     control::messages::{
         events::{EventDetail, EventRow},
-        json::{moment, of_event},
+        json::{event_row, moment},
     },
     lb::{BackendView, Change, Fleet, table::changes::follow},
-    util::{clock, cold::ColdSort as _, sync::lock},
+    util::{clock, compact_sort::ColdSort as _, sync::lock},
 };
 
 const EVENTS_MAX: usize = 500;
 
 #[derive(Default)]
-struct Events {
-    kept: VecDeque<EventRow>,
+struct EventBuffer {
+    events: VecDeque<EventRow>,
     /// Total number of events, including evicted ones.
     count: usize,
 }
 
-type Kept = Arc<Mutex<Events>>;
+type SharedBuffer = Arc<Mutex<EventBuffer>>;
 
 pub(in crate::control) struct History {
-    kept: Kept,
+    buffer: SharedBuffer,
     subscriptions: Vec<Subscription>,
 }
 
 impl History {
     /// Records the cluster's events, and signals `closed` when the node is handed over to another
     /// process.
-    pub(in crate::control) fn of(cluster: &Cluster, closed: Arc<watch::Sender<bool>>) -> Self {
-        let buffer = Kept::default();
+    pub(in crate::control) fn new(cluster: &Cluster, closed: Arc<watch::Sender<bool>>) -> Self {
+        let buffer = SharedBuffer::default();
 
         let callback_buffer = Arc::clone(&buffer);
         let callback = Box::new(move |event: &ClusterEvent| {
-            keep(&callback_buffer, of_event(event));
+            push_event(&callback_buffer, event_row(event));
             if event.kind == EventKind::ClusterHandedOver {
                 closed.send_replace(true);
             }
@@ -51,19 +51,19 @@ impl History {
         let subscription = cluster.driver().subscribe_without_records(callback);
 
         Self {
-            kept: buffer,
+            buffer,
             subscriptions: vec![subscription],
         }
     }
 
     /// Also records changes of backend state.
     pub(in crate::control) fn follow(&mut self, fleet: &Fleet) {
-        let buffer = Arc::clone(&self.kept);
-        let subscription = follow(fleet.look_at_changes(), move |change| {
+        let buffer = Arc::clone(&self.buffer);
+        let subscription = follow(fleet.peek_changes(), move |change| {
             if let Change::Changed { old, new, .. } = change
-                && let Some(event) = event(old.as_deref(), new.as_deref())
+                && let Some(event) = backend_event(old.as_deref(), new.as_deref())
             {
-                keep(&buffer, event);
+                push_event(&buffer, event);
             }
         });
 
@@ -72,8 +72,8 @@ impl History {
 
     /// The last `limit` events, the oldest first.
     pub(in crate::control) fn last(&self, limit: usize) -> Vec<EventRow> {
-        let buffer = lock(&self.kept);
-        let mut events: Vec<_> = buffer.kept.iter().cloned().collect();
+        let buffer = lock(&self.buffer);
+        let mut events: Vec<_> = buffer.events.iter().cloned().collect();
 
         // An order is added once its author is known, and belongs before its effects.
         events.cold_sort_by_cached_key(|event| (event.timestamp.clone(), event.kind != "order"));
@@ -81,16 +81,16 @@ impl History {
     }
 
     pub(in crate::control) fn add(&self, event: EventRow) {
-        keep(&self.kept, event);
+        push_event(&self.buffer, event);
     }
 
     /// Returns the total count, and the retained events that follow the first `offset`.
     pub(in crate::control) fn after(&self, offset: usize) -> (usize, Vec<EventRow>) {
-        let buffer = lock(&self.kept);
+        let buffer = lock(&self.buffer);
         let new_count = buffer.count.saturating_sub(offset);
-        let first_new = buffer.kept.len().saturating_sub(new_count);
+        let first_new = buffer.events.len().saturating_sub(new_count);
 
-        let events = buffer.kept.iter().skip(first_new).cloned().collect();
+        let events = buffer.events.iter().skip(first_new).cloned().collect();
         (buffer.count, events)
     }
 }
@@ -103,18 +103,18 @@ impl Drop for History {
     }
 }
 
-fn keep(buffer: &Kept, event: EventRow) {
+fn push_event(buffer: &SharedBuffer, event: EventRow) {
     let mut buffer = lock(buffer);
-    if buffer.kept.len() == EVENTS_MAX {
-        buffer.kept.pop_front();
+    if buffer.events.len() == EVENTS_MAX {
+        buffer.events.pop_front();
     }
 
-    buffer.kept.push_back(event);
+    buffer.events.push_back(event);
     buffer.count += 1;
 }
 
 /// The event for a backend's change, or `None` if its state is unchanged.
-fn event(old: Option<&BackendView>, new: Option<&BackendView>) -> Option<EventRow> {
+fn backend_event(old: Option<&BackendView>, new: Option<&BackendView>) -> Option<EventRow> {
     let state = |view: Option<&BackendView>| view.map(|view| view.state).unwrap_or_default();
     let old_state = state(old);
     let new_state = state(new);
@@ -168,9 +168,9 @@ mod tests {
     }
 
     #[test]
-    fn recent_events_are_kept_and_a_follower_gets_each_once() {
+    fn recent_events_are_retained_and_a_follower_gets_each_once() {
         let history = History {
-            kept: Kept::default(),
+            buffer: SharedBuffer::default(),
             subscriptions: Vec::new(),
         };
         for number in 0..EVENTS_MAX + 3 {

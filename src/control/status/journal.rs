@@ -36,7 +36,7 @@ use crate::{
         server::connection::next,
     },
     lb::{Change, Fleet, LimitRules, backends::Author, table::changes::follow},
-    util::{clock, shown},
+    util::{clock, display},
 };
 
 /// The longest wait for an author record that follows its order.
@@ -138,7 +138,7 @@ fn enqueue(sender: &mpsc::Sender<QueuedLine>, lines: Vec<OrderLine>) -> bool {
 }
 
 /// Logs the lines until the socket closes.
-pub(in crate::control) async fn keep(service: &Service) {
+pub(in crate::control) async fn log_orders(service: &Service) {
     let cluster = service.cluster();
     let control = &service.shared.control;
     let started_at = control.journal.started_at;
@@ -294,7 +294,7 @@ fn log_order(line: OrderLine, origin: OrderOrigin) -> EventRow {
     tracing::info!(
         target: "phalanx::control::journal",
         "{signer_prefix}{}",
-        shown::one_line(&text)
+        display::one_line(&text)
     );
 
     EventRow {

@@ -11,7 +11,7 @@ use crate::{
         Service,
         messages::{json::millis, node_answers::LatencyRow},
     },
-    util::{cold::ColdSort as _, small_map::SmallMap},
+    util::{compact_sort::ColdSort as _, small_map::SmallMap},
 };
 
 /// Measures until the socket closes.

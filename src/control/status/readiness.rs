@@ -10,14 +10,14 @@ use crate::{
     NodeId,
     control::messages::answers::{AtBalancer, BackendRow},
     lb::{BackendState, external::UnusedCause},
-    util::shown,
+    util::display,
 };
 
-/// Failures lead the summary once at least one in `WIDESPREAD` backends fails. With fewer, a dead
-/// node matters more.
-const WIDESPREAD: usize = 10;
+/// Failures lead the summary once at least one in `WIDESPREAD_ONE_IN` backends fails. With fewer, a
+/// dead node matters more.
+const WIDESPREAD_ONE_IN: usize = 10;
 /// The maximum number of characters of a name in a headline.
-const NAME_MAX: usize = 32;
+const NAME_LEN_MAX: usize = 32;
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum Readiness {
@@ -32,7 +32,7 @@ pub(super) enum Readiness {
 
 impl Readiness {
     /// The readiness of a backend that no balancer reports as failing.
-    pub(super) const fn of_state(state: BackendState) -> Self {
+    pub(super) const fn from_state(state: BackendState) -> Self {
         match state {
             BackendState::Ready => Self::Ready,
             BackendState::Down | BackendState::Broken => Self::Down,
@@ -60,7 +60,7 @@ impl BackendRow {
     }
 
     pub(super) fn readiness(&self) -> Readiness {
-        let by_state = Readiness::of_state(self.state);
+        let by_state = Readiness::from_state(self.state);
         if by_state == Readiness::Out {
             return by_state;
         }
@@ -104,7 +104,7 @@ impl AtBalancer {
 
 /// The backends of the fleet, of each pool and of each zone, counted by readiness.
 #[derive(Default)]
-pub(super) struct BackendCensus {
+pub(super) struct ReadinessTotals {
     all: ReadinessCounts,
     pools: BTreeMap<String, ReadinessCounts>,
     zones: BTreeMap<String, ReadinessCounts>,
@@ -118,8 +118,8 @@ struct ReadinessCounts {
     down: usize,
 }
 
-impl BackendCensus {
-    pub(super) fn of(rows: &[BackendRow]) -> Self {
+impl ReadinessTotals {
+    pub(super) fn from_rows(rows: &[BackendRow]) -> Self {
         let mut totals = Self::default();
         for row in rows {
             let pools = row.pools.iter().map(String::as_str);
@@ -181,14 +181,14 @@ impl BackendCensus {
             .filter(|(pool, counts)| counts.down > 0 || empty_at.contains_key(*pool))
             .filter(|(_, counts)| !counts.has_working())
             .map(|(pool, _)| pool);
-        if let Some(pools) = named_or_counted("pool", failed_pools) {
+        if let Some(pools) = name_or_count("pool", failed_pools) {
             return Some(format!("no backend is ready in {pools}"));
         }
 
         let empty_pools = empty_at.keys().filter(|pool| !pool.is_empty());
-        let pools = named_or_counted("pool", empty_pools)?;
+        let pools = name_or_count("pool", empty_pools)?;
         let nodes: BTreeSet<_> = empty_at.values().flatten().map(NodeId::as_str).collect();
-        let nodes = named_or_counted("node", nodes)?;
+        let nodes = name_or_count("node", nodes)?;
         Some(format!("no backend is ready in {pools} at {nodes}"))
     }
 
@@ -201,13 +201,14 @@ impl BackendCensus {
             let is_zone_down = counts.total > 1 && counts.down == counts.total;
             let has_all_failures = counts.down == down;
             if is_zone_down && has_all_failures {
-                let zone = shown::beginning(zone, NAME_MAX);
+                let zone = display::truncated(zone, NAME_LEN_MAX);
                 return Some(format!("all {down} backends in zone {zone} are down"));
             }
         }
 
         // A single failure is better reported with its name.
-        let is_widespread = |count: usize| count > 1 && count.saturating_mul(WIDESPREAD) >= total;
+        let is_widespread =
+            |count: usize| count > 1 && count.saturating_mul(WIDESPREAD_ONE_IN) >= total;
         if is_widespread(down) {
             return Some(format!("{down} of {total} backends are down"));
         }
@@ -240,12 +241,15 @@ impl ReadinessCounts {
 }
 
 /// Names one thing and counts several: `pool web`, `3 pools`.
-fn named_or_counted(noun: &str, names: impl IntoIterator<Item: AsRef<str>>) -> Option<String> {
+fn name_or_count(noun: &str, names: impl IntoIterator<Item: AsRef<str>>) -> Option<String> {
     let mut names = names.into_iter();
     let first = names.next()?;
 
     Some(match names.count() {
-        0 => format!("{noun} {}", shown::beginning(first.as_ref(), NAME_MAX)),
+        0 => format!(
+            "{noun} {}",
+            display::truncated(first.as_ref(), NAME_LEN_MAX)
+        ),
         more => format!("{} {noun}s", more + 1),
     })
 }
@@ -304,8 +308,8 @@ mod tests {
     }
 
     /// Counts groups of backends, each with its size, pool and zone.
-    fn census(groups: &[(usize, Readiness, &str, &str)]) -> BackendCensus {
-        let mut totals = BackendCensus::default();
+    fn count_groups(groups: &[(usize, Readiness, &str, &str)]) -> ReadinessTotals {
+        let mut totals = ReadinessTotals::default();
         for &(size, readiness, pool, zone) in groups {
             for _ in 0..size {
                 totals.add(readiness, [pool], Some(zone));
@@ -315,32 +319,32 @@ mod tests {
     }
 
     #[test]
-    fn an_outage_is_no_wider_than_what_was_seen() {
+    fn an_outage_is_described_no_wider_than_it_was_observed() {
         use Readiness::{Down, Out, PartlyDown, Ready};
 
         let empty_at = BTreeMap::from([("web".into(), [NodeId::new("lb-7").unwrap()].into())]);
         for (totals, outage) in [
             (
-                census(&[(4, Down, "web", "fra")]),
+                count_groups(&[(4, Down, "web", "fra")]),
                 "all 4 backends are down",
             ),
             (
-                census(&[(3, Down, "web", "fra"), (1, Out, "web", "fra")]),
+                count_groups(&[(3, Down, "web", "fra"), (1, Out, "web", "fra")]),
                 "no backend is ready",
             ),
             (
-                census(&[(3, Down, "api", "fra"), (1, Ready, "web", "fra")]),
+                count_groups(&[(3, Down, "api", "fra"), (1, Ready, "web", "fra")]),
                 "no backend is ready in pool api",
             ),
             (
-                census(&[(4, PartlyDown, "web", "fra")]),
+                count_groups(&[(4, PartlyDown, "web", "fra")]),
                 "no backend is ready in pool web at node lb-7",
             ),
         ] {
             assert_eq!(totals.outage(&empty_at).unwrap(), outage);
         }
 
-        let partly_down = census(&[(4, PartlyDown, "web", "fra")]);
+        let partly_down = count_groups(&[(4, PartlyDown, "web", "fra")]);
         assert_eq!(partly_down.outage(&BTreeMap::new()), None);
     }
 
@@ -367,7 +371,7 @@ mod tests {
             ),
             (9, Readiness::Down, "fra", None),
         ] {
-            let totals = census(&[
+            let totals = count_groups(&[
                 (90, Readiness::Ready, "web", "fra"),
                 (size, readiness, "web", zone),
             ]);

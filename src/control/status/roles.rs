@@ -7,11 +7,11 @@ use crate::{
     Cluster, Error, MemberRole, NodeId, Roles, RolesStatus,
     control::sources,
     types::built_in::BuiltIn,
-    util::{clock, shown::listed},
+    util::{clock, display::short_list},
 };
 
 /// A member's setting is expected to arrive within this time after its start.
-const SETTING_ARRIVES: Duration = Duration::from_secs(10);
+const SETTING_ARRIVAL_TIMEOUT: Duration = Duration::from_secs(10);
 
 /// The node's status of roles, with the sources that `enforce` would stop.
 pub(in crate::control) fn status(cluster: &Cluster) -> Result<RolesStatus, Error> {
@@ -26,8 +26,11 @@ pub(in crate::control) fn status(cluster: &Cluster) -> Result<RolesStatus, Error
 
 /// Refuses an order that enforcing members would ignore. A node that enforces has refused it by
 /// itself.
-pub(in crate::control) fn check_obeyed(cluster: &Cluster, state_type: &str) -> Result<(), String> {
-    let Some(status) = where_enforced(cluster) else {
+pub(in crate::control) fn check_order_is_accepted(
+    cluster: &Cluster,
+    state_type: &str,
+) -> Result<(), String> {
+    let Some(status) = status_if_enforced(cluster) else {
         return Ok(());
     };
     if status.roles == Roles::Enforce {
@@ -39,7 +42,7 @@ pub(in crate::control) fn check_obeyed(cluster: &Cluster, state_type: &str) -> R
         return Ok(());
     }
 
-    let enforcing = listed(enforcing_members(&status).map(NodeId::as_str));
+    let enforcing = short_list(enforcing_members(&status).map(NodeId::as_str));
     Err(format!(
         "this node lacks the grant or has roles off, so the nodes that enforce roles would ignore the order: {enforcing}; give \
          it at an operator; nothing was changed"
@@ -54,8 +57,8 @@ fn signs_orders(member: &MemberRole, state_type: &str) -> bool {
 
 /// The live members that have roles off while others enforce them. Such members apply orders from
 /// any node, and drains wait for them unsuccessfully.
-pub(super) fn unguarded(cluster: &Cluster) -> Vec<NodeId> {
-    let Some(status) = where_enforced(cluster) else {
+pub(super) fn nodes_without_roles(cluster: &Cluster) -> Vec<NodeId> {
+    let Some(status) = status_if_enforced(cluster) else {
         return Vec::new();
     };
     if !cluster.driver().is_synced() {
@@ -63,12 +66,12 @@ pub(super) fn unguarded(cluster: &Cluster) -> Vec<NodeId> {
         return Vec::new();
     }
 
-    let started_by = clock::wall_now() - SETTING_ARRIVES;
+    let started_by = clock::wall_now() - SETTING_ARRIVAL_TIMEOUT;
     let nodes = cluster.all_nodes();
 
     // The setting of a member that has just started may not have arrived yet.
     let mut members = Vec::new();
-    for node in with_setting(&status, |roles| roles <= Some(Roles::Off)) {
+    for node in live_members_with(&status, |roles| roles <= Some(Roles::Off)) {
         let started_at = nodes
             .get(node)
             .map(|info| UNIX_EPOCH + Duration::from_millis(info.epoch));
@@ -81,7 +84,7 @@ pub(super) fn unguarded(cluster: &Cluster) -> Vec<NodeId> {
 }
 
 /// The node's status of roles, if a live member enforces them.
-fn where_enforced(cluster: &Cluster) -> Option<RolesStatus> {
+fn status_if_enforced(cluster: &Cluster) -> Option<RolesStatus> {
     // Computing the status reads each member's certificate. A cluster without roles avoids that
     // cost.
     let settings = cluster.states(&BuiltIn::RoleSetting.state_type());
@@ -95,10 +98,10 @@ fn where_enforced(cluster: &Cluster) -> Option<RolesStatus> {
 }
 
 fn enforcing_members(status: &RolesStatus) -> impl Iterator<Item = &NodeId> {
-    with_setting(status, |roles| roles == Some(Roles::Enforce))
+    live_members_with(status, |roles| roles == Some(Roles::Enforce))
 }
 
-fn with_setting(
+fn live_members_with(
     status: &RolesStatus,
     is_selected: fn(Option<Roles>) -> bool,
 ) -> impl Iterator<Item = &NodeId> {

@@ -11,7 +11,7 @@ impl OrderSigner {
     /// The store may be ahead of the table that reported the order. If it has another value, no
     /// signer is named, because the later writer must not be blamed. An expired record keeps its
     /// signer, who has signed the time to live.
-    pub(super) fn of<V: DeserializeOwned + PartialEq>(
+    pub(super) fn find<V: DeserializeOwned + PartialEq>(
         cluster: &Cluster,
         state_type: &str,
         key: &str,

@@ -9,14 +9,14 @@ use std::collections::{BTreeMap, BTreeSet};
 use self::line::{SummaryLine, plural, without_detail};
 use super::{
     certificates,
-    readiness::{BackendCensus, Readiness},
+    readiness::{Readiness, ReadinessTotals},
     roles,
 };
 use crate::{
     Cluster, ClusterView, NodeId, NodeStatus, Status,
     control::{
         handlers::{
-            balancers::{self, no_backend_in},
+            balancers::{self, empty_pools_message},
             roll,
         },
         messages::answers::{BackendRow, BalancerRow, Summary, SummaryLevel as Level},
@@ -27,8 +27,8 @@ use crate::{
         fleet::BalancerRecords, roll_claim::RollClaim,
     },
     util::{
-        cold::ColdSort as _,
-        shown::{self, listed},
+        compact_sort::ColdSort as _,
+        display::{self, short_list},
         small_map::SmallMap,
     },
 };
@@ -48,7 +48,7 @@ struct SummaryInput {
     /// The alive members without a direct path, each with the member that reaches it.
     reached_through: BTreeMap<String, String>,
     backends: Vec<(String, BackendState)>,
-    totals: BackendCensus,
+    totals: ReadinessTotals,
     /// The other nodes' frozen and observing balancers count too; this node's are in `local`.
     balancers: Vec<BalancerRow>,
     /// The listed pools that no balancer has.
@@ -105,17 +105,25 @@ struct LocalExceptions {
 
 /// Summarises this node's replica, without querying another node. The records name only the first
 /// failing backends.
-pub(in crate::control) fn of(cluster: &Cluster, fleet: Option<&Fleet>) -> Summary {
+pub(in crate::control) fn from_replica(cluster: &Cluster, fleet: Option<&Fleet>) -> Summary {
     summarise(cluster, fleet, None)
 }
 
 /// Summarises with the counts of a list of all backends, so that the two agree when they are
 /// displayed together.
-pub(super) fn of_list(cluster: &Cluster, fleet: &Fleet, backends: &[BackendRow]) -> Summary {
-    summarise(cluster, Some(fleet), Some(BackendCensus::of(backends)))
+pub(super) fn from_backend_rows(
+    cluster: &Cluster,
+    fleet: &Fleet,
+    backends: &[BackendRow],
+) -> Summary {
+    summarise(
+        cluster,
+        Some(fleet),
+        Some(ReadinessTotals::from_rows(backends)),
+    )
 }
 
-fn summarise(cluster: &Cluster, fleet: Option<&Fleet>, totals: Option<BackendCensus>) -> Summary {
+fn summarise(cluster: &Cluster, fleet: Option<&Fleet>, totals: Option<ReadinessTotals>) -> Summary {
     if cluster.status() != Status::Running {
         let text = format!("this node is {}: its view is out of date", cluster.status());
         let mut line = SummaryLine::default();
@@ -145,12 +153,12 @@ impl SummaryInput {
             }
         }
 
-        input.source_problems = sources::troubles(cluster);
+        input.source_problems = sources::with_problems(cluster);
         let rolls = roll::running(cluster);
         input.rolls = rolls.iter().map(RollClaim::progress).collect();
         input.certificates = certificates::findings(cluster);
-        input.visibility_warnings = cluster.driver().blind_spots();
-        input.nodes_without_roles = roles::unguarded(cluster);
+        input.visibility_warnings = cluster.driver().visibility_warnings();
+        input.nodes_without_roles = roles::nodes_without_roles(cluster);
         input.is_isolated = matches!(cluster.view(), ClusterView::Isolated(_));
 
         if input.visibility_warnings.is_empty() && !cluster.is_synced() {
@@ -182,18 +190,19 @@ impl SummaryInput {
     }
 
     fn add_fleet(&mut self, cluster: &Cluster, fleet: &Fleet) {
-        let records = BalancerRecords::of(cluster, fleet);
-        let has_no_verdict = records.speak_for(fleet);
+        let records = BalancerRecords::collect(cluster, fleet);
+        let has_no_verdict = records.replace_verdicts_of(fleet);
         self.reported = ReportedExceptions::from_records(&records);
 
-        for (name, mut view) in fleet.look_at_all() {
+        for (name, mut view) in fleet.peek_all() {
             let failure = self.reported.failure(&view, &records);
             if has_no_verdict {
                 records.replace_verdict(&mut view);
             }
             self.add_backend(name, view, failure);
         }
-        self.unused_pools.retain(|pool| records.lack(pool));
+        self.unused_pools
+            .retain(|pool| records.is_pool_missing_everywhere(pool));
 
         self.balancers = balancers::rows(&records);
         self.reported.is_every_balancer_stopped = self.is_every_balancer_stopped(&records);
@@ -216,8 +225,8 @@ impl SummaryInput {
         self.local.is_frozen = fleet.is_frozen();
         self.local.is_observing = fleet.is_observing();
 
-        for (backend, roll) in roll::left_drained(cluster, fleet) {
-            let roll = shown::beginning(&roll, CAUSE_LEN_MAX);
+        for (backend, roll) in roll::abandoned_drains(cluster, fleet) {
+            let roll = display::truncated(&roll, CAUSE_LEN_MAX);
             self.left_by_rolls.push(format!("{backend} ({roll})"));
         }
     }
@@ -279,7 +288,7 @@ impl SummaryInput {
         let excluded = self.reported.excluded.iter();
         line.add_named(Level::Ok, "backend", "set aside", excluded);
         if !self.rolls.is_empty() {
-            line.add(Level::Ok, listed(&self.rolls));
+            line.add(Level::Ok, short_list(&self.rolls));
         }
 
         line.finish(self.worst_problem(&partitions))
@@ -384,7 +393,7 @@ impl SummaryInput {
         }
 
         for (group, noun) in [(zones, "zone"), (nodes, "node")] {
-            let relays = listed(group.values().collect::<BTreeSet<_>>());
+            let relays = short_list(group.values().collect::<BTreeSet<_>>());
             let label = format!("reached only through {relays}");
             line.add_named(Level::Warn, noun, &label, group.keys());
         }
@@ -440,7 +449,7 @@ impl SummaryInput {
         let has_down_backend = self
             .backends
             .iter()
-            .any(|(_, state)| Readiness::of_state(*state) == Readiness::Down);
+            .any(|(_, state)| Readiness::from_state(*state) == Readiness::Down);
         let has_health_hold = self.local.held_for(HoldCause::Health).next().is_some();
         let has_reported_failure =
             !self.reported.failing.is_empty() || !self.reported.kept_by_floor.is_empty();
@@ -453,16 +462,16 @@ impl SummaryInput {
         let mut locations = Vec::new();
         for (pool, nodes) in &self.reported.empty_at {
             if self.totals.has_working_in(pool) {
-                let nodes = listed(nodes.iter().map(NodeId::as_str));
+                let nodes = short_list(nodes.iter().map(NodeId::as_str));
                 locations.push(format!("{pool} at {nodes}"));
             }
         }
 
-        let text = no_backend_in(&self.local.empty_pools);
+        let text = empty_pools_message(&self.local.empty_pools);
         if locations.is_empty() {
             text
         } else {
-            format!("{text} ({})", listed(&locations))
+            format!("{text} ({})", short_list(&locations))
         }
     }
 
@@ -475,7 +484,7 @@ impl SummaryInput {
         }
 
         if !self.unused_pools.is_empty() {
-            let pools = listed(&self.unused_pools);
+            let pools = short_list(&self.unused_pools);
             line.add(Level::Warn, format!("no balancer has pool {pools}"));
         }
     }
@@ -490,11 +499,11 @@ impl SummaryInput {
         let names = rows
             .iter()
             .map(|row| format!("{}/{}", row.node_id, row.balancer));
-        let names = listed(names);
+        let names = short_list(names);
 
         // A cause may go on with its remedy, and a semicolon separates the parts of the summary.
         let cause = rows[0].why.split("; ").next().unwrap_or_default();
-        let cause = shown::beginning(cause, CAUSE_LEN_MAX);
+        let cause = display::truncated(cause, CAUSE_LEN_MAX);
 
         let is_outage =
             condition == BalancerCondition::Stopped && self.reported.is_every_balancer_stopped;
@@ -515,8 +524,8 @@ impl ReportedExceptions {
             let (_, worst) = reports[0];
             reports.retain(|(_, unused)| unused.cause == worst.cause);
 
-            let reason = shown::beginning(&worst.why, CAUSE_LEN_MAX);
-            let nodes = listed(reports.iter().map(|(node, _)| node));
+            let reason = display::truncated(&worst.why, CAUSE_LEN_MAX);
+            let nodes = short_list(reports.iter().map(|(node, _)| node));
             let text = format!("{name} ({nodes}: {reason})");
             if worst.cause == UnusedCause::Failing {
                 exceptions.failing.insert(name.clone(), text);
@@ -566,7 +575,7 @@ impl ReportedExceptions {
 
         records
             .current()
-            .any(|(node, _)| records.is_kept_at(node.as_str(), view))
+            .any(|(node, _)| records.is_retained_by_floor_at(node.as_str(), view))
     }
 }
 
@@ -578,7 +587,7 @@ fn readiness(view: &BackendView, failure: Option<Readiness>) -> Readiness {
         .as_ref()
         .is_some_and(|hold| hold.cause == HoldCause::Health);
 
-    match (Readiness::of_state(view.state), failure) {
+    match (Readiness::from_state(view.state), failure) {
         (Readiness::Ready, Some(failure)) => failure,
         (Readiness::Ready, None) if has_health_hold => Readiness::Down,
         (by_state, _) => by_state,

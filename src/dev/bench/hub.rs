@@ -17,15 +17,15 @@ use crate::{
 };
 
 /// The age of the cluster when measuring starts.
-const AGE_MS: u64 = 60_000;
+const CLUSTER_AGE_MS: u64 = 60_000;
 
 /// The measured core and one of its peers.
 pub struct Hub {
     core: Protocol,
     peer: Protocol,
-    of: StateType,
-    ms: u64,
-    written: u64,
+    state_type: StateType,
+    now_ms: u64,
+    record_number: u64,
 }
 
 impl Hub {
@@ -49,20 +49,26 @@ impl Hub {
         Self {
             core,
             peer,
-            of: StateType::from("records"),
-            ms: AGE_MS,
-            written: 0,
+            state_type: StateType::from("records"),
+            now_ms: CLUSTER_AGE_MS,
+            record_number: 0,
         }
     }
 
     /// Writes and disseminates a record. Returns the number of hand-offs.
     pub fn write(&mut self) -> usize {
-        let value = Value::encode(&format!("{:031x}", self.written)).expect("a short string");
-        self.pass_time();
-        broadcast(&mut self.core, &self.of, self.written, value, self.ms);
+        let value = Value::encode(&format!("{:031x}", self.record_number)).expect("a short string");
+        self.advance_time();
+        broadcast(
+            &mut self.core,
+            &self.state_type,
+            self.record_number,
+            value,
+            self.now_ms,
+        );
 
-        let acks = answers(&mut self.core);
-        self.receive(&acks);
+        let acks = acknowledge_handoffs(&mut self.core);
+        self.receive_acks(&acks);
         acks.len()
     }
 
@@ -72,9 +78,15 @@ impl Hub {
     ///
     /// If a write produces no message.
     pub fn message(&mut self) -> Bytes {
-        let value = Value::encode(&format!("{:031x}", self.written)).expect("a short string");
-        self.pass_time();
-        broadcast(&mut self.peer, &self.of, self.written, value, self.ms);
+        let value = Value::encode(&format!("{:031x}", self.record_number)).expect("a short string");
+        self.advance_time();
+        broadcast(
+            &mut self.peer,
+            &self.state_type,
+            self.record_number,
+            value,
+            self.now_ms,
+        );
 
         let messages: Vec<_> = drain(&mut self.peer)
             .into_iter()
@@ -85,10 +97,10 @@ impl Hub {
             .collect();
 
         // Acknowledge the hand-offs, so that the peer does not repeat them.
-        let handoffs = messages.iter().filter_map(number_of).collect();
+        let handoffs = messages.iter().filter_map(handoff_number).collect();
         let ack = encode_ack(handoffs);
         let core_id = self.core.local_node().node_id;
-        self.peer.handle_datagram(&core_id, &ack, at(self.ms));
+        self.peer.handle_datagram(&core_id, &ack, at(self.now_ms));
 
         messages.into_iter().next().expect("a write is sent")
     }
@@ -96,16 +108,16 @@ impl Hub {
     /// Relays a hand-off and processes the acknowledgements. Returns the number of hand-offs sent.
     pub fn relay(&mut self, message: &Bytes) -> usize {
         let from = self.peer.local_node().node_id;
-        self.core.handle_datagram(&from, message, at(self.ms));
+        self.core.handle_datagram(&from, message, at(self.now_ms));
 
-        let acks = answers(&mut self.core);
-        self.receive(&acks);
+        let acks = acknowledge_handoffs(&mut self.core);
+        self.receive_acks(&acks);
         acks.len()
     }
 
     /// Answers a ping. Returns the number of outputs.
     pub fn ping(&mut self) -> usize {
-        self.pass_time();
+        self.advance_time();
 
         let digests = Digests {
             state: 0,
@@ -113,7 +125,7 @@ impl Hub {
             settled: false,
         };
         let ping = Ping {
-            seq: self.ms,
+            seq: self.now_ms,
             digests,
         };
         let mut packet = Packet::new();
@@ -121,21 +133,21 @@ impl Hub {
         let datagram = packet.into_bytes();
 
         let from = self.peer.local_node().node_id;
-        self.core.handle_datagram(&from, &datagram, at(self.ms));
+        self.core.handle_datagram(&from, &datagram, at(self.now_ms));
         drain(&mut self.core).len()
     }
 
-    fn receive(&mut self, acks: &[(NodeId, Bytes)]) {
+    fn receive_acks(&mut self, acks: &[(NodeId, Bytes)]) {
         for (from, ack) in acks {
-            self.core.handle_datagram(from, ack, at(self.ms));
+            self.core.handle_datagram(from, ack, at(self.now_ms));
         }
         drain(&mut self.core);
     }
 
     /// Advances time, so that the next write is not batched with the last.
-    fn pass_time(&mut self) {
-        self.ms += 2;
-        self.written += 1;
+    fn advance_time(&mut self) {
+        self.now_ms += 2;
+        self.record_number += 1;
     }
 }
 
@@ -148,7 +160,7 @@ fn new_core(number: usize) -> Protocol {
 
 /// Fires all timers that expire before measuring starts, and discards their outputs.
 fn run_startup_timers(core: &mut Protocol) {
-    let now = at(AGE_MS);
+    let now = at(CLUSTER_AGE_MS);
     while let Some(deadline) = core.poll_timeout()
         && deadline <= now.time
     {
@@ -177,7 +189,7 @@ fn connect(a: &mut Protocol, b: &mut Protocol) {
 }
 
 /// The number of the hand-off in `message`, if there is one.
-fn number_of(message: &Bytes) -> Option<u64> {
+fn handoff_number(message: &Bytes) -> Option<u64> {
     let parts = codec::parts(message).ok()?;
     let (_, body) = parts.into_iter().find(|(part, _)| *part == kind::SPREAD)?;
 
@@ -187,7 +199,7 @@ fn number_of(message: &Bytes) -> Option<u64> {
 }
 
 /// Drains a core's outputs, and returns the recipient's acknowledgement of each hand-off.
-fn answers(core: &mut Protocol) -> Vec<(NodeId, Bytes)> {
+fn acknowledge_handoffs(core: &mut Protocol) -> Vec<(NodeId, Bytes)> {
     drain(core).into_iter().filter_map(ack_for).collect()
 }
 
@@ -196,7 +208,7 @@ fn ack_for(output: Output) -> Option<(NodeId, Bytes)> {
         return None;
     };
 
-    let number = number_of(&bytes)?;
+    let number = handoff_number(&bytes)?;
     Some((to, encode_ack(vec![number])))
 }
 

@@ -24,13 +24,13 @@ use crate::{
 /// The fixed wall clock: 2026-01-01.
 const WALL_MS: u64 = 1_767_225_600_000;
 /// A byte limit that never applies.
-const ALL: usize = usize::MAX;
+const UNLIMITED_BYTES: usize = usize::MAX;
 
 /// A node's store, with records of one type: keys of 16 bytes, values of 32.
 pub struct Records {
     store: Store,
-    of: StateType,
-    written: usize,
+    state_type: StateType,
+    key_count: usize,
 }
 
 /// Records in flight from one store to another.
@@ -46,9 +46,9 @@ impl Records {
     pub fn of(name: &str) -> Self {
         let writer = NodeId::new(name).expect("a benchmark names its nodes as nodes are named");
         let store = Store::new(StoreConfig {
-            me: writer,
+            local_id: writer,
             epoch: WALL_MS,
-            begun_ms: WALL_MS,
+            started_ms: WALL_MS,
             tombstone_ttl: std::time::Duration::from_secs(86_400),
             max_batch_size: 1_000,
             disabled: std::collections::BTreeSet::new(),
@@ -59,8 +59,8 @@ impl Records {
 
         Self {
             store,
-            of: StateType::from("records"),
-            written: 0,
+            state_type: StateType::from("records"),
+            key_count: 0,
         }
     }
 
@@ -73,14 +73,14 @@ impl Records {
         }
 
         // Empty the queue of unsent records.
-        while records.store.take_unspread(ALL, now()).is_some() {}
+        while records.store.take_unsent(UNLIMITED_BYTES, now()).is_some() {}
         records
     }
 
     /// Writes a new key.
     pub fn insert(&mut self) {
-        self.write(self.written);
-        self.written += 1;
+        self.write(self.key_count);
+        self.key_count += 1;
     }
 
     /// Writes the key with this number, which may exist.
@@ -91,19 +91,21 @@ impl Records {
         let mut effects = Vec::new();
 
         self.store
-            .put(&self.of, &key, value, options, now(), &mut effects);
+            .put(&self.state_type, &key, value, options, now(), &mut effects);
     }
 
     /// The store's version vector.
     #[must_use]
     pub fn known(&self) -> Known {
-        Known(self.store.vector(&self.of))
+        Known(self.store.vector(&self.state_type))
     }
 
     /// The records that a peer with this version vector is missing.
     #[must_use]
     pub fn delta(&self, remote: &Known) -> Batch {
-        let (batches, ..) = self.store.delta(&self.of, &remote.0, ALL, now());
+        let (batches, ..) = self
+            .store
+            .delta(&self.state_type, &remote.0, UNLIMITED_BYTES, now());
         Batch(batches)
     }
 

@@ -6,7 +6,7 @@ use crate::{
     StateType, SyncableState, Value,
     proto::{
         Output, Protocol,
-        store::listeners::{Heard, RecordListeners},
+        store::listeners::{ListenerInterest, RecordListeners},
         testing::fixtures::{at, core_with, drain, id},
         time::wall_time,
     },
@@ -17,9 +17,9 @@ use crate::{
 pub struct Pair {
     writer: Protocol,
     reader: Protocol,
-    of: StateType,
-    ms: u64,
-    written: u64,
+    state_type: StateType,
+    now_ms: u64,
+    record_count: u64,
 }
 
 impl Default for Pair {
@@ -27,12 +27,12 @@ impl Default for Pair {
         let mut writer = core_with("writer", |_| ());
         let mut reader = core_with("reader", |_| ());
 
-        writer.set_listeners(RecordListeners::new(|_| Heard {
+        writer.set_listeners(RecordListeners::new(|_| ListenerInterest {
             changes: false,
             records: false,
             map: false,
         }));
-        reader.set_listeners(RecordListeners::new(|_| Heard {
+        reader.set_listeners(RecordListeners::new(|_| ListenerInterest {
             changes: false,
             records: true,
             map: false,
@@ -41,9 +41,9 @@ impl Default for Pair {
         Self {
             writer,
             reader,
-            of: StateType::from("records"),
-            ms: 0,
-            written: 0,
+            state_type: StateType::from("records"),
+            now_ms: 0,
+            record_count: 0,
         }
     }
 }
@@ -55,14 +55,14 @@ impl Pair {
     ///
     /// If a short string cannot be encoded.
     pub fn records(&mut self, count: u64) -> Vec<SyncableState> {
-        let now = at(self.ms);
+        let now = at(self.now_ms);
         let source = id("writer");
-        let numbers = self.written..self.written + count;
-        self.written += count;
+        let numbers = self.record_count..self.record_count + count;
+        self.record_count += count;
 
         numbers
             .map(|number| SyncableState {
-                state_type: self.of.clone(),
+                state_type: self.state_type.clone(),
                 key: format!("{number:016x}"),
                 value: Value::encode(&format!("{number:031x}")).expect("a short string"),
                 version: self.writer.next_version(now),
@@ -81,15 +81,15 @@ impl Pair {
     /// If the writer refuses them.
     pub fn write(&mut self, records: Vec<SyncableState>) -> u64 {
         self.writer
-            .broadcast_many(records, at(self.ms))
+            .broadcast_many(records, at(self.now_ms))
             .expect("the outbox is empty");
-        self.settle()
+        self.run_until_sent()
     }
 
     /// Connects the cores, and lets them finish their push-pull. Returns the number of records that
     /// the reader stores.
     pub fn join(&mut self) -> u64 {
-        let now = at(self.ms);
+        let now = at(self.now_ms);
         let rtt = Duration::from_micros(500);
         let from_writer = self.writer.introduction(None);
         let from_reader = self.reader.introduction(None);
@@ -99,19 +99,19 @@ impl Pair {
         self.reader
             .handle_connected(&id("writer"), &from_writer, None, rtt, now);
 
-        self.settle()
+        self.run_until_sent()
     }
 
     /// Forwards outputs and runs timers until the writer has sent everything. Returns the number of
     /// records that the reader stores.
-    fn settle(&mut self) -> u64 {
+    fn run_until_sent(&mut self) -> u64 {
         loop {
-            self.ms += 1;
-            self.writer.handle_timeout(at(self.ms));
-            self.reader.handle_timeout(at(self.ms));
+            self.now_ms += 1;
+            self.writer.handle_timeout(at(self.now_ms));
+            self.reader.handle_timeout(at(self.now_ms));
             self.exchange_outputs();
 
-            let (_, oldest_unsent) = self.writer.written_and_waiting();
+            let (_, oldest_unsent) = self.writer.outbox_positions();
             if oldest_unsent == u64::MAX {
                 return self.reader.counters().records_held;
             }
@@ -121,8 +121,10 @@ impl Pair {
     /// Forwards outputs in both directions until neither core has any.
     fn exchange_outputs(&mut self) {
         loop {
-            let writer_had_outputs = pass(&mut self.writer, &mut self.reader, self.ms);
-            let reader_had_outputs = pass(&mut self.reader, &mut self.writer, self.ms);
+            let writer_had_outputs =
+                forward_outputs(&mut self.writer, &mut self.reader, self.now_ms);
+            let reader_had_outputs =
+                forward_outputs(&mut self.reader, &mut self.writer, self.now_ms);
             if !writer_had_outputs && !reader_had_outputs {
                 return;
             }
@@ -131,7 +133,7 @@ impl Pair {
 }
 
 /// Forwards one core's outputs to the other. Returns whether there were any.
-fn pass(from: &mut Protocol, to: &mut Protocol, now_ms: u64) -> bool {
+fn forward_outputs(from: &mut Protocol, to: &mut Protocol, now_ms: u64) -> bool {
     let sender = from.local_node().node_id;
     let receiver = to.local_node().node_id;
     let outputs = drain(from);

@@ -15,16 +15,16 @@ use tokio::{
     runtime::{Builder, Runtime},
 };
 
-use super::{input::FuzzInput, node::CheckedCore};
+use super::{checked_core::CheckedCore, input::FuzzInput};
 use crate::{
     NodeId, Options, StateType, Value,
-    net::{FrameFault, decode_hello, read_frame},
+    net::{FrameError, decode_hello, read_frame},
     proto::{
         Now,
         testing::fixtures::{WALL_MS, at, id, signed},
     },
     wire::{
-        Judgement, StreamEvent, StreamId,
+        AdmissionDecision, StreamEvent, StreamId,
         codec::{self, Packet},
         hello::Introduction,
         limits,
@@ -41,17 +41,17 @@ pub(super) fn message(bytes: &[u8]) {
         return;
     };
 
-    let mut node = settled();
+    let mut node = populated_core();
     let names = ["b", "c", "d", "stranger", "a"];
     let peer = id(names[usize::from(selector & 0x7f) % names.len()]);
     let bytes = Bytes::copy_from_slice(bytes);
 
     for ms in [100, 150] {
         node.core.handle_message(&peer, &bytes, at(ms));
-        node.settle();
+        node.drain_and_check_state();
     }
 
-    run_on(&mut node, at(150));
+    check_still_works(&mut node, at(150));
 }
 
 /// Delivers the frames of an exchange in chunks of arbitrary length.
@@ -60,22 +60,22 @@ pub(super) fn frames(bytes: &[u8]) {
         return;
     };
 
-    let mut node = settled();
+    let mut node = populated_core();
     let peer = id("b");
     let stream = StreamId(2);
     let mut now = at(100);
-    node.stream(&peer, stream, StreamEvent::Opened, now);
-    node.settle();
+    node.handle_stream(&peer, stream, StreamEvent::Opened, now);
+    node.drain_and_check_state();
 
-    let mut reader = Pieces {
+    let mut reader = ChunkedReader {
         bytes,
-        cuts: *chunk_sizes,
-        next: 0,
-        waits: false,
+        chunk_sizes: *chunk_sizes,
+        chunk_index: 0,
+        was_pending: false,
     };
     let timeout = Duration::from_secs(1);
     let mut unread = bytes;
-    let last_event = wait_for(async {
+    let last_event = block_on(async {
         loop {
             let frame = match read_frame(&mut reader, timeout, limits::FRAME_LEN_MAX).await {
                 Ok(Some(frame)) => frame,
@@ -94,23 +94,23 @@ pub(super) fn frames(bytes: &[u8]) {
         }
     });
 
-    node.stream(&peer, stream, last_event, now);
-    node.settle();
+    node.handle_stream(&peer, stream, last_event, now);
+    node.drain_and_check_state();
 
-    run_on(&mut node, now);
+    check_still_works(&mut node, now);
 }
 
 /// Checks that the `unread` bytes justify the error with which reading a frame has failed.
-fn check_frame_error(error: &FrameFault, unread: &[u8]) {
+fn check_frame_error(error: &FrameError, unread: &[u8]) {
     match error {
-        FrameFault::Lost => {
-            let is_truncated =
-                unread.len() < LEN_PREFIX_SIZE || claimed(unread) > unread.len() - LEN_PREFIX_SIZE;
+        FrameError::Lost => {
+            let is_truncated = unread.len() < LEN_PREFIX_SIZE
+                || declared_len(unread) > unread.len() - LEN_PREFIX_SIZE;
             assert!(is_truncated, "a whole frame was lost");
         }
-        FrameFault::TooLarge(size) => {
+        FrameError::TooLarge(size) => {
             assert!(*size > limits::FRAME_LEN_MAX);
-            assert_eq!(*size, claimed(unread));
+            assert_eq!(*size, declared_len(unread));
         }
         _ => panic!("{error:?}, though nothing is slow"),
     }
@@ -124,15 +124,15 @@ fn deliver_frame(
     frame: Bytes,
     now: &mut Now,
 ) {
-    node.stream(peer, stream, StreamEvent::Frame(frame), *now);
-    node.outputs();
+    node.handle_stream(peer, stream, StreamEvent::Frame(frame), *now);
+    node.drain_outputs();
 
-    node.stream(peer, stream, StreamEvent::Sent, *now);
-    node.outputs();
+    node.handle_stream(peer, stream, StreamEvent::Sent, *now);
+    node.drain_outputs();
 
     now.time += Duration::from_millis(20);
-    node.wake(*now);
-    node.settle();
+    node.fire_timers(*now);
+    node.drain_and_check_state();
 }
 
 /// Delivers an introduction: raw bytes, or a well-formed one with arbitrary fields.
@@ -153,25 +153,28 @@ pub(super) fn hello(bytes: &[u8]) {
         input.introduction(&node_id)
     };
 
-    let mut node = settled();
+    let mut node = populated_core();
     let now = at(100);
-    let decision = node.core.judge(&introduction, now);
-    if let Judgement::Refuse(_, reason) = &decision {
+    let decision = node.core.evaluate_admission(&introduction, now);
+    if let AdmissionDecision::Refuse(_, reason) = &decision {
         assert!(!reason.is_empty());
     }
 
     // The transport never connects a refused peer, but the core must tolerate it.
     let peer = introduction.node_id.clone();
     if peer == id("a") {
-        assert!(decision != Judgement::Admit, "it would let itself in");
+        assert!(
+            decision != AdmissionDecision::Admit,
+            "it would let itself in"
+        );
         return;
     }
 
     let refusals_before = refused_claims(&node);
     node.connect(&peer, &introduction, now);
-    node.settle();
+    node.drain_and_check_state();
 
-    if decision == Judgement::Admit {
+    if decision == AdmissionDecision::Admit {
         let is_refusal_counted = refused_claims(&node) > refusals_before;
         assert!(
             is_refusal_counted || node.core.node(&peer).is_some(),
@@ -179,7 +182,7 @@ pub(super) fn hello(bytes: &[u8]) {
         );
     }
 
-    run_on(&mut node, now);
+    check_still_works(&mut node, now);
 }
 
 fn check_hello_round_trip(introduction: &Introduction, input_len: usize) {
@@ -202,12 +205,12 @@ fn refused_claims(node: &CheckedCore) -> u64 {
 
 /// Returns a core with three peers, two of them connected, and three records, the last
 /// unacknowledged. The core is built once and then cloned.
-pub(super) fn settled() -> CheckedCore {
-    static SETTLED: LazyLock<CheckedCore> = LazyLock::new(settle_one);
-    SETTLED.clone()
+pub(super) fn populated_core() -> CheckedCore {
+    static CORE: LazyLock<CheckedCore> = LazyLock::new(build_populated_core);
+    CORE.clone()
 }
 
-fn settle_one() -> CheckedCore {
+fn build_populated_core() -> CheckedCore {
     let mut node = CheckedCore::new("a", |config| {
         config.push_pull_interval = Duration::from_secs(1);
     });
@@ -220,13 +223,13 @@ fn settle_one() -> CheckedCore {
     write_record(&mut node, &StateType::HEALTH, "k0", at(2));
     write_record(&mut node, &StateType::shared("routes"), "k0", at(2));
     for ms in 3..90 {
-        node.wake(at(ms));
+        node.fire_timers(at(ms));
         acknowledge_handoffs(&mut node, at(ms));
-        node.settle();
+        node.drain_and_check_state();
     }
 
     write_record(&mut node, &StateType::shared("routes"), "k1", at(90));
-    node.settle();
+    node.drain_and_check_state();
     node
 }
 
@@ -240,7 +243,7 @@ fn write_record(node: &mut CheckedCore, state_type: &StateType, key: &str, now: 
 
 /// Has every peer acknowledge all of the core's pending hand-offs.
 fn acknowledge_handoffs(node: &mut CheckedCore, now: Now) {
-    let handoffs = node.core.awaited().collect();
+    let handoffs = node.core.pending_numbers().collect();
     let mut packet = Packet::new();
     packet.push(kind::TOOK, &Took { handoffs });
     let ack = packet.into_bytes();
@@ -282,11 +285,11 @@ pub(super) fn introduction(name: &str, incarnation: u64) -> Introduction {
 }
 
 /// Advances time, first timer by timer and then in one jump, and checks that the node still works.
-fn run_on(node: &mut CheckedCore, now: Now) {
-    node.walk(now, later(now, 250), drop);
+fn check_still_works(node: &mut CheckedCore, now: Now) {
+    node.advance_time(now, later(now, 250), drop);
 
     let end = later(now, 2_000);
-    node.wake(end);
+    node.fire_timers(end);
     check_writable(node, end);
 }
 
@@ -308,42 +311,42 @@ pub(super) fn check_writable(node: &mut CheckedCore, now: Now) {
     let stored = node.core.get(&state_type, "here");
     assert_eq!(result.ok(), stored, "what was written is not there");
 
-    node.settle();
+    node.drain_and_check_state();
 }
 
 /// The length that a frame's prefix declares, or 0 if the prefix is incomplete.
-fn claimed(frame: &[u8]) -> usize {
+fn declared_len(frame: &[u8]) -> usize {
     frame
         .first_chunk()
         .map_or(0, |size| u32::from_be_bytes(*size) as usize)
 }
 
 /// A reader that returns its bytes in chunks of varying length.
-struct Pieces<'a> {
+struct ChunkedReader<'a> {
     bytes: &'a [u8],
     /// The length of each chunk minus one, used cyclically. From `0xf0` on, the chunk is also
     /// preceded by a `Pending`.
-    cuts: [u8; 8],
-    next: usize,
+    chunk_sizes: [u8; 8],
+    chunk_index: usize,
     /// Whether the last poll returned `Pending`.
-    waits: bool,
+    was_pending: bool,
 }
 
-impl AsyncRead for Pieces<'_> {
+impl AsyncRead for ChunkedReader<'_> {
     fn poll_read(
         mut self: Pin<&mut Self>,
         context: &mut Context<'_>,
         buffer: &mut ReadBuf<'_>,
     ) -> Poll<std::io::Result<()>> {
-        let chunk_size = self.cuts[self.next % self.cuts.len()];
-        if chunk_size >= 0xf0 && !self.waits {
-            self.waits = true;
+        let chunk_size = self.chunk_sizes[self.chunk_index % self.chunk_sizes.len()];
+        if chunk_size >= 0xf0 && !self.was_pending {
+            self.was_pending = true;
             context.waker().wake_by_ref();
             return Poll::Pending;
         }
 
-        self.waits = false;
-        self.next += 1;
+        self.was_pending = false;
+        self.chunk_index += 1;
 
         let len = (usize::from(chunk_size) + 1)
             .min(self.bytes.len())
@@ -355,7 +358,7 @@ impl AsyncRead for Pieces<'_> {
     }
 }
 
-fn wait_for<T>(future: impl Future<Output = T>) -> T {
+fn block_on<T>(future: impl Future<Output = T>) -> T {
     thread_local! {
         static RUNTIME: OnceCell<Runtime> = const { OnceCell::new() };
     }

@@ -6,10 +6,10 @@ use super::{Mutator, TARGETS, seeds, target};
 use crate::dev::cases;
 
 /// The largest corpus that the repository may contain, in bytes.
-const CORPUS_MAX: usize = 800 * 1024;
+const CORPUS_SIZE_MAX: usize = 800 * 1024;
 
 /// Reads the inputs in `fuzz/<folder>/<target>`, in the order of their paths.
-fn kept(folder: &str, target: &str) -> Vec<(PathBuf, Vec<u8>)> {
+fn stored_inputs(folder: &str, target: &str) -> Vec<(PathBuf, Vec<u8>)> {
     let folder = PathBuf::from(env!("CARGO_MANIFEST_DIR"))
         .join("fuzz")
         .join(folder)
@@ -29,9 +29,9 @@ fn kept(folder: &str, target: &str) -> Vec<(PathBuf, Vec<u8>)> {
 }
 
 /// Prints the input's path when a target panics.
-struct Naming<'a>(&'a PathBuf);
+struct PrintPathOnPanic<'a>(&'a PathBuf);
 
-impl Drop for Naming<'_> {
+impl Drop for PrintPathOnPanic<'_> {
     fn drop(&mut self) {
         if std::thread::panicking() {
             eprintln!("on the input {}", self.0.display());
@@ -41,8 +41,8 @@ impl Drop for Naming<'_> {
 
 fn replay(folder: &str) {
     for (name, target) in TARGETS {
-        for (path, input) in kept(folder, name) {
-            let _guard = Naming(&path);
+        for (path, input) in stored_inputs(folder, name) {
+            let _guard = PrintPathOnPanic(&path);
             target(&input);
         }
     }
@@ -62,13 +62,13 @@ fn every_corpus_input_passes() {
 fn every_target_has_inputs_and_they_stay_small() {
     let mut total_bytes = 0;
     for (name, _) in TARGETS {
-        let inputs = kept("corpus", name);
+        let inputs = stored_inputs("corpus", name);
         assert!(inputs.len() >= 3, "{name} has {} inputs", inputs.len());
         total_bytes += inputs.iter().map(|(_, input)| input.len()).sum::<usize>();
     }
 
     assert!(
-        total_bytes < CORPUS_MAX,
+        total_bytes < CORPUS_SIZE_MAX,
         "{total_bytes} bytes are kept: minimise them as fuzz/README.md says"
     );
 }

@@ -58,11 +58,11 @@ pub(super) fn pem(bytes: &[u8]) {
         0 => check_pem_files(bytes),
         1 => {
             let ca = armoured("CERTIFICATE", bytes);
-            assembled(&ca, &text_of("@CERT@"), &text_of("@KEY@"));
+            check_identity(&ca, &fixture_file("@CERT@"), &fixture_file("@KEY@"));
         }
         2 => {
             let cert = armoured("CERTIFICATE", bytes);
-            assembled(&text_of("@CA@"), &cert, &text_of("@KEY@"));
+            check_identity(&fixture_file("@CA@"), &cert, &fixture_file("@KEY@"));
         }
         _ => verify_chain(bytes),
     }
@@ -70,16 +70,16 @@ pub(super) fn pem(bytes: &[u8]) {
 
 /// Loads an identity from three files, which the ASCII file separator divides in `bytes`.
 fn check_pem_files(bytes: &[u8]) {
-    let text = filled(&String::from_utf8_lossy(bytes));
+    let text = expand_placeholders(&String::from_utf8_lossy(bytes));
     let mut files = text.split('\x1c').map(str::as_bytes);
 
     let ca = files.next().unwrap_or_default();
     let cert = files.next().unwrap_or_default();
     let key = files.next().unwrap_or_default();
-    assembled(ca, cert, key);
+    check_identity(ca, cert, key);
 }
 
-fn assembled(ca: &[u8], cert: &[u8], key: &[u8]) {
+fn check_identity(ca: &[u8], cert: &[u8], key: &[u8]) {
     let identity = match Identity::from_pem(ca, cert, key) {
         Ok(identity) => identity,
         Err(error) => return check_error(&error),
@@ -89,7 +89,7 @@ fn assembled(ca: &[u8], cert: &[u8], key: &[u8]) {
     let name = SpiffeName::from_certificate(leaf).expect("it was read before");
     assert_eq!(identity.cluster_name(), name.cluster);
 
-    if let Err(error) = identity.check_usable(Policy::default(), OWN.now()) {
+    if let Err(error) = identity.check_usable(Policy::default(), FIXTURE.now()) {
         check_error(&error);
     }
 }
@@ -106,9 +106,12 @@ fn verify_chain(bytes: &[u8]) {
         rest = after_certificate;
     }
 
-    let fixture_leaf = &OWN.identity.chain()[0];
+    let fixture_leaf = &FIXTURE.identity.chain()[0];
     for role in [Role::Dialler, Role::Dialled] {
-        match OWN.trust.judge(&chain, role, unix_time(OWN.now())) {
+        match FIXTURE
+            .trust
+            .authenticate(&chain, role, unix_time(FIXTURE.now()))
+        {
             Ok(_) => assert!(chain.contains(fixture_leaf), "a stranger got in"),
             Err(rejection) => assert!(rejection.reason.len() <= ERROR_LEN_MAX),
         }
@@ -126,10 +129,10 @@ pub(super) fn crl(bytes: &[u8]) {
     };
 
     let pem = match selector % 2 {
-        0 => filled(&String::from_utf8_lossy(bytes)).into_bytes(),
+        0 => expand_placeholders(&String::from_utf8_lossy(bytes)).into_bytes(),
         _ => armoured("X509 CRL", bytes),
     };
-    let identity = match OWN.identity.clone().with_crl_pem(&pem) {
+    let identity = match FIXTURE.identity.clone().with_crl_pem(&pem) {
         Ok(identity) => identity,
         Err(error) => return check_error(&error),
     };
@@ -153,7 +156,7 @@ pub(super) fn spiffe(bytes: &[u8]) {
     if selector & 1 == 1 {
         match SpiffeName::from_certificate(&CertificateDer::from(bytes)) {
             Ok(name) => assert_eq!(SpiffeName::parse(&name.to_string()), Ok(name)),
-            Err(reason) => is_one_line(&reason),
+            Err(reason) => check_one_line(&reason),
         }
         return;
     }
@@ -163,12 +166,12 @@ pub(super) fn spiffe(bytes: &[u8]) {
     };
     match SpiffeName::parse(text) {
         Ok(name) => assert_eq!(name.to_string(), text, "one name has one spelling"),
-        Err(reason) => is_one_line(&reason),
+        Err(reason) => check_one_line(&reason),
     }
 }
 
 /// Checks an error that quotes untrusted text: at most 80 characters, each escaped to at most ten.
-fn is_one_line(reason: &str) {
+fn check_one_line(reason: &str) {
     assert!(reason.len() < 1_000, "{reason:?}");
     assert!(!reason.contains(char::is_control), "{reason:?}");
 }
@@ -184,11 +187,11 @@ fn check_error(error: &Error) {
 
 /// Replaces placeholders such as `@KEY@` with the fixture's files, so that the corpus needs no
 /// private key.
-fn filled(text: &str) -> String {
+fn expand_placeholders(text: &str) -> String {
     let mut expanded = text.to_owned();
     for placeholder in ["@CA@", "@CERT@", "@KEY@", "@CRL@"] {
         if expanded.contains(placeholder) {
-            let contents = text_of(placeholder);
+            let contents = fixture_file(placeholder);
             expanded = expanded.replacen(placeholder, &String::from_utf8_lossy(&contents), 2);
         }
     }
@@ -199,18 +202,18 @@ fn armoured(label: &str, der: &[u8]) -> Vec<u8> {
     armour(label, der).into_bytes()
 }
 
-fn text_of(placeholder: &str) -> Vec<u8> {
+fn fixture_file(placeholder: &str) -> Vec<u8> {
     match placeholder {
-        "@CA@" => OWN.ca.clone(),
-        "@CERT@" => OWN.cert.clone(),
-        "@KEY@" => OWN.key.clone(),
-        _ => OWN.crl.clone(),
+        "@CA@" => FIXTURE.ca.clone(),
+        "@CERT@" => FIXTURE.cert.clone(),
+        "@KEY@" => FIXTURE.key.clone(),
+        _ => FIXTURE.crl.clone(),
     }
 }
 
 /// A CA and a node identity, generated by each process. Signatures differ between runs; an input's
 /// outcome does not.
-pub(super) struct Own {
+pub(super) struct IdentityFixture {
     pub(super) identity: Identity,
     trust: Trust,
     ca: Vec<u8>,
@@ -219,16 +222,17 @@ pub(super) struct Own {
     pub(super) crl: Vec<u8>,
 }
 
-pub(super) static OWN: LazyLock<Own> = LazyLock::new(|| own().expect("an authority can be made"));
+pub(super) static FIXTURE: LazyLock<IdentityFixture> =
+    LazyLock::new(|| generate_fixture().expect("an authority can be made"));
 
-impl Own {
+impl IdentityFixture {
     /// A day before the node's certificate expires.
     fn now(&self) -> std::time::SystemTime {
         self.identity.not_after() - Duration::from_secs(86_400)
     }
 }
 
-fn own() -> Result<Own, Error> {
+fn generate_fixture() -> Result<IdentityFixture, Error> {
     let authority = Authority::generate("edge")?;
     let identity = authority.issue(&NodeId::new("a")?)?;
     let revoked_identity = authority.issue(&NodeId::new("lost")?)?;
@@ -241,7 +245,7 @@ fn own() -> Result<Own, Error> {
         .collect();
     let key = identity.secret().map(armour_key).unwrap_or_default();
 
-    Ok(Own {
+    Ok(IdentityFixture {
         trust: Trust::new(&identity, Policy::default())?,
         ca: authority.ca_pem(),
         cert,

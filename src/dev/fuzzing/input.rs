@@ -21,10 +21,10 @@ use crate::{
 /// slow.
 static NODES: LazyLock<[NodeId; 6]> = LazyLock::new(|| ["a", "b", "c", "d", "e", "f"].map(id));
 /// The number of a core's pending sequence numbers that are available to the input.
-const AWAITED_MAX: usize = 8;
+const PENDING_SEQS_MAX: usize = 8;
 
 /// The id of the node at index `number`, which wraps around.
-pub(super) fn named(number: usize) -> NodeId {
+pub(super) fn node_id_at(number: usize) -> NodeId {
     NODES[number % NODES.len()].clone()
 }
 
@@ -32,14 +32,14 @@ pub(super) fn named(number: usize) -> NodeId {
 pub(super) struct FuzzInput<'a> {
     bytes: Unstructured<'a>,
     /// Sequence numbers for which the receiving core awaits an answer.
-    awaited: [u64; AWAITED_MAX],
+    pending_seqs: [u64; PENDING_SEQS_MAX],
 }
 
 impl<'a> FuzzInput<'a> {
     pub(super) fn new(bytes: &'a [u8]) -> Self {
         Self {
             bytes: Unstructured::new(bytes),
-            awaited: [1; AWAITED_MAX],
+            pending_seqs: [1; PENDING_SEQS_MAX],
         }
     }
 
@@ -65,31 +65,31 @@ impl<'a> FuzzInput<'a> {
         self.byte() >= 240
     }
 
-    pub(super) fn pick<T: Clone>(&mut self, choices: &[T]) -> T {
+    pub(super) fn choose<T: Clone>(&mut self, choices: &[T]) -> T {
         choices[usize::from(self.byte()) % choices.len()].clone()
     }
 
-    pub(super) fn any(&mut self) -> u64 {
+    pub(super) fn any_u64(&mut self) -> u64 {
         self.bytes.arbitrary().unwrap_or(0)
     }
 
     /// The next bytes of the input, at most `max_len` of them.
-    pub(super) fn raw(&mut self, max_len: u16) -> &'a [u8] {
+    pub(super) fn raw_bytes(&mut self, max_len: u16) -> &'a [u8] {
         let requested_len = self.bytes.arbitrary::<u16>().unwrap_or(0) % (max_len + 1);
         let len = usize::from(requested_len).min(self.bytes.len());
         self.bytes.bytes(len).unwrap_or_default()
     }
 
     /// Lets later messages answer these sequence numbers.
-    pub(super) fn answer(&mut self, pending: impl Iterator<Item = u64>) {
-        for (slot, seq) in self.awaited.iter_mut().zip(pending) {
+    pub(super) fn set_pending_seqs(&mut self, pending: impl Iterator<Item = u64>) {
+        for (slot, seq) in self.pending_seqs.iter_mut().zip(pending) {
             *slot = seq;
         }
     }
 
     /// A number that is small, a pending sequence number, a boundary value, or arbitrary.
     pub(super) fn number(&mut self) -> u64 {
-        const BORDERS: [u64; 10] = [
+        const BOUNDARIES: [u64; 10] = [
             127,
             128,
             255,
@@ -105,23 +105,23 @@ impl<'a> FuzzInput<'a> {
         match self.byte() {
             byte @ 0..=159 => u64::from(byte % 12),
             160..=207 => {
-                let pending = self.awaited;
-                self.pick(&pending)
+                let pending = self.pending_seqs;
+                self.choose(&pending)
             }
-            208..=239 => self.pick(&BORDERS),
-            _ => self.any(),
+            208..=239 => self.choose(&BOUNDARIES),
+            _ => self.any_u64(),
         }
     }
 
     /// An epoch or a wall clock, in milliseconds.
-    pub(super) fn moment(&mut self) -> u64 {
-        const DAY: u64 = 86_400_000;
+    pub(super) fn timestamp_ms(&mut self) -> u64 {
+        const DAY_MS: u64 = 86_400_000;
 
         match self.byte() {
             byte @ 0..=191 => WALL_MS + u64::from(byte % 4),
-            192..=207 => WALL_MS + DAY - 1 + u64::from(self.below(4)),
+            192..=207 => WALL_MS + DAY_MS - 1 + u64::from(self.below(4)),
             208..=223 => 0,
-            224..=239 => WALL_MS + (self.any() % DAY),
+            224..=239 => WALL_MS + (self.any_u64() % DAY_MS),
             _ => self.number(),
         }
     }
@@ -135,19 +135,23 @@ impl<'a> FuzzInput<'a> {
 
     pub(super) fn node(&mut self) -> NodeId {
         match self.byte() {
-            byte @ 0..=247 => named(byte.into()),
-            _ => id(&format!("n{}", self.any() % 1_000)),
+            byte @ 0..=247 => node_id_at(byte.into()),
+            _ => id(&format!("n{}", self.any_u64() % 1_000)),
         }
     }
 
     /// Any node except `local_id`: the transport admits no peer with the node's own id.
     pub(super) fn peer_of(&mut self, local_id: &NodeId) -> NodeId {
         let peer = self.node();
-        if peer == *local_id { named(2) } else { peer }
+        if peer == *local_id {
+            node_id_at(2)
+        } else {
+            peer
+        }
     }
 
     fn text(&mut self, max_len: u16) -> String {
-        String::from_utf8_lossy(self.raw(max_len)).into_owned()
+        String::from_utf8_lossy(self.raw_bytes(max_len)).into_owned()
     }
 
     fn type_name(&mut self) -> TypeName {
@@ -183,14 +187,14 @@ impl<'a> FuzzInput<'a> {
             "lb-counter",
         ];
 
-        match self.pick(&names) {
+        match self.choose(&names) {
             "mine" => StateType::per_node("mine"),
             name => StateType::from(name),
         }
     }
 
     /// A valid key.
-    pub(super) fn own_key(&mut self) -> String {
+    pub(super) fn valid_key(&mut self) -> String {
         match self.byte() {
             byte @ 0..=250 => format!("k{}", byte % 5),
             _ => "k".repeat(limits::KEY_LEN_MAX),
@@ -200,14 +204,14 @@ impl<'a> FuzzInput<'a> {
     /// A key that is occasionally empty or too long.
     fn key(&mut self) -> String {
         match self.byte() {
-            0..=239 => self.own_key(),
+            0..=239 => self.valid_key(),
             240..=247 => String::new(),
             _ => "k".repeat(limits::KEY_LEN_MAX + 1),
         }
     }
 
     /// A valid value.
-    pub(super) fn own_value(&mut self) -> Bytes {
+    pub(super) fn valid_value(&mut self) -> Bytes {
         match self.byte() {
             byte @ 0..=199 => Bytes::copy_from_slice(&[byte & 0x7f]),
             200..=249 => {
@@ -221,18 +225,18 @@ impl<'a> FuzzInput<'a> {
     /// A value that occasionally consists of arbitrary bytes.
     fn value(&mut self) -> Bytes {
         if self.rarely() {
-            Bytes::copy_from_slice(self.raw(64))
+            Bytes::copy_from_slice(self.raw_bytes(64))
         } else {
-            self.own_value()
+            self.valid_value()
         }
     }
 
-    fn many<T>(&mut self, max_len: u8, mut generate: impl FnMut(&mut Self) -> T) -> Vec<T> {
+    fn list<T>(&mut self, max_len: u8, mut generate: impl FnMut(&mut Self) -> T) -> Vec<T> {
         let len = self.below(max_len + 1);
         (0..len).map(|_| generate(self)).collect()
     }
 
-    fn some<T>(&mut self, generate: impl FnOnce(&mut Self) -> T) -> Option<T> {
+    fn optional<T>(&mut self, generate: impl FnOnce(&mut Self) -> T) -> Option<T> {
         if self.flag() {
             Some(generate(self))
         } else {
@@ -252,13 +256,13 @@ impl<'a> FuzzInput<'a> {
     fn zone(&mut self) -> Option<String> {
         match self.byte() {
             0..=127 => None,
-            128..=251 => Some(self.pick(&["east", "west", ""]).into()),
+            128..=251 => Some(self.choose(&["east", "west", ""]).into()),
             _ => Some("z".repeat(limits::ZONE_LEN_MAX + 1)),
         }
     }
 
     pub(super) fn tags(&mut self) -> BTreeMap<String, String> {
-        self.many(2, Self::tag).into_iter().collect()
+        self.list(2, Self::tag).into_iter().collect()
     }
 
     fn tag(&mut self) -> (String, String) {

@@ -3,9 +3,10 @@
 //! tests replay the inputs in `fuzz`.
 //!
 //! The targets are in `core`, `direct`, `enrol`, `keeper`, `script`, `value` and `files`. `input`
-//! generates messages, `node` checks a core, `seeds` has initial inputs, and `mutate` is a simple
-//! fuzzer.
+//! generates messages, `checked_core` checks a core, `seeds` has initial inputs, and `mutate` is a
+//! simple fuzzer.
 
+mod checked_core;
 mod core;
 #[cfg(test)]
 mod corpus;
@@ -15,7 +16,6 @@ mod files;
 mod input;
 mod keeper;
 mod mutate;
-mod node;
 mod script;
 mod seeds;
 mod value;
@@ -51,7 +51,7 @@ pub const fn target(name: &str) -> Option<Target> {
     let mut index = 0;
     while index < TARGETS.len() {
         let (target_name, target) = TARGETS[index];
-        if is_same(target_name.as_bytes(), name.as_bytes()) {
+        if bytes_equal(target_name.as_bytes(), name.as_bytes()) {
             return Some(target);
         }
         index += 1;
@@ -61,7 +61,7 @@ pub const fn target(name: &str) -> Option<Target> {
 }
 
 /// Slice equality for `const` contexts.
-const fn is_same(a: &[u8], b: &[u8]) -> bool {
+const fn bytes_equal(a: &[u8], b: &[u8]) -> bool {
     let mut index = 0;
     while index < a.len() && index < b.len() && a[index] == b[index] {
         index += 1;

@@ -6,9 +6,9 @@ use super::{TARGETS, Target};
 use crate::util::sync::panic_message;
 
 /// The maximum length of a generated input.
-const LEN_MAX: usize = 4_096;
+const INPUT_LEN_MAX: usize = 4_096;
 /// Tokens to insert: headers with excessive lengths, and extreme numbers.
-const WORDS: [&[u8]; 10] = [
+const DICTIONARY: [&[u8]; 10] = [
     b"\xdd\xff\xff\xff\xff",
     b"\xdf\x7f\xff\xff\xff",
     b"\xc6\xff\xff\xff\xff",
@@ -64,7 +64,7 @@ impl Mutator {
         };
 
         for _ in 0..times {
-            let input = mutated(&mut self.rng, corpus);
+            let input = mutated_input(&mut self.rng, corpus);
             let result = catch_unwind(AssertUnwindSafe(|| run(&input)));
             if let Err(payload) = result {
                 return Err(Fault {
@@ -80,13 +80,13 @@ impl Mutator {
 }
 
 /// Picks an input from the corpus, and applies one to six mutations to it.
-fn mutated(rng: &mut fastrand::Rng, corpus: &[Vec<u8>]) -> Vec<u8> {
+fn mutated_input(rng: &mut fastrand::Rng, corpus: &[Vec<u8>]) -> Vec<u8> {
     let mut input = rng.choice(corpus).cloned().unwrap_or_default();
     for _ in 0..rng.usize(1..=6) {
         mutate(&mut input, rng, corpus);
     }
 
-    input.truncate(LEN_MAX);
+    input.truncate(INPUT_LEN_MAX);
     input
 }
 
@@ -111,7 +111,7 @@ fn mutate(input: &mut Vec<u8>, rng: &mut fastrand::Rng, corpus: &[Vec<u8>]) {
 
         // Insert a token or random bytes.
         5 => {
-            let token = WORDS[rng.usize(..WORDS.len())];
+            let token = DICTIONARY[rng.usize(..DICTIONARY.len())];
             input.splice(offset..offset, token.iter().copied());
         }
         6 => {

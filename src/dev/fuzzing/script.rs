@@ -10,9 +10,9 @@ use std::{
 use bytes::Bytes;
 
 use super::{
+    checked_core::CheckedCore,
     core::check_writable,
-    input::{FuzzInput, named},
-    node::CheckedCore,
+    input::{FuzzInput, node_id_at},
 };
 use crate::{
     NodeId, Options, StateType, SyncableState, Value,
@@ -24,7 +24,7 @@ use crate::{
 const CALLS_MAX: usize = 256;
 /// The number of calls between full checks of the cores' state. A violation that is missed also
 /// occurs in other scripts, and the unit tests replay the corpus with a check after every call.
-const CHECKED: usize = if cfg!(test) { 1 } else { 4 };
+const CALLS_PER_CHECK: usize = if cfg!(test) { 1 } else { 4 };
 /// The maximum number of outputs in flight from one core to the other.
 const IN_FLIGHT_MAX: usize = 512;
 /// Steps of time, in milliseconds: within a round trip, around each default interval, and beyond
@@ -42,41 +42,44 @@ pub(super) fn script(bytes: &[u8]) {
         if input.is_empty() {
             break;
         }
-        world.call(&mut input);
+        world.run_call(&mut input);
     }
 
-    world.end();
+    world.finish();
 }
 
 /// The two real cores and their shared clock.
 struct World {
     /// The cores `a` and `b`.
-    ends: [End; 2],
+    endpoints: [Endpoint; 2],
     now: Now,
     calls: usize,
 }
 
 /// One of the two real cores.
-struct End {
+struct Endpoint {
     node: CheckedCore,
     /// Outputs in flight to the other core.
-    out: VecDeque<Output>,
+    in_flight: VecDeque<Output>,
     /// For each stream between the two cores, the id by which the other core knows it.
-    streams: BTreeMap<StreamId, StreamId>,
+    remote_stream_ids: BTreeMap<StreamId, StreamId>,
     /// Streams to fake peers.
-    others: Vec<(NodeId, StreamId)>,
+    fake_peer_streams: Vec<(NodeId, StreamId)>,
     /// The number of the next stream that a peer opens.
-    inbound: u64,
+    next_inbound_number: u64,
     /// The state types whose sync is disabled.
-    off: BTreeSet<StateType>,
-    ticket: u64,
+    disabled_types: BTreeSet<StateType>,
+    last_ticket: u64,
 }
 
 impl World {
     fn new(input: &mut FuzzInput<'_>) -> Self {
         let settings = input.byte();
         Self {
-            ends: [End::new("a", settings & 15), End::new("b", settings >> 4)],
+            endpoints: [
+                Endpoint::new("a", settings & 15),
+                Endpoint::new("b", settings >> 4),
+            ],
             now: Now {
                 time: Time::ZERO,
                 wall_ms: WALL_MS,
@@ -85,49 +88,49 @@ impl World {
         }
     }
 
-    fn call(&mut self, input: &mut FuzzInput<'_>) {
+    fn run_call(&mut self, input: &mut FuzzInput<'_>) {
         let opcode = input.byte();
         // Prefer the first core, so that calls build on one another.
         let index = usize::from(opcode >= 0xc0);
 
         match opcode % 32 {
-            0..=3 => self.pass_time(index, input),
-            4 => self.link(),
-            5 => self.unlink(input),
+            0..=3 => self.advance_time(index, input),
+            4 => self.connect_cores(),
+            5 => self.disconnect_cores(input),
             6..=8 => self.exchange(input),
-            9 | 10 => self.connect(index, input),
-            11 => self.disconnect(index, input),
-            12..=16 => self.message(index, input),
-            17..=19 => self.frame(index, input),
-            20 => self.stream(index, input),
-            21 => self.read(index, input),
-            22 => self.judge(index, input),
+            9 | 10 => self.connect_fake_peer(index, input),
+            11 => self.disconnect_fake_peer(index, input),
+            12..=16 => self.deliver_message(index, input),
+            17..=19 => self.deliver_frame(index, input),
+            20 => self.deliver_stream_event(index, input),
+            21 => self.check_queries(index, input),
+            22 => self.evaluate_introduction(index, input),
             23 => self.fail_dial(index, input),
-            _ => self.command(index, opcode % 8, input),
+            _ => self.run_command(index, opcode % 8, input),
         }
 
         self.calls += 1;
         for index in [0, 1] {
             self.queue_new_outputs(index);
-            if self.calls.is_multiple_of(CHECKED) {
-                self.ends[index].node.core.check();
+            if self.calls.is_multiple_of(CALLS_PER_CHECK) {
+                self.endpoints[index].node.core.check();
             }
         }
     }
 
     /// Checks that the first core can finish leaving and that the second still works.
-    fn end(&mut self) {
+    fn finish(&mut self) {
         let until = self.later(2_500_000);
-        let node = &mut self.ends[0].node;
+        let node = &mut self.endpoints[0].node;
         node.core.leave(self.now);
 
         // One jump is enough: another invariant ensures that every wait has a timer.
-        node.settle();
-        node.wake(until);
-        node.settle();
-        assert!(node.left, "a leave has not ended after 2.5 s");
+        node.drain_and_check_state();
+        node.fire_timers(until);
+        node.drain_and_check_state();
+        assert!(node.has_left, "a leave has not ended after 2.5 s");
 
-        check_writable(&mut self.ends[1].node, until);
+        check_writable(&mut self.endpoints[1].node, until);
     }
 
     fn later(&self, micros: u64) -> Now {
@@ -139,14 +142,14 @@ impl World {
 
     /// Drains a core's outputs, and queues those that are addressed to the other core.
     fn queue_new_outputs(&mut self, index: usize) {
-        let outputs = self.ends[index].node.outputs();
-        self.keep(index, outputs);
+        let outputs = self.endpoints[index].node.drain_outputs();
+        self.queue_outputs(index, outputs);
     }
 
     /// Queues the outputs that are addressed to the other core.
-    fn keep(&mut self, index: usize, outputs: Vec<Output>) {
-        let other_id = named(1 - index);
-        let endpoint = &mut self.ends[index];
+    fn queue_outputs(&mut self, index: usize, outputs: Vec<Output>) {
+        let other_id = node_id_at(1 - index);
+        let endpoint = &mut self.endpoints[index];
 
         for output in outputs {
             match &output {
@@ -154,7 +157,7 @@ impl World {
                     continue;
                 }
                 Output::OpenStream { to, stream } if *to != other_id => {
-                    endpoint.others.push((to.clone(), *stream));
+                    endpoint.fake_peer_streams.push((to.clone(), *stream));
                     continue;
                 }
                 Output::Send { .. }
@@ -166,25 +169,25 @@ impl World {
                 _ => continue,
             }
 
-            endpoint.out.push_back(output);
-            if endpoint.out.len() > IN_FLIGHT_MAX {
-                endpoint.out.pop_front();
+            endpoint.in_flight.push_back(output);
+            if endpoint.in_flight.len() > IN_FLIGHT_MAX {
+                endpoint.in_flight.pop_front();
             }
         }
     }
 
-    fn pass_time(&mut self, index: usize, input: &mut FuzzInput<'_>) {
+    fn advance_time(&mut self, index: usize, input: &mut FuzzInput<'_>) {
         let mode = input.byte();
-        let micros = input.pick(&STEPS_MS) * 1_000 + u64::from(mode >> 3) * 7;
+        let micros = input.choose(&STEPS_MS) * 1_000 + u64::from(mode >> 3) * 7;
         let mut until = self.later(micros);
 
         match mode % 8 {
             // The wall clock jumps.
-            0 => until.wall_ms = input.moment(),
+            0 => until.wall_ms = input.timestamp_ms(),
             // The process pauses, and all its timers fire late.
             1 => {
                 self.now = until;
-                self.ends[index].node.wake(until);
+                self.endpoints[index].node.fire_timers(until);
                 return;
             }
             _ => {}
@@ -192,35 +195,35 @@ impl World {
 
         for index in [0, 1] {
             let mut outputs = Vec::new();
-            let node = &mut self.ends[index].node;
-            node.walk(self.now, until, |batch| outputs.extend(batch));
-            self.keep(index, outputs);
+            let node = &mut self.endpoints[index].node;
+            node.advance_time(self.now, until, |batch| outputs.extend(batch));
+            self.queue_outputs(index, outputs);
         }
 
         self.now = until;
     }
 
     /// Connects the two real cores.
-    fn link(&mut self) {
+    fn connect_cores(&mut self) {
         let now = self.now;
-        let [a, b] = &mut self.ends;
-        let from_a = a.node.core.introduction(Some(&named(1)));
-        let from_b = b.node.core.introduction(Some(&named(0)));
+        let [a, b] = &mut self.endpoints;
+        let from_a = a.node.core.introduction(Some(&node_id_at(1)));
+        let from_b = b.node.core.introduction(Some(&node_id_at(0)));
 
-        a.node.connect(&named(1), &from_b, now);
-        b.node.connect(&named(0), &from_a, now);
+        a.node.connect(&node_id_at(1), &from_b, now);
+        b.node.connect(&node_id_at(0), &from_a, now);
     }
 
-    fn unlink(&mut self, input: &mut FuzzInput<'_>) {
+    fn disconnect_cores(&mut self, input: &mut FuzzInput<'_>) {
         let (reason, by_peer) = close_code(input);
 
         for index in [0, 1] {
-            let other_id = named(1 - index);
-            let endpoint = &mut self.ends[index];
+            let other_id = node_id_at(1 - index);
+            let endpoint = &mut self.endpoints[index];
 
-            endpoint.out.clear();
-            for (stream, _) in std::mem::take(&mut endpoint.streams) {
-                endpoint.node.lose(stream);
+            endpoint.in_flight.clear();
+            for (stream, _) in std::mem::take(&mut endpoint.remote_stream_ids) {
+                endpoint.node.drop_stream(stream);
             }
 
             let core = &mut endpoint.node.core;
@@ -244,12 +247,12 @@ impl World {
     /// Delivers the outputs in flight from one core. If the top bit of `loss_mask` is set, its
     /// lower seven bits select the lost messages in turn.
     fn deliver_in_flight(&mut self, sender: usize, loss_mask: u8) {
-        let outputs: Vec<_> = self.ends[sender].out.drain(..).collect();
+        let outputs: Vec<_> = self.endpoints[sender].in_flight.drain(..).collect();
 
         for (position, output) in outputs.into_iter().enumerate() {
             let is_selected = loss_mask >> (position % 7) & 1 == 1;
             let is_lost = loss_mask > 0x80 && is_selected;
-            self.arrive(1 - sender, output, is_lost);
+            self.deliver_output(1 - sender, output, is_lost);
 
             for index in [0, 1] {
                 self.queue_new_outputs(index);
@@ -258,11 +261,11 @@ impl World {
     }
 
     /// Delivers an output of the other core to the core at `index`. Only messages can be lost.
-    fn arrive(&mut self, index: usize, output: Output, is_lost: bool) {
+    fn deliver_output(&mut self, index: usize, output: Output, is_lost: bool) {
         let now = self.now;
-        let receiver_id = named(index);
-        let sender_id = named(1 - index);
-        let [a, b] = &mut self.ends;
+        let receiver_id = node_id_at(index);
+        let sender_id = node_id_at(1 - index);
+        let [a, b] = &mut self.endpoints;
         let (receiver, sender) = if index == 0 { (a, b) } else { (b, a) };
 
         let (stream, event) = match output {
@@ -274,14 +277,14 @@ impl World {
             }
             Output::OpenStream { stream, .. } => {
                 let receiver_stream = receiver.next_inbound();
-                receiver.streams.insert(receiver_stream, stream);
-                sender.streams.insert(stream, receiver_stream);
+                receiver.remote_stream_ids.insert(receiver_stream, stream);
+                sender.remote_stream_ids.insert(stream, receiver_stream);
                 (stream, StreamEvent::Opened)
             }
             Output::Frame { stream, bytes } => {
                 sender
                     .node
-                    .stream(&receiver_id, stream, StreamEvent::Sent, now);
+                    .handle_stream(&receiver_id, stream, StreamEvent::Sent, now);
                 (stream, StreamEvent::Frame(bytes))
             }
             Output::Finish { stream } => (stream, StreamEvent::Finished),
@@ -289,46 +292,48 @@ impl World {
             _ => return,
         };
 
-        if let Some(&receiver_stream) = sender.streams.get(&stream) {
+        if let Some(&receiver_stream) = sender.remote_stream_ids.get(&stream) {
             receiver
                 .node
-                .stream(&sender_id, receiver_stream, event, now);
+                .handle_stream(&sender_id, receiver_stream, event, now);
         }
     }
 
     /// Connects or reconnects a fake peer.
-    fn connect(&mut self, index: usize, input: &mut FuzzInput<'_>) {
-        let peer = input.peer_of(&named(index));
+    fn connect_fake_peer(&mut self, index: usize, input: &mut FuzzInput<'_>) {
+        let peer = input.peer_of(&node_id_at(index));
         let introduction = input.introduction(&peer);
 
-        let node = &mut self.ends[index].node;
+        let node = &mut self.endpoints[index].node;
         node.connect(&peer, &introduction, self.now);
     }
 
-    fn disconnect(&mut self, index: usize, input: &mut FuzzInput<'_>) {
-        let peer = input.peer_of(&named(index));
+    fn disconnect_fake_peer(&mut self, index: usize, input: &mut FuzzInput<'_>) {
+        let peer = input.peer_of(&node_id_at(index));
         let (reason, by_peer) = close_code(input);
 
-        let endpoint = &mut self.ends[index];
-        endpoint.others.retain(|(node_id, _)| *node_id != peer);
+        let endpoint = &mut self.endpoints[index];
+        endpoint
+            .fake_peer_streams
+            .retain(|(node_id, _)| *node_id != peer);
 
         let core = &mut endpoint.node.core;
         core.handle_disconnected(&peer, reason, by_peer, self.now);
     }
 
     fn fail_dial(&mut self, index: usize, input: &mut FuzzInput<'_>) {
-        let peer = input.peer_of(&named(index));
-        let core = &mut self.ends[index].node.core;
+        let peer = input.peer_of(&node_id_at(index));
+        let core = &mut self.endpoints[index].node.core;
         core.handle_dial_failed(&peer, None, self.now);
     }
 
-    fn message(&mut self, index: usize, input: &mut FuzzInput<'_>) {
-        let core = &mut self.ends[index].node.core;
+    fn deliver_message(&mut self, index: usize, input: &mut FuzzInput<'_>) {
+        let core = &mut self.endpoints[index].node.core;
         let from = input.node();
-        input.answer(core.awaited());
+        input.set_pending_seqs(core.pending_numbers());
 
         let bytes = if input.rarely() {
-            Bytes::copy_from_slice(input.raw(256))
+            Bytes::copy_from_slice(input.raw_bytes(256))
         } else {
             input.message()
         };
@@ -336,57 +341,61 @@ impl World {
     }
 
     /// Delivers a frame, usually on an open stream.
-    fn frame(&mut self, index: usize, input: &mut FuzzInput<'_>) {
-        let (peer, stream) = self.some_stream(index, input);
+    fn deliver_frame(&mut self, index: usize, input: &mut FuzzInput<'_>) {
+        let (peer, stream) = self.choose_or_open_stream(index, input);
         let bytes = if input.rarely() {
-            Bytes::copy_from_slice(input.raw(256))
+            Bytes::copy_from_slice(input.raw_bytes(256))
         } else {
             input.frame()
         };
 
-        let node = &mut self.ends[index].node;
-        node.stream(&peer, stream, StreamEvent::Frame(bytes), self.now);
+        let node = &mut self.endpoints[index].node;
+        node.handle_stream(&peer, stream, StreamEvent::Frame(bytes), self.now);
     }
 
-    fn stream(&mut self, index: usize, input: &mut FuzzInput<'_>) {
-        let (peer, stream) = self.some_stream(index, input);
+    fn deliver_stream_event(&mut self, index: usize, input: &mut FuzzInput<'_>) {
+        let (peer, stream) = self.choose_or_open_stream(index, input);
         let events = [
             StreamEvent::Opened,
             StreamEvent::Sent,
             StreamEvent::Finished,
             StreamEvent::Lost,
         ];
-        let event = input.pick(&events);
+        let event = input.choose(&events);
 
-        let node = &mut self.ends[index].node;
-        node.stream(&peer, stream, event, self.now);
+        let node = &mut self.endpoints[index].node;
+        node.handle_stream(&peer, stream, event, self.now);
     }
 
     /// Returns one of the four latest streams to fake peers, or has a fake peer open a new one.
-    fn some_stream(&mut self, index: usize, input: &mut FuzzInput<'_>) -> (NodeId, StreamId) {
-        let endpoint = &mut self.ends[index];
+    fn choose_or_open_stream(
+        &mut self,
+        index: usize,
+        input: &mut FuzzInput<'_>,
+    ) -> (NodeId, StreamId) {
+        let endpoint = &mut self.endpoints[index];
         let selector = input.byte();
-        let stream_count = endpoint.others.len();
+        let stream_count = endpoint.fake_peer_streams.len();
 
         if selector >= 64 && stream_count > 0 {
             let age = usize::from(selector) % stream_count.min(4);
-            return endpoint.others[stream_count - 1 - age].clone();
+            return endpoint.fake_peer_streams[stream_count - 1 - age].clone();
         }
 
-        let peer = input.peer_of(&named(index));
+        let peer = input.peer_of(&node_id_at(index));
         let stream = endpoint.next_inbound();
         endpoint
             .node
-            .stream(&peer, stream, StreamEvent::Opened, self.now);
-        endpoint.others.push((peer.clone(), stream));
+            .handle_stream(&peer, stream, StreamEvent::Opened, self.now);
+        endpoint.fake_peer_streams.push((peer.clone(), stream));
         self.queue_new_outputs(index);
 
         (peer, stream)
     }
 
     /// Checks that queries succeed and are consistent.
-    fn read(&mut self, index: usize, input: &mut FuzzInput<'_>) {
-        let core = &self.ends[index].node.core;
+    fn check_queries(&mut self, index: usize, input: &mut FuzzInput<'_>) {
+        let core = &self.endpoints[index].node.core;
         let peer = input.node();
         let state_type = input.state_type();
 
@@ -395,7 +404,7 @@ impl World {
             let (records, next) = core.states_from(&state_type, page);
             for record in &records {
                 assert!(
-                    core.place_of(record).is_some(),
+                    core.slot_of(record).is_some(),
                     "{record:?} is listed but has no place"
                 );
                 assert!(!record.deleted, "{record:?} is listed but deleted");
@@ -408,36 +417,36 @@ impl World {
         }
 
         let nodes = core.nodes();
-        let alive = core.alive();
+        let alive = core.alive_ids();
         assert!(alive.iter().all(|id| nodes.contains_key(id)));
         assert_eq!(core.explain(&peer).is_some(), core.node(&peer).is_some());
         assert!(core.presences(|_| true).len() <= nodes.len());
 
         // These queries only have to return without a panic.
         let _ = core.counters();
-        let _ = core.written_and_waiting();
+        let _ = core.outbox_positions();
         let _ = core.introduction(Some(&peer));
     }
 
-    fn judge(&mut self, index: usize, input: &mut FuzzInput<'_>) {
+    fn evaluate_introduction(&mut self, index: usize, input: &mut FuzzInput<'_>) {
         let peer = input.node();
         let introduction = input.introduction(&peer);
 
-        let core = &mut self.ends[index].node.core;
-        let _ = core.judge(&introduction, self.now);
+        let core = &mut self.endpoints[index].node.core;
+        let _ = core.evaluate_admission(&introduction, self.now);
     }
 
     /// Runs a user's command, with arguments that `Cluster` would accept.
-    fn command(&mut self, index: usize, selector: u8, input: &mut FuzzInput<'_>) {
+    fn run_command(&mut self, index: usize, selector: u8, input: &mut FuzzInput<'_>) {
         let now = self.now;
-        let endpoint = &mut self.ends[index];
+        let endpoint = &mut self.endpoints[index];
 
         match selector {
             0 | 1 => endpoint.write(input, now),
             2 => endpoint.write_many(input, now),
             3 => endpoint.remove(input, now),
             4 => endpoint.confirm(input, now),
-            5 => endpoint.switch(input, now),
+            5 => endpoint.set_sync(input, now),
             6 => endpoint.forget_node(input, now),
             _ => match input.below(8) {
                 0 => endpoint.node.core.leave(now),
@@ -449,7 +458,7 @@ impl World {
     }
 }
 
-impl End {
+impl Endpoint {
     /// Creates a core. Each of the lower four bits of `settings` changes its configuration.
     fn new(name: &str, settings: u8) -> Self {
         let has_short_retention = settings & 1 != 0;
@@ -470,7 +479,7 @@ impl End {
                 config.zone = Some("east".into());
             }
             if has_fast_detection {
-                *config = config.clone().detecting_fast();
+                *config = config.clone().with_fast_detection();
             }
         });
 
@@ -481,26 +490,26 @@ impl End {
 
         Self {
             node,
-            out: VecDeque::new(),
-            streams: BTreeMap::new(),
-            others: Vec::new(),
-            inbound: 2,
-            off: disabled_types,
-            ticket: 0,
+            in_flight: VecDeque::new(),
+            remote_stream_ids: BTreeMap::new(),
+            fake_peer_streams: Vec::new(),
+            next_inbound_number: 2,
+            disabled_types,
+            last_ticket: 0,
         }
     }
 
     /// Allocates the id of a stream that a peer opens.
     fn next_inbound(&mut self) -> StreamId {
-        let stream = StreamId(self.inbound);
-        self.inbound += 2;
+        let stream = StreamId(self.next_inbound_number);
+        self.next_inbound_number += 2;
         stream
     }
 
     fn write(&mut self, input: &mut FuzzInput<'_>, now: Now) {
         let state_type = input.state_type();
-        let key = input.own_key();
-        let value = Value::from_checked(input.own_value());
+        let key = input.valid_key();
+        let value = Value::from_checked(input.valid_value());
         let mut options = Options {
             urgent: input.flag(),
             ..Options::default()
@@ -513,7 +522,7 @@ impl End {
         let result = core.broadcast(&state_type, &key, value, options, now);
         let stored = core.get(&state_type, &key);
 
-        let must_be_stored = options.ttl.is_none() && !self.off.contains(&state_type);
+        let must_be_stored = options.ttl.is_none() && !self.disabled_types.contains(&state_type);
         if must_be_stored && let Ok(record) = result {
             assert_eq!(stored, Some(record), "what was written is not there");
         }
@@ -541,8 +550,8 @@ impl End {
         // The corpus depends on the order in which these fields consume the input.
         SyncableState {
             state_type: input.state_type(),
-            value: Value::from_checked(input.own_value()),
-            key: input.own_key(),
+            value: Value::from_checked(input.valid_value()),
+            key: input.valid_key(),
             version: input.number(),
             source_node,
             timestamp: now.wall(),
@@ -552,7 +561,7 @@ impl End {
 
     fn remove(&mut self, input: &mut FuzzInput<'_>, now: Now) {
         let state_type = input.state_type();
-        let key = input.own_key();
+        let key = input.valid_key();
 
         self.node.core.remove(&state_type, &key, now);
 
@@ -561,29 +570,29 @@ impl End {
     }
 
     fn confirm(&mut self, input: &mut FuzzInput<'_>, now: Now) {
-        self.ticket += 1;
-        self.node.awaits(self.ticket);
+        self.last_ticket += 1;
+        self.node.expect_confirmation(self.last_ticket);
 
         let timeout = Duration::from_millis(input.number().min(86_400_000));
         let state_type = input.state_type();
-        let key = input.own_key();
+        let key = input.valid_key();
 
         let core = &mut self.node.core;
-        core.confirm(&state_type, &key, timeout, self.ticket, now);
+        core.confirm(&state_type, &key, timeout, self.last_ticket, now);
     }
 
     /// Enables a type, or disables it and drops its records as the driver does.
-    fn switch(&mut self, input: &mut FuzzInput<'_>, now: Now) {
+    fn set_sync(&mut self, input: &mut FuzzInput<'_>, now: Now) {
         let state_type = input.state_type();
         let is_enabled = input.flag();
 
         self.node.core.set_sync(&state_type, is_enabled, now);
         if is_enabled {
-            self.off.remove(&state_type);
+            self.disabled_types.remove(&state_type);
             return;
         }
 
-        self.off.insert(state_type.clone());
+        self.disabled_types.insert(state_type.clone());
         let mut page = Some(0);
         while let Some(current) = page {
             page = self.node.core.drop_page(&state_type, current, now);
@@ -617,5 +626,5 @@ fn close_code(input: &mut FuzzInput<'_>) -> (CloseCode, bool) {
         CloseCode::RESTARTING,
         CloseCode::RATE_LIMITED,
     ];
-    (input.pick(&codes), input.flag())
+    (input.choose(&codes), input.flag())
 }

@@ -6,10 +6,10 @@ use std::collections::{BTreeMap, BTreeSet};
 use bytes::Bytes;
 
 use super::{
-    core::{introduction, settled},
-    files::OWN,
+    checked_core::CheckedCore,
+    core::{introduction, populated_core},
+    files::FIXTURE,
     input::FuzzInput,
-    node::CheckedCore,
 };
 use crate::{
     NodeId, Options, StateType, Value,
@@ -60,7 +60,7 @@ struct RecordedTraffic {
 impl RecordedTraffic {
     /// Connects two cores, and records their first seconds of traffic.
     fn record() -> Self {
-        let mut cores = [settled(), CheckedCore::new("b", |_| ())];
+        let mut cores = [populated_core(), CheckedCore::new("b", |_| ())];
         let from_a = cores[0].core.introduction(None);
         let from_b = cores[1].core.introduction(None);
         cores[0].connect(&id("b"), &from_b, at(100));
@@ -77,7 +77,7 @@ impl RecordedTraffic {
         let mut traffic = Self::default();
         for ms in 102..4_000 {
             for sender in [0, 1] {
-                cores[sender].wake(at(ms));
+                cores[sender].fire_timers(at(ms));
                 traffic.forward_outputs(&mut cores, sender, at(ms));
             }
         }
@@ -91,7 +91,7 @@ impl RecordedTraffic {
         let sender_id = &ids[sender];
         let receiver_id = &ids[receiver];
 
-        for output in cores[sender].settle() {
+        for output in cores[sender].drain_and_check_state() {
             let (stream, event) = match output {
                 Output::Send { to, bytes } | Output::SendOnStream { to, bytes } => {
                     if to == *receiver_id {
@@ -106,14 +106,14 @@ impl RecordedTraffic {
                 Output::Frame { stream, bytes } => {
                     let frames = self.frames.entry((sender, stream)).or_default();
                     frames.push(bytes.clone());
-                    cores[sender].stream(receiver_id, stream, StreamEvent::Sent, now);
+                    cores[sender].handle_stream(receiver_id, stream, StreamEvent::Sent, now);
                     (stream, StreamEvent::Frame(bytes))
                 }
                 Output::Finish { stream } => (stream, StreamEvent::Finished),
                 _ => continue,
             };
 
-            cores[receiver].stream(sender_id, remote_stream_id(stream), event, now);
+            cores[receiver].handle_stream(sender_id, remote_stream_id(stream), event, now);
         }
     }
 }
@@ -134,7 +134,7 @@ fn with_selector(selector: u8, bytes: &[u8]) -> Vec<u8> {
 }
 
 /// The kinds of parts in a packet.
-fn kinds(packet: &Bytes) -> Vec<u8> {
+fn part_kinds(packet: &Bytes) -> Vec<u8> {
     codec::parts(packet)
         .unwrap_or_default()
         .into_iter()
@@ -143,7 +143,7 @@ fn kinds(packet: &Bytes) -> Vec<u8> {
 }
 
 /// Generates random packets that together cover `required_kinds`.
-fn one_of_each(
+fn packets_covering(
     required_kinds: &[u8],
     generate: impl Fn(&mut FuzzInput<'_>) -> Bytes,
 ) -> Vec<Bytes> {
@@ -154,7 +154,7 @@ fn one_of_each(
         let noise = noise(seed, 512);
         let packet = generate(&mut FuzzInput::new(&noise));
 
-        let packet_kinds = kinds(&packet);
+        let packet_kinds = part_kinds(&packet);
         if packet_kinds.iter().any(|kind| missing.contains(kind)) {
             missing.retain(|kind| !packet_kinds.contains(kind));
             packets.push(packet);
@@ -174,7 +174,7 @@ fn messages() -> Vec<Vec<u8>> {
     let mut packets = Vec::new();
     let mut seen_kinds = BTreeSet::new();
     for packet in RecordedTraffic::record().messages {
-        let is_new = seen_kinds.insert(kinds(&packet));
+        let is_new = seen_kinds.insert(part_kinds(&packet));
         if is_new {
             packets.push(packet);
         }
@@ -183,7 +183,7 @@ fn messages() -> Vec<Vec<u8>> {
     let required_kinds: Vec<u8> = (kind::PING..=kind::GONE)
         .chain(kind::NEEDS_HELP..=kind::HELD_BY)
         .collect();
-    packets.extend(one_of_each(&required_kinds, |input| input.message()));
+    packets.extend(packets_covering(&required_kinds, |input| input.message()));
 
     packets
         .iter()
@@ -207,7 +207,7 @@ fn frames() -> Vec<Vec<u8>> {
         kind::BYGONE,
         kind::ANEW,
     ];
-    let generated_frames = one_of_each(&required_kinds, |input| input.frame());
+    let generated_frames = packets_covering(&required_kinds, |input| input.frame());
 
     let recorded_streams = RecordedTraffic::record().frames.into_values();
     recorded_streams
@@ -255,7 +255,7 @@ fn hellos() -> Vec<Vec<u8>> {
     let introductions = [
         introduction("b", 0),
         introduction("e", 7),
-        settled().core.introduction(Some(&id("b"))),
+        populated_core().core.introduction(Some(&id("b"))),
     ];
 
     let encoded_inputs = introductions
@@ -368,8 +368,8 @@ fn configs() -> Vec<Vec<u8>> {
 }
 
 fn pem_inputs() -> Vec<Vec<u8>> {
-    let leaf = &OWN.identity.chain()[0][..];
-    let root = &OWN.identity.roots()[0][..];
+    let leaf = &FIXTURE.identity.chain()[0][..];
+    let root = &FIXTURE.identity.roots()[0][..];
 
     let certificate = dummy_pem("CERTIFICATE");
     let key = dummy_pem("PRIVATE KEY");
@@ -402,10 +402,10 @@ fn length_prefixed(certificates: &[&[u8]]) -> Vec<u8> {
 }
 
 fn crl_inputs() -> Vec<Vec<u8>> {
-    let identity = OWN
+    let identity = FIXTURE
         .identity
         .clone()
-        .with_crl_pem(&OWN.crl)
+        .with_crl_pem(&FIXTURE.crl)
         .expect("the authority's own list");
     let crl_der = &identity.crls()[0].der()[..];
 
@@ -418,8 +418,8 @@ fn crl_inputs() -> Vec<Vec<u8>> {
 }
 
 fn spiffe_inputs() -> Vec<Vec<u8>> {
-    let leaf = &OWN.identity.chain()[0][..];
-    let root = &OWN.identity.roots()[0][..];
+    let leaf = &FIXTURE.identity.chain()[0][..];
+    let root = &FIXTURE.identity.roots()[0][..];
 
     vec![
         with_selector(0, b"spiffe://edge/node/lb-1.fra"),

@@ -43,7 +43,7 @@ pub(super) fn value(bytes: &[u8]) {
 
     assert_eq!(value.as_bytes(), bytes);
     compare_with_rmp_serde(&value, &tree);
-    typed(&value);
+    decode_common_types(&value);
 }
 
 /// Checks that rmp-serde accepts a valid value, and decodes it as the reference reader does.
@@ -54,7 +54,7 @@ fn compare_with_rmp_serde(value: &Value, reference: &Tree) {
     let Ok(tree) = value.decode::<Tree>() else {
         return;
     };
-    if reference.is_plain() {
+    if reference.is_unambiguous() {
         assert_eq!(&tree, reference, "the readers disagree");
     }
 
@@ -63,7 +63,7 @@ fn compare_with_rmp_serde(value: &Value, reference: &Tree) {
 }
 
 /// Decodes into common user types, which may fail but must not panic.
-fn typed(value: &Value) {
+fn decode_common_types(value: &Value) {
     let _ = value.decode::<String>();
     let _ = value.decode::<u64>();
     let _ = value.decode::<(i8, f32, Option<char>)>();
@@ -80,8 +80,8 @@ fn typed(value: &Value) {
 #[derive(Clone, Debug, PartialEq)]
 enum Tree {
     Nil,
-    Flag(bool),
-    Whole(i128),
+    Bool(bool),
+    Integer(i128),
     /// Stored as bits, so that NaN equals itself.
     Float(u64),
     Text(String),
@@ -89,17 +89,17 @@ enum Tree {
     List(Vec<Self>),
     Map(Vec<(Self, Self)>),
     /// Invalid UTF-8 or an extension type, on which readers differ.
-    Odd,
+    Ambiguous,
 }
 
 impl Tree {
-    fn is_plain(&self) -> bool {
+    fn is_unambiguous(&self) -> bool {
         match self {
-            Self::Odd => false,
-            Self::List(items) => items.iter().all(Self::is_plain),
+            Self::Ambiguous => false,
+            Self::List(items) => items.iter().all(Self::is_unambiguous),
             Self::Map(pairs) => pairs
                 .iter()
-                .all(|(key, value)| key.is_plain() && value.is_plain()),
+                .all(|(key, value)| key.is_unambiguous() && value.is_unambiguous()),
             _ => true,
         }
     }
@@ -110,59 +110,59 @@ fn read(bytes: &[u8], depth: usize) -> Option<(Tree, &[u8])> {
     let (marker, rest) = bytes.split_first()?;
 
     let (tree, rest) = match marker {
-        0x00..=0x7f => (Tree::Whole((*marker).into()), rest),
-        0xe0..=0xff => (Tree::Whole(i128::from(*marker) - 256), rest),
+        0x00..=0x7f => (Tree::Integer((*marker).into()), rest),
+        0xe0..=0xff => (Tree::Integer(i128::from(*marker) - 256), rest),
         0x80..=0x8f => return read_map(rest, u64::from(marker & 15), depth),
         0x90..=0x9f => return read_list(rest, u64::from(marker & 15), depth),
-        0xa0..=0xbf => text(rest, u64::from(marker & 31))?,
+        0xa0..=0xbf => read_text(rest, u64::from(marker & 31))?,
         0xc0 => (Tree::Nil, rest),
         0xc1 => return None,
-        0xc2 | 0xc3 => (Tree::Flag(*marker == 0xc3), rest),
+        0xc2 | 0xc3 => (Tree::Bool(*marker == 0xc3), rest),
         0xc4..=0xc6 => {
-            let (len, rest) = number(rest, 1 << (marker - 0xc4))?;
+            let (len, rest) = read_number(rest, 1 << (marker - 0xc4))?;
             let (body, rest) = take(rest, len)?;
             (Tree::Bytes(body.to_vec()), rest)
         }
         0xc7..=0xc9 => {
-            let (len, rest) = number(rest, 1 << (marker - 0xc7))?;
+            let (len, rest) = read_number(rest, 1 << (marker - 0xc7))?;
             let (_, rest) = take(rest, len + 1)?;
-            (Tree::Odd, rest)
+            (Tree::Ambiguous, rest)
         }
         0xca => {
-            let (bits, rest) = number(rest, 4)?;
+            let (bits, rest) = read_number(rest, 4)?;
             let float = f32::from_bits(u32::try_from(bits).ok()?);
             (Tree::Float(f64::from(float).to_bits()), rest)
         }
         0xcb => {
-            let (bits, rest) = number(rest, 8)?;
+            let (bits, rest) = read_number(rest, 8)?;
             (Tree::Float(bits), rest)
         }
         0xcc..=0xcf => {
-            let (number, rest) = number(rest, 1 << (marker - 0xcc))?;
-            (Tree::Whole(number.into()), rest)
+            let (number, rest) = read_number(rest, 1 << (marker - 0xcc))?;
+            (Tree::Integer(number.into()), rest)
         }
         0xd0..=0xd3 => {
             let width = 1 << (marker - 0xd0);
-            let (number, rest) = number(rest, width)?;
+            let (number, rest) = read_number(rest, width)?;
             let unused_bits = 64 - 8 * width;
             let sign_extended = (number << unused_bits).cast_signed() >> unused_bits;
-            (Tree::Whole(sign_extended.into()), rest)
+            (Tree::Integer(sign_extended.into()), rest)
         }
         0xd4..=0xd8 => {
             let len = 1 << (marker - 0xd4);
             let (_, rest) = take(rest, len + 1)?;
-            (Tree::Odd, rest)
+            (Tree::Ambiguous, rest)
         }
         0xd9..=0xdb => {
-            let (len, rest) = number(rest, 1 << (marker - 0xd9))?;
-            text(rest, len)?
+            let (len, rest) = read_number(rest, 1 << (marker - 0xd9))?;
+            read_text(rest, len)?
         }
         0xdc | 0xdd => {
-            let (count, rest) = number(rest, 2 << (marker - 0xdc))?;
+            let (count, rest) = read_number(rest, 2 << (marker - 0xdc))?;
             return read_list(rest, count, depth);
         }
         0xde | 0xdf => {
-            let (count, rest) = number(rest, 2 << (marker - 0xde))?;
+            let (count, rest) = read_number(rest, 2 << (marker - 0xde))?;
             return read_map(rest, count, depth);
         }
     };
@@ -192,17 +192,17 @@ fn read_map(mut rest: &[u8], count: u64, depth: usize) -> Option<(Tree, &[u8])> 
     Some((Tree::Map(pairs), rest))
 }
 
-fn text(rest: &[u8], len: u64) -> Option<(Tree, &[u8])> {
+fn read_text(rest: &[u8], len: u64) -> Option<(Tree, &[u8])> {
     let (body, rest) = take(rest, len)?;
     let tree = match std::str::from_utf8(body) {
         Ok(text) => Tree::Text(text.into()),
-        Err(_) => Tree::Odd,
+        Err(_) => Tree::Ambiguous,
     };
     Some((tree, rest))
 }
 
 /// Reads a big-endian number of `width` bytes.
-fn number(rest: &[u8], width: u64) -> Option<(u64, &[u8])> {
+fn read_number(rest: &[u8], width: u64) -> Option<(u64, &[u8])> {
     let (bytes, rest) = take(rest, width)?;
     let number = bytes
         .iter()
@@ -216,13 +216,13 @@ fn take(rest: &[u8], len: u64) -> Option<(&[u8], &[u8])> {
 
 impl<'de> Deserialize<'de> for Tree {
     fn deserialize<D: Deserializer<'de>>(deserializer: D) -> Result<Self, D::Error> {
-        deserializer.deserialize_any(AnyTree)
+        deserializer.deserialize_any(TreeVisitor)
     }
 }
 
-struct AnyTree;
+struct TreeVisitor;
 
-impl<'de> Visitor<'de> for AnyTree {
+impl<'de> Visitor<'de> for TreeVisitor {
     type Value = Tree;
 
     fn expecting(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
@@ -238,15 +238,15 @@ impl<'de> Visitor<'de> for AnyTree {
     }
 
     fn visit_bool<E>(self, flag: bool) -> Result<Tree, E> {
-        Ok(Tree::Flag(flag))
+        Ok(Tree::Bool(flag))
     }
 
     fn visit_u64<E>(self, number: u64) -> Result<Tree, E> {
-        Ok(Tree::Whole(number.into()))
+        Ok(Tree::Integer(number.into()))
     }
 
     fn visit_i64<E>(self, number: i64) -> Result<Tree, E> {
-        Ok(Tree::Whole(number.into()))
+        Ok(Tree::Integer(number.into()))
     }
 
     fn visit_f32<E>(self, number: f32) -> Result<Tree, E> {
@@ -285,9 +285,9 @@ impl<'de> Visitor<'de> for AnyTree {
 impl Serialize for Tree {
     fn serialize<S: Serializer>(&self, serializer: S) -> Result<S::Ok, S::Error> {
         match self {
-            Self::Nil | Self::Odd => serializer.serialize_unit(),
-            Self::Flag(flag) => serializer.serialize_bool(*flag),
-            Self::Whole(number) => match u64::try_from(*number) {
+            Self::Nil | Self::Ambiguous => serializer.serialize_unit(),
+            Self::Bool(flag) => serializer.serialize_bool(*flag),
+            Self::Integer(number) => match u64::try_from(*number) {
                 Ok(number) => serializer.serialize_u64(number),
                 Err(_) => serializer.serialize_i64(i64::try_from(*number).unwrap_or(i64::MIN)),
             },

@@ -7,25 +7,25 @@ use crate::{
     NodeId,
     dev::sim::{
         FaultKind, Pid, Step, World,
-        link::{DIAL_LIMIT, Dial, DialReason, EndState, SimConn},
+        link::{DIAL_TIMEOUT, Dial, DialReason, EndState, SimConn},
         micros,
-        network::{KEEP_ALIVE, RETRY},
+        network::{KEEP_ALIVE_INTERVAL, RETRY_INTERVAL},
         process::CoreInput,
     },
     proto::membership::links::seeds::Answer,
-    wire::{CloseCode, Judgement, hello::Introduction},
+    wire::{AdmissionDecision, CloseCode, hello::Introduction},
 };
 
 /// Retransmission delay of a lost handshake packet.
-const HANDSHAKE_REPEAT: Duration = Duration::from_secs(1);
+const HANDSHAKE_RETRANSMIT_DELAY: Duration = Duration::from_secs(1);
 /// The time for which an acceptor waits for an older process with the dialler's id to answer.
-const INCUMBENT_LIMIT: Duration = Duration::from_millis(500);
+const INCUMBENT_TIMEOUT: Duration = Duration::from_millis(500);
 
 impl World {
     pub(super) fn dial(&mut self, pid: Pid, to: NodeId, address: SocketAddr) {
         let process = &self.procs[pid];
         if !process.conns.contains_key(&to) && !process.dialling.contains_key(&to) {
-            self.begin_dial(pid, DialReason::Wanted(to), address);
+            self.begin_dial(pid, DialReason::Needed(to), address);
         }
     }
 
@@ -42,14 +42,14 @@ impl World {
     /// Whether the world has zones, and both addresses are in the same one.
     fn is_same_zone(&self, a: SocketAddr, b: SocketAddr) -> bool {
         self.zones
-            .is_some_and(|zones| zones.number(a) == zones.number(b))
+            .is_some_and(|zones| zones.zone_of(a) == zones.zone_of(b))
     }
 
     /// The connected peer of `pid` that listens at `address`.
     pub(super) fn peer_at(&self, pid: Pid, address: SocketAddr) -> Option<NodeId> {
         for &conn in self.procs[pid].conns.values() {
             let conn = &self.conns[conn];
-            let [_, peer_pid] = conn.seen_from(conn.end_of(pid));
+            let [_, peer_pid] = conn.pids_from(conn.end_of(pid));
             let peer = &self.procs[peer_pid];
             if peer.address == address {
                 return Some(peer.id.clone());
@@ -63,28 +63,28 @@ impl World {
     pub(super) fn redial(&mut self, pid: Pid, to: NodeId, address: SocketAddr) {
         self.redials += 1;
         if !self.procs[pid].dialling.contains_key(&to) {
-            self.begin_dial(pid, DialReason::Wanted(to), address);
+            self.begin_dial(pid, DialReason::Needed(to), address);
         }
     }
 
     pub(super) fn begin_dial(&mut self, pid: Pid, reason: DialReason, address: SocketAddr) {
         let number = self.dials.len();
-        if let DialReason::Wanted(to) = &reason {
+        if let DialReason::Needed(to) = &reason {
             let dialling = &mut self.procs[pid].dialling;
             dialling.insert(to.clone(), (number, Vec::new()));
         }
 
         self.dials.push(Dial {
             from: pid,
-            why: reason,
+            reason,
             address,
-            started: self.now,
-            asked_incumbent: false,
+            started_at: self.now,
+            probed_incumbent: false,
             accepted: None,
         });
 
         let hello_arrives_at = self.draw_hello_arrival(self.procs[pid].address, address);
-        self.at_micros(hello_arrives_at, Step::Dial(number));
+        self.schedule_at(hello_arrives_at, Step::Dial(number));
     }
 
     /// Draws the time at which the hello of a new dial arrives: after three one-way trips, each of
@@ -92,14 +92,14 @@ impl World {
     fn draw_hello_arrival(&mut self, from: SocketAddr, to: SocketAddr) -> u64 {
         let loss = self.loss_between(from, to);
         let link = self.link_between(from, to);
-        let deadline = self.now + micros(DIAL_LIMIT);
+        let deadline = self.now + micros(DIAL_TIMEOUT);
 
         let mut time = self.now;
         for _ in 0..3 {
-            time += self.one_way(&link);
-            while self.draw(loss) && time < deadline {
-                time += micros(HANDSHAKE_REPEAT);
-                self.fault(FaultKind::Loss);
+            time += self.draw_delay(&link);
+            while self.draw_chance(loss) && time < deadline {
+                time += micros(HANDSHAKE_RETRANSMIT_DELAY);
+                self.count_fault(FaultKind::Loss);
             }
         }
 
@@ -113,21 +113,21 @@ impl World {
         if !self.procs[from].running {
             return;
         }
-        if self.now >= dial.started + micros(dial.why.limit()) {
+        if self.now >= dial.started_at + micros(dial.reason.timeout()) {
             return self.fail_dial(number);
         }
 
-        let target = self.at_address.get(&dial.address).copied();
+        let target = self.listeners.get(&dial.address).copied();
         let is_cut = !self.can_dial(self.procs[from].address, dial.address);
         let is_target_paused = target.is_some_and(|target| self.procs[target].paused);
         if is_cut || self.procs[from].paused || is_target_paused {
-            return self.at(RETRY, Step::Dial(number));
+            return self.schedule(RETRY_INTERVAL, Step::Dial(number));
         }
 
         let Some(target) = target.filter(|target| *target != from) else {
             return self.fail_dial(number);
         };
-        let expected_id = dial.why.peer();
+        let expected_id = dial.reason.peer();
         if expected_id.is_some_and(|id| *id != self.procs[target].id) {
             return self.refuse_dial(number, CloseCode::IDENTITY_MISMATCH);
         }
@@ -145,25 +145,29 @@ impl World {
         let dialler = self.procs[from].id.clone();
         let acceptor = self.procs[target].id.clone();
 
-        match self.procs[target].core.judge(&hello, self.now_of(target)) {
-            Judgement::Admit => {}
+        match self.procs[target]
+            .core
+            .evaluate_admission(&hello, self.process_now(target))
+        {
+            AdmissionDecision::Admit => {}
             // The newcomer dials from the incumbent's address.
-            Judgement::Incumbent { address, .. } if address == self.procs[from].address => {}
-            Judgement::Refuse(code, reason) => {
+            AdmissionDecision::Incumbent { address, .. } if address == self.procs[from].address => {
+            }
+            AdmissionDecision::Refuse(code, reason) => {
                 let message = format!("refuses {dialler}: {}, {reason}", code.name());
-                self.note(&acceptor, &message);
+                self.trace_text(&acceptor, &message);
                 return self.refuse_dial(number, code);
             }
-            Judgement::Incumbent { epoch, address } => {
+            AdmissionDecision::Incumbent { epoch, address } => {
                 if self.incumbent_answers(target, &dialler, epoch, address) {
                     let message = format!("refuses {dialler}: an older process with that id lives");
-                    self.note(&acceptor, &message);
+                    self.trace_text(&acceptor, &message);
                     return self.refuse_dial(number, CloseCode::DUPLICATE_ID);
                 }
 
-                if !self.dials[number].asked_incumbent {
-                    self.dials[number].asked_incumbent = true;
-                    return self.at(INCUMBENT_LIMIT, Step::Dial(number));
+                if !self.dials[number].probed_incumbent {
+                    self.dials[number].probed_incumbent = true;
+                    return self.schedule(INCUMBENT_TIMEOUT, Step::Dial(number));
                 }
             }
         }
@@ -179,7 +183,7 @@ impl World {
         epoch: u64,
         address: SocketAddr,
     ) -> bool {
-        let Some(&listener) = self.at_address.get(&address) else {
+        let Some(&listener) = self.listeners.get(&address) else {
             return false;
         };
 
@@ -197,20 +201,18 @@ impl World {
         let conn = self.conns.len();
         self.conns.push(SimConn::new([from, target], self.now));
         self.dials[number].accepted = Some((conn, Box::new(welcome)));
-        self.enter(conn, 1, hello);
-        self.at_regular(KEEP_ALIVE, Step::KeepAlive(conn));
+        self.establish_end(conn, 1, hello);
+        self.schedule_regular(KEEP_ALIVE_INTERVAL, Step::KeepAlive(conn));
 
         let link = self.link_between(address, self.procs[from].address);
-        let arrives_at = self.now + self.one_way(&link);
-        self.at_micros(arrives_at, Step::Welcome(number));
+        let arrives_at = self.now + self.draw_delay(&link);
+        self.schedule_at(arrives_at, Step::Welcome(number));
     }
 
     /// Handles the acceptor's welcome at the dialler.
     pub(super) fn welcome_arrives(&mut self, number: usize) {
         let Dial {
-            from,
-            started: started_at,
-            ..
+            from, started_at, ..
         } = self.dials[number];
         let Some((conn, _)) = self.dials[number].accepted else {
             return;
@@ -220,9 +222,9 @@ impl World {
             return;
         }
 
-        if !self.passes(target, from) || self.procs[from].paused {
-            if self.now < started_at + micros(DIAL_LIMIT) {
-                return self.at(RETRY, Step::Welcome(number));
+        if !self.can_reach(target, from) || self.procs[from].paused {
+            if self.now < started_at + micros(DIAL_TIMEOUT) {
+                return self.schedule(RETRY_INTERVAL, Step::Welcome(number));
             }
 
             self.conns[conn].ends[0] = EndState::Closed;
@@ -232,42 +234,44 @@ impl World {
         let Some((_, welcome)) = self.dials[number].accepted.take() else {
             return;
         };
-        let decision = self.procs[from].core.judge(&welcome, self.now_of(from));
-        if let Judgement::Refuse(code, reason) = decision {
+        let decision = self.procs[from]
+            .core
+            .evaluate_admission(&welcome, self.process_now(from));
+        if let AdmissionDecision::Refuse(code, reason) = decision {
             let name = self.procs[from].id.clone();
             let message = format!("refuses the welcome of {}: {reason}", welcome.node_id);
-            self.note(&name, &message);
+            self.trace_text(&name, &message);
 
             self.conns[conn].ends[0] = EndState::Closed;
-            self.conns[conn].code = Some(code);
+            self.conns[conn].close_code = Some(code);
 
-            let link = self.link_of(from, target);
-            let arrives_at = self.now + self.one_way(&link);
-            self.at_micros(arrives_at, Step::Closed { conn, end: 1, code });
+            let link = self.process_link(from, target);
+            let arrives_at = self.now + self.draw_delay(&link);
+            self.schedule_at(arrives_at, Step::Closed { conn, end: 1, code });
             return self.end_dial(number, Some(code));
         }
 
         self.conns[conn].ends[0] = EndState::Open;
         let peer = welcome.node_id.clone();
-        self.enter(conn, 0, *welcome);
+        self.establish_end(conn, 0, *welcome);
         self.answer_seed(number, Answer::Member(peer));
     }
 
     /// Establishes one end of a connection and notifies its core.
-    fn enter(&mut self, conn: usize, end: usize, introduction: Introduction) {
-        let [pid, peer_pid] = self.conns[conn].seen_from(end);
+    fn establish_end(&mut self, conn: usize, end: usize, introduction: Introduction) {
+        let [pid, peer_pid] = self.conns[conn].pids_from(end);
         let peer = introduction.node_id.clone();
         let is_dialler = end == 0;
 
         let replaced = self.procs[pid].conns.insert(peer.clone(), conn);
         if let Some(replaced) = replaced {
-            self.silence(replaced, pid);
+            self.close_silently(replaced, pid);
             self.lose_streams(replaced, pid);
         }
-        self.conns[conn].heard[end] = self.now;
+        self.conns[conn].last_heard[end] = self.now;
 
         let remote = self.procs[peer_pid].address;
-        let rtt = self.link_of(pid, peer_pid).delay + self.link_of(peer_pid, pid).delay;
+        let rtt = self.process_link(pid, peer_pid).delay + self.process_link(peer_pid, pid).delay;
         let input = CoreInput::Connected {
             peer: peer.clone(),
             introduction: Box::new(introduction),
@@ -277,7 +281,7 @@ impl World {
         self.feed(pid, input);
 
         if is_dialler {
-            for bytes in std::mem::take(&mut self.conns[conn].early) {
+            for bytes in std::mem::take(&mut self.conns[conn].early_datagrams) {
                 let from = peer.clone();
                 self.feed(pid, CoreInput::Datagram { from, bytes });
             }
@@ -308,14 +312,14 @@ impl World {
         };
 
         let conn = &self.conns[conn];
-        let is_open = !conn.forgotten && !conn.ends.contains(&EndState::Closed);
+        let is_open = !conn.lost_nat_mapping && !conn.ends.contains(&EndState::Closed);
         is_open && conn.pids.contains(&pid) && conn.pids.contains(&peer)
     }
 
     /// Ends a dial that an existing connection has made unnecessary, and sends its queued messages.
     fn reuse_connection(&mut self, number: usize, target: Pid) {
         let from = self.dials[number].from;
-        if let DialReason::Wanted(to) = self.dials[number].why.clone() {
+        if let DialReason::Needed(to) = self.dials[number].reason.clone() {
             let (_, queued) = self.procs[from].dialling.remove(&to).unwrap_or_default();
             for bytes in queued {
                 self.send(from, &to, bytes);
@@ -329,7 +333,7 @@ impl World {
     fn refuse_dial(&mut self, number: usize, code: CloseCode) {
         let Dial { from, address, .. } = self.dials[number];
         let dialler = self.procs[from].id.clone();
-        self.refused.push((dialler, from, address, code));
+        self.refused_dials.push((dialler, from, address, code));
         self.end_dial(number, Some(code));
     }
 
@@ -340,11 +344,11 @@ impl World {
     /// Ends a failed dial. `refused` is the close code, if there was one.
     fn end_dial(&mut self, number: usize, refused: Option<CloseCode>) {
         let from = self.dials[number].from;
-        match self.dials[number].why.clone() {
-            DialReason::Wanted(peer) => {
+        match self.dials[number].reason.clone() {
+            DialReason::Needed(peer) => {
                 let pending_dial = self.procs[from].dialling.remove(&peer);
                 if let Some((_, queued)) = pending_dial {
-                    self.unsent += queued.len() as u64;
+                    self.unsent_messages += queued.len() as u64;
                 }
 
                 if !self.procs[from].conns.contains_key(&peer) {
@@ -370,7 +374,7 @@ impl World {
     /// Reports the result to the dialler, if it dialled a seed.
     fn answer_seed(&mut self, dial_number: usize, answer: Answer) {
         let dial = &self.dials[dial_number];
-        if let DialReason::Seed(number) = dial.why {
+        if let DialReason::Seed(number) = dial.reason {
             self.schedule_input(dial.from, CoreInput::Seed { number, answer });
         }
     }

@@ -14,7 +14,7 @@ pub(crate) struct Arrivals {
     delivered: HashMap<(Pid, TypeAndKey, NodeId), DeliveredVersion>,
     /// For shared types, the greatest version and source delivered to a process.
     highest: HashMap<(Pid, TypeAndKey), (DeliveredVersion, NodeId)>,
-    awaited: VecDeque<AwaitedWrite>,
+    pending: VecDeque<PendingWrite>,
 }
 
 #[derive(Clone, Copy, Debug, Default)]
@@ -26,26 +26,26 @@ struct DeliveredVersion {
 
 /// A write that must reach every honest node.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub(crate) struct AwaitedWrite {
-    pub(crate) at: u64,
-    pub(crate) place: TypeAndKey,
+pub(crate) struct PendingWrite {
+    pub(crate) written_at: u64,
+    pub(crate) type_and_key: TypeAndKey,
     pub(crate) source: NodeId,
     pub(crate) version: u64,
 }
 
 impl Arrivals {
     /// Records an honest node's write that has no time to live.
-    pub(crate) fn writes(&mut self, now: u64, record: &SyncableState) {
-        self.awaited.push_back(AwaitedWrite {
-            at: now,
-            place: (record.state_type.clone(), record.key.clone()),
+    pub(crate) fn on_write(&mut self, now: u64, record: &SyncableState) {
+        self.pending.push_back(PendingWrite {
+            written_at: now,
+            type_and_key: (record.state_type.clone(), record.key.clone()),
             source: record.source_node.clone(),
             version: record.version,
         });
     }
 
     /// Records a delivery. `is_genuine` is whether the record's source really wrote it.
-    pub(crate) fn delivers(
+    pub(crate) fn on_delivery(
         &mut self,
         now: u64,
         observer: Pid,
@@ -82,25 +82,25 @@ impl Arrivals {
     }
 
     /// Pops the oldest write if it was made by `time`.
-    pub(crate) fn next_by(&mut self, time: u64) -> Option<AwaitedWrite> {
-        let oldest = self.awaited.front()?;
-        if oldest.at > time {
+    pub(crate) fn pop_written_by(&mut self, time: u64) -> Option<PendingWrite> {
+        let oldest = self.pending.front()?;
+        if oldest.written_at > time {
             return None;
         }
 
-        self.awaited.pop_front()
+        self.pending.pop_front()
     }
 
     /// When `observer` received `write`, or a record that supersedes it.
-    pub(crate) fn delivered_at(&self, observer: Pid, write: &AwaitedWrite) -> Option<u64> {
-        let key = (observer, write.place.clone(), write.source.clone());
+    pub(crate) fn delivered_at(&self, observer: Pid, write: &PendingWrite) -> Option<u64> {
+        let key = (observer, write.type_and_key.clone(), write.source.clone());
         if let Some(latest) = self.delivered.get(&key)
             && latest.version >= write.version
         {
             return Some(latest.time);
         }
 
-        let (highest, source) = self.highest.get(&(observer, write.place.clone()))?;
+        let (highest, source) = self.highest.get(&(observer, write.type_and_key.clone()))?;
         let supersedes = (highest.version, source) >= (write.version, &write.source);
         supersedes.then_some(highest.time)
     }

@@ -12,14 +12,14 @@ pub(super) const ISSUER: u64 = 1;
 pub(super) struct SimAuthority {
     pub(super) grants: BTreeMap<NodeId, Grants>,
     /// The expiry time of each node's certificates, if they have one.
-    pub(super) ends_ms: BTreeMap<NodeId, u64>,
+    pub(super) expiry_ms: BTreeMap<NodeId, u64>,
     pub(super) revoked: Vec<NodeId>,
     /// The number of each node's list. It outlasts a restart, as with a `state-dir`.
     pub(super) lists: BTreeMap<NodeId, u64>,
 }
 
 impl SimAuthority {
-    pub(super) fn note_list(&mut self, node: &NodeId, issuer: u64, number: u64) {
+    pub(super) fn on_list_installed(&mut self, node: &NodeId, issuer: u64, number: u64) {
         if issuer == ISSUER {
             let list_number = self.lists.entry(node.clone()).or_default();
             *list_number = number.max(*list_number);
@@ -39,7 +39,7 @@ impl SimAuthority {
         SignerRights {
             grants: self.grants.get(signer).cloned().unwrap_or_default(),
             serial: String::new(),
-            end_ms: self.ends_ms.get(signer).copied().unwrap_or(u64::MAX),
+            not_after_ms: self.expiry_ms.get(signer).copied().unwrap_or(u64::MAX),
             is_revoked: self.is_revoked_at(verifier, signer),
         }
     }

@@ -8,7 +8,7 @@ use std::{
 };
 
 use super::{
-    link::{EndState, LaneKey, Parcel},
+    link::{EndState, LaneKey, StreamChunk},
     network::{BYTES_PER_MICRO, DATAGRAM_MAX},
 };
 use crate::{
@@ -18,44 +18,44 @@ use crate::{
 };
 
 /// The bytes of IP, UDP and QUIC around a packet's payload.
-const HEADERS: usize = 60;
+const HEADER_LEN: usize = 60;
 /// The maximum queueing delay of a datagram. One that would wait longer is dropped.
-const QUEUE_MAX: Duration = Duration::from_millis(500);
+const QUEUE_DELAY_MAX: Duration = Duration::from_millis(500);
 /// The unsent bytes that QUIC accepts for one stream.
 const STREAM_WINDOW: usize = 1 << 20;
 /// The unsent bytes of a message stream from which the transport drops messages.
-const MESSAGES_MAX: usize = STREAM_WINDOW + limits::BACKLOG_LEN_MAX;
+const MESSAGE_BACKLOG_MAX: usize = STREAM_WINDOW + limits::BACKLOG_LEN_MAX;
 /// The rate that represents no limit, in bytes per second.
-const UNLIMITED: u64 = BYTES_PER_MICRO * 1_000_000;
+const UNLIMITED_RATE: u64 = BYTES_PER_MICRO * 1_000_000;
 
 /// A host's address, and whether the direction is towards it.
-pub(crate) type LineKey = (SocketAddr, bool);
+pub(crate) type ThrottleKey = (SocketAddr, bool);
 
 /// The throttles of all hosts with a limit.
 #[derive(Debug, Default)]
-pub(super) struct Lines {
-    lines: BTreeMap<LineKey, Line>,
-    /// Invariant: each lane is in the `turns` of one throttle, and has a chunk.
+pub(super) struct Throttles {
+    by_key: BTreeMap<ThrottleKey, Throttle>,
+    /// Invariant: each lane is in the `ready_lanes` of one throttle, and has a chunk.
     backlogs: BTreeMap<LaneKey, Backlog>,
 }
 
 /// The bandwidth limit of one direction of a host's link.
 #[derive(Debug, Default)]
-struct Line {
+struct Throttle {
     /// Bytes per second.
     rate: u64,
     free_at: u64,
     /// The lanes that have data to send, in round-robin order. Invariant: a `Step::Packet` is
     /// scheduled while there are any.
-    turns: VecDeque<LaneKey>,
-    carried: u64,
+    ready_lanes: VecDeque<LaneKey>,
+    total_bytes: u64,
 }
 
-impl Line {
+impl Throttle {
     /// Transmits a packet, and returns the time at which its last byte has passed.
-    fn carry(&mut self, len: usize, now: u64) -> u64 {
-        let len = (len + HEADERS) as u64;
-        self.carried += len;
+    fn transmit(&mut self, len: usize, now: u64) -> u64 {
+        let len = (len + HEADER_LEN) as u64;
+        self.total_bytes += len;
 
         let duration = (len * 1_000_000).div_ceil(self.rate);
         self.free_at = self.free_at.max(now) + duration;
@@ -66,7 +66,7 @@ impl Line {
 /// The chunks of a stream that have not passed the throttle yet.
 #[derive(Debug, Default)]
 struct Backlog {
-    parcels: VecDeque<Parcel>,
+    chunks: VecDeque<StreamChunk>,
     /// The bytes still to pass.
     len: usize,
     /// The bytes of the first chunk that have passed.
@@ -89,13 +89,13 @@ impl Backlog {
     }
 
     /// Removes the chunks that have passed completely.
-    fn take_complete_chunks(&mut self) -> Vec<Parcel> {
+    fn take_complete_chunks(&mut self) -> Vec<StreamChunk> {
         let mut chunks = Vec::new();
-        while let Some(first) = self.parcels.front()
+        while let Some(first) = self.chunks.front()
             && first.len() <= self.passed
         {
             self.passed -= first.len();
-            chunks.extend(self.parcels.pop_front());
+            chunks.extend(self.chunks.pop_front());
         }
 
         chunks
@@ -108,43 +108,47 @@ impl World {
     pub(crate) fn set_bandwidth(&mut self, node: &NodeId, rate: Option<u64>) {
         let address = self.address_of(node);
         for is_inbound in [false, true] {
-            let throttle = self.lines.lines.entry((address, is_inbound)).or_default();
-            throttle.rate = rate.unwrap_or(UNLIMITED).max(1);
+            let throttle = self
+                .throttles
+                .by_key
+                .entry((address, is_inbound))
+                .or_default();
+            throttle.rate = rate.unwrap_or(UNLIMITED_RATE).max(1);
         }
 
-        self.note(node, &format!("its bandwidth is {rate:?} bytes a second"));
+        self.trace_text(node, &format!("its bandwidth is {rate:?} bytes a second"));
         if rate.is_some() {
-            self.fault(FaultKind::SlowLink);
+            self.count_fault(FaultKind::SlowLink);
         }
     }
 
     /// The bytes that a limited host has received and sent, with headers.
     #[cfg(test)]
-    pub(crate) fn carried(&self, node: &NodeId) -> [u64; 2] {
+    pub(crate) fn bytes_transferred(&self, node: &NodeId) -> [u64; 2] {
         let address = self.address_of(node);
-        [true, false].map(|is_inbound| self.lines.lines[&(address, is_inbound)].carried)
+        [true, false].map(|is_inbound| self.throttles.by_key[&(address, is_inbound)].total_bytes)
     }
 
     /// Reports the connections of a process on which a throttle is passing a stream. QUIC's acks
     /// are not simulated on others.
-    pub(super) fn paths_of(&self, pid: Pid) -> BTreeMap<NodeId, PathReport> {
+    pub(super) fn path_reports(&self, pid: Pid) -> BTreeMap<NodeId, PathReport> {
         let mut paths = BTreeMap::new();
-        for &(conn, end, _) in self.lines.backlogs.keys() {
+        for &(conn, end, _) in self.throttles.backlogs.keys() {
             let conn = &self.conns[conn];
-            let [from, to] = conn.seen_from(end);
+            let [from, to] = conn.pids_from(end);
             if from != pid {
                 continue;
             }
 
-            let is_open = conn.ends == [EndState::Open; 2] && !conn.forgotten;
-            let is_reachable = self.passes(from, to) && self.passes(to, from);
+            let is_open = conn.ends == [EndState::Open; 2] && !conn.lost_nat_mapping;
+            let is_reachable = self.can_reach(from, to) && self.can_reach(to, from);
             if !is_open || !is_reachable || self.procs[to].paused {
                 continue;
             }
 
-            let round_trip = self.link_of(from, to).delay * 2;
+            let round_trip = self.process_link(from, to).delay * 2;
             let path = PathReport {
-                answer_within: round_trip + QUEUE_MAX,
+                answer_timeout: round_trip + QUEUE_DELAY_MAX,
                 is_queued: true,
                 ..PathReport::default()
             };
@@ -155,83 +159,87 @@ impl World {
     }
 
     /// The slowest throttle between two processes, if there is a limit.
-    fn line_between(&self, from: Pid, to: Pid) -> Option<LineKey> {
+    fn throttle_between(&self, from: Pid, to: Pid) -> Option<ThrottleKey> {
         let outbound = (self.procs[from].address, false);
         let inbound = (self.procs[to].address, true);
 
         let (rate, key) = [outbound, inbound]
             .into_iter()
-            .filter_map(|key| Some((self.lines.lines.get(&key)?.rate, key)))
+            .filter_map(|key| Some((self.throttles.by_key.get(&key)?.rate, key)))
             .min()?;
-        (rate < UNLIMITED).then_some(key)
+        (rate < UNLIMITED_RATE).then_some(key)
     }
 
     /// Sends a datagram through its throttle. Returns the time at which it will have passed, or
     /// `None` if it is dropped.
-    pub(super) fn pass_datagram(&mut self, from: Pid, to: Pid, len: usize) -> Option<u64> {
-        let key = self.line_between(from, to);
-        let Some(throttle) = key.and_then(|key| self.lines.lines.get_mut(&key)) else {
+    pub(super) fn throttle_datagram(&mut self, from: Pid, to: Pid, len: usize) -> Option<u64> {
+        let key = self.throttle_between(from, to);
+        let Some(throttle) = key.and_then(|key| self.throttles.by_key.get_mut(&key)) else {
             return Some(self.now);
         };
-        if throttle.free_at > self.now + micros(QUEUE_MAX) {
+        if throttle.free_at > self.now + micros(QUEUE_DELAY_MAX) {
             return None;
         }
 
-        Some(throttle.carry(len, self.now))
+        Some(throttle.transmit(len, self.now))
     }
 
     /// Queues a chunk at its throttle, or returns it if there is no limit. The throttle reports
     /// `Sent` for a queued frame.
-    pub(super) fn queue_parcel(&mut self, lane_key: LaneKey, chunk: Parcel) -> Option<Parcel> {
-        if !self.lines.backlogs.contains_key(&lane_key) {
+    pub(super) fn queue_chunk(
+        &mut self,
+        lane_key: LaneKey,
+        chunk: StreamChunk,
+    ) -> Option<StreamChunk> {
+        if !self.throttles.backlogs.contains_key(&lane_key) {
             let (conn, end, _) = lane_key;
-            let [from, to] = self.conns[conn].seen_from(end);
-            let Some(key) = self.line_between(from, to) else {
+            let [from, to] = self.conns[conn].pids_from(end);
+            let Some(key) = self.throttle_between(from, to) else {
                 return Some(chunk);
             };
             self.activate_lane(key, lane_key);
         }
 
-        let entry = self.lines.backlogs.entry(lane_key);
+        let entry = self.throttles.backlogs.entry(lane_key);
         let backlog = entry.or_insert_with(|| Backlog::new(self.now));
-        let is_full = backlog.len > 0 && backlog.len + chunk.len() > MESSAGES_MAX;
-        if is_full && matches!(chunk, Parcel::Message(_)) {
-            self.unsent += 1;
+        let is_full = backlog.len > 0 && backlog.len + chunk.len() > MESSAGE_BACKLOG_MAX;
+        if is_full && matches!(chunk, StreamChunk::Message(_)) {
+            self.unsent_messages += 1;
             return None;
         }
 
         backlog.len += chunk.len();
-        if matches!(chunk, Parcel::Frame(_)) {
+        if matches!(chunk, StreamChunk::Frame(_)) {
             backlog.unreported += 1;
         }
-        backlog.parcels.push_back(chunk);
+        backlog.chunks.push_back(chunk);
 
         self.report_sent(lane_key);
         None
     }
 
     /// Adds a lane to a throttle's round robin, and starts the throttle if it was idle.
-    fn activate_lane(&mut self, key: LineKey, lane_key: LaneKey) {
-        let throttle = self.lines.lines.entry(key).or_default();
-        let was_idle = throttle.turns.is_empty();
-        throttle.turns.push_back(lane_key);
+    fn activate_lane(&mut self, key: ThrottleKey, lane_key: LaneKey) {
+        let throttle = self.throttles.by_key.entry(key).or_default();
+        let was_idle = throttle.ready_lanes.is_empty();
+        throttle.ready_lanes.push_back(lane_key);
 
         if was_idle {
             let free_at = throttle.free_at;
-            self.at_micros(free_at, Step::Packet(key));
+            self.schedule_at(free_at, Step::Packet(key));
         }
     }
 
     /// Discards the unsent data of a stream that was reset.
     pub(super) fn discard_backlog(&mut self, lane_key: LaneKey) {
-        let Some(backlog) = self.lines.backlogs.get_mut(&lane_key) else {
+        let Some(backlog) = self.throttles.backlogs.get_mut(&lane_key) else {
             return;
         };
 
         // The opening stays, since the peer learns of a stream even from its reset.
-        let chunks = &mut backlog.parcels;
-        chunks.retain(|chunk| matches!(chunk, Parcel::Open));
-        chunks.push_back(Parcel::Reset);
+        let chunks = &mut backlog.chunks;
+        chunks.retain(|chunk| matches!(chunk, StreamChunk::Open));
+        chunks.push_back(StreamChunk::Reset);
 
         backlog.len = chunks.len();
         backlog.passed = 0;
@@ -239,37 +247,37 @@ impl World {
     }
 
     /// Sends one packet of the next stream in a throttle's round robin.
-    pub(super) fn pass_packet(&mut self, key: LineKey) {
-        let throttle = self.lines.lines.get_mut(&key);
-        let Some(lane_key) = throttle.and_then(|throttle| throttle.turns.pop_front()) else {
+    pub(super) fn send_next_packet(&mut self, key: ThrottleKey) {
+        let throttle = self.throttles.by_key.get_mut(&key);
+        let Some(lane_key) = throttle.and_then(|throttle| throttle.ready_lanes.pop_front()) else {
             return;
         };
 
         let (conn, end, _) = lane_key;
-        let [from, to] = self.conns[conn].seen_from(end);
+        let [from, to] = self.conns[conn].pids_from(end);
         let mut len = 0;
         if self.conns[conn].ends[end] == EndState::Closed {
-            self.lines.backlogs.remove(&lane_key);
-        } else if self.passes(from, to) && !self.conns[conn].forgotten {
+            self.throttles.backlogs.remove(&lane_key);
+        } else if self.can_reach(from, to) && !self.conns[conn].lost_nat_mapping {
             len = self.fill_packet(lane_key);
         }
 
-        let throttle = self.lines.lines.entry(key).or_default();
-        if self.lines.backlogs.contains_key(&lane_key) {
-            throttle.turns.push_back(lane_key);
+        let throttle = self.throttles.by_key.entry(key).or_default();
+        if self.throttles.backlogs.contains_key(&lane_key) {
+            throttle.ready_lanes.push_back(lane_key);
         }
-        let free_at = throttle.carry(len, self.now);
+        let free_at = throttle.transmit(len, self.now);
 
         // A stream on a cut link only sends probes, which must not keep the simulator busy.
         let min_delay = if len == 0 { 5_000 } else { 0 };
-        if !throttle.turns.is_empty() {
-            self.at_micros(free_at.max(self.now + min_delay), Step::Packet(key));
+        if !throttle.ready_lanes.is_empty() {
+            self.schedule_at(free_at.max(self.now + min_delay), Step::Packet(key));
         }
     }
 
     /// Removes up to one packet of bytes from a backlog, and returns their number.
     fn fill_packet(&mut self, lane_key: LaneKey) -> usize {
-        let Some(backlog) = self.lines.backlogs.get_mut(&lane_key) else {
+        let Some(backlog) = self.throttles.backlogs.get_mut(&lane_key) else {
             return 0;
         };
 
@@ -282,27 +290,27 @@ impl World {
         }
 
         // Both sides are notified periodically while a long chunk is passing.
-        let interval = micros(limits::PROGRESS);
+        let interval = micros(limits::PROGRESS_INTERVAL);
         if self.now >= backlog.receiver_notified_at + interval {
             backlog.receiver_notified_at = self.now;
-            chunks.push(Parcel::Part(backlog.passed));
+            chunks.push(StreamChunk::Part(backlog.passed));
         }
         let notifies_sender = self.now >= backlog.sender_notified_at + interval;
         if notifies_sender {
             backlog.sender_notified_at = self.now;
         }
 
-        let is_empty = backlog.parcels.is_empty();
+        let is_empty = backlog.chunks.is_empty();
         self.report_sent(lane_key);
         if notifies_sender {
             self.report_to_sender(lane_key, StreamEvent::Sending);
         }
         if is_empty {
-            self.lines.backlogs.remove(&lane_key);
+            self.throttles.backlogs.remove(&lane_key);
         }
 
         for chunk in chunks {
-            self.launch_parcel(lane_key, chunk);
+            self.transmit_chunk(lane_key, chunk);
         }
 
         len
@@ -310,7 +318,7 @@ impl World {
 
     /// Reports the frames that the stream's window has accepted.
     fn report_sent(&mut self, lane_key: LaneKey) {
-        let Some(backlog) = self.lines.backlogs.get_mut(&lane_key) else {
+        let Some(backlog) = self.throttles.backlogs.get_mut(&lane_key) else {
             return;
         };
         if backlog.len > STREAM_WINDOW {
@@ -324,7 +332,7 @@ impl World {
     }
 
     fn report_to_sender(&mut self, (conn, end, lane_number): LaneKey, event: StreamEvent) {
-        let [from, to] = self.conns[conn].seen_from(end);
+        let [from, to] = self.conns[conn].pids_from(end);
         let mut streams = self.procs[from].streams.iter();
         let Some((&stream, _)) = streams.find(|(_, lane)| **lane == (conn, lane_number)) else {
             return;

@@ -19,7 +19,7 @@ use std::{
 use bytes::{Bytes, BytesMut};
 
 use self::forge::{Forger, push_hand_off};
-use super::liar::{CapturedTraffic, Forgeries, Liar};
+use super::adversary::{Adversary, CapturedTraffic, Forgeries};
 use crate::{
     NodeId, StateType,
     dev::sim::{Pid, Step, World, fault_kinds::Lie, process::CoreInput},
@@ -32,18 +32,18 @@ use crate::{
 
 /// Mean intervals between lies, of which a seed draws one. With long ones nodes converge in
 /// between; with short ones never.
-const PACES_MS: [u64; 6] = [200, 1_000, 4_000, 15_000, 30_000, 60_000];
+const LIE_INTERVALS_MS: [u64; 6] = [200, 1_000, 4_000, 15_000, 30_000, 60_000];
 
 /// How many of its own claims the adversary remembers, to contradict them.
-const LIVES_KEPT: usize = 16;
+const OWN_CLAIMS_MAX: usize = 16;
 
 /// The treatment of one message from the adversary's core.
-enum Fate {
-    Sent(Bytes),
-    Dropped,
-    Twice(Bytes),
-    Later(Bytes),
-    ToAnother(Bytes),
+enum Treatment {
+    Send(Bytes),
+    Drop,
+    Duplicate(Bytes),
+    Delay(Bytes),
+    Misdirect(Bytes),
 }
 
 impl World {
@@ -59,42 +59,42 @@ impl World {
     }
 
     /// Makes `node` the adversary.
-    pub(crate) fn make_liar(&mut self, node: &NodeId, lies: &BTreeSet<Lie>) {
+    pub(crate) fn make_adversary(&mut self, node: &NodeId, lies: &BTreeSet<Lie>) {
         let forging_lies: Vec<_> = lies
             .iter()
             .copied()
-            .filter(|lie| !lie.is_spoiling())
+            .filter(|lie| !lie.is_corruption())
             .collect();
-        let interval_ms = PACES_MS[self.rng.usize(..PACES_MS.len())];
+        let interval_ms = LIE_INTERVALS_MS[self.rng.usize(..LIE_INTERVALS_MS.len())];
         let message = format!("starts lying: {lies:?}, every {interval_ms} ms");
-        self.note(node, &message);
+        self.trace_text(node, &message);
 
         let settings = &self.settings;
         self.checks
-            .set_liar(node, &settings.signed, lies, settings.tombstone_ttl);
+            .set_adversary(node, &settings.signed, lies, settings.tombstone_ttl);
 
-        self.liar = Some(Liar {
+        self.adversary = Some(Adversary {
             pid: self.pid_of(node),
             lies: lies.clone(),
-            invented: forging_lies,
-            pace_ms: interval_ms,
-            spoilt_percent: self.rng.u32(1..40),
-            hoards: lies.contains(&Lie::Silence) && self.rng.bool(),
-            memory: CapturedTraffic::default(),
+            forging_lies,
+            interval_ms,
+            corruption_percent: self.rng.u32(1..40),
+            drops_hand_offs: lies.contains(&Lie::Silence) && self.rng.bool(),
+            captured: CapturedTraffic::default(),
             forgeries: Forgeries::default(),
             last_stream: 1 << 40,
         });
-        self.at(Duration::ZERO, Step::Lie);
+        self.schedule(Duration::ZERO, Step::Lie);
     }
 
     /// Revokes the node's certificate at all nodes simultaneously, closes its connections and stops
     /// it.
     pub(crate) fn revoke(&mut self, node: &NodeId) {
-        self.note(node, "is revoked");
+        self.trace_text(node, "is revoked");
         self.revoked
             .set(node.clone())
             .expect("one node is revoked in a world");
-        self.liar = None;
+        self.adversary = None;
 
         let pid = self.pid_of(node);
         for other in (0..self.procs.len()).filter(|other| *other != pid) {
@@ -103,26 +103,30 @@ impl World {
         self.stop_process(pid);
     }
 
-    pub(super) fn is_liar(&self, pid: Pid) -> bool {
-        self.liar
+    pub(super) fn is_adversary(&self, pid: Pid) -> bool {
+        self.adversary
             .as_ref()
             .is_some_and(|adversary| adversary.pid == pid)
     }
 
     /// Captures the input of the adversary's core.
     pub(super) fn capture(&mut self, pid: Pid, input: &CoreInput) {
-        let Some(adversary) = self.liar.as_mut().filter(|adversary| adversary.pid == pid) else {
+        let Some(adversary) = self
+            .adversary
+            .as_mut()
+            .filter(|adversary| adversary.pid == pid)
+        else {
             return;
         };
 
         match input {
             CoreInput::Datagram { bytes, .. } | CoreInput::Message { bytes, .. } => {
-                adversary.memory.learn(bytes);
+                adversary.captured.capture_message(bytes);
             }
             CoreInput::Stream {
                 input: StreamEvent::Frame(bytes),
                 ..
-            } => adversary.memory.learn_parts(bytes),
+            } => adversary.captured.capture_parts(bytes),
             _ => {}
         }
     }
@@ -141,27 +145,27 @@ impl World {
 impl World {
     /// Sends a message of the adversary's core, possibly corrupted.
     pub(super) fn send_corrupted(&mut self, to: &NodeId, bytes: Bytes) {
-        let Some(mut adversary) = self.liar.take() else {
+        let Some(mut adversary) = self.adversary.take() else {
             return;
         };
 
         let pid = adversary.pid;
-        adversary.memory.learn(&bytes);
-        let treatment = self.spoil(&adversary, bytes);
-        self.liar = Some(adversary);
+        adversary.captured.capture_message(&bytes);
+        let treatment = self.draw_treatment(&adversary, bytes);
+        self.adversary = Some(adversary);
 
         match treatment {
-            Fate::Dropped => {}
-            Fate::Sent(bytes) => self.transmit(pid, to, bytes),
-            Fate::Twice(bytes) => {
+            Treatment::Drop => {}
+            Treatment::Send(bytes) => self.transmit(pid, to, bytes),
+            Treatment::Duplicate(bytes) => {
                 self.transmit(pid, to, bytes.clone());
                 self.transmit(pid, to, bytes);
             }
-            Fate::Later(bytes) => {
+            Treatment::Delay(bytes) => {
                 let delay = Duration::from_millis(self.rng.u64(1..120_000));
-                self.at(delay, Step::Say(pid, to.clone(), bytes));
+                self.schedule(delay, Step::SendDelayed(pid, to.clone(), bytes));
             }
-            Fate::ToAnother(bytes) => {
+            Treatment::Misdirect(bytes) => {
                 let peers = self.procs[pid].peers();
                 if !peers.is_empty() {
                     let index = self.rng.usize(..peers.len());
@@ -173,65 +177,65 @@ impl World {
 
     /// Returns the frames that the adversary sends in place of one from its core.
     pub(super) fn corrupt_frame(&mut self, bytes: Bytes) -> Vec<Bytes> {
-        let Some(mut adversary) = self.liar.take() else {
+        let Some(mut adversary) = self.adversary.take() else {
             return vec![bytes];
         };
 
-        adversary.memory.learn_parts(&bytes);
-        let treatment = self.spoil(&adversary, bytes);
+        adversary.captured.capture_parts(&bytes);
+        let treatment = self.draw_treatment(&adversary, bytes);
         let mut frames = match treatment {
-            Fate::Dropped | Fate::Later(_) => Vec::new(),
-            Fate::Sent(bytes) | Fate::ToAnother(bytes) => vec![bytes],
-            Fate::Twice(bytes) => vec![bytes.clone(), bytes],
+            Treatment::Drop | Treatment::Delay(_) => Vec::new(),
+            Treatment::Send(bytes) | Treatment::Misdirect(bytes) => vec![bytes],
+            Treatment::Duplicate(bytes) => vec![bytes.clone(), bytes],
         };
 
-        let can_forge = !adversary.invented.is_empty();
-        if can_forge && self.rng.u32(..100) < adversary.spoilt_percent {
+        let can_forge = !adversary.forging_lies.is_empty();
+        if can_forge && self.rng.u32(..100) < adversary.corruption_percent {
             let lie = self.draw_forging_lie(&adversary);
             let forged = self.forger(&mut adversary).frame(lie);
             frames.insert(0, forged);
             self.count_lie(lie);
-            self.note_signed(&mut adversary);
+            self.report_signed_claims(&mut adversary);
         }
 
-        self.liar = Some(adversary);
+        self.adversary = Some(adversary);
         frames
     }
 
-    fn spoil(&mut self, adversary: &Liar, bytes: Bytes) -> Fate {
-        if adversary.hoards && has_hand_off(&bytes) {
+    fn draw_treatment(&mut self, adversary: &Adversary, bytes: Bytes) -> Treatment {
+        if adversary.drops_hand_offs && has_hand_off(&bytes) {
             self.count_lie(Lie::Silence);
-            return Fate::Dropped;
+            return Treatment::Drop;
         }
 
         let corruptions: Vec<_> = adversary
             .lies
             .iter()
             .copied()
-            .filter(|lie| lie.is_spoiling())
+            .filter(|lie| lie.is_corruption())
             .collect();
-        if corruptions.is_empty() || self.rng.u32(..100) >= adversary.spoilt_percent {
-            return Fate::Sent(bytes);
+        if corruptions.is_empty() || self.rng.u32(..100) >= adversary.corruption_percent {
+            return Treatment::Send(bytes);
         }
 
         let lie = corruptions[self.rng.usize(..corruptions.len())];
         self.count_lie(lie);
 
         match (lie, self.rng.u32(..3)) {
-            (Lie::Echoes, 0) => Fate::Twice(bytes),
-            (Lie::Echoes, 1) => Fate::Later(bytes),
-            (Lie::Echoes, _) => Fate::ToAnother(bytes),
+            (Lie::Echoes, 0) => Treatment::Duplicate(bytes),
+            (Lie::Echoes, 1) => Treatment::Delay(bytes),
+            (Lie::Echoes, _) => Treatment::Misdirect(bytes),
             (Lie::Noise, 0) => {
                 let len = self.rng.usize(..=bytes.len());
-                Fate::Sent(bytes.slice(..len))
+                Treatment::Send(bytes.slice(..len))
             }
-            (Lie::Noise, _) => Fate::Sent(self.flip(&bytes)),
-            (Lie::Alterations, _) => Fate::Sent(self.alter(&bytes)),
-            _ => Fate::Dropped,
+            (Lie::Noise, _) => Treatment::Send(self.flip_bit(&bytes)),
+            (Lie::Alterations, _) => Treatment::Send(self.alter_values(&bytes)),
+            _ => Treatment::Drop,
         }
     }
 
-    fn flip(&mut self, bytes: &Bytes) -> Bytes {
+    fn flip_bit(&mut self, bytes: &Bytes) -> Bytes {
         let mut flipped = BytesMut::from(&bytes[..]);
         if !flipped.is_empty() {
             let offset = self.rng.usize(..flipped.len());
@@ -242,7 +246,7 @@ impl World {
     }
 
     /// Replaces the record values in a message.
-    fn alter(&mut self, bytes: &Bytes) -> Bytes {
+    fn alter_values(&mut self, bytes: &Bytes) -> Bytes {
         let Ok(parts) = codec::parts(bytes) else {
             return bytes.clone();
         };
@@ -251,7 +255,7 @@ impl World {
         for (part, body) in parts {
             if part == kind::SPREAD
                 && let Ok((head, payload)) = codec::head_and_rest(&body)
-                && let Ok(inner_parts) = codec::bare_parts(&payload)
+                && let Ok(inner_parts) = codec::nested_parts(&payload)
             {
                 let mut altered = Packet::new();
                 for (part, body) in inner_parts {
@@ -282,12 +286,12 @@ impl World {
 /// Injection of forged messages.
 impl World {
     /// Sends the adversary's next forged messages, and schedules the following ones.
-    pub(super) fn lie(&mut self) {
-        let Some(mut adversary) = self.liar.take() else {
+    pub(super) fn send_lies(&mut self) {
+        let Some(mut adversary) = self.adversary.take() else {
             return;
         };
 
-        if !adversary.invented.is_empty() {
+        if !adversary.forging_lies.is_empty() {
             // An occasional burst.
             let count = if self.rng.u32(..32) == 0 { 30 } else { 1 };
             for _ in 0..count {
@@ -296,20 +300,20 @@ impl World {
             }
         }
 
-        self.dial_again(adversary.pid);
+        self.redial_members(adversary.pid);
 
-        let delay = Duration::from_millis(self.rng.u64(1..2 * adversary.pace_ms));
-        self.liar = Some(adversary);
-        self.at(delay, Step::Lie);
+        let delay = Duration::from_millis(self.rng.u64(1..2 * adversary.interval_ms));
+        self.adversary = Some(adversary);
+        self.schedule(delay, Step::Lie);
     }
 
-    fn draw_forging_lie(&mut self, adversary: &Liar) -> Lie {
-        let lies = &adversary.invented;
+    fn draw_forging_lie(&mut self, adversary: &Adversary) -> Lie {
+        let lies = &adversary.forging_lies;
         lies[self.rng.usize(..lies.len())]
     }
 
     /// Sends a lie to one peer or all, either identical or forged separately for each.
-    fn send_lie(&mut self, adversary: &mut Liar, lie: Lie) {
+    fn send_lie(&mut self, adversary: &mut Adversary, lie: Lie) {
         let mut peers = self.procs[adversary.pid].peers();
         self.rng.shuffle(&mut peers);
         if self.rng.bool() {
@@ -340,22 +344,22 @@ impl World {
             }
         }
 
-        self.note_signed(adversary);
+        self.report_signed_claims(adversary);
     }
 
     /// Reports the claims that the adversary has signed to the checker, and discards the oldest.
-    fn note_signed(&mut self, adversary: &mut Liar) {
+    fn report_signed_claims(&mut self, adversary: &mut Adversary) {
         let name = &self.procs[adversary.pid].id;
-        let incarnations = &mut adversary.forgeries.lives;
+        let incarnations = &mut adversary.forgeries.incarnations;
         for incarnation in &*incarnations {
-            self.checks.signs(name, *incarnation);
+            self.checks.on_signed_claim(name, *incarnation);
         }
 
-        let excess = incarnations.len().saturating_sub(LIVES_KEPT);
+        let excess = incarnations.len().saturating_sub(OWN_CLAIMS_MAX);
         incarnations.drain(..excess);
     }
 
-    fn inject_stream(&mut self, adversary: &mut Liar, peer: &NodeId, frames: &[Bytes]) {
+    fn inject_stream(&mut self, adversary: &mut Adversary, peer: &NodeId, frames: &[Bytes]) {
         adversary.last_stream += 2;
         let stream = StreamId(adversary.last_stream);
         self.open_stream(adversary.pid, peer, stream);
@@ -371,8 +375,8 @@ impl World {
         }
     }
 
-    fn forger<'a>(&'a mut self, adversary: &'a mut Liar) -> Forger<'a> {
-        let now = self.now_of(adversary.pid);
+    fn forger<'a>(&'a mut self, adversary: &'a mut Adversary) -> Forger<'a> {
+        let now = self.process_now(adversary.pid);
         let types: Vec<StateType> = self.types.iter().cloned().collect();
         let core = &mut self.procs[adversary.pid].core;
         let members = core.nodes().into_values().collect();
@@ -380,7 +384,7 @@ impl World {
         Forger {
             rng: &mut self.rng,
             core,
-            memory: &adversary.memory,
+            captured: &adversary.captured,
             forgeries: &mut adversary.forgeries,
             types,
             members,
@@ -389,7 +393,7 @@ impl World {
     }
 
     /// Immediately redials every member that has closed its connection.
-    fn dial_again(&mut self, pid: Pid) {
+    fn redial_members(&mut self, pid: Pid) {
         let process = &self.procs[pid];
         let mut members = process.core.nodes();
         members.retain(|id, _| *id != process.id && !process.conns.contains_key(id));

@@ -10,7 +10,7 @@ use std::{
     time::{Duration, SystemTime},
 };
 
-pub(crate) use self::convergence::{NodeSnapshot, acknowledged, disagreement, synced};
+pub(crate) use self::convergence::{NodeSnapshot, check_acknowledged, check_synced, disagreement};
 use crate::{
     ClusterEvent, EventKind, NodeId, NodeStatus, StateType, SyncableState,
     dev::sim::{WALL_BASE_MS, arrivals::Arrivals, clock::micros, fault_kinds::Lie, process::Pid},
@@ -19,10 +19,10 @@ use crate::{
 };
 
 /// The maximum number of steps at one instant. More count as an endless loop.
-pub(crate) const STEPS_AT_ONCE_MAX: u64 = 20_000;
+pub(crate) const STEPS_PER_INSTANT_MAX: u64 = 20_000;
 /// The maximum number of outputs of one input. More count as an endless loop. A frame full of the
 /// smallest records causes some 50,000.
-pub(crate) const OUTPUTS_AT_ONCE_MAX: u64 = 100_000;
+pub(crate) const OUTPUTS_PER_INPUT_MAX: u64 = 100_000;
 /// The maximum number of frames queued on one stream. The transport ends the stream beyond this.
 pub(crate) const FRAMES_WAITING_MAX: usize = 32;
 
@@ -67,40 +67,40 @@ struct Write {
 /// Type, key and writer.
 type WriteKey = (StateType, String, NodeId);
 /// A value and its version.
-type Versioned = (Vec<u8>, u64);
+type VersionedValue = (Vec<u8>, u64);
 /// The latest write of each value and version of one key. `None` represents a removal of any
 /// version.
-type KeyWrites = HashMap<Option<Versioned>, Write>;
+type KeyWrites = HashMap<Option<VersionedValue>, Write>;
 
 /// The adversary, and the anomalies that it can cause at honest nodes.
 #[derive(Debug)]
-struct BadMember {
+struct AdversaryModel {
     id: NodeId,
     /// The types in which the adversary cannot alter or forge other nodes' records.
     signed: Signed,
     /// Whether the adversary reports dots falsely as deleted or known. A node can then miss a
     /// superseding record, and store neither version until the divergence is repaired.
-    hides: bool,
+    hides_records: bool,
     /// Whether the adversary makes others forget dead or left members.
     forgets_members: bool,
     /// The tombstone lifetime in microseconds. After it, the adversary can resurrect a deleted
     /// record.
-    forgets_after: u64,
+    tombstone_ttl_micros: u64,
 }
 
-impl BadMember {
+impl AdversaryModel {
     /// Whether the adversary can cause `record` to be delivered although nobody wrote it.
-    fn may_invent(&self, record: &SyncableState) -> bool {
+    fn may_forge(&self, record: &SyncableState) -> bool {
         let is_own = record.source_node == self.id;
         let is_signed = self.signed.covers(record.state_type.as_str());
-        let is_false_deletion = self.hides && record.deleted;
+        let is_false_deletion = self.hides_records && record.deleted;
         is_own || !is_signed || is_false_deletion
     }
 
     /// Whether the adversary can cause `record` to be delivered again or late, by having its
     /// successor dropped.
-    fn may_bring_back(&self, record: &SyncableState) -> bool {
-        self.may_invent(record) || self.hides
+    fn may_redeliver(&self, record: &SyncableState) -> bool {
+        self.may_forge(record) || self.hides_records
     }
 }
 
@@ -109,7 +109,7 @@ impl BadMember {
 #[derive(Debug, Default)]
 pub(crate) struct Checker {
     /// The latest epoch and incarnation seen, by observer and member.
-    lives: HashMap<(Pid, NodeId), (u64, u64)>,
+    incarnations: HashMap<(Pid, NodeId), (u64, u64)>,
     /// The latest epoch and incarnation that each node has claimed.
     claimed: HashMap<NodeId, (u64, u64)>,
     /// The latest epoch of each process.
@@ -119,27 +119,27 @@ pub(crate) struct Checker {
     /// its old version.
     removed: HashSet<(StateType, String)>,
     /// When a key was last removed, or its removal last delivered.
-    gone: HashMap<(StateType, String), u64>,
+    removed_at: HashMap<(StateType, String), u64>,
     /// Types that a process has disabled and enabled again, so that their records are delivered
     /// again.
     relearning: HashSet<(Pid, StateType)>,
-    writes: u64,
+    write_count: u64,
     /// Each process's own writes, by version and timestamp.
-    own: HashSet<(Pid, WriteKey, u64, SystemTime)>,
+    own_writes: HashSet<(Pid, WriteKey, u64, SystemTime)>,
     /// Whether a leave may go unnoticed in this run, and look like a death.
-    goodbyes_lost: bool,
+    allows_lost_leaves: bool,
     applied: HashSet<AppliedKey>,
     registers: HashMap<RegisterKey, Applied>,
     /// A member's status according to its latest event, by observer.
-    paths: HashMap<(Pid, NodeId), NodeStatus>,
+    statuses: HashMap<(Pid, NodeId), NodeStatus>,
     /// Members forgotten on request. They may appear to join as new.
     forgotten: BTreeSet<NodeId>,
     /// Nodes that have begun an epoch years ahead. A peer that accepted it repeats their shared
     /// writes with the next version, and drops their registers.
     years_ahead: BTreeSet<NodeId>,
     /// How each stopped node ended.
-    ends: HashMap<NodeId, Exit>,
-    bad: Option<BadMember>,
+    exits: HashMap<NodeId, Exit>,
+    adversary: Option<AdversaryModel>,
     pub(crate) arrivals: Arrivals,
     /// The time of the latest step.
     now: u64,
@@ -150,13 +150,16 @@ pub(crate) struct Checker {
 impl Checker {
     /// Checks that a member's epoch and incarnation never decrease at one observer, nor exceed what
     /// it claimed.
-    pub(crate) fn see_incarnation(
+    pub(crate) fn check_incarnation(
         &mut self,
         observer: Pid,
         member: &NodeId,
         incarnation: (u64, u64),
     ) -> Result<(), String> {
-        let previous = self.lives.entry((observer, member.clone())).or_default();
+        let previous = self
+            .incarnations
+            .entry((observer, member.clone()))
+            .or_default();
         if incarnation < *previous && !self.forgotten.contains(member) {
             return Err(format!(
                 "{member} went back from epoch and incarnation {previous:?} to {incarnation:?}"
@@ -168,7 +171,7 @@ impl Checker {
             Some(claimed) if incarnation > *claimed => Err(format!(
                 "{member} is seen at {incarnation:?}, but has claimed at most {claimed:?}"
             )),
-            None if self.bad.is_some() => {
+            None if self.adversary.is_some() => {
                 Err(format!("{member} is a member, and there is no such node"))
             }
             _ => Ok(()),
@@ -177,7 +180,7 @@ impl Checker {
 
     /// Records that `node` is the adversary. Assumes that it is the only one and that the network
     /// has no faults.
-    pub(crate) fn set_liar(
+    pub(crate) fn set_adversary(
         &mut self,
         node: &NodeId,
         signed: &Signed,
@@ -188,45 +191,47 @@ impl Checker {
         let forgets_members = lies.contains(&Lie::Forgets);
         let tombstone_ttl_micros = micros(tombstone_ttl);
 
-        self.bad = Some(BadMember {
+        self.adversary = Some(AdversaryModel {
             id: node.clone(),
             signed: signed.clone(),
-            hides: hides_records,
+            hides_records,
             forgets_members,
-            forgets_after: tombstone_ttl_micros,
+            tombstone_ttl_micros,
         });
 
         if forgets_members {
-            self.forgotten(node); // it may claim to have left first
+            self.on_forget(node); // it may claim to have left first
         }
     }
 
     /// Whether nodes may disagree on `record` until it expires: digests omit expiring records.
-    pub(crate) fn may_differ_for_a_while(&self, record: &SyncableState) -> bool {
-        self.bad
+    pub(crate) fn may_differ_until_expiry(&self, record: &SyncableState) -> bool {
+        self.adversary
             .as_ref()
-            .is_some_and(|adversary| adversary.may_bring_back(record))
+            .is_some_and(|adversary| adversary.may_redeliver(record))
     }
 
     /// Whether the adversary reports dots falsely as deleted or known.
-    pub(crate) fn may_be_hidden(&self) -> bool {
-        self.bad.as_ref().is_some_and(|adversary| adversary.hides)
+    pub(crate) fn may_hide_records(&self) -> bool {
+        self.adversary
+            .as_ref()
+            .is_some_and(|adversary| adversary.hides_records)
     }
 
     /// Records an epoch and incarnation that `node` has signed.
-    pub(crate) fn signs(&mut self, node: &NodeId, incarnation: (u64, u64)) {
+    pub(crate) fn on_signed_claim(&mut self, node: &NodeId, incarnation: (u64, u64)) {
         let claimed = self.claimed.entry(node.clone()).or_default();
         *claimed = incarnation.max(*claimed);
     }
 
     /// Checks that no lie makes an honest node close the connection of another that has not left.
-    pub(crate) fn closes(
+    pub(crate) fn check_close(
         &self,
         peer: &NodeId,
         code: CloseCode,
         reason: &str,
     ) -> Result<(), String> {
-        let Some(adversary) = &self.bad else {
+        let Some(adversary) = &self.adversary else {
             return Ok(());
         };
         if adversary.id == *peer || self.has_left(peer) {
@@ -240,34 +245,34 @@ impl Checker {
     }
 
     fn has_left(&self, node: &NodeId) -> bool {
-        self.ends.get(node) == Some(&Exit::Left)
+        self.exits.get(node) == Some(&Exit::Left)
     }
 
     /// Whether the run has an adversary, and `node` is another node.
     fn is_potential_victim(&self, node: &NodeId) -> bool {
-        self.bad
+        self.adversary
             .as_ref()
             .is_some_and(|adversary| adversary.id != *node)
     }
 
     /// Records a process's own epoch and incarnation.
-    pub(crate) fn claims(&mut self, pid: Pid, node: &NodeId, incarnation: (u64, u64)) {
+    pub(crate) fn on_own_claim(&mut self, pid: Pid, node: &NodeId, incarnation: (u64, u64)) {
         let (epoch, _) = incarnation;
         self.epochs.insert(pid, epoch);
         if epoch > WALL_BASE_MS + YEAR_MS {
             self.years_ahead.insert(node.clone());
         }
 
-        self.signs(node, incarnation);
+        self.on_signed_claim(node, incarnation);
     }
 
     /// Records a user's write.
-    pub(crate) fn writes(&mut self, pid: Pid, epoch: u64, record: &SyncableState, expires: bool) {
-        self.writes += 1;
+    pub(crate) fn on_write(&mut self, pid: Pid, epoch: u64, record: &SyncableState, expires: bool) {
+        self.write_count += 1;
         let write = Write {
             writer: pid,
             epoch,
-            number: self.writes,
+            number: self.write_count,
             expires,
         };
 
@@ -282,25 +287,25 @@ impl Checker {
             let register = (pid, record.state_type.clone(), record.key.clone(), None);
             self.registers.remove(&register);
         } else if self.is_potential_victim(&record.source_node) {
-            self.arrivals.writes(self.now, record);
+            self.arrivals.on_write(self.now, record);
         }
 
         let own_write = (pid, write_key(record), record.version, record.timestamp);
-        self.own.insert(own_write);
+        self.own_writes.insert(own_write);
     }
 
     /// Records a user's removal of a key.
-    pub(crate) fn removes(
+    pub(crate) fn on_remove(
         &mut self,
         pid: Pid,
         epoch: u64,
         (state_type, key, node): (&StateType, &str, &NodeId),
     ) {
-        self.writes += 1;
+        self.write_count += 1;
         let write = Write {
             writer: pid,
             epoch,
-            number: self.writes,
+            number: self.write_count,
             expires: false,
         };
 
@@ -309,22 +314,27 @@ impl Checker {
         written.insert(None, write);
 
         self.removed.insert((state_type.clone(), key.into()));
-        self.gone.insert((state_type.clone(), key.into()), self.now);
+        self.removed_at
+            .insert((state_type.clone(), key.into()), self.now);
     }
 
     /// Records that a process drops a type and will receive it again.
-    pub(crate) fn relearns(&mut self, observer: Pid, state_type: &StateType) {
+    pub(crate) fn on_relearn(&mut self, observer: Pid, state_type: &StateType) {
         self.relearning.insert((observer, state_type.clone()));
     }
 
     /// Allows a node that left to be declared dead.
     pub(crate) fn allow_lost_leaves(&mut self) {
-        self.goodbyes_lost = true;
+        self.allows_lost_leaves = true;
     }
 
     /// Checks a delivery to a provider: the record was written, arrives once per process and in its
     /// register's order, and is not the process's own, except as its expiry.
-    pub(crate) fn apply(&mut self, observer: Pid, record: &SyncableState) -> Result<(), String> {
+    pub(crate) fn check_delivery(
+        &mut self,
+        observer: Pid,
+        record: &SyncableState,
+    ) -> Result<(), String> {
         let state_type = &record.state_type;
         let label = describe(record);
         let write = self.originating_write(record);
@@ -334,13 +344,13 @@ impl Checker {
         let may_be_removed = may_be_dropped || self.removed.contains(&type_and_key);
         let is_implied_removal = record.deleted && write.is_none() && may_be_removed;
         if record.deleted {
-            self.gone.insert(type_and_key.clone(), self.now);
+            self.removed_at.insert(type_and_key.clone(), self.now);
         }
         let may_resurface = self.may_resurface(record, &type_and_key);
 
         // Somebody must have written the record.
-        let adversary = self.bad.as_ref();
-        let may_be_forged = adversary.is_some_and(|adversary| adversary.may_invent(record));
+        let adversary = self.adversary.as_ref();
+        let may_be_forged = adversary.is_some_and(|adversary| adversary.may_forge(record));
         let is_explained = write.is_some() || is_implied_removal || may_be_forged;
         if !is_explained && !self.written.is_empty() {
             return Err(format!("{label} was written by nobody"));
@@ -349,7 +359,7 @@ impl Checker {
         if adversary.is_some() {
             let is_genuine = write.is_some();
             self.arrivals
-                .delivers(self.now, observer, record, is_genuine);
+                .on_delivery(self.now, observer, record, is_genuine);
         }
 
         // With an adversary, tombstones may repeat: a divergence repair resends collected ones, and
@@ -395,9 +405,9 @@ impl Checker {
 
     /// The user's write that produced `record`.
     fn originating_write(&self, record: &SyncableState) -> Option<Write> {
-        self.write_of(record, &record.source_node, record.version)
+        self.find_write(record, &record.source_node, record.version)
             .or_else(|| self.repeated_write(record))
-            .or_else(|| self.rewritten(record))
+            .or_else(|| self.rewritten_write(record))
     }
 
     /// Whether a node may drop `record` although nobody has removed it.
@@ -408,23 +418,23 @@ impl Checker {
 
     /// Whether the adversary can cause `record` to be delivered again or late.
     fn may_resurface(&self, record: &SyncableState, type_and_key: &(StateType, String)) -> bool {
-        let Some(adversary) = &self.bad else {
+        let Some(adversary) = &self.adversary else {
             return false;
         };
 
-        if let Some(&removed_at) = self.gone.get(type_and_key) {
+        if let Some(&removed_at) = self.removed_at.get(type_and_key) {
             let tombstone_age = self.now.saturating_sub(removed_at);
-            if tombstone_age >= adversary.forgets_after {
+            if tombstone_age >= adversary.tombstone_ttl_micros {
                 return true;
             }
         }
 
-        adversary.may_bring_back(record) || self.may_be_retired(record)
+        adversary.may_redeliver(record) || self.may_be_retired(record)
     }
 
     fn is_own_write(&self, pid: Pid, record: &SyncableState) -> bool {
         let own_write = (pid, write_key(record), record.version, record.timestamp);
-        self.own.contains(&own_write)
+        self.own_writes.contains(&own_write)
     }
 
     /// Whether `write` may have been published again. A writer whose clock went back republishes
@@ -474,7 +484,7 @@ impl Checker {
         Ok(())
     }
 
-    fn write_of(&self, record: &SyncableState, writer: &NodeId, version: u64) -> Option<Write> {
+    fn find_write(&self, record: &SyncableState, writer: &NodeId, version: u64) -> Option<Write> {
         let key = (
             record.state_type.clone(),
             record.key.clone(),
@@ -494,7 +504,7 @@ impl Checker {
     /// node's cluster clock, so that the node retires the record early, and gets it again from a
     /// peer.
     fn may_be_retired(&self, record: &SyncableState) -> bool {
-        if self.bad.is_none() || !record.state_type.stops_counting_at_death() {
+        if self.adversary.is_none() || !record.state_type.stops_counting_at_death() {
             return false;
         }
         let Some(&(latest_epoch, _)) = self.claimed.get(&record.source_node) else {
@@ -518,12 +528,12 @@ impl Checker {
         let version = record.version.checked_sub(1)?;
         self.years_ahead
             .iter()
-            .find_map(|writer| self.write_of(record, writer, version))
+            .find_map(|writer| self.find_write(record, writer, version))
     }
 
     /// The write that the record's source has repeated with a higher version, to supersede one of
     /// its earlier run.
-    fn rewritten(&self, record: &SyncableState) -> Option<Write> {
+    fn rewritten_write(&self, record: &SyncableState) -> Option<Write> {
         if record.deleted {
             return None;
         }
@@ -550,7 +560,7 @@ impl Checker {
 
     /// Checks that a node that left is not declared dead, and that each member's events are in a
     /// legal order: it joins first, is suspected before it dies, and so on.
-    pub(crate) fn event(
+    pub(crate) fn check_event(
         &mut self,
         observer: Pid,
         observer_id: &NodeId,
@@ -562,15 +572,15 @@ impl Checker {
 
         // The adversary can replay a forgotten member's claim to a joining node, which then finds
         // that member silent.
-        let may_be_replayed = self.bad.is_some() && self.forgotten.contains(node);
-        let must_stay_left = self.has_left(node) && !self.goodbyes_lost && !may_be_replayed;
+        let may_be_replayed = self.adversary.is_some() && self.forgotten.contains(node);
+        let must_stay_left = self.has_left(node) && !self.allows_lost_leaves && !may_be_replayed;
         if event.kind == EventKind::NodeDead && must_stay_left {
             return Err(format!("{node} left, and was declared dead: {event}"));
         }
 
         // Runs with an adversary have no network faults, so only a lie can be the cause.
         let is_departure = matches!(event.kind, EventKind::NodeDead | EventKind::NodeLeave);
-        let is_running = !self.ends.contains_key(node);
+        let is_running = !self.exits.contains_key(node);
         if is_departure && is_running && self.is_potential_victim(node) {
             return Err(format!(
                 "{node} is running and honest, but got the event: {event}"
@@ -587,7 +597,7 @@ impl Checker {
         node: &NodeId,
         event: &ClusterEvent,
     ) -> Result<(), String> {
-        let previous = self.paths.get(&(observer, node.clone())).copied();
+        let previous = self.statuses.get(&(observer, node.clone())).copied();
         let was_alive = previous == Some(NodeStatus::Alive);
         let was_suspect = previous == Some(NodeStatus::Suspect);
 
@@ -610,15 +620,15 @@ impl Checker {
             return Err(format!("{node} was {previous}, and then came: {event}"));
         }
 
-        self.paths.insert((observer, node.clone()), status);
+        self.statuses.insert((observer, node.clone()), status);
         Ok(())
     }
 
     /// Checks that one input causes a bounded number of outputs.
-    pub(crate) fn outputs(count: u64) -> Result<(), String> {
-        if count > OUTPUTS_AT_ONCE_MAX {
+    pub(crate) fn check_output_count(count: u64) -> Result<(), String> {
+        if count > OUTPUTS_PER_INPUT_MAX {
             return Err(format!(
-                "more than {OUTPUTS_AT_ONCE_MAX} outputs of one input: a loop"
+                "more than {OUTPUTS_PER_INPUT_MAX} outputs of one input: a loop"
             ));
         }
 
@@ -626,7 +636,7 @@ impl Checker {
     }
 
     /// Checks that no queue grows beyond what a small cluster can need.
-    pub(crate) fn queues(queues: &[(&'static str, usize)]) -> Result<(), String> {
+    pub(crate) fn check_queues(queues: &[(&'static str, usize)]) -> Result<(), String> {
         for &(name, len) in queues {
             let max_len = match name {
                 "exchanges" => 16,
@@ -643,7 +653,7 @@ impl Checker {
     }
 
     /// Checks that a core respects a stream's back-pressure.
-    pub(crate) fn frames(waiting: usize) -> Result<(), String> {
+    pub(crate) fn check_queued_frames(waiting: usize) -> Result<(), String> {
         if waiting > FRAMES_WAITING_MAX {
             return Err(format!(
                 "{waiting} frames of one stream wait; the transport would end it"
@@ -654,7 +664,7 @@ impl Checker {
     }
 
     /// Checks that no timer is still due after `handle_timeout`.
-    pub(crate) fn timers(deadline: Option<u64>, now: u64) -> Result<(), String> {
+    pub(crate) fn check_timers(deadline: Option<u64>, now: u64) -> Result<(), String> {
         match deadline {
             Some(deadline) if deadline <= now => {
                 Err(format!("a timer of {deadline} µs is still due at {now} µs"))
@@ -664,42 +674,42 @@ impl Checker {
     }
 
     /// Checks that virtual time advances.
-    pub(crate) fn step(&mut self, now: u64) -> Result<(), String> {
+    pub(crate) fn check_step(&mut self, now: u64) -> Result<(), String> {
         if self.now != now {
             self.now = now;
             self.steps_at_now = 0;
         }
 
         self.steps_at_now += 1;
-        if self.steps_at_now > STEPS_AT_ONCE_MAX {
+        if self.steps_at_now > STEPS_PER_INSTANT_MAX {
             return Err(format!(
-                "more than {STEPS_AT_ONCE_MAX} steps at {now} µs: a loop"
+                "more than {STEPS_PER_INSTANT_MAX} steps at {now} µs: a loop"
             ));
         }
 
         Ok(())
     }
 
-    pub(crate) fn crashed(&mut self, node: &NodeId, epoch: u64) {
+    pub(crate) fn on_crash(&mut self, node: &NodeId, epoch: u64) {
         // A node that crashes while leaving may be declared dead.
-        self.ends.insert(node.clone(), Exit::Crashed(epoch));
+        self.exits.insert(node.clone(), Exit::Crashed(epoch));
     }
 
-    pub(crate) fn leaves(&mut self, node: &NodeId) {
-        self.ends.insert(node.clone(), Exit::Left);
+    pub(crate) fn on_leave(&mut self, node: &NodeId) {
+        self.exits.insert(node.clone(), Exit::Left);
 
-        if let Some(adversary) = &self.bad
+        if let Some(adversary) = &self.adversary
             && adversary.forgets_members
         {
-            self.forgotten(node);
+            self.on_forget(node);
         }
     }
 
-    pub(crate) fn restarted(&mut self, node: &NodeId) {
-        self.ends.remove(node);
+    pub(crate) fn on_restart(&mut self, node: &NodeId) {
+        self.exits.remove(node);
     }
 
-    pub(crate) fn forgotten(&mut self, node: &NodeId) {
+    pub(crate) fn on_forget(&mut self, node: &NodeId) {
         self.forgotten.insert(node.clone());
     }
 }
@@ -719,7 +729,7 @@ fn describe(record: &SyncableState) -> String {
 }
 
 /// The writes of a key without its removals.
-fn value_writes(written: &KeyWrites) -> impl Iterator<Item = (&Versioned, Write)> {
+fn value_writes(written: &KeyWrites) -> impl Iterator<Item = (&VersionedValue, Write)> {
     written
         .iter()
         .filter_map(|(value, write)| Some((value.as_ref()?, *write)))

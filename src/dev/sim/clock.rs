@@ -7,63 +7,63 @@ const MILLION: i128 = 1_000_000;
 #[derive(Clone, Copy, Debug)]
 pub(crate) struct DriftClock {
     /// A world time, and this clock's reading at that time.
-    world: u64,
-    shown: u64,
+    base_world_time: u64,
+    base_reading: u64,
     /// Drift in parts per million; negative if the clock is slow.
-    fast_ppm: i64,
+    drift_ppm: i64,
 }
 
 impl DriftClock {
-    pub(crate) fn started(world_time: u64) -> Self {
+    pub(crate) fn starting_at(world_time: u64) -> Self {
         Self {
-            world: world_time,
-            shown: 0,
-            fast_ppm: 0,
+            base_world_time: world_time,
+            base_reading: 0,
+            drift_ppm: 0,
         }
     }
 
     /// The reading at a world time.
-    pub(crate) fn at(&self, world_time: u64) -> u64 {
-        let elapsed = world_time.saturating_sub(self.world);
-        if self.fast_ppm == 0 {
-            return self.shown + elapsed; // 128-bit division is slow
+    pub(crate) fn reading_at(&self, world_time: u64) -> u64 {
+        let elapsed = world_time.saturating_sub(self.base_world_time);
+        if self.drift_ppm == 0 {
+            return self.base_reading + elapsed; // 128-bit division is slow
         }
 
         let scaled = i128::from(elapsed) * self.rate_ppm() / MILLION;
-        self.shown + u64::try_from(scaled).unwrap_or(0)
+        self.base_reading + u64::try_from(scaled).unwrap_or(0)
     }
 
     /// The first world time at which the clock shows at least `reading`.
-    pub(crate) fn when(&self, reading: u64) -> u64 {
-        let elapsed = reading.saturating_sub(self.shown);
-        if self.fast_ppm == 0 {
-            return self.world.saturating_add(elapsed);
+    pub(crate) fn world_time_of(&self, reading: u64) -> u64 {
+        let elapsed = reading.saturating_sub(self.base_reading);
+        if self.drift_ppm == 0 {
+            return self.base_world_time.saturating_add(elapsed);
         }
 
         // The division rounds up.
         let rate = self.rate_ppm();
         let scaled = (i128::from(elapsed) * MILLION + rate - 1) / rate;
         let scaled = u64::try_from(scaled).unwrap_or(u64::MAX);
-        self.world.saturating_add(scaled)
+        self.base_world_time.saturating_add(scaled)
     }
 
     /// The clock's speed, in millionths of the speed of world time.
     fn rate_ppm(&self) -> i128 {
-        MILLION + i128::from(self.fast_ppm)
+        MILLION + i128::from(self.drift_ppm)
     }
 
     /// Changes the drift from `world_time` on.
-    pub(crate) fn drift(&mut self, world_time: u64, drift_ppm: i64) {
+    pub(crate) fn set_drift(&mut self, world_time: u64, drift_ppm: i64) {
         *self = Self {
-            world: world_time,
-            shown: self.at(world_time),
-            fast_ppm: drift_ppm,
+            base_world_time: world_time,
+            base_reading: self.reading_at(world_time),
+            drift_ppm,
         };
     }
 
     pub(crate) fn now(&self, world_time: u64, wall_ms: u64) -> Now {
         Now {
-            time: Time::from_micros(self.at(world_time)),
+            time: Time::from_micros(self.reading_at(world_time)),
             wall_ms,
         }
     }
@@ -80,14 +80,17 @@ mod tests {
     #[test]
     fn a_drifting_clock_converts_both_ways() {
         for ppm in [-100_000, -300, 0, 7, 100_000] {
-            let mut clock = DriftClock::started(1_000);
-            assert_eq!((clock.at(1_000), clock.at(501_000)), (0, 500_000));
+            let mut clock = DriftClock::starting_at(1_000);
+            assert_eq!(
+                (clock.reading_at(1_000), clock.reading_at(501_000)),
+                (0, 500_000)
+            );
 
-            clock.drift(501_000, ppm);
+            clock.set_drift(501_000, ppm);
             for reading in [500_001, 777_777, 900_000_000] {
-                let time = clock.when(reading);
-                assert!(clock.at(time) >= reading, "{ppm} {reading}");
-                assert!(clock.at(time - 1) < reading, "{ppm} {reading}");
+                let time = clock.world_time_of(reading);
+                assert!(clock.reading_at(time) >= reading, "{ppm} {reading}");
+                assert!(clock.reading_at(time - 1) < reading, "{ppm} {reading}");
             }
         }
     }

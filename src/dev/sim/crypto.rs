@@ -61,7 +61,7 @@ impl CoreCrypto for KeyedHashes {
         signature: &[u8],
     ) -> bool {
         let is_trusted = self.has_issued(node, chain) && !self.is_revoked(node);
-        is_trusted && self.is_by(chain, message, signature)
+        is_trusted && self.is_signed_by(chain, message, signature)
     }
 
     fn digest(&self, bytes: &[u8]) -> Bytes {
@@ -73,7 +73,7 @@ impl CoreCrypto for KeyedHashes {
         subject == Some(node.as_str().as_bytes())
     }
 
-    fn judge_signer(&self, node: &NodeId, chain: &[u8]) -> Option<SignerRights> {
+    fn signer_rights(&self, node: &NodeId, chain: &[u8]) -> Option<SignerRights> {
         if !self.has_issued(node, chain) {
             return None;
         }
@@ -81,7 +81,7 @@ impl CoreCrypto for KeyedHashes {
         Some(lock(&self.authority).rights(&self.id, node))
     }
 
-    fn is_by(&self, chain: &[u8], message: &[u8], signature: &[u8]) -> bool {
+    fn is_signed_by(&self, chain: &[u8], message: &[u8], signature: &[u8]) -> bool {
         let Ok(certificate) = str::from_utf8(chain) else {
             return false;
         };

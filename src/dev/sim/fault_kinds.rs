@@ -36,7 +36,7 @@ pub(crate) enum FaultKind {
 
 /// A kind of scheduled fault. The names are the values of `--troubles`.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
-pub(crate) enum Trouble {
+pub(crate) enum ScheduledFault {
     /// Every link loses, duplicates and reorders packets.
     BadNetwork,
     /// Single links are lossy, slow or jittery in one direction.
@@ -74,48 +74,48 @@ pub(crate) enum Trouble {
 }
 
 /// All kinds, with the mean number of seconds between two occurrences.
-pub(super) const TROUBLES: [(Trouble, u64); 22] = [
-    (Trouble::BadNetwork, 60),
-    (Trouble::BadLinks, 10),
-    (Trouble::Flapping, 20),
-    (Trouble::OneWayCuts, 15),
-    (Trouble::PartialCuts, 20),
-    (Trouble::Partitions, 40),
-    (Trouble::HalfConnected, 40),
-    (Trouble::Crashes, 10),
-    (Trouble::RestartStorms, 60),
-    (Trouble::LostEpochs, 30),
-    (Trouble::Pauses, 10),
-    (Trouble::Lags, 20),
-    (Trouble::ClockDrift, 30),
-    (Trouble::ClockJumps, 30),
-    (Trouble::Joins, 30),
-    (Trouble::Leaves, 20),
-    (Trouble::Twins, 60),
-    (Trouble::Forgets, 30),
-    (Trouble::Nats, 40),
-    (Trouble::ClockSteps, 40),
-    (Trouble::OldFiles, 30),
-    (Trouble::SlowLinks, 40),
+pub(super) const FAULT_INTERVALS: [(ScheduledFault, u64); 22] = [
+    (ScheduledFault::BadNetwork, 60),
+    (ScheduledFault::BadLinks, 10),
+    (ScheduledFault::Flapping, 20),
+    (ScheduledFault::OneWayCuts, 15),
+    (ScheduledFault::PartialCuts, 20),
+    (ScheduledFault::Partitions, 40),
+    (ScheduledFault::HalfConnected, 40),
+    (ScheduledFault::Crashes, 10),
+    (ScheduledFault::RestartStorms, 60),
+    (ScheduledFault::LostEpochs, 30),
+    (ScheduledFault::Pauses, 10),
+    (ScheduledFault::Lags, 20),
+    (ScheduledFault::ClockDrift, 30),
+    (ScheduledFault::ClockJumps, 30),
+    (ScheduledFault::Joins, 30),
+    (ScheduledFault::Leaves, 20),
+    (ScheduledFault::Twins, 60),
+    (ScheduledFault::Forgets, 30),
+    (ScheduledFault::Nats, 40),
+    (ScheduledFault::ClockSteps, 40),
+    (ScheduledFault::OldFiles, 30),
+    (ScheduledFault::SlowLinks, 40),
 ];
 
-impl Trouble {
+impl ScheduledFault {
     pub(crate) fn all() -> impl Iterator<Item = Self> {
-        TROUBLES.into_iter().map(|(kind, _)| kind)
+        FAULT_INTERVALS.into_iter().map(|(kind, _)| kind)
     }
 }
 
 /// An entry of the fault schedule.
 #[derive(Clone, Debug)]
-pub(crate) enum Planned {
+pub(crate) enum FaultAction {
     /// Injects a fault of this kind at random nodes.
-    Strike(Trouble),
+    Inject(ScheduledFault),
     /// A cut or bad link works again.
     RestoreLink(NodeId, NodeId),
     Flap {
         from: NodeId,
         to: NodeId,
-        left: u32,
+        remaining: u32,
     },
     Heal,
     RestoreHost(NodeId),
@@ -124,16 +124,16 @@ pub(crate) enum Planned {
     /// Sets a wall clock back by these milliseconds.
     SetClockBack(NodeId, i64),
     /// Restarts a node with this state file.
-    Restore(NodeId, SavedSlices),
-    KeepUp(NodeId),
+    RestartFromFile(NodeId, SavedSlices),
+    EndLag(NodeId),
     RestoreClock(NodeId),
     /// Restarts a stopped process.
     Restart(NodeId),
     /// Restarts a running process.
-    Bounce(NodeId),
-    StopTwin(usize),
+    RestartRunning(NodeId),
+    StopDuplicate(usize),
     /// Restores the default link settings.
-    GoodNetwork(LinkSettings),
+    RestoreNetwork(LinkSettings),
     End,
 }
 
@@ -206,7 +206,7 @@ impl Lie {
     }
 
     /// Whether this lie corrupts the core's output rather than forging a message.
-    pub(super) fn is_spoiling(self) -> bool {
+    pub(super) fn is_corruption(self) -> bool {
         matches!(
             self,
             Self::Silence | Self::Echoes | Self::Noise | Self::Alterations

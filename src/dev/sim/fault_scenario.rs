@@ -5,17 +5,17 @@ use std::{collections::BTreeSet, time::Duration};
 
 use crate::{
     NodeId, Options, StateType, Value,
-    dev::sim::{World, Zones, fault_kinds::Trouble},
+    dev::sim::{World, Zones, fault_kinds::ScheduledFault},
 };
 
-const AGREE_WITHIN: Duration = Duration::from_secs(300);
+const CONVERGENCE_TIMEOUT: Duration = Duration::from_secs(300);
 /// Mean intervals between writes, of which a seed draws one. With short ones digests never
 /// stabilise; with long ones writes never overlap.
-const WRITE_EVERY_MS: [u64; 5] = [100, 300, 1_000, 3_000, 10_000];
+const WRITE_INTERVALS_MS: [u64; 5] = [100, 300, 1_000, 3_000, 10_000];
 
 #[derive(Debug)]
-pub(crate) struct StormOutcome {
-    pub(crate) troubles: BTreeSet<Trouble>,
+pub(crate) struct FaultOutcome {
+    pub(crate) fault_kinds: BTreeSet<ScheduledFault>,
     /// Time from the end of the faults to convergence.
     pub(crate) agreed_after: Duration,
     pub(crate) writes: u64,
@@ -26,29 +26,29 @@ pub(crate) struct StormOutcome {
 ///
 /// # Panics
 /// As soon as a check fails, or if the nodes do not agree in the end.
-pub(crate) fn storm(
+pub(crate) fn run_with_faults(
     world: &mut World,
     nodes: usize,
     duration: Duration,
-    kinds: Option<&BTreeSet<Trouble>>,
-) -> StormOutcome {
-    world.zones = Zones::drawn(world.seed, world.link);
+    kinds: Option<&BTreeSet<ScheduledFault>>,
+) -> FaultOutcome {
+    world.zones = Zones::for_seed(world.seed, world.link);
     world.start(nodes);
     world.run_to_agreement(Duration::from_secs(60));
 
     let fault_kinds = match kinds {
-        None => world.draw_troubles(duration),
+        None => world.schedule_random_faults(duration),
         Some(kinds) => {
-            world.plan(kinds, duration);
+            world.schedule_faults(kinds, duration);
             kinds.clone()
         }
     };
 
-    let interval_ms = draw_pace(world);
+    let interval_ms = draw_write_interval(world);
     let end = world.now + super::micros(duration);
     let mut writes = 0;
     while world.now < end {
-        write_something(world);
+        write_random_key(world);
         writes += 1;
 
         let delay_ms = world.rng.u64(1..2 * interval_ms);
@@ -56,31 +56,31 @@ pub(crate) fn storm(
     }
 
     world.run(Duration::from_millis(1));
-    let agreed_after = world.run_to_agreement(AGREE_WITHIN);
-    if world.checked {
+    let agreed_after = world.run_to_agreement(CONVERGENCE_TIMEOUT);
+    if world.is_checked {
         assert_eq!(world.all_applied(), Ok(()));
     }
 
     assert!(
-        world.injected() > 0,
+        world.total_faults() > 0,
         "{fault_kinds:?} were drawn, but no fault was injected"
     );
 
-    StormOutcome {
-        troubles: fault_kinds,
+    FaultOutcome {
+        fault_kinds,
         agreed_after,
         writes,
     }
 }
 
 /// Draws the mean interval between writes, in milliseconds.
-pub(super) fn draw_pace(world: &mut World) -> u64 {
-    WRITE_EVERY_MS[world.rng.usize(..WRITE_EVERY_MS.len())]
+pub(super) fn draw_write_interval(world: &mut World) -> u64 {
+    WRITE_INTERVALS_MS[world.rng.usize(..WRITE_INTERVALS_MS.len())]
 }
 
 /// Writes one of a few keys at a random node; sometimes with a time to live, and sometimes removes
 /// it instead.
-pub(super) fn write_something(world: &mut World) {
+pub(super) fn write_random_key(world: &mut World) {
     let live = world.live();
     if live.is_empty() {
         return;

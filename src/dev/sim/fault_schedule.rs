@@ -4,26 +4,26 @@
 
 use std::{collections::BTreeSet, ops::Range, time::Duration};
 
-use super::fault_kinds::{Planned, TROUBLES, Trouble};
+use super::fault_kinds::{FAULT_INTERVALS, FaultAction, ScheduledFault};
 use crate::{
     NodeId, NodeStatus,
     dev::sim::{FaultKind, LinkSettings, Step, World},
 };
 
 /// Kinds with which a leave may go unnoticed, and look like a death.
-const HIDING_LEAVES: [Trouble; 12] = [
-    Trouble::BadNetwork,
-    Trouble::BadLinks,
-    Trouble::Flapping,
-    Trouble::OneWayCuts,
-    Trouble::PartialCuts,
-    Trouble::Partitions,
-    Trouble::HalfConnected,
-    Trouble::Crashes,
-    Trouble::Pauses,
-    Trouble::Lags,
-    Trouble::Nats,
-    Trouble::SlowLinks,
+const FAULTS_THAT_HIDE_LEAVES: [ScheduledFault; 12] = [
+    ScheduledFault::BadNetwork,
+    ScheduledFault::BadLinks,
+    ScheduledFault::Flapping,
+    ScheduledFault::OneWayCuts,
+    ScheduledFault::PartialCuts,
+    ScheduledFault::Partitions,
+    ScheduledFault::HalfConnected,
+    ScheduledFault::Crashes,
+    ScheduledFault::Pauses,
+    ScheduledFault::Lags,
+    ScheduledFault::Nats,
+    ScheduledFault::SlowLinks,
 ];
 
 const JOINS_MAX: usize = 8;
@@ -31,14 +31,17 @@ const JOINS_MAX: usize = 8;
 impl World {
     /// Draws kinds of faults and schedules them over `duration`. At its end, cuts, bad links, lags
     /// and drift are removed.
-    pub(crate) fn draw_troubles(&mut self, duration: Duration) -> BTreeSet<Trouble> {
+    pub(crate) fn schedule_random_faults(
+        &mut self,
+        duration: Duration,
+    ) -> BTreeSet<ScheduledFault> {
         let mut kinds = BTreeSet::new();
         while kinds.len() < 2 {
             let percent = self.rng.u32(15..60);
-            kinds = self.draw_subset(Trouble::all(), percent);
+            kinds = self.draw_subset(ScheduledFault::all(), percent);
         }
 
-        self.plan(&kinds, duration);
+        self.schedule_faults(&kinds, duration);
         kinds
     }
 
@@ -59,13 +62,16 @@ impl World {
     }
 
     /// Schedules faults of these kinds over `duration`.
-    pub(crate) fn plan(&mut self, kinds: &BTreeSet<Trouble>, duration: Duration) {
-        if HIDING_LEAVES.iter().any(|kind| kinds.contains(kind)) {
+    pub(crate) fn schedule_faults(&mut self, kinds: &BTreeSet<ScheduledFault>, duration: Duration) {
+        if FAULTS_THAT_HIDE_LEAVES
+            .iter()
+            .any(|kind| kinds.contains(kind))
+        {
             self.checks.allow_lost_leaves();
         }
 
         let end_ms = u64::try_from(duration.as_millis()).unwrap_or(u64::MAX);
-        for (kind, interval_secs) in TROUBLES {
+        for (kind, interval_secs) in FAULT_INTERVALS {
             if !kinds.contains(&kind) {
                 continue;
             }
@@ -73,144 +79,149 @@ impl World {
             // Each kind occurs at least once, in the first quarter.
             let mut time_ms = self.rng.u64(..end_ms / 4);
             while time_ms < end_ms {
-                let step = Step::Fault(Planned::Strike(kind));
-                self.at(Duration::from_millis(time_ms), step);
+                let step = Step::Fault(FaultAction::Inject(kind));
+                self.schedule(Duration::from_millis(time_ms), step);
                 time_ms += self.rng.u64(1..interval_secs * 2_000);
             }
         }
 
-        self.calm = false;
-        self.joins_left = JOINS_MAX;
-        self.note(&"world", &format!("troubles: {kinds:?}"));
-        self.at(duration, Step::Fault(Planned::End));
+        self.faults_ended = false;
+        self.joins_remaining = JOINS_MAX;
+        self.trace_text(&"world", &format!("troubles: {kinds:?}"));
+        self.schedule(duration, Step::Fault(FaultAction::End));
     }
 
-    pub(crate) fn carry_out(&mut self, action: Planned) {
+    pub(crate) fn run_fault_action(&mut self, action: FaultAction) {
         match action {
-            Planned::Strike(_)
-            | Planned::Flap { .. }
-            | Planned::Restart(_)
-            | Planned::Bounce(_)
-            | Planned::Restore(..)
-                if self.calm => {}
-            Planned::Strike(kind) => self.strike(kind),
-            Planned::RestoreLink(from, to) => self.restore_link(&from, &to),
-            Planned::Flap {
+            FaultAction::Inject(_)
+            | FaultAction::Flap { .. }
+            | FaultAction::Restart(_)
+            | FaultAction::RestartRunning(_)
+            | FaultAction::RestartFromFile(..)
+                if self.faults_ended => {}
+            FaultAction::Inject(kind) => self.inject_fault(kind),
+            FaultAction::RestoreLink(from, to) => self.restore_link(&from, &to),
+            FaultAction::Flap {
                 from,
                 to,
-                left: remaining,
+                remaining,
             } => self.flap(&from, &to, remaining),
-            Planned::Heal => self.heal(),
-            Planned::RestoreHost(node) => self.half_connect(&node, 0.0),
-            Planned::RemoveNat(node) => self.remove_nat(&node),
-            Planned::SetClockBack(node, by_ms) => self.jump_clock(&node, -by_ms),
-            Planned::Restore(node, file) => {
+            FaultAction::Heal => self.heal(),
+            FaultAction::RestoreHost(node) => self.set_host_loss(&node, 0.0),
+            FaultAction::RemoveNat(node) => self.remove_nat(&node),
+            FaultAction::SetClockBack(node, by_ms) => self.jump_clock(&node, -by_ms),
+            FaultAction::RestartFromFile(node, file) => {
                 if !self.process(&node).leaving {
                     self.restart_from(&node, &file);
                 }
             }
-            Planned::RestoreBandwidth(node) => self.set_bandwidth(&node, None),
-            Planned::KeepUp(node) => self.lag(&node, Duration::ZERO),
-            Planned::RestoreClock(node) => self.drift_clock(&node, 0),
-            Planned::Restart(node) => {
+            FaultAction::RestoreBandwidth(node) => self.set_bandwidth(&node, None),
+            FaultAction::EndLag(node) => self.set_input_cost(&node, Duration::ZERO),
+            FaultAction::RestoreClock(node) => self.drift_clock(&node, 0),
+            FaultAction::Restart(node) => {
                 if !self.is_up(&node) {
                     self.restart(&node);
                 }
             }
-            Planned::Bounce(node) => {
+            FaultAction::RestartRunning(node) => {
                 if self.is_up(&node) && !self.process(&node).leaving {
                     self.restart(&node);
                 }
             }
-            Planned::StopTwin(pid) => {
+            FaultAction::StopDuplicate(pid) => {
                 if self.procs[pid].is_running() {
                     self.stop_process(pid);
                 }
             }
-            Planned::GoodNetwork(link) => self.link = link,
-            Planned::End => self.end_troubles(),
+            FaultAction::RestoreNetwork(link) => self.link = link,
+            FaultAction::End => self.end_faults(),
         }
     }
 
-    fn strike(&mut self, kind: Trouble) {
+    fn inject_fault(&mut self, kind: ScheduledFault) {
         let live = self.live();
         let can_lose_node = live.len() * 2 > self.names.len() && live.len() > 2;
-        let Some((node, peer)) = self.any_two(&live) else {
+        let Some((node, peer)) = self.draw_two_nodes(&live) else {
             return;
         };
 
         match kind {
-            Trouble::Crashes | Trouble::LostEpochs | Trouble::Leaves if can_lose_node => {
-                self.strike_down(kind, node);
+            ScheduledFault::Crashes | ScheduledFault::LostEpochs | ScheduledFault::Leaves
+                if can_lose_node =>
+            {
+                self.inject_stop(kind, node);
             }
-            Trouble::Pauses | Trouble::Lags | Trouble::ClockDrift | Trouble::ClockJumps => {
-                self.strike_slow(kind, node);
+            ScheduledFault::Pauses
+            | ScheduledFault::Lags
+            | ScheduledFault::ClockDrift
+            | ScheduledFault::ClockJumps => {
+                self.inject_timing_fault(kind, node);
             }
-            Trouble::BadNetwork => self.turn_network_bad(),
-            Trouble::BadLinks => {
-                let link = self.any_bad_link();
-                self.bad_link(&node, &peer, link);
-                self.soon(1..40_000, Planned::RestoreLink(node, peer));
+            ScheduledFault::BadNetwork => self.degrade_network(),
+            ScheduledFault::BadLinks => {
+                let link = self.draw_bad_link();
+                self.degrade_link(&node, &peer, link);
+                self.schedule_action(1..40_000, FaultAction::RestoreLink(node, peer));
             }
-            Trouble::Flapping => {
+            ScheduledFault::Flapping => {
                 let remaining = self.rng.u32(3..20);
                 self.flap(&node, &peer, remaining);
             }
-            Trouble::OneWayCuts => {
+            ScheduledFault::OneWayCuts => {
                 self.cut(&node, &peer);
-                self.soon(500..40_000, Planned::RestoreLink(node, peer));
+                self.schedule_action(500..40_000, FaultAction::RestoreLink(node, peer));
             }
-            Trouble::PartialCuts => {
+            ScheduledFault::PartialCuts => {
                 self.cut(&node, &peer);
                 self.cut(&peer, &node);
-                let reverse = Planned::RestoreLink(peer.clone(), node.clone());
-                self.soon(500..60_000, Planned::RestoreLink(node, peer));
-                self.soon(500..60_000, reverse);
+                let reverse = FaultAction::RestoreLink(peer.clone(), node.clone());
+                self.schedule_action(500..60_000, FaultAction::RestoreLink(node, peer));
+                self.schedule_action(500..60_000, reverse);
             }
-            Trouble::Partitions if self.cuts.is_empty() => self.partition_randomly(),
-            Trouble::HalfConnected => {
+            ScheduledFault::Partitions if self.cuts.is_empty() => self.partition_randomly(),
+            ScheduledFault::HalfConnected => {
                 let loss = f64::from(self.rng.u32(20..95)) / 100.0;
-                self.half_connect(&node, loss);
-                self.soon(1_000..60_000, Planned::RestoreHost(node));
+                self.set_host_loss(&node, loss);
+                self.schedule_action(1_000..60_000, FaultAction::RestoreHost(node));
             }
-            Trouble::Nats => {
+            ScheduledFault::Nats => {
                 self.put_behind_nat(&node);
-                self.soon(5_000..120_000, Planned::RemoveNat(node));
+                self.schedule_action(5_000..120_000, FaultAction::RemoveNat(node));
             }
-            Trouble::SlowLinks => {
+            ScheduledFault::SlowLinks => {
                 let rate = self.rng.u64(16_000..250_000);
                 self.set_bandwidth(&node, Some(rate));
-                self.soon(5_000..120_000, Planned::RestoreBandwidth(node));
+                self.schedule_action(5_000..120_000, FaultAction::RestoreBandwidth(node));
             }
-            Trouble::ClockSteps => self.step_clock(node),
-            Trouble::OldFiles if !self.has_disk.contains(&node) => {
+            ScheduledFault::ClockSteps => self.step_clock(node),
+            ScheduledFault::OldFiles if !self.nodes_with_disk.contains(&node) => {
                 let file = self.state_file(&node);
-                self.soon(1_000..300_000, Planned::Restore(node, file));
+                self.schedule_action(1_000..300_000, FaultAction::RestartFromFile(node, file));
             }
-            Trouble::RestartStorms => {
+            ScheduledFault::RestartStorms => {
                 for node in live {
                     if self.rng.u32(..10) < 7 {
-                        self.soon(0..5_000, Planned::Bounce(node));
+                        self.schedule_action(0..5_000, FaultAction::RestartRunning(node));
                     }
                 }
             }
-            Trouble::Joins if self.joins_left > 0 => {
-                self.joins_left -= 1;
+            ScheduledFault::Joins if self.joins_remaining > 0 => {
+                self.joins_remaining -= 1;
                 self.start(1);
-                self.fault(FaultKind::Join);
+                self.count_fault(FaultKind::Join);
             }
-            Trouble::Twins => {
-                let duplicate = self.start_twin(&node);
-                self.fault(FaultKind::Twin);
-                self.soon(1_000..30_000, Planned::StopTwin(duplicate));
+            ScheduledFault::Twins => {
+                let duplicate = self.start_duplicate(&node);
+                self.count_fault(FaultKind::Twin);
+                self.schedule_action(1_000..30_000, FaultAction::StopDuplicate(duplicate));
             }
-            Trouble::Forgets => self.forget_dead_member(&node),
-            Trouble::Partitions
-            | Trouble::Crashes
-            | Trouble::LostEpochs
-            | Trouble::Joins
-            | Trouble::OldFiles
-            | Trouble::Leaves => {}
+            ScheduledFault::Forgets => self.forget_dead_member(&node),
+            ScheduledFault::Partitions
+            | ScheduledFault::Crashes
+            | ScheduledFault::LostEpochs
+            | ScheduledFault::Joins
+            | ScheduledFault::OldFiles
+            | ScheduledFault::Leaves => {}
         }
     }
 
@@ -221,7 +232,7 @@ impl World {
         let (first, second) = names.split_at(first_len);
 
         self.partition(&[first, second]);
-        self.soon(2_000..60_000, Planned::Heal);
+        self.schedule_action(2_000..60_000, FaultAction::Heal);
     }
 
     /// Makes `node` forget the first stopped member that it sees as dead.
@@ -234,31 +245,31 @@ impl World {
 
         if let Some(member) = dead_member.cloned() {
             self.forget(node, &member);
-            self.fault(FaultKind::Forget);
+            self.count_fault(FaultKind::Forget);
         }
     }
 }
 
 /// Faults of one process.
 impl World {
-    fn strike_down(&mut self, kind: Trouble, node: NodeId) {
+    fn inject_stop(&mut self, kind: ScheduledFault, node: NodeId) {
         match kind {
-            Trouble::Crashes => {
+            ScheduledFault::Crashes => {
                 self.kill_or_crash(&node);
                 if self.rng.u32(..10) > 0 {
-                    self.soon(100..60_000, Planned::Restart(node));
+                    self.schedule_action(100..60_000, FaultAction::Restart(node));
                 }
             }
-            Trouble::LostEpochs => {
+            ScheduledFault::LostEpochs => {
                 self.crash(&node);
                 let behind_ms = self.rng.i64(1..7_200_000);
                 self.jump_clock(&node, -behind_ms);
-                self.soon(100..20_000, Planned::Restart(node));
+                self.schedule_action(100..20_000, FaultAction::Restart(node));
             }
             _ => {
                 self.leave(&node);
                 if self.rng.bool() {
-                    self.soon(3_000..60_000, Planned::Restart(node));
+                    self.schedule_action(3_000..60_000, FaultAction::Restart(node));
                 }
             }
         }
@@ -281,7 +292,7 @@ impl World {
             return;
         }
 
-        self.checks.forgotten(&node); // an epoch that it begins meanwhile may go back
+        self.checks.on_forget(&node); // an epoch that it begins meanwhile may go back
         let file = if is_boot {
             Some(self.state_file(&node))
         } else {
@@ -292,27 +303,27 @@ impl World {
             self.restart_from(&node, &file);
         }
 
-        self.soon(500..5_000, Planned::SetClockBack(node, by_ms));
+        self.schedule_action(500..5_000, FaultAction::SetClockBack(node, by_ms));
     }
 
-    fn strike_slow(&mut self, kind: Trouble, node: NodeId) {
+    fn inject_timing_fault(&mut self, kind: ScheduledFault, node: NodeId) {
         match kind {
-            Trouble::Pauses => {
+            ScheduledFault::Pauses => {
                 let is_long = self.rng.u32(..4) == 0;
                 let max_ms = if is_long { 20_000 } else { 3_000 };
                 let duration = Duration::from_millis(self.rng.u64(50..max_ms));
                 self.pause(&node, duration);
             }
-            Trouble::Lags => {
+            ScheduledFault::Lags => {
                 let cost = Duration::from_micros(self.rng.u64(500..30_000));
-                self.lag(&node, cost);
-                self.soon(1_000..20_000, Planned::KeepUp(node));
+                self.set_input_cost(&node, cost);
+                self.schedule_action(1_000..20_000, FaultAction::EndLag(node));
             }
-            Trouble::ClockDrift => {
+            ScheduledFault::ClockDrift => {
                 let max_ppm = if self.rng.u32(..4) == 0 { 100_000 } else { 500 };
                 let ppm = self.rng.i64(-max_ppm..max_ppm);
                 self.drift_clock(&node, ppm);
-                self.soon(1_000..120_000, Planned::RestoreClock(node));
+                self.schedule_action(1_000..120_000, FaultAction::RestoreClock(node));
             }
             _ => {
                 let by_ms = self.rng.i64(-3_600_000..3_600_000);
@@ -324,7 +335,7 @@ impl World {
 
 /// Faults of the network, and the end of all faults.
 impl World {
-    fn turn_network_bad(&mut self) {
+    fn degrade_network(&mut self) {
         let previous = self.link;
         self.link = LinkSettings {
             delay: Duration::from_micros(self.rng.u64(100..20_000)),
@@ -334,9 +345,9 @@ impl World {
             reorder: self.draw_probability(20),
         };
 
-        self.note(&"world", &format!("the network turns bad: {:?}", self.link));
-        self.fault(FaultKind::BadLink);
-        self.soon(2_000..60_000, Planned::GoodNetwork(previous));
+        self.trace_text(&"world", &format!("the network turns bad: {:?}", self.link));
+        self.count_fault(FaultKind::BadLink);
+        self.schedule_action(2_000..60_000, FaultAction::RestoreNetwork(previous));
     }
 
     /// Draws a probability below `max_percent` in 100.
@@ -344,7 +355,7 @@ impl World {
         f64::from(self.rng.u32(..max_percent)) / 100.0
     }
 
-    fn any_bad_link(&mut self) -> LinkSettings {
+    fn draw_bad_link(&mut self) -> LinkSettings {
         let probability = self.draw_probability(100);
 
         let mut link = self.link;
@@ -373,22 +384,22 @@ impl World {
         }
 
         if remaining > 0 {
-            let next = Planned::Flap {
+            let next = FaultAction::Flap {
                 from: from.clone(),
                 to: to.clone(),
-                left: remaining - 1,
+                remaining: remaining - 1,
             };
-            self.soon(20..4_000, next);
+            self.schedule_action(20..4_000, next);
         }
     }
 
     /// Schedules `action` after a random number of milliseconds from `delay_ms`.
-    fn soon(&mut self, delay_ms: Range<u64>, action: Planned) {
+    fn schedule_action(&mut self, delay_ms: Range<u64>, action: FaultAction) {
         let delay = Duration::from_millis(self.rng.u64(delay_ms));
-        self.at(delay, Step::Fault(action));
+        self.schedule(delay, Step::Fault(action));
     }
 
-    fn any_two(&mut self, names: &[NodeId]) -> Option<(NodeId, NodeId)> {
+    fn draw_two_nodes(&mut self, names: &[NodeId]) -> Option<(NodeId, NodeId)> {
         if names.len() < 2 {
             return None;
         }
@@ -398,13 +409,13 @@ impl World {
         Some((names[first].clone(), names[second].clone()))
     }
 
-    fn end_troubles(&mut self) {
-        self.note(&"world", "troubles end");
-        self.calm = true;
+    fn end_faults(&mut self) {
+        self.trace_text(&"world", "troubles end");
+        self.faults_ended = true;
 
         self.heal();
-        self.links.clear();
-        self.lossy.clear();
+        self.link_overrides.clear();
+        self.host_loss.clear();
         self.behind_nat.clear();
 
         for pid in 0..self.procs.len() {
@@ -418,7 +429,7 @@ impl World {
         for name in self.names.clone() {
             self.set_bandwidth(&name, None);
             if self.is_up(&name) {
-                self.lag(&name, Duration::ZERO);
+                self.set_input_cost(&name, Duration::ZERO);
                 self.drift_clock(&name, 0);
             }
         }

@@ -14,23 +14,23 @@ impl World {
     pub(crate) fn cut(&mut self, from: &NodeId, to: &NodeId) {
         let link = (self.address_of(from), self.address_of(to));
         self.cuts.insert(link);
-        self.fault(FaultKind::Cut);
+        self.count_fault(FaultKind::Cut);
     }
 
     /// Restores the link from `from` to `to`.
     pub(crate) fn restore_link(&mut self, from: &NodeId, to: &NodeId) {
         let link = (self.address_of(from), self.address_of(to));
         self.cuts.remove(&link);
-        self.links.remove(&link);
+        self.link_overrides.remove(&link);
     }
 
     /// Overrides the settings of the link from `from` to `to`.
-    pub(crate) fn bad_link(&mut self, from: &NodeId, to: &NodeId, link: LinkSettings) {
+    pub(crate) fn degrade_link(&mut self, from: &NodeId, to: &NodeId, link: LinkSettings) {
         let direction = (self.address_of(from), self.address_of(to));
-        self.links.insert(direction, link);
+        self.link_overrides.insert(direction, link);
 
-        self.note(from, &format!("its link to {to} turns bad: {link:?}"));
-        self.fault(FaultKind::BadLink);
+        self.trace_text(from, &format!("its link to {to} turns bad: {link:?}"));
+        self.count_fault(FaultKind::BadLink);
     }
 
     /// Drops all packets between nodes of different groups. A node in no group reaches every node.
@@ -42,8 +42,8 @@ impl World {
         }
 
         let sizes: Vec<_> = groups.iter().map(|group| group.len()).collect();
-        self.note(&"world", &format!("partition {sizes:?}"));
-        self.fault(FaultKind::Partition);
+        self.trace_text(&"world", &format!("partition {sizes:?}"));
+        self.count_fault(FaultKind::Partition);
     }
 
     fn cut_between(&mut self, group: &[NodeId], other: &[NodeId]) {
@@ -61,8 +61,8 @@ impl World {
     pub(crate) fn heal(&mut self) {
         if !self.cuts.is_empty() {
             self.cuts.clear();
-            self.note(&"world", "healed");
-            self.fault(FaultKind::Heal);
+            self.trace_text(&"world", "healed");
+            self.count_fault(FaultKind::Heal);
         }
     }
 
@@ -70,10 +70,10 @@ impl World {
     /// dial it.
     pub(crate) fn put_behind_nat(&mut self, node: &NodeId) {
         self.behind_nat.insert(self.address_of(node));
-        self.forget_connections(node);
+        self.reset_nat(node);
 
-        self.note(node, "is behind NAT");
-        self.fault(FaultKind::Nat);
+        self.trace_text(node, "is behind NAT");
+        self.count_fault(FaultKind::Nat);
     }
 
     pub(crate) fn remove_nat(&mut self, node: &NodeId) {
@@ -81,60 +81,60 @@ impl World {
     }
 
     /// Makes the node's host lose this share of its packets, in and out.
-    pub(crate) fn half_connect(&mut self, node: &NodeId, loss: f64) {
+    pub(crate) fn set_host_loss(&mut self, node: &NodeId, loss: f64) {
         let address = self.address_of(node);
-        self.lossy.insert(address, loss);
+        self.host_loss.insert(address, loss);
 
-        self.note(node, &format!("loses {loss} of its packets"));
-        self.fault(FaultKind::HalfConnected);
+        self.trace_text(node, &format!("loses {loss} of its packets"));
+        self.count_fault(FaultKind::HalfConnected);
     }
 
     pub(crate) fn jump_clock(&mut self, node: &NodeId, by_ms: i64) {
         *self.wall_offsets.entry(node.clone()).or_default() += by_ms;
-        self.note(node, &format!("its clock jumps by {by_ms} ms"));
+        self.trace_text(node, &format!("its clock jumps by {by_ms} ms"));
 
         if self.is_up(node) {
             self.command(self.pid_of(node), Protocol::handle_clock_step);
         }
-        self.fault(FaultKind::ClockJump);
+        self.count_fault(FaultKind::ClockJump);
     }
 
     /// Sets the drift of the node's monotonic clock; negative is slow.
     pub(crate) fn drift_clock(&mut self, node: &NodeId, drift_ppm: i64) {
         let pid = self.pid_of(node);
-        self.procs[pid].clock.drift(self.now, drift_ppm);
+        self.procs[pid].clock.set_drift(self.now, drift_ppm);
         self.procs[pid].wake_at = None;
         self.wake(pid);
 
-        self.note(node, &format!("its clock runs {drift_ppm} ppm fast"));
-        self.fault(FaultKind::ClockDrift);
+        self.trace_text(node, &format!("its clock runs {drift_ppm} ppm fast"));
+        self.count_fault(FaultKind::ClockDrift);
     }
 
     /// Sets the time that the process takes for each input.
-    pub(crate) fn lag(&mut self, node: &NodeId, cost: Duration) {
+    pub(crate) fn set_input_cost(&mut self, node: &NodeId, cost: Duration) {
         let pid = self.pid_of(node);
-        self.procs[pid].cost = cost;
-        self.note(node, &format!("takes {cost:?} for each input"));
-        self.fault(FaultKind::Lag);
+        self.procs[pid].input_cost = cost;
+        self.trace_text(node, &format!("takes {cost:?} for each input"));
+        self.count_fault(FaultKind::Lag);
     }
 
     /// Stops the process without notifying its peers. Its host is silent too, as after a power
     /// loss.
     pub(crate) fn crash(&mut self, node: &NodeId) {
         let pid = self.pid_of(node);
-        self.note(node, "crashes");
+        self.trace_text(node, "crashes");
 
         self.stop_process(pid);
 
         let epoch = self.procs[pid].core.local_node().epoch;
-        self.checks.crashed(node, epoch);
-        self.fault(FaultKind::Crash);
+        self.checks.on_crash(node, epoch);
+        self.count_fault(FaultKind::Crash);
     }
 
     /// Starts a new process with the node's id and address and a new epoch. It has no state, unless
     /// the node has a disk.
     pub(crate) fn restart(&mut self, node: &NodeId) {
-        if self.has_disk.contains(node) {
+        if self.nodes_with_disk.contains(node) {
             let file = self.state_file(node);
             return self.restart_from(node, &file);
         }
@@ -144,7 +144,7 @@ impl World {
 
     /// The state file that the node's latest process would write now.
     pub(crate) fn state_file(&self, node: &NodeId) -> SavedSlices {
-        let now = self.now_of(self.pid_of(node));
+        let now = self.process_now(self.pid_of(node));
         self.process(node).core.save(now)
     }
 
@@ -156,9 +156,9 @@ impl World {
         // A wrong clock lets a restored tombstone be collected early, and a peer may then send it
         // again.
         for state_type in self.types.clone() {
-            self.checks.relearns(self.pid_of(node), &state_type);
+            self.checks.on_relearn(self.pid_of(node), &state_type);
         }
-        self.fault(FaultKind::OldFile);
+        self.count_fault(FaultKind::OldFile);
     }
 
     fn restart_empty(&mut self, node: &NodeId) {
@@ -176,8 +176,8 @@ impl World {
     /// Restarts a stopped node with the given seeds.
     pub(crate) fn restart_with(&mut self, node: &NodeId, seeds: Vec<SocketAddr>) {
         let address = self.address_of(node);
-        self.fault(FaultKind::Restart);
-        self.checks.restarted(node);
+        self.count_fault(FaultKind::Restart);
+        self.checks.on_restart(node);
         self.start_process(node.clone(), address, seeds);
     }
 
@@ -185,28 +185,28 @@ impl World {
     pub(crate) fn pause(&mut self, node: &NodeId, duration: Duration) {
         let pid = self.pid_of(node);
         self.procs[pid].paused = true;
-        self.note(node, "pauses");
-        self.fault(FaultKind::Pause);
-        self.at(duration, Step::Resume(pid));
+        self.trace_text(node, "pauses");
+        self.count_fault(FaultKind::Pause);
+        self.schedule(duration, Step::Resume(pid));
     }
 
     /// Makes the node leave. Its process stops once the core reports that the leave has spread.
     pub(crate) fn leave(&mut self, node: &NodeId) {
         let pid = self.pid_of(node);
-        self.note(node, "leaves");
-        self.fault(FaultKind::Leave);
-        self.checks.leaves(node);
+        self.trace_text(node, "leaves");
+        self.count_fault(FaultKind::Leave);
+        self.checks.on_leave(node);
 
         self.procs[pid].leaving = true;
         self.command(pid, Protocol::leave);
     }
 
-    pub(crate) fn fault(&mut self, kind: FaultKind) {
-        *self.faults.entry(kind).or_default() += 1;
+    pub(crate) fn count_fault(&mut self, kind: FaultKind) {
+        *self.fault_counts.entry(kind).or_default() += 1;
     }
 
-    pub(crate) fn count(&self, kind: FaultKind) -> u64 {
-        self.faults.get(&kind).copied().unwrap_or(0)
+    pub(crate) fn fault_count(&self, kind: FaultKind) -> u64 {
+        self.fault_counts.get(&kind).copied().unwrap_or(0)
     }
 
     /// Resumes a paused process: timers first, as in the driver, then queued inputs.
@@ -217,7 +217,7 @@ impl World {
         }
 
         let name = self.procs[pid].id.clone();
-        self.note(&name, "resumes");
+        self.trace_text(&name, "resumes");
 
         self.wake(pid);
         for input in std::mem::take(&mut self.procs[pid].inbox) {

@@ -2,8 +2,8 @@
 //! drains, restarts, pauses, partitions and mass deaths, and compares the tables with the ground
 //! truth.
 //!
-//! `tables` and `balancer` make up one node. `plans` injects events, and `ground_truth` gathers the
-//! inputs of the invariants in `check`. `circuit` opens circuits and checks them.
+//! `tables` and `balancer` make up one node. `events` injects events, and `ground_truth` gathers
+//! the inputs of the invariants in `check`. `circuit` opens circuits and checks them.
 
 mod balancer;
 mod check;
@@ -38,36 +38,36 @@ const BACKENDS: [&str; 8] = [
 const POOLS: [&str; BACKENDS.len()] = ["web", "web", "web", "api", "api", "web", "web", "api"];
 const FLOOR: MinReady = MinReady::percent(50);
 /// The number of backends that all balancers have. Only some have the rest, like a canary.
-const COMMON: usize = 5;
+const COMMON_BACKENDS: usize = 5;
 const CLIENTS: u16 = 8;
 
 /// Intervals, in microseconds, at which tables are fed, balancers run and invariants are checked.
 #[derive(Clone, Copy)]
-struct Pace {
-    hear: u64,
-    act: u64,
-    look: u64,
+struct TickIntervals {
+    feed: u64,
+    serve: u64,
+    check: u64,
 }
 
-/// The intervals for `SETTLED_AFTER` after each event.
-const BUSY: Pace = Pace {
-    hear: 200_000,
-    act: 600_000,
-    look: 1_000_000,
+/// The intervals for `QUIET_DELAY` after each event.
+const BUSY_INTERVALS: TickIntervals = TickIntervals {
+    feed: 200_000,
+    serve: 600_000,
+    check: 1_000_000,
 };
 /// The intervals between events, while the ground truth is constant.
-const QUIET: Pace = Pace {
-    hear: 1_000_000,
-    act: 1_000_000,
-    look: 5_000_000,
+const QUIET_INTERVALS: TickIntervals = TickIntervals {
+    feed: 1_000_000,
+    serve: 1_000_000,
+    check: 5_000_000,
 };
 /// The time in microseconds after an event until the fleet counts as quiet.
-const SETTLED_AFTER: u64 = 10_000_000;
+const QUIET_DELAY: u64 = 10_000_000;
 
 /// A backend's condition, as seen from a zone.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum Condition {
-    Well,
+    Healthy,
     Refuses,
     /// Each check of the backend runs into its timeout.
     Hangs,
@@ -85,13 +85,13 @@ struct Host {
     id: NodeId,
     zone: usize,
     /// The backends that are in its configuration.
-    list: BTreeSet<usize>,
+    backends: BTreeSet<usize>,
     balancer: Option<SimBalancer>,
     /// Whether its balancer checks every backend itself and trusts only those checks, as HAProxy
     /// does.
     has_own_checks: bool,
     /// Whether all its checks fail, whatever the condition of the backends.
-    is_blind: bool,
+    is_cut_off_from_backends: bool,
     /// Whether a process runs that is not about to leave, and since when.
     is_up: bool,
     since: u64,
@@ -101,41 +101,41 @@ struct Host {
 pub(crate) struct FleetStats {
     /// Virtual time, in microseconds.
     pub(crate) micros: u64,
-    pub(crate) troubles: u64,
-    pub(crate) drained: u64,
-    pub(crate) dead: u64,
-    pub(crate) circuits: u64,
+    pub(crate) faults: u64,
+    pub(crate) completed_drain_checks: u64,
+    pub(crate) dead_backend_checks: u64,
+    pub(crate) open_circuit_checks: u64,
     /// Checks of a pool in which the floor kept a backend against a verdict or an order.
-    pub(crate) floors: u64,
+    pub(crate) floor_checks: u64,
 }
 
 /// The balancers, their backends and their clients.
 pub(crate) struct SimFleet {
     hosts: Vec<Host>,
     /// The condition of each backend as seen from each zone, and when it last changed.
-    backends: Vec<[Condition; BACKENDS.len()]>,
-    changed: Vec<[u64; BACKENDS.len()]>,
+    conditions: Vec<[Condition; BACKENDS.len()]>,
+    condition_changed_at: Vec<[u64; BACKENDS.len()]>,
     /// The host to which each client's packets go, and since when.
     clients: Vec<(usize, u64)>,
     /// The path from each host to each host.
     paths: Vec<Vec<Path>>,
     /// When a fault last began or ended.
-    troubled: u64,
+    last_fault_at: u64,
     /// When the last event ran.
-    stirred: u64,
+    last_event_at: u64,
     /// For each backend, the time of the last drain order, cancel and open connection.
-    ordered: [u64; BACKENDS.len()],
-    cancelled: [u64; BACKENDS.len()],
-    used: [u64; BACKENDS.len()],
+    ordered_at: [u64; BACKENDS.len()],
+    cancelled_at: [u64; BACKENDS.len()],
+    used_at: [u64; BACKENDS.len()],
     /// When a backend last had a checker, or no user, in each zone.
-    checked: Vec<[u64; BACKENDS.len()]>,
+    checked_at: Vec<[u64; BACKENDS.len()]>,
     circuit: Option<OpenedCircuit>,
-    plans: BTreeMap<u64, FleetEvent>,
+    events: BTreeMap<u64, FleetEvent>,
     /// The floor of the balancers that start from now on. The checker expects [`FLOOR`].
     pub(crate) floor: MinReady,
     /// The longest time from one fault to the next.
-    pub(crate) gap: Duration,
-    pub(crate) seen: FleetStats,
+    pub(crate) fault_interval_max: Duration,
+    pub(crate) stats: FleetStats,
 }
 
 impl SimFleet {
@@ -150,13 +150,13 @@ impl SimFleet {
         let nodes = 2 + usize::try_from(world.seed % 4).unwrap_or(0);
 
         if has_zones {
-            Self::start_of(world, nodes.max(4), 2, floor)
+            Self::start_with_size(world, nodes.max(4), 2, floor)
         } else {
-            Self::start_of(world, nodes, 1, floor)
+            Self::start_with_size(world, nodes, 1, floor)
         }
     }
 
-    fn start_of(world: &mut World, nodes: usize, zones: usize, floor: MinReady) -> Self {
+    fn start_with_size(world: &mut World, nodes: usize, zones: usize, floor: MinReady) -> Self {
         world.has_tables = true;
         if zones > 1 {
             let far = LinkSettings {
@@ -165,10 +165,10 @@ impl SimFleet {
             };
             world.zones = Some(Zones {
                 count: zones,
-                far,
+                cross_zone_link: far,
                 are_named: true,
                 bytes: 0,
-                copies: 0,
+                hand_off_packets: 0,
             });
         }
 
@@ -186,21 +186,21 @@ impl SimFleet {
         };
         let mut fleet = Self {
             hosts,
-            backends: vec![[Condition::Well; BACKENDS.len()]; zones],
-            changed: vec![[0; BACKENDS.len()]; zones],
+            conditions: vec![[Condition::Healthy; BACKENDS.len()]; zones],
+            condition_changed_at: vec![[0; BACKENDS.len()]; zones],
             clients,
             paths: vec![vec![open_path; nodes]; nodes],
-            troubled: world.now,
-            stirred: world.now,
-            ordered: [0; BACKENDS.len()],
-            cancelled: [0; BACKENDS.len()],
-            used: [0; BACKENDS.len()],
-            checked: vec![[0; BACKENDS.len()]; zones],
+            last_fault_at: world.now,
+            last_event_at: world.now,
+            ordered_at: [0; BACKENDS.len()],
+            cancelled_at: [0; BACKENDS.len()],
+            used_at: [0; BACKENDS.len()],
+            checked_at: vec![[0; BACKENDS.len()]; zones],
             circuit: None,
-            plans: BTreeMap::new(),
+            events: BTreeMap::new(),
             floor,
-            gap: Duration::from_secs(400),
-            seen: FleetStats::default(),
+            fault_interval_max: Duration::from_secs(400),
+            stats: FleetStats::default(),
         };
 
         fleet.run(world, Duration::from_secs(30));
@@ -215,36 +215,40 @@ impl SimFleet {
         while world.now < end {
             self.run_due_events(world);
 
-            let is_busy = world.now - self.stirred < SETTLED_AFTER;
-            let intervals = if is_busy { BUSY } else { QUIET };
-            let next_event_at = self.plans.keys().next().copied().unwrap_or(u64::MAX);
-            let next_feed_at = (world.now / intervals.hear + 1) * intervals.hear;
+            let is_busy = world.now - self.last_event_at < QUIET_DELAY;
+            let intervals = if is_busy {
+                BUSY_INTERVALS
+            } else {
+                QUIET_INTERVALS
+            };
+            let next_event_at = self.events.keys().next().copied().unwrap_or(u64::MAX);
+            let next_feed_at = (world.now / intervals.feed + 1) * intervals.feed;
             let step_end = next_feed_at.min(next_event_at.max(world.now + 1));
             let step = step_end - world.now;
 
-            self.note_delay(world, step);
+            self.track_circuit_delay(world, step);
             world.run(Duration::from_micros(step));
 
-            self.hear(world);
-            if world.now.is_multiple_of(intervals.act) {
-                self.act(world);
+            self.feed_tables(world);
+            if world.now.is_multiple_of(intervals.serve) {
+                self.run_balancers(world);
             }
-            if world.now.is_multiple_of(intervals.look) {
-                self.look(world);
+            if world.now.is_multiple_of(intervals.check) {
+                self.check_invariants(world);
             }
         }
 
-        self.seen.micros += world.now - started_at;
+        self.stats.micros += world.now - started_at;
     }
 
     fn run_due_events(&mut self, world: &mut World) {
-        while let Some(entry) = self.plans.first_entry()
+        while let Some(entry) = self.events.first_entry()
             && *entry.key() <= world.now
         {
             let event = entry.remove();
-            self.stirred = world.now;
-            self.carry_out(world, event);
-            self.note_hosts(world);
+            self.last_event_at = world.now;
+            self.run_event(world, event);
+            self.track_hosts(world);
         }
     }
 
@@ -255,10 +259,10 @@ impl SimFleet {
     }
 
     /// Feeds each process's tables and performs their writes.
-    fn hear(&mut self, world: &mut World) {
+    fn feed_tables(&mut self, world: &mut World) {
         let now = Duration::from_micros(world.now);
         for host in &mut self.hosts {
-            if !acts(world, &host.id) {
+            if !is_active(world, &host.id) {
                 continue;
             }
 
@@ -267,7 +271,7 @@ impl SimFleet {
                 && balancer.restarts_in_place
             {
                 balancer.restarts_in_place = false;
-                balancer.found.clear();
+                balancer.check_results.clear();
                 balancer.tables.start(pid, now);
             }
 
@@ -276,27 +280,27 @@ impl SimFleet {
                 _ => host.start_balancer(world, self.floor),
             };
 
-            for write in balancer.hear(&mut world.procs[pid], now) {
+            for write in balancer.feed_tables(&mut world.procs[pid], now) {
                 perform_write(world, &host.id, write);
             }
         }
     }
 
-    fn act(&mut self, world: &mut World) {
+    fn run_balancers(&mut self, world: &mut World) {
         for host in &mut self.hosts {
             let Some(balancer) = &mut host.balancer else {
                 continue;
             };
-            if !acts(world, &host.id) {
+            if !is_active(world, &host.id) {
                 continue;
             }
 
-            let conditions = if host.is_blind {
+            let conditions = if host.is_cut_off_from_backends {
                 [Condition::Hangs; BACKENDS.len()]
             } else {
-                self.backends[host.zone]
+                self.conditions[host.zone]
             };
-            balancer.act(world.now, conditions, &mut world.rng);
+            balancer.tick(world.now, conditions, &mut world.rng);
         }
     }
 }
@@ -305,13 +309,13 @@ impl Host {
     /// Creates a host with a random configuration.
     fn random(world: &mut World, id: NodeId) -> Self {
         let zone = match &world.zones {
-            Some(zones) => zones.number(world.address_of(&id)),
+            Some(zones) => zones.zone_of(world.address_of(&id)),
             None => 0,
         };
 
         let mut backends = BTreeSet::new();
         for backend in 0..BACKENDS.len() {
-            if backend < COMMON || world.rng.u32(..3) == 0 {
+            if backend < COMMON_BACKENDS || world.rng.u32(..3) == 0 {
                 backends.insert(backend);
             }
         }
@@ -320,10 +324,10 @@ impl Host {
         Self {
             id,
             zone,
-            list: backends,
+            backends,
             balancer: None,
             has_own_checks,
-            is_blind: false,
+            is_cut_off_from_backends: false,
             is_up: true,
             since: 0,
         }
@@ -337,11 +341,11 @@ impl Host {
 
         let tables = Tables::new(&self.id, world.pid_of(&self.id), flow_ttl(world), now);
         let previous = self.balancer.as_ref();
-        let memory = previous.and_then(|previous| previous.tables.fleet.steering.memory());
+        let memory = previous.and_then(|previous| previous.tables.fleet.steering.saved_state());
         let tables = tables.with_floor(floor, memory, now);
 
         let check_style = (reports_only_changes, self.has_own_checks);
-        let balancer = SimBalancer::new(tables, &self.list, check_style, world.now);
+        let balancer = SimBalancer::new(tables, &self.backends, check_style, world.now);
         self.balancer.insert(balancer)
     }
 }
@@ -355,7 +359,7 @@ fn perform_write(world: &mut World, id: &NodeId, write: TableWrite) {
     }
 }
 
-fn acts(world: &World, balancer: &NodeId) -> bool {
+fn is_active(world: &World, balancer: &NodeId) -> bool {
     let process = world.process(balancer);
     process.is_running() && !process.paused && !process.leaving
 }

@@ -39,11 +39,11 @@ impl World {
         address: SocketAddr,
         seeds: Vec<SocketAddr>,
     ) -> Pid {
-        self.start_process_of(id, address, seeds, Duration::ZERO)
+        self.start_aged_process(id, address, seeds, Duration::ZERO)
     }
 
     /// Starts a process whose epoch lies `age` in the past.
-    pub(super) fn start_process_of(
+    pub(super) fn start_aged_process(
         &mut self,
         id: NodeId,
         address: SocketAddr,
@@ -64,7 +64,7 @@ impl World {
         if let Some(zones) = self.zones
             && zones.are_named
         {
-            config.zone = Some(format!("zone-{}", zones.number(address)));
+            config.zone = Some(format!("zone-{}", zones.zone_of(address)));
         }
 
         let crypto = Arc::new(self.new_crypto(&id));
@@ -74,21 +74,21 @@ impl World {
             wall_ms,
         };
         let core = Protocol::new(config, crypto, rng_seed, now);
-        self.note(&id, &format!("starts with epoch {epoch}"));
+        self.trace_text(&id, &format!("starts with epoch {epoch}"));
 
         self.procs.push(Process {
             id: id.clone(),
             epoch,
-            started: self.now,
+            started_at: self.now,
             address,
             core,
-            record: OutputLog::default(),
+            outputs: OutputLog::default(),
             running: true,
             paused: false,
             leaving: false,
-            clock: DriftClock::started(self.now),
-            cost: Duration::ZERO,
-            working: false,
+            clock: DriftClock::starting_at(self.now),
+            input_cost: Duration::ZERO,
+            has_work_scheduled: false,
             wake_at: None,
             inbox: VecDeque::new(),
             seeds,
@@ -98,15 +98,15 @@ impl World {
             last_stream: 0,
             checked_hash: 0,
         });
-        self.at_address.insert(address, pid);
+        self.listeners.insert(address, pid);
         self.closed_ports.remove(&address);
-        self.current.insert(id, pid);
+        self.current_pids.insert(id, pid);
 
         self.command(pid, |core, now| {
             for number in 0..seed_count {
                 core.add_seed(number, now);
             }
-            core.look_for_others(now);
+            core.start_peer_search(now);
         });
 
         pid
@@ -129,7 +129,7 @@ impl World {
     }
 
     /// The time according to a process's own clocks.
-    pub(super) fn now_of(&self, pid: Pid) -> Now {
+    pub(super) fn process_now(&self, pid: Pid) -> Now {
         let process = &self.procs[pid];
         process.clock.now(self.now, self.wall_ms(&process.id))
     }
@@ -140,7 +140,7 @@ impl World {
         pid: Pid,
         action: impl FnOnce(&mut Protocol, Now) -> T,
     ) -> T {
-        let now = self.now_of(pid);
+        let now = self.process_now(pid);
         let result = action(&mut self.procs[pid].core, now);
         self.wake(pid);
         result
@@ -154,49 +154,49 @@ impl World {
         }
 
         if !process.is_behind() {
-            return self.take_in(pid, input);
+            return self.deliver_input(pid, input);
         }
 
         if process.inbox.len() >= INBOX_MAX && matches!(input, CoreInput::Datagram { .. }) {
-            return self.fault(FaultKind::Overflow);
+            return self.count_fault(FaultKind::Overflow);
         }
 
         process.inbox.push_back(input);
-        self.work_on(pid);
+        self.schedule_work(pid);
     }
 
     /// Schedules a slow process's next step.
-    pub(super) fn work_on(&mut self, pid: Pid) {
+    pub(super) fn schedule_work(&mut self, pid: Pid) {
         let process = &mut self.procs[pid];
         let is_ready = process.running && !process.paused && !process.inbox.is_empty();
-        if !is_ready || process.working {
+        if !is_ready || process.has_work_scheduled {
             return;
         }
 
-        process.working = true;
-        let cost = process.cost;
-        self.at(cost, Step::Work(pid));
+        process.has_work_scheduled = true;
+        let cost = process.input_cost;
+        self.schedule(cost, Step::Work(pid));
     }
 
     /// Lets a slow process handle the next input in its inbox.
     pub(super) fn work(&mut self, pid: Pid) {
         let process = &mut self.procs[pid];
-        process.working = false;
+        process.has_work_scheduled = false;
         if !process.running || process.paused {
             return;
         }
 
         if let Some(input) = process.inbox.pop_front() {
-            self.take_in(pid, input);
-            self.work_on(pid);
+            self.deliver_input(pid, input);
+            self.schedule_work(pid);
         }
     }
 
     /// Passes an input to a core, traces it, and performs the resulting outputs.
-    fn take_in(&mut self, pid: Pid, input: CoreInput) {
+    fn deliver_input(&mut self, pid: Pid, input: CoreInput) {
         self.capture(pid, &input);
 
-        let now = self.now_of(pid);
+        let now = self.process_now(pid);
         let process = &mut self.procs[pid];
         let name = process.id.clone();
         let core = &mut process.core;
@@ -230,7 +230,7 @@ impl World {
             } => {
                 core.handle_stream(&peer, stream, input.clone(), now);
                 TraceLine::Stream {
-                    at: name,
+                    node: name,
                     peer,
                     stream: stream.0,
                     input,
@@ -261,7 +261,7 @@ impl World {
                 TraceLine::Text(format!("{name}: dial of {peer} failed"))
             }
             CoreInput::Port {
-                of: target,
+                target,
                 probe,
                 is_open,
             } => {
@@ -285,21 +285,24 @@ impl World {
             return;
         }
 
-        let now = self.now_of(pid);
-        let paths = self.paths_of(pid);
+        let now = self.process_now(pid);
+        let paths = self.path_reports(pid);
         let core = &mut self.procs[pid].core;
         core.handle_timeout_on(&|peer| paths.get(peer).copied(), now);
 
         let next_timeout = core.poll_timeout().map(Time::as_micros);
-        self.require_of(pid, Checker::timers(next_timeout, now.time.as_micros()));
-        if self.checked {
+        self.require_for_process(
+            pid,
+            Checker::check_timers(next_timeout, now.time.as_micros()),
+        );
+        if self.is_checked {
             self.check_members(pid); // before its outputs are sent or stop it
         }
 
         let mut output_count = 0;
         while let Some(output) = self.procs[pid].core.poll_output() {
             output_count += 1;
-            self.require_of(pid, Checker::outputs(output_count));
+            self.require_for_process(pid, Checker::check_output_count(output_count));
 
             self.perform(pid, output);
             if !self.procs[pid].running {
@@ -320,7 +323,7 @@ impl World {
 
         process.wake_at = wake_at;
         if let Some(wake_at) = wake_at {
-            self.at_micros(wake_at, Step::Wake(pid));
+            self.schedule_at(wake_at, Step::Wake(pid));
         }
     }
 
@@ -336,18 +339,18 @@ impl World {
 
         let local = process.core.local_node();
         self.checks
-            .claims(pid, &name, (local.epoch, local.incarnation));
-        if self.is_liar(pid) {
+            .on_own_claim(pid, &name, (local.epoch, local.incarnation));
+        if self.is_adversary(pid) {
             return; // the adversary's view need not be correct
         }
 
         let core = &self.procs[pid].core;
         let result = core
-            .lives()
-            .try_for_each(|(id, incarnation)| self.checks.see_incarnation(pid, id, incarnation));
+            .incarnations()
+            .try_for_each(|(id, incarnation)| self.checks.check_incarnation(pid, id, incarnation));
         self.require(name.as_str(), result);
 
-        let result = Checker::queues(&self.procs[pid].core.queues());
+        let result = Checker::check_queues(&self.procs[pid].core.queues());
         self.require(name.as_str(), result);
     }
 
@@ -355,7 +358,7 @@ impl World {
         let now = self.now;
         let name = self.procs[pid].id.clone();
         let is_checked = self.should_check(pid);
-        let log = &mut self.procs[pid].record;
+        let log = &mut self.procs[pid].outputs;
 
         match output {
             Output::Send { to, bytes } => self.send(pid, &to, bytes),
@@ -365,19 +368,21 @@ impl World {
                 self.begin_dial(pid, DialReason::Missing(to), address);
             }
             Output::ProbePort {
-                of: target,
+                member: target,
                 address,
                 probe,
             } => self.probe_port(pid, target, address, probe),
-            Output::AskSeed { number } => self.at(Duration::ZERO, Step::AskSeed(pid, number)),
+            Output::ContactSeed { number } => {
+                self.schedule(Duration::ZERO, Step::ContactSeed(pid, number))
+            }
             Output::Redial { to, address } => self.redial(pid, to, address),
             Output::SeenAt {
                 by: observer,
                 address,
             } => {
-                self.note(&name, &format!("is seen at {address} by {observer}"));
+                self.trace_text(&name, &format!("is seen at {address} by {observer}"));
             }
-            Output::ClockDiffers { node, .. } => log.wrong_clocks.push(node),
+            Output::ClockDiffers { node, .. } => log.nodes_with_wrong_clock.push(node),
             Output::OldState(_) => log.has_old_state = true,
             Output::Release { peer } => self.release(pid, &peer),
             Output::Probed { .. }
@@ -388,16 +393,16 @@ impl World {
             | Output::Founded
             | Output::Forgotten(_)
             | Output::Arrived { .. } => {}
-            Output::Orders(changes) => self.note(&name, &format!("{changes:?}")),
+            Output::Orders(changes) => self.trace_text(&name, &format!("{changes:?}")),
             Output::OpenStream { to, stream } => self.open_stream(pid, &to, stream),
             Output::Frame { stream, bytes } => self.send_frame(pid, stream, bytes),
             Output::Finish { stream } => self.finish_stream(pid, stream),
             Output::Reset { stream } => self.reset_stream(pid, stream),
             Output::Close { peer, code, reason } => {
                 log.closes.push((peer.clone(), code, reason));
-                self.note(&name, &format!("closes {peer}: {}, {reason}", code.name()));
+                self.trace_text(&name, &format!("closes {peer}: {}, {reason}", code.name()));
                 if is_checked {
-                    let result = self.checks.closes(&peer, code, reason);
+                    let result = self.checks.check_close(&peer, code, reason);
                     self.require(name.as_str(), result);
                 }
                 self.close(pid, &peer, code);
@@ -406,9 +411,9 @@ impl World {
             Output::Apply(_) if !is_checked => {}
             Output::Apply(delivery) => {
                 for state in delivery.records() {
-                    let result = self.checks.apply(pid, &state);
-                    self.note_record(&name, "applies", &state);
-                    self.procs[pid].record.applied.push(state);
+                    let result = self.checks.check_delivery(pid, &state);
+                    self.trace_record(&name, "applies", &state);
+                    self.procs[pid].outputs.applied.push(state);
                     self.require(name.as_str(), result);
                 }
             }
@@ -420,7 +425,7 @@ impl World {
             }
             Output::Mapped(_) => unreachable!("no simulated node has a map"),
             Output::NodeFailed(node) => log.failed.push(node),
-            Output::AskProviders => log.asked_providers += 1,
+            Output::PollProviders => log.provider_requests += 1,
             Output::Confirmed { ticket, holders } => {
                 log.holders.insert(ticket, holders.clone());
                 let previous = log.confirmed.insert(ticket, (now, holders.into()));
@@ -433,41 +438,41 @@ impl World {
                 assert!(log.synced.is_none(), "{name}: synced twice");
                 log.synced = Some(peers);
 
-                let result = self.check_sync_of(pid);
+                let result = self.check_sync_report(pid);
                 self.require(name.as_str(), result);
             }
-            Output::List { from, list } => self.judge_list(pid, &from, &list),
+            Output::List { from, list } => self.receive_list(pid, &from, &list),
             Output::LeaveSpread => self.finish_leave(pid, &name),
         }
     }
 
     /// Whether the outputs of a process are checked.
     fn should_check(&self, pid: Pid) -> bool {
-        self.checked && !self.is_liar(pid)
+        self.is_checked && !self.is_adversary(pid)
     }
 
     fn on_event(&mut self, pid: Pid, name: &NodeId, event: ClusterEvent) {
         let is_state_event = matches!(event.data, EventData::State { .. });
         if !is_state_event {
-            self.note(name, &format!("event {event}"));
+            self.trace_text(name, &format!("event {event}"));
         }
 
         let is_checked = self.should_check(pid);
         let result = if is_checked {
-            self.checks.event(pid, name, &event)
+            self.checks.check_event(pid, name, &event)
         } else {
             Ok(())
         };
 
         if is_checked || !is_state_event {
-            self.procs[pid].record.events.push((self.now, event));
+            self.procs[pid].outputs.events.push((self.now, event));
         }
         self.require(name.as_str(), result);
     }
 
     fn on_change(&mut self, pid: Pid, change: StateChange) {
         let is_checked = self.should_check(pid);
-        let log = &mut self.procs[pid].record;
+        let log = &mut self.procs[pid].outputs;
 
         if self.has_tables
             && let Some(record) = change.record()
@@ -483,8 +488,8 @@ impl World {
 
     /// Closes the connections of a process whose leave has spread, and stops it.
     fn finish_leave(&mut self, pid: Pid, name: &NodeId) {
-        self.procs[pid].record.leave_spread = true;
-        self.note(name, "has left");
+        self.procs[pid].outputs.leave_spread = true;
+        self.trace_text(name, "has left");
 
         for peer in self.procs[pid].peers() {
             self.close(pid, &peer, CloseCode::LEFT);
@@ -495,25 +500,25 @@ impl World {
     }
 
     /// Verifies and installs a revocation list from a peer, as the driver does.
-    fn judge_list(&mut self, pid: Pid, from: &NodeId, received: &List) {
-        let now = self.now_of(pid);
+    fn receive_list(&mut self, pid: Pid, from: &NodeId, received: &List) {
+        let now = self.process_now(pid);
         let number_bytes = received.bytes.first_chunk::<8>();
         let number = number_bytes.map_or(0, |bytes| u64::from_be_bytes(*bytes));
         let genuine = signed_list(self.secret, received.issuer, number);
 
         let core = &mut self.procs[pid].core;
         if genuine.bytes != received.bytes || genuine.age < received.age {
-            return core.list_judged(from, ListVerdict::Bad, now);
+            return core.on_list_verdict(from, ListVerdict::Bad, now);
         }
 
         let node_id = core.local_node().node_id;
-        lock(&self.authority).note_list(&node_id, genuine.issuer, number);
+        lock(&self.authority).on_list_installed(&node_id, genuine.issuer, number);
 
         let mut lists = core.lists();
         lists.retain(|list| list.issuer != genuine.issuer);
         lists.push(genuine);
-        core.list_judged(from, ListVerdict::News, now);
-        core.take_lists(lists, now);
+        core.on_list_verdict(from, ListVerdict::Newer, now);
+        core.set_lists(lists, now);
     }
 
     /// Stops a process without notifying its peers.
@@ -528,23 +533,23 @@ impl World {
         let address = process.address;
         let conns = std::mem::take(&mut process.conns);
         for conn in conns.into_values() {
-            self.silence(conn, pid);
+            self.close_silently(conn, pid);
         }
 
-        if self.at_address.get(&address) == Some(&pid) {
-            self.at_address.remove(&address);
+        if self.listeners.get(&address) == Some(&pid) {
+            self.listeners.remove(&address);
         }
     }
 
     /// Contacts one of a process's seeds, as the driver does.
-    pub(super) fn ask_seed(&mut self, pid: Pid, number: u64) {
+    pub(super) fn contact_seed(&mut self, pid: Pid, number: u64) {
         self.replace_stopped_seeds(pid);
 
         let process = &self.procs[pid];
         let index = usize::try_from(number).unwrap_or(0) % process.seeds.len().max(1);
         let seed = process.seeds.get(index).copied();
         let Some(address) = seed.filter(|seed| *seed != process.address) else {
-            let answer = Answer::NobodyElse;
+            let answer = Answer::NoNewNodes;
             return self.feed(pid, CoreInput::Seed { number, answer });
         };
 
@@ -564,7 +569,7 @@ impl World {
             return;
         }
 
-        let is_listening = |seed| self.at_address.contains_key(seed);
+        let is_listening = |seed| self.listeners.contains_key(seed);
         if process.seeds.iter().any(is_listening) {
             return;
         }
@@ -580,10 +585,10 @@ impl World {
             return Some(peer);
         }
 
-        let listener = *self.at_address.get(&address)?;
+        let listener = *self.listeners.get(&address)?;
         let id = &self.procs[listener].id;
         let core = &self.procs[pid].core;
-        let is_member = core.has_overlay() && core.alive().contains(id);
+        let is_member = core.has_overlay() && core.alive_ids().contains(id);
         is_member.then(|| id.clone())
     }
 }

@@ -9,26 +9,30 @@ use std::{collections::BTreeSet, time::Duration};
 
 use crate::{
     NodeId, Options, StateType, Value,
-    dev::sim::{WALL_BASE_MS, World, Zones, fault_kinds::Trouble, micros},
+    dev::sim::{WALL_BASE_MS, World, Zones, fault_kinds::ScheduledFault, micros},
 };
 
 const SHORT_DAY: Duration = Duration::from_secs(30);
 /// A lease outlasts the run, but not a boot with a wrong clock.
-const LEASE: Duration = Duration::from_secs(10 * 3_600);
+const LEASE_TTL: Duration = Duration::from_secs(10 * 3_600);
 /// The number of keys above which one is removed for each new one.
-const KEYS: usize = 8;
+const TARGET_KEYS: usize = 8;
 /// A value of this length takes seconds on a slow link.
-const LARGE: usize = 40_000;
+const LARGE_VALUE_LEN: usize = 40_000;
 /// Peers refuse an epoch that begins so long after the start of the run. Only a clock that is years
 /// ahead produces one.
-const REFUSED_FROM_MS: u64 = 365 * 86_400_000;
+const REFUSED_EPOCH_OFFSET_MS: u64 = 365 * 86_400_000;
 /// A clock that has gone back further is corrected at the end. With a boot 12 h ahead, it would
 /// exceed the day by which clocks may differ.
 const BEHIND_MAX_MS: i64 = 8 * 3_600_000;
-const AGREE_WITHIN: Duration = Duration::from_secs(300);
+const CONVERGENCE_TIMEOUT: Duration = Duration::from_secs(300);
 /// Kinds that make a node write its records again under new dots, or leave clocks apart by many
 /// short days. Behind a cut that outlasts a tombstone, either is allowed to bring a key back.
-const BEYOND_SHORT_DAYS: [Trouble; 3] = [Trouble::ClockJumps, Trouble::LostEpochs, Trouble::Twins];
+const FAULTS_NEEDING_FULL_DAYS: [ScheduledFault; 3] = [
+    ScheduledFault::ClockJumps,
+    ScheduledFault::LostEpochs,
+    ScheduledFault::Twins,
+];
 
 /// The state of each key, as the reference node has observed it.
 #[derive(Debug, Default)]
@@ -36,9 +40,9 @@ pub(crate) struct KeyLedger {
     /// The number of keys written.
     pub(crate) written: usize,
     /// Keys that the reference node has stored, and that nobody has removed.
-    pub(crate) kept: BTreeSet<String>,
+    pub(crate) live: BTreeSet<String>,
     /// Keys that were removed, and that the reference node still stores.
-    removed: BTreeSet<String>,
+    pending_removal: BTreeSet<String>,
     /// Keys that were removed, and that the reference node no longer stores.
     pub(crate) deleted: BTreeSet<String>,
     /// Keys that the reference node removed while peers refused its epoch. A restart loses such
@@ -49,7 +53,7 @@ pub(crate) struct KeyLedger {
 impl KeyLedger {
     /// Checks the keys that the reference node stores, and updates the ledger. Keys for which
     /// `is_excused` holds may be missing temporarily.
-    pub(crate) fn see(
+    pub(crate) fn observe(
         &mut self,
         mut stored: BTreeSet<String>,
         is_excused: impl Fn(&str) -> bool,
@@ -59,20 +63,20 @@ impl KeyLedger {
         if let Some(key) = stored.intersection(&self.deleted).next() {
             return Err(format!("the deleted key {key} has returned"));
         }
-        if let Some(key) = self.kept.difference(&stored).find(|key| !is_excused(key)) {
+        if let Some(key) = self.live.difference(&stored).find(|key| !is_excused(key)) {
             return Err(format!("the key {key} is lost"));
         }
 
-        for key in std::mem::take(&mut self.removed) {
+        for key in std::mem::take(&mut self.pending_removal) {
             if stored.contains(&key) || is_excused(&key) {
-                self.removed.insert(key);
+                self.pending_removal.insert(key);
             } else {
                 self.deleted.insert(key);
             }
         }
 
-        stored.retain(|key| !self.removed.contains(key));
-        self.kept.extend(stored);
+        stored.retain(|key| !self.pending_removal.contains(key));
+        self.live.extend(stored);
         Ok(())
     }
 }
@@ -85,32 +89,32 @@ fn routes() -> StateType {
 ///
 /// # Panics
 /// If a key is lost or returns, or the nodes do not agree in the end.
-pub(crate) fn keep_keys(world: &mut World, nodes: usize, duration: Duration) -> KeyLedger {
-    world.checked = false; // the checkers of each step assume that no record is learnt twice
+pub(crate) fn run_key_scenario(world: &mut World, nodes: usize, duration: Duration) -> KeyLedger {
+    world.is_checked = false; // the checkers of each step assume that no record is learnt twice
     let has_short_day = !world.seed.is_multiple_of(3);
     if has_short_day {
         world.settings.tombstone_ttl = SHORT_DAY;
         world.settings.dead_node_reclaim = SHORT_DAY * 2;
     }
-    world.zones = Zones::drawn(world.seed, world.link);
+    world.zones = Zones::for_seed(world.seed, world.link);
 
     let reference = world.start(nodes).swap_remove(0);
-    world.has_disk.insert(reference.clone());
+    world.nodes_with_disk.insert(reference.clone());
     world.run_to_agreement(Duration::from_secs(60));
 
-    let mut fault_kinds = world.draw_subset(Trouble::all(), 35);
+    let mut fault_kinds = world.draw_subset(ScheduledFault::all(), 35);
     fault_kinds.extend([
-        Trouble::OldFiles,
-        Trouble::ClockSteps,
-        Trouble::Nats,
-        Trouble::SlowLinks,
-        Trouble::Joins,
+        ScheduledFault::OldFiles,
+        ScheduledFault::ClockSteps,
+        ScheduledFault::Nats,
+        ScheduledFault::SlowLinks,
+        ScheduledFault::Joins,
     ]);
     if has_short_day {
-        fault_kinds.retain(|kind| !BEYOND_SHORT_DAYS.contains(kind));
+        fault_kinds.retain(|kind| !FAULTS_NEEDING_FULL_DAYS.contains(kind));
     }
-    world.plan(&fault_kinds, duration);
-    world.joins_left = 2;
+    world.schedule_faults(&fault_kinds, duration);
+    world.joins_remaining = 2;
 
     let mut ledger = KeyLedger::default();
     let end = world.now + micros(duration);
@@ -118,7 +122,7 @@ pub(crate) fn keep_keys(world: &mut World, nodes: usize, duration: Duration) -> 
         write(world, &reference, &mut ledger);
         for _ in 0..world.rng.u32(1..8) {
             world.run(Duration::from_millis(500));
-            look(world, &reference, &mut ledger, is_lease);
+            check_keys(world, &reference, &mut ledger, is_lease);
         }
     }
 
@@ -136,8 +140,8 @@ pub(crate) fn keep_keys(world: &mut World, nodes: usize, duration: Duration) -> 
         }
     }
 
-    world.run_to_agreement(AGREE_WITHIN);
-    look(world, &reference, &mut ledger, |_| false);
+    world.run_to_agreement(CONVERGENCE_TIMEOUT);
+    check_keys(world, &reference, &mut ledger, |_| false);
     ledger
 }
 
@@ -147,7 +151,7 @@ fn is_lease(key: &str) -> bool {
 
 /// Checks the reference node's keys against the ledger. Leases are excused during faults: after a
 /// boot with a wrong clock they are absent until a peer answers.
-fn look(
+fn check_keys(
     world: &mut World,
     reference: &NodeId,
     ledger: &mut KeyLedger,
@@ -156,7 +160,7 @@ fn look(
     let records = world.process(reference).core.states(&routes());
     let stored = records.into_iter().map(|record| record.key).collect();
 
-    let result = ledger.see(stored, is_excused);
+    let result = ledger.observe(stored, is_excused);
     world.require(reference.as_str(), result);
 }
 
@@ -167,7 +171,7 @@ fn write(world: &mut World, reference: &NodeId, ledger: &mut KeyLedger) {
         return;
     };
 
-    if ledger.kept.len() > KEYS {
+    if ledger.live.len() > TARGET_KEYS {
         remove_key(world, &writer, reference, ledger);
     } else {
         add_key(world, &writer, ledger);
@@ -175,7 +179,7 @@ fn write(world: &mut World, reference: &NodeId, ledger: &mut KeyLedger) {
 }
 
 fn remove_key(world: &mut World, writer: &NodeId, reference: &NodeId, ledger: &mut KeyLedger) {
-    let Some(key) = world.rng.choice(&ledger.kept).cloned() else {
+    let Some(key) = world.rng.choice(&ledger.live).cloned() else {
         return;
     };
     let tombstone = world.remove(writer, &routes(), &key);
@@ -183,14 +187,14 @@ fn remove_key(world: &mut World, writer: &NodeId, reference: &NodeId, ledger: &m
         return;
     }
 
-    ledger.kept.remove(&key);
+    ledger.live.remove(&key);
 
     let (epoch, _) = world.process(writer).core.epoch_and_clock();
-    let is_refused = writer == reference && epoch > WALL_BASE_MS + REFUSED_FROM_MS;
+    let is_refused = writer == reference && epoch > WALL_BASE_MS + REFUSED_EPOCH_OFFSET_MS;
     if is_refused {
         ledger.undecided.insert(key);
     } else {
-        ledger.removed.insert(key);
+        ledger.pending_removal.insert(key);
     }
 }
 
@@ -200,11 +204,15 @@ fn add_key(world: &mut World, writer: &NodeId, ledger: &mut KeyLedger) {
     let prefix = if has_lease { "lease" } else { "key" };
     let key = format!("{prefix}-{}", ledger.written);
 
-    let len = if world.rng.u32(..16) == 0 { LARGE } else { 1 };
+    let len = if world.rng.u32(..16) == 0 {
+        LARGE_VALUE_LEN
+    } else {
+        1
+    };
     let value = Value::encode(&"x".repeat(len)).expect("a text can be encoded");
 
     let options = Options {
-        ttl: has_lease.then_some(LEASE),
+        ttl: has_lease.then_some(LEASE_TTL),
         ..Options::default()
     };
     world.broadcast_with(writer, &routes(), &key, value, options);

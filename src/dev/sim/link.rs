@@ -14,7 +14,7 @@ use crate::{
     wire::{CloseCode, StreamId, hello::Introduction, limits},
 };
 
-pub(super) const DIAL_LIMIT: Duration = Duration::from_secs(3);
+pub(super) const DIAL_TIMEOUT: Duration = Duration::from_secs(3);
 
 /// The behaviour of a link. Loss, duplication and reordering are probabilities per datagram.
 #[derive(Clone, Copy, Debug)]
@@ -45,18 +45,18 @@ pub(crate) enum PortFault {
 pub(crate) struct Zones {
     pub(crate) count: usize,
     /// The link between any two zones.
-    pub(crate) far: LinkSettings,
+    pub(crate) cross_zone_link: LinkSettings,
     /// Whether nodes are configured with their zone.
     pub(crate) are_named: bool,
     /// Bytes of datagrams and frames that left for another zone.
     pub(crate) bytes: u64,
     /// Packets with hand-offs that left for another zone.
-    pub(crate) copies: u64,
+    pub(crate) hand_off_packets: u64,
 }
 
 impl Zones {
     /// Gives every fourth sim seed two to four zones, with a round trip of 40 ms between them.
-    pub(super) fn drawn(seed: u64, local_link: LinkSettings) -> Option<Self> {
+    pub(super) fn for_seed(seed: u64, local_link: LinkSettings) -> Option<Self> {
         if seed % 4 != 3 {
             return None;
         }
@@ -68,15 +68,15 @@ impl Zones {
         let count = 2 + usize::try_from(seed / 4 % 3).unwrap_or_default();
         Some(Self {
             count,
-            far: cross_zone_link,
+            cross_zone_link,
             are_named: true,
             bytes: 0,
-            copies: 0,
+            hand_off_packets: 0,
         })
     }
 
     /// The zone of the node at `address`.
-    pub(super) fn number(&self, address: SocketAddr) -> usize {
+    pub(super) fn zone_of(&self, address: SocketAddr) -> usize {
         let IpAddr::V4(ip) = address.ip() else {
             return 0;
         };
@@ -89,7 +89,7 @@ impl Zones {
 #[derive(Clone, Debug)]
 pub(crate) enum DialReason {
     /// The core needs a connection to this member.
-    Wanted(NodeId),
+    Needed(NodeId),
     /// This member may have come back.
     Missing(NodeId),
     /// Contacts the seed with this number.
@@ -99,16 +99,16 @@ pub(crate) enum DialReason {
 impl DialReason {
     pub(super) fn peer(&self) -> Option<&NodeId> {
         match self {
-            Self::Wanted(peer) | Self::Missing(peer) => Some(peer),
+            Self::Needed(peer) | Self::Missing(peer) => Some(peer),
             Self::Seed(_) => None,
         }
     }
 
-    pub(super) fn limit(&self) -> Duration {
+    pub(super) fn timeout(&self) -> Duration {
         if matches!(self, Self::Missing(_)) {
-            limits::ANSWER
+            limits::FIRST_RESPONSE_TIMEOUT
         } else {
-            DIAL_LIMIT
+            DIAL_TIMEOUT
         }
     }
 }
@@ -116,11 +116,11 @@ impl DialReason {
 #[derive(Debug)]
 pub(crate) struct Dial {
     pub(super) from: Pid,
-    pub(super) why: DialReason,
+    pub(super) reason: DialReason,
     pub(super) address: SocketAddr,
-    pub(super) started: u64,
+    pub(super) started_at: u64,
     /// Whether the acceptor has already waited for an older process with the dialler's id.
-    pub(super) asked_incumbent: bool,
+    pub(super) probed_incumbent: bool,
     /// The connection and the welcome, while the welcome is in flight.
     pub(super) accepted: Option<(usize, Box<Introduction>)>,
 }
@@ -139,12 +139,12 @@ pub(crate) struct SimConn {
     pub(super) pids: [Pid; 2],
     pub(super) ends: [EndState; 2],
     /// When each end last received a packet.
-    pub(super) heard: [u64; 2],
+    pub(super) last_heard: [u64; 2],
     /// Whether a NAT on the path has dropped its mapping, so that no packet passes.
-    pub(super) forgotten: bool,
-    pub(super) code: Option<CloseCode>,
+    pub(super) lost_nat_mapping: bool,
+    pub(super) close_code: Option<CloseCode>,
     /// Datagrams that overtook the welcome.
-    pub(super) early: Vec<Bytes>,
+    pub(super) early_datagrams: Vec<Bytes>,
     pub(super) streams: Vec<SimStream>,
 }
 
@@ -154,10 +154,10 @@ impl SimConn {
         Self {
             pids,
             ends: [EndState::Pending, EndState::Open],
-            heard: [now; 2],
-            forgotten: false,
-            code: None,
-            early: Vec::new(),
+            last_heard: [now; 2],
+            lost_nat_mapping: false,
+            close_code: None,
+            early_datagrams: Vec::new(),
             streams: Vec::new(),
         }
     }
@@ -167,7 +167,7 @@ impl SimConn {
     }
 
     /// The processes at that end and at the other.
-    pub(super) fn seen_from(&self, end: usize) -> [Pid; 2] {
+    pub(super) fn pids_from(&self, end: usize) -> [Pid; 2] {
         [self.pids[end], self.pids[1 - end]]
     }
 }
@@ -190,31 +190,35 @@ pub(super) const MESSAGE_LANE: u64 = 0;
 /// The data in flight in one direction of one stream.
 #[derive(Debug, Default)]
 pub(crate) struct StreamLane {
-    pub(super) parcels: VecDeque<Parcel>,
+    pub(super) chunks: VecDeque<StreamChunk>,
     /// The arrival time of the last chunk.
-    pub(super) last_due: u64,
+    pub(super) last_arrival: u64,
     /// When each queued chunk will have been transmitted, in order.
-    pub(super) handed: VecDeque<u64>,
+    pub(super) sent_times: VecDeque<u64>,
 }
 
 impl StreamLane {
     /// Queues a transmission that takes `duration`, and returns the time at which it ends. A lane
     /// transmits one chunk at a time.
     pub(super) fn reserve_transmission(&mut self, duration: u64, now: u64) -> u64 {
-        while self.handed.front().is_some_and(|sent_at| *sent_at <= now) {
-            self.handed.pop_front();
+        while self
+            .sent_times
+            .front()
+            .is_some_and(|sent_at| *sent_at <= now)
+        {
+            self.sent_times.pop_front();
         }
 
-        let starts_at = self.handed.back().copied().unwrap_or(now);
+        let starts_at = self.sent_times.back().copied().unwrap_or(now);
         let sent_at = starts_at + duration;
-        self.handed.push_back(sent_at);
+        self.sent_times.push_back(sent_at);
         sent_at
     }
 }
 
 /// A unit of data or signalling on a lane.
 #[derive(Debug)]
-pub(super) enum Parcel {
+pub(super) enum StreamChunk {
     Message(Bytes),
     Open,
     Frame(Bytes),
@@ -224,7 +228,7 @@ pub(super) enum Parcel {
     Reset,
 }
 
-impl Parcel {
+impl StreamChunk {
     pub(super) fn len(&self) -> usize {
         match self {
             Self::Message(bytes) | Self::Frame(bytes) => bytes.len().max(1),

@@ -1,15 +1,17 @@
 //! A deterministic simulator of many nodes on one thread, with virtual time and one event queue.
 //! All randomness comes from one sim seed, so every failure can be replayed.
 //!
-//! - State: `World` holds that of `queue`, `process`, `clock`, `link`, `liar`, `authority` and
+//! - State: `World` holds that of `queue`, `process`, `clock`, `link`, `adversary`, `authority` and
 //!   `trace`.
 //! - Behaviour: `host` runs the cores, with `crypto` for their signatures. `admission`, `network`,
 //!   `bandwidth` and `ports` connect them. `view` is the interface for tests.
-//! - Faults: `faults`, scheduled by `fault_schedule`; `byzantine`. Invariants: `check`, `arrivals`.
+//! - Faults: `fault_counts`, scheduled by `fault_schedule`; `byzantine`. Invariants: `check`,
+//!   `arrivals`.
 //! - Scenarios: `fault_scenario`, `keys`, `roles`, `rollout`, `fleet`, `years`. `lab` is the
 //!   `simulate` command.
 
 mod admission;
+mod adversary;
 mod arrivals;
 mod authority;
 mod bandwidth;
@@ -26,7 +28,6 @@ mod host;
 mod keys;
 #[cfg(feature = "sim")]
 mod lab;
-mod liar;
 mod link;
 mod network;
 mod ports;
@@ -53,12 +54,12 @@ use std::{
 #[cfg(feature = "sim")]
 pub use self::lab::simulate;
 use self::{
+    adversary::Adversary,
     authority::SimAuthority,
-    bandwidth::Lines,
+    bandwidth::Throttles,
     check::Checker,
     clock::micros,
     fault_kinds::{FaultKind, Lie},
-    liar::Liar,
     link::{Dial, LaneKey, LinkSettings, PortFault, SimConn, StreamLane, Zones},
     process::{CoreInput, Pid, Process},
     queue::{Step, StepQueue},
@@ -80,7 +81,7 @@ pub(crate) struct World {
     /// The key of all simulated signatures.
     secret: u64,
     /// Whether everything is recorded and checked. Scenarios with checks of their own only count.
-    checked: bool,
+    is_checked: bool,
     /// Whether nodes have `lb` tables, which receive every change.
     pub(crate) has_tables: bool,
     /// The number of steps executed.
@@ -96,18 +97,18 @@ pub(crate) struct World {
     /// Every name that was started, in order.
     pub(crate) names: Vec<NodeId>,
     /// The latest process of each node.
-    current: BTreeMap<NodeId, Pid>,
+    current_pids: BTreeMap<NodeId, Pid>,
     /// The process that listens at each address.
-    at_address: BTreeMap<SocketAddr, Pid>,
+    listeners: BTreeMap<SocketAddr, Pid>,
     pub(crate) procs: Vec<Process>,
     conns: Vec<SimConn>,
     dials: Vec<Dial>,
     lanes: BTreeMap<LaneKey, StreamLane>,
-    lines: Lines,
+    throttles: Throttles,
     /// The links that drop every packet, by source and destination.
     cuts: BTreeSet<(SocketAddr, SocketAddr)>,
     /// Nodes that restart with an up-to-date state file.
-    pub(crate) has_disk: BTreeSet<NodeId>,
+    pub(crate) nodes_with_disk: BTreeSet<NodeId>,
     /// Addresses behind NAT: they can dial, and cannot be dialled.
     behind_nat: BTreeSet<SocketAddr>,
     /// Whether the nodes of a zone share their NAT, and so can dial one another.
@@ -117,10 +118,10 @@ pub(crate) struct World {
     /// Faults of port probes, by prober and target.
     port_faults: BTreeMap<(SocketAddr, SocketAddr), PortFault>,
     /// The chance that a host loses a packet, in or out, besides what the network loses.
-    lossy: BTreeMap<SocketAddr, f64>,
+    host_loss: BTreeMap<SocketAddr, f64>,
     /// Functions that rewrite the outgoing packets of a node.
-    pub(crate) alters: BTreeMap<NodeId, fn(&NodeId, &bytes::Bytes) -> bytes::Bytes>,
-    liar: Option<Liar>,
+    pub(crate) packet_rewriters: BTreeMap<NodeId, fn(&NodeId, &bytes::Bytes) -> bytes::Bytes>,
+    adversary: Option<Adversary>,
     lies_sent: BTreeMap<Lie, u64>,
     /// The node whose certificate is revoked.
     revoked: Arc<OnceLock<NodeId>>,
@@ -129,21 +130,21 @@ pub(crate) struct World {
     renewals: BTreeMap<NodeId, Arc<AtomicU64>>,
     pub(crate) zones: Option<Zones>,
     /// Overrides of `link`, by direction.
-    links: BTreeMap<(SocketAddr, SocketAddr), LinkSettings>,
+    link_overrides: BTreeMap<(SocketAddr, SocketAddr), LinkSettings>,
     /// Refused dials: the dialler's id and process, the address, and the close code.
-    pub(crate) refused: Vec<(NodeId, Pid, SocketAddr, CloseCode)>,
+    pub(crate) refused_dials: Vec<(NodeId, Pid, SocketAddr, CloseCode)>,
     /// The number of messages dropped because there was no connection, or a queue was full.
-    pub(crate) unsent: u64,
+    pub(crate) unsent_messages: u64,
     /// Times a node redialled because it considered an open connection dead.
     pub(crate) redials: u64,
 
-    faults: BTreeMap<FaultKind, u64>,
+    fault_counts: BTreeMap<FaultKind, u64>,
     /// Whether this is a rolling restart: seeds are fixed addresses, and each `synced` is checked.
     is_rollout: bool,
     /// Whether the fault schedule has ended.
-    calm: bool,
+    faults_ended: bool,
     /// The number of nodes that the fault schedule may still add.
-    joins_left: usize,
+    joins_remaining: usize,
     checks: Checker,
     trace: Trace,
     /// The record types that have been written.
@@ -162,11 +163,11 @@ impl World {
             now: 0,
             queue: StepQueue::default(),
             secret,
-            checked: true,
+            is_checked: true,
             has_tables: false,
             steps: 0,
             inputs: 0,
-            settings: ProtocolConfig::of_defaults("n00", WALL_BASE_MS),
+            settings: ProtocolConfig::with_defaults("n00", WALL_BASE_MS),
             link: LinkSettings {
                 delay,
                 jitter_percent: 20,
@@ -176,35 +177,35 @@ impl World {
             },
             wall_offsets: BTreeMap::new(),
             names: Vec::new(),
-            current: BTreeMap::new(),
-            at_address: BTreeMap::new(),
+            current_pids: BTreeMap::new(),
+            listeners: BTreeMap::new(),
             procs: Vec::new(),
             conns: Vec::new(),
             dials: Vec::new(),
             lanes: BTreeMap::new(),
-            lines: Lines::default(),
+            throttles: Throttles::default(),
             cuts: BTreeSet::new(),
-            has_disk: BTreeSet::new(),
+            nodes_with_disk: BTreeSet::new(),
             behind_nat: BTreeSet::new(),
             is_nat_shared: false,
             closed_ports: BTreeSet::new(),
             port_faults: BTreeMap::new(),
-            lossy: BTreeMap::new(),
-            alters: BTreeMap::new(),
-            liar: None,
+            host_loss: BTreeMap::new(),
+            packet_rewriters: BTreeMap::new(),
+            adversary: None,
             lies_sent: BTreeMap::new(),
             revoked: Arc::default(),
             authority: Arc::default(),
             renewals: BTreeMap::new(),
             zones: None,
-            links: BTreeMap::new(),
-            refused: Vec::new(),
-            unsent: 0,
+            link_overrides: BTreeMap::new(),
+            refused_dials: Vec::new(),
+            unsent_messages: 0,
             redials: 0,
-            faults: BTreeMap::new(),
+            fault_counts: BTreeMap::new(),
             is_rollout: false,
-            calm: true,
-            joins_left: 0,
+            faults_ended: true,
+            joins_remaining: 0,
             checks: Checker::default(),
             trace: Trace::new(),
             types: BTreeSet::new(),
@@ -270,7 +271,7 @@ impl World {
             return true;
         }
 
-        let result = self.checks.step(time);
+        let result = self.checks.check_step(time);
         self.require("world", result);
 
         match step {
@@ -285,49 +286,49 @@ impl World {
             Step::Resume(pid) => self.resume(pid),
             Step::Work(pid) => self.work(pid),
             Step::Input(pid, input) => self.feed(pid, input),
-            Step::AskSeed(pid, number) => self.ask_seed(pid, number),
+            Step::ContactSeed(pid, number) => self.contact_seed(pid, number),
             Step::Datagram { conn, to, bytes } => self.datagram_arrives(conn, to, bytes),
-            Step::Parcel(key) => self.parcel_arrives(&key),
-            Step::Packet(line) => self.pass_packet(line),
+            Step::Chunk(key) => self.chunk_arrives(&key),
+            Step::Packet(line) => self.send_next_packet(line),
             Step::Dial(dial) => self.dial_arrives(dial),
             Step::Welcome(dial) => self.welcome_arrives(dial),
             Step::Closed { conn, end, code } => self.close_arrives(conn, end, code),
             Step::StatelessReset { conn, end } => self.lose_end(conn, end),
             Step::KeepAlive(conn) => self.keep_alive(conn),
-            Step::Fault(planned) => self.carry_out(planned),
-            Step::Lie => self.lie(),
-            Step::Say(pid, to, bytes) => self.transmit(pid, &to, bytes),
+            Step::Fault(planned) => self.run_fault_action(planned),
+            Step::Lie => self.send_lies(),
+            Step::SendDelayed(pid, to, bytes) => self.transmit(pid, &to, bytes),
         }
 
         true
     }
 
-    fn at(&mut self, delay: Duration, step: Step) {
-        self.at_micros(self.now + micros(delay), step);
+    fn schedule(&mut self, delay: Duration, step: Step) {
+        self.schedule_at(self.now + micros(delay), step);
     }
 
     /// Schedules a step that recurs at a fixed interval, which the queue handles faster.
-    fn at_regular(&mut self, delay: Duration, step: Step) {
+    fn schedule_regular(&mut self, delay: Duration, step: Step) {
         self.queue.push_regular(self.now + micros(delay), step);
     }
 
-    fn at_micros(&mut self, time: u64, step: Step) {
+    fn schedule_at(&mut self, time: u64, step: Step) {
         self.queue.push(time.max(self.now), step);
     }
 
     /// Delivers an input to a process at the present time, after the steps that are already due.
     fn schedule_input(&mut self, pid: Pid, input: CoreInput) {
-        self.at(Duration::ZERO, Step::Input(pid, input));
+        self.schedule(Duration::ZERO, Step::Input(pid, input));
     }
 
-    fn note(&mut self, subject: &dyn Display, message: &str) {
+    fn trace_text(&mut self, subject: &dyn Display, message: &str) {
         let line = TraceLine::Text(format!("{subject}: {message}"));
         self.trace.add(self.now, line);
     }
 
     /// Traces a record, but only if the trace is printed: formatting every record is slow.
-    fn note_record(&mut self, node: &NodeId, action: &str, record: &SyncableState) {
-        if !self.trace.is_whole() {
+    fn trace_record(&mut self, node: &NodeId, action: &str, record: &SyncableState) {
+        if !self.trace.is_printed() {
             return;
         }
 
@@ -347,19 +348,19 @@ impl World {
 
         let message =
             format!("{action} {state_type}/{key} of {source_node}, version {version}: {value}");
-        self.note(node, &message);
+        self.trace_text(node, &message);
     }
 
     /// Ends the run if a check has failed.
     fn require(&mut self, subject: &str, result: Result<(), String>) {
         if let Err(reason) = result {
-            self.note(&subject, &reason);
+            self.trace_text(&subject, &reason);
             panic!("{subject}: {reason}");
         }
     }
 
     /// Ends the run if a check of a process has failed.
-    fn require_of(&mut self, pid: Pid, result: Result<(), String>) {
+    fn require_for_process(&mut self, pid: Pid, result: Result<(), String>) {
         if result.is_err() {
             let id = self.procs[pid].id.clone();
             self.require(id.as_str(), result);
@@ -369,14 +370,14 @@ impl World {
     /// Makes a world without a trace, which skips the expensive checks.
     pub(crate) fn for_counting(seed: u64) -> Self {
         let mut world = Self::new(seed);
-        world.checked = false;
+        world.is_checked = false;
         world.trace.turn_off();
         world
     }
 
     /// How many faults were injected.
-    pub(crate) fn injected(&self) -> u64 {
-        self.faults.values().sum()
+    pub(crate) fn total_faults(&self) -> u64 {
+        self.fault_counts.values().sum()
     }
 
     pub(crate) fn print_trace(&mut self) {
@@ -401,7 +402,7 @@ pub(crate) fn seeds(range: Range<u64>, test: impl Fn(&mut World)) {
         range.start..range.end.min(range.start + 1)
     };
 
-    for seed in band_asked_for().unwrap_or(default_range) {
+    for seed in seeds_from_env().unwrap_or(default_range) {
         let mut world = World::new(seed);
         let result = catch_unwind(AssertUnwindSafe(|| test(&mut world)));
         if let Err(panic) = result {
@@ -427,13 +428,13 @@ fn report_failure(world: &World) {
          replay: PHALANX_SIM_SEED={}{all_cases} cargo test --lib {name}",
         world.seed,
         world.trace.tail(),
-        world.faults,
+        world.fault_counts,
         world.seed,
     );
 }
 
 /// The sim seeds that `PHALANX_SIM_SEED` or `PHALANX_SIM_SEEDS` selects, if either is set.
-pub(crate) fn band_asked_for() -> Option<Range<u64>> {
+pub(crate) fn seeds_from_env() -> Option<Range<u64>> {
     if let Ok(seed) = std::env::var("PHALANX_SIM_SEED") {
         let seed: u64 = seed.parse().expect("PHALANX_SIM_SEED is a number");
         return Some(seed..seed + 1);

@@ -5,7 +5,7 @@ use std::{net::SocketAddr, time::Duration};
 
 use bytes::Bytes;
 
-use super::link::{EndState, LaneKey, MESSAGE_LANE, Parcel, SimStream};
+use super::link::{EndState, LaneKey, MESSAGE_LANE, SimStream, StreamChunk};
 use crate::{
     NodeId,
     dev::sim::{
@@ -17,27 +17,27 @@ use crate::{
 /// A larger message travels on the peer's message stream.
 pub(super) const DATAGRAM_MAX: usize = 1_200;
 /// The maximum number of messages queued for a pending dial.
-const WAITING_MAX: usize = 32;
-const IDLE_LIMIT: Duration = Duration::from_secs(30);
-pub(super) const KEEP_ALIVE: Duration = Duration::from_secs(2);
+const QUEUED_MESSAGES_MAX: usize = 32;
+const IDLE_TIMEOUT: Duration = Duration::from_secs(30);
+pub(super) const KEEP_ALIVE_INTERVAL: Duration = Duration::from_secs(2);
 /// Retransmission delay of a lost stream packet, in addition to the round trip.
-const STREAM_REPEAT: Duration = Duration::from_millis(25);
+const RETRANSMIT_DELAY: Duration = Duration::from_millis(25);
 /// The retransmission delay doubles with each loss, up to this limit.
-const STREAM_REPEAT_MAX: Duration = Duration::from_secs(1);
+const RETRANSMIT_DELAY_MAX: Duration = Duration::from_secs(1);
 /// Retry interval on a cut link.
-pub(super) const RETRY: Duration = Duration::from_millis(100);
+pub(super) const RETRY_INTERVAL: Duration = Duration::from_millis(100);
 /// The rate of a link without a bandwidth limit: 100 MB/s.
 pub(super) const BYTES_PER_MICRO: u64 = 100;
 
 /// Datagrams and streams.
 impl World {
     pub(super) fn link_between(&self, from: SocketAddr, to: SocketAddr) -> LinkSettings {
-        if let Some(link) = self.links.get(&(from, to)) {
+        if let Some(link) = self.link_overrides.get(&(from, to)) {
             return *link;
         }
 
         match &self.zones {
-            Some(zones) if zones.number(from) != zones.number(to) => zones.far,
+            Some(zones) if zones.zone_of(from) != zones.zone_of(to) => zones.cross_zone_link,
             _ => self.link,
         }
     }
@@ -47,42 +47,42 @@ impl World {
         let Some(zones) = &mut self.zones else {
             return;
         };
-        if zones.number(self.procs[from].address) == zones.number(self.procs[to].address) {
+        if zones.zone_of(self.procs[from].address) == zones.zone_of(self.procs[to].address) {
             return;
         }
 
         let parts = codec::parts(bytes).unwrap_or_default();
         let has_hand_off = parts.iter().any(|(kind, _)| *kind == kind::SPREAD);
         zones.bytes += bytes.len() as u64;
-        zones.copies += u64::from(has_hand_off);
+        zones.hand_off_packets += u64::from(has_hand_off);
     }
 
-    pub(super) fn link_of(&self, from: Pid, to: Pid) -> LinkSettings {
+    pub(super) fn process_link(&self, from: Pid, to: Pid) -> LinkSettings {
         self.link_between(self.procs[from].address, self.procs[to].address)
     }
 
     /// Draws the one-way delay of a packet, in microseconds.
-    pub(super) fn one_way(&mut self, link: &LinkSettings) -> u64 {
+    pub(super) fn draw_delay(&mut self, link: &LinkSettings) -> u64 {
         let delay = micros(link.delay);
         let jitter = delay * link.jitter_percent / 100;
         delay - jitter + self.rng.u64(0..=2 * jitter)
     }
 
     /// Returns `true` with this probability.
-    pub(super) fn draw(&mut self, chance: f64) -> bool {
+    pub(super) fn draw_chance(&mut self, chance: f64) -> bool {
         chance > 0.0 && self.rng.f64() < chance
     }
 
     /// Resets a NAT in front of the node: its open connections stop working, and new ones work.
-    pub(crate) fn forget_connections(&mut self, id: &NodeId) {
+    pub(crate) fn reset_nat(&mut self, id: &NodeId) {
         let pid = self.pid_of(id);
         for &conn in self.procs[pid].conns.values() {
-            self.conns[conn].forgotten = true;
+            self.conns[conn].lost_nat_mapping = true;
         }
     }
 
     /// Whether the link from one process to another is not cut.
-    pub(super) fn passes(&self, from: Pid, to: Pid) -> bool {
+    pub(super) fn can_reach(&self, from: Pid, to: Pid) -> bool {
         if self.cuts.is_empty() {
             return true;
         }
@@ -94,18 +94,18 @@ impl World {
     /// The chance that a packet between two hosts is lost: by the network, or by either of them.
     pub(super) fn loss_between(&self, from: SocketAddr, to: SocketAddr) -> f64 {
         let loss = self.link_between(from, to).loss;
-        if self.lossy.is_empty() {
+        if self.host_loss.is_empty() {
             return loss;
         }
 
-        let host_loss = |host: SocketAddr| self.lossy.get(&host).copied().unwrap_or(0.0);
+        let host_loss = |host: SocketAddr| self.host_loss.get(&host).copied().unwrap_or(0.0);
         1.0 - (1.0 - loss) * (1.0 - host_loss(from)) * (1.0 - host_loss(to))
     }
 
     /// Applies the node's entry in `alters`, if any.
-    fn altered(&self, pid: Pid, bytes: Bytes) -> Bytes {
+    fn rewrite_packet(&self, pid: Pid, bytes: Bytes) -> Bytes {
         let id = &self.procs[pid].id;
-        match self.alters.get(id) {
+        match self.packet_rewriters.get(id) {
             Some(rewrite) => rewrite(id, &bytes),
             None => bytes,
         }
@@ -113,8 +113,8 @@ impl World {
 
     /// Sends a message from a core.
     pub(super) fn send(&mut self, pid: Pid, to: &NodeId, bytes: Bytes) {
-        let bytes = self.altered(pid, bytes);
-        if self.is_liar(pid) {
+        let bytes = self.rewrite_packet(pid, bytes);
+        if self.is_adversary(pid) {
             self.send_corrupted(to, bytes);
         } else {
             self.transmit(pid, to, bytes);
@@ -123,10 +123,10 @@ impl World {
 
     pub(super) fn send_on_stream(&mut self, pid: Pid, to: &NodeId, bytes: Bytes) {
         match self.procs[pid].conns.get(to) {
-            Some(&conn) if !self.is_liar(pid) => {
-                let message = Parcel::Message(self.altered(pid, bytes));
+            Some(&conn) if !self.is_adversary(pid) => {
+                let message = StreamChunk::Message(self.rewrite_packet(pid, bytes));
                 let end = self.conns[conn].end_of(pid);
-                self.put_parcel((conn, end, MESSAGE_LANE), message);
+                self.send_chunk((conn, end, MESSAGE_LANE), message);
             }
             _ => self.send(pid, to, bytes),
         }
@@ -137,15 +137,15 @@ impl World {
     pub(super) fn transmit(&mut self, pid: Pid, to: &NodeId, bytes: Bytes) {
         let Some(&conn) = self.procs[pid].conns.get(to) else {
             match self.procs[pid].dialling.get_mut(to) {
-                Some((_, queued)) if queued.len() < WAITING_MAX => queued.push(bytes),
-                _ => self.unsent += 1,
+                Some((_, queued)) if queued.len() < QUEUED_MESSAGES_MAX => queued.push(bytes),
+                _ => self.unsent_messages += 1,
             }
             return;
         };
 
         let end = self.conns[conn].end_of(pid);
         if bytes.len() > DATAGRAM_MAX {
-            self.put_parcel((conn, end, MESSAGE_LANE), Parcel::Message(bytes));
+            self.send_chunk((conn, end, MESSAGE_LANE), StreamChunk::Message(bytes));
         } else {
             self.send_datagram(conn, end, bytes);
         }
@@ -153,103 +153,103 @@ impl World {
 
     /// Sends a datagram from one end of a connection. The link may lose, delay or duplicate it.
     fn send_datagram(&mut self, conn: usize, end: usize, bytes: Bytes) {
-        let [sender, receiver] = self.conns[conn].seen_from(end);
+        let [sender, receiver] = self.conns[conn].pids_from(end);
         self.count_cross_zone(sender, receiver, &bytes);
 
         let loss = self.loss_between(self.procs[sender].address, self.procs[receiver].address);
-        if self.draw(loss) {
-            return self.fault(FaultKind::Loss);
+        if self.draw_chance(loss) {
+            return self.count_fault(FaultKind::Loss);
         }
-        let Some(sent_at) = self.pass_datagram(sender, receiver, bytes.len()) else {
-            return self.fault(FaultKind::Loss);
+        let Some(sent_at) = self.throttle_datagram(sender, receiver, bytes.len()) else {
+            return self.count_fault(FaultKind::Loss);
         };
 
-        let link = self.link_of(sender, receiver);
-        let mut arrives_at = sent_at + self.one_way(&link);
-        if self.draw(link.reorder) {
+        let link = self.process_link(sender, receiver);
+        let mut arrives_at = sent_at + self.draw_delay(&link);
+        if self.draw_chance(link.reorder) {
             arrives_at += self.rng.u64(0..=5_000);
-            self.fault(FaultKind::Reorder);
+            self.count_fault(FaultKind::Reorder);
         }
 
         let to = 1 - end;
-        if self.draw(link.duplicate) {
+        if self.draw_chance(link.duplicate) {
             let copy_arrives_at = arrives_at + self.rng.u64(0..=5_000);
             let bytes = bytes.clone();
-            self.at_micros(copy_arrives_at, Step::Datagram { conn, to, bytes });
-            self.fault(FaultKind::Duplicate);
+            self.schedule_at(copy_arrives_at, Step::Datagram { conn, to, bytes });
+            self.count_fault(FaultKind::Duplicate);
         }
 
-        self.at_micros(arrives_at, Step::Datagram { conn, to, bytes });
+        self.schedule_at(arrives_at, Step::Datagram { conn, to, bytes });
     }
 
     pub(super) fn datagram_arrives(&mut self, conn: usize, to: usize, bytes: Bytes) {
-        let [from_pid, to_pid] = self.conns[conn].seen_from(1 - to);
-        if !self.passes(from_pid, to_pid) || self.conns[conn].forgotten {
+        let [from_pid, to_pid] = self.conns[conn].pids_from(1 - to);
+        if !self.can_reach(from_pid, to_pid) || self.conns[conn].lost_nat_mapping {
             return;
         }
 
         match self.conns[conn].ends[to] {
             EndState::Open => {
-                self.conns[conn].heard[to] = self.now;
+                self.conns[conn].last_heard[to] = self.now;
                 let from = self.procs[from_pid].id.clone();
                 self.feed(to_pid, CoreInput::Datagram { from, bytes });
             }
             EndState::Pending => {
-                let datagrams = &mut self.conns[conn].early;
-                if datagrams.len() < WAITING_MAX {
+                let datagrams = &mut self.conns[conn].early_datagrams;
+                if datagrams.len() < QUEUED_MESSAGES_MAX {
                     datagrams.push(bytes);
                 }
             }
-            EndState::Closed => self.answer_stray(conn, to),
+            EndState::Closed => self.answer_closed_end(conn, to),
         }
     }
 
     /// Answers a packet to a closed end with a close frame or a stateless reset, if a process
     /// listens there.
-    fn answer_stray(&mut self, conn: usize, end: usize) {
-        let [pid, sender] = self.conns[conn].seen_from(end);
-        let Some(&listener) = self.at_address.get(&self.procs[pid].address) else {
+    fn answer_closed_end(&mut self, conn: usize, end: usize) {
+        let [pid, sender] = self.conns[conn].pids_from(end);
+        let Some(&listener) = self.listeners.get(&self.procs[pid].address) else {
             return;
         };
-        if self.procs[listener].paused || !self.passes(pid, sender) {
+        if self.procs[listener].paused || !self.can_reach(pid, sender) {
             return;
         }
 
-        let link = self.link_of(pid, sender);
-        let arrives_at = self.now + self.one_way(&link);
+        let link = self.process_link(pid, sender);
+        let arrives_at = self.now + self.draw_delay(&link);
 
         // Only the process that had the connection knows its close code.
         let end = 1 - end;
-        let step = match self.conns[conn].code {
+        let step = match self.conns[conn].close_code {
             Some(code) if listener == pid => Step::Closed { conn, end, code },
             _ => Step::StatelessReset { conn, end },
         };
-        self.at_micros(arrives_at, step);
+        self.schedule_at(arrives_at, step);
     }
 
     /// Sends a chunk on a lane. Returns the time at which it will have been transmitted, unless it
     /// waits for a bandwidth limit.
-    fn put_parcel(&mut self, key: LaneKey, chunk: Parcel) -> Option<u64> {
-        let chunk = self.queue_parcel(key, chunk)?;
-        let is_frame = matches!(chunk, Parcel::Frame(_));
-        let sent_at = self.launch_parcel(key, chunk);
+    fn send_chunk(&mut self, key: LaneKey, chunk: StreamChunk) -> Option<u64> {
+        let chunk = self.queue_chunk(key, chunk)?;
+        let is_frame = matches!(chunk, StreamChunk::Frame(_));
+        let sent_at = self.transmit_chunk(key, chunk);
 
         if is_frame {
             let (conn, end, _) = key;
             let sender = self.conns[conn].pids[end];
-            let queued_frames = self.lanes[&key].handed.len();
-            self.require_of(sender, Checker::frames(queued_frames));
+            let queued_frames = self.lanes[&key].sent_times.len();
+            self.require_for_process(sender, Checker::check_queued_frames(queued_frames));
         }
 
         Some(sent_at)
     }
 
     /// Schedules a chunk's arrival, and returns the time at which it will have been transmitted.
-    pub(super) fn launch_parcel(&mut self, key: LaneKey, chunk: Parcel) -> u64 {
+    pub(super) fn transmit_chunk(&mut self, key: LaneKey, chunk: StreamChunk) -> u64 {
         let len = chunk.len();
         let (conn, end, _) = key;
-        let [from, to] = self.conns[conn].seen_from(end);
-        if let Parcel::Message(bytes) | Parcel::Frame(bytes) = &chunk {
+        let [from, to] = self.conns[conn].pids_from(end);
+        if let StreamChunk::Message(bytes) | StreamChunk::Frame(bytes) = &chunk {
             self.count_cross_zone(from, to, bytes);
         }
 
@@ -259,10 +259,10 @@ impl World {
 
         // A stream delivers its chunks in order.
         let lane = self.lanes.entry(key).or_default();
-        let arrives_at = arrives_at.max(lane.last_due);
-        lane.last_due = arrives_at;
-        lane.parcels.push_back(chunk);
-        self.at_micros(arrives_at, Step::Parcel(key));
+        let arrives_at = arrives_at.max(lane.last_arrival);
+        lane.last_arrival = arrives_at;
+        lane.chunks.push_back(chunk);
+        self.schedule_at(arrives_at, Step::Chunk(key));
 
         sent_at
     }
@@ -270,17 +270,17 @@ impl World {
     /// Draws the time at which `len` bytes of a stream arrive, including retransmissions.
     fn draw_arrival(&mut self, from: Pid, to: Pid, len: usize, sent_at: u64) -> u64 {
         let loss = self.loss_between(self.procs[from].address, self.procs[to].address);
-        let link = self.link_of(from, to);
-        let mut arrives_at = sent_at + self.one_way(&link);
+        let link = self.process_link(from, to);
+        let mut arrives_at = sent_at + self.draw_delay(&link);
 
         // Packets are retransmitted in parallel, so the last to arrive decides.
         for _ in 0..=len / DATAGRAM_MAX {
             let mut packet_arrives_at = sent_at + micros(link.delay);
-            let mut backoff = 2 * micros(link.delay) + micros(STREAM_REPEAT);
-            while self.draw(loss) {
+            let mut backoff = 2 * micros(link.delay) + micros(RETRANSMIT_DELAY);
+            while self.draw_chance(loss) {
                 packet_arrives_at += backoff;
-                backoff = (backoff * 2).min(micros(STREAM_REPEAT_MAX));
-                self.fault(FaultKind::Loss);
+                backoff = (backoff * 2).min(micros(RETRANSMIT_DELAY_MAX));
+                self.count_fault(FaultKind::Loss);
             }
 
             arrives_at = arrives_at.max(packet_arrives_at);
@@ -289,31 +289,31 @@ impl World {
         arrives_at
     }
 
-    pub(super) fn parcel_arrives(&mut self, key: &LaneKey) {
+    pub(super) fn chunk_arrives(&mut self, key: &LaneKey) {
         let (conn, from, lane_number) = *key;
         let to = 1 - from;
-        let [from_pid, to_pid] = self.conns[conn].seen_from(from);
+        let [from_pid, to_pid] = self.conns[conn].pids_from(from);
 
         let ends = self.conns[conn].ends;
         if ends.contains(&EndState::Closed) {
             self.lanes.remove(key);
-            if self.passes(from_pid, to_pid) && ends[from] != EndState::Closed {
-                self.answer_stray(conn, to);
+            if self.can_reach(from_pid, to_pid) && ends[from] != EndState::Closed {
+                self.answer_closed_end(conn, to);
             }
             return;
         }
 
-        let is_blocked = ends[to] == EndState::Pending || self.conns[conn].forgotten;
-        if !self.passes(from_pid, to_pid) || is_blocked {
-            return self.at(RETRY, Step::Parcel(*key));
+        let is_blocked = ends[to] == EndState::Pending || self.conns[conn].lost_nat_mapping;
+        if !self.can_reach(from_pid, to_pid) || is_blocked {
+            return self.schedule(RETRY_INTERVAL, Step::Chunk(*key));
         }
 
         let Some(chunk) = self.pop_chunk(key) else {
             return;
         };
-        self.conns[conn].heard[to] = self.now;
+        self.conns[conn].last_heard[to] = self.now;
 
-        if let Parcel::Message(bytes) = chunk {
+        if let StreamChunk::Message(bytes) = chunk {
             let from = self.procs[from_pid].id.clone();
             self.feed(to_pid, CoreInput::Message { from, bytes });
         } else if lane_number == MESSAGE_LANE {
@@ -325,11 +325,11 @@ impl World {
     }
 
     /// Removes the first chunk of a lane, and the lane itself if that chunk ends it.
-    fn pop_chunk(&mut self, key: &LaneKey) -> Option<Parcel> {
+    fn pop_chunk(&mut self, key: &LaneKey) -> Option<StreamChunk> {
         let lane = self.lanes.get_mut(key)?;
-        let chunk = lane.parcels.pop_front()?;
+        let chunk = lane.chunks.pop_front()?;
 
-        if matches!(chunk, Parcel::Finish | Parcel::Reset) && lane.parcels.is_empty() {
+        if matches!(chunk, StreamChunk::Finish | StreamChunk::Reset) && lane.chunks.is_empty() {
             self.lanes.remove(key);
         }
 
@@ -337,16 +337,16 @@ impl World {
     }
 
     /// Updates the receiving end of a stream for a chunk that has arrived, and notifies its core.
-    fn deliver_to_stream(&mut self, (conn, from, lane_number): LaneKey, chunk: Parcel) {
+    fn deliver_to_stream(&mut self, (conn, from, lane_number): LaneKey, chunk: StreamChunk) {
         let to = 1 - from;
-        let [from_pid, to_pid] = self.conns[conn].seen_from(from);
-        if matches!(chunk, Parcel::Reset) {
+        let [from_pid, to_pid] = self.conns[conn].pids_from(from);
+        if matches!(chunk, StreamChunk::Reset) {
             self.discard_backlog((conn, to, lane_number));
         }
 
-        let stream = &mut self.conns[conn].streams[index(lane_number)];
+        let stream = &mut self.conns[conn].streams[stream_index(lane_number)];
         let receiver = &mut self.procs[to_pid];
-        if matches!(chunk, Parcel::Open) {
+        if matches!(chunk, StreamChunk::Open) {
             receiver.last_stream += 2;
             let id = StreamId(receiver.last_stream);
             stream.ids[to] = Some(id);
@@ -357,18 +357,18 @@ impl World {
             return;
         };
         let event = match chunk {
-            Parcel::Message(_) => return,
-            Parcel::Open => StreamEvent::Opened,
-            Parcel::Frame(bytes) => StreamEvent::Frame(bytes),
-            Parcel::Part(len) => StreamEvent::Receiving(len),
-            Parcel::Finish => {
+            StreamChunk::Message(_) => return,
+            StreamChunk::Open => StreamEvent::Opened,
+            StreamChunk::Frame(bytes) => StreamEvent::Frame(bytes),
+            StreamChunk::Part(len) => StreamEvent::Receiving(len),
+            StreamChunk::Finish => {
                 stream.peer_finished[to] = true;
                 if stream.finished[to] {
                     receiver.streams.remove(&id);
                 }
                 StreamEvent::Finished
             }
-            Parcel::Reset => {
+            StreamChunk::Reset => {
                 receiver.streams.remove(&id);
                 StreamEvent::Lost
             }
@@ -409,7 +409,7 @@ impl World {
             stream.0
         );
 
-        self.put_parcel((conn, end, lane_number), Parcel::Open);
+        self.send_chunk((conn, end, lane_number), StreamChunk::Open);
     }
 
     /// Sends a frame from a core, which gets `Sent` when the stream can accept another.
@@ -420,10 +420,10 @@ impl World {
 
         let end = self.conns[conn].end_of(pid);
         let peer = self.procs[self.conns[conn].pids[1 - end]].id.clone();
-        let bytes = self.altered(pid, bytes);
+        let bytes = self.rewrite_packet(pid, bytes);
 
         let mut sent_at = Some(self.now);
-        if self.is_liar(pid) {
+        if self.is_adversary(pid) {
             for bytes in self.corrupt_frame(bytes) {
                 sent_at = self.transmit_frame(pid, stream, bytes);
             }
@@ -437,7 +437,7 @@ impl World {
                 stream,
                 input: StreamEvent::Sent,
             };
-            self.at_micros(sent_at, Step::Input(pid, input));
+            self.schedule_at(sent_at, Step::Input(pid, input));
         }
     }
 
@@ -454,7 +454,7 @@ impl World {
         };
 
         let end = self.conns[conn].end_of(pid);
-        self.put_parcel((conn, end, lane_number), Parcel::Frame(bytes))
+        self.send_chunk((conn, end, lane_number), StreamChunk::Frame(bytes))
     }
 
     pub(super) fn finish_stream(&mut self, pid: Pid, stream: StreamId) {
@@ -463,9 +463,9 @@ impl World {
         };
 
         let end = self.conns[conn].end_of(pid);
-        self.put_parcel((conn, end, lane_number), Parcel::Finish);
+        self.send_chunk((conn, end, lane_number), StreamChunk::Finish);
 
-        let state = &mut self.conns[conn].streams[index(lane_number)];
+        let state = &mut self.conns[conn].streams[stream_index(lane_number)];
         state.finished[end] = true;
         if state.peer_finished[end] {
             self.procs[pid].streams.remove(&stream);
@@ -479,7 +479,7 @@ impl World {
 
         let end = self.conns[conn].end_of(pid);
         self.discard_backlog((conn, end, lane_number));
-        self.put_parcel((conn, end, lane_number), Parcel::Reset);
+        self.send_chunk((conn, end, lane_number), StreamChunk::Reset);
     }
 }
 
@@ -493,14 +493,14 @@ impl World {
         };
 
         let end = self.conns[conn].end_of(pid);
-        self.conns[conn].code = Some(code);
+        self.conns[conn].close_code = Some(code);
         self.end_connection(conn, end, code, false);
 
-        let [_, other] = self.conns[conn].seen_from(end);
-        let link = self.link_of(pid, other);
-        let arrives_at = self.now + self.one_way(&link);
+        let [_, other] = self.conns[conn].pids_from(end);
+        let link = self.process_link(pid, other);
+        let arrives_at = self.now + self.draw_delay(&link);
         let end = 1 - end;
-        self.at_micros(arrives_at, Step::Closed { conn, end, code });
+        self.schedule_at(arrives_at, Step::Closed { conn, end, code });
     }
 
     /// Closes a connection that the process dialled, unless an exchange runs on it.
@@ -517,8 +517,8 @@ impl World {
     }
 
     pub(super) fn close_arrives(&mut self, conn: usize, end: usize, code: CloseCode) {
-        let [from, to] = self.conns[conn].seen_from(1 - end);
-        if self.passes(from, to) {
+        let [from, to] = self.conns[conn].pids_from(1 - end);
+        if self.can_reach(from, to) {
             self.end_connection(conn, end, code, true);
         }
     }
@@ -530,7 +530,7 @@ impl World {
 
     fn end_connection(&mut self, conn: usize, end: usize, code: CloseCode, by_peer: bool) {
         let previous = std::mem::replace(&mut self.conns[conn].ends[end], EndState::Closed);
-        let [pid, peer_pid] = self.conns[conn].seen_from(end);
+        let [pid, peer_pid] = self.conns[conn].pids_from(end);
         let peer = self.procs[peer_pid].id.clone();
         if previous != EndState::Open || self.procs[pid].conns.get(&peer) != Some(&conn) {
             return;
@@ -565,7 +565,7 @@ impl World {
     }
 
     /// Closes a process's end without notifying either side.
-    pub(super) fn silence(&mut self, conn: usize, pid: Pid) {
+    pub(super) fn close_silently(&mut self, conn: usize, pid: Pid) {
         let end = self.conns[conn].end_of(pid);
         self.conns[conn].ends[end] = EndState::Closed;
     }
@@ -573,33 +573,33 @@ impl World {
     /// Simulates QUIC's keep-alive and idle time-out.
     pub(super) fn keep_alive(&mut self, conn: usize) {
         for end in 0..2 {
-            let [pid, other] = self.conns[conn].seen_from(end);
+            let [pid, other] = self.conns[conn].pids_from(end);
             if self.conns[conn].ends[end] != EndState::Open {
                 continue;
             }
 
-            let is_reachable = self.passes(pid, other) && self.passes(other, pid);
-            let works = is_reachable && !self.conns[conn].forgotten;
+            let is_reachable = self.can_reach(pid, other) && self.can_reach(other, pid);
+            let works = is_reachable && !self.conns[conn].lost_nat_mapping;
             match self.conns[conn].ends[1 - end] {
                 EndState::Open if works && !self.procs[other].paused => {
-                    self.conns[conn].heard[end] = self.now;
+                    self.conns[conn].last_heard[end] = self.now;
                 }
-                EndState::Closed if works => self.answer_stray(conn, 1 - end),
+                EndState::Closed if works => self.answer_closed_end(conn, 1 - end),
                 _ => {}
             }
 
-            if self.now >= self.conns[conn].heard[end] + micros(IDLE_LIMIT) {
+            if self.now >= self.conns[conn].last_heard[end] + micros(IDLE_TIMEOUT) {
                 self.lose_end(conn, end);
             }
         }
 
         if self.conns[conn].ends.contains(&EndState::Open) {
-            self.at_regular(KEEP_ALIVE, Step::KeepAlive(conn));
+            self.schedule_regular(KEEP_ALIVE_INTERVAL, Step::KeepAlive(conn));
         }
     }
 }
 
 /// Converts a lane number to an index into `SimConn::streams`. Lane 0 is the message stream.
-fn index(lane_number: u64) -> usize {
+fn stream_index(lane_number: u64) -> usize {
     usize::try_from(lane_number).unwrap_or(usize::MAX) - 1
 }

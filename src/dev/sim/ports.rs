@@ -8,7 +8,7 @@ use crate::{
 };
 
 /// The interval between refusals under `PortFault::RateLimited`, in microseconds.
-const REFUSAL_EVERY: u64 = 1_000_000;
+const REFUSAL_INTERVAL: u64 = 1_000_000;
 
 impl World {
     /// Crashes a process whose host stays up, and refuses packets to its port.
@@ -43,23 +43,23 @@ impl World {
         // The probe or its answer may be lost.
         let mut arrives_at = self.now;
         for (from, to) in [(from, address), (address, from)] {
-            if self.draw(self.loss_between(from, to)) {
+            if self.draw_chance(self.loss_between(from, to)) {
                 return;
             }
-            arrives_at += self.one_way(&self.link_between(from, to));
+            arrives_at += self.draw_delay(&self.link_between(from, to));
         }
 
         let input = CoreInput::Port {
-            of: target,
+            target,
             probe,
             is_open,
         };
-        self.at_micros(arrives_at, Step::Input(pid, input));
+        self.schedule_at(arrives_at, Step::Input(pid, input));
     }
 
     /// Whether the port appears open; `None` is silence.
     fn port_answer(&mut self, from: SocketAddr, to: SocketAddr) -> Option<bool> {
-        let real_answer = match self.at_address.get(&to) {
+        let real_answer = match self.listeners.get(&to) {
             _ if !self.can_dial(from, to) => None,
             Some(pid) => (!self.procs[*pid].paused).then_some(true),
             None => self.closed_ports.contains(&to).then_some(false),
@@ -74,7 +74,7 @@ impl World {
                     return None;
                 }
 
-                *next = self.now + REFUSAL_EVERY;
+                *next = self.now + REFUSAL_INTERVAL;
                 Some(false)
             }
             _ => real_answer,

@@ -55,7 +55,7 @@ pub(crate) enum CoreInput {
         refused: Option<CloseCode>,
     },
     Port {
-        of: NodeId,
+        target: NodeId,
         probe: u64,
         is_open: bool,
     },
@@ -75,9 +75,9 @@ pub(crate) struct OutputLog {
     /// Changes for the `lb` tables, if there are any, each with its record's epoch.
     pub(crate) stored: Vec<(StateChange, u64)>,
     pub(crate) failed: Vec<NodeId>,
-    pub(crate) wrong_clocks: Vec<NodeId>,
+    pub(crate) nodes_with_wrong_clock: Vec<NodeId>,
     pub(crate) has_old_state: bool,
-    pub(crate) asked_providers: u64,
+    pub(crate) provider_requests: u64,
     /// The world time and the result of each confirmed write, by ticket.
     pub(crate) confirmed: BTreeMap<u64, (u64, Spread)>,
     /// The answers to each confirmed write in detail.
@@ -94,18 +94,18 @@ pub(crate) struct Process {
     pub(crate) id: NodeId,
     pub(crate) epoch: u64,
     /// World time of the start, in microseconds.
-    pub(super) started: u64,
+    pub(super) started_at: u64,
     pub(crate) address: SocketAddr,
     pub(crate) core: Protocol,
-    pub(crate) record: OutputLog,
+    pub(crate) outputs: OutputLog,
     pub(crate) running: bool,
     pub(crate) paused: bool,
     pub(crate) leaving: bool,
     pub(super) clock: DriftClock,
     /// Processing time per input; zero unless the process lags.
-    pub(super) cost: Duration,
+    pub(super) input_cost: Duration,
     /// Whether a `Step::Work` is scheduled.
-    pub(super) working: bool,
+    pub(super) has_work_scheduled: bool,
     pub(super) wake_at: Option<u64>,
     pub(super) inbox: VecDeque<CoreInput>,
     pub(super) seeds: Vec<SocketAddr>,
@@ -126,12 +126,12 @@ impl Process {
 
     /// Converts a time of this process's clock to world time.
     pub(crate) fn world_time(&self, time: Time) -> u64 {
-        self.clock.when(time.as_micros())
+        self.clock.world_time_of(time.as_micros())
     }
 
     /// Whether inputs must be queued.
     pub(super) fn is_behind(&self) -> bool {
-        self.paused || !self.cost.is_zero() || !self.inbox.is_empty()
+        self.paused || !self.input_cost.is_zero() || !self.inbox.is_empty()
     }
 
     /// The nodes to which this process has a connection.

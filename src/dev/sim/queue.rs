@@ -6,8 +6,8 @@ use std::{
 };
 
 use super::{
-    bandwidth::LineKey,
-    fault_kinds::Planned,
+    bandwidth::ThrottleKey,
+    fault_kinds::FaultAction,
     link::LaneKey,
     process::{CoreInput, Pid},
 };
@@ -22,16 +22,16 @@ pub(crate) enum Step {
     /// A slow process takes the next input from its inbox.
     Work(Pid),
     Input(Pid, CoreInput),
-    AskSeed(Pid, u64),
+    ContactSeed(Pid, u64),
     Datagram {
         conn: usize,
         to: usize,
         bytes: bytes::Bytes,
     },
     /// The next chunk of a stream is due.
-    Parcel(LaneKey),
+    Chunk(LaneKey),
     /// A throttle is free for the next packet of a stream.
-    Packet(LineKey),
+    Packet(ThrottleKey),
     Dial(usize),
     Welcome(usize),
     /// A close frame reaches that end.
@@ -46,11 +46,11 @@ pub(crate) enum Step {
         end: usize,
     },
     KeepAlive(usize),
-    Fault(Planned),
+    Fault(FaultAction),
     /// The adversary sends its next forged message.
     Lie,
     /// The adversary sends a message that it has delayed.
-    Say(Pid, NodeId, bytes::Bytes),
+    SendDelayed(Pid, NodeId, bytes::Bytes),
 }
 
 /// Time, insertion number, and index into `steps`.
@@ -63,22 +63,22 @@ pub(crate) struct StepQueue {
     /// cluster.
     regular: VecDeque<Entry>,
     /// The number of steps pushed so far.
-    planned: u64,
+    insertions: u64,
     /// The steps themselves, which are too large to be moved about in a heap.
     steps: Vec<Option<Step>>,
     /// The unused indices of `steps`.
-    free: Vec<usize>,
+    free_slots: Vec<usize>,
 }
 
 impl StepQueue {
     pub(crate) fn push(&mut self, time: u64, step: Step) {
-        let entry = self.entry(time, step);
+        let entry = self.store(time, step);
         self.heap.push(Reverse(entry));
     }
 
     /// Like `push`, but faster if `time` is no earlier than in previous calls.
     pub(crate) fn push_regular(&mut self, time: u64, step: Step) {
-        let entry = self.entry(time, step);
+        let entry = self.store(time, step);
         if self.regular.back().is_none_or(|last| last.0 <= time) {
             self.regular.push_back(entry);
         } else {
@@ -86,8 +86,8 @@ impl StepQueue {
         }
     }
 
-    fn entry(&mut self, time: u64, step: Step) -> Entry {
-        let index = if let Some(index) = self.free.pop() {
+    fn store(&mut self, time: u64, step: Step) -> Entry {
+        let index = if let Some(index) = self.free_slots.pop() {
             index
         } else {
             self.steps.push(None);
@@ -95,8 +95,8 @@ impl StepQueue {
         };
         self.steps[index] = Some(step);
 
-        self.planned += 1;
-        (time, self.planned, index)
+        self.insertions += 1;
+        (time, self.insertions, index)
     }
 
     /// Removes and returns the next step, if it is due by `end`.
@@ -116,7 +116,7 @@ impl StepQueue {
             self.heap.pop();
         }
 
-        self.free.push(index);
+        self.free_slots.push(index);
         let step = self.steps[index].take()?;
         Some((time, step))
     }

@@ -22,14 +22,14 @@ use crate::{
 };
 
 const KEYS: u32 = 16;
-const PLAIN: usize = 4;
-const LEASE: Duration = Duration::from_secs(20);
-const AGREE_WITHIN: Duration = Duration::from_secs(300);
+const PLAIN_MEMBERS: usize = 4;
+const LEASE_TTL: Duration = Duration::from_secs(20);
+const CONVERGENCE_TIMEOUT: Duration = Duration::from_secs(300);
 
 /// The orders that one node stores: the value of each key.
 pub(super) type OrderView = BTreeMap<String, String>;
 
-pub(super) fn backend() -> StateType {
+pub(super) fn backend_type() -> StateType {
     StateType::shared("backend")
 }
 
@@ -45,9 +45,9 @@ pub(crate) struct RolesOutcome {
 #[derive(Debug, Default)]
 pub(super) struct OrderLedger {
     /// Every key and value, with the world time at which it has certainly expired.
-    pub(super) given: BTreeMap<(String, String), u64>,
+    pub(super) issued: BTreeMap<(String, String), u64>,
     /// The permanent orders at the end of the last round.
-    pub(super) settled: OrderView,
+    pub(super) agreed: OrderView,
     /// The keys written in this round, each once, with the writer and the permanent value.
     pub(super) written: BTreeMap<String, (NodeId, Option<String>)>,
 }
@@ -62,7 +62,7 @@ impl OrderLedger {
         now: u64,
     ) -> Result<(), String> {
         for (key, value) in view {
-            match self.given.get(&(key.clone(), value.clone())) {
+            match self.issued.get(&(key.clone(), value.clone())) {
                 None => return Err(format!("no operator has given {key} = {value}")),
                 Some(expires_at) if *expires_at < now => {
                     return Err(format!("{key} = {value} has outlasted its lease"));
@@ -75,16 +75,16 @@ impl OrderLedger {
             return Ok(());
         }
 
-        let permanent = lasting(view);
+        let permanent = permanent_orders(view);
         let changed_key = permanent
             .keys()
-            .chain(self.settled.keys())
+            .chain(self.agreed.keys())
             .filter(|key| !self.written.contains_key(*key))
-            .find(|key| permanent.get(*key) != self.settled.get(*key));
+            .find(|key| permanent.get(*key) != self.agreed.get(*key));
         if let Some(key) = changed_key {
             return Err(format!(
                 "{key} went from {:?} to {:?} without an order",
-                self.settled.get(key),
+                self.agreed.get(key),
                 view.get(key)
             ));
         }
@@ -93,7 +93,7 @@ impl OrderLedger {
     }
 }
 
-fn lasting(view: &OrderView) -> OrderView {
+fn permanent_orders(view: &OrderView) -> OrderView {
     view.clone()
         .into_iter()
         .filter(|(_, value)| !value.starts_with("lease"))
@@ -102,30 +102,30 @@ fn lasting(view: &OrderView) -> OrderView {
 
 impl World {
     /// Starts a node that has the current revocation list.
-    pub(super) fn start_granted(&mut self, grants: Grants) -> NodeId {
+    pub(super) fn start_with_grants(&mut self, grants: Grants) -> NodeId {
         let id = self.next_node_id();
         lock(&self.authority).grants.insert(id.clone(), grants);
 
         self.start(1);
-        self.give_revocations(&id);
+        self.install_revocations(&id);
         id
     }
 
-    pub(super) fn give_revocations(&mut self, node: &NodeId) {
+    pub(super) fn install_revocations(&mut self, node: &NodeId) {
         let number = lock(&self.authority).revoked.len() as u64;
-        self.give_list(node, ISSUER, number);
+        self.install_list(node, ISSUER, number);
     }
 
     /// Revokes a node, and installs the new list at `first` only. The revoked node's connections
     /// stay open, as if it used those of a second member.
     pub(super) fn revoke_at(&mut self, revoked: &NodeId, first: &NodeId) {
-        self.note(revoked, "is revoked");
+        self.trace_text(revoked, "is revoked");
         lock(&self.authority).revoked.push(revoked.clone());
-        self.give_revocations(first);
+        self.install_revocations(first);
     }
 
     pub(super) fn orders_at(&self, node: &NodeId) -> OrderView {
-        let records = self.process(node).core.states(&backend()).into_iter();
+        let records = self.process(node).core.states(&backend_type()).into_iter();
         records
             .map(|record| (record.key, record.value.decode().unwrap_or_default()))
             .collect()
@@ -149,7 +149,7 @@ impl World {
     }
 
     fn order_digest(&self, node: &NodeId) -> Option<u64> {
-        self.process(node).core.settled_digest(&backend())
+        self.process(node).core.stable_digest(&backend_type())
     }
 
     /// An order or a deletion with a version an hour ahead, signed with the key of `signer`, which
@@ -161,14 +161,14 @@ impl World {
         value: Option<&str>,
     ) -> RecordBatch {
         let pid = self.pid_of(signer);
-        let now = self.now_of(pid);
+        let now = self.process_now(pid);
 
         let seq = self.rng.u64(1..1 << 20);
         let encoded = value.and_then(|text| Value::encode(text).ok());
         let record = WireRecord {
             seq,
             key: key.into(),
-            version: lamport::least(now.wall_ms + 3_600_000),
+            version: lamport::min_version(now.wall_ms + 3_600_000),
             timestamp_ms: now.wall_ms,
             deleted: value.is_none(),
             ttl_ms: None,
@@ -177,7 +177,12 @@ impl World {
         };
 
         let core = &mut self.procs[pid].core;
-        let mut batch = RecordBatch::new(&backend(), signer, core.local_node().epoch, vec![record]);
+        let mut batch = RecordBatch::new(
+            &backend_type(),
+            signer,
+            core.local_node().epoch,
+            vec![record],
+        );
         core.forge_records(&mut batch, now);
         batch
     }
@@ -189,25 +194,29 @@ impl World {
         self.command(pid, |core, now| core.store_unchecked(batch, now));
 
         for peer in self.procs[pid].peers() {
-            self.transmit(pid, &peer, Packet::of(kind::RECORDS, batch).into_bytes());
+            self.transmit(
+                pid,
+                &peer,
+                Packet::with_part(kind::RECORDS, batch).into_bytes(),
+            );
         }
     }
 
     pub(super) fn copy_orders(&self, node: &NodeId) -> Vec<RecordBatch> {
-        let now = self.now_of(self.pid_of(node));
-        self.process(node).core.stored_batches(&backend(), now)
+        let now = self.process_now(self.pid_of(node));
+        self.process(node).core.stored_batches(&backend_type(), now)
     }
 }
 
 struct RolesRun<'a> {
     world: &'a mut World,
     operators: Vec<NodeId>,
-    plain: Vec<NodeId>,
-    liar: NodeId,
+    plain_members: Vec<NodeId>,
+    adversary: NodeId,
     /// The nodes whose keys the adversary has.
-    stolen: Vec<NodeId>,
+    compromised: Vec<NodeId>,
     /// Old orders, which the adversary replays.
-    hoard: Vec<RecordBatch>,
+    captured_orders: Vec<RecordBatch>,
     /// The nodes that have lost their state in this round, or were revoked in it.
     exempt: BTreeSet<NodeId>,
     ledger: OrderLedger,
@@ -219,33 +228,33 @@ struct RolesRun<'a> {
 /// # Panics
 /// If an order counts that no operator gave, an order is lost, or the honest nodes do not agree
 /// after a round.
-pub(crate) fn give_orders(world: &mut World, duration: Duration) -> RolesOutcome {
-    world.checked = false; // the checkers of each step assume that only its writer repeats a record
+pub(crate) fn run_roles_scenario(world: &mut World, duration: Duration) -> RolesOutcome {
+    world.is_checked = false; // the checkers of each step assume that only its writer repeats a record
     world.settings.roles.mode = Roles::Enforce;
     if world.rng.bool() {
         world.settings.tombstone_ttl = Duration::from_secs(30);
     }
 
-    let plain_members = world.start(PLAIN);
-    let adversary = world.start_granted(Grants::default());
+    let plain_members = world.start(PLAIN_MEMBERS);
+    let adversary = world.start_with_grants(Grants::default());
     let operators = vec![
-        world.start_granted(Grants::operator()),
-        world.start_granted(Grants::operator()),
+        world.start_with_grants(Grants::operator()),
+        world.start_with_grants(Grants::operator()),
     ];
     world.run_to_agreement(Duration::from_secs(60));
     world.run(Duration::from_secs(10));
 
     let lies = world.draw_lies(&Lie::all().collect());
-    world.make_liar(&adversary, &lies);
+    world.make_adversary(&adversary, &lies);
 
     let end = world.now + micros(duration);
     let mut run = RolesRun {
         world,
         operators,
-        plain: plain_members,
-        stolen: vec![adversary.clone()],
-        liar: adversary,
-        hoard: Vec::new(),
+        plain_members,
+        compromised: vec![adversary.clone()],
+        adversary,
+        captured_orders: Vec::new(),
         exempt: BTreeSet::new(),
         ledger: OrderLedger::default(),
         outcome: RolesOutcome::default(),
@@ -275,7 +284,7 @@ impl RolesRun<'_> {
         if crashes_first {
             self.world.crash(&first);
         }
-        self.order_for_a_while();
+        self.issue_random_orders();
 
         if revokes_second {
             let member = self.draw_plain_member();
@@ -283,13 +292,13 @@ impl RolesRun<'_> {
             self.exempt.insert(second.clone());
             self.outcome.revocations += 1;
         }
-        self.order_for_a_while();
+        self.issue_random_orders();
 
         if restarts_member {
             let member = self.draw_plain_member();
             self.restart(&member);
         }
-        self.order_for_a_while();
+        self.issue_random_orders();
 
         // End the round's faults.
         if crashes_first {
@@ -300,11 +309,11 @@ impl RolesRun<'_> {
             self.world.crash(&second);
             self.operators.pop();
         }
-        self.settle();
+        self.converge();
 
         if revokes_second {
             self.replace_operator(second, &first);
-            self.settle();
+            self.converge();
         }
     }
 
@@ -313,8 +322,8 @@ impl RolesRun<'_> {
     }
 
     fn draw_plain_member(&mut self) -> NodeId {
-        let index = self.world.rng.usize(..PLAIN);
-        self.plain[index].clone()
+        let index = self.world.rng.usize(..PLAIN_MEMBERS);
+        self.plain_members[index].clone()
     }
 
     fn partition_randomly(&mut self) {
@@ -330,9 +339,9 @@ impl RolesRun<'_> {
         let _ = self
             .world
             .command(pid, |core, now| core.order_forget(&revoked, now));
-        self.stolen.push(revoked);
+        self.compromised.push(revoked);
 
-        let replacement = self.world.start_granted(Grants::operator());
+        let replacement = self.world.start_with_grants(Grants::operator());
         self.operators.push(replacement.clone());
         self.exempt.insert(replacement);
     }
@@ -346,19 +355,19 @@ impl RolesRun<'_> {
             self.exempt.insert(node.clone());
         }
 
-        self.world.give_revocations(node);
+        self.world.install_revocations(node);
     }
 
-    fn order_for_a_while(&mut self) {
+    fn issue_random_orders(&mut self) {
         for _ in 0..self.world.rng.u32(..8) {
             let writer = self.operators[self.world.rng.usize(..2)].clone();
             let key = self.draw_key();
             if self.world.is_up(&writer) && !self.ledger.written.contains_key(&key) {
-                self.order(writer, key);
+                self.issue_order(writer, key);
             }
 
             let delay_ms = self.world.rng.u64(..20_000);
-            self.pass(Duration::from_millis(delay_ms));
+            self.advance(Duration::from_millis(delay_ms));
         }
     }
 
@@ -367,11 +376,11 @@ impl RolesRun<'_> {
     }
 
     /// Makes `writer` delete `key`, or write it with or without a lease, if it has the grant.
-    fn order(&mut self, writer: NodeId, key: String) {
+    fn issue_order(&mut self, writer: NodeId, key: String) {
         let pid = self.world.pid_of(&writer);
         let grant = self
             .world
-            .command(pid, |core, now| core.check_grant(&backend(), now));
+            .command(pid, |core, now| core.check_grant(&backend_type(), now));
         if grant.is_err() {
             return;
         }
@@ -380,14 +389,14 @@ impl RolesRun<'_> {
         let number = self.outcome.orders;
         let permanent_value = match self.world.rng.u32(..4) {
             0 => {
-                self.world.remove(&writer, &backend(), &key);
+                self.world.remove(&writer, &backend_type(), &key);
                 None
             }
             kind => {
                 let is_lease = kind == 1;
                 let prefix = if is_lease { "lease" } else { "order" };
                 let text = format!("{prefix} {number}");
-                self.write_order(&writer, &key, &text, is_lease.then_some(LEASE));
+                self.write_order(&writer, &key, &text, is_lease.then_some(LEASE_TTL));
                 (!is_lease).then_some(text)
             }
         };
@@ -399,22 +408,22 @@ impl RolesRun<'_> {
         let value = Value::encode(text).expect("a text can be encoded");
         let options = Options { ttl, urgent: true };
         self.world
-            .broadcast_with(writer, &backend(), key, value, options);
+            .broadcast_with(writer, &backend_type(), key, value, options);
 
         let expires_at = match ttl {
             Some(ttl) => self.world.now + micros(ttl + Duration::from_secs(1)),
             None => u64::MAX,
         };
         let order = (key.to_owned(), text.to_owned());
-        self.ledger.given.insert(order, expires_at);
+        self.ledger.issued.insert(order, expires_at);
     }
 
     /// Lets the adversary act and time pass, and checks every honest node.
-    fn pass(&mut self, duration: Duration) {
+    fn advance(&mut self, duration: Duration) {
         self.run_adversary();
         self.world.run(duration);
 
-        for node in self.honest() {
+        for node in self.honest_nodes() {
             let view = self.world.orders_at(&node);
             let is_complete = !self.exempt.contains(&node);
             let result = self.ledger.check(&view, is_complete, self.world.now);
@@ -426,29 +435,29 @@ impl RolesRun<'_> {
     fn run_adversary(&mut self) {
         match self.world.rng.u32(..8) {
             0 | 1 => {
-                if let Some(batch) = self.world.rng.choice(&self.hoard) {
-                    self.world.push_orders(&self.liar, batch);
+                if let Some(batch) = self.world.rng.choice(&self.captured_orders) {
+                    self.world.push_orders(&self.adversary, batch);
                 }
             }
             2 => {
-                let signer_index = self.world.rng.usize(..self.stolen.len());
+                let signer_index = self.world.rng.usize(..self.compromised.len());
                 let key = self.draw_key();
                 let value = self.world.rng.bool().then_some("forged");
 
-                let signer = &self.stolen[signer_index];
+                let signer = &self.compromised[signer_index];
                 let batch = self.world.forged_order(signer, &key, value);
-                self.world.push_orders(&self.liar, &batch);
+                self.world.push_orders(&self.adversary, &batch);
             }
             3 => {
-                let orders = self.world.copy_orders(&self.plain[0]);
-                self.hoard.extend(orders);
+                let orders = self.world.copy_orders(&self.plain_members[0]);
+                self.captured_orders.extend(orders);
             }
             _ => {}
         }
     }
 
-    fn honest(&self) -> Vec<NodeId> {
-        self.plain
+    fn honest_nodes(&self) -> Vec<NodeId> {
+        self.plain_members
             .iter()
             .chain(&self.operators)
             .filter(|node| self.world.is_up(node))
@@ -458,13 +467,13 @@ impl RolesRun<'_> {
 
     /// Waits for agreement, and checks that the agreed state has the orders of every operator that
     /// was not revoked meanwhile.
-    fn settle(&mut self) {
-        let honest = self.honest();
+    fn converge(&mut self) {
+        let honest = self.honest_nodes();
         self.wait_for_agreement(&honest);
 
-        let view = lasting(&self.world.orders_at(&honest[0]));
+        let view = permanent_orders(&self.world.orders_at(&honest[0]));
         for node in &honest {
-            let is_equal = lasting(&self.world.orders_at(node)) == view;
+            let is_equal = permanent_orders(&self.world.orders_at(node)) == view;
             assert!(is_equal, "equal digests hide a difference");
         }
         assert_eq!(self.ledger.check(&view, true, self.world.now), Ok(()));
@@ -476,14 +485,14 @@ impl RolesRun<'_> {
             );
         }
 
-        self.ledger.settled = view;
+        self.ledger.agreed = view;
         self.exempt.clear();
     }
 
     fn wait_for_agreement(&mut self, nodes: &[NodeId]) {
         let started_at = self.world.now;
         loop {
-            self.pass(Duration::from_secs(1));
+            self.advance(Duration::from_secs(1));
 
             let elapsed = Duration::from_micros(self.world.now - started_at);
             self.outcome.slowest = self.outcome.slowest.max(elapsed);
@@ -492,7 +501,7 @@ impl RolesRun<'_> {
             }
 
             assert!(
-                elapsed < AGREE_WITHIN,
+                elapsed < CONVERGENCE_TIMEOUT,
                 "no agreement: {:?}",
                 self.digests(nodes)
             );

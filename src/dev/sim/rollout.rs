@@ -12,7 +12,7 @@ use crate::{
 
 /// The seeds with which each node restarts.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
-pub(crate) enum Choice {
+pub(crate) enum SeedChoice {
     /// The first node, even for itself.
     First,
     /// All nodes, including itself.
@@ -25,25 +25,25 @@ pub(crate) enum Choice {
     Nobody,
 }
 
-const CHOICES: [Choice; 6] = [
-    Choice::First,
-    Choice::All,
-    Choice::Two,
-    Choice::Itself,
-    Choice::Next,
-    Choice::Nobody,
+const SEED_CHOICES: [SeedChoice; 6] = [
+    SeedChoice::First,
+    SeedChoice::All,
+    SeedChoice::Two,
+    SeedChoice::Itself,
+    SeedChoice::Next,
+    SeedChoice::Nobody,
 ];
 /// Time-out of a write's confirmation.
-const LIMIT: Duration = Duration::from_secs(5);
+const CONFIRM_TIMEOUT: Duration = Duration::from_secs(5);
 /// Time for a restarted node to sync.
-const SYNCED_WITHIN: Duration = Duration::from_secs(60);
+const SYNC_TIMEOUT: Duration = Duration::from_secs(60);
 /// Interval at which restarted nodes are polled, in microseconds.
-const LOOK: u64 = 10_000;
-const OF: StateType = StateType::DRAIN;
+const POLL_INTERVAL: u64 = 10_000;
+const STATE_TYPE: StateType = StateType::DRAIN;
 
 #[derive(Debug)]
 pub(crate) struct RolloutOutcome {
-    pub(crate) choice: Choice,
+    pub(crate) choice: SeedChoice,
     pub(crate) acknowledged: usize,
     /// Time from each restart until the node and all others knew one another, and until it was
     /// synced.
@@ -52,30 +52,30 @@ pub(crate) struct RolloutOutcome {
 }
 
 /// A write that awaits its acknowledgement.
-struct Pending {
+struct UnacknowledgedWrite {
     pid: Pid,
     ticket: u64,
     key: String,
 }
 
 /// A node that has restarted, and is not synced yet.
-struct Watched {
+struct RestartedNode {
     id: NodeId,
-    begun: u64,
+    restarted_at: u64,
     /// Whether this node and all others see one another as alive.
-    is_met: bool,
+    has_rejoined: bool,
 }
 
 struct Rollout<'a> {
     world: &'a mut World,
     outcome: RolloutOutcome,
     /// Mean interval between writes, in milliseconds.
-    pace: u64,
+    write_interval_ms: u64,
     next_write: u64,
     written: u64,
     /// Nodes that are not synced yet.
-    watched: Vec<Watched>,
-    pending: Vec<Pending>,
+    restarted: Vec<RestartedNode>,
+    pending: Vec<UnacknowledgedWrite>,
     /// Keys that were acknowledged, and by when.
     acknowledged: BTreeMap<String, u64>,
 }
@@ -85,7 +85,7 @@ struct Rollout<'a> {
 /// # Panics
 /// If an invariant is violated.
 pub(crate) fn roll_out(world: &mut World, nodes: usize, duration: Duration) -> RolloutOutcome {
-    let choice = CHOICES[world.rng.usize(..CHOICES.len())];
+    let choice = SEED_CHOICES[world.rng.usize(..SEED_CHOICES.len())];
 
     world.start(nodes); // all join through the first, whatever their later seeds
     world.run_to_agreement(Duration::from_secs(60));
@@ -109,10 +109,10 @@ pub(crate) fn roll_out(world: &mut World, nodes: usize, duration: Duration) -> R
     let mut rollout = Rollout {
         world,
         outcome,
-        pace: write_interval_ms,
+        write_interval_ms,
         next_write,
         written: 0,
-        watched: Vec::new(),
+        restarted: Vec::new(),
         pending: Vec::new(),
         acknowledged: BTreeMap::new(),
     };
@@ -154,21 +154,21 @@ impl Rollout<'_> {
 
             let seeds = self.seeds_of(&id);
             self.world.restart_with(&id, seeds);
-            self.watched.push(Watched {
+            self.restarted.push(RestartedNode {
                 id,
-                begun: self.world.now,
-                is_met: false,
+                restarted_at: self.world.now,
+                has_rejoined: false,
             });
         }
 
         let last_restart = self.world.now;
-        while let Some(node) = self.watched.first() {
+        while let Some(node) = self.restarted.first() {
             let id = &node.id;
-            let has_rejoined = node.is_met;
+            let has_rejoined = node.has_rejoined;
             let waited = Duration::from_micros(self.world.now - last_restart);
             let choice = self.outcome.choice;
             assert!(
-                waited < SYNCED_WITHIN,
+                waited < SYNC_TIMEOUT,
                 "{id}, with seeds by {choice:?}, is not back; met by all: {has_rejoined}"
             );
             self.write_for(Duration::from_millis(100));
@@ -187,18 +187,18 @@ impl Rollout<'_> {
     }
 
     /// Records which restarted nodes are known to all others, and which are synced.
-    fn look_after_restarts(&mut self) {
+    fn poll_restarted_nodes(&mut self) {
         let world = &self.world;
         let outcome = &mut self.outcome;
 
-        self.watched.retain_mut(|node| {
-            let elapsed = Duration::from_micros(world.now - node.begun);
-            if !node.is_met && world.is_met_by_all(&node.id) {
-                node.is_met = true;
+        self.restarted.retain_mut(|node| {
+            let elapsed = Duration::from_micros(world.now - node.restarted_at);
+            if !node.has_rejoined && world.has_rejoined(&node.id) {
+                node.has_rejoined = true;
                 outcome.met_after.push(elapsed);
             }
 
-            let is_done = node.is_met && world.is_in_sync(&node.id);
+            let is_done = node.has_rejoined && world.is_in_sync(&node.id);
             if is_done {
                 outcome.synced_after.push(elapsed);
             }
@@ -220,12 +220,12 @@ impl Rollout<'_> {
         let names = &self.world.names;
         let index = names.iter().position(|other| other == name).unwrap_or(0);
         let seeds: Vec<_> = match self.outcome.choice {
-            Choice::First => vec![&names[0]],
-            Choice::All => names.iter().collect(),
-            Choice::Two => names.iter().take(2).collect(),
-            Choice::Itself => vec![name],
-            Choice::Next => vec![&names[(index + 1) % names.len()]],
-            Choice::Nobody => Vec::new(),
+            SeedChoice::First => vec![&names[0]],
+            SeedChoice::All => names.iter().collect(),
+            SeedChoice::Two => names.iter().take(2).collect(),
+            SeedChoice::Itself => vec![name],
+            SeedChoice::Next => vec![&names[(index + 1) % names.len()]],
+            SeedChoice::Nobody => Vec::new(),
         };
 
         seeds
@@ -239,42 +239,44 @@ impl Rollout<'_> {
         let end = self.world.now + micros(duration);
         while self.world.now < end {
             let mut stop_at = end.min(self.next_write);
-            if !self.watched.is_empty() {
-                stop_at = stop_at.min(self.world.now + LOOK);
+            if !self.restarted.is_empty() {
+                stop_at = stop_at.min(self.world.now + POLL_INTERVAL);
             }
             let step = Duration::from_micros(stop_at.saturating_sub(self.world.now));
             self.world.run(step);
 
-            self.look_after_restarts();
+            self.poll_restarted_nodes();
             if self.world.now >= self.next_write {
                 self.write();
-                let delay_ms = self.world.rng.u64(1..2 * self.pace);
+                let delay_ms = self.world.rng.u64(1..2 * self.write_interval_ms);
                 self.next_write = self.world.now + delay_ms * 1_000;
             }
         }
     }
 
     fn write(&mut self) {
-        self.take_acknowledgements();
+        self.collect_acknowledgements();
 
         let live = self.world.live();
         let writer = live[self.world.rng.usize(..live.len())].clone();
         self.written += 1;
         let key = format!("w{}", self.written);
-        self.world.broadcast(&writer, &OF, &key, "on");
+        self.world.broadcast(&writer, &STATE_TYPE, &key, "on");
 
         let pid = self.world.pid_of(&writer);
         let ticket = self.written;
-        self.world
-            .command(pid, |core, now| core.confirm(&OF, &key, LIMIT, ticket, now));
-        self.pending.push(Pending { pid, ticket, key });
+        self.world.command(pid, |core, now| {
+            core.confirm(&STATE_TYPE, &key, CONFIRM_TIMEOUT, ticket, now)
+        });
+        self.pending.push(UnacknowledgedWrite { pid, ticket, key });
     }
 
     /// Collects acknowledgements, including those of processes that have since crashed.
-    fn take_acknowledgements(&mut self) {
+    fn collect_acknowledgements(&mut self) {
         self.pending.retain(|pending| {
             let process = &self.world.procs[pending.pid];
-            let Some((confirmed_at, spread)) = process.record.confirmed.get(&pending.ticket) else {
+            let Some((confirmed_at, spread)) = process.outputs.confirmed.get(&pending.ticket)
+            else {
                 return process.is_running();
             };
 
@@ -287,12 +289,12 @@ impl Rollout<'_> {
 
     /// Checks that every synced node has every acknowledged write.
     fn check(&mut self) {
-        self.take_acknowledgements();
+        self.collect_acknowledgements();
 
         for name in self.world.live() {
             if self.world.is_in_sync(&name) {
-                let stored = self.world.stored_at(self.world.pid_of(&name));
-                let result = check::acknowledged(&self.acknowledged, &stored, self.world.now);
+                let stored = self.world.stored_keys(self.world.pid_of(&name));
+                let result = check::check_acknowledged(&self.acknowledged, &stored, self.world.now);
                 self.world.require(name.as_str(), result);
             }
         }
@@ -301,11 +303,11 @@ impl Rollout<'_> {
 
 impl World {
     pub(crate) fn is_in_sync(&self, id: &NodeId) -> bool {
-        self.is_up(id) && self.process(id).record.synced.is_some()
+        self.is_up(id) && self.process(id).outputs.synced.is_some()
     }
 
     /// Whether a node and all other live nodes see one another alive in their current epochs.
-    pub(super) fn is_met_by_all(&self, id: &NodeId) -> bool {
+    pub(super) fn has_rejoined(&self, id: &NodeId) -> bool {
         self.live()
             .iter()
             .all(|other| self.sees_current_epoch(id, other) && self.sees_current_epoch(other, id))
@@ -322,9 +324,9 @@ impl World {
     }
 
     /// The keys that a process stores, with the world time at which each was written.
-    pub(super) fn stored_at(&self, pid: Pid) -> BTreeMap<String, u64> {
+    pub(super) fn stored_keys(&self, pid: Pid) -> BTreeMap<String, u64> {
         let mut keys = BTreeMap::new();
-        for record in self.procs[pid].core.states(&OF) {
+        for record in self.procs[pid].core.states(&STATE_TYPE) {
             let written_ms = wall_ms(record.timestamp).saturating_sub(WALL_BASE_MS);
             keys.insert(record.key, written_ms * 1_000);
         }
@@ -333,17 +335,17 @@ impl World {
     }
 
     /// Checks a process that reports `synced` against the records of all other synced nodes.
-    pub(super) fn check_sync_of(&self, pid: Pid) -> Result<(), String> {
+    pub(super) fn check_sync_report(&self, pid: Pid) -> Result<(), String> {
         if !self.is_rollout {
             return Ok(());
         }
 
-        let stored = self.stored_at(pid);
+        let stored = self.stored_keys(pid);
         for id in self.live() {
             let peer_pid = self.pid_of(&id);
             if peer_pid != pid && self.is_in_sync(&id) {
-                let peer_records = self.stored_at(peer_pid);
-                check::synced(&stored, &id, &peer_records, self.now)?;
+                let peer_records = self.stored_keys(peer_pid);
+                check::check_synced(&stored, &id, &peer_records, self.now)?;
             }
         }
 

@@ -9,7 +9,7 @@ use siphasher::sip::SipHasher13;
 use crate::{NodeId, wire::StreamEvent};
 
 /// The number of lines in a failure's report.
-const LINES_KEPT: usize = 60;
+const TAIL_LINES: usize = 60;
 
 #[derive(Debug)]
 pub(crate) enum TraceLine {
@@ -20,7 +20,7 @@ pub(crate) enum TraceLine {
         bytes: Bytes,
     },
     Stream {
-        at: NodeId,
+        node: NodeId,
         peer: NodeId,
         stream: u64,
         input: StreamEvent,
@@ -32,9 +32,9 @@ pub(crate) struct Trace {
     lines: VecDeque<(u64, TraceLine)>,
     hasher: SipHasher13,
     /// Whether every line is printed: `PHALANX_SIM_TRACE=1`, with `-- --nocapture`.
-    whole: bool,
+    is_printed: bool,
     /// Whether lines are stored and hashed at all.
-    on: bool,
+    is_enabled: bool,
 }
 
 impl Trace {
@@ -43,36 +43,36 @@ impl Trace {
         Self {
             lines: VecDeque::new(),
             hasher: SipHasher13::new(),
-            whole: is_printed,
-            on: true,
+            is_printed,
+            is_enabled: true,
         }
     }
 
     /// Stops tracing, unless the trace is printed.
     pub(crate) fn turn_off(&mut self) {
-        self.on = self.whole;
+        self.is_enabled = self.is_printed;
     }
 
     pub(crate) fn print_all(&mut self) {
-        self.whole = true;
-        self.on = true;
+        self.is_printed = true;
+        self.is_enabled = true;
     }
 
-    pub(crate) fn is_whole(&self) -> bool {
-        self.whole
+    pub(crate) fn is_printed(&self) -> bool {
+        self.is_printed
     }
 
     pub(crate) fn add(&mut self, micros: u64, line: TraceLine) {
-        if !self.on {
+        if !self.is_enabled {
             return;
         }
 
         self.hash_line(micros, &line);
-        if self.whole {
-            println!("{}", Shown(micros, &line));
+        if self.is_printed {
+            println!("{}", TimedLine(micros, &line));
         }
 
-        if self.lines.len() == LINES_KEPT {
+        if self.lines.len() == TAIL_LINES {
             self.lines.pop_front();
         }
         self.lines.push_back((micros, line));
@@ -88,7 +88,7 @@ impl Trace {
                 self.hasher.write(bytes);
             }
             TraceLine::Stream {
-                at: node,
+                node,
                 stream,
                 input,
                 ..
@@ -111,16 +111,16 @@ impl Trace {
         let lines: Vec<_> = self
             .lines
             .iter()
-            .map(|(micros, line)| Shown(*micros, line).to_string())
+            .map(|(micros, line)| TimedLine(*micros, line).to_string())
             .collect();
         lines.join("\n")
     }
 }
 
 /// Formats a line with its time in microseconds.
-struct Shown<'a>(u64, &'a TraceLine);
+struct TimedLine<'a>(u64, &'a TraceLine);
 
-impl fmt::Display for Shown<'_> {
+impl fmt::Display for TimedLine<'_> {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         let Self(micros, line) = *self;
         let seconds = micros / 1_000_000;
@@ -138,7 +138,7 @@ impl fmt::Display for Shown<'_> {
                 )
             }
             TraceLine::Stream {
-                at: node,
+                node,
                 peer,
                 stream,
                 input: StreamEvent::Frame(bytes),
@@ -150,7 +150,7 @@ impl fmt::Display for Shown<'_> {
                 )
             }
             TraceLine::Stream {
-                at: node,
+                node,
                 peer,
                 stream,
                 input,

@@ -22,7 +22,7 @@ use crate::{
 };
 
 /// The maximum number of seeds of a new node. They are the first live nodes.
-const SEEDS: usize = 3;
+const SEEDS_MAX: usize = 3;
 
 impl World {
     /// Starts `count` nodes; the first is the seed of the others.
@@ -35,12 +35,12 @@ impl World {
             let id = self.next_node_id();
             let seeds = match number {
                 0 => Vec::new(),
-                _ if live_seeds.is_empty() => vec![address_number(0)],
+                _ if live_seeds.is_empty() => vec![host_address(0)],
                 _ => live_seeds.clone(),
             };
 
             self.names.push(id.clone());
-            self.start_process(id.clone(), address_number(number), seeds);
+            self.start_process(id.clone(), host_address(number), seeds);
             ids.push(id);
         }
 
@@ -54,14 +54,14 @@ impl World {
     }
 
     /// Starts a second process with this id at another address. The id still refers to the first.
-    pub(crate) fn start_twin(&mut self, id: &NodeId) -> Pid {
+    pub(crate) fn start_duplicate(&mut self, id: &NodeId) -> Pid {
         let first = self.pid_of(id);
         let [.., high, low] = self.procs.len().to_be_bytes(); // one address holds one process
         let address = ([10, 9, high, low], 7946).into();
         let seeds = self.seed_addresses();
 
         let duplicate = self.start_process(id.clone(), address, seeds);
-        self.current.insert(id.clone(), first);
+        self.current_pids.insert(id.clone(), first);
         duplicate
     }
 
@@ -70,13 +70,13 @@ impl World {
         let seeds = if live.is_empty() { &self.names } else { &live };
         seeds
             .iter()
-            .take(SEEDS)
+            .take(SEEDS_MAX)
             .map(|id| self.address_of(id))
             .collect()
     }
 
     pub(crate) fn pid_of(&self, id: &NodeId) -> Pid {
-        self.current[id]
+        self.current_pids[id]
     }
 
     pub(crate) fn address_of(&self, id: &NodeId) -> SocketAddr {
@@ -142,23 +142,23 @@ impl World {
 
         let epoch = self.process(node).core.local_node().epoch;
         let expires = options.ttl.is_some();
-        self.note_record(node, "writes", &record);
-        self.checks.writes(pid, epoch, &record, expires);
+        self.trace_record(node, "writes", &record);
+        self.checks.on_write(pid, epoch, &record, expires);
 
         record
     }
 
     /// Installs an authority's revocation list at `node`, as its operator does.
-    pub(crate) fn give_list(&mut self, node: &NodeId, issuer: u64, number: u64) {
+    pub(crate) fn install_list(&mut self, node: &NodeId, issuer: u64, number: u64) {
         let pid = self.pid_of(node);
         let list = signed_list(self.secret, issuer, number);
-        lock(&self.authority).note_list(node, issuer, number);
+        lock(&self.authority).on_list_installed(node, issuer, number);
 
         self.command(pid, |core, now| {
             let mut lists = core.lists();
             lists.retain(|list| list.issuer != issuer);
             lists.push(list);
-            core.take_lists(lists, now);
+            core.set_lists(lists, now);
         });
     }
 
@@ -171,7 +171,7 @@ impl World {
 
     /// Makes `node` forget a member, as its operator does.
     pub(crate) fn forget(&mut self, node: &NodeId, member: &NodeId) {
-        self.checks.forgotten(member);
+        self.checks.on_forget(member);
 
         let pid = self.pid_of(node);
         self.command(pid, |core, now| core.forget(member, now))
@@ -189,9 +189,9 @@ impl World {
 
         let epoch = self.process(node).core.local_node().epoch;
         if let Some(removed) = &removed {
-            self.note_record(node, "removes", removed);
+            self.trace_record(node, "removes", removed);
         }
-        self.checks.removes(pid, epoch, (state_type, key, node));
+        self.checks.on_remove(pid, epoch, (state_type, key, node));
 
         removed
     }
@@ -246,7 +246,7 @@ impl World {
         kind: EventKind,
         matches_node: impl Fn(Option<&NodeId>) -> bool,
     ) -> Vec<u64> {
-        let events = &self.process(observer).record.events;
+        let events = &self.process(observer).outputs.events;
         events
             .iter()
             .filter(|(_, event)| event.kind == kind && matches_node(event.node_id.as_ref()))
@@ -256,7 +256,10 @@ impl World {
 
     /// Whether any process emitted this event for `member`.
     pub(crate) fn any_emitted(&self, kind: EventKind, member: &NodeId) -> bool {
-        let mut events = self.procs.iter().flat_map(|process| &process.record.events);
+        let mut events = self
+            .procs
+            .iter()
+            .flat_map(|process| &process.outputs.events);
         events.any(|(_, event)| event.kind == kind && event.node_id.as_ref() == Some(member))
     }
 
@@ -273,7 +276,7 @@ impl World {
 
         let fingerprint = self.process(first).core.fingerprint();
         let has_same_fingerprint = |id| self.process(id).core.fingerprint() == fingerprint;
-        live.iter().all(has_same_fingerprint) && live.iter().all(|id| self.is_right(id))
+        live.iter().all(has_same_fingerprint) && live.iter().all(|id| self.has_correct_statuses(id))
     }
 
     /// Runs until all nodes agree, and returns the time taken. The full comparison is expensive, so
@@ -291,7 +294,7 @@ impl World {
     }
 
     /// Whether `observer` sees exactly the running nodes as alive.
-    fn is_right(&self, observer: &NodeId) -> bool {
+    fn has_correct_statuses(&self, observer: &NodeId) -> bool {
         self.names.iter().all(|member| {
             let is_up = self.is_up(member);
             match self.status(observer, member) {
@@ -306,7 +309,7 @@ impl World {
     /// happened.
     pub(crate) fn disagreement(&self) -> Option<String> {
         let live: BTreeSet<_> = self.live().into_iter().collect();
-        let snapshots: Vec<_> = live.iter().map(|id| self.view(id)).collect();
+        let snapshots: Vec<_> = live.iter().map(|id| self.snapshot(id)).collect();
 
         check::disagreement(&snapshots, &self.checks, &live).or_else(|| self.core_difference(&live))
     }
@@ -317,12 +320,12 @@ impl World {
         let first_core = &self.process(first).core;
 
         nodes.iter().skip(1).find_map(|id| {
-            let difference = first_core.differs_from(&self.process(id).core)?;
+            let difference = first_core.describe_difference(&self.process(id).core)?;
             Some(format!("{first} and {id}: {difference}"))
         })
     }
 
-    fn view(&self, id: &NodeId) -> NodeSnapshot {
+    fn snapshot(&self, id: &NodeId) -> NodeSnapshot {
         let core = &self.process(id).core;
         let members = core
             .nodes()
@@ -340,7 +343,7 @@ impl World {
                 let owner = if state_type.is_per_node() {
                     record.source_node.clone()
                 } else {
-                    nobody()
+                    shared_owner()
                 };
                 let register = (record.state_type, record.key, owner);
                 let value = record.value.as_bytes().to_vec();
@@ -365,7 +368,7 @@ impl World {
             }
         }
 
-        self.checks.may_differ_for_a_while(record) && core.holds_for_a_while(record)
+        self.checks.may_differ_until_expiry(record) && core.has_expiring_record(record)
     }
 
     /// Checks that every remote record at a live node was delivered to its provider.
@@ -392,12 +395,12 @@ impl World {
 }
 
 /// The placeholder for the owner of a shared type's registers.
-fn nobody() -> NodeId {
+fn shared_owner() -> NodeId {
     NodeId::new("shared").expect("a valid name")
 }
 
 /// The address of the host with this number.
-pub(super) fn address_number(number: usize) -> SocketAddr {
+pub(super) fn host_address(number: usize) -> SocketAddr {
     let [.., high, low] = (number + 1).to_be_bytes();
     ([10, 0, high, low], 7946).into()
 }

@@ -8,7 +8,7 @@ use std::{collections::BTreeSet, ops::Range, time::Duration};
 
 use crate::{
     NodeId, Options, StateType, Value,
-    dev::sim::{Pid, World, process::OutputLog, view::address_number},
+    dev::sim::{Pid, World, process::OutputLog, view::host_address},
     proto::testing::{
         fixtures,
         footprint::{Footprint, SavedSlices},
@@ -17,11 +17,11 @@ use crate::{
 
 const DAY: Duration = Duration::from_secs(60);
 /// The number of days after which the schedule of faults repeats.
-const SEASON: usize = 45;
+const CYCLE_DAYS: usize = 45;
 /// A writer removes permanent keys down to this number before it adds one.
-const KEYS: usize = 12;
+const TARGET_KEYS: usize = 12;
 /// The mean number of nodes that write a permanent key each day.
-const WRITERS: usize = 4;
+const WRITERS_PER_DAY: usize = 4;
 /// The number of seeds. They keep their addresses, and the last is on the smaller side of every
 /// cut.
 const SEEDS: usize = 3;
@@ -49,8 +49,8 @@ struct Pods<'a> {
 ///
 /// # Panics
 /// If a key is lost or comes back.
-pub(crate) fn live(world: &mut World, nodes: usize, days: usize) -> Vec<DaySizes> {
-    world.checked = false;
+pub(crate) fn run_days(world: &mut World, nodes: usize, days: usize) -> Vec<DaySizes> {
+    world.is_checked = false;
     world.settings.tombstone_ttl = DAY;
     world.settings.dead_node_reclaim = DAY;
 
@@ -65,7 +65,7 @@ pub(crate) fn live(world: &mut World, nodes: usize, days: usize) -> Vec<DaySizes
     let mut old_state_file = None;
     let mut sizes = Vec::new();
     for day in 0..days {
-        match day % SEASON {
+        match day % CYCLE_DAYS {
             2 => old_state_file = Some(pods.save(nodes - 1)),
             22 => pods.replace(nodes - 1, old_state_file.as_ref()),
             6 | 33 => pods.cut(3),
@@ -73,7 +73,7 @@ pub(crate) fn live(world: &mut World, nodes: usize, days: usize) -> Vec<DaySizes
             _ => {}
         }
 
-        pods.work(0..nodes);
+        pods.run_day(0..nodes);
         pods.check(day);
         sizes.push(pods.measure());
     }
@@ -82,14 +82,14 @@ pub(crate) fn live(world: &mut World, nodes: usize, days: usize) -> Vec<DaySizes
 }
 
 /// The maximum of each size over these days.
-pub(crate) fn most(days: &[DaySizes]) -> DaySizes {
+pub(crate) fn max_sizes(days: &[DaySizes]) -> DaySizes {
     std::array::from_fn(|size| days.iter().map(|day| day[size]).max().unwrap_or(0))
 }
 
 /// Checks that no size exceeds that of the first cycle by more than a quarter.
-pub(crate) fn stays_flat(days: &[DaySizes]) -> Result<(), String> {
-    let first_cycle = most(&days[..SEASON.min(days.len())]);
-    let overall = most(days);
+pub(crate) fn check_no_growth(days: &[DaySizes]) -> Result<(), String> {
+    let first_cycle = max_sizes(&days[..CYCLE_DAYS.min(days.len())]);
+    let overall = max_sizes(days);
 
     for (index, name) in DAY_SIZES.iter().enumerate() {
         let baseline = first_cycle[index];
@@ -115,10 +115,10 @@ impl Pods<'_> {
         let id = fixtures::id(&format!("pod-{:05}", self.world.procs.len()));
         let seeds = (0..SEEDS)
             .filter(|seed| *seed != host)
-            .map(address_number)
+            .map(host_address)
             .collect();
 
-        let pid = self.world.start_process(id, address_number(host), seeds);
+        let pid = self.world.start_process(id, host_address(host), seeds);
         if let Some(saved) = saved {
             self.world.command(pid, |core, now| core.load(saved, now));
         }
@@ -139,13 +139,13 @@ impl Pods<'_> {
         // The world keeps every process, and a year of cores would not fit in memory.
         let process = &mut self.world.procs[old_pid];
         process.core = fixtures::core_with("ended", |_| ());
-        process.record = OutputLog::default();
+        process.outputs = OutputLog::default();
 
         self.hosts[host] = self.start(host, saved);
     }
 
     /// Spends a day replacing these hosts' nodes, each of which writes first. One in ten is killed.
-    fn work(&mut self, hosts: Range<usize>) {
+    fn run_day(&mut self, hosts: Range<usize>) {
         let step = DAY / u32::try_from(2 * hosts.len()).expect("a small cluster");
 
         for host in hosts.clone() {
@@ -176,7 +176,7 @@ impl Pods<'_> {
             (StateType::CONNTRACK, Some(DAY / 20)),
         ];
 
-        if self.world.rng.usize(..self.hosts.len()) < WRITERS {
+        if self.world.rng.usize(..self.hosts.len()) < WRITERS_PER_DAY {
             self.remove_excess_keys(pid);
             writes.push((routes(), None));
             self.keys.insert(key.clone());
@@ -194,9 +194,9 @@ impl Pods<'_> {
         });
     }
 
-    /// Removes random keys until `KEYS` remain.
+    /// Removes random keys until `TARGET_KEYS` remain.
     fn remove_excess_keys(&mut self, pid: Pid) {
-        while self.keys.len() > KEYS {
+        while self.keys.len() > TARGET_KEYS {
             let Some(key) = self.world.rng.choice(&self.keys).cloned() else {
                 return;
             };
@@ -227,7 +227,7 @@ impl Pods<'_> {
         self.world.partition(&[&small_side, &large_side]);
 
         for _ in 0..days {
-            self.work(SEEDS..self.hosts.len());
+            self.run_day(SEEDS..self.hosts.len());
         }
 
         self.world.heal();
@@ -280,7 +280,7 @@ impl Pods<'_> {
     fn measure(&mut self) -> DaySizes {
         let pid = self.hosts[0];
         let core = &self.world.procs[pid].core;
-        let now = self.world.now_of(pid);
+        let now = self.world.process_now(pid);
         let Footprint {
             members,
             entries,

@@ -27,7 +27,7 @@ pub(crate) struct ArrivalTimes {
 }
 
 impl ArrivalTimes {
-    pub(in crate::driver) fn note(&self, source: NodeId, written_ms: u64, records: usize) {
+    pub(in crate::driver) fn record_batch(&self, source: NodeId, written_ms: u64, records: usize) {
         if self.readers.load(Relaxed) == 0 {
             return;
         }

@@ -10,7 +10,7 @@ use std::{
 use crate::{net::Peak, util::sync::lock};
 
 /// The default capacity.
-pub(crate) const FEED_LEN_MAX: usize = 1_024;
+pub(crate) const DEFAULT_QUEUE_CAPACITY: usize = 1_024;
 
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(in crate::driver) enum Item<T> {
@@ -21,31 +21,31 @@ pub(in crate::driver) enum Item<T> {
 
 /// Decides when an item is dropped from a full queue.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(crate) enum Rank {
+pub(crate) enum QueuePriority {
     /// The item comes in bursts. It is dropped while the queue is full of any items.
     Bulk,
     /// The item is dropped while the queue is full of items that are not bulk.
-    Usual,
+    Normal,
     /// The item is rare, and never dropped.
-    Vital,
+    Critical,
 }
 
 pub(in crate::driver) struct BoundedQueue<T> {
     capacity: usize,
     state: Mutex<State<T>>,
     arrived: Condvar,
-    longest: Peak,
+    peak_len: Peak,
 }
 
 struct State<T> {
     /// Invariant: at most `capacity` are bulk, at most `capacity` are normal, and no two `Lagged`
     /// are adjacent.
-    items: VecDeque<(Item<T>, Rank)>,
+    items: VecDeque<(Item<T>, QueuePriority)>,
     /// The number of `items` that are `Next`.
-    waiting: usize,
+    len: usize,
     /// The number of `items` that are bulk.
-    bulk: usize,
-    closed: bool,
+    bulk_len: usize,
+    is_closed: bool,
     waker: Option<Waker>,
 }
 
@@ -53,39 +53,41 @@ impl<T> BoundedQueue<T> {
     pub(super) fn with_capacity(capacity: usize) -> Self {
         let state = State {
             items: VecDeque::new(),
-            waiting: 0,
-            bulk: 0,
-            closed: false,
+            len: 0,
+            bulk_len: 0,
+            is_closed: false,
             waker: None,
         };
         Self {
             capacity,
             state: Mutex::new(state),
             arrived: Condvar::new(),
-            longest: Peak::default(),
+            peak_len: Peak::default(),
         }
     }
 
     #[cfg(test)]
     fn push(&self, item: T) {
-        self.push_as(Rank::Usual, item);
+        self.push_with_priority(QueuePriority::Normal, item);
     }
 
-    pub(super) fn push_as(&self, priority: Rank, item: T) {
+    pub(super) fn push_with_priority(&self, priority: QueuePriority, item: T) {
         let mut state = lock(&self.state);
-        if state.closed {
+        if state.is_closed {
             return;
         }
 
         let is_full = match priority {
-            Rank::Bulk => state.waiting >= self.capacity,
-            Rank::Usual => state.waiting - state.bulk >= self.capacity,
-            Rank::Vital => false,
+            QueuePriority::Bulk => state.len >= self.capacity,
+            QueuePriority::Normal => state.len - state.bulk_len >= self.capacity,
+            QueuePriority::Critical => false,
         };
         if is_full {
             match state.items.back_mut() {
                 Some((Item::Lagged(missed), _)) => *missed += 1,
-                _ => state.items.push_back((Item::Lagged(1), Rank::Vital)),
+                _ => state
+                    .items
+                    .push_back((Item::Lagged(1), QueuePriority::Critical)),
             }
             return;
         }
@@ -94,9 +96,9 @@ impl<T> BoundedQueue<T> {
         // sleeps.
         let was_empty = state.items.is_empty();
         state.items.push_back((Item::Next(item), priority));
-        state.waiting += 1;
-        state.bulk += usize::from(priority == Rank::Bulk);
-        self.longest.note(state.waiting);
+        state.len += 1;
+        state.bulk_len += usize::from(priority == QueuePriority::Bulk);
+        self.peak_len.track(state.len);
 
         let waker = state.waker.take();
         drop(state);
@@ -111,7 +113,7 @@ impl<T> BoundedQueue<T> {
     /// Refuses further pushes. Queued items can still be read.
     pub(in crate::driver) fn close(&self) {
         let mut state = lock(&self.state);
-        state.closed = true;
+        state.is_closed = true;
         let waker = state.waker.take();
         drop(state);
 
@@ -122,12 +124,12 @@ impl<T> BoundedQueue<T> {
     }
 
     /// Closes the queue and discards its items.
-    pub(in crate::driver) fn abandon(&self) {
+    pub(in crate::driver) fn close_and_discard(&self) {
         let discarded = {
             let mut state = lock(&self.state);
-            state.closed = true;
-            state.waiting = 0;
-            state.bulk = 0;
+            state.is_closed = true;
+            state.len = 0;
+            state.bulk_len = 0;
             std::mem::take(&mut state.items)
         };
 
@@ -143,7 +145,7 @@ impl<T> BoundedQueue<T> {
 
     /// Waits for the next item; `None` once the queue is closed and drained.
     pub(super) fn next_blocking(&self) -> Option<Item<T>> {
-        let must_wait = |state: &mut State<T>| state.items.is_empty() && !state.closed;
+        let must_wait = |state: &mut State<T>| state.items.is_empty() && !state.is_closed;
         self.arrived
             .wait_while(lock(&self.state), must_wait)
             .unwrap_or_else(PoisonError::into_inner)
@@ -154,7 +156,7 @@ impl<T> BoundedQueue<T> {
         let mut state = lock(&self.state);
         match state.pop() {
             Some(item) => Poll::Ready(Some(item)),
-            None if state.closed => Poll::Ready(None),
+            None if state.is_closed => Poll::Ready(None),
             None => {
                 match &mut state.waker {
                     Some(waker) => waker.clone_from(cx.waker()),
@@ -167,16 +169,16 @@ impl<T> BoundedQueue<T> {
 
     /// The current length, and the peak since the last call.
     #[cfg(feature = "metrics")]
-    pub(in crate::driver) fn waiting(&self) -> (usize, usize) {
-        (lock(&self.state).waiting, self.longest.take())
+    pub(in crate::driver) fn take_lengths(&self) -> (usize, usize) {
+        (lock(&self.state).len, self.peak_len.take())
     }
 }
 
 impl<T> State<T> {
     fn pop(&mut self) -> Option<Item<T>> {
         let (item, priority) = self.items.pop_front()?;
-        self.bulk -= usize::from(priority == Rank::Bulk);
-        self.waiting -= usize::from(matches!(item, Item::Next(_)));
+        self.bulk_len -= usize::from(priority == QueuePriority::Bulk);
+        self.len -= usize::from(matches!(item, Item::Next(_)));
         Some(item)
     }
 }
@@ -187,7 +189,7 @@ mod tests {
 
     #[test]
     fn a_slow_reader_gets_the_size_and_position_of_each_gap() {
-        let queue = BoundedQueue::with_capacity(FEED_LEN_MAX);
+        let queue = BoundedQueue::with_capacity(DEFAULT_QUEUE_CAPACITY);
         for number in 0..1_030 {
             queue.push(number);
         }
@@ -206,19 +208,19 @@ mod tests {
     }
 
     #[test]
-    fn bulk_items_leave_the_others_their_places_and_a_vital_one_is_never_dropped() {
+    fn bulk_items_do_not_displace_others_and_a_critical_item_is_never_dropped() {
         let queue = BoundedQueue::with_capacity(2);
         let priorities = [
-            Rank::Bulk,
-            Rank::Bulk,
-            Rank::Bulk,
-            Rank::Usual,
-            Rank::Usual,
-            Rank::Usual,
-            Rank::Vital,
+            QueuePriority::Bulk,
+            QueuePriority::Bulk,
+            QueuePriority::Bulk,
+            QueuePriority::Normal,
+            QueuePriority::Normal,
+            QueuePriority::Normal,
+            QueuePriority::Critical,
         ];
         for (number, priority) in priorities.into_iter().enumerate() {
-            queue.push_as(priority, number);
+            queue.push_with_priority(priority, number);
         }
 
         let next = Item::Next;
@@ -238,7 +240,7 @@ mod tests {
 
     #[test]
     fn queued_items_are_read_after_the_close() {
-        let queue = BoundedQueue::with_capacity(FEED_LEN_MAX);
+        let queue = BoundedQueue::with_capacity(DEFAULT_QUEUE_CAPACITY);
         queue.push(1);
         queue.close();
         queue.push(2);
@@ -248,10 +250,10 @@ mod tests {
     }
 
     #[test]
-    fn abandoning_throws_away_what_waits() {
-        let queue = BoundedQueue::with_capacity(FEED_LEN_MAX);
+    fn close_and_discard_drops_the_queued_items() {
+        let queue = BoundedQueue::with_capacity(DEFAULT_QUEUE_CAPACITY);
         queue.push(1);
-        queue.abandon();
+        queue.close_and_discard();
 
         assert_eq!(queue.next_blocking(), None);
     }
@@ -271,7 +273,7 @@ mod tests {
     fn any_mix_of_pushes_and_reads_accounts_for_every_item() {
         use proptest::prelude::*;
         proptest!(|(steps in proptest::collection::vec((0_u32..700, 0_usize..700), 1..12))| {
-            let queue = BoundedQueue::with_capacity(FEED_LEN_MAX);
+            let queue = BoundedQueue::with_capacity(DEFAULT_QUEUE_CAPACITY);
             let mut pushed = 0_u64;
             let mut seen = 0_u64;
 

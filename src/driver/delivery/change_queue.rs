@@ -25,14 +25,14 @@ pub(crate) enum TableInput {
     /// The node has started or stopped, or a type was switched off or on.
     Reset,
     /// A barrier: the feed drops it once it has applied all earlier inputs.
-    Mark(mpsc::Sender<()>),
+    Barrier(mpsc::Sender<()>),
 }
 
 /// The reader of a queue, which decides what a full queue does.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(in crate::driver) enum ChangeReader {
     /// Changes of one key are merged, and a record that is added and removed again is left out.
-    Program,
+    Application,
     /// Changes of one key are merged. No removal is left out, since a table also learns of records
     /// in other ways.
     Feed,
@@ -52,7 +52,7 @@ pub(in crate::driver) struct ChangeQueue {
     last_number: u64,
     /// The number of changes that were merged or dropped since the last `Lagged`.
     missed: u64,
-    longest: usize,
+    peak_len: usize,
     is_closed: bool,
     waker: Option<Waker>,
 }
@@ -80,7 +80,7 @@ impl ChangeQueue {
             waiting,
             last_number: 0,
             missed: 0,
-            longest: 0,
+            peak_len: 0,
             is_closed: false,
             waker: None,
         }
@@ -95,7 +95,7 @@ impl ChangeQueue {
 
         if self.waiting.by_number.len() < self.capacity {
             if !self.waiting.mergeable.is_empty() {
-                self.waiting.mergeable.remove(&name_of(record));
+                self.waiting.mergeable.remove(&register_name(record));
             }
             self.push(TableInput::Record(change.clone(), epoch));
             return;
@@ -106,7 +106,7 @@ impl ChangeQueue {
             return;
         }
 
-        self.push_or_merge(name_of(record), change, epoch, has_old_records);
+        self.push_or_merge(register_name(record), change, epoch, has_old_records);
     }
 
     /// Adds a change to a full queue, merging it with the register's last change if possible.
@@ -118,7 +118,7 @@ impl ChangeQueue {
         has_old_records: bool,
     ) {
         let Some(Mergeable { number, is_new }) = self.waiting.mergeable.get(&name).copied() else {
-            let may_leave_out = self.reader == ChangeReader::Program && !has_old_records;
+            let may_leave_out = self.reader == ChangeReader::Application && !has_old_records;
             let is_new = may_leave_out && matches!(change, StateChange::Put { old: None, .. });
             self.push(TableInput::Record(change.clone(), epoch));
 
@@ -150,7 +150,7 @@ impl ChangeQueue {
         let input = Box::new(input);
         self.waiting.by_number.insert(self.last_number, input);
 
-        self.longest = self.longest.max(self.waiting.by_number.len());
+        self.peak_len = self.peak_len.max(self.waiting.by_number.len());
         self.wake();
     }
 
@@ -186,7 +186,7 @@ impl ChangeQueue {
     /// The current length, and the peak since the last call.
     #[cfg(feature = "metrics")]
     pub(super) fn take_lengths(&mut self) -> (usize, usize) {
-        let peak_len = std::mem::take(&mut self.longest);
+        let peak_len = std::mem::take(&mut self.peak_len);
         (self.waiting.by_number.len(), peak_len)
     }
 
@@ -215,7 +215,7 @@ impl WaitingChanges {
         let TableInput::Record(change, _) = input else {
             return;
         };
-        let Some(name) = change.record().map(name_of) else {
+        let Some(name) = change.record().map(register_name) else {
             return;
         };
 
@@ -226,7 +226,7 @@ impl WaitingChanges {
     }
 }
 
-fn name_of(record: &SyncableState) -> RegisterName {
+fn register_name(record: &SyncableState) -> RegisterName {
     let key = record.key.clone();
     if record.state_type.is_per_node() {
         (key, Some(record.source_node.clone()))
@@ -270,7 +270,7 @@ mod tests {
 
     /// Applies the next change, which must replace what the copy has. Returns how many changes it
     /// represents.
-    fn read_one(queue: &mut ChangeQueue, copy: &mut Records) -> Option<u64> {
+    fn apply_next(queue: &mut ChangeQueue, copy: &mut Records) -> Option<u64> {
         let polled = queue.poll_next(&Context::from_waker(Waker::noop()));
         let Poll::Ready(Some(TableInput::Record(change, _))) = polled else {
             return None;
@@ -289,7 +289,7 @@ mod tests {
     #[test]
     fn a_reader_of_any_speed_ends_with_the_records_and_accounts_for_every_change() {
         proptest!(|(steps in proptest::collection::vec((0..5_u8, 0..6_u32), 1..200))| {
-            let mut queue = ChangeQueue::new(ChangeReader::Program, 3);
+            let mut queue = ChangeQueue::new(ChangeReader::Application, 3);
             let mut store = Records::new();
             let mut copy = Records::new();
             let mut pushed = 0;
@@ -310,11 +310,11 @@ mod tests {
                     queue.push_change(&change, 0, false);
                     pushed += 1;
                 } else {
-                    accounted += read_one(&mut queue, &mut copy).unwrap_or(0);
+                    accounted += apply_next(&mut queue, &mut copy).unwrap_or(0);
                 }
             }
 
-            while let Some(changes) = read_one(&mut queue, &mut copy) {
+            while let Some(changes) = apply_next(&mut queue, &mut copy) {
                 accounted += changes;
             }
             prop_assert_eq!(copy, store);
@@ -323,10 +323,10 @@ mod tests {
     }
 
     #[test]
-    fn a_record_that_comes_and_goes_takes_a_place_only_if_the_reader_may_have_it() {
+    fn a_record_that_is_added_and_removed_stays_queued_only_if_the_reader_may_have_it() {
         for (reader, has_old_records, len) in [
-            (ChangeReader::Program, false, 0),
-            (ChangeReader::Program, true, 100),
+            (ChangeReader::Application, false, 0),
+            (ChangeReader::Application, true, 100),
             (ChangeReader::Feed, false, 100),
             (ChangeReader::Client, true, 0),
         ] {

@@ -26,14 +26,14 @@ use super::threads::Threads;
 use crate::{
     DirectFault, Error, NodeId, NodeStatus, Subscription,
     driver::{Driver, core_clock, monitoring::log},
-    net::{ChannelLanes, Peak, Reply, Taker},
+    net::{BodyHandler, ChannelPermits, Peak, Reply},
     types::error::OneLine,
     util::{
         clock,
-        log_backoff::Repeats,
-        shown::one_line,
+        display::one_line,
+        log_backoff::LogBackoff,
         small_map::SmallMap,
-        sync::{discard, lock, read, write},
+        sync::{drop_panic_payload, lock, read, write},
         task::{BoxedTask, boxed},
     },
     wire::{
@@ -50,16 +50,16 @@ const REASON_LEN_MAX: usize = 1_024;
 /// How long a message to the node itself waits for a full channel to finish another message. No
 /// network paces such messages, so a burst would otherwise overrun a handler that keeps up with any
 /// peer.
-const OWN_PATIENCE: Duration = Duration::from_millis(100);
+const LOCAL_BUSY_TIMEOUT: Duration = Duration::from_millis(100);
 
 pub(crate) type HandlerResult = Result<Bytes, Box<dyn std::error::Error + Send + Sync>>;
 /// A handler's work on one message.
-pub(crate) type Work = Pin<Box<dyn Future<Output = HandlerResult> + Send>>;
-type Handler = dyn Fn(NodeId, Bytes) -> Work + Send + Sync;
+pub(crate) type HandlerFuture = Pin<Box<dyn Future<Output = HandlerResult> + Send>>;
+type Handler = dyn Fn(NodeId, Bytes) -> HandlerFuture + Send + Sync;
 
 impl Driver {
     pub(crate) fn read_channel(&self, name: &str) -> Result<DirectMessages, Error> {
-        self.channels.read(name)
+        self.channels.add_reader(name)
     }
 
     pub(crate) fn handle_channel(
@@ -68,7 +68,7 @@ impl Driver {
         handler: Box<Handler>,
     ) -> Result<Subscription, Error> {
         // Paused time would not wait for a thread.
-        let run = if core_clock::paused().is_some() {
+        let run = if core_clock::paused_runtime().is_some() {
             Threads::run_task
         } else {
             run_on_own_runtime
@@ -77,7 +77,7 @@ impl Driver {
     }
 
     /// Registers a quick internal handler, which runs on the background thread.
-    pub(crate) fn handle_own_channel(
+    pub(crate) fn handle_internal_channel(
         &self,
         name: &str,
         handler: Box<Handler>,
@@ -109,8 +109,8 @@ impl Driver {
         time_limit: Duration,
     ) -> Result<Bytes, Error> {
         let was_sent = Arc::new(AtomicBool::new(false));
-        let reply = match self.ask(to, &head, message, &was_sent)? {
-            Ok(pending_reply) => match self.within(time_limit, pending_reply).await {
+        let reply = match self.start_request(to, &head, message, &was_sent)? {
+            Ok(pending_reply) => match self.wait_with_timeout(time_limit, pending_reply).await {
                 // The node stopped meanwhile. A caller that retries must know that the message may
                 // have arrived.
                 Err(_) if was_sent.load(SeqCst) => Some(Err(DirectFault::Lost {
@@ -140,7 +140,7 @@ impl Driver {
     }
 
     /// Returns the future of the reply, or the error if sending is known to be pointless.
-    fn ask(
+    fn start_request(
         &self,
         to: &NodeId,
         head: &Head,
@@ -151,7 +151,8 @@ impl Driver {
 
         if *to == self.node_id {
             let channels = Arc::clone(&self.channels);
-            let reply = channels.ask_own(to.clone(), head.clone(), message, Arc::clone(was_sent));
+            let reply =
+                channels.deliver_locally(to.clone(), head.clone(), message, Arc::clone(was_sent));
             return Ok(Ok(Box::pin(reply)));
         }
 
@@ -167,7 +168,7 @@ impl Driver {
 
         let transport = run.transport().ok_or(Error::NotRunning)?;
         let request = (head.encode(), message);
-        let reply = transport.direct(to.clone(), peer.address, request, Arc::clone(was_sent));
+        let reply = transport.send_direct(to.clone(), peer.address, request, Arc::clone(was_sent));
 
         let span = log::message(&self.node_id, &peer);
         Ok(Ok(Box::pin(reply.instrument(span))))
@@ -177,7 +178,7 @@ impl Driver {
 /// The answer that a reply carries, or the error that it reports.
 fn decode_reply((outcome, bytes): Reply) -> Result<Bytes, DirectFault> {
     match Outcome::decode(outcome) {
-        Outcome::Taken | Outcome::Answer => Ok(bytes),
+        Outcome::Queued | Outcome::Answer => Ok(bytes),
         Outcome::Failed => Err(DirectFault::Failed {
             reason: one_line(&String::from_utf8_lossy(&bytes)),
         }),
@@ -195,7 +196,7 @@ pub(in crate::driver) struct Channels {
     panics: Arc<AtomicU64>,
     threads: Arc<Threads>,
     /// The lanes for this node's messages to itself.
-    own_lanes: ChannelLanes,
+    local_lanes: ChannelPermits,
 }
 
 struct Channel {
@@ -228,7 +229,7 @@ impl Channel {
 
         // The queue cannot be full: each queued message holds a reservation.
         let outcome = match self.queue.try_send(message) {
-            Ok(()) => Outcome::Taken,
+            Ok(()) => Outcome::Queued,
             Err(error) => {
                 // The reader was dropped while the message was arriving.
                 let message = error.into_inner();
@@ -238,7 +239,7 @@ impl Channel {
         };
 
         if let Some(receipt_sender) = receipt_sender {
-            let _ = receipt_sender.send(refusal(outcome));
+            let _ = receipt_sender.send(empty_reply(outcome));
         }
         receiver
     }
@@ -251,12 +252,12 @@ impl Channels {
             last_id: AtomicU64::new(0),
             panics: Arc::default(),
             threads,
-            own_lanes: ChannelLanes::default(),
+            local_lanes: ChannelPermits::default(),
         }
     }
 
     /// Delivers a message from this node to itself, within the same limits as a message to a peer.
-    async fn ask_own(
+    async fn deliver_locally(
         self: Arc<Self>,
         local_id: NodeId,
         head: Head,
@@ -264,7 +265,7 @@ impl Channels {
         was_sent: Arc<AtomicBool>,
     ) -> Result<Reply, DirectFault> {
         let encoded = head.encode();
-        let _lane = self.own_lanes.enter(&encoded).await;
+        let _lane = self.local_lanes.acquire(&encoded).await;
 
         let quota = read(&self.readers)
             .get(&head.channel)
@@ -280,10 +281,10 @@ impl Channels {
                 Err(refused) => refused,
             };
 
-            if rejection != refusal(Outcome::Busy) {
+            if rejection != empty_reply(Outcome::Busy) {
                 return Ok(rejection);
             }
-            if timeout(OWN_PATIENCE, freed).await.is_err() {
+            if timeout(LOCAL_BUSY_TIMEOUT, freed).await.is_err() {
                 return Ok(rejection);
             }
         };
@@ -300,13 +301,13 @@ impl Channels {
         from: &NodeId,
         head: &[u8],
         size: usize,
-    ) -> Result<Taker, Reply> {
-        let head = Head::decode(head).ok_or_else(|| refusal(Outcome::Unknown))?;
+    ) -> Result<BodyHandler, Reply> {
+        let head = Head::decode(head).ok_or_else(|| empty_reply(Outcome::Unknown))?;
         let channel = read(&self.readers).get(&head.channel).cloned();
-        let channel = channel.ok_or_else(|| refusal(Outcome::NoHandler))?;
+        let channel = channel.ok_or_else(|| empty_reply(Outcome::NoHandler))?;
 
-        let reservation =
-            Reservation::take(&channel.quota, from, size).ok_or_else(|| refusal(Outcome::Busy))?;
+        let reservation = Reservation::acquire(&channel.quota, from, size)
+            .ok_or_else(|| empty_reply(Outcome::Busy))?;
 
         let from = from.clone();
         let wants_answer = head.wants_answer;
@@ -315,7 +316,7 @@ impl Channels {
         }))
     }
 
-    fn read(self: &Arc<Self>, name: &str) -> Result<DirectMessages, Error> {
+    fn add_reader(self: &Arc<Self>, name: &str) -> Result<DirectMessages, Error> {
         let mut readers = write(&self.readers);
         if readers.contains_key(name) {
             return Err(Error::HandlerExists {
@@ -347,7 +348,7 @@ impl Channels {
         handler: Box<Handler>,
         run: fn(&Threads, BoxedTask) -> io::Result<Option<u64>>,
     ) -> Result<Subscription, Error> {
-        let messages = self.read(name)?;
+        let messages = self.add_reader(name)?;
         let id = messages.id;
 
         let (unsubscribe, unsubscribed) = watch::channel(false);
@@ -362,8 +363,8 @@ impl Channels {
         let channel = name.to_owned();
         Ok(Subscription::new(id, move || {
             if let Some(channels) = channels.upgrade() {
-                channels.forget(&channel, id);
-                channels.threads.forget(job);
+                channels.remove_reader(&channel, id);
+                channels.threads.cancel_deferred(job);
             }
             unsubscribe.send_replace(true);
         }))
@@ -374,7 +375,7 @@ impl Channels {
     }
 
     /// Frees a channel's name, unless a newer reader has it.
-    fn forget(&self, name: &str, id: u64) {
+    fn remove_reader(&self, name: &str, id: u64) {
         let mut readers = write(&self.readers);
         if readers.get(name).is_some_and(|channel| channel.id == id) {
             readers.remove(name);
@@ -383,7 +384,7 @@ impl Channels {
 
     /// Each channel's number of unfinished messages, and its peak since the last call.
     #[cfg(feature = "metrics")]
-    pub(in crate::driver) fn waiting(&self) -> Vec<(usize, usize)> {
+    pub(in crate::driver) fn take_lengths(&self) -> Vec<(usize, usize)> {
         read(&self.readers)
             .values()
             .map(|channel| channel.quota.take_lengths())
@@ -432,13 +433,13 @@ fn build_runtime_and_run(task: BoxedTask, error_sender: std::sync::mpsc::Sender<
     }
 }
 
-fn refusal(outcome: Outcome) -> Reply {
+fn empty_reply(outcome: Outcome) -> Reply {
     (outcome as u8, Bytes::new())
 }
 
 /// The reply of a node that is stopping.
 pub(in crate::driver) fn no_handler() -> Reply {
-    refusal(Outcome::NoHandler)
+    empty_reply(Outcome::NoHandler)
 }
 
 /// Runs a handler on several messages concurrently, until its channel closes or it is unsubscribed.
@@ -449,35 +450,35 @@ async fn serve(
     panics: Arc<AtomicU64>,
 ) {
     let mut running = JoinSet::new();
-    let mut panic_log = Repeats::default();
+    let mut panic_log = LogBackoff::default();
 
     loop {
         tokio::select! {
             biased;
             // Merely dropping the `Subscription` keeps the handler.
             Ok(_) = unsubscribed.wait_for(|is_set| *is_set) => break,
-            Some(result) = running.join_next() => note_panic(result, &mut panic_log, &panics),
+            Some(result) = running.join_next() => report_panic(result, &mut panic_log, &panics),
             message = messages.messages.recv(), if running.len() < DIRECT_RUNNING_MAX => {
                 let Some(message) = message else { break };
-                running.spawn(boxed(handle(Arc::clone(&handler), message)));
+                running.spawn(boxed(handle_message(Arc::clone(&handler), message)));
             }
         }
     }
 
     drop(messages);
     while let Some(result) = running.join_next().await {
-        note_panic(result, &mut panic_log, &panics);
+        report_panic(result, &mut panic_log, &panics);
     }
 }
 
 /// Logs and counts a handler's panic, if its task has ended in one.
-fn note_panic(result: Result<(), JoinError>, panic_log: &mut Repeats, panics: &AtomicU64) {
+fn report_panic(result: Result<(), JoinError>, panic_log: &mut LogBackoff, panics: &AtomicU64) {
     let Err(error) = result else { return };
     let Ok(payload) = error.try_into_panic() else {
         return;
     };
 
-    if let Some(times) = panic_log.note(clock::monotonic()) {
+    if let Some(times) = panic_log.record(clock::monotonic()) {
         tracing::warn!(
             target: "phalanx::driver::direct",
             times,
@@ -486,10 +487,10 @@ fn note_panic(result: Result<(), JoinError>, panic_log: &mut Repeats, panics: &A
         );
     }
     panics.fetch_add(1, SeqCst);
-    discard(payload);
+    drop_panic_payload(payload);
 }
 
-async fn handle(handler: Arc<Handler>, message: DirectMessage) {
+async fn handle_message(handler: Arc<Handler>, message: DirectMessage) {
     if message.is_abandoned() {
         return;
     }
@@ -509,8 +510,8 @@ async fn handle(handler: Arc<Handler>, message: DirectMessage) {
 /// A channel's messages that are queued or being handled, in total and per peer.
 #[derive(Default)]
 struct Quota {
-    used: Mutex<Usage>,
-    longest: Peak,
+    usage: Mutex<Usage>,
+    peak_len: Peak,
     freed: Notify,
 }
 
@@ -518,25 +519,25 @@ impl Quota {
     /// The number of unfinished messages, and its peak since the last call.
     #[cfg(feature = "metrics")]
     fn take_lengths(&self) -> (usize, usize) {
-        (lock(&self.used).all.messages, self.longest.take())
+        (lock(&self.usage).total.messages, self.peak_len.take())
     }
 }
 
 #[derive(Default)]
 struct Usage {
-    all: Used,
-    of_peer: SmallMap<NodeId, Used>,
+    total: Backlog,
+    by_peer: SmallMap<NodeId, Backlog>,
 }
 
 #[derive(Clone, Copy, Default)]
-struct Used {
+struct Backlog {
     messages: usize,
     bytes: usize,
 }
 
-impl Used {
+impl Backlog {
     /// Adds a message, if the result fits into the channel's limits divided by `shares`.
-    fn with(self, bytes: usize, shares: usize) -> Option<Self> {
+    fn checked_add_message(self, bytes: usize, shares: usize) -> Option<Self> {
         let backlog = Self {
             messages: self.messages + 1,
             bytes: self.bytes + bytes,
@@ -547,7 +548,7 @@ impl Used {
         fits.then_some(backlog)
     }
 
-    fn without(self, bytes: usize) -> Self {
+    fn without_message(self, bytes: usize) -> Self {
         Self {
             messages: self.messages - 1,
             bytes: self.bytes - bytes,
@@ -563,16 +564,16 @@ struct Reservation {
 }
 
 impl Reservation {
-    fn take(quota: &Arc<Quota>, peer: &NodeId, bytes: usize) -> Option<Self> {
-        let mut usage = lock(&quota.used);
+    fn acquire(quota: &Arc<Quota>, peer: &NodeId, bytes: usize) -> Option<Self> {
+        let mut usage = lock(&quota.usage);
 
-        let previous = usage.of_peer.get(peer).copied().unwrap_or_default();
-        let total = usage.all.with(bytes, 1)?;
-        let peer_backlog = previous.with(bytes, DIRECT_WAITING_SHARES)?;
+        let previous = usage.by_peer.get(peer).copied().unwrap_or_default();
+        let total = usage.total.checked_add_message(bytes, 1)?;
+        let peer_backlog = previous.checked_add_message(bytes, DIRECT_WAITING_SHARES)?;
 
-        usage.all = total;
-        quota.longest.note(total.messages);
-        usage.of_peer.insert(peer.clone(), peer_backlog);
+        usage.total = total;
+        quota.peak_len.track(total.messages);
+        usage.by_peer.insert(peer.clone(), peer_backlog);
 
         Some(Self {
             quota: Arc::clone(quota),
@@ -584,13 +585,13 @@ impl Reservation {
 
 impl Drop for Reservation {
     fn drop(&mut self) {
-        let mut usage = lock(&self.quota.used);
-        usage.all = usage.all.without(self.bytes);
+        let mut usage = lock(&self.quota.usage);
+        usage.total = usage.total.without_message(self.bytes);
 
-        if let Some(peer_backlog) = usage.of_peer.get_mut(&self.peer) {
-            *peer_backlog = peer_backlog.without(self.bytes);
+        if let Some(peer_backlog) = usage.by_peer.get_mut(&self.peer) {
+            *peer_backlog = peer_backlog.without_message(self.bytes);
             if peer_backlog.messages == 0 {
-                usage.of_peer.remove(&self.peer);
+                usage.by_peer.remove(&self.peer);
             }
         }
 
@@ -715,7 +716,7 @@ impl fmt::Debug for DirectMessages {
 impl Drop for DirectMessages {
     fn drop(&mut self) {
         if let Some(channels) = self.channels.upgrade() {
-            channels.forget(&self.name, self.id);
+            channels.remove_reader(&self.name, self.id);
         }
 
         self.messages.close();

@@ -14,7 +14,7 @@ use std::{
 use futures_core::Stream;
 
 use super::{
-    bounded_queue::{BoundedQueue, FEED_LEN_MAX, Item, Rank},
+    bounded_queue::{BoundedQueue, DEFAULT_QUEUE_CAPACITY, Item, QueuePriority},
     threads::{ThreadJob, Threads},
 };
 use crate::{
@@ -23,7 +23,7 @@ use crate::{
     util::{
         clock,
         small_map::SmallMap,
-        sync::{guarded, read, write},
+        sync::{call_user_code, read, write},
     },
 };
 
@@ -32,8 +32,8 @@ pub(crate) trait Publishable: Clone + Send + Sync + 'static {
     /// The item that represents `missed` dropped items.
     fn lagged(missed: u64) -> Self;
 
-    fn rank(&self) -> Rank {
-        Rank::Usual
+    fn priority(&self) -> QueuePriority {
+        QueuePriority::Normal
     }
 
     fn is_record_change(&self) -> bool {
@@ -47,7 +47,7 @@ pub(crate) struct Subscribers<T> {
     readers: RwLock<SmallMap<u64, Reader<T>>>,
     last_id: AtomicU64,
     panics: Arc<AtomicU64>,
-    closed: AtomicBool,
+    is_closed: AtomicBool,
     threads: Arc<Threads>,
     capacity: usize,
 }
@@ -59,8 +59,8 @@ impl<T> Subscribers<T> {
             readers: RwLock::default(),
             last_id: AtomicU64::new(0),
             panics: Arc::default(),
-            closed: AtomicBool::new(false),
-            capacity: FEED_LEN_MAX,
+            is_closed: AtomicBool::new(false),
+            capacity: DEFAULT_QUEUE_CAPACITY,
         }
     }
 }
@@ -69,7 +69,7 @@ enum Reader<T> {
     Callback(Arc<Subscriber<T>>),
     Stream {
         queue: Arc<BoundedQueue<Arc<T>>>,
-        wants: fn(&T) -> bool,
+        filter: fn(&T) -> bool,
         skips_records: bool,
     },
 }
@@ -97,7 +97,7 @@ struct Subscriber<T> {
 }
 
 impl<T: Publishable> Subscribers<T> {
-    pub(crate) fn with_room(self, capacity: usize) -> Self {
+    pub(crate) fn with_queue_capacity(self, capacity: usize) -> Self {
         Self { capacity, ..self }
     }
 
@@ -107,7 +107,7 @@ impl<T: Publishable> Subscribers<T> {
             return;
         }
 
-        let priority = event.rank();
+        let priority = event.priority();
         let event = Arc::new(event);
         for reader in readers.values() {
             if reader.skips_records() && event.is_record_change() {
@@ -116,11 +116,17 @@ impl<T: Publishable> Subscribers<T> {
 
             match reader {
                 Reader::Callback(subscriber) => {
-                    subscriber.queue.push_as(priority, Arc::clone(&event));
+                    subscriber
+                        .queue
+                        .push_with_priority(priority, Arc::clone(&event));
                     let _ = self.start_thread(subscriber); // `subscribe` has logged a failure
                 }
-                Reader::Stream { queue, wants, .. } if wants(&event) => {
-                    queue.push_as(priority, Arc::clone(&event));
+                Reader::Stream {
+                    queue,
+                    filter: wants,
+                    ..
+                } if wants(&event) => {
+                    queue.push_with_priority(priority, Arc::clone(&event));
                 }
                 Reader::Stream { .. } => {}
             }
@@ -128,7 +134,7 @@ impl<T: Publishable> Subscribers<T> {
     }
 
     /// Starts the threads of callbacks that subscribed before the first start.
-    pub(crate) fn begin(&self) {
+    pub(crate) fn start_threads(&self) {
         for reader in read(&self.readers).values() {
             if let Reader::Callback(subscriber) = reader {
                 let _ = self.start_thread(subscriber); // the next event tries again
@@ -137,7 +143,7 @@ impl<T: Publishable> Subscribers<T> {
     }
 
     /// Whether any reader wants the changes of records.
-    pub(crate) fn has_readers(&self) -> bool {
+    pub(crate) fn has_record_readers(&self) -> bool {
         !read(&self.readers).values().all(Reader::skips_records)
     }
 
@@ -158,29 +164,33 @@ impl<T: Publishable> Subscribers<T> {
 
     fn unsubscribe(&self, id: u64) {
         if let Some(reader) = self.remove(id) {
-            reader.queue().abandon();
+            reader.queue().close_and_discard();
         }
     }
 
-    pub(crate) fn stream(self: &Arc<Self>, filter: fn(&T) -> bool) -> Listening<T> {
+    pub(crate) fn stream(self: &Arc<Self>, filter: fn(&T) -> bool) -> SubscriberStream<T> {
         self.add_stream(filter, false)
     }
 
     /// A stream of all items except record changes, which then need not be built.
     #[cfg(all(feature = "control", unix))]
-    pub(crate) fn stream_without_records(self: &Arc<Self>) -> Listening<T> {
+    pub(crate) fn stream_without_records(self: &Arc<Self>) -> SubscriberStream<T> {
         self.add_stream(|_| true, true)
     }
 
-    fn add_stream(self: &Arc<Self>, filter: fn(&T) -> bool, skips_records: bool) -> Listening<T> {
+    fn add_stream(
+        self: &Arc<Self>,
+        filter: fn(&T) -> bool,
+        skips_records: bool,
+    ) -> SubscriberStream<T> {
         let queue = Arc::new(BoundedQueue::with_capacity(self.capacity));
         let id = self.add(Reader::Stream {
             queue: Arc::clone(&queue),
-            wants: filter,
+            filter,
             skips_records,
         });
 
-        Listening {
+        SubscriberStream {
             subscribers: Arc::clone(self),
             queue,
             id,
@@ -189,7 +199,7 @@ impl<T: Publishable> Subscribers<T> {
 
     /// Ends each reader once it has drained its queue.
     pub(crate) fn close(&self) {
-        self.closed.store(true, SeqCst);
+        self.is_closed.store(true, SeqCst);
         let readers = std::mem::take(&mut *write(&self.readers));
         for reader in readers.values() {
             reader.queue().close();
@@ -198,10 +208,10 @@ impl<T: Publishable> Subscribers<T> {
 
     /// Each reader's queue length, and its peak since the last call.
     #[cfg(feature = "metrics")]
-    pub(crate) fn waiting(&self) -> Vec<(usize, usize)> {
+    pub(crate) fn take_lengths(&self) -> Vec<(usize, usize)> {
         read(&self.readers)
             .values()
-            .map(|reader| reader.queue().waiting())
+            .map(|reader| reader.queue().take_lengths())
             .collect()
     }
 
@@ -212,7 +222,7 @@ impl<T: Publishable> Subscribers<T> {
     fn add(&self, reader: Reader<T>) -> u64 {
         let id = self.last_id.fetch_add(1, SeqCst) + 1;
         write(&self.readers).insert(id, reader);
-        if self.closed.load(SeqCst) {
+        if self.is_closed.load(SeqCst) {
             self.close(); // the reader was added after the close
         }
         id
@@ -255,7 +265,7 @@ impl<T: Publishable> Subscriber<T> {
                 Item::Lagged(missed) => Arc::new(T::lagged(missed)),
             };
 
-            let result = guarded("a subscriber of events", || (self.callback)(&event));
+            let result = call_user_code("a subscriber of events", || (self.callback)(&event));
             if result.is_none() {
                 panics.fetch_add(1, SeqCst);
             }
@@ -269,11 +279,11 @@ impl Publishable for ClusterEvent {
         Self::new(EventKind::Lagged, None, clock::wall_now(), data)
     }
 
-    fn rank(&self) -> Rank {
+    fn priority(&self) -> QueuePriority {
         match self.kind {
-            EventKind::StateChanged | EventKind::RecordQuarantined => Rank::Bulk,
-            EventKind::ClusterHandedOver => Rank::Vital,
-            _ => Rank::Usual,
+            EventKind::StateChanged | EventKind::RecordQuarantined => QueuePriority::Bulk,
+            EventKind::ClusterHandedOver => QueuePriority::Critical,
+            _ => QueuePriority::Normal,
         }
     }
 
@@ -287,7 +297,7 @@ impl Publishable for ClusterEvent {
 /// Dropping it leaves the callback registered for as long as the cluster or table exists.
 pub struct Subscription {
     id: u64,
-    end: Box<dyn FnOnce() + Send + Sync>,
+    on_unsubscribe: Box<dyn FnOnce() + Send + Sync>,
 }
 
 impl Subscription {
@@ -297,14 +307,14 @@ impl Subscription {
     ) -> Self {
         Self {
             id,
-            end: Box::new(on_unsubscribe),
+            on_unsubscribe: Box::new(on_unsubscribe),
         }
     }
 
     /// Ends the subscription: the callback is not called again, though a call in progress on
     /// another thread may still be ending. May be called from within the callback.
     pub fn unsubscribe(self) {
-        (self.end)();
+        (self.on_unsubscribe)();
     }
 }
 
@@ -317,13 +327,13 @@ impl fmt::Debug for Subscription {
 }
 
 /// A stream of published items, which unsubscribes on drop.
-pub(crate) struct Listening<T: Publishable> {
+pub(crate) struct SubscriberStream<T: Publishable> {
     subscribers: Arc<Subscribers<T>>,
     queue: Arc<BoundedQueue<Arc<T>>>,
     id: u64,
 }
 
-impl<T: Publishable> Listening<T> {
+impl<T: Publishable> SubscriberStream<T> {
     pub(crate) async fn recv(&mut self) -> Option<T> {
         tokio::task::consume_budget().await;
         std::future::poll_fn(|cx| Pin::new(&mut *self).poll_next(cx)).await
@@ -331,13 +341,13 @@ impl<T: Publishable> Listening<T> {
 
     /// Calls a quick internal callback with each item, on the background thread.
     #[cfg(all(feature = "control", unix))]
-    pub(crate) fn follow(mut self, callback: impl Fn(&T) + Send + 'static) -> Subscription {
+    pub(crate) fn spawn_callback(mut self, callback: impl Fn(&T) + Send + 'static) -> Subscription {
         let subscribers = Arc::clone(&self.subscribers);
         let id = self.id;
 
         let task = Box::pin(async move {
             while let Some(item) = self.recv().await {
-                guarded("a subscriber of events", || callback(&item));
+                call_user_code("a subscriber of events", || callback(&item));
             }
         });
         let job = match subscribers.threads.run_task(task) {
@@ -350,12 +360,12 @@ impl<T: Publishable> Listening<T> {
 
         Subscription::new(id, move || {
             subscribers.unsubscribe(id);
-            subscribers.threads.forget(job);
+            subscribers.threads.cancel_deferred(job);
         })
     }
 }
 
-impl<T: Publishable> Stream for Listening<T> {
+impl<T: Publishable> Stream for SubscriberStream<T> {
     type Item = T;
 
     fn poll_next(self: Pin<&mut Self>, cx: &mut Context<'_>) -> Poll<Option<T>> {
@@ -367,10 +377,10 @@ impl<T: Publishable> Stream for Listening<T> {
     }
 }
 
-impl<T: Publishable> Drop for Listening<T> {
+impl<T: Publishable> Drop for SubscriberStream<T> {
     fn drop(&mut self) {
         self.subscribers.remove(self.id);
-        self.queue.abandon();
+        self.queue.close_and_discard();
     }
 }
 
@@ -378,7 +388,7 @@ impl<T: Publishable> Drop for Listening<T> {
 ///
 /// The stream ends when the last handle is dropped.
 #[must_use = "streams do nothing unless polled"]
-pub struct EventStream(pub(in crate::driver) Listening<ClusterEvent>);
+pub struct EventStream(pub(in crate::driver) SubscriberStream<ClusterEvent>);
 
 impl Stream for EventStream {
     type Item = ClusterEvent;

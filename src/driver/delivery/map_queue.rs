@@ -15,7 +15,7 @@ use crate::proto::store::{MapBatch, TypeSize};
 use crate::util::sync::{lock, read, write};
 
 /// The number of bytes that may be queued for a map, however small its type is.
-const ROOM_MIN: usize = 4 << 20;
+const QUEUE_BYTES_MIN: usize = 4 << 20;
 /// The bytes of a queued record besides its key and value.
 const RECORD_OVERHEAD: usize = 64;
 
@@ -40,7 +40,7 @@ pub(crate) enum MapInput {
     Synced,
     Members,
     /// A barrier: the map drops it once it has all earlier changes.
-    Mark(mpsc::Sender<()>),
+    Barrier(mpsc::Sender<()>),
 }
 
 /// A batch with the clock of its run.
@@ -57,7 +57,7 @@ impl QueuedBatch {
 }
 
 pub(crate) struct MapQueue {
-    of: StateType,
+    state_type: StateType,
     reader: Weak<dyn MapReader>,
     waiting: Mutex<WaitingInputs>,
 }
@@ -115,7 +115,7 @@ impl MapQueue {
         Some((number, input))
     }
 
-    pub(crate) fn note_applied(&self) {
+    pub(crate) fn mark_applied(&self) {
         lock(&self.waiting).unapplied -= 1;
     }
 
@@ -152,13 +152,13 @@ impl MapQueue {
             return false;
         };
 
-        run.give_way();
+        run.yield_core_lock();
         let pushed = run.read_core(|core| self.push_page(core, run.clock, page_start));
         pushed.is_some()
     }
 
     fn push_page(&self, core: &Core, clock: CoreClock, page_start: u32) {
-        let (page, next_page) = core.as_store().packed_page(&self.of, page_start);
+        let (page, next_page) = core.as_store().packed_page(&self.state_type, page_start);
 
         let mut waiting = lock(&self.waiting);
         for batch in page {
@@ -177,7 +177,7 @@ impl MapQueue {
             return;
         }
 
-        if waiting.size > ROOM_MIN + 2 * stored_size {
+        if waiting.size > QUEUE_BYTES_MIN + 2 * stored_size {
             waiting.push(MapInput::Lagged);
         } else {
             waiting.push(MapInput::Changes(Arc::clone(batch)));
@@ -190,7 +190,7 @@ impl MapQueue {
     /// The map's type and its number of unreadable entries; `None` if the map was dropped.
     fn unreadable_count(&self) -> Option<(StateType, usize)> {
         let reader = self.reader.upgrade()?;
-        Some((self.of.clone(), reader.unreadable()))
+        Some((self.state_type.clone(), reader.unreadable()))
     }
 }
 
@@ -200,7 +200,7 @@ impl MapQueues {
         let mut waiting = WaitingInputs::default();
         waiting.push(MapInput::Lagged);
         let queue = Arc::new(MapQueue {
-            of: state_type,
+            state_type,
             reader,
             waiting: Mutex::new(waiting),
         });
@@ -221,10 +221,10 @@ impl MapQueues {
             .collect()
     }
 
-    pub(super) fn follow(&self, state_type: &StateType) -> bool {
+    pub(super) fn is_following(&self, state_type: &StateType) -> bool {
         read(&self.0)
             .iter()
-            .any(|queue| queue.of == *state_type && !lock(&queue.waiting).is_muted)
+            .any(|queue| queue.state_type == *state_type && !lock(&queue.waiting).is_muted)
     }
 
     /// Queues a batch, and returns the maps that must be woken once the core is unlocked.
@@ -239,8 +239,8 @@ impl MapQueues {
 
         let mut readers = Vec::new();
         for queue in read(&self.0).iter() {
-            if queue.of == *state_type {
-                queue.push_changes(&queued, core.as_store().size_of(&queue.of));
+            if queue.state_type == *state_type {
+                queue.push_changes(&queued, core.as_store().size_of(&queue.state_type));
                 readers.extend(queue.reader.upgrade());
             }
         }
@@ -252,22 +252,22 @@ impl MapQueues {
         self.push_to_each(|state_type| match input {
             TableInput::Reset if state_type.is_per_node() => Some(MapInput::Members),
             TableInput::Synced => Some(MapInput::Synced),
-            TableInput::Mark(barrier) => Some(MapInput::Mark(barrier.clone())),
+            TableInput::Barrier(barrier) => Some(MapInput::Barrier(barrier.clone())),
             _ => None,
         });
     }
 
-    pub(in crate::driver) fn note_members(&self) {
+    pub(in crate::driver) fn notify_members_changed(&self) {
         self.push_to_each(|state_type| state_type.is_per_node().then_some(MapInput::Members));
     }
 
-    pub(in crate::driver) fn note_new_store(&self) {
+    pub(in crate::driver) fn notify_new_store(&self) {
         self.push_to_each(|_| Some(MapInput::NewStore));
     }
 
     fn push_to_each(&self, input_for: impl Fn(&StateType) -> Option<MapInput>) {
         for queue in read(&self.0).iter() {
-            let Some(input) = input_for(&queue.of) else {
+            let Some(input) = input_for(&queue.state_type) else {
                 continue;
             };
 

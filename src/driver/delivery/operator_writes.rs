@@ -21,7 +21,10 @@ pub(in crate::driver) fn is_operator() -> bool {
 }
 
 /// The record or the tombstone that an operator has written with this change, if any.
-pub(in crate::driver) fn written(core: &Protocol, change: &StateChange) -> Option<SyncableState> {
+pub(in crate::driver) fn operator_write(
+    core: &Protocol,
+    change: &StateChange,
+) -> Option<SyncableState> {
     if !is_operator() {
         return None;
     }

@@ -10,7 +10,7 @@ use crate::{
 
 /// Queue length from which a newer version replaces a queued one of the same key. Below it a
 /// provider sees every version; above it the number of keys bounds the queue.
-const PENDING_MAX: usize = 4_096;
+const MERGE_THRESHOLD: usize = 4_096;
 
 /// Records in the order of their acceptance: first `records`, then `packed`.
 #[derive(Default)]
@@ -23,11 +23,11 @@ pub(in crate::driver) struct ProviderQueue {
     packed_len: usize,
     /// The number of records dequeued from `records` so far. A record's index is its sequence
     /// number minus this.
-    taken: usize,
-    /// The sequence number of each register's newest record before `indexed`. The record may have
-    /// been dequeued.
+    dequeued: usize,
+    /// The sequence number of each register's newest record before `indexed_until`. The record may
+    /// have been dequeued.
     newest: HashMap<(String, Option<NodeId>), usize>,
-    indexed: usize,
+    indexed_until: usize,
 }
 
 impl ProviderQueue {
@@ -40,7 +40,7 @@ impl ProviderQueue {
     }
 
     pub(in crate::driver) fn add(&mut self, delivery: Delivery) {
-        if self.len() + delivery.len() <= PENDING_MAX {
+        if self.len() + delivery.len() <= MERGE_THRESHOLD {
             self.packed_len += delivery.len();
             self.packed.push_back(delivery);
             return;
@@ -53,14 +53,14 @@ impl ProviderQueue {
 
     pub(in crate::driver) fn push(&mut self, record: SyncableState) {
         self.unpack();
-        if self.records.len() < PENDING_MAX {
+        if self.records.len() < MERGE_THRESHOLD {
             self.records.push_back(record);
             return;
         }
 
         self.update_index();
-        let number = self.newest.get(&register(&record));
-        let queued_index = number.and_then(|number| number.checked_sub(self.taken));
+        let number = self.newest.get(&register_name(&record));
+        let queued_index = number.and_then(|number| number.checked_sub(self.dequeued));
         match queued_index {
             Some(index) => self.records[index] = record,
             None => self.records.push_back(record),
@@ -87,7 +87,7 @@ impl ProviderQueue {
             unpacked: self.records.drain(..len).collect(),
             packed: Vec::new(),
         };
-        self.taken += len;
+        self.dequeued += len;
 
         while let Some(next_len) = self.packed.front().map(Delivery::len)
             && len + next_len <= max_len
@@ -112,23 +112,23 @@ impl ProviderQueue {
     }
 
     /// Indexes only the records queued since the last call, so that a queue that hovers around
-    /// `PENDING_MAX` stays cheap.
+    /// `MERGE_THRESHOLD` stays cheap.
     fn update_index(&mut self) {
-        let end = self.taken + self.records.len();
-        for number in self.indexed.max(self.taken)..end {
-            let record = &self.records[number - self.taken];
-            self.newest.insert(register(record), number);
+        let end = self.dequeued + self.records.len();
+        for number in self.indexed_until.max(self.dequeued)..end {
+            let record = &self.records[number - self.dequeued];
+            self.newest.insert(register_name(record), number);
         }
-        self.indexed = end;
+        self.indexed_until = end;
     }
 
     fn drop_index(&mut self) {
         self.newest = HashMap::new();
-        self.indexed = self.taken;
+        self.indexed_until = self.dequeued;
     }
 }
 
-fn register(record: &SyncableState) -> (String, Option<NodeId>) {
+fn register_name(record: &SyncableState) -> (String, Option<NodeId>) {
     let key = record.key.clone();
     if record.state_type.is_per_node() {
         (key, Some(record.source_node.clone()))

@@ -53,12 +53,12 @@ impl Providers {
         true
     }
 
-    pub(in crate::driver) fn has(&self, state_type: &StateType) -> bool {
+    pub(in crate::driver) fn contains(&self, state_type: &StateType) -> bool {
         read(&self.workers).contains_key(state_type)
     }
 
     /// The provided type with this name, unless several have it.
-    pub(in crate::driver) fn only_named(&self, name: &str) -> Option<StateType> {
+    pub(in crate::driver) fn unique_type_named(&self, name: &str) -> Option<StateType> {
         let workers = read(&self.workers);
         let mut matches = workers
             .keys()
@@ -76,7 +76,7 @@ impl Providers {
     }
 
     /// Queues the removal of a record that vanished while the node was stopped.
-    pub(in crate::driver) fn vanished(&self, removal: SyncableState) {
+    pub(in crate::driver) fn queue_vanished(&self, removal: SyncableState) {
         if let Some(worker) = read(&self.workers).get(&removal.state_type) {
             worker.submit(|queue| queue.vanished.push(removal));
         }
@@ -84,7 +84,7 @@ impl Providers {
 
     /// Queues records. Returns their worker if the caller must wake it.
     #[must_use]
-    pub(in crate::driver) fn apply(&self, delivery: Delivery) -> Option<Arc<Worker>> {
+    pub(in crate::driver) fn queue_delivery(&self, delivery: Delivery) -> Option<Arc<Worker>> {
         let workers = read(&self.workers);
         let worker = workers.get(delivery.state_type())?;
 
@@ -94,7 +94,7 @@ impl Providers {
         needs_waking.then(|| Arc::clone(worker))
     }
 
-    pub(in crate::driver) fn node_failed(&self, node: &NodeId) {
+    pub(in crate::driver) fn queue_node_failure(&self, node: &NodeId) {
         for worker in read(&self.workers).values() {
             worker.submit(|queue| {
                 queue.failed_nodes.insert(node.clone());
@@ -103,14 +103,14 @@ impl Providers {
     }
 
     /// Each provider drops a clone of `barrier` once it has applied everything queued before.
-    pub(in crate::driver) fn mark(&self, barrier: &mpsc::Sender<()>) {
+    pub(in crate::driver) fn queue_barrier(&self, barrier: &mpsc::Sender<()>) {
         for worker in read(&self.workers).values() {
             worker.submit(|queue| queue.barriers.push(barrier.clone()));
         }
     }
 
     /// Asks providers, before a push-pull, for changes that were never broadcast.
-    pub(in crate::driver) fn ask(&self) {
+    pub(in crate::driver) fn request_changed_records(&self) {
         for worker in read(&self.workers).values() {
             worker.submit(|queue| {
                 queue.offer.get_or_insert(OfferMode::IfChanged);
@@ -120,7 +120,7 @@ impl Providers {
 
     /// Asks the providers of the matching types for all their records, because the store has none
     /// of them.
-    pub(in crate::driver) fn offer_if(&self, matches_type: impl Fn(&StateType) -> bool) {
+    pub(in crate::driver) fn request_all_records(&self, matches_type: impl Fn(&StateType) -> bool) {
         for (state_type, worker) in read(&self.workers).iter() {
             if matches_type(state_type) {
                 worker.enqueue(|queue| queue.offer = Some(OfferMode::Always));
@@ -131,7 +131,7 @@ impl Providers {
 
     /// Discards queued work and waits for calls in progress, for at most `timeout` in total.
     /// Returns the removals that were not delivered.
-    pub(in crate::driver) fn rest(&self, timeout: Duration) -> Vec<SyncableState> {
+    pub(in crate::driver) fn quiesce(&self, timeout: Duration) -> Vec<SyncableState> {
         let workers: Vec<_> = read(&self.workers).values().cloned().collect();
         let deadline = clock::monotonic() + timeout;
         let mut removals = Vec::new();

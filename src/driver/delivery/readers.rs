@@ -4,7 +4,7 @@
 use std::sync::Arc;
 
 use super::{
-    bounded_queue::FEED_LEN_MAX,
+    bounded_queue::DEFAULT_QUEUE_CAPACITY,
     change_queue::{ChangeReader, TableInput},
     events::{EventStream, Subscription},
     operator_writes,
@@ -14,7 +14,7 @@ use super::{
 use crate::{
     ClusterEvent, Error, EventData, EventKind, StateChange, StateProvider, StateType,
     driver::{Driver, monitoring::log},
-    proto::store::listeners::{Heard, RecordListeners},
+    proto::store::listeners::{ListenerInterest, RecordListeners},
     util::clock,
 };
 
@@ -31,7 +31,12 @@ impl Driver {
     }
 
     pub(crate) fn watch(self: &Arc<Self>, state_type: &StateType) -> StateStream {
-        StateStream::new(self, state_type, FEED_LEN_MAX, ChangeReader::Program)
+        StateStream::new(
+            self,
+            state_type,
+            DEFAULT_QUEUE_CAPACITY,
+            ChangeReader::Application,
+        )
     }
 
     /// Watches a type for a table, which also receives the records of dead nodes.
@@ -57,12 +62,12 @@ impl Driver {
     }
 
     pub(crate) fn has_provider(&self, state_type: &StateType) -> bool {
-        self.providers.has(state_type)
+        self.providers.contains(state_type)
     }
 
     /// The provided type of this name, unless both a shared and a per-node type have it.
     pub(crate) fn provided_type(&self, name: &str) -> Option<StateType> {
-        self.providers.only_named(name)
+        self.providers.unique_type_named(name)
     }
 
     pub(crate) fn unregister_provider(&self, state_type: &StateType) -> bool {
@@ -70,7 +75,7 @@ impl Driver {
     }
 
     /// Publishes an event about this node.
-    pub(in crate::driver) fn publish_own(&self, kind: EventKind, data: EventData) {
+    pub(in crate::driver) fn publish_local_event(&self, kind: EventKind, data: EventData) {
         let event = ClusterEvent::new(kind, Some(self.node_id()), clock::wall_now(), data);
         self.publish(event);
     }
@@ -95,18 +100,18 @@ impl Driver {
     }
 
     /// Lets the core find out whether a type's records have any listeners.
-    pub(in crate::driver) fn audience(&self) -> RecordListeners {
+    pub(in crate::driver) fn record_listeners(&self) -> RecordListeners {
         let subscribers = Arc::clone(&self.subscribers);
         let watchers = Arc::clone(&self.watchers);
         let providers = Arc::clone(&self.providers);
 
         RecordListeners::new(move |state_type| {
-            let has_provider = providers.has(state_type);
-            let has_readers = subscribers.has_readers() || watchers.watch(state_type);
-            Heard {
+            let has_provider = providers.contains(state_type);
+            let has_readers = subscribers.has_record_readers() || watchers.is_watching(state_type);
+            ListenerInterest {
                 changes: has_readers || (has_provider && operator_writes::is_operator()),
                 records: has_provider,
-                map: watchers.maps.follow(state_type),
+                map: watchers.maps.is_following(state_type),
             }
         })
     }
@@ -119,7 +124,7 @@ impl Driver {
         let Some(record) = change.record() else {
             return;
         };
-        if !self.subscribers.has_readers() {
+        if !self.subscribers.has_record_readers() {
             return;
         }
 

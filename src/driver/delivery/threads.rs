@@ -29,13 +29,13 @@ use crate::{
 };
 
 /// The delay after a failed spawn, for all queues together.
-const RETRY: Duration = Duration::from_secs(1);
+const SPAWN_RETRY_DELAY: Duration = Duration::from_secs(1);
 
 pub(super) type ThreadJob = Box<dyn FnOnce() + Send>;
 
 pub(crate) struct Threads {
-    have_begun: AtomicBool,
-    waiting: Mutex<Waiting>,
+    has_started: AtomicBool,
+    deferred: Mutex<DeferredJobs>,
     spawn: fn(&str, ThreadJob) -> io::Result<()>,
     failed_at: Mutex<Option<Instant>>,
     /// The queue to the background thread. Each of its tasks has a strong sender.
@@ -55,24 +55,24 @@ fn spawn_os_thread(name: &str, job: ThreadJob) -> io::Result<()> {
 
 /// Jobs that wait for the first start, by id, with their thread names.
 #[derive(Default)]
-struct Waiting {
+struct DeferredJobs {
     jobs: SmallMap<u64, (&'static str, ThreadJob)>,
     tasks: SmallMap<u64, BoxedTask>,
-    last: u64,
+    last_id: u64,
 }
 
-impl Waiting {
+impl DeferredJobs {
     fn next_id(&mut self) -> u64 {
-        self.last += 1;
-        self.last
+        self.last_id += 1;
+        self.last_id
     }
 }
 
 impl Threads {
     pub(in crate::driver) fn new(spawn: fn(&str, ThreadJob) -> io::Result<()>) -> Self {
         Self {
-            have_begun: false.into(),
-            waiting: Mutex::default(),
+            has_started: false.into(),
+            deferred: Mutex::default(),
             spawn,
             failed_at: Mutex::default(),
             background: Mutex::default(),
@@ -87,7 +87,7 @@ impl Threads {
         has_thread: &AtomicBool,
         make_job: impl FnOnce() -> ThreadJob,
     ) -> io::Result<()> {
-        if !self.have_begun() {
+        if !self.has_started() {
             return Ok(());
         }
         let is_claimed = has_thread.swap(true, SeqCst);
@@ -97,7 +97,7 @@ impl Threads {
 
         let mut failed_at = lock(&self.failed_at);
         let now = clock::monotonic();
-        if failed_at.is_some_and(|last| now.duration_since(last) < RETRY) {
+        if failed_at.is_some_and(|last| now.duration_since(last) < SPAWN_RETRY_DELAY) {
             has_thread.store(false, SeqCst);
             return Err(io::ErrorKind::WouldBlock.into());
         }
@@ -110,19 +110,19 @@ impl Threads {
         spawned
     }
 
-    pub(crate) fn have_begun(&self) -> bool {
-        self.have_begun.load(SeqCst)
+    pub(crate) fn has_started(&self) -> bool {
+        self.has_started.load(SeqCst)
     }
 
     /// Runs a job on its own thread. Before the first `start` it is deferred, and its id for
-    /// `forget` is returned.
+    /// `cancel_deferred` is returned.
     pub(crate) fn run(
         &self,
         name: &'static str,
         job: impl FnOnce() + Send + 'static,
     ) -> io::Result<Option<u64>> {
-        let mut deferred = lock(&self.waiting);
-        if !self.have_begun() {
+        let mut deferred = lock(&self.deferred);
+        if !self.has_started() {
             let id = deferred.next_id();
             deferred.jobs.insert(id, (name, Box::new(job)));
             return Ok(Some(id));
@@ -138,35 +138,35 @@ impl Threads {
     pub(crate) fn run_task(&self, task: BoxedTask) -> io::Result<Option<u64>> {
         // Paused time advances as soon as the test's runtime is idle, and would not wait for a
         // thread.
-        if let Some(runtime) = core_clock::paused() {
+        if let Some(runtime) = core_clock::paused_runtime() {
             runtime.spawn(task);
             return Ok(None);
         }
 
-        let mut deferred = lock(&self.waiting);
-        if !self.have_begun() {
+        let mut deferred = lock(&self.deferred);
+        if !self.has_started() {
             let id = deferred.next_id();
             deferred.tasks.insert(id, task);
             return Ok(Some(id));
         }
         drop(deferred);
 
-        send_task(&self.background()?, task)?;
+        send_task(&self.ensure_background_thread()?, task)?;
         Ok(None)
     }
 
     /// Moves a task's slow work to a temporary thread. Returns `None` if it panics.
-    pub(crate) async fn unblock<R: Send + 'static>(
+    pub(crate) async fn run_blocking<R: Send + 'static>(
         work: impl FnOnce() -> R + Send + 'static,
     ) -> Option<R> {
-        if core_clock::paused().is_some() {
+        if core_clock::paused_runtime().is_some() {
             return Some(work());
         }
         spawn_blocking(work).await.ok()
     }
 
     /// Starts the background thread unless it runs.
-    fn background(&self) -> io::Result<mpsc::Sender<BoxedTask>> {
+    fn ensure_background_thread(&self) -> io::Result<mpsc::Sender<BoxedTask>> {
         let mut background = lock(&self.background);
         if let Some(queue) = background.as_ref().and_then(mpsc::WeakSender::upgrade) {
             return Ok(queue);
@@ -178,17 +178,17 @@ impl Threads {
         Ok(queue)
     }
 
-    pub(crate) fn forget(&self, id: Option<u64>) {
+    pub(crate) fn cancel_deferred(&self, id: Option<u64>) {
         let Some(id) = id else { return };
-        let job = lock(&self.waiting).jobs.remove(&id);
-        let task = lock(&self.waiting).tasks.remove(&id);
+        let job = lock(&self.deferred).jobs.remove(&id);
+        let task = lock(&self.deferred).tasks.remove(&id);
         drop((job, task)); // outside the lock, since a drop may run user code
     }
 
     /// Spawns the deferred jobs. If the system runs out of threads, the rest wait for the next
     /// call.
-    pub(in crate::driver) fn begin(&self) -> io::Result<()> {
-        let mut deferred = lock(&self.waiting);
+    pub(in crate::driver) fn start(&self) -> io::Result<()> {
+        let mut deferred = lock(&self.deferred);
         while let Some((id, (name, job))) = deferred.jobs.pop_first() {
             // Shared, because a failed spawn drops its closure.
             let slot = Arc::new(Mutex::new(Some(job)));
@@ -205,20 +205,20 @@ impl Threads {
         }
 
         if !deferred.tasks.is_empty() {
-            let queue = self.background()?;
+            let queue = self.ensure_background_thread()?;
             for task in std::mem::take(&mut deferred.tasks).into_values() {
                 send_task(&queue, task)?;
             }
         }
 
-        self.have_begun.store(true, SeqCst);
+        self.has_started.store(true, SeqCst);
         Ok(())
     }
 
     /// Drops all deferred jobs.
     pub(in crate::driver) fn close(&self) {
-        let jobs = std::mem::take(&mut lock(&self.waiting).jobs);
-        let tasks = std::mem::take(&mut lock(&self.waiting).tasks);
+        let jobs = std::mem::take(&mut lock(&self.deferred).jobs);
+        let tasks = std::mem::take(&mut lock(&self.deferred).tasks);
         drop((jobs, tasks)); // outside the lock
     }
 }
@@ -267,11 +267,11 @@ impl Driver {
         &self.threads
     }
 
-    pub(in crate::driver) fn begin_threads(&self) -> Result<(), Error> {
+    pub(in crate::driver) fn start_threads(&self) -> Result<(), Error> {
         self.threads
-            .begin()
+            .start()
             .map_err(|source| Error::NoThread { source })?;
-        self.subscribers.begin();
+        self.subscribers.start_threads();
         Ok(())
     }
 }
@@ -283,7 +283,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_job_waits_for_the_beginning_and_runs_at_once_after_it() {
+    fn a_job_is_deferred_before_the_start_and_runs_immediately_after_it() {
         let threads = Threads::default();
         let (sender, finished) = mpsc::channel();
         let job = |number| {
@@ -296,15 +296,15 @@ mod tests {
         assert!(first.is_some());
         assert!(finished.try_recv().is_err());
 
-        threads.forget(first);
-        threads.begin().unwrap();
+        threads.cancel_deferred(first);
+        threads.start().unwrap();
         assert_eq!(finished.recv_timeout(Duration::from_secs(20)), Ok(2));
 
-        threads.forget(second); // no effect: the job has already started
+        threads.cancel_deferred(second); // no effect: the job has already started
         assert_eq!(threads.run("third", job(3)).unwrap(), None);
         assert_eq!(finished.recv_timeout(Duration::from_secs(20)), Ok(3));
 
-        threads.begin().unwrap();
+        threads.start().unwrap();
         assert!(finished.try_recv().is_err());
     }
 }

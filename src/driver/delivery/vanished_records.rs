@@ -13,18 +13,18 @@ use crate::{
 };
 
 /// The number of records that are compared under one lock of the core.
-const PAGE: usize = 1_024;
+const PAGE_LEN: usize = 1_024;
 
 /// The records of earlier runs that no sync has confirmed yet.
 #[derive(Default)]
-pub(in crate::driver) struct LastSeen {
+pub(in crate::driver) struct LastSeenRecords {
     /// The key is the type, the record's key and, for a per-node type, the source.
     records: BTreeMap<(StateType, String, Option<NodeId>), SyncableState>,
     /// The last handle was dropped, so there is no next run.
     is_closed: bool,
 }
 
-impl LastSeen {
+impl LastSeenRecords {
     pub(in crate::driver) fn extend(&mut self, records: impl IntoIterator<Item = SyncableState>) {
         for record in records {
             let is_per_node = record.state_type.is_per_node();
@@ -45,7 +45,7 @@ impl LastSeen {
     fn take_page(&mut self) -> Vec<SyncableState> {
         std::iter::from_fn(|| self.records.pop_first())
             .map(|(_, record)| record)
-            .take(PAGE)
+            .take(PAGE_LEN)
             .collect()
     }
 }
@@ -81,13 +81,13 @@ impl Driver {
     /// may be more.
     pub(in crate::driver) fn report_vanished_page(&self, core: &Protocol, peers: usize) -> bool {
         let page = lock(&self.last_seen).take_page();
-        let is_full = page.len() == PAGE;
+        let is_full = page.len() == PAGE_LEN;
 
-        for old in page.into_iter().filter(|old| !core.is_shown(old)) {
+        for old in page.into_iter().filter(|old| !core.is_key_visible(old)) {
             // A node without peers has only lost its store. A provider may have the last copy, so
             // it keeps that.
             if peers > 0 {
-                self.providers.vanished(old.gone());
+                self.providers.queue_vanished(old.to_deletion());
             }
 
             if !old.deleted {

@@ -19,7 +19,7 @@ use super::change_queue::{ChangeQueue, ChangeReader, TableInput};
 use super::map_queue::MapQueues;
 use crate::{
     StateChange, StateType, SyncableState,
-    driver::{Driver, StreamTurn},
+    driver::{Driver, StreamBudget},
     proto::{Protocol, store::PAGE},
     util::sync::{lock, read, write},
 };
@@ -27,7 +27,7 @@ use crate::{
 struct Watcher {
     queue: Arc<Mutex<ChangeQueue>>,
     /// Tables also receive the records of dead nodes, and inputs other than records.
-    by_table: bool,
+    is_for_table: bool,
 }
 
 /// The queues of all `StateStream`s, by type.
@@ -36,7 +36,7 @@ pub(crate) struct Watchers {
     queues: RwLock<BTreeMap<(StateType, u64), Watcher>>,
     pub(super) maps: MapQueues,
     last_id: AtomicU64,
-    closed: AtomicBool,
+    is_closed: AtomicBool,
     /// Readers may have records of an earlier run that have not been compared with the store.
     pub(super) have_old_records: AtomicBool,
 }
@@ -46,18 +46,18 @@ impl Watchers {
     pub(crate) fn publish(&self, change: &StateChange) {
         // Tables get the changes of a type that is hidden at death from `publish_stored`.
         self.publish_to(change, 0, |state_type, watcher| {
-            !watcher.by_table || !state_type.stops_counting_at_death()
+            !watcher.is_for_table || !state_type.stops_counting_at_death()
         });
     }
 
     /// Publishes a change of the store to tables, whether or not the record is visible.
     pub(crate) fn publish_stored(&self, change: &StateChange, epoch: u64) {
-        self.publish_to(change, epoch, |_, watcher| watcher.by_table);
+        self.publish_to(change, epoch, |_, watcher| watcher.is_for_table);
     }
 
     /// Publishes a change to the application's streams alone.
     pub(super) fn publish_to_streams(&self, change: &StateChange) {
-        self.publish_to(change, 0, |_, watcher| !watcher.by_table);
+        self.publish_to(change, 0, |_, watcher| !watcher.is_for_table);
     }
 
     /// The types that the application's streams follow.
@@ -65,7 +65,7 @@ impl Watchers {
         let queues = read(&self.queues);
         queues
             .iter()
-            .filter(|(_, watcher)| !watcher.by_table)
+            .filter(|(_, watcher)| !watcher.is_for_table)
             .map(|((state_type, _), _)| state_type.clone())
             .collect()
     }
@@ -105,20 +105,20 @@ impl Watchers {
     ) {
         let queues = read(&self.queues);
         for ((state_type, _), watcher) in &*queues {
-            if watcher.by_table && matches_type(state_type) {
+            if watcher.is_for_table && matches_type(state_type) {
                 lock(&watcher.queue).push(input.clone());
             }
         }
     }
 
-    pub(crate) fn watch(&self, state_type: &StateType) -> bool {
+    pub(crate) fn is_watching(&self, state_type: &StateType) -> bool {
         let keys = key_range(state_type);
         read(&self.queues).range(keys).next().is_some()
     }
 
     /// Each watcher's queue length, and its peak since the last call.
     #[cfg(feature = "metrics")]
-    pub(crate) fn waiting(&self) -> Vec<(usize, usize)> {
+    pub(crate) fn take_lengths(&self) -> Vec<(usize, usize)> {
         read(&self.queues)
             .values()
             .map(|watcher| lock(&watcher.queue).take_lengths())
@@ -135,18 +135,18 @@ impl Watchers {
         let queue = Arc::new(Mutex::new(ChangeQueue::new(reader, capacity)));
         let watcher = Watcher {
             queue: Arc::clone(&queue),
-            by_table: reader == ChangeReader::Feed,
+            is_for_table: reader == ChangeReader::Feed,
         };
 
         write(&self.queues).insert((state_type.clone(), id), watcher);
-        if self.closed.load(SeqCst) {
+        if self.is_closed.load(SeqCst) {
             self.close();
         }
         (id, queue)
     }
 
     pub(crate) fn close(&self) {
-        self.closed.store(true, SeqCst);
+        self.is_closed.store(true, SeqCst);
         let queues = std::mem::take(&mut *write(&self.queues));
         for watcher in queues.values() {
             lock(&watcher.queue).close();
@@ -169,12 +169,12 @@ pub struct StateStream {
     watchers: Arc<Watchers>,
     key: (StateType, u64),
     queue: Arc<Mutex<ChangeQueue>>,
-    by_table: bool,
+    is_for_table: bool,
     /// The start of the next page of existing records; `None` after the last.
     next_page: Option<u32>,
     /// Items to yield before those in the queue.
     ready: VecDeque<TableInput>,
-    turn: StreamTurn,
+    budget: StreamBudget,
 }
 
 impl StateStream {
@@ -192,10 +192,10 @@ impl StateStream {
             watchers,
             key: (state_type.clone(), id),
             queue,
-            by_table: reader == ChangeReader::Feed,
+            is_for_table: reader == ChangeReader::Feed,
             next_page: Some(0),
             ready: VecDeque::new(),
-            turn: StreamTurn::default(),
+            budget: StreamBudget::default(),
         };
 
         stream.read_page(); // immediately, however late the first poll comes
@@ -213,7 +213,7 @@ impl StateStream {
     }
 
     #[cfg(test)]
-    pub(in crate::driver) fn waiting(&self) -> usize {
+    pub(in crate::driver) fn ready_len(&self) -> usize {
         self.ready.len()
     }
 
@@ -229,7 +229,7 @@ impl StateStream {
             return;
         };
         if let Some(run) = driver.run() {
-            run.give_way();
+            run.yield_core_lock();
         }
 
         // Under one lock of the core, so that no change falls between the queue and the page.
@@ -261,7 +261,7 @@ impl StateStream {
         core: &Protocol,
         page_start: u32,
     ) -> (Vec<(SyncableState, u64)>, Option<u32>) {
-        if self.by_table {
+        if self.is_for_table {
             return core.stored_from(&self.key.0, page_start);
         }
 
@@ -270,7 +270,7 @@ impl StateStream {
         (page, next_start)
     }
 
-    pub(crate) fn poll_news(&mut self, cx: &mut Context<'_>) -> Poll<Option<TableInput>> {
+    pub(crate) fn poll_input(&mut self, cx: &mut Context<'_>) -> Poll<Option<TableInput>> {
         while self.ready.is_empty() && self.next_page.is_some() {
             self.read_page();
         }
@@ -287,7 +287,7 @@ fn is_covered(core: &Protocol, input: &TableInput, page_start: u32) -> bool {
     let TableInput::Record(StateChange::Put { new, .. }, _) = input else {
         return false;
     };
-    core.place_of(new).is_some_and(|index| index >= page_start)
+    core.slot_of(new).is_some_and(|index| index >= page_start)
 }
 
 impl Stream for StateStream {
@@ -295,11 +295,11 @@ impl Stream for StateStream {
 
     fn poll_next(mut self: Pin<&mut Self>, cx: &mut Context<'_>) -> Poll<Option<StateChange>> {
         if self.is_catching_up() {
-            ready!(self.turn.poll_proceed(cx)); // a type may have millions of records
+            ready!(self.budget.poll_proceed(cx)); // a type may have millions of records
         }
 
         loop {
-            match ready!(self.poll_news(cx)) {
+            match ready!(self.poll_input(cx)) {
                 Some(TableInput::Record(change, _)) => return Poll::Ready(Some(change)),
                 Some(_) => {} // for tables
                 None => return Poll::Ready(None),
@@ -343,7 +343,7 @@ mod tests {
     }
 
     #[test]
-    fn a_watcher_hears_of_its_own_type_only() {
+    fn a_watcher_receives_changes_of_its_own_type_only() {
         let driver = Driver::new(crate::Config::default()).unwrap();
 
         let mut stream = driver.watch(&StateType::from("b"));

@@ -16,7 +16,7 @@ use std::{
 use tokio::time::{sleep, timeout};
 
 use super::routes::{
-    ROUTES_MAX, choose, is_link_local, is_local, is_other_host, is_routable, source,
+    ROUTES_MAX, choose, is_link_local, is_local, is_other_host, is_routable, source_address,
 };
 use crate::{
     NodeId, NodeInfo, ProbeOutcome,
@@ -24,15 +24,15 @@ use crate::{
     driver::running::Running,
     proto::{Protocol, time::wall_ms},
     types::error::OneLine,
-    util::{clock, log_backoff::Repeats, sync::lock},
-    wire::limits::HANDSHAKE,
+    util::{clock, log_backoff::LogBackoff, sync::lock},
+    wire::limits::HANDSHAKE_TIMEOUT,
 };
 
 /// How often an advertised name is resolved.
 const RESOLVE_INTERVAL: Duration = Duration::from_secs(30);
 /// How often to check that the host still has the advertised address.
 const CHECK_INTERVAL: Duration = Duration::from_secs(2);
-const RESOLVE_MAX: Duration = Duration::from_secs(5);
+const RESOLVE_TIMEOUT: Duration = Duration::from_secs(5);
 
 /// Resolves the advertised host.
 async fn resolve(
@@ -45,13 +45,13 @@ async fn resolve(
         Host::Name(name) => name,
     };
 
-    let lookup = timeout(RESOLVE_MAX, tokio::net::lookup_host((name.as_str(), 0))).await;
+    let lookup = timeout(RESOLVE_TIMEOUT, tokio::net::lookup_host((name.as_str(), 0))).await;
     let addresses = lookup
         .map_err(|_| "it was not resolved within 5 s")?
         .map_err(|error| error.to_string())?;
 
     let ips = addresses.map(|address| address.ip());
-    Advertise::best_of(ips, bound, current).ok_or_else(|| "it has no address".into())
+    Advertise::choose_address(ips, bound, current).ok_or_else(|| "it has no address".into())
 }
 
 /// Resolves at start-up, where a failure is only logged.
@@ -82,23 +82,26 @@ fn warn_unresolved(advertise: &Advertise, reason: &str, times: u64) {
 }
 
 /// Keeps a configured address up to date until the run ends.
-pub(in crate::driver) async fn follow_given(run: Weak<Running>, advertise: Advertise) {
+pub(in crate::driver) async fn follow_configured_address(run: Weak<Running>, advertise: Advertise) {
     tokio::join!(keep_resolving(&run, &advertise), keep_checking(&run));
 }
 
 async fn keep_resolving(run: &Weak<Running>, advertise: &Advertise) {
-    let mut failures = Repeats::default();
+    let mut failures = LogBackoff::default();
     loop {
-        let Some((bound, current)) = run.upgrade().map(|run| (run.bound, run.advertised())) else {
+        let Some((bound, current)) = run
+            .upgrade()
+            .map(|run| (run.bound_address, run.advertised()))
+        else {
             return;
         };
         let resolved = resolve(advertise, bound.ip(), Some(current.ip())).await;
 
         let Some(run) = run.upgrade() else { return };
         match resolved {
-            Ok(ip) => run.advertise_given(advertise.at(ip, bound)),
+            Ok(ip) => run.advertise_configured(advertise.socket_address(ip, bound)),
             Err(reason) => {
-                if let Some(times) = failures.note(clock::monotonic()) {
+                if let Some(times) = failures.record(clock::monotonic()) {
                     warn_unresolved(advertise, &reason, times);
                 }
             }
@@ -114,11 +117,11 @@ async fn keep_resolving(run: &Weak<Running>, advertise: &Advertise) {
 }
 
 /// Keeps a detected address up to date until the run ends.
-pub(in crate::driver) async fn follow_host(run: Weak<Running>) {
+pub(in crate::driver) async fn follow_detected_address(run: Weak<Running>) {
     if let Some(run) = run.upgrade()
-        && !run.bound.ip().is_unspecified()
+        && !run.bound_address.ip().is_unspecified()
     {
-        run.advertise_at(run.bound);
+        run.advertise_at(run.bound_address);
         return;
     }
 
@@ -146,18 +149,18 @@ impl Running {
         self.step(|protocol, now| {
             // Checked under the core's lock, since another host may have connected during the
             // choice.
-            if !self.is_withheld(address.ip()) {
+            if !self.is_unusable_loopback(address.ip()) {
                 protocol.move_to(address, now);
             }
         });
     }
 
-    fn is_withheld(&self, ip: IpAddr) -> bool {
+    fn is_unusable_loopback(&self, ip: IpAddr) -> bool {
         is_loopback(ip) && self.address_hints.has_other_hosts.load(SeqCst)
     }
 
     fn detects_address(&self) -> bool {
-        if self.address_hints.is_given_replaced.load(SeqCst) {
+        if self.address_hints.is_configured_replaced.load(SeqCst) {
             return true;
         }
 
@@ -165,22 +168,24 @@ impl Running {
             .is_some_and(|driver| driver.setup().checked.advertise.is_none())
     }
 
-    fn advertise_given(&self, address: SocketAddr) {
+    fn advertise_configured(&self, address: SocketAddr) {
         if is_loopback(address.ip()) {
-            self.note_hosts(&self.seeds_and_peers(None));
+            self.detect_other_hosts(&self.seeds_and_peers(None));
         }
 
-        if self.is_withheld(address.ip()) {
-            self.replace_given(address.ip());
+        if self.is_unusable_loopback(address.ip()) {
+            self.mark_configured_replaced(address.ip());
             self.choose_address(None);
         } else {
-            self.address_hints.is_given_replaced.store(false, SeqCst);
+            self.address_hints
+                .is_configured_replaced
+                .store(false, SeqCst);
             self.advertise_at(address);
         }
     }
 
-    fn replace_given(&self, loopback: IpAddr) {
-        let was_replaced = self.address_hints.is_given_replaced.swap(true, SeqCst);
+    fn mark_configured_replaced(&self, loopback: IpAddr) {
+        let was_replaced = self.address_hints.is_configured_replaced.swap(true, SeqCst);
         if !was_replaced {
             tracing::warn!(
                 target: "phalanx::driver::advertise",
@@ -194,7 +199,7 @@ impl Running {
     /// Chooses the advertised address from the seeds, the peers and a `newcomer`, unless a usable
     /// one is configured.
     fn choose_address(&self, newcomer: Option<SocketAddr>) {
-        let bound = self.bound;
+        let bound = self.bound_address;
         let current = self.advertised().ip();
         let is_detected = self.detects_address();
         let is_final = if is_detected {
@@ -207,13 +212,13 @@ impl Running {
         }
 
         let remotes = self.seeds_and_peers(newcomer);
-        self.note_hosts(&remotes);
+        self.detect_other_hosts(&remotes);
 
         if !is_detected {
-            if !self.is_withheld(current) {
+            if !self.is_unusable_loopback(current) {
                 return;
             }
-            self.replace_given(current);
+            self.mark_configured_replaced(current);
         }
 
         if !bound.ip().is_unspecified() {
@@ -222,7 +227,7 @@ impl Running {
         }
 
         let current_if_local = is_local(current).then_some(current);
-        let route = |target| source(bound.ip(), target);
+        let route = |target| source_address(bound.ip(), target);
         let ip = choose(bound.ip(), current_if_local, &remotes, route);
         if ip != current {
             self.advertise_at(SocketAddr::new(ip, bound.port()));
@@ -232,7 +237,7 @@ impl Running {
     fn seeds_and_peers(&self, newcomer: Option<SocketAddr>) -> Vec<SocketAddr> {
         let mut peers = self
             .transport()
-            .map(|transport| transport.remotes(ROUTES_MAX))
+            .map(|transport| transport.remote_addresses(ROUTES_MAX))
             .unwrap_or_default();
         peers.extend(newcomer);
 
@@ -255,10 +260,10 @@ impl Running {
         addresses
     }
 
-    fn note_hosts(&self, addresses: &[SocketAddr]) {
+    fn detect_other_hosts(&self, addresses: &[SocketAddr]) {
         let has_other_host = addresses
             .iter()
-            .any(|address| is_other_host(self.bound.ip(), *address));
+            .any(|address| is_other_host(self.bound_address.ip(), *address));
         if has_other_host {
             self.address_hints.has_other_hosts.store(true, SeqCst);
         }
@@ -267,14 +272,14 @@ impl Running {
     /// Chooses again before an authenticated peer is sent an address that may not suit it. A node
     /// without seeds has no other hint of the network that its peers use.
     pub(in crate::driver) fn prepare_address_for(&self, remote: SocketAddr) {
-        if source(self.bound.ip(), remote) != Some(self.advertised().ip()) {
+        if source_address(self.bound_address.ip(), remote) != Some(self.advertised().ip()) {
             self.choose_address(Some(remote));
         }
     }
 
     /// Records resolved seeds. They decide the address even while none answers, which is when an
     /// operator looks at it.
-    pub(super) fn note_seeds_at<'a>(&self, resolved: impl Iterator<Item = &'a SocketAddr>) {
+    pub(super) fn on_seeds_resolved<'a>(&self, resolved: impl Iterator<Item = &'a SocketAddr>) {
         let mut seeds = lock(&self.address_hints.seeds);
         let previous = seeds.clone();
         let new_addresses = resolved.filter(|address| !previous.contains(address));
@@ -289,7 +294,7 @@ impl Running {
 
     /// Warns that a peer sees this node at an address other than the advertised one. If the host
     /// has both, either may work, so there is no warning unless the advertised one is a loopback.
-    pub(in crate::driver) fn note_seen_at(&self, peer: &NodeId, observed: SocketAddr) {
+    pub(in crate::driver) fn on_observed_address(&self, peer: &NodeId, observed: SocketAddr) {
         let current = self.advertised();
         let is_current = current.ip().to_canonical() == observed.ip().to_canonical();
         let is_local_or_link_local = is_local(observed.ip()) || is_link_local(observed.ip());
@@ -297,7 +302,7 @@ impl Running {
             return;
         }
 
-        let times = lock(&self.address_hints.seen_elsewhere).note(clock::monotonic());
+        let times = lock(&self.address_hints.mismatch_warnings).record(clock::monotonic());
         if let Some(times) = times {
             tracing::warn!(
                 target: "phalanx::driver::advertise",
@@ -314,11 +319,13 @@ impl Running {
     /// Warns that a member answers indirect pings but cannot be dialled. If no two nodes can dial
     /// each other, the cluster depends on the seed that they joined through. If its whole zone is
     /// affected, the address is not the cause.
-    pub(in crate::driver) fn note_unreachable(&self, peer: &NodeId) {
+    pub(in crate::driver) fn warn_if_unreachable(&self, peer: &NodeId) {
         let Some((error, failed_at)) = self.unanswered_dial(peer) else {
             return;
         };
-        let dialled_at = failed_at.checked_sub(HANDSHAKE).unwrap_or(failed_at);
+        let dialled_at = failed_at
+            .checked_sub(HANDSHAKE_TIMEOUT)
+            .unwrap_or(failed_at);
 
         let member = self.read_core(|protocol| protocol.node(peer)).flatten();
         let member = member.filter(|member| was_alive_since(member, dialled_at));
@@ -332,7 +339,8 @@ impl Running {
             return;
         };
 
-        let Some(times) = lock(&self.address_hints.unreachable).note(clock::monotonic()) else {
+        let Some(times) = lock(&self.address_hints.unreachable_warnings).record(clock::monotonic())
+        else {
             return;
         };
 
@@ -350,7 +358,7 @@ impl Running {
         } else {
             let current = self.advertised();
             let observed = self
-                .read_core(Protocol::seen_elsewhere)
+                .read_core(Protocol::mismatched_address)
                 .flatten()
                 .unwrap_or(current);
             tracing::warn!(

@@ -10,27 +10,27 @@ use super::{
 };
 use crate::{
     Error, SeedSource,
-    driver::{Driver, FIRST_ROUND, running::Running},
+    driver::{Driver, FIRST_ROUND_TIMEOUT, running::Running},
     proto::Protocol,
     util::sync::lock,
 };
 
 #[derive(Default)]
 pub(in crate::driver) struct SeedSources {
-    all: Vec<Arc<dyn SeedSource>>,
+    registered: Vec<Arc<dyn SeedSource>>,
     /// The id of the run that has started to query them.
-    asked_in: u64,
+    queried_by_run: u64,
 }
 
 impl Driver {
     pub(crate) fn add_seed_source(&self, source: Arc<dyn SeedSource>) {
         let mut sources = lock(&self.sources);
-        sources.all.push(Arc::clone(&source));
+        sources.registered.push(Arc::clone(&source));
 
         // Checked under the lock: a concurrent start has either read the list already or will see
         // this source.
         if let Some(run) = self.run()
-            && run.run_id == sources.asked_in
+            && run.run_id == sources.queried_by_run
         {
             let (first_outcome, _) = tokio::sync::mpsc::channel(1); // nobody waits for it
             let origin = SeedOrigin::Source(source);
@@ -39,7 +39,7 @@ impl Driver {
     }
 
     /// Waits until a seed admits this node, a peer connects, all seeds have failed, or
-    /// `FIRST_ROUND` is over.
+    /// `FIRST_ROUND_TIMEOUT` is over.
     ///
     /// A duplicate node id is an error only if no seed admits us: one bad member must not keep
     /// others from starting.
@@ -47,13 +47,13 @@ impl Driver {
         self: &Arc<Self>,
         run: &Arc<Running>,
     ) -> Result<(), Error> {
-        run.first_claim().await?;
+        run.wait_for_first_claim().await?;
 
         let mut origins: Vec<_> = {
             let mut sources = lock(&self.sources);
-            sources.asked_in = run.run_id;
+            sources.queried_by_run = run.run_id;
             sources
-                .all
+                .registered
                 .iter()
                 .cloned()
                 .map(SeedOrigin::Source)
@@ -62,13 +62,13 @@ impl Driver {
 
         let known_peers: Vec<_> = run.peers.all().into_iter().map(|(peer, _)| peer).collect();
         if !known_peers.is_empty() {
-            origins.push(SeedOrigin::Known(known_peers));
+            origins.push(SeedOrigin::KnownPeers(known_peers));
         }
         #[cfg(feature = "authority")]
         origins.extend(self.seeds_of_issuer());
 
         let mut outcomes = self.start_background(run, origins);
-        run.step(Protocol::look_for_others);
+        run.step(Protocol::start_peer_search);
 
         let any_seed_joined = async {
             while let Some(outcome) = outcomes.recv().await {
@@ -79,11 +79,11 @@ impl Driver {
         };
         tokio::select! {
             biased;
-            _ = timeout(FIRST_ROUND, any_seed_joined) => {}
-            () = run.met() => {}
+            _ = timeout(FIRST_ROUND_TIMEOUT, any_seed_joined) => {}
+            () = run.first_connection() => {}
         }
 
-        match run.incumbent() {
+        match run.duplicate_address() {
             Some(incumbent) => Err(Error::DuplicateNodeId {
                 node_id: self.node_id(),
                 incumbent,

@@ -5,12 +5,12 @@
 
 use std::{collections::BTreeSet, net::SocketAddr, sync::Mutex, time::Duration};
 
-use crate::util::cold::ColdSort as _;
+use crate::util::compact_sort::ColdSort as _;
 use crate::util::small_map::SmallMap;
 use crate::util::sync::lock;
 
 /// The absence after which a peer is overdue.
-pub(super) const ABSENT_MAX: Duration = Duration::from_secs(24 * 3_600);
+pub(super) const ABSENCE_TIMEOUT: Duration = Duration::from_secs(24 * 3_600);
 /// The maximum number of addresses; those absent longest are dropped first. Any one of them leads
 /// to the cluster.
 const PEERS_MAX: usize = 4_096;
@@ -23,7 +23,7 @@ pub(in crate::driver) struct KnownPeers(Mutex<Absences>);
 struct Absences {
     by_peer: SmallMap<SocketAddr, Duration>,
     /// The run, and its uptime, up to which the absences are counted.
-    counted: (u64, Duration),
+    counted_until: (u64, Duration),
 }
 
 impl KnownPeers {
@@ -37,13 +37,16 @@ impl KnownPeers {
 
     /// Records the live peers of a run, and forgets overdue ones. A lone node forgets none: it may
     /// be cut off itself.
-    pub(in crate::driver) fn see(
+    pub(in crate::driver) fn track_live(
         &self,
         live: &BTreeSet<SocketAddr>,
         run_id: u64,
         uptime: Duration,
     ) {
-        let Absences { by_peer, counted } = &mut *lock(&self.0);
+        let Absences {
+            by_peer,
+            counted_until: counted,
+        } = &mut *lock(&self.0);
 
         let (last_run_id, last_uptime) = *counted;
         let elapsed = if last_run_id == run_id {
@@ -58,7 +61,7 @@ impl KnownPeers {
         }
         by_peer.extend(live.iter().map(|peer| (*peer, Duration::ZERO)));
 
-        by_peer.retain(|_, absence| live.is_empty() || *absence < ABSENT_MAX);
+        by_peer.retain(|_, absence| live.is_empty() || *absence < ABSENCE_TIMEOUT);
         if by_peer.len() > PEERS_MAX {
             let mut peers = Vec::from_iter(std::mem::take(by_peer));
             peers.cold_sort_by_key(|(_, absence)| *absence);
@@ -83,11 +86,11 @@ impl KnownPeers {
         lock(&self.0)
             .by_peer
             .values()
-            .all(|absence| *absence >= ABSENT_MAX)
+            .all(|absence| *absence >= ABSENCE_TIMEOUT)
     }
 
     #[cfg(any(test, feature = "testing"))]
-    pub(in crate::driver) fn forget(&self) {
+    pub(in crate::driver) fn clear(&self) {
         lock(&self.0).by_peer.clear();
     }
 }
@@ -98,30 +101,33 @@ mod tests {
 
     const HOUR: Duration = Duration::from_secs(3_600);
 
-    fn at(port: u16) -> SocketAddr {
+    fn address(port: u16) -> SocketAddr {
         ([10, 0, 0, 1], port).into()
     }
 
     #[test]
     fn a_peer_is_forgotten_after_a_day_of_running_time_across_restarts() {
         let peers = KnownPeers::default();
-        peers.adopt([(at(1), 3 * HOUR)]);
+        peers.adopt([(address(1), 3 * HOUR)]);
 
         for (run_id, hours) in [(1, 5), (1, 10), (2, 10)] {
-            peers.see(&[at(2)].into(), run_id, hours * HOUR);
+            peers.track_live(&[address(2)].into(), run_id, hours * HOUR);
         }
-        assert_eq!(peers.all(), [(at(1), 23 * HOUR), (at(2), Duration::ZERO)]);
+        assert_eq!(
+            peers.all(),
+            [(address(1), 23 * HOUR), (address(2), Duration::ZERO)]
+        );
 
-        peers.see(&[at(2)].into(), 3, HOUR);
-        assert_eq!(peers.all(), [(at(2), Duration::ZERO)]);
+        peers.track_live(&[address(2)].into(), 3, HOUR);
+        assert_eq!(peers.all(), [(address(2), Duration::ZERO)]);
     }
 
     #[test]
     fn changing_addresses_displace_the_oldest_ones() {
         let peers = KnownPeers::default();
 
-        peers.see(&(0..4_000).map(at).collect(), 1, HOUR);
-        peers.see(&(4_000..8_000).map(at).collect(), 1, 2 * HOUR);
+        peers.track_live(&(0..4_000).map(address).collect(), 1, HOUR);
+        peers.track_live(&(4_000..8_000).map(address).collect(), 1, 2 * HOUR);
 
         let remembered = peers.all();
         let live = remembered.iter().filter(|(_, absence)| absence.is_zero());

@@ -5,7 +5,7 @@ pub(super) mod advertise;
 pub(super) mod first_round;
 pub(super) mod known_peers;
 pub(super) mod routes;
-pub(super) mod seed_census;
+pub(super) mod seed_tracker;
 pub(super) mod seeds;
 mod silent_seeds;
 #[cfg(feature = "srv")]

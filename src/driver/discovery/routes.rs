@@ -5,7 +5,7 @@ use std::{
     sync::{Mutex, atomic::AtomicBool},
 };
 
-use crate::{config::Seed, util::log_backoff::Repeats};
+use crate::{config::Seed, util::log_backoff::LogBackoff};
 
 /// The maximum number of seed addresses, and of peer addresses, that are considered. Each costs a
 /// route lookup.
@@ -18,19 +18,19 @@ pub(in crate::driver) struct AddressHints {
     /// A seed or peer has been on another host. The run never moves to a loopback after that.
     pub(super) has_other_hosts: AtomicBool,
     /// A detected address replaces the configured one, which is of no use to other hosts.
-    pub(super) is_given_replaced: AtomicBool,
-    pub(in crate::driver) seen_elsewhere: Mutex<Repeats>,
-    pub(super) unreachable: Mutex<Repeats>,
+    pub(super) is_configured_replaced: AtomicBool,
+    pub(in crate::driver) mismatch_warnings: Mutex<LogBackoff>,
+    pub(super) unreachable_warnings: Mutex<LogBackoff>,
 }
 
 impl AddressHints {
     pub(in crate::driver) fn new(seeds: &[Seed]) -> Self {
         Self {
-            seeds: Mutex::new(addresses(seeds)),
+            seeds: Mutex::new(literal_addresses(seeds)),
             has_other_hosts: AtomicBool::new(false),
-            is_given_replaced: AtomicBool::new(false),
-            seen_elsewhere: Mutex::default(),
-            unreachable: Mutex::default(),
+            is_configured_replaced: AtomicBool::new(false),
+            mismatch_warnings: Mutex::default(),
+            unreachable_warnings: Mutex::default(),
         }
     }
 }
@@ -52,30 +52,30 @@ pub(super) fn is_local(ip: IpAddr) -> bool {
     let can_send = UdpSocket::bind(SocketAddr::new(ip, 0))
         .and_then(|socket| socket.connect(target))
         .is_ok();
-    can_send && (ip.is_ipv4() || source(Ipv6Addr::UNSPECIFIED.into(), target) == Some(ip))
+    can_send && (ip.is_ipv4() || source_address(Ipv6Addr::UNSPECIFIED.into(), target) == Some(ip))
 }
 
 /// Whether the address belongs to another host, which a socket bound like ours can reach.
 pub(super) fn is_other_host(bound: IpAddr, address: SocketAddr) -> bool {
     is_routable(bound)
         && is_routable(address.ip())
-        && source(bound, address).is_some_and(is_routable)
+        && source_address(bound, address).is_some_and(is_routable)
         && !is_local(address.ip())
 }
 
 /// The address to advertise at start-up. Seeds given by name are ignored: resolving them could
 /// delay the start.
-pub(in crate::driver) fn at_start(bound: SocketAddr, seeds: &[Seed]) -> SocketAddr {
+pub(in crate::driver) fn initial_address(bound: SocketAddr, seeds: &[Seed]) -> SocketAddr {
     if !bound.ip().is_unspecified() {
         return bound;
     }
 
-    let route = |target| source(bound.ip(), target);
-    let ip = choose(bound.ip(), None, &addresses(seeds), route);
+    let route = |target| source_address(bound.ip(), target);
+    let ip = choose(bound.ip(), None, &literal_addresses(seeds), route);
     SocketAddr::new(ip, bound.port())
 }
 
-fn addresses(seeds: &[Seed]) -> Vec<SocketAddr> {
+fn literal_addresses(seeds: &[Seed]) -> Vec<SocketAddr> {
     seeds
         .iter()
         .filter_map(|seed| match seed {
@@ -174,7 +174,7 @@ pub(super) fn is_link_local(ip: IpAddr) -> bool {
 /// The source address that a socket bound like ours would use for `target`; `None` without a route.
 ///
 /// Connecting a UDP socket only looks up the route and sends nothing.
-pub(in crate::driver) fn source(bound: IpAddr, target: SocketAddr) -> Option<IpAddr> {
+pub(in crate::driver) fn source_address(bound: IpAddr, target: SocketAddr) -> Option<IpAddr> {
     let mut target = target;
     target.set_ip(target.ip().to_canonical());
 
@@ -196,34 +196,34 @@ pub(in crate::driver) fn source(bound: IpAddr, target: SocketAddr) -> Option<IpA
 mod tests {
     use super::*;
 
-    fn advertised(bound: &str, seeds: &[&str]) -> SocketAddr {
+    fn initial_address_for(bound: &str, seeds: &[&str]) -> SocketAddr {
         let seeds: Vec<_> = seeds
             .iter()
             .map(|seed| Seed::parse(seed).unwrap())
             .collect();
-        at_start(bound.parse().unwrap(), &seeds)
+        initial_address(bound.parse().unwrap(), &seeds)
     }
 
     #[test]
     fn a_bound_address_is_advertised_as_it_is() {
         assert_eq!(
-            advertised("127.0.0.2:7946", &["192.0.2.7:1"]),
+            initial_address_for("127.0.0.2:7946", &["192.0.2.7:1"]),
             "127.0.0.2:7946".parse().unwrap()
         );
     }
 
     #[test]
-    fn the_way_to_the_seeds_decides_and_the_port_is_the_bound_one() {
+    fn the_route_to_the_seeds_decides_and_the_port_is_the_bound_one() {
         assert_eq!(
-            advertised("0.0.0.0:4711", &["127.0.0.1:7946"]),
+            initial_address_for("0.0.0.0:4711", &["127.0.0.1:7946"]),
             "127.0.0.1:4711".parse().unwrap()
         );
 
         // A list that all nodes share may begin with this very host.
-        let default = advertised("0.0.0.0:4711", &[]);
+        let default = initial_address_for("0.0.0.0:4711", &[]);
         if !default.ip().is_loopback() {
             let seeds = ["127.0.0.1:7946", "192.0.2.7:7946"];
-            assert_eq!(advertised("0.0.0.0:4711", &seeds), default);
+            assert_eq!(initial_address_for("0.0.0.0:4711", &seeds), default);
         }
     }
 
@@ -244,26 +244,26 @@ mod tests {
             "a group can be bound, and is no host"
         );
 
-        let default = advertised("0.0.0.0:4711", &[]).ip();
+        let default = initial_address_for("0.0.0.0:4711", &[]).ip();
         assert!(is_local(default), "{default}");
     }
 
     #[test]
-    fn without_seeds_by_address_something_is_advertised_that_is_an_address() {
+    fn a_specific_address_is_advertised_without_a_usable_seed_address() {
         for seeds in [&[][..], &["lb-1.invalid:7946"], &["[2001:db8::7]:7946"]] {
-            let current = advertised("0.0.0.0:4711", seeds);
+            let current = initial_address_for("0.0.0.0:4711", seeds);
             assert!(
                 current.is_ipv4() && !current.ip().is_unspecified() && current.port() == 4711,
                 "{current}"
             );
         }
 
-        assert!(!advertised("[::]:4711", &[]).ip().is_unspecified());
+        assert!(!initial_address_for("[::]:4711", &[]).ip().is_unspecified());
     }
 
     /// The choice on a host with `172.31.0.1` (management, default route) and `10.9.0.1` and
     /// `fd00::1` (cluster).
-    fn chosen(current: Option<&str>, remotes: &[&str]) -> String {
+    fn choose_for(current: Option<&str>, remotes: &[&str]) -> String {
         let remotes: Vec<_> = remotes
             .iter()
             .map(|ip| SocketAddr::new(ip.parse().unwrap(), 7946))
@@ -293,32 +293,32 @@ mod tests {
 
     #[test]
     fn the_network_of_seeds_and_peers_wins_over_the_default_route() {
-        assert_eq!(chosen(None, &[]), "172.31.0.1");
-        assert_eq!(chosen(None, &["10.9.0.2"]), "10.9.0.1");
-        assert_eq!(chosen(Some("172.31.0.1"), &["10.9.0.2"]), "10.9.0.1");
+        assert_eq!(choose_for(None, &[]), "172.31.0.1");
+        assert_eq!(choose_for(None, &["10.9.0.2"]), "10.9.0.1");
+        assert_eq!(choose_for(Some("172.31.0.1"), &["10.9.0.2"]), "10.9.0.1");
         assert_eq!(
-            chosen(Some("172.31.0.1"), &["127.0.1.1", "10.9.0.1"]),
+            choose_for(Some("172.31.0.1"), &["127.0.1.1", "10.9.0.1"]),
             "10.9.0.1",
             "a shared list"
         );
-        assert_eq!(chosen(Some("172.31.0.1"), &["fd00::2"]), "fd00::1");
+        assert_eq!(choose_for(Some("172.31.0.1"), &["fd00::2"]), "fd00::1");
     }
 
     #[test]
-    fn most_seeds_and_peers_decide_and_a_draw_moves_nobody() {
+    fn the_majority_of_seeds_and_peers_decides_and_a_tie_keeps_the_address() {
         let cluster_peer = "10.9.0.2";
         let management_peer = "172.31.0.2";
 
         for current in ["10.9.0.1", "172.31.0.1"] {
             assert_eq!(
-                chosen(Some(current), &[cluster_peer, management_peer]),
+                choose_for(Some(current), &[cluster_peer, management_peer]),
                 current
             );
             assert_eq!(
-                chosen(Some(current), &[management_peer, cluster_peer, "10.9.0.3"]),
+                choose_for(Some(current), &[management_peer, cluster_peer, "10.9.0.3"]),
                 "10.9.0.1"
             );
-            assert_eq!(chosen(Some(current), &[]), current, "nobody to go by");
+            assert_eq!(choose_for(Some(current), &[]), current, "nobody to go by");
         }
     }
 
@@ -344,11 +344,11 @@ mod tests {
     #[test]
     fn a_loopback_or_link_local_address_is_the_last_resort() {
         assert_eq!(
-            chosen(Some("10.9.0.1"), &["127.0.0.1", "fe80::2"]),
+            choose_for(Some("10.9.0.1"), &["127.0.0.1", "fe80::2"]),
             "10.9.0.1"
         );
-        assert_eq!(chosen(None, &["127.0.0.1", "fe80::2"]), "127.0.0.1");
-        assert_eq!(chosen(None, &["fe80::2"]), "172.31.0.1");
+        assert_eq!(choose_for(None, &["127.0.0.1", "fe80::2"]), "127.0.0.1");
+        assert_eq!(choose_for(None, &["fe80::2"]), "172.31.0.1");
 
         assert_eq!(
             choose(Ipv6Addr::UNSPECIFIED.into(), None, &[], |_| None).to_string(),

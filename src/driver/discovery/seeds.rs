@@ -21,21 +21,20 @@ use tokio::{
     time::{Instant, timeout},
 };
 
-use self::dialling::{DIALS, SeedDialler};
+use self::dialling::{CONCURRENT_DIALS_MAX, SeedDialler};
 use self::log::SeedLog;
-use super::known_peers::ABSENT_MAX;
+use super::known_peers::ABSENCE_TIMEOUT;
 use crate::{
     Error, NodeId, SeedSource,
-    config::{SEEDS_FILE_LEN_MAX, Seed, read_bounded, seeds_in},
-    driver::running::{Running, admission::incumbent},
+    config::{SEEDS_FILE_LEN_MAX, Seed, parse_seeds_file, read_bounded},
+    driver::running::{Running, admission::duplicate_address},
     proto::{Protocol, membership::links::seeds::Answer},
     types::error::OneLine,
     util::{
-        clock,
+        clock, display,
         files::FileStamp,
-        log_backoff::Faults,
-        shown,
-        sync::{guarded, lock},
+        log_backoff::KeyedLogBackoff,
+        sync::{call_user_code, lock},
         task::spawn_blocking,
     },
     wire::{CloseCode, limits},
@@ -46,18 +45,18 @@ use super::srv::{ALL_HOSTS_MAX, HOSTS_MAX, Resolver};
 
 /// How often a silent seed gets the full handshake timeout, which suits slow paths and allows a
 /// diagnosis.
-const THOROUGH: Duration = Duration::from_secs(60);
+const THOROUGH_ATTEMPT_INTERVAL: Duration = Duration::from_secs(60);
 /// Time limit for resolving a name. The system's resolver waits 5 s for each dead server, in each
 /// search domain.
-const RESOLVE_MAX: Duration = Duration::from_secs(30);
+const RESOLVE_TIMEOUT: Duration = Duration::from_secs(30);
 
 /// How often a seeds file is checked for changes.
-const FILE_POLL: Duration = Duration::from_secs(2);
+const FILE_POLL_INTERVAL: Duration = Duration::from_secs(2);
 /// The maximum number of invalid lines of a seeds file that are logged.
-const FAULTS_LOGGED: usize = 10;
+const LOGGED_LINES_MAX: usize = 10;
 
 /// Groups of addresses, in order of priority.
-type Found = Vec<BTreeSet<SocketAddr>>;
+type AddressGroups = Vec<BTreeSet<SocketAddr>>;
 
 /// How many of an SRV name's targets are resolved.
 #[derive(Clone, Copy)]
@@ -74,16 +73,16 @@ pub(in crate::driver) enum SeedOrigin {
     File(PathBuf),
     Source(Arc<dyn SeedSource>),
     /// The previous run's peers, through which a cluster finds itself after a full restart.
-    Known(Vec<SocketAddr>),
+    KnownPeers(Vec<SocketAddr>),
 }
 
 pub(in crate::driver) enum SeedOutcome {
     Joined(NodeId),
     /// Every address belongs to a member already, or to this node.
-    Known,
+    AlreadyKnown,
     /// Some addresses belong to members, and others do not. Contains the error of an address that
     /// this attempt has dialled.
-    InPart(Option<Error>),
+    Partial(Option<Error>),
     Failed(Error),
 }
 
@@ -94,28 +93,28 @@ impl SeedOutcome {
             Self::Joined(node) if matches!(origin, SeedOrigin::Seed(_)) => {
                 Answer::Member(node.clone())
             }
-            Self::Joined(_) | Self::Known => Answer::NobodyElse,
+            Self::Joined(_) | Self::AlreadyKnown => Answer::NoNewNodes,
             Self::Failed(Error::Refused { code, .. }) if *code != CloseCode::LEFT.0 => {
                 Answer::Refused
             }
             // One address that refuses must not delay the retries of the others by its back-off.
-            Self::Failed(_) | Self::InPart(_) => Answer::Silence,
+            Self::Failed(_) | Self::Partial(_) => Answer::Silence,
         }
     }
 
-    fn in_part(self) -> Self {
+    fn into_partial(self) -> Self {
         match self {
-            Self::Failed(error) => Self::InPart(Some(error)),
-            _ => Self::InPart(None),
+            Self::Failed(error) => Self::Partial(Some(error)),
+            _ => Self::Partial(None),
         }
     }
 
     /// Merges in a failure. Success takes precedence, then a duplicate node id.
-    fn or(self, error: Error) -> Self {
+    fn merge_failure(self, error: Error) -> Self {
         match self {
             Self::Joined(_) => self,
-            Self::Failed(earlier) if incumbent(&earlier).is_some() => Self::Failed(earlier),
-            Self::Failed(_) | Self::Known | Self::InPart(_) => Self::Failed(error),
+            Self::Failed(earlier) if duplicate_address(&earlier).is_some() => Self::Failed(earlier),
+            Self::Failed(_) | Self::AlreadyKnown | Self::Partial(_) => Self::Failed(error),
         }
     }
 }
@@ -124,17 +123,17 @@ impl SeedOutcome {
 struct Registration {
     run: Weak<Running>,
     number: u64,
-    due: Arc<Notify>,
+    wake_up: Arc<Notify>,
 }
 
 impl Registration {
-    fn take(run: &Arc<Running>) -> Self {
+    fn new(run: &Arc<Running>) -> Self {
         let wake_up = Arc::new(Notify::new());
         let number = {
-            let mut registry = lock(&run.asked);
-            registry.last += 1;
-            let number = registry.last;
-            registry.waiting.insert(number, Arc::clone(&wake_up));
+            let mut registry = lock(&run.seed_wakers);
+            registry.last_id += 1;
+            let number = registry.last_id;
+            registry.wakers.insert(number, Arc::clone(&wake_up));
             number
         };
         run.step(|protocol, now| protocol.add_seed(number, now));
@@ -142,7 +141,7 @@ impl Registration {
         Self {
             run: Arc::downgrade(run),
             number,
-            due: wake_up,
+            wake_up,
         }
     }
 }
@@ -150,8 +149,8 @@ impl Registration {
 impl Drop for Registration {
     fn drop(&mut self) {
         if let Some(run) = self.run.upgrade() {
-            lock(&run.asked).waiting.remove(&self.number);
-            run.count_seed(self.number, None);
+            lock(&run.seed_wakers).wakers.remove(&self.number);
+            run.set_seed_count(self.number, None);
             run.step(|protocol, _| protocol.drop_seed(self.number));
         }
     }
@@ -163,19 +162,19 @@ pub(in crate::driver) async fn contact(
     seed: SeedOrigin,
     first_outcome: mpsc::Sender<SeedOutcome>,
 ) {
-    let mut failures = Faults::default();
+    let mut failures = KeyedLogBackoff::default();
     let mut last_thorough: Option<Instant> = None;
     let mut invalid_lines = Vec::new();
     let started_at = clock::monotonic();
 
-    let Some(registration) = run.upgrade().map(|run| Registration::take(&run)) else {
+    let Some(registration) = run.upgrade().map(|run| Registration::new(&run)) else {
         return;
     };
     if let SeedOrigin::Seed(_) = seed
         && let Some(run) = run.upgrade()
     {
         // Its first lookup may take long.
-        run.step(|protocol, _| protocol.search_seed(registration.number));
+        run.step(|protocol, _| protocol.mark_seed_searching(registration.number));
     }
 
     let Some(node) = run.upgrade().map(|run| run.node_id.clone()) else {
@@ -187,21 +186,22 @@ pub(in crate::driver) async fn contact(
     }
 
     loop {
-        seed.wait_until_due(&registration.due).await;
+        seed.wait_until_due(&registration.wake_up).await;
         if let SeedOrigin::File(path) = &seed {
-            log_faulty_lines(path, &mut invalid_lines).await;
+            log_invalid_lines(path, &mut invalid_lines).await;
         }
 
         let Some(running) = run.upgrade() else { return };
         let now = clock::monotonic();
-        let is_thorough = last_thorough.is_none_or(|last| now.duration_since(last) >= THOROUGH);
+        let is_thorough =
+            last_thorough.is_none_or(|last| now.duration_since(last) >= THOROUGH_ATTEMPT_INTERVAL);
         if is_thorough {
             last_thorough = Some(now);
         }
         let dial_timeout = if is_thorough {
-            limits::HANDSHAKE
+            limits::HANDSHAKE_TIMEOUT
         } else {
-            limits::ANSWER
+            limits::FIRST_RESPONSE_TIMEOUT
         };
 
         let outcome = try_seed(&running, &seed, &mut dialler, dial_timeout).await;
@@ -210,25 +210,25 @@ pub(in crate::driver) async fn contact(
 
         // Overdue peers do not delay the initial sync, but a lone node keeps dialling them: it may
         // be cut off itself.
-        let is_overdue = matches!(seed, SeedOrigin::Known(_))
-            && (started_at.elapsed() >= ABSENT_MAX || running.peers.are_all_overdue());
+        let is_overdue = matches!(seed, SeedOrigin::KnownPeers(_))
+            && (started_at.elapsed() >= ABSENCE_TIMEOUT || running.peers.are_all_overdue());
         let is_abandoned = is_overdue && has_live_peers(&running);
         let answer = if is_overdue {
-            Answer::NobodyElse
+            Answer::NoNewNodes
         } else {
             outcome.answer(&seed)
         };
         running.step(|protocol, now| protocol.seed_answered(registration.number, answer, now));
         drop(running);
 
-        let is_known_peers = matches!(seed, SeedOrigin::Known(_));
+        let is_known_peers = matches!(seed, SeedOrigin::KnownPeers(_));
         if !is_known_peers
-            && let SeedOutcome::Failed(error) | SeedOutcome::InPart(Some(error)) = &outcome
+            && let SeedOutcome::Failed(error) | SeedOutcome::Partial(Some(error)) = &outcome
         {
             warn_of_failure(&seed, error, is_thorough, &mut failures);
         }
 
-        let is_finished = matches!(outcome, SeedOutcome::Known) || is_abandoned;
+        let is_finished = matches!(outcome, SeedOutcome::AlreadyKnown) || is_abandoned;
         dialler.report(outcome);
         if is_finished && is_known_peers {
             let reason = if is_abandoned {
@@ -236,7 +236,7 @@ pub(in crate::driver) async fn contact(
             } else {
                 "all are members"
             };
-            dialler.log.ended(reason);
+            dialler.log.on_ended(reason);
             return;
         }
     }
@@ -252,7 +252,7 @@ fn warn_of_failure(
     seed: &SeedOrigin,
     error: &Error,
     is_thorough: bool,
-    failures: &mut Faults<Option<u64>>,
+    failures: &mut KeyedLogBackoff<Option<u64>>,
 ) {
     let refusal_code = match error {
         Error::Refused { code, .. } => Some(*code),
@@ -262,11 +262,11 @@ fn warn_of_failure(
         return;
     }
 
-    let Some(times) = failures.note(refusal_code, clock::monotonic()) else {
+    let Some(times) = failures.record(refusal_code, clock::monotonic()) else {
         return;
     };
 
-    let seed = seed.shown();
+    let seed = seed.label();
     tracing::warn!(
         target: "phalanx::driver::seeds",
         seed,
@@ -278,16 +278,16 @@ fn warn_of_failure(
 }
 
 /// Warns of the invalid lines of a seeds file, unless they are unchanged.
-async fn log_faulty_lines(path: &Path, logged: &mut Vec<String>) {
+async fn log_invalid_lines(path: &Path, logged: &mut Vec<String>) {
     // The attempt itself reports a missing file.
     let lines = read_seeds(path).await.unwrap_or_default();
     let reasons: Vec<_> = lines.into_iter().filter_map(Result::err).collect();
 
     if reasons != *logged {
-        for reason in reasons.iter().take(FAULTS_LOGGED) {
+        for reason in reasons.iter().take(LOGGED_LINES_MAX) {
             tracing::warn!(
                 target: "phalanx::driver::seeds",
-                file = %shown::path(path),
+                file = %display::path(path),
                 fault = reason,
                 advice = "correct that line",
                 "skipping an invalid line of the seeds file"
@@ -301,7 +301,7 @@ async fn read_seeds(path: &Path) -> Result<Vec<Result<Seed, String>>, Error> {
     let path = path.to_path_buf();
     let reading = spawn_blocking(move || read_bounded(&path, SEEDS_FILE_LEN_MAX));
     let bytes = reading.await.map_err(|_| Error::NotRunning)??;
-    Ok(seeds_in(&bytes))
+    Ok(parse_seeds_file(&bytes))
 }
 
 /// Contacts each seed once. Returns how many admitted this node, and leaves their other addresses
@@ -317,7 +317,7 @@ pub(in crate::driver) async fn join(run: &Arc<Running>, seeds: Vec<Seed>) -> usi
 
     let mut admitted = 0;
     while let Some(outcome) = outcomes.recv().await {
-        if matches!(outcome, SeedOutcome::Joined(_) | SeedOutcome::InPart(_)) {
+        if matches!(outcome, SeedOutcome::Joined(_) | SeedOutcome::Partial(_)) {
             admitted += 1;
         }
     }
@@ -329,15 +329,15 @@ async fn contact_once(
     seed: SeedOrigin,
     first_outcome: mpsc::Sender<SeedOutcome>,
 ) {
-    let registration = Registration::take(&run);
+    let registration = Registration::new(&run);
     let node = run.node_id.clone();
     let mut dialler = SeedDialler::new(node, registration.number, &seed, first_outcome);
-    let outcome = try_seed(&run, &seed, &mut dialler, limits::HANDSHAKE).await;
+    let outcome = try_seed(&run, &seed, &mut dialler, limits::HANDSHAKE_TIMEOUT).await;
 
     if let SeedOutcome::Failed(error) = &outcome {
         tracing::warn!(
             target: "phalanx::driver::seeds",
-            seed = %seed.shown(),
+            seed = %seed.label(),
             error = %OneLine(&error),
             advice = "check the address, the certificates, and that UDP is open both ways",
             "joining through an address failed"
@@ -363,16 +363,18 @@ async fn try_seed(
     let (groups, unresolved_names) = match seed.resolve(extent, &mut dialler.log).await {
         Ok(resolved) => resolved,
         Err(error) => {
-            dialler.log.unresolved(&error);
+            dialler.log.on_unresolved(&error);
             return SeedOutcome::Failed(error);
         }
     };
 
-    dialler.log.resolved(groups.iter().map(BTreeSet::len).sum());
-    run.note_seeds_at(groups.iter().flatten());
+    dialler
+        .log
+        .on_resolved(groups.iter().map(BTreeSet::len).sum());
+    run.on_seeds_resolved(groups.iter().flatten());
 
     if matches!(seed, SeedOrigin::Seed(_)) && groups.iter().all(BTreeSet::is_empty) {
-        return SeedOutcome::Failed(unresolved(&seed.shown(), "it has no address"));
+        return SeedOutcome::Failed(unresolved_error(&seed.label(), "it has no address"));
     }
 
     let outcome = dialler.attempt(run, groups, dial_timeout).await;
@@ -384,10 +386,10 @@ async fn try_seed(
     not(feature = "srv"),
     expect(unused_variables, reason = "only SRV names have targets")
 )]
-async fn resolve(seed: &Seed, extent: LookupExtent) -> Result<Found, Error> {
+async fn resolve(seed: &Seed, extent: LookupExtent) -> Result<AddressGroups, Error> {
     #[cfg(test)]
     if let Some(network) = crate::net::memory::current()
-        && let Some(groups) = network.resolve(&shown(seed))
+        && let Some(groups) = network.resolve(&seed_label(seed))
     {
         return Ok(groups);
     }
@@ -396,20 +398,23 @@ async fn resolve(seed: &Seed, extent: LookupExtent) -> Result<Found, Error> {
         Seed::Address(address) => Ok(vec![BTreeSet::from([canonical(*address)])]),
         Seed::Host(host, port) => {
             let lookup = tokio::net::lookup_host((host.as_str(), *port));
-            match timeout(RESOLVE_MAX, lookup).await {
+            match timeout(RESOLVE_TIMEOUT, lookup).await {
                 Ok(Ok(addresses)) => Ok(vec![addresses.map(canonical).collect()]),
                 Ok(Err(error)) => {
                     let reason = format!("it was not resolved: {error}");
-                    Err(unresolved(&shown(seed), &reason))
+                    Err(unresolved_error(&seed_label(seed), &reason))
                 }
-                Err(_) => Err(unresolved(&shown(seed), "it was not resolved within 30 s")),
+                Err(_) => Err(unresolved_error(
+                    &seed_label(seed),
+                    "it was not resolved within 30 s",
+                )),
             }
         }
         #[cfg(feature = "srv")]
         Seed::Service { name, server } => {
             let resolver = match server {
                 Some(server) => Resolver::new(&[*server]),
-                None => Resolver::of_the_system().await,
+                None => Resolver::from_system().await,
             };
             let count = match extent {
                 LookupExtent::All => ALL_HOSTS_MAX,
@@ -419,14 +424,14 @@ async fn resolve(seed: &Seed, extent: LookupExtent) -> Result<Found, Error> {
             let groups = resolver
                 .service(name, count)
                 .await
-                .map_err(|error| unresolved(&shown(seed), &error.to_string()))?;
+                .map_err(|error| unresolved_error(&seed_label(seed), &error.to_string()))?;
             let canonical_group = |group: BTreeSet<_>| group.into_iter().map(canonical).collect();
             Ok(groups.into_iter().map(canonical_group).collect())
         }
     }
 }
 
-fn unresolved(seed: &str, reason: &str) -> Error {
+fn unresolved_error(seed: &str, reason: &str) -> Error {
     Error::Unreachable {
         address: seed.into(),
         reason: reason.into(),
@@ -439,28 +444,30 @@ impl SeedOrigin {
         &self,
         extent: LookupExtent,
         log: &mut SeedLog,
-    ) -> Result<(Found, Vec<String>), Error> {
+    ) -> Result<(AddressGroups, Vec<String>), Error> {
         let seeds: Vec<_> = match self {
             Self::Seed(seed) => return Ok((resolve(seed, extent).await?, Vec::new())),
-            Self::Known(peers) => return Ok((vec![peers.iter().copied().collect()], Vec::new())),
+            Self::KnownPeers(peers) => {
+                return Ok((vec![peers.iter().copied().collect()], Vec::new()));
+            }
             Self::File(path) => {
                 let lines = read_seeds(path).await?;
                 lines
                     .into_iter()
-                    .map(|line| line.map_err(|reason| unresolved(&self.shown(), &reason)))
+                    .map(|line| line.map_err(|reason| unresolved_error(&self.label(), &reason)))
                     .collect()
             }
             Self::Source(source) => {
                 // A panic is not treated as an empty list: the source may know of peers.
                 let Some(entries) = query_source(Arc::clone(source)).await else {
-                    return Err(unresolved(&self.shown(), "it panicked"));
+                    return Err(unresolved_error(&self.label(), "it panicked"));
                 };
                 entries.iter().map(|entry| parse_entry(entry)).collect()
             }
         };
 
         let (addresses, mut errors) = resolve_all(seeds, extent).await;
-        log.unusable_entries(&errors);
+        log.on_unusable_entries(&errors);
         if addresses.is_empty()
             && let Some(error) = errors.pop()
         {
@@ -474,12 +481,12 @@ impl SeedOrigin {
         Ok((vec![addresses], unresolved_names.collect()))
     }
 
-    fn shown(&self) -> String {
+    fn label(&self) -> String {
         match self {
-            Self::Seed(seed) => shown(seed),
-            Self::File(path) => shown::path(path),
+            Self::Seed(seed) => seed_label(seed),
+            Self::File(path) => display::path(path),
             Self::Source(_) => "the program's own source".into(),
-            Self::Known(_) => "peers of the last start".into(),
+            Self::KnownPeers(_) => "peers of the last start".into(),
         }
     }
 
@@ -490,9 +497,12 @@ impl SeedOrigin {
             return;
         };
 
-        let before = stamp(path.clone()).await;
-        while timeout(FILE_POLL, wake_up.notified()).await.is_err() {
-            if stamp(path.clone()).await != before {
+        let before = file_stamp(path.clone()).await;
+        while timeout(FILE_POLL_INTERVAL, wake_up.notified())
+            .await
+            .is_err()
+        {
+            if file_stamp(path.clone()).await != before {
                 return;
             }
         }
@@ -501,12 +511,12 @@ impl SeedOrigin {
 
 /// The entries of an application's source, or `None` if it panics.
 async fn query_source(source: Arc<dyn SeedSource>) -> Option<Vec<String>> {
-    let query = spawn_blocking(move || guarded("a source of seeds", || source.seeds()));
+    let query = spawn_blocking(move || call_user_code("a source of seeds", || source.seeds()));
     query.await.ok().flatten()
 }
 
 fn parse_entry(entry: &str) -> Result<Seed, Error> {
-    Seed::parse(entry).map_err(|(reason, _)| unresolved(&shown::bare(entry), &reason))
+    Seed::parse(entry).map_err(|(reason, _)| unresolved_error(&display::escaped(entry), &reason))
 }
 
 /// Resolves a list in batches. Returns all addresses, and the errors of the unusable entries.
@@ -520,7 +530,7 @@ async fn resolve_all(
     let mut seeds = seeds.into_iter().peekable();
     while seeds.peek().is_some() {
         let mut lookups = JoinSet::new();
-        for seed in seeds.by_ref().take(DIALS) {
+        for seed in seeds.by_ref().take(CONCURRENT_DIALS_MAX) {
             match seed {
                 Ok(seed) => {
                     lookups.spawn(async move { resolve(&seed, extent).await });
@@ -541,11 +551,13 @@ async fn resolve_all(
     (addresses, errors)
 }
 
-async fn stamp(path: PathBuf) -> Option<FileStamp> {
-    spawn_blocking(move || FileStamp::of(&path)).await.ok()?
+async fn file_stamp(path: PathBuf) -> Option<FileStamp> {
+    spawn_blocking(move || FileStamp::for_path(&path))
+        .await
+        .ok()?
 }
 
-fn shown(seed: &Seed) -> String {
+fn seed_label(seed: &Seed) -> String {
     match seed {
         Seed::Address(address) => address.to_string(),
         Seed::Host(host, port) => format!("{host}:{port}"),
@@ -572,7 +584,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn an_address_is_one_however_it_is_written() {
+    fn different_spellings_of_an_address_are_normalised() {
         let canonical = |text: &str| canonical(text.parse().unwrap()).to_string();
         assert_eq!(canonical("[::ffff:10.0.0.1]:7"), "10.0.0.1:7");
         assert_eq!(canonical("[2001:db8::1%3]:7"), "[2001:db8::1]:7");

@@ -2,25 +2,25 @@
 
 use std::sync::atomic::Ordering::SeqCst;
 
-use super::seed_census::{SeedCount, SilentSeeds};
+use super::seed_tracker::{SeedCount, SilentSeeds};
 use crate::driver::{Driver, running::Running};
 use crate::util::sync::lock;
 
 impl Running {
     /// Replaces a seed's count, or with `None` drops it. Call it before the core gets the seed's
     /// answer, which may let it found a cluster.
-    pub(super) fn count_seed(&self, number: u64, count: Option<SeedCount>) {
+    pub(super) fn set_seed_count(&self, number: u64, count: Option<SeedCount>) {
         let is_required = self
             .driver()
             .is_some_and(|driver| driver.setup().config.require_most_seeds);
-        let may_block = is_required && !self.saving.was_whole.load(SeqCst);
+        let may_block = is_required && !self.saving.was_complete.load(SeqCst);
 
-        self.step(|core, _| lock(&self.seed_census).update(core, number, count, may_block));
+        self.step(|core, _| lock(&self.seed_tracker).update(core, number, count, may_block));
     }
 
     /// Repeats the warning of silent seeds, if one is due.
     pub(super) fn repeat_seed_warning(&self) {
-        let silent = lock(&self.seed_census).take_warning();
+        let silent = lock(&self.seed_tracker).take_warning();
         if let Some(silent) = silent {
             self.warn_of_seeds(&silent);
         }
@@ -40,6 +40,6 @@ impl Running {
 impl Driver {
     pub(crate) fn silent_seeds(&self) -> Option<SilentSeeds> {
         let run = self.run()?;
-        lock(&run.seed_census).silent_seeds()
+        lock(&run.seed_tracker).silent_seeds()
     }
 }

@@ -27,18 +27,18 @@ use tokio::{
 
 use self::{
     query::{DnsTransport, Query},
-    search::{AfterFault, SearchList, absent},
+    search::{AfterError, SearchList, not_found},
 };
 use crate::{
     config::read_bounded,
-    util::{clock, cold::ColdSort as _, small_map::SmallMap},
+    util::{clock, compact_sort::ColdSort as _, small_map::SmallMap},
 };
 
 /// Time limit of a seed's query.
-const ASK_MAX: Duration = Duration::from_secs(2);
+const QUERY_TIMEOUT: Duration = Duration::from_secs(2);
 /// The delay before the next server is queried; the earlier ones may still answer. Three fit
-/// [`ASK_MAX`].
-const NEXT_SERVER: Duration = Duration::from_millis(600);
+/// [`QUERY_TIMEOUT`].
+const NEXT_SERVER_DELAY: Duration = Duration::from_millis(600);
 /// The maximum number of system name servers queried, as in resolver(5).
 const SERVERS_MAX: usize = 3;
 /// The maximum number of targets that are resolved concurrently, and the size of a sample.
@@ -58,7 +58,7 @@ pub(in crate::driver) struct Resolver {
     servers: Arc<[SocketAddr]>,
     /// The position of the server that has answered last. It is queried first, so that a silent one
     /// costs time only once.
-    first: Arc<AtomicUsize>,
+    preferred_index: Arc<AtomicUsize>,
     /// Only the system's name servers have search domains. The hosts in service records are never
     /// completed.
     search: Arc<SearchList>,
@@ -81,7 +81,7 @@ impl Resolver {
     pub(in crate::driver) fn new(servers: &[SocketAddr]) -> Self {
         Self {
             servers: servers.into(),
-            first: Arc::default(),
+            preferred_index: Arc::default(),
             search: Arc::default(),
             transport: DnsTransport::Datagram,
             has_fallen_back: Arc::default(),
@@ -91,7 +91,7 @@ impl Resolver {
 
     /// The system's name servers and search domains, read again for each lookup because they change
     /// with the network.
-    pub(super) async fn of_the_system() -> Self {
+    pub(super) async fn from_system() -> Self {
         let reading = spawn_blocking(|| read_bounded(Path::new("/etc/resolv.conf"), FILE_LEN_MAX));
         let bytes = match reading.await {
             Ok(Ok(bytes)) => bytes,
@@ -113,7 +113,7 @@ impl Resolver {
     ) -> Result<Vec<BTreeSet<SocketAddr>>> {
         let mut targets = self
             .search
-            .find(service, AfterFault::NextDomain, |name| self.targets(name))
+            .find(service, AfterError::NextDomain, |name| self.targets(name))
             .await?;
         targets.retain(|target| !target.host.is_empty() && target.port > 0);
         if targets.is_empty() {
@@ -124,7 +124,7 @@ impl Resolver {
 
         let mut lookups = JoinSet::new();
         let permits = Arc::new(Semaphore::new(HOSTS_MAX));
-        for target in chosen(targets, count) {
+        for target in select_targets(targets, count) {
             let resolver = self.clone();
             let permits = Arc::clone(&permits);
             lookups.spawn(async move {
@@ -154,16 +154,19 @@ impl Resolver {
     }
 
     async fn targets(&self, name: String) -> Result<Vec<Target>> {
-        let targets = self.ask(&name, TYPE::SRV, target).await?;
+        let targets = self.query_records(&name, TYPE::SRV, parse_target).await?;
         if targets.is_empty() {
-            return Err(absent(format!("{name:?} has no service records")));
+            return Err(not_found(format!("{name:?} has no service records")));
         }
 
         Ok(targets)
     }
 
     async fn addresses(&self, host: &str) -> Result<Vec<IpAddr>> {
-        let (v4, v6) = tokio::join!(self.ask(host, TYPE::A, ip), self.ask(host, TYPE::AAAA, ip));
+        let (v4, v6) = tokio::join!(
+            self.query_records(host, TYPE::A, parse_ip),
+            self.query_records(host, TYPE::AAAA, parse_ip)
+        );
         let (v4, v6) = match (v4, v6) {
             (Err(error), Err(_)) => return Err(error),
             (v4, v6) => (v4.unwrap_or_default(), v6.unwrap_or_default()),
@@ -181,13 +184,13 @@ impl Resolver {
 
     /// Maps the records of the first answer with `read`. Owner names are not checked: a CNAME may
     /// intervene, and a malicious server could use the right name anyway.
-    async fn ask<T>(
+    async fn query_records<T>(
         &self,
         name: &str,
         kind: TYPE,
         read: fn(&RData<'_>) -> Option<T>,
     ) -> Result<Vec<T>> {
-        self.ask_for(name, kind, |packet| {
+        self.query_servers(name, kind, |packet| {
             let records = packet.answers.iter();
             records.filter_map(|record| read(&record.rdata)).collect()
         })
@@ -195,7 +198,7 @@ impl Resolver {
     }
 
     /// Queries the servers in turn, and reads the first answer.
-    async fn ask_for<T>(
+    async fn query_servers<T>(
         &self,
         name: &str,
         kind: TYPE,
@@ -203,10 +206,10 @@ impl Resolver {
     ) -> Result<T> {
         let deadline = self
             .deadline
-            .unwrap_or_else(|| clock::monotonic() + ASK_MAX);
+            .unwrap_or_else(|| clock::monotonic() + QUERY_TIMEOUT);
         let query = Arc::new(Query::new(name, kind));
         let count = self.servers.len();
-        let preferred = self.first.load(Relaxed);
+        let preferred = self.preferred_index.load(Relaxed);
         let mut remaining = (0..count).cycle().skip(preferred).take(count);
 
         let mut queries = JoinSet::new();
@@ -217,9 +220,9 @@ impl Resolver {
                 let query = Arc::clone(&query);
                 let server = self.servers[index];
                 let transport = self.transport;
-                queries.spawn(async move { (index, query.put_to(server, transport).await) });
+                queries.spawn(async move { (index, query.send_to(server, transport).await) });
                 reasons.insert(index, format!("name server {server} does not answer"));
-                wait_until = deadline.min(clock::monotonic() + NEXT_SERVER);
+                wait_until = deadline.min(clock::monotonic() + NEXT_SERVER_DELAY);
             }
 
             let (index, answer) = match timeout_at(wait_until, queries.join_next()).await {
@@ -245,23 +248,23 @@ impl Resolver {
                 }
             };
 
-            let packet = query.read(&answer.bytes)?;
-            if let Some(reason) = self.fault_of(&packet) {
+            let packet = query.parse_response(&answer.bytes)?;
+            if let Some(reason) = self.rejection_reason(&packet) {
                 reasons.insert(index, format!("name server {server} {reason}"));
                 continue;
             }
 
-            self.first.store(index, Relaxed);
+            self.preferred_index.store(index, Relaxed);
             self.has_fallen_back.fetch_or(answer.is_fallback, Relaxed);
             return match packet.rcode() {
-                RCODE::NameError => Err(absent(format!("{name:?} does not exist"))),
+                RCODE::NameError => Err(not_found(format!("{name:?} does not exist"))),
                 _ => Ok(read(&packet)),
             };
         }
     }
 
     /// The reason why a response is inconclusive, so that another server must be queried.
-    fn fault_of(&self, packet: &Packet<'_>) -> Option<String> {
+    fn rejection_reason(&self, packet: &Packet<'_>) -> Option<String> {
         let is_incomplete = self.deadline.is_some() && packet.has_flags(PacketFlag::TRUNCATION);
         match packet.rcode() {
             RCODE::NoError if is_incomplete => Some("has more records than fit one answer".into()),
@@ -288,7 +291,7 @@ fn has_authority(packet: &Packet<'_>, kind: TYPE) -> bool {
         .any(|record| record.rdata.type_code() == kind)
 }
 
-fn target(data: &RData<'_>) -> Option<Target> {
+fn parse_target(data: &RData<'_>) -> Option<Target> {
     let RData::SRV(record) = data else {
         return None;
     };
@@ -302,7 +305,7 @@ fn target(data: &RData<'_>) -> Option<Target> {
     })
 }
 
-fn ip(data: &RData<'_>) -> Option<IpAddr> {
+fn parse_ip(data: &RData<'_>) -> Option<IpAddr> {
     match data {
         RData::A(record) => Some(Ipv4Addr::from(record.address).into()),
         RData::AAAA(record) => Some(Ipv6Addr::from(record.address).into()),
@@ -311,7 +314,7 @@ fn ip(data: &RData<'_>) -> Option<IpAddr> {
 }
 
 /// Selects targets by priority, and within a priority at random in proportion to weight.
-fn chosen(targets: Vec<Target>, count: usize) -> impl Iterator<Item = Target> {
+fn select_targets(targets: Vec<Target>, count: usize) -> impl Iterator<Item = Target> {
     let mut random = fastrand::Rng::with_seed(clock::entropy());
 
     // Each exponential draw is the smallest with a probability proportional to its rate. Weight 0

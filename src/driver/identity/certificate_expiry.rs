@@ -11,14 +11,14 @@ use tokio::time::sleep;
 use crate::{
     EventData, EventKind, Identity, ListStats,
     driver::{Driver, running::Running},
-    identity::{self, Ending, Phase},
+    identity::{self, CertificateExpiry, ExpiryPhase},
     util::{clock, sync::lock},
 };
 
 /// The maximum time between checks: the wall clock may jump, and a reload changes the certificate.
 const CHECK_INTERVAL: Duration = Duration::from_secs(60);
 /// Added to each wait, so that an inexact timer does not fire before the deadline.
-const SLACK: Duration = Duration::from_millis(10);
+const TIMER_SLACK_DELAY: Duration = Duration::from_millis(10);
 
 pub(in crate::driver) async fn watch(run: Weak<Running>) {
     let mut reported_expiries = Vec::new();
@@ -53,16 +53,16 @@ fn check_expiries(
     driver: &Driver,
     identity: &Identity,
     now: SystemTime,
-    reported: &mut Vec<(Ending, Phase)>,
+    reported: &mut Vec<(CertificateExpiry, ExpiryPhase)>,
 ) -> Duration {
     let mut wait = CHECK_INTERVAL;
     let mut warnings = Vec::new();
-    for expiry in identity.endings() {
-        let (phase, next_phase_in) = expiry.term.phase(now);
+    for expiry in identity.expiries() {
+        let (phase, next_phase_in) = expiry.validity.phase(now);
         if let Some(next_phase_in) = next_phase_in {
-            wait = wait.min(next_phase_in + SLACK);
+            wait = wait.min(next_phase_in + TIMER_SLACK_DELAY);
         }
-        if phase != Phase::Good {
+        if phase != ExpiryPhase::Valid {
             warnings.push((expiry.clone(), phase));
         }
     }
@@ -70,7 +70,7 @@ fn check_expiries(
     for warning in &warnings {
         if !reported.contains(warning) {
             let (expiry, _) = warning;
-            warn(driver, expiry, expiry.explain(identity, now));
+            warn_of_expiry(driver, expiry, expiry.explain(identity, now));
         }
     }
     *reported = warnings;
@@ -78,7 +78,7 @@ fn check_expiries(
     wait
 }
 
-fn warn(driver: &Driver, expiry: &Ending, reason: String) {
+fn warn_of_expiry(driver: &Driver, expiry: &CertificateExpiry, reason: String) {
     if expiry.authority().is_some() {
         tracing::warn!(
             target: "phalanx::driver::certificate_expiry",
@@ -95,11 +95,14 @@ fn warn(driver: &Driver, expiry: &Ending, reason: String) {
         );
     }
 
-    driver.publish_own(EventKind::IdentityExpiring, EventData::Reason(reason));
+    driver.publish_local_event(EventKind::IdentityExpiring, EventData::Reason(reason));
 }
 
 fn warn_of_stale_list(driver: &Driver, list: &ListStats) {
-    let since = list.next_update.map(identity::written).unwrap_or_default();
+    let since = list
+        .next_update
+        .map(identity::format_time)
+        .unwrap_or_default();
     let number = &list.number;
     let reason = format!(
         "the list with the number {number} was due for an update at {since}, so any later revocation \
@@ -112,5 +115,5 @@ fn warn_of_stale_list(driver: &Driver, list: &ListStats) {
         advice = "publish a new list, and give it to a node as tls.crl",
         "a revocation list is overdue"
     );
-    driver.publish_own(EventKind::RevocationListStale, EventData::Reason(reason));
+    driver.publish_local_event(EventKind::RevocationListStale, EventData::Reason(reason));
 }

@@ -6,14 +6,14 @@ use bytes::Bytes;
 
 use crate::{
     Identity, NodeId,
-    identity::{self, InForce, RejectionKind},
-    proto::{self, ChainTerm, CoreCrypto, CrlRefusal},
+    identity::{self, CurrentCredentials, RejectionKind},
+    proto::{self, ChainValidity, CoreCrypto, CrlRefusal},
     types::grants::SignerRights,
     util::sync::lock,
 };
 
 pub(in crate::driver) struct IdentityCrypto {
-    pub(in crate::driver) in_force: InForce,
+    pub(in crate::driver) credentials: CurrentCredentials,
     pub(in crate::driver) key: Mutex<KeyState>,
 }
 
@@ -23,56 +23,59 @@ pub(in crate::driver) struct KeyState {
     /// The number of identity reloads.
     generation: u64,
     /// The error of the latest attempt.
-    fault: Option<String>,
+    last_error: Option<String>,
     /// A change not yet logged: the key has started to fail, or has recovered.
-    news: Option<Result<(), String>>,
+    unlogged_change: Option<Result<(), String>>,
 }
 
 impl IdentityCrypto {
-    pub(in crate::driver) fn note(&self, result: Result<Bytes, String>) -> Option<Bytes> {
+    pub(in crate::driver) fn on_signing_result(
+        &self,
+        result: Result<Bytes, String>,
+    ) -> Option<Bytes> {
         let mut key = lock(&self.key);
-        let was_failing = key.fault.is_some();
-        key.fault = result.as_ref().err().cloned();
+        let was_failing = key.last_error.is_some();
+        key.last_error = result.as_ref().err().cloned();
 
         if was_failing != result.is_err() {
             let change = match &result {
                 Ok(_) => Ok(()),
                 Err(error) => Err(error.clone()),
             };
-            key.news = Some(change);
+            key.unlogged_change = Some(change);
         }
 
         result.ok()
     }
 
-    pub(in crate::driver) fn fault(&self) -> Option<String> {
-        lock(&self.key).fault.clone()
+    pub(in crate::driver) fn signing_error(&self) -> Option<String> {
+        lock(&self.key).last_error.clone()
     }
 
     pub(super) fn generation(&self) -> u64 {
         lock(&self.key).generation
     }
 
-    pub(in crate::driver) fn note_reload(&self) {
+    pub(in crate::driver) fn on_reload(&self) {
         lock(&self.key).generation += 1;
     }
 
-    pub(in crate::driver) fn take_news(&self) -> Option<Result<(), String>> {
-        lock(&self.key).news.take()
+    pub(in crate::driver) fn take_unlogged_change(&self) -> Option<Result<(), String>> {
+        lock(&self.key).unlogged_change.take()
     }
 }
 
 impl CoreCrypto for IdentityCrypto {
     fn chain(&self) -> Bytes {
-        self.in_force.get().signer.chain()
+        self.credentials.get().signer.chain()
     }
 
     fn sign(&self, message: &[u8]) -> Option<Bytes> {
-        self.note(self.in_force.get().signer.sign(message))
+        self.on_signing_result(self.credentials.get().signer.sign(message))
     }
 
     fn is_slow(&self) -> bool {
-        self.in_force.get().identity.device().is_some()
+        self.credentials.get().identity.device().is_some()
     }
 
     fn verify(
@@ -82,14 +85,14 @@ impl CoreCrypto for IdentityCrypto {
         message: &[u8],
         signature: &[u8],
     ) -> bool {
-        self.in_force
+        self.credentials
             .get()
             .trust
             .verify_claim(claimant, chain, message, signature)
     }
 
     fn explain_claim(&self, chain: &[u8]) -> String {
-        self.in_force.get().trust.explain_claim(chain)
+        self.credentials.get().trust.explain_claim(chain)
     }
 
     fn digest(&self, bytes: &[u8]) -> Bytes {
@@ -97,46 +100,46 @@ impl CoreCrypto for IdentityCrypto {
     }
 
     fn has_issued(&self, node: &NodeId, chain: &[u8]) -> bool {
-        self.in_force.get().trust.has_issued(node, chain)
+        self.credentials.get().trust.has_issued(node, chain)
     }
 
-    fn judge_signer(&self, node: &NodeId, chain: &[u8]) -> Option<SignerRights> {
-        self.in_force.get().trust.judge_signer(node, chain)
+    fn signer_rights(&self, node: &NodeId, chain: &[u8]) -> Option<SignerRights> {
+        self.credentials.get().trust.signer_rights(node, chain)
     }
 
-    fn is_by(&self, chain: &[u8], message: &[u8], signature: &[u8]) -> bool {
-        identity::is_by(chain, message, signature)
+    fn is_signed_by(&self, chain: &[u8], message: &[u8], signature: &[u8]) -> bool {
+        identity::is_signed_by_chain(chain, message, signature)
     }
 
     fn trusts_issuer(&self, issuer: u64) -> bool {
-        self.in_force.get().trust.trusts_issuer(issuer)
+        self.credentials.get().trust.trusts_issuer(issuer)
     }
 
-    fn is_of_unknown_root(&self, node: &NodeId, chain: &[u8]) -> bool {
-        self.in_force.get().trust.is_of_unknown_root(node, chain)
+    fn has_unknown_root(&self, node: &NodeId, chain: &[u8]) -> bool {
+        self.credentials.get().trust.has_unknown_root(node, chain)
     }
 
     fn crl_refusal(&self, chain: &[u8]) -> Option<CrlRefusal> {
-        match self.in_force.get().trust.rejection_of_claim(chain)? {
+        match self.credentials.get().trust.rejection_of_claim(chain)? {
             RejectionKind::Revoked => Some(CrlRefusal::Revoked),
             RejectionKind::NoList => Some(CrlRefusal::NoList),
             _ => None,
         }
     }
 
-    fn term(&self, chain: &[u8]) -> Option<ChainTerm> {
-        let (end, renew_by) = self.in_force.get().signer.term_of(chain)?;
-        Some(chain_term(end, renew_by))
+    fn validity(&self, chain: &[u8]) -> Option<ChainValidity> {
+        let (end, renew_by) = self.credentials.get().signer.expiry_of(chain)?;
+        Some(validity_from_times(end, renew_by))
     }
 }
 
-fn chain_term(end: SystemTime, renew_by: SystemTime) -> ChainTerm {
-    ChainTerm {
+fn validity_from_times(end: SystemTime, renew_by: SystemTime) -> ChainValidity {
+    ChainValidity {
         end_ms: proto::time::wall_ms(end),
         renew_by_ms: proto::time::wall_ms(renew_by),
     }
 }
 
-pub(in crate::driver) fn term_of(identity: &Identity) -> ChainTerm {
-    chain_term(identity.not_after(), identity.renew_by())
+pub(in crate::driver) fn chain_validity(identity: &Identity) -> ChainValidity {
+    validity_from_times(identity.not_after(), identity.renew_by())
 }

@@ -13,31 +13,32 @@ use crate::{
 };
 
 /// How long a start waits for the signature of the first claim.
-const FIRST_CLAIM_MAX: Duration = Duration::from_secs(5);
+const FIRST_CLAIM_TIMEOUT: Duration = Duration::from_secs(5);
 
 /// The core's input for a signature.
-type Answer = fn(&mut Protocol, Option<Bytes>, Now);
+type SignatureHandler = fn(&mut Protocol, Option<Bytes>, Now);
 
 impl Running {
     /// Submits the core's next claim and record, without waiting for the key.
-    pub(in crate::driver) fn feed_key(&self, protocol: &mut Protocol, now: Now) {
-        if let Some(message) = protocol.claim_to_sign() {
-            let was_submitted = self.submit(KeyUse::Claim, message, Protocol::claim_signed);
+    pub(in crate::driver) fn submit_to_key(&self, protocol: &mut Protocol, now: Now) {
+        if let Some(message) = protocol.take_claim_to_sign() {
+            let was_submitted = self.submit(KeyUse::Claim, message, Protocol::on_claim_signed);
             if !was_submitted {
-                protocol.claim_signed(None, now);
+                protocol.on_claim_signed(None, now);
             }
         }
 
-        if let Some(message) = protocol.record_to_sign(now) {
-            let was_submitted = self.submit(KeyUse::Record, message, Protocol::record_signed);
+        if let Some(message) = protocol.poll_record_to_sign(now) {
+            let was_submitted =
+                self.submit(KeyUse::Record, message, Protocol::handle_record_signature);
             if !was_submitted {
-                protocol.record_signed(None, now);
+                protocol.handle_record_signature(None, now);
             }
         }
     }
 
     /// Returns whether `handler` will be called.
-    fn submit(&self, usage: KeyUse, message: Vec<u8>, handler: Answer) -> bool {
+    fn submit(&self, usage: KeyUse, message: Vec<u8>, handler: SignatureHandler) -> bool {
         let run = self.this.clone();
         let generation = self.crypto.generation();
         let on_signed = move |result| {
@@ -48,12 +49,12 @@ impl Running {
 
         let submitted = self
             .crypto
-            .in_force
+            .credentials
             .get()
             .signer
             .submit(usage, message, on_signed);
         if let Err(reason) = submitted {
-            self.crypto.note(Err(reason));
+            self.crypto.on_signing_result(Err(reason));
             return false;
         }
 
@@ -61,46 +62,51 @@ impl Running {
     }
 
     /// Passes a signature to the core, unless the identity was reloaded since `generation`.
-    fn deliver_signature(&self, result: Result<Bytes, String>, generation: u64, handler: Answer) {
+    fn deliver_signature(
+        &self,
+        result: Result<Bytes, String>,
+        generation: u64,
+        handler: SignatureHandler,
+    ) {
         let _clock = self.runtime.enter(); // a test may have paused it
 
         self.step(|protocol, now| {
             // After a reload the core has sent the request to the new key instead.
             if self.crypto.generation() == generation {
-                let signature = self.crypto.note(result);
+                let signature = self.crypto.on_signing_result(result);
                 handler(protocol, signature, now);
             }
         });
-        self.note_progress();
+        self.notify_write_progress();
     }
 
     /// Waits for the first claim to be signed. No peer admits a node without one.
-    pub(in crate::driver) async fn first_claim(&self) -> Result<(), Error> {
-        let mut progress = self.waiting();
+    pub(in crate::driver) async fn wait_for_first_claim(&self) -> Result<(), Error> {
+        let mut progress = self.watch_oldest_unsent();
         let is_pending = || self.read_core(Protocol::has_signed_claim) == Some(false);
 
         let (_keep_blocked, blocker) = mpsc::sync_channel::<()>(0);
-        if is_pending() && core_clock::paused().is_some() {
+        if is_pending() && core_clock::paused_runtime().is_some() {
             // A blocking task keeps paused time from advancing while the key's thread works.
-            spawn_blocking(move || blocker.recv_timeout(FIRST_CLAIM_MAX));
+            spawn_blocking(move || blocker.recv_timeout(FIRST_CLAIM_TIMEOUT));
         }
 
         let answered = async {
-            while is_pending() && self.crypto.fault().is_none() {
+            while is_pending() && self.crypto.signing_error().is_none() {
                 if progress.changed().await.is_err() {
                     break;
                 }
             }
         };
-        let _ = timeout(FIRST_CLAIM_MAX, answered).await; // checked next
+        let _ = timeout(FIRST_CLAIM_TIMEOUT, answered).await; // checked next
         if !is_pending() {
             return Ok(());
         }
 
         let reason = self
             .crypto
-            .fault()
-            .unwrap_or_else(|| format!("no answer within {FIRST_CLAIM_MAX:?}"));
+            .signing_error()
+            .unwrap_or_else(|| format!("no answer within {FIRST_CLAIM_TIMEOUT:?}"));
         Err(Error::Identity {
             what: "signing key".into(),
             fault: format!("it did not sign this node's membership claim: {reason}"),

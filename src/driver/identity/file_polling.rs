@@ -16,7 +16,7 @@ use crate::{
 };
 
 /// How long the files must be unchanged before they are loaded, so that their writer has finished.
-const DEBOUNCE: Duration = Duration::from_millis(250);
+const DEBOUNCE_DELAY: Duration = Duration::from_millis(250);
 /// The maximum number of reads per poll while the files keep changing.
 const READINGS_MAX: usize = 20;
 
@@ -26,31 +26,31 @@ pub(in crate::driver) struct PolledFiles {
     /// The fingerprint's key; secret, so that collisions cannot be constructed.
     secret: (u64, u64),
     /// The fingerprint of the contents in use.
-    settled: Option<u128>,
+    applied: Option<u128>,
     /// The error that was last reported.
-    rejected: Option<Rejected>,
-    pub(super) looks: u64,
+    rejected: Option<Rejection>,
+    pub(super) polls: u64,
 }
 
 impl PolledFiles {
     pub(in crate::driver) fn new() -> Self {
         Self {
             secret: (clock::entropy(), clock::entropy()),
-            settled: None,
+            applied: None,
             rejected: None,
-            looks: 0,
+            polls: 0,
         }
     }
 }
 
 #[derive(Clone, Debug, PartialEq, Eq)]
-enum Rejected {
+enum Rejection {
     Contents(u128),
     Unreadable(String),
 }
 
 /// The files' fingerprint and, if they are new and stable, the identity loaded from them.
-type Reading = Result<(u128, Option<Result<Identity, Error>>), Error>;
+type PollResult = Result<(u128, Option<Result<Identity, Error>>), Error>;
 
 pub(in crate::driver) async fn watch(driver: Weak<Driver>, paths: FilePaths, interval: Duration) {
     loop {
@@ -59,10 +59,10 @@ pub(in crate::driver) async fn watch(driver: Weak<Driver>, paths: FilePaths, int
         };
 
         let rule = upgraded.setup().config.name_rule();
-        let polled = lock(&upgraded.settings).watched.clone();
+        let polled = lock(&upgraded.settings).polled_files.clone();
         drop(upgraded); // do not keep it alive while reading
 
-        let Some(reading) = steady(&paths, rule, &polled).await else {
+        let Some(reading) = read_until_stable(&paths, rule, &polled).await else {
             return;
         };
 
@@ -76,20 +76,20 @@ pub(in crate::driver) async fn watch(driver: Weak<Driver>, paths: FilePaths, int
 }
 
 /// Reads until two readings in a row are the same. `None` once the runtime ends.
-async fn steady(
+async fn read_until_stable(
     paths: &FilePaths,
     rule: Option<NameRule>,
     polled: &PolledFiles,
-) -> Option<Reading> {
+) -> Option<PollResult> {
     let secret = polled.secret;
-    let applied = polled.settled;
+    let applied = polled.applied;
 
     let mut last = None;
     for _ in 0..READINGS_MAX {
         let paths = paths.clone();
         let rule = rule.clone();
         let previous = last.clone();
-        let task = spawn_blocking(move || -> Reading {
+        let task = spawn_blocking(move || -> PollResult {
             let files = Files::read(&paths)?;
             let contents = files.fingerprint(secret);
 
@@ -112,7 +112,7 @@ async fn steady(
         }
 
         last = Some(current);
-        sleep(DEBOUNCE).await;
+        sleep(DEBOUNCE_DELAY).await;
     }
 
     let source = std::io::Error::other("they keep changing");
@@ -125,33 +125,33 @@ async fn steady(
 impl Driver {
     /// Applies new contents. Invalid files are retried at each poll, since a certificate may become
     /// valid later.
-    fn apply_files(&self, reading: Reading) {
-        lock(&self.settings).watched.looks += 1;
+    fn apply_files(&self, reading: PollResult) {
+        lock(&self.settings).polled_files.polls += 1;
 
         let (rejection, error) = match reading {
-            Err(error) => (Rejected::Unreadable(error.to_string()), error),
+            Err(error) => (Rejection::Unreadable(error.to_string()), error),
             Ok((_, None)) => return,
             Ok((contents, Some(loaded))) => {
                 let applied = match loaded {
-                    Ok(new) if self.is_given(&new) => Ok(()),
+                    Ok(new) if self.is_already_supplied(&new) => Ok(()),
                     Ok(new) => self.apply_identity(new),
                     Err(error) => Err(error),
                 };
                 let Err(error) = applied else {
-                    let watched = &mut lock(&self.settings).watched;
-                    watched.settled = Some(contents);
+                    let watched = &mut lock(&self.settings).polled_files;
+                    watched.applied = Some(contents);
                     watched.rejected = None;
                     return;
                 };
-                (Rejected::Contents(contents), error)
+                (Rejection::Contents(contents), error)
             }
         };
 
         let mut settings = lock(&self.settings);
         // If the earlier contents are restored, they must be checked again.
-        settings.watched.settled = None;
-        let is_new = settings.watched.rejected.as_ref() != Some(&rejection);
-        settings.watched.rejected = Some(rejection);
+        settings.polled_files.applied = None;
+        let is_new = settings.polled_files.rejected.as_ref() != Some(&rejection);
+        settings.polled_files.rejected = Some(rejection);
         drop(settings);
 
         if is_new {
@@ -159,10 +159,10 @@ impl Driver {
         }
     }
 
-    fn is_given(&self, identity: &Identity) -> bool {
+    fn is_already_supplied(&self, identity: &Identity) -> bool {
         lock(&self.settings)
-            .given
+            .supplied_identity
             .as_ref()
-            .is_some_and(|supplied| supplied.holds(identity))
+            .is_some_and(|supplied| supplied.includes(identity))
     }
 }

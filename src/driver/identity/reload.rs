@@ -18,7 +18,7 @@ use crate::{
     types::{error::OneLine, node::days_left},
     util::{
         clock,
-        sync::{DeferredLogs, lock},
+        sync::{AfterUnlock, lock},
         task::spawn_blocking,
     },
 };
@@ -26,25 +26,25 @@ use crate::{
 /// Reload statistics since the handle was created.
 #[derive(Clone, Debug, Default)]
 pub(in crate::driver) struct Renewals {
-    taken: u64,
+    succeeded: u64,
     pub(in crate::driver) failed: u64,
-    last: Option<SystemTime>,
+    last_success: Option<SystemTime>,
     /// The expiry of the issuer that the node serves.
-    pub(super) issuer_end: Option<SystemTime>,
+    pub(super) issuer_expiry: Option<SystemTime>,
     /// Cached, because finding the issuer of a long list is slow.
     lists: Vec<ListStats>,
     /// A list that revokes this node's own certificate, kept so that it is reported once.
-    refused: Option<Bytes>,
+    refused_list: Option<Bytes>,
     /// The serial number of the node's certificate, if a list has revoked it.
-    revoked: Option<String>,
+    revoked_serial: Option<String>,
     /// The serial number of the node's certificate, while an issuer reports it as revoked without
     /// proof and none contradicts it.
     #[cfg(any(feature = "authority", all(feature = "control", unix)))]
-    pub(super) called_revoked: Option<String>,
+    pub(super) allegedly_revoked_serial: Option<String>,
 }
 
 impl Renewals {
-    pub(in crate::driver) fn of(identity: Option<&Identity>) -> Self {
+    pub(in crate::driver) fn new(identity: Option<&Identity>) -> Self {
         Self {
             lists: identity.map(list_stats).unwrap_or_default(),
             ..Self::default()
@@ -53,7 +53,7 @@ impl Renewals {
 
     /// The lists whose successors are overdue.
     pub(super) fn stale_lists(&self, now: SystemTime) -> Vec<ListStats> {
-        let lists = self.lists.iter().map(|list| list.at(now));
+        let lists = self.lists.iter().map(|list| list.evaluated_at(now));
         lists.filter(|list| list.stale).collect()
     }
 }
@@ -64,20 +64,20 @@ impl Settings {
         self.identity = Some(identity);
     }
 
-    pub(super) fn note_revoked(&mut self, identity: &Identity) {
-        self.renewals.revoked = Some(identity.serial().into());
+    pub(super) fn mark_revoked(&mut self, identity: &Identity) {
+        self.renewals.revoked_serial = Some(identity.serial().into());
     }
 
     /// Marks the certificate as revoked if a list of `refused` revokes it. Such a list never
     /// becomes active, so the fact is stored separately.
-    fn note_refused_lists(&mut self, refused: &Identity) {
+    fn mark_if_revoked_by(&mut self, refused: &Identity) {
         let Some(current) = self.identity.clone() else {
             return;
         };
 
         let with_new_lists = current.with_lists_of(refused);
         if with_new_lists.is_revoked(clock::wall_now()) {
-            self.note_revoked(&with_new_lists);
+            self.mark_revoked(&with_new_lists);
         }
     }
 }
@@ -92,7 +92,7 @@ fn list_stats(identity: &Identity) -> Vec<ListStats> {
 /// A completed reload. Logged after `settings` is unlocked, since a log subscriber may read them.
 struct Reloaded {
     identity: Identity,
-    closed: usize,
+    closed_connections: usize,
     /// The reason why one of the supplied revocation lists was left out.
     outdated_list: Option<Error>,
 }
@@ -101,7 +101,7 @@ impl Reloaded {
     fn log(&self) {
         let Self {
             identity,
-            closed,
+            closed_connections: closed,
             outdated_list,
         } = self;
         tracing::info!(
@@ -140,8 +140,8 @@ impl Driver {
         };
 
         let renewals = &settings.renewals;
-        renewals.revoked.as_deref() == Some(serial)
-            || renewals.called_revoked.as_deref() == Some(serial)
+        renewals.revoked_serial.as_deref() == Some(serial)
+            || renewals.allegedly_revoked_serial.as_deref() == Some(serial)
     }
 
     /// Validates a new identity and puts it in use.
@@ -175,7 +175,11 @@ impl Driver {
 
         // An unrelated change must not restore an identity that `reload_identity` or a peer's list
         // has replaced.
-        let known_identities = [&setup.checked.identity, &settings.given, &settings.identity];
+        let known_identities = [
+            &setup.checked.identity,
+            &settings.supplied_identity,
+            &settings.identity,
+        ];
         let new = new.filter(|new| !is_among(new, &known_identities));
 
         let mut change = None;
@@ -192,7 +196,7 @@ impl Driver {
         {
             identity.check_usable(policy, clock::wall_now())?;
             if let Some(run) = self.run() {
-                run.trust(identity, policy)?;
+                run.reload_trust(identity, policy)?;
             }
         }
 
@@ -212,10 +216,10 @@ impl Driver {
         policy: Policy,
     ) -> Result<Reloaded, Error> {
         let mut outdated_list = None;
-        if let Some(supplied) = &settings.given {
+        if let Some(supplied) = &settings.supplied_identity {
             new.check_same_node(supplied)?;
             // An outdated list never becomes active, so it need not block a renewal.
-            match new.check_successor(supplied) {
+            match new.check_replacement(supplied) {
                 Err(error) if new.is_renewal_of(supplied) => outdated_list = Some(error),
                 checked => checked?,
             }
@@ -228,7 +232,7 @@ impl Driver {
         };
 
         if let Err(error) = identity.check_usable(policy, clock::wall_now()) {
-            settings.note_refused_lists(&identity);
+            settings.mark_if_revoked_by(&identity);
             return Err(error);
         }
 
@@ -237,17 +241,17 @@ impl Driver {
             None => 0,
         };
 
-        settings.given = Some(match &settings.given {
+        settings.supplied_identity = Some(match &settings.supplied_identity {
             Some(supplied) => new.with_lists_of(supplied),
             None => new,
         });
         settings.set_identity(identity.clone());
-        settings.renewals.taken += 1;
-        settings.renewals.last = Some(clock::wall_now());
+        settings.renewals.succeeded += 1;
+        settings.renewals.last_success = Some(clock::wall_now());
 
         Ok(Reloaded {
             identity,
-            closed,
+            closed_connections: closed,
             outdated_list,
         })
     }
@@ -261,12 +265,16 @@ impl Driver {
             not_after,
             renew_by: settings.identity.as_ref().map(Identity::renew_by),
             days_left: not_after.map(|not_after| days_left(not_after, now)),
-            looks: settings.watched.looks,
-            renewals: renewals.taken,
+            looks: settings.polled_files.polls,
+            renewals: renewals.succeeded,
             failed_renewals: renewals.failed,
-            last_renewal: renewals.last,
-            issuer_not_after: renewals.issuer_end,
-            revocation_lists: renewals.lists.iter().map(|list| list.at(now)).collect(),
+            last_renewal: renewals.last_success,
+            issuer_not_after: renewals.issuer_expiry,
+            revocation_lists: renewals
+                .lists
+                .iter()
+                .map(|list| list.evaluated_at(now))
+                .collect(),
         }
     }
 
@@ -279,7 +287,7 @@ impl Driver {
             advice = "correct the files, and reload",
             "identity reload failed; keeping the old identity"
         );
-        self.publish_own(
+        self.publish_local_event(
             EventKind::IdentityReloadFailed,
             EventData::Reason(error.to_string()),
         );
@@ -290,7 +298,7 @@ impl Driver {
 
     /// Adds intermediate CAs to the identity in use, so that their revocation lists can be
     /// verified.
-    pub(super) fn learn(&self, presented: Vec<CertificateDer<'static>>) {
+    pub(super) fn add_authorities(&self, presented: Vec<CertificateDer<'static>>) {
         let Some(run) = self.run() else { return };
         let mut settings = lock(&self.settings);
         let Some(current) = &settings.identity else {
@@ -303,13 +311,13 @@ impl Driver {
         }
 
         let identity = current.with_authorities(new);
-        if run.trust(&identity, settings.policy).is_ok() {
+        if run.reload_trust(&identity, settings.policy).is_ok() {
             settings.set_identity(identity);
         }
     }
 
     /// Adds the lists of an earlier run, unless they revoke this node. Its peers will report that.
-    pub(in crate::driver) fn take_saved_lists(&self, saved: &Identity) {
+    pub(in crate::driver) fn apply_saved_lists(&self, saved: &Identity) {
         let mut settings = lock(&self.settings);
         // The identity may have been reloaded meanwhile.
         let Some(current) = settings.identity.clone() else {
@@ -326,9 +334,9 @@ impl Driver {
     }
 
     /// Verifies a revocation list from a peer, and applies it if it is newer.
-    fn take_list(&self, from: &NodeId, list: &List) {
+    fn apply_peer_list(&self, from: &NodeId, list: &List) {
         let Some(run) = self.run() else { return };
-        let mut log = DeferredLogs::default();
+        let mut log = AfterUnlock::default();
         let has_state_dir = self.state_file().is_some();
 
         let mut settings = lock(&self.settings);
@@ -337,8 +345,8 @@ impl Driver {
         };
 
         let (verdict, failure) = match current.with_list_of_peer(&list.bytes, &list.age) {
-            ListOutcome::Known => (ListVerdict::Known, None),
-            ListOutcome::Bad(error) => {
+            ListOutcome::NotNewer => (ListVerdict::Known, None),
+            ListOutcome::Invalid(error) => {
                 log.push(move || {
                     tracing::debug!(
                         target: "phalanx::driver::identity_reload",
@@ -349,11 +357,13 @@ impl Driver {
                 });
                 (ListVerdict::Bad, None)
             }
-            ListOutcome::News(identity) => match run.trust(&identity, settings.policy) {
+            ListOutcome::Newer(identity) => match run.reload_trust(&identity, settings.policy) {
                 Ok(closed) => {
                     settings.set_identity((*identity).clone());
                     if has_state_dir {
-                        run.saving.lists.set(&identity, settings.given.as_ref());
+                        run.saving
+                            .lists
+                            .set(&identity, settings.supplied_identity.as_ref());
                     }
                     log.push(move || {
                         tracing::info!(
@@ -364,13 +374,13 @@ impl Driver {
                             "a newer revocation list is in force"
                         );
                     });
-                    (ListVerdict::News, None)
+                    (ListVerdict::Newer, None)
                 }
                 // The list revokes this node. All peers will refuse it, so report why.
                 Err(error) => {
-                    settings.note_refused_lists(&identity);
-                    let is_new = settings.renewals.refused.as_ref() != Some(&list.bytes);
-                    settings.renewals.refused = Some(list.bytes.clone());
+                    settings.mark_if_revoked_by(&identity);
+                    let is_new = settings.renewals.refused_list.as_ref() != Some(&list.bytes);
+                    settings.renewals.refused_list = Some(list.bytes.clone());
                     (ListVerdict::Known, is_new.then_some(error))
                 }
             },
@@ -379,7 +389,7 @@ impl Driver {
         drop(settings);
         drop(log);
 
-        run.step(|protocol, now| protocol.list_judged(from, verdict, now));
+        run.step(|protocol, now| protocol.on_list_verdict(from, verdict, now));
         if let Some(error) = failure {
             self.report_failed_reload(&error);
         }
@@ -391,12 +401,12 @@ fn is_among(identity: &Identity, candidates: &[&Option<Identity>]) -> bool {
         .iter()
         .copied()
         .flatten()
-        .any(|candidate| candidate.holds(identity))
+        .any(|candidate| candidate.includes(identity))
 }
 
 /// Learns intermediate CAs from peers' chains. With the roots alone, their revocation lists could
 /// not be verified.
-pub(in crate::driver) async fn take_authorities(
+pub(in crate::driver) async fn learn_authorities(
     driver: Weak<Driver>,
     presented: Arc<NewAuthorities>,
 ) {
@@ -405,7 +415,7 @@ pub(in crate::driver) async fn take_authorities(
         let driver = driver.clone();
         let learning = spawn_blocking(move || {
             if let Some(driver) = driver.upgrade() {
-                driver.learn(new);
+                driver.add_authorities(new);
             }
         });
         if learning.await.is_err() {
@@ -416,7 +426,7 @@ pub(in crate::driver) async fn take_authorities(
 
 /// Verifies peers' revocation lists one at a time, on the blocking pool because a long list is
 /// slow.
-pub(in crate::driver) async fn judge_lists(
+pub(in crate::driver) async fn verify_peer_lists(
     driver: Weak<Driver>,
     mut lists: mpsc::Receiver<(NodeId, List)>,
 ) {
@@ -424,7 +434,7 @@ pub(in crate::driver) async fn judge_lists(
         let driver = driver.clone();
         let verifying = spawn_blocking(move || {
             if let Some(driver) = driver.upgrade() {
-                driver.take_list(&from, &list);
+                driver.apply_peer_list(&from, &list);
             }
         });
         if verifying.await.is_err() {
@@ -435,18 +445,18 @@ pub(in crate::driver) async fn judge_lists(
 
 /// The current lists for the core, each under its partition's id. A CA's newest list also goes
 /// under the CA's id, the only one that version 0.1 knows.
-pub(in crate::driver) fn lists_of(identity: &Identity) -> Vec<List> {
+pub(in crate::driver) fn lists_to_announce(identity: &Identity) -> Vec<List> {
     let lists = identity.lists();
     let mut announced = Vec::new();
     for list in &lists {
         let plain_lists_of_issuer = lists
             .iter()
-            .filter(|other| other.is_plain && other.issuer == list.issuer);
-        let is_newest = plain_lists_of_issuer.max_by_key(|other| &other.age) == Some(list);
+            .filter(|other| other.is_legacy_compatible && other.issuer == list.issuer);
+        let is_newest = plain_lists_of_issuer.max_by_key(|other| &other.recency) == Some(list);
 
         let under_partition = List {
-            issuer: list.part,
-            age: list.age.clone(),
+            issuer: list.scope_id,
+            age: list.recency.clone(),
             bytes: list.der.clone(),
             is_alias: is_newest,
         };
@@ -455,7 +465,7 @@ pub(in crate::driver) fn lists_of(identity: &Identity) -> Vec<List> {
         if is_newest {
             let under_issuer = List {
                 issuer: list.issuer,
-                age: list.age.clone(),
+                age: list.recency.clone(),
                 bytes: list.der.clone(),
                 is_alias: false,
             };

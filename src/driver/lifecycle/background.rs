@@ -32,12 +32,12 @@ enum Task {
 #[derive(Default)]
 pub(in crate::driver) struct BackgroundTasks {
     /// The id of the run that started the tasks.
-    begun_in: u64,
+    run_id: u64,
     running: Vec<(Task, AbortHandle)>,
 }
 
 impl Setup {
-    fn background(&self) -> Vec<Task> {
+    fn background_tasks(&self) -> Vec<Task> {
         let mut tasks = vec![Task::Advertise(self.checked.advertise.clone())];
         for seed in self.checked.seeds.iter().cloned().map(Task::Seed) {
             if !tasks.contains(&seed) {
@@ -68,13 +68,13 @@ impl Driver {
     ) -> mpsc::Receiver<SeedOutcome> {
         let mut background = lock(&self.background);
         let setup = self.setup(); // a concurrent change waits at the lock, then adjusts the tasks
-        let desired = setup.background();
+        let desired = setup.background_tasks();
         let (first_outcome, outcomes) = mpsc::channel(desired.len() + other_origins.len());
 
-        background.begun_in = run.run_id;
+        background.run_id = run.run_id;
         background.running.clear();
         for kind in desired {
-            let task = self.begin(run, &kind, &first_outcome);
+            let task = self.spawn_background_task(run, &kind, &first_outcome);
             background.running.push((kind, task));
         }
 
@@ -88,11 +88,11 @@ impl Driver {
     /// Aborts and starts tasks to match a changed configuration.
     pub(super) fn update_background(self: &Arc<Self>, run: &Arc<Running>) {
         let mut background = lock(&self.background);
-        if background.begun_in != run.run_id {
+        if background.run_id != run.run_id {
             return; // the start in progress spawns them
         }
 
-        let desired = self.setup().background();
+        let desired = self.setup().background_tasks();
         let obsolete = background
             .running
             .extract_if(.., |(kind, _)| !desired.contains(kind));
@@ -104,13 +104,13 @@ impl Driver {
         for kind in desired {
             let is_running = background.running.iter().any(|(other, _)| *other == kind);
             if !is_running {
-                let task = self.begin(run, &kind, &first_outcome);
+                let task = self.spawn_background_task(run, &kind, &first_outcome);
                 background.running.push((kind, task));
             }
         }
     }
 
-    fn begin(
+    fn spawn_background_task(
         self: &Arc<Self>,
         run: &Arc<Running>,
         kind: &Task,
@@ -131,8 +131,10 @@ impl Driver {
             Task::Watch(files, interval) => {
                 run.spawn(file_polling::watch(Arc::downgrade(self), files, interval))
             }
-            Task::Advertise(Some(address)) => run.spawn(advertise::follow_given(weak_run, address)),
-            Task::Advertise(None) => run.spawn(advertise::follow_host(weak_run)),
+            Task::Advertise(Some(address)) => {
+                run.spawn(advertise::follow_configured_address(weak_run, address))
+            }
+            Task::Advertise(None) => run.spawn(advertise::follow_detected_address(weak_run)),
         }
     }
 }

@@ -9,27 +9,27 @@ use std::{
 use tokio::{sync::mpsc, task::spawn_blocking, time::timeout};
 
 use crate::driver::{
-    Driver, ParticipantDuty, TableInput, core_clock, delivery::providers::Providers,
+    Driver, LifecycleRequest, TableInput, core_clock, delivery::providers::Providers,
     running::Running,
 };
 
 /// How long the first sync waits for providers to apply the state.
-const APPLY_MAX: Duration = Duration::from_secs(10);
+const APPLY_TIMEOUT: Duration = Duration::from_secs(10);
 /// How long the first sync waits for the participant. A peer must not delay it indefinitely.
-const PARTICIPANT_MAX: Duration = Duration::from_secs(600);
+const PARTICIPANT_TIMEOUT: Duration = Duration::from_secs(600);
 
 impl Running {
     /// Marks the node as synced once its readers have applied the peers' state, and its participant
     /// is ready.
     pub(in crate::driver) fn finish_sync(&self, driver: &Driver, peers: usize) {
         driver.watchers.notify_tables(&TableInput::Synced);
-        let feed_barrier = mark_feeds(driver);
+        let feed_barrier = queue_feed_barrier(driver);
         let must_compare = driver.has_records_to_compare();
 
         let providers = Arc::clone(&driver.providers);
         let synced = Arc::clone(&self.synced);
         let run = self.this.clone();
-        let ready = driver.ask_participant(ParticipantDuty::BecomeReady);
+        let ready = driver.request_from_participant(LifecycleRequest::BecomeReady);
 
         self.spawn(async move {
             if must_compare {
@@ -39,17 +39,17 @@ impl Running {
             }
 
             await_readers(feed_barrier, &providers).await;
-            let _ = timeout(PARTICIPANT_MAX, ready).await;
+            let _ = timeout(PARTICIPANT_TIMEOUT, ready).await;
 
-            take_jobs(&run);
+            mark_run_synced(&run);
             synced.send_replace(Some(peers));
         });
     }
 
     /// Ends the waits for a sync once the readers have applied inherited state. An upgrade must not
     /// leave a node less ready than it was.
-    pub(in crate::driver) fn settle_for_inherited(&self, driver: &Driver) {
-        let feed_barrier = mark_feeds(driver);
+    pub(in crate::driver) fn finish_inherited_sync(&self, driver: &Driver) {
+        let feed_barrier = queue_feed_barrier(driver);
         let providers = Arc::clone(&driver.providers);
         let synced = Arc::clone(&self.synced);
         let run = self.this.clone();
@@ -57,7 +57,7 @@ impl Running {
         self.spawn(async move {
             await_readers(feed_barrier, &providers).await;
 
-            take_jobs(&run);
+            mark_run_synced(&run);
             synced.send_modify(|peers| *peers = peers.or(Some(0)));
         });
     }
@@ -70,18 +70,18 @@ fn report_vanished_page(run: &Weak<Running>, peers: usize) -> Option<bool> {
     run.read_core(|core| driver.report_vanished_page(core, peers))
 }
 
-fn take_jobs(run: &Weak<Running>) {
+fn mark_run_synced(run: &Weak<Running>) {
     if let Some(run) = run.upgrade()
         && let Some(driver) = run.driver()
     {
-        driver.lifecycle.note_synced(&run);
+        driver.lifecycle.mark_synced(&run);
     }
 }
 
 /// Returns a channel that closes once all maps and tables have applied the changes so far.
-fn mark_feeds(driver: &Driver) -> mpsc::Receiver<()> {
+fn queue_feed_barrier(driver: &Driver) -> mpsc::Receiver<()> {
     let (barrier, feed_barrier) = mpsc::channel(1);
-    driver.watchers.notify_tables(&TableInput::Mark(barrier));
+    driver.watchers.notify_tables(&TableInput::Barrier(barrier));
     feed_barrier
 }
 
@@ -89,23 +89,23 @@ fn mark_feeds(driver: &Driver) -> mpsc::Receiver<()> {
 /// node's maps are complete.
 async fn await_readers(feed_barrier: mpsc::Receiver<()>, providers: &Providers) {
     let (barrier, provider_barrier) = mpsc::channel(1);
-    providers.mark(&barrier);
+    providers.queue_barrier(&barrier);
     drop(barrier); // the providers drop the clones
 
-    let applied = timeout(APPLY_MAX, await_marks(provider_barrier)).await;
+    let applied = timeout(APPLY_TIMEOUT, await_barrier(provider_barrier)).await;
     if applied.is_err() {
         tracing::warn!(
             target: "phalanx::driver::running",
             advice = "look for locks or slow I/O in it; the records still follow",
-            "a provider has not applied the initial state within {APPLY_MAX:?}; continuing"
+            "a provider has not applied the initial state within {APPLY_TIMEOUT:?}; continuing"
         );
     }
 
-    await_marks(feed_barrier).await;
+    await_barrier(feed_barrier).await;
 }
 
-async fn await_marks(mut barrier: mpsc::Receiver<()>) {
-    if core_clock::paused().is_some() && !barrier.is_closed() {
+async fn await_barrier(mut barrier: mpsc::Receiver<()>) {
+    if core_clock::paused_runtime().is_some() && !barrier.is_closed() {
         // A blocking task keeps paused time from advancing while a thread works.
         let _ = spawn_blocking(move || barrier.blocking_recv()).await;
     } else {

@@ -8,10 +8,10 @@ use crate::{driver::Driver, util::sync::lock};
 
 /// The maximum number of queued requests; further ones are skipped. The node waits for each
 /// request, so only a participant that hangs reaches this limit.
-const DUTIES_MAX: usize = 8;
+const REQUESTS_MAX: usize = 8;
 
 /// A step for which the node waits. The participant drops the reply's sender when it is done.
-pub(crate) enum ParticipantDuty {
+pub(crate) enum LifecycleRequest {
     /// Get from the peers whatever must be ready before the node counts as synced.
     BecomeReady,
     /// Send the peers all that they are missing. The participant limits the time.
@@ -26,46 +26,46 @@ pub(crate) enum ParticipantDuty {
     Import(Vec<u8>),
 }
 
-pub(crate) type DutyReply = oneshot::Sender<Vec<u8>>;
-pub(crate) type ParticipantDuties = mpsc::Receiver<(ParticipantDuty, DutyReply)>;
+pub(crate) type LifecycleReply = oneshot::Sender<Vec<u8>>;
+pub(crate) type LifecycleRequests = mpsc::Receiver<(LifecycleRequest, LifecycleReply)>;
 
 #[derive(Default)]
 pub(in crate::driver) struct ParticipantLink {
-    duties: Option<mpsc::Sender<(ParticipantDuty, DutyReply)>>,
+    requests: Option<mpsc::Sender<(LifecycleRequest, LifecycleReply)>>,
     /// The state of the previous process, until a participant is attached.
     inherited: Option<Vec<u8>>,
 }
 
 impl Driver {
     /// Makes the caller the node's participant, until it drops the result.
-    pub(crate) fn participate(&self) -> ParticipantDuties {
-        let (sender, requests) = mpsc::channel(DUTIES_MAX);
+    pub(crate) fn participate(&self) -> LifecycleRequests {
+        let (sender, requests) = mpsc::channel(REQUESTS_MAX);
         let mut link = lock(&self.participant);
 
         if let Some(state) = link.inherited.take() {
             // Nobody waits for the reply any more.
             let (reply, _) = oneshot::channel();
-            let _ = sender.try_send((ParticipantDuty::Import(state), reply));
+            let _ = sender.try_send((LifecycleRequest::Import(state), reply));
         }
 
-        link.duties = Some(sender);
+        link.requests = Some(sender);
         requests
     }
 
     /// Sends a request to the participant. The result is ready once the request is handled, and
     /// immediately if the node has no participant.
-    pub(in crate::driver) fn ask_participant(
+    pub(in crate::driver) fn request_from_participant(
         &self,
-        request: ParticipantDuty,
+        request: LifecycleRequest,
     ) -> oneshot::Receiver<Vec<u8>> {
         let (reply, reply_receiver) = oneshot::channel();
 
         let mut link = lock(&self.participant);
-        if let Some(requests) = &link.duties
+        if let Some(requests) = &link.requests
             && !requests.is_closed()
         {
             let _ = requests.try_send((request, reply)); // a failure drops `reply`
-        } else if let ParticipantDuty::Import(state) = request {
+        } else if let LifecycleRequest::Import(state) = request {
             link.inherited = Some(state);
         }
         reply_receiver

@@ -9,7 +9,7 @@ use std::{
 
 use crate::{
     Config, ConfigFault, Error, EventData, EventKind, Sign, StateType, Status, Updated,
-    config::Checked,
+    config::CheckedConfig,
     driver::Driver,
     proto::{
         ProtocolConfig, RoleRules, Signed,
@@ -24,38 +24,38 @@ struct Switch {
     key: &'static str,
     /// The first type identifies the switch.
     types: &'static [StateType],
-    get: fn(&mut Config) -> &mut bool,
+    flag: fn(&mut Config) -> &mut bool,
 }
 
 const SWITCHES: [Switch; 4] = [
     Switch {
         key: "sync-health",
         types: &[StateType::HEALTH],
-        get: |config| &mut config.sync_health,
+        flag: |config| &mut config.sync_health,
     },
     Switch {
         key: "sync-circuit-breaker",
         types: &[StateType::CIRCUIT_BREAKER],
-        get: |config| &mut config.sync_circuit_breaker,
+        flag: |config| &mut config.sync_circuit_breaker,
     },
     Switch {
         key: "sync-drain",
         types: &[StateType::DRAIN, StateType::DRAIN_PROGRESS],
-        get: |config| &mut config.sync_drain,
+        flag: |config| &mut config.sync_drain,
     },
     Switch {
         key: "sync-conntrack",
         types: &[StateType::CONNTRACK],
-        get: |config| &mut config.sync_conntrack,
+        flag: |config| &mut config.sync_conntrack,
     },
 ];
 
 /// The built-in types that a configuration does not share.
-pub(in crate::driver) fn switched_off(config: &Config) -> BTreeSet<StateType> {
+pub(in crate::driver) fn disabled_types(config: &Config) -> BTreeSet<StateType> {
     let mut config = config.clone();
     SWITCHES
         .iter()
-        .filter(|switch| !*(switch.get)(&mut config))
+        .filter(|switch| !*(switch.flag)(&mut config))
         .flat_map(|switch| switch.types)
         .cloned()
         .collect()
@@ -64,12 +64,12 @@ pub(in crate::driver) fn switched_off(config: &Config) -> BTreeSet<StateType> {
 /// The current configuration. Current tags, switched types and identity are stored separately.
 pub(in crate::driver) struct Setup {
     pub(in crate::driver) config: Config,
-    pub(in crate::driver) checked: Checked,
+    pub(in crate::driver) checked: CheckedConfig,
 }
 
 impl Setup {
     /// Makes paths absolute, since a daemonising application may change its directory.
-    pub(in crate::driver) fn new(mut config: Config, checked: Checked) -> Self {
+    pub(in crate::driver) fn new(mut config: Config, checked: CheckedConfig) -> Self {
         config.zone.clone_from(&checked.zone);
 
         let Config {
@@ -110,7 +110,7 @@ impl Driver {
     pub(crate) fn update_config(self: &Arc<Self>, config: Config) -> Result<Updated, Error> {
         let config = config.with_default_files();
         let checked = config.check()?; // reads files: before any lock
-        self.check_name(&config, &checked)?;
+        self.check_node_id(&config, &checked)?;
         let setup = Setup::new(config, checked);
         let Setup { config, checked } = &setup;
 
@@ -142,7 +142,7 @@ impl Driver {
 
         let setup = Arc::new(setup);
         *write(&self.setup) = Arc::clone(&setup);
-        self.lifecycle.note_enabled(setup.config.enabled);
+        self.lifecycle.set_enabled(setup.config.enabled);
         self.batch_len.store(setup.config.max_batch_size, SeqCst);
 
         if let Some(run) = self.run() {
@@ -151,10 +151,10 @@ impl Driver {
             self.update_background(&run);
         }
 
-        self.put_tags(setup.config.tags.clone());
+        self.set_tags_locked(setup.config.tags.clone());
         for switch in &SWITCHES {
-            let on = *(switch.get)(&mut setup.config.clone());
-            self.switch(switch, on);
+            let on = *(switch.flag)(&mut setup.config.clone());
+            self.set_switch(switch, on);
         }
 
         for change in &changes {
@@ -171,14 +171,15 @@ impl Driver {
     }
 
     /// Refuses a change of node id: providers and tables depend on it.
-    fn check_name(&self, config: &Config, checked: &Checked) -> Result<(), Error> {
+    fn check_node_id(&self, config: &Config, checked: &CheckedConfig) -> Result<(), Error> {
         if checked.node_id == self.node_id {
             return Ok(());
         }
 
         let identity = checked.identity.as_ref();
         let identity_has_id = identity.is_some_and(|identity| identity.node_id().is_some());
-        let names_no_node = config.has_no_name() && checked.enrolment.is_none() && !identity_has_id;
+        let names_no_node =
+            config.has_auto_node_id() && checked.enrolment.is_none() && !identity_has_id;
         if names_no_node {
             return Ok(());
         }
@@ -201,8 +202,8 @@ impl Driver {
 
         for switch in &SWITCHES {
             let mut types = switch.types.iter();
-            let is_off = types.any(|state_type| read(&self.off).contains(state_type));
-            *(switch.get)(&mut config) = !is_off;
+            let is_off = types.any(|state_type| read(&self.disabled_types).contains(state_type));
+            *(switch.flag)(&mut config) = !is_off;
         }
 
         config.tags.clone_from(&settings.tags);
@@ -239,8 +240,8 @@ impl Driver {
             dead_node_reclaim: config.dead_node_reclaim,
             tombstone_ttl: config.tombstone_ttl,
             max_connections: config.max_connections,
-            kept_connections: config.kept_connections,
-            disabled: read(&self.off).clone(),
+            overlay_degree: config.kept_connections,
+            disabled: read(&self.disabled_types).clone(),
             signed: match config.sign {
                 Sign::All => Signed::All,
                 Sign::Claims if config.sign_types.is_empty() => Signed::None,
@@ -248,20 +249,20 @@ impl Driver {
             },
             roles: RoleRules {
                 mode: config.roles,
-                further: config.guard_types.iter().cloned().collect(),
+                extra_types: config.guard_types.iter().cloned().collect(),
             },
         };
 
         if config.fast_detection {
-            settings.detecting_fast()
+            settings.with_fast_detection()
         } else {
             settings
         }
     }
 
     /// The configuration key that switches a type off here, if it is off.
-    pub(crate) fn switch_off(&self, state_type: &StateType) -> Option<&'static str> {
-        let disabled_types = read(&self.off);
+    pub(crate) fn disabling_key(&self, state_type: &StateType) -> Option<&'static str> {
+        let disabled_types = read(&self.disabled_types);
         if disabled_types.is_empty() || !disabled_types.contains(state_type) {
             return None;
         }
@@ -282,22 +283,22 @@ impl Driver {
         })?;
 
         let _guard = lock(&self.updating);
-        Ok(self.switch(switch, on))
+        Ok(self.set_switch(switch, on))
     }
 
     /// Like `set_sync`, for callers that hold `updating`.
-    fn switch(&self, switch: &Switch, on: bool) -> bool {
+    fn set_switch(&self, switch: &Switch, on: bool) -> bool {
         let state_type = &switch.types[0];
-        let is_on = !read(&self.off).contains(state_type);
+        let is_on = !read(&self.disabled_types).contains(state_type);
         if is_on == on {
             return false;
         }
 
         for switched_type in switch.types {
             if on {
-                write(&self.off).remove(switched_type);
+                write(&self.disabled_types).remove(switched_type);
             } else {
-                write(&self.off).insert(switched_type.clone());
+                write(&self.disabled_types).insert(switched_type.clone());
             }
             self.command(|protocol, now| protocol.set_sync(switched_type, on, now));
 
@@ -310,11 +311,11 @@ impl Driver {
             state_type: state_type.to_string(),
             on,
         };
-        self.publish_own(EventKind::SyncSwitched, data);
+        self.publish_local_event(EventKind::SyncSwitched, data);
 
         if on {
             self.providers
-                .offer_if(|provided_type| switch.types.contains(provided_type));
+                .request_all_records(|provided_type| switch.types.contains(provided_type));
         }
         true
     }

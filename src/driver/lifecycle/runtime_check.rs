@@ -15,7 +15,7 @@ pub(in crate::driver) fn check() -> Result<(), Error> {
     let probed = catch_unwind(|| {
         drop(tokio::time::sleep(Duration::ZERO));
         // The in-memory network needs no sockets.
-        if core_clock::paused().is_none() {
+        if core_clock::paused_runtime().is_none() {
             drop(socket()); // a failure is reported when the node binds
         }
     });
@@ -46,7 +46,7 @@ mod tests {
     }
 
     #[test]
-    fn a_runtime_without_time_or_sockets_is_none() {
+    fn a_runtime_without_timers_or_sockets_is_refused() {
         assert!(passes_check(Builder::new_current_thread().enable_all()));
 
         for builder in [

@@ -12,7 +12,7 @@ use tokio::sync::watch;
 use crate::{
     Membership, NodeId, Status,
     driver::running::Running,
-    types::members::{JobShare, LiveMembers, MemberSnapshot},
+    types::members::{JobOwnership, LiveMembers, MemberSnapshot},
     util::sync::lock,
 };
 
@@ -35,7 +35,7 @@ struct Stage {
     run_id: u64,
     run: Option<Arc<Running>>,
     /// A call of `end` is closing the run.
-    ending: bool,
+    is_ending: bool,
     hand_over: HandOver,
     members: LiveMembers,
     is_disabled: bool,
@@ -44,20 +44,20 @@ struct Stage {
 }
 
 impl Stage {
-    fn is(&self, run_id: u64, status: Status) -> bool {
-        self.run_id == run_id && self.status == status && !self.ending
+    fn is_in(&self, run_id: u64, status: Status) -> bool {
+        self.run_id == run_id && self.status == status && !self.is_ending
     }
 
-    fn jobs(&self) -> JobShare {
+    fn jobs(&self) -> JobOwnership {
         if self.is_disabled {
-            return JobShare::All;
+            return JobOwnership::All;
         }
 
         match &self.synced_as {
-            Some(node_id) if self.is(self.run_id, Status::Running) => {
-                JobShare::OwnedBy(node_id.clone())
+            Some(node_id) if self.is_in(self.run_id, Status::Running) => {
+                JobOwnership::OwnedBy(node_id.clone())
             }
-            _ => JobShare::Nothing,
+            _ => JobOwnership::Nothing,
         }
     }
 
@@ -77,22 +77,22 @@ enum HandOver {
     None,
     InProgress,
     /// In progress, and a stop waits for the outcome.
-    Awaited,
+    StopWaiting,
     /// The next process serves. The last state stays readable until the stop.
     Done,
 }
 
 /// The outcome of `begin_start`.
-pub(in crate::driver) enum StartClaim {
+pub(in crate::driver) enum StartDecision {
     Granted(u64),
     /// The node is starting or running, or was stopped during the hand-over.
     Refused,
     /// Try again when this run has ended.
-    After(u64),
+    RetryAfter(u64),
 }
 
 /// The action that the caller of `begin_stop` must take.
-pub(in crate::driver) enum StopDuty {
+pub(in crate::driver) enum StopAction {
     Leave(Arc<Running>),
     CancelStart,
     /// End the run without a leave: another process has the node.
@@ -101,10 +101,10 @@ pub(in crate::driver) enum StopDuty {
 }
 
 impl Lifecycle {
-    pub(in crate::driver) fn begin_start(&self, is_taken_back: bool) -> StartClaim {
+    pub(in crate::driver) fn begin_start(&self, is_taken_back: bool) -> StartDecision {
         let mut stage = lock(&self.stage);
         if is_taken_back && stage.hand_over != HandOver::InProgress {
-            return StartClaim::Refused;
+            return StartDecision::Refused;
         }
 
         match stage.status {
@@ -115,17 +115,17 @@ impl Lifecycle {
                 };
                 self.enter(&mut stage, Status::Starting);
                 self.is_handed_over.send_replace(false);
-                StartClaim::Granted(stage.run_id)
+                StartDecision::Granted(stage.run_id)
             }
-            Status::Starting | Status::Running => StartClaim::Refused,
-            Status::Stopping => StartClaim::After(stage.run_id),
+            Status::Starting | Status::Running => StartDecision::Refused,
+            Status::Stopping => StartDecision::RetryAfter(stage.run_id),
         }
     }
 
     /// Lets `run` accept commands; `false` if it was stopped meanwhile.
     pub(in crate::driver) fn install(&self, run: &Arc<Running>) -> bool {
         let mut stage = lock(&self.stage);
-        let is_current = stage.is(run.run_id, Status::Starting);
+        let is_current = stage.is_in(run.run_id, Status::Starting);
         if is_current {
             stage.run = Some(Arc::clone(run));
             self.enter(&mut stage, Status::Running);
@@ -134,20 +134,20 @@ impl Lifecycle {
     }
 
     /// Returns the id of the run to stop, and the caller's part in stopping it.
-    pub(in crate::driver) fn begin_stop(&self) -> (u64, StopDuty) {
+    pub(in crate::driver) fn begin_stop(&self) -> (u64, StopAction) {
         let mut stage = lock(&self.stage);
         if stage.hand_over == HandOver::InProgress {
-            stage.hand_over = HandOver::Awaited; // also while stopped, which cancels the take-back
+            stage.hand_over = HandOver::StopWaiting; // also while stopped, which cancels the take-back
         }
 
         let action = match stage.status {
-            Status::Stopping if stage.hand_over == HandOver::Done => StopDuty::End,
-            Status::Stopping | Status::Stopped => StopDuty::Wait,
+            Status::Stopping if stage.hand_over == HandOver::Done => StopAction::End,
+            Status::Stopping | Status::Stopped => StopAction::Wait,
             Status::Starting | Status::Running => {
                 self.enter(&mut stage, Status::Stopping);
                 match &stage.run {
-                    Some(run) => StopDuty::Leave(Arc::clone(run)),
-                    None => StopDuty::CancelStart,
+                    Some(run) => StopAction::Leave(Arc::clone(run)),
+                    None => StopAction::CancelStart,
                 }
             }
         };
@@ -158,11 +158,11 @@ impl Lifecycle {
     /// next start would find the port in use.
     pub(in crate::driver) fn end(&self, run_id: u64, close: impl FnOnce(&Running)) -> bool {
         let mut stage = lock(&self.stage);
-        if stage.run_id != run_id || stage.status == Status::Stopped || stage.ending {
+        if stage.run_id != run_id || stage.status == Status::Stopped || stage.is_ending {
             return false;
         }
 
-        stage.ending = true;
+        stage.is_ending = true;
         let run = stage.run.take();
         self.publish_members(&stage);
         drop(stage);
@@ -172,7 +172,7 @@ impl Lifecycle {
         }
 
         let mut stage = lock(&self.stage);
-        stage.ending = false;
+        stage.is_ending = false;
         self.enter(&mut stage, Status::Stopped);
         true
     }
@@ -205,13 +205,13 @@ impl Lifecycle {
         }
     }
 
-    pub(in crate::driver) fn note_enabled(&self, is_enabled: bool) {
+    pub(in crate::driver) fn set_enabled(&self, is_enabled: bool) {
         let mut stage = lock(&self.stage);
         stage.is_disabled = !is_enabled;
         self.publish_members(&stage);
     }
 
-    pub(super) fn note_synced(&self, run: &Running) {
+    pub(super) fn mark_synced(&self, run: &Running) {
         let mut stage = lock(&self.stage);
         if stage.run_id == run.run_id {
             stage.synced_as = Some(run.node_id.clone());
@@ -220,7 +220,7 @@ impl Lifecycle {
     }
 
     pub(in crate::driver) fn is_synced(&self) -> bool {
-        matches!(self.members.borrow().jobs, JobShare::OwnedBy(_))
+        matches!(self.members.borrow().jobs, JobOwnership::OwnedBy(_))
     }
 
     fn publish_members(&self, stage: &Stage) {
@@ -255,8 +255,8 @@ impl Lifecycle {
         lock(&self.stage).run_id
     }
 
-    pub(in crate::driver) fn is(&self, run_id: u64, status: Status) -> bool {
-        lock(&self.stage).is(run_id, status)
+    pub(in crate::driver) fn is_in(&self, run_id: u64, status: Status) -> bool {
+        lock(&self.stage).is_in(run_id, status)
     }
 
     /// The run that accepts commands.
@@ -296,7 +296,7 @@ impl Lifecycle {
     /// Returns `false` unless the run is running.
     pub(super) fn begin_hand_over(&self, run_id: u64) -> bool {
         let mut stage = lock(&self.stage);
-        let is_current = stage.is(run_id, Status::Running);
+        let is_current = stage.is_in(run_id, Status::Running);
         if is_current {
             stage.hand_over = HandOver::InProgress;
             self.enter(&mut stage, Status::Stopping);
@@ -312,7 +312,7 @@ impl Lifecycle {
         }
 
         self.is_handed_over.send_replace(true);
-        let is_stop_waiting = stage.hand_over == HandOver::Awaited;
+        let is_stop_waiting = stage.hand_over == HandOver::StopWaiting;
         stage.hand_over = HandOver::Done;
         is_stop_waiting
     }
@@ -323,6 +323,6 @@ impl Lifecycle {
     }
 
     pub(super) fn is_stop_waiting(&self) -> bool {
-        lock(&self.stage).hand_over == HandOver::Awaited
+        lock(&self.stage).hand_over == HandOver::StopWaiting
     }
 }

@@ -2,7 +2,7 @@
 
 use std::sync::{Arc, atomic::Ordering::SeqCst};
 
-use super::{runtime_check, stages::StartClaim, transitions::Transition};
+use super::{runtime_check, stages::StartDecision, transitions::Transition};
 #[cfg(feature = "metrics")]
 use crate::driver::monitoring::metrics_report;
 use crate::{
@@ -33,7 +33,7 @@ impl Driver {
             runtime_check::check()?;
         }
 
-        self.begin_threads()?; // tables work without a running node
+        self.start_threads()?; // tables work without a running node
         let runtime = tokio::runtime::Handle::try_current().ok();
 
         if !is_enabled {
@@ -48,13 +48,13 @@ impl Driver {
             .is_some_and(|initial| initial.is_taken_back);
         let run_id = loop {
             match self.lifecycle.begin_start(is_taken_back) {
-                StartClaim::Granted(run_id) => break run_id,
-                StartClaim::Refused => return Ok(None),
-                StartClaim::After(run_id) => self.lifecycle.ended(run_id).await,
+                StartDecision::Granted(run_id) => break run_id,
+                StartDecision::Refused => return Ok(None),
+                StartDecision::RetryAfter(run_id) => self.lifecycle.ended(run_id).await,
             }
         };
 
-        let mut attempt = Attempt {
+        let mut attempt = StartAttempt {
             driver: self,
             run_id,
             is_complete: false,
@@ -76,13 +76,16 @@ impl Driver {
         self.watch_enrolment(&run, saved.summary.epoch == 0);
         #[cfg(feature = "metrics")]
         run.spawn(metrics_report::report_periodically(Arc::downgrade(self)));
-        self.providers.offer_if(|_| true);
+        self.providers.request_all_records(|_| true);
 
         let fallback = saved.fallback(is_inherited);
-        run.saving.was_whole.store(fallback.is_some(), SeqCst);
-        self.restore(&run, saved, initial.fault).await;
+        run.saving.was_complete.store(fallback.is_some(), SeqCst);
+        self.restore(&run, saved, initial.read_error).await;
         if let Some(fallback) = fallback {
-            run.spawn(fallback::await_silence(Arc::downgrade(&run), fallback));
+            run.spawn(fallback::fall_back_when_alone(
+                Arc::downgrade(&run),
+                fallback,
+            ));
         }
 
         tokio::select! {
@@ -93,7 +96,7 @@ impl Driver {
 
         // From here on a concurrent stop is responsible for ending the run.
         attempt.is_complete = true;
-        if !self.lifecycle.is(run_id, Status::Running) {
+        if !self.lifecycle.is_in(run_id, Status::Running) {
             return Err(Error::StoppedWhileStarting);
         }
 
@@ -101,7 +104,7 @@ impl Driver {
         self.report_metrics(); // shows the new status
         Ok(Some(Started {
             node_id: self.node_id(),
-            address: run.bound,
+            address: run.bound_address,
         }))
     }
 
@@ -128,7 +131,7 @@ impl Driver {
         initial: &InitialState,
     ) -> Result<(Arc<Running>, u64), Error> {
         let _no_update = lock(&self.updating);
-        if !self.lifecycle.is(run_id, Status::Starting) {
+        if !self.lifecycle.is_in(run_id, Status::Starting) {
             return Err(Error::StoppedWhileStarting); // the next start may have begun already
         }
 
@@ -155,13 +158,13 @@ impl Driver {
 
     /// Logs that the node serves, and publishes the event.
     fn report_start(&self, run: &Running, epoch: u64) {
-        let address = run.bound;
+        let address = run.bound_address;
         let node_id = self.node_id();
         let cluster = run.cluster.as_str();
         let zone = self.setup().config.zone.clone();
 
         tracing::info!(target: "phalanx::node", node = %node_id, zone, %address, cluster, epoch, "the node serves");
-        self.publish_own(EventKind::ClusterStarted, EventData::Started { address });
+        self.publish_local_event(EventKind::ClusterStarted, EventData::Started { address });
     }
 
     /// Returns the identity to start with, and an epoch greater than every earlier one.
@@ -199,13 +202,13 @@ impl Driver {
 }
 
 /// A start in progress. Dropping it before it completes rolls the start back.
-struct Attempt<'a> {
+struct StartAttempt<'a> {
     driver: &'a Arc<Driver>,
     run_id: u64,
     is_complete: bool,
 }
 
-impl Drop for Attempt<'_> {
+impl Drop for StartAttempt<'_> {
     fn drop(&mut self) {
         if !self.is_complete {
             self.driver.end(self.run_id);

@@ -5,17 +5,17 @@ use std::{
     time::Duration,
 };
 
-use super::{participant::ParticipantDuty, stages::StopDuty, transitions::Transition};
+use super::{participant::LifecycleRequest, stages::StopAction, transitions::Transition};
 use crate::{
     EventData, EventKind,
-    driver::{Driver, QUIESCE_MAX, persistence::state_file, running::Running},
+    driver::{Driver, QUIESCE_TIMEOUT, persistence::state_file, running::Running},
     types::error::OneLine,
     util::sync::lock,
 };
 
 /// The time limit of a stop, which covers disseminating the leave, draining connections, and slack
 /// for a loaded machine.
-const STOP_MAX: Duration = Duration::from_secs(4);
+const STOP_TIMEOUT: Duration = Duration::from_secs(4);
 
 impl Driver {
     /// Leaves the cluster; returns once everything is closed.
@@ -24,7 +24,7 @@ impl Driver {
         // meanwhile.
         let mut pending_stop = PendingStop(Some(self));
         if self.run().is_some() {
-            let _ = self.ask_participant(ParticipantDuty::Flush).await;
+            let _ = self.request_from_participant(LifecycleRequest::Flush).await;
         }
         pending_stop.0 = None;
 
@@ -39,15 +39,15 @@ impl Driver {
 
         let (run_id, action) = self.lifecycle.begin_stop();
         match action {
-            StopDuty::Leave(run) => self.close_down(run_id, run),
-            StopDuty::CancelStart => {
+            StopAction::Leave(run) => self.stop_gracefully(run_id, run),
+            StopAction::CancelStart => {
                 // The start's future may never be polled again. If it is opening a run right now,
                 // it closes that first.
                 let _no_start = lock(&self.updating);
                 self.end(run_id);
             }
-            StopDuty::End => self.end(run_id),
-            StopDuty::Wait => {}
+            StopAction::End => self.end(run_id),
+            StopAction::Wait => {}
         }
         run_id
     }
@@ -56,11 +56,11 @@ impl Driver {
     #[cfg(any(test, feature = "testing"))]
     pub(crate) fn crash(&self) {
         self.end(self.lifecycle.run_id());
-        self.peers.forget();
+        self.peers.clear();
     }
 
     /// Called when the last handle is dropped: peers see a crash, and readers' streams end.
-    pub(crate) fn abandon(&self) {
+    pub(crate) fn close_all(&self) {
         lock(&self.last_seen).close();
         self.end(self.lifecycle.run_id());
 
@@ -73,13 +73,13 @@ impl Driver {
 
     /// Disseminates the leave on the run's runtime and ends the run from a thread, so that a stop
     /// completes even if its future is dropped or the runtime is gone or stalled.
-    pub(in crate::driver) fn close_down(self: &Arc<Self>, run_id: u64, run: Arc<Running>) {
+    pub(in crate::driver) fn stop_gracefully(self: &Arc<Self>, run_id: u64, run: Arc<Running>) {
         let (leave_guard, leave_finished) = mpsc::channel::<()>();
         let leaving = Arc::clone(&run);
         let file = self.state_file();
 
         run.runtime.spawn(async move {
-            leaving.note_peers();
+            leaving.remember_peers();
 
             // Concurrently, so that a slow disk does not delay the leave, nor the leave the file.
             tokio::join!(leaving.leave(), save_state(&leaving, file));
@@ -90,7 +90,7 @@ impl Driver {
         let thread = std::thread::Builder::new()
             .name("phalanx-stop".into())
             .spawn(move || {
-                let _ = leave_finished.recv_timeout(STOP_MAX); // returns when the sender is dropped
+                let _ = leave_finished.recv_timeout(STOP_TIMEOUT); // returns when the sender is dropped
                 driver.finish_stop(run_id, &run);
             });
         if let Err(error) = thread {
@@ -108,11 +108,11 @@ impl Driver {
     fn finish_stop(&self, run_id: u64, run: &Running) {
         // A writer of the state file finishes first or finds the run ended: the file never changes
         // after a stop.
-        let writing = state_file::lock_within(&self.writing, QUIESCE_MAX);
+        let writing = state_file::lock_with_timeout(&self.writing, QUIESCE_TIMEOUT);
         run.kill();
         drop(writing);
 
-        let removals = self.providers.rest(QUIESCE_MAX);
+        let removals = self.providers.quiesce(QUIESCE_TIMEOUT);
         lock(&self.last_seen).extend(removals);
 
         self.end(run_id);
@@ -123,7 +123,7 @@ impl Driver {
         let has_ended = self.lifecycle.end(run_id, |run| {
             run.kill();
             tracing::info!(target: "phalanx::node", node = %self.node_id(), "the node has stopped");
-            self.publish_own(EventKind::ClusterStopped, EventData::None);
+            self.publish_local_event(EventKind::ClusterStopped, EventData::None);
         });
 
         if has_ended {
@@ -143,7 +143,7 @@ async fn save_state(run: &Arc<Running>, file: Option<state_file::StateFile>) {
     if let Err(error) = state_file::write(Arc::clone(run), file.clone()).await {
         tracing::warn!(
             target: "phalanx::driver",
-            fault = file.fault(&error),
+            fault = file.describe_write_error(&error),
             advice = "check the free space and the permissions of state-dir",
             "stopping without saving the state file"
         );

@@ -37,15 +37,16 @@ use super::runtime_check;
 use crate::{
     Error, EventData, EventKind, NodeId, Status,
     driver::{
-        Driver, ParticipantDuty, QUIESCE_MAX, Started, Transition,
+        Driver, LifecycleRequest, QUIESCE_TIMEOUT, Started, Transition,
         persistence::state_file::{self, InitialState, SavedState},
         running::Running,
     },
     proto::Protocol,
     types::error::OneLine,
     util::{
-        clock, files,
-        shown::one_line,
+        clock,
+        display::one_line,
+        files,
         task::{BoxedCall, boxed},
     },
 };
@@ -57,17 +58,17 @@ const IO_TIMEOUT: Duration = Duration::from_secs(30);
 /// delay the application for long.
 const EXPORT_TIMEOUT: Duration = Duration::from_secs(5);
 /// How long a port may take to be free after its socket was closed.
-const PORT_FREE: Duration = Duration::from_millis(500);
+const PORT_RELEASE_TIMEOUT: Duration = Duration::from_millis(500);
 const LINE_LEN_MAX: u64 = 1_024;
 /// The delay after a failed accept, for instance when file descriptors run out.
-const ACCEPT_RETRY: Duration = Duration::from_secs(1);
+const ACCEPT_RETRY_DELAY: Duration = Duration::from_secs(1);
 
-/// The connection to the old process, which resumes the node if this is dropped without `let_go`.
+/// The connection to the old process, which resumes the node if this is dropped without `release`.
 struct Predecessor(BufReader<UnixStream>);
 
 impl Predecessor {
     /// Requests the node from the process that listens at `socket`; `None` if there is none.
-    fn ask(
+    fn request_node(
         socket: &Path,
         cluster: &str,
         node: &NodeId,
@@ -78,7 +79,7 @@ impl Predecessor {
             Err(error) if is_nobody_listening(&error) => return Ok(None),
             Err(error) => return Err(error),
         };
-        let stream = of_trusted_listener(stream, socket)?;
+        let stream = require_trusted_listener(stream, socket)?;
         let mut stream = with_timeouts(stream)?;
 
         let request = format!("{GREETING} {cluster} {node} {}", bind.port());
@@ -95,7 +96,7 @@ impl Predecessor {
         let saved = state_file::parse(&state.into()).map_err(io::Error::other)?;
 
         write_line(&mut stream, "ready")?;
-        expect(&mut stream, "yours")?;
+        expect_line(&mut stream, "yours")?;
 
         if bind.port() == 0 || bind.port() == port {
             await_port(SocketAddr::new(bind.ip(), port));
@@ -105,7 +106,7 @@ impl Predecessor {
 
     /// Confirms that this process serves. Returns the state of the old process's participant, if it
     /// has any.
-    fn let_go(mut self) -> Option<Vec<u8>> {
+    fn release(mut self) -> Option<Vec<u8>> {
         if let Err(error) = write_line(&mut self.0, "serving") {
             tracing::warn!(
                 target: "phalanx::driver::upgrade",
@@ -147,7 +148,7 @@ fn parse_state_header(line: &str) -> Option<(u64, u16)> {
 
 /// Returns the connection if this user or root listens at its other end. Anybody else could have
 /// bound a free path, and would choose the node's records.
-fn of_trusted_listener(stream: UnixStream, socket: &Path) -> io::Result<UnixStream> {
+fn require_trusted_listener(stream: UnixStream, socket: &Path) -> io::Result<UnixStream> {
     // Only tokio's stream has a stable way to read the credentials.
     stream.set_nonblocking(true)?;
     let stream = tokio::net::UnixStream::from_std(stream)?;
@@ -168,7 +169,7 @@ fn of_trusted_listener(stream: UnixStream, socket: &Path) -> io::Result<UnixStre
 /// Waits for the port to be free: a child being forked briefly shares the old process's socket.
 fn await_port(address: SocketAddr) {
     let started_at = clock::monotonic();
-    while is_in_use(address) && started_at.elapsed() < PORT_FREE {
+    while is_in_use(address) && started_at.elapsed() < PORT_RELEASE_TIMEOUT {
         std::thread::park_timeout(Duration::from_millis(1));
     }
 }
@@ -200,7 +201,7 @@ fn read_line(stream: &mut BufReader<UnixStream>) -> io::Result<String> {
     }
 }
 
-fn expect(stream: &mut BufReader<UnixStream>, expected: &str) -> io::Result<()> {
+fn expect_line(stream: &mut BufReader<UnixStream>, expected: &str) -> io::Result<()> {
     let line = read_line(stream)?;
     if line != expected {
         let message = format!("{:?} in place of {expected}", one_line(&line));
@@ -248,7 +249,7 @@ impl UpgradeSocket {
     }
 
     /// Accepts the next connection from this user or root.
-    async fn next(&self) -> UnixStream {
+    async fn accept(&self) -> UnixStream {
         loop {
             match self.accept_any_user().await {
                 Ok((user, stream)) if user == self.user || user == 0 => return stream,
@@ -266,7 +267,7 @@ impl UpgradeSocket {
                         error = %OneLine(&error),
                         "the upgrade socket failed to accept; retrying"
                     );
-                    sleep(ACCEPT_RETRY).await;
+                    sleep(ACCEPT_RETRY_DELAY).await;
                 }
             }
         }
@@ -301,7 +302,7 @@ impl Drop for UpgradeSocket {
 
 async fn accept_successors(listener: UpgradeSocket, run: Weak<Running>, driver: Weak<Driver>) {
     loop {
-        let stream = listener.next().await;
+        let stream = listener.accept().await;
         let Some((run, driver)) = run.upgrade().zip(driver.upgrade()) else {
             return;
         };
@@ -348,7 +349,7 @@ impl Driver {
         let advertised = self.advertised_ip().await;
 
         let Some((predecessor, saved, port)) = self.request_from_predecessor(&socket).await? else {
-            return self.serve_until_asked(socket, None).await;
+            return self.start_and_listen(socket, None).await;
         };
 
         let initial = InitialState {
@@ -357,12 +358,12 @@ impl Driver {
             port: Some(port),
             ..InitialState::default()
         };
-        let started = self.serve_until_asked(socket, Some(initial)).await?;
+        let started = self.start_and_listen(socket, Some(initial)).await?;
 
-        let released = spawn_blocking(|| predecessor.let_go()).await;
+        let released = spawn_blocking(|| predecessor.release()).await;
         if let Ok(Some(exported)) = released {
-            let request = ParticipantDuty::Import(exported);
-            let _ = self.ask_participant(request).await;
+            let request = LifecycleRequest::Import(exported);
+            let _ = self.request_from_participant(request).await;
         }
         Ok(started)
     }
@@ -381,9 +382,10 @@ impl Driver {
             .unwrap_or_default();
         let node = self.node_id();
         let socket = socket.to_owned();
-        let bind = self.setup().config.bound();
+        let bind = self.setup().config.bind_socket_address();
 
-        let task = spawn_blocking(move || Predecessor::ask(&socket, &cluster, &node, bind));
+        let task =
+            spawn_blocking(move || Predecessor::request_node(&socket, &cluster, &node, bind));
         let result = task
             .await
             .unwrap_or_else(|error| Err(io::Error::other(error)));
@@ -406,7 +408,7 @@ impl Driver {
         self.lifecycle.handed_over().await;
     }
 
-    async fn serve_until_asked(
+    async fn start_and_listen(
         self: &Arc<Self>,
         socket: PathBuf,
         initial: Option<InitialState>,
@@ -453,10 +455,10 @@ impl Driver {
         is_passed_on.store(true, SeqCst);
         self.announce(Transition::HandOver(&socket));
 
-        match self.pass_on(run, &mut successor, port) {
+        match self.transfer_state(run, &mut successor, port) {
             Ok(()) => {
                 tracing::info!(target: "phalanx::node", "hand-over complete; the last state stays readable");
-                self.publish_own(EventKind::ClusterHandedOver, EventData::None);
+                self.publish_local_event(EventKind::ClusterHandedOver, EventData::None);
 
                 let is_stop_waiting = self.lifecycle.finish_hand_over(run.run_id);
                 if is_stop_waiting {
@@ -478,7 +480,7 @@ impl Driver {
     /// Begins the hand-over and returns the port that the next process wants, or else the reason
     /// for the refusal.
     fn accept_request(&self, request: &str, run: &Running) -> Result<u16, &'static str> {
-        let port = self.wanted_port(request, run)?;
+        let port = self.requested_port(request, run)?;
         self.announce(Transition::BeforeHandOver);
 
         let has_started = self.lifecycle.begin_hand_over(run.run_id);
@@ -489,7 +491,7 @@ impl Driver {
         }
     }
 
-    fn wanted_port(&self, request: &str, run: &Running) -> Result<u16, &'static str> {
+    fn requested_port(&self, request: &str, run: &Running) -> Result<u16, &'static str> {
         let arguments = request.strip_prefix(GREETING).unwrap_or_default();
         let words: Vec<_> = arguments.split_ascii_whitespace().collect();
         let [cluster, node, port] = words[..] else {
@@ -503,7 +505,7 @@ impl Driver {
     }
 
     /// Sends the state and releases the port. Returns once the new process serves.
-    fn pass_on(
+    fn transfer_state(
         &self,
         run: &Running,
         successor: &mut BufReader<UnixStream>,
@@ -511,26 +513,26 @@ impl Driver {
     ) -> io::Result<()> {
         run.step(Protocol::announce_hand_over);
         run.seal(); // so that the state contains every accepted write
-        let state = state_file::state_of(run)?;
+        let state = state_file::serialize_state(run)?;
 
-        let port = run.bound.port();
+        let port = run.bound_address.port();
         write_line(successor, &format!("state {} {port}", state.len()))?;
         successor.get_mut().write_all(&state)?;
         drop(state);
-        expect(successor, "ready")?;
+        expect_line(successor, "ready")?;
 
         // Wait for a write of the state file in progress: from now on the file belongs to the new
         // process.
-        let writing = state_file::lock_within(&self.writing, QUIESCE_MAX);
+        let writing = state_file::lock_with_timeout(&self.writing, QUIESCE_TIMEOUT);
         let reuses_port = requested_port == 0 || requested_port == port;
         run.retire(reuses_port);
         drop(writing);
 
         write_line(successor, "yours")?;
-        expect(successor, "serving")?;
+        expect_line(successor, "serving")?;
         run.retire(true); // peers know the new address by now
 
-        let export = self.ask_participant(ParticipantDuty::Export);
+        let export = self.request_from_participant(LifecycleRequest::Export);
         if let Ok(exported) = export.blocking_recv() {
             let _ = successor.get_mut().write_all(&exported); // an earlier release has closed the stream
         }
@@ -540,25 +542,25 @@ impl Driver {
     /// Restarts the node from its state after a failed hand-over, unless it was stopped meanwhile.
     fn take_back(self: &Arc<Self>, run: &Arc<Running>, socket: PathBuf) {
         if self.lifecycle.is_stop_waiting() && !run.has_retired() {
-            self.close_down(run.run_id, Arc::clone(run)); // it can still announce a leave
+            self.stop_gracefully(run.run_id, Arc::clone(run)); // it can still announce a leave
             return;
         }
 
-        let saved = state_file::state_of(run)
+        let saved = state_file::serialize_state(run)
             .ok()
             .and_then(|state| state_file::parse(&state.into()).ok());
         let initial = InitialState {
             saved: saved.unwrap_or_default(),
-            fault: None,
+            read_error: None,
             advertised: Some(run.advertised().ip()),
-            port: Some(run.bound.port()),
+            port: Some(run.bound_address.port()),
             is_taken_back: true,
         };
 
         self.end(run.run_id);
         let driver = Arc::clone(self);
         run.runtime.spawn(boxed(async move {
-            if let Err(error) = driver.serve_until_asked(socket, Some(initial)).await {
+            if let Err(error) = driver.start_and_listen(socket, Some(initial)).await {
                 tracing::error!(
                     target: "phalanx::driver::upgrade",
                     error = %OneLine(&error),

@@ -6,19 +6,19 @@ use std::sync::Mutex;
 use crate::{
     NodeId,
     proto::output::CoreDecision,
-    util::{clock, log_backoff::Faults, sync::lock},
+    util::{clock, log_backoff::KeyedLogBackoff, sync::lock},
 };
 
 /// The back-offs are separate, so that a lossy network does not hide a refused order.
 #[derive(Default)]
 pub(in crate::driver) struct DecisionLog {
-    handoffs: Mutex<Faults<CoreDecision>>,
-    orders: Mutex<Faults<CoreDecision>>,
+    handoffs: Mutex<KeyedLogBackoff<CoreDecision>>,
+    orders: Mutex<KeyedLogBackoff<CoreDecision>>,
 }
 
 impl DecisionLog {
     /// Logs a decision, unless the same decision was logged recently. The caller holds no lock.
-    pub(in crate::driver) fn note(&self, node: &NodeId, decision: CoreDecision) {
+    pub(in crate::driver) fn log(&self, node: &NodeId, decision: CoreDecision) {
         let repeats = match decision {
             CoreDecision::HandoffRepeated { .. } | CoreDecision::HandoffGivenUp { .. } => {
                 &self.handoffs
@@ -26,7 +26,7 @@ impl DecisionLog {
             CoreDecision::OrderRefused { .. } => &self.orders,
         };
 
-        let Some(times) = lock(repeats).note(decision.clone(), clock::monotonic()) else {
+        let Some(times) = lock(repeats).record(decision.clone(), clock::monotonic()) else {
             return;
         };
 
@@ -34,7 +34,7 @@ impl DecisionLog {
             CoreDecision::HandoffRepeated {
                 relay,
                 next,
-                why: reason,
+                reason,
             } => tracing::debug!(
                 target: "phalanx::state",
                 %node,
@@ -44,7 +44,7 @@ impl DecisionLog {
                 times,
                 "a hand-off of updates is repeated"
             ),
-            CoreDecision::HandoffGivenUp { relay, why: reason } => tracing::debug!(
+            CoreDecision::HandoffGivenUp { relay, reason } => tracing::debug!(
                 target: "phalanx::state",
                 %node,
                 %relay,
@@ -57,7 +57,7 @@ impl DecisionLog {
                 writer,
                 state_type,
                 key,
-                why: reason,
+                reason,
             } => tracing::debug!(
                 target: "phalanx::state",
                 %node,

@@ -20,7 +20,9 @@ impl Running {
             let member = protocol.explain(node)?;
             Some((info, member))
         })??;
-        let link = self.transport().and_then(|transport| transport.link(node));
+        let link = self
+            .transport()
+            .and_then(|transport| transport.connection_info(node));
         let link_history = lock(&self.history).get(node).cloned().unwrap_or_default();
 
         let connection = link.map(|link| ConnectionInfo {
@@ -37,7 +39,11 @@ impl Running {
         })
     }
 
-    pub(in crate::driver) fn remember(&self, node: &NodeId, update: impl FnOnce(&mut LinkHistory)) {
+    pub(in crate::driver) fn update_link_history(
+        &self,
+        node: &NodeId,
+        update: impl FnOnce(&mut LinkHistory),
+    ) {
         let mut history = lock(&self.history);
         if history.len() >= HISTORY_MAX && !history.contains_key(node) {
             history.pop_first();

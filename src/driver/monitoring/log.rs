@@ -5,7 +5,7 @@ use std::time::Duration;
 
 use tracing::{Span, field::display};
 
-use crate::proto::output::OrderNews;
+use crate::proto::output::OrderDecision;
 use crate::{
     ClusterEvent, EventData, EventKind, NodeId, NodeInfo, ProbeOutcome, ReviewedOrder,
     SyncableState, types::error::OneLine,
@@ -93,9 +93,9 @@ pub(in crate::driver) fn wrong_clock(
     );
 }
 
-pub(in crate::driver) fn orders(node: &NodeId, change: &OrderNews) {
+pub(in crate::driver) fn orders(node: &NodeId, change: &OrderDecision) {
     match change {
-        OrderNews::Adopted(ReviewedOrder {
+        OrderDecision::Adopted(ReviewedOrder {
             state_type,
             key,
             writer,
@@ -112,7 +112,7 @@ pub(in crate::driver) fn orders(node: &NodeId, change: &OrderNews) {
                 "an order was adopted"
             );
         }
-        OrderNews::Dropped(SyncableState {
+        OrderDecision::Dropped(SyncableState {
             state_type,
             key,
             source_node: writer,
@@ -128,7 +128,7 @@ pub(in crate::driver) fn orders(node: &NodeId, change: &OrderNews) {
                 "an order without a valid signer was dropped"
             );
         }
-        OrderNews::Withheld(peer) => {
+        OrderDecision::Withheld(peer) => {
             tracing::warn!(
                 target: "phalanx::driver::log",
                 %node,

@@ -10,26 +10,26 @@ use tokio::time::Instant;
 use crate::{
     ClusterView,
     driver::Driver,
-    metrics::{Levels, Queue, Reporter},
+    metrics::{GaugeValues, QueueLength, Reporter},
     util::{clock, small_map::SmallMap, sync::lock},
 };
 
-const INTERVAL: Duration = Duration::from_secs(5);
+const REPORT_INTERVAL: Duration = Duration::from_secs(5);
 /// The minimum time for which a queue's peak length is reported, so that a scrape sees it.
-const SHOWN: Duration = Duration::from_secs(60);
+const PEAK_WINDOW_INTERVAL: Duration = Duration::from_secs(60);
 
 pub(in crate::driver) async fn report_periodically(driver: Weak<Driver>) {
     while let Some(driver) = driver.upgrade() {
         driver.report_metrics();
         driver.report_tables();
         drop(driver); // do not keep it alive while waiting
-        tokio::time::sleep(INTERVAL).await;
+        tokio::time::sleep(REPORT_INTERVAL).await;
     }
 }
 
 #[derive(Default)]
-pub(in crate::driver) struct Reported {
-    report: Reporter,
+pub(in crate::driver) struct ReportingState {
+    reporter: Reporter,
     peaks: Peaks,
     /// The reports of the attached tables, by name.
     tables: SmallMap<&'static str, Arc<dyn Fn() + Send + Sync>>,
@@ -38,30 +38,32 @@ pub(in crate::driver) struct Reported {
 /// Each queue's peak length in the current and the previous minute.
 #[derive(Default)]
 struct Peaks {
-    begun: Option<Instant>,
-    now: SmallMap<&'static str, usize>,
-    before: SmallMap<&'static str, usize>,
+    window_start: Option<Instant>,
+    current: SmallMap<&'static str, usize>,
+    previous: SmallMap<&'static str, usize>,
 }
 
 impl Peaks {
-    fn begin(&mut self, now: Instant) {
-        let window_age = self.begun.map(|start| now.saturating_duration_since(start));
-        if window_age.is_none_or(|age| age >= SHOWN) {
-            self.begun = Some(now);
-            self.before = std::mem::take(&mut self.now);
+    fn advance_window(&mut self, now: Instant) {
+        let window_age = self
+            .window_start
+            .map(|start| now.saturating_duration_since(start));
+        if window_age.is_none_or(|age| age >= PEAK_WINDOW_INTERVAL) {
+            self.window_start = Some(now);
+            self.previous = std::mem::take(&mut self.current);
         }
     }
 
     /// Records a queue's length and its peak since the last report.
-    fn note(&mut self, (name, length, peak_len): (&'static str, usize, usize)) -> Queue {
-        let peak = self.now.entry(name).or_default();
+    fn track(&mut self, (name, length, peak_len): (&'static str, usize, usize)) -> QueueLength {
+        let peak = self.current.entry(name).or_default();
         *peak = length.max(peak_len).max(*peak);
 
-        let longest = self.before.get(name).copied().unwrap_or(0).max(*peak);
-        Queue {
+        let longest = self.previous.get(name).copied().unwrap_or(0).max(*peak);
+        QueueLength {
             name,
             length,
-            longest,
+            peak_length: longest,
         }
     }
 }
@@ -69,7 +71,11 @@ impl Peaks {
 impl Driver {
     /// Registers a table's report, which runs with the node's. Replaces an earlier one of that
     /// name.
-    pub(crate) fn on_report(&self, table: &'static str, report: impl Fn() + Send + Sync + 'static) {
+    pub(crate) fn set_table_reporter(
+        &self,
+        table: &'static str,
+        report: impl Fn() + Send + Sync + 'static,
+    ) {
         lock(&self.reported).tables.insert(table, Arc::new(report));
     }
 
@@ -85,11 +91,11 @@ impl Driver {
         // Lock first, so that the later of two reports cannot carry older numbers.
         let mut reported = lock(&self.reported);
 
-        let levels = self.read_core(|protocol| Levels {
+        let levels = self.read_core(|protocol| GaugeValues {
             sizes: protocol.as_store().sizes(),
-            unspread_bytes: protocol.unspread_bytes(),
+            unsent_bytes: protocol.unsent_bytes(),
             is_isolated: matches!(protocol.view(), ClusterView::Isolated(_)),
-            ..Levels::default()
+            ..GaugeValues::default()
         });
         let mut levels = levels.unwrap_or_default();
         levels.unreadable = self.map_queues().unreadable();
@@ -98,10 +104,14 @@ impl Driver {
             None => 0,
         };
 
-        let Reported { report, peaks, .. } = &mut *reported;
-        peaks.begin(clock::monotonic());
+        let ReportingState {
+            reporter: report,
+            peaks,
+            ..
+        } = &mut *reported;
+        peaks.advance_window(clock::monotonic());
         for queue in self.queues() {
-            levels.queues.push(peaks.note(queue));
+            levels.queues.push(peaks.track(queue));
         }
 
         report.update(&self.stats(), &levels);
@@ -113,9 +123,9 @@ impl Driver {
         let mut queues = self.run().map(|run| run.queues()).unwrap_or_default();
 
         for (name, lengths) in [
-            ("events to a subscriber", self.subscribers.waiting()),
-            ("changes to a watcher", self.watchers.waiting()),
-            ("direct messages to a reader", self.channels.waiting()),
+            ("events to a subscriber", self.subscribers.take_lengths()),
+            ("changes to a watcher", self.watchers.take_lengths()),
+            ("direct messages to a reader", self.channels.take_lengths()),
         ] {
             let length = lengths.iter().map(|(length, _)| *length).max();
             let peak_len = lengths.iter().map(|(_, peak_len)| *peak_len).max();
@@ -130,12 +140,12 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_burst_is_shown_for_a_minute_at_least_and_two_at_most() {
+    fn a_burst_is_reported_for_one_to_two_minutes() {
         let mut peaks = Peaks::default();
         let started_at = clock::monotonic();
         let mut longest = |second, length, peak_len| {
-            peaks.begin(started_at + Duration::from_secs(second));
-            peaks.note(("pings", length, peak_len)).longest
+            peaks.advance_window(started_at + Duration::from_secs(second));
+            peaks.track(("pings", length, peak_len)).peak_length
         };
 
         assert_eq!(longest(0, 1, 0), 1);

@@ -1,6 +1,5 @@
 //! Describes a node to its operator: log lines, statistics, metrics and explanations.
 
-pub(super) mod blind_spots;
 pub(super) mod decision_log;
 mod explain;
 pub(super) mod link_history;
@@ -9,3 +8,4 @@ pub(super) mod log;
 pub(super) mod metrics_report;
 mod stats;
 pub(super) mod unverified_nodes;
+pub(super) mod visibility_warnings;

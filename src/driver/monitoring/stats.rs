@@ -15,7 +15,7 @@ impl Driver {
                 protocol.nodes(),
                 lost_zones,
                 protocol.counters(),
-                protocol.seen_elsewhere(),
+                protocol.mismatched_address(),
             )
         });
         let (nodes, lost_zones, counters, seen_at) = snapshot.unwrap_or_default();
@@ -34,7 +34,7 @@ impl Driver {
                 dead_count: count(NodeStatus::Dead),
                 left_count: count(NodeStatus::Left),
                 seen_at,
-                zones: ZoneStats::of(nodes.values(), &lost_zones),
+                zones: ZoneStats::count_by_zone(nodes.values(), &lost_zones),
             },
             gossip: GossipStats {
                 running: status == Status::Running,

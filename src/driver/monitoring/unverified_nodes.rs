@@ -1,14 +1,14 @@
 //! Keeps the nodes whose claims the core cannot verify, for the log and the summary.
 
 use crate::NodeId;
-use crate::util::{clock, log_backoff::Repeats, small_map::SmallMap};
+use crate::util::{clock, log_backoff::LogBackoff, small_map::SmallMap};
 
 /// The nodes that the core reports as unverified, each with the reason.
 #[derive(Default)]
 pub(in crate::driver) struct UnverifiedNodes {
     pub(super) reasons: SmallMap<NodeId, String>,
     /// One back-off for all, since an entire zone has the same cause.
-    warnings: Repeats,
+    warnings: LogBackoff,
 }
 
 impl UnverifiedNodes {
@@ -20,6 +20,6 @@ impl UnverifiedNodes {
         };
 
         self.reasons.insert(node.clone(), reason.into());
-        self.warnings.note(clock::monotonic()).is_some()
+        self.warnings.record(clock::monotonic()).is_some()
     }
 }

@@ -8,17 +8,17 @@ use std::sync::Weak;
 use tokio::time::sleep;
 
 use crate::driver::{
-    Driver, FIRST_ROUND, TableInput,
+    Driver, FIRST_ROUND_TIMEOUT, TableInput,
     running::{Fallback, Running},
 };
 
 /// Falls back on the restored state once the node finds itself without a peer. Ends at the sync.
-pub(in crate::driver) async fn await_silence(run: Weak<Running>, fallback: Fallback) {
+pub(in crate::driver) async fn fall_back_when_alone(run: Weak<Running>, fallback: Fallback) {
     loop {
-        sleep(FIRST_ROUND).await;
+        sleep(FIRST_ROUND_TIMEOUT).await;
         let Some(run) = run.upgrade() else { return };
 
-        let status = run.read_core(|core| (core.is_synced(), core.alive().len()));
+        let status = run.read_core(|core| (core.is_synced(), core.alive_ids().len()));
         let Some((is_synced, alive_count)) = status else {
             return;
         };
@@ -40,7 +40,7 @@ fn fall_back(run: &Running, fallback: Fallback) {
     let Some(driver) = run.driver() else { return };
     driver.watchers.notify_tables(&TableInput::Members);
     if fallback != Fallback::Saved {
-        run.settle_for_inherited(&driver);
+        run.finish_inherited_sync(&driver);
     }
 }
 

@@ -4,14 +4,14 @@ use std::sync::{Arc, atomic::Ordering::SeqCst};
 
 use tokio::{task::spawn_blocking, time::timeout};
 
-use super::state_file::{self, ReadFault};
-use crate::driver::{Driver, READ_MAX, running::Running};
+use super::state_file::{self, StateReadError};
+use crate::driver::{Driver, READ_TIMEOUT, running::Running};
 
 impl Driver {
     pub(in crate::driver) fn state_file(&self) -> Option<state_file::StateFile> {
         let config = &self.setup().config;
         let dir = config.state_dir.as_ref()?;
-        Some(state_file::StateFile::of(
+        Some(state_file::StateFile::new(
             dir,
             &self.node_id,
             config.persist_state,
@@ -22,14 +22,15 @@ impl Driver {
     /// Returns the saved state, and the error if it could not be read.
     pub(in crate::driver) async fn read_state_file(
         &self,
-    ) -> (state_file::SavedState, Option<ReadFault>) {
+    ) -> (state_file::SavedState, Option<StateReadError>) {
         let (Some(file), Some(identity)) = (self.state_file(), self.identity()) else {
             return (state_file::SavedState::default(), None);
         };
 
-        let timeout_error = file.kept(&format_args!("it was not read within {READ_MAX:?}"));
+        let timeout_error =
+            file.unreadable_error(&format_args!("it was not read within {READ_TIMEOUT:?}"));
         let reading = spawn_blocking(move || file.read(identity.cluster_name()));
-        match timeout(READ_MAX, reading).await {
+        match timeout(READ_TIMEOUT, reading).await {
             Ok(Ok(result)) => result,
             _ => (state_file::SavedState::default(), Some(timeout_error)),
         }
@@ -40,7 +41,7 @@ impl Driver {
         self: &Arc<Self>,
         run: &Arc<Running>,
         saved: state_file::SavedState,
-        read_error: Option<ReadFault>,
+        read_error: Option<StateReadError>,
     ) {
         let file = self.state_file();
         let has_file = file.is_some();
@@ -58,10 +59,12 @@ impl Driver {
             return;
         };
 
-        let is_unread = matches!(read_error, Some(ReadFault::Kept(_)));
+        let is_unread = matches!(read_error, Some(StateReadError::LeftInPlace(_)));
         run.saving.is_unread.store(is_unread, SeqCst);
-        if let Some(ReadFault::Kept(reason) | ReadFault::SetAside(reason)) = read_error {
-            self.report_state_file_fault(reason);
+        if let Some(StateReadError::LeftInPlace(reason) | StateReadError::Quarantined(reason)) =
+            read_error
+        {
+            self.report_state_file_error(reason);
         }
 
         if has_file {

@@ -16,7 +16,7 @@ use tokio::{sync::Notify, task::spawn_blocking, time::timeout};
 
 use crate::{
     Identity,
-    driver::{Driver, READ_MAX},
+    driver::{Driver, READ_TIMEOUT},
     identity::ListOutcome,
     util::{files, sync::lock},
     wire::decoder,
@@ -51,7 +51,7 @@ impl UnsavedLists {
             .filter(|list| !supplied_lists.contains(list))
             .map(|list| list.der);
         let authorities = identity
-            .shown_authorities()
+            .peer_intermediates()
             .iter()
             .map(|der| Bytes::copy_from_slice(der));
 
@@ -105,18 +105,18 @@ fn read(path: &Path) -> io::Result<SavedLists> {
 
 impl SavedLists {
     /// Returns `identity` with the lists that are newer than its own, if there are any.
-    fn added_to(self, identity: &Identity) -> Option<Identity> {
+    fn merge_into(self, identity: &Identity) -> Option<Identity> {
         let mut authorities: Vec<_> = self
             .authorities
             .into_iter()
             .map(|der| Vec::from(der).into())
             .collect();
-        authorities.retain(|der| !identity.shown_authorities().contains(der));
+        authorities.retain(|der| !identity.peer_intermediates().contains(der));
 
         let mut identity = identity.with_authorities(authorities);
         let mut is_newer = false;
         for list in &self.lists {
-            if let ListOutcome::News(newer) = identity.with_list_of_peer(list, &[]) {
+            if let ListOutcome::Newer(newer) = identity.with_list_of_peer(list, &[]) {
                 identity = *newer;
                 is_newer = true;
             }
@@ -133,19 +133,19 @@ impl Driver {
         };
 
         let path = file.lists_path();
-        let reading = spawn_blocking(move || read(&path).map(|saved| saved.added_to(&identity)));
-        let result = match timeout(READ_MAX, reading).await {
+        let reading = spawn_blocking(move || read(&path).map(|saved| saved.merge_into(&identity)));
+        let result = match timeout(READ_TIMEOUT, reading).await {
             Ok(Ok(result)) => result,
             Ok(Err(join_error)) => Err(io::Error::other(join_error)),
             Err(_) => {
-                let message = format!("it was not read within {READ_MAX:?}");
+                let message = format!("it was not read within {READ_TIMEOUT:?}");
                 Err(io::Error::other(message))
             }
         };
 
         match result {
             Ok(None) => {}
-            Ok(Some(with_lists)) => self.take_saved_lists(&with_lists),
+            Ok(Some(with_lists)) => self.apply_saved_lists(&with_lists),
             Err(error) => {
                 let reason = format!("{}: {error}", file.lists_path().display());
                 tracing::warn!(

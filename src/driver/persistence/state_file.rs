@@ -18,8 +18,8 @@ use std::{
 
 use tokio::{task::spawn_blocking, time::timeout};
 
-use self::format::{Basis, StateSummary, StateWriter};
 pub(in crate::driver) use self::format::{SavedState, parse};
+use self::format::{StateOrigin, StateSummary, StateWriter};
 use crate::{
     EventData, EventKind, NodeId, StateType,
     driver::{
@@ -28,7 +28,7 @@ use crate::{
     },
     proto::{
         self, Now, Protocol,
-        snapshot::{Refused, Slice, Written},
+        snapshot::{RestoreFailures, Slice, SnapshotProgress},
     },
     util::{
         clock,
@@ -38,22 +38,22 @@ use crate::{
 };
 
 /// The maximum number of damaged files that are kept besides the latest.
-const SET_ASIDE_MAX: u32 = 9;
+const QUARANTINED_FILES_MAX: u32 = 9;
 /// How often the file is written, if anything has changed.
-const EVERY: Duration = Duration::from_secs(10);
+const WRITE_INTERVAL: Duration = Duration::from_secs(10);
 /// The minimum delay after a write, as a multiple of the time that the write took.
-const PAUSE_FACTOR: u32 = 30;
+const WRITE_DELAY_FACTOR: u32 = 30;
 /// How often the file is written when only its ages have changed.
-const REFRESH: Duration = Duration::from_secs(3_600);
+const REFRESH_INTERVAL: Duration = Duration::from_secs(3_600);
 /// The file is also written when the wall clock has been set by this much: its date would misstate
 /// the downtime.
-const CLOCK_STEP: Duration = Duration::from_secs(10);
+const CLOCK_STEP_THRESHOLD: Duration = Duration::from_secs(10);
 
 /// The state that a run starts from: read from disk, or handed over by another process.
 #[derive(Default)]
 pub(in crate::driver) struct InitialState {
     pub(in crate::driver) saved: SavedState,
-    pub(in crate::driver) fault: Option<ReadFault>,
+    pub(in crate::driver) read_error: Option<StateReadError>,
     pub(in crate::driver) advertised: Option<IpAddr>,
     /// The port of the previous process.
     pub(in crate::driver) port: Option<u16>,
@@ -63,10 +63,10 @@ pub(in crate::driver) struct InitialState {
 
 /// The reason why a node starts without its state file.
 #[derive(Debug)]
-pub(in crate::driver) enum ReadFault {
+pub(in crate::driver) enum StateReadError {
     /// The file is still at its path, and may be the only copy of the records.
-    Kept(String),
-    SetAside(String),
+    LeftInPlace(String),
+    Quarantined(String),
 }
 
 /// The location and mode of a node's state file.
@@ -78,7 +78,7 @@ pub(in crate::driver) struct StateFile {
 }
 
 impl StateFile {
-    pub(in crate::driver) fn of(
+    pub(in crate::driver) fn new(
         dir: &Path,
         node: &NodeId,
         with_records: bool,
@@ -93,7 +93,7 @@ impl StateFile {
 
     /// Returns the saved state, or an empty one and the error. A damaged or foreign file is
     /// renamed.
-    pub(in crate::driver) fn read(&self, cluster: &str) -> (SavedState, Option<ReadFault>) {
+    pub(in crate::driver) fn read(&self, cluster: &str) -> (SavedState, Option<StateReadError>) {
         let contents = match fs::metadata(&self.path) {
             Err(error) if error.kind() == io::ErrorKind::NotFound => {
                 return (SavedState::default(), None);
@@ -105,30 +105,30 @@ impl StateFile {
         };
 
         let read_error = match contents.map(|bytes| parse(&bytes.into())) {
-            Err(error) => self.kept(&error),
+            Err(error) => self.unreadable_error(&error),
             Ok(Ok(saved)) if saved.summary.cluster == cluster => return (saved, None),
             Ok(Ok(saved)) => {
                 let reason = format!("it belongs to cluster {:?}", saved.summary.cluster);
-                self.set_aside(&reason)
+                self.quarantine(&reason)
             }
-            Ok(Err(reason)) => self.set_aside(reason),
+            Ok(Err(reason)) => self.quarantine(reason),
         };
         (SavedState::default(), Some(read_error))
     }
 
-    pub(in crate::driver) fn kept(&self, cause: &dyn Display) -> ReadFault {
+    pub(in crate::driver) fn unreadable_error(&self, cause: &dyn Display) -> StateReadError {
         let remedy = "make it readable and restart the node, or remove it";
-        ReadFault::Kept(format!(
+        StateReadError::LeftInPlace(format!(
             "{}: {cause}; it is kept, and nothing is saved: {remedy}",
             self.path.display()
         ))
     }
 
     /// Renames the file to `NODE.damaged`. An earlier file of that name gets a number.
-    fn set_aside(&self, reason: &str) -> ReadFault {
+    fn quarantine(&self, reason: &str) -> StateReadError {
         let quarantine_path = self.path.with_extension("damaged");
         if quarantine_path.exists() {
-            let unused_path = (1..=SET_ASIDE_MAX)
+            let unused_path = (1..=QUARANTINED_FILES_MAX)
                 .map(|number| self.path.with_extension(format!("damaged-{number}")))
                 .find(|path| !path.exists());
             if let Some(unused_path) = unused_path {
@@ -137,24 +137,26 @@ impl StateFile {
         }
 
         match files::rename(&self.path, &quarantine_path) {
-            Ok(()) => ReadFault::SetAside(format!(
+            Ok(()) => StateReadError::Quarantined(format!(
                 "{}: {reason}; it is now {}",
                 self.path.display(),
                 quarantine_path.display()
             )),
-            Err(error) => self.kept(&format_args!("{reason}, and cannot be renamed: {error}")),
+            Err(error) => {
+                self.unreadable_error(&format_args!("{reason}, and cannot be renamed: {error}"))
+            }
         }
     }
 
     /// Returns an error if the file cannot be opened. A process that was handed its state has not
     /// read the file.
-    pub(in crate::driver) fn check_access(&self) -> Option<ReadFault> {
+    pub(in crate::driver) fn check_access(&self) -> Option<StateReadError> {
         if !self.path.is_file() {
             return None;
         }
 
         let error = files::open(&self.path).err()?;
-        Some(self.kept(&error))
+        Some(self.unreadable_error(&error))
     }
 
     /// The file of the revocation lists from peers.
@@ -162,7 +164,7 @@ impl StateFile {
         self.path.with_extension("lists")
     }
 
-    pub(in crate::driver) fn fault(&self, error: &io::Error) -> String {
+    pub(in crate::driver) fn describe_write_error(&self, error: &io::Error) -> String {
         format!(
             "{} cannot be written: {error}; it is tried again",
             self.path.display()
@@ -201,7 +203,7 @@ fn replace(
     path: &Path,
     fill: impl FnOnce(BufWriter<Replacement>) -> io::Result<BufWriter<Replacement>>,
 ) -> io::Result<()> {
-    let out = BufWriter::new(Replacement::of(path, 0o600)?);
+    let out = BufWriter::new(Replacement::new(path, 0o600)?);
     let draft = fill(out)?.into_inner()?;
 
     let published = draft.publish()?;
@@ -209,8 +211,8 @@ fn replace(
 }
 
 #[cfg(unix)]
-pub(in crate::driver) fn state_of(run: &Running) -> io::Result<Vec<u8>> {
-    run.note_peers();
+pub(in crate::driver) fn serialize_state(run: &Running) -> io::Result<Vec<u8>> {
+    run.remember_peers();
     loop {
         match write_to(Vec::new(), run, true) {
             Err(error) if error.kind() == io::ErrorKind::Interrupted => {}
@@ -223,9 +225,9 @@ fn write_to<W: Write>(out: W, run: &Running, with_records: bool) -> io::Result<W
     let mut writer = StateWriter::new(out)?;
     let written_ms = proto::time::wall_ms(clock::wall_now());
 
-    let mut origin = Basis::Synced;
+    let mut origin = StateOrigin::Synced;
     if with_records {
-        origin = run.basis();
+        origin = run.state_origin();
         write_records(&mut writer, run)?;
     }
 
@@ -247,14 +249,14 @@ fn write_to<W: Write>(out: W, run: &Running, with_records: bool) -> io::Result<W
 
 fn write_records<W: Write>(writer: &mut StateWriter<W>, run: &Running) -> io::Result<()> {
     let types = run
-        .read_core(Protocol::kept_types)
+        .read_core(Protocol::replicated_types)
         .ok_or_else(stopped_error)?;
     for state_type in types {
         write_type(writer, run, &state_type)?;
     }
 
     let closing_slice = run.step(|protocol, now| protocol.closing_slice(now));
-    writer.slice(&closing_slice.ok_or_else(stopped_error)?)
+    writer.write_slice(&closing_slice.ok_or_else(stopped_error)?)
 }
 
 /// Writes the records of one type, taking the core's lock once for each slice.
@@ -263,16 +265,16 @@ fn write_type<W: Write>(
     run: &Running,
     state_type: &StateType,
 ) -> io::Result<()> {
-    let mut progress = Written::default();
+    let mut progress = SnapshotProgress::default();
     loop {
-        run.give_way();
+        run.yield_core_lock();
         let slice =
             run.step(|protocol, now| protocol.snapshot_slice(state_type, &mut progress, now));
 
         match slice.ok_or_else(stopped_error)? {
-            Slice::Some(slice) => writer.slice(&slice)?,
-            Slice::Last(slice) => return writer.slice(&slice),
-            Slice::Void => return Err(io::ErrorKind::Interrupted.into()),
+            Slice::Partial(slice) => writer.write_slice(&slice)?,
+            Slice::Last(slice) => return writer.write_slice(&slice),
+            Slice::Invalid => return Err(io::ErrorKind::Interrupted.into()),
         }
     }
 }
@@ -304,22 +306,24 @@ impl SavedState {
             return None;
         }
 
-        match self.basis {
-            Basis::Partial => None,
-            Basis::Synced if is_inherited && self.summary.peers.is_empty() => {
+        match self.origin {
+            StateOrigin::Partial => None,
+            StateOrigin::Synced if is_inherited && self.summary.peers.is_empty() => {
                 Some(Fallback::Latest)
             }
-            Basis::Synced | Basis::Restored if is_inherited => Some(Fallback::Inherited),
-            Basis::Synced | Basis::Restored => Some(Fallback::Saved),
+            StateOrigin::Synced | StateOrigin::Restored if is_inherited => {
+                Some(Fallback::Inherited)
+            }
+            StateOrigin::Synced | StateOrigin::Restored => Some(Fallback::Saved),
         }
     }
 
     pub(in crate::driver) fn restore(&self, run: &Running) {
         let written_ms = self.summary.written_ms;
-        let mut refused = Refused::default();
+        let mut refused = RestoreFailures::default();
 
         for slice in &self.slices {
-            run.give_way();
+            run.yield_core_lock();
             let result =
                 run.step(|protocol, now| protocol.restore(slice, written_ms, &mut refused, now));
 
@@ -348,23 +352,23 @@ impl Running {
 
     /// Remembers the current peers for the next run, and forgets those that left: they have no
     /// state to offer.
-    pub(in crate::driver) fn note_peers(&self) {
+    pub(in crate::driver) fn remember_peers(&self) {
         let addresses = self.read_core(|core| (core.peer_addresses(), core.left_addresses()));
         let Some((peers, left_peers)) = addresses else {
             return;
         };
 
         self.peers.remove(|peer| left_peers.contains(peer));
-        self.peers.see(&peers, self.run_id, self.uptime());
+        self.peers.track_live(&peers, self.run_id, self.uptime());
     }
 
-    fn basis(&self) -> Basis {
+    fn state_origin(&self) -> StateOrigin {
         if self.read_core(Protocol::is_synced) == Some(true) {
-            Basis::Synced
-        } else if self.saving.was_whole.load(SeqCst) {
-            Basis::Restored
+            StateOrigin::Synced
+        } else if self.saving.was_complete.load(SeqCst) {
+            StateOrigin::Restored
         } else {
-            Basis::Partial
+            StateOrigin::Partial
         }
     }
 
@@ -387,37 +391,37 @@ pub(in crate::driver) async fn write_periodically(run: Weak<Running>, driver: We
     let mut delay = Duration::ZERO;
     loop {
         let _ = timeout(delay, new_lists.notified()).await;
-        delay = EVERY;
+        delay = WRITE_INTERVAL;
 
         let Some(run) = run.upgrade() else { return };
         let Some(file) = driver.upgrade().and_then(|driver| driver.state_file()) else {
             return;
         };
 
-        run.note_peers();
+        run.remember_peers();
         let Some(hashes) = run.read_core(Protocol::hashes) else {
             return;
         };
 
         let now = run.clock.now();
-        if is_clock_set(last_check, now) {
+        if has_clock_stepped(last_check, now) {
             run.step(Protocol::handle_clock_step);
         }
         last_check = now;
 
         // Skip the write if the file on disk is up to date.
-        let records = file.with_records.then(|| (hashes.1, run.basis()));
+        let records = file.with_records.then(|| (hashes.1, run.state_origin()));
         let contents = (hashes.0, records);
         let is_saved = last_write
             .is_some_and(|(saved, written_at)| saved == contents && !is_outdated(written_at, now));
-        let has_error = run.saving.is_unread.load(SeqCst) || lock(&run.saving.fault).is_some();
+        let has_error = run.saving.is_unread.load(SeqCst) || lock(&run.saving.last_error).is_some();
         if is_saved && run.saving.lists.is_empty() && !has_error {
             continue;
         }
 
         let started_at = clock::monotonic();
         let result = write(run, file.clone()).await;
-        delay = EVERY.max(started_at.elapsed() * PAUSE_FACTOR);
+        delay = WRITE_INTERVAL.max(started_at.elapsed() * WRITE_DELAY_FACTOR);
 
         match result {
             Ok(()) => {
@@ -428,7 +432,7 @@ pub(in crate::driver) async fn write_periodically(run: Weak<Running>, driver: We
             Err(error) => {
                 has_reported_error = true;
                 if let Some(driver) = driver.upgrade() {
-                    driver.report_state_file_fault(file.fault(&error));
+                    driver.report_state_file_error(file.describe_write_error(&error));
                 }
             }
         }
@@ -437,19 +441,19 @@ pub(in crate::driver) async fn write_periodically(run: Weak<Running>, driver: We
 
 /// Whether the ages and the date in a file need a refresh.
 fn is_outdated(written_at: Now, now: Now) -> bool {
-    now.time.since(written_at.time) >= REFRESH || is_clock_set(written_at, now)
+    now.time.since(written_at.time) >= REFRESH_INTERVAL || has_clock_stepped(written_at, now)
 }
 
 /// Whether the wall clock was set between two readings.
-fn is_clock_set(before: Now, now: Now) -> bool {
+fn has_clock_stepped(before: Now, now: Now) -> bool {
     // On paused time the two clocks always differ.
-    if core_clock::paused().is_some() {
+    if core_clock::paused_runtime().is_some() {
         return false;
     }
 
     let expected = Duration::from_millis(before.wall_ms) + now.time.since(before.time);
     let actual = Duration::from_millis(now.wall_ms);
-    expected.abs_diff(actual) >= CLOCK_STEP
+    expected.abs_diff(actual) >= CLOCK_STEP_THRESHOLD
 }
 
 /// Writes the file on the blocking pool.
@@ -473,7 +477,7 @@ fn write_and_track_error(run: &Running, file: &StateFile) -> io::Result<()> {
             file.path.display()
         )),
     };
-    *lock(&run.saving.fault) = reason;
+    *lock(&run.saving.last_error) = reason;
     result
 }
 
@@ -485,7 +489,7 @@ fn is_interrupted(result: &io::Result<()>) -> bool {
 }
 
 /// Waits for a write in progress; `None` if it takes longer than `timeout`.
-pub(in crate::driver) fn lock_within(
+pub(in crate::driver) fn lock_with_timeout(
     writing: &Mutex<()>,
     timeout: Duration,
 ) -> Option<MutexGuard<'_, ()>> {
@@ -505,7 +509,7 @@ impl Driver {
         let (saved, read_error) = self.read_state_file().await;
         InitialState {
             saved,
-            fault: read_error,
+            read_error,
             advertised: self.advertised_ip().await,
             ..InitialState::default()
         }
@@ -530,7 +534,7 @@ impl Driver {
             }
         }
 
-        match self.save_fault() {
+        match self.save_error() {
             Some(reason) => Err(reason),
             None => Ok(()),
         }
@@ -538,7 +542,7 @@ impl Driver {
 
     /// With `persist-state`, the reason why a restart would lose records.
     #[cfg(all(feature = "control", unix))]
-    pub(crate) fn save_fault(&self) -> Option<String> {
+    pub(crate) fn save_error(&self) -> Option<String> {
         let file = self.state_file().filter(|file| file.with_records)?;
         let run = self.run()?;
 
@@ -548,10 +552,10 @@ impl Driver {
                 file.path.display()
             ));
         }
-        lock(&run.saving.fault).clone()
+        lock(&run.saving.last_error).clone()
     }
 
-    pub(in crate::driver) fn report_state_file_fault(&self, reason: String) {
+    pub(in crate::driver) fn report_state_file_error(&self, reason: String) {
         tracing::warn!(
             target: "phalanx::driver::state_file",
             fault = reason,
@@ -560,6 +564,6 @@ impl Driver {
             "cannot use the state file"
         );
 
-        self.publish_own(EventKind::StateFileFault, EventData::Reason(reason));
+        self.publish_local_event(EventKind::StateFileFault, EventData::Reason(reason));
     }
 }

@@ -17,9 +17,9 @@ impl Running {
         let transport = self.transport().ok_or(Error::NotRunning)?;
         let result = transport.dial_seed_within(address, timeout).await;
         if let Err(error) = &result
-            && let Some(address) = incumbent(error)
+            && let Some(address) = duplicate_address(error)
         {
-            *lock(&self.incumbent) = Some(address);
+            *lock(&self.duplicate_address) = Some(address);
         }
 
         let peer = result?;
@@ -32,14 +32,14 @@ impl Running {
     }
 
     /// Waits for the first connection to a peer.
-    pub(in crate::driver) async fn met(&self) {
+    pub(in crate::driver) async fn first_connection(&self) {
         let mut receiver = self.is_connected.subscribe();
         let _ = receiver.wait_for(|is_connected| *is_connected).await; // `self` owns the sender
     }
 
     /// The address of another live process with this node's id, unless some seed has admitted us.
-    pub(in crate::driver) fn incumbent(&self) -> Option<String> {
-        let incumbent = lock(&self.incumbent).clone();
+    pub(in crate::driver) fn duplicate_address(&self) -> Option<String> {
+        let incumbent = lock(&self.duplicate_address).clone();
         if self.is_admitted.load(Relaxed) {
             None
         } else {
@@ -50,7 +50,7 @@ impl Running {
 
 /// The address of the other process, if the refusal is for a duplicate node id. Only the code
 /// decides; the address is parsed from the reason for display.
-pub(in crate::driver) fn incumbent(error: &Error) -> Option<String> {
+pub(in crate::driver) fn duplicate_address(error: &Error) -> Option<String> {
     let Error::Refused { code, reason, .. } = error else {
         return None;
     };

@@ -3,7 +3,7 @@
 use super::Running;
 use crate::{
     Error, Identity,
-    driver::identity::{crypto::term_of, reload},
+    driver::identity::{crypto::chain_validity, reload},
     identity::Policy,
     proto::{Now, Protocol},
     util::clock,
@@ -17,24 +17,24 @@ impl Running {
         identity: &Identity,
         policy: Policy,
     ) -> Result<usize, Error> {
-        self.put_in_force(identity, policy, |protocol, now| {
-            protocol.note_own_term(term_of(identity));
-            self.crypto.note_reload();
+        self.switch_credentials(identity, policy, |protocol, now| {
+            protocol.set_own_validity(chain_validity(identity));
+            self.crypto.on_reload();
             protocol.on_new_certificate(now);
-            self.note_progress();
+            self.notify_write_progress();
         })
     }
 
     /// Like `reload`, where only the trusted CAs, lists or policy have changed.
-    pub(in crate::driver) fn trust(
+    pub(in crate::driver) fn reload_trust(
         &self,
         identity: &Identity,
         policy: Policy,
     ) -> Result<usize, Error> {
-        self.put_in_force(identity, policy, |_, _| ())
+        self.switch_credentials(identity, policy, |_, _| ())
     }
 
-    fn put_in_force(
+    fn switch_credentials(
         &self,
         identity: &Identity,
         policy: Policy,
@@ -44,17 +44,17 @@ impl Running {
             return Ok(0);
         };
 
-        let credentials = &self.crypto.in_force;
-        let successor = credentials.successor(identity, policy, clock::wall_now())?;
-        let lists = reload::lists_of(identity);
+        let credentials = &self.crypto.credentials;
+        let successor = credentials.prepare_replacement(identity, policy, clock::wall_now())?;
+        let lists = reload::lists_to_announce(identity);
 
         self.step(|protocol, now| {
             // In the same step, or a record signed in between would name the old certificate.
             credentials.replace(successor);
-            protocol.take_lists(lists, now);
+            protocol.set_lists(lists, now);
             after_switch(protocol, now);
         });
 
-        Ok(transport.judge_again())
+        Ok(transport.reverify_peers())
     }
 }

@@ -16,7 +16,7 @@ use tokio::{
 };
 
 use super::{
-    Core, Running, Saving,
+    Core, Running, SaveProgress,
     timer::{RuntimeGuard, run_timer},
 };
 #[cfg(feature = "metrics")]
@@ -28,13 +28,13 @@ use crate::{
         core_clock::CoreClock,
         discovery::routes::{self, AddressHints},
         identity::{
-            crypto::{IdentityCrypto, term_of},
+            crypto::{IdentityCrypto, chain_validity},
             reload,
         },
         monitoring::decision_log::DecisionLog,
-        yielding::WorkTurn,
+        yielding::WorkBudget,
     },
-    identity::InForce,
+    identity::CurrentCredentials,
     net::{NetConfig, Transport, TransportHost},
     proto::{CoreCrypto, Now, Protocol, Time, revocation_lists::List},
     util::{clock, step_lock::StepLock},
@@ -62,9 +62,9 @@ impl Running {
         let policy = config.tls.policy();
         identity.check_usable(policy, clock::wall_now())?;
         identity.check_zone(config.zone.as_deref())?; // it may differ from the configured identity
-        let credentials = InForce::new(identity, policy)?;
+        let credentials = CurrentCredentials::new(identity, policy)?;
         let crypto = Arc::new(IdentityCrypto {
-            in_force: credentials.clone(),
+            credentials: credentials.clone(),
             key: Mutex::default(),
         });
 
@@ -82,8 +82,8 @@ impl Running {
         let bound = transport.local_address();
 
         let advertised = match setup.checked.advertise.as_ref().zip(advertised) {
-            Some((advertise, ip)) => advertise.at(ip, bound),
-            None => routes::at_start(bound, &setup.checked.seeds),
+            Some((advertise, ip)) => advertise.socket_address(ip, bound),
+            None => routes::initial_address(bound, &setup.checked.seeds),
         };
 
         let settings = driver.protocol_config(net.cluster.clone(), advertised, epoch);
@@ -100,15 +100,15 @@ impl Running {
         let core = Core {
             protocol,
             transport,
-            latest: Time::ZERO,
-            alarm: Box::pin(sleep_until(clock::monotonic())),
-            armed: None,
-            presence: 0,
+            latest_time: Time::ZERO,
+            timer: Box::pin(sleep_until(clock::monotonic())),
+            timer_deadline: None,
+            presence_revision: 0,
             tickets: HashMap::new(),
             last_ticket: 0,
             is_sealed: false,
             #[cfg(feature = "metrics")]
-            longest: [0; crate::proto::QUEUES],
+            peak_queue_lens: [0; crate::proto::QUEUE_COUNT],
         };
 
         let run = Arc::new_cyclic(|this| Self {
@@ -117,31 +117,31 @@ impl Running {
             run_id,
             clock,
             core: StepLock::new(Some(core)),
-            turn: WorkTurn::default(),
+            work_budget: WorkBudget::default(),
             signs_nothing,
             last_stream: AtomicU64::new(0),
             peers: Arc::clone(&driver.peers),
-            asked: Mutex::default(),
-            seed_census: Mutex::default(),
+            seed_wakers: Mutex::default(),
+            seed_tracker: Mutex::default(),
             unverified: Mutex::default(),
             signing_warnings: Mutex::default(),
             unknown_signer_warnings: Mutex::default(),
             decisions: DecisionLog::default(),
-            saving: Saving::default(),
+            saving: SaveProgress::default(),
             fallback: OnceLock::new(),
             runtime,
             has_retired: AtomicBool::new(false),
             tasks: Mutex::new(Some(Vec::new())),
-            leave_spread: watch::Sender::new(false),
+            leave_disseminated: watch::Sender::new(false),
             synced: Arc::new(watch::Sender::new(None)),
-            waiting: watch::Sender::new(u64::MAX),
+            oldest_unsent: watch::Sender::new(u64::MAX),
             crypto,
-            lists: list_sender,
+            unverified_lists: list_sender,
             history: Mutex::default(),
-            incumbent: Mutex::default(),
+            duplicate_address: Mutex::default(),
             is_admitted: AtomicBool::new(false),
             is_connected: watch::Sender::new(false),
-            bound,
+            bound_address: bound,
             address_hints: AddressHints::new(&setup.checked.seeds),
             #[cfg(feature = "metrics")]
             meter: Meter::new(&net.node_id),
@@ -160,10 +160,10 @@ impl Running {
         lists: mpsc::Receiver<(NodeId, List)>,
     ) {
         self.spawn(run_timer(RuntimeGuard(Arc::downgrade(self))));
-        self.spawn(reload::judge_lists(Arc::downgrade(driver), lists));
+        self.spawn(reload::verify_peer_lists(Arc::downgrade(driver), lists));
 
-        let authorities = Arc::clone(self.crypto.in_force.shown());
-        self.spawn(reload::take_authorities(
+        let authorities = Arc::clone(self.crypto.credentials.new_authorities());
+        self.spawn(reload::learn_authorities(
             Arc::downgrade(driver),
             authorities,
         ));
@@ -172,7 +172,7 @@ impl Running {
 
 /// The configured address. If that leaves the port to the system, a previous process's is reused.
 fn bind_address(config: &Config, previous_port: Option<u16>) -> SocketAddr {
-    let mut address = config.bound();
+    let mut address = config.bind_socket_address();
     if address.port() == 0
         && let Some(port) = previous_port
     {
@@ -184,8 +184,8 @@ fn bind_address(config: &Config, previous_port: Option<u16>) -> SocketAddr {
 /// Gives a new core the state that outlasts a run: the listeners, the clocks, and the identity's
 /// lists and validity.
 fn prepare_core(protocol: &mut Protocol, driver: &Driver, identity: &Identity, now: Now) {
-    driver.map_queues().note_new_store();
-    protocol.set_listeners(driver.audience());
+    driver.map_queues().notify_new_store();
+    protocol.set_listeners(driver.record_listeners());
 
     protocol.set_clock(driver.versions.share());
     #[cfg(feature = "testing")]
@@ -193,6 +193,6 @@ fn prepare_core(protocol: &mut Protocol, driver: &Driver, identity: &Identity, n
         protocol.schedule_probes_from(clocks.age_ms());
     }
 
-    protocol.take_lists(reload::lists_of(identity), now);
-    protocol.note_own_term(term_of(identity));
+    protocol.set_lists(reload::lists_to_announce(identity), now);
+    protocol.set_own_validity(chain_validity(identity));
 }

@@ -10,17 +10,17 @@ use crate::{
     types::error::OneLine,
     util::{
         clock, debug_log,
-        sync::{DeferredLogs, lock},
+        sync::{AfterUnlock, lock},
     },
 };
 
 /// The sleep of the timer task if the core has no deadline.
-const ALARM_MAX: Duration = Duration::from_secs(3_600);
+const IDLE_TIMER_DELAY: Duration = Duration::from_secs(3_600);
 
 impl Running {
     /// Performs the core's outputs and rearms the timer.
-    pub(super) fn settle(&self, core: &mut Core) -> DeferredLogs<'_> {
-        let mut after_unlock = DeferredLogs::default();
+    pub(super) fn flush_outputs(&self, core: &mut Core) -> AfterUnlock<'_> {
+        let mut after_unlock = AfterUnlock::default();
         if let Some(driver) = self.driver.upgrade() {
             self.perform_all(core, &driver, &mut after_unlock);
 
@@ -30,7 +30,7 @@ impl Running {
         }
 
         self.publish_oldest_unsent(&core.protocol);
-        if let Some(result) = self.crypto.take_news() {
+        if let Some(result) = self.crypto.take_unlogged_change() {
             after_unlock.push(move || log_signing_result(result));
         }
 
@@ -43,15 +43,15 @@ impl Running {
         &'a self,
         core: &mut Core,
         driver: &Driver,
-        after_unlock: &mut DeferredLogs<'a>,
+        after_unlock: &mut AfterUnlock<'a>,
     ) {
         let revision = core.protocol.presence_revision();
-        let have_members_changed = core.presence != revision;
+        let have_members_changed = core.presence_revision != revision;
 
         // Before the outputs, so that the snapshot has an event's change, and tables see a node
         // revive before they see its records.
         if have_members_changed {
-            core.presence = revision;
+            core.presence_revision = revision;
             let lifecycle = &driver.lifecycle;
             lifecycle.update_members(self.run_id, |previous| core.protocol.live_members(previous));
             driver.watchers.notify_tables(&TableInput::Members);
@@ -64,18 +64,18 @@ impl Running {
         // After the outputs, so that this node's entries have moved to a new epoch before the old
         // one is hidden.
         if have_members_changed {
-            driver.map_queues().note_members();
+            driver.map_queues().notify_members_changed();
         }
     }
 
     /// Updates the number of the oldest local write in the outbox, if anybody waits for it.
     fn publish_oldest_unsent(&self, protocol: &Protocol) {
-        if self.waiting.receiver_count() == 0 {
+        if self.oldest_unsent.receiver_count() == 0 {
             return;
         }
 
-        let (_, oldest_unsent) = protocol.written_and_waiting();
-        self.waiting.send_if_modified(|published| {
+        let (_, oldest_unsent) = protocol.outbox_positions();
+        self.oldest_unsent.send_if_modified(|published| {
             let has_changed = *published != oldest_unsent;
             *published = oldest_unsent;
             has_changed
@@ -84,15 +84,15 @@ impl Running {
 
     fn rearm_timer(&self, core: &mut Core) {
         let next_timeout = core.protocol.poll_timeout();
-        if core.armed == next_timeout {
+        if core.timer_deadline == next_timeout {
             return;
         }
-        core.armed = next_timeout;
+        core.timer_deadline = next_timeout;
 
         let deadline = next_timeout
             .and_then(|time| self.clock.instant(time))
-            .unwrap_or_else(|| clock::monotonic() + ALARM_MAX);
-        clock::move_timer(core.alarm.as_mut(), deadline);
+            .unwrap_or_else(|| clock::monotonic() + IDLE_TIMER_DELAY);
+        clock::move_timer(core.timer.as_mut(), deadline);
     }
 
     #[expect(clippy::too_many_lines, reason = "one arm for each output")]
@@ -101,7 +101,7 @@ impl Running {
         core: &mut Core,
         driver: &Driver,
         output: Output,
-        after_unlock: &mut DeferredLogs<'a>,
+        after_unlock: &mut AfterUnlock<'a>,
     ) {
         let transport = &core.transport;
         match output {
@@ -115,17 +115,17 @@ impl Running {
             Output::Redial { to, address } => transport.redial(&to, address),
             Output::DialMissing { to, address } => transport.dial_missing(&to, address),
             Output::ProbePort {
-                of: node,
+                member: node,
                 address,
                 probe,
             } => transport.probe_port(node, address, probe),
-            Output::AskSeed { number } => lock(&self.asked).wake(number),
+            Output::ContactSeed { number } => lock(&self.seed_wakers).wake(number),
             Output::SeenAt { by: peer, address } => {
-                after_unlock.push(move || self.note_seen_at(&peer, address));
+                after_unlock.push(move || self.on_observed_address(&peer, address));
             }
             Output::ClockDiffers {
                 node,
-                by: offset,
+                difference: offset,
                 is_ahead,
             } => {
                 after_unlock.push(move || log::wrong_clock(&self.node_id, &node, offset, is_ahead));
@@ -136,7 +136,7 @@ impl Running {
             }
             Output::Decided(decision) => {
                 if debug_log::is_on() {
-                    after_unlock.push(move || self.decisions.note(&self.node_id, decision));
+                    after_unlock.push(move || self.decisions.log(&self.node_id, decision));
                 }
             }
             Output::OpenStream { to, stream } => transport.open_stream(&to, stream),
@@ -148,12 +148,12 @@ impl Running {
             Output::Probed {
                 peer,
                 probe,
-                took: elapsed,
+                elapsed,
                 outcome,
             } => {
                 if outcome == ProbeOutcome::Reached {
                     let peer = peer.clone();
-                    after_unlock.push(move || self.note_unreachable(&peer));
+                    after_unlock.push(move || self.warn_if_unreachable(&peer));
                 }
                 if debug_log::is_on() {
                     let zone = core.protocol.node(&peer).and_then(|node| node.zone);
@@ -176,22 +176,22 @@ impl Running {
             }
             Output::Apply(delivery) => {
                 // Woken under the lock, the thread could preempt this one and then wait for it.
-                if let Some(worker) = driver.providers.apply(delivery) {
+                if let Some(worker) = driver.providers.queue_delivery(delivery) {
                     after_unlock.push_first(move || worker.wake());
                 }
             }
             Output::Mapped(batch) => {
-                self.turn.note_changes(batch.records.len());
+                self.work_budget.charge_changes(batch.records.len());
                 let queues = driver.map_queues();
                 for map in queues.publish(&core.protocol, self.clock, batch) {
                     after_unlock.push_first(move || map.wake());
                 }
             }
             Output::Change(change) => {
-                self.turn.note_changes(1);
+                self.work_budget.charge_changes(1);
                 driver.publish_change(&change);
-                if let Some(record) = operator_writes::written(&core.protocol, &change)
-                    && let Some(worker) = driver.providers.apply(record.into())
+                if let Some(record) = operator_writes::operator_write(&core.protocol, &change)
+                    && let Some(worker) = driver.providers.queue_delivery(record.into())
                 {
                     after_unlock.push_first(move || worker.wake());
                 }
@@ -202,13 +202,13 @@ impl Running {
                 written_ms,
                 records,
             } => {
-                driver.arrivals.note(source, written_ms, records);
+                driver.arrivals.record_batch(source, written_ms, records);
             }
-            Output::NodeFailed(node) => driver.providers.node_failed(&node),
+            Output::NodeFailed(node) => driver.providers.queue_node_failure(&node),
             Output::Forgotten(node) => after_unlock.push(move || {
                 lock(&self.history).remove(&node);
             }),
-            Output::AskProviders => driver.providers.ask(),
+            Output::PollProviders => driver.providers.request_changed_records(),
             Output::Confirmed { ticket, holders } => {
                 if let Some(sender) = core.tickets.remove(&ticket) {
                     let _ = sender.send(holders); // the caller may be gone
@@ -225,21 +225,21 @@ impl Running {
                 after_unlock.push(move || self.warn_of_unknown_signer(&writer, &state_type));
             }
             Output::Founded => {
-                let silent_seeds = lock(&self.seed_census).on_founded(&core.protocol);
+                let silent_seeds = lock(&self.seed_tracker).on_founded(&core.protocol);
                 if let Some(silent_seeds) = silent_seeds {
                     after_unlock.push(move || self.warn_of_seeds(&silent_seeds));
                 }
             }
             Output::Synced { peers } => {
-                lock(&self.seed_census).on_synced();
+                lock(&self.seed_tracker).on_synced();
                 self.finish_sync(driver, peers);
             }
             // If the queue is full, the next announcement brings the list again.
             Output::List { from, list } => {
-                let _ = self.lists.try_send((from, list));
+                let _ = self.unverified_lists.try_send((from, list));
             }
             Output::LeaveSpread => {
-                self.leave_spread.send_replace(true);
+                self.leave_disseminated.send_replace(true);
             }
         }
     }

@@ -8,19 +8,19 @@ use super::Running;
 use crate::{proto::Protocol, util::sync::lock, wire::CloseCode};
 
 /// Time limit for the leave to be acknowledged. The core gives up earlier by itself.
-const LEAVE_MAX: Duration = Duration::from_millis(2_500);
+const LEAVE_TIMEOUT: Duration = Duration::from_millis(2_500);
 
 impl Running {
     /// Disseminates the leave, then closes every connection.
     pub(in crate::driver) async fn leave(&self) {
-        let mut is_disseminated = self.leave_spread.subscribe();
+        let mut is_disseminated = self.leave_disseminated.subscribe();
         let has_left = self.step(Protocol::leave).is_some();
         if !has_left {
             return;
         }
 
         let acknowledgement = is_disseminated.wait_for(|is_set| *is_set);
-        let has_timed_out = timeout(LEAVE_MAX, acknowledgement).await.is_err();
+        let has_timed_out = timeout(LEAVE_TIMEOUT, acknowledgement).await.is_err();
         if has_timed_out {
             tracing::warn!(
                 target: "phalanx::driver::running",

@@ -16,7 +16,7 @@ use crate::{
 
 /// A node whose timer is this late does not run. By default its peers declare it dead after that
 /// time.
-const STALLED: Duration = Duration::from_secs(3);
+const STALL_TIMEOUT: Duration = Duration::from_secs(3);
 
 /// Ends the run when the runtime drops the timer task, even unpolled. A stop or kill ends the run
 /// itself.
@@ -32,7 +32,7 @@ impl Drop for RuntimeGuard {
 
         let Some(driver) = run.driver() else { return };
         if driver.status() != Status::Stopping {
-            run.note_peers();
+            run.remember_peers();
             driver.end(run.run_id);
         }
     }
@@ -41,7 +41,7 @@ impl Drop for RuntimeGuard {
 /// The timer task.
 pub(super) async fn run_timer(guard: RuntimeGuard) {
     while let Some(run) = guard.0.upgrade() {
-        let has_fired = poll_fn(|cx| run.poll_alarm(cx)).await;
+        let has_fired = poll_fn(|cx| run.poll_timer(cx)).await;
         if !has_fired {
             return;
         }
@@ -53,18 +53,18 @@ impl Running {
     /// Whether the runtime has stopped running the node's tasks.
     pub(in crate::driver) fn is_stalled(&self) -> bool {
         let deadline = self.read_core(Protocol::poll_timeout).flatten();
-        deadline.is_some_and(|deadline| self.clock.now().time.since(deadline) > STALLED)
+        deadline.is_some_and(|deadline| self.clock.now().time.since(deadline) > STALL_TIMEOUT)
     }
 
     /// Polls the timer. Yields `true` when it fires, and `false` once the run has ended.
-    fn poll_alarm(&self, cx: &mut Context<'_>) -> Poll<bool> {
+    fn poll_timer(&self, cx: &mut Context<'_>) -> Poll<bool> {
         let mut slot = self.core.lock();
         let Some(core) = slot.as_mut() else {
             return Poll::Ready(false);
         };
 
-        ready!(core.alarm.as_mut().poll(cx));
-        core.armed = None;
+        ready!(core.timer.as_mut().poll(cx));
+        core.timer_deadline = None;
         Poll::Ready(true)
     }
 }

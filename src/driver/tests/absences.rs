@@ -5,7 +5,7 @@ use crate::DirectFault;
 
 /// Starts nodes that remember dead members for a minute. The first two are each other's seed, and
 /// the first is the seed of the others.
-async fn forgetful(world: &World, size: u8) -> Vec<Cluster> {
+async fn fleet_with_short_reclaim(world: &TestEnv, size: u8) -> Vec<Cluster> {
     let mut fleet = Vec::new();
     for number in 1..=size {
         let seed = if number == 1 { 2 } else { 1 };
@@ -33,7 +33,7 @@ async fn a_send_that_a_stop_interrupts_says_whether_it_may_have_arrived() {
     let mut unsent = 0;
     let mut maybe_arrived = 0;
     for yields in 0..3 {
-        let fleet = world(Weather::default()).fleet(2).await;
+        let fleet = test_env(LinkConditions::default()).fleet(2).await;
         let mut messages = fleet[1].messages("news").unwrap();
         let receiver = id("n2");
 
@@ -64,10 +64,13 @@ async fn a_send_that_a_stop_interrupts_says_whether_it_may_have_arrived() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn a_wait_that_a_stop_interrupts_is_dropped_before_the_caller_hears_of_it() {
-    let node = world(Weather::default()).node(1).await;
+async fn a_wait_that_a_stop_interrupts_is_dropped_before_the_error_is_returned() {
+    let node = test_env(LinkConditions::default()).node(1).await;
     let (sender, waiting) = tokio::sync::oneshot::channel::<()>();
-    let mut wait = Box::pin(node.driver().within(Duration::from_secs(60), waiting));
+    let mut wait = Box::pin(
+        node.driver()
+            .wait_with_timeout(Duration::from_secs(60), waiting),
+    );
     assert!(wait.as_mut().now_or_never().is_none());
 
     assert!(node.stop().now_or_never().is_none());
@@ -81,13 +84,15 @@ mod slow {
 
     #[tokio::test(start_paused = true)]
     async fn the_dead_are_forgotten_although_the_others_restart_in_turn() {
-        let world = world(Weather::default());
-        let mut fleet = forgetful(&world, 3).await;
+        let world = test_env(LinkConditions::default());
+        let mut fleet = fleet_with_short_reclaim(&world, 3).await;
 
-        world.network.group(address(3), 1);
+        world.network.set_group(address(3), 1);
         fleet.pop();
         until("it is dead", || {
-            fleet.iter().all(|node| holds(node, "n3", NodeStatus::Dead))
+            fleet
+                .iter()
+                .all(|node| has_status(node, "n3", NodeStatus::Dead))
         })
         .await;
 
@@ -100,12 +105,12 @@ mod slow {
     }
 
     #[tokio::test(start_paused = true)]
-    async fn a_node_that_was_forgotten_is_taken_back_by_all_even_if_its_seed_restarted() {
+    async fn a_forgotten_node_is_readmitted_by_all_even_if_its_seed_restarted() {
         for seed_restarts in [false, true] {
-            let world = world(Weather::default());
-            let fleet = forgetful(&world, 4).await;
+            let world = test_env(LinkConditions::default());
+            let fleet = fleet_with_short_reclaim(&world, 4).await;
 
-            world.network.group(address(4), 1);
+            world.network.set_group(address(4), 1);
             until("it is forgotten", || {
                 let known_counts = fleet.iter().map(|node| node.all_nodes().len());
                 known_counts.eq([3, 3, 3, 1])
@@ -116,7 +121,7 @@ mod slow {
             if seed_restarts {
                 restart(&fleet[0]).await;
             }
-            world.network.group(address(4), 0);
+            world.network.set_group(address(4), 0);
             let elapsed = until("all see all", || {
                 fleet.iter().all(|node| node.cluster_size() == 4)
             })

@@ -24,7 +24,7 @@ mod slow {
 
     #[tokio::test(start_paused = true)]
     async fn an_update_costs_each_node_under_five_packets() {
-        clock::let_wall_follow_tokio();
+        clock::tie_wall_clock_to_tokio();
         let nodes = TestCluster::start(NODES).await.unwrap();
         sleep(Duration::from_secs(20)).await;
 

@@ -8,18 +8,18 @@ use std::{path::Path, time::Duration};
 use futures_util::future::join_all;
 use tokio::time::sleep;
 
-use super::{World, address, started, until, world};
-use crate::net::memory::Weather;
+use super::{TestEnv, address, started, test_env, until};
+use crate::net::memory::LinkConditions;
 use crate::{Cluster, Config};
 
-const NAME: &str = "phalanx.edge.svc:7946";
+const SERVICE_NAME: &str = "phalanx.edge.svc:7946";
 /// Far longer than a founding takes.
-const WAIT: Duration = Duration::from_secs(40);
+const SYNC_TIMEOUT: Duration = Duration::from_secs(40);
 
 #[derive(Clone, Copy)]
 struct Setup<'a> {
     is_required: bool,
-    /// The only seed is `NAME`, instead of the six addresses.
+    /// The only seed is `SERVICE_NAME`, instead of the six addresses.
     has_name: bool,
     state_dir: Option<&'a Path>,
 }
@@ -31,15 +31,15 @@ const REQUIRED: Setup<'_> = Setup {
 };
 
 impl Setup<'_> {
-    async fn start(self, world: &World, numbers: RangeInclusive<u8>) -> Vec<Cluster> {
+    async fn start(self, world: &TestEnv, numbers: RangeInclusive<u8>) -> Vec<Cluster> {
         let configs = numbers.map(|number| self.config(world, number));
         join_all(configs.map(started)).await
     }
 
-    fn config(self, world: &World, number: u8) -> Config {
+    fn config(self, world: &TestEnv, number: u8) -> Config {
         let mut config = world.config(&format!("n{number}"), number, &[1, 2, 3, 4, 5, 6]);
         if self.has_name {
-            config.seeds = vec![NAME.into()];
+            config.seeds = vec![SERVICE_NAME.into()];
         }
 
         Config {
@@ -52,27 +52,27 @@ impl Setup<'_> {
     }
 }
 
-fn network() -> World {
-    let world = world(Weather::default());
+fn network() -> TestEnv {
+    let world = test_env(LinkConditions::default());
     publish(&world, 1..=6);
     world
 }
 
-fn publish(world: &World, numbers: RangeInclusive<u8>) {
+fn publish(world: &TestEnv, numbers: RangeInclusive<u8>) {
     let addresses = numbers.map(address).collect();
-    world.network.set_name(NAME, vec![addresses]);
+    world.network.set_name(SERVICE_NAME, vec![addresses]);
 }
 
 /// Closes or opens the firewall around the third zone.
-fn set_firewall(world: &World, is_closed: bool) {
+fn set_firewall(world: &TestEnv, is_closed: bool) {
     for number in [5, 6] {
-        world.network.group(address(number), is_closed.into());
+        world.network.set_group(address(number), is_closed.into());
     }
 }
 
 /// Waits until the nodes are synced, and returns the silent seeds that each reports.
 async fn silent_seeds(nodes: &[Cluster]) -> Vec<usize> {
-    let results = join_all(nodes.iter().map(|node| node.wait_synced(WAIT))).await;
+    let results = join_all(nodes.iter().map(|node| node.wait_synced(SYNC_TIMEOUT))).await;
     results
         .into_iter()
         .map(|synced| synced.unwrap().silent_seeds)
@@ -87,7 +87,7 @@ mod slow {
     use super::*;
 
     #[tokio::test(start_paused = true)]
-    async fn by_default_a_new_site_founds_a_cluster_and_says_so_until_its_seeds_answer() {
+    async fn by_default_a_new_site_founds_a_cluster_and_reports_it_until_its_seeds_answer() {
         let world = network();
         let setup = Setup {
             is_required: false,
@@ -101,7 +101,7 @@ mod slow {
         assert_eq!(silent_seeds(&new_site).await, [4; 2]);
 
         set_firewall(&world, false);
-        sleep(WAIT / 4).await;
+        sleep(SYNC_TIMEOUT / 4).await;
         assert_eq!(silent_seeds(&new_site).await, [0; 2]);
     }
 
@@ -109,7 +109,7 @@ mod slow {
     async fn a_node_that_joins_despite_silent_seeds_has_nothing_to_report() {
         let world = network();
         let first = started(world.config("n1", 1, &[])).await;
-        first.wait_synced(WAIT).await.unwrap();
+        first.wait_synced(SYNC_TIMEOUT).await.unwrap();
 
         let joiner = REQUIRED.start(&world, 2..=2).await;
         assert_eq!(silent_seeds(&joiner).await, [0]);
@@ -130,7 +130,7 @@ mod slow {
             old_sites[0].broadcast("bans", "client-7", &true).unwrap();
 
             let new_site = setup.start(&world, 5..=6).await;
-            assert!(new_site[0].wait_synced(WAIT).await.is_err());
+            assert!(new_site[0].wait_synced(SYNC_TIMEOUT).await.is_err());
             assert_eq!(new_site[1].driver().silent_seeds().unwrap().len(), 4);
 
             set_firewall(&world, false);
@@ -154,7 +154,7 @@ mod slow {
 
             // Half of the seeds are not most.
             let mut nodes = setup.start(&world, 1..=3).await;
-            sleep(WAIT).await;
+            sleep(SYNC_TIMEOUT).await;
             assert!(!nodes.iter().any(Cluster::is_synced));
 
             nodes.extend(setup.start(&world, 4..=4).await);
@@ -195,7 +195,7 @@ mod slow {
         };
 
         let pods = setup.start(&world, 1..=2).await;
-        sleep(WAIT).await;
+        sleep(SYNC_TIMEOUT).await;
         assert!(!pods.iter().any(Cluster::is_synced));
 
         publish(&world, 1..=3);

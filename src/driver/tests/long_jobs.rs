@@ -5,18 +5,18 @@ use std::{future::poll_fn, pin::pin, time::Duration};
 
 use futures_util::StreamExt as _;
 
-use super::{id, started, until, world};
+use super::{id, started, test_env, until};
 use crate::{
     Cluster, Config, Error, Sign, SyncableState, Value,
     driver::transport_host::verify_unlocked,
-    net::memory::Weather,
+    net::memory::LinkConditions,
     proto::{
         Protocol,
-        snapshot::{Slice, Written},
+        snapshot::{Slice, SnapshotProgress},
     },
 };
 
-const LIMIT: Duration = Duration::from_secs(60);
+const TIMEOUT: Duration = Duration::from_secs(60);
 
 fn records(writer: &Cluster, count: u64) -> Vec<SyncableState> {
     let value = Value::encode(&[0_u8; 32]).unwrap();
@@ -36,13 +36,13 @@ fn records(writer: &Cluster, count: u64) -> Vec<SyncableState> {
     records
 }
 
-fn stored(node: &Cluster) -> u64 {
+fn stored_count(node: &Cluster) -> u64 {
     node.driver()
         .read_core(|core| core.counters().records_held)
         .unwrap()
 }
 
-async fn signing(config: Config) -> Cluster {
+async fn start_signing_node(config: Config) -> Cluster {
     let config = Config {
         sign: Sign::All,
         ..config
@@ -51,7 +51,7 @@ async fn signing(config: Config) -> Cluster {
 }
 
 /// Watches the records in a task. Returns the maximum number that were stored but not yet read.
-fn greatest_lag(node: &Cluster, count: u64) -> tokio::task::JoinHandle<u64> {
+fn max_lag(node: &Cluster, count: u64) -> tokio::task::JoinHandle<u64> {
     let mut changes = node.watch(&"routes".into());
     let node = node.clone();
 
@@ -60,7 +60,7 @@ fn greatest_lag(node: &Cluster, count: u64) -> tokio::task::JoinHandle<u64> {
         for read_count in 0..count {
             let change = changes.next().await.unwrap();
             assert!(change.record().is_some(), "the watch has lagged");
-            lag = lag.max(stored(&node) - read_count);
+            lag = lag.max(stored_count(&node) - read_count);
         }
         lag
     })
@@ -68,22 +68,25 @@ fn greatest_lag(node: &Cluster, count: u64) -> tokio::task::JoinHandle<u64> {
 
 #[tokio::test(start_paused = true)]
 async fn relayed_and_synced_records_are_verified_outside_the_lock() {
-    let world = world(Weather::default());
-    let writer = signing(world.config("n1", 1, &[])).await;
-    let peer = signing(world.config("n2", 2, &[1])).await;
-    peer.wait_synced(LIMIT).await.unwrap();
+    let world = test_env(LinkConditions::default());
+    let writer = start_signing_node(world.config("n1", 1, &[])).await;
+    let peer = start_signing_node(world.config("n2", 2, &[1])).await;
+    peer.wait_synced(TIMEOUT).await.unwrap();
 
     // A datagram, and then batches on a stream.
     for count in [1, 300] {
         writer.broadcast_many(records(&writer, count)).unwrap();
-        until("the peer has the records", || stored(&peer) == count).await;
+        until("the peer has the records", || stored_count(&peer) == count).await;
     }
 
     // With a new certificate in the writer's claim, the old one comes in the frame of the first
     // records.
     writer.stop().await.unwrap();
-    let restarted = signing(world.config("n1", 1, &[2])).await;
-    until("the joiner has the records", || stored(&restarted) == 300).await;
+    let restarted = start_signing_node(world.config("n1", 1, &[2])).await;
+    until("the joiner has the records", || {
+        stored_count(&restarted) == 300
+    })
+    .await;
 
     for node in [peer, restarted] {
         assert_eq!(node.driver().read_core(Protocol::verified_in_core), Some(0));
@@ -92,21 +95,21 @@ async fn relayed_and_synced_records_are_verified_outside_the_lock() {
 
 #[tokio::test(start_paused = true)]
 async fn the_verification_of_a_packet_yields_after_eight_signatures() {
-    let world = world(Weather::default());
-    let writer = signing(world.config("n1", 1, &[])).await;
+    let world = test_env(LinkConditions::default());
+    let writer = start_signing_node(world.config("n1", 1, &[])).await;
     writer
-        .broadcast_many_flushed(records(&writer, 80), LIMIT)
+        .broadcast_many_flushed(records(&writer, 80), TIMEOUT)
         .await
         .unwrap();
 
-    let slice = writer
-        .driver()
-        .command(|core, now| core.snapshot_slice(&"routes".into(), &mut Written::default(), now));
+    let slice = writer.driver().command(|core, now| {
+        core.snapshot_slice(&"routes".into(), &mut SnapshotProgress::default(), now)
+    });
     let Some(Slice::Last(packet)) = slice else {
         panic!("the records fit a slice")
     };
 
-    let node = signing(world.config("n2", 2, &[])).await;
+    let node = start_signing_node(world.config("n2", 2, &[])).await;
     let run = node.driver().run().unwrap();
     let from = id("n1");
     let mut verifying = pin!(verify_unlocked(&run, &from, &packet));
@@ -122,13 +125,13 @@ async fn the_verification_of_a_packet_yields_after_eight_signatures() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn a_watch_gets_turns_during_a_flushed_batch() {
-    let world = world(Weather::default());
+async fn a_watch_is_polled_during_a_flushed_batch() {
+    let world = test_env(LinkConditions::default());
     let writer = world.node(1).await;
-    let lag = greatest_lag(&writer, 5_000);
+    let lag = max_lag(&writer, 5_000);
 
     writer
-        .broadcast_many_flushed(records(&writer, 5_000), LIMIT)
+        .broadcast_many_flushed(records(&writer, 5_000), TIMEOUT)
         .await
         .unwrap();
 
@@ -138,9 +141,9 @@ async fn a_watch_gets_turns_during_a_flushed_batch() {
 
 #[tokio::test(start_paused = true)]
 async fn a_long_batch_is_written_in_slices_of_512() {
-    let world = world(Weather::default());
+    let world = test_env(LinkConditions::default());
     let writer = world.node(1).await;
-    tokio::time::sleep(LIMIT).await;
+    tokio::time::sleep(TIMEOUT).await;
 
     writer.broadcast_many(records(&writer, 5_000)).unwrap();
 
@@ -150,7 +153,7 @@ async fn a_long_batch_is_written_in_slices_of_512() {
 
 #[tokio::test(start_paused = true)]
 async fn the_limit_on_types_holds_across_the_slices_of_a_batch() {
-    let world = world(Weather::default());
+    let world = test_env(LinkConditions::default());
     let writer = world.node(1).await;
     let mut batch = records(&writer, 9_000);
     for (number, record) in batch.iter_mut().enumerate() {
@@ -160,25 +163,25 @@ async fn the_limit_on_types_holds_across_the_slices_of_a_batch() {
     let result = writer.broadcast_many(batch.clone());
     assert!(matches!(result, Err(Error::TooManyTypes { .. })));
 
-    let result = writer.broadcast_many_flushed(batch, LIMIT).await;
+    let result = writer.broadcast_many_flushed(batch, TIMEOUT).await;
     assert!(matches!(result, Err(Error::TooManyTypes { .. })));
-    assert_eq!(stored(&writer), 0);
+    assert_eq!(stored_count(&writer), 0);
 }
 
 mod slow {
     use super::*;
 
     #[tokio::test(start_paused = true)]
-    async fn a_watch_gets_a_turn_after_each_frame_of_a_sync() {
-        let world = world(Weather::default());
+    async fn a_watch_is_polled_after_each_frame_of_a_sync() {
+        let world = test_env(LinkConditions::default());
         let writer = world.node(1).await;
         writer
-            .broadcast_many_flushed(records(&writer, 20_000), LIMIT)
+            .broadcast_many_flushed(records(&writer, 20_000), TIMEOUT)
             .await
             .unwrap();
 
         let joiner = Cluster::new(world.config("n2", 2, &[1])).unwrap();
-        let lag = greatest_lag(&joiner, 20_000);
+        let lag = max_lag(&joiner, 20_000);
         joiner.start().await.unwrap();
 
         let lag = lag.await.unwrap();

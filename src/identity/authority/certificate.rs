@@ -2,7 +2,7 @@
 
 use std::{fmt, path::Path, time::SystemTime};
 
-use super::{ledger::Leaf, make::public_file};
+use super::{builders::public_file, ledger::Leaf};
 use crate::{
     Error, NodeId,
     identity::{Paths, file, pem, x509},
@@ -103,7 +103,7 @@ impl Certificate {
 
 impl fmt::Debug for Certificate {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        let not_after = x509::written(self.leaf.not_after);
+        let not_after = x509::format_time(self.leaf.not_after);
 
         f.debug_struct("Certificate")
             .field("name", &format_args!("{}", self.leaf.name))

@@ -5,15 +5,15 @@ use std::collections::BTreeSet;
 
 use super::{
     Authority,
+    builders::{NODE_TTL_DAYS, unix_seconds},
     ledger::{Leaf, Standing},
-    make::{LIFE_DAYS, seconds},
 };
 use crate::{
     Error, Grants, Identity, NodeId,
     identity::{
-        crl::{entry_of_node, entry_of_nodes_of},
+        crl::{serial_for_node, serial_for_token_nodes},
         enrolment::{issuer::IssuerInfo, token::TokenInfo},
-        file::fault,
+        file::identity_error,
     },
 };
 
@@ -38,9 +38,9 @@ impl Authority {
     /// # Ok::<(), phalanx::Error>(())
     /// ```
     pub fn issue_granted(&self, node: &NodeId, grants: &Grants) -> Result<Identity, Error> {
-        let name = self.name(Some(node.clone()));
-        let validity = self.validity(LIFE_DAYS)?;
-        self.issue_with(&name, validity, grants)
+        let name = self.next_name(Some(node.clone()));
+        let validity = self.validity(NODE_TTL_DAYS)?;
+        self.issue_with_grants(&name, validity, grants)
     }
 
     /// Sets the grants of the node's next certificate, whether that is issued, renewed or signed
@@ -86,7 +86,7 @@ impl Authority {
             }
 
             let node = (!token.is_group).then_some(&token.name);
-            if !self.has_revoked_enrolled(&token, node) && has_issuer(&token, &issuers) {
+            if !self.are_token_nodes_revoked(&token, node) && has_valid_issuer(&token, &issuers) {
                 operators.insert(token.name);
             }
         }
@@ -105,14 +105,14 @@ impl Authority {
 
         // The list of a dropped root is gone, so its certificates may have been revoked.
         match renewed {
-            Some(leaf) if self.has_grants_in_force(leaf) => leaf.grants.clone(),
+            Some(leaf) if self.has_active_grants(leaf) => leaf.grants.clone(),
             _ => Grants::default(),
         }
     }
 
-    pub(super) fn has_grants_in_force(&self, leaf: &Leaf) -> bool {
+    pub(super) fn has_active_grants(&self, leaf: &Leaf) -> bool {
         !leaf.grants.is_empty()
-            && matches!(self.standing(leaf), Standing::Valid | Standing::Expired)
+            && matches!(self.leaf_status(leaf), Standing::Valid | Standing::Expired)
     }
 
     /// Refuses `grants` if they omit one that the node has through an unrevoked certificate or
@@ -122,7 +122,7 @@ impl Authority {
             .ledger()
             .iter()
             .filter(|leaf| leaf.name.node.as_ref() == Some(node))
-            .filter(|leaf| self.has_grants_in_force(leaf))
+            .filter(|leaf| self.has_active_grants(leaf))
             .map(|leaf| leaf.grants.clone())
             .collect();
         let from_tokens = self.grants_of_tokens(|token| token.may_enrol(node), Some(node));
@@ -130,7 +130,7 @@ impl Authority {
 
         let label = format!("node {node}");
         let command = format!("node revoke {node}");
-        refuse_fewer(&label, &current, grants, &command)
+        refuse_fewer_grants(&label, &current, grants, &command)
     }
 
     /// Refuses `grants` if they omit one that the group's nodes have through an earlier token.
@@ -143,7 +143,7 @@ impl Authority {
 
         let label = format!("group {group}");
         let command = format!("token revoke {group} --with-nodes");
-        refuse_fewer(&label, &current, grants, &command)
+        refuse_fewer_grants(&label, &current, grants, &command)
     }
 
     /// The combined grants of the matching tokens whose nodes are not revoked.
@@ -155,26 +155,26 @@ impl Authority {
         self.tokens()
             .into_iter()
             .filter(matches)
-            .filter(|token| !self.has_revoked_enrolled(token, node))
+            .filter(|token| !self.are_token_nodes_revoked(token, node))
             .map(|token| token.grants)
             .collect()
     }
 
     /// Whether all nodes of a token are revoked, or `node` among them. The token's own status does
     /// not affect its nodes.
-    fn has_revoked_enrolled(&self, token: &TokenInfo, node: Option<&NodeId>) -> bool {
+    fn are_token_nodes_revoked(&self, token: &TokenInfo, node: Option<&NodeId>) -> bool {
         self.roots().any(|root| {
             let node_revoked_at =
-                node.and_then(|node| root.revoked_at(&entry_of_node(node.as_str())));
-            let are_all_revoked = root.is_revoked(&entry_of_nodes_of(&token.serial));
-            are_all_revoked || node_revoked_at >= Some(seconds(token.since))
+                node.and_then(|node| root.revoked_at(&serial_for_node(node.as_str())));
+            let are_all_revoked = root.is_revoked(&serial_for_token_nodes(&token.serial));
+            are_all_revoked || node_revoked_at >= Some(unix_seconds(token.since))
         })
     }
 }
 
 /// Whether a valid issuer can have certified a token's nodes. A node renews at its issuer's address
 /// first, so it is assumed to end with that issuer, unless that has a successor of its name.
-fn has_issuer(token: &TokenInfo, issuers: &[IssuerInfo]) -> bool {
+fn has_valid_issuer(token: &TokenInfo, issuers: &[IssuerInfo]) -> bool {
     let token_issuer = issuers
         .iter()
         .find(|issuer| Some(&issuer.serial) == token.issuer.as_ref());
@@ -187,7 +187,12 @@ fn has_issuer(token: &TokenInfo, issuers: &[IssuerInfo]) -> bool {
         .any(|issuer| revoked_issuer.is_none_or(|revoked| revoked.name == issuer.name))
 }
 
-fn refuse_fewer(label: &str, current: &Grants, new: &Grants, command: &str) -> Result<(), Error> {
+fn refuse_fewer_grants(
+    label: &str,
+    current: &Grants,
+    new: &Grants,
+    command: &str,
+) -> Result<(), Error> {
     if new.covers(current) {
         return Ok(());
     }
@@ -196,5 +201,5 @@ fn refuse_fewer(label: &str, current: &Grants, new: &Grants, command: &str) -> R
         "its earlier certificates or tokens grant {current}, even after they expire, and the new one would grant {new}"
     );
     let remedy = format!("keep those grants with --grant, or revoke them first: phalanx {command}");
-    Err(fault(label, reason, remedy))
+    Err(identity_error(label, reason, remedy))
 }

@@ -17,21 +17,21 @@ use x509_parser::{
     x509::SubjectPublicKeyInfo,
 };
 
-use super::request::key_of;
+use super::request::verified_key;
 use crate::{
     Error, Grants,
     identity::{
         SpiffeName, digest,
         enrolment::token::Token,
-        file::{self, CRL_LEN_MAX, fault, named},
+        file::{self, CRL_LEN_MAX, file_label, identity_error},
         pem::{self, Block},
         x509,
     },
-    util::shown,
+    util::display,
 };
 
 /// The maximum number of characters that are displayed of a string from a file.
-const SHOWN_MAX: usize = 200;
+const DISPLAY_LEN_MAX: usize = 200;
 
 /// One item of a PEM file.
 ///
@@ -160,13 +160,13 @@ impl Inspected {
     /// See [`Inspected`].
     pub fn read_file(path: impl AsRef<Path>) -> Result<Vec<Self>, Error> {
         let path = path.as_ref();
-        let label = named("file", path);
+        let label = file_label("file", path);
         let text = file::read(path, "file", CRL_LEN_MAX)?;
-        let damaged = |reason| fault(&label, reason, "copy the file again");
+        let damaged = |reason| identity_error(&label, reason, "copy the file again");
 
-        if shown::is_token(&String::from_utf8_lossy(&text)) {
+        if display::is_token(&String::from_utf8_lossy(&text)) {
             let token = Token::read_file(path)?;
-            let mut description = certificate(token.certificate()).map_err(damaged)?;
+            let mut description = describe_certificate(token.certificate()).map_err(damaged)?;
             // A token is not expected to pass the checks for a node's certificate.
             description.fault = None;
             return Ok(vec![Self::Certificate(description)]);
@@ -182,11 +182,11 @@ impl Inspected {
 
     fn from_block(block: Block, path: &Path) -> Result<Self, String> {
         match block {
-            Block::Certificate(der) => certificate(&der).map(Self::Certificate),
-            Block::List(der) => list(&der).map(Self::List),
-            Block::Request(der) => request(&der).map(Self::Request),
+            Block::Certificate(der) => describe_certificate(&der).map(Self::Certificate),
+            Block::List(der) => describe_list(&der).map(Self::List),
+            Block::Request(der) => describe_request(&der).map(Self::Request),
             Block::Key(key) => {
-                let mut description = private_key(&key)?;
+                let mut description = describe_private_key(&key)?;
                 description.fault = permissions_problem(path);
                 Ok(Self::Key(description))
             }
@@ -194,15 +194,15 @@ impl Inspected {
     }
 }
 
-fn certificate(der: &CertificateDer<'_>) -> Result<InspectedCertificate, String> {
-    let parsed = x509::facts(der)?;
-    let certificate = x509::parse(der)?;
+fn describe_certificate(der: &CertificateDer<'_>) -> Result<InspectedCertificate, String> {
+    let parsed = x509::parse_certificate(der)?;
+    let certificate = x509::decode(der)?;
     let name = SpiffeName::from_certificate(der);
 
     let defect = match &name {
         _ if parsed.is_ca => None,
         Err(reason) => Some(format!("{reason} (without tls.names)")),
-        Ok(_) => fault_of_leaf(&parsed),
+        Ok(_) => leaf_defect(&parsed),
     };
     let name = match name {
         Ok(name) => Some(name.to_string()),
@@ -213,14 +213,14 @@ fn certificate(der: &CertificateDer<'_>) -> Result<InspectedCertificate, String>
     };
 
     Ok(InspectedCertificate {
-        name: name.map(|name| plain(&name)),
-        subject: plain(&certificate.subject().to_string()),
-        issuer: plain(&certificate.issuer().to_string()),
+        name: name.map(|name| escape(&name)),
+        subject: escape(&certificate.subject().to_string()),
+        issuer: escape(&certificate.issuer().to_string()),
         serial: parsed.serial,
         not_before: parsed.not_before,
         not_after: parsed.not_after,
         is_authority: parsed.is_ca,
-        key: kind(certificate.public_key()),
+        key: key_algorithm(certificate.public_key()),
         public_key: sha256(certificate.public_key().raw),
         fingerprint: sha256(der),
         fault: defect,
@@ -229,7 +229,7 @@ fn certificate(der: &CertificateDer<'_>) -> Result<InspectedCertificate, String>
 }
 
 /// A defect in the key or the key usages of a node's certificate.
-fn fault_of_leaf(parsed: &x509::Facts) -> Option<String> {
+fn leaf_defect(parsed: &x509::ParsedCertificate) -> Option<String> {
     if let Some(weakness) = &parsed.weakness {
         return Some(format!("its key is {weakness}"));
     }
@@ -242,21 +242,23 @@ fn fault_of_leaf(parsed: &x509::Facts) -> Option<String> {
     None
 }
 
-fn list(der: &CertificateRevocationListDer<'_>) -> Result<InspectedList, String> {
-    let parsed = x509::list_facts(der)?;
+fn describe_list(der: &CertificateRevocationListDer<'_>) -> Result<InspectedList, String> {
+    let parsed = x509::parse_crl(der)?;
     let (_, list) = CertificateRevocationList::from_der(der)
         .map_err(|error| format!("it cannot be read ({error})"))?;
-    let next_update = list.next_update().map(|time| moment(time.timestamp()));
+    let next_update = list
+        .next_update()
+        .map(|time| from_unix_seconds(time.timestamp()));
     let revoked = parsed
         .revoked
         .iter()
-        .map(|(serial, revoked_at)| (serial_hex(serial), moment(*revoked_at)))
+        .map(|(serial, revoked_at)| (serial_hex(serial), from_unix_seconds(*revoked_at)))
         .collect();
 
     Ok(InspectedList {
-        issuer: plain(&list.issuer().to_string()),
-        number: parsed.number(),
-        this_update: moment(list.last_update().timestamp()),
+        issuer: escape(&list.issuer().to_string()),
+        number: parsed.number_string(),
+        this_update: from_unix_seconds(list.last_update().timestamp()),
         next_update,
         revoked,
     })
@@ -266,7 +268,7 @@ fn serial_hex(raw_serial: &[u8]) -> String {
     x509::hex(raw_serial).trim_start_matches('0').to_owned()
 }
 
-fn request(der: &[u8]) -> Result<InspectedRequest, String> {
+fn describe_request(der: &[u8]) -> Result<InspectedRequest, String> {
     let (_, request) = X509CertificationRequest::from_der(der)
         .map_err(|error| format!("it cannot be read ({error})"))?;
     let info = &request.certification_request_info;
@@ -284,23 +286,23 @@ fn request(der: &[u8]) -> Result<InspectedRequest, String> {
     }
 
     Ok(InspectedRequest {
-        subject: plain(&info.subject.to_string()),
+        subject: escape(&info.subject.to_string()),
         asks_for,
         asks_for_authority,
-        key: kind(&info.subject_pki),
+        key: key_algorithm(&info.subject_pki),
         public_key: sha256(info.subject_pki.raw),
-        fault: key_of(der).err(),
+        fault: verified_key(der).err(),
     })
 }
 
 fn describe_name(name: &GeneralName<'_>) -> String {
     match name {
-        GeneralName::URI(uri) => plain(uri),
-        other => plain(&other.to_string()),
+        GeneralName::URI(uri) => escape(uri),
+        other => escape(&other.to_string()),
     }
 }
 
-fn private_key(key: &PrivateKeyDer<'_>) -> Result<InspectedKey, String> {
+fn describe_private_key(key: &PrivateKeyDer<'_>) -> Result<InspectedKey, String> {
     let pair =
         KeyPair::try_from(key).map_err(|error| format!("its key cannot be used ({error})"))?;
     let public_key = pair.subject_public_key_info();
@@ -308,7 +310,7 @@ fn private_key(key: &PrivateKeyDer<'_>) -> Result<InspectedKey, String> {
         .map_err(|error| format!("its key cannot be read ({error})"))?;
 
     Ok(InspectedKey {
-        key: kind(&info),
+        key: key_algorithm(&info),
         public_key: sha256(&public_key),
         fault: None,
     })
@@ -326,7 +328,7 @@ fn permissions_problem(path: &Path) -> Option<String> {
     }
 }
 
-fn kind(info: &SubjectPublicKeyInfo<'_>) -> String {
+fn key_algorithm(info: &SubjectPublicKeyInfo<'_>) -> String {
     let algorithm = info.algorithm.algorithm.to_id_string();
     let params = info.algorithm.parameters.as_ref();
     let curve = params
@@ -348,9 +350,9 @@ fn kind(info: &SubjectPublicKeyInfo<'_>) -> String {
 }
 
 /// Escapes and truncates text from a file, so that it cannot control the reader's terminal.
-fn plain(text: &str) -> String {
+fn escape(text: &str) -> String {
     let mut escaped = String::new();
-    for c in text.chars().take(SHOWN_MAX) {
+    for c in text.chars().take(DISPLAY_LEN_MAX) {
         if c == ' ' || c.is_ascii_graphic() {
             escaped.push(c);
         } else {
@@ -364,7 +366,7 @@ fn sha256(bytes: &[u8]) -> String {
     x509::hex(&digest(bytes))
 }
 
-fn moment(seconds: i64) -> SystemTime {
+fn from_unix_seconds(seconds: i64) -> SystemTime {
     let time = ASN1Time::from_timestamp(seconds).map_or(0, |time| time.timestamp());
     UNIX_EPOCH + Duration::from_secs(u64::try_from(time).unwrap_or(0))
 }

@@ -10,28 +10,29 @@ use rcgen::{
 
 use super::{
     Authority,
-    ledger::{self, ISSUERS, OtherRecord, Standing, TOKENS},
-    make::{
-        BACKDATED, Validity, common_name, new_key, of_leaf, parameters, seconds, serial_of, uri,
+    builders::{
+        CLOCK_SKEW_MAX, Validity, base_params, common_name, leaf_params, new_key, serial_hex,
+        unix_seconds, uri,
     },
+    ledger::{self, EnrolmentRecord, ISSUERS_DIR, Standing, TOKENS_DIR},
     root::Revocations,
 };
 use crate::{
     Error, Grants, NodeId,
     identity::{
         ALLOW_ISSUERS,
-        crl::{entry_of_node, entry_of_nodes_of},
+        crl::{serial_for_node, serial_for_token_nodes},
         enrolment::{
-            issuer::{Issuer, IssuerInfo, address_fault},
-            token::{Token, TokenInfo, TokenTerms, pin_of},
+            issuer::{Issuer, IssuerInfo, address_problem},
+            token::{Token, TokenInfo, TokenTerms, root_pin},
         },
-        file::{self, fault},
+        file::{self, identity_error},
         pem,
-        spiffe::zone_fault,
-        subject_terms::SubjectMarks,
-        x509::{self, Facts},
+        spiffe::zone_name_problem,
+        subject_attributes::SubjectAttributes,
+        x509::{self, ParsedCertificate},
     },
-    util::{clock, cold::ColdSort as _, shown},
+    util::{clock, compact_sort::ColdSort as _, display},
 };
 
 /// # Issuers
@@ -54,14 +55,15 @@ impl Authority {
             return Ok(false);
         }
 
-        let certificate = self.current.with_room_for_issuers(&self.cluster)?;
+        let certificate = self.current.sign_again_allowing_issuers(&self.cluster)?;
         let old = std::mem::replace(&mut self.current.certificate, certificate);
-        self.dropped.push(old);
+        self.dropped_roots.push(old);
         Ok(true)
     }
 
     fn allows_issuers(&self) -> bool {
-        x509::facts(&self.current.certificate).is_ok_and(|root| root.path_len != Some(0))
+        x509::parse_certificate(&self.current.certificate)
+            .is_ok_and(|root| root.path_len != Some(0))
     }
 
     /// Makes an issuer: an intermediate key, with which a node enrols and renews others while the
@@ -103,22 +105,22 @@ impl Authority {
         validity: Validity,
         grants: &Grants,
     ) -> Result<Issuer, Error> {
-        if let Some(reason) = zone_fault(name) {
+        if let Some(reason) = zone_name_problem(name) {
             let remedy = "use 1 to 64 of A-Z a-z 0-9 . _ -";
-            return Err(fault("the issuer's name", reason, remedy));
+            return Err(identity_error("the issuer's name", reason, remedy));
         }
 
-        if let Some(reason) = address_fault(address) {
+        if let Some(reason) = address_problem(address) {
             let remedy =
                 "use the HOST:PORT at which nodes reach the issuer, such as issuer.example:7947";
-            let label = format!("address {}", shown::quoted(address));
-            return Err(fault(label, reason, remedy));
+            let label = format!("address {}", display::quoted(address));
+            return Err(identity_error(label, reason, remedy));
         }
 
         if !self.allows_issuers() {
             let label = "the authority's certificate";
             let reason = "it allows no issuer below it (pathlen:0)";
-            return Err(fault(label, reason, ALLOW_ISSUERS));
+            return Err(identity_error(label, reason, ALLOW_ISSUERS));
         }
 
         let params = self.issuer_params(name, address, validity)?;
@@ -127,12 +129,13 @@ impl Authority {
         let issuer = Issuer::new(certificate, key, "the new issuer")?;
 
         // The root revokes its nodes, so this list stays empty. It satisfies `tls.crl-required`.
-        let list = Revocations::sign(&issuer.signer(), 0, Vec::new())?.list;
+        let list = Revocations::sign(&issuer.signer(), 0, Vec::new())?.der;
 
         let der = issuer.certificate().clone();
         let pem = [pem::certificates_pem([&der]), pem::lists_pem([&list[..]])].concat();
-        let record = OtherRecord { der, pem };
-        self.ledger().add_other(ISSUERS, serial_of(&params), record);
+        let record = EnrolmentRecord { der, pem };
+        self.ledger()
+            .add_enrolment_record(ISSUERS_DIR, serial_hex(&params), record);
 
         Ok(issuer)
     }
@@ -143,12 +146,12 @@ impl Authority {
         address: &str,
         validity: Validity,
     ) -> Result<CertificateParams, Error> {
-        let mut params = parameters(self.within_life(validity)?)?;
+        let mut params = base_params(self.cap_at_root_expiry(validity)?)?;
 
         // The subject is unique, because lists are matched to their issuers by name.
-        let serial = serial_of(&params);
+        let serial = serial_hex(&params);
         let mut subject = common_name(format!("phalanx issuer {serial}"));
-        SubjectMarks::put(&mut subject, &[("address", address.into())]);
+        SubjectAttributes::add_to(&mut subject, &[("address", address.into())]);
         params.distinguished_name = subject;
 
         let spiffe_id = format!("spiffe://{}/issuer/{name}", self.cluster);
@@ -166,7 +169,7 @@ impl Authority {
     /// See [`Token`].
     #[must_use]
     pub fn issuers(&self) -> Vec<IssuerInfo> {
-        let records = self.ledger().others(ISSUERS);
+        let records = self.ledger().enrolment_records(ISSUERS_DIR);
         let mut issuers: Vec<_> = records
             .iter()
             .filter_map(|record| self.describe_issuer(record))
@@ -176,12 +179,12 @@ impl Authority {
         issuers
     }
 
-    fn describe_issuer(&self, record: &OtherRecord) -> Option<IssuerInfo> {
-        let (info, parsed) = IssuerInfo::read(&record.der).ok()?;
+    fn describe_issuer(&self, record: &EnrolmentRecord) -> Option<IssuerInfo> {
+        let (info, parsed) = IssuerInfo::parse(&record.der).ok()?;
 
         let under_old_root = self.is_old_root(&parsed.issuer);
         Some(IssuerInfo {
-            standing: self.standing_of(&parsed),
+            standing: self.parsed_status(&parsed),
             under_old_root,
             ..info
         })
@@ -203,7 +206,7 @@ impl Authority {
     /// # Ok::<(), phalanx::Error>(())
     /// ```
     pub fn revoke_issuer(&self, serial: &str) -> Result<(), Error> {
-        self.revoke_other(ISSUERS, serial, "see phalanx issuer list")?;
+        self.revoke_enrolment_record(ISSUERS_DIR, serial, "see phalanx issuer list")?;
         Ok(())
     }
 
@@ -222,7 +225,7 @@ impl Authority {
     pub fn write_crl_with_issuers(&self, path: impl AsRef<Path>) -> Result<(), Error> {
         let mut crl_pem = self.crl_pem();
 
-        let records = self.ledger().others(ISSUERS);
+        let records = self.ledger().enrolment_records(ISSUERS_DIR);
         for record in records {
             let issuer = self.describe_issuer(&record);
             if issuer.is_some_and(|issuer| issuer.standing == Standing::Valid) {
@@ -240,7 +243,7 @@ impl Issuer {
     /// the authority replaces it.
     pub(crate) fn empty_list(&self) -> Result<Vec<u8>, Error> {
         let revocations = Revocations::sign_numbered(&self.signer(), 1, Vec::new())?;
-        Ok(revocations.list.to_vec())
+        Ok(revocations.der.to_vec())
     }
 }
 
@@ -257,23 +260,23 @@ impl Authority {
     /// See [`Token`].
     pub fn create_token(&self, params: &TokenTerms) -> Result<Token, Error> {
         let now = clock::wall_now();
-        let mut attributes = params.marks()?;
+        let mut attributes = params.subject_attributes()?;
         let issuers = self.issuers_for(params)?;
 
         let created_at = if let Some(node) = params.node_id() {
             self.refuse_demotion(node, params.grants())?;
             attributes.push(("issuer", issuers[0].serial.clone()));
-            self.after_node_revocation(node, seconds(now))
+            self.after_node_revocation(node, unix_seconds(now))
         } else {
             self.refuse_group_demotion(params.name(), params.grants())?;
-            self.after_recent_revocations(seconds(now))
+            self.after_recent_revocations(unix_seconds(now))
         };
         attributes.push(("since", created_at.to_string()));
 
         let end = now
             .checked_add(params.lifetime())
             .unwrap_or(self.current.not_after);
-        let validity = Validity::between(now - BACKDATED, end);
+        let validity = Validity::between(now - CLOCK_SKEW_MAX, end);
         let certificate_params = self.token_params(validity, &attributes)?;
         let key = new_key()?;
         let der = self
@@ -282,15 +285,16 @@ impl Authority {
 
         let pins = self
             .roots()
-            .filter_map(|root| pin_of(&root.certificate))
+            .filter_map(|root| root_pin(&root.certificate))
             .collect();
         let addresses = issuers.into_iter().map(|issuer| issuer.address).collect();
         let token = Token::new(der.clone(), key.serialize_der(), pins, addresses)?;
 
-        let serial = serial_of(&certificate_params);
+        let serial = serial_hex(&certificate_params);
         let pem = pem::certificates_pem([&der]);
-        let record = OtherRecord { der, pem };
-        self.ledger().add_other(TOKENS, serial, record);
+        let record = EnrolmentRecord { der, pem };
+        self.ledger()
+            .add_enrolment_record(TOKENS_DIR, serial, record);
 
         Ok(token)
     }
@@ -300,22 +304,22 @@ impl Authority {
         validity: Validity,
         attributes: &[(&'static str, String)],
     ) -> Result<CertificateParams, Error> {
-        let params = parameters(self.within_life(validity)?)?;
+        let params = base_params(self.cap_at_root_expiry(validity)?)?;
 
         let mut subject = DistinguishedName::new();
-        SubjectMarks::put(&mut subject, attributes);
+        SubjectAttributes::add_to(&mut subject, attributes);
 
-        let serial = serial_of(&params);
+        let serial = serial_hex(&params);
         let name = format!("spiffe://{}/token/{serial}", self.cluster);
         let purposes = [ExtendedKeyUsagePurpose::ClientAuth];
-        of_leaf(params, &name, subject, &purposes)
+        leaf_params(params, &name, subject, &purposes)
     }
 
     /// Dates a node's token after the revocation of its id, so that a revocation in the current
     /// second does not invalidate the new token.
     fn after_node_revocation(&self, node: &NodeId, now: i64) -> i64 {
         self.roots()
-            .filter_map(|root| root.revoked_at(&entry_of_node(node.as_str())))
+            .filter_map(|root| root.revoked_at(&serial_for_node(node.as_str())))
             .map(|revoked_at| revoked_at + 1)
             .fold(now, i64::max)
     }
@@ -352,17 +356,21 @@ impl Authority {
 
         let Some(first) = issuers.first() else {
             let reason = "no valid issuer is on record";
-            return Err(fault("token", reason, "make one: phalanx issuer create"));
+            return Err(identity_error(
+                "token",
+                reason,
+                "make one: phalanx issuer create",
+            ));
         };
         if let Some(name) = params.issuer()
             && first.name != name
         {
-            let label = format!("issuer {}", shown::quoted(name));
+            let label = format!("issuer {}", display::quoted(name));
             let reason = "no valid one has that name";
-            return Err(fault(label, reason, "see phalanx issuer list"));
+            return Err(identity_error(label, reason, "see phalanx issuer list"));
         }
 
-        with_grants_of(params, issuers)
+        retain_issuers_with_grants(params, issuers)
     }
 
     /// Returns the tokens on record, oldest first. The authority does not know which were used.
@@ -371,7 +379,7 @@ impl Authority {
     /// See [`Token`].
     #[must_use]
     pub fn tokens(&self) -> Vec<TokenInfo> {
-        let records = self.ledger().others(TOKENS);
+        let records = self.ledger().enrolment_records(TOKENS_DIR);
         let mut tokens: Vec<_> = records
             .iter()
             .filter_map(|record| self.describe_token(record))
@@ -381,12 +389,12 @@ impl Authority {
         tokens
     }
 
-    fn describe_token(&self, record: &OtherRecord) -> Option<TokenInfo> {
-        let (info, parsed) = TokenInfo::read(&record.der).ok()?;
+    fn describe_token(&self, record: &EnrolmentRecord) -> Option<TokenInfo> {
+        let (info, parsed) = TokenInfo::parse(&record.der).ok()?;
 
         let under_old_root = self.is_old_root(&parsed.issuer);
         Some(TokenInfo {
-            standing: self.standing_of(&parsed),
+            standing: self.parsed_status(&parsed),
             under_old_root,
             ..info
         })
@@ -401,7 +409,7 @@ impl Authority {
     /// # Examples
     /// See [`Token`].
     pub fn revoke_token(&self, serial: &str) -> Result<(), Error> {
-        self.revoke_other(TOKENS, serial, "see phalanx token list")?;
+        self.revoke_enrolment_record(TOKENS_DIR, serial, "see phalanx token list")?;
         Ok(())
     }
 
@@ -416,8 +424,8 @@ impl Authority {
     /// # Ok::<(), phalanx::Error>(())
     /// ```
     pub fn revoke_token_with_nodes(&self, serial: &str) -> Result<(), Error> {
-        let serial = self.revoke_other(TOKENS, serial, "see phalanx token list")?;
-        let entries = [entry_of_nodes_of(&serial)];
+        let serial = self.revoke_enrolment_record(TOKENS_DIR, serial, "see phalanx token list")?;
+        let entries = [serial_for_token_nodes(&serial)];
 
         // Its nodes may have renewed under the other root since.
         for root in self.roots() {
@@ -450,42 +458,47 @@ impl Authority {
             .into_iter()
             .filter(|token| token.may_enrol(node))
             .map(|token| token.since);
-        let revoked_at = seconds(token_dates.fold(clock::wall_now(), SystemTime::max));
+        let revoked_at = unix_seconds(token_dates.fold(clock::wall_now(), SystemTime::max));
 
         for root in self.roots() {
-            root.revoke_as_of(&entry_of_node(node.as_str()), revoked_at)?;
+            root.revoke_as_of(&serial_for_node(node.as_str()), revoked_at)?;
         }
         Ok(())
     }
 
     /// Revokes an issuer or a token, and returns its serial number in normal form.
-    fn revoke_other(&self, kind: &str, serial: &str, remedy: &str) -> Result<String, Error> {
-        let normalised = ledger::serial(serial);
-        let records = self.ledger().others(kind);
+    fn revoke_enrolment_record(
+        &self,
+        kind: &str,
+        serial: &str,
+        remedy: &str,
+    ) -> Result<String, Error> {
+        let normalised = ledger::normalise_serial(serial);
+        let records = self.ledger().enrolment_records(kind);
         let certificate = records
             .iter()
-            .filter_map(|record| x509::facts(&record.der).ok())
+            .filter_map(|record| x509::parse_certificate(&record.der).ok())
             .find(|parsed| Some(&parsed.serial) == normalised.as_ref());
 
         let Some(parsed) = certificate else {
-            let label = format!("serial number {:?}", shown::beginning(serial, 64));
+            let label = format!("serial number {:?}", display::truncated(serial, 64));
             let reason = format!("none of this authority's {kind} has it");
-            return Err(fault(label, reason, remedy));
+            return Err(identity_error(label, reason, remedy));
         };
 
-        if let Some(root) = self.root_named(&parsed.issuer) {
+        if let Some(root) = self.root_by_name(&parsed.issuer) {
             root.revoke(std::slice::from_ref(&parsed.serial_number))?;
         }
         Ok(parsed.serial)
     }
 
-    fn standing_of(&self, parsed: &Facts) -> Standing {
-        self.standing_under(&parsed.issuer, &parsed.serial_number, parsed.not_after)
+    fn parsed_status(&self, parsed: &ParsedCertificate) -> Standing {
+        self.certificate_status(&parsed.issuer, &parsed.serial_number, parsed.not_after)
     }
 }
 
 /// Keeps the issuers that have a token's grants. An issuer that `params` names must be among them.
-fn with_grants_of(
+fn retain_issuers_with_grants(
     params: &TokenTerms,
     mut issuers: Vec<IssuerInfo>,
 ) -> Result<Vec<IssuerInfo>, Error> {
@@ -500,5 +513,5 @@ fn with_grants_of(
         _ => return Ok(issuers),
     };
     let remedy = "use one from phalanx issuer create --grant, or issue the certificate here: phalanx node issue --grant";
-    Err(fault("token", reason, remedy))
+    Err(identity_error("token", reason, remedy))
 }

@@ -8,9 +8,9 @@ use rustls::pki_types::{CertificateRevocationListDer, PrivateKeyDer};
 
 use super::{
     Authority,
+    builders::{self, NODE_TTL_DAYS, Validity, base_params, new_key, to_date_time},
     certificate::Certificate,
     ledger::{Leaf, Standing},
-    make::{self, LIFE_DAYS, Validity, moment, new_key, parameters},
     request,
     root::Root,
 };
@@ -18,10 +18,10 @@ use crate::{
     Error, Grants, Identity, NodeId,
     identity::{
         Labels, SpiffeName,
-        file::{self, PEM_LEN_MAX, fault, named},
+        file::{self, PEM_LEN_MAX, file_label, identity_error},
         key::Key,
         pem::lists_pem,
-        spiffe::zone_fault,
+        spiffe::zone_name_problem,
         x509,
     },
     util::clock,
@@ -43,7 +43,7 @@ impl Authority {
     /// # Examples
     /// See [`Authority`].
     pub fn issue(&self, node: &NodeId) -> Result<Identity, Error> {
-        self.issue_named(Some(node.clone()), self.validity(LIFE_DAYS)?)
+        self.issue_named(Some(node.clone()), self.validity(NODE_TTL_DAYS)?)
     }
 
     /// Issues an identity for the given period, capped at the authority's own expiry. See
@@ -85,9 +85,13 @@ impl Authority {
     /// # Ok::<(), phalanx::Error>(())
     /// ```
     pub fn pin_zone(&self, node: &NodeId, zone: Option<&str>) -> Result<(), Error> {
-        if let Some(reason) = zone.and_then(zone_fault) {
+        if let Some(reason) = zone.and_then(zone_name_problem) {
             let remedy = "use 1 to 64 of A-Z a-z 0-9 . _ -, or issue certificates that pin no zone";
-            return Err(fault(format!("zone of node {node}"), reason, remedy));
+            return Err(identity_error(
+                format!("zone of node {node}"),
+                reason,
+                remedy,
+            ));
         }
 
         self.ledger().pin_zone(node.clone(), zone.map(Into::into));
@@ -107,7 +111,7 @@ impl Authority {
     /// # Ok::<(), phalanx::Error>(())
     /// ```
     pub fn issue_shared(&self) -> Result<Identity, Error> {
-        self.issue_named(None, self.validity(LIFE_DAYS)?)
+        self.issue_named(None, self.validity(NODE_TTL_DAYS)?)
     }
 
     /// Certifies the key of a signing request (PKCS #10, PEM) for `node`, for about 90 days.
@@ -122,7 +126,7 @@ impl Authority {
     /// # Examples
     /// See [`SigningRequest`](crate::SigningRequest).
     pub fn sign_csr(&self, csr_pem: &[u8], node: &NodeId) -> Result<Certificate, Error> {
-        self.sign_csr_for(csr_pem, node, self.validity(LIFE_DAYS)?)
+        self.sign_csr_for(csr_pem, node, self.validity(NODE_TTL_DAYS)?)
     }
 
     /// Certifies a request as [`Authority::sign_csr`] does, for the given period. A renewal is
@@ -170,7 +174,7 @@ impl Authority {
     ) -> Result<Certificate, Error> {
         let path = path.as_ref();
         let pem = file::read(path, "signing request", PEM_LEN_MAX)?;
-        self.sign_request(&pem, &named("signing request", path), node, validity)
+        self.sign_request(&pem, &file_label("signing request", path), node, validity)
     }
 
     fn sign_request(
@@ -181,11 +185,11 @@ impl Authority {
         validity: Validity,
     ) -> Result<Certificate, Error> {
         let key = request::requested_key(pem, label)?;
-        let name = self.name(Some(node.clone()));
+        let name = self.next_name(Some(node.clone()));
         let replaced = self.ledger().newest(&name).cloned();
         let grants = self.next_grants(Some(node), replaced.as_ref());
         let validity = match &replaced {
-            Some(leaf) => self.after(leaf, validity),
+            Some(leaf) => self.extend_past(leaf, validity),
             None => validity,
         };
 
@@ -209,11 +213,11 @@ impl Authority {
     /// # Ok::<(), phalanx::Error>(())
     /// ```
     pub fn validity(&self, days: u32) -> Result<Validity, Error> {
-        self.within_life(Validity::about_days(days))
+        self.cap_at_root_expiry(Validity::jittered_days(days))
     }
 
     /// Caps `validity` at the expiry of the issuing root.
-    pub(super) fn within_life(&self, validity: Validity) -> Result<Validity, Error> {
+    pub(super) fn cap_at_root_expiry(&self, validity: Validity) -> Result<Validity, Error> {
         let now = clock::wall_now();
         let end = self.current.not_after;
         if validity.not_after <= end {
@@ -222,19 +226,19 @@ impl Authority {
 
         let label = "the authority's certificate";
         if now > end {
-            let reason = format!("it expired at {}", x509::written(end));
-            return Err(fault(label, reason, "make a new authority"));
+            let reason = format!("it expired at {}", x509::format_time(end));
+            return Err(identity_error(label, reason, "make a new authority"));
         }
 
         if validity.not_before > end {
-            let begin = x509::written(validity.not_before);
+            let begin = x509::format_time(validity.not_before);
             let reason = format!(
                 "it ends at {}, and what is asked for begins at {begin}",
-                x509::written(end)
+                x509::format_time(end)
             );
             let remedy =
                 "choose an earlier time, or first move to another root: phalanx ca rotate begin";
-            return Err(fault(label, reason, remedy));
+            return Err(identity_error(label, reason, remedy));
         }
 
         Ok(Validity {
@@ -245,9 +249,9 @@ impl Authority {
 
     /// Extends `validity` past the expiry of `leaf`, so that a renewal never shortens a node's
     /// validity and is visible to peers.
-    pub(super) fn after(&self, leaf: &Leaf, validity: Validity) -> Validity {
+    pub(super) fn extend_past(&self, leaf: &Leaf, validity: Validity) -> Validity {
         const SECOND: Duration = Duration::from_secs(1); // the resolution of certificates
-        if self.standing(leaf) != Standing::Valid {
+        if self.leaf_status(leaf) != Standing::Valid {
             return validity;
         }
 
@@ -258,12 +262,12 @@ impl Authority {
     }
 
     /// The name for a node's next certificate, or for one that nodes share.
-    pub(super) fn name(&self, node: Option<NodeId>) -> SpiffeName {
+    pub(super) fn next_name(&self, node: Option<NodeId>) -> SpiffeName {
         self.ledger().next_name(&self.cluster, node)
     }
 
     fn issue_named(&self, node: Option<NodeId>, validity: Validity) -> Result<Identity, Error> {
-        self.issue_as(&self.name(node), validity)
+        self.issue_as(&self.next_name(node), validity)
     }
 
     /// Issues an identity for any name. Tests use it for names that peers must refuse.
@@ -273,10 +277,10 @@ impl Authority {
         validity: Validity,
     ) -> Result<Identity, Error> {
         let grants = self.next_grants(name.node.as_ref(), None);
-        self.issue_with(name, validity, &grants)
+        self.issue_with_grants(name, validity, &grants)
     }
 
-    pub(super) fn issue_with(
+    pub(super) fn issue_with_grants(
         &self,
         name: &SpiffeName,
         validity: Validity,
@@ -293,10 +297,10 @@ impl Authority {
         };
         let roots = self.roots().map(|root| root.certificate.clone()).collect();
         let chain = vec![certificate.leaf.der];
-        let key = Key::of_bytes(secret, &labels.key)?;
+        let key = Key::from_bytes(secret, &labels.key)?;
         let identity = Identity::from_key(roots, chain, key, None, &labels)?;
 
-        identity.with_lists(&self.lists_in_use(), "the authority's revocation list")
+        identity.with_lists(&self.non_empty_lists(), "the authority's revocation list")
     }
 
     pub(super) fn certify(
@@ -311,19 +315,19 @@ impl Authority {
         }
 
         let validity = self.ledger().with_unique_start(name, validity);
-        let mut params = parameters(validity)?;
-        let capped = self.within_life(validity)?;
-        params.not_after = moment(capped.not_after)?;
-        let params = make::of_node(params, name, DistinguishedName::new())?;
+        let mut params = base_params(validity)?;
+        let capped = self.cap_at_root_expiry(validity)?;
+        params.not_after = to_date_time(capped.not_after)?;
+        let params = builders::node_params(params, name, DistinguishedName::new())?;
 
         let der = self.current.certify(&params, key, grants)?;
-        let leaf = Leaf::read(der).map_err(|reason| {
+        let leaf = Leaf::parse(der).map_err(|reason| {
             let label = format!("the certificate of {name}");
-            fault(label, reason, "choose another name")
+            identity_error(label, reason, "choose another name")
         })?;
         self.ledger().add(leaf.clone());
 
-        let crl_pem = lists_pem(self.lists_in_use().iter().map(AsRef::as_ref));
+        let crl_pem = lists_pem(self.non_empty_lists().iter().map(AsRef::as_ref));
         Ok(Certificate {
             leaf,
             ca_pem: self.ca_pem(),
@@ -332,11 +336,11 @@ impl Authority {
     }
 
     /// The lists that revoke anything.
-    fn lists_in_use(&self) -> Vec<CertificateRevocationListDer<'static>> {
+    fn non_empty_lists(&self) -> Vec<CertificateRevocationListDer<'static>> {
         self.roots()
             .map(Root::revocations)
             .filter(|revocations| !revocations.revoked.is_empty())
-            .map(|revocations| revocations.list.clone())
+            .map(|revocations| revocations.der.clone())
             .collect()
     }
 }

@@ -11,20 +11,20 @@ use std::{
 
 use rustls::pki_types::CertificateDer;
 
-use super::make::{Validity, public_file, seconds};
+use super::builders::{Validity, public_file, unix_seconds};
 use crate::{
     Error, Grants, NodeId,
     identity::{
         SpiffeName,
-        file::{self, PEM_LEN_MAX, fault, named},
+        file::{self, PEM_LEN_MAX, file_label, identity_error},
         pem, x509,
     },
     util::small_map::SmallMap,
 };
 
-pub(super) const DIR: &str = "issued";
-pub(super) const ISSUERS: &str = "issuers";
-pub(super) const TOKENS: &str = "tokens";
+pub(super) const NODES_DIR: &str = "issued";
+pub(super) const ISSUERS_DIR: &str = "issuers";
+pub(super) const TOKENS_DIR: &str = "tokens";
 
 /// A certificate that an authority issued, and its status.
 ///
@@ -106,14 +106,14 @@ pub(super) struct Leaf {
 }
 
 impl Leaf {
-    pub(super) fn read(der: CertificateDer<'static>) -> Result<Self, String> {
+    pub(super) fn parse(der: CertificateDer<'static>) -> Result<Self, String> {
         let name = SpiffeName::from_certificate(&der)?;
-        let parsed = x509::facts(&der)?;
+        let parsed = x509::parse_certificate(&der)?;
         let end_entity =
             webpki::EndEntityCert::try_from(&der).map_err(|error| error.to_string())?;
         let raw_serial = end_entity.serial().to_vec();
 
-        let x509::Facts {
+        let x509::ParsedCertificate {
             serial,
             issuer,
             not_before,
@@ -144,12 +144,12 @@ pub(super) struct IssueLedger {
     /// Grants for nodes' next certificates.
     grants: BTreeMap<NodeId, Grants>,
     /// The certificates of issuers and tokens, by directory and serial number.
-    others: BTreeMap<(&'static str, String), OtherRecord>,
+    enrolment_records: BTreeMap<(&'static str, String), EnrolmentRecord>,
 }
 
 /// The record of an issuer or a token.
 #[derive(Clone)]
-pub(super) struct OtherRecord {
+pub(super) struct EnrolmentRecord {
     pub(super) der: CertificateDer<'static>,
     /// The file's contents. An issuer's has its empty revocation list too.
     pub(super) pem: Vec<u8>,
@@ -159,7 +159,7 @@ impl IssueLedger {
     /// Reads the records below `dir`. A missing directory has none.
     pub(super) fn load(dir: &Path) -> Result<Self, Error> {
         let mut ledger = Self::default();
-        for kind in [DIR, ISSUERS, TOKENS] {
+        for kind in [NODES_DIR, ISSUERS_DIR, TOKENS_DIR] {
             ledger.read_dir(kind, &dir.join(kind))?;
         }
         Ok(ledger)
@@ -177,35 +177,41 @@ impl IssueLedger {
 
             // Skips the `.tmp` files of interrupted writes.
             if path.extension().is_some_and(|extension| extension == "pem") {
-                self.read(kind, &path)?;
+                self.read_record(kind, &path)?;
             }
         }
         Ok(())
     }
 
-    fn read(&mut self, kind: &'static str, path: &Path) -> Result<(), Error> {
-        let label = named("issued certificate", path);
+    fn read_record(&mut self, kind: &'static str, path: &Path) -> Result<(), Error> {
+        let label = file_label("issued certificate", path);
         let pem = file::read(path, "issued certificate", PEM_LEN_MAX)?;
         let der = pem::certificates(&pem, &label)?.swap_remove(0);
 
         let remedy = "restore it from a backup, or move it away: it then counts as never issued";
-        if kind == DIR {
-            let leaf = Leaf::read(der).map_err(|reason| fault(label, reason, remedy))?;
+        if kind == NODES_DIR {
+            let leaf = Leaf::parse(der).map_err(|reason| identity_error(label, reason, remedy))?;
             self.add(leaf);
         } else {
-            let parsed = x509::facts(&der).map_err(|reason| fault(label, reason, remedy))?;
-            self.add_other(kind, parsed.serial, OtherRecord { der, pem });
+            let parsed = x509::parse_certificate(&der)
+                .map_err(|reason| identity_error(label, reason, remedy))?;
+            self.add_enrolment_record(kind, parsed.serial, EnrolmentRecord { der, pem });
         }
 
         Ok(())
     }
 
-    pub(super) fn add_other(&mut self, kind: &'static str, serial: String, record: OtherRecord) {
-        self.others.insert((kind, serial), record);
+    pub(super) fn add_enrolment_record(
+        &mut self,
+        kind: &'static str,
+        serial: String,
+        record: EnrolmentRecord,
+    ) {
+        self.enrolment_records.insert((kind, serial), record);
     }
 
-    pub(super) fn others(&self, kind: &str) -> Vec<OtherRecord> {
-        self.others
+    pub(super) fn enrolment_records(&self, kind: &str) -> Vec<EnrolmentRecord> {
+        self.enrolment_records
             .iter()
             .filter(|((record_kind, _), _)| *record_kind == kind)
             .map(|(_, record)| record.clone())
@@ -281,7 +287,7 @@ impl IssueLedger {
     fn has_start(&self, name: &SpiffeName, start: SystemTime) -> bool {
         self.iter()
             .filter(|leaf| leaf.name.is_same_node(name))
-            .any(|leaf| seconds(leaf.not_before) == seconds(start))
+            .any(|leaf| unix_seconds(leaf.not_before) == unix_seconds(start))
     }
 
     /// Writes the records that are missing from `dir`. Files are only added, so concurrent issuers
@@ -291,9 +297,9 @@ impl IssueLedger {
         let leaves = self
             .leaves
             .iter()
-            .map(|(serial, leaf)| (DIR, serial, to_pem(leaf)));
+            .map(|(serial, leaf)| (NODES_DIR, serial, to_pem(leaf)));
         let enrolment_records = self
-            .others
+            .enrolment_records
             .iter()
             .map(|((kind, serial), record)| (*kind, serial, record.pem.clone()));
 
@@ -328,7 +334,7 @@ pub(super) fn is_record(path: &Path) -> bool {
         return false;
     };
     let parent_name = real_path.parent().and_then(Path::file_name);
-    if parent_name.is_none_or(|name| name != DIR) {
+    if parent_name.is_none_or(|name| name != NODES_DIR) {
         return false;
     }
 
@@ -342,12 +348,12 @@ pub(super) fn is_record(path: &Path) -> bool {
 fn serial_in(path: &Path) -> Option<String> {
     let text = file::read(path, "certificate", PEM_LEN_MAX).ok()?;
     let certificates = pem::certificates(&text, "").ok()?;
-    let parsed = x509::facts(certificates.first()?).ok()?;
+    let parsed = x509::parse_certificate(certificates.first()?).ok()?;
     Some(parsed.serial)
 }
 
 /// Normalises a serial number: `4F:0A` and `0x4f0a` become `4f0a`.
-pub(super) fn serial(text: &str) -> Option<String> {
+pub(super) fn normalise_serial(text: &str) -> Option<String> {
     let text = text.trim().to_ascii_lowercase().replace(':', "");
     let digits = text
         .strip_prefix("0x")

@@ -6,14 +6,14 @@
 //! - The state: `root` has a key and its revocation list, `ledger` the issued certificates, and
 //!   `store` writes both.
 
+pub(super) mod builders;
 mod certificate;
-mod format;
+mod format_marker;
 mod granting;
 mod inspect;
 mod issuers;
 mod issuing;
 mod ledger;
-pub(super) mod make;
 pub(super) mod names;
 mod renewing;
 pub(super) mod request;
@@ -31,10 +31,10 @@ use std::{
 use rustls::pki_types::CertificateDer;
 
 pub use self::{
+    builders::Validity,
     certificate::Certificate,
     inspect::{Inspected, InspectedCertificate, InspectedKey, InspectedList, InspectedRequest},
     ledger::{Issued, Standing},
-    make::Validity,
     request::{RequestPaths, SigningRequest},
     rotate::{Rotation, Shown, Waiting},
 };
@@ -45,7 +45,7 @@ use self::{
 use super::{pem::certificates_pem, spiffe::check_cluster_name, x509};
 use crate::{
     Error,
-    util::{clock, cold::ColdSort as _, sync::lock},
+    util::{clock, compact_sort::ColdSort as _, sync::lock},
 };
 
 const NO_RECORD: &str = "this authority has no record of a certificate for it";
@@ -82,8 +82,8 @@ pub struct Authority {
     /// The root that a rotation is about to drop.
     previous: Option<Root>,
     /// Roots dropped since loading. A directory that still has one may be overwritten.
-    dropped: Vec<CertificateDer<'static>>,
-    issued: Mutex<IssueLedger>,
+    dropped_roots: Vec<CertificateDer<'static>>,
+    ledger: Mutex<IssueLedger>,
 }
 
 /// # Creation
@@ -109,8 +109,8 @@ impl Authority {
             cluster,
             current,
             previous: None,
-            dropped: Vec::new(),
-            issued: Mutex::default(),
+            dropped_roots: Vec::new(),
+            ledger: Mutex::default(),
         })
     }
 
@@ -160,7 +160,7 @@ impl Authority {
     }
 
     fn ledger(&self) -> MutexGuard<'_, IssueLedger> {
-        lock(&self.issued)
+        lock(&self.ledger)
     }
 }
 
@@ -201,20 +201,20 @@ impl Authority {
             zone: leaf.name.zone.clone(),
             not_before: leaf.not_before,
             not_after: leaf.not_after,
-            standing: self.standing(leaf),
+            standing: self.leaf_status(leaf),
             under_old_root: self.is_old_root(&leaf.issuer),
             grants: leaf.grants.clone(),
         }
     }
 
-    fn standing(&self, leaf: &Leaf) -> Standing {
-        self.standing_under(&leaf.issuer, &leaf.raw_serial, leaf.not_after)
+    fn leaf_status(&self, leaf: &Leaf) -> Standing {
+        self.certificate_status(&leaf.issuer, &leaf.raw_serial, leaf.not_after)
     }
 
     /// The status of any certificate, given its issuer's name in DER, its serial number and its
     /// expiry.
-    fn standing_under(&self, issuer: &[u8], serial: &[u8], not_after: SystemTime) -> Standing {
-        match self.root_named(issuer) {
+    fn certificate_status(&self, issuer: &[u8], serial: &[u8], not_after: SystemTime) -> Standing {
+        match self.root_by_name(issuer) {
             None => Standing::Dropped,
             Some(root) if root.is_revoked(serial) => Standing::Revoked,
             Some(_) if not_after < clock::wall_now() => Standing::Expired,
@@ -222,7 +222,7 @@ impl Authority {
         }
     }
 
-    fn root_named(&self, name: &[u8]) -> Option<&Root> {
+    fn root_by_name(&self, name: &[u8]) -> Option<&Root> {
         self.roots().find(|root| root.is_named(name))
     }
 
@@ -235,7 +235,7 @@ impl Authority {
 impl fmt::Debug for Authority {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         let revocations = self.current.revocations();
-        let not_after = x509::written(self.current.not_after);
+        let not_after = x509::format_time(self.current.not_after);
 
         f.debug_struct("Authority")
             .field("cluster", &self.cluster)

@@ -6,10 +6,10 @@ use rcgen::{CertificateParams, Issuer, KeyPair, PublicKeyData, SigningKey as _};
 use rustls::pki_types::{CertificateDer, CertificateRevocationListDer};
 use x509_parser::{asn1_rs::Any, prelude::FromDer as _};
 
-use super::make::refused;
+use super::builders::failed_to;
 use crate::{
     Error, Grants,
-    identity::{file::fault, subject_grants::PREFIX, x509},
+    identity::{file::identity_error, subject_grants::PREFIX, x509},
 };
 
 /// An enrolled node's chain has its grants up to three times, in 90 bytes each, and must stay under
@@ -37,21 +37,25 @@ impl NamedSigner<'_> {
         key: &impl PublicKeyData,
         grants: &Grants,
     ) -> Result<CertificateDer<'static>, Error> {
-        let units: Vec<_> = grants.words().iter().map(|word| unit(word)).collect();
+        let units: Vec<_> = grants
+            .to_words()
+            .iter()
+            .map(|word| grant_unit(word))
+            .collect();
         if units.len() > GRANTS_MAX {
             let reason = format!("there are {}", units.len());
             let remedy = format!("use at most {GRANTS_MAX}, or the grant operator");
-            return Err(fault("grants", reason, remedy));
+            return Err(identity_error("grants", reason, remedy));
         }
 
         let draft = params
             .signed_by(key, self.issuer)
-            .map_err(refused("issue a certificate"))?;
+            .map_err(failed_to("issue a certificate"))?;
 
         let set_names = |fields: &mut _| self.set_certificate_names(fields, units);
-        self.edited(draft.der(), set_names)
+        self.edit_and_sign(draft.der(), set_names)
             .map(Into::into)
-            .map_err(refused("issue a certificate"))
+            .map_err(failed_to("issue a certificate"))
     }
 
     /// Sets a certificate's issuer to the exact name, and appends `units` to its subject.
@@ -77,13 +81,13 @@ impl NamedSigner<'_> {
     }
 
     /// Returns a revocation list of this authority, with the exact name as its issuer.
-    pub(super) fn name_list(
+    pub(super) fn with_exact_issuer(
         &self,
         list: &[u8],
     ) -> Result<CertificateRevocationListDer<'static>, Error> {
-        self.edited(list, |fields| self.set_list_issuer(fields))
+        self.edit_and_sign(list, |fields| self.set_list_issuer(fields))
             .map(Into::into)
-            .map_err(refused("sign the revocation list"))
+            .map_err(failed_to("sign the revocation list"))
     }
 
     fn set_list_issuer(&self, fields: &mut [Vec<u8>]) -> Option<()> {
@@ -97,7 +101,7 @@ impl NamedSigner<'_> {
 
     /// Edits the fields of the signed part (RFC 5280 §4.1, §5.1), and signs again if that changes
     /// any.
-    fn edited(
+    fn edit_and_sign(
         &self,
         der: &[u8],
         edit: impl FnOnce(&mut [Vec<u8>]) -> Option<()>,
@@ -124,7 +128,7 @@ impl NamedSigner<'_> {
 }
 
 /// The relative name `OU=phalanx:<word>`.
-fn unit(word: &str) -> Vec<u8> {
+fn grant_unit(word: &str) -> Vec<u8> {
     let value = encode(UTF8_STRING, &[PREFIX.into(), word.into()]);
     let attribute = encode(SEQUENCE, &[ORGANISATIONAL_UNIT.into(), value]);
     encode(SET, &[attribute])
@@ -146,5 +150,5 @@ fn elements(sequence: &[u8]) -> Option<Vec<Vec<u8>>> {
 }
 
 fn encode(tag: u8, contents: &[Vec<u8>]) -> Vec<u8> {
-    x509::wrapped(tag, &contents.concat())
+    x509::encode_der(tag, &contents.concat())
 }

@@ -4,13 +4,13 @@ use rcgen::SubjectPublicKeyInfo;
 
 use super::{
     Authority, NO_RECORD,
+    builders::{NODE_TTL_DAYS, Validity},
     certificate::Certificate,
     ledger::{Leaf, Standing},
-    make::{LIFE_DAYS, Validity},
 };
 use crate::{
     Error, Identity, NodeId,
-    identity::{file::fault, x509},
+    identity::{file::identity_error, x509},
 };
 
 /// # Renewing
@@ -26,7 +26,7 @@ impl Authority {
     /// # Examples
     /// See [`Authority`].
     pub fn renew(&self, node: &NodeId) -> Result<Identity, Error> {
-        self.renew_for(node, self.validity(LIFE_DAYS)?)
+        self.renew_for(node, self.validity(NODE_TTL_DAYS)?)
     }
 
     /// Renews an identity as [`Authority::renew`] does, for the given period. The period is
@@ -46,12 +46,12 @@ impl Authority {
     /// # Ok::<(), phalanx::Error>(())
     /// ```
     pub fn renew_for(&self, node: &NodeId, validity: Validity) -> Result<Identity, Error> {
-        let leaf = self.renewable(node)?;
+        let leaf = self.renewable_leaf(node)?;
         let grants = self.next_grants(Some(node), Some(&leaf));
-        let name = self.name(Some(node.clone()));
-        let validity = self.after(&leaf, validity);
+        let name = self.next_name(Some(node.clone()));
+        let validity = self.extend_past(&leaf, validity);
 
-        self.issue_with(&name, validity, &grants)
+        self.issue_with_grants(&name, validity, &grants)
     }
 
     /// Renews a certificate as [`Authority::renew_for`] does, but keeps the node's key. Prefer a
@@ -74,33 +74,38 @@ impl Authority {
         node: &NodeId,
         validity: Validity,
     ) -> Result<Certificate, Error> {
-        let leaf = self.renewable(node)?;
+        let leaf = self.renewable_leaf(node)?;
 
         let label = || format!("certificate {} of {}", leaf.serial, leaf.name);
         let info = x509::key_info(&leaf.der)
-            .map_err(|reason| fault(label(), reason, "issue a new one"))?;
-        let key = SubjectPublicKeyInfo::from_der(&info)
-            .map_err(|error| fault(label(), error.to_string(), "renew it with a new key"))?;
+            .map_err(|reason| identity_error(label(), reason, "issue a new one"))?;
+        let key = SubjectPublicKeyInfo::from_der(&info).map_err(|error| {
+            identity_error(label(), error.to_string(), "renew it with a new key")
+        })?;
 
         let grants = self.next_grants(Some(node), Some(&leaf));
-        let name = self.name(Some(node.clone()));
-        let validity = self.after(&leaf, validity);
+        let name = self.next_name(Some(node.clone()));
+        let validity = self.extend_past(&leaf, validity);
 
         self.certify(&key, &name, validity, &grants)
     }
 
     /// The newest certificate of a node, if it is not revoked.
-    fn renewable(&self, node: &NodeId) -> Result<Leaf, Error> {
-        let name = self.name(Some(node.clone()));
+    fn renewable_leaf(&self, node: &NodeId) -> Result<Leaf, Error> {
+        let name = self.next_name(Some(node.clone()));
         let label = || format!("node {node}");
 
         let Some(newest) = self.ledger().newest(&name).cloned() else {
-            return Err(fault(label(), NO_RECORD, "issue one: phalanx node issue"));
+            return Err(identity_error(
+                label(),
+                NO_RECORD,
+                "issue one: phalanx node issue",
+            ));
         };
-        if self.standing(&newest) == Standing::Revoked {
+        if self.leaf_status(&newest) == Standing::Revoked {
             let reason = format!("its certificate {} was revoked", newest.serial);
             let remedy = "to readmit the node, issue a new one: phalanx node issue";
-            return Err(fault(label(), reason, remedy));
+            return Err(identity_error(label(), reason, remedy));
         }
 
         Ok(newest)

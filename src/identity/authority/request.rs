@@ -5,12 +5,12 @@ use std::path::{Path, PathBuf};
 use rcgen::{CertificateParams, KeyPair, SubjectPublicKeyInfo};
 use x509_parser::{certification_request::X509CertificationRequest, prelude::FromDer};
 
-use super::make::{common_name, new_key, public_file, read_key_pair, refused, secret_file};
+use super::builders::{common_name, failed_to, new_key, public_file, read_key_pair, secret_file};
 use crate::{
     Error, NodeId,
     identity::{
         crypto::provider,
-        file::{self, PEM_LEN_MAX, fault, named},
+        file::{self, PEM_LEN_MAX, file_label, identity_error},
         pem, x509,
     },
 };
@@ -68,7 +68,7 @@ impl SigningRequest {
     /// # Examples
     /// See [`SigningRequest`].
     pub fn generate(node: &NodeId) -> Result<Self, Error> {
-        Self::of(node, new_key()?, true)
+        Self::new(node, new_key()?, true)
     }
 
     /// Makes a request for a key that the node has already.
@@ -90,15 +90,15 @@ impl SigningRequest {
     /// ```
     pub fn with_key_file(node: &NodeId, key: impl AsRef<Path>) -> Result<Self, Error> {
         let key = read_key_pair(key.as_ref(), "private key")?;
-        Self::of(node, key, false)
+        Self::new(node, key, false)
     }
 
-    fn of(node: &NodeId, key: KeyPair, is_new: bool) -> Result<Self, Error> {
+    fn new(node: &NodeId, key: KeyPair, is_new: bool) -> Result<Self, Error> {
         let mut params = CertificateParams::default();
         params.distinguished_name = common_name(node.to_string());
         let request = params
             .serialize_request(&key)
-            .map_err(refused("make the request"))?;
+            .map_err(failed_to("make the request"))?;
 
         Ok(Self {
             key,
@@ -139,8 +139,8 @@ impl SigningRequest {
             if paths.key.symlink_metadata().is_ok() {
                 let remedy = "name a fresh directory and swap the files once the certificate is there, or \
                               keep that key";
-                let label = named("private key", &paths.key);
-                return Err(fault(label, "it is there already", remedy));
+                let label = file_label("private key", &paths.key);
+                return Err(identity_error(label, "it is there already", remedy));
             }
 
             files.push(secret_file("key.pem", self.key.serialize_pem().into()));
@@ -167,15 +167,15 @@ pub(super) fn requested_key(pem: &[u8], label: &str) -> Result<SubjectPublicKeyI
 
     if pem.len() as u64 > PEM_LEN_MAX {
         let reason = format!("it has more than {PEM_LEN_MAX} bytes");
-        return Err(fault(label, reason, REMEDY));
+        return Err(identity_error(label, reason, REMEDY));
     }
 
     let der = pem::signing_request(pem, label)?;
-    key_of(&der).map_err(|reason| fault(label, reason, REMEDY))
+    verified_key(&der).map_err(|reason| identity_error(label, reason, REMEDY))
 }
 
 /// The public key of a DER request, after checking proof of possession.
-pub(crate) fn key_of(der: &[u8]) -> Result<SubjectPublicKeyInfo, String> {
+pub(crate) fn verified_key(der: &[u8]) -> Result<SubjectPublicKeyInfo, String> {
     let request = match X509CertificationRequest::from_der(der) {
         Ok(([], request)) => request,
         Ok(_) => return Err("more bytes follow the request".into()),
@@ -207,13 +207,15 @@ fn is_signed_by_own_key(request: &X509CertificationRequest<'_>) -> bool {
     let algorithms = provider().signature_verification_algorithms.all;
     algorithms
         .iter()
-        .filter(|algorithm| is_of(info.subject_pki.raw, algorithm.public_key_alg_id().as_ref()))
+        .filter(|algorithm| {
+            has_algorithm(info.subject_pki.raw, algorithm.public_key_alg_id().as_ref())
+        })
         .any(|algorithm| algorithm.verify_signature(key, info.raw, signature).is_ok())
 }
 
 /// Whether a DER public key has the algorithm `id`. A mislabelled key would verify, but make a
 /// useless certificate.
-fn is_of(key: &[u8], id: &[u8]) -> bool {
+fn has_algorithm(key: &[u8], id: &[u8]) -> bool {
     // The outer header: two bytes, and more if the length needs more than seven bits.
     let header_len = match key.get(1) {
         Some(len_byte) if len_byte & 0x80 != 0 => 2 + usize::from(len_byte & 0x7f),

@@ -12,11 +12,11 @@ use super::{
 use crate::{
     Error, Identity, NodeId,
     identity::{
-        file::{self, PEM_LEN_MAX, fault, named},
+        file::{self, PEM_LEN_MAX, file_label, identity_error},
         pem::{self, lists_pem},
         x509,
     },
-    util::shown,
+    util::display,
 };
 
 /// # Revoking
@@ -78,7 +78,7 @@ impl Authority {
     pub fn revoke_certificate_file(&self, path: impl AsRef<Path>) -> Result<Issued, Error> {
         let path = path.as_ref();
         let pem = file::read(path, "certificate", PEM_LEN_MAX)?;
-        self.revoke_first(&pem, &named("certificate", path))
+        self.revoke_first(&pem, &file_label("certificate", path))
     }
 
     fn revoke_first(&self, pem: &[u8], label: &str) -> Result<Issued, Error> {
@@ -88,16 +88,16 @@ impl Authority {
     }
 
     fn revoke_leaf(&self, der: &CertificateDer<'static>, label: &str) -> Result<Leaf, Error> {
-        let leaf = Leaf::read(der.clone())
-            .map_err(|reason| fault(label, reason, "name a node's certificate"))?;
+        let leaf = Leaf::parse(der.clone())
+            .map_err(|reason| identity_error(label, reason, "name a node's certificate"))?;
 
-        if let Ok(parsed) = x509::facts(der)
-            && let Some(origin) = parsed.marks.enrolled()
+        if let Ok(parsed) = x509::parse_certificate(der)
+            && let Some(origin) = parsed.attributes.enrolment_origin()
         {
             let reason = "an issuer made it, and would renew it";
-            let node = shown::bare(origin.node);
+            let node = display::escaped(origin.node);
             let remedy = format!("revoke its id: phalanx node revoke {node}");
-            return Err(fault(label, reason, remedy));
+            return Err(identity_error(label, reason, remedy));
         }
 
         let mut last_error = String::new();
@@ -112,7 +112,7 @@ impl Authority {
         }
 
         let reason = format!("this authority did not issue it ({last_error})");
-        Err(fault(label, reason, "ask the authority that did"))
+        Err(identity_error(label, reason, "ask the authority that did"))
     }
 
     /// Revokes all valid certificates on record for a node, under either root, and returns them. If
@@ -129,7 +129,7 @@ impl Authority {
     /// # Examples
     /// See [`Authority`].
     pub fn revoke_node(&self, node: &NodeId) -> Result<Vec<Issued>, Error> {
-        let name = self.name(Some(node.clone()));
+        let name = self.next_name(Some(node.clone()));
         let mut leaves: Vec<Leaf> = self
             .ledger()
             .iter()
@@ -142,11 +142,11 @@ impl Authority {
         } else if leaves.is_empty() {
             let remedy =
                 "check the id, or revoke by its certificate: phalanx node revoke --cert FILE";
-            return Err(fault(format!("node {node}"), NO_RECORD, remedy));
+            return Err(identity_error(format!("node {node}"), NO_RECORD, remedy));
         }
 
         leaves.retain(|leaf| {
-            self.standing(leaf) == Standing::Valid || self.has_grants_in_force(leaf)
+            self.leaf_status(leaf) == Standing::Valid || self.has_active_grants(leaf)
         });
         for root in self.roots() {
             let serials: Vec<_> = leaves
@@ -178,22 +178,22 @@ impl Authority {
     /// # Ok::<(), phalanx::Error>(())
     /// ```
     pub fn revoke_serial(&self, serial: &str) -> Result<Issued, Error> {
-        let truncated = shown::beginning(serial, 64);
+        let truncated = display::truncated(serial, 64);
         let label = || format!("serial number {truncated:?}");
 
-        let Some(number) = ledger::serial(serial) else {
+        let Some(number) = ledger::normalise_serial(serial) else {
             let remedy = "use the hexadecimal digits that phalanx node list shows";
-            return Err(fault(label(), "it is not a serial number", remedy));
+            return Err(identity_error(label(), "it is not a serial number", remedy));
         };
 
         let remedy = "check it with phalanx node list, or revoke by the certificate: phalanx node revoke --cert FILE";
         let Some(leaf) = self.ledger().get(&number).cloned() else {
             let reason = "this authority has no record of it";
-            return Err(fault(label(), reason, remedy));
+            return Err(identity_error(label(), reason, remedy));
         };
-        let Some(root) = self.root_named(&leaf.issuer) else {
+        let Some(root) = self.root_by_name(&leaf.issuer) else {
             let reason = "its root was dropped, nobody trusts it any more";
-            return Err(fault(label(), reason, remedy));
+            return Err(identity_error(label(), reason, remedy));
         };
 
         root.revoke(std::slice::from_ref(&leaf.raw_serial))?;
@@ -233,7 +233,7 @@ impl Authority {
     pub fn crl_pem(&self) -> Vec<u8> {
         let lists: Vec<_> = self
             .roots()
-            .map(|root| root.revocations().list.clone())
+            .map(|root| root.revocations().der.clone())
             .collect();
         lists_pem(lists.iter().map(AsRef::as_ref))
     }

@@ -15,8 +15,9 @@ use x509_parser::{asn1_rs::Tag, x509::X509Name};
 
 use super::{
     Validity,
-    make::{
-        AUTHORITY_LIFE, DAY, distinguished_name, moment, new_key, parameters, refused, seconds, uri,
+    builders::{
+        AUTHORITY_TTL, DAY, base_params, failed_to, new_key, to_date_time, unique_root_name,
+        unix_seconds, uri,
     },
     names::NamedSigner,
 };
@@ -25,7 +26,7 @@ use crate::{
     identity::{
         crl::{self, RevocationList},
         crypto::provider,
-        file::fault,
+        file::identity_error,
         spiffe::check_cluster_name,
         x509::{self, unix_time},
     },
@@ -44,7 +45,7 @@ pub(super) struct Root {
 
 /// The newest revocation list of a root.
 pub(super) struct Revocations {
-    pub(super) list: CertificateRevocationListDer<'static>,
+    pub(super) der: CertificateRevocationListDer<'static>,
     pub(super) number: u64,
     /// Serial numbers, as DER has them, with the time of revocation in seconds since 1970. Entries
     /// stay after their certificates expire, because an expired key with a grant can backdate
@@ -55,8 +56,8 @@ pub(super) struct Revocations {
 impl Root {
     pub(super) fn generate(cluster: &str) -> Result<Self, Error> {
         let now = clock::wall_now();
-        let mut params = parameters(Validity::between(now - DAY, now + AUTHORITY_LIFE))?;
-        params.distinguished_name = distinguished_name()?;
+        let mut params = base_params(Validity::between(now - DAY, now + AUTHORITY_TTL))?;
+        params.distinguished_name = unique_root_name()?;
         // An authority's own name is the trust domain (SPIFFE X.509-SVID §2); `load` finds the
         // cluster there.
         params.subject_alt_names = vec![uri(&format!("spiffe://{cluster}"))?];
@@ -66,7 +67,7 @@ impl Root {
         let key = new_key()?;
         let certificate = params
             .self_signed(&key)
-            .map_err(refused("make the authority's certificate"))?;
+            .map_err(failed_to("make the authority's certificate"))?;
 
         Self::assemble(certificate.der().clone(), key, |issuer| {
             Revocations::sign(issuer, 0, Vec::new())
@@ -80,7 +81,7 @@ impl Root {
         list: CertificateRevocationListDer<'static>,
         list_label: &str,
     ) -> Result<Self, Error> {
-        Self::assemble(certificate, key, |_| Revocations::read(list, list_label))
+        Self::assemble(certificate, key, |_| Revocations::parse(list, list_label))
     }
 
     fn assemble(
@@ -89,10 +90,10 @@ impl Root {
         make_revocations: impl FnOnce(&NamedSigner<'_>) -> Result<Revocations, Error>,
     ) -> Result<Self, Error> {
         let label = "the authority's certificate";
-        let parsed = x509::facts(&certificate)
-            .map_err(|reason| fault(label, reason, "make a new authority"))?;
+        let parsed = x509::parse_certificate(&certificate)
+            .map_err(|reason| identity_error(label, reason, "make a new authority"))?;
         let issuer =
-            Issuer::from_ca_cert_der(&certificate, key).map_err(refused("use the authority"))?;
+            Issuer::from_ca_cert_der(&certificate, key).map_err(failed_to("use the authority"))?;
 
         let signer = NamedSigner {
             issuer: &issuer,
@@ -127,12 +128,12 @@ impl Root {
 
     /// Signs the root's certificate again, with the same key, name and validity, and with a path
     /// length that allows issuers below it.
-    pub(super) fn with_room_for_issuers(
+    pub(super) fn sign_again_allowing_issuers(
         &self,
         cluster: &str,
     ) -> Result<CertificateDer<'static>, Error> {
-        let old = x509::parse(&self.certificate).map_err(foreign_root_error)?;
-        let parsed = x509::facts(&self.certificate).map_err(foreign_root_error)?;
+        let old = x509::decode(&self.certificate).map_err(foreign_root_error)?;
+        let parsed = x509::parse_certificate(&self.certificate).map_err(foreign_root_error)?;
 
         let lost_extension = old
             .extensions()
@@ -144,8 +145,8 @@ impl Root {
             return Err(foreign_root_error(reason));
         }
 
-        let mut params = parameters(Validity::between(parsed.not_before, parsed.not_after))?;
-        params.distinguished_name = copy_of(old.subject()).unwrap_or_default();
+        let mut params = base_params(Validity::between(parsed.not_before, parsed.not_after))?;
+        params.distinguished_name = to_rcgen_name(old.subject()).unwrap_or_default();
         params.subject_alt_names = vec![uri(&format!("spiffe://{cluster}"))?];
         params.is_ca = IsCa::Ca(BasicConstraints::Constrained(1));
         params.key_usages = vec![KeyUsagePurpose::KeyCertSign, KeyUsagePurpose::CrlSign];
@@ -155,11 +156,13 @@ impl Root {
 
         let signed = params
             .self_signed(self.issuer.key())
-            .map_err(refused("sign its certificate again"))?;
+            .map_err(failed_to("sign its certificate again"))?;
         let new = signed.der().clone();
 
         if parsed.issuer == parsed.subject {
-            let new_subject = x509::facts(&new).map_err(foreign_root_error)?.subject;
+            let new_subject = x509::parse_certificate(&new)
+                .map_err(foreign_root_error)?
+                .subject;
             if new_subject == self.subject {
                 return Ok(new);
             }
@@ -182,7 +185,7 @@ impl Root {
         let algorithms = provider().signature_verification_algorithms.all;
 
         // Verified as of the leaf's own expiry, so that an expired one passes.
-        let not_after = x509::facts(leaf).map_or(UNIX_EPOCH, |parsed| parsed.not_after);
+        let not_after = x509::parse_certificate(leaf).map_or(UNIX_EPOCH, |parsed| parsed.not_after);
         let time = unix_time(not_after);
         let verify =
             |usage| end_entity.verify_for_usage(algorithms, &anchors, &[], time, usage, None, None);
@@ -209,7 +212,7 @@ impl Root {
     pub(super) fn revoke(&self, serials: &[Vec<u8>]) -> Result<(), Error> {
         let mut revocations = self.revocations();
         let mut revoked = revocations.revoked.clone();
-        let now = seconds(clock::wall_now());
+        let now = unix_seconds(clock::wall_now());
 
         for serial in serials {
             if revoked.iter().all(|(other, _)| other != serial) {
@@ -261,7 +264,7 @@ impl Revocations {
         previous: u64,
         revoked: Vec<(Vec<u8>, i64)>,
     ) -> Result<Self, Error> {
-        let now = seconds(clock::wall_now()).unsigned_abs();
+        let now = unix_seconds(clock::wall_now()).unsigned_abs();
         let number = previous.saturating_add(1).max(now);
         Self::sign_numbered(signer, number, revoked)
     }
@@ -278,16 +281,16 @@ impl Revocations {
             let time = UNIX_EPOCH + Duration::from_secs(revoked_at.unsigned_abs());
             revoked_certs.push(RevokedCertParams {
                 serial_number: SerialNumber::from_slice(serial),
-                revocation_time: moment(time)?,
+                revocation_time: to_date_time(time)?,
                 reason_code: None,
                 invalidity_date: None,
             });
         }
 
         let params = CertificateRevocationListParams {
-            this_update: moment(now)?,
+            this_update: to_date_time(now)?,
             // This library does not enforce the date, but others require one.
-            next_update: moment(now + AUTHORITY_LIFE)?,
+            next_update: to_date_time(now + AUTHORITY_TTL)?,
             crl_number: SerialNumber::from_slice(&number.to_be_bytes()),
             issuing_distribution_point: None,
             revoked_certs,
@@ -295,25 +298,29 @@ impl Revocations {
         };
         let list = params
             .signed_by(signer.issuer)
-            .map_err(refused("sign the revocation list"))?;
+            .map_err(failed_to("sign the revocation list"))?;
 
         Ok(Self {
-            list: signer.name_list(list.der())?,
+            der: signer.with_exact_issuer(list.der())?,
             number,
             revoked,
         })
     }
 
-    fn read(list: CertificateRevocationListDer<'static>, label: &str) -> Result<Self, Error> {
+    fn parse(list: CertificateRevocationListDer<'static>, label: &str) -> Result<Self, Error> {
         let parsed =
-            x509::list_facts(&list).map_err(|reason| fault(label, reason, "restore it"))?;
-        let Some(number) = parsed.count() else {
+            x509::parse_crl(&list).map_err(|reason| identity_error(label, reason, "restore it"))?;
+        let Some(number) = parsed.number_u64() else {
             let reason = "its number has more than 64 bits";
-            return Err(fault(label, reason, "restore the authority's own list"));
+            return Err(identity_error(
+                label,
+                reason,
+                "restore the authority's own list",
+            ));
         };
 
         Ok(Self {
-            list,
+            der: list,
             number,
             revoked: parsed.revoked,
         })
@@ -328,8 +335,8 @@ impl Revocations {
 
     /// Whether another list of the same root has a greater number, or entries that are missing from
     /// this one.
-    pub(super) fn is_behind(&self, other: &x509::ListFacts) -> bool {
-        if other.count().is_none_or(|number| number > self.number) {
+    pub(super) fn is_behind(&self, other: &x509::ParsedCrl) -> bool {
+        if other.number_u64().is_none_or(|number| number > self.number) {
             return true;
         }
 
@@ -343,7 +350,7 @@ impl Revocations {
 /// The error for a root that another program made, and that cannot be signed again here.
 fn foreign_root_error(reason: String) -> Error {
     let remedy = "sign it again with pathlen:1 by the program that made it, or move to a new root: phalanx ca rotate begin";
-    fault("the authority's certificate", reason, remedy)
+    identity_error("the authority's certificate", reason, remedy)
 }
 
 /// Whether an extension is written again when a root is signed again: key identifiers, key usage,
@@ -356,7 +363,7 @@ fn is_reproduced_extension(oid: &str) -> bool {
 }
 
 /// Converts a name to rcgen's form, if that supports the name's string types.
-fn copy_of(name: &X509Name<'_>) -> Option<DistinguishedName> {
+fn to_rcgen_name(name: &X509Name<'_>) -> Option<DistinguishedName> {
     let mut copy = DistinguishedName::new();
     for attribute in name.iter_attributes() {
         let oid = attribute.attr_type().iter()?.collect::<Vec<_>>();
@@ -373,20 +380,21 @@ fn copy_of(name: &X509Name<'_>) -> Option<DistinguishedName> {
 
 /// Each root's newest list, if any. Ignores lists of other roots, which an interrupted rotation
 /// leaves behind.
-pub(super) fn lists_of(
+pub(super) fn newest_lists(
     roots: &[CertificateDer<'static>],
     lists: &[CertificateRevocationListDer<'static>],
     label: &str,
 ) -> Result<Vec<Option<CertificateRevocationListDer<'static>>>, Error> {
     let mut newest_lists = Vec::with_capacity(roots.len());
     for root in roots {
-        let signer = x509::facts(root).map_err(|reason| fault("CA file", reason, "restore it"))?;
+        let signer = x509::parse_certificate(root)
+            .map_err(|reason| identity_error("CA file", reason, "restore it"))?;
         let signers = std::slice::from_ref(&signer);
 
         let own_lists = lists
             .iter()
-            .filter_map(|der| RevocationList::read(der, signers, label).ok())
-            .filter(|list| list.is_by(&signer))
+            .filter_map(|der| RevocationList::parse(der, signers, label).ok())
+            .filter(|list| list.is_issued_by(&signer))
             .collect();
         let merged = crl::merge(&[], own_lists, signers, label)?;
 
@@ -397,25 +405,29 @@ pub(super) fn lists_of(
 }
 
 /// The one cluster that all certificates of a CA file name.
-pub(super) fn cluster_of(roots: &[CertificateDer<'_>], label: &str) -> Result<String, Error> {
+pub(super) fn cluster_named_by(roots: &[CertificateDer<'_>], label: &str) -> Result<String, Error> {
     let remedy = "an authority's certificate has one URI name: spiffe://<cluster>";
 
     let mut cluster: Option<String> = None;
     for root in roots {
-        let (uris, _) = x509::uris(root).map_err(|reason| fault(label, reason, remedy))?;
+        let (uris, _) = x509::uris(root).map_err(|reason| identity_error(label, reason, remedy))?;
         let Some(name) = trust_domain(&uris) else {
-            return Err(fault(label, "it does not name its cluster", remedy));
+            return Err(identity_error(
+                label,
+                "it does not name its cluster",
+                remedy,
+            ));
         };
 
         if cluster.as_ref().is_some_and(|cluster| cluster != name) {
             let reason = "its certificates name different clusters";
             let remedy = "leave the certificates of one authority";
-            return Err(fault(label, reason, remedy));
+            return Err(identity_error(label, reason, remedy));
         }
         cluster = Some(name.to_owned());
     }
 
-    cluster.ok_or_else(|| fault(label, "it does not name its cluster", remedy))
+    cluster.ok_or_else(|| identity_error(label, "it does not name its cluster", remedy))
 }
 
 /// The cluster in a root's only URI, `spiffe://<cluster>`.

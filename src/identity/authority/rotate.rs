@@ -13,14 +13,14 @@ use super::{
 use crate::{
     Error, NodeId,
     identity::{
-        file::{self, PEM_LEN_MAX, fault, named},
+        file::{self, PEM_LEN_MAX, file_label, identity_error},
         pem, x509,
     },
-    util::{clock, cold::ColdSort as _},
+    util::{clock, compact_sort::ColdSort as _},
 };
 
 /// The maximum number of certificates that an error lists.
-const NAMED_MAX: usize = 8;
+const LISTED_MAX: usize = 8;
 /// The maximum depth of the search for certificates below a directory.
 const DEPTH_MAX: usize = 8;
 
@@ -102,14 +102,18 @@ impl Shown {
 
     fn add(&mut self, pem: &[u8], label: &str) -> Result<(), Error> {
         for certificate in pem::certificates(pem, label)? {
-            self.add_one(certificate, label)?;
+            self.add_certificate(certificate, label)?;
         }
         Ok(())
     }
 
-    fn add_one(&mut self, certificate: CertificateDer<'static>, label: &str) -> Result<(), Error> {
-        let parsed = x509::facts(&certificate)
-            .map_err(|reason| fault(label, reason, "copy the file again"))?;
+    fn add_certificate(
+        &mut self,
+        certificate: CertificateDer<'static>,
+        label: &str,
+    ) -> Result<(), Error> {
+        let parsed = x509::parse_certificate(&certificate)
+            .map_err(|reason| identity_error(label, reason, "copy the file again"))?;
         if !parsed.is_ca {
             self.0.push(certificate);
         }
@@ -126,7 +130,7 @@ impl Shown {
     /// assert!(phalanx::certs::Shown::default().add_der(b"").is_err());
     /// ```
     pub fn add_der(&mut self, der: &[u8]) -> Result<(), Error> {
-        self.add_one(CertificateDer::from(der.to_vec()), "certificate")
+        self.add_certificate(CertificateDer::from(der.to_vec()), "certificate")
     }
 
     /// Adds the certificates of a file, or of all `.pem` and `.crt` files in and below a directory
@@ -148,7 +152,7 @@ impl Shown {
 
     fn add_file(&mut self, path: &Path) -> Result<(), Error> {
         let pem = file::read(path, "certificate", PEM_LEN_MAX)?;
-        self.add(&pem, &named("certificate", path))
+        self.add(&pem, &file_label("certificate", path))
     }
 
     fn add_directory(&mut self, dir: &Path, depth: usize) -> Result<(), Error> {
@@ -232,7 +236,11 @@ impl Authority {
         if self.previous.is_some() {
             let remedy =
                 "finish it before the next: phalanx ca rotate status shows what it waits for";
-            return Err(fault("rotation", "one is under way already", remedy));
+            return Err(identity_error(
+                "rotation",
+                "one is under way already",
+                remedy,
+            ));
         }
 
         let next = Root::generate(&self.cluster)?;
@@ -279,7 +287,7 @@ impl Authority {
         let mut seen_old = Vec::new();
         let mut seen_new = Vec::new();
         for certificate in &presented.0 {
-            let Ok(leaf) = Leaf::read(certificate.clone()) else {
+            let Ok(leaf) = Leaf::parse(certificate.clone()) else {
                 continue;
             };
 
@@ -311,7 +319,7 @@ impl Authority {
                 serial: leaf.serial.clone(),
                 node_id: leaf.name.node.clone(),
                 not_after: leaf.not_after,
-                renewed_as: renewal_of(leaf, &ledger, &self.current, now),
+                renewed_as: renewal_serial(leaf, &ledger, &self.current, now),
                 seen: seen_old.iter().any(|other| other.serial == leaf.serial),
                 issuer: None,
             });
@@ -349,14 +357,14 @@ impl Authority {
     pub fn finish_rotation(&mut self, presented: &Shown) -> Result<(), Error> {
         let Some(rotation) = self.rotation(presented) else {
             let remedy = "nothing is left to finish; begin one with phalanx ca rotate begin";
-            return Err(fault("rotation", "none is under way", remedy));
+            return Err(identity_error("rotation", "none is under way", remedy));
         };
         if !rotation.waiting.is_empty() {
             return Err(still_waiting_error(&rotation.waiting));
         }
 
         if let Some(old) = self.previous.take() {
-            self.dropped.push(old.certificate);
+            self.dropped_roots.push(old.certificate);
         }
         Ok(())
     }
@@ -372,10 +380,10 @@ fn has_node(leaves: &[Leaf], leaf: &Leaf) -> bool {
 fn still_waiting_error(waiting: &[Waiting]) -> Error {
     let listed: Vec<_> = waiting
         .iter()
-        .take(NAMED_MAX)
+        .take(LISTED_MAX)
         .map(ToString::to_string)
         .collect();
-    let more = match waiting.len().saturating_sub(NAMED_MAX) {
+    let more = match waiting.len().saturating_sub(LISTED_MAX) {
         0 => String::new(),
         more => format!(", and {more} more"),
     };
@@ -386,12 +394,17 @@ fn still_waiting_error(waiting: &[Waiting]) -> Error {
     );
     let remedy =
         "renew these nodes, then show what they use, or revoke what is not in use any more";
-    fault("rotation", reason, remedy)
+    identity_error("rotation", reason, remedy)
 }
 
 /// The serial number of the newest unexpired certificate that `root` has issued to the node of
 /// `leaf`.
-fn renewal_of(leaf: &Leaf, ledger: &IssueLedger, root: &Root, now: SystemTime) -> Option<String> {
+fn renewal_serial(
+    leaf: &Leaf,
+    ledger: &IssueLedger,
+    root: &Root,
+    now: SystemTime,
+) -> Option<String> {
     ledger
         .iter()
         .filter(|other| other.name.is_same_node(&leaf.name))

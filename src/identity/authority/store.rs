@@ -17,26 +17,27 @@ use rcgen::{KeyPair, PublicKeyData};
 use rustls::pki_types::{CertificateDer, CertificateRevocationListDer, PrivatePkcs8KeyDer};
 
 use super::{
-    Authority, format,
+    Authority,
+    builders::{key_pair, public_file, read_key_pair, secret_file},
+    format_marker,
     ledger::IssueLedger,
-    make::{key_pair, public_file, read_key_pair, secret_file},
-    root::{Root, cluster_of, lists_of},
+    root::{Root, cluster_named_by, newest_lists},
 };
 use crate::{
     Error,
     identity::{
-        authorities::roots,
-        file::{self, CRL_LEN_MAX, Draft, PEM_LEN_MAX, fault, named},
+        authorities::parse_ca_file,
+        file::{self, CRL_LEN_MAX, PEM_LEN_MAX, PendingFile, file_label, identity_error},
         pem, x509,
     },
     util::files,
 };
 
-const CA: &str = "ca.pem";
-const KEY: &str = "ca.key";
-const NEXT_KEY: &str = "next.key";
-const LISTS: &str = "crl.pem";
-const LOCK: &str = ".lock";
+const CA_FILE: &str = "ca.pem";
+const KEY_FILE: &str = "ca.key";
+const NEXT_KEY_FILE: &str = "next.key";
+const CRL_FILE: &str = "crl.pem";
+const LOCK_FILE: &str = ".lock";
 
 /// # Loading and saving
 impl Authority {
@@ -52,43 +53,47 @@ impl Authority {
     /// See [`Authority`].
     pub fn load(dir: impl AsRef<Path>) -> Result<Self, Error> {
         let dir = dir.as_ref();
-        format::check(dir)?;
+        format_marker::check(dir)?;
 
-        let ca_path = dir.join(CA);
-        let ca_label = named("CA file", &ca_path);
+        let ca_path = dir.join(CA_FILE);
+        let ca_label = file_label("CA file", &ca_path);
         let ca_pem = file::read(&ca_path, "CA file", PEM_LEN_MAX)?;
-        let certificates = roots(&ca_pem, &ca_label)?;
+        let certificates = parse_ca_file(&ca_pem, &ca_label)?;
         if certificates.len() > 2 {
             let reason = format!("it holds {} certificates", certificates.len());
             let remedy =
                 "leave the authority's own, and in a rotation the new root before the old one";
-            return Err(fault(ca_label, reason, remedy));
+            return Err(identity_error(ca_label, reason, remedy));
         }
 
-        let cluster = cluster_of(&certificates, &ca_label)?;
+        let cluster = cluster_named_by(&certificates, &ca_label)?;
         let keys = Keys::read(dir)?;
 
-        let crl_path = dir.join(LISTS);
-        let crl_label = named("revocation list", &crl_path);
+        let crl_path = dir.join(CRL_FILE);
+        let crl_label = file_label("revocation list", &crl_path);
         let crl_pem = file::read(&crl_path, "revocation list", CRL_LEN_MAX)?;
         let all_lists = pem::revocation_lists(&crl_pem, &crl_label)?;
-        let lists = lists_of(&certificates, &all_lists, &crl_label)?;
+        let lists = newest_lists(&certificates, &all_lists, &crl_label)?;
 
         let mut loaded = Vec::new();
         for (certificate, list) in certificates.into_iter().zip(lists) {
-            let key = keys.of(&certificate, &ca_label)?;
+            let key = keys.for_root(&certificate, &ca_label)?;
 
             // Without the list, revoked certificates would become valid again.
             let Some(list) = list else {
                 let reason = "one of the authority's roots has signed none of the lists in it";
-                return Err(fault(&crl_label, reason, "restore it from a backup"));
+                return Err(identity_error(
+                    &crl_label,
+                    reason,
+                    "restore it from a backup",
+                ));
             };
             loaded.push(Root::restore(certificate, key, list, &crl_label)?);
         }
 
         let previous = if loaded.len() > 1 { loaded.pop() } else { None };
         let Some(current) = loaded.pop() else {
-            return Err(fault(ca_label, "it is empty", "restore it"));
+            return Err(identity_error(ca_label, "it is empty", "restore it"));
         };
 
         let ledger = IssueLedger::load(dir)?;
@@ -96,8 +101,8 @@ impl Authority {
             cluster,
             current,
             previous,
-            dropped: Vec::new(),
-            issued: Mutex::new(ledger),
+            dropped_roots: Vec::new(),
+            ledger: Mutex::new(ledger),
         })
     }
 
@@ -116,51 +121,51 @@ impl Authority {
     /// See [`Authority`].
     pub fn write_to(&self, dir: impl AsRef<Path>) -> Result<(), Error> {
         let dir = dir.as_ref();
-        format::check(dir)?;
+        format_marker::check(dir)?;
 
         let ledger = self.ledger().clone();
-        if self.is_in(dir) {
+        if self.is_stored_in(dir) {
             return ledger.write_to(dir);
         }
 
         file::write_all(dir, &[])?; // the lock needs the directory
-        let _lock = Lock::take(dir)?;
+        let _lock = Lock::acquire(dir)?;
         file::step();
 
-        let stored = Stored::read(dir);
+        let stored = StoredAuthority::read(dir);
         self.refuse_to_destroy(dir, &stored)?;
 
-        format::mark(dir)?;
+        format_marker::write_marker(dir)?;
         // A certificate is on record before anybody can have it.
         ledger.write_to(dir)?;
 
         let files = self.files_in_write_order(&stored);
         file::write_all(dir, &files)?;
         if self.previous.is_none() {
-            remove(&dir.join(NEXT_KEY))?;
+            remove_next_key(&dir.join(NEXT_KEY_FILE))?;
         }
 
         Ok(())
     }
 
     /// The files of the roots, in an order in which the directory loads after each of them.
-    fn files_in_write_order(&self, stored: &Stored) -> Vec<Draft<'static>> {
-        let ca = public_file(CA, self.ca_pem());
-        let lists = public_file(LISTS, self.crl_pem());
+    fn files_in_write_order(&self, stored: &StoredAuthority) -> Vec<PendingFile<'static>> {
+        let ca = public_file(CA_FILE, self.ca_pem());
+        let lists = public_file(CRL_FILE, self.crl_pem());
         let issuing_key = self.current.key_pem();
 
         match &self.previous {
             // Adding a root: its key and list go first, since a root without its key cannot be
             // loaded.
             Some(old) => vec![
-                secret_file(NEXT_KEY, issuing_key),
-                secret_file(KEY, old.key_pem()),
+                secret_file(NEXT_KEY_FILE, issuing_key),
+                secret_file(KEY_FILE, old.key_pem()),
                 lists,
                 ca,
             ],
             // Dropping a root: `ca.pem` goes first, after which the old key is not needed.
-            None if stored.roots.len() > 1 => vec![ca, secret_file(KEY, issuing_key), lists],
-            None => vec![secret_file(KEY, issuing_key), lists, ca],
+            None if stored.roots.len() > 1 => vec![ca, secret_file(KEY_FILE, issuing_key), lists],
+            None => vec![secret_file(KEY_FILE, issuing_key), lists, ca],
         }
     }
 
@@ -182,25 +187,31 @@ impl Authority {
     }
 
     /// Whether `dir` has exactly this authority's roots, keys and lists.
-    fn is_in(&self, dir: &Path) -> bool {
-        if !file_equals(dir, CA, &self.ca_pem()) || !file_equals(dir, LISTS, &self.crl_pem()) {
+    fn is_stored_in(&self, dir: &Path) -> bool {
+        if !file_equals(dir, CA_FILE, &self.ca_pem())
+            || !file_equals(dir, CRL_FILE, &self.crl_pem())
+        {
             return false;
         }
 
         match &self.previous {
-            None => file_equals(dir, KEY, &self.current.key_pem()) && !dir.join(NEXT_KEY).exists(),
+            None => {
+                file_equals(dir, KEY_FILE, &self.current.key_pem())
+                    && !dir.join(NEXT_KEY_FILE).exists()
+            }
             Some(old) => {
-                file_equals(dir, KEY, &old.key_pem())
-                    && file_equals(dir, NEXT_KEY, &self.current.key_pem())
+                file_equals(dir, KEY_FILE, &old.key_pem())
+                    && file_equals(dir, NEXT_KEY_FILE, &self.current.key_pem())
             }
         }
     }
 
     /// Refuses a write that would undo a revocation or a rotation, or overwrite another authority's
     /// key.
-    fn refuse_to_destroy(&self, dir: &Path, stored: &Stored) -> Result<(), Error> {
-        let refuse =
-            |reason: &str, remedy: &str| Err(fault(named("directory", dir), reason, remedy));
+    fn refuse_to_destroy(&self, dir: &Path, stored: &StoredAuthority) -> Result<(), Error> {
+        let refuse = |reason: &str, remedy: &str| {
+            Err(identity_error(file_label("directory", dir), reason, remedy))
+        };
 
         // Without a key, the directory has nothing that could be lost permanently.
         if !stored.has_key {
@@ -240,12 +251,12 @@ impl Authority {
     /// Whether this authority uses a root, or has dropped it since loading.
     fn is_own_root(&self, certificate: &CertificateDer<'static>) -> bool {
         let is_in_use = self.roots().any(|root| root.certificate == *certificate);
-        is_in_use || self.dropped.contains(certificate)
+        is_in_use || self.dropped_roots.contains(certificate)
     }
 
     /// Whether `list` belongs to a root in use, and is newer than that root's own list.
     fn is_behind_list(&self, list: &CertificateRevocationListDer<'_>) -> bool {
-        let Ok(parsed) = x509::list_facts(list) else {
+        let Ok(parsed) = x509::parse_crl(list) else {
             return false;
         };
 
@@ -260,19 +271,20 @@ fn file_equals(dir: &Path, name: &str, expected: &[u8]) -> bool {
 }
 
 /// The readable contents of a directory before it is written.
-struct Stored {
+struct StoredAuthority {
     roots: Vec<CertificateDer<'static>>,
     has_key: bool,
     lists: Vec<CertificateRevocationListDer<'static>>,
 }
 
-impl Stored {
+impl StoredAuthority {
     fn read(dir: &Path) -> Self {
         let contents = |name: &str| fs::read(dir.join(name)).unwrap_or_default();
         Self {
-            roots: pem::certificates(&contents(CA), "CA file").unwrap_or_default(),
-            has_key: dir.join(KEY).exists(),
-            lists: pem::revocation_lists(&contents(LISTS), "revocation list").unwrap_or_default(),
+            roots: pem::certificates(&contents(CA_FILE), "CA file").unwrap_or_default(),
+            has_key: dir.join(KEY_FILE).exists(),
+            lists: pem::revocation_lists(&contents(CRL_FILE), "revocation list")
+                .unwrap_or_default(),
         }
     }
 }
@@ -283,29 +295,29 @@ struct Keys(Vec<(String, KeyPair)>);
 impl Keys {
     fn read(dir: &Path) -> Result<Self, Error> {
         let mut keys = Vec::new();
-        for file in [KEY, NEXT_KEY] {
+        for file in [KEY_FILE, NEXT_KEY_FILE] {
             let path = dir.join(file);
-            if file == NEXT_KEY && !path.exists() {
+            if file == NEXT_KEY_FILE && !path.exists() {
                 continue;
             }
 
             let pair = read_key_pair(&path, "CA key")?;
-            keys.push((named("CA key", &path), pair));
+            keys.push((file_label("CA key", &path), pair));
         }
         Ok(Self(keys))
     }
 
     /// The key of a root. It is parsed again, because `KeyPair` cannot be cloned.
-    fn of(&self, certificate: &CertificateDer<'_>, ca_label: &str) -> Result<KeyPair, Error> {
-        let parsed =
-            x509::facts(certificate).map_err(|reason| fault(ca_label, reason, "restore it"))?;
+    fn for_root(&self, certificate: &CertificateDer<'_>, ca_label: &str) -> Result<KeyPair, Error> {
+        let parsed = x509::parse_certificate(certificate)
+            .map_err(|reason| identity_error(ca_label, reason, "restore it"))?;
 
         let matching_key = self.0.iter().find(|(_, key)| key.der_bytes() == parsed.key);
         let Some((label, key)) = matching_key else {
             let label = self.0.first().map_or("CA key", |(label, _)| label);
             let reason = format!("it does not belong to the {ca_label}");
             let remedy = "restore the key and the certificate of one authority";
-            return Err(fault(label, reason, remedy));
+            return Err(identity_error(label, reason, remedy));
         };
 
         let secret = PrivatePkcs8KeyDer::from(key.serialize_der());
@@ -317,8 +329,8 @@ impl Keys {
 struct Lock(PathBuf);
 
 impl Lock {
-    fn take(dir: &Path) -> Result<Self, Error> {
-        let path = dir.join(LOCK);
+    fn acquire(dir: &Path) -> Result<Self, Error> {
+        let path = dir.join(LOCK_FILE);
         match files::create_new(&path, 0o666) {
             Ok(mut file) => {
                 // The process id is only for people to read: the file's existence is the lock.
@@ -331,7 +343,7 @@ impl Lock {
                     path.display()
                 );
                 let remedy = format!("try again; if none runs: rm {}", path.display());
-                Err(fault(named("directory", dir), reason, remedy))
+                Err(identity_error(file_label("directory", dir), reason, remedy))
             }
             Err(source) => {
                 let remedy =
@@ -348,7 +360,7 @@ impl Drop for Lock {
     }
 }
 
-fn remove(path: &Path) -> Result<(), Error> {
+fn remove_next_key(path: &Path) -> Result<(), Error> {
     match files::remove(path) {
         Err(source) if source.kind() != std::io::ErrorKind::NotFound => {
             let remedy = "remove it by hand; the key in it is in ca.key too";

@@ -8,10 +8,10 @@ use std::{
     path::{Path, PathBuf},
 };
 
-use super::issuer::address_fault;
+use super::issuer::address_problem;
 use crate::{
     Error, Roles,
-    identity::file::{self, PEM_LEN_MAX, fault},
+    identity::file::{self, PEM_LEN_MAX, identity_error},
     types::roles::FleetRoles,
 };
 
@@ -35,7 +35,7 @@ impl Contacts {
     ) -> Self {
         let issuers = issuers
             .into_iter()
-            .filter(|address| address_fault(address).is_none());
+            .filter(|address| address_problem(address).is_none());
         let seeds = seeds
             .into_iter()
             .filter(|seed| !seed.ip().is_unspecified() && seed.port() != 0);
@@ -49,7 +49,7 @@ impl Contacts {
 
     /// Reads the contacts beside a certificate file. Without them, a node still knows the issuer of
     /// its certificate.
-    pub(crate) fn beside(cert: &Path) -> Self {
+    pub(crate) fn read_beside(cert: &Path) -> Self {
         let bytes = file::read(&path_beside(cert), "contacts", PEM_LEN_MAX).unwrap_or_default();
         let text = String::from_utf8_lossy(&bytes);
 
@@ -57,7 +57,7 @@ impl Contacts {
         let seeds = values(&text, "seed ").filter_map(|seed| seed.parse().ok());
         let addresses = Self::new(issuers, seeds);
 
-        let mode = values(&text, "roles ").find_map(Roles::named);
+        let mode = values(&text, "roles ").find_map(Roles::from_name);
         let guard_types = values(&text, "guard-type ").map(Into::into).collect();
         Self {
             roles: mode.map(|mode| FleetRoles { mode, guard_types }),
@@ -74,7 +74,7 @@ impl Contacts {
 
         let reason = "its cluster enforces roles, and this node would obey any member";
         let remedy = "set roles = \"enforce\" under [cluster], and start it again";
-        Err(fault("new node", reason, remedy))
+        Err(identity_error("new node", reason, remedy))
     }
 
     pub(crate) fn write_beside(&self, cert: &Path) -> Result<(), Error> {

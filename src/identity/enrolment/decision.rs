@@ -9,7 +9,7 @@ use rustls::pki_types::{CertificateDer, UnixTime};
 use super::{
     issuer::Issuer,
     refusal::IssuerRefusal,
-    token::{TokenInfo, is_of_group},
+    token::{TokenInfo, is_group_node_id},
     token_uses::TokenUses,
 };
 use crate::{
@@ -17,18 +17,18 @@ use crate::{
     identity::{
         authorities::ValidPath,
         authority::{
-            make::{BACKDATED, new_key, seconds},
-            request::key_of,
+            builders::{CLOCK_SKEW_MAX, new_key, unix_seconds},
+            request::verified_key,
         },
         spiffe::SpiffeName,
-        subject_terms::Enrolled,
+        subject_attributes::EnrolmentOrigin,
         trust::{Rejection, RejectionKind, Role, Trust},
-        x509::{self, Facts, unix_time},
+        x509::{self, ParsedCertificate, unix_time},
     },
 };
 
 /// A new certificate.
-pub(crate) struct Granted {
+pub(crate) struct GrantedCertificate {
     pub(crate) chain: Vec<CertificateDer<'static>>,
     pub(crate) node: NodeId,
     /// The token's serial number, if this was an enrolment.
@@ -37,14 +37,14 @@ pub(crate) struct Granted {
 
 /// The reason for a refusal, as a clause about the client's token or certificate.
 #[derive(Debug)]
-pub(crate) enum Denied {
+pub(crate) enum IssuerError {
     /// Repeating the request changes nothing.
     Final(IssuerRefusal),
     /// The failure is the issuer's, and it may recover.
     Failed(String),
 }
 
-impl Denied {
+impl IssuerError {
     /// Whether the client will read the refusal as a revocation, which the answer must then prove.
     pub(crate) fn is_revocation(&self) -> bool {
         matches!(self, Self::Final(IssuerRefusal::Revoked))
@@ -56,16 +56,16 @@ impl Denied {
             return Self::Final(IssuerRefusal::Revoked);
         }
 
-        Self::because(rejection.reason)
+        Self::refusal(rejection.reason)
     }
 
     /// A final refusal whose reason the client only displays.
-    fn because(reason: String) -> Self {
+    fn refusal(reason: String) -> Self {
         Self::Final(IssuerRefusal::Other(reason))
     }
 }
 
-impl From<Error> for Denied {
+impl From<Error> for IssuerError {
     fn from(error: Error) -> Self {
         Self::Failed(error.to_string())
     }
@@ -87,11 +87,11 @@ pub(crate) fn client_name(chain: &[CertificateDer<'_>]) -> String {
     let Some(leaf) = chain.first() else {
         return String::new();
     };
-    let Ok(parsed) = x509::facts(leaf) else {
+    let Ok(parsed) = x509::parse_certificate(leaf) else {
         return String::new();
     };
 
-    match parsed.marks.enrolled() {
+    match parsed.attributes.enrolment_origin() {
         Some(origin) => origin.node.into(),
         None => parsed.serial,
     }
@@ -103,10 +103,10 @@ impl Issuer {
         let key = new_key().map_err(|error| error.to_string())?;
         let cluster = self.info().cluster.clone();
         let node = NodeId::random();
-        let origin = Enrolled {
+        let origin = EnrolmentOrigin {
             node: node.as_str(),
             token: "0",
-            since: seconds(now),
+            token_created_at: unix_seconds(now),
         };
         let name = SpiffeName {
             cluster,
@@ -115,14 +115,14 @@ impl Issuer {
         };
 
         if self.info().not_after < now {
-            let expiry = x509::written(self.info().not_after);
+            let expiry = x509::format_time(self.info().not_after);
             return Err(format!("it expired at {expiry}"));
         }
 
         let chain = self
             .certify(&key, &name, origin, &Grants::default(), now)
             .map_err(|error| error.to_string())?;
-        match trust.judge(&chain, Role::Dialler, unix_time(now)) {
+        match trust.authenticate(&chain, Role::Dialler, unix_time(now)) {
             Ok(_) => Ok(()),
             Err(Rejection { reason, .. }) => {
                 Err(format!("peers would refuse its certificates: {reason}"))
@@ -138,14 +138,14 @@ impl Issuer {
         uses: &TokenUses,
         (chain, csr): (&[CertificateDer<'_>], &[u8]),
         now: SystemTime,
-    ) -> Result<Granted, Denied> {
+    ) -> Result<GrantedCertificate, IssuerError> {
         let path = trust
             .validate(chain, Role::Signer, unix_time(now), None)
-            .map_err(Denied::from_rejection)?;
+            .map_err(IssuerError::from_rejection)?;
 
-        if let Ok((token, parsed)) = TokenInfo::read(&chain[0]) {
+        if let Ok((token, parsed)) = TokenInfo::parse(&chain[0]) {
             self.check_token(trust, &token, &parsed, now)
-                .map_err(Denied::because)?;
+                .map_err(IssuerError::refusal)?;
             self.check_grants(&token.grants)?;
             return self.enrol(trust, uses, &token, csr, now);
         }
@@ -158,7 +158,7 @@ impl Issuer {
     }
 
     /// Refuses a client that would lose a grant here, so that it asks another issuer.
-    fn check_grants(&self, needed: &Grants) -> Result<(), Denied> {
+    fn check_grants(&self, needed: &Grants) -> Result<(), IssuerError> {
         let own_grants = &self.info().grants;
         if own_grants.covers(needed) {
             return Ok(());
@@ -167,14 +167,14 @@ impl Issuer {
         let reason = format!(
             "it needs an issuer that may grant {needed}, and this one may grant {own_grants}"
         );
-        Err(Denied::because(reason))
+        Err(IssuerError::refusal(reason))
     }
 
     fn check_token(
         &self,
         trust: &Trust,
         token: &TokenInfo,
-        parsed: &Facts,
+        parsed: &ParsedCertificate,
         now: SystemTime,
     ) -> Result<(), String> {
         // An issuer's tokens would outlive its revocation.
@@ -205,15 +205,15 @@ impl Issuer {
         token: &TokenInfo,
         csr: &[u8],
         now: SystemTime,
-    ) -> Result<Granted, Denied> {
-        let key =
-            key_of(csr).map_err(|reason| Denied::Final(IssuerRefusal::FaultyRequest(reason)))?;
+    ) -> Result<GrantedCertificate, IssuerError> {
+        let key = verified_key(csr)
+            .map_err(|reason| IssuerError::Final(IssuerRefusal::InvalidRequest(reason)))?;
 
         let node = token.node_for(key.der_bytes());
-        let origin = Enrolled {
+        let origin = EnrolmentOrigin {
             node: node.as_str(),
             token: &token.serial,
-            since: seconds(token.since),
+            token_created_at: unix_seconds(token.since),
         };
         let name = SpiffeName {
             cluster: token.cluster.clone(),
@@ -221,11 +221,11 @@ impl Issuer {
             node: Some(node.clone()),
         };
         let chain = self.certify(&key, &name, origin, &token.grants, now)?;
-        accepted(trust, &chain, now)?;
+        check_peers_accept(trust, &chain, now)?;
 
-        let is_recorded = uses.take(token, key.der_bytes()).map_err(|error| {
+        let is_recorded = uses.try_record(token, key.der_bytes()).map_err(|error| {
             let reason = format!("it cannot record the token's use in its state-dir ({error})");
-            Denied::Failed(reason)
+            IssuerError::Failed(reason)
         })?;
         if !is_recorded {
             let reason = if token.is_group {
@@ -233,10 +233,10 @@ impl Issuer {
             } else {
                 format!("it was used already: it has enrolled {node} with another key")
             };
-            return Err(Denied::because(reason));
+            return Err(IssuerError::refusal(reason));
         }
 
-        Ok(Granted {
+        Ok(GrantedCertificate {
             chain,
             node,
             token: Some(token.serial.clone()),
@@ -251,12 +251,12 @@ impl Issuer {
         path: &ValidPath,
         grants: &Grants,
         now: SystemTime,
-    ) -> Result<Granted, Denied> {
-        let refuse = |reason: &str| Denied::because(reason.into());
-        let name = trust.name_in(leaf).map_err(Denied::because)?;
+    ) -> Result<GrantedCertificate, IssuerError> {
+        let refuse = |reason: &str| IssuerError::refusal(reason.into());
+        let name = trust.name_in(leaf).map_err(IssuerError::refusal)?;
 
         // The root revokes its own certificates by serial number, which a renewal would escape.
-        let origin = path.leaf.marks.enrolled();
+        let origin = path.leaf.attributes.enrolment_origin();
         let (origin, node) = match (origin, &name.node) {
             (Some(origin), Some(node))
                 if origin.node == node.as_str() && name.cluster == trust.cluster() =>
@@ -267,20 +267,20 @@ impl Issuer {
         };
 
         // A stolen issuer could date a certificate after every future revocation.
-        if origin.since > seconds(now + BACKDATED) {
+        if origin.token_created_at > unix_seconds(now + CLOCK_SKEW_MAX) {
             return Err(refuse("its token is dated in the future"));
         }
 
         self.check_grace(path, origin.node, now)
-            .map_err(Denied::because)?;
+            .map_err(IssuerError::refusal)?;
 
         let Some(key) = public_key(leaf) else {
             return Err(refuse("its key is of a kind that cannot be certified"));
         };
         let chain = self.certify(&key, &name, origin, grants, now)?;
-        accepted(trust, &chain, now)?;
+        check_peers_accept(trust, &chain, now)?;
 
-        Ok(Granted {
+        Ok(GrantedCertificate {
             chain,
             node,
             token: None,
@@ -289,12 +289,12 @@ impl Issuer {
 
     /// Refuses an expired `path` after the grace period. The nodes of a group have none.
     fn check_grace(&self, path: &ValidPath, node: &str, now: SystemTime) -> Result<(), String> {
-        let Ok(since_expiry) = now.duration_since(path.end) else {
+        let Ok(since_expiry) = now.duration_since(path.not_after) else {
             return Ok(());
         };
 
-        let expired = format!("it expired at {}", x509::written(path.end));
-        if is_of_group(node, &path.leaf.key) {
+        let expired = format!("it expired at {}", x509::format_time(path.not_after));
+        if is_group_node_id(node, &path.leaf.key) {
             return Err(format!("{expired}, and the nodes of a group get no grace"));
         }
         if since_expiry > self.grace {
@@ -311,17 +311,17 @@ fn public_key(certificate: &CertificateDer<'_>) -> Option<SubjectPublicKeyInfo> 
 }
 
 /// Checks that peers would accept a new chain. This check refuses a valid token for a revoked id.
-fn accepted(
+fn check_peers_accept(
     trust: &Trust,
     chain: &[CertificateDer<'static>],
     now: SystemTime,
-) -> Result<(), Denied> {
-    match trust.judge(chain, Role::Dialler, unix_time(now)) {
+) -> Result<(), IssuerError> {
+    match trust.authenticate(chain, Role::Dialler, unix_time(now)) {
         Ok(_) => Ok(()),
         Err(rejection) if rejection.kind == RejectionKind::Revoked => {
             let reason = "its node id was revoked after the token was made, or the issuer was";
-            Err(Denied::because(reason.into()))
+            Err(IssuerError::refusal(reason.into()))
         }
-        Err(rejection) => Err(Denied::Failed(rejection.reason)),
+        Err(rejection) => Err(IssuerError::Failed(rejection.reason)),
     }
 }

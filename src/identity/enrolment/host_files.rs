@@ -15,39 +15,39 @@ use rustls::pki_types::{CertificateDer, PrivateKeyDer};
 
 use super::{
     contacts::Contacts,
-    issuer_check::{Applicant, ExpectedRoots, pinned},
-    token::{Token, is_of_group, pin_of},
+    issuer_check::{ExpectedRoots, IssuerClient, pinned_roots},
+    token::{Token, is_group_node_id, root_pin},
 };
 use crate::{
     Error, Identity, NodeId,
     identity::{
         Labels, RevocationList,
-        authorities::roots,
-        authority::make::{new_key, read_key_pair, refused, seconds},
+        authorities::parse_ca_file,
+        authority::builders::{failed_to, new_key, read_key_pair, unix_seconds},
         bundle::{FilePaths, Files},
-        file::{self, PEM_LEN_MAX, fault, named},
+        file::{self, PEM_LEN_MAX, file_label, identity_error},
         key::Key,
         pem,
         spiffe::SpiffeName,
-        subject_terms::Enrolled,
+        subject_attributes::EnrolmentOrigin,
         trust::Policy,
-        x509::{self, Facts},
+        x509::{self, ParsedCertificate},
     },
     types::roles::FleetRoles,
     util::files,
 };
 
-pub(crate) const NEW_TOKEN: &str = "make a new token: phalanx token";
+pub(crate) const NEW_TOKEN_REMEDY: &str = "make a new token: phalanx token";
 
 /// A host that is about to enrol. Creating one writes nothing.
-pub(crate) struct Newcomer {
+pub(crate) struct EnrollingHost {
     token: Token,
     files: FilePaths,
     key: KeyPair,
 }
 
 /// An issuer's answer to an enrolling host, not yet checked.
-pub(crate) struct Enrolment<'a> {
+pub(crate) struct EnrolmentAnswer<'a> {
     pub(crate) chain: &'a [Bytes],
     pub(crate) roots: &'a [Bytes],
     pub(crate) lists: &'a [Bytes],
@@ -59,7 +59,7 @@ pub(crate) struct Enrolment<'a> {
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum OldCertificate {
     /// The certificate may be in use.
-    Unjudged,
+    MaybeInUse,
     /// The running node has let it expire.
     Expired,
     Revoked,
@@ -67,11 +67,11 @@ pub(crate) enum OldCertificate {
 
 /// The files and directories that `store_key` has created, innermost first.
 #[must_use]
-pub(crate) struct Made(Vec<PathBuf>);
+pub(crate) struct CreatedPaths(Vec<PathBuf>);
 
-impl Made {
+impl CreatedPaths {
     /// Removes the paths. Call this only for a key that no issuer can have recorded.
-    pub(crate) fn undo(self) {
+    pub(crate) fn remove_all(self) {
         for path in self.0 {
             let removed = files::remove(&path);
             if removed.is_err() {
@@ -84,7 +84,7 @@ impl Made {
 /// Whether a node needs its token at the start: it has no certificate, or one of a group that has
 /// expired.
 pub(crate) fn needs_token(cert: &Path, now: SystemTime) -> bool {
-    let parsed = match held(cert) {
+    let parsed = match read_certificate(cert) {
         Ok(Some((_, parsed))) => parsed,
         Ok(None) => return true,
         Err(_) => return false,
@@ -93,13 +93,13 @@ pub(crate) fn needs_token(cert: &Path, now: SystemTime) -> bool {
         return false;
     }
 
-    let origin = parsed.marks.enrolled();
-    origin.is_some_and(|origin| is_of_group(origin.node, &parsed.key))
+    let origin = parsed.attributes.enrolment_origin();
+    origin.is_some_and(|origin| is_group_node_id(origin.node, &parsed.key))
 }
 
 /// The node's identity, if that token has enrolled it already and the certificate is still valid.
 pub(crate) fn enrolled_by(token: &Token, files: &FilePaths, now: SystemTime) -> Option<Identity> {
-    let (_, parsed) = held(&files.cert).ok()??;
+    let (_, parsed) = read_certificate(&files.cert).ok()??;
     if !is_enrolled_by(token, &parsed) || now >= parsed.not_after {
         return None;
     }
@@ -108,22 +108,25 @@ pub(crate) fn enrolled_by(token: &Token, files: &FilePaths, now: SystemTime) -> 
 }
 
 /// The certificate in a file, if there is such a file.
-fn held(cert: &Path) -> Result<Option<(CertificateDer<'static>, Facts)>, Error> {
+fn read_certificate(
+    cert: &Path,
+) -> Result<Option<(CertificateDer<'static>, ParsedCertificate)>, Error> {
     let metadata = cert.symlink_metadata();
     if metadata.is_err_and(|error| error.kind() == std::io::ErrorKind::NotFound) {
         return Ok(None);
     }
 
-    let label = named("certificate", cert);
+    let label = file_label("certificate", cert);
     let pem = file::read(cert, "certificate", PEM_LEN_MAX)?;
     let der = pem::certificates(&pem, &label)?.swap_remove(0);
-    let parsed = x509::facts(&der).map_err(|reason| fault(label, reason, "move it away"))?;
+    let parsed = x509::parse_certificate(&der)
+        .map_err(|reason| identity_error(label, reason, "move it away"))?;
     Ok(Some((der, parsed)))
 }
 
-impl Newcomer {
+impl EnrollingHost {
     pub(crate) fn new(token: Token, files: FilePaths, now: SystemTime) -> Result<Self, Error> {
-        Self::replacing(OldCertificate::Unjudged, token, files, now)
+        Self::replacing(OldCertificate::MaybeInUse, token, files, now)
     }
 
     /// Checks that the token may write these files, and chooses the key.
@@ -136,11 +139,11 @@ impl Newcomer {
         token
             .info()
             .check_unexpired(now)
-            .map_err(|reason| fault("token", reason, NEW_TOKEN))?;
+            .map_err(|reason| identity_error("token", reason, NEW_TOKEN_REMEDY))?;
         if !files.are_distinct() {
             let reason = "the files that it fills share a name";
             let remedy = "name a file each as tls.ca, tls.cert, tls.key and tls.crl";
-            return Err(fault("token", reason, remedy));
+            return Err(identity_error("token", reason, remedy));
         }
         // Refuses a CA file of another cluster.
         existing_roots(&token, &files.ca)?;
@@ -160,7 +163,7 @@ impl Newcomer {
         files: &FilePaths,
         now: SystemTime,
     ) -> Result<Option<KeyPair>, Error> {
-        let Some((der, parsed)) = held(&files.cert)? else {
+        let Some((der, parsed)) = read_certificate(&files.cert)? else {
             // A key without a certificate was made for this purpose, and must not be overwritten.
             return match pending_key(&files.key)? {
                 Some(key) => Ok(Some(key)),
@@ -174,12 +177,12 @@ impl Newcomer {
         }
 
         // A node of a group keeps its id only with its key.
-        if old == OldCertificate::Expired && is_of_its_group(token, &parsed) {
+        if old == OldCertificate::Expired && is_token_for_same_group(token, &parsed) {
             return read_key(&files.key);
         }
 
         let is_revoked_group_node =
-            old == OldCertificate::Revoked && is_of_its_group(token, &parsed);
+            old == OldCertificate::Revoked && is_token_for_same_group(token, &parsed);
         if !is_revoked_group_node {
             check_replaceable(token, &der, &parsed, &files.cert, now)?;
         }
@@ -206,11 +209,11 @@ impl Newcomer {
         }
     }
 
-    pub(crate) fn applicant(&self) -> Applicant {
+    pub(crate) fn applicant(&self) -> IssuerClient {
         let cluster = self.token.info().cluster.clone();
         let roots = ExpectedRoots::Pinned(self.token.pins.clone());
-        Applicant {
-            certified: self.token.certified(),
+        IssuerClient {
+            certified_key: self.token.certified_key(),
             cluster,
             roots,
         }
@@ -220,52 +223,52 @@ impl Newcomer {
     pub(crate) fn request(&self) -> Result<Bytes, Error> {
         let request = CertificateParams::default()
             .serialize_request(&self.key)
-            .map_err(refused("make the request"))?;
+            .map_err(failed_to("make the request"))?;
         Ok(request.der().to_vec().into())
     }
 
     /// Refuses a group's token that is no younger than the revocation of the host's current id. An
     /// issuer cannot do that, since a new key has a new id.
     pub(crate) fn check_readmitted(&self, lists: &[Bytes]) -> Result<(), Error> {
-        let Some((_, parsed)) = held(&self.files.cert)? else {
+        let Some((_, parsed)) = read_certificate(&self.files.cert)? else {
             return Ok(());
         };
-        let Some(old_origin) = parsed.marks.enrolled() else {
+        let Some(old_origin) = parsed.attributes.enrolment_origin() else {
             return Ok(());
         };
-        if !is_of_its_group(&self.token, &parsed) {
+        if !is_token_for_same_group(&self.token, &parsed) {
             return Ok(());
         }
 
         let info = self.token.info();
-        let new_origin = Enrolled {
+        let new_origin = EnrolmentOrigin {
             node: old_origin.node,
             token: &info.serial,
-            since: seconds(info.since),
+            token_created_at: unix_seconds(info.since),
         };
         let is_revoked = lists
             .iter()
-            .filter_map(|der| RevocationList::read(&der[..].into(), &[], "").ok())
+            .filter_map(|der| RevocationList::parse(&der[..].into(), &[], "").ok())
             .any(|list| list.revokes_enrolled(new_origin));
         if is_revoked {
             let reason = format!("{} was revoked after it was made", old_origin.node);
-            return Err(fault("token", reason, NEW_TOKEN));
+            return Err(identity_error("token", reason, NEW_TOKEN_REMEDY));
         }
 
         Ok(())
     }
 
-    pub(crate) fn store_key(&self) -> Result<Made, Error> {
+    pub(crate) fn store_key(&self) -> Result<CreatedPaths, Error> {
         let path = pending_path(&self.files.key);
         let missing = path
             .ancestors()
             .take_while(|path| !path.as_os_str().is_empty() && !path.exists());
-        let created = Made(missing.map(Into::into).collect());
+        let created = CreatedPaths(missing.map(Into::into).collect());
 
         match file::write(&path, "private key", self.key.serialize_pem().into(), true) {
             Ok(()) => Ok(created),
             Err(error) => {
-                created.undo();
+                created.remove_all();
                 Err(error)
             }
         }
@@ -275,7 +278,7 @@ impl Newcomer {
     /// exists is kept.
     pub(crate) fn complete(
         &self,
-        answer: &Enrolment<'_>,
+        answer: &EnrolmentAnswer<'_>,
         policy: Policy,
         now: SystemTime,
     ) -> Result<Identity, Error> {
@@ -285,9 +288,9 @@ impl Newcomer {
         let has_ca_file = existing.is_some();
         let roots = match existing {
             Some(roots) => roots,
-            None => pinned(&self.token.pins, &to_certificates(answer.roots)),
+            None => pinned_roots(&self.token.pins, &to_certificates(answer.roots)),
         };
-        let identity = self.identity_of(roots, to_certificates(answer.chain))?;
+        let identity = self.checked_identity(roots, to_certificates(answer.chain))?;
 
         let lists: Vec<_> = answer.lists.iter().map(|der| der.to_vec().into()).collect();
         let with_lists = identity
@@ -318,7 +321,7 @@ impl Newcomer {
 
         // After a crash, a certificate beside another key would fail every start. Without one, the
         // node enrols.
-        let old = held(cert)?;
+        let old = read_certificate(cert)?;
         if old.is_some_and(|(_, parsed)| parsed.key != self.key.der_bytes()) {
             files::remove(cert)
                 .map_err(|source| Error::file("remove", cert, source, "check its directory"))?;
@@ -332,24 +335,25 @@ impl Newcomer {
     }
 
     /// Builds the node's identity, after checking that the chain is the one that was requested.
-    fn identity_of(
+    fn checked_identity(
         &self,
         roots: Vec<CertificateDer<'static>>,
         chain: Vec<CertificateDer<'static>>,
     ) -> Result<Identity, Error> {
         let labels = Labels {
             cert: "the issuer's answer".into(),
-            ..Labels::of_texts()
+            ..Labels::for_strings()
         };
         let info = self.token.info();
-        let invalid = |reason| fault(&labels.cert, reason, "check the issuer's log and version");
+        let invalid =
+            |reason| identity_error(&labels.cert, reason, "check the issuer's log and version");
 
         if chain.is_empty() || roots.is_empty() {
             return Err(invalid("it lacks the certificate or the token's root"));
         }
 
         let secret = PrivateKeyDer::Pkcs8(self.key.serialize_der().into());
-        let key = Key::of_bytes(secret, &labels.key)?;
+        let key = Key::from_bytes(secret, &labels.key)?;
         let identity = Identity::from_key(roots, chain, key, None, &labels)?;
 
         let name = SpiffeName {
@@ -368,7 +372,7 @@ impl Newcomer {
     }
 }
 
-impl fmt::Debug for Newcomer {
+impl fmt::Debug for EnrollingHost {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         f.debug_struct("Newcomer")
             .field("token", &self.token)
@@ -391,7 +395,7 @@ fn write_lists(crl: &Path, identity: &Identity, policy: Policy) -> Result<(), Er
         if lists.is_empty() {
             let reason = "it has no revocation list";
             let remedy = "set tls.crl at the issuer";
-            return Err(fault("the issuer's answer", reason, remedy));
+            return Err(identity_error("the issuer's answer", reason, remedy));
         }
 
         let crl_pem = pem::lists_pem(lists.iter().map(|list| &list.der[..]));
@@ -410,13 +414,13 @@ fn existing_roots(token: &Token, ca: &Path) -> Result<Option<Vec<CertificateDer<
         return Ok(None);
     }
 
-    let label = named("CA file", ca);
+    let label = file_label("CA file", ca);
     let ca_pem = file::read(ca, "CA file", PEM_LEN_MAX)?;
-    let roots = roots(&ca_pem, &label)?;
+    let roots = parse_ca_file(&ca_pem, &label)?;
 
     let has_token_root = roots
         .iter()
-        .filter_map(pin_of)
+        .filter_map(root_pin)
         .any(|pin| token.pins.first() == Some(&pin));
     if has_token_root {
         return Ok(Some(roots));
@@ -427,23 +431,23 @@ fn existing_roots(token: &Token, ca: &Path) -> Result<Option<Vec<CertificateDer<
         token.info().cluster
     );
     let remedy = "use a token of this host's cluster, or a new directory";
-    Err(fault("token", reason, remedy))
+    Err(identity_error("token", reason, remedy))
 }
 
 /// Whether a certificate comes from this token.
-fn is_enrolled_by(token: &Token, parsed: &Facts) -> bool {
-    let origin = parsed.marks.enrolled();
+fn is_enrolled_by(token: &Token, parsed: &ParsedCertificate) -> bool {
+    let origin = parsed.attributes.enrolment_origin();
     origin.is_some_and(|origin| origin.token == token.info().serial)
 }
 
 /// Whether a group token is for the group of a certificate's node.
-fn is_of_its_group(token: &Token, parsed: &Facts) -> bool {
+fn is_token_for_same_group(token: &Token, parsed: &ParsedCertificate) -> bool {
     if !token.info().is_group {
         return false;
     }
 
     let node = token.info().node_for(&parsed.key);
-    let origin = parsed.marks.enrolled();
+    let origin = parsed.attributes.enrolment_origin();
     origin.is_some_and(|origin| origin.node == node.as_str())
 }
 
@@ -451,7 +455,7 @@ fn is_of_its_group(token: &Token, parsed: &Facts) -> bool {
 fn check_replaceable(
     token: &Token,
     der: &CertificateDer<'_>,
-    parsed: &Facts,
+    parsed: &ParsedCertificate,
     cert: &Path,
     now: SystemTime,
 ) -> Result<(), Error> {
@@ -470,7 +474,11 @@ fn check_replaceable(
     };
     let reason = format!("it is a valid one of {owner}, which the token would replace");
     let remedy = "choose a new directory, or remove the certificate and its key";
-    Err(fault(named("certificate", cert), reason, remedy))
+    Err(identity_error(
+        file_label("certificate", cert),
+        reason,
+        remedy,
+    ))
 }
 
 fn pending_path(key: &Path) -> PathBuf {

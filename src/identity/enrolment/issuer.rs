@@ -21,33 +21,33 @@ use crate::{
     identity::{
         authorities::has_issued,
         authority::{
-            make::{
-                BACKDATED, DAY, new_key, of_leaf, of_node, parameters, public_file, read_key_pair,
-                refused, secret_file,
+            builders::{
+                CLOCK_SKEW_MAX, DAY, base_params, failed_to, leaf_params, new_key, node_params,
+                public_file, read_key_pair, secret_file,
             },
             names::NamedSigner,
         },
-        file::{self, PEM_LEN_MAX, fault, named},
+        file::{self, PEM_LEN_MAX, file_label, identity_error},
         key::Key,
         pem,
         spiffe::SpiffeName,
-        subject_terms::{Enrolled, SubjectMarks},
-        validity::issuer_cure,
-        x509::{self, Facts},
+        subject_attributes::{EnrolmentOrigin, SubjectAttributes},
+        validity::issuer_remedy,
+        x509::{self, ParsedCertificate},
     },
-    util::human::is_mistyped_ip,
+    util::parse::is_mistyped_ip,
 };
 
 /// The tag under which members learn an issuer's address.
 pub(crate) const TAG: &str = "phalanx-issuer";
 /// Nodes renew after 15 to 20 days, so issuers may be down for ten days.
-const LIFETIME: Duration = DAY.saturating_mul(30);
+const DEFAULT_CERTIFICATE_TTL: Duration = DAY.saturating_mul(30);
 /// Certificates count in seconds, and a renewal has a third of the lifetime for its retries.
-const LIFETIME_MIN: Duration = Duration::from_secs(6);
-const GRACE: Duration = DAY.saturating_mul(30);
+const CERTIFICATE_TTL_MIN: Duration = Duration::from_secs(6);
+const DEFAULT_GRACE_PERIOD: Duration = DAY.saturating_mul(30);
 /// The period before an issuer's expiry in which a warning is given: 30 days to replace it, and 30
 /// in which its nodes renew at the successor.
-const NOTICE: Duration = DAY.saturating_mul(60);
+const EXPIRY_WARNING_PERIOD: Duration = DAY.saturating_mul(60);
 
 /// An intermediate authority, with which a running node enrols other nodes and renews their
 /// certificates.
@@ -75,7 +75,7 @@ const NOTICE: Duration = DAY.saturating_mul(60);
 pub struct Issuer {
     certificate: CertificateDer<'static>,
     signer: Arc<rcgen::Issuer<'static, KeyPair>>,
-    facts: Facts,
+    parsed: ParsedCertificate,
     info: IssuerInfo,
     lifetime: Duration,
     pub(super) grace: Duration,
@@ -118,7 +118,7 @@ impl IssuerInfo {
     /// ```
     #[must_use]
     pub fn warning(&self, now: SystemTime) -> Option<String> {
-        if now + NOTICE < self.not_after {
+        if now + EXPIRY_WARNING_PERIOD < self.not_after {
             return None;
         }
 
@@ -127,8 +127,8 @@ impl IssuerInfo {
         } else {
             "ends"
         };
-        let end = x509::written(self.not_after);
-        let remedy = issuer_cure(&self.name);
+        let end = x509::format_time(self.not_after);
+        let remedy = issuer_remedy(&self.name);
         Some(format!(
             "the issuer {} {verb} at {end}, and with it every certificate that it made: {remedy}",
             self.name
@@ -136,17 +136,19 @@ impl IssuerInfo {
     }
 
     /// Reads an issuer's certificate, without verifying it.
-    pub(in crate::identity) fn read(der: &CertificateDer<'_>) -> Result<(Self, Facts), String> {
+    pub(in crate::identity) fn parse(
+        der: &CertificateDer<'_>,
+    ) -> Result<(Self, ParsedCertificate), String> {
         const NO_ISSUER: &str = "it is not the certificate of an issuer";
 
-        let parsed = x509::facts(der)?;
+        let parsed = x509::parse_certificate(der)?;
         if !parsed.is_ca {
             return Err(NO_ISSUER.into());
         }
 
         let uri = x509::only_uri(der).unwrap_or_default();
         let (cluster, name) = split_name(&uri).ok_or(NO_ISSUER)?;
-        let address = parsed.marks.get("address").ok_or(NO_ISSUER)?;
+        let address = parsed.attributes.get("address").ok_or(NO_ISSUER)?;
 
         let info = Self {
             name: name.into(),
@@ -169,7 +171,7 @@ pub(super) fn split_name(uri: &str) -> Option<(&str, &str)> {
 }
 
 /// The reason why a string is not a `HOST:PORT` that could be dialled, if there is one.
-pub(in crate::identity) fn address_fault(address: &str) -> Option<&'static str> {
+pub(in crate::identity) fn address_problem(address: &str) -> Option<&'static str> {
     const NO_PORT: &str = "it has no port from 1 to 65535";
 
     let Some((host, port)) = address.rsplit_once(':') else {
@@ -200,22 +202,26 @@ impl Issuer {
         label: &str,
     ) -> Result<Self, Error> {
         let remedy = "name the issuer.pem and issuer.key that phalanx issuer create wrote";
-        let (info, parsed) =
-            IssuerInfo::read(&certificate).map_err(|reason| fault(label, reason, remedy))?;
+        let (info, parsed) = IssuerInfo::parse(&certificate)
+            .map_err(|reason| identity_error(label, reason, remedy))?;
         if key.der_bytes() != parsed.key {
-            return Err(fault(label, "the key does not belong to it", remedy));
+            return Err(identity_error(
+                label,
+                "the key does not belong to it",
+                remedy,
+            ));
         }
 
         let signer = rcgen::Issuer::from_ca_cert_der(&certificate, key)
-            .map_err(refused("use the issuer"))?;
+            .map_err(failed_to("use the issuer"))?;
 
         Ok(Self {
             certificate,
             signer: Arc::new(signer),
-            facts: parsed,
+            parsed,
             info,
-            lifetime: LIFETIME,
-            grace: GRACE,
+            lifetime: DEFAULT_CERTIFICATE_TTL,
+            grace: DEFAULT_GRACE_PERIOD,
         })
     }
 
@@ -227,7 +233,7 @@ impl Issuer {
     ///   key.
     pub fn from_pem_files(cert: impl AsRef<Path>, key: impl AsRef<Path>) -> Result<Self, Error> {
         let cert = cert.as_ref();
-        let label = named("issuer", cert);
+        let label = file_label("issuer", cert);
         let pem = file::read(cert, "issuer", PEM_LEN_MAX)?;
         let certificate = pem::certificates(&pem, &label)?.swap_remove(0);
         let key = read_key_pair(key.as_ref(), "issuer's key")?;
@@ -252,10 +258,10 @@ impl Issuer {
     /// # Errors
     /// Returns [`Error::Identity`] if the lifetime is under six seconds.
     pub fn with_lifetime(self, lifetime: Duration) -> Result<Self, Error> {
-        if lifetime < LIFETIME_MIN {
+        if lifetime < CERTIFICATE_TTL_MIN {
             let label = "the lifetime of certificates";
             let reason = "it is under six seconds";
-            return Err(fault(label, reason, "use a time such as 30d"));
+            return Err(identity_error(label, reason, "use a time such as 30d"));
         }
 
         Ok(Self { lifetime, ..self })
@@ -288,7 +294,7 @@ impl Issuer {
     pub(in crate::identity) fn signer(&self) -> NamedSigner<'_> {
         NamedSigner {
             issuer: &self.signer,
-            name: &self.facts.subject,
+            name: &self.parsed.subject,
         }
     }
 
@@ -302,27 +308,27 @@ impl Issuer {
         let Some(root) = roots.iter().find(|root| self.is_issued_by(root)) else {
             let reason = "no root in tls.ca has signed it";
             let remedy = "use the ca.pem that was written with it";
-            return Err(fault(format!("issuer {name}"), reason, remedy));
+            return Err(identity_error(format!("issuer {name}"), reason, remedy));
         };
 
-        let validity = Validity::between(self.facts.not_before, self.facts.not_after);
-        let params = parameters(validity)?;
+        let validity = Validity::between(self.parsed.not_before, self.parsed.not_after);
+        let params = base_params(validity)?;
         let key = new_key()?;
         let uri = format!("spiffe://{cluster}/issuer/{name}");
         let purposes = [ExtendedKeyUsagePurpose::ServerAuth];
-        let params = of_leaf(params, &uri, DistinguishedName::new(), &purposes)?;
+        let params = leaf_params(params, &uri, DistinguishedName::new(), &purposes)?;
 
         let mut chain = self.sign(&params, &key, &Grants::default())?;
         chain.push(root.clone());
 
         let secret = PrivateKeyDer::Pkcs8(key.serialize_der().into());
-        let key = Key::of_bytes(secret, "the issuer's key")?;
-        let signing_key = Arc::clone(key.signing());
+        let key = Key::from_bytes(secret, "the issuer's key")?;
+        let signing_key = Arc::clone(key.signing_key());
         Ok(Arc::new(CertifiedKey::new(chain, signing_key)))
     }
 
     fn is_issued_by(&self, root: &CertificateDer<'_>) -> bool {
-        x509::facts(root).is_ok_and(|root| has_issued(&root, &self.facts))
+        x509::parse_certificate(root).is_ok_and(|root| has_issued(&root, &self.parsed))
     }
 
     /// Signs a node's certificate, and returns its chain.
@@ -330,28 +336,28 @@ impl Issuer {
         &self,
         key: &impl PublicKeyData,
         name: &SpiffeName,
-        origin: Enrolled<'_>,
+        origin: EnrolmentOrigin<'_>,
         grants: &Grants,
         now: SystemTime,
     ) -> Result<Vec<CertificateDer<'static>>, Error> {
         // Nodes plan their renewal by the whole period, so only a small part of it may lie in the
         // past.
-        let begin = now - BACKDATED.min(self.lifetime / 10);
+        let begin = now - CLOCK_SKEW_MAX.min(self.lifetime / 10);
         let end = match now.checked_add(self.lifetime) {
-            Some(end) => end.min(self.facts.not_after),
-            None => self.facts.not_after,
+            Some(end) => end.min(self.parsed.not_after),
+            None => self.parsed.not_after,
         };
 
         let attributes = [
             ("node", origin.node.into()),
             ("token", origin.token.into()),
-            ("since", origin.since.to_string()),
+            ("since", origin.token_created_at.to_string()),
         ];
         let mut subject = DistinguishedName::new();
-        SubjectMarks::put(&mut subject, &attributes);
+        SubjectAttributes::add_to(&mut subject, &attributes);
 
-        let params = parameters(Validity::between(begin, end))?;
-        let params = of_node(params, name, subject)?;
+        let params = base_params(Validity::between(begin, end))?;
+        let params = node_params(params, name, subject)?;
         self.sign(&params, key, grants)
     }
 

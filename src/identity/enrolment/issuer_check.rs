@@ -9,7 +9,7 @@ use rustls::{
     sign::CertifiedKey,
 };
 
-use super::{issuer::split_name, token::pin_of};
+use super::{issuer::split_name, token::root_pin};
 use crate::{
     Identity,
     identity::{
@@ -18,12 +18,12 @@ use crate::{
         trust::{Policy, Role, Trust},
         x509,
     },
-    util::shown,
+    util::display,
 };
 
 /// A client of issuers: the certificate that it presents, and the roots that it expects.
-pub(crate) struct Applicant {
-    pub(crate) certified: Arc<CertifiedKey>,
+pub(crate) struct IssuerClient {
+    pub(crate) certified_key: Arc<CertifiedKey>,
     pub(super) cluster: String,
     pub(super) roots: ExpectedRoots,
 }
@@ -32,10 +32,10 @@ pub(super) enum ExpectedRoots {
     /// The hashes of the roots' keys, from a token.
     Pinned(Vec<Bytes>),
     /// The roots and revocation lists of a node.
-    Of(Identity),
+    FromIdentity(Identity),
 }
 
-impl Applicant {
+impl IssuerClient {
     /// Checks that a server's chain is an issuer's. `Err` describes what the server is instead.
     pub(crate) fn check_issuer(
         &self,
@@ -50,7 +50,7 @@ impl Applicant {
         if cluster != self.cluster {
             return Err(format!(
                 "it serves another cluster, {}, and not {:?}",
-                shown::quoted(cluster),
+                display::quoted(cluster),
                 self.cluster
             ));
         }
@@ -73,15 +73,15 @@ impl Applicant {
     fn trust_for(&self, chain: &[CertificateDer<'_>]) -> Result<Trust, String> {
         let cluster = self.cluster.as_str();
         let trust = match &self.roots {
-            ExpectedRoots::Of(identity) => Trust::new(identity, Policy::default()),
+            ExpectedRoots::FromIdentity(identity) => Trust::new(identity, Policy::default()),
             ExpectedRoots::Pinned(pins) => {
-                let roots = pinned(pins, chain);
+                let roots = pinned_roots(pins, chain);
                 if roots.is_empty() {
                     return Err(format!(
                         "it serves another cluster that is also named {cluster:?}, with another root"
                     ));
                 }
-                Trust::of_roots(&roots, cluster)
+                Trust::from_roots(&roots, cluster)
             }
         };
 
@@ -95,19 +95,19 @@ impl Applicant {
         offered: &[Bytes],
         now: SystemTime,
     ) -> Option<Vec<Bytes>> {
-        let ExpectedRoots::Of(identity) = &self.roots else {
+        let ExpectedRoots::FromIdentity(identity) = &self.roots else {
             return None;
         };
 
         let lists: Vec<_> = identity
             .roots()
             .iter()
-            .flat_map(|root| lists_by(root, offered))
+            .flat_map(|root| lists_signed_by(root, offered))
             .collect();
 
         let mut updated = identity.clone();
         for list in &lists {
-            if let ListOutcome::News(newer) = updated.with_list_of_peer(list, &[]) {
+            if let ListOutcome::Newer(newer) = updated.with_list_of_peer(list, &[]) {
                 updated = *newer;
             }
         }
@@ -117,8 +117,8 @@ impl Applicant {
 }
 
 /// The revocation lists among `lists` that an authority has signed.
-pub(crate) fn lists_by(authority: &CertificateDer<'_>, lists: &[Bytes]) -> Vec<Bytes> {
-    let Ok(authority) = x509::facts(authority) else {
+pub(crate) fn lists_signed_by(authority: &CertificateDer<'_>, lists: &[Bytes]) -> Vec<Bytes> {
+    let Ok(authority) = x509::parse_certificate(authority) else {
         return Vec::new();
     };
 
@@ -129,25 +129,26 @@ pub(crate) fn lists_by(authority: &CertificateDer<'_>, lists: &[Bytes]) -> Vec<B
         .collect()
 }
 
-fn is_list_signed_by(der: &[u8], authority: &x509::Facts) -> bool {
-    let list = RevocationList::read(&der.into(), &[], "revocation list");
-    list.is_ok_and(|list| list.is_by(authority))
+fn is_list_signed_by(der: &[u8], authority: &x509::ParsedCertificate) -> bool {
+    let list = RevocationList::parse(&der.into(), &[], "revocation list");
+    list.is_ok_and(|list| list.is_issued_by(authority))
 }
 
 /// The roots among `offered` whose keys are pinned. Each must be signed by that key, or an issuer
 /// could wrap the key in a certificate of its own making.
-pub(super) fn pinned(
+pub(super) fn pinned_roots(
     pins: &[Bytes],
     offered: &[CertificateDer<'_>],
 ) -> Vec<CertificateDer<'static>> {
     offered
         .iter()
-        .filter(|root| pin_of(root).is_some_and(|pin| pins.contains(&pin)))
+        .filter(|root| root_pin(root).is_some_and(|pin| pins.contains(&pin)))
         .filter(|root| is_self_signed_ca(root))
         .map(|root| root.clone().into_owned())
         .collect()
 }
 
 fn is_self_signed_ca(certificate: &CertificateDer<'_>) -> bool {
-    x509::facts(certificate).is_ok_and(|parsed| parsed.is_ca && has_issued(&parsed, &parsed))
+    x509::parse_certificate(certificate)
+        .is_ok_and(|parsed| parsed.is_ca && has_issued(&parsed, &parsed))
 }

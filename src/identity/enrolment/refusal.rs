@@ -4,7 +4,7 @@
 use std::fmt;
 
 const REVOKED: &str = "it was revoked";
-const FAULTY_REQUEST: &str = "its signing request is faulty: ";
+const INVALID_REQUEST_PREFIX: &str = "its signing request is faulty: ";
 
 /// The reason for a final refusal. It displays as on the wire: a clause about the client's token or
 /// certificate.
@@ -13,7 +13,7 @@ pub(crate) enum IssuerRefusal {
     Revoked,
     /// The signing request is invalid for this reason. An issuer checks the request last, so the
     /// token itself is good.
-    FaultyRequest(String),
+    InvalidRequest(String),
     /// A reason that is only displayed.
     Other(String),
 }
@@ -25,8 +25,8 @@ impl IssuerRefusal {
             return Self::Revoked;
         }
 
-        match reason.strip_prefix(FAULTY_REQUEST) {
-            Some(detail) => Self::FaultyRequest(detail.into()),
+        match reason.strip_prefix(INVALID_REQUEST_PREFIX) {
+            Some(detail) => Self::InvalidRequest(detail.into()),
             None => Self::Other(reason.into()),
         }
     }
@@ -36,7 +36,7 @@ impl fmt::Display for IssuerRefusal {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         match self {
             Self::Revoked => f.write_str(REVOKED),
-            Self::FaultyRequest(detail) => write!(f, "{FAULTY_REQUEST}{detail}"),
+            Self::InvalidRequest(detail) => write!(f, "{INVALID_REQUEST_PREFIX}{detail}"),
             Self::Other(reason) => f.write_str(reason),
         }
     }
@@ -52,7 +52,7 @@ mod tests {
             ("it was revoked", IssuerRefusal::Revoked),
             (
                 "its signing request is faulty: empty",
-                IssuerRefusal::FaultyRequest("empty".into()),
+                IssuerRefusal::InvalidRequest("empty".into()),
             ),
             (
                 "it was revoked, perhaps",

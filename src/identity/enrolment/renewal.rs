@@ -14,22 +14,22 @@ use rustls::{pki_types::CertificateDer, sign::CertifiedKey};
 use super::{
     host_files::to_certificates,
     issuer::IssuerInfo,
-    issuer_check::{Applicant, ExpectedRoots, lists_by},
+    issuer_check::{ExpectedRoots, IssuerClient, lists_signed_by},
 };
 use crate::{
     Error, Identity,
     identity::{
-        Labels, Own,
-        file::{self, fault, named},
+        Labels, NodeCertificate,
+        file::{self, file_label, identity_error},
         pem, x509,
     },
     util::files,
 };
 
 /// The expiry of the issuer that has signed a chain, without verifying it.
-pub(crate) fn issuers_end(chain: &[Bytes]) -> Option<SystemTime> {
+pub(crate) fn issuer_expiry(chain: &[Bytes]) -> Option<SystemTime> {
     let issuer = CertificateDer::from(&chain.get(1)?[..]);
-    let parsed = x509::facts(&issuer).ok()?;
+    let parsed = x509::parse_certificate(&issuer).ok()?;
     Some(parsed.not_after)
 }
 
@@ -43,7 +43,7 @@ impl Identity {
     fn issuers_lists(&self, lists: &[Bytes]) -> Vec<Bytes> {
         self.chain()
             .get(1)
-            .map(|issuer| lists_by(issuer, lists))
+            .map(|issuer| lists_signed_by(issuer, lists))
             .unwrap_or_default()
     }
 
@@ -68,7 +68,7 @@ impl Identity {
 
         let text =
             files::read(crl).map_err(|source| Error::file("read", crl, source, "check tls.crl"))?;
-        let saved = pem::revocation_lists(&text, &named(LABEL, crl))?;
+        let saved = pem::revocation_lists(&text, &file_label(LABEL, crl))?;
         let saved: Vec<_> = saved
             .iter()
             .map(|der| Bytes::copy_from_slice(der))
@@ -104,16 +104,16 @@ impl Identity {
 
     /// The issuer that signed the certificate.
     pub(crate) fn issuer(&self) -> Option<IssuerInfo> {
-        let (info, _) = IssuerInfo::read(self.chain().get(1)?).ok()?;
+        let (info, _) = IssuerInfo::parse(self.chain().get(1)?).ok()?;
         Some(info)
     }
 
-    pub(crate) fn applicant(&self) -> Applicant {
-        let certified = CertifiedKey::new(self.chain().to_vec(), Arc::clone(self.signing()));
-        Applicant {
-            certified: Arc::new(certified),
+    pub(crate) fn issuer_client(&self) -> IssuerClient {
+        let certified = CertifiedKey::new(self.chain().to_vec(), Arc::clone(self.signing_key()));
+        IssuerClient {
+            certified_key: Arc::new(certified),
             cluster: self.cluster_name().into(),
-            roots: ExpectedRoots::Of(self.clone()),
+            roots: ExpectedRoots::FromIdentity(self.clone()),
         }
     }
 
@@ -122,15 +122,19 @@ impl Identity {
     pub(crate) fn with_chain(&self, chain: &[Bytes]) -> Result<Self, Error> {
         let labels = Labels {
             cert: "the issuer's answer".into(),
-            ..Labels::of_texts()
+            ..Labels::for_strings()
         };
-        let invalid = |reason| fault(&labels.cert, reason, "check the issuer's log and version");
+        let invalid =
+            |reason| identity_error(&labels.cert, reason, "check the issuer's log and version");
 
         let chain = to_certificates(chain);
-        let old = leaf_facts(self.chain()).ok_or_else(|| invalid("it has no certificate"))?;
-        let new = leaf_facts(&chain).ok_or_else(|| invalid("it has no certificate"))?;
-        let certificate = Own::new(chain, self.own.key.clone(), &self.roots, None, &labels)?;
-        if certificate.name != self.own.name || new.marks.enrolled() != old.marks.enrolled() {
+        let old = parse_leaf(self.chain()).ok_or_else(|| invalid("it has no certificate"))?;
+        let new = parse_leaf(&chain).ok_or_else(|| invalid("it has no certificate"))?;
+        let certificate =
+            NodeCertificate::new(chain, self.own.key.clone(), &self.roots, None, &labels)?;
+        if certificate.name != self.own.name
+            || new.attributes.enrolment_origin() != old.attributes.enrolment_origin()
+        {
             return Err(invalid("it certifies another node"));
         }
 
@@ -154,7 +158,11 @@ impl Identity {
         if other_paths.contains(&Some(cert)) {
             let reason = "it also holds the key, the roots or the lists";
             let remedy = "give the certificate a file of its own";
-            return Err(fault(named("certificate", cert), reason, remedy));
+            return Err(identity_error(
+                file_label("certificate", cert),
+                reason,
+                remedy,
+            ));
         }
 
         let chain_pem = pem::certificates_pem(self.chain());
@@ -162,6 +170,6 @@ impl Identity {
     }
 }
 
-fn leaf_facts(chain: &[CertificateDer<'_>]) -> Option<x509::Facts> {
-    x509::facts(chain.first()?).ok()
+fn parse_leaf(chain: &[CertificateDer<'_>]) -> Option<x509::ParsedCertificate> {
+    x509::parse_certificate(chain.first()?).ok()
 }

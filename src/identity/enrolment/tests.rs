@@ -11,31 +11,31 @@ use bytes::Bytes;
 use rustls::pki_types::CertificateDer;
 
 use super::{
-    decision::Denied,
-    host_files::{Enrolment, Newcomer, OldCertificate},
+    decision::IssuerError,
+    host_files::{EnrollingHost, EnrolmentAnswer, OldCertificate},
     token_uses::TokenUses,
 };
 use crate::{
     Authority, Grants, Identity, Issuer, NodeId, Shown, Token, TokenTerms, Validity,
     identity::{
         FilePaths, Policy, Role, Signer, Trust,
-        authority::make::{DAY, key_pair, new_key, of_leaf, parameters},
-        crl::entry_of_node,
-        subject_terms::SubjectMarks,
+        authority::builders::{DAY, base_params, key_pair, leaf_params, new_key},
+        crl::serial_for_node,
+        subject_attributes::SubjectAttributes,
         x509::{self, unix_time},
     },
-    util::{clock::wall_now, shown},
+    util::{clock::wall_now, display},
 };
 
 fn id(name: &str) -> NodeId {
     NodeId::new(name).unwrap()
 }
 
-fn bytes(ders: &[CertificateDer<'_>]) -> Vec<Bytes> {
+fn to_bytes(ders: &[CertificateDer<'_>]) -> Vec<Bytes> {
     ders.iter().map(|der| Bytes::copy_from_slice(der)).collect()
 }
 
-fn files(dir: &Path) -> FilePaths {
+fn file_paths(dir: &Path) -> FilePaths {
     let [ca, cert, key, crl] =
         ["ca.pem", "cert.pem", "key.pem", "crl.pem"].map(|name| dir.join(name));
     FilePaths {
@@ -47,20 +47,20 @@ fn files(dir: &Path) -> FilePaths {
 }
 
 /// An authority with two issuers, and a directory for all files.
-struct Office {
+struct Fixture {
     authority: Authority,
     issuers: [Issuer; 2],
     dir: PathBuf,
-    _kept: Option<tempfile::TempDir>,
+    _temp_dir: Option<tempfile::TempDir>,
 }
 
-impl Office {
+impl Fixture {
     fn new() -> Self {
-        Self::granting(&Grants::default())
+        Self::with_grants(&Grants::default())
     }
 
     /// Only the first issuer has the grants.
-    fn granting(grants: &Grants) -> Self {
+    fn with_grants(grants: &Grants) -> Self {
         let authority = Authority::generate("edge").unwrap();
         let dir = tempfile::tempdir().unwrap();
         let issuers = [
@@ -72,7 +72,7 @@ impl Office {
             authority,
             issuers,
             dir: dir.path().into(),
-            _kept: Some(dir),
+            _temp_dir: Some(dir),
         }
     }
 
@@ -101,12 +101,12 @@ impl Office {
     fn admits(&self, node: &Identity) -> bool {
         let trust = Trust::new(&self.member(), Policy::default()).unwrap();
         trust
-            .judge(node.chain(), Role::Dialler, unix_time(wall_now()))
+            .authenticate(node.chain(), Role::Dialler, unix_time(wall_now()))
             .is_ok()
     }
 
     /// Sends a request to an issuer. Each call opens the record of uses again, as after a restart.
-    fn ask(
+    fn request(
         &self,
         issuer: usize,
         chain: &[CertificateDer<'_>],
@@ -117,25 +117,25 @@ impl Office {
         let uses = TokenUses::open(&self.dir.join(format!("uses-{issuer}")), now).unwrap();
 
         match self.issuers[issuer].decide(&trust, &uses, (chain, csr), now) {
-            Ok(granted) => Ok(bytes(&granted.chain)),
-            Err(Denied::Final(reason)) => Err(reason.to_string()),
-            Err(Denied::Failed(reason)) => panic!("{reason}"),
+            Ok(granted) => Ok(to_bytes(&granted.chain)),
+            Err(IssuerError::Final(reason)) => Err(reason.to_string()),
+            Err(IssuerError::Failed(reason)) => panic!("{reason}"),
         }
     }
 
     fn enrol(&self, issuer: usize, token: &Token, host: &str) -> Result<Identity, String> {
-        let paths = files(&self.dir.join(host));
-        let enrolling_host =
-            Newcomer::new(token.clone(), paths, wall_now()).map_err(|error| error.to_string())?;
+        let paths = file_paths(&self.dir.join(host));
+        let enrolling_host = EnrollingHost::new(token.clone(), paths, wall_now())
+            .map_err(|error| error.to_string())?;
         let _created = enrolling_host.store_key().unwrap();
 
         let csr = enrolling_host.request().unwrap();
-        let chain = self.ask(issuer, &token.certified().cert, &csr, wall_now())?;
+        let chain = self.request(issuer, &token.certified_key().cert, &csr, wall_now())?;
 
         let member = self.member();
-        let roots = bytes(member.roots());
+        let roots = to_bytes(member.roots());
         let lists = member.list_ders();
-        let answer = Enrolment {
+        let answer = EnrolmentAnswer {
             chain: &chain,
             roots: &roots,
             lists: &lists,
@@ -148,7 +148,7 @@ impl Office {
             .map_err(|error| error.to_string())
     }
 
-    fn operator(&self) -> (Token, Identity) {
+    fn enrol_operator(&self) -> (Token, Identity) {
         let params = TokenTerms::for_node(id("ops")).with_grants(Grants::operator());
         let token = self.authority.create_token(&params).unwrap();
         let node = self.enrol(0, &token, "ops").unwrap();
@@ -158,17 +158,17 @@ impl Office {
     /// Signs a node's certificate again with any grants, as the holder of an issuer's key can.
     fn recertify(&self, issuer: usize, node: &Identity, grants: &Grants) -> Vec<Bytes> {
         let key = key_pair(node.key(), "key").unwrap();
-        let parsed = x509::facts(&node.chain()[0]).unwrap();
-        let origin = parsed.marks.enrolled().unwrap();
+        let parsed = x509::parse_certificate(&node.chain()[0]).unwrap();
+        let origin = parsed.attributes.enrolment_origin().unwrap();
 
         let chain = self.issuers[issuer]
             .certify(&key, &node.own.name, origin, grants, wall_now())
             .unwrap();
-        bytes(&chain)
+        to_bytes(&chain)
     }
 
     fn renew(&self, issuer: usize, node: &Identity, delay: Duration) -> Result<Identity, String> {
-        let chain = self.ask(issuer, node.chain(), b"", wall_now() + delay)?;
+        let chain = self.request(issuer, node.chain(), b"", wall_now() + delay)?;
         Ok(node.with_chain(&chain).unwrap())
     }
 }
@@ -181,14 +181,14 @@ fn create_issuer(authority: &Authority, name: &str, grants: &Grants) -> Issuer {
 }
 
 #[track_caller]
-fn refused<T: std::fmt::Debug>(result: Result<T, String>, expected: &str) {
+fn assert_refused<T: std::fmt::Debug>(result: Result<T, String>, expected: &str) {
     let reason = result.unwrap_err();
     assert!(reason.contains(expected), "{reason}");
 }
 
 #[test]
 fn a_damaged_token_is_refused_with_its_cause_and_never_quoted() {
-    let line = Office::new().token("lb-4").reveal();
+    let line = Fixture::new().token("lb-4").reveal();
     let utf_16: Vec<_> = format!("\u{feff}{line}")
         .encode_utf16()
         .flat_map(u16::to_le_bytes)
@@ -237,32 +237,32 @@ fn a_damaged_token_is_refused_with_its_cause_and_never_quoted() {
 
     let token: Token = line.parse().unwrap();
     assert!(!format!("{token:?}").contains(&line[100..120]));
-    assert_eq!(shown::quoted(&line[..60]), shown::HIDDEN);
-    assert!(!shown::is_token("phalanx-token-1.txt"));
+    assert_eq!(display::quoted(&line[..60]), display::HIDDEN);
+    assert!(!display::is_token("phalanx-token-1.txt"));
 }
 
 #[test]
-fn a_token_for_one_node_yields_one_key_at_one_issuer() {
-    let fixture = Office::new();
+fn a_token_for_one_node_enrols_one_key_at_one_issuer() {
+    let fixture = Fixture::new();
     let token = fixture.token("lb-4");
-    refused(fixture.enrol(1, &token, "first"), "for another issuer");
+    assert_refused(fixture.enrol(1, &token, "first"), "for another issuer");
 
     let node = fixture.enrol(0, &token, "first").unwrap();
     assert_eq!(node.node_id(), Some(id("lb-4")));
     assert_eq!(node.zone(), Some("fra"));
     assert!(fixture.admits(&node));
 
-    refused(fixture.enrol(0, &token, "second"), "used already");
+    assert_refused(fixture.enrol(0, &token, "second"), "used already");
     let again = fixture.enrol(0, &token, "first").unwrap();
     assert_eq!(again.key().secret_der(), node.key().secret_der());
 
-    let next_day = fixture.ask(0, &token.certified().cert, b"", wall_now() + DAY);
-    refused(next_day, "it expired at");
+    let next_day = fixture.request(0, &token.certified_key().cert, b"", wall_now() + DAY);
+    assert_refused(next_day, "it expired at");
 }
 
 #[test]
 fn each_issuer_counts_the_uses_of_a_group_token_and_ids_follow_from_keys() {
-    let fixture = Office::new();
+    let fixture = Fixture::new();
     let token = fixture.group_token(2);
 
     let first = fixture.enrol(0, &token, "a").unwrap().node_id().unwrap();
@@ -270,7 +270,7 @@ fn each_issuer_counts_the_uses_of_a_group_token_and_ids_follow_from_keys() {
     assert_ne!(first, second);
     assert!(token.info().may_enrol(&first), "{first}");
 
-    refused(fixture.enrol(0, &token, "c"), "used up");
+    assert_refused(fixture.enrol(0, &token, "c"), "used up");
     assert_eq!(
         fixture.enrol(0, &token, "a").unwrap().node_id(),
         Some(first)
@@ -281,7 +281,7 @@ fn each_issuer_counts_the_uses_of_a_group_token_and_ids_follow_from_keys() {
 
 #[test]
 fn a_renewal_keeps_key_name_and_origin_at_any_issuer() {
-    let fixture = Office::new();
+    let fixture = Fixture::new();
     let node = fixture.enrol(0, &fixture.token("lb-4"), "a").unwrap();
 
     let renewed = fixture.renew(1, &node, Duration::ZERO).unwrap();
@@ -291,7 +291,7 @@ fn a_renewal_keeps_key_name_and_origin_at_any_issuer() {
     assert_ne!(renewed.serial(), node.serial());
 
     let other = fixture.enrol(0, &fixture.token("lb-5"), "b").unwrap();
-    assert!(node.with_chain(&bytes(other.chain())).is_err());
+    assert!(node.with_chain(&to_bytes(other.chain())).is_err());
     assert!(node.with_chain(&[]).is_err());
 
     for (jitter, days_remaining) in [(0, 15), (u16::MAX, 10)] {
@@ -303,24 +303,24 @@ fn a_renewal_keeps_key_name_and_origin_at_any_issuer() {
 
 #[test]
 fn only_a_single_node_is_renewed_after_its_expiry_and_only_within_the_grace() {
-    let fixture = Office::new();
+    let fixture = Fixture::new();
     let single = fixture.enrol(0, &fixture.token("lb-4"), "a").unwrap();
     let group_node = fixture.enrol(0, &fixture.group_token(1), "b").unwrap();
 
     fixture.renew(1, &single, DAY * 59).unwrap();
     let too_late = fixture.renew(1, &single, DAY * 61);
-    refused(too_late, "the grace after that is over");
+    assert_refused(too_late, "the grace after that is over");
 
     fixture.renew(1, &group_node, DAY * 29).unwrap();
-    refused(fixture.renew(1, &group_node, DAY * 31), "get no grace");
+    assert_refused(fixture.renew(1, &group_node, DAY * 31), "get no grace");
 
     let issued_by_root = fixture.renew(0, &fixture.member(), Duration::ZERO);
-    refused(issued_by_root, "does not come from a token");
+    assert_refused(issued_by_root, "does not come from a token");
 }
 
 #[test]
-fn a_revoked_id_ends_all_its_certificates_and_tokens_but_not_a_new_one() {
-    let fixture = Office::new();
+fn revoking_an_id_invalidates_all_its_certificates_and_tokens_but_not_a_new_one() {
+    let fixture = Fixture::new();
 
     // All rounds run within about a second, which is the resolution of the dates.
     for round in 0..3 {
@@ -333,9 +333,9 @@ fn a_revoked_id_ends_all_its_certificates_and_tokens_but_not_a_new_one() {
         fixture.authority.revoke_node(&id("lb-4")).unwrap();
         assert!(!fixture.admits(&node), "round {round}");
         assert!(!fixture.admits(&renewed), "round {round}");
-        refused(fixture.renew(0, &renewed, DAY * 31), "it was revoked");
-        refused(fixture.enrol(0, &token, "a"), "id was revoked");
-        refused(fixture.enrol(0, &spare, "b"), "id was revoked");
+        assert_refused(fixture.renew(0, &renewed, DAY * 31), "it was revoked");
+        assert_refused(fixture.enrol(0, &token, "a"), "id was revoked");
+        assert_refused(fixture.enrol(0, &spare, "b"), "id was revoked");
     }
 
     assert!(
@@ -346,21 +346,21 @@ fn a_revoked_id_ends_all_its_certificates_and_tokens_but_not_a_new_one() {
 
 #[test]
 fn a_new_token_for_an_id_replaces_its_key_and_no_token_replaces_another_node() {
-    let fixture = Office::new();
+    let fixture = Fixture::new();
     let old = fixture.enrol(0, &fixture.token("lb-4"), "a").unwrap();
     let new = fixture.enrol(0, &fixture.token("lb-4"), "a").unwrap();
     assert_ne!(old.key().secret_der(), new.key().secret_der());
 
     let other_node = fixture.token("lb-5");
-    refused(fixture.enrol(0, &other_node, "a"), "a valid one of lb-4");
+    assert_refused(fixture.enrol(0, &other_node, "a"), "a valid one of lb-4");
 
-    let other_cluster = Office::new().token("lb-4");
-    refused(fixture.enrol(0, &other_cluster, "a"), "of another cluster");
+    let other_cluster = Fixture::new().token("lb-4");
+    assert_refused(fixture.enrol(0, &other_cluster, "a"), "of another cluster");
 }
 
 #[test]
 fn a_revoked_node_of_a_group_gets_its_id_back_at_no_issuer() {
-    let fixture = Office::new();
+    let fixture = Fixture::new();
     let token = fixture.group_token(5);
     let revoked = fixture.enrol(0, &token, "a").unwrap();
     let valid = fixture.enrol(0, &token, "b").unwrap();
@@ -368,14 +368,14 @@ fn a_revoked_node_of_a_group_gets_its_id_back_at_no_issuer() {
     let node_id = revoked.node_id().unwrap();
     fixture.authority.revoke_node(&node_id).unwrap();
 
-    refused(fixture.enrol(1, &token, "a"), "id was revoked");
+    assert_refused(fixture.enrol(1, &token, "a"), "id was revoked");
     assert!(!fixture.admits(&revoked));
     assert!(fixture.admits(&valid));
 }
 
 #[test]
 fn a_group_token_readmits_a_host_only_if_it_follows_the_revocation_even_within_a_second() {
-    let fixture = Office::new();
+    let fixture = Fixture::new();
     let node = fixture.enrol(0, &fixture.group_token(5), "a").unwrap();
     let node_id = node.node_id().unwrap();
 
@@ -394,25 +394,25 @@ fn a_group_token_readmits_a_host_only_if_it_follows_the_revocation_even_within_a
 }
 
 /// The host `a`, about to enrol again after its revocation.
-fn revoked_host(fixture: &Office, token: Token) -> Newcomer {
-    let paths = files(&fixture.dir.join("a"));
-    Newcomer::replacing(OldCertificate::Revoked, token, paths, wall_now()).unwrap()
+fn revoked_host(fixture: &Fixture, token: Token) -> EnrollingHost {
+    let paths = file_paths(&fixture.dir.join("a"));
+    EnrollingHost::replacing(OldCertificate::Revoked, token, paths, wall_now()).unwrap()
 }
 
 #[test]
 fn only_a_list_of_the_root_that_names_the_node_proves_its_revocation() {
-    let fixture = Office::new();
+    let fixture = Fixture::new();
     let revoked = fixture
         .enrol(0, &fixture.token("a"), "a")
         .unwrap()
-        .applicant();
+        .issuer_client();
     let valid = fixture
         .enrol(0, &fixture.token("b"), "b")
         .unwrap()
-        .applicant();
+        .issuer_client();
 
     fixture.authority.revoke_node(&id("a")).unwrap();
-    let other = Office::new();
+    let other = Fixture::new();
     other.authority.revoke_id(&id("b")).unwrap();
     let lists = [fixture.member().list_ders(), other.member().list_ders()].concat();
 
@@ -423,14 +423,14 @@ fn only_a_list_of_the_root_that_names_the_node_proves_its_revocation() {
 
 #[test]
 fn a_revoked_token_enrols_nobody_and_its_nodes_stay_unless_they_are_revoked_with_it() {
-    let fixture = Office::new();
+    let fixture = Fixture::new();
     let token = fixture.group_token(5);
     let serial = &token.info().serial;
     let enrolled = fixture.enrol(0, &token, "a").unwrap();
     let node = fixture.renew(1, &enrolled, Duration::ZERO).unwrap();
 
     fixture.authority.revoke_token(serial).unwrap();
-    refused(fixture.enrol(0, &token, "b"), "it was revoked");
+    assert_refused(fixture.enrol(0, &token, "b"), "it was revoked");
     let renewed = fixture.renew(0, &node, Duration::ZERO).unwrap();
     assert!(fixture.admits(&renewed));
 
@@ -439,8 +439,8 @@ fn a_revoked_token_enrols_nobody_and_its_nodes_stay_unless_they_are_revoked_with
 }
 
 #[test]
-fn a_revoked_issuer_ends_its_nodes_but_not_those_that_renewed_elsewhere() {
-    let fixture = Office::new();
+fn revoking_an_issuer_revokes_its_nodes_unless_they_renewed_elsewhere() {
+    let fixture = Fixture::new();
     let node = fixture.enrol(0, &fixture.token("lb-4"), "a").unwrap();
     let moved = fixture.renew(1, &node, Duration::ZERO).unwrap();
 
@@ -449,14 +449,14 @@ fn a_revoked_issuer_ends_its_nodes_but_not_those_that_renewed_elsewhere() {
 
     assert!(!fixture.admits(&node));
     assert!(fixture.admits(&moved));
-    refused(fixture.renew(1, &node, Duration::ZERO), "it was revoked");
+    assert_refused(fixture.renew(1, &node, Duration::ZERO), "it was revoked");
 }
 
 #[test]
 fn an_issuers_key_makes_no_token() {
-    let fixture = Office::new();
+    let fixture = Fixture::new();
 
-    let mut params = parameters(Validity::days(1)).unwrap();
+    let mut params = base_params(Validity::days(1)).unwrap();
     params.serial_number = Some(0x4f0a.into());
     let attributes = [
         ("group", "edge".into()),
@@ -464,9 +464,9 @@ fn an_issuers_key_makes_no_token() {
         ("since", "1".into()),
     ];
     let mut subject = rcgen::DistinguishedName::new();
-    SubjectMarks::put(&mut subject, &attributes);
+    SubjectAttributes::add_to(&mut subject, &attributes);
     let purposes = [rcgen::ExtendedKeyUsagePurpose::ClientAuth];
-    let params = of_leaf(params, "spiffe://edge/token/4f0a", subject, &purposes).unwrap();
+    let params = leaf_params(params, "spiffe://edge/token/4f0a", subject, &purposes).unwrap();
 
     let issuer = &fixture.issuers[0];
     let token = issuer
@@ -475,18 +475,18 @@ fn an_issuers_key_makes_no_token() {
         .unwrap();
     let chain = [token, issuer.certificate().clone()];
 
-    let answer = fixture.ask(1, &chain, b"", wall_now());
-    refused(answer, "the root did not make it");
+    let answer = fixture.request(1, &chain, b"", wall_now());
+    assert_refused(answer, "the root did not make it");
 }
 
 #[test]
 fn an_issuers_list_revokes_no_id() {
-    let fixture = Office::new();
+    let fixture = Fixture::new();
     let node = fixture.enrol(0, &fixture.token("lb-4"), "a").unwrap();
 
     let later = rcgen::date_time_ymd(2120, 1, 1);
     let entry = rcgen::RevokedCertParams {
-        serial_number: entry_of_node("lb-4").into(),
+        serial_number: serial_for_node("lb-4").into(),
         revocation_time: later,
         reason_code: None,
         invalidity_date: None,
@@ -511,11 +511,11 @@ fn an_issuers_list_revokes_no_id() {
 
 #[test]
 fn neither_a_member_nor_another_clusters_issuer_passes_as_an_issuer() {
-    let fixture = Office::new();
-    let other = Office::new();
+    let fixture = Fixture::new();
+    let other = Fixture::new();
     let token = fixture.token("lb-4");
-    let paths = files(&fixture.dir.join("a"));
-    let host = Newcomer::new(token.clone(), paths, wall_now()).unwrap();
+    let paths = file_paths(&fixture.dir.join("a"));
+    let host = EnrollingHost::new(token.clone(), paths, wall_now()).unwrap();
 
     let member = fixture.member();
     let member_chain = [member.chain(), member.roots()].concat();
@@ -523,11 +523,11 @@ fn neither_a_member_nor_another_clusters_issuer_passes_as_an_issuer() {
     with_our_root.extend_from_slice(member.roots());
 
     let node = fixture.enrol(0, &token, "a").unwrap();
-    for client in [host.applicant(), node.applicant()] {
+    for client in [host.applicant(), node.issuer_client()] {
         let check = |chain: &[_]| client.check_issuer(chain, unix_time(wall_now()));
 
         check(&server_chain(&fixture)).unwrap();
-        refused(check(&member_chain), "it is no issuer");
+        assert_refused(check(&member_chain), "it is no issuer");
         assert!(check(&server_chain(&other)).is_err());
         assert!(check(&with_our_root).is_err());
         assert!(check(&[]).is_err());
@@ -535,7 +535,7 @@ fn neither_a_member_nor_another_clusters_issuer_passes_as_an_issuer() {
 }
 
 /// The chain that the second issuer presents on its port.
-fn server_chain(fixture: &Office) -> Vec<CertificateDer<'static>> {
+fn server_chain(fixture: &Fixture) -> Vec<CertificateDer<'static>> {
     let member = fixture.member();
     let key = fixture.issuers[1].server_key(member.roots()).unwrap();
     key.cert.clone()
@@ -543,7 +543,7 @@ fn server_chain(fixture: &Office) -> Vec<CertificateDer<'static>> {
 
 #[test]
 fn no_member_admits_a_token_or_an_issuers_port_as_a_node() {
-    let fixture = Office::new();
+    let fixture = Fixture::new();
     let member = fixture.member();
     let token = fixture.token("lb-4");
     let server_key = fixture.issuers[0].server_key(member.roots()).unwrap();
@@ -553,9 +553,9 @@ fn no_member_admits_a_token_or_an_issuers_port_as_a_node() {
     };
     let trust = Trust::new(&member, policy).unwrap();
 
-    for presented in [token.certified(), server_key] {
+    for presented in [token.certified_key(), server_key] {
         for role in [Role::Dialled, Role::Dialler, Role::Signer] {
-            let result = trust.judge(&presented.cert, role, unix_time(wall_now()));
+            let result = trust.authenticate(&presented.cert, role, unix_time(wall_now()));
             assert!(result.is_err());
         }
     }
@@ -563,7 +563,7 @@ fn no_member_admits_a_token_or_an_issuers_port_as_a_node() {
 
 #[test]
 fn issuers_and_tokens_are_stored_and_a_rotation_waits_for_the_old_roots_issuers() {
-    let fixture = Office::new();
+    let fixture = Fixture::new();
     let token = fixture.token("lb-4");
     let ca_dir = fixture.dir.join("ca");
 
@@ -595,14 +595,14 @@ mod slow {
     use crate::identity::file::killed::{CODE, die_at};
 
     /// Loads the fixture from a directory, which a killed process and its parent share.
-    fn office_in(dir: &Path) -> (Office, Token) {
+    fn load_fixture(dir: &Path) -> (Fixture, Token) {
         let issuer =
             Issuer::from_pem_files(dir.join("issuer.pem"), dir.join("issuer.key")).unwrap();
-        let fixture = Office {
+        let fixture = Fixture {
             authority: Authority::load(dir.join("ca")).unwrap(),
             issuers: [issuer.clone(), issuer],
             dir: dir.into(),
-            _kept: None,
+            _temp_dir: None,
         };
         let token = Token::read_file(dir.join("token")).unwrap();
         (fixture, token)
@@ -618,14 +618,14 @@ mod slow {
         let killed_dir = std::env::var_os("TEST_KILLED_DIR");
         let killed_at = std::env::var("TEST_KILLED_AT");
         if let (Some(dir), Ok(step)) = (killed_dir, killed_at) {
-            let (fixture, token) = office_in(Path::new(&dir));
+            let (fixture, token) = load_fixture(Path::new(&dir));
             die_at(step.parse().unwrap());
             fixture.enrol(0, &token, "host").unwrap();
             return;
         }
 
         for step in 1.. {
-            let original = Office::new();
+            let original = Fixture::new();
             let token = original.token("lb-4");
             token.write_to(original.dir.join("token")).unwrap();
             original
@@ -642,10 +642,10 @@ mod slow {
             let status = child.stdout(Stdio::null()).status().unwrap();
             assert!(status.success() || status.code() == Some(CODE), "{status}");
 
-            let (fixture, token) = office_in(&original.dir);
+            let (fixture, token) = load_fixture(&original.dir);
             let node = fixture.enrol(0, &token, "host").unwrap();
             assert!(fixture.admits(&node), "step {step}");
-            refused(fixture.enrol(0, &token, "thief"), "used already");
+            assert_refused(fixture.enrol(0, &token, "thief"), "used already");
 
             if status.success() {
                 assert!(step > 20, "only {step} steps");
@@ -661,16 +661,16 @@ fn only_an_issuer_that_has_the_grants_enrols_and_renews_with_them() {
     let grants: Grants = (0..32)
         .map(|index| Grants::writes(&format!("{index:064}")).unwrap())
         .collect();
-    let fixture = Office::granting(&grants);
+    let fixture = Fixture::with_grants(&grants);
 
     let params = TokenTerms::for_group(id("ops"), 2).with_grants(grants.clone());
     let token = fixture.authority.create_token(&params).unwrap();
     assert_eq!(token.addresses, ["fra.example:7947"]);
 
-    refused(fixture.enrol(1, &token, "a"), "this one may grant none");
+    assert_refused(fixture.enrol(1, &token, "a"), "this one may grant none");
     let node = fixture.enrol(0, &token, "a").unwrap();
 
-    refused(fixture.renew(1, &node, DAY), "this one may grant none");
+    assert_refused(fixture.renew(1, &node, DAY), "this one may grant none");
     assert_eq!(fixture.renew(0, &node, DAY).unwrap().grants(), grants);
 
     let ungranted = fixture.enrol(0, &fixture.token("lb-4"), "b").unwrap();
@@ -678,16 +678,16 @@ fn only_an_issuer_that_has_the_grants_enrols_and_renews_with_them() {
 }
 
 #[test]
-fn a_token_is_refused_if_its_issuer_lacks_the_grant() {
+fn a_token_is_refused_if_its_issuer_is_missing_the_grant() {
     let drains = Grants::writes("drain").unwrap();
-    let fixture = Office::granting(&drains);
+    let fixture = Fixture::with_grants(&drains);
     let params = TokenTerms::for_node(id("ops")).with_grants(drains);
 
     let operator = fixture.try_token(&params.clone().with_grants(Grants::operator()));
-    refused(operator, "no valid issuer may grant operator");
+    assert_refused(operator, "no valid issuer may grant operator");
 
     let at_other_issuer = fixture.try_token(&params.clone().at_issuer("lon"));
-    refused(at_other_issuer, "issuer lon may not grant writes:drain");
+    assert_refused(at_other_issuer, "issuer lon may not grant writes:drain");
 
     let in_other_zone = fixture.try_token(&params.in_zone("lon")).unwrap();
     fixture.enrol(0, &in_other_zone, "a").unwrap();
@@ -695,7 +695,7 @@ fn a_token_is_refused_if_its_issuer_lacks_the_grant() {
 
 #[test]
 fn a_renewal_does_not_make_a_grant_effective_that_an_ungranted_issuer_wrote() {
-    let fixture = Office::granting(&Grants::operator());
+    let fixture = Fixture::with_grants(&Grants::operator());
     let node = fixture.enrol(0, &fixture.token("lb-4"), "a").unwrap();
 
     let forged_chain = fixture.recertify(1, &node, &Grants::operator());
@@ -709,16 +709,16 @@ fn a_renewal_does_not_make_a_grant_effective_that_an_ungranted_issuer_wrote() {
 
 #[test]
 fn a_node_refuses_an_answer_that_drops_its_grants() {
-    let fixture = Office::granting(&Grants::operator());
-    let (token, node) = fixture.operator();
+    let fixture = Fixture::with_grants(&Grants::operator());
+    let (token, node) = fixture.enrol_operator();
     let chain = fixture.recertify(0, &node, &Grants::default());
 
     let renewed = node.with_chain(&chain).map_err(|error| error.to_string());
-    refused(renewed, "changes the node's grants");
+    assert_refused(renewed, "changes the node's grants");
 
-    let paths = files(&fixture.dir.join("ops"));
-    let host = Newcomer::new(token, paths, wall_now()).unwrap();
-    let answer = Enrolment {
+    let paths = file_paths(&fixture.dir.join("ops"));
+    let host = EnrollingHost::new(token, paths, wall_now()).unwrap();
+    let answer = EnrolmentAnswer {
         chain: &chain,
         roots: &[],
         lists: &[],
@@ -728,12 +728,12 @@ fn a_node_refuses_an_answer_that_drops_its_grants() {
     let completed = host
         .complete(&answer, Policy::default(), wall_now())
         .map_err(|error| error.to_string());
-    refused(completed, "other grants than the token");
+    assert_refused(completed, "other grants than the token");
 }
 
 #[test]
 fn an_enrolled_signer_is_revoked_with_its_id_its_token_or_its_issuer() {
-    let revocations: [fn(&Office, &Token) -> _; 3] = [
+    let revocations: [fn(&Fixture, &Token) -> _; 3] = [
         |fixture, _| fixture.authority.revoke_id(&id("ops")),
         |fixture, token| {
             let serial = &token.info().serial;
@@ -746,8 +746,8 @@ fn an_enrolled_signer_is_revoked_with_its_id_its_token_or_its_issuer() {
     ];
 
     for revoke in revocations {
-        let fixture = Office::granting(&Grants::operator());
-        let (token, node) = fixture.operator();
+        let fixture = Fixture::with_grants(&Grants::operator());
+        let (token, node) = fixture.enrol_operator();
         assert!(!is_operator_revoked(&fixture, &node));
         assert_eq!(fixture.authority.operators().len(), 1);
 
@@ -761,10 +761,10 @@ fn an_enrolled_signer_is_revoked_with_its_id_its_token_or_its_issuer() {
 /// Whether a member sees the signer `ops` as revoked. Asserts that its grant is reported either
 /// way.
 #[track_caller]
-fn is_operator_revoked(fixture: &Office, node: &Identity) -> bool {
+fn is_operator_revoked(fixture: &Fixture, node: &Identity) -> bool {
     let trust = Trust::new(&fixture.member(), Policy::default()).unwrap();
     let chain = Signer::new(node).chain();
-    let rights = trust.judge_signer(&id("ops"), &chain).unwrap();
+    let rights = trust.signer_rights(&id("ops"), &chain).unwrap();
 
     assert_eq!(rights.grants, Grants::operator());
     rights.is_revoked

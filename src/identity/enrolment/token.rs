@@ -22,12 +22,12 @@ use crate::{
     Error, Grants, NodeId, Standing,
     identity::{
         crypto::digest,
-        file::{self, fault, named},
+        file::{self, file_label, identity_error},
         key::Key,
-        spiffe::{cluster_fault, zone_fault},
-        x509::{self, Facts},
+        spiffe::{cluster_name_problem, zone_name_problem},
+        x509::{self, ParsedCertificate},
     },
-    util::shown::{self, TOKEN_PREFIX},
+    util::display::{self, TOKEN_PREFIX},
 };
 
 const VERSION: &str = "1";
@@ -214,14 +214,16 @@ impl TokenTerms {
     }
 
     /// Checks the parameters, and returns them as attributes for a certificate's subject.
-    pub(in crate::identity) fn marks(&self) -> Result<Vec<(&'static str, String)>, Error> {
-        if let Some(reason) = self.zone().and_then(zone_fault) {
+    pub(in crate::identity) fn subject_attributes(
+        &self,
+    ) -> Result<Vec<(&'static str, String)>, Error> {
+        if let Some(reason) = self.zone().and_then(zone_name_problem) {
             let remedy = "use 1 to 64 of A-Z a-z 0-9 . _ -";
-            return Err(fault("the token's zone", reason, remedy));
+            return Err(identity_error("the token's zone", reason, remedy));
         }
         if self.lifetime < Duration::from_secs(1) {
             let remedy = "use a time such as 1h or 90d";
-            return Err(fault(
+            return Err(identity_error(
                 "the token's lifetime",
                 "it is under a second",
                 remedy,
@@ -233,12 +235,12 @@ impl TokenTerms {
             Some(uses) if !(1..=USES_MAX).contains(&uses) => {
                 let reason = format!("they are {uses}");
                 let remedy = format!("use 1 to {USES_MAX}");
-                return Err(fault("the token's uses", reason, remedy));
+                return Err(identity_error("the token's uses", reason, remedy));
             }
             Some(_) if !is_valid_group_name(self.name.as_str()) => {
                 let reason = "it leaves no room in its nodes' ids";
                 let remedy = "use at most 107 characters";
-                return Err(fault("the group's name", reason, remedy));
+                return Err(identity_error("the group's name", reason, remedy));
             }
             Some(uses) => vec![("group", self.name.to_string()), ("uses", uses.to_string())],
         };
@@ -288,23 +290,25 @@ impl TokenInfo {
     }
 
     /// Parses a token's certificate, without verifying it.
-    pub(in crate::identity) fn read(der: &CertificateDer<'_>) -> Result<(Self, Facts), String> {
-        let parsed = x509::facts(der)?;
+    pub(in crate::identity) fn parse(
+        der: &CertificateDer<'_>,
+    ) -> Result<(Self, ParsedCertificate), String> {
+        let parsed = x509::parse_certificate(der)?;
         let uri = x509::only_uri(der)?;
-        let info =
-            Self::of_certificate(&uri, &parsed).ok_or("its certificate is not that of a token")?;
+        let info = Self::from_certificate(&uri, &parsed)
+            .ok_or("its certificate is not that of a token")?;
         Ok((info, parsed))
     }
 
-    fn of_certificate(uri: &str, parsed: &Facts) -> Option<Self> {
-        let attributes = &parsed.marks;
+    fn from_certificate(uri: &str, parsed: &ParsedCertificate) -> Option<Self> {
+        let attributes = &parsed.attributes;
         let (cluster, serial) = uri.strip_prefix("spiffe://")?.split_once("/token/")?;
-        if serial != parsed.serial || cluster_fault(cluster).is_some() {
+        if serial != parsed.serial || cluster_name_problem(cluster).is_some() {
             return None;
         }
 
         let zone = attributes.get("zone");
-        if zone.and_then(zone_fault).is_some() {
+        if zone.and_then(zone_name_problem).is_some() {
             return None;
         }
 
@@ -343,8 +347,8 @@ impl TokenInfo {
 
         Err(format!(
             "it expired at {}; the clock says {}",
-            x509::written(self.not_after),
-            x509::written(now)
+            x509::format_time(self.not_after),
+            x509::format_time(now)
         ))
     }
 }
@@ -360,14 +364,14 @@ fn id_in_group(group: &str, key: &[u8]) -> Option<NodeId> {
 }
 
 /// Whether a group token made the id for that key.
-pub(super) fn is_of_group(node: &str, key: &[u8]) -> bool {
+pub(super) fn is_group_node_id(node: &str, key: &[u8]) -> bool {
     node.rsplit_once('-')
         .and_then(|(group, _)| id_in_group(group, key))
         .is_some_and(|id| id.as_str() == node)
 }
 
 /// The hash of a root's key, which does not change when the root is signed again.
-pub(in crate::identity) fn pin_of(root: &CertificateDer<'_>) -> Option<Bytes> {
+pub(in crate::identity) fn root_pin(root: &CertificateDer<'_>) -> Option<Bytes> {
     x509::key_info(root).ok().map(|key| digest(&key))
 }
 
@@ -378,11 +382,11 @@ impl Token {
         pins: Vec<Bytes>,
         addresses: Vec<String>,
     ) -> Result<Self, Error> {
-        let key = Key::of_bytes(PrivateKeyDer::Pkcs8(key.into()), "the token's key")?;
-        let (info, _) =
-            TokenInfo::read(&certificate).map_err(|reason| fault("token", reason, COPY_AGAIN))?;
+        let key = Key::from_bytes(PrivateKeyDer::Pkcs8(key.into()), "the token's key")?;
+        let (info, _) = TokenInfo::parse(&certificate)
+            .map_err(|reason| identity_error("token", reason, COPY_AGAIN))?;
         if addresses.is_empty() {
-            return Err(fault("token", "it names no issuer", COPY_AGAIN));
+            return Err(identity_error("token", "it names no issuer", COPY_AGAIN));
         }
 
         Ok(Self {
@@ -406,23 +410,28 @@ impl Token {
     /// ```
     pub fn read_file(path: impl AsRef<Path>) -> Result<Self, Error> {
         let path = path.as_ref();
-        if shown::is_token(&path.to_string_lossy()) {
+        if display::is_token(&path.to_string_lossy()) {
             let remedy = "write it to a file, or set PHALANX_TOKEN";
-            return Err(fault("token", "it stands in place of a path", remedy));
+            return Err(identity_error(
+                "token",
+                "it stands in place of a path",
+                remedy,
+            ));
         }
 
         if path.exists() && !path.is_file() {
             let reason = "it is not a regular file";
             let remedy = "name the file that has the token";
-            return Err(fault(named("token", path), reason, remedy));
+            return Err(identity_error(file_label("token", path), reason, remedy));
         }
 
         let bytes = Zeroizing::new(file::read(path, "token", LEN_MAX)?);
-        Self::parse(&bytes, &named("token", path))
+        Self::parse(&bytes, &file_label("token", path))
     }
 
     pub(crate) fn parse(bytes: &[u8], label: &str) -> Result<Self, Error> {
-        let payload = payload_of(bytes).map_err(|(reason, remedy)| fault(label, reason, remedy))?;
+        let payload = extract_payload(bytes)
+            .map_err(|(reason, remedy)| identity_error(label, reason, remedy))?;
 
         // Invalid base64 passes only with a forged checksum. `decode` then refuses the empty
         // payload.
@@ -433,7 +442,7 @@ impl Token {
     pub(crate) fn decode(payload: &[u8], label: &str) -> Result<Self, Error> {
         let (certificate, key, pins, addresses): (&[u8], &[u8], _, _) =
             rmp_serde::from_slice(payload)
-                .map_err(|_| fault(label, "its contents cannot be read", COPY_AGAIN))?;
+                .map_err(|_| identity_error(label, "its contents cannot be read", COPY_AGAIN))?;
         Self::new(certificate.to_vec().into(), key.into(), pins, addresses)
     }
 
@@ -477,15 +486,15 @@ impl Token {
         &self.certificate
     }
 
-    pub(super) fn certified(&self) -> Arc<CertifiedKey> {
+    pub(super) fn certified_key(&self) -> Arc<CertifiedKey> {
         let chain = vec![self.certificate.clone()];
-        let signing_key = Arc::clone(self.key.signing());
+        let signing_key = Arc::clone(self.key.signing_key());
         Arc::new(CertifiedKey::new(chain, signing_key))
     }
 }
 
 /// The encoded part of a token's line. `Err` has the reason and its remedy.
-fn payload_of(bytes: &[u8]) -> Result<&str, (&'static str, &'static str)> {
+fn extract_payload(bytes: &[u8]) -> Result<&str, (&'static str, &'static str)> {
     let damaged = |reason| Err((reason, COPY_AGAIN));
 
     if bytes.len() as u64 > LEN_MAX {
@@ -502,7 +511,7 @@ fn payload_of(bytes: &[u8]) -> Result<&str, (&'static str, &'static str)> {
     let Some((before, rest)) = text.split_once(TOKEN_PREFIX) else {
         let reason = if text.is_empty() {
             "it is empty"
-        } else if shown::is_pem(text) {
+        } else if display::is_pem(text) {
             "it is a key or a certificate, not a token"
         } else {
             "it does not begin with \"phalanx-token\", so it is no token or its beginning is cut off"

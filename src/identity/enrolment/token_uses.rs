@@ -13,7 +13,7 @@ use super::token::TokenInfo;
 use crate::{
     Error,
     identity::{
-        authority::make::{DAY, seconds},
+        authority::builders::{DAY, unix_seconds},
         crypto::digest,
         file, x509,
     },
@@ -22,7 +22,7 @@ use crate::{
 
 /// The number of days for which a record outlasts its token, so that a clock that was temporarily
 /// ahead does not make a used token usable again.
-const KEPT_DAYS: u32 = 366;
+const RECORD_TTL_DAYS: u32 = 366;
 
 pub(crate) struct TokenUses {
     /// Locked from counting a token's keys until a new one is on disk.
@@ -38,7 +38,7 @@ impl TokenUses {
         files::create_dir(dir).map_err(unusable)?;
         for entry in fs::read_dir(dir).map_err(unusable)?.flatten() {
             let expiry = token_expiry(&entry.file_name());
-            if expiry.is_some_and(|expiry| expiry < seconds(now - DAY * KEPT_DAYS)) {
+            if expiry.is_some_and(|expiry| expiry < unix_seconds(now - DAY * RECORD_TTL_DAYS)) {
                 remove_record(&entry.path()).map_err(unusable)?;
             }
         }
@@ -49,12 +49,16 @@ impl TokenUses {
     }
 
     /// Records that a token enrols a key. Returns `false` if other keys have used the token up.
-    pub(super) fn take(&self, token: &TokenInfo, key: &[u8]) -> io::Result<bool> {
+    pub(super) fn try_record(&self, token: &TokenInfo, key: &[u8]) -> io::Result<bool> {
         let root = lock(&self.dir);
 
         // The directory is named by serial number, never by a hash of the certificate: an ECDSA
         // signature has two valid forms.
-        let dir = root.join(format!("{}-{}", seconds(token.not_after), token.serial));
+        let dir = root.join(format!(
+            "{}-{}",
+            unix_seconds(token.not_after),
+            token.serial
+        ));
         let path = dir.join(x509::hex(&digest(key)));
         files::create_dir(&dir)?;
         file::step();
@@ -71,8 +75,8 @@ impl TokenUses {
         // these calls.
         files::create_marker(&path)?.sync_all()?;
         file::step();
-        files::sync(&dir)?;
-        files::sync(&root)?;
+        files::sync_dir(&dir)?;
+        files::sync_dir(&root)?;
 
         Ok(true)
     }

@@ -3,11 +3,11 @@
 
 use zeroize::Zeroizing;
 
-use crate::util::shown::is_random;
+use crate::util::display::is_random;
 
 /// The minimum length of a line of base64 that is an error outside a block.
-const LOOSE_MIN: usize = 60;
-const LABEL_MAX: usize = 64;
+const STRAY_BASE64_LEN_MIN: usize = 60;
+const LABEL_LEN_MAX: usize = 64;
 
 pub(super) struct RawBlock {
     pub(super) label: String,
@@ -23,15 +23,12 @@ pub(super) struct RawBlock {
 #[derive(Debug, PartialEq, Eq)]
 pub(super) struct Damage {
     pub(super) line: usize,
-    pub(super) fault: &'static str,
+    pub(super) reason: &'static str,
 }
 
 impl Damage {
     fn new(line: usize, reason: &'static str) -> Self {
-        Self {
-            line,
-            fault: reason,
-        }
+        Self { line, reason }
     }
 }
 
@@ -46,16 +43,16 @@ pub(super) fn find(text: &[u8], is_known_label: fn(&str) -> bool) -> Result<Vec<
         text
     };
 
-    let mut boundaries = boundaries(text, is_known_label).into_iter().peekable();
+    let mut boundaries = find_boundaries(text, is_known_label).into_iter().peekable();
     if boundaries.peek().is_none() {
         return Ok(Vec::new()); // no PEM at all
     }
 
-    let mut lines = Lines::new(text);
+    let mut lines = LineCounter::new(text);
     let mut blocks = Vec::new();
     let mut checked_until = 0;
     while let Some(begin) = boundaries.next() {
-        let line = lines.of(begin.start);
+        let line = lines.line_at(begin.start);
         let is_commented_out = is_commented(text, begin.start);
 
         let Some(end) = boundaries.next_if(|next| begin.is_closed_by(next)) else {
@@ -65,7 +62,7 @@ pub(super) fn find(text: &[u8], is_known_label: fn(&str) -> bool) -> Result<Vec<
             continue;
         };
 
-        refuse_loose(text, checked_until..begin.start)?;
+        refuse_stray_data(text, checked_until..begin.start)?;
         checked_until = end.end;
 
         if is_commented_out {
@@ -80,8 +77,8 @@ pub(super) fn find(text: &[u8], is_known_label: fn(&str) -> bool) -> Result<Vec<
         }
 
         let body = &text[begin.end..end.start];
-        let (base64, is_encrypted) = contents(body).map_err(|offset| {
-            let line = lines.of(begin.end + offset);
+        let (base64, is_encrypted) = parse_body(body).map_err(|offset| {
+            let line = lines.line_at(begin.end + offset);
             Damage::new(line, "it has a character that is not base64")
         })?;
         blocks.push(RawBlock {
@@ -91,39 +88,39 @@ pub(super) fn find(text: &[u8], is_known_label: fn(&str) -> bool) -> Result<Vec<
             is_encrypted,
         });
     }
-    refuse_loose(text, checked_until..text.len())?;
+    refuse_stray_data(text, checked_until..text.len())?;
 
     // The file may be truncated within a BEGIN line, before its label.
     let tail = last_line(text);
     if !tail.is_empty() && b"-----BEGIN ".starts_with(tail) {
-        return Err(Damage::new(lines.of(text.len()), "that line is cut"));
+        return Err(Damage::new(lines.line_at(text.len()), "that line is cut"));
     }
 
     Ok(blocks)
 }
 
 /// Converts offsets to line numbers, in one pass over the text.
-struct Lines<'a> {
+struct LineCounter<'a> {
     text: &'a [u8],
-    at: usize,
+    offset: usize,
     line: usize,
 }
 
-impl<'a> Lines<'a> {
+impl<'a> LineCounter<'a> {
     fn new(text: &'a [u8]) -> Self {
         Self {
             text,
-            at: 0,
+            offset: 0,
             line: 1,
         }
     }
 
     /// The line of an offset. Offsets must not decrease between calls.
-    fn of(&mut self, offset: usize) -> usize {
-        self.line += (self.at..offset)
+    fn line_at(&mut self, offset: usize) -> usize {
+        self.line += (self.offset..offset)
             .filter(|&index| self.ends_line(index))
             .count();
-        self.at = offset;
+        self.offset = offset;
         self.line
     }
 
@@ -141,24 +138,24 @@ impl<'a> Lines<'a> {
 struct Boundary {
     start: usize,
     end: usize,
-    begins: bool,
+    is_begin: bool,
     label: String,
     form: Form,
 }
 
 impl Boundary {
     fn is_closed_by(&self, next: &Self) -> bool {
-        self.begins && !next.begins && next.label == self.label
+        self.is_begin && !next.is_begin && next.label == self.label
     }
 
     /// The damage that this boundary indicates if it has no counterpart, if any.
     fn unpaired_reason(&self, is_known_label: fn(&str) -> bool) -> Option<&'static str> {
         match self.form {
-            Form::Cut => Some("that line is cut"),
+            Form::Truncated => Some("that line is cut"),
             // A heading, or a block that is of no use here.
             Form::Loose => None,
             Form::Exact if !is_known_label(&self.label) => None,
-            Form::Exact if self.begins => {
+            Form::Exact if self.is_begin => {
                 Some("the block that begins there has no END line of its kind")
             }
             Form::Exact => Some("the block that ends there has no BEGIN line"),
@@ -173,19 +170,19 @@ enum Form {
     /// Has other dashes or letter case, as after a word processor.
     Loose,
     /// Is missing its closing dashes.
-    Cut,
+    Truncated,
 }
 
 /// Finds all boundaries, at any position in a line.
-fn boundaries(text: &[u8], is_known_label: fn(&str) -> bool) -> Vec<Boundary> {
+fn find_boundaries(text: &[u8], is_known_label: fn(&str) -> bool) -> Vec<Boundary> {
     let mut boundaries = Vec::new();
     let mut offset = 0;
     while let Some(distance) = text[offset..].iter().position(|byte| may_start_dash(*byte)) {
         let start = offset + distance;
-        let (count, len) = dashes(&text[start..], usize::MAX);
+        let (count, len) = count_dashes(&text[start..], usize::MAX);
         offset = start + len.max(1);
 
-        let Some(mut boundary) = boundary(text, start, len) else {
+        let Some(mut boundary) = parse_boundary(text, start, len) else {
             continue;
         };
         if count != 5 || len != 5 {
@@ -196,7 +193,7 @@ fn boundaries(text: &[u8], is_known_label: fn(&str) -> bool) -> Vec<Boundary> {
         // than a hyphen.
         let is_boundary = match boundary.form {
             Form::Loose => len > 1 && is_known_label(&boundary.label),
-            Form::Exact | Form::Cut => true,
+            Form::Exact | Form::Truncated => true,
         };
         if is_boundary {
             offset = boundary.end;
@@ -207,13 +204,13 @@ fn boundaries(text: &[u8], is_known_label: fn(&str) -> bool) -> Vec<Boundary> {
 }
 
 /// Parses a boundary that starts with `len` bytes of dashes.
-fn boundary(text: &[u8], start: usize, len: usize) -> Option<Boundary> {
+fn parse_boundary(text: &[u8], start: usize, len: usize) -> Option<Boundary> {
     let rest = &text[start + len..];
     let words_len = rest
         .iter()
         .position(|byte| may_start_dash(*byte) || is_line_end(*byte))
         .unwrap_or(rest.len());
-    if words_len > LABEL_MAX {
+    if words_len > LABEL_LEN_MAX {
         return None;
     }
 
@@ -232,9 +229,9 @@ fn boundary(text: &[u8], start: usize, len: usize) -> Option<Boundary> {
     };
     let label = parts.collect::<Vec<_>>().join(" ");
 
-    let (closing_count, closing_len) = dashes(&rest[words_len..], 5);
+    let (closing_count, closing_len) = count_dashes(&rest[words_len..], 5);
     let form = match closing_count {
-        ..5 if words.starts_with("BEGIN ") => Form::Cut,
+        ..5 if words.starts_with("BEGIN ") => Form::Truncated,
         5 if closing_len == 5 && words == format!("{keyword} {label}") => Form::Exact,
         _ => Form::Loose,
     };
@@ -242,7 +239,7 @@ fn boundary(text: &[u8], start: usize, len: usize) -> Option<Boundary> {
     Some(Boundary {
         start,
         end: start + len + words_len + closing_len,
-        begins: is_begin,
+        is_begin,
         label,
         form,
     })
@@ -262,7 +259,7 @@ const fn may_start_dash(byte: u8) -> bool {
 }
 
 /// Counts up to `max` leading dashes, and their bytes.
-fn dashes(text: &[u8], max: usize) -> (usize, usize) {
+fn count_dashes(text: &[u8], max: usize) -> (usize, usize) {
     let mut count = 0;
     let mut len = 0;
     while count < max {
@@ -294,7 +291,7 @@ fn last_line(text: &[u8]) -> &[u8] {
 
 /// Extracts a block's base64, and whether it is encrypted. `Err` is the offset of an invalid
 /// character.
-fn contents(body: &[u8]) -> Result<(Zeroizing<Vec<u8>>, bool), usize> {
+fn parse_body(body: &[u8]) -> Result<(Zeroizing<Vec<u8>>, bool), usize> {
     // The buffer is allocated in full: a growing one would leave copies of a secret behind.
     let mut base64 = Zeroizing::new(Vec::with_capacity(body.len()));
     let mut offset = 0;
@@ -305,7 +302,7 @@ fn contents(body: &[u8]) -> Result<(Zeroizing<Vec<u8>>, bool), usize> {
         if line.contains(&b':') {
             is_encrypted |= line.windows(9).any(|part| part == b"ENCRYPTED");
         } else {
-            add_line(line, &mut base64).map_err(|column| offset + column)?;
+            append_base64(line, &mut base64).map_err(|column| offset + column)?;
         }
         offset += line.len();
     }
@@ -314,7 +311,7 @@ fn contents(body: &[u8]) -> Result<(Zeroizing<Vec<u8>>, bool), usize> {
 }
 
 /// Appends a line's base64 characters. `Err` is the offset of an invalid character.
-fn add_line(line: &[u8], base64: &mut Vec<u8>) -> Result<(), usize> {
+fn append_base64(line: &[u8], base64: &mut Vec<u8>) -> Result<(), usize> {
     let mut offset = 0;
     while let Some(byte) = line.get(offset) {
         offset += match &line[offset..] {
@@ -342,11 +339,11 @@ const fn is_line_end(byte: u8) -> bool {
 }
 
 /// Refuses encoded data between blocks.
-fn refuse_loose(text: &[u8], range: std::ops::Range<usize>) -> Result<(), Damage> {
+fn refuse_stray_data(text: &[u8], range: std::ops::Range<usize>) -> Result<(), Damage> {
     let mut offset = range.start;
     for line in text[range].split(|byte| is_line_end(*byte)) {
         if let Some(reason) = stray_data_reason(line) {
-            let line_number = Lines::new(text).of(offset);
+            let line_number = LineCounter::new(text).line_at(offset);
             return Err(Damage::new(line_number, reason));
         }
         offset += line.len() + 1;
@@ -360,7 +357,7 @@ fn stray_data_reason(line: &[u8]) -> Option<&'static str> {
     let base64 = base64.strip_suffix(b"=").unwrap_or(base64);
     let base64 = base64.strip_suffix(b"=").unwrap_or(base64);
     let is_base64 = |byte: &u8| byte.is_ascii_alphanumeric() || matches!(byte, b'+' | b'/');
-    if base64.len() >= LOOSE_MIN && base64.iter().all(is_base64) && is_random(base64) {
+    if base64.len() >= STRAY_BASE64_LEN_MIN && base64.iter().all(is_base64) && is_random(base64) {
         return Some("there is base64 that belongs to no block: a BEGIN or END line is missing");
     }
 

@@ -16,13 +16,13 @@ fn der(seed: u8, len: usize) -> Vec<u8> {
     [0x30, 0x82, high, low].into_iter().chain(bytes).collect()
 }
 
-fn armour(label: &str, seed: u8) -> String {
+fn pem_block(label: &str, seed: u8) -> String {
     encode(label, &der(seed, 400))
 }
 
 /// Counts the certificates read from a file, after checking that the first has seed 1 and the
 /// others seed 2.
-fn second(text: impl AsRef<[u8]>) -> Result<usize, String> {
+fn count_certificates(text: impl AsRef<[u8]>) -> Result<usize, String> {
     let ders = certificates(text.as_ref(), "CA file").map_err(|error| error.to_string())?;
 
     assert_eq!(ders[0].as_ref(), der(1, 400));
@@ -34,7 +34,7 @@ fn second(text: impl AsRef<[u8]>) -> Result<usize, String> {
 }
 
 #[test]
-fn what_is_encoded_decodes_to_itself() {
+fn encoding_round_trips() {
     proptest!(|(bytes in proptest::collection::vec(any::<u8>(), 0..200))| {
         let text = encode("PRIVATE KEY", &bytes);
         prop_assert!(text.lines().all(|line| line.len() <= 64));
@@ -46,26 +46,34 @@ fn what_is_encoded_decodes_to_itself() {
 
 #[test]
 fn a_block_is_read_however_it_was_saved() {
-    let pem1 = armour("CERTIFICATE", 1);
-    let pem2 = armour("CERTIFICATE", 2);
+    let pem1 = pem_block("CERTIFICATE", 1);
+    let pem2 = pem_block("CERTIFICATE", 2);
 
     for (variant, text) in untidy_files(&pem1, &pem2) {
-        assert_eq!(second(&text), Ok(2), "{variant}:\n{text}");
+        assert_eq!(count_certificates(&text), Ok(2), "{variant}:\n{text}");
 
         let mut commented = pem1.clone();
         for line in text.split(['\r', '\n']) {
             writeln!(commented, "# {line}").unwrap();
         }
-        assert_eq!(second(commented), Ok(1), "{variant}, commented out");
+        assert_eq!(
+            count_certificates(commented),
+            Ok(1),
+            "{variant}, commented out"
+        );
     }
 
     let with_crlf = format!("{pem1}{pem2}").replace('\n', "\r\n");
     for byte_order_mark in ["\u{feff}", ""] {
         let all_utf16 = utf16(&with_crlf, byte_order_mark);
-        assert_eq!(second(all_utf16), Ok(2), "UTF-16");
+        assert_eq!(count_certificates(all_utf16), Ok(2), "UTF-16");
 
         let appended = [pem1.as_bytes(), &utf16(&pem2, byte_order_mark)].concat();
-        assert_eq!(second(appended), Ok(2), "UTF-16 appended by a shell");
+        assert_eq!(
+            count_certificates(appended),
+            Ok(2),
+            "UTF-16 appended by a shell"
+        );
     }
 }
 
@@ -150,12 +158,12 @@ fn untidy_files(pem1: &str, pem2: &str) -> Vec<(&'static str, String)> {
 }
 
 #[test]
-fn a_file_that_was_cut_is_refused_or_has_lost_nothing() {
-    let text = armour("CERTIFICATE", 1) + &armour("CERTIFICATE", 2);
-    let first_len = armour("CERTIFICATE", 1).len();
+fn a_truncated_file_is_refused_or_has_lost_nothing() {
+    let text = pem_block("CERTIFICATE", 1) + &pem_block("CERTIFICATE", 2);
+    let first_len = pem_block("CERTIFICATE", 1).len();
 
     for len in 1..text.len() {
-        match second(&text[..len]) {
+        match count_certificates(&text[..len]) {
             Ok(1) => assert!((first_len - 6..=first_len).contains(&len), "cut at {len}"),
             Ok(_) => assert!(len > text.len() - 7, "cut at {len}"),
             Err(error) if len < 11 => assert!(error.contains("not PEM"), "cut at {len}: {error}"),
@@ -206,9 +214,9 @@ fn a_file_that_was_cut_is_refused_or_has_lost_nothing() {
 
 #[test]
 fn an_unreadable_block_is_refused_with_its_line() {
-    let pem1 = armour("CERTIFICATE", 1);
+    let pem1 = pem_block("CERTIFICATE", 1);
     let line = pem1.lines().count() + 1;
-    let pem2 = armour("CERTIFICATE", 2);
+    let pem2 = pem_block("CERTIFICATE", 2);
     let body = pem2.lines().nth(3).unwrap();
     let trusted = |aux: &[u8]| encode("TRUSTED CERTIFICATE", &[&der(2, 400), aux].concat());
 
@@ -260,7 +268,7 @@ fn an_unreadable_block_is_refused_with_its_line() {
     }
 
     let with_alias = trusted(&[0x30, 3, 0x0c, 1, b'x']);
-    let count = second(format!("{pem1}{with_alias}"));
+    let count = count_certificates(format!("{pem1}{with_alias}"));
     assert_eq!(count, Ok(2), "a name alone limits nothing");
 }
 
@@ -268,7 +276,7 @@ fn an_unreadable_block_is_refused_with_its_line() {
 fn each_wrong_file_is_refused_by_name() {
     let certificate = encode("CERTIFICATE", b"abc");
     let key = encode("PRIVATE KEY", b"abc");
-    let base64: String = armour("PRIVATE KEY", 1)
+    let base64: String = pem_block("PRIVATE KEY", 1)
         .lines()
         .filter(|line| !line.starts_with('-'))
         .collect();
@@ -328,10 +336,10 @@ fn each_wrong_file_is_refused_by_name() {
 }
 
 #[test]
-fn a_key_may_stand_beside_what_belongs_to_it() {
+fn a_key_may_share_a_file_with_its_parameters_and_certificate() {
     let text = encode("EC PARAMETERS", b"abc")
         + &encode("EC PRIVATE KEY", b"abc")
-        + &armour("CERTIFICATE", 1);
+        + &pem_block("CERTIFICATE", 1);
 
     let key = private_key(text.as_bytes(), "x").unwrap();
     assert!(matches!(key, PrivateKeyDer::Sec1(_)));

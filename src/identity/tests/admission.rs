@@ -3,12 +3,12 @@
 use super::*;
 
 #[test]
-fn what_an_authority_issues_is_let_in_in_both_roles() {
+fn an_issued_certificate_is_admitted_in_both_roles() {
     let authority = authority();
     let a = authority.issue(&id("lb-1")).unwrap();
     let b = authority.issue(&id("lb-2.fra")).unwrap();
 
-    let peer = judged(&trust(&a), b.chain()).unwrap();
+    let peer = authenticate(&trust(&a), b.chain()).unwrap();
 
     assert_eq!(peer.cluster.as_str(), "edge");
     assert_eq!(peer.node, Some(id("lb-2.fra")));
@@ -28,10 +28,10 @@ fn serial_numbers_and_keys_are_never_used_twice() {
 }
 
 #[test]
-fn no_certificate_is_refused() {
+fn a_peer_without_a_certificate_is_refused() {
     let node = authority().issue(&id("a")).unwrap();
 
-    let rejection = judged(&trust(&node), &[]).unwrap_err();
+    let rejection = authenticate(&trust(&node), &[]).unwrap_err();
 
     assert_eq!(rejection.kind, RejectionKind::NoCertificate);
     assert!(matches!(
@@ -47,10 +47,10 @@ fn expired_and_not_yet_valid_certificates_are_refused_with_both_clocks() {
     let local = trust(&authority.issue(&id("a")).unwrap());
 
     let old = issue_between(&authority, "b", now - 2 * DAY, now - DAY);
-    let expiry_text = x509::written(now - DAY);
-    let clock_text = x509::written(now);
-    refused(
-        judged_at(&local, old.chain(), now),
+    let expiry_text = x509::format_time(now - DAY);
+    let clock_text = x509::format_time(now);
+    assert_refused(
+        authenticate_at(&local, old.chain(), now),
         RejectionKind::Expired,
         CERTIFICATE_EXPIRED,
         &[
@@ -63,8 +63,8 @@ fn expired_and_not_yet_valid_certificates_are_refused_with_both_clocks() {
     );
 
     let early = issue_between(&authority, "b", now + HOUR, now + DAY);
-    refused(
-        judged(&local, early.chain()),
+    assert_refused(
+        authenticate(&local, early.chain()),
         RejectionKind::NotYetValid,
         CERTIFICATE_EXPIRED,
         &["is valid from", "the clock here says"],
@@ -80,14 +80,14 @@ fn expired_and_not_yet_valid_certificates_are_refused_with_both_clocks() {
 
 #[test]
 fn an_expired_issuer_below_the_root_is_refused() {
-    let root = Anything::new("root");
+    let root = TestCa::new("root");
     let mut params = ca_params("below");
     params.not_after = rcgen::date_time_ymd(2020, 1, 1);
     let intermediate = root.certify(params, new_key());
     let leaf = intermediate.leaf(|_| {});
 
-    refused(
-        judged(&root.trust(), &[leaf.clone(), intermediate.der()]),
+    assert_refused(
+        authenticate(&root.trust(), &[leaf.clone(), intermediate.der()]),
         RejectionKind::Expired,
         CERTIFICATE_EXPIRED,
         &["or an issuer of it"],
@@ -97,10 +97,10 @@ fn an_expired_issuer_below_the_root_is_refused() {
 
 #[test]
 fn another_authority_is_refused_even_under_the_same_name() {
-    let a = Anything::new("one");
-    let b = Anything::new("two");
-    refused(
-        judged(&a.trust(), &[b.leaf(|_| {})]),
+    let a = TestCa::new("one");
+    let b = TestCa::new("two");
+    assert_refused(
+        authenticate(&a.trust(), &[b.leaf(|_| {})]),
         RejectionKind::UnknownIssuer,
         UNKNOWN_CA,
         &[
@@ -109,9 +109,9 @@ fn another_authority_is_refused_even_under_the_same_name() {
         ],
     );
 
-    let same_name = Anything::new("one");
-    refused(
-        judged(&a.trust(), &[same_name.leaf(|_| {})]),
+    let same_name = TestCa::new("one");
+    assert_refused(
+        authenticate(&a.trust(), &[same_name.leaf(|_| {})]),
         RejectionKind::UnknownIssuer,
         DECRYPT_ERROR,
         &["did not sign it"],
@@ -129,20 +129,20 @@ fn a_self_signed_certificate_is_refused() {
     params.extended_key_usages = vec![Eku::ServerAuth, Eku::ClientAuth];
     let certificate = params.self_signed(&new_key()).unwrap();
 
-    assert_unknown_issuer(&Anything::new("one").trust(), &[certificate.der().clone()]);
+    assert_unknown_issuer(&TestCa::new("one").trust(), &[certificate.der().clone()]);
 }
 
 #[test]
 fn another_cluster_is_refused_by_both_names() {
-    let ca = Anything::new("one");
+    let ca = TestCa::new("one");
 
     for other in ["core", "edge2", "edg", "edge.", "e"] {
         let name = uri(&format!("spiffe://{other}/node/a"));
         let leaf = ca.leaf(|leaf| leaf.subject_alt_names = vec![name]);
         let other = format!("{other:?}");
 
-        refused(
-            judged(&ca.trust(), &[leaf]),
+        assert_refused(
+            authenticate(&ca.trust(), &[leaf]),
             RejectionKind::Cluster,
             ACCESS_DENIED,
             &[&other, "this node of \"edge\""],
@@ -152,12 +152,12 @@ fn another_cluster_is_refused_by_both_names() {
 
 #[test]
 fn exactly_one_readable_uri_names_a_node() {
-    let ca = Anything::new("one");
+    let ca = TestCa::new("one");
     let leaf_with = |names: Vec<SanType>| ca.leaf(|leaf| leaf.subject_alt_names = names);
     let dns = || SanType::DnsName("phalanx.cluster".try_into().unwrap());
     let node = || uri("spiffe://edge/node/a");
 
-    assert!(judged(&ca.trust(), &[leaf_with(vec![dns(), node()])]).is_ok());
+    assert!(authenticate(&ca.trust(), &[leaf_with(vec![dns(), node()])]).is_ok());
 
     for (leaf, expected) in [
         (leaf_with(vec![]), "no URI"),
@@ -183,8 +183,8 @@ fn exactly_one_readable_uri_names_a_node() {
         ),
         (leaf_with(vec![uri("spiffe://edge")]), "names no node"),
     ] {
-        refused(
-            judged(&ca.trust(), &[leaf]),
+        assert_refused(
+            authenticate(&ca.trust(), &[leaf]),
             RejectionKind::Name,
             ACCESS_DENIED,
             &[expected],
@@ -194,7 +194,7 @@ fn exactly_one_readable_uri_names_a_node() {
 
 #[test]
 fn a_second_name_cannot_hide_behind_bytes_that_one_parser_skips() {
-    let ca = Anything::new("one");
+    let ca = TestCa::new("one");
     let hidden = b"spiffe://edge/node/\xff".to_vec();
 
     for (tag, expected) in [
@@ -202,9 +202,9 @@ fn a_second_name_cannot_hide_behind_bytes_that_one_parser_skips() {
         (0x82, "cannot be read"),
         (0xa9, ""),
     ] {
-        let mut names = x509::wrapped(0x86, b"spiffe://edge/node/a");
-        names.extend(x509::wrapped(tag, &hidden));
-        let content = x509::wrapped(0x30, &names);
+        let mut names = x509::encode_der(0x86, b"spiffe://edge/node/a");
+        names.extend(x509::encode_der(tag, &hidden));
+        let content = x509::encode_der(0x30, &names);
         let extension = CustomExtension::from_oid_content(&[2, 5, 29, 17], content);
         let leaf = ca.leaf(|leaf| {
             leaf.subject_alt_names.clear();
@@ -213,55 +213,62 @@ fn a_second_name_cannot_hide_behind_bytes_that_one_parser_skips() {
 
         let error = SpiffeName::from_certificate(&leaf).unwrap_err();
         assert!(error.contains(expected), "{tag:x}");
-        assert!(judged(&ca.trust(), &[leaf]).is_err(), "{tag:x}");
+        assert!(authenticate(&ca.trust(), &[leaf]).is_err(), "{tag:x}");
     }
 }
 
 #[test]
-fn a_shared_certificate_enters_only_where_that_is_on() {
+fn a_shared_certificate_is_admitted_only_where_that_is_enabled() {
     let authority = authority();
     let shared = authority.issue_shared().unwrap();
     assert_eq!(shared.node_id(), None);
     assert_eq!(shared.cluster_name(), "edge");
 
     let node = authority.issue(&id("a")).unwrap();
-    refused(
-        judged(&trust(&node), shared.chain()),
+    assert_refused(
+        authenticate(&trust(&node), shared.chain()),
         RejectionKind::Name,
         ACCESS_DENIED,
         &["tls.shared-certificate is off here"],
     );
 
-    let permissive = Trust::new(&node, SHARED).unwrap();
-    assert_eq!(judged(&permissive, shared.chain()).unwrap().node, None);
+    let permissive = Trust::new(&node, SHARED_POLICY).unwrap();
+    assert_eq!(
+        authenticate(&permissive, shared.chain()).unwrap().node,
+        None
+    );
 
-    assert!(shared.check_usable(SHARED, clock::wall_now()).is_ok());
+    assert!(
+        shared
+            .check_usable(SHARED_POLICY, clock::wall_now())
+            .is_ok()
+    );
     let error = startup_error(&shared);
     assert!(error.contains("tls.shared-certificate"), "{error}");
 }
 
 #[test]
 fn a_certificate_serves_only_the_purposes_it_names() {
-    let ca = Anything::new("one");
+    let ca = TestCa::new("one");
     let local = ca.trust();
     let now = unix_time(clock::wall_now());
     let chain_with = |purposes: Vec<Eku>| [ca.leaf(|leaf| leaf.extended_key_usages = purposes)];
 
     let server = chain_with(vec![Eku::ServerAuth]);
-    assert!(local.judge(&server, Role::Dialled, now).is_ok());
-    assert!(local.judge(&server, Role::Signer, now).is_ok());
-    refused(
-        local.judge(&server, Role::Dialler, now),
+    assert!(local.authenticate(&server, Role::Dialled, now).is_ok());
+    assert!(local.authenticate(&server, Role::Signer, now).is_ok());
+    assert_refused(
+        local.authenticate(&server, Role::Dialler, now),
         RejectionKind::Purpose,
         UNSUPPORTED_CERTIFICATE,
         &["lacks clientAuth"],
     );
 
     let client = chain_with(vec![Eku::ClientAuth]);
-    assert!(local.judge(&client, Role::Dialler, now).is_ok());
-    assert!(local.judge(&client, Role::Signer, now).is_ok());
-    refused(
-        local.judge(&client, Role::Dialled, now),
+    assert!(local.authenticate(&client, Role::Dialler, now).is_ok());
+    assert!(local.authenticate(&client, Role::Signer, now).is_ok());
+    assert_refused(
+        local.authenticate(&client, Role::Dialled, now),
         RejectionKind::Purpose,
         UNSUPPORTED_CERTIFICATE,
         &["lacks serverAuth"],
@@ -270,8 +277,8 @@ fn a_certificate_serves_only_the_purposes_it_names() {
     for purposes in [vec![], vec![Eku::CodeSigning], vec![Eku::Any]] {
         let leaf = chain_with(purposes);
         for role in [Role::Dialled, Role::Dialler, Role::Signer] {
-            refused(
-                local.judge(&leaf, role, now),
+            assert_refused(
+                local.authenticate(&leaf, role, now),
                 RejectionKind::Purpose,
                 UNSUPPORTED_CERTIFICATE,
                 &["extended key usage"],
@@ -280,8 +287,8 @@ fn a_certificate_serves_only_the_purposes_it_names() {
     }
 
     let cannot_sign = ca.leaf(|leaf| leaf.key_usages = vec![KeyUsagePurpose::KeyAgreement]);
-    refused(
-        judged(&local, &[cannot_sign]),
+    assert_refused(
+        authenticate(&local, &[cannot_sign]),
         RejectionKind::Purpose,
         UNSUPPORTED_CERTIFICATE,
         &["digitalSignature"],
@@ -289,12 +296,12 @@ fn a_certificate_serves_only_the_purposes_it_names() {
 }
 
 #[test]
-fn an_authority_is_no_node() {
-    let ca = Anything::new("one");
+fn an_authoritys_certificate_is_refused_as_a_nodes() {
+    let ca = TestCa::new("one");
     let leaf = ca.leaf(|leaf| leaf.is_ca = IsCa::Ca(BasicConstraints::Unconstrained));
 
-    refused(
-        judged(&ca.trust(), &[leaf]),
+    assert_refused(
+        authenticate(&ca.trust(), &[leaf]),
         RejectionKind::Malformed,
         CERTIFICATE_UNKNOWN,
         &["breaks a rule of X.509"],
@@ -302,7 +309,7 @@ fn an_authority_is_no_node() {
 }
 
 /// An authority whose name constraints are these subtrees, each a tag and its contents.
-fn constrained_ca(list_tag: u8, subtrees: &[(u8, &[u8])]) -> Anything {
+fn constrained_ca(list_tag: u8, subtrees: &[(u8, &[u8])]) -> TestCa {
     let wrap =
         |tag: u8, content: &[u8]| [&[tag, u8::try_from(content.len()).unwrap()], content].concat();
     let subtrees: Vec<_> = subtrees
@@ -313,11 +320,11 @@ fn constrained_ca(list_tag: u8, subtrees: &[(u8, &[u8])]) -> Anything {
 
     let mut params = ca_params("limited");
     params.custom_extensions = vec![CustomExtension::from_oid_content(&[2, 5, 29, 30], content)];
-    Anything::root(params, new_key())
+    TestCa::root(params, new_key())
 }
 
 #[test]
-fn what_an_authority_may_not_certify_is_refused_with_the_true_reason() {
+fn a_name_constraint_violation_is_refused_with_its_cause() {
     const PERMITTED: u8 = 0xa0;
     const EXCLUDED: u8 = 0xa1;
     const URI: u8 = 0x86;
@@ -338,8 +345,8 @@ fn what_an_authority_may_not_certify_is_refused_with_the_true_reason() {
         ),
     ] {
         let node = authority.identity(|_| {});
-        refused(
-            judged(&trust(&node), node.chain()),
+        assert_refused(
+            authenticate(&trust(&node), node.chain()),
             RejectionKind::Constraints,
             CERTIFICATE_UNKNOWN,
             &[expected],
@@ -358,18 +365,18 @@ fn what_an_authority_may_not_certify_is_refused_with_the_true_reason() {
         constrained_ca(EXCLUDED, &[(URI, b"core"), (URI, &long)]),
     ] {
         let node = authority.identity(|_| {});
-        assert!(judged(&trust(&node), node.chain()).is_ok());
+        assert!(authenticate(&trust(&node), node.chain()).is_ok());
     }
 
     // Constraints on other kinds of names do not matter.
     let node = constrained_ca(PERMITTED, &[(DNS, b"example.com")]).identity(|_| {});
-    assert!(judged(&trust(&node), node.chain()).is_ok());
+    assert!(authenticate(&trust(&node), node.chain()).is_ok());
 
     let other_name = SanType::DnsName("example.org".try_into().unwrap());
     let ca = constrained_ca(PERMITTED, &[(DNS, b"example.com")]);
     let violating = ca.identity(|leaf| leaf.subject_alt_names.push(other_name));
-    refused(
-        judged(&trust(&violating), violating.chain()),
+    assert_refused(
+        authenticate(&trust(&violating), violating.chain()),
         RejectionKind::Constraints,
         CERTIFICATE_UNKNOWN,
         &["that one of its names breaks"],
@@ -377,10 +384,10 @@ fn what_an_authority_may_not_certify_is_refused_with_the_true_reason() {
 }
 
 #[test]
-fn weak_keys_and_signatures_are_refused_by_name() {
+fn weak_keys_and_signatures_are_refused_and_named() {
     use super::weak_certificates::{CA, P224, RSA1024, SHA1};
 
-    let node = Anything::new("one").identity(|_| {});
+    let node = TestCa::new("one").identity(|_| {});
     let local = trust(&with_ca_file(&node, CA));
 
     for (pem_text, alert, expected) in [
@@ -389,8 +396,8 @@ fn weak_keys_and_signatures_are_refused_by_name() {
         (SHA1, DECRYPT_ERROR, "SHA-1 and ECDSA"),
     ] {
         let chain = pem::certificates(pem_text, "x").unwrap();
-        refused(
-            judged(&local, &chain),
+        assert_refused(
+            authenticate(&local, &chain),
             RejectionKind::Algorithm,
             alert,
             &[expected],
@@ -404,11 +411,11 @@ fn weak_keys_and_signatures_are_refused_by_name() {
 
 #[test]
 fn a_chain_of_any_length_is_bounded() {
-    let ca = Anything::new("one");
+    let ca = TestCa::new("one");
     let leaf = ca.leaf(|_| {});
 
-    refused(
-        judged(&ca.trust(), &vec![leaf; 1000]),
+    assert_refused(
+        authenticate(&ca.trust(), &vec![leaf; 1000]),
         RejectionKind::Malformed,
         UNKNOWN_CA,
         &["more than 7"],

@@ -3,7 +3,7 @@
 use super::*;
 
 #[test]
-fn an_authority_survives_its_directory() {
+fn an_authority_is_restored_from_its_directory() {
     let dir = tempfile::tempdir().unwrap();
     let first = authority();
     let revoked_first = first.issue(&id("gone")).unwrap();
@@ -38,7 +38,7 @@ fn an_authority_survives_its_directory() {
 
 fn crl_number(authority: &Authority) -> u64 {
     let list = first_crl(&authority.crl_pem());
-    x509::list_facts(&list).unwrap().count().unwrap()
+    x509::parse_crl(&list).unwrap().number_u64().unwrap()
 }
 
 #[test]
@@ -70,7 +70,7 @@ fn list_numbers_only_grow() {
 }
 
 #[test]
-fn an_authority_revokes_only_its_own() {
+fn an_authority_revokes_only_its_own_certificates() {
     let foreign = authority().issue(&id("a")).unwrap();
 
     let error = error_text(authority().revoke(&foreign));
@@ -90,7 +90,7 @@ fn assert_load_fails(dir: &Path, expected: &str) {
 }
 
 #[test]
-fn a_damaged_directory_is_no_authority() {
+fn a_damaged_directory_does_not_load() {
     let temp = tempfile::tempdir().unwrap();
     let dir = temp.path().join("ours");
     let other_dir = temp.path().join("theirs");
@@ -114,7 +114,7 @@ fn a_damaged_directory_is_no_authority() {
     );
 
     reset_authority(&dir);
-    fs::write(dir.join("ca.pem"), Anything::new("one").pem()).unwrap();
+    fs::write(dir.join("ca.pem"), TestCa::new("one").pem()).unwrap();
     assert_load_fails(&dir, "does not name its cluster");
 
     #[cfg(unix)]

@@ -65,7 +65,7 @@ fn with_surplus(chain: &[u8], length: u16) -> Vec<u8> {
 fn a_claim_is_signed_as_tls_1_3_signs() {
     use rustls::SignatureScheme;
 
-    let ca = Anything::new("one");
+    let ca = TestCa::new("one");
     let key = KeyPair::generate_rsa_for(&rcgen::PKCS_RSA_SHA256, rcgen::RsaKeySize::_2048).unwrap();
     let mut params = CertificateParams::default();
     params.subject_alt_names = vec![uri("spiffe://edge/node/a")];
@@ -80,7 +80,10 @@ fn a_claim_is_signed_as_tls_1_3_signs() {
     assert!(accepts_claim(&local, "a", &chain, b"m", &signature));
 
     let legacy_scheme = SignatureScheme::RSA_PKCS1_SHA256;
-    let legacy_signer = identity.signing().choose_scheme(&[legacy_scheme]).unwrap();
+    let legacy_signer = identity
+        .signing_key()
+        .choose_scheme(&[legacy_scheme])
+        .unwrap();
     let signature = legacy_signer.sign(b"m").unwrap();
     let signature = [&u16::from(legacy_scheme).to_be_bytes()[..], &signature].concat();
     assert!(!accepts_claim(&local, "a", &chain, b"m", &signature));
@@ -107,7 +110,7 @@ fn a_claim_outlives_its_certificate_but_not_its_revocation() {
 }
 
 #[test]
-fn a_shared_certificate_speaks_for_any_node_only_where_that_is_on() {
+fn a_shared_certificate_signs_for_any_node_only_where_that_is_enabled() {
     let authority = authority();
     let node = authority.issue(&id("b")).unwrap();
     let signer = Signer::new(&authority.issue_shared().unwrap());
@@ -116,7 +119,7 @@ fn a_shared_certificate_speaks_for_any_node_only_where_that_is_on() {
 
     assert!(!accepts_claim(&trust(&node), "x", &chain, b"m", &signature));
 
-    let permissive = Trust::new(&node, SHARED).unwrap();
+    let permissive = Trust::new(&node, SHARED_POLICY).unwrap();
     assert!(accepts_claim(&permissive, "x", &chain, b"m", &signature));
     assert!(accepts_claim(&permissive, "y", &chain, b"m", &signature));
 }
@@ -137,7 +140,7 @@ fn a_claim_of_another_zone_than_the_certificate_pins_is_refused() {
 
 #[test]
 fn a_claim_of_another_cluster_is_refused() {
-    let ca = Anything::new("one");
+    let ca = TestCa::new("one");
     let other = ca.identity(|leaf| leaf.subject_alt_names = vec![uri("spiffe://core/node/a")]);
     let signer = Signer::new(&other);
     let chain = signer.chain();
@@ -161,7 +164,7 @@ fn apply_edits(bytes: &[u8], edits: &[(Index, u8)]) -> Vec<u8> {
 }
 
 #[test]
-fn no_bytes_make_a_parser_or_a_judge_panic() {
+fn no_bytes_make_parsing_or_validation_panic() {
     let authority = authority();
     let a = authority.issue(&id("a")).unwrap();
     let b = authority.issue(&id("b")).unwrap();
@@ -181,9 +184,9 @@ fn no_bytes_make_a_parser_or_a_judge_panic() {
         let is_unchanged = edited_leaf == leaf;
         let certificate = CertificateDer::from(edited_leaf);
         let _ = SpiffeName::from_certificate(&certificate);
-        let _ = x509::facts(&certificate);
+        let _ = x509::parse_certificate(&certificate);
 
-        let result = local.judge(std::slice::from_ref(&certificate), Role::Dialler, now);
+        let result = local.authenticate(std::slice::from_ref(&certificate), Role::Dialler, now);
         prop_assert_eq!(result.is_ok(), is_unchanged);
         if let Err(rejection) = result {
             prop_assert!(!rejection.reason.contains(char::is_control));
@@ -198,7 +201,7 @@ fn no_bytes_make_a_parser_or_a_judge_panic() {
         prop_assert!(!accepts(&junk, &signature));
         prop_assert!(!accepts(&chain, &junk));
         let _ = SpiffeName::from_certificate(&CertificateDer::from(junk.clone()));
-        let _ = x509::list_facts(&junk);
+        let _ = x509::parse_crl(&junk);
         let _ = Identity::from_pem(&junk, &junk, &junk);
     });
 }
@@ -243,21 +246,21 @@ fn a_record_outlives_its_writers_certificate_and_its_revocation() {
     }
 
     let shared = Signer::new(&authority.issue_shared().unwrap()).chain();
-    let permissive = Trust::new(&local, SHARED).unwrap();
+    let permissive = Trust::new(&local, SHARED_POLICY).unwrap();
     assert!(!permissive.has_issued(&id("a"), &shared), "it names nobody");
 }
 
 #[test]
-fn a_signature_is_by_the_key_of_its_chain() {
+fn a_signature_verifies_only_with_the_key_of_its_chain() {
     let authority = authority();
     let [a, b] = ["a", "b"].map(|name| Signer::new(&authority.issue(&id(name)).unwrap()));
     let signature = a.sign(b"m").unwrap();
 
-    assert!(is_by(&a.chain(), b"m", &signature));
-    assert!(!is_by(&a.chain(), b"n", &signature));
-    assert!(!is_by(&b.chain(), b"m", &signature));
-    assert!(!is_by(b"", b"m", &signature));
-    assert!(!is_by(&a.chain(), b"m", &[]));
+    assert!(is_signed_by_chain(&a.chain(), b"m", &signature));
+    assert!(!is_signed_by_chain(&a.chain(), b"n", &signature));
+    assert!(!is_signed_by_chain(&b.chain(), b"m", &signature));
+    assert!(!is_signed_by_chain(b"", b"m", &signature));
+    assert!(!is_signed_by_chain(&a.chain(), b"m", &[]));
 }
 
 #[test]

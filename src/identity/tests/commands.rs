@@ -7,7 +7,7 @@ use std::process::Command;
 use super::*;
 
 /// The code blocks for the CA, a node, an operator and a revocation list.
-fn recipes() -> [&'static str; 4] {
+fn readme_scripts() -> [&'static str; 4] {
     let readme = include_str!("../../../certs/README.md");
     let (_, rest) = readme.split_once("\n## openssl\n").unwrap();
     let chapter = rest.split("\n## ").next().unwrap();
@@ -54,7 +54,7 @@ fn the_openssl_commands_of_the_readme_make_identities_that_trust_one_another() {
         return;
     }
 
-    let [ca, node, _, list] = recipes();
+    let [ca, node, _, list] = readme_scripts();
     let dir = tempfile::tempdir().unwrap();
     let run = |script: &str| run_in(dir.path(), script);
 
@@ -70,7 +70,7 @@ fn the_openssl_commands_of_the_readme_make_identities_that_trust_one_another() {
     assert_eq!(a.node_id(), Some(id("lb-1")));
     for (local, peer) in [(&a, &b), (&b, &a)] {
         assert_usable(local);
-        let authenticated = judged(&trust(local), peer.chain()).unwrap();
+        let authenticated = authenticate(&trust(local), peer.chain()).unwrap();
         assert_eq!(authenticated.node, peer.node_id());
     }
 
@@ -80,7 +80,7 @@ fn the_openssl_commands_of_the_readme_make_identities_that_trust_one_another() {
 
     let authority = Authority::load(dir.path()).unwrap();
     let c = authority.issue(&id("lb-3")).unwrap();
-    assert!(judged(&trust(&a), c.chain()).is_ok());
+    assert!(authenticate(&trust(&a), c.chain()).is_ok());
     assert_revoked(&trust(&c), b.chain());
 
     authority.revoke(&c).unwrap();
@@ -95,7 +95,7 @@ fn the_openssl_commands_grant_by_the_subject_that_they_set_and_never_by_the_requ
         return;
     }
 
-    let [ca, node, operator, _] = recipes();
+    let [ca, node, operator, _] = readme_scripts();
     let dir = tempfile::tempdir().unwrap();
     run_in(dir.path(), ca);
 

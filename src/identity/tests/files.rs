@@ -22,7 +22,7 @@ fn an_identity_written_is_the_identity_read() {
 }
 
 /// Issues an identity whose node id comes from a DNS name.
-fn identity_named_by_rule(ca: &Anything) -> Identity {
+fn identity_named_by_rule(ca: &TestCa) -> Identity {
     let name = SanType::DnsName("a.lb.example.com".try_into().unwrap());
     let (leaf, key) = ca.leaf_and_key(|params| params.subject_alt_names = vec![name]);
 
@@ -35,13 +35,13 @@ fn identity_named_by_rule(ca: &Anything) -> Identity {
 
 #[test]
 fn a_write_finds_the_old_key_of_an_identity_that_is_named_by_a_rule() {
-    let ca = Anything::new("one");
+    let ca = TestCa::new("one");
     let dir = tempfile::tempdir().unwrap();
     let old = identity_named_by_rule(&ca);
     let paths = old.write_to(dir.path()).unwrap();
 
     let new = identity_named_by_rule(&ca);
-    let previous = new.predecessor_in(&paths.ca, &paths.cert, &paths.key);
+    let previous = new.previous_identity(&paths.ca, &paths.cert, &paths.key);
 
     assert_eq!(previous.unwrap().key().secret_der(), old.key().secret_der());
 }
@@ -59,7 +59,7 @@ fn parts_that_do_not_belong_together_are_refused() {
     let (cert_b, _) = cert_and_key_pem(&authority.issue(&id("b")).unwrap());
     let ca = authority.ca_pem();
 
-    let no_name = Anything::new("one");
+    let no_name = TestCa::new("one");
     let (no_name_cert, no_name_key) = no_name.leaf_and_key(|leaf| leaf.subject_alt_names.clear());
     let no_name_cert = pem::encode("CERTIFICATE", &no_name_cert).into_bytes();
 
@@ -141,7 +141,7 @@ fn assert_key_refused(paths: &Paths, expected: &str) {
 
 #[test]
 #[cfg(unix)]
-fn a_key_file_that_is_none_or_open_to_others_is_refused() {
+fn a_key_file_that_is_invalid_or_readable_by_others_is_refused() {
     use std::os::unix::fs::PermissionsExt;
 
     let dir = tempfile::tempdir().unwrap();
@@ -196,19 +196,19 @@ fn a_node_does_not_start_where_its_own_roots_refuse_it() {
     let mut params = CertificateParams::default();
     params.is_ca = IsCa::Ca(BasicConstraints::Unconstrained);
     params.not_after = rcgen::date_time_ymd(2020, 1, 1);
-    let expired_ca = Anything::root(params, new_key());
+    let expired_ca = TestCa::root(params, new_key());
     let error = startup_error(&expired_ca.identity(|_| {}));
     assert!(error.starts_with("certificate authority"), "{error}");
     assert!(error.contains("it expired at Jan"), "{error}");
 }
 
 #[test]
-fn another_node_or_cluster_is_no_successor() {
+fn an_identity_of_another_node_or_cluster_cannot_replace_the_current_one() {
     let authority = authority();
     let a = authority.issue(&id("a")).unwrap();
 
     let renewed = authority.issue(&id("a")).unwrap();
-    assert!(renewed.check_successor(&a).is_ok());
+    assert!(renewed.check_replacement(&a).is_ok());
 
     let other = Authority::generate("core").unwrap();
     for replacement in [
@@ -216,13 +216,13 @@ fn another_node_or_cluster_is_no_successor() {
         authority.issue_shared(),
         other.issue(&id("a")),
     ] {
-        let error = error_text(replacement.unwrap().check_successor(&a));
+        let error = error_text(replacement.unwrap().check_replacement(&a));
         assert!(error.contains("runs as spiffe://edge/node/a"), "{error}");
     }
 }
 
 #[test]
-fn no_debug_text_holds_a_key() {
+fn no_debug_output_contains_a_key() {
     let authority = authority();
     let identity = authority.issue(&id("a")).unwrap();
     let key_pem = pem::encode_key(identity.key());
@@ -243,19 +243,19 @@ fn no_debug_text_holds_a_key() {
     assert!(texts.contains("spiffe://edge/node/a"));
 }
 
-fn replacement_error(current: &InForce, identity: &Identity, now: SystemTime) -> String {
-    match current.successor(identity, Policy::default(), now) {
+fn replacement_error(current: &CurrentCredentials, identity: &Identity, now: SystemTime) -> String {
+    match current.prepare_replacement(identity, Policy::default(), now) {
         Ok(_) => panic!("{identity:?}"),
         Err(error) => error.to_string(),
     }
 }
 
 #[test]
-fn what_is_in_force_is_replaced_only_by_an_identity_of_the_node_that_its_own_roots_accept() {
+fn credentials_are_replaced_only_by_a_usable_identity_of_the_same_node() {
     let authority = authority();
     let now = clock::wall_now();
     let identity = authority.issue(&id("a")).unwrap();
-    let current = InForce::new(&identity, Policy::default()).unwrap();
+    let current = CurrentCredentials::new(&identity, Policy::default()).unwrap();
 
     let other_node = authority.issue(&id("b")).unwrap();
     let error = replacement_error(&current, &other_node, now);
@@ -271,7 +271,7 @@ fn what_is_in_force_is_replaced_only_by_an_identity_of_the_node_that_its_own_roo
 
     let renewed = authority.issue(&id("a")).unwrap();
     let handle = current.clone();
-    let replacement = current.successor(&renewed, Policy::default(), now);
+    let replacement = current.prepare_replacement(&renewed, Policy::default(), now);
     current.replace(replacement.unwrap());
 
     let credentials = handle.get();

@@ -12,7 +12,7 @@ fn grants(text: &str) -> Grants {
 }
 
 fn rights(trust: &Trust, node: &str, chain: &[CertificateDer<'_>]) -> Option<SignerRights> {
-    trust.judge_signer(&id(node), &signer::encode_chain(chain))
+    trust.signer_rights(&id(node), &signer::encode_chain(chain))
 }
 
 fn with_unit(unit: impl Into<DnValue>) -> impl FnOnce(&mut CertificateParams) {
@@ -22,19 +22,19 @@ fn with_unit(unit: impl Into<DnValue>) -> impl FnOnce(&mut CertificateParams) {
     }
 }
 
-fn expired() -> Validity {
+fn expired_validity() -> Validity {
     Validity::between(clock::wall_now() - HOUR * 2, clock::wall_now() - HOUR)
 }
 
 /// The parameters of an intermediate, whose serial number is its name.
-fn intermediate(name: &str, unit: &str) -> CertificateParams {
+fn intermediate_params(name: &str, unit: &str) -> CertificateParams {
     let mut params = ca_params(name);
     with_unit(unit)(&mut params);
     params.serial_number = Some(name.as_bytes().to_vec().into());
     params
 }
 
-fn list_of(ca: &Anything, serial: &str) -> String {
+fn list_revoking(ca: &TestCa, serial: &str) -> String {
     let list = rcgen::CertificateRevocationListParams {
         this_update: date_time_ymd(2024, 1, 1),
         next_update: date_time_ymd(2025, 1, 1),
@@ -53,7 +53,7 @@ fn list_of(ca: &Anything, serial: &str) -> String {
 
 #[test]
 fn only_an_exact_unit_grants_whatever_its_type_of_string() {
-    let root = Anything::new("root");
+    let root = TestCa::new("root");
 
     for unit in [
         DnValue::Utf8String(OPERATOR.into()),
@@ -82,7 +82,7 @@ fn only_an_exact_unit_grants_whatever_its_type_of_string() {
 
 #[test]
 fn every_intermediate_limits_the_grants_and_the_node_warns_of_a_lost_one() {
-    let root = Anything::new("root");
+    let root = TestCa::new("root");
     let writes = "phalanx:writes:a";
 
     for (upper, lower, leaf, effective, warnings) in [
@@ -93,8 +93,8 @@ fn every_intermediate_limits_the_grants_and_the_node_warns_of_a_lost_one() {
         (writes, OPERATOR, OPERATOR, "writes:a", 1),
         (OPERATOR, writes, writes, "writes:a", 0),
     ] {
-        let upper = root.certify(intermediate("upper", upper), new_key());
-        let lower = upper.certify(intermediate("lower", lower), new_key());
+        let upper = root.certify(intermediate_params("upper", upper), new_key());
+        let lower = upper.certify(intermediate_params("lower", lower), new_key());
         let (leaf, key) = lower.leaf_and_key(with_unit(leaf));
         let chain = [leaf, lower.der(), upper.der()];
 
@@ -111,17 +111,17 @@ fn every_intermediate_limits_the_grants_and_the_node_warns_of_a_lost_one() {
 }
 
 #[test]
-fn several_paths_grant_alike_in_any_order_and_an_ungranted_one_hides_no_revocation() {
-    let root = Anything::new("root");
-    let mut later = intermediate("granted", OPERATOR);
+fn several_paths_grant_the_same_in_any_order_and_an_ungranted_one_hides_no_revocation() {
+    let root = TestCa::new("root");
+    let mut later = intermediate_params("granted", OPERATOR);
     later.not_before = date_time_ymd(2020, 1, 1);
     let granted = root.certify(later, new_key());
-    let plain = root.certify(intermediate("plain", "sales"), new_key());
+    let plain = root.certify(intermediate_params("plain", "sales"), new_key());
 
     // Both of them certify the same lower intermediate.
-    let lower = granted.certify(intermediate("lower", OPERATOR), new_key());
+    let lower = granted.certify(intermediate_params("lower", OPERATOR), new_key());
     let lower_key = copy_key(lower.issuer.key());
-    let cross_signed = plain.certify(intermediate("lower", OPERATOR), lower_key);
+    let cross_signed = plain.certify(intermediate_params("lower", OPERATOR), lower_key);
     let leaf = lower.leaf(with_unit(OPERATOR));
     let mut chain = [
         leaf,
@@ -135,7 +135,7 @@ fn several_paths_grant_alike_in_any_order_and_an_ungranted_one_hides_no_revocati
     assert!(through_plain.grants.is_empty());
 
     for (revoked, is_revoked) in [("other", false), ("plain", false), ("granted", true)] {
-        let local = root.identity_with_lists(&list_of(&root, revoked));
+        let local = root.identity_with_lists(&list_revoking(&root, revoked));
 
         for _ in 1..chain.len() {
             chain[1..].rotate_left(1);
@@ -147,13 +147,13 @@ fn several_paths_grant_alike_in_any_order_and_an_ungranted_one_hides_no_revocati
 }
 
 #[test]
-fn a_stranger_another_node_and_a_shared_certificate_have_no_rights() {
-    let root = Anything::new("root");
+fn a_foreign_chain_another_node_and_a_shared_certificate_have_no_rights() {
+    let root = TestCa::new("root");
     let operator = root.identity(with_unit(OPERATOR));
-    let local = Trust::new(&root.identity(|_| {}), SHARED).unwrap();
+    let local = Trust::new(&root.identity(|_| {}), SHARED_POLICY).unwrap();
 
     assert!(rights(&local, "b", operator.chain()).is_none());
-    assert!(rights(&Anything::new("root").trust(), "a", operator.chain()).is_none());
+    assert!(rights(&TestCa::new("root").trust(), "a", operator.chain()).is_none());
 
     let name = SpiffeName {
         cluster: "edge".into(),
@@ -173,16 +173,16 @@ fn a_stranger_another_node_and_a_shared_certificate_have_no_rights() {
 fn an_expired_certificate_keeps_its_grants_until_its_id_is_revoked() {
     let authority = authority();
     let ops = id("ops");
-    authority.issue_for(&ops, expired()).unwrap();
+    authority.issue_for(&ops, expired_validity()).unwrap();
     authority.grant_next(&ops, &Grants::operator());
-    let old = authority.issue_for(&ops, expired()).unwrap();
+    let old = authority.issue_for(&ops, expired_validity()).unwrap();
     let local = authority.issue(&id("b")).unwrap();
     let without_list = Trust::new(&local, CRL_REQUIRED_POLICY).unwrap();
 
     let signer = rights(&without_list, "ops", old.chain()).unwrap();
     assert!(signer.grants.is_operator());
     assert!(!signer.is_revoked);
-    let end = UNIX_EPOCH + Duration::from_millis(signer.end_ms);
+    let end = UNIX_EPOCH + Duration::from_millis(signer.not_after_ms);
     assert_eq!(signer.serial, old.serial());
     assert_eq!(end, old.not_after());
 
@@ -221,7 +221,7 @@ fn renewals_and_a_rotation_keep_grants_and_a_revocation_ends_them() {
 }
 
 #[test]
-fn a_signing_request_cannot_ask_for_a_grant() {
+fn a_signing_request_cannot_obtain_a_grant() {
     let authority = authority();
     let mut params = CertificateParams::default();
     with_unit(OPERATOR)(&mut params);
@@ -258,7 +258,9 @@ fn a_demotion_is_refused_until_the_earlier_certificates_and_tokens_are_revoked()
         .unwrap();
 
     authority.grant_next(&id("issued"), &all);
-    authority.issue_for(&id("issued"), expired()).unwrap();
+    authority
+        .issue_for(&id("issued"), expired_validity())
+        .unwrap();
 
     // The node outlives its revoked token.
     let node_token = create_token(&authority, TokenTerms::for_node(id("enrolled")), &all).unwrap();

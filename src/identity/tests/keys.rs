@@ -11,40 +11,40 @@ use super::*;
 const P256: &[rustls::SignatureScheme] = &[rustls::SignatureScheme::ECDSA_NISTP256_SHA256];
 
 /// A mock signing device.
-struct Token {
+struct MockDevice {
     key: Arc<dyn rustls::sign::SigningKey>,
     scheme: SignatureScheme,
-    asked: AtomicU64,
+    calls: AtomicU64,
     /// The device's behaviour from the second signature on.
-    then: Then,
+    behaviour: Behaviour,
 }
 
-enum Then {
+enum Behaviour {
     Signs,
     Fails,
     Panics,
     /// Blocks until released.
-    Waits(Mutex<mpsc::Receiver<()>>),
+    Blocks(Mutex<mpsc::Receiver<()>>),
     /// Signs with another key.
-    Errs(Arc<dyn rustls::sign::SigningKey>),
+    UsesOtherKey(Arc<dyn rustls::sign::SigningKey>),
 }
 
-impl SigningKey for Token {
+impl SigningKey for MockDevice {
     fn scheme(&self) -> SignatureScheme {
         self.scheme
     }
 
     fn sign(&self, message: &[u8]) -> Result<Vec<u8>, Box<dyn std::error::Error + Send + Sync>> {
-        let is_first_call = self.asked.fetch_add(1, SeqCst) == 0;
+        let is_first_call = self.calls.fetch_add(1, SeqCst) == 0;
 
         let mut key = &self.key;
-        match &self.then {
+        match &self.behaviour {
             _ if is_first_call => {}
-            Then::Signs => {}
-            Then::Fails => return Err("the token was pulled out".into()),
-            Then::Panics => panic!("on purpose"),
-            Then::Waits(released) => drop(released.lock().unwrap().recv()),
-            Then::Errs(other) => key = other,
+            Behaviour::Signs => {}
+            Behaviour::Fails => return Err("the token was pulled out".into()),
+            Behaviour::Panics => panic!("on purpose"),
+            Behaviour::Blocks(released) => drop(released.lock().unwrap().recv()),
+            Behaviour::UsesOtherKey(other) => key = other,
         }
 
         let signer = key.choose_scheme(P256).ok_or("no P-256 key")?;
@@ -52,34 +52,38 @@ impl SigningKey for Token {
     }
 }
 
-fn pems(authority: &Authority, identity: &Identity) -> [Vec<u8>; 2] {
+fn ca_and_cert_pem(authority: &Authority, identity: &Identity) -> [Vec<u8>; 2] {
     [
         authority.ca_pem(),
         pem::encode("CERTIFICATE", &identity.chain()[0]).into_bytes(),
     ]
 }
 
-fn token(identity: &Identity, scheme: SignatureScheme, behaviour: Then) -> Arc<Token> {
-    Arc::new(Token {
-        key: Arc::clone(identity.signing()),
+fn mock_device(
+    identity: &Identity,
+    scheme: SignatureScheme,
+    behaviour: Behaviour,
+) -> Arc<MockDevice> {
+    Arc::new(MockDevice {
+        key: Arc::clone(identity.signing_key()),
         scheme,
-        asked: AtomicU64::new(0),
-        then: behaviour,
+        calls: AtomicU64::new(0),
+        behaviour,
     })
 }
 
-fn held(behaviour: Then) -> (Authority, Identity, Arc<Token>) {
+fn identity_with_device(behaviour: Behaviour) -> (Authority, Identity, Arc<MockDevice>) {
     let authority = authority();
     let issued = authority.issue(&id("a")).unwrap();
-    let [ca, cert] = pems(&authority, &issued);
-    let device = token(&issued, SignatureScheme::EcdsaP256Sha256, behaviour);
+    let [ca, cert] = ca_and_cert_pem(&authority, &issued);
+    let device = mock_device(&issued, SignatureScheme::EcdsaP256Sha256, behaviour);
     let identity = Identity::from_signing_key(&ca, &cert, Arc::clone(&device) as _).unwrap();
     (authority, identity, device)
 }
 
 #[test]
 fn a_node_whose_device_signs_is_accepted_as_any_other() {
-    let (authority, identity, device) = held(Then::Signs);
+    let (authority, identity, device) = identity_with_device(Behaviour::Signs);
     assert_eq!(identity.node_id(), Some(id("a")));
     assert_eq!(identity.cluster_name(), "edge");
     assert_usable(&identity);
@@ -95,7 +99,7 @@ fn a_node_whose_device_signs_is_accepted_as_any_other() {
         &signature
     ));
     assert_eq!(
-        device.asked.load(SeqCst),
+        device.calls.load(SeqCst),
         2,
         "once at loading, once for the claim"
     );
@@ -107,7 +111,7 @@ fn a_node_whose_device_signs_is_accepted_as_any_other() {
 /// The error from loading `pems` with a device that has the key of `key_owner`.
 fn load_error(pems: &[Vec<u8>; 2], key_owner: &Identity, scheme: SignatureScheme) -> String {
     let [ca, cert] = pems;
-    let device = token(key_owner, scheme, Then::Signs);
+    let device = mock_device(key_owner, scheme, Behaviour::Signs);
     error_text(Identity::from_signing_key(ca, cert, device))
 }
 
@@ -116,7 +120,7 @@ fn a_device_with_another_key_or_scheme_is_refused_at_loading() {
     let authority = authority();
     let node = authority.issue(&id("a")).unwrap();
     let other = authority.issue(&id("b")).unwrap();
-    let node_pems = pems(&authority, &node);
+    let node_pems = ca_and_cert_pem(&authority, &node);
 
     let error = load_error(&node_pems, &other, SignatureScheme::EcdsaP256Sha256);
     assert!(error.contains("does not match the certificate"), "{error}");
@@ -126,18 +130,18 @@ fn a_device_with_another_key_or_scheme_is_refused_at_loading() {
 }
 
 #[test]
-fn a_device_that_fails_or_panics_makes_no_signature_and_is_asked_again() {
+fn a_device_that_fails_or_panics_makes_no_signature_and_is_called_again() {
     for (behaviour, expected) in [
-        (Then::Fails, "the token was pulled out"),
-        (Then::Panics, "it panicked"),
+        (Behaviour::Fails, "the token was pulled out"),
+        (Behaviour::Panics, "it panicked"),
     ] {
-        let (_, identity, device) = held(behaviour);
-        let signer = identity.signing().choose_scheme(P256).unwrap();
+        let (_, identity, device) = identity_with_device(behaviour);
+        let signer = identity.signing_key().choose_scheme(P256).unwrap();
 
         for calls in [2, 3] {
             let error = error_text(signer.sign(b"m"));
             assert!(error.contains(expected), "{error}");
-            assert_eq!(device.asked.load(SeqCst), calls);
+            assert_eq!(device.calls.load(SeqCst), calls);
         }
 
         let error = Signer::new(&identity).sign(b"m").unwrap_err();
@@ -145,7 +149,7 @@ fn a_device_that_fails_or_panics_makes_no_signature_and_is_asked_again() {
     }
 }
 
-fn submitted(signer: &Signer, message: &[u8]) -> mpsc::Receiver<Result<bytes::Bytes, String>> {
+fn submit_claim(signer: &Signer, message: &[u8]) -> mpsc::Receiver<Result<bytes::Bytes, String>> {
     let (sender, receiver) = mpsc::channel();
     let on_signed = move |result| sender.send(result).unwrap();
     signer
@@ -156,12 +160,12 @@ fn submitted(signer: &Signer, message: &[u8]) -> mpsc::Receiver<Result<bytes::By
 
 #[test]
 fn a_wrong_signature_of_a_device_is_never_sent() {
-    let other = Arc::clone(authority().issue(&id("a")).unwrap().signing());
-    let (_, identity, _) = held(Then::Errs(other));
+    let other = Arc::clone(authority().issue(&id("a")).unwrap().signing_key());
+    let (_, identity, _) = identity_with_device(Behaviour::UsesOtherKey(other));
     let signer = Signer::new(&identity);
 
     let direct = signer.sign(b"m");
-    let queued = submitted(&signer, b"m").recv().unwrap();
+    let queued = submit_claim(&signer, b"m").recv().unwrap();
 
     for result in [direct, queued] {
         let error = result.unwrap_err();
@@ -175,11 +179,12 @@ mod slow {
     #[test]
     fn a_handshake_gives_up_on_a_device_that_hangs_and_a_claim_waits_for_it() {
         let (release, released) = mpsc::channel();
-        let (authority, identity, device) = held(Then::Waits(Mutex::new(released)));
+        let (authority, identity, device) =
+            identity_with_device(Behaviour::Blocks(Mutex::new(released)));
         let signer = Signer::new(&identity);
-        let claim = submitted(&signer, b"I am here");
+        let claim = submit_claim(&signer, b"I am here");
 
-        let tls = identity.signing().choose_scheme(P256).unwrap();
+        let tls = identity.signing_key().choose_scheme(P256).unwrap();
         let error = error_text(tls.sign(b"m"));
         assert!(error.contains("no answer within 4s"), "{error}");
 
@@ -196,7 +201,7 @@ mod slow {
 
         tls.sign(b"m").unwrap();
         assert_eq!(
-            device.asked.load(SeqCst),
+            device.calls.load(SeqCst),
             3,
             "at loading, for the claim, and for the second handshake"
         );

@@ -9,24 +9,24 @@ use std::{
 use super::*;
 use crate::identity::file::killed::{CODE, die_at};
 
-const DIR: &str = "TEST_KILLED_DIR";
-const STEP: &str = "TEST_KILLED_AT";
+const DIR_VARIABLE: &str = "TEST_KILLED_DIR";
+const STEP_VARIABLE: &str = "TEST_KILLED_AT";
 
 /// Arms the exit in the child process, and returns the directory to write to.
-fn doomed() -> Option<PathBuf> {
-    let dir = std::env::var_os(DIR)?;
-    let step = std::env::var(STEP).unwrap().parse().unwrap();
+fn arm_exit_if_child() -> Option<PathBuf> {
+    let dir = std::env::var_os(DIR_VARIABLE)?;
+    let step = std::env::var(STEP_VARIABLE).unwrap().parse().unwrap();
     die_at(step);
     Some(dir.into())
 }
 
 /// Reruns a test in a child process that exits at the given step. Returns whether it did.
-fn killed(test: &str, dir: &Path, step: u32) -> bool {
+fn run_killed_at(test: &str, dir: &Path, step: u32) -> bool {
     let mut child = Command::new(std::env::current_exe().unwrap());
     child.args(["--exact", &format!("identity::tests::killed::slow::{test}")]);
     let status = child
-        .env(DIR, dir)
-        .env(STEP, step.to_string())
+        .env(DIR_VARIABLE, dir)
+        .env(STEP_VARIABLE, step.to_string())
         .stdout(Stdio::null())
         .status()
         .unwrap();
@@ -35,7 +35,7 @@ fn killed(test: &str, dir: &Path, step: u32) -> bool {
     !status.success()
 }
 
-fn read(dir: &Path) -> Identity {
+fn load_from(dir: &Path) -> Identity {
     let [ca, cert, key] = ["ca.pem", "cert.pem", "key.pem"].map(|name| dir.join(name));
     let identity = Identity::from_pem_files(ca, cert, key)
         .unwrap_or_else(|error| panic!("{}: {error}", dir.display()));
@@ -56,8 +56,10 @@ mod slow {
     fn an_identity_is_the_old_or_the_new_one_at_whichever_step_its_writer_dies() {
         const SELF: &str =
             "an_identity_is_the_old_or_the_new_one_at_whichever_step_its_writer_dies";
-        if let Some(dir) = doomed() {
-            read(&dir.join("next")).write_to(dir.join("here")).unwrap();
+        if let Some(dir) = arm_exit_if_child() {
+            load_from(&dir.join("next"))
+                .write_to(dir.join("here"))
+                .unwrap();
             return;
         }
 
@@ -74,9 +76,9 @@ mod slow {
                 old.write_to(&target).unwrap();
                 next.write_to(dir.path().join("next")).unwrap();
 
-                let was_killed = killed(SELF, dir.path(), step);
+                let was_killed = run_killed_at(SELF, dir.path(), step);
 
-                let loaded = read(&target);
+                let loaded = load_from(&target);
                 assert_usable(&loaded);
                 let is_old = loaded.serial() == old.serial();
                 assert!(is_old || loaded.serial() == next.serial());
@@ -85,7 +87,7 @@ mod slow {
 
                 // The next writer completes the change.
                 next.write_to(&target).unwrap();
-                assert_eq!(read(&target).roots(), next.roots());
+                assert_eq!(load_from(&target).roots(), next.roots());
 
                 if !was_killed {
                     break;
@@ -105,7 +107,7 @@ mod slow {
     fn an_authority_is_the_old_or_the_new_one_at_whichever_step_its_writer_dies() {
         const SELF: &str =
             "an_authority_is_the_old_or_the_new_one_at_whichever_step_its_writer_dies";
-        if let Some(dir) = doomed() {
+        if let Some(dir) = arm_exit_if_child() {
             let mut authority = Authority::load(&dir).unwrap();
             authority.revoke_node(&id("gone")).unwrap();
             authority.begin_rotation().unwrap();
@@ -119,7 +121,7 @@ mod slow {
         for step in 1.. {
             let dir = tempfile::tempdir().unwrap();
             old.write_to(dir.path()).unwrap();
-            let was_killed = killed(SELF, dir.path(), step);
+            let was_killed = run_killed_at(SELF, dir.path(), step);
 
             let loaded = Authority::load(dir.path())
                 .unwrap_or_else(|error| panic!("at step {step}: {error}"));

@@ -47,7 +47,7 @@ const ACCESS_DENIED: u8 = 49;
 const DECRYPT_ERROR: u8 = 51;
 
 /// The policy that allows shared certificates.
-const SHARED: Policy = Policy {
+const SHARED_POLICY: Policy = Policy {
     shared_certificate: true,
     crl_required: false,
 };
@@ -127,18 +127,18 @@ fn accepts_claim(
 }
 
 /// Validates a chain as client and as server, and checks that both agree.
-fn judged(trust: &Trust, chain: &[CertificateDer<'_>]) -> Result<Peer, Rejection> {
-    judged_at(trust, chain, clock::wall_now())
+fn authenticate(trust: &Trust, chain: &[CertificateDer<'_>]) -> Result<Peer, Rejection> {
+    authenticate_at(trust, chain, clock::wall_now())
 }
 
-fn judged_at(
+fn authenticate_at(
     trust: &Trust,
     chain: &[CertificateDer<'_>],
     now: SystemTime,
 ) -> Result<Peer, Rejection> {
     let now = unix_time(now);
-    let server = trust.judge(chain, Role::Dialled, now);
-    let client = trust.judge(chain, Role::Dialler, now);
+    let server = trust.authenticate(chain, Role::Dialled, now);
+    let client = trust.authenticate(chain, Role::Dialler, now);
 
     match (&server, &client) {
         (Ok(a), Ok(b)) => assert_eq!(a, b),
@@ -148,7 +148,7 @@ fn judged_at(
     server
 }
 
-fn refused(
+fn assert_refused(
     result: Result<Peer, Rejection>,
     kind: RejectionKind,
     alert: u8,
@@ -170,13 +170,13 @@ fn refused(
 }
 
 fn assert_revoked(trust: &Trust, chain: &[CertificateDer<'_>]) {
-    let result = judged(trust, chain);
-    refused(result, RejectionKind::Revoked, CERTIFICATE_REVOKED, &[]);
+    let result = authenticate(trust, chain);
+    assert_refused(result, RejectionKind::Revoked, CERTIFICATE_REVOKED, &[]);
 }
 
 fn assert_unknown_issuer(trust: &Trust, chain: &[CertificateDer<'_>]) {
-    let result = judged(trust, chain);
-    refused(result, RejectionKind::UnknownIssuer, UNKNOWN_CA, &[]);
+    let result = authenticate(trust, chain);
+    assert_refused(result, RejectionKind::UnknownIssuer, UNKNOWN_CA, &[]);
 }
 
 /// The parameters of a certificate authority without constraints.
@@ -196,11 +196,11 @@ fn copy_key(key: &KeyPair) -> KeyPair {
 }
 
 /// A certificate authority that signs any certificate, valid or not.
-struct Anything {
+struct TestCa {
     issuer: CertifiedIssuer<'static, KeyPair>,
 }
 
-impl Anything {
+impl TestCa {
     fn new(name: &str) -> Self {
         Self::with_key(name, KeyPair::generate().unwrap())
     }

@@ -5,49 +5,53 @@ use rcgen::{PKCS_ECDSA_P256_SHA256, SigningKey as _, date_time_ymd};
 use super::*;
 
 /// A customised root with the given key.
-fn edition(key: &KeyPair, name: &str, change: impl FnOnce(&mut CertificateParams)) -> Anything {
-    Anything::root(authority_named(name, change), copy_key(key))
+fn root_with_key(key: &KeyPair, name: &str, change: impl FnOnce(&mut CertificateParams)) -> TestCa {
+    TestCa::root(customised_params(name, change), copy_key(key))
 }
 
-fn below(root: &Anything, name: &str, change: impl FnOnce(&mut CertificateParams)) -> Anything {
-    root.certify(authority_named(name, change), new_key())
+fn intermediate_below(
+    root: &TestCa,
+    name: &str,
+    change: impl FnOnce(&mut CertificateParams),
+) -> TestCa {
+    root.certify(customised_params(name, change), new_key())
 }
 
-fn authority_named(name: &str, change: impl FnOnce(&mut CertificateParams)) -> CertificateParams {
+fn customised_params(name: &str, change: impl FnOnce(&mut CertificateParams)) -> CertificateParams {
     let mut params = ca_params(name);
     change(&mut params);
     params
 }
 
 /// The trust of a node with these authorities in its CA file.
-fn trusting(authorities: &[&Anything]) -> Trust {
+fn trusting(authorities: &[&TestCa]) -> Trust {
     let (leaf, key) = authorities[0].leaf_and_key(|_| {});
     let ca: String = authorities.iter().map(|ca| ca.pem()).collect();
     trust(&load_identity(&ca, &[leaf], &key))
 }
 
-fn until(year: i32) -> impl FnOnce(&mut CertificateParams) {
+fn valid_until(year: i32) -> impl FnOnce(&mut CertificateParams) {
     move |authority| {
         authority.not_before = date_time_ymd(2016, 1, 1);
         authority.not_after = date_time_ymd(year, 1, 1);
     }
 }
 
-fn end_of(year: i32) -> SystemTime {
+fn start_of_year(year: i32) -> SystemTime {
     date_time_ymd(year, 1, 1).into()
 }
 
 #[test]
-fn a_signature_teaches_no_intermediate_that_is_invented_or_revoked() {
-    let root = Anything::new("root");
+fn no_invented_or_revoked_intermediate_is_learned_from_a_signature() {
+    let root = TestCa::new("root");
     let list = revocation::list(&root, &[2]);
     let identity = root.identity_with_lists(&list);
 
-    let invented = below(&Anything::new("root"), "invented", |_| {});
-    let revoked = below(&root, "revoked", |authority| {
+    let invented = intermediate_below(&TestCa::new("root"), "invented", |_| {});
+    let revoked = intermediate_below(&root, "revoked", |authority| {
         authority.serial_number = Some(vec![2].into());
     });
-    let current = below(&root, "current", |_| {});
+    let current = intermediate_below(&root, "current", |_| {});
 
     let new_authorities = std::sync::Arc::new(authorities::NewAuthorities::default());
     let policy = CRL_REQUIRED_POLICY;
@@ -62,125 +66,132 @@ fn a_signature_teaches_no_intermediate_that_is_invented_or_revoked() {
 }
 
 #[test]
-fn expired_and_repeated_intermediates_take_no_place_from_a_current_one() {
-    let root = Anything::new("root");
+fn expired_and_repeated_intermediates_do_not_displace_a_current_one() {
+    let root = TestCa::new("root");
     let identity = root.identity(|_| {});
-    let current = below(&root, "current", |_| {}).der();
+    let current = intermediate_below(&root, "current", |_| {}).der();
 
-    let mut presented: Vec<_> = (0..authorities::SHOWN_MAX)
-        .map(|number| below(&root, &format!("old-{number}"), until(2020)))
+    let mut presented: Vec<_> = (0..authorities::PEER_INTERMEDIATES_MAX)
+        .map(|number| intermediate_below(&root, &format!("old-{number}"), valid_until(2020)))
         .map(|expired| expired.der())
         .collect();
     presented.extend([current.clone(), current.clone()]);
 
-    let new = identity.new_authorities(presented.clone(), end_of(2021));
+    let new = identity.new_authorities(presented.clone(), start_of_year(2021));
     assert_eq!(new, [current]);
 
     let identity = identity.with_authorities(new);
-    assert!(identity.new_authorities(presented, end_of(2021)).is_empty());
+    assert!(
+        identity
+            .new_authorities(presented, start_of_year(2021))
+            .is_empty()
+    );
 }
 
 #[test]
-fn a_certificate_ends_with_the_first_authority_above_it() {
-    let root = Anything::root(authority_named("r", until(3000)), new_key());
-    let long = below(&root, "long", until(3100));
-    let short = below(&root, "short", until(2500));
+fn a_chain_expires_with_its_earliest_certificate() {
+    let root = TestCa::root(customised_params("r", valid_until(3000)), new_key());
+    let long = intermediate_below(&root, "long", valid_until(3100));
+    let short = intermediate_below(&root, "short", valid_until(2500));
     let local = trusting(&[&root]);
 
     for (issuer, end) in [(&long, 3000), (&short, 2500)] {
         let chain = issuer.chain(|_| {});
-        assert_eq!(judged(&local, &chain).unwrap().not_after, end_of(end));
+        assert_eq!(
+            authenticate(&local, &chain).unwrap().not_after,
+            start_of_year(end)
+        );
     }
 
-    let peer = judged(&local, &[root.leaf(until(2100))]).unwrap();
-    assert_eq!(peer.not_after, end_of(2100));
+    let peer = authenticate(&local, &[root.leaf(valid_until(2100))]).unwrap();
+    assert_eq!(peer.not_after, start_of_year(2100));
 }
 
 #[test]
-fn nobody_is_let_in_below_a_root_outside_its_time_unless_that_was_renewed() {
+fn no_peer_is_admitted_below_a_root_outside_its_validity_unless_it_was_renewed() {
     let key = new_key();
-    let old = edition(&key, "root", until(2026));
-    let early = edition(&key, "root", |root| {
+    let old = root_with_key(&key, "root", valid_until(2026));
+    let early = root_with_key(&key, "root", |root| {
         root.not_before = date_time_ymd(3000, 1, 1);
     });
-    let renewed = edition(&key, "root", until(3000));
-    let other = Anything::new("other");
+    let renewed = root_with_key(&key, "root", valid_until(3000));
+    let other = TestCa::new("other");
     let peer = [old.leaf(|_| {})];
 
-    refused(
-        judged(&trusting(&[&other, &old]), &peer),
+    assert_refused(
+        authenticate(&trusting(&[&other, &old]), &peer),
         RejectionKind::Expired,
         CERTIFICATE_EXPIRED,
         &["or an issuer of it, expired"],
     );
-    refused(
-        judged(&trusting(&[&early]), &peer),
+    assert_refused(
+        authenticate(&trusting(&[&early]), &peer),
         RejectionKind::NotYetValid,
         CERTIFICATE_EXPIRED,
         &["or an issuer of it, is valid from"],
     );
 
     for roots in [[&old, &renewed], [&renewed, &old]] {
-        let authenticated = judged(&trusting(&roots), &peer).unwrap();
-        assert_eq!(authenticated.not_after, end_of(3000));
+        let authenticated = authenticate(&trusting(&roots), &peer).unwrap();
+        assert_eq!(authenticated.not_after, start_of_year(3000));
     }
 }
 
 #[test]
-fn an_authority_in_the_ca_file_ends_with_its_root_there_and_alone_counts_by_itself() {
-    let root = Anything::root(authority_named("r", until(2026)), new_key());
-    let intermediate = below(&root, "below", |_| {});
+fn an_intermediate_in_the_ca_file_expires_with_its_root_only_if_that_is_listed_too() {
+    let root = TestCa::root(customised_params("r", valid_until(2026)), new_key());
+    let intermediate = intermediate_below(&root, "below", |_| {});
     let peer = [intermediate.leaf(|_| {})];
 
     for both in [[&root, &intermediate], [&intermediate, &root]] {
-        refused(
-            judged(&trusting(&both), &peer),
+        assert_refused(
+            authenticate(&trusting(&both), &peer),
             RejectionKind::Expired,
             CERTIFICATE_EXPIRED,
             &[],
         );
     }
-    assert!(judged(&trusting(&[&intermediate]), &peer).is_ok());
+    assert!(authenticate(&trusting(&[&intermediate]), &peer).is_ok());
 }
 
 #[test]
 fn two_authorities_that_certified_each_other_both_count() {
     let first_key = new_key();
     let second_key = new_key();
-    let first = edition(&first_key, "one", |_| {});
-    let second = edition(&second_key, "two", |_| {});
+    let first = root_with_key(&first_key, "one", |_| {});
+    let second = root_with_key(&second_key, "two", |_| {});
     let first_by_second = second.certify(ca_params("one"), first_key);
     let second_by_first = first.certify(ca_params("two"), second_key);
 
     let local = trusting(&[&first_by_second, &second_by_first]);
 
-    assert!(judged(&local, &[first.leaf(|_| {})]).is_ok());
-    assert!(judged(&local, &[second.leaf(|_| {})]).is_ok());
+    assert!(authenticate(&local, &[first.leaf(|_| {})]).is_ok());
+    assert!(authenticate(&local, &[second.leaf(|_| {})]).is_ok());
 }
 
 #[test]
 fn an_authority_issues_no_more_than_those_above_it_allow() {
     let mut params = ca_params("r");
     params.is_ca = IsCa::Ca(BasicConstraints::Constrained(0));
-    let root = Anything::root(params, new_key());
+    let root = TestCa::root(params, new_key());
     let local = trusting(&[&root]);
-    assert!(judged(&local, &[root.leaf(|_| {})]).is_ok());
+    assert!(authenticate(&local, &[root.leaf(|_| {})]).is_ok());
 
-    let chain = below(&root, "beyond", |_| {}).chain(|_| {});
-    refused(
-        judged(&local, &chain),
+    let chain = intermediate_below(&root, "beyond", |_| {}).chain(|_| {});
+    assert_refused(
+        authenticate(&local, &chain),
         RejectionKind::Malformed,
         CERTIFICATE_UNKNOWN,
         &["pathlen"],
     );
 
-    let root = Anything::new("root");
-    let signer = below(&root, "signer", |signer| {
+    let root = TestCa::new("root");
+    let signer = intermediate_below(&root, "signer", |signer| {
         signer.key_usages = vec![KeyUsagePurpose::DigitalSignature];
     });
     let chain = signer.chain(|_| {});
-    refused(
-        judged(&trusting(&[&root]), &chain),
+    assert_refused(
+        authenticate(&trusting(&[&root]), &chain),
         RejectionKind::Malformed,
         CERTIFICATE_UNKNOWN,
         &["keyCertSign"],
@@ -188,10 +199,10 @@ fn an_authority_issues_no_more_than_those_above_it_allow() {
 }
 
 #[test]
-fn a_claim_outlives_its_root_but_none_was_signed_below_one_that_had_ended() {
+fn a_claim_outlives_its_root_unless_its_certificate_starts_after_the_root_expired() {
     let key = new_key();
-    let valid = edition(&key, "root", |_| {});
-    let expired = edition(&key, "root", until(2020));
+    let valid = root_with_key(&key, "root", |_| {});
+    let expired = root_with_key(&key, "root", valid_until(2020));
     let local = trusting(&[&expired]);
 
     for (year, is_valid) in [(2019, true), (2021, false)] {
@@ -204,7 +215,7 @@ fn a_claim_outlives_its_root_but_none_was_signed_below_one_that_had_ended() {
         assert_eq!(is_accepted, is_valid, "{year}");
         assert_eq!(local.has_issued(&id("a"), &chain), is_valid, "{year}");
 
-        let has_unknown_root = local.is_of_unknown_root(&id("a"), &chain);
+        let has_unknown_root = local.has_unknown_root(&id("a"), &chain);
         assert_eq!(has_unknown_root, !is_valid, "not forged: {year}");
     }
 }
@@ -223,7 +234,7 @@ fn element_lengths(der: &[u8]) -> (usize, usize) {
 }
 
 /// The elements that a DER element contains.
-fn within(der: &[u8]) -> Vec<Vec<u8>> {
+fn child_elements(der: &[u8]) -> Vec<Vec<u8>> {
     let (header_len, _) = element_lengths(der);
     let mut rest = &der[header_len..];
 
@@ -238,37 +249,37 @@ fn within(der: &[u8]) -> Vec<Vec<u8>> {
 }
 
 /// Signs a structure again, with only the elements that `keep` selects.
-fn signed_again(der: &[u8], keep: &[usize], key: &KeyPair) -> Vec<u8> {
+fn sign_subset(der: &[u8], keep: &[usize], key: &KeyPair) -> Vec<u8> {
     assert_eq!(key.algorithm(), &PKCS_ECDSA_P256_SHA256);
-    let [signed_part, algorithm, _] = <[Vec<u8>; 3]>::try_from(within(der)).unwrap();
+    let [signed_part, algorithm, _] = <[Vec<u8>; 3]>::try_from(child_elements(der)).unwrap();
 
-    let fields = within(&signed_part);
+    let fields = child_elements(&signed_part);
     let subset: Vec<_> = keep
         .iter()
         .flat_map(|index| fields[*index].clone())
         .collect();
-    let signed_part = x509::wrapped(0x30, &subset);
+    let signed_part = x509::encode_der(0x30, &subset);
 
     let signature = [&[0][..], &key.sign(&signed_part).unwrap()].concat();
-    let signature = x509::wrapped(0x03, &signature);
-    x509::wrapped(0x30, &[signed_part, algorithm, signature].concat())
+    let signature = x509::encode_der(0x03, &signature);
+    x509::encode_der(0x30, &[signed_part, algorithm, signature].concat())
 }
 
 #[test]
 fn a_root_of_version_1_is_an_authority() {
-    let ca = Anything::new("one");
+    let ca = TestCa::new("one");
     // Drop the version and the extensions: the first and the last of eight fields.
-    let old_root = signed_again(&ca.der(), &[1, 2, 3, 4, 5, 6], ca.issuer.key());
+    let old_root = sign_subset(&ca.der(), &[1, 2, 3, 4, 5, 6], ca.issuer.key());
     let (leaf, key) = ca.leaf_and_key(|_| {});
 
     let local = load_identity(&pem::encode("CERTIFICATE", &old_root), &[leaf], &key);
 
-    assert!(judged(&trust(&local), &[ca.leaf(|_| {})]).is_ok());
+    assert!(authenticate(&trust(&local), &[ca.leaf(|_| {})]).is_ok());
 }
 
 #[test]
-fn a_list_counts_without_a_number_and_a_next_one_announced() {
-    let ca = Anything::new("one");
+fn a_list_applies_without_a_number_or_a_next_update() {
+    let ca = TestCa::new("one");
     let revoked = ca.leaf(|leaf| leaf.serial_number = Some(vec![2].into()));
     let params = rcgen::CertificateRevocationListParams {
         this_update: date_time_ymd(2026, 1, 1),
@@ -287,7 +298,7 @@ fn a_list_counts_without_a_number_and_a_next_one_announced() {
 
     // The fields are: version, algorithm, issuer, this update, next update, entries, extensions.
     for (keep, number) in [(&[0, 1, 2, 3, 5, 6][..], "0x07"), (&[1, 2, 3, 5], "none")] {
-        let der = signed_again(signed.der(), keep, ca.issuer.key());
+        let der = sign_subset(signed.der(), keep, ca.issuer.key());
         let local = ca.identity_with_lists(&pem::encode("X509 CRL", &der));
 
         let list = &local.lists()[0];
@@ -299,31 +310,35 @@ fn a_list_counts_without_a_number_and_a_next_one_announced() {
 
 #[test]
 fn the_current_certificate_of_a_renewed_intermediate_is_sent() {
-    let root = Anything::new("root");
+    let root = TestCa::new("root");
     let key = new_key();
-    let [old, new] = [2026, 3000]
-        .map(|year| root.certify(authority_named("below", until(year)), copy_key(&key)));
+    let [old, new] = [2026, 3000].map(|year| {
+        root.certify(
+            customised_params("below", valid_until(year)),
+            copy_key(&key),
+        )
+    });
 
     for file in [[&root, &old, &new], [&root, &new, &old]] {
-        let ca_file = file.map(Anything::der);
-        let sent = authorities::as_sent(vec![new.leaf(|_| {})], &ca_file);
-        judged(&trusting(&[&root]), &sent).unwrap();
+        let ca_file = file.map(TestCa::der);
+        let sent = authorities::chain_to_send(vec![new.leaf(|_| {})], &ca_file);
+        authenticate(&trusting(&[&root]), &sent).unwrap();
     }
 }
 
 #[test]
 fn a_chain_below_a_former_root_of_the_same_name_is_unknown_and_verifies_nothing() {
-    let former = edition(&new_key(), "root", |_| {});
+    let former = root_with_key(&new_key(), "root", |_| {});
     let signer = Signer::new(&former.identity(|_| {}));
     let chain = signer.chain();
     let signature = signer.sign(b"m").unwrap();
 
     for algorithm in [&PKCS_ECDSA_P256_SHA256, &rcgen::PKCS_ED25519] {
         let key = KeyPair::generate_for(algorithm).unwrap();
-        let local = trusting(&[&edition(&key, "root", |_| {})]);
+        let local = trusting(&[&root_with_key(&key, "root", |_| {})]);
 
-        assert!(local.is_of_unknown_root(&id("a"), &chain), "{algorithm:?}");
-        assert!(!local.is_of_unknown_root(&id("b"), &chain));
+        assert!(local.has_unknown_root(&id("a"), &chain), "{algorithm:?}");
+        assert!(!local.has_unknown_root(&id("b"), &chain));
         assert!(!local.has_issued(&id("a"), &chain));
         assert!(!local.verify_claim((&id("a"), None), &chain, b"m", &signature));
     }

@@ -12,12 +12,12 @@ fn request(change: impl FnOnce(&mut CertificateParams), key: &KeyPair) -> Vec<u8
     params.serialize_request(key).unwrap().der().to_vec()
 }
 
-fn pem_of(der: &[u8]) -> Vec<u8> {
+fn request_pem(der: &[u8]) -> Vec<u8> {
     pem::encode("CERTIFICATE REQUEST", der).into_bytes()
 }
 
 #[test]
-fn every_kind_of_key_that_peers_know_is_certified_as_itself() {
+fn every_supported_kind_of_key_is_certified() {
     let authority = authority();
 
     for algorithm in [
@@ -26,7 +26,7 @@ fn every_kind_of_key_that_peers_know_is_certified_as_itself() {
         &rcgen::PKCS_ED25519,
     ] {
         let key = KeyPair::generate_for(algorithm).unwrap();
-        let request = pem_of(&request(|_| {}, &key));
+        let request = request_pem(&request(|_| {}, &key));
 
         let certificate = authority.sign_csr(&request, &id("a")).unwrap();
 
@@ -39,7 +39,7 @@ fn every_kind_of_key_that_peers_know_is_certified_as_itself() {
 }
 
 #[test]
-fn a_request_whose_extensions_nobody_knows_is_signed_all_the_same() {
+fn a_request_with_unknown_extensions_is_signed_without_them() {
     let unknown_oid = [1, 3, 6, 1, 4, 1, 99999, 1];
     let mut unknown = CustomExtension::from_oid_content(&unknown_oid, vec![5, 0]);
     unknown.set_criticality(true);
@@ -51,10 +51,10 @@ fn a_request_whose_extensions_nobody_knows_is_signed_all_the_same() {
     params.custom_extensions = vec![unknown];
     let request = params.serialize_request(&new_key()).unwrap();
 
-    let certificate = authority().sign_csr(&pem_of(request.der()), &id("a"));
+    let certificate = authority().sign_csr(&request_pem(request.der()), &id("a"));
 
     let der = first_certificate(&certificate.unwrap().pem());
-    let leaf = x509::facts(&der).unwrap();
+    let leaf = x509::parse_certificate(&der).unwrap();
     assert!(!leaf.is_ca);
     assert!(leaf.may_sign);
     assert!(leaf.has_purposes);
@@ -63,17 +63,17 @@ fn a_request_whose_extensions_nobody_knows_is_signed_all_the_same() {
         "spiffe://edge/node/a"
     );
     assert_eq!(
-        x509::parse(&der).unwrap().extensions().len(),
+        x509::decode(&der).unwrap().extensions().len(),
         4,
         "two usages, the one name, and the authority's key identifier"
     );
 }
 
 #[test]
-fn a_changed_or_cut_request_is_refused_and_never_panics() {
+fn a_changed_or_truncated_request_is_refused_and_never_panics() {
     let authority = authority();
     let key = new_key();
-    let sign = |der: &[u8]| authority.sign_csr(&pem_of(der), &id("a"));
+    let sign = |der: &[u8]| authority.sign_csr(&request_pem(der), &id("a"));
     let valid = request(|params| params.subject_alt_names = vec![uri("x:y")], &key);
     assert!(sign(&valid).is_ok());
 
@@ -90,7 +90,7 @@ fn a_changed_or_cut_request_is_refused_and_never_panics() {
             };
 
             assert!(!signed_range.contains(&offset), "changed at {offset}");
-            let leaf = x509::facts(&first_certificate(&certificate.pem())).unwrap();
+            let leaf = x509::parse_certificate(&first_certificate(&certificate.pem())).unwrap();
             assert_eq!(leaf.key, key.public_key_raw(), "changed at {offset}");
         }
     }
@@ -118,7 +118,7 @@ fn signed_range(der: &[u8]) -> Range<usize> {
 
 #[test]
 #[cfg(unix)]
-fn a_weak_key_is_refused_though_it_proves_itself() {
+fn a_weak_key_is_refused_despite_its_proof_of_possession() {
     use std::process::Command;
 
     if !skip::require_openssl() {
@@ -152,7 +152,7 @@ fn a_weak_key_is_refused_though_it_proves_itself() {
 }
 
 #[test]
-fn a_serial_number_has_many_spellings_and_one_meaning() {
+fn a_serial_number_is_accepted_in_several_spellings() {
     let authority = authority();
     authority.issue(&id("a")).unwrap();
     let serial = authority.issued()[0].serial.clone();
@@ -218,7 +218,7 @@ fn the_newest_of_many_issued_within_a_second_is_known() {
             .renew_certificate(&id("a"), Validity::days(90))
             .unwrap();
 
-        let key_of = |der: &CertificateDer<'_>| x509::facts(der).unwrap().key;
+        let key_of = |der: &CertificateDer<'_>| x509::parse_certificate(der).unwrap().key;
         let der = first_certificate(&renewed.pem());
         assert_eq!(key_of(&der), key_of(&identity.chain()[0]));
     }
@@ -230,7 +230,7 @@ fn the_newest_of_many_issued_within_a_second_is_known() {
 }
 
 #[test]
-fn the_record_survives_its_directory_and_a_damaged_file_is_named() {
+fn issued_certificates_are_restored_from_the_directory_and_a_damaged_file_is_named() {
     let dir = tempfile::tempdir().unwrap();
     let authority = authority();
     for node in ["a", "b"] {

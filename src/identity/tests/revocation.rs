@@ -18,25 +18,25 @@ fn a_revoked_certificate_is_refused_in_every_role() {
     let a = authority.issue(&id("a")).unwrap();
     let b = authority.issue(&id("b")).unwrap();
     let c = authority.issue(&id("c")).unwrap();
-    assert!(judged(&trust(&a), b.chain()).is_ok());
+    assert!(authenticate(&trust(&a), b.chain()).is_ok());
 
     authority.revoke(&b).unwrap();
-    assert!(judged(&trust(&a), b.chain()).is_ok(), "a has no list");
+    assert!(authenticate(&trust(&a), b.chain()).is_ok(), "a has no list");
 
     let a = a.with_crl_pem(&authority.crl_pem()).unwrap();
-    refused(
-        judged(&trust(&a), b.chain()),
+    assert_refused(
+        authenticate(&trust(&a), b.chain()),
         RejectionKind::Revoked,
         CERTIFICATE_REVOKED,
         &["spiffe://edge/node/b", "revoked"],
     );
-    refused(
-        trust(&a).judge(b.chain(), Role::Signer, unix_time(clock::wall_now())),
+    assert_refused(
+        trust(&a).authenticate(b.chain(), Role::Signer, unix_time(clock::wall_now())),
         RejectionKind::Revoked,
         CERTIFICATE_REVOKED,
         &[],
     );
-    assert!(judged(&trust(&a), c.chain()).is_ok());
+    assert!(authenticate(&trust(&a), c.chain()).is_ok());
 
     let d = authority.issue(&id("d")).unwrap();
     // A new identity includes the current list.
@@ -44,7 +44,7 @@ fn a_revoked_certificate_is_refused_in_every_role() {
 }
 
 #[test]
-fn an_older_list_never_takes_the_place_of_a_newer_one() {
+fn an_older_list_never_replaces_a_newer_one() {
     let authority = authority();
     let a = authority.issue(&id("a")).unwrap();
     let b = authority.issue(&id("b")).unwrap();
@@ -67,9 +67,9 @@ fn an_older_list_never_takes_the_place_of_a_newer_one() {
     }
     assert_revoked(&trust(&a_new), b.chain());
 
-    let error = error_text(with_lists(&a, &old).check_successor(&a_new));
+    let error = error_text(with_lists(&a, &old).check_replacement(&a_new));
     assert!(error.contains("is older than"), "{error}");
-    assert!(a_new.check_successor(&a).is_ok());
+    assert!(a_new.check_replacement(&a).is_ok());
 }
 
 #[test]
@@ -86,11 +86,11 @@ fn an_authority_without_a_list_revokes_nothing_while_another_has_one() {
     let local = trust(&bundle.with_crl_pem(&old.crl_pem()).unwrap());
 
     assert_revoked(&local, revoked.chain());
-    assert!(judged(&local, valid.chain()).is_ok());
+    assert!(authenticate(&local, valid.chain()).is_ok());
 }
 
 /// An intermediate authority below `root`, with the serial number 5.
-fn below(root: &Anything) -> Anything {
+fn intermediate_below(root: &TestCa) -> TestCa {
     let mut params = ca_params("below");
     params.key_usages = vec![KeyUsagePurpose::KeyCertSign, KeyUsagePurpose::CrlSign];
     params.serial_number = Some(vec![5].into());
@@ -99,9 +99,9 @@ fn below(root: &Anything) -> Anything {
 
 #[test]
 fn a_list_counts_whichever_authorities_the_ca_file_has() {
-    let root = Anything::new("root");
-    let intermediate = below(&root);
-    let (leaf, key) = root.leaf_and_key(serial(1));
+    let root = TestCa::new("root");
+    let intermediate = intermediate_below(&root);
+    let (leaf, key) = root.leaf_and_key(with_serial(1));
     let chain = [leaf];
 
     for ca in [
@@ -111,18 +111,18 @@ fn a_list_counts_whichever_authorities_the_ca_file_has() {
         let node = load_identity(&ca.concat(), &chain, &key);
         let local = trust(&with_lists(&node, list(&intermediate, &[2])));
 
-        assert_revoked(&local, &intermediate.chain(serial(2)));
-        assert!(judged(&local, &intermediate.chain(serial(3))).is_ok());
+        assert_revoked(&local, &intermediate.chain(with_serial(2)));
+        assert!(authenticate(&local, &intermediate.chain(with_serial(3))).is_ok());
     }
 }
 
 #[test]
-fn nobody_is_let_in_by_an_authority_that_was_revoked() {
-    let root = Anything::new("root");
-    let intermediate = below(&root);
-    let chain = intermediate.chain(serial(3));
+fn no_peer_is_admitted_below_a_revoked_authority() {
+    let root = TestCa::new("root");
+    let intermediate = intermediate_below(&root);
+    let chain = intermediate.chain(with_serial(3));
     let local = root.identity(|_| {});
-    assert!(judged(&trust(&local), &chain).is_ok());
+    assert!(authenticate(&trust(&local), &chain).is_ok());
 
     let local = local.with_crl_pem(list(&root, &[5]).as_bytes()).unwrap();
     assert_revoked(&trust(&local), &chain);
@@ -130,26 +130,26 @@ fn nobody_is_let_in_by_an_authority_that_was_revoked() {
     // Only the leaf's issuer is required to have a list.
     let local = root.identity_with_lists(&list(&root, &[9]));
     let strict = Trust::new(&local, CRL_REQUIRED_POLICY).unwrap();
-    assert!(judged(&strict, &chain).is_err());
+    assert!(authenticate(&strict, &chain).is_err());
 }
 
 #[test]
-fn a_list_about_authorities_alone_stands_beside_that_about_nodes() {
-    let root = Anything::new("root");
-    let intermediate = below(&root);
-    let via_intermediate = intermediate.chain(serial(3));
+fn a_list_scoped_to_authorities_applies_alongside_the_list_for_nodes() {
+    let root = TestCa::new("root");
+    let intermediate = intermediate_below(&root);
+    let via_intermediate = intermediate.chain(with_serial(3));
     let node_list = list(&root, &[2]);
-    let scope = point("http://ca.example/cas", Some(CrlScope::CaCertsOnly));
-    let authority_list = made(&root, 9, &[5, 7], Some(scope));
+    let scope = distribution_point("http://ca.example/cas", Some(CrlScope::CaCertsOnly));
+    let authority_list = build_list(&root, 9, &[5, 7], Some(scope));
 
     for lists in [[&node_list, &authority_list], [&authority_list, &node_list]] {
         let local = root.identity_with_lists(&lists.map(String::as_str).concat());
 
         assert_eq!(local.lists().len(), 2);
-        assert_revoked(&trust(&local), &[root.leaf(serial(2))]);
+        assert_revoked(&trust(&local), &[root.leaf(with_serial(2))]);
         assert_revoked(&trust(&local), &via_intermediate);
         assert!(
-            judged(&trust(&local), &[root.leaf(serial(7))]).is_ok(),
+            authenticate(&trust(&local), &[root.leaf(with_serial(7))]).is_ok(),
             "that number is an authority's"
         );
     }
@@ -157,8 +157,8 @@ fn a_list_about_authorities_alone_stands_beside_that_about_nodes() {
     // A list that covers only authorities does not satisfy the requirement.
     let local = root.identity_with_lists(&authority_list);
     let strict = Trust::new(&local, CRL_REQUIRED_POLICY).unwrap();
-    refused(
-        judged(&strict, &[root.leaf(serial(8))]),
+    assert_refused(
+        authenticate(&strict, &[root.leaf(with_serial(8))]),
         RejectionKind::NoList,
         UNKNOWN_CA,
         &[],
@@ -166,9 +166,9 @@ fn a_list_about_authorities_alone_stands_beside_that_about_nodes() {
 }
 
 /// A leaf with the given serial number, and with a CRL distribution point if there is a `uri`.
-fn leaf_with_point(ca: &Anything, number: u8, uri: Option<&str>) -> CertificateDer<'static> {
+fn leaf_with_point(ca: &TestCa, number: u8, uri: Option<&str>) -> CertificateDer<'static> {
     ca.leaf(|leaf| {
-        serial(number)(leaf);
+        with_serial(number)(leaf);
         if let Some(uri) = uri {
             let uris = vec![uri.into()];
             leaf.crl_distribution_points = vec![rcgen::CrlDistributionPoint { uris }];
@@ -177,15 +177,20 @@ fn leaf_with_point(ca: &Anything, number: u8, uri: Option<&str>) -> CertificateD
 }
 
 #[test]
-fn a_list_counts_wherever_it_and_a_certificate_say_that_lists_are_published() {
-    let ca = Anything::new("one");
+fn a_list_applies_regardless_of_distribution_points() {
+    let ca = TestCa::new("one");
 
     for list_point in [
         None,
         Some("https://ca.example/1.0/crl"),
         Some("ldap://dir.example/cn=edge"),
     ] {
-        let list = made(&ca, 7, &[2], list_point.map(|uri| point(uri, None)));
+        let list = build_list(
+            &ca,
+            7,
+            &[2],
+            list_point.map(|uri| distribution_point(uri, None)),
+        );
         let local = ca.identity_with_lists(&list);
 
         for leaf_point in [
@@ -200,7 +205,7 @@ fn a_list_counts_wherever_it_and_a_certificate_say_that_lists_are_published() {
 
                 assert_revoked(&local, &[revoked]);
                 assert!(
-                    judged(&local, &[valid]).is_ok(),
+                    authenticate(&local, &[valid]).is_ok(),
                     "{list_point:?} {leaf_point:?} {policy:?}"
                 );
             }
@@ -209,23 +214,23 @@ fn a_list_counts_wherever_it_and_a_certificate_say_that_lists_are_published() {
 }
 
 /// A list whose scope is the distribution point `uri`.
-fn scoped_list(ca: &Anything, uri: &str, number: u64, serials: &[u8]) -> String {
-    made(ca, number, serials, Some(point(uri, None)))
+fn scoped_list(ca: &TestCa, uri: &str, number: u64, serials: &[u8]) -> String {
+    build_list(ca, number, serials, Some(distribution_point(uri, None)))
 }
 
 /// Whether `local` admits each of the serial numbers 1 to 6.
-fn admitted_serials(local: &Identity, ca: &Anything) -> [bool; 6] {
+fn admitted_serials(local: &Identity, ca: &TestCa) -> [bool; 6] {
     let trust = trust(local);
-    [1, 2, 3, 4, 5, 6].map(|number| judged(&trust, &[ca.leaf(serial(number))]).is_ok())
+    [1, 2, 3, 4, 5, 6].map(|number| authenticate(&trust, &[ca.leaf(with_serial(number))]).is_ok())
 }
 
 #[test]
-fn each_of_several_lists_of_one_authority_counts_in_its_newest_edition() {
-    let ca = Anything::new("one");
+fn the_newest_list_of_each_scope_of_an_authority_applies() {
+    let ca = TestCa::new("one");
     let lists = [
         scoped_list(&ca, "http://ca/1", 5, &[1]),
         scoped_list(&ca, "http://ca/2", 900, &[2]),
-        made(&ca, 70, &[3], None),
+        build_list(&ca, 70, &[3], None),
     ];
     let local = ca.identity_with_lists(&lists.concat());
     let admitted = admitted_serials(&local, &ca);
@@ -248,17 +253,17 @@ fn each_of_several_lists_of_one_authority_counts_in_its_newest_edition() {
     assert_eq!(admitted_serials(&reloaded, &ca), admitted);
 
     // Each list is announced, and the newest also under the id that version 0.1 knows.
-    let scope_ids: BTreeSet<_> = local.lists().iter().map(|list| list.part).collect();
+    let scope_ids: BTreeSet<_> = local.lists().iter().map(|list| list.scope_id).collect();
     assert_eq!(scope_ids.len(), 3);
     assert!(scope_ids.iter().all(|id| trust(&local).trusts_issuer(*id)));
 }
 
 /// Loads a list in which `field` has replaced the scope's `onlyContainsUserCerts`.
-fn load_with_scope_field(ca: &Anything, field: [u8; 3]) -> Result<Identity, Error> {
+fn load_with_scope_field(ca: &TestCa, field: [u8; 3]) -> Result<Identity, Error> {
     const ONLY_USER_CERTS: [u8; 3] = [0x81, 0x01, 0xff];
 
-    let scope = point("http://x/", Some(CrlScope::UserCertsOnly));
-    let mut der = first_crl(made(ca, 7, &[], Some(scope)).as_bytes());
+    let scope = distribution_point("http://x/", Some(CrlScope::UserCertsOnly));
+    let mut der = first_crl(build_list(ca, 7, &[], Some(scope)).as_bytes());
     let offset = der
         .windows(3)
         .position(|part| part == ONLY_USER_CERTS)
@@ -270,8 +275,8 @@ fn load_with_scope_field(ca: &Anything, field: [u8; 3]) -> Result<Identity, Erro
 }
 
 #[test]
-fn a_list_that_is_not_a_whole_one_about_certificates_is_refused_with_its_reason() {
-    let ca = Anything::new("one");
+fn a_list_with_an_unsupported_scope_is_refused_with_its_reason() {
+    let ca = TestCa::new("one");
 
     for (field, expected) in [
         ([0x84, 0x01, 0xff], "an indirect list"),
@@ -292,9 +297,9 @@ fn a_list_that_is_not_a_whole_one_about_certificates_is_refused_with_its_reason(
 
 #[test]
 fn the_list_of_an_issuer_below_the_root_counts() {
-    let root = Anything::new("root");
-    let intermediate = below(&root);
-    let (leaf, key) = intermediate.leaf_and_key(serial(1));
+    let root = TestCa::new("root");
+    let intermediate = intermediate_below(&root);
+    let (leaf, key) = intermediate.leaf_and_key(with_serial(1));
     let chain = [leaf, intermediate.der(), root.der()];
 
     let local = load_identity(&root.pem(), &chain, &key);
@@ -302,49 +307,49 @@ fn the_list_of_an_issuer_below_the_root_counts() {
     assert_usable(&local);
 
     let local = trust(&with_lists(&local, list(&intermediate, &[2])));
-    assert_revoked(&local, &intermediate.chain(serial(2)));
-    assert!(judged(&local, &intermediate.chain(serial(3))).is_ok());
+    assert_revoked(&local, &intermediate.chain(with_serial(2)));
+    assert!(authenticate(&local, &intermediate.chain(with_serial(3))).is_ok());
     assert!(
-        judged(&local, &[root.leaf(serial(2))]).is_ok(),
+        authenticate(&local, &[root.leaf(with_serial(2))]).is_ok(),
         "another issuer's number"
     );
 }
 
-fn identity_below(root: &Anything, intermediate: &Anything) -> Identity {
-    let (leaf, key) = intermediate.leaf_and_key(serial(1));
+fn identity_below(root: &TestCa, intermediate: &TestCa) -> Identity {
+    let (leaf, key) = intermediate.leaf_and_key(with_serial(1));
     load_identity(&root.pem(), &[leaf, intermediate.der()], &key)
 }
 
 #[test]
-fn the_list_of_the_former_intermediate_stays_in_force_after_renewals_under_another() {
-    let root = Anything::new("root");
-    let former = below(&root);
-    let next = below(&root);
+fn the_list_of_the_former_intermediate_stays_active_after_renewals_under_another() {
+    let root = TestCa::new("root");
+    let former = intermediate_below(&root);
+    let next = intermediate_below(&root);
     let first = with_lists(&identity_below(&root, &former), list(&former, &[2]));
 
     let renewed_once = identity_below(&root, &next).with_lists_of(&first);
     let renewed = identity_below(&root, &next).with_lists_of(&renewed_once);
 
     assert_eq!(renewed.lists(), first.lists(), "it is still passed on");
-    assert_revoked(&trust(&renewed), &former.chain(serial(2)));
+    assert_revoked(&trust(&renewed), &former.chain(with_serial(2)));
 
-    let updated = with_lists(&first, made(&former, 8, &[3], None));
+    let updated = with_lists(&first, build_list(&former, 8, &[3], None));
     let newer = &updated.lists()[0];
-    let outcome = renewed.with_list_of_peer(&newer.der, &newer.age);
-    assert!(matches!(outcome, ListOutcome::News(_)));
+    let outcome = renewed.with_list_of_peer(&newer.der, &newer.recency);
+    assert!(matches!(outcome, ListOutcome::Newer(_)));
 }
 
-fn serial(number: u8) -> impl FnOnce(&mut CertificateParams) {
+fn with_serial(number: u8) -> impl FnOnce(&mut CertificateParams) {
     move |leaf| leaf.serial_number = Some(vec![number].into())
 }
 
 /// A revocation list with one entry.
-pub(super) fn list(ca: &Anything, serial: &[u8]) -> String {
-    made(ca, 7, serial, None)
+pub(super) fn list(ca: &TestCa, serial: &[u8]) -> String {
+    build_list(ca, 7, serial, None)
 }
 
-fn made(
-    ca: &Anything,
+fn build_list(
+    ca: &TestCa,
     number: u64,
     serials: &[u8],
     point: Option<CrlIssuingDistributionPoint>,
@@ -369,7 +374,7 @@ fn list_entry(serial: u8) -> rcgen::RevokedCertParams {
     }
 }
 
-fn point(uri: &str, scope: Option<CrlScope>) -> CrlIssuingDistributionPoint {
+fn distribution_point(uri: &str, scope: Option<CrlScope>) -> CrlIssuingDistributionPoint {
     let distribution_point = rcgen::CrlDistributionPoint {
         uris: vec![uri.into()],
     };
@@ -381,9 +386,9 @@ fn point(uri: &str, scope: Option<CrlScope>) -> CrlIssuingDistributionPoint {
 
 #[test]
 fn two_keys_of_one_authority_name_each_have_their_list() {
-    let old = Anything::new("one");
-    let new = Anything::new("one");
-    let (leaf, key) = old.leaf_and_key(serial(9));
+    let old = TestCa::new("one");
+    let new = TestCa::new("one");
+    let (leaf, key) = old.leaf_and_key(with_serial(9));
     let ca = [old.pem(), new.pem()].concat();
     let local = load_identity(&ca, &[leaf], &key);
 
@@ -394,38 +399,38 @@ fn two_keys_of_one_authority_name_each_have_their_list() {
         let local = trust(&local);
 
         for (ca, revoked, accepted) in [(&old, 1, 2), (&new, 2, 1)] {
-            assert_revoked(&local, &[ca.leaf(serial(revoked))]);
-            assert!(judged(&local, &[ca.leaf(serial(accepted))]).is_ok());
+            assert_revoked(&local, &[ca.leaf(with_serial(revoked))]);
+            assert!(authenticate(&local, &[ca.leaf(with_serial(accepted))]).is_ok());
         }
     }
 }
 
 #[test]
-fn an_identity_may_follow_where_a_new_key_of_its_authority_has_begun_to_count_again() {
-    let old = Anything::new("one");
-    let new = Anything::new("one");
-    let (leaf, key) = new.leaf_and_key(serial(9));
+fn a_replacement_is_accepted_if_a_new_key_of_its_authority_restarts_the_list_numbers() {
+    let old = TestCa::new("one");
+    let new = TestCa::new("one");
+    let (leaf, key) = new.leaf_and_key(with_serial(9));
     let ca = [old.pem(), new.pem()].concat();
     let local = load_identity(&ca, &[leaf], &key);
-    let lists = [numbered(&old, 500), numbered(&new, 1)].concat();
+    let lists = [empty_list(&old, 500), empty_list(&new, 1)].concat();
     let local = local.with_crl_pem(lists.as_bytes()).unwrap();
 
-    local.check_successor(&local).unwrap();
+    local.check_replacement(&local).unwrap();
 }
 
 #[test]
-fn a_list_of_an_authority_that_is_not_known_here_counts_for_nobody_and_is_named() {
+fn a_list_of_an_unknown_authority_revokes_nothing_and_causes_a_warning() {
     let key = new_key();
     let same_key = copy_key(&key);
     // Certificates and lists are matched by the issuer's name: the same key is not enough.
-    let ca = Anything::with_key("one", key);
-    let renamed = Anything::with_key("two", same_key);
-    let renewed = Anything::new("one");
+    let ca = TestCa::with_key("one", key);
+    let renamed = TestCa::with_key("two", same_key);
+    let renewed = TestCa::new("one");
 
     for (other, name) in [(&renamed, "CN=two"), (&renewed, "CN=one")] {
         let local = ca.identity_with_lists(&list(other, &[1]));
 
-        assert!(judged(&trust(&local), &[ca.leaf(serial(1))]).is_ok());
+        assert!(authenticate(&trust(&local), &[ca.leaf(with_serial(1))]).is_ok());
         assert_eq!(local.lists().len(), 0);
         assert_eq!(local.warnings().len(), 1);
         let expected = format!("list of {name:?} has an unknown issuer");
@@ -434,17 +439,17 @@ fn a_list_of_an_authority_that_is_not_known_here_counts_for_nobody_and_is_named(
 }
 
 #[test]
-fn the_list_of_an_authority_below_the_root_counts_once_a_peer_shows_that_authority() {
-    let root = Anything::new("root");
-    let intermediate = below(&root);
+fn the_list_of_an_intermediate_applies_once_a_peer_presents_that_intermediate() {
+    let root = TestCa::new("root");
+    let intermediate = intermediate_below(&root);
     let local = root.identity_with_lists(&list(&intermediate, &[2]));
     assert_eq!(local.lists().len(), 0);
     assert_eq!(local.warnings().len(), 1);
 
     for policy in [Policy::default(), CRL_REQUIRED_POLICY] {
         let local = Trust::new(&local, policy).unwrap();
-        assert_revoked(&local, &intermediate.chain(serial(2)));
-        assert!(judged(&local, &intermediate.chain(serial(3))).is_ok());
+        assert_revoked(&local, &intermediate.chain(with_serial(2)));
+        assert!(authenticate(&local, &intermediate.chain(with_serial(3))).is_ok());
     }
 }
 
@@ -497,7 +502,7 @@ fn a_list_that_cannot_be_used_is_refused_at_loading() {
 #[test]
 fn a_list_with_empty_reasons_is_refused_without_panic() {
     // onlySomeReasons [3] as an empty BIT STRING has made parsers panic.
-    let ca = Anything::new("one");
+    let ca = TestCa::new("one");
 
     for reasons in [[0x83, 0x01, 0x00], [0x83, 0x01, 0xff], [0xa3, 0x01, 0x00]] {
         assert!(load_with_scope_field(&ca, reasons).is_err());
@@ -519,8 +524,8 @@ fn where_a_list_is_required_an_authority_without_one_is_not_trusted() {
 
     let without_lists = Trust::new(&local, CRL_REQUIRED_POLICY).unwrap();
     let peer = first.issue(&id("b")).unwrap();
-    refused(
-        judged(&without_lists, peer.chain()),
+    assert_refused(
+        authenticate(&without_lists, peer.chain()),
         RejectionKind::NoList,
         UNKNOWN_CA,
         &["has no revocation list here"],
@@ -531,11 +536,11 @@ fn where_a_list_is_required_an_authority_without_one_is_not_trusted() {
         .check_usable(CRL_REQUIRED_POLICY, clock::wall_now())
         .unwrap();
     let local_trust = Trust::new(&local, CRL_REQUIRED_POLICY).unwrap();
-    assert!(judged(&local_trust, peer.chain()).is_ok());
+    assert!(authenticate(&local_trust, peer.chain()).is_ok());
 
     let other_peer = second.issue(&id("c")).unwrap();
-    refused(
-        judged(&local_trust, other_peer.chain()),
+    assert_refused(
+        authenticate(&local_trust, other_peer.chain()),
         RejectionKind::NoList,
         UNKNOWN_CA,
         &[],
@@ -543,7 +548,7 @@ fn where_a_list_is_required_an_authority_without_one_is_not_trusted() {
 
     let both = local.with_crl_pem(&second.crl_pem()).unwrap();
     assert!(
-        judged(
+        authenticate(
             &Trust::new(&both, CRL_REQUIRED_POLICY).unwrap(),
             other_peer.chain()
         )
@@ -557,11 +562,11 @@ fn receive(identity: &Identity, der: &[u8]) -> ListOutcome {
 }
 
 fn is_invalid(identity: &Identity, der: &[u8]) -> bool {
-    matches!(receive(identity, der), ListOutcome::Bad(_))
+    matches!(receive(identity, der), ListOutcome::Invalid(_))
 }
 
 #[test]
-fn a_list_of_a_peer_is_taken_only_if_it_is_newer_and_good() {
+fn a_list_of_a_peer_is_accepted_only_if_it_is_newer_and_valid() {
     let authority = authority();
     let a = authority.issue(&id("a")).unwrap();
     let b = authority.issue(&id("b")).unwrap();
@@ -569,25 +574,25 @@ fn a_list_of_a_peer_is_taken_only_if_it_is_newer_and_good() {
     authority.revoke(&b).unwrap();
     let second = first_crl(&authority.crl_pem());
 
-    let ListOutcome::News(with_first) = receive(&a, &first) else {
+    let ListOutcome::Newer(with_first) = receive(&a, &first) else {
         panic!("a had none")
     };
-    let ListOutcome::News(with_second) = receive(&with_first, &second) else {
+    let ListOutcome::Newer(with_second) = receive(&with_first, &second) else {
         panic!("it is newer")
     };
     assert_revoked(&trust(&with_second), b.chain());
 
     for list in [&first, &second] {
         let outcome = receive(&with_second, list);
-        assert!(matches!(outcome, ListOutcome::Known));
+        assert!(matches!(outcome, ListOutcome::NotNewer));
     }
 
-    let announced = with_second.lists()[0].age.clone();
+    let announced = with_second.lists()[0].recency.clone();
     let outcome = with_first.with_list_of_peer(&second, &announced);
-    assert!(matches!(outcome, ListOutcome::News(_)));
+    assert!(matches!(outcome, ListOutcome::Newer(_)));
     let outcome = a.with_list_of_peer(&first, &announced);
     assert!(
-        matches!(outcome, ListOutcome::Bad(_)),
+        matches!(outcome, ListOutcome::Invalid(_)),
         "a newer one was promised"
     );
 
@@ -608,40 +613,40 @@ fn a_list_of_a_peer_is_taken_only_if_it_is_newer_and_good() {
 }
 
 #[test]
-fn ages_are_ordered_as_numbers_and_all_nodes_name_an_authority_alike() {
-    let ca = Anything::new("one");
+fn lists_are_ordered_by_number_and_all_nodes_agree_on_an_issuer_id() {
+    let ca = TestCa::new("one");
     let local = ca.identity(|_| {});
     let remote = ca.identity(|_| {});
 
     let mut previous = Bytes::new();
     for number in [0, 1, 9, 255, 256, 65_535, 1 << 40, u64::MAX] {
-        let list = numbered(&ca, number);
+        let list = empty_list(&ca, number);
         let local = with_lists(&local, &list).lists().remove(0);
         let remote = with_lists(&remote, &list).lists().remove(0);
 
         assert_eq!(local.issuer, remote.issuer);
-        assert_eq!(local.age, remote.age);
+        assert_eq!(local.recency, remote.recency);
         assert!(
-            local.age > previous,
+            local.recency > previous,
             "{number}: {:?} after {previous:?}",
-            local.age
+            local.recency
         );
-        previous = local.age;
+        previous = local.recency;
     }
 
-    let other = Anything::new("one").identity(|_| {});
+    let other = TestCa::new("one").identity(|_| {});
     assert!(
-        !trust(&other).trusts_issuer(here_issuer(&ca)),
+        !trust(&other).trusts_issuer(issuer_id_of(&ca)),
         "another key is another authority"
     );
-    assert!(trust(&remote).trusts_issuer(here_issuer(&ca)));
+    assert!(trust(&remote).trusts_issuer(issuer_id_of(&ca)));
 }
 
-fn here_issuer(ca: &Anything) -> u64 {
+fn issuer_id_of(ca: &TestCa) -> u64 {
     let identity = ca.identity_with_lists(&list(ca, &[1]));
     identity.lists()[0].issuer
 }
 
-fn numbered(ca: &Anything, number: u64) -> String {
-    made(ca, number, &[], None)
+fn empty_list(ca: &TestCa, number: u64) -> String {
+    build_list(ca, number, &[], None)
 }

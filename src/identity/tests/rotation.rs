@@ -8,7 +8,7 @@ use super::*;
 const FILES: [&str; 4] = ["ca.pem", "ca.key", "next.key", "crl.pem"];
 
 /// Copies the named files, and removes those from `to` that are missing in `from`.
-fn copied(from: &Path, to: &Path, names: &[&str]) {
+fn mirror_files(from: &Path, to: &Path, names: &[&str]) {
     for name in names {
         if from.join(name).exists() {
             fs::copy(from.join(name), to.join(name)).unwrap();
@@ -37,7 +37,7 @@ fn old_and_new_admit_one_another_while_both_roots_are_trusted() {
     let both = with_ca_file(&old, &authority.ca_pem());
 
     for (local, peer) in [(&both, &a), (&a, &both), (&a, &b)] {
-        assert!(judged(&trust(local), peer.chain()).is_ok());
+        assert!(authenticate(&trust(local), peer.chain()).is_ok());
     }
     assert_unknown_issuer(&trust(&old), a.chain());
 
@@ -48,12 +48,12 @@ fn old_and_new_admit_one_another_while_both_roots_are_trusted() {
     for revoked in [&old, &b] {
         assert_revoked(&local, revoked.chain());
     }
-    assert!(judged(&local, a.chain()).is_ok());
+    assert!(authenticate(&local, a.chain()).is_ok());
 
     authority.finish_rotation(&Shown::default()).unwrap();
     let local = trust(&authority.issue(&id("d")).unwrap());
     assert_unknown_issuer(&local, old.chain());
-    assert!(judged(&local, a.chain()).is_ok());
+    assert!(authenticate(&local, a.chain()).is_ok());
 }
 
 /// The nodes whose old certificates block the end of the rotation.
@@ -119,7 +119,7 @@ fn an_old_certificate_that_may_be_in_use_blocks_the_end_of_a_rotation() {
 }
 
 #[test]
-fn what_is_seen_under_the_old_root_counts_even_if_it_is_not_on_record() {
+fn a_certificate_seen_under_the_old_root_counts_even_if_it_is_not_on_record() {
     let dir = tempfile::tempdir().unwrap();
     let first = authority();
     let unrecorded = first.issue(&id("u")).unwrap();
@@ -150,7 +150,7 @@ fn certificates_in(dir: &Path) -> Shown {
 }
 
 #[test]
-fn an_authoritys_own_records_show_nothing_of_what_nodes_use() {
+fn an_authoritys_own_records_are_no_evidence_of_what_nodes_use() {
     let root = tempfile::tempdir().unwrap();
     let ca_dir = root.path().join("ca");
     let node_dir = root.path().join("issued/lb-1");
@@ -194,12 +194,12 @@ fn an_authority_that_was_killed_at_any_step_loads() {
     authority.revoke(&revoked).unwrap();
     authority.write_to(&old).unwrap();
 
-    copied(&old, &both, &FILES);
+    mirror_files(&old, &both, &FILES);
     authority.begin_rotation().unwrap();
     authority.write_to(&both).unwrap();
     assert!(both.join("next.key").exists());
 
-    copied(&both, &new, &FILES);
+    mirror_files(&both, &new, &FILES);
     authority.finish_rotation(&Shown::default()).unwrap();
     authority.write_to(&new).unwrap();
     assert!(!new.join("next.key").exists());
@@ -214,8 +214,8 @@ fn an_authority_that_was_killed_at_any_step_loads() {
     ] {
         for files_done in 0..=order.len() {
             let dir = new_dir(root.path(), &format!("{name}-{files_done}"));
-            copied(from, &dir, &FILES);
-            copied(to, &dir, &order[..files_done]);
+            mirror_files(from, &dir, &FILES);
+            mirror_files(to, &dir, &order[..files_done]);
 
             let mut loaded = Authority::load(&dir)
                 .unwrap_or_else(|error| panic!("{name} {files_done}: {error}"));

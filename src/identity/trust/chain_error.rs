@@ -9,7 +9,7 @@ use webpki::{
 };
 
 use super::{Rejection, RejectionKind, Role};
-use crate::identity::{CHAIN_MAX, SpiffeName, crypto::algorithm, x509};
+use crate::identity::{CHAIN_MAX, SpiffeName, crypto::describe_unsupported_algorithm, x509};
 
 const UNKNOWN_ISSUER: &str = "no certificate authority trusted here issued it; if an intermediate \
     one did, its certificate must follow in the same file";
@@ -133,7 +133,7 @@ impl ChainError {
             kind: self.kind,
             error: rustls::Error::InvalidCertificate(self.error),
             reason: format!("certificate {subject}: {}", self.reason),
-            is_of_intermediate: self.is_in_intermediate,
+            is_in_intermediate: self.is_in_intermediate,
         }
     }
 
@@ -161,7 +161,7 @@ impl ChainError {
     }
 
     fn unsupported_algorithm(context: UnsupportedSignatureAlgorithmContext) -> Self {
-        let description = algorithm(&context.signature_algorithm_id);
+        let description = describe_unsupported_algorithm(&context.signature_algorithm_id);
         let reason = format!("it is signed with {description}");
 
         let error = CertificateError::UnsupportedSignatureAlgorithmContext {
@@ -172,7 +172,7 @@ impl ChainError {
     }
 
     fn unsupported_issuer_key(context: UnsupportedSignatureAlgorithmForPublicKeyContext) -> Self {
-        let description = algorithm(&context.signature_algorithm_id);
+        let description = describe_unsupported_algorithm(&context.signature_algorithm_id);
         let reason = format!(
             "its issuer's key is of a kind not accepted for {description}, or another authority \
              of that name signed it"
@@ -208,8 +208,8 @@ pub(super) const fn may_be_in_intermediate(error: &webpki::Error) -> bool {
 
 /// The reason for refusing a chain at a time beyond one `limit` of its validity.
 fn validity_reason(relation: &str, limit: UnixTime, now: UnixTime) -> String {
-    let limit = x509::written_unix(limit);
-    let now = x509::written_unix(now);
+    let limit = x509::format_unix_time(limit);
+    let now = x509::format_unix_time(now);
     format!("it, or an issuer of it, {relation} {limit}; the clock here says {now}")
 }
 

@@ -1,7 +1,7 @@
 //! Edits single fields of many entries in one step, and bounds the size of the list.
 
 use super::listing::{EntryField, Listing};
-use super::{Backend, Backends, TYPE, fields::EntryPast};
+use super::{Backend, Backends, TYPE, fields::PriorEntry};
 use crate::driver::RecordEditor;
 use crate::lb::{drain::TARGET_LEN_MAX, list::SharedList, validate};
 use crate::{Error, Options, SyncableState, util::small_map::SmallMap};
@@ -24,42 +24,45 @@ pub(crate) struct EntryWrite {
 
 impl EntryWrite {
     pub(crate) fn switches_off(&self) -> bool {
-        self.new.is_off() && !self.old.is_off()
+        self.new.is_disabled() && !self.old.is_disabled()
     }
 
-    pub(crate) fn leaves_a_pool(&self) -> bool {
-        !self.old.served().is_subset(&self.new.served())
+    pub(crate) fn removes_from_a_pool(&self) -> bool {
+        !self.old.served_pools().is_subset(&self.new.served_pools())
     }
 }
 
 impl SharedList<Backend> {
     pub(in crate::lb) fn listings(&self) -> impl Iterator<Item = (&str, &Listing)> {
-        self.pasts()
+        self.prior_states()
             .map(|(name, prior)| (name, &prior.merged.listing))
     }
 }
 
 impl Backends {
     pub(crate) fn check_name(name: &str) -> Result<(), Error> {
-        validate::key_within(name, TARGET_LEN_MAX)
+        validate::key_with_limit(name, TARGET_LEN_MAX)
     }
 
     /// An entry with its bookkeeping; the default if it is not listed.
     pub(crate) fn listing(&self, name: &str) -> Listing {
-        self.0.look(|list| list.past(name)).merged.listing
+        self.0
+            .with_state(|list| list.prior_state(name))
+            .merged
+            .listing
     }
 
     /// Whether an entry's weight was written with the whole entry, as earlier releases write an
     /// operator's order.
     pub(crate) fn has_weight_of_unknown_origin(&self, name: &str) -> bool {
-        let versioned = self.0.look(|list| list.past(name)).merged;
+        let versioned = self.0.with_state(|list| list.prior_state(name)).merged;
         versioned.listing.entry.weight.is_some() && !versioned.is_edited(EntryField::Weight)
     }
 
     /// Maps the listings in the order of their names, without copying the list. `select` runs under
     /// the fleet's lock, and must not use the fleet.
     pub(crate) fn select<T>(&self, mut select: impl FnMut(&str, &Listing) -> Option<T>) -> Vec<T> {
-        self.0.look(|list| {
+        self.0.with_state(|list| {
             list.listings()
                 .filter_map(|(name, listing)| select(name, listing))
                 .collect()
@@ -67,7 +70,7 @@ impl Backends {
     }
 
     /// Refuses writes that would make the list grow beyond its limits.
-    pub(crate) fn check_room(&self, writes: &[EntryWrite]) -> Result<(), String> {
+    pub(crate) fn check_capacity(&self, writes: &[EntryWrite]) -> Result<(), String> {
         let mut backend_growth = 0_isize;
         let mut growth_by_pool = SmallMap::<&str, isize>::new();
         let steps = writes
@@ -83,7 +86,7 @@ impl Backends {
             }
         }
 
-        let sizes = self.0.look(|list| {
+        let sizes = self.0.with_state(|list| {
             let pools = &list.index.pools;
             let mut new_pools = 0_isize;
             for (pool, growth) in &growth_by_pool {
@@ -116,14 +119,14 @@ impl Backends {
     pub(crate) fn write_all(&self, writes: &[EntryWrite]) -> Result<(), Error> {
         self.0
             .attachment
-            .without_feed(|| self.write_and_note(writes))
+            .without_feed(|| self.write_and_apply(writes))
     }
 
-    fn write_and_note(&self, writes: &[EntryWrite]) -> Result<(), Error> {
+    fn write_and_apply(&self, writes: &[EntryWrite]) -> Result<(), Error> {
         let driver = self.0.driver().ok_or(Error::NotRunning)?;
-        let priors = self.0.look(|list| {
+        let priors = self.0.with_state(|list| {
             let names = writes.iter().map(|write| &write.name);
-            names.map(|name| list.past(name)).collect()
+            names.map(|name| list.prior_state(name)).collect()
         });
 
         let records = driver
@@ -132,7 +135,7 @@ impl Backends {
 
         // The lock is taken once for each record, so that a drain does not wait for thousands.
         for (write, record) in writes.iter().zip(records) {
-            self.0.act(|list, _, changes| match record {
+            self.0.update(|list, _, changes| match record {
                 Some(record) if write.fields.is_empty() => list.remove(&record, false, changes),
                 Some(record) => list.put(&record, changes),
                 None => {}
@@ -147,7 +150,7 @@ impl Backends {
         &self,
         editor: &mut RecordEditor<'_>,
         writes: &[EntryWrite],
-        priors: Vec<EntryPast>,
+        priors: Vec<PriorEntry>,
     ) -> Result<Vec<Option<SyncableState>>, Error> {
         editor.check_grant(&TYPE)?;
 
@@ -164,9 +167,9 @@ impl Backends {
 
             let last_write = editor.last_write(&TYPE, name);
             let current = prior.current(last_write.as_ref(), self.0.node());
-            let field_version = editor.version_above(current.latest(), last_write.as_ref());
+            let field_version = editor.version_above(current.latest_version(), last_write.as_ref());
             let edited = current.edited(&write.fields, &write.new, field_version);
-            let (value, options) = edited.record()?;
+            let (value, options) = edited.encode()?;
 
             // With the next version, a concurrent write of an earlier release wins, and so is
             // seen and merged.

@@ -20,12 +20,14 @@ use serde::{Deserialize, Serialize, Serializer};
 
 use super::listing::{Author, EntryField, EntryOwner, Listing};
 use super::{Backend, or_default};
-use crate::lb::list::{ListEntry, ReadEntry};
-use crate::{Error, NodeId, Options, StateType, SyncableState, Value, util::cold::CollectMap as _};
+use crate::lb::list::{DecodedEntry, ListEntry};
+use crate::{
+    Error, NodeId, Options, StateType, SyncableState, Value, util::compact_sort::CollectMap as _,
+};
 
 /// The time to live of an entry whose last field was unset. It stays as a record, because a removal
 /// would win over concurrent edits.
-const EMPTY_STAYS: Duration = Duration::from_secs(24 * 3_600);
+const EMPTY_ENTRY_TTL: Duration = Duration::from_secs(24 * 3_600);
 
 /// The fields that a record has in addition to those of [`Backend`].
 #[derive(Default, Serialize, Deserialize)]
@@ -66,17 +68,17 @@ struct Versions {
 
 /// A listing with the versions of its fields.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
-pub(crate) struct Stamped {
+pub(crate) struct VersionedListing {
     pub(super) listing: Listing,
     base: u64,
     /// The version of each field that a command has set, and 0 for the others.
     edits: [u64; EntryField::ALL.len()],
 }
 
-impl Serialize for Stamped {
+impl Serialize for VersionedListing {
     fn serialize<S: Serializer>(&self, serializer: S) -> Result<S::Ok, S::Error> {
         #[derive(Serialize)]
-        struct Written {
+        struct RecordValue {
             #[serde(flatten)]
             entry: Backend,
             #[serde(flatten)]
@@ -108,7 +110,7 @@ impl Serialize for Stamped {
             weight_by: operator_weight.and(weight_by.clone()),
         };
 
-        let record = Written {
+        let record = RecordValue {
             entry: self.listing.effective(),
             bookkeeping,
         };
@@ -116,9 +118,9 @@ impl Serialize for Stamped {
     }
 }
 
-impl Stamped {
+impl VersionedListing {
     /// Creates a listing whose fields all have the same version.
-    pub(super) fn whole(entry: Backend, version: u64) -> Self {
+    pub(super) fn from_entry(entry: Backend, version: u64) -> Self {
         Self {
             listing: entry.into(),
             base: version,
@@ -157,7 +159,7 @@ impl Stamped {
     }
 
     /// The greatest version of a field.
-    pub(super) fn latest(&self) -> u64 {
+    pub(super) fn latest_version(&self) -> u64 {
         self.edits.into_iter().fold(self.base, u64::max)
     }
 
@@ -165,7 +167,7 @@ impl Stamped {
         self.edits[field as usize] > 0
     }
 
-    fn take(&mut self, field: EntryField, source: &Listing, version: u64) {
+    fn set_field(&mut self, field: EntryField, source: &Listing, version: u64) {
         field.copy(source, &mut self.listing);
         self.edits[field as usize] = version;
     }
@@ -176,7 +178,7 @@ impl Stamped {
         let mut new = self.clone();
         for field in fields {
             let next_version = self.version(*field).saturating_add(1);
-            new.take(*field, values, min_version.max(next_version));
+            new.set_field(*field, values, min_version.max(next_version));
         }
         new
     }
@@ -188,10 +190,10 @@ impl Stamped {
             && self.edits.iter().any(|version| *version > 0)
     }
 
-    pub(super) fn record(&self) -> Result<(Value, Options), Error> {
+    pub(super) fn encode(&self) -> Result<(Value, Options), Error> {
         let value = Value::encode(self)?;
         let options = Options {
-            ttl: self.is_emptied().then_some(EMPTY_STAYS),
+            ttl: self.is_emptied().then_some(EMPTY_ENTRY_TTL),
             urgent: true,
         };
         Ok((value, options))
@@ -200,40 +202,40 @@ impl Stamped {
 
 /// A node's knowledge of one entry.
 #[derive(Clone, Debug, Default)]
-pub(crate) struct EntryPast {
-    pub(super) merged: Stamped,
+pub(crate) struct PriorEntry {
+    pub(super) merged: VersionedListing,
     /// The value that each field had before its last change. Most entries never change, and need no
     /// memory for this.
     replaced: Option<Box<Listing>>,
 }
 
-impl EntryPast {
+impl PriorEntry {
     /// The entry to edit, given the store's record or tombstone, which the table may not have seen
     /// yet.
     pub(super) fn current(
         mut self,
         last_write: Option<&SyncableState>,
         local_node: &NodeId,
-    ) -> Stamped {
+    ) -> VersionedListing {
         let Some(last_write) = last_write else {
-            return Stamped::default();
+            return VersionedListing::default();
         };
 
         // No field from before a removal may return.
         if last_write.deleted {
-            return Stamped::whole(Backend::default(), last_write.version);
+            return VersionedListing::from_entry(Backend::default(), last_write.version);
         }
 
         let is_own = last_write.source_node == *local_node;
         match self.merge(last_write, is_own) {
             Ok(_) => self.merged,
-            Err(_) => Stamped::whole(Backend::default(), last_write.version),
+            Err(_) => VersionedListing::from_entry(Backend::default(), last_write.version),
         }
     }
 
     /// Merges the record that has won. Returns whether it must be written again.
     fn merge(&mut self, record: &SyncableState, is_own: bool) -> Result<bool, Error> {
-        let mut new = Stamped::whole(record.value.decode_compact()?, record.version);
+        let mut new = VersionedListing::from_entry(record.value.decode_compact()?, record.version);
 
         let needs_repair = match record.value.decode_compact::<Bookkeeping>() {
             Ok(bookkeeping) if bookkeeping.versions.is_some() => {
@@ -251,14 +253,14 @@ impl EntryPast {
 
     /// Restores the fields of which this node has a later version. Returns whether that changes a
     /// value.
-    fn restore_later_fields(&self, new: &mut Stamped) -> bool {
+    fn restore_later_fields(&self, new: &mut VersionedListing) -> bool {
         let previous = &self.merged;
 
         let mut has_changed = false;
         for field in EntryField::ALL {
             if previous.version(field) > new.version(field) {
                 has_changed |= field.differs(&previous.listing, &new.listing);
-                new.take(field, &previous.listing, previous.version(field));
+                new.set_field(field, &previous.listing, previous.version(field));
             }
         }
         has_changed
@@ -266,7 +268,7 @@ impl EntryPast {
 
     /// Merges a record without versions, with which this node has replaced the entry on purpose.
     /// Returns whether it needs a repair: without versions, the peers would keep the edits.
-    fn merge_own_unversioned(&self, new: &mut Stamped) -> bool {
+    fn merge_own_unversioned(&self, new: &mut VersionedListing) -> bool {
         let previous = &self.merged;
         let drops_unknown_fields = self.with_unknown_fields(&new.listing) != new.listing;
         let changed_fields = previous.listing.differences(&new.listing);
@@ -280,7 +282,7 @@ impl EntryPast {
         drops_unknown_fields || replaces_edit
     }
 
-    fn replace(&mut self, mut new: Stamped) {
+    fn replace(&mut self, mut new: VersionedListing) {
         let old = &self.merged.listing;
         for field in old.differences(&new.listing) {
             if self.replaced.is_some() || field.differs(old, &Listing::default()) {
@@ -297,15 +299,15 @@ impl EntryPast {
     }
 
     /// Merges the record of an earlier release. Returns whether that record is missing something.
-    fn merge_unversioned(&self, new: &mut Stamped) -> bool {
+    fn merge_unversioned(&self, new: &mut VersionedListing) -> bool {
         let written = std::mem::take(&mut new.listing);
         new.listing = self.with_unknown_fields(&written);
-        self.keep_unknown_edits(new);
+        self.restore_unseen_edits(new);
 
         let had_override = self.merged.listing.operator_weight.is_some();
         let ends_override = had_override && new.listing.operator_weight.is_none();
         if ends_override && new.listing.owner.is_hand() && written.entry.weight.is_none() {
-            new.take(EntryField::Weight, &written, new.base); // as `weight default` does
+            new.set_field(EntryField::Weight, &written, new.base); // as `weight default` does
         }
 
         // A node that has seen only this record must prefer the repair.
@@ -345,7 +347,7 @@ impl EntryPast {
 
     /// Restores the edits that the writer of an entry without versions has not seen, or has left
     /// unchanged.
-    fn keep_unknown_edits(&self, new: &mut Stamped) {
+    fn restore_unseen_edits(&self, new: &mut VersionedListing) {
         let previous = &self.merged;
         let record_version = new.base;
         let changed_fields = previous.listing.differences(&new.listing);
@@ -362,13 +364,13 @@ impl EntryPast {
             }
 
             let is_unseen = match field {
-                EntryField::BelowFloor => new.listing.is_off(),
+                EntryField::BelowFloor => new.listing.is_disabled(),
                 _ => !is_one_command && self.is_reverted(field, &new.listing),
             };
             if !changed_fields.contains(&field) || previous.version(field) > record_version {
-                new.take(field, &previous.listing, previous.version(field));
+                new.set_field(field, &previous.listing, previous.version(field));
             } else if is_unseen {
-                new.take(field, &previous.listing, record_version.saturating_add(1));
+                new.set_field(field, &previous.listing, record_version.saturating_add(1));
             }
         }
     }
@@ -393,7 +395,7 @@ pub(crate) struct ListSizes {
 }
 
 impl ListEntry for Backend {
-    type Past = EntryPast;
+    type PriorState = PriorEntry;
     type Index = ListSizes;
 
     const TYPE: StateType = super::TYPE;
@@ -401,11 +403,11 @@ impl ListEntry for Backend {
     fn read(
         record: &SyncableState,
         is_own: bool,
-        prior: &mut EntryPast,
-    ) -> Result<ReadEntry<Self>, Error> {
+        prior: &mut PriorEntry,
+    ) -> Result<DecodedEntry<Self>, Error> {
         let needs_repair = prior.merge(record, is_own)?;
         let repair = if needs_repair {
-            Some(prior.merged.record()?)
+            Some(prior.merged.encode()?)
         } else {
             None
         };
@@ -416,7 +418,7 @@ impl ListEntry for Backend {
             Some(prior.merged.listing.effective())
         };
 
-        Ok(ReadEntry { entry, repair })
+        Ok(DecodedEntry { entry, repair })
     }
 
     fn update_index(sizes: &mut ListSizes, _: &Arc<str>, old: Option<&Self>, new: Option<&Self>) {

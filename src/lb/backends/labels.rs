@@ -4,11 +4,11 @@ use std::{collections::BTreeMap, fmt, ops::Index, sync::Arc};
 
 use serde::{Deserialize, Serialize, Serializer};
 
-use crate::{Error, lb::validate::refused, util::shown};
+use crate::{Error, lb::validate::invalid_argument, util::display};
 
 const LABELS_MAX: usize = 32;
 const NAME_LEN_MAX: usize = 128;
-const TEXT_LEN_MAX: usize = 256;
+const VALUE_LEN_MAX: usize = 256;
 
 type Pairs = BTreeMap<String, String>;
 
@@ -69,7 +69,7 @@ impl BackendLabels {
     pub(super) fn check(&self) -> Result<(), Error> {
         if self.len() > LABELS_MAX {
             let reason = format!("a backend has at most {LABELS_MAX} labels");
-            return Err(refused("a count", self.len().to_string(), &reason));
+            return Err(invalid_argument("a count", self.len().to_string(), &reason));
         }
 
         for (name, value) in self.iter() {
@@ -78,13 +78,18 @@ impl BackendLabels {
                 .all(|byte| byte.is_ascii_alphanumeric() || b"._-/".contains(&byte));
             if !has_valid_bytes || !(1..=NAME_LEN_MAX).contains(&name.len()) {
                 let reason = format!("use 1 to {NAME_LEN_MAX} of A-Z a-z 0-9 . _ - /");
-                return Err(refused("a label name", shown::quoted(name), &reason));
+                return Err(invalid_argument(
+                    "a label name",
+                    display::quoted(name),
+                    &reason,
+                ));
             }
 
-            if value.len() > TEXT_LEN_MAX || value.contains(char::is_control) {
-                let reason = format!("use at most {TEXT_LEN_MAX} bytes without control characters");
-                let label = format!("label {}", shown::quoted(name));
-                return Err(refused("the text", label, &reason));
+            if value.len() > VALUE_LEN_MAX || value.contains(char::is_control) {
+                let reason =
+                    format!("use at most {VALUE_LEN_MAX} bytes without control characters");
+                let label = format!("label {}", display::quoted(name));
+                return Err(invalid_argument("the text", label, &reason));
             }
         }
 

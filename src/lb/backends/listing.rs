@@ -85,13 +85,13 @@ impl Listing {
         self.operator_weight.or(self.entry.weight)
     }
 
-    pub(crate) fn is_off(&self) -> bool {
+    pub(crate) fn is_disabled(&self) -> bool {
         self.entry.disabled.is_some() || self.weight() == Some(0)
     }
 
     /// The pools in which the entry gives the balancers a backend that may take requests.
-    pub(crate) fn served(&self) -> BTreeSet<&str> {
-        if self.entry.address.is_none() || self.is_off() {
+    pub(crate) fn served_pools(&self) -> BTreeSet<&str> {
+        if self.entry.address.is_none() || self.is_disabled() {
             return BTreeSet::new();
         }
 

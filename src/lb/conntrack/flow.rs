@@ -102,7 +102,7 @@ impl FlowKey {
     }
 
     /// Strips IPv6 flow labels and scopes.
-    pub(super) fn plain(self) -> Self {
+    pub(super) fn normalized(self) -> Self {
         Self {
             src: SocketAddr::new(self.src.ip(), self.src.port()),
             dst: SocketAddr::new(self.dst.ip(), self.dst.port()),
@@ -154,8 +154,8 @@ impl FlowKey {
             _ => return None,
         };
 
-        let src = address(rest.get(..src_len)?)?;
-        let dst = address(rest.get(src_len..src_len + dst_len)?)?;
+        let src = parse_address(rest.get(..src_len)?)?;
+        let dst = parse_address(rest.get(src_len..src_len + dst_len)?)?;
         Some(Self {
             src,
             dst,
@@ -209,7 +209,7 @@ fn put_address(bytes: &mut Vec<u8>, address: SocketAddr) {
     bytes.extend(address.port().to_be_bytes());
 }
 
-fn address(bytes: &[u8]) -> Option<SocketAddr> {
+fn parse_address(bytes: &[u8]) -> Option<SocketAddr> {
     let (ip, port) = bytes.split_last_chunk::<2>()?;
     let ip = match ip.len() {
         4 => IpAddr::from(<[u8; 4]>::try_from(ip).ok()?),
@@ -351,11 +351,11 @@ const EXTRA_LEN_MAX: usize = 64;
 const CLOSED: u8 = 1;
 const NAT_V4: u8 = 2;
 const NAT_V6: u8 = 4;
-const KNOWN: u8 = CLOSED | NAT_V4 | NAT_V6;
+const KNOWN_FLAGS: u8 = CLOSED | NAT_V4 | NAT_V6;
 
 impl Claim {
     /// The claim of the node that takes the flow over.
-    pub(super) fn succeeding(&self) -> Self {
+    pub(super) fn next_generation(&self) -> Self {
         Self {
             generation: self.generation.saturating_add(1),
             ..self.clone()
@@ -370,16 +370,16 @@ impl Claim {
             Some(SocketAddr::V4(_)) => NAT_V4,
             Some(SocketAddr::V6(_)) => NAT_V6,
         };
-        let created = seconds(flow.created);
-        let last_seen = seconds(flow.last_seen);
+        let created = unix_seconds(flow.created);
+        let last_seen = unix_seconds(flow.last_seen);
 
         let mut bytes = Vec::with_capacity(32);
         bytes.push(closed_flag | nat_flag);
-        put_number(&mut bytes, self.generation.into());
-        put_number(&mut bytes, created);
-        put_number(&mut bytes, last_seen.saturating_sub(created));
-        put_number(&mut bytes, flow.packets);
-        put_number(&mut bytes, flow.bytes);
+        put_varint(&mut bytes, self.generation.into());
+        put_varint(&mut bytes, created);
+        put_varint(&mut bytes, last_seen.saturating_sub(created));
+        put_varint(&mut bytes, flow.packets);
+        put_varint(&mut bytes, flow.bytes);
 
         if let Some(nat) = flow.nat {
             put_address(&mut bytes, nat);
@@ -398,21 +398,21 @@ impl Claim {
 
     fn parse(mut bytes: &[u8]) -> Option<Self> {
         let flags = bytes.split_off_first()?;
-        if flags & !KNOWN != 0 {
+        if flags & !KNOWN_FLAGS != 0 {
             return None;
         }
 
-        let generation = u32::try_from(take_number(&mut bytes)?).ok()?;
-        let created = take_number(&mut bytes)?;
-        let age = take_number(&mut bytes)?;
+        let generation = u32::try_from(take_varint(&mut bytes)?).ok()?;
+        let created = take_varint(&mut bytes)?;
+        let age = take_varint(&mut bytes)?;
         let last_seen = created.checked_add(age)?;
-        let packets = take_number(&mut bytes)?;
-        let byte_count = take_number(&mut bytes)?;
+        let packets = take_varint(&mut bytes)?;
+        let byte_count = take_varint(&mut bytes)?;
 
         let nat = match flags & (NAT_V4 | NAT_V6) {
             0 => None,
-            NAT_V4 => Some(address(bytes.split_off(..6)?)?),
-            NAT_V6 => Some(address(bytes.split_off(..18)?)?),
+            NAT_V4 => Some(parse_address(bytes.split_off(..6)?)?),
+            NAT_V6 => Some(parse_address(bytes.split_off(..18)?)?),
             _ => return None,
         };
 
@@ -436,7 +436,7 @@ impl Claim {
     }
 }
 
-fn seconds(time: SystemTime) -> u64 {
+fn unix_seconds(time: SystemTime) -> u64 {
     time.duration_since(SystemTime::UNIX_EPOCH)
         .unwrap_or_default()
         .as_secs()
@@ -448,7 +448,7 @@ fn from_unix_seconds(seconds: u64) -> Option<SystemTime> {
 
 /// Appends a number in LEB128: seven bits per byte, the lowest first, with the highest bit set on
 /// all bytes but the last.
-fn put_number(bytes: &mut Vec<u8>, mut number: u64) {
+fn put_varint(bytes: &mut Vec<u8>, mut number: u64) {
     while number > 0x7f {
         bytes.push((number & 0x7f) as u8 | 0x80);
         number >>= 7;
@@ -456,7 +456,7 @@ fn put_number(bytes: &mut Vec<u8>, mut number: u64) {
     bytes.push((number & 0x7f) as u8);
 }
 
-fn take_number(bytes: &mut &[u8]) -> Option<u64> {
+fn take_varint(bytes: &mut &[u8]) -> Option<u64> {
     let mut number = 0_u64;
     for index in 0..10 {
         let byte = bytes.split_off_first()?;
@@ -532,7 +532,7 @@ mod tests {
     }
 
     #[test]
-    fn known_keys_are_written_as_rfc_4648_writes_them() {
+    fn base64url_follows_rfc_4648() {
         assert_eq!(base64url(b"foobar"), "Zm9vYmFy");
         assert_eq!(base64url(b"foob"), "Zm9vYg");
         assert_eq!(base64url(&[0xfb, 0xff]), "-_8");

@@ -7,12 +7,12 @@
 use std::{net::SocketAddr, sync::Mutex, time::SystemTime};
 
 use super::{
+    compact_time::CompactTime,
     flow::{Flow, FlowKey},
     shards::{FlowRows, HashedKey, KeyHasher},
-    short_moment::ShortMoment,
 };
 use crate::{
-    lb::live_nodes::Moment,
+    lb::live_nodes::MonoTime,
     util::{clock, sync::lock},
 };
 
@@ -32,19 +32,19 @@ struct LeaseShard(Mutex<FlowRows<FlowLease>>);
 #[derive(Clone, Copy)]
 pub(super) struct FlowLease {
     backend: Option<SocketAddr>,
-    until: ShortMoment,
+    expires_at: CompactTime,
     packets_max: u64,
     packets: u64,
     bytes: u64,
     /// The time of the last packet, by both clocks.
-    last_packet: Option<(ShortMoment, SystemTime)>,
+    last_packet: Option<(CompactTime, SystemTime)>,
 }
 
 impl FlowLease {
-    pub(super) fn new(backend: Option<SocketAddr>, expires_at: Moment, packets_max: u64) -> Self {
+    pub(super) fn new(backend: Option<SocketAddr>, expires_at: MonoTime, packets_max: u64) -> Self {
         Self {
             backend,
-            until: expires_at.into(),
+            expires_at: expires_at.into(),
             packets_max,
             packets: 0,
             bytes: 0,
@@ -57,7 +57,7 @@ impl FlowLease {
     }
 
     /// Adds the counts to the flow. Returns the time of the last packet, if there was any.
-    pub(super) fn add_to(&self, flow: &mut Flow) -> Option<Moment> {
+    pub(super) fn add_to(&self, flow: &mut Flow) -> Option<MonoTime> {
         let (seen_at, last_seen) = self.last_packet?;
 
         flow.packets = flow.packets.saturating_add(self.packets);
@@ -82,16 +82,16 @@ impl FlowLeases {
         key: &FlowKey,
         packets: u64,
         bytes: u64,
-        now: Moment,
+        now: MonoTime,
     ) -> Option<FlowLease> {
         let key = self.hasher.hash(key);
-        let now = ShortMoment::from(now);
+        let now = CompactTime::from(now);
         let wall_now = clock::wall_now();
 
         let mut shard = lock(self.shard(&key));
         let lease = shard.get_mut(&key)?;
         let packets = lease.packets.saturating_add(packets);
-        if now >= lease.until || packets > lease.packets_max {
+        if now >= lease.expires_at || packets > lease.packets_max {
             return None;
         }
 
@@ -118,6 +118,6 @@ impl FlowLeases {
     }
 
     fn shard(&self, key: &HashedKey) -> &Mutex<FlowRows<FlowLease>> {
-        &self.shards[key.shard_among(SHARDS)].0
+        &self.shards[key.shard_index(SHARDS)].0
     }
 }

@@ -14,11 +14,11 @@
 // `flow` encodes flows, `ownership` decides owners, `shards` stores entries and `work` schedules
 // them. `leases` counts packets without the table's lock.
 
+mod compact_time;
 mod flow;
 mod leases;
 mod ownership;
 mod shards;
-mod short_moment;
 mod work;
 
 use std::{fmt, net::SocketAddr, sync::Arc, time::Duration};
@@ -77,7 +77,7 @@ impl Default for ConntrackRules {
 }
 
 impl ConntrackRules {
-    fn check(self) -> Result<(), Error> {
+    fn validate(self) -> Result<(), Error> {
         validate::period("the time to live", self.ttl)?;
         validate::count("max-per-source", self.max_per_source)
     }
@@ -140,12 +140,12 @@ pub enum Handover {
 }
 
 #[derive(Clone)]
-enum Handovers {
+enum HandoverBatch {
     Flows(Arc<[(FlowKey, Handover)]>),
     Lagged(u64),
 }
 
-impl Handovers {
+impl HandoverBatch {
     fn deliver(&self, callback: &impl Fn(&FlowKey, &Handover)) {
         match self {
             Self::Flows(flows) => {
@@ -164,7 +164,7 @@ impl Handovers {
     }
 }
 
-impl Publishable for Handovers {
+impl Publishable for HandoverBatch {
     fn lagged(missed: u64) -> Self {
         Self::Lagged(missed)
     }
@@ -210,13 +210,13 @@ pub struct Conntrack(Arc<Inner>);
 struct Inner {
     table: AttachedTable<Flows>,
     leases: Arc<FlowLeases>,
-    handovers: Arc<Subscribers<Handovers>>,
+    handovers: Arc<Subscribers<HandoverBatch>>,
 }
 
 impl Inner {
     fn on_transition(&self, transition: Transition<'_>) {
         if transition.ends_run() {
-            self.table.act(|logic, now, _| logic.share_all(now));
+            self.table.update(|logic, now, _| logic.share_all(now));
             self.table.host.flush_all();
         }
     }
@@ -252,13 +252,14 @@ impl Conntrack {
     /// # Errors
     /// [`Error::InvalidReport`] if a rule is out of range; any error of [`attach`](Self::attach).
     pub fn attach_with(cluster: &Cluster, rules: ConntrackRules) -> Result<Self, Error> {
-        rules.check()?;
+        rules.validate()?;
 
         let handovers = Arc::new(Subscribers::new(Arc::clone(cluster.driver().threads())));
         let publisher = Arc::clone(&handovers);
-        let sink = Box::new(move |flows: Vec<_>| publisher.publish(Handovers::Flows(flows.into())));
+        let sink =
+            Box::new(move |flows: Vec<_>| publisher.publish(HandoverBatch::Flows(flows.into())));
 
-        let logic = Flows::new(rules, cluster.node_id(), sink).salted(clock::entropy());
+        let logic = Flows::new(rules, cluster.node_id(), sink).with_salt(clock::entropy());
         let inner = Arc::new(Inner {
             leases: Arc::clone(&logic.leases),
             table: AttachedTable::attach(cluster, logic, check_record)?,
@@ -306,7 +307,7 @@ impl Conntrack {
         }
 
         let count = |flow: &mut Flow| flow.count_packets(1, bytes);
-        table.act(|logic, now, changes| logic.route(&key.plain(), now, changes, count))
+        table.update(|logic, now, changes| logic.route(&key.normalized(), now, changes, count))
     }
 
     /// Returns the number of flows to a backend, at all nodes. It does not include another node's
@@ -316,7 +317,7 @@ impl Conntrack {
     /// at another. [`Fleet::count_flows`](super::Fleet::count_flows) does that.
     #[must_use]
     pub fn count(&self, backend: SocketAddr) -> usize {
-        self.0.table.look(|logic| logic.count(backend))
+        self.0.table.with_state(|logic| logic.count(backend))
     }
 
     /// Makes this node the owner of a flow. Returns `true` if the flow is new or taken from another
@@ -326,8 +327,8 @@ impl Conntrack {
         reason = "most callers know that it is new"
     )]
     pub fn insert(&self, key: FlowKey, mut flow: Flow) -> bool {
-        let key = key.plain();
-        self.0.table.act(|logic, now, changes| {
+        let key = key.normalized();
+        self.0.table.update(|logic, now, changes| {
             // The owner would contest a copy whose last packet is old.
             if logic.would_redirect(&key, &flow) {
                 flow.last_seen = flow.last_seen.max(clock::wall_now());
@@ -345,7 +346,7 @@ impl Conntrack {
     pub fn update(&self, key: &FlowKey, flow: Flow) -> bool {
         let table = &self.0.table;
         let replace = |stored: &mut Flow| stored.replace(flow);
-        table.act(|logic, now, changes| logic.update(&key.plain(), now, changes, replace))
+        table.update(|logic, now, changes| logic.update(&key.normalized(), now, changes, replace))
     }
 
     /// Counts packets of a flow, and takes it over if its owner is suspect or gone. Returns `false`
@@ -363,7 +364,7 @@ impl Conntrack {
         }
 
         let count = |flow: &mut Flow| flow.count_packets(packets, bytes);
-        table.act(|logic, now, changes| logic.update(&key.plain(), now, changes, count))
+        table.update(|logic, now, changes| logic.update(&key.normalized(), now, changes, count))
     }
 
     /// Ends a flow. Returns `false` and does nothing if this node does not carry it.
@@ -373,20 +374,22 @@ impl Conntrack {
     )]
     pub fn remove(&self, key: &FlowKey) -> bool {
         let table = &self.0.table;
-        table.act(|logic, now, changes| logic.remove(&key.plain(), now, changes))
+        table.update(|logic, now, changes| logic.remove(&key.normalized(), now, changes))
     }
 
     /// Looks up a flow of any node.
     #[must_use]
     pub fn lookup(&self, key: &FlowKey) -> Option<FlowView> {
-        self.0.table.look(|logic| logic.view(&key.plain()))
+        self.0
+            .table
+            .with_state(|logic| logic.view(&key.normalized()))
     }
 
     /// Copies all known flows, ordered by key, for display and tests. The copy is not an atomic
     /// snapshot.
     #[must_use]
     pub fn all(&self) -> Vec<(FlowKey, FlowView)> {
-        let shard_views = |index| self.0.table.look(|logic| logic.views(index));
+        let shard_views = |index| self.0.table.with_state(|logic| logic.shard_views(index));
         let mut flows: Vec<_> = (0..SHARDS).flat_map(shard_views).collect();
         flows.sort_unstable_by_key(|(key, _)| *key);
         flows
@@ -426,7 +429,7 @@ impl Conntrack {
         &self,
         callback: impl Fn(&FlowKey, &Handover) + Send + Sync + 'static,
     ) -> Subscription {
-        let subscriber = move |batch: &Handovers| batch.deliver(&callback);
+        let subscriber = move |batch: &HandoverBatch| batch.deliver(&callback);
         self.0.handovers.subscribe(Box::new(subscriber))
     }
 
@@ -461,7 +464,7 @@ impl Conntrack {
     /// Returns the table's statistics.
     #[must_use]
     pub fn stats(&self) -> ConntrackStats {
-        self.0.table.look(Flows::stats)
+        self.0.table.with_state(Flows::stats)
     }
 }
 
@@ -474,5 +477,5 @@ fn check_record(state_type: &StateType, key: &str, value: &Value) -> Result<(), 
             source: "its key is not a flow key".into(),
         }),
     };
-    result.map_err(|cause| record_check::refusal(state_type, key, &cause, expected))
+    result.map_err(|cause| record_check::unreadable_error(state_type, key, &cause, expected))
 }

@@ -19,7 +19,7 @@ pub(super) struct HashedKey {
 impl HashedKey {
     /// The key's shard among `count`. It comes from the middle bits of the hash, because a shard's
     /// own table uses the highest and the lowest.
-    pub(super) const fn shard_among(&self, count: usize) -> usize {
+    pub(super) const fn shard_index(&self, count: usize) -> usize {
         (self.hash >> 32) as usize % count
     }
 }
@@ -106,22 +106,22 @@ impl<T> Shards<T> {
 
     pub(super) fn get(&self, key: &FlowKey) -> Option<&T> {
         let key = self.hasher.hash(key);
-        self.shards[key.shard_among(SHARDS)].get(&key)
+        self.shards[key.shard_index(SHARDS)].get(&key)
     }
 
     pub(super) fn get_mut(&mut self, key: &FlowKey) -> Option<&mut T> {
         let key = self.hasher.hash(key);
-        self.shards[key.shard_among(SHARDS)].get_mut(&key)
+        self.shards[key.shard_index(SHARDS)].get_mut(&key)
     }
 
     pub(super) fn get_or_insert(&mut self, key: &FlowKey, new: impl FnOnce() -> T) -> &mut T {
         let key = self.hasher.hash(key);
-        self.shards[key.shard_among(SHARDS)].get_or_insert(&key, &self.hasher, new)
+        self.shards[key.shard_index(SHARDS)].get_or_insert(&key, &self.hasher, new)
     }
 
     pub(super) fn remove(&mut self, key: &FlowKey) {
         let key = self.hasher.hash(key);
-        self.shards[key.shard_among(SHARDS)].remove(&key, &self.hasher);
+        self.shards[key.shard_index(SHARDS)].remove(&key, &self.hasher);
     }
 
     pub(super) fn len(&self) -> usize {

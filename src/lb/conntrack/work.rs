@@ -5,13 +5,13 @@ use std::collections::{BTreeMap, VecDeque};
 use std::time::Duration;
 
 use super::flow::{FlowKey, PackedKey};
-use crate::lb::live_nodes::Moment;
+use crate::lb::live_nodes::MonoTime;
 
 /// Due times are rounded up to a multiple of this interval, so that flows are processed and sent in
 /// batches.
-const GRID: Duration = Duration::from_millis(10);
+const BATCH_INTERVAL: Duration = Duration::from_millis(10);
 /// Roughly the number of flows processed in one call; each costs up to a few microseconds.
-pub(super) const PAGE: usize = 256;
+pub(super) const FLOWS_PER_PAGE: usize = 256;
 
 /// The kinds of work. Each has its own queue, so that a backlog of one does not starve the others.
 #[derive(Clone, Copy)]
@@ -25,17 +25,17 @@ pub(super) enum FlowTask {
 }
 
 #[derive(Default)]
-pub(super) struct WorkQueue([BTreeMap<Moment, VecDeque<PackedKey>>; 3]);
+pub(super) struct WorkQueue([BTreeMap<MonoTime, VecDeque<PackedKey>>; 3]);
 
 impl WorkQueue {
-    pub(super) fn push(&mut self, task: FlowTask, due_at: Moment, key: FlowKey) {
+    pub(super) fn push(&mut self, task: FlowTask, due_at: MonoTime, key: FlowKey) {
         let queue = &mut self.0[task as usize];
-        let batch = queue.entry(on_grid(due_at)).or_default();
+        let batch = queue.entry(round_up_to_batch(due_at)).or_default();
         batch.push_back(key.packed());
     }
 
     /// Dequeues the earliest flow that is due by `now`, with its due time.
-    pub(super) fn pop(&mut self, task: FlowTask, now: Moment) -> Option<(Moment, FlowKey)> {
+    pub(super) fn pop(&mut self, task: FlowTask, now: MonoTime) -> Option<(MonoTime, FlowKey)> {
         let mut batch = self.0[task as usize].first_entry()?;
         let due_at = *batch.key();
         if due_at > now {
@@ -49,18 +49,18 @@ impl WorkQueue {
         Some((due_at, key.unpacked()))
     }
 
-    pub(super) fn next(&self, task: FlowTask) -> Option<Moment> {
+    pub(super) fn next_due_at(&self, task: FlowTask) -> Option<MonoTime> {
         let (due_at, _) = self.0[task as usize].first_key_value()?;
         Some(*due_at)
     }
 
     /// Turns the batches that are due into writes.
-    pub(super) fn release(&mut self, now: Moment) {
+    pub(super) fn release_batches(&mut self, now: MonoTime) {
         let [_, batches, writes] = &mut self.0;
         while let Some(batch) = batches.first_entry()
             && *batch.key() <= now
         {
-            let ready = writes.entry(Moment::ZERO).or_default();
+            let ready = writes.entry(MonoTime::ZERO).or_default();
             ready.extend(batch.remove());
         }
     }
@@ -71,8 +71,8 @@ impl WorkQueue {
     }
 }
 
-pub(super) fn on_grid(time: Moment) -> Moment {
-    let interval = GRID.as_micros();
+pub(super) fn round_up_to_batch(time: MonoTime) -> MonoTime {
+    let interval = BATCH_INTERVAL.as_micros();
     let micros = time.as_micros().div_ceil(interval) * interval;
     Duration::from_micros(u64::try_from(micros).unwrap_or(u64::MAX))
 }

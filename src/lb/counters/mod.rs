@@ -8,7 +8,7 @@ use std::{fmt, sync::Arc, time::Duration};
 use serde::{Deserialize, Serialize};
 
 use self::windows::Windows;
-use super::live_nodes::{Live, Moment};
+use super::live_nodes::{LiveNodes, MonoTime};
 use super::observations::{Observations, ViewRule};
 use super::registers::{NodeReports, Register, TableWrite};
 use super::table::{AttachedTable, Changes, FeedInput, TableLogic};
@@ -16,7 +16,7 @@ use super::{Change, ChangeStream, record_check, validate};
 use crate::lb::views::Views;
 use crate::{
     Cluster, Error, NodeId, StateType, Subscription, Value,
-    util::{cold::CollectMap as _, sync::DeferredLogs},
+    util::{compact_sort::CollectMap as _, sync::AfterUnlock},
 };
 
 /// One node's part of a counter.
@@ -43,7 +43,7 @@ pub struct CounterView {
 }
 
 impl CounterView {
-    fn of(parts: BTreeMap<NodeId, CounterPart>) -> Self {
+    fn from_parts(parts: BTreeMap<NodeId, CounterPart>) -> Self {
         let values = || parts.values().map(|part| part.value);
         Self {
             sum: values().fold(0, u64::saturating_add),
@@ -54,7 +54,7 @@ impl CounterView {
 
     fn insert(&mut self, node: &NodeId, part: CounterPart) {
         self.parts.insert(node.clone(), part);
-        *self = Self::of(std::mem::take(&mut self.parts));
+        *self = Self::from_parts(std::mem::take(&mut self.parts));
     }
 }
 
@@ -71,8 +71,8 @@ impl ViewRule for SumRule {
         &self,
         _: &str,
         reports: &NodeReports<CounterPart>,
-        live: &Live,
-        _: &mut DeferredLogs<'_>,
+        live: &LiveNodes,
+        _: &mut AfterUnlock<'_>,
     ) -> Option<CounterView> {
         let parts: BTreeMap<_, _> = reports
             .iter()
@@ -80,34 +80,34 @@ impl ViewRule for SumRule {
             .map(|(node, register)| (node.clone(), register.value))
             .collect_map();
 
-        (!parts.is_empty()).then(|| CounterView::of(parts))
+        (!parts.is_empty()).then(|| CounterView::from_parts(parts))
     }
 
-    fn lasts(part: &CounterPart) -> Option<Duration> {
+    fn ttl_max(part: &CounterPart) -> Option<Duration> {
         part.window
     }
 }
 
 /// Whether a part's node may be alive, and wrote the part in its current epoch.
-fn is_from_live_node(node: &NodeId, register: &Register<CounterPart>, live: &Live) -> bool {
+fn is_from_live_node(node: &NodeId, register: &Register<CounterPart>, live: &LiveNodes) -> bool {
     live.get(node)
-        .is_some_and(|peer| peer.may_live() && register.is_of(peer))
+        .is_some_and(|peer| peer.may_be_alive() && register.is_from_current_epoch(peer))
 }
 
 /// Sums of parts, and the schedule on which this node's windows are shared.
 pub(crate) struct CounterLogic {
-    sums: Observations<SumRule>,
+    observations: Observations<SumRule>,
     windows: Arc<Windows>,
     /// The next update of each window, in order of time.
-    due: BTreeSet<(Moment, Arc<str>)>,
+    schedule: BTreeSet<(MonoTime, Arc<str>)>,
 }
 
 impl CounterLogic {
     pub(crate) fn new(me: NodeId) -> Self {
         Self {
-            sums: Observations::new(SumRule, me),
+            observations: Observations::new(SumRule, me),
             windows: Arc::default(),
-            due: BTreeSet::new(),
+            schedule: BTreeSet::new(),
         }
     }
 
@@ -116,8 +116,8 @@ impl CounterLogic {
             value,
             window: None,
         };
-        if self.sums.own(key) != Some(&part) {
-            self.sums.report(key, part, None, changes);
+        if self.observations.own(key) != Some(&part) {
+            self.observations.report(key, part, None, changes);
         }
 
         self.forget_window(key);
@@ -130,7 +130,7 @@ impl CounterLogic {
         key: &str,
         amount: u64,
         span: Duration,
-        now: Moment,
+        now: MonoTime,
         changes: &mut Changes<CounterView>,
     ) {
         self.windows.add(key, amount, span, now);
@@ -138,33 +138,34 @@ impl CounterLogic {
     }
 
     pub(crate) fn withdraw(&mut self, key: &str, changes: &mut Changes<CounterView>) -> bool {
-        let had_part = self.sums.withdraw(key, changes);
+        let had_part = self.observations.withdraw(key, changes);
         let had_window = self.forget_window(key);
         had_part || had_window
     }
 
-    fn share_new(&mut self, now: Moment, changes: &mut Changes<CounterView>) {
-        for key in self.windows.take_new() {
+    fn share_new(&mut self, now: MonoTime, changes: &mut Changes<CounterView>) {
+        for key in self.windows.take_batch() {
             self.share(key, now, changes);
         }
     }
 
     /// Shares a window's sum and schedules its next update, or withdraws a window that has emptied.
-    fn share(&mut self, key: Arc<str>, now: Moment, changes: &mut Changes<CounterView>) {
-        let Some(update) = self.windows.slide(&key, self.sums.own(&key), now) else {
+    fn share(&mut self, key: Arc<str>, now: MonoTime, changes: &mut Changes<CounterView>) {
+        let Some(update) = self.windows.slide(&key, self.observations.own(&key), now) else {
             return;
         };
 
-        self.due.remove(&(update.was_due, Arc::clone(&key)));
+        self.schedule
+            .remove(&(update.previous_deadline, Arc::clone(&key)));
         if let Some(part) = update.report {
             let expires_at = part.window.map(|span| now + span);
-            self.sums.report(&key, part, expires_at, changes);
+            self.observations.report(&key, part, expires_at, changes);
         }
 
-        if let Some(next_update_at) = update.due {
-            self.due.insert((next_update_at, key));
+        if let Some(next_update_at) = update.next_deadline {
+            self.schedule.insert((next_update_at, key));
         } else {
-            self.sums.withdraw(&key, changes);
+            self.observations.withdraw(&key, changes);
         }
     }
 
@@ -173,22 +174,22 @@ impl CounterLogic {
             return false;
         };
 
-        self.due.remove(&timer);
+        self.schedule.remove(&timer);
         true
     }
 
-    fn share_due(&mut self, now: Moment, changes: &mut Changes<CounterView>) {
-        while let Some((deadline, key)) = self.due.first()
+    fn share_due(&mut self, now: MonoTime, changes: &mut Changes<CounterView>) {
+        while let Some((deadline, key)) = self.schedule.first()
             && *deadline <= now
         {
             let key = Arc::clone(key);
-            self.due.pop_first();
+            self.schedule.pop_first();
             self.share(key, now, changes);
         }
 
         if self
             .windows
-            .batch_due()
+            .batch_deadline()
             .is_some_and(|deadline| deadline <= now)
         {
             self.share_new(now, changes);
@@ -202,22 +203,22 @@ impl TableLogic for CounterLogic {
     const TYPES: &[StateType] = &[StateType::COUNTER];
 
     fn views(&self) -> Arc<Views<CounterView>> {
-        self.sums.views()
+        self.observations.views()
     }
 
-    fn handle(&mut self, input: &FeedInput<'_>, now: Moment, changes: &mut Changes<CounterView>) {
+    fn handle(&mut self, input: &FeedInput<'_>, now: MonoTime, changes: &mut Changes<CounterView>) {
         if matches!(input, FeedInput::Timeout) {
             self.share_due(now, changes);
         }
-        self.sums.handle(input, now, changes);
+        self.observations.handle(input, now, changes);
     }
 
-    fn next_timeout(&self) -> Option<Moment> {
-        let next_update_at = self.due.first().map(|(deadline, _)| *deadline);
+    fn next_timeout(&self) -> Option<MonoTime> {
+        let next_update_at = self.schedule.first().map(|(deadline, _)| *deadline);
         [
             next_update_at,
-            self.windows.batch_due(),
-            self.sums.next_timeout(),
+            self.windows.batch_deadline(),
+            self.observations.next_timeout(),
         ]
         .into_iter()
         .flatten()
@@ -225,19 +226,19 @@ impl TableLogic for CounterLogic {
     }
 
     fn has_writes(&self) -> bool {
-        self.sums.has_writes()
+        self.observations.has_writes()
     }
 
-    fn take_writes(&mut self, now: Moment) -> Vec<TableWrite> {
-        self.sums.take_writes(now)
+    fn take_writes(&mut self, now: MonoTime) -> Vec<TableWrite> {
+        self.observations.take_writes(now)
     }
 
     fn retry(&mut self, write: &TableWrite) {
-        self.sums.retry(write);
+        self.observations.retry(write);
     }
 
     fn unreadable(&self) -> u64 {
-        self.sums.unreadable()
+        self.observations.unreadable()
     }
 }
 
@@ -268,23 +269,26 @@ impl TableLogic for CounterLogic {
 /// # Ok::<(), phalanx::Error>(())
 /// ```
 #[derive(Clone)]
-pub struct Counters(Arc<Attached>);
+pub struct Counters(Arc<Inner>);
 
-struct Attached {
+struct Inner {
     table: AttachedTable<CounterLogic>,
     windows: Arc<Windows>,
 }
 
-impl Drop for Attached {
+impl Drop for Inner {
     fn drop(&mut self) {
-        self.table.act(CounterLogic::share_new);
+        self.table.update(CounterLogic::share_new);
         self.table.host.flush_all();
     }
 }
 
 impl fmt::Debug for Counters {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        let part_count = self.0.table.look(|logic| logic.sums.registers.len());
+        let part_count = self
+            .0
+            .table
+            .with_state(|logic| logic.observations.registers.len());
         f.debug_struct("Counters")
             .field("parts", &part_count)
             .finish()
@@ -301,7 +305,7 @@ impl Counters {
         let windows = Arc::clone(&logic.windows);
         let table = AttachedTable::attach(cluster, logic, check_record)?;
 
-        Ok(Self(Arc::new(Attached { table, windows })))
+        Ok(Self(Arc::new(Inner { table, windows })))
     }
 
     /// Sets this node's part of a level.
@@ -312,7 +316,7 @@ impl Counters {
         validate::key(name.as_ref())?;
 
         let table = &self.0.table;
-        table.act(|logic, _, changes| logic.set(name.as_ref(), value, changes));
+        table.update(|logic, _, changes| logic.set(name.as_ref(), value, changes));
         Ok(())
     }
 
@@ -341,7 +345,7 @@ impl Counters {
     /// Withdraws this node's part of a counter. Returns whether there was one.
     pub fn withdraw(&self, name: impl AsRef<str>) -> bool {
         let table = &self.0.table;
-        table.act(|logic, _, changes| logic.withdraw(name.as_ref(), changes))
+        table.update(|logic, _, changes| logic.withdraw(name.as_ref(), changes))
     }
 
     /// The sum of the live nodes' parts.
@@ -360,7 +364,7 @@ impl Counters {
     #[must_use]
     pub fn view(&self, name: impl AsRef<str>) -> CounterView {
         let views = self.0.table.views();
-        let mut view = views.look(name.as_ref(), |view| view.cloned().unwrap_or_default());
+        let mut view = views.with_view(name.as_ref(), |view| view.cloned().unwrap_or_default());
 
         if let Some(local_part) = self.0.windows.part(name.as_ref()) {
             view.insert(self.0.table.node(), local_part);
@@ -397,7 +401,7 @@ impl Counters {
     /// The number of other nodes' values that were skipped as unreadable.
     #[must_use]
     pub fn unreadable(&self) -> u64 {
-        self.0.table.look(TableLogic::unreadable)
+        self.0.table.with_state(TableLogic::unreadable)
     }
 
     /// Combines a counter's parts, with this node's window in place of the part that it shared
@@ -407,7 +411,7 @@ impl Counters {
         let me = self.0.table.node();
         let local_value = self.0.windows.part(name).map(|part| part.value);
 
-        views.look(name, |view| {
+        views.with_view(name, |view| {
             let parts = view.into_iter().flat_map(|view| &view.parts);
             let shared_parts = parts.filter(|(node, _)| local_value.is_none() || *node != me);
             shared_parts
@@ -420,8 +424,8 @@ impl Counters {
 /// Refuses a local write that the table could not read.
 fn check_record(state_type: &StateType, key: &str, value: &Value) -> Result<(), Error> {
     let expected = r#"{"value":12}, as phalanx::lb::CounterPart has it"#;
-    record_check::reads::<CounterPart>(value)
-        .map_err(|cause| record_check::refusal(state_type, key, &cause, expected))
+    record_check::check_decodable::<CounterPart>(value)
+        .map_err(|cause| record_check::unreadable_error(state_type, key, &cause, expected))
 }
 
 #[cfg(test)]
@@ -431,7 +435,7 @@ mod tests {
     use crate::testing::TestCluster;
 
     #[tokio::test(start_paused = true)]
-    async fn a_count_is_read_here_at_once_and_shared_in_a_batch_or_when_the_table_is_dropped() {
+    async fn a_count_is_visible_locally_first_and_shared_in_a_batch_or_when_the_table_is_dropped() {
         let fleet = TestCluster::start(2).await.unwrap();
         let [local, remote] = [0, 1].map(|node| Counters::attach(&fleet[node]).unwrap());
         let window = Duration::from_secs(10);

@@ -6,15 +6,15 @@ use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
 use super::CounterPart;
-use crate::lb::live_nodes::Moment;
+use crate::lb::live_nodes::MonoTime;
 use crate::map::sharded::Sharded;
 use crate::util::sync::lock;
 
 /// Buckets per window. The window slides, and changes are shared, once per bucket.
-const BUCKETS: u32 = 10;
+const BUCKETS_PER_WINDOW: u32 = 10;
 
 /// The time for which new windows are collected before they are shared.
-const BATCH: Duration = Duration::from_millis(1);
+const BATCH_DELAY: Duration = Duration::from_millis(1);
 
 type Shard = HashMap<Arc<str>, Window>;
 
@@ -22,16 +22,16 @@ type Shard = HashMap<Arc<str>, Window>;
 struct Window {
     span: Duration,
     /// The start and count of each non-empty bucket.
-    buckets: VecDeque<(Moment, u64)>,
+    buckets: VecDeque<(MonoTime, u64)>,
     sum: u64,
     /// When the sum was last shared; `None` until the first time.
-    shared: Option<Moment>,
-    due: Moment,
+    shared_at: Option<MonoTime>,
+    next_update_at: MonoTime,
 }
 
 impl Window {
-    fn step(&self) -> Duration {
-        (self.span / BUCKETS).max(Duration::from_millis(1))
+    fn bucket_span(&self) -> Duration {
+        (self.span / BUCKETS_PER_WINDOW).max(Duration::from_millis(1))
     }
 
     const fn part(&self) -> CounterPart {
@@ -41,8 +41,8 @@ impl Window {
         }
     }
 
-    fn add(&mut self, amount: u64, now: Moment) {
-        let bucket_span = self.step();
+    fn add(&mut self, amount: u64, now: MonoTime) {
+        let bucket_span = self.bucket_span();
         match self.buckets.back_mut() {
             Some((started_at, count)) if now < *started_at + bucket_span => {
                 *count = count.saturating_add(amount);
@@ -56,7 +56,7 @@ impl Window {
         self.sum = self.sum.saturating_add(amount);
     }
 
-    fn slide(&mut self, now: Moment) {
+    fn slide(&mut self, now: MonoTime) {
         self.buckets
             .retain(|(started_at, _)| now < *started_at + self.span);
         self.sum = self
@@ -69,14 +69,14 @@ impl Window {
 /// The table's work after a window has slid.
 pub(super) struct WindowUpdate {
     pub(super) report: Option<CounterPart>,
-    pub(super) was_due: Moment,
+    pub(super) previous_deadline: MonoTime,
     /// `None` if the window was empty and is gone.
-    pub(super) due: Option<Moment>,
+    pub(super) next_deadline: Option<MonoTime>,
 }
 
 /// New windows that are shared together.
 struct Batch {
-    deadline: Moment,
+    deadline: MonoTime,
     keys: Vec<Arc<str>>,
 }
 
@@ -89,8 +89,8 @@ pub(super) struct Windows {
 
 impl Windows {
     /// Adds to a window, which restarts if its span differs. Returns whether that started a batch.
-    pub(super) fn add(&self, key: &str, amount: u64, span: Duration, now: Moment) -> bool {
-        let mut shard = lock(self.shards.of(key));
+    pub(super) fn add(&self, key: &str, amount: u64, span: Duration, now: MonoTime) -> bool {
+        let mut shard = lock(self.shards.shard_for(key));
         if let Some(window) = shard.get_mut(key)
             && window.span == span
         {
@@ -100,10 +100,10 @@ impl Windows {
 
         let key: Arc<str> = key.into();
         let window = shard.entry(Arc::clone(&key)).or_default();
-        let is_in_batch = window.shared.is_none() && !window.buckets.is_empty();
+        let is_in_batch = window.shared_at.is_none() && !window.buckets.is_empty();
         *window = Window {
             span,
-            due: window.due,
+            next_update_at: window.next_update_at,
             ..Window::default()
         };
         window.add(amount, now);
@@ -114,7 +114,7 @@ impl Windows {
 
         let mut batch = lock(&self.batch);
         let batch = batch.get_or_insert(Batch {
-            deadline: now + BATCH.min(span / BUCKETS),
+            deadline: now + BATCH_DELAY.min(span / BUCKETS_PER_WINDOW),
             keys: Vec::new(),
         });
         batch.keys.push(key);
@@ -122,7 +122,7 @@ impl Windows {
     }
 
     pub(super) fn part(&self, key: &str) -> Option<CounterPart> {
-        lock(self.shards.of(key)).get(key).map(Window::part)
+        lock(self.shards.shard_for(key)).get(key).map(Window::part)
     }
 
     pub(super) fn parts(&self) -> Vec<(String, CounterPart)> {
@@ -138,11 +138,11 @@ impl Windows {
         parts
     }
 
-    pub(super) fn batch_due(&self) -> Option<Moment> {
+    pub(super) fn batch_deadline(&self) -> Option<MonoTime> {
         lock(&self.batch).as_ref().map(|batch| batch.deadline)
     }
 
-    pub(super) fn take_new(&self) -> Vec<Arc<str>> {
+    pub(super) fn take_batch(&self) -> Vec<Arc<str>> {
         let batch = lock(&self.batch).take();
         batch.map(|batch| batch.keys).unwrap_or_default()
     }
@@ -152,44 +152,44 @@ impl Windows {
         &self,
         key: &str,
         reported: Option<&CounterPart>,
-        now: Moment,
+        now: MonoTime,
     ) -> Option<WindowUpdate> {
-        let mut shard = lock(self.shards.of(key));
+        let mut shard = lock(self.shards.shard_for(key));
         let window = shard.get_mut(key)?;
-        let previous_deadline = window.due;
+        let previous_deadline = window.next_update_at;
 
         window.slide(now);
         if window.buckets.is_empty() {
             shard.remove(key);
             return Some(WindowUpdate {
                 report: None,
-                was_due: previous_deadline,
-                due: None,
+                previous_deadline,
+                next_deadline: None,
             });
         }
 
         // The record expires after one window, so an unchanged sum is refreshed.
         let needs_refresh = window
-            .shared
+            .shared_at
             .is_none_or(|shared_at| now >= shared_at + window.span / 2);
         let part = window.part();
         let must_share = needs_refresh || reported != Some(&part);
         if must_share {
-            window.shared = Some(now);
+            window.shared_at = Some(now);
         }
 
-        window.due = now + window.step();
+        window.next_update_at = now + window.bucket_span();
         Some(WindowUpdate {
             report: must_share.then_some(part),
-            was_due: previous_deadline,
-            due: Some(window.due),
+            previous_deadline,
+            next_deadline: Some(window.next_update_at),
         })
     }
 
     /// Removes a window, and returns when it was due, with its key.
-    pub(super) fn remove(&self, key: &str) -> Option<(Moment, Arc<str>)> {
-        lock(self.shards.of(key))
+    pub(super) fn remove(&self, key: &str) -> Option<(MonoTime, Arc<str>)> {
+        lock(self.shards.shard_for(key))
             .remove_entry(key)
-            .map(|(key, window)| (window.due, key))
+            .map(|(key, window)| (window.next_update_at, key))
     }
 }

@@ -3,11 +3,15 @@
 
 use std::collections::BTreeMap;
 
-use super::{DrainState, DrainView, NodeProgress, evidence::DrainAnswer, open_counts::Locals};
+use super::{
+    DrainState, DrainView, NodeProgress, balancer_report::DrainAnswer,
+    open_counts::LocalDrainInputs,
+};
 use crate::NodeId;
 
-const OPEN: &str = "requests or connections are open";
-const LOST: &str = "the node is lost and has never confirmed, which only fails a strict wait";
+const OPEN_REASON: &str = "requests or connections are open";
+const LOST_REASON: &str =
+    "the node is lost and has never confirmed, which only fails a strict wait";
 
 /// The explanation of a drain.
 #[derive(Clone, Default, PartialEq, Eq)]
@@ -18,11 +22,16 @@ pub(super) struct DrainWaits {
 }
 
 impl DrainWaits {
-    pub(super) fn of(me: &NodeId, target: &str, view: &DrainView, locals: &Locals) -> Self {
+    pub(super) fn new(
+        me: &NodeId,
+        target: &str,
+        view: &DrainView,
+        locals: &LocalDrainInputs,
+    ) -> Self {
         let mut waits = BTreeMap::new();
         for (node, progress) in &view.nodes {
             if view.waiting_for.contains(node) {
-                waits.insert(node.to_string(), why_at_node(progress));
+                waits.insert(node.to_string(), node_wait_reason(progress));
             } else if let Some(worker) = &progress.old_worker {
                 let reason = format!("only a strict wait goes on: {worker}");
                 waits.insert(node.to_string(), reason);
@@ -30,7 +39,7 @@ impl DrainWaits {
         }
 
         for node in &view.unconfirmed {
-            waits.insert(node.to_string(), LOST.into());
+            waits.insert(node.to_string(), LOST_REASON.into());
         }
 
         if view.state == DrainState::Draining && view.waiting_for.is_empty() {
@@ -42,12 +51,15 @@ impl DrainWaits {
             && let Some(order) = view.orders.last()
         {
             for (balancer, report) in &locals.balancers {
-                if let Some(reason) = report.answer_on(target, order).and_then(why_at_balancer) {
+                if let Some(reason) = report
+                    .answer_on(target, order)
+                    .and_then(balancer_wait_reason)
+                {
                     waits.insert(format!("{me}/{balancer}"), reason);
                 }
             }
 
-            if locals.answer_of_disk(&order.id) != DrainAnswer::Drained {
+            if locals.disk_answer(&order.id) != DrainAnswer::Drained {
                 let reason = "the order is not saved yet";
                 waits.insert(format!("the state file of {me}"), reason.into());
             }
@@ -102,7 +114,7 @@ impl DrainWaits {
     }
 }
 
-fn why_at_node(progress: &NodeProgress) -> String {
+fn node_wait_reason(progress: &NodeProgress) -> String {
     if progress.is_missing {
         return "the node is gone, and its balancers may still serve".into();
     }
@@ -116,11 +128,11 @@ fn why_at_node(progress: &NodeProgress) -> String {
     match progress.open {
         None => "the node has not reported on this order".into(),
         Some(0) => "nothing is open, but the node has not confirmed that nothing can begin".into(),
-        Some(_) => OPEN.into(),
+        Some(_) => OPEN_REASON.into(),
     }
 }
 
-fn why_at_balancer(answer: DrainAnswer) -> Option<String> {
+fn balancer_wait_reason(answer: DrainAnswer) -> Option<String> {
     match answer {
         DrainAnswer::Drained => None,
         DrainAnswer::Unknown { .. } => Some(answer.to_string()),
@@ -130,14 +142,14 @@ fn why_at_balancer(answer: DrainAnswer) -> Option<String> {
         DrainAnswer::Open { count: 0, .. } => {
             Some("the balancer has not shown that it obeys the order".into())
         }
-        DrainAnswer::Open { .. } => Some(OPEN.into()),
+        DrainAnswer::Open { .. } => Some(OPEN_REASON.into()),
     }
 }
 
 /// Logs why each active drain waits, after the log level was raised. A held drain may not change
 /// for hours.
 #[cfg(feature = "agent")]
-pub fn log_standing_drains(drains: &super::Drains) {
+pub fn log_active_drains(drains: &super::Drains) {
     let table = drains.table();
-    table.act(|logic, _, changes| logic.log_all_waits(changes));
+    table.update(|logic, _, changes| logic.log_all_waits(changes));
 }

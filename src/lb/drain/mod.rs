@@ -12,9 +12,10 @@
 //! | obey drains without a fleet | [`Drains::is_active`], then [`Drains::complete`] |
 
 // `orders` has the logic. `open_counts` sums up this node's open requests, `program` counts those
-// of the application, and `evidence` is a balancer's report. `log` explains why a drain waits.
+// of the application, and `balancer_report` is a balancer's report. `log` explains why a drain
+// waits.
 
-pub(super) mod evidence;
+pub(super) mod balancer_report;
 pub(crate) mod log;
 mod open_counts;
 mod orders;
@@ -31,24 +32,24 @@ use serde::{Deserialize, Serialize};
 #[cfg(unix)]
 pub(super) use self::orders::EarlierLoad;
 pub(super) use self::{
-    open_counts::{Locals, PROGRAM},
-    program::Count,
+    open_counts::{LocalDrainInputs, PROGRAM},
+    program::TargetCounter,
 };
 pub(crate) use self::{
     orders::{DrainLogic, Progress},
     program::ProgramLoad,
 };
 use super::table::{AttachedTable, TableLogic};
-use super::{Change, ChangeStream, live_nodes::ABSENCE, record_check, validate};
+use super::{Change, ChangeStream, live_nodes::ABSENCE_TIMEOUT, record_check, validate};
 use crate::driver::Driver;
 use crate::lb::views::Views;
 use crate::types::drain_key;
 pub(super) use crate::types::drain_key::TARGET_LEN_MAX;
-use crate::util::{clock, shown::one_line};
+use crate::util::{clock, display::one_line};
 use crate::{Cluster, Error, NodeId, Options, StateType, Subscription, Value};
 
 /// The minimum time that a repeated order has left before its deadline.
-const REST_MIN: Duration = Duration::from_secs(1);
+const REPEATED_ORDER_TTL_MIN: Duration = Duration::from_secs(1);
 
 /// An order to drain a target.
 ///
@@ -135,7 +136,7 @@ pub struct DrainRules {
 impl Default for DrainRules {
     fn default() -> Self {
         Self {
-            absence: ABSENCE,
+            absence: ABSENCE_TIMEOUT,
             doubts_leavers: false,
         }
     }
@@ -158,14 +159,14 @@ impl Drain {
     }
 
     /// The time of the order that this one repeats.
-    fn first_given(&self) -> Option<SystemTime> {
+    fn first_order_time(&self) -> Option<SystemTime> {
         SystemTime::UNIX_EPOCH.checked_add(Duration::from_millis(self.repeats?))
     }
 
     /// The time until the deadline, which for a repeated order counts from the first one.
     fn time_left(&self) -> Option<Duration> {
         let deadline = self.deadline?;
-        let Some(first_order_time) = self.first_given() else {
+        let Some(first_order_time) = self.first_order_time() else {
             return Some(deadline);
         };
 
@@ -174,7 +175,11 @@ impl Drain {
             .unwrap_or_default();
 
         // A clock that runs ahead must not end a repeated order immediately.
-        Some(deadline.saturating_sub(elapsed).max(deadline.min(REST_MIN)))
+        Some(
+            deadline
+                .saturating_sub(elapsed)
+                .max(deadline.min(REPEATED_ORDER_TTL_MIN)),
+        )
     }
 
     pub(crate) fn check(&self) -> Result<(), Error> {
@@ -327,7 +332,7 @@ pub struct Drains(Arc<Inner>);
 struct Inner {
     table: AttachedTable<DrainLogic>,
     /// A flag for each draining target, which is set when the application queries that target.
-    asked: Arc<Views<AtomicBool>>,
+    query_flags: Arc<Views<AtomicBool>>,
     program: Arc<ProgramLoad>,
 }
 
@@ -365,7 +370,7 @@ impl Drains {
 
     pub(super) fn new(table: AttachedTable<DrainLogic>, program: Arc<ProgramLoad>) -> Self {
         Self(Arc::new(Inner {
-            asked: table.look(DrainLogic::asked),
+            query_flags: table.with_state(DrainLogic::query_flags),
             table,
             program,
         }))
@@ -381,7 +386,7 @@ impl Drains {
     /// [`Error::Forbidden`].
     pub fn start(&self, target: impl AsRef<str>, drain: Drain) -> Result<Order, Error> {
         let target = target.as_ref();
-        let old_keys = self.0.table.look(|logic| logic.keys(target));
+        let old_keys = self.0.table.with_state(|logic| logic.keys(target));
         self.replace(target, drain, &old_keys)
     }
 
@@ -392,7 +397,7 @@ impl Drains {
         drain: Drain,
         old_keys: &[String],
     ) -> Result<Order, Error> {
-        validate::key_within(target, TARGET_LEN_MAX)?;
+        validate::key_with_limit(target, TARGET_LEN_MAX)?;
         drain.check()?;
 
         let value = Value::encode(&drain)?;
@@ -402,8 +407,8 @@ impl Drains {
         };
 
         let driver = self.sharing_driver()?;
-        let id = drain_key::name_of((clock::entropy(), clock::entropy()));
-        let key = drain_key::key_of(target, &id);
+        let id = drain_key::order_name((clock::entropy(), clock::entropy()));
+        let key = drain_key::order_key(target, &id);
 
         // Readers stay unblocked, since the core may wait for a signing key.
         let table = &self.0.table;
@@ -413,9 +418,9 @@ impl Drains {
             let record = result.ok_or(Error::NotRunning)??;
 
             // Add before removing, so that the target is never active in between.
-            table.act(|logic, now, changes| logic.put_order(&record, now, changes));
+            table.update(|logic, now, changes| logic.put_order(&record, now, changes));
             for key in old_keys {
-                table.act(|logic, _, changes| logic.take_back(key, changes));
+                table.update(|logic, _, changes| logic.on_order_cancelled(key, changes));
             }
 
             Ok::<_, Error>(record)
@@ -424,7 +429,7 @@ impl Drains {
         Ok(Order {
             id,
             given_through: record.source_node,
-            given_at: drain.first_given().unwrap_or(record.timestamp),
+            given_at: drain.first_order_time().unwrap_or(record.timestamp),
             drain,
         })
     }
@@ -435,13 +440,13 @@ impl Drains {
     /// # Errors
     /// [`Error::NotRunning`]; [`Error::TypeDisabled`]; [`Error::Forbidden`].
     pub fn cancel(&self, target: impl AsRef<str>) -> Result<bool, Error> {
-        let keys = self.0.table.look(|logic| logic.keys(target.as_ref()));
-        self.end(&keys)?;
+        let keys = self.0.table.with_state(|logic| logic.keys(target.as_ref()));
+        self.cancel_orders(&keys)?;
         Ok(!keys.is_empty())
     }
 
     /// Cancels the orders with these keys. Their targets' other orders stay.
-    pub(crate) fn end(&self, keys: &[String]) -> Result<(), Error> {
+    pub(crate) fn cancel_orders(&self, keys: &[String]) -> Result<(), Error> {
         let driver = self.sharing_driver()?;
         if keys.is_empty() {
             driver.check_grant(&StateType::DRAIN).transpose()?;
@@ -453,7 +458,7 @@ impl Drains {
                 let result = driver.remove_record(&StateType::DRAIN, key);
                 let removed = result.ok_or(Error::NotRunning)??;
                 if removed.is_some() {
-                    table.act(|logic, _, changes| logic.take_back(key, changes));
+                    table.update(|logic, _, changes| logic.on_order_cancelled(key, changes));
                 }
             }
 
@@ -464,7 +469,7 @@ impl Drains {
     /// The node's driver, unless orders cannot be shared.
     fn sharing_driver(&self) -> Result<Arc<Driver>, Error> {
         let driver = self.0.table.driver().ok_or(Error::NotRunning)?;
-        match driver.switch_off(&StateType::DRAIN) {
+        match driver.disabling_key(&StateType::DRAIN) {
             None => Ok(driver),
             Some(key) => Err(Error::TypeDisabled {
                 state_type: StateType::DRAIN.to_string(),
@@ -478,7 +483,7 @@ impl Drains {
     /// # Errors
     /// [`Error::NotDraining`] if no order is active.
     pub fn progress(&self, target: impl AsRef<str>, open: u64) -> Result<(), Error> {
-        self.advance(target.as_ref(), open, false)
+        self.report_progress(target.as_ref(), open, false)
     }
 
     /// Reports that this node has no connections to a target and opens no new ones.
@@ -489,15 +494,16 @@ impl Drains {
     /// # Errors
     /// [`Error::NotDraining`] if no order is active.
     pub fn complete(&self, target: impl AsRef<str>) -> Result<(), Error> {
-        self.advance(target.as_ref(), 0, true)
+        self.report_progress(target.as_ref(), 0, true)
     }
 
-    fn advance(&self, target: &str, open: u64, done: bool) -> Result<(), Error> {
+    fn report_progress(&self, target: &str, open: u64, done: bool) -> Result<(), Error> {
         // An application that reports progress itself may use any target.
-        self.0.program.note_asked();
+        self.0.program.mark_queried();
 
         let table = &self.0.table;
-        let has_order = table.act(|logic, _, changes| logic.advance(target, open, done, changes));
+        let has_order =
+            table.update(|logic, _, changes| logic.report_progress(target, open, done, changes));
         if !has_order {
             return Err(Error::NotDraining {
                 target: target.into(),
@@ -513,10 +519,10 @@ impl Drains {
     /// # Errors
     /// [`Error::InvalidKey`] unless the target's name has 1 to 479 bytes.
     pub fn set_serving(&self, target: impl AsRef<str>, serves: bool) -> Result<(), Error> {
-        validate::key_within(target.as_ref(), TARGET_LEN_MAX)?;
+        validate::key_with_limit(target.as_ref(), TARGET_LEN_MAX)?;
 
         let table = &self.0.table;
-        table.act(|logic, _, changes| logic.set_apart(target.as_ref(), !serves, changes));
+        table.update(|logic, _, changes| logic.set_unused(target.as_ref(), !serves, changes));
         Ok(())
     }
 
@@ -524,7 +530,7 @@ impl Drains {
     #[must_use]
     pub fn status(&self, target: impl AsRef<str>) -> DrainView {
         let views = self.0.table.views();
-        views.look(target.as_ref(), |view| view.cloned().unwrap_or_default())
+        views.with_view(target.as_ref(), |view| view.cloned().unwrap_or_default())
     }
 
     /// Whether a target takes new connections. This does not take the table's lock, so it can be
@@ -532,21 +538,25 @@ impl Drains {
     #[must_use]
     pub fn is_active(&self, target: impl AsRef<str>) -> bool {
         let target = target.as_ref();
-        self.0.program.note_asked();
+        self.0.program.mark_queried();
 
-        let has_no_order = self.0.table.views().look(target, |view| view.is_none());
+        let has_no_order = self
+            .0
+            .table
+            .views()
+            .with_view(target, |view| view.is_none());
         if has_no_order {
             return true;
         }
 
-        self.note_interest(target);
+        self.mark_queried(target);
         false
     }
 
     /// Marks a draining target as queried. An application that keeps querying it uses the target,
     /// and may have connections to it.
-    pub(super) fn note_interest(&self, target: &str) {
-        self.0.asked.look(target, |flag| {
+    pub(super) fn mark_queried(&self, target: &str) {
+        self.0.query_flags.with_view(target, |flag| {
             if let Some(flag) = flag {
                 flag.store(true, SeqCst);
             }
@@ -626,13 +636,13 @@ impl Drains {
             }
         };
 
-        match driver.within(limit, waiting).await? {
+        match driver.wait_with_timeout(limit, waiting).await? {
             Some(result) => result,
-            None => Err(self.too_late(&target, limit)),
+            None => Err(self.timeout_error(&target, limit)),
         }
     }
 
-    fn too_late(&self, target: &str, limit: Duration) -> Error {
+    fn timeout_error(&self, target: &str, limit: Duration) -> Error {
         let view = self.status(target);
         let pending_nodes: Vec<_> = view
             .waiting_for
@@ -672,7 +682,7 @@ impl Drains {
     /// The number of other nodes' values that were skipped as unreadable.
     #[must_use]
     pub fn unreadable(&self) -> u64 {
-        self.0.table.look(TableLogic::unreadable)
+        self.0.table.with_state(TableLogic::unreadable)
     }
 
     pub(super) fn table(&self) -> &AttachedTable<DrainLogic> {
@@ -696,12 +706,12 @@ fn describe_pending_node(node: &NodeId, view: &DrainView) -> String {
 pub(super) fn check_record(state_type: &StateType, key: &str, value: &Value) -> Result<(), Error> {
     if *state_type == StateType::DRAIN_PROGRESS {
         let expected = "what phalanx::lb::Drains writes";
-        return record_check::reads::<Progress>(value)
-            .map_err(|cause| record_check::refusal(state_type, key, &cause, expected));
+        return record_check::check_decodable::<Progress>(value)
+            .map_err(|cause| record_check::unreadable_error(state_type, key, &cause, expected));
     }
 
     let expected =
         r#"{"proxy_name":"web","who":"alice","why":"update"}, as phalanx::lb::Drain has it"#;
-    record_check::reads::<Drain>(value)
-        .map_err(|cause| record_check::refusal(state_type, key, &cause, expected))
+    record_check::check_decodable::<Drain>(value)
+        .map_err(|cause| record_check::unreadable_error(state_type, key, &cause, expected))
 }

@@ -5,7 +5,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::net::IpAddr;
 use std::sync::Arc;
 
-use super::evidence::{BalancerCondition, BalancerView, DrainAnswer, PoolServer};
+use super::balancer_report::{BalancerCondition, BalancerView, DrainAnswer, PoolServer};
 use super::{Order, ProgramLoad, Progress};
 
 /// The name under which the embedding application is listed among the balancers.
@@ -13,31 +13,31 @@ pub(in crate::lb) const PROGRAM: &str = "program";
 
 /// The reports of this node's balancers, and the other local inputs on which its progress depends.
 #[derive(Default)]
-pub(crate) struct Locals {
+pub(crate) struct LocalDrainInputs {
     /// The fleet is attached, and knows whether a replaced process is still running. Until then,
     /// the node confirms no drain.
-    pub(crate) is_fleet: bool,
+    pub(crate) is_fleet_attached: bool,
     /// The node reports to the others whether its load outlasts it. An onlooker need not.
-    pub(in crate::lb) is_announced: bool,
+    pub(in crate::lb) reports_on_itself: bool,
     /// The application had requests open when the node last left.
     pub(in crate::lb) left_with_requests: bool,
     /// Shared, so that a reader copies a large report outside the fleet's lock.
     pub(crate) balancers: BTreeMap<String, Arc<BalancerView>>,
     /// The ids of the orders that are on this node's disk, or the reason why none gets there.
     /// `None` if the node keeps no records there.
-    pub(in crate::lb) saved: Option<Result<BTreeSet<String>, String>>,
+    pub(in crate::lb) saved_orders: Option<Result<BTreeSet<String>, String>>,
 }
 
-impl Locals {
+impl LocalDrainInputs {
     /// The node's report on itself: whether a balancer or the application would keep serving after
     /// it has left.
-    pub(super) fn of_node(&self, program: &ProgramLoad) -> Progress {
+    pub(super) fn node_report(&self, program: &ProgramLoad) -> Progress {
         let outlasts = self.left_with_requests || self.has_running_balancer();
 
         Progress {
             outlasts,
             apart: !outlasts,
-            pools: self.only_pools(program),
+            pools: self.served_pools(program),
             ..Progress::default()
         }
     }
@@ -52,7 +52,7 @@ impl Locals {
     /// from the shared list.
     ///
     /// A balancer's own configuration may have any backend, in a section that no other node knows.
-    fn only_pools(&self, program: &ProgramLoad) -> Option<BTreeSet<String>> {
+    fn served_pools(&self, program: &ProgramLoad) -> Option<BTreeSet<String>> {
         if self.balancers.is_empty() || program.is_counting() {
             return None;
         }
@@ -101,7 +101,7 @@ impl Locals {
                 || host.is_some_and(|host| plain_names.contains(host))
                 || other_selectors
                     .iter()
-                    .any(|selector| server.is_meant_by(selector));
+                    .any(|selector| server.matches_selector(selector));
             if is_match {
                 matching_names.insert(&server.name);
             }
@@ -119,7 +119,7 @@ impl Locals {
             .flat_map(|balancer| &balancer.servers)
     }
 
-    pub(in crate::lb) fn has(&self, target: &str) -> bool {
+    pub(in crate::lb) fn has_target(&self, target: &str) -> bool {
         self.balancers
             .values()
             .any(|balancer| balancer.carried.contains_key(target))
@@ -127,7 +127,7 @@ impl Locals {
 
     /// The first remark on a target in one of the maps of the balancers' reports, with the
     /// balancer's name.
-    fn note_on(
+    fn first_remark(
         &self,
         target: &str,
         remarks: fn(&BalancerView) -> &BTreeMap<String, String>,
@@ -140,8 +140,8 @@ impl Locals {
 
     /// The answer on an order according to the disk alone. A power cut would lose an order that is
     /// not saved.
-    pub(super) fn answer_of_disk(&self, order: &str) -> DrainAnswer {
-        match &self.saved {
+    pub(super) fn disk_answer(&self, order: &str) -> DrainAnswer {
+        match &self.saved_orders {
             Some(Ok(saved)) if !saved.contains(order) => DrainAnswer::Open {
                 count: 0,
                 why: None,
@@ -161,7 +161,7 @@ impl Locals {
         order: &Order,
         program: &ProgramLoad,
     ) -> Option<Progress> {
-        let requests = program.counted(target);
+        let requests = program.open_count(target);
         let program_answer = requests.map(|count| match count {
             0 => DrainAnswer::Drained,
             count => DrainAnswer::Open { count, why: None },
@@ -175,7 +175,7 @@ impl Locals {
             .reduce(DrainAnswer::and);
 
         let answer = match combined_answer {
-            Some(answer) => answer.and(self.answer_of_disk(&order.id)),
+            Some(answer) => answer.and(self.disk_answer(&order.id)),
             // The node has balancers, but none of them has the target.
             None if !self.balancers.is_empty() => {
                 return Some(Progress {
@@ -183,7 +183,9 @@ impl Locals {
                     ..Progress::default()
                 });
             }
-            None if self.is_fleet && program.open_at(target).is_some() => DrainAnswer::Drained,
+            None if self.is_fleet_attached && program.known_open_count(target).is_some() => {
+                DrainAnswer::Drained
+            }
             None => return None,
         };
 
@@ -201,8 +203,8 @@ impl Locals {
             open: balancer_counts.chain(requests).sum(),
             done,
             unknown,
-            old_worker: self.note_on(target, |view| &view.old_workers),
-            caveat: self.note_on(target, |view| &view.caveats),
+            old_worker: self.first_remark(target, |view| &view.old_workers),
+            caveat: self.first_remark(target, |view| &view.caveats),
             counts_requests: requests.is_some(),
             ..Progress::default()
         })

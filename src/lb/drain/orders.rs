@@ -18,13 +18,13 @@ use std::time::Duration;
 use serde::{Deserialize, Serialize};
 
 use super::log::DrainWaits;
-use super::open_counts::Locals;
+use super::open_counts::LocalDrainInputs;
 use super::{Drain, DrainRules, DrainView, Order};
-use crate::lb::live_nodes::{Live, Moment};
-use crate::lb::registers::{Registers, TableWrite, Unreadable, decode, shared_key};
+use crate::lb::live_nodes::{LiveNodes, MonoTime};
+use crate::lb::registers::{Registers, TableWrite, UnreadableValues, decode, shared_key};
 use crate::lb::table::{Changes, FeedInput, TableLogic};
 use crate::lb::views::Views;
-use crate::types::drain_key::{key_of, parts_of};
+use crate::types::drain_key::{order_key, split_key};
 use crate::{NodeId, StateChange, StateType, SyncableState};
 
 /// The key of a node's report on itself, which exists before any order. The report sets `outlasts`
@@ -81,16 +81,16 @@ struct StoredOrder {
     read_generation: u64,
     /// The latest expiry. The store normally expires the order first, but not while the node is
     /// stopped.
-    expires_at: Option<Moment>,
+    expires_at: Option<MonoTime>,
 }
 
 /// Whether this node's application uses a draining target.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 enum TargetUsage {
     /// Until this time, a query may come from a person looking at the new drain.
-    New(Moment),
+    New(MonoTime),
     /// A query before this time shows that the application uses the target.
-    Watched(Moment),
+    Watched(MonoTime),
     Used,
     /// The application is assumed not to use the target, and the node has reported that.
     Unused,
@@ -98,7 +98,7 @@ enum TargetUsage {
 
 impl TargetUsage {
     /// The end of the current period, unless the usage is decided.
-    const fn deadline(self) -> Option<Moment> {
+    const fn deadline(self) -> Option<MonoTime> {
         match self {
             Self::New(deadline) | Self::Watched(deadline) => Some(deadline),
             Self::Used | Self::Unused => None,
@@ -107,7 +107,7 @@ impl TargetUsage {
 }
 
 pub(crate) struct DrainLogic {
-    live: Arc<Live>,
+    live: Arc<LiveNodes>,
     rules: DrainRules,
     /// The active orders, by target and by name.
     orders: BTreeMap<Arc<str>, BTreeMap<String, StoredOrder>>,
@@ -116,7 +116,7 @@ pub(crate) struct DrainLogic {
     served_targets: BTreeSet<Arc<str>>,
     /// A flag for each draining target, which is set when the application queries that target.
     query_flags: Arc<Views<AtomicBool>>,
-    pub(crate) locals: Locals,
+    pub(crate) locals: LocalDrainInputs,
     /// The drains that this node does not obey, each with the reason.
     hold_reasons: BTreeMap<Arc<str>, String>,
     /// The draining targets whose local load may have changed.
@@ -124,11 +124,11 @@ pub(crate) struct DrainLogic {
     /// The local load may have changed on any target.
     are_all_targets_dirty: bool,
     /// No order expires, and no period of `usages` ends, before this time.
-    next_deadline: Option<Moment>,
+    next_deadline: Option<MonoTime>,
     /// When changed connection counts are reported next.
-    next_count_at: Option<Moment>,
+    next_count_at: Option<MonoTime>,
     /// When the application's unused counters are removed next.
-    next_sweep_at: Option<Moment>,
+    next_sweep_at: Option<MonoTime>,
     /// `None` unless an earlier process of this node is still running.
     earlier_load: Option<EarlierLoad>,
     /// This process's own progress with the targets whose reports include the load of earlier ones.
@@ -137,7 +137,7 @@ pub(crate) struct DrainLogic {
     removed_keys: BTreeSet<String>,
     /// The number of full reads of the store that have begun.
     read_generation: u64,
-    unreadable: Unreadable,
+    unreadable: UnreadableValues,
     progress: Registers<Progress>,
     views: Arc<Views<DrainView>>,
     /// The last logged explanation of each active drain.
@@ -147,13 +147,13 @@ pub(crate) struct DrainLogic {
 impl DrainLogic {
     pub(crate) fn new(me: NodeId, rules: DrainRules) -> Self {
         Self {
-            live: Arc::new(Live::alone(me.clone())),
+            live: Arc::new(LiveNodes::alone(me.clone())),
             rules,
             orders: BTreeMap::new(),
             usages: BTreeMap::new(),
             served_targets: BTreeSet::new(),
             query_flags: Arc::default(),
-            locals: Locals::default(),
+            locals: LocalDrainInputs::default(),
             hold_reasons: BTreeMap::new(),
             dirty_targets: BTreeSet::new(),
             are_all_targets_dirty: false,
@@ -164,14 +164,14 @@ impl DrainLogic {
             own_parts: BTreeMap::new(),
             removed_keys: BTreeSet::new(),
             read_generation: 0,
-            unreadable: Unreadable::default(),
+            unreadable: UnreadableValues::default(),
             progress: Registers::new(StateType::DRAIN_PROGRESS, me),
             views: Arc::default(),
             logged_waits: BTreeMap::new(),
         }
     }
 
-    pub(crate) fn asked(&self) -> Arc<Views<AtomicBool>> {
+    pub(crate) fn query_flags(&self) -> Arc<Views<AtomicBool>> {
         Arc::clone(&self.query_flags)
     }
 
@@ -185,7 +185,7 @@ impl DrainLogic {
             .keys()
             .map(|name| match name.as_str() {
                 "" => target.to_owned(),
-                name => key_of(target, name),
+                name => order_key(target, name),
             })
             .collect()
     }
@@ -194,7 +194,7 @@ impl DrainLogic {
     pub(crate) fn put_order(
         &mut self,
         record: &SyncableState,
-        now: Moment,
+        now: MonoTime,
         changes: &mut Changes<DrainView>,
     ) {
         if self.removed_keys.contains(&record.key) {
@@ -204,14 +204,15 @@ impl DrainLogic {
         let drain = match decode::<Drain>(&record.value) {
             Ok(drain) => drain,
             Err(error) => {
-                self.unreadable.note(record, error, &mut changes.lines);
+                self.unreadable
+                    .track(record, error, &mut changes.after_unlock);
                 self.remove_order(&record.key, changes);
                 return;
             }
         };
 
         // An order without a name is a plain record, whose deadline is only displayed.
-        let (target, name) = parts_of(&record.key);
+        let (target, name) = split_key(&record.key);
         let (id, ttl) = if name.is_empty() {
             (record.version.to_string(), None)
         } else {
@@ -220,7 +221,7 @@ impl DrainLogic {
         let order = Order {
             id,
             given_through: record.source_node.clone(),
-            given_at: drain.first_given().unwrap_or(record.timestamp),
+            given_at: drain.first_order_time().unwrap_or(record.timestamp),
             drain,
         };
 
@@ -248,7 +249,7 @@ impl DrainLogic {
     }
 
     /// Applies the removal of an order through this node.
-    pub(crate) fn take_back(&mut self, key: &str, changes: &mut Changes<DrainView>) {
+    pub(crate) fn on_order_cancelled(&mut self, key: &str, changes: &mut Changes<DrainView>) {
         // Pending store changes for this key are older.
         self.removed_keys.insert(key.into());
         self.remove_order(key, changes);
@@ -258,7 +259,7 @@ impl DrainLogic {
         &mut self,
         change: &StateChange,
         epoch: u64,
-        now: Moment,
+        now: MonoTime,
         changes: &mut Changes<DrainView>,
     ) {
         let Some(record) = change.record() else {
@@ -266,7 +267,10 @@ impl DrainLogic {
         };
 
         if record.state_type == StateType::DRAIN_PROGRESS {
-            match self.progress.on_change(change, epoch, &mut changes.lines) {
+            match self
+                .progress
+                .on_change(change, epoch, &mut changes.after_unlock)
+            {
                 Some(key) if *key == *NODE_REPORT_KEY => self.update_all_views(changes),
                 Some(target) => self.update_view(&target, changes),
                 None => {}
@@ -280,7 +284,7 @@ impl DrainLogic {
     }
 
     fn remove_order(&mut self, key: &str, changes: &mut Changes<DrainView>) {
-        let (target, name) = parts_of(key);
+        let (target, name) = split_key(key);
         let Some(orders) = self.orders.get_mut(target) else {
             return;
         };
@@ -303,7 +307,7 @@ impl DrainLogic {
         self.end_orders(was_not_read, changed_targets, changes);
     }
 
-    fn run_timers(&mut self, now: Moment, changes: &mut Changes<DrainView>) {
+    fn run_timers(&mut self, now: MonoTime, changes: &mut Changes<DrainView>) {
         if self.next_deadline.is_none_or(|deadline| now < deadline) {
             return;
         }
@@ -355,7 +359,7 @@ impl DrainLogic {
     }
 
     /// Makes the timers run no later than `deadline`.
-    fn schedule(&mut self, deadline: Option<Moment>) {
+    fn schedule(&mut self, deadline: Option<MonoTime>) {
         self.next_deadline = self.next_deadline.into_iter().chain(deadline).min();
     }
 
@@ -391,7 +395,7 @@ impl TableLogic for DrainLogic {
         self.rules.absence
     }
 
-    fn handle(&mut self, input: &FeedInput<'_>, now: Moment, changes: &mut Changes<DrainView>) {
+    fn handle(&mut self, input: &FeedInput<'_>, now: MonoTime, changes: &mut Changes<DrainView>) {
         match *input {
             FeedInput::Record(change, epoch) => self.apply_record(change, epoch, now, changes),
             FeedInput::Members(_, live) => {
@@ -409,7 +413,7 @@ impl TableLogic for DrainLogic {
         }
     }
 
-    fn next_timeout(&self) -> Option<Moment> {
+    fn next_timeout(&self) -> Option<MonoTime> {
         [self.next_deadline, self.next_count_at, self.next_sweep_at]
             .into_iter()
             .flatten()
@@ -420,7 +424,7 @@ impl TableLogic for DrainLogic {
         self.progress.has_writes()
     }
 
-    fn take_writes(&mut self, now: Moment) -> Vec<TableWrite> {
+    fn take_writes(&mut self, now: MonoTime) -> Vec<TableWrite> {
         self.progress.take_writes(true, now)
     }
 

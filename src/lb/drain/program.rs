@@ -7,20 +7,20 @@ use std::sync::atomic::{AtomicBool, AtomicU64};
 use std::sync::{Arc, Mutex};
 
 use crate::lb::views::Views;
-use crate::lb::{error_streak::Streak, failure_rate::Failures};
-use crate::util::cold::CollectMap as _;
+use crate::lb::{consecutive_errors::ConsecutiveErrors, failure_rate::FailureRate};
+use crate::util::compact_sort::CollectMap as _;
 use crate::util::sync::lock;
 
 /// The maximum number of targets that are remembered as seen. An application that has seen more may
 /// use any target.
-const SEEN_MAX: usize = 1_024;
+const SEEN_TARGETS_MAX: usize = 1_024;
 
 /// The application's open requests and recent failures for a target.
 #[repr(C)] // keeps the fields that a pick reads together, and so mostly in one cache line
-pub(in crate::lb) struct Count {
+pub(in crate::lb) struct TargetCounter {
     pub(in crate::lb) open: AtomicU64,
-    pub(in crate::lb) streak: Streak,
-    pub(in crate::lb) failures: Failures,
+    pub(in crate::lb) consecutive_errors: ConsecutiveErrors,
+    pub(in crate::lb) failures: FailureRate,
     /// The backend has left the list, so the counter is removed with its last request.
     is_removed: AtomicBool,
     /// A request was counted since the last sweep.
@@ -28,13 +28,13 @@ pub(in crate::lb) struct Count {
     pub(in crate::lb) target: Arc<str>,
 }
 
-impl Count {
+impl TargetCounter {
     fn new(target: Arc<str>) -> Self {
         Self {
             target,
             open: AtomicU64::new(0),
-            failures: Failures::default(),
-            streak: Streak::default(),
+            failures: FailureRate::default(),
+            consecutive_errors: ConsecutiveErrors::default(),
             is_removed: AtomicBool::new(false),
             was_used: AtomicBool::new(false),
         }
@@ -43,7 +43,7 @@ impl Count {
 
 /// Sets a flag on the request path. Only a change writes, so that cores keep sharing its cache
 /// line.
-fn set_seldom(flag: &AtomicBool, value: bool) {
+fn store_if_changed(flag: &AtomicBool, value: bool) {
     if flag.load(Relaxed) != value {
         flag.store(value, SeqCst);
     }
@@ -52,13 +52,13 @@ fn set_seldom(flag: &AtomicBool, value: bool) {
 /// The load of the application that embeds the node, as opposed to that of external balancers.
 #[derive(Default)]
 pub(crate) struct ProgramLoad {
-    counts: Views<Count>,
+    counts: Views<TargetCounter>,
     /// The application counts its requests.
     is_counting: AtomicBool,
     /// The application has queried which targets take requests, so it may use any.
-    has_asked: AtomicBool,
+    has_queried: AtomicBool,
     /// The targets that the application has seen ready in a view.
-    seen: Mutex<BTreeSet<String>>,
+    seen_targets: Mutex<BTreeSet<String>>,
 }
 
 impl ProgramLoad {
@@ -76,61 +76,64 @@ impl ProgramLoad {
         !self.is_counting.swap(true, SeqCst)
     }
 
-    pub(in crate::lb) fn note_asked(&self) {
-        set_seldom(&self.has_asked, true);
+    pub(in crate::lb) fn mark_queried(&self) {
+        store_if_changed(&self.has_queried, true);
     }
 
-    pub(in crate::lb) fn note_seen(&self, target: &str) {
+    pub(in crate::lb) fn mark_seen(&self, target: &str) {
         if self.is_counting() || self.may_use(target) {
             return;
         }
 
-        let mut seen_targets = lock(&self.seen);
-        if seen_targets.len() < SEEN_MAX {
+        let mut seen_targets = lock(&self.seen_targets);
+        if seen_targets.len() < SEEN_TARGETS_MAX {
             seen_targets.insert(target.into());
         } else {
-            self.note_asked();
+            self.mark_queried();
         }
     }
 
     /// Whether the application has had reason to send the target requests.
     pub(in crate::lb) fn may_use(&self, target: &str) -> bool {
-        self.has_asked.load(SeqCst) || lock(&self.seen).contains(target)
+        self.has_queried.load(SeqCst) || lock(&self.seen_targets).contains(target)
     }
 
     /// Counts a request. Returns the counter, and whether it was zero.
-    pub(in crate::lb) fn open(&self, target: &str) -> (Arc<Count>, bool) {
+    pub(in crate::lb) fn open(&self, target: &str) -> (Arc<TargetCounter>, bool) {
         let mut was_idle = false;
-        let count = self.counts.get_or(target, Count::new, |count| {
-            was_idle = count.open.fetch_add(1, SeqCst) == 0;
-            set_seldom(&count.was_used, true);
-        });
+        let count = self
+            .counts
+            .get_or_insert_with(target, TargetCounter::new, |count| {
+                was_idle = count.open.fetch_add(1, SeqCst) == 0;
+                store_if_changed(&count.was_used, true);
+            });
 
         (count, was_idle)
     }
 
     /// The counter of a listed backend, which stays for as long as the caller keeps it and the
     /// backend is listed.
-    pub(in crate::lb) fn counter(&self, target: &str) -> Arc<Count> {
-        self.counts.get_or(target, Count::new, |count| {
-            count.is_removed.store(false, SeqCst);
-        })
+    pub(in crate::lb) fn counter(&self, target: &str) -> Arc<TargetCounter> {
+        self.counts
+            .get_or_insert_with(target, TargetCounter::new, |count| {
+                count.is_removed.store(false, SeqCst);
+            })
     }
 
     /// The number of open requests; `None` if the target has no counter.
-    pub(in crate::lb) fn counted(&self, target: &str) -> Option<u64> {
+    pub(in crate::lb) fn open_count(&self, target: &str) -> Option<u64> {
         self.counts
-            .look(target, |count| count.map(|count| count.open.load(SeqCst)))
+            .with_view(target, |count| count.map(|count| count.open.load(SeqCst)))
     }
 
     /// The number of open requests; `None` if the application may have some and does not count
     /// them.
-    pub(in crate::lb) fn open_at(&self, target: &str) -> Option<u64> {
+    pub(in crate::lb) fn known_open_count(&self, target: &str) -> Option<u64> {
         let is_known = self.is_counting() || !self.may_use(target);
-        is_known.then(|| self.counted(target).unwrap_or(0))
+        is_known.then(|| self.open_count(target).unwrap_or(0))
     }
 
-    pub(in crate::lb) fn all(&self) -> BTreeMap<String, u64> {
+    pub(in crate::lb) fn open_counts(&self) -> BTreeMap<String, u64> {
         self.counts
             .all()
             .into_iter()
@@ -139,14 +142,14 @@ impl ProgramLoad {
     }
 
     /// Forgets a backend that has left the list, now or with its last request.
-    pub(in crate::lb) fn note_removed(&self, target: &str) {
+    pub(in crate::lb) fn on_unlisted(&self, target: &str) {
         if let Some(count) = self.counts.get(target) {
             count.is_removed.store(true, SeqCst);
             self.forget_if_removed(&count);
         }
     }
 
-    pub(in crate::lb) fn forget_if_removed(&self, count: &Count) {
+    pub(in crate::lb) fn forget_if_removed(&self, count: &TargetCounter) {
         if !count.is_removed.load(SeqCst) {
             return;
         }

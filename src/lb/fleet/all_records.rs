@@ -17,17 +17,17 @@ use crate::{
 pub(crate) struct MemberRecord {
     pub(crate) info: NodeInfo,
     /// The record of the member's last process that has written one.
-    pub(crate) last: Option<BalancerRecord>,
+    pub(crate) last_record: Option<BalancerRecord>,
 }
 
 impl MemberRecord {
-    pub(crate) const fn is_gone(&self) -> bool {
+    pub(crate) const fn is_dead_or_left(&self) -> bool {
         matches!(self.info.status, NodeStatus::Dead | NodeStatus::Left)
     }
 
     /// Whether the member has left after all its balancers had stopped.
-    pub(crate) fn has_departed(&self) -> bool {
-        let Some(record) = &self.last else {
+    pub(crate) fn has_left_cleanly(&self) -> bool {
+        let Some(record) = &self.last_record else {
             return false;
         };
 
@@ -40,22 +40,30 @@ impl MemberRecord {
 
     /// The complete record of a running process. An earlier release has none, nor has an
     /// application without a control socket.
-    pub(super) fn current(&self) -> Option<&BalancerRecord> {
-        self.last
+    pub(super) fn current_record(&self) -> Option<&BalancerRecord> {
+        self.last_record
             .as_ref()
-            .filter(|record| record.epoch == self.info.epoch && !self.is_gone())
+            .filter(|record| record.epoch == self.info.epoch && !self.is_dead_or_left())
     }
 
     /// Whether the member may send requests. A balancer may keep doing so after its agent is gone.
     fn may_serve(&self) -> bool {
-        match &self.last {
+        match &self.last_record {
             Some(record) if !record.balancers.is_empty() => true,
-            _ => !self.is_gone() && self.current().is_none_or(|record| record.has_balancer),
+            _ => {
+                !self.is_dead_or_left()
+                    && self
+                        .current_record()
+                        .is_none_or(|record| record.has_balancer)
+            }
         }
     }
 
-    fn is_known_to_lack(&self, pool: &str) -> bool {
-        let pools = self.last.as_ref().and_then(|record| record.pools.as_ref());
+    fn is_known_to_omit(&self, pool: &str) -> bool {
+        let pools = self
+            .last_record
+            .as_ref()
+            .and_then(|record| record.pools.as_ref());
         pools.is_some_and(|pools| !pools.contains(pool))
     }
 }
@@ -64,22 +72,22 @@ impl MemberRecord {
 pub(crate) struct BalancerRecords(pub(crate) SmallMap<NodeId, MemberRecord>);
 
 impl BalancerRecords {
-    pub(crate) fn of(cluster: &Cluster, fleet: &Fleet) -> Self {
+    pub(crate) fn collect(cluster: &Cluster, fleet: &Fleet) -> Self {
         let mut records = SmallMap::new();
         for record in cluster.states(&BuiltIn::Balancers.state_type()) {
             if let Ok(decoded) = record.value.decode_compact::<BalancerRecord>() {
                 records.insert(record.source_node, decoded);
             }
         }
-        records.insert(cluster.node_id(), fleet.record(cluster));
+        records.insert(cluster.node_id(), fleet.compute_record(cluster));
 
         let mut members = SmallMap::new();
         for (node, info) in cluster.all_nodes() {
             let member = MemberRecord {
                 info,
-                last: records.remove(&node),
+                last_record: records.remove(&node),
             };
-            if member.current().is_some() || has_tables(&member.info.tags) {
+            if member.current_record().is_some() || has_tables(&member.info.tags) {
                 members.insert(node, member);
             }
         }
@@ -88,29 +96,29 @@ impl BalancerRecords {
     }
 
     pub(crate) fn live(&self) -> impl Iterator<Item = &MemberRecord> {
-        self.0.values().filter(|member| !member.is_gone())
+        self.0.values().filter(|member| !member.is_dead_or_left())
     }
 
     pub(crate) fn current(&self) -> impl Iterator<Item = (&NodeId, &BalancerRecord)> {
         self.0
             .iter()
-            .filter_map(|(node, member)| Some((node, member.current()?)))
+            .filter_map(|(node, member)| Some((node, member.current_record()?)))
     }
 
     /// Whether the fleet has balancers, and all are known not to have the pool.
-    pub(crate) fn lack(&self, pool: &str) -> bool {
+    pub(crate) fn is_pool_missing_everywhere(&self, pool: &str) -> bool {
         let mut serving_members = self
             .0
             .values()
             .filter(|member| member.may_serve())
             .peekable();
         serving_members.peek().is_some()
-            && serving_members.all(|member| member.is_known_to_lack(pool))
+            && serving_members.all(|member| member.is_known_to_omit(pool))
     }
 
     /// Returns the reason why a node's balancers obey no order, if the node observes or is frozen.
-    pub(crate) fn why_ignoring(&self, node: &NodeId) -> Option<String> {
-        let record = self.0.get(node)?.last.as_ref()?;
+    pub(crate) fn reason_for_ignoring_orders(&self, node: &NodeId) -> Option<String> {
+        let record = self.0.get(node)?.last_record.as_ref()?;
         let mut statuses = record.balancers.values();
         statuses.find_map(|status| hold_of_all_drains(status.condition))
     }
@@ -118,7 +126,7 @@ impl BalancerRecords {
     /// The pools in which no backend takes requests at some live node.
     pub(crate) fn empty_pools(&self) -> impl Iterator<Item = &String> {
         self.live()
-            .filter_map(|member| member.last.as_ref())
+            .filter_map(|member| member.last_record.as_ref())
             .flat_map(|record| &record.empty)
     }
 
@@ -142,20 +150,20 @@ impl BalancerRecords {
             .all(|(node, record)| {
                 let unused = record.unused.get(&view.name);
                 let is_failing = unused.is_some_and(|unused| unused.cause == UnusedCause::Failing);
-                is_failing || self.is_kept_at(node.as_str(), view)
+                is_failing || self.is_retained_by_floor_at(node.as_str(), view)
             })
     }
 
     /// Whether a node's floor keeps a backend although it fails. Beyond a record's bound, this
     /// node's verdict decides.
-    pub(crate) fn is_kept_at(&self, node: &str, view: &BackendView) -> bool {
-        let Some(record) = self.0.get(node).and_then(MemberRecord::current) else {
+    pub(crate) fn is_retained_by_floor_at(&self, node: &str, view: &BackendView) -> bool {
+        let Some(record) = self.0.get(node).and_then(MemberRecord::current_record) else {
             return false;
         };
 
         let hold_cause = view.held.as_ref().map(|hold| hold.cause);
         let fails_here = hold_cause == Some(HoldCause::Health) || view.state == BackendState::Down;
-        record.kept.contains(&view.name) || (fails_here && record.may_omit_kept())
+        record.kept.contains(&view.name) || (fails_here && record.may_omit_retained())
     }
 
     /// Removes this node's own verdict from a view, and reports instead where a floor keeps the
@@ -193,9 +201,9 @@ impl BalancerRecords {
     }
 
     /// Whether the balancers' reports replace this node's own verdicts.
-    pub(crate) fn speak_for(&self, fleet: &Fleet) -> bool {
+    pub(crate) fn replace_verdicts_of(&self, fleet: &Fleet) -> bool {
         fleet.has_no_balancer()
-            && self.live().all(|member| member.current().is_some())
+            && self.live().all(|member| member.current_record().is_some())
             && self.current().any(|(_, record)| record.has_balancer)
     }
 }
@@ -215,7 +223,7 @@ impl Fleet {
         }
 
         let mut entries = Vec::new();
-        for (name, nodes) in BalancerRecords::of(cluster, self).unused() {
+        for (name, nodes) in BalancerRecords::collect(cluster, self).unused() {
             for (node, unused) in nodes {
                 entries.push((node.clone(), name.clone(), unused.clone()));
             }
@@ -230,10 +238,10 @@ impl Fleet {
     pub fn cannot_save(&self) -> bool {
         self.0
             .driver()
-            .is_some_and(|driver| driver.save_fault().is_some())
+            .is_some_and(|driver| driver.save_error().is_some())
     }
 
     pub(crate) fn has_no_balancer(&self) -> bool {
-        self.0.local.has_no_balancer
+        self.0.local_rules.has_no_balancer
     }
 }

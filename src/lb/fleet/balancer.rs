@@ -32,7 +32,7 @@ pub struct Balancer {
 
 impl Balancer {
     pub(super) fn new(fleet: &Arc<Inner>, name: &str) -> Self {
-        let name = fleet.change_locals(|locals| locals.add(name));
+        let name = fleet.update_drain_inputs(|locals| locals.add(name));
         Self {
             fleet: Arc::clone(fleet),
             name,
@@ -189,7 +189,7 @@ mod tests {
     use crate::{Cluster, Config};
 
     #[tokio::test]
-    async fn a_report_ends_the_fault_of_a_silence() {
+    async fn a_report_clears_the_status_of_a_silent_balancer() {
         let cluster = Cluster::new(Config::default()).unwrap();
         let fleet = Fleet::attach(&cluster).unwrap();
         let balancer = fleet.balancer("haproxy");

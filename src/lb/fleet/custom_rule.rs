@@ -3,14 +3,14 @@
 
 use std::sync::{Arc, Mutex, Weak, mpsc};
 
-use super::running::{CustomVerdicts, RunningFleet};
+use super::running::{CustomRuleRunner, RunningFleet};
 use crate::lb::table::{HostedState as _, TableHost};
-use crate::util::sync::{DeferredLogs, lock};
+use crate::util::sync::{AfterUnlock, lock};
 use crate::{Error, driver::Driver, driver::core_clock};
 
-impl CustomVerdicts {
+impl CustomRuleRunner {
     pub(super) fn start(driver: &Driver, host: &Arc<TableHost<RunningFleet>>) -> Result<(), Error> {
-        if core_clock::paused().is_some() {
+        if core_clock::paused_runtime().is_some() {
             return Ok(()); // no time passes while the rule runs in line
         }
 
@@ -19,11 +19,11 @@ impl CustomVerdicts {
         let evaluate = Arc::new(move || run_rule(&fleet, &rule_lock));
         let (wake_sender, wake_receiver) = mpsc::sync_channel(1);
 
-        host.act(|fleet, _, _| {
+        host.update(|fleet, _, _| {
             fleet.state.health.observations.defer_views();
             fleet.custom_rule = Some(Self {
-                judge: evaluate.clone(),
-                thread: wake_sender,
+                evaluate: evaluate.clone(),
+                wake_sender,
             });
         });
 
@@ -41,11 +41,11 @@ impl CustomVerdicts {
 impl RunningFleet {
     /// Runs the rule on the caller's thread, so that the caller can read the verdict on its own
     /// report.
-    pub(super) fn evaluate_after_unlock(&self, after_unlock: &mut DeferredLogs<'static>) {
+    pub(super) fn evaluate_after_unlock(&self, after_unlock: &mut AfterUnlock<'static>) {
         if let Some(rule) = &self.custom_rule
-            && !self.is_settled()
+            && !self.are_views_current()
         {
-            let evaluate = Arc::clone(&rule.judge);
+            let evaluate = Arc::clone(&rule.evaluate);
             after_unlock.push_first(move || evaluate());
         }
     }
@@ -56,13 +56,13 @@ impl RunningFleet {
 fn run_rule(host: &Weak<TableHost<RunningFleet>>, rule_lock: &Mutex<()>) {
     let Some(host) = host.upgrade() else { return };
 
-    let mut after_unlock = DeferredLogs::default();
+    let mut after_unlock = AfterUnlock::default();
     let _guard = lock(rule_lock);
 
-    let compute_views = host.act(|fleet, _, _| fleet.state.health.observations.take_deferred());
+    let compute_views = host.update(|fleet, _, _| fleet.state.health.observations.take_deferred());
     let views = compute_views(&mut after_unlock);
 
-    host.act(|fleet, now, _| {
+    host.update(|fleet, now, _| {
         fleet.step(now, &mut after_unlock, |state, effects| {
             let observations = &mut state.health.observations;
             observations.publish_deferred(views, &mut effects.health);

@@ -19,7 +19,7 @@ impl RequestGate {
     /// The reason why a backend takes no requests, if there is one. Every drain counts as
     /// `Draining`.
     pub(super) fn get(&self, name: &str) -> Option<BackendState> {
-        let (hash, shard) = self.0.place(name);
+        let (hash, shard) = self.0.locate(name);
         shard
             .load()
             .find(hash, |(stored, _)| **stored == *name)
@@ -32,7 +32,7 @@ impl RequestGate {
             return;
         }
 
-        let (hash, shard) = self.0.place(name);
+        let (hash, shard) = self.0.locate(name);
         let mut excluded = HashTable::clone(&shard.load());
         if let Ok(stored) = excluded.find_entry(hash, |(stored, _)| stored == name) {
             stored.remove();
@@ -40,7 +40,7 @@ impl RequestGate {
 
         if let Some(exclusion) = exclusion {
             let entry = (Arc::clone(name), exclusion);
-            excluded.insert_unique(hash, entry, |(stored, _)| self.0.place(stored).0);
+            excluded.insert_unique(hash, entry, |(stored, _)| self.0.locate(stored).0);
         }
 
         shard.store(Arc::new(excluded));
@@ -48,7 +48,7 @@ impl RequestGate {
 
     /// The backends that are excluded for this reason.
     #[cfg(unix)]
-    pub(super) fn all(&self, reason: BackendState) -> std::collections::BTreeSet<Arc<str>> {
+    pub(super) fn excluded_as(&self, reason: BackendState) -> std::collections::BTreeSet<Arc<str>> {
         let shards: Vec<_> = self.0.all().iter().map(ArcSwap::load_full).collect();
         shards
             .iter()
@@ -64,7 +64,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_backend_is_excluded_until_nothing_speaks_against_it_any_more() {
+    fn a_backend_is_excluded_until_its_exclusion_is_cleared() {
         let gate = RequestGate::default();
         let names: Vec<Arc<str>> = (0..2_000)
             .map(|number| format!("web-{number}").into())
@@ -82,7 +82,10 @@ mod tests {
             }
 
             assert!(names.iter().all(|name| gate.get(name) == exclusion));
-            assert_eq!(gate.all(BackendState::Draining).len(), drained_count);
+            assert_eq!(
+                gate.excluded_as(BackendState::Draining).len(),
+                drained_count
+            );
             assert_eq!(gate.get("web-2000"), None);
         }
     }

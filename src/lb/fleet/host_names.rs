@@ -12,49 +12,49 @@ use tokio::{sync::watch, time::Instant};
 
 use super::{Fleet, Inner};
 use crate::lb::{BackendView, HealthStatus};
-use crate::util::cold::ColdSort as _;
+use crate::util::compact_sort::ColdSort as _;
 use crate::util::task::boxed;
-use crate::util::{clock, human::is_mistyped_ip, sync::lock};
+use crate::util::{clock, parse::is_mistyped_ip, sync::lock};
 
-const REFRESH: Duration = Duration::from_secs(30);
+const REFRESH_INTERVAL: Duration = Duration::from_secs(30);
 /// A name that nobody has looked up during this time is forgotten. The longest interval of checks
 /// is an hour.
-const UNUSED: Duration = Duration::from_secs(2 * 3_600);
+const UNUSED_NAME_TTL: Duration = Duration::from_secs(2 * 3_600);
 
 /// A cache of lookups, shared by a node's pools, balancers and checks. Its methods need a tokio
 /// runtime.
 #[derive(Clone)]
 pub struct Names {
     fleet: Weak<Inner>,
-    known: Arc<Mutex<Known>>,
+    cache: Arc<Mutex<NameCache>>,
     /// Notified when a first lookup ends, or a later one finds other addresses.
-    ended: Arc<watch::Sender<()>>,
+    lookup_changes: Arc<watch::Sender<()>>,
 }
 
 #[derive(Default)]
-struct Known {
+struct NameCache {
     lookups: BTreeMap<String, Lookup>,
     /// The address in use, by backend. It stays while the backend's name resolves to nothing that
     /// is allowed.
-    chosen: BTreeMap<String, SocketAddr>,
+    chosen_addresses: BTreeMap<String, SocketAddr>,
     /// The addresses at which this node's pools have failed, by backend, the latest last. These are
     /// tried in turn after the others.
-    failed: BTreeMap<String, Vec<SocketAddr>>,
+    failed_addresses: BTreeMap<String, Vec<SocketAddr>>,
 }
 
-impl Known {
+impl NameCache {
     /// An address's position among a backend's failures, the oldest first; `None` if it has not
     /// failed.
     fn failure_rank(&self, backend: &str, address: SocketAddr) -> Option<usize> {
-        let failed_addresses = self.failed.get(backend)?;
+        let failed_addresses = self.failed_addresses.get(backend)?;
         failed_addresses.iter().position(|other| *other == address)
     }
 }
 
 struct Lookup {
     /// The last answer that had an address.
-    found: Vec<SocketAddr>,
-    begun: Instant,
+    addresses: Vec<SocketAddr>,
+    started_at: Instant,
     /// The first lookup has ended.
     has_ended: bool,
 }
@@ -65,8 +65,8 @@ impl Names {
     pub fn new(fleet: &Fleet) -> Self {
         let names = fleet.0.names.get_or_init(|| Self {
             fleet: Arc::downgrade(&fleet.0),
-            known: Arc::default(),
-            ended: Arc::default(),
+            cache: Arc::default(),
+            lookup_changes: Arc::default(),
         });
         names.clone()
     }
@@ -74,14 +74,14 @@ impl Names {
     /// Returns a receiver that is notified when a lookup has a new result.
     #[must_use]
     pub fn changes(&self) -> watch::Receiver<()> {
-        self.ended.subscribe()
+        self.lookup_changes.subscribe()
     }
 
     /// Returns the address of a listed backend, and whether its first lookup is pending.
     #[must_use]
-    pub fn of(&self, view: &BackendView) -> (Option<SocketAddr>, bool) {
+    pub fn address_for(&self, view: &BackendView) -> (Option<SocketAddr>, bool) {
         let Some(text) = &view.entry.address else {
-            lock(&self.known).chosen.remove(&view.name);
+            lock(&self.cache).chosen_addresses.remove(&view.name);
             return (None, false);
         };
 
@@ -92,7 +92,7 @@ impl Names {
 
     /// Returns the allowed addresses of a listed backend, beginning with the one in use. Waits for
     /// the first lookup.
-    pub async fn of_listed(&self, backend: &str, text: &str) -> Vec<SocketAddr> {
+    pub async fn listed_address(&self, backend: &str, text: &str) -> Vec<SocketAddr> {
         if let Ok(address) = text.parse() {
             return vec![address];
         }
@@ -101,7 +101,7 @@ impl Names {
         let Some(fleet) = self.fleet() else {
             return Vec::new();
         };
-        self.choose(&fleet.look(backend), text, &resolved)
+        self.choose(&fleet.peek(backend), text, &resolved)
     }
 
     /// Returns the addresses of `HOST:PORT`. Waits for the first lookup.
@@ -117,42 +117,42 @@ impl Names {
 
     /// Handles a pool's failure to connect. If the backend's name has other addresses, returns the
     /// one to use now, and whether that has failed too. Needs no runtime.
-    pub(super) fn after_failure(
+    pub(super) fn fail_over(
         &self,
         view: &BackendView,
         address: SocketAddr,
     ) -> Option<(SocketAddr, bool)> {
         let text = view.entry.address.as_ref()?;
-        let resolved = lock(&self.known).lookups.get(text)?.found.clone();
+        let resolved = lock(&self.cache).lookups.get(text)?.addresses.clone();
 
-        self.note_failed(&view.name, text, address);
+        self.mark_failed(&view.name, text, address);
 
         let next = *self.choose(view, text, &resolved).first()?;
         if next == address {
             return None;
         }
 
-        let has_failed = lock(&self.known)
-            .failed
+        let has_failed = lock(&self.cache)
+            .failed_addresses
             .get(&view.name)
             .is_some_and(|failed| failed.contains(&next));
         Some((next, has_failed))
     }
 
     /// Puts an address of the name `text` behind the others.
-    pub(in crate::lb) fn note_failed(&self, backend: &str, text: &str, address: SocketAddr) {
-        let cache = &mut *lock(&self.known);
+    pub(in crate::lb) fn mark_failed(&self, backend: &str, text: &str, address: SocketAddr) {
+        let cache = &mut *lock(&self.cache);
         let Some(lookup) = cache.lookups.get(text) else {
             return;
         };
 
-        let failed_addresses = cache.failed.entry(backend.into()).or_default();
-        failed_addresses.retain(|other| *other != address && lookup.found.contains(other));
+        let failed_addresses = cache.failed_addresses.entry(backend.into()).or_default();
+        failed_addresses.retain(|other| *other != address && lookup.addresses.contains(other));
         failed_addresses.push(address);
     }
 
-    pub(in crate::lb) fn note_reached(&self, backend: &str, address: SocketAddr) {
-        if let Some(failed) = lock(&self.known).failed.get_mut(backend) {
+    pub(in crate::lb) fn mark_reached(&self, backend: &str, address: SocketAddr) {
+        if let Some(failed) = lock(&self.cache).failed_addresses.get_mut(backend) {
             failed.retain(|other| *other != address);
         }
     }
@@ -178,8 +178,8 @@ impl Names {
         let healthy_addresses = healthy_addresses(view);
 
         // Among equals the previous address stays, so that round-robin DNS causes no reloads.
-        let cache = &mut *lock(&self.known);
-        let previous = cache.chosen.get(&view.name).copied();
+        let cache = &mut *lock(&self.cache);
+        let previous = cache.chosen_addresses.get(&view.name).copied();
         allowed.cold_sort_by_key(|address| {
             let failure_rank = cache.failure_rank(&view.name, *address);
             let has_passed_check = healthy_addresses.contains(address);
@@ -189,7 +189,7 @@ impl Names {
 
         match allowed.first() {
             Some(first) if Some(*first) != previous => {
-                cache.chosen.insert(view.name.clone(), *first);
+                cache.chosen_addresses.insert(view.name.clone(), *first);
             }
             Some(_) => {}
             None => allowed.extend(previous),
@@ -209,27 +209,27 @@ impl Names {
             return Some(Vec::new()); // the resolver would turn it into another address
         }
 
-        let lookups = &mut lock(&self.known).lookups;
+        let lookups = &mut lock(&self.cache).lookups;
         let is_due = lookups
             .get(text)
-            .is_none_or(|lookup| lookup.begun.elapsed() >= REFRESH);
+            .is_none_or(|lookup| lookup.started_at.elapsed() >= REFRESH_INTERVAL);
         if is_due {
             let lookup = lookups.entry(text.into()).or_insert_with(|| Lookup {
-                found: Vec::new(),
-                begun: clock::monotonic(),
+                addresses: Vec::new(),
+                started_at: clock::monotonic(),
                 has_ended: false,
             });
-            lookup.begun = clock::monotonic();
-            tokio::spawn(boxed(self.clone().look_up(text.into())));
+            lookup.started_at = clock::monotonic();
+            tokio::spawn(boxed(self.clone().run_lookup(text.into())));
         }
 
         lookups
             .get(text)
             .filter(|lookup| lookup.has_ended)
-            .map(|lookup| lookup.found.clone())
+            .map(|lookup| lookup.addresses.clone())
     }
 
-    async fn look_up(self, text: String) {
+    async fn run_lookup(self, text: String) {
         let resolved: BTreeSet<_> = tokio::net::lookup_host(&text)
             .await
             .into_iter()
@@ -237,35 +237,39 @@ impl Names {
             .collect();
         let resolved = Vec::from_iter(resolved);
 
-        let lookups = &mut lock(&self.known).lookups;
+        let lookups = &mut lock(&self.cache).lookups;
         let Some(lookup) = lookups.get_mut(&text) else {
             return;
         };
 
         // A later lookup that finds nothing keeps the previous addresses.
-        let has_changed = !resolved.is_empty() && resolved != lookup.found;
+        let has_changed = !resolved.is_empty() && resolved != lookup.addresses;
         if !lookup.has_ended || has_changed {
-            lookup.found = resolved;
+            lookup.addresses = resolved;
             lookup.has_ended = true;
-            self.ended.send_replace(());
+            self.lookup_changes.send_replace(());
         }
     }
 
     pub(in crate::lb) fn forget(&self, backend: &str) {
-        let mut cache = lock(&self.known);
-        cache.chosen.remove(backend);
-        cache.failed.remove(backend);
+        let mut cache = lock(&self.cache);
+        cache.chosen_addresses.remove(backend);
+        cache.failed_addresses.remove(backend);
     }
 
     /// Forgets the addresses of the backends that are not listed, and the names that are no longer
     /// looked up.
     pub fn retain(&self, is_listed: impl Fn(&str) -> bool) {
-        let cache = &mut *lock(&self.known);
-        cache.chosen.retain(|backend, _| is_listed(backend));
-        cache.failed.retain(|backend, _| is_listed(backend));
+        let cache = &mut *lock(&self.cache);
+        cache
+            .chosen_addresses
+            .retain(|backend, _| is_listed(backend));
+        cache
+            .failed_addresses
+            .retain(|backend, _| is_listed(backend));
         cache
             .lookups
-            .retain(|_, lookup| lookup.begun.elapsed() < UNUSED);
+            .retain(|_, lookup| lookup.started_at.elapsed() < UNUSED_NAME_TTL);
     }
 }
 
@@ -286,7 +290,7 @@ mod tests {
     use crate::lb::{FleetRules, Health};
     use crate::{Cluster, Config};
 
-    fn names(networks: &[&str]) -> (Fleet, Names) {
+    fn fleet_with_networks(networks: &[&str]) -> (Fleet, Names) {
         let cluster = Cluster::new(Config::default()).unwrap();
         let backend_networks = networks
             .iter()
@@ -302,7 +306,7 @@ mod tests {
         (fleet, names)
     }
 
-    fn listed(name: &str, address: &str) -> BackendView {
+    fn listed_view(name: &str, address: &str) -> BackendView {
         BackendView {
             name: name.into(),
             entry: crate::lb::Backend::at(address),
@@ -312,45 +316,52 @@ mod tests {
 
     #[tokio::test]
     async fn a_name_is_resolved_in_the_background() {
-        let (_fleet, names) = names(&[]);
-        let resolvable = listed("a", "localhost:80");
-        let unresolvable = listed("c", "no such name:80");
-        assert_eq!(names.of(&resolvable), (None, true), "it does not wait");
+        let (_fleet, names) = fleet_with_networks(&[]);
+        let resolvable = listed_view("a", "localhost:80");
+        let unresolvable = listed_view("c", "no such name:80");
+        assert_eq!(
+            names.address_for(&resolvable),
+            (None, true),
+            "it does not wait"
+        );
 
         assert_eq!(names.resolve("no such name:80").await, []);
         names.resolve("localhost:80").await;
 
-        let result = names.of(&resolvable);
+        let result = names.address_for(&resolvable);
         assert!(matches!(result, (Some(address), false) if address.ip().is_loopback()));
-        assert_eq!(names.of(&unresolvable), (None, false));
+        assert_eq!(names.address_for(&unresolvable), (None, false));
     }
 
     #[tokio::test]
     async fn a_name_that_resolves_outside_the_networks_keeps_the_previous_address() {
-        let (_fleet, names) = names(&["10.0.0.0/8"]);
-        let before = names.of(&listed("a", "10.0.0.1:80"));
+        let (_fleet, names) = fleet_with_networks(&["10.0.0.0/8"]);
+        let before = names.address_for(&listed_view("a", "10.0.0.1:80"));
 
         assert_eq!(
-            names.of_listed("b", "localhost:80").await,
+            names.listed_address("b", "localhost:80").await,
             [],
             "it is not checked"
         );
-        assert_eq!(names.of(&listed("a", "localhost:80")), before);
-        assert_eq!(names.of(&listed("b", "localhost:80")), (None, false));
+        assert_eq!(names.address_for(&listed_view("a", "localhost:80")), before);
+        assert_eq!(
+            names.address_for(&listed_view("b", "localhost:80")),
+            (None, false)
+        );
     }
 
     #[tokio::test]
-    async fn a_pool_turns_to_the_next_address_of_a_name_before_it_opens_a_circuit() {
+    async fn a_pool_fails_over_to_the_next_address_of_a_name_before_it_opens_a_circuit() {
         let cluster = Cluster::new(Config::default()).unwrap();
         let fleet = Fleet::attach(&cluster).unwrap();
         let [dead, live] = ["127.0.0.1:1", "127.0.0.1:2"].map(|address| address.parse().unwrap());
 
         let lookup = Lookup {
-            found: vec![dead, live],
-            begun: clock::monotonic(),
+            addresses: vec![dead, live],
+            started_at: clock::monotonic(),
             has_ended: true,
         };
-        lock(&Names::new(&fleet).known)
+        lock(&Names::new(&fleet).cache)
             .lookups
             .insert("localhost:1".into(), lookup);
 
@@ -376,7 +387,7 @@ mod tests {
 
     #[tokio::test]
     async fn the_address_that_passed_a_check_is_preferred() {
-        let (fleet, names) = names(&[]);
+        let (fleet, names) = fleet_with_networks(&[]);
         let [dead, live] = ["10.0.0.1:80", "10.0.0.2:80"].map(|address| address.parse().unwrap());
         let choose = || names.choose(&fleet.view("a"), "web.example:80", &[dead, live]);
         assert_eq!(choose(), [dead, live]);

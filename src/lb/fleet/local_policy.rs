@@ -9,7 +9,7 @@ use std::time::Duration;
 use super::{Fleet, Inner, state::FleetState};
 use crate::lb::drain::PROGRAM;
 use crate::lb::network;
-use crate::lb::steering::{BackendCounts, Fact, Pools, Steering, Taken};
+use crate::lb::steering::{BackendCounts, ExcludedBackend, Pools, Steering, SteeringInput};
 use crate::lb::{
     Backend, BalancerCondition, BalancerStatus, BalancerView, Evidence, PoolMargin, PoolMember,
 };
@@ -17,7 +17,7 @@ use crate::{Error, Options, Value};
 
 /// A node that is cut off for longer misses the waiver, and keeps a pool's last backend until that
 /// fails its checks.
-const WAIVER_LASTS: Duration = Duration::from_secs(600);
+const WAIVER_TTL: Duration = Duration::from_secs(600);
 
 impl Fleet {
     /// The shared list as this node follows it, by name. Unlike
@@ -26,7 +26,7 @@ impl Fleet {
     /// balancer should take its backends from here.
     #[must_use]
     pub fn entries(&self) -> BTreeMap<String, Backend> {
-        let rows = self.0.look(FleetState::snapshot).rows;
+        let rows = self.0.with_state(FleetState::snapshot).rows;
         rows.into_iter()
             .filter_map(|(name, row)| {
                 let entry = row.decision.entry.as_deref()?;
@@ -82,33 +82,33 @@ impl Fleet {
         removed: &[(String, Option<String>)],
     ) -> Vec<PoolMargin> {
         self.0
-            .steering(|steering| steering.margins_of(excluded, removed))
+            .with_steering(|steering| steering.margins_of(excluded, removed))
     }
 
     /// The margins of those pools that a balancer of this node has.
     pub(super) fn margins_at_balancers(
         &self,
-        excluded: &[Taken],
-        removed: &[Taken],
+        excluded: &[ExcludedBackend],
+        removed: &[ExcludedBackend],
     ) -> Vec<PoolMargin> {
-        if self.0.local.has_no_balancer {
+        if self.0.local_rules.has_no_balancer {
             return Vec::new();
         }
 
-        let missing_pools = self.lacking_pools();
+        let missing_pools = self.missing_pools();
         let mut margins = self.margins_of(excluded, removed);
         margins.retain(|margin| !missing_pools.contains(&margin.pool));
         margins
     }
 
     /// The listed pools that no balancer of this node has. An application may use any.
-    pub(super) fn lacking_pools(&self) -> BTreeSet<String> {
-        if self.0.local.is_program {
+    pub(super) fn missing_pools(&self) -> BTreeSet<String> {
+        if self.0.local_rules.is_program {
             return BTreeSet::new();
         }
 
         let mut missing_pools = BTreeSet::new();
-        self.0.steering(|steering| {
+        self.0.with_steering(|steering| {
             for (name, pool) in &steering.pools {
                 let is_only_listed = pool.unlisted == BackendCounts::default();
                 if is_only_listed && !name.is_empty() {
@@ -137,12 +137,12 @@ impl Fleet {
             .map(|(name, report)| (name, Arc::unwrap_or_clone(report)))
             .collect();
         if self.0.requests.program.is_counting() {
-            views.insert(PROGRAM.into(), self.report_of_program());
+            views.insert(PROGRAM.into(), self.program_report());
         }
 
         for view in views.values_mut() {
             if view.fault.is_none() {
-                view.fault = self.own_status();
+                view.fault = self.node_status();
             }
         }
 
@@ -150,7 +150,7 @@ impl Fleet {
     }
 
     /// The status that all balancers have because this node is frozen or only observes.
-    pub(super) fn own_status(&self) -> Option<BalancerStatus> {
+    pub(super) fn node_status(&self) -> Option<BalancerStatus> {
         if self.is_frozen() {
             Some(BalancerStatus::new(
                 BalancerCondition::Frozen,
@@ -170,7 +170,7 @@ impl Fleet {
     #[doc(hidden)]
     #[must_use]
     pub fn pool_sizes(&self) -> BTreeMap<String, (usize, usize)> {
-        self.0.steering(|steering| {
+        self.0.with_steering(|steering| {
             steering
                 .pool_sizes()
                 .map(|(pool, size)| (pool.clone(), (size, steering.in_use(pool).count())))
@@ -181,7 +181,7 @@ impl Fleet {
     /// The pools that have backends, but none that takes requests at this node.
     #[must_use]
     pub fn empty_pools(&self) -> Vec<String> {
-        self.0.steering(|steering| {
+        self.0.with_steering(|steering| {
             let pools = steering.pool_sizes().map(|(pool, _)| pool);
             pools
                 .filter(|pool| steering.in_use(pool).next().is_none())
@@ -205,16 +205,16 @@ impl Fleet {
         let driver = self.0.driver().ok_or(Error::NotRunning)?;
         let value = Value::encode(&true)?;
         let options = Options {
-            ttl: Some(WAIVER_LASTS),
+            ttl: Some(WAIVER_TTL),
             urgent: true,
         };
 
         let result = driver.write_record(&Steering::WAIVERS, name, value, options);
         result.ok_or(Error::NotRunning)??;
 
-        let input = Fact::Waived(true);
+        let input = SteeringInput::Waived(true);
         self.0
-            .step(|state, now| state.steering.learn(&name.into(), input, now));
+            .step(|state, now| state.steering.handle_input(&name.into(), input, now));
         Ok(())
     }
 
@@ -225,7 +225,7 @@ impl Fleet {
         name: impl AsRef<str>,
         resolved: &[SocketAddr],
     ) -> Vec<SocketAddr> {
-        let networks = &self.0.local.networks;
+        let networks = &self.0.local_rules.networks;
         let allowed: Vec<_> = resolved
             .iter()
             .copied()
@@ -241,9 +241,9 @@ impl Fleet {
         } else {
             None
         };
-        let input = Fact::Resolved(rejected_address);
+        let input = SteeringInput::Resolved(rejected_address);
         self.0
-            .step(|state, now| state.steering.learn(&name, input, now));
+            .step(|state, now| state.steering.handle_input(&name, input, now));
 
         allowed
     }
@@ -252,7 +252,7 @@ impl Fleet {
     /// lookup has ended.
     #[cfg(all(feature = "control", unix))]
     pub(crate) fn allows_address(&self, text: &str) -> Option<bool> {
-        let networks = &self.0.local.networks;
+        let networks = &self.0.local_rules.networks;
         if networks.is_empty() {
             return Some(true);
         }
@@ -286,13 +286,13 @@ impl Fleet {
     /// Whether this node is [frozen](Self::freeze).
     #[must_use]
     pub fn is_frozen(&self) -> bool {
-        self.0.steering(Steering::is_frozen)
+        self.0.with_steering(Steering::is_frozen)
     }
 
     /// Whether this node [only observes](super::FleetRules::observe).
     #[must_use]
     pub fn is_observing(&self) -> bool {
-        self.0.local.observe
+        self.0.local_rules.observe
     }
 
     /// Applies the floor for health to a pool whose servers a balancer names itself. Returns which
@@ -301,20 +301,20 @@ impl Fleet {
     #[must_use]
     pub fn excluded_by_health(&self, pool: &str, servers: &[Evidence]) -> Vec<bool> {
         self.0
-            .steering(|steering| steering.excluded_by_health(pool, servers))
+            .with_steering(|steering| steering.excluded_by_health(pool, servers))
     }
 }
 
 impl Inner {
     pub(super) fn configure(&self, balancer: &str, pools: Pools) {
-        if !self.steering(|steering| steering.is_configured(balancer, &pools)) {
+        if !self.with_steering(|steering| steering.is_configured(balancer, &pools)) {
             self.step(|state, now| state.steering.configure(balancer, pools, now));
         }
     }
 
     fn set_frozen(&self, is_frozen: bool) -> Result<bool, Error> {
         let has_changed = self.step(|state, now| state.steering.set_frozen(is_frozen, now));
-        if let Some(file) = &self.memory {
+        if let Some(file) = &self.memory_file {
             file.save()?;
         }
 

@@ -3,20 +3,20 @@
 
 use super::{state::FleetState, view::FleetRow};
 use crate::lb::{BackendState, BackendView};
-use crate::{NodeId, util::debug_log, util::sync::DeferredLogs};
+use crate::{NodeId, util::debug_log, util::sync::AfterUnlock};
 
-pub(super) fn note(
+pub(super) fn queue_row_change(
     state: &FleetState,
     name: &str,
     old: &FleetRow,
     new: &FleetRow,
-    after_unlock: &mut DeferredLogs<'_>,
+    after_unlock: &mut AfterUnlock<'_>,
 ) {
     if !debug_log::is_on() {
         return;
     }
 
-    let mut views = [old, new].map(|row| row.view(name, state.health.judge()));
+    let mut views = [old, new].map(|row| row.view(name, state.health.evaluator()));
     for view in &mut views {
         // The progress of a drain has its own log lines.
         if view.state == BackendState::Drained {

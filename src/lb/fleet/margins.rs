@@ -9,20 +9,20 @@ use std::time::Duration;
 use super::Fleet;
 use super::all_records::{BalancerRecords, MemberRecord};
 use super::own_record::BalancerRecord;
-use super::peer_queries::{FLOOR, MARGINS, SERVERS};
-use crate::lb::steering::{BackendCounts, StateInPool, Taken, pools_of};
+use super::peer_queries::{FLOOR_CHANNEL, MARGINS_CHANNEL, SERVERS_CHANNEL};
+use crate::lb::steering::{BackendCounts, ExcludedBackend, StateInPool, pools_of};
 use crate::lb::{
     BackendState, FloorRules, HealthStatus, PoolMargin, PoolServer, backends::EntryWrite,
 };
 use crate::{
     Cluster, DirectFault, Error, NodeId, NodeStatus,
-    util::{cold::ColdSort as _, small_map::SmallMap},
+    util::{compact_sort::ColdSort as _, small_map::SmallMap},
 };
 
 /// The wait for a live node, besides the round trips. A loaded machine must not cause a refusal.
-const ALIVE_WITHIN: Duration = Duration::from_secs(2);
+const ALIVE_TIMEOUT: Duration = Duration::from_secs(2);
 /// The wait for a suspected node, which is unlikely to answer.
-const SUSPECT_WITHIN: Duration = Duration::from_millis(250);
+const SUSPECT_TIMEOUT: Duration = Duration::from_millis(250);
 /// A query to a node without a connection takes a handshake and a greeting first.
 const ROUND_TRIPS: u32 = 4;
 
@@ -30,10 +30,10 @@ const ROUND_TRIPS: u32 = 4;
 #[derive(Default)]
 pub(crate) struct PoolChange {
     /// The backends that are to take no requests.
-    pub(crate) taken: Vec<Taken>,
+    pub(crate) excluded: Vec<ExcludedBackend>,
     /// The backends that leave a pool of the shared list. A balancer's own configuration may keep
     /// them there.
-    pub(crate) removed: Vec<Taken>,
+    pub(crate) removed: Vec<ExcludedBackend>,
     /// The backends that join a pool of the shared list.
     pub(crate) added: Vec<(String, String)>,
     /// The order's own floors, which apply beside those of the balancers.
@@ -43,24 +43,24 @@ pub(crate) struct PoolChange {
 impl PoolChange {
     /// The effect of writes to the list. With `is_replaced`, a backend that gets another address
     /// counts as removed and added again; otherwise it remains in its pools.
-    pub(crate) fn of(writes: &[EntryWrite], is_replaced: bool) -> Self {
+    pub(crate) fn from_writes(writes: &[EntryWrite], is_replaced: bool) -> Self {
         let mut change = Self::default();
         for write in writes {
             let EntryWrite { name, old, new, .. } = write;
             if write.switches_off() {
-                change.taken.push((name.clone(), None));
+                change.excluded.push((name.clone(), None));
                 continue;
             }
 
-            let mut retained_pools = &old.served() & &new.served();
+            let mut retained_pools = &old.served_pools() & &new.served_pools();
             if is_replaced && old.entry.address != new.entry.address {
                 retained_pools.clear();
             }
 
-            for pool in old.served().difference(&retained_pools) {
+            for pool in old.served_pools().difference(&retained_pools) {
                 change.removed.push((name.clone(), Some((*pool).into())));
             }
-            for pool in new.served().difference(&retained_pools) {
+            for pool in new.served_pools().difference(&retained_pools) {
                 change.added.push((name.clone(), (*pool).into()));
             }
         }
@@ -69,8 +69,8 @@ impl PoolChange {
     }
 
     /// The backends that are excluded or removed.
-    pub(crate) fn losses(&self) -> impl Iterator<Item = &Taken> {
-        self.taken.iter().chain(&self.removed)
+    pub(crate) fn losses(&self) -> impl Iterator<Item = &ExcludedBackend> {
+        self.excluded.iter().chain(&self.removed)
     }
 }
 
@@ -78,19 +78,19 @@ impl PoolChange {
 /// query these nodes again.
 #[derive(Default)]
 pub(crate) struct FloorAnswers {
-    taken: BTreeSet<Taken>,
-    removed: BTreeSet<Taken>,
+    excluded: BTreeSet<ExcludedBackend>,
+    removed: BTreeSet<ExcludedBackend>,
     by_node: SmallMap<NodeId, Result<Vec<PoolMargin>, Error>>,
 }
 
 impl FloorAnswers {
     /// Drops the answers if they are on another change.
-    fn keep_for(&mut self, change: &PoolChange) {
-        let excluded = change.taken.iter().cloned().collect();
+    fn reset_unless_for(&mut self, change: &PoolChange) {
+        let excluded = change.excluded.iter().cloned().collect();
         let removed = change.removed.iter().cloned().collect();
-        if self.taken != excluded || self.removed != removed {
+        if self.excluded != excluded || self.removed != removed {
             *self = Self {
-                taken: excluded,
+                excluded,
                 removed,
                 by_node: SmallMap::new(),
             };
@@ -113,22 +113,22 @@ impl Fleet {
             return Default::default();
         }
 
-        let mut by_node = self.ask_floors(cluster, change, &mut answers).await;
-        let (answers, mut silent_nodes) = answered(answers.by_node);
+        let mut by_node = self.query_floors(cluster, change, &mut answers).await;
+        let (answers, mut silent_nodes) = partition_answers(answers.by_node);
         silent_nodes.retain(|node| !by_node.contains_key(node));
         by_node.extend(answers);
 
         let mut margins: Vec<PoolMargin> = by_node.into_values().flatten().collect();
         if self.has_no_balancer() {
             // The floor of this node's settings applies only to a pool that no balancer has.
-            let mut local_margins = self.margins_of(&change.taken, &change.removed);
+            let mut local_margins = self.margins_of(&change.excluded, &change.removed);
             local_margins.retain(|local| margins.iter().all(|margin| margin.pool != local.pool));
             margins.extend(local_margins);
         } else {
-            margins.extend(self.margins_at_balancers(&change.taken, &change.removed));
+            margins.extend(self.margins_at_balancers(&change.excluded, &change.removed));
         }
 
-        let gains = self.gained(change);
+        let gains = self.pool_gains(change);
         for margin in &mut margins {
             margin.raise_floor(change.floors.for_orders(&margin.pool));
         }
@@ -142,16 +142,16 @@ impl Fleet {
 
     /// Returns the margins that the nodes' records give. Queries the nodes whose records do not
     /// suffice, unless they are in `answers`, and adds them there.
-    pub(crate) async fn ask_floors(
+    pub(crate) async fn query_floors(
         &self,
         cluster: &Cluster,
         change: &PoolChange,
         answers: &mut FloorAnswers,
     ) -> SmallMap<NodeId, Vec<PoolMargin>> {
-        answers.keep_for(change);
-        let records = BalancerRecords::of(cluster, self);
+        answers.reset_unless_for(change);
+        let records = BalancerRecords::collect(cluster, self);
         let listed_pools = self.listed_pools(change);
-        let gains = self.gained(change);
+        let gains = self.pool_gains(change);
 
         let mut by_node = SmallMap::new();
         for (node, record) in records.current() {
@@ -177,15 +177,17 @@ impl Fleet {
                 .get(node)
                 .is_none_or(|margins| crosses_any_floor(margins, &gains))
         };
-        let current_nodes = records.waits(|peer| must_query(peer) && peer.current().is_some());
-        let legacy_nodes = records.waits(|peer| must_query(peer) && peer.current().is_none());
+        let current_nodes =
+            records.nodes_with_timeouts(|peer| must_query(peer) && peer.current_record().is_some());
+        let legacy_nodes =
+            records.nodes_with_timeouts(|peer| must_query(peer) && peer.current_record().is_none());
 
         // A node without a current record may understand only the query of 0.1.1.
-        let query = (&change.taken, &change.removed);
+        let query = (&change.excluded, &change.removed);
         let losses: Vec<_> = change.losses().collect();
         let (current_answers, legacy_answers) = tokio::join!(
-            self.ask_each(FLOOR, &query, current_nodes),
-            self.ask_each(MARGINS, &losses, legacy_nodes)
+            self.query_each(FLOOR_CHANNEL, &query, current_nodes),
+            self.query_each(MARGINS_CHANNEL, &losses, legacy_nodes)
         );
         let new_answers = current_answers.into_iter().chain(legacy_answers);
         answers.by_node.extend(new_answers);
@@ -208,15 +210,17 @@ impl Fleet {
         cluster: &Cluster,
         selectors: &[String],
     ) -> (BTreeSet<PoolServer>, BTreeSet<NodeId>) {
-        let records = BalancerRecords::of(cluster, self);
+        let records = BalancerRecords::collect(cluster, self);
         let are_listed = selectors.iter().all(|selector| self.is_listed(selector));
-        let nodes = self.asked_for_servers(cluster, &records, selectors);
+        let nodes = self.nodes_to_query_for_servers(cluster, &records, selectors);
 
-        let results = self.ask_each(SERVERS, &selectors, nodes).await;
-        let (answers, mut silent_nodes) = answered::<Vec<PoolServer>>(results);
+        let results = self.query_each(SERVERS_CHANNEL, &selectors, nodes).await;
+        let (answers, mut silent_nodes) = partition_answers::<Vec<PoolServer>>(results);
         silent_nodes.retain(|node| {
             let member = &records.0[node];
-            let may_differ = member.current().is_none_or(|record| record.has_own_servers);
+            let may_differ = member
+                .current_record()
+                .is_none_or(|record| record.has_own_servers);
             let is_directly_reachable = member.info.reached_through.is_none();
             !are_listed && may_differ && is_directly_reachable && cluster.is_alive(node)
         });
@@ -236,13 +240,13 @@ impl Fleet {
     }
 
     /// Whether the search for these selectors' servers needs a query to another node.
-    pub(crate) fn must_ask_for_servers(&self, cluster: &Cluster, selectors: &[String]) -> bool {
-        let records = BalancerRecords::of(cluster, self);
-        let nodes = self.asked_for_servers(cluster, &records, selectors);
+    pub(crate) fn must_query_for_servers(&self, cluster: &Cluster, selectors: &[String]) -> bool {
+        let records = BalancerRecords::collect(cluster, self);
+        let nodes = self.nodes_to_query_for_servers(cluster, &records, selectors);
         !nodes.is_empty()
     }
 
-    fn asked_for_servers(
+    fn nodes_to_query_for_servers(
         &self,
         cluster: &Cluster,
         records: &BalancerRecords,
@@ -250,11 +254,11 @@ impl Fleet {
     ) -> Vec<(NodeId, Duration)> {
         let are_listed = selectors.iter().all(|selector| self.is_listed(selector));
 
-        records.waits(|peer| {
+        records.nodes_with_timeouts(|peer| {
             if peer.info.node_id == cluster.node_id() {
                 return false;
             }
-            let Some(record) = peer.current() else {
+            let Some(record) = peer.current_record() else {
                 return true;
             };
 
@@ -288,7 +292,7 @@ impl Fleet {
             .map(|(pool, _)| (pool.clone(), BTreeMap::new()))
             .collect();
 
-        self.0.look(|fleet| {
+        self.0.with_state(|fleet| {
             for (name, listing) in fleet.list.listings() {
                 // Without an address, no balancer has the backend.
                 if listing.entry.address.is_none() {
@@ -301,15 +305,15 @@ impl Fleet {
                     };
 
                     let row = fleet.row(name);
-                    let state = if listing.is_off() || row.drain.is_some() {
-                        StateInPool::Ordered
-                    } else if row.decision.awaits_check {
+                    let state = if listing.is_disabled() || row.drain.is_some() {
+                        StateInPool::OrderedOut
+                    } else if row.decision.is_first_check_pending {
                         StateInPool::Idle
                     } else {
                         StateInPool::Working
                     };
 
-                    let is_excluded = state != StateInPool::Ordered
+                    let is_excluded = state != StateInPool::OrderedOut
                         && losses.contains(&(pool.into(), name.into()));
                     members.insert(name.into(), (state, is_excluded));
                 }
@@ -321,7 +325,7 @@ impl Fleet {
 
     /// The number of backends that each pool gains and that work immediately. In a pool with
     /// checks, a new backend must pass one first.
-    fn gained<'a>(&self, change: &'a PoolChange) -> SmallMap<&'a str, usize> {
+    fn pool_gains<'a>(&self, change: &'a PoolChange) -> SmallMap<&'a str, usize> {
         let removed: BTreeSet<_> = change
             .removed
             .iter()
@@ -330,10 +334,10 @@ impl Fleet {
 
         let mut gains = SmallMap::new();
         for (name, pool) in &change.added {
-            let view = self.look(name);
+            let view = self.peek(name);
             let is_moved = removed.contains(&(name, Some(pool)));
             let has_passed = view.health.verdict == HealthStatus::Healthy && !is_moved;
-            let works = has_passed || !self.0.steering(|steering| steering.is_checked(pool));
+            let works = has_passed || !self.0.with_steering(|steering| steering.is_checked(pool));
             let is_usable = matches!(view.state, BackendState::Ready | BackendState::Disabled);
 
             if works && view.drain.is_none() && is_usable {
@@ -366,9 +370,9 @@ impl BalancerRecord {
                 let is_idle = *state == StateInPool::Working
                     && idle_backends.is_some_and(|idle_backends| idle_backends.contains(name));
                 let state = if is_idle { StateInPool::Idle } else { *state };
-                pool_counts.count(state, 1);
+                pool_counts.add(state, 1);
                 if *is_excluded {
-                    excluded.count(state, 1);
+                    excluded.add(state, 1);
                 }
             }
 
@@ -383,7 +387,10 @@ impl BalancerRecord {
 
 impl BalancerRecords {
     /// The live nodes that `must_query` selects, each with the timeout for its answer.
-    fn waits(&self, must_query: impl Fn(&MemberRecord) -> bool) -> Vec<(NodeId, Duration)> {
+    fn nodes_with_timeouts(
+        &self,
+        must_query: impl Fn(&MemberRecord) -> bool,
+    ) -> Vec<(NodeId, Duration)> {
         let max_rtt = self
             .live()
             .filter_map(|peer| peer.info.rtt)
@@ -393,9 +400,9 @@ impl BalancerRecords {
         let mut nodes = Vec::new();
         for peer in self.live().filter(|peer| must_query(peer)) {
             let base_timeout = if peer.info.status == NodeStatus::Alive {
-                ALIVE_WITHIN
+                ALIVE_TIMEOUT
             } else {
-                SUSPECT_WITHIN
+                SUSPECT_TIMEOUT
             };
             let timeout = base_timeout + max_rtt * ROUND_TRIPS;
             nodes.push((peer.info.node_id.clone(), timeout));
@@ -406,7 +413,7 @@ impl BalancerRecords {
 }
 
 /// Separates the answers from the nodes that gave none.
-fn answered<A>(
+fn partition_answers<A>(
     results: impl IntoIterator<Item = (NodeId, Result<A, Error>)>,
 ) -> (BTreeMap<NodeId, A>, BTreeSet<NodeId>) {
     let mut answers = BTreeMap::new();

@@ -7,23 +7,23 @@ use std::{io, path::Path, path::PathBuf, time::Duration};
 use tokio::{sync::watch, time::timeout};
 
 use super::running::RunningFleet;
-use crate::lb::{steering::Memory, table::TableHost};
+use crate::lb::{steering::SavedSteering, table::TableHost};
 use crate::util::{files, sync::lock};
 use crate::{Error, driver::Threads, types::error::OneLine};
 
 /// The delay before a failed write is repeated.
-const RETRY: Duration = Duration::from_secs(2);
+const RETRY_DELAY: Duration = Duration::from_secs(2);
 
 pub(super) struct MemoryFile {
     path: PathBuf,
     host: Arc<TableHost<RunningFleet>>,
     /// The revision that the file has. Locked while writing.
-    saved: Mutex<Option<u64>>,
+    saved_revision: Mutex<Option<u64>>,
 }
 
-pub(super) fn read(path: &Path) -> Result<Option<Memory>, Error> {
+pub(super) fn read(path: &Path) -> Result<Option<SavedSteering>, Error> {
     let memory =
-        files::read(path).and_then(|bytes| Memory::decode(&bytes).map_err(io::Error::other));
+        files::read(path).and_then(|bytes| SavedSteering::decode(&bytes).map_err(io::Error::other));
     let error = match memory {
         Ok(memory) => return Ok(Some(memory)),
         Err(error) => error,
@@ -57,7 +57,9 @@ async fn keep_saving(
             revision.map(|revision| *revision)
         };
         let next_revision = if has_failed {
-            timeout(RETRY, change).await.unwrap_or(Ok(saved_revision))
+            timeout(RETRY_DELAY, change)
+                .await
+                .unwrap_or(Ok(saved_revision))
         } else {
             change.await
         };
@@ -68,7 +70,9 @@ async fn keep_saving(
         };
         saved_revision = next_revision;
 
-        let save_error = Threads::unblock(move || file.save().err()).await.flatten();
+        let save_error = Threads::run_blocking(move || file.save().err())
+            .await
+            .flatten();
         if let Some(error) = &save_error
             && !has_failed
         {
@@ -88,13 +92,13 @@ impl MemoryFile {
         host: &Arc<TableHost<RunningFleet>>,
         threads: &Threads,
     ) -> Result<Arc<Self>, Error> {
-        let revisions = host.look(|fleet| fleet.revisions.subscribe());
+        let revisions = host.with_state(|fleet| fleet.revisions.subscribe());
         // A restored memory has the revision 0.
         let saved_revision = path.exists().then_some(0);
         let file = Arc::new(Self {
             path,
             host: Arc::clone(host),
-            saved: Mutex::default(),
+            saved_revision: Mutex::default(),
         });
 
         let saving = keep_saving(Arc::downgrade(&file), revisions, saved_revision);
@@ -106,10 +110,10 @@ impl MemoryFile {
 
     /// Writes the memory if it has changed, or removes the file if there is nothing to remember.
     pub(super) fn save(&self) -> Result<(), Error> {
-        let mut saved_revision = lock(&self.saved);
-        let (revision, memory) = self.host.look(|fleet| {
+        let mut saved_revision = lock(&self.saved_revision);
+        let (revision, memory) = self.host.with_state(|fleet| {
             let steering = &fleet.state.steering;
-            (steering.revision(), steering.memory())
+            (steering.revision(), steering.saved_state())
         });
         if revision.is_some() && revision == *saved_revision {
             return Ok(());

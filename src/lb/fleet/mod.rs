@@ -14,8 +14,8 @@
 //! | `unused` | the backends that get no requests here |
 //! | `own_record`, `all_records` | share those backends and the floors; read all nodes' records |
 //! | `margins` | tests an order against the floors of all nodes |
-//! | `shares` | computes the share of requests that a weight gives |
-//! | `saving` | keeps a drain unconfirmed until it is on the disk |
+//! | `weight_shares` | computes the share of requests that a weight gives |
+//! | `drain_persistence` | keeps a drain unconfirmed until it is on the disk |
 //! | `replaced_process` | keeps drains correct during an upgrade |
 //! | `reporting`, `log` | an application's metrics; the log of decisions on backends |
 
@@ -23,6 +23,8 @@
 mod all_records;
 mod balancer;
 mod custom_rule;
+#[cfg(all(feature = "control", unix))]
+mod drain_persistence;
 mod flow_counts;
 mod gate;
 #[cfg_attr(
@@ -48,15 +50,13 @@ mod replaced_process;
 mod reporting;
 mod requests;
 mod running;
-#[cfg(all(feature = "control", unix))]
-mod saving;
-#[cfg(all(feature = "control", unix))]
-mod shares;
 pub(crate) mod state;
 #[cfg(test)]
 mod tests;
 mod unused;
 mod view;
+#[cfg(all(feature = "control", unix))]
+mod weight_shares;
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::{Arc, Mutex, OnceLock};
@@ -80,13 +80,14 @@ pub use self::{
     view::{BackendState, BackendView},
 };
 use self::{
-    memory_file::MemoryFile, pools::HostResolver, recount::OnDemand, running::CustomVerdicts,
+    memory_file::MemoryFile, pools::HostResolver, recount::OnDemandBalancers,
+    running::CustomRuleRunner,
 };
 use self::{
     state::{FleetSnapshot, FleetState},
     view::FleetRow,
 };
-use super::live_nodes::{ABSENCE, Moment, has_tables};
+use super::live_nodes::{ABSENCE_TIMEOUT, MonoTime, has_tables};
 use super::steering::{Steering, SteeringRules};
 use super::table::{AttachedTable, Attachment, Feed, TableHost, TableSubscribers};
 use super::{
@@ -95,7 +96,7 @@ use super::{
     validate,
 };
 use crate::driver::{ANY_RECORD, Driver, Threads, Transition, TransitionListener};
-use crate::{Cluster, Error, Subscription, map::link::FeedThread, util::sync::lock};
+use crate::{Cluster, Error, Subscription, map::feed::FeedThread, util::sync::lock};
 
 /// Settings of a [`Fleet`]. Use the same `health`, `circuits` and `drains` on all nodes; the others
 /// are local.
@@ -183,7 +184,7 @@ impl Default for FleetRules {
 /// | the application has | a drain |
 /// |---|---|
 /// | called `pool`, `try_open` or [`opened`](Self::opened) | waits for its open requests. Progress is reported automatically |
-/// | only queried: by [`takes_requests`](Self::takes_requests), [`view`](Self::view), [`all`](Self::all), [`changes`](Self::changes) or [`on_change`](Self::on_change) | waits for [`Drains::complete`]. It stops waiting after a minute, unless the application reports [progress](Drains::progress) or keeps querying that backend |
+/// | only queried: by [`takes_requests`](Self::takes_requests), [`view`](Self::view), [`all`](Self::open_counts), [`changes`](Self::changes) or [`on_change`](Self::on_change) | waits for [`Drains::complete`]. It stops waiting after a minute, unless the application reports [progress](Drains::progress) or keeps querying that backend |
 /// | done none of that | does not wait for it |
 ///
 /// An application that only displays backends should have the tag [`ONLOOKER`](super::ONLOOKER).
@@ -232,13 +233,13 @@ struct Inner {
     requests: Arc<RequestPath>,
     subscribers: TableSubscribers<BackendView>,
     open_for: Duration,
-    local: SteeringRules,
-    memory: Option<Arc<MemoryFile>>,
-    on_demand: OnDemand,
+    local_rules: SteeringRules,
+    memory_file: Option<Arc<MemoryFile>>,
+    on_demand: OnDemandBalancers,
     names: OnceLock<Names>,
     resolver: Mutex<HostResolver>,
     #[cfg(unix)]
-    succession: Mutex<replaced_process::Succession>,
+    upgrade_state: Mutex<replaced_process::UpgradeState>,
     /// The handlers for other nodes' queries.
     subscriptions: Mutex<Vec<Subscription>>,
 }
@@ -290,14 +291,14 @@ impl Fleet {
         });
 
         let reports_on_itself = has_tables(&cluster.local_node().tags);
-        inner.change_locals(|locals| {
-            locals.is_fleet = true;
-            locals.is_announced = reports_on_itself;
+        inner.update_drain_inputs(|locals| {
+            locals.is_fleet_attached = true;
+            locals.reports_on_itself = reports_on_itself;
         });
 
         let fleet = Self(inner);
         #[cfg(feature = "metrics")]
-        if fleet.0.local.is_program {
+        if fleet.0.local_rules.is_program {
             fleet.report_with(cluster);
         }
 
@@ -334,9 +335,9 @@ impl Fleet {
     /// [waits for the application](Self#drains).
     #[must_use]
     pub fn view(&self, name: impl AsRef<str>) -> BackendView {
-        let view = self.look(name);
-        if self.0.local.is_program {
-            self.0.note_seen(&view);
+        let view = self.peek(name);
+        if self.0.local_rules.is_program {
+            self.0.mark_seen(&view);
         }
 
         view
@@ -347,14 +348,14 @@ impl Fleet {
     /// [wait for the application](Self#drains).
     #[must_use]
     pub fn all(&self) -> BTreeMap<String, BackendView> {
-        self.0.note_steering();
-        self.look_at_all()
+        self.0.mark_all_seen();
+        self.peek_all()
     }
 
-    /// The names of [all](Self::all) backends, without the cost of their views.
+    /// The names of [all](Self::open_counts) backends, without the cost of their views.
     #[must_use]
     pub fn names(&self) -> BTreeSet<String> {
-        let snapshot = self.0.look(FleetState::snapshot);
+        let snapshot = self.0.with_state(FleetState::snapshot);
         self.0.rows(snapshot).into_keys().collect()
     }
 
@@ -364,18 +365,18 @@ impl Fleet {
         &self,
         callback: impl Fn(&Change<BackendView>) + Send + Sync + 'static,
     ) -> Subscription {
-        self.0.note_steering();
+        self.0.mark_all_seen();
 
         // This stream keeps the published views up to date until the callback is subscribed.
-        let _stream = self.look_at_changes();
+        let _stream = self.peek_changes();
         self.0.subscribers.subscribe(Box::new(callback))
     }
 
     /// Returns a stream of all future changes. From this call on, drains
     /// [wait for the application](Self#drains).
     pub fn changes(&self) -> ChangeStream<BackendView> {
-        self.0.note_steering();
-        self.look_at_changes()
+        self.0.mark_all_seen();
+        self.peek_changes()
     }
 
     /// Registers an external balancer, such as HAProxy, under a display name. Call it before the
@@ -387,23 +388,23 @@ impl Fleet {
 
 /// Reads for an operator's commands, which send no requests and so hold up no drain.
 impl Fleet {
-    pub(crate) fn look(&self, name: impl AsRef<str>) -> BackendView {
+    pub(crate) fn peek(&self, name: impl AsRef<str>) -> BackendView {
         let name = name.as_ref();
-        let row = self.0.look(|state| state.row(name));
-        row.view(name, self.0.health.judge())
+        let row = self.0.with_state(|state| state.row(name));
+        row.view(name, self.0.health.evaluator())
     }
 
-    pub(crate) fn look_at_all(&self) -> BTreeMap<String, BackendView> {
-        self.0.views(self.0.look(FleetState::snapshot))
+    pub(crate) fn peek_all(&self) -> BTreeMap<String, BackendView> {
+        self.0.views(self.0.with_state(FleetState::snapshot))
     }
 
-    pub(crate) fn look_at_changes(&self) -> ChangeStream<BackendView> {
+    pub(crate) fn peek_changes(&self) -> ChangeStream<BackendView> {
         self.0.host.catch_up();
 
-        self.0.host.act(|fleet, _, _| {
-            if !self.0.subscribers.has_readers() {
+        self.0.host.update(|fleet, _, _| {
+            if !self.0.subscribers.has_record_readers() {
                 let views = self.0.views(fleet.state.snapshot());
-                fleet.views.begin_with(views);
+                fleet.views.set_baseline(views);
             }
 
             ChangeStream(self.0.subscribers.stream(|_| true))
@@ -413,7 +414,7 @@ impl Fleet {
 
 impl FleetRules {
     /// Validates the local rules, and resumes from the memory file.
-    fn steering(&self) -> Result<Steering, Error> {
+    fn build_steering(&self) -> Result<Steering, Error> {
         validate::period("the time for which a circuit opens", self.open_for)?;
         if let Some(timeout) = self.first_check {
             validate::period("the wait for a first check", timeout)?;
@@ -431,7 +432,7 @@ impl FleetRules {
         if let Some(path) = &self.memory_file
             && let Some(memory) = memory_file::read(path)?
         {
-            steering.restore(memory, Moment::ZERO);
+            steering.restore(memory, MonoTime::ZERO);
         }
 
         Ok(steering)
@@ -441,12 +442,12 @@ impl FleetRules {
 impl Inner {
     fn attach(cluster: &Cluster, rules: FleetRules) -> Result<Self, Error> {
         let driver = cluster.driver();
-        let steering = rules.steering()?;
+        let steering = rules.build_steering()?;
         let local_rules = steering.rules.clone();
         let has_custom_rule = matches!(rules.health.rule, HealthRule::Custom(_));
 
         let (health, into_health_table) = HealthTable::prepare(cluster, rules.health)?;
-        rules.circuits.check()?;
+        rules.circuits.validate()?;
         let drains = Drains::prepare(cluster, rules.drains)?;
         let state = FleetState::new(cluster.node_id(), health, rules.circuits, drains, steering);
 
@@ -462,13 +463,18 @@ impl Inner {
             AttachedTable::attach_in(driver, host.clone(), &mut feed, circuit::check_record)?;
         let drains =
             AttachedTable::attach_in(driver, host.clone(), &mut feed, drain::check_record)?;
-        let waivers = feed.attach(driver, const { &[Steering::WAIVERS] }, ABSENCE, ANY_RECORD)?;
+        let waivers = feed.attach(
+            driver,
+            const { &[Steering::WAIVERS] },
+            ABSENCE_TIMEOUT,
+            ANY_RECORD,
+        )?;
         let list =
             AttachedTable::attach_in(driver, host.clone(), &mut feed, backends::check_record)?;
         feed.start(FeedThread::Shared)?;
 
         if has_custom_rule {
-            CustomVerdicts::start(driver, &host)?;
+            CustomRuleRunner::start(driver, &host)?;
         }
 
         Ok(Self {
@@ -478,7 +484,7 @@ impl Inner {
             drains: Drains::new(drains, Arc::clone(&requests.program)),
             backends: Backends(Arc::new(list)),
             _waivers: waivers,
-            memory: match rules.memory_file {
+            memory_file: match rules.memory_file {
                 Some(path) => Some(MemoryFile::start(path, &host, driver.threads())?),
                 None => None,
             },
@@ -486,12 +492,12 @@ impl Inner {
             requests,
             subscribers,
             open_for: rules.open_for,
-            local: local_rules,
-            on_demand: OnDemand::default(),
+            local_rules,
+            on_demand: OnDemandBalancers::default(),
             names: OnceLock::new(),
             resolver: Mutex::default(),
             #[cfg(unix)]
-            succession: Mutex::default(),
+            upgrade_state: Mutex::default(),
             subscriptions: Mutex::default(),
         })
     }
@@ -502,29 +508,29 @@ impl Inner {
 
     /// Reads the state between two steps. `reader` runs under the fleet's lock, and must not use
     /// the fleet.
-    fn look<R>(&self, reader: impl FnOnce(&FleetState) -> R) -> R {
+    fn with_state<R>(&self, reader: impl FnOnce(&FleetState) -> R) -> R {
         self.host.catch_up();
-        self.host.look(|fleet| reader(&fleet.state))
+        self.host.with_state(|fleet| reader(&fleet.state))
     }
 
-    fn steering<R>(&self, reader: impl FnOnce(&Steering) -> R) -> R {
-        self.look(|state| reader(&state.steering))
+    fn with_steering<R>(&self, reader: impl FnOnce(&Steering) -> R) -> R {
+        self.with_state(|state| reader(&state.steering))
     }
 
     fn reports(&self) -> BTreeMap<String, Arc<BalancerView>> {
-        self.look(|state| state.drains.locals.balancers.clone())
+        self.with_state(|state| state.drains.locals.balancers.clone())
     }
 
     /// Passes a local input, as one step.
-    fn step<R>(&self, input: impl FnOnce(&mut FleetState, Moment) -> R) -> R {
-        self.host.act(|fleet, now, after_unlock| {
+    fn step<R>(&self, input: impl FnOnce(&mut FleetState, MonoTime) -> R) -> R {
+        self.host.update(|fleet, now, after_unlock| {
             fleet.step(now, after_unlock, |state, _| input(state, now))
         })
     }
 
-    fn change_locals<R>(&self, change: impl FnOnce(&mut drain::Locals) -> R) -> R {
+    fn update_drain_inputs<R>(&self, change: impl FnOnce(&mut drain::LocalDrainInputs) -> R) -> R {
         self.step(|state, _| {
-            state.drains.note_locals(None);
+            state.drains.mark_load_changed(None);
             change(&mut state.drains.locals)
         })
     }
@@ -539,7 +545,7 @@ impl Inner {
             .collect();
 
         // Add the backends that only the application or a balancer uses.
-        let open_counts = self.requests.program.all();
+        let open_counts = self.requests.program.open_counts();
         let balancer_backends = reports.iter().flat_map(|report| report.carried.keys());
         let empty_row = Arc::default();
         for name in open_counts.keys().chain(balancer_backends) {
@@ -554,22 +560,22 @@ impl Inner {
 
     fn views(&self, snapshot: FleetSnapshot) -> BTreeMap<String, BackendView> {
         let rows = self.rows(snapshot).into_iter();
-        rows.map(|(name, row)| (name.clone(), row.view(&name, self.health.judge())))
+        rows.map(|(name, row)| (name.clone(), row.view(&name, self.health.evaluator())))
             .collect()
     }
 
     /// Records that the application may steer by the views of all backends.
-    fn note_steering(&self) {
-        if self.local.is_program {
-            self.requests.program.note_asked();
+    fn mark_all_seen(&self) {
+        if self.local_rules.is_program {
+            self.requests.program.mark_queried();
         }
     }
 
     /// Records that the application may steer by this view.
-    fn note_seen(&self, view: &BackendView) {
+    fn mark_seen(&self, view: &BackendView) {
         let program = &self.requests.program;
         if view.state == BackendState::Ready {
-            program.note_seen(&view.name);
+            program.mark_seen(&view.name);
             return;
         }
 
@@ -582,7 +588,7 @@ impl Inner {
         let me = self.drains.table().node();
         let is_ordered_here = drain.orders.iter().any(|order| order.given_through == *me);
         if !is_ordered_here && program.may_use(&view.name) {
-            self.drains.note_interest(&view.name);
+            self.drains.mark_queried(&view.name);
         }
     }
 
@@ -590,12 +596,17 @@ impl Inner {
         match transition {
             Transition::Start(runtime) => self.restart_resolver(runtime),
             Transition::Leave => {
-                let has_requests = self.requests.program.all().values().any(|open| *open > 0);
-                self.change_locals(|locals| locals.left_with_requests = has_requests);
+                let has_requests = self
+                    .requests
+                    .program
+                    .open_counts()
+                    .values()
+                    .any(|open| *open > 0);
+                self.update_drain_inputs(|locals| locals.left_with_requests = has_requests);
                 self.host.flush_all(); // even if another thread has begun a flush
             }
             #[cfg(unix)]
-            Transition::TakeOver(socket) => self.ask_predecessors(socket),
+            Transition::TakeOver(socket) => self.query_predecessors(socket),
             #[cfg(unix)]
             Transition::BeforeHandOver => self.host.flush_all(),
             #[cfg(unix)]

@@ -22,13 +22,13 @@ use crate::{
     types::built_in::BuiltIn,
     util::{
         clock,
-        cold::{ColdSort as _, CollectMap as _},
+        compact_sort::{ColdSort as _, CollectMap as _},
     },
 };
 
 /// The bounds of the time after which an unchanged record is written again.
-const REFRESH_MIN: Duration = Duration::from_secs(5);
-const REFRESH_MAX: Duration = Duration::from_secs(3_600);
+const REFRESH_INTERVAL_MIN: Duration = Duration::from_secs(5);
+const REFRESH_INTERVAL_MAX: Duration = Duration::from_secs(3_600);
 const KEY: &str = "all";
 /// With more exceptions, a command queries the node. Each change sends the whole record to all
 /// nodes.
@@ -82,7 +82,7 @@ pub(super) struct Exceptions {
 
 impl Exceptions {
     /// Collects the steering's exceptions; `None` if there are too many.
-    fn of(steering: &Steering) -> Option<Self> {
+    fn from_steering(steering: &Steering) -> Option<Self> {
         if steering.exceptions().nth(EXCEPTIONS_MAX).is_some() {
             return None;
         }
@@ -115,8 +115,8 @@ impl BalancerRecord {
         self.pool_floors.get(pool).copied().unwrap_or(self.floor)
     }
 
-    /// Whether the floor may keep backends that `kept` has no space for.
-    pub(super) fn may_omit_kept(&self) -> bool {
+    /// Whether the floor may keep backends that `retained_by_floor` has no space for.
+    pub(super) fn may_omit_retained(&self) -> bool {
         self.has_balancer && (self.exceptions.is_none() || self.kept.len() >= UNUSED_MAX)
     }
 
@@ -134,7 +134,7 @@ impl BalancerRecord {
 impl Fleet {
     /// Waits until the fleet has taken a step since the last call.
     pub(crate) async fn next_step(&self) {
-        let stepped = self.0.host.look(|fleet| Arc::clone(&fleet.stepped));
+        let stepped = self.0.host.with_state(|fleet| Arc::clone(&fleet.stepped));
         stepped.notified().await;
     }
 
@@ -143,7 +143,7 @@ impl Fleet {
     #[doc(hidden)]
     pub fn share_record(&self, cluster: &Cluster) {
         let state_type = BuiltIn::Balancers.state_type();
-        let mut record = self.record(cluster);
+        let mut record = self.compute_record(cluster);
         let stored = cluster.get(&state_type, KEY);
 
         let needs_record = has_tables(&cluster.local_node().tags)
@@ -164,7 +164,7 @@ impl Fleet {
 
         // The record lasts for as long as a dead node is remembered, and expires soon after.
         let dead_node_ttl = cluster.driver().dead_node_reclaim();
-        let refresh_interval = dead_node_ttl.clamp(REFRESH_MIN, REFRESH_MAX);
+        let refresh_interval = dead_node_ttl.clamp(REFRESH_INTERVAL_MIN, REFRESH_INTERVAL_MAX);
         let stored = stored
             .filter(|stored| is_younger_than(stored, refresh_interval))
             .and_then(|stored| stored.value.decode_compact::<BalancerRecord>().ok());
@@ -178,11 +178,11 @@ impl Fleet {
         }
     }
 
-    pub(super) fn record(&self, cluster: &Cluster) -> BalancerRecord {
+    pub(super) fn compute_record(&self, cluster: &Cluster) -> BalancerRecord {
         let NodeInfo { epoch, tags, .. } = cluster.local_node();
         let mut record = BalancerRecord {
             epoch,
-            save_fault: cluster.driver().save_fault(),
+            save_fault: cluster.driver().save_error(),
             ..BalancerRecord::default()
         };
         record.has_balancer = !self.has_no_balancer() && has_tables(&tags);
@@ -190,13 +190,15 @@ impl Fleet {
             return record;
         }
 
-        record.floor = self.0.local.floors.orders;
-        record.pool_floors.clone_from(&self.0.local.floors.pools);
-        record.lacks = self.lacking_pools();
+        record.floor = self.0.local_rules.floors.orders;
+        record
+            .pool_floors
+            .clone_from(&self.0.local_rules.floors.pools);
+        record.lacks = self.missing_pools();
         self.add_balancers(&mut record);
 
-        self.0.steering(|steering| {
-            record.exceptions = Exceptions::of(steering);
+        self.0.with_steering(|steering| {
+            record.exceptions = Exceptions::from_steering(steering);
             record.has_own_servers = steering
                 .pools
                 .values()
@@ -209,7 +211,7 @@ impl Fleet {
         record.omits_failing =
             first_omitted.is_some_and(|(_, unused)| unused.cause == UnusedCause::Failing);
         record.unused = unused.into_iter().take(UNUSED_MAX).collect_map();
-        record.kept = self.kept(&record);
+        record.kept = self.retained_by_floor(&record);
 
         record
     }
@@ -220,7 +222,7 @@ impl Fleet {
             let status = report
                 .fault
                 .clone()
-                .or_else(|| self.own_status())
+                .or_else(|| self.node_status())
                 .unwrap_or_else(|| report.status());
             record.balancers.insert(name, status);
 
@@ -259,10 +261,10 @@ impl Fleet {
         }
 
         if program.is_counting() {
-            let mut failing_backends = self.0.requests.gate.all(BackendState::Down);
-            failing_backends.extend(self.0.requests.gate.all(BackendState::Broken));
+            let mut failing_backends = self.0.requests.gate.excluded_as(BackendState::Down);
+            failing_backends.extend(self.0.requests.gate.excluded_as(BackendState::Broken));
             for name in failing_backends {
-                if program.counted(&name).is_some()
+                if program.open_count(&name).is_some()
                     && let Some(unused) = self.unused_by_program(&name)
                 {
                     entries.push((name.to_string(), unused));
@@ -277,7 +279,7 @@ impl Fleet {
     }
 
     /// The failing backends that the floor keeps in use, up to the record's limit.
-    fn kept(&self, record: &BalancerRecord) -> BTreeSet<String> {
+    fn retained_by_floor(&self, record: &BalancerRecord) -> BTreeSet<String> {
         let Some(exceptions) = &record.exceptions else {
             return BTreeSet::new();
         };
@@ -287,15 +289,15 @@ impl Fleet {
             .iter()
             .filter(|(pool, _)| !record.lacks.contains(*pool))
             .flat_map(|(_, names)| names)
-            .filter(|name| !record.unused.contains_key(*name) && self.is_kept(name))
+            .filter(|name| !record.unused.contains_key(*name) && self.is_retained_by_floor(name))
             .take(UNUSED_MAX)
             .cloned()
             .collect()
     }
 
     /// Whether the floor keeps a backend in use although it fails.
-    fn is_kept(&self, name: &str) -> bool {
-        let row = self.0.look(|state| state.row(name));
+    fn is_retained_by_floor(&self, name: &str) -> bool {
+        let row = self.0.with_state(|state| state.row(name));
         let hold = row.decision.hold.as_ref();
         hold.is_some_and(|hold| hold.cause == HoldCause::Health)
     }

@@ -9,25 +9,26 @@ use bytes::Bytes;
 use serde::{Serialize, de::DeserializeOwned};
 use tokio::task::JoinSet;
 
-use super::{Fleet, Inner, recount::COUNTS_WITHIN};
+use super::{Fleet, Inner, recount::COUNT_TIMEOUT};
 use crate::lb::{
-    BalancerView, PoolServer, external::UnusedCause, live_nodes::has_tables, steering::Taken,
+    BalancerView, PoolServer, external::UnusedCause, live_nodes::has_tables,
+    steering::ExcludedBackend,
 };
 use crate::{
     Cluster, DirectFault, Error, NodeId, NodeStatus, Status,
-    driver::{Driver, Threads, Work},
+    driver::{Driver, HandlerFuture, Threads},
     util::sync::lock,
     wire::{decoder, limits::DIRECT_LEN_MAX},
 };
 
-const LOAD: &str = "phalanx.backends";
+const LOAD_CHANNEL: &str = "phalanx.backends";
 /// The query for margins that 0.1.1 sends and answers. It cannot distinguish a removal from a
 /// drain.
-pub(super) const MARGINS: &str = "phalanx.margins";
-pub(super) const FLOOR: &str = "phalanx.floor";
-pub(super) const SERVERS: &str = "phalanx.servers";
+pub(super) const MARGINS_CHANNEL: &str = "phalanx.margins";
+pub(super) const FLOOR_CHANNEL: &str = "phalanx.floor";
+pub(super) const SERVERS_CHANNEL: &str = "phalanx.servers";
 /// Extra time beyond the limit, for a loaded machine.
-const GRACE: Duration = Duration::from_secs(1);
+const BACKSTOP_DELAY: Duration = Duration::from_secs(1);
 /// The maximum number of a balancer's servers that are sent. The servers are for people, who see a
 /// few hundred at a time.
 const SERVERS_MAX: usize = 2_000;
@@ -71,14 +72,20 @@ impl Inner {
     /// Registers the handlers for other nodes' queries.
     pub(super) fn answer_queries(self: &Arc<Self>, cluster: &Cluster) -> Result<(), Error> {
         self.answer_load(cluster)?;
-        self.answer(cluster, MARGINS, |fleet, excluded: Vec<Taken>| {
-            fleet.margins_at_balancers(&excluded, &[])
-        })?;
-        self.answer(cluster, FLOOR, |fleet, query: (Vec<Taken>, Vec<Taken>)| {
-            let (excluded, removed) = query;
-            fleet.margins_at_balancers(&excluded, &removed)
-        })?;
-        self.answer(cluster, SERVERS, |fleet, selectors: Vec<String>| {
+        self.answer(
+            cluster,
+            MARGINS_CHANNEL,
+            |fleet, excluded: Vec<ExcludedBackend>| fleet.margins_at_balancers(&excluded, &[]),
+        )?;
+        self.answer(
+            cluster,
+            FLOOR_CHANNEL,
+            |fleet, query: (Vec<ExcludedBackend>, Vec<ExcludedBackend>)| {
+                let (excluded, removed) = query;
+                fleet.margins_at_balancers(&excluded, &removed)
+            },
+        )?;
+        self.answer(cluster, SERVERS_CHANNEL, |fleet, selectors: Vec<String>| {
             fleet.own_servers(&selectors)
         })
     }
@@ -87,7 +94,9 @@ impl Inner {
         let fleet = Arc::downgrade(self);
         let handler = Box::new(move |_, _| load_answer(&fleet));
 
-        let subscription = cluster.driver().handle_own_channel(LOAD, handler)?;
+        let subscription = cluster
+            .driver()
+            .handle_internal_channel(LOAD_CHANNEL, handler)?;
         lock(&self.subscriptions).push(subscription);
         Ok(())
     }
@@ -99,7 +108,7 @@ impl Inner {
         answer: fn(Fleet, Q) -> A,
     ) -> Result<(), Error> {
         let fleet = Arc::downgrade(self);
-        let handler = Box::new(move |_, query: Bytes| -> Work {
+        let handler = Box::new(move |_, query: Bytes| -> HandlerFuture {
             let result = decode(&query).map(|query| {
                 let fleet = fleet.upgrade()?;
                 Some(answer(Fleet(fleet), query))
@@ -111,26 +120,26 @@ impl Inner {
             })
         });
 
-        let subscription = cluster.driver().handle_own_channel(channel, handler)?;
+        let subscription = cluster.driver().handle_internal_channel(channel, handler)?;
         lock(&self.subscriptions).push(subscription);
         Ok(())
     }
 }
 
 /// Requests fresh counts from the balancers, and returns a future that encodes their reports.
-fn load_answer(fleet: &Weak<Inner>) -> Work {
+fn load_answer(fleet: &Weak<Inner>) -> HandlerFuture {
     let recount = fleet
         .upgrade()
-        .and_then(|fleet| fleet.driver().zip(fleet.on_demand.ask()));
+        .and_then(|fleet| fleet.driver().zip(fleet.on_demand.request_counts()));
     let fleet = fleet.clone();
 
     Box::pin(async move {
         if let Some((driver, fresh_reports)) = recount {
             // A balancer that is late contributes its last report.
-            let _ = driver.within(COUNTS_WITHIN, fresh_reports).await;
+            let _ = driver.wait_with_timeout(COUNT_TIMEOUT, fresh_reports).await;
         }
 
-        let encoding = Threads::unblock(move || {
+        let encoding = Threads::run_blocking(move || {
             let balancers = fleet.upgrade().map(|fleet| Fleet(fleet).balancers());
             encode_load(balancers.unwrap_or_default())
         });
@@ -169,7 +178,7 @@ impl Fleet {
         });
 
         let nodes = nodes.into_iter().map(|(node, ..)| (node, limit)).collect();
-        let answers = self.ask_each(LOAD, &(), nodes).await;
+        let answers = self.query_each(LOAD_CHANNEL, &(), nodes).await;
         if answers.is_empty() && driver.status() != Status::Running {
             return Err(Error::NotRunning);
         }
@@ -180,11 +189,12 @@ impl Fleet {
     /// The servers that these selectors match at this node's balancers, with all others of the same
     /// names.
     pub(crate) fn own_servers(&self, selectors: &[String]) -> BTreeSet<PoolServer> {
-        self.0.look(|state| state.drains.locals.servers(selectors))
+        self.0
+            .with_state(|state| state.drains.locals.servers(selectors))
     }
 
     /// Queries some nodes, each with its time limit. The result is empty once the node has stopped.
-    pub(super) async fn ask_each<A: DeserializeOwned + Send + 'static>(
+    pub(super) async fn query_each<A: DeserializeOwned + Send + 'static>(
         &self,
         channel: &'static str,
         query: &impl Serialize,
@@ -214,8 +224,8 @@ impl Fleet {
         };
 
         // Each request has its own limit; this one is a backstop.
-        let backstop = max_limit.saturating_add(GRACE);
-        match driver.within(backstop, all_answers).await {
+        let backstop = max_limit.saturating_add(BACKSTOP_DELAY);
+        match driver.wait_with_timeout(backstop, all_answers).await {
             Ok(Some(answers)) => answers,
             Ok(None) | Err(_) => BTreeMap::new(),
         }
@@ -230,7 +240,7 @@ async fn query_node<A: DeserializeOwned>(
     limit: Duration,
 ) -> Result<A, Error> {
     // Every order would otherwise wait the whole limit for an answer that cannot come.
-    if let Some(reason) = driver.why_unreachable(node) {
+    if let Some(reason) = driver.unreachable_reason(node) {
         return Err(Error::Direct {
             node_id: node.clone(),
             channel: channel.into(),

@@ -7,17 +7,17 @@ use std::{net::SocketAddr, time::Duration};
 use tokio::{runtime::Handle, task::AbortHandle, time::sleep};
 
 use super::{Fleet, Inner, Names};
-use crate::lb::pool::roster::{PoolRoster, RosterTerms};
+use crate::lb::pool::backend_set::{BackendSet, BackendSetParams};
 use crate::lb::pool::slot::{EndReporter, RequestEnd};
-use crate::lb::{Backend, Change, Health, drain::Count, steering::Fact};
+use crate::lb::{Backend, Change, Health, drain::TargetCounter, steering::SteeringInput};
 use crate::util::task::boxed;
-use crate::{driver::Listening, util::sync::lock};
+use crate::{driver::SubscriberStream, util::sync::lock};
 
 /// The interval at which host names are reviewed. A lookup is repeated far less often, but a check
 /// may have found that another address of the name works.
-const REVIEW: Duration = Duration::from_secs(2);
+const REVIEW_INTERVAL: Duration = Duration::from_secs(2);
 /// The minimum time between two reviews, so that the lookups of a long list cause few reviews.
-const REST: Duration = Duration::from_millis(5);
+const REVIEW_INTERVAL_MIN: Duration = Duration::from_millis(5);
 
 /// The task that resolves the pools' host names.
 #[derive(Default)]
@@ -37,49 +37,51 @@ impl Drop for HostResolver {
 
 impl Fleet {
     /// The backend set of a pool, which is created if the application has none.
-    pub(in crate::lb) fn roster(&self, pool: &str) -> Arc<PoolRoster> {
-        if let Some(backend_set) = self.0.requests.rosters.get(pool) {
+    pub(in crate::lb) fn backend_set(&self, pool: &str) -> Arc<BackendSet> {
+        if let Some(backend_set) = self.0.requests.backend_sets.get(pool) {
             return backend_set;
         }
 
         self.0.begin_counting();
-        let backend_set = self.0.create_roster(pool);
+        let backend_set = self.0.create_backend_set(pool);
         self.keep_resolving();
         backend_set
     }
 
     /// The future changes of [`Self::entries`].
-    pub(in crate::lb) fn entry_changes(&self) -> Listening<Change<Backend>> {
-        self.0.host.look(|fleet| fleet.entries.stream(|_| true))
+    pub(in crate::lb) fn entry_changes(&self) -> SubscriberStream<Change<Backend>> {
+        self.0
+            .host
+            .with_state(|fleet| fleet.entries.stream(|_| true))
     }
 
     /// Sets or withdraws the result of one pool's check of a backend.
-    pub(in crate::lb) fn note_pool_check(
+    pub(in crate::lb) fn set_pool_check(
         &self,
         pool: &str,
         name: &Arc<str>,
         health: Option<&Health>,
     ) {
         self.0.step(|state, now| {
-            let input = Fact::of_pool_check(pool, health);
-            state.steering.learn(name, input, now);
+            let input = SteeringInput::from_pool_check(pool, health);
+            state.steering.handle_input(name, input, now);
         });
     }
 
     pub(in crate::lb) fn passes_other_pool(&self, pool: &str, name: &str) -> bool {
         self.0
-            .steering(|steering| steering.passes_other_pool(pool, name))
+            .with_steering(|steering| steering.passes_other_pool(pool, name))
     }
 
     /// Fails over to another address of the backend's host name. Once all have failed, the failure
     /// counts for its circuit.
-    fn note_unreachable(&self, count: &Count, address: SocketAddr) {
-        let view = self.look(&count.target);
-        let failover = Names::new(self).after_failure(&view, address);
+    fn on_unreachable(&self, count: &TargetCounter, address: SocketAddr) {
+        let view = self.peek(&count.target);
+        let failover = Names::new(self).fail_over(&view, address);
         if let Some((next_address, has_failed)) = failover {
             let listed_address = view.entry.address.as_deref();
-            for backend_set in self.0.requests.rosters.all() {
-                backend_set.resolve(&count.target, listed_address, Some(next_address));
+            for backend_set in self.0.requests.backend_sets.all() {
+                backend_set.on_lookup(&count.target, listed_address, Some(next_address));
             }
 
             if !has_failed {
@@ -87,7 +89,7 @@ impl Fleet {
             }
         }
 
-        self.0.note_failure(count);
+        self.0.track_failure(count);
     }
 
     /// Starts the resolver unless it runs: on the node's runtime, or else on the caller's.
@@ -113,13 +115,13 @@ impl Fleet {
 }
 
 impl Inner {
-    fn create_roster(self: &Arc<Self>, pool: &str) -> Arc<PoolRoster> {
+    fn create_backend_set(self: &Arc<Self>, pool: &str) -> Arc<BackendSet> {
         let zone = self.driver().and_then(|driver| driver.local_node().zone);
-        let backend_sets = &self.requests.rosters;
+        let backend_sets = &self.requests.backend_sets;
 
         // Under the fleet's lock, so that no change falls between the members that are read here
         // and the next update.
-        self.host.act(|fleet, now, after_unlock| {
+        self.host.update(|fleet, now, after_unlock| {
             if let Some(backend_set) = backend_sets.get(pool) {
                 return backend_set;
             }
@@ -131,7 +133,7 @@ impl Inner {
                 state.steering.set_picked(pool, true, now);
             });
 
-            let backend_set = Arc::new(PoolRoster::new(RosterTerms {
+            let backend_set = Arc::new(BackendSet::new(BackendSetParams {
                 name: pool.into(),
                 zone,
                 may_be_emptied: fleet.state.steering.has_no_floor(pool),
@@ -141,7 +143,7 @@ impl Inner {
 
             for name in fleet.state.steering.members_of(pool) {
                 let row = fleet.state.row(name);
-                let status = row.in_pool(pool, self.local.observe);
+                let status = row.status_in_pool(pool, self.local_rules.observe);
                 backend_set.update(name, row.decision.entry.as_ref(), status);
             }
 
@@ -159,8 +161,8 @@ impl Inner {
             };
 
             match request_end {
-                RequestEnd::Last => fleet.note_count(count),
-                RequestEnd::Unreachable(address) => Fleet(fleet).note_unreachable(count, address),
+                RequestEnd::Last => fleet.on_count_changed(count),
+                RequestEnd::Unreachable(address) => Fleet(fleet).on_unreachable(count, address),
             }
         })
     }
@@ -172,7 +174,7 @@ impl Inner {
             task: None,
         };
 
-        if !self.requests.rosters.all().is_empty() {
+        if !self.requests.backend_sets.all().is_empty() {
             Fleet(Arc::clone(self)).keep_resolving();
         }
     }
@@ -180,7 +182,7 @@ impl Inner {
 
 async fn resolve(fleet: Weak<Inner>, names: Names) {
     let new_host = match fleet.upgrade() {
-        Some(fleet) => fleet.requests.rosters.new_host(),
+        Some(fleet) => fleet.requests.backend_sets.lookup_needed(),
         None => return,
     };
     let mut lookups = names.changes();
@@ -188,7 +190,7 @@ async fn resolve(fleet: Weak<Inner>, names: Names) {
     loop {
         // The task must not keep the fleet alive while it waits.
         let has_hosts = match fleet.upgrade() {
-            Some(fleet) => review(&Fleet(fleet), &names),
+            Some(fleet) => review_addresses(&Fleet(fleet), &names),
             None => return,
         };
         if !has_hosts {
@@ -196,27 +198,27 @@ async fn resolve(fleet: Weak<Inner>, names: Names) {
             continue;
         }
 
-        sleep(REST).await;
+        sleep(REVIEW_INTERVAL_MIN).await;
         tokio::select! {
             () = new_host.notified() => {}
             _ = lookups.changed() => {}
-            () = sleep(REVIEW) => {}
+            () = sleep(REVIEW_INTERVAL) => {}
         }
     }
 }
 
 /// Gives each backend with a host name its current address. Returns whether there is any such
 /// backend.
-fn review(fleet: &Fleet, names: &Names) -> bool {
+fn review_addresses(fleet: &Fleet, names: &Names) -> bool {
     let mut has_hosts = false;
-    for backend_set in fleet.0.requests.rosters.all() {
+    for backend_set in fleet.0.requests.backend_sets.all() {
         for name in backend_set.with_host_names() {
             has_hosts = true;
 
-            let view = fleet.look(&name);
-            let (address, is_pending) = names.of(&view);
+            let view = fleet.peek(&name);
+            let (address, is_pending) = names.address_for(&view);
             if !is_pending {
-                backend_set.resolve(&name, view.entry.address.as_deref(), address);
+                backend_set.on_lookup(&name, view.entry.address.as_deref(), address);
             }
         }
     }
@@ -224,7 +226,7 @@ fn review(fleet: &Fleet, names: &Names) -> bool {
     names.retain(|name| {
         fleet
             .0
-            .look(|state| state.row(name).decision.entry.is_some())
+            .with_state(|state| state.row(name).decision.entry.is_some())
     });
 
     has_hosts

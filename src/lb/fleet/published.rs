@@ -12,7 +12,7 @@ pub(super) struct PublishedViews {
     /// subscribers.
     views: BTreeMap<Arc<str>, Arc<BackendView>>,
     /// The backends that were removed while disabled, and of which reports linger.
-    removed: BTreeSet<Arc<str>>,
+    removed_while_disabled: BTreeSet<Arc<str>>,
 }
 
 impl PublishedViews {
@@ -20,21 +20,21 @@ impl PublishedViews {
         Self {
             subscribers,
             views: BTreeMap::new(),
-            removed: BTreeSet::new(),
+            removed_while_disabled: BTreeSet::new(),
         }
     }
 
     /// Sets the views from which the changes of a first subscriber begin.
-    pub(super) fn begin_with(&mut self, views: BTreeMap<String, BackendView>) {
+    pub(super) fn set_baseline(&mut self, views: BTreeMap<String, BackendView>) {
         self.views = views
             .into_iter()
             .map(|(name, view)| (name.into(), Arc::new(view)))
             .collect();
-        self.removed.clear();
+        self.removed_while_disabled.clear();
     }
 
     pub(super) fn update(&mut self, state: &FleetState, name: &Arc<str>, row: &FleetRow) {
-        if !self.subscribers.has_readers() {
+        if !self.subscribers.has_record_readers() {
             return;
         }
 
@@ -42,19 +42,20 @@ impl PublishedViews {
         let had_address = old.as_ref().is_some_and(|old| old.entry.address.is_some());
 
         // After the last order on a balancer's own server, that server is ready, not gone.
-        let is_balancer_server = || old.is_some() && !had_address && state.drains.locals.has(name);
+        let is_balancer_server =
+            || old.is_some() && !had_address && state.drains.locals.has_target(name);
         let is_known = row.is_known() || is_balancer_server();
-        let mut new = is_known.then(|| Arc::new(row.view(name, state.health.judge())));
+        let mut new = is_known.then(|| Arc::new(row.view(name, state.health.evaluator())));
 
         // A backend without an entry counts as ready. A reader must not mistake the removal of a
         // disabled one for its return.
-        let was_removed = self.removed.remove(name);
+        let was_removed = self.removed_while_disabled.remove(name);
         let old_state = old.as_ref().map(|view| view.state);
         let new_state = new.as_ref().map(|view| view.state);
         let was_disabled = had_address && old_state == Some(BackendState::Disabled);
         let is_ready = new_state == Some(BackendState::Ready);
         if (was_removed || was_disabled) && is_ready && row.decision.entry.is_none() {
-            self.removed.insert(Arc::clone(name));
+            self.removed_while_disabled.insert(Arc::clone(name));
             new = None;
         }
 

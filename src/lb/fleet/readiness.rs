@@ -57,13 +57,14 @@ impl Fleet {
         };
 
         driver.status() == Status::Running
-            && self.0.steering(Steering::is_whole)
+            && self.0.with_steering(Steering::has_complete_state)
             && (self.is_frozen() || driver.is_synced())
     }
 
     /// The saved state that the node has fallen back on, once the tables have applied it.
     fn fallback(&self, driver: &Driver) -> Option<Fallback> {
-        let is_applied = self.0.local.is_program && self.0.steering(Steering::is_whole);
+        let is_applied =
+            self.0.local_rules.is_program && self.0.with_steering(Steering::has_complete_state);
         if is_applied { driver.fallback() } else { None }
     }
 }

@@ -8,10 +8,10 @@ use crate::util::sync::lock;
 
 /// The time that a query waits for the counts before it gets the last reports. Agents wait a second
 /// for the answer.
-pub(super) const COUNTS_WITHIN: Duration = Duration::from_millis(600);
+pub(super) const COUNT_TIMEOUT: Duration = Duration::from_millis(600);
 /// The maximum number of queries that wait for one balancer. Further ones get its last report
 /// immediately.
-const WAITING_MAX: usize = 256;
+const PENDING_QUERIES_MAX: usize = 256;
 
 /// The queries for a balancer's load: see
 /// [`Balancer::load_queries`](super::Balancer::load_queries).
@@ -35,11 +35,11 @@ impl LoadQueries {
 
 /// The balancers that count on demand.
 #[derive(Default)]
-pub(super) struct OnDemand(Mutex<Vec<mpsc::Sender<LoadQuery>>>);
+pub(super) struct OnDemandBalancers(Mutex<Vec<mpsc::Sender<LoadQuery>>>);
 
-impl OnDemand {
+impl OnDemandBalancers {
     pub(super) fn add(&self) -> LoadQueries {
-        let (sender, receiver) = mpsc::channel(WAITING_MAX);
+        let (sender, receiver) = mpsc::channel(PENDING_QUERIES_MAX);
 
         let mut senders = lock(&self.0);
         senders.retain(|sender| !sender.is_closed());
@@ -50,7 +50,7 @@ impl OnDemand {
 
     /// Queries each balancer, and returns a future that waits for their reports; `None` if there is
     /// no report to wait for.
-    pub(super) fn ask(&self) -> Option<impl Future<Output = ()> + use<>> {
+    pub(super) fn request_counts(&self) -> Option<impl Future<Output = ()> + use<>> {
         let mut answers = Vec::new();
         for balancer in &*lock(&self.0) {
             let (sender, answer) = oneshot::channel();

@@ -21,7 +21,7 @@ use serde::{Deserialize, Serialize, de::DeserializeOwned};
 use super::{BackendState, Inner};
 use crate::lb::{drain::EarlierLoad, steering::Steering};
 use crate::types::error::OneLine;
-use crate::util::cold::CollectMap as _;
+use crate::util::compact_sort::CollectMap as _;
 use crate::util::{clock, files, sync::lock};
 use crate::wire::decoder;
 
@@ -31,20 +31,20 @@ const FORMAT: u32 = 1;
 const SUFFIX: &str = ".old-";
 /// The interval between two queries. It delays the confirmation of a drain while an earlier process
 /// is running.
-const PAUSE: Duration = Duration::from_millis(100);
+const QUERY_INTERVAL: Duration = Duration::from_millis(100);
 /// The time limit of each read and write. The load of a process that misses it is unknown.
 const IO_TIMEOUT: Duration = Duration::from_secs(2);
 /// Enough for the longest names of 20,000 backends.
 const MESSAGE_LEN_MAX: u64 = 16 << 20;
 
 #[derive(Serialize, Deserialize)]
-struct Question {
+struct DrainQuery {
     format: u32,
     drained: BTreeSet<Arc<str>>,
 }
 
 #[derive(Serialize, Deserialize)]
-struct Answer {
+struct DrainQueryAnswer {
     format: u32,
     /// A backend is missing if the application may use it, and does not count its requests.
     open: EarlierLoad,
@@ -52,16 +52,16 @@ struct Answer {
 
 /// This process's part in an upgrade. Dropping it ends its thread.
 #[derive(Default)]
-pub(super) struct Succession {
+pub(super) struct UpgradeState {
     /// Dropping this sender signals the thread to end.
-    alive: Option<mpsc::Sender<()>>,
+    keep_alive: Option<mpsc::Sender<()>>,
     /// The socket on which this process answers, if it was replaced.
     socket: Option<PathBuf>,
 }
 
-impl Drop for Succession {
+impl Drop for UpgradeState {
     fn drop(&mut self) {
-        self.alive = None;
+        self.keep_alive = None;
 
         let Some(socket) = &self.socket else { return };
         let _ = UnixStream::connect(socket); // wakes the thread
@@ -75,36 +75,36 @@ fn has_ended(alive: &mpsc::Receiver<()>) -> bool {
 
 /// The side of the process that has the node.
 impl Inner {
-    fn note_earlier(&self, load: Option<EarlierLoad>) {
+    fn set_earlier_load(&self, load: Option<EarlierLoad>) {
         let table = self.drains.table();
-        table.act(|drains, _, changes| drains.note_earlier(load, changes));
+        table.update(|drains, _, changes| drains.set_earlier_load(load, changes));
     }
 
-    pub(super) fn ask_predecessors(self: &Arc<Self>, upgrade_socket: &Path) {
-        *lock(&self.succession) = Succession::default();
-        self.step(|state, _| state.relay(None)); // a failed hand-over has returned the node
+    pub(super) fn query_predecessors(self: &Arc<Self>, upgrade_socket: &Path) {
+        *lock(&self.upgrade_state) = UpgradeState::default();
+        self.step(|state, _| state.set_relayed_drains(None)); // a failed hand-over has returned the node
 
         let sockets = old_sockets(upgrade_socket);
         if sockets.is_empty() {
-            self.note_earlier(None);
+            self.set_earlier_load(None);
             return;
         }
 
         // The load on every target is unknown until the replaced processes answer.
-        self.note_earlier(Some(EarlierLoad::new()));
+        self.set_earlier_load(Some(EarlierLoad::new()));
 
         let (keep_alive, alive) = mpsc::channel();
         let fleet = Arc::downgrade(self);
-        *lock(&self.succession) = Succession {
-            alive: Some(keep_alive),
+        *lock(&self.upgrade_state) = UpgradeState {
+            keep_alive: Some(keep_alive),
             socket: None,
         };
 
         let spawned = self.threads.run("phalanx-upgrade", move || {
-            keep_asking(&fleet, sockets, &alive);
+            keep_querying(&fleet, sockets, &alive);
         });
         if let Err(error) = spawned {
-            self.note_earlier(None);
+            self.set_earlier_load(None);
             warn_of_uncounted_requests(&error);
         }
     }
@@ -138,33 +138,34 @@ fn is_numbered_socket(path: &Path, prefix: &[u8]) -> bool {
 }
 
 /// Queries the replaced processes until all are gone.
-fn keep_asking(fleet: &Weak<Inner>, mut sockets: Vec<PathBuf>, alive: &mpsc::Receiver<()>) {
+fn keep_querying(fleet: &Weak<Inner>, mut sockets: Vec<PathBuf>, alive: &mpsc::Receiver<()>) {
     let mut load = EarlierLoad::new();
     while let Some(fleet) = fleet.upgrade() {
         // Before the sync, the query would omit some drains, and the old process would use those
         // backends again.
-        if fleet.steering(Steering::has_synced) {
-            let drained = fleet.look(|_| fleet.requests.gate.all(BackendState::Draining));
+        if fleet.with_steering(Steering::has_synced) {
+            let drained =
+                fleet.with_state(|_| fleet.requests.gate.excluded_as(BackendState::Draining));
 
             // This query reopens the backends that it does not name, so their earlier counts no
             // longer prove anything.
             load.retain(|name, _| drained.contains(name.as_str()));
-            fleet.note_earlier(Some(load));
+            fleet.set_earlier_load(Some(load));
 
-            load = ask_all(&mut sockets, drained);
+            load = query_all(&mut sockets, drained);
             if has_ended(alive) {
                 return;
             }
             if sockets.is_empty() {
-                fleet.note_earlier(None);
+                fleet.set_earlier_load(None);
                 return;
             }
 
-            fleet.note_earlier(Some(load.clone()));
+            fleet.set_earlier_load(Some(load.clone()));
         }
 
         drop(fleet);
-        let wait_result = alive.recv_timeout(PAUSE);
+        let wait_result = alive.recv_timeout(QUERY_INTERVAL);
         if wait_result == Err(mpsc::RecvTimeoutError::Disconnected) {
             return;
         }
@@ -172,18 +173,18 @@ fn keep_asking(fleet: &Weak<Inner>, mut sockets: Vec<PathBuf>, alive: &mpsc::Rec
 }
 
 /// Sums up the answers, and forgets the sockets whose processes are gone.
-fn ask_all(sockets: &mut Vec<PathBuf>, drained: BTreeSet<Arc<str>>) -> EarlierLoad {
+fn query_all(sockets: &mut Vec<PathBuf>, drained: BTreeSet<Arc<str>>) -> EarlierLoad {
     let mut total_load: EarlierLoad = drained
         .iter()
         .map(|name| (name.to_string(), 0))
         .collect_map();
-    let query = Question {
+    let query = DrainQuery {
         format: FORMAT,
         drained,
     };
 
     for socket in std::mem::take(sockets) {
-        let open = match ask(&socket, &query) {
+        let open = match query_process(&socket, &query) {
             Err(error) if has_process_exited(&error) => {
                 let _ = files::remove(&socket); // its process may have removed it
                 continue;
@@ -209,7 +210,7 @@ fn has_process_exited(error: &io::Error) -> bool {
     )
 }
 
-fn ask(socket: &Path, query: &Question) -> io::Result<EarlierLoad> {
+fn query_process(socket: &Path, query: &DrainQuery) -> io::Result<EarlierLoad> {
     let stream = UnixStream::connect(socket)?;
     // Another user can bind the path only after the replaced process has exited.
     if !files::is_trusted_user(fs::symlink_metadata(socket)?.uid()) {
@@ -219,7 +220,7 @@ fn ask(socket: &Path, query: &Question) -> io::Result<EarlierLoad> {
     set_timeouts(&stream)?;
     send(&stream, query)?;
 
-    let answer: Answer = receive(&stream)?;
+    let answer: DrainQueryAnswer = receive(&stream)?;
     if answer.format != FORMAT {
         return Err(ErrorKind::InvalidData.into());
     }
@@ -230,22 +231,22 @@ fn ask(socket: &Path, query: &Question) -> io::Result<EarlierLoad> {
 /// The side of the replaced process.
 impl Inner {
     pub(super) fn answer_successors(self: &Arc<Self>, upgrade_socket: &Path) {
-        *lock(&self.succession) = Succession::default();
+        *lock(&self.upgrade_state) = UpgradeState::default();
         match self.listen(upgrade_socket) {
-            Ok(upgrade_state) => *lock(&self.succession) = upgrade_state,
+            Ok(upgrade_state) => *lock(&self.upgrade_state) = upgrade_state,
             Err(error) => warn_of_uncounted_requests(&error),
         }
     }
 
-    fn listen(self: &Arc<Self>, upgrade_socket: &Path) -> io::Result<Succession> {
+    fn listen(self: &Arc<Self>, upgrade_socket: &Path) -> io::Result<UpgradeState> {
         let mut path = upgrade_socket.as_os_str().to_owned();
         path.push(format!("{SUFFIX}{:06}", clock::entropy() % 1_000_000));
         files::check_links(path.as_ref())?;
         let listener = UnixListener::bind(&path)?;
 
         let (keep_alive, alive) = mpsc::channel();
-        let upgrade_state = Succession {
-            alive: Some(keep_alive),
+        let upgrade_state = UpgradeState {
+            keep_alive: Some(keep_alive),
             socket: Some(path.clone().into()),
         };
         files::set_mode(Path::new(&path), 0o600)?;
@@ -264,13 +265,13 @@ impl Inner {
 
     fn answer_successor(&self, stream: &UnixStream) -> io::Result<()> {
         set_timeouts(stream)?;
-        let query: Question = receive(stream)?;
+        let query: DrainQuery = receive(stream)?;
         if query.format != FORMAT {
             return Err(ErrorKind::InvalidData.into());
         }
 
         // The gate closes first, so that no request begins after its backend was counted.
-        self.step(|state, _| state.relay(Some(query.drained.clone())));
+        self.step(|state, _| state.set_relayed_drains(Some(query.drained.clone())));
 
         // An application that does not count shows by `stop` that its requests have ended.
         let has_stopped = self
@@ -279,13 +280,13 @@ impl Inner {
 
         let mut open = EarlierLoad::new();
         for name in &query.drained {
-            let count = self.requests.program.open_at(name);
+            let count = self.requests.program.known_open_count(name);
             if count.is_some() || has_stopped {
                 open.insert(name.to_string(), count.unwrap_or(0));
             }
         }
 
-        let answer = Answer {
+        let answer = DrainQueryAnswer {
             format: FORMAT,
             open,
         };
@@ -309,7 +310,7 @@ fn keep_answering(fleet: &Weak<Inner>, listener: &UnixListener, alive: &mpsc::Re
                 error = %OneLine(&error),
                 "cannot tell the new process the open requests"
             );
-            let _ = alive.recv_timeout(PAUSE); // file descriptors may have run out
+            let _ = alive.recv_timeout(QUERY_INTERVAL); // file descriptors may have run out
         }
     }
 }
@@ -348,15 +349,15 @@ mod tests {
     use super::*;
 
     #[test]
-    fn the_bytes_of_0_1_2_stay() {
+    fn the_encoding_matches_release_0_1_2() {
         let released = b"\x82\xa6format\x01\xa7drained\x91\xa5web-1";
-        let query: Question = decoder::from_slice(released).unwrap();
+        let query: DrainQuery = decoder::from_slice(released).unwrap();
         assert_eq!(query.format, FORMAT);
         assert_eq!(query.drained, ["web-1".into()].into());
         assert_eq!(rmp_serde::to_vec_named(&query).unwrap(), released);
 
         let released = b"\x82\xa6format\x01\xa4open\x81\xa5web-1\x02";
-        let answer: Answer = decoder::from_slice(released).unwrap();
+        let answer: DrainQueryAnswer = decoder::from_slice(released).unwrap();
         assert_eq!(answer.format, FORMAT);
         assert_eq!(answer.open, [("web-1".into(), 2)].into());
         assert_eq!(rmp_serde::to_vec_named(&answer).unwrap(), released);
@@ -373,12 +374,12 @@ mod tests {
         let mut sockets = old_sockets(&upgrade_socket);
         assert_eq!(sockets.len(), 1);
 
-        let load = ask_all(&mut sockets, ["web-1".into()].into());
+        let load = query_all(&mut sockets, ["web-1".into()].into());
         assert_eq!(load, EarlierLoad::new());
         assert_eq!(sockets, [silent]);
 
         let mut sockets = vec![dir.path().join("lb.old-000003")];
-        let load = ask_all(&mut sockets, ["web-1".into()].into());
+        let load = query_all(&mut sockets, ["web-1".into()].into());
         assert_eq!(load, [("web-1".into(), 0)].into());
         assert!(sockets.is_empty());
     }

@@ -14,7 +14,7 @@ impl Fleet {
         let node = cluster.node_id();
         let series = Mutex::new(RecordedSeries::default());
 
-        cluster.driver().on_report("fleet", move || {
+        cluster.driver().set_table_reporter("fleet", move || {
             // Locked first, so that the later of two reports cannot carry older numbers.
             let mut series = lock(&series);
             let gauges = match fleet.upgrade() {
@@ -26,10 +26,10 @@ impl Fleet {
     }
 
     fn gauges(&self, node: &NodeId) -> Vec<FleetGauge> {
-        let mut gauges = gauges::of_fleet(self);
+        let mut gauges = gauges::fleet_gauges(self);
 
-        let ejected = self.0.requests.rosters.set_aside();
-        gauges.push(gauges::of_set_aside(node, &ejected));
+        let ejected = self.0.requests.backend_sets.ejected();
+        gauges.push(gauges::ejected_backends_gauge(node, &ejected));
 
         if let Some(record_counts) = self.0.driver().and_then(|driver| driver.record_counts()) {
             let rule_count = record_counts.get(&rules::TYPE).copied().unwrap_or(0);

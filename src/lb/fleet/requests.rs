@@ -6,7 +6,7 @@ use std::sync::{Arc, Weak, atomic::Ordering::SeqCst};
 
 use super::{BackendState, Fleet, Inner};
 use crate::lb::CircuitState;
-use crate::lb::drain::Count;
+use crate::lb::drain::TargetCounter;
 
 impl Fleet {
     /// Counts a request until the guard is dropped, if the backend
@@ -52,12 +52,12 @@ impl Fleet {
     pub fn takes_requests(&self, name: impl AsRef<str>) -> bool {
         let name = name.as_ref();
         let fleet = &self.0;
-        fleet.requests.program.note_asked();
+        fleet.requests.program.mark_queried();
         fleet.host.catch_up();
 
         let exclusion = fleet.requests.gate.get(name);
         if exclusion == Some(BackendState::Draining) {
-            fleet.drains.note_interest(name);
+            fleet.drains.mark_queried(name);
         }
         exclusion.is_none()
     }
@@ -68,7 +68,7 @@ impl Fleet {
         let (count, was_idle) = self.0.requests.program.open(name.as_ref());
         self.0.begin_counting();
         if was_idle {
-            self.0.note_count(&count);
+            self.0.on_count_changed(&count);
         }
 
         Open {
@@ -84,22 +84,22 @@ impl Inner {
     pub(super) fn begin_counting(&self) {
         let has_changed = self.requests.program.begin_counting();
         if has_changed {
-            self.step(|state, _| state.drains.note_locals(None));
+            self.step(|state, _| state.drains.mark_load_changed(None));
         }
     }
 
     /// Called when a backend's count of open requests reaches or leaves zero.
-    pub(super) fn note_count(&self, count: &Count) {
+    pub(super) fn on_count_changed(&self, count: &TargetCounter) {
         if self.requests.gate.get(&count.target) == Some(BackendState::Draining) {
-            self.step(|state, _| state.drains.note_locals(Some(&count.target)));
+            self.step(|state, _| state.drains.mark_load_changed(Some(&count.target)));
         }
 
         self.requests.program.forget_if_removed(count);
     }
 
     /// Counts a failure against a backend's circuit.
-    pub(super) fn note_failure(&self, count: &Count) {
-        let Some(error_rate) = count.failures.note_failure() else {
+    pub(super) fn track_failure(&self, count: &TargetCounter) {
+        let Some(error_rate) = count.failures.track_failure() else {
             return;
         };
 
@@ -118,13 +118,13 @@ impl Inner {
 #[must_use = "the request counts as ended once this is dropped"]
 pub struct Open {
     fleet: Weak<Inner>,
-    count: Arc<Count>,
+    count: Arc<TargetCounter>,
 }
 
 impl Open {
     /// Reports that the request succeeded.
     pub fn succeeded(&self) {
-        self.count.failures.note_success();
+        self.count.failures.track_success();
     }
 
     /// Reports that the request failed. If four requests in a row fail, or half of the recent ones,
@@ -136,7 +136,7 @@ impl Open {
     /// may come from one broken page.
     pub fn failed(&self) {
         if let Some(fleet) = self.fleet.upgrade() {
-            fleet.note_failure(&self.count);
+            fleet.track_failure(&self.count);
         }
     }
 }
@@ -145,7 +145,7 @@ impl Drop for Open {
     fn drop(&mut self) {
         let was_last = self.count.open.fetch_sub(1, SeqCst) == 1;
         if was_last && let Some(fleet) = self.fleet.upgrade() {
-            fleet.note_count(&self.count);
+            fleet.on_count_changed(&self.count);
         }
     }
 }

@@ -12,17 +12,18 @@ use crate::lb::table::{
     Changes, FeedInput, HasTable, HostedState, TableSubscribers, table_subscribers,
 };
 use crate::lb::{
-    Backend, Change, CircuitView, DrainView, HealthView, circuit::Circuits, health::HealthLogic,
+    Backend, Change, CircuitView, DrainView, HealthView, circuit::CircuitViewRule,
+    health::HealthLogic,
 };
-use crate::lb::{list::SharedList, live_nodes::Moment, observations::Observations};
-use crate::lb::{pool::roster::Rosters, registers::TableWrite};
-use crate::{driver::Driver, util::clock, util::sync::DeferredLogs};
+use crate::lb::{list::SharedList, live_nodes::MonoTime, observations::Observations};
+use crate::lb::{pool::backend_set::BackendSets, registers::TableWrite};
+use crate::{driver::Driver, util::clock, util::sync::AfterUnlock};
 
 /// The part of a fleet that requests use without its lock.
 #[derive(Default)]
 pub(super) struct RequestPath {
     pub(super) gate: RequestGate,
-    pub(super) rosters: Rosters,
+    pub(super) backend_sets: BackendSets,
     pub(super) program: Arc<ProgramLoad>,
 }
 
@@ -36,7 +37,7 @@ pub(super) struct RunningFleet {
     pub(super) revisions: watch::Sender<Option<u64>>,
     /// Notified after every step.
     pub(super) stepped: Arc<Notify>,
-    pub(super) custom_rule: Option<CustomVerdicts>,
+    pub(super) custom_rule: Option<CustomRuleRunner>,
     health: TableSubscribers<HealthView>,
     circuits: TableSubscribers<CircuitView>,
     drains: TableSubscribers<DrainView>,
@@ -44,10 +45,10 @@ pub(super) struct RunningFleet {
 }
 
 /// The two ways to run an application's health rule: on the caller's thread, or on its own.
-pub(super) struct CustomVerdicts {
-    pub(super) judge: Arc<dyn Fn() + Send + Sync>,
+pub(super) struct CustomRuleRunner {
+    pub(super) evaluate: Arc<dyn Fn() + Send + Sync>,
     /// Wakes the rule's thread, and ends it when dropped.
-    pub(super) thread: std::sync::mpsc::SyncSender<()>,
+    pub(super) wake_sender: std::sync::mpsc::SyncSender<()>,
 }
 
 impl RunningFleet {
@@ -69,8 +70,8 @@ impl RunningFleet {
 
     pub(super) fn step<R>(
         &mut self,
-        now: Moment,
-        after_unlock: &mut DeferredLogs<'static>,
+        now: MonoTime,
+        after_unlock: &mut AfterUnlock<'static>,
         input: impl FnOnce(&mut FleetState, &mut FleetEffects) -> R,
     ) -> R {
         let mut effects = FleetEffects::default();
@@ -82,8 +83,8 @@ impl RunningFleet {
     fn finish_step(
         &mut self,
         mut effects: FleetEffects,
-        now: Moment,
-        after_unlock: &mut DeferredLogs<'static>,
+        now: MonoTime,
+        after_unlock: &mut AfterUnlock<'static>,
     ) {
         self.state.decide(now, clock::wall_now(), &mut effects);
         self.steer_requests(&effects, after_unlock);
@@ -91,10 +92,10 @@ impl RunningFleet {
         self.state.confirm(program, now, &mut effects);
 
         // The drains' lines come first, so that the log has a cause before its effect.
-        after_unlock.append(std::mem::take(&mut effects.drains.lines));
+        after_unlock.append(std::mem::take(&mut effects.drains.after_unlock));
 
         for (name, old, new) in effects.changed_rows(&self.state) {
-            log::note(&self.state, name, old, &new, after_unlock);
+            log::queue_row_change(&self.state, name, old, &new, after_unlock);
             self.views.update(&self.state, name, &new);
 
             let old_entry = old.decision.entry.clone();
@@ -122,23 +123,23 @@ impl RunningFleet {
     }
 
     /// Applies the changed rows to the gate and to the pools.
-    fn steer_requests(&self, effects: &FleetEffects, after_unlock: &mut DeferredLogs<'static>) {
+    fn steer_requests(&self, effects: &FleetEffects, after_unlock: &mut AfterUnlock<'static>) {
         let requests = &*self.requests;
         let observes = self.state.steering.rules.observe;
 
         for (name, old, new) in effects.changed_rows(&self.state) {
-            let exclusion = if observes { None } else { new.refusal() };
+            let exclusion = if observes { None } else { new.exclusion() };
             requests.gate.set(name, exclusion);
 
             let old_entry = old.decision.entry.as_ref();
             let new_entry = new.decision.entry.as_ref();
-            let status_in = |pool: &str| new.in_pool(pool, observes);
+            let status_in = |pool: &str| new.status_in_pool(pool, observes);
             requests
-                .rosters
+                .backend_sets
                 .update(name, old_entry, new_entry, status_in, after_unlock);
 
             if old_entry.is_some() && new_entry.is_none() {
-                requests.program.note_removed(name);
+                requests.program.on_unlisted(name);
             }
         }
     }
@@ -148,41 +149,41 @@ impl HostedState for RunningFleet {
     fn handle(
         &mut self,
         input: &FeedInput<'_>,
-        now: Moment,
-        after_unlock: &mut DeferredLogs<'static>,
+        now: MonoTime,
+        after_unlock: &mut AfterUnlock<'static>,
     ) {
         self.step(now, after_unlock, |state, effects| {
             state.handle(input, now, effects);
         });
 
         if let Some(rule) = &self.custom_rule
-            && !self.is_settled()
+            && !self.are_views_current()
         {
-            let _ = rule.thread.try_send(()); // a full queue wakes it too
+            let _ = rule.wake_sender.try_send(()); // a full queue wakes it too
         }
     }
 
-    fn next_timeout(&self) -> Option<Moment> {
+    fn next_timeout(&self) -> Option<MonoTime> {
         self.state.next_timeout()
     }
 
-    fn is_settled(&self) -> bool {
-        !self.state.health.observations.awaits_views()
+    fn are_views_current(&self) -> bool {
+        !self.state.health.observations.has_pending_views()
     }
 
-    fn begin_callbacks(&self) {
-        self.health.begin();
-        self.circuits.begin();
-        self.drains.begin();
-        self.list.begin();
-        self.views.subscribers.begin();
+    fn start_callbacks(&self) {
+        self.health.start_threads();
+        self.circuits.start_threads();
+        self.drains.start_threads();
+        self.list.start_threads();
+        self.views.subscribers.start_threads();
     }
 
     fn tables_with_writes(&self) -> usize {
         self.state.tables_with_writes()
     }
 
-    fn take_writes(&mut self, now: Moment) -> Vec<TableWrite> {
+    fn take_writes(&mut self, now: MonoTime) -> Vec<TableWrite> {
         self.state.take_writes(now)
     }
 
@@ -206,8 +207,8 @@ macro_rules! has_table {
 
             fn update_table(
                 &mut self,
-                now: Moment,
-                after_unlock: &mut DeferredLogs<'static>,
+                now: MonoTime,
+                after_unlock: &mut AfterUnlock<'static>,
                 change: &mut dyn FnMut(&mut $logic, &mut Changes<$view>),
             ) {
                 self.step(now, after_unlock, |state, effects| {
@@ -220,6 +221,6 @@ macro_rules! has_table {
 }
 
 has_table!(health, HealthLogic, HealthView, evaluate_after_unlock);
-has_table!(circuits, Observations<Circuits>, CircuitView);
+has_table!(circuits, Observations<CircuitViewRule>, CircuitView);
 has_table!(drains, DrainLogic, DrainView);
 has_table!(list, SharedList<Backend>, Backend);

@@ -15,20 +15,21 @@ use std::{sync::Arc, time::SystemTime};
 use super::view::FleetRow;
 use crate::lb::drain::{DrainLogic, ProgramLoad};
 use crate::lb::health::{HealthLogic, is_service};
-use crate::lb::steering::{Fact, StateInPool, Steering};
+use crate::lb::steering::{StateInPool, Steering, SteeringInput};
 use crate::lb::table::{Changes, FeedInput, TableLogic as _};
 use crate::lb::{
-    Backend, BalancerView, CircuitRule, CircuitView, DrainView, HealthView, circuit::Circuits,
+    Backend, BalancerView, CircuitRule, CircuitView, DrainView, HealthView,
+    circuit::CircuitViewRule,
 };
 use crate::lb::{
-    list::SharedList, live_nodes::Moment, observations::Observations, registers::TableWrite,
+    list::SharedList, live_nodes::MonoTime, observations::Observations, registers::TableWrite,
 };
 use crate::{NodeId, StateChange, StateType};
 
 pub(crate) struct FleetState {
     pub(super) me: NodeId,
     pub(crate) health: HealthLogic,
-    pub(crate) circuits: Observations<Circuits>,
+    pub(crate) circuits: Observations<CircuitViewRule>,
     pub(crate) drains: DrainLogic,
     pub(crate) list: SharedList<Backend>,
     pub(crate) steering: Steering,
@@ -39,7 +40,7 @@ pub(crate) struct FleetState {
     pub(super) unused: BTreeMap<Arc<str>, Vec<(String, StateInPool)>>,
     /// After a hand-over: the backends that the new process knows as drained. They replace this
     /// process's last state.
-    relayed: Option<BTreeSet<Arc<str>>>,
+    relayed_drains: Option<BTreeSet<Arc<str>>>,
 }
 
 /// All backends between two steps. It shares its parts with the state, so taking it is quick.
@@ -73,7 +74,7 @@ impl FleetEffects {
 
         let (mut open_rows, closed_rows): (Vec<_>, Vec<_>) = rows.partition(|(_, old, new)| {
             let is_removed = old.decision.entry.is_some() && new.decision.entry.is_none();
-            new.refusal().is_none() && !is_removed
+            new.exclusion().is_none() && !is_removed
         });
 
         open_rows.extend(closed_rows);
@@ -91,14 +92,14 @@ impl FleetState {
     ) -> Self {
         Self {
             health,
-            circuits: Observations::new(Circuits(circuits), me.clone()),
+            circuits: Observations::new(CircuitViewRule(circuits), me.clone()),
             drains,
             list: SharedList::new(me.clone()),
             steering,
             rows: BTreeMap::new(),
             fails_open: false,
             unused: BTreeMap::new(),
-            relayed: None,
+            relayed_drains: None,
             me,
         }
     }
@@ -106,13 +107,13 @@ impl FleetState {
     pub(crate) fn handle(
         &mut self,
         input: &FeedInput<'_>,
-        now: Moment,
+        now: MonoTime,
         effects: &mut FleetEffects,
     ) {
         if input.is_for(HealthLogic::TYPES) {
             self.health.handle(input, now, &mut effects.health);
         }
-        if input.is_for(Observations::<Circuits>::TYPES) {
+        if input.is_for(Observations::<CircuitViewRule>::TYPES) {
             self.circuits.handle(input, now, &mut effects.circuits);
         }
         if input.is_for(DrainLogic::TYPES) {
@@ -132,7 +133,8 @@ impl FleetState {
                 if let Some(record) = change.record() {
                     let is_waived = matches!(change, StateChange::Put { .. });
                     let name = record.key.as_str().into();
-                    self.steering.learn(&name, Fact::Waived(is_waived), now);
+                    self.steering
+                        .handle_input(&name, SteeringInput::Waived(is_waived), now);
                 }
             }
             _ => {}
@@ -142,58 +144,59 @@ impl FleetState {
     /// Obeys the drains that the node's new process relays or, with `None`, this process's own
     /// state again.
     #[cfg(unix)]
-    pub(super) fn relay(&mut self, drained: Option<BTreeSet<Arc<str>>>) {
-        if drained == self.relayed {
+    pub(super) fn set_relayed_drains(&mut self, drained: Option<BTreeSet<Arc<str>>>) {
+        if drained == self.relayed_drains {
             return;
         }
 
         let affected_backends = self.rows.keys().chain(drained.iter().flatten());
         self.steering.changed.extend(affected_backends.cloned());
-        self.relayed = drained;
+        self.relayed_drains = drained;
     }
 
     /// Passes the tables' changes to the steering, and updates the rows of the affected backends.
-    pub(crate) fn decide(&mut self, now: Moment, wall: SystemTime, effects: &mut FleetEffects) {
+    pub(crate) fn decide(&mut self, now: MonoTime, wall: SystemTime, effects: &mut FleetEffects) {
         self.update_steering(now, wall, effects);
 
         let mut changed_backends = std::mem::take(&mut self.steering.changed);
-        if self.fails_open != self.health.judge().fails_open() {
+        if self.fails_open != self.health.evaluator().fails_open() {
             self.fails_open = !self.fails_open;
             changed_backends.extend(self.rows.keys().cloned());
         }
 
         for name in changed_backends {
             let row = self.current_row(&name, wall);
-            self.health.check_here(&name, row.decision.is_checked_here);
+            self.health
+                .set_checked_here(&name, row.decision.is_checked_here);
             let hold_reason = row.decision.drain_hold.as_deref();
             self.drains.set_hold(&name, hold_reason);
             self.set_row(name, row, &mut effects.backends);
         }
     }
 
-    fn update_steering(&mut self, now: Moment, wall: SystemTime, effects: &FleetEffects) {
+    fn update_steering(&mut self, now: MonoTime, wall: SystemTime, effects: &FleetEffects) {
         for (name, view) in effects.health.new_views() {
             if !is_service(&name) {
-                let input = Fact::of_health(view.map(Arc::as_ref), &self.me);
-                self.steering.learn(&name, input, now);
+                let input = SteeringInput::from_health(view.map(Arc::as_ref), &self.me);
+                self.steering.handle_input(&name, input, now);
             }
         }
 
         for (name, view) in effects.circuits.new_views() {
-            let input = Fact::of_circuit(view.map(Arc::as_ref), &self.me);
-            self.steering.learn(&name, input, now);
+            let input = SteeringInput::from_circuit(view.map(Arc::as_ref), &self.me);
+            self.steering.handle_input(&name, input, now);
         }
 
         for (name, view) in effects.drains.new_views() {
-            let input = Fact::of_drain(view.map(Arc::as_ref));
-            self.steering.learn(&name, input, now);
+            let input = SteeringInput::from_drain(view.map(Arc::as_ref));
+            self.steering.handle_input(&name, input, now);
         }
 
         for (name, entry) in effects.list.new_views() {
-            let input = Fact::Listed(entry.cloned(), wall);
-            self.steering.learn(&name, input, now);
+            let input = SteeringInput::Listed(entry.cloned(), wall);
+            self.steering.handle_input(&name, input, now);
             if entry.is_none() {
-                self.health.note_unlisted(&name, now);
+                self.health.on_unlisted(&name, now);
             }
         }
     }
@@ -202,7 +205,7 @@ impl FleetState {
     pub(crate) fn confirm(
         &mut self,
         program: &ProgramLoad,
-        now: Moment,
+        now: MonoTime,
         effects: &mut FleetEffects,
     ) {
         self.drains.report_loads(program, now, &mut effects.drains);
@@ -229,7 +232,7 @@ impl FleetState {
 
     fn current_row(&self, name: &str, wall: SystemTime) -> FleetRow {
         let decision = self.steering.decision(name);
-        let is_drained = match &self.relayed {
+        let is_drained = match &self.relayed_drains {
             Some(relayed_drains) => relayed_drains.contains(name),
             None => decision.is_drained,
         };
@@ -246,9 +249,9 @@ impl FleetState {
         };
         row.fails_open = self.fails_open && row != FleetRow::default();
 
-        if row.grounds().contains(&true) && !self.steering.rules.observe {
+        if row.exclusion_flags().contains(&true) && !self.steering.rules.observe {
             row.since = match self.rows.get(name) {
-                Some(old) if old.grounds() == row.grounds() => old.since,
+                Some(old) if old.exclusion_flags() == row.exclusion_flags() => old.since,
                 _ => Some(wall),
             };
         }
@@ -276,7 +279,7 @@ impl FleetState {
         old_rows.entry(name).or_insert(old);
     }
 
-    pub(crate) fn next_timeout(&self) -> Option<Moment> {
+    pub(crate) fn next_timeout(&self) -> Option<MonoTime> {
         let table_timeouts = [
             self.health.next_timeout(),
             self.circuits.next_timeout(),
@@ -299,7 +302,7 @@ impl FleetState {
         has_writes.into_iter().map(usize::from).sum()
     }
 
-    pub(crate) fn take_writes(&mut self, now: Moment) -> Vec<TableWrite> {
+    pub(crate) fn take_writes(&mut self, now: MonoTime) -> Vec<TableWrite> {
         let mut writes = self.drains.take_writes(now);
         writes.extend(self.circuits.take_writes(now));
         writes.extend(self.list.take_writes(now));

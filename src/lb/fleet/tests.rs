@@ -7,13 +7,13 @@ use std::sync::atomic::Ordering::SeqCst;
 use proptest::prelude::*;
 
 use super::{state::FleetEffects, *};
-use crate::lb::drain::{Count, DrainLogic};
-use crate::lb::live_nodes::{Live, LiveNode, Liveness, Sight};
+use crate::lb::drain::{DrainLogic, TargetCounter};
+use crate::lb::live_nodes::{LiveNode, LiveNodes, Liveness, SyncPhase};
 use crate::lb::table::FeedInput;
 use crate::lb::{Backend, Drain, DrainState, Health, HealthStatus, MinReady};
-use crate::types::drain_key::{key_of, name_of};
+use crate::types::drain_key::{order_key, order_name};
 use crate::{
-    Config, NodeId, StateChange, StateType, SyncableState, Value, util::sync::DeferredLogs,
+    Config, NodeId, StateChange, StateType, SyncableState, Value, util::sync::AfterUnlock,
 };
 
 const NODES: usize = 3;
@@ -65,7 +65,7 @@ struct Node {
     fleet: RunningFleet,
     /// The records that are in flight, by source.
     inboxes: [VecDeque<StateChange>; NODES + 1],
-    requests: [Vec<Arc<Count>>; BACKENDS.len()],
+    requests: [Vec<Arc<TargetCounter>>; BACKENDS.len()],
     is_dead: bool,
 }
 
@@ -83,7 +83,7 @@ impl Node {
 
         let health = health::HealthLogic::new(HealthRules::default(), id(number), Box::new(drop));
         let mut drains = DrainLogic::new(id(number), DrainRules::default());
-        drains.locals.is_fleet = true;
+        drains.locals.is_fleet_attached = true;
         let state = FleetState::new(id(number), health, CircuitRule::default(), drains, steering);
 
         let fleet = RunningFleet::new(&Driver::new(Config::default()).unwrap(), state);
@@ -99,11 +99,11 @@ impl Node {
 
     fn view(&self, name: &str) -> BackendView {
         let state = &self.fleet.state;
-        state.row(name).view(name, state.health.judge())
+        state.row(name).view(name, state.health.evaluator())
     }
 
     /// The backends whose drains the node has decided to obey.
-    fn obeyed(&self) -> Vec<&'static str> {
+    fn applied_drains(&self) -> Vec<&'static str> {
         if !self.fleet.state.steering.has_synced() {
             return Vec::new();
         }
@@ -134,7 +134,7 @@ struct ModelFleet {
     /// The id of each backend's order.
     orders: [Option<String>; BACKENDS.len()],
     version: u64,
-    now: Moment,
+    now: MonoTime,
 }
 
 impl ModelFleet {
@@ -144,7 +144,7 @@ impl ModelFleet {
             nodes,
             orders: Default::default(),
             version: 0,
-            now: Moment::ZERO,
+            now: MonoTime::ZERO,
         };
 
         for node in 0..NODES {
@@ -152,12 +152,12 @@ impl ModelFleet {
                 fleet.feed(
                     node,
                     &FeedInput::BeginReading {
-                        of: state_type,
+                        state_type,
                         is_new: true,
                     },
                 );
             }
-            fleet.tell_members(node, Sight::Joining);
+            fleet.feed_members(node, SyncPhase::Joining);
         }
 
         let entry = Backend {
@@ -191,14 +191,14 @@ impl ModelFleet {
 
     fn step(&mut self, node: usize, input: impl FnOnce(&mut FleetState, &mut FleetEffects)) {
         let fleet = &mut self.nodes[node].fleet;
-        fleet.step(self.now, &mut DeferredLogs::default(), input);
+        fleet.step(self.now, &mut AfterUnlock::default(), input);
 
         for write in fleet.state.take_writes(self.now) {
             self.write(node, write.state_type, &write.key, write.value);
         }
 
         // The feed passes no echo that the node has undone, which is as if each came immediately.
-        self.act(Action::Deliver(node), node, 0);
+        self.perform(Action::Deliver(node), node, 0);
     }
 
     fn feed(&mut self, node: usize, input: &FeedInput<'_>) {
@@ -206,10 +206,10 @@ impl ModelFleet {
         self.step(node, |state, effects| state.handle(input, now, effects));
     }
 
-    fn tell_members(&mut self, node: usize, sync_phase: Sight) {
-        let mut live = Live {
-            sight: sync_phase,
-            ..Live::alone(id(node))
+    fn feed_members(&mut self, node: usize, sync_phase: SyncPhase) {
+        let mut live = LiveNodes {
+            phase: sync_phase,
+            ..LiveNodes::alone(id(node))
         };
 
         for (number, other) in self.nodes.iter().enumerate() {
@@ -218,7 +218,7 @@ impl ModelFleet {
             } else {
                 Liveness::Alive
             };
-            if sync_phase == Sight::Whole {
+            if sync_phase == SyncPhase::Synced {
                 let member = LiveNode {
                     liveness,
                     ..LiveNode::alive(None)
@@ -233,7 +233,7 @@ impl ModelFleet {
         }
     }
 
-    fn act(&mut self, action: Action, node: usize, backend: usize) {
+    fn perform(&mut self, action: Action, node: usize, backend: usize) {
         let name = BACKENDS[backend];
         let Node {
             fleet,
@@ -257,7 +257,7 @@ impl ModelFleet {
                 };
 
                 count.open.fetch_sub(1, SeqCst);
-                self.step(node, |state, _| state.drains.note_locals(Some(name)));
+                self.step(node, |state, _| state.drains.mark_load_changed(Some(name)));
             }
             Action::Deliver(source) => {
                 let Some(change) = inboxes[source].pop_front() else {
@@ -268,7 +268,7 @@ impl ModelFleet {
             }
             Action::Die => *is_dead = true,
             Action::Sync => {
-                self.tell_members(node, Sight::Whole);
+                self.feed_members(node, SyncPhase::Synced);
                 self.feed(node, &FeedInput::Synced);
             }
             Action::Wait => {
@@ -282,12 +282,12 @@ impl ModelFleet {
         let (order, value) = if let Some(active_order) = self.orders[backend].take() {
             (active_order, None)
         } else {
-            let order = name_of((self.version, 0));
+            let order = order_name((self.version, 0));
             self.orders[backend] = Some(order.clone());
             (order, Value::encode(&Drain::default()).ok())
         };
 
-        let key = key_of(BACKENDS[backend], &order);
+        let key = order_key(BACKENDS[backend], &order);
         self.write(OPERATOR, StateType::DRAIN, &key, value);
     }
 
@@ -296,16 +296,16 @@ impl ModelFleet {
     }
 
     /// Ends all requests, and gives all nodes all inputs.
-    fn settle(&mut self) {
+    fn converge(&mut self) {
         for node in 0..NODES {
-            self.act(Action::Sync, node, 0);
+            self.perform(Action::Sync, node, 0);
         }
 
         while !self.live().all(Node::is_idle) {
             for node in 0..NODES {
                 for number in 0..BACKENDS.len() {
-                    self.act(Action::CloseRequest, node, number);
-                    self.act(Action::Deliver(number), node, 0);
+                    self.perform(Action::CloseRequest, node, number);
+                    self.perform(Action::Deliver(number), node, 0);
                 }
             }
         }
@@ -322,7 +322,7 @@ fn no_drain_is_confirmed_while_a_request_is_open_or_can_begin() {
         let mut fleet = ModelFleet::new(MinReady::percent(percent));
 
         for (action, node, backend) in history {
-            fleet.act(action, node, backend);
+            fleet.perform(action, node, backend);
 
             for (backend, name) in BACKENDS.into_iter().enumerate() {
                 let Some(drain) = fleet.nodes[node].view(name).drain else {
@@ -343,15 +343,15 @@ fn no_drain_is_confirmed_while_a_request_is_open_or_can_begin() {
 }
 
 #[test]
-fn no_drain_of_a_sound_backend_takes_a_pool_below_its_floor() {
+fn no_drain_of_a_healthy_backend_takes_a_pool_below_its_floor() {
     proptest!(cases(), |(history in histories())| {
         let mut fleet = ModelFleet::new(MinReady::percent(50));
 
         for (action, node, backend) in history {
-            let before = fleet.nodes[node].obeyed();
-            fleet.act(action, node, backend);
+            let before = fleet.nodes[node].applied_drains();
+            fleet.perform(action, node, backend);
             let node = &fleet.nodes[node];
-            let after = node.obeyed();
+            let after = node.applied_drains();
 
             let mut new_drains = after.iter().filter(|name| !before.contains(name));
             if new_drains.any(|name| node.is_healthy(name)) {
@@ -367,9 +367,9 @@ fn nodes_with_the_same_inputs_agree_whatever_their_order() {
         let mut fleet = ModelFleet::new(MinReady::NONE);
 
         for (action, node, backend) in history {
-            fleet.act(action, node, backend);
+            fleet.perform(action, node, backend);
         }
-        fleet.settle();
+        fleet.converge();
 
         for (name, order) in BACKENDS.into_iter().zip(&fleet.orders) {
             let views: Vec<_> = fleet.live().map(|node| node.view(name)).collect();

@@ -5,8 +5,8 @@ use std::{collections::BTreeMap, sync::Arc};
 
 use super::{BackendState, Fleet, Inner, state::FleetState};
 use crate::lb::external::{BalancerView, Carried, Unused, UnusedCause};
-use crate::lb::live_nodes::Moment;
-use crate::lb::steering::{Fact, StateInPool};
+use crate::lb::live_nodes::MonoTime;
+use crate::lb::steering::{StateInPool, SteeringInput};
 
 impl Inner {
     /// Changes the balancers' reports, as one step.
@@ -16,15 +16,15 @@ impl Inner {
     ) -> R {
         self.step(|state, now| {
             let result = change(&mut state.drains.locals.balancers);
-            state.drains.note_locals(None);
-            state.note_unused(now);
+            state.drains.mark_load_changed(None);
+            state.update_unused(now);
             result
         })
     }
 }
 
 impl FleetState {
-    fn note_unused(&mut self, now: Moment) {
+    fn update_unused(&mut self, now: MonoTime) {
         let reports = self.drains.locals.balancers.values();
         let mut by_backend = BTreeMap::<Arc<str>, Vec<_>>::new();
         for (name, reasons) in reports.flat_map(|view| &view.unused) {
@@ -45,13 +45,15 @@ impl FleetState {
         // The losses come first, so that no held order is obeyed on a margin that no longer exists.
         for (name, pools) in &by_backend {
             if self.unused.get(name) != Some(pools) {
-                self.steering.learn(name, Fact::Unused(pools.clone()), now);
+                self.steering
+                    .handle_input(name, SteeringInput::Unused(pools.clone()), now);
             }
         }
 
         for name in self.unused.keys() {
             if !by_backend.contains_key(name) {
-                self.steering.learn(name, Fact::Unused(Vec::new()), now);
+                self.steering
+                    .handle_input(name, SteeringInput::Unused(Vec::new()), now);
             }
         }
 
@@ -61,9 +63,9 @@ impl FleetState {
 
 impl Fleet {
     /// The application's own requests, as a balancer would report them.
-    pub(super) fn report_of_program(&self) -> BalancerView {
+    pub(super) fn program_report(&self) -> BalancerView {
         let mut view = BalancerView::default();
-        for (name, open) in self.0.requests.program.all() {
+        for (name, open) in self.0.requests.program.open_counts() {
             if let Some(unused) = self.unused_by_program(&name) {
                 view.unused.insert(name.clone(), vec![unused]);
             }

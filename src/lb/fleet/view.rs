@@ -8,7 +8,9 @@ use serde::{Deserialize, Serialize};
 use crate::lb::{
     Backend, CircuitState, CircuitView, DrainState, DrainView, HealthStatus, HealthView, Hold,
 };
-use crate::lb::{health::Judge, pool::roster::PoolStanding, steering::SteeringDecision};
+use crate::lb::{
+    health::HealthEvaluator, pool::backend_set::PickStatus, steering::SteeringDecision,
+};
 
 /// Whether a backend takes new requests, and if not, why. The precedence is: disabled, drained,
 /// down, broken.
@@ -98,7 +100,7 @@ pub(crate) struct FleetRow {
 
 impl FleetRow {
     /// Whether each of the reasons for an exclusion applies.
-    pub(super) const fn grounds(&self) -> [bool; 4] {
+    pub(super) const fn exclusion_flags(&self) -> [bool; 4] {
         [
             self.is_drained,
             self.decision.is_disabled,
@@ -115,7 +117,7 @@ impl FleetRow {
     }
 
     /// The backend's entry in the gate.
-    pub(super) const fn refusal(&self) -> Option<BackendState> {
+    pub(super) const fn exclusion(&self) -> Option<BackendState> {
         if self.is_drained {
             Some(BackendState::Draining)
         } else if self.decision.is_disabled {
@@ -129,29 +131,29 @@ impl FleetRow {
         }
     }
 
-    pub(super) fn in_pool(&self, pool: &str, observes: bool) -> PoolStanding {
+    pub(super) fn status_in_pool(&self, pool: &str, observes: bool) -> PickStatus {
         let decision = &self.decision;
         let is_down = decision.is_down || decision.down_in.iter().any(|other| other == pool);
 
         let is_broken_here = decision.is_broken && decision.is_broken_here;
         if observes {
-            PoolStanding::Ready
+            PickStatus::Ready
         } else if decision.is_disabled {
-            PoolStanding::Disabled
+            PickStatus::Disabled
         } else if self.is_drained {
-            PoolStanding::Drained
+            PickStatus::Drained
         } else if is_broken_here || (is_down && !self.fails_open) {
-            PoolStanding::Down
-        } else if is_down || decision.spared_in.iter().any(|other| other == pool) {
-            PoolStanding::Spared
+            PickStatus::Down
+        } else if is_down || decision.kept_by_floor_in.iter().any(|other| other == pool) {
+            PickStatus::KeptByFloor
         } else if decision.is_broken && !decision.passes_here {
-            PoolStanding::Doubted
+            PickStatus::OnTrial
         } else {
-            PoolStanding::Ready
+            PickStatus::Ready
         }
     }
 
-    pub(super) fn view(&self, name: &str, evaluator: &Judge) -> BackendView {
+    pub(super) fn view(&self, name: &str, evaluator: &HealthEvaluator) -> BackendView {
         let down_in = if self.fails_open {
             Vec::new()
         } else {
@@ -160,11 +162,11 @@ impl FleetRow {
         let view = BackendView {
             name: name.into(),
             entry: self.decision.entry.as_deref().cloned().unwrap_or_default(),
-            health: evaluator.shown_if(self.fails_open, self.health.as_deref()),
+            health: evaluator.visible_view_with(self.fails_open, self.health.as_deref()),
             circuit: self.circuits.as_deref().cloned().unwrap_or_default(),
             drain: self.drain.as_deref().cloned(),
             held: self.decision.hold.clone(),
-            awaits_check: self.decision.awaits_check,
+            awaits_check: self.decision.is_first_check_pending,
             down_in,
             ..BackendView::default()
         };
@@ -183,7 +185,7 @@ impl FleetRow {
         if decision.is_disabled {
             return StateSummary {
                 state: BackendState::Disabled,
-                reason: view.entry.off().unwrap_or_default().into(),
+                reason: view.entry.disable_reason().unwrap_or_default().into(),
                 since: self.since,
             };
         }
@@ -232,7 +234,7 @@ impl FleetRow {
 
         let reason = if health.verdict == HealthStatus::Unhealthy {
             health.reason.clone()
-        } else if self.decision.awaits_check {
+        } else if self.decision.is_first_check_pending {
             "it is new, and has not passed a check yet".into()
         } else {
             "this node's own check fails".into()

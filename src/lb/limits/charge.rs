@@ -6,11 +6,11 @@ use siphasher::sip128::SipHasher13;
 
 use super::keeper::message::{BucketName, CHANNEL, KeeperMessage, TokenReply};
 use super::keeper::placement::Ranking;
-use super::terms::{BucketTerms, whole};
-use super::{escrow::message::KEY_LEN_MAX, rate::Rate, registry::SeatRegistry};
+use super::params::{BucketParams, floor_tokens};
+use super::{escrow::message::KEY_LEN_MAX, rate::Rate, registry::ClaimRegistry};
 use crate::{Cluster, Error, NodeId};
 
-const INSPECT_WITHIN: Duration = Duration::from_secs(5);
+const INSPECT_TIMEOUT: Duration = Duration::from_secs(5);
 
 /// One of the limits that a request must pass: see [`Limits::check_all`](super::Limits::check_all).
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -79,9 +79,9 @@ pub(super) async fn inspect(
     let driver = cluster.driver();
     let name = charge.name();
 
-    let mut registry = SeatRegistry::default();
+    let mut registry = ClaimRegistry::default();
     registry.read(driver);
-    if registry.has_old_seats() {
+    if registry.has_old_peers() {
         return Err(Error::NoKeeper {
             reason: "a node of an earlier version shares the limits; upgrade it",
         });
@@ -96,7 +96,7 @@ pub(super) async fn inspect(
 
     let message = KeeperMessage::Inspect { name, resets }.encode().into();
     let answer = driver
-        .request(&keeper, CHANNEL, message, INSPECT_WITHIN)
+        .request(&keeper, CHANNEL, message, INSPECT_TIMEOUT)
         .await?;
     let replies = TokenReply::decode_all(&answer).unwrap_or_default();
     let used = replies.first().map(TokenReply::used);
@@ -104,10 +104,10 @@ pub(super) async fn inspect(
         reason: "its answer is malformed; see that node's log",
     })?;
 
-    let params = BucketTerms::of(charge.rate.0);
-    let remaining = whole(params.size - used);
-    let debt = whole((used - params.size).round());
-    let missing = whole(params.size)
+    let params = BucketParams::new(charge.rate.0);
+    let remaining = floor_tokens(params.size - used);
+    let debt = floor_tokens((used - params.size).round());
+    let missing = floor_tokens(params.size)
         .saturating_sub(remaining)
         .saturating_add(debt);
 

@@ -3,7 +3,7 @@
 //!
 //! The counter drifts, and may jump or restart after a suspend or a migration. It therefore
 //! measures only the time since its thread last read the system's clock, and only for
-//! [`ANCHOR_NANOS`].
+//! [`ANCHOR_TTL_NANOS`].
 
 use std::{cell::Cell, sync::OnceLock};
 
@@ -12,12 +12,12 @@ use tokio::{
     time::Instant,
 };
 
-use crate::lb::live_nodes::Moment;
+use crate::lb::live_nodes::MonoTime;
 use crate::util::clock::monotonic;
 
 /// The time for which a reading of the system's clock is used. A counter that is 500 ppm off errs
 /// by 5 µs within it.
-const ANCHOR_NANOS: u32 = 10_000_000;
+const ANCHOR_TTL_NANOS: u32 = 10_000_000;
 
 thread_local! {
     /// Each thread has its own anchor, so that checks share no cache line for it.
@@ -25,14 +25,14 @@ thread_local! {
 }
 
 pub(super) struct LimitClock {
-    begun: Instant,
+    started_at: Instant,
     source: TimeSource,
 }
 
 enum TimeSource {
     /// The runtime whose paused time is the cluster's, in a test.
     Paused(Handle),
-    /// The CPU's counter, and the seconds from the zero of anchors to `begun`.
+    /// The CPU's counter, and the seconds from the zero of anchors to `started_at`.
     Counter(quanta::Clock, f64),
 }
 
@@ -50,7 +50,7 @@ impl LimitClock {
     pub(super) fn new(paused: Option<Handle>) -> Self {
         match paused {
             Some(runtime) => Self {
-                begun: monotonic(),
+                started_at: monotonic(),
                 source: TimeSource::Paused(runtime),
             },
             None => Self::with_counter(quanta::Clock::new()),
@@ -66,17 +66,17 @@ impl LimitClock {
         // A test's runtime may have set the zero in the future.
         let offset = (started_at - zero).as_secs_f64() - (zero - started_at).as_secs_f64();
         Self {
-            begun: started_at,
+            started_at,
             source: TimeSource::Counter(counter, offset),
         }
     }
 
-    pub(super) fn now(&self) -> Moment {
+    pub(super) fn now(&self) -> MonoTime {
         let _runtime = match &self.source {
             TimeSource::Paused(runtime) => Some(runtime.enter()),
             TimeSource::Counter(..) => None,
         };
-        monotonic().saturating_duration_since(self.begun)
+        monotonic().saturating_duration_since(self.started_at)
     }
 
     /// Returns [`now`](Self::now) in seconds, to within microseconds. Two readings may be that much
@@ -88,7 +88,7 @@ impl LimitClock {
         {
             // A counter that has gone back gives 0.
             let elapsed = counter.delta_as_nanos(anchor.ticks, counter.raw());
-            if let Ok(nanos @ 1..ANCHOR_NANOS) = u32::try_from(elapsed) {
+            if let Ok(nanos @ 1..ANCHOR_TTL_NANOS) = u32::try_from(elapsed) {
                 return anchor.seconds - offset + f64::from(nanos) * 1e-9;
             }
         }
@@ -96,8 +96,8 @@ impl LimitClock {
         self.read_and_anchor()
     }
 
-    pub(super) fn instant(&self, time: Moment) -> Instant {
-        self.begun + time
+    pub(super) fn instant(&self, time: MonoTime) -> Instant {
+        self.started_at + time
     }
 
     #[cold]
@@ -131,7 +131,7 @@ mod tests {
     use super::*;
 
     /// Whether `seconds` lies between two readings of the system's clock.
-    fn is_right(clock: &LimitClock) -> bool {
+    fn matches_system_clock(clock: &LimitClock) -> bool {
         let before = clock.now();
         let seconds = clock.seconds();
         let after = clock.now();
@@ -155,15 +155,15 @@ mod tests {
         ];
         for jump in jumps {
             ticks.increment(jump);
-            assert!(is_right(&clock), "{jump:?}");
+            assert!(matches_system_clock(&clock), "{jump:?}");
         }
 
         ticks.decrement(day);
-        assert!(is_right(&clock));
+        assert!(matches_system_clock(&clock));
     }
 
     #[tokio::test]
-    async fn time_that_a_test_pauses_and_advances_is_followed_at_once() {
+    async fn time_that_a_test_pauses_and_advances_is_followed_immediately() {
         let clock = LimitClock::new(None);
         let before = clock.seconds();
 

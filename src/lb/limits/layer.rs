@@ -278,22 +278,26 @@ where
             match decision {
                 Decision::Allowed { remaining } => {
                     let mut response = inner.call(request).await?;
-                    let reset = seconds(rate.time_to_fill(remaining));
-                    report(&mut response, rate, remaining, reset);
+                    let reset = seconds_rounded_up(rate.time_to_fill(remaining));
+                    write_limit_headers(&mut response, rate, remaining, reset);
                     Ok(response)
                 }
                 Decision::Denied { retry_after } => {
-                    Ok(denial(request.headers(), rate, retry_after))
+                    Ok(denial_response(request.headers(), rate, retry_after))
                 }
             }
         })
     }
 }
 
-fn denial<B: Default>(request: &HeaderMap, rate: Rate, retry_after: Duration) -> Response<B> {
+fn denial_response<B: Default>(
+    request: &HeaderMap,
+    rate: Rate,
+    retry_after: Duration,
+) -> Response<B> {
     let mut response = Response::default();
-    let retry_after = seconds(retry_after).max(1);
-    report(&mut response, rate, 0, retry_after);
+    let retry_after = seconds_rounded_up(retry_after).max(1);
+    write_limit_headers(&mut response, rate, 0, retry_after);
 
     let headers = response.headers_mut();
     headers.insert(RETRY_AFTER, retry_after.into());
@@ -319,7 +323,7 @@ fn denial<B: Default>(request: &HeaderMap, rate: Rate, retry_after: Duration) ->
 
 /// Writes the headers, unless the service has its own, or an inner layer has reported a limit that
 /// is at least as close.
-fn report<B>(response: &mut Response<B>, rate: Rate, remaining: u64, reset: u64) {
+fn write_limit_headers<B>(response: &mut Response<B>, rate: Rate, remaining: u64, reset: u64) {
     let may_write = match response.extensions().get() {
         Some(Reported(inner)) => remaining < *inner,
         None => [LIMIT, REMAINING, RESET]
@@ -337,7 +341,7 @@ fn report<B>(response: &mut Response<B>, rate: Rate, remaining: u64, reset: u64)
     headers.insert(RESET, reset.into());
 }
 
-fn seconds(span: Duration) -> u64 {
+fn seconds_rounded_up(span: Duration) -> u64 {
     span.as_secs()
         .saturating_add(u64::from(span.subsec_nanos() > 0))
 }

@@ -8,13 +8,15 @@ use serde::{Deserialize, Serialize};
 use super::rate::Allowance;
 use crate::driver::Driver;
 use crate::lb::registers::decode;
-use crate::{Cluster, NodeId, Options, Value, types::built_in::BuiltIn, util::cold::ColdSort as _};
+use crate::{
+    Cluster, NodeId, Options, Value, types::built_in::BuiltIn, util::compact_sort::ColdSort as _,
+};
 
 const KEY: &str = "keys";
 const PER_NODE_MAX: usize = 32;
 const LISTED_MAX: usize = 100;
 /// The time between a node's records.
-pub(super) const INTERVAL: Duration = Duration::from_secs(1);
+pub(super) const PUBLISH_INTERVAL: Duration = Duration::from_secs(1);
 
 /// A key whose requests are being denied: see [`Limits::limited`](super::Limits::limited).
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
@@ -50,7 +52,7 @@ pub(super) fn publish(driver: &Driver, mut keys: Vec<(u64, Arc<str>, Allowance)>
         .collect();
 
     let options = Options {
-        ttl: Some(2 * INTERVAL),
+        ttl: Some(2 * PUBLISH_INTERVAL),
         urgent: false,
     };
     if let Ok(value) = Value::encode(&Report { keys }) {

@@ -28,11 +28,11 @@ pub(crate) mod keeper;
 #[cfg(feature = "tower")]
 mod layer;
 mod limited_keys;
+mod params;
 mod rate;
 mod registry;
 pub(super) mod rules;
 mod service;
-mod terms;
 #[cfg(test)]
 #[cfg(feature = "testing")]
 mod tests;
@@ -42,7 +42,7 @@ use std::{fmt, time::Duration};
 
 use tokio::time::timeout;
 
-use self::keeper::store::{Pending, UNDECIDED};
+use self::keeper::store::{PendingDecision, UNDECIDED};
 use self::keeper::{message::BucketName, placement};
 #[cfg(feature = "tower")]
 pub use self::layer::{LimitLayer, RateLimited};
@@ -55,11 +55,11 @@ pub use self::{
     rate::{Concurrency, Decision, LimitMode, Rate},
     rules::{LimitRule, LimitRules, client_key},
 };
-use super::live_nodes::Moment;
+use super::live_nodes::MonoTime;
 use crate::{Cluster, Error, NodeId};
 
 /// The longest wait for a keeper. It is long enough to give up on two nodes that do not answer.
-const KEEPER_WITHIN: Duration = Duration::from_secs(2);
+const KEEPER_TIMEOUT: Duration = Duration::from_secs(2);
 
 /// Rate and concurrency limits that hold over all nodes together.
 ///
@@ -160,7 +160,7 @@ impl Limits {
         #[cfg(feature = "metrics")]
         {
             let service = Arc::downgrade(&limits.0);
-            cluster.driver().on_report("limits", move || {
+            cluster.driver().set_table_reporter("limits", move || {
                 if let Some(limits) = service.upgrade().map(Self) {
                     super::limit_meter::report_keys(limits.node_id(), &limits.stats());
                 }
@@ -203,8 +203,9 @@ impl Limits {
         let name = BucketName::new(key, rate.0, false);
         let deadline = self.state().now().saturating_add(wait);
 
-        let pending = self.begin(key, &name, cost, wait);
-        self.finish(pending, key, &name, cost, deadline).await
+        let pending = self.begin_request(key, &name, cost, wait);
+        self.finish_request(pending, key, &name, cost, deadline)
+            .await
     }
 
     /// Decides a request that must pass several limits, and waits up to `wait` for their keepers,
@@ -228,14 +229,14 @@ impl Limits {
         // Query every keeper before awaiting the first, so that the round trips overlap.
         let mut requests = Vec::with_capacity(charges.len());
         for charge in charges {
-            requests.push(self.begin(&charge.key, &charge.name(), charge.cost, wait));
+            requests.push(self.begin_request(&charge.key, &charge.name(), charge.cost, wait));
         }
 
         let deadline = now.saturating_add(wait);
         for (index, request) in requests.into_iter().enumerate() {
             let charge = &charges[index];
             decisions[index] = self
-                .finish(request, &charge.key, &charge.name(), charge.cost, deadline)
+                .finish_request(request, &charge.key, &charge.name(), charge.cost, deadline)
                 .await;
         }
 
@@ -314,12 +315,12 @@ impl Limits {
     #[must_use = "the lease ends when it is dropped"]
     pub fn acquire(&self, key: impl AsRef<str>, limit: Concurrency) -> Option<LimitLease> {
         let key = key.as_ref();
-        let decision = self.decide(key, limit.0, 1);
+        let decision = self.decide_in_escrow(key, limit.0, 1);
         if !decision.is_allowed() {
             return None;
         }
 
-        Some(self.lease(key, limit))
+        Some(self.new_lease(key, limit))
     }
 
     /// Opens a lease, and waits up to `wait` to borrow a share from the peers. It does not wait for
@@ -335,12 +336,12 @@ impl Limits {
         wait: Duration,
     ) -> Option<LimitLease> {
         let key = key.as_ref();
-        let decision = self.decide_within(key, limit.0, 1, wait).await;
+        let decision = self.decide_in_escrow_within(key, limit.0, 1, wait).await;
         if !decision.is_allowed() {
             return None;
         }
 
-        Some(self.lease(key, limit))
+        Some(self.new_lease(key, limit))
     }
 
     /// Whether this node keeps its part of the keys, and has its share of strict limits. Until
@@ -368,7 +369,7 @@ impl Limits {
         let mut counts = state.escrow.stats();
         counts.messages = state.messages.load(Relaxed);
         counts.unanswered = state.unanswered.load(Relaxed);
-        state.store.add_to(&mut counts);
+        state.store.add_stats_to(&mut counts);
         counts
     }
 
@@ -384,7 +385,7 @@ impl Limits {
         &self.0.state
     }
 
-    fn preview_all(&self, charges: &[Charge], now: Moment) -> Vec<Decision> {
+    fn preview_all(&self, charges: &[Charge], now: MonoTime) -> Vec<Decision> {
         let store = &self.state().store;
         charges
             .iter()
@@ -392,7 +393,7 @@ impl Limits {
             .collect()
     }
 
-    fn count_denials(&self, charges: &[Charge], decisions: &[Decision], now: Moment) {
+    fn count_denials(&self, charges: &[Charge], decisions: &[Decision], now: MonoTime) {
         let store = &self.state().store;
         for (charge, decision) in charges.iter().zip(decisions) {
             if !decision.is_allowed() {
@@ -428,32 +429,40 @@ impl Limits {
     #[inline(never)] // keeps the path of fair limits short
     fn check_by_escrow(&self, key: &str, limit: Allowance, keeps_use: bool, cost: u64) -> Decision {
         let name = BucketName::new(key, limit, keeps_use);
-        if let Some(denial) = self.denial_by_view(key, &name, cost) {
+        if let Some(denial) = self.deny_by_view(key, &name, cost) {
             return denial;
         }
 
-        let decision = self.decide(key, limit, cost);
-        self.report(&name, cost, decision)
+        let decision = self.decide_in_escrow(key, limit, cost);
+        self.report_to_keeper(&name, cost, decision)
     }
 
     /// Starts a request that may wait. Returns `None` if the escrow is to decide it.
-    fn begin(&self, key: &str, name: &BucketName, cost: u64, wait: Duration) -> Option<Pending> {
+    fn begin_request(
+        &self,
+        key: &str,
+        name: &BucketName,
+        cost: u64,
+        wait: Duration,
+    ) -> Option<PendingDecision> {
         if wait.is_zero() {
             let decision = self.check_now(key, name.limit, name.keeps_use, cost);
-            return Some(Pending::Decided(decision));
+            return Some(PendingDecision::Decided(decision));
         }
 
         if self.needs_escrow(name.limit, wait) {
-            return self.denial_by_view(key, name, cost).map(Pending::Decided);
+            return self
+                .deny_by_view(key, name, cost)
+                .map(PendingDecision::Decided);
         }
 
         let state = self.state();
         Some(state.store.request(key, name, cost, wait, state.now()))
     }
 
-    async fn finish(
+    async fn finish_request(
         &self,
-        pending: Option<Pending>,
+        pending: Option<PendingDecision>,
         key: &str,
         name: &BucketName,
         cost: u64,
@@ -461,16 +470,18 @@ impl Limits {
     ) -> Decision {
         let state = self.state();
         let mut answer = match pending {
-            Some(Pending::Decided(decision)) => return decision,
-            Some(Pending::Asked(answer)) => answer,
+            Some(PendingDecision::Decided(decision)) => return decision,
+            Some(PendingDecision::Waiting(answer)) => answer,
             None => {
                 let wait = deadline.saturating_sub(state.now());
-                let decision = self.decide_within(key, name.limit, cost, wait).await;
-                return self.report(name, cost, decision);
+                let decision = self
+                    .decide_in_escrow_within(key, name.limit, cost, wait)
+                    .await;
+                return self.report_to_keeper(name, cost, decision);
             }
         };
 
-        let wait = deadline.saturating_sub(state.now()).min(KEEPER_WITHIN);
+        let wait = deadline.saturating_sub(state.now()).min(KEEPER_TIMEOUT);
         let result = timeout(wait, &mut answer).await;
         answer.close(); // an answer after this is refunded
         let received = match result {
@@ -489,7 +500,7 @@ impl Limits {
         state.store.count(key, name, cost, decision, state.now())
     }
 
-    fn denial_by_view(&self, key: &str, name: &BucketName, cost: u64) -> Option<Decision> {
+    fn deny_by_view(&self, key: &str, name: &BucketName, cost: u64) -> Option<Decision> {
         let store = &self.state().store;
         let now = self.state().now();
         let decision = store.preview(name, cost, now);
@@ -506,7 +517,7 @@ impl Limits {
         clippy::cast_precision_loss,
         reason = "counts above 2^53 need not be exact"
     )]
-    fn report(&self, name: &BucketName, cost: u64, decision: Decision) -> Decision {
+    fn report_to_keeper(&self, name: &BucketName, cost: u64, decision: Decision) -> Decision {
         if !decision.is_allowed() {
             return decision;
         }
@@ -517,14 +528,14 @@ impl Limits {
         store.preview(name, 0, now)
     }
 
-    fn decide(&self, key: &str, limit: Allowance, cost: u64) -> Decision {
+    fn decide_in_escrow(&self, key: &str, limit: Allowance, cost: u64) -> Decision {
         let state = self.state();
         let key = shortened(key);
         let decision = state.escrow.request(&key, limit, cost, false, state.now());
         decision.expect("a request that may not wait is decided")
     }
 
-    async fn decide_within(
+    async fn decide_in_escrow_within(
         &self,
         key: &str,
         limit: Allowance,
@@ -567,7 +578,7 @@ impl Limits {
         self.state().escrow.fingerprint(&shortened(key), limit)
     }
 
-    fn lease(&self, key: &str, limit: Concurrency) -> LimitLease {
+    fn new_lease(&self, key: &str, limit: Concurrency) -> LimitLease {
         LimitLease {
             limits: self.clone(),
             fingerprint: self.fingerprint(key, limit.0),

@@ -5,8 +5,8 @@ use std::{fmt, str::FromStr, time::Duration};
 use serde::{Deserialize, Deserializer, Serialize, Serializer, de};
 
 use crate::Error;
-use crate::util::human::{UNITS, duration};
-use crate::util::shown;
+use crate::util::display;
+use crate::util::parse::{UNITS, duration};
 
 const SECOND: u64 = 1_000;
 const MINUTE: u64 = 60 * SECOND;
@@ -200,7 +200,7 @@ impl FromStr for Rate {
     fn from_str(text: &str) -> Result<Self, Error> {
         parse_rate(text).map_err(|reason| Error::InvalidReport {
             what: "a rate".into(),
-            value: shown::quoted(text),
+            value: display::quoted(text),
             fault: format!(
                 "{reason}; write it like 100/s, 5/min, 20/10s or \"1000/h burst 50 strict\""
             ),

@@ -7,11 +7,11 @@ use std::time::Duration;
 use serde::{Deserialize, Serialize};
 
 use super::escrow::message::NodeNumber;
-use super::escrow::seats::{Roster, Seat};
+use super::escrow::shares::{MemberClaims, ShareClaim};
 use super::keeper::message::FORMAT;
 use super::keeper::placement::{Candidacy, Candidate, Candidates, RunId};
 use crate::driver::{Driver, MemberValues};
-use crate::lb::live_nodes::{Moment, has_tables};
+use crate::lb::live_nodes::{MonoTime, has_tables};
 use crate::lb::registers::decode;
 use crate::{
     NodeId, NodeStatus, Options, StateType, Value, types::built_in::BuiltIn,
@@ -21,12 +21,12 @@ use crate::{
 const KEY: &str = "seat";
 /// The time after which an unchanged claim is written again. It expires only after its node would
 /// have been forgotten.
-const REFRESH: Duration = Duration::from_secs(3_600);
+const REFRESH_INTERVAL: Duration = Duration::from_secs(3_600);
 /// The time after which a write that failed is repeated.
 const RETRY_DELAY: Duration = Duration::from_millis(100);
 
-pub(super) const fn seat_type() -> StateType {
-    BuiltIn::LimitSeat.state_type()
+pub(super) const fn claim_type() -> StateType {
+    BuiltIn::LimitShare.state_type()
 }
 
 #[derive(Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
@@ -34,7 +34,7 @@ struct Record {
     /// The node's epoch, so that the claim ends with its process even if the next one has no
     /// `Limits`.
     epoch: u64,
-    seat: Seat,
+    seat: ShareClaim,
     #[serde(default)]
     candidacy: Option<Candidacy>,
 }
@@ -56,22 +56,22 @@ impl Record {
 }
 
 #[derive(Default)]
-pub(super) struct SeatRegistry {
-    roster: Roster,
+pub(super) struct ClaimRegistry {
+    claims: MemberClaims,
     nodes: SmallMap<NodeNumber, NodeId>,
     /// This node's epoch, and its record as the store has it; `None` while the node does not run.
-    own: Option<(u64, Option<Record>)>,
+    local: Option<(u64, Option<Record>)>,
     candidates: Candidates,
     /// The silent nodes that another node has replaced. They stay replaced if the fleet shrinks
     /// later.
     replaced: BTreeSet<RunId>,
-    has_old_seats: bool,
+    has_old_peers: bool,
     is_remote: bool,
-    due: Option<Moment>,
+    next_write_at: Option<MonoTime>,
 }
 
-impl SeatRegistry {
-    pub(super) fn node_of(&self, number: NodeNumber) -> Option<&NodeId> {
+impl ClaimRegistry {
+    pub(super) fn node_id(&self, number: NodeNumber) -> Option<&NodeId> {
         self.nodes.get(&number)
     }
 
@@ -80,13 +80,13 @@ impl SeatRegistry {
     }
 
     /// Whether a live node shares the limits and knows no keepers.
-    pub(super) const fn has_old_seats(&self) -> bool {
-        self.has_old_seats
+    pub(super) const fn has_old_peers(&self) -> bool {
+        self.has_old_peers
     }
 
     /// The run of this node while it runs.
     pub(super) fn run(&self, number: NodeNumber) -> Option<RunId> {
-        self.own.map(|(epoch, _)| number ^ epoch)
+        self.local.map(|(epoch, _)| number ^ epoch)
     }
 
     /// This node's candidacy, as the last reading found it.
@@ -94,38 +94,38 @@ impl SeatRegistry {
         Candidacy {
             is_seeded,
             is_remote: self.is_remote,
-            nodes: self.roster.live.len() + 1,
+            nodes: self.claims.live.len() + 1,
             format: FORMAT,
         }
     }
 
-    pub(super) const fn next_timeout(&self) -> Option<Moment> {
-        self.due
+    pub(super) const fn next_timeout(&self) -> Option<MonoTime> {
+        self.next_write_at
     }
 
     /// Reads the members' claims. A stopped node keeps its last reading, and a node with clustering
     /// disabled is a fleet of one.
-    pub(super) fn read(&mut self, driver: &Driver) -> &Roster {
-        if let Some(member_values) = driver.member_values(&seat_type(), KEY, has_tables) {
+    pub(super) fn read(&mut self, driver: &Driver) -> &MemberClaims {
+        if let Some(member_values) = driver.member_values(&claim_type(), KEY, has_tables) {
             self.read_from(member_values, &driver.node_id());
         } else {
-            self.own = None;
-            self.due = None;
-            self.roster.is_synced = !driver.config().enabled;
+            self.local = None;
+            self.next_write_at = None;
+            self.claims.is_synced = !driver.config().enabled;
         }
 
-        &self.roster
+        &self.claims
     }
 
     /// Writes the claim, unless the store has it.
     pub(super) fn publish(
         &mut self,
         driver: &Driver,
-        claim: Seat,
+        claim: ShareClaim,
         candidacy: Candidacy,
-        now: Moment,
+        now: MonoTime,
     ) {
-        let Some((epoch, stored)) = self.own else {
+        let Some((epoch, stored)) = self.local else {
             return;
         };
 
@@ -134,27 +134,29 @@ impl SeatRegistry {
             seat: claim,
             candidacy: Some(candidacy),
         };
-        if stored == Some(record) && self.due.is_some_and(|write_at| now < write_at) {
+        if stored == Some(record) && self.next_write_at.is_some_and(|write_at| now < write_at) {
             return;
         }
 
-        let ttl = driver.dead_node_reclaim().saturating_add(2 * REFRESH);
+        let ttl = driver
+            .dead_node_reclaim()
+            .saturating_add(2 * REFRESH_INTERVAL);
         let written = Value::encode(&record).and_then(|value| {
             let options = Options {
                 ttl: Some(ttl),
                 urgent: true,
             };
             driver
-                .write_record(&seat_type(), KEY, value, options)
+                .write_record(&claim_type(), KEY, value, options)
                 .transpose()
         });
 
         let delay = if written.is_ok() {
-            REFRESH
+            REFRESH_INTERVAL
         } else {
             RETRY_DELAY
         };
-        self.due = Some(now + delay);
+        self.next_write_at = Some(now + delay);
     }
 
     fn read_from(&mut self, member_values: MemberValues, local_node: &NodeId) {
@@ -166,13 +168,13 @@ impl SeatRegistry {
             is_synced,
         } = member_values;
 
-        self.roster = Roster {
+        self.claims = MemberClaims {
             is_synced,
-            ..Roster::default()
+            ..MemberClaims::default()
         };
         self.nodes.clear();
         self.candidates = Candidates::default();
-        self.has_old_seats = false;
+        self.has_old_peers = false;
         self.is_remote = false;
 
         let mut silent = Vec::new();
@@ -184,7 +186,7 @@ impl SeatRegistry {
 
             let is_live = match member.status {
                 NodeStatus::Alive => true,
-                NodeStatus::Suspect => !member.is_doubtful,
+                NodeStatus::Suspect => !member.may_be_alive,
                 _ => false,
             };
             let candidate = record.and_then(|record| record.candidate(&node, member.zone));
@@ -193,40 +195,41 @@ impl SeatRegistry {
             }
 
             match record {
-                _ if node == *local_node => self.own = Some((member.epoch, record)),
+                _ if node == *local_node => self.local = Some((member.epoch, record)),
                 _ if member.status == NodeStatus::Left => {}
                 Some(record) if is_live => {
-                    self.has_old_seats |= record.candidacy.is_none();
+                    self.has_old_peers |= record.candidacy.is_none();
                     self.is_remote |= indirect.contains(&node);
-                    self.roster.live.push(record.seat);
+                    self.claims.live.push(record.seat);
                     self.nodes.insert(record.seat.node, node);
                 }
                 Some(record) => silent.push((record, candidate)),
                 None => {
-                    self.roster.unseated += usize::from(is_live && balancers.contains_key(&node));
+                    self.claims.without_claim +=
+                        usize::from(is_live && balancers.contains_key(&node));
                 }
             }
-            self.roster.members += 1;
+            self.claims.members += 1;
         }
 
-        self.note_silent(silent);
+        self.reserve_silent_shares(silent);
     }
 
     /// Reserves the share of each silent node, until the fleet is again as large as that node last
     /// saw it.
-    fn note_silent(&mut self, silent: Vec<(Record, Option<Candidate>)>) {
+    fn reserve_silent_shares(&mut self, silent: Vec<(Record, Option<Candidate>)>) {
         let already_replaced = std::mem::take(&mut self.replaced);
-        let nodes = self.roster.live.len() + 1;
+        let nodes = self.claims.live.len() + 1;
 
         for (record, candidate) in silent {
             let has_fleet_regrown = record
                 .candidacy
                 .is_some_and(|candidacy| candidacy.nodes <= nodes);
             let is_replaced = already_replaced.contains(&record.run()) || has_fleet_regrown;
-            if is_replaced && !self.has_old_seats {
+            if is_replaced && !self.has_old_peers {
                 self.replaced.insert(record.run());
             } else {
-                self.roster.silent.push(record.seat);
+                self.claims.silent.push(record.seat);
                 self.candidates.vacant.extend(candidate);
             }
         }
@@ -235,5 +238,5 @@ impl SeatRegistry {
 
 /// Withdraws this node's share claim.
 pub(super) fn withdraw(driver: &Driver) {
-    driver.edit_records(|editor| editor.remove(&seat_type(), KEY));
+    driver.edit_records(|editor| editor.remove(&claim_type(), KEY));
 }

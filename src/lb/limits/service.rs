@@ -18,17 +18,17 @@ use tokio::{
 
 use super::escrow::broker::{ANSWER_TIMEOUT, Broker};
 use super::escrow::message::{LoanGrants, LoanRequests, NodeNumber};
-use super::escrow::{buckets::Buckets, seats::Seating};
+use super::escrow::{buckets::Buckets, shares::ShareAllocator};
 use super::keeper::call::{KeeperCall, PendingCall};
 use super::keeper::message::{self, KeeperMessage, TokenReply};
 use super::keeper::placement::{Candidate, RunId};
 use super::keeper::{bucket::BUCKETS_MAX, protocol::KeeperProtocol, store::BucketStore};
-use super::registry::{self, SeatRegistry, seat_type};
+use super::registry::{self, ClaimRegistry, claim_type};
 use super::{clock::LimitClock, limited_keys};
 use crate::driver::{
-    ANY_RECORD, Driver, DutyReply, ParticipantDuties, ParticipantDuty, core_clock,
+    ANY_RECORD, Driver, LifecycleReply, LifecycleRequest, LifecycleRequests, core_clock,
 };
-use crate::lb::live_nodes::Moment;
+use crate::lb::live_nodes::MonoTime;
 use crate::util::{clock, sync::lock};
 use crate::{
     DirectMessage, DirectMessages, Error, NodeId, StateStream, types::error::OneLine,
@@ -45,11 +45,11 @@ const KEEPER_INBOX: usize = 1;
 const SHARDS: usize = 1_024;
 /// The delay between readings of the share claims, for each node: a change makes every node write
 /// its claim.
-const READING_PAUSE: Duration = Duration::from_millis(1);
+const READ_DELAY_PER_NODE: Duration = Duration::from_millis(1);
 /// The extra delay between readings while the node waits for its peers and their seeds.
-const SEEDING_PAUSE: Duration = Duration::from_millis(100);
+const SEEDING_READ_DELAY: Duration = Duration::from_millis(100);
 /// The longest that a leave waits for the peers to get this node's buckets.
-const FLUSH_MAX: Duration = Duration::from_secs(10);
+const FLUSH_TIMEOUT: Duration = Duration::from_secs(10);
 
 /// The state that requests and the service share.
 pub(super) struct LimitState {
@@ -74,7 +74,7 @@ pub(super) struct LimitState {
 }
 
 impl LimitState {
-    pub(super) fn now(&self) -> Moment {
+    pub(super) fn now(&self) -> MonoTime {
         self.clock.now()
     }
 
@@ -102,8 +102,8 @@ pub(super) struct LimitService {
 
 impl LimitService {
     pub(super) fn attach(driver: &Arc<Driver>) -> Result<Self, Error> {
-        let clock = LimitClock::new(core_clock::paused());
-        driver.attach(&[seat_type()], ANY_RECORD)?;
+        let clock = LimitClock::new(core_clock::paused_runtime());
+        driver.attach(&[claim_type()], ANY_RECORD)?;
         let inbox = [
             read_channel_or_detach(driver, CHANNEL)?,
             read_channel_or_detach(driver, message::CHANNEL)?,
@@ -137,7 +137,7 @@ impl LimitService {
             job: None,
         };
 
-        if let Some(runtime) = core_clock::paused() {
+        if let Some(runtime) = core_clock::paused_runtime() {
             runtime.spawn(boxed(worker.run())); // it ends with the service
             return Ok(service);
         }
@@ -156,9 +156,9 @@ impl Drop for LimitService {
         self.state.wake.notify_one();
 
         if let Some(driver) = self.state.driver.upgrade() {
-            driver.threads().forget(self.job);
+            driver.threads().cancel_deferred(self.job);
             registry::withdraw(&driver);
-            driver.detach(&[seat_type()]);
+            driver.detach(&[claim_type()]);
         }
     }
 }
@@ -166,7 +166,7 @@ impl Drop for LimitService {
 fn read_channel_or_detach(driver: &Arc<Driver>, channel: &str) -> Result<DirectMessages, Error> {
     driver
         .read_channel(channel)
-        .inspect_err(|_| driver.detach(&[seat_type()]))
+        .inspect_err(|_| driver.detach(&[claim_type()]))
 }
 
 fn waker(wake: &Arc<Notify>) -> Box<dyn Fn() + Send + Sync> {
@@ -178,47 +178,47 @@ struct Worker {
     state: Arc<LimitState>,
     /// Changes of share claims and members. They only prompt a reading, so it does not matter if
     /// some are dropped.
-    news: StateStream,
-    has_news: bool,
-    next_reading: Moment,
-    next_report: Moment,
-    registry: SeatRegistry,
-    seating: Seating,
+    changes: StateStream,
+    has_changes: bool,
+    next_read_at: MonoTime,
+    next_report_at: MonoTime,
+    registry: ClaimRegistry,
+    allocator: ShareAllocator,
     broker: Broker,
     /// Each message's lender, sequence number and answer.
-    answers: JoinSet<(NodeNumber, u64, LoanGrants)>,
+    loan_answers: JoinSet<(NodeNumber, u64, LoanGrants)>,
     keeper: KeeperProtocol,
     /// The run in which this node was seeded.
     seeded_run: Option<RunId>,
-    replies: JoinSet<(PendingCall, Option<Vec<TokenReply>>)>,
-    duties: ParticipantDuties,
+    keeper_replies: JoinSet<(PendingCall, Option<Vec<TokenReply>>)>,
+    lifecycle_requests: LifecycleRequests,
     /// Holds up the node's sync until the node is seeded.
-    sync: Option<DutyReply>,
+    pending_sync: Option<LifecycleReply>,
     /// Holds up the node's leave until the flush has ended, or until this time.
-    leave: Option<(DutyReply, Moment)>,
+    pending_leave: Option<(LifecycleReply, MonoTime)>,
 }
 
 impl Worker {
     fn new(state: Arc<LimitState>, driver: &Arc<Driver>) -> Self {
         let mut worker = Self {
-            news: driver.watch_for_table(&seat_type(), 1_024),
-            has_news: false,
-            next_reading: Moment::ZERO,
-            next_report: limited_keys::INTERVAL,
-            registry: SeatRegistry::default(),
-            seating: Seating::new(clock::entropy()),
+            changes: driver.watch_for_table(&claim_type(), 1_024),
+            has_changes: false,
+            next_read_at: MonoTime::ZERO,
+            next_report_at: limited_keys::PUBLISH_INTERVAL,
+            registry: ClaimRegistry::default(),
+            allocator: ShareAllocator::new(clock::entropy()),
             broker: Broker::new(Arc::clone(&state.escrow)),
-            answers: JoinSet::new(),
+            loan_answers: JoinSet::new(),
             keeper: KeeperProtocol::new(Arc::clone(&state.store)),
             seeded_run: None,
-            replies: JoinSet::new(),
-            duties: driver.participate(),
-            sync: None,
-            leave: None,
+            keeper_replies: JoinSet::new(),
+            lifecycle_requests: driver.participate(),
+            pending_sync: None,
+            pending_leave: None,
             state,
         };
 
-        worker.read_seats(driver);
+        worker.read_claims(driver);
         worker
     }
 
@@ -240,7 +240,7 @@ impl Worker {
     async fn run(mut self) {
         let state = Arc::clone(&self.state);
         while let Some(driver) = state.driver.upgrade() {
-            let next_timeout = self.work(&driver);
+            let next_timeout = self.run_due_work(&driver);
             drop(driver); // a service that waits must not keep the cluster alive
 
             tokio::select! {
@@ -252,20 +252,20 @@ impl Worker {
                     Some(message) => self.answer_keeper(message),
                     None => return,
                 },
-                Some(Ok((pending, replies))) = self.replies.join_next() => {
+                Some(Ok((pending, replies))) = self.keeper_replies.join_next() => {
                     self.keeper.handle_reply(pending, replies, state.now());
                     let round_trip = self.keeper.round_trip().as_micros();
                     state.round_trip.store(round_trip.try_into().unwrap_or(0), Relaxed);
                 }
-                change = poll_fn(|cx| self.news.poll_news(cx)) => match change {
-                    Some(_) => self.has_news = true,
+                change = poll_fn(|cx| self.changes.poll_input(cx)) => match change {
+                    Some(_) => self.has_changes = true,
                     None => return,
                 },
-                Some(Ok((lender, sequence, grants))) = self.answers.join_next() => {
-                    self.broker.settle(lender, sequence, grants, state.now());
+                Some(Ok((lender, sequence, grants))) = self.loan_answers.join_next() => {
+                    self.broker.on_answer(lender, sequence, grants, state.now());
                     state.progress.notify_waiters();
                 }
-                Some((request, reply)) = self.duties.recv() => self.begin_duty(request, reply),
+                Some((request, reply)) = self.lifecycle_requests.recv() => self.on_lifecycle_request(request, reply),
                 () = state.wake.notified() => {}
                 () = sleep_until(state.clock.instant(next_timeout)) => {}
             }
@@ -273,15 +273,15 @@ impl Worker {
     }
 
     /// Does the work that is due, and returns the time at which more is due.
-    fn work(&mut self, driver: &Arc<Driver>) -> Moment {
+    fn run_due_work(&mut self, driver: &Arc<Driver>) -> MonoTime {
         let now = self.state.now();
 
-        if self.reading_due().is_some_and(|deadline| deadline <= now) {
-            self.read_seats(driver);
+        if self.read_deadline().is_some_and(|deadline| deadline <= now) {
+            self.read_claims(driver);
         }
-        if self.next_report <= now {
-            self.next_report = now + limited_keys::INTERVAL;
-            self.report(driver, now);
+        if self.next_report_at <= now {
+            self.next_report_at = now + limited_keys::PUBLISH_INTERVAL;
+            self.sweep_and_report(driver, now);
         }
 
         for requests in self.broker.poll(now) {
@@ -292,40 +292,40 @@ impl Worker {
         }
 
         if self.is_seeded() {
-            self.sync = None;
+            self.pending_sync = None;
         }
-        if let Some((_, deadline)) = &self.leave
+        if let Some((_, deadline)) = &self.pending_leave
             && (*deadline <= now || self.keeper.is_flushed())
         {
-            self.leave = None;
+            self.pending_leave = None;
         }
 
         let timeouts = [
-            self.reading_due(),
+            self.read_deadline(),
             self.broker.next_timeout(),
             self.keeper.next_timeout(),
         ];
         timeouts
             .into_iter()
             .flatten()
-            .fold(self.next_report, Moment::min)
+            .fold(self.next_report_at, MonoTime::min)
     }
 
-    fn begin_duty(&mut self, request: ParticipantDuty, reply: DutyReply) {
+    fn on_lifecycle_request(&mut self, request: LifecycleRequest, reply: LifecycleReply) {
         let now = self.state.now();
 
         // The last reading may be from before the node's start, or before the leave of a peer.
-        self.has_news = true;
-        self.next_reading = now;
+        self.has_changes = true;
+        self.next_read_at = now;
 
         match request {
-            ParticipantDuty::BecomeReady => self.sync = Some(reply),
-            ParticipantDuty::Flush => {
+            LifecycleRequest::BecomeReady => self.pending_sync = Some(reply),
+            LifecycleRequest::Flush => {
                 self.keeper.flush(now);
-                self.leave = Some((reply, now + FLUSH_MAX));
+                self.pending_leave = Some((reply, now + FLUSH_TIMEOUT));
             }
-            ParticipantDuty::Export => _ = reply.send(self.state.store.export(now).encode()),
-            ParticipantDuty::Import(bytes) => {
+            LifecycleRequest::Export => _ = reply.send(self.state.store.export(now).encode()),
+            LifecycleRequest::Import(bytes) => {
                 if let Some(message) = KeeperMessage::decode(&bytes) {
                     self.keeper.answer(None, message, now);
                 }
@@ -333,77 +333,77 @@ impl Worker {
         }
     }
 
-    fn report(&mut self, driver: &Driver, now: Moment) {
+    fn sweep_and_report(&mut self, driver: &Driver, now: MonoTime) {
         let LimitState { escrow, store, .. } = &*self.state;
         escrow.sweep(now);
         store.sweep(now);
         self.keeper.sweep(now);
 
-        let limited = [store.limited(now), escrow.limited(now)].concat();
+        let limited = [store.limited_keys(now), escrow.limited_keys(now)].concat();
         limited_keys::publish(driver, limited);
 
         // No event reports that a path has become indirect, or direct again.
-        self.has_news |= self.keeper.misses_a_peer() || self.registry.candidacy(true).is_remote;
+        self.has_changes |= self.keeper.has_down_peer() || self.registry.candidacy(true).is_remote;
     }
 
     fn run_id(&self) -> Option<RunId> {
-        self.registry.run(self.seating.seat().node)
+        self.registry.run(self.allocator.claim().node)
     }
 
     fn is_seeded(&self) -> bool {
         self.run_id().is_none_or(|run| self.seeded_run == Some(run))
     }
 
-    fn reading_due(&self) -> Option<Moment> {
-        let after_change = self.has_news.then_some(self.next_reading);
+    fn read_deadline(&self) -> Option<MonoTime> {
+        let after_change = self.has_changes.then_some(self.next_read_at);
         let while_seeding = if self.is_seeded() {
             None
         } else {
-            Some(self.next_reading + SEEDING_PAUSE)
+            Some(self.next_read_at + SEEDING_READ_DELAY)
         };
 
         let deadlines = [
             after_change,
             while_seeding,
-            self.seating.next_timeout(),
+            self.allocator.next_timeout(),
             self.registry.next_timeout(),
         ];
         deadlines.into_iter().flatten().min()
     }
 
-    fn read_seats(&mut self, driver: &Driver) {
+    fn read_claims(&mut self, driver: &Driver) {
         let claims = self.registry.read(driver);
         let now = self.state.now();
-        self.has_news = false;
+        self.has_changes = false;
         let members = u32::try_from(claims.members).unwrap_or(u32::MAX);
-        self.next_reading = now + READING_PAUSE * members;
+        self.next_read_at = now + READ_DELAY_PER_NODE * members;
 
-        let allocation = self.seating.update(claims, now);
-        self.broker.set_division(&allocation, now);
-        let has_old_peers = self.registry.has_old_seats();
+        let allocation = self.allocator.update(claims, now);
+        self.broker.set_allocation(&allocation, now);
+        let has_old_peers = self.registry.has_old_peers();
         self.state.has_old_peers.store(has_old_peers, Relaxed);
 
         self.update_candidates(driver, now);
-        if !self.is_seeded() && self.keeper.has_buckets(now) {
+        if !self.is_seeded() && self.keeper.has_received_buckets(now) {
             self.seeded_run = self.run_id();
             self.update_candidates(driver, now);
         }
 
         // The lock stays held during the write, so that no write follows the claim's withdrawal.
         if let Some(_inbox) = &*lock(&self.state.inbox) {
-            let claim = self.seating.seat();
+            let claim = self.allocator.claim();
             let candidacy = self.registry.candidacy(self.is_seeded());
             self.registry.publish(driver, claim, candidacy, now);
         }
 
-        let is_ready = self.seating.is_ready() && self.is_seeded();
+        let is_ready = self.allocator.is_ready() && self.is_seeded();
         self.state.is_ready.send_replace(is_ready);
         self.state.progress.notify_waiters();
     }
 
     /// Gives the keeper protocol the candidates, with this node as it is and not as its record
     /// shows it.
-    fn update_candidates(&mut self, driver: &Driver, now: Moment) {
+    fn update_candidates(&mut self, driver: &Driver, now: MonoTime) {
         let mut candidates = self.registry.candidates().clone();
         let node = driver.node_id();
         let config = driver.config();
@@ -414,7 +414,7 @@ impl Worker {
         };
         let candidacy = self.registry.candidacy(self.is_seeded());
 
-        candidates.is_complete = self.seating.knows_all_seats();
+        candidates.is_complete = self.allocator.knows_all_claims();
         candidates.live.retain(|candidate| candidate.node != node);
         if let Some(run) = local_run {
             candidates.live.push(Candidate {
@@ -443,7 +443,7 @@ impl Worker {
             .iter()
             .find(|candidate| candidate.run == pending.to)
             .map(|candidate| candidate.node.clone());
-        self.replies.spawn(async move {
+        self.keeper_replies.spawn(async move {
             let replies = request_replies(&driver, node, &message, timeout).await;
             (pending, replies)
         });
@@ -473,14 +473,14 @@ impl Worker {
         let now = self.state.now();
         let replies = self.keeper.answer(from, decoded, now);
         message.answer(TokenReply::encode_all(&replies));
-        self.has_news |= !self.is_seeded() && self.keeper.has_buckets(now);
+        self.has_changes |= !self.is_seeded() && self.keeper.has_received_buckets(now);
     }
 
     fn send_loan_requests(&mut self, driver: Arc<Driver>, requests: LoanRequests) {
         self.state.messages.fetch_add(1, Relaxed);
 
-        let node = self.registry.node_of(requests.to).cloned();
-        self.answers.spawn(async move {
+        let node = self.registry.node_id(requests.to).cloned();
+        self.loan_answers.spawn(async move {
             let grants = request_grants(&driver, node, &requests).await;
             (requests.to, requests.sequence, grants.unwrap_or_default())
         });
@@ -503,7 +503,7 @@ impl Worker {
     /// its own.
     fn grant_loans(&mut self, message: &DirectMessage) -> Option<Vec<u8>> {
         let requests: LoanRequests = decoder::from_slice(message.bytes()).ok()?;
-        if self.registry.node_of(requests.from) != Some(message.from()) {
+        if self.registry.node_id(requests.from) != Some(message.from()) {
             return None;
         }
 

@@ -23,7 +23,7 @@ async fn start(nodes: usize, owners: usize) -> (TestCluster, Vec<Limits>) {
 }
 
 /// The number of requests that are allowed out of 200 immediate ones.
-fn allowed_at_once(limits: &Limits, key: &str, rate: Rate) -> usize {
+fn count_allowed(limits: &Limits, key: &str, rate: Rate) -> usize {
     (0..200)
         .filter(|_| limits.check(key, rate).is_allowed())
         .count()
@@ -45,11 +45,11 @@ fn a_node_with_clustering_disabled_has_the_whole_limit_for_each_key_and_rate() {
     let decision = limits.check_cost("a", rate, 0);
     assert_eq!(decision, Decision::Allowed { remaining: 5 });
 
-    assert_eq!(allowed_at_once(&limits, "a", rate), 5);
-    assert_eq!(allowed_at_once(&limits, "a", rate.burst(20)), 20);
+    assert_eq!(count_allowed(&limits, "a", rate), 5);
+    assert_eq!(count_allowed(&limits, "a", rate.burst(20)), 20);
 
     for key in [String::new(), "é".repeat(400), "é".repeat(401)] {
-        assert_eq!(allowed_at_once(&limits, &key, rate), 10);
+        assert_eq!(count_allowed(&limits, &key, rate), 10);
     }
 }
 
@@ -66,7 +66,7 @@ async fn only_nodes_with_limits_own_shares_and_cold_keys_are_reported_in_batches
     assert_eq!(limits[0].stats().cold_keys, 1_000);
     assert_eq!(limits[1].stats().cold_keys, 1_000);
     assert!(limits[0].stats().messages <= 3);
-    assert_eq!(allowed_at_once(&limits[0], "a", rate), 30);
+    assert_eq!(count_allowed(&limits[0], "a", rate), 30);
 
     let owner = fleet[0].node_id();
     fleet[0]
@@ -85,7 +85,7 @@ async fn only_nodes_with_limits_own_shares_and_cold_keys_are_reported_in_batches
 
     limits.pop();
     sleep(Duration::from_secs(3)).await;
-    assert_eq!(allowed_at_once(&limits[0], "b", rate), 60);
+    assert_eq!(count_allowed(&limits[0], "b", rate), 60);
 }
 
 #[tokio::test(start_paused = true)]
@@ -104,19 +104,19 @@ async fn a_dead_nodes_strict_share_stays_reserved_through_restarts_until_it_is_f
     let restarted = Limits::attach(&fleet[1]).unwrap();
     fleet.restart(1).await.unwrap();
     assert!(restarted.wait_ready(Duration::from_secs(30)).await);
-    let allowed = rates.map(|rate| allowed_at_once(&restarted, "a", rate));
+    let allowed = rates.map(|rate| count_allowed(&restarted, "a", rate));
     assert_eq!(allowed, [60, 20]);
 
     fleet[0].forget(&dead).unwrap();
     sleep(Duration::from_secs(3)).await;
-    let allowed = rates.map(|rate| allowed_at_once(&restarted, "b", rate));
+    let allowed = rates.map(|rate| count_allowed(&restarted, "b", rate));
     assert_eq!(allowed, [60, 30]);
 
     fleet[0].stop().await.unwrap();
     sleep(Duration::from_secs(3)).await;
-    let allowed = rates.map(|rate| allowed_at_once(&restarted, "c", rate));
+    let allowed = rates.map(|rate| count_allowed(&restarted, "c", rate));
     assert_eq!(allowed, [60, 60]);
-    let allowed = rates.map(|rate| allowed_at_once(&limits[0], "c", rate));
+    let allowed = rates.map(|rate| count_allowed(&limits[0], "c", rate));
     assert_eq!(allowed, [60, 0]);
 }
 
@@ -158,7 +158,7 @@ async fn any_member_sets_rules_and_sees_the_keys_that_are_limited() {
     let (name, rule) = rules.matching("ip/7").remove(0);
     for limits in &limits {
         let bucket = rule.bucket(&name, "ip/7");
-        assert_eq!(allowed_at_once(limits, &bucket, rule.rate), 20);
+        assert_eq!(count_allowed(limits, &bucket, rule.rate), 20);
     }
     for key in 0..100 {
         let decision = limits[0].check(format!("{key:512}"), Rate::per_hour(0));

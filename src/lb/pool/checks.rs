@@ -31,7 +31,7 @@ pub(super) async fn run(fleet: Fleet, pool: Arc<str>, interval: Duration, probe:
     let plan = PoolChecks {
         names: Names::new(&fleet),
         pool,
-        every: interval,
+        interval,
         probe,
     };
     run_checks(fleet, Arc::new(plan)).await;
@@ -40,16 +40,16 @@ pub(super) async fn run(fleet: Fleet, pool: Arc<str>, interval: Duration, probe:
 struct PoolChecks {
     names: Names,
     pool: Arc<str>,
-    every: Duration,
+    interval: Duration,
     probe: Box<Probe>,
 }
 
 impl CheckPlan for PoolChecks {
-    fn named(&self) -> Vec<String> {
+    fn unlisted_backends(&self) -> Vec<String> {
         Vec::new()
     }
 
-    fn check_of(&self, _: &str, entry: &Backend) -> Option<BackendCheck> {
+    fn check_for(&self, _: &str, entry: &Backend) -> Option<BackendCheck> {
         if !pools_of(entry).any(|pool| pool == &*self.pool) {
             return None;
         }
@@ -58,8 +58,8 @@ impl CheckPlan for PoolChecks {
         Some(BackendCheck {
             address: entry.address.clone()?,
             is_listed: true,
-            every: self.every,
-            first_pause: self.every,
+            interval: self.interval,
+            first_delay: self.interval,
             rise: RISE,
             fall: FALL,
             group: (0, None),
@@ -67,7 +67,7 @@ impl CheckPlan for PoolChecks {
         })
     }
 
-    fn places(&self, _: usize) -> usize {
+    fn max_concurrent_checks(&self, _: usize) -> usize {
         CONCURRENT_MAX
     }
 
@@ -78,14 +78,14 @@ impl CheckPlan for PoolChecks {
         address: SocketAddr,
     ) -> Probing<'a> {
         Box::pin(async move {
-            let result = timeout(self.every, self.ask_program(address)).await;
-            let mut health = result.unwrap_or_else(|_| hung(self.every));
+            let result = timeout(self.interval, self.run_probe(address)).await;
+            let mut health = result.unwrap_or_else(|_| timed_out_and_unreachable(self.interval));
             health.address = Some(address);
 
             if health.status == HealthStatus::Healthy {
-                self.names.note_reached(name, address);
+                self.names.mark_reached(name, address);
             } else {
-                self.names.note_failed(name, &check.address, address);
+                self.names.mark_failed(name, &check.address, address);
             }
             health
         })
@@ -93,14 +93,14 @@ impl CheckPlan for PoolChecks {
 }
 
 impl PoolChecks {
-    async fn ask_program(&self, address: SocketAddr) -> Health {
+    async fn run_probe(&self, address: SocketAddr) -> Health {
         let ProbeResult {
             mut health,
             hides_cause,
         } = (self.probe)(address).await;
 
         // The addresses of an in-memory cluster are not real, so no connection is tried.
-        if hides_cause && core_clock::paused().is_none() {
+        if hides_cause && core_clock::paused_runtime().is_none() {
             let connection = TcpStream::connect(address).await;
             health.is_unreachable = connection.is_err_and(|error| is_unreachable(error.kind()));
         }
@@ -117,11 +117,11 @@ pub(super) struct ProbeResult {
 }
 
 impl ProbeResult {
-    pub(super) fn of<T, E: fmt::Display + 'static>(result: Result<T, E>) -> Self {
+    pub(super) fn from_result<T, E: fmt::Display + 'static>(result: Result<T, E>) -> Self {
         let kind = result.as_ref().err().and_then(|error| io_kind_in(error));
         let hides_cause = result.is_err() && kind.is_none();
 
-        let mut health = Health::of(result);
+        let mut health = Health::from_result(result);
         health.is_unreachable = kind.is_some_and(is_unreachable);
         Self {
             health,
@@ -138,7 +138,7 @@ fn io_kind_in(error: &dyn Any) -> Option<io::ErrorKind> {
     io_kinds(error).find(|kind| *kind != io::ErrorKind::Other)
 }
 
-fn hung(limit: Duration) -> Health {
+fn timed_out_and_unreachable(limit: Duration) -> Health {
     let mut health = Health::timed_out(limit);
     health.is_unreachable = true;
     health

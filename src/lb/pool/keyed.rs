@@ -18,7 +18,7 @@ use crate::util::small_map::SmallMap;
 /// More rings spread the keys more evenly. Each costs four bytes for each backend.
 const RINGS: u32 = 512;
 /// Each interpolation step reduces the distance to a point to about its square root.
-const JUMPS: usize = 2;
+const INTERPOLATION_STEPS: usize = 2;
 
 /// The backends in classes whose weights differ by less than two times, so that a search in each
 /// ends after few points.
@@ -28,14 +28,14 @@ struct WeightClass {
     slots: Vec<Arc<Slot>>,
     /// The slots' hashes, which a search reads without a cache miss for each.
     hashes: Vec<u64>,
-    heaviest: u64,
+    max_weight: u64,
     /// Each ring has the indexes of the slots, in the order of their points.
     rings: Vec<OnceLock<Box<[u32]>>>,
 }
 
 /// A backend, and its distance from a key's point.
 #[derive(Clone, Copy)]
-struct Nearest<'a> {
+struct Candidate<'a> {
     slot: &'a Arc<Slot>,
     distance: u32,
 }
@@ -53,16 +53,16 @@ impl KeyRings {
 
     /// The best of the accepted backends for a key's hash.
     pub(super) fn choose(&self, key: u64, accept: &dyn Fn(&Slot) -> bool) -> Option<&Arc<Slot>> {
-        let (ring, point) = place_of(key);
+        let (ring, point) = locate_key(key);
 
-        let mut best = None::<Nearest<'_>>;
+        let mut best = None::<Candidate<'_>>;
         for class in &self.0 {
-            for (slot, distance) in class.around(ring, point) {
-                if best.is_some_and(|best| best.beats(distance, class.heaviest)) {
+            for (slot, distance) in class.by_distance(ring, point) {
+                if best.is_some_and(|best| best.beats(distance, class.max_weight)) {
                     break;
                 }
 
-                let candidate = Nearest { slot, distance };
+                let candidate = Candidate { slot, distance };
                 if best.is_none_or(|best| candidate.replaces(best)) && accept(slot) {
                     best = Some(candidate);
                 }
@@ -73,7 +73,7 @@ impl KeyRings {
     }
 }
 
-impl Nearest<'_> {
+impl Candidate<'_> {
     /// Whether this candidate is strictly better than a backend with this distance and weight.
     fn beats(self, distance: u32, weight: u64) -> bool {
         if self.slot.weight == weight {
@@ -82,8 +82,8 @@ impl Nearest<'_> {
 
         // Whole units are compared, so that the last bit of a platform's logarithm hardly ever
         // decides.
-        let own_score = u128::from(height(self.distance)) * u128::from(weight);
-        let other_score = u128::from(height(distance)) * u128::from(self.slot.weight);
+        let own_score = u128::from(exponential_distance(self.distance)) * u128::from(weight);
+        let other_score = u128::from(exponential_distance(distance)) * u128::from(self.slot.weight);
         own_score < other_score
     }
 
@@ -102,15 +102,15 @@ impl WeightClass {
     fn new(slots: Vec<Arc<Slot>>) -> Self {
         Self {
             hashes: slots.iter().map(|slot| slot.hash).collect(),
-            heaviest: slots.iter().map(|slot| slot.weight).max().unwrap_or(0),
+            max_weight: slots.iter().map(|slot| slot.weight).max().unwrap_or(0),
             rings: (0..RINGS).map(|_| OnceLock::new()).collect(),
             slots,
         }
     }
 
     /// The backends by their distance from a point of a ring, in either direction.
-    fn around(&self, ring: u32, point: u32) -> impl Iterator<Item = (&Arc<Slot>, u32)> {
-        let order = self.rings[ring as usize].get_or_init(|| self.sorted(ring));
+    fn by_distance(&self, ring: u32, point: u32) -> impl Iterator<Item = (&Arc<Slot>, u32)> {
+        let order = self.rings[ring as usize].get_or_init(|| self.sorted_ring(ring));
         let point_at = move |position: usize| point_of(self.hashes[order[position] as usize], ring);
 
         // Two cursors move away from the point in opposite directions, and wrap around.
@@ -134,7 +134,7 @@ impl WeightClass {
         })
     }
 
-    fn sorted(&self, ring: u32) -> Box<[u32]> {
+    fn sorted_ring(&self, ring: u32) -> Box<[u32]> {
         let points = self.hashes.iter().map(|hash| point_of(*hash, ring));
         let mut points: Vec<_> = points.zip(0..).collect();
         points.sort_unstable_by_key(|(point, _)| *point);
@@ -148,7 +148,7 @@ fn search(len: usize, point: u32, point_at: impl Fn(usize) -> u32) -> usize {
     let expected_position = |point: u32| ((u64::from(point) * len as u64) >> 32) as usize;
 
     let mut position = expected_position(point);
-    for _ in 0..JUMPS {
+    for _ in 0..INTERPOLATION_STEPS {
         let actual_point = point_at(position);
         position = (position + expected_position(point))
             .saturating_sub(expected_position(actual_point))
@@ -167,7 +167,7 @@ fn search(len: usize, point: u32, point_at: impl Fn(usize) -> u32) -> usize {
 
 /// The ring and the point of a key's hash.
 #[expect(clippy::cast_possible_truncation, reason = "the halves of the hash")]
-const fn place_of(key: u64) -> (u32, u32) {
+const fn locate_key(key: u64) -> (u32, u32) {
     (key as u32 % RINGS, (key >> 32) as u32)
 }
 
@@ -185,7 +185,7 @@ fn point_of(backend_hash: u64, ring: u32) -> u32 {
     clippy::cast_sign_loss,
     reason = "rounds a positive number, and saturates"
 )]
-fn height(distance: u32) -> u64 {
+fn exponential_distance(distance: u32) -> u64 {
     let half_ring = f64::from(1_u32 << 31);
     let exponential = -(1.0 - f64::from(distance) / half_ring).ln();
     (exponential * half_ring * 4.0).round() as u64
@@ -226,13 +226,13 @@ mod tests {
 
     /// Finds the name of the best accepted backend by comparing all of them.
     fn scan(slots: &[Arc<Slot>], key: u64, accept: impl Fn(&Slot) -> bool) -> Option<&str> {
-        let (ring, point) = place_of(key);
+        let (ring, point) = locate_key(key);
 
         let mut best = None;
         for slot in slots.iter().filter(|slot| accept(slot)) {
             let ahead = point_of(slot.hash, ring).wrapping_sub(point);
             let distance = ahead.min(ahead.wrapping_neg());
-            let candidate = Nearest { slot, distance };
+            let candidate = Candidate { slot, distance };
             if best.is_none_or(|best| candidate.replaces(best)) {
                 best = Some(candidate);
             }

@@ -10,23 +10,23 @@
 //! | keep a session or a cache key on one backend | [`Pool::pick_by`] |
 //! | check the backends' health | [`Pool::check_every`] |
 
-// `roster` stores a pool's backends, `weighted` and `keyed` choose among them, and `slot` counts a
-// request. `checks` runs health checks. `service` does all of it for tower.
+// `backend_set` stores a pool's backends, `weighted` and `keyed` choose among them, and `slot`
+// counts a request. `checks` runs health checks. `service` does all of it for tower.
 
+pub(super) mod backend_set;
 mod checks;
-mod error_chain;
 #[cfg(feature = "tower")]
-mod kept_clients;
+mod client_cache;
+mod consecutive_successes;
+mod error_chain;
 mod keyed;
 mod no_backend;
 mod outliers;
-pub(super) mod roster;
 #[cfg(feature = "tower")]
 mod service;
-#[cfg(feature = "tower")]
-mod silence;
 pub(super) mod slot;
-mod success_run;
+#[cfg(feature = "tower")]
+mod unresponsive;
 mod upstream;
 mod weighted;
 
@@ -40,15 +40,15 @@ pub use self::service::{Http2Client, PoolBody, PoolClient, RequestBody, Upstream
 #[doc(hidden)]
 pub use self::service::{PoolFuture, PoolLayer, PoolService};
 use self::{
+    backend_set::{BackendSet, PickScope},
     checks::Probe,
-    roster::{PickScope, PoolRoster},
 };
 pub use self::{no_backend::NoBackend, slot::Picked, upstream::Upstream};
 use super::{Backend, Fleet};
-use crate::{Error, types::members::owner_hash, util::shown};
+use crate::{Error, types::members::owner_hash, util::display};
 
 /// The interval at which `wait_ready` tests its condition.
-const POLL: Duration = Duration::from_millis(10);
+const READY_POLL_INTERVAL: Duration = Duration::from_millis(10);
 
 impl Fleet {
     /// Returns the pool of this name in the shared list. The pool `""` has the backends that name
@@ -60,7 +60,7 @@ impl Fleet {
     #[must_use]
     pub fn pool(&self, name: impl AsRef<str>) -> Pool {
         Pool {
-            roster: self.roster(name.as_ref()),
+            backend_set: self.backend_set(name.as_ref()),
             fleet: self.clone(),
             scope: PickScope::AllZones,
         }
@@ -119,7 +119,7 @@ impl Fleet {
 #[derive(Clone)]
 pub struct Pool {
     fleet: Fleet,
-    roster: Arc<PoolRoster>,
+    backend_set: Arc<BackendSet>,
     scope: PickScope,
 }
 
@@ -149,8 +149,8 @@ impl Pool {
         self.fleet.keep_resolving();
 
         let ready = async {
-            while !self.fleet.is_synced() || self.roster.awaits_lookup() {
-                sleep(POLL).await;
+            while !self.fleet.is_synced() || self.backend_set.has_pending_lookup() {
+                sleep(READY_POLL_INTERVAL).await;
             }
         };
         timeout(limit, ready)
@@ -165,7 +165,7 @@ impl Pool {
             "start the node, and check that its seeds answer; with persist-state it can start while they are down"
         };
 
-        let pool = shown::quoted(self.roster.name());
+        let pool = display::quoted(self.backend_set.name());
         Error::Timeout {
             what: format!("the first sync of pool {pool}"),
             limit,
@@ -179,7 +179,7 @@ impl Pool {
     /// # Errors
     /// [`NoBackend`], immediately, if no backend is ready.
     pub fn pick(&self) -> Result<Picked, NoBackend> {
-        self.roster.pick(self.scope, None, &|_| true)
+        self.backend_set.pick(self.scope, None, &|_| true)
     }
 
     /// Like [`pick`](Self::pick), but chooses by a key and not by load. This suits caches and
@@ -197,7 +197,7 @@ impl Pool {
     /// [`NoBackend`], immediately, if no backend is ready.
     pub fn pick_by(&self, key: impl AsRef<[u8]>) -> Result<Picked, NoBackend> {
         let key_hash = owner_hash(key.as_ref());
-        self.roster.pick(self.scope, Some(key_hash), &|_| true)
+        self.backend_set.pick(self.scope, Some(key_hash), &|_| true)
     }
 
     /// Whether the pool has a ready backend, not counting failing ones that only the floor keeps in
@@ -205,7 +205,7 @@ impl Pool {
     /// node's circuits count here; errors that a client can provoke do not.
     #[must_use]
     pub fn has_working(&self) -> bool {
-        self.roster.has_working()
+        self.backend_set.has_working()
     }
 
     /// Like [`pick`](Self::pick), but chooses only among the backends for whose name and entry
@@ -224,7 +224,7 @@ impl Pool {
     /// # }
     /// ```
     pub fn pick_where(&self, accept: impl Fn(&str, &Backend) -> bool) -> Result<Picked, NoBackend> {
-        self.roster.pick(self.scope, None, &|slot| {
+        self.backend_set.pick(self.scope, None, &|slot| {
             accept(slot.name(), slot.upstream.entry())
         })
     }
@@ -268,10 +268,10 @@ impl Pool {
     {
         let probe: Box<Probe> = Box::new(move |address| {
             let check_future = check(address);
-            Box::pin(async move { checks::ProbeResult::of(check_future.await) })
+            Box::pin(async move { checks::ProbeResult::from_result(check_future.await) })
         });
 
-        let pool = Arc::clone(self.roster.name());
+        let pool = Arc::clone(self.backend_set.name());
         checks::run(self.fleet.clone(), pool, interval, probe)
     }
 }
@@ -279,7 +279,7 @@ impl Pool {
 impl fmt::Debug for Pool {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         f.debug_struct("Pool")
-            .field("name", self.roster.name())
+            .field("name", self.backend_set.name())
             .field("scope", &self.scope)
             .finish_non_exhaustive()
     }

@@ -2,11 +2,11 @@
 
 use std::{fmt, sync::Arc};
 
-use crate::util::shown;
+use crate::util::display;
 
 /// The numbers of a pool's backends that are ready, or excluded for each reason.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
-pub(super) struct Headcount {
+pub(super) struct StatusCounts {
     pub(super) ready: usize,
     pub(super) drained: usize,
     pub(super) disabled: usize,
@@ -35,8 +35,8 @@ pub struct NoBackend {
 }
 
 impl NoBackend {
-    pub(super) fn new(pool: &Arc<str>, counts: Headcount) -> Self {
-        let Headcount {
+    pub(super) fn new(pool: &Arc<str>, counts: StatusCounts) -> Self {
+        let StatusCounts {
             ready,
             drained,
             disabled,
@@ -70,7 +70,7 @@ impl fmt::Display for NoBackend {
             .map(|(count, reason)| format!("{count} {reason}"))
             .collect();
 
-        let pool = shown::quoted(&self.pool);
+        let pool = display::quoted(&self.pool);
         if reasons.is_empty() {
             return write!(
                 f,

@@ -7,8 +7,8 @@
 use std::sync::Mutex;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering::Relaxed};
 
-use super::{slot::Slot, weighted::Weighted};
-use crate::lb::error_streak::{Streak, revision};
+use super::{slot::Slot, weighted::WeightedSet};
+use crate::lb::consecutive_errors::{ConsecutiveErrors, revision};
 
 /// A count of a pool's failing backends. A pick that needs it refreshes it after a change, and
 /// other picks use the old one meanwhile.
@@ -16,12 +16,12 @@ use crate::lb::error_streak::{Streak, revision};
 pub(super) struct Outliers {
     revision: AtomicU64,
     /// Failing backends from this rank on stay in use; 0 if none does.
-    first_kept: AtomicU64,
+    first_retained_rank: AtomicU64,
     /// Some backend is not failing.
     has_working: AtomicBool,
     /// The weight of the ejected backends in this node's zone.
-    near_weight: AtomicU64,
-    counting: Mutex<()>,
+    ejected_local_weight: AtomicU64,
+    recount_lock: Mutex<()>,
 }
 
 /// A snapshot is copied in order to change it, so the copy counts again.
@@ -33,45 +33,45 @@ impl Clone for Outliers {
 
 impl Outliers {
     #[inline]
-    pub(super) fn renew(&self, all: &Weighted, local: &Weighted) {
+    pub(super) fn refresh(&self, all: &WeightedSet, local: &WeightedSet) {
         let revision = revision();
         if self.revision.load(Relaxed) != revision {
-            self.count(all, local, revision);
+            self.recount(all, local, revision);
         }
     }
 
     #[cold]
-    fn count(&self, all: &Weighted, local: &Weighted, revision: u64) {
-        let Ok(_guard) = self.counting.try_lock() else {
+    fn recount(&self, all: &WeightedSet, local: &WeightedSet, revision: u64) {
+        let Ok(_guard) = self.recount_lock.try_lock() else {
             return;
         };
 
         let working_count = all
             .slots()
-            .filter(|slot| !slot.count.streak.is_failing_for(None))
+            .filter(|slot| !slot.count.consecutive_errors.is_failing_for(None))
             .count();
         self.has_working.store(working_count > 0, Relaxed);
 
-        let rank = first_kept(all, working_count).unwrap_or(0);
-        self.first_kept.store(rank, Relaxed);
+        let rank = first_retained_rank(all, working_count).unwrap_or(0);
+        self.first_retained_rank.store(rank, Relaxed);
 
-        let ejected = local.slots().filter(|slot| self.is_set_aside(slot, None));
+        let ejected = local.slots().filter(|slot| self.is_ejected(slot, None));
         let ejected_weight = ejected.map(|slot| slot.weight).sum();
-        self.near_weight.store(ejected_weight, Relaxed);
+        self.ejected_local_weight.store(ejected_weight, Relaxed);
 
         self.revision.store(revision, Relaxed);
     }
 
-    pub(super) fn is_set_aside(&self, slot: &Slot, key: Option<u64>) -> bool {
-        let errors = &slot.count.streak;
-        let first_retained_rank = self.first_kept.load(Relaxed);
+    pub(super) fn is_ejected(&self, slot: &Slot, key: Option<u64>) -> bool {
+        let errors = &slot.count.consecutive_errors;
+        let first_retained_rank = self.first_retained_rank.load(Relaxed);
         let is_within_cap = first_retained_rank == 0 || errors.rank() < first_retained_rank;
-        let is_proven = errors.is_proven() && self.has_working.load(Relaxed);
+        let is_proven = errors.is_proven_faulty() && self.has_working.load(Relaxed);
         errors.is_failing_for(key) && (is_within_cap || is_proven)
     }
 
-    pub(super) fn near_weight(&self) -> u64 {
-        self.near_weight.load(Relaxed)
+    pub(super) fn ejected_local_weight(&self) -> u64 {
+        self.ejected_local_weight.load(Relaxed)
     }
 }
 
@@ -79,7 +79,7 @@ impl Outliers {
 ///
 /// The backends that failed first stay ejected, so that a client cannot bring a broken one back. If
 /// all fail, none is an outlier.
-fn first_kept(all: &Weighted, working_count: usize) -> Option<u64> {
+fn first_retained_rank(all: &WeightedSet, working_count: usize) -> Option<u64> {
     if capped_ranks(all, working_count).count() <= working_count {
         return None;
     }
@@ -93,12 +93,12 @@ fn first_kept(all: &Weighted, working_count: usize) -> Option<u64> {
 }
 
 /// The ranks of the failing backends to which the cap applies.
-fn capped_ranks(all: &Weighted, working_count: usize) -> impl Iterator<Item = u64> {
+fn capped_ranks(all: &WeightedSet, working_count: usize) -> impl Iterator<Item = u64> {
     all.slots()
-        .map(|slot| &slot.count.streak)
+        .map(|slot| &slot.count.consecutive_errors)
         .filter(move |errors| {
-            let is_proven = errors.is_proven() && working_count > 0;
+            let is_proven = errors.is_proven_faulty() && working_count > 0;
             errors.is_failing_for(None) && errors.rank() > 0 && !is_proven
         })
-        .map(Streak::rank)
+        .map(ConsecutiveErrors::rank)
 }

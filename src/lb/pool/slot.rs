@@ -7,9 +7,9 @@ use std::{fmt, net::SocketAddr, num::NonZero};
 use tokio::sync::watch;
 
 #[cfg(feature = "tower")]
-use super::kept_clients::KeptClients;
-use super::{success_run::SuccessRun, upstream::Upstream};
-use crate::lb::{Backend, drain::Count, error_streak::Blame};
+use super::client_cache::ClientCache;
+use super::{consecutive_successes::ConsecutiveSuccesses, upstream::Upstream};
+use crate::lb::{Backend, consecutive_errors::ErrorOrigin, drain::TargetCounter};
 use crate::types::{error::OneLine, members::owner_hash};
 
 /// The end of a request that must be reported to the fleet.
@@ -21,17 +21,17 @@ pub(in crate::lb) enum RequestEnd {
     Unreachable(SocketAddr),
 }
 
-pub(in crate::lb) type EndReporter = dyn Fn(&Count, RequestEnd) + Send + Sync;
+pub(in crate::lb) type EndReporter = dyn Fn(&TargetCounter, RequestEnd) + Send + Sync;
 
 /// A backend with one entry and address. Any change closes the slot permanently, and the backend
 /// set creates a new one.
 #[repr(C)] // keeps the first two fields, which every pick reads, beside the `Arc`'s count
 pub(super) struct Slot {
-    pub(super) count: Arc<Count>,
+    pub(super) count: Arc<TargetCounter>,
     is_open: AtomicBool,
     /// The backend fails its checks, and only the floor keeps it in use.
-    pub(super) is_spared: bool,
-    pub(super) pool_successes: Arc<SuccessRun>,
+    pub(super) is_kept_by_floor: bool,
+    pub(super) pool_successes: Arc<ConsecutiveSuccesses>,
     pub(super) weight: u64,
     /// The hash of the backend's name, which determines its points on the rings of keys.
     pub(super) hash: u64,
@@ -39,7 +39,7 @@ pub(super) struct Slot {
     /// Becomes true when an order takes the backend out of the pool. The channel outlives the slot.
     pub(super) is_ordered_out: watch::Sender<bool>,
     #[cfg(feature = "tower")]
-    pub(super) clients: Arc<KeptClients>,
+    pub(super) clients: Arc<ClientCache>,
     /// The address as a URI has it; `None` if no URI can.
     #[cfg(feature = "tower")]
     authority: Option<http::uri::Authority>,
@@ -50,14 +50,14 @@ impl Slot {
     pub(super) fn new(
         entry: Arc<Backend>,
         address: SocketAddr,
-        count: Arc<Count>,
+        count: Arc<TargetCounter>,
         reporter: Arc<EndReporter>,
     ) -> Self {
         Self {
             weight: weight_of(&entry),
             hash: owner_hash(count.target.as_bytes()),
             upstream: Upstream::new(Arc::clone(&count.target), address, entry),
-            is_spared: false,
+            is_kept_by_floor: false,
             pool_successes: Arc::default(),
             is_ordered_out: watch::Sender::default(),
             #[cfg(feature = "tower")]
@@ -163,20 +163,20 @@ impl Picked {
 
     /// Reports that the request succeeded.
     pub fn succeeded(&self) {
-        let has_recovered = self.slot.count.streak.note_success();
+        let has_recovered = self.slot.count.consecutive_errors.on_success();
         if has_recovered {
-            self.log_return();
+            self.log_recovery();
         }
 
-        self.slot.pool_successes.extend();
-        self.slot.count.failures.note_success();
+        self.slot.pool_successes.increment();
+        self.slot.count.failures.track_success();
     }
 
     /// Reports that the request ended in an error, such as a 5xx status, a reset or a time-out.
     /// This opens no circuit, because a client can provoke it. Errors in a row
     /// [set the backend aside](super::Pool). If the client has merely gone away, report nothing.
     pub fn erred(&self) {
-        self.erred_with(&"the program has reported an error");
+        self.report_error(&"the program has reported an error");
     }
 
     /// Reports that no connection could be made: it was refused, had no route or timed out. If that
@@ -184,42 +184,42 @@ impl Picked {
     /// for [`FleetRules::open_for`](crate::lb::FleetRules::open_for). If its host name has another
     /// address, the pool tries that address first.
     pub fn unreachable(&self) {
-        self.unreachable_with(&"no connection could be made");
+        self.report_unreachable(&"no connection could be made");
     }
 
-    pub(super) fn erred_with(&self, error: &dyn fmt::Display) {
-        self.note_error(self.blame_of_request(), error);
-        self.slot.count.failures.note_success(); // it has accepted the connection
+    pub(super) fn report_error(&self, error: &dyn fmt::Display) {
+        self.count_head_error(self.request_as_origin(), error);
+        self.slot.count.failures.track_success(); // it has accepted the connection
     }
 
-    pub(super) fn unreachable_with(&self, error: &dyn fmt::Display) {
-        self.note_error(Blame::Backend, error);
+    pub(super) fn report_unreachable(&self, error: &dyn fmt::Display) {
+        self.count_head_error(ErrorOrigin::Backend, error);
         let end = RequestEnd::Unreachable(self.address());
         (self.slot.reporter)(&self.slot.count, end);
     }
 
-    pub(super) fn blame_of_request(&self) -> Blame {
-        Blame::Request(self.key.map(NonZero::get))
+    pub(super) fn request_as_origin(&self) -> ErrorOrigin {
+        ErrorOrigin::Request(self.key.map(NonZero::get))
     }
 
     /// Counts an error before the response body. This does not affect the backend's circuit either
     /// way.
-    pub(super) fn note_error(&self, origin: Blame, error: &dyn fmt::Display) {
+    pub(super) fn count_head_error(&self, origin: ErrorOrigin, error: &dyn fmt::Display) {
         #[cfg(feature = "tower")]
-        self.slot.count.streak.on_failed_head();
+        self.slot.count.consecutive_errors.on_failed_head();
         self.count_error(origin, error);
     }
 
     /// Counts an error, wherever in the response it was.
-    pub(super) fn count_error(&self, origin: Blame, error: &dyn fmt::Display) {
-        let errors = &self.slot.count.streak;
+    pub(super) fn count_error(&self, origin: ErrorOrigin, error: &dyn fmt::Display) {
+        let errors = &self.slot.count.consecutive_errors;
         if !errors.is_failing() {
-            self.slot.pool_successes.end();
-        } else if self.slot.pool_successes.is_long() {
-            errors.note_lone_error(origin);
+            self.slot.pool_successes.reset();
+        } else if self.slot.pool_successes.has_enough() {
+            errors.on_attributed_error(origin);
         }
 
-        let reaches_limit = errors.note_error(origin);
+        let reaches_limit = errors.on_error(origin);
         if reaches_limit && errors.take_warning() {
             tracing::warn!(
                 backend = self.name(),
@@ -230,7 +230,7 @@ impl Picked {
         }
     }
 
-    fn log_return(&self) {
+    fn log_recovery(&self) {
         tracing::debug!(
             backend = self.name(),
             "a request has succeeded; the backend gets its share again"

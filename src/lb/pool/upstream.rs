@@ -7,10 +7,10 @@ use crate::lb::Backend;
 /// A backend as a [`Pool`](super::Pool) has chosen it. Unlike a [`Picked`](super::Picked), it does
 /// not count as an open request. Clones are cheap.
 #[derive(Clone, Debug)]
-pub struct Upstream(Arc<Described>);
+pub struct Upstream(Arc<UpstreamInner>);
 
 #[derive(Debug)]
-struct Described {
+struct UpstreamInner {
     name: Arc<str>,
     address: SocketAddr,
     entry: Arc<Backend>,
@@ -18,7 +18,7 @@ struct Described {
 
 impl Upstream {
     pub(super) fn new(name: Arc<str>, address: SocketAddr, entry: Arc<Backend>) -> Self {
-        Self(Arc::new(Described {
+        Self(Arc::new(UpstreamInner {
             name,
             address,
             entry,
@@ -46,7 +46,7 @@ impl Upstream {
 
 impl fmt::Display for Upstream {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        let name = crate::util::shown::bare(self.name());
+        let name = crate::util::display::escaped(self.name());
         write!(f, "{name} at {}", self.address())
     }
 }

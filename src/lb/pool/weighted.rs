@@ -8,15 +8,15 @@
 use std::sync::{Arc, OnceLock, atomic::Ordering::Relaxed};
 
 use super::{keyed::KeyRings, slot::Slot};
-use crate::lb::drain::Count;
+use crate::lb::drain::TargetCounter;
 
 /// About the square root of a large pool, which makes a change cheapest.
 const CHUNK_LEN: usize = 128;
 /// The number of draws that a filter may refuse before it is applied to all backends.
-const DRAWS: usize = 4;
+const DRAWS_MAX: usize = 4;
 
 #[derive(Clone, Default)]
-pub(super) struct Weighted {
+pub(super) struct WeightedSet {
     chunks: Vec<Arc<Chunk>>,
     /// The weight of each chunk and of all before it.
     sums: Vec<u64>,
@@ -29,7 +29,7 @@ struct Chunk {
     slots: Vec<Arc<Slot>>,
     /// The slots' counters. In a large pool each pointer is a cache miss, and this way a counter
     /// need not wait for its slot.
-    counts: Vec<Arc<Count>>,
+    counts: Vec<Arc<TargetCounter>>,
     /// The weight of each slot and of all before it.
     sums: Vec<u64>,
 }
@@ -42,15 +42,15 @@ impl Chunk {
 
 /// A backend, and its range.
 #[derive(Clone, Copy)]
-struct Drawn<'a> {
+struct DrawnBackend<'a> {
     slot: &'a Arc<Slot>,
-    count: &'a Count,
+    count: &'a TargetCounter,
     start: u64,
     weight: u64,
 }
 
-impl<'a> Drawn<'a> {
-    fn open(self) -> u64 {
+impl<'a> DrawnBackend<'a> {
+    fn open_requests(self) -> u64 {
         self.count.open.load(Relaxed)
     }
 
@@ -66,14 +66,14 @@ impl<'a> Drawn<'a> {
 
         // Read first, so that in a large pool the cache misses of both slots overlap with those of
         // the counters.
-        let is_as_healthy = second.slot.is_spared <= self.slot.is_spared;
+        let is_as_healthy = second.slot.is_kept_by_floor <= self.slot.is_kept_by_floor;
 
         // Each load is multiplied by the other's weight, which avoids a division.
-        let second_load = (second.open() + 1).saturating_mul(self.weight);
-        let first_load = (self.open() + 1).saturating_mul(second.weight);
+        let second_load = (second.open_requests() + 1).saturating_mul(self.weight);
+        let first_load = (self.open_requests() + 1).saturating_mul(second.weight);
 
-        let is_better = is_as_healthy && self.open() > 0 && second_load < first_load;
-        if is_better && !second.count.streak.has_erred() {
+        let is_better = is_as_healthy && self.open_requests() > 0 && second_load < first_load;
+        if is_better && !second.count.consecutive_errors.has_errors() {
             second.slot
         } else {
             self.slot
@@ -81,8 +81,8 @@ impl<'a> Drawn<'a> {
     }
 }
 
-impl Weighted {
-    pub(super) fn total(&self) -> u64 {
+impl WeightedSet {
+    pub(super) fn total_weight(&self) -> u64 {
         self.sums.last().copied().unwrap_or(0)
     }
 
@@ -102,8 +102,12 @@ impl Weighted {
             return Some(chosen);
         }
 
-        let requests_per_draw = self.total() / chosen.weight;
-        if chosen.count.streak.take_trial(requests_per_draw) {
+        let requests_per_draw = self.total_weight() / chosen.weight;
+        if chosen
+            .count
+            .consecutive_errors
+            .take_trial(requests_per_draw)
+        {
             return Some(chosen);
         }
 
@@ -116,7 +120,7 @@ impl Weighted {
         key: Option<u64>,
         accept: &impl Fn(&Slot) -> bool,
     ) -> Option<&Arc<Slot>> {
-        if self.total() == 0 {
+        if self.total_weight() == 0 {
             return None;
         }
 
@@ -131,12 +135,12 @@ impl Weighted {
     /// Draws two different backends that are accepted, and returns the first unless the second is
     /// better.
     fn draw(&self, accept: &impl Fn(&Slot) -> bool) -> Option<&Arc<Slot>> {
-        let total = self.total();
-        let mut draws = (0..DRAWS).map(|_| self.at(fastrand::u64(..total)));
+        let total = self.total_weight();
+        let mut draws = (0..DRAWS_MAX).map(|_| self.backend_at(fastrand::u64(..total)));
         let Some(first) = draws.find(|drawn| accept(drawn.slot)) else {
             return self.choose_among_all(accept);
         };
-        if first.open() == 0 {
+        if first.open_requests() == 0 {
             return Some(first.slot);
         }
 
@@ -147,29 +151,29 @@ impl Weighted {
             return Some(first.slot);
         }
 
-        let second = (0..DRAWS)
+        let second = (0..DRAWS_MAX)
             .map(|_| self.draw_other(first))
             .find(|drawn| accept(drawn.slot));
         Some(first.or_better(second))
     }
 
     /// Draws among all backends but one, by skipping its range.
-    fn draw_other(&self, first: Drawn<'_>) -> Drawn<'_> {
-        let mut point = fastrand::u64(..self.total() - first.weight);
+    fn draw_other(&self, first: DrawnBackend<'_>) -> DrawnBackend<'_> {
+        let mut point = fastrand::u64(..self.total_weight() - first.weight);
         if point >= first.start {
             point += first.weight;
         }
-        self.at(point)
+        self.backend_at(point)
     }
 
     /// The backend whose range contains `point`, which must be below the total weight.
-    fn at(&self, point: u64) -> Drawn<'_> {
-        let (chunk_index, chunk_start) = find(&self.sums, point);
+    fn backend_at(&self, point: u64) -> DrawnBackend<'_> {
+        let (chunk_index, chunk_start) = find_range(&self.sums, point);
         let chunk = &self.chunks[chunk_index];
-        let (index, start) = find(&chunk.sums, point - chunk_start);
+        let (index, start) = find_range(&chunk.sums, point - chunk_start);
         let weight = chunk.sums[index] - start;
 
-        Drawn {
+        DrawnBackend {
             slot: &chunk.slots[index],
             count: &chunk.counts[index],
             start: chunk_start + start,
@@ -180,12 +184,12 @@ impl Weighted {
     /// Draws in one pass: the two lowest of these keys are two draws by weight (Efraimidis and
     /// Spirakis, 2006).
     fn choose_among_all(&self, accept: &impl Fn(&Slot) -> bool) -> Option<&Arc<Slot>> {
-        let mut first: Option<(f64, Drawn<'_>)> = None;
+        let mut first: Option<(f64, DrawnBackend<'_>)> = None;
         let mut second = None;
         let mut start = 0;
 
         for slot in self.slots() {
-            let drawn = Drawn {
+            let drawn = DrawnBackend {
                 slot,
                 count: &slot.count,
                 start,
@@ -221,17 +225,17 @@ impl Weighted {
             self.chunks.push(Arc::default());
         }
 
-        self.change(chunk_index, |slots| slots.push(Arc::clone(slot)));
+        self.edit_chunk(chunk_index, |slots| slots.push(Arc::clone(slot)));
         chunk_index
     }
 
     pub(super) fn remove(&mut self, chunk_index: usize, slot: &Arc<Slot>) {
-        self.change(chunk_index, |slots| {
+        self.edit_chunk(chunk_index, |slots| {
             slots.retain(|other| !Arc::ptr_eq(other, slot));
         });
     }
 
-    fn change(&mut self, chunk_index: usize, edit: impl FnOnce(&mut Vec<Arc<Slot>>)) {
+    fn edit_chunk(&mut self, chunk_index: usize, edit: impl FnOnce(&mut Vec<Arc<Slot>>)) {
         self.rings.take();
 
         let mut slots = self.chunks[chunk_index].slots.clone();
@@ -258,7 +262,7 @@ impl Weighted {
 }
 
 /// The index of the range that contains `point`, and its start.
-fn find(sums: &[u64], point: u64) -> (usize, u64) {
+fn find_range(sums: &[u64], point: u64) -> (usize, u64) {
     let start_of = |index: usize| index.checked_sub(1).map_or(0, |before| sums[before]);
 
     // If the weights are equal, a division makes the search unnecessary.
@@ -312,7 +316,7 @@ pub(super) mod tests {
         let changes = proptest::collection::vec((0_usize..400, 0_u32..4), 0..900);
         proptest!(crate::dev::cases::proptest(16), |(changes in changes)| {
             let program = ProgramLoad::default();
-            let mut set = Weighted::default();
+            let mut set = WeightedSet::default();
             let mut members = BTreeMap::new();
             for (number, weight) in changes {
                 if let Some((chunk_index, slot)) = members.remove(&number) {
@@ -326,8 +330,8 @@ pub(super) mod tests {
             }
 
             let mut points = BTreeMap::new();
-            for point in 0..set.total() {
-                let drawn = set.at(point);
+            for point in 0..set.total_weight() {
+                let drawn = set.backend_at(point);
                 let range = drawn.start..drawn.start + drawn.slot.weight;
                 prop_assert!(range.contains(&point));
 
@@ -346,7 +350,7 @@ pub(super) mod tests {
     #[test]
     fn a_change_of_a_large_pool_copies_one_chunk() {
         let program = ProgramLoad::default();
-        let mut set = Weighted::default();
+        let mut set = WeightedSet::default();
         for number in 0..1_000 {
             set.insert(&slot(&program, number, u32::MAX));
         }

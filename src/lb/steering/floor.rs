@@ -7,7 +7,7 @@ use serde::{Deserialize, Deserializer, Serialize, Serializer, de};
 
 use super::PoolMargin;
 use crate::lb::validate;
-use crate::{Error, util::shown};
+use crate::{Error, util::display};
 
 /// A floor: the smallest part of a pool that must keep taking requests. As a string it is a number
 /// or a share: `2`, `50%`.
@@ -48,12 +48,12 @@ impl MinReady {
         by_percent.max(self.count).min(size)
     }
 
-    pub(super) fn is_on(self) -> bool {
+    pub(super) fn is_enabled(self) -> bool {
         self.of(1) > 0
     }
 }
 
-const FORMS: &str = "a number of backends such as 2, or a share such as \"50%\"";
+const EXPECTED_FORMS: &str = "a number of backends such as 2, or a share such as \"50%\"";
 
 impl FromStr for MinReady {
     type Err = Error;
@@ -68,8 +68,8 @@ impl FromStr for MinReady {
         };
 
         parsed.ok_or_else(|| {
-            let remedy = format!("use {FORMS}");
-            validate::refused("min-ready", shown::quoted(text), &remedy)
+            let remedy = format!("use {EXPECTED_FORMS}");
+            validate::invalid_argument("min-ready", display::quoted(text), &remedy)
         })
     }
 }
@@ -85,13 +85,13 @@ impl Serialize for MinReady {
 
 impl<'de> Deserialize<'de> for MinReady {
     fn deserialize<D: Deserializer<'de>>(deserializer: D) -> Result<Self, D::Error> {
-        struct Written;
+        struct MinReadyVisitor;
 
-        impl de::Visitor<'_> for Written {
+        impl de::Visitor<'_> for MinReadyVisitor {
             type Value = MinReady;
 
             fn expecting(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-                f.write_str(FORMS)
+                f.write_str(EXPECTED_FORMS)
             }
 
             fn visit_i64<E: de::Error>(self, count: i64) -> Result<MinReady, E> {
@@ -107,7 +107,7 @@ impl<'de> Deserialize<'de> for MinReady {
             }
         }
 
-        deserializer.deserialize_any(Written)
+        deserializer.deserialize_any(MinReadyVisitor)
     }
 }
 
@@ -149,12 +149,12 @@ impl FloorRules {
 
     /// The floor for health, if these rules set one.
     pub(super) fn for_health(&self, pool: &str) -> Option<MinReady> {
-        let default_floor = self.health.is_on().then_some(self.health);
+        let default_floor = self.health.is_enabled().then_some(self.health);
         self.pools.get(pool).copied().or(default_floor)
     }
 
     pub(super) fn holds_orders(&self) -> bool {
-        self.orders.is_on() || self.pools.values().any(|floor| floor.is_on())
+        self.orders.is_enabled() || self.pools.values().any(|floor| floor.is_enabled())
     }
 }
 
@@ -180,16 +180,16 @@ pub(crate) enum StateInPool {
     /// The backend does not work, although no order excludes it.
     Idle,
     /// An order excludes the backend, or the applied orders do not have it in the pool.
-    Ordered,
+    OrderedOut,
 }
 
 impl BackendCounts {
     /// Adds a backend with a `step` of 1, and removes it with -1.
-    pub(crate) fn count(&mut self, state: StateInPool, step: isize) {
-        count(&mut self.size, state != StateInPool::Backup, step);
-        count(&mut self.allowed, state != StateInPool::Ordered, step);
-        count(&mut self.working, state == StateInPool::Working, step);
-        count(&mut self.backups, state == StateInPool::Backup, step);
+    pub(crate) fn add(&mut self, state: StateInPool, step: isize) {
+        add_if(&mut self.size, state != StateInPool::Backup, step);
+        add_if(&mut self.allowed, state != StateInPool::OrderedOut, step);
+        add_if(&mut self.working, state == StateInPool::Working, step);
+        add_if(&mut self.backups, state == StateInPool::Backup, step);
     }
 
     /// The number of backends that would work without the `excluded` ones. By default HAProxy uses
@@ -221,7 +221,7 @@ impl BackendCounts {
 }
 
 /// Adds `step` to `total` if the condition `applies`.
-pub(super) fn count(total: &mut usize, applies: bool, step: isize) {
+pub(super) fn add_if(total: &mut usize, applies: bool, step: isize) {
     if applies {
         *total = total.saturating_add_signed(step);
     }
@@ -230,7 +230,7 @@ pub(super) fn count(total: &mut usize, applies: bool, step: isize) {
 /// The limit on the backends that checks and circuits may exclude from a pool.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum HealthFloor {
-    Of(MinReady),
+    Fixed(MinReady),
     /// The fleet's results never exclude the last backend. This node's own results may, as they
     /// would without a fleet.
     NoWorseThanAlone,
@@ -255,7 +255,7 @@ pub struct Evidence {
 
 /// The source of the health results that a node follows in a pool.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
-pub(super) enum Trusted {
+pub(super) enum TrustedSource {
     #[default]
     Fleet,
     Own,
@@ -264,7 +264,7 @@ pub(super) enum Trusted {
     Nobody,
 }
 
-impl Trusted {
+impl TrustedSource {
     pub(super) const fn excludes(self, evidence: Evidence) -> bool {
         match self {
             Self::Fleet => evidence.fails_for_fleet,
@@ -275,9 +275,10 @@ impl Trusted {
     }
 }
 
-/// Counts of a pool's evidence, from which its [`Trusted`] follows without visiting each backend.
+/// Counts of a pool's evidence, from which its [`TrustedSource`] follows without visiting each
+/// backend.
 #[derive(Clone, Copy, Debug, Default)]
-pub(super) struct Tally {
+pub(super) struct EvidenceCounts {
     size: usize,
     allowed: usize,
     ready_for_fleet: usize,
@@ -285,44 +286,49 @@ pub(super) struct Tally {
     reachable: usize,
 }
 
-impl Tally {
+impl EvidenceCounts {
     /// Adds a backend with a `step` of 1, and removes it with -1.
-    pub(super) fn count(&mut self, evidence: Evidence, step: isize) {
+    pub(super) fn add(&mut self, evidence: Evidence, step: isize) {
         let is_allowed = !evidence.is_ordered;
         let is_ready_for_fleet = is_allowed && !evidence.fails_for_fleet;
         let is_ready_here = is_allowed && !evidence.fails_here;
         let is_reachable = is_allowed && !evidence.is_unreachable;
 
-        count(&mut self.size, true, step);
-        count(&mut self.allowed, is_allowed, step);
-        count(&mut self.ready_for_fleet, is_ready_for_fleet, step);
-        count(&mut self.ready_here, is_ready_here, step);
-        count(&mut self.reachable, is_reachable, step);
+        add_if(&mut self.size, true, step);
+        add_if(&mut self.allowed, is_allowed, step);
+        add_if(&mut self.ready_for_fleet, is_ready_for_fleet, step);
+        add_if(&mut self.ready_here, is_ready_here, step);
+        add_if(&mut self.reachable, is_reachable, step);
     }
 
     /// Decides whose results count. `new_count` backends have never passed a check, and do not
     /// raise the floor.
-    pub(super) fn trusted(self, floor: HealthFloor, new_count: usize, is_frozen: bool) -> Trusted {
+    pub(super) fn trusted_source(
+        self,
+        floor: HealthFloor,
+        new_count: usize,
+        is_frozen: bool,
+    ) -> TrustedSource {
         let needed = match floor {
-            HealthFloor::Of(floor) if floor.is_on() => {
+            HealthFloor::Fixed(floor) if floor.is_enabled() => {
                 let min_ready = floor.of(self.size.saturating_sub(new_count)).max(1);
 
                 // Orders may already have left less than the floor. A verdict may then exclude no
                 // further backend.
                 min_ready.min(self.allowed)
             }
-            HealthFloor::Of(_) => 0,
+            HealthFloor::Fixed(_) => 0,
             HealthFloor::NoWorseThanAlone => self.ready_here.min(1),
         };
 
         if !is_frozen && self.ready_for_fleet >= needed {
-            Trusted::Fleet
+            TrustedSource::Fleet
         } else if self.ready_here >= needed.max(1) {
-            Trusted::Own
+            TrustedSource::Own
         } else if self.reachable > 0 {
-            Trusted::Connections
+            TrustedSource::Connections
         } else {
-            Trusted::Nobody
+            TrustedSource::Nobody
         }
     }
 }

@@ -6,13 +6,13 @@ use std::{net::SocketAddr, sync::Arc, time::SystemTime};
 
 use serde::{Deserialize, Serialize};
 
-use super::fact::{DrainOrder, Results};
+use super::input::{DrainOrder, HealthResults};
 use super::{
     floor::{Evidence, StateInPool},
     pool::PoolEntry,
 };
 use crate::lb::network::{self, IpNetwork};
-use crate::lb::{Backend, HealthStatus, live_nodes::Moment};
+use crate::lb::{Backend, HealthStatus, live_nodes::MonoTime};
 use crate::util::small_map::SmallMap;
 
 /// A backend in a balancer's own configuration: see
@@ -43,13 +43,13 @@ pub(super) struct Orders {
 
 impl Orders {
     pub(super) fn excludes(&self) -> bool {
-        self.is_drained || self.is_off()
+        self.is_drained || self.is_disabled()
     }
 
-    pub(super) fn is_off(&self) -> bool {
+    pub(super) fn is_disabled(&self) -> bool {
         self.entry
             .as_ref()
-            .is_some_and(|entry| entry.off().is_some())
+            .is_some_and(|entry| entry.disable_reason().is_some())
     }
 
     fn has_address(&self) -> bool {
@@ -67,7 +67,7 @@ impl Orders {
         self.is_drained = false;
 
         if let Some(entry) = &mut self.entry
-            && (entry.off().is_some() || entry.below_floor)
+            && (entry.disable_reason().is_some() || entry.below_floor)
         {
             let entry = Arc::make_mut(entry);
             entry.disabled = None;
@@ -88,7 +88,7 @@ pub(in crate::lb) fn pools_of(entry: &Backend) -> impl Iterator<Item = &str> {
 }
 
 #[derive(Debug, Default)]
-pub(super) struct PoolBackend {
+pub(super) struct SteeredBackend {
     pub(super) listed: Option<Arc<Backend>>,
     /// The time of the entry's last change, by this node's clock.
     pub(super) listed_at: Option<SystemTime>,
@@ -101,21 +101,21 @@ pub(super) struct PoolBackend {
     /// The pools in which this node's balancers have the backend configured, by pool and balancer.
     pub(super) configured: SmallMap<(String, String), PoolMember>,
     pub(super) unused: Vec<(String, StateInPool)>,
-    pub(super) health: Results,
-    pub(super) pool_checks: SmallMap<String, Results>,
-    pub(super) circuit: Results,
+    pub(super) health: HealthResults,
+    pub(super) pool_checks: SmallMap<String, HealthResults>,
+    pub(super) circuit: HealthResults,
     /// Set while the backend is new and has passed no check. From this time on, it is used if
     /// nobody has checked it.
-    pub(super) awaits_check: Option<Moment>,
+    pub(super) first_check_deadline: Option<MonoTime>,
     /// The orders that are in effect at this node.
-    pub(super) obeyed: Orders,
+    pub(super) applied: Orders,
     /// The pool whose floor holds an order.
     pub(super) held_by: Option<Box<str>>,
     /// The backend's current part in the counts of the pools.
     pub(super) pool_entries: Box<[PoolEntry]>,
 }
 
-impl PoolBackend {
+impl SteeredBackend {
     /// The listed address, if it is an IP address outside the networks.
     pub(super) fn listed_outside(&self, networks: &[IpNetwork]) -> Option<SocketAddr> {
         let address: SocketAddr = self.listed.as_ref()?.address.as_ref()?.parse().ok()?;
@@ -123,12 +123,12 @@ impl PoolBackend {
     }
 
     /// The fleet's orders, with the previous address in place of one outside the networks.
-    pub(super) fn wanted(&self, networks: &[IpNetwork]) -> Orders {
+    pub(super) fn desired_orders(&self, networks: &[IpNetwork]) -> Orders {
         let mut entry = self.listed.clone();
         if let Some(entry) = &mut entry
             && self.listed_outside(networks).is_some()
         {
-            let applied_entry = self.obeyed.entry.as_ref();
+            let applied_entry = self.applied.entry.as_ref();
             let previous_address = applied_entry.and_then(|entry| entry.address.clone());
             Arc::make_mut(entry).address = previous_address;
         }
@@ -140,42 +140,44 @@ impl PoolBackend {
     }
 
     /// The part of `desired` that takes the backend out of no pool.
-    pub(super) fn harmless_part(&self, desired: Orders) -> Orders {
-        if self.leaves(&desired) {
-            return self.obeyed.clone();
+    pub(super) fn non_excluding_part(&self, desired: Orders) -> Orders {
+        if self.leaves_a_pool(&desired) {
+            return self.applied.clone();
         }
 
-        let applied_weight = self.obeyed.entry.as_ref().and_then(|entry| entry.weight);
+        let applied_weight = self.applied.entry.as_ref().and_then(|entry| entry.weight);
         desired.without_exclusions(applied_weight)
     }
 
     /// Whether `desired` removes the backend from a pool, or removes its address.
-    pub(super) fn leaves(&self, desired: &Orders) -> bool {
-        !self.served(&self.obeyed).is_subset(&self.served(desired))
+    pub(super) fn leaves_a_pool(&self, desired: &Orders) -> bool {
+        !self
+            .served_pools(&self.applied)
+            .is_subset(&self.served_pools(desired))
     }
 
     /// The pools that `desired` would take the backend out of.
-    pub(super) fn taken_from<'a>(&'a self, desired: &'a Orders) -> BTreeSet<&'a str> {
-        if self.obeyed.excludes() {
+    pub(super) fn lost_pools<'a>(&'a self, desired: &'a Orders) -> BTreeSet<&'a str> {
+        if self.applied.excludes() {
             return BTreeSet::new();
         }
 
-        let mut pools = self.served(&self.obeyed);
+        let mut pools = self.served_pools(&self.applied);
         if desired.excludes() {
-            pools.retain(|pool| !self.is_ordered_in(pool));
+            pools.retain(|pool| !self.is_ordered_out_of(pool));
             return pools;
         }
 
-        &pools - &self.served(desired)
+        &pools - &self.served_pools(desired)
     }
 
     /// Whether a balancer has the backend already, from its own configuration or from the shared
     /// list.
     pub(super) fn is_known_to_balancers(&self) -> bool {
-        !self.configured.is_empty() || self.obeyed.has_address()
+        !self.configured.is_empty() || self.applied.has_address()
     }
 
-    pub(super) fn is_ordered_in(&self, pool: &str) -> bool {
+    pub(super) fn is_ordered_out_of(&self, pool: &str) -> bool {
         self.configured
             .iter()
             .any(|((name, _), state)| name == pool && *state == PoolMember::Ordered)
@@ -188,11 +190,11 @@ impl PoolBackend {
             .entry
             .as_ref()
             .is_some_and(|entry| entry.below_floor);
-        if is_drain_forced || (is_entry_forced && desired.is_off()) {
+        if is_drain_forced || (is_entry_forced && desired.is_disabled()) {
             return true;
         }
 
-        self.leaves(desired) && self.is_waived
+        self.leaves_a_pool(desired) && self.is_waived
     }
 
     pub(super) fn ordered_at(&self) -> SystemTime {
@@ -204,7 +206,7 @@ impl PoolBackend {
 
     /// The pools in which a balancer can send the backend requests under these orders, if they do
     /// not exclude it.
-    fn served<'a>(&'a self, orders: &'a Orders) -> BTreeSet<&'a str> {
+    fn served_pools<'a>(&'a self, orders: &'a Orders) -> BTreeSet<&'a str> {
         let mut pools: BTreeSet<_> = self
             .configured
             .keys()
@@ -221,7 +223,7 @@ impl PoolBackend {
     /// The pools whose floors apply to the backend's health: the listed ones, else a configured
     /// one, else the one without a name.
     pub(super) fn health_pools(&self) -> Vec<&str> {
-        let entry = self.obeyed.entry.as_deref();
+        let entry = self.applied.entry.as_deref();
         let listed: Vec<_> = entry.into_iter().flat_map(Backend::pools).collect();
         if !listed.is_empty() {
             return listed;
@@ -231,8 +233,9 @@ impl PoolBackend {
             return vec![pool.as_str()];
         }
 
-        let has_results = self.health != Results::default() || self.circuit != Results::default();
-        if self.obeyed.has_address() || has_results {
+        let has_results =
+            self.health != HealthResults::default() || self.circuit != HealthResults::default();
+        if self.applied.has_address() || has_results {
             vec![""]
         } else {
             Vec::new()
@@ -240,8 +243,8 @@ impl PoolBackend {
     }
 
     /// Whether only balancers with checks of their own have the backend. No floor overrules those.
-    pub(super) fn is_judged_by_balancers(&self) -> bool {
-        if self.obeyed.pools().next().is_some() || self.configured.is_empty() {
+    pub(super) fn is_checked_by_balancers(&self) -> bool {
+        if self.applied.pools().next().is_some() || self.configured.is_empty() {
             return false;
         }
 
@@ -250,7 +253,7 @@ impl PoolBackend {
     }
 
     /// The results of the checks that count in a pool.
-    pub(super) fn health_in(&self, pool: &str) -> Results {
+    pub(super) fn health_in(&self, pool: &str) -> HealthResults {
         self.pool_checks
             .iter()
             .find(|(name, _)| *name == pool)
@@ -258,10 +261,12 @@ impl PoolBackend {
     }
 
     pub(super) fn evidence(&self, pool: &str) -> Evidence {
-        let checks = self.health_in(pool).evidence(self.awaits_check.is_some());
+        let checks = self
+            .health_in(pool)
+            .evidence(self.first_check_deadline.is_some());
         let circuit = self.circuit.evidence(false);
         Evidence {
-            is_ordered: self.obeyed.excludes(),
+            is_ordered: self.applied.excludes(),
             fails_for_fleet: checks.fails_for_fleet || circuit.fails_for_fleet,
             fails_here: checks.fails_here || circuit.fails_here,
             is_unreachable: checks.is_unreachable || circuit.is_unreachable,
@@ -271,7 +276,7 @@ impl PoolBackend {
     /// Whether the backend has a failed verdict in a pool that this node's check does not
     /// contradict, or this node's breaker is open.
     pub(super) fn is_failing_in(&self, pool: &str) -> bool {
-        let Results { fleet, own, .. } = self.health_in(pool);
+        let HealthResults { fleet, own, .. } = self.health_in(pool);
         let has_failed_verdict = fleet == HealthStatus::Unhealthy && own != HealthStatus::Healthy;
         has_failed_verdict || self.circuit.own == HealthStatus::Unhealthy
     }
@@ -286,9 +291,9 @@ impl PoolBackend {
     }
 
     fn state_in(&self, pool: &str) -> StateInPool {
-        let is_served = self.served(&self.obeyed).contains(pool);
-        if !is_served || self.obeyed.excludes() || self.is_ordered_in(pool) {
-            return StateInPool::Ordered;
+        let is_served = self.served_pools(&self.applied).contains(pool);
+        if !is_served || self.applied.excludes() || self.is_ordered_out_of(pool) {
+            return StateInPool::OrderedOut;
         }
 
         if let Some((_, state)) = self.unused.iter().find(|(name, _)| name == pool) {
@@ -317,7 +322,7 @@ impl PoolBackend {
         };
 
         // A verdict from the checks of a balancer's other pool is about another service.
-        let is_unlisted = self.obeyed.pools().next().is_none();
+        let is_unlisted = self.applied.pools().next().is_none();
         let fails_in_other_pool = self
             .configured
             .values()
@@ -326,10 +331,10 @@ impl PoolBackend {
     }
 
     pub(super) fn current_pool_entries(&self, networks: &[IpNetwork]) -> Box<[PoolEntry]> {
-        let desired = self.wanted(networks);
-        let desired_pools = self.served(&desired);
+        let desired = self.desired_orders(networks);
+        let desired_pools = self.served_pools(&desired);
         let health_pools = self.health_pools();
-        let mut pools = &self.served(&self.obeyed) | &desired_pools;
+        let mut pools = &self.served_pools(&self.applied) | &desired_pools;
         pools.extend(&health_pools);
 
         let has_address = self
@@ -343,13 +348,13 @@ impl PoolBackend {
             let decides_health = health_pools.contains(&pool);
             PoolEntry {
                 pool: pool.into(),
-                is_wanted: desired_pools.contains(pool),
+                is_desired: desired_pools.contains(pool),
                 is_listed: has_address && desired.pools().any(|name| name == pool),
-                is_new: self.awaits_check.is_some(),
+                is_new: self.first_check_deadline.is_some(),
                 state: self.state_in(pool),
-                waits_since: is_held_here.then(|| self.ordered_at()),
+                held_since: is_held_here.then(|| self.ordered_at()),
                 evidence: decides_health.then(|| self.evidence(pool)),
-                has_verdict: has_verdict && self.obeyed.pools().any(|name| name == pool),
+                has_verdict: has_verdict && self.applied.pools().any(|name| name == pool),
             }
         });
         pool_entries.collect()
@@ -358,23 +363,23 @@ impl PoolBackend {
     /// Whether other nodes cannot derive from the shared list how this backend counts here.
     pub(super) fn is_exception(&self) -> bool {
         let is_listed = self.pool_entries.iter().any(|entry| entry.is_listed);
-        if !is_listed || self.obeyed.excludes() {
+        if !is_listed || self.applied.excludes() {
             return false;
         }
 
         self.pool_entries.iter().any(|entry| {
             let works_as_listed = entry.is_listed && entry.state == StateInPool::Working;
-            entry.is_wanted && !works_as_listed
+            entry.is_desired && !works_as_listed
         })
     }
 
     /// Whether no state remains that is worth storing.
-    pub(super) fn is_forgotten(&self) -> bool {
+    pub(super) fn is_empty(&self) -> bool {
         self.pool_entries.is_empty()
             && self.listed.is_none()
             && self.drain.is_none()
             && !self.is_waived
             && self.unused.is_empty()
-            && self.obeyed == Orders::default()
+            && self.applied == Orders::default()
     }
 }

@@ -2,15 +2,15 @@
 //! allowed networks, and freezing. It is a state machine without clock or I/O, and changes nothing
 //! that is replicated.
 //!
-//! `fact` is the input and `outcome` the result. `member` is one backend, `pool` has the counts,
-//! `floor` has the rules, and `memory` is the state that survives a restart.
+//! `input` is the input and `outcome` the result. `member` is one backend, `pool` has the counts,
+//! `floor` has the rules, and `saved_state` is the state that survives a restart.
 
-mod fact;
 mod floor;
+mod input;
 mod member;
-mod memory;
 mod outcome;
 mod pool;
+mod saved_state;
 #[cfg(test)]
 mod tests;
 
@@ -21,10 +21,10 @@ pub(super) use self::member::pools_of;
 #[cfg(all(feature = "control", unix))]
 pub(crate) use self::outcome::hold_of_all_drains;
 pub(crate) use self::{
-    fact::Fact,
     floor::{BackendCounts, StateInPool},
-    memory::Memory,
-    outcome::{SteeringDecision, Taken},
+    input::SteeringInput,
+    outcome::{ExcludedBackend, SteeringDecision},
+    saved_state::SavedSteering,
 };
 pub use self::{
     floor::{Evidence, FloorRules, MinReady},
@@ -32,12 +32,12 @@ pub use self::{
     outcome::{Hold, HoldCause, PoolMargin},
 };
 use self::{
-    floor::{HealthFloor, Tally},
-    member::{Orders, PoolBackend},
+    floor::{EvidenceCounts, HealthFloor},
+    member::{Orders, SteeredBackend},
     pool::{PoolCounts, PoolEntry},
 };
-use super::{HealthStatus, IpNetwork, live_nodes::Moment};
-use crate::{StateType, types::built_in::BuiltIn, util::cold::ColdSort as _};
+use super::{HealthStatus, IpNetwork, live_nodes::MonoTime};
+use crate::{StateType, types::built_in::BuiltIn, util::compact_sort::ColdSort as _};
 
 /// The backends in a balancer's own configuration, by pool and name.
 pub(crate) type Pools = BTreeMap<String, BTreeMap<String, PoolMember>>;
@@ -57,12 +57,12 @@ pub(crate) struct SteeringRules {
 
 /// The floor for health of a pool that the application picks from, unless its rules set one.
 /// Envoy's panic threshold is the same.
-const PICKED_FLOOR: MinReady = MinReady::percent(50);
+const PICKED_POOL_FLOOR: MinReady = MinReady::percent(50);
 
 #[derive(Default)]
 pub(crate) struct Steering {
     pub(crate) rules: SteeringRules,
-    members: BTreeMap<Arc<str>, Box<PoolBackend>>,
+    members: BTreeMap<Arc<str>, Box<SteeredBackend>>,
     pub(in crate::lb) pools: BTreeMap<String, PoolCounts>,
     /// The listed backends that do not work here, or that are also in a pool in which they are not
     /// listed.
@@ -70,21 +70,21 @@ pub(crate) struct Steering {
     /// The last report of each balancer.
     configured: BTreeMap<String, Pools>,
     /// The pools that the application picks from.
-    picked: BTreeSet<String>,
+    picked_pools: BTreeSet<String>,
     /// The pools whose counts have changed since they were last reconciled.
-    unsettled: BTreeSet<String>,
+    dirty_pools: BTreeSet<String>,
     /// The pools that this node checks until a deadline.
-    timed: BTreeSet<String>,
+    pools_with_timeout: BTreeSet<String>,
     /// The new backends, by the end of their wait for a first check.
-    awaited: BTreeSet<(Moment, Arc<str>)>,
+    first_check_deadlines: BTreeSet<(MonoTime, Arc<str>)>,
     /// The tables have received the cluster's complete state. Before that, a pool's size is
     /// unknown.
     has_synced: bool,
-    /// The applied orders come from a [`Memory`].
+    /// The applied orders come from a [`SavedSteering`].
     is_restored: bool,
     /// While frozen: whether the node had synced, so that the frozen state is complete.
     frozen: Option<bool>,
-    /// Counts the changes of the [`Memory`].
+    /// Counts the changes of the [`SavedSteering`].
     revision: u64,
     /// The backends on which the decision may have changed since the caller has emptied this.
     pub(crate) changed: BTreeSet<Arc<str>>,
@@ -118,51 +118,58 @@ impl Steering {
 
     /// Whether the decisions are based on the cluster's complete state, now or when the node was
     /// frozen.
-    pub(crate) fn is_whole(&self) -> bool {
+    pub(crate) fn has_complete_state(&self) -> bool {
         self.frozen.unwrap_or(self.has_synced)
     }
 
-    pub(crate) fn learn(&mut self, name: &Arc<str>, input: Fact, now: Moment) {
-        let first_check_deadline = self.first_check_of(name, &input, now);
+    pub(crate) fn handle_input(&mut self, name: &Arc<str>, input: SteeringInput, now: MonoTime) {
+        let first_check_deadline = self.first_check_deadline(name, &input, now);
         let member = self.members.entry(Arc::clone(name)).or_default();
         if let Some(until) = first_check_deadline {
-            self.awaited.insert((until, Arc::clone(name)));
-            member.awaits_check = Some(until);
+            self.first_check_deadlines.insert((until, Arc::clone(name)));
+            member.first_check_deadline = Some(until);
         }
 
         match input {
-            Fact::Listed(entry, changed_at) => {
+            SteeringInput::Listed(entry, changed_at) => {
                 if let Some(new) = &entry {
                     // A waiver is for a removal, or for a move to other pools.
                     let old = member.listed.as_ref();
                     let is_move = old.is_some_and(|old| old.pools().ne(new.pools()));
                     member.is_waived &= is_move;
                 } else {
-                    member.awaits_check = None;
+                    member.first_check_deadline = None;
                 }
 
                 member.listed = entry;
                 member.listed_at = Some(changed_at);
                 member.resolved_outside = None;
             }
-            Fact::Waived(is_waived) => member.is_waived = is_waived,
-            Fact::Drain(drain) => member.drain = drain,
-            Fact::Health(health) => member.health = health,
-            Fact::PoolCheck(pool, Some(results)) => _ = member.pool_checks.insert(pool, results),
-            Fact::PoolCheck(pool, None) => _ = member.pool_checks.remove(&pool),
-            Fact::Circuit(circuit) => member.circuit = circuit,
-            Fact::Resolved(outside) => member.resolved_outside = outside,
-            Fact::Unused(pools) => member.unused = pools,
+            SteeringInput::Waived(is_waived) => member.is_waived = is_waived,
+            SteeringInput::Drain(drain) => member.drain = drain,
+            SteeringInput::Health(health) => member.health = health,
+            SteeringInput::PoolCheck(pool, Some(results)) => {
+                _ = member.pool_checks.insert(pool, results)
+            }
+            SteeringInput::PoolCheck(pool, None) => _ = member.pool_checks.remove(&pool),
+            SteeringInput::Circuit(circuit) => member.circuit = circuit,
+            SteeringInput::Resolved(outside) => member.resolved_outside = outside,
+            SteeringInput::Unused(pools) => member.unused = pools,
         }
 
-        self.revise(name, now);
-        self.settle(now);
+        self.recompute(name, now);
+        self.reconcile_pools(now);
     }
 
     /// The end of the wait for a first check, if the input lists a new backend in a pool that
     /// somebody checks.
-    fn first_check_of(&self, name: &str, input: &Fact, now: Moment) -> Option<Moment> {
-        let Fact::Listed(Some(entry), _) = input else {
+    fn first_check_deadline(
+        &self,
+        name: &str,
+        input: &SteeringInput,
+        now: MonoTime,
+    ) -> Option<MonoTime> {
+        let SteeringInput::Listed(Some(entry), _) = input else {
             return None;
         };
         let timeout = self.rules.first_check?;
@@ -205,7 +212,7 @@ impl Steering {
     }
 
     /// Replaces the pools of a balancer's own configuration.
-    pub(crate) fn configure(&mut self, balancer: &str, new: Pools, now: Moment) {
+    pub(crate) fn configure(&mut self, balancer: &str, new: Pools, now: MonoTime) {
         let old = self.configured.remove(balancer).unwrap_or_default();
         let backends = old
             .iter()
@@ -230,7 +237,7 @@ impl Steering {
         }
 
         self.configured.insert(balancer.into(), new);
-        self.revise_all(affected.into_iter().collect(), now);
+        self.recompute_many(affected.into_iter().collect(), now);
     }
 
     pub(crate) fn is_configured(&self, balancer: &str, pools: &Pools) -> bool {
@@ -240,15 +247,15 @@ impl Steering {
     }
 
     /// Sets whether the application picks from a pool, which gives the pool a floor for health.
-    pub(crate) fn set_picked(&mut self, pool: &str, is_picked: bool, now: Moment) {
+    pub(crate) fn set_picked(&mut self, pool: &str, is_picked: bool, now: MonoTime) {
         if is_picked {
-            self.picked.insert(pool.into());
+            self.picked_pools.insert(pool.into());
         } else {
-            self.picked.remove(pool);
+            self.picked_pools.remove(pool);
         }
 
-        self.unsettled.insert(pool.into());
-        self.settle(now);
+        self.dirty_pools.insert(pool.into());
+        self.reconcile_pools(now);
     }
 
     pub(crate) fn members_of(&self, pool: &str) -> impl Iterator<Item = &Arc<str>> {
@@ -260,20 +267,20 @@ impl Steering {
 
     /// Whether the rules let health empty a pool.
     pub(crate) fn has_no_floor(&self, pool: &str) -> bool {
-        self.health_floor(pool) == HealthFloor::Of(MinReady::NONE)
+        self.health_floor(pool) == HealthFloor::Fixed(MinReady::NONE)
     }
 
     fn health_floor(&self, pool: &str) -> HealthFloor {
         match self.rules.floors.for_health(pool) {
-            Some(floor) => HealthFloor::Of(floor),
-            None if self.picked.contains(pool) => HealthFloor::Of(PICKED_FLOOR),
+            Some(floor) => HealthFloor::Fixed(floor),
+            None if self.picked_pools.contains(pool) => HealthFloor::Fixed(PICKED_POOL_FLOOR),
             None if self.rules.is_program && !pool.is_empty() => HealthFloor::NoWorseThanAlone,
-            None => HealthFloor::Of(MinReady::NONE),
+            None => HealthFloor::Fixed(MinReady::NONE),
         }
     }
 
     /// Makes the decisions that had to wait for the cluster's complete state.
-    pub(crate) fn on_synced(&mut self, now: Moment) {
+    pub(crate) fn on_synced(&mut self, now: MonoTime) {
         if self.has_synced {
             return;
         }
@@ -283,34 +290,34 @@ impl Steering {
         // applies to their orders.
         if self.follows_orders() && self.may_deviate() && !self.is_restored {
             for member in self.members.values_mut() {
-                let desired = member.wanted(&self.rules.networks);
-                member.obeyed = desired.without_exclusions(None);
+                let desired = member.desired_orders(&self.rules.networks);
+                member.applied = desired.without_exclusions(None);
             }
             self.revision += 1;
         }
 
-        self.catch_up(now);
+        self.recompute_everything(now);
     }
 
     /// Freezes or unfreezes this node. Returns whether that is a change.
-    pub(crate) fn set_frozen(&mut self, is_frozen: bool, now: Moment) -> bool {
+    pub(crate) fn set_frozen(&mut self, is_frozen: bool, now: MonoTime) -> bool {
         if is_frozen == self.is_frozen() {
             return false;
         }
 
         self.frozen = is_frozen.then_some(self.has_synced);
         self.revision += 1;
-        self.catch_up(now);
+        self.recompute_everything(now);
         true
     }
 
-    fn catch_up(&mut self, now: Moment) {
-        self.unsettled.extend(self.pools.keys().cloned());
-        self.revise_all(self.members.keys().cloned().collect(), now);
+    fn recompute_everything(&mut self, now: MonoTime) {
+        self.dirty_pools.extend(self.pools.keys().cloned());
+        self.recompute_many(self.members.keys().cloned().collect(), now);
     }
 
     /// Counts all of these backends, and then decides on them, oldest order first.
-    fn revise_all(&mut self, mut names: Vec<Arc<str>>, now: Moment) {
+    fn recompute_many(&mut self, mut names: Vec<Arc<str>>, now: MonoTime) {
         for name in &names {
             self.recount(name);
         }
@@ -319,18 +326,19 @@ impl Steering {
             self.members.get(name).map(|member| member.ordered_at())
         });
         for name in &names {
-            self.revise(name, now);
+            self.recompute(name, now);
         }
 
-        self.settle(now);
+        self.reconcile_pools(now);
     }
 
     fn follows_orders(&self) -> bool {
         !self.is_frozen() && (self.has_synced || !self.may_deviate())
     }
 
-    /// Brings one backend up to date with its inputs. Its pools are left to [`Self::settle`].
-    fn revise(&mut self, name: &Arc<str>, now: Moment) {
+    /// Brings one backend up to date with its inputs. Its pools are left to
+    /// [`Self::reconcile_pools`].
+    fn recompute(&mut self, name: &Arc<str>, now: MonoTime) {
         let Some(member) = self.members.get_mut(name) else {
             return;
         };
@@ -339,58 +347,60 @@ impl Steering {
         let has_passed =
             health.fleet == HealthStatus::Healthy || health.own == HealthStatus::Healthy;
         let is_unchecked = health.fleet == HealthStatus::Unknown && !health.is_unreachable;
-        let has_timed_out = member.awaits_check.is_some_and(|deadline| deadline <= now);
+        let has_timed_out = member
+            .first_check_deadline
+            .is_some_and(|deadline| deadline <= now);
         if has_passed || (has_timed_out && is_unchecked) {
-            member.awaits_check = None;
+            member.first_check_deadline = None;
         }
 
         self.recount(name);
         if self.follows_orders() {
-            self.obey(name);
+            self.apply_orders(name);
         }
         self.changed.insert(Arc::clone(name));
 
         if let Some(member) = self.members.get(name)
-            && member.is_forgotten()
+            && member.is_empty()
         {
             self.members.remove(name);
         }
     }
 
     /// Applies a backend's orders as far as the floors allow. An applied order is never held again.
-    fn obey(&mut self, name: &Arc<str>) {
+    fn apply_orders(&mut self, name: &Arc<str>) {
         let Some(member) = self.members.get(name) else {
             return;
         };
-        let desired = member.wanted(&self.rules.networks);
-        if desired == member.obeyed && member.held_by.is_none() {
+        let desired = member.desired_orders(&self.rules.networks);
+        if desired == member.applied && member.held_by.is_none() {
             return;
         }
 
         let held_by = self.holding_pool(member, &desired).map(Box::from);
         let applied = if held_by.is_some() {
-            member.harmless_part(desired)
+            member.non_excluding_part(desired)
         } else {
             desired
         };
 
-        if applied != member.obeyed {
+        if applied != member.applied {
             self.revision += 1;
         }
         if let Some(member) = self.members.get_mut(name) {
             member.held_by = held_by;
-            member.obeyed = applied;
+            member.applied = applied;
         }
         self.recount(name);
     }
 
     /// The first pool whose floor does not allow a backend's orders.
-    fn holding_pool<'a>(&self, member: &'a PoolBackend, desired: &Orders) -> Option<&'a str> {
+    fn holding_pool<'a>(&self, member: &'a SteeredBackend, desired: &Orders) -> Option<&'a str> {
         if self.rules.has_no_balancer || member.may_cross_floor(desired) {
             return None;
         }
 
-        let lost_pools = member.taken_from(desired);
+        let lost_pools = member.lost_pools(desired);
         let holding_entry = member
             .pool_entries
             .iter()
@@ -400,20 +410,20 @@ impl Steering {
     }
 
     /// Whether the pool of `pool_entry` cannot spare the backend.
-    fn is_at_floor(&self, member: &PoolBackend, pool_entry: &PoolEntry) -> bool {
+    fn is_at_floor(&self, member: &SteeredBackend, pool_entry: &PoolEntry) -> bool {
         let counts = &self.pools[&pool_entry.pool];
         let floor = self.rules.floors.for_orders(&pool_entry.pool);
 
-        let is_removal = !pool_entry.is_wanted;
+        let is_removal = !pool_entry.is_desired;
         if is_removal {
             // Even without a floor, the last backend stays while its replacement awaits a check.
             let is_last_working =
                 pool_entry.state == StateInPool::Working && counts.all.working == 0;
-            return is_last_working && (floor.is_on() || counts.new > 0);
+            return is_last_working && (floor.is_enabled() || counts.new_backends > 0);
         }
 
         let mut excluded = BackendCounts::default();
-        excluded.count(pool_entry.state, 1);
+        excluded.add(pool_entry.state, 1);
         let margin = counts.all.margin("", floor, excluded);
 
         // One failed check of the last backend must not turn a held order into an outage.
@@ -442,33 +452,33 @@ impl Steering {
         for pool_entry in &before {
             let counts = self.pools.entry(pool_entry.pool.clone()).or_default();
             counts.remove(name, pool_entry);
-            self.unsettled.insert(pool_entry.pool.clone());
+            self.dirty_pools.insert(pool_entry.pool.clone());
         }
         for pool_entry in &member.pool_entries {
             let counts = self.pools.entry(pool_entry.pool.clone()).or_default();
             counts.add(name, pool_entry);
-            self.unsettled.insert(pool_entry.pool.clone());
+            self.dirty_pools.insert(pool_entry.pool.clone());
         }
     }
 
     /// Marks all backends of a pool as changed if other results count in it now.
-    fn settle_trust(&mut self, name: &str, now: Moment) {
+    fn update_trust(&mut self, name: &str, now: MonoTime) {
         let floor = self.health_floor(name);
         let is_frozen = self.is_frozen();
         let Some(pool) = self.pools.get_mut(name) else {
             return;
         };
 
-        let has_changed = pool.settle_trust(floor, is_frozen, now);
+        let has_changed = pool.update_trust(floor, is_frozen, now);
         if has_changed {
             self.changed.extend(pool.members.iter().cloned());
         }
     }
 
     /// Brings the pools whose counts have changed up to date.
-    fn settle(&mut self, now: Moment) {
-        while let Some(name) = self.unsettled.pop_first() {
-            self.settle_trust(&name, now);
+    fn reconcile_pools(&mut self, now: MonoTime) {
+        while let Some(name) = self.dirty_pools.pop_first() {
+            self.update_trust(&name, now);
             self.apply_held_orders(&name, now);
 
             if let Some(pool) = self.pools.get(&name)
@@ -479,22 +489,22 @@ impl Steering {
 
             let checks_until = self.pools.get(&name).and_then(|pool| pool.checks_until);
             if checks_until.is_some() {
-                self.timed.insert(name);
+                self.pools_with_timeout.insert(name);
             } else {
-                self.timed.remove(&name);
+                self.pools_with_timeout.remove(&name);
             }
         }
     }
 
     /// Applies a pool's held orders, oldest first, until one remains held.
-    fn apply_held_orders(&mut self, pool: &str, now: Moment) {
+    fn apply_held_orders(&mut self, pool: &str, now: MonoTime) {
         let mut last_tried = None;
         while let Some(counts) = self.pools.get(pool)
-            && let Some(oldest) = counts.waiting.first()
+            && let Some(oldest) = counts.held_orders.first()
             && last_tried.as_ref() != Some(oldest)
         {
             let (ordered_at, backend) = oldest.clone();
-            self.revise(&backend, now);
+            self.recompute(&backend, now);
             last_tried = Some((ordered_at, backend));
         }
     }
@@ -502,33 +512,41 @@ impl Steering {
     /// Applies the floor for health to the servers of a balancer's own pool. Returns which of them
     /// health excludes.
     pub(crate) fn excluded_by_health(&self, pool: &str, servers: &[Evidence]) -> Vec<bool> {
-        let mut counts = Tally::default();
+        let mut counts = EvidenceCounts::default();
         for server in servers {
-            counts.count(*server, 1);
+            counts.add(*server, 1);
         }
 
-        let trusted = counts.trusted(self.health_floor(pool), 0, self.is_frozen());
+        let trusted = counts.trusted_source(self.health_floor(pool), 0, self.is_frozen());
         servers
             .iter()
             .map(|server| trusted.excludes(*server))
             .collect()
     }
 
-    pub(crate) fn handle_timeout(&mut self, now: Moment) {
-        while self.awaited.first().is_some_and(|(until, _)| *until <= now) {
-            let Some((_, name)) = self.awaited.pop_first() else {
+    pub(crate) fn handle_timeout(&mut self, now: MonoTime) {
+        while self
+            .first_check_deadlines
+            .first()
+            .is_some_and(|(until, _)| *until <= now)
+        {
+            let Some((_, name)) = self.first_check_deadlines.pop_first() else {
                 break;
             };
-            self.revise(&name, now);
+            self.recompute(&name, now);
         }
 
-        self.unsettled.extend(self.timed.iter().cloned());
-        self.settle(now);
+        self.dirty_pools
+            .extend(self.pools_with_timeout.iter().cloned());
+        self.reconcile_pools(now);
     }
 
-    pub(crate) fn next_timeout(&self) -> Option<Moment> {
-        let first_check = self.awaited.first().map(|(deadline, _)| *deadline);
-        self.timed
+    pub(crate) fn next_timeout(&self) -> Option<MonoTime> {
+        let first_check = self
+            .first_check_deadlines
+            .first()
+            .map(|(deadline, _)| *deadline);
+        self.pools_with_timeout
             .iter()
             .filter_map(|pool| self.pools.get(pool)?.checks_until)
             .chain(first_check)

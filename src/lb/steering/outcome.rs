@@ -6,11 +6,11 @@ use std::{fmt, sync::Arc};
 
 use serde::{Deserialize, Serialize};
 
-use super::member::{Orders, PoolBackend};
+use super::member::{Orders, SteeredBackend};
 use super::{
     Steering,
-    fact::Results,
-    floor::{BackendCounts, StateInPool, Trusted},
+    floor::{BackendCounts, StateInPool, TrustedSource},
+    input::HealthResults,
     pool::PoolCounts,
 };
 use crate::lb::{Backend, HealthStatus};
@@ -96,7 +96,7 @@ impl fmt::Display for PoolMargin {
             remaining,
             ..
         } = self;
-        let pool = pool_named(&self.pool);
+        let pool = describe_pool(&self.pool);
 
         write!(f, "{pool} would have {remaining} of {size} backends ready")?;
         if *floor > 0 {
@@ -107,7 +107,7 @@ impl fmt::Display for PoolMargin {
 }
 
 /// A backend that an order takes out, and the pool to which the order is confined, if any.
-pub(crate) type Taken = (String, Option<String>);
+pub(crate) type ExcludedBackend = (String, Option<String>);
 
 /// This node's decision on a backend.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
@@ -126,11 +126,11 @@ pub(crate) struct SteeringDecision {
     /// The circuit is open, but this node's own check passes.
     pub(crate) passes_here: bool,
     /// The pools whose floors keep the backend, although it fails and no check of this node passes.
-    pub(crate) spared_in: Vec<String>,
+    pub(crate) kept_by_floor_in: Vec<String>,
     /// The pools in which health excludes the backend, if another pool keeps it.
     pub(crate) down_in: Vec<String>,
     /// The backend is new and has passed no check, whether or not the floor keeps it in use.
-    pub(crate) awaits_check: bool,
+    pub(crate) is_first_check_pending: bool,
     /// This node checks the backend even if it is not assigned to it.
     pub(crate) is_checked_here: bool,
     pub(crate) hold: Option<Hold>,
@@ -138,8 +138,8 @@ pub(crate) struct SteeringDecision {
     pub(crate) drain_hold: Option<String>,
 }
 
-const FROZEN: &str = "the balancer is frozen";
-const OBSERVES: &str = "the balancer only observes";
+const FROZEN_REASON: &str = "the balancer is frozen";
+const OBSERVING_REASON: &str = "the balancer only observes";
 
 /// The reason that a balancer in this condition gives for holding any drain; `None` if it may obey.
 #[cfg(all(feature = "control", unix))]
@@ -147,17 +147,17 @@ pub(crate) fn hold_of_all_drains(condition: crate::lb::BalancerCondition) -> Opt
     use crate::lb::BalancerCondition::{Frozen, Observing};
 
     match condition {
-        Observing => Some(OBSERVES.into()),
-        Frozen => Some(FROZEN.into()),
+        Observing => Some(OBSERVING_REASON.into()),
+        Frozen => Some(FROZEN_REASON.into()),
         _ => None,
     }
 }
 
-fn pool_named(pool: &str) -> String {
+fn describe_pool(pool: &str) -> String {
     if pool.is_empty() {
         "the pool without a name".into()
     } else {
-        format!("pool {}", crate::util::shown::bare(pool))
+        format!("pool {}", crate::util::display::escaped(pool))
     }
 }
 
@@ -166,7 +166,7 @@ impl Steering {
         let Some(member) = self.members.get(name) else {
             return SteeringDecision::default();
         };
-        let desired = member.wanted(&self.rules.networks);
+        let desired = member.desired_orders(&self.rules.networks);
 
         let pools = member.health_pools();
         let (excluding_pools, retaining_pools): (Vec<&str>, Vec<_>) =
@@ -178,13 +178,13 @@ impl Steering {
 
         let trusted = self.trusted_in(member, deciding_pool);
         let health = member.health_in(deciding_pool);
-        let is_new = member.awaits_check.is_some();
+        let is_new = member.first_check_deadline.is_some();
         let is_down = trusted.excludes(health.evidence(is_new));
         let is_broken = trusted.excludes(member.circuit.evidence(false));
 
         let fails_for_fleet = health.evidence(false).fails_for_fleet
             || member.circuit.evidence(false).fails_for_fleet;
-        let is_excluded = is_down || is_broken || member.obeyed.excludes();
+        let is_excluded = is_down || is_broken || member.applied.excludes();
         let kept_by = (fails_for_fleet && !is_excluded).then_some(deciding_pool);
         let hold = self.hold(member, &desired, kept_by);
         let drain_hold = self.drain_hold(member, &desired, hold.as_ref());
@@ -201,18 +201,18 @@ impl Steering {
         };
 
         let is_undecided = self.is_undecided();
-        let has_open_circuit = member.circuit != Results::default();
+        let has_open_circuit = member.circuit != HealthResults::default();
         SteeringDecision {
-            entry: member.obeyed.entry.clone(),
-            is_drained: member.obeyed.is_drained || (is_undecided && desired.is_drained),
-            is_disabled: member.obeyed.is_off() || (is_undecided && desired.is_off()),
+            entry: member.applied.entry.clone(),
+            is_drained: member.applied.is_drained || (is_undecided && desired.is_drained),
+            is_disabled: member.applied.is_disabled() || (is_undecided && desired.is_disabled()),
             is_down,
             is_broken,
             is_broken_here: member.circuit.own == HealthStatus::Unhealthy,
             passes_here: has_open_circuit && health.own == HealthStatus::Healthy,
-            spared_in: kept_by_floor_in,
+            kept_by_floor_in,
             down_in,
-            awaits_check: is_new,
+            is_first_check_pending: is_new,
             is_checked_here: is_new || self.is_any_checked_here(&pools),
             hold,
             drain_hold,
@@ -235,7 +235,7 @@ impl Steering {
     /// The reason why this node must not confirm the backend's drain, if there is one.
     fn drain_hold(
         &self,
-        member: &PoolBackend,
+        member: &SteeredBackend,
         desired: &Orders,
         hold: Option<&Hold>,
     ) -> Option<String> {
@@ -243,9 +243,9 @@ impl Steering {
             return None;
         }
         if self.rules.observe {
-            return Some(OBSERVES.into());
+            return Some(OBSERVING_REASON.into());
         }
-        if member.obeyed.is_drained {
+        if member.applied.is_drained {
             return None;
         }
 
@@ -255,31 +255,36 @@ impl Steering {
         }
     }
 
-    fn trusted_in(&self, member: &PoolBackend, pool: &str) -> Trusted {
+    fn trusted_in(&self, member: &SteeredBackend, pool: &str) -> TrustedSource {
         match self.pools.get(pool) {
-            Some(pool) if !member.is_judged_by_balancers() => pool.trusted,
-            _ => Trusted::Fleet,
+            Some(pool) if !member.is_checked_by_balancers() => pool.trusted,
+            _ => TrustedSource::Fleet,
         }
     }
 
     /// Whether the results that count in a pool exclude the backend.
-    fn fails_in(&self, member: &PoolBackend, pool: &str) -> bool {
+    fn fails_in(&self, member: &SteeredBackend, pool: &str) -> bool {
         let trusted = self.trusted_in(member, pool);
         trusted.excludes(member.evidence(pool))
     }
 
     /// The reason why this node deviates from the fleet on a backend, if it does. `kept_by` is the
     /// pool whose floor keeps a failing backend in use.
-    fn hold(&self, member: &PoolBackend, desired: &Orders, kept_by: Option<&str>) -> Option<Hold> {
-        if self.is_frozen() && (*desired != member.obeyed || kept_by.is_some()) {
+    fn hold(
+        &self,
+        member: &SteeredBackend,
+        desired: &Orders,
+        kept_by: Option<&str>,
+    ) -> Option<Hold> {
+        if self.is_frozen() && (*desired != member.applied || kept_by.is_some()) {
             return Some(Hold {
                 cause: HoldCause::Frozen,
-                why: FROZEN.into(),
+                why: FROZEN_REASON.into(),
             });
         }
 
-        if let Some(pool) = member.held_by.as_deref().map(pool_named) {
-            let cause = if member.leaves(desired) {
+        if let Some(pool) = member.held_by.as_deref().map(describe_pool) {
+            let cause = if member.leaves_a_pool(desired) {
                 HoldCause::Removal
             } else {
                 HoldCause::Order
@@ -298,7 +303,7 @@ impl Steering {
             });
         }
 
-        let pool = pool_named(kept_by?);
+        let pool = describe_pool(kept_by?);
         Some(Hold {
             cause: HoldCause::Health,
             why: format!("it fails, but is kept because too little of {pool} would remain"),
@@ -307,7 +312,11 @@ impl Steering {
 
     /// The margins of the pools that these backends would be taken out of, or removed from, all
     /// together. A backend that an applied order excludes already is taken out of none.
-    pub(crate) fn margins_of(&self, excluded: &[Taken], removed: &[Taken]) -> Vec<PoolMargin> {
+    pub(crate) fn margins_of(
+        &self,
+        excluded: &[ExcludedBackend],
+        removed: &[ExcludedBackend],
+    ) -> Vec<PoolMargin> {
         // Keyed by pool and backend, so that a backend that is named twice counts once.
         let mut lost_states = BTreeMap::new();
         for (backends, is_removal) in [(excluded, false), (removed, true)] {
@@ -317,10 +326,10 @@ impl Steering {
                 };
 
                 let orders = orders_after_exclusion(member, is_removal);
-                let lost_pools = member.taken_from(&orders);
+                let lost_pools = member.lost_pools(&orders);
                 for entry in &member.pool_entries {
                     let is_selected = only_pool.as_ref().is_none_or(|pool| *pool == entry.pool);
-                    if is_selected && entry.is_wanted && lost_pools.contains(&*entry.pool) {
+                    if is_selected && entry.is_desired && lost_pools.contains(&*entry.pool) {
                         lost_states.insert((&entry.pool, name), entry.state);
                     }
                 }
@@ -329,7 +338,7 @@ impl Steering {
 
         let mut lost_by_pool = SmallMap::<&String, BackendCounts>::new();
         for ((pool, _), state) in lost_states {
-            lost_by_pool.entry(pool).or_default().count(state, 1);
+            lost_by_pool.entry(pool).or_default().add(state, 1);
         }
 
         let mut margins = Vec::new();
@@ -346,11 +355,10 @@ impl Steering {
             .filter(move |name| self.is_in_use(&self.members[*name], pool))
     }
 
-    fn is_in_use(&self, member: &PoolBackend, pool: &str) -> bool {
-        let is_allowed = member
-            .pool_entries
-            .iter()
-            .any(|pool_entry| pool_entry.pool == pool && pool_entry.state != StateInPool::Ordered);
+    fn is_in_use(&self, member: &SteeredBackend, pool: &str) -> bool {
+        let is_allowed = member.pool_entries.iter().any(|pool_entry| {
+            pool_entry.pool == pool && pool_entry.state != StateInPool::OrderedOut
+        });
         if !is_allowed || member.unused.iter().any(|(name, _)| name == pool) {
             return false;
         }
@@ -378,13 +386,13 @@ impl Steering {
 }
 
 /// The orders on a backend after its removal, or else after its drain.
-fn orders_after_exclusion(member: &PoolBackend, is_removal: bool) -> Orders {
+fn orders_after_exclusion(member: &SteeredBackend, is_removal: bool) -> Orders {
     if is_removal {
         return Orders::default();
     }
 
     Orders {
-        entry: member.obeyed.entry.clone(),
+        entry: member.applied.entry.clone(),
         is_drained: true,
     }
 }

@@ -5,13 +5,15 @@ use std::collections::BTreeSet;
 use std::sync::Arc;
 use std::time::{Duration, SystemTime};
 
-use super::floor::{BackendCounts, Evidence, HealthFloor, StateInPool, Tally, Trusted, count};
-use crate::lb::live_nodes::Moment;
+use super::floor::{
+    BackendCounts, Evidence, EvidenceCounts, HealthFloor, StateInPool, TrustedSource, add_if,
+};
+use crate::lb::live_nodes::MonoTime;
 
 /// The time for which a node continues to check a pool after the fleet's verdicts leave enough
 /// backends again. Its own reports may be what changed those verdicts, and withdrawing them
 /// immediately would change them back.
-const KEEPS_CHECKING: Duration = Duration::from_secs(60);
+const KEEP_CHECKING_TIMEOUT: Duration = Duration::from_secs(60);
 
 /// The part that one backend has in the counts of one pool.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -20,14 +22,14 @@ pub(in crate::lb) struct PoolEntry {
     pub(in crate::lb) pool: String,
     /// The shared list or a balancer has the backend in this pool. False for a removed entry that
     /// is held.
-    pub(super) is_wanted: bool,
+    pub(super) is_desired: bool,
     /// The shared list has the backend in this pool.
     pub(in crate::lb) is_listed: bool,
     /// The backend has never passed a check.
     pub(super) is_new: bool,
     pub(in crate::lb) state: StateInPool,
     /// The time of a held order that would take the backend out.
-    pub(super) waits_since: Option<SystemTime>,
+    pub(super) held_since: Option<SystemTime>,
     /// Set in the pools that decide on the backend's health.
     pub(super) evidence: Option<Evidence>,
     /// The backend is listed in this pool and has a verdict, so somebody checks the pool.
@@ -38,63 +40,65 @@ pub(in crate::lb) struct PoolEntry {
 pub(in crate::lb) struct PoolCounts {
     pub(super) members: BTreeSet<Arc<str>>,
     /// The backends with held orders, oldest first.
-    pub(super) waiting: BTreeSet<(SystemTime, Arc<str>)>,
+    pub(super) held_orders: BTreeSet<(SystemTime, Arc<str>)>,
     /// The desired backends, and those of them that only a balancer's own configuration has.
     pub(in crate::lb) all: BackendCounts,
     pub(in crate::lb) unlisted: BackendCounts,
-    pub(super) new: usize,
+    pub(super) new_backends: usize,
     pub(super) verdicts: usize,
-    pub(super) trusted: Trusted,
-    tally: Tally,
-    pub(super) checks_until: Option<Moment>,
+    pub(super) trusted: TrustedSource,
+    evidence: EvidenceCounts,
+    pub(super) checks_until: Option<MonoTime>,
 }
 
 impl PoolCounts {
     pub(super) fn add(&mut self, name: &Arc<str>, pool_entry: &PoolEntry) {
         self.members.insert(Arc::clone(name));
-        if let Some(since) = pool_entry.waits_since {
-            self.waiting.insert((since, Arc::clone(name)));
+        if let Some(since) = pool_entry.held_since {
+            self.held_orders.insert((since, Arc::clone(name)));
         }
-        self.count(pool_entry, 1);
+        self.update_counts(pool_entry, 1);
     }
 
     pub(super) fn remove(&mut self, name: &Arc<str>, pool_entry: &PoolEntry) {
         self.members.remove(name);
-        if let Some(since) = pool_entry.waits_since {
-            self.waiting.remove(&(since, Arc::clone(name)));
+        if let Some(since) = pool_entry.held_since {
+            self.held_orders.remove(&(since, Arc::clone(name)));
         }
-        self.count(pool_entry, -1);
+        self.update_counts(pool_entry, -1);
     }
 
-    fn count(&mut self, pool_entry: &PoolEntry, step: isize) {
-        if pool_entry.is_wanted {
-            self.all.count(pool_entry.state, step);
+    fn update_counts(&mut self, pool_entry: &PoolEntry, step: isize) {
+        if pool_entry.is_desired {
+            self.all.add(pool_entry.state, step);
         }
-        if pool_entry.is_wanted && !pool_entry.is_listed {
-            self.unlisted.count(pool_entry.state, step);
+        if pool_entry.is_desired && !pool_entry.is_listed {
+            self.unlisted.add(pool_entry.state, step);
         }
 
-        count(&mut self.new, pool_entry.is_new, step);
-        count(&mut self.verdicts, pool_entry.has_verdict, step);
+        add_if(&mut self.new_backends, pool_entry.is_new, step);
+        add_if(&mut self.verdicts, pool_entry.has_verdict, step);
         if let Some(evidence) = pool_entry.evidence {
-            self.tally.count(evidence, step);
+            self.evidence.add(evidence, step);
         }
     }
 
     /// Decides whose results count. Returns whether that has changed, or whether this node has
     /// begun or ceased to check the pool.
-    pub(super) fn settle_trust(
+    pub(super) fn update_trust(
         &mut self,
         floor: HealthFloor,
         is_frozen: bool,
-        now: Moment,
+        now: MonoTime,
     ) -> bool {
         let trusted_before = self.trusted;
         let was_checked_here = self.is_checked_here();
 
-        self.trusted = self.tally.trusted(floor, self.new, is_frozen);
-        if self.trusted == Trusted::Fleet && trusted_before != Trusted::Fleet {
-            self.checks_until = Some(now + KEEPS_CHECKING);
+        self.trusted = self
+            .evidence
+            .trusted_source(floor, self.new_backends, is_frozen);
+        if self.trusted == TrustedSource::Fleet && trusted_before != TrustedSource::Fleet {
+            self.checks_until = Some(now + KEEP_CHECKING_TIMEOUT);
         }
         self.checks_until.take_if(|until| *until <= now);
 
@@ -102,6 +106,6 @@ impl PoolCounts {
     }
 
     pub(super) fn is_checked_here(&self) -> bool {
-        self.trusted != Trusted::Fleet || self.checks_until.is_some()
+        self.trusted != TrustedSource::Fleet || self.checks_until.is_some()
     }
 }

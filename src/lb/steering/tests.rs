@@ -2,7 +2,7 @@
 
 use proptest::prelude::*;
 
-use super::fact::{DrainOrder, Results};
+use super::input::{DrainOrder, HealthResults};
 use super::*;
 use crate::lb::{
     Backend,
@@ -12,14 +12,14 @@ use crate::lb::{
 const HALF: MinReady = MinReady::percent(50);
 
 /// The results of a backend that fails for the fleet, and to which this node cannot connect.
-const UNREACHABLE: Results = Results {
+const UNREACHABLE: HealthResults = HealthResults {
     fleet: Unhealthy,
     own: Unhealthy,
     is_unreachable: true,
 };
 
 /// The results of a circuit that only a peer has opened.
-const OPENED_BY_PEER: Results = Results {
+const OPENED_BY_PEER: HealthResults = HealthResults {
     fleet: Unhealthy,
     own: Unknown,
     is_unreachable: false,
@@ -28,7 +28,7 @@ const OPENED_BY_PEER: Results = Results {
 /// One node's steering, with a clock that advances by a second at each input.
 struct Node {
     steering: Steering,
-    now: Moment,
+    now: MonoTime,
     decisions: BTreeMap<String, Arc<SteeringDecision>>,
 }
 
@@ -63,34 +63,34 @@ impl Node {
     fn new(rules: SteeringRules) -> Self {
         Self {
             steering: Steering::new(rules),
-            now: Moment::ZERO,
+            now: MonoTime::ZERO,
             decisions: BTreeMap::new(),
         }
     }
 
     /// A synced node whose pool `web` has a backend for each letter.
-    fn with(rules: SteeringRules, names: &str) -> Self {
+    fn synced(rules: SteeringRules, names: &str) -> Self {
         let mut node = Self::new(rules);
         node.list_all(names, "10.0.0.1:80");
-        node.act(Steering::on_synced);
+        node.update(Steering::on_synced);
         node
     }
 
     /// Restarts from the saved state. The tables then deliver `names`, and `drained` in the order
     /// of their age.
     fn restarted(&self, names: &str, drained: &str) -> Self {
-        let bytes = self.steering.memory().unwrap().encode();
-        let saved = Memory::decode(&bytes).unwrap();
+        let bytes = self.steering.saved_state().unwrap().encode();
+        let saved = SavedSteering::decode(&bytes).unwrap();
 
         let mut node = Self::new(self.steering.rules.clone());
-        node.act(|steering, now| steering.restore(saved, now));
+        node.update(|steering, now| steering.restore(saved, now));
         node.drain_all(drained);
         node.list_all(names, "10.0.0.1:80");
-        node.act(Steering::on_synced);
+        node.update(Steering::on_synced);
         node
     }
 
-    fn act<R>(&mut self, change: impl FnOnce(&mut Steering, Moment) -> R) -> R {
+    fn update<R>(&mut self, change: impl FnOnce(&mut Steering, MonoTime) -> R) -> R {
         self.now += Duration::from_secs(1);
         let result = change(&mut self.steering, self.now);
 
@@ -106,16 +106,16 @@ impl Node {
         let next_timeout = self.steering.next_timeout();
         assert!(next_timeout.is_some_and(|timeout| timeout <= self.now));
 
-        self.act(Steering::handle_timeout);
+        self.update(Steering::handle_timeout);
     }
 
-    fn learn(&mut self, name: char, input: Fact) {
-        self.act(|steering, now| steering.learn(&name.to_string().into(), input, now));
+    fn input(&mut self, name: char, input: SteeringInput) {
+        self.update(|steering, now| steering.handle_input(&name.to_string().into(), input, now));
     }
 
     fn list(&mut self, name: char, entry: Option<Backend>) {
         let changed_at = std::time::UNIX_EPOCH + self.now;
-        self.learn(name, Fact::Listed(entry.map(Arc::new), changed_at));
+        self.input(name, SteeringInput::Listed(entry.map(Arc::new), changed_at));
     }
 
     fn list_all(&mut self, names: &str, address: &str) {
@@ -129,7 +129,7 @@ impl Node {
             given_at: std::time::UNIX_EPOCH + self.now,
             below_floor,
         };
-        self.learn(name, Fact::Drain(Some(order)));
+        self.input(name, SteeringInput::Drain(Some(order)));
     }
 
     /// Drains the backends in this order, subject to the floor.
@@ -140,12 +140,12 @@ impl Node {
     }
 
     fn check(&mut self, name: char, fleet: HealthStatus, own: HealthStatus) {
-        let results = Results {
+        let results = HealthResults {
             fleet,
             own,
             is_unreachable: false,
         };
-        self.learn(name, Fact::Health(results));
+        self.input(name, SteeringInput::Health(results));
     }
 
     fn check_all(&mut self, names: &str, fleet: HealthStatus, own: HealthStatus) {
@@ -154,12 +154,12 @@ impl Node {
         }
     }
 
-    fn refuse(&mut self, name: char) {
-        self.learn(name, Fact::Health(UNREACHABLE));
+    fn refuse_connections(&mut self, name: char) {
+        self.input(name, SteeringInput::Health(UNREACHABLE));
     }
 
     fn leave_unused(&mut self, name: char, state: StateInPool) {
-        self.learn(name, Fact::Unused(vec![("web".into(), state)]));
+        self.input(name, SteeringInput::Unused(vec![("web".into(), state)]));
     }
 
     fn margin(&self, names: &str) -> PoolMargin {
@@ -167,7 +167,7 @@ impl Node {
         self.steering.margins_of(&excluded, &[]).remove(0)
     }
 
-    fn of(&self, name: char) -> Arc<SteeringDecision> {
+    fn decision(&self, name: char) -> Arc<SteeringDecision> {
         self.decisions
             .get(&name.to_string())
             .cloned()
@@ -184,8 +184,8 @@ impl Node {
         sizes
     }
 
-    fn cause(&self, name: char) -> Option<HoldCause> {
-        self.of(name).hold.as_ref().map(|hold| hold.cause)
+    fn hold_cause(&self, name: char) -> Option<HoldCause> {
+        self.decision(name).hold.as_ref().map(|hold| hold.cause)
     }
 
     /// The listed backends that take requests.
@@ -199,7 +199,7 @@ impl Node {
 
     /// Whether an applied order excludes a backend.
     fn is_ordered_out(&self, name: char) -> bool {
-        let decision = self.of(name);
+        let decision = self.decision(name);
         decision.is_drained || decision.is_disabled
     }
 }
@@ -212,57 +212,57 @@ fn is_ready(decision: &SteeringDecision) -> bool {
 
 #[test]
 fn beyond_the_floor_a_node_checks_the_pool_and_follows_only_its_own_results() {
-    let mut node = Node::with(rules(), "abcd");
+    let mut node = Node::synced(rules(), "abcd");
 
     node.check_all("ab", Unhealthy, Unknown);
     assert_eq!(node.ready(), "cd");
-    assert!(!node.of('d').is_checked_here);
+    assert!(!node.decision('d').is_checked_here);
 
     node.check('c', Unhealthy, Unhealthy);
     assert_eq!(node.ready(), "abd");
-    assert!(node.of('d').is_checked_here);
-    assert_eq!(node.cause('a'), Some(HoldCause::Health));
+    assert!(node.decision('d').is_checked_here);
+    assert_eq!(node.hold_cause('a'), Some(HoldCause::Health));
 
     node.check_all("abd", Unhealthy, Unhealthy);
     assert_eq!(node.ready(), "abcd", "its own results leave nothing");
 
     node.check_all("cd", Healthy, Healthy);
     assert_eq!(node.ready(), "cd");
-    assert!(node.of('d').is_checked_here);
+    assert!(node.decision('d').is_checked_here);
 
     node.wait(Duration::from_secs(60));
-    assert!(!node.of('d').is_checked_here);
+    assert!(!node.decision('d').is_checked_here);
 }
 
 #[test]
 fn below_the_floor_only_a_backend_without_a_connection_stays_out_while_another_is_left() {
-    let mut node = Node::with(rules(), "abc");
+    let mut node = Node::synced(rules(), "abc");
 
     node.check_all("ab", Unhealthy, Unhealthy);
     assert_eq!(node.ready(), "abc");
-    assert_eq!(node.cause('a'), Some(HoldCause::Health));
+    assert_eq!(node.hold_cause('a'), Some(HoldCause::Health));
 
-    node.refuse('c');
+    node.refuse_connections('c');
     assert_eq!(node.ready(), "ab");
 
-    node.refuse('a');
+    node.refuse_connections('a');
     assert_eq!(node.ready(), "b");
 
-    node.refuse('b');
+    node.refuse_connections('b');
     assert_eq!(node.ready(), "abc");
 }
 
 #[test]
-fn a_backend_that_does_not_work_gives_no_room_and_needs_none() {
+fn a_backend_that_does_not_work_neither_counts_for_the_floor_nor_is_held_by_it() {
     let failures: [fn(&mut Node); 4] = [
         |node| node.check('b', Unhealthy, Unknown),
         |node| node.check('b', Healthy, Unhealthy),
         |node| node.leave_unused('b', StateInPool::Idle),
-        |node| node.learn('b', Fact::Circuit(OPENED_BY_PEER)),
+        |node| node.input('b', SteeringInput::Circuit(OPENED_BY_PEER)),
     ];
 
     for fail in failures {
-        let mut node = Node::with(rules(), "ab");
+        let mut node = Node::synced(rules(), "ab");
 
         fail(&mut node);
         assert!(node.margin("a").crosses_floor);
@@ -270,13 +270,13 @@ fn a_backend_that_does_not_work_gives_no_room_and_needs_none() {
 
         node.drain_all("ab");
         assert_eq!(node.ready(), "a");
-        assert_eq!(node.cause('a'), Some(HoldCause::Order));
+        assert_eq!(node.hold_cause('a'), Some(HoldCause::Order));
     }
 }
 
 #[test]
-fn the_failing_backends_that_the_floor_keeps_give_an_order_no_room() {
-    let mut node = Node::with(rules(), "abc");
+fn failing_backends_that_the_floor_keeps_do_not_let_an_order_pass() {
+    let mut node = Node::synced(rules(), "abc");
 
     node.check_all("ab", Unhealthy, Unknown);
     assert_eq!(node.ready(), "abc");
@@ -289,7 +289,7 @@ fn the_failing_backends_that_the_floor_keeps_give_an_order_no_room() {
 
 #[test]
 fn a_backup_counts_once_no_other_backend_would_work() {
-    let mut node = Node::with(rules(), "ab");
+    let mut node = Node::synced(rules(), "ab");
 
     node.leave_unused('b', StateInPool::Backup);
     assert!(!node.margin("a").crosses_floor);
@@ -298,7 +298,7 @@ fn a_backup_counts_once_no_other_backend_would_work() {
 
     node.drain_all("ab");
     assert_eq!(
-        node.cause('b'),
+        node.hold_cause('b'),
         Some(HoldCause::Order),
         "before the balancer has said that it takes over"
     );
@@ -310,7 +310,7 @@ fn an_agent_without_a_balancer_holds_no_order() {
         has_no_balancer: true,
         ..rules()
     };
-    let mut node = Node::with(rules, "ab");
+    let mut node = Node::synced(rules, "ab");
 
     node.drain_all("ab");
 
@@ -319,18 +319,18 @@ fn an_agent_without_a_balancer_holds_no_order() {
 
 #[test]
 fn other_nodes_circuits_respect_the_floor() {
-    let mut node = Node::with(rules(), "ab");
+    let mut node = Node::synced(rules(), "ab");
 
-    node.learn('a', Fact::Circuit(OPENED_BY_PEER));
+    node.input('a', SteeringInput::Circuit(OPENED_BY_PEER));
     assert_eq!(node.ready(), "b");
 
-    node.learn('b', Fact::Circuit(UNREACHABLE));
+    node.input('b', SteeringInput::Circuit(UNREACHABLE));
     assert_eq!(node.ready(), "a");
 }
 
 #[test]
-fn held_orders_are_obeyed_oldest_first_when_there_is_room() {
-    let mut node = Node::with(rules(), "abcd");
+fn held_orders_are_applied_oldest_first_when_the_floor_allows() {
+    let mut node = Node::synced(rules(), "abcd");
     let without_weight = Backend {
         weight: Some(0),
         ..entry("10.0.0.1:80")
@@ -339,21 +339,21 @@ fn held_orders_are_obeyed_oldest_first_when_there_is_room() {
     node.drain_all("adc");
     node.list('b', Some(without_weight));
     assert_eq!(node.ready(), "bc");
-    assert_eq!(node.cause('b'), Some(HoldCause::Order));
-    let reason = node.of('c').drain_hold.clone().unwrap();
+    assert_eq!(node.hold_cause('b'), Some(HoldCause::Order));
+    let reason = node.decision('c').drain_hold.clone().unwrap();
     assert!(reason.contains("pool web is at its floor"));
 
-    node.learn('a', Fact::Drain(None));
+    node.input('a', SteeringInput::Drain(None));
     assert_eq!(node.ready(), "ab");
-    assert_eq!(node.of('c').drain_hold, None);
+    assert_eq!(node.decision('c').drain_hold, None);
 
     node.drain('a', true);
     assert_eq!(node.ready(), "b", "it was given below the floor");
 }
 
 #[test]
-fn an_obeyed_order_stays_through_failures_and_a_restart() {
-    let mut node = Node::with(rules(), "ab");
+fn an_applied_order_stays_through_failures_and_a_restart() {
+    let mut node = Node::synced(rules(), "ab");
 
     node.drain('b', false);
     node.drain('a', false);
@@ -368,28 +368,28 @@ fn an_obeyed_order_stays_through_failures_and_a_restart() {
 }
 
 #[test]
-fn a_node_without_memory_applies_the_floor_to_the_orders_of_its_first_sync() {
+fn a_node_without_saved_state_applies_the_floor_to_the_orders_of_its_first_sync() {
     let mut node = Node::new(rules());
 
     node.drain_all("ba");
     node.list_all("ab", "10.0.0.1:80");
     assert!(
-        node.of('a').is_drained && node.of('b').drain_hold.is_some(),
+        node.decision('a').is_drained && node.decision('b').drain_hold.is_some(),
         "it neither uses nor confirms"
     );
 
-    node.act(Steering::on_synced);
+    node.update(Steering::on_synced);
     assert_eq!(node.ready(), "a");
 }
 
 #[test]
 fn an_order_on_a_backend_of_two_pools_is_held_by_the_floor_of_either() {
-    let mut node = Node::with(rules(), "abcd");
+    let mut node = Node::synced(rules(), "abcd");
     node.list('a', Some(entry_in_web_and_api()));
 
     node.drain('a', false);
     assert_eq!(
-        node.of('a').hold.as_ref().unwrap().why,
+        node.decision('a').hold.as_ref().unwrap().why,
         "the order is held, because pool api is at its floor"
     );
 
@@ -407,13 +407,13 @@ fn an_order_on_a_backend_of_two_pools_is_held_by_the_floor_of_either() {
 
 #[test]
 fn a_failing_backend_is_kept_only_in_the_pool_that_needs_it() {
-    let mut node = Node::with(rules(), "abcd");
+    let mut node = Node::synced(rules(), "abcd");
     node.list('a', Some(entry_in_web_and_api()));
 
     node.check('a', Unhealthy, Unhealthy);
 
     assert_eq!(node.ready(), "abcd");
-    assert_eq!(node.of('a').down_in, ["web"]);
+    assert_eq!(node.decision('a').down_in, ["web"]);
     assert_eq!(
         node.pool_sizes(),
         [("api".into(), (1, 1)), ("web".into(), (4, 3))].into()
@@ -421,8 +421,8 @@ fn a_failing_backend_is_kept_only_in_the_pool_that_needs_it() {
 }
 
 #[test]
-fn a_removal_takes_effect_at_once_unless_no_working_backend_would_remain() {
-    let mut node = Node::with(rules(), "abcdef");
+fn a_removal_takes_effect_immediately_unless_no_working_backend_would_remain() {
+    let mut node = Node::synced(rules(), "abcdef");
     node.check('a', Healthy, Healthy);
 
     for name in "bcdef".chars() {
@@ -435,7 +435,7 @@ fn a_removal_takes_effect_at_once_unless_no_working_backend_would_remain() {
     node.check('x', Unhealthy, Unhealthy);
     node.wait(Duration::from_secs(3_600));
     assert_eq!(node.ready(), "a");
-    assert_eq!(node.cause('a'), Some(HoldCause::Removal));
+    assert_eq!(node.hold_cause('a'), Some(HoldCause::Removal));
 
     node.check('x', Healthy, Healthy);
     assert_eq!(node.ready(), "x");
@@ -443,7 +443,7 @@ fn a_removal_takes_effect_at_once_unless_no_working_backend_would_remain() {
     node.list('x', None);
     assert_eq!(node.restarted("", "").ready(), "x");
 
-    node.learn('x', Fact::Waived(true));
+    node.input('x', SteeringInput::Waived(true));
     assert_eq!(node.ready(), "");
 }
 
@@ -453,7 +453,7 @@ fn without_a_floor_the_last_backend_stays_only_for_a_replacement_that_awaits_its
         floors: FloorRules::default(),
         ..rules()
     };
-    let mut node = Node::with(rules, "a");
+    let mut node = Node::synced(rules, "a");
     node.check('a', Healthy, Healthy);
 
     node.list('x', Some(entry("10.0.0.2:80")));
@@ -466,15 +466,15 @@ fn without_a_floor_the_last_backend_stays_only_for_a_replacement_that_awaits_its
 
 #[test]
 fn a_new_backend_without_a_route_from_this_node_keeps_waiting() {
-    let mut node = Node::with(rules(), "a");
+    let mut node = Node::synced(rules(), "a");
     node.check('a', Healthy, Healthy);
     node.list('b', Some(entry("10.0.0.2:80")));
 
-    let no_route = Results {
+    let no_route = HealthResults {
         is_unreachable: true,
-        ..Results::default()
+        ..HealthResults::default()
     };
-    node.learn('b', Fact::Health(no_route));
+    node.input('b', SteeringInput::Health(no_route));
     node.wait(Duration::from_secs(10));
 
     assert_eq!(node.ready(), "a");
@@ -482,10 +482,10 @@ fn a_new_backend_without_a_route_from_this_node_keeps_waiting() {
 
 #[test]
 fn an_order_is_held_by_any_pool_of_a_balancer() {
-    let mut node = Node::with(rules(), "abcd");
+    let mut node = Node::synced(rules(), "abcd");
     let api_members = [("a".into(), PoolMember::Unchecked)].into();
     let pools = [("api".into(), api_members)].into();
-    node.act(|steering, now| steering.configure("haproxy", pools, now));
+    node.update(|steering, now| steering.configure("haproxy", pools, now));
 
     let margins = node.steering.margins_of(&[("a".into(), None)], &[]);
     assert_eq!(
@@ -513,47 +513,47 @@ fn an_address_outside_the_networks_leaves_the_previous_one() {
         networks: vec!["10.0.0.0/8".parse().unwrap()],
         ..rules()
     };
-    let mut node = Node::with(rules, "a");
+    let mut node = Node::synced(rules, "a");
 
     node.list_all("ab", "192.0.2.1:80");
 
-    let address_of = |name| node.of(name).entry.as_ref().unwrap().address.clone();
+    let address_of = |name| node.decision(name).entry.as_ref().unwrap().address.clone();
     assert_eq!(address_of('a'), Some("10.0.0.1:80".into()));
     assert_eq!(address_of('b'), None);
-    assert_eq!(node.cause('a'), Some(HoldCause::Address));
+    assert_eq!(node.hold_cause('a'), Some(HoldCause::Address));
 }
 
 #[test]
 fn a_frozen_node_keeps_its_orders_and_follows_its_own_checks_across_a_restart() {
-    let mut node = Node::with(SteeringRules::default(), "abcd");
+    let mut node = Node::synced(SteeringRules::default(), "abcd");
     node.drain('a', false);
-    let has_changed = node.act(|steering, now| steering.set_frozen(true, now));
+    let has_changed = node.update(|steering, now| steering.set_frozen(true, now));
     assert!(has_changed);
 
     let mut node = node.restarted("abc", "b");
     node.check('c', Unhealthy, Healthy);
     assert_eq!(node.ready(), "bcd");
     assert_eq!(
-        node.of('b').drain_hold.as_deref(),
+        node.decision('b').drain_hold.as_deref(),
         Some("the balancer is frozen")
     );
 
     node.check('d', Healthy, Unhealthy);
     assert_eq!(node.ready(), "bc");
 
-    node.act(|steering, now| steering.set_frozen(false, now));
+    node.update(|steering, now| steering.set_frozen(false, now));
     assert_eq!(node.ready(), "a");
-    assert_eq!(node.steering.memory(), None);
+    assert_eq!(node.steering.saved_state(), None);
 }
 
 #[test]
 fn a_new_backend_of_a_checked_pool_waits_for_its_first_good_check() {
-    let mut node = Node::with(rules(), "a");
+    let mut node = Node::synced(rules(), "a");
     node.check('a', Healthy, Unknown);
 
     node.list_all("bcd", "10.0.0.2:80");
     assert_eq!(node.ready(), "a");
-    assert!(node.of('b').is_checked_here);
+    assert!(node.decision('b').is_checked_here);
 
     node.check('b', Healthy, Healthy);
     node.check('c', Unhealthy, Unknown);
@@ -577,12 +577,24 @@ fn a_floor_is_a_number_or_a_share() {
 }
 
 #[test]
-fn a_memory_of_another_format_is_refused() {
-    assert!(Memory::decode(b"nonsense").unwrap_err().contains("damaged"));
+fn saved_state_of_another_format_is_refused() {
+    assert!(
+        SavedSteering::decode(b"nonsense")
+            .unwrap_err()
+            .contains("damaged")
+    );
 
-    let mut bytes = Node::with(rules(), "a").steering.memory().unwrap().encode();
+    let mut bytes = Node::synced(rules(), "a")
+        .steering
+        .saved_state()
+        .unwrap()
+        .encode();
     bytes[8] = 2; // after the map's head and the name `format`
-    assert!(Memory::decode(&bytes).unwrap_err().contains("format 2"));
+    assert!(
+        SavedSteering::decode(&bytes)
+            .unwrap_err()
+            .contains("format 2")
+    );
 }
 
 const NAMES: [char; 5] = ['a', 'b', 'c', 'd', 'e'];
@@ -605,7 +617,7 @@ impl BackendModel {
             }
             1 => {
                 self.is_drained = false;
-                node.learn(name, Fact::Drain(None));
+                node.input(name, SteeringInput::Drain(None));
             }
             2 | 3 => {
                 self.is_disabled = action == 2;
@@ -676,7 +688,7 @@ proptest! {
         steps in prop::collection::vec((0..5_usize, 0..7_u8), 0..60),
     ) {
         let rules = SteeringRules { first_check: None, ..rules() };
-        let mut node = Node::with(rules, "abcde");
+        let mut node = Node::synced(rules, "abcde");
         let mut models = [BackendModel::default(); 5];
 
         for (index, action) in steps {

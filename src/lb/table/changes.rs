@@ -10,15 +10,15 @@ use std::{
 use futures_core::Stream;
 
 use crate::{
-    driver::{Driver, Listening, Publishable, Subscribers},
+    driver::{Driver, Publishable, SubscriberStream, Subscribers},
     lb::views::Views,
-    util::sync::DeferredLogs,
+    util::sync::AfterUnlock,
 };
 
 /// Capacity of the change queues into and out of a table. A joining node gets records faster than a
 /// table applies them, and a death may change all views together. A queued change costs about 300
 /// bytes.
-pub(super) const ROOM: usize = 65_536;
+pub(super) const QUEUE_CAPACITY: usize = 65_536;
 
 pub(in crate::lb) type TableSubscribers<V> = Arc<Subscribers<Change<V>>>;
 
@@ -26,7 +26,7 @@ pub(in crate::lb) fn table_subscribers<V: Clone + Send + Sync + 'static>(
     driver: &Driver,
 ) -> TableSubscribers<V> {
     let subscribers = Subscribers::new(Arc::clone(driver.threads()));
-    Arc::new(subscribers.with_room(ROOM))
+    Arc::new(subscribers.with_queue_capacity(QUEUE_CAPACITY))
 }
 
 /// A change in a table, as delivered by [`changes`](crate::lb::HealthTable::changes).
@@ -75,7 +75,9 @@ impl<V: Clone + Send + Sync + 'static> Publishable for Change<V> {
 
 /// A stream of a table's changes. Ends when the table's last handle is dropped.
 #[must_use = "a stream that is not polled does nothing"]
-pub struct ChangeStream<V: Clone + Send + Sync + 'static>(pub(in crate::lb) Listening<Change<V>>);
+pub struct ChangeStream<V: Clone + Send + Sync + 'static>(
+    pub(in crate::lb) SubscriberStream<Change<V>>,
+);
 
 /// Calls a quick internal callback with each change, on the node's background thread.
 #[cfg(all(feature = "control", unix))]
@@ -87,7 +89,7 @@ pub fn follow<V: Clone + Send + Sync>(
     changes: ChangeStream<V>,
     callback: impl Fn(&Change<V>) + Send + 'static,
 ) -> crate::Subscription {
-    changes.0.follow(callback)
+    changes.0.spawn_callback(callback)
 }
 
 impl<V: Clone + Send + Sync + 'static> Stream for ChangeStream<V> {
@@ -106,9 +108,9 @@ impl<V: Clone + Send + Sync + 'static> fmt::Debug for ChangeStream<V> {
 
 /// The changes made during one call; only collected if there are subscribers.
 pub(crate) struct Changes<V> {
-    wanted: bool,
-    all: Vec<Change<V>>,
-    pub(in crate::lb) lines: DeferredLogs<'static>,
+    is_collecting: bool,
+    entries: Vec<Change<V>>,
+    pub(in crate::lb) after_unlock: AfterUnlock<'static>,
 }
 
 impl<V> Default for Changes<V> {
@@ -120,19 +122,19 @@ impl<V> Default for Changes<V> {
 impl<V> Changes<V> {
     pub(crate) fn new(is_collecting: bool) -> Self {
         Self {
-            wanted: is_collecting,
-            all: Vec::new(),
-            lines: DeferredLogs::default(),
+            is_collecting,
+            entries: Vec::new(),
+            after_unlock: AfterUnlock::default(),
         }
     }
 
-    pub(in crate::lb) fn wanted(&self) -> bool {
-        self.wanted
+    pub(in crate::lb) fn is_collecting(&self) -> bool {
+        self.is_collecting
     }
 
     pub(in crate::lb) fn push(&mut self, key: &str, old: Option<Arc<V>>, new: Option<Arc<V>>) {
-        if self.wanted {
-            self.all.push(Change::Changed {
+        if self.is_collecting {
+            self.entries.push(Change::Changed {
                 key: key.into(),
                 old,
                 new,
@@ -141,7 +143,7 @@ impl<V> Changes<V> {
     }
 
     pub(in crate::lb) fn new_views(&self) -> impl Iterator<Item = (Arc<str>, Option<&Arc<V>>)> {
-        self.all.iter().filter_map(|change| match change {
+        self.entries.iter().filter_map(|change| match change {
             Change::Changed { key, new, .. } => Some((key.as_str().into(), new.as_ref())),
             Change::Lagged { .. } => None,
         })
@@ -151,15 +153,15 @@ impl<V> Changes<V> {
     pub(in crate::lb) fn publish(
         self,
         subscribers: &TableSubscribers<V>,
-        after_unlock: &mut DeferredLogs<'static>,
+        after_unlock: &mut AfterUnlock<'static>,
     ) where
         V: Clone + Send + Sync + 'static,
     {
-        for change in self.all {
+        for change in self.entries {
             subscribers.publish(change);
         }
 
-        after_unlock.append(self.lines);
+        after_unlock.append(self.after_unlock);
     }
 
     /// Replaces a key's view and records that, unless the view is unchanged.

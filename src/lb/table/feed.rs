@@ -9,18 +9,18 @@ use std::{ops::ControlFlow, time::Duration};
 
 use tokio::sync::mpsc;
 
-use super::{FeedInput, HostedState, TableHost, changes::ROOM, writes::Flush};
+use super::{FeedInput, HostedState, TableHost, changes::QUEUE_CAPACITY, writes::FlushOutcome};
 use crate::driver::{Driver, RecordCheck, TableInput};
-use crate::lb::live_nodes::{Live, has_tables};
-use crate::map::link::{FeedThread, Moment, NextTurn};
-use crate::util::sync::{DeferredLogs, lock, try_lock, write};
+use crate::lb::live_nodes::{LiveNodes, has_tables};
+use crate::map::feed::{FeedThread, MonoTime, NextWake};
+use crate::util::sync::{AfterUnlock, lock, try_lock, write};
 use crate::{Error, StateChange, StateStream, StateType};
 
 /// The maximum number of changes that are applied under one lock, so that readers and other lanes
 /// never wait for long.
-const SLICE: usize = 128;
+const SLICE_LEN_MAX: usize = 128;
 /// The delay before a refused write is tried again.
-const RETRY: Duration = Duration::from_millis(50);
+const RETRY_DELAY: Duration = Duration::from_millis(50);
 
 type AnyHost = TableHost<dyn HostedState>;
 
@@ -34,7 +34,7 @@ pub(in crate::lb) struct Feed {
 #[derive(Clone, Copy)]
 struct WriteRetry {
     /// When the refused writes are tried again.
-    retry_at: Moment,
+    retry_at: MonoTime,
     /// The number of tables that had pending writes after the refusal.
     table_count: usize,
 }
@@ -43,14 +43,14 @@ struct WriteRetry {
 pub(in crate::lb) struct Attachment {
     host: Arc<AnyHost>,
     types: &'static [StateType],
-    pub(super) feeding: Arc<Mutex<()>>,
+    pub(super) lane_lock: Arc<Mutex<()>>,
 }
 
 impl Attachment {
     /// Locks the table's lane, so that no change of the store comes between a direct write and its
     /// application to the logic.
     pub(in crate::lb) fn without_feed<R>(&self, write: impl FnOnce() -> R) -> R {
-        let guard = lock(&self.feeding);
+        let guard = lock(&self.lane_lock);
         let result = write();
         drop(guard);
 
@@ -62,7 +62,7 @@ impl Attachment {
 impl Drop for Attachment {
     fn drop(&mut self) {
         // With this lock, writes end before another table can attach.
-        let mut attached_types = lock(&self.host.attached);
+        let mut attached_types = lock(&self.host.attached_types);
         attached_types.retain(|state_type| !self.types.contains(state_type));
         if attached_types.is_empty() {
             self.host.link.close();
@@ -77,14 +77,14 @@ impl Drop for Attachment {
 
 /// The state after one pass over a lane. The feed's progress is the maximum over its lanes.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
-enum Turn {
+enum FeedProgress {
     Idle,
     /// Only further changes wait, which may never end.
     Behind,
     /// A full read or the writes are unfinished.
     Busy,
     /// The cluster is gone.
-    Over,
+    Closed,
 }
 
 impl Feed {
@@ -113,21 +113,21 @@ impl Feed {
     ) -> Result<Attachment, Error> {
         driver.attach(types, check)?;
         let host = self.host();
-        lock(&host.attached).extend_from_slice(types);
+        lock(&host.attached_types).extend_from_slice(types);
 
         let lane_lock = Arc::default();
         let streams = types
             .iter()
-            .map(|state_type| driver.watch_for_table(state_type, ROOM))
+            .map(|state_type| driver.watch_for_table(state_type, QUEUE_CAPACITY))
             .collect();
         let mut lane = Lane {
             types,
             streams,
             absence,
-            feeding: Arc::clone(&lane_lock),
-            live: Arc::new(Live::alone(driver.node_id())),
+            lane_lock: Arc::clone(&lane_lock),
+            live: Arc::new(LiveNodes::alone(driver.node_id())),
             progress: LaneProgress::default(),
-            marks: Vec::new(),
+            barriers: Vec::new(),
         };
         lane.start_reading(driver, &host, true);
         self.lanes.push(lane);
@@ -135,7 +135,7 @@ impl Feed {
         Ok(Attachment {
             host,
             types,
-            feeding: lane_lock,
+            lane_lock,
         })
     }
 
@@ -144,34 +144,36 @@ impl Feed {
     pub(in crate::lb) fn start(mut self, thread: FeedThread) -> Result<(), Error> {
         let host = self.host();
         let mut cx = Context::from_waker(Waker::noop());
-        while self.turn(&host, &mut cx) == Turn::Busy {}
+        while self.run_pass(&host, &mut cx) == FeedProgress::Busy {}
 
-        host.link.spawn(thread, Box::new(move |cx| self.work(cx)))
+        host.link.spawn(thread, Box::new(move |cx| self.poll(cx)))
     }
 
     /// Makes one pass, and returns how long to sleep. Breaks once the tables or the cluster are
     /// gone.
-    fn work(&mut self, cx: &mut Context<'_>) -> NextTurn {
+    fn poll(&mut self, cx: &mut Context<'_>) -> NextWake {
         let Some(host) = self.host.upgrade() else {
             return ControlFlow::Break(());
         };
 
         let is_first_poll = host.link.set_waker(cx);
         if is_first_poll {
-            host.look(HostedState::begin_callbacks);
+            host.with_state(HostedState::start_callbacks);
         }
 
         // Checked after the waker is set, so that a later close wakes this thread.
         let progress = if host.link.is_closed() {
-            Turn::Over
+            FeedProgress::Closed
         } else {
-            self.turn(&host, cx)
+            self.run_pass(&host, cx)
         };
 
         match progress {
-            Turn::Over => ControlFlow::Break(()),
-            Turn::Busy | Turn::Behind => ControlFlow::Continue(Some(Duration::ZERO)),
-            Turn::Idle => {
+            FeedProgress::Closed => ControlFlow::Break(()),
+            FeedProgress::Busy | FeedProgress::Behind => {
+                ControlFlow::Continue(Some(Duration::ZERO))
+            }
+            FeedProgress::Idle => {
                 let next_timeout = self.next_timeout(&host);
                 let delay = next_timeout.map(|deadline| deadline.saturating_sub(host.link.now()));
                 ControlFlow::Continue(delay)
@@ -180,8 +182,8 @@ impl Feed {
     }
 
     /// The earliest timer of the lanes, the host and the refused writes.
-    fn next_timeout(&self, host: &AnyHost) -> Option<Moment> {
-        let host_timeout = host.look(HostedState::next_timeout);
+    fn next_timeout(&self, host: &AnyHost) -> Option<MonoTime> {
+        let host_timeout = host.with_state(HostedState::next_timeout);
         let retry_timeout = self.retry.map(|retry| retry.retry_at);
 
         self.lanes
@@ -193,30 +195,30 @@ impl Feed {
     }
 
     /// Applies one slice of each lane, runs the timers, and performs one batch of writes.
-    fn turn(&mut self, host: &AnyHost, cx: &mut Context<'_>) -> Turn {
+    fn run_pass(&mut self, host: &AnyHost, cx: &mut Context<'_>) -> FeedProgress {
         let Some(driver) = host.link.driver() else {
-            return Turn::Over;
+            return FeedProgress::Closed;
         };
 
-        let mut progress = Turn::Idle;
+        let mut progress = FeedProgress::Idle;
         for lane in &mut self.lanes {
-            progress = progress.max(lane.turn(&driver, host, cx));
+            progress = progress.max(lane.run_pass(&driver, host, cx));
         }
         host.handle(&FeedInput::Timeout);
 
-        let are_views_current = host.look(HostedState::is_settled);
+        let are_views_current = host.with_state(HostedState::are_views_current);
         if are_views_current {
             self.announce_sync(host);
         }
 
-        let flush = self.write(host);
-        if flush == Flush::More {
-            return progress.max(Turn::Busy);
+        let flush = self.flush_writes(host);
+        if flush == FlushOutcome::MorePending {
+            return progress.max(FeedProgress::Busy);
         }
 
         for lane in &mut self.lanes {
-            if are_views_current && lane.progress.is_whole() {
-                lane.marks.clear();
+            if are_views_current && lane.progress.is_complete() {
+                lane.barriers.clear();
             }
         }
 
@@ -232,12 +234,14 @@ impl Feed {
         }
 
         let mut lanes = self.lanes.iter().map(|lane| &lane.progress);
-        let are_all_complete = lanes.clone().all(|lane| lane.run == run && lane.is_whole());
+        let are_all_complete = lanes
+            .clone()
+            .all(|lane| lane.run == run && lane.is_complete());
         if !are_all_complete {
             return;
         }
 
-        let is_sync_pending = lanes.any(|lane| lane.reading_until.is_some());
+        let is_sync_pending = lanes.any(|lane| lane.read_deadline.is_some());
         if is_sync_pending {
             host.handle(&FeedInput::Restored);
         } else {
@@ -246,29 +250,29 @@ impl Feed {
         }
     }
 
-    fn write(&mut self, host: &AnyHost) -> Flush {
+    fn flush_writes(&mut self, host: &AnyHost) -> FlushOutcome {
         let now = host.link.now();
-        let table_count = host.look(HostedState::tables_with_writes);
+        let table_count = host.with_state(HostedState::tables_with_writes);
 
         // Refused writes wait for their retry, unless the number of tables with writes has changed.
         if let Some(retry) = self.retry
             && now < retry.retry_at
             && table_count == retry.table_count
         {
-            return Flush::Refused;
+            return FlushOutcome::Refused;
         }
 
         let flush = if table_count == 0 {
-            Flush::Whole
+            FlushOutcome::Complete
         } else {
             host.flush()
         };
 
         self.retry = None;
-        if flush == Flush::Refused {
+        if flush == FlushOutcome::Refused {
             self.retry = Some(WriteRetry {
-                retry_at: now + RETRY,
-                table_count: host.look(HostedState::tables_with_writes),
+                retry_at: now + RETRY_DELAY,
+                table_count: host.with_state(HostedState::tables_with_writes),
             });
         }
 
@@ -280,12 +284,12 @@ struct Lane {
     types: &'static [StateType],
     streams: Vec<StateStream>,
     absence: Duration,
-    feeding: Arc<Mutex<()>>,
+    lane_lock: Arc<Mutex<()>>,
     /// The members that the table was last given.
-    live: Arc<Live>,
+    live: Arc<LiveNodes>,
     progress: LaneProgress,
     /// Dropped to wake callers that wait for the table to catch up.
-    marks: Vec<mpsc::Sender<()>>,
+    barriers: Vec<mpsc::Sender<()>>,
 }
 
 /// The state of a lane since its last reset.
@@ -295,73 +299,73 @@ struct LaneProgress {
     run: u64,
     /// When the table stops waiting for the sync. `None` once it has all the records that the
     /// synced store holds.
-    reading_until: Option<Moment>,
+    read_deadline: Option<MonoTime>,
     /// The number of streams that have not yet reported the node as synced.
-    unsynced: usize,
+    unsynced_streams: usize,
     /// The table has the saved state on which an unsynced node has fallen back.
     is_restored: bool,
     /// When the table's view of the members changes by itself.
-    members_until: Option<Moment>,
-    next_timeout: Option<Moment>,
+    members_expire_at: Option<MonoTime>,
+    next_timeout: Option<MonoTime>,
 }
 
 impl LaneProgress {
-    fn is_whole(&self) -> bool {
-        self.reading_until.is_none() || self.is_restored
+    fn is_complete(&self) -> bool {
+        self.read_deadline.is_none() || self.is_restored
     }
 
-    fn is_joining(&self, now: Moment) -> bool {
-        self.unsynced > 0 && self.reading_until.is_some_and(|deadline| now < deadline)
+    fn is_joining(&self, now: MonoTime) -> bool {
+        self.unsynced_streams > 0 && self.read_deadline.is_some_and(|deadline| now < deadline)
     }
 }
 
 impl Lane {
     /// Reads and applies one slice of changes.
-    fn turn(&mut self, driver: &Driver, host: &AnyHost, cx: &mut Context<'_>) -> Turn {
+    fn run_pass(&mut self, driver: &Driver, host: &AnyHost, cx: &mut Context<'_>) -> FeedProgress {
         self.progress.next_timeout = None;
-        let lane_lock = Arc::clone(&self.feeding);
+        let lane_lock = Arc::clone(&self.lane_lock);
         let Some(_guard) = try_lock(&lane_lock) else {
-            return Turn::Idle;
+            return FeedProgress::Idle;
         };
 
         // Checked first: the restored records are then in the streams already.
         let had_fallen_back = self.has_fallen_back(driver);
         let Some(slice) = self.read_slice(cx) else {
-            return Turn::Over;
+            return FeedProgress::Closed;
         };
 
-        let is_full = slice.len() >= SLICE;
+        let is_full = slice.len() >= SLICE_LEN_MAX;
         self.apply(driver, host, slice);
         if self.streams.iter().any(StateStream::is_catching_up) {
-            return Turn::Busy;
+            return FeedProgress::Busy;
         }
 
         // A full read ends once the node is synced, or has waited long enough for that.
-        let is_reading = self.progress.reading_until.is_some();
+        let is_reading = self.progress.read_deadline.is_some();
         if is_reading && !self.progress.is_joining(host.link.now()) {
-            self.progress.reading_until = None;
+            self.progress.read_deadline = None;
             host.handle(&FeedInput::EndReading(&self.types[0]));
             self.update_members(driver, host);
         }
 
         if is_full {
-            return Turn::Behind;
+            return FeedProgress::Behind;
         }
 
         let progress = &mut self.progress;
-        let deadlines = [progress.reading_until, progress.members_until];
+        let deadlines = [progress.read_deadline, progress.members_expire_at];
         progress.is_restored = had_fallen_back;
         progress.next_timeout = deadlines.into_iter().flatten().min();
 
         if !had_fallen_back && self.has_fallen_back(driver) {
-            Turn::Busy
+            FeedProgress::Busy
         } else {
-            Turn::Idle
+            FeedProgress::Idle
         }
     }
 
     fn has_fallen_back(&self, driver: &Driver) -> bool {
-        self.progress.reading_until.is_some() && driver.fallback().is_some()
+        self.progress.read_deadline.is_some() && driver.fallback().is_some()
     }
 
     /// Reads the next changes; `None` once the cluster is gone. Registers the waker unless the
@@ -369,8 +373,8 @@ impl Lane {
     fn read_slice(&mut self, cx: &mut Context<'_>) -> Option<Vec<TableInput>> {
         let mut slice = Vec::new();
         for stream in &mut self.streams {
-            while slice.len() < SLICE
-                && let Poll::Ready(input) = stream.poll_news(cx)
+            while slice.len() < SLICE_LEN_MAX
+                && let Poll::Ready(input) = stream.poll_input(cx)
             {
                 slice.push(input?);
             }
@@ -380,7 +384,7 @@ impl Lane {
     }
 
     fn apply(&mut self, driver: &Driver, host: &AnyHost, slice: Vec<TableInput>) {
-        let members_expire_at = self.progress.members_until;
+        let members_expire_at = self.progress.members_expire_at;
         let mut have_members_changed =
             members_expire_at.is_some_and(|expiry| expiry <= host.link.now());
         let mut changes = Vec::new();
@@ -392,7 +396,8 @@ impl Lane {
                 TableInput::Record(change, epoch) => changes.push((change, epoch)),
                 TableInput::Members => have_members_changed = true,
                 TableInput::Synced => {
-                    self.progress.unsynced = self.progress.unsynced.saturating_sub(1);
+                    self.progress.unsynced_streams =
+                        self.progress.unsynced_streams.saturating_sub(1);
                     self.progress.is_restored = false;
                 }
                 TableInput::Reset => {
@@ -400,7 +405,7 @@ impl Lane {
                     pass_records(driver, host, std::mem::take(&mut changes));
                     self.start_reading(driver, host, true);
                 }
-                TableInput::Mark(barrier) => self.marks.push(barrier),
+                TableInput::Barrier(barrier) => self.barriers.push(barrier),
             }
         }
 
@@ -428,28 +433,25 @@ impl Lane {
         if self.is_switched_off(driver) {
             // Other nodes' records get no more updates, so drop them.
             host.handle(&FeedInput::BeginReading {
-                of: state_type,
+                state_type,
                 is_new: false,
             });
             host.handle(&FeedInput::EndReading(state_type));
-            self.set_live(host, Live::alone(driver.node_id()));
+            self.set_live(host, LiveNodes::alone(driver.node_id()));
         } else if self.progress.run == 0 {
             self.set_live(host, self.live.stopped());
         } else {
-            self.progress.unsynced = if driver.is_synced() {
+            self.progress.unsynced_streams = if driver.is_synced() {
                 0
             } else {
                 self.streams.len()
             };
-            self.progress.reading_until = Some(host.link.now() + self.absence);
+            self.progress.read_deadline = Some(host.link.now() + self.absence);
             for stream in &mut self.streams {
                 stream.read_again();
             }
 
-            host.handle(&FeedInput::BeginReading {
-                of: state_type,
-                is_new,
-            });
+            host.handle(&FeedInput::BeginReading { state_type, is_new });
             self.update_members(driver, host);
         }
     }
@@ -457,22 +459,22 @@ impl Lane {
     fn is_switched_off(&self, driver: &Driver) -> bool {
         self.types
             .iter()
-            .any(|state_type| driver.switch_off(state_type).is_some())
+            .any(|state_type| driver.disabling_key(state_type).is_some())
     }
 
     fn update_members(&mut self, driver: &Driver, host: &AnyHost) {
-        self.progress.members_until = None;
+        self.progress.members_expire_at = None;
         let Some(members) = driver.presences(has_tables) else {
             return;
         };
 
         let now = host.link.now();
         let members = members.into_iter().map(|(id, presence, since)| {
-            let absence_deadline = host.link.moment_of(since + self.absence);
+            let absence_deadline = host.link.to_mono_time(since + self.absence);
             (id, presence, absence_deadline)
         });
-        let (mut live, expires_at) = Live::of(driver.node_id(), members, now);
-        self.progress.members_until = expires_at;
+        let (mut live, expires_at) = LiveNodes::from_members(driver.node_id(), members, now);
+        self.progress.members_expire_at = expires_at;
 
         if self.progress.is_joining(now) {
             live = live.joining(&self.live);
@@ -480,7 +482,7 @@ impl Lane {
         self.set_live(host, live);
     }
 
-    fn set_live(&mut self, host: &AnyHost, live: Live) {
+    fn set_live(&mut self, host: &AnyHost, live: LiveNodes) {
         if live != *self.live {
             self.live = Arc::new(live);
             host.handle(&FeedInput::Members(&self.types[0], &self.live));
@@ -497,8 +499,8 @@ fn pass_records(driver: &Driver, host: &AnyHost, mut changes: Vec<(StateChange, 
         return;
     }
 
-    let mut after_unlock = DeferredLogs::default();
-    let _no_writes = lock(&host.attached);
+    let mut after_unlock = AfterUnlock::default();
+    let _no_writes = lock(&host.attached_types);
     driver.drop_undone_echoes(&mut changes);
 
     let mut state = write(&host.state);

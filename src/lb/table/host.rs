@@ -1,15 +1,15 @@
 //! The lock and the clock around the state of one table, or of a fleet.
 //!
-//! Lock order: an attachment's `feeding`, the host's `attached`, and then either `state` or the
-//! core's lock.
+//! Lock order: an attachment's `feeding`, the host's `attached_types`, and then either `state` or
+//! the core's lock.
 
 use std::sync::atomic::{AtomicU64, Ordering::SeqCst};
 use std::sync::{Arc, Mutex, RwLock};
 
-use super::{Changes, FeedInput, TableLogic, TableSubscribers, writes::Flush};
-use crate::lb::{live_nodes::Moment, registers::TableWrite};
-use crate::util::sync::{DeferredLogs, read, write};
-use crate::{StateType, driver::Driver, map::link::FeedLink};
+use super::{Changes, FeedInput, TableLogic, TableSubscribers, writes::FlushOutcome};
+use crate::lb::{live_nodes::MonoTime, registers::TableWrite};
+use crate::util::sync::{AfterUnlock, read, write};
+use crate::{StateType, driver::Driver, map::feed::FeedLink};
 
 /// A state machine with its subscribers. It publishes its changes under the host's lock, which
 /// keeps them in order.
@@ -17,19 +17,19 @@ pub(in crate::lb) trait HostedState: Send + Sync + 'static {
     fn handle(
         &mut self,
         input: &FeedInput<'_>,
-        now: Moment,
-        after_unlock: &mut DeferredLogs<'static>,
+        now: MonoTime,
+        after_unlock: &mut AfterUnlock<'static>,
     );
-    fn next_timeout(&self) -> Option<Moment>;
+    fn next_timeout(&self) -> Option<MonoTime>;
     /// Whether the views reflect all inputs. If not, the state wakes the feed once they do.
-    fn is_settled(&self) -> bool {
+    fn are_views_current(&self) -> bool {
         true
     }
     /// Starts the threads of callbacks that subscribed before the node's first start.
-    fn begin_callbacks(&self);
+    fn start_callbacks(&self);
 
     fn tables_with_writes(&self) -> usize;
-    fn take_writes(&mut self, now: Moment) -> Vec<TableWrite>;
+    fn take_writes(&mut self, now: MonoTime) -> Vec<TableWrite>;
     fn retry(&mut self, write: &TableWrite);
 }
 
@@ -40,8 +40,8 @@ pub(in crate::lb) trait HasTable<H: TableLogic>: HostedState {
     /// Calls `change` once, as one step of the state.
     fn update_table(
         &mut self,
-        now: Moment,
-        after_unlock: &mut DeferredLogs<'static>,
+        now: MonoTime,
+        after_unlock: &mut AfterUnlock<'static>,
         change: &mut dyn FnMut(&mut H, &mut Changes<H::View>),
     );
 }
@@ -50,7 +50,7 @@ pub(in crate::lb) struct TableHost<S: ?Sized> {
     pub(in crate::lb) link: FeedLink,
     /// The types that may be written. Locked while writing, so that writes reach the store in the
     /// order of the reports.
-    pub(super) attached: Mutex<Vec<StateType>>,
+    pub(super) attached_types: Mutex<Vec<StateType>>,
     /// The number of the node's last run whose initial sync the state has fully applied.
     pub(super) synced_run: AtomicU64,
     pub(super) state: RwLock<S>,
@@ -60,7 +60,7 @@ impl<S: HostedState> TableHost<S> {
     pub(in crate::lb) fn new(driver: &Arc<Driver>, state: S) -> Self {
         Self {
             link: FeedLink::new(driver),
-            attached: Mutex::default(),
+            attached_types: Mutex::default(),
             synced_run: AtomicU64::new(0),
             state: RwLock::new(state),
         }
@@ -68,16 +68,16 @@ impl<S: HostedState> TableHost<S> {
 }
 
 impl<S: HostedState + ?Sized> TableHost<S> {
-    pub(in crate::lb) fn look<R>(&self, reader: impl FnOnce(&S) -> R) -> R {
+    pub(in crate::lb) fn with_state<R>(&self, reader: impl FnOnce(&S) -> R) -> R {
         reader(&read(&self.state))
     }
 
     /// Changes the state, performs the resulting writes, and then writes the log.
-    pub(in crate::lb) fn act<R>(
+    pub(in crate::lb) fn update<R>(
         &self,
-        change: impl FnOnce(&mut S, Moment, &mut DeferredLogs<'static>) -> R,
+        change: impl FnOnce(&mut S, MonoTime, &mut AfterUnlock<'static>) -> R,
     ) -> R {
-        let mut after_unlock = DeferredLogs::default();
+        let mut after_unlock = AfterUnlock::default();
         let mut state = write(&self.state);
         let old_timeout = state.next_timeout();
         let old_tables_with_writes = state.tables_with_writes();
@@ -93,9 +93,9 @@ impl<S: HostedState + ?Sized> TableHost<S> {
         let flush = if must_flush {
             self.flush()
         } else {
-            Flush::Whole
+            FlushOutcome::Complete
         };
-        if flush != Flush::Whole || is_due_sooner {
+        if flush != FlushOutcome::Complete || is_due_sooner {
             self.link.wake();
         }
 
@@ -104,18 +104,18 @@ impl<S: HostedState + ?Sized> TableHost<S> {
 
     /// Passes an input, and leaves its writes and timers to the feed.
     pub(in crate::lb) fn handle(&self, input: &FeedInput<'_>) {
-        let mut after_unlock = DeferredLogs::default();
+        let mut after_unlock = AfterUnlock::default();
         write(&self.state).handle(input, self.link.now(), &mut after_unlock);
     }
 
     /// Runs due timers while the feed has no thread yet.
     #[inline]
     pub(in crate::lb) fn catch_up(&self) {
-        if self.link.has_begun() {
+        if self.link.has_started() {
             return;
         }
 
-        let next_timeout = self.look(S::next_timeout);
+        let next_timeout = self.with_state(S::next_timeout);
         if next_timeout.is_some_and(|deadline| deadline <= self.link.now()) {
             self.handle(&FeedInput::Timeout);
         }
@@ -129,12 +129,12 @@ impl<S: HostedState + ?Sized> TableHost<S> {
 }
 
 /// A table outside of a fleet.
-pub(super) struct LoneTable<H: TableLogic> {
+pub(super) struct StandaloneTable<H: TableLogic> {
     pub(super) logic: H,
     pub(super) subscribers: TableSubscribers<H::View>,
 }
 
-impl<H: TableLogic> HasTable<H> for LoneTable<H> {
+impl<H: TableLogic> HasTable<H> for StandaloneTable<H> {
     fn table(&self) -> &H {
         &self.logic
     }
@@ -145,41 +145,41 @@ impl<H: TableLogic> HasTable<H> for LoneTable<H> {
 
     fn update_table(
         &mut self,
-        _: Moment,
-        after_unlock: &mut DeferredLogs<'static>,
+        _: MonoTime,
+        after_unlock: &mut AfterUnlock<'static>,
         change: &mut dyn FnMut(&mut H, &mut Changes<H::View>),
     ) {
-        let mut changes = Changes::new(self.subscribers.has_readers());
+        let mut changes = Changes::new(self.subscribers.has_record_readers());
         change(&mut self.logic, &mut changes);
         changes.publish(&self.subscribers, after_unlock);
     }
 }
 
-impl<H: TableLogic> HostedState for LoneTable<H> {
+impl<H: TableLogic> HostedState for StandaloneTable<H> {
     fn handle(
         &mut self,
         input: &FeedInput<'_>,
-        now: Moment,
-        after_unlock: &mut DeferredLogs<'static>,
+        now: MonoTime,
+        after_unlock: &mut AfterUnlock<'static>,
     ) {
         self.update_table(now, after_unlock, &mut |logic, changes| {
             logic.handle(input, now, changes);
         });
     }
 
-    fn next_timeout(&self) -> Option<Moment> {
+    fn next_timeout(&self) -> Option<MonoTime> {
         self.logic.next_timeout()
     }
 
-    fn begin_callbacks(&self) {
-        self.subscribers.begin();
+    fn start_callbacks(&self) {
+        self.subscribers.start_threads();
     }
 
     fn tables_with_writes(&self) -> usize {
         self.logic.has_writes().into()
     }
 
-    fn take_writes(&mut self, now: Moment) -> Vec<TableWrite> {
+    fn take_writes(&mut self, now: MonoTime) -> Vec<TableWrite> {
         self.logic.take_writes(now)
     }
 

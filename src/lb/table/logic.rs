@@ -6,21 +6,21 @@ use super::changes::Changes;
 use crate::{
     StateChange, StateType, SyncableState,
     lb::{
-        live_nodes::{ABSENCE, Live, Moment},
+        live_nodes::{ABSENCE_TIMEOUT, LiveNodes, MonoTime},
         registers::TableWrite,
         views::Views,
     },
-    map::link::FeedThread,
+    map::feed::FeedThread,
 };
 
 /// An input from the cluster. A record type identifies the table that has it.
 pub(crate) enum FeedInput<'a> {
     /// A change of a record, with the epoch in which its source wrote it.
     Record(&'a StateChange, u64),
-    Members(&'a StateType, &'a Arc<Live>),
+    Members(&'a StateType, &'a Arc<LiveNodes>),
     /// A full read of the store begins. A store that `is_new` has lost the table's writes.
     BeginReading {
-        of: &'a StateType,
+        state_type: &'a StateType,
         is_new: bool,
     },
     /// The full read is over, so the table drops the records that it did not include.
@@ -48,7 +48,7 @@ impl FeedInput<'_> {
                 .record()
                 .is_some_and(|record| types.contains(&record.state_type)),
             Self::Members(state_type, _)
-            | Self::BeginReading { of: state_type, .. }
+            | Self::BeginReading { state_type, .. }
             | Self::EndReading(state_type) => types.contains(state_type),
             Self::Timeout | Self::Synced | Self::Restored => true,
         }
@@ -62,7 +62,7 @@ pub(crate) trait TableLogic: Send + Sync + 'static {
 
     const TYPES: &[StateType];
     /// The thread of a table that is attached alone.
-    const THREAD: FeedThread = FeedThread::Own("phalanx-table");
+    const THREAD: FeedThread = FeedThread::Dedicated("phalanx-table");
 
     /// The views by key that readers see, if the table has any.
     fn views(&self) -> Arc<Views<Self::View>> {
@@ -70,16 +70,16 @@ pub(crate) trait TableLogic: Send + Sync + 'static {
     }
     /// How long the table waits for a node that has vanished.
     fn absence(&self) -> Duration {
-        ABSENCE
+        ABSENCE_TIMEOUT
     }
 
-    fn handle(&mut self, input: &FeedInput<'_>, now: Moment, changes: &mut Changes<Self::View>);
-    fn next_timeout(&self) -> Option<Moment>;
+    fn handle(&mut self, input: &FeedInput<'_>, now: MonoTime, changes: &mut Changes<Self::View>);
+    fn next_timeout(&self) -> Option<MonoTime>;
 
     fn has_writes(&self) -> bool;
     /// Removes and returns the next pending writes, in order: as many as may be written under one
     /// lock of the core.
-    fn take_writes(&mut self, now: Moment) -> Vec<TableWrite>;
+    fn take_writes(&mut self, now: MonoTime) -> Vec<TableWrite>;
     /// Queues a write again that the core refused.
     fn retry(&mut self, write: &TableWrite);
 

@@ -21,14 +21,14 @@ use crate::{
         CircuitBreakers, CircuitState, Counters, Drain, Drains, Health, HealthRule, HealthRules,
         HealthStatus, HealthTable, health::HealthLogic,
     },
-    net::memory::{self, Network, Weather},
+    net::memory::{self, LinkConditions, Network},
 };
 
 const PORT: u16 = 7946;
 
 /// Starts connected nodes, named from `n1`.
-async fn fleet(size: u8) -> Vec<Cluster> {
-    memory::enter(&Network::new(7, Weather::default()));
+async fn start_nodes(size: u8) -> Vec<Cluster> {
+    memory::enter(&Network::new(7, LinkConditions::default()));
     let authority = Authority::generate("edge").unwrap();
 
     let mut nodes = Vec::new();
@@ -54,7 +54,7 @@ async fn fleet(size: u8) -> Vec<Cluster> {
     }
 
     let expected_size = usize::from(size);
-    until("all see all", || {
+    wait_until("all see all", || {
         nodes
             .iter()
             .all(|node| node.cluster_size() == expected_size)
@@ -68,7 +68,7 @@ fn address(number: u8) -> SocketAddr {
     SocketAddr::from((Ipv4Addr::new(10, 0, 0, number), PORT))
 }
 
-async fn until(label: &str, mut condition: impl FnMut() -> bool) {
+async fn wait_until(label: &str, mut condition: impl FnMut() -> bool) {
     for _ in 0..60_000 {
         if condition() {
             return;
@@ -86,7 +86,7 @@ fn all_have_state(tables: &[CircuitBreakers], state: CircuitState) -> bool {
 
 #[tokio::test(start_paused = true)]
 async fn a_circuit_that_nobody_tries_does_not_stay_half_open() {
-    let nodes = fleet(2).await;
+    let nodes = start_nodes(2).await;
     let tables: Vec<_> = nodes
         .iter()
         .map(|node| CircuitBreakers::attach(node).unwrap())
@@ -102,15 +102,15 @@ async fn a_circuit_that_nobody_tries_does_not_stay_half_open() {
 
 #[tokio::test(start_paused = true)]
 async fn a_query_of_all_nodes_accepts_the_longest_time_limit() {
-    let nodes = fleet(1).await;
+    let nodes = start_nodes(1).await;
     let fleet = crate::lb::Fleet::attach(&nodes[0]).unwrap();
 
     assert!(fleet.everywhere(Duration::MAX).await.is_ok());
 }
 
 #[tokio::test(start_paused = true)]
-async fn a_type_that_is_off_for_a_moment_only_loses_nothing_of_its_node() {
-    let nodes = fleet(2).await;
+async fn briefly_disabling_a_type_loses_none_of_the_nodes_reports() {
+    let nodes = start_nodes(2).await;
     let tables: Vec<_> = nodes
         .iter()
         .map(|node| HealthTable::attach(node).unwrap())
@@ -118,31 +118,31 @@ async fn a_type_that_is_off_for_a_moment_only_loses_nothing_of_its_node() {
 
     tables[0].report("b", Health::unhealthy("down")).unwrap();
     let is_down = || tables[1].status("b").status == HealthStatus::Unhealthy;
-    until("shared", is_down).await;
+    wait_until("shared", is_down).await;
 
     // The table sees both switches in one pass.
     nodes[0].set_sync(&StateType::HEALTH, false).unwrap();
     nodes[0].set_sync(&StateType::HEALTH, true).unwrap();
     assert!(nodes[0].states(&StateType::HEALTH).is_empty());
 
-    until("written again", || {
+    wait_until("written again", || {
         !nodes[0].states(&StateType::HEALTH).is_empty()
     })
     .await;
-    until("shared again", is_down).await;
+    wait_until("shared again", is_down).await;
 }
 
 /// The core may be busy for half a second while a key signs.
 #[tokio::test(start_paused = true)]
 async fn a_drain_query_does_not_wait_for_the_core() {
-    let cluster = fleet(1).await.remove(0);
+    let cluster = start_nodes(1).await.remove(0);
     let drains = Drains::attach(&cluster).unwrap();
     let table = drains.table();
 
     std::thread::scope(|scope| {
         cluster.driver().read_core(|_| {
             scope.spawn(|| drains.start("b", Drain::new("web", "alice", "")).unwrap());
-            while table.attachment.feeding.try_lock().is_ok() {
+            while table.attachment.lane_lock.try_lock().is_ok() {
                 std::thread::yield_now(); // until it is about to write
             }
 
@@ -170,8 +170,8 @@ impl<S: Subscriber> Layer<S> for HealthLockProbe {
 }
 
 #[tokio::test(start_paused = true)]
-async fn a_log_that_nobody_reads_keeps_nobody_from_asking_a_table() {
-    let cluster = fleet(1).await.remove(0);
+async fn a_blocked_log_does_not_block_the_readers_of_a_table() {
+    let cluster = start_nodes(1).await.remove(0);
     let rule = HealthRule::Custom(Arc::new(|_, _| panic!("a rule with a fault")));
     let rules = HealthRules {
         rule,
@@ -187,7 +187,7 @@ async fn a_log_that_nobody_reads_keeps_nobody_from_asking_a_table() {
     };
     let _guard = tracing::subscriber::set_default(tracing_subscriber::registry().with(layer));
 
-    table.act(|logic, _, changes| logic.report("b", Health::healthy(), 1, changes));
+    table.update(|logic, _, changes| logic.report("b", Health::healthy(), 1, changes));
     assert_eq!(*lines.lock().unwrap(), [true], "the rule's panic");
     lines.lock().unwrap().clear();
 
@@ -204,7 +204,7 @@ async fn a_log_that_nobody_reads_keeps_nobody_from_asking_a_table() {
         .unwrap()
         .unwrap();
 
-    until("it is told that the value cannot be read", || {
+    wait_until("it is told that the value cannot be read", || {
         !lines.lock().unwrap().is_empty()
     })
     .await;
@@ -227,7 +227,7 @@ impl<S: Subscriber> Layer<S> for DrainLockProbe {
 
 #[tokio::test(start_paused = true)]
 async fn a_decision_of_the_fleet_is_logged_after_all_locks() {
-    let cluster = fleet(1).await.remove(0);
+    let cluster = start_nodes(1).await.remove(0);
     let fleet = crate::lb::Fleet::attach(&cluster).unwrap();
 
     let lines = Arc::default();
@@ -254,7 +254,7 @@ async fn a_decision_of_the_fleet_is_logged_after_all_locks() {
 
 #[tokio::test(start_paused = true)]
 async fn a_withdrawn_report_does_not_return_during_a_full_read() {
-    let cluster = fleet(1).await.remove(0);
+    let cluster = start_nodes(1).await.remove(0);
     let circuits = CircuitBreakers::attach(&cluster).unwrap();
 
     for is_read_again in [false, true] {
@@ -289,7 +289,7 @@ mod slow {
 
     #[tokio::test(start_paused = true)]
     async fn reports_expire_on_paused_time() {
-        let nodes = fleet(2).await;
+        let nodes = start_nodes(2).await;
         let circuits: Vec<_> = nodes
             .iter()
             .map(|node| CircuitBreakers::attach(node).unwrap())
@@ -316,7 +316,7 @@ mod slow {
     /// Otherwise a change that the feed applies in between would be treated as older than it is.
     #[tokio::test(start_paused = true)]
     async fn an_order_to_drain_is_in_the_store_and_in_the_table_or_in_neither() {
-        let cluster = fleet(1).await.remove(0);
+        let cluster = start_nodes(1).await.remove(0);
         let drains = Drains::attach(&cluster).unwrap();
         let is_finished = AtomicBool::new(false);
         let rounds = if crate::dev::cases::all() { 2_000 } else { 250 };
@@ -328,7 +328,10 @@ mod slow {
                         let records = cluster.states(&StateType::DRAIN);
                         let stored_keys: Vec<_> =
                             records.into_iter().map(|record| record.key).collect();
-                        assert_eq!(drains.table().look(|logic| logic.keys("b")), stored_keys);
+                        assert_eq!(
+                            drains.table().with_state(|logic| logic.keys("b")),
+                            stored_keys
+                        );
                     });
                 }
             });

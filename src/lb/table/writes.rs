@@ -10,11 +10,11 @@ use crate::{
 
 /// The result of one batch of writes.
 #[derive(Clone, Copy, PartialEq, Eq)]
-pub(super) enum Flush {
+pub(super) enum FlushOutcome {
     /// No write is pending any more.
-    Whole,
+    Complete,
     /// Further writes are pending.
-    More,
+    MorePending,
     /// The core has refused some writes, which are pending again.
     Refused,
 }
@@ -22,13 +22,13 @@ pub(super) enum Flush {
 impl<S: HostedState + ?Sized> TableHost<S> {
     /// Performs the pending writes, as far as the core accepts them.
     pub(in crate::lb) fn flush_all(&self) {
-        while self.flush() == Flush::More {}
+        while self.flush() == FlushOutcome::MorePending {}
     }
 
     /// Performs the next batch of pending writes.
-    pub(super) fn flush(&self) -> Flush {
+    pub(super) fn flush(&self) -> FlushOutcome {
         let driver = self.link.driver();
-        let attached_types = lock(&self.attached);
+        let attached_types = lock(&self.attached_types);
 
         let mut writes = write(&self.state).take_writes(self.link.now());
         // Another table may have the type by now.
@@ -39,15 +39,19 @@ impl<S: HostedState + ?Sized> TableHost<S> {
             None => Vec::new(),
         };
         if refused_writes.is_empty() {
-            let has_more = self.look(S::tables_with_writes) > 0;
-            return if has_more { Flush::More } else { Flush::Whole };
+            let has_more = self.with_state(S::tables_with_writes) > 0;
+            return if has_more {
+                FlushOutcome::MorePending
+            } else {
+                FlushOutcome::Complete
+            };
         }
 
         let mut state = write(&self.state);
         for write in refused_writes {
             state.retry(write);
         }
-        Flush::Refused
+        FlushOutcome::Refused
     }
 }
 
@@ -57,7 +61,7 @@ fn perform<'a>(driver: &Driver, writes: &'a [TableWrite]) -> Vec<&'a TableWrite>
 
     driver.edit_records(|editor| {
         for write in writes {
-            if driver.switch_off(&write.state_type).is_some() {
+            if driver.disabling_key(&write.state_type).is_some() {
                 continue;
             }
 

@@ -12,7 +12,7 @@ use super::{
 };
 use crate::lb::{
     health::{Health, HealthLogic, HealthRules, HealthStatus},
-    live_nodes::{Live, Liveness, chosen},
+    live_nodes::{LiveNodes, Liveness, highest_ranked},
 };
 
 /// A table at `n0`, and the targets that it asks its application to check.
@@ -40,7 +40,7 @@ fn target_with_ranking(ranking: &[usize], node_count: usize) -> String {
 
     let mut names = (0..).map(|number| format!("b{number}"));
     let target = names.find(|name| {
-        let highest = chosen(live.alive_in(None), name.as_bytes(), ranking.len());
+        let highest = highest_ranked(live.alive_in(None), name.as_bytes(), ranking.len());
         highest.into_iter().eq(&expected)
     });
     target.unwrap()
@@ -48,7 +48,7 @@ fn target_with_ranking(ranking: &[usize], node_count: usize) -> String {
 
 /// Asks the table, at a time in seconds, whether its node is to check the target.
 fn request_check(table: &mut HealthLogic, target: &str, seconds: u64) -> bool {
-    table.take_turn(target, secs(seconds), &mut changes())
+    table.should_check(target, secs(seconds), &mut changes())
 }
 
 #[test]
@@ -81,7 +81,7 @@ fn a_checker_withdraws_its_report_only_once_others_check() {
 }
 
 #[test]
-fn a_target_that_others_do_not_have_is_checked_by_who_does_and_by_as_many_as_are_needed() {
+fn a_target_that_few_nodes_have_gets_the_required_number_of_checkers() {
     // The two highest-ranked nodes do not have the target. The nodes that do ask every second.
     let nodes = [3, 4, 5, 6];
     let target = target_with_ranking(&[1, 2], 7);
@@ -133,8 +133,8 @@ fn a_new_checker_is_notified() {
     table.report(&target, Health::healthy(), 1, &mut changes());
 
     // The node is notified again after its own absence.
-    let mut after_return = Live::clone(&n1_left);
-    after_return.nodes.get_mut(&id(0)).unwrap().returns = 1;
+    let mut after_return = LiveNodes::clone(&n1_left);
+    after_return.nodes.get_mut(&id(0)).unwrap().return_count = 1;
     table.set_members_at(Arc::new(after_return), secs(3));
     assert_eq!(notifications.lock().unwrap().len(), 2);
     assert_eq!(table.reported(&target), None, "it is to say it again");
@@ -147,7 +147,7 @@ fn a_new_checker_is_notified() {
 }
 
 #[test]
-fn a_report_is_withdrawn_when_the_program_stops_asking() {
+fn a_report_is_withdrawn_when_the_application_stops_requesting_checks() {
     let (mut table, _) = health_table(1, 1);
     for now in [0, 40, 80] {
         // The application asks only about `b`, but reports on `c` too.

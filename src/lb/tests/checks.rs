@@ -13,14 +13,14 @@ use crate::{
             Health, HealthLogic, HealthRule, HealthRules,
             HealthStatus::{self, Healthy, Unhealthy},
         },
-        live_nodes::{Live, Liveness, Moment},
+        live_nodes::{LiveNodes, Liveness, MonoTime},
         registers::TableWrite,
         table::TableLogic,
     },
 };
 
 /// A table at the local node of `live`.
-fn health_table(rule: HealthRule, live: Arc<Live>) -> HealthLogic {
+fn health_table(rule: HealthRule, live: Arc<LiveNodes>) -> HealthLogic {
     let rules = HealthRules {
         rule,
         ..HealthRules::default()
@@ -28,9 +28,9 @@ fn health_table(rule: HealthRule, live: Arc<Live>) -> HealthLogic {
     health_table_with(rules, live)
 }
 
-fn health_table_with(rules: HealthRules, live: Arc<Live>) -> HealthLogic {
-    let mut table = HealthLogic::new(rules, live.me.clone(), Box::new(drop));
-    table.begin_reading(true, Moment::ZERO);
+fn health_table_with(rules: HealthRules, live: Arc<LiveNodes>) -> HealthLogic {
+    let mut table = HealthLogic::new(rules, live.local_node.clone(), Box::new(drop));
+    table.begin_reading(true, MonoTime::ZERO);
     table.set_members(live);
     table
 }
@@ -50,7 +50,7 @@ fn report_status(table: &mut HealthLogic, status: HealthStatus, threshold: u32) 
 /// Reports a check, and returns the writes that it causes.
 fn report_and_write(table: &mut HealthLogic, health: Health) -> Vec<TableWrite> {
     table.report("b", health, 1, &mut changes());
-    table.take_writes(Moment::ZERO)
+    table.take_writes(MonoTime::ZERO)
 }
 
 #[test]
@@ -119,7 +119,7 @@ fn pass_check(table: &mut HealthLogic, version: u64) -> usize {
 }
 
 #[test]
-fn a_check_that_finds_the_same_outdoes_what_one_has_said_since_that_is_gone() {
+fn an_unchanged_result_supersedes_a_later_report_of_a_departed_node() {
     let all_alive = alive_nodes(0, 3);
     let mut table = health_table(HealthRule::Any, Arc::clone(&all_alive));
     assert_eq!(pass_check(&mut table, 1), 1);
@@ -142,7 +142,7 @@ fn a_check_that_finds_the_same_outdoes_what_one_has_said_since_that_is_gone() {
 }
 
 #[test]
-fn of_two_checkers_that_disagree_one_writes_again_at_most() {
+fn two_checkers_that_disagree_cause_at_most_one_more_write() {
     let mut tables = [0, 1].map(|node| health_table(HealthRule::Any, alive_nodes(node, 2)));
 
     // Each write has the next version, so the count serves as the version too.
@@ -201,11 +201,11 @@ fn check_count_range(nodes_per_zone: usize, per_zone: bool) -> (usize, usize) {
 }
 
 /// Checks each of ten backends that is assigned to the table's node, and returns their numbers.
-fn check_assigned_backends(table: &mut HealthLogic, now: Moment) -> Vec<usize> {
+fn check_assigned_backends(table: &mut HealthLogic, now: MonoTime) -> Vec<usize> {
     let mut checked = Vec::new();
     for backend in 0..10 {
         let name = format!("web-{backend}");
-        let is_assigned = table.take_turn(&name, now, &mut changes());
+        let is_assigned = table.should_check(&name, now, &mut changes());
         if is_assigned {
             table.report(&name, Health::healthy(), 1, &mut changes());
             checked.push(backend);

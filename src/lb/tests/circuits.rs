@@ -13,19 +13,19 @@ use crate::{
         circuit::{
             Breaker, CircuitRule,
             CircuitState::{self, Closed, HalfOpen, Open},
-            Circuits,
+            CircuitViewRule,
         },
-        live_nodes::{Live, Liveness, Moment},
+        live_nodes::{LiveNodes, Liveness, MonoTime},
         observations::Observations,
         table::TableLogic,
     },
 };
 
-type CircuitTable = Observations<Circuits>;
+type CircuitTable = Observations<CircuitViewRule>;
 
 /// A table at node `local`, in which the most severe breaker counts.
 fn circuit_table(local: usize) -> CircuitTable {
-    Observations::new(Circuits(CircuitRule::MostSevere), id(local))
+    Observations::new(CircuitViewRule(CircuitRule::MostSevere), id(local))
 }
 
 fn breaker(state: CircuitState) -> Breaker {
@@ -52,7 +52,7 @@ fn state(table: &CircuitTable) -> CircuitState {
 
 /// The state in a cluster of four nodes after these reports, in this order.
 fn combined_state(rule: CircuitRule, reports: &[(usize, CircuitState)]) -> CircuitState {
-    let mut table = Observations::new(Circuits(rule), id(0));
+    let mut table = Observations::new(CircuitViewRule(rule), id(0));
     table.set_members(alive_nodes(0, 4));
 
     for (version, (node, state)) in (0..).zip(reports) {
@@ -81,7 +81,7 @@ fn the_more_severe_of_two_breakers_counts_unless_the_later_one_is_a_trial() {
 }
 
 #[test]
-fn so_many_or_such_a_share_must_say_that_a_circuit_is_open() {
+fn a_circuit_opens_only_with_the_required_number_or_share_of_breakers() {
     let two = CircuitRule::AtLeast(2);
     assert_eq!(combined_state(two, &[(1, Open)]), Closed);
     assert_eq!(combined_state(two, &[(1, Open), (2, HalfOpen)]), HalfOpen);
@@ -96,7 +96,7 @@ fn so_many_or_such_a_share_must_say_that_a_circuit_is_open() {
 #[test]
 fn a_late_record_does_not_reopen_an_expired_breaker() {
     let mut table = circuit_table(0);
-    table.begin_reading(true, Moment::ZERO);
+    table.begin_reading(true, MonoTime::ZERO);
     let open = Breaker {
         period: secs(5),
         ..breaker(Open)
@@ -131,7 +131,7 @@ fn a_late_record_does_not_reopen_an_expired_breaker() {
 }
 
 #[test]
-fn in_half_open_one_may_try_and_all_agree_who() {
+fn all_nodes_choose_the_same_prober_for_a_half_open_circuit() {
     let mut choices = Vec::new();
     for local in 0..9 {
         let mut table = circuit_table(local);
@@ -146,15 +146,18 @@ fn in_half_open_one_may_try_and_all_agree_who() {
 }
 
 /// The state at the local node of `live` after `n5` has opened its breaker.
-fn state_after_n5_opened(live: Arc<Live>) -> CircuitState {
-    let mut table = Observations::new(Circuits(CircuitRule::MostSevere), live.me.clone());
+fn state_after_n5_opened(live: Arc<LiveNodes>) -> CircuitState {
+    let mut table = Observations::new(
+        CircuitViewRule(CircuitRule::MostSevere),
+        live.local_node.clone(),
+    );
     table.receive(&put_breaker(Open, 1, 5));
     table.set_members(live);
     state(&table)
 }
 
 #[test]
-fn a_circuit_is_open_in_the_zone_whose_nodes_opened_it_whatever_becomes_of_them() {
+fn a_circuit_is_open_only_in_its_zone_even_after_its_node_is_gone() {
     let states = [0, 1, 2].map(|local| state_after_n5_opened(zoned_nodes(local, 9, 3)));
     assert_eq!(states, [Closed, Closed, Open]);
 
@@ -189,7 +192,7 @@ fn the_node_that_half_opened_a_circuit_sends_the_trial() {
 fn a_successful_trial_closes_only_earlier_breakers() {
     let mut table = circuit_table(0);
     table.set_members(alive_nodes(0, 4));
-    table.begin_reading(true, Moment::ZERO);
+    table.begin_reading(true, MonoTime::ZERO);
 
     let trial = Breaker {
         state: HalfOpen,
@@ -198,7 +201,7 @@ fn a_successful_trial_closes_only_earlier_breakers() {
         recovered: false,
     };
     table.report("b", trial, None, &mut changes());
-    assert_eq!(table.take_writes(Moment::ZERO).len(), 1);
+    assert_eq!(table.take_writes(MonoTime::ZERO).len(), 1);
 
     table.receive(&put_breaker(HalfOpen, 3, 0));
     assert_eq!(state(&table), HalfOpen, "its own, with its version");
@@ -214,7 +217,7 @@ fn a_successful_trial_closes_only_earlier_breakers() {
     table.receive(&put_value(encode(&recovery), 5, 2));
     assert_eq!(state(&table), Closed);
     assert!(table.own("b").is_none(), "it has nothing to say any more");
-    let writes = table.take_writes(Moment::ZERO);
+    let writes = table.take_writes(MonoTime::ZERO);
     assert!(writes.iter().all(|write| write.value.is_none()));
 
     table.receive(&put_breaker(HalfOpen, 6, 3));
@@ -228,7 +231,7 @@ fn a_successful_trial_closes_only_earlier_breakers() {
 }
 
 #[test]
-fn a_rate_that_is_none_makes_a_peers_value_unreadable() {
+fn an_invalid_error_rate_makes_a_peers_value_unreadable() {
     let mut table = circuit_table(0);
     table.set_members(alive_nodes(0, 3));
     table.receive(&put_breaker(Open, 1, 1));

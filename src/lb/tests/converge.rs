@@ -16,12 +16,12 @@ use super::{
 use crate::{
     NodeId, StateType,
     lb::{
-        circuit::{Breaker, CircuitRule, CircuitState, Circuits},
+        circuit::{Breaker, CircuitRule, CircuitState, CircuitViewRule},
         conntrack::{ConntrackRules, Flow, FlowKey, FlowView, Flows},
         counters::CounterLogic,
         drain::{Drain, DrainLogic, DrainRules},
         health::{Health, HealthLogic, HealthRule, HealthRules, HealthStatus},
-        live_nodes::Moment,
+        live_nodes::MonoTime,
         observations::Observations,
         table::{Changes, TableLogic},
     },
@@ -84,7 +84,7 @@ fn steps() -> impl Strategy<Value = Vec<Step>> {
 fn run_steps<H: TableLogic>(
     cluster: &mut ModelCluster<H>,
     steps: &[Step],
-    mut act: impl FnMut(&mut ModelNode<H>, u8, u8, Moment),
+    mut act: impl FnMut(&mut ModelNode<H>, u8, u8, MonoTime),
 ) {
     for step in steps {
         match *step {
@@ -170,14 +170,21 @@ fn health_for(action: u8) -> Option<Health> {
 }
 
 fn check_circuits_converge(rule: CircuitRule, steps: &[Step]) -> Result<(), TestCaseError> {
-    let mut cluster = ModelCluster::new(NODES, move |node| Observations::new(Circuits(rule), node));
+    let mut cluster = ModelCluster::new(NODES, move |node| {
+        Observations::new(CircuitViewRule(rule), node)
+    });
     run_steps(&mut cluster, steps, act_on_circuit);
 
     agreed_view(&cluster, |logic| logic.views().all())?;
     Ok(())
 }
 
-fn act_on_circuit(node: &mut ModelNode<Observations<Circuits>>, action: u8, key: u8, now: Moment) {
+fn act_on_circuit(
+    node: &mut ModelNode<Observations<CircuitViewRule>>,
+    action: u8,
+    key: u8,
+    now: MonoTime,
+) {
     let target = target_name(key);
     let period = Duration::from_secs(100_000);
     let (state, expires_at) = match action % 4 {
@@ -256,7 +263,7 @@ struct OrderHistory {
 }
 
 impl OrderHistory {
-    fn act(&mut self, node: &mut ModelNode<DrainLogic>, action: u8, key: u8, now: Moment) {
+    fn act(&mut self, node: &mut ModelNode<DrainLogic>, action: u8, key: u8, now: MonoTime) {
         let target = target_name(key);
         let flag = action >= 128;
 
@@ -272,13 +279,15 @@ impl OrderHistory {
             }
             2 => {
                 let open = u64::from(action);
-                _ = node.logic.advance(&target, open, flag, &mut changes());
+                _ = node
+                    .logic
+                    .report_progress(&target, open, flag, &mut changes());
             }
-            _ => node.logic.set_apart(&target, flag, &mut changes()),
+            _ => node.logic.set_unused(&target, flag, &mut changes()),
         }
     }
 
-    fn issue(&mut self, node: &mut ModelNode<DrainLogic>, target: &str, now: Moment) {
+    fn issue(&mut self, node: &mut ModelNode<DrainLogic>, target: &str, now: MonoTime) {
         let key = order_key(target, self.issued.len());
         let drain = encode(&Drain::new("web", "test", ""));
 
@@ -287,10 +296,10 @@ impl OrderHistory {
         self.issued.insert(key);
     }
 
-    fn cancel(&mut self, node: &mut ModelNode<DrainLogic>, keys: Vec<String>, now: Moment) {
+    fn cancel(&mut self, node: &mut ModelNode<DrainLogic>, keys: Vec<String>, now: MonoTime) {
         for key in keys {
             node.write_directly(StateType::DRAIN, &key, None, now);
-            node.logic.take_back(&key, &mut changes());
+            node.logic.on_order_cancelled(&key, &mut changes());
             self.cancelled.insert(key);
         }
     }
@@ -314,7 +323,7 @@ fn check_flows_converge(steps: &[Step]) -> Result<(), TestCaseError> {
     Ok(())
 }
 
-fn act_on_flow(node: &mut ModelNode<Flows>, action: u8, key: u8, now: Moment) {
+fn act_on_flow(node: &mut ModelNode<Flows>, action: u8, key: u8, now: MonoTime) {
     let table = &mut node.logic;
     let key = flow_key(key);
     let count_packet = |flow: &mut Flow| flow.packets += 1;

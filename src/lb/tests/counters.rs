@@ -7,13 +7,13 @@ use super::{
     model::id,
     support::{changes, secs},
 };
-use crate::lb::{counters::CounterLogic, live_nodes::Moment, table::TableLogic};
+use crate::lb::{counters::CounterLogic, live_nodes::MonoTime, table::TableLogic};
 
 #[test]
-fn a_window_slides_and_a_steady_rate_stays_in_sight() {
+fn a_window_slides_and_a_steady_rate_stays_visible() {
     let mut table = CounterLogic::new(id(0));
-    table.begin_reading(true, Moment::ZERO);
-    let mut now = Moment::ZERO;
+    table.begin_reading(true, MonoTime::ZERO);
+    let mut now = MonoTime::ZERO;
     let mut write_count: u32 = 0;
 
     // Count one event every 100 ms, for ten windows.

@@ -11,15 +11,15 @@ use crate::{
     StateChange, StateType,
     lb::{
         drain::{Drain, DrainLogic, DrainRules, DrainState},
-        live_nodes::{Live, Liveness, Moment, Sight},
+        live_nodes::{LiveNodes, Liveness, MonoTime, SyncPhase},
     },
-    types::drain_key::name_of,
+    types::drain_key::order_name,
 };
 
 /// A table of drains at `n0`, in a cluster of three nodes.
 fn drain_table() -> DrainLogic {
     let mut table = DrainLogic::new(id(0), DrainRules::default());
-    table.begin_reading(true, Moment::ZERO);
+    table.begin_reading(true, MonoTime::ZERO);
     table.set_members(alive_nodes(0, 3));
     table
 }
@@ -48,7 +48,7 @@ fn put_completion(number: usize, node: usize, version: u64) -> StateChange {
     }
 
     let progress = encode(&Progress {
-        order: Some(name_of((number as u64, 0))),
+        order: Some(order_name((number as u64, 0))),
         open: 0,
         done: true,
         apart: false,
@@ -61,7 +61,7 @@ fn state(table: &DrainLogic) -> DrainState {
 }
 
 #[test]
-fn drained_is_only_what_all_live_nodes_have_said_of_an_order_in_force() {
+fn a_target_is_drained_only_when_all_live_nodes_confirm_an_active_order() {
     let mut table = drain_table();
     table.receive(&put_order(1, 1));
     assert_eq!(state(&table), DrainState::Draining);
@@ -69,7 +69,7 @@ fn drained_is_only_what_all_live_nodes_have_said_of_an_order_in_force() {
     // n2 reports on an order that is not active.
     table.receive(&put_completion(1, 1, 2));
     table.receive(&put_completion(9, 2, 3));
-    assert!(table.advance("b", 0, true, &mut changes()));
+    assert!(table.report_progress("b", 0, true, &mut changes()));
     assert_eq!(table.view("b").unwrap().waiting_for, [id(2)].into());
 
     table.receive(&put_completion(1, 2, 4));
@@ -97,9 +97,9 @@ fn drained_is_only_what_all_live_nodes_have_said_of_an_order_in_force() {
         assert_eq!(is_missing, expected == DrainState::Draining);
     }
 
-    let joining = Live {
-        sight: Sight::Joining,
-        ..Live::clone(&alive_nodes(0, 1))
+    let joining = LiveNodes {
+        phase: SyncPhase::Joining,
+        ..LiveNodes::clone(&alive_nodes(0, 1))
     };
     table.set_members(Arc::new(joining));
     assert_eq!(state(&table), DrainState::Draining, "others may be there");
@@ -120,12 +120,12 @@ fn serves_after_a_minute(each_second: impl Fn(&mut DrainLogic, u64)) -> bool {
 
 /// Marks the target as queried, as the application does when it asks for the target's state.
 fn mark_queried(table: &DrainLogic) {
-    let flags = table.asked();
-    flags.look("b", |flag| flag.unwrap().store(true, SeqCst));
+    let flags = table.query_flags();
+    flags.with_view("b", |flag| flag.unwrap().store(true, SeqCst));
 }
 
 #[test]
-fn a_node_that_does_not_have_a_target_says_so_after_a_minute() {
+fn a_node_that_does_not_serve_a_target_reports_that_after_a_minute() {
     let serves = serves_after_a_minute(|_, _| ());
     assert!(!serves, "its program has never asked for it");
 
@@ -141,14 +141,14 @@ fn a_node_that_does_not_have_a_target_says_so_after_a_minute() {
 
     let serves = serves_after_a_minute(|table, second| {
         if second == 1 {
-            assert!(table.advance("b", 7, false, &mut changes()));
+            assert!(table.report_progress("b", 7, false, &mut changes()));
         }
     });
     assert!(serves);
 
     let serves = serves_after_a_minute(|table, second| {
         if second == 1 {
-            table.set_apart("b", false, &mut changes());
+            table.set_unused("b", false, &mut changes());
         }
     });
     assert!(serves);
@@ -159,7 +159,7 @@ fn a_node_that_does_not_have_a_target_says_so_after_a_minute() {
     for second in 0..=60 {
         table.handle_timeout(secs(second), &mut changes());
     }
-    assert!(table.advance("b", 7, false, &mut changes()));
+    assert!(table.report_progress("b", 7, false, &mut changes()));
     let view = table.view("b").unwrap();
     assert!(view.waiting_for.contains(&id(0)), "it has it after all");
 }
@@ -169,7 +169,7 @@ fn completion_stays_valid_while_the_target_drains_without_a_break() {
     let mut table = drain_table();
     table.set_members(alive_nodes(0, 1));
     table.receive(&put_order(1, 1));
-    assert!(table.advance("b", 0, true, &mut changes()));
+    assert!(table.report_progress("b", 0, true, &mut changes()));
 
     table.receive(&put_order(2, 2));
     table.receive(&remove_order(1));
@@ -187,7 +187,7 @@ fn completion_stays_valid_while_the_target_drains_without_a_break() {
 }
 
 #[test]
-fn a_report_on_balancers_that_a_full_read_lacks_no_longer_counts() {
+fn a_report_on_balancers_missing_from_a_full_read_no_longer_counts() {
     let mut table = drain_table();
     let n1_left = with_liveness(&alive_nodes(0, 2), &[1], Liveness::Left, true);
     table.set_members(n1_left);
@@ -198,8 +198,8 @@ fn a_report_on_balancers_that_a_full_read_lacks_no_longer_counts() {
     table.receive(&report);
     assert_eq!(table.view("b").unwrap().waiting_for, [id(0), id(1)].into());
 
-    table.begin_reading(false, Moment::ZERO);
+    table.begin_reading(false, MonoTime::ZERO);
     table.receive(&put_order(1, 1));
-    table.end_reading(Moment::ZERO, &mut changes());
+    table.end_reading(MonoTime::ZERO, &mut changes());
     assert_eq!(table.view("b").unwrap().waiting_for, [id(0)].into());
 }

@@ -17,7 +17,7 @@ use crate::{
     StateChange, StateType,
     lb::{
         conntrack::{Claim, ConntrackRules, Flow, FlowKey, Flows, Handover},
-        live_nodes::Moment,
+        live_nodes::MonoTime,
         table::TableLogic,
     },
 };
@@ -43,7 +43,7 @@ fn rules_without_min_age() -> ConntrackRules {
 /// Inserts a new flow at time zero.
 fn insert_flow(table: &mut Flows, number: u16) {
     let key = flow_key(number);
-    table.insert(key, Flow::new(None), Moment::ZERO, &mut changes());
+    table.insert(key, Flow::new(None), MonoTime::ZERO, &mut changes());
 }
 
 fn count_packet(flow: &mut Flow) {
@@ -51,7 +51,7 @@ fn count_packet(flow: &mut Flow) {
 }
 
 /// Runs all timers up to `end`, and returns the number of writes.
-fn run_until(table: &mut Flows, end: Moment) -> usize {
+fn run_until(table: &mut Flows, end: MonoTime) -> usize {
     let mut write_count = 0;
     while let Some(now) = timeout_until(table, end) {
         table.handle_timeout(now, &mut changes());
@@ -155,9 +155,9 @@ fn a_node_that_yields_a_flow_is_notified() {
 }
 
 #[test]
-fn a_restarted_process_is_told_which_flows_are_its_own() {
+fn a_restarted_process_is_notified_of_its_own_flows() {
     let (mut table, handovers) = table_with_handover_log();
-    table.begin_reading(true, Moment::ZERO);
+    table.begin_reading(true, MonoTime::ZERO);
     table.set_members(alive_nodes(0, 3));
 
     for (number, closed) in [(1, false), (2, true)] {
@@ -191,7 +191,7 @@ fn put_from_peer(flow_number: u16, source: usize) -> StateChange {
 }
 
 #[test]
-fn a_source_has_so_many_flows_and_no_more() {
+fn flows_beyond_the_limit_per_source_are_skipped_and_counted() {
     let mut table = flow_table(ConntrackRules {
         max_per_source: 10,
         ..ConntrackRules::default()

@@ -1,7 +1,7 @@
 //! Tests of the tables' logic without a cluster.
 //!
-//! `converge` has property tests on the `model` cluster. The other files test single rules: `many`
-//! those of paging, and `foreign` those for unreadable values.
+//! `converge` has property tests on the `model` cluster. The other files test single rules:
+//! `paging` those of paging, and `unreadable` those for unreadable values.
 
 mod checkers;
 mod checks;
@@ -10,11 +10,11 @@ mod converge;
 mod counters;
 mod drains;
 mod flows;
-mod foreign;
-mod many;
 mod model;
+mod paging;
 mod record_checks;
 mod support;
+mod unreadable;
 mod verdicts;
 
 use std::sync::Arc;
@@ -23,7 +23,7 @@ use super::{
     CounterView, DrainView,
     counters::CounterLogic,
     drain::DrainLogic,
-    live_nodes::{Live, Moment},
+    live_nodes::{LiveNodes, MonoTime},
     table::{Changes, FeedInput, TableLogic},
 };
 use crate::StateChange;
@@ -46,7 +46,7 @@ pub(super) trait TableInputs: TableLogic {
         &mut self,
         change: &StateChange,
         epoch: u64,
-        now: Moment,
+        now: MonoTime,
         changes: &mut Changes<Self::View>,
     ) {
         self.handle(&FeedInput::Record(change, epoch), now, changes);
@@ -54,39 +54,39 @@ pub(super) trait TableInputs: TableLogic {
 
     /// Passes a change of a record at time zero.
     fn receive(&mut self, change: &StateChange) {
-        self.receive_at(change, Moment::ZERO);
+        self.receive_at(change, MonoTime::ZERO);
     }
 
-    fn receive_at(&mut self, change: &StateChange, now: Moment) {
+    fn receive_at(&mut self, change: &StateChange, now: MonoTime) {
         self.on_change(change, 0, now, &mut support::changes());
     }
 
     /// Passes the membership at time zero.
-    fn set_members(&mut self, live: Arc<Live>) {
-        self.set_members_at(live, Moment::ZERO);
+    fn set_members(&mut self, live: Arc<LiveNodes>) {
+        self.set_members_at(live, MonoTime::ZERO);
     }
 
-    fn set_members_at(&mut self, live: Arc<Live>, now: Moment) {
+    fn set_members_at(&mut self, live: Arc<LiveNodes>, now: MonoTime) {
         self.set_live(live, now, &mut support::changes());
     }
 
-    fn set_live(&mut self, live: Arc<Live>, now: Moment, changes: &mut Changes<Self::View>) {
+    fn set_live(&mut self, live: Arc<LiveNodes>, now: MonoTime, changes: &mut Changes<Self::View>) {
         self.handle(&FeedInput::Members(&Self::TYPES[0], &live), now, changes);
     }
 
-    fn begin_reading(&mut self, is_new: bool, now: Moment) {
+    fn begin_reading(&mut self, is_new: bool, now: MonoTime) {
         let input = FeedInput::BeginReading {
-            of: &Self::TYPES[0],
+            state_type: &Self::TYPES[0],
             is_new,
         };
         self.handle(&input, now, &mut Changes::default());
     }
 
-    fn end_reading(&mut self, now: Moment, changes: &mut Changes<Self::View>) {
+    fn end_reading(&mut self, now: MonoTime, changes: &mut Changes<Self::View>) {
         self.handle(&FeedInput::EndReading(&Self::TYPES[0]), now, changes);
     }
 
-    fn handle_timeout(&mut self, now: Moment, changes: &mut Changes<Self::View>) {
+    fn handle_timeout(&mut self, now: MonoTime, changes: &mut Changes<Self::View>) {
         self.handle(&FeedInput::Timeout, now, changes);
     }
 }

@@ -10,7 +10,7 @@ use std::{
 use crate::{
     NodeId, StateChange, StateType, SyncableState, Value,
     lb::{
-        live_nodes::{Live, LiveNode, Liveness, Moment, Sight},
+        live_nodes::{LiveNode, LiveNodes, Liveness, MonoTime, SyncPhase},
         table::{Changes, TableLogic},
         tests::TableInputs as _,
     },
@@ -72,8 +72,8 @@ pub(super) struct ModelNode<H> {
 
 pub(super) struct ModelCluster<H: TableLogic> {
     pub(super) nodes: Vec<ModelNode<H>>,
-    make: Box<dyn Fn(NodeId) -> H>,
-    pub(super) now: Moment,
+    new_logic: Box<dyn Fn(NodeId) -> H>,
+    pub(super) now: MonoTime,
     /// The nodes that are down or cut off.
     absent: BTreeSet<usize>,
     /// Whether a node that is cut off suspects isolation, as the core does, or declares all others
@@ -98,7 +98,7 @@ impl<H: TableLogic> ModelNode<H> {
         }
     }
 
-    fn merge(&mut self, record: &ModelWrite, now: Moment) {
+    fn merge(&mut self, record: &ModelWrite, now: MonoTime) {
         self.clock = self.clock.max(record.version);
         let stored = self.stored.get(&record.name);
         if stored.is_some_and(|stored| !record.wins(stored)) {
@@ -121,7 +121,7 @@ impl<H: TableLogic> ModelNode<H> {
     }
 
     /// Marks these nodes as alive, each in the given epoch, and all others as long dead.
-    fn set_live(&mut self, live: &BTreeMap<NodeId, u64>, now: Moment) {
+    fn set_live(&mut self, live: &BTreeMap<NodeId, u64>, now: MonoTime) {
         for peer in self.peers.values_mut() {
             peer.liveness = Liveness::Dead;
         }
@@ -133,16 +133,16 @@ impl<H: TableLogic> ModelNode<H> {
             self.peers.insert(node.clone(), peer);
         }
 
-        let live = Live {
-            me: self.id.clone(),
+        let live = LiveNodes {
+            local_node: self.id.clone(),
             nodes: self.peers.clone(),
-            sight: Sight::Whole,
+            phase: SyncPhase::Synced,
         };
         self.logic.set_members_at(Arc::new(live), now);
     }
 
     /// Runs the table's timers, and performs its writes.
-    pub(super) fn run_timers(&mut self, now: Moment) {
+    pub(super) fn run_timers(&mut self, now: MonoTime) {
         self.logic.handle_timeout(now, &mut Changes::new(true));
         for write in self.logic.take_writes(now) {
             let per_node = write.state_type.is_per_node();
@@ -156,7 +156,7 @@ impl<H: TableLogic> ModelNode<H> {
         key: String,
         value: Option<Value>,
         per_node: bool,
-        now: Moment,
+        now: MonoTime,
     ) -> ModelWrite {
         self.clock += 1;
         let node = per_node.then(|| self.id.clone());
@@ -181,7 +181,7 @@ impl<H: TableLogic> ModelNode<H> {
         state_type: StateType,
         key: &str,
         value: Option<Value>,
-        now: Moment,
+        now: MonoTime,
     ) -> SyncableState {
         let per_node = state_type.is_per_node();
         self.write(state_type, key.into(), value, per_node, now)
@@ -196,8 +196,8 @@ impl<H: TableLogic> ModelCluster<H> {
             .collect();
         let mut cluster = Self {
             nodes,
-            make: Box::new(make),
-            now: Moment::ZERO,
+            new_logic: Box::new(make),
+            now: MonoTime::ZERO,
             absent: BTreeSet::new(),
             detects_isolation: false,
         };
@@ -260,7 +260,7 @@ impl<H: TableLogic> ModelCluster<H> {
         node.sent.clear();
         node.peers.clear();
 
-        node.logic = (self.make)(node.id.clone());
+        node.logic = (self.new_logic)(node.id.clone());
         node.logic.begin_reading(true, self.now);
         node.logic.end_reading(self.now, &mut Changes::new(true));
 

@@ -6,7 +6,7 @@ use crate::lb::conntrack::{Claim, Flow, FlowKey};
 use crate::lb::{CheckKind, Conntrack, Counters, Fleet, Health, LimitRules, limits::rules};
 use crate::{Cluster, Config, Error, StateType, Value};
 
-fn check(state_type: &StateType, key: &str, value: &Value) -> Result<(), Error> {
+fn check_write(state_type: &StateType, key: &str, value: &Value) -> Result<(), Error> {
     let cluster = Cluster::new(Config::default()).unwrap();
     let _fleet = Fleet::attach(&cluster).unwrap();
     let _counters = Counters::attach(&cluster).unwrap();
@@ -16,9 +16,13 @@ fn check(state_type: &StateType, key: &str, value: &Value) -> Result<(), Error> 
     cluster.driver().check_for_table(state_type, key, value)
 }
 
-fn refusal(state_type: &StateType, key: &str, value: &impl serde::Serialize) -> Option<String> {
+fn error_message(
+    state_type: &StateType,
+    key: &str,
+    value: &impl serde::Serialize,
+) -> Option<String> {
     let value = Value::encode(value).unwrap();
-    let error = check(state_type, key, &value).err()?;
+    let error = check_write(state_type, key, &value).err()?;
     Some(error.to_string())
 }
 
@@ -26,7 +30,7 @@ fn refusal(state_type: &StateType, key: &str, value: &impl serde::Serialize) -> 
 fn readable_values_are_accepted_even_with_unknown_fields() {
     let mut health = Health::unhealthy("down");
     health.check = CheckKind::Passive;
-    assert_eq!(refusal(&StateType::HEALTH, "b", &health), None);
+    assert_eq!(error_message(&StateType::HEALTH, "b", &health), None);
 
     let cases = [
         (
@@ -48,7 +52,11 @@ fn readable_values_are_accepted_even_with_unknown_fields() {
         ("routes".into(), json!("anything")),
     ];
     for (state_type, value) in cases {
-        assert_eq!(refusal(&state_type, "b", &value), None, "{state_type}");
+        assert_eq!(
+            error_message(&state_type, "b", &value),
+            None,
+            "{state_type}"
+        );
     }
 
     let key = FlowKey::tcp(([192, 0, 2, 1], 1).into(), ([192, 0, 2, 2], 2).into());
@@ -58,7 +66,7 @@ fn readable_values_are_accepted_even_with_unknown_fields() {
         flow: Flow::new(None),
     };
     let value = claim.to_value().unwrap();
-    assert!(check(&StateType::CONNTRACK, &key.to_key(), &value).is_ok());
+    assert!(check_write(&StateType::CONNTRACK, &key.to_key(), &value).is_ok());
 }
 
 #[test]
@@ -113,7 +121,7 @@ fn unreadable_values_are_refused_with_the_expected_format() {
     ];
 
     for (state_type, value, expected) in cases {
-        let Some(message) = refusal(&state_type, "web-1", &value) else {
+        let Some(message) = error_message(&state_type, "web-1", &value) else {
             panic!("{state_type}: {value} is taken");
         };
 

@@ -10,10 +10,10 @@ use crate::{
     lb::{
         conntrack::{Claim, ConntrackRules, Flow, FlowKey, Flows},
         health::Health,
-        live_nodes::{Live, LiveNode, Liveness, Moment, Sight},
+        live_nodes::{LiveNode, LiveNodes, Liveness, MonoTime, SyncPhase},
         table::{Changes, TableLogic},
     },
-    types::drain_key::{key_of, name_of},
+    types::drain_key::{self, order_name},
 };
 
 pub(super) const fn secs(secs: u64) -> Duration {
@@ -30,12 +30,12 @@ pub(super) fn encode(value: &(impl Serialize + ?Sized)) -> Value {
 }
 
 /// The view at node `local` of `count` nodes from `n0` on, all alive and without a zone.
-pub(super) fn alive_nodes(local: usize, count: usize) -> Arc<Live> {
+pub(super) fn alive_nodes(local: usize, count: usize) -> Arc<LiveNodes> {
     nodes_with_zones(local, count, |_| None)
 }
 
 /// Like `alive_nodes`, spread over `zones` zones.
-pub(super) fn zoned_nodes(local: usize, count: usize, zones: usize) -> Arc<Live> {
+pub(super) fn zoned_nodes(local: usize, count: usize, zones: usize) -> Arc<LiveNodes> {
     nodes_with_zones(local, count, |number| Some(format!("z{}", number % zones)))
 }
 
@@ -43,25 +43,25 @@ fn nodes_with_zones(
     local: usize,
     count: usize,
     zone: impl Fn(usize) -> Option<String>,
-) -> Arc<Live> {
+) -> Arc<LiveNodes> {
     let nodes = (0..count)
         .map(|number| (id(number), LiveNode::alive(zone(number))))
         .collect();
 
-    Arc::new(Live {
-        me: id(local),
+    Arc::new(LiveNodes {
+        local_node: id(local),
         nodes,
-        sight: Sight::Whole,
+        phase: SyncPhase::Synced,
     })
 }
 
 /// A copy with a different liveness for some nodes.
 pub(super) fn with_liveness(
-    live: &Live,
+    live: &LiveNodes,
     nodes: &[usize],
     liveness: Liveness,
     is_recent: bool,
-) -> Arc<Live> {
+) -> Arc<LiveNodes> {
     let mut live = live.clone();
     for number in nodes {
         let peer = live.nodes.get_mut(&id(*number)).unwrap();
@@ -107,14 +107,14 @@ pub(super) fn put_claim(
 
 /// The key of a drain order.
 pub(super) fn order_key(target: &str, number: usize) -> String {
-    key_of(target, &name_of((number as u64, 0)))
+    drain_key::order_key(target, &order_name((number as u64, 0)))
 }
 
 /// A table of flows at `n0`, in a cluster of three nodes.
 pub(super) fn flow_table(rules: ConntrackRules) -> Flows {
     let mut table = Flows::new(rules, id(0), Box::new(drop));
-    table.begin_reading(true, Moment::ZERO);
-    table.end_reading(Moment::ZERO, &mut changes());
+    table.begin_reading(true, MonoTime::ZERO);
+    table.end_reading(MonoTime::ZERO, &mut changes());
     table.set_members(alive_nodes(0, 3));
     table
 }
@@ -135,6 +135,6 @@ pub(super) fn open_claim(generation: u32) -> Claim {
 }
 
 /// The table's next timeout, unless it is after `end`.
-pub(super) fn timeout_until(table: &impl TableLogic, end: Moment) -> Option<Moment> {
+pub(super) fn timeout_until(table: &impl TableLogic, end: MonoTime) -> Option<MonoTime> {
     table.next_timeout().filter(|timeout| *timeout <= end)
 }

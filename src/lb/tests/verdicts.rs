@@ -12,7 +12,7 @@ use crate::lb::{
         Health, HealthLogic, HealthRule, HealthRules,
         HealthStatus::{self, Healthy, Unhealthy, Unknown},
     },
-    live_nodes::{Live, Liveness},
+    live_nodes::{LiveNodes, Liveness},
 };
 
 /// The reporting node's number, and the status that it reports.
@@ -37,7 +37,7 @@ fn rules_with_checkers(rule: HealthRule, checkers: usize) -> HealthRules {
 }
 
 /// The verdict at `n0` for these reports, in this order, and this membership.
-fn verdict(rules: &HealthRules, reports: &[Report], live: &Arc<Live>) -> HealthStatus {
+fn verdict(rules: &HealthRules, reports: &[Report], live: &Arc<LiveNodes>) -> HealthStatus {
     let mut table = health_table(rules.clone());
     for (version, (node, status)) in (0..).zip(reports) {
         let health = Health::new(*status, "why");
@@ -54,7 +54,7 @@ fn verdict_by(rule: HealthRule, reports: &[Report]) -> HealthStatus {
 }
 
 #[test]
-fn the_last_verdict_stands_until_others_have_checked_and_for_a_minute_at_most() {
+fn a_departed_nodes_report_counts_until_others_check_or_a_minute_passes() {
     let any_of = |checkers| rules_with_checkers(HealthRule::Any, checkers);
     let both_of_two = rules_with_checkers(HealthRule::AtLeast(2), 2);
     let majority_of_two = rules_with_checkers(HealthRule::Majority, 2);
@@ -108,9 +108,9 @@ fn a_report_from_before_an_absence_does_not_outvote_a_later_check() {
     table.receive(&put_health("b", &Health::unhealthy("down"), 2, 2));
     assert_eq!(table.status("b").status, Unhealthy);
 
-    let mut after_return = Live::clone(&all_alive);
+    let mut after_return = LiveNodes::clone(&all_alive);
     let peer = after_return.nodes.get_mut(&id(1)).unwrap();
-    peer.returns = 1;
+    peer.return_count = 1;
     peer.is_recent = true;
     table.set_members(Arc::new(after_return));
     let status = table.status("b").status;
@@ -128,7 +128,7 @@ fn a_report_from_before_an_absence_does_not_outvote_a_later_check() {
 }
 
 #[test]
-fn a_node_that_was_cut_off_keeps_out_of_use_what_it_found_dead_until_it_has_checked_again() {
+fn a_returning_node_keeps_a_target_unhealthy_until_it_has_checked_again() {
     let mut table = health_table(HealthRules::default());
     let all_alive = alive_nodes(0, 2);
     table.set_members(Arc::clone(&all_alive));
@@ -140,8 +140,8 @@ fn a_node_that_was_cut_off_keeps_out_of_use_what_it_found_dead_until_it_has_chec
     assert_eq!(table.status("b").status, Unhealthy);
 
     // The node learns that it was declared dead before it hears from the other checker.
-    let mut after_return = Live::clone(&partitioned);
-    after_return.nodes.get_mut(&id(0)).unwrap().returns = 1;
+    let mut after_return = LiveNodes::clone(&partitioned);
+    after_return.nodes.get_mut(&id(0)).unwrap().return_count = 1;
     table.set_members(Arc::new(after_return));
     assert!(table.reported("b").is_none());
     assert_eq!(table.status("b").status, Unhealthy);
@@ -161,7 +161,7 @@ fn exactly_the_share_of_reports_makes_a_target_unhealthy() {
 }
 
 #[test]
-fn each_rule_judges_the_same_opinions_in_its_own_way() {
+fn each_rule_reaches_its_own_verdict_from_the_same_reports() {
     use HealthRule::{Any, AtLeast, Custom, Fraction, Latest, Majority};
 
     let reports = [(1, Unhealthy), (2, Healthy), (3, Unknown), (4, Healthy)];
@@ -192,7 +192,7 @@ fn each_rule_judges_the_same_opinions_in_its_own_way() {
 }
 
 #[test]
-fn a_zone_judges_for_itself_if_anybody_in_it_has_an_opinion() {
+fn a_zone_uses_only_its_own_reports_if_it_has_any() {
     let rules = HealthRules::default();
     // n0 and n3 are in one zone; n1, n4 and n2 are not.
     let live = zoned_nodes(0, 6, 3);
@@ -220,7 +220,7 @@ fn without_per_zone_all_zones_reach_one_verdict() {
 }
 
 #[test]
-fn beyond_its_share_of_unhealthy_targets_a_table_fails_open_and_says_so() {
+fn a_table_with_too_many_unhealthy_targets_fails_open_with_a_reason() {
     let mut table = health_table(HealthRules {
         unhealthy_max: 0.5,
         ..HealthRules::default()

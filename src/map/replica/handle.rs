@@ -17,7 +17,7 @@ pub(super) struct HandleCount {
 }
 
 impl HandleCount {
-    pub(super) fn any(&self) -> bool {
+    pub(super) fn is_nonzero(&self) -> bool {
         self.count.load(SeqCst) > 0
     }
 }

@@ -12,20 +12,20 @@ use tokio::sync::mpsc;
 use super::Replica;
 use crate::driver::{Driver, MapInput, MapReader, QueuedBatch};
 use crate::map::entries::{AnyEntry, RowChange, discard};
-use crate::map::link::Moment;
+use crate::map::feed::MonoTime;
 use crate::map::rows::{Expiry, MapRow, RowSource};
-use crate::util::sync::{guarded, lock, try_lock};
-use crate::util::{clock, log_backoff::Repeats};
+use crate::util::sync::{call_user_code, lock, try_lock};
+use crate::util::{clock, log_backoff::LogBackoff};
 
-/// How long a restarted node shows the entries of its previous run while it waits for the sync. Tables
-/// wait as long.
-const PATIENCE: Duration = Duration::from_secs(60);
+/// How long a restarted node shows the entries of its previous run while it waits for the sync.
+/// Tables wait as long.
+const SYNC_TIMEOUT: Duration = Duration::from_secs(60);
 /// The maximum number of records that a map applies in one pass, whether they came in one batch or
 /// in many. All other maps wait while these are decoded.
-const TURN_LEN: usize = 256;
+const RECORD_BUDGET: usize = 256;
 /// A record costs one more unit of the budget for each multiple of this size, since it takes longer
 /// to decode.
-const RECORD_BYTES: usize = 1_024;
+const BYTES_PER_BUDGET_UNIT: usize = 1_024;
 
 #[derive(Default)]
 pub(super) struct QueueProgress {
@@ -36,12 +36,12 @@ pub(super) struct QueueProgress {
     /// Whether changes were dropped since then, so that another read must follow.
     has_lagged: bool,
     /// Set from a restart until the sync.
-    earlier_run: Option<PreviousRun>,
+    previous_run: Option<PreviousRun>,
     /// The barriers that wait for the current read.
-    marks: Vec<mpsc::Sender<()>>,
+    barriers: Vec<mpsc::Sender<()>>,
     /// The barriers that wait for the next read.
-    later_marks: Vec<mpsc::Sender<()>>,
-    warnings: Repeats,
+    next_barriers: Vec<mpsc::Sender<()>>,
+    warnings: LogBackoff,
 }
 
 /// The rows that remain from before the node's restart.
@@ -49,11 +49,11 @@ struct PreviousRun {
     /// Rows with a lower sequence number belong to the previous run.
     end_sequence: u64,
     /// The time at which the rows are dropped even without a sync.
-    deadline: Option<Moment>,
+    deadline: Option<MonoTime>,
 }
 
 struct PartialBatch {
-    number: u64,
+    sequence: u64,
     queued: Arc<QueuedBatch>,
     /// The number of its records that the map has applied.
     applied: usize,
@@ -63,7 +63,7 @@ impl PartialBatch {
     /// The part of the budget that an average record costs. No batch is empty.
     fn record_weight(&self) -> usize {
         let records = &self.queued.batch.records;
-        1 + records.bytes() / records.len() / RECORD_BYTES
+        1 + records.bytes() / records.len() / BYTES_PER_BUDGET_UNIT
     }
 }
 
@@ -74,7 +74,7 @@ impl MapReader for Replica {
 
     #[cfg(feature = "metrics")]
     fn unreadable(&self) -> usize {
-        self.entries.unreadable()
+        self.entries.unreadable_entries()
     }
 }
 
@@ -88,7 +88,7 @@ impl Replica {
         let mut progress = lock(&self.progress);
         while !self.is_filled.load(SeqCst) {
             // A read always has its next page in the queue, so this loop makes progress.
-            self.take_turn(driver, &mut progress);
+            self.apply_queued(driver, &mut progress);
         }
         drop(progress);
 
@@ -96,15 +96,15 @@ impl Replica {
     }
 
     /// Does a slice of the map's background work. Returns the time at which more is due.
-    pub(in crate::map) fn work(&self, driver: &Driver) -> Option<Moment> {
-        let local_deadline = self.tend_own_entries(driver);
+    pub(in crate::map) fn run_once(&self, driver: &Driver) -> Option<MonoTime> {
+        let local_deadline = self.maintain_local_entries(driver);
         let Some(mut progress) = try_lock(&self.progress) else {
             return local_deadline;
         };
 
-        let has_more = self.take_turn(driver, &mut progress);
+        let has_more = self.apply_queued(driver, &mut progress);
         if has_more {
-            return Some(Moment::ZERO);
+            return Some(MonoTime::ZERO);
         }
 
         let sync_deadline = self.check_sync_timeout(driver, &mut progress);
@@ -113,8 +113,12 @@ impl Replica {
 
     /// Drops the previous run's entries if the sync is overdue. Returns the deadline if it is still
     /// ahead.
-    fn check_sync_timeout(&self, driver: &Driver, progress: &mut QueueProgress) -> Option<Moment> {
-        let previous_run = progress.earlier_run.as_mut()?;
+    fn check_sync_timeout(
+        &self,
+        driver: &Driver,
+        progress: &mut QueueProgress,
+    ) -> Option<MonoTime> {
+        let previous_run = progress.previous_run.as_mut()?;
         let deadline = previous_run.deadline?;
         if self.link.now() < deadline {
             return Some(deadline);
@@ -123,14 +127,14 @@ impl Replica {
         // A stopped node keeps its entries.
         previous_run.deadline = None;
         if driver.run_id().is_some() {
-            self.end_earlier_run(progress);
+            self.drop_previous_run(progress);
         }
         None
     }
 
-    /// Applies up to `TURN_LEN` records and other inputs. Returns whether more may be queued.
-    fn take_turn(&self, driver: &Driver, progress: &mut QueueProgress) -> bool {
-        let mut budget = TURN_LEN;
+    /// Applies up to `RECORD_BUDGET` records and other inputs. Returns whether more may be queued.
+    fn apply_queued(&self, driver: &Driver, progress: &mut QueueProgress) -> bool {
+        let mut budget = RECORD_BUDGET;
         while budget > 0 {
             if let Some(batch) = progress.unfinished.take() {
                 let weight = batch.record_weight();
@@ -145,12 +149,12 @@ impl Replica {
             if !matches!(input, MapInput::Changes(_)) {
                 budget -= 1;
             }
-            self.take_input(driver, progress, sequence, input);
+            self.on_input(driver, progress, sequence, input);
         }
         true
     }
 
-    fn take_input(
+    fn on_input(
         &self,
         driver: &Driver,
         progress: &mut QueueProgress,
@@ -160,7 +164,7 @@ impl Replica {
         match input {
             MapInput::Changes(queued) => {
                 progress.unfinished = Some(PartialBatch {
-                    number: sequence,
+                    sequence,
                     queued,
                     applied: 0,
                 });
@@ -168,26 +172,30 @@ impl Replica {
             MapInput::Lagged => progress.has_lagged = true,
             MapInput::PageEnd(Some(next)) => self.read_page(driver, progress, next),
             MapInput::PageEnd(None) => self.on_last_page(progress),
-            MapInput::NewStore if self.of.is_per_node() => self.entries.drop_rows_below(sequence),
+            MapInput::NewStore if self.state_type.is_per_node() => {
+                self.entries.drop_rows_below(sequence)
+            }
             MapInput::NewStore => {
-                progress.earlier_run = Some(PreviousRun {
+                progress.previous_run = Some(PreviousRun {
                     end_sequence: sequence,
-                    deadline: Some(self.link.now() + PATIENCE),
+                    deadline: Some(self.link.now() + SYNC_TIMEOUT),
                 });
             }
-            MapInput::Synced => self.end_earlier_run(progress),
-            MapInput::Members => self.entries.follow_members(),
-            MapInput::Mark(barrier) if progress.has_lagged => progress.later_marks.push(barrier),
-            MapInput::Mark(barrier) if progress.reading_since.is_some() => {
-                progress.marks.push(barrier);
+            MapInput::Synced => self.drop_previous_run(progress),
+            MapInput::Members => self.entries.refresh_members(),
+            MapInput::Barrier(barrier) if progress.has_lagged => {
+                progress.next_barriers.push(barrier)
             }
-            MapInput::Mark(_) => {}
+            MapInput::Barrier(barrier) if progress.reading_since.is_some() => {
+                progress.barriers.push(barrier);
+            }
+            MapInput::Barrier(_) => {}
         }
 
         // Dropped changes are recovered by reading the store again.
         if progress.has_lagged && progress.reading_since.is_none() {
             progress.has_lagged = false;
-            progress.marks.append(&mut progress.later_marks);
+            progress.barriers.append(&mut progress.next_barriers);
             progress.reading_since = Some(self.queue.resume());
             self.read_page(driver, progress, 0);
         }
@@ -196,7 +204,7 @@ impl Replica {
     /// Drops the rows that a complete read of the store has not confirmed, and ends the read.
     fn on_last_page(&self, progress: &mut QueueProgress) {
         if let Some(since) = progress.reading_since {
-            match &mut progress.earlier_run {
+            match &mut progress.previous_run {
                 // An unsynced store does not prove that the previous run's entries were removed.
                 Some(run) => run.end_sequence = since.max(run.end_sequence),
                 None => self.entries.drop_rows_below(since),
@@ -215,14 +223,14 @@ impl Replica {
 
     fn end_read(&self, progress: &mut QueueProgress) {
         progress.reading_since = None;
-        progress.marks.clear();
+        progress.barriers.clear();
         self.is_filled.store(true, SeqCst);
     }
 
     /// Drops the entries of the previous run that are missing from this one. During a read of the
     /// store, that is deferred to the end of the read.
-    fn end_earlier_run(&self, progress: &mut QueueProgress) {
-        let Some(run) = progress.earlier_run.take() else {
+    fn drop_previous_run(&self, progress: &mut QueueProgress) {
+        let Some(run) = progress.previous_run.take() else {
             return;
         };
 
@@ -248,14 +256,14 @@ impl Replica {
             .map(|change| change.key);
 
         let mut replaced = Vec::new();
-        let mut local_writes = lock(&self.own);
+        let mut local_writes = lock(&self.local_writes);
         for change in changes {
             let old_value = self.entries.apply(change);
             replaced.extend(old_value);
         }
         if end == len {
-            self.queue.note_applied();
-            self.drop_empty_rows(&mut local_writes, batch.number);
+            self.queue.mark_applied();
+            self.drop_empty_rows(&mut local_writes, batch.sequence);
         }
         drop(local_writes);
         discard(replaced);
@@ -275,16 +283,16 @@ impl Replica {
 
     fn decode<'a>(&self, partial: &'a PartialBatch, index: usize) -> RowChange<'a> {
         let batch = &partial.queued.batch;
-        let (key, version, value) = batch.records.borrowed(index);
+        let (key, version, value) = batch.records.record_parts(index);
 
-        let hash = value.map(|value| self.hash_of(version, value));
+        let hash = value.map(|value| self.write_hash(version, value));
         let value = value.and_then(|value| self.decode_value(value));
         let expiry = match partial.queued.expiry(index) {
-            Some(expires_at) => Expiry::at(self.link.moment_of(expires_at)),
+            Some(expires_at) => Expiry::at(self.link.to_mono_time(expires_at)),
             None => Expiry::NEVER,
         };
         let row = MapRow {
-            number: partial.number,
+            sequence: partial.sequence,
             hash,
             value,
             expiry,
@@ -302,18 +310,18 @@ impl Replica {
     /// Runs the application's decoder. Returns `None` if it fails or panics.
     fn decode_value(&self, value: &[u8]) -> Option<AnyEntry> {
         let decode = || self.entries.decode(value).ok();
-        guarded("the decoder of a map's values", decode).flatten()
+        call_user_code("the decoder of a map's values", decode).flatten()
     }
 
     /// Warns of an unreadable entry. The decoder's error is left out, because it quotes the value.
     fn warn_unreadable(&self, progress: &mut QueueProgress, key: &str) {
-        let repeats = progress.warnings.note(clock::monotonic());
+        let repeats = progress.warnings.record(clock::monotonic());
         if repeats.is_some() {
             tracing::warn!(
                 target: "phalanx::map",
-                map = %self.of,
+                map = %self.state_type,
                 key,
-                unreadable = self.entries.unreadable(),
+                unreadable = self.entries.unreadable_entries(),
                 advice = "look at it with `phalanx get` or `Cluster::states`; give new fields `#[serde(default)]`",
                 "an entry does not decode into the map's type, and counts as absent here"
             );

@@ -1,9 +1,9 @@
 //! Keeps a map's decoded entries equal to the store. `inputs` applies the map's queue, and `writes`
 //! the application's writes.
 //!
-//! Lock order: `progress`, `own`, then the core's lock or those of the entries. The application's
-//! `Serialize`, `Deserialize` and `Drop` run under none of them but `progress`, for which only the
-//! opening of the map waits.
+//! Lock order: `progress`, `local_writes`, then the core's lock or those of the entries. The
+//! application's `Serialize`, `Deserialize` and `Drop` run under none of them but `progress`, for
+//! which only the opening of the map waits.
 
 mod handle;
 mod inputs;
@@ -17,15 +17,15 @@ use std::sync::{Arc, Mutex, Weak};
 use self::handle::HandleCount;
 pub(super) use self::handle::ReplicaHandle;
 use self::inputs::QueueProgress;
-use self::writes::{NEVER, OwnWrites};
-use super::{entries::TypedEntries, link::FeedLink};
+use self::writes::{LocalWrites, NEVER};
+use super::{entries::TypedEntries, feed::FeedLink};
 use crate::driver::{Core, Driver, MapQueue};
 use crate::{Error, NodeId, StateType};
 
 pub(super) struct Replica {
     link: Arc<FeedLink>,
-    of: StateType,
-    me: NodeId,
+    state_type: StateType,
+    local_id: NodeId,
     queue: Arc<MapQueue>,
     entries: Arc<dyn TypedEntries>,
     /// The hasher's key is secret, so that no peer can make two writes share a hash.
@@ -42,7 +42,7 @@ pub(super) struct Replica {
     progress: Box<Mutex<QueueProgress>>,
     /// Locked while a write passes from the store to the entries, so that no later change overtakes
     /// it.
-    own: Box<Mutex<OwnWrites>>,
+    local_writes: Box<Mutex<LocalWrites>>,
 }
 
 impl Replica {
@@ -56,8 +56,8 @@ impl Replica {
         Arc::new_cyclic(|this: &Weak<Self>| Self {
             link,
             queue: driver.map_queues().add(state_type.clone(), this.clone()),
-            of: state_type,
-            me: driver.node_id(),
+            state_type,
+            local_id: driver.node_id(),
             entries,
             hasher: RandomState::new(),
             next_expiry: AtomicU64::new(NEVER),
@@ -65,12 +65,12 @@ impl Replica {
             is_filled: AtomicBool::new(false),
             handles: Box::default(),
             progress: Box::default(),
-            own: Box::default(),
+            local_writes: Box::default(),
         })
     }
 
     pub(super) fn state_type(&self) -> &StateType {
-        &self.of
+        &self.state_type
     }
 
     pub(super) fn entries(&self) -> &Arc<dyn TypedEntries> {
@@ -80,7 +80,7 @@ impl Replica {
     /// Whether the application has a handle, or the entries depend on the map: it renews them, or
     /// has their only copy.
     pub(super) fn is_in_use(&self) -> bool {
-        if self.handles.any() || self.of.is_per_node() {
+        if self.handles.is_nonzero() || self.state_type.is_per_node() {
             return true;
         }
 
@@ -90,7 +90,7 @@ impl Replica {
 
     /// Whether closing the map would lose nothing.
     pub(super) fn is_idle(&self) -> bool {
-        !self.handles.any() && self.entries.is_empty()
+        !self.handles.is_nonzero() && self.entries.is_empty()
     }
 
     /// Unsubscribes the map from the store's changes.
@@ -99,9 +99,13 @@ impl Replica {
     }
 
     /// Returns the hash that identifies a write.
-    fn hash_of(&self, version: u64, value: &[u8]) -> NonZeroU64 {
+    fn write_hash(&self, version: u64, value: &[u8]) -> NonZeroU64 {
         // The renewal of a per-node record has a new version, and is no change.
-        let version = if self.of.is_per_node() { 0 } else { version };
+        let version = if self.state_type.is_per_node() {
+            0
+        } else {
+            version
+        };
         NonZeroU64::MIN | self.hasher.hash_one((version, value))
     }
 }
@@ -109,7 +113,7 @@ impl Replica {
 /// Refuses a name whose records in the store are all of the other kind.
 pub(super) fn check_kind(core: &Core, state_type: &StateType) -> Result<(), Error> {
     match core.other_kind(state_type) {
-        Some(other) => Err(other.missed()),
+        Some(other) => Err(other.wrong_kind_error()),
         None => Ok(()),
     }
 }

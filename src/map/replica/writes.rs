@@ -13,35 +13,35 @@ use super::{Replica, check_kind};
 use crate::driver::{Core, Driver, SendLane, is_worth_prolonging};
 use crate::map::entries::{AnyEntry, RowChange, discard};
 use crate::map::rows::{Expiry, MapRow, RowSource};
-use crate::map::{deadlines::Deadlines, link::Moment, node_entries::LOCAL_EPOCH};
+use crate::map::{deadlines::Deadlines, feed::MonoTime, node_entries::LOCAL_EPOCH};
 use crate::util::sync::lock;
 use crate::wire::limits;
 use crate::{Error, Options, Spread, SyncableState, Value};
 
 /// The shortest lease. A renewal may then be 40 s late.
-const LEASE_MIN: Duration = Duration::from_secs(60);
+const LEASE_TTL_MIN: Duration = Duration::from_secs(60);
 /// The longest lease. A longer one saves traffic, and keeps the records of more departed nodes.
-const LEASE_MAX: Duration = Duration::from_secs(3_600);
+const LEASE_TTL_MAX: Duration = Duration::from_secs(3_600);
 const RENEWALS_PER_LEASE: u32 = 3;
 /// The maximum number of leases that are renewed under one lock of the core.
-const RENEWED_AT_ONCE: usize = 128;
+const RENEWAL_BATCH_LEN: usize = 128;
 /// The delay before retrying a renewal that the core has refused.
-const RETRY: Duration = Duration::from_secs(1);
+const RENEWAL_RETRY_DELAY: Duration = Duration::from_secs(1);
 /// The value of `next_expiry` while no local entry expires.
 pub(super) const NEVER: u64 = u64::MAX;
 
 #[derive(Default)]
-pub(super) struct OwnWrites {
+pub(super) struct LocalWrites {
     /// The removals that have overtaken the queue, each with its sequence number.
     empty_rows: VecDeque<(u64, SmolStr)>,
     /// The expiries of entries that were written without a cluster, each with the sequence number
     /// of its row. The store expires all other entries.
     expiries: Deadlines<u64>,
     /// The per-node entries to which the application has given no time to live.
-    renewals: Deadlines<OwnWrite>,
+    renewals: Deadlines<LocalWrite>,
 }
 
-struct OwnWrite {
+struct LocalWrite {
     value: Value,
     epoch: u64,
     version: u64,
@@ -58,16 +58,16 @@ impl Replica {
         let entry = self.entries.decode(value.as_bytes())?;
         let driver = self.link.driver().ok_or(Error::NotRunning)?;
 
-        let mut local_writes = lock(&self.own);
+        let mut local_writes = lock(&self.local_writes);
         let mut lease = None;
         let (write, sequence) = if driver.is_enabled() {
-            if self.of.is_per_node() && options.ttl.is_none() {
-                lease = Some(lease_of(&driver));
+            if self.state_type.is_per_node() && options.ttl.is_none() {
+                lease = Some(lease_ttl(&driver));
             }
             let ttl = options.ttl.or(lease);
             self.store(&driver, key, value, Options { ttl, ..options })?
         } else {
-            let write = OwnWrite {
+            let write = LocalWrite {
                 value,
                 epoch: LOCAL_EPOCH,
                 version: 0,
@@ -81,16 +81,16 @@ impl Replica {
             None => Expiry::NEVER,
         };
         let row = MapRow {
-            number: sequence,
-            hash: Some(self.hash_of(write.version, write.value.as_bytes())),
+            sequence,
+            hash: Some(self.write_hash(write.version, write.value.as_bytes())),
             value: Some(entry),
             expiry,
         };
         let replaced = self.entries.apply(RowChange {
             key,
-            node: &self.me,
+            node: &self.local_id,
             epoch: write.epoch,
-            source: RowSource::Program,
+            source: RowSource::Application,
             row,
         });
 
@@ -113,7 +113,7 @@ impl Replica {
         limits::check_key(key)?;
         let driver = self.link.driver().ok_or(Error::NotRunning)?;
 
-        let mut local_writes = lock(&self.own);
+        let mut local_writes = lock(&self.local_writes);
         let sequence = if driver.is_enabled() {
             self.erase(&driver, key)?
         } else {
@@ -121,7 +121,7 @@ impl Replica {
         };
 
         local_writes.renewals.clear(key);
-        let replaced = self.clear_row(key, sequence, RowSource::Program);
+        let replaced = self.clear_row(key, sequence, RowSource::Application);
         local_writes.empty_rows.push_back((sequence, key.into()));
         self.drop_empty_rows(&mut local_writes, 0);
 
@@ -140,7 +140,7 @@ impl Replica {
     ) -> Result<(), Error> {
         limits::check_key(key)?;
 
-        let is_due = expiry.moment().is_some_and(|expires_at| {
+        let is_due = expiry.time().is_some_and(|expires_at| {
             let remaining = expires_at.saturating_sub(self.link.now());
             is_worth_prolonging(remaining, ttl)
         });
@@ -161,7 +161,10 @@ impl Replica {
         }
 
         let result = driver.command(|core, now| {
-            let Some(write) = core.as_store().prolongation(&self.of, key, ttl, now) else {
+            let Some(write) = core
+                .as_store()
+                .prolongation(&self.state_type, key, ttl, now)
+            else {
                 return Ok(());
             };
             core.as_store().check_backlog(SendLane::State)?;
@@ -170,7 +173,7 @@ impl Replica {
                 ttl: Some(ttl),
                 urgent: false,
             };
-            core.write_at((&self.of, key), write, options, now)?;
+            core.write_at((&self.state_type, key), write, options, now)?;
             Ok(())
         });
         result.ok_or(Error::NotRunning)?
@@ -185,12 +188,12 @@ impl Replica {
         let driver = self.link.driver().ok_or(Error::NotRunning)?;
         if !driver.is_enabled() {
             return Ok(Spread {
-                reached: [self.me.clone()].into(),
+                reached: [self.local_id.clone()].into(),
                 ..Spread::default()
             });
         }
 
-        let confirmation = driver.confirm(&self.of, key, timeout)?;
+        let confirmation = driver.confirm(&self.state_type, key, timeout)?;
         confirmation.holders_of_last_write().await.map(Spread::from)
     }
 
@@ -201,15 +204,15 @@ impl Replica {
         key: &str,
         value: Value,
         options: Options,
-    ) -> Result<(OwnWrite, u64), Error> {
+    ) -> Result<(LocalWrite, u64), Error> {
         let result = driver.command(|core, now| {
-            check_kind(core, &self.of)?;
+            check_kind(core, &self.state_type)?;
             let (record, sequence) = self
                 .queue
-                .without_echo(|| core.broadcast(&self.of, key, value, options, now));
+                .without_echo(|| core.broadcast(&self.state_type, key, value, options, now));
             let SyncableState { value, version, .. } = record?;
 
-            let write = OwnWrite {
+            let write = LocalWrite {
                 value,
                 epoch: core.as_store().epoch(),
                 version,
@@ -222,8 +225,10 @@ impl Replica {
     /// Writes a tombstone to the store, and returns the sequence number of that change.
     fn erase(&self, driver: &Driver, key: &str) -> Result<u64, Error> {
         let result = driver.command(|core, now| {
-            check_kind(core, &self.of)?;
-            let (result, sequence) = self.queue.without_echo(|| core.erase(&self.of, key, now));
+            check_kind(core, &self.state_type)?;
+            let (result, sequence) = self
+                .queue
+                .without_echo(|| core.erase(&self.state_type, key, now));
             result.map(|()| sequence)
         });
         result.ok_or(Error::NotRunning)?
@@ -232,7 +237,7 @@ impl Replica {
     fn clear_row(&self, key: &str, sequence: u64, source: RowSource) -> Option<AnyEntry> {
         self.entries.apply(RowChange {
             key,
-            node: &self.me,
+            node: &self.local_id,
             epoch: 0,
             source,
             row: MapRow::empty(sequence),
@@ -241,7 +246,7 @@ impl Replica {
 
     /// Drops the rows of removals that the queue has passed, given the sequence number of the batch
     /// that was just applied.
-    pub(super) fn drop_empty_rows(&self, local_writes: &mut OwnWrites, applied_sequence: u64) {
+    pub(super) fn drop_empty_rows(&self, local_writes: &mut LocalWrites, applied_sequence: u64) {
         let queue_position = if self.queue.has_unapplied() {
             applied_sequence
         } else {
@@ -257,10 +262,10 @@ impl Replica {
     }
 
     /// Expires local entries, and renews some leases. Returns the time at which more is due.
-    pub(super) fn tend_own_entries(&self, driver: &Driver) -> Option<Moment> {
+    pub(super) fn maintain_local_entries(&self, driver: &Driver) -> Option<MonoTime> {
         self.expire_local();
 
-        let mut local_writes = lock(&self.own);
+        let mut local_writes = lock(&self.local_writes);
         self.renew_leases(driver, &mut local_writes.renewals);
 
         let next_expiry = local_writes.expiries.next();
@@ -268,16 +273,16 @@ impl Replica {
         next_expiry.into_iter().chain(next_renewal).min()
     }
 
-    fn renew_leases(&self, driver: &Driver, renewals: &mut Deadlines<OwnWrite>) {
+    fn renew_leases(&self, driver: &Driver, renewals: &mut Deadlines<LocalWrite>) {
         let feed_time = self.link.now();
         let due_writes: Vec<_> = std::iter::from_fn(|| renewals.pop_due(feed_time))
-            .take(RENEWED_AT_ONCE)
+            .take(RENEWAL_BATCH_LEN)
             .collect();
         if due_writes.is_empty() {
             return;
         }
 
-        let lease = lease_of(driver);
+        let lease = lease_ttl(driver);
         let options = Options {
             ttl: Some(lease),
             urgent: false,
@@ -290,12 +295,12 @@ impl Replica {
                 }
 
                 let value = write.value.clone();
-                let delay = match core.broadcast(&self.of, &key, value, options, now) {
+                let delay = match core.broadcast(&self.state_type, &key, value, options, now) {
                     Ok(record) => {
                         write.version = record.version;
                         lease / RENEWALS_PER_LEASE
                     }
-                    Err(_) => RETRY,
+                    Err(_) => RENEWAL_RETRY_DELAY,
                 };
                 renewals.set(&key, feed_time + delay, write);
             }
@@ -304,14 +309,14 @@ impl Replica {
 
     /// Whether a lease is still to be renewed. An expiry keeps the version. Any other write or
     /// removal ends the lease, and so does a restart.
-    fn is_lease_current(&self, core: &Core, key: &str, write: &OwnWrite) -> bool {
+    fn is_lease_current(&self, core: &Core, key: &str, write: &LocalWrite) -> bool {
         let store = core.as_store();
-        let stored_epoch = store.register_epoch(&self.of, key, &self.me);
+        let stored_epoch = store.register_epoch(&self.state_type, key, &self.local_id);
         if stored_epoch != Some(store.epoch()) {
             return false;
         }
 
-        let last_write = store.last_write(&self.of, key);
+        let last_write = store.last_write(&self.state_type, key);
         last_write.is_some_and(|last| last.version == write.version)
     }
 }
@@ -324,16 +329,16 @@ impl Replica {
     pub(in crate::map) fn expire_local(&self) {
         let next = self.next_expiry.load(Relaxed);
         if next != NEVER && next <= micros(self.link.now()) {
-            self.expire_due();
+            self.remove_expired();
         }
     }
 
     #[cold]
-    fn expire_due(&self) {
+    fn remove_expired(&self) {
         let now = self.link.now();
         let mut expired = Vec::new();
 
-        let mut local_writes = lock(&self.own);
+        let mut local_writes = lock(&self.local_writes);
         while let Some((key, sequence)) = local_writes.expiries.pop_due(now) {
             // The node may have joined a cluster since. A record from there has a higher sequence
             // number, and is not removed.
@@ -347,7 +352,12 @@ impl Replica {
     }
 
     /// Sets the expiry of a local write, and returns the sequence number of that write.
-    fn write_locally(&self, local_writes: &mut OwnWrites, key: &str, ttl: Option<Duration>) -> u64 {
+    fn write_locally(
+        &self,
+        local_writes: &mut LocalWrites,
+        key: &str,
+        ttl: Option<Duration>,
+    ) -> u64 {
         let sequence = self.queue.next_number();
 
         local_writes.expiries.clear(key);
@@ -365,7 +375,7 @@ impl Replica {
 
     fn touch_locally(&self, key: &str, ttl: Duration) {
         let now = self.link.now();
-        let mut local_writes = lock(&self.own);
+        let mut local_writes = lock(&self.local_writes);
         let Some(expires_at) = local_writes.expiries.get(key) else {
             return;
         };
@@ -382,16 +392,18 @@ impl Replica {
         }
     }
 
-    fn publish_next_expiry(&self, local_writes: &OwnWrites) {
+    fn publish_next_expiry(&self, local_writes: &LocalWrites) {
         let next_expiry = local_writes.expiries.next().map_or(NEVER, micros);
         self.next_expiry.store(next_expiry, Relaxed);
     }
 }
 
-fn lease_of(driver: &Driver) -> Duration {
-    driver.dead_node_reclaim().clamp(LEASE_MIN, LEASE_MAX)
+fn lease_ttl(driver: &Driver) -> Duration {
+    driver
+        .dead_node_reclaim()
+        .clamp(LEASE_TTL_MIN, LEASE_TTL_MAX)
 }
 
-fn micros(time: Moment) -> u64 {
+fn micros(time: MonoTime) -> u64 {
     u64::try_from(time.as_micros()).unwrap_or(NEVER)
 }

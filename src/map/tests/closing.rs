@@ -5,21 +5,21 @@ use std::time::Duration;
 use futures_util::{FutureExt as _, StreamExt as _};
 use tokio::time::sleep;
 
-use super::on_paused_time;
+use super::paused_runtime;
 use crate::testing::TestCluster;
 use crate::{Cluster, Config, Map};
 
-const MAPS: usize = 500;
+const MAP_COUNT: usize = 500;
 /// The bytes of 40 maps.
 const BYTES_MAX: i64 = 1 << 20;
 
 fn open_many(node: &Cluster) -> impl Iterator<Item = Map<u32>> {
-    (0..MAPS).map(|number| node.map(&format!("tenant-{number}")).unwrap())
+    (0..MAP_COUNT).map(|number| node.map(&format!("tenant-{number}")).unwrap())
 }
 
 #[test]
-fn empty_maps_give_their_memory_back_when_their_handles_go() {
-    let runtime = on_paused_time();
+fn empty_maps_free_their_memory_when_their_handles_are_dropped() {
+    let runtime = paused_runtime();
     let _entered = runtime.enter();
     let nodes = runtime.block_on(TestCluster::start(1)).unwrap();
 

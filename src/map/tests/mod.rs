@@ -15,7 +15,7 @@ use super::{OpenMaps, entries::MapEntries};
 use crate::testing::TestCluster;
 use crate::{Authority, Cluster, Config, NodeId, Options, StateType, Value, WriteOptions};
 
-fn on_paused_time() -> tokio::runtime::Runtime {
+fn paused_runtime() -> tokio::runtime::Runtime {
     tokio::runtime::Builder::new_current_thread()
         .enable_all()
         .start_paused(true)
@@ -24,7 +24,7 @@ fn on_paused_time() -> tokio::runtime::Runtime {
 }
 
 /// Starts a cluster on real sockets, whose maps have real threads.
-async fn real_nodes(count: usize) -> Vec<Cluster> {
+async fn start_real_nodes(count: usize) -> Vec<Cluster> {
     let authority = Authority::generate("test").unwrap();
     let mut nodes: Vec<Cluster> = Vec::new();
     for index in 0..count {
@@ -80,12 +80,12 @@ async fn maps_and_members_are_read_while_the_core_is_locked() {
 
 #[tokio::test(start_paused = true)]
 async fn an_entry_with_nothing_to_prolong_is_touched_while_the_core_is_locked() {
-    const IDLE: Duration = Duration::from_secs(1_800);
+    const IDLE_TTL: Duration = Duration::from_secs(1_800);
 
     let nodes = TestCluster::start(2).await.unwrap();
     let [sessions, remote] = [0, 1].map(|index| nodes[index].map("sessions").unwrap());
 
-    let options = WriteOptions::new().with_ttl(IDLE);
+    let options = WriteOptions::new().with_ttl(IDLE_TTL);
     sessions.insert_with("own", &1, options.clone()).unwrap();
     sessions.insert("permanent", &1).unwrap();
     remote.insert_with("remote", &1, options).unwrap();
@@ -96,7 +96,7 @@ async fn an_entry_with_nothing_to_prolong_is_touched_while_the_core_is_locked() 
         let answer = nodes[0].driver().read_core(|_| {
             scope.spawn(|| {
                 let keys = ["own", "remote", "permanent", "absent"];
-                let is_present = keys.map(|key| sessions.touch(key, IDLE).unwrap());
+                let is_present = keys.map(|key| sessions.touch(key, IDLE_TTL).unwrap());
                 sender.send(is_present).unwrap();
             });
             answers.recv_timeout(Duration::from_secs(60))
@@ -106,7 +106,7 @@ async fn an_entry_with_nothing_to_prolong_is_touched_while_the_core_is_locked() 
 }
 
 #[tokio::test(start_paused = true)]
-async fn a_record_that_is_being_decoded_does_not_replace_a_later_write_of_the_program() {
+async fn a_record_that_is_being_decoded_does_not_replace_a_later_local_write() {
     static DECODING: Barrier = Barrier::new(2);
 
     #[derive(Serialize, Deserialize)]
@@ -133,7 +133,7 @@ async fn a_record_that_is_being_decoded_does_not_replace_a_later_write_of_the_pr
     for is_removal in [false, true] {
         nodes[0].broadcast("slow", "k", &1).unwrap();
         std::thread::scope(|scope| {
-            scope.spawn(|| replica.work(driver));
+            scope.spawn(|| replica.run_once(driver));
             DECODING.wait();
             if is_removal {
                 replica.remove("k").unwrap();

@@ -6,7 +6,7 @@ use futures_util::{FutureExt as _, Stream, StreamExt as _};
 use proptest::prelude::*;
 use tokio::time::sleep;
 
-use super::{on_paused_time, real_nodes};
+use super::{paused_runtime, start_real_nodes};
 use crate::testing::TestCluster;
 use crate::{
     Cluster, Error, Map, MapChanges, NodeId, NodeMap, StateChange, StateStream, StateType,
@@ -15,7 +15,7 @@ use crate::{
 
 const NODES: usize = 3;
 /// More keys than the queue of a `watch` holds.
-const BURST: u32 = 1_300;
+const BURST_LEN: u32 = 1_300;
 
 /// The number of the writer's run, and a value.
 type Session = (u32, u32);
@@ -38,7 +38,7 @@ enum Step {
 
 /// Steps, each with its node and its first key.
 fn steps() -> impl Strategy<Value = Vec<(usize, u32, Step)>> {
-    let keys = || prop_oneof![7 => 1..5_u32, 1 => Just(BURST)];
+    let keys = || prop_oneof![7 => 1..5_u32, 1 => Just(BURST_LEN)];
     let step = prop_oneof![
         8 => (keys(), proptest::option::of(0..20_u64)).prop_map(|(keys, ttl)| Step::Insert { keys, ttl }),
         4 => keys().prop_map(|keys| Step::Remove { keys }),
@@ -56,12 +56,12 @@ fn steps() -> impl Strategy<Value = Vec<(usize, u32, Step)>> {
 }
 
 /// A copy that a reader builds from `changes`.
-struct Folded<V> {
+struct StreamCopy<V> {
     changes: MapChanges<V>,
     entries: BTreeMap<String, Arc<V>>,
 }
 
-impl<V> Folded<V> {
+impl<V> StreamCopy<V> {
     fn new(changes: MapChanges<V>) -> Self {
         Self {
             changes,
@@ -70,7 +70,7 @@ impl<V> Folded<V> {
     }
 
     fn read(&mut self, items: usize) {
-        for (key, value) in ready(&mut self.changes, items) {
+        for (key, value) in take_ready(&mut self.changes, items) {
             if let Some(value) = value {
                 self.entries.insert(key, value);
             } else {
@@ -81,33 +81,33 @@ impl<V> Folded<V> {
     }
 }
 
-fn ready<S: Stream + Unpin>(stream: &mut S, items: usize) -> Vec<S::Item> {
+fn take_ready<S: Stream + Unpin>(stream: &mut S, items: usize) -> Vec<S::Item> {
     std::iter::from_fn(|| stream.next().now_or_never().flatten())
         .take(items)
         .collect()
 }
 
 /// The maps and readers of one node.
-struct Program {
+struct Application {
     prices: Map<u32>,
     online: NodeMap<Session>,
-    prices_copy: Folded<u32>,
-    online_copy: Folded<Sessions>,
+    prices_copy: StreamCopy<u32>,
+    online_copy: StreamCopy<Sessions>,
     watch: StateStream,
-    watched: BTreeMap<String, u64>,
+    watched_versions: BTreeMap<String, u64>,
 }
 
-impl Program {
+impl Application {
     fn open(node: &Cluster) -> Self {
         let prices = node.map("prices").unwrap();
         let online = node.node_map("online").unwrap();
         Self {
-            prices_copy: Folded::new(prices.changes()),
-            online_copy: Folded::new(online.changes()),
+            prices_copy: StreamCopy::new(prices.changes()),
+            online_copy: StreamCopy::new(online.changes()),
             prices,
             online,
             watch: node.watch(&"prices".into()),
-            watched: BTreeMap::new(),
+            watched_versions: BTreeMap::new(),
         }
     }
 
@@ -137,11 +137,13 @@ impl Program {
         self.prices_copy.read(items);
         self.online_copy.read(items);
 
-        for change in ready(&mut self.watch, items) {
+        for change in take_ready(&mut self.watch, items) {
             match change {
-                StateChange::Put { new, .. } => _ = self.watched.insert(new.key, new.version),
+                StateChange::Put { new, .. } => {
+                    _ = self.watched_versions.insert(new.key, new.version)
+                }
                 StateChange::Removed { old } | StateChange::Expired { old } => {
-                    self.watched.remove(&old.key);
+                    self.watched_versions.remove(&old.key);
                 }
                 StateChange::Lagged { .. } => {}
             }
@@ -149,7 +151,11 @@ impl Program {
     }
 
     /// Names a copy that differs from the node's store. `runs` has the current run of each node.
-    fn difference(&mut self, node: &Cluster, runs: &BTreeMap<NodeId, u32>) -> Option<&'static str> {
+    fn find_difference(
+        &mut self,
+        node: &Cluster,
+        runs: &BTreeMap<NodeId, u32>,
+    ) -> Option<&'static str> {
         self.read(usize::MAX);
 
         let stored = node.states(&"prices".into());
@@ -170,7 +176,7 @@ impl Program {
             Some("the copy of the map")
         } else if self.prices.unreadable() != unreadable {
             Some("the unreadable entries")
-        } else if self.watched != versions {
+        } else if self.watched_versions != versions {
             Some("the watch")
         } else if self.online.entries() != online {
             Some("the node map")
@@ -202,7 +208,7 @@ fn visible_sessions(
 /// Writes keys that other threads and nodes write too, and one key of its own, which it must read
 /// back.
 fn write_at_random(node: &Cluster, seed: u64) {
-    let mut app = Program::open(node);
+    let mut app = Application::open(node);
     let mut rng = fastrand::Rng::with_seed(seed);
     let private_key = format!("own-{seed}");
 
@@ -234,7 +240,7 @@ fn write_at_random(node: &Cluster, seed: u64) {
 
 async fn run(steps: Vec<(usize, u32, Step)>) {
     let mut nodes = TestCluster::start(NODES).await.unwrap();
-    let mut apps: Vec<_> = nodes.iter().map(Program::open).collect();
+    let mut apps: Vec<_> = nodes.iter().map(Application::open).collect();
     let mut runs: BTreeMap<_, _> = nodes.iter().map(|node| (node.node_id(), 0)).collect();
 
     for (step_number, (index, first_key, step)) in (1..).zip(steps) {
@@ -271,7 +277,7 @@ async fn run(steps: Vec<(usize, u32, Step)>) {
             Step::Read { items } => apps[index].read(items),
             Step::Reopen => {
                 drop(apps.remove(index));
-                apps.insert(index, Program::open(&node));
+                apps.insert(index, Application::open(&node));
             }
             Step::CutOff => nodes.partition(&[&[index]]),
             Step::Heal => nodes.heal(),
@@ -297,7 +303,7 @@ async fn run(steps: Vec<(usize, u32, Step)>) {
     sleep(Duration::from_secs(60)).await;
 
     for (app, node) in apps.iter_mut().zip(nodes.iter()) {
-        assert_eq!(app.difference(node, &runs), None, "{node:?}");
+        assert_eq!(app.find_difference(node, &runs), None, "{node:?}");
     }
     for app in &apps {
         assert_eq!(app.prices.entries(), apps[0].prices.entries());
@@ -314,14 +320,14 @@ mod slow {
             ..crate::dev::cases::proptest(80)
         };
         proptest!(config, |(steps in steps())| {
-            on_paused_time().block_on(run(steps));
+            paused_runtime().block_on(run(steps));
         });
     }
 
     #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
     async fn maps_and_their_copies_equal_the_store_after_threads_have_raced() {
-        let nodes = real_nodes(NODES).await;
-        let mut apps: Vec<_> = nodes.iter().map(Program::open).collect();
+        let nodes = start_real_nodes(NODES).await;
+        let mut apps: Vec<_> = nodes.iter().map(Application::open).collect();
         let runs = nodes.iter().map(|node| (node.node_id(), 0)).collect();
         let rounds = if crate::dev::cases::all() { 10 } else { 3 };
 
@@ -335,7 +341,7 @@ mod slow {
 
             let started_at = crate::util::clock::monotonic();
             for (app, node) in apps.iter_mut().zip(&nodes) {
-                while let Some(copy) = app.difference(node, &runs) {
+                while let Some(copy) = app.find_difference(node, &runs) {
                     assert!(
                         started_at.elapsed() < Duration::from_secs(60),
                         "{copy} of {node:?} in round {round}"

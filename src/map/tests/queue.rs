@@ -6,17 +6,17 @@ use std::time::Duration;
 use serde::{Deserialize, Serialize};
 use tokio::time::sleep;
 
-use super::{MapEntries, OpenMaps, on_paused_time, real_nodes};
+use super::{MapEntries, OpenMaps, paused_runtime, start_real_nodes};
 use crate::testing::TestCluster;
 use crate::{Cluster, Map, SyncableState, Value, WriteOptions};
 
 /// The number of keys is so large that one more handshake does not affect the result.
 const KEYS: u32 = 15_000;
-const LIMIT: Duration = Duration::from_secs(60);
+const TIMEOUT: Duration = Duration::from_secs(60);
 
 /// Counts the allocations for writing the keys, and for the sync of a restarted node.
-fn allocations(has_map: bool) -> [u64; 2] {
-    let runtime = on_paused_time();
+fn count_allocations(has_map: bool) -> [u64; 2] {
+    let runtime = paused_runtime();
     let _entered = runtime.enter();
     let mut nodes = runtime.block_on(TestCluster::start(2)).unwrap();
     runtime.block_on(nodes[1].stop()).unwrap();
@@ -42,7 +42,7 @@ fn allocations(has_map: bool) -> [u64; 2] {
 
     let syncing = allocation_counter::measure(|| {
         runtime.block_on(nodes.restart(1)).unwrap();
-        runtime.block_on(nodes[1].wait_synced(LIMIT)).unwrap();
+        runtime.block_on(nodes[1].wait_synced(TIMEOUT)).unwrap();
     });
 
     assert!(maps.iter().all(|map| map.len() == KEYS as usize));
@@ -51,7 +51,10 @@ fn allocations(has_map: bool) -> [u64; 2] {
 
 #[test]
 fn a_map_adds_under_two_allocations_for_each_key() {
-    for (with_map, without_map) in allocations(true).into_iter().zip(allocations(false)) {
+    for (with_map, without_map) in count_allocations(true)
+        .into_iter()
+        .zip(count_allocations(false))
+    {
         println!("{KEYS} keys take {with_map} allocations with a map, and {without_map} without");
         assert!(with_map < without_map + 2 * u64::from(KEYS));
     }
@@ -88,7 +91,7 @@ async fn a_map_that_falls_far_behind_has_a_bounded_queue_and_reads_the_store_aga
 async fn only_the_tombstones_of_permanent_and_absent_keys_last_for_a_day() {
     let nodes = TestCluster::start(2).await.unwrap();
     let sessions = nodes[0].map("sessions").unwrap();
-    let options = WriteOptions::new().with_ttl(LIMIT);
+    let options = WriteOptions::new().with_ttl(TIMEOUT);
     sessions.insert_with("brief", &1, options).unwrap();
     sessions.insert("permanent", &1).unwrap();
 
@@ -96,7 +99,7 @@ async fn only_the_tombstones_of_permanent_and_absent_keys_last_for_a_day() {
     for key in keys.repeat(2) {
         sessions.remove(key).unwrap();
     }
-    sleep(LIMIT * 13).await;
+    sleep(TIMEOUT * 13).await;
 
     for node in nodes.iter() {
         let has_tombstones = keys.map(|key| has_last_write(node, key));
@@ -112,7 +115,7 @@ fn has_last_write(node: &Cluster, key: &str) -> bool {
 }
 
 #[tokio::test(start_paused = true)]
-async fn a_turn_has_the_same_records_of_one_batch_as_of_many() {
+async fn a_pass_applies_as_many_records_of_one_batch_as_of_many_batches() {
     let nodes = TestCluster::start(1).await.unwrap();
     let node = &nodes[0];
     let maps = OpenMaps::default();
@@ -142,15 +145,15 @@ async fn a_turn_has_the_same_records_of_one_batch_as_of_many() {
     }
 
     for len in [256, 512, 768, 1_000] {
-        single_batch.work(node.driver());
-        many_batches.work(node.driver());
+        single_batch.run_once(node.driver());
+        many_batches.run_once(node.driver());
         assert_eq!(single_entries.rows().len(), len);
         assert_eq!(many_entries.rows().len(), len);
     }
 }
 
 #[tokio::test(start_paused = true)]
-async fn a_turn_has_few_large_records() {
+async fn a_pass_applies_few_large_records() {
     let nodes = TestCluster::start(1).await.unwrap();
     let driver = nodes[0].driver();
     let maps = OpenMaps::default();
@@ -163,7 +166,7 @@ async fn a_turn_has_few_large_records() {
         nodes[0].broadcast("pages", key.to_string(), &page).unwrap();
     }
 
-    replica.work(driver);
+    replica.run_once(driver);
     assert_eq!(pages.rows().len(), 3);
 }
 
@@ -183,7 +186,7 @@ async fn the_task_that_answers_pings_decodes_no_value() {
         }
     }
 
-    let nodes = real_nodes(2).await;
+    let nodes = start_real_nodes(2).await;
     let probes = nodes[1].map::<Probe>("probes").unwrap();
 
     let steps = async {
@@ -194,7 +197,7 @@ async fn the_task_that_answers_pings_decodes_no_value() {
             }
         }
     };
-    tokio::time::timeout(LIMIT, steps).await.unwrap();
+    tokio::time::timeout(TIMEOUT, steps).await.unwrap();
 
     let expected = vec![Some("phalanx-map".into()); 20];
     assert_eq!(*THREADS.lock().unwrap(), expected);

@@ -24,34 +24,34 @@ use crate::{
     Error,
     identity::{
         Role,
-        enrolment::{issuer_check::Applicant, refusal::IssuerRefusal},
+        enrolment::{issuer_check::IssuerClient, refusal::IssuerRefusal},
     },
     net::tls::{self, HandshakeSide},
-    util::{clock, shown::one_line, sync::lock},
+    util::{clock, display::one_line, sync::lock},
     wire::{
         codec,
-        enrolment::{ALPN, ANSWER_LEN_MAX, EnrolAnswer, EnrolRequest, REQUEST},
-        limits::HANDSHAKE,
+        enrolment::{ALPN, ANSWER_LEN_MAX, EnrolAnswer, EnrolRequest, REQUEST_TIMEOUT},
+        limits::HANDSHAKE_TIMEOUT,
     },
 };
 
 /// The time between the dials of two issuers (RFC 8305 §5).
-const STAGGER: Duration = Duration::from_millis(250);
+const STAGGER_DELAY: Duration = Duration::from_millis(250);
 /// The maximum number of addresses of one name that are dialled.
 const ADDRESSES_MAX: usize = 4;
 /// The time allowed for sending the last packet, which frees the issuer's slot immediately.
-const CLOSING: Duration = Duration::from_millis(5);
+const CLOSE_TIMEOUT: Duration = Duration::from_millis(5);
 
 /// The reason why one issuer gave no certificate.
 #[derive(Debug)]
-pub(crate) enum Miss {
+pub(crate) enum EnrolFailure {
     /// The issuer's final refusal, other than for a revocation.
     Refused(IssuerRefusal),
     /// The issuer claims that the token or certificate was revoked. It has sent these revocation
     /// lists as proof, unless it is of 0.1.2 or earlier.
     Revoked(Vec<Bytes>),
     /// The server is not an issuer of this cluster. It has seen nothing of the client.
-    Stranger(String),
+    UntrustedServer(String),
     /// No connection could be established.
     Unavailable(String),
     /// The request was sent, and the issuer may have granted it.
@@ -62,52 +62,52 @@ pub(crate) enum Miss {
 
 /// The answers of several issuers, each with its address.
 #[derive(Debug, Default)]
-pub(crate) struct Round {
+pub(crate) struct IssuerAnswers {
     pub(crate) granted: Vec<(String, EnrolAnswer)>,
-    pub(crate) misses: Vec<(String, Miss)>,
+    pub(crate) failures: Vec<(String, EnrolFailure)>,
     /// The revocation lists by which a root has revoked the client's certificate, if an issuer has
     /// sent them.
     pub(crate) proof: Option<Vec<Bytes>>,
 }
 
-impl Round {
+impl IssuerAnswers {
     /// Whether an issuer claims that the client is revoked, and no other contradicts it. A proof
     /// outweighs all other answers, since their issuers may be missing the list. A claim without
     /// proof does not, since its issuer may be compromised.
-    pub(crate) fn says_revoked(&self) -> bool {
+    pub(crate) fn indicates_revocation(&self) -> bool {
         let is_claimed = self
-            .misses
+            .failures
             .iter()
-            .any(|(_, failure)| matches!(failure, Miss::Revoked(_)));
+            .any(|(_, failure)| matches!(failure, EnrolFailure::Revoked(_)));
         self.proof.is_some() || (is_claimed && self.granted.is_empty())
     }
 }
 
 /// Queries all issuers concurrently. After the first certificate or proof of revocation, the others
 /// have `grace_period` to answer.
-pub(crate) async fn ask_all(
-    applicant: &Arc<Applicant>,
+pub(crate) async fn request_from_all(
+    applicant: &Arc<IssuerClient>,
     issuers: &[String],
     request: &EnrolRequest,
     grace_period: Duration,
-) -> Round {
+) -> IssuerAnswers {
     let mut requests = JoinSet::new();
     for address in issuers.iter().cloned() {
         let applicant = Arc::clone(applicant);
         let request = request.clone();
         requests.spawn(async move {
-            let answer = match dial_in_time(applicant, &address).await {
-                Ok(dialled) => ask_once(dialled, &request).await,
+            let answer = match dial_with_timeout(applicant, &address).await {
+                Ok(dialled) => send_request(dialled, &request).await,
                 Err(failure) => Err(failure),
             };
             (address, answer)
         });
     }
 
-    let mut answers = Round::default();
-    let mut deadline: Instant = clock::monotonic() + 2 * (HANDSHAKE + REQUEST);
+    let mut answers = IssuerAnswers::default();
+    let mut deadline: Instant = clock::monotonic() + 2 * (HANDSHAKE_TIMEOUT + REQUEST_TIMEOUT);
     while let Ok(Some(Ok((address, answer)))) = timeout_at(deadline, requests.join_next()).await {
-        if let Err(Miss::Revoked(lists)) = &answer
+        if let Err(EnrolFailure::Revoked(lists)) = &answer
             && let Some(proof) = applicant.proof_of_revocation(lists, clock::wall_now())
         {
             answers.proof = Some(proof);
@@ -115,7 +115,7 @@ pub(crate) async fn ask_all(
 
         match answer {
             Ok(answer) => answers.granted.push((address, answer)),
-            Err(failure) => answers.misses.push((address, failure)),
+            Err(failure) => answers.failures.push((address, failure)),
         }
 
         if !answers.granted.is_empty() || answers.proof.is_some() {
@@ -128,30 +128,30 @@ pub(crate) async fn ask_all(
 
 /// Queries each issuer once, until `validate` accepts a certificate. `Err` has each address with
 /// its reason. The dials are staggered, so that a dead issuer costs little.
-pub(crate) async fn ask<T>(
-    applicant: &Arc<Applicant>,
+pub(crate) async fn request_in_sequence<T>(
+    applicant: &Arc<IssuerClient>,
     issuers: &[String],
     request: &EnrolRequest,
     validate: impl Fn(&EnrolAnswer) -> Result<T, Error>,
-) -> Result<T, Vec<(String, Miss)>> {
+) -> Result<T, Vec<(String, EnrolFailure)>> {
     let mut dials = JoinSet::new();
     let mut failures = Vec::new();
     for (index, address) in (0..).zip(issuers.iter().cloned()) {
         let applicant = Arc::clone(applicant);
         dials.spawn(async move {
-            sleep(STAGGER * index).await;
-            let dialled = dial_in_time(applicant, &address).await;
+            sleep(STAGGER_DELAY * index).await;
+            let dialled = dial_with_timeout(applicant, &address).await;
             (address, dialled)
         });
     }
 
     while let Some(Ok((address, dialled))) = dials.join_next().await {
         let answer = match dialled {
-            Ok(dialled) => ask_once(dialled, request).await,
+            Ok(dialled) => send_request(dialled, request).await,
             Err(failure) => Err(failure),
         };
 
-        match answer.and_then(|answer| validate(&answer).map_err(Miss::Unusable)) {
+        match answer.and_then(|answer| validate(&answer).map_err(EnrolFailure::Unusable)) {
             Ok(accepted) => return Ok(accepted),
             Err(failure) => failures.push((address, failure)),
         }
@@ -160,45 +160,52 @@ pub(crate) async fn ask<T>(
     Err(failures)
 }
 
-async fn ask_once(
+async fn send_request(
     (endpoint, connection): (Endpoint, Connection),
     request: &EnrolRequest,
-) -> Result<EnrolAnswer, Miss> {
-    let answer = timeout(REQUEST, exchange(&connection, request)).await;
+) -> Result<EnrolAnswer, EnrolFailure> {
+    let answer = timeout(REQUEST_TIMEOUT, exchange(&connection, request)).await;
     connection.close(0_u32.into(), b"");
-    let _ = timeout(CLOSING, endpoint.wait_idle()).await; // draining takes longer, and helps nobody
+    let _ = timeout(CLOSE_TIMEOUT, endpoint.wait_idle()).await; // draining takes longer, and helps nobody
 
     let Ok(answer) = answer else {
-        let reason = format!("no answer to the request within {REQUEST:?}");
-        return Err(Miss::Lost(reason));
+        let reason = format!("no answer to the request within {REQUEST_TIMEOUT:?}");
+        return Err(EnrolFailure::Lost(reason));
     };
     answer
 }
 
-async fn dial_in_time(
-    applicant: Arc<Applicant>,
+async fn dial_with_timeout(
+    applicant: Arc<IssuerClient>,
     address: &str,
-) -> Result<(Endpoint, Connection), Miss> {
-    let dialled = timeout(HANDSHAKE, dial(applicant, address)).await;
-    dialled.unwrap_or_else(|_| Err(Miss::Unavailable(format!("no answer within {HANDSHAKE:?}"))))
+) -> Result<(Endpoint, Connection), EnrolFailure> {
+    let dialled = timeout(HANDSHAKE_TIMEOUT, dial(applicant, address)).await;
+    dialled.unwrap_or_else(|_| {
+        Err(EnrolFailure::Unavailable(format!(
+            "no answer within {HANDSHAKE_TIMEOUT:?}"
+        )))
+    })
 }
 
 /// Dials all addresses of a name concurrently, and returns the first connection.
-async fn dial(applicant: Arc<Applicant>, address: &str) -> Result<(Endpoint, Connection), Miss> {
-    let resolved = lookup_host(address)
-        .await
-        .map_err(|error| Miss::Unavailable(format!("its name cannot be resolved ({error})")))?;
+async fn dial(
+    applicant: Arc<IssuerClient>,
+    address: &str,
+) -> Result<(Endpoint, Connection), EnrolFailure> {
+    let resolved = lookup_host(address).await.map_err(|error| {
+        EnrolFailure::Unavailable(format!("its name cannot be resolved ({error})"))
+    })?;
 
     let mut dials: JoinSet<_> = resolved
         .take(ADDRESSES_MAX)
         .map(|ip| dial_one(Arc::clone(&applicant), ip))
         .collect();
 
-    let mut failure = Miss::Unavailable("its name has no address".into());
+    let mut failure = EnrolFailure::Unavailable("its name has no address".into());
     while let Some(Ok(dialled)) = dials.join_next().await {
         match dialled {
             Ok(dialled) => return Ok(dialled),
-            Err(untrusted @ Miss::Stranger(_)) => return Err(untrusted),
+            Err(untrusted @ EnrolFailure::UntrustedServer(_)) => return Err(untrusted),
             Err(other) => failure = other,
         }
     }
@@ -207,17 +214,17 @@ async fn dial(applicant: Arc<Applicant>, address: &str) -> Result<(Endpoint, Con
 }
 
 async fn dial_one(
-    applicant: Arc<Applicant>,
+    applicant: Arc<IssuerClient>,
     address: SocketAddr,
-) -> Result<(Endpoint, Connection), Miss> {
+) -> Result<(Endpoint, Connection), EnrolFailure> {
     let side = Arc::new(ClientSide {
         applicant,
         refusal: Mutex::default(),
     });
-    let tls = tls::client_of(Arc::clone(&side) as _, &[ALPN]).map_err(unavailable)?;
+    let tls = tls::base_client_config(Arc::clone(&side) as _, &[ALPN]).map_err(unavailable)?;
     let tls = QuicClientConfig::try_from(tls).map_err(unavailable)?;
     let mut config = ClientConfig::new(Arc::new(tls));
-    config.transport_config(super::transport(0, 1 << 20));
+    config.transport_config(super::transport_config(0, 1 << 20));
 
     let bind_address: SocketAddr = if address.is_ipv4() {
         (Ipv4Addr::UNSPECIFIED, 0).into()
@@ -225,7 +232,7 @@ async fn dial_one(
         (Ipv6Addr::UNSPECIFIED, 0).into()
     };
     let socket = std::net::UdpSocket::bind(bind_address).map_err(unavailable)?;
-    let endpoint = super::endpoint(socket, None).map_err(unavailable)?;
+    let endpoint = super::open_endpoint(socket, None).map_err(unavailable)?;
 
     let connecting = endpoint
         .connect_with(config, address, "phalanx.issuer")
@@ -233,27 +240,30 @@ async fn dial_one(
     match connecting.await {
         Ok(connection) => Ok((endpoint, connection)),
         Err(error) => match lock(&side.refusal).take() {
-            Some(reason) => Err(Miss::Stranger(reason)),
+            Some(reason) => Err(EnrolFailure::UntrustedServer(reason)),
             None => Err(unavailable(error)),
         },
     }
 }
 
-async fn exchange(connection: &Connection, request: &EnrolRequest) -> Result<EnrolAnswer, Miss> {
+async fn exchange(
+    connection: &Connection,
+    request: &EnrolRequest,
+) -> Result<EnrolAnswer, EnrolFailure> {
     let Some(bytes) = send_and_receive(connection, request).await else {
         return Err(failure_without_answer(connection));
     };
 
-    let answer: EnrolAnswer =
-        codec::decode(&bytes).map_err(|_| Miss::Lost("its answer cannot be read".into()))?;
+    let answer: EnrolAnswer = codec::decode(&bytes)
+        .map_err(|_| EnrolFailure::Lost("its answer cannot be read".into()))?;
     match (answer.chain.is_empty(), answer.is_final) {
         (false, _) => Ok(answer),
         (true, true) => match IssuerRefusal::parse(&one_line(&answer.reason)) {
-            IssuerRefusal::Revoked => Err(Miss::Revoked(answer.lists)),
-            refusal => Err(Miss::Refused(refusal)),
+            IssuerRefusal::Revoked => Err(EnrolFailure::Revoked(answer.lists)),
+            refusal => Err(EnrolFailure::Refused(refusal)),
         },
         // The issuer may have failed after it had recorded the key.
-        (true, false) => Err(Miss::Lost(one_line(&answer.reason))),
+        (true, false) => Err(EnrolFailure::Lost(one_line(&answer.reason))),
     }
 }
 
@@ -266,9 +276,9 @@ async fn send_and_receive(connection: &Connection, request: &EnrolRequest) -> Op
 }
 
 /// Explains why a request on this connection got no complete answer.
-fn failure_without_answer(connection: &Connection) -> Miss {
+fn failure_without_answer(connection: &Connection) -> EnrolFailure {
     let Some(error) = connection.close_reason() else {
-        return Miss::Lost("the answer was cut off".into());
+        return EnrolFailure::Lost("the answer was cut off".into());
     };
 
     // A client's handshake ends before the server has checked its certificate. TLS alerts have
@@ -277,25 +287,25 @@ fn failure_without_answer(connection: &Connection) -> Miss {
         && u64::from(close.error_code) >> 8 == 1
     {
         let reason = "the issuer does not trust its root".into();
-        return Miss::Refused(IssuerRefusal::Other(reason));
+        return EnrolFailure::Refused(IssuerRefusal::Other(reason));
     }
 
-    Miss::Lost(one_line(&error.to_string()))
+    EnrolFailure::Lost(one_line(&error.to_string()))
 }
 
-fn unavailable(error: impl std::fmt::Display) -> Miss {
-    Miss::Unavailable(one_line(&error.to_string()))
+fn unavailable(error: impl std::fmt::Display) -> EnrolFailure {
+    EnrolFailure::Unavailable(one_line(&error.to_string()))
 }
 
 struct ClientSide {
-    applicant: Arc<Applicant>,
+    applicant: Arc<IssuerClient>,
     /// The reason why the server's chain was refused, which TLS would reduce to an alert.
     refusal: Mutex<Option<String>>,
 }
 
 impl HandshakeSide for ClientSide {
-    fn certified(&self) -> Arc<CertifiedKey> {
-        Arc::clone(&self.applicant.certified)
+    fn certified_key(&self) -> Arc<CertifiedKey> {
+        Arc::clone(&self.applicant.certified_key)
     }
 
     fn check(

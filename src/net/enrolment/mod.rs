@@ -8,16 +8,16 @@ use std::{io, net::UdpSocket, sync::Arc};
 
 use quinn::{Endpoint, EndpointConfig, ServerConfig, TokioRuntime, TransportConfig, VarInt};
 
-use super::{endpoint::FIRST_RTT, socket::ClosableSocket};
-use crate::wire::enrolment::REQUEST;
+use super::{endpoint::INITIAL_RTT, socket::ClosableSocket};
+use crate::wire::enrolment::REQUEST_TIMEOUT;
 
 /// Configures a connection without datagrams, on which the peer may open `streams` and send
 /// `window` bytes ahead.
-fn transport(streams: u32, window: u32) -> Arc<TransportConfig> {
+fn transport_config(streams: u32, window: u32) -> Arc<TransportConfig> {
     let mut config = TransportConfig::default();
     config
-        .max_idle_timeout((REQUEST * 2).try_into().ok())
-        .initial_rtt(FIRST_RTT)
+        .max_idle_timeout((REQUEST_TIMEOUT * 2).try_into().ok())
+        .initial_rtt(INITIAL_RTT)
         .max_concurrent_bidi_streams(VarInt::from_u32(streams))
         .max_concurrent_uni_streams(VarInt::from_u32(0))
         .stream_receive_window(VarInt::from_u32(window))
@@ -28,7 +28,7 @@ fn transport(streams: u32, window: u32) -> Arc<TransportConfig> {
 
 /// Opens an endpoint on the kind of socket that the cluster uses, so that both work on the same
 /// paths.
-fn endpoint(socket: UdpSocket, server: Option<ServerConfig>) -> io::Result<Endpoint> {
+fn open_endpoint(socket: UdpSocket, server: Option<ServerConfig>) -> io::Result<Endpoint> {
     let socket = Arc::new(ClosableSocket::adopt(socket)?);
     Endpoint::new_with_abstract_socket(
         EndpointConfig::default(),

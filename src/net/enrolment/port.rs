@@ -19,32 +19,32 @@ use tokio::{
 
 use crate::{
     Error,
-    identity::{InForce, Role, enrolment::decision},
+    identity::{CurrentCredentials, Role, enrolment::decision},
     net::{
         budget::{Bucket, HandshakeGate},
         conn::peer_chain,
-        endpoint::{INCOMING_BYTES, INCOMING_BYTES_ALL},
+        endpoint::{INCOMING_BYTES, INCOMING_BYTES_TOTAL},
         initial_filter::InitialFilter,
         tls::{self, HandshakeSide},
     },
     util::{clock, sync::lock},
     wire::{
         codec,
-        enrolment::{ALPN, EnrolAnswer, EnrolRequest, REQUEST, REQUEST_LEN_MAX},
-        limits::{HANDSHAKE, HANDSHAKES, HANDSHAKES_ALL, RateBudget, UNWELCOMED_MAX},
+        enrolment::{ALPN, EnrolAnswer, EnrolRequest, REQUEST_LEN_MAX, REQUEST_TIMEOUT},
+        limits::{HANDSHAKE_TIMEOUT, HANDSHAKES, HANDSHAKES_ALL, RateBudget, UNWELCOMED_MAX},
     },
 };
 
 /// The request rate of one token or node. The burst admits a group that starts simultaneously, and
 /// each request costs a write to disk.
-const REQUESTS: RateBudget = RateBudget {
+const REQUEST_RATE: RateBudget = RateBudget {
     per_second: 10,
     burst: 100,
 };
 /// The maximum number of clients tracked. At the limit, those with a full bucket are forgotten.
 const CLIENTS_MAX: usize = 4_096;
 /// Twice the longest request, so that a longer one is refused immediately instead of stalling.
-const WINDOW: u32 = 32 * 1024;
+const RECEIVE_WINDOW: u32 = 32 * 1024;
 
 /// Answers the request of a client with that address and chain. May block.
 pub(crate) type Decide =
@@ -57,24 +57,21 @@ impl IssuerPort {
     pub(crate) fn new(
         socket: UdpSocket,
         key: Arc<CertifiedKey>,
-        credentials: InForce,
+        credentials: CurrentCredentials,
     ) -> Result<Self, Error> {
-        let side = IssuerSide {
-            key,
-            in_force: credentials,
-        };
-        let tls = tls::server_of(Arc::new(side), ALPN)?;
-        let tls = Arc::new(QuicServerConfig::try_from(tls).map_err(tls::unusable)?);
+        let side = IssuerSide { key, credentials };
+        let tls = tls::base_server_config(Arc::new(side), ALPN)?;
+        let tls = Arc::new(QuicServerConfig::try_from(tls).map_err(tls::unusable_identity)?);
 
         let mut config = ServerConfig::with_crypto(Arc::new(InitialFilter(tls)));
         config
-            .transport_config(super::transport(1, WINDOW))
+            .transport_config(super::transport_config(1, RECEIVE_WINDOW))
             .migration(false)
             .max_incoming(UNWELCOMED_MAX)
             .incoming_buffer_size(INCOMING_BYTES)
-            .incoming_buffer_size_total(INCOMING_BYTES_ALL);
+            .incoming_buffer_size_total(INCOMING_BYTES_TOTAL);
 
-        let endpoint = super::endpoint(socket, Some(config));
+        let endpoint = super::open_endpoint(socket, Some(config));
         endpoint.map(Self).map_err(|source| Error::System {
             action: "serve on the issuer's socket",
             source,
@@ -107,7 +104,7 @@ impl IssuerPort {
                 continue;
             }
 
-            let task = serve_one(incoming, Arc::clone(&clients), Arc::clone(&decide));
+            let task = serve_connection(incoming, Arc::clone(&clients), Arc::clone(&decide));
             tasks.spawn(task);
         }
     }
@@ -115,12 +112,12 @@ impl IssuerPort {
 
 /// Serves one connection. Returns `None` if the client breaks a limit or goes away; dropping the
 /// connection closes it.
-async fn serve_one(
+async fn serve_connection(
     incoming: Incoming,
     clients: Arc<Mutex<ClientBudgets>>,
     decide: Arc<Decide>,
 ) -> Option<()> {
-    let connection = timeout(HANDSHAKE, incoming).await.ok()?.ok()?;
+    let connection = timeout(HANDSHAKE_TIMEOUT, incoming).await.ok()?.ok()?;
     let remote = connection.remote_address();
     let chain = peer_chain(&connection)?;
 
@@ -147,7 +144,7 @@ async fn serve_one(
         send.stopped().await.ok().map(drop) // closing sooner could discard the answer
     };
 
-    timeout(REQUEST, exchange).await.ok()?
+    timeout(REQUEST_TIMEOUT, exchange).await.ok()?
 }
 
 #[derive(Default)]
@@ -162,18 +159,18 @@ impl ClientBudgets {
             return false;
         }
 
-        let new_bucket = || Bucket::new(REQUESTS.per_second, REQUESTS.burst, now);
+        let new_bucket = || Bucket::new(REQUEST_RATE.per_second, REQUEST_RATE.burst, now);
         self.0.entry(client).or_insert_with(new_bucket).take(now)
     }
 }
 
 struct IssuerSide {
     key: Arc<CertifiedKey>,
-    in_force: InForce,
+    credentials: CurrentCredentials,
 }
 
 impl HandshakeSide for IssuerSide {
-    fn certified(&self) -> Arc<CertifiedKey> {
+    fn certified_key(&self) -> Arc<CertifiedKey> {
         Arc::clone(&self.key)
     }
 
@@ -183,7 +180,7 @@ impl HandshakeSide for IssuerSide {
         _: Role,
         now: UnixTime,
     ) -> Result<(), rustls::Error> {
-        decision::check_client(&self.in_force.get().trust, chain, now)
+        decision::check_client(&self.credentials.get().trust, chain, now)
             .map_err(|rejection| rejection.error)
     }
 }

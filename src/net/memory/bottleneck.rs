@@ -16,10 +16,10 @@ pub(crate) struct Bottleneck {
     bits_per_second: u64,
     queue_max: usize,
     /// The time for which another program's packets, of a fixed window, occupy each queue.
-    foreign: Duration,
+    foreign_delay: Duration,
     queues: BTreeMap<[Option<usize>; 2], RouterQueue>,
     /// The bytes that the links have carried into each zone.
-    carried: BTreeMap<Option<usize>, usize>,
+    bytes_by_zone: BTreeMap<Option<usize>, usize>,
 }
 
 #[derive(Default)]
@@ -27,7 +27,7 @@ struct RouterQueue {
     /// When each packet will have left, and the time that the link needs for it.
     packets: VecDeque<(Instant, Duration)>,
     /// The time that the link needs for all of them.
-    work: Duration,
+    transmit_time: Duration,
 }
 
 impl Bottleneck {
@@ -40,9 +40,9 @@ impl Bottleneck {
             zones,
             bits_per_second,
             queue_max,
-            foreign: Duration::ZERO,
+            foreign_delay: Duration::ZERO,
             queues: BTreeMap::new(),
-            carried: BTreeMap::new(),
+            bytes_by_zone: BTreeMap::new(),
         }
     }
 
@@ -50,13 +50,13 @@ impl Bottleneck {
     #[cfg(test)]
     pub(crate) fn shared_with(self, foreign_delay: Duration) -> Self {
         Self {
-            foreign: foreign_delay,
+            foreign_delay,
             ..self
         }
     }
 
     /// Queues a packet. Returns when its last bit leaves, or `None` if it is dropped.
-    pub(super) fn pass(
+    pub(super) fn enqueue(
         &mut self,
         from: SocketAddr,
         to: SocketAddr,
@@ -73,7 +73,7 @@ impl Bottleneck {
             && left_at <= now
         {
             queue.packets.pop_front();
-            queue.work -= transmit_time;
+            queue.transmit_time -= transmit_time;
         }
 
         if queue.packets.len() >= self.queue_max {
@@ -86,20 +86,20 @@ impl Bottleneck {
             .packets
             .back()
             .map_or(now, |(leaves_at, _)| *leaves_at);
-        if !self.foreign.is_zero() {
-            starts_at = starts_at.max(now + self.foreign + queue.work);
+        if !self.foreign_delay.is_zero() {
+            starts_at = starts_at.max(now + self.foreign_delay + queue.transmit_time);
         }
         let leaves_at = starts_at + transmit_time;
 
         queue.packets.push_back((leaves_at, transmit_time));
-        queue.work += transmit_time;
-        *self.carried.entry(to).or_default() += len;
+        queue.transmit_time += transmit_time;
+        *self.bytes_by_zone.entry(to).or_default() += len;
         Some(leaves_at)
     }
 
     #[cfg(test)]
     pub(super) fn bytes_into(&self, zone: usize) -> usize {
-        self.carried.get(&Some(zone)).copied().unwrap_or(0)
+        self.bytes_by_zone.get(&Some(zone)).copied().unwrap_or(0)
     }
 }
 
@@ -116,7 +116,7 @@ mod tests {
 
         let routes = [(a, far), (b, far), (a, far), (far, a), (a, b)];
         let waits = routes.map(|(from, to)| {
-            let leaves_at = links.pass(from, to, 100, now)?;
+            let leaves_at = links.enqueue(from, to, 100, now)?;
             Some((leaves_at - now).as_millis())
         });
 

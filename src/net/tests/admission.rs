@@ -4,7 +4,7 @@ use super::*;
 use crate::net::close::CloseCause;
 
 /// Starts a handshake without a hello.
-fn knock(bad: &Node, server: &Node) -> quinn::Connecting {
+fn start_handshake(bad: &Node, server: &Node) -> quinn::Connecting {
     let shared = &bad.transport.shared;
     let endpoint = shared.endpoint().unwrap();
     let config = shared.sessions.configs().client.clone();
@@ -14,17 +14,17 @@ fn knock(bad: &Node, server: &Node) -> quinn::Connecting {
 }
 
 /// Waits until the server closes a connection, and returns the cause.
-async fn end_of(connection: &quinn::Connection) -> Closed {
+async fn wait_for_close(connection: &quinn::Connection) -> Closed {
     let closed = timeout(Duration::from_secs(4), connection.closed()).await;
     Closed::from_quinn(&closed.expect("the server waits for ever"))
 }
 
 /// Completes a handshake and writes `hello` on the first stream. Returns the server's close.
-async fn say(bad: &Node, server: &Node, hello: &[u8]) -> Closed {
-    let connection = knock(bad, server).await.unwrap();
+async fn send_raw_hello(bad: &Node, server: &Node, hello: &[u8]) -> Closed {
+    let connection = start_handshake(bad, server).await.unwrap();
     let (mut send, _recv) = connection.open_bi().await.unwrap();
     send.write_all(hello).await.unwrap();
-    end_of(&connection).await
+    wait_for_close(&connection).await
 }
 
 /// Whether TLS refused a certificate for its CA. Two CAs of one name show as a bad signature.
@@ -40,7 +40,7 @@ fn is_unknown_ca(error: &Error) -> bool {
 
 #[tokio::test(start_paused = true)]
 async fn a_certificate_of_another_ca_is_refused() {
-    let world = world(Weather::default());
+    let world = world(LinkConditions::default());
     let server = world.node("server");
     let other_authority = Authority::generate("edge").unwrap();
     let stranger = other_authority.issue(&id("bad")).unwrap();
@@ -59,12 +59,12 @@ async fn a_certificate_of_another_ca_is_refused() {
         refused.contains_key("unknown_ca") || refused.contains_key("decrypt_error"),
         "{refused:?}"
     );
-    world.serves(&server).await;
+    world.assert_serves(&server).await;
 }
 
 #[tokio::test(start_paused = true)]
 async fn a_session_is_resumed_until_a_reload_and_never_for_a_revoked_peer() {
-    let world = world(Weather::default());
+    let world = world(LinkConditions::default());
     let server = world.node("server");
     let identity = world.authority.issue(&id("bad")).unwrap();
     let bad = world.node_as(introduction("bad", 1), config("bad", "edge"), &identity);
@@ -78,7 +78,7 @@ async fn a_session_is_resumed_until_a_reload_and_never_for_a_revoked_peer() {
         drop(conn);
 
         bad.transport.release(&server.id());
-        until(|| server.host.said("disconnected") == times).await;
+        until(|| server.host.count_logged("disconnected") == times).await;
     }
     assert_eq!(server.transport.shared.tls.full_handshakes.load(Relaxed), 1);
 
@@ -93,7 +93,7 @@ async fn a_session_is_resumed_until_a_reload_and_never_for_a_revoked_peer() {
 
 #[tokio::test(start_paused = true)]
 async fn an_expired_certificate_is_refused() {
-    let world = world(Weather::default());
+    let world = world(LinkConditions::default());
     let server = world.node("server");
     let now = clock::wall_now();
     let validity = Validity {
@@ -103,7 +103,9 @@ async fn an_expired_certificate_is_refused() {
     let expired = world.authority.issue_for(&id("bad"), validity).unwrap();
     let bad = world.node_as(introduction("bad", 1), config("bad", "edge"), &expired);
 
-    world.refused(&server, &bad, "certificate_expired").await;
+    world
+        .assert_refused(&server, &bad, "certificate_expired")
+        .await;
     assert_eq!(
         server.transport.counters().refused["certificate_expired"],
         1
@@ -112,7 +114,7 @@ async fn an_expired_certificate_is_refused() {
 
 #[tokio::test(start_paused = true)]
 async fn a_second_cluster_of_the_same_ca_is_refused() {
-    let world = world(Weather::default());
+    let world = world(LinkConditions::default());
     let server = world.node("server");
     let now = clock::wall_now();
     let validity = Validity {
@@ -130,7 +132,7 @@ async fn a_second_cluster_of_the_same_ca_is_refused() {
     // Both certificates pass the handshake, and each side refuses the other's cluster with the same
     // code.
     let expected = "it is of cluster \"edge\", this node of \"core\" (code 0x10)";
-    world.refused(&server, &bad, expected).await;
+    world.assert_refused(&server, &bad, expected).await;
     let refusals = || server.transport.counters().refused;
     until(|| refusals().contains_key("wrong-cluster")).await;
 
@@ -140,41 +142,41 @@ async fn a_second_cluster_of_the_same_ca_is_refused() {
         "{error}"
     );
 
-    assert_eq!(bad.host.said("connected server"), 0);
-    world.serves(&server).await;
+    assert_eq!(bad.host.count_logged("connected server"), 0);
+    world.assert_serves(&server).await;
 }
 
 #[tokio::test(start_paused = true)]
 async fn a_hello_of_another_cluster_is_refused() {
-    let world = world(Weather::default());
+    let world = world(LinkConditions::default());
     let server = world.node("server");
     let bad = world.node("bad");
     lock(&bad.host.introduction).cluster = "core".into();
 
     let expected = "said to be of cluster core, the certificate is of edge (code 0x10)";
-    world.refused(&server, &bad, expected).await;
+    world.assert_refused(&server, &bad, expected).await;
 }
 
 #[tokio::test(start_paused = true)]
 async fn a_hello_of_another_node_is_refused() {
-    let world = world(Weather::default());
+    let world = world(LinkConditions::default());
     let server = world.node("server");
     let bad = world.node("bad");
     lock(&bad.host.introduction).node_id = id("someone");
 
     let expected = "said to be someone, the certificate is of bad (code 0x11)";
-    world.refused(&server, &bad, expected).await;
+    world.assert_refused(&server, &bad, expected).await;
 }
 
 #[tokio::test(start_paused = true)]
 async fn a_hello_of_another_zone_than_the_certificate_pins_is_refused() {
-    let world = world(Weather::default());
+    let world = world(LinkConditions::default());
     let server = world.node("server");
     world.authority.pin_zone(&id("bad"), Some("fra")).unwrap();
     let bad = world.node("bad");
 
     let expected = "bad is said to be in zone none, its certificate is for fra (code 0x11)";
-    world.refused(&server, &bad, expected).await;
+    world.assert_refused(&server, &bad, expected).await;
 
     lock(&bad.host.introduction).zone = Some("fra".into());
     assert_eq!(bad.connect_to(&server).await, id("server"));
@@ -183,7 +185,7 @@ async fn a_hello_of_another_zone_than_the_certificate_pins_is_refused() {
 /// Versions differ during a rolling upgrade.
 #[tokio::test(start_paused = true)]
 async fn overlapping_wire_versions_are_admitted_by_either_side() {
-    let world = world(Weather::default());
+    let world = world(LinkConditions::default());
     let (old, new) = (world.node("old"), world.node("new"));
     lock(&new.host.introduction).versions = (1, 2);
 
@@ -191,27 +193,28 @@ async fn overlapping_wire_versions_are_admitted_by_either_side() {
 
     old.transport
         .close(&id("new"), CloseCode::UNSPECIFIED, "test");
-    until(|| new.host.said("disconnected old") == 1).await;
+    until(|| new.host.count_logged("disconnected old") == 1).await;
     assert_eq!(old.connect_to(&new).await, id("new"));
 }
 
 #[tokio::test(start_paused = true)]
 async fn versions_without_overlap_are_refused() {
-    let world = world(Weather::default());
+    let world = world(LinkConditions::default());
     let server = world.node("server");
     let bad = world.node("bad");
     lock(&bad.host.introduction).versions = (2, 3);
 
     let expected = "wire versions 2 to 3 of the one, 1 to 1 of the other (code 0x21)";
-    world.refused(&server, &bad, expected).await;
+    world.assert_refused(&server, &bad, expected).await;
 }
 
 #[tokio::test(start_paused = true)]
-async fn what_the_host_refuses_is_told() {
-    let world = world(Weather::default());
+async fn the_reason_of_the_hosts_refusal_reaches_the_dialler() {
+    let world = world(LinkConditions::default());
     let server = world.node("server");
     let bad = world.node("bad");
-    *lock(&server.host.judgement) = Judgement::Refuse(CloseCode::RATE_LIMITED, "not\nnow".into());
+    *lock(&server.host.decision) =
+        AdmissionDecision::Refuse(CloseCode::RATE_LIMITED, "not\nnow".into());
 
     let error = bad.dial_error(&server).await;
     assert!(
@@ -219,31 +222,32 @@ async fn what_the_host_refuses_is_told() {
         "{error}"
     );
 
-    *lock(&server.host.judgement) = Judgement::Admit;
-    world.serves(&server).await;
+    *lock(&server.host.decision) = AdmissionDecision::Admit;
+    world.assert_serves(&server).await;
 }
 
 #[tokio::test(start_paused = true)]
 async fn a_node_does_not_connect_to_itself() {
-    let world = world(Weather::default());
+    let world = world(LinkConditions::default());
     let server = world.node("server");
 
     assert_eq!(server.connect_to(&server).await, id("server"));
 
-    assert_eq!(server.host.said("connected"), 0);
-    assert_eq!(server.host.said("conflict"), 0);
+    assert_eq!(server.host.count_logged("connected"), 0);
+    assert_eq!(server.host.count_logged("conflict"), 0);
     assert!(server.transport.counters().refused.is_empty());
-    world.serves(&server).await;
+    world.assert_serves(&server).await;
 }
 
 /// No reason text makes a node mistake a peer for itself.
 #[tokio::test(start_paused = true)]
 async fn a_peer_that_says_this_node_has_dialled_itself_has_refused_it() {
-    let world = world(Weather::default());
+    let world = world(LinkConditions::default());
     let (bad, node) = (world.node("bad"), world.node("node"));
 
     for code in [CloseCode::DUPLICATE_ID, CloseCode::DUPLICATE_CONNECTION] {
-        *lock(&bad.host.judgement) = Judgement::Refuse(code, "node has dialled itself".into());
+        *lock(&bad.host.decision) =
+            AdmissionDecision::Refuse(code, "node has dialled itself".into());
         let error = node.transport.dial_seed(bad.address()).await.unwrap_err();
         assert!(
             matches!(error, Error::Refused { code: received, .. } if received == code.0),
@@ -254,7 +258,7 @@ async fn a_peer_that_says_this_node_has_dialled_itself_has_refused_it() {
 
 #[tokio::test(start_paused = true)]
 async fn bad_hellos_are_refused() {
-    let world = world(Weather::default());
+    let world = world(LinkConditions::default());
     let server = world.node("server");
     let cases = [
         (&b""[..], "no hello within 2 s"),
@@ -266,7 +270,7 @@ async fn bad_hellos_are_refused() {
 
     for (hello, expected) in cases {
         let bad = world.node("bad");
-        let closed = say(&bad, &server, hello).await;
+        let closed = send_raw_hello(&bad, &server, hello).await;
         assert!(closed.reason.contains(expected), "{closed:?}");
         assert!(closed.by_peer);
     }
@@ -278,16 +282,16 @@ async fn bad_hellos_are_refused() {
     let header = u32::try_from(hello.len()).unwrap().to_be_bytes();
     let framed = [&b"\0"[..], &header, &hello].concat();
 
-    let closed = say(&bad, &server, &framed).await;
+    let closed = send_raw_hello(&bad, &server, &framed).await;
     assert!(closed.reason.contains("more bytes follow"), "{closed:?}");
 
-    assert_eq!(server.host.said("connected"), 0);
-    world.serves(&server).await;
+    assert_eq!(server.host.count_logged("connected"), 0);
+    world.assert_serves(&server).await;
 }
 
 #[tokio::test(start_paused = true)]
 async fn another_protocol_is_refused() {
-    let world = world(Weather::default());
+    let world = world(LinkConditions::default());
     let server = world.node("server");
     let bad = world.node("bad");
 
@@ -309,51 +313,59 @@ async fn another_protocol_is_refused() {
         server.transport.counters().refused["no_application_protocol"],
         3
     );
-    world.serves(&server).await;
+    world.assert_serves(&server).await;
 }
 
 #[tokio::test(start_paused = true)]
 async fn another_node_than_the_dialled_one_is_refused() {
-    let world = world(Weather::default());
+    let world = world(LinkConditions::default());
     let (a, b) = (world.node("a"), world.node("b"));
 
     a.transport.dial(&id("c"), b.address());
-    until(|| a.host.said("dial-failed c") == 1).await;
-    assert_eq!(a.host.said("c was dialled, b answered (code 0x11)"), 1);
-    assert_eq!(a.host.said("connected") + b.host.said("connected"), 0);
+    until(|| a.host.count_logged("dial-failed c") == 1).await;
+    assert_eq!(
+        a.host.count_logged("c was dialled, b answered (code 0x11)"),
+        1
+    );
+    assert_eq!(
+        a.host.count_logged("connected") + b.host.count_logged("connected"),
+        0
+    );
 }
 
 #[tokio::test(start_paused = true)]
-async fn under_load_an_address_is_proved_first() {
-    let world = world(Weather::default());
+async fn under_load_an_address_is_validated_first() {
+    let world = world(LinkConditions::default());
     let server = world.node("server");
     let shared = &server.transport.shared;
-    let load = shared.unvalidated.try_acquire_many(64).unwrap();
+    let load = shared.unvalidated_permits.try_acquire_many(64).unwrap();
 
-    world.serves(&server).await;
+    world.assert_serves(&server).await;
     assert!(server.transport.counters().handshakes_retried > 0);
 
     // Use up the address's budget.
-    while lock(&shared.gate).take(address(1).ip(), clock::monotonic()) {}
-    world.serves(&server).await;
+    while lock(&shared.handshake_gate).take(address(1).ip(), clock::monotonic()) {}
+    world.assert_serves(&server).await;
     assert!(server.transport.counters().handshakes_ignored > 0);
     drop(load);
 }
 
 #[tokio::test(start_paused = true)]
-async fn packets_that_bear_an_address_take_nothing_from_its_owner() {
-    let world = world(Weather {
+async fn spoofed_handshakes_do_not_use_the_budget_of_their_source_address() {
+    let world = world(LinkConditions {
         latency: Duration::from_millis(10),
-        ..Weather::default()
+        ..LinkConditions::default()
     });
     let (server, forger) = (world.node("server"), world.node("forger"));
 
-    let handshakes: Vec<_> = (0..100).map(|_| knock(&forger, &server)).collect();
+    let handshakes: Vec<_> = (0..100)
+        .map(|_| start_handshake(&forger, &server))
+        .collect();
     sleep(Duration::from_millis(5)).await;
-    world.network.group(forger.address(), 1); // replies never reach the spoofed sources
+    world.network.set_group(forger.address(), 1); // replies never reach the spoofed sources
     until(|| server.transport.counters().handshakes_seen >= 100).await;
 
-    let mut gate = lock(&server.transport.shared.gate);
+    let mut gate = lock(&server.transport.shared.handshake_gate);
     let remaining = (0..999)
         .filter(|_| gate.take(address(1).ip(), clock::monotonic()))
         .count();
@@ -364,17 +376,20 @@ async fn packets_that_bear_an_address_take_nothing_from_its_owner() {
 
 #[tokio::test(start_paused = true)]
 async fn echoes_before_the_hello_are_limited() {
-    let world = world(Weather::default());
+    let world = world(LinkConditions::default());
     let (server, bad) = (world.node("server"), world.node("bad"));
-    let connection = knock(&bad, &server).await.unwrap();
+    let connection = start_handshake(&bad, &server).await.unwrap();
 
     for _ in 0..4 {
-        assert_eq!(stream::ask_echo(&connection).await, Some((id("server"), 1)));
+        assert_eq!(
+            stream::request_echo(&connection).await,
+            Some((id("server"), 1))
+        );
     }
 
-    assert_eq!(stream::ask_echo(&connection).await, None);
-    let closed = end_of(&connection).await;
+    assert_eq!(stream::request_echo(&connection).await, None);
+    let closed = wait_for_close(&connection).await;
     assert!(closed.reason.contains("it asks and asks"), "{closed:?}");
 
-    world.serves(&server).await;
+    world.assert_serves(&server).await;
 }

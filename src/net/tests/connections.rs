@@ -4,52 +4,52 @@ use super::*;
 
 #[tokio::test(start_paused = true)]
 async fn a_live_incumbent_stays() {
-    let world = world(Weather::default());
+    let world = world(LinkConditions::default());
     let (server, old) = (world.node("server"), world.node("x"));
     old.connect_to(&server).await;
 
     let newer = world.node("x");
     lock(&newer.host.introduction).epoch = 2;
-    let incumbent = Judgement::Incumbent {
+    let incumbent = AdmissionDecision::Incumbent {
         epoch: 1,
         address: old.address(),
     };
-    *lock(&server.host.judgement) = incumbent;
+    *lock(&server.host.decision) = incumbent;
 
     let error = newer.dial_error(&server).await;
     assert!(
         error.contains("x is in use by a live process at 10.0.0.1:2") && error.contains("0x13"),
         "{error}"
     );
-    assert_eq!(server.host.said("conflict x"), 1);
+    assert_eq!(server.host.count_logged("conflict x"), 1);
 
     // Without a connection to it, its address is probed.
     server
         .transport
         .close(&id("x"), CloseCode::RATE_LIMITED, "test");
-    until(|| server.host.said("disconnected x") == 1).await;
+    until(|| server.host.count_logged("disconnected x") == 1).await;
     let error = newer.dial_error(&server).await;
     assert!(error.contains("live process at 10.0.0.1:2"), "{error}");
     assert_eq!(
-        old.host.said("connected"),
+        old.host.count_logged("connected"),
         2,
         "connected, disconnected; asking is neither"
     );
 
-    *lock(&server.host.judgement) = Judgement::Admit;
-    world.serves(&server).await;
+    *lock(&server.host.decision) = AdmissionDecision::Admit;
+    world.assert_serves(&server).await;
 }
 
 #[tokio::test(start_paused = true)]
-async fn a_dead_incumbent_gives_way() {
-    let world = world(Weather::default());
+async fn a_dead_incumbent_is_replaced() {
+    let world = world(LinkConditions::default());
     let (server, old) = (world.node("server"), world.node("x"));
     old.connect_to(&server).await;
-    world.network.group(old.address(), 9);
+    world.network.set_group(old.address(), 9);
 
     let newer = world.node("x");
     lock(&newer.host.introduction).epoch = 2;
-    *lock(&server.host.judgement) = Judgement::Incumbent {
+    *lock(&server.host.decision) = AdmissionDecision::Incumbent {
         epoch: 1,
         address: old.address(),
     };
@@ -61,21 +61,21 @@ async fn a_dead_incumbent_gives_way() {
     assert!(log[1].starts_with("disconnected x 0x2"), "{log:?}");
     assert_eq!(log[2], "connected x 2", "{log:?}");
 
-    *lock(&server.host.judgement) = Judgement::Admit;
-    world.serves(&server).await;
-    assert_eq!(server.host.said("conflict"), 0);
+    *lock(&server.host.decision) = AdmissionDecision::Admit;
+    world.assert_serves(&server).await;
+    assert_eq!(server.host.count_logged("conflict"), 0);
 }
 
 #[tokio::test(start_paused = true)]
-async fn a_newcomer_at_the_incumbents_address_is_admitted_at_once() {
-    let world = world(Weather::default());
+async fn a_newcomer_at_the_incumbents_address_is_admitted_immediately() {
+    let world = world(LinkConditions::default());
     let (server, old) = (world.node("server"), world.node("x"));
     old.connect_to(&server).await;
 
-    world.next.set(old.address().port());
+    world.next_port.set(old.address().port());
     let newer = world.node("x");
     lock(&newer.host.introduction).epoch = 2;
-    *lock(&server.host.judgement) = Judgement::Incumbent {
+    *lock(&server.host.decision) = AdmissionDecision::Incumbent {
         epoch: 1,
         address: address(99),
     };
@@ -88,14 +88,14 @@ async fn a_newcomer_at_the_incumbents_address_is_admitted_at_once() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn an_incumbent_that_has_begun_another_epoch_is_found_though_its_address_leads_nowhere() {
-    let world = world(Weather::default());
+async fn an_incumbent_with_a_new_epoch_is_found_though_its_address_is_unreachable() {
+    let world = world(LinkConditions::default());
     let (server, old, newer) = (world.node("server"), world.node("x"), world.node("x"));
     old.connect_to(&server).await;
 
     lock(&old.host.introduction).epoch = 2;
     lock(&newer.host.introduction).epoch = 3;
-    *lock(&server.host.judgement) = Judgement::Incumbent {
+    *lock(&server.host.decision) = AdmissionDecision::Incumbent {
         epoch: 2,
         address: address(99),
     };
@@ -106,17 +106,21 @@ async fn an_incumbent_that_has_begun_another_epoch_is_found_though_its_address_l
 
 #[tokio::test(start_paused = true)]
 async fn a_silent_connection_is_closed_and_an_idle_one_stays() {
-    let world = world(Weather::default());
+    let world = world(LinkConditions::default());
     let (a, b) = (world.node("a"), world.node("b"));
     a.connect_to(&b).await;
 
     sleep(Duration::from_secs(3_650)).await; // the next keep-alive is sent in 50 s
-    assert_eq!((a.admitted(), b.admitted()), (1, 1), "keep-alive keeps it");
+    assert_eq!(
+        (a.connection_count(), b.connection_count()),
+        (1, 1),
+        "keep-alive keeps it"
+    );
 
-    world.network.group(a.address(), 1);
+    world.network.set_group(a.address(), 1);
     sleep(Duration::from_secs(40)).await;
     assert_eq!(
-        (a.admitted(), b.admitted()),
+        (a.connection_count(), b.connection_count()),
         (1, 1),
         "nobody has asked anything"
     );
@@ -126,21 +130,26 @@ async fn a_silent_connection_is_closed_and_an_idle_one_stays() {
     }
     sleep(Duration::from_secs(40)).await;
     assert_eq!(
-        a.host.said("no answer for 25 s") + b.host.said("no answer for 25 s"),
+        a.host.count_logged("no answer for 25 s") + b.host.count_logged("no answer for 25 s"),
         2
     );
 
     a.transport.dial(&id("b"), b.address());
-    until(|| a.host.said("dial-failed b 10.0.0.1:2 did not answer") == 1).await;
+    until(|| {
+        a.host
+            .count_logged("dial-failed b 10.0.0.1:2 did not answer")
+            == 1
+    })
+    .await;
 
-    world.network.group(a.address(), 0);
+    world.network.set_group(a.address(), 0);
     a.transport.dial(&id("b"), b.address());
-    until(|| a.host.said("connected b 1") == 2).await;
+    until(|| a.host.count_logged("connected b 1") == 2).await;
 }
 
 #[tokio::test(start_paused = true)]
-async fn the_least_recently_used_connection_goes() {
-    let world = world(Weather::default());
+async fn the_least_recently_used_connection_is_evicted() {
+    let world = world(LinkConditions::default());
     let mut small_config = config("server", "edge");
     small_config.max_connections = 2;
     let identity = world.authority.issue(&id("server")).unwrap();
@@ -154,14 +163,14 @@ async fn the_least_recently_used_connection_goes() {
     assert!(server.transport.send(&id("a"), Bytes::from_static(b"used")));
     peers[2].connect_to(&server).await;
 
-    until(|| peers[1].host.said("disconnected server 0x25") == 1).await;
-    until(|| server.host.said("disconnected b 0x25") == 1).await;
-    assert_eq!(server.admitted(), 2);
+    until(|| peers[1].host.count_logged("disconnected server 0x25") == 1).await;
+    until(|| server.host.count_logged("disconnected b 0x25") == 1).await;
+    assert_eq!(server.connection_count(), 2);
 }
 
 #[tokio::test(start_paused = true)]
 async fn a_peer_that_connects_over_and_over_holds_two_connections_at_most() {
-    let world = world(Weather::default());
+    let world = world(LinkConditions::default());
     let (server, greedy) = (world.node("server"), world.node("greedy"));
 
     let mut max_connections = 0;
@@ -170,7 +179,7 @@ async fn a_peer_that_connects_over_and_over_holds_two_connections_at_most() {
             .transport
             .dial_missing(&id("server"), server.address());
         until(|| {
-            max_connections = max_connections.max(server.admitted());
+            max_connections = max_connections.max(server.connection_count());
             server.transport.counters().accepted == dials
         })
         .await;
@@ -187,8 +196,8 @@ async fn a_peer_that_connects_over_and_over_holds_two_connections_at_most() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn a_reload_closes_whom_it_no_longer_trusts() {
-    let world = world(Weather::default());
+async fn a_reload_disconnects_peers_that_are_no_longer_trusted() {
+    let world = world(LinkConditions::default());
     let (a, b) = (world.node("a"), world.node("b"));
     a.connect_to(&b).await;
 
@@ -198,8 +207,11 @@ async fn a_reload_closes_whom_it_no_longer_trusts() {
     let other_authority = Authority::generate("edge").unwrap();
     let untrusted = other_authority.issue(&id("a")).unwrap();
     assert_eq!(reload(&a.transport, &untrusted), 1);
-    until(|| a.host.said("disconnected b 0x12") == 1 && b.host.said("disconnected a 0x12") == 1)
-        .await;
+    until(|| {
+        a.host.count_logged("disconnected b 0x12") == 1
+            && b.host.count_logged("disconnected a 0x12") == 1
+    })
+    .await;
     assert!(a.transport.dial_seed(b.address()).await.is_err());
 
     let identity = other_authority.issue(&id("c")).unwrap();
@@ -209,28 +221,28 @@ async fn a_reload_closes_whom_it_no_longer_trusts() {
 
 #[tokio::test(start_paused = true)]
 async fn a_peer_that_reconnects_in_the_same_epoch_stays_connected() {
-    let world = world(Weather::default());
+    let world = world(LinkConditions::default());
     let (a, b) = (world.node("a"), world.node("b"));
     a.connect_to(&b).await;
 
-    world.network.group(a.address(), 1);
+    world.network.set_group(a.address(), 1);
     a.transport
         .close(&id("b"), CloseCode::RATE_LIMITED, "unheard");
     sleep(Duration::from_secs(5)).await;
 
-    world.network.group(a.address(), 0);
+    world.network.set_group(a.address(), 0);
     a.connect_to(&b).await;
     assert!(b.transport.send(&id("a"), Bytes::from_static(b"x")));
     until(|| lock(&a.host.messages).len() == 1).await;
 
     sleep(Duration::from_secs(60)).await;
-    assert_eq!((a.admitted(), b.admitted()), (1, 1));
+    assert_eq!((a.connection_count(), b.connection_count()), (1, 1));
     assert_eq!(*lock(&b.host.log), ["connected a 1"]);
 }
 
 #[tokio::test(start_paused = true)]
 async fn a_seed_that_is_connected_is_not_connected_twice() {
-    let world = world(Weather::default());
+    let world = world(LinkConditions::default());
     let (a, b) = (world.node("a"), world.node("b"));
 
     for _ in 0..3 {
@@ -239,7 +251,7 @@ async fn a_seed_that_is_connected_is_not_connected_twice() {
     }
 
     sleep(Duration::from_secs(6)).await;
-    assert_eq!((a.admitted(), b.admitted()), (1, 1));
+    assert_eq!((a.connection_count(), b.connection_count()), (1, 1));
     assert_eq!((lock(&a.host.log).len(), lock(&b.host.log).len()), (1, 1));
     assert_eq!(b.transport.counters().duplicates, 0);
     assert!(b.transport.counters().refused.is_empty());
@@ -247,7 +259,7 @@ async fn a_seed_that_is_connected_is_not_connected_twice() {
 
 #[tokio::test(start_paused = true)]
 async fn an_abandoned_handshake_is_soon_forgotten() {
-    let world = world(Weather::default());
+    let world = world(LinkConditions::default());
     let (server, client) = (world.node("server"), world.node("client"));
 
     for timeout_ms in 0..6 {
@@ -267,14 +279,14 @@ async fn an_abandoned_handshake_is_soon_forgotten() {
         assert_eq!(endpoint.open_connections(), 0, "after {timeout_ms} ms");
     }
 
-    world.serves(&server).await;
+    world.assert_serves(&server).await;
 }
 
 #[tokio::test(start_paused = true)]
 async fn either_side_can_replace_a_silent_connection() {
     for (dialler, other) in [("a", "b"), ("b", "a")] {
         for is_replaced_by_dialler in [true, false] {
-            let world = world(Weather::default());
+            let world = world(LinkConditions::default());
             let (first, second) = (world.node(dialler), world.node(other));
             first.connect_to(&second).await;
             sleep(Duration::from_secs(10)).await;
@@ -294,7 +306,10 @@ async fn either_side_can_replace_a_silent_connection() {
 
             let after = to.conn_to(from).id;
             assert_ne!(before, after, "{dialler} had dialled");
-            assert_eq!((first.admitted(), second.admitted()), (1, 1));
+            assert_eq!(
+                (first.connection_count(), second.connection_count()),
+                (1, 1)
+            );
 
             assert!(from.transport.send(&to.id(), Bytes::from_static(b"x")));
             until(|| lock(&to.host.messages).len() == 1).await;
@@ -309,7 +324,7 @@ async fn either_side_can_replace_a_silent_connection() {
 
 #[tokio::test(start_paused = true)]
 async fn a_dialler_whose_address_changes_stays_connected() {
-    let world = world(Weather::default());
+    let world = world(LinkConditions::default());
     let (a, b) = (world.node("a"), world.node("b"));
     a.connect_to(&b).await;
 
@@ -320,7 +335,7 @@ async fn a_dialler_whose_address_changes_stays_connected() {
 
     assert!(a.transport.send(&id("b"), Bytes::from_static(b"x")));
     until(|| lock(&b.host.messages).len() == 1).await;
-    until(|| b.transport.link(&id("a")).unwrap().remote == address(99)).await;
+    until(|| b.transport.connection_info(&id("a")).unwrap().remote == address(99)).await;
 
     assert!(b.transport.send(&id("a"), Bytes::from_static(b"y")));
     until(|| lock(&a.host.messages).len() == 1).await;
@@ -329,7 +344,7 @@ async fn a_dialler_whose_address_changes_stays_connected() {
 
 #[tokio::test(start_paused = true)]
 async fn a_restart_with_the_clock_set_back_replaces_the_old_connection() {
-    let world = world(Weather::default());
+    let world = world(LinkConditions::default());
     let identity = world.authority.issue(&id("x")).unwrap();
     let node_with_epoch =
         |epoch| world.node_as(introduction("x", epoch), config("x", "edge"), &identity);
@@ -337,11 +352,11 @@ async fn a_restart_with_the_clock_set_back_replaces_the_old_connection() {
     let old = node_with_epoch(5);
     old.connect_to(&server).await;
 
-    world.network.group(old.address(), 1);
+    world.network.set_group(old.address(), 1);
     old.transport.halt();
     sleep(Duration::from_secs(1)).await;
-    assert_eq!(server.admitted(), 1, "it has not noticed");
-    world.network.group(old.address(), 0);
+    assert_eq!(server.connection_count(), 1, "it has not noticed");
+    world.network.set_group(old.address(), 0);
 
     // From another address, it may be another process.
     let error = node_with_epoch(3).dial_error(&server).await;
@@ -350,14 +365,14 @@ async fn a_restart_with_the_clock_set_back_replaces_the_old_connection() {
         "{error}"
     );
 
-    world.next.set(old.address().port());
+    world.next_port.set(old.address().port());
     node_with_epoch(3).connect_to(&server).await;
-    until(|| server.host.said("connected x 3") == 1).await;
+    until(|| server.host.count_logged("connected x 3") == 1).await;
 }
 
 #[tokio::test(start_paused = true)]
-async fn a_new_connection_has_packets_both_ways_once_firewalls_count_them_and_then_none_for_long() {
-    let world = world(Weather::default());
+async fn a_new_connection_sends_packets_both_ways_to_extend_its_nat_entry_and_then_idles() {
+    let world = world(LinkConditions::default());
     let (server, dialler) = (world.node("server"), world.node("x"));
     dialler.connect_to(&server).await;
     let sent = || packets_sent(&dialler, &server);
@@ -378,14 +393,14 @@ async fn a_new_connection_has_packets_both_ways_once_firewalls_count_them_and_th
 
 /// The packets that each of two nodes has sent to the other.
 fn packets_sent(a: &Node, b: &Node) -> [u64; 2] {
-    let from_a = a.transport.link(&b.id()).unwrap();
-    let from_b = b.transport.link(&a.id()).unwrap();
+    let from_a = a.transport.connection_info(&b.id()).unwrap();
+    let from_b = b.transport.connection_info(&a.id()).unwrap();
     [from_a.packets_sent, from_b.packets_sent]
 }
 
 #[tokio::test(start_paused = true)]
-async fn a_peer_that_is_called_is_found_as_soon_as_it_serves_and_its_absence_is_no_news() {
-    let world = world(Weather::default());
+async fn a_missing_peer_is_found_as_soon_as_it_serves_and_its_absence_is_not_reported() {
+    let world = world(LinkConditions::default());
     let dialler = world.node("a");
     let peer = id("x");
     let peer_address = address(2);
@@ -403,49 +418,52 @@ async fn a_peer_that_is_called_is_found_as_soon_as_it_serves_and_its_absence_is_
     assert_eq!(returned.address(), peer_address);
 
     let started_at = clock::monotonic();
-    until(|| dialler.host.said("connected x") == 1).await;
+    until(|| dialler.host.count_logged("connected x") == 1).await;
     let elapsed = started_at.elapsed();
     assert!(elapsed < Duration::from_millis(400), "{elapsed:?}");
-    assert_eq!(dialler.host.said("dial-failed"), 0);
+    assert_eq!(dialler.host.count_logged("dial-failed"), 0);
 }
 
 #[tokio::test(start_paused = true)]
-async fn a_peer_on_its_way_out_is_called_until_the_next_process_serves() {
-    let world = world(Weather::default());
+async fn a_stopping_peer_is_dialled_until_the_next_process_serves() {
+    let world = world(LinkConditions::default());
     let (dialler, old) = (world.node("a"), world.node("x"));
-    *lock(&old.host.judgement) = Judgement::Refuse(CloseCode::LEFT, "it stops".into());
+    *lock(&old.host.decision) = AdmissionDecision::Refuse(CloseCode::LEFT, "it stops".into());
 
     dialler.transport.dial_missing(&old.id(), old.address());
     tokio::time::sleep(Duration::from_millis(300)).await;
 
-    *lock(&old.host.judgement) = Judgement::Admit;
-    until(|| dialler.host.said("connected x") == 1).await;
-    assert_eq!(dialler.host.said("dial-failed"), 0);
+    *lock(&old.host.decision) = AdmissionDecision::Admit;
+    until(|| dialler.host.count_logged("connected x") == 1).await;
+    assert_eq!(dialler.host.count_logged("dial-failed"), 0);
 
     // Any other refusal is reported immediately.
     let other = world.node("y");
     dialler.transport.dial_missing(&id("z"), other.address());
-    until(|| dialler.host.said("dial-failed z") == 1).await;
+    until(|| dialler.host.count_logged("dial-failed z") == 1).await;
 }
 
 mod slow {
     use super::*;
 
     #[tokio::test(start_paused = true)]
-    async fn two_that_dial_at_once_end_with_one_connection() {
+    async fn two_nodes_that_dial_simultaneously_end_with_one_connection() {
         for round in 0..50 {
             let latency = Duration::from_millis(round % 7);
-            let world = world(Weather {
+            let world = world(LinkConditions {
                 latency,
                 jitter: latency / 2,
-                ..Weather::default()
+                ..LinkConditions::default()
             });
             let (a, b) = (world.node("a"), world.node("b"));
 
             a.transport.dial(&id("b"), b.address());
             sleep(Duration::from_millis(round / 7)).await;
             b.transport.dial(&id("a"), a.address());
-            until(|| a.host.said("connected b") == 1 && b.host.said("connected a") == 1).await;
+            until(|| {
+                a.host.count_logged("connected b") == 1 && b.host.count_logged("connected a") == 1
+            })
+            .await;
 
             for _ in 0..50 {
                 assert!(a.transport.send(&id("b"), Bytes::from_static(b"x")));
@@ -454,7 +472,11 @@ mod slow {
             }
 
             sleep(Duration::from_secs(6)).await;
-            assert_eq!((a.admitted(), b.admitted()), (1, 1), "round {round}");
+            assert_eq!(
+                (a.connection_count(), b.connection_count()),
+                (1, 1),
+                "round {round}"
+            );
             assert_eq!(
                 (lock(&a.host.log).len(), lock(&b.host.log).len()),
                 (1, 1),
@@ -473,7 +495,7 @@ mod slow {
 
 #[tokio::test(start_paused = true)]
 async fn an_ack_from_before_an_outage_does_not_silence_a_full_window() {
-    let world = world(Weather::default());
+    let world = world(LinkConditions::default());
     let sender = world.node("sender");
     let receiver = world.node("receiver");
     sender.connect_to(&receiver).await;
@@ -482,13 +504,13 @@ async fn an_ack_from_before_an_outage_does_not_silence_a_full_window() {
     sender.send_to(&receiver, b"its ack is lost");
     tokio::time::sleep(Duration::from_millis(10)).await;
 
-    world.network.group(receiver.address(), 9);
+    world.network.set_group(receiver.address(), 9);
     for _ in 0..50 {
         sender.transport.send(&receiver.id(), vec![0; 1_000].into());
     }
     tokio::time::sleep(Duration::from_secs(10)).await;
 
-    world.network.group(receiver.address(), 0);
+    world.network.set_group(receiver.address(), 0);
     receiver.send_to(&sender, b"it carries that ack");
 
     for _ in 0..5 {

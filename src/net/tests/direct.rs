@@ -3,7 +3,7 @@
 use super::*;
 use crate::wire::limits::DIRECT_OPEN_MAX;
 
-async fn ask(
+async fn request(
     from: &Node,
     to: &Node,
     head: &'static str,
@@ -13,38 +13,41 @@ async fn ask(
     let message = (Bytes::from_static(head.as_bytes()), body.into());
     let reply = from
         .transport
-        .direct(to.id(), to.address(), message, is_sent);
+        .send_direct(to.id(), to.address(), message, is_sent);
     reply.await
 }
 
 #[tokio::test(start_paused = true)]
 async fn a_message_dials_if_it_must_and_is_answered_once() {
-    let world = world(Weather {
+    let world = world(LinkConditions {
         loss: 0.05,
         duplication: 0.1,
-        ..Weather::default()
+        ..LinkConditions::default()
     });
     let (a, b) = (world.node("a"), world.node("b"));
 
-    let (large, empty) = tokio::join!(ask(&a, &b, "x", vec![1; 100_000]), ask(&a, &b, "y", vec![]));
+    let (large, empty) = tokio::join!(
+        request(&a, &b, "x", vec![1; 100_000]),
+        request(&a, &b, "y", vec![])
+    );
     assert_eq!(large.unwrap().1.len(), 100_001);
     assert_eq!(empty, Ok((1, Bytes::from_static(b"y"))));
-    assert_eq!(b.host.said("direct a x 100000"), 1);
-    assert_eq!(b.host.said("direct a"), 2);
+    assert_eq!(b.host.count_logged("direct a x 100000"), 1);
+    assert_eq!(b.host.count_logged("direct a"), 2);
     assert_eq!(a.transport.counters().dials, 1);
 
-    let refusal = ask(&a, &b, "no", vec![0; 1 << 20]).await;
+    let refusal = request(&a, &b, "no", vec![0; 1 << 20]).await;
     assert_eq!(refusal, Ok((3, Bytes::new())));
     assert_eq!(b.transport.counters().directs_refused, 1);
 }
 
 #[tokio::test(start_paused = true)]
 async fn an_unreachable_peer_is_reported_with_the_reason() {
-    let world = world(Weather::default());
+    let world = world(LinkConditions::default());
     let (a, b) = (world.node("a"), world.node("b"));
     b.transport.halt();
 
-    let failure = ask(&a, &b, "x", vec![]).await.unwrap_err();
+    let failure = request(&a, &b, "x", vec![]).await.unwrap_err();
 
     let DirectFault::Unreachable { reason } = &failure else {
         panic!("{failure:?}");
@@ -54,16 +57,16 @@ async fn an_unreachable_peer_is_reported_with_the_reason() {
 
 #[tokio::test(start_paused = true)]
 async fn messages_that_nobody_answers_hold_up_no_exchange() {
-    let world = world(Weather::default());
+    let world = world(LinkConditions::default());
     let (a, b) = (world.node("a"), world.node("b"));
     a.connect_to(&b).await;
 
     let requests = async {
-        let requests = (0..200).map(|_| ask(&a, &b, "silence", vec![0; 100_000]));
+        let requests = (0..200).map(|_| request(&a, &b, "silence", vec![0; 100_000]));
         futures_util::future::join_all(requests).await
     };
     let exchanges = async {
-        until(|| b.host.said("direct a") == DIRECT_OPEN_MAX as usize).await;
+        until(|| b.host.count_logged("direct a") == DIRECT_OPEN_MAX as usize).await;
         for number in 0..20 {
             let stream = StreamId(1 + 2 * number);
             a.transport.open_stream(&id("b"), stream);
@@ -83,7 +86,7 @@ async fn messages_that_nobody_answers_hold_up_no_exchange() {
     }
 
     assert_eq!(
-        b.host.said("direct a"),
+        b.host.count_logged("direct a"),
         DIRECT_OPEN_MAX as usize,
         "the others wait for their turn"
     );
@@ -91,26 +94,29 @@ async fn messages_that_nobody_answers_hold_up_no_exchange() {
 
 #[tokio::test(start_paused = true)]
 async fn a_cancelled_message_frees_its_slot() {
-    let world = world(Weather::default());
+    let world = world(LinkConditions::default());
     let (a, b) = (world.node("a"), world.node("b"));
 
     for round in 1..=3 {
-        let requests = (0..DIRECT_OPEN_MAX).map(|_| ask(&a, &b, "silence", vec![0; 10]));
+        let requests = (0..DIRECT_OPEN_MAX).map(|_| request(&a, &b, "silence", vec![0; 10]));
         let requests = timeout(
             Duration::from_secs(1),
             futures_util::future::join_all(requests),
         );
         assert!(requests.await.is_err());
-        assert_eq!(b.host.said("direct a"), round * DIRECT_OPEN_MAX as usize);
+        assert_eq!(
+            b.host.count_logged("direct a"),
+            round * DIRECT_OPEN_MAX as usize
+        );
     }
 
-    let reply = ask(&a, &b, "x", vec![]).await;
+    let reply = request(&a, &b, "x", vec![]).await;
     assert_eq!(reply, Ok((1, Bytes::from_static(b"x"))));
 }
 
 #[tokio::test(start_paused = true)]
-async fn a_peer_that_knows_no_such_streams_is_asked_once() {
-    let world = world(Weather::default());
+async fn a_peer_that_resets_the_stream_kind_is_reported_as_unsupported() {
+    let world = world(LinkConditions::default());
     let (a, b) = (world.node("a"), world.node("b"));
     a.connect_to(&b).await;
 
@@ -126,20 +132,21 @@ async fn a_peer_that_knows_no_such_streams_is_asked_once() {
     );
     assert!(remote_conn.directs.is_idle());
     assert!(conn.directs.is_idle());
-    assert_eq!(a.admitted(), 1, "only the stream is lost");
+    assert_eq!(a.connection_count(), 1, "only the stream is lost");
 }
 
 #[tokio::test(start_paused = true)]
-async fn the_loser_of_two_connections_ends_after_what_runs_on_it() {
-    let world = world(Weather::default());
+async fn a_duplicate_connection_closes_after_its_requests_have_finished() {
+    let world = world(LinkConditions::default());
     let (a, b) = (world.node("a"), world.node("b"));
 
     // Both dial simultaneously, and one of the connections is closed.
-    let (reply_to_a, reply_to_b) = tokio::join!(ask(&a, &b, "x", vec![]), ask(&b, &a, "x", vec![]));
+    let (reply_to_a, reply_to_b) =
+        tokio::join!(request(&a, &b, "x", vec![]), request(&b, &a, "x", vec![]));
     assert!(
         reply_to_a.is_ok() && reply_to_b.is_ok(),
         "{reply_to_a:?} {reply_to_b:?}"
     );
 
-    until(|| a.admitted() == 1 && b.admitted() == 1).await;
+    until(|| a.connection_count() == 1 && b.connection_count() == 1).await;
 }

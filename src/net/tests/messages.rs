@@ -2,7 +2,7 @@
 
 use super::*;
 
-const FRAME_OVER: usize = crate::wire::limits::FRAME_LEN_MAX + 1;
+const OVERSIZED_FRAME_LEN: usize = crate::wire::limits::FRAME_LEN_MAX + 1;
 
 /// The number of times that a node's host has received `expected`, on any stream.
 fn count_events(node: &Node, expected: &StreamEvent) -> usize {
@@ -12,28 +12,32 @@ fn count_events(node: &Node, expected: &StreamEvent) -> usize {
 
 #[tokio::test(start_paused = true)]
 async fn messages_pass_both_ways_and_large_ones_too() {
-    let world = world(Weather::default());
+    let world = world(LinkConditions::default());
     let (a, b) = (world.node("a"), world.node("b"));
 
     a.transport.dial(&id("b"), b.address());
     assert!(a.transport.send(&id("b"), Bytes::from_static(b"waits")));
-    until(|| b.host.said("connected a") == 1 && a.host.said("connected b") == 1).await;
+    until(|| b.host.count_logged("connected a") == 1 && a.host.count_logged("connected b") == 1)
+        .await;
 
     assert!(b.transport.send(&id("a"), Bytes::from(vec![1; 1_000])));
     assert!(b.transport.send(&id("a"), Bytes::from(vec![2; 900_000])));
-    assert!(!b.transport.send(&id("a"), Bytes::from(vec![2; FRAME_OVER])));
+    assert!(
+        !b.transport
+            .send(&id("a"), Bytes::from(vec![2; OVERSIZED_FRAME_LEN]))
+    );
     assert!(!b.transport.send(&id("nobody"), Bytes::new()));
 
     until(|| lock(&a.host.messages).len() == 2 && lock(&b.host.messages).len() == 1).await;
     assert_eq!(b.transport.counters().datagrams_sent, 1);
     assert_eq!(b.transport.counters().stream_messages_sent, 1);
     assert_eq!(b.transport.counters().messages_dropped, 2);
-    assert!(a.transport.link(&id("b")).unwrap().dialled);
+    assert!(a.transport.connection_info(&id("b")).unwrap().dialled);
 }
 
 #[tokio::test(start_paused = true)]
 async fn a_flood_is_sent_or_counted_as_dropped() {
-    let world = world(Weather::default());
+    let world = world(LinkConditions::default());
     let (a, b) = (world.node("a"), world.node("b"));
     a.connect_to(&b).await;
 
@@ -48,10 +52,10 @@ async fn a_flood_is_sent_or_counted_as_dropped() {
 
 #[tokio::test(start_paused = true)]
 async fn exchanges_run_both_ways_to_their_end() {
-    let world = world(Weather {
+    let world = world(LinkConditions {
         loss: 0.05,
         duplication: 0.05,
-        ..Weather::default()
+        ..LinkConditions::default()
     });
     let (a, b) = (world.node("a"), world.node("b"));
     a.connect_to(&b).await;
@@ -90,8 +94,8 @@ async fn exchanges_run_both_ways_to_their_end() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn a_stream_that_cannot_go_on_is_lost_once() {
-    let world = world(Weather::default());
+async fn a_failed_stream_is_reported_as_lost_once() {
+    let world = world(LinkConditions::default());
     let (a, b) = (world.node("a"), world.node("b"));
 
     a.transport.open_stream(&id("b"), StreamId(1));
@@ -107,7 +111,7 @@ async fn a_stream_that_cannot_go_on_is_lost_once() {
     until(|| lock(&b.host.events).contains(&(StreamId(4), StreamEvent::Opened))).await;
     b.transport.close(&id("a"), CloseCode::LEFT, "bye");
     until(|| lock(&a.host.events).contains(&(StreamId(5), StreamEvent::Lost))).await;
-    until(|| a.host.said("disconnected b 0x1 bye") == 1).await;
+    until(|| a.host.count_logged("disconnected b 0x1 bye") == 1).await;
 
     assert_eq!(
         lock(&a.host.events).len(),
@@ -118,7 +122,7 @@ async fn a_stream_that_cannot_go_on_is_lost_once() {
 
 #[tokio::test(start_paused = true)]
 async fn slow_and_oversized_frames_are_refused() {
-    let world = world(Weather::default());
+    let world = world(LinkConditions::default());
     let (a, b) = (world.node("a"), world.node("b"));
     a.connect_to(&b).await;
     let conn = a.conn_to(&b);
@@ -129,16 +133,21 @@ async fn slow_and_oversized_frames_are_refused() {
     let stopped = stopped.unwrap().unwrap();
     assert_eq!(stopped, Some(close::varint(CloseCode::TOO_SLOW)));
     assert!(recv.read(&mut [0]).await.is_err());
-    assert!(b.admitted() == 1, "only the stream is lost");
+    assert!(b.connection_count() == 1, "only the stream is lost");
 
     let (mut send, _recv) = conn.connection.open_bi().await.unwrap();
     send.write_all(b"\x02\0\x10\0\x01").await.unwrap();
-    until(|| a.host.said("disconnected b 0x22 a frame of 1048577 bytes") == 1).await;
+    until(|| {
+        a.host
+            .count_logged("disconnected b 0x22 a frame of 1048577 bytes")
+            == 1
+    })
+    .await;
 }
 
 #[tokio::test(start_paused = true)]
 async fn an_unknown_kind_costs_only_its_stream() {
-    let world = world(Weather::default());
+    let world = world(LinkConditions::default());
     let (a, b) = (world.node("a"), world.node("b"));
     a.connect_to(&b).await;
     let conn = a.conn_to(&b);
@@ -150,12 +159,12 @@ async fn an_unknown_kind_costs_only_its_stream() {
     }
 
     assert_eq!(b.transport.counters().streams_refused, 30);
-    assert_eq!(a.admitted(), 1);
+    assert_eq!(a.connection_count(), 1);
 }
 
 #[tokio::test(start_paused = true)]
 async fn the_ninth_stream_waits() {
-    let world = world(Weather::default());
+    let world = world(LinkConditions::default());
     let (a, b) = (world.node("a"), world.node("b"));
     a.connect_to(&b).await;
 
@@ -177,13 +186,13 @@ async fn the_ninth_stream_waits() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn loss_and_a_small_path_stop_nobody() {
-    let world = world(Weather {
+async fn messages_arrive_despite_loss_and_a_small_mtu() {
+    let world = world(LinkConditions {
         loss: 0.1,
         duplication: 0.1,
         mtu: 1_300,
         jitter: Duration::from_millis(5),
-        ..Weather::default()
+        ..LinkConditions::default()
     });
     let (a, b) = (world.node("a"), world.node("b"));
     a.connect_to(&b).await;
@@ -197,8 +206,8 @@ async fn loss_and_a_small_path_stop_nobody() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn an_exchange_that_drips_is_ended() {
-    let world = world(Weather::default());
+async fn an_exchange_that_trickles_is_reset() {
+    let world = world(LinkConditions::default());
     let (a, b) = (world.node("a"), world.node("server"));
     a.connect_to(&b).await;
     let conn = a.conn_to(&b);
@@ -215,16 +224,19 @@ async fn an_exchange_that_drips_is_ended() {
         );
     }
 
-    assert!(started_at.elapsed() >= crate::wire::limits::EXCHANGE_AGE);
+    assert!(started_at.elapsed() >= crate::wire::limits::EXCHANGE_RATE_CHECK_DELAY);
     assert_eq!(
         send.stopped().await.unwrap(),
         Some(close::varint(CloseCode::TOO_SLOW))
     );
     assert_eq!(
-        (b.transport.counters().streams_too_slow, b.admitted()),
+        (
+            b.transport.counters().streams_too_slow,
+            b.connection_count()
+        ),
         (1, 1)
     );
-    world.serves(&b).await;
+    world.assert_serves(&b).await;
 }
 
 #[tokio::test(start_paused = true)]
@@ -237,7 +249,7 @@ async fn a_frame_may_take_minutes_while_its_bytes_arrive_but_may_not_trickle() {
     ];
 
     for (kind, step, arrives) in cases {
-        let world = world(Weather::default());
+        let world = world(LinkConditions::default());
         let (a, b) = (world.node("a"), world.node("b"));
         a.connect_to(&b).await;
         let conn = a.conn_to(&b);
@@ -267,10 +279,10 @@ async fn a_frame_may_take_minutes_while_its_bytes_arrive_but_may_not_trickle() {
 
 #[tokio::test(start_paused = true)]
 async fn a_finished_exchange_reports_its_progress_and_ends_when_the_peer_resets_it() {
-    let world = world(Weather {
+    let world = world(LinkConditions {
         latency: Duration::from_millis(150),
         loss: 0.08,
-        ..Weather::default()
+        ..LinkConditions::default()
     });
     let (a, b) = (world.node("a"), world.node("b"));
     while a.transport.dial_seed(b.address()).await.is_err() {}
@@ -288,13 +300,13 @@ async fn a_finished_exchange_reports_its_progress_and_ends_when_the_peer_resets_
 
     b.transport.reset(remote_stream);
     sleep(Duration::from_secs(100)).await;
-    let sent = a.transport.link(&id("b")).unwrap().bytes_sent;
+    let sent = a.transport.connection_info(&id("b")).unwrap().bytes_sent;
     assert!(sent < 700_000, "{sent} bytes");
 }
 
 #[tokio::test(start_paused = true)]
 async fn a_peer_over_its_datagram_budget_is_paused_closed_and_banned() {
-    let world = world(Weather::default());
+    let world = world(LinkConditions::default());
     let (a, b) = (world.node("a"), world.node("server"));
     a.connect_to(&b).await;
     let conn = a.conn_to(&b);
@@ -306,7 +318,7 @@ async fn a_peer_over_its_datagram_budget_is_paused_closed_and_banned() {
         sleep(Duration::from_millis(10)).await;
     }
     let expected = "disconnected server 0x23 over 5000 datagrams a second";
-    until(|| a.host.said(expected) == 1).await;
+    until(|| a.host.count_logged(expected) == 1).await;
 
     let counters = b.transport.counters();
     assert!(
@@ -324,16 +336,16 @@ async fn a_peer_over_its_datagram_budget_is_paused_closed_and_banned() {
 
     // The server does not dial a banned peer either.
     b.transport.dial(&id("a"), a.address());
-    until(|| b.host.said("dial-failed a") == 1).await;
+    until(|| b.host.count_logged("dial-failed a") == 1).await;
 
     sleep(Duration::from_secs(1)).await;
     a.connect_to(&b).await;
-    world.serves(&b).await;
+    world.assert_serves(&b).await;
 }
 
 #[tokio::test(start_paused = true)]
 async fn a_burst_that_the_peer_would_not_read_goes_on_the_stream() {
-    let world = world(Weather::default());
+    let world = world(LinkConditions::default());
     let (a, b) = (world.node("a"), world.node("b"));
     a.connect_to(&b).await;
 
@@ -351,7 +363,10 @@ async fn a_burst_that_the_peer_would_not_read_goes_on_the_stream() {
 
     until(|| lock(&b.host.messages).len() == sent).await;
     assert!(a.transport.counters().datagrams_held_back > 0);
-    assert_eq!((b.transport.counters().reads_paused, a.admitted()), (0, 1));
+    assert_eq!(
+        (b.transport.counters().reads_paused, a.connection_count()),
+        (0, 1)
+    );
     #[cfg(feature = "metrics")]
     assert!(
         a.transport.queues()[0].2 > 1,
@@ -361,7 +376,7 @@ async fn a_burst_that_the_peer_would_not_read_goes_on_the_stream() {
 
 #[tokio::test(start_paused = true)]
 async fn a_peer_over_its_record_budget_is_only_paused() {
-    let world = world(Weather::default());
+    let world = world(LinkConditions::default());
     let (a, b) = (world.node("a"), world.node("b"));
     b.host.records.store(100_000, Relaxed);
     a.connect_to(&b).await;
@@ -378,7 +393,7 @@ async fn a_peer_over_its_record_budget_is_only_paused() {
     assert_eq!(counters.reads_paused, 0, "{counters:?}");
     assert!(counters.records_paused > 0, "{counters:?}");
     assert_eq!(
-        (a.admitted(), b.admitted()),
+        (a.connection_count(), b.connection_count()),
         (1, 1),
         "nobody is closed for it"
     );
@@ -386,7 +401,7 @@ async fn a_peer_over_its_record_budget_is_only_paused() {
 
 #[tokio::test(start_paused = true)]
 async fn reconnecting_does_not_refill_a_budget() {
-    let world = world(Weather::default());
+    let world = world(LinkConditions::default());
     let (a, b) = (world.node("a"), world.node("b"));
     b.host.records.store(150_000, Relaxed);
     let received = || lock(&b.host.messages).len();
@@ -406,7 +421,7 @@ async fn reconnecting_does_not_refill_a_budget() {
         );
 
         a.transport.close(&id("b"), CloseCode::UNSPECIFIED, "again");
-        until(|| a.admitted() + b.admitted() == 0).await;
+        until(|| a.connection_count() + b.connection_count() == 0).await;
     }
 
     let counters = b.transport.counters();
@@ -418,10 +433,10 @@ async fn reconnecting_does_not_refill_a_budget() {
 
 #[tokio::test(start_paused = true)]
 async fn messages_that_wait_when_their_connection_ends_are_counted_as_dropped() {
-    let world = world(Weather::default());
+    let world = world(LinkConditions::default());
     let (a, b) = (world.node("a"), world.node("b"));
     a.connect_to(&b).await;
-    world.network.group(b.address(), 1);
+    world.network.set_group(b.address(), 1);
 
     let mut accepted = 0;
     while a.transport.send(&id("b"), Bytes::from(vec![0; 100_000])) {
@@ -441,7 +456,7 @@ mod slow {
 
     #[tokio::test(start_paused = true)]
     async fn a_message_stream_may_be_silent_for_days() {
-        let world = world(Weather::default());
+        let world = world(LinkConditions::default());
         let (a, b) = (world.node("a"), world.node("b"));
         a.connect_to(&b).await;
 

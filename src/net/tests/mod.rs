@@ -17,32 +17,32 @@ use bytes::Bytes;
 use tokio::time::{sleep, timeout};
 
 use super::{
-    memory::{Network, Weather},
+    memory::{LinkConditions, Network},
     *,
 };
 use crate::identity::{Authority, Identity, Policy, SpiffeName, Validity};
 
 struct TestHost {
     introduction: Mutex<Introduction>,
-    judgement: Mutex<Judgement>,
+    decision: Mutex<AdmissionDecision>,
     log: Mutex<Vec<String>>,
     messages: Mutex<Vec<(NodeId, Bytes)>>,
     events: Mutex<Vec<(StreamId, StreamEvent)>>,
     /// How many records each message is reported to hold.
     records: AtomicUsize,
-    next: AtomicU64,
+    next_stream_id: AtomicU64,
 }
 
 impl TestHost {
     /// The number of log lines that contain `text`.
-    fn said(&self, text: &str) -> usize {
+    fn count_logged(&self, text: &str) -> usize {
         lock(&self.log)
             .iter()
             .filter(|line| line.contains(text))
             .count()
     }
 
-    fn note(&self, line: String) {
+    fn log_line(&self, line: String) {
         lock(&self.log).push(line);
     }
 }
@@ -52,28 +52,28 @@ impl TransportHost for TestHost {
         lock(&self.introduction).clone()
     }
 
-    fn judge(&self, _peer: &Introduction) -> Judgement {
-        lock(&self.judgement).clone()
+    fn decide_admission(&self, _peer: &Introduction) -> AdmissionDecision {
+        lock(&self.decision).clone()
     }
 
     fn connected(&self, peer: &NodeId, introduction: Introduction, _link: ConnectionInfo) {
-        self.note(format!("connected {peer} {}", introduction.epoch));
+        self.log_line(format!("connected {peer} {}", introduction.epoch));
     }
 
     fn disconnected(&self, peer: &NodeId, closed: &Closed) {
         let code = closed.cause.number();
-        self.note(format!("disconnected {peer} {code:#x} {}", closed.reason));
+        self.log_line(format!("disconnected {peer} {code:#x} {}", closed.reason));
     }
 
     fn dial_failed(&self, peer: &NodeId, _address: SocketAddr, error: &Error) {
-        self.note(format!("dial-failed {peer} {error}"));
+        self.log_line(format!("dial-failed {peer} {error}"));
     }
 
     fn message<'a>(
         &'a self,
         from: &'a NodeId,
         bytes: Bytes,
-        _mode: Way,
+        _mode: SendMode,
     ) -> super::HostWork<'a, usize> {
         lock(&self.messages).push((from.clone(), bytes));
         Box::pin(async { self.records.load(Relaxed) })
@@ -93,9 +93,9 @@ impl TransportHost for TestHost {
     }
 
     /// Echoes head and body; refuses the head `no`.
-    fn direct(&self, peer: &NodeId, head: &[u8], size: usize) -> Result<Taker, Reply> {
+    fn direct(&self, peer: &NodeId, head: &[u8], size: usize) -> Result<BodyHandler, Reply> {
         let head = String::from_utf8_lossy(head).into_owned();
-        self.note(format!("direct {peer} {head} {size}"));
+        self.log_line(format!("direct {peer} {head} {size}"));
         if head == "no" {
             return Err((3, Bytes::new()));
         }
@@ -112,11 +112,11 @@ impl TransportHost for TestHost {
     }
 
     fn stream_id(&self) -> StreamId {
-        StreamId(self.next.fetch_add(2, Relaxed))
+        StreamId(self.next_stream_id.fetch_add(2, Relaxed))
     }
 
     fn conflict(&self, node: &NodeId, reason: &str) {
-        self.note(format!("conflict {node} {reason}"));
+        self.log_line(format!("conflict {node} {reason}"));
     }
 }
 
@@ -152,7 +152,7 @@ impl Node {
         self.transport.local_address()
     }
 
-    fn admitted(&self) -> usize {
+    fn connection_count(&self) -> usize {
         lock(&self.transport.shared.pool).all().len()
     }
 
@@ -183,15 +183,15 @@ impl Node {
 struct World {
     network: Arc<Network>,
     authority: Authority,
-    next: std::cell::Cell<u16>,
+    next_port: std::cell::Cell<u16>,
 }
 
-fn world(conditions: Weather) -> World {
+fn world(conditions: LinkConditions) -> World {
     let authority = Authority::generate("edge").unwrap();
     World {
         network: Network::new(7, conditions),
         authority,
-        next: std::cell::Cell::new(1),
+        next_port: std::cell::Cell::new(1),
     }
 }
 
@@ -202,28 +202,28 @@ fn address(port: u16) -> SocketAddr {
 fn host(introduction: Introduction) -> Arc<TestHost> {
     Arc::new(TestHost {
         introduction: Mutex::new(introduction),
-        judgement: Mutex::new(Judgement::Admit),
+        decision: Mutex::new(AdmissionDecision::Admit),
         log: Mutex::default(),
         messages: Mutex::default(),
         events: Mutex::default(),
         records: AtomicUsize::new(0),
-        next: AtomicU64::new(2),
+        next_stream_id: AtomicU64::new(2),
     })
 }
 
-fn in_force(identity: &Identity) -> InForce {
-    InForce::new(identity, Policy::default()).unwrap()
+fn credentials(identity: &Identity) -> CurrentCredentials {
+    CurrentCredentials::new(identity, Policy::default()).unwrap()
 }
 
 /// Reloads the identity as the driver does. Returns the number of connections closed.
 fn reload(transport: &Transport, identity: &Identity) -> usize {
-    let current = transport.shared.tls.in_force();
+    let current = transport.shared.tls.credentials();
     let successor = current
-        .successor(identity, Policy::default(), clock::wall_now())
+        .prepare_replacement(identity, Policy::default(), clock::wall_now())
         .unwrap();
 
     current.replace(successor);
-    transport.judge_again()
+    transport.reverify_peers()
 }
 
 fn config(name: &str, cluster: &str) -> NetConfig {
@@ -243,17 +243,22 @@ impl World {
     }
 
     fn node_as(&self, introduction: Introduction, config: NetConfig, identity: &Identity) -> Node {
-        let port = self.next.replace(self.next.get() + 1);
+        let port = self.next_port.replace(self.next_port.get() + 1);
         let host = host(introduction);
         let socket = self.network.socket(address(port));
-        let transport =
-            Transport::bind_on(socket, config, in_force(identity), Arc::clone(&host) as _).unwrap();
+        let transport = Transport::bind_on(
+            socket,
+            config,
+            credentials(identity),
+            Arc::clone(&host) as _,
+        )
+        .unwrap();
         Node { host, transport }
     }
 
     /// Asserts that the dial of `bad` fails with the `expected` text, and that the server keeps
     /// serving others.
-    async fn refused(&self, server: &Node, bad: &Node, expected: &str) {
+    async fn assert_refused(&self, server: &Node, bad: &Node, expected: &str) {
         let error = bad.dial_error(server).await;
         assert!(
             error.contains(expected),
@@ -261,12 +266,12 @@ impl World {
         );
 
         let connected = format!("connected {}", bad.id());
-        assert_eq!(server.host.said(&connected), 0);
-        self.serves(server).await;
+        assert_eq!(server.host.count_logged(&connected), 0);
+        self.assert_serves(server).await;
     }
 
     /// Asserts that a new node can connect to the server and send it a message.
-    async fn serves(&self, server: &Node) {
+    async fn assert_serves(&self, server: &Node) {
         let good = self.node("good");
         assert_eq!(good.connect_to(server).await, id("server"));
 

@@ -2,7 +2,7 @@
 
 use super::*;
 
-fn real(name: &str, authority: &Authority, bind: SocketAddr) -> Node {
+fn node_on_socket(name: &str, authority: &Authority, bind: SocketAddr) -> Node {
     let host = host(introduction(name, 1));
     let config = NetConfig {
         bind,
@@ -10,7 +10,8 @@ fn real(name: &str, authority: &Authority, bind: SocketAddr) -> Node {
     };
     let identity = authority.issue(&id(name)).unwrap();
 
-    let transport = Transport::bind(config, in_force(&identity), Arc::clone(&host) as _).unwrap();
+    let transport =
+        Transport::bind(config, credentials(&identity), Arc::clone(&host) as _).unwrap();
     Node { host, transport }
 }
 
@@ -19,16 +20,16 @@ fn bind_as_b(bind: SocketAddr, identity: &Identity) -> Result<Transport, Error> 
         bind,
         ..config("b", "edge")
     };
-    Transport::bind(config, in_force(identity), host(introduction("b", 1)))
+    Transport::bind(config, credentials(identity), host(introduction("b", 1)))
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn real_sockets_carry_it_and_are_freed() {
+async fn real_sockets_carry_messages_and_are_freed() {
     let authority = Authority::generate("edge").unwrap();
     let any_port = (Ipv4Addr::LOCALHOST, 0).into();
     let (a, b) = (
-        real("a", &authority, any_port),
-        real("b", &authority, any_port),
+        node_on_socket("a", &authority, any_port),
+        node_on_socket("b", &authority, any_port),
     );
 
     a.connect_to(&b).await;
@@ -41,22 +42,26 @@ async fn real_sockets_carry_it_and_are_freed() {
         ..config("c", "edge")
     };
     let identity = authority.issue(&id("c")).unwrap();
-    let result = Transport::bind(same_port, in_force(&identity), host(introduction("c", 1)));
+    let result = Transport::bind(
+        same_port,
+        credentials(&identity),
+        host(introduction("c", 1)),
+    );
     assert!(matches!(result, Err(Error::Bind { .. })));
 
     b.transport.shutdown(CloseCode::LEFT, "bye").await;
-    until(|| a.host.said("disconnected b 0x1 bye") == 1).await;
+    until(|| a.host.count_logged("disconnected b 0x1 bye") == 1).await;
 
-    let restarted = real("b", &authority, b.address());
+    let restarted = node_on_socket("b", &authority, b.address());
     a.transport.dial(&id("b"), restarted.address());
-    until(|| a.host.said("connected b 1") == 2).await;
+    until(|| a.host.count_logged("connected b 1") == 2).await;
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_dropped_transport_frees_its_port_and_ends_its_tasks() {
     let authority = Authority::generate("edge").unwrap();
-    let a = real("a", &authority, (Ipv4Addr::LOCALHOST, 0).into());
-    let b = real("b", &authority, (Ipv4Addr::LOCALHOST, 0).into());
+    let a = node_on_socket("a", &authority, (Ipv4Addr::LOCALHOST, 0).into());
+    let b = node_on_socket("b", &authority, (Ipv4Addr::LOCALHOST, 0).into());
     a.connect_to(&b).await;
     let address = b.address();
     let shared = Arc::downgrade(&b.transport.shared);
@@ -69,7 +74,7 @@ async fn a_dropped_transport_frees_its_port_and_ends_its_tasks() {
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_crash_is_known_as_soon_as_the_next_process_has_the_port() {
     let authority = Authority::generate("edge").unwrap();
-    let a = real("a", &authority, (Ipv4Addr::LOCALHOST, 0).into());
+    let a = node_on_socket("a", &authority, (Ipv4Addr::LOCALHOST, 0).into());
     let identity = authority.issue(&id("b")).unwrap();
 
     let process = tokio::runtime::Builder::new_multi_thread()
@@ -98,12 +103,12 @@ async fn a_crash_is_known_as_soon_as_the_next_process_has_the_port() {
     until(|| {
         a.transport
             .send(&id("b"), Bytes::from_static(b"are you there"));
-        a.host.said("disconnected b") == 1
+        a.host.count_logged("disconnected b") == 1
     })
     .await;
 
     assert_eq!(
-        a.host.said("reset by peer"),
+        a.host.count_logged("reset by peer"),
         1,
         "not for its silence: {:?}",
         lock(&a.host.log)
@@ -114,9 +119,9 @@ mod slow {
     use super::*;
 
     #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-    async fn a_certificate_that_ends_ends_its_connection() {
+    async fn a_connection_is_closed_when_its_certificate_expires() {
         let authority = Authority::generate("edge").unwrap();
-        let a = real("a", &authority, (Ipv4Addr::LOCALHOST, 0).into());
+        let a = node_on_socket("a", &authority, (Ipv4Addr::LOCALHOST, 0).into());
 
         let now = clock::wall_now();
         let validity = Validity {
@@ -127,15 +132,15 @@ mod slow {
         let host = host(introduction("b", 1));
         let transport = Transport::bind(
             config("b", "edge"),
-            in_force(&short_lived),
+            credentials(&short_lived),
             Arc::clone(&host) as _,
         )
         .unwrap();
 
         transport.dial_seed(a.address()).await.unwrap();
         let expected = "disconnected b 0x12 the certificate of b has expired";
-        until(|| a.host.said(expected) == 1).await;
-        until(|| host.said("disconnected a 0x12") == 1).await;
+        until(|| a.host.count_logged(expected) == 1).await;
+        until(|| host.count_logged("disconnected a 0x12") == 1).await;
 
         let renewed = authority.issue(&id("b")).unwrap();
         assert_eq!(reload(&transport, &renewed), 0);

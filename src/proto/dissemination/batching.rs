@@ -6,22 +6,22 @@ use std::{collections::VecDeque, time::Duration};
 
 use bytes::Bytes;
 
-use super::{BATCH_LEN, BULK_LEN, Batch, Spreader};
-use crate::proto::records::signing::{SIGNED_MAX, sign_ahead};
+use super::{BATCH_LEN, BULK_LEN, Batch, Disseminator};
+use crate::proto::records::signing::{SIGNED_PER_INPUT_MAX, sign_ahead};
 use crate::proto::{Protocol, Store, Time, Timer, store::SendLane};
 use crate::wire::{Packet, kind, packed};
 
 /// The interval in which consecutive updates are batched, and thus the maximum latency that
 /// batching adds to a write.
-pub(super) const BATCH_TIME: Duration = Duration::from_millis(1);
+pub(super) const BATCH_INTERVAL: Duration = Duration::from_millis(1);
 /// The maximum number of bulk bytes in flight. Further writes wait in the outbox, where newer
 /// values replace them.
-const BULK_AHEAD: usize = 6 * BULK_LEN;
+const BULK_WINDOW_LEN: usize = 6 * BULK_LEN;
 /// The maximum number of batches per flush, which bounds how long it blocks the core. The rest
-/// follows after `BATCH_TIME`.
-const FLUSH_MAX: usize = 32;
+/// follows after `BATCH_INTERVAL`.
+const FLUSH_BATCHES_MAX: usize = 32;
 /// The number of records after which a flush also ends. A bulk batch has hundreds.
-const RECORDS_MAX: u64 = 1_024;
+const FLUSH_RECORDS_MAX: u64 = 1_024;
 /// The maximum number of flushes for which a bulk batch waits to be signed. That is enough for the
 /// smallest records. Without a limit, keys that change faster than they are signed would never be
 /// sent.
@@ -33,26 +33,26 @@ const PENDING_MAX: usize = 4_096;
 #[derive(Clone, Debug, Default)]
 pub(super) struct Batcher {
     /// Encoded membership updates for the next batch.
-    waiting: VecDeque<Bytes>,
+    updates: VecDeque<Bytes>,
     urgent: bool,
     number: u64,
     /// Local bulk batches, in flight until all their hand-offs end or one is reviewed.
-    bulk: Vec<Weak<Batch>>,
+    bulk_in_flight: Vec<Weak<Batch>>,
     /// The flushes that have signed records of the next bulk batch.
     signing_steps: usize,
-    flushed: Option<Time>,
-    flushed_urgent: Option<Time>,
+    last_flush: Option<Time>,
+    last_urgent_flush: Option<Time>,
 }
 
 impl Batcher {
     pub(super) fn has_updates(&self) -> bool {
-        !self.waiting.is_empty()
+        !self.updates.is_empty()
     }
 
     /// Removes a batch from the bulk window, so that a far or silent relay does not hold up the
     /// others.
     pub(super) fn release(&mut self, batch: &Arc<Batch>) {
-        self.bulk
+        self.bulk_in_flight
             .retain(|other| !std::ptr::eq(other.as_ptr(), Arc::as_ptr(batch)));
     }
 
@@ -64,21 +64,21 @@ impl Batcher {
             return pending <= PENDING_MAX * 2;
         }
 
-        store.has_unspread()
+        store.has_unsent()
             && pending <= PENDING_MAX
             && !(store.is_next_bulk() && self.is_bulk_window_full())
     }
 
     /// Whether urgent records may go ahead of the flush, which they do at most once per
-    /// `BATCH_TIME`. An opened circuit would otherwise wait behind a flood of tracked flows.
+    /// `BATCH_INTERVAL`. An opened circuit would otherwise wait behind a flood of tracked flows.
     fn may_flush_urgent(&self, store: &Store, pending: usize, now: Time) -> bool {
         if store.next_lane() != Some(SendLane::Urgent) {
             return false;
         }
 
         let has_interval_passed = self
-            .flushed_urgent
-            .is_none_or(|flushed_at| now.since(flushed_at) >= BATCH_TIME);
+            .last_urgent_flush
+            .is_none_or(|flushed_at| now.since(flushed_at) >= BATCH_INTERVAL);
         has_interval_passed && pending <= PENDING_MAX * 2
     }
 
@@ -89,94 +89,94 @@ impl Batcher {
 
     fn is_bulk_window_full(&self) -> bool {
         let in_flight: usize = self
-            .bulk
+            .bulk_in_flight
             .iter()
             .filter_map(Weak::upgrade)
             .map(|batch| batch.payload.len())
             .sum();
 
-        in_flight > BULK_AHEAD - BULK_LEN
+        in_flight > BULK_WINDOW_LEN - BULK_LEN
     }
 
     /// Moves the membership updates that fit in one batch to `payload`, and returns whether they
     /// are urgent.
     fn take_updates(&mut self, payload: &mut Packet) -> bool {
-        while let Some(part) = self.waiting.front() {
+        while let Some(part) = self.updates.front() {
             if !payload.is_empty() && payload.len() + part.len() > BATCH_LEN {
                 return self.urgent;
             }
 
             payload.push_parts(part);
-            self.waiting.pop_front();
+            self.updates.pop_front();
         }
 
         std::mem::take(&mut self.urgent)
     }
 }
 
-impl Spreader {
+impl Disseminator {
     /// Queues parts for one batch, whatever their size.
     pub(in crate::proto) fn queue(&mut self, packet: Packet, urgent: bool) {
-        self.batcher.waiting.push_back(packet.into_parts());
+        self.batcher.updates.push_back(packet.into_parts());
         self.batcher.urgent |= urgent;
     }
 }
 
 impl Protocol {
-    /// Flushes now, or `BATCH_TIME` after the previous flush if that was recent.
+    /// Flushes now, or `BATCH_INTERVAL` after the previous flush if that was recent.
     pub(in crate::proto) fn plan_flush(&mut self) {
         let now = self.cx.now.time;
-        let batcher = &self.spreader.batcher;
+        let batcher = &self.disseminator.batcher;
 
         let recent_flush = batcher
-            .flushed
-            .filter(|flushed_at| now.since(*flushed_at) < BATCH_TIME);
+            .last_flush
+            .filter(|flushed_at| now.since(*flushed_at) < BATCH_INTERVAL);
         let Some(flushed_at) = recent_flush else {
             self.flush();
             return;
         };
 
-        let next_flush = flushed_at + BATCH_TIME;
-        self.cx.io.timers.set_by(Timer::Flush, next_flush);
+        let next_flush = flushed_at + BATCH_INTERVAL;
+        self.cx.io.timers.set_at_latest(Timer::Flush, next_flush);
 
-        if !batcher.may_flush_urgent(&self.store, self.spreader.pending(), now) {
+        if !batcher.may_flush_urgent(&self.store, self.disseminator.blocking_handoffs(), now) {
             return;
         }
 
         if let Some(batch) = self.next_batch() {
-            self.spreader.batcher.flushed_urgent = Some(now);
+            self.disseminator.batcher.last_urgent_flush = Some(now);
             self.delegate(&batch, None, None);
         }
     }
 
     pub(in crate::proto) fn flush(&mut self) {
-        for (batch, route) in std::mem::take(&mut self.spreader.second_copies.waiting) {
+        for (batch, route) in std::mem::take(&mut self.disseminator.second_copies.waiting) {
             self.hand_off(&batch, route, true);
         }
 
         let signed_before = self.cx.io.counters.records_signed;
         let spread_before = self.cx.io.counters.records_spread;
-        for _ in 0..FLUSH_MAX {
+        for _ in 0..FLUSH_BATCHES_MAX {
             let counters = &self.cx.io.counters;
             let signed = counters.records_signed - signed_before;
             let signed = usize::try_from(signed).unwrap_or(usize::MAX);
             let spread = counters.records_spread - spread_before;
-            if signed >= SIGNED_MAX || spread >= RECORDS_MAX {
+            if signed >= SIGNED_PER_INPUT_MAX || spread >= FLUSH_RECORDS_MAX {
                 break;
             }
 
-            let pending = self.spreader.pending();
-            if !self.spreader.batcher.may_flush(&self.store, pending) {
+            let pending = self.disseminator.blocking_handoffs();
+            if !self.disseminator.batcher.may_flush(&self.store, pending) {
                 return; // the next ack flushes again
             }
 
             // Shorter batches would be simpler, but only long ones may run ahead of a far relay's
             // acks.
-            if self.spreader.batcher.may_await_signatures(&self.store) {
-                let needs_another_step = sign_ahead(self, BULK_LEN, SIGNED_MAX - signed);
+            if self.disseminator.batcher.may_await_signatures(&self.store) {
+                let needs_another_step = sign_ahead(self, BULK_LEN, SIGNED_PER_INPUT_MAX - signed);
                 if needs_another_step {
-                    self.spreader.batcher.signing_steps += 1;
-                    self.spreader.batcher.flushed = Some(self.cx.now.time);
+                    self.disseminator.batcher.signing_steps += 1;
+                    self.disseminator.batcher.last_flush = Some(self.cx.now.time);
                     break;
                 }
             }
@@ -185,18 +185,18 @@ impl Protocol {
             let Some(batch) = self.next_batch() else {
                 continue;
             };
-            self.spreader.batcher.flushed = Some(self.cx.now.time);
+            self.disseminator.batcher.last_flush = Some(self.cx.now.time);
             self.delegate(&batch, None, None);
         }
 
-        let next_flush = self.cx.now.time + BATCH_TIME;
-        self.cx.io.timers.set_by(Timer::Flush, next_flush);
+        let next_flush = self.cx.now.time + BATCH_INTERVAL;
+        self.cx.io.timers.set_at_latest(Timer::Flush, next_flush);
     }
 
     /// Builds the next batch: membership updates first, then as many records as fit.
     fn next_batch(&mut self) -> Option<Arc<Batch>> {
         let mut payload = Packet::new();
-        let mut urgent = self.spreader.batcher.take_updates(&mut payload);
+        let mut urgent = self.disseminator.batcher.take_updates(&mut payload);
 
         let has_urgent_records = self.store.next_lane() == Some(SendLane::Urgent);
         let may_wait = !has_urgent_records && payload.is_empty();
@@ -223,13 +223,13 @@ impl Protocol {
             let next = if is_bulk {
                 self.store.take_backlog(capacity, self.cx.now)
             } else {
-                self.store.take_unspread(capacity, self.cx.now)
+                self.store.take_unsent(capacity, self.cx.now)
             };
             let Some((mut batch, is_urgent)) = next else {
                 break;
             };
 
-            let is_signed = self.sign_unspread(&mut batch, is_urgent);
+            let is_signed = self.sign_unsent(&mut batch, is_urgent);
             if !is_signed {
                 break; // sent once the key has signed it
             }
@@ -249,7 +249,7 @@ impl Protocol {
             return None;
         }
 
-        let batcher = &mut self.spreader.batcher;
+        let batcher = &mut self.disseminator.batcher;
         if may_wait && is_bulk {
             batcher.signing_steps = 0;
         }
@@ -264,12 +264,14 @@ impl Protocol {
             urgent,
             has_local_writes,
             may_wait,
-            repetitions: 0,
+            spans_served: 0,
         });
 
-        batcher.bulk.retain(|batch| batch.strong_count() > 0);
+        batcher
+            .bulk_in_flight
+            .retain(|batch| batch.strong_count() > 0);
         if is_bulk {
-            batcher.bulk.push(Arc::downgrade(&batch));
+            batcher.bulk_in_flight.push(Arc::downgrade(&batch));
         }
 
         Some(batch)

@@ -12,7 +12,7 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
-use super::forwarded_polls::neighbour_to_ask;
+use super::forwarded_polls::neighbour_to_poll;
 use crate::proto::{Context, Member, Members, Now, Output, Protocol, RingPlace, Time, Timer};
 use crate::util::backoff;
 use crate::wire::{AskHeld, AskHeldOf, Held, HeldBy, kind};
@@ -20,9 +20,9 @@ use crate::{Holders, NodeId, NodeStatus, StateType, util::small_map::SmallMap};
 
 /// The delay of the first poll in a burst. Outside a burst, the first poll goes with the write. The
 /// second poll follows after twice this delay; it repairs losses and serves older members.
-const FIRST_WAIT: Duration = Duration::from_millis(2);
+const FIRST_POLL_DELAY: Duration = Duration::from_millis(2);
 /// The longest interval between polls, which bounds how late a delivery is noticed.
-const ASK_MAX: Duration = Duration::from_millis(500);
+const POLL_INTERVAL_MAX: Duration = Duration::from_millis(500);
 /// From this poll on, which comes after a second, a silent member may be out of reach.
 const LATE_POLL: u32 = 9;
 /// The maximum number of running confirmations at which a write and its poll do not wait for the
@@ -41,26 +41,26 @@ pub(crate) struct Confirms(BTreeMap<u64, Confirm>);
 
 #[derive(Clone, Debug)]
 struct Confirm {
-    ask: AskHeld,
-    of: StateType,
-    reached: BTreeSet<NodeId>,
+    request: AskHeld,
+    state_type: StateType,
+    confirmed: BTreeSet<NodeId>,
     /// The members polled through a helper, with that helper. No other second-hand answer counts.
     forwarded: BTreeSet<(NodeId, NodeId)>,
-    /// The members of `reached` whose answer a helper passed on, with that helper.
+    /// The members of `confirmed` whose answer a helper passed on, with that helper.
     second_hand: BTreeMap<NodeId, NodeId>,
     /// Members that reported the record missing, with the number of the poll.
-    lacking: SmallMap<NodeId, u32>,
-    asked: u32,
-    ends: Time,
-    wait: Duration,
+    reported_missing: SmallMap<NodeId, u32>,
+    polls_sent: u32,
+    deadline: Time,
+    poll_interval: Duration,
 }
 
 impl Confirm {
     /// Whether a node recently reported the record missing. An older report may be stale.
-    fn is_lacking(&self, node: &NodeId) -> bool {
-        self.lacking
+    fn has_reported_missing(&self, node: &NodeId) -> bool {
+        self.reported_missing
             .get(node)
-            .is_some_and(|poll| poll + 1 >= self.asked)
+            .is_some_and(|poll| poll + 1 >= self.polls_sent)
     }
 
     /// The members that may be alive, replicate the type and have not confirmed.
@@ -69,20 +69,23 @@ impl Confirm {
         members: &'a Members,
         is_unverified: impl Fn(&Member) -> bool,
     ) -> impl Iterator<Item = &'a NodeId> {
-        replicas(members, &self.of, is_unverified).filter(|id| !self.reached.contains(*id))
+        replicas(members, &self.state_type, is_unverified)
+            .filter(|id| !self.confirmed.contains(*id))
     }
 
     /// Whether the first poll of a member may still be in flight. The next wait is about as long as
     /// all earlier ones together.
     fn is_in_flight(&self, member: &Member) -> bool {
-        let is_repeated = self.asked > 1;
-        let round_trip = member.rtt().map_or(Duration::ZERO, |rtt| rtt.least);
-        is_repeated && self.wait < round_trip.min(ASK_MAX)
+        let is_repeated = self.polls_sent > 1;
+        let round_trip = member.rtt().map_or(Duration::ZERO, |rtt| rtt.min);
+        is_repeated && self.poll_interval < round_trip.min(POLL_INTERVAL_MAX)
     }
 
     fn plan_poll(&self, cx: &mut Context) {
-        let poll_at = (cx.now.time + self.wait).min(self.ends);
-        cx.io.timers.set(Timer::Confirm(self.ask.ticket), poll_at);
+        let poll_at = (cx.now.time + self.poll_interval).min(self.deadline);
+        cx.io
+            .timers
+            .set(Timer::Confirm(self.request.ticket), poll_at);
     }
 }
 
@@ -94,13 +97,19 @@ fn replicas<'a>(
 ) -> impl Iterator<Item = &'a NodeId> {
     let others = members.others().filter(move |(_, member)| {
         let may_be_alive = member.is_live() || is_unverified(member);
-        may_be_alive && !member.notes().disabled.contains(state_type)
+        may_be_alive && !member.details().disabled_types.contains(state_type)
     });
     others.map(|(id, _)| id)
 }
 
 impl Confirms {
-    fn ask_through(&mut self, cx: &mut Context, helper: NodeId, target: NodeId, request: &AskHeld) {
+    fn poll_through(
+        &mut self,
+        cx: &mut Context,
+        helper: NodeId,
+        target: NodeId,
+        request: &AskHeld,
+    ) {
         let forwarded = AskHeldOf {
             target,
             ask: request.clone(),
@@ -128,7 +137,7 @@ impl Protocol {
 
         let Some((source, epoch, seq)) = self.store.last_dot(state_type, key) else {
             // A poll names a dot, so no member can be polled. Any of them may have the key.
-            let is_unverified = |member: &Member| self.swim.isolation.is_doubted(member);
+            let is_unverified = |member: &Member| self.swim.isolation.is_death_unverified(member);
             let others = replicas(&self.cx.members, state_type, is_unverified);
             let holders = Holders {
                 lacking: BTreeSet::from([self.me.clone()]),
@@ -149,62 +158,62 @@ impl Protocol {
             seq,
         };
         let confirm = Confirm {
-            ask: request,
-            of: state_type.clone(),
-            reached: BTreeSet::from([self.me.clone()]),
+            request,
+            state_type: state_type.clone(),
+            confirmed: BTreeSet::from([self.me.clone()]),
             forwarded: BTreeSet::new(),
             second_hand: BTreeMap::new(),
-            lacking: SmallMap::new(),
-            asked: 0,
-            ends: now.time + timeout,
-            wait: FIRST_WAIT,
+            reported_missing: SmallMap::new(),
+            polls_sent: 0,
+            deadline: now.time + timeout,
+            poll_interval: FIRST_POLL_DELAY,
         };
         self.confirms.0.insert(ticket, confirm);
-        self.swim.overlay.hold_connections(now);
+        self.swim.overlay.retain_connections(now);
 
         if self.confirms.0.len() > UNBATCHED_MAX {
             self.confirms.0[&ticket].plan_poll(&mut self.cx);
-            self.end_confirm_if_all(ticket);
+            self.end_confirm_if_complete(ticket);
             return;
         }
 
         if !self.store.is_next_bulk() {
             self.flush(); // the write may be waiting for others to join its batch
         }
-        self.ask_again(ticket);
+        self.poll_members(ticket);
     }
 
     /// Polls the unconfirmed members, or ends the confirmation at its deadline.
-    pub(in crate::proto) fn ask_again(&mut self, ticket: u64) {
+    pub(in crate::proto) fn poll_members(&mut self, ticket: u64) {
         let Some(confirm) = self.confirms.0.get_mut(&ticket) else {
             return;
         };
-        if self.cx.now.time >= confirm.ends {
+        if self.cx.now.time >= confirm.deadline {
             self.end_confirm(ticket);
             return;
         }
 
-        confirm.asked += 1;
-        confirm.wait = backoff::doubled(confirm.wait, ASK_MAX);
+        confirm.polls_sent += 1;
+        confirm.poll_interval = backoff::doubled(confirm.poll_interval, POLL_INTERVAL_MAX);
         confirm.plan_poll(&mut self.cx);
 
-        let request = confirm.ask.clone();
-        let poll = confirm.asked;
+        let request = confirm.request.clone();
+        let poll = confirm.polls_sent;
         for node in self.members_to_poll(ticket) {
             if !self.cx.is_meshed() && is_alive_but_unlinked(&self.cx.members, &node) {
                 self.cx.dial(&node);
             }
             self.cx.send_bundled(&node, kind::ASK_HELD, &request);
 
-            if let Some(helper) = self.helper_to_ask(&node, poll) {
+            if let Some(helper) = self.helper_for_poll(&node, poll) {
                 self.confirms
-                    .ask_through(&mut self.cx, helper, node, &request);
-            } else if poll == LATE_POLL && self.swim.overlay.keeps(&self.cx, &node) {
+                    .poll_through(&mut self.cx, helper, node, &request);
+            } else if poll == LATE_POLL && self.swim.overlay.includes(&self.cx, &node) {
                 self.probe_silent(&node); // finds a helper if one is needed
             }
         }
 
-        self.end_confirm_if_all(ticket);
+        self.end_confirm_if_complete(ticket);
     }
 
     fn members_to_poll(&self, ticket: u64) -> Vec<NodeId> {
@@ -214,7 +223,9 @@ impl Protocol {
         let is_in_flight = |id| members.get(id).is_some_and(|to| confirm.is_in_flight(to));
 
         confirm
-            .unconfirmed(members, |member| self.swim.isolation.is_doubted(member))
+            .unconfirmed(members, |member| {
+                self.swim.isolation.is_death_unverified(member)
+            })
             .filter(|id| !is_burst || !is_in_flight(*id))
             .cloned()
             .collect()
@@ -222,36 +233,36 @@ impl Protocol {
 
     /// The helper for a member that is out of reach. Helpers take turns, so a lost one costs one
     /// poll.
-    fn helper_to_ask(&mut self, id: &NodeId, poll: u32) -> Option<NodeId> {
+    fn helper_for_poll(&mut self, id: &NodeId, poll: u32) -> Option<NodeId> {
         let member = self.cx.members.get(id)?;
         if !member.is_live() || member.is_direct() {
             return None;
         }
 
-        let place = RingPlace::of(member);
+        let place = RingPlace::for_member(member);
         let places = std::slice::from_ref(&place);
-        let mut helpers = self.swim.indirect.helpers_into(&self.cx, places);
+        let mut helpers = self.swim.indirect_paths.helpers_into(&self.cx, places);
         if helpers.is_empty() && self.zone_helper(id).is_some() {
             // In the overlay, only some members of a zone have paths.
-            let part = self.cx.members.part_of(&place.zone);
+            let part = self.cx.members.zone_range(&place.zone);
             let ring = self.cx.members.take_ring();
-            helpers = self.swim.indirect.helpers_into(&self.cx, &ring[part]);
+            helpers = self.swim.indirect_paths.helpers_into(&self.cx, &ring[part]);
             self.cx.members.put_ring(ring);
         }
 
         match helpers.len() {
-            0 if poll >= LATE_POLL => neighbour_to_ask(&mut self.cx, id),
+            0 if poll >= LATE_POLL => neighbour_to_poll(&mut self.cx, id),
             0 => None,
             count => Some(helpers.swap_remove((poll as usize - 1) % count)),
         }
     }
 
-    fn end_confirm_if_all(&mut self, ticket: u64) {
+    fn end_confirm_if_complete(&mut self, ticket: u64) {
         let Some(confirm) = self.confirms.0.get(&ticket) else {
             return;
         };
 
-        let is_unverified = |member: &Member| self.swim.isolation.is_doubted(member);
+        let is_unverified = |member: &Member| self.swim.isolation.is_death_unverified(member);
         let has_all = confirm
             .unconfirmed(&self.cx.members, is_unverified)
             .next()
@@ -267,20 +278,20 @@ impl Protocol {
             return;
         };
 
-        let is_unverified = |member: &Member| self.swim.isolation.is_doubted(member);
+        let is_unverified = |member: &Member| self.swim.isolation.is_death_unverified(member);
         let (missing, mut silent): (BTreeSet<_>, BTreeSet<_>) = confirm
             .unconfirmed(&self.cx.members, is_unverified)
             .cloned()
-            .partition(|node| confirm.is_lacking(node));
+            .partition(|node| confirm.has_reported_missing(node));
 
         if !self.sync_state.knows_members() {
             // This node's copy may be the only one.
-            let me = confirm.reached.take(&self.me);
+            let me = confirm.confirmed.take(&self.me);
             silent.extend(me);
         }
 
         let holders = Holders {
-            confirmed: confirm.reached,
+            confirmed: confirm.confirmed,
             lacking: missing,
             silent,
             second_hand: confirm.second_hand,
@@ -302,23 +313,29 @@ impl Protocol {
                 node_id: from.clone(),
                 holds,
             };
-            self.spreader.polls.pass_back(&mut self.cx, from, answer);
+            self.disseminator
+                .polls
+                .pass_back(&mut self.cx, from, answer);
             return;
         };
 
         if holds {
-            confirm.reached.insert(from.clone());
+            confirm.confirmed.insert(from.clone());
             confirm.second_hand.remove(from);
-            self.end_confirm_if_all(ticket);
+            self.end_confirm_if_complete(ticket);
         } else {
-            confirm.lacking.insert(from.clone(), confirm.asked);
+            confirm
+                .reported_missing
+                .insert(from.clone(), confirm.polls_sent);
         }
     }
 
     /// Handles an answer that a helper has passed on.
-    pub(in crate::proto) fn on_held_by(&mut self, from: &NodeId, answer: HeldBy) {
+    pub(in crate::proto) fn on_forwarded_answer(&mut self, from: &NodeId, answer: HeldBy) {
         let Some(confirm) = self.confirms.0.get_mut(&answer.ticket) else {
-            self.spreader.polls.pass_back(&mut self.cx, from, answer);
+            self.disseminator
+                .polls
+                .pass_back(&mut self.cx, from, answer);
             return;
         };
 
@@ -333,14 +350,14 @@ impl Protocol {
         }
 
         if !holds {
-            confirm.lacking.insert(node_id, confirm.asked);
+            confirm.reported_missing.insert(node_id, confirm.polls_sent);
             return;
         }
 
-        let is_new = confirm.reached.insert(node_id.clone());
+        let is_new = confirm.confirmed.insert(node_id.clone());
         if is_new {
             confirm.second_hand.insert(node_id, from.clone());
-            self.end_confirm_if_all(ticket);
+            self.end_confirm_if_complete(ticket);
         }
     }
 
@@ -353,5 +370,5 @@ impl Protocol {
 fn is_alive_but_unlinked(members: &Members, id: &NodeId) -> bool {
     members
         .get(id)
-        .is_some_and(|member| !member.linked && member.status == NodeStatus::Alive)
+        .is_some_and(|member| !member.is_connected && member.status == NodeStatus::Alive)
 }

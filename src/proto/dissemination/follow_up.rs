@@ -7,7 +7,7 @@
 
 use std::time::Duration;
 
-use super::{Handoff, Spreader};
+use super::{Disseminator, Handoff};
 use crate::NodeId;
 use crate::proto::{Context, Io, Timer};
 use crate::wire::Span;
@@ -16,9 +16,9 @@ use crate::wire::Span;
 const ORDINARY_RATE: usize = 250;
 /// The longest gap between acks that earlier acks can make up for. It is the transfer time of the
 /// largest value at `ORDINARY_RATE`.
-const PAUSE_MAX: Duration = Duration::from_secs(1);
+const ACK_INTERVAL_MAX: Duration = Duration::from_secs(1);
 /// The round trips in which QUIC's slow start sends the largest value.
-const SLOW_START: u32 = 5;
+const SLOW_START_ROUND_TRIPS: u32 = 5;
 
 /// Gives a zone the time to acknowledge its first long batch. The shortest round trip counts: a
 /// slow relay's includes its queue.
@@ -27,34 +27,36 @@ pub(super) fn plan(cx: &mut Context, span: &Span) {
         .members
         .others()
         .filter(|(_, member)| member.can_relay() && member.is_within(span))
-        .filter_map(|(_, member)| Some(member.rtt()?.smooth))
+        .filter_map(|(_, member)| Some(member.rtt()?.smoothed))
         .min()
         .unwrap_or_default();
 
-    let slow_start = rtt.min(PAUSE_MAX) * (SLOW_START + 1);
-    let delay = PAUSE_MAX.max(slow_start);
+    let slow_start = rtt.min(ACK_INTERVAL_MAX) * (SLOW_START_ROUND_TRIPS + 1);
+    let delay = ACK_INTERVAL_MAX.max(slow_start);
 
     let timer = Timer::FollowUp(span.zone.clone());
     cx.io.timers.set(timer, cx.now.time + delay);
 }
 
 /// Postpones a zone's follow-up by the time that an acknowledged batch has earned.
-pub(super) fn note_ack(io: &mut Io, handoff: &Handoff) {
+pub(super) fn on_ack(io: &mut Io, handoff: &Handoff) {
     let timer = Timer::FollowUp(handoff.span.zone.clone());
-    let Some(deadline) = io.timers.at(&timer) else {
+    let Some(deadline) = io.timers.deadline(&timer) else {
         return;
     };
 
     let earned = Duration::from_millis((handoff.batch.payload.len() / ORDINARY_RATE) as u64);
-    let latest = deadline.max(io.entered + PAUSE_MAX);
+    let latest = deadline.max(io.last_input + ACK_INTERVAL_MAX);
     io.timers.set(timer, latest.min(deadline + earned));
 }
 
 pub(super) fn keeps_pace(io: &Io, span: &Span) -> bool {
-    io.timers.at(&Timer::FollowUp(span.zone.clone())).is_some()
+    io.timers
+        .deadline(&Timer::FollowUp(span.zone.clone()))
+        .is_some()
 }
 
-impl Spreader {
+impl Disseminator {
     /// Returns the peer for a follow-up that is due: a relay that has all that was sent to it.
     /// Without one, the timer is set again.
     pub(in crate::proto) fn follow_up(
@@ -71,7 +73,7 @@ impl Spreader {
 
         if self.streams.is_long(&relay) {
             let timer = Timer::FollowUp(span.zone);
-            cx.io.timers.set(timer, cx.now.time + PAUSE_MAX);
+            cx.io.timers.set(timer, cx.now.time + ACK_INTERVAL_MAX);
             return None;
         }
 

@@ -15,40 +15,40 @@ const FIRST_TICKET: u64 = 1 << 63;
 /// The maximum number of unanswered polls. The oldest is dropped, and its sender polls again.
 const POLLS_MAX: usize = 4_096;
 /// Ten of the requester's longest intervals between polls, so it has polled again by then.
-const POLL_AGE_MAX: Duration = Duration::from_secs(5);
+const POLL_TTL: Duration = Duration::from_secs(5);
 
 /// The unanswered polls, by this node's ticket.
 #[derive(Clone, Debug, Default)]
 pub(super) struct ForwardedPolls {
     count: u64,
-    open: SmallMap<u64, ForwardedPoll>,
+    pending: SmallMap<u64, ForwardedPoll>,
 }
 
 #[derive(Clone, Debug)]
 struct ForwardedPoll {
-    asker: NodeId,
+    requester: NodeId,
     /// The requester's ticket.
     ticket: u64,
     target: NodeId,
     /// The only peer that may answer: the target, or a member of its zone.
     next_hop: NodeId,
-    sent: Time,
+    sent_at: Time,
 }
 
 impl ForwardedPolls {
     pub(super) fn sweep(&mut self, now: Time) {
-        self.open
-            .retain(|_, poll| now.since(poll.sent) < POLL_AGE_MAX);
+        self.pending
+            .retain(|_, poll| now.since(poll.sent_at) < POLL_TTL);
     }
 
     /// Remembers a poll, and returns this node's ticket for it.
     fn insert(&mut self, io: &mut Io, poll: ForwardedPoll) -> u64 {
         self.count += 1;
         let ticket = FIRST_TICKET + self.count;
-        self.open.insert(ticket, poll);
+        self.pending.insert(ticket, poll);
 
-        if self.open.len() > POLLS_MAX {
-            self.open.pop_first();
+        if self.pending.len() > POLLS_MAX {
+            self.pending.pop_first();
             io.counters.helps_refused += 1;
         }
 
@@ -57,7 +57,7 @@ impl ForwardedPolls {
 
     /// Passes an answer back if it belongs to a forwarded poll.
     pub(super) fn pass_back(&mut self, cx: &mut Context, from: &NodeId, answer: HeldBy) {
-        let Some(poll) = self.open.get(&answer.ticket) else {
+        let Some(poll) = self.pending.get(&answer.ticket) else {
             return;
         };
         if poll.next_hop != *from || poll.target != answer.node_id {
@@ -68,18 +68,18 @@ impl ForwardedPolls {
             ticket: poll.ticket,
             ..answer
         };
-        cx.send_bundled(&poll.asker, kind::HELD_BY, &forwarded);
+        cx.send_bundled(&poll.requester, kind::HELD_BY, &forwarded);
 
         // A member that is missing the record answers again when that arrives.
         if answer.holds {
-            self.open.remove(&answer.ticket);
+            self.pending.remove(&answer.ticket);
         }
     }
 }
 
 /// A connected member of the remote zone of an unconnected member, which may be behind NAT. That
 /// neighbour forwards only to the member itself, so a poll cannot loop.
-pub(super) fn neighbour_to_ask(cx: &mut Context, id: &NodeId) -> Option<NodeId> {
+pub(super) fn neighbour_to_poll(cx: &mut Context, id: &NodeId) -> Option<NodeId> {
     let member = cx.members.get(id)?;
     if member.is_direct() || member.body.zone == cx.members.me().body.zone {
         return None;
@@ -92,25 +92,28 @@ pub(super) fn neighbour_to_ask(cx: &mut Context, id: &NodeId) -> Option<NodeId> 
 }
 
 impl Protocol {
-    pub(in crate::proto) fn on_ask_held_of(&mut self, from: &NodeId, request: AskHeldOf) {
+    pub(in crate::proto) fn on_forward_request(&mut self, from: &NodeId, request: AskHeldOf) {
         let AskHeldOf { target, ask: query } = request;
 
-        let is_allowed = self.swim.indirect.take_forward_token(from, self.cx.now);
+        let is_allowed = self
+            .swim
+            .indirect_paths
+            .take_forward_token(from, self.cx.now);
         if !is_allowed || target == self.me || !self.cx.members.is_live(&target) {
             self.cx.io.counters.helps_refused += 1;
             return;
         }
 
-        let next_hop = neighbour_to_ask(&mut self.cx, &target).unwrap_or_else(|| target.clone());
+        let next_hop = neighbour_to_poll(&mut self.cx, &target).unwrap_or_else(|| target.clone());
         let poll = ForwardedPoll {
-            asker: from.clone(),
+            requester: from.clone(),
             ticket: query.ticket,
             target: target.clone(),
             next_hop: next_hop.clone(),
-            sent: self.cx.now.time,
+            sent_at: self.cx.now.time,
         };
         let query = AskHeld {
-            ticket: self.spreader.polls.insert(&mut self.cx.io, poll),
+            ticket: self.disseminator.polls.insert(&mut self.cx.io, poll),
             ..query
         };
 
@@ -120,7 +123,7 @@ impl Protocol {
             return;
         }
 
-        if !self.cx.members.is_linked(&target) {
+        if !self.cx.members.is_connected(&target) {
             self.cx.dial(&target);
         }
         self.cx.send_bundled(&target, kind::ASK_HELD, &query);

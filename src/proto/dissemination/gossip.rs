@@ -7,15 +7,15 @@ use std::{ops::Range, time::Duration};
 use crate::NodeId;
 use crate::proto::records::path::RecordPath;
 use crate::proto::{Context, EntryKey, Now, Protocol, Ranges, Store, Time};
-use crate::util::cold::ColdSort as _;
+use crate::util::compact_sort::ColdSort as _;
 use crate::util::small_map::SmallMap;
 use crate::wire::{DotList, Dots, Packet, kind, limits};
 
 /// Gives the relays time to deliver before a change is gossiped.
-pub(super) const NEWS_AGE: Duration = Duration::from_millis(30);
+pub(super) const GOSSIP_DELAY: Duration = Duration::from_millis(30);
 /// The delay of a pull from another site. Its digest may have overtaken the records, and a copy is
 /// expensive on that link.
-const FAR_PULL_WAIT: Duration = Duration::from_secs(1);
+const FAR_PULL_DELAY: Duration = Duration::from_secs(1);
 /// The maximum number of digests that wait for such a pull.
 const FAR_PULLS_MAX: usize = 64;
 /// The maximum number of ranges in each of them.
@@ -24,7 +24,7 @@ const FAR_RANGES_MAX: usize = 1_024;
 const RANGES_MAX: usize = 8;
 /// The longest reply to a pull, in bytes. It bounds what one small request can cause; push-pull
 /// brings the rest.
-const REPLY_LEN: usize = 64 * 1024;
+const REPLY_LEN_MAX: usize = 64 * 1024;
 /// The share of ticks whose partners are drawn from all zones. Under steady writes, they halve the
 /// time to repair an update that a brief partition between zones has lost.
 const CROSS_ZONE_PERCENT: u8 = 2;
@@ -35,7 +35,7 @@ const OPPOSITE_COUNTS_AS: usize = 2;
 #[derive(Clone, Debug, Default)]
 pub(crate) struct Gossip {
     /// Version vector entries that changed since they were last gossiped.
-    news: BTreeMap<EntryKey, ChangedEntry>,
+    changes: BTreeMap<EntryKey, ChangedEntry>,
     /// The dots that far peers have announced and this node was missing, with the time to pull
     /// them.
     far_pulls: SmallMap<NodeId, (Time, DotList)>,
@@ -53,21 +53,21 @@ impl Gossip {
     /// Drops the entries of a member that was removed from the table. A lone node has nobody to
     /// send them to.
     pub(crate) fn forget(&mut self, member: &NodeId) {
-        self.news.retain(|(_, source, _), _| source != member);
+        self.changes.retain(|(_, source, _), _| source != member);
     }
 
     #[cfg(any(test, feature = "sim", feature = "fuzzing", feature = "metrics"))]
-    pub(crate) fn waiting_for(&self) -> usize {
-        self.news.len()
+    pub(crate) fn queue_len(&self) -> usize {
+        self.changes.len()
     }
 
     /// Queues a changed version vector entry for gossip.
     pub(in crate::proto) fn queue(&mut self, cx: &mut Context, key: EntryKey, path: RecordPath) {
-        if self.news.is_empty() {
+        if self.changes.is_empty() {
             cx.plan_gossip();
         }
 
-        let entry = self.news.entry(key).or_insert(ChangedEntry {
+        let entry = self.changes.entry(key).or_insert(ChangedEntry {
             since: cx.now.time,
             was_repaired: false,
         });
@@ -82,7 +82,7 @@ impl Gossip {
             return;
         }
 
-        let pull = (now + FAR_PULL_WAIT, missing);
+        let pull = (now + FAR_PULL_DELAY, missing);
         self.far_pulls.entry(peer.clone()).or_insert(pull);
     }
 
@@ -96,7 +96,7 @@ impl Gossip {
     }
 
     fn send_digest(&mut self, cx: &mut Context, store: &Store) {
-        if self.news.is_empty() {
+        if self.changes.is_empty() {
             return;
         }
 
@@ -117,11 +117,11 @@ impl Gossip {
     }
 
     fn choose_peers(&self, cx: &mut Context) -> Vec<NodeId> {
-        let own_zone = cx.members.part_of(&cx.members.my_zone().clone());
+        let own_zone = cx.members.zone_range(&cx.members.my_zone().clone());
         let opposite = opposite_member(cx, own_zone.clone());
         let crosses_zones = own_zone.is_empty() || cx.io.rng.u8(..100) < CROSS_ZONE_PERCENT;
 
-        let has_repairs = self.news.values().any(|entry| entry.was_repaired);
+        let has_repairs = self.changes.values().any(|entry| entry.was_repaired);
         let mut count = cx.config.gossip_fanout;
         if opposite.is_some() && !crosses_zones && !has_repairs {
             count = count.saturating_sub(OPPOSITE_COUNTS_AS);
@@ -135,7 +135,7 @@ impl Gossip {
         let chosen = BTreeSet::from_iter(opposite);
         let rng = &mut cx.io.rng;
         let members = &mut cx.members;
-        let mut peers = members.some_alive_within(rng, candidates, count, &chosen);
+        let mut peers = members.pick_alive_within(rng, candidates, count, &chosen);
         peers.extend(chosen);
         peers
     }
@@ -144,9 +144,9 @@ impl Gossip {
     fn take_digest(&mut self, store: &Store, now: Now) -> DotList {
         // Oldest first, so that busy sources cannot starve the others.
         let mut ready: Vec<_> = self
-            .news
+            .changes
             .iter()
-            .filter(|(_, entry)| now.time.since(entry.since) >= NEWS_AGE)
+            .filter(|(_, entry)| now.time.since(entry.since) >= GOSSIP_DELAY)
             .map(|(key, entry)| (entry.since, key))
             .collect();
         ready.cold_sort();
@@ -173,7 +173,7 @@ impl Gossip {
         }
 
         for key in sent_keys {
-            self.news.remove(&key);
+            self.changes.remove(&key);
         }
 
         list
@@ -187,7 +187,7 @@ fn opposite_member(cx: &mut Context, zone: Range<usize>) -> Option<NodeId> {
         return None;
     }
 
-    let my_place = cx.members.me().place;
+    let my_place = cx.members.me().ring_position;
     let others = &cx.members.ring()[zone];
     let next = others.partition_point(|other| other.hash < my_place);
     let index = (next + others.len() / 2) % others.len();
@@ -198,8 +198,8 @@ fn opposite_member(cx: &mut Context, zone: Range<usize>) -> Option<NodeId> {
 
 impl Protocol {
     pub(in crate::proto) fn gossip(&mut self) {
-        self.cx.io.gossiped = self.cx.now.time;
-        if self.swim.leave.has_begun() {
+        self.cx.io.last_gossip = self.cx.now.time;
+        if self.swim.leave.has_started() {
             return;
         }
 
@@ -211,13 +211,13 @@ impl Protocol {
         }
 
         self.gossip.send_digest(&mut self.cx, &self.store);
-        if !self.gossip.news.is_empty() || !self.gossip.far_pulls.is_empty() {
+        if !self.gossip.changes.is_empty() || !self.gossip.far_pulls.is_empty() {
             self.cx.plan_gossip();
         }
     }
 
     /// Pulls the records that a peer's digest shows to be missing.
-    pub(in crate::proto) fn on_news(&mut self, from: &NodeId, list: &DotList) {
+    pub(in crate::proto) fn on_gossip_digest(&mut self, from: &NodeId, list: &DotList) {
         let (missing, count) = self.missing_dots(from, list);
         if count > 0 && self.cx.members.is_far(from) {
             self.gossip.defer_pull(from, missing, self.cx.now.time);
@@ -233,10 +233,10 @@ impl Protocol {
         let mut count = 0_u64;
 
         for dots in &list.dots {
-            let Some(state_type) = self.store.kept_type(&dots.state_type) else {
+            let Some(state_type) = self.store.replicated_type(&dots.state_type) else {
                 continue;
             };
-            if !self.cx.signs_alike(&state_type, from) {
+            if !self.cx.agrees_on_signing(&state_type, from) {
                 continue;
             }
 
@@ -257,8 +257,8 @@ impl Protocol {
                 continue;
             }
 
-            let in_transit = &self.spreader.in_transit;
-            if in_transit.may_bring(&self.cx, &state_type, from) {
+            let in_transit = &self.disseminator.in_transit;
+            if in_transit.may_explain_difference(&self.cx, &state_type, from) {
                 continue;
             }
 
@@ -296,15 +296,15 @@ impl Protocol {
         let mut count = 0_u64;
 
         for dots in &list.dots {
-            let Some(state_type) = self.store.kept_type(&dots.state_type) else {
+            let Some(state_type) = self.store.replicated_type(&dots.state_type) else {
                 continue;
             };
             if self.sync_state.is_purging(&state_type) {
                 continue;
             }
 
-            let in_transit = &self.spreader.in_transit;
-            if in_transit.may_bring(&self.cx, &state_type, from) {
+            let in_transit = &self.disseminator.in_transit;
+            if in_transit.may_explain_difference(&self.cx, &state_type, from) {
                 continue;
             }
 
@@ -313,7 +313,7 @@ impl Protocol {
             };
 
             count = count.saturating_add(requested.count());
-            if count > limits::PULL_MAX || packet.len() > REPLY_LEN {
+            if count > limits::PULL_MAX || packet.len() > REPLY_LEN_MAX {
                 is_incomplete = true;
                 break;
             }
@@ -323,7 +323,7 @@ impl Protocol {
                 &dots.source,
                 dots.epoch,
                 &requested,
-                REPLY_LEN,
+                REPLY_LEN_MAX,
                 self.cx.now,
             );
             is_incomplete |= has_absent_dots;

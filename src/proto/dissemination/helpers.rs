@@ -10,12 +10,12 @@ use std::time::Duration;
 use super::{Batch, Handoff, Route};
 use crate::NodeId;
 use crate::proto::{Context, Members, Now, Time};
-use crate::util::cold::ColdSort as _;
+use crate::util::compact_sort::ColdSort as _;
 use crate::wire::Span;
 
 /// The time for which a peer counts as needing help. The peer repeats its request whenever it
 /// probes a path, at least every 40 s.
-const NEEDS_HELP_FOR: Duration = Duration::from_secs(60);
+const HELP_REQUEST_TTL: Duration = Duration::from_secs(60);
 
 /// The peers' reports that they cannot reach some members of their own zone. Each is stored with
 /// its member.
@@ -26,10 +26,10 @@ pub(in crate::proto) struct HelpRequests {
 }
 
 impl HelpRequests {
-    pub(in crate::proto) fn note(&mut self, cx: &mut Context, from: &NodeId) {
-        self.until = cx.now.time + NEEDS_HELP_FOR;
-        cx.members.note(from, |member| {
-            member.notes_mut().needs_help_until = self.until;
+    pub(in crate::proto) fn on_request(&mut self, cx: &mut Context, from: &NodeId) {
+        self.until = cx.now.time + HELP_REQUEST_TTL;
+        cx.members.update_local(from, |member| {
+            member.details_mut().needs_help_until = self.until;
         });
     }
 
@@ -44,7 +44,7 @@ impl HelpRequests {
 
         cx.members
             .get(id)
-            .is_some_and(|member| cx.now.time < member.notes().needs_help_until)
+            .is_some_and(|member| cx.now.time < member.details().needs_help_until)
     }
 
     /// Whether a range comes from a relay that cannot reach it, so that an earlier hand-off of it

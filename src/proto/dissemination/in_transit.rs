@@ -7,34 +7,39 @@
 
 use std::time::Duration;
 
-use super::{Spreader, follow_up};
+use super::{Disseminator, follow_up};
 use crate::proto::{Context, Member, Time, store::SendLane};
 use crate::wire::{Packet, Span, kind, limits};
 use crate::{NodeId, StateType, util::small_map::SmallMap};
 
 /// The interval between notices for one range.
-const EVERY: Duration = Duration::from_secs(1);
+const NOTICE_INTERVAL: Duration = Duration::from_secs(1);
 /// The time for which a notice is valid. It is long enough to bridge a lost notice.
-const HOLDS: Duration = EVERY.saturating_mul(3);
+const NOTICE_TTL: Duration = NOTICE_INTERVAL.saturating_mul(3);
 /// The maximum number of ranges with a notice. It also bounds the notices per second in the whole
 /// cluster.
 const SPANS_MAX: usize = 16;
-/// The time for which a series of notices is honoured. They are then ignored for `REST`, so neither
-/// a malicious peer nor a lasting overload ends repairs.
-const OBEYED: Duration = Duration::from_secs(120);
-const REST: Duration = Duration::from_secs(30);
+/// The time for which a series of notices is honoured. They are then ignored for
+/// `COOLDOWN_INTERVAL`, so neither a malicious peer nor a lasting overload ends repairs.
+const SERIES_TTL: Duration = Duration::from_secs(120);
+const COOLDOWN_INTERVAL: Duration = Duration::from_secs(30);
 
 #[derive(Clone, Debug, Default)]
 pub(in crate::proto) struct InTransit {
     /// The time of the latest notice for each range, and for each zone that sends to it.
     spans: SmallMap<(Span, Option<String>), Time>,
-    /// The first and the latest notice of a series without a gap of `REST`.
+    /// The first and the latest notice of a series without a gap of `COOLDOWN_INTERVAL`.
     series: Option<(Time, Time)>,
 }
 
 impl InTransit {
     /// Stores a notice, and returns whether it was accepted.
-    pub(in crate::proto) fn note(&mut self, cx: &Context, span: Span, sender: &NodeId) -> bool {
+    pub(in crate::proto) fn add_notice(
+        &mut self,
+        cx: &Context,
+        span: Span,
+        sender: &NodeId,
+    ) -> bool {
         let now = cx.now.time;
         let Some(sender) = cx.members.get(sender) else {
             return false;
@@ -42,7 +47,7 @@ impl InTransit {
 
         let link = (span, sender.body.zone.clone());
         self.spans
-            .retain(|other, noticed_at| *other != link && now.since(*noticed_at) < HOLDS);
+            .retain(|other, noticed_at| *other != link && now.since(*noticed_at) < NOTICE_TTL);
 
         let zone = link.0.zone.as_ref();
         let is_valid = zone.is_none_or(|zone| zone.len() <= limits::ZONE_LEN_MAX);
@@ -58,8 +63,8 @@ impl InTransit {
     /// Adds a notice to the current series, or starts another if that one is over.
     fn extend_series(&mut self, now: Time) {
         if let Some((first, last)) = &mut self.series {
-            let is_continuous = now.since(*last) < REST;
-            if is_continuous && now.since(*first) < OBEYED + REST {
+            let is_continuous = now.since(*last) < COOLDOWN_INTERVAL;
+            if is_continuous && now.since(*first) < SERIES_TTL + COOLDOWN_INTERVAL {
                 *last = now;
                 return;
             }
@@ -70,8 +75,13 @@ impl InTransit {
 
     /// Whether a peer and this node may differ in a type only by a backlog. Urgent records never
     /// wait in one.
-    pub(super) fn may_bring(&self, cx: &Context, state_type: &StateType, peer: &NodeId) -> bool {
-        self.separates(cx, peer) && SendLane::of(state_type, false) != SendLane::Urgent
+    pub(super) fn may_explain_difference(
+        &self,
+        cx: &Context,
+        state_type: &StateType,
+        peer: &NodeId,
+    ) -> bool {
+        self.separates(cx, peer) && SendLane::for_write(state_type, false) != SendLane::Urgent
     }
 
     /// Whether the notices began so recently that a far peer may have opened its exchange without
@@ -80,7 +90,7 @@ impl InTransit {
         let now = cx.now.time;
         let is_new = self
             .series
-            .is_some_and(|(first, _)| now.since(first) < HOLDS);
+            .is_some_and(|(first, _)| now.since(first) < NOTICE_TTL);
         if !is_new || !cx.members.is_far(peer) {
             return false;
         }
@@ -88,7 +98,7 @@ impl InTransit {
         let me = cx.members.me();
         cx.members
             .get(peer)
-            .is_some_and(|peer| self.leads(me, peer, now))
+            .is_some_and(|peer| self.has_backlog_between(me, peer, now))
     }
 
     /// Whether records are in flight to only one of this node and a peer.
@@ -98,34 +108,34 @@ impl InTransit {
 
         let is_honoured = self
             .series
-            .is_some_and(|(first, _)| now.since(first) < OBEYED);
+            .is_some_and(|(first, _)| now.since(first) < SERIES_TTL);
         if !is_honoured {
             return false;
         }
 
-        cx.members
-            .get(peer)
-            .is_some_and(|peer| self.leads(me, peer, now) || self.leads(peer, me, now))
+        cx.members.get(peer).is_some_and(|peer| {
+            self.has_backlog_between(me, peer, now) || self.has_backlog_between(peer, me, now)
+        })
     }
 
     /// Whether a backlog is in flight from the zone of one member to another member.
-    fn leads(&self, from: &Member, to: &Member, now: Time) -> bool {
+    fn has_backlog_between(&self, from: &Member, to: &Member, now: Time) -> bool {
         self.spans
             .iter()
-            .filter(|(_, noticed_at)| now.since(**noticed_at) < HOLDS)
+            .filter(|(_, noticed_at)| now.since(**noticed_at) < NOTICE_TTL)
             .any(|((span, zone), _)| {
                 to.is_within(span) && !from.is_within(span) && from.body.zone == *zone
             })
     }
 }
 
-impl Spreader {
+impl Disseminator {
     /// Spreads a notice for a range, unless a neighbour has just done so, or the backlog may be one
     /// slow relay's.
     pub(super) fn announce_transit(&mut self, cx: &mut Context, span: &Span) {
         let link = (span.clone(), cx.members.my_zone().clone());
         let last_notice = self.in_transit.spans.get(&link);
-        if last_notice.is_some_and(|noticed_at| cx.now.time.since(*noticed_at) < EVERY) {
+        if last_notice.is_some_and(|noticed_at| cx.now.time.since(*noticed_at) < NOTICE_INTERVAL) {
             return;
         }
 
@@ -133,9 +143,11 @@ impl Spreader {
             return;
         }
 
-        let was_accepted = self.in_transit.note(cx, span.clone(), cx.members.my_id());
+        let was_accepted = self
+            .in_transit
+            .add_notice(cx, span.clone(), cx.members.my_id());
         if was_accepted {
-            self.queue(Packet::of(kind::IN_TRANSIT, span), false);
+            self.queue(Packet::with_part(kind::IN_TRANSIT, span), false);
         }
     }
 

@@ -9,7 +9,7 @@
 //!   from its zone.
 //! - `in_transit`: notices that keep repairs from repeating a backlog.
 //! - `retries`: handling a hand-off's ack, or its timeout.
-//! - `relays`: splitting the ring and choosing a relay for each range.
+//! - `relay_selection`: splitting the ring and choosing a relay for each range.
 //! - `helpers`: ranges that only another member can reach.
 //! - `gossip`: digests that repair what the relays lose.
 //! - `confirm`: confirmed writes. `forwarded_polls`: their polls of members that the writer cannot
@@ -22,10 +22,10 @@ mod forwarded_polls;
 pub(super) mod gossip;
 mod helpers;
 mod in_transit;
-mod kept_polls;
 mod loss_detection;
+mod pending_polls;
+mod relay_selection;
 mod relaying;
-mod relays;
 mod retries;
 mod second_copies;
 mod streams;
@@ -41,7 +41,7 @@ use self::{
 use self::{
     in_transit::InTransit,
     second_copies::SecondCopies,
-    streams::{LONG, RelayStreams},
+    streams::{LONG_LEN, RelayStreams},
 };
 use crate::NodeId;
 use crate::proto::{Context, Io, Members, Protocol, Time, Timer, membership::Swim};
@@ -53,16 +53,16 @@ const BATCH_LEN: usize = 900;
 /// queued behind it.
 const BULK_LEN: usize = 32 * 1024;
 /// A longer payload fits no datagram, even at the usual MTU of 1,500 bytes.
-const STREAMED_FROM: usize = 1_350;
+const DATAGRAM_PAYLOAD_MAX: usize = 1_350;
 /// The bytes that a writer sends ahead of a far relay's acks: the window of a QUIC stream.
-const FAR_AHEAD: usize = 1 << 20;
+const FAR_WINDOW_LEN: usize = 1 << 20;
 /// The maximum number of hand-offs that `datagram_bytes` scans. Even the shortest ones then add up
 /// to a long backlog in each of three zones.
-const CROWD_MAX: usize = 512;
+const SCANNED_HANDOFFS_MAX: usize = 512;
 /// Once a batch has arrived with this number of ranges, upstream relays are timing out on acks that
 /// are merely late. Each of their retries starts another tree, so retrying those in turn would grow
 /// exponentially with the depth.
-const SPANS_RETRIED: usize = 3;
+const RETRIED_SPANS_MAX: usize = 3;
 
 #[derive(Clone, Debug)]
 struct Batch {
@@ -76,7 +76,7 @@ struct Batch {
     may_wait: bool,
     /// The number of its ranges that this node has served. Counted only in the overlay, whose trees
     /// are deep.
-    repetitions: usize,
+    spans_served: usize,
 }
 
 impl Batch {
@@ -89,7 +89,7 @@ impl Batch {
     }
 
     fn needs_stream(&self) -> bool {
-        self.payload.len() > STREAMED_FROM
+        self.payload.len() > DATAGRAM_PAYLOAD_MAX
     }
 }
 
@@ -110,10 +110,10 @@ struct Handoff {
     span: Span,
     to: NodeId,
     tried: Vec<NodeId>,
-    sent: Time,
-    wait: Duration,
+    sent_at: Time,
+    timeout: Duration,
     /// The time of its next review.
-    due: Time,
+    review_at: Time,
     /// The position of its end in the relay's stream, if it went there.
     stream_end: Option<u64>,
     /// The batch has waited in a stream for longer than a round trip.
@@ -123,11 +123,11 @@ struct Handoff {
     /// A relay outside the range may serve it.
     may_detour: bool,
     /// The timeout was already extended once because of an overload.
-    excused: bool,
+    was_extended: bool,
 }
 
 #[derive(Clone, Debug, Default)]
-pub(super) struct Spreader {
+pub(super) struct Disseminator {
     batcher: Batcher,
     last_handoff: u64,
     handoffs: BTreeMap<u64, Handoff>,
@@ -139,21 +139,21 @@ pub(super) struct Spreader {
     retries: Retries,
     seen: SeenBatches,
     /// The hand-offs of the message that is being handled, which one ack answers.
-    taken: Vec<u64>,
+    pending_acks: Vec<u64>,
     pub(super) help_requests: HelpRequests,
     polls: ForwardedPolls,
-    pub(super) kept_polls: kept_polls::KeptPolls,
+    pub(super) pending_polls: pending_polls::PendingPolls,
 }
 
-impl Spreader {
+impl Disseminator {
     /// Acknowledges the hand-offs of the message that has just been handled.
     pub(super) fn acknowledge(&mut self, cx: &mut Context, to: &NodeId) {
-        if self.taken.is_empty() {
+        if self.pending_acks.is_empty() {
             return;
         }
 
         let ack = Took {
-            handoffs: std::mem::take(&mut self.taken),
+            handoffs: std::mem::take(&mut self.pending_acks),
         };
         cx.send_part(to, kind::TOOK, &ack);
     }
@@ -173,13 +173,13 @@ impl Spreader {
     }
 
     #[cfg(any(test, feature = "sim", feature = "fuzzing", feature = "metrics"))]
-    pub(super) fn waiting_for(&self) -> usize {
+    pub(super) fn handoff_count(&self) -> usize {
         self.handoffs.len()
     }
 
     /// The unacknowledged hand-offs, and whether updates wait for a batch.
     #[cfg(any(test, feature = "fuzzing"))]
-    pub(super) fn waits(&self) -> (impl DoubleEndedIterator<Item = u64>, bool) {
+    pub(super) fn pending_work(&self) -> (impl DoubleEndedIterator<Item = u64>, bool) {
         (self.handoffs.keys().copied(), self.batcher.has_updates())
     }
 
@@ -189,12 +189,12 @@ impl Spreader {
 
     /// The number of hand-offs that hold up new batches. The backlog of a low-bandwidth link must
     /// not delay the writes for other nodes.
-    fn pending(&self) -> usize {
+    fn blocking_handoffs(&self) -> usize {
         self.handoffs.len() - self.backlogged
     }
 
     fn await_ack(&mut self, io: &mut Io, number: u64, handoff: Handoff) {
-        io.timers.set(Timer::Handoff(number), handoff.due);
+        io.timers.set(Timer::Handoff(number), handoff.review_at);
         self.backlogged += usize::from(handoff.is_backlog);
         self.handoffs.insert(number, handoff);
     }
@@ -206,14 +206,14 @@ impl Spreader {
     }
 
     /// Arranges the repairs around a long batch that has gone to a far relay.
-    fn note_far_bulk(&mut self, cx: &mut Context, relay: &NodeId, span: &Span) {
+    fn on_far_bulk_sent(&mut self, cx: &mut Context, relay: &NodeId, span: &Span) {
         // New batches must not postpone the follow-up of overdue ones.
         let has_pending_follow_up = self.backlogged > 0 && follow_up::keeps_pace(&cx.io, span);
         if span.zone != *cx.members.my_zone() && !has_pending_follow_up {
             follow_up::plan(cx, span);
         }
 
-        if self.streams.backlog(relay) > loss_detection::LARGE {
+        if self.streams.backlog(relay) > loss_detection::LARGE_PAYLOAD_LEN {
             self.announce_transit(cx, span); // a push-pull may be about to send it all again
         }
     }
@@ -223,7 +223,7 @@ impl Spreader {
         self.handoffs
             .values()
             .rev()
-            .take(CROWD_MAX)
+            .take(SCANNED_HANDOFFS_MAX)
             .filter(|handoff| handoff.stream_end.is_none() && matches(handoff))
             .map(|handoff| handoff.batch.payload.len())
             .sum()
@@ -231,8 +231,8 @@ impl Spreader {
 
     /// Whether so many datagrams are in flight to a range that further ones would delay pings
     /// and orders.
-    fn is_crowded(&self, span: &Span) -> bool {
-        self.datagram_bytes(|handoff| handoff.span == *span) >= LONG
+    fn is_congested(&self, span: &Span) -> bool {
+        self.datagram_bytes(|handoff| handoff.span == *span) >= LONG_LEN
     }
 }
 
@@ -240,14 +240,14 @@ impl Protocol {
     fn hand_off(&mut self, batch: &Arc<Batch>, route: Route, may_detour: bool) {
         let Route { to, span, leaf } = route;
 
-        self.spreader.last_handoff += 1;
-        let number = self.spreader.last_handoff;
-        self.spreader.retries.earn();
+        self.disseminator.last_handoff += 1;
+        let number = self.disseminator.last_handoff;
+        self.disseminator.retries.earn();
 
         let timeouts = self.swim.timeouts.before_retry(&self.cx);
         let timeout = timeouts.until_review(&self.cx.members, &to, batch.payload.len());
         let stream_end = send_handoff(
-            &mut self.spreader,
+            &mut self.disseminator,
             &self.swim,
             &mut self.cx,
             number,
@@ -258,11 +258,11 @@ impl Protocol {
 
         let sent_at = self.cx.now.time;
         let mut review_at = sent_at + timeout;
-        if batch.payload.len() >= LONG && self.cx.members.is_far(&to) {
-            self.spreader.note_far_bulk(&mut self.cx, &to, &span);
-            if self.spreader.streams.backlog(&to) < FAR_AHEAD {
+        if batch.payload.len() >= LONG_LEN && self.cx.members.is_far(&to) {
+            self.disseminator.on_far_bulk_sent(&mut self.cx, &to, &span);
+            if self.disseminator.streams.backlog(&to) < FAR_WINDOW_LEN {
                 // A review frees the bulk window for the next batch.
-                review_at = sent_at + batching::BATCH_TIME;
+                review_at = sent_at + batching::BATCH_INTERVAL;
             }
         }
 
@@ -271,23 +271,24 @@ impl Protocol {
             span,
             to,
             tried: Vec::new(),
-            sent: sent_at,
-            wait: timeout,
-            due: review_at,
+            sent_at,
+            timeout,
+            review_at,
             stream_end,
             is_backlog: false,
             leaf,
             may_detour,
-            excused: false,
+            was_extended: false,
         };
-        self.spreader.await_ack(&mut self.cx.io, number, handoff);
+        self.disseminator
+            .await_ack(&mut self.cx.io, number, handoff);
     }
 }
 
 /// Sends a hand-off, and returns the position of the batch's end in the relay's stream, if it went
 /// there.
 fn send_handoff(
-    disseminator: &mut Spreader,
+    disseminator: &mut Disseminator,
     swim: &Swim,
     cx: &mut Context,
     number: u64,
@@ -298,13 +299,17 @@ fn send_handoff(
     let packet = handoff_packet(swim, &cx.members, number, batch, to, span);
     cx.io.counters.handoffs += 1;
 
-    if cx.members.get(to).is_some_and(|member| !member.linked) {
+    if cx
+        .members
+        .get(to)
+        .is_some_and(|member| !member.is_connected)
+    {
         cx.dial(to);
     }
 
     // On a stream, ordinary writes do not delay the datagrams of pings and orders.
     let prefers_stream =
-        batch.may_wait && span.zone != *cx.members.my_zone() && disseminator.is_crowded(span);
+        batch.may_wait && span.zone != *cx.members.my_zone() && disseminator.is_congested(span);
     if !batch.needs_stream() && !prefers_stream {
         cx.send(to, packet);
         return None;
@@ -349,9 +354,9 @@ fn handoff_packet(
         &batch.payload
     };
 
-    let needs_help = swim.indirect.has_paths()
+    let needs_help = swim.indirect_paths.has_paths()
         && is_handing_back(members, to, span)
-        && swim.indirect.has_paths_into_own_zone(members);
+        && swim.indirect_paths.has_paths_into_own_zone(members);
 
     let mut packet = Packet::new();
     if needs_help {

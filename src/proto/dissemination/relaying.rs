@@ -5,7 +5,7 @@ use std::{sync::Arc, time::Duration};
 
 use bytes::Bytes;
 
-use super::{Batch, SPANS_RETRIED, Spreader};
+use super::{Batch, Disseminator, RETRIED_SPANS_MAX};
 use crate::NodeId;
 use crate::proto::inbox::{self, Part};
 use crate::proto::{Context, Now, Protocol, Time, records::path::RecordPath};
@@ -14,7 +14,7 @@ use crate::wire::{Malformed, Span, SpreadHead, codec};
 /// The limit of unacknowledged hand-offs, above which this node refuses to relay.
 const HANDOFFS_MAX: usize = 65_536;
 /// How long a batch is remembered to suppress duplicates.
-const SEEN_FOR: Duration = Duration::from_secs(5);
+const SEEN_TTL: Duration = Duration::from_secs(5);
 /// The maximum number of remembered batches. The oldest are forgotten first.
 const SEEN_MAX: usize = 65_536;
 /// The maximum number of ranges served per batch, which bounds the hand-offs that one batch can
@@ -23,20 +23,20 @@ const SPANS_MAX: usize = 64;
 
 /// A delivered batch: origin, epoch, number, and a payload hash, since a relay could forge the
 /// other three.
-type Seen = (NodeId, u64, u64, u64);
+type BatchKey = (NodeId, u64, u64, u64);
 
 /// The batches delivered, with the ranges served.
 #[derive(Clone, Debug, Default)]
 pub(super) struct SeenBatches {
-    spans: BTreeMap<Seen, Vec<Span>>,
-    order: VecDeque<(Time, Seen)>,
+    spans: BTreeMap<BatchKey, Vec<Span>>,
+    order: VecDeque<(Time, BatchKey)>,
 }
 
 impl SeenBatches {
     /// Forgets batches that are too old to arrive again, or too many.
     pub(super) fn sweep(&mut self, now: Time) {
         while let Some((seen_at, key)) = self.order.front() {
-            let is_expired = now.since(*seen_at) > SEEN_FOR;
+            let is_expired = now.since(*seen_at) > SEEN_TTL;
             if !is_expired && self.order.len() <= SEEN_MAX {
                 break;
             }
@@ -51,12 +51,12 @@ impl SeenBatches {
     }
 
     /// The ranges of a batch that this node has served.
-    fn served_spans(&self, key: &Seen) -> &[Span] {
+    fn served_spans(&self, key: &BatchKey) -> &[Span] {
         self.spans.get(key).map_or(&[], Vec::as_slice)
     }
 }
 
-impl Spreader {
+impl Disseminator {
     /// Remembers a batch of this node's own while parts of it may come back. Any other batch in its
     /// name is forged, and relaying that would get it blamed.
     pub(super) fn remember_own(&mut self, cx: &Context, batch: &Batch) {
@@ -74,7 +74,7 @@ impl Spreader {
         self.remember(key, empty_span, cx.now);
     }
 
-    fn remember(&mut self, key: Seen, span: Span, now: Now) {
+    fn remember(&mut self, key: BatchKey, span: Span, now: Now) {
         let spans = self.seen.spans.entry(key.clone()).or_default();
         if spans.is_empty() {
             self.seen.order.push_back((now.time, key));
@@ -94,7 +94,7 @@ fn is_served(span: &Span, served: &[Span]) -> bool {
 
     // A part of an earlier range may return on a detour, so the first few are served again. Later
     // ones come from retries upstream, and would multiply the copies in an overloaded overlay.
-    served.len() >= SPANS_RETRIED && served.iter().any(|other| covers(other, span))
+    served.len() >= RETRIED_SPANS_MAX && served.iter().any(|other| covers(other, span))
 }
 
 fn covers(outer: &Span, inner: &Span) -> bool {
@@ -124,14 +124,14 @@ impl Protocol {
             return Ok(());
         }
 
-        if self.spreader.handoffs.len() > HANDOFFS_MAX {
+        if self.disseminator.handoffs.len() > HANDOFFS_MAX {
             self.cx.io.counters.handoffs_refused += 1;
             return Ok(()); // without an ack, another relay gets the range
         }
 
         let hash = self.cx.members.hash_of(&payload);
         let key = (head.origin.clone(), head.epoch, head.number, hash);
-        let served = self.spreader.seen.served_spans(&key);
+        let served = self.disseminator.seen.served_spans(&key);
         let is_duplicate = !served.is_empty();
         let spans_served = if self.cx.is_meshed() { 0 } else { served.len() };
         let is_needless = self.is_needless_handoff(from, &head, served);
@@ -143,7 +143,7 @@ impl Protocol {
 
         if is_needless {
             self.cx.io.counters.duplicates += 1;
-            self.spreader.taken.push(head.handoff);
+            self.disseminator.pending_acks.push(head.handoff);
             return Ok(());
         }
 
@@ -160,7 +160,8 @@ impl Protocol {
             }
         }
 
-        self.spreader.remember(key, head.span.clone(), self.cx.now);
+        self.disseminator
+            .remember(key, head.span.clone(), self.cx.now);
         let batch = Arc::new(Batch {
             origin: head.origin,
             epoch: head.epoch,
@@ -169,7 +170,7 @@ impl Protocol {
             urgent: false,
             has_local_writes: false,
             may_wait: false,
-            repetitions: spans_served,
+            spans_served,
         });
 
         // Relay first, so that the next hop need not wait for the merge.
@@ -178,13 +179,13 @@ impl Protocol {
             self.deliver_all(from, parts);
         }
 
-        self.spreader.taken.push(head.handoff);
+        self.disseminator.pending_acks.push(head.handoff);
         Ok(())
     }
 
     /// Whether a hand-off needs only an ack, given the ranges of its batch that were `served`.
     fn is_needless_handoff(&self, from: &NodeId, head: &SpreadHead, served: &[Span]) -> bool {
-        let help_requests = self.spreader.help_requests;
+        let help_requests = self.disseminator.help_requests;
         if !served.is_empty() && help_requests.is_handed_back(&self.cx, from, &head.span) {
             return is_repeated(&head.span, served);
         }
@@ -252,7 +253,7 @@ mod tests {
         let span = |lo, hi| Span { zone: None, lo, hi };
         let served = [span(0, 9), span(20, 29), span(40, 49)];
 
-        assert!(!is_served(&span(2, 5), &served[..SPANS_RETRIED - 1]));
+        assert!(!is_served(&span(2, 5), &served[..RETRIED_SPANS_MAX - 1]));
         assert!(is_served(&span(2, 5), &served));
         assert!(!is_served(&span(5, 10), &served), "it reaches further");
     }

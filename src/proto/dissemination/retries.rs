@@ -4,12 +4,12 @@
 use std::time::Duration;
 
 use super::{
-    Handoff, SPANS_RETRIED, Spreader, follow_up,
-    relays::{avoid_dial, choose_relay, is_alive},
+    Disseminator, Handoff, RETRIED_SPANS_MAX, follow_up,
+    relay_selection::{avoid_dial, choose_relay, is_alive},
     send_handoff,
-    streams::LONG,
+    streams::LONG_LEN,
 };
-use crate::proto::membership::{Swim, detection::closed_port::PortCue, table::members};
+use crate::proto::membership::{Swim, detection::closed_port::PortProbeReason, table::members};
 use crate::proto::{Context, Io, Members, Protocol, Time, Timer, output::CoreDecision};
 use crate::wire::{Span, Took};
 use crate::{NodeId, util::small_map::SmallMap};
@@ -18,15 +18,15 @@ use crate::{NodeId, util::small_map::SmallMap};
 const TRIES_MAX: usize = 5;
 /// The number of timed-out hand-offs that are remembered, so that a late ack still yields a
 /// round-trip sample.
-const LATE_MAX: usize = 1_024;
+const TIMED_OUT_MAX: usize = 1_024;
 /// The maximum number of acks in a message. No message has as many parts.
-const TOOK_MAX: usize = 1_024;
-/// The retry budget earned per hand-off, capped at `REPEATS_SAVED` retries. Higher loss means
+const ACKS_MAX: usize = 1_024;
+/// The retry budget earned per hand-off, capped at `SAVED_RETRIES_MAX` retries. Higher loss means
 /// overload, which retries would worsen; gossip and push-pull deliver the rest.
-const REPEATS_PER_MILLE: u32 = 500;
-const REPEATS_SAVED: u32 = 200;
+const RETRIES_PER_MILLE: u32 = 500;
+const SAVED_RETRIES_MAX: u32 = 200;
 /// An ack that takes longer says nothing about the path.
-const LATE_KEPT: Duration = Duration::from_secs(30);
+const TIMED_OUT_TTL: Duration = Duration::from_secs(30);
 
 /// The budget for retries, and the hand-offs that have timed out.
 #[derive(Clone, Debug)]
@@ -34,14 +34,14 @@ pub(super) struct Retries {
     /// In thousandths of a retry.
     budget: u32,
     /// The send times of timed-out hand-offs, and whether each went on a stream.
-    late: SmallMap<(u64, NodeId), (Time, bool)>,
+    timed_out: SmallMap<(u64, NodeId), (Time, bool)>,
 }
 
 impl Default for Retries {
     fn default() -> Self {
         Self {
-            budget: REPEATS_SAVED * 1_000,
-            late: SmallMap::new(),
+            budget: SAVED_RETRIES_MAX * 1_000,
+            timed_out: SmallMap::new(),
         }
     }
 }
@@ -49,12 +49,12 @@ impl Default for Retries {
 impl Retries {
     /// Adds a hand-off's share to the budget.
     pub(super) fn earn(&mut self) {
-        self.budget = (self.budget + REPEATS_PER_MILLE).min(REPEATS_SAVED * 1_000);
+        self.budget = (self.budget + RETRIES_PER_MILLE).min(SAVED_RETRIES_MAX * 1_000);
     }
 
     pub(super) fn sweep(&mut self, now: Time) {
-        self.late
-            .retain(|_, (sent_at, _)| now.since(*sent_at) < LATE_KEPT);
+        self.timed_out
+            .retain(|_, (sent_at, _)| now.since(*sent_at) < TIMED_OUT_TTL);
     }
 
     /// Deducts a retry from the budget, and returns whether there was one.
@@ -67,13 +67,13 @@ impl Retries {
         true
     }
 
-    pub(super) fn note_timeout(&mut self, number: u64, handoff: &Handoff) {
+    pub(super) fn track_timeout(&mut self, number: u64, handoff: &Handoff) {
         let key = (number, handoff.to.clone());
         let is_streamed = handoff.stream_end.is_some();
-        self.late.insert(key, (handoff.sent, is_streamed));
+        self.timed_out.insert(key, (handoff.sent_at, is_streamed));
 
-        if self.late.len() > LATE_MAX {
-            self.late.pop_first(); // the oldest has the lowest number
+        if self.timed_out.len() > TIMED_OUT_MAX {
+            self.timed_out.pop_first(); // the oldest has the lowest number
         }
     }
 
@@ -87,7 +87,7 @@ impl Retries {
         ping_timeout: Duration,
         now: Time,
     ) -> Option<Duration> {
-        let (sent_at, is_streamed) = self.late.remove(&(number, from.clone()))?;
+        let (sent_at, is_streamed) = self.timed_out.remove(&(number, from.clone()))?;
 
         // A stream delivers even after an outage, whose length says nothing about the path (Karn's
         // rule).
@@ -97,10 +97,12 @@ impl Retries {
     }
 }
 
-impl Spreader {
+impl Disseminator {
     /// Drops the entries of a member that was removed from the table.
     pub(in crate::proto) fn forget(&mut self, member: &NodeId) {
-        self.retries.late.retain(|(_, relay), _| relay != member);
+        self.retries
+            .timed_out
+            .retain(|(_, relay), _| relay != member);
         self.streams.forget(member);
     }
 
@@ -108,7 +110,7 @@ impl Spreader {
     /// an outage.
     pub(in crate::proto) fn backlog_since(&self, peer: &NodeId) -> Option<Time> {
         self.retries
-            .late
+            .timed_out
             .iter()
             .filter(|((_, relay), (_, is_streamed))| *is_streamed && relay == peer)
             .map(|(_, (sent_at, _))| *sent_at)
@@ -117,7 +119,7 @@ impl Spreader {
 
     /// Times out the hand-offs to a disconnected peer immediately, or a restarted relay would delay
     /// its range.
-    pub(in crate::proto) fn hurry_handoffs_to(&mut self, cx: &mut Context, peer: &NodeId) {
+    pub(in crate::proto) fn expire_handoffs_to(&mut self, cx: &mut Context, peer: &NodeId) {
         self.streams.clear(peer);
 
         for (number, handoff) in &self.handoffs {
@@ -136,10 +138,10 @@ impl Spreader {
 
         io.timers.clear(&Timer::Handoff(number));
         if handoff.to == *from {
-            self.streams.note_ack(handoff, io.entered);
+            self.streams.on_ack(handoff, io.last_input);
         }
-        if handoff.batch.payload.len() >= LONG {
-            follow_up::note_ack(io, handoff);
+        if handoff.batch.payload.len() >= LONG_LEN {
+            follow_up::on_ack(io, handoff);
         }
 
         self.streams.release(handoff);
@@ -148,10 +150,10 @@ impl Spreader {
 
     /// Records that a hand-off has timed out. Fails with the reason if it gets no retry.
     fn time_out(&mut self, number: u64, handoff: &mut Handoff) -> Result<(), &'static str> {
-        self.retries.note_timeout(number, handoff);
+        self.retries.track_timeout(number, handoff);
         handoff.tried.push(handoff.to.clone());
 
-        if handoff.tried.len() >= TRIES_MAX || handoff.batch.repetitions >= SPANS_RETRIED {
+        if handoff.tried.len() >= TRIES_MAX || handoff.batch.spans_served >= RETRIED_SPANS_MAX {
             return Err("it has had all its attempts");
         }
 
@@ -181,8 +183,8 @@ impl Handoff {
 }
 
 impl Protocol {
-    pub(in crate::proto) fn on_took(&mut self, from: &NodeId, ack: &Took) {
-        if ack.handoffs.len() > TOOK_MAX {
+    pub(in crate::proto) fn on_handoff_acks(&mut self, from: &NodeId, ack: &Took) {
+        if ack.handoffs.len() > ACKS_MAX {
             self.cx.io.counters.malformed += 1;
             return;
         }
@@ -199,27 +201,27 @@ impl Protocol {
         let now = self.cx.now.time;
         let ping_timeout = self.cx.config.ping_timeout;
 
-        let retries = &mut self.spreader.retries;
+        let retries = &mut self.disseminator.retries;
         let late_sample = retries.on_late_ack(from, number, ping_timeout, now);
         if let Some(elapsed) = late_sample {
-            self.swim.timeouts.note_ack(&mut self.cx, from, elapsed);
+            self.swim.timeouts.on_ack(&mut self.cx, from, elapsed);
         }
 
         let io = &mut self.cx.io;
-        let Some(handoff) = self.spreader.end_handoff(io, from, number) else {
+        let Some(handoff) = self.disseminator.end_handoff(io, from, number) else {
             return;
         };
 
         // A hand-off that has timed out before yields only a late sample.
         if handoff.tried.is_empty() && !handoff.is_backlog {
-            let elapsed = now.since(handoff.sent);
-            self.swim.timeouts.note_ack(&mut self.cx, from, elapsed);
+            let elapsed = now.since(handoff.sent_at);
+            self.swim.timeouts.on_ack(&mut self.cx, from, elapsed);
         }
     }
 
     /// Continues a flush or a leave after a hand-off has ended or timed out.
     pub(super) fn resume_spreading(&mut self) {
-        if self.store.has_unspread() || self.spreader.batcher.has_updates() {
+        if self.store.has_unsent() || self.disseminator.batcher.has_updates() {
             self.plan_flush();
         }
 
@@ -230,20 +232,20 @@ impl Protocol {
     pub(super) fn redelegate(&mut self, number: u64, mut handoff: Handoff) {
         let silent_relay = handoff.to.clone();
         self.cx.io.counters.handoffs_lost += 1;
-        self.check_port(&silent_relay, PortCue::MissedHandoff);
+        self.check_port(&silent_relay, PortProbeReason::MissedHandoff);
 
-        match self.spreader.time_out(number, &mut handoff) {
-            Ok(()) if self.cx.members.is_linked(&silent_relay) => {
+        match self.disseminator.time_out(number, &mut handoff) {
+            Ok(()) if self.cx.members.is_connected(&silent_relay) => {
                 self.retry(number, handoff, "the ack is overdue");
             }
             Ok(()) => self.retry(number, handoff, "the relay is not connected"),
             Err(reason) => {
                 self.cx.io.counters.handoffs_given_up += 1;
-                self.cx.io.explain(CoreDecision::HandoffGivenUp {
+                self.cx.io.report_decision(CoreDecision::HandoffGivenUp {
                     relay: silent_relay.clone(),
-                    why: reason,
+                    reason,
                 });
-                self.spreader.streams.release(&handoff);
+                self.disseminator.streams.release(&handoff);
             }
         }
 
@@ -259,27 +261,27 @@ impl Protocol {
         };
 
         if !self.cx.members.is_live(&next) {
-            self.spreader.streams.release(&handoff);
+            self.disseminator.streams.release(&handoff);
             let reason = "the relay is gone, and its range has no other member";
-            self.cx.io.explain(CoreDecision::HandoffGivenUp {
+            self.cx.io.report_decision(CoreDecision::HandoffGivenUp {
                 relay: handoff.to,
-                why: reason,
+                reason,
             });
             return;
         }
 
-        if is_copy_useful(&mut self.spreader, &self.cx, &handoff, &next) {
-            self.spreader.streams.release(&handoff);
+        if is_copy_useful(&mut self.disseminator, &self.cx, &handoff, &next) {
+            self.disseminator.streams.release(&handoff);
             let relay = std::mem::replace(&mut handoff.to, next.clone());
             let decision = CoreDecision::HandoffRepeated {
                 relay,
                 next,
-                why: reason,
+                reason,
             };
-            self.cx.io.explain(decision);
+            self.cx.io.report_decision(decision);
 
             handoff.stream_end = send_handoff(
-                &mut self.spreader,
+                &mut self.disseminator,
                 &self.swim,
                 &mut self.cx,
                 number,
@@ -293,10 +295,11 @@ impl Protocol {
 
         let timeouts = self.swim.timeouts.before_retry(&self.cx);
         let len = handoff.batch.payload.len();
-        handoff.wait = timeouts.until_review(&self.cx.members, &handoff.to, len);
-        handoff.sent = self.cx.now.time;
-        handoff.due = handoff.sent + handoff.wait;
-        self.spreader.await_ack(&mut self.cx.io, number, handoff);
+        handoff.timeout = timeouts.until_review(&self.cx.members, &handoff.to, len);
+        handoff.sent_at = self.cx.now.time;
+        handoff.review_at = handoff.sent_at + handoff.timeout;
+        self.disseminator
+            .await_ack(&mut self.cx.io, number, handoff);
     }
 
     /// Probes a silent relay ahead of schedule, which finds a path that a NAT has dropped or that
@@ -317,23 +320,23 @@ impl Protocol {
 /// would queue behind it. If a far relay's neighbours are silent too, their link is cut, and would
 /// carry every copy when it returns.
 fn is_copy_useful(
-    disseminator: &mut Spreader,
+    disseminator: &mut Disseminator,
     cx: &Context,
     handoff: &Handoff,
     next: &NodeId,
 ) -> bool {
-    let Some(stream) = disseminator.streams.holding(handoff) else {
+    let Some(stream) = disseminator.streams.containing(handoff) else {
         return true;
     };
     let Some(member) = cx.members.get(next) else {
         return false;
     };
 
-    let is_long = stream.backlog() >= LONG;
+    let is_long = stream.backlog() >= LONG_LEN;
     if handoff.tried.contains(next) {
         // The relay may have refused the batch.
-        let was_heard_since = member.heard > Some(handoff.sent);
-        return !member.linked || (!is_long && was_heard_since);
+        let was_heard_since = member.last_heard > Some(handoff.sent_at);
+        return !member.is_connected || (!is_long && was_heard_since);
     }
 
     let is_responsive = member.is_heard_within(cx.config.ping_interval, cx.now.time);
@@ -351,7 +354,10 @@ fn next_relay(swim: &Swim, cx: &mut Context, handoff: &Handoff) -> NodeId {
         .or_else(|| handoff.tried_longest_ago(&cx.members))
         .unwrap_or_else(|| handoff.to.clone());
 
-    let helpers_into = |span: &Span| swim.indirect.helpers_into(cx, members::within(&ring, span));
+    let helpers_into = |span: &Span| {
+        swim.indirect_paths
+            .helpers_into(cx, members::within(&ring, span))
+    };
     if let Some(helper) = handoff.next_helper(&cx.members, &next, helpers_into) {
         next = helper;
     }

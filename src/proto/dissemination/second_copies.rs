@@ -3,22 +3,23 @@
 
 use std::{sync::Arc, time::Duration};
 
-use super::{Batch, Route, Spreader};
+use super::{Batch, Disseminator, Route};
 use crate::NodeId;
 use crate::proto::Time;
 
 /// A writer is lightly loaded while the average interval between its small batches is no shorter.
 /// The copies stay below 1.2 Mbit/s.
-const APART: Duration = Duration::from_millis(10);
+const LIGHT_LOAD_INTERVAL: Duration = Duration::from_millis(10);
 /// The number of batches that may come in a burst.
-const BURST: u32 = 20;
+const BURST_MAX: u32 = 20;
 /// The unacknowledged bytes from which a relay gets no copy. Losses can shrink a congestion window
 /// to little more.
 const IN_FLIGHT_MAX: usize = 4 * 1024;
 
 #[derive(Clone, Debug, Default)]
 pub(super) struct SecondCopies {
-    /// Each batch advances this time by `APART`, so it runs ahead of the clock under a heavy load.
+    /// Each batch advances this time by `LIGHT_LOAD_INTERVAL`, so it runs ahead of the clock under
+    /// a heavy load.
     busy_until: Time,
     /// Copies for a zone's only relay. They wait for the next flush, or they would share a packet
     /// with the first.
@@ -32,14 +33,14 @@ impl SecondCopies {
             return false;
         }
 
-        let limit = now + APART * BURST;
-        self.busy_until = (self.busy_until.max(now) + APART).min(limit);
+        let limit = now + LIGHT_LOAD_INTERVAL * BURST_MAX;
+        self.busy_until = (self.busy_until.max(now) + LIGHT_LOAD_INTERVAL).min(limit);
         self.busy_until < limit
     }
 }
 
-impl Spreader {
-    pub(super) fn has_room_for_copy(&self, relay: &NodeId) -> bool {
+impl Disseminator {
+    pub(super) fn has_capacity_for_copy(&self, relay: &NodeId) -> bool {
         self.datagram_bytes(|handoff| handoff.to == *relay) < IN_FLIGHT_MAX
     }
 }

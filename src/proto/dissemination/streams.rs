@@ -10,7 +10,7 @@ use crate::util::small_map::SmallMap;
 use crate::wire::Span;
 
 /// The length from which a batch or a backlog is *long*: it takes half a second at 256 kbit/s.
-pub(super) const LONG: usize = 16 * 1024;
+pub(super) const LONG_LEN: usize = 16 * 1024;
 
 #[derive(Clone, Debug, Default)]
 pub(super) struct RelayStreams(SmallMap<NodeId, RelayStream>);
@@ -20,19 +20,19 @@ pub(super) struct RelayStreams(SmallMap<NodeId, RelayStream>);
 pub(super) struct RelayStream {
     sent: u64,
     /// No hand-off up to this position is pending any more.
-    passed: u64,
+    cleared: u64,
     /// The number of hand-offs that refer to this stream. Without any, it has no backlog.
-    awaited: usize,
+    pending_handoffs: usize,
     /// When the relay last acknowledged a hand-off, or the backlog began.
-    pub(super) moved: Time,
+    pub(super) progressed_at: Time,
     /// When the relay was last pinged because of the backlog.
-    pinged: Time,
+    pinged_at: Time,
 }
 
 impl RelayStream {
     pub(super) fn backlog(&self) -> usize {
-        debug_assert!(self.passed <= self.sent);
-        usize::try_from(self.sent - self.passed).unwrap_or(usize::MAX)
+        debug_assert!(self.cleared <= self.sent);
+        usize::try_from(self.sent - self.cleared).unwrap_or(usize::MAX)
     }
 }
 
@@ -41,32 +41,37 @@ impl RelayStreams {
     pub(super) fn push(&mut self, relay: &NodeId, len: usize, now: Time) -> u64 {
         let stream = self.0.entry(relay.clone()).or_default();
         if stream.backlog() == 0 {
-            stream.moved = now;
+            stream.progressed_at = now;
         }
 
-        stream.awaited += 1;
+        stream.pending_handoffs += 1;
         stream.sent += len as u64;
         stream.sent
     }
 
     /// The stream in which a hand-off still waits, as far as this node knows.
-    pub(super) fn holding(&mut self, handoff: &Handoff) -> Option<&mut RelayStream> {
+    pub(super) fn containing(&mut self, handoff: &Handoff) -> Option<&mut RelayStream> {
         let end = handoff.stream_end?;
         self.0
             .get_mut(&handoff.to)
-            .filter(|stream| stream.passed < end && end <= stream.sent)
+            .filter(|stream| stream.cleared < end && end <= stream.sent)
     }
 
     /// Records a ping to a hand-off's relay, unless there was a ping or an ack within `interval`.
     /// Returns whether the ping is to be sent.
-    pub(super) fn take_ping(&mut self, handoff: &Handoff, interval: Duration, now: Time) -> bool {
-        let Some(stream) = self.holding(handoff) else {
+    pub(super) fn mark_ping_if_due(
+        &mut self,
+        handoff: &Handoff,
+        interval: Duration,
+        now: Time,
+    ) -> bool {
+        let Some(stream) = self.containing(handoff) else {
             return false;
         };
 
-        let is_due = now.since(stream.pinged.max(stream.moved)) >= interval;
+        let is_due = now.since(stream.pinged_at.max(stream.progressed_at)) >= interval;
         if is_due {
-            stream.pinged = now;
+            stream.pinged_at = now;
         }
 
         is_due
@@ -74,10 +79,10 @@ impl RelayStreams {
 
     /// Handles the relay's ack of a hand-off, which shows that all earlier ones have left the
     /// stream too.
-    pub(super) fn note_ack(&mut self, handoff: &Handoff, now: Time) {
-        if let Some((stream, end)) = self.holding(handoff).zip(handoff.stream_end) {
-            stream.passed = end;
-            stream.moved = now;
+    pub(super) fn on_ack(&mut self, handoff: &Handoff, now: Time) {
+        if let Some((stream, end)) = self.containing(handoff).zip(handoff.stream_end) {
+            stream.cleared = end;
+            stream.progressed_at = now;
         }
     }
 
@@ -91,16 +96,16 @@ impl RelayStreams {
         };
 
         // The relay may have been forgotten meanwhile.
-        stream.awaited = stream.awaited.saturating_sub(1);
-        if stream.awaited == 0 {
-            stream.passed = stream.sent;
+        stream.pending_handoffs = stream.pending_handoffs.saturating_sub(1);
+        if stream.pending_handoffs == 0 {
+            stream.cleared = stream.sent;
         }
     }
 
     /// Empties the stream of a connection that has ended.
     pub(super) fn clear(&mut self, relay: &NodeId) {
         if let Some(stream) = self.0.get_mut(relay) {
-            stream.passed = stream.sent;
+            stream.cleared = stream.sent;
         }
     }
 
@@ -113,7 +118,7 @@ impl RelayStreams {
     }
 
     pub(super) fn is_long(&self, relay: &NodeId) -> bool {
-        self.backlog(relay) >= LONG
+        self.backlog(relay) >= LONG_LEN
     }
 
     /// The relay of a range with the shortest `delay`.
@@ -135,7 +140,7 @@ impl RelayStreams {
         let rtt = members
             .get(relay)
             .and_then(Member::rtt)
-            .map_or(Duration::ZERO, |rtt| rtt.smooth);
+            .map_or(Duration::ZERO, |rtt| rtt.smoothed);
 
         rtt + Duration::from_micros(self.backlog(relay) as u64) // at 8 Mbit/s
     }

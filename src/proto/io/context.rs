@@ -54,12 +54,12 @@ impl Context {
     }
 
     pub(in crate::proto) fn send_part(&mut self, to: &NodeId, kind: u8, body: &impl Serialize) {
-        self.send(to, Packet::of(kind, body));
+        self.send(to, Packet::with_part(kind, body));
     }
 
     /// Sends a small part in one packet with the others that this input has for the same peer.
     pub(in crate::proto) fn send_bundled(&mut self, to: &NodeId, kind: u8, body: &impl Serialize) {
-        let packet = Packet::of(kind, body);
+        let packet = Packet::with_part(kind, body);
         let Some(bundle) = self.io.bundles.get_mut(to) else {
             self.io.bundles.insert(to.clone(), packet);
             return;
@@ -97,7 +97,7 @@ impl Context {
     pub(in crate::proto) fn version_with(&self, peer: &NodeId) -> u8 {
         let (oldest, newest) = self.io.versions;
         let version = match self.members.get(peer) {
-            Some(member) if member.linked => member.speaks.clamp(oldest, newest),
+            Some(member) if member.is_connected => member.wire_version.clamp(oldest, newest),
             _ => oldest,
         };
 
@@ -107,12 +107,12 @@ impl Context {
     /// Schedules the next gossip tick. Ticks without work are skipped, so that an idle node sleeps.
     /// The others keep their phase, or all nodes would tick together after an update.
     pub(in crate::proto) fn plan_gossip(&mut self) {
-        if self.io.timers.at(&Timer::Gossip).is_some() {
+        if self.io.timers.deadline(&Timer::Gossip).is_some() {
             return;
         }
 
         let interval = self.config.gossip_interval;
-        let since_tick = self.now.time.since(self.io.gossiped);
+        let since_tick = self.now.time.since(self.io.last_gossip);
         let phase_micros = since_tick.as_micros() % interval.as_micros().max(1);
         let phase = Duration::from_micros(phase_micros.try_into().unwrap_or(u64::MAX));
 
@@ -120,7 +120,7 @@ impl Context {
         self.io.timers.set(Timer::Gossip, next_tick);
     }
 
-    pub(in crate::proto) fn event_data(
+    pub(in crate::proto) fn emit_event(
         &mut self,
         kind: EventKind,
         id: Option<NodeId>,

@@ -27,9 +27,9 @@ pub(super) struct Io {
     pub(super) counters: ProtoCounters,
     /// The latest time of any input that went through `Protocol::enter`. Unlike `Context::now`, it
     /// never goes back.
-    pub(super) entered: Time,
+    pub(super) last_input: Time,
     /// The time of the latest gossip tick.
-    pub(super) gossiped: Time,
+    pub(super) last_gossip: Time,
     /// The oldest and newest wire version that this node speaks.
     versions: (u16, u16),
 }
@@ -42,8 +42,8 @@ impl Io {
             timers: Timers::default(),
             rng,
             counters: ProtoCounters::default(),
-            entered: now,
-            gossiped: now,
+            last_input: now,
+            last_gossip: now,
             versions,
         }
     }
@@ -53,7 +53,7 @@ impl Io {
         !self.outputs.is_empty() || !self.bundles.is_empty()
     }
 
-    pub(super) fn explain(&mut self, decision: CoreDecision) {
+    pub(super) fn report_decision(&mut self, decision: CoreDecision) {
         self.outputs.push_back(Output::Decided(decision));
     }
 

@@ -7,7 +7,7 @@ use crate::wire::{RecordBatch, WireRecord};
 
 /// The maximum number of buffered samples. Further ones are dropped, which happens only if the host
 /// never collects them, as in the simulator.
-const WAITING_MAX: usize = 1_024;
+const BUFFERED_MAX: usize = 1_024;
 
 #[derive(Clone, Copy, Debug, PartialEq)]
 pub(crate) enum Sample {
@@ -17,7 +17,7 @@ pub(crate) enum Sample {
     Spread(Duration),
     /// A push-pull exchange, completed.
     Exchange {
-        took: Duration,
+        elapsed: Duration,
         sent: usize,
         received: usize,
     },
@@ -25,7 +25,7 @@ pub(crate) enum Sample {
 
 impl Sample {
     /// The propagation delay of a batch; `None` if it is empty.
-    pub(in crate::proto) fn spread_of<K, B>(
+    pub(in crate::proto) fn for_batch<K, B>(
         batch: &RecordBatch<WireRecord<K, B>>,
         now: Now,
     ) -> Option<Self> {
@@ -41,8 +41,8 @@ impl Sample {
     }
 
     /// Adds the sample to the buffer for the driver, unless that is full.
-    pub(in crate::proto) fn keep_in(self, buffer: &mut Vec<Self>) {
-        if buffer.len() < WAITING_MAX {
+    pub(in crate::proto) fn push_to(self, buffer: &mut Vec<Self>) {
+        if buffer.len() < BUFFERED_MAX {
             buffer.push(self);
         }
     }

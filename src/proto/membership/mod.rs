@@ -1,10 +1,10 @@
 //! SWIM membership and failure detection, with the Lifeguard extensions: the member `table`, the
-//! `detection` of failures, this node's `own` membership, and the `links` to peers. `timeouts`
-//! decides how long to wait, and `wrong_clocks` reports members whose clocks differ.
+//! `detection` of failures, this node's `local_node` membership, and the `links` to peers.
+//! `timeouts` decides how long to wait, and `wrong_clocks` reports members whose clocks differ.
 
 pub(super) mod detection;
 pub(crate) mod links;
-pub(super) mod own;
+pub(super) mod local_node;
 pub(super) mod table;
 pub(super) mod timeouts;
 pub(super) mod wrong_clocks;
@@ -16,26 +16,26 @@ use crate::proto::{Members, Protocol, Time};
 #[derive(Clone, Debug)]
 pub(super) struct Swim {
     pub(super) prober: detection::probe::Prober,
-    pub(super) turns: detection::probe::timing::Turns,
+    pub(super) probe_slots: detection::probe::timing::ProbeSlots,
     pub(super) timeouts: timeouts::Timeouts,
-    pub(super) checks: detection::last_check::LastChecks,
-    pub(super) ports: detection::closed_port::PortChecks,
+    pub(super) last_checks: detection::last_check::LastChecks,
+    pub(super) port_checks: detection::closed_port::PortChecks,
     pub(super) port_tests: detection::port_trust::PortTests,
     pub(super) isolation: detection::isolation::Isolation,
-    pub(super) lost: detection::lost_zones::LostZones,
+    pub(super) lost_zones: detection::lost_zones::LostZones,
     pub(super) claim_requests: table::claims::ClaimRequests,
     unverified: table::unverified::UnverifiedClaims,
     pub(super) report_limit: table::rate_limit::RateLimit,
     suspicion_limit: table::rate_limit::RateLimit,
-    own_claim: own::own_claim::OwnClaim,
-    refutation: own::refutation::Refutation,
-    epoch_guard: own::epoch::EpochGuard,
-    pub(super) leave: own::leave::Leave,
+    own_claim: local_node::own_claim::OwnClaim,
+    refutation: local_node::refutation::Refutation,
+    epoch_guard: local_node::epoch::EpochGuard,
+    pub(super) leave: local_node::leave::Leave,
     pub(super) piggyback: table::piggyback::Piggyback,
     pub(super) announcements: table::announcements::Announcements,
     pub(super) seeds: links::seeds::Seeds,
     pub(super) dials: links::connections::Dials,
-    pub(super) indirect: links::indirect_paths::IndirectPaths,
+    pub(super) indirect_paths: links::indirect_paths::IndirectPaths,
     pub(super) overlay: links::overlay::Overlay,
 }
 
@@ -43,26 +43,26 @@ impl Swim {
     pub(super) fn new(schedule_key: (u64, u64), now: Time) -> Self {
         Self {
             prober: detection::probe::Prober::default(),
-            turns: detection::probe::timing::Turns::new(schedule_key),
+            probe_slots: detection::probe::timing::ProbeSlots::new(schedule_key),
             timeouts: timeouts::Timeouts::default(),
-            checks: detection::last_check::LastChecks::default(),
-            ports: detection::closed_port::PortChecks::new(),
+            last_checks: detection::last_check::LastChecks::default(),
+            port_checks: detection::closed_port::PortChecks::new(),
             port_tests: detection::port_trust::PortTests::default(),
             isolation: detection::isolation::Isolation::new(now),
-            lost: detection::lost_zones::LostZones::default(),
+            lost_zones: detection::lost_zones::LostZones::default(),
             claim_requests: table::claims::ClaimRequests::default(),
             unverified: table::unverified::UnverifiedClaims::default(),
             report_limit: table::rate_limit::RateLimit::for_reports(),
             suspicion_limit: table::rate_limit::RateLimit::for_suspicions(),
-            own_claim: own::own_claim::OwnClaim::default(),
-            refutation: own::refutation::Refutation::default(),
-            epoch_guard: own::epoch::EpochGuard::default(),
-            leave: own::leave::Leave::default(),
+            own_claim: local_node::own_claim::OwnClaim::default(),
+            refutation: local_node::refutation::Refutation::default(),
+            epoch_guard: local_node::epoch::EpochGuard::default(),
+            leave: local_node::leave::Leave::default(),
             piggyback: table::piggyback::Piggyback::default(),
             announcements: table::announcements::Announcements::default(),
             seeds: links::seeds::Seeds::default(),
             dials: links::connections::Dials::default(),
-            indirect: links::indirect_paths::IndirectPaths::new(),
+            indirect_paths: links::indirect_paths::IndirectPaths::new(),
             overlay: links::overlay::Overlay::default(),
         }
     }
@@ -83,7 +83,7 @@ impl Protocol {
         let now = self.cx.now;
         let members = &self.cx.members;
 
-        debug_assert_eq!(self.swim.dials.links(), count_connected(members));
+        debug_assert_eq!(self.swim.dials.connected_count(), count_connected(members));
 
         let reclaim = self.cx.config.dead_node_reclaim;
         let expired_ids = members
@@ -93,7 +93,7 @@ impl Protocol {
         }
         self.end_isolation();
 
-        self.swim.lost.sweep(&self.cx.members);
+        self.swim.lost_zones.sweep(&self.cx.members);
         self.sweep_overlay();
         self.sweep_paths();
 
@@ -107,5 +107,8 @@ impl Protocol {
 }
 
 fn count_connected(members: &Members) -> usize {
-    members.others().filter(|(_, member)| member.linked).count()
+    members
+        .others()
+        .filter(|(_, member)| member.is_connected)
+        .count()
 }

@@ -13,15 +13,15 @@ use crate::NodeId;
 use crate::proto::{Context, Member, Members, ProtocolConfig};
 
 /// The shortest wait for a ping's ack, so that scheduling delay does not look like a failure.
-const ACK_MIN: Duration = Duration::from_millis(25);
+const ACK_TIMEOUT_MIN: Duration = Duration::from_millis(25);
 /// The shortest wait before a retry. A needless retry costs only a copy, so it may come sooner than
 /// an indirect ping.
-const RETRY_MIN: Duration = Duration::from_millis(2);
+const RETRY_DELAY_MIN: Duration = Duration::from_millis(2);
 /// The longest wait before a retry, however much a paused or malicious relay has inflated its round
 /// trip.
-const RETRY_MAX: Duration = Duration::from_secs(4);
+const RETRY_DELAY_MAX: Duration = Duration::from_secs(4);
 /// The wait before a retry on a path that was not measured yet, which may need a handshake.
-const RETRY_UNMEASURED: Duration = Duration::from_millis(50);
+const UNMEASURED_RETRY_DELAY: Duration = Duration::from_millis(50);
 /// The payload that adds a millisecond to the wait before a retry, which allows for a link of about
 /// 130 Mbit/s.
 const RETRY_BYTES_PER_MS: usize = 16 * 1024;
@@ -37,15 +37,10 @@ pub(in crate::proto) struct Timeouts {
 /// Evidence that concerns several parts.
 impl Timeouts {
     /// Handles the round trip of a ping or a hand-off.
-    pub(in crate::proto) fn note_ack(
-        &mut self,
-        cx: &mut Context,
-        from: &NodeId,
-        elapsed: Duration,
-    ) {
-        let now = cx.io.entered;
-        self.overload.note_ack(&cx.members, from, elapsed, now);
-        cx.members.note_rtt(from, elapsed);
+    pub(in crate::proto) fn on_ack(&mut self, cx: &mut Context, from: &NodeId, elapsed: Duration) {
+        let now = cx.io.last_input;
+        self.overload.on_ack(&cx.members, from, elapsed, now);
+        cx.members.track_rtt(from, elapsed);
     }
 }
 
@@ -84,7 +79,7 @@ impl Timeouts {
     /// The wait for a probe's direct ack, and the longest wait for the whole probe.
     pub(super) fn for_probe(&self, cx: &Context, target: &NodeId) -> (Duration, Duration) {
         let max_timeout = self.for_any_ack(&cx.config);
-        let direct_timeout = if cx.members.is_linked(target) {
+        let direct_timeout = if cx.members.is_connected(target) {
             self.for_ack(cx, target)
         } else {
             max_timeout
@@ -106,23 +101,23 @@ impl Timeouts {
             return timeout;
         }
 
-        let queued_timeout = cx.config.ping_interval + self.overload.delay(cx.io.entered);
+        let queued_timeout = cx.config.ping_interval + self.overload.delay(cx.io.last_input);
         timeout.max(queued_timeout)
     }
 
     /// The minimum wait after a ping that a peer requested. The ping may need a handshake, and so
     /// several round trips.
     pub(super) fn before_confirmation(&self, cx: &Context) -> Duration {
-        let timeout = cx.config.ping_timeout + self.overload.delay(cx.io.entered) * 2;
+        let timeout = cx.config.ping_timeout + self.overload.delay(cx.io.last_input) * 2;
         self.after_false_alarms(cx).max(timeout)
     }
 
     /// A ping timeout for each false alarm but the first, which a single member may have caused.
     /// The cap bounds what a malicious peer gains by causing them.
     fn after_false_alarms(&self, cx: &Context) -> Duration {
-        let alarms = self.false_alarms.recent(cx.io.entered);
+        let alarms = self.false_alarms.count_recent(cx.io.last_input);
         let delay = cx.config.ping_timeout * alarms.saturating_sub(1);
-        let max_delay = suspicion::shortest(&cx.config, cx.members.live());
+        let max_delay = suspicion::min_timeout(&cx.config, cx.members.live_count());
         delay.min(max_delay)
     }
 }
@@ -135,12 +130,12 @@ impl Timeouts {
         let overload_delay = if cx.is_meshed() {
             Duration::ZERO
         } else {
-            self.overload.delay(cx.io.entered)
+            self.overload.delay(cx.io.last_input)
         };
 
         RetryWait {
             review_by: cx.config.gossip_interval / 2,
-            busy: overload_delay,
+            overload_delay,
         }
     }
 }
@@ -151,24 +146,24 @@ pub(in crate::proto) struct RetryWait {
     /// The latest time for the first review of a hand-off.
     review_by: Duration,
     /// The allowance for an overload.
-    pub(in crate::proto) busy: Duration,
+    pub(in crate::proto) overload_delay: Duration,
 }
 
 impl RetryWait {
     /// `2·srtt + 4·rttvar` of the path, plus the allowances for `len` bytes and for overload.
-    pub(in crate::proto) fn of(self, members: &Members, to: &NodeId, len: usize) -> Duration {
-        let member = members.get(to).filter(|member| member.linked);
+    pub(in crate::proto) fn for_peer(self, members: &Members, to: &NodeId, len: usize) -> Duration {
+        let member = members.get(to).filter(|member| member.is_connected);
         let path_time = match member.and_then(Member::rtt) {
-            Some(rtt) => rtt.smooth * 2 + rtt.var * 4,
-            None => RETRY_UNMEASURED,
+            Some(rtt) => rtt.smoothed * 2 + rtt.variation * 4,
+            None => UNMEASURED_RETRY_DELAY,
         };
-        self.after(path_time, len)
+        self.with_allowances(path_time, len)
     }
 
     /// Adds the allowances to the time that a path needs.
-    pub(in crate::proto) fn after(self, path_time: Duration, len: usize) -> Duration {
+    pub(in crate::proto) fn with_allowances(self, path_time: Duration, len: usize) -> Duration {
         let transfer_time = Duration::from_millis((len / RETRY_BYTES_PER_MS) as u64);
-        path_time.clamp(RETRY_MIN, RETRY_MAX) + transfer_time + self.busy
+        path_time.clamp(RETRY_DELAY_MIN, RETRY_DELAY_MAX) + transfer_time + self.overload_delay
     }
 
     /// The time until a hand-off is first reviewed. On a far path that is long before its ack is
@@ -179,8 +174,8 @@ impl RetryWait {
         to: &NodeId,
         len: usize,
     ) -> Duration {
-        let review_delay = self.after(self.review_by, len);
-        self.of(members, to, len).min(review_delay)
+        let review_delay = self.with_allowances(self.review_by, len);
+        self.for_peer(members, to, len).min(review_delay)
     }
 }
 
@@ -188,7 +183,7 @@ impl RetryWait {
 /// sample.
 pub(super) fn path_bound(cx: &Context, id: &NodeId) -> Duration {
     match cx.members.get(id).and_then(Member::rtt) {
-        Some(rtt) => rtt.bound().max(ACK_MIN),
+        Some(rtt) => rtt.bound().max(ACK_TIMEOUT_MIN),
         None => cx.config.ping_timeout,
     }
 }

@@ -12,10 +12,10 @@ use crate::util::small_map::SmallMap;
 const DIFFERENCE_MIN_MS: u64 = 10 * 60 * 1_000;
 /// The interval between warnings about one node. A wrong clock persists, and would otherwise fill
 /// the log.
-const NAMED_EVERY: Duration = Duration::from_secs(3_600);
+const WARNING_INTERVAL: Duration = Duration::from_secs(3_600);
 /// The maximum number of nodes reported in that interval. If this node's clock is the wrong one,
 /// all others differ.
-const NAMED_MAX: usize = 16;
+const WARNINGS_MAX: usize = 16;
 
 /// The time of the last warning about each node.
 #[derive(Clone, Debug, Default)]
@@ -32,15 +32,15 @@ impl WrongClocks {
         cx.io.counters.clock_differences += 1;
 
         let warnings = &mut self.0;
-        warnings.retain(|_, warned_at| cx.now.time.since(*warned_at) < NAMED_EVERY);
-        if warnings.len() >= NAMED_MAX || warnings.contains_key(node) {
+        warnings.retain(|_, warned_at| cx.now.time.since(*warned_at) < WARNING_INTERVAL);
+        if warnings.len() >= WARNINGS_MAX || warnings.contains_key(node) {
             return;
         }
 
         warnings.insert(node.clone(), cx.now.time);
         cx.io.outputs.push_back(Output::ClockDiffers {
             node: node.clone(),
-            by: Duration::from_millis(difference_ms),
+            difference: Duration::from_millis(difference_ms),
             is_ahead: wall_ms > cx.now.wall_ms,
         });
     }

@@ -5,53 +5,53 @@ use std::collections::BTreeSet;
 use std::time::Duration;
 
 use crate::proto::membership::links::{
-    rejoin::{self, REDIALLED_FOR},
+    rejoin::{self, REDIAL_TIMEOUT},
     seeds::Seeds,
 };
 use crate::proto::records::forgotten;
 use crate::proto::{
-    Context, Member, Members, Now, Output, Protocol, Time, Timer, output::OrderNews,
+    Context, Member, Members, Now, Output, Protocol, Time, Timer, output::OrderDecision,
 };
 use crate::wire::{SyncStatus, kind};
 use crate::{EventData, EventKind, NodeId, NodeStatus, util::small_map::SmallMap};
 
 /// The number of full exchanges with synced peers that is needed, if there are enough such peers.
-const PEERS: usize = 2;
+const SYNCED_PEERS_NEEDED: usize = 2;
 /// Former peers dial within a second of the start (`rejoin`), so after three none will.
-const FOUNDING_WAIT: Duration = rejoin::EVERY.saturating_mul(3);
+const FOUNDING_DELAY: Duration = rejoin::REDIAL_INTERVAL.saturating_mul(3);
 /// The wait after a join, since the rest of the cluster may reconnect through the newcomer.
-const NEWCOMER: Duration = Duration::from_secs(2);
+const NEWCOMER_DELAY: Duration = Duration::from_secs(2);
 /// Caps the wait for newcomers: a fleet may take minutes to start.
-const NEWCOMERS_MAX: Duration = Duration::from_secs(10);
+const NEWCOMER_DELAY_MAX: Duration = Duration::from_secs(10);
 /// How long a group waits for absent nodes. A lone node may be cut off itself, so it waits
 /// indefinitely.
-const ABSENT: Duration = Duration::from_secs(5);
+const ABSENT_NODE_TIMEOUT: Duration = Duration::from_secs(5);
 /// The number of unsynced peers with which a founder must exchange. In a larger cluster, state has
 /// spread through them.
-const FOUNDERS: usize = 8;
+const FOUNDERS_NEEDED: usize = 8;
 /// Up to this number of peers, a node exchanges with each before it is synced.
-const ASKS_ALL: usize = 8;
+const SMALL_CLUSTER_PEERS_MAX: usize = 8;
 /// Caps the wait for those further exchanges: a member may have crashed unnoticed.
-const REST_MAX: Duration = Duration::from_millis(500);
+const REMAINING_PEERS_TIMEOUT: Duration = Duration::from_millis(500);
 /// The interval between checks while unsynced, which bounds how late the end of a wait is noticed.
 const CHECK_INTERVAL: Duration = Duration::from_millis(250);
 /// The delay before the next request to a peer whose orders were refused. It sends them all each
 /// time.
-const REFUSED_RETRY: Duration = Duration::from_secs(2);
+const REFUSED_RETRY_DELAY: Duration = Duration::from_secs(2);
 
 /// Progress of the initial sync.
 #[derive(Clone, Debug, Default)]
 pub(crate) struct Bootstrap {
     /// When the host started looking for peers.
-    begun: Option<Time>,
+    started_at: Option<Time>,
     /// Peers that completed an exchange, and whether each was synced.
     exchanged: SmallMap<NodeId, bool>,
     /// A peer was synced at its first exchange, so the cluster is older than this node.
     has_joined: bool,
     /// The host forbids founding, because too few seeds have answered.
-    is_founding_held: bool,
+    is_founding_forbidden: bool,
     /// When enough synced peers had completed an exchange.
-    covered_at: Option<Time>,
+    enough_peers_at: Option<Time>,
     /// Synced peers whose latest exchange had orders that this node must refuse, and its time. A
     /// node that called itself synced without them would take backends out of its balancer.
     refused: SmallMap<NodeId, Time>,
@@ -59,7 +59,7 @@ pub(crate) struct Bootstrap {
 
 impl Bootstrap {
     /// Records a completed exchange, and returns whether it was more than a repetition.
-    pub(super) fn note_exchange(&mut self, peer: NodeId, was_synced: bool) -> bool {
+    pub(super) fn on_exchange_completed(&mut self, peer: NodeId, was_synced: bool) -> bool {
         self.refused.remove(&peer);
         let previous = self.exchanged.insert(peer, was_synced);
         self.has_joined |= was_synced && previous.is_none();
@@ -68,11 +68,11 @@ impl Bootstrap {
 
     /// Records an exchange in which orders were refused, and returns whether it was more than a
     /// repetition.
-    pub(super) fn note_refused_orders(&mut self, cx: &mut Context, peer: NodeId) -> bool {
+    pub(super) fn on_orders_refused(&mut self, cx: &mut Context, peer: NodeId) -> bool {
         self.exchanged.remove(&peer);
 
         if self.refused.is_empty() {
-            let event = Box::new(OrderNews::Withheld(peer.clone()));
+            let event = Box::new(OrderDecision::Withheld(peer.clone()));
             cx.io.outputs.push_back(Output::Orders(event));
         }
 
@@ -81,11 +81,11 @@ impl Bootstrap {
     }
 
     /// The peers with which another exchange would bring nothing now.
-    pub(super) fn needless(&self, now: Now) -> BTreeSet<NodeId> {
+    pub(super) fn peers_to_skip(&self, now: Now) -> BTreeSet<NodeId> {
         let recently_refused = self
             .refused
             .iter()
-            .filter(|(_, refused_at)| now.time.since(**refused_at) < REFUSED_RETRY)
+            .filter(|(_, refused_at)| now.time.since(**refused_at) < REFUSED_RETRY_DELAY)
             .map(|(peer, _)| peer);
 
         self.synced_peers()
@@ -110,13 +110,13 @@ impl Bootstrap {
     /// both be missing the records that a third member wrote before it rejoined, since no relay
     /// carried those.
     fn remaining_peers(&self, members: &Members) -> Vec<NodeId> {
-        let is_small_cluster = members.live() <= ASKS_ALL + 1;
+        let is_small_cluster = members.live_count() <= SMALL_CLUSTER_PEERS_MAX + 1;
         if !is_small_cluster || self.synced_peers().next().is_none() {
             return Vec::new();
         }
 
         let mut remaining = members.ids_where(|member| {
-            member.status == NodeStatus::Alive && member.failed_dials == 0 && !member.indirect
+            member.status == NodeStatus::Alive && member.failed_dials == 0 && !member.is_indirect
         });
         remaining.retain(|id| !self.has_exchanged(id) && !self.refused.contains_key(id));
         remaining
@@ -124,7 +124,7 @@ impl Bootstrap {
 
     /// The number of synced peers that completed an exchange, if enough: two, or one if no other is
     /// within reach.
-    fn peers_that_cover(
+    fn synced_peers_if_enough(
         &self,
         members: &Members,
         will_meet: impl Fn(&NodeId) -> bool,
@@ -138,22 +138,22 @@ impl Bootstrap {
 
         // After a mass start there is one founder, and querying every peer to find a second would
         // take long.
-        let needed = if self.exchanged.len() > FOUNDERS + 1 {
+        let needed = if self.exchanged.len() > FOUNDERS_NEEDED + 1 {
             1
         } else {
-            PEERS.min(candidates).max(1)
+            SYNCED_PEERS_NEEDED.min(candidates).max(1)
         };
 
         // One malicious peer must neither keep this node from being synced, nor outvote those that
         // store orders.
-        if completed < needed.max(self.refused_among(members)) {
+        if completed < needed.max(self.count_live_refused(members)) {
             return None;
         }
 
-        Some(completed.min(PEERS))
+        Some(completed.min(SYNCED_PEERS_NEEDED))
     }
 
-    fn refused_among(&self, members: &Members) -> usize {
+    fn count_live_refused(&self, members: &Members) -> usize {
         self.refused.keys().filter(|id| members.is_live(id)).count()
     }
 
@@ -170,7 +170,7 @@ impl Bootstrap {
         let mut newest_age = Duration::MAX;
         for (id, member) in cx.members.others().filter(|(_, member)| member.is_live()) {
             if self.has_exchanged(id) {
-                if !member.unsynced {
+                if !member.is_unsynced {
                     return false; // a synced peer exists
                 }
                 founders += 1;
@@ -184,22 +184,24 @@ impl Bootstrap {
             newest_age = newest_age.min(age);
         }
 
-        let has_enough_founders = founders >= FOUNDERS.min(expected_peers);
-        let has_waited_for_newcomers = newest_age >= NEWCOMER || oldest_age >= NEWCOMERS_MAX;
-        let has_waited_for_absent = !self.is_any_node_absent(cx, seeds) || oldest_age >= ABSENT;
+        let has_enough_founders = founders >= FOUNDERS_NEEDED.min(expected_peers);
+        let has_waited_for_newcomers =
+            newest_age >= NEWCOMER_DELAY || oldest_age >= NEWCOMER_DELAY_MAX;
+        let has_waited_for_absent =
+            !self.is_any_node_absent(cx, seeds) || oldest_age >= ABSENT_NODE_TIMEOUT;
         has_enough_founders && has_waited_for_newcomers && has_waited_for_absent
     }
 
     /// Whether the search for peers has ended, and nothing forbids founding.
     fn may_found_cluster(&self, cx: &Context, seeds: &Seeds) -> bool {
-        let Some(started_at) = self.begun else {
+        let Some(started_at) = self.started_at else {
             return false;
         };
-        if cx.now.time.since(started_at) < FOUNDING_WAIT || self.is_founding_held {
+        if cx.now.time.since(started_at) < FOUNDING_DELAY || self.is_founding_forbidden {
             return false;
         }
 
-        !seeds.is_any_searching() && self.refused_among(&cx.members) == 0
+        !seeds.is_any_searching() && self.count_live_refused(&cx.members) == 0
     }
 
     fn is_any_node_absent(&self, cx: &Context, seeds: &Seeds) -> bool {
@@ -208,40 +210,41 @@ impl Bootstrap {
         }
 
         let mut others = cx.members.others();
-        others.any(|(id, member)| self.is_missed(id, member, cx.now))
+        others.any(|(id, member)| self.may_return_with_state(id, member, cx.now))
     }
 
     /// Whether an absent member may return with state that this node is missing.
-    fn is_missed(&self, id: &NodeId, member: &Member, now: Now) -> bool {
-        let may_return = member.is_gone_unsigned() || now.time.since(member.since) < REDIALLED_FOR;
-        let has_exchanged = member.unsynced && self.has_exchanged(id);
+    fn may_return_with_state(&self, id: &NodeId, member: &Member, now: Now) -> bool {
+        let may_return =
+            member.is_dead_or_closed() || now.time.since(member.since) < REDIAL_TIMEOUT;
+        let has_exchanged = member.is_unsynced && self.has_exchanged(id);
         !member.is_live() && may_return && !has_exchanged
     }
 }
 
 /// Whether a member is alive, directly reachable, and not known to be unsynced.
 fn can_provide_state(member: &Member) -> bool {
-    member.status == NodeStatus::Alive && !member.unsynced && !member.indirect
+    member.status == NodeStatus::Alive && !member.is_unsynced && !member.is_indirect
 }
 
 /// Whether a connected member started so long before this node that it may be synced.
 fn may_have_founded(member: &Member, members: &Members) -> bool {
     let lead_ms = members.me().body.epoch.saturating_sub(member.body.epoch);
-    member.can_relay() && !member.unsynced && Duration::from_millis(lead_ms) >= FOUNDING_WAIT
+    member.can_relay() && !member.is_unsynced && Duration::from_millis(lead_ms) >= FOUNDING_DELAY
 }
 
 impl Protocol {
     /// Records that the host started looking for peers. From now on this node may conclude that it
     /// is the first.
-    pub(crate) fn look_for_others(&mut self, now: Now) {
+    pub(crate) fn start_peer_search(&mut self, now: Now) {
         self.enter(now);
-        self.bootstrap.begun.get_or_insert(now.time);
+        self.bootstrap.started_at.get_or_insert(now.time);
         self.poll_synced();
     }
 
     /// Forbids or allows that this node founds a cluster. It can join one in either case.
-    pub(crate) fn hold_founding(&mut self, is_forbidden: bool) {
-        self.bootstrap.is_founding_held = is_forbidden;
+    pub(crate) fn set_founding_forbidden(&mut self, is_forbidden: bool) {
+        self.bootstrap.is_founding_forbidden = is_forbidden;
     }
 
     pub(in crate::proto) fn poll_synced(&mut self) {
@@ -254,24 +257,24 @@ impl Protocol {
 
     pub(in crate::proto) fn check_synced(&mut self) {
         let now = self.cx.now;
-        if self.sync_state.is_synced() || self.swim.leave.has_begun() {
+        if self.sync_state.is_synced() || self.swim.leave.has_started() {
             return;
         }
 
         let remaining = self.bootstrap.remaining_peers(&self.cx.members);
         for id in &remaining {
-            if self.cx.members.is_linked(id) {
+            if self.cx.members.is_connected(id) {
                 self.begin_exchange(id);
             } else {
                 self.cx.dial(id);
             }
         }
 
-        let will_meet = |id: &NodeId| self.swim.overlay.may_keep(&self.cx, id);
+        let will_meet = |id: &NodeId| self.swim.overlay.may_include(&self.cx, id);
         let bootstrap = &mut self.bootstrap;
-        if let Some(peers) = bootstrap.peers_that_cover(&self.cx.members, will_meet) {
-            let enough_since = *bootstrap.covered_at.get_or_insert(now.time);
-            if remaining.is_empty() || now.time.since(enough_since) >= REST_MAX {
+        if let Some(peers) = bootstrap.synced_peers_if_enough(&self.cx.members, will_meet) {
+            let enough_since = *bootstrap.enough_peers_at.get_or_insert(now.time);
+            if remaining.is_empty() || now.time.since(enough_since) >= REMAINING_PEERS_TIMEOUT {
                 self.complete_initial_sync(peers, now);
             }
         } else if bootstrap.is_founder(&self.cx, will_meet, &self.swim.seeds) {
@@ -299,7 +302,7 @@ impl Protocol {
         }
         self.cx.io.outputs.push_back(Output::Synced { peers });
         let event = EventData::Synced { peers };
-        self.cx.event_data(EventKind::Synced, None, event);
+        self.cx.emit_event(EventKind::Synced, None, event);
 
         let jitter = self.cx.io.jitter(self.cx.config.push_pull_interval);
         self.cx.io.timers.set(Timer::PushPull, now.time + jitter);
@@ -321,7 +324,7 @@ impl Protocol {
 
     pub(in crate::proto) fn on_synced(&mut self, from: &NodeId, SyncStatus { synced }: SyncStatus) {
         let members = &mut self.cx.members;
-        members.note(from, |member| member.unsynced = !synced);
+        members.update_local(from, |member| member.is_unsynced = !synced);
         self.end_leave_if_spread();
     }
 }

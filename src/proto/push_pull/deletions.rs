@@ -20,7 +20,7 @@ const RANGES_MAX: usize = 1 << 18;
 /// pattern.
 const WITHHELD_MAX: usize = 1 << 22;
 /// The interval between pages, so that other work waits for one page at most.
-pub(super) const PURGE_PAUSE: Duration = Duration::from_millis(1);
+pub(super) const PURGE_INTERVAL: Duration = Duration::from_millis(1);
 /// The work per page of a purge, counted in records and in ranges that contained none.
 const PURGE_WORK_MAX: usize = PAGE as usize;
 
@@ -29,31 +29,31 @@ const PURGE_WORK_MAX: usize = PAGE as usize;
 pub(super) struct Deletions {
     dots: BTreeMap<EntryKey, Ranges>,
     /// The last dot received per entry, to check that they ascend.
-    last: BTreeMap<EntryKey, u64>,
-    ranges: usize,
+    last_dots: BTreeMap<EntryKey, u64>,
+    range_count: usize,
     types: BTreeSet<StateType>,
     /// Coverage of the affected types, applied together with the deletions. An abort in between
     /// would leave this node above the floor but with the deleted records.
     withheld: Vec<(Covers, SpentDates)>,
     /// The entries and ranges in `withheld`. If either exceeds its limit, everything is discarded.
-    entries: usize,
-    covered: usize,
-    is_too_much: bool,
+    withheld_entries: usize,
+    withheld_ranges: usize,
+    is_over_limit: bool,
     /// The dots of live records that the wants did not list, and that the peer has not sent.
-    bypassing: BTreeMap<EntryKey, Ranges>,
+    unconfirmed: BTreeMap<EntryKey, Ranges>,
     /// The ranges ever added to `bypassing`.
-    bypassed: usize,
+    unconfirmed_range_count: usize,
 }
 
 /// The reported deletions that are not applied, and whose coverage is therefore left out.
-struct Unapplied {
+struct UnappliedDeletions {
     types: BTreeSet<StateType>,
     /// Registers whose deletion only their owner may report.
     owners: BTreeSet<(StateType, NodeId)>,
 }
 
 impl Deletions {
-    pub(super) fn concerns(&self, covers: &Covers) -> bool {
+    pub(super) fn affects(&self, covers: &Covers) -> bool {
         if self.types.is_empty() {
             return false;
         }
@@ -65,8 +65,12 @@ impl Deletions {
     }
 
     /// Handles records of the peer's delta. The peer evidently has not deleted them.
-    pub(super) fn note_sent<K, B>(&mut self, entry_key: &EntryKey, records: &[WireRecord<K, B>]) {
-        if let Some(bypassing) = self.bypassing.get_mut(entry_key) {
+    pub(super) fn on_records_received<K, B>(
+        &mut self,
+        entry_key: &EntryKey,
+        records: &[WireRecord<K, B>],
+    ) {
+        if let Some(bypassing) = self.unconfirmed.get_mut(entry_key) {
             *bypassing = bypassing.minus(&dots_of(records.iter()));
         }
     }
@@ -74,11 +78,12 @@ impl Deletions {
     /// Withholds coverage until the peer is done.
     pub(super) fn withhold(&mut self, covers: Covers, spent: SpentDates) {
         let range_count: usize = covers.vectors.iter().map(|dots| dots.ranges.len()).sum();
-        self.entries += covers.vectors.len();
-        self.covered += range_count;
-        self.is_too_much |= self.entries > ENTRIES_MAX || self.covered > WITHHELD_MAX;
+        self.withheld_entries += covers.vectors.len();
+        self.withheld_ranges += range_count;
+        self.is_over_limit |=
+            self.withheld_entries > ENTRIES_MAX || self.withheld_ranges > WITHHELD_MAX;
 
-        if self.is_too_much {
+        if self.is_over_limit {
             self.withheld.clear();
         } else {
             self.withheld.push((covers, spent));
@@ -96,24 +101,24 @@ impl Deletions {
             return Ok(());
         };
 
-        let previous = self.last.insert(entry_key.clone(), last);
+        let previous = self.last_dots.insert(entry_key.clone(), last);
         if previous.is_some_and(|previous| previous >= first) {
             return Err(Malformed("bygone dots that do not ascend"));
         }
-        if self.last.len() > ENTRIES_MAX {
+        if self.last_dots.len() > ENTRIES_MAX {
             return Err(Malformed(
                 "bygone dots of more sources than a cluster may have",
             ));
         }
 
-        self.ranges += ranges.len();
+        self.range_count += ranges.len();
         self.types.insert(entry_key.0.clone());
         self.dots.entry(entry_key).or_default().append(ranges);
 
-        if self.ranges > RANGES_MAX {
-            self.ranges = 0;
+        if self.range_count > RANGES_MAX {
+            self.range_count = 0;
             for ((state_type, source, epoch), ranges) in &mut self.dots {
-                *ranges = store.living(state_type, source, *epoch, ranges);
+                *ranges = store.live_dots(state_type, source, *epoch, ranges);
             }
         }
 
@@ -122,17 +127,17 @@ impl Deletions {
 
     /// Adds the records that came from other nodes, and that the peer covers without having sent
     /// them.
-    pub(super) fn infer(&mut self, store: &Store, covers: &Covers) {
+    pub(super) fn infer_from_coverage(&mut self, store: &Store, covers: &Covers) {
         for dots in &covers.vectors {
             let entry_key = dots.entry_key();
-            let Some(bypassing) = self.bypassing.get(&entry_key) else {
+            let Some(bypassing) = self.unconfirmed.get(&entry_key) else {
                 continue;
             };
 
             let (state_type, source, epoch) = &entry_key;
             let covered = Ranges::from_wire(&dots.ranges).unwrap_or_default();
             let unsent = bypassing.intersection(&covered);
-            let deleted = store.living(state_type, source, *epoch, &unsent);
+            let deleted = store.live_dots(state_type, source, *epoch, &unsent);
             if !deleted.is_empty() {
                 self.types.insert(state_type.clone());
                 self.dots.entry(entry_key).or_default().union(&deleted);
@@ -141,7 +146,7 @@ impl Deletions {
     }
 }
 
-impl Unapplied {
+impl UnappliedDeletions {
     /// The part of the peer's coverage that is valid without these deletions.
     fn remove_from(&self, vectors: &[Dots], floors: Vec<u64>) -> Covers {
         let (vectors, floors) = vectors
@@ -162,7 +167,7 @@ impl Unapplied {
 impl PushPull {
     /// Tracks the new records of a batch in the exchanges that await another peer's delta. Call
     /// before merging it.
-    pub(in crate::proto) fn note_bypassing<K, B>(
+    pub(in crate::proto) fn track_unconfirmed<K, B>(
         &mut self,
         store: &Store,
         from: &NodeId,
@@ -170,9 +175,9 @@ impl PushPull {
     ) {
         for exchange in self.exchanges.values_mut() {
             let awaits_other_peer = exchange.awaits_delta() && exchange.peer != *from;
-            let deletions = &mut exchange.bygone;
+            let deletions = &mut exchange.deletions;
             // Beyond the limit, a divergence repair finds the deleted records.
-            if !awaits_other_peer || deletions.bypassed > RANGES_MAX {
+            if !awaits_other_peer || deletions.unconfirmed_range_count > RANGES_MAX {
                 continue;
             }
 
@@ -187,9 +192,9 @@ impl PushPull {
                 continue;
             }
 
-            deletions.bypassed += new_dots.len();
+            deletions.unconfirmed_range_count += new_dots.len();
             let entry_key = (state_type, batch.source.clone(), batch.epoch);
-            let unconfirmed = deletions.bypassing.entry(entry_key).or_default();
+            let unconfirmed = deletions.unconfirmed.entry(entry_key).or_default();
             unconfirmed.union(&new_dots);
         }
     }
@@ -198,7 +203,7 @@ impl PushPull {
 impl Exchange {
     /// Removes dots from a vector for a synced peer, so that it sends their records again. It will
     /// not report them as bygone then, and neither those that are missing from the vector anyway.
-    pub(super) fn ask_again_for(
+    pub(super) fn request_again(
         &mut self,
         dots: Vector,
         state_type: &StateType,
@@ -206,14 +211,14 @@ impl Exchange {
     ) {
         for (entry, mut requested) in dots {
             match vector.get_mut(&entry) {
-                Some(known) if self.unsynced => requested = requested.minus(known),
+                Some(known) if self.is_peer_unsynced => requested = requested.minus(known),
                 Some(known) => *known = known.minus(&requested),
                 None => {}
             }
 
             let (source, epoch) = entry;
             let entry_key = (state_type.clone(), source, epoch);
-            let unconfirmed = self.bygone.bypassing.entry(entry_key).or_default();
+            let unconfirmed = self.deletions.unconfirmed.entry(entry_key).or_default();
             unconfirmed.union(&requested);
         }
     }
@@ -230,7 +235,7 @@ impl Exchange {
         store: &Store,
         sync_state: &mut SyncState,
         dots: BTreeMap<EntryKey, Ranges>,
-    ) -> Unapplied {
+    ) -> UnappliedDeletions {
         // A refused record may be the one that superseded a dot, so its type waits for a later
         // exchange.
         let refused_types = self.refused.keys().map(|(state_type, ..)| state_type);
@@ -261,14 +266,14 @@ impl Exchange {
 
             // A purge blocks exchanges of its type, so skip empty ones.
             let by_owner = has_live_owner(&cx.members, &state_type, &source, epoch);
-            if store.holds_any(&state_type, (&source, epoch), &ranges, by_owner) {
+            if store.has_records_to_drop(&state_type, (&source, epoch), &ranges, by_owner) {
                 queued_ranges += ranges.len();
                 let entry_key = (state_type, source, epoch);
                 sync_state.purges.push_back((entry_key, ranges));
             }
         }
 
-        Unapplied { types, owners }
+        UnappliedDeletions { types, owners }
     }
 }
 
@@ -286,18 +291,18 @@ impl SyncState {
             return;
         };
 
-        for state_type in &member.notes().disabled {
+        for state_type in &member.details().disabled_types {
             if !state_type.stops_counting_at_death() {
                 continue;
             }
 
             let epoch = member.body.epoch;
             let known_dots = store.ranges(state_type, peer, epoch);
-            let live_dots = store.living(state_type, peer, epoch, known_dots);
+            let live_dots = store.live_dots(state_type, peer, epoch, known_dots);
             if !live_dots.is_empty() && !self.is_purging(state_type) {
                 let entry_key = (state_type.clone(), peer.clone(), epoch);
                 self.purges.push_back((entry_key, live_dots));
-                cx.io.timers.set_by(Timer::Purge, cx.now.time);
+                cx.io.timers.set_at_latest(Timer::Purge, cx.now.time);
             }
         }
     }
@@ -305,22 +310,22 @@ impl SyncState {
 
 impl Protocol {
     /// Applies the deletions and the withheld coverage once the peer is done.
-    pub(super) fn settle_bygone(&mut self, peer: &NodeId, stream: StreamId) {
+    pub(super) fn apply_deletions(&mut self, peer: &NodeId, stream: StreamId) {
         let Some(exchange) = self.sync.exchanges.get_mut(&stream) else {
             return;
         };
 
-        let withheld = std::mem::take(&mut exchange.bygone.withheld);
+        let withheld = std::mem::take(&mut exchange.deletions.withheld);
         for (covers, _) in &withheld {
-            exchange.bygone.infer(&self.store, covers); // more records may have arrived since
+            exchange.deletions.infer_from_coverage(&self.store, covers); // more records may have arrived since
         }
 
         let Deletions {
             dots,
             types,
-            is_too_much,
+            is_over_limit: is_too_much,
             ..
-        } = std::mem::take(&mut exchange.bygone);
+        } = std::mem::take(&mut exchange.deletions);
         if dots.is_empty() {
             return;
         }
@@ -336,8 +341,9 @@ impl Protocol {
 
         for (covers, spent) in withheld {
             let valid_covers = unapplied.remove_from(&covers.vectors, covers.floors);
-            self.take_covers(peer, stream, &valid_covers);
-            self.store.take_spent(&covers.vectors, &spent, self.cx.now);
+            self.apply_covers(peer, stream, &valid_covers);
+            self.store
+                .apply_spent_dates(&covers.vectors, &spent, self.cx.now);
         }
 
         for (_, owner) in unapplied.owners {
@@ -369,7 +375,7 @@ impl Protocol {
         }
 
         if !self.sync_state.purges.is_empty() {
-            let next_page_at = self.cx.now.time + PURGE_PAUSE;
+            let next_page_at = self.cx.now.time + PURGE_INTERVAL;
             self.cx.io.timers.set(Timer::Purge, next_page_at);
         }
     }
@@ -402,7 +408,7 @@ impl Protocol {
             };
 
             if !dropped.is_empty() {
-                self.sync_state.note_change(self.cx.now.time);
+                self.sync_state.mark_changed(self.cx.now.time);
             }
             self.cx.io.counters.records_bygone += dropped.len() as u64;
             self.emit_deleted(dropped.into_iter().map(|record| (record, *epoch)));

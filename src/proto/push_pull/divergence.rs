@@ -5,57 +5,57 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
-use super::deletions::{PURGE_PAUSE, has_live_owner};
+use super::deletions::{PURGE_INTERVAL, has_live_owner};
 use super::{Exchange, FRAME_LEN, PushPull, plan::TypeDelta, wants::RANGES_PER_ENTRY};
 use crate::proto::records::path::RecordPath;
-use crate::proto::store::Holdings;
+use crate::proto::store::StoredDots;
 use crate::proto::{Context, Members, Now, Protocol, Store, Time, Timer, Vector, time::millis};
 use crate::wire::{Bygone, Dots, LeaseHashes, Packet, RecordBatch, StreamId, Wants, kind, limits};
 use crate::{NodeId, StateType, util::small_map::SmallMap};
 
 /// The minimum interval between full comparisons, which are linear in the store and not needed
 /// among honest nodes.
-const PAUSE: Duration = Duration::from_secs(30);
+const COMPARISON_INTERVAL_MIN: Duration = Duration::from_secs(30);
 
 /// For a type that never settles, a mismatch that outlasts this timeout is not caused by records in
 /// flight.
-const STILL: Duration = Duration::from_secs(5);
+const IN_FLIGHT_TIMEOUT: Duration = Duration::from_secs(5);
 /// A lasting mismatch is seen again within this time, since differing digests start exchanges.
-const SIGHTING_KEPT: Duration = Duration::from_secs(60);
+const MISMATCH_TTL: Duration = Duration::from_secs(60);
 /// Above this number of mismatches, all are forgotten.
-const SIGHTINGS_MAX: usize = 4_096;
+const MISMATCHES_MAX: usize = 4_096;
 /// The bytes of an exchange up to which resent records wait for the peer's wants. The next
 /// comparison finds the rest.
-const WAITING_MAX: usize = 4 << 20;
+const BUFFERED_BYTES_MAX: usize = 4 << 20;
 
 /// A source epoch with equal dots on both sides, and its two differing record hashes.
-type Sighting = (StateType, NodeId, u64, [u64; 2]);
+type Mismatch = (StateType, NodeId, u64, [u64; 2]);
 
 /// A divergent type and the peer to compare with: a register's live owner, else the peer that
 /// differed. If any peer would do, a malicious peer that syncs often could get every comparison.
-type Noticed = (StateType, NodeId);
+type DivergentType = (StateType, NodeId);
 
 #[derive(Clone, Debug, Default)]
 pub(in crate::proto) struct Divergence {
     /// The comparisons that have yet to start.
-    noticed: BTreeSet<Noticed>,
-    compared: BTreeMap<Noticed, Time>,
+    pending: BTreeSet<DivergentType>,
+    compared_at: BTreeMap<DivergentType, Time>,
     /// When a follow-up exchange with each peer last started.
-    asked: SmallMap<NodeId, Time>,
+    followed_up_at: SmallMap<NodeId, Time>,
     /// When each mismatch was first seen.
-    sightings: SmallMap<Sighting, Time>,
+    mismatches: SmallMap<Mismatch, Time>,
 }
 
 /// The state of a full comparison in one exchange.
 #[derive(Clone, Debug, Default)]
 pub(super) struct Comparison {
     /// Types for which this node requested a full comparison.
-    compares: BTreeSet<StateType>,
+    requested_types: BTreeSet<StateType>,
     /// Types that are requested although their digests are equal.
     differing_leases: BTreeSet<StateType>,
     /// Types in which the peer has yet to apply deletions; `None` until its wants are complete.
-    behind: Option<BTreeSet<StateType>>,
-    /// Resent records that wait for `behind`.
+    lagging_types: Option<BTreeSet<StateType>>,
+    /// Resent records that wait for `lagging_types`.
     resent: Vec<RecordBatch>,
 }
 
@@ -73,82 +73,84 @@ impl Comparison {
 impl Divergence {
     /// Forgets old mismatches. Most come from records in flight, and are never seen again.
     pub(in crate::proto) fn sweep(&mut self, now: Now) {
-        self.sightings
-            .retain(|_, first_seen| now.time.since(*first_seen) < SIGHTING_KEPT);
+        self.mismatches
+            .retain(|_, first_seen| now.time.since(*first_seen) < MISMATCH_TTL);
     }
 
     /// Records a mismatch, and returns whether it has persisted. Under constant writes, complete
     /// vectors may never be equal.
-    fn note_sighting(&mut self, mismatch: Sighting, now: Time) -> bool {
-        let first_seen = *self.sightings.entry(mismatch).or_insert(now);
-        if self.sightings.len() > SIGHTINGS_MAX {
-            self.sightings.clear();
+    fn track_mismatch(&mut self, mismatch: Mismatch, now: Time) -> bool {
+        let first_seen = *self.mismatches.entry(mismatch).or_insert(now);
+        if self.mismatches.len() > MISMATCHES_MAX {
+            self.mismatches.clear();
         }
 
-        now.since(first_seen) >= STILL
+        now.since(first_seen) >= IN_FLIGHT_TIMEOUT
     }
 
     /// Returns whether to follow up an exchange that has revealed a divergence, and records the
     /// follow-up.
-    pub(super) fn take_follow_up(&mut self, peer: &NodeId, now: Now) -> bool {
+    pub(super) fn claim_follow_up(&mut self, peer: &NodeId, now: Now) -> bool {
         let is_due = self.is_comparison_due(peer, now.time);
 
         // Follow-ups are rate-limited, since an exchange can end without a comparison while a
         // request to another peer is in progress.
-        self.asked.retain(|_, last| now.time.since(*last) < STILL);
-        if !is_due || self.asked.contains_key(peer) {
+        self.followed_up_at
+            .retain(|_, last| now.time.since(*last) < IN_FLIGHT_TIMEOUT);
+        if !is_due || self.followed_up_at.contains_key(peer) {
             return false;
         }
 
-        self.asked.insert(peer.clone(), now.time);
+        self.followed_up_at.insert(peer.clone(), now.time);
         true
     }
 
     /// Whether a type is to be compared with this peer, and its last comparison is old enough.
     fn is_comparison_due(&self, peer: &NodeId, now: Time) -> bool {
-        let mut pending = self.noticed.iter().filter(|(_, partner)| partner == peer);
+        let mut pending = self.pending.iter().filter(|(_, partner)| partner == peer);
         pending.any(|key| {
-            let compared_at = self.compared.get(key);
-            compared_at.is_none_or(|last| now.since(*last) >= PAUSE)
+            let compared_at = self.compared_at.get(key);
+            compared_at.is_none_or(|last| now.since(*last) >= COMPARISON_INTERVAL_MIN)
         })
     }
 
     /// Selects the types to compare in full in this exchange.
-    pub(super) fn begin_to_compare(
+    pub(super) fn begin_comparison(
         &mut self,
         exchange: &mut Exchange,
         members: &Members,
         types: &[StateType],
         now: Time,
     ) -> Vec<StateType> {
-        self.compared.retain(|_, last| now.since(*last) < PAUSE);
+        self.compared_at
+            .retain(|_, last| now.since(*last) < COMPARISON_INTERVAL_MIN);
 
         let mut selected = BTreeSet::new();
         for state_type in types {
             let key = (state_type.clone(), exchange.peer.clone());
-            if self.compared.contains_key(&key) {
+            if self.compared_at.contains_key(&key) {
                 continue;
             }
 
-            let was_pending = self.noticed.remove(&key);
+            let was_pending = self.pending.remove(&key);
             if was_pending {
-                self.compared.insert(key, now);
+                self.compared_at.insert(key, now);
                 selected.insert(state_type.clone());
             }
         }
 
         // Drop types that agree by now, and peers that are gone.
-        self.noticed.retain(|(state_type, partner)| {
+        self.pending.retain(|(state_type, partner)| {
             if *partner == exchange.peer {
                 types.contains(state_type)
             } else {
                 members.is_live(partner)
             }
         });
-        self.sightings
+        self.mismatches
             .retain(|(state_type, ..), _| !selected.contains(state_type));
 
-        exchange.comparison.compares.clone_from(&selected);
+        exchange.comparison.requested_types.clone_from(&selected);
         selected.into_iter().collect()
     }
 }
@@ -165,7 +167,9 @@ impl PushPull {
         let Some(exchange) = self.exchanges.get_mut(&stream) else {
             return;
         };
-        let Some(open) = &exchange.opened else { return };
+        let Some(open) = &exchange.peer_opening else {
+            return;
+        };
 
         for (name, remote_hash) in leases.types.iter().take(limits::ALL_TYPES_MAX) {
             let state_type = StateType::from(name);
@@ -173,7 +177,7 @@ impl PushPull {
                 continue;
             }
 
-            let local_hash = store.lease_hash(&state_type, cx.now.time + STILL);
+            let local_hash = store.lease_hash(&state_type, cx.now.time + IN_FLIGHT_TIMEOUT);
             if local_hash.is_none_or(|hash| hash == *remote_hash) {
                 continue;
             }
@@ -185,7 +189,7 @@ impl PushPull {
             if has_equal_digest {
                 cx.io.counters.digests_unexplained += 1;
                 let divergent = (state_type.clone(), exchange.peer.clone());
-                self.divergence.noticed.insert(divergent);
+                self.divergence.pending.insert(divergent);
                 exchange.comparison.differing_leases.insert(state_type);
             }
         }
@@ -198,21 +202,21 @@ impl TypeDelta {
         &self,
         members: &Members,
         store: &Store,
-        peer_dots: &Holdings,
+        peer_dots: &StoredDots,
         packet: &mut Packet,
     ) {
         let me = &members.me().body;
         let entry = (me.node_id.clone(), me.epoch);
-        if !self.of.is_per_node() || !self.is_above_floors() {
+        if !self.state_type.is_per_node() || !self.is_above_floors() {
             return;
         }
         let Some(stored_by_peer) = peer_dots.dots.get(&entry) else {
             return;
         };
 
-        let mut local_dots = store.holdings(&self.of).dots;
+        let mut local_dots = store.stored_dots_and_hashes(&self.state_type).dots;
         let stored_here = local_dots.remove(&entry).unwrap_or_default();
-        let known_here = store.ranges(&self.of, &me.node_id, me.epoch);
+        let known_here = store.ranges(&self.state_type, &me.node_id, me.epoch);
         let mut withdrawn = stored_by_peer.minus(&stored_here).intersection(known_here);
         withdrawn.truncate(RANGES_PER_ENTRY);
         if withdrawn.is_empty() {
@@ -220,7 +224,7 @@ impl TypeDelta {
         }
 
         let ranges = withdrawn.to_wire();
-        let dots = vec![Dots::new(&self.of, &me.node_id, me.epoch, ranges)];
+        let dots = vec![Dots::new(&self.state_type, &me.node_id, me.epoch, ranges)];
         packet.push(kind::BYGONE, &Bygone { dots });
     }
 }
@@ -243,16 +247,16 @@ impl Protocol {
         let purging_types = purges.map(|((state_type, ..), _)| state_type);
         let skipped_types: BTreeSet<_> = purging_types.chain(&lagging_types).cloned().collect();
         if let Some(exchange) = self.sync.exchanges.get_mut(&stream) {
-            exchange.comparison.behind = Some(lagging_types);
+            exchange.comparison.lagging_types = Some(lagging_types);
         }
 
         for (dots, &remote_hash) in wants.vectors.iter().zip(&wants.stays) {
-            let Some(state_type) = self.store.kept_type(&dots.state_type) else {
+            let Some(state_type) = self.store.replicated_type(&dots.state_type) else {
                 continue;
             };
             let source = &dots.source;
             let epoch = dots.epoch;
-            let local_hash = self.store.stays(&state_type, source, epoch);
+            let local_hash = self.store.permanent_hash(&state_type, source, epoch);
             if local_hash == remote_hash || skipped_types.contains(&state_type) {
                 continue;
             }
@@ -275,21 +279,25 @@ impl Protocol {
                 peer
             };
             let divergent = (state_type, partner.clone());
-            self.sync.divergence.noticed.insert(divergent);
+            self.sync.divergence.pending.insert(divergent);
             self.begin_early_exchange(partner);
         }
     }
 
     /// Returns whether a mismatch is a divergence, although the vectors of its type differ. If only
     /// time can show that, the mismatch is recorded.
-    fn confirm_mismatch(&mut self, mismatch: Sighting, peer_vector: Option<&Vector>) -> bool {
+    fn confirm_mismatch(&mut self, mismatch: Mismatch, peer_vector: Option<&Vector>) -> bool {
         let Some(vector) = peer_vector else {
             return false;
         };
         let (state_type, source, epoch, _) = &mismatch;
 
         // Registers depend only on their source's dots; any source may supersede a shared record.
-        if state_type.is_per_node() && self.store.knows_alike(state_type, source, *epoch, vector) {
+        if state_type.is_per_node()
+            && self
+                .store
+                .has_equal_vector(state_type, source, *epoch, vector)
+        {
             return true;
         }
 
@@ -298,8 +306,8 @@ impl Protocol {
             return false;
         }
 
-        let now = self.cx.io.entered;
-        self.sync.divergence.note_sighting(mismatch, now)
+        let now = self.cx.io.last_input;
+        self.sync.divergence.track_mismatch(mismatch, now)
     }
 
     /// Adds the next records whose dots the peer knows but does not store, and returns whether
@@ -314,31 +322,31 @@ impl Protocol {
         let member = self.cx.members.get(peer);
         let peer_epoch = member.map_or(0, |member| member.body.epoch);
 
-        while let Some((peer_dots, first_slot)) = delta.held.take() {
+        while let Some((peer_dots, first_slot)) = delta.peer_stored_dots.take() {
             if first_slot == 0 {
                 delta.add_withdrawn(&self.cx.members, &self.store, &peer_dots, packet);
             }
 
-            let peer_state = (&delta.first, &peer_dots, (peer, peer_epoch));
-            let cutoff_ms = if delta.lists_all_held {
-                deleted_if_before(&self.cx, &self.store, &delta.of)
+            let peer_state = (&delta.initial_vector, &peer_dots, (peer, peer_epoch));
+            let cutoff_ms = if delta.lists_all_stored {
+                deletion_cutoff_ms(&self.cx, &self.store, &delta.state_type)
             } else {
                 None
             };
-            let mut page = self.store.unheld(
-                &delta.of,
+            let mut page = self.store.missing_despite_known_dots(
+                &delta.state_type,
                 peer_state,
                 cutoff_ms,
                 first_slot,
                 FRAME_LEN,
                 self.cx.now,
             );
-            delta.held = page.next.map(|next_slot| (peer_dots, next_slot));
+            delta.peer_stored_dots = page.next.map(|next_slot| (peer_dots, next_slot));
 
-            self.queue_divergent_purges(delta, page.gone);
+            self.queue_divergent_purges(delta, page.superseded);
 
             for batch in &mut page.batches {
-                self.restored.guesses.remove_from(&delta.of, batch);
+                self.restored.guesses.remove_from(&delta.state_type, batch);
             }
             page.batches.retain(|batch| !batch.records.is_empty());
             if page.batches.is_empty() {
@@ -366,16 +374,20 @@ impl Protocol {
         }
 
         // A record that is still in flight to this node may have replaced them.
-        if !delta.of.is_per_node() && !self.store.knows_all(&delta.of, &delta.first) {
+        if !delta.state_type.is_per_node()
+            && !self
+                .store
+                .knows_all(&delta.state_type, &delta.initial_vector)
+        {
             return;
         }
 
         for ((source, epoch), dots) in superseded {
-            let entry_key = (delta.of.clone(), source, epoch);
+            let entry_key = (delta.state_type.clone(), source, epoch);
             self.sync_state.purges.push_back((entry_key, dots));
 
-            let purge_at = self.cx.now.time + PURGE_PAUSE;
-            self.cx.io.timers.set_by(Timer::Purge, purge_at);
+            let purge_at = self.cx.now.time + PURGE_INTERVAL;
+            self.cx.io.timers.set_at_latest(Timer::Purge, purge_at);
         }
     }
 
@@ -386,15 +398,15 @@ impl Protocol {
         };
         let comparison = &mut exchange.comparison;
         let state_type = StateType::from(&batch.state_type);
-        if !comparison.compares.contains(&state_type) {
+        if !comparison.requested_types.contains(&state_type) {
             return;
         }
 
         // The comparison was decided in an earlier exchange, and the peer may have restored an old
         // file since.
         if !state_type.is_per_node() {
-            let Some(lagging_types) = &comparison.behind else {
-                if exchange.brought <= WAITING_MAX {
+            let Some(lagging_types) = &comparison.lagging_types else {
+                if exchange.bytes_received <= BUFFERED_BYTES_MAX {
                     comparison.resent.push(batch);
                 }
                 return;
@@ -413,18 +425,20 @@ impl Protocol {
         self.verify_batch(peer, &mut batch, RecordPath::Resent);
 
         // Two records under one dot prove misbehaviour. Both are stored, so that replicas converge.
-        let has_doubled_dot = batch
-            .records
-            .iter()
-            .any(|record| self.store.is_doubled_by(&state_type, &batch, record));
+        let has_doubled_dot = batch.records.iter().any(|record| {
+            self.store
+                .has_other_write_under_dot(&state_type, &batch, record)
+        });
         if has_doubled_dot {
             self.on_doubled_dot(peer, &batch);
         }
 
         let mut effects = Vec::new();
-        let healed = self.store.heal(&batch, self.cx.now, &mut effects);
+        let healed = self
+            .store
+            .merge_known_dots(&batch, self.cx.now, &mut effects);
         self.cx.io.counters.records_healed += healed;
-        self.sync_state.note_change(self.cx.now.time);
+        self.sync_state.mark_changed(self.cx.now.time);
         self.perform_effects(effects);
     }
 
@@ -450,8 +464,11 @@ impl Protocol {
     #[cfg(test)]
     pub(in crate::proto) fn expect_resent(&mut self, stream: StreamId, state_type: &StateType) {
         if let Some(exchange) = self.sync.exchanges.get_mut(&stream) {
-            exchange.comparison.compares.insert(state_type.clone());
-            exchange.comparison.behind.get_or_insert_default();
+            exchange
+                .comparison
+                .requested_types
+                .insert(state_type.clone());
+            exchange.comparison.lagging_types.get_or_insert_default();
         }
     }
 }
@@ -462,7 +479,10 @@ fn types_with_equal_vectors(
     wants: &Wants,
     peer_vectors: &BTreeMap<StateType, Vector>,
 ) -> BTreeSet<StateType> {
-    let requested_types = wants.types.iter().filter_map(|name| store.kept_type(name));
+    let requested_types = wants
+        .types
+        .iter()
+        .filter_map(|name| store.replicated_type(name));
     requested_types
         .filter(|state_type| {
             let peer_vector = peer_vectors.get(state_type);
@@ -485,14 +505,14 @@ fn types_below_floor(
 
 /// Adds the hashes of the shared records that expire. One that outlasts the tombstone of its
 /// deletion can return like any other record, and would otherwise differ unnoticed until its end.
-pub(super) fn add_leases(store: &Store, packet: &mut Packet, now: Now) {
+pub(super) fn add_lease_hashes(store: &Store, packet: &mut Packet, now: Now) {
     let mut types = Vec::new();
     for state_type in store.types().into_iter().take(limits::ALL_TYPES_MAX) {
         if state_type.is_per_node() {
             continue;
         }
 
-        if let Some(hash) = store.lease_hash(&state_type, now.time + STILL)
+        if let Some(hash) = store.lease_hash(&state_type, now.time + IN_FLIGHT_TIMEOUT)
             && hash != 0
         {
             types.push(((&state_type).into(), hash));
@@ -510,14 +530,14 @@ pub(super) fn add_leases(store: &Store, packet: &mut Packet, now: Now) {
 /// Among honest nodes it always is, once its tombstone can have been collected. A malicious member
 /// can fake that, but can also forge the tombstone of an unsigned record. A signed one must not
 /// vanish without a signature.
-fn deleted_if_before(cx: &Context, store: &Store, state_type: &StateType) -> Option<u64> {
+fn deletion_cutoff_ms(cx: &Context, store: &Store, state_type: &StateType) -> Option<u64> {
     let is_forgeable =
         !state_type.is_per_node() && !cx.config.requires_signatures(state_type.as_str());
     if !is_forgeable || store.oldest_collected(state_type).is_none() {
         return None;
     }
 
-    let retention_ms = millis(store.kept_after_its_end(state_type));
+    let retention_ms = millis(store.min_tombstone_ttl(state_type));
     Some(cx.now.wall_ms.saturating_sub(retention_ms))
 }
 
@@ -527,7 +547,7 @@ mod tests {
     use crate::proto::testing::lockstep::Lockstep;
 
     #[test]
-    fn a_lease_that_one_node_has_kept_after_its_tombstone_is_deleted() {
+    fn a_lease_that_outlives_its_tombstone_on_one_node_is_deleted() {
         let state_type = StateType::shared("routes");
         let mut cluster = Lockstep::new(2, |config| config.tombstone_ttl = Duration::from_secs(30));
         let now = cluster.now();
@@ -539,28 +559,28 @@ mod tests {
         cluster.cores[0]
             .broadcast(&state_type, "key", value, lease, now)
             .unwrap();
-        cluster.agree(&[0, 1]);
+        cluster.converge(&[0, 1]);
         let store = &cluster.cores[0].store;
         let (batches, _) = store.delta(&state_type, &Vector::new(), FRAME_LEN, now);
 
         // Both nodes delete the lease, and collect its tombstone.
         cluster.write(0, &state_type, "key", None);
-        cluster.agree(&[0, 1]);
-        cluster.pass(Duration::from_secs(40));
+        cluster.converge(&[0, 1]);
+        cluster.advance(Duration::from_secs(40));
         cluster.sweep(0);
         cluster.sweep(1);
 
         // The lease returns on one node, which the digests do not show.
         let now = cluster.now();
         let store = &mut cluster.cores[1].store;
-        assert_eq!(store.heal(&batches[0], now, &mut Vec::new()), 1);
+        assert_eq!(store.merge_known_dots(&batches[0], now, &mut Vec::new()), 1);
         assert_eq!(
             cluster.cores[0].store.digest(&state_type),
             cluster.cores[1].store.digest(&state_type)
         );
 
         cluster.exchange(0, 1);
-        cluster.pass(Duration::from_secs(1));
+        cluster.advance(Duration::from_secs(1));
         cluster.cores[1].as_of(now).purge();
 
         for core in &cluster.cores {
@@ -573,15 +593,15 @@ mod tests {
         let state_type = StateType::shared("routes");
         let mut cluster = Lockstep::new(2, |config| config.tombstone_ttl = Duration::from_secs(30));
         cluster.write(0, &state_type, "key", Some(1));
-        cluster.agree(&[0, 1]);
+        cluster.converge(&[0, 1]);
 
         cluster.write(0, &state_type, "key", None);
-        cluster.pass(Duration::from_secs(40));
+        cluster.advance(Duration::from_secs(40));
         cluster.sweep(0);
 
         let peer = cluster.cores[1].me.clone();
         let divergence = &mut cluster.cores[0].sync.divergence;
-        divergence.noticed.insert((state_type.clone(), peer));
+        divergence.pending.insert((state_type.clone(), peer));
         cluster.exchange(0, 1);
 
         for core in &cluster.cores {

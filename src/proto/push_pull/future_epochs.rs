@@ -13,7 +13,7 @@ use crate::{NodeId, StateType};
 #[derive(Clone, Debug, Default)]
 pub(super) struct FutureEpochs {
     /// The peer's wall clock at its opening; `None` if it is of an earlier release.
-    wall_ms: Option<u64>,
+    peer_wall_ms: Option<u64>,
     /// The local entries that the peer is missing, and that both clocks refuse.
     entries: Vec<EntryKey>,
 }
@@ -21,7 +21,7 @@ pub(super) struct FutureEpochs {
 impl FutureEpochs {
     /// Records the wrong epochs that are missing from the peer's vector. The epochs that the peer
     /// has stay, since all clocks may have gone back.
-    pub(super) fn note_lacking(
+    pub(super) fn track_missing(
         &mut self,
         store: &Store,
         state_type: &StateType,
@@ -29,7 +29,7 @@ impl FutureEpochs {
         now: Now,
     ) {
         for (source, epoch) in store.entries(state_type) {
-            if !self.do_both_refuse(epoch, now) {
+            if !self.is_refused_by_both_clocks(epoch, now) {
                 continue;
             }
 
@@ -40,8 +40,8 @@ impl FutureEpochs {
         }
     }
 
-    fn do_both_refuse(&self, epoch: u64, now: Now) -> bool {
-        let Some(peer_wall_ms) = self.wall_ms else {
+    fn is_refused_by_both_clocks(&self, epoch: u64, now: Now) -> bool {
+        let Some(peer_wall_ms) = self.peer_wall_ms else {
             return false;
         };
 
@@ -56,10 +56,13 @@ impl Protocol {
         let Some(exchange) = self.sync.exchanges.get_mut(&stream) else {
             return;
         };
-        exchange.future.wall_ms = Some(wall_ms);
+        exchange.future_epochs.peer_wall_ms = Some(wall_ms);
 
         let own_epoch = self.cx.members.me().body.epoch;
-        if exchange.future.do_both_refuse(own_epoch, self.cx.now) {
+        if exchange
+            .future_epochs
+            .is_refused_by_both_clocks(own_epoch, self.cx.now)
+        {
             self.correct_epoch();
         }
     }
@@ -68,10 +71,10 @@ impl Protocol {
     /// their keys.
     pub(super) fn drop_future_entries(&mut self, exchange: &Exchange) {
         let now = self.cx.now;
-        for (state_type, source, epoch) in &exchange.future.entries {
+        for (state_type, source, epoch) in &exchange.future_epochs.entries {
             // Records that this node writes in a wrong epoch would not spread either.
             let own_epoch = self.cx.members.me().body.epoch;
-            if self.swim.leave.has_begun() || is_future(own_epoch, now.wall_ms) {
+            if self.swim.leave.has_started() || is_future(own_epoch, now.wall_ms) {
                 return;
             }
 
@@ -94,7 +97,7 @@ impl Protocol {
         if may_write {
             let has_written = self.store.take_over(state_type, entry, now, &mut effects);
             if has_written {
-                self.note_own_write(state_type);
+                self.on_local_write(state_type);
                 self.flush_soon();
             }
         }

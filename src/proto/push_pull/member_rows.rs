@@ -18,25 +18,25 @@ const PINGS_MAX: usize = 64;
 impl Exchange {
     pub(super) fn send_rows(&mut self, cx: &mut Context) {
         self.sent_rows = true;
-        for rows in rows_of(&cx.members, cx.io.entered).chunks(ROWS_PER_FRAME) {
+        for rows in member_rows(&cx.members, cx.io.last_input).chunks(ROWS_PER_FRAME) {
             let wants = Wants {
                 members: Some(rows.to_vec()),
                 ..Wants::default()
             };
-            self.frame_wants(cx, &wants);
+            self.queue_wants(cx, &wants);
         }
     }
 }
 
-fn rows_of(members: &Members, now: Time) -> Vec<MemberRow> {
+fn member_rows(members: &Members, now: Time) -> Vec<MemberRow> {
     members
         .iter()
         .map(|(id, member)| MemberRow {
             node_id: id.clone(),
             epoch: member.body.epoch,
             incarnation: member.body.incarnation,
-            claim: members.hash_of(member.signed.body()),
-            standing: member.standing(),
+            claim: members.hash_of(member.signed_claim.body()),
+            standing: member.row_status(),
             since_ms: millis(now.since(member.since)),
         })
         .collect()
@@ -62,7 +62,7 @@ fn needs_claim(cx: &Context, member: &Member, row: Option<&MemberRow>) -> bool {
     match local_rank.cmp(&remote_rank) {
         Ordering::Greater => true,
         // Differing claims under one incarnation are sent both ways.
-        Ordering::Equal => row.claim != cx.members.hash_of(member.signed.body()),
+        Ordering::Equal => row.claim != cx.members.hash_of(member.signed_claim.body()),
         Ordering::Less => is_future(row.epoch, cx.now.wall_ms),
     }
 }
@@ -70,7 +70,7 @@ fn needs_claim(cx: &Context, member: &Member, row: Option<&MemberRow>) -> bool {
 /// The departed members that a peer with these rows still lists, and that this node has forgotten.
 pub(super) fn forgets_for(members: &Members, rows: &BTreeMap<NodeId, MemberRow>) -> Vec<Forget> {
     rows.values()
-        .filter(|row| row.standing.is_gone_unsigned() || row.standing == RowStatus::Left)
+        .filter(|row| row.standing.is_absent_unsigned() || row.standing == RowStatus::Left)
         .filter_map(|row| forget_for_row(members, row))
         .collect()
 }
@@ -91,7 +91,7 @@ fn forget_for_row(members: &Members, row: &MemberRow) -> Option<Forget> {
 
 impl Protocol {
     /// Acts on members whose incarnation is equal on both sides but whose status differs.
-    pub(super) fn consider_rows(&mut self, peer: &NodeId, rows: &BTreeMap<NodeId, MemberRow>) {
+    pub(super) fn reconcile_rows(&mut self, peer: &NodeId, rows: &BTreeMap<NodeId, MemberRow>) {
         self.cx.members.adopt_ages(rows.values(), self.cx.now);
 
         let start = self.cx.io.rng.usize(..=rows.len());
@@ -105,8 +105,8 @@ impl Protocol {
             }
 
             let status = member.status;
-            let is_linked = member.linked;
-            let is_gone = member.is_gone_unsigned();
+            let is_linked = member.is_connected;
+            let is_gone = member.is_dead_or_closed();
             let is_accused = row.standing != RowStatus::Alive;
 
             if *id == self.me {
@@ -128,7 +128,7 @@ impl Protocol {
                     self.ping_accused(&accusation);
                 }
             } else if status == NodeStatus::Dead && row.standing == RowStatus::Closed {
-                self.note_left(id, "a peer saw it leave");
+                self.mark_left(id, "a peer saw it leave");
             } else if is_gone && row.standing == RowStatus::Alive && !is_linked {
                 self.cx.dial(id);
             }

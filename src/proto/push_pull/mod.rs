@@ -43,16 +43,16 @@ use crate::wire::{Digests, ExchangeOpen, MemberRow, StreamId, limits};
 /// The target size of a frame of records or claims. It bounds how long one frame blocks the core.
 const FRAME_LEN: usize = 64 * 1024;
 /// An exchange that moves no bytes within this timeout is aborted. Records already received stay.
-const STALLED: Duration = Duration::from_secs(10);
+const STALL_TIMEOUT: Duration = Duration::from_secs(10);
 /// The first back-off between early exchanges; it doubles up to the push-pull interval.
-const EARLY_MIN: Duration = Duration::from_secs(1);
+const EARLY_BACKOFF_MIN: Duration = Duration::from_secs(1);
 /// How soon a node that is not synced tries another peer. It trades the time to join against load
 /// on the seeds.
-const JOIN_RETRY: Duration = Duration::from_millis(250);
+const JOIN_RETRY_DELAY: Duration = Duration::from_millis(250);
 /// The maximum number of vector entries accepted per exchange; no honest peer needs more.
 const ENTRIES_MAX: usize = 1 << 18;
 /// The maximum number of ranges of refused dots per exchange, which bounds their memory.
-const REFUSED_MAX: usize = 1 << 16;
+const REFUSED_RANGES_MAX: usize = 1 << 16;
 
 #[derive(Clone, Debug, Default)]
 pub(super) struct PushPull {
@@ -68,42 +68,42 @@ struct Exchange {
     stream: StreamId,
     peer: NodeId,
     inbound: bool,
-    begun: Time,
+    started_at: Time,
     /// The peer is not synced, so its state may be incomplete.
-    unsynced: bool,
-    opened: Option<ExchangeOpen>,
+    is_peer_unsynced: bool,
+    peer_opening: Option<ExchangeOpen>,
     /// The earliest time to send the wants.
-    asks_from: Time,
+    request_not_before: Time,
     /// When this node sent its wants.
-    asked: Option<Time>,
+    requested_at: Option<Time>,
     sent_rows: bool,
     /// This side's opening announced a backlog of hand-offs.
     announced_backlog: bool,
     /// Bytes received in complete frames.
-    brought: usize,
+    bytes_received: usize,
     progress: Transfer,
-    theirs: PeerWants,
+    peer_wants: PeerWants,
     /// The peer's member rows so far.
-    rows: BTreeMap<NodeId, MemberRow>,
+    peer_rows: BTreeMap<NodeId, MemberRow>,
     plan: Option<Plan>,
     window: SendWindow,
     /// Dots of refused records, which stay unknown whatever the peer covers.
     refused: BTreeMap<EntryKey, Ranges>,
     /// The number of ranges in `refused`.
-    refusals: usize,
+    refused_range_count: usize,
     refused_orders: RefusedOrders,
-    bygone: Deletions,
+    deletions: Deletions,
     /// The peer's memory of retired entries; `None` if it is of an earlier release, or new and not
     /// synced.
-    memory: Option<PeerMemory>,
-    future: FutureEpochs,
+    peer_memory: Option<PeerMemory>,
+    future_epochs: FutureEpochs,
     /// This side's opening announced that the node has a history, and listed its retired entries.
-    announced_past: bool,
+    announced_history: bool,
     comparison: Comparison,
     /// The peer has sent vector entries.
-    is_covered: bool,
+    has_received_coverage: bool,
     /// The peer's delta is complete.
-    heard_all: bool,
+    is_peer_done: bool,
 }
 
 impl PushPull {
@@ -178,47 +178,51 @@ impl Exchange {
             stream,
             peer,
             inbound,
-            begun: started_at,
-            unsynced: false,
-            opened: None,
-            asks_from: started_at,
-            asked: None,
+            started_at,
+            is_peer_unsynced: false,
+            peer_opening: None,
+            request_not_before: started_at,
+            requested_at: None,
             sent_rows: false,
             announced_backlog: false,
-            brought: 0,
+            bytes_received: 0,
             progress: Transfer::default(),
-            theirs: PeerWants::default(),
-            rows: BTreeMap::new(),
+            peer_wants: PeerWants::default(),
+            peer_rows: BTreeMap::new(),
             plan: None,
             window: SendWindow::default(),
             refused: BTreeMap::new(),
-            refusals: 0,
+            refused_range_count: 0,
             refused_orders: RefusedOrders::default(),
-            bygone: Deletions::default(),
-            memory: None,
-            future: FutureEpochs::default(),
-            announced_past: false,
+            deletions: Deletions::default(),
+            peer_memory: None,
+            future_epochs: FutureEpochs::default(),
+            announced_history: false,
             comparison: Comparison::default(),
-            is_covered: false,
-            heard_all: false,
+            has_received_coverage: false,
+            is_peer_done: false,
         }
     }
 
     /// Whether this side has sent its wants, and the peer's delta is not complete.
     fn awaits_delta(&self) -> bool {
-        self.asked.is_some() && !self.heard_all
+        self.requested_at.is_some() && !self.is_peer_done
     }
 
     /// Whether the peer sends no records, because it has an old state file and this node is new.
     fn is_withheld(&self) -> bool {
-        !self.announced_past && self.memory.as_ref().is_some_and(PeerMemory::is_unchecked)
+        !self.announced_history
+            && self
+                .peer_memory
+                .as_ref()
+                .is_some_and(PeerMemory::is_unchecked)
     }
 
-    fn note_refused(&mut self, entry_key: EntryKey, dots: &Ranges) {
+    fn add_refused(&mut self, entry_key: EntryKey, dots: &Ranges) {
         let refused = self.refused.entry(entry_key).or_default();
-        self.refusals -= refused.len();
+        self.refused_range_count -= refused.len();
         refused.union(dots);
-        self.refusals += refused.len();
+        self.refused_range_count += refused.len();
     }
 }
 
@@ -227,36 +231,36 @@ impl Protocol {
     /// Runs the periodic exchange.
     pub(super) fn push_pull(&mut self) {
         let interval = self.cx.config.push_pull_interval;
-        let is_alone = self.cx.members.live() <= 1;
+        let is_alone = self.cx.members.live_count() <= 1;
         self.check_synced(); // a peer that the initial sync waits for may have died
         let is_synced = self.sync_state.is_synced();
 
         let delay = if is_synced || is_alone {
             interval
         } else {
-            JOIN_RETRY.min(interval)
+            JOIN_RETRY_DELAY.min(interval)
         };
         let jitter = self.cx.io.jitter(delay / 8);
         let next_at = self.cx.now.time + delay - delay / 16 + jitter;
         self.cx.io.timers.set(Timer::PushPull, next_at);
 
-        if self.swim.leave.has_begun() {
+        if self.swim.leave.has_started() {
             return;
         }
 
         if is_synced || is_alone {
-            self.cx.io.outputs.push_back(Output::AskProviders);
+            self.cx.io.outputs.push_back(Output::PollProviders);
         }
 
         let Some(peer) = self.choose_exchange_peer(is_synced) else {
             return;
         };
 
-        if is_synced && self.spreader.in_transit.separates(&self.cx, &peer) {
+        if is_synced && self.disseminator.in_transit.separates(&self.cx, &peer) {
             return;
         }
 
-        if self.cx.members.is_linked(&peer) {
+        if self.cx.members.is_connected(&peer) {
             self.begin_exchange(&peer);
         } else if !is_synced {
             self.cx.dial(&peer); // connecting starts an exchange
@@ -269,23 +273,23 @@ impl Protocol {
         let excluded = if is_synced {
             BTreeSet::new()
         } else {
-            self.bootstrap.needless(self.cx.now)
+            self.bootstrap.peers_to_skip(self.cx.now)
         };
         let ring_range = if is_synced {
-            self.cx.part_to_compare_with()
+            self.cx.pick_push_pull_range()
         } else {
             0..self.cx.members.ring().len()
         };
 
         let Context { members, io, .. } = &mut self.cx;
         members
-            .some_alive_within(&mut io.rng, ring_range, 1, &excluded)
+            .pick_alive_within(&mut io.rng, ring_range, 1, &excluded)
             .pop()
     }
 
     /// Starts a push-pull if the digests differ although both sides have settled.
     pub(super) fn sync_if_digests_differ(&mut self, peer: &NodeId, remote: &Digests) {
-        if !remote.settled || self.spreader.in_transit.separates(&self.cx, peer) {
+        if !remote.settled || self.disseminator.in_transit.separates(&self.cx, peer) {
             return;
         }
 
@@ -317,7 +321,7 @@ impl Protocol {
             return false;
         };
 
-        let (not_before, _) = member.notes().early_sync;
+        let (not_before, _) = member.details().early_sync;
         self.cx.now.time < not_before
     }
 
@@ -327,7 +331,7 @@ impl Protocol {
         let Some(member) = self.cx.members.get(peer) else {
             return;
         };
-        let (not_before, stored_delay) = member.notes().early_sync;
+        let (not_before, stored_delay) = member.details().early_sync;
         if now.time < not_before || self.sync.partners().any(|partner| partner == peer) {
             return;
         }
@@ -335,20 +339,20 @@ impl Protocol {
         // The back-off starts over after a push-pull interval without an early exchange.
         let interval = self.cx.config.push_pull_interval;
         let delay = if now.time.since(not_before) > interval {
-            EARLY_MIN
+            EARLY_BACKOFF_MIN
         } else {
-            stored_delay.clamp(EARLY_MIN, interval.max(EARLY_MIN))
+            stored_delay.clamp(EARLY_BACKOFF_MIN, interval.max(EARLY_BACKOFF_MIN))
         };
 
         // The next delay is limited when it is used, by the interval of that time.
         let next_delay = backoff::doubled(delay, Duration::MAX);
-        self.cx.members.note(peer, |member| {
-            member.notes_mut().early_sync = (now.time + delay, next_delay);
+        self.cx.members.update_local(peer, |member| {
+            member.details_mut().early_sync = (now.time + delay, next_delay);
         });
         self.cx.io.counters.early_syncs += 1;
 
         let members = &self.cx.members;
-        if !self.cx.is_meshed() && members.is_live(peer) && !members.is_linked(peer) {
+        if !self.cx.is_meshed() && members.is_live(peer) && !members.is_connected(peer) {
             self.cx.dial(peer); // the exchange starts once connected
         }
         self.begin_exchange(peer);
@@ -356,8 +360,8 @@ impl Protocol {
 
     pub(super) fn begin_exchange(&mut self, peer: &NodeId) {
         let member = self.cx.members.get(peer);
-        let is_connected = member.is_some_and(|member| member.linked && member.is_live());
-        if !is_connected || self.swim.leave.has_begun() {
+        let is_connected = member.is_some_and(|member| member.is_connected && member.is_live());
+        if !is_connected || self.swim.leave.has_started() {
             return;
         }
 
@@ -366,17 +370,17 @@ impl Protocol {
         }
     }
 
-    pub(super) fn lose_exchanges_with(&mut self, peer: &NodeId) {
+    pub(super) fn drop_exchanges_with(&mut self, peer: &NodeId) {
         for stream in self.sync.streams_where(|exchange| exchange.peer == *peer) {
             self.sync.remove(&mut self.cx.io, stream);
         }
-        self.ask_next();
+        self.request_next_delta();
     }
 
-    pub(super) fn give_up_stalled(&mut self, stream: StreamId) {
+    pub(super) fn abort_stalled_exchange(&mut self, stream: StreamId) {
         self.cx.io.counters.exchanges_stalled += 1;
         self.sync.reset(&mut self.cx.io, stream);
-        self.ask_next();
+        self.request_next_delta();
     }
 
     #[cfg(any(test, feature = "sim", feature = "fuzzing", feature = "metrics"))]
@@ -391,6 +395,6 @@ impl Protocol {
 }
 
 fn restart_stall_timer(cx: &mut Context, stream: StreamId) {
-    let deadline = cx.now.time + STALLED;
+    let deadline = cx.now.time + STALL_TIMEOUT;
     cx.io.timers.set(Timer::Stalled(stream), deadline);
 }

@@ -5,20 +5,20 @@ use std::collections::{BTreeMap, BTreeSet, VecDeque};
 
 use super::FRAME_LEN;
 use super::member_rows::{claims_for, forgets_for};
-use super::wants::{cut_into_frames, entries, lists_all_held, to_dots};
-use crate::proto::records::signing::SIGNED_MAX;
-use crate::proto::store::{BlockSums, Cursor, Holdings, Postponed, undate_tombstones};
+use super::wants::{cut_into_frames, entries, lists_all_stored, to_dots};
+use crate::proto::records::signing::SIGNED_PER_INPUT_MAX;
+use crate::proto::store::{BlockHashes, Cursor, Postponed, StoredDots, strip_tombstone_ttls};
 use crate::proto::{Members, Protocol, Store, Vector};
 use crate::wire::{
     Bygone, Covers, Dots, Forget, Packet, RecordBatch, StreamId, Wants, WireRecord, kind, packed,
 };
-use crate::{NodeId, StateType, util::cold::CollectMap as _};
+use crate::{NodeId, StateType, util::compact_sort::CollectMap as _};
 
 /// About a hundred signed records, none of which the receiver merges before it has verified all.
 const SIGNED_FRAME_LEN: usize = FRAME_LEN / 4;
-/// The length of a slice whose records this node may have to sign first: about `SIGNED_MAX` small
-/// ones.
-const SIGNING_FRAME_LEN: usize = 64 * SIGNED_MAX;
+/// The length of a slice whose records this node may have to sign first: about
+/// `SIGNED_PER_INPUT_MAX` small ones.
+const SIGNING_FRAME_LEN: usize = 64 * SIGNED_PER_INPUT_MAX;
 
 /// The unsent part of the delta.
 #[derive(Clone, Debug, Default)]
@@ -35,7 +35,7 @@ impl Plan {
     pub(super) fn sends_bygone_of(&self, types: &BTreeSet<StateType>) -> bool {
         self.types
             .iter()
-            .any(|delta| types.contains(&delta.of) && !delta.is_above_floors())
+            .any(|delta| types.contains(&delta.state_type) && !delta.is_above_floors())
     }
 
     fn has_claim_of_departed(&self, members: &Members) -> bool {
@@ -57,81 +57,81 @@ impl Plan {
 /// Progress of one type's delta.
 #[derive(Clone, Debug)]
 pub(super) struct TypeDelta {
-    pub(super) of: StateType,
+    pub(super) state_type: StateType,
     /// The peer's vector including the slices sent; `first` is its vector at the start.
-    theirs: Vector,
-    pub(super) first: Vector,
+    peer_vector: Vector,
+    pub(super) initial_vector: Vector,
     /// The last dot sent per source epoch.
-    sent: BTreeMap<(NodeId, u64), u64>,
+    last_sent: BTreeMap<(NodeId, u64), u64>,
     /// The large records, which `theirs` includes although they are still to be sent.
     postponed: Postponed,
-    bygone: Slices,
+    bygone: BygoneProgress,
     /// No record was left out because its signature was missing.
-    is_whole: bool,
+    is_complete: bool,
     /// For a full comparison: the peer's stored dots and the next slot to compare.
-    pub(super) held: Option<(Holdings, u32)>,
+    pub(super) peer_stored_dots: Option<(StoredDots, u32)>,
     /// The peer has not truncated its list of stored dots.
-    pub(super) lists_all_held: bool,
+    pub(super) lists_all_stored: bool,
 }
 
 /// Progress in sending bygone dots.
 #[derive(Clone, Debug)]
-enum Slices {
+enum BygoneProgress {
     /// Not started, and perhaps not needed.
-    None,
+    NotStarted,
     UpTo(Cursor),
-    All,
+    Done,
 }
 
 impl TypeDelta {
     fn new(
         state_type: StateType,
         peer_vector: Vector,
-        peer_dots: Option<Holdings>,
+        peer_dots: Option<StoredDots>,
         lists_all_stored: bool,
     ) -> Self {
         Self {
-            of: state_type,
-            first: peer_vector.clone(),
-            theirs: peer_vector,
-            sent: BTreeMap::new(),
+            state_type,
+            initial_vector: peer_vector.clone(),
+            peer_vector,
+            last_sent: BTreeMap::new(),
             postponed: Postponed::default(),
-            bygone: Slices::None,
-            is_whole: true,
-            held: peer_dots.map(|dots| (dots, 0)),
-            lists_all_held: lists_all_stored,
+            bygone: BygoneProgress::NotStarted,
+            is_complete: true,
+            peer_stored_dots: peer_dots.map(|dots| (dots, 0)),
+            lists_all_stored,
         }
     }
 
     /// Adds a slice's records to the peer's vector, and those that it has postponed.
-    fn note_sent<K, B>(&mut self, store: &Store, batches: &[RecordBatch<WireRecord<K, B>>]) {
+    fn mark_sent<K, B>(&mut self, store: &Store, batches: &[RecordBatch<WireRecord<K, B>>]) {
         for batch in batches {
             if let Some((first, last)) = batch.records.first().zip(batch.records.last()) {
                 let entry = (batch.source.clone(), batch.epoch);
-                self.note_passed(store, entry, first.seq, last.seq);
+                self.mark_range_sent(store, entry, first.seq, last.seq);
             }
         }
 
         for (entry, seq) in self.postponed.take_new() {
-            self.note_passed(store, entry, seq, seq);
+            self.mark_range_sent(store, entry, seq, seq);
         }
     }
 
     /// Adds dots to the peer's vector, with the superseded dots below them. Unknown dots may yet
     /// arrive here.
-    fn note_passed(&mut self, store: &Store, entry: (NodeId, u64), first: u64, last: u64) {
-        let last_sent = self.sent.entry(entry.clone()).or_default();
+    fn mark_range_sent(&mut self, store: &Store, entry: (NodeId, u64), first: u64, last: u64) {
+        let last_sent = self.last_sent.entry(entry.clone()).or_default();
         let (source, epoch) = &entry;
-        let known_dots = store.ranges(&self.of, source, *epoch);
+        let known_dots = store.ranges(&self.state_type, source, *epoch);
         let sent_dots = known_dots.within(first.min(*last_sent + 1), last);
 
         *last_sent = last.max(*last_sent);
-        self.theirs.entry(entry).or_default().union(&sent_dots);
+        self.peer_vector.entry(entry).or_default().union(&sent_dots);
     }
 
     /// Whether the peer needs no bygone dots so far.
     pub(super) fn is_above_floors(&self) -> bool {
-        matches!(self.bygone, Slices::None)
+        matches!(self.bygone, BygoneProgress::NotStarted)
     }
 
     /// Adds the next bygone dots if the peer may have missed a collected tombstone. Returns whether
@@ -139,14 +139,18 @@ impl TypeDelta {
     fn add_bygone(&mut self, store: &Store, packet: &mut Packet) -> bool {
         loop {
             let cursor = match &self.bygone {
-                Slices::All => return false,
-                Slices::None if !store.is_below_floor(&self.of, &self.first) => return false,
-                Slices::None => None,
-                Slices::UpTo(cursor) => Some(cursor),
+                BygoneProgress::Done => return false,
+                BygoneProgress::NotStarted
+                    if !store.is_below_floor(&self.state_type, &self.initial_vector) =>
+                {
+                    return false;
+                }
+                BygoneProgress::NotStarted => None,
+                BygoneProgress::UpTo(cursor) => Some(cursor),
             };
-            let (dots, next_cursor) = store.bygone(&self.of, &self.first, cursor);
+            let (dots, next_cursor) = store.bygone(&self.state_type, &self.initial_vector, cursor);
 
-            self.bygone = next_cursor.map_or(Slices::All, Slices::UpTo);
+            self.bygone = next_cursor.map_or(BygoneProgress::Done, BygoneProgress::UpTo);
             if !dots.is_empty() {
                 packet.push(kind::BYGONE, &Bygone { dots });
                 return true;
@@ -157,20 +161,21 @@ impl TypeDelta {
     /// Appends the coverage to the last slice. The dates of spent entries precede each frame's
     /// entries.
     fn add_covers(&self, store: &Store, last_slice: Packet) -> Vec<Packet> {
-        let mut vector = store.vector(&self.of);
+        let mut vector = store.vector(&self.state_type);
         vector.retain(|entry, ranges| {
-            let peer_dots = self.first.get(entry);
+            let peer_dots = self.initial_vector.get(entry);
             peer_dots.is_none_or(|peer_dots| !ranges.minus(peer_dots).is_empty())
         });
-        let lists = entries((self.of.clone(), vector)).map(|(key, dots)| (key, dots.to_wire()));
+        let lists =
+            entries((self.state_type.clone(), vector)).map(|(key, dots)| (key, dots.to_wire()));
 
         let mut packets = Vec::new();
         let mut packet = last_slice;
         for vectors in cut_into_frames(lists, usize::MAX, to_dots) {
-            store.add_spent(&self.of, &vectors, &mut packet);
+            store.push_spent_dates(&self.state_type, &vectors, &mut packet);
             let floors = vectors
                 .iter()
-                .map(|dots| store.floor(&self.of, &dots.source, dots.epoch))
+                .map(|dots| store.floor(&self.state_type, &dots.source, dots.epoch))
                 .collect();
             packet.push(kind::COVERS, &Covers { vectors, floors });
 
@@ -188,29 +193,29 @@ impl Protocol {
         let Some(exchange) = self.sync.exchanges.get_mut(&stream) else {
             return;
         };
-        let wants = exchange.theirs.take();
+        let wants = exchange.peer_wants.take();
         let peer = exchange.peer.clone();
-        let memory = exchange.memory.clone();
-        let is_peer_new = exchange.unsynced && memory.is_none();
+        let memory = exchange.peer_memory.clone();
+        let is_peer_new = exchange.is_peer_unsynced && memory.is_none();
 
         let mut plan = Plan::default();
         if wants.members.is_some() {
-            let rows = exchange.rows.clone();
+            let rows = exchange.peer_rows.clone();
             plan.claims = claims_for(&self.cx, &rows);
             plan.forgets = forgets_for(&self.cx.members, &rows);
 
             // Rows must precede claims, or the peer would take dead members for alive and old
             // leaves for new.
-            if exchange.asked.is_none() && plan.has_claim_of_departed(&self.cx.members) {
+            if exchange.requested_at.is_none() && plan.has_claim_of_departed(&self.cx.members) {
                 exchange.send_rows(&mut self.cx);
             }
 
-            self.consider_rows(&peer, &rows);
+            self.reconcile_rows(&peer, &rows);
             self.probe_unwatched(&peer, |id| rows.contains_key(id));
         }
 
-        let mut vectors = by_type(&self.store, &wants.vectors);
-        let mut stored_dots = holdings_by_type(&self.store, &wants);
+        let mut vectors = vectors_by_type(&self.store, &wants.vectors);
+        let mut stored_dots = stored_dots_by_type(&self.store, &wants);
         let compared: BTreeSet<StateType> = wants.compared.iter().map(Into::into).collect();
 
         self.detect_divergence(&peer, stream, &wants, &vectors);
@@ -230,9 +235,9 @@ impl Protocol {
             wants.types.iter().collect()
         };
 
-        let lists_all_stored = lists_all_held(&wants);
+        let lists_all_stored = lists_all_stored(&wants);
         for name in type_names {
-            let Some(state_type) = self.store.kept_type(name) else {
+            let Some(state_type) = self.store.replicated_type(name) else {
                 continue;
             };
             if self.sync_state.is_purging(&state_type) {
@@ -246,8 +251,8 @@ impl Protocol {
                 self.drop_retired(&state_type, memory, &peer_vector);
             }
             if let Some(exchange) = self.sync.exchanges.get_mut(&stream) {
-                let future_epochs = &mut exchange.future;
-                future_epochs.note_lacking(&self.store, &state_type, &peer_vector, self.cx.now);
+                let future_epochs = &mut exchange.future_epochs;
+                future_epochs.track_missing(&self.store, &state_type, &peer_vector, self.cx.now);
             }
 
             let peer_dots = if compared.contains(&state_type) {
@@ -297,7 +302,7 @@ impl Protocol {
                 return vec![packet];
             }
         };
-        if !delta.is_whole {
+        if !delta.is_complete {
             return vec![packet]; // the coverage would include the records that were left out
         }
 
@@ -322,7 +327,7 @@ impl Protocol {
         sent_chains: &mut BTreeSet<(NodeId, u64)>,
         packet: &mut Packet,
     ) -> bool {
-        if self.cx.config.signs(delta.of.as_str()) {
+        if self.cx.config.signs(delta.state_type.as_str()) {
             self.add_signed_slice(peer, delta, sent_chains, packet)
         } else {
             self.add_unsigned_slice(peer, delta, packet)
@@ -336,11 +341,11 @@ impl Protocol {
         packet: &mut Packet,
     ) -> bool {
         let now = self.cx.now;
-        let position = (&delta.theirs, &mut delta.postponed);
-        let (batches, has_more) = self
-            .store
-            .slice_in_place(&delta.of, position, FRAME_LEN, now);
-        delta.note_sent(&self.store, &batches);
+        let position = (&delta.peer_vector, &mut delta.postponed);
+        let (batches, has_more) =
+            self.store
+                .slice_borrowed(&delta.state_type, position, FRAME_LEN, now);
+        delta.mark_sent(&self.store, &batches);
 
         let expected_len = if has_more { FRAME_LEN } else { 0 };
         for batch in &batches {
@@ -360,36 +365,40 @@ impl Protocol {
         sent_chains: &mut BTreeSet<(NodeId, u64)>,
         packet: &mut Packet,
     ) -> bool {
-        let own_chain = self.cx.members.me().signed.chain_hash;
-        let unsigned_count = self.store.own_not_signed_by(&delta.of, own_chain);
-        let max_len = if unsigned_count > SIGNED_MAX {
+        let own_chain = self.cx.members.me().signed_claim.chain_hash;
+        let unsigned_count = self
+            .store
+            .count_own_not_signed_by(&delta.state_type, own_chain);
+        let max_len = if unsigned_count > SIGNED_PER_INPUT_MAX {
             SIGNING_FRAME_LEN
         } else {
             SIGNED_FRAME_LEN
         };
 
-        let position = (&delta.theirs, &mut delta.postponed);
-        let (mut batches, has_more) = self.store.slice(&delta.of, position, max_len, self.cx.now);
-        delta.note_sent(&self.store, &batches);
+        let position = (&delta.peer_vector, &mut delta.postponed);
+        let (mut batches, has_more) =
+            self.store
+                .slice(&delta.state_type, position, max_len, self.cx.now);
+        delta.mark_sent(&self.store, &batches);
 
         if self.cx.version_with(peer) < 2 {
             for batch in &mut batches {
-                undate_tombstones(batch);
+                strip_tombstone_ttls(batch);
             }
         }
 
         for batch in &mut batches {
             let is_signed = self.sign_batch(batch);
             if !is_signed {
-                delta.is_whole = false;
+                delta.is_complete = false;
             }
 
             // The writer's current chain went with its claim. That of a revoked operator is
             // refused.
             let members = &self.cx.members;
             let claimed_chain = match members.get(&batch.source) {
-                Some(writer) if !self.cx.config.roles.guards(delta.of.as_str()) => {
-                    Some(writer.signed.chain_hash)
+                Some(writer) if !self.cx.config.roles.guards(delta.state_type.as_str()) => {
+                    Some(writer.signed_claim.chain_hash)
                 }
                 _ => None,
             };
@@ -403,10 +412,10 @@ impl Protocol {
 }
 
 /// Groups vector entries by replicated type.
-fn by_type(store: &Store, list: &[Dots]) -> BTreeMap<StateType, Vector> {
+fn vectors_by_type(store: &Store, list: &[Dots]) -> BTreeMap<StateType, Vector> {
     let mut vectors: BTreeMap<StateType, Vector> = BTreeMap::new();
     for dots in list {
-        let Some((state_type, ranges)) = store.kept_dots(dots) else {
+        let Some((state_type, ranges)) = store.replicated_dots(dots) else {
             continue;
         };
 
@@ -420,27 +429,21 @@ fn by_type(store: &Store, list: &[Dots]) -> BTreeMap<StateType, Vector> {
 }
 
 /// Joins a peer's stored dots with their block hashes, by replicated type.
-fn holdings_by_type(store: &Store, wants: &Wants) -> BTreeMap<StateType, Holdings> {
-    let mut stored_dots: BTreeMap<_, _> = by_type(store, &wants.held)
+fn stored_dots_by_type(store: &Store, wants: &Wants) -> BTreeMap<StateType, StoredDots> {
+    let mut stored_dots: BTreeMap<_, _> = vectors_by_type(store, &wants.held)
         .into_iter()
         .map(|(state_type, dots)| {
-            let block_hashes = BlockSums::new();
-            (
-                state_type,
-                Holdings {
-                    dots,
-                    sums: block_hashes,
-                },
-            )
+            let block_hashes = BlockHashes::new();
+            (state_type, StoredDots { dots, block_hashes })
         })
         .collect_map();
 
     for received in &wants.sums {
-        let Some(state_type) = store.kept_type(&received.state_type) else {
+        let Some(state_type) = store.replicated_type(&received.state_type) else {
             continue;
         };
 
-        let block_hashes = &mut stored_dots.entry(state_type).or_default().sums;
+        let block_hashes = &mut stored_dots.entry(state_type).or_default().block_hashes;
         let entry = (received.source.clone(), received.epoch);
         let blocks = received.blocks.iter().copied();
         block_hashes.entry(entry).or_default().extend(blocks);

@@ -4,7 +4,7 @@ use std::{collections::BTreeMap, time::Duration};
 
 use bytes::Bytes;
 
-use super::{Exchange, JOIN_RETRY, PushPull, REFUSED_MAX, restart_stall_timer};
+use super::{Exchange, JOIN_RETRY_DELAY, PushPull, REFUSED_RANGES_MAX, restart_stall_timer};
 use crate::proto::membership::table::claims::{ClaimOrigin, ClaimOutcome};
 use crate::proto::records::forgotten;
 use crate::proto::records::path::RecordPath;
@@ -19,9 +19,9 @@ use crate::{NodeId, StateType};
 
 /// The wait for a peer's backlog of hand-offs. After an outage QUIC overrates the round trip, and
 /// paces the stream accordingly: on loopback 400 kB then take 0.75 s.
-const BACKLOG_WAIT: Duration = Duration::from_millis(1_500);
+const BACKLOG_DELAY: Duration = Duration::from_millis(1_500);
 /// The wait of a node that is not synced, for which a repeated batch matters less than time.
-const BACKLOG_WAIT_UNSYNCED: Duration = Duration::from_millis(100);
+const UNSYNCED_BACKLOG_DELAY: Duration = Duration::from_millis(100);
 
 impl Protocol {
     pub(crate) fn handle_stream(
@@ -45,7 +45,7 @@ impl Protocol {
             }
             StreamEvent::Sending => {
                 if let Some(exchange) = self.sync.exchanges.get_mut(&stream) {
-                    exchange.progress.note_sending(now.time);
+                    exchange.progress.on_sending(now.time);
                     restart_stall_timer(&mut self.cx, stream);
                 }
             }
@@ -53,15 +53,15 @@ impl Protocol {
                 if let Some(exchange) = self.sync.exchanges.get_mut(&stream)
                     && exchange.peer == *peer
                 {
-                    exchange.progress.note_part(len, now.time);
+                    exchange.progress.on_partial_frame(len, now.time);
                     restart_stall_timer(&mut self.cx, stream);
-                    self.hear(peer);
+                    self.on_direct_message(peer);
                 }
             }
             StreamEvent::Finished => {
                 // An end before `DONE` is an abort.
                 let exchange = self.sync.exchanges.get(&stream);
-                if exchange.is_some_and(|exchange| !exchange.heard_all) {
+                if exchange.is_some_and(|exchange| !exchange.is_peer_done) {
                     self.sync.reset(&mut self.cx.io, stream);
                 }
             }
@@ -71,18 +71,18 @@ impl Protocol {
                     return;
                 }
 
-                self.hear(peer);
+                self.on_direct_message(peer);
                 if let Err(Malformed(reason)) = self.on_frame(peer, stream, &frame) {
                     self.on_malformed_frame(peer, stream, reason);
                 }
             }
         }
 
-        self.ask_next();
+        self.request_next_delta();
     }
 
     fn accept_exchange(&mut self, peer: &NodeId, stream: StreamId) {
-        self.hear(peer);
+        self.on_direct_message(peer);
 
         let is_accepted = if self.may_accept_exchange(peer) {
             self.sync.free_inbound_slot(&mut self.cx)
@@ -107,7 +107,7 @@ impl Protocol {
         }
 
         // A leaving node serves only peers that have no other synced node to fetch from.
-        if self.swim.leave.has_begun() && !self.cx.members.is_last_source(&self.sync_state) {
+        if self.swim.leave.has_started() && !self.cx.members.is_last_source(&self.sync_state) {
             return false;
         }
 
@@ -118,8 +118,11 @@ impl Protocol {
         let exchange = self.sync.remove(&mut self.cx.io, stream);
         if exchange.is_some() && !self.sync_state.is_synced() {
             // The peer may be at its limit because many nodes started together.
-            let delay = self.cx.io.jitter(JOIN_RETRY);
-            self.cx.io.timers.set_by(Timer::PushPull, now.time + delay);
+            let delay = self.cx.io.jitter(JOIN_RETRY_DELAY);
+            self.cx
+                .io
+                .timers
+                .set_at_latest(Timer::PushPull, now.time + delay);
         }
     }
 
@@ -140,14 +143,14 @@ impl Protocol {
         frame: &Bytes,
     ) -> Result<(), Malformed> {
         let now = self.cx.now;
-        let parts = inbox::parts(&self.cx.config, frame)?;
+        let parts = inbox::split_parts(&self.cx.config, frame)?;
         restart_stall_timer(&mut self.cx, stream);
 
         if let Some(exchange) = self.sync.exchanges.get_mut(&stream) {
-            exchange.brought += frame.len();
-            exchange.progress.note_frame(frame.len(), now.time);
-            if !exchange.unsynced && parts.iter().any(|(kind, _)| carries_state(*kind)) {
-                self.sync_state.note_members_known(); // claims precede state
+            exchange.bytes_received += frame.len();
+            exchange.progress.on_frame_received(frame.len(), now.time);
+            if !exchange.is_peer_unsynced && parts.iter().any(|(kind, _)| carries_state(*kind)) {
+                self.sync_state.mark_members_known(); // claims precede state
             }
         }
 
@@ -193,10 +196,10 @@ impl Protocol {
                 kind::RETIRED => {
                     let retired = codec::decode(&body)?;
                     let state_file = &mut self.restored.file;
-                    state_file.share_date(&self.store, &self.sync_state, &retired, now);
+                    state_file.merge_peer_date(&self.store, &self.sync_state, &retired, now);
 
                     let memory = PeerMemory::read(&self.store, &retired);
-                    self.sync.note_memory(stream, memory);
+                    self.sync.set_peer_memory(stream, memory);
                 }
                 kind::LEASES => {
                     let leases = codec::decode(&body)?;
@@ -215,10 +218,10 @@ impl Protocol {
                 kind::BACKLOG => {
                     let is_synced = self.sync_state.is_synced();
                     self.sync
-                        .await_backlog(stream, is_synced, self.cx.io.entered);
+                        .await_backlog(stream, is_synced, self.cx.io.last_input);
                 }
                 kind::DONE => {
-                    self.settle_bygone(peer, stream);
+                    self.apply_deletions(peer, stream);
                     let is_synced = self.sync_state.is_synced();
                     self.sync.on_delta_complete(&mut self.cx, stream, is_synced);
                     self.end_if_complete(stream);
@@ -233,7 +236,7 @@ impl Protocol {
 
     fn on_bygone(&mut self, stream: StreamId, bygone: &Bygone) -> Result<(), Malformed> {
         for dots in &bygone.dots {
-            let Some((state_type, ranges)) = self.store.kept_dots(dots) else {
+            let Some((state_type, ranges)) = self.store.replicated_dots(dots) else {
                 continue;
             };
             if self.cx.config.roles.enforces(state_type.as_str()) {
@@ -242,7 +245,7 @@ impl Protocol {
 
             if let Some(exchange) = self.sync.exchanges.get_mut(&stream) {
                 let entry_key = (state_type, dots.source.clone(), dots.epoch);
-                exchange.bygone.add(&self.store, entry_key, &ranges)?;
+                exchange.deletions.add(&self.store, entry_key, &ranges)?;
             }
         }
 
@@ -250,13 +253,13 @@ impl Protocol {
     }
 
     fn on_open(&mut self, stream: StreamId, open: ExchangeOpen) -> Result<(), Malformed> {
-        self.store.witness_clock(open.clock, self.cx.now);
+        self.store.observe_version(open.clock, self.cx.now);
         let Some(exchange) = self.sync.exchanges.get_mut(&stream) else {
             return Ok(());
         };
 
         let type_count = open.types.len().max(open.disabled.len());
-        if exchange.opened.is_some() || type_count > limits::TYPES_MAX {
+        if exchange.peer_opening.is_some() || type_count > limits::TYPES_MAX {
             return Err(Malformed(
                 "a second opening of one exchange, or one with too many types",
             ));
@@ -265,11 +268,11 @@ impl Protocol {
         let inbound = exchange.inbound;
         let peer = exchange.peer.clone();
         let disabled = open.disabled.iter().map(Into::into).collect();
-        self.cx.members.note(&peer, |member| {
-            member.notes_mut().disabled = disabled;
-            member.unsynced = false;
+        self.cx.members.update_local(&peer, |member| {
+            member.details_mut().disabled_types = disabled;
+            member.is_unsynced = false;
         });
-        exchange.opened = Some(open);
+        exchange.peer_opening = Some(open);
 
         self.sync_state
             .purge_withdrawn(&mut self.cx, &self.store, &peer);
@@ -286,22 +289,22 @@ impl Protocol {
         };
 
         let is_last = wants.last;
-        exchange.add_wants(&mut self.unknown, wants)?;
+        exchange.add_wants(&mut self.unknown_roots, wants)?;
 
         // If this side's opening was caught in an outage, the delta would repeat the hand-offs
         // queued since. The next opening announces them.
-        let backlog_since = self.spreader.backlog_since(&exchange.peer);
+        let backlog_since = self.disseminator.backlog_since(&exchange.peer);
         let backlog_age = backlog_since.map(|since| self.cx.now.time.since(since));
         let has_unannounced_backlog =
             !exchange.announced_backlog && backlog_age > Some(self.cx.config.ping_timeout);
 
         // The delta would likewise repeat records that are in transit between the two nodes.
-        let in_transit = &self.spreader.in_transit;
+        let in_transit = &self.disseminator.in_transit;
         let has_records_in_transit = exchange.inbound
             && self.sync_state.is_synced()
             && in_transit.has_just_separated(&self.cx, &exchange.peer);
 
-        if !exchange.unsynced && (has_unannounced_backlog || has_records_in_transit) {
+        if !exchange.is_peer_unsynced && (has_unannounced_backlog || has_records_in_transit) {
             self.sync.refuse(&mut self.cx.io, stream);
         } else if is_last {
             self.make_plan(stream);
@@ -318,9 +321,9 @@ impl Protocol {
 
         let exchange = self.sync.exchanges.get(&stream);
         let row = exchange
-            .and_then(|exchange| exchange.rows.get(&body.node_id))
+            .and_then(|exchange| exchange.peer_rows.get(&body.node_id))
             .filter(|row| (row.epoch, row.incarnation) == (body.epoch, body.incarnation));
-        let is_gone = row.is_some_and(|row| row.standing.is_gone_unsigned());
+        let is_gone = row.is_some_and(|row| row.standing.is_absent_unsigned());
         let origin = match row {
             Some(row) => ClaimOrigin::Row(row.standing, Duration::from_millis(row.since_ms)),
             None => ClaimOrigin::Relayed,
@@ -329,7 +332,7 @@ impl Protocol {
 
         // When a partition heals, this half must learn the claim too; a joiner learns only what all
         // know. Dead members are skipped, since a claim alone would revive them.
-        if outcome == ClaimOutcome::News && !is_gone && self.sync_state.is_synced() {
+        if outcome == ClaimOutcome::Changed && !is_gone && self.sync_state.is_synced() {
             let announcements = &mut self.swim.announcements;
             announcements.schedule(&mut self.cx, &body.node_id);
         }
@@ -348,20 +351,22 @@ impl Protocol {
         let entry_key = batch.entry_key();
         let (state_type, ..) = &entry_key;
         let refused = if self.cx.config.signs(state_type.as_str()) {
-            self.take_records(peer, decode_owned()?)
+            self.verify_and_merge(peer, decode_owned()?)
         } else {
             self.merge_records(peer, batch, RecordPath::Direct)
         };
 
         if let Some(exchange) = self.sync.exchanges.get_mut(&stream) {
-            exchange.bygone.note_sent(&entry_key, &batch.records);
+            exchange
+                .deletions
+                .on_records_received(&entry_key, &batch.records);
             if self.cx.config.roles.enforces(state_type.as_str()) {
                 if !refused.is_empty() {
                     let orders = decode_owned()?;
                     let refused_orders = &mut exchange.refused_orders;
                     refused_orders.add(&self.store, &orders, &refused, self.cx.now);
                 }
-            } else if !exchange.unsynced {
+            } else if !exchange.is_peer_unsynced {
                 self.correct_guesses(&entry_key, &batch.records);
             }
         }
@@ -369,8 +374,8 @@ impl Protocol {
         if !refused.is_empty()
             && let Some(exchange) = self.sync.exchanges.get_mut(&stream)
         {
-            exchange.note_refused(entry_key, &refused.into_iter().collect());
-            if exchange.refusals > REFUSED_MAX {
+            exchange.add_refused(entry_key, &refused.into_iter().collect());
+            if exchange.refused_range_count > REFUSED_RANGES_MAX {
                 // The rest would be refused too. Accepted records stay.
                 self.sync.refuse(&mut self.cx.io, stream);
             }
@@ -393,35 +398,36 @@ impl Protocol {
                 "claims of coverage without their floors, or with too many dates",
             ));
         }
-        if !self.cx.config.roles.believes(&covers) {
+        if !self.cx.config.roles.trusts_coverage(&covers) {
             return Ok(());
         }
         let Some(exchange) = self.sync.exchanges.get_mut(&stream) else {
             return Ok(());
         };
 
-        exchange.bygone.infer(&self.store, &covers);
-        exchange.is_covered |= !covers.vectors.is_empty();
-        if exchange.bygone.concerns(&covers) {
-            exchange.bygone.withhold(covers, spent);
+        exchange.deletions.infer_from_coverage(&self.store, &covers);
+        exchange.has_received_coverage |= !covers.vectors.is_empty();
+        if exchange.deletions.affects(&covers) {
+            exchange.deletions.withhold(covers, spent);
             return Ok(());
         }
 
-        self.take_covers(peer, stream, &covers);
-        self.store.take_spent(&covers.vectors, &spent, self.cx.now);
+        self.apply_covers(peer, stream, &covers);
+        self.store
+            .apply_spent_dates(&covers.vectors, &spent, self.cx.now);
         Ok(())
     }
 
     /// Adds the covered dots to the version vector.
-    pub(super) fn take_covers(&mut self, peer: &NodeId, stream: StreamId, covers: &Covers) {
+    pub(super) fn apply_covers(&mut self, peer: &NodeId, stream: StreamId, covers: &Covers) {
         let Some(exchange) = self.sync.exchanges.get(&stream) else {
             return;
         };
-        let is_peer_synced = !exchange.unsynced;
+        let is_peer_synced = !exchange.is_peer_unsynced;
 
         let mut vectors = BTreeMap::<StateType, Vector>::new();
         for dots in &covers.vectors {
-            let Some((state_type, mut ranges)) = self.store.kept_dots(dots) else {
+            let Some((state_type, mut ranges)) = self.store.replicated_dots(dots) else {
                 continue;
             };
             let source = &dots.source;
@@ -432,7 +438,7 @@ impl Protocol {
                 continue;
             }
 
-            if self.store.is_crowded() {
+            if self.store.is_at_entry_limit() {
                 let members = &self.cx.members;
                 intake::reserve_entry(&mut self.store, members, &state_type, source, epoch);
             }
@@ -456,7 +462,7 @@ impl Protocol {
 
         if is_peer_synced {
             for (state_type, vector) in &vectors {
-                self.restored.guesses.settle(state_type, vector);
+                self.restored.guesses.forget_covered(state_type, vector);
             }
         }
 
@@ -467,7 +473,7 @@ impl Protocol {
         }
 
         if !vectors.is_empty() {
-            self.sync_state.note_change(self.cx.now.time);
+            self.sync_state.mark_changed(self.cx.now.time);
         }
         if let Some(epoch) = latest_forged_epoch {
             self.raise_epoch_for_records(peer, epoch);
@@ -494,23 +500,23 @@ impl PushPull {
             return true;
         }
 
-        self.end_longest(cx)
+        self.abort_oldest_inbound(cx)
     }
 
     /// Delays the wants, or the delta would repeat the batches that are about to arrive.
     fn await_backlog(&mut self, stream: StreamId, is_synced: bool, now: Time) {
         let delay = if is_synced {
-            BACKLOG_WAIT
+            BACKLOG_DELAY
         } else {
-            BACKLOG_WAIT_UNSYNCED
+            UNSYNCED_BACKLOG_DELAY
         };
 
         // Only the first announcement counts, so that a peer cannot postpone the wants
         // indefinitely.
         if let Some(exchange) = self.exchanges.get_mut(&stream)
-            && exchange.asks_from == exchange.begun
+            && exchange.request_not_before == exchange.started_at
         {
-            exchange.asks_from = now + delay;
+            exchange.request_not_before = now + delay;
         }
     }
 
@@ -519,7 +525,7 @@ impl PushPull {
             return Ok(());
         };
 
-        match &mut exchange.opened {
+        match &mut exchange.peer_opening {
             Some(open) if open.types.len() + additional.types.len() <= limits::ALL_TYPES_MAX => {
                 open.types.extend(additional.types);
                 Ok(())
@@ -528,9 +534,9 @@ impl PushPull {
         }
     }
 
-    fn note_memory(&mut self, stream: StreamId, memory: PeerMemory) {
+    fn set_peer_memory(&mut self, stream: StreamId, memory: PeerMemory) {
         if let Some(exchange) = self.exchanges.get_mut(&stream) {
-            exchange.memory = Some(memory);
+            exchange.peer_memory = Some(memory);
         }
     }
 
@@ -541,8 +547,8 @@ impl PushPull {
         SyncStatus { synced }: SyncStatus,
     ) {
         if let Some(exchange) = self.exchanges.get_mut(&stream) {
-            exchange.unsynced = !synced;
-            members.note(&exchange.peer, |member| member.unsynced = !synced);
+            exchange.is_peer_unsynced = !synced;
+            members.update_local(&exchange.peer, |member| member.is_unsynced = !synced);
         }
     }
 }

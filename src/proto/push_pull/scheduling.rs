@@ -12,73 +12,73 @@ use crate::NodeId;
 use crate::proto::{Context, Io, Protocol, Time, Timer};
 use crate::wire::StreamId;
 
-/// Bytes per second that a peer must deliver, from `WAIT_FOR_FIRST` to `WAIT_MAX`, or another peer
-/// gets a request too.
-const WAIT_FOR_RATE: u64 = 256 * 1024;
+/// Bytes per second that a peer must deliver, from `FIRST_BYTES_TIMEOUT` to `DELIVERY_TIMEOUT`, or
+/// another peer gets a request too.
+const DELIVERY_RATE_MIN: u64 = 256 * 1024;
 /// The time that a peer gets for its first bytes.
-const WAIT_FOR_FIRST: Duration = Duration::from_secs(1);
+const FIRST_BYTES_TIMEOUT: Duration = Duration::from_secs(1);
 /// Bounds how long one peer is waited for. Also the longest delay between trials.
-const WAIT_MAX: Duration = Duration::from_secs(60);
+const DELIVERY_TIMEOUT: Duration = Duration::from_secs(60);
 /// The interval for checking that rate.
-const ASK_AGAIN: Duration = Duration::from_millis(250);
+const RATE_CHECK_INTERVAL: Duration = Duration::from_millis(250);
 /// The length of a trial: ten round trips of 300 ms, so that slow start has ended.
-const TRIAL: Duration = Duration::from_secs(3);
+const TRIAL_TIMEOUT: Duration = Duration::from_secs(3);
 /// The back-off after a lost trial, as a multiple of the transfer's age. Trials thus take a falling
 /// share of the link.
-const PAUSE_FACTOR: u32 = 4;
+const TRIAL_BACKOFF_FACTOR: u32 = 4;
 /// A transfer that moves no byte within this timeout counts as stopped.
-const QUIET: Duration = Duration::from_secs(5);
+const IDLE_TIMEOUT: Duration = Duration::from_secs(5);
 /// Fewer bytes may be a mere opening with its wants, and are not a transfer.
-const TRANSFER_MIN: usize = 4 * 1024;
+const TRANSFER_LEN_MIN: usize = 4 * 1024;
 /// An inbound exchange this old yields to a new one, so that two peers cannot monopolise a node.
-const YIELDS: Duration = Duration::from_secs(30);
+const INBOUND_YIELD_TIMEOUT: Duration = Duration::from_secs(30);
 /// A slow transfer this old has no more precedence, or a peer could occupy a node by sending
 /// useless bytes.
-const TURN: Duration = Duration::from_secs(120);
+const PRECEDENCE_TIMEOUT: Duration = Duration::from_secs(120);
 
 /// The movement of an exchange's bytes.
 #[derive(Clone, Debug, Default)]
 pub(super) struct Transfer {
     /// Bytes received in complete frames since this node sent its wants.
-    whole: usize,
+    complete_bytes: usize,
     /// Bytes received of an incomplete frame, which an abort would waste.
-    partial: usize,
+    partial_bytes: usize,
     received_at: Option<Time>,
     /// When the transport last reported that the peer is reading a long delta.
     sending_at: Option<Time>,
     /// The end of the back-off after a trial that another peer has lost.
-    next_trial: Option<Time>,
+    next_trial_at: Option<Time>,
 }
 
 impl Transfer {
-    pub(super) fn note_asked(&mut self) {
-        self.whole = 0;
+    pub(super) fn on_request_sent(&mut self) {
+        self.complete_bytes = 0;
     }
 
-    pub(super) fn note_frame(&mut self, len: usize, now: Time) {
-        self.whole += len;
-        self.note_part(0, now);
+    pub(super) fn on_frame_received(&mut self, len: usize, now: Time) {
+        self.complete_bytes += len;
+        self.on_partial_frame(0, now);
     }
 
-    pub(super) fn note_part(&mut self, len: usize, now: Time) {
-        self.partial = len;
+    pub(super) fn on_partial_frame(&mut self, len: usize, now: Time) {
+        self.partial_bytes = len;
         self.received_at = Some(now);
     }
 
-    pub(super) fn note_sending(&mut self, now: Time) {
+    pub(super) fn on_sending(&mut self, now: Time) {
         self.sending_at = Some(now);
     }
 
     fn received(&self) -> usize {
-        self.whole + self.partial
+        self.complete_bytes + self.partial_bytes
     }
 }
 
 impl Protocol {
     /// Sends the wants of the exchanges that no longer have to wait.
-    pub(in crate::proto) fn ask_next(&mut self) {
+    pub(in crate::proto) fn request_next_delta(&mut self) {
         self.sync.end_trial(&mut self.cx.io);
-        while let Some(stream) = self.sync.take_turn(&mut self.cx.io) {
+        while let Some(stream) = self.sync.poll_next_request(&mut self.cx.io) {
             self.send_wants(stream);
         }
     }
@@ -87,28 +87,32 @@ impl Protocol {
 impl PushPull {
     /// Returns the exchange that may send its wants now. If all must wait, it sets the timer for
     /// the next check.
-    fn take_turn(&self, io: &mut Io) -> Option<StreamId> {
-        let now = io.entered;
+    fn poll_next_request(&self, io: &mut Io) -> Option<StreamId> {
+        let now = io.last_input;
         let source = self.slow_source(now);
 
         // A second stream from the same peer would be no faster, and a slow seed would win every
         // trial against itself.
         let is_source_peer = |peer: &NodeId| source.is_some_and(|source| source.peer == *peer);
-        let waiting = self.exchanges.values().filter(|exchange| exchange.waits());
+        let waiting = self
+            .exchanges
+            .values()
+            .filter(|exchange| exchange.is_request_pending());
         let (is_same_peer, not_before, stream) = waiting
             .map(|exchange| {
-                let not_before = exchange.asks_from.max(now);
+                let not_before = exchange.request_not_before.max(now);
                 (is_source_peer(&exchange.peer), not_before, exchange.stream)
             })
             .min()?;
         if not_before > now {
-            io.timers.set_by(Timer::AskNext, not_before);
+            io.timers.set_at_latest(Timer::RequestNextDelta, not_before);
             return None;
         }
 
         if is_same_peer || self.is_fetch_in_progress(source, now) {
             // A silent peer causes no event that would run this again.
-            io.timers.set_by(Timer::AskNext, now + ASK_AGAIN);
+            io.timers
+                .set_at_latest(Timer::RequestNextDelta, now + RATE_CHECK_INTERVAL);
             return None;
         }
 
@@ -130,9 +134,9 @@ impl PushPull {
     fn slow_source(&self, now: Time) -> Option<&Exchange> {
         self.exchanges
             .values()
-            .filter(|exchange| exchange.delivers(now))
-            .min_by_key(|exchange| exchange.asked)
-            .filter(|earliest| earliest.rate(now) < WAIT_FOR_RATE)
+            .filter(|exchange| exchange.is_delivering(now))
+            .min_by_key(|exchange| exchange.requested_at)
+            .filter(|earliest| earliest.rate(now) < DELIVERY_RATE_MIN)
     }
 
     /// An exchange that is on trial against a slow one.
@@ -140,12 +144,12 @@ impl PushPull {
         self.exchanges
             .values()
             .filter(|other| other.stream != source.stream)
-            .find(|other| other.asked >= source.asked && !other.heard_all)
+            .find(|other| other.requested_at >= source.requested_at && !other.is_peer_done)
     }
 
     /// Aborts one of two exchanges that fetch the same records, once the trial is over.
     fn end_trial(&mut self, io: &mut Io) {
-        let now = io.entered;
+        let now = io.last_input;
         if self.exchanges.len() < 2 {
             return;
         }
@@ -156,18 +160,18 @@ impl PushPull {
         let Some(rival) = self.rival_of(source) else {
             return;
         };
-        if rival.fetched_for(now) < TRIAL {
+        if rival.time_since_request(now) < TRIAL_TIMEOUT {
             return;
         }
 
-        let is_faster = rival.rate(now) > WAIT_FOR_RATE.min(2 * source.rate(now));
+        let is_faster = rival.rate(now) > DELIVERY_RATE_MIN.min(2 * source.rate(now));
         let source_stream = source.stream;
         let rival_stream = rival.stream;
-        let age = source.fetched_for(now);
+        let age = source.time_since_request(now);
 
-        if rival.delivers(now) && (is_faster || age >= TURN) {
+        if rival.is_delivering(now) && (is_faster || age >= PRECEDENCE_TIMEOUT) {
             // An abort must not waste more of a frame than the rival has made up for.
-            if rival.progress.received() > source.progress.partial {
+            if rival.progress.received() > source.progress.partial_bytes {
                 self.refuse(io, source_stream);
             }
             return;
@@ -176,7 +180,8 @@ impl PushPull {
         // The rival has lost, even if it has delivered nothing: a full queue may have dropped its
         // first packets.
         if let Some(source) = self.exchanges.get_mut(&source_stream) {
-            source.progress.next_trial = Some(now + WAIT_MAX.min(age * PAUSE_FACTOR));
+            source.progress.next_trial_at =
+                Some(now + DELIVERY_TIMEOUT.min(age * TRIAL_BACKOFF_FACTOR));
         }
         self.refuse(io, rival_stream);
     }
@@ -192,16 +197,16 @@ impl PushPull {
         let Some(complete) = self.exchanges.get_mut(&stream) else {
             return;
         };
-        complete.heard_all = true;
+        complete.is_peer_done = true;
 
         let delta_len = complete.progress.received();
-        if delta_len < TRANSFER_MIN || is_synced {
+        if delta_len < TRANSFER_LEN_MIN || is_synced {
             return;
         }
 
         let slow_streams = self.streams_where(|other| {
-            let is_slow = other.awaits_delta() && other.rate(cx.now.time) < WAIT_FOR_RATE;
-            is_slow && other.progress.partial < delta_len
+            let is_slow = other.awaits_delta() && other.rate(cx.now.time) < DELIVERY_RATE_MIN;
+            is_slow && other.progress.partial_bytes < delta_len
         });
         for slow_stream in slow_streams {
             self.refuse(&mut cx.io, slow_stream);
@@ -211,7 +216,7 @@ impl PushPull {
     /// Aborts the oldest inbound exchange that must yield, and returns whether there was one. One
     /// transfer is exempt, since a frame may take minutes on a slow link; the other slot still goes
     /// to a new peer.
-    pub(super) fn end_longest(&mut self, cx: &mut Context) -> bool {
+    pub(super) fn abort_oldest_inbound(&mut self, cx: &mut Context) -> bool {
         let now = cx.now.time;
         let inbound = self
             .exchanges
@@ -220,13 +225,13 @@ impl PushPull {
 
         let exempt_stream = inbound
             .clone()
-            .filter(|(_, exchange)| exchange.transfers(now))
-            .min_by_key(|(_, exchange)| exchange.begun)
+            .filter(|(_, exchange)| exchange.is_transferring(now))
+            .min_by_key(|(_, exchange)| exchange.started_at)
             .map(|(stream, _)| stream);
         let oldest = inbound
             .filter(|(stream, _)| Some(*stream) != exempt_stream)
-            .filter(|(_, exchange)| now.since(exchange.begun) >= YIELDS)
-            .min_by_key(|(_, exchange)| exchange.begun);
+            .filter(|(_, exchange)| now.since(exchange.started_at) >= INBOUND_YIELD_TIMEOUT)
+            .min_by_key(|(_, exchange)| exchange.started_at);
         let Some((&stream, _)) = oldest else {
             return false;
         };
@@ -238,8 +243,8 @@ impl PushPull {
 
 impl Exchange {
     /// Whether the exchange is open but this side's wants are unsent.
-    fn waits(&self) -> bool {
-        self.opened.is_some() && self.asked.is_none()
+    fn is_request_pending(&self) -> bool {
+        self.peer_opening.is_some() && self.requested_at.is_none()
     }
 
     fn is_worth_waiting_for(&self, now: Time) -> bool {
@@ -247,32 +252,33 @@ impl Exchange {
             return false;
         }
 
-        let elapsed = self.fetched_for(now);
-        let expected_ms = elapsed.saturating_sub(WAIT_FOR_FIRST).as_millis();
-        let expected_bytes = u128::from(WAIT_FOR_RATE) * expected_ms / 1_000;
+        let elapsed = self.time_since_request(now);
+        let expected_ms = elapsed.saturating_sub(FIRST_BYTES_TIMEOUT).as_millis();
+        let expected_bytes = u128::from(DELIVERY_RATE_MIN) * expected_ms / 1_000;
         let is_on_schedule =
-            elapsed < WAIT_MAX && self.progress.received() as u128 >= expected_bytes;
+            elapsed < DELIVERY_TIMEOUT && self.progress.received() as u128 >= expected_bytes;
         is_on_schedule || self.has_won_trial(now)
     }
 
     fn has_won_trial(&self, now: Time) -> bool {
-        self.progress.next_trial.is_some_and(|next| now < next) && self.delivers(now)
+        self.progress.next_trial_at.is_some_and(|next| now < next) && self.is_delivering(now)
     }
 
     /// Whether a long delta is arriving. No rate is required, since a divided link is to be
     /// recognised too.
-    fn delivers(&self, now: Time) -> bool {
-        let is_long = self.progress.partial > 0 || self.progress.whole >= TRANSFER_MIN;
+    fn is_delivering(&self, now: Time) -> bool {
+        let is_long =
+            self.progress.partial_bytes > 0 || self.progress.complete_bytes >= TRANSFER_LEN_MIN;
         is_long && self.awaits_delta() && is_recent(self.progress.received_at, now)
     }
 
     /// Whether a long delta is moving in either direction.
-    fn transfers(&self, now: Time) -> bool {
-        self.delivers(now) || is_recent(self.progress.sending_at, now)
+    fn is_transferring(&self, now: Time) -> bool {
+        self.is_delivering(now) || is_recent(self.progress.sending_at, now)
     }
 
-    fn fetched_for(&self, now: Time) -> Duration {
-        match self.asked {
+    fn time_since_request(&self, now: Time) -> Duration {
+        match self.requested_at {
             Some(requested_at) => now.since(requested_at),
             None => Duration::ZERO,
         }
@@ -281,7 +287,7 @@ impl Exchange {
     /// The bytes per second received since the wants were sent; 0 before.
     fn rate(&self, now: Time) -> u64 {
         let received = self.progress.received() as u128;
-        let elapsed_ms = self.fetched_for(now).as_millis();
+        let elapsed_ms = self.time_since_request(now).as_millis();
         let rate = (received * 1_000).checked_div(elapsed_ms).unwrap_or(0);
         u64::try_from(rate).unwrap_or(u64::MAX)
     }
@@ -289,5 +295,5 @@ impl Exchange {
 
 /// Whether bytes last moved so recently that the transfer does not count as stopped.
 fn is_recent(moved_at: Option<Time>, now: Time) -> bool {
-    moved_at.is_some_and(|moved_at| now.since(moved_at) < QUIET)
+    moved_at.is_some_and(|moved_at| now.since(moved_at) < IDLE_TIMEOUT)
 }

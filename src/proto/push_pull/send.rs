@@ -5,30 +5,32 @@ use std::{collections::VecDeque, time::Duration};
 
 use bytes::Bytes;
 
-use super::{Exchange, JOIN_RETRY, PushPull, divergence::add_leases, restart_stall_timer};
+use super::{
+    Exchange, JOIN_RETRY_DELAY, PushPull, divergence::add_lease_hashes, restart_stall_timer,
+};
 use crate::StateType;
 use crate::proto::{Context, Io, Output, Protocol, Store, Timer};
-use crate::util::cold::ColdSort as _;
+use crate::util::compact_sort::ColdSort as _;
 use crate::wire::{ExchangeOpen, MoreTypes, Packet, StreamId, SyncStatus, WallClock, kind, limits};
 
 /// The maximum number of frames in flight per exchange. It bounds what the transport buffers; the
 /// rest of a delta is not built yet.
-const FRAMES_AHEAD: usize = 4;
+const FRAMES_IN_FLIGHT_MAX: usize = 4;
 
 /// This side's frames of an exchange.
 #[derive(Clone, Debug, Default)]
 pub(super) struct SendWindow {
-    /// Frames that wait for `ahead`, the number in flight, to drop.
+    /// Frames that wait for `in_flight`, the number in flight, to drop.
     queue: VecDeque<Bytes>,
-    ahead: usize,
-    half: Half,
+    in_flight: usize,
+    state: SendState,
     #[cfg(feature = "metrics")]
-    sent: usize,
+    bytes_sent: usize,
 }
 
 /// The state of this side's half of an exchange.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
-enum Half {
+enum SendState {
     #[default]
     Sending,
     /// The delta is complete; the stream stays open for this side's wants and queued frames.
@@ -38,7 +40,7 @@ enum Half {
 
 impl Exchange {
     /// Queues a frame until the transport has capacity.
-    pub(super) fn frame(&mut self, cx: &mut Context, packet: Packet) {
+    pub(super) fn queue_frame(&mut self, cx: &mut Context, packet: Packet) {
         let bytes = cx.with_version(&self.peer, packet).into_bytes();
         self.window.queue.push_back(bytes);
         self.send_queued(&mut cx.io);
@@ -46,21 +48,21 @@ impl Exchange {
 
     /// Refills the window after a frame has been sent.
     pub(super) fn on_frame_sent(&mut self, io: &mut Io) {
-        self.window.ahead = self.window.ahead.saturating_sub(1);
+        self.window.in_flight = self.window.in_flight.saturating_sub(1);
         self.send_queued(io);
         self.finish_if_sent(io);
     }
 
     fn send_queued(&mut self, io: &mut Io) {
         let window = &mut self.window;
-        while window.ahead < FRAMES_AHEAD
+        while window.in_flight < FRAMES_IN_FLIGHT_MAX
             && let Some(bytes) = window.queue.pop_front()
         {
-            window.ahead += 1;
+            window.in_flight += 1;
             io.counters.sync_bytes_sent += bytes.len() as u64;
             #[cfg(feature = "metrics")]
             {
-                window.sent += bytes.len();
+                window.bytes_sent += bytes.len();
             }
 
             io.outputs.push_back(Output::Frame {
@@ -73,8 +75,11 @@ impl Exchange {
     /// Finishes the stream once both delta and wants are sent. The wants come last if they waited
     /// for another peer.
     pub(super) fn finish_if_sent(&mut self, io: &mut Io) {
-        if self.window.half == Half::Sent && self.asked.is_some() && self.window.queue.is_empty() {
-            self.window.half = Half::Ended;
+        if self.window.state == SendState::Sent
+            && self.requested_at.is_some()
+            && self.window.queue.is_empty()
+        {
+            self.window.state = SendState::Ended;
             io.outputs.push_back(Output::Finish {
                 stream: self.stream,
             });
@@ -86,24 +91,24 @@ impl Exchange {
         if frames.is_empty() {
             let mut packet = Packet::new();
             packet.push_raw(kind::DONE, &[]);
-            self.frame(cx, packet);
-            self.window.half = Half::Sent;
+            self.queue_frame(cx, packet);
+            self.window.state = SendState::Sent;
         }
 
         for packet in frames {
-            self.frame(cx, packet);
+            self.queue_frame(cx, packet);
         }
         self.finish_if_sent(&mut cx.io);
     }
 
-    fn has_room_for_slice(&self) -> bool {
-        self.window.ahead < FRAMES_AHEAD
+    fn has_capacity_for_slice(&self) -> bool {
+        self.window.in_flight < FRAMES_IN_FLIGHT_MAX
             && self.window.queue.is_empty()
-            && self.window.half == Half::Sending
+            && self.window.state == SendState::Sending
     }
 
     fn is_complete(&self) -> bool {
-        self.window.half != Half::Sending && self.heard_all && self.window.queue.is_empty()
+        self.window.state != SendState::Sending && self.is_peer_done && self.window.queue.is_empty()
     }
 
     /// Whether this node has refused any of the peer's records of a type.
@@ -121,7 +126,7 @@ impl PushPull {
         }
 
         let exchange = self.remove(io, stream)?;
-        if exchange.window.half != Half::Ended {
+        if exchange.window.state != SendState::Ended {
             // The peer finished before this side sent its wants.
             io.outputs.push_back(Output::Finish { stream });
         }
@@ -139,11 +144,11 @@ impl Protocol {
             return;
         };
 
-        let mut packet = opening(&self.store, self.cx.members.hash());
+        let mut packet = opening_packet(&self.store, self.cx.members.hash());
         if !self.sync_state.is_synced() {
             packet.push(kind::SYNCED, &SyncStatus { synced: false });
         }
-        if self.spreader.backlog_since(&exchange.peer).is_some() {
+        if self.disseminator.backlog_since(&exchange.peer).is_some() {
             exchange.announced_backlog = true;
             packet.push_raw(kind::BACKLOG, &[]);
         }
@@ -152,18 +157,18 @@ impl Protocol {
         self.lists.add_heads(&mut packet);
         self.restored.writes.add_collected(&mut packet);
 
-        exchange.announced_past = self.restored.file.has_past(&self.sync_state);
-        if exchange.announced_past {
+        exchange.announced_history = self.restored.file.has_history(&self.sync_state);
+        if exchange.announced_history {
             let state_file = &mut self.restored.file;
             let retired = state_file.retired(&self.cx.io, &self.store, &self.sync_state, now);
             packet.push(kind::RETIRED, &retired);
         }
 
-        add_leases(&self.store, &mut packet, now);
+        add_lease_hashes(&self.store, &mut packet, now);
         let wall_ms = now.wall_ms;
         packet.push(kind::WALL_CLOCK, &WallClock { wall_ms });
 
-        exchange.frame(&mut self.cx, packet);
+        exchange.queue_frame(&mut self.cx, packet);
         restart_stall_timer(&mut self.cx, stream);
     }
 
@@ -173,7 +178,7 @@ impl Protocol {
         let signed_before = self.cx.io.counters.records_signed;
         while let Some(exchange) = self.sync.exchanges.get_mut(&stream) {
             let has_signed = self.cx.io.counters.records_signed != signed_before;
-            if !exchange.has_room_for_slice() || has_signed {
+            if !exchange.has_capacity_for_slice() || has_signed {
                 break;
             }
             let Some(mut plan) = exchange.plan.take() else {
@@ -199,52 +204,53 @@ impl Protocol {
 
         #[cfg(feature = "metrics")]
         crate::proto::Sample::Exchange {
-            took: now.time.since(exchange.begun),
-            sent: exchange.window.sent,
-            received: exchange.brought,
+            elapsed: now.time.since(exchange.started_at),
+            sent: exchange.window.bytes_sent,
+            received: exchange.bytes_received,
         }
-        .keep_in(&mut self.samples);
+        .push_to(&mut self.samples);
 
         self.drop_future_entries(&exchange);
-        let needs_follow_up = self.sync.divergence.take_follow_up(&exchange.peer, now);
+        let needs_follow_up = self.sync.divergence.claim_follow_up(&exchange.peer, now);
         if needs_follow_up {
             self.begin_exchange(&exchange.peer);
         }
 
         let has_state = !exchange.is_withheld();
-        if has_state && let Some(memory) = &exchange.memory {
+        if has_state && let Some(memory) = &exchange.peer_memory {
             self.adopt_memory(memory, |core, state_type| {
-                core.cx.signs_alike(state_type, &exchange.peer) && !exchange.has_refused(state_type)
+                core.cx.agrees_on_signing(state_type, &exchange.peer)
+                    && !exchange.has_refused(state_type)
             });
         }
 
-        let is_peer_synced = !exchange.unsynced;
+        let is_peer_synced = !exchange.is_peer_unsynced;
         let refused_orders = std::mem::take(&mut exchange.refused_orders);
         let is_missing_orders = refused_orders.is_visible() && is_peer_synced;
         if self.cx.config.roles.is_enforcing()
-            && let Some(requested_at) = exchange.asked
+            && let Some(requested_at) = exchange.requested_at
         {
-            self.take_ballot(&exchange.peer, refused_orders, requested_at, is_peer_synced);
+            self.record_ballot(&exchange.peer, refused_orders, requested_at, is_peer_synced);
         }
 
         let bootstrap = &mut self.bootstrap;
         let is_progress = if !has_state || self.sync_state.is_synced() {
             false
         } else if is_missing_orders {
-            bootstrap.note_refused_orders(&mut self.cx, exchange.peer)
+            bootstrap.on_orders_refused(&mut self.cx, exchange.peer)
         } else {
-            bootstrap.note_exchange(exchange.peer, is_peer_synced)
+            bootstrap.on_exchange_completed(exchange.peer, is_peer_synced)
         };
         self.check_synced();
 
-        if exchange.is_covered {
+        if exchange.has_received_coverage {
             // Otherwise slower peers and this node would return entries to each other indefinitely.
             self.retire_epochs();
         }
 
         if is_peer_synced {
             let state_file = &mut self.restored.file;
-            state_file.note_up_to_date(&mut self.retirement, &self.store, &self.sync_state, now);
+            state_file.mark_up_to_date(&mut self.retirement, &self.store, &self.sync_state, now);
             self.adopt_records();
         }
 
@@ -253,9 +259,12 @@ impl Protocol {
             let delay = if is_progress && self.has_untried_peer() {
                 Duration::ZERO
             } else {
-                JOIN_RETRY
+                JOIN_RETRY_DELAY
             };
-            self.cx.io.timers.set_by(Timer::PushPull, now.time + delay);
+            self.cx
+                .io
+                .timers
+                .set_at_latest(Timer::PushPull, now.time + delay);
         }
     }
 
@@ -267,7 +276,7 @@ impl Protocol {
 }
 
 /// The digests with which an exchange begins.
-fn opening(store: &Store, members_hash: u64) -> Packet {
+fn opening_packet(store: &Store, members_hash: u64) -> Packet {
     let mut stored_types = store.types();
     if stored_types.len() > limits::TYPES_MAX {
         // A release up to 0.1.3 reads only the first list.
@@ -287,7 +296,7 @@ fn opening(store: &Store, members_hash: u64) -> Packet {
         disabled: store.disabled_types(),
     };
 
-    let mut packet = Packet::of(kind::OPEN, &open);
+    let mut packet = Packet::with_part(kind::OPEN, &open);
     if !more_types.is_empty() {
         packet.push(kind::MORE_TYPES, &MoreTypes { types: more_types });
     }

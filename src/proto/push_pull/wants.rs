@@ -3,13 +3,13 @@
 
 use std::collections::BTreeMap;
 
-use super::{ENTRIES_MAX, Exchange, REFUSED_MAX};
+use super::{ENTRIES_MAX, Exchange, REFUSED_RANGES_MAX};
 use crate::proto::membership::table::members::MEMBERS_MAX;
 use crate::proto::records::expiry_guesses::ExpiryGuesses;
 use crate::proto::unknown_roots::UnknownRoots;
-use crate::proto::{Context, EntryKey, Protocol, Ranges, Store, Vector, store::BlockSums};
+use crate::proto::{Context, EntryKey, Protocol, Ranges, Store, Vector, store::BlockHashes};
 use crate::wire::{DotSums, Dots, Malformed, Packet, StreamId, Wants, kind, limits};
-use crate::{NodeId, StateType, util::cold::ColdSort as _};
+use crate::{NodeId, StateType, util::compact_sort::ColdSort as _};
 
 /// The maximum number of vector entries per frame, each up to about 250 bytes plus its ranges.
 const ENTRIES_PER_FRAME: usize = 512;
@@ -21,18 +21,18 @@ pub(super) const RANGES_PER_ENTRY: usize = 16_384;
 const RANGES_MAX: usize = 3 << 19;
 /// A quarter of the limit, less a margin for split entries: vectors use two, stored dots and their
 /// hashes one each.
-const ENTRIES_SENT: usize = ENTRIES_MAX / 4 - 64;
+const ENTRIES_SENT_MAX: usize = ENTRIES_MAX / 4 - 64;
 /// A third of the limit each for vectors, stored dots and their hashes.
-const RANGES_SENT: usize = RANGES_MAX / 3;
+const RANGES_SENT_MAX: usize = RANGES_MAX / 3;
 
 /// The peer's wants so far.
 #[derive(Clone, Debug, Default)]
 pub(super) struct PeerWants {
     wants: Wants,
     /// The number of ranges in `wants`.
-    ranges: usize,
+    range_count: usize,
     /// Digests in the wants so far; only their number is checked.
-    digests: usize,
+    digest_count: usize,
 }
 
 impl PeerWants {
@@ -44,8 +44,8 @@ impl PeerWants {
         let entries = frame.vectors.iter().chain(&frame.held);
         let range_count: usize = entries.map(|dots| dots.ranges.len()).sum();
         let hash_count: usize = frame.sums.iter().map(|entry| entry.blocks.len()).sum();
-        self.ranges += range_count + hash_count;
-        self.digests += frame.digests.len();
+        self.range_count += range_count + hash_count;
+        self.digest_count += frame.digests.len();
 
         let wants = &mut self.wants;
         wants.types.extend(frame.types);
@@ -62,13 +62,13 @@ impl PeerWants {
     fn exceeds_limits(&self) -> bool {
         let wants = &self.wants;
         let listed_types = wants.types.len().max(wants.compared.len());
-        let type_count = listed_types.max(self.digests);
+        let type_count = listed_types.max(self.digest_count);
         let entry_count = wants.vectors.len() + wants.held.len() + wants.sums.len();
         let row_count = wants.members.as_ref().map_or(0, Vec::len);
 
         type_count > limits::ALL_TYPES_MAX
             || entry_count > ENTRIES_MAX
-            || self.ranges > RANGES_MAX
+            || self.range_count > RANGES_MAX
             || row_count > MEMBERS_MAX
     }
 }
@@ -85,11 +85,11 @@ impl Protocol {
             return;
         };
         let store = &self.store;
-        let now = self.cx.io.entered;
-        exchange.asked = Some(now);
-        exchange.progress.note_asked();
+        let now = self.cx.io.last_input;
+        exchange.requested_at = Some(now);
+        exchange.progress.on_request_sent();
 
-        let opening = exchange.opened.as_ref();
+        let opening = exchange.peer_opening.as_ref();
         let members_differ = opening.is_some_and(|open| open.members != self.cx.members.hash());
         if members_differ && !exchange.sent_rows {
             exchange.send_rows(&mut self.cx);
@@ -99,26 +99,26 @@ impl Protocol {
         for state_type in &types {
             let is_enforced = self.cx.config.roles.enforces(state_type.as_str());
             let mut vector = if is_enforced {
-                store.held_dots(state_type)
+                store.stored_dots(state_type)
             } else {
                 store.vector(state_type)
             };
 
             if !is_enforced {
                 let guessed_dots = self.restored.guesses.dots(state_type);
-                exchange.ask_again_for(guessed_dots, state_type, &mut vector);
+                exchange.request_again(guessed_dots, state_type, &mut vector);
             }
-            let orphans = self.guard.orphans.of_type(state_type);
+            let orphans = self.guard.orphans.for_type(state_type);
             let orphan_dots = orphans.cloned().unwrap_or_default();
-            exchange.ask_again_for(orphan_dots, state_type, &mut vector);
+            exchange.request_again(orphan_dots, state_type, &mut vector);
 
             vectors.push((state_type.clone(), vector));
         }
-        exchange.send_vectors(&mut self.cx, store, &self.unknown, vectors);
+        exchange.send_vectors(&mut self.cx, store, &self.unknown_roots, vectors);
 
         let divergence = &mut self.sync.divergence;
-        let mut compared = divergence.begin_to_compare(exchange, &self.cx.members, &types, now);
-        exchange.send_holdings(&mut self.cx, store, &mut compared);
+        let mut compared = divergence.begin_comparison(exchange, &self.cx.members, &types, now);
+        exchange.send_stored_dots(&mut self.cx, store, &mut compared);
 
         let digests = types.iter().map(|state_type| store.digest(state_type));
         let wants = Wants {
@@ -128,7 +128,7 @@ impl Protocol {
             last: true,
             ..Wants::default()
         };
-        exchange.frame_wants(&mut self.cx, &wants);
+        exchange.queue_wants(&mut self.cx, &wants);
         exchange.finish_if_sent(&mut self.cx.io);
     }
 
@@ -139,11 +139,11 @@ impl Protocol {
             exchange.differing_types(&self.store, &self.restored.guesses, is_unverified);
 
         let member = self.cx.members.get(&exchange.peer);
-        let disabled = member.map(|member| &member.notes().disabled);
+        let disabled = member.map(|member| &member.details().disabled_types);
         types.retain(|state_type| {
             let is_enabled_at_peer = disabled.is_none_or(|disabled| !disabled.contains(state_type));
             is_enabled_at_peer
-                && self.cx.signs_alike(state_type, &exchange.peer)
+                && self.cx.agrees_on_signing(state_type, &exchange.peer)
                 && !self.sync_state.is_purging(state_type)
         });
 
@@ -153,7 +153,7 @@ impl Protocol {
     /// Whether a type must be requested even if the digests are equal.
     fn is_digest_insufficient(&self, state_type: &StateType) -> bool {
         // The peer may have a valid signature for an orphan.
-        if self.guard.orphans.of_type(state_type).is_some() {
+        if self.guard.orphans.for_type(state_type).is_some() {
             return true;
         }
 
@@ -188,7 +188,7 @@ impl Exchange {
             }
 
             // Only a synced peer can correct the expiry times that a restart has guessed.
-            !self.unsynced && peer_digest.is_some() && guesses.has_type(state_type)
+            !self.is_peer_unsynced && peer_digest.is_some() && guesses.has_type(state_type)
         });
 
         // Old releases refuse a longer list. A peer that has sent one is known to accept one.
@@ -201,7 +201,7 @@ impl Exchange {
     }
 
     fn peer_digests(&self) -> BTreeMap<StateType, u64> {
-        let Some(open) = &self.opened else {
+        let Some(open) = &self.peer_opening else {
             return BTreeMap::new();
         };
 
@@ -219,9 +219,9 @@ impl Exchange {
         unknown_roots: &UnknownRoots,
         mut vectors: Vec<(StateType, Vector)>,
     ) {
-        let peer_hashes = self.spare_refused(unknown_roots, &mut vectors);
+        let peer_hashes = self.present_refused_as_known(unknown_roots, &mut vectors);
 
-        for vectors in frames_of_dots(vectors, 2 * ENTRIES_SENT) {
+        for vectors in frames_of_dots(vectors, 2 * ENTRIES_SENT_MAX) {
             let permanent_hashes = vectors
                 .iter()
                 .map(|dots| hash_to_send(store, &peer_hashes, dots))
@@ -231,13 +231,13 @@ impl Exchange {
                 stays: permanent_hashes,
                 ..Wants::default()
             };
-            self.frame_wants(cx, &wants);
+            self.queue_wants(cx, &wants);
         }
     }
 
     /// Presents unverifiable records from this peer as known, under the peer's own hash, so that it
     /// does not resend them in every exchange. Locally they stay unknown. Returns those hashes.
-    fn spare_refused(
+    fn present_refused_as_known(
         &mut self,
         unknown_roots: &UnknownRoots,
         vectors: &mut [(StateType, Vector)],
@@ -245,8 +245,8 @@ impl Exchange {
         let mut peer_hashes = BTreeMap::new();
 
         let peer = self.peer.clone();
-        for (entry_key, dots, peer_hash) in unknown_roots.spared_by(&peer) {
-            if self.refusals + dots.len() > REFUSED_MAX / 2 {
+        for (entry_key, dots, peer_hash) in unknown_roots.suppressed_dots(&peer) {
+            if self.refused_range_count + dots.len() > REFUSED_RANGES_MAX / 2 {
                 continue;
             }
 
@@ -258,7 +258,7 @@ impl Exchange {
 
             let known_dots = vector.entry((source.clone(), *epoch)).or_default();
             known_dots.union(dots);
-            self.note_refused(entry_key.clone(), dots);
+            self.add_refused(entry_key.clone(), dots);
             peer_hashes.insert(entry_key.clone(), peer_hash);
         }
 
@@ -267,7 +267,7 @@ impl Exchange {
 
     /// Sends the stored dots and block hashes of the types to compare. Drops the types of registers
     /// that do not fit.
-    fn send_holdings(&mut self, cx: &mut Context, store: &Store, compared: &mut Vec<StateType>) {
+    fn send_stored_dots(&mut self, cx: &mut Context, store: &Store, compared: &mut Vec<StateType>) {
         let mut vectors = Vec::new();
         let mut block_hashes = Vec::new();
         let mut total_entries = 0;
@@ -275,13 +275,13 @@ impl Exchange {
 
         compared.cold_sort_by_key(|state_type| !state_type.is_per_node());
         for state_type in std::mem::take(compared) {
-            let stored = store.holdings(&state_type);
+            let stored = store.stored_dots_and_hashes(&state_type);
             let entry_count = stored.dots.len();
             let range_count: usize = stored.dots.values().map(Ranges::len).sum();
 
             // If a list of registers were truncated, the peer would take the rest as withdrawn.
-            let entries_fit = total_entries + entry_count <= ENTRIES_SENT;
-            let ranges_fit = total_ranges + range_count <= RANGES_SENT;
+            let entries_fit = total_entries + entry_count <= ENTRIES_SENT_MAX;
+            let ranges_fit = total_ranges + range_count <= RANGES_SENT_MAX;
             if state_type.is_per_node() && !(entries_fit && ranges_fit) {
                 continue;
             }
@@ -289,29 +289,29 @@ impl Exchange {
             total_entries += entry_count;
             total_ranges += range_count;
             vectors.push((state_type.clone(), stored.dots));
-            block_hashes.push((state_type.clone(), stored.sums));
+            block_hashes.push((state_type.clone(), stored.block_hashes));
             compared.push(state_type);
         }
 
-        for frame in frames_of_dots(vectors, ENTRIES_SENT) {
+        for frame in frames_of_dots(vectors, ENTRIES_SENT_MAX) {
             let wants = Wants {
                 held: frame,
                 ..Wants::default()
             };
-            self.frame_wants(cx, &wants);
+            self.queue_wants(cx, &wants);
         }
 
-        for frame in frames_of_sums(block_hashes) {
+        for frame in frames_of_block_hashes(block_hashes) {
             let wants = Wants {
                 sums: frame,
                 ..Wants::default()
             };
-            self.frame_wants(cx, &wants);
+            self.queue_wants(cx, &wants);
         }
     }
 
-    pub(super) fn frame_wants(&mut self, cx: &mut Context, wants: &Wants) {
-        self.frame(cx, Packet::of(kind::WANTS, wants));
+    pub(super) fn queue_wants(&mut self, cx: &mut Context, wants: &Wants) {
+        self.queue_frame(cx, Packet::with_part(kind::WANTS, wants));
     }
 
     /// Adds a frame of the peer's wants.
@@ -320,20 +320,20 @@ impl Exchange {
         unknown_roots: &mut UnknownRoots,
         wants: Wants,
     ) -> Result<(), Malformed> {
-        if self.opened.is_none() || self.plan.is_some() {
+        if self.peer_opening.is_none() || self.plan.is_some() {
             return Err(Malformed("wants before the opening or after their end"));
         }
         if wants.vectors.len() != wants.stays.len() {
             return Err(Malformed("vectors without the hashes of what is held"));
         }
 
-        unknown_roots.note_stays(&self.peer, &wants);
+        unknown_roots.store_permanent_hashes(&self.peer, &wants);
         for row in wants.members.iter().flatten() {
-            self.rows.insert(row.node_id.clone(), row.clone());
+            self.peer_rows.insert(row.node_id.clone(), row.clone());
         }
 
-        self.theirs.extend(wants);
-        if self.theirs.exceeds_limits() {
+        self.peer_wants.extend(wants);
+        if self.peer_wants.exceeds_limits() {
             return Err(Malformed(
                 "wants of more types, sources or members than a cluster may have",
             ));
@@ -351,13 +351,13 @@ fn add_acceptable_new_types(
 ) {
     let (built_in, user_defined): (Vec<_>, Vec<_>) = peer_digests
         .keys()
-        .filter(|state_type| !store.has_type(state_type) && store.is_kept(state_type))
+        .filter(|state_type| !store.has_type(state_type) && store.is_replicated(state_type))
         .cloned()
         .partition(StateType::is_built_in);
 
     // A peer can invent types, so only the built-in ones are exempt from the limit.
     types.extend(built_in);
-    types.extend(user_defined.into_iter().take(store.room_for_types()));
+    types.extend(user_defined.into_iter().take(store.capacity_for_types()));
 }
 
 /// The hash of an entry's permanent records, or the peer's own hash if this node has refused some.
@@ -368,13 +368,13 @@ fn hash_to_send(store: &Store, peer_hashes: &BTreeMap<EntryKey, u64>, dots: &Dot
     }
 
     let (state_type, source, epoch) = &entry_key;
-    store.stays(state_type, source, *epoch)
+    store.permanent_hash(state_type, source, *epoch)
 }
 
 /// Whether the stored dots in a peer's wants stay below the limits at which it truncates them.
-pub(super) fn lists_all_held(wants: &Wants) -> bool {
+pub(super) fn lists_all_stored(wants: &Wants) -> bool {
     let ranges: usize = wants.held.iter().map(|dots| dots.ranges.len()).sum();
-    wants.held.len() < ENTRIES_SENT && ranges < RANGES_SENT
+    wants.held.len() < ENTRIES_SENT_MAX && ranges < RANGES_SENT_MAX
 }
 
 /// Cuts vectors into as few frames as possible. Dots beyond the limits are omitted; the peer
@@ -389,18 +389,20 @@ fn frames_of_dots(
         .take(max_entries)
         .map(|(key, dots)| (key, dots.to_wire()));
 
-    cut_into_frames(lists, RANGES_SENT, to_dots)
+    cut_into_frames(lists, RANGES_SENT_MAX, to_dots)
         .into_iter()
         .filter(|dots| !dots.is_empty())
 }
 
-fn frames_of_sums(block_hashes: Vec<(StateType, BlockSums)>) -> impl Iterator<Item = Vec<DotSums>> {
+fn frames_of_block_hashes(
+    block_hashes: Vec<(StateType, BlockHashes)>,
+) -> impl Iterator<Item = Vec<DotSums>> {
     let lists = block_hashes
         .into_iter()
         .flat_map(entries)
         .map(|(key, blocks)| (key, blocks.into_iter().collect()));
 
-    cut_into_frames(lists, RANGES_SENT, to_block_hashes)
+    cut_into_frames(lists, RANGES_SENT_MAX, to_block_hashes)
         .into_iter()
         .filter(|frame| !frame.is_empty())
 }

@@ -8,22 +8,24 @@ use crate::proto::{Context, Store, Timer, store::PAGE};
 
 /// The interval between two pages. Any delay ends the input, and a longer one would let writes
 /// outrun the cleanup.
-pub(in crate::proto) const PAUSE: Duration = Duration::from_micros(1);
+pub(in crate::proto) const PAGE_INTERVAL: Duration = Duration::from_micros(1);
 
 /// Leaves the records that are still due after a page to the next input.
 pub(in crate::proto) fn pace_expiry(cx: &mut Context, store: &Store) {
     let next_expiry = store.next_expiry();
     if next_expiry.is_some_and(|expires_at| expires_at <= cx.now.time) {
-        cx.io.timers.set(Timer::Expire, cx.now.time + PAUSE);
+        cx.io.timers.set(Timer::Expire, cx.now.time + PAGE_INTERVAL);
     }
 }
 
 /// Collects a page of tombstones, and schedules the next if more may be due.
 pub(in crate::proto) fn collect_page(cx: &mut Context, store: &mut Store, writes: &mut OldWrites) {
-    let collected = store.collect(cx.now);
-    writes.note_collected(store, &cx.members);
+    let collected = store.collect_tombstones(cx.now);
+    writes.track_collected(store, &cx.members);
 
     if collected >= PAGE as usize {
-        cx.io.timers.set_by(Timer::Purge, cx.now.time + PAUSE);
+        cx.io
+            .timers
+            .set_at_latest(Timer::Purge, cx.now.time + PAGE_INTERVAL);
     }
 }

@@ -23,7 +23,7 @@ const BUCKETS: u16 = 4_096;
 /// Deferred writes performed at a time, which bounds how long the core is blocked.
 const PAGE_LEN: usize = 4_096;
 /// The interval between two pages, in which other work runs.
-const PAUSE: Duration = Duration::from_millis(1);
+const PAGE_INTERVAL: Duration = Duration::from_millis(1);
 /// The number of deferred writes from which no further removal is deferred. A node without peers
 /// may never be synced.
 const REMOVALS_MAX: usize = 65_536;
@@ -43,14 +43,14 @@ pub(crate) struct OldWrites {
 impl OldWrites {
     /// Removes the records from a batch that are deleted, or may be. Returns how many were
     /// deferred.
-    pub(super) fn screen(
+    pub(super) fn filter_old_records(
         &mut self,
         cx: &mut Context,
         store: &Store,
         sync: &SyncState,
         states: &mut Vec<SyncableState>,
     ) -> usize {
-        let cutoff_ms = store.tombstones_reach_ms(cx.now);
+        let cutoff_ms = store.tombstones_complete_since_ms(cx.now);
         let old_records: Vec<_> = states
             .extract_if(.., |record| {
                 may_have_been_deleted(record, cutoff_ms, cx.now)
@@ -60,7 +60,7 @@ impl OldWrites {
             return 0;
         }
 
-        self.note_collected(store, &cx.members);
+        self.track_collected(store, &cx.members);
 
         let mut deferred_count = 0;
         for record in old_records {
@@ -71,16 +71,18 @@ impl OldWrites {
                 continue;
             }
 
-            let slot = store.place_of(state_type, &record.key, &record.source_node);
-            if slot.is_none() && self.has_forgotten(&cx.members, state_type, cutoff_ms) {
+            let slot = store.slot_of(state_type, &record.key, &record.source_node);
+            if slot.is_none() && self.has_forgotten_deletions(&cx.members, state_type, cutoff_ms) {
                 cx.io.counters.records_bygone += 1;
-                cx.io.outputs.push_back(Output::Apply(record.gone().into()));
+                cx.io
+                    .outputs
+                    .push_back(Output::Apply(record.to_deletion().into()));
             } else {
                 states.push(record);
             }
         }
 
-        self.plan_deferred(cx, sync);
+        self.schedule_deferred(cx, sync);
         deferred_count
     }
 
@@ -97,9 +99,11 @@ impl OldWrites {
         true
     }
 
-    fn plan_deferred(&self, cx: &mut Context, sync: &SyncState) {
+    fn schedule_deferred(&self, cx: &mut Context, sync: &SyncState) {
         if sync.is_synced() && !self.deferred.is_empty() {
-            cx.io.timers.set_by(Timer::Deferred, cx.now.time + PAUSE);
+            cx.io
+                .timers
+                .set_at_latest(Timer::Deferred, cx.now.time + PAGE_INTERVAL);
         }
     }
 }
@@ -108,18 +112,23 @@ impl OldWrites {
 /// types themselves.
 impl OldWrites {
     /// An epoch after `cutoff_ms` can only have lost the short-lived tombstones of expired records.
-    fn has_forgotten(&self, members: &Members, state_type: &StateType, cutoff_ms: u64) -> bool {
+    fn has_forgotten_deletions(
+        &self,
+        members: &Members,
+        state_type: &StateType,
+        cutoff_ms: u64,
+    ) -> bool {
         self.collected
-            .get(&bucket(members, state_type))
+            .get(&bucket_of(members, state_type))
             .is_some_and(|epoch| *epoch <= cutoff_ms)
     }
 
-    pub(in crate::proto) fn note_collected(&mut self, store: &Store, members: &Members) {
+    pub(in crate::proto) fn track_collected(&mut self, store: &Store, members: &Members) {
         for state_type in &store.types() {
             if !state_type.is_per_node()
                 && let Some(epoch) = store.oldest_collected(state_type)
             {
-                self.note(bucket(members, state_type), epoch);
+                self.track_bucket(bucket_of(members, state_type), epoch);
             }
         }
     }
@@ -139,17 +148,17 @@ impl OldWrites {
 
     pub(in crate::proto) fn on_collected(&mut self, collected: &Collected) {
         for (bucket, epoch) in collected.buckets.iter().take(BUCKETS.into()) {
-            self.note(*bucket, *epoch);
+            self.track_bucket(*bucket, *epoch);
         }
     }
 
-    fn note(&mut self, bucket: u16, epoch: u64) {
+    fn track_bucket(&mut self, bucket: u16, epoch: u64) {
         let oldest = self.collected.entry(bucket % BUCKETS).or_insert(epoch);
         *oldest = epoch.min(*oldest);
     }
 }
 
-fn bucket(members: &Members, state_type: &StateType) -> u16 {
+fn bucket_of(members: &Members, state_type: &StateType) -> u16 {
     let hash = members.hash_of(state_type.as_str().as_bytes());
     let [low, high, ..] = hash.to_le_bytes();
     u16::from_le_bytes([low, high]) % BUCKETS
@@ -158,16 +167,18 @@ fn bucket(members: &Members, state_type: &StateType) -> u16 {
 /// Whether a peer may have deleted a record so long ago that the tombstone is gone.
 fn may_have_been_deleted(record: &SyncableState, cutoff_ms: u64, now: Now) -> bool {
     // Only its owner deletes a per-node record.
-    is_before(record, cutoff_ms, now) && !record.deleted && !record.state_type.is_per_node()
+    was_written_before(record, cutoff_ms, now)
+        && !record.deleted
+        && !record.state_type.is_per_node()
 }
 
 /// Whether a record was written before `cutoff_ms`. The version decides if it encodes a time,
 /// because applications often store only that, and stamp the record again when they load it.
-fn is_before(record: &SyncableState, cutoff_ms: u64, now: Now) -> bool {
-    let first_clock_version = lamport::least(CLOCK_VERSIONS_FROM_MS);
-    let first_future_version = lamport::least(now.wall_ms.saturating_add(1));
+fn was_written_before(record: &SyncableState, cutoff_ms: u64, now: Now) -> bool {
+    let first_clock_version = lamport::min_version(CLOCK_VERSIONS_FROM_MS);
+    let first_future_version = lamport::min_version(now.wall_ms.saturating_add(1));
     if (first_clock_version..first_future_version).contains(&record.version) {
-        record.version < lamport::least(cutoff_ms)
+        record.version < lamport::min_version(cutoff_ms)
     } else {
         (1..cutoff_ms).contains(&wall_ms(record.timestamp)) // 0 is a placeholder
     }
@@ -209,7 +220,7 @@ impl Protocol {
             .map(|(_, record)| record)
             .collect();
         page.retain(|record| {
-            self.store.is_kept(&record.state_type)
+            self.store.is_replicated(&record.state_type)
                 && (!record.deleted || is_key_live(&self.store, record))
         });
 
@@ -220,7 +231,7 @@ impl Protocol {
                 continue;
             }
 
-            self.take_many(same_type.to_vec(), self.cx.now);
+            self.write_many(same_type.to_vec(), self.cx.now);
         }
 
         // The provider has received the removed records from peers meanwhile.
@@ -231,7 +242,7 @@ impl Protocol {
         }
 
         let writes = &self.restored.writes;
-        writes.plan_deferred(&mut self.cx, &self.sync_state);
+        writes.schedule_deferred(&mut self.cx, &self.sync_state);
     }
 }
 

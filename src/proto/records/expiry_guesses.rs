@@ -9,21 +9,21 @@ use std::{collections::BTreeMap, time::Duration};
 
 use crate::proto::{Effect, EntryKey, Now, Protocol, Store, Time, Vector, time::millis};
 use crate::wire::{Proof, RecordBatch, WireRecord, codec};
-use crate::{NodeId, StateType, util::cold::CollectMap as _};
+use crate::{NodeId, StateType, util::compact_sort::CollectMap as _};
 
 /// The maximum number of guesses per type; further records expire by the wall clock. Each may leave
 /// a gap in a vector entry, which can have 32,768.
 const PER_TYPE_MAX: usize = 32_000;
 /// After this timeout a synced node keeps the guesses that no peer has corrected. NTP has set the
 /// clock by then.
-const FINAL_AFTER: Duration = Duration::from_secs(600);
+const CORRECTION_TIMEOUT: Duration = Duration::from_secs(600);
 
 #[derive(Clone, Debug, Default)]
 pub(in crate::proto) struct ExpiryGuesses {
     /// The saved records by sequence number. Their `ttl_ms` is the wall time at which they expire.
     saved: BTreeMap<EntryKey, BTreeMap<u64, WireRecord>>,
-    amounts: BTreeMap<StateType, usize>,
-    restored: Time,
+    counts: BTreeMap<StateType, usize>,
+    restored_at: Time,
 }
 
 impl ExpiryGuesses {
@@ -36,12 +36,12 @@ impl ExpiryGuesses {
         written_ms: u64,
         now: Now,
     ) -> Vec<u64> {
-        self.restored = now.time;
+        self.restored_at = now.time;
         let downtime_ms = now.wall_ms.saturating_sub(written_ms);
 
         let mut expired = Vec::new();
         let entry_key = (state_type.clone(), batch.source.clone(), batch.epoch);
-        let count = self.amounts.entry(state_type.clone()).or_default();
+        let count = self.counts.entry(state_type.clone()).or_default();
         batch.records.retain_mut(|record| {
             let Some(ttl_ms) = record.ttl_ms else {
                 return true;
@@ -111,7 +111,7 @@ impl ExpiryGuesses {
 
     /// Forgets the guesses that a synced peer covers. It has sent their records, or they are
     /// bygone.
-    pub(in crate::proto) fn settle(&mut self, state_type: &StateType, covered: &Vector) {
+    pub(in crate::proto) fn forget_covered(&mut self, state_type: &StateType, covered: &Vector) {
         self.saved.retain(|(saved_type, source, epoch), records| {
             if saved_type == state_type
                 && let Some(dots) = covered.get(&(source.clone(), *epoch))
@@ -124,14 +124,17 @@ impl ExpiryGuesses {
 
     /// The records that were left out. A state file keeps them: the node may restart again before
     /// its clock is set.
-    pub(in crate::proto) fn lapsed(&self, store: &Store) -> impl Iterator<Item = RecordBatch> {
+    pub(in crate::proto) fn omitted_records(
+        &self,
+        store: &Store,
+    ) -> impl Iterator<Item = RecordBatch> {
         self.saved
             .iter()
             .map(|(entry_key, saved)| {
                 let (state_type, source, epoch) = entry_key;
                 let omitted = saved
                     .values()
-                    .filter(|record| !store.holds(state_type, source, *epoch, record.seq));
+                    .filter(|record| !store.knows_dot(state_type, source, *epoch, record.seq));
                 batch_of(entry_key, omitted.cloned().collect())
             })
             .filter(|batch| !batch.records.is_empty())
@@ -139,7 +142,7 @@ impl ExpiryGuesses {
 
     /// Gives stored records their corrected times to live, and forgets an entry that has no guess
     /// left.
-    fn retime(
+    fn apply_corrected_ttls(
         &mut self,
         store: &mut Store,
         entry_key: &EntryKey,
@@ -151,7 +154,7 @@ impl ExpiryGuesses {
         }
 
         let mut effects = Vec::new();
-        store.retime(&batch_of(entry_key, records), now, &mut effects);
+        store.update_expiries(&batch_of(entry_key, records), now, &mut effects);
         effects
     }
 }
@@ -182,7 +185,8 @@ impl Protocol {
         }
 
         let guesses = &mut self.restored.guesses;
-        let effects = guesses.retime(&mut self.store, entry_key, corrected, self.cx.now);
+        let effects =
+            guesses.apply_corrected_ttls(&mut self.store, entry_key, corrected, self.cx.now);
         self.perform_effects(effects);
     }
 
@@ -201,15 +205,15 @@ impl Protocol {
             self.perform_effects(effects);
 
             let guesses = &mut self.restored.guesses;
-            let effects = guesses.retime(&mut self.store, &entry_key, unexpired, now);
+            let effects = guesses.apply_corrected_ttls(&mut self.store, &entry_key, unexpired, now);
             self.perform_effects(effects);
         }
     }
 
     /// Makes old guesses final: the records that were left out become tombstones.
     pub(in crate::proto) fn sweep_guesses(&mut self) {
-        let age = self.cx.now.time.since(self.restored.guesses.restored);
-        if !self.sync_state.is_synced() || age < FINAL_AFTER {
+        let age = self.cx.now.time.since(self.restored.guesses.restored_at);
+        if !self.sync_state.is_synced() || age < CORRECTION_TIMEOUT {
             return;
         }
 
@@ -233,7 +237,7 @@ impl Protocol {
         let mut effects = Vec::new();
         let outcome = self.store.merge(&batch, now, &mut effects);
         if outcome.new_dots {
-            self.sync_state.note_change(now.time);
+            self.sync_state.mark_changed(now.time);
         }
 
         effects
@@ -252,7 +256,7 @@ fn with_remaining_ttl(saved: WireRecord, now: Now) -> Option<WireRecord> {
 fn into_tombstone(saved: WireRecord) -> WireRecord {
     WireRecord {
         deleted: true,
-        ttl_ms: Some(millis(FINAL_AFTER)),
+        ttl_ms: Some(millis(CORRECTION_TIMEOUT)),
         ..saved
     }
 }

@@ -17,16 +17,19 @@ const PREFIX: &str = "records/";
 type LastEpochs = Vec<(String, u64)>;
 
 /// Whether a node is no member, but has left records that will not go by themselves.
-pub(super) fn has_remains(core: &Protocol, node: &NodeId) -> bool {
+pub(super) fn has_leftover_records(core: &Protocol, node: &NodeId) -> bool {
     core.sync_state.is_synced()
         && core.cx.members.get(node).is_none()
-        && !core.store.lasting_registers(node, core.cx.now).is_empty()
+        && !core
+            .store
+            .long_lived_registers(node, core.cx.now)
+            .is_empty()
 }
 
 /// Orders all nodes to drop the permanent records of a node, if it has any.
 pub(super) fn order_drop(core: &mut Protocol, node: &NodeId) -> Result<(), Error> {
     let now = core.cx.now;
-    let types: LastEpochs = core.store.lasting_registers(node, now);
+    let types: LastEpochs = core.store.long_lived_registers(node, now);
     if types.is_empty() {
         return Ok(());
     }
@@ -49,7 +52,7 @@ pub(in crate::proto) fn drop_ordered(core: &mut Protocol) {
         return;
     }
 
-    let keys = core.store.live(&ORDERS).map(|(order, _)| order.key);
+    let keys = core.store.live_records(&ORDERS).map(|(order, _)| order.key);
     let nodes: Vec<_> = keys
         .filter_map(|key| NodeId::new(key.strip_prefix(PREFIX)?).ok())
         .collect();
@@ -87,6 +90,6 @@ fn order_for(members: &Members, store: &Store, node: &NodeId) -> Option<LastEpoc
         return None;
     }
 
-    let (.., order) = store.held(&ORDERS, &format!("{PREFIX}{node}"))?;
+    let (.., order) = store.live_record(&ORDERS, &format!("{PREFIX}{node}"))?;
     order.value.decode_compact().ok()
 }

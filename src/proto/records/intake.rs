@@ -9,17 +9,17 @@ use crate::{NodeId, StateType};
 
 /// The margin above the version bound before a version is a violation. A node whose clock is ahead
 /// accepts versions that others still refuse, and then writes above them in good faith.
-const CLOCKS_DIFFER_MS: u64 = 3_600 * 1_000;
+const CLOCK_SKEW_MARGIN_MS: u64 = 3_600 * 1_000;
 
 fn has_version_far_ahead<K, B>(batch: &RecordBatch<WireRecord<K, B>>, now: Now) -> bool {
-    let version_max = lamport::bound(now.wall_ms.saturating_add(CLOCKS_DIFFER_MS));
+    let version_max = lamport::bound(now.wall_ms.saturating_add(CLOCK_SKEW_MARGIN_MS));
     let mut records = batch.records.iter();
     records.any(|record| record.version > version_max)
 }
 
 impl Protocol {
     /// Verifies and merges records. Returns the refused sequence numbers.
-    pub(in crate::proto) fn take_records(
+    pub(in crate::proto) fn verify_and_merge(
         &mut self,
         from: &NodeId,
         mut batch: RecordBatch,
@@ -52,7 +52,7 @@ impl Protocol {
             return batch.records.iter().map(|record| record.seq).collect();
         }
 
-        if self.store.is_crowded() {
+        if self.store.is_at_entry_limit() {
             let state_type = StateType::from(&batch.state_type);
             let members = &self.cx.members;
             let source = &batch.source;
@@ -64,7 +64,7 @@ impl Protocol {
         let outcome = self.store.merge(batch, now, &mut effects);
         if outcome.known > 0 && self.cx.config.roles.enforces(&batch.state_type.name) {
             // The record that once replaced one of these may have been overruled.
-            let healed = self.store.heal(batch, now, &mut effects);
+            let healed = self.store.merge_known_dots(batch, now, &mut effects);
             self.cx.io.counters.records_healed += healed;
         }
 
@@ -82,7 +82,7 @@ impl Protocol {
         counters.records_refused += outcome.refused.len() as u64;
 
         if outcome.new_dots
-            && let Some(state_type) = self.store.kept_type(&batch.state_type)
+            && let Some(state_type) = self.store.replicated_type(&batch.state_type)
         {
             self.on_new_dots(&state_type, &batch.source, batch.epoch, path);
         }
@@ -90,8 +90,8 @@ impl Protocol {
         // The records of the initial sync are old, and would distort the measured delays.
         if outcome.accepted > 0 && self.sync_state.is_synced() {
             #[cfg(feature = "metrics")]
-            if let Some(sample) = crate::proto::Sample::spread_of(batch, now) {
-                sample.keep_in(&mut self.samples);
+            if let Some(sample) = crate::proto::Sample::for_batch(batch, now) {
+                sample.push_to(&mut self.samples);
             }
             self.report_record_arrival(batch, outcome.accepted);
         }
@@ -102,7 +102,7 @@ impl Protocol {
         }
 
         if outcome.rewritten {
-            self.note_own_write(&StateType::from(&batch.state_type));
+            self.on_local_write(&StateType::from(&batch.state_type));
             self.flush_soon();
         }
         if outcome.forged {

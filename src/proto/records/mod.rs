@@ -6,7 +6,7 @@
 //! - `retirement`: when ended epochs are forgotten. `cleanup`: the pace of expiry and of tombstone
 //!   collection.
 //! - `forgotten`: the per-node records of a node that an operator has forgotten.
-//! - `signing`: signing local records. `slow_key`: records that wait for their signatures.
+//! - `signing`: signing local records. `signing_queue`: records that wait for their signatures.
 //! - `signatures`: verifying the records of peers. `writer_chains`: the certificates that this
 //!   needs.
 //! - `precheck`: the signatures that the host verifies in advance.
@@ -30,7 +30,7 @@ pub(super) mod retirement;
 pub(super) mod roles;
 pub(super) mod signatures;
 pub(super) mod signing;
-mod slow_key;
+mod signing_queue;
 pub(super) mod stale_state_file;
 mod writer_chains;
 mod writes;

@@ -45,7 +45,7 @@ impl SignedRecords {
             }
 
             let (_, payload) = codec::head_and_rest(&body).ok()?;
-            for (kind, body) in codec::bare_parts(&payload).ok()? {
+            for (kind, body) in codec::nested_parts(&payload).ok()? {
                 records.add(kind, &body).ok()?;
             }
         }
@@ -64,7 +64,7 @@ impl SignedRecords {
         }
 
         for batch in &self.batches {
-            let Some(state_type) = core.store.kept_type(&batch.state_type) else {
+            let Some(state_type) = core.store.replicated_type(&batch.state_type) else {
                 continue;
             };
             if !core.cx.config.signs(state_type.as_str()) {
@@ -72,7 +72,7 @@ impl SignedRecords {
             }
 
             for record in &batch.records {
-                if let Some(check) = self.check_of(core, &state_type, batch, record, now) {
+                if let Some(check) = self.precheck_for(core, &state_type, batch, record, now) {
                     checks.push(check);
                 }
             }
@@ -101,7 +101,7 @@ impl SignedRecords {
         Ok(())
     }
 
-    fn check_of<'a>(
+    fn precheck_for<'a>(
         &self,
         core: &mut Protocol,
         state_type: &StateType,
@@ -115,7 +115,7 @@ impl SignedRecords {
             signatures,
             guard,
             crypto,
-            unknown: unknown_roots,
+            unknown_roots,
             ..
         } = core;
 
@@ -129,7 +129,7 @@ impl SignedRecords {
         };
 
         let signer = (batch.source.clone(), proof.chain_hash);
-        if unknown_roots.has_met(&batch.source, proof.chain_hash, now.time) {
+        if unknown_roots.has_seen_chain(&batch.source, proof.chain_hash, now.time) {
             return None;
         }
 
@@ -178,7 +178,7 @@ impl VerifiedSignatures {
         };
         let message = signed_message(cluster, batch, record, &proof, &value_digest);
 
-        let is_valid = crypto.is_by(&chain, &message, &proof.signature);
+        let is_valid = crypto.is_signed_by(&chain, &message, &proof.signature);
         if is_valid {
             self.insert(chain, message, proof.signature);
         }
@@ -186,7 +186,7 @@ impl VerifiedSignatures {
     }
 
     /// Runs one input, in which the core does not verify these signatures again.
-    pub(crate) fn lend(&mut self, core: &mut Protocol, input: impl FnOnce(&mut Protocol)) {
+    pub(crate) fn run_with(&mut self, core: &mut Protocol, input: impl FnOnce(&mut Protocol)) {
         std::mem::swap(self, &mut core.signatures.verified);
         input(core);
         std::mem::swap(self, &mut core.signatures.verified);

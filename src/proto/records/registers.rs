@@ -6,7 +6,7 @@ use std::collections::BTreeMap;
 use crate::proto::store::{ProviderBatch, Store, listeners::RecordListeners};
 use crate::proto::{Effect, Member, Now, Output, Protocol, Time, Timer};
 use crate::{
-    NodeId, NodeStatus, StateChange, StateType, SyncableState, util::cold::CollectMap as _,
+    NodeId, NodeStatus, StateChange, StateType, SyncableState, util::compact_sort::CollectMap as _,
 };
 
 /// A member, as the tables of load balancers see it.
@@ -14,7 +14,7 @@ use crate::{
 pub(crate) struct Presence {
     pub(crate) status: NodeStatus,
     /// Unreachable but possibly alive: its zone is lost, or this node is isolated.
-    pub(crate) is_doubtful: bool,
+    pub(crate) may_be_alive: bool,
     /// The time of the latest status change or restart.
     pub(crate) since: Time,
     pub(crate) epoch: u64,
@@ -41,7 +41,7 @@ impl Protocol {
         }
 
         if let Some(expires_at) = self.store.next_expiry() {
-            self.cx.io.timers.set_by(Timer::Expire, expires_at);
+            self.cx.io.timers.set_at_latest(Timer::Expire, expires_at);
         }
     }
 
@@ -50,7 +50,7 @@ impl Protocol {
         let mut is_visible = true;
         if let Some(record) = change.record() {
             let state_type = &record.state_type;
-            is_visible = self.store.is_kept(state_type);
+            is_visible = self.store.is_replicated(state_type);
 
             if state_type.stops_counting_at_death() {
                 let epoch = stored_epoch(&self.store, record);
@@ -74,10 +74,10 @@ impl Protocol {
 
 /// Types that are switched off and on.
 impl Protocol {
-    pub(in crate::proto) fn set_kept(&mut self, state_type: &StateType, is_replicated: bool) {
+    pub(in crate::proto) fn set_replicated(&mut self, state_type: &StateType, is_replicated: bool) {
         if is_replicated {
-            self.store.set_kept(state_type, true);
-            for (new, epoch) in self.store.of_source(state_type, &self.me) {
+            self.store.set_replicated(state_type, true);
+            for (new, epoch) in self.store.records_by_source(state_type, &self.me) {
                 if self.is_visible(state_type, &self.me, epoch) {
                     let change = StateChange::Put { new, old: None };
                     self.cx.io.outputs.push_back(Output::Change(change));
@@ -88,11 +88,11 @@ impl Protocol {
 
         if state_type.stops_counting_at_death() {
             // Otherwise this node's observations would go stale but stay in effect on peers.
-            for (record, _) in self.store.of_source(state_type, &self.me) {
+            for (record, _) in self.store.records_by_source(state_type, &self.me) {
                 self.remove(state_type, &record.key, self.cx.now);
             }
         }
-        self.store.set_kept(state_type, false);
+        self.store.set_replicated(state_type, false);
     }
 
     /// Drops a page of a disabled type and reports its records as removed. Returns the start of the
@@ -120,7 +120,7 @@ impl Protocol {
         dropped: impl IntoIterator<Item = (SyncableState, u64)>,
     ) {
         for (old, epoch) in dropped {
-            let removal = Output::Apply(old.gone().into());
+            let removal = Output::Apply(old.to_deletion().into());
             self.cx.io.outputs.push_back(removal);
             self.emit_dropped(old, epoch);
         }
@@ -129,7 +129,7 @@ impl Protocol {
     /// Reports a dropped record to the maps and tables, and to readers if it was visible.
     fn emit_dropped(&mut self, old: SyncableState, epoch: u64) {
         let entry = (&old.source_node, epoch);
-        self.store.note_dropped(&old.state_type, entry, &old.key);
+        self.store.journal_dropped(&old.state_type, entry, &old.key);
 
         if old.state_type.stops_counting_at_death() {
             let change = StateChange::Removed { old: old.clone() };
@@ -146,8 +146,8 @@ impl Protocol {
 /// Reads.
 impl Protocol {
     pub(crate) fn get(&self, state_type: &StateType, key: &str) -> Option<SyncableState> {
-        let (source, epoch, _, record) = self.store.held(state_type, key)?;
-        if !self.store.is_kept(state_type) || !self.is_visible(state_type, &source, epoch) {
+        let (source, epoch, _, record) = self.store.live_record(state_type, key)?;
+        if !self.store.is_replicated(state_type) || !self.is_visible(state_type, &source, epoch) {
             return None;
         }
 
@@ -166,7 +166,7 @@ impl Protocol {
             return None;
         }
 
-        let other_type = state_type.of_other_kind();
+        let other_type = state_type.with_other_kind();
         if !self.store.has_live_records(&other_type) {
             return None;
         }
@@ -175,17 +175,17 @@ impl Protocol {
     }
 
     pub(crate) fn state_types(&self) -> BTreeMap<StateType, usize> {
-        self.store.amounts()
+        self.store.record_counts()
     }
 
     #[cfg(any(test, feature = "sim"))]
     pub(crate) fn states(&self, state_type: &StateType) -> Vec<SyncableState> {
-        if !self.store.is_kept(state_type) {
+        if !self.store.is_replicated(state_type) {
             return Vec::new();
         }
 
         self.store
-            .live(state_type)
+            .live_records(state_type)
             .filter(|(record, epoch)| self.is_visible(state_type, &record.source_node, *epoch))
             .map(|(record, _)| record)
             .collect()
@@ -198,7 +198,7 @@ impl Protocol {
         first_slot: u32,
     ) -> (Vec<SyncableState>, Option<u32>) {
         let (page, next_slot) = self.store.page(state_type, first_slot);
-        if !self.store.is_kept(state_type) {
+        if !self.store.is_replicated(state_type) {
             return (Vec::new(), next_slot);
         }
 
@@ -216,7 +216,7 @@ impl Protocol {
         state_type: &StateType,
         first_slot: u32,
     ) -> (Vec<(SyncableState, u64)>, Option<u32>) {
-        if self.store.is_kept(state_type) {
+        if self.store.is_replicated(state_type) {
             self.store.page(state_type, first_slot)
         } else {
             (Vec::new(), None)
@@ -224,27 +224,27 @@ impl Protocol {
     }
 
     /// The slot of a record's key, which determines its page; `None` if the key is not stored.
-    pub(crate) fn place_of(&self, record: &SyncableState) -> Option<u32> {
+    pub(crate) fn slot_of(&self, record: &SyncableState) -> Option<u32> {
         self.store
-            .place_of(&record.state_type, &record.key, &record.source_node)
+            .slot_of(&record.state_type, &record.key, &record.source_node)
     }
 
     /// The local writes and removals that are newer than these records of the same keys.
-    pub(crate) fn own_since(&self, records: &ProviderBatch) -> Vec<SyncableState> {
+    pub(crate) fn newer_local_writes(&self, records: &ProviderBatch) -> Vec<SyncableState> {
         let mut versions = records.versions();
-        if versions.all(|version| version >= self.store.highest_own()) {
+        if versions.all(|version| version >= self.store.max_own_version()) {
             return Vec::new(); // saves a look-up for each record that a provider gets
         }
 
         records
             .to_vec()
             .iter()
-            .filter_map(|record| self.store.own_since(record))
+            .filter_map(|record| self.store.newer_local_write(record))
             .collect()
     }
 
     /// Whether readers see any record under the record's key.
-    pub(crate) fn is_shown(&self, record: &SyncableState) -> bool {
+    pub(crate) fn is_key_visible(&self, record: &SyncableState) -> bool {
         let SyncableState {
             state_type,
             key,
@@ -254,7 +254,7 @@ impl Protocol {
         let epoch = stored_epoch(&self.store, record);
 
         self.store.is_live(state_type, key, source_node)
-            && self.store.is_kept(state_type)
+            && self.store.is_replicated(state_type)
             && self.is_visible(state_type, source_node, epoch)
     }
 
@@ -278,7 +278,7 @@ impl Protocol {
 
         let may_be_alive = match owner.status {
             NodeStatus::Alive | NodeStatus::Suspect => true,
-            NodeStatus::Dead => self.swim.isolation.is_doubted(owner),
+            NodeStatus::Dead => self.swim.isolation.is_death_unverified(owner),
             NodeStatus::Left => owner.body.node_id == self.me,
         };
         may_be_alive && epoch >= owner.body.epoch
@@ -300,14 +300,14 @@ impl Protocol {
     fn presence_of_member(&self, member: &Member) -> Presence {
         let body = &member.body;
         let is_in_lost_zone =
-            member.status == NodeStatus::Suspect && self.swim.lost.contains(&body.zone);
+            member.status == NodeStatus::Suspect && self.swim.lost_zones.contains(&body.zone);
 
         Presence {
             status: member.status,
-            is_doubtful: is_in_lost_zone || self.swim.isolation.is_doubted(member),
+            may_be_alive: is_in_lost_zone || self.swim.isolation.is_death_unverified(member),
             since: member.since,
             epoch: body.epoch,
-            returns: member.returns,
+            returns: member.revivals,
             zone: body.zone.clone(),
         }
     }
@@ -359,8 +359,8 @@ fn visible_registers(core: &Protocol, id: &NodeId) -> BTreeMap<(StateType, Strin
     built_in
         .iter()
         .filter(|state_type| state_type.stops_counting_at_death())
-        .filter(|state_type| core.store.is_kept(state_type))
-        .flat_map(|state_type| core.store.of_source(state_type, id))
+        .filter(|state_type| core.store.is_replicated(state_type))
+        .flat_map(|state_type| core.store.records_by_source(state_type, id))
         .filter(|(record, epoch)| core.is_visible(&record.state_type, id, *epoch))
         .map(|(record, _)| ((record.state_type.clone(), record.key.clone()), record))
         .collect_map()

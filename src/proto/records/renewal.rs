@@ -9,42 +9,42 @@
 use std::collections::{BTreeSet, VecDeque};
 use std::time::Duration;
 
-use super::{path::RecordPath, signing::RecordKey, slow_key::SigningQueue};
+use super::{path::RecordPath, signing::RecordKey, signing_queue::SigningQueue};
 use crate::proto::{Context, Protocol, Store, Time, Timer, store::SourceCursor};
 use crate::util::backoff;
 use crate::wire::{DotList, Dots, kind, limits::PULL_MAX};
 use crate::{NodeId, StateType, util::small_map::SmallMap};
 
 /// The interval between two pages of the store, in which other work runs.
-const PAGE_PAUSE: Duration = Duration::from_millis(10);
+const PAGE_INTERVAL: Duration = Duration::from_millis(10);
 /// Re-signing proceeds while fewer bytes than this wait to be sent, so that it delays new writes
 /// little.
-const RESEND_ROOM: usize = 64 * 1024;
+const RESEND_BACKLOG_MAX: usize = 64 * 1024;
 /// The time without a new signature of a writer after which a replica pulls. It doubles with each
 /// pull that brings none.
-const QUIET: Duration = Duration::from_secs(2);
+const PULL_DELAY: Duration = Duration::from_secs(2);
 /// The limit of that doubling for a live writer, which bounds how late a replica notices new
 /// signatures.
-const QUIET_MAX: Duration = Duration::from_secs(30);
+const PULL_DELAY_MAX: Duration = Duration::from_secs(30);
 /// The limit for a writer that is dead or has left, whose new signatures may not exist.
-const QUIET_MAX_GONE: Duration = Duration::from_secs(600);
+const DEPARTED_PULL_DELAY_MAX: Duration = Duration::from_secs(600);
 
 #[derive(Clone, Debug, Default)]
 pub(crate) struct Renewal {
     /// Types of local records still to re-sign, each with the start of its next page.
     unsent: VecDeque<(StateType, u32)>,
     /// The members of which this node stores records with old signatures.
-    awaited: SmallMap<NodeId, Awaited>,
+    pending: SmallMap<NodeId, PendingRenewal>,
 }
 
 #[derive(Clone, Debug)]
-struct Awaited {
+struct PendingRenewal {
     /// The time of the next pull.
-    due: Time,
-    quiet: Duration,
-    next: Option<SourceCursor>,
+    pull_at: Time,
+    delay: Duration,
+    cursor: Option<SourceCursor>,
     /// The peer whose answer had new signatures.
-    helper: Option<NodeId>,
+    last_responder: Option<NodeId>,
 }
 
 /// A request for records with old signatures.
@@ -63,28 +63,28 @@ impl Protocol {
         }
 
         if self.crypto.is_slow() {
-            self.signatures.queue.take_back();
+            self.signatures.queue.requeue_current();
 
             // Records are sent with their old signatures until they have been signed again.
             let members = &self.cx.members;
             let chains = &mut self.signatures.chains;
-            let old_signer = (self.me.clone(), members.me().signed.chain_hash);
+            let old_signer = (self.me.clone(), members.me().signed_claim.chain_hash);
             if let Some(chain) = chains.get(members, &old_signer) {
-                chains.keep(&self.store, members, &old_signer, chain);
+                chains.insert_verified(&self.store, members, &old_signer, chain);
             }
         } else {
             self.signatures.queue = SigningQueue::default();
         }
 
-        self.signatures.change_identity();
+        self.signatures.on_identity_changed();
         let now = self.cx.now.time;
         self.renewal.restart(&mut self.cx, &self.store, now);
     }
 
     /// Queues the next page of local records to be signed and sent again.
     pub(in crate::proto) fn resend_page(&mut self) {
-        let backlog = self.store.unspread_bytes() + self.signatures.queue.bytes();
-        if backlog < RESEND_ROOM
+        let backlog = self.store.unsent_bytes() + self.signatures.queue.bytes();
+        if backlog < RESEND_BACKLOG_MAX
             && let Some((state_type, first_slot)) = self.renewal.unsent.pop_front()
         {
             let chain_hash = RecordKey::new(&self.cx, &*self.crypto).chain_hash();
@@ -96,7 +96,7 @@ impl Protocol {
         }
 
         if !self.renewal.unsent.is_empty() {
-            let next_page_at = self.cx.now.time + PAGE_PAUSE;
+            let next_page_at = self.cx.now.time + PAGE_INTERVAL;
             self.cx.io.timers.set(Timer::Resend, next_page_at);
         }
     }
@@ -106,7 +106,7 @@ impl Protocol {
         for Pull { mut peer, dots } in self.renewal.take_pulls(&mut self.cx, &self.store) {
             if peer.is_none() {
                 let Context { members, io, .. } = &mut self.cx;
-                peer = members.some_alive(&mut io.rng, 1, &BTreeSet::new()).pop();
+                peer = members.pick_alive(&mut io.rng, 1, &BTreeSet::new()).pop();
             }
 
             if let Some(peer) = peer {
@@ -139,30 +139,32 @@ impl Renewal {
                 continue;
             }
             let member = cx.members.get(writer);
-            if member.is_none_or(|member| member.signed.chain_hash == chain_hash) {
+            if member.is_none_or(|member| member.signed_claim.chain_hash == chain_hash) {
                 continue;
             }
 
-            let initial = Awaited {
-                due: cx.now.time + QUIET,
-                quiet: QUIET,
-                next: None,
-                helper: None,
+            let initial = PendingRenewal {
+                pull_at: cx.now.time + PULL_DELAY,
+                delay: PULL_DELAY,
+                cursor: None,
+                last_responder: None,
             };
-            let pending = self.awaited.entry(writer.clone()).or_insert(initial);
+            let pending = self.pending.entry(writer.clone()).or_insert(initial);
 
             // The writer may have returned, and its pull may still have the delay for departed
             // writers.
             if cx.members.is_live(writer) {
-                pending.due = pending.due.min(cx.now.time + QUIET_MAX);
+                pending.pull_at = pending.pull_at.min(cx.now.time + PULL_DELAY_MAX);
             }
-            cx.io.timers.set_by(Timer::PullRenewals, pending.due);
+            cx.io
+                .timers
+                .set_at_latest(Timer::PullRenewals, pending.pull_at);
         }
     }
 
     /// Counts a replaced signature. After an answer the next pull follows immediately; while the
     /// writer spreads, it waits.
-    pub(super) fn note_renewed(
+    pub(super) fn on_signature_renewed(
         &mut self,
         cx: &mut Context,
         writer: &NodeId,
@@ -170,36 +172,38 @@ impl Renewal {
         path: RecordPath,
     ) {
         cx.io.counters.records_renewed += 1;
-        let Some(pending) = self.awaited.get_mut(writer) else {
+        let Some(pending) = self.pending.get_mut(writer) else {
             return;
         };
 
-        pending.quiet = QUIET;
+        pending.delay = PULL_DELAY;
         match path {
             RecordPath::Direct => {
-                pending.due = cx.now.time;
-                pending.helper = Some(from.clone());
+                pending.pull_at = cx.now.time;
+                pending.last_responder = Some(from.clone());
             }
             RecordPath::Spread | RecordPath::Resent => {
-                pending.due = cx.now.time + QUIET;
-                pending.helper = None;
+                pending.pull_at = cx.now.time + PULL_DELAY;
+                pending.last_responder = None;
             }
         }
 
-        cx.io.timers.set_by(Timer::PullRenewals, pending.due);
+        cx.io
+            .timers
+            .set_at_latest(Timer::PullRenewals, pending.pull_at);
     }
 
     /// Returns the pulls that are due, and forgets the writers that have no old signature left.
     fn take_pulls(&mut self, cx: &mut Context, store: &Store) -> Vec<Pull> {
         let mut pulls = Vec::new();
-        self.awaited.retain(|writer, pending| {
-            if cx.now.time < pending.due {
+        self.pending.retain(|writer, pending| {
+            if cx.now.time < pending.pull_at {
                 return true;
             }
             pending.scan_page(cx, store, writer, &mut pulls)
         });
 
-        if let Some(next_pull_at) = self.awaited.values().map(|pending| pending.due).min() {
+        if let Some(next_pull_at) = self.pending.values().map(|pending| pending.pull_at).min() {
             cx.io.timers.set(Timer::PullRenewals, next_pull_at);
         }
 
@@ -207,7 +211,7 @@ impl Renewal {
     }
 }
 
-impl Awaited {
+impl PendingRenewal {
     /// Adds a pull if the next page has old signatures of the writer. Returns whether any may
     /// remain.
     fn scan_page(
@@ -221,27 +225,32 @@ impl Awaited {
             return false;
         };
 
-        let cursor = self.next.take();
-        let signer = (writer, member.signed.chain_hash);
-        let page = store.outdated(signer, cursor.as_ref(), PULL_MAX);
-        self.next = page.next;
+        let cursor = self.cursor.take();
+        let signer = (writer, member.signed_claim.chain_hash);
+        let page = store.find_outdated(signer, cursor.as_ref(), PULL_MAX);
+        self.cursor = page.next;
         if page.dots.is_empty() {
-            self.due = cx.now.time + PAGE_PAUSE;
+            self.pull_at = cx.now.time + PAGE_INTERVAL;
             // After the last page, the scan starts over.
-            return cursor.is_some() || self.next.is_some();
+            return cursor.is_some() || self.cursor.is_some();
         }
 
-        self.due = cx.now.time + self.quiet;
+        self.pull_at = cx.now.time + self.delay;
         let delay_max = if member.is_live() {
-            QUIET_MAX
+            PULL_DELAY_MAX
         } else {
-            QUIET_MAX_GONE
+            DEPARTED_PULL_DELAY_MAX
         };
-        self.quiet = backoff::doubled(self.quiet, delay_max);
+        self.delay = backoff::doubled(self.delay, delay_max);
 
         // The writer is not dialled: all replicas might do so concurrently.
-        let mut candidates = self.helper.take().into_iter().chain([writer.clone()]);
-        let peer = candidates.find(|peer| cx.members.is_live(peer) && cx.members.is_linked(peer));
+        let mut candidates = self
+            .last_responder
+            .take()
+            .into_iter()
+            .chain([writer.clone()]);
+        let peer =
+            candidates.find(|peer| cx.members.is_live(peer) && cx.members.is_connected(peer));
 
         let dots = page
             .dots

@@ -7,7 +7,7 @@
 use std::time::Duration;
 
 use crate::proto::{
-    AHEAD_MAX_MS, Context, Members, Now, Protocol, Store, Time, store::Attendance, time::millis,
+    AHEAD_MAX_MS, Context, Members, Now, Protocol, Store, Time, store::MemberPresence, time::millis,
 };
 use crate::wire::{Absence, Packet, kind};
 use crate::{NodeId, NodeStatus};
@@ -15,7 +15,7 @@ use crate::{NodeId, NodeStatus};
 /// After a start of the whole cluster, nodes that are not members yet keep their observations until
 /// this timeout. A longer one serves slower starts, and delays the first retirement of
 /// observations.
-const STRAGGLERS: Duration = Duration::from_secs(600);
+const STRAGGLER_TIMEOUT: Duration = Duration::from_secs(600);
 
 #[derive(Clone, Debug)]
 pub(in crate::proto) struct Retirement {
@@ -23,43 +23,43 @@ pub(in crate::proto) struct Retirement {
     /// this node is synced.
     absence_ms: Option<u64>,
     /// When this node found that no peer knows the cluster's history.
-    founded: Option<Time>,
+    founded_at: Option<Time>,
     /// The store's round at the last retirement.
     round: u64,
     /// The last reading of the clocks that was trusted.
-    believed: Now,
+    last_trusted_clock: Now,
 }
 
 impl Retirement {
     pub(in crate::proto) fn new(now: Now) -> Self {
         Self {
             absence_ms: None,
-            founded: None,
+            founded_at: None,
             round: 0,
-            believed: now,
+            last_trusted_clock: now,
         }
     }
 
     /// Accepts a reading of the clocks. Returns `false` for one retirement wait after the wall
     /// clock has jumped ahead by over a day, which would make all entries due.
-    pub(super) fn believe_clock(&mut self, store: &Store, now: Now) -> bool {
-        let previous = self.believed;
+    pub(super) fn accept_clock(&mut self, store: &Store, now: Now) -> bool {
+        let previous = self.last_trusted_clock;
         let elapsed = now.time.since(previous.time);
         let wall_elapsed_ms = now.wall_ms.saturating_sub(previous.wall_ms);
         let has_jumped =
             Duration::from_millis(wall_elapsed_ms.saturating_sub(AHEAD_MAX_MS)) > elapsed;
-        if has_jumped && elapsed < store.retirement_wait() {
+        if has_jumped && elapsed < store.retirement_delay() {
             return false;
         }
 
-        self.believed = now;
+        self.last_trusted_clock = now;
         true
     }
 
     /// Updates and returns the time of the last departure. It counts the members that are
     /// forgotten, or have been away for a quarter of the retirement wait.
     fn update_absence(&mut self, cx: &Context, store: &Store) -> u64 {
-        let long_absence = store.retirement_wait() / 4;
+        let long_absence = store.retirement_delay() / 4;
         let last_departure = cx
             .members
             .others()
@@ -68,16 +68,18 @@ impl Retirement {
             .filter(|since| cx.now.time.since(*since) >= long_absence)
             .chain(cx.members.last_departure())
             .max();
-        let observed_ms = last_departure.map_or(0, |since| absence_of(store, since, cx.now));
+        let observed_ms = last_departure.map_or(0, |since| departure_wall_ms(store, since, cx.now));
 
         // Without a peer's date, any node may have been a member until now.
         if self.absence_ms.is_none() {
-            self.founded = Some(cx.now.time);
+            self.founded_at = Some(cx.now.time);
         }
-        let stored_ms = self.absence_ms.unwrap_or_else(|| store.calendar_ms(cx.now));
+        let stored_ms = self
+            .absence_ms
+            .unwrap_or_else(|| store.cluster_time_ms(cx.now));
 
         // A later date came from a wrong clock.
-        let latest_possible_ms = absence_of(store, cx.now.time, cx.now);
+        let latest_possible_ms = departure_wall_ms(store, cx.now.time, cx.now);
         let absence_ms = stored_ms.min(latest_possible_ms).max(observed_ms);
         self.absence_ms = Some(absence_ms);
         absence_ms
@@ -85,7 +87,7 @@ impl Retirement {
 
     pub(in crate::proto) fn add_absence(&self, store: &Store, packet: &mut Packet, now: Now) {
         if let Some(wall_ms) = self.absence_ms {
-            let now_ms = store.calendar_ms(now);
+            let now_ms = store.cluster_time_ms(now);
             packet.push(kind::ABSENCE, &Absence { wall_ms, now_ms });
         }
     }
@@ -96,17 +98,17 @@ impl Retirement {
         Absence { wall_ms, now_ms }: Absence,
         now: Now,
     ) {
-        store.witness_calendar(now_ms, now);
-        let wall_ms = wall_ms.min(absence_of(store, now.time, now));
+        store.observe_cluster_time(now_ms, now);
+        let wall_ms = wall_ms.min(departure_wall_ms(store, now.time, now));
         self.absence_ms = self.absence_ms.max(Some(wall_ms));
     }
 }
 
 /// The wall time of a departure, with a margin for the clocks that chose the epochs.
-fn absence_of(store: &Store, since: Time, now: Now) -> u64 {
-    let margin = millis(store.retirement_wait() / 8);
+fn departure_wall_ms(store: &Store, since: Time, now: Now) -> u64 {
+    let margin = millis(store.retirement_delay() / 8);
     store
-        .calendar_ms(now)
+        .cluster_time_ms(now)
         .saturating_add(margin)
         .saturating_sub(millis(now.time.since(since)))
 }
@@ -124,13 +126,13 @@ impl Protocol {
         if !self.sync_state.is_synced() {
             return;
         }
-        let is_clock_trusted = self.retirement.believe_clock(&self.store, now);
+        let is_clock_trusted = self.retirement.accept_clock(&self.store, now);
         if !is_clock_trusted {
             return;
         }
 
         let absence_ms = self.retirement.update_absence(&self.cx, &self.store);
-        let straggler_timeout = STRAGGLERS.min(self.store.retirement_wait());
+        let straggler_timeout = STRAGGLER_TIMEOUT.min(self.store.retirement_delay());
         self.retirement.round = self.store.retirement_round(now);
 
         // A member that speaks only wire version 1 would send back whatever is retired, in every
@@ -143,8 +145,8 @@ impl Protocol {
             return;
         }
 
-        let founded_at = self.retirement.founded;
-        let presence = Attendance {
+        let founded_at = self.retirement.founded_at;
+        let presence = MemberPresence {
             member: &|id| epoch_and_liveness(members, &self.me, id),
             absence_ms,
             is_complete: founded_at.is_none_or(|since| now.time.since(since) >= straggler_timeout),
@@ -164,18 +166,18 @@ impl Protocol {
     /// Adopts records of this node's earlier epochs. Call only after an exchange, when no deletion
     /// can be outstanding.
     pub(in crate::proto) fn adopt_records(&mut self) {
-        if !self.sync_state.is_synced() || self.swim.leave.has_begun() {
+        if !self.sync_state.is_synced() || self.swim.leave.has_started() {
             return;
         }
-        let is_clock_trusted = self.retirement.believe_clock(&self.store, self.cx.now);
-        if !is_clock_trusted || self.store.has_unspread() || self.oldest_to_sign().is_some() {
+        let is_clock_trusted = self.retirement.accept_clock(&self.store, self.cx.now);
+        if !is_clock_trusted || self.store.has_unsent() || self.oldest_to_sign().is_some() {
             return;
         }
 
         let others = self.cx.members.others();
         let unreachable_ms = others
             .filter(|(_, member)| matches!(member.status, NodeStatus::Suspect | NodeStatus::Dead))
-            .map(|(_, member)| absence_of(&self.store, member.since, self.cx.now))
+            .map(|(_, member)| departure_wall_ms(&self.store, member.since, self.cx.now))
             .max();
         let long_absence_ms = self.retirement.update_absence(&self.cx, &self.store);
         let absence_ms = long_absence_ms.max(unreachable_ms.unwrap_or(0));
@@ -190,7 +192,7 @@ impl Protocol {
 
             let has_adopted = self.store.adopt(&state_type, absence_ms);
             if has_adopted {
-                self.note_own_write(&state_type);
+                self.on_local_write(&state_type);
                 self.flush_soon();
             }
         }
@@ -203,7 +205,7 @@ mod tests {
     use crate::proto::testing::support::{at, core};
 
     #[test]
-    fn a_clock_that_jumps_ahead_before_the_first_sweep_is_not_believed() {
+    fn a_clock_that_jumps_ahead_before_the_first_sweep_is_not_trusted() {
         let Protocol {
             mut retirement,
             store,
@@ -215,7 +217,7 @@ mod tests {
             ..now
         };
 
-        assert!(!retirement.believe_clock(&store, after_jump));
-        assert!(retirement.believe_clock(&store, now));
+        assert!(!retirement.accept_clock(&store, after_jump));
+        assert!(retirement.accept_clock(&store, now));
     }
 }

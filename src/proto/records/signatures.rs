@@ -9,22 +9,22 @@ use bytes::Bytes;
 
 use super::path::RecordPath;
 use super::signing::{KeyBackoff, signed_message};
-use super::{slow_key::SigningQueue, writer_chains::WriterChains};
+use super::{signing_queue::SigningQueue, writer_chains::WriterChains};
 use crate::proto::membership::table::stored_claim::chain_hash;
 use crate::proto::{
     Context, CoreCrypto, Members, Now, Output, ProtoCounters, Protocol, ProtocolConfig, Store,
-    Time, output::CoreDecision, store::Alike,
+    Time, output::CoreDecision, store::RecordMatch,
 };
 use crate::wire::{Chain, Proof, RecordBatch, WireRecord, codec, limits};
 use crate::{EventData, EventKind, NodeId, StateType, util::small_map::SmallMap};
 
 /// The minimum interval between `RecordForged` events for one sender, who could otherwise flood the
 /// subscribers.
-const REPORT_EVERY: Duration = Duration::from_secs(60);
+const REPORT_INTERVAL_MIN: Duration = Duration::from_secs(60);
 
 /// Why a record is refused.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(super) enum RecordFault {
+pub(super) enum RecordError {
     Unsigned,
     /// The proof cannot be decoded.
     Unreadable,
@@ -32,7 +32,7 @@ pub(super) enum RecordFault {
     /// The certificates are missing, or the sender is over its rate limit.
     Unproved,
     /// The certificates lead to an untrusted root.
-    Unknown,
+    UntrustedRoot,
     /// Sent as expired before its signed expiry time, or an order sent as live after it.
     Mistimed,
     /// An order's signer is missing the grant.
@@ -42,11 +42,11 @@ pub(super) enum RecordFault {
     /// An order's signer is revoked.
     Revoked,
     /// An order would change nothing, so it is left out unverified.
-    Needless,
+    Redundant,
 }
 
-impl RecordFault {
-    fn is_of_rights(self) -> bool {
+impl RecordError {
+    fn concerns_rights(self) -> bool {
         matches!(self, Self::Ungranted | Self::Postdated | Self::Revoked)
     }
 
@@ -58,7 +58,7 @@ impl RecordFault {
         state_type: &StateType,
         record: &mut WireRecord,
     ) -> bool {
-        if self.is_of_rights() {
+        if self.concerns_rights() {
             return !config.roles.is_enforcing();
         }
 
@@ -67,28 +67,28 @@ impl RecordFault {
     }
 
     /// The reason for the log.
-    const fn why(self) -> &'static str {
+    const fn reason(self) -> &'static str {
         match self {
             Self::Unsigned => "it has no signature",
             Self::Unreadable | Self::Forged => "its signature is invalid",
             Self::Unproved => {
                 "its signer's certificate is missing, or the peer is over its rate limit"
             }
-            Self::Unknown => "its signer's root is not trusted",
+            Self::UntrustedRoot => "its signer's root is not trusted",
             Self::Mistimed => "its signed expiry disagrees with this node's clock",
             Self::Ungranted => "its signer lacks the grant",
             Self::Postdated => "it is dated after its signer's certificate has expired",
             Self::Revoked => "its signer is revoked",
-            Self::Needless => "it would change nothing",
+            Self::Redundant => "it would change nothing",
         }
     }
 
     /// Counts the error. Returns its description if a sender that verifies records would have found
     /// it too.
     fn count(self, counters: &mut ProtoCounters) -> Option<&'static str> {
-        // `report_refusal` counts `Unknown` and `Revoked`, which an honest sender may store.
+        // `report_refusal` counts `UntrustedRoot` and `Revoked`, which an honest sender may store.
         match self {
-            Self::Unknown | Self::Revoked | Self::Needless => None,
+            Self::UntrustedRoot | Self::Revoked | Self::Redundant => None,
             Self::Ungranted => {
                 counters.records_forged += 1;
                 Some("whose signer lacks the grant")
@@ -115,7 +115,7 @@ impl RecordFault {
 
 /// How a record that must be verified relates to the store.
 #[derive(Clone, Copy, PartialEq, Eq)]
-pub(super) enum Novelty {
+pub(super) enum RecordStatus {
     New,
     /// The record is stored, with a signature that its writer's current certificate replaces.
     Renewed,
@@ -149,38 +149,38 @@ pub(crate) struct Signatures {
     pub(super) backoff: KeyBackoff,
     pub(super) queue: SigningQueue,
     /// When each member was last reported as a forger.
-    reported: SmallMap<NodeId, Time>,
+    reported_at: SmallMap<NodeId, Time>,
 }
 
 impl Signatures {
     #[cfg(any(test, feature = "sim", feature = "fuzzing", feature = "metrics"))]
-    pub(crate) fn waiting_for(&self) -> usize {
-        self.chains.requests()
+    pub(crate) fn pending_chain_requests(&self) -> usize {
+        self.chains.request_count()
     }
 
     /// Forgets what depended on the previous identity: which chains are verified, and the key's
     /// failure.
-    pub(super) fn change_identity(&mut self) {
-        self.chains.forget_verdicts();
+    pub(super) fn on_identity_changed(&mut self) {
+        self.chains.mark_all_unverified();
         self.backoff = KeyBackoff::default();
     }
 
     pub(crate) fn sweep(&mut self, now: Time) {
         self.chains.sweep(now);
-        self.reported
-            .retain(|_, reported_at| now.since(*reported_at) < REPORT_EVERY);
+        self.reported_at
+            .retain(|_, reported_at| now.since(*reported_at) < REPORT_INTERVAL_MIN);
     }
 
     fn report_forger(&mut self, cx: &mut Context, sender: &NodeId, offence: &str) {
-        if let Some(&reported_at) = self.reported.get(sender)
-            && cx.now.time.since(reported_at) < REPORT_EVERY
+        if let Some(&reported_at) = self.reported_at.get(sender)
+            && cx.now.time.since(reported_at) < REPORT_INTERVAL_MIN
         {
             return;
         }
 
-        self.reported.insert(sender.clone(), cx.now.time);
+        self.reported_at.insert(sender.clone(), cx.now.time);
         let data = EventData::Reason(format!("it sent {offence}"));
-        cx.event_data(EventKind::RecordForged, Some(sender.clone()), data);
+        cx.emit_event(EventKind::RecordForged, Some(sender.clone()), data);
     }
 }
 
@@ -196,7 +196,7 @@ impl Protocol {
         if !self.cx.config.signs(&batch.state_type.name) {
             return Vec::new();
         }
-        let Some(state_type) = self.store.kept_type(&batch.state_type) else {
+        let Some(state_type) = self.store.replicated_type(&batch.state_type) else {
             return Vec::new();
         };
 
@@ -214,7 +214,7 @@ impl Protocol {
                     batch.records.push(record);
                     continue;
                 }
-                Err(RecordFault::Needless) => continue,
+                Err(RecordError::Redundant) => continue,
                 Err(error) => error,
             };
 
@@ -244,7 +244,7 @@ impl Protocol {
         from: &NodeId,
         batch: &RecordBatch,
         record: &WireRecord,
-        mut error: RecordFault,
+        mut error: RecordError,
         path: RecordPath,
     ) {
         let source = &batch.source;
@@ -253,20 +253,22 @@ impl Protocol {
         let is_order = self.cx.config.roles.enforces(name);
 
         if is_order {
-            self.cx.io.explain(CoreDecision::OrderRefused {
+            self.cx.io.report_decision(CoreDecision::OrderRefused {
                 peer: from.clone(),
                 writer: source.clone(),
                 state_type: state_type.clone(),
                 key: record.key.to_string(),
-                why: error.why(),
+                reason: error.reason(),
             });
         }
 
         match error {
-            RecordFault::Unknown if !is_order => {
+            RecordError::UntrustedRoot if !is_order => {
                 let entry_key = batch.entry_key();
                 let now = self.cx.now.time;
-                let is_new = self.unknown.note_record(from, entry_key, record.seq, now);
+                let is_new = self
+                    .unknown_roots
+                    .track_record(from, entry_key, record.seq, now);
                 if is_new {
                     self.cx.io.counters.records_unknown += 1;
                     self.cx.io.outputs.push_back(Output::UnknownSigner {
@@ -276,14 +278,14 @@ impl Protocol {
                 }
             }
             // Nodes in `report` still store the reports of runs with roles off.
-            RecordFault::Unsigned
+            RecordError::Unsigned
                 if !is_order
                     && path != RecordPath::Spread
                     && !self.cx.config.signed.covers(name) =>
             {
-                error = RecordFault::Unproved;
+                error = RecordError::Unproved;
             }
-            RecordFault::Unproved | RecordFault::Mistimed => {}
+            RecordError::Unproved | RecordError::Mistimed => {}
             _ => self.cx.io.counters.orders_refused += u64::from(is_order),
         }
 
@@ -294,8 +296,8 @@ impl Protocol {
         // A sender that does not require signatures or store the type has not verified the record.
         let sender = self.cx.members.get(from);
         let stores_type =
-            sender.is_some_and(|sender| !sender.notes().disabled.contains(&state_type));
-        if stores_type && (is_order || self.cx.signs_alike(&state_type, from)) {
+            sender.is_some_and(|sender| !sender.details().disabled_types.contains(&state_type));
+        if stores_type && (is_order || self.cx.agrees_on_signing(&state_type, from)) {
             let offence = format!(
                 "a record of {source}, type {name:?}, key {:?}, {description}",
                 record.key
@@ -311,22 +313,23 @@ impl Protocol {
         batch: &RecordBatch,
         record: &mut WireRecord,
         path: RecordPath,
-    ) -> Result<(), RecordFault> {
+    ) -> Result<(), RecordError> {
         let members = &self.cx.members;
         let to_verify = proof_to_verify(&self.store, members, state_type, batch, record, path)?;
         let Some((proof, status)) = to_verify else {
             return Ok(());
         };
 
-        let is_charged = status == Novelty::Known;
+        let is_charged = status == RecordStatus::Known;
         self.verify_proof(from, batch, record, &proof, is_charged)?;
 
-        if status == Novelty::Renewed {
+        if status == RecordStatus::Renewed {
             let writer = &batch.source;
             let dot = (writer, batch.epoch, record.seq);
             self.store
                 .set_proof(state_type, &record.key, dot, &record.proof);
-            self.renewal.note_renewed(&mut self.cx, writer, from, path);
+            self.renewal
+                .on_signature_renewed(&mut self.cx, writer, from, path);
         }
 
         Ok(())
@@ -341,7 +344,7 @@ impl Protocol {
         record: &mut WireRecord,
         proof: &Proof,
         is_charged: bool,
-    ) -> Result<(), RecordFault> {
+    ) -> Result<(), RecordError> {
         let now = self.cx.now;
         let rate_limit = &mut self.swim.report_limit;
         let has_token = if is_charged {
@@ -350,13 +353,13 @@ impl Protocol {
             rate_limit.has_token(from, now.time)
         };
         if !has_token {
-            return Err(RecordFault::Unproved);
+            return Err(RecordError::Unproved);
         }
 
         // A forgery costs a token, which limits the verifications that a forger can waste.
         let Some(value_digest) = signed_digest(&*self.crypto, record, proof) else {
             rate_limit.take(from, now.time);
-            return Err(RecordFault::Forged);
+            return Err(RecordError::Forged);
         };
 
         let chain_key = (batch.source.clone(), proof.chain_hash);
@@ -364,14 +367,14 @@ impl Protocol {
         let chain = chains.verify(&*self.crypto, &self.store, &self.cx.members, &chain_key);
         let Some(chain) = chain else {
             if self
-                .unknown
-                .has_met(&batch.source, proof.chain_hash, now.time)
+                .unknown_roots
+                .has_seen_chain(&batch.source, proof.chain_hash, now.time)
             {
-                return Err(RecordFault::Unknown);
+                return Err(RecordError::UntrustedRoot);
             }
 
             chains.request(&mut self.cx, from, chain_key);
-            return Err(RecordFault::Unproved);
+            return Err(RecordError::Unproved);
         };
 
         let cluster = &self.cx.config.cluster;
@@ -382,9 +385,9 @@ impl Protocol {
         {
             self.signatures.verified_in_core += u64::from(!is_verified);
         }
-        if !is_verified && !self.crypto.is_by(&chain, &message, &proof.signature) {
+        if !is_verified && !self.crypto.is_signed_by(&chain, &message, &proof.signature) {
             rate_limit.take(from, now.time);
-            return Err(RecordFault::Forged);
+            return Err(RecordError::Forged);
         }
 
         clamp_to_lease(record, proof, now)
@@ -412,12 +415,12 @@ impl Protocol {
         }
 
         if self.crypto.has_issued(node_id, chain) {
-            chains.keep(&self.store, &self.cx.members, &chain_key, chain.clone());
+            chains.insert_verified(&self.store, &self.cx.members, &chain_key, chain.clone());
             if was_requested {
                 self.sync_early(from); // fetches the refused records
             }
-        } else if self.crypto.is_of_unknown_root(node_id, chain) {
-            self.unknown.note_chain(chain_key, self.cx.now.time);
+        } else if self.crypto.has_unknown_root(node_id, chain) {
+            self.unknown_roots.track_chain(chain_key, self.cx.now.time);
         } else {
             self.cx.io.counters.records_forged += 1;
             let offence = format!("certificates that no trusted authority issued to {node_id}");
@@ -434,16 +437,16 @@ pub(super) fn proof_to_verify(
     batch: &RecordBatch,
     record: &WireRecord,
     path: RecordPath,
-) -> Result<Option<(Proof, Novelty)>, RecordFault> {
-    let is_known = store.holds(state_type, &batch.source, batch.epoch, record.seq);
+) -> Result<Option<(Proof, RecordStatus)>, RecordError> {
+    let is_known = store.knows_dot(state_type, &batch.source, batch.epoch, record.seq);
     let record_match = if is_known {
-        store.alike(state_type, batch, record)
+        store.compare_with_stored(state_type, batch, record)
     } else {
-        Alike::No
+        RecordMatch::Different
     };
 
     // Verifying a signature costs as much as merging about twenty records.
-    if record_match == Alike::Wholly {
+    if record_match == RecordMatch::Identical {
         return Ok(None);
     }
     if record.proof.is_empty() && is_known && path == RecordPath::Direct {
@@ -453,23 +456,25 @@ pub(super) fn proof_to_verify(
     let proof = read_proof(record)?;
     let is_claimed = members
         .get(&batch.source)
-        .is_some_and(|member| member.signed.chain_hash == proof.chain_hash);
+        .is_some_and(|member| member.signed_claim.chain_hash == proof.chain_hash);
 
     let status = match record_match {
-        Alike::ButProof(signer) if is_claimed && signer != proof.chain_hash => Novelty::Renewed,
-        _ if !is_known => Novelty::New,
+        RecordMatch::ExceptProof(signer) if is_claimed && signer != proof.chain_hash => {
+            RecordStatus::Renewed
+        }
+        _ if !is_known => RecordStatus::New,
         _ if path == RecordPath::Direct => return Ok(None),
-        _ => Novelty::Known,
+        _ => RecordStatus::Known,
     };
     Ok(Some((proof, status)))
 }
 
-pub(super) fn read_proof(record: &WireRecord) -> Result<Proof, RecordFault> {
+pub(super) fn read_proof(record: &WireRecord) -> Result<Proof, RecordError> {
     if record.proof.is_empty() {
-        return Err(RecordFault::Unsigned);
+        return Err(RecordError::Unsigned);
     }
 
-    codec::decode(&record.proof).map_err(|_| RecordFault::Unreadable)
+    codec::decode(&record.proof).map_err(|_| RecordError::Unreadable)
 }
 
 /// The digest of the value that a signature covers. A lease carries it, since an expired record has
@@ -489,7 +494,7 @@ pub(super) fn signed_digest(
 }
 
 /// Clamps a verified record to its signed expiry, which a relay must not change.
-fn clamp_to_lease(record: &mut WireRecord, proof: &Proof, now: Now) -> Result<(), RecordFault> {
+fn clamp_to_lease(record: &mut WireRecord, proof: &Proof, now: Now) -> Result<(), RecordError> {
     let Some(lease) = &proof.lease else {
         return Ok(());
     };
@@ -503,7 +508,7 @@ fn clamp_to_lease(record: &mut WireRecord, proof: &Proof, now: Now) -> Result<()
         let full_ttl_ms = lease.ends_ms.saturating_sub(record.timestamp_ms);
         record.ttl_ms = Some(ttl_ms.min(full_ttl_ms).max(remaining_ms));
     } else if remaining_ms > 0 {
-        return Err(RecordFault::Mistimed); // accepted once the expiry has passed
+        return Err(RecordError::Mistimed); // accepted once the expiry has passed
     }
 
     Ok(())

@@ -13,10 +13,10 @@ use crate::wire::{Lease, Proof, RecordBatch, WireRecord, codec};
 
 /// The wait after the key failed to sign. A shorter one recovers sooner, and loads a failing key
 /// more.
-const RETRY: Duration = Duration::from_secs(1);
+const RETRY_DELAY: Duration = Duration::from_secs(1);
 /// Roughly the maximum number of records that one input signs, which bounds how long it blocks the
 /// core.
-pub(in crate::proto) const SIGNED_MAX: usize = 32;
+pub(in crate::proto) const SIGNED_PER_INPUT_MAX: usize = 32;
 
 impl Protocol {
     /// Signs the local records that the current certificate has not signed, in a batch for a single
@@ -25,7 +25,7 @@ impl Protocol {
     /// Returns `false` if records were removed because the key is slow or fails. They are spread
     /// once they are signed.
     pub(in crate::proto) fn sign_batch(&mut self, batch: &mut RecordBatch) -> bool {
-        if !is_to_sign(&self.cx, batch) {
+        if !must_sign(&self.cx, batch) {
             return true;
         }
 
@@ -46,12 +46,8 @@ impl Protocol {
     }
 
     /// Signs a batch from the outbox, and returns whether to spread it now.
-    pub(in crate::proto) fn sign_unspread(
-        &mut self,
-        batch: &mut RecordBatch,
-        urgent: bool,
-    ) -> bool {
-        if !is_to_sign(&self.cx, batch) {
+    pub(in crate::proto) fn sign_unsent(&mut self, batch: &mut RecordBatch, urgent: bool) -> bool {
+        if !must_sign(&self.cx, batch) {
             return true;
         }
 
@@ -97,7 +93,7 @@ pub(in crate::proto) fn sign_ahead(
     }
 
     let key = RecordKey::new(cx, &**crypto);
-    let mut batches = store.next_to_sign(key.claimed, max_bytes, max_records + 1, cx.now);
+    let mut batches = store.next_to_sign(key.claimed_chain, max_bytes, max_records + 1, cx.now);
     if batches.len() <= max_records {
         return false;
     }
@@ -105,14 +101,14 @@ pub(in crate::proto) fn sign_ahead(
     for batch in &mut batches[..max_records] {
         let result = key.sign_all(cx, store, &mut signatures.backoff, batch);
         if result.is_err() {
-            return false; // `sign_unspread` schedules the retry
+            return false; // `sign_unsent` schedules the retry
         }
     }
 
     true
 }
 
-fn is_to_sign(cx: &Context, batch: &RecordBatch) -> bool {
+fn must_sign(cx: &Context, batch: &RecordBatch) -> bool {
     let name = &batch.state_type.name;
     if !cx.config.signs(name) || batch.source != cx.config.node_id {
         return false;
@@ -142,16 +138,16 @@ pub(super) fn keeps_proof(
 pub(super) struct RecordKey<'a> {
     crypto: &'a dyn CoreCrypto,
     /// The hash of the chain in this node's claim.
-    claimed: u64,
+    claimed_chain: u64,
     /// The hash of the current chain, which is ahead of the claim's while that waits for its
     /// signature.
-    current: u64,
+    current_chain: u64,
 }
 
 impl<'a> RecordKey<'a> {
     pub(super) fn new(cx: &Context, crypto: &'a dyn CoreCrypto) -> Self {
-        let claimed = cx.members.me().signed.chain_hash;
-        let current = if cx.io.timers.at(&Timer::Sign).is_some() {
+        let claimed = cx.members.me().signed_claim.chain_hash;
+        let current = if cx.io.timers.deadline(&Timer::Sign).is_some() {
             chain_hash(&crypto.chain())
         } else {
             claimed
@@ -159,13 +155,13 @@ impl<'a> RecordKey<'a> {
 
         Self {
             crypto,
-            claimed,
-            current,
+            claimed_chain: claimed,
+            current_chain: current,
         }
     }
 
     pub(super) fn chain_hash(&self) -> u64 {
-        self.current
+        self.current_chain
     }
 
     /// Signs the records that the claimed certificate has not signed. If the key fails or must
@@ -178,11 +174,11 @@ impl<'a> RecordKey<'a> {
         batch: &mut RecordBatch,
     ) -> Result<(), Time> {
         for index in 0..batch.records.len() {
-            if keeps_proof(&cx.config, batch, &batch.records[index], self.claimed) {
+            if keeps_proof(&cx.config, batch, &batch.records[index], self.claimed_chain) {
                 continue;
             }
 
-            if let Some(retry_at) = backoff.until(self, cx.now) {
+            if let Some(retry_at) = backoff.blocked_until(self, cx.now) {
                 return Err(retry_at);
             }
 
@@ -202,9 +198,11 @@ impl<'a> RecordKey<'a> {
     fn resend_outdated(&self, cx: &mut Context, store: &mut Store, batch: &RecordBatch) {
         let state_type = StateType::from(&batch.state_type);
         for record in &batch.records {
-            if !record.proof.is_empty() && !keeps_proof(&cx.config, batch, record, self.current) {
+            if !record.proof.is_empty()
+                && !keeps_proof(&cx.config, batch, record, self.current_chain)
+            {
                 store.resend(&state_type, &record.key);
-                cx.io.timers.set_by(Timer::Flush, cx.now.time);
+                cx.io.timers.set_at_latest(Timer::Flush, cx.now.time);
             }
         }
     }
@@ -236,7 +234,7 @@ impl<'a> RecordKey<'a> {
             None => value_digest,
         };
         let proof = Proof {
-            chain_hash: self.claimed,
+            chain_hash: self.claimed_chain,
             lease,
             signature: Bytes::new(),
         };
@@ -254,16 +252,16 @@ impl KeyBackoff {
     pub(super) fn on_failure(&mut self, cx: &mut Context) -> Time {
         cx.io.counters.sign_failures += 1;
 
-        let retry_at = cx.now.time + RETRY;
+        let retry_at = cx.now.time + RETRY_DELAY;
         self.0 = Some(retry_at);
         retry_at
     }
 
     /// The time before which no record is signed: the key has failed, or the claim that announces
     /// it is unsigned.
-    pub(super) fn until(&self, key: &RecordKey<'_>, now: Now) -> Option<Time> {
-        if key.current != key.claimed {
-            return Some(now.time + RETRY);
+    pub(super) fn blocked_until(&self, key: &RecordKey<'_>, now: Now) -> Option<Time> {
+        if key.current_chain != key.claimed_chain {
+            return Some(now.time + RETRY_DELAY);
         }
 
         self.0.filter(|retry_at| now.time < *retry_at)

@@ -23,7 +23,7 @@ pub(in crate::proto) struct OldFile {
     /// The date of the state file that this run has restored, by the wall clock of its writer.
     written_ms: Option<u64>,
     /// A peer whose state is recent has sent its memory.
-    has_met_recent: bool,
+    has_met_recent_peer: bool,
 }
 
 /// A peer's [`Retired`], checked.
@@ -39,7 +39,7 @@ impl PeerMemory {
             .types
             .iter()
             .take(limits::ALL_TYPES_MAX)
-            .filter_map(|(name, times)| store.kept_type(name).zip(Ranges::from_wire(times)))
+            .filter_map(|(name, times)| store.replicated_type(name).zip(Ranges::from_wire(times)))
             .collect();
 
         Self {
@@ -55,7 +55,7 @@ impl PeerMemory {
 
 impl OldFile {
     /// Records that records are restored from a file of that date.
-    pub(in crate::proto) fn note_restored(&mut self, written_ms: u64) {
+    pub(in crate::proto) fn mark_restored(&mut self, written_ms: u64) {
         self.written_ms = Some(written_ms);
         self.as_of_ms.get_or_insert((written_ms, written_ms));
     }
@@ -63,7 +63,7 @@ impl OldFile {
     /// Restores the memory of the run that wrote the state file.
     pub(in crate::proto) fn restore(&mut self, store: &mut Store, retired: &Retired, now: Now) {
         self.as_of_ms = Some(retired.as_of_ms);
-        store.witness_calendar(retired.as_of_ms.1, now);
+        store.observe_cluster_time(retired.as_of_ms.1, now);
 
         for (state_type, times) in PeerMemory::read(store, retired).types {
             store.adopt_retired(&state_type, &times, now);
@@ -78,7 +78,7 @@ impl OldFile {
         sync: &SyncState,
         now: Now,
     ) -> Retired {
-        let now_ms = store.calendar_ms(now);
+        let now_ms = store.cluster_time_ms(now);
         let (first_ms, last_ms) = self.as_of_ms.unwrap_or((now_ms, now_ms));
 
         // Relays have brought records since the last exchange, and an exchange brings them before
@@ -100,14 +100,14 @@ impl OldFile {
 
     /// Adds the date of a peer's old file to that of this node's, since its records need the same
     /// check.
-    pub(in crate::proto) fn share_date(
+    pub(in crate::proto) fn merge_peer_date(
         &mut self,
         store: &Store,
         sync: &SyncState,
         retired: &Retired,
         now: Now,
     ) {
-        self.has_met_recent |= age_if_forgotten(store, retired.as_of_ms.0, now).is_none();
+        self.has_met_recent_peer |= age_if_forgotten(store, retired.as_of_ms.0, now).is_none();
 
         let is_shared = retired.is_unchecked && !sync.is_synced();
         if is_shared && let Some((_, last_ms)) = &mut self.as_of_ms {
@@ -127,7 +127,7 @@ impl OldFile {
         now: Now,
     ) -> Option<Duration> {
         let (as_of_ms, _) = self.unchecked_since(store, sync, now)?;
-        if self.has_met_recent {
+        if self.has_met_recent_peer {
             None
         } else {
             age_if_forgotten(store, as_of_ms, now)
@@ -135,7 +135,7 @@ impl OldFile {
     }
 
     /// Whether this node knows the cluster's state of some time.
-    pub(in crate::proto) fn has_past(&self, sync: &SyncState) -> bool {
+    pub(in crate::proto) fn has_history(&self, sync: &SyncState) -> bool {
         sync.is_synced() || self.written_ms.is_some()
     }
 
@@ -166,10 +166,10 @@ impl OldFile {
 
         // The cluster's clock may have been ahead of the wall clock, and only a peer knows by how
         // much it is now.
-        let cluster_age_ms = store.calendar_ms(now).saturating_sub(first_ms);
+        let cluster_age_ms = store.cluster_time_ms(now).saturating_sub(first_ms);
         let wall_age_ms = now.wall_ms.saturating_sub(written_ms);
         let age = Duration::from_millis(cluster_age_ms.max(wall_age_ms));
-        if age <= store.retirement_wait() / 2 {
+        if age <= store.retirement_delay() / 2 {
             return None;
         }
 
@@ -178,7 +178,7 @@ impl OldFile {
 
     /// Records a complete exchange with a synced peer. Until this node is synced, further peers
     /// check the same file.
-    pub(in crate::proto) fn note_up_to_date(
+    pub(in crate::proto) fn mark_up_to_date(
         &mut self,
         retirement: &mut Retirement,
         store: &Store,
@@ -189,9 +189,9 @@ impl OldFile {
             return;
         }
 
-        let is_clock_trusted = retirement.believe_clock(store, now);
+        let is_clock_trusted = retirement.accept_clock(store, now);
         if is_clock_trusted {
-            let now_ms = store.calendar_ms(now);
+            let now_ms = store.cluster_time_ms(now);
             self.as_of_ms = Some((now_ms, now_ms));
         }
     }
@@ -199,8 +199,8 @@ impl OldFile {
 
 /// The age of a state, if others may have forgotten deletions that it is missing.
 fn age_if_forgotten(store: &Store, as_of_ms: u64, now: Now) -> Option<Duration> {
-    let age = Duration::from_millis(store.calendar_ms(now).saturating_sub(as_of_ms));
-    (age > store.retirement_wait()).then_some(age)
+    let age = Duration::from_millis(store.cluster_time_ms(now).saturating_sub(as_of_ms));
+    (age > store.retirement_delay()).then_some(age)
 }
 
 impl Protocol {

@@ -15,11 +15,11 @@ use crate::util::small_map::SmallMap;
 use crate::wire::{Chain, NeedChain, Packet, RecordBatch, kind};
 
 /// The minimum interval between requests for one chain, or each of its records would cause one.
-const REQUEST_EVERY: Duration = Duration::from_millis(500);
+const REQUEST_INTERVAL_MIN: Duration = Duration::from_millis(500);
 /// The maximum number of requests in flight, since a peer can name chains at will.
 const REQUESTS_MAX: usize = 1_024;
 /// An unanswered request is forgotten after this time, and no longer counts against the limit.
-const REQUEST_KEPT: Duration = Duration::from_secs(60);
+const REQUEST_TTL: Duration = Duration::from_secs(60);
 
 /// Identifies a chain: its node and its hash.
 type ChainKey = (NodeId, u64);
@@ -66,12 +66,12 @@ impl WriterChains {
             return None;
         }
 
-        self.keep(store, members, key, chain.clone());
+        self.insert_verified(store, members, key, chain.clone());
         Some(chain)
     }
 
     /// Stores a verified chain. Once there are many, drops those that no claim and no record uses.
-    pub(in crate::proto) fn keep(
+    pub(in crate::proto) fn insert_verified(
         &mut self,
         store: &Store,
         members: &Members,
@@ -86,13 +86,14 @@ impl WriterChains {
         self.chains.retain(|cached_key, _| {
             let (node_id, chain_hash) = cached_key;
             let member = members.get(node_id);
-            let is_claimed = member.is_some_and(|member| member.signed.chain_hash == *chain_hash);
+            let is_claimed =
+                member.is_some_and(|member| member.signed_claim.chain_hash == *chain_hash);
             cached_key == key || is_claimed || store.has_signer(node_id, *chain_hash)
         });
     }
 
     /// Has each chain verified again before its next use, because the roots may have changed.
-    pub(super) fn forget_verdicts(&mut self) {
+    pub(super) fn mark_all_unverified(&mut self) {
         for (_, is_verified) in self.chains.values_mut() {
             *is_verified = false;
         }
@@ -104,7 +105,7 @@ impl WriterChains {
     pub(super) fn request(&mut self, cx: &mut Context, peer: &NodeId, key: ChainKey) {
         let last_request = self.requested.get(&key);
         let is_recent =
-            last_request.is_some_and(|sent_at| cx.now.time.since(*sent_at) < REQUEST_EVERY);
+            last_request.is_some_and(|sent_at| cx.now.time.since(*sent_at) < REQUEST_INTERVAL_MIN);
         if is_recent || self.requested.len() >= REQUESTS_MAX {
             return;
         }
@@ -125,13 +126,13 @@ impl WriterChains {
     }
 
     #[cfg(any(test, feature = "sim", feature = "fuzzing", feature = "metrics"))]
-    pub(super) fn requests(&self) -> usize {
+    pub(super) fn request_count(&self) -> usize {
         self.requested.len()
     }
 
     pub(super) fn sweep(&mut self, now: Time) {
         self.requested
-            .retain(|_, requested_at| now.since(*requested_at) < REQUEST_KEPT);
+            .retain(|_, requested_at| now.since(*requested_at) < REQUEST_TTL);
     }
 }
 

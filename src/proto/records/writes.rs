@@ -30,7 +30,7 @@ impl Protocol {
     ) -> Result<SyncableState, Error> {
         self.enter(now);
         self.check_grant(state_type, now)?;
-        let lane = SendLane::of(state_type, options.urgent);
+        let lane = SendLane::for_write(state_type, options.urgent);
         self.store.check_backlog(lane)?;
         self.check_signing_backlog(state_type, options.urgent)?;
         self.store.check_types([state_type])?;
@@ -43,7 +43,7 @@ impl Protocol {
             store.remove(state_type, old_key, now, &mut effects);
         }
 
-        self.note_own_write(state_type);
+        self.on_local_write(state_type);
         self.perform_effects(effects);
         self.flush_soon();
         Ok(record)
@@ -68,13 +68,13 @@ impl Protocol {
             return Ok(None);
         }
 
-        self.store.witness_clock(version, now);
+        self.store.observe_version(version, now);
         let mut effects = Vec::new();
         let versioned = (version, value.into_bytes());
         let store = &mut self.store;
         let written = store.put_at((state_type, key), versioned, options, now, &mut effects);
 
-        self.note_own_write(state_type);
+        self.on_local_write(state_type);
         self.perform_effects(effects);
         self.flush_soon();
         Ok(Some(written))
@@ -90,7 +90,7 @@ impl Protocol {
     ) -> u64 {
         let timestamp_ms = record.map_or(0, |record| wall_ms(record.timestamp));
         let next_version = self.store.next_version(now);
-        lamport::above(next_version, (version, timestamp_ms), now.wall_ms)
+        lamport::version_above(next_version, (version, timestamp_ms), now.wall_ms)
     }
 
     /// Writes records with their own versions. All are validated before the first is written.
@@ -100,19 +100,19 @@ impl Protocol {
         now: Now,
     ) -> Result<usize, Error> {
         self.check_many(&states, now)?;
-        self.refuse_many(&states)?;
-        Ok(self.take_many(states, now))
+        self.check_backlog_for_many(&states)?;
+        Ok(self.write_many(states, now))
     }
 
     /// Writes validated records regardless of the backlog. Returns how many won.
-    pub(crate) fn take_many(&mut self, mut states: Vec<SyncableState>, now: Now) -> usize {
+    pub(crate) fn write_many(&mut self, mut states: Vec<SyncableState>, now: Now) -> usize {
         self.enter(now);
         self.store.prefetch(&states);
 
         // Deferred records count as accepted.
         let old_writes = &mut self.restored.writes;
         let mut accepted =
-            old_writes.screen(&mut self.cx, &self.store, &self.sync_state, &mut states);
+            old_writes.filter_old_records(&mut self.cx, &self.store, &self.sync_state, &mut states);
 
         let mut effects = Vec::new();
         let mut last_type = None;
@@ -125,7 +125,7 @@ impl Protocol {
 
             accepted += 1;
             if last_type.as_ref() != Some(&state_type) {
-                self.note_own_write(&state_type);
+                self.on_local_write(&state_type);
                 last_type = Some(state_type);
             }
         }
@@ -136,14 +136,14 @@ impl Protocol {
     }
 
     /// Refuses a batch if the backlog is too large.
-    pub(crate) fn refuse_many(&self, states: &[SyncableState]) -> Result<(), Error> {
+    pub(crate) fn check_backlog_for_many(&self, states: &[SyncableState]) -> Result<(), Error> {
         for record in states {
             self.check_signing_backlog(&record.state_type, false)?;
         }
 
         let lanes = states
             .iter()
-            .map(|record| SendLane::of(&record.state_type, false));
+            .map(|record| SendLane::for_write(&record.state_type, false));
         let lane = lanes.max().unwrap_or(SendLane::Urgent);
         self.store.check_backlog(lane)
     }
@@ -154,7 +154,7 @@ impl Protocol {
         queue.check_backlog(&self.cx.config, state_type, is_urgent)
     }
 
-    /// Validates records for `take_many`.
+    /// Validates records for `write_many`.
     pub(crate) fn check_many(&self, states: &[SyncableState], now: Now) -> Result<(), Error> {
         if self.cx.config.roles.is_enforcing() {
             for record in states {
@@ -177,7 +177,7 @@ impl Protocol {
         let mut effects = Vec::new();
         let removed = self.store.remove(state_type, key, now, &mut effects);
         if removed.is_some() {
-            self.note_own_write(state_type);
+            self.on_local_write(state_type);
             self.perform_effects(effects);
             self.flush_soon();
         }
@@ -209,7 +209,7 @@ impl Protocol {
 
         let mut effects = Vec::new();
         self.store.erase(state_type, key, now, &mut effects);
-        self.note_own_write(state_type);
+        self.on_local_write(state_type);
         self.perform_effects(effects);
         self.flush_soon();
         Ok(())
@@ -222,16 +222,16 @@ impl Protocol {
     }
 
     /// The outbox numbers of the latest write and of the oldest unsent one.
-    pub(crate) fn written_and_waiting(&self) -> (u64, u64) {
-        self.store.written_and_waiting()
+    pub(crate) fn outbox_positions(&self) -> (u64, u64) {
+        self.store.latest_and_oldest_unsent()
     }
 
     #[cfg(any(test, feature = "metrics"))]
-    pub(crate) fn unspread_bytes(&self) -> usize {
-        self.store.unspread_bytes()
+    pub(crate) fn unsent_bytes(&self) -> usize {
+        self.store.unsent_bytes()
     }
 
-    pub(in crate::proto) fn note_own_write(&mut self, state_type: &StateType) {
+    pub(in crate::proto) fn on_local_write(&mut self, state_type: &StateType) {
         let epoch = self.cx.members.me().body.epoch;
         self.on_new_dots(state_type, &self.me.clone(), epoch, RecordPath::Spread);
     }

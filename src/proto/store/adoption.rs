@@ -7,11 +7,11 @@
 
 use bytes::Bytes;
 
-use super::{Fate, PAGE, RecordTable, Store, retirement::SPENT_MAX};
+use super::{Lifetime, PAGE, RecordTable, Store, retirement::SPENT_MAX};
 use crate::StateType;
 
 /// The earlier epochs with the most records keep them: a restart should not resend a large table.
-const EPOCHS_KEPT: usize = 4;
+const EPOCHS_RETAINED: usize = 4;
 
 impl Store {
     /// Adopts a page of records from epochs after `absence_ms`. Returns whether there were any.
@@ -25,7 +25,7 @@ impl Store {
         };
 
         let mut epochs = self.adoptable_epochs(table, absence_ms);
-        if epochs.len() <= EPOCHS_KEPT {
+        if epochs.len() <= EPOCHS_RETAINED {
             return false;
         }
 
@@ -37,14 +37,14 @@ impl Store {
             .take(epochs.len() - 1)
             .enumerate()
             .filter(|(rank, (record_count, _))| {
-                let is_surplus = rank + EPOCHS_KEPT < epochs.len();
+                let is_surplus = rank + EPOCHS_RETAINED < epochs.len();
                 is_surplus || *record_count <= PAGE as usize
             })
             .map(|(_, (_, epoch))| *epoch);
 
         let records: Vec<_> = selected_epochs
-            .flat_map(|epoch| table.at(&self.config.me, epoch, 0, u64::MAX))
-            .filter(|stored| stored.fate() == Fate::Stays)
+            .flat_map(|epoch| table.records_in_range(&self.config.local_id, epoch, 0, u64::MAX))
+            .filter(|stored| stored.lifetime() == Lifetime::Permanent)
             .take(PAGE as usize)
             .map(|stored| (stored.key().to_owned(), stored.to_record()))
             .collect();
@@ -59,15 +59,17 @@ impl Store {
 
     /// This node's earlier epochs that have permanent records, as record count and epoch.
     fn adoptable_epochs(&self, table: &RecordTable, absence_ms: u64) -> Vec<(usize, u64)> {
-        let local_id = &self.config.me;
-        let is_vector_long = table.entries() > SPENT_MAX;
+        let local_id = &self.config.local_id;
+        let is_vector_long = table.entry_count() > SPENT_MAX;
         let after_ms = if is_vector_long { 0 } else { absence_ms };
 
         table
             .summaries()
-            .filter(|entry| entry.source == local_id && table.stays(local_id, entry.epoch) != 0)
+            .filter(|entry| {
+                entry.source == local_id && table.permanent_hash(local_id, entry.epoch) != 0
+            })
             .filter(|entry| after_ms < entry.epoch && entry.epoch < self.config.epoch)
-            .map(|entry| (entry.stored, entry.epoch))
+            .map(|entry| (entry.stored_count, entry.epoch))
             .collect()
     }
 }

@@ -11,7 +11,7 @@ use crate::proto::time::wall_time;
 use crate::{NodeId, StateType, SyncableState, Value};
 
 /// The bytes reserved for each key. Each value gets twice as many.
-const USUAL_LEN: usize = 32;
+const TYPICAL_KEY_LEN: usize = 32;
 
 /// Records of one type and source, in the order of their acceptance.
 #[derive(Clone, Debug, PartialEq)]
@@ -75,8 +75,8 @@ impl Delivery {
         source: NodeId,
         record_count: usize,
     ) -> Self {
-        let keys = String::with_capacity(record_count * USUAL_LEN);
-        let values = Vec::with_capacity(record_count * 2 * USUAL_LEN);
+        let keys = String::with_capacity(record_count * TYPICAL_KEY_LEN);
+        let values = Vec::with_capacity(record_count * 2 * TYPICAL_KEY_LEN);
         Self {
             state_type,
             source,
@@ -104,7 +104,7 @@ impl Delivery {
     }
 
     /// The key and the version of a record, and its value unless it is deleted.
-    pub(crate) fn borrowed(&self, index: usize) -> (&str, u64, Option<&[u8]>) {
+    pub(crate) fn record_parts(&self, index: usize) -> (&str, u64, Option<&[u8]>) {
         let head = &self.heads[index];
         let value = (!head.deleted).then(|| &self.values[head.value.clone()]);
         (&self.keys[head.key.clone()], head.version, value)

@@ -4,22 +4,22 @@ use std::{cmp::Ordering, collections::BTreeSet};
 
 use bytes::BytesMut;
 
-use super::local_writes::{ROOM, in_place, to_wire};
+use super::local_writes::{ENCODE_BUFFER_SIZE, to_wire, to_wire_borrowed};
 use super::ranges::{self, Ranges};
-use super::table::{BlockSums, RecordRef};
+use super::table::{BlockHashes, RecordRef};
 use super::{PAGE, RECORD_OVERHEAD, RecordTable, Store, Vector};
 use crate::proto::{Now, Time};
 use crate::wire::{Dots, ReadRecord, RecordBatch};
 use crate::{NodeId, StateType};
 
 /// The maximum number of records scanned per slice of bygone dots.
-const WALK_MAX: usize = 4_096;
+const SCANNED_RECORDS_MAX: usize = 4_096;
 /// The maximum number of ranges per slice of bygone dots, to stay well within a frame.
 const SLICE_RANGES_MAX: usize = 2_048;
 
 /// A push-pull postpones larger records. Each leaves a gap in the receiver's vector meanwhile, so
 /// they must be few.
-const SMALL: usize = 4 * 1024;
+const SMALL_RECORD_MAX: usize = 4 * 1024;
 
 /// The large records that a push-pull has skipped, to send them after all small ones.
 #[derive(Clone, Debug, Default)]
@@ -27,15 +27,15 @@ pub(crate) struct Postponed {
     /// Size class, source, epoch and sequence number.
     dots: BTreeSet<(u32, NodeId, u64, u64)>,
     /// The dots added since `take_new`.
-    new: Vec<((NodeId, u64), u64)>,
+    new_dots: Vec<((NodeId, u64), u64)>,
     /// The last slice left no small record.
-    is_due: bool,
+    are_small_records_sent: bool,
 }
 
 impl Postponed {
     /// The size class of the next slice's records, or `None` if they are small.
     pub(crate) fn next_class(&self) -> Option<u32> {
-        if !self.is_due {
+        if !self.are_small_records_sent {
             return None;
         }
         self.dots.first().map(|(class, ..)| *class)
@@ -43,7 +43,7 @@ impl Postponed {
 
     /// The dots that the last slice has postponed. The caller adds them to the peer's vector.
     pub(crate) fn take_new(&mut self) -> Vec<((NodeId, u64), u64)> {
-        std::mem::take(&mut self.new)
+        std::mem::take(&mut self.new_dots)
     }
 
     /// Removes the next dot, if it is to be sent now and its size class is at most `max_class`.
@@ -61,12 +61,12 @@ impl Postponed {
         let (source, epoch, seq) = record.dot();
         let class = record.size().ilog(4);
         self.dots.insert((class, source.clone(), epoch, seq));
-        self.new.push(((source.clone(), epoch), seq));
+        self.new_dots.push(((source.clone(), epoch), seq));
     }
 }
 
 /// The approximate size of a batch header.
-fn head_size(state_type: &StateType, source: &NodeId) -> usize {
+fn header_size(state_type: &StateType, source: &NodeId) -> usize {
     state_type.as_str().len() + source.as_str().len() + RECORD_OVERHEAD
 }
 
@@ -111,7 +111,7 @@ impl Store {
     }
 
     /// Whether `peer_vector` equals the local vector for a source, from `epoch` on.
-    pub(crate) fn knows_alike(
+    pub(crate) fn has_equal_vector(
         &self,
         state_type: &StateType,
         source: &NodeId,
@@ -140,7 +140,7 @@ impl Store {
         })
     }
 
-    pub(crate) fn holds(
+    pub(crate) fn knows_dot(
         &self,
         state_type: &StateType,
         source: &NodeId,
@@ -173,8 +173,8 @@ impl Store {
         bytes_max: usize,
         now: Now,
     ) -> (Vec<RecordBatch>, bool) {
-        let mut buffer = BytesMut::with_capacity(ROOM);
-        self.lacking(state_type, peer_vector, None, bytes_max, |stored| {
+        let mut buffer = BytesMut::with_capacity(ENCODE_BUFFER_SIZE);
+        self.missing_records(state_type, peer_vector, None, bytes_max, |stored| {
             to_wire(stored, &mut buffer, now)
         })
     }
@@ -187,24 +187,26 @@ impl Store {
         bytes_max: usize,
         now: Now,
     ) -> (Vec<RecordBatch>, bool) {
-        let mut buffer = BytesMut::with_capacity(ROOM);
-        self.small_first(state_type, peer, bytes_max, |stored| {
+        let mut buffer = BytesMut::with_capacity(ENCODE_BUFFER_SIZE);
+        self.slice_small_first(state_type, peer, bytes_max, |stored| {
             to_wire(stored, &mut buffer, now)
         })
     }
 
     /// Like `slice`, but borrows the records.
-    pub(crate) fn slice_in_place(
+    pub(crate) fn slice_borrowed(
         &self,
         state_type: &StateType,
         peer: (&Vector, &mut Postponed),
         bytes_max: usize,
         now: Now,
     ) -> (Vec<RecordBatch<ReadRecord<'_>>>, bool) {
-        self.small_first(state_type, peer, bytes_max, |stored| in_place(stored, now))
+        self.slice_small_first(state_type, peer, bytes_max, |stored| {
+            to_wire_borrowed(stored, now)
+        })
     }
 
-    fn small_first<'a, R>(
+    fn slice_small_first<'a, R>(
         &'a self,
         state_type: &StateType,
         (peer_vector, postponed): (&Vector, &mut Postponed),
@@ -213,14 +215,14 @@ impl Store {
     ) -> (Vec<RecordBatch<R>>, bool) {
         // No large record joins the last small ones: other types may have small ones left.
         let max_class = postponed.next_class();
-        let (mut batches, has_more) = self.lacking(
+        let (mut batches, has_more) = self.missing_records(
             state_type,
             peer_vector,
             Some(&mut *postponed),
             bytes_max,
             &mut encode,
         );
-        postponed.is_due = !has_more;
+        postponed.are_small_records_sent = !has_more;
 
         let mut bytes = 0;
         let mut last_batch_key = None;
@@ -229,9 +231,10 @@ impl Store {
                 break;
             };
 
-            // If the record was superseded meanwhile, `lacking` has found its successor.
+            // If the record was superseded meanwhile, `missing_records` has found its successor.
             let table = self.tables.get(state_type);
-            let stored = table.and_then(|table| table.at(&source, epoch, seq, seq).next());
+            let stored =
+                table.and_then(|table| table.records_in_range(&source, epoch, seq, seq).next());
             let Some(stored) = stored else {
                 continue;
             };
@@ -253,7 +256,7 @@ impl Store {
         (batches, has_more || !postponed.dots.is_empty())
     }
 
-    fn lacking<'a, R>(
+    fn missing_records<'a, R>(
         &'a self,
         state_type: &StateType,
         peer_vector: &Vector,
@@ -276,18 +279,19 @@ impl Store {
 
             let fitting_count = bytes_max.saturating_sub(bytes) / (2 * RECORD_OVERHEAD);
             let missing_count = usize::try_from(missing_dots.count()).unwrap_or(usize::MAX);
-            let mut records = Vec::with_capacity(missing_count.min(fitting_count).min(WALK_MAX));
+            let mut records =
+                Vec::with_capacity(missing_count.min(fitting_count).min(SCANNED_RECORDS_MAX));
 
             let mut is_full = false;
             'slice: for (lo, hi) in missing_dots.iter() {
-                for stored in table.at(source, epoch, lo, hi) {
+                for stored in table.records_in_range(source, epoch, lo, hi) {
                     if bytes >= bytes_max {
                         is_full = true;
                         break 'slice;
                     }
 
                     let size = stored.size();
-                    if size > SMALL
+                    if size > SMALL_RECORD_MAX
                         && let Some(postponed) = &mut postponed
                     {
                         postponed.add(stored);
@@ -296,7 +300,7 @@ impl Store {
 
                     // Count headers too: many sources may have one record each.
                     if records.is_empty() {
-                        bytes += head_size(state_type, source);
+                        bytes += header_size(state_type, source);
                     }
                     bytes += size;
                     records.push(encode(stored));
@@ -336,9 +340,9 @@ impl Store {
         let mut bytes = 0;
         let mut buffer = BytesMut::new();
         for (lo, hi) in requested.iter() {
-            for stored in table.at(source, epoch, lo, hi) {
+            for stored in table.records_in_range(source, epoch, lo, hi) {
                 // Several peers may be pulled concurrently, but only one is queried in a push-pull.
-                if bytes < bytes_max && stored.size() <= bytes_max.max(SMALL) {
+                if bytes < bytes_max && stored.size() <= bytes_max.max(SMALL_RECORD_MAX) {
                     bytes += stored.size();
                     records.push(to_wire(stored, &mut buffer, now));
                 }
@@ -391,10 +395,15 @@ impl Store {
     }
 
     /// A hash of a source epoch's live records without a time to live.
-    pub(crate) fn stays(&self, state_type: &StateType, source: &NodeId, epoch: u64) -> u64 {
+    pub(crate) fn permanent_hash(
+        &self,
+        state_type: &StateType,
+        source: &NodeId,
+        epoch: u64,
+    ) -> u64 {
         self.tables
             .get(state_type)
-            .map_or(0, |table| table.stays(source, epoch))
+            .map_or(0, |table| table.permanent_hash(source, epoch))
     }
 
     /// The next slice of dots that both sides know but that have no record here, and the cursor
@@ -428,9 +437,9 @@ impl Store {
             'entry: for (lo, hi) in shared_dots.iter() {
                 // The gaps between the stored records are the bygone dots.
                 let mut next_seq = lo;
-                for stored in table.at(source, epoch, lo, hi) {
+                for stored in table.records_in_range(source, epoch, lo, hi) {
                     let is_full = range_count + bygone_dots.len() >= SLICE_RANGES_MAX;
-                    if is_full || scanned_count >= WALK_MAX {
+                    if is_full || scanned_count >= SCANNED_RECORDS_MAX {
                         resume_seq = Some(next_seq);
                         break 'entry;
                     }
@@ -480,32 +489,32 @@ fn first_seq_to_scan(cursor: Option<&Cursor>, source: &NodeId, epoch: u64) -> Op
 
 /// A page of records that a peer is missing although it knows their dots.
 #[derive(Debug, Default)]
-pub(crate) struct Unheld {
+pub(crate) struct MissingRecords {
     pub(crate) batches: Vec<RecordBatch>,
     /// Records that the peer has superseded: registers of its own current epoch, and old records.
-    pub(crate) gone: Vector,
+    pub(crate) superseded: Vector,
     /// The start of the next page.
     pub(crate) next: Option<u32>,
 }
 
 /// The dots of a type's stored records, and their block hashes.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
-pub(crate) struct Holdings {
+pub(crate) struct StoredDots {
     pub(crate) dots: Vector,
-    pub(crate) sums: BlockSums,
+    pub(crate) block_hashes: BlockHashes,
 }
 
 /// Divergence repair. Equal vectors can hide different records if a dot was covered
 /// without its record, tombstones were collected at different times, or a dot was used twice.
 impl Store {
-    pub(crate) fn holdings(&self, state_type: &StateType) -> Holdings {
+    pub(crate) fn stored_dots_and_hashes(&self, state_type: &StateType) -> StoredDots {
         let Some(table) = self.tables.get(state_type) else {
-            return Holdings::default();
+            return StoredDots::default();
         };
 
-        Holdings {
-            dots: table.held_dots(),
-            sums: table.sums(),
+        StoredDots {
+            dots: table.stored_dots(),
+            block_hashes: table.block_hashes(),
         }
     }
 
@@ -517,28 +526,28 @@ impl Store {
             return None;
         }
 
-        Some(table.leases())
+        Some(table.lease_hash())
     }
 
     /// Compares a page with the vector and stored dots of the peer whose id and epoch are
     /// `peer_entry`. A live record that was written before `deleted_if_before_ms` is not resent.
-    pub(crate) fn unheld(
+    pub(crate) fn missing_despite_known_dots(
         &self,
         state_type: &StateType,
-        (peer_vector, peer_stored, peer_entry): (&Vector, &Holdings, (&NodeId, u64)),
+        (peer_vector, peer_stored, peer_entry): (&Vector, &StoredDots, (&NodeId, u64)),
         deleted_if_before_ms: Option<u64>,
         first: u32,
         bytes_max: usize,
         now: Now,
-    ) -> Unheld {
-        let mut page = Unheld::default();
+    ) -> MissingRecords {
+        let mut page = MissingRecords::default();
         let mut bytes = 0;
-        let mut buffer = BytesMut::with_capacity(ROOM);
+        let mut buffer = BytesMut::with_capacity(ENCODE_BUFFER_SIZE);
         let Some(table) = self.tables.get(state_type) else {
             return page;
         };
 
-        for (slot, record) in table.from(first) {
+        for (slot, record) in table.records_from(first) {
             if slot - first >= PAGE || bytes >= bytes_max {
                 page.next = Some(slot);
                 break;
@@ -550,7 +559,7 @@ impl Store {
             }
 
             let is_stored_by_peer = contains_dot(&peer_stored.dots, record.dot());
-            if is_stored_by_peer && record.is_in_step(&peer_stored.sums) {
+            if is_stored_by_peer && record.has_same_block_hash(&peer_stored.block_hashes) {
                 continue;
             }
 
@@ -558,7 +567,7 @@ impl Store {
             let is_old = !record.is_deleted() && Some(record.timestamp_ms()) < deleted_if_before_ms;
             let is_peers_register = state_type.is_per_node() && (source, epoch) == peer_entry;
             if !is_stored_by_peer && (is_old || is_peers_register) {
-                let dots = page.gone.entry((source.clone(), epoch)).or_default();
+                let dots = page.superseded.entry((source.clone(), epoch)).or_default();
                 dots.insert(seq);
                 continue;
             }
@@ -570,7 +579,7 @@ impl Store {
                     batch.records.push(record);
                 }
                 _ => {
-                    bytes += head_size(state_type, source);
+                    bytes += header_size(state_type, source);
                     let batch = RecordBatch::new(state_type, source, epoch, vec![record]);
                     page.batches.push(batch);
                 }

@@ -3,29 +3,29 @@
 use std::{collections::BTreeMap, ops::RangeInclusive};
 
 /// Dots per block, and so the maximum number of records resent when one dot diverges.
-const BLOCK: u64 = 1 << u8::BITS;
+const DOTS_PER_BLOCK: u64 = 1 << u8::BITS;
 /// Blocks up to this capacity are never shrunk.
-const ROOM: usize = 16;
+const SHRINK_THRESHOLD: usize = 16;
 
 pub(super) fn block_of(seq: u64) -> u64 {
-    seq / BLOCK
+    seq / DOTS_PER_BLOCK
 }
 
 #[derive(Clone, Debug, Default)]
 struct Block {
-    sum: u64,
+    hash: u64,
     /// Sorted.
-    held: Vec<Dot>,
+    dots: Vec<Dot>,
 }
 
 impl Block {
     /// The dots in `lo..=hi` with their slots, given the block's first dot.
     fn range(&self, first: u64, lo: u64, hi: u64) -> impl Iterator<Item = (u64, u32)> {
         let seq = move |dot: &Dot| first + u64::from(dot.0);
-        let start = self.held.partition_point(|dot| seq(dot) < lo);
-        let end = self.held.partition_point(|dot| seq(dot) <= hi);
+        let start = self.dots.partition_point(|dot| seq(dot) < lo);
+        let end = self.dots.partition_point(|dot| seq(dot) <= hi);
 
-        self.held[start..end]
+        self.dots[start..end]
             .iter()
             .map(move |dot| (seq(dot), u32::from_be_bytes(dot.1)))
     }
@@ -67,14 +67,14 @@ impl DotIndex {
         };
 
         let entry = Dot::new(seq, slot);
-        if block.held.last().is_none_or(|last| last.0 < entry.0) {
-            block.held.push(entry);
+        if block.dots.last().is_none_or(|last| last.0 < entry.0) {
+            block.dots.push(entry);
         } else {
-            let index = block.held.partition_point(|dot| *dot < entry);
-            block.held.insert(index, entry);
+            let index = block.dots.partition_point(|dot| *dot < entry);
+            block.dots.insert(index, entry);
         }
 
-        block.sum = block.sum.wrapping_add(hash);
+        block.hash = block.hash.wrapping_add(hash);
         self.len += 1;
     }
 
@@ -83,15 +83,15 @@ impl DotIndex {
         let outgrown = self.newest.take_if(|(newest, _)| *newest < number);
         if let Some((previous_number, block)) = outgrown {
             // After a full block another is likely, and growing it would take six reallocations.
-            if previous_number + 1 == number && block.held.len() as u64 == BLOCK {
-                capacity = block.held.len();
+            if previous_number + 1 == number && block.dots.len() as u64 == DOTS_PER_BLOCK {
+                capacity = block.dots.len();
             }
             self.older.insert(previous_number, block);
         }
 
         let (newest, block) = self.newest.get_or_insert_with(|| {
             let dots = Vec::with_capacity(capacity);
-            (number, Block { sum: 0, held: dots })
+            (number, Block { hash: 0, dots })
         });
         if *newest == number {
             return block;
@@ -110,15 +110,15 @@ impl DotIndex {
             return;
         };
 
-        let Ok(index) = block.held.binary_search(&Dot::new(seq, slot)) else {
+        let Ok(index) = block.dots.binary_search(&Dot::new(seq, slot)) else {
             return;
         };
 
-        block.held.remove(index);
-        block.sum = block.sum.wrapping_sub(hash);
+        block.dots.remove(index);
+        block.hash = block.hash.wrapping_sub(hash);
         self.len -= 1;
 
-        if block.held.is_empty() {
+        if block.dots.is_empty() {
             let was_newest = self.older.remove(&number).is_none();
             if was_newest {
                 self.newest = self.older.pop_last();
@@ -128,8 +128,10 @@ impl DotIndex {
                 // An emptied map keeps its root, and a spent entry may stay for weeks.
                 self.older = BTreeMap::new();
             }
-        } else if block.held.capacity() > ROOM && block.held.len() < block.held.capacity() / 4 {
-            block.held.shrink_to(block.held.len() * 2);
+        } else if block.dots.capacity() > SHRINK_THRESHOLD
+            && block.dots.len() < block.dots.capacity() / 4
+        {
+            block.dots.shrink_to(block.dots.len() * 2);
         }
     }
 
@@ -139,19 +141,19 @@ impl DotIndex {
         blocks
             .into_iter()
             .flatten()
-            .flat_map(move |(number, block)| block.range(number * BLOCK, lo, hi))
+            .flat_map(move |(number, block)| block.range(number * DOTS_PER_BLOCK, lo, hi))
     }
 
     /// The hash of each non-empty block.
-    pub(super) fn sums(&self) -> impl Iterator<Item = (u64, u64)> {
+    pub(super) fn block_hashes(&self) -> impl Iterator<Item = (u64, u64)> {
         self.blocks(0..=u64::MAX)
-            .map(|(number, block)| (number, block.sum))
+            .map(|(number, block)| (number, block.hash))
     }
 
-    pub(super) fn sum(&self, block: u64) -> Option<u64> {
+    pub(super) fn block_hash(&self, block: u64) -> Option<u64> {
         self.blocks(block..=block)
             .next()
-            .map(|(_, block)| block.sum)
+            .map(|(_, block)| block.hash)
     }
 
     fn blocks(&self, numbers: RangeInclusive<u64>) -> impl Iterator<Item = (u64, &Block)> {
@@ -210,24 +212,24 @@ mod tests {
 
                     let mut block_hashes = BTreeMap::new();
                     for dot in model {
-                        *block_hashes.entry(dot.0 / BLOCK).or_insert(0) += hash(dot);
+                        *block_hashes.entry(dot.0 / DOTS_PER_BLOCK).or_insert(0) += hash(dot);
                     }
-                    prop_assert!(block_hashes.keys().all(|block| dots.sum(*block) == Some(block_hashes[block])));
-                    prop_assert!(dots.sums().eq(block_hashes));
+                    prop_assert!(block_hashes.keys().all(|block| dots.block_hash(*block) == Some(block_hashes[block])));
+                    prop_assert!(dots.block_hashes().eq(block_hashes));
                 });
     }
 
     #[test]
     fn a_sparse_block_shrinks() {
         let mut dots = DotIndex::default();
-        for seq in 0..BLOCK {
+        for seq in 0..DOTS_PER_BLOCK {
             dots.insert(seq, 0, 0);
         }
 
-        for seq in 1..BLOCK {
+        for seq in 1..DOTS_PER_BLOCK {
             dots.remove(seq, 0, 0);
         }
 
-        assert!(dots.newest.unwrap().1.held.capacity() <= ROOM);
+        assert!(dots.newest.unwrap().1.dots.capacity() <= SHRINK_THRESHOLD);
     }
 }

@@ -2,19 +2,19 @@
 
 use std::time::Duration;
 
-use super::{Fate, Store};
+use super::{Lifetime, Store};
 use crate::proto::Now;
 use crate::{NodeId, StateType, SyncableState};
 
 /// A built-in record that expires within this time is left to do so. A release up to 0.1.3 sends
 /// dropped records again in every exchange, which must not follow from forgetting an ordinary
 /// agent.
-const LEFT_TO_EXPIRE: Duration = Duration::from_secs(7 * 86_400);
+const LEFT_TO_EXPIRE_TTL_MAX: Duration = Duration::from_secs(7 * 86_400);
 
 impl Store {
     /// The names of the per-node types in which a node has records to drop, each with the last
     /// epoch that has such records.
-    pub(crate) fn lasting_registers(&self, node: &NodeId, now: Now) -> Vec<(String, u64)> {
+    pub(crate) fn long_lived_registers(&self, node: &NodeId, now: Now) -> Vec<(String, u64)> {
         let mut types = Vec::new();
         for (state_type, table) in &self.tables {
             if !state_type.is_per_node() {
@@ -26,8 +26,8 @@ impl Store {
                 .filter(|entry| entry.source == node)
                 .map(|entry| entry.epoch);
             let last_epoch = epochs.rfind(|epoch| {
-                let mut records = table.at(node, *epoch, 0, u64::MAX);
-                records.any(|stored| lasts(state_type, stored.fate(), now))
+                let mut records = table.records_in_range(node, *epoch, 0, u64::MAX);
+                records.any(|stored| is_long_lived(state_type, stored.lifetime(), now))
             });
             if let Some(last_epoch) = last_epoch {
                 types.push((state_type.to_string(), last_epoch));
@@ -68,13 +68,13 @@ impl Store {
     }
 }
 
-fn lasts(state_type: &StateType, lifetime: Fate, now: Now) -> bool {
+fn is_long_lived(state_type: &StateType, lifetime: Lifetime, now: Now) -> bool {
     match lifetime {
         // Observations are retired with their node.
-        Fate::Stays => !state_type.stops_counting_at_death(),
-        Fate::Ends(expires_at) => {
-            !state_type.is_built_in() || expires_at.since(now.time) > LEFT_TO_EXPIRE
+        Lifetime::Permanent => !state_type.stops_counting_at_death(),
+        Lifetime::Expires(expires_at) => {
+            !state_type.is_built_in() || expires_at.since(now.time) > LEFT_TO_EXPIRE_TTL_MAX
         }
-        Fate::Ended(_) => false,
+        Lifetime::Tombstone(_) => false,
     }
 }

@@ -7,7 +7,7 @@ use bytes::{Bytes, BytesMut};
 
 use super::table::{Incoming, RecordRef, signer_of};
 use super::{
-    Effect, Fate, RecordHead, RecordTable, Store, Vector, lamport, local_writes::to_wire,
+    Effect, Lifetime, RecordHead, RecordTable, Store, Vector, lamport, local_writes::to_wire,
     merge::is_valid,
 };
 use crate::proto::{Now, role_rules::RoleRules};
@@ -16,7 +16,7 @@ use crate::{NodeId, StateType};
 
 /// The number of tombstones of a guarded type that are retained at any age. A joiner verifies as
 /// many signatures in under two seconds (docs/internals/benchmarks.md has the rate).
-const TOMBSTONES_KEPT: usize = 16_384;
+const TOMBSTONES_RETAINED: usize = 16_384;
 
 /// How a received order compares with the record under its key, whatever the version vector says.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -25,19 +25,19 @@ pub(crate) enum Precedence {
     /// The order is the stored record, with another proof.
     OtherProof,
     /// The order loses, is stored already, or breaks a limit.
-    Needless,
+    Redundant,
 }
 
 impl Store {
     /// Applies the roles to an empty store.
-    pub(crate) fn guard(&mut self, rules: &RoleRules) {
+    pub(crate) fn apply_roles(&mut self, rules: &RoleRules) {
         self.roles = rules.clone();
         self.config.signed = rules.add_to(self.config.signed.clone());
 
         // These tables always exist, or a member could block orders by using up the types.
         if rules.is_enforcing() {
-            for name in rules.guarded() {
-                self.table(&StateType::shared(name.to_owned()));
+            for name in rules.guarded_types() {
+                self.ensure_table(&StateType::shared(name.to_owned()));
             }
         }
     }
@@ -50,7 +50,7 @@ impl Store {
         now: Now,
     ) -> Precedence {
         if !is_valid(record, now) {
-            return Precedence::Needless;
+            return Precedence::Redundant;
         }
 
         let Some(stored) = self.stored(state_type, &record.key, &batch.source) else {
@@ -59,7 +59,7 @@ impl Store {
             let collected_version = self.collected.get(state_type);
             let is_collected = record.deleted && Some(&record.version) <= collected_version;
             return if is_collected {
-                Precedence::Needless
+                Precedence::Redundant
             } else {
                 Precedence::Wins
             };
@@ -79,7 +79,7 @@ impl Store {
                 seq,
                 version,
                 timestamp_ms,
-                fate: self.fate_of(record, now),
+                lifetime: self.lifetime_of(record, now),
             },
             value: if record.deleted { &[] } else { &record.value },
             proof: &record.proof,
@@ -93,23 +93,23 @@ impl Store {
         if has_other_proof && is_same_record(stored, &incoming) {
             Precedence::OtherProof
         } else {
-            Precedence::Needless
+            Precedence::Redundant
         }
     }
 
-    fn fate_of(&self, record: &WireRecord, now: Now) -> Fate {
+    fn lifetime_of(&self, record: &WireRecord, now: Now) -> Lifetime {
         match record.ttl_ms {
-            _ if record.deleted => Fate::Ended(now.time + self.config.tombstone_ttl),
-            Some(ttl_ms) => Fate::Ends(now.time + std::time::Duration::from_millis(ttl_ms)),
-            None => Fate::Stays,
+            _ if record.deleted => Lifetime::Tombstone(now.time + self.config.tombstone_ttl),
+            Some(ttl_ms) => Lifetime::Expires(now.time + std::time::Duration::from_millis(ttl_ms)),
+            None => Lifetime::Permanent,
         }
     }
 
     /// The dots of a type's records and tombstones.
-    pub(crate) fn held_dots(&self, state_type: &StateType) -> Vector {
+    pub(crate) fn stored_dots(&self, state_type: &StateType) -> Vector {
         self.tables
             .get(state_type)
-            .map(RecordTable::held_dots)
+            .map(RecordTable::stored_dots)
             .unwrap_or_default()
     }
 
@@ -125,7 +125,7 @@ impl Store {
             return dots;
         };
 
-        for (_, stored) in table.from(0) {
+        for (_, stored) in table.records_from(0) {
             let (source, epoch, seq) = stored.dot();
             let signer = signer_of(stored.proof());
             if matches((source, epoch), signer, stored.timestamp_ms()) {
@@ -138,7 +138,7 @@ impl Store {
 
     /// The record or tombstone that a record of `source` under `key` would have to beat, as a
     /// batch.
-    pub(crate) fn batch_under(
+    pub(crate) fn batch_for_key(
         &self,
         state_type: &StateType,
         key: &str,
@@ -161,7 +161,7 @@ impl Store {
         effects: &mut Vec<Effect>,
     ) {
         let version = record.version.saturating_add(1);
-        self.clock.witness(version, now.wall_ms);
+        self.clock.observe(version, now.wall_ms);
 
         let value = if record.deleted {
             Bytes::new()
@@ -172,14 +172,15 @@ impl Store {
         // The floor applies the oldest order first, so the timestamp is kept. A future one may lie
         // beyond the validity of this node's certificate.
         let timestamp_ms = record.timestamp_ms.min(now.wall_ms);
-        let local_record = self.own(version, timestamp_ms, self.fate_of(record, now), value);
+        let local_record =
+            self.new_local_record(version, timestamp_ms, self.lifetime_of(record, now), value);
         self.write(state_type, &record.key, local_record, false, effects);
     }
 
     /// Removes the tombstones of guarded types that are old enough and not among the latest.
     /// Versions decide, so that all nodes remove the same tombstones.
     pub(crate) fn collect_guarded(&mut self, now: Now) {
-        let due_version = lamport::least(self.tombstones_reach_ms(now));
+        let due_version = lamport::min_version(self.tombstones_complete_since_ms(now));
 
         for (state_type, table) in &mut self.tables {
             if !self.roles.guards(state_type.as_str()) {
@@ -189,7 +190,7 @@ impl Store {
             table.forget_scattered_dots();
 
             let tombstone_count = table.tombstones().len();
-            let Some(last_surplus) = tombstone_count.checked_sub(TOMBSTONES_KEPT + 1) else {
+            let Some(last_surplus) = tombstone_count.checked_sub(TOMBSTONES_RETAINED + 1) else {
                 continue;
             };
 
@@ -202,7 +203,7 @@ impl Store {
                     break;
                 }
 
-                let Some(tombstone) = table.take_out(slot) else {
+                let Some(tombstone) = table.remove(slot) else {
                     continue;
                 };
                 if !self.roles.is_enforcing() {
@@ -218,14 +219,14 @@ fn is_same_record(stored: RecordRef<'_>, incoming: &Incoming<'_>) -> bool {
     stored.dot() == (incoming.source, incoming.epoch, incoming.head.seq)
         && stored.is_same_write(incoming)
         && stored.value() == incoming.value
-        && discriminant(&stored.fate()) == discriminant(&incoming.head.fate)
+        && discriminant(&stored.lifetime()) == discriminant(&incoming.head.lifetime)
 }
 
 /// The version and slot of each tombstone, in ascending order.
 fn tombstones_by_version(table: &RecordTable) -> Vec<(u64, u32)> {
     let mut tombstones: Vec<_> = table
         .tombstones()
-        .filter_map(|slot| Some((table.at_number(slot)?.version(), slot)))
+        .filter_map(|slot| Some((table.record_in_slot(slot)?.version(), slot)))
         .collect();
     tombstones.sort_unstable();
     tombstones

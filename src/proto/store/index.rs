@@ -5,10 +5,10 @@
 //! for memory at each record.
 
 /// The number of shards, so that no write has to rehash a million entries.
-const PARTS: usize = 1 << PART_BITS;
-const PART_BITS: u32 = 6;
+const SHARDS: usize = 1 << SHARD_BITS;
+const SHARD_BITS: u32 = 6;
 /// Most probes end within this number of buckets, which may reach into the next cache line.
-const PROBED: usize = 4;
+const TYPICAL_PROBE_LEN: usize = 4;
 
 /// A key hash and a slot number.
 type Bucket = (u32, u32);
@@ -16,7 +16,7 @@ const VACANT: Bucket = (0, u32::MAX);
 
 /// Boxed, or a node of the tree of tables would take 26 kB.
 #[derive(Clone, Debug)]
-pub(super) struct Index(Box<[Shard; PARTS]>);
+pub(super) struct Index(Box<[Shard; SHARDS]>);
 
 /// Invariant: at most five eighths of the buckets are in use, and no vacant one lies between an
 /// entry and its preferred bucket.
@@ -34,14 +34,14 @@ impl Default for Index {
 }
 
 /// Picks the shard by the highest bits, since the lowest pick the bucket.
-fn part(hash: u32) -> usize {
-    (hash >> (u32::BITS - PART_BITS)) as usize
+fn shard_index(hash: u32) -> usize {
+    (hash >> (u32::BITS - SHARD_BITS)) as usize
 }
 
 impl Index {
     #[inline]
     pub(super) fn find(&self, hash: u32, is_match: impl FnMut(u32) -> bool) -> Option<u32> {
-        let shard = &self.0[part(hash)];
+        let shard = &self.0[shard_index(hash)];
         let index = shard.probe(hash, is_match).ok()?;
         Some(shard.buckets[index].1)
     }
@@ -51,9 +51,9 @@ impl Index {
     pub(super) fn prefetch(&self, hashes: &[u32]) {
         let mut combined = 0;
         for &hash in hashes {
-            let shard = &self.0[part(hash)];
+            let shard = &self.0[shard_index(hash)];
             let first = hash as usize;
-            combined ^= shard.hash_at(first) ^ shard.hash_at(first + PROBED);
+            combined ^= shard.hash_at(first) ^ shard.hash_at(first + TYPICAL_PROBE_LEN);
         }
 
         std::hint::black_box(combined);
@@ -61,7 +61,7 @@ impl Index {
 
     #[inline]
     pub(super) fn insert(&mut self, hash: u32, slot: u32) {
-        let shard = &mut self.0[part(hash)];
+        let shard = &mut self.0[shard_index(hash)];
         shard.len += 1;
         if 8 * shard.len > 5 * shard.buckets.len() {
             shard.grow();
@@ -71,7 +71,7 @@ impl Index {
     }
 
     pub(super) fn remove(&mut self, hash: u32, slot: u32) {
-        let shard = &mut self.0[part(hash)];
+        let shard = &mut self.0[shard_index(hash)];
         if let Ok(index) = shard.probe(hash, |other| other == slot) {
             shard.vacate(index);
         }

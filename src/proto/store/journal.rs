@@ -2,12 +2,12 @@
 
 use std::{collections::VecDeque, time::UNIX_EPOCH};
 
-use super::{Delivery, Fate, PAGE, Store};
+use super::{Delivery, Lifetime, PAGE, Store};
 use crate::proto::Time;
 use crate::{NodeId, StateType};
 
 /// The bytes at which a batch or a page is full. The core's lock is held while a page is copied.
-const FULL: usize = 256 * 1024;
+const BATCH_BYTES_MAX: usize = 256 * 1024;
 
 /// Changes of one type, source and epoch.
 #[derive(Clone, Debug, PartialEq)]
@@ -25,7 +25,8 @@ impl MapBatch {
 
     /// Whether a change of this type, source and epoch can be added to the batch.
     fn accepts(&self, state_type: &StateType, source: &NodeId, epoch: u64) -> bool {
-        let has_capacity = self.records.len() < PAGE as usize && self.records.bytes() < FULL;
+        let has_capacity =
+            self.records.len() < PAGE as usize && self.records.bytes() < BATCH_BYTES_MAX;
         has_capacity
             && self.epoch == epoch
             && self.records.source() == source
@@ -39,13 +40,13 @@ pub(super) struct MapJournal(VecDeque<MapBatch>);
 
 impl MapJournal {
     /// Appends the current value of a key with its lifetime, or with `None` the key's removal.
-    pub(super) fn note(
+    pub(super) fn append(
         &mut self,
         state_type: &StateType,
         (source, epoch): (&NodeId, u64),
         key: &str,
         version: u64,
-        live: Option<(&[u8], Fate)>,
+        live: Option<(&[u8], Lifetime)>,
     ) {
         let last_batch = self.0.back();
         let can_append = last_batch.is_some_and(|batch| batch.accepts(state_type, source, epoch));
@@ -59,7 +60,7 @@ impl MapJournal {
         }
 
         let last = self.0.back_mut().expect("a batch was continued or added");
-        if let Some((_, Fate::Ends(expiry))) = live {
+        if let Some((_, Lifetime::Expires(expiry))) = live {
             last.expiries.resize(last.records.len(), None);
             last.expiries.push(Some(expiry));
         }
@@ -77,27 +78,27 @@ impl Store {
     }
 
     /// Appends the removal of a record that was dropped without a tombstone.
-    pub(crate) fn note_dropped(
+    pub(crate) fn journal_dropped(
         &mut self,
         state_type: &StateType,
         writer: (&NodeId, u64),
         key: &str,
     ) {
         if self.listeners.interest_in(state_type).map {
-            self.journal.note(state_type, writer, key, 0, None);
+            self.journal.append(state_type, writer, key, 0, None);
         }
     }
 
     /// Appends a live record whose expiry has moved.
-    pub(super) fn note_expiry(&mut self, state_type: &StateType, slot: u32) {
+    pub(super) fn journal_expiry(&mut self, state_type: &StateType, slot: u32) {
         let table = self.tables.get(state_type);
         if self.listeners.interest_in(state_type).map
-            && let Some(stored) = table.and_then(|table| table.at_number(slot))
+            && let Some(stored) = table.and_then(|table| table.record_in_slot(slot))
         {
             let writer = (stored.source(), stored.epoch());
-            let live = Some((stored.value(), stored.fate()));
+            let live = Some((stored.value(), stored.lifetime()));
             self.journal
-                .note(state_type, writer, stored.key(), stored.version(), live);
+                .append(state_type, writer, stored.key(), stored.version(), live);
         }
     }
 
@@ -113,8 +114,8 @@ impl Store {
         };
 
         let mut bytes = 0;
-        for (slot, stored) in table.from(first) {
-            if slot - first >= PAGE || bytes >= FULL {
+        for (slot, stored) in table.records_from(first) {
+            if slot - first >= PAGE || bytes >= BATCH_BYTES_MAX {
                 return (page.0, Some(slot));
             }
             if stored.is_deleted() {
@@ -123,8 +124,8 @@ impl Store {
 
             bytes += stored.size();
             let writer = (stored.source(), stored.epoch());
-            let live = Some((stored.value(), stored.fate()));
-            page.note(state_type, writer, stored.key(), stored.version(), live);
+            let live = Some((stored.value(), stored.lifetime()));
+            page.append(state_type, writer, stored.key(), stored.version(), live);
         }
 
         (page.0, None)

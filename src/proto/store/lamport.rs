@@ -4,20 +4,20 @@
 //!
 //! A record whose version lies further ahead is accepted, because applications may choose their
 //! versions, and clusters have stored such records. It does not move the clock, and so affects only
-//! the writes to its own key: see [`above`].
+//! the writes to its own key: see [`version_above`].
 
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering::SeqCst};
 
 /// 2020-01-01 in milliseconds since 1970: versions count from there.
-const BEGIN_MS: u64 = 1_577_836_800_000;
+const ORIGIN_MS: u64 = 1_577_836_800_000;
 /// How far peers can advance the clock beyond the wall clock.
-pub(super) const AHEAD_MS: u64 = 24 * 3_600 * 1_000;
+pub(super) const AHEAD_MAX_MS: u64 = 24 * 3_600 * 1_000;
 /// The bound's growth per millisecond: far above any write rate, so honest nodes never reach it.
-const PER_MS: u64 = 1 << 20;
+const BOUND_GROWTH_PER_MS: u64 = 1 << 20;
 /// Versions per wall-clock millisecond. Stays below 2^53 until 2089, so JSON readers with doubles
 /// are exact.
-pub(crate) const COUNTED_PER_MS: u64 = 1 << 12;
+pub(crate) const VERSIONS_PER_MS: u64 = 1 << 12;
 /// The limit of the step above a record with a wrong timestamp: 50 days, which the clock passes in
 /// 17 minutes.
 const ELAPSED_MAX_MS: u64 = 1 << 32;
@@ -29,28 +29,28 @@ const BOUND_MAX: u64 = u64::MAX - (1 << 48);
 /// later.
 pub(crate) fn bound(wall_ms: u64) -> u64 {
     wall_ms
-        .saturating_sub(BEGIN_MS)
-        .saturating_add(AHEAD_MS)
-        .saturating_mul(PER_MS)
+        .saturating_sub(ORIGIN_MS)
+        .saturating_add(AHEAD_MAX_MS)
+        .saturating_mul(BOUND_GROWTH_PER_MS)
         .min(BOUND_MAX)
 }
 
 /// The lowest version that is given to a write at that time.
-pub(crate) fn least(wall_ms: u64) -> u64 {
+pub(crate) fn min_version(wall_ms: u64) -> u64 {
     wall_ms
-        .saturating_sub(BEGIN_MS)
-        .saturating_mul(COUNTED_PER_MS)
+        .saturating_sub(ORIGIN_MS)
+        .saturating_mul(VERSIONS_PER_MS)
         .min(BOUND_MAX)
 }
 
 /// The wall time at which the clock issues this version, unless it runs ahead.
 pub(super) fn time_of(version: u64) -> u64 {
-    BEGIN_MS + version / COUNTED_PER_MS
+    ORIGIN_MS + version / VERSIONS_PER_MS
 }
 
 /// The greatest version that moves the clock.
-pub(super) fn tolerated(wall_ms: u64) -> u64 {
-    least(wall_ms).saturating_add(AHEAD_MS * COUNTED_PER_MS)
+pub(super) fn max_tolerated_version(wall_ms: u64) -> u64 {
+    min_version(wall_ms).saturating_add(AHEAD_MAX_MS * VERSIONS_PER_MS)
 }
 
 /// The version of a write that replaces a record with this version and timestamp, given the clock's
@@ -59,22 +59,22 @@ pub(super) fn tolerated(wall_ms: u64) -> u64 {
 /// If the record is ahead of the clock, its version advances by the milliseconds since it was
 /// written. Of two concurrent writes the later one thus still wins. A faster rate would overtake
 /// applications that count in microseconds.
-pub(crate) fn above(tick: u64, (version, timestamp_ms): (u64, u64), wall_ms: u64) -> u64 {
+pub(crate) fn version_above(tick: u64, (version, timestamp_ms): (u64, u64), wall_ms: u64) -> u64 {
     if version < tick {
         return tick;
     }
 
-    let elapsed_ms = if timestamp_ms > wall_ms.saturating_add(AHEAD_MS) {
+    let elapsed_ms = if timestamp_ms > wall_ms.saturating_add(AHEAD_MAX_MS) {
         // The timestamp is wrong, and any starting point will do on which all nodes agree.
         wall_ms.wrapping_sub(timestamp_ms) % ELAPSED_MAX_MS
-    } else if timestamp_ms < BEGIN_MS {
+    } else if timestamp_ms < ORIGIN_MS {
         0 // the timestamp is a placeholder
     } else {
         wall_ms.saturating_sub(timestamp_ms)
     };
 
     // Peers refuse a version beyond the bound, by clocks that may be behind.
-    let max_accepted = bound(wall_ms.saturating_sub(AHEAD_MS));
+    let max_accepted = bound(wall_ms.saturating_sub(AHEAD_MAX_MS));
     version
         .saturating_add(elapsed_ms)
         .min(max_accepted)
@@ -83,14 +83,14 @@ pub(crate) fn above(tick: u64, (version, timestamp_ms): (u64, u64), wall_ms: u64
 
 /// Issues versions. Shared by a handle and its successive cores.
 #[derive(Debug, Default)]
-pub(crate) struct Lamport(Arc<Readings>);
+pub(crate) struct Lamport(Arc<ClockState>);
 
 #[derive(Debug, Default)]
-struct Readings {
+struct ClockState {
     last: AtomicU64,
     /// The greatest version beyond the tolerance that this node's application has chosen or been
     /// given.
-    chosen: AtomicU64,
+    max_chosen: AtomicU64,
 }
 
 impl Lamport {
@@ -106,43 +106,43 @@ impl Lamport {
     /// The next version. The clock goes back only with a wall clock that was set back by more than
     /// twice the tolerance.
     pub(crate) fn tick(&self, wall_ms: u64) -> u64 {
-        let min_version = least(wall_ms);
+        let min_version = min_version(wall_ms);
         let advance = |last| Some(next_version(last, min_version));
         let (Ok(previous) | Err(previous)) = self.0.last.fetch_update(SeqCst, SeqCst, advance);
         next_version(previous, min_version)
     }
 
     /// Like `tick`, but also above the versions that the application has chosen.
-    pub(crate) fn tick_for_program(&self, wall_ms: u64) -> u64 {
+    pub(crate) fn tick_for_application(&self, wall_ms: u64) -> u64 {
         let tick = self.tick(wall_ms);
 
         let advance = |chosen: u64| (chosen >= tick).then(|| chosen.saturating_add(1));
-        match self.0.chosen.fetch_update(SeqCst, SeqCst, advance) {
+        match self.0.max_chosen.fetch_update(SeqCst, SeqCst, advance) {
             Ok(previous) => previous.saturating_add(1),
             Err(_) => tick,
         }
     }
 
     /// Advances the clock to a version, unless that is beyond the tolerance.
-    pub(crate) fn witness(&self, version: u64, wall_ms: u64) {
-        if version <= tolerated(wall_ms) {
+    pub(crate) fn observe(&self, version: u64, wall_ms: u64) {
+        if version <= max_tolerated_version(wall_ms) {
             self.0.last.fetch_max(version, SeqCst);
         }
     }
 
     /// Observes a version that this node's application has chosen.
-    pub(super) fn witness_chosen(&self, (version, timestamp_ms): (u64, u64), wall_ms: u64) {
-        if version <= tolerated(wall_ms) {
+    pub(super) fn observe_chosen(&self, (version, timestamp_ms): (u64, u64), wall_ms: u64) {
+        if version <= max_tolerated_version(wall_ms) {
             self.0.last.fetch_max(version, SeqCst);
-        } else if timestamp_ms <= wall_ms.saturating_add(AHEAD_MS) {
-            self.0.chosen.fetch_max(version, SeqCst); // otherwise it came from a wrong clock
+        } else if timestamp_ms <= wall_ms.saturating_add(AHEAD_MAX_MS) {
+            self.0.max_chosen.fetch_max(version, SeqCst); // otherwise it came from a wrong clock
         }
     }
 }
 
 /// The version that follows `last`, given the lowest version for the current wall time.
 fn next_version(last: u64, min_version: u64) -> u64 {
-    let is_far_ahead = last.saturating_sub(min_version) > 2 * AHEAD_MS * COUNTED_PER_MS;
+    let is_far_ahead = last.saturating_sub(min_version) > 2 * AHEAD_MAX_MS * VERSIONS_PER_MS;
     if is_far_ahead {
         min_version
     } else {
@@ -154,9 +154,9 @@ fn next_version(last: u64, min_version: u64) -> u64 {
 #[cfg(any(test, feature = "fuzzing"))]
 impl Clone for Lamport {
     fn clone(&self) -> Self {
-        Self(Arc::new(Readings {
+        Self(Arc::new(ClockState {
             last: self.last().into(),
-            chosen: self.0.chosen.load(SeqCst).into(),
+            max_chosen: self.0.max_chosen.load(SeqCst).into(),
         }))
     }
 }
@@ -167,36 +167,36 @@ mod tests {
 
     #[test]
     fn the_bound_leaves_a_day_and_never_wraps() {
-        assert_eq!(bound(0), AHEAD_MS * PER_MS);
-        assert_eq!(bound(BEGIN_MS), AHEAD_MS * PER_MS);
-        assert!(bound(BEGIN_MS + 1) > bound(BEGIN_MS));
+        assert_eq!(bound(0), AHEAD_MAX_MS * BOUND_GROWTH_PER_MS);
+        assert_eq!(bound(ORIGIN_MS), AHEAD_MAX_MS * BOUND_GROWTH_PER_MS);
+        assert!(bound(ORIGIN_MS + 1) > bound(ORIGIN_MS));
         assert_eq!(bound(u64::MAX), BOUND_MAX);
     }
 
     const NOW_MS: u64 = 1_800_000_000_000;
-    const TEN_YEARS_MS: u64 = 3_650 * AHEAD_MS;
+    const TEN_YEARS_MS: u64 = 3_650 * AHEAD_MAX_MS;
 
     #[test]
     fn a_write_supersedes_every_accepted_version_under_any_wall_clock() {
         for wall_ms in [1 << 45, 1 << 62, u64::MAX] {
             let clock = Lamport::default();
             let version = bound(wall_ms);
-            clock.witness(version, wall_ms);
+            clock.observe(version, wall_ms);
 
-            assert!(version < above(clock.tick(wall_ms), (version, wall_ms), wall_ms));
+            assert!(version < version_above(clock.tick(wall_ms), (version, wall_ms), wall_ms));
         }
     }
 
     #[test]
     fn peers_advance_the_clock_by_a_day_at_most() {
         let clock = Lamport::default();
-        let tomorrow = least(NOW_MS + AHEAD_MS);
+        let tomorrow = min_version(NOW_MS + AHEAD_MAX_MS);
 
-        clock.witness(tomorrow + 1, NOW_MS);
-        assert_eq!(clock.tick(NOW_MS), least(NOW_MS));
+        clock.observe(tomorrow + 1, NOW_MS);
+        assert_eq!(clock.tick(NOW_MS), min_version(NOW_MS));
 
-        clock.witness(tomorrow, NOW_MS);
-        clock.witness(7, NOW_MS);
+        clock.observe(tomorrow, NOW_MS);
+        clock.observe(7, NOW_MS);
         assert_eq!(clock.tick(NOW_MS), tomorrow + 1);
     }
 
@@ -204,13 +204,18 @@ mod tests {
     fn the_clock_returns_with_a_wall_clock_that_was_years_ahead() {
         let clock = Lamport::default();
         clock.tick(NOW_MS + TEN_YEARS_MS);
-        assert_eq!(clock.tick(NOW_MS), least(NOW_MS));
+        assert_eq!(clock.tick(NOW_MS), min_version(NOW_MS));
     }
 
     #[test]
     fn above_a_version_from_the_future_the_later_write_wins_however_many_came_before() {
-        let future = least(NOW_MS + TEN_YEARS_MS);
-        let write = |stored, wall_ms| (above(least(wall_ms), stored, wall_ms), wall_ms);
+        let future = min_version(NOW_MS + TEN_YEARS_MS);
+        let write = |stored, wall_ms| {
+            (
+                version_above(min_version(wall_ms), stored, wall_ms),
+                wall_ms,
+            )
+        };
 
         for stored in [
             (future, NOW_MS + TEN_YEARS_MS),
@@ -227,22 +232,25 @@ mod tests {
 
     #[test]
     fn a_version_at_the_bound_advances_by_one() {
-        let stored = (bound(NOW_MS), NOW_MS - AHEAD_MS);
-        assert_eq!(above(least(NOW_MS), stored, NOW_MS), stored.0 + 1);
+        let stored = (bound(NOW_MS), NOW_MS - AHEAD_MAX_MS);
+        assert_eq!(
+            version_above(min_version(NOW_MS), stored, NOW_MS),
+            stored.0 + 1
+        );
     }
 
     #[test]
-    fn a_program_that_counts_in_microseconds_is_followed_and_not_overtaken() {
+    fn an_application_that_counts_in_microseconds_is_followed_and_not_overtaken() {
         let clock = Lamport::default();
         let micros = NOW_MS * 1_000;
-        clock.witness_chosen((micros, NOW_MS), NOW_MS);
+        clock.observe_chosen((micros, NOW_MS), NOW_MS);
 
-        assert_eq!(clock.tick_for_program(NOW_MS), micros + 1);
-        assert_eq!(clock.tick_for_program(NOW_MS), micros + 2);
+        assert_eq!(clock.tick_for_application(NOW_MS), micros + 1);
+        assert_eq!(clock.tick_for_application(NOW_MS), micros + 2);
 
         let later_ms = NOW_MS + 60_000;
         for timestamp_ms in [0, NOW_MS] {
-            let removal = above(clock.tick(later_ms), (micros, timestamp_ms), later_ms);
+            let removal = version_above(clock.tick(later_ms), (micros, timestamp_ms), later_ms);
             assert!(micros < removal && removal < later_ms * 1_000);
         }
     }
@@ -250,17 +258,17 @@ mod tests {
     #[test]
     fn the_clock_is_never_behind_the_wall_clock_nor_goes_back_with_it() {
         let clock = Lamport::default();
-        assert_eq!(clock.tick(BEGIN_MS + 1_000), 1_000 << 12);
-        assert_eq!(clock.tick(BEGIN_MS + 1_000), (1_000 << 12) + 1);
-        assert_eq!(clock.tick(BEGIN_MS + 900), (1_000 << 12) + 2);
-        assert_eq!(clock.tick(BEGIN_MS + 1_001), 1_001 << 12);
+        assert_eq!(clock.tick(ORIGIN_MS + 1_000), 1_000 << 12);
+        assert_eq!(clock.tick(ORIGIN_MS + 1_000), (1_000 << 12) + 1);
+        assert_eq!(clock.tick(ORIGIN_MS + 900), (1_000 << 12) + 2);
+        assert_eq!(clock.tick(ORIGIN_MS + 1_001), 1_001 << 12);
 
-        let year_2088 = BEGIN_MS + 68 * 365 * 24 * 3_600 * 1_000;
-        assert!(least(year_2088) < 1 << 53 && least(year_2088) < bound(year_2088));
+        let year_2088 = ORIGIN_MS + 68 * 365 * 24 * 3_600 * 1_000;
+        assert!(min_version(year_2088) < 1 << 53 && min_version(year_2088) < bound(year_2088));
     }
 
     #[test]
-    fn a_shared_clock_is_one_and_a_copy_is_another() {
+    fn a_shared_clock_has_one_counter_and_a_clone_has_its_own() {
         let clock = Lamport::default();
         let shared = clock.share();
         let copy = clock.clone();

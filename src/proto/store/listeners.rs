@@ -7,7 +7,7 @@ use crate::StateType;
 
 /// The effects of a type that have listeners.
 #[derive(Clone, Copy, Debug)]
-pub(crate) struct Heard {
+pub(crate) struct ListenerInterest {
     pub(crate) changes: bool,
     /// Peers' records, for a provider.
     pub(crate) records: bool,
@@ -15,22 +15,24 @@ pub(crate) struct Heard {
     pub(crate) map: bool,
 }
 
-type Ask = dyn Fn(&StateType) -> Heard + Send + Sync;
+type InterestCallback = dyn Fn(&StateType) -> ListenerInterest + Send + Sync;
 
 /// The host's callback. By default all effects are wanted, and no journal is kept.
 #[derive(Clone, Default)]
-pub(crate) struct RecordListeners(Option<Arc<Ask>>);
+pub(crate) struct RecordListeners(Option<Arc<InterestCallback>>);
 
 impl RecordListeners {
-    pub(crate) fn new(callback: impl Fn(&StateType) -> Heard + Send + Sync + 'static) -> Self {
+    pub(crate) fn new(
+        callback: impl Fn(&StateType) -> ListenerInterest + Send + Sync + 'static,
+    ) -> Self {
         Self(Some(Arc::new(callback)))
     }
 
     /// Call once per batch: the callback takes locks.
-    pub(crate) fn interest_in(&self, state_type: &StateType) -> Heard {
+    pub(crate) fn interest_in(&self, state_type: &StateType) -> ListenerInterest {
         match &self.0 {
             Some(callback) => callback(state_type),
-            None => Heard {
+            None => ListenerInterest {
                 changes: true,
                 records: true,
                 map: false,

@@ -3,11 +3,11 @@
 use bytes::{Bytes, BytesMut};
 use bytestring::ByteString;
 
-use super::outbox::{Dirty, SendLane};
-use super::slots::{Fate, RecordHead};
+use super::outbox::{QueuedWrite, SendLane};
+use super::slots::{Lifetime, RecordHead};
 use super::table::{Incoming, OwnedRecord, RecordRef};
 use super::{
-    Effect, PROOF_ROOM, RECORD_OVERHEAD, RecordTable, Store, Taken, lamport, ranges::Ranges,
+    Effect, PROOF_SIZE, RECORD_OVERHEAD, RecordTable, Store, StoreOutcome, lamport, ranges::Ranges,
 };
 use crate::proto::Now;
 use crate::proto::time::{millis, wall_ms};
@@ -15,10 +15,10 @@ use crate::wire::{ReadRecord, RecordBatch, WireRecord};
 use crate::{NodeId, Options, StateType, SyncableState};
 
 /// The buffer size for encoding many records.
-pub(super) const ROOM: usize = 16 * 1024;
+pub(super) const ENCODE_BUFFER_SIZE: usize = 16 * 1024;
 /// An application writes a record within this time of taking its version. A record with an older
 /// version is being repeated or restored.
-const JUST_ISSUED_MS: u64 = 60_000;
+const RECENT_VERSION_AGE_MAX_MS: u64 = 60_000;
 
 impl Store {
     /// Writes a record with the next version.
@@ -31,29 +31,30 @@ impl Store {
         now: Now,
         effects: &mut Vec<Effect>,
     ) -> SyncableState {
-        let version = self.version_for(state_type, key, now);
+        let version = self.next_version_for_key(state_type, key, now);
         self.put_at((state_type, key), (version, value), options, now, effects)
     }
 
     /// The version of the next write to a key.
-    fn version_for(&self, state_type: &StateType, key: &str, now: Now) -> u64 {
+    fn next_version_for_key(&self, state_type: &StateType, key: &str, now: Now) -> u64 {
         let tick = self.clock.tick(now.wall_ms);
-        if self.highest < tick {
+        if self.max_version < tick {
             return tick;
         }
 
-        let Some(stored) = self.stored(state_type, key, &self.config.me) else {
+        let Some(stored) = self.stored(state_type, key, &self.config.local_id) else {
             return tick;
         };
-        lamport::above(tick, (stored.version(), stored.timestamp_ms()), now.wall_ms)
+        lamport::version_above(tick, (stored.version(), stored.timestamp_ms()), now.wall_ms)
     }
 
     /// The version of an application's record. A version that the clock has just issued must win,
     /// even if the clock ignores the version of the stored record.
-    fn version_of(&self, state: &SyncableState, now: Now) -> u64 {
-        let min_recent = lamport::least(now.wall_ms.saturating_sub(JUST_ISSUED_MS));
+    fn version_for_chosen(&self, state: &SyncableState, now: Now) -> u64 {
+        let min_recent =
+            lamport::min_version(now.wall_ms.saturating_sub(RECENT_VERSION_AGE_MAX_MS));
         let recent = min_recent..=self.clock.last();
-        if self.highest <= *recent.end() || !recent.contains(&state.version) {
+        if self.max_version <= *recent.end() || !recent.contains(&state.version) {
             return state.version;
         }
 
@@ -61,14 +62,14 @@ impl Store {
             return state.version;
         };
 
-        let is_repeated = stored.source_node == self.config.me
+        let is_repeated = stored.source_node == self.config.local_id
             && stored.deleted == state.deleted
             && stored.value == state.value;
-        if is_repeated || stored.version <= lamport::tolerated(now.wall_ms) {
+        if is_repeated || stored.version <= lamport::max_tolerated_version(now.wall_ms) {
             return state.version;
         }
 
-        self.version_for(&state.state_type, &state.key, now)
+        self.next_version_for_key(&state.state_type, &state.key, now)
     }
 
     /// Writes a record with a version that is above the stored one.
@@ -81,16 +82,16 @@ impl Store {
         effects: &mut Vec<Effect>,
     ) -> SyncableState {
         let lifetime = match options.ttl {
-            Some(ttl) => Fate::Ends(now.time + ttl),
-            None => Fate::Stays,
+            Some(ttl) => Lifetime::Expires(now.time + ttl),
+            None => Lifetime::Permanent,
         };
-        let record = self.own(version, now.wall_ms, lifetime, value);
+        let record = self.new_local_record(version, now.wall_ms, lifetime, value);
         let state = record.to_state(state_type, key);
         self.write(state_type, key, record, options.urgent, effects);
 
         // Such a record expires before it is sent, so the outbox needs its own copy of the value.
         if options.ttl.is_some_and(|ttl| ttl.is_zero())
-            && let Some(slot) = self.place_of(state_type, key, &self.config.me)
+            && let Some(slot) = self.slot_of(state_type, key, &self.config.local_id)
         {
             let value = state.value.clone().into_bytes();
             self.outbox.keep_value(state_type, slot, value);
@@ -101,7 +102,7 @@ impl Store {
 
     /// The record or the tombstone under a key.
     pub(crate) fn last_write(&self, state_type: &StateType, key: &str) -> Option<SyncableState> {
-        let stored = self.stored(state_type, key, &self.config.me)?;
+        let stored = self.stored(state_type, key, &self.config.local_id)?;
         Some(stored.to_state(state_type))
     }
 
@@ -109,7 +110,10 @@ impl Store {
     pub(crate) fn prefetch(&self, states: &[SyncableState]) {
         let Some(first) = states.first() else { return };
         if let Some(table) = self.tables.get(&first.state_type) {
-            table.prefetch(states.iter().map(|state| &*state.key), &self.config.me);
+            table.prefetch(
+                states.iter().map(|state| &*state.key),
+                &self.config.local_id,
+            );
         }
     }
 
@@ -122,23 +126,24 @@ impl Store {
     ) -> bool {
         let timestamp_ms = wall_ms(state.timestamp);
         let chosen = (state.version, timestamp_ms);
-        state.version = self.version_of(&state, now);
+        state.version = self.version_for_chosen(&state, now);
 
         let (lifetime, value) = if state.deleted {
-            let lifetime = self.tombstone(&state.state_type, &state.key, &self.config.me, now);
+            let lifetime =
+                self.tombstone_lifetime(&state.state_type, &state.key, &self.config.local_id, now);
             (lifetime, Bytes::new())
         } else {
-            (Fate::Stays, state.value.into_bytes())
+            (Lifetime::Permanent, state.value.into_bytes())
         };
-        let record = self.own(state.version, timestamp_ms, lifetime, value);
+        let record = self.new_local_record(state.version, timestamp_ms, lifetime, value);
 
-        if let Some(stored) = self.stored(&state.state_type, &state.key, &self.config.me)
-            && loses(&state.state_type, &record.under(&state.key), stored)
+        if let Some(stored) = self.stored(&state.state_type, &state.key, &self.config.local_id)
+            && loses(&state.state_type, &record.with_key(&state.key), stored)
         {
             return false;
         }
 
-        self.clock.witness_chosen(chosen, now.wall_ms);
+        self.clock.observe_chosen(chosen, now.wall_ms);
         self.write(&state.state_type, &state.key, record, false, effects);
         true
     }
@@ -151,11 +156,11 @@ impl Store {
         now: Now,
         effects: &mut Vec<Effect>,
     ) -> Option<SyncableState> {
-        let (.., old) = self.held(state_type, key)?;
+        let (.., old) = self.live_record(state_type, key)?;
 
-        let lifetime = self.tombstone(state_type, key, &self.config.me, now);
-        let version = self.version_for(state_type, key, now);
-        let record = self.own(version, now.wall_ms, lifetime, Bytes::new());
+        let lifetime = self.tombstone_lifetime(state_type, key, &self.config.local_id, now);
+        let version = self.next_version_for_key(state_type, key, now);
+        let record = self.new_local_record(version, now.wall_ms, lifetime, Bytes::new());
         self.write(state_type, key, record, false, effects);
 
         Some(old)
@@ -169,11 +174,11 @@ impl Store {
         now: Now,
         effects: &mut Vec<Effect>,
     ) {
-        let lifetime = self.tombstone(state_type, key, &self.config.me, now);
-        let next_version = self.version_for(state_type, key, now);
+        let lifetime = self.tombstone_lifetime(state_type, key, &self.config.local_id, now);
+        let next_version = self.next_version_for_key(state_type, key, now);
         let version = next_version.max(self.version_beyond_prolonging(state_type, key));
 
-        let record = self.own(version, now.wall_ms, lifetime, Bytes::new());
+        let record = self.new_local_record(version, now.wall_ms, lifetime, Bytes::new());
         self.write(state_type, key, record, false, effects);
     }
 
@@ -192,7 +197,7 @@ impl Store {
         }
 
         let key = earlier.key.as_ref();
-        let Some(stored) = self.stored(state_type, key, &self.config.me) else {
+        let Some(stored) = self.stored(state_type, key, &self.config.local_id) else {
             return false;
         };
 
@@ -204,7 +209,7 @@ impl Store {
 
         let mut record = stored.to_record();
         let tick = self.clock.tick(now.wall_ms);
-        record.head.version = lamport::above(tick, earlier_write, now.wall_ms);
+        record.head.version = lamport::version_above(tick, earlier_write, now.wall_ms);
         record.proof = Bytes::new();
         self.write(state_type, key, record, false, effects);
 
@@ -212,42 +217,42 @@ impl Store {
     }
 
     fn is_from_this_run(&self, stored: RecordRef<'_>) -> bool {
-        if !self.is_own_record(stored) || stored.timestamp_ms() < self.config.begun_ms {
+        if !self.is_own_record(stored) || stored.timestamp_ms() < self.config.started_ms {
             return false;
         }
 
         // A version supplied by the caller may belong to an old, persisted record.
-        stored.version() >= lamport::least(stored.timestamp_ms())
+        stored.version() >= lamport::min_version(stored.timestamp_ms())
     }
 
     /// Whether this node wrote the record in its current epoch.
     pub(super) fn is_own_record(&self, stored: RecordRef<'_>) -> bool {
-        (stored.source(), stored.epoch()) == (&self.config.me, self.config.epoch)
+        (stored.source(), stored.epoch()) == (&self.config.local_id, self.config.epoch)
     }
 
     /// The record of a queued write; `None` if it has been replaced or removed.
-    pub(super) fn queued_record(&self, queued: &Dirty) -> Option<RecordRef<'_>> {
-        let stored = self.stored_in_slot(&queued.state_type, queued.place)?;
-        let queued_dot = (&self.config.me, self.config.epoch, queued.seq);
+    pub(super) fn queued_record(&self, queued: &QueuedWrite) -> Option<RecordRef<'_>> {
+        let stored = self.stored_in_slot(&queued.state_type, queued.slot)?;
+        let queued_dot = (&self.config.local_id, self.config.epoch, queued.seq);
         (stored.dot() == queued_dot).then_some(stored)
     }
 
     /// A local record without a dot yet.
-    pub(super) fn own(
+    pub(super) fn new_local_record(
         &self,
         version: u64,
         timestamp_ms: u64,
-        lifetime: Fate,
+        lifetime: Lifetime,
         value: Bytes,
     ) -> OwnedRecord {
         let head = RecordHead {
             seq: 0,
             version,
             timestamp_ms,
-            fate: lifetime,
+            lifetime,
         };
         OwnedRecord {
-            source: self.config.me.clone(),
+            source: self.config.local_id.clone(),
             epoch: 0,
             head,
             value,
@@ -264,34 +269,30 @@ impl Store {
         urgent: bool,
         effects: &mut Vec<Effect>,
     ) {
-        let hash = self.table(state_type).key_hash(key, &record.source);
+        let hash = self.ensure_table(state_type).key_hash(key, &record.source);
         let seq = self.next_seq(state_type);
         record.epoch = self.config.epoch;
         record.head.seq = seq;
 
-        let table = self.table(state_type);
-        table.learn(&record.source, record.epoch, |inserter| {
+        let table = self.ensure_table(state_type);
+        table.insert_dots(&record.source, record.epoch, |inserter| {
             inserter.add(seq, seq, usize::MAX)
         });
 
-        let size = key.len() + record.value.len() + RECORD_OVERHEAD + self.proof_room(state_type);
+        let size = key.len() + record.value.len() + RECORD_OVERHEAD + self.proof_size(state_type);
         let interest = self.listeners.interest_in(state_type);
-        let outcome = self.place(state_type, hash, &record.under(key), interest, effects);
-        if let Some(Taken {
-            place: slot,
-            is_new,
-            ..
-        }) = outcome
-        {
+        let outcome =
+            self.insert_record(state_type, hash, &record.with_key(key), interest, effects);
+        if let Some(StoreOutcome { slot, is_new, .. }) = outcome {
             self.outbox
                 .push(state_type, (slot, is_new), seq, size, urgent);
         }
     }
 
     /// The approximate size that signing will add to a record.
-    pub(super) fn proof_room(&self, state_type: &StateType) -> usize {
+    pub(super) fn proof_size(&self, state_type: &StateType) -> usize {
         if self.config.signed.covers(state_type.as_str()) {
-            PROOF_ROOM
+            PROOF_SIZE
         } else {
             0
         }
@@ -316,7 +317,7 @@ impl Store {
     pub(crate) fn last_own_epoch(&self, limit: u64) -> u64 {
         self.tables
             .values()
-            .flat_map(|table| table.known_from(&self.config.me, 0))
+            .flat_map(|table| table.known_from(&self.config.local_id, 0))
             .map(|(epoch, _)| epoch)
             .filter(|epoch| *epoch < limit)
             .max()
@@ -343,9 +344,9 @@ impl Store {
 
         for (key, OwnedRecord { head, value, .. }) in records {
             let version = head.version.saturating_add(1);
-            self.clock.witness(version, now.wall_ms);
+            self.clock.observe(version, now.wall_ms);
 
-            let record = self.own(version, head.timestamp_ms, head.fate, value);
+            let record = self.new_local_record(version, head.timestamp_ms, head.lifetime, value);
             self.write(state_type, &key, record, false, effects);
         }
 
@@ -354,15 +355,15 @@ impl Store {
 
     /// Switches to another epoch, and rewrites the current epoch's records under unused dots.
     pub(crate) fn new_epoch(&mut self, epoch: u64, now: Now) {
-        let local_id = self.config.me.clone();
+        let local_id = self.config.local_id.clone();
         let old_epoch = std::mem::replace(&mut self.config.epoch, epoch);
-        self.config.begun_ms = self.config.begun_ms.min(now.wall_ms);
+        self.config.started_ms = self.config.started_ms.min(now.wall_ms);
         self.seqs.clear();
         self.outbox.clear();
 
         let types: Vec<_> = self.tables.keys().cloned().collect();
         for state_type in types {
-            let table = self.table(&state_type);
+            let table = self.ensure_table(&state_type);
             let own_records = copy_records(table, &local_id, old_epoch);
 
             // A later epoch would win over the rewritten records, and peers refuse its dots.
@@ -371,9 +372,9 @@ impl Store {
             }
 
             for (key, mut record) in own_records {
-                if let Fate::Ended(collect_at) = &mut record.head.fate {
+                if let Lifetime::Tombstone(collect_at) = &mut record.head.lifetime {
                     // Keep the tombstone long enough to spread under its new dot.
-                    let earliest = now.time + self.kept_after_its_end(&state_type);
+                    let earliest = now.time + self.min_tombstone_ttl(&state_type);
                     *collect_at = (*collect_at).max(earliest);
                 }
 
@@ -386,17 +387,17 @@ impl Store {
         }
     }
 
-    pub(crate) fn has_unspread(&self) -> bool {
+    pub(crate) fn has_unsent(&self) -> bool {
         !self.outbox.is_empty()
     }
 
     /// The approximate number of bytes that wait to be sent.
-    pub(crate) fn unspread_bytes(&self) -> usize {
+    pub(crate) fn unsent_bytes(&self) -> usize {
         self.outbox.bytes()
     }
 
     /// The outbox numbers of the latest write and of the oldest unsent one.
-    pub(crate) fn written_and_waiting(&self) -> (u64, u64) {
+    pub(crate) fn latest_and_oldest_unsent(&self) -> (u64, u64) {
         (self.outbox.last(), self.outbox.oldest())
     }
 
@@ -410,25 +411,25 @@ impl Store {
     }
 
     /// Removes at least one unsent record of one type and lane. Also returns whether any is urgent.
-    pub(crate) fn take_unspread(
+    pub(crate) fn take_unsent(
         &mut self,
         bytes_max: usize,
         now: Now,
     ) -> Option<(RecordBatch, bool)> {
-        self.take_unspread_up_to(self.config.max_batch_size, bytes_max, now)
+        self.take_unsent_up_to(self.config.max_batch_size, bytes_max, now)
     }
 
-    /// Like `take_unspread`, with any number of records: each further batch would repeat the header
+    /// Like `take_unsent`, with any number of records: each further batch would repeat the header
     /// and the first key.
     pub(crate) fn take_backlog(
         &mut self,
         bytes_max: usize,
         now: Now,
     ) -> Option<(RecordBatch, bool)> {
-        self.take_unspread_up_to(usize::MAX, bytes_max, now)
+        self.take_unsent_up_to(usize::MAX, bytes_max, now)
     }
 
-    fn take_unspread_up_to(
+    fn take_unsent_up_to(
         &mut self,
         records_max: usize,
         bytes_max: usize,
@@ -468,7 +469,7 @@ impl Store {
                 record.proof = Bytes::new();
             }
             records.push(record);
-            superseded.union(&queued.carried);
+            superseded.union(&queued.superseded);
 
             if bytes >= bytes_max || records.len() >= records_max {
                 break;
@@ -476,7 +477,12 @@ impl Store {
         }
 
         let (state_type, _) = batch_key?;
-        let mut batch = RecordBatch::new(&state_type, &self.config.me, self.config.epoch, records);
+        let mut batch = RecordBatch::new(
+            &state_type,
+            &self.config.local_id,
+            self.config.epoch,
+            records,
+        );
         batch.carried = superseded.to_wire();
         Some((self.for_any_version(batch), urgent))
     }
@@ -484,7 +490,7 @@ impl Store {
     /// Makes a batch valid for receivers of every wire version.
     pub(super) fn for_any_version(&self, mut batch: RecordBatch) -> RecordBatch {
         if self.config.signed.covers(&batch.state_type.name) {
-            undate_tombstones(&mut batch);
+            strip_tombstone_ttls(&mut batch);
         }
         batch
     }
@@ -493,7 +499,7 @@ impl Store {
 /// Copies of the records and tombstones of a source epoch, with their keys.
 fn copy_records(table: &RecordTable, source: &NodeId, epoch: u64) -> Vec<(String, OwnedRecord)> {
     table
-        .at(source, epoch, 0, u64::MAX)
+        .records_in_range(source, epoch, 0, u64::MAX)
         .map(|stored| (stored.key().to_owned(), stored.to_record()))
         .collect()
 }
@@ -514,7 +520,7 @@ fn loses(state_type: &StateType, record: &Incoming<'_>, stored: RecordRef<'_>) -
 
     // Once expired, a record is a tombstone that wins at an equal version. It must win before
     // expiry too, or the result would depend on the time of arrival.
-    let is_expiring_copy = matches!(stored.fate(), Fate::Ends(_))
+    let is_expiring_copy = matches!(stored.lifetime(), Lifetime::Expires(_))
         && (stored.source(), stored.version()) == (record.source, record.head.version);
 
     // An equal version and value is no change, whatever the dot.
@@ -523,7 +529,7 @@ fn loses(state_type: &StateType, record: &Incoming<'_>, stored: RecordRef<'_>) -
 
 /// Removes the remaining time from tombstones. Wire version 1 ignores it, but in a signed type
 /// treats it as a forgery.
-pub(crate) fn undate_tombstones(batch: &mut RecordBatch) {
+pub(crate) fn strip_tombstone_ttls(batch: &mut RecordBatch) {
     for record in &mut batch.records {
         if record.deleted {
             record.ttl_ms = None;
@@ -533,10 +539,12 @@ pub(crate) fn undate_tombstones(batch: &mut RecordBatch) {
 
 /// A record's wire form, borrowed.
 #[inline]
-pub(super) fn in_place(stored: RecordRef<'_>, now: Now) -> ReadRecord<'_> {
-    let ttl_ms = match stored.fate() {
-        Fate::Ends(deadline) | Fate::Ended(deadline) => Some(millis(deadline.since(now.time))),
-        Fate::Stays => None,
+pub(super) fn to_wire_borrowed(stored: RecordRef<'_>, now: Now) -> ReadRecord<'_> {
+    let ttl_ms = match stored.lifetime() {
+        Lifetime::Expires(deadline) | Lifetime::Tombstone(deadline) => {
+            Some(millis(deadline.since(now.time)))
+        }
+        Lifetime::Permanent => None,
     };
 
     WireRecord {
@@ -554,12 +562,12 @@ pub(super) fn in_place(stored: RecordRef<'_>, now: Now) -> ReadRecord<'_> {
 /// A record's wire form, copied into `buffer` so that many records share one allocation.
 pub(super) fn to_wire(stored: RecordRef<'_>, buffer: &mut BytesMut, now: Now) -> WireRecord {
     // A long value is shared instead of copied.
-    let is_long = stored.value().len() > ROOM / 8;
+    let is_long = stored.value().len() > ENCODE_BUFFER_SIZE / 8;
     let shared_value = is_long.then(|| stored.value_bytes());
     let shared_len = shared_value.as_ref().map_or(0, Bytes::len);
     buffer.reserve(stored.size() - shared_len);
 
-    let record = in_place(stored, now);
+    let record = to_wire_borrowed(stored, now);
     let key = copy_into(buffer, record.key.as_bytes());
     let key = ByteString::try_from(key).expect("keys are UTF-8");
     let value = match shared_value {

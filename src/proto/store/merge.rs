@@ -4,8 +4,9 @@ use std::time::Duration;
 
 use super::ranges::Ranges;
 use super::{
-    BatchOutcome, CLOCKS_APART_MAX, Delivery, ENTRIES_MAX, EPOCH_AHEAD_MS, EPOCHS_MAX, Effect,
-    Fate, Heard, Incoming, PREFETCHED, RANGES_MAX, RecordHead, SEQ_MAX, Store, Vector, lamport,
+    BatchOutcome, CLOCK_SKEW_MAX, Delivery, ENTRIES_MAX, EPOCH_AHEAD_MAX_MS, EPOCHS_MAX, Effect,
+    Incoming, Lifetime, ListenerInterest, PREFETCH_KEYS, RANGES_MAX, RecordHead, SEQ_MAX, Store,
+    Vector, lamport,
 };
 use crate::proto::Now;
 use crate::wire::{RecordBatch, WireRecord, limits};
@@ -18,7 +19,7 @@ pub(super) struct BatchMerge<'a> {
     source: &'a NodeId,
     epoch: u64,
     is_signed: bool,
-    interest: Heard,
+    interest: ListenerInterest,
     /// The maximum number of records of a delivery. Each fits in one call of the provider, so none
     /// needs to be split.
     delivery_len: usize,
@@ -39,7 +40,7 @@ impl BatchMerge<'_> {
     }
 
     /// Delivers the remaining records.
-    pub(super) fn end(self, effects: &mut Vec<Effect>) {
+    pub(super) fn finish(self, effects: &mut Vec<Effect>) {
         effects.extend(self.delivery.map(Effect::Apply));
     }
 }
@@ -59,16 +60,16 @@ impl Store {
             return outcome;
         }
 
-        if !self.has_room(&state_type, &batch.source, batch.epoch, now) {
+        if !self.is_within_limits(&state_type, &batch.source, batch.epoch, now) {
             outcome.refused = batch.records.iter().map(|record| record.seq).collect();
             return outcome;
         }
 
         // Only this node assigns its dots, and a record of a later epoch would hide all its current
         // writes.
-        let is_own = self.is_own_now(&batch.source, batch.epoch);
+        let is_own = self.is_own_current_epoch(&batch.source, batch.epoch);
         if is_own {
-            self.recall(&state_type);
+            self.restore_own_dots(&state_type);
         }
 
         let known = self.ranges(&state_type, &batch.source, batch.epoch);
@@ -87,12 +88,12 @@ impl Store {
             }
         }
 
-        self.learn(&state_type, batch, &mut new_records, &mut outcome);
+        self.insert_batch_dots(&state_type, batch, &mut new_records, &mut outcome);
         outcome.new_dots = !new_records.is_empty();
 
         if batch.epoch > now.wall_ms {
             // The writer has started with a clock that was ahead.
-            self.calendar.witness(batch.epoch, now);
+            self.cluster_clock.observe(batch.epoch, now);
         }
 
         // Once per batch: the clock is atomic, so each update waits for all earlier writes to
@@ -102,16 +103,16 @@ impl Store {
             .map(|record| record.version)
             .max()
             .unwrap_or(0);
-        self.clock.witness(max_version, now.wall_ms);
-        if max_version > lamport::least(now.wall_ms) {
+        self.clock.observe(max_version, now.wall_ms);
+        if max_version > lamport::min_version(now.wall_ms) {
             outcome.written_ms = new_records.iter().map(|record| record.timestamp_ms).max();
         }
 
         let mut merge = self.begin_merge(&state_type, batch);
-        let is_earlier_run = batch.source == self.config.me;
-        for records in new_records.chunks(PREFETCHED) {
+        let is_earlier_run = batch.source == self.config.local_id;
+        for records in new_records.chunks(PREFETCH_KEYS) {
             let keys = records.iter().map(|record| record.key.as_ref());
-            let hashes = self.table(&state_type).prefetch(keys, &batch.source);
+            let hashes = self.ensure_table(&state_type).prefetch(keys, &batch.source);
 
             for (record, hash) in records.iter().zip(hashes) {
                 if is_earlier_run {
@@ -132,7 +133,7 @@ impl Store {
                 }
             }
         }
-        merge.end(effects);
+        merge.finish(effects);
 
         // The dots that the batch's records superseded before they were sent.
         let is_complete = outcome.refused.is_empty();
@@ -140,7 +141,8 @@ impl Store {
             && is_complete
             && let Some(superseded) = Ranges::from_wire(&batch.carried)
         {
-            let has_new_dots = self.learn_all(&state_type, &batch.source, batch.epoch, &superseded);
+            let has_new_dots =
+                self.insert_dots(&state_type, &batch.source, batch.epoch, &superseded);
             outcome.new_dots |= has_new_dots;
         }
 
@@ -148,14 +150,15 @@ impl Store {
     }
 
     /// Merges records although their dots are known. Returns how many won.
-    pub(crate) fn heal<K: AsRef<str>, B: AsRef<[u8]>>(
+    pub(crate) fn merge_known_dots<K: AsRef<str>, B: AsRef<[u8]>>(
         &mut self,
         batch: &RecordBatch<WireRecord<K, B>>,
         now: Now,
         effects: &mut Vec<Effect>,
     ) -> u64 {
         let state_type = StateType::from(&batch.state_type);
-        let is_own = state_type.is_per_node() && self.is_own_now(&batch.source, batch.epoch);
+        let is_own =
+            state_type.is_per_node() && self.is_own_current_epoch(&batch.source, batch.epoch);
         if self.config.disabled.contains(&state_type) || is_own {
             return 0;
         }
@@ -163,13 +166,13 @@ impl Store {
         let mut merge = self.begin_merge(&state_type, batch);
         let mut accepted_count = 0;
         for record in &batch.records {
-            let is_known = self.holds(&state_type, &batch.source, batch.epoch, record.seq);
+            let is_known = self.knows_dot(&state_type, &batch.source, batch.epoch, record.seq);
             if !is_known || !is_valid(record, now) {
                 continue;
             }
 
-            self.clock.witness(record.version, now.wall_ms);
-            let table = self.table(&state_type);
+            self.clock.observe(record.version, now.wall_ms);
+            let table = self.ensure_table(&state_type);
             let hash = table.key_hash(record.key.as_ref(), &batch.source);
             let was_accepted = self.accept(&mut merge, record, hash, now, effects);
             if was_accepted {
@@ -177,13 +180,13 @@ impl Store {
             }
         }
 
-        merge.end(effects);
+        merge.finish(effects);
         accepted_count
     }
 
     /// Whether the source is this node, in its current or a later epoch.
-    pub(super) fn is_own_now(&self, source: &NodeId, epoch: u64) -> bool {
-        *source == self.config.me && epoch >= self.config.epoch
+    pub(super) fn is_own_current_epoch(&self, source: &NodeId, epoch: u64) -> bool {
+        *source == self.config.local_id && epoch >= self.config.epoch
     }
 
     pub(super) fn begin_merge<'a, R>(
@@ -235,11 +238,11 @@ impl Store {
         let lifetime = match record.ttl_ms {
             Some(ttl_ms) if record.deleted => {
                 let ttl = Duration::from_millis(ttl_ms).min(self.config.tombstone_ttl);
-                Fate::Ended(now.time + ttl)
+                Lifetime::Tombstone(now.time + ttl)
             }
-            None if record.deleted => self.tombstone(state_type, key, source, now),
-            None => Fate::Stays,
-            Some(ttl_ms) => Fate::Ends(now.time + Duration::from_millis(ttl_ms)),
+            None if record.deleted => self.tombstone_lifetime(state_type, key, source, now),
+            None => Lifetime::Permanent,
+            Some(ttl_ms) => Lifetime::Expires(now.time + Duration::from_millis(ttl_ms)),
         };
 
         let mut incoming = Incoming {
@@ -250,7 +253,7 @@ impl Store {
                 seq: record.seq,
                 version: record.version,
                 timestamp_ms: record.timestamp_ms,
-                fate: lifetime,
+                lifetime,
             },
             value: if record.deleted {
                 &[]
@@ -265,28 +268,35 @@ impl Store {
         };
 
         // An expired record does not come back because its writer republished it under a new dot.
-        if let Fate::Ends(expires_at) = lifetime
-            && expires_at.since(now.time) <= CLOCKS_APART_MAX
+        if let Lifetime::Expires(expires_at) = lifetime
+            && expires_at.since(now.time) <= CLOCK_SKEW_MAX
             && let Some(stored) = self.stored(state_type, key, source)
             && stored.is_deleted()
             && stored.is_same_write(&incoming)
         {
-            incoming.head.fate = stored.fate();
+            incoming.head.lifetime = stored.lifetime();
             incoming.value = &[];
         }
 
-        let Some(outcome) = self.place(state_type, hash, &incoming, interest, effects) else {
+        let Some(outcome) = self.insert_record(state_type, hash, &incoming, interest, effects)
+        else {
             return false;
         };
 
-        if outcome.is_news && interest.records {
+        if outcome.has_changed && interest.records {
             merge.deliver(&incoming, effects);
         }
         true
     }
 
     /// Whether the type, source and epoch are within the limits.
-    fn has_room(&self, state_type: &StateType, source: &NodeId, epoch: u64, now: Now) -> bool {
+    fn is_within_limits(
+        &self,
+        state_type: &StateType,
+        source: &NodeId,
+        epoch: u64,
+        now: Now,
+    ) -> bool {
         let name = state_type.as_str();
         let has_valid_len = (1..=limits::TYPE_LEN_MAX).contains(&name.len());
         let is_valid_name = has_valid_len && !name.chars().any(char::is_control);
@@ -295,8 +305,8 @@ impl Store {
         }
 
         match self.tables.get(state_type) {
-            None => self.has_room_for_type(state_type),
-            Some(table) => table.has_entry(source, epoch) || table.entries() < ENTRIES_MAX,
+            None => self.has_capacity_for_type(state_type),
+            Some(table) => table.has_entry(source, epoch) || table.entry_count() < ENTRIES_MAX,
         }
     }
 
@@ -305,10 +315,10 @@ impl Store {
     }
 
     /// Whether any type has reached `ENTRIES_MAX`.
-    pub(crate) fn is_crowded(&self) -> bool {
+    pub(crate) fn is_at_entry_limit(&self) -> bool {
         self.tables
             .values()
-            .any(|table| table.entries() >= ENTRIES_MAX)
+            .any(|table| table.entry_count() >= ENTRIES_MAX)
     }
 
     /// Adds a vector entry despite `ENTRIES_MAX`.
@@ -320,7 +330,7 @@ impl Store {
 
     /// Adds the dots of `new_records` to the vector, and refuses records that would exceed
     /// `RANGES_MAX`.
-    fn learn<K, B>(
+    fn insert_batch_dots<K, B>(
         &mut self,
         state_type: &StateType,
         batch: &RecordBatch<WireRecord<K, B>>,
@@ -331,11 +341,11 @@ impl Store {
             return;
         }
 
-        let table = self.table(state_type);
-        table.learn(&batch.source, batch.epoch, |inserter| {
-            let max_ranges = RANGES_MAX + inserter.held;
+        let table = self.ensure_table(state_type);
+        table.insert_dots(&batch.source, batch.epoch, |inserter| {
+            let max_ranges = RANGES_MAX + inserter.stored_count;
             new_records.retain(|record| {
-                if inserter.knows(record.seq, record.seq) {
+                if inserter.contains(record.seq, record.seq) {
                     outcome.known += 1; // twice in one batch
                     return false;
                 }
@@ -350,7 +360,7 @@ impl Store {
     }
 
     /// Adds dots to the vector, within `RANGES_MAX`. Returns whether any was new.
-    fn learn_all(
+    fn insert_dots(
         &mut self,
         state_type: &StateType,
         source: &NodeId,
@@ -361,16 +371,17 @@ impl Store {
             return false;
         }
 
-        self.table(state_type).learn(source, epoch, |inserter| {
-            let max_ranges = RANGES_MAX + inserter.held;
-            let mut has_new = false;
-            for (lo, hi) in dots.iter() {
-                if !inserter.knows(lo, hi) {
-                    has_new |= inserter.add(lo, hi, max_ranges);
+        self.ensure_table(state_type)
+            .insert_dots(source, epoch, |inserter| {
+                let max_ranges = RANGES_MAX + inserter.stored_count;
+                let mut has_new = false;
+                for (lo, hi) in dots.iter() {
+                    if !inserter.contains(lo, hi) {
+                        has_new |= inserter.add(lo, hi, max_ranges);
+                    }
                 }
-            }
-            has_new
-        })
+                has_new
+            })
     }
 
     /// Adds the dots that a peer's complete delta covers. If some name this node's current or a
@@ -387,14 +398,14 @@ impl Store {
         }
 
         for ((source, epoch), dots) in vector {
-            if self.is_own_now(source, *epoch) {
-                self.recall(state_type);
+            if self.is_own_current_epoch(source, *epoch) {
+                self.restore_own_dots(state_type);
                 let was_written = self.has_written(state_type, *epoch, dots);
                 if is_plausible_epoch(*epoch, now) && !was_written {
                     forged_epoch = forged_epoch.max(Some(*epoch));
                 }
-            } else if self.has_room(state_type, source, *epoch, now) {
-                self.learn_all(state_type, source, *epoch, dots);
+            } else if self.is_within_limits(state_type, source, *epoch, now) {
+                self.insert_dots(state_type, source, *epoch, dots);
             }
         }
 
@@ -404,7 +415,7 @@ impl Store {
 
 /// Whether an epoch is not too far ahead of the wall clock.
 fn is_plausible_epoch(epoch: u64, now: Now) -> bool {
-    epoch <= now.wall_ms.saturating_add(EPOCH_AHEAD_MS)
+    epoch <= now.wall_ms.saturating_add(EPOCH_AHEAD_MAX_MS)
 }
 
 /// Validates a record. Depends only on the record and a growing bound, so all nodes eventually

@@ -18,6 +18,7 @@
 //!   `prolonging`: sliding expiries.
 
 mod adoption;
+mod cluster_clock;
 mod delivery;
 mod delta;
 mod dots;
@@ -35,7 +36,6 @@ mod proofs;
 pub(super) mod ranges;
 mod retired;
 mod retirement;
-mod retirement_clock;
 mod slots;
 mod table;
 #[cfg(test)]
@@ -48,27 +48,27 @@ use std::time::Duration;
 
 use bytes::Bytes;
 
-use self::listeners::{Heard, RecordListeners};
-use self::slots::{Fate, RecordHead};
+use self::listeners::{ListenerInterest, RecordListeners};
+use self::slots::{Lifetime, RecordHead};
 use self::table::{Incoming, OwnedRecord, RecordRef, RecordTable};
 pub(crate) use self::{
     delivery::{Delivery, ProviderBatch},
-    delta::{Cursor, Holdings, Postponed},
+    delta::{Cursor, Postponed, StoredDots},
     guarded::Precedence,
     journal::MapBatch,
-    local_writes::undate_tombstones,
+    local_writes::strip_tombstone_ttls,
     outbox::SendLane,
     prolonging::is_worth_prolonging,
-    proofs::{Alike, SourceCursor},
-    retirement::Attendance,
-    table::{BlockSums, TypeSize, Vector, signer_of},
+    proofs::{RecordMatch, SourceCursor},
+    retirement::MemberPresence,
+    table::{BlockHashes, TypeSize, Vector, signer_of},
 };
 use self::{lamport::Lamport, outbox::Outbox, ranges::Ranges};
 use crate::proto::{Now, RoleRules};
 use crate::wire::{Dots, Signed, TypeName, limits};
 use crate::{
     NodeId, StateChange, StateType, SyncableState,
-    util::{cold::CollectMap as _, small_map::SmallMap},
+    util::{compact_sort::CollectMap as _, small_map::SmallMap},
 };
 
 /// The maximum number of vector entries per type. Beyond that, only epochs backed by a member's
@@ -81,19 +81,19 @@ const EPOCHS_MAX: usize = 1_024;
 const RANGES_MAX: usize = 32_768;
 const SEQ_MAX: u64 = 1 << 62;
 /// How far an epoch may lie ahead of the wall clock.
-const EPOCH_AHEAD_MS: u64 = 24 * 3_600 * 1_000;
+const EPOCH_AHEAD_MAX_MS: u64 = 24 * 3_600 * 1_000;
 /// If a peer's copy of an expired record has a longer time to live than this, it is a new write,
 /// not clock skew.
-const CLOCKS_APART_MAX: Duration = Duration::from_secs(60);
+const CLOCK_SKEW_MAX: Duration = Duration::from_secs(60);
 /// Slots per page; bounds how long a scan blocks the core.
 pub(crate) const PAGE: u32 = 512;
 /// Keys whose index entries are prefetched together; few enough to stay in the first-level cache
 /// and the TLB.
-const PREFETCHED: usize = 32;
+const PREFETCH_KEYS: usize = 32;
 /// A record's approximate wire size without key and value.
 const RECORD_OVERHEAD: usize = 32;
 /// The size of a proof with a P-256 key.
-const PROOF_ROOM: usize = 90;
+const PROOF_SIZE: usize = 90;
 
 /// Names a version vector entry: type, source and epoch.
 pub(crate) type EntryKey = (StateType, NodeId, u64);
@@ -101,10 +101,10 @@ pub(crate) type EntryKey = (StateType, NodeId, u64);
 #[cfg_attr(any(test, feature = "fuzzing"), derive(Clone))]
 #[derive(Debug)]
 pub(crate) struct StoreConfig {
-    pub(crate) me: NodeId,
+    pub(crate) local_id: NodeId,
     pub(crate) epoch: u64,
     /// The wall clock when this run started.
-    pub(crate) begun_ms: u64,
+    pub(crate) started_ms: u64,
     pub(crate) tombstone_ttl: Duration,
     pub(crate) max_batch_size: usize,
     pub(crate) disabled: BTreeSet<StateType>,
@@ -148,12 +148,12 @@ pub(crate) struct Store {
     clock: Lamport,
     /// The greatest version ever stored. A write must read the record that it replaces only if this
     /// is ahead of the clock.
-    highest: u64,
+    max_version: u64,
     /// The greatest version ever stored of this node's own records.
-    highest_own: u64,
+    max_own_version: u64,
     /// By type, the wall times at which the entries that are now retired were in use.
     retired: SmallMap<StateType, Ranges>,
-    calendar: retirement_clock::Calendar,
+    cluster_clock: cluster_clock::ClusterClock,
     tables: BTreeMap<StateType, RecordTable>,
     /// The last sequence number of this epoch, by type.
     seqs: SmallMap<StateType, u64>,
@@ -170,10 +170,10 @@ impl Store {
         Self {
             config,
             clock: Lamport::default(),
-            highest: 0,
-            highest_own: 0,
+            max_version: 0,
+            max_own_version: 0,
             retired: SmallMap::new(),
-            calendar: retirement_clock::Calendar::default(),
+            cluster_clock: cluster_clock::ClusterClock::default(),
             tables: BTreeMap::new(),
             seqs: SmallMap::new(),
             outbox: Outbox::default(),
@@ -207,12 +207,12 @@ impl Store {
     }
 
     /// Advances the clock to a peer's, unless that is beyond the tolerance.
-    pub(crate) fn witness_clock(&mut self, version: u64, now: Now) {
-        self.clock.witness(version, now.wall_ms);
+    pub(crate) fn observe_version(&mut self, version: u64, now: Now) {
+        self.clock.observe(version, now.wall_ms);
     }
 
     /// The table of a type, which is created if necessary.
-    fn table(&mut self, state_type: &StateType) -> &mut RecordTable {
+    fn ensure_table(&mut self, state_type: &StateType) -> &mut RecordTable {
         if !self.tables.contains_key(state_type) {
             let table = self.new_table(state_type);
             self.tables.insert(state_type.clone(), table);
@@ -226,16 +226,16 @@ impl Store {
         let mut table =
             RecordTable::new(state_type.is_per_node(), config.hash_key, config.index_key);
         if self.roles.enforces(state_type.as_str()) {
-            table.set_first_hand();
+            table.set_verified_only();
         }
 
         // The type was dropped while it was empty. Peers may still know its dots, so numbering
         // continues.
         if let Some(last_seq) = self.seqs.get(state_type) {
-            table.learn(&config.me, config.epoch, |inserter| {
+            table.insert_dots(&config.local_id, config.epoch, |inserter| {
                 inserter.add(1, *last_seq, usize::MAX)
             });
-            table.raise_floor(&config.me, config.epoch, *last_seq);
+            table.raise_floor(&config.local_id, config.epoch, *last_seq);
         }
 
         table
@@ -243,53 +243,53 @@ impl Store {
 
     /// The record or tombstone in a slot.
     fn stored_in_slot(&self, state_type: &StateType, slot: u32) -> Option<RecordRef<'_>> {
-        self.tables.get(state_type)?.at_number(slot)
+        self.tables.get(state_type)?.record_in_slot(slot)
     }
 
     /// The record or tombstone that a record of `source` under `key` would have to beat.
     fn stored(&self, state_type: &StateType, key: &str, source: &NodeId) -> Option<RecordRef<'_>> {
-        self.tables.get(state_type)?.held(key, source)
+        self.tables.get(state_type)?.get(key, source)
     }
 
     /// Restores this epoch's dots of a type that was dropped, because a peer still has them.
-    fn recall(&mut self, state_type: &StateType) {
-        if self.seqs.contains_key(state_type) && self.has_room_for_type(state_type) {
-            self.table(state_type);
+    fn restore_own_dots(&mut self, state_type: &StateType) {
+        if self.seqs.contains_key(state_type) && self.has_capacity_for_type(state_type) {
+            self.ensure_table(state_type);
         }
     }
 
     /// Stores a record, given the hash of its key; `None` if it loses.
     #[inline]
-    fn place(
+    fn insert_record(
         &mut self,
         state_type: &StateType,
         hash: u32,
         record: &Incoming<'_>,
-        interest: Heard,
+        interest: ListenerInterest,
         effects: &mut Vec<Effect>,
-    ) -> Option<Taken> {
+    ) -> Option<StoreOutcome> {
         let table = self
             .tables
             .get_mut(state_type)
             .expect("a record's dot is known before it is put in");
-        let (outcome, old) = table.place(hash, record, interest.changes)?;
+        let (outcome, old) = table.insert(hash, record, interest.changes)?;
 
-        self.highest = self.highest.max(record.head.version);
-        if *record.source == self.config.me {
-            self.highest_own = self.highest_own.max(record.head.version);
+        self.max_version = self.max_version.max(record.head.version);
+        if *record.source == self.config.local_id {
+            self.max_own_version = self.max_own_version.max(record.head.version);
         }
 
         // The same value under a new dot is a change only for observations, whose visibility
         // depends on the epoch.
-        if interest.changes && (outcome.is_news || state_type.stops_counting_at_death()) {
-            effects.extend(change_by(state_type, record, old).map(Effect::Change));
+        if interest.changes && (outcome.has_changed || state_type.stops_counting_at_death()) {
+            effects.extend(visible_change(state_type, record, old).map(Effect::Change));
         }
 
         if interest.map {
             let writer = (record.source, record.epoch);
-            let live = (!record.is_deleted()).then_some((record.value, record.head.fate));
+            let live = (!record.is_deleted()).then_some((record.value, record.head.lifetime));
             self.journal
-                .note(state_type, writer, record.key, record.head.version, live);
+                .append(state_type, writer, record.key, record.head.version, live);
         }
 
         Some(outcome)
@@ -297,7 +297,7 @@ impl Store {
 }
 
 /// The change that readers see when a record replaces `old`.
-fn change_by(
+fn visible_change(
     state_type: &StateType,
     record: &Incoming<'_>,
     old: Option<OwnedRecord>,
@@ -316,24 +316,24 @@ fn change_by(
 
 /// The result of storing a winning record.
 #[derive(Clone, Copy, Debug)]
-struct Taken {
+struct StoreOutcome {
     /// The slot number.
-    place: u32,
+    slot: u32,
     /// The key was not stored before.
     is_new: bool,
     /// The content changed, not just the dot.
-    is_news: bool,
+    has_changed: bool,
 }
 
 /// Reads.
 impl Store {
     /// The live record under a key, with its dot; for a per-node type, this node's own.
-    pub(crate) fn held(
+    pub(crate) fn live_record(
         &self,
         state_type: &StateType,
         key: &str,
     ) -> Option<(NodeId, u64, u64, SyncableState)> {
-        let stored = self.stored(state_type, key, &self.config.me)?;
+        let stored = self.stored(state_type, key, &self.config.local_id)?;
         if stored.is_deleted() {
             return None;
         }
@@ -348,12 +348,12 @@ impl Store {
         state_type: &StateType,
         key: &str,
     ) -> Option<(&NodeId, u64, u64)> {
-        Some(self.stored(state_type, key, &self.config.me)?.dot())
+        Some(self.stored(state_type, key, &self.config.local_id)?.dot())
     }
 
     /// Whether the last write to a key is a removal, or has expired.
     pub(crate) fn has_tombstone(&self, state_type: &StateType, key: &str) -> bool {
-        self.stored(state_type, key, &self.config.me)
+        self.stored(state_type, key, &self.config.local_id)
             .is_some_and(|stored| stored.is_deleted())
     }
 
@@ -375,18 +375,18 @@ impl Store {
     pub(crate) fn has_live_records(&self, state_type: &StateType) -> bool {
         self.tables
             .get(state_type)
-            .is_some_and(|table| table.live() > 0)
+            .is_some_and(|table| table.live_count() > 0)
     }
 
     /// The live records of a type, each with its epoch.
-    pub(crate) fn live(
+    pub(crate) fn live_records(
         &self,
         state_type: &StateType,
     ) -> impl Iterator<Item = (SyncableState, u64)> {
         let table = self.tables.get_key_value(state_type);
         table.into_iter().flat_map(|(state_type, table)| {
             table
-                .from(0)
+                .records_from(0)
                 .filter(|(_, stored)| !stored.is_deleted())
                 .map(|(_, stored)| (stored.to_state(state_type), stored.epoch()))
         })
@@ -394,16 +394,16 @@ impl Store {
 
     /// Whether the record has a time to live.
     #[cfg(any(test, feature = "sim"))]
-    pub(crate) fn ends(&self, state_type: &StateType, key: &str, source: &NodeId) -> bool {
+    pub(crate) fn has_expiry(&self, state_type: &StateType, key: &str, source: &NodeId) -> bool {
         self.stored(state_type, key, source)
-            .is_some_and(|stored| matches!(stored.fate(), Fate::Ends(_)))
+            .is_some_and(|stored| matches!(stored.lifetime(), Lifetime::Expires(_)))
     }
 
     /// The number of live records of each type that has any.
-    pub(crate) fn amounts(&self) -> BTreeMap<StateType, usize> {
+    pub(crate) fn record_counts(&self) -> BTreeMap<StateType, usize> {
         self.tables
             .iter()
-            .map(|(state_type, table)| (state_type.clone(), table.live()))
+            .map(|(state_type, table)| (state_type.clone(), table.live_count()))
             .filter(|(_, count)| *count > 0)
             .collect_map()
     }
@@ -420,7 +420,7 @@ impl Store {
         };
 
         let mut page = Vec::new();
-        for (slot, stored) in table.from(first) {
+        for (slot, stored) in table.records_from(first) {
             if slot - first >= PAGE {
                 return (page, Some(slot));
             }
@@ -433,7 +433,7 @@ impl Store {
     }
 
     /// The slot of a key, if it is stored.
-    pub(crate) fn place_of(
+    pub(crate) fn slot_of(
         &self,
         state_type: &StateType,
         key: &str,
@@ -443,14 +443,15 @@ impl Store {
     }
 
     /// The greatest version that a record of this node may have.
-    pub(crate) fn highest_own(&self) -> u64 {
-        self.highest_own
+    pub(crate) fn max_own_version(&self) -> u64 {
+        self.max_own_version
     }
 
     /// A newer local write or removal of the record's key.
-    pub(crate) fn own_since(&self, record: &SyncableState) -> Option<SyncableState> {
+    pub(crate) fn newer_local_write(&self, record: &SyncableState) -> Option<SyncableState> {
         let stored = self.stored(&record.state_type, &record.key, &record.source_node)?;
-        let is_newer = stored.version() > record.version && *stored.source() == self.config.me;
+        let is_newer =
+            stored.version() > record.version && *stored.source() == self.config.local_id;
         is_newer.then(|| stored.to_state(&record.state_type))
     }
 
@@ -460,7 +461,7 @@ impl Store {
     }
 
     /// The live records of a per-node type that one source wrote, each with its epoch.
-    pub(crate) fn of_source(
+    pub(crate) fn records_by_source(
         &self,
         state_type: &StateType,
         source: &NodeId,
@@ -470,7 +471,7 @@ impl Store {
         };
 
         table
-            .of_source(source)
+            .records_by_source(source)
             .filter(|stored| !stored.is_deleted())
             .map(|stored| (stored.to_state(state_type), stored.epoch()))
             .collect()
@@ -489,7 +490,10 @@ impl Store {
 
     /// The number of live records.
     pub(crate) fn len(&self) -> u64 {
-        self.tables.values().map(|table| table.live() as u64).sum()
+        self.tables
+            .values()
+            .map(|table| table.live_count() as u64)
+            .sum()
     }
 }
 
@@ -502,7 +506,7 @@ impl Store {
     }
 
     /// Whether a type is replicated here.
-    pub(crate) fn is_kept(&self, state_type: &StateType) -> bool {
+    pub(crate) fn is_replicated(&self, state_type: &StateType) -> bool {
         self.config.disabled.is_empty() || !self.config.disabled.contains(state_type)
     }
 
@@ -512,21 +516,21 @@ impl Store {
     }
 
     /// Decodes a type name; `None` if it is invalid or the type is not replicated here.
-    pub(crate) fn kept_type(&self, name: &TypeName) -> Option<StateType> {
+    pub(crate) fn replicated_type(&self, name: &TypeName) -> Option<StateType> {
         let state_type = StateType::from(name);
         let has_valid_len = (1..=limits::TYPE_LEN_MAX).contains(&name.name.len());
-        (has_valid_len && self.is_kept(&state_type)).then_some(state_type)
+        (has_valid_len && self.is_replicated(&state_type)).then_some(state_type)
     }
 
     /// Decodes a version vector entry; `None` if it is invalid or its type is not replicated here.
-    pub(crate) fn kept_dots(&self, dots: &Dots) -> Option<(StateType, Ranges)> {
-        self.kept_type(&dots.state_type)
+    pub(crate) fn replicated_dots(&self, dots: &Dots) -> Option<(StateType, Ranges)> {
+        self.replicated_type(&dots.state_type)
             .zip(Ranges::from_wire(&dots.ranges))
     }
 
     /// Enables or disables a type. This epoch's own records and dots stay, so that numbering can
     /// continue.
-    pub(crate) fn set_kept(&mut self, state_type: &StateType, is_replicated: bool) {
+    pub(crate) fn set_replicated(&mut self, state_type: &StateType, is_replicated: bool) {
         if is_replicated {
             self.config.disabled.remove(state_type);
         } else {
@@ -538,7 +542,7 @@ impl Store {
     /// Drops a page of records, except this epoch's own, and returns the start of the next. The
     /// last page also drops their vector entries.
     pub(crate) fn drop_page(&mut self, state_type: &StateType, first: u32) -> Option<u32> {
-        let local_id = self.config.me.clone();
+        let local_id = self.config.local_id.clone();
         let epoch = self.config.epoch;
 
         let is_own =

@@ -9,11 +9,11 @@ use bytes::Bytes;
 use crate::StateType;
 use crate::proto::store::ranges::Ranges;
 use crate::types::built_in::{BuiltIn, Priority};
-use crate::util::{cold::ColdSort as _, small_map::SmallMap};
+use crate::util::{compact_sort::ColdSort as _, small_map::SmallMap};
 
 /// More than two datagrams of one type go as bulk: a stream costs less than datagrams that are each
 /// acknowledged.
-const BULK_FROM: usize = 1_800;
+const BULK_THRESHOLD: usize = 1_800;
 
 /// A send priority. Membership updates have their own queue, ahead of all lanes.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
@@ -26,11 +26,11 @@ pub(crate) enum SendLane {
 }
 
 impl SendLane {
-    pub(crate) fn of(state_type: &StateType, urgent: bool) -> Self {
+    pub(crate) fn for_write(state_type: &StateType, urgent: bool) -> Self {
         if urgent {
             return Self::Urgent;
         }
-        match BuiltIn::named(state_type.as_str()).map(BuiltIn::priority) {
+        match BuiltIn::from_name(state_type.as_str()).map(BuiltIn::priority) {
             Some(Priority::Urgent) => Self::Urgent,
             Some(Priority::Bulk) => Self::Bulk,
             Some(Priority::Ordinary) | None => Self::State,
@@ -40,14 +40,14 @@ impl SendLane {
 
 /// A key with an unsent write.
 #[derive(Clone, Debug)]
-pub(super) struct Dirty {
+pub(super) struct QueuedWrite {
     pub(super) state_type: StateType,
     /// The slot in the type's table.
-    pub(super) place: u32,
+    pub(super) slot: u32,
     /// The dot of its newest write.
     pub(super) seq: u64,
     /// Unsent earlier dots, which the newest supersedes.
-    pub(super) carried: Ranges,
+    pub(super) superseded: Ranges,
     /// Whether to send it through two relays per range.
     pub(super) urgent: bool,
     pub(super) size: usize,
@@ -56,25 +56,25 @@ pub(super) struct Dirty {
 #[derive(Clone, Debug, Default)]
 pub(super) struct Outbox {
     queues: SmallMap<StateType, TypeQueue>,
-    last_order: u64,
-    last_turn: u64,
+    last_number: u64,
+    round_robin_clock: u64,
     len: usize,
     bytes: usize,
     /// The values of writes whose time to live is zero, by their keys in `order`. Such writes
     /// expire before they are sent.
-    fleeting: BTreeMap<(SendLane, u64), Bytes>,
+    zero_ttl_values: BTreeMap<(SendLane, u64), Bytes>,
 }
 
 /// The unsent writes of one type.
 #[derive(Clone, Debug, Default)]
 struct TypeQueue {
     /// By lane, then in the order in which they were first queued.
-    order: BTreeMap<(SendLane, u64), Dirty>,
+    order: BTreeMap<(SendLane, u64), QueuedWrite>,
     /// Invariant: maps exactly the slots in `order` to their keys there.
-    places: BTreeMap<u32, (SendLane, u64)>,
+    order_keys: BTreeMap<u32, (SendLane, u64)>,
     bytes: usize,
-    /// The `last_turn` at which the type was last served, or began to wait.
-    turn: u64,
+    /// The `round_robin_clock` at which the type was last served, or began to wait.
+    waiting_since: u64,
 }
 
 /// The type with the lowest rank is sent next.
@@ -82,7 +82,7 @@ struct TypeQueue {
 struct SendRank {
     lane: SendLane,
     is_bulk: bool,
-    turn: u64,
+    waiting_since: u64,
 }
 
 impl TypeQueue {
@@ -90,8 +90,8 @@ impl TypeQueue {
         let (&(lane, _), _) = self.order.first_key_value()?;
         Some(SendRank {
             lane,
-            is_bulk: lane != SendLane::Urgent && self.bytes > BULK_FROM,
-            turn: self.turn,
+            is_bulk: lane != SendLane::Urgent && self.bytes > BULK_THRESHOLD,
+            waiting_since: self.waiting_since,
         })
     }
 
@@ -124,16 +124,16 @@ impl Outbox {
         size: usize,
         urgent: bool,
     ) {
-        let lane = SendLane::of(state_type, urgent);
+        let lane = SendLane::for_write(state_type, urgent);
         let queue = self.queues.entry(state_type.clone()).or_default();
         if queue.order.is_empty() {
-            self.last_turn += 1;
-            queue.turn = self.last_turn;
+            self.round_robin_clock += 1;
+            queue.waiting_since = self.round_robin_clock;
         }
 
         // Entries are numbered from 1, so no queued write has this key.
         let unused = (lane, 0);
-        let order_key = queue.places.entry(slot).or_insert(unused);
+        let order_key = queue.order_keys.entry(slot).or_insert(unused);
         let previous = if *order_key == unused {
             None
         } else {
@@ -141,7 +141,7 @@ impl Outbox {
         };
 
         if let Some(previous) = &previous {
-            self.fleeting.remove(order_key);
+            self.zero_ttl_values.remove(order_key);
             self.bytes -= previous.size;
             queue.bytes -= previous.size;
         } else {
@@ -153,7 +153,7 @@ impl Outbox {
         let queued = match previous {
             Some(mut queued) if !is_new => {
                 if queued.seq != seq {
-                    queued.carried.insert(queued.seq);
+                    queued.superseded.insert(queued.seq);
                 }
                 order_key.0 = order_key.0.min(lane);
 
@@ -163,13 +163,13 @@ impl Outbox {
                 queued
             }
             _ => {
-                self.last_order += 1;
-                *order_key = (lane, self.last_order);
-                Dirty {
+                self.last_number += 1;
+                *order_key = (lane, self.last_number);
+                QueuedWrite {
                     state_type: state_type.clone(),
-                    place: slot,
+                    slot,
                     seq,
-                    carried: Ranges::default(),
+                    superseded: Ranges::default(),
                     urgent,
                     size,
                 }
@@ -185,14 +185,14 @@ impl Outbox {
             return;
         };
 
-        if let Some(order_key) = queue.places.get(&slot) {
-            self.fleeting.insert(*order_key, value);
+        if let Some(order_key) = queue.order_keys.get(&slot) {
+            self.zero_ttl_values.insert(*order_key, value);
         }
     }
 
     /// The number of the newest entry.
     pub(super) fn last(&self) -> u64 {
-        self.last_order
+        self.last_number
     }
 
     /// The number of the oldest entry; `u64::MAX` if there is none.
@@ -217,7 +217,7 @@ impl Outbox {
     }
 
     /// The entries in the order in which the next batch takes them.
-    pub(super) fn iter(&self) -> impl Iterator<Item = &Dirty> {
+    pub(super) fn iter(&self) -> impl Iterator<Item = &QueuedWrite> {
         let mut queues: Vec<_> = self.queues.values().collect();
         queues.cold_sort_by_key(|queue| queue.rank());
         queues.into_iter().flat_map(|queue| queue.order.values())
@@ -228,7 +228,7 @@ impl Outbox {
     pub(super) fn pop(
         &mut self,
         filter: Option<(&StateType, SendLane)>,
-    ) -> Option<(Dirty, SendLane, Option<Bytes>)> {
+    ) -> Option<(QueuedWrite, SendLane, Option<Bytes>)> {
         let queue = match filter {
             Some((state_type, _)) => self.queues.get_mut(state_type)?,
             None => self
@@ -244,21 +244,21 @@ impl Outbox {
             return None;
         }
 
-        let value = self.fleeting.remove(next.key());
+        let value = self.zero_ttl_values.remove(next.key());
         let queued = next.remove();
-        queue.places.remove(&queued.place);
+        queue.order_keys.remove(&queued.slot);
         queue.bytes -= queued.size;
         self.bytes -= queued.size;
         self.len -= 1;
 
-        self.last_turn += 1;
-        queue.turn = self.last_turn;
+        self.round_robin_clock += 1;
+        queue.waiting_since = self.round_robin_clock;
         Some((queued, lane, value))
     }
 
     pub(super) fn clear(&mut self) {
         *self = Self {
-            last_order: self.last_order,
+            last_number: self.last_number,
             ..Self::default()
         };
     }
@@ -269,32 +269,32 @@ mod tests {
     use super::*;
 
     /// The queued slots in send order, each with its dots.
-    fn waiting(outbox: &Outbox) -> Vec<(u32, Vec<u64>)> {
+    fn queued_dots(outbox: &Outbox) -> Vec<(u32, Vec<u64>)> {
         let mut outbox = outbox.clone();
         let mut slots = Vec::new();
         while let Some((queued, ..)) = outbox.pop(None) {
-            let superseded = queued.carried.iter().flat_map(|(lo, hi)| lo..=hi);
+            let superseded = queued.superseded.iter().flat_map(|(lo, hi)| lo..=hi);
             let dots = superseded.chain([queued.seq]).collect();
-            slots.push((queued.place, dots));
+            slots.push((queued.slot, dots));
         }
 
         slots
     }
 
     #[test]
-    fn a_rewritten_key_keeps_its_turn_and_carries_its_earlier_dots() {
+    fn a_rewritten_key_keeps_its_position_and_carries_its_earlier_dots() {
         let mut outbox = Outbox::default();
         let state_type = StateType::shared("routes");
         for (slot, seq) in [(7, 1), (8, 2), (7, 3), (7, 4)] {
             outbox.push(&state_type, (slot, false), seq, 10, false);
         }
 
-        assert_eq!(waiting(&outbox), [(7, vec![1, 3, 4]), (8, vec![2])]);
+        assert_eq!(queued_dots(&outbox), [(7, vec![1, 3, 4]), (8, vec![2])]);
         assert_eq!((outbox.bytes(), outbox.last(), outbox.oldest()), (20, 2, 1));
 
         outbox.push(&state_type, (8, false), 5, 10, true);
         assert_eq!(outbox.next_lane(), Some(SendLane::Urgent));
-        assert_eq!(waiting(&outbox)[0], (8, vec![2, 5]));
+        assert_eq!(queued_dots(&outbox)[0], (8, vec![2, 5]));
     }
 
     #[test]
@@ -307,7 +307,10 @@ mod tests {
             }
         }
 
-        let slots: Vec<_> = waiting(&outbox).into_iter().map(|(slot, _)| slot).collect();
+        let slots: Vec<_> = queued_dots(&outbox)
+            .into_iter()
+            .map(|(slot, _)| slot)
+            .collect();
         assert_eq!(slots, [20, 0, 10, 1, 11, 2]);
 
         assert!(!outbox.is_next_bulk());
@@ -326,7 +329,7 @@ mod tests {
         outbox.push(&state_type, (7, true), 1, 10, false);
         outbox.push(&state_type, (7, true), 2, 10, false);
 
-        assert_eq!(waiting(&outbox), [(7, vec![2])]);
+        assert_eq!(queued_dots(&outbox), [(7, vec![2])]);
         assert_eq!(outbox.bytes(), 10);
 
         assert!(outbox.pop(None).is_some());

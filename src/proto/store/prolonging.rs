@@ -6,7 +6,7 @@
 
 use std::time::Duration;
 
-use super::{Fate, Store};
+use super::{Lifetime, Store};
 use crate::proto::Now;
 use crate::{StateType, Value};
 
@@ -30,8 +30,8 @@ impl Store {
         ttl: Duration,
         now: Now,
     ) -> Option<(u64, Value)> {
-        let stored = self.stored(state_type, key, &self.config.me)?;
-        let Fate::Ends(expires_at) = stored.fate() else {
+        let stored = self.stored(state_type, key, &self.config.local_id)?;
+        let Lifetime::Expires(expires_at) = stored.lifetime() else {
             return None;
         };
         if !is_worth_prolonging(expires_at.since(now.time), ttl) {
@@ -48,9 +48,9 @@ impl Store {
     /// The lowest version with which a removal wins over peers that prolong the record; 0 if none
     /// can prolong it.
     pub(super) fn version_beyond_prolonging(&self, state_type: &StateType, key: &str) -> u64 {
-        match self.stored(state_type, key, &self.config.me) {
+        match self.stored(state_type, key, &self.config.local_id) {
             // A key that is written and removed in a loop must not run away from the clock.
-            Some(stored) if matches!(stored.fate(), Fate::Ends(_)) => {
+            Some(stored) if matches!(stored.lifetime(), Lifetime::Expires(_)) => {
                 stored.version().min(self.clock.last()) + REMOVAL_LEAD
             }
             _ => 0,

@@ -6,18 +6,18 @@ use bytes::BytesMut;
 
 use super::local_writes::to_wire;
 use super::table::{RecordRef, RecordTable, signer_of};
-use super::{PAGE, Store, ranges::Ranges, slots::Fate};
+use super::{PAGE, Store, ranges::Ranges, slots::Lifetime};
 use crate::proto::Now;
 use crate::wire::{RecordBatch, WireRecord};
 use crate::{NodeId, StateType};
 
 /// How a received record compares with the one stored under its dot.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(crate) enum Alike {
-    No,
+pub(crate) enum RecordMatch {
+    Different,
     /// Equal except for the proof; has the chain hash of the stored one.
-    ButProof(u64),
-    Wholly,
+    ExceptProof(u64),
+    Identical,
 }
 
 /// A position among one source's records: type, epoch and sequence number.
@@ -25,7 +25,7 @@ pub(crate) type SourceCursor = (StateType, u64, u64);
 
 /// A page of one source's records that its current chain has not signed.
 #[derive(Debug, Default)]
-pub(crate) struct Outdated {
+pub(crate) struct OutdatedPage {
     /// By type and epoch.
     pub(crate) dots: BTreeMap<(StateType, u64), Ranges>,
     /// The start of the next page.
@@ -34,12 +34,12 @@ pub(crate) struct Outdated {
 
 /// Whether both are the same write, even if one copy has expired.
 fn is_same_write(stored: RecordRef<'_>, record: &WireRecord) -> bool {
-    let contents_agree = match (stored.fate(), record.deleted) {
-        (Fate::Ends(_), true) => true,
-        (Fate::Ended(_), deleted) => deleted || record.ttl_ms.is_some(),
+    let contents_agree = match (stored.lifetime(), record.deleted) {
+        (Lifetime::Expires(_), true) => true,
+        (Lifetime::Tombstone(_), deleted) => deleted || record.ttl_ms.is_some(),
         // Without a time to live, a deletion is a separate write with its own dot.
-        (Fate::Stays, true) => false,
-        (Fate::Stays | Fate::Ends(_), false) => stored.value() == &record.value[..],
+        (Lifetime::Permanent, true) => false,
+        (Lifetime::Permanent | Lifetime::Expires(_), false) => stored.value() == &record.value[..],
     };
 
     contents_agree
@@ -50,32 +50,32 @@ fn is_same_write(stored: RecordRef<'_>, record: &WireRecord) -> bool {
 
 impl Store {
     /// Compares a record with the one stored under its dot, ignoring the remaining time to live.
-    pub(crate) fn alike(
+    pub(crate) fn compare_with_stored(
         &self,
         state_type: &StateType,
         batch: &RecordBatch,
         record: &WireRecord,
-    ) -> Alike {
-        let Some(stored) = self.under(state_type, batch, record) else {
-            return Alike::No;
+    ) -> RecordMatch {
+        let Some(stored) = self.stored_with_same_dot(state_type, batch, record) else {
+            return RecordMatch::Different;
         };
         let is_same = stored.is_deleted() == record.deleted && is_same_write(stored, record);
         if !is_same {
-            return Alike::No;
+            return RecordMatch::Different;
         }
 
         if stored.proof() == &record.proof[..] {
-            return Alike::Wholly;
+            return RecordMatch::Identical;
         }
 
         match signer_of(stored.proof()) {
-            Some(signer) => Alike::ButProof(signer),
-            None => Alike::No,
+            Some(signer) => RecordMatch::ExceptProof(signer),
+            None => RecordMatch::Different,
         }
     }
 
     /// Whether a different write is stored under the record's dot.
-    pub(crate) fn is_doubled_by(
+    pub(crate) fn has_other_write_under_dot(
         &self,
         state_type: &StateType,
         batch: &RecordBatch,
@@ -85,17 +85,18 @@ impl Store {
             return false;
         };
 
-        let mut records_under_dot = table.at(&batch.source, batch.epoch, record.seq, record.seq);
+        let mut records_under_dot =
+            table.records_in_range(&batch.source, batch.epoch, record.seq, record.seq);
         if records_under_dot.next().is_none() {
             return false;
         }
 
-        let stored = self.under(state_type, batch, record);
+        let stored = self.stored_with_same_dot(state_type, batch, record);
         !stored.is_some_and(|stored| is_same_write(stored, record))
     }
 
     /// The stored record with the same key and dot.
-    fn under(
+    fn stored_with_same_dot(
         &self,
         state_type: &StateType,
         batch: &RecordBatch,
@@ -127,11 +128,12 @@ impl Store {
 
     /// Each source with each chain that signed some of its renewable records; a pair may repeat.
     pub(crate) fn signers(&self) -> impl Iterator<Item = (&NodeId, u64)> {
-        self.renewable().flat_map(|(_, table)| table.signers())
+        self.renewable_tables()
+            .flat_map(|(_, table)| table.signers())
     }
 
     /// The tables whose records are signed again after a renewal.
-    fn renewable(&self) -> impl Iterator<Item = (&StateType, &RecordTable)> {
+    fn renewable_tables(&self) -> impl Iterator<Item = (&StateType, &RecordTable)> {
         self.tables
             .iter()
             .filter(|(state_type, _)| !self.roles.guards(state_type.as_str()))
@@ -139,14 +141,14 @@ impl Store {
 
     /// Finds up to `max_records` records of a source that another chain signed, in one page from
     /// `cursor` on.
-    pub(crate) fn outdated(
+    pub(crate) fn find_outdated(
         &self,
         (source, chain_hash): (&NodeId, u64),
         cursor: Option<&SourceCursor>,
         max_records: u64,
-    ) -> Outdated {
+    ) -> OutdatedPage {
         let mut entries = BTreeSet::new();
-        for (state_type, table) in self.renewable() {
+        for (state_type, table) in self.renewable_tables() {
             let other_signers = table
                 .signers_of(source)
                 .filter(|(_, signer)| *signer != chain_hash);
@@ -165,11 +167,12 @@ impl Store {
                 }
                 _ => 0,
             };
-            let records = self.tables[state_type].at(source, epoch, first_seq, u64::MAX);
+            let records =
+                self.tables[state_type].records_in_range(source, epoch, first_seq, u64::MAX);
             records.map(move |stored| (state_type, stored))
         });
 
-        let mut page = Outdated::default();
+        let mut page = OutdatedPage::default();
         let mut outdated_count = 0;
         for (scanned_count, (state_type, stored)) in (0..).zip(records) {
             if scanned_count == PAGE || outdated_count == max_records {
@@ -188,10 +191,10 @@ impl Store {
     }
 
     /// The number of this node's records of a type that the chain has not signed.
-    pub(crate) fn own_not_signed_by(&self, state_type: &StateType, chain_hash: u64) -> usize {
-        self.tables
-            .get(state_type)
-            .map_or(0, |table| table.not_signed_by(&self.config.me, chain_hash))
+    pub(crate) fn count_own_not_signed_by(&self, state_type: &StateType, chain_hash: u64) -> usize {
+        self.tables.get(state_type).map_or(0, |table| {
+            table.count_not_signed_by(&self.config.local_id, chain_hash)
+        })
     }
 
     /// Copies up to `max_records` records that the chain must sign from the first `bytes_max` of
@@ -227,8 +230,12 @@ impl Store {
             };
             if needs_signature {
                 let records = vec![to_wire(stored, &mut buffer, now)];
-                let batch =
-                    RecordBatch::new(state_type, &self.config.me, self.config.epoch, records);
+                let batch = RecordBatch::new(
+                    state_type,
+                    &self.config.local_id,
+                    self.config.epoch,
+                    records,
+                );
                 batches.push(batch);
             }
         }
@@ -245,10 +252,10 @@ impl Store {
         chain_hash: u64,
     ) -> Option<u32> {
         let table = self.tables.get(state_type)?;
-        let proof_size = self.proof_room(state_type);
+        let proof_size = self.proof_size(state_type);
         let is_guarded = self.roles.guards(state_type.as_str());
 
-        for (slot, stored) in table.from(first) {
+        for (slot, stored) in table.records_from(first) {
             if slot - first >= PAGE {
                 return Some(slot);
             }
@@ -276,11 +283,11 @@ impl Store {
             return;
         };
 
-        if let Some(slot) = table.find(key, &self.config.me)
-            && let Some(stored) = table.at_number(slot)
+        if let Some(slot) = table.find(key, &self.config.local_id)
+            && let Some(stored) = table.record_in_slot(slot)
             && self.is_own_record(stored)
         {
-            let size = stored.size() + self.proof_room(state_type);
+            let size = stored.size() + self.proof_size(state_type);
             self.outbox
                 .push(state_type, (slot, false), stored.seq(), size, false);
         }

@@ -6,7 +6,7 @@ use std::ops::Range;
 pub(crate) struct Ranges(Vec<(u64, u64)>);
 
 /// A union inserts at most this number of ranges one by one.
-const FEW: usize = 8;
+const INSERT_SINGLY_MAX: usize = 8;
 
 pub(crate) static NONE: Ranges = Ranges(Vec::new());
 
@@ -39,13 +39,13 @@ impl Ranges {
     }
 
     /// The index of the first range that ends at or after `seq`.
-    fn place(&self, seq: u64) -> usize {
+    fn first_index_reaching(&self, seq: u64) -> usize {
         self.0.partition_point(|(_, hi)| *hi < seq)
     }
 
     pub(crate) fn contains(&self, seq: u64) -> bool {
         self.0
-            .get(self.place(seq))
+            .get(self.first_index_reaching(seq))
             .is_some_and(|(lo, _)| *lo <= seq)
     }
 
@@ -67,19 +67,19 @@ impl Ranges {
     }
 
     /// The indexes of the ranges that overlap or touch `lo..=hi`.
-    fn near(&self, lo: u64, hi: u64) -> Range<usize> {
-        let first = self.place(lo.saturating_sub(1));
+    fn touching_indexes(&self, lo: u64, hi: u64) -> Range<usize> {
+        let first = self.first_index_reaching(lo.saturating_sub(1));
         let count = self.0[first..].partition_point(|(start, _)| *start <= hi.saturating_add(1));
         first..first + count
     }
 
     /// The ranges that would become one with `lo..=hi`.
     pub(crate) fn touching(&self, lo: u64, hi: u64) -> &[(u64, u64)] {
-        &self.0[self.near(lo, hi)]
+        &self.0[self.touching_indexes(lo, hi)]
     }
 
     /// Extends the last range to `hi` if it ends at `end`. Returns whether it did.
-    pub(crate) fn lengthen(&mut self, end: u64, hi: u64) -> bool {
+    pub(crate) fn extend_last(&mut self, end: u64, hi: u64) -> bool {
         let Some((_, last)) = self.0.last_mut() else {
             return false;
         };
@@ -94,7 +94,7 @@ impl Ranges {
     /// Adds `lo..=hi` and returns the merged range that contains it.
     pub(crate) fn insert_range(&mut self, lo: u64, hi: u64) -> (u64, u64) {
         debug_assert!(lo <= hi);
-        let touching = self.near(lo, hi);
+        let touching = self.touching_indexes(lo, hi);
 
         let mut merged = (lo, hi);
         for &(start, end) in &self.0[touching.clone()] {
@@ -107,7 +107,7 @@ impl Ranges {
 
     #[cfg(test)]
     pub(crate) fn remove(&mut self, seq: u64) {
-        let index = self.place(seq);
+        let index = self.first_index_reaching(seq);
         let Some(&(lo, hi)) = self.0.get(index).filter(|(lo, _)| *lo <= seq) else {
             return;
         };
@@ -119,7 +119,7 @@ impl Ranges {
 
     pub(crate) fn union(&mut self, other: &Self) {
         // Inserting one by one would shift the tail each time.
-        if other.len() > FEW {
+        if other.len() > INSERT_SINGLY_MAX {
             let mut all = [&self.0[..], &other.0].concat();
             #[expect(clippy::stable_sort_primitive, reason = "it merges two runs in one go")]
             all.sort();
@@ -165,7 +165,7 @@ impl Ranges {
 
     /// The ranges that overlap `lo..=hi`.
     fn overlapping(&self, lo: u64, hi: u64) -> impl Iterator<Item = &(u64, u64)> {
-        let candidates = &self.0[self.place(lo)..];
+        let candidates = &self.0[self.first_index_reaching(lo)..];
         candidates.iter().take_while(move |(start, _)| *start <= hi)
     }
 
@@ -245,11 +245,11 @@ mod tests {
 
     use super::*;
 
-    fn flat(ranges: &Ranges) -> BTreeSet<u64> {
+    fn to_set(ranges: &Ranges) -> BTreeSet<u64> {
         ranges.iter().flat_map(|(lo, hi)| lo..=hi).collect()
     }
 
-    fn whole(ranges: &Ranges) {
+    fn assert_normalized(ranges: &Ranges) {
         assert!(
             Ranges::from_wire(&ranges.to_wire()).as_ref() == Some(ranges),
             "{ranges:?}"
@@ -301,7 +301,7 @@ mod tests {
             return Ok(());
         };
 
-        whole(&decoded);
+        assert_normalized(&decoded);
         let seq_count: u64 = wire.iter().map(|(lo, hi)| hi - lo + 1).sum();
         prop_assert_eq!(decoded.count(), seq_count);
 
@@ -392,8 +392,8 @@ mod tests {
 
         fn check_queries(set: &Modelled, lo: u64, hi: u64) -> Result<(), TestCaseError> {
             let Modelled { ranges, model } = set;
-            whole(ranges);
-            prop_assert_eq!(flat(ranges), model.clone());
+            assert_normalized(ranges);
+            prop_assert_eq!(to_set(ranges), model.clone());
             for seq in [lo - 1, lo, hi, hi.saturating_add(1)] {
                 prop_assert_eq!(ranges.contains(seq), model.contains(&seq));
             }
@@ -407,12 +407,12 @@ mod tests {
             prop_assert_eq!(ranges.len(), range_starts.count());
 
             let within = ranges.within(lo, hi);
-            whole(&within);
-            prop_assert_eq!(flat(&within), model.range(lo..=hi).copied().collect());
+            assert_normalized(&within);
+            prop_assert_eq!(to_set(&within), model.range(lo..=hi).copied().collect());
 
             let tail = ranges.within(lo, u64::MAX);
-            whole(&tail);
-            prop_assert_eq!(flat(&tail), model.range(lo..).copied().collect());
+            assert_normalized(&tail);
+            prop_assert_eq!(to_set(&tail), model.range(lo..).copied().collect());
 
             Ok(())
         }
@@ -425,7 +425,7 @@ mod tests {
             prop_assert_eq!(appended.append(&other.ranges), is_above);
 
             if is_above {
-                prop_assert_eq!(flat(&appended), &set.model | &other.model);
+                prop_assert_eq!(to_set(&appended), &set.model | &other.model);
             } else {
                 prop_assert_eq!(&appended, &set.ranges);
             }
@@ -435,12 +435,12 @@ mod tests {
 
         fn check_set_operations(set: &Modelled, other: &Modelled) -> Result<(), TestCaseError> {
             let difference = set.ranges.minus(&other.ranges);
-            whole(&difference);
-            prop_assert_eq!(flat(&difference), &set.model - &other.model);
+            assert_normalized(&difference);
+            prop_assert_eq!(to_set(&difference), &set.model - &other.model);
 
             let intersection = set.ranges.intersection(&other.ranges);
-            whole(&intersection);
-            prop_assert_eq!(flat(&intersection), &set.model & &other.model);
+            assert_normalized(&intersection);
+            prop_assert_eq!(to_set(&intersection), &set.model & &other.model);
 
             Ok(())
         }

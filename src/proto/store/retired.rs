@@ -57,7 +57,7 @@ impl Store {
     /// all entries that the peer or file knew.
     pub(crate) fn adopt_retired(&mut self, state_type: &StateType, times: &Ranges, now: Now) {
         if !self.config.disabled.contains(state_type) {
-            let past_times = times.within(1, self.calendar_ms(now).max(1));
+            let past_times = times.within(1, self.cluster_time_ms(now).max(1));
             add_times(&mut self.retired, state_type, &past_times);
         }
     }
@@ -93,7 +93,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn the_memory_is_bounded_and_keeps_its_latest_gaps() {
+    fn retired_times_are_bounded_and_keep_their_latest_gaps() {
         let mut retired = SmallMap::new();
         let state_type = StateType::from("routes");
         for day in 1..=100 {

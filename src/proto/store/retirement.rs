@@ -12,34 +12,35 @@ use std::collections::BTreeMap;
 use std::{cmp::Reverse, time::Duration};
 
 use super::{
-    ENTRIES_MAX, Fate, RecordTable, Store, ranges::Ranges, retired::add_times, table::EntrySummary,
+    ENTRIES_MAX, Lifetime, RecordTable, Store, ranges::Ranges, retired::add_times,
+    table::EntrySummary,
 };
 use crate::proto::{Now, time::millis};
-use crate::util::{cold::ColdSort as _, small_map::SmallMap};
+use crate::util::{compact_sort::ColdSort as _, small_map::SmallMap};
 use crate::wire::{Dots, Packet, SpentDates, kind, limits};
 use crate::{NodeId, StateType, SyncableState};
 
 /// The shortest retirement delay. The absence of a node must be detected well before the delay
 /// ends.
-const WAIT_MIN: Duration = Duration::from_secs(30);
+const RETIREMENT_DELAY_MIN: Duration = Duration::from_secs(30);
 /// Dates are rounded down to this fraction of the delay, so that all nodes retire together, and
 /// seldom.
-const ROUNDS_PER_WAIT: u64 = 4;
+const ROUNDS_PER_DELAY: u64 = 4;
 /// The number of delays for which an entry stays that an absent node may need: a month by default.
-const WAITS_FOR_ABSENT: u64 = 30;
+const DELAYS_FOR_ABSENT: u64 = 30;
 /// The number of the latest entries for absent nodes that stay at any age, so that a cluster with
 /// few writers survives any absence.
-const KEPT_FOR_EVER: usize = 64;
+const ALWAYS_RETAINED_ENTRIES: usize = 64;
 /// The maximum number of spent entries per type, and as many again for absent nodes: a crash loop
 /// must not fill the vector.
 pub(super) const SPENT_MAX: usize = ENTRIES_MAX / 4;
 /// Above this number of types, the types without records and tombstones are dropped.
-const TYPES_KEPT: usize = limits::TYPES_MAX / 4 * 3;
+const TYPES_RETAINED: usize = limits::TYPES_MAX / 4 * 3;
 /// A call begins no further entry once it has dropped this number of records.
 const DROPPED_MAX: usize = 16_384;
 
 /// The membership's part in a decision to retire.
-pub(crate) struct Attendance<'a> {
+pub(crate) struct MemberPresence<'a> {
     /// The latest epoch of a member, and whether it may still run.
     pub(crate) member: &'a dyn Fn(&NodeId) -> Option<(u64, bool)>,
     /// No node that has been away for long has heard of an epoch after this wall time.
@@ -48,7 +49,7 @@ pub(crate) struct Attendance<'a> {
     pub(crate) is_complete: bool,
 }
 
-impl Attendance<'_> {
+impl MemberPresence<'_> {
     fn has_ended(&self, source: &NodeId, epoch: u64) -> bool {
         let Some((latest_epoch, may_run)) = (self.member)(source) else {
             return true;
@@ -60,23 +61,23 @@ impl Attendance<'_> {
 /// The cluster's wall time, rounded down, and the retirement delay.
 #[derive(Clone, Copy)]
 struct Round {
-    begun_ms: u64,
-    wait_ms: u64,
+    started_ms: u64,
+    delay_ms: u64,
 }
 
 impl Round {
     /// Whether more than `delays` retirement delays have passed since `since_ms`.
     fn is_past(self, delays: u64, since_ms: u64) -> bool {
-        let wait_ms = self.wait_ms.saturating_mul(delays);
-        self.begun_ms > since_ms.saturating_add(wait_ms)
+        let wait_ms = self.delay_ms.saturating_mul(delays);
+        self.started_ms > since_ms.saturating_add(wait_ms)
     }
 
     /// The wall times from each entry's epoch to the end of the round in which it was spent.
     fn times_in_use(self, table: &RecordTable, entries: &[(NodeId, u64)]) -> Ranges {
         let mut times = Ranges::default();
         for (source, epoch) in entries {
-            let spent_ms = table.spent_ms(source, *epoch).unwrap_or(self.begun_ms);
-            let end = spent_ms.saturating_add(self.wait_ms / ROUNDS_PER_WAIT);
+            let spent_ms = table.spent_ms(source, *epoch).unwrap_or(self.started_ms);
+            let end = spent_ms.saturating_add(self.delay_ms / ROUNDS_PER_DELAY);
             times.insert_range((*epoch).clamp(1, end), end);
         }
         times
@@ -85,30 +86,30 @@ impl Round {
 
 impl Store {
     /// How long a spent entry stays.
-    pub(crate) fn retirement_wait(&self) -> Duration {
-        self.config.tombstone_ttl.max(WAIT_MIN)
+    pub(crate) fn retirement_delay(&self) -> Duration {
+        self.config.tombstone_ttl.max(RETIREMENT_DELAY_MIN)
     }
 
     /// A number that changes when more entries may have become due.
     pub(crate) fn retirement_round(&self, now: Now) -> u64 {
-        self.round(now).begun_ms
+        self.round(now).started_ms
     }
 
     /// The wall time that the cluster shares.
-    pub(crate) fn calendar_ms(&self, now: Now) -> u64 {
-        self.calendar.wall_ms(now)
+    pub(crate) fn cluster_time_ms(&self, now: Now) -> u64 {
+        self.cluster_clock.wall_ms(now)
     }
 
-    pub(crate) fn witness_calendar(&mut self, wall_ms: u64, now: Now) {
-        self.calendar.witness(wall_ms, now);
+    pub(crate) fn observe_cluster_time(&mut self, wall_ms: u64, now: Now) {
+        self.cluster_clock.observe(wall_ms, now);
     }
 
     fn round(&self, now: Now) -> Round {
-        let delay_ms = millis(self.retirement_wait());
-        let wall_ms = self.calendar_ms(now);
+        let delay_ms = millis(self.retirement_delay());
+        let wall_ms = self.cluster_time_ms(now);
         Round {
-            begun_ms: wall_ms - wall_ms % (delay_ms / ROUNDS_PER_WAIT),
-            wait_ms: delay_ms,
+            started_ms: wall_ms - wall_ms % (delay_ms / ROUNDS_PER_DELAY),
+            delay_ms,
         }
     }
 
@@ -116,7 +117,7 @@ impl Store {
     /// its epoch.
     pub(crate) fn retire(
         &mut self,
-        presence: &Attendance<'_>,
+        presence: &MemberPresence<'_>,
         now: Now,
     ) -> Vec<(SyncableState, u64)> {
         let round = self.round(now);
@@ -137,7 +138,7 @@ impl Store {
         }
 
         self.tables
-            .retain(|_, table| table.entries() > 0 || table.is_first_hand());
+            .retain(|_, table| table.entry_count() > 0 || table.is_verified_only());
         self.drop_empty_types(round);
 
         dropped
@@ -145,14 +146,14 @@ impl Store {
 
     /// Frees capacity for new types, beginning with the types whose last writer is the oldest.
     fn drop_empty_types(&mut self, round: Round) {
-        let Some(excess) = self.tables.len().checked_sub(TYPES_KEPT) else {
+        let Some(excess) = self.tables.len().checked_sub(TYPES_RETAINED) else {
             return;
         };
 
         let mut empty_types = Vec::new();
         for (state_type, table) in &self.tables {
             let can_drop = table.is_empty()
-                && !table.is_first_hand()
+                && !table.is_verified_only()
                 && !StateType::BUILT_IN.contains(state_type);
             if can_drop {
                 let last_epoch = table.summaries().map(|entry| entry.epoch).max();
@@ -187,21 +188,26 @@ impl Store {
 
     /// Adopts the date that a peer or the state file has for a spent entry, unless the local one is
     /// later.
-    pub(crate) fn raise_spent(
+    pub(crate) fn raise_spent_date(
         &mut self,
         state_type: &StateType,
         (source, epoch): (&NodeId, u64),
         wall_ms: u64,
         now: Now,
     ) {
-        let latest = self.round(now).begun_ms;
+        let latest = self.round(now).started_ms;
         if let Some(table) = self.tables.get_mut(state_type) {
-            table.raise_spent(source, epoch, wall_ms.min(latest));
+            table.raise_spent_date(source, epoch, wall_ms.min(latest));
         }
     }
 
     /// Adds the dates of the spent entries among `vectors`, whose coverage must follow.
-    pub(crate) fn add_spent(&self, state_type: &StateType, vectors: &[Dots], packet: &mut Packet) {
+    pub(crate) fn push_spent_dates(
+        &self,
+        state_type: &StateType,
+        vectors: &[Dots],
+        packet: &mut Packet,
+    ) {
         let wall_ms: Vec<_> = vectors
             .iter()
             .map(|dots| self.spent_ms(state_type, &dots.source, dots.epoch))
@@ -213,11 +219,11 @@ impl Store {
     }
 
     /// Adopts the dates of the spent entries among `vectors`, once they are covered.
-    pub(crate) fn take_spent(&mut self, vectors: &[Dots], dates: &SpentDates, now: Now) {
+    pub(crate) fn apply_spent_dates(&mut self, vectors: &[Dots], dates: &SpentDates, now: Now) {
         for (dots, wall_ms) in vectors.iter().zip(&dates.wall_ms) {
             if let Some(wall_ms) = wall_ms {
                 let state_type = StateType::from(&dots.state_type);
-                self.raise_spent(&state_type, (&dots.source, dots.epoch), *wall_ms, now);
+                self.raise_spent_date(&state_type, (&dots.source, dots.epoch), *wall_ms, now);
             }
         }
     }
@@ -227,7 +233,7 @@ impl Store {
     pub(crate) fn footprint(&self) -> (usize, usize) {
         let entries = self.tables.values().flat_map(RecordTable::summaries);
         entries.fold((0, 0), |(entries, stored), entry| {
-            (entries + 1, stored + entry.stored)
+            (entries + 1, stored + entry.stored_count)
         })
     }
 }
@@ -238,24 +244,24 @@ fn entries_to_retire(
     state_type: &StateType,
     table: &mut RecordTable,
     retired: &mut SmallMap<StateType, Ranges>,
-    presence: &Attendance<'_>,
+    presence: &MemberPresence<'_>,
     round: Round,
 ) -> Vec<(NodeId, u64)> {
     if state_type.stops_counting_at_death() {
-        return due_observations(table, presence, round);
+        return observation_entries_to_retire(table, presence, round);
     }
 
-    table.mark_spent(round.begun_ms, |source, epoch| {
+    table.mark_spent(round.started_ms, |source, epoch| {
         presence.has_ended(source, epoch)
     });
 
     // An absent node's flows expire by themselves.
     if *state_type == StateType::CONNTRACK {
-        return due_spent(table, 0, round);
+        return spent_entries_to_retire(table, 0, round);
     }
 
     keep_sentinels(table, state_type.is_per_node(), presence.absence_ms, round);
-    let entries = due_spent(table, presence.absence_ms, round);
+    let entries = spent_entries_to_retire(table, presence.absence_ms, round);
     add_times(retired, state_type, &round.times_in_use(table, &entries));
 
     entries
@@ -294,7 +300,7 @@ fn keep_sentinels(table: &mut RecordTable, per_node: bool, absence_ms: u64, roun
 
         // A sentinel's delay begins once it is replaced: when a partition heals, the other side
         // knows the replacement.
-        table.raise_spent(&source, epoch, round.begun_ms);
+        table.raise_spent_date(&source, epoch, round.started_ms);
     }
 }
 
@@ -307,7 +313,11 @@ struct SentinelGroup<'a> {
 }
 
 /// The spent entries that have waited long enough, or are too many.
-fn due_spent(table: &RecordTable, absence_ms: u64, round: Round) -> Vec<(NodeId, u64)> {
+fn spent_entries_to_retire(
+    table: &RecordTable,
+    absence_ms: u64,
+    round: Round,
+) -> Vec<(NodeId, u64)> {
     let mut spent: Vec<_> = table
         .summaries()
         .filter_map(|entry| Some((entry.spent_ms?, entry.epoch, entry.source)))
@@ -319,8 +329,9 @@ fn due_spent(table: &RecordTable, absence_ms: u64, round: Round) -> Vec<(NodeId,
     spent.retain(|(spent_ms, epoch, _)| {
         if *epoch <= absence_ms {
             count_for_absent += 1;
-            let has_waited = round.is_past(WAITS_FOR_ABSENT, *spent_ms);
-            count_for_absent > SPENT_MAX || (count_for_absent > KEPT_FOR_EVER && has_waited)
+            let has_waited = round.is_past(DELAYS_FOR_ABSENT, *spent_ms);
+            count_for_absent > SPENT_MAX
+                || (count_for_absent > ALWAYS_RETAINED_ENTRIES && has_waited)
         } else {
             other_count += 1;
             other_count > SPENT_MAX || round.is_past(1, *spent_ms)
@@ -336,9 +347,9 @@ fn due_spent(table: &RecordTable, absence_ms: u64, round: Round) -> Vec<(NodeId,
 /// The entries of nodes that were forgotten or restarted a retirement delay ago. Their observations
 /// are invisible, so they are dropped too, except while one has time left to live, as an open
 /// circuit has.
-fn due_observations(
+fn observation_entries_to_retire(
     table: &RecordTable,
-    presence: &Attendance<'_>,
+    presence: &MemberPresence<'_>,
     round: Round,
 ) -> Vec<(NodeId, u64)> {
     let mut to_retire = Vec::new();
@@ -370,8 +381,8 @@ fn due_observations(
     }
 
     to_retire.retain(|(_, source, epoch)| {
-        let mut records = table.at(source, *epoch, 0, u64::MAX);
-        !records.any(|stored| matches!(stored.fate(), Fate::Ends(_)))
+        let mut records = table.records_in_range(source, *epoch, 0, u64::MAX);
+        !records.any(|stored| matches!(stored.lifetime(), Lifetime::Expires(_)))
     });
 
     to_retire

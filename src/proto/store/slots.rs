@@ -10,27 +10,27 @@ use super::lamport;
 use crate::proto::Time;
 
 /// Slots per chunk. Growing by chunks means that no write has to copy a million slots.
-const CHUNK: usize = 1_024;
+const SLOTS_PER_CHUNK: usize = 1_024;
 /// Payloads up to this size are packed, and copied for readers; longer ones are reference-counted.
 const PACKED_MAX: usize = 512;
 /// Bytes per block, the unit of allocation and compaction.
-const BLOCK: usize = u16::MAX as usize;
+const BLOCK_SIZE: usize = u16::MAX as usize;
 /// The maximum number of payloads per block, which bounds the time to compact it.
-const BLOCK_RECORDS: usize = 4_096;
+const BLOCK_RECORDS_MAX: usize = 4_096;
 /// The number of empty blocks that keep their memory.
-const EMPTY_KEPT: usize = 4;
+const EMPTY_BLOCKS_RETAINED: usize = 4;
 /// The minimum garbage, in bytes, for which a type's only block is compacted.
 const GARBAGE_MIN: usize = 1_024;
 
 /// A record's lifetime.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(super) enum Fate {
+pub(super) enum Lifetime {
     /// Live until superseded.
-    Stays,
+    Permanent,
     /// Live until this local time.
-    Ends(Time),
+    Expires(Time),
     /// A tombstone, kept until this time.
-    Ended(Time),
+    Tombstone(Time),
 }
 
 /// The fixed-size fields of a record.
@@ -39,7 +39,7 @@ pub(super) struct RecordHead {
     pub(super) seq: u64,
     pub(super) version: u64,
     pub(super) timestamp_ms: u64,
-    pub(super) fate: Fate,
+    pub(super) lifetime: Lifetime,
 }
 
 /// The fields that every record has. Its payload is the key, a deadline if any, the extras and the
@@ -50,7 +50,7 @@ struct RecordSlot {
     version: u64,
     /// Index of the source epoch.
     entry: u32,
-    place: Place,
+    location: PayloadLocation,
     key_len: u16,
     deadline: Deadline,
     extras: Extras,
@@ -76,34 +76,34 @@ enum Deadline {
 
 /// The position of a payload in the blocks.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-struct Place {
+struct PayloadLocation {
     block: u32,
-    at: u16,
+    offset: u16,
     len: u16,
 }
 
-impl Place {
+impl PayloadLocation {
     /// Marks a payload in `Slots::large`. As a variant it would add eight bytes to each slot.
     const LARGE: Self = Self {
         block: u32::MAX,
-        at: 0,
+        offset: 0,
         len: 0,
     };
 
     fn range(self) -> Range<usize> {
-        usize::from(self.at)..usize::from(self.at) + usize::from(self.len)
+        usize::from(self.offset)..usize::from(self.offset) + usize::from(self.len)
     }
 }
 
 /// A slot with its payload resolved.
 #[derive(Clone, Copy)]
-pub(super) struct Stored<'a> {
+pub(super) struct SlotRef<'a> {
     slot: &'a RecordSlot,
     payload: &'a [u8],
     shared: Option<&'a Arc<[u8]>>,
 }
 
-impl<'a> Stored<'a> {
+impl<'a> SlotRef<'a> {
     pub(super) fn entry(self) -> u32 {
         self.slot.entry
     }
@@ -119,17 +119,19 @@ impl<'a> Stored<'a> {
     pub(super) fn timestamp_ms(self) -> u64 {
         match self.slot.extras {
             Extras::None | Extras::Proof => lamport::time_of(self.slot.version),
-            Extras::Timestamp | Extras::Both => u64::from_le_bytes(self.chunk_at(self.extras_at())),
+            Extras::Timestamp | Extras::Both => {
+                u64::from_le_bytes(self.chunk_at(self.extras_offset()))
+            }
         }
     }
 
     #[inline]
-    pub(super) fn fate(self) -> Fate {
+    pub(super) fn lifetime(self) -> Lifetime {
         let time = || Time::from_bytes(self.chunk_at(self.slot.key_len.into()));
         match self.slot.deadline {
-            Deadline::None => Fate::Stays,
-            Deadline::Expiry => Fate::Ends(time()),
-            Deadline::Collection => Fate::Ended(time()),
+            Deadline::None => Lifetime::Permanent,
+            Deadline::Expiry => Lifetime::Expires(time()),
+            Deadline::Collection => Lifetime::Tombstone(time()),
         }
     }
 
@@ -139,7 +141,7 @@ impl<'a> Stored<'a> {
             seq,
             version,
             timestamp_ms: self.timestamp_ms(),
-            fate: self.fate(),
+            lifetime: self.lifetime(),
         }
     }
 
@@ -176,7 +178,7 @@ impl<'a> Stored<'a> {
         self.slot.deadline == Deadline::Collection
     }
 
-    fn extras_at(self) -> usize {
+    fn extras_offset(self) -> usize {
         let deadline = if self.slot.deadline == Deadline::None {
             0
         } else {
@@ -187,18 +189,18 @@ impl<'a> Stored<'a> {
 
     #[inline]
     fn proof_range(self) -> Range<usize> {
-        let offset = self.extras_at();
+        let offset = self.extras_offset();
         let after_timestamp = offset + size_of::<u64>();
         match self.slot.extras {
             Extras::None => offset..offset,
             Extras::Timestamp => after_timestamp..after_timestamp,
-            Extras::Proof => self.counted_at(offset),
-            Extras::Both => self.counted_at(after_timestamp),
+            Extras::Proof => self.length_prefixed_range(offset),
+            Extras::Both => self.length_prefixed_range(after_timestamp),
         }
     }
 
     /// The position of the bytes whose length prefix is at `offset`.
-    fn counted_at(self, offset: usize) -> Range<usize> {
+    fn length_prefixed_range(self, offset: usize) -> Range<usize> {
         let start = offset + size_of::<u16>();
         start..start + usize::from(u16::from_le_bytes(self.chunk_at(offset)))
     }
@@ -215,20 +217,20 @@ impl<'a> Stored<'a> {
 struct Block {
     bytes: Vec<u8>,
     /// The slots that have or had a payload here.
-    of: SlotRuns,
+    slot_runs: SlotRuns,
     /// Bytes of garbage.
-    gone: usize,
+    garbage: usize,
 }
 
 impl Block {
     #[inline]
     fn has_capacity_for(&self, size: usize) -> bool {
-        self.bytes.len() + size <= BLOCK && self.of.len < BLOCK_RECORDS
+        self.bytes.len() + size <= BLOCK_SIZE && self.slot_runs.len < BLOCK_RECORDS_MAX
     }
 
     /// Whether at least half of the block is garbage.
     fn is_sparse(&self) -> bool {
-        self.gone > 0 && self.gone * 2 >= self.bytes.len()
+        self.garbage > 0 && self.garbage * 2 >= self.bytes.len()
     }
 }
 
@@ -259,8 +261,8 @@ pub(super) struct Slots {
     chunks: Vec<Vec<Option<RecordSlot>>>,
     free: Vec<u32>,
     blocks: Vec<Block>,
-    filling: u32,
-    empty: Vec<u32>,
+    current_block: u32,
+    empty_blocks: Vec<u32>,
     /// Payloads over `PACKED_MAX`, by slot.
     large: BTreeMap<u32, Arc<[u8]>>,
 }
@@ -269,27 +271,27 @@ impl Slots {
     fn slot(&self, number: u32) -> Option<&RecordSlot> {
         let number = number as usize;
         self.chunks
-            .get(number / CHUNK)?
-            .get(number % CHUNK)?
+            .get(number / SLOTS_PER_CHUNK)?
+            .get(number % SLOTS_PER_CHUNK)?
             .as_ref()
     }
 
     /// The cell of a slot number that has been allocated.
     fn cell(&mut self, number: u32) -> &mut Option<RecordSlot> {
-        &mut self.chunks[number as usize / CHUNK][number as usize % CHUNK]
+        &mut self.chunks[number as usize / SLOTS_PER_CHUNK][number as usize % SLOTS_PER_CHUNK]
     }
 
-    fn stored<'a>(&'a self, number: u32, slot: &'a RecordSlot) -> Stored<'a> {
-        if let Some(block) = self.blocks.get(slot.place.block as usize) {
-            return Stored {
+    fn resolve<'a>(&'a self, number: u32, slot: &'a RecordSlot) -> SlotRef<'a> {
+        if let Some(block) = self.blocks.get(slot.location.block as usize) {
+            return SlotRef {
                 slot,
-                payload: &block.bytes[slot.place.range()],
+                payload: &block.bytes[slot.location.range()],
                 shared: None,
             };
         }
 
         let payload = &self.large[&number];
-        Stored {
+        SlotRef {
             slot,
             payload,
             shared: Some(payload),
@@ -297,42 +299,51 @@ impl Slots {
     }
 
     #[inline]
-    pub(super) fn get(&self, number: u32) -> Option<Stored<'_>> {
-        Some(self.stored(number, self.slot(number)?))
+    pub(super) fn get(&self, number: u32) -> Option<SlotRef<'_>> {
+        Some(self.resolve(number, self.slot(number)?))
     }
 
     /// The slots in use from that number on, with their numbers.
-    pub(super) fn from(&self, first: u32) -> impl Iterator<Item = (u32, Stored<'_>)> {
-        let first_chunk = first as usize / CHUNK;
-        let offset = first as usize % CHUNK;
+    pub(super) fn iter_from(&self, first: u32) -> impl Iterator<Item = (u32, SlotRef<'_>)> {
+        let first_chunk = first as usize / SLOTS_PER_CHUNK;
+        let offset = first as usize % SLOTS_PER_CHUNK;
         let cells = self.chunks.iter().skip(first_chunk).flatten().skip(offset);
 
         (first..).zip(cells).filter_map(|(number, cell)| {
             let slot = cell.as_ref()?;
-            Some((number, self.stored(number, slot)))
+            Some((number, self.resolve(number, slot)))
         })
     }
 
     /// Whether all slots are free, and numerous enough to be worth releasing.
-    pub(super) fn are_spent(&self) -> bool {
+    pub(super) fn are_worth_releasing(&self) -> bool {
         let last_chunk_len = self.chunks.last().map_or(0, Vec::len);
-        self.chunks.len() > 1 && self.free.len() == (self.chunks.len() - 1) * CHUNK + last_chunk_len
+        self.chunks.len() > 1
+            && self.free.len() == (self.chunks.len() - 1) * SLOTS_PER_CHUNK + last_chunk_len
     }
 
     /// Allocates a slot number.
     #[inline]
-    fn next(&mut self) -> u32 {
+    fn allocate(&mut self) -> u32 {
         if let Some(number) = self.free.pop() {
             return number;
         }
 
-        if self.chunks.last().is_none_or(|chunk| chunk.len() == CHUNK) {
+        if self
+            .chunks
+            .last()
+            .is_none_or(|chunk| chunk.len() == SLOTS_PER_CHUNK)
+        {
             // The first chunk grows as it is filled: most types hold few records.
-            let capacity = if self.chunks.is_empty() { 0 } else { CHUNK };
+            let capacity = if self.chunks.is_empty() {
+                0
+            } else {
+                SLOTS_PER_CHUNK
+            };
             self.chunks.push(Vec::with_capacity(capacity));
         }
 
-        let first_number = (self.chunks.len() - 1) * CHUNK;
+        let first_number = (self.chunks.len() - 1) * SLOTS_PER_CHUNK;
         let chunk = self.chunks.last_mut().expect("pushed above");
         chunk.push(None);
         u32::try_from(first_number + chunk.len() - 1)
@@ -348,12 +359,12 @@ impl Slots {
         proof: &[u8],
         head: (u32, RecordHead),
     ) -> u32 {
-        let number = self.next();
-        let previous_block = self.filling;
+        let number = self.allocate();
+        let previous_block = self.current_block;
         self.fill(number, key, value, proof, head);
 
-        if previous_block != self.filling {
-            self.tidy(previous_block);
+        if previous_block != self.current_block {
+            self.compact_if_sparse(previous_block);
         }
         number
     }
@@ -367,13 +378,13 @@ impl Slots {
         proof: &[u8],
         head: (u32, RecordHead),
     ) {
-        let previous_block = self.filling;
+        let previous_block = self.current_block;
         let garbage = self.release(number);
         self.fill(number, key, value, proof, head);
 
-        self.tidy(previous_block);
+        self.compact_if_sparse(previous_block);
         if let Some(garbage) = garbage {
-            self.tidy(garbage.block);
+            self.compact_if_sparse(garbage.block);
         }
     }
 
@@ -391,17 +402,17 @@ impl Slots {
             seq,
             version,
             timestamp_ms,
-            fate: lifetime,
+            lifetime,
         } = head;
 
-        let is_plain = lifetime == Fate::Stays
+        let is_plain = lifetime == Lifetime::Permanent
             && proof.is_empty()
             && timestamp_ms == lamport::time_of(version);
         let (location, deadline, extras) = if is_plain {
-            let location = self.keep(number, [key.as_bytes(), value]);
+            let location = self.store_payload(number, [key.as_bytes(), value]);
             (location, Deadline::None, Extras::None)
         } else {
-            self.keep_with_extras(number, key, value, proof, head)
+            self.store_payload_with_extras(number, key, value, proof, head)
         };
 
         let key_len = short_len(key.as_bytes());
@@ -409,31 +420,31 @@ impl Slots {
             seq,
             version,
             entry,
-            place: location,
+            location,
             key_len,
             deadline,
             extras,
         });
     }
 
-    fn keep_with_extras(
+    fn store_payload_with_extras(
         &mut self,
         number: u32,
         key: &str,
         value: &[u8],
         proof: &[u8],
         head: RecordHead,
-    ) -> (Place, Deadline, Extras) {
+    ) -> (PayloadLocation, Deadline, Extras) {
         let RecordHead {
             version,
             timestamp_ms,
-            fate: lifetime,
+            lifetime,
             ..
         } = head;
         let (deadline, time) = match lifetime {
-            Fate::Stays => (Deadline::None, None),
-            Fate::Ends(time) => (Deadline::Expiry, Some(time.to_bytes())),
-            Fate::Ended(time) => (Deadline::Collection, Some(time.to_bytes())),
+            Lifetime::Permanent => (Deadline::None, None),
+            Lifetime::Expires(time) => (Deadline::Expiry, Some(time.to_bytes())),
+            Lifetime::Tombstone(time) => (Deadline::Collection, Some(time.to_bytes())),
         };
 
         let has_timestamp = timestamp_ms != lamport::time_of(version);
@@ -450,13 +461,13 @@ impl Slots {
         let timestamp = timestamp.as_slice().as_flattened();
         let proof_len = proof_len.as_slice().as_flattened();
         let parts = [key.as_bytes(), time, timestamp, proof_len, proof, value];
-        (self.keep(number, parts), deadline, extras)
+        (self.store_payload(number, parts), deadline, extras)
     }
 
     pub(super) fn remove(&mut self, number: u32) {
         if let Some(garbage) = self.release(number) {
             self.free.push(number);
-            self.tidy(garbage.block);
+            self.compact_if_sparse(garbage.block);
         }
     }
 }
@@ -469,35 +480,35 @@ fn short_len(bytes: &[u8]) -> u16 {
 /// Payload allocation.
 impl Slots {
     #[inline]
-    fn keep<const N: usize>(&mut self, number: u32, parts: [&[u8]; N]) -> Place {
+    fn store_payload<const N: usize>(&mut self, number: u32, parts: [&[u8]; N]) -> PayloadLocation {
         let size = parts.iter().map(|part| part.len()).sum();
         if size > PACKED_MAX {
             self.large.insert(number, parts.concat().into());
-            return Place::LARGE;
+            return PayloadLocation::LARGE;
         }
 
-        let (block, filling) = self.block_with(size);
+        let (block, filling) = self.block_with_capacity(size);
         let offset = filling.bytes.len();
         for part in parts {
             filling.bytes.extend_from_slice(part);
         }
-        filling.of.push(number);
+        filling.slot_runs.push(number);
 
         let invariant = "a block is no longer than that";
-        Place {
+        PayloadLocation {
             block,
-            at: u16::try_from(offset).expect(invariant),
+            offset: u16::try_from(offset).expect(invariant),
             len: u16::try_from(size).expect(invariant),
         }
     }
 
     /// Empties a slot, and returns where its payload is now garbage.
-    fn release(&mut self, number: u32) -> Option<Place> {
-        let location = self.slot(number)?.place;
+    fn release(&mut self, number: u32) -> Option<PayloadLocation> {
+        let location = self.slot(number)?.location;
         *self.cell(number) = None;
 
         if let Some(block) = self.blocks.get_mut(location.block as usize) {
-            block.gone += usize::from(location.len);
+            block.garbage += usize::from(location.len);
         } else {
             self.large.remove(&number);
         }
@@ -507,46 +518,53 @@ impl Slots {
 
     /// The block being filled, with capacity for `size` more bytes.
     #[inline]
-    fn block_with(&mut self, size: usize) -> (u32, &mut Block) {
-        let current_block = self.blocks.get(self.filling as usize);
+    fn block_with_capacity(&mut self, size: usize) -> (u32, &mut Block) {
+        let current_block = self.blocks.get(self.current_block as usize);
         if !current_block.is_some_and(|block| block.has_capacity_for(size)) {
             self.begin_block();
         }
 
-        (self.filling, &mut self.blocks[self.filling as usize])
+        (
+            self.current_block,
+            &mut self.blocks[self.current_block as usize],
+        )
     }
 
     #[cold]
     fn begin_block(&mut self) {
-        if let Some(empty) = self.empty.pop() {
-            self.filling = empty;
+        if let Some(empty) = self.empty_blocks.pop() {
+            self.current_block = empty;
         } else {
-            self.filling =
+            self.current_block =
                 u32::try_from(self.blocks.len()).expect("there are fewer blocks than records");
             self.blocks.push(Block::default());
         }
 
         // The first block grows as it is filled: most types hold few records.
-        let capacity = if self.filling == 0 { 0 } else { BLOCK };
-        self.blocks[self.filling as usize]
+        let capacity = if self.current_block == 0 {
+            0
+        } else {
+            BLOCK_SIZE
+        };
+        self.blocks[self.current_block as usize]
             .bytes
             .reserve_exact(capacity);
     }
 
     /// Compacts a block that is at least half garbage, so each byte written moves at most one
     /// other.
-    fn tidy(&mut self, mut block: u32) {
+    fn compact_if_sparse(&mut self, mut block: u32) {
         // Otherwise a type of a few records would grow for hours, until it had filled two blocks
         // with garbage.
         if let [only_block] = &self.blocks[..]
-            && only_block.gone >= GARBAGE_MIN.max(only_block.bytes.len() / 2)
+            && only_block.garbage >= GARBAGE_MIN.max(only_block.bytes.len() / 2)
         {
             self.compact_only_block();
             return;
         }
 
         loop {
-            let filling = self.filling;
+            let filling = self.current_block;
             let is_sparse = self
                 .blocks
                 .get(block as usize)
@@ -555,7 +573,7 @@ impl Slots {
                 return;
             }
 
-            self.empty_out(block);
+            self.evacuate(block);
             // Compaction may have filled the current block, which may be sparse itself.
             block = filling;
         }
@@ -563,9 +581,7 @@ impl Slots {
 
     fn compact_only_block(&mut self) {
         let Block {
-            bytes,
-            of: slot_runs,
-            ..
+            bytes, slot_runs, ..
         } = std::mem::take(&mut self.blocks[0]);
         let numbers: BTreeSet<u32> = slot_runs.into_numbers().collect();
         for number in numbers {
@@ -578,33 +594,30 @@ impl Slots {
         let Some(&slot) = self.slot(number) else {
             return;
         };
-        if slot.place.block != block {
+        if slot.location.block != block {
             return;
         }
 
-        let location = self.keep(number, [&bytes[slot.place.range()]]);
-        *self.cell(number) = Some(RecordSlot {
-            place: location,
-            ..slot
-        });
+        let location = self.store_payload(number, [&bytes[slot.location.range()]]);
+        *self.cell(number) = Some(RecordSlot { location, ..slot });
     }
 
     /// Moves the live payloads out of a block, so that it can be reused.
-    fn empty_out(&mut self, block: u32) {
+    fn evacuate(&mut self, block: u32) {
         let Block {
             mut bytes,
-            of: slot_runs,
+            slot_runs,
             ..
         } = std::mem::take(&mut self.blocks[block as usize]);
         for number in slot_runs.into_numbers() {
             self.move_payload(number, block, &bytes);
         }
 
-        if self.empty.len() < EMPTY_KEPT {
+        if self.empty_blocks.len() < EMPTY_BLOCKS_RETAINED {
             bytes.clear();
             self.blocks[block as usize].bytes = bytes;
         }
-        self.empty.push(block);
+        self.empty_blocks.push(block);
     }
 }
 
@@ -620,7 +633,7 @@ mod tests {
             seq: 2,
             version: 3,
             timestamp_ms: 4,
-            fate: Fate::Stays,
+            lifetime: Lifetime::Permanent,
         },
     );
 
@@ -633,11 +646,11 @@ mod tests {
     #[test]
     fn a_timestamp_is_kept_whether_or_not_its_version_implies_it() {
         let wall_ms = 1_800_000_000_000;
-        let version = lamport::least(wall_ms) + 5;
+        let version = lamport::min_version(wall_ms) + 5;
         let cases = [
-            (Fate::Stays, ""),
-            (Fate::Stays, "proof"),
-            (Fate::Ends(Time::ZERO), "proof"),
+            (Lifetime::Permanent, ""),
+            (Lifetime::Permanent, "proof"),
+            (Lifetime::Expires(Time::ZERO), "proof"),
         ];
 
         for timestamp_ms in [0, wall_ms - 1, wall_ms, u64::MAX] {
@@ -646,7 +659,7 @@ mod tests {
                     seq: 1,
                     version,
                     timestamp_ms,
-                    fate: lifetime,
+                    lifetime,
                 };
 
                 let mut slots = Slots::default();
@@ -666,7 +679,7 @@ mod tests {
     fn a_new_key_costs_its_slot_and_its_bytes() {
         let wall_ms = 1_800_000_000_000;
         let head = RecordHead {
-            version: lamport::least(wall_ms),
+            version: lamport::min_version(wall_ms),
             timestamp_ms: wall_ms,
             ..HEAD.1
         };
@@ -679,7 +692,7 @@ mod tests {
             panic!("{} blocks", slots.blocks.len())
         };
         assert_eq!(
-            (block.bytes.len(), block.of.runs.len()),
+            (block.bytes.len(), block.slot_runs.runs.len()),
             (100 * "keyvalue".len(), 1)
         );
     }
@@ -715,7 +728,7 @@ mod tests {
 
             let collect_at = Time::ZERO - std::time::Duration::from_secs(3);
             let head = RecordHead {
-                fate: Fate::Ended(collect_at),
+                lifetime: Lifetime::Tombstone(collect_at),
                 ..HEAD.1
             };
             let tombstone = (HEAD.0, head);
@@ -726,8 +739,8 @@ mod tests {
                 (key, &b"proof"[..], 0)
             );
             assert_eq!(
-                (stored.fate(), stored.len()),
-                (Fate::Ended(collect_at), key.len() + 5)
+                (stored.lifetime(), stored.len()),
+                (Lifetime::Tombstone(collect_at), key.len() + 5)
             );
             assert!(slots.large.is_empty());
 
@@ -741,29 +754,29 @@ mod tests {
     }
 
     #[test]
-    fn numbers_stay_while_their_records_are_held_and_are_used_again() {
+    fn slot_numbers_are_stable_and_reused_after_removal() {
         let mut slots = Slots::default();
         let numbers: Vec<u32> = (0..3_000)
             .map(|key| slots.insert(&key.to_string(), b"", b"", HEAD))
             .collect();
         assert!(numbers.iter().copied().eq(0..3_000));
 
-        let (number, stored) = slots.from(1_500).next().unwrap();
+        let (number, stored) = slots.iter_from(1_500).next().unwrap();
         assert_eq!((number, stored.key()), (1_500, "1500"));
 
         slots.remove(7);
         slots.remove(7);
         assert!(slots.get(7).is_none() && slots.get(3_000).is_none());
-        assert_eq!(slots.from(6).next().map(|(number, _)| number), Some(6));
-        assert_eq!(slots.from(7).next().map(|(number, _)| number), Some(8));
+        assert_eq!(slots.iter_from(6).next().map(|(number, _)| number), Some(6));
+        assert_eq!(slots.iter_from(7).next().map(|(number, _)| number), Some(8));
 
         assert_eq!(slots.insert("again", b"", b"", HEAD), 7);
         assert_eq!(slots.insert("new", b"", b"", HEAD), 3_000);
-        assert_eq!(slots.from(0).count(), 3_001);
-        assert_eq!(slots.from(9_000).count(), 0);
+        assert_eq!(slots.iter_from(0).count(), 3_001);
+        assert_eq!(slots.iter_from(9_000).count(), 0);
     }
 
-    fn room(slots: &Slots) -> usize {
+    fn allocated_bytes(slots: &Slots) -> usize {
         slots
             .blocks
             .iter()
@@ -787,7 +800,7 @@ mod tests {
         is_large: bool,
     ) -> Result<(), TestCaseError> {
         let mut slots = if is_large {
-            beyond_one_block()
+            slots_with_two_blocks()
         } else {
             Slots::default()
         };
@@ -810,7 +823,7 @@ mod tests {
             }
         }
 
-        prop_assert_eq!(slots.from(0).count(), model.len());
+        prop_assert_eq!(slots.iter_from(0).count(), model.len());
         for (key, (number, value)) in &model {
             let stored = slots.get(*number).unwrap();
             prop_assert_eq!(
@@ -821,8 +834,12 @@ mod tests {
 
         // 40 records of 512 bytes at most fill one block. Another is being filled, and some empty
         // blocks are retained.
-        let allocated = room(&slots);
-        prop_assert!(allocated <= (3 + EMPTY_KEPT) * BLOCK, "{}", allocated);
+        let allocated = allocated_bytes(&slots);
+        prop_assert!(
+            allocated <= (3 + EMPTY_BLOCKS_RETAINED) * BLOCK_SIZE,
+            "{}",
+            allocated
+        );
         Ok(())
     }
 
@@ -835,17 +852,21 @@ mod tests {
             slots.put(hot, "hot", &[1; 100], b"", HEAD);
         }
 
-        assert!(room(&slots) <= 4 * GARBAGE_MIN, "{}", room(&slots));
+        assert!(
+            allocated_bytes(&slots) <= 4 * GARBAGE_MIN,
+            "{}",
+            allocated_bytes(&slots)
+        );
     }
 
     /// Empty slots that have outgrown their first block.
-    fn beyond_one_block() -> Slots {
+    fn slots_with_two_blocks() -> Slots {
         let mut slots = Slots::default();
         while slots.blocks.len() < 2 {
             slots.insert("", &[0; PACKED_MAX / 2], b"", HEAD);
         }
 
-        let count = u32::try_from(slots.from(0).count()).unwrap();
+        let count = u32::try_from(slots.iter_from(0).count()).unwrap();
         for number in 0..count {
             slots.remove(number);
         }
@@ -854,8 +875,8 @@ mod tests {
 
     /// Overwriting one key fills a block, and the write that leaves the block also compacts it.
     #[test]
-    fn a_block_that_is_emptied_is_used_again_by_one_at_a_time() {
-        let mut slots = beyond_one_block();
+    fn an_emptied_block_is_not_handed_out_twice() {
+        let mut slots = slots_with_two_blocks();
         let hot = slots.insert("hot", &[0; 100], b"", HEAD);
         for _ in 0..2_000 {
             slots.put(hot, "hot", &[1; 100], b"", HEAD);
@@ -878,7 +899,7 @@ mod tests {
     /// Each key is overwritten often and then left alone; its old values must be freed.
     #[test]
     fn overwritten_and_removed_payloads_are_freed() {
-        let mut slots = beyond_one_block();
+        let mut slots = slots_with_two_blocks();
         for key in 0..200_u32 {
             let number = slots.insert(&key.to_string(), &[0; 100], b"", HEAD);
             for _ in 0..2_000 {
@@ -886,11 +907,19 @@ mod tests {
             }
         }
 
-        assert!(room(&slots) <= (2 + EMPTY_KEPT) * BLOCK, "{}", room(&slots));
+        assert!(
+            allocated_bytes(&slots) <= (2 + EMPTY_BLOCKS_RETAINED) * BLOCK_SIZE,
+            "{}",
+            allocated_bytes(&slots)
+        );
 
         for number in 0..200 {
             slots.remove(number);
         }
-        assert!(room(&slots) <= (1 + EMPTY_KEPT) * BLOCK, "{}", room(&slots));
+        assert!(
+            allocated_bytes(&slots) <= (1 + EMPTY_BLOCKS_RETAINED) * BLOCK_SIZE,
+            "{}",
+            allocated_bytes(&slots)
+        );
     }
 }

@@ -2,15 +2,15 @@
 //! all input.
 //!
 //! This file stores and indexes records. `record` has their forms, `vector` and `entries` the
-//! version vector, and `signers` the proofs. `first_hand` is for enforced orders.
+//! version vector, and `signers` the proofs. `verified_dots` is for enforced orders.
 
 #[cfg(any(test, feature = "fuzzing"))]
 mod check;
 mod entries;
-mod first_hand;
 mod record;
 mod signers;
 mod vector;
+mod verified_dots;
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::{hash::Hasher as _, sync::OnceLock, time::Duration};
@@ -22,21 +22,21 @@ pub(super) use self::{
     entries::EntrySummary,
     record::{Incoming, OwnedRecord, RecordRef},
 };
-use super::slots::{Fate, RecordHead, Slots, Stored};
-use super::{Taken, dots::DotIndex, index::Index};
+use super::slots::{Lifetime, RecordHead, SlotRef, Slots};
+use super::{StoreOutcome, dots::DotIndex, index::Index};
 use crate::NodeId;
 use crate::proto::{Time, store::ranges::Ranges};
-use crate::util::cold::CollectMap as _;
+use crate::util::compact_sort::CollectMap as _;
 use crate::util::small_map::SmallMap;
 
 /// The number of keys of a batch that decide whether its stored records are prefetched.
-const SAMPLED: usize = 2;
+const SAMPLED_KEYS: usize = 2;
 
 /// A version vector: the known dots of each source and epoch.
 pub(crate) type Vector = BTreeMap<(NodeId, u64), Ranges>;
 
 /// The hash of each block of stored records, by source and epoch.
-pub(crate) type BlockSums = BTreeMap<(NodeId, u64), BTreeMap<u64, u64>>;
+pub(crate) type BlockHashes = BTreeMap<(NodeId, u64), BTreeMap<u64, u64>>;
 
 /// The amount that is stored of one type.
 #[derive(Clone, Copy, Debug, Default)]
@@ -61,8 +61,8 @@ pub(super) struct SourceEpoch {
     dots: DotIndex,
     /// The common prefix of the record hashes.
     hasher: SipHasher13,
-    /// Invariant: the sum of the hashes of the records with `Fate::Stays`.
-    stays: u64,
+    /// Invariant: the sum of the hashes of the records with `Lifetime::Permanent`.
+    permanent_hash: u64,
     /// The number of stored records per signing chain.
     signers: SmallMap<u64, u32>,
 }
@@ -78,26 +78,26 @@ pub(super) struct RecordTable {
     index: Index,
     entries: Vec<SourceEpoch>,
     /// The index of each source epoch.
-    numbers: BTreeMap<(NodeId, u64), u32>,
+    entry_indexes: BTreeMap<(NodeId, u64), u32>,
     /// The indexes of removed entries, which are empty and can be reused.
-    unused: Vec<u32>,
-    /// Caches the last lookup in `numbers`.
-    latest: u32,
+    unused_entries: Vec<u32>,
+    /// Caches the last lookup in `entry_indexes`.
+    cached_entry: u32,
     /// Slots by deadline, like `tombstones`.
     expiries: BTreeSet<(Time, u32)>,
     tombstones: BTreeSet<(Time, u32)>,
     /// Invariant: the sum of the hashes of the vector's ranges and of the records with
-    /// `Fate::Stays`. Other records expire at different times on each node, so only their dots
-    /// count.
+    /// `Lifetime::Permanent`. Other records expire at different times on each node, so only their
+    /// dots count.
     digest: u64,
     /// Replaces `digest` in a table whose vector has only verified dots. Invariant: the XOR of a
     /// term for each record and tombstone.
-    held_digest: Option<u64>,
-    /// Invariant: the sum of the block hashes of the records with `Fate::Ends`.
-    leases: u64,
+    records_digest: Option<u64>,
+    /// Invariant: the sum of the block hashes of the records with `Lifetime::Expires`.
+    lease_hash: u64,
     /// Caches `named_digest`. Invariant: emptied whenever `digest` changes.
-    named: OnceLock<u64>,
-    live: usize,
+    cached_named_digest: OnceLock<u64>,
+    live_count: usize,
     /// Invariant: the sum of the lengths of all keys and values.
     bytes: usize,
 }
@@ -111,32 +111,34 @@ impl RecordTable {
             slots: Slots::default(),
             index: Index::default(),
             entries: Vec::new(),
-            numbers: BTreeMap::new(),
-            unused: Vec::new(),
-            latest: 0,
+            entry_indexes: BTreeMap::new(),
+            unused_entries: Vec::new(),
+            cached_entry: 0,
             expiries: BTreeSet::new(),
             tombstones: BTreeSet::new(),
             digest: 0,
-            held_digest: None,
-            leases: 0,
-            named: OnceLock::new(),
-            live: 0,
+            records_digest: None,
+            lease_hash: 0,
+            cached_named_digest: OnceLock::new(),
+            live_count: 0,
             bytes: 0,
         }
     }
 
     pub(super) fn digest(&self) -> u64 {
-        self.held_digest.unwrap_or(self.digest)
+        self.records_digest.unwrap_or(self.digest)
     }
 
-    pub(super) fn leases(&self) -> u64 {
-        self.leases
+    pub(super) fn lease_hash(&self) -> u64 {
+        self.lease_hash
     }
 
     /// The digest hashed with the name of this table's type. Cached, since every ping and ack needs
     /// it.
     pub(super) fn named_digest(&self, name: &str) -> u64 {
-        let digest = *self.named.get_or_init(|| self.hash_digest_with(name));
+        let digest = *self
+            .cached_named_digest
+            .get_or_init(|| self.hash_digest_with(name));
         debug_assert_eq!(digest, self.hash_digest_with(name));
         digest
     }
@@ -148,13 +150,13 @@ impl RecordTable {
         hasher.finish()
     }
 
-    pub(super) fn live(&self) -> usize {
-        self.live
+    pub(super) fn live_count(&self) -> usize {
+        self.live_count
     }
 
     pub(super) fn size(&self) -> TypeSize {
         TypeSize {
-            records: self.live,
+            records: self.live_count,
             tombstones: self.tombstones.len(),
             bytes: self.bytes,
         }
@@ -178,7 +180,7 @@ impl RecordTable {
         // writer has seen.
         let new_dot = (epoch, head.seq);
         let new_content = (head.version, source, incoming.is_deleted(), value);
-        let new_expires = matches!(head.fate, Fate::Ends(_));
+        let new_expires = matches!(head.lifetime, Lifetime::Expires(_));
 
         let old_dot = (stored.epoch(), stored.seq());
         let old_content = (
@@ -187,7 +189,7 @@ impl RecordTable {
             stored.is_deleted(),
             stored.value(),
         );
-        let old_expires = matches!(stored.fate(), Fate::Ends(_));
+        let old_expires = matches!(stored.lifetime(), Lifetime::Expires(_));
 
         // The later fields break ties: a reused dot, one value under two dots, one write with and
         // without an expiry.
@@ -201,12 +203,12 @@ impl RecordTable {
     /// Stores a record if it wins, given the hash of its key. With `wants_old`, also returns the
     /// replaced record.
     #[inline]
-    pub(super) fn place(
+    pub(super) fn insert(
         &mut self,
         hash: u32,
         record: &Incoming<'_>,
         wants_old: bool,
-    ) -> Option<(Taken, Option<OwnedRecord>)> {
+    ) -> Option<(StoreOutcome, Option<OwnedRecord>)> {
         let Incoming {
             key,
             source,
@@ -216,19 +218,19 @@ impl RecordTable {
             proof,
         } = *record;
 
-        if let Some(slot) = self.find_by(hash, key, source) {
+        if let Some(slot) = self.find_with_hash(hash, key, source) {
             return self.replace(slot, record, wants_old);
         }
 
-        let entry = self.entry_number(source, epoch);
+        let entry = self.ensure_entry(source, epoch);
         let slot = self.slots.insert(key, value, proof, (entry, head));
         self.index.insert(hash, slot);
-        self.index(slot, entry, record);
+        self.add_to_indexes(slot, entry, record);
 
-        let outcome = Taken {
-            place: slot,
+        let outcome = StoreOutcome {
+            slot,
             is_new: true,
-            is_news: true,
+            has_changed: true,
         };
         Some((outcome, None))
     }
@@ -238,22 +240,22 @@ impl RecordTable {
         slot: u32,
         record: &Incoming<'_>,
         wants_old: bool,
-    ) -> Option<(Taken, Option<OwnedRecord>)> {
-        let stored = self.at_number(slot)?;
+    ) -> Option<(StoreOutcome, Option<OwnedRecord>)> {
+        let stored = self.record_in_slot(slot)?;
         if !Self::wins(self.per_node, record, stored) {
             return None;
         }
 
-        let has_changed = !stored.says_the_same(record);
+        let has_changed = !stored.has_same_content(record);
         let old = wants_old.then(|| stored.to_record());
 
-        let entry = self.entry_number(record.source, record.epoch);
+        let entry = self.ensure_entry(record.source, record.epoch);
         self.overwrite(slot, entry, record);
 
-        let outcome = Taken {
-            place: slot,
+        let outcome = StoreOutcome {
+            slot,
             is_new: false,
-            is_news: has_changed,
+            has_changed,
         };
         Some((outcome, old))
     }
@@ -261,26 +263,26 @@ impl RecordTable {
     /// Replaces the record in a slot, and updates the indexes.
     #[inline]
     fn overwrite(&mut self, slot: u32, entry: u32, record: &Incoming<'_>) {
-        self.unindex(slot);
+        self.remove_from_indexes(slot);
 
         let head = (entry, record.head);
         self.slots
             .put(slot, record.key, record.value, record.proof, head);
-        self.index(slot, entry, record);
+        self.add_to_indexes(slot, entry, record);
     }
 
     /// Removes a record without leaving a tombstone.
-    pub(super) fn take_out(&mut self, slot: u32) -> Option<OwnedRecord> {
-        let stored = self.at_number(slot)?;
+    pub(super) fn remove(&mut self, slot: u32) -> Option<OwnedRecord> {
+        let stored = self.record_in_slot(slot)?;
 
         let record = stored.to_record();
         let hash = self.key_hash(stored.key(), stored.source());
 
-        self.unindex(slot);
+        self.remove_from_indexes(slot);
         self.slots.remove(slot);
         self.index.remove(hash, slot);
 
-        if self.slots.are_spent() {
+        if self.slots.are_worth_releasing() {
             // Releases the memory after a burst.
             self.slots = Slots::default();
             self.index = Index::default();
@@ -299,7 +301,7 @@ impl RecordTable {
     ) -> Option<u32> {
         let end = first.saturating_add(page_len);
         let page: Vec<_> = self
-            .from(first)
+            .records_from(first)
             .take_while(|(slot, _)| *slot < end)
             .collect();
         let rejected_slots: Vec<_> = page
@@ -308,15 +310,15 @@ impl RecordTable {
             .map(|(slot, _)| *slot)
             .collect();
         for slot in rejected_slots {
-            self.take_out(slot);
+            self.remove(slot);
         }
 
-        if let Some((next_slot, _)) = self.from(end).next() {
+        if let Some((next_slot, _)) = self.records_from(end).next() {
             return Some(next_slot);
         }
 
         let rejected_entries: Vec<_> = self
-            .numbers
+            .entry_indexes
             .keys()
             .filter(|(source, epoch)| !should_keep(source, *epoch))
             .cloned()
@@ -344,19 +346,19 @@ impl RecordTable {
             return None;
         }
 
-        let stored = self.at_number(slot)?;
+        let stored = self.record_in_slot(slot)?;
         let key = stored.key().to_owned();
         let record = stored.to_record();
 
         let head = RecordHead {
-            fate: Fate::Ended(now + tombstone_ttl),
+            lifetime: Lifetime::Tombstone(now + tombstone_ttl),
             ..record.head
         };
         // The proof stays, since it attests the expiry time.
         let tombstone = Incoming {
             head,
             value: &[],
-            ..record.under(&key)
+            ..record.with_key(&key)
         };
         self.rewrite(slot, &tombstone);
 
@@ -365,21 +367,21 @@ impl RecordTable {
 
     /// Changes when a record expires. Returns `false` if it has expired already.
     pub(super) fn move_expiry(&mut self, slot: u32, expires_at: Time) -> bool {
-        let stored = self.at_number(slot);
+        let stored = self.record_in_slot(slot);
         let Some(stored) = stored.filter(|stored| !stored.is_deleted()) else {
             return false;
         };
 
         let key = stored.key().to_owned();
         let mut record = stored.to_record();
-        record.head.fate = Fate::Ends(expires_at);
-        self.rewrite(slot, &record.under(&key));
+        record.head.lifetime = Lifetime::Expires(expires_at);
+        self.rewrite(slot, &record.with_key(&key));
         true
     }
 
     /// Replaces a stored record with another form of it, under the same key and dot.
     fn rewrite(&mut self, slot: u32, record: &Incoming<'_>) {
-        let Some(entry) = self.slots.get(slot).map(Stored::entry) else {
+        let Some(entry) = self.slots.get(slot).map(SlotRef::entry) else {
             return;
         };
 
@@ -392,7 +394,7 @@ impl RecordTable {
     }
 
     /// Removes the next due tombstone and raises the floor. Returns whether there was one.
-    pub(super) fn collect(&mut self, now: Time) -> bool {
+    pub(super) fn collect_next_tombstone(&mut self, now: Time) -> bool {
         let Some(&(collect_at, slot)) = self.tombstones.first() else {
             return false;
         };
@@ -400,7 +402,7 @@ impl RecordTable {
             return false;
         }
 
-        let Some(tombstone) = self.take_out(slot) else {
+        let Some(tombstone) = self.remove(slot) else {
             return false;
         };
 
@@ -410,14 +412,17 @@ impl RecordTable {
 
     /// Drops up to `max_records` records by dot, and with `with_tombstones` tombstones too. Returns
     /// the live records and the dot to resume at.
-    pub(super) fn drop_page_of(
+    pub(super) fn drop_page_by_dot(
         &mut self,
         (source, epoch): (&NodeId, u64),
         (lo, hi): (u64, u64),
         with_tombstones: bool,
         max_records: usize,
     ) -> (Vec<(String, OwnedRecord)>, Option<u64>) {
-        let page: Vec<_> = self.at(source, epoch, lo, hi).take(max_records).collect();
+        let page: Vec<_> = self
+            .records_in_range(source, epoch, lo, hi)
+            .take(max_records)
+            .collect();
         let next = match page.last() {
             Some(last) if page.len() == max_records && last.seq() < hi => Some(last.seq() + 1),
             _ => None,
@@ -434,7 +439,7 @@ impl RecordTable {
             let Some(slot) = self.find(&key, source) else {
                 continue;
             };
-            let Some(record) = self.take_out(slot) else {
+            let Some(record) = self.remove(slot) else {
                 continue;
             };
 
@@ -469,7 +474,7 @@ impl RecordTable {
         // A joiner's keys are all new, and looking for their records would only probe the index
         // twice.
         let slot_of = |hash: &u32| self.index.find(*hash, |_| true);
-        let mut sample = hashes.iter().take(SAMPLED);
+        let mut sample = hashes.iter().take(SAMPLED_KEYS);
         if sample.all(|hash| slot_of(hash).is_none()) {
             return hashes;
         }
@@ -492,19 +497,19 @@ impl RecordTable {
 
     /// The slot of a key.
     pub(super) fn find(&self, key: &str, source: &NodeId) -> Option<u32> {
-        self.find_by(self.key_hash(key, source), key, source)
+        self.find_with_hash(self.key_hash(key, source), key, source)
     }
 
     /// The slot of a key, if its record has this dot.
     pub(super) fn find_dot(&self, key: &str, dot: (&NodeId, u64, u64)) -> Option<u32> {
         let slot = self.find(key, dot.0)?;
-        (self.at_number(slot)?.dot() == dot).then_some(slot)
+        (self.record_in_slot(slot)?.dot() == dot).then_some(slot)
     }
 
     #[inline]
-    fn find_by(&self, hash: u32, key: &str, source: &NodeId) -> Option<u32> {
+    fn find_with_hash(&self, hash: u32, key: &str, source: &NodeId) -> Option<u32> {
         self.index.find(hash, |slot| {
-            let Some(stored) = self.at_number(slot) else {
+            let Some(stored) = self.record_in_slot(slot) else {
                 return false;
             };
             stored.key_bytes() == key.as_bytes() && (!self.per_node || stored.source() == source)
@@ -512,13 +517,13 @@ impl RecordTable {
     }
 
     #[inline]
-    pub(super) fn at_number(&self, slot: u32) -> Option<RecordRef<'_>> {
+    pub(super) fn record_in_slot(&self, slot: u32) -> Option<RecordRef<'_>> {
         let stored = self.slots.get(slot)?;
         Some(self.with_entry(stored))
     }
 
     #[inline]
-    fn with_entry<'a>(&'a self, slot: Stored<'a>) -> RecordRef<'a> {
+    fn with_entry<'a>(&'a self, slot: SlotRef<'a>) -> RecordRef<'a> {
         RecordRef {
             entry: &self.entries[slot.entry() as usize],
             slot,
@@ -526,19 +531,19 @@ impl RecordTable {
     }
 
     /// The record that a record of `source` under `key` would have to beat.
-    pub(super) fn held(&self, key: &str, source: &NodeId) -> Option<RecordRef<'_>> {
-        self.at_number(self.find(key, source)?)
+    pub(super) fn get(&self, key: &str, source: &NodeId) -> Option<RecordRef<'_>> {
+        self.record_in_slot(self.find(key, source)?)
     }
 
     /// The records from slot `first` on, with their slots.
-    pub(super) fn from(&self, first: u32) -> impl Iterator<Item = (u32, RecordRef<'_>)> {
+    pub(super) fn records_from(&self, first: u32) -> impl Iterator<Item = (u32, RecordRef<'_>)> {
         self.slots
-            .from(first)
+            .iter_from(first)
             .map(|(slot, stored)| (slot, self.with_entry(stored)))
     }
 
     /// The records of a source's epoch with these dots, in their order.
-    pub(super) fn at(
+    pub(super) fn records_in_range(
         &self,
         source: &NodeId,
         epoch: u64,
@@ -548,18 +553,18 @@ impl RecordTable {
         self.entry(source, epoch)
             .into_iter()
             .flat_map(move |entry| entry.dots.range(lo, hi))
-            .filter_map(|(_, slot)| self.at_number(slot))
+            .filter_map(|(_, slot)| self.record_in_slot(slot))
     }
 
-    pub(super) fn held_dots(&self) -> Vector {
+    pub(super) fn stored_dots(&self) -> Vector {
         self.entries_with_records()
             .map(|entry| (entry.key(), entry.stored_dots()))
             .collect()
     }
 
-    pub(super) fn sums(&self) -> BlockSums {
+    pub(super) fn block_hashes(&self) -> BlockHashes {
         self.entries_with_records()
-            .map(|entry| (entry.key(), entry.dots.sums().collect_map()))
+            .map(|entry| (entry.key(), entry.dots.block_hashes().collect_map()))
             .collect_map()
     }
 
@@ -568,33 +573,33 @@ impl RecordTable {
     }
 
     /// A source's records in all epochs.
-    pub(super) fn of_source(&self, source: &NodeId) -> impl Iterator<Item = RecordRef<'_>> {
+    pub(super) fn records_by_source(&self, source: &NodeId) -> impl Iterator<Item = RecordRef<'_>> {
         self.entries_from(source, 0)
             .flat_map(|entry| entry.dots.range(0, u64::MAX))
-            .filter_map(|(_, slot)| self.at_number(slot))
+            .filter_map(|(_, slot)| self.record_in_slot(slot))
     }
 
     /// Adds a record that has just been stored to the indexes by dot, expiry and signer, and to the
     /// hashes.
     #[inline]
-    fn index(&mut self, slot: u32, entry: u32, record: &Incoming<'_>) {
-        if self.held_digest.is_some() {
-            self.toggle_held(slot);
+    fn add_to_indexes(&mut self, slot: u32, entry: u32, record: &Incoming<'_>) {
+        if self.records_digest.is_some() {
+            self.toggle_in_digest(slot);
         }
 
         let RecordHead {
             seq,
             version,
-            fate: lifetime,
+            lifetime,
             ..
         } = record.head;
 
         let entry = &mut self.entries[entry as usize];
         let hash = entry.record_hash(seq, version, record.key.as_bytes(), record.value);
-        let (digest_term, block_term) = terms(hash, lifetime);
+        let (digest_term, block_term) = hash_terms(hash, lifetime);
 
         entry.dots.insert(seq, slot, block_term);
-        entry.stays = entry.stays.wrapping_add(digest_term);
+        entry.permanent_hash = entry.permanent_hash.wrapping_add(digest_term);
 
         if let Some(signer) = signer_of(record.proof) {
             *entry.signers.entry(signer).or_default() += 1;
@@ -605,37 +610,33 @@ impl RecordTable {
         }
 
         self.bytes += record.key.len() + record.value.len();
-        self.live += usize::from(!record.is_deleted());
-        if matches!(lifetime, Fate::Ends(_)) {
-            self.leases = self.leases.wrapping_add(block_term);
+        self.live_count += usize::from(!record.is_deleted());
+        if matches!(lifetime, Lifetime::Expires(_)) {
+            self.lease_hash = self.lease_hash.wrapping_add(block_term);
         }
 
-        self.named.take();
+        self.cached_named_digest.take();
         self.digest = self.digest.wrapping_add(digest_term);
     }
 
-    fn unindex(&mut self, slot: u32) {
-        if self.held_digest.is_some() {
-            self.toggle_held(slot);
+    fn remove_from_indexes(&mut self, slot: u32) {
+        if self.records_digest.is_some() {
+            self.toggle_in_digest(slot);
         }
 
-        let Some(stored) = self.at_number(slot) else {
+        let Some(stored) = self.record_in_slot(slot) else {
             return;
         };
 
-        let RecordHead {
-            seq,
-            fate: lifetime,
-            ..
-        } = stored.head();
-        let (digest_term, block_term) = terms(stored.hash(), lifetime);
+        let RecordHead { seq, lifetime, .. } = stored.head();
+        let (digest_term, block_term) = hash_terms(stored.hash(), lifetime);
         let signer = signer_of(stored.proof());
         let entry_index = stored.entry() as usize;
         self.bytes -= stored.key_bytes().len() + stored.value().len();
 
         let entry = &mut self.entries[entry_index];
         entry.dots.remove(seq, slot, block_term);
-        entry.stays = entry.stays.wrapping_sub(digest_term);
+        entry.permanent_hash = entry.permanent_hash.wrapping_sub(digest_term);
 
         if let Some(signer) = signer {
             let count = entry.signers.entry(signer).or_default();
@@ -649,20 +650,20 @@ impl RecordTable {
             deadlines.remove(&(deadline, slot));
         }
 
-        self.live -= usize::from(!matches!(lifetime, Fate::Ended(_)));
-        if matches!(lifetime, Fate::Ends(_)) {
-            self.leases = self.leases.wrapping_sub(block_term);
+        self.live_count -= usize::from(!matches!(lifetime, Lifetime::Tombstone(_)));
+        if matches!(lifetime, Lifetime::Expires(_)) {
+            self.lease_hash = self.lease_hash.wrapping_sub(block_term);
         }
 
-        self.named.take();
+        self.cached_named_digest.take();
         self.digest = self.digest.wrapping_sub(digest_term);
     }
 
-    fn deadlines(&mut self, lifetime: Fate) -> Option<(&mut BTreeSet<(Time, u32)>, Time)> {
+    fn deadlines(&mut self, lifetime: Lifetime) -> Option<(&mut BTreeSet<(Time, u32)>, Time)> {
         match lifetime {
-            Fate::Stays => None,
-            Fate::Ends(deadline) => Some((&mut self.expiries, deadline)),
-            Fate::Ended(deadline) => Some((&mut self.tombstones, deadline)),
+            Lifetime::Permanent => None,
+            Lifetime::Expires(deadline) => Some((&mut self.expiries, deadline)),
+            Lifetime::Tombstone(deadline) => Some((&mut self.tombstones, deadline)),
         }
     }
 }
@@ -688,10 +689,10 @@ impl SourceEpoch {
 
 /// A record's terms in the digest and in its block hash. The latter differs for one write with and
 /// without expiry.
-fn terms(hash: u64, lifetime: Fate) -> (u64, u64) {
+fn hash_terms(hash: u64, lifetime: Lifetime) -> (u64, u64) {
     match lifetime {
-        Fate::Stays => (hash, hash),
-        Fate::Ends(_) => (0, !hash),
-        Fate::Ended(_) => (0, hash),
+        Lifetime::Permanent => (hash, hash),
+        Lifetime::Expires(_) => (0, !hash),
+        Lifetime::Tombstone(_) => (0, hash),
     }
 }

@@ -2,24 +2,24 @@
 
 use std::time::Duration;
 
-use super::{Effect, Fate, PAGE, RecordTable, Store, ranges::Ranges};
+use super::{Effect, Lifetime, PAGE, RecordTable, Store, ranges::Ranges};
 use crate::proto::{Now, Time, time::millis};
 use crate::wire::RecordBatch;
 use crate::{NodeId, StateChange, StateType, SyncableState};
 
 /// How long the tombstone of a record with a time to live outlasts the expiry.
-const KEPT_AFTER_ITS_END: Duration = Duration::from_secs(600);
+const EXPIRED_TOMBSTONE_TTL: Duration = Duration::from_secs(600);
 /// The corresponding duration for flows, which come by the thousand a second. Only their writer
 /// changes them.
-const FLOW_KEPT_AFTER_ITS_END: Duration = Duration::from_secs(30);
+const EXPIRED_FLOW_TOMBSTONE_TTL: Duration = Duration::from_secs(30);
 /// The maximum number of dots scanned in one call.
-const LOOKED_AT_MAX: usize = 16_384;
+const SCANNED_DOTS_MAX: usize = 16_384;
 
-fn kept_after_its_end(state_type: &StateType, config: &super::StoreConfig) -> Duration {
+fn min_tombstone_ttl(state_type: &StateType, config: &super::StoreConfig) -> Duration {
     let ttl = if *state_type == StateType::CONNTRACK {
-        FLOW_KEPT_AFTER_ITS_END
+        EXPIRED_FLOW_TOMBSTONE_TTL
     } else {
-        KEPT_AFTER_ITS_END
+        EXPIRED_TOMBSTONE_TTL
     };
     ttl.min(config.tombstone_ttl)
 }
@@ -36,7 +36,7 @@ impl Store {
     /// messages. Processes a page of each type, so that a mass expiry delays no other type.
     pub(crate) fn expire(&mut self, now: Now, effects: &mut Vec<Effect>) {
         for (state_type, table) in &mut self.tables {
-            let tombstone_ttl = kept_after_its_end(state_type, &self.config);
+            let tombstone_ttl = min_tombstone_ttl(state_type, &self.config);
             let mut cached_interest = None;
             for _ in 0..PAGE {
                 let Some((key, old)) = table.expire_next(now.time, tombstone_ttl) else {
@@ -48,12 +48,12 @@ impl Store {
                 if interest.map {
                     let writer = (&old.source, old.epoch);
                     self.journal
-                        .note(state_type, writer, &key, old.head.version, None);
+                        .append(state_type, writer, &key, old.head.version, None);
                 }
 
                 let old = old.to_state(state_type, &key);
                 if interest.records {
-                    effects.push(Effect::Apply(old.gone().into()));
+                    effects.push(Effect::Apply(old.to_deletion().into()));
                 }
                 effects.push(Effect::Change(StateChange::Expired { old }));
             }
@@ -62,7 +62,12 @@ impl Store {
 
     /// Gives records another time to live, even if they have expired. A record that was superseded
     /// is ignored.
-    pub(crate) fn retime(&mut self, batch: &RecordBatch, now: Now, effects: &mut Vec<Effect>) {
+    pub(crate) fn update_expiries(
+        &mut self,
+        batch: &RecordBatch,
+        now: Now,
+        effects: &mut Vec<Effect>,
+    ) {
         let state_type = StateType::from(&batch.state_type);
         let mut merge = self.begin_merge(&state_type, batch);
 
@@ -82,55 +87,55 @@ impl Store {
 
             let was_live = table.move_expiry(slot, expires_at);
             if was_live {
-                self.note_expiry(&state_type, slot);
+                self.journal_expiry(&state_type, slot);
             } else if ttl_ms > 0 {
-                table.take_out(slot);
+                table.remove(slot);
                 let hash = table.key_hash(&record.key, &batch.source);
                 self.accept(&mut merge, record, hash, now, effects);
             }
         }
 
-        merge.end(effects);
+        merge.finish(effects);
     }
 
     /// The wall time since which every deletion still has its tombstone.
-    pub(crate) fn tombstones_reach_ms(&self, now: Now) -> u64 {
+    pub(crate) fn tombstones_complete_since_ms(&self, now: Now) -> u64 {
         now.wall_ms
             .saturating_sub(millis(self.config.tombstone_ttl))
     }
 
     /// The shortest time for which a tombstone is kept.
-    pub(crate) fn kept_after_its_end(&self, state_type: &StateType) -> Duration {
-        kept_after_its_end(state_type, &self.config)
+    pub(crate) fn min_tombstone_ttl(&self, state_type: &StateType) -> Duration {
+        min_tombstone_ttl(state_type, &self.config)
     }
 
     /// Decides how long to keep the tombstone for a key. A record with a time to live expires
     /// everywhere anyway, so its tombstone is short-lived: sessions cost minutes of churn rather
     /// than a day. The tombstone of an unknown key must beat a write that may not expire.
-    pub(super) fn tombstone(
+    pub(super) fn tombstone_lifetime(
         &self,
         state_type: &StateType,
         key: &str,
         source: &NodeId,
         now: Now,
-    ) -> Fate {
+    ) -> Lifetime {
         let latest = now.time + self.config.tombstone_ttl;
         let stored = self.stored(state_type, key, source);
 
-        let collect_at = match stored.map(|stored| stored.fate()) {
-            None | Some(Fate::Stays) => latest,
-            Some(Fate::Ends(expires_at)) => expires_at + self.kept_after_its_end(state_type),
-            Some(Fate::Ended(collect_at)) => {
-                collect_at.max(now.time + self.kept_after_its_end(state_type))
+        let collect_at = match stored.map(|stored| stored.lifetime()) {
+            None | Some(Lifetime::Permanent) => latest,
+            Some(Lifetime::Expires(expires_at)) => expires_at + self.min_tombstone_ttl(state_type),
+            Some(Lifetime::Tombstone(collect_at)) => {
+                collect_at.max(now.time + self.min_tombstone_ttl(state_type))
             }
         };
 
-        Fate::Ended(collect_at.min(latest))
+        Lifetime::Tombstone(collect_at.min(latest))
     }
 
     /// Removes a page of each type's due tombstones, and returns their number. Their dots stay in
     /// the vector, at or below the floor.
-    pub(crate) fn collect(&mut self, now: Now) -> usize {
+    pub(crate) fn collect_tombstones(&mut self, now: Now) -> usize {
         let mut collected = 0;
         for (state_type, table) in &mut self.tables {
             if self.roles.guards(state_type.as_str()) {
@@ -138,7 +143,7 @@ impl Store {
             }
 
             for _ in 0..PAGE {
-                let was_collected = table.collect(now.time);
+                let was_collected = table.collect_next_tombstone(now.time);
                 if !was_collected {
                     break;
                 }
@@ -160,7 +165,7 @@ impl Store {
         epoch: u64,
         floor: u64,
     ) {
-        if !self.is_own_now(source, epoch)
+        if !self.is_own_current_epoch(source, epoch)
             && let Some(table) = self.tables.get_mut(state_type)
         {
             table.raise_floor(source, epoch, floor);
@@ -168,7 +173,7 @@ impl Store {
     }
 
     /// The subset of `dots` that has live records.
-    pub(crate) fn living(
+    pub(crate) fn live_dots(
         &self,
         state_type: &StateType,
         source: &NodeId,
@@ -180,14 +185,14 @@ impl Store {
         };
 
         dots.iter()
-            .flat_map(|(lo, hi)| table.at(source, epoch, lo, hi))
+            .flat_map(|(lo, hi)| table.records_in_range(source, epoch, lo, hi))
             .filter(|stored| !stored.is_deleted())
             .map(|stored| stored.seq())
             .collect()
     }
 
     /// Whether `drop_bygone` would drop anything. Assumes so if the scan gets too long.
-    pub(crate) fn holds_any(
+    pub(crate) fn has_records_to_drop(
         &self,
         state_type: &StateType,
         (source, epoch): (&NodeId, u64),
@@ -198,9 +203,9 @@ impl Store {
             return false;
         };
 
-        let mut budget = LOOKED_AT_MAX;
+        let mut budget = SCANNED_DOTS_MAX;
         for (lo, hi) in dots.iter() {
-            for stored in table.at(source, epoch, lo, hi) {
+            for stored in table.records_in_range(source, epoch, lo, hi) {
                 budget = budget.saturating_sub(1);
                 if with_tombstones || !stored.is_deleted() || budget == 0 {
                     return true;
@@ -229,7 +234,7 @@ impl Store {
             return (Vec::new(), None);
         };
 
-        let (dropped, next) = table.drop_page_of(entry, range, with_tombstones, PAGE as usize);
+        let (dropped, next) = table.drop_page_by_dot(entry, range, with_tombstones, PAGE as usize);
         let states = dropped
             .into_iter()
             .map(|(key, record)| record.to_state(state_type, &key))

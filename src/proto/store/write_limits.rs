@@ -9,19 +9,19 @@ use crate::{Error, StateType, SyncableState};
 
 /// Unsent bytes above which writes fail with `Error::Overloaded`. It bounds the backlog of a fast
 /// writer.
-const UNSPREAD_MAX: usize = 16 * 1024 * 1024;
+const UNSENT_BYTES_MAX: usize = 16 * 1024 * 1024;
 
 impl Store {
     /// Validates records that bring their own source and version.
     pub(crate) fn check_writes(&self, states: &[SyncableState], now: Now) -> Result<(), Error> {
         let bound = lamport::bound(now.wall_ms);
         for (index, record) in states.iter().enumerate() {
-            if record.source_node != self.config.me {
+            if record.source_node != self.config.local_id {
                 return Err(Error::ForeignSource {
                     index,
                     key: record.key.clone(),
                     source_node: record.source_node.clone(),
-                    node_id: self.config.me.clone(),
+                    node_id: self.config.local_id.clone(),
                 });
             }
 
@@ -60,7 +60,7 @@ impl Store {
             }
 
             new_types.insert(state_type);
-            if new_types.len() > self.room_for_types() {
+            if new_types.len() > self.capacity_for_types() {
                 return Err(Error::TooManyTypes {
                     state_type: state_type.to_string(),
                     limit: limits::TYPES_MAX,
@@ -73,12 +73,12 @@ impl Store {
 
     /// Whether a type without a table may get one. Built-in types do not count against the limit,
     /// so no application can crowd them out.
-    pub(super) fn has_room_for_type(&self, state_type: &StateType) -> bool {
-        state_type.is_built_in() || self.room_for_types() > 0
+    pub(super) fn has_capacity_for_type(&self, state_type: &StateType) -> bool {
+        state_type.is_built_in() || self.capacity_for_types() > 0
     }
 
     /// The number of types that applications may still add.
-    pub(crate) fn room_for_types(&self) -> usize {
+    pub(crate) fn capacity_for_types(&self) -> usize {
         let user_defined = self
             .tables
             .keys()
@@ -91,11 +91,11 @@ impl Store {
     pub(crate) fn check_backlog(&self, lane: SendLane) -> Result<(), Error> {
         let limit = match lane {
             SendLane::Urgent => return Ok(()),
-            SendLane::State => UNSPREAD_MAX,
-            SendLane::Bulk => UNSPREAD_MAX / 4 * 3,
+            SendLane::State => UNSENT_BYTES_MAX,
+            SendLane::Bulk => UNSENT_BYTES_MAX / 4 * 3,
         };
 
-        let waiting = self.unspread_bytes();
+        let waiting = self.unsent_bytes();
         if waiting > limit {
             return Err(Error::Overloaded { waiting, limit });
         }

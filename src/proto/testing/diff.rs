@@ -6,13 +6,13 @@ use crate::{NodeId, StateType, SyncableState};
 
 impl Protocol {
     /// Whether the stored record has a time to live.
-    pub(crate) fn holds_for_a_while(&self, record: &SyncableState) -> bool {
+    pub(crate) fn has_expiring_record(&self, record: &SyncableState) -> bool {
         self.store
-            .ends(&record.state_type, &record.key, &record.source_node)
+            .has_expiry(&record.state_type, &record.key, &record.source_node)
     }
 
     /// Describes the first difference in version vectors or records.
-    pub(crate) fn differs_from(&self, other: &Self) -> Option<String> {
+    pub(crate) fn describe_difference(&self, other: &Self) -> Option<String> {
         let mut types = self.store.types();
         types.extend(other.store.types());
         let state_type = types
@@ -20,7 +20,7 @@ impl Protocol {
             .find(|state_type| self.store.digest(state_type) != other.store.digest(state_type))?;
 
         let now = Now {
-            time: self.cx.io.entered,
+            time: self.cx.io.last_input,
             wall_ms: 0,
         };
         vector_difference(self, other, &state_type, now)
@@ -69,8 +69,8 @@ fn record_difference(
     state_type: &StateType,
     now: Now,
 ) -> Option<String> {
-    let local_hashes = local.store.holdings(state_type).sums;
-    let remote_hashes = remote.store.holdings(state_type).sums;
+    let local_hashes = local.store.stored_dots_and_hashes(state_type).block_hashes;
+    let remote_hashes = remote.store.stored_dots_and_hashes(state_type).block_hashes;
     let mut sources = local_hashes.keys().chain(remote_hashes.keys());
     let source = sources.find(|source| local_hashes.get(*source) != remote_hashes.get(*source))?;
 

@@ -16,15 +16,15 @@ pub(crate) fn id(name: &str) -> NodeId {
 
 /// The defaults of the public configuration.
 pub(crate) fn config(name: &str) -> ProtocolConfig {
-    ProtocolConfig::of_defaults(name, WALL_MS)
+    ProtocolConfig::with_defaults(name, WALL_MS)
 }
 
 /// Fake cryptography: a signature is a keyed hash, and a chain is the node's name with an optional
 /// `#` and number. The suffix `#revoked` marks a revoked chain, `.gone` one under an untrusted
 /// root.
-pub(crate) struct Seal(pub(crate) NodeId);
+pub(crate) struct FakeCrypto(pub(crate) NodeId);
 
-pub(crate) fn seal(node: &str, message: &[u8]) -> u64 {
+pub(crate) fn fake_signature(node: &str, message: &[u8]) -> u64 {
     let mut hasher = SipHasher13::new_with_keys(7, 7);
     hasher.write(node.as_bytes());
     hasher.write(message);
@@ -32,13 +32,13 @@ pub(crate) fn seal(node: &str, message: &[u8]) -> u64 {
     hasher.finish()
 }
 
-impl CoreCrypto for Seal {
+impl CoreCrypto for FakeCrypto {
     fn chain(&self) -> Bytes {
         Bytes::copy_from_slice(self.0.as_str().as_bytes())
     }
 
     fn sign(&self, message: &[u8]) -> Option<Bytes> {
-        let signature = seal(self.0.as_str(), message).to_be_bytes();
+        let signature = fake_signature(self.0.as_str(), message).to_be_bytes();
         Some(Bytes::copy_from_slice(&signature))
     }
 
@@ -50,11 +50,11 @@ impl CoreCrypto for Seal {
         signature: &[u8],
     ) -> bool {
         let is_unrevoked = !chain.ends_with(b"#revoked");
-        is_unrevoked && self.has_issued(node, chain) && self.is_by(chain, message, signature)
+        is_unrevoked && self.has_issued(node, chain) && self.is_signed_by(chain, message, signature)
     }
 
     fn digest(&self, bytes: &[u8]) -> Bytes {
-        Bytes::copy_from_slice(&seal("", bytes).to_be_bytes())
+        Bytes::copy_from_slice(&fake_signature("", bytes).to_be_bytes())
     }
 
     fn has_issued(&self, node: &NodeId, chain: &[u8]) -> bool {
@@ -62,8 +62,9 @@ impl CoreCrypto for Seal {
         name == Some(node.as_str().as_bytes())
     }
 
-    fn is_by(&self, chain: &[u8], message: &[u8], signature: &[u8]) -> bool {
-        str::from_utf8(chain).is_ok_and(|name| signature == seal(name, message).to_be_bytes())
+    fn is_signed_by(&self, chain: &[u8], message: &[u8], signature: &[u8]) -> bool {
+        str::from_utf8(chain)
+            .is_ok_and(|name| signature == fake_signature(name, message).to_be_bytes())
     }
 
     fn trusts_issuer(&self, issuer: u64) -> bool {
@@ -74,7 +75,7 @@ impl CoreCrypto for Seal {
         chain.ends_with(b"#revoked").then_some(CrlRefusal::Revoked)
     }
 
-    fn is_of_unknown_root(&self, node: &NodeId, chain: &[u8]) -> bool {
+    fn has_unknown_root(&self, node: &NodeId, chain: &[u8]) -> bool {
         chain.strip_suffix(b".gone") == Some(node.as_str().as_bytes())
     }
 }
@@ -85,7 +86,7 @@ impl CoreCrypto for Seal {
     allow(dead_code, reason = "benchmarks make no claims")
 )]
 pub(crate) fn signed(body: &ClaimBody) -> SignedClaim {
-    let crypto = Seal(body.node_id.clone());
+    let crypto = FakeCrypto(body.node_id.clone());
     let encoded = body.encode(VERSION_MAX);
     let message = signed_message("edge", &encoded);
     let signature = crypto.sign(&message).unwrap_or_default();
@@ -112,16 +113,20 @@ pub(crate) fn at(ms: u64) -> Now {
 
 pub(crate) fn core_with(name: &str, change: impl FnOnce(&mut ProtocolConfig)) -> Protocol {
     let seed = name.bytes().map(u64::from).sum();
-    made(name, seed, change)
+    seeded_core_with(name, seed, change)
 }
 
-pub(crate) fn made(name: &str, seed: u64, change: impl FnOnce(&mut ProtocolConfig)) -> Protocol {
+pub(crate) fn seeded_core_with(
+    name: &str,
+    seed: u64,
+    change: impl FnOnce(&mut ProtocolConfig),
+) -> Protocol {
     let mut config = config(name);
     let port_offset = name.bytes().fold(0_u8, u8::wrapping_add);
     config.address.set_port(7_000 + u16::from(port_offset));
     change(&mut config);
 
-    Protocol::new(config, Arc::new(Seal(id(name))), seed, at(0))
+    Protocol::new(config, Arc::new(FakeCrypto(id(name))), seed, at(0))
 }
 
 /// Removes and returns all pending outputs.

@@ -2,7 +2,7 @@
 
 use bytes::Bytes;
 
-use crate::proto::snapshot::{Refused, Slice, Written};
+use crate::proto::snapshot::{RestoreFailures, Slice, SnapshotProgress};
 use crate::proto::{AHEAD_MAX_MS, Now, Protocol};
 use crate::wire::codec;
 
@@ -50,16 +50,16 @@ impl Protocol {
     /// Saves all types, except one that is being purged.
     pub(crate) fn save(&self, now: Now) -> SavedSlices {
         let mut slices = Vec::new();
-        for state_type in self.kept_types() {
-            let mut progress = Written::default();
+        for state_type in self.replicated_types() {
+            let mut progress = SnapshotProgress::default();
             loop {
                 match self.snapshot_slice(&state_type, &mut progress, now) {
-                    Slice::Some(slice) => slices.push(slice),
+                    Slice::Partial(slice) => slices.push(slice),
                     Slice::Last(slice) => {
                         slices.push(slice);
                         break;
                     }
-                    Slice::Void => break,
+                    Slice::Invalid => break,
                 }
             }
         }
@@ -80,7 +80,7 @@ impl Protocol {
             self.raise_epoch(saved.epoch);
         }
 
-        let mut failures = Refused::default();
+        let mut failures = RestoreFailures::default();
         for slice in &saved.slices {
             self.restore(slice, saved.wall_ms, &mut failures, now)
                 .expect("a core reads what a core wrote");

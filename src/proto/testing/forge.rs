@@ -40,8 +40,8 @@ impl Protocol {
     }
 
     /// The digest of a guarded type, if this node is synced and has found no orphan in it.
-    pub(crate) fn settled_digest(&self, state_type: &StateType) -> Option<u64> {
-        if !self.is_synced() || self.guard.orphans.of_type(state_type).is_some() {
+    pub(crate) fn stable_digest(&self, state_type: &StateType) -> Option<u64> {
+        if !self.is_synced() || self.guard.orphans.for_type(state_type).is_some() {
             return None;
         }
 
@@ -49,7 +49,7 @@ impl Protocol {
     }
 
     /// A member's claim, as this node would forward it.
-    pub(crate) fn claim_heard_of(&self, node: &NodeId) -> Option<SignedClaim> {
+    pub(crate) fn relayed_claim(&self, node: &NodeId) -> Option<SignedClaim> {
         self.cx.members.claim_with_chain(node)
     }
 }

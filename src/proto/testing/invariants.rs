@@ -32,10 +32,10 @@ impl Protocol {
     }
 
     /// The numbers of the latest pings, hand-offs and confirmations that await an answer.
-    pub(crate) fn awaited(&self) -> impl Iterator<Item = u64> {
+    pub(crate) fn pending_numbers(&self) -> impl Iterator<Item = u64> {
         let pings = self.swim.prober.pending_pings().rev().take(3);
         let tickets = self.running_confirms().rev().take(2);
-        let (handoffs, _) = self.spreader.waits();
+        let (handoffs, _) = self.disseminator.pending_work();
 
         handoffs.rev().take(3).chain(pings.chain(tickets).copied())
     }
@@ -43,9 +43,12 @@ impl Protocol {
     fn check_members(&self) {
         let members = &self.cx.members;
 
-        let connected = members.others().filter(|(_, member)| member.linked).count();
+        let connected = members
+            .others()
+            .filter(|(_, member)| member.is_connected)
+            .count();
         assert_eq!(
-            self.swim.dials.links(),
+            self.swim.dials.connected_count(),
             connected,
             "connections counted and connections marked"
         );
@@ -55,7 +58,7 @@ impl Protocol {
             .filter(|(_, member)| member.is_live())
             .count();
         assert_eq!(
-            members.live(),
+            members.live_count(),
             live,
             "live members counted and live members in the table"
         );
@@ -68,7 +71,7 @@ impl Protocol {
         assert!(me.suspicion.is_none(), "this node suspects itself");
         assert_eq!(
             me.status == NodeStatus::Left,
-            self.swim.leave.has_begun(),
+            self.swim.leave.has_started(),
             "left without leaving"
         );
 
@@ -107,7 +110,7 @@ impl Protocol {
             );
         }
 
-        let has_gossip = self.gossip.waiting_for() > 0 && !self.swim.leave.has_begun();
+        let has_gossip = self.gossip.queue_len() > 0 && !self.swim.leave.has_started();
         assert!(
             !has_gossip || self.is_timer_set(&Timer::Gossip),
             "news would never be gossiped"
@@ -123,12 +126,17 @@ impl Protocol {
             let has_timer = self.is_timer_set(&Timer::Suspicion(id.clone()))
                 || self.is_timer_set(&Timer::EarlyCheck(id.clone()));
             assert!(
-                has_timer || self.swim.checks.suspects().any(|suspect| suspect == id),
+                has_timer
+                    || self
+                        .swim
+                        .last_checks
+                        .suspects()
+                        .any(|suspect| suspect == id),
                 "{id} would be suspected for ever"
             );
         }
 
-        for id in self.swim.checks.suspects() {
+        for id in self.swim.last_checks.suspects() {
             assert!(
                 self.is_timer_set(&Timer::CheckEnd(id.clone())),
                 "the check of {id} never ends"
@@ -164,7 +172,7 @@ impl Protocol {
         if self.pending_refutation().is_some() {
             assert!(is_set(Timer::Refute), "a refutation waits for ever");
         }
-        if self.swim.leave.has_begun() && !self.has_left() {
+        if self.swim.leave.has_started() && !self.has_left() {
             assert!(is_set(Timer::Leave), "a leave never ends");
         }
     }
@@ -174,9 +182,10 @@ impl Protocol {
             return;
         };
 
-        let earliest_cleanup = self.cx.io.entered + crate::proto::records::cleanup::PAUSE;
+        let earliest_cleanup =
+            self.cx.io.last_input + crate::proto::records::cleanup::PAGE_INTERVAL;
         let latest = next_expiry.max(earliest_cleanup);
-        let deadline = self.cx.io.timers.at(&Timer::Expire);
+        let deadline = self.cx.io.timers.deadline(&Timer::Expire);
         assert!(
             deadline.is_some_and(|deadline| deadline <= latest),
             "a record outlives its time: {latest:?}, {deadline:?}"
@@ -184,7 +193,7 @@ impl Protocol {
     }
 
     fn check_dissemination_timers(&self) {
-        let (handoffs, has_queued_updates) = self.spreader.waits();
+        let (handoffs, has_queued_updates) = self.disseminator.pending_work();
 
         let mut pending = 0;
         for number in handoffs {
@@ -195,7 +204,7 @@ impl Protocol {
             );
         }
 
-        if has_queued_updates || self.store.has_unspread() {
+        if has_queued_updates || self.store.has_unsent() {
             assert!(
                 pending > 0 || self.is_timer_set(&Timer::Flush),
                 "what was written is never spread"
@@ -204,6 +213,6 @@ impl Protocol {
     }
 
     fn is_timer_set(&self, timer: &Timer) -> bool {
-        self.cx.io.timers.at(timer).is_some()
+        self.cx.io.timers.deadline(timer).is_some()
     }
 }

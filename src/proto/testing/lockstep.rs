@@ -5,7 +5,7 @@
 
 use std::{sync::Arc, time::Duration};
 
-use super::fixtures::{Seal, WALL_MS, at, config, drain, id};
+use super::fixtures::{FakeCrypto, WALL_MS, at, config, drain, id};
 use crate::proto::{Now, Output, Protocol, ProtocolConfig};
 use crate::wire::{CloseCode, StreamEvent, StreamId};
 use crate::{Options, StateType, Value};
@@ -34,7 +34,7 @@ impl Lockstep {
         }
 
         cluster.cores[0].sync_state.set_synced();
-        cluster.agree(&(0..nodes).collect::<Vec<_>>());
+        cluster.converge(&(0..nodes).collect::<Vec<_>>());
         cluster
     }
 
@@ -44,14 +44,14 @@ impl Lockstep {
             epoch: WALL_MS + self.ms,
             ..self.settings.clone()
         };
-        Protocol::new(config, Arc::new(Seal(id(name))), self.ms, self.now())
+        Protocol::new(config, Arc::new(FakeCrypto(id(name))), self.ms, self.now())
     }
 
     pub(crate) fn now(&self) -> Now {
         at(self.ms)
     }
 
-    pub(crate) fn pass(&mut self, duration: Duration) {
+    pub(crate) fn advance(&mut self, duration: Duration) {
         self.ms += u64::try_from(duration.as_millis()).expect("less than millions of years");
     }
 
@@ -95,7 +95,7 @@ impl Lockstep {
     }
 
     /// Runs push-pulls within a group until each node has the state of all.
-    pub(crate) fn agree(&mut self, group: &[usize]) {
+    pub(crate) fn converge(&mut self, group: &[usize]) {
         // The first round collects all state at the first node, and the second distributes it.
         for node in group[1..].iter().chain(&group[1..]) {
             self.exchange(*node, group[0]);
@@ -147,7 +147,7 @@ impl Lockstep {
 
 /// Empties the outbox, so that records travel by push-pull only.
 fn discard_unsent(core: &mut Protocol, now: Now) {
-    while core.store.take_unspread(usize::MAX, now).is_some() {}
+    while core.store.take_unsent(usize::MAX, now).is_some() {}
 }
 
 /// Passes one core's stream outputs to the other, and returns their bytes.

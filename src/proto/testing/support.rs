@@ -4,8 +4,8 @@ use std::{collections::BTreeMap, time::Duration};
 
 use bytes::Bytes;
 
-use super::fixtures::made;
-pub(crate) use super::fixtures::{Seal, WALL_MS, at, config, core_with, drain, id};
+use super::fixtures::seeded_core_with;
+pub(crate) use super::fixtures::{FakeCrypto, WALL_MS, at, config, core_with, drain, id};
 use crate::proto::{Now, Output, Protocol};
 use crate::wire::message::{ExchangeOpen, Wants};
 use crate::wire::{Packet, StreamEvent, StreamId, codec, kind};
@@ -17,7 +17,7 @@ pub(crate) fn core(name: &str) -> Protocol {
 }
 
 pub(crate) fn core_seeded(name: &str, seed: u64) -> Protocol {
-    made(name, seed, |_| ())
+    seeded_core_with(name, seed, |_| ())
 }
 
 impl Protocol {
@@ -28,7 +28,7 @@ impl Protocol {
     }
 
     pub(crate) fn own_chain_hash(&self) -> u64 {
-        self.cx.members.me().signed.chain_hash
+        self.cx.members.me().signed_claim.chain_hash
     }
 
     pub(crate) fn has_entry(&self, state_type: &StateType, source: &NodeId, epoch: u64) -> bool {
@@ -195,7 +195,7 @@ pub(crate) fn publish<T: serde::Serialize>(
 pub(crate) struct Wire<'a> {
     pub(crate) cores: [&'a mut Protocol; 2],
     /// Kinds of messages that never arrive.
-    pub(crate) lost: &'a [u8],
+    pub(crate) lost_kinds: &'a [u8],
     /// The other end's number of each stream, by end and number.
     pub(crate) streams: BTreeMap<(usize, StreamId), StreamId>,
 }
@@ -207,12 +207,12 @@ impl Wire<'_> {
             for end in [0, 1] {
                 self.cores[end].handle_timeout(at(ms));
             }
-            while self.pass(0, ms) || self.pass(1, ms) {}
+            while self.deliver_from(0, ms) || self.deliver_from(1, ms) {}
         }
     }
 
     /// Delivers one end's outputs to the other, and returns whether there were any.
-    pub(crate) fn pass(&mut self, end: usize, ms: u64) -> bool {
+    pub(crate) fn deliver_from(&mut self, end: usize, ms: u64) -> bool {
         let outputs = drain(self.cores[end]);
         let me = self.cores[end].id().clone();
         let peer = self.cores[1 - end].id().clone();
@@ -256,14 +256,14 @@ impl Wire<'_> {
 
         parts
             .first()
-            .is_some_and(|(kind, _)| !self.lost.contains(kind))
+            .is_some_and(|(kind, _)| !self.lost_kinds.contains(kind))
     }
 }
 
 pub(crate) fn wire<'a>(a: &'a mut Protocol, b: &'a mut Protocol, lost: &'a [u8]) -> Wire<'a> {
     Wire {
         cores: [a, b],
-        lost,
+        lost_kinds: lost,
         streams: BTreeMap::new(),
     }
 }

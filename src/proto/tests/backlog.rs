@@ -12,7 +12,7 @@ const KEYS: usize = 250;
 
 /// Writes more than the bulk window holds, and returns the messages of the next `ms`, none of which
 /// is answered.
-fn write_unheard(core: &mut Protocol, ms: u64) -> Vec<Bytes> {
+fn write_during_outage(core: &mut Protocol, ms: u64) -> Vec<Bytes> {
     let value = "x".repeat(1_024);
     for key in 0..KEYS {
         publish(core, &routes(), &key.to_string(), &value, 100);
@@ -32,22 +32,22 @@ fn write_unheard(core: &mut Protocol, ms: u64) -> Vec<Bytes> {
 fn a_flush_goes_on_at_the_first_timeout_of_a_silent_relay() {
     let (mut a, _) = pair();
 
-    write_unheard(&mut a, 10);
+    write_during_outage(&mut a, 10);
 
     assert_eq!(a.cx.io.counters.handoffs_given_up, 0);
-    assert!(!a.store.has_unspread());
+    assert!(!a.store.has_unsent());
 }
 
 #[test]
 fn an_outage_that_a_stream_outlasts_is_no_round_trip() {
     let (mut a, mut b) = pair();
-    let queued = write_unheard(&mut a, 100);
+    let queued = write_during_outage(&mut a, 100);
 
     // The first message is a datagram, and lost.
     for message in queued.iter().filter(|message| message.len() > 2_048) {
         b.handle_message(&id("a"), message, at(3_000));
     }
-    wire(&mut a, &mut b, &[]).pass(1, 3_000);
+    wire(&mut a, &mut b, &[]).deliver_from(1, 3_000);
 
     assert!(a.node(&id("b")).unwrap().rtt.unwrap().as_millis() < 10);
 }
@@ -55,7 +55,7 @@ fn an_outage_that_a_stream_outlasts_is_no_round_trip() {
 #[test]
 fn batches_in_the_stream_are_repeated_neither_by_retries_nor_by_a_push_pull() {
     let (mut a, mut b) = pair();
-    let queued = write_unheard(&mut a, 100);
+    let queued = write_during_outage(&mut a, 100);
     assert!(queued.concat().len() < KEYS * 1_200);
 
     b.as_of(at(200)).begin_exchange(&id("a"));
@@ -77,7 +77,7 @@ fn an_exchange_whose_opening_was_caught_in_the_outage_does_not_repeat_the_backlo
     let (mut a, mut b) = pair();
     a.as_of(at(99)).begin_exchange(&id("b"));
     let opening = drain(&mut a);
-    write_unheard(&mut a, 1_000);
+    write_during_outage(&mut a, 1_000);
 
     a.cx.io.outputs.extend(opening);
     wire(&mut a, &mut b, &[kind::PULL]).run(1_100, 1_110);
@@ -104,7 +104,7 @@ fn a_backlog_of_small_records_takes_few_bytes_beyond_their_values() {
         a.handle_timeout(at(ms));
     }
 
-    assert!(!a.store.has_unspread());
+    assert!(!a.store.has_unsent());
     let messages = sent(&drain(&mut a));
     let bytes: usize = messages.iter().map(|(_, bytes)| bytes.len()).sum();
     assert!(bytes < 3_000 * 346 / 10, "{bytes}");

@@ -15,7 +15,7 @@ use crate::{
 };
 
 /// Node `a`, and real messages that its connected peer `b` sent to it.
-fn talk() -> (Protocol, Vec<Bytes>) {
+fn node_and_peer_messages() -> (Protocol, Vec<Bytes>) {
     let (mut a, mut b) = (core("a"), core("b"));
     connect(&mut a, &mut b, at(0));
     publish(&mut b, &StateType::shared("routes"), "k", &"x", 1);
@@ -38,7 +38,7 @@ fn talk() -> (Protocol, Vec<Bytes>) {
 }
 
 /// Asserts that the node still accepts writes and still knows its peer.
-fn is_well(a: &mut Protocol) {
+fn assert_healthy(a: &mut Protocol) {
     publish(a, &StateType::shared("still"), "here", &1, 9_000);
 
     assert!(a.get(&StateType::shared("still"), "here").is_some());
@@ -47,7 +47,7 @@ fn is_well(a: &mut Protocol) {
 
 #[test]
 fn no_bytes_make_the_core_panic() {
-    let (_, messages) = talk();
+    let (_, messages) = node_and_peer_messages();
     assert!(messages.len() > 5);
 
     proptest!(crate::dev::cases::proptest(2_000), |(
@@ -56,7 +56,7 @@ fn no_bytes_make_the_core_panic() {
         flips in prop::collection::vec((any::<prop::sample::Index>(), any::<u8>()), 0..4),
         tail: Vec<u8>,
     )| {
-        let (mut a, _) = talk_quickly();
+        let (mut a, _) = connected_pair();
         let mut bytes = messages[message_index].to_vec();
         for (index, value) in flips {
             let offset = index.index(bytes.len());
@@ -71,11 +71,11 @@ fn no_bytes_make_the_core_panic() {
         a.handle_stream(&id("b"), StreamId(2), StreamEvent::Frame(bytes), at(10));
         drain(&mut a);
 
-        is_well(&mut a);
+        assert_healthy(&mut a);
     });
 }
 
-fn talk_quickly() -> (Protocol, Protocol) {
+fn connected_pair() -> (Protocol, Protocol) {
     let (mut a, mut b) = (core("a"), core("b"));
     connect(&mut a, &mut b, at(0));
     drain(&mut a);
@@ -84,7 +84,7 @@ fn talk_quickly() -> (Protocol, Protocol) {
 
 #[test]
 fn every_message_cut_at_every_byte_is_refused_or_harmless() {
-    let (mut a, messages) = talk();
+    let (mut a, messages) = node_and_peer_messages();
 
     for bytes in messages.iter().take(12) {
         for cut in 0..bytes.len() {
@@ -94,12 +94,12 @@ fn every_message_cut_at_every_byte_is_refused_or_harmless() {
     }
 
     assert!(a.counters().malformed > 0);
-    is_well(&mut a);
+    assert_healthy(&mut a);
 }
 
 #[test]
 fn a_message_that_cannot_be_read_closes_its_connection_with_the_reason() {
-    let (mut a, _) = talk_quickly();
+    let (mut a, _) = connected_pair();
 
     for (bytes, expected_reason) in [
         (Bytes::from_static(b"\x09"), "version"),
@@ -121,12 +121,12 @@ fn a_message_that_cannot_be_read_closes_its_connection_with_the_reason() {
         }
     }
 
-    is_well(&mut a);
+    assert_healthy(&mut a);
 }
 
 #[test]
 fn a_part_of_a_later_version_is_skipped() {
-    let (mut a, _) = talk_quickly();
+    let (mut a, _) = connected_pair();
 
     a.handle_message(&id("b"), &Bytes::from_static(b"\x01\xc8\x02hi"), at(10));
 
@@ -136,7 +136,7 @@ fn a_part_of_a_later_version_is_skipped() {
 
 #[test]
 fn messages_from_non_members_are_ignored() {
-    let (mut a, _) = talk_quickly();
+    let (mut a, _) = connected_pair();
 
     a.handle_message(&id("stranger"), &Bytes::from_static(b"\x01"), at(10));
 
@@ -162,12 +162,12 @@ fn a_peer_has_one_exchange_here_at_a_time_and_all_peers_have_two() {
         .collect();
     let streams = [StreamId(4), StreamId(8)];
     assert_eq!(resets, streams.map(|stream| Output::Reset { stream }));
-    is_well(&mut a);
+    assert_healthy(&mut a);
 }
 
 #[test]
 fn an_exchange_that_stalls_is_given_up() {
-    let (mut a, _) = talk_quickly();
+    let (mut a, _) = connected_pair();
 
     a.handle_stream(&id("b"), StreamId(2), StreamEvent::Opened, at(10));
     a.handle_timeout(at(10_009));
@@ -181,11 +181,11 @@ fn an_exchange_that_stalls_is_given_up() {
     assert_eq!(a.counters().exchanges_stalled, 2);
     let stream = StreamId(2);
     assert!(drain(&mut a).contains(&Output::Reset { stream }));
-    is_well(&mut a);
+    assert_healthy(&mut a);
 }
 
 /// The streams on which the core sends its wants.
-fn asked(core: &mut Protocol) -> Vec<u64> {
+fn drain_delta_requests(core: &mut Protocol) -> Vec<u64> {
     let mut streams = BTreeSet::new();
     for output in drain(core) {
         if let Output::Frame { stream, bytes } = output
@@ -223,7 +223,11 @@ fn with_two_offers() -> Protocol {
 /// A node with two offers, which has requested the delta of `b` only.
 fn waiting_for_b() -> Protocol {
     let mut a = with_two_offers();
-    assert_eq!(asked(&mut a), [2], "both would send the same");
+    assert_eq!(
+        drain_delta_requests(&mut a),
+        [2],
+        "both would send the same"
+    );
     a
 }
 
@@ -232,36 +236,36 @@ fn deltas_are_requested_from_one_peer_at_a_time_and_a_slow_peer_blocks_none() {
     // `b` finishes.
     let mut a = waiting_for_b();
     receive_frame(&mut a, "b", STREAM_OF_B, message(kind::DONE, &()), 500);
-    assert_eq!(asked(&mut a), [6]);
+    assert_eq!(drain_delta_requests(&mut a), [6]);
 
     // The stream of `b` is lost.
     let mut a = waiting_for_b();
     a.handle_stream(&id("b"), STREAM_OF_B, StreamEvent::Lost, at(500));
-    assert_eq!(asked(&mut a), [6]);
+    assert_eq!(drain_delta_requests(&mut a), [6]);
 
     // `b` sends tiny frames.
     let mut a = waiting_for_b();
     let tiny_frame = Bytes::from_static(b"\x01\xc8\x02hi");
     receive_frame(&mut a, "b", STREAM_OF_B, tiny_frame.clone(), 900);
-    assert_eq!(asked(&mut a), [0; 0]);
+    assert_eq!(drain_delta_requests(&mut a), [0; 0]);
     receive_frame(&mut a, "b", STREAM_OF_B, tiny_frame, 1_100);
-    assert_eq!(asked(&mut a), [6]);
+    assert_eq!(drain_delta_requests(&mut a), [6]);
 
     // `b` sends nothing.
     let mut a = waiting_for_b();
     a.handle_timeout(at(900));
-    assert_eq!(asked(&mut a), [0; 0]);
+    assert_eq!(drain_delta_requests(&mut a), [0; 0]);
     a.handle_timeout(at(1_300));
-    assert_eq!(asked(&mut a), [6], "it said nothing at all");
+    assert_eq!(drain_delta_requests(&mut a), [6], "it said nothing at all");
 
     // `b` disconnects.
     let mut a = waiting_for_b();
     a.handle_disconnected(&id("b"), CloseCode::UNSPECIFIED, false, at(500));
-    assert_eq!(asked(&mut a), [6]);
+    assert_eq!(drain_delta_requests(&mut a), [6]);
 }
 
 #[test]
-fn an_exchange_that_had_to_wait_to_ask_asks_before_its_stream_ends() {
+fn a_deferred_delta_request_is_sent_before_its_stream_ends() {
     let mut a = with_two_offers();
 
     let wants = message(kind::WANTS, &last_wants());
@@ -288,8 +292,8 @@ mod slow {
     use super::*;
 
     #[test]
-    fn wants_without_end_are_cut_off() {
-        let (mut a, _) = talk_quickly();
+    fn endless_wants_frames_close_the_connection() {
+        let (mut a, _) = connected_pair();
         let stream = StreamId(2);
         a.handle_stream(&id("b"), stream, StreamEvent::Opened, at(10));
         receive_frame(&mut a, "b", stream, message(kind::OPEN, &empty_open()), 10);
@@ -320,6 +324,6 @@ mod slow {
         }
 
         assert_eq!(a.counters().malformed, 1);
-        is_well(&mut a);
+        assert_healthy(&mut a);
     }
 }

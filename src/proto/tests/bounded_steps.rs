@@ -2,12 +2,12 @@
 
 use std::{collections::VecDeque, time::Duration};
 
-use super::signing_fixtures::{batches, routes, signing};
+use super::signing_fixtures::{batches, routes, signing_core};
 use crate::{
     Options, Value,
     proto::{
         Protocol,
-        snapshot::{Refused, Slice, Written},
+        snapshot::{RestoreFailures, Slice, SnapshotProgress},
         testing::support::*,
     },
 };
@@ -28,17 +28,24 @@ fn a_slice_of_the_state_file_has_no_more_records_than_a_frame() {
     let mut b = core("b");
     fill(&mut a, 2_000, Options::default(), 0);
 
-    let Slice::Some(slice) = a.snapshot_slice(&routes(), &mut Written::default(), at(0)) else {
+    let Slice::Partial(slice) =
+        a.snapshot_slice(&routes(), &mut SnapshotProgress::default(), at(0))
+    else {
         panic!("one slice has all records");
     };
-    b.restore(&slice, at(0).wall_ms, &mut Refused::default(), at(0))
-        .unwrap();
+    b.restore(
+        &slice,
+        at(0).wall_ms,
+        &mut RestoreFailures::default(),
+        at(0),
+    )
+    .unwrap();
 
     assert!((1..=820).contains(&b.store.len()));
 }
 
 /// Runs the timers of each millisecond from `ms` on, and returns a count after each.
-fn counts<const N: usize>(
+fn counts_per_ms<const N: usize>(
     core: &mut Protocol,
     ms: u64,
     count: impl Fn(&Protocol) -> u64,
@@ -59,10 +66,13 @@ fn records_expire_and_tombstones_are_collected_a_page_at_a_time() {
     };
     fill(&mut a, 1_200, options, 0);
 
-    assert_eq!(counts(&mut a, 999, |a| a.store.len()), [1_200, 688, 176, 0]);
+    assert_eq!(
+        counts_per_ms(&mut a, 999, |a| a.store.len()),
+        [1_200, 688, 176, 0]
+    );
 
     let floor = |a: &Protocol| a.store.floor(&routes(), a.id(), a.cx.config.epoch);
-    assert_eq!(counts(&mut a, 700_000, floor), [512, 1_024, 1_200]);
+    assert_eq!(counts_per_ms(&mut a, 700_000, floor), [512, 1_024, 1_200]);
 }
 
 #[test]
@@ -70,20 +80,20 @@ fn a_flush_ends_after_about_a_thousand_records() {
     let mut a = core("a");
     fill(&mut a, 5_000, Options::default(), 0);
 
-    let [first, .., last] = counts::<6>(&mut a, 1, |a| a.counters().records_spread);
+    let [first, .., last] = counts_per_ms::<6>(&mut a, 1, |a| a.counters().records_spread);
     assert!(first < 2_000 && last == 5_000, "{first}, {last}");
 }
 
 #[test]
-fn a_bulk_batch_is_signed_in_steps_and_sent_whole() {
-    let mut a = signing("a");
-    let mut b = signing("b");
+fn a_bulk_batch_is_signed_in_steps_and_sent_unsplit() {
+    let mut a = signing_core("a");
+    let mut b = signing_core("b");
     connect(&mut a, &mut b, at(0));
     wire(&mut a, &mut b, &[]).run(0, 10);
 
     fill(&mut a, 151, Options::default(), 10);
 
-    let signed = counts(&mut a, 11, |a| a.counters().records_signed);
+    let signed = counts_per_ms(&mut a, 11, |a| a.counters().records_signed);
     assert_eq!(signed, [33, 65, 97, 129, 151]);
     let sent_batches = batches(&drain(&mut a));
     assert!(sent_batches.iter().any(|batch| batch.records.len() == 150));
@@ -91,7 +101,7 @@ fn a_bulk_batch_is_signed_in_steps_and_sent_whole() {
 
 #[test]
 fn keys_that_change_faster_than_they_are_signed_are_still_sent() {
-    let mut a = signing("a");
+    let mut a = signing_core("a");
     for ms in 0..12 {
         fill(&mut a, 100, Options::default(), ms);
     }
@@ -101,8 +111,8 @@ fn keys_that_change_faster_than_they_are_signed_are_still_sent() {
 
 #[test]
 fn a_delta_of_unsigned_records_is_signed_in_steps() {
-    let mut a = signing("a");
-    let mut b = signing("b");
+    let mut a = signing_core("a");
+    let mut b = signing_core("b");
     fill(&mut a, 1_000, Options::default(), 0);
     connect(&mut a, &mut b, at(0));
 
@@ -122,7 +132,7 @@ fn a_delta_of_unsigned_records_is_signed_in_steps() {
 
         let before = wire.cores[0].counters().records_signed;
         wire.cores[end].cx.io.outputs.push_back(output);
-        wire.pass(end, 0);
+        wire.deliver_from(end, 0);
         assert!(wire.cores[0].counters().records_signed - before <= 32);
     }
 

@@ -3,14 +3,14 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use super::relays::fleet;
+use super::relay_selection::fleet;
 use crate::NodeId;
 use crate::proto::{Protocol, Timer, testing::support::*};
 use crate::wire::{Took, kind};
 
 const NODES: usize = 32;
 /// The time of the write, at which no node counts as just started.
-const WRITTEN: u64 = 5_000;
+const WRITE_MS: u64 = 5_000;
 
 /// A full mesh in which only gossip ticks run.
 struct QuietMesh(BTreeMap<NodeId, Protocol>);
@@ -21,7 +21,7 @@ impl QuietMesh {
         let ids: Vec<_> = cores.keys().cloned().collect();
 
         for (seed, core) in (0..).zip(cores.values_mut()) {
-            let (pending_handoffs, _) = core.spreader.waits();
+            let (pending_handoffs, _) = core.disseminator.pending_work();
             let acks = Took {
                 handoffs: pending_handoffs.collect(),
             };
@@ -61,10 +61,10 @@ impl QuietMesh {
 
     /// Runs the ticks that are due in this interval after the write, and returns their number.
     fn tick(&mut self, interval: u64) -> usize {
-        let ms = WRITTEN + 200 * interval;
+        let ms = WRITE_MS + 200 * interval;
         let mut ticks = 0;
         for core in self.0.values_mut() {
-            let deadline = core.cx.io.timers.at(&Timer::Gossip);
+            let deadline = core.cx.io.timers.deadline(&Timer::Gossip);
             if deadline.is_some_and(|deadline| deadline <= at(ms).time) {
                 core.cx.io.timers.clear(&Timer::Gossip);
                 core.as_of(at(ms)).gossip();
@@ -76,14 +76,14 @@ impl QuietMesh {
         ticks
     }
 
-    fn holders(&self) -> usize {
+    fn holder_count(&self) -> usize {
         self.0
             .values()
             .filter(|core| core.get(&"t".into(), "k").is_some())
             .count()
     }
 
-    fn digests(&self) -> u64 {
+    fn digests_sent(&self) -> u64 {
         self.0
             .values()
             .map(|core| core.counters().gossip_sent)
@@ -101,19 +101,23 @@ impl QuietMesh {
 #[test]
 fn a_writer_that_awaits_no_ack_needs_no_relay_in_a_full_mesh() {
     let mut mesh = QuietMesh::new();
-    assert_eq!(mesh.write("first", WRITTEN), 31);
-    assert!((8..=9).contains(&mesh.write("second", WRITTEN + 1)));
+    assert_eq!(mesh.write("first", WRITE_MS), 31);
+    assert!((8..=9).contains(&mesh.write("second", WRITE_MS + 1)));
 }
 
 #[test]
 fn a_delivered_update_costs_each_node_one_tick_and_about_one_digest() {
     let mut mesh = QuietMesh::new();
-    mesh.write("k", WRITTEN);
-    mesh.deliver(&[], WRITTEN);
+    mesh.write("k", WRITE_MS);
+    mesh.deliver(&[], WRITE_MS);
 
     assert_eq!(mesh.tick(1), NODES);
     assert_eq!(mesh.tick(2), 0);
-    assert!((32..=38).contains(&mesh.digests()), "{}", mesh.digests());
+    assert!(
+        (32..=38).contains(&mesh.digests_sent()),
+        "{}",
+        mesh.digests_sent()
+    );
 }
 
 #[test]
@@ -121,13 +125,13 @@ fn one_tick_repairs_every_node_of_a_lost_range() {
     let mut template = QuietMesh::new();
     for range in template.ring().chunks(8) {
         let mut mesh = QuietMesh(template.0.clone());
-        mesh.write("k", WRITTEN);
+        mesh.write("k", WRITE_MS);
 
-        mesh.deliver(range, WRITTEN);
-        assert_eq!(mesh.holders(), NODES - range.len());
+        mesh.deliver(range, WRITE_MS);
+        assert_eq!(mesh.holder_count(), NODES - range.len());
 
         mesh.tick(1);
-        assert_eq!(mesh.holders(), NODES);
+        assert_eq!(mesh.holder_count(), NODES);
     }
 }
 
@@ -136,12 +140,16 @@ fn one_tick_repairs_every_node_of_a_lost_range() {
 fn an_update_that_no_relay_got_spreads_by_gossip_alone() {
     let mut mesh = QuietMesh::new();
     let receivers = mesh.ring();
-    mesh.write("k", WRITTEN);
-    mesh.deliver(&receivers, WRITTEN);
+    mesh.write("k", WRITE_MS);
+    mesh.deliver(&receivers, WRITE_MS);
 
     for interval in 1..=8 {
         mesh.tick(interval);
     }
 
-    assert!(mesh.holders() >= NODES * 7 / 8, "{}", mesh.holders());
+    assert!(
+        mesh.holder_count() >= NODES * 7 / 8,
+        "{}",
+        mesh.holder_count()
+    );
 }

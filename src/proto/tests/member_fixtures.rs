@@ -7,7 +7,7 @@ use crate::{
     proto::{
         CoreCrypto as _, Output, Protocol,
         membership::table::{claims::signed_message, stored_claim::chain_hash},
-        testing::{fixtures::seal, support::*},
+        testing::{fixtures::fake_signature, support::*},
     },
     wire::message::{Accusation, ClaimBody, SignedClaim, kind},
 };
@@ -16,7 +16,7 @@ use crate::{
 pub(super) fn revoked_claim(change: impl FnOnce(&mut ClaimBody), signer: &str) -> SignedClaim {
     let body = claim(change, signer).body;
     let chain = format!("{signer}#revoked");
-    let signature = seal(&chain, &signed_message("edge", &body)).to_be_bytes();
+    let signature = fake_signature(&chain, &signed_message("edge", &body)).to_be_bytes();
 
     SignedClaim {
         body,
@@ -40,7 +40,7 @@ pub(super) fn claim(change: impl FnOnce(&mut ClaimBody), signer: &str) -> Signed
     };
     change(&mut body);
 
-    let chain = Seal(id(signer)).chain();
+    let chain = FakeCrypto(id(signer)).chain();
     let mut signing = core(signer);
     SignedClaim {
         chain: Some(chain.clone()),
@@ -69,7 +69,7 @@ pub(super) fn a_knowing_b(incarnation: u64) -> Protocol {
     let (mut a, mut c) = (core("a"), core("c"));
     connect(&mut a, &mut c, at(0));
     let claim = claim(|body| body.incarnation = incarnation, "b");
-    tell(&mut a, &claim, 0);
+    receive_claim(&mut a, &claim, 0);
 
     assert_eq!(a.node(&id("b")).unwrap().status, NodeStatus::Alive);
     drain(&mut a);
@@ -77,11 +77,11 @@ pub(super) fn a_knowing_b(incarnation: u64) -> Protocol {
 }
 
 /// Delivers a claim from `c`.
-pub(super) fn tell(a: &mut Protocol, claim: &SignedClaim, ms: u64) {
-    tell_as(a, "c", claim, ms);
+pub(super) fn receive_claim(a: &mut Protocol, claim: &SignedClaim, ms: u64) {
+    receive_claim_from(a, "c", claim, ms);
 }
 
-pub(super) fn tell_as(a: &mut Protocol, sender: &str, claim: &SignedClaim, ms: u64) {
+pub(super) fn receive_claim_from(a: &mut Protocol, sender: &str, claim: &SignedClaim, ms: u64) {
     a.handle_message(&id(sender), &message(kind::CLAIM, claim), at(ms));
 }
 

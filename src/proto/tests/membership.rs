@@ -5,7 +5,8 @@ use std::time::Duration;
 use bytes::Bytes;
 
 use super::member_fixtures::{
-    a_knowing_b, accuse, claim, leave_claim, run, status, tagged_claim, tell, tell_as,
+    a_knowing_b, accuse, claim, leave_claim, receive_claim, receive_claim_from, run, status,
+    tagged_claim,
 };
 use crate::{
     Error, EventKind, NodeStatus,
@@ -15,7 +16,7 @@ use crate::{
         testing::{fixtures::signed, support::*},
     },
     wire::{
-        CloseCode, Judgement, codec,
+        AdmissionDecision, CloseCode, codec,
         hello::Introduction,
         message::{
             Accusation, Ack, ClaimBody, CoreHello, Digests, Ping, RowStatus, Signed, SignedClaim,
@@ -28,18 +29,18 @@ use crate::{
 fn a_claim_counts_only_if_its_node_signed_it() {
     let mut a = a_knowing_b(0);
 
-    tell(&mut a, &claim(|body| body.incarnation = 9, "mallory"), 1);
-    tell(&mut a, &claim(|body| body.left = true, "mallory"), 1);
+    receive_claim(&mut a, &claim(|body| body.incarnation = 9, "mallory"), 1);
+    receive_claim(&mut a, &claim(|body| body.left = true, "mallory"), 1);
     assert_eq!(a.node(&id("b")).unwrap().incarnation, 0);
     assert_eq!(status(&a), Some(NodeStatus::Alive));
     assert_eq!(a.counters().claims_forged, 2);
 
-    tell(&mut a, &claim(|body| body.incarnation = 9, "b"), 2);
+    receive_claim(&mut a, &claim(|body| body.incarnation = 9, "b"), 2);
     assert_eq!(a.node(&id("b")).unwrap().incarnation, 9);
 }
 
 #[test]
-fn a_claim_whose_certificate_is_not_known_is_asked_for() {
+fn a_claim_whose_certificate_is_unknown_is_requested() {
     let (mut a, mut c) = (core("a"), core("c"));
     connect(&mut a, &mut c, at(0));
     drain(&mut a);
@@ -48,17 +49,17 @@ fn a_claim_whose_certificate_is_not_known_is_asked_for() {
         ..claim(|_| (), "b")
     };
 
-    tell(&mut a, &without_chain, 1);
+    receive_claim(&mut a, &without_chain, 1);
     assert_eq!(status(&a), None);
     let requests = sent(&drain(&mut a));
     assert_eq!(requests.len(), 1);
     assert_eq!(part_kinds(&requests[0].1)[0], kind::NEED_CLAIM);
 
     // At most two requests a second, however often the claim arrives.
-    tell(&mut a, &without_chain, 2);
+    receive_claim(&mut a, &without_chain, 2);
     assert!(sent(&drain(&mut a)).is_empty());
 
-    tell(&mut a, &claim(|_| (), "b"), 3);
+    receive_claim(&mut a, &claim(|_| (), "b"), 3);
     assert_eq!(status(&a), Some(NodeStatus::Alive));
 }
 
@@ -80,8 +81,8 @@ fn claims_are_ordered_by_epoch_then_incarnation_then_leave() {
             let (mut a, mut c) = (core("a"), core("c"));
             connect(&mut a, &mut c, at(0));
 
-            tell(&mut a, &claim_at(*first), 1);
-            tell(&mut a, &claim_at(*second), 2);
+            receive_claim(&mut a, &claim_at(*first), 1);
+            receive_claim(&mut a, &claim_at(*second), 2);
 
             let (epoch_offset, incarnation, left) = claims[first_index.max(second_index)];
             let node = a.node(&id("b")).unwrap();
@@ -114,10 +115,10 @@ fn claim_at((epoch_offset, incarnation, left): (u64, u64, bool)) -> SignedClaim 
 #[test]
 fn no_earlier_claim_supersedes_a_leave() {
     let mut a = a_knowing_b(0);
-    tell(&mut a, &leave_claim(7), 1);
+    receive_claim(&mut a, &leave_claim(7), 1);
     assert_eq!(events(&drain(&mut a)), [(EventKind::NodeLeave, "b".into())]);
 
-    tell(&mut a, &claim(|body| body.incarnation = 7, "b"), 2);
+    receive_claim(&mut a, &claim(|body| body.incarnation = 7, "b"), 2);
     accuse(&mut a, 7, true, "c", 3);
     let later_events = events(&run(&mut a, 30_000));
     for (kind, node) in &later_events {
@@ -128,7 +129,7 @@ fn no_earlier_claim_supersedes_a_leave() {
     }
     assert_eq!(status(&a), Some(NodeStatus::Left));
 
-    tell(&mut a, &claim(|body| body.epoch += 1, "b"), 30_001);
+    receive_claim(&mut a, &claim(|body| body.epoch += 1, "b"), 30_001);
     assert!(events(&drain(&mut a)).contains(&(EventKind::NodeJoin, "b".into())));
 }
 
@@ -136,16 +137,16 @@ fn no_earlier_claim_supersedes_a_leave() {
 fn a_leave_with_a_lower_incarnation_is_ignored() {
     // Such a leave comes from another process with the same epoch, or is signed with a stolen key.
     let mut a = a_knowing_b(2);
-    tell(&mut a, &leave_claim(1), 1);
+    receive_claim(&mut a, &leave_claim(1), 1);
     assert_eq!(a.node(&id("b")).unwrap().incarnation, 2);
     assert_eq!(status(&a), Some(NodeStatus::Alive));
 
     // Nor does a claim from before the leave revive a forgotten member.
-    tell(&mut a, &leave_claim(3), 2);
-    tell(&mut a, &leave_claim(1), 3);
+    receive_claim(&mut a, &leave_claim(3), 2);
+    receive_claim(&mut a, &leave_claim(1), 3);
 
     a.forget(&id("b"), at(4)).unwrap();
-    tell(&mut a, &claim(|body| body.incarnation = 2, "b"), 5);
+    receive_claim(&mut a, &claim(|body| body.incarnation = 2, "b"), 5);
     assert_eq!(status(&a), None);
 }
 
@@ -155,8 +156,8 @@ fn an_epoch_or_incarnation_more_than_a_day_ahead_is_refused() {
     let day = 24 * 3_600 * 1_000;
 
     let far_epoch = claim(|body| body.epoch = WALL_MS + day + 10, "b");
-    tell(&mut a, &far_epoch, 1);
-    tell(&mut a, &claim(|body| body.incarnation = u64::MAX, "b"), 1);
+    receive_claim(&mut a, &far_epoch, 1);
+    receive_claim(&mut a, &claim(|body| body.incarnation = u64::MAX, "b"), 1);
 
     assert_eq!(a.counters().claims_refused, 2);
     assert_eq!(a.node(&id("b")).unwrap().incarnation, 0);
@@ -198,10 +199,10 @@ fn a_refutation_ends_a_suspicion_and_an_older_claim_does_not() {
     accuse(&mut a, 5, false, "c", 1);
     drain(&mut a);
 
-    tell(&mut a, &claim(|body| body.incarnation = 5, "b"), 2);
+    receive_claim(&mut a, &claim(|body| body.incarnation = 5, "b"), 2);
     assert_eq!(status(&a), Some(NodeStatus::Suspect));
 
-    tell(&mut a, &claim(|body| body.incarnation = 6, "b"), 3);
+    receive_claim(&mut a, &claim(|body| body.incarnation = 6, "b"), 3);
     assert_eq!(events(&drain(&mut a)), [(EventKind::NodeAlive, "b".into())]);
 
     // The timer of the old incarnation is gone.
@@ -265,13 +266,13 @@ fn only_dead_or_left_members_can_be_forgotten_and_old_claims_do_not_revive_them(
         Err(Error::NotForgettable { .. })
     ));
 
-    tell(&mut a, &leave_claim(1), 2);
+    receive_claim(&mut a, &leave_claim(1), 2);
     a.forget(&id("b"), at(3)).unwrap();
-    tell(&mut a, &leave_claim(1), 4);
-    tell(&mut a, &claim(|_| (), "b"), 4);
+    receive_claim(&mut a, &leave_claim(1), 4);
+    receive_claim(&mut a, &claim(|_| (), "b"), 4);
     assert_eq!(status(&a), None);
 
-    tell(&mut a, &claim(|body| body.epoch += 1, "b"), 5);
+    receive_claim(&mut a, &claim(|body| body.epoch += 1, "b"), 5);
     assert_eq!(status(&a), Some(NodeStatus::Alive));
 }
 
@@ -282,7 +283,7 @@ fn two_processes_with_one_key_are_reported() {
     connect(&mut a, &mut b, at(0));
     drain(&mut b);
 
-    tell_as(&mut b, "a", &tagged_claim("y", "b"), 1);
+    receive_claim_from(&mut b, "a", &tagged_claim("y", "b"), 1);
     let epoch = b.local_node().epoch;
     assert!(
         epoch > config("b").epoch,
@@ -310,12 +311,12 @@ fn two_processes_with_one_key_are_reported() {
 /// first epoch.
 fn receive_later_epoch(b: &mut Protocol, epoch_offset: u64, ms: u64) -> u64 {
     let later = claim(|body| body.epoch += epoch_offset, "b");
-    tell_as(b, "a", &later, ms);
+    receive_claim_from(b, "a", &later, ms);
     b.local_node().epoch - config("b").epoch
 }
 
 #[test]
-fn two_claims_under_one_incarnation_are_reported_and_the_greater_is_kept() {
+fn two_claims_under_one_incarnation_are_reported_and_the_greater_is_stored() {
     let mut first = core_after_tags(&["1", "2", "1"]);
     let mut second = core_after_tags(&["2", "1", "2"]);
 
@@ -331,7 +332,7 @@ fn two_claims_under_one_incarnation_are_reported_and_the_greater_is_kept() {
     let mut forged = tagged_claim("3", "c");
     forged.chain = tagged_claim("1", "b").chain;
     let mut a = core_after_tags(&["1"]);
-    tell(&mut a, &forged, 9);
+    receive_claim(&mut a, &forged, 9);
     assert_eq!(a.counters().signed_twice, 0);
     assert_eq!(a.counters().claims_forged, 1);
 }
@@ -342,7 +343,7 @@ fn core_after_tags(tags: &[&str]) -> Protocol {
     connect(&mut a, &mut c, at(0));
 
     for (tag, ms) in tags.iter().zip(1..) {
-        tell(&mut a, &tagged_claim(tag, "b"), ms);
+        receive_claim(&mut a, &tagged_claim(tag, "b"), ms);
     }
     a
 }
@@ -380,7 +381,7 @@ fn differing_claims_under_one_incarnation_are_rate_limited() {
         let claim = tagged_claim(&format!("{number:04}"), "b");
         let origin = ClaimOrigin::Row(RowStatus::Alive, Duration::ZERO);
         let outcome = a.as_of(at(1)).on_claim(&id("c"), &claim, origin);
-        if outcome == ClaimOutcome::News {
+        if outcome == ClaimOutcome::Changed {
             accepted += 1;
         }
     }
@@ -396,7 +397,7 @@ fn a_node_learns_of_a_later_epoch_under_its_id_by_push_pull() {
     wire(&mut a, &mut b, &[]).run(1, 20_000);
 
     let later = claim(|body| body.epoch += 100_000, "b");
-    tell_as(&mut a, "b", &later, 20_001);
+    receive_claim_from(&mut a, "b", &later, 20_001);
     let stored_epoch = a.node(&id("b")).unwrap().epoch;
     assert_eq!(stored_epoch, config("b").epoch + 100_000);
 
@@ -411,7 +412,7 @@ fn a_node_below_an_epoch_that_left_is_sent_that_leave_claim() {
     connect(&mut a, &mut b, at(0));
     wire(&mut a, &mut b, &[]).run(1, 1_000);
 
-    tell_as(&mut a, "b", &claim_at((100_000, 0, true)), 1_001);
+    receive_claim_from(&mut a, "b", &claim_at((100_000, 0, true)), 1_001);
     assert_eq!(status(&a), Some(NodeStatus::Left));
 
     wire(&mut a, &mut b, &[]).run(1_002, 4_000);
@@ -429,7 +430,7 @@ fn a_node_whose_clock_went_back_goes_beyond_the_epoch_that_peers_remember() {
     assert!((remembered + 1..=remembered + 1_024).contains(&b.local_node().epoch));
 }
 
-fn core_of(claim: SignedClaim) -> Bytes {
+fn encode_core_hello(claim: SignedClaim) -> Bytes {
     let hello = CoreHello {
         claim,
         clock: 0,
@@ -440,11 +441,14 @@ fn core_of(claim: SignedClaim) -> Bytes {
 }
 
 #[test]
-fn a_peer_is_judged_by_its_introduction() {
+fn a_peer_is_admitted_or_refused_by_its_introduction() {
     type Change = fn(&mut Introduction);
     let a = a_knowing_b(0);
     let b = core("b");
-    assert_eq!(a.judge(&b.introduction(None), at(0)), Judgement::Admit);
+    assert_eq!(
+        a.evaluate_admission(&b.introduction(None), at(0)),
+        AdmissionDecision::Admit
+    );
 
     let refusals: [(CloseCode, &str, Change); 6] = [
         (
@@ -468,19 +472,19 @@ fn a_peer_is_judged_by_its_introduction() {
         (
             CloseCode::IDENTITY_MISMATCH,
             "not signed by its certificate",
-            |hello| hello.core = core_of(claim(|_| (), "mallory")),
+            |hello| hello.core = encode_core_hello(claim(|_| (), "mallory")),
         ),
         (CloseCode::PROTOCOL_VIOLATION, "a day ahead", |hello| {
-            hello.core = core_of(claim(|body| body.epoch = u64::MAX, "b"));
+            hello.core = encode_core_hello(claim(|body| body.epoch = u64::MAX, "b"));
         }),
     ];
     for (expected_code, expected_reason, change) in refusals {
         let mut introduction = b.introduction(None);
         change(&mut introduction);
 
-        let decision = a.judge(&introduction, at(0));
+        let decision = a.evaluate_admission(&introduction, at(0));
 
-        let Judgement::Refuse(code, reason) = &decision else {
+        let AdmissionDecision::Refuse(code, reason) = &decision else {
             panic!("{decision:?}");
         };
         assert_eq!(*code, expected_code, "{reason}");
@@ -498,9 +502,9 @@ fn a_second_process_must_find_the_incumbent_silent_whatever_address_it_claims() 
             config.epoch += 7;
             config.address.set_port(port);
         });
-        let decision = a.judge(&twin.introduction(None), at(10));
+        let decision = a.evaluate_admission(&twin.introduction(None), at(10));
 
-        let expected = Judgement::Incumbent {
+        let expected = AdmissionDecision::Incumbent {
             epoch: incumbent.epoch,
             address: incumbent.address,
         };
@@ -570,7 +574,7 @@ fn a_forgotten_node_that_is_still_connected_must_say_hello_again() {
     connect(&mut a, &mut b, at(0));
     drain(&mut a);
 
-    tell_as(&mut a, "b", &leave_claim(1), 1);
+    receive_claim_from(&mut a, "b", &leave_claim(1), 1);
     a.forget(&id("b"), at(2)).unwrap();
 
     let closed_b = drain(&mut a).iter().any(|output| match output {
@@ -609,16 +613,16 @@ fn a_peer_that_dials_from_an_unadvertised_address_is_informed() {
         address: outside,
     };
     assert_eq!(reports, [expected]);
-    assert_eq!(a.seen_elsewhere(), Some(outside));
+    assert_eq!(a.mismatched_address(), Some(outside));
     assert_eq!(
         a.explain(&id("b")).unwrap().sees_this_node_at,
         Some(outside)
     );
-    assert_eq!(b.seen_elsewhere(), None);
+    assert_eq!(b.mismatched_address(), None);
 
     // The node advertises that IP from now on; the port is irrelevant.
     a.move_to((outside.ip(), 7_946).into(), at(2));
-    assert_eq!(a.seen_elsewhere(), None);
+    assert_eq!(a.mismatched_address(), None);
 }
 
 mod slow {
@@ -630,8 +634,8 @@ mod slow {
         connect(&mut a, &mut b, at(0));
         wire(&mut a, &mut b, &[]).run(1, 1_000);
 
-        tell_as(&mut a, "b", &claim_of_c("1"), 1_001);
-        tell_as(&mut b, "a", &claim_of_c("2"), 1_001);
+        receive_claim_from(&mut a, "b", &claim_of_c("1"), 1_001);
+        receive_claim_from(&mut b, "a", &claim_of_c("2"), 1_001);
         wire(&mut a, &mut b, &[kind::CLAIM]).run(1_002, 30_000);
 
         for core in [&a, &b] {

@@ -10,22 +10,22 @@ use crate::{
 
 const TOMBSTONE_TTL_MS: u64 = 60_000;
 /// A time when the tombstones of the first seconds are gone.
-const LATER: u64 = 3 * TOMBSTONE_TTL_MS;
+const LATER_MS: u64 = 3 * TOMBSTONE_TTL_MS;
 
 fn weights() -> StateType {
     "weights".into()
 }
 
-fn started(name: &str, ms: u64) -> Protocol {
+fn start_core(name: &str, ms: u64) -> Protocol {
     let mut core = core_with(name, |config| {
         config.epoch += ms;
         config.tombstone_ttl = Duration::from_millis(TOMBSTONE_TTL_MS);
     });
-    core.look_for_others(at(ms));
+    core.start_peer_search(at(ms));
     core
 }
 
-fn meet(a: &mut Protocol, b: &mut Protocol, ms: u64) {
+fn connect_and_sync(a: &mut Protocol, b: &mut Protocol, ms: u64) {
     connect(a, b, at(ms));
     wire(a, b, &[]).run(ms, ms + 5_000);
     assert!(a.is_synced() && b.is_synced());
@@ -49,16 +49,16 @@ fn keys(core: &Protocol) -> Vec<String> {
     keys
 }
 
-/// Node `a` writes `keys` and stops, and `b` deletes the first. Returns `b` at the time `LATER`,
+/// Node `a` writes `keys` and stops, and `b` deletes the first. Returns `b` at the time `LATER_MS`,
 /// and the records.
 fn after_a_deletion(keys: &[&str]) -> (Protocol, Vec<SyncableState>) {
-    let (mut a, mut b) = (started("a", 0), started("b", 0));
+    let (mut a, mut b) = (start_core("a", 0), start_core("b", 0));
     let stored = keys.iter().map(|key| write(&mut a, key, 0)).collect();
-    meet(&mut a, &mut b, 0);
+    connect_and_sync(&mut a, &mut b, 0);
 
     b.handle_disconnected(&id("a"), CloseCode::LEFT, true, at(5_000));
     b.remove(&weights(), keys[0], at(5_000)).unwrap();
-    idle(&mut b, 5_000, LATER);
+    idle(&mut b, 5_000, LATER_MS);
     (b, stored)
 }
 
@@ -66,7 +66,7 @@ fn after_a_deletion(keys: &[&str]) -> (Protocol, Vec<SyncableState>) {
 fn a_provider_does_not_bring_back_what_was_deleted_while_its_node_was_off() {
     let loaders: [fn(&mut SyncableState); 3] = [
         |_| (),
-        |record| record.timestamp = at(LATER).wall(),
+        |record| record.timestamp = at(LATER_MS).wall(),
         |record| record.version = 7,
     ];
 
@@ -76,9 +76,9 @@ fn a_provider_does_not_bring_back_what_was_deleted_while_its_node_was_off() {
             load(record);
         }
 
-        let mut a = started("a", LATER);
-        assert_eq!(a.broadcast_many(stored, at(LATER)).unwrap(), 2);
-        meet(&mut a, &mut b, LATER);
+        let mut a = start_core("a", LATER_MS);
+        assert_eq!(a.broadcast_many(stored, at(LATER_MS)).unwrap(), 2);
+        connect_and_sync(&mut a, &mut b, LATER_MS);
 
         assert_eq!([keys(&a), keys(&b)], [["kept"], ["kept"]]);
     }
@@ -87,15 +87,15 @@ fn a_provider_does_not_bring_back_what_was_deleted_while_its_node_was_off() {
 #[test]
 fn a_provider_learns_of_the_deletion_from_a_node_that_never_saw_the_tombstone() {
     let (mut b, stored) = after_a_deletion(&["only"]);
-    let mut c = started("c", LATER);
-    let mut a = started("a", LATER + 5_000);
-    let ms = LATER + 10_000;
-    meet(&mut c, &mut b, LATER);
-    c.handle_disconnected(&id("b"), CloseCode::LEFT, true, at(LATER + 5_000));
-    meet(&mut a, &mut c, LATER + 5_000);
+    let mut c = start_core("c", LATER_MS);
+    let mut a = start_core("a", LATER_MS + 5_000);
+    let ms = LATER_MS + 10_000;
+    connect_and_sync(&mut c, &mut b, LATER_MS);
+    c.handle_disconnected(&id("b"), CloseCode::LEFT, true, at(LATER_MS + 5_000));
+    connect_and_sync(&mut a, &mut c, LATER_MS + 5_000);
 
     assert_eq!(a.broadcast_many(stored.clone(), at(ms)).unwrap(), 0);
-    assert!(drain(&mut a).contains(&Output::Apply(stored[0].gone().into())));
+    assert!(drain(&mut a).contains(&Output::Apply(stored[0].to_deletion().into())));
 
     let rewritten = SyncableState {
         version: 1,
@@ -112,24 +112,24 @@ fn a_provider_learns_of_the_deletion_from_a_node_that_never_saw_the_tombstone() 
 
 #[test]
 fn a_cluster_that_restarts_from_its_providers_keeps_its_data_even_of_a_late_node() {
-    let mut earlier = started("a", 0);
+    let mut earlier = start_core("a", 0);
     let records_of_a = (0..5_000)
         .map(|key| write(&mut earlier, &key.to_string(), 0))
         .collect();
-    let records_of_b = vec![write(&mut started("b", 0), "late", 0)];
+    let records_of_b = vec![write(&mut start_core("b", 0), "late", 0)];
 
-    let (mut a, mut b) = (started("a", LATER), started("b", 2 * LATER));
-    a.broadcast_many(records_of_a, at(LATER)).unwrap();
-    idle(&mut a, LATER, 2 * LATER);
-    b.broadcast_many(records_of_b, at(2 * LATER)).unwrap();
-    meet(&mut a, &mut b, 2 * LATER);
+    let (mut a, mut b) = (start_core("a", LATER_MS), start_core("b", 2 * LATER_MS));
+    a.broadcast_many(records_of_a, at(LATER_MS)).unwrap();
+    idle(&mut a, LATER_MS, 2 * LATER_MS);
+    b.broadcast_many(records_of_b, at(2 * LATER_MS)).unwrap();
+    connect_and_sync(&mut a, &mut b, 2 * LATER_MS);
 
     assert_eq!([keys(&a).len(), keys(&b).len()], [5_001; 2]);
 }
 
 #[test]
 fn a_removal_before_the_initial_sync_applies_to_older_records_only() {
-    let (mut a, mut b) = (started("a", 5_000), started("b", 0));
+    let (mut a, mut b) = (start_core("a", 5_000), start_core("b", 0));
     write(&mut b, "older", 0);
     idle(&mut b, 0, 5_000);
 
@@ -138,7 +138,7 @@ fn a_removal_before_the_initial_sync_applies_to_older_records_only() {
     }
     write(&mut a, "rewritten", 5_000);
     write(&mut b, "newer", 5_001);
-    meet(&mut a, &mut b, 5_001);
+    connect_and_sync(&mut a, &mut b, 5_001);
 
     assert_eq!([keys(&a), keys(&b)], [["newer", "rewritten"]; 2]);
 }

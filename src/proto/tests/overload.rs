@@ -3,7 +3,7 @@
 
 use std::time::Duration;
 
-use super::member_fixtures::{a_knowing_b, claim, run, status, tell};
+use super::member_fixtures::{a_knowing_b, claim, receive_claim, run, status};
 use crate::{
     NodeStatus,
     proto::{Protocol, testing::support::*, timers::Timer},
@@ -14,7 +14,7 @@ use crate::{
 };
 
 /// A node without probes of its own, which `c` has solicited to ping the silent `b`.
-fn solicited() -> Protocol {
+fn solicited_node() -> Protocol {
     let mut a = a_knowing_b(0);
     a.cx.io.timers.clear(&Timer::Period);
 
@@ -31,10 +31,10 @@ fn solicited() -> Protocol {
 #[test]
 fn a_ping_sent_before_a_refutation_does_not_accuse_the_new_incarnation() {
     for (incarnation, expected) in [(0, NodeStatus::Suspect), (1, NodeStatus::Alive)] {
-        let mut a = solicited();
+        let mut a = solicited_node();
 
         let claim = claim(|body| body.incarnation = incarnation, "b");
-        tell(&mut a, &claim, 3);
+        receive_claim(&mut a, &claim, 3);
         run(&mut a, 600);
 
         assert_eq!(status(&a), Some(expected));
@@ -43,11 +43,11 @@ fn a_ping_sent_before_a_refutation_does_not_accuse_the_new_incarnation() {
 
 #[test]
 fn a_solicited_ping_waits_longer_while_acks_are_slow() {
-    let mut a = solicited();
+    let mut a = solicited_node();
     connect(&mut a, &mut core("d"), at(3));
     let ack_delay = Duration::from_millis(200);
     for peer in ["c", "d"] {
-        a.swim.timeouts.note_ack(&mut a.cx, &id(peer), ack_delay);
+        a.swim.timeouts.on_ack(&mut a.cx, &id(peer), ack_delay);
     }
 
     run(&mut a, 700);

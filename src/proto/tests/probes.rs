@@ -33,7 +33,7 @@ fn a_ping_is_answered_and_measures_the_path() {
 }
 
 #[test]
-fn how_the_last_probe_of_a_member_ended_is_kept_though_it_was_heard_since() {
+fn the_outcome_of_the_last_probe_survives_later_messages() {
     let (mut a, mut b) = (core("a"), core("b"));
     connect(&mut a, &mut b, at(0));
     let last_probe = |a: &Protocol| a.node(&id("b")).unwrap().last_probe;
@@ -225,7 +225,7 @@ fn a_probe_without_any_sign_of_life_accuses_nobody() {
 }
 
 #[test]
-fn a_node_that_hears_no_peer_reports_isolation_and_dials_the_dead() {
+fn a_node_without_answers_reports_isolation_and_dials_the_dead() {
     let (mut a, mut b, mut c) = (core("a"), core("b"), core("c"));
     connect(&mut a, &mut b, at(0));
     connect(&mut a, &mut c, at(0));
@@ -259,7 +259,7 @@ fn a_paused_process_does_not_blame_its_peers_for_the_silence() {
 }
 
 #[test]
-fn a_pause_is_noticed_by_whichever_input_comes_first() {
+fn a_pause_is_detected_by_whichever_input_comes_first() {
     type Input = fn(&mut Protocol, Now);
     let inputs: [(&str, Input); 7] = [
         ("confirm", |a, now| {
@@ -269,11 +269,11 @@ fn a_pause_is_noticed_by_whichever_input_comes_first() {
             a.set_tags([("rack".into(), "7".into())].into(), now);
         }),
         ("forget", |a, now| drop(a.forget(&id("c"), now))),
-        ("survey_roles", |a, now| drop(a.survey_roles(now))),
-        ("record_to_sign", |a, now| drop(a.record_to_sign(now))),
-        ("take_lists", |a, now| a.take_lists(Vec::new(), now)),
+        ("survey_roles", |a, now| drop(a.collect_roles_status(now))),
+        ("record_to_sign", |a, now| drop(a.poll_record_to_sign(now))),
+        ("take_lists", |a, now| a.set_lists(Vec::new(), now)),
         ("list_judged", |a, now| {
-            a.list_judged(&id("c"), ListVerdict::Known, now);
+            a.on_list_verdict(&id("c"), ListVerdict::Known, now);
         }),
     ];
 

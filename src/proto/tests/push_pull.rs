@@ -4,7 +4,7 @@ use bytes::Bytes;
 
 use super::{
     member_fixtures::a_knowing_b,
-    repair::{hear, number, pair, put, routes},
+    repair::{pair, put, receive_exchange, routes, stored_number},
 };
 use crate::{
     NodeStatus, Value,
@@ -16,10 +16,10 @@ use crate::{
 };
 
 /// Records of a departed node, a kibibyte each.
-fn of_the_gone(seqs: impl Iterator<Item = u64>) -> RecordBatch {
+fn batch_of_departed(seqs: impl Iterator<Item = u64>) -> RecordBatch {
     let records = seqs.map(large_record).collect();
     RecordBatch {
-        state_type: name(),
+        state_type: routes_name(),
         source: id("gone"),
         epoch: 5,
         records,
@@ -40,7 +40,7 @@ fn large_record(seq: u64) -> WireRecord {
     }
 }
 
-fn name() -> TypeName {
+fn routes_name() -> TypeName {
     TypeName {
         name: "routes".into(),
         per_node: false,
@@ -49,23 +49,23 @@ fn name() -> TypeName {
 
 fn dots(source: &str, ranges: &[(u64, u64)]) -> Dots {
     Dots {
-        state_type: name(),
+        state_type: routes_name(),
         source: id(source),
         epoch: 5,
         ranges: ranges.to_vec(),
     }
 }
 
-fn known(core: &Protocol, source: &str) -> Ranges {
+fn known_dots(core: &Protocol, source: &str) -> Ranges {
     core.store.ranges(&routes(), &id(source), 5).clone()
 }
 
 #[test]
 fn a_push_pull_delta_includes_records_that_arrive_below_those_already_sent() {
-    const LATE: u64 = 5;
+    const LATE_SEQ: u64 = 5;
     let (mut a, mut b) = pair();
-    let batch = of_the_gone((1..=600).filter(|seq| *seq != LATE));
-    a.as_of(at(100)).take_records(&id("b"), batch);
+    let batch = batch_of_departed((1..=600).filter(|seq| *seq != LATE_SEQ));
+    a.as_of(at(100)).verify_and_merge(&id("b"), batch);
 
     b.as_of(at(100)).begin_exchange(&id("a"));
     let mut link = wire(&mut a, &mut b, &[kind::SPREAD, kind::NEWS]);
@@ -74,20 +74,20 @@ fn a_push_pull_delta_includes_records_that_arrive_below_those_already_sent() {
     }
     assert!(link.cores[1].states(&routes()).len() < 500, "it has begun");
 
-    let late_batch = of_the_gone([LATE].into_iter());
+    let late_batch = batch_of_departed([LATE_SEQ].into_iter());
     link.cores[0]
         .as_of(at(100))
-        .take_records(&id("b"), late_batch);
+        .verify_and_merge(&id("b"), late_batch);
     while pass_both_ways(&mut link, 100) {}
 
     assert_eq!(b.states(&routes()).len(), 600);
-    assert_eq!(known(&b, "gone").to_wire(), [(1, 600)]);
+    assert_eq!(known_dots(&b, "gone").to_wire(), [(1, 600)]);
 }
 
 /// Delivers the outputs of both ends, and returns whether there were any.
 fn pass_both_ways(link: &mut Wire<'_>, ms: u64) -> bool {
-    let has_sent = link.pass(0, ms);
-    let has_answered = link.pass(1, ms);
+    let has_sent = link.deliver_from(0, ms);
+    let has_answered = link.deliver_from(1, ms);
     has_sent || has_answered
 }
 
@@ -107,7 +107,7 @@ fn bygone_dots_without_records_block_no_exchange() {
         .map(|number| dots(&format!("n{number:04}"), &[(1, 9)]))
         .collect();
     let bygone = message(kind::BYGONE, &Bygone { dots: invented });
-    hear(&mut b, "a", 3_000, vec![bygone], 500);
+    receive_exchange(&mut b, "a", 3_000, vec![bygone], 500);
 
     assert!(!b.sync_state.is_purging(&routes()));
     assert!(!drain(&mut b).contains(&Output::Reset { stream }));
@@ -126,9 +126,9 @@ fn invented_types_cause_no_violation_between_honest_peers() {
             };
             let batch = RecordBatch {
                 state_type,
-                ..of_the_gone([1].into_iter())
+                ..batch_of_departed([1].into_iter())
             };
-            core.as_of(at(100)).take_records(&id(peer), batch);
+            core.as_of(at(100)).verify_and_merge(&id(peer), batch);
         }
     }
 
@@ -180,13 +180,13 @@ fn only_ascending_parts_of_a_coverage_count() {
     };
 
     let frames = vec![message(kind::COVERS, &covers)];
-    hear(&mut b, "a", 3_000, frames, 100);
+    receive_exchange(&mut b, "a", 3_000, frames, 100);
 
-    assert_eq!(known(&b, "n").to_wire(), [(5, 9), (11, 12)]);
+    assert_eq!(known_dots(&b, "n").to_wire(), [(5, 9), (11, 12)]);
 }
 
 #[test]
-fn peers_that_never_finish_do_not_keep_a_node_to_themselves() {
+fn peers_that_never_finish_do_not_monopolise_a_node() {
     let mut a = core("a");
     let mut peers = ["b", "c", "d"].map(core);
     for peer in &mut peers {
@@ -256,14 +256,14 @@ fn open_from(a: &mut Protocol, peer: &str, stream: StreamId, ms: u64) {
 /// The opening frame of a peer that has records of the type `routes`.
 fn open_with_routes() -> Bytes {
     let open = ExchangeOpen {
-        types: vec![(name(), 7)],
+        types: vec![(routes_name(), 7)],
         ..empty_open()
     };
     message(kind::OPEN, &open)
 }
 
 #[test]
-fn a_peer_that_sends_useless_bytes_slowly_loses_its_turn() {
+fn a_peer_that_sends_useless_bytes_slowly_is_replaced() {
     let (mut a, first_stream) = fetching_from_b();
     a.sync_state.set_synced();
     let useless = || StreamEvent::Frame(message(kind::NEXT + 73, &"x".repeat(5_000)));
@@ -299,7 +299,7 @@ fn a_peer_that_sends_useless_bytes_slowly_loses_its_turn() {
 }
 
 #[test]
-fn a_slow_transfer_keeps_its_place_and_an_idle_exchange_yields() {
+fn a_slow_transfer_keeps_its_slot_and_an_idle_exchange_yields() {
     let (mut a, slow_stream) = fetching_from_b();
     open_from(&mut a, "c", StreamId(102), 1);
 
@@ -337,7 +337,7 @@ fn bytes_in_either_direction_keep_an_exchange_from_stalling() {
 
         a.handle_stream(&id("b"), stream, event, at(9_000));
 
-        let deadline = a.cx.io.timers.at(&Timer::Stalled(stream));
+        let deadline = a.cx.io.timers.deadline(&Timer::Stalled(stream));
         assert_eq!(deadline, Some(at(19_000).time));
     }
 }
@@ -369,17 +369,17 @@ mod slow {
         ] {
             b.handle_stream(&id("a"), StreamId(3_000), event, at(100));
         }
-        assert!(b.store.is_crowded());
+        assert!(b.store.is_at_entry_limit());
 
         put(&mut a, 7, 200);
         wire(&mut a, &mut b, &[]).run(200, 210);
-        assert_eq!(number(&b), Some(7));
+        assert_eq!(stored_number(&b), Some(7));
 
         // Forwarding the invented epochs is no violation.
         b.as_of(at(300)).begin_exchange(&id("a"));
         wire(&mut a, &mut b, &[]).run(300, 310);
         assert_eq!((a.counters().malformed, b.counters().malformed), (0, 0));
-        assert!(!b.store.is_crowded());
+        assert!(!b.store.is_at_entry_limit());
 
         publish(&mut b, &routes(), "y", &8, 400);
         wire(&mut a, &mut b, &[]).run(400, 410);

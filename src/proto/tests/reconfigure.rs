@@ -2,21 +2,21 @@
 
 use std::time::Duration;
 
-use super::member_fixtures::{a_knowing_b, accuse, claim, run, status, tell};
+use super::member_fixtures::{a_knowing_b, accuse, claim, receive_claim, run, status};
 use crate::{
     NodeStatus,
     proto::{Output, Protocol, ProtocolConfig, testing::support::*, timers::Timer},
     wire::message::kind,
 };
 
-fn pings(outputs: &[Output]) -> usize {
+fn ping_count(outputs: &[Output]) -> usize {
     sent(outputs)
         .iter()
         .filter(|(_, bytes)| part_kinds(bytes).contains(&kind::PING))
         .count()
 }
 
-fn reconfigured(a: &mut Protocol, ms: u64, change: impl FnOnce(&mut ProtocolConfig)) {
+fn reconfigure_with(a: &mut Protocol, ms: u64, change: impl FnOnce(&mut ProtocolConfig)) {
     let mut new = config("a");
     change(&mut new);
     a.reconfigure(&new, at(ms));
@@ -27,23 +27,23 @@ fn ping_hourly(config: &mut ProtocolConfig) {
 }
 
 #[test]
-fn a_shorter_interval_begins_at_once_and_a_longer_one_with_the_next_tick() {
+fn a_shorter_interval_applies_immediately_and_a_longer_one_from_the_next_tick() {
     let (mut a, mut b) = (core_with("a", ping_hourly), core("b"));
     connect(&mut a, &mut b, at(0));
     run(&mut a, 100);
 
-    reconfigured(&mut a, 100, |new| {
+    reconfigure_with(&mut a, 100, |new| {
         new.ping_interval = Duration::from_millis(200);
     });
     b.handle_timeout(at(100));
-    let early_pings = pings(&run(&mut a, 300));
+    let early_pings = ping_count(&run(&mut a, 300));
     assert!(
         early_pings >= 1,
         "a ping within the new interval, not within the old one's hour"
     );
 
-    reconfigured(&mut a, 300, ping_hourly);
-    let last_pings = pings(&run(&mut a, 1_000));
+    reconfigure_with(&mut a, 300, ping_hourly);
+    let last_pings = ping_count(&run(&mut a, 1_000));
     run(&mut a, 60_000);
     assert!(last_pings >= 1, "the period that was due still comes");
     let probes = a.counters().probes;
@@ -51,13 +51,13 @@ fn a_shorter_interval_begins_at_once_and_a_longer_one_with_the_next_tick() {
 }
 
 #[test]
-fn a_running_suspicion_goes_by_the_new_settings() {
+fn a_running_suspicion_follows_the_new_settings() {
     for (interval_ms, dead_by_ms) in [(1_000, 40_000), (100, 5_000)] {
         let mut a = a_knowing_b(0);
         accuse(&mut a, 0, false, "c", 1);
         assert_eq!(status(&a), Some(NodeStatus::Suspect));
 
-        reconfigured(&mut a, 2, |new| {
+        reconfigure_with(&mut a, 2, |new| {
             new.ping_interval = Duration::from_millis(interval_ms);
             new.ping_timeout = Duration::from_millis(interval_ms / 2);
         });
@@ -69,19 +69,19 @@ fn a_running_suspicion_goes_by_the_new_settings() {
             u128::from(interval_ms * 18).div_ceil(10),
             "{remaining:?}"
         );
-        let deadline = a.cx.io.timers.at(&Timer::Suspicion(id("b"))).unwrap();
+        let deadline = a.cx.io.timers.deadline(&Timer::Suspicion(id("b"))).unwrap();
         assert!(deadline <= at(dead_by_ms).time, "{deadline:?}");
     }
 }
 
 #[test]
-fn room_for_more_connections_is_used() {
+fn a_raised_connection_limit_is_used() {
     let mut a = core_with("a", |config| config.max_connections = 1);
     connect(&mut a, &mut core("c"), at(0));
-    tell(&mut a, &claim(|_| (), "b"), 0);
+    receive_claim(&mut a, &claim(|_| (), "b"), 0);
     assert_eq!(dials_to_b(&drain(&mut a)), 0);
 
-    reconfigured(&mut a, 1, |new| new.max_connections = 8);
+    reconfigure_with(&mut a, 1, |new| new.max_connections = 8);
     assert!(dials_to_b(&run(&mut a, 5_000)) > 0);
 }
 
@@ -98,7 +98,7 @@ fn reconfiguration_keeps_the_nodes_identity() {
     a.set_sync(&crate::StateType::HEALTH, false, at(0));
     let before = a.local_node();
 
-    reconfigured(&mut a, 1, |new| {
+    reconfigure_with(&mut a, 1, |new| {
         new.epoch = 7;
         new.cluster = "other".into();
     });
@@ -106,5 +106,5 @@ fn reconfiguration_keeps_the_nodes_identity() {
     assert_eq!(a.local_node(), before);
     assert_eq!(&*a.cx.config.cluster, "edge");
     assert_eq!(a.cx.config.epoch, config("a").epoch);
-    assert!(!a.store.is_kept(&crate::StateType::HEALTH));
+    assert!(!a.store.is_replicated(&crate::StateType::HEALTH));
 }

@@ -1,7 +1,7 @@
 //! New signatures after a writer's certificate has changed. Whole clusters are in
 //! `sim::tests::renewal`.
 
-use super::signing_fixtures::{batches, put, renewable, routes, signing, written};
+use super::signing_fixtures::{batches, put, renewable, routes, signing_core, write_batch};
 use crate::{
     SyncableState,
     proto::{Protocol, Signed, Vector, testing::support::*},
@@ -12,8 +12,8 @@ use crate::{
 };
 
 #[test]
-fn after_a_new_certificate_live_records_are_signed_anew_under_the_same_dots() {
-    let ((mut a, keys), mut b) = (renewable("a", Signed::All), signing("b"));
+fn after_a_new_certificate_live_records_are_signed_again_under_the_same_dots() {
+    let ((mut a, keys), mut b) = (renewable("a", Signed::All), signing_core("b"));
     connect(&mut a, &mut b, at(0));
     wire(&mut a, &mut b, &[]).run(0, 50);
     for key in 0..1_500 {
@@ -54,9 +54,9 @@ fn replica_state(core: &Protocol) -> (Vector, u64, Option<SyncableState>) {
 
 #[test]
 fn an_unsent_record_is_sent_once_under_the_new_certificate() {
-    let ((mut a, keys), mut b) = (renewable("a", Signed::All), signing("b"));
+    let ((mut a, keys), mut b) = (renewable("a", Signed::All), signing_core("b"));
     connect(&mut a, &mut b, at(0));
-    written(&mut a, "x", 5, 10);
+    write_batch(&mut a, "x", 5, 10);
     put(&mut a, "w", 7, 12); // is sent immediately, and the next write waits
     put(&mut a, "y", 6, 12);
 
@@ -99,7 +99,7 @@ fn an_unsent_record_is_sent_once_under_the_new_certificate() {
 /// A writer that has just been renewed, a replica with its records, and the hash of the chain that
 /// signed those.
 fn renewed_at_400(records: u64) -> (Protocol, Protocol, u64) {
-    let ((mut a, keys), mut b) = (renewable("a", Signed::All), signing("b"));
+    let ((mut a, keys), mut b) = (renewable("a", Signed::All), signing_core("b"));
     connect(&mut a, &mut b, at(0));
     wire(&mut a, &mut b, &[]).run(0, 50);
 

@@ -44,7 +44,7 @@ pub(super) fn put(core: &mut Protocol, number: u32, ms: u64) {
     publish(core, &routes(), "x", &number, ms);
 }
 
-pub(super) fn number(core: &Protocol) -> Option<u32> {
+pub(super) fn stored_number(core: &Protocol) -> Option<u32> {
     let record = core.get(&routes(), "x")?;
     Some(record.value.decode().unwrap())
 }
@@ -54,14 +54,14 @@ fn exchanges_started(a: &Protocol, b: &Protocol) -> u64 {
 }
 
 #[test]
-fn gossip_brings_on_the_tick_what_the_spread_has_lost() {
+fn the_next_gossip_tick_repairs_a_lost_hand_off() {
     let (mut a, mut b) = pair();
     put(&mut a, 1, 100);
     let exchanges = exchanges_started(&a, &b);
 
     wire(&mut a, &mut b, &[kind::SPREAD]).run(100, 600);
 
-    assert_eq!(number(&b), Some(1));
+    assert_eq!(stored_number(&b), Some(1));
     assert_eq!(b.counters().gossip_useful, 1);
     assert_eq!(exchanges_started(&a, &b), exchanges);
 }
@@ -82,7 +82,7 @@ fn an_acknowledgement_is_not_missed_by_a_node_that_was_late_to_read_it() {
 }
 
 #[test]
-fn a_long_write_waits_for_acknowledgements_and_not_for_the_silent() {
+fn a_long_write_waits_for_acknowledgements_and_not_for_silent_peers() {
     let (mut a, mut b) = pair();
     let value = "x".repeat(8 * 1024);
     for number in 0..100 {
@@ -90,25 +90,25 @@ fn a_long_write_waits_for_acknowledgements_and_not_for_the_silent() {
     }
 
     wire(&mut a, &mut b, &[kind::SPREAD, kind::NEWS]).run(100, 101);
-    let unsent = a.store.unspread_bytes();
+    let unsent = a.store.unsent_bytes();
     assert!(unsent > 500_000, "{unsent} bytes wait");
 
     wire(&mut a, &mut b, &[kind::SPREAD, kind::NEWS]).run(101, 300);
-    let unsent = a.store.unspread_bytes();
-    assert!(!a.store.has_unspread(), "{unsent} bytes wait");
+    let unsent = a.store.unsent_bytes();
+    assert!(!a.store.has_unsent(), "{unsent} bytes wait");
 
     wire(&mut a, &mut b, &[]).run(300, 5_000);
     assert_eq!(b.states(&routes()).len(), 100);
 }
 
 #[test]
-fn digests_on_pings_bring_what_the_spread_and_gossip_have_lost() {
+fn digests_on_pings_repair_an_update_that_relays_and_gossip_have_lost() {
     let (mut a, mut b) = pair();
     put(&mut a, 1, 100);
 
     wire(&mut a, &mut b, &[kind::SPREAD, kind::NEWS]).run(100, 5_000);
 
-    assert_eq!(number(&b), Some(1));
+    assert_eq!(stored_number(&b), Some(1));
     assert!(a.counters().early_syncs + b.counters().early_syncs >= 1);
 }
 
@@ -123,7 +123,7 @@ fn an_exchange_leaves_no_gap_where_a_record_was_superseded() {
     }
 
     wire(&mut a, &mut b, &[kind::SPREAD, kind::NEWS]).run(200, 5_000);
-    assert_eq!(number(&b), Some(4));
+    assert_eq!(stored_number(&b), Some(4));
     assert_eq!(b.store.vector(&routes()), a.store.vector(&routes()));
     assert_eq!(b.store.digest(&routes()), a.store.digest(&routes()));
 
@@ -137,7 +137,13 @@ fn an_exchange_leaves_no_gap_where_a_record_was_superseded() {
 }
 
 /// Has `peer` open an exchange with `core` and send the given content.
-pub(super) fn hear(core: &mut Protocol, peer: &str, stream: u64, frames: Vec<Bytes>, ms: u64) {
+pub(super) fn receive_exchange(
+    core: &mut Protocol,
+    peer: &str,
+    stream: u64,
+    frames: Vec<Bytes>,
+    ms: u64,
+) {
     let mut all_frames = vec![
         message(kind::OPEN, &empty_open()),
         message(kind::WANTS, &last_wants()),
@@ -187,16 +193,16 @@ fn a_record_whose_dot_was_falsely_covered_is_resent() {
     connect(&mut b, &mut malicious, at(50));
 
     let covers = covers_frame(dots(false, &a, &[(1, 1)]), vec![0]);
-    hear(&mut b, "c", 3_000, vec![covers], 60);
+    receive_exchange(&mut b, "c", 3_000, vec![covers], 60);
     drain(&mut malicious);
     b.handle_disconnected(&id("c"), CloseCode::LEFT, true, at(70));
 
     put(&mut a, 7, 100);
     wire(&mut a, &mut b, &[]).run(100, 400);
-    assert_eq!(number(&b), None, "it holds it for known");
+    assert_eq!(stored_number(&b), None, "it holds it for known");
 
     wire(&mut a, &mut b, &[]).run(400, 30_000);
-    assert_eq!(number(&b), Some(7));
+    assert_eq!(stored_number(&b), Some(7));
     assert_eq!(b.store.digest(&routes()), a.store.digest(&routes()));
     assert!(a.counters().digests_unexplained + b.counters().digests_unexplained > 0);
     assert_eq!(a.counters().records_healed + b.counters().records_healed, 1);
@@ -204,7 +210,7 @@ fn a_record_whose_dot_was_falsely_covered_is_resent() {
 
 /// Sends a peer's vector and hash, aborts the exchange, and returns whether a full comparison
 /// follows.
-fn compares(
+fn starts_comparison(
     core: &mut Protocol,
     (peer, stream): (&str, u64),
     state_type: &StateType,
@@ -270,7 +276,7 @@ fn a_lasting_divergence_of_one_source_is_found_while_others_keep_writing() {
         let vectors = vec![dots(false, &a, &[(1, 1)]), busy_source];
         let report = (vectors, vec![hash, 0]);
         let exchange = ("a", 3_000 + 2 * number);
-        answers.push(compares(&mut b, exchange, &routes(), report, ms));
+        answers.push(starts_comparison(&mut b, exchange, &routes(), report, ms));
     }
 
     assert_eq!(
@@ -281,7 +287,7 @@ fn a_lasting_divergence_of_one_source_is_found_while_others_keep_writing() {
 }
 
 #[test]
-fn a_divergent_register_is_found_at_once_however_fast_its_owner_writes() {
+fn a_divergent_register_is_found_immediately_however_fast_its_owner_writes() {
     let state_type = StateType::per_node("routes");
     let (mut a, mut b) = pair();
 
@@ -293,7 +299,13 @@ fn a_divergent_register_is_found_at_once_however_fast_its_owner_writes() {
 
         let report = (vec![dots(true, &a, &[(1, number)])], vec![number]);
         let exchange = ("a", 3_000 + 2 * number);
-        answers.push(compares(&mut b, exchange, &state_type, report, ms + 60));
+        answers.push(starts_comparison(
+            &mut b,
+            exchange,
+            &state_type,
+            report,
+            ms + 60,
+        ));
     }
 
     assert_eq!(
@@ -304,7 +316,7 @@ fn a_divergent_register_is_found_at_once_however_fast_its_owner_writes() {
 }
 
 #[test]
-fn a_full_comparison_with_a_liar_does_not_prevent_others() {
+fn a_full_comparison_with_a_malicious_peer_does_not_prevent_others() {
     let (mut a, mut b) = pair();
     put(&mut a, 7, 100);
     drain(&mut a);
@@ -314,12 +326,12 @@ fn a_full_comparison_with_a_liar_does_not_prevent_others() {
     connect(&mut b, &mut malicious, at(200));
     let answers = [3_001, 3_003].map(|stream| {
         let report = (vec![dots(false, &a, &[(1, 1)])], vec![5]);
-        compares(&mut b, ("c", stream), &routes(), report, 300)
+        starts_comparison(&mut b, ("c", stream), &routes(), report, 300)
     });
-    assert_eq!((answers, number(&b)), ([false, true], None));
+    assert_eq!((answers, stored_number(&b)), ([false, true], None));
 
     wire(&mut a, &mut b, &[]).run(300, 15_000);
-    assert_eq!(number(&b), Some(7));
+    assert_eq!(stored_number(&b), Some(7));
 }
 
 #[test]
@@ -333,7 +345,7 @@ fn only_its_live_owner_repairs_a_register() {
     a.remove(&state_type, "x", at(500));
     drain(&mut a);
     b.store.cover(&state_type, &vector_with_dot(&a, 2), at(500));
-    a.store.collect(at(200_000_000));
+    a.store.collect_tombstones(at(200_000_000));
 
     let mut c = core("c");
     connect(&mut b, &mut c, at(600));
@@ -380,7 +392,7 @@ fn an_owner_restores_a_register_hidden_by_a_forged_tombstone() {
         records: vec![record],
         carried: Vec::new(),
     };
-    b.store.heal(&batch, at(400), &mut Vec::new());
+    b.store.merge_known_dots(&batch, at(400), &mut Vec::new());
     assert_eq!(b.states(&state_type).len(), 1);
 
     wire(&mut a, &mut b, &[]).run(400, 80_000);
@@ -421,7 +433,7 @@ fn a_forged_later_epoch_hides_none_of_a_members_writes() {
         covers_frame(forged_dots, vec![0]),
     ];
 
-    hear(&mut b, "c", 3_000, frames, 60);
+    receive_exchange(&mut b, "c", 3_000, frames, 60);
 
     assert!(b.store.ranges(&state_type, a.id(), epoch).is_empty());
 
@@ -444,12 +456,12 @@ fn an_own_shared_record_falsely_reported_as_deleted_is_restored() {
     let mut malicious = core("c");
     connect(&mut a, &mut malicious, at(400));
     let bygone = bygone_frame(vec![dots(false, &a, &[(1, 1)])]);
-    hear(&mut a, "c", 3_000, vec![bygone], 500);
+    receive_exchange(&mut a, "c", 3_000, vec![bygone], 500);
     a.handle_disconnected(&id("c"), CloseCode::LEFT, true, at(510));
-    assert_eq!((number(&a), number(&b)), (None, Some(7)));
+    assert_eq!((stored_number(&a), stored_number(&b)), (None, Some(7)));
 
     wire(&mut a, &mut b, &[]).run(510, 30_000);
-    assert_eq!((number(&a), number(&b)), (Some(7), Some(7)));
+    assert_eq!((stored_number(&a), stored_number(&b)), (Some(7), Some(7)));
 }
 
 #[test]
@@ -464,14 +476,14 @@ fn only_its_live_owner_can_report_a_register_as_bygone() {
     connect(&mut b, &mut malicious, at(400));
     drain(&mut b);
     let both_registers = bygone_frame(vec![dots(true, &a, &[(1, 1)]), dots(true, &b, &[(1, 1)])]);
-    hear(&mut b, "c", 3_000, vec![both_registers], 500);
+    receive_exchange(&mut b, "c", 3_000, vec![both_registers], 500);
     b.handle_timeout(at(600));
     assert_eq!(b.states(&state_type).len(), 2, "both owners live");
     assert_eq!(b.counters().bygone_refused, 2);
     assert_eq!(b.counters().records_bygone, 0);
 
     let by_owner = bygone_frame(vec![dots(true, &a, &[(1, 1)])]);
-    hear(&mut b, "a", 3_002, vec![by_owner], 700);
+    receive_exchange(&mut b, "a", 3_002, vec![by_owner], 700);
     b.handle_timeout(at(800));
     assert_eq!(b.states(&state_type).len(), 1);
     assert_eq!(b.counters().records_bygone, 1);
@@ -484,12 +496,12 @@ fn a_purge_up_to_the_greatest_dot_terminates() {
     wire(&mut a, &mut b, &[]).run(100, 400);
 
     let bygone = bygone_frame(vec![dots(false, &a, &[(1, u64::MAX)])]);
-    hear(&mut b, "a", 3_000, vec![bygone], 500);
+    receive_exchange(&mut b, "a", 3_000, vec![bygone], 500);
     for ms in 501..520 {
         b.handle_timeout(at(ms));
     }
 
-    assert_eq!(number(&b), None);
+    assert_eq!(stored_number(&b), None);
     assert!(!b.sync_state.is_purging(&routes()));
 }
 
@@ -506,7 +518,7 @@ fn an_owner_learns_dots_of_its_earlier_epochs_from_peers() {
     };
     let bygone = bygone_frame(vec![dots(true, &b, &[(1, 1)])]);
     let covers = covers_frame(earlier, vec![9]);
-    hear(&mut b, "a", 3_000, vec![bygone, covers], 500);
+    receive_exchange(&mut b, "a", 3_000, vec![bygone, covers], 500);
     b.handle_timeout(at(600));
 
     assert_eq!(b.store.ranges(&state_type, &id("b"), 5).to_wire(), [(1, 9)]);
@@ -537,14 +549,14 @@ fn bygone_dots_apply_only_when_the_peer_is_done() {
     b.handle_stream(&id("a"), stream, StreamEvent::Lost, at(510));
     b.handle_timeout(at(600));
     assert_eq!(
-        (number(&b), dots_of_c(&b)),
+        (stored_number(&b), dots_of_c(&b)),
         (Some(1), Vec::new()),
         "cut before the end"
     );
 
-    hear(&mut b, "a", 3_002, vec![bygone, covers], 700);
+    receive_exchange(&mut b, "a", 3_002, vec![bygone, covers], 700);
     b.handle_timeout(at(800));
-    assert_eq!((number(&b), dots_of_c(&b)), (None, vec![(1, 9)]));
+    assert_eq!((stored_number(&b), dots_of_c(&b)), (None, vec![(1, 9)]));
     assert_eq!(
         b.store.floor(&routes(), &id("c"), epoch),
         9,
@@ -568,10 +580,10 @@ fn bygone_dots_that_do_not_ascend_and_claims_without_floors_are_malformed() {
         put(&mut a, 1, 100);
         wire(&mut a, &mut b, &[]).run(100, 400);
 
-        hear(&mut b, "a", 3_000, frames, 500);
+        receive_exchange(&mut b, "a", 3_000, frames, 500);
         b.handle_timeout(at(600));
 
-        assert_eq!((b.counters().malformed, number(&b)), (1, Some(1)));
+        assert_eq!((b.counters().malformed, stored_number(&b)), (1, Some(1)));
     }
 }
 
@@ -603,7 +615,7 @@ fn refused_records_stay_unknown_despite_coverage() {
     };
 
     let frames = vec![message(kind::RECORDS, &batch), covers_frame(dots, vec![0])];
-    hear(&mut a, "b", 2_000, frames, 100);
+    receive_exchange(&mut a, "b", 2_000, frames, 100);
 
     let known_dots = a.store.ranges(&routes(), &id("c"), 5);
     assert_eq!(known_dots.to_wire(), [(1, 1), (3, 9)]);
@@ -643,7 +655,7 @@ mod slow {
         wire(&mut a, &mut b, &[kind::SPREAD, kind::NEWS]).run(100, 30_000);
 
         assert_eq!((a.counters().malformed, b.counters().malformed), (0, 0));
-        assert_eq!(number(&b), Some(7));
+        assert_eq!(stored_number(&b), Some(7));
         assert!(a.get(&routes(), "y").is_some());
         assert_eq!(b.store.vector(&routes()), a.store.vector(&routes()));
     }

@@ -10,16 +10,16 @@ use crate::{
 
 use super::{
     member_fixtures::{a_knowing_b, run},
-    repair::{number, put},
+    repair::{put, stored_number},
 };
 
 /// A core that looks for peers through the given number of seeds.
-fn looking(name: &str, seeds: u64) -> Protocol {
+fn joining_core(name: &str, seeds: u64) -> Protocol {
     let mut core = core(name);
     for number in 0..seeds {
         core.add_seed(number, at(0));
     }
-    core.look_for_others(at(0));
+    core.start_peer_search(at(0));
     core
 }
 
@@ -31,27 +31,27 @@ fn synced_at(core: &mut Protocol, from: u64) -> Option<u64> {
 }
 
 #[test]
-fn a_node_is_the_first_only_if_nobody_comes_and_no_seed_could_lead_to_anybody() {
+fn a_node_is_the_first_only_if_no_peer_connects_and_no_seed_could_lead_to_one() {
     assert!(
         synced_at(&mut core("a"), 0).is_none(),
         "nobody looks for others"
     );
 
-    let first = synced_at(&mut looking("a", 0), 0).unwrap();
+    let first = synced_at(&mut joining_core("a", 0), 0).unwrap();
     assert!((3_000..3_500).contains(&first), "{first}");
 
     for (answer, is_first) in [
-        (Answer::NobodyElse, true),
+        (Answer::NoNewNodes, true),
         (Answer::Silence, false),
         (Answer::Refused, false),
         (Answer::Member(id("a")), true),
     ] {
-        let mut a = looking("a", 1);
+        let mut a = joining_core("a", 1);
         a.seed_answered(0, answer.clone(), at(10));
         assert_eq!(synced_at(&mut a, 10).is_some(), is_first, "{answer:?}");
     }
 
-    let mut a = looking("a", 1);
+    let mut a = joining_core("a", 1);
     assert!(synced_at(&mut a, 0).is_none(), "it is still asked");
     a.drop_seed(0);
     assert!(
@@ -62,7 +62,7 @@ fn a_node_is_the_first_only_if_nobody_comes_and_no_seed_could_lead_to_anybody() 
 
 #[test]
 fn a_peer_that_is_not_in_sync_puts_nobody_in_sync() {
-    let (mut a, mut b) = (looking("a", 0), looking("b", 0));
+    let (mut a, mut b) = (joining_core("a", 0), joining_core("b", 0));
     connect(&mut a, &mut b, at(0));
 
     let mut link = wire(&mut a, &mut b, &[]);
@@ -77,8 +77,8 @@ fn a_peer_that_is_not_in_sync_puts_nobody_in_sync() {
 }
 
 #[test]
-fn a_peer_in_sync_puts_a_newcomer_in_sync_at_once() {
-    let (mut a, mut b) = (looking("a", 1), looking("b", 1));
+fn a_synced_peer_syncs_a_joiner_immediately() {
+    let (mut a, mut b) = (joining_core("a", 1), joining_core("b", 1));
     a.sync_state.set_synced();
     put(&mut a, 7, 0);
 
@@ -87,7 +87,7 @@ fn a_peer_in_sync_puts_a_newcomer_in_sync_at_once() {
 
     assert!(b.sync_state.is_synced());
     assert!(
-        !a.cx.members.get(&id("b")).unwrap().unsynced,
+        !a.cx.members.get(&id("b")).unwrap().is_unsynced,
         "which it has told"
     );
 }
@@ -95,7 +95,7 @@ fn a_peer_in_sync_puts_a_newcomer_in_sync_at_once() {
 #[test]
 fn a_half_synced_node_waits_for_its_lost_peer() {
     for (code, by_peer) in [(CloseCode::UNSPECIFIED, false), (CloseCode::LEFT, true)] {
-        let (mut a, mut b) = (core("a"), looking("b", 0));
+        let (mut a, mut b) = (core("a"), joining_core("b", 0));
         a.sync_state.set_synced();
         connect(&mut a, &mut b, at(0)); // and nothing more arrives
 
@@ -108,7 +108,7 @@ fn a_half_synced_node_waits_for_its_lost_peer() {
 
 #[test]
 fn a_node_that_knows_no_members_yet_confirms_nothing() {
-    let mut a = looking("a", 0);
+    let mut a = joining_core("a", 0);
 
     let unconfirmed = Spread {
         missing: [id("a")].into(),
@@ -143,13 +143,13 @@ fn write_and_confirm(core: &mut Protocol, ms: u64) -> Spread {
 
 #[test]
 fn the_last_synced_node_leaves_once_a_newcomer_has_the_state() {
-    let (mut a, mut b) = (core("a"), looking("b", 1));
+    let (mut a, mut b) = (core("a"), joining_core("b", 1));
     a.sync_state.set_synced();
     put(&mut a, 7, 0);
     connect(&mut a, &mut b, at(0));
 
     let mut link = wire(&mut a, &mut b, &[]);
-    link.pass(1, 0); // `b` has requested the state
+    link.deliver_from(1, 0); // `b` has requested the state
     link.cores[0].leave(at(0));
     link.run(0, 1_000);
 
@@ -157,11 +157,11 @@ fn the_last_synced_node_leaves_once_a_newcomer_has_the_state() {
         b.sync_state.is_synced() && a.has_left(),
         "it waits no longer than that takes"
     );
-    assert_eq!(number(&b), Some(7));
+    assert_eq!(stored_number(&b), Some(7));
 }
 
 /// The times within a span at which an absent member is dialled.
-fn calls(core: &mut Protocol, member: &str, from: u64, to: u64) -> Vec<u64> {
+fn dial_times(core: &mut Protocol, member: &str, from: u64, to: u64) -> Vec<u64> {
     let times = (from..to).step_by(10);
     times
         .filter(|ms| dials_absent(&run(core, *ms), member))
@@ -181,37 +181,41 @@ fn gaps(times: &[u64]) -> impl Iterator<Item = u64> {
 }
 
 #[test]
-fn a_member_that_left_is_called_at_once_and_every_second_until_it_is_forgotten() {
+fn a_member_that_left_is_dialled_immediately_and_every_second_until_it_is_forgotten() {
     let (mut a, mut b) = (core("a"), core("b"));
     connect(&mut a, &mut b, at(0));
     run(&mut a, 1);
 
     a.handle_disconnected(&id("b"), CloseCode::LEFT, true, at(10));
-    let times = calls(&mut a, "b", 10, 120_000);
+    let times = dial_times(&mut a, "b", 10, 120_000);
 
     assert!(times[0] <= 100, "{times:?}");
     assert!(gaps(&times).all(|gap| gap <= 1_060), "{times:?}");
     assert!((118..=122).contains(&times.len()), "{times:?}");
 
     a.forget(&id("b"), at(120_000)).unwrap();
-    assert_eq!(calls(&mut a, "b", 120_000, 125_000), [0; 0]);
+    assert_eq!(dial_times(&mut a, "b", 120_000, 125_000), [0; 0]);
 }
 
 #[test]
-fn a_member_is_called_no_more_once_it_is_back_or_another_serves_there() {
+fn a_member_is_no_longer_dialled_once_it_is_back_or_another_node_has_its_address() {
     let mut a = after_b_left();
     let mut restarted = core_with("b", |config| config.epoch += 900);
     connect(&mut a, &mut restarted, at(900));
-    assert_eq!(calls(&mut a, "b", 900, 1_500), [0; 0], "it is back");
+    assert_eq!(dial_times(&mut a, "b", 900, 1_500), [0; 0], "it is back");
 
     let mut a = after_b_left();
     a.handle_dial_failed(&id("b"), Some(CloseCode::IDENTITY_MISMATCH), at(900));
-    assert_eq!(calls(&mut a, "b", 900, 1_500), [0; 0], "another answers");
+    assert_eq!(
+        dial_times(&mut a, "b", 900, 1_500),
+        [0; 0],
+        "another answers"
+    );
 
     let mut a = after_b_left();
     a.handle_dial_failed(&id("b"), Some(CloseCode::LEFT), at(900));
     assert!(
-        !calls(&mut a, "b", 900, 1_500).is_empty(),
+        !dial_times(&mut a, "b", 900, 1_500).is_empty(),
         "it is only on its way out"
     );
 }
@@ -222,12 +226,12 @@ fn after_b_left() -> Protocol {
     connect(&mut a, &mut b, at(0));
 
     a.handle_disconnected(&id("b"), CloseCode::LEFT, true, at(10));
-    assert_eq!(calls(&mut a, "b", 10, 900).len(), 1);
+    assert_eq!(dial_times(&mut a, "b", 10, 900).len(), 1);
     a
 }
 
 #[test]
-fn of_many_members_few_call_one_that_is_gone() {
+fn in_a_large_cluster_each_node_seldom_dials_a_departed_member() {
     let mut a = core("a");
     for number in 0..40 {
         connect(&mut a, &mut core(&format!("n{number}")), at(0));
@@ -236,13 +240,13 @@ fn of_many_members_few_call_one_that_is_gone() {
     a.handle_disconnected(&id("n7"), CloseCode::LEFT, true, at(10));
 
     // Each of 40 members dials every ten seconds: four dials a second in total.
-    let times = calls(&mut a, "n7", 10, 60_000);
+    let times = dial_times(&mut a, "n7", 10, 60_000);
     assert!((5..=7).contains(&times.len()), "{times:?}");
 }
 
 /// The times at which a seed is contacted, if it always gives this answer immediately.
-fn asked(answer: &Answer, seconds: u64) -> Vec<u64> {
-    let mut a = looking("a", 1);
+fn seed_contact_times(answer: &Answer, seconds: u64) -> Vec<u64> {
+    let mut a = joining_core("a", 1);
     let mut times = Vec::new();
 
     for ms in (0..seconds * 1_000).step_by(10) {
@@ -257,24 +261,24 @@ fn asked(answer: &Answer, seconds: u64) -> Vec<u64> {
 fn contacts_seed(outputs: &[Output]) -> bool {
     outputs
         .iter()
-        .any(|output| matches!(output, Output::AskSeed { .. }))
+        .any(|output| matches!(output, Output::ContactSeed { .. }))
 }
 
 #[test]
-fn a_seed_that_is_silent_is_asked_every_second_and_one_that_refuses_ever_less() {
-    let silent = asked(&Answer::Silence, 60);
+fn a_silent_seed_is_contacted_every_second_and_a_refusing_one_with_backoff() {
+    let silent = seed_contact_times(&Answer::Silence, 60);
     assert!(
         gaps(&silent).all(|gap| (1_000..=1_270).contains(&gap)),
         "{silent:?}"
     );
 
-    let refused = asked(&Answer::Refused, 120);
+    let refused = seed_contact_times(&Answer::Refused, 120);
     assert!((6..=8).contains(&refused.len()), "{refused:?}");
 }
 
 #[test]
-fn a_seed_is_asked_at_once_when_the_member_it_led_to_is_gone() {
-    let (mut a, mut b) = (looking("a", 1), core("b"));
+fn a_seed_is_contacted_immediately_when_its_member_leaves() {
+    let (mut a, mut b) = (joining_core("a", 1), core("b"));
     connect(&mut a, &mut b, at(0));
     a.seed_answered(0, Answer::Member(id("b")), at(1));
     run(&mut a, 2);
@@ -284,8 +288,8 @@ fn a_seed_is_asked_at_once_when_the_member_it_led_to_is_gone() {
 }
 
 #[test]
-fn a_seeds_member_is_pinged_often_enough_to_find_a_restart_at_once() {
-    let (mut a, mut b) = (looking("a", 1), core("b"));
+fn a_seeds_member_is_pinged_often_enough_to_detect_a_restart_quickly() {
+    let (mut a, mut b) = (joining_core("a", 1), core("b"));
     connect(&mut a, &mut b, at(0));
     a.seed_answered(0, Answer::Member(id("b")), at(1));
     run(&mut a, 1);
@@ -298,7 +302,7 @@ fn a_seeds_member_is_pinged_often_enough_to_find_a_restart_at_once() {
 
 #[test]
 fn the_first_node_reports_that_it_is_synced() {
-    let mut a = looking("a", 0);
+    let mut a = joining_core("a", 0);
     assert_eq!(
         events(&run(&mut a, 4_000)),
         [(EventKind::Synced, String::new())]
@@ -306,16 +310,16 @@ fn the_first_node_reports_that_it_is_synced() {
 }
 
 #[test]
-fn a_sole_survivor_calls_members_that_it_cannot_suspect_yet() {
+fn a_sole_survivor_dials_members_that_it_cannot_suspect_yet() {
     let mut a = core("a");
     for other in ["b", "c"] {
         connect(&mut a, &mut core(other), at(0));
     }
 
     a.as_of(at(1)).probe_now(&id("b"));
-    let times = calls(&mut a, "b", 10, 10_000);
+    let times = dial_times(&mut a, "b", 10, 10_000);
 
-    assert!(a.alive().contains(&id("b")), "{times:?}");
+    assert!(a.alive_ids().contains(&id("b")), "{times:?}");
     assert!(times.len() >= 9, "{times:?}");
 }
 

@@ -23,42 +23,42 @@ fn routes() -> StateType {
 
 fn cluster(nodes: usize) -> Lockstep {
     let mut cluster = Lockstep::new(nodes, |_| ());
-    cluster.pass(DAY);
+    cluster.advance(DAY);
     cluster
 }
 
 impl Lockstep {
     /// Lets days pass, in which the nodes of each group agree.
-    fn live(&mut self, days: u32, groups: &[&[usize]]) {
+    fn run_days(&mut self, days: u32, groups: &[&[usize]]) {
         for _ in 0..2 * days {
-            self.pass(DAY / 2);
+            self.advance(DAY / 2);
             for group in groups {
                 for node in *group {
                     self.sweep(*node);
                 }
-                self.agree(group);
+                self.converge(group);
             }
         }
     }
 
     /// Partitions two groups: each node takes those of the other group for gone.
-    fn part(&mut self, first_group: &[usize], second_group: &[usize]) {
+    fn partition(&mut self, first_group: &[usize], second_group: &[usize]) {
         let now = self.now();
         for &first in first_group {
             for &second in second_group {
                 for (node, peer) in [(first, second), (second, first)] {
                     let peer = self.cores[peer].me.clone();
-                    self.cores[node].as_of(now).note_left(&peer, "out of reach");
+                    self.cores[node].as_of(now).mark_left(&peer, "out of reach");
                 }
             }
         }
     }
 
     /// Has every two nodes meet twice, a minute apart, so that a divergence would be repaired.
-    fn reunite(&mut self) {
+    fn heal_partition(&mut self) {
         let nodes = self.cores.len();
         for _ in 0..2 {
-            self.pass(Duration::from_secs(60));
+            self.advance(Duration::from_secs(60));
             for node in 0..nodes {
                 for peer in 0..node {
                     self.exchange(node, peer);
@@ -79,7 +79,7 @@ impl Lockstep {
         self.cores[node].load(&saved, now);
     }
 
-    fn entries(&self, node: usize) -> usize {
+    fn entry_count(&self, node: usize) -> usize {
         self.cores[node].store.footprint().0
     }
 
@@ -112,16 +112,20 @@ fn a_sentinel_has_a_floor_only_if_a_tombstone_was_collected() {
         for value in 1..=2 {
             cluster.rejoin(1, 0);
             cluster.write(1, &routes(), "overwritten", Some(value));
-            cluster.agree(&[0, 1]);
+            cluster.converge(&[0, 1]);
         }
         if has_deleted {
             cluster.write(1, &routes(), "deleted", Some(1));
             cluster.write(1, &routes(), "deleted", None);
         }
 
-        cluster.live(3, &[&[0, 1]]);
+        cluster.run_days(3, &[&[0, 1]]);
 
-        assert_eq!(cluster.entries(0), 2, "the current epoch, and the sentinel");
+        assert_eq!(
+            cluster.entry_count(0),
+            2,
+            "the current epoch, and the sentinel"
+        );
         let store = &cluster.cores[0].store;
         let has_floor = store.is_below_floor(&routes(), &Vector::default());
         assert_eq!(has_floor, has_deleted);
@@ -133,20 +137,20 @@ fn a_node_that_cannot_reach_the_owner_of_a_deleted_register_does_not_spread_it()
     let mut cluster = cluster(3);
     let state_type = StateType::per_node("weights");
     cluster.write(1, &state_type, "deleted", Some(1));
-    cluster.agree(&[0, 1, 2]);
+    cluster.converge(&[0, 1, 2]);
     cluster.rejoin(1, 0);
     cluster.write(1, &state_type, "deleted", None);
 
-    cluster.part(&[0], &[2]);
-    cluster.live(2, &[&[0, 1]]);
+    cluster.partition(&[0], &[2]);
+    cluster.run_days(2, &[&[0, 1]]);
 
     cluster.restart_from_file(2);
     for _ in 0..3 {
-        cluster.pass(Duration::from_secs(60));
+        cluster.advance(Duration::from_secs(60));
         cluster.exchange(2, 0);
     }
 
-    cluster.reunite();
+    cluster.heal_partition();
     cluster.assert_keys(&state_type, &[]);
 }
 
@@ -155,18 +159,18 @@ fn a_record_that_an_absent_node_may_have_deleted_is_not_adopted() {
     let mut cluster = cluster(3);
     cluster.rejoin(1, 0);
     cluster.write(1, &routes(), "deleted", Some(0));
-    cluster.agree(&[0, 1, 2]);
+    cluster.converge(&[0, 1, 2]);
 
-    cluster.part(&[0, 1], &[2]);
+    cluster.partition(&[0, 1], &[2]);
     cluster.write(2, &routes(), "deleted", None);
     let keys = ["a", "b", "c", "d", "e", "f", "g"];
     for key in keys {
-        cluster.live(1, &[&[0, 1], &[2]]);
+        cluster.run_days(1, &[&[0, 1], &[2]]);
         cluster.rejoin(1, 0);
         cluster.write(1, &routes(), key, Some(1));
     }
 
-    cluster.reunite();
+    cluster.heal_partition();
     cluster.assert_keys(&routes(), &keys);
 }
 
@@ -184,16 +188,16 @@ fn observations_go_with_a_forgotten_node_unless_they_have_time_left_and_return_w
     owner
         .broadcast(&circuits, "web-1", Value::NIL, options, now)
         .unwrap();
-    cluster.agree(&[0, 1]);
+    cluster.converge(&[0, 1]);
 
-    cluster.part(&[0], &[1]);
-    cluster.live(3, &[&[0], &[1]]);
+    cluster.partition(&[0], &[1]);
+    cluster.run_days(3, &[&[0], &[1]]);
     assert_eq!(cluster.cores[0].store.types(), [StateType::CIRCUIT_BREAKER]);
 
-    cluster.live(2, &[&[0], &[1]]);
+    cluster.run_days(2, &[&[0], &[1]]);
     assert_eq!(cluster.cores[0].store.types(), []);
 
-    cluster.reunite();
+    cluster.heal_partition();
     cluster.assert_keys(&StateType::HEALTH, &["web-1"]);
 }
 
@@ -208,15 +212,15 @@ fn nothing_is_retired_while_a_member_speaks_only_wire_version_1() {
     for run in 0..5 {
         cluster.rejoin(1, 0);
         cluster.write(1, &routes(), "k", Some(run));
-        cluster.reunite();
+        cluster.heal_partition();
     }
 
-    cluster.live(3, &[&[0, 1]]);
-    assert_eq!(cluster.entries(0), 5);
+    cluster.run_days(3, &[&[0, 1]]);
+    assert_eq!(cluster.entry_count(0), 5);
 
     cluster.rejoin(2, 0);
-    cluster.live(3, &[&[0, 1, 2]]);
-    assert_eq!(cluster.entries(0), 2);
+    cluster.run_days(3, &[&[0, 1, 2]]);
+    assert_eq!(cluster.entry_count(0), 2);
 }
 
 /// One step of a model run, at some node.
@@ -232,7 +236,7 @@ enum Step {
     CutOrHeal,
     /// A malicious peer sends this wall time as its own, as the absence, and as the date of every
     /// entry.
-    Lie(u64),
+    FalseDates(u64),
 }
 
 fn steps() -> impl Strategy<Value = Vec<(usize, Step)>> {
@@ -243,12 +247,12 @@ fn steps() -> impl Strategy<Value = Vec<(usize, Step)>> {
         2 => Just(Step::RestartFromFile),
         3 => (1..4_u32).prop_map(Step::Days),
         1 => Just(Step::CutOrHeal),
-        1 => prop::sample::select(vec![0, u64::MAX]).prop_map(Step::Lie),
+        1 => prop::sample::select(vec![0, u64::MAX]).prop_map(Step::FalseDates),
     ];
     prop::collection::vec((0..4_usize, step), 0..90)
 }
 
-fn lie(cluster: &mut Lockstep, node: usize, state_type: &StateType, wall_ms: u64) {
+fn send_false_dates(cluster: &mut Lockstep, node: usize, state_type: &StateType, wall_ms: u64) {
     let now = cluster.now();
     let core = &mut cluster.cores[node];
 
@@ -270,11 +274,11 @@ fn lie(cluster: &mut Lockstep, node: usize, state_type: &StateType, wall_ms: u64
     };
 
     core.retirement.on_absence(&mut core.store, absence, now);
-    core.store.take_spent(&vectors, &dates, now);
+    core.store.apply_spent_dates(&vectors, &dates, now);
 }
 
 /// Each key is written once, so the model is the set of keys that nobody has removed.
-fn follows_the_model(per_node: bool, steps: Vec<(usize, Step)>) {
+fn assert_follows_model(per_node: bool, steps: Vec<(usize, Step)>) {
     let state_type = if per_node {
         StateType::per_node("weights")
     } else {
@@ -305,25 +309,25 @@ fn follows_the_model(per_node: bool, steps: Vec<(usize, Step)>) {
                 cluster.restart_from_file(node);
                 cluster.exchange(node, node ^ 1);
             }
-            Step::Days(days) => cluster.live(days, groups),
+            Step::Days(days) => cluster.run_days(days, groups),
             Step::CutOrHeal if groups.len() == 1 => {
                 groups = &[&[0, 1], &[2, 3]];
-                cluster.part(groups[0], groups[1]);
+                cluster.partition(groups[0], groups[1]);
             }
             Step::CutOrHeal => {
                 groups = &[&[0, 1, 2, 3]];
-                cluster.reunite();
+                cluster.heal_partition();
             }
-            Step::Lie(wall_ms) => lie(&mut cluster, node, &state_type, wall_ms),
+            Step::FalseDates(wall_ms) => send_false_dates(&mut cluster, node, &state_type, wall_ms),
         }
 
         for group in groups {
-            cluster.agree(group);
+            cluster.converge(group);
         }
     }
 
-    cluster.reunite();
-    cluster.live(2, &[&[0, 1, 2, 3]]);
+    cluster.heal_partition();
+    cluster.run_days(2, &[&[0, 1, 2, 3]]);
     let keys: Vec<_> = model.keys().map(String::as_str).collect();
     cluster.assert_keys(&state_type, &keys);
 }
@@ -347,15 +351,15 @@ mod slow {
                 for state_type in [routes(), StateType::HEALTH, StateType::CONNTRACK] {
                     cluster.write(node, &state_type, "k", Some(run));
                 }
-                cluster.agree(&[0, 1]);
-                cluster.pass(DAY / 4);
+                cluster.converge(&[0, 1]);
+                cluster.advance(DAY / 4);
             }
-            let entries = cluster.entries(0);
+            let entries = cluster.entry_count(0);
             assert!(entries <= 3 * 8, "{entries} of 180 are left");
 
-            cluster.live(2, &[&[0, 1]]);
+            cluster.run_days(2, &[&[0, 1]]);
             assert_eq!(
-                cluster.entries(0),
+                cluster.entry_count(0),
                 2 * 3 + 1,
                 "the running epochs, and a sentinel"
             );
@@ -364,26 +368,26 @@ mod slow {
     }
 
     #[test]
-    fn lasting_records_pass_to_a_later_epoch_with_their_versions() {
+    fn permanent_records_move_to_a_later_epoch_with_their_versions() {
         for signed in [Signed::None, Signed::All] {
             let mut cluster = Lockstep::new(2, |config| config.signed = signed);
             let mut written = Vec::new();
             for run in 0..40 {
-                cluster.pass(DAY);
+                cluster.advance(DAY);
                 cluster.rejoin(1, 0);
                 cluster.write(1, &routes(), &run.to_string(), Some(run));
                 written.extend(cluster.cores[1].get(&routes(), &run.to_string()));
-                cluster.agree(&[0, 1]);
+                cluster.converge(&[0, 1]);
             }
 
-            cluster.live(2, &[&[0, 1]]);
-            assert!(cluster.entries(0) <= 6, "{}", cluster.entries(0));
+            cluster.run_days(2, &[&[0, 1]]);
+            assert!(cluster.entry_count(0) <= 6, "{}", cluster.entry_count(0));
             assert_eq!(cluster.cores[0].states(&routes()), written);
         }
     }
 
     #[test]
-    fn types_without_records_make_room_and_can_be_used_again() {
+    fn types_without_records_free_capacity_and_can_be_used_again() {
         let mut cluster = cluster(2);
         let numbered_type = |number: u32| StateType::shared(format!("routes {number:03}"));
 
@@ -391,14 +395,14 @@ mod slow {
             cluster.write(0, &numbered_type(number), "k", Some(1));
             cluster.write(0, &numbered_type(number), "k", None);
             if number % 50 == 49 {
-                cluster.agree(&[0, 1]);
-                cluster.live(1, &[&[0, 1]]);
+                cluster.converge(&[0, 1]);
+                cluster.run_days(1, &[&[0, 1]]);
             }
         }
 
         assert!(!cluster.cores[0].store.has_type(&numbered_type(0)));
         cluster.write(0, &numbered_type(0), "again", Some(1));
-        cluster.live(1, &[&[0, 1]]);
+        cluster.run_days(1, &[&[0, 1]]);
         cluster.assert_keys(&numbered_type(0), &["again"]);
 
         assert_eq!(
@@ -414,7 +418,7 @@ mod slow {
         let config = ProptestConfig::with_cases(case_count);
 
         proptest!(config, |(per_node: bool, steps in steps())| {
-            follows_the_model(per_node, steps);
+            assert_follows_model(per_node, steps);
         });
     }
 
@@ -425,26 +429,26 @@ mod slow {
                 let mut cluster = cluster(3);
                 cluster.rejoin(1, 0);
                 cluster.write(1, &state_type, "alone in its epoch", Some(1));
-                cluster.agree(&[0, 1, 2]);
+                cluster.converge(&[0, 1, 2]);
                 cluster.rejoin(1, 0);
                 cluster.write(1, &state_type, "deleted", Some(1));
                 cluster.write(1, &state_type, "kept", Some(1));
-                cluster.agree(&[0, 1, 2]);
+                cluster.converge(&[0, 1, 2]);
 
-                cluster.part(&[0, 1], &[2]);
+                cluster.partition(&[0, 1], &[2]);
                 cluster.write(2, &state_type, "unsent", Some(1));
                 for key in ["deleted", "alone in its epoch", "x", "y", "z"] {
-                    cluster.live(9, &[&[0, 1]]);
+                    cluster.run_days(9, &[&[0, 1]]);
                     cluster.rejoin(1, 0);
                     cluster.write(1, &state_type, key, Some(2));
                     cluster.write(1, &state_type, key, None);
-                    cluster.agree(&[0, 1]);
+                    cluster.converge(&[0, 1]);
                 }
 
                 cluster.rejoin(1, 0);
-                cluster.live(3, &[&[0, 1]]);
+                cluster.run_days(3, &[&[0, 1]]);
                 assert_eq!(
-                    cluster.entries(0),
+                    cluster.entry_count(0),
                     3,
                     "the two that the absent node knows, and a sentinel"
                 );
@@ -452,7 +456,7 @@ mod slow {
                 if has_restarted {
                     cluster.restart_from_file(2);
                 }
-                cluster.reunite();
+                cluster.heal_partition();
                 cluster.assert_keys(&state_type, &["kept", "unsent"]);
             }
         }

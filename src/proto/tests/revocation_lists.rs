@@ -36,13 +36,13 @@ fn heads(ages: &[(u64, u8)]) -> Bytes {
 }
 
 /// A message with the whole of `list(number)`.
-fn brought(number: u8) -> Bytes {
+fn list_message(number: u8) -> Bytes {
     let list = vec![number; 100].into();
     message(kind::LIST, &TheList { issuer: 1, list })
 }
 
 /// The receivers of parts of a kind.
-fn told(outputs: &[Output], part_kind: u8) -> Vec<String> {
+fn receivers_of(outputs: &[Output], part_kind: u8) -> Vec<String> {
     sent(outputs)
         .iter()
         .filter(|(_, bytes)| part_kinds(bytes).contains(&part_kind))
@@ -51,7 +51,7 @@ fn told(outputs: &[Output], part_kind: u8) -> Vec<String> {
 }
 
 /// The lists that the core has passed to its host for validation.
-fn handed(outputs: &[Output]) -> Vec<List> {
+fn lists_to_validate(outputs: &[Output]) -> Vec<List> {
     outputs
         .iter()
         .filter_map(|output| match output {
@@ -62,7 +62,7 @@ fn handed(outputs: &[Output]) -> Vec<List> {
 }
 
 /// A core connected to two others.
-fn of_three() -> Protocol {
+fn node_with_two_peers() -> Protocol {
     let (mut a, mut b, mut c) = (core("a"), core("b"), core("c"));
     connect(&mut a, &mut b, at(0));
     connect(&mut a, &mut c, at(0));
@@ -72,20 +72,24 @@ fn of_three() -> Protocol {
 
 #[test]
 fn a_reloaded_crl_is_advertised_to_all_and_sent_on_request() {
-    let mut a = of_three();
-    a.take_lists(vec![list(7)], at(1));
-    assert_eq!(told(&drain(&mut a), kind::LISTS).len(), 2);
+    let mut a = node_with_two_peers();
+    a.set_lists(vec![list(7)], at(1));
+    assert_eq!(receivers_of(&drain(&mut a), kind::LISTS).len(), 2);
 
-    a.take_lists(vec![list(7)], at(2));
-    assert_eq!(told(&drain(&mut a), kind::LISTS).len(), 0, "it is no news");
+    a.set_lists(vec![list(7)], at(2));
+    assert_eq!(
+        receivers_of(&drain(&mut a), kind::LISTS).len(),
+        0,
+        "it is no news"
+    );
 
     receive_part(&mut a, "b", kind::NEED_LIST, &NeedList { issuer: 1 }, 3);
-    assert_eq!(told(&drain(&mut a), kind::LIST), ["b"]);
+    assert_eq!(receivers_of(&drain(&mut a), kind::LIST), ["b"]);
 
     receive_part(&mut a, "b", kind::NEED_LIST, &NeedList { issuer: 1 }, 4);
     receive_part(&mut a, "b", kind::NEED_LIST, &NeedList { issuer: 2 }, 4);
     assert_eq!(
-        told(&drain(&mut a), kind::LIST).len(),
+        receivers_of(&drain(&mut a), kind::LIST).len(),
         0,
         "not so soon again, nor what there is not"
     );
@@ -97,10 +101,10 @@ fn a_reloaded_crl_is_advertised_to_all_and_sent_on_request() {
         bytes: vec![0; limits::LIST_LEN_MAX + 1].into(),
         ..list(8)
     };
-    a.take_lists(vec![long], at(2_000));
+    a.set_lists(vec![long], at(2_000));
     receive_part(&mut a, "b", kind::NEED_LIST, &NeedList { issuer: 1 }, 2_000);
     assert_eq!(
-        told(&drain(&mut a), kind::LIST).len(),
+        receivers_of(&drain(&mut a), kind::LIST).len(),
         0,
         "too long for one frame"
     );
@@ -108,54 +112,62 @@ fn a_reloaded_crl_is_advertised_to_all_and_sent_on_request() {
 
 #[test]
 fn only_a_newer_crl_of_a_trusted_issuer_is_requested_from_one_peer_at_a_time() {
-    let mut a = of_three();
-    a.take_lists(vec![list(7)], at(1));
+    let mut a = node_with_two_peers();
+    a.set_lists(vec![list(7)], at(1));
     drain(&mut a);
 
     a.handle_message(&id("b"), &heads(&[(1, 7), (1, 6), (9, 9)]), at(2));
-    assert_eq!(told(&drain(&mut a), kind::NEED_LIST).len(), 0);
+    assert_eq!(receivers_of(&drain(&mut a), kind::NEED_LIST).len(), 0);
 
     a.handle_message(&id("b"), &heads(&[(1, 8)]), at(3));
     a.handle_message(&id("c"), &heads(&[(1, 8)]), at(4));
-    assert_eq!(told(&drain(&mut a), kind::NEED_LIST), ["b"]);
+    assert_eq!(receivers_of(&drain(&mut a), kind::NEED_LIST), ["b"]);
 
     a.handle_message(&id("c"), &heads(&[(1, 8)]), at(600));
     assert_eq!(
-        told(&drain(&mut a), kind::NEED_LIST),
+        receivers_of(&drain(&mut a), kind::NEED_LIST),
         ["c"],
         "b has had its time"
     );
 
-    a.handle_message(&id("b"), &brought(8), at(700));
-    assert_eq!(handed(&drain(&mut a)), [list(8)], "late, but asked for");
+    a.handle_message(&id("b"), &list_message(8), at(700));
+    assert_eq!(
+        lists_to_validate(&drain(&mut a)),
+        [list(8)],
+        "late, but asked for"
+    );
 
-    a.list_judged(&id("b"), ListVerdict::News, at(701));
-    a.take_lists(vec![list(8)], at(701));
-    a.handle_message(&id("c"), &brought(8), at(702));
-    assert_eq!(handed(&drain(&mut a)), [], "it is there");
+    a.on_list_verdict(&id("b"), ListVerdict::Newer, at(701));
+    a.set_lists(vec![list(8)], at(701));
+    a.handle_message(&id("c"), &list_message(8), at(702));
+    assert_eq!(lists_to_validate(&drain(&mut a)), [], "it is there");
     assert_eq!((a.counters().lists_taken, a.counters().lists_known), (1, 1));
 }
 
 #[test]
 fn a_second_crl_does_not_wait_behind_a_request_that_another_peer_has_met() {
-    let mut a = of_three();
+    let mut a = node_with_two_peers();
     a.handle_message(&id("b"), &heads(&[(1, 8)]), at(1));
-    a.take_lists(vec![list(8)], at(2));
+    a.set_lists(vec![list(8)], at(2));
     drain(&mut a);
 
     a.handle_message(&id("b"), &heads(&[(1, 9)]), at(3));
-    assert_eq!(told(&drain(&mut a), kind::NEED_LIST), ["b"]);
+    assert_eq!(receivers_of(&drain(&mut a), kind::NEED_LIST), ["b"]);
 
-    a.handle_message(&id("b"), &brought(8), at(4));
-    assert_eq!(handed(&drain(&mut a)), [], "the first answer is late");
-    a.handle_message(&id("b"), &brought(9), at(5));
-    assert_eq!(handed(&drain(&mut a)), [list(9)]);
+    a.handle_message(&id("b"), &list_message(8), at(4));
+    assert_eq!(
+        lists_to_validate(&drain(&mut a)),
+        [],
+        "the first answer is late"
+    );
+    a.handle_message(&id("b"), &list_message(9), at(5));
+    assert_eq!(lists_to_validate(&drain(&mut a)), [list(9)]);
 }
 
 #[test]
 fn endless_crl_advertisements_do_not_shut_out_other_peers() {
-    let mut a = of_three();
-    a.take_lists(vec![list(7)], at(1));
+    let mut a = node_with_two_peers();
+    a.set_lists(vec![list(7)], at(1));
 
     let mut requested_from = Vec::new();
     for ms in (10..90_000).step_by(10) {
@@ -163,7 +175,7 @@ fn endless_crl_advertisements_do_not_shut_out_other_peers() {
         if ms % 1_000 == 600 {
             a.handle_message(&id("c"), &heads(&[(1, 8)]), at(ms));
         }
-        requested_from.extend(told(&drain(&mut a), kind::NEED_LIST));
+        requested_from.extend(receivers_of(&drain(&mut a), kind::NEED_LIST));
     }
 
     let requests_to = |name: &str| requested_from.iter().filter(|peer| *peer == name).count();
@@ -173,15 +185,15 @@ fn endless_crl_advertisements_do_not_shut_out_other_peers() {
 
 #[test]
 fn an_unsolicited_crl_is_ignored() {
-    let mut a = of_three();
-    a.handle_message(&id("b"), &brought(8), at(1));
-    assert_eq!(handed(&drain(&mut a)), []);
+    let mut a = node_with_two_peers();
+    a.handle_message(&id("b"), &list_message(8), at(1));
+    assert_eq!(lists_to_validate(&drain(&mut a)), []);
 
     a.handle_message(&id("b"), &heads(&[(1, 8)]), at(2));
-    a.handle_message(&id("c"), &brought(8), at(3));
-    a.handle_message(&id("b"), &brought(8), at(40_000));
+    a.handle_message(&id("c"), &list_message(8), at(3));
+    a.handle_message(&id("b"), &list_message(8), at(40_000));
     assert_eq!(
-        handed(&drain(&mut a)),
+        lists_to_validate(&drain(&mut a)),
         [],
         "not of another, nor half a minute later"
     );
@@ -189,42 +201,42 @@ fn an_unsolicited_crl_is_ignored() {
 }
 
 #[test]
-fn the_sender_of_a_bad_crl_is_not_asked_for_a_minute() {
-    let mut a = of_three();
+fn the_sender_of_a_bad_crl_gets_no_request_for_a_minute() {
+    let mut a = node_with_two_peers();
     a.handle_message(&id("b"), &heads(&[(1, 8)]), at(1));
     drain(&mut a);
 
-    a.handle_message(&id("b"), &brought(8), at(2));
-    a.list_judged(&id("b"), ListVerdict::Bad, at(2));
+    a.handle_message(&id("b"), &list_message(8), at(2));
+    a.on_list_verdict(&id("b"), ListVerdict::Bad, at(2));
     a.handle_message(&id("b"), &heads(&[(1, 9)]), at(1_000));
-    assert_eq!(told(&drain(&mut a), kind::NEED_LIST).len(), 0);
+    assert_eq!(receivers_of(&drain(&mut a), kind::NEED_LIST).len(), 0);
 
     a.handle_message(&id("c"), &heads(&[(1, 8)]), at(1_000));
-    assert_eq!(told(&drain(&mut a), kind::NEED_LIST), ["c"]);
+    assert_eq!(receivers_of(&drain(&mut a), kind::NEED_LIST), ["c"]);
 
     a.handle_message(&id("b"), &heads(&[(1, 9)]), at(62_000));
-    assert_eq!(told(&drain(&mut a), kind::NEED_LIST), ["b"]);
+    assert_eq!(receivers_of(&drain(&mut a), kind::NEED_LIST), ["b"]);
     assert_eq!(a.counters().lists_bad, 1);
 }
 
 #[test]
 fn an_unanswered_crl_request_is_retried_a_few_times() {
-    let mut a = of_three();
+    let mut a = node_with_two_peers();
     a.handle_message(&id("b"), &heads(&[(1, 8)]), at(1));
-    let mut requests = told(&drain(&mut a), kind::NEED_LIST).len();
+    let mut requests = receivers_of(&drain(&mut a), kind::NEED_LIST).len();
     for ms in (2..6_000).step_by(50) {
         a.handle_timeout(at(ms));
-        requests += told(&drain(&mut a), kind::NEED_LIST).len();
+        requests += receivers_of(&drain(&mut a), kind::NEED_LIST).len();
     }
     assert_eq!(requests, 4);
 
-    a.handle_message(&id("b"), &brought(8), at(6_000));
-    assert_eq!(handed(&drain(&mut a)).len(), 1);
+    a.handle_message(&id("b"), &list_message(8), at(6_000));
+    assert_eq!(lists_to_validate(&drain(&mut a)).len(), 1);
 }
 
 #[test]
 fn a_crl_that_arrives_slowly_is_requested_once_and_accepted() {
-    let mut a = of_three();
+    let mut a = node_with_two_peers();
     a.handle_message(&id("b"), &heads(&[(1, 7)]), at(1));
     drain(&mut a);
 
@@ -232,17 +244,17 @@ fn a_crl_that_arrives_slowly_is_requested_once_and_accepted() {
         a.handle_part_of_message(&id("b"), at(ms));
         a.as_of(at(ms + 900)).repeat_lists();
     }
-    assert!(told(&drain(&mut a), kind::NEED_LIST).is_empty());
+    assert!(receivers_of(&drain(&mut a), kind::NEED_LIST).is_empty());
 
     a.handle_message(&id("c"), &heads(&[(1, 7)]), at(60_300));
     assert_eq!(
-        told(&drain(&mut a), kind::NEED_LIST),
+        receivers_of(&drain(&mut a), kind::NEED_LIST),
         ["c"],
         "a slow peer does not shut out others"
     );
 
-    a.handle_message(&id("b"), &brought(7), at(60_400));
-    assert_eq!(handed(&drain(&mut a)), [list(7)]);
+    a.handle_message(&id("b"), &list_message(7), at(60_400));
+    assert_eq!(lists_to_validate(&drain(&mut a)), [list(7)]);
 }
 
 #[test]
@@ -256,7 +268,7 @@ fn more_heads_than_there_are_issuers_end_the_connection() {
     };
 
     for bad in [heads(&many), message(kind::LISTS, &long)] {
-        let mut a = of_three();
+        let mut a = node_with_two_peers();
         a.handle_message(&id("b"), &bad, at(1));
 
         let is_close = |output: &Output| matches!(output, Output::Close { .. });
@@ -274,7 +286,7 @@ fn a_crl_longer_than_a_frame_arrives_in_pieces_although_one_is_lost() {
         bytes: bytes.repeat(12_000).into(),
         ..list(8)
     };
-    a.take_lists(vec![long.clone()], at(0));
+    a.set_lists(vec![long.clone()], at(0));
 
     let mut pieces = 0;
     let mut received = None;
@@ -296,7 +308,7 @@ fn a_crl_longer_than_a_frame_arrives_in_pieces_although_one_is_lost() {
             a.handle_message(&id("b"), &bytes, at(ms));
         }
 
-        received = handed(&outputs).pop();
+        received = lists_to_validate(&outputs).pop();
         if received.is_some() {
             break;
         }
@@ -307,7 +319,7 @@ fn a_crl_longer_than_a_frame_arrives_in_pieces_although_one_is_lost() {
 
 #[test]
 fn pieces_of_a_crl_are_refused_if_unrequested_of_another_edition_or_endless() {
-    let mut a = of_three();
+    let mut a = node_with_two_peers();
     a.handle_message(&id("b"), &heads(&[(1, 8)]), at(1));
 
     a.handle_message(&id("c"), &piece(8, 0, true), at(2));
@@ -317,7 +329,7 @@ fn pieces_of_a_crl_are_refused_if_unrequested_of_another_edition_or_endless() {
         a.handle_message(&id("b"), &piece(8, index, false), at(3));
     }
 
-    assert_eq!(handed(&drain(&mut a)), []);
+    assert_eq!(lists_to_validate(&drain(&mut a)), []);
     assert_eq!(a.counters().lists_unasked, 2);
     assert_eq!(a.counters().lists_bad, 1);
 }

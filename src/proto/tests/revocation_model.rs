@@ -12,7 +12,7 @@ enum OnReport {
     /// The operator writes its own value above the reported version.
     WriteAbove,
     /// The operator adopts the reported record.
-    Believe,
+    Adopt,
     /// The operator adopts a record that most members store, and makes the members drop any other.
     Vote,
 }
@@ -109,7 +109,7 @@ fn after_report(
             let rewritten = Register::valid(record.version + 1, nodes[OPERATOR].value);
             vec![with_record(nodes, OPERATOR, rewritten)]
         }
-        OnReport::Believe => vec![with_record(nodes, OPERATOR, record.adopted())],
+        OnReport::Adopt => vec![with_record(nodes, OPERATOR, record.adopted())],
         OnReport::Vote => after_vote(nodes, record, has_attacker),
     }
 }
@@ -186,7 +186,7 @@ fn converges(rule: OnReport, nodes: Replicas) -> bool {
 fn only_a_vote_keeps_every_view_and_keeps_a_revoked_key_out() {
     assert_eq!(violations(OnReport::WriteAbove), ["a view changes"]);
     assert_eq!(
-        violations(OnReport::Believe),
+        violations(OnReport::Adopt),
         ["a view changes", "the liar gives an order"]
     );
     assert_eq!(violations(OnReport::Vote), [""; 0]);

@@ -6,14 +6,15 @@ use bytes::Bytes;
 use proptest::prelude::*;
 
 use super::signing_fixtures::{
-    batches, number, put, renewable, renewable_in, routes, signing, three, written,
+    batches, put, renewable, renewable_in, routes, signing_core, signing_trio, stored_number,
+    write_batch,
 };
 use crate::{
     EventKind, Options, StateType, Value,
     proto::{
         Now, Protocol, Signed,
         membership::table::stored_claim::chain_hash,
-        store::{Alike, ranges::Ranges},
+        store::{RecordMatch, ranges::Ranges},
         testing::support::*,
     },
     wire::{
@@ -26,12 +27,12 @@ use crate::{
     },
 };
 
-fn tell(to: &mut Protocol, from: &str, batch: &RecordBatch, ms: u64) {
+fn receive_batch(to: &mut Protocol, from: &str, batch: &RecordBatch, ms: u64) {
     receive_part(to, from, kind::RECORDS, batch, ms);
 }
 
 /// Drains the outputs, and returns the nodes that they blame for forged records.
-fn named(core: &mut Protocol) -> Vec<String> {
+fn drain_blamed(core: &mut Protocol) -> Vec<String> {
     event_nodes(&drain(core), EventKind::RecordForged)
 }
 
@@ -80,12 +81,12 @@ fn a_signed_record_is_accepted_from_any_peer_and_an_altered_one_from_none() {
     ];
 
     for (field, alter) in alterations {
-        let (mut a, mut b, _) = three();
-        let good = written(&mut a, "x", 5, 10);
+        let (mut a, mut b, _) = signing_trio();
+        let good = write_batch(&mut a, "x", 5, 10);
         let mut bad = good.clone();
         alter(&mut bad);
 
-        tell(&mut b, "m", &bad, 20);
+        receive_batch(&mut b, "m", &bad, 20);
         let counters = b.counters();
         assert_eq!(counters.records_accepted, 0, "{field}");
         if field == "source" {
@@ -94,60 +95,71 @@ fn a_signed_record_is_accepted_from_any_peer_and_an_altered_one_from_none() {
         } else {
             assert_eq!(counters.records_unproved, 0, "{field}");
             assert_eq!(counters.records_forged, 1, "{field}");
-            assert_eq!(named(&mut b), ["m"], "{field}");
+            assert_eq!(drain_blamed(&mut b), ["m"], "{field}");
         }
-        assert_eq!(number(&b, "x"), None, "{field}");
+        assert_eq!(stored_number(&b, "x"), None, "{field}");
 
-        tell(&mut b, "m", &good, 21);
-        assert_eq!(number(&b, "x"), Some(5), "{field}: its dot stayed unknown");
+        receive_batch(&mut b, "m", &good, 21);
+        assert_eq!(
+            stored_number(&b, "x"),
+            Some(5),
+            "{field}: its dot stayed unknown"
+        );
         b.check();
     }
 }
 
 #[test]
 fn a_signature_is_valid_in_one_cluster_only() {
-    let (mut a, mut b, _) = three();
+    let (mut a, mut b, _) = signing_trio();
     let [mut other, mut peer] = ["a", "z"].map(|name| renewable_in("other", name, Signed::All).0);
     connect(&mut other, &mut peer, at(0));
 
-    let batch = written(&mut other, "x", 5, 10);
-    tell(&mut b, "a", &batch, 20);
-    assert_eq!((b.counters().records_forged, number(&b, "x")), (1, None));
+    let batch = write_batch(&mut other, "x", 5, 10);
+    receive_batch(&mut b, "a", &batch, 20);
+    assert_eq!(
+        (b.counters().records_forged, stored_number(&b, "x")),
+        (1, None)
+    );
 
-    tell(&mut b, "a", &written(&mut a, "x", 5, 10), 21);
-    assert_eq!(number(&b, "x"), Some(5));
+    receive_batch(&mut b, "a", &write_batch(&mut a, "x", 5, 10), 21);
+    assert_eq!(stored_number(&b, "x"), Some(5));
 }
 
 #[test]
-fn a_record_without_a_signature_is_refused_only_of_a_type_that_wants_one() {
+fn an_unsigned_record_is_refused_only_if_its_type_requires_a_signature() {
     let signed = Signed::Types(["routes".to_owned()].into());
     let (mut a, _) = renewable("a", signed.clone());
     let (mut b, _) = renewable("b", signed);
     connect(&mut a, &mut b, at(0));
     drain(&mut b);
 
-    let mut unsigned = written(&mut a, "x", 5, 10);
+    let mut unsigned = write_batch(&mut a, "x", 5, 10);
     assert!(!unsigned.records[0].proof.is_empty());
     unsigned.records[0].proof = Bytes::new();
     unsigned.carried = vec![(7, 9)];
-    tell(&mut b, "a", &unsigned, 20);
-    assert_eq!((b.counters().records_unsigned, number(&b, "x")), (1, None));
+    receive_batch(&mut b, "a", &unsigned, 20);
+    assert_eq!(
+        (b.counters().records_unsigned, stored_number(&b, "x")),
+        (1, None)
+    );
     assert!(
         dots_of_a(&b, unsigned.epoch).is_empty(),
         "nor is what it carries known"
     );
-    assert_eq!(named(&mut b), ["a"]);
+    assert_eq!(drain_blamed(&mut b), ["a"]);
 
     a.handle_timeout(at(30));
     drain(&mut a);
     publish(&mut a, &StateType::DRAIN, "x", &1, 30);
     let plain = batches(&drain(&mut a)).remove(0);
     assert!(plain.records[0].proof.is_empty());
-    tell(&mut b, "a", &plain, 31);
+    receive_batch(&mut b, "a", &plain, 31);
     assert!(b.get(&StateType::DRAIN, "x").is_some());
     assert_eq!(
-        b.store.alike(&StateType::DRAIN, &plain, &plain.records[0]),
-        Alike::Wholly
+        b.store
+            .compare_with_stored(&StateType::DRAIN, &plain, &plain.records[0]),
+        RecordMatch::Identical
     );
 }
 
@@ -186,19 +198,19 @@ fn unsigned_types_cost_no_cryptography() {
 
 #[test]
 fn known_records_are_not_verified_and_forgeries_are_rate_limited() {
-    let (mut a, mut b, _) = three();
+    let (mut a, mut b, _) = signing_trio();
     let (mut c, keys) = renewable("c", Signed::All);
     connect(&mut a, &mut c, at(1));
     connect(&mut b, &mut c, at(1));
-    let good = written(&mut a, "x", 5, 10);
-    tell(&mut c, "a", &good, 20);
+    let good = write_batch(&mut a, "x", 5, 10);
+    receive_batch(&mut c, "a", &good, 20);
 
     let verified = keys.signature_checks.load(SeqCst);
     let mut altered = good.clone();
     altered.records[0].value = Bytes::from_static(b"\x06");
     for ms in 21..40 {
-        tell(&mut c, "a", &good, ms);
-        tell(&mut c, "a", &altered, ms);
+        receive_batch(&mut c, "a", &good, ms);
+        receive_batch(&mut c, "a", &altered, ms);
     }
     assert_eq!(keys.signature_checks.load(SeqCst), verified);
     assert_eq!(c.counters().records_forged, 0);
@@ -207,7 +219,7 @@ fn known_records_are_not_verified_and_forgeries_are_rate_limited() {
     for round in 0..5_000 {
         let mut bad = good.clone();
         bad.records[0].seq = 100 + round;
-        tell(&mut c, "b", &bad, 50);
+        receive_batch(&mut c, "b", &bad, 50);
     }
     assert_eq!(
         keys.signature_checks.load(SeqCst) - verified,
@@ -216,26 +228,26 @@ fn known_records_are_not_verified_and_forgeries_are_rate_limited() {
     );
     assert_eq!(c.counters().records_forged, 2_000);
     assert_eq!(c.counters().records_unproved, 3_000);
-    assert_eq!(named(&mut c), ["b"], "once, though it told many");
+    assert_eq!(drain_blamed(&mut c), ["b"], "once, though it told many");
 
-    tell(&mut c, "a", &written(&mut a, "y", 6, 60), 60);
+    receive_batch(&mut c, "a", &write_batch(&mut a, "y", 6, 60), 60);
     assert_eq!(
-        number(&c, "y"),
+        stored_number(&c, "y"),
         Some(6),
         "who tells the truth is listened to"
     );
 }
 
 #[test]
-fn a_chain_is_judged_once_and_again_under_another_identity() {
-    let (mut a, _, _) = three();
+fn a_chain_is_validated_once_and_again_under_another_identity() {
+    let (mut a, _, _) = signing_trio();
     let (mut c, keys) = renewable("c", Signed::All);
     connect(&mut a, &mut c, at(1));
 
     keys.chain_checks.store(0, SeqCst);
     for number in 0..9 {
-        let batch = written(&mut a, &format!("k{number}"), number, 10 + 5 * number);
-        tell(&mut c, "a", &batch, 100);
+        let batch = write_batch(&mut a, &format!("k{number}"), number, 10 + 5 * number);
+        receive_batch(&mut c, "a", &batch, 100);
     }
     assert_eq!(keys.chain_checks.load(SeqCst), 1);
     assert_eq!(c.counters().records_accepted, 9);
@@ -243,8 +255,8 @@ fn a_chain_is_judged_once_and_again_under_another_identity() {
     c.on_new_certificate(at(101));
     keys.chain_checks.store(0, SeqCst);
     for number in 0..9 {
-        let batch = written(&mut a, &format!("k{number}"), number, 110 + 5 * number);
-        tell(&mut c, "a", &batch, 200);
+        let batch = write_batch(&mut a, &format!("k{number}"), number, 110 + 5 * number);
+        receive_batch(&mut c, "a", &batch, 200);
     }
     assert_eq!(keys.chain_checks.load(SeqCst), 1);
     assert_eq!(c.counters().records_accepted, 18);
@@ -279,11 +291,14 @@ fn handoff(batches: &[&RecordBatch], number: u64) -> Bytes {
 
 #[test]
 fn an_unverified_record_is_not_relayed() {
-    let (mut a, mut b, _) = three();
-    connect(&mut b, &mut signing("c"), at(1));
+    let (mut a, mut b, _) = signing_trio();
+    connect(&mut b, &mut signing_core("c"), at(1));
     drain(&mut b);
 
-    let (good, other) = (written(&mut a, "x", 5, 10), written(&mut a, "y", 6, 20));
+    let (good, other) = (
+        write_batch(&mut a, "x", 5, 10),
+        write_batch(&mut a, "y", 6, 20),
+    );
     let mut bad = other.clone();
     bad.records[0].version += 1;
 
@@ -296,7 +311,7 @@ fn an_unverified_record_is_not_relayed() {
     );
     assert_eq!(event_nodes(&outputs, EventKind::RecordForged).len(), 1);
     assert_eq!(
-        (number(&b, "x"), number(&b, "y")),
+        (stored_number(&b, "x"), stored_number(&b, "y")),
         (Some(5), None),
         "what is good of it is taken"
     );
@@ -316,7 +331,7 @@ fn an_unverified_record_is_not_relayed() {
 
 #[test]
 fn a_joiner_receives_the_certificates_of_a_departed_writer() {
-    let ((mut a, keys), mut b) = (renewable("a", Signed::All), signing("b"));
+    let ((mut a, keys), mut b) = (renewable("a", Signed::All), signing_core("b"));
     connect(&mut a, &mut b, at(0));
     wire(&mut a, &mut b, &[]).run(0, 50);
 
@@ -335,33 +350,33 @@ fn a_joiner_receives_the_certificates_of_a_departed_writer() {
         "the record is signed by the one before"
     );
 
-    let mut c = signing("c");
+    let mut c = signing_core("c");
     connect(&mut b, &mut c, at(110));
     wire(&mut b, &mut c, &[kind::NEED_CHAIN]).run(110, 200);
-    assert_eq!(number(&c, "x"), Some(5));
+    assert_eq!(stored_number(&c, "x"), Some(5));
     assert_eq!(c.counters().records_unproved, 0);
 }
 
 #[test]
 fn missing_certificates_are_requested_and_unsolicited_ones_ignored() {
-    let (mut a, mut b, _) = three();
+    let (mut a, mut b, _) = signing_trio();
     let (mut c, _) = renewable("c", Signed::All);
     connect(&mut b, &mut c, at(1));
     wire(&mut b, &mut c, &[]).run(1, 9);
     c.cx.members.remove(&id("a"), at(9).time); // as if `c` had never known `a`
     let wrong_chain = Bytes::from_static(b"b#0");
-    c.cx.members.keep_chain(a.own_chain_hash(), &wrong_chain);
+    c.cx.members.store_chain(a.own_chain_hash(), &wrong_chain);
     drain(&mut c);
     drain(&mut b);
 
-    let batch = written(&mut a, "x", 5, 10);
+    let batch = write_batch(&mut a, "x", 5, 10);
     let chain = Chain {
         node_id: id("a"),
         chain: Bytes::from_static(b"a#0"),
     };
     c.handle_message(&id("b"), &message(kind::CHAIN, &chain), at(15));
-    tell(&mut c, "b", &batch, 20);
-    tell(&mut c, "b", &batch, 21);
+    receive_batch(&mut c, "b", &batch, 20);
+    receive_batch(&mut c, "b", &batch, 21);
 
     let need = NeedChain {
         node_id: id("a"),
@@ -374,9 +389,12 @@ fn missing_certificates_are_requested_and_unsolicited_ones_ignored() {
         [(id("b"), in_version_2(message(kind::NEED_CHAIN, &need)))],
         "the one not asked for was not kept"
     );
-    assert_eq!((c.counters().records_unproved, number(&c, "x")), (2, None));
+    assert_eq!(
+        (c.counters().records_unproved, stored_number(&c, "x")),
+        (2, None)
+    );
 
-    tell(&mut b, "a", &batch, 22);
+    receive_batch(&mut b, "a", &batch, 22);
     drain(&mut b);
     b.handle_message(&id("c"), &message(kind::NEED_CHAIN, &need), at(22));
     let answer = sent(&drain(&mut b));
@@ -387,19 +405,19 @@ fn missing_certificates_are_requested_and_unsolicited_ones_ignored() {
 
     c.handle_message(&id("b"), &answer[0].1, at(23));
     assert_eq!(c.counters().early_syncs, 1, "what was refused is brought");
-    tell(&mut c, "b", &batch, 24);
-    assert_eq!(number(&c, "x"), Some(5));
+    receive_batch(&mut c, "b", &batch, 24);
+    assert_eq!(stored_number(&c, "x"), Some(5));
 }
 
 #[test]
 fn untrusted_certificates_are_refused_and_their_sender_is_reported() {
-    let (mut a, _, mut m) = three();
+    let (mut a, _, mut m) = signing_trio();
     let (mut c, _) = renewable("c", Signed::All);
     connect(&mut m, &mut c, at(1));
 
     let chain = Bytes::from_static(b"mallory");
     let batch = batch_naming_chain(&mut a, &chain);
-    tell(&mut c, "m", &batch, 20);
+    receive_batch(&mut c, "m", &batch, 20);
     drain(&mut c);
     let answer = Chain {
         node_id: id("a"),
@@ -407,13 +425,16 @@ fn untrusted_certificates_are_refused_and_their_sender_is_reported() {
     };
     receive_part(&mut c, "m", kind::CHAIN, &answer, 21);
 
-    assert_eq!((c.counters().records_forged, number(&c, "x")), (1, None));
-    assert_eq!(named(&mut c), ["m"]);
+    assert_eq!(
+        (c.counters().records_forged, stored_number(&c, "x")),
+        (1, None)
+    );
+    assert_eq!(drain_blamed(&mut c), ["m"]);
 }
 
 /// A write of `a` whose proof names another chain as its signer.
 fn batch_naming_chain(a: &mut Protocol, chain: &Bytes) -> RecordBatch {
-    let mut batch = written(a, "x", 5, 10);
+    let mut batch = write_batch(a, "x", 5, 10);
     let mut proof: Proof = codec::decode(&batch.records[0].proof).unwrap();
     proof.chain_hash = chain_hash(chain);
     batch.records[0].proof = codec::encode(&proof).into();
@@ -421,8 +442,8 @@ fn batch_naming_chain(a: &mut Protocol, chain: &Bytes) -> RecordBatch {
 }
 
 #[test]
-fn a_record_signed_under_an_unknown_root_names_nobody_and_its_certificates_are_asked_for_once() {
-    let (mut a, _, mut m) = three();
+fn a_record_under_an_unknown_root_blames_no_peer_and_its_chain_is_requested_once() {
+    let (mut a, _, mut m) = signing_trio();
     let (mut c, _) = renewable("c", Signed::All);
     connect(&mut m, &mut c, at(1));
 
@@ -433,7 +454,7 @@ fn a_record_signed_under_an_unknown_root_names_nobody_and_its_certificates_are_a
         chain_hash: chain_hash(&chain),
     };
 
-    tell(&mut c, "m", &batch, 20);
+    receive_batch(&mut c, "m", &batch, 20);
     assert_eq!(count_requests(&mut c, &request), 1);
 
     let answer = Chain {
@@ -442,14 +463,14 @@ fn a_record_signed_under_an_unknown_root_names_nobody_and_its_certificates_are_a
     };
     receive_part(&mut c, "m", kind::CHAIN, &answer, 21);
     for ms in [1_000, 2_000, 3_000] {
-        tell(&mut c, "m", &batch, ms);
-        assert_eq!(named(&mut c), [""; 0]);
+        receive_batch(&mut c, "m", &batch, ms);
+        assert_eq!(drain_blamed(&mut c), [""; 0]);
         assert_eq!(count_requests(&mut c, &request), 0);
     }
 
     assert_eq!(c.counters().records_forged, 0);
     assert_eq!(c.counters().records_unknown, 1);
-    assert_eq!(number(&c, "x"), None);
+    assert_eq!(stored_number(&c, "x"), None);
 }
 
 /// Drains the outputs, and counts the copies of a request in any wire version.
@@ -462,7 +483,7 @@ fn count_requests(core: &mut Protocol, request: &NeedChain) -> usize {
 }
 
 /// A write of `a` with a time to live, in wire form.
-fn leased(a: &mut Protocol, ttl: Duration, ms: u64) -> RecordBatch {
+fn write_with_ttl(a: &mut Protocol, ttl: Duration, ms: u64) -> RecordBatch {
     a.handle_timeout(at(ms));
     drain(a);
 
@@ -477,27 +498,27 @@ fn leased(a: &mut Protocol, ttl: Duration, ms: u64) -> RecordBatch {
 }
 
 #[test]
-fn a_relay_cannot_have_a_record_live_longer_than_its_writer_said_nor_end_sooner() {
-    let (mut a, mut b, _) = three();
-    let batch = leased(&mut a, Duration::from_secs(10), 100);
+fn a_relay_can_neither_extend_nor_shorten_a_signed_time_to_live() {
+    let (mut a, mut b, _) = signing_trio();
+    let batch = write_with_ttl(&mut a, Duration::from_secs(10), 100);
 
     for (relayed_ttl, lives_until) in [(u64::MAX, 10_200), (10_000, 10_200), (1, 10_100)] {
         let mut b = b.clone();
         let mut batch = batch.clone();
         batch.records[0].ttl_ms = Some(relayed_ttl);
-        tell(&mut b, "m", &batch, 200);
+        receive_batch(&mut b, "m", &batch, 200);
 
         b.handle_timeout(at(lives_until - 1));
-        assert_eq!(number(&b, "x"), Some(5), "{relayed_ttl}");
+        assert_eq!(stored_number(&b, "x"), Some(5), "{relayed_ttl}");
         b.handle_timeout(at(lives_until));
-        assert_eq!(number(&b, "x"), None, "{relayed_ttl}");
+        assert_eq!(stored_number(&b, "x"), None, "{relayed_ttl}");
     }
 
     let mut bad = batch.clone();
     bad.records[0].value = Value::encode(&6).unwrap().into_bytes();
-    tell(&mut b, "m", &bad, 200);
+    receive_batch(&mut b, "m", &bad, 200);
     assert_eq!(
-        (number(&b, "x"), b.counters().records_forged),
+        (stored_number(&b, "x"), b.counters().records_forged),
         (None, 1),
         "nor say anything else"
     );
@@ -507,24 +528,24 @@ fn a_relay_cannot_have_a_record_live_longer_than_its_writer_said_nor_end_sooner(
     drain(&mut a);
     let expired = records_of_a(&a, batch.epoch, 10_150);
     assert!(expired.records[0].deleted && expired.records[0].value.is_empty());
-    tell(&mut b, "m", &expired, 10_099);
+    receive_batch(&mut b, "m", &expired, 10_099);
     assert!(dots_of_a(&b, batch.epoch).is_empty(), "not yet");
     assert_eq!(b.counters().records_unproved, 1);
     assert_eq!(b.counters().records_forged, 1);
 
-    tell(&mut b, "m", &expired, 10_100);
+    receive_batch(&mut b, "m", &expired, 10_100);
     assert_eq!(dots_of_a(&b, batch.epoch), dots_of_a(&a, batch.epoch));
 
     let mut other = expired.clone();
     other.records[0].key = "y".into();
     other.records[0].seq += 1;
-    tell(&mut b, "m", &other, 10_200);
+    receive_batch(&mut b, "m", &other, 10_200);
     assert_eq!(b.counters().records_forged, 2);
 }
 
 #[test]
 fn a_record_from_a_clock_far_ahead_expires_at_its_signed_time() {
-    let (mut a, mut b, mut m) = three();
+    let (mut a, mut b, mut m) = signing_trio();
 
     a.handle_timeout(a_minute_ahead(100));
     drain(&mut a);
@@ -538,14 +559,14 @@ fn a_record_from_a_clock_far_ahead_expires_at_its_signed_time() {
     a.handle_timeout(a_minute_ahead(102));
     let batch = batches(&drain(&mut a)).remove(0);
 
-    tell(&mut b, "a", &batch, 200);
+    receive_batch(&mut b, "a", &batch, 200);
     b.handle_timeout(at(61_099));
-    assert_eq!(number(&b, "x"), Some(5));
+    assert_eq!(stored_number(&b, "x"), Some(5));
     b.handle_timeout(at(61_100));
-    assert_eq!(number(&b, "x"), None);
+    assert_eq!(stored_number(&b, "x"), None);
 
     let expired = records_of_a(&b, batch.epoch, 61_100);
-    tell(&mut m, "b", &expired, 61_100);
+    receive_batch(&mut m, "b", &expired, 61_100);
     assert_eq!(dots_of_a(&m, batch.epoch), dots_of_a(&b, batch.epoch));
 }
 
@@ -559,11 +580,11 @@ fn a_minute_ahead(ms: u64) -> Now {
 
 #[test]
 fn a_relay_cannot_turn_a_time_to_live_into_that_of_a_tombstone() {
-    let (mut a, mut b, _) = three();
-    let mut batch = leased(&mut a, Duration::from_secs(10), 100);
+    let (mut a, mut b, _) = signing_trio();
+    let mut batch = write_with_ttl(&mut a, Duration::from_secs(10), 100);
 
     batch.records[0].deleted = true;
-    tell(&mut b, "m", &batch, 200);
+    receive_batch(&mut b, "m", &batch, 200);
 
     assert_eq!(
         (b.counters().records_forged, b.counters().records_unproved),
@@ -574,8 +595,8 @@ fn a_relay_cannot_turn_a_time_to_live_into_that_of_a_tombstone() {
 }
 
 #[test]
-fn peers_compare_only_the_types_that_they_sign_alike() {
-    let mut a = signing("a");
+fn peers_compare_only_the_types_on_whose_signing_they_agree() {
+    let mut a = signing_core("a");
     let (mut b, _) = renewable("b", Signed::None);
     for core in [&mut a, &mut b] {
         core.cx.config.push_pull_interval = Duration::from_secs(1);
@@ -587,7 +608,10 @@ fn peers_compare_only_the_types_that_they_sign_alike() {
     put(&mut a, "of a", 1, 50);
     put(&mut b, "of b", 2, 50);
     wire(&mut a, &mut b, &[kind::SPREAD]).run(50, 5_000);
-    assert_eq!((number(&a, "of b"), number(&b, "of a")), (None, None));
+    assert_eq!(
+        (stored_number(&a, "of b"), stored_number(&b, "of a")),
+        (None, None)
+    );
     assert_eq!(
         a.counters().early_syncs + b.counters().early_syncs,
         0,
@@ -601,20 +625,23 @@ fn peers_compare_only_the_types_that_they_sign_alike() {
     put(&mut a, "x", 3, 5_000);
     put(&mut b, "y", 4, 5_000);
     wire(&mut a, &mut b, &[]).run(5_000, 5_100);
-    assert_eq!((number(&b, "x"), number(&a, "y")), (Some(3), None));
+    assert_eq!(
+        (stored_number(&b, "x"), stored_number(&a, "y")),
+        (Some(3), None)
+    );
     assert!(a.counters().records_unsigned > 0);
-    assert_eq!(named(&mut a), [""; 0]);
+    assert_eq!(drain_blamed(&mut a), [""; 0]);
 }
 
 #[test]
 fn a_disabled_type_is_relayed_unverified_and_without_blame() {
-    let (mut a, mut b, _) = three();
+    let (mut a, mut b, _) = signing_trio();
     let (mut c, keys) = renewable("c", Signed::All);
     c.set_sync(&routes(), false, at(1));
     connect(&mut a, &mut c, at(1));
     connect(&mut b, &mut c, at(1));
 
-    let mut bad = written(&mut a, "x", 5, 10);
+    let mut bad = write_batch(&mut a, "x", 5, 10);
     bad.records[0].version += 1;
     for core in [&mut b, &mut c] {
         drain(core);
@@ -629,19 +656,22 @@ fn a_disabled_type_is_relayed_unverified_and_without_blame() {
         b.handle_message(&id("c"), &bytes, at(21));
     }
     assert_eq!(b.counters().records_forged, 1);
-    assert_eq!(named(&mut b), [""; 0]);
+    assert_eq!(drain_blamed(&mut b), [""; 0]);
 }
 
 #[test]
 fn a_key_that_refuses_for_a_while_delays_what_is_written_and_loses_nothing() {
-    let ((mut a, keys), mut b) = (renewable("a", Signed::All), signing("b"));
+    let ((mut a, keys), mut b) = (renewable("a", Signed::All), signing_core("b"));
     connect(&mut a, &mut b, at(0));
     wire(&mut a, &mut b, &[]).run(0, 50);
 
     keys.refuses_to_sign.store(true, SeqCst);
     put(&mut a, "x", 5, 50);
     wire(&mut a, &mut b, &[]).run(50, 3_000);
-    assert_eq!((number(&a, "x"), number(&b, "x")), (Some(5), None));
+    assert_eq!(
+        (stored_number(&a, "x"), stored_number(&b, "x")),
+        (Some(5), None)
+    );
     assert!(a.counters().sign_failures > 0);
     assert_eq!(b.counters().records_unsigned, 0, "it was not told unsigned");
     assert!(
@@ -651,13 +681,13 @@ fn a_key_that_refuses_for_a_while_delays_what_is_written_and_loses_nothing() {
 
     keys.refuses_to_sign.store(false, SeqCst);
     wire(&mut a, &mut b, &[]).run(3_000, 6_000);
-    assert_eq!(number(&b, "x"), Some(5));
+    assert_eq!(stored_number(&b, "x"), Some(5));
 }
 
 #[test]
-fn a_key_that_refuses_is_asked_once_a_second_whatever_there_is_to_sign() {
+fn a_key_that_refuses_is_retried_once_a_second_whatever_there_is_to_sign() {
     let (mut a, keys) = renewable("a", Signed::All);
-    connect(&mut a, &mut signing("b"), at(0));
+    connect(&mut a, &mut signing_core("b"), at(0));
     keys.refuses_to_sign.store(true, SeqCst);
 
     for ms in 0..10_000 {
@@ -675,7 +705,7 @@ fn a_key_that_refuses_is_asked_once_a_second_whatever_there_is_to_sign() {
 
 #[test]
 fn a_new_key_signs_no_record_before_the_claim_that_names_it() {
-    let ((mut a, keys), mut b) = (renewable("a", Signed::All), signing("b"));
+    let ((mut a, keys), mut b) = (renewable("a", Signed::All), signing_core("b"));
     connect(&mut a, &mut b, at(0));
     wire(&mut a, &mut b, &[]).run(0, 50);
 
@@ -684,33 +714,39 @@ fn a_new_key_signs_no_record_before_the_claim_that_names_it() {
     a.on_new_certificate(at(50));
     put(&mut a, "x", 5, 51);
     wire(&mut a, &mut b, &[]).run(51, 500);
-    assert_eq!((number(&b, "x"), b.counters().records_forged), (None, 0));
+    assert_eq!(
+        (stored_number(&b, "x"), b.counters().records_forged),
+        (None, 0)
+    );
 
     keys.refuses_to_sign.store(false, SeqCst);
     wire(&mut a, &mut b, &[]).run(500, 3_000);
-    assert_eq!((number(&b, "x"), b.counters().records_forged), (Some(5), 0));
+    assert_eq!(
+        (stored_number(&b, "x"), b.counters().records_forged),
+        (Some(5), 0)
+    );
 }
 
 #[test]
 fn an_unsigned_forgery_does_not_raise_this_nodes_epoch() {
-    let (mut a, _, _) = three();
+    let (mut a, _, _) = signing_trio();
     let before = a.local_node().epoch;
 
-    let good = written(&mut a, "x", 5, 10);
+    let good = write_batch(&mut a, "x", 5, 10);
     let mut forged = good.clone();
     forged.records[0].seq += 7;
-    tell(&mut a, "m", &forged, 20);
+    receive_batch(&mut a, "m", &forged, 20);
 
     assert_eq!(a.local_node().epoch, before);
     assert_eq!(a.counters().impersonations, 0);
     assert_eq!(a.counters().records_forged, 1);
-    assert_eq!(named(&mut a), ["m"]);
+    assert_eq!(drain_blamed(&mut a), ["m"]);
 }
 
 #[test]
 fn after_another_epoch_own_records_are_signed_under_their_new_dots() {
-    let (mut a, mut b, _) = three();
-    tell(&mut b, "a", &written(&mut a, "x", 5, 10), 11);
+    let (mut a, mut b, _) = signing_trio();
+    receive_batch(&mut b, "a", &write_batch(&mut a, "x", 5, 10), 11);
 
     a.as_of(at(20)).begin_epoch(WALL_MS + 500);
     drain(&mut a);
@@ -719,15 +755,15 @@ fn after_another_epoch_own_records_are_signed_under_their_new_dots() {
 
     let claim = a.cx.members.claim_with_chain(&id("a")).unwrap();
     b.handle_message(&id("m"), &message(kind::CLAIM, &claim), at(31));
-    tell(&mut b, "m", &batch, 31);
+    receive_batch(&mut b, "m", &batch, 31);
     assert_eq!(b.counters().records_accepted, 2);
     assert_eq!(b.counters().records_forged, 0);
 }
 
 #[test]
 fn a_resent_record_is_verified_although_its_dot_is_known() {
-    let (mut a, mut b, _) = three();
-    let batch = written(&mut a, "x", 5, 10);
+    let (mut a, mut b, _) = signing_trio();
+    let batch = write_batch(&mut a, "x", 5, 10);
     b.store.cover(&routes(), &a.store.vector(&routes()), at(20));
 
     let mut bad = batch.clone();
@@ -737,7 +773,10 @@ fn a_resent_record_is_verified_although_its_dot_is_known() {
     assert_eq!(b.counters().records_forged, 1);
 
     resend(&mut b, &batch, 2_003);
-    assert_eq!((b.counters().records_healed, number(&b, "x")), (1, Some(5)));
+    assert_eq!(
+        (b.counters().records_healed, stored_number(&b, "x")),
+        (1, Some(5))
+    );
 }
 
 /// Has `m` resend a batch in a full comparison, and abort the exchange.
@@ -753,8 +792,8 @@ fn resend(b: &mut Protocol, batch: &RecordBatch, stream: u64) {
 
 #[test]
 fn no_bytes_prove_a_record() {
-    let (mut a, b, _) = three();
-    let good = written(&mut a, "x", 5, 10);
+    let (mut a, b, _) = signing_trio();
+    let good = write_batch(&mut a, "x", 5, 10);
     let valid_proof = good.records[0].proof.clone();
 
     proptest!(ProptestConfig::with_cases(64), |(
@@ -770,8 +809,8 @@ fn no_bytes_prove_a_record() {
         for (proof, is_good) in [(bytes, false), (truncated, false), (flipped, mask == 0)] {
             let mut batch = good.clone();
             batch.records[0].proof = proof.into();
-            tell(&mut b, "m", &batch, 20);
-            prop_assert_eq!(number(&b, "x").is_some(), is_good);
+            receive_batch(&mut b, "m", &batch, 20);
+            prop_assert_eq!(stored_number(&b, "x").is_some(), is_good);
         }
     });
 }

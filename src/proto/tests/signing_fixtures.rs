@@ -14,7 +14,7 @@ use crate::{
     NodeId, StateType,
     proto::{
         CoreCrypto, Output, Protocol, Signed,
-        testing::{fixtures::seal, support::*},
+        testing::{fixtures::fake_signature, support::*},
     },
     wire::{
         codec,
@@ -23,8 +23,8 @@ use crate::{
 };
 
 /// Certificates that can be renewed, and that count their verifications.
-pub(super) struct Renewable {
-    seal: Seal,
+pub(super) struct RenewableKeys {
+    base: FakeCrypto,
     generation: AtomicU64,
     pub(super) signature_checks: AtomicU64,
     pub(super) chain_checks: AtomicU64,
@@ -33,7 +33,7 @@ pub(super) struct Renewable {
     distrusts_all: AtomicBool,
 }
 
-impl Renewable {
+impl RenewableKeys {
     pub(super) fn renew(&self) {
         self.generation.fetch_add(1, SeqCst);
     }
@@ -43,11 +43,11 @@ impl Renewable {
     }
 
     fn name(&self) -> String {
-        format!("{}#{}", self.seal.0, self.generation.load(SeqCst))
+        format!("{}#{}", self.base.0, self.generation.load(SeqCst))
     }
 }
 
-impl CoreCrypto for Renewable {
+impl CoreCrypto for RenewableKeys {
     fn chain(&self) -> Bytes {
         self.name().into()
     }
@@ -57,7 +57,7 @@ impl CoreCrypto for Renewable {
             return None;
         }
 
-        let signature = seal(&self.name(), message).to_be_bytes();
+        let signature = fake_signature(&self.name(), message).to_be_bytes();
         Some(Bytes::copy_from_slice(&signature))
     }
 
@@ -72,33 +72,33 @@ impl CoreCrypto for Renewable {
         message: &[u8],
         signature: &[u8],
     ) -> bool {
-        self.seal.verify(signer, chain, message, signature)
+        self.base.verify(signer, chain, message, signature)
     }
 
     fn digest(&self, bytes: &[u8]) -> Bytes {
-        self.seal.digest(bytes)
+        self.base.digest(bytes)
     }
 
     fn has_issued(&self, node: &NodeId, chain: &[u8]) -> bool {
         self.chain_checks.fetch_add(1, SeqCst);
-        !self.distrusts_all.load(SeqCst) && self.seal.has_issued(node, chain)
+        !self.distrusts_all.load(SeqCst) && self.base.has_issued(node, chain)
     }
 
-    fn is_by(&self, chain: &[u8], message: &[u8], signature: &[u8]) -> bool {
+    fn is_signed_by(&self, chain: &[u8], message: &[u8], signature: &[u8]) -> bool {
         self.signature_checks.fetch_add(1, SeqCst);
-        self.seal.is_by(chain, message, signature)
+        self.base.is_signed_by(chain, message, signature)
     }
 
     fn trusts_issuer(&self, issuer: u64) -> bool {
-        self.seal.trusts_issuer(issuer)
+        self.base.trusts_issuer(issuer)
     }
 
-    fn is_of_unknown_root(&self, node: &NodeId, chain: &[u8]) -> bool {
-        self.seal.is_of_unknown_root(node, chain)
+    fn has_unknown_root(&self, node: &NodeId, chain: &[u8]) -> bool {
+        self.base.has_unknown_root(node, chain)
     }
 }
 
-pub(super) fn renewable(name: &str, signed: Signed) -> (Protocol, Arc<Renewable>) {
+pub(super) fn renewable(name: &str, signed: Signed) -> (Protocol, Arc<RenewableKeys>) {
     renewable_in("edge", name, signed)
 }
 
@@ -106,9 +106,9 @@ pub(super) fn renewable_in(
     cluster: &str,
     name: &str,
     signed: Signed,
-) -> (Protocol, Arc<Renewable>) {
-    let keys = Arc::new(Renewable {
-        seal: Seal(id(name)),
+) -> (Protocol, Arc<RenewableKeys>) {
+    let keys = Arc::new(RenewableKeys {
+        base: FakeCrypto(id(name)),
         generation: AtomicU64::new(0),
         signature_checks: AtomicU64::new(0),
         chain_checks: AtomicU64::new(0),
@@ -128,7 +128,7 @@ pub(super) fn renewable_in(
     (core, keys)
 }
 
-pub(super) fn with_slow_key(name: &str) -> (Protocol, Arc<Renewable>) {
+pub(super) fn with_slow_key(name: &str) -> (Protocol, Arc<RenewableKeys>) {
     let (core, keys) = renewable(name, Signed::All);
     keys.is_slow.store(true, SeqCst);
 
@@ -137,7 +137,7 @@ pub(super) fn with_slow_key(name: &str) -> (Protocol, Arc<Renewable>) {
 }
 
 /// A core that signs all types, and requires signatures on them.
-pub(super) fn signing(name: &str) -> Protocol {
+pub(super) fn signing_core(name: &str) -> Protocol {
     renewable(name, Signed::All).0
 }
 
@@ -149,7 +149,7 @@ pub(super) fn put(core: &mut Protocol, key: &str, number: u64, ms: u64) {
     publish(core, &routes(), key, &number, ms);
 }
 
-pub(super) fn number(core: &Protocol, key: &str) -> Option<u64> {
+pub(super) fn stored_number(core: &Protocol, key: &str) -> Option<u64> {
     let record = core.get(&routes(), key)?;
     Some(record.value.decode().unwrap())
 }
@@ -162,7 +162,7 @@ pub(super) fn batches(outputs: &[Output]) -> Vec<RecordBatch> {
             let parts = match part {
                 kind::SPREAD => {
                     let (_, payload) = codec::head_and_rest(&body).unwrap();
-                    codec::bare_parts(&payload).unwrap()
+                    codec::nested_parts(&payload).unwrap()
                 }
                 part => vec![(part, body)],
             };
@@ -174,7 +174,7 @@ pub(super) fn batches(outputs: &[Output]) -> Vec<RecordBatch> {
 }
 
 /// The batch that `a` spreads for a write.
-pub(super) fn written(a: &mut Protocol, key: &str, number: u64, ms: u64) -> RecordBatch {
+pub(super) fn write_batch(a: &mut Protocol, key: &str, number: u64, ms: u64) -> RecordBatch {
     a.handle_timeout(at(ms));
     drain(a);
 
@@ -188,8 +188,8 @@ pub(super) fn written(a: &mut Protocol, key: &str, number: u64, ms: u64) -> Reco
 }
 
 /// Cores `a`, `b` and the relay `m`, all requiring signatures.
-pub(super) fn three() -> (Protocol, Protocol, Protocol) {
-    let (mut a, mut b, mut m) = (signing("a"), signing("b"), signing("m"));
+pub(super) fn signing_trio() -> (Protocol, Protocol, Protocol) {
+    let (mut a, mut b, mut m) = (signing_core("a"), signing_core("b"), signing_core("m"));
     connect(&mut a, &mut b, at(0));
     connect(&mut a, &mut m, at(0));
     connect(&mut b, &mut m, at(0));

@@ -24,18 +24,18 @@ const A: usize = 0;
 const B: usize = 1;
 const C: usize = 2;
 /// The start time, long after the nodes last received a message from each other.
-const BEGIN_MS: u64 = 3_000;
+const START_MS: u64 = 3_000;
 /// The time allowed for convergence once losses end.
-const AGREE_MS: u64 = 60_000;
+const CONVERGENCE_TIMEOUT_MS: u64 = 60_000;
 /// How long the nodes must stay converged.
-const REST_MS: u64 = 3_000;
+const STABLE_INTERVAL_MS: u64 = 3_000;
 const KEY: &str = "x";
 
 fn routes() -> StateType {
     StateType::shared("routes")
 }
 
-fn place(id: &NodeId) -> usize {
+fn node_index(id: &NodeId) -> usize {
     NAMES
         .iter()
         .position(|name| *name == id.as_str())
@@ -46,7 +46,7 @@ fn place(id: &NodeId) -> usize {
 type Message = (usize, usize, Bytes);
 
 /// Unwraps a hand-off, so that delivery does not depend on duplicate suppression.
-fn bare(bytes: &Bytes) -> Bytes {
+fn unwrap_handoff(bytes: &Bytes) -> Bytes {
     match &codec::parts(bytes).unwrap()[..] {
         [(kind::SPREAD, body)] => {
             let (_, payload) = codec::head_and_rest(body).unwrap();
@@ -84,18 +84,18 @@ struct World {
     cores: Vec<Protocol>,
     ms: u64,
     /// Messages wait until chosen; in the final phase they arrive immediately.
-    exploring: bool,
+    is_exploring: bool,
     /// All messages ever sent. None is removed, since each may arrive at any time, repeatedly or
     /// never.
-    letters: BTreeSet<Message>,
+    messages: BTreeSet<Message>,
     /// The indexes of the actions that have been performed.
-    done: BTreeSet<usize>,
+    performed: BTreeSet<usize>,
     /// The trace so far.
-    course: Vec<Event>,
+    trace: Vec<Event>,
     streams: BTreeMap<(usize, StreamId), (usize, StreamId)>,
     /// Nodes that have left and stopped.
-    gone: BTreeSet<usize>,
-    written: Vec<KeyWrite>,
+    stopped: BTreeSet<usize>,
+    writes: Vec<KeyWrite>,
     /// The greatest claim that each node has stored for each member.
     ranks: BTreeMap<(usize, NodeId), (u64, u64, bool)>,
 }
@@ -105,27 +105,27 @@ impl World {
         let mut world = Self {
             cores: NAMES.into_iter().map(core).collect(),
             ms: 0,
-            exploring: false,
-            letters: BTreeSet::new(),
-            done: BTreeSet::new(),
-            course: Vec::new(),
+            is_exploring: false,
+            messages: BTreeSet::new(),
+            performed: BTreeSet::new(),
+            trace: Vec::new(),
             streams: BTreeMap::new(),
-            gone: BTreeSet::new(),
-            written: Vec::new(),
+            stopped: BTreeSet::new(),
+            writes: Vec::new(),
             ranks: BTreeMap::new(),
         };
 
         world.connect_all();
-        world.pass();
+        world.perform_outputs();
         world.ms = 2;
         for core in &mut world.cores {
             core.handle_timeout(at(2));
         }
-        world.pass();
-        assert!(world.is_agreed());
+        world.perform_outputs();
+        assert!(world.has_converged());
 
-        world.ms = BEGIN_MS;
-        world.exploring = true;
+        world.ms = START_MS;
+        world.is_exploring = true;
         world
     }
 
@@ -137,14 +137,14 @@ impl World {
         &mut self.cores[node]
     }
 
-    fn is_linked(&self, node: usize, peer: usize) -> bool {
+    fn is_connected(&self, node: usize, peer: usize) -> bool {
         let member = self.cores[node].cx.members.get(&id(NAMES[peer]));
-        member.is_some_and(|member| member.linked)
+        member.is_some_and(|member| member.is_connected)
     }
 
     fn connect(&mut self, node: usize, peer: usize) {
         let (low, high) = (node.min(peer), node.max(peer));
-        if self.is_linked(low, high) || self.is_linked(high, low) {
+        if self.is_connected(low, high) || self.is_connected(high, low) {
             return;
         }
 
@@ -155,7 +155,7 @@ impl World {
 
     fn connect_all(&mut self) {
         for (node, peer) in [(A, B), (A, C), (B, C)] {
-            if !self.gone.contains(&node) && !self.gone.contains(&peer) {
+            if !self.stopped.contains(&node) && !self.stopped.contains(&peer) {
                 self.connect(node, peer);
             }
         }
@@ -168,14 +168,14 @@ impl World {
     }
 
     fn deliver(&mut self, from: usize, to: usize, bytes: &Bytes) {
-        if !self.gone.contains(&to) {
+        if !self.stopped.contains(&to) {
             let now = self.now();
             self.cores[to].handle_message(&id(NAMES[from]), bytes, now);
         }
     }
 
     /// Performs outputs until there are none.
-    fn pass(&mut self) {
+    fn perform_outputs(&mut self) {
         let mut has_output = true;
         while has_output {
             has_output = false;
@@ -191,32 +191,36 @@ impl World {
     fn perform(&mut self, from: usize, output: Output) {
         match output {
             Output::Send { to, bytes } | Output::SendOnStream { to, bytes } => {
-                self.send(from, place(&to), &bytes);
+                self.send(from, node_index(&to), &bytes);
             }
-            Output::Dial { to, .. } if !self.exploring && !self.gone.contains(&place(&to)) => {
-                self.connect(from, place(&to));
+            Output::Dial { to, .. }
+                if !self.is_exploring && !self.stopped.contains(&node_index(&to)) =>
+            {
+                self.connect(from, node_index(&to));
             }
             Output::OpenStream { to, stream } => {
                 let remote_stream = StreamId(1_000 + 2 * self.streams.len() as u64);
-                let remote_end = (place(&to), remote_stream);
-                if !self.exploring {
+                let remote_end = (node_index(&to), remote_stream);
+                if !self.is_exploring {
                     self.streams.insert((from, stream), remote_end);
                     self.streams.insert(remote_end, (from, stream));
                 }
-                self.stream(from, stream, StreamEvent::Opened);
+                self.forward_stream_event(from, stream, StreamEvent::Opened);
             }
             Output::Frame { stream, bytes } => {
                 let remote_end = self.streams.get(&(from, stream));
                 let peer = remote_end.map_or(from, |(peer, _)| *peer);
                 let now = self.now();
                 self.cores[from].handle_stream(&id(NAMES[peer]), stream, StreamEvent::Sent, now);
-                self.stream(from, stream, StreamEvent::Frame(bytes));
+                self.forward_stream_event(from, stream, StreamEvent::Frame(bytes));
             }
-            Output::Finish { stream } => self.stream(from, stream, StreamEvent::Finished),
-            Output::Reset { stream } => self.stream(from, stream, StreamEvent::Lost),
-            Output::Close { peer, code, .. } => self.disconnect(from, place(&peer), code),
-            Output::LeaveSpread if !self.exploring => {
-                self.gone.insert(from);
+            Output::Finish { stream } => {
+                self.forward_stream_event(from, stream, StreamEvent::Finished)
+            }
+            Output::Reset { stream } => self.forward_stream_event(from, stream, StreamEvent::Lost),
+            Output::Close { peer, code, .. } => self.disconnect(from, node_index(&peer), code),
+            Output::LeaveSpread if !self.is_exploring => {
+                self.stopped.insert(from);
                 for other in (0..NAMES.len()).filter(|other| *other != from) {
                     self.disconnect(from, other, CloseCode::LEFT);
                 }
@@ -225,7 +229,7 @@ impl World {
         }
     }
 
-    fn stream(&mut self, from: usize, stream: StreamId, event: StreamEvent) {
+    fn forward_stream_event(&mut self, from: usize, stream: StreamId, event: StreamEvent) {
         let now = self.now();
         match self.streams.get(&(from, stream)) {
             Some((to, remote_stream)) => {
@@ -247,47 +251,47 @@ impl World {
             .iter()
             .any(|kind| matches!(*kind, kind::SOLICIT | kind::PING | kind::PING_REQ));
 
-        if !self.exploring || is_answer {
+        if !self.is_exploring || is_answer {
             self.deliver(from, to, bytes);
         } else if !is_probe {
-            self.letters.insert((from, to, bare(bytes)));
+            self.messages.insert((from, to, unwrap_handoff(bytes)));
         }
     }
 
     /// All successor states.
-    fn courses(&self, actions: &[Action]) -> Vec<Self> {
+    fn successors(&self, actions: &[Action]) -> Vec<Self> {
         let mut successors = Vec::new();
         for node in 0..NAMES.len() {
             let is_pending =
-                |index: &usize| actions[*index].0 == node && !self.done.contains(index);
+                |index: &usize| actions[*index].0 == node && !self.performed.contains(index);
             let Some(index) = (0..actions.len()).find(is_pending) else {
                 continue;
             };
 
             let (_, perform) = actions[index];
             let mut world = self.clone();
-            world.done.insert(index);
-            world.course.push(Event::Action(index));
+            world.performed.insert(index);
+            world.trace.push(Event::Action(index));
             perform(&mut world);
             successors.push(world);
         }
 
-        for message in &self.letters {
+        for message in &self.messages {
             let (from, to, bytes) = message;
             let mut world = self.clone();
-            world.course.push(Event::Message(message.clone()));
+            world.trace.push(Event::Message(message.clone()));
             world.deliver(*from, *to, bytes);
             successors.push(world);
         }
 
         for world in &mut successors {
-            world.rest();
+            world.finish_step();
         }
         successors
     }
 
     /// Processes the consequences of the last step.
-    fn rest(&mut self) {
+    fn finish_step(&mut self) {
         let now = self.now();
         for core in &mut self.cores {
             // Skip the delays, as if some time passed between this step and the next.
@@ -295,11 +299,11 @@ impl World {
             core.skip_refutation_wait();
             for name in NAMES {
                 let members = &mut core.cx.members;
-                members.note(&id(name), |member| member.notes_mut().warned = None);
+                members.update_local(&id(name), |member| member.details_mut().warned_at = None);
             }
         }
 
-        self.pass();
+        self.perform_outputs();
         self.check();
     }
 
@@ -322,7 +326,7 @@ impl World {
             assert!(
                 before.is_none_or(|before| before <= rank),
                 "{id} at {name}: {before:?} {rank:?} {:#?}",
-                self.course
+                self.trace
             );
             assert!(
                 !member.body.left || member.status == NodeStatus::Left,
@@ -336,31 +340,27 @@ impl World {
         let core = &self.cores[node];
         let epoch = config("a").epoch;
 
-        let known_writes = self.written.iter().filter(|write| {
+        let known_writes = self.writes.iter().filter(|write| {
             let source = id(NAMES[write.node]);
-            core.store.holds(&routes(), &source, epoch, write.seq)
+            core.store.knows_dot(&routes(), &source, epoch, write.seq)
         });
         let winner = known_writes.max_by_key(|write| (write.version, write.node));
         let expected = winner.and_then(|write| write.value);
 
         let record = core.get(&routes(), KEY);
         let visible = record.map(|record| record.value.decode().unwrap());
-        assert_eq!(
-            visible, expected,
-            "at {} of {:?}",
-            NAMES[node], self.written
-        );
+        assert_eq!(visible, expected, "at {} of {:?}", NAMES[node], self.writes);
     }
 
     /// Hashes the state without times and counters, and optionally the messages sent.
-    fn state(&self, with_messages: bool) -> u64 {
+    fn state_hash(&self, with_messages: bool) -> u64 {
         let mut hasher = DefaultHasher::new();
         for core in &self.cores {
             self.hash_core(core, &mut hasher);
         }
 
-        self.done.hash(&mut hasher);
-        let messages = with_messages.then_some(&self.letters);
+        self.performed.hash(&mut hasher);
+        let messages = with_messages.then_some(&self.messages);
         messages.hash(&mut hasher);
         hasher.finish()
     }
@@ -372,9 +372,9 @@ impl World {
                 .iter()
                 .flat_map(|suspicion| suspicion.accusers().cloned())
                 .collect();
-            let has_fresh_message = member.heard == Some(self.now().time);
+            let has_fresh_message = member.last_heard == Some(self.now().time);
             (id, rank(&member.body), member.status).hash(hasher);
-            (accusers, has_fresh_message, member.linked).hash(hasher);
+            (accusers, has_fresh_message, member.is_connected).hash(hasher);
         }
 
         (core.pending_refutation(), core.has_left()).hash(hasher);
@@ -387,11 +387,11 @@ impl World {
     }
 
     /// Whether the remaining nodes have converged and see each other as alive.
-    fn is_agreed(&self) -> bool {
+    fn has_converged(&self) -> bool {
         let remaining: Vec<_> = self
             .cores
             .iter()
-            .filter(|core| !core.swim.leave.has_begun())
+            .filter(|core| !core.swim.leave.has_started())
             .collect();
         let first = remaining[0];
 
@@ -405,7 +405,7 @@ impl World {
     /// Whether a node lists every leaving node as left, and every other as alive.
     fn has_true_statuses(&self, observer: &Protocol) -> bool {
         self.cores.iter().all(|core| {
-            let expected = if core.swim.leave.has_begun() {
+            let expected = if core.swim.leave.has_started() {
                 NodeStatus::Left
             } else {
                 NodeStatus::Alive
@@ -416,18 +416,18 @@ impl World {
 
     /// Drops the messages in flight, then runs without loss until the nodes converge and stay
     /// converged.
-    fn end(mut self) {
-        self.exploring = false;
+    fn run_to_convergence(mut self) {
+        self.is_exploring = false;
         self.connect_all();
-        self.pass();
+        self.perform_outputs();
 
         let mut converged_at = None;
-        while converged_at.is_none_or(|start| self.ms < start + REST_MS) {
+        while converged_at.is_none_or(|start| self.ms < start + STABLE_INTERVAL_MS) {
             self.run_next_timers();
-            self.pass();
+            self.perform_outputs();
             self.check();
 
-            if self.is_agreed() {
+            if self.has_converged() {
                 converged_at.get_or_insert(self.ms);
             } else {
                 converged_at = None;
@@ -438,7 +438,7 @@ impl World {
     /// Advances to the earliest deadline of the running nodes, and runs their timers.
     fn run_next_timers(&mut self) {
         let running: Vec<_> = (0..NAMES.len())
-            .filter(|node| !self.gone.contains(node))
+            .filter(|node| !self.stopped.contains(node))
             .collect();
         let deadlines = running
             .iter()
@@ -447,9 +447,9 @@ impl World {
 
         self.ms = self.ms.max(deadline_ms);
         assert!(
-            self.ms < BEGIN_MS + AGREE_MS,
+            self.ms < START_MS + CONVERGENCE_TIMEOUT_MS,
             "they do not agree: {}",
-            self.show()
+            self.describe()
         );
 
         let now = self.now();
@@ -459,9 +459,9 @@ impl World {
     }
 
     /// Describes each node's members and version vector, and the trace.
-    fn show(&self) -> String {
+    fn describe(&self) -> String {
         let mut lines: Vec<_> = self.cores.iter().map(describe_core).collect();
-        lines.push(format!("\n{:#?}", self.course));
+        lines.push(format!("\n{:#?}", self.trace));
         lines.concat()
     }
 }
@@ -477,7 +477,7 @@ fn describe_core(core: &Protocol) -> String {
 
 /// Explores a scenario, which must reach the given number of states. Plain `cargo test` explores
 /// only a part.
-fn tell(states_min: usize, actions: &[Action]) {
+fn explore(states_min: usize, actions: &[Action]) {
     let (mut states, mut end_states) = (BTreeSet::new(), BTreeSet::new());
     let mut worlds = vec![World::new()];
     let states_max = if cases::all() {
@@ -489,17 +489,17 @@ fn tell(states_min: usize, actions: &[Action]) {
     while states.len() < states_max
         && let Some(world) = worlds.pop()
     {
-        let is_new = states.insert(world.state(true));
+        let is_new = states.insert(world.state_hash(true));
         if !is_new {
             continue;
         }
 
-        worlds.extend(world.courses(actions));
+        worlds.extend(world.successors(actions));
 
         // The final phase drops the messages in flight, so they do not distinguish its runs.
-        let is_new_end = end_states.insert(world.state(false));
+        let is_new_end = end_states.insert(world.state_hash(false));
         if is_new_end {
-            world.end();
+            world.run_to_convergence();
         }
     }
 
@@ -518,7 +518,7 @@ fn put(world: &mut World, node: usize, value: u8) {
     let result = core.broadcast(&routes(), KEY, encoded, Options::default(), now);
     let record = result.unwrap();
 
-    note(world, node, record.version, Some(value));
+    record_write(world, node, record.version, Some(value));
 }
 
 fn remove(world: &mut World, node: usize) {
@@ -526,14 +526,14 @@ fn remove(world: &mut World, node: usize) {
     let removed = world.core(node).remove(&routes(), KEY, now);
     if removed.is_some() {
         let version = world.core(node).store.clock();
-        note(world, node, version, None);
+        record_write(world, node, version, None);
     }
 }
 
-fn note(world: &mut World, node: usize, version: u64, value: Option<u8>) {
-    let earlier_writes = world.written.iter().filter(|write| write.node == node);
+fn record_write(world: &mut World, node: usize, version: u64, value: Option<u8>) {
+    let earlier_writes = world.writes.iter().filter(|write| write.node == node);
     let seq = 1 + earlier_writes.count() as u64;
-    world.written.push(KeyWrite {
+    world.writes.push(KeyWrite {
         node,
         seq,
         version,
@@ -573,7 +573,7 @@ mod slow {
 
     #[test]
     fn an_accused_node_is_alive_to_all_in_the_end() {
-        tell(
+        explore(
             10_000,
             &[
                 (A, |world| accuse(world, A)),
@@ -585,7 +585,7 @@ mod slow {
 
     #[test]
     fn a_leave_is_final_despite_accusations_and_losses() {
-        tell(
+        explore(
             500,
             &[
                 (B, leave),
@@ -597,7 +597,7 @@ mod slow {
 
     #[test]
     fn a_node_that_returns_after_leaving_is_alive_to_all_in_the_end() {
-        tell(
+        explore(
             500,
             &[
                 (B, leave),
@@ -610,7 +610,7 @@ mod slow {
 
     #[test]
     fn a_node_that_restarts_while_declared_dead_is_alive_to_all_in_the_end() {
-        tell(
+        explore(
             500,
             &[
                 (B, restart),
@@ -622,8 +622,8 @@ mod slow {
     }
 
     #[test]
-    fn a_removed_record_stays_away_and_all_hold_the_same_in_the_end() {
-        tell(
+    fn a_removed_record_stays_removed_and_all_nodes_converge() {
+        explore(
             1_000,
             &[
                 (A, |world| put(world, A, 1)),

@@ -17,7 +17,7 @@ fn put(core: &mut Protocol, state_type: &StateType, key: &str, number: u32, ms: 
 }
 
 /// Delivers all messages that `from` has sent to `to`.
-fn pass(from: &mut Protocol, to: &mut Protocol, ms: u64) {
+fn deliver(from: &mut Protocol, to: &mut Protocol, ms: u64) {
     for bytes in drain_sent_to(from, to.id().as_str()) {
         to.handle_message(from.id(), &bytes, at(ms));
     }
@@ -36,7 +36,7 @@ fn a_broadcast_arrives_with_one_message_and_is_applied_once() {
     let (mut a, mut b) = pair();
 
     put(&mut b, &StateType::DRAIN, "x", 1, 10);
-    pass(&mut b, &mut a, 10);
+    deliver(&mut b, &mut a, 10);
 
     let outputs = drain(&mut a);
     let is_apply = |output: &&Output| matches!(output, Output::Apply(_));
@@ -49,7 +49,7 @@ fn a_broadcast_arrives_with_one_message_and_is_applied_once() {
 }
 
 #[test]
-fn a_batch_with_one_bad_record_is_refused_whole() {
+fn a_batch_with_one_bad_record_is_refused_entirely() {
     let (mut a, _) = pair();
     let bound = lamport::bound(WALL_MS);
 
@@ -94,7 +94,7 @@ fn an_owners_death_hides_its_observations_but_not_its_orders() {
     }
     for ms in 1..8 {
         b.handle_timeout(at(ms));
-        pass(&mut b, &mut a, ms);
+        deliver(&mut b, &mut a, ms);
     }
     assert_eq!(a.states(&StateType::HEALTH).len(), 1);
 
@@ -105,7 +105,7 @@ fn an_owners_death_hides_its_observations_but_not_its_orders() {
         for (to, bytes) in sent(&outputs) {
             if to.as_str() == "c" {
                 c.handle_message(&id("a"), &bytes, at(ms));
-                pass(&mut c, &mut a, ms);
+                deliver(&mut c, &mut a, ms);
             }
         }
 
@@ -133,7 +133,7 @@ fn an_isolated_node_keeps_the_registers_of_the_lost_majority() {
         put(other, &StateType::HEALTH, "x", 1, 1);
         for ms in 1..8 {
             other.handle_timeout(at(ms));
-            pass(other, &mut a, ms);
+            deliver(other, &mut a, ms);
         }
     }
     assert_eq!(a.states(&StateType::HEALTH).len(), 4);
@@ -147,7 +147,7 @@ fn an_isolated_node_keeps_the_registers_of_the_lost_majority() {
         for (to, bytes) in sent(&outputs) {
             if to.as_str() == "e" {
                 others[3].handle_message(&id("a"), &bytes, at(ms));
-                pass(&mut others[3], &mut a, ms);
+                deliver(&mut others[3], &mut a, ms);
             }
         }
     }
@@ -207,7 +207,7 @@ fn a_confirmation_waits_for_no_timer_even_if_its_poll_overtakes_the_record() {
     for (_, bytes) in sent(&drain(&mut a)).into_iter().rev() {
         b.handle_message(&id("a"), &bytes, at(10));
     }
-    pass(&mut b, &mut a, 10);
+    deliver(&mut b, &mut a, 10);
 
     let is_complete = drain(&mut a).iter().any(|output| match output {
         Output::Confirmed { holders, .. } => holders.confirmed.len() == 2,
@@ -217,7 +217,7 @@ fn a_confirmation_waits_for_no_timer_even_if_its_poll_overtakes_the_record() {
 }
 
 #[test]
-fn a_confirmation_separates_confirmed_lacking_and_silent_members() {
+fn a_confirmation_separates_members_that_have_the_record_miss_it_or_are_silent() {
     let (mut a, mut b) = pair();
     a.sync_state.set_synced();
     let (mut c, mut d) = (core("c"), core("d"));
@@ -235,14 +235,14 @@ fn a_confirmation_separates_confirmed_lacking_and_silent_members() {
         for (to, bytes) in sent(&outputs) {
             if to.as_str() == "b" {
                 b.handle_message(&id("a"), &bytes, at(ms));
-                pass(&mut b, &mut a, ms);
+                deliver(&mut b, &mut a, ms);
             }
 
             // The record does not reach `d`, but the poll does.
             let is_poll = part_kinds(&bytes).contains(&kind::ASK_HELD);
             if to.as_str() == "d" && is_poll {
                 d.handle_message(&id("a"), &bytes, at(ms));
-                pass(&mut d, &mut a, ms);
+                deliver(&mut d, &mut a, ms);
             }
         }
 
@@ -261,7 +261,7 @@ fn a_confirmation_separates_confirmed_lacking_and_silent_members() {
 }
 
 #[test]
-fn a_record_with_a_time_to_live_is_gone_when_it_is_over() {
+fn a_record_expires_at_the_end_of_its_time_to_live() {
     let (mut a, _) = pair();
     let options = Options {
         ttl: Some(Duration::from_secs(2)),
@@ -320,7 +320,7 @@ fn foreign_records_under_this_nodes_id_raise_its_epoch() {
     }
     for ms in 22..30 {
         a.handle_timeout(at(ms));
-        pass(&mut a, &mut b, ms);
+        deliver(&mut a, &mut b, ms);
     }
     assert_eq!(b.states(&StateType::HEALTH)[0].value, value(1));
 

@@ -16,7 +16,7 @@ use crate::{
 const HOUR: Duration = Duration::from_secs(3_600);
 
 /// Sweeps a node, and returns the number of its records and tombstones.
-fn stored(cluster: &mut Lockstep, node: usize) -> usize {
+fn sweep_and_count(cluster: &mut Lockstep, node: usize) -> usize {
     cluster.sweep(node);
     let (_, records) = cluster.cores[node].store.footprint();
     records
@@ -51,8 +51,8 @@ fn with_old_tombstone(signed: Signed) -> Lockstep {
     let mut cluster = Lockstep::new(2, |config| config.signed = signed);
     cluster.write(0, &"routes".into(), "k", Some(1));
     cluster.write(0, &"routes".into(), "k", None);
-    cluster.agree(&[0, 1]);
-    cluster.pass(HOUR * 23);
+    cluster.converge(&[0, 1]);
+    cluster.advance(HOUR * 23);
     cluster
 }
 
@@ -66,7 +66,7 @@ fn a_tombstone_keeps_its_remaining_time_in_an_exchange_and_in_the_state_file() {
     ] {
         let mut cluster = with_old_tombstone(signed);
         let saved = cluster.cores[1].save(cluster.now());
-        cluster.pass(HOUR / 2);
+        cluster.advance(HOUR / 2);
 
         cluster.restart(1);
         if has_file {
@@ -75,10 +75,10 @@ fn a_tombstone_keeps_its_remaining_time_in_an_exchange_and_in_the_state_file() {
         } else {
             cluster.exchange(1, 0);
         }
-        assert_eq!(stored(&mut cluster, 1), 1);
+        assert_eq!(sweep_and_count(&mut cluster, 1), 1);
 
-        cluster.pass(HOUR / 2);
-        assert_eq!(stored(&mut cluster, 1), 0);
+        cluster.advance(HOUR / 2);
+        assert_eq!(sweep_and_count(&mut cluster, 1), 0);
     }
 }
 
@@ -91,22 +91,22 @@ fn a_signed_tombstone_goes_to_wire_version_1_without_its_remaining_time() {
     });
 
     cluster.exchange(1, 0);
-    cluster.pass(HOUR * 2);
-    assert_eq!(stored(&mut cluster, 1), 1);
+    cluster.advance(HOUR * 2);
+    assert_eq!(sweep_and_count(&mut cluster, 1), 1);
 }
 
 #[test]
 fn a_newcomer_forgets_expired_flows_as_soon_as_the_others() {
     let mut cluster = Lockstep::new(2, |_| ());
     write_expiring(&mut cluster, 0, &StateType::CONNTRACK, "flow", HOUR);
-    cluster.pass(HOUR);
+    cluster.advance(HOUR);
     cluster.sweep(0);
 
     cluster.exchange(1, 0);
-    assert_eq!(stored(&mut cluster, 1), 1);
+    assert_eq!(sweep_and_count(&mut cluster, 1), 1);
 
-    cluster.pass(HOUR / 60); // other types keep theirs for ten minutes
-    assert_eq!(stored(&mut cluster, 1), 0);
+    cluster.advance(HOUR / 60); // other types keep theirs for ten minutes
+    assert_eq!(sweep_and_count(&mut cluster, 1), 0);
 }
 
 #[test]
@@ -151,7 +151,7 @@ fn a_key_removed_while_its_writer_had_the_type_off_stays_removed() {
     b.remove(&state_type, "k", at(10_000)).unwrap();
     wire(&mut a, &mut b, &[]).run(10_000, 15_000);
     for core in [&mut a, &mut b] {
-        core.store.collect(at(2 * 86_400_000));
+        core.store.collect_tombstones(at(2 * 86_400_000));
     }
 
     a.set_sync(&state_type, true, at(15_000));
@@ -167,21 +167,21 @@ fn an_absent_node_does_not_restore_a_value_whose_successor_has_expired() {
     for writer in 0..3 {
         let mut cluster = Lockstep::new(3, |_| ());
         cluster.write(writer, &state_type, "k", Some(1));
-        cluster.agree(&[0, 1, 2]);
+        cluster.converge(&[0, 1, 2]);
 
         // Node 2 misses the successor, and its expiry.
         write_expiring(&mut cluster, 1, &state_type, "k", Duration::from_secs(1));
-        cluster.agree(&[0, 1]);
+        cluster.converge(&[0, 1]);
 
         for seconds in [20, 1_000] {
-            cluster.pass(Duration::from_secs(seconds));
+            cluster.advance(Duration::from_secs(seconds));
             for node in 0..3 {
                 cluster.sweep(node);
             }
         }
         assert!(cluster.cores[2].get(&state_type, "k").is_some());
 
-        cluster.agree(&[0, 1, 2]);
+        cluster.converge(&[0, 1, 2]);
         assert_eq!(holder_count(&cluster, &state_type), 0, "writer {writer}");
     }
 }
@@ -201,23 +201,23 @@ fn with_equal_vectors_an_old_unsigned_record_counts_as_deleted_and_a_young_or_si
 
         cluster.write(0, &state_type, "other", Some(1));
         cluster.write(0, &state_type, "other", None);
-        cluster.agree(&[0, 1]);
-        cluster.pass(HOUR);
+        cluster.converge(&[0, 1]);
+        cluster.advance(HOUR);
 
         cluster.write(0, &state_type, "k", Some(1));
-        cluster.agree(&[0, 1]);
-        cluster.pass(age);
+        cluster.converge(&[0, 1]);
+        cluster.advance(age);
         for node in 0..2 {
             cluster.sweep(node);
         }
 
         // Node 1 loses the record, but still knows its dot.
         let store = &mut cluster.cores[1].store;
-        let (source, epoch, seq, _) = store.held(&state_type, "k").unwrap();
+        let (source, epoch, seq, _) = store.live_record(&state_type, "k").unwrap();
         store.drop_bygone(&state_type, (&source, epoch), (seq, seq), false);
 
-        cluster.agree(&[0, 1]);
-        cluster.agree(&[0, 1]);
+        cluster.converge(&[0, 1]);
+        cluster.converge(&[0, 1]);
 
         let expected = if is_restored { 2 } else { 0 };
         assert_eq!(holder_count(&cluster, &state_type), expected);

@@ -2,7 +2,9 @@
 
 use bytes::Bytes;
 
-use super::member_fixtures::{a_knowing_b, claim, leave_claim, revoked_claim, status, tell};
+use super::member_fixtures::{
+    a_knowing_b, claim, leave_claim, receive_claim, revoked_claim, status,
+};
 use crate::{
     proto::testing::support::{at, connect, core, drain, id, sent},
     wire::message::SignedClaim,
@@ -15,7 +17,7 @@ fn a_claim_signed_under_an_unknown_root_is_not_forged_and_counts_once() {
 
     let unknown = claim(|body| body.left = true, "b.gone");
     for ms in 1..4 {
-        tell(&mut a, &unknown, ms);
+        receive_claim(&mut a, &unknown, ms);
     }
     assert_eq!(a.counters().claims_forged, 0);
     assert_eq!(a.counters().claims_unknown, 1);
@@ -26,7 +28,7 @@ fn a_claim_signed_under_an_unknown_root_is_not_forged_and_counts_once() {
         chain: None,
         ..unknown.clone()
     };
-    tell(&mut a, &without_chain, 600);
+    receive_claim(&mut a, &without_chain, 600);
     assert!(
         sent(&drain(&mut a)).is_empty(),
         "its certificates were looked at"
@@ -37,8 +39,8 @@ fn a_claim_signed_under_an_unknown_root_is_not_forged_and_counts_once() {
         signature: Bytes::from_static(b"12345678"),
         ..unknown
     };
-    tell(&mut a, &altered, 601);
-    tell(&mut a, &claim(|body| body.left = true, "d.gone"), 602);
+    receive_claim(&mut a, &altered, 601);
+    receive_claim(&mut a, &claim(|body| body.left = true, "d.gone"), 602);
     assert_eq!(a.counters().claims_forged, 2);
     assert_eq!(a.counters().claims_unknown, 1);
 }
@@ -49,28 +51,28 @@ fn a_genuine_claim_of_a_revoked_node_is_refused_and_not_forged() {
     connect(&mut a, &mut c, at(0));
 
     let genuine = revoked_claim(|_| {}, "b");
-    tell(&mut a, &genuine, 1);
+    receive_claim(&mut a, &genuine, 1);
     assert_eq!((a.counters().claims_forged, status(&a)), (0, None));
 
     let altered = SignedClaim {
         signature: Bytes::from_static(b"12345678"),
         ..genuine
     };
-    tell(&mut a, &altered, 2);
-    tell(&mut a, &revoked_claim(|_| {}, "d"), 3);
+    receive_claim(&mut a, &altered, 2);
+    receive_claim(&mut a, &revoked_claim(|_| {}, "d"), 3);
     assert_eq!((a.counters().claims_forged, status(&a)), (2, None));
 }
 
 #[test]
 fn a_member_that_left_under_a_removed_root_is_forgotten() {
     let mut a = a_knowing_b(0);
-    tell(&mut a, &leave_claim(1), 1);
+    receive_claim(&mut a, &leave_claim(1), 1);
     a.on_new_certificate(at(2));
     assert!(status(&a).is_some(), "its root is there");
 
-    let chain_hash = a.cx.members.get(&id("b")).unwrap().signed.chain_hash;
+    let chain_hash = a.cx.members.get(&id("b")).unwrap().signed_claim.chain_hash;
     let untrusted_chain = Bytes::from_static(b"b.gone");
-    a.cx.members.keep_chain(chain_hash, &untrusted_chain);
+    a.cx.members.store_chain(chain_hash, &untrusted_chain);
     a.on_new_certificate(at(3));
     assert_eq!(status(&a), None);
     a.check();

@@ -8,7 +8,7 @@ use bytes::Bytes;
 use crate::{
     StateType,
     proto::{
-        Signed, Time, key_of,
+        Signed, Time, derive_hash_key,
         membership::{
             detection::schedule::Schedule,
             table::members::{Member, Members},
@@ -44,7 +44,7 @@ fn members() -> Members {
         chain: None,
     };
 
-    let mut members = Members::new(id("lb-1"), key_of("edge"));
+    let mut members = Members::new(id("lb-1"), derive_hash_key("edge"));
     members.insert(Member::new(body, &signed, 0, Time::ZERO, 0), Time::ZERO);
     members
 }
@@ -52,14 +52,14 @@ fn members() -> Members {
 /// A store with one record.
 fn store() -> Store {
     let mut store = Store::new(StoreConfig {
-        me: id("lb-2"),
+        local_id: id("lb-2"),
         epoch: EPOCH,
-        begun_ms: EPOCH,
+        started_ms: EPOCH,
         tombstone_ttl: std::time::Duration::from_secs(1),
         max_batch_size: 1,
         disabled: BTreeSet::new(),
         signed: Signed::None,
-        hash_key: key_of("edge"),
+        hash_key: derive_hash_key("edge"),
         index_key: (3, 4),
     });
 
@@ -88,13 +88,13 @@ fn store() -> Store {
 #[test]
 fn the_hashes_of_the_specification_are_those_that_nodes_compute() {
     let page = include_str!("../../../docs/internals/protocol.md");
-    let key = key_of("edge");
+    let key = derive_hash_key("edge");
     let (members, store) = (members(), store());
 
     for value in [
         format!("({:#018x}, {:#018x})", key.0, key.1),
-        format!("{:#018x}", members.place_of(&id("lb-1"))),
-        format!("{:#018x}", members.place_of(&id("lb-2"))),
+        format!("{:#018x}", members.position_of(&id("lb-1"))),
+        format!("{:#018x}", members.position_of(&id("lb-2"))),
         format!("{:#018x}", members.hash()),
         format!("{:#018x}", store.digest(&StateType::shared("routes"))),
         format!("{:#018x}", store.digest_all(&BTreeSet::new())),

@@ -2,13 +2,14 @@
 
 use bytes::Bytes;
 
-use super::member_fixtures::{a_knowing_b, claim, tell};
+use super::member_fixtures::{a_knowing_b, claim, receive_claim};
 use crate::{
     proto::{
         CoreCrypto as _, Protocol, Signed,
         membership::table::claims::signed_message,
         testing::support::{
-            Seal, at, connect, core, core_with, drain, id, part_bodies, publish, sent, sent_kinds,
+            FakeCrypto, at, connect, core, core_with, drain, id, part_bodies, publish, sent,
+            sent_kinds,
         },
     },
     wire::{
@@ -29,7 +30,7 @@ fn the_wire_version_of_an_unconnected_member_follows_upgrades_and_downgrades() {
         });
         let claim = b.cx.members.claim_with_chain(b.id()).unwrap();
 
-        tell(&mut a, &claim, restarts);
+        receive_claim(&mut a, &claim, restarts);
 
         assert_eq!(a.cx.members.get(b.id()).unwrap().speaks_v2(), version == 2);
         assert!(a.node(b.id()).unwrap().tags.is_empty());
@@ -44,7 +45,9 @@ fn a_claim_with_unknown_fields_is_relayed_as_signed_unless_it_is_too_long() {
         // The third byte is the low byte of the number of fields.
         body[2] += 1;
         body.extend(codec::encode(&"x".repeat(len)));
-        let signature = Seal(id("b")).sign(&signed_message("edge", &body)).unwrap();
+        let signature = FakeCrypto(id("b"))
+            .sign(&signed_message("edge", &body))
+            .unwrap();
         let extended = SignedClaim {
             body: body.into(),
             signature,
@@ -52,7 +55,7 @@ fn a_claim_with_unknown_fields_is_relayed_as_signed_unless_it_is_too_long() {
         };
 
         let mut a = a_knowing_b(0);
-        tell(&mut a, &extended, 1);
+        receive_claim(&mut a, &extended, 1);
 
         let relayed = a.cx.members.claim_with_chain(&id("b"));
         assert_eq!(relayed == Some(extended), is_accepted);
@@ -71,7 +74,7 @@ fn handoff(core: &mut Protocol) -> (SpreadHead, Bytes) {
 
 fn head_and_records(handoff: &Bytes) -> Option<(SpreadHead, Bytes)> {
     let (head, payload) = codec::head_and_rest(handoff).unwrap();
-    let parts = codec::bare_parts(&payload).unwrap();
+    let parts = codec::nested_parts(&payload).unwrap();
     let (_, records) = parts.into_iter().find(|(kind, _)| *kind == kind::RECORDS)?;
     Some((codec::decode(&head).unwrap(), records))
 }
@@ -140,7 +143,7 @@ fn a_proof_with_unknown_fields_is_verified() {
 }
 
 #[test]
-fn a_hand_off_whose_ack_an_older_node_would_wait_for_is_acknowledged_at_once() {
+fn a_hand_off_whose_ack_an_older_node_would_wait_for_is_acknowledged_immediately() {
     let (mut a, mut b) = (core("a"), core("b"));
     connect(&mut a, &mut b, at(0));
     drain(&mut b);

@@ -9,15 +9,15 @@ use std::{
 
 /// The path of a file, which need not exist.
 #[derive(Debug)]
-pub(super) struct PlainPlace(PathBuf);
+pub(super) struct PlainPath(PathBuf);
 
 #[expect(clippy::unnecessary_wraps, reason = "the signatures of the Unix twin")]
-impl PlainPlace {
-    pub(super) fn of_target(path: &Path) -> io::Result<Self> {
+impl PlainPath {
+    pub(super) fn for_target(path: &Path) -> io::Result<Self> {
         Ok(Self(fs::canonicalize(path).unwrap_or_else(|_| path.into())))
     }
 
-    pub(super) fn of_name(path: &Path) -> io::Result<Self> {
+    pub(super) fn for_name(path: &Path) -> io::Result<Self> {
         Ok(Self(path.into()))
     }
 
@@ -65,7 +65,7 @@ impl PlainPlace {
         fs::hard_link(&self.0, &target.0)
     }
 
-    pub(super) fn create_successor(&self, draft: &Self, mode: u32) -> io::Result<File> {
+    pub(super) fn create_replacement(&self, draft: &Self, mode: u32) -> io::Result<File> {
         let file = draft.create_new(mode)?;
         if let Ok(metadata) = fs::metadata(&self.0) {
             file.set_permissions(metadata.permissions())?;

@@ -7,7 +7,7 @@ use proptest::prelude::*;
 use serde::{Deserialize, Serialize, de::IgnoredAny};
 use serde_json::Value as Json;
 
-use super::{DEPTH_MAX, Undecodable, from_slice, if_extended};
+use super::{DEPTH_MAX, Undecodable, decode_if_extended, from_slice};
 
 #[derive(Debug, PartialEq, Serialize, Deserialize)]
 enum Shape {
@@ -63,7 +63,7 @@ fn every_marker_means_what_it_means_to_rmp_serde() {
 }
 
 #[test]
-fn a_value_that_is_cut_short_is_refused() {
+fn a_truncated_value_is_refused() {
     let bytes = rmp_serde::to_vec_named(&shapes(16)).unwrap();
     for len in 0..bytes.len() {
         assert_eq!(from_slice::<Vec<Shape>>(&bytes[..len]), Err(Undecodable));
@@ -71,7 +71,7 @@ fn a_value_that_is_cut_short_is_refused() {
 }
 
 #[test]
-fn a_bare_variant_does_not_take_the_next_value_for_its_contents() {
+fn a_variant_name_without_a_map_does_not_consume_the_next_value() {
     assert_eq!(
         from_slice(b"\x81\xa5Tuple\x92\x01\x02"),
         Ok(Shape::Tuple(1, 2.0))
@@ -83,21 +83,21 @@ fn a_bare_variant_does_not_take_the_next_value_for_its_contents() {
 }
 
 #[test]
-fn appended_fields_are_skipped_and_noticed() {
+fn appended_fields_are_skipped_and_reported() {
     #[derive(Debug, PartialEq, Deserialize)]
-    struct Known {
+    struct OneField {
         first: u8,
     }
 
     let with_extension = b"\x92\x92\x01\xd4\x05\x00\x07";
     assert_eq!(
-        if_extended(with_extension),
-        Some((Known { first: 1 }, 7_u8))
+        decode_if_extended(with_extension),
+        Some((OneField { first: 1 }, 7_u8))
     );
 
-    assert_eq!(if_extended::<Known>(b"\x91\x01"), None);
+    assert_eq!(decode_if_extended::<OneField>(b"\x91\x01"), None);
     assert_eq!(
-        from_slice::<Known>(b"\xdd\xff\xff\xff\xff\x01\x02"),
+        from_slice::<OneField>(b"\xdd\xff\xff\xff\xff\x01\x02"),
         Err(Undecodable)
     );
 }

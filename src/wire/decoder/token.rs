@@ -20,35 +20,35 @@ impl<'a> WireToken<'a> {
     /// Consumes the first token of `rest`. Returns `None` if it is truncated, reserved or an
     /// extension.
     pub(super) fn take(rest: &mut &'a [u8]) -> Option<Self> {
-        let [marker] = chunk(rest)?;
+        let [marker] = take_array(rest)?;
         Some(match marker {
             0x00..=0x7f => Self::Unsigned(marker.into()),
             0x80..=0x8f => Self::Map((marker & 0x0f).into()),
             0x90..=0x9f => Self::Array((marker & 0x0f).into()),
-            0xa0..=0xbf => Self::Text(body((marker & 0x1f).into(), rest)?),
+            0xa0..=0xbf => Self::Text(take_slice((marker & 0x1f).into(), rest)?),
             NIL => Self::Nil,
             0xc2 => Self::Bool(false),
             0xc3 => Self::Bool(true),
             0xc4 => Self::Bytes(prefixed_by_u8(rest)?),
             0xc5 => Self::Bytes(prefixed_by_u16(rest)?),
             0xc6 => Self::Bytes(prefixed_by_u32(rest)?),
-            0xca => Self::Float(f32::from_be_bytes(chunk(rest)?).into()),
-            0xcb => Self::Float(f64::from_be_bytes(chunk(rest)?)),
-            0xcc => Self::Unsigned(u8::from_be_bytes(chunk(rest)?).into()),
-            0xcd => Self::Unsigned(u16::from_be_bytes(chunk(rest)?).into()),
-            0xce => Self::Unsigned(u32::from_be_bytes(chunk(rest)?).into()),
-            0xcf => Self::Unsigned(u64::from_be_bytes(chunk(rest)?)),
-            0xd0 => Self::Signed(i8::from_be_bytes(chunk(rest)?).into()),
-            0xd1 => Self::Signed(i16::from_be_bytes(chunk(rest)?).into()),
-            0xd2 => Self::Signed(i32::from_be_bytes(chunk(rest)?).into()),
-            0xd3 => Self::Signed(i64::from_be_bytes(chunk(rest)?)),
+            0xca => Self::Float(f32::from_be_bytes(take_array(rest)?).into()),
+            0xcb => Self::Float(f64::from_be_bytes(take_array(rest)?)),
+            0xcc => Self::Unsigned(u8::from_be_bytes(take_array(rest)?).into()),
+            0xcd => Self::Unsigned(u16::from_be_bytes(take_array(rest)?).into()),
+            0xce => Self::Unsigned(u32::from_be_bytes(take_array(rest)?).into()),
+            0xcf => Self::Unsigned(u64::from_be_bytes(take_array(rest)?)),
+            0xd0 => Self::Signed(i8::from_be_bytes(take_array(rest)?).into()),
+            0xd1 => Self::Signed(i16::from_be_bytes(take_array(rest)?).into()),
+            0xd2 => Self::Signed(i32::from_be_bytes(take_array(rest)?).into()),
+            0xd3 => Self::Signed(i64::from_be_bytes(take_array(rest)?)),
             0xd9 => Self::Text(prefixed_by_u8(rest)?),
             0xda => Self::Text(prefixed_by_u16(rest)?),
             0xdb => Self::Text(prefixed_by_u32(rest)?),
-            0xdc => Self::Array(u16::from_be_bytes(chunk(rest)?).into()),
-            0xdd => Self::Array(u32::from_be_bytes(chunk(rest)?)),
-            0xde => Self::Map(u16::from_be_bytes(chunk(rest)?).into()),
-            0xdf => Self::Map(u32::from_be_bytes(chunk(rest)?)),
+            0xdc => Self::Array(u16::from_be_bytes(take_array(rest)?).into()),
+            0xdd => Self::Array(u32::from_be_bytes(take_array(rest)?)),
+            0xde => Self::Map(u16::from_be_bytes(take_array(rest)?).into()),
+            0xdf => Self::Map(u32::from_be_bytes(take_array(rest)?)),
             0xe0..=0xff => Self::Signed(marker.cast_signed().into()),
             0xc1 | 0xc7..=0xc9 | 0xd4..=0xd8 => return None,
         })
@@ -57,29 +57,29 @@ impl<'a> WireToken<'a> {
 
 #[inline]
 fn prefixed_by_u8<'a>(rest: &mut &'a [u8]) -> Option<&'a [u8]> {
-    let len = u8::from_be_bytes(chunk(rest)?);
-    body(len.into(), rest)
+    let len = u8::from_be_bytes(take_array(rest)?);
+    take_slice(len.into(), rest)
 }
 
 #[inline]
 fn prefixed_by_u16<'a>(rest: &mut &'a [u8]) -> Option<&'a [u8]> {
-    let len = u16::from_be_bytes(chunk(rest)?);
-    body(len.into(), rest)
+    let len = u16::from_be_bytes(take_array(rest)?);
+    take_slice(len.into(), rest)
 }
 
 #[inline]
 fn prefixed_by_u32<'a>(rest: &mut &'a [u8]) -> Option<&'a [u8]> {
-    let len = u32::from_be_bytes(chunk(rest)?);
-    body(len, rest)
+    let len = u32::from_be_bytes(take_array(rest)?);
+    take_slice(len, rest)
 }
 
-fn chunk<const LEN: usize>(rest: &mut &[u8]) -> Option<[u8; LEN]> {
+fn take_array<const LEN: usize>(rest: &mut &[u8]) -> Option<[u8; LEN]> {
     let (chunk, after) = rest.split_first_chunk()?;
     *rest = after;
     Some(*chunk)
 }
 
-fn body<'a>(len: u32, rest: &mut &'a [u8]) -> Option<&'a [u8]> {
+fn take_slice<'a>(len: u32, rest: &mut &'a [u8]) -> Option<&'a [u8]> {
     let (body, after) = rest.split_at_checked(len as usize)?;
     *rest = after;
     Some(body)

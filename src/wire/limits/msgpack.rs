@@ -21,7 +21,7 @@ pub(crate) fn check_value(bytes: &[u8]) -> Result<(), Error> {
         });
     }
 
-    if head(bytes, 0) == Ok((bytes.len(), 0)) {
+    if scan_header(bytes, 0) == Ok((bytes.len(), 0)) {
         return Ok(()); // most values are scalars
     }
 
@@ -41,7 +41,7 @@ fn malformed(offset: usize, reason: &'static str) -> Error {
 
 /// Returns the length of the first value in `bytes`, or the offset and description of the error.
 pub(crate) fn scan(bytes: &[u8], depth_max: usize) -> Result<usize, (usize, &'static str)> {
-    let (mut offset, mut remaining) = head(bytes, 0)?;
+    let (mut offset, mut remaining) = scan_header(bytes, 0)?;
     if remaining == 0 {
         return Ok(offset);
     }
@@ -75,7 +75,7 @@ pub(crate) fn scan(bytes: &[u8], depth_max: usize) -> Result<usize, (usize, &'st
             continue;
         }
 
-        let (end, children) = head(bytes, offset)?;
+        let (end, children) = scan_header(bytes, offset)?;
         offset = end;
         if children > 0 {
             enclosing[depth] = remaining;
@@ -101,7 +101,7 @@ fn fixed_len(marker: u8) -> u8 {
 
 /// Returns the end of the value at `offset`, excluding its children, and the number of children.
 #[inline]
-pub(in crate::wire) fn head(
+pub(in crate::wire) fn scan_header(
     bytes: &[u8],
     offset: usize,
 ) -> Result<(usize, u64), (usize, &'static str)> {
@@ -217,7 +217,7 @@ impl DepthTracker {
 
 /// A writer that limits length and depth, so that encoding an endless or recursive value fails
 /// before memory or stack run out.
-pub(crate) struct Capped {
+pub(crate) struct CappedWriter {
     bytes: Vec<u8>,
     max: usize,
     overflow: Option<usize>,
@@ -225,7 +225,7 @@ pub(crate) struct Capped {
     is_too_deep: bool,
 }
 
-impl Capped {
+impl CappedWriter {
     pub(crate) fn new(max: usize) -> Self {
         Self {
             bytes: Vec::new(),
@@ -237,7 +237,7 @@ impl Capped {
     }
 
     /// The error, if encoding stopped at the depth limit.
-    pub(crate) fn too_deep(&self) -> Option<Error> {
+    pub(crate) fn depth_error(&self) -> Option<Error> {
         if !self.is_too_deep {
             return None;
         }
@@ -255,7 +255,7 @@ impl Capped {
     }
 }
 
-impl std::io::Write for Capped {
+impl std::io::Write for CappedWriter {
     fn write(&mut self, bytes: &[u8]) -> std::io::Result<usize> {
         let size = self.bytes.len().saturating_add(bytes.len());
         if size > self.max {

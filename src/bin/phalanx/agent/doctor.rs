@@ -15,9 +15,9 @@ use crate::{
 #[derive(Debug, Default)]
 pub(crate) struct AgentDiagnosis {
     /// The problems that keep the agent from starting.
-    pub(crate) faults: Vec<String>,
+    pub(crate) errors: Vec<String>,
     /// The set-ups of balancers in which the agent starts, but can prove no drain.
-    pub(crate) balancer_faults: Vec<String>,
+    pub(crate) balancer_errors: Vec<String>,
     pub(crate) warnings: Vec<String>,
     /// An agent runs with this file.
     pub(crate) is_running: bool,
@@ -25,16 +25,16 @@ pub(crate) struct AgentDiagnosis {
 
 /// A file without `[agent]` may be another program's, so only its balancers can have errors. The
 /// ports and the socket of an agent that already runs with this file are not errors.
-pub(crate) fn examine(config: &Path) -> AgentDiagnosis {
+pub(crate) fn diagnose(config: &Path) -> AgentDiagnosis {
     let mut diagnosis = AgentDiagnosis::default();
-    let Some(has_table) = AgentSettings::are_in(config) else {
+    let Some(has_table) = AgentSettings::has_agent_table(config) else {
         return diagnosis;
     };
 
     let settings = match AgentSettings::read(config) {
         Ok(settings) => settings,
         Err(error) if has_table => {
-            diagnosis.faults.push(error);
+            diagnosis.errors.push(error);
             return diagnosis;
         }
         Err(error) => {
@@ -63,11 +63,11 @@ pub(crate) fn examine(config: &Path) -> AgentDiagnosis {
         && path.parent() != socket.parent()
         && let Err(error) = ReadyFile::check(path)
     {
-        diagnosis.faults.push(error);
+        diagnosis.errors.push(error);
     }
 
-    diagnosis.faults.extend(settings.port_used_twice());
-    diagnosis.faults.extend(settings.socket_readers().err());
+    diagnosis.errors.extend(settings.port_used_twice());
+    diagnosis.errors.extend(settings.socket_readers().err());
     if !diagnosis.is_running {
         diagnosis.check_listeners(&socket, &settings);
     }
@@ -82,8 +82,8 @@ impl AgentDiagnosis {
             .build();
         match runtime {
             Ok(runtime) => {
-                let findings = runtime.block_on(settings.balancers.examine());
-                self.balancer_faults = findings.faults;
+                let findings = runtime.block_on(settings.balancers.diagnose());
+                self.balancer_errors = findings.errors;
                 self.warnings.extend(findings.warnings);
             }
             Err(error) => {
@@ -101,7 +101,7 @@ impl AgentDiagnosis {
         };
 
         if let Err(error) = read_config(config, settings) {
-            self.faults.push(error);
+            self.errors.push(error);
         }
 
         if let Some(issuer_settings) = &settings.issuer
@@ -110,7 +110,7 @@ impl AgentDiagnosis {
             let info = issuer.info();
             let now = super::clock::wall_now();
             let findings = if now > info.not_after {
-                &mut self.faults
+                &mut self.errors
             } else {
                 &mut self.warnings
             };
@@ -121,12 +121,12 @@ impl AgentDiagnosis {
     /// Checks that the control socket and the TCP ports are free.
     fn check_listeners(&mut self, socket: &Path, settings: &AgentSettings) {
         if let Err(error) = ControlSocket::check(socket) {
-            self.faults.push(error.to_string());
+            self.errors.push(error.to_string());
         }
 
         for (setting, address) in settings.ports() {
             if let Err(error) = std::net::TcpListener::bind(address) {
-                self.faults.push(format!(
+                self.errors.push(format!(
     "{setting}: cannot listen at {address} ({error}); choose another port, or stop the program that has it"
 ));
             }
@@ -135,7 +135,7 @@ impl AgentDiagnosis {
 }
 
 fn is_agent_running(config: &Path, socket: &Path) -> bool {
-    if client::runs_by(config, socket) {
+    if client::is_started_with(config, socket) {
         return true;
     }
 
@@ -143,7 +143,7 @@ fn is_agent_running(config: &Path, socket: &Path) -> bool {
     // of the service's user.
     default_sockets(0)
         .iter()
-        .any(|other| other != socket && client::runs_by(config, other))
+        .any(|other| other != socket && client::is_started_with(config, other))
 }
 
 /// A warning for each TCP port that other hosts can reach. None of them has a password or TLS.

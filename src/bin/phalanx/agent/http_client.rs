@@ -55,7 +55,7 @@ impl HttpReply {
     /// Returns the next part of the body, or the trailers; `None` at the end.
     pub(super) async fn frame(&mut self) -> io::Result<Option<Frame<Bytes>>> {
         let frame = self.response.frame().await.transpose();
-        frame.map_err(|_| invalid("the response is incomplete"))
+        frame.map_err(|_| invalid_data("the response is incomplete"))
     }
 }
 
@@ -83,7 +83,7 @@ pub(super) async fn send(
     let spawner = Spawner(Arc::downgrade(&tasks));
 
     let response = handshake_and_send(stream, mode, request, &spawner).await;
-    let response = response.map_err(|error| cause(&error, mode))?;
+    let response = response.map_err(|error| to_io_error(&error, mode))?;
     Ok(HttpReply {
         response,
         _tasks: tasks,
@@ -137,19 +137,21 @@ pub(super) fn target(path: &str) -> io::Result<PathAndQuery> {
 
 /// Returns the socket or TLS error behind one of hyper's, or else a message that does not depend on
 /// timing.
-fn cause(error: &hyper::Error, mode: HttpMode) -> io::Error {
+fn to_io_error(error: &hyper::Error, mode: HttpMode) -> io::Error {
     let source = error
         .source()
         .and_then(|source| source.downcast_ref::<io::Error>());
     match source {
-        Some(cause) if cause.kind() == io::ErrorKind::InvalidData => invalid(&cause.to_string()),
-        _ if mode == HttpMode::Http2 => invalid("no response over HTTP/2"),
+        Some(cause) if cause.kind() == io::ErrorKind::InvalidData => {
+            invalid_data(&cause.to_string())
+        }
+        _ if mode == HttpMode::Http2 => invalid_data("no response over HTTP/2"),
         Some(cause) => cause.kind().into(),
         None if error.is_parse() => not_http(),
-        None => invalid("connection closed without a response"),
+        None => invalid_data("connection closed without a response"),
     }
 }
 
-pub(super) fn invalid(text: &str) -> io::Error {
+pub(super) fn invalid_data(text: &str) -> io::Error {
     io::Error::new(io::ErrorKind::InvalidData, text)
 }

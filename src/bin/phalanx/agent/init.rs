@@ -10,7 +10,7 @@ use std::{env, io};
 use rustix::process::{Pid, Signal, WaitOptions, kill_process, wait};
 use tokio::signal::unix::{SignalKind, signal};
 
-use super::{Signalled, Signals};
+use super::{SignalAction, Signals};
 
 /// Runs this command again as a child, and returns its exit code.
 pub(crate) fn run_as_init() -> io::Result<ExitCode> {
@@ -32,7 +32,7 @@ async fn supervise_agent() -> io::Result<ExitCode> {
     loop {
         tokio::select! {
             signalled = signals.next() => {
-                let is_reload = matches!(signalled, Signalled::Reload);
+                let is_reload = matches!(signalled, SignalAction::Reload);
                 let signal = if is_reload { Signal::HUP } else { Signal::TERM };
                 let _ = kill_process(agent, signal); // it may have just exited
             }

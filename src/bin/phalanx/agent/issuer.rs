@@ -8,7 +8,7 @@ use std::{
 use phalanx::{Config, Issuer};
 use serde::Deserialize;
 
-use super::setting_values::{GivenDuration, path_below};
+use super::setting_values::{ConfiguredDuration, resolve_path};
 
 #[derive(Clone, Debug, PartialEq, Eq, Deserialize)]
 #[serde(rename_all = "kebab-case", deny_unknown_fields)]
@@ -17,15 +17,15 @@ pub(super) struct IssuerSettings {
     key: PathBuf,
     /// Default: the node's `bind-address`, with the port of the issuer's address.
     listen: Option<SocketAddr>,
-    lifetime: Option<GivenDuration>,
-    grace: Option<GivenDuration>,
+    lifetime: Option<ConfiguredDuration>,
+    grace: Option<ConfiguredDuration>,
 }
 
 impl IssuerSettings {
-    pub(super) fn below(self, dir: &Path) -> Self {
+    pub(super) fn relative_to(self, dir: &Path) -> Self {
         Self {
-            cert: path_below(dir, &self.cert),
-            key: path_below(dir, &self.key),
+            cert: resolve_path(dir, &self.cert),
+            key: resolve_path(dir, &self.key),
             ..self
         }
     }
@@ -41,10 +41,10 @@ impl IssuerSettings {
         let describe = |error: phalanx::Error| format!("[issuer]: {error}");
         let mut issuer = Issuer::from_pem_files(&self.cert, &self.key).map_err(describe)?;
         if let Some(lifetime) = self.lifetime {
-            issuer = issuer.with_lifetime(lifetime.span).map_err(describe)?;
+            issuer = issuer.with_lifetime(lifetime.duration).map_err(describe)?;
         }
         if let Some(grace) = self.grace {
-            issuer = issuer.with_grace(grace.span);
+            issuer = issuer.with_grace(grace.duration);
         }
 
         Ok(issuer)

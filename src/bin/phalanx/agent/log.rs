@@ -25,9 +25,9 @@ use tracing_subscriber::{
 };
 
 /// Lines buffered while standard error is blocked, as after Ctrl-S.
-const WAITING_MAX: usize = 4_096;
+const QUEUED_LINES_MAX: usize = 4_096;
 /// Time allowed for the flush at exit.
-const LAST_LINES: Duration = Duration::from_secs(1);
+const FLUSH_TIMEOUT: Duration = Duration::from_secs(1);
 
 /// The process's log. Dropping it flushes it.
 pub(super) struct Log {
@@ -37,12 +37,12 @@ pub(super) struct Log {
 
 impl Log {
     /// Installs the global subscriber.
-    pub(super) fn begin(targets: Targets) -> Result<Self, String> {
+    pub(super) fn install(targets: Targets) -> Result<Self, String> {
         let failed = |error: &dyn fmt::Display| format!("cannot start the log: {error}");
 
         let is_journal = is_journal();
         let warning_prefix = if is_journal { "<4>" } else { "" };
-        let (queue, lines) = Queue::new(WAITING_MAX, warning_prefix);
+        let (queue, lines) = Queue::new(QUEUED_LINES_MAX, warning_prefix);
         let writer = thread::Builder::new().name("phalanx-log".into());
         writer
             .spawn(move || write_all(&lines, io::stderr()))
@@ -56,7 +56,9 @@ impl Log {
         let registry = tracing_subscriber::registry().with(filter);
 
         let installed = if is_journal {
-            tracing::subscriber::set_global_default(registry.with(layer.event_format(ForJournal)))
+            tracing::subscriber::set_global_default(
+                registry.with(layer.event_format(JournalFormat)),
+            )
         } else {
             tracing::subscriber::set_global_default(registry.with(layer))
         };
@@ -69,7 +71,7 @@ impl Log {
     }
 
     /// Replaces the filter, and describes the change if there is one.
-    pub(super) fn follow(&self, targets: Targets) -> Result<Option<String>, String> {
+    pub(super) fn set_filter(&self, targets: Targets) -> Result<Option<String>, String> {
         let Some(current) = self.filter.clone_current() else {
             return Ok(None);
         };
@@ -96,9 +98,9 @@ impl Drop for Log {
         let (done, written) = sync_channel(1);
 
         // A separate thread, because sending blocks while the queue is full.
-        let flusher = thread::Builder::new().spawn(move || queue.send_end(done));
+        let flusher = thread::Builder::new().spawn(move || queue.send_flush(done));
         if flusher.is_ok() {
-            let _ = written.recv_timeout(LAST_LINES);
+            let _ = written.recv_timeout(FLUSH_TIMEOUT);
         }
     }
 }
@@ -106,14 +108,14 @@ impl Drop for Log {
 enum Item {
     Line(Vec<u8>),
     /// A flush marker, acknowledged when the writer reaches it.
-    End(SyncSender<()>),
+    Flush(SyncSender<()>),
 }
 
 /// A bounded queue of lines that counts those it drops.
 #[derive(Clone)]
 struct Queue {
-    waiting: SyncSender<Item>,
-    missed: Arc<AtomicU64>,
+    sender: SyncSender<Item>,
+    dropped: Arc<AtomicU64>,
     /// The prefix of a warning.
     priority: &'static str,
 }
@@ -122,24 +124,24 @@ impl Queue {
     fn new(size: usize, priority: &'static str) -> (Self, Receiver<Item>) {
         let (sender, lines) = sync_channel(size);
         let queue = Self {
-            waiting: sender,
-            missed: Arc::default(),
+            sender,
+            dropped: Arc::default(),
             priority,
         };
         (queue, lines)
     }
 
     /// Queues the count of dropped lines and the flush marker. Blocks while the queue is full.
-    fn send_end(&self, done: SyncSender<()>) {
-        let dropped = self.missed.swap(0, SeqCst);
+    fn send_flush(&self, done: SyncSender<()>) {
+        let dropped = self.dropped.swap(0, SeqCst);
         // Sending fails only if the writer has ended, and then nothing is left to flush.
         if dropped > 0 {
-            let _ = self.waiting.send(self.missing(dropped));
+            let _ = self.sender.send(self.gap_notice(dropped));
         }
-        let _ = self.waiting.send(Item::End(done));
+        let _ = self.sender.send(Item::Flush(done));
     }
 
-    fn missing(&self, lines: u64) -> Item {
+    fn gap_notice(&self, lines: u64) -> Item {
         let text = format!(
             "{}{lines} lines are missing here: the log was not read in time\n",
             self.priority
@@ -151,21 +153,21 @@ impl Queue {
 impl Write for Queue {
     /// Queues a complete line, as `tracing_subscriber` writes it.
     fn write(&mut self, text: &[u8]) -> io::Result<usize> {
-        let line = one_line(text);
+        let line = escape_line(text);
 
         // Report dropped lines at the position of the gap.
-        let dropped = self.missed.swap(0, SeqCst);
+        let dropped = self.dropped.swap(0, SeqCst);
         if dropped > 0 {
-            let reported = self.waiting.try_send(self.missing(dropped));
+            let reported = self.sender.try_send(self.gap_notice(dropped));
             if reported.is_err() {
-                self.missed.fetch_add(dropped + 1, SeqCst);
+                self.dropped.fetch_add(dropped + 1, SeqCst);
                 return Ok(text.len());
             }
         }
 
-        let queued = self.waiting.try_send(Item::Line(line));
+        let queued = self.sender.try_send(Item::Line(line));
         if queued.is_err() {
-            self.missed.fetch_add(1, SeqCst);
+            self.dropped.fetch_add(1, SeqCst);
         }
         Ok(text.len())
     }
@@ -176,7 +178,7 @@ impl Write for Queue {
 }
 
 /// Escapes line breaks and control characters, which may come from a peer, a file or an error.
-fn one_line(text: &[u8]) -> Vec<u8> {
+fn escape_line(text: &[u8]) -> Vec<u8> {
     let text = String::from_utf8_lossy(text);
     let mut line = String::with_capacity(text.len());
     for character in text.trim_end_matches('\n').chars() {
@@ -200,7 +202,7 @@ fn write_all(lines: &Receiver<Item>, mut out: impl Write) {
     for item in lines {
         match item {
             Item::Line(line) => _ = out.write_all(&line), // nowhere else to report it
-            Item::End(done) => _ = done.try_send(()),
+            Item::Flush(done) => _ = done.try_send(()),
         }
     }
 }
@@ -214,9 +216,9 @@ fn is_journal() -> bool {
     stream == format!("{}:{}", file.dev(), file.ino())
 }
 
-struct ForJournal;
+struct JournalFormat;
 
-impl<S, N> FormatEvent<S, N> for ForJournal
+impl<S, N> FormatEvent<S, N> for JournalFormat
 where
     S: Subscriber + for<'a> LookupSpan<'a>,
     N: for<'a> FormatFields<'a> + 'static,

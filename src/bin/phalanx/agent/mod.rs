@@ -45,20 +45,20 @@ use tokio::{
     time::timeout,
 };
 
-pub(crate) use self::doctor::{AgentDiagnosis, examine};
+pub(crate) use self::doctor::{AgentDiagnosis, diagnose};
 use self::{
     balancers::{BalancerSetup, Balancers},
     limits::LimitPorts,
     log::Log,
-    node_thread::{NodeThread, THREADS_END},
+    node_thread::{NodeThread, THREAD_SHUTDOWN_TIMEOUT},
     notify::ReadyFile,
-    settings::{AgentSettings, Start},
+    settings::{AgentSettings, StartupInput},
     stick_tables::StickTables,
 };
 use crate::client::options::AgentOptions;
 
 /// Time allowed at shutdown for requests in progress.
-const LAST_ANSWERS: Duration = Duration::from_secs(3);
+const SHUTDOWN_GRACE_TIMEOUT: Duration = Duration::from_secs(3);
 const NODE_STOPPED: &str =
     "the node stopped unexpectedly, which is a bug; please report it with the log";
 
@@ -68,23 +68,23 @@ struct Service {
     cluster: Cluster,
     fleet: Fleet,
     control: library::Service,
-    ended: watch::Receiver<bool>,
+    shutdown: watch::Receiver<bool>,
 }
 
 impl Service {
     /// Returns once the agent ends; the node has left by then.
     async fn stopped(&self) {
-        has_ended(&self.ended).await;
+        wait_for_shutdown(&self.shutdown).await;
     }
 }
 
-async fn has_ended(shutdown: &watch::Receiver<bool>) {
+async fn wait_for_shutdown(shutdown: &watch::Receiver<bool>) {
     let mut shutdown = shutdown.clone();
     let _ = shutdown.wait_for(|is_set| *is_set).await; // a dropped sender also means shutdown
 }
 
 /// A client's request to the main task, with a channel for the result.
-enum Order {
+enum MainRequest {
     Leave(oneshot::Sender<()>),
     Reload(oneshot::Sender<Result<Reloaded, String>>),
 }
@@ -99,17 +99,17 @@ enum StopCause {
 }
 
 #[derive(Clone, Copy, PartialEq, Eq)]
-enum Ended {
-    ForGood,
-    ToRestart,
+enum ExitAction {
+    Exit,
+    Restart,
 }
 
 impl StopCause {
-    const fn ended(&self) -> Ended {
+    const fn exit_action(&self) -> ExitAction {
         if matches!(self, Self::NewId) {
-            Ended::ToRestart
+            ExitAction::Restart
         } else {
-            Ended::ForGood
+            ExitAction::Exit
         }
     }
 
@@ -121,9 +121,9 @@ impl StopCause {
 }
 
 /// Sends a request to the main task and waits for the result.
-async fn ordered<T>(
-    requests: mpsc::Sender<Order>,
-    make_request: fn(oneshot::Sender<T>) -> Order,
+async fn send_request<T>(
+    requests: mpsc::Sender<MainRequest>,
+    make_request: fn(oneshot::Sender<T>) -> MainRequest,
 ) -> Result<T, String> {
     let (done, answer) = oneshot::channel();
     // A failure drops `done`, which is reported below.
@@ -133,8 +133,8 @@ async fn ordered<T>(
 
 /// Runs the agent until a signal or `phalanx leave` stops it.
 pub(crate) fn run(options: &AgentOptions, socket: Option<PathBuf>) -> Result<(), String> {
-    let start = Start::new(options, socket)?;
-    let log = Log::begin(start.settings.log()?)?;
+    let start = StartupInput::new(options, socket)?;
+    let log = Log::install(start.settings.log_filter()?)?;
 
     let no_threads = |error| format!("cannot start threads: {error}; raise the thread limit");
     let runtime = tokio::runtime::Builder::new_multi_thread()
@@ -144,12 +144,12 @@ pub(crate) fn run(options: &AgentOptions, socket: Option<PathBuf>) -> Result<(),
     let node = NodeThread::spawn().map_err(no_threads)?;
 
     let exit_action = runtime.block_on(serve(&start, &log, &node));
-    runtime.shutdown_timeout(THREADS_END);
+    runtime.shutdown_timeout(THREAD_SHUTDOWN_TIMEOUT);
     node.join();
 
     match exit_action? {
-        Ended::ForGood => Ok(()),
-        Ended::ToRestart => Err(restart()),
+        ExitAction::Exit => Ok(()),
+        ExitAction::Restart => Err(restart()),
     }
 }
 
@@ -164,8 +164,12 @@ fn restart() -> String {
     )
 }
 
-async fn serve(start: &Start<'_>, log: &Log, node: &NodeThread) -> Result<Ended, String> {
-    let Start {
+async fn serve(
+    start: &StartupInput<'_>,
+    log: &Log,
+    node: &NodeThread,
+) -> Result<ExitAction, String> {
+    let StartupInput {
         options, settings, ..
     } = start;
     log_warnings(settings);
@@ -185,14 +189,14 @@ async fn serve(start: &Start<'_>, log: &Log, node: &NodeThread) -> Result<Ended,
     let (requests, mut request_receiver) = mpsc::channel(1);
     let (shutdown_sender, shutdown) = watch::channel(false);
     // Created before the start, so that the history has every event.
-    let control =
-        commands(&cluster, &fleet, &options.config, &requests, &shutdown).with_limit_rules(&rules);
+    let control = build_control(&cluster, &fleet, &options.config, &requests, &shutdown)
+        .with_limit_rules(&rules);
 
     // Opened before the start, so that a duplicate agent fails without disturbing the cluster.
     let socket = ControlSocket::open_with(&settings.socket(), settings.socket_readers()?)
         .map_err(|error| error.to_string())?;
     if let Some(path) = settings.ready_file() {
-        ReadyFile::make_room(path, host)?;
+        ReadyFile::remove_stale(path, host)?;
     }
     let limit_ports =
         LimitPorts::bind(&cluster, &rules, settings.limit_ports(), settings.limits())?;
@@ -209,13 +213,13 @@ async fn serve(start: &Start<'_>, log: &Log, node: &NodeThread) -> Result<Ended,
     let balancers = Balancers::new(&cluster, &fleet, &names, setup, &shutdown).await;
     let stick_tables = bind_stick_tables(&cluster, settings).await?;
 
-    let started = match node.start(&cluster, signals.end()).await {
-        Err(_) if cluster.needs_new_handle() => return Ok(Ended::ToRestart),
+    let started = match node.start(&cluster, signals.wait_for_stop()).await {
+        Err(_) if cluster.needs_new_handle() => return Ok(ExitAction::Restart),
         started => started.map_err(|error| error.to_string())?,
     };
     let Some(started) = started else {
         cluster.stop().await.map_err(|error| error.to_string())?;
-        return Ok(Ended::ForGood);
+        return Ok(ExitAction::Exit);
     };
 
     let serving = control.with_watches_on(node.runtime()).serve_at(socket);
@@ -223,10 +227,10 @@ async fn serve(start: &Start<'_>, log: &Log, node: &NodeThread) -> Result<Ended,
         cluster: cluster.clone(),
         fleet,
         control: serving.service().clone(),
-        ended: shutdown,
+        shutdown,
     };
     let files_written = balancers.files_written();
-    let final_update = balancers.last_look();
+    let final_update = balancers.final_poll();
     let mut services = spawn_services(&service, settings, names, balancers, stick_tables, sites);
 
     // This handle outlives the ports, so that stopping the node hands its buckets over.
@@ -267,7 +271,7 @@ async fn serve(start: &Start<'_>, log: &Log, node: &NodeThread) -> Result<Ended,
         serving.close().await;
         while services.join_next().await.is_some() {}
     };
-    let _ = timeout(LAST_ANSWERS, all_ended).await; // remaining tasks end with the runtime
+    let _ = timeout(SHUTDOWN_GRACE_TIMEOUT, all_ended).await; // remaining tasks end with the runtime
     result
 }
 
@@ -285,9 +289,9 @@ async fn bind_stick_tables(
 fn confirm_stop(
     outcome: Result<StopCause, String>,
     stopped: Result<(), String>,
-) -> Result<Ended, String> {
+) -> Result<ExitAction, String> {
     let cause = outcome?;
-    let exit_action = cause.ended();
+    let exit_action = cause.exit_action();
     cause.confirm();
 
     stopped?;
@@ -315,12 +319,17 @@ fn spawn_services(
     let mut services = JoinSet::new();
 
     let fleet = service.fleet.clone();
-    let checking = checks::run(fleet, names, settings.checks.clone(), service.ended.clone());
+    let checking = checks::run(
+        fleet,
+        names,
+        settings.checks.clone(),
+        service.shutdown.clone(),
+    );
     services.spawn(boxed(checking));
     services.spawn(boxed(balancers.run()));
 
     if let Some(stick_tables) = stick_tables {
-        services.spawn(boxed(stick_tables.run(service.ended.clone())));
+        services.spawn(boxed(stick_tables.run(service.shutdown.clone())));
     }
     for source in &settings.sources {
         services.spawn(boxed(sources::run(service.clone(), source.clone())));
@@ -371,21 +380,21 @@ fn attach_fleet(
 async fn supervise(
     cluster: &Cluster,
     signals: &mut Signals,
-    request_receiver: &mut mpsc::Receiver<Order>,
+    request_receiver: &mut mpsc::Receiver<MainRequest>,
     reload: impl Fn() -> Result<Reloaded, String>,
 ) -> Result<StopCause, String> {
     loop {
         tokio::select! {
             signal = signals.next() => match signal {
-                Signalled::End => return Ok(StopCause::Signal),
-                Signalled::Reload => _ = reload(), // the outcome is in the log
+                SignalAction::Stop => return Ok(StopCause::Signal),
+                SignalAction::Reload => _ = reload(), // the outcome is in the log
             },
             request = request_receiver.recv() => match request {
-                Some(Order::Reload(done)) => {
+                Some(MainRequest::Reload(done)) => {
                     let reloaded = reload();
                     let _ = done.send(reloaded); // the client may have disconnected
                 }
-                Some(Order::Leave(done)) => return Ok(StopCause::Leave(done)),
+                Some(MainRequest::Leave(done)) => return Ok(StopCause::Leave(done)),
                 None => return Ok(StopCause::Signal),
             },
             () = ended_or_renamed(cluster) => {
@@ -449,11 +458,11 @@ fn read_config(path: &Path, settings: &AgentSettings) -> Result<Config, String> 
     Ok(config)
 }
 
-fn commands(
+fn build_control(
     cluster: &Cluster,
     fleet: &Fleet,
     config: &Path,
-    requests: &mpsc::Sender<Order>,
+    requests: &mpsc::Sender<MainRequest>,
     shutdown: &watch::Receiver<bool>,
 ) -> Control {
     let reload_requests = requests.clone();
@@ -466,15 +475,15 @@ fn commands(
         .with_config_file(config_file)
         .on_reload(move || {
             let requests = reload_requests.clone();
-            async move { ordered(requests, Order::Reload).await? }
+            async move { send_request(requests, MainRequest::Reload).await? }
         })
         .on_leave(move || {
             let requests = leave_requests.clone();
             let shutdown = shutdown.clone();
             async move {
-                let result = ordered(requests, Order::Leave).await;
+                let result = send_request(requests, MainRequest::Leave).await;
                 if result.is_err() {
-                    has_ended(&shutdown).await; // the node is already leaving
+                    wait_for_shutdown(&shutdown).await; // the node is already leaving
                 }
                 Ok(())
             }
@@ -487,8 +496,8 @@ struct Signals {
     hangup: Signal,
 }
 
-enum Signalled {
-    End,
+enum SignalAction {
+    Stop,
     Reload,
 }
 
@@ -501,17 +510,17 @@ impl Signals {
         })
     }
 
-    async fn next(&mut self) -> Signalled {
+    async fn next(&mut self) -> SignalAction {
         tokio::select! {
-            _ = self.terminate.recv() => Signalled::End,
-            _ = self.interrupt.recv() => Signalled::End,
-            _ = self.hangup.recv() => Signalled::Reload,
+            _ = self.terminate.recv() => SignalAction::Stop,
+            _ = self.interrupt.recv() => SignalAction::Stop,
+            _ = self.hangup.recv() => SignalAction::Reload,
         }
     }
 
     /// Waits for SIGTERM or SIGINT.
-    async fn end(&mut self) {
-        while !matches!(self.next().await, Signalled::End) {}
+    async fn wait_for_stop(&mut self) {
+        while !matches!(self.next().await, SignalAction::Stop) {}
     }
 }
 

@@ -14,11 +14,11 @@ use tokio::{
 };
 
 /// Time allowed at shutdown for blocking threads. A DNS lookup can block one for a long time.
-pub(super) const THREADS_END: Duration = Duration::from_secs(1);
+pub(super) const THREAD_SHUTDOWN_TIMEOUT: Duration = Duration::from_secs(1);
 
 pub(super) struct NodeThread {
     runtime: Handle,
-    end: oneshot::Sender<()>,
+    shutdown: oneshot::Sender<()>,
     thread: thread::JoinHandle<()>,
 }
 
@@ -33,12 +33,12 @@ impl NodeThread {
             .spawn(move || {
                 // A dropped sender also means shutdown.
                 let _ = runtime.block_on(shutdown_requested);
-                runtime.shutdown_timeout(THREADS_END);
+                runtime.shutdown_timeout(THREAD_SHUTDOWN_TIMEOUT);
             })?;
 
         Ok(Self {
             runtime: handle,
-            end: shutdown,
+            shutdown,
             thread,
         })
     }
@@ -70,7 +70,7 @@ impl NodeThread {
     }
 
     pub(super) fn join(self) {
-        drop(self.end);
+        drop(self.shutdown);
         let _ = self.thread.join(); // a panic has been printed
     }
 }

@@ -49,14 +49,14 @@ pub(super) struct ReadyFile {
 impl ReadyFile {
     /// Checks that the file can be written.
     pub(super) fn check(path: &Path) -> Result<(), String> {
-        Replacement::of(path, 0o666)
+        Replacement::new(path, 0o666)
             .map(drop)
             .map_err(|error| unwritable(path, &error))
     }
 
     /// Removes a file left by a killed agent. Keeps it if its port is in use on `host`, as that
     /// agent may still run.
-    pub(super) fn make_room(path: &Path, host: IpAddr) -> Result<(), String> {
+    pub(super) fn remove_stale(path: &Path, host: IpAddr) -> Result<(), String> {
         Self::check(path)?;
 
         let content = files::read_text(path).unwrap_or_default();
@@ -116,7 +116,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn files_that_differ_in_their_ending_only_do_not_meet() {
+    fn files_that_differ_only_in_their_extension_do_not_collide() {
         let dir = tempfile::tempdir().unwrap();
         // The temporary name of `ready`.
         fs::create_dir(dir.path().join(".ready.phalanx-new")).unwrap();
@@ -134,11 +134,11 @@ mod tests {
         let address = socket.local_addr().unwrap();
         fs::write(&path, format!("lb-1 {address}\n")).unwrap();
 
-        ReadyFile::make_room(&path, address.ip()).unwrap();
+        ReadyFile::remove_stale(&path, address.ip()).unwrap();
         assert!(path.exists());
 
         // Not even root can bind a link-local address without its interface.
-        ReadyFile::make_room(&path, "fe80::1".parse().unwrap()).unwrap();
+        ReadyFile::remove_stale(&path, "fe80::1".parse().unwrap()).unwrap();
         assert!(!path.exists());
     }
 }

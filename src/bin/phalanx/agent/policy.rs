@@ -10,14 +10,14 @@ use std::{
 use phalanx::lb::{FleetRules, HealthRule, HealthRules, IpNetwork, MinReady};
 use serde::{Deserialize, Deserializer, de::Error as _};
 
-use crate::shown;
+use crate::display;
 
 /// The floor for checks and circuits unless `min-ready` is set. Envoy's panic threshold has the
 /// same default.
 const HEALTH_FLOOR: MinReady = MinReady::percent(50);
 /// How long a new backend waits if nobody checks it: the time after which a node takes over a check
 /// that others omit.
-const FIRST_CHECK: Duration = Duration::from_secs(10);
+const FIRST_CHECK_TIMEOUT: Duration = Duration::from_secs(10);
 
 #[derive(Clone, Debug, Default, PartialEq)]
 pub(super) struct FleetPolicy {
@@ -59,7 +59,7 @@ enum Rule {
 }
 
 /// Reads `"50%"` or `0.5`.
-fn share_of(value: &toml::Value) -> Option<f64> {
+fn parse_share(value: &toml::Value) -> Option<f64> {
     let share = match value {
         toml::Value::Float(share) => *share,
         toml::Value::String(text) => text.strip_suffix('%')?.trim().parse::<f64>().ok()? / 100.0,
@@ -71,11 +71,11 @@ fn share_of(value: &toml::Value) -> Option<f64> {
 
 fn share<'de, D: Deserializer<'de>>(deserializer: D) -> Result<Option<f64>, D::Error> {
     let value = toml::Value::deserialize(deserializer)?;
-    if let Some(share) = share_of(&value) {
+    if let Some(share) = parse_share(&value) {
         return Ok(Some(share));
     }
 
-    let value = shown::bare(&value.to_string());
+    let value = display::escaped(&value.to_string());
     Err(D::Error::custom(format!(
         "unhealthy-max = {value}: use a share over 0, such as \"50%\""
     )))
@@ -92,11 +92,11 @@ impl<'de> Deserialize<'de> for Rule {
                 .ok()
                 .filter(|count| *count > 0)
                 .map(Self::AtLeast),
-            _ => share_of(&value).map(Self::Fraction),
+            _ => parse_share(&value).map(Self::Fraction),
         };
 
         rule.ok_or_else(|| {
-            let value = shown::bare(&value.to_string());
+            let value = display::escaped(&value.to_string());
             D::Error::custom(format!(
                 "rule = {value}: use \"majority\", \"any\", \"latest\", a number of nodes, or a share such as \"75%\""
             ))
@@ -118,7 +118,7 @@ impl FleetPolicy {
         }
 
         rules.backend_networks.clone_from(&self.networks);
-        rules.first_check = Some(FIRST_CHECK);
+        rules.first_check = Some(FIRST_CHECK_TIMEOUT);
         rules.observe = self.observe;
         rules.is_agent = true;
         rules.has_no_balancer = !self.has_balancer;

@@ -2,15 +2,15 @@
 //! changes nothing.
 
 use phalanx::{
-    Cluster, Config, Error, control::Reloaded, for_command::log_standing_drains, lb::Fleet,
+    Cluster, Config, Error, control::Reloaded, for_command::log_active_drains, lb::Fleet,
 };
 
-use crate::agent::{log::Log, read_config, settings::Start};
+use crate::agent::{log::Log, read_config, settings::StartupInput};
 
 pub(super) fn reload(
     cluster: &Cluster,
     fleet: &Fleet,
-    start: &Start<'_>,
+    start: &StartupInput<'_>,
     log: &Log,
 ) -> Result<Reloaded, String> {
     let reloaded = apply(cluster, start, log);
@@ -18,7 +18,7 @@ pub(super) fn reload(
         // The changes themselves are already logged.
         Ok(outcome) => {
             tracing::info!(needs_restart = ?outcome.needs_restart, "the configuration was reloaded");
-            log_standing_drains(fleet.drains());
+            log_active_drains(fleet.drains());
         }
         Err(error) => tracing::warn!(
             fault = error,
@@ -29,16 +29,16 @@ pub(super) fn reload(
     reloaded
 }
 
-fn apply(cluster: &Cluster, start: &Start<'_>, log: &Log) -> Result<Reloaded, String> {
+fn apply(cluster: &Cluster, start: &StartupInput<'_>, log: &Log) -> Result<Reloaded, String> {
     let settings = start.reread()?;
-    let targets = settings.log()?;
+    let targets = settings.log_filter()?;
     let config = read_config(&start.options.config, &start.settings)?;
 
     let (updated, mut needs_restart) = match cluster.update_config(config.clone()) {
         // A setting that needs a restart must not block a new certificate.
         Err(Error::NeedsRestart { changes }) => {
             let mut needs_restart = describe(&changes);
-            let reloadable = without_fixed_changes(config.clone(), cluster);
+            let reloadable = without_restart_only_changes(config.clone(), cluster);
             let running = cluster.config();
             if reloadable.persist_state != config.persist_state {
                 needs_restart.push(format!(
@@ -53,8 +53,8 @@ fn apply(cluster: &Cluster, start: &Start<'_>, log: &Log) -> Result<Reloaded, St
     let updated = updated.map_err(|error| error.to_string())?;
 
     let mut changes = describe(&updated.changes);
-    changes.extend(log.follow(targets)?);
-    needs_restart.extend(start.settings.fixed_changes_to(&settings));
+    changes.extend(log.set_filter(targets)?);
+    needs_restart.extend(start.settings.restart_only_changes_to(&settings));
     Ok(Reloaded::new(changes, needs_restart))
 }
 
@@ -64,7 +64,7 @@ fn describe(changes: &[impl ToString]) -> Vec<String> {
 
 /// Resets the settings that need a restart to their running values. `update_config` refuses any
 /// that is missing from this list.
-fn without_fixed_changes(config: Config, cluster: &Cluster) -> Config {
+fn without_restart_only_changes(config: Config, cluster: &Cluster) -> Config {
     let running = cluster.config();
     let mut reloadable = config;
 

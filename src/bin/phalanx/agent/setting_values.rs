@@ -18,24 +18,24 @@ use crate::{
         options::web_address,
         protocol::{duration, located},
     },
-    shown,
+    display,
 };
 
 /// A number of seconds, or a string with units.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(super) struct GivenDuration {
-    pub(super) span: Duration,
+pub(super) struct ConfiguredDuration {
+    pub(super) duration: Duration,
     /// The value has no unit, so its author may have intended milliseconds.
-    pub(super) is_bare: bool,
+    pub(super) is_unitless: bool,
 }
 
-impl<'de> Deserialize<'de> for GivenDuration {
+impl<'de> Deserialize<'de> for ConfiguredDuration {
     fn deserialize<D: Deserializer<'de>>(deserializer: D) -> Result<Self, D::Error> {
         let text = text(deserializer)?;
         if let Some(span) = duration(&text) {
             return Ok(Self {
-                span,
-                is_bare: false,
+                duration: span,
+                is_unitless: false,
             });
         }
 
@@ -43,27 +43,27 @@ impl<'de> Deserialize<'de> for GivenDuration {
             && let Ok(span) = Duration::try_from_secs_f64(seconds)
         {
             return Ok(Self {
-                span,
-                is_bare: true,
+                duration: span,
+                is_unitless: true,
             });
         }
 
         Err(D::Error::custom(format!(
             "{} is no duration: use seconds, or a unit as in \"2s\" and \"500ms\"",
-            shown::bare(&text)
+            display::escaped(&text)
         )))
     }
 }
 
-impl From<GivenDuration> for Duration {
-    fn from(configured: GivenDuration) -> Self {
-        configured.span
+impl From<ConfiguredDuration> for Duration {
+    fn from(configured: ConfiguredDuration) -> Self {
+        configured.duration
     }
 }
 
 /// Reads a duration or a count, or its default. `Err` has the value that is out of range, for the
 /// caller's message.
-pub(super) fn within<T: PartialOrd>(
+pub(super) fn value_in_range<T: PartialOrd>(
     range: impl RangeBounds<T>,
     configured: Option<impl Into<T>>,
     default: T,
@@ -84,7 +84,7 @@ pub(super) fn is_word(text: &str) -> bool {
 
 /// Whether a value is a pasted key or certificate.
 pub(super) fn is_pem(value: &toml::Value) -> bool {
-    value.as_str().is_some_and(shown::is_pem)
+    value.as_str().is_some_and(display::is_pem)
 }
 
 /// Reads a string, or any other value as it is written, so that a number may be written with or
@@ -108,7 +108,7 @@ pub(super) fn address<'de, T: From<SocketAddr>, D: Deserializer<'de>>(
 
 /// Resolves a path as the node's are: relative to the configuration's directory, and with `~` for
 /// the home directory.
-pub(super) fn path_below(dir: &Path, path: &Path) -> PathBuf {
+pub(super) fn resolve_path(dir: &Path, path: &Path) -> PathBuf {
     // An earlier version has made a directory called `~`, and a balancer may read from there.
     let is_literal = path.starts_with("~") && dir.join("~").is_dir();
     match path.to_str() {
@@ -117,10 +117,10 @@ pub(super) fn path_below(dir: &Path, path: &Path) -> PathBuf {
     }
 }
 
-/// Resolves each path that is set, as [`path_below`] does.
+/// Resolves each path that is set, as [`resolve_path`] does.
 pub(super) fn resolve_paths<const N: usize>(dir: &Path, paths: [&mut Option<PathBuf>; N]) {
     for path in paths.into_iter().flatten() {
-        *path = path_below(dir, path);
+        *path = resolve_path(dir, path);
     }
 }
 

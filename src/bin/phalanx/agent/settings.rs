@@ -10,7 +10,7 @@ use std::{
 
 use phalanx::{
     Config,
-    for_command::files::beside,
+    for_command::files::hidden_sibling,
     lb::{IpNetwork, MinReady},
 };
 use serde::{Deserialize, Deserializer, de::Error as _};
@@ -20,7 +20,7 @@ use crate::{
     agent::{
         balancers, checks,
         issuer::IssuerSettings,
-        limits::{Dialect, LimitSettings},
+        limits::{LimitProtocol, LimitSettings},
         policy::{FleetPolicy, HealthSettings, PoolSettings},
         setting_values::{self, address, is_pem, resolve_paths},
         socket_group,
@@ -32,20 +32,20 @@ use crate::{
         options::{AgentOptions, limits_wait},
         protocol::{default_sockets, me},
     },
-    shown,
+    display,
 };
 
 /// The arguments and settings that the agent started with.
-pub(super) struct Start<'a> {
+pub(super) struct StartupInput<'a> {
     pub(super) options: &'a AgentOptions,
     socket: Option<PathBuf>,
     pub(super) settings: AgentSettings,
 }
 
-impl<'a> Start<'a> {
+impl<'a> StartupInput<'a> {
     pub(super) fn new(options: &'a AgentOptions, socket: Option<PathBuf>) -> Result<Self, String> {
-        let settings = AgentSettings::of_start(&options.config)?;
-        let settings = settings.under(options, socket.clone());
+        let settings = AgentSettings::read_validated(&options.config)?;
+        let settings = settings.with_overrides(options, socket.clone());
         settings.check_limit_ports()?;
 
         Ok(Self {
@@ -57,8 +57,8 @@ impl<'a> Start<'a> {
 
     /// Reads the settings again, with the same command line.
     pub(super) fn reread(&self) -> Result<AgentSettings, String> {
-        let settings = AgentSettings::of_start(&self.options.config)?;
-        Ok(settings.under(self.options, self.socket.clone()))
+        let settings = AgentSettings::read_validated(&self.options.config)?;
+        Ok(settings.with_overrides(self.options, self.socket.clone()))
     }
 }
 
@@ -155,17 +155,17 @@ struct File {
 
 impl AgentSettings {
     /// Whether the file has an `[agent]` table; `None` if it is unreadable or not TOML.
-    pub(super) fn are_in(path: &Path) -> Option<bool> {
+    pub(super) fn has_agent_table(path: &Path) -> Option<bool> {
         let text = std::fs::read_to_string(path).ok()?;
         let tables: toml::Table = toml::from_str(&text).ok()?;
         Some(tables.contains_key("agent"))
     }
 
     /// Reads the settings and validates the node's too. Reports all errors, the node's first.
-    fn of_start(path: &Path) -> Result<Self, String> {
+    fn read_validated(path: &Path) -> Result<Self, String> {
         match (Config::load(path), Self::read(path)) {
             (Ok(_), result) => result,
-            (Err(node_error), Err(agent_error)) if Self::are_in(path).is_some() => {
+            (Err(node_error), Err(agent_error)) if Self::has_agent_table(path).is_some() => {
                 Err(format!("{node_error}\n  {agent_error}"))
             }
             (Err(node_error), _) => Err(node_error.to_string()),
@@ -183,7 +183,7 @@ impl AgentSettings {
         check_tables(&text).map_err(in_file)?;
         let file: File = toml::from_str(&text).map_err(|error| {
             let line = line_number(&text, &error);
-            let reason = shown::whole(error.message().into());
+            let reason = display::redacted(error.message().into());
             format!("configuration {display} line {line}: {reason}; see docs/configuration.md")
         })?;
 
@@ -191,10 +191,10 @@ impl AgentSettings {
         let dir = path.parent().unwrap_or(Path::new(""));
         let settings = Self::from_file(file, dir).map_err(in_file)?;
 
-        settings.log()?;
+        settings.log_filter()?;
         settings.check_limit_ports()?;
         if settings.ui.is_some() {
-            web::has_view()?;
+            web::check_view_is_built()?;
         }
         Ok(settings)
     }
@@ -230,21 +230,21 @@ impl AgentSettings {
         }
 
         settings.haproxy_peer = haproxy_peer;
-        settings.issuer = issuer.map(|issuer| issuer.below(dir));
+        settings.issuer = issuer.map(|issuer| issuer.relative_to(dir));
 
         let balancers = balancers::BalancerSettings {
             haproxy,
             envoy,
             template,
         };
-        settings.balancers = balancers.below(dir);
+        settings.balancers = balancers.relative_to(dir);
         settings.balancers.check()?;
 
         Ok(settings)
     }
 
     /// Applies the command line's overrides.
-    fn under(self, options: &AgentOptions, socket: Option<PathBuf>) -> Self {
+    fn with_overrides(self, options: &AgentOptions, socket: Option<PathBuf>) -> Self {
         Self {
             socket: socket.or(self.socket),
             socket_readers: options.socket_readers.clone().or(self.socket_readers),
@@ -283,7 +283,7 @@ impl AgentSettings {
         }
 
         let sibling = self.balancers.first_file().unwrap_or_else(|| self.socket());
-        beside(&sibling, "steering")
+        hidden_sibling(&sibling, "steering")
     }
 
     pub(super) fn socket(&self) -> PathBuf {
@@ -296,12 +296,12 @@ impl AgentSettings {
     pub(super) fn socket_readers(&self) -> Result<Option<u32>, String> {
         self.socket_readers
             .as_deref()
-            .map(socket_group::id_of)
+            .map(socket_group::resolve_id)
             .transpose()
     }
 
     /// Parses the log filter.
-    pub(super) fn log(&self) -> Result<Targets, String> {
+    pub(super) fn log_filter(&self) -> Result<Targets, String> {
         let text = self.log.as_deref().unwrap_or("info");
 
         // `Targets` reads a bare word as a module, so a misspelt level would silence the log.
@@ -319,10 +319,10 @@ impl AgentSettings {
         self.ready_file.as_deref()
     }
 
-    pub(super) fn limit_ports(&self) -> impl Iterator<Item = (Dialect, SocketAddr)> {
+    pub(super) fn limit_ports(&self) -> impl Iterator<Item = (LimitProtocol, SocketAddr)> {
         let ports = [
-            (Dialect::Http, self.limits_http),
-            (Dialect::Envoy, self.limits_envoy),
+            (LimitProtocol::Http, self.limits_http),
+            (LimitProtocol::Envoy, self.limits_envoy),
         ];
         ports
             .into_iter()
@@ -386,7 +386,7 @@ impl AgentSettings {
             for &(second, second_address) in &ports[index + 1..] {
                 let is_one_site =
                     first == "metrics" && second == "ui" && first_address == second_address;
-                if overlap(first_address, second_address) && !is_one_site {
+                if addresses_overlap(first_address, second_address) && !is_one_site {
                     let port = first_address.port();
                     return Some(format!(
                         "{first} and {second} both use port {port}; give each a port of its own"
@@ -405,15 +405,21 @@ impl AgentSettings {
             .flat_map(|check| check.warnings.iter().cloned())
             .collect();
         if let Ok(Some(readers)) = self.socket_readers() {
-            warnings.extend(socket_group::closed_directory(&self.socket(), readers));
+            warnings.extend(socket_group::closed_directory_warning(
+                &self.socket(),
+                readers,
+            ));
         }
         warnings
     }
 
     /// The differences from `new` that need a restart.
-    pub(super) fn fixed_changes_to(&self, new: &Self) -> Vec<String> {
+    pub(super) fn restart_only_changes_to(&self, new: &Self) -> Vec<String> {
         let mut changes = Vec::new();
-        let pairs = self.fixed().into_iter().zip(new.fixed());
+        let pairs = self
+            .restart_only_values()
+            .into_iter()
+            .zip(new.restart_only_values());
         for ((key, old), (_, new)) in pairs {
             if old != new {
                 changes.push(format!("{key}: {old} to {new}"));
@@ -449,7 +455,7 @@ impl AgentSettings {
         changes
     }
 
-    fn fixed(&self) -> [(&'static str, String); 9] {
+    fn restart_only_values(&self) -> [(&'static str, String); 9] {
         let Self {
             socket: _,
             socket_readers,
@@ -530,7 +536,7 @@ fn check_tables(text: &str) -> Result<(), String> {
         .iter()
         .find(|(name, _)| !TABLES.contains(&name.as_str()));
     if let Some((other, value)) = unknown {
-        let other = shown::quoted(other);
+        let other = display::quoted(other);
         let is_table = value.is_table() || value.get(0).is_some_and(toml::Value::is_table);
         if is_table {
             return Err(format!(
@@ -548,7 +554,7 @@ fn check_tables(text: &str) -> Result<(), String> {
     {
         return Err(format!(
             "{} of [agent] is a key or certificate; take it out",
-            shown::quoted(key)
+            display::quoted(key)
         ));
     }
 
@@ -556,7 +562,7 @@ fn check_tables(text: &str) -> Result<(), String> {
 }
 
 /// Whether two sockets cannot both listen at these addresses.
-fn overlap(first: SocketAddr, second: SocketAddr) -> bool {
+fn addresses_overlap(first: SocketAddr, second: SocketAddr) -> bool {
     let has_wildcard = first.ip().is_unspecified() || second.ip().is_unspecified();
     let has_common_ip =
         first.ip() == second.ip() || (has_wildcard && first.is_ipv4() == second.is_ipv4());

@@ -2,10 +2,10 @@
 
 use std::{fs, os::unix::fs::MetadataExt as _, path::Path, process::Command};
 
-use crate::shown;
+use crate::display;
 
 /// Returns the id of a group that is specified by name or number.
-pub(super) fn id_of(group: &str) -> Result<u32, String> {
+pub(super) fn resolve_id(group: &str) -> Result<u32, String> {
     if let Ok(id) = group.parse() {
         return Ok(id);
     }
@@ -15,17 +15,17 @@ pub(super) fn id_of(group: &str) -> Result<u32, String> {
 
     Err(format!(
         "socket-readers {}: there is no such group; create it, or give its number",
-        shown::quoted(group)
+        display::quoted(group)
     ))
 }
 
 /// A warning if the mode of a directory above the socket keeps the group out.
-pub(super) fn closed_directory(socket: &Path, group: u32) -> Option<String> {
+pub(super) fn closed_directory_warning(socket: &Path, group: u32) -> Option<String> {
     let socket = std::path::absolute(socket).ok()?;
     let mut parents = socket.ancestors().skip(1);
     let closed = parents.find(|dir| is_closed(dir, group))?;
 
-    let dir = shown::path(closed);
+    let dir = display::path(closed);
     Some(format!(
         "socket-readers: the group cannot enter {dir}; allow it with chmod go+x, or move the socket"
     ))
@@ -41,7 +41,7 @@ fn is_closed(dir: &Path, group: u32) -> bool {
 
 fn local_id(group: &str) -> Option<u32> {
     let entries = fs::read_to_string("/etc/group").ok()?;
-    find(&entries, group)
+    find_id(&entries, group)
 }
 
 /// `getgrnam` would need `unsafe`. `getent` queries the same sources, such as LDAP.
@@ -50,10 +50,10 @@ fn remote_id(group: &str) -> Option<u32> {
         .args(["group", "--", group])
         .output()
         .ok()?;
-    find(&String::from_utf8_lossy(&output.stdout), group)
+    find_id(&String::from_utf8_lossy(&output.stdout), group)
 }
 
-fn find(entries: &str, name: &str) -> Option<u32> {
+fn find_id(entries: &str, name: &str) -> Option<u32> {
     let entry = entries
         .lines()
         .find(|entry| entry.split(':').next() == Some(name))?;

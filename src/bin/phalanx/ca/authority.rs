@@ -6,8 +6,8 @@ use std::path::Path;
 use phalanx::{Authority, Error, Inspected, Standing};
 
 use crate::{
-    report::{Failure, Report, dir_option, shell, utc},
-    shown,
+    display,
+    report::{Failure, Report, dir_option, shell_quoted, utc},
 };
 
 pub(crate) fn init(cluster: &str, dir: &Path) -> Result<Report, Failure> {
@@ -55,7 +55,7 @@ pub(crate) fn init(cluster: &str, dir: &Path) -> Result<Report, Failure> {
 pub(crate) fn allow_issuers(dir: &Path) -> Result<Report, Failure> {
     let mut authority = load(dir)?;
     let changed = authority.allow_issuers()?;
-    let ca = shell(&dir.join("ca.pem"));
+    let ca = shell_quoted(&dir.join("ca.pem"));
     authority.write_to(dir)?;
 
     let report = if changed {
@@ -118,7 +118,7 @@ pub(crate) fn publish(dir: &Path, out: &Path, with_issuers: bool) -> Result<Repo
 
     let next = format!(
         "copy {} to tls.crl of every node; the first node that reloads sends it to the others",
-        shell(out)
+        shell_quoted(out)
     );
     Ok(report
         .next(next)
@@ -154,6 +154,6 @@ pub(super) fn load(dir: &Path) -> Result<Authority, Failure> {
 
     Err(Failure::new(format!(
         "there is no {}; name the authority's directory with --dir DIR, or create an authority with phalanx ca init",
-        shown::path(&dir.join(missing))
+        display::path(&dir.join(missing))
     )))
 }

@@ -13,11 +13,11 @@ use phalanx::{
 
 use crate::{
     default_config::SYSTEM_CONFIG,
-    report::{Failure, Report, shell, utc},
+    report::{Failure, Report, shell_quoted, utc},
     systemd_unit,
 };
 
-pub(crate) const VARIABLE: &str = "PHALANX_TOKEN";
+pub(crate) const TOKEN_VARIABLE: &str = "PHALANX_TOKEN";
 /// The maximum input length. It exceeds that of any token, so that the library refuses a longer
 /// input with its reason.
 const INPUT_LEN_MAX: u64 = 1 << 20;
@@ -88,17 +88,20 @@ fn start_command(config: &Path, root: &Path) -> String {
     let is_service_config =
         std::path::absolute(config).is_ok_and(|config| config == Path::new(SYSTEM_CONFIG));
     if is_service_config && systemd_unit::is_installed(root) {
-        return systemd_unit::START.into();
+        return systemd_unit::START_COMMAND.into();
     }
 
-    format!("phalanx agent --config {}", shell(config))
+    format!("phalanx agent --config {}", shell_quoted(config))
 }
 
 /// Sets a new host up for `phalanx agent`, if it has a token and no configuration yet.
 #[cfg(feature = "agent")]
-pub(crate) fn if_unconfigured(token_file: Option<&Path>, config: &Path) -> Result<(), Failure> {
+pub(crate) fn enrol_if_unconfigured(
+    token_file: Option<&Path>,
+    config: &Path,
+) -> Result<(), Failure> {
     let has_token =
-        token_file.is_some() || env::var_os(VARIABLE).is_some_and(|token| !token.is_empty());
+        token_file.is_some() || env::var_os(TOKEN_VARIABLE).is_some_and(|token| !token.is_empty());
     if has_token && config.symlink_metadata().is_err() {
         enrol(token_file, config)?;
     }
@@ -106,13 +109,13 @@ pub(crate) fn if_unconfigured(token_file: Option<&Path>, config: &Path) -> Resul
 }
 
 fn read_token(file: Option<&Path>) -> Result<Token, Failure> {
-    let text = match (file, env::var_os(VARIABLE)) {
+    let text = match (file, env::var_os(TOKEN_VARIABLE)) {
         (Some(file), _) if file != Path::new("-") => return Ok(Token::read_file(file)?),
         (Some(_), _) => read_stdin()?,
         (None, Some(text)) => text.to_string_lossy().into_owned(),
         (None, None) => {
             return Err(Failure::new(format!(
-                "there is no token; use --token-file FILE, or set {VARIABLE}"
+                "there is no token; use --token-file FILE, or set {TOKEN_VARIABLE}"
             )));
         }
     };
@@ -142,7 +145,7 @@ pub(super) fn write_new(path: &Path, text: &str) -> Result<(), Failure> {
 }
 
 fn publish_new(path: &Path, text: &str) -> io::Result<()> {
-    let mut file = Replacement::anew(path, 0o666)?;
+    let mut file = Replacement::without_inheriting(path, 0o666)?;
     file.write_all(text.as_bytes())?;
     file.publish_if_absent()
 }
@@ -156,7 +159,10 @@ mod tests {
         let root = systemd_unit::root_with_unit();
         let config = Path::new(SYSTEM_CONFIG);
 
-        assert_eq!(start_command(config, root.path()), systemd_unit::START);
+        assert_eq!(
+            start_command(config, root.path()),
+            systemd_unit::START_COMMAND
+        );
 
         let without_unit = start_command(config, &root.path().join("bare"));
         assert!(without_unit.starts_with("phalanx agent"));

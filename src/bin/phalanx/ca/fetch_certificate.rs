@@ -20,7 +20,7 @@ use rustls::{
 };
 
 const ALPN: &[u8] = b"phalanx/1";
-const LIMIT: Duration = Duration::from_secs(5);
+const HANDSHAKE_TIMEOUT: Duration = Duration::from_secs(5);
 
 /// The certificate of the node at `address`, in DER.
 pub(crate) fn certificate(address: &str) -> Result<CertificateDer<'static>, String> {
@@ -36,7 +36,7 @@ pub(crate) fn certificate(address: &str) -> Result<CertificateDer<'static>, Stri
 
     let mut reason = "it has no address".to_owned();
     for address in addresses {
-        match runtime.block_on(shown_by(address)) {
+        match runtime.block_on(presented_by(address)) {
             Ok(der) => return Ok(der),
             Err(error) => reason = error,
         }
@@ -48,11 +48,11 @@ pub(crate) fn certificate(address: &str) -> Result<CertificateDer<'static>, Stri
     ))
 }
 
-async fn shown_by(address: SocketAddr) -> Result<CertificateDer<'static>, String> {
+async fn presented_by(address: SocketAddr) -> Result<CertificateDer<'static>, String> {
     let provider = Arc::new(backend::default_provider());
-    let recorder = Arc::new(Witness {
+    let recorder = Arc::new(CertificateRecorder {
         provider: Arc::clone(&provider),
-        shown: Mutex::default(),
+        presented: Mutex::default(),
     });
     let mut tls = rustls::ClientConfig::builder_with_provider(provider)
         .with_protocol_versions(&[&rustls::version::TLS13])
@@ -74,12 +74,12 @@ async fn shown_by(address: SocketAddr) -> Result<CertificateDer<'static>, String
         .connect(address, "phalanx")
         .map_err(|error| error.to_string())?;
     // The node refuses a client without a certificate, but only after presenting its own.
-    let handshake = tokio::time::timeout(LIMIT, dialling).await;
+    let handshake = tokio::time::timeout(HANDSHAKE_TIMEOUT, dialling).await;
     let presented = recorder.take_certificate();
     endpoint.close(0_u32.into(), b"asked");
 
     presented.ok_or_else(|| match handshake {
-        Err(_) => format!("no answer within {LIMIT:?}"),
+        Err(_) => format!("no answer within {HANDSHAKE_TIMEOUT:?}"),
         Ok(Err(error)) => error.to_string(),
         Ok(Ok(_)) => "the handshake showed none".into(),
     })
@@ -87,19 +87,22 @@ async fn shown_by(address: SocketAddr) -> Result<CertificateDer<'static>, String
 
 /// Records the certificate whose key the peer has proved to hold.
 #[derive(Debug)]
-struct Witness {
+struct CertificateRecorder {
     provider: Arc<CryptoProvider>,
-    shown: Mutex<Option<CertificateDer<'static>>>,
+    presented: Mutex<Option<CertificateDer<'static>>>,
 }
 
-impl Witness {
+impl CertificateRecorder {
     fn take_certificate(&self) -> Option<CertificateDer<'static>> {
-        let mut presented = self.shown.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut presented = self
+            .presented
+            .lock()
+            .unwrap_or_else(PoisonError::into_inner);
         presented.take()
     }
 }
 
-impl ServerCertVerifier for Witness {
+impl ServerCertVerifier for CertificateRecorder {
     fn verify_server_cert(
         &self,
         _: &CertificateDer<'_>,
@@ -130,7 +133,10 @@ impl ServerCertVerifier for Witness {
         let valid =
             rustls::crypto::verify_tls13_signature(message, certificate, signature, algorithms)?;
 
-        let mut presented = self.shown.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut presented = self
+            .presented
+            .lock()
+            .unwrap_or_else(PoisonError::into_inner);
         *presented = Some(certificate.clone().into_owned());
         Ok(valid)
     }

@@ -6,7 +6,7 @@ use std::collections::BTreeSet;
 use phalanx::{Authority, Grants, NodeId};
 
 use crate::{
-    options::Revoking,
+    options::RevokeOptions,
     report::{Failure, dir_option},
 };
 
@@ -14,12 +14,16 @@ use crate::{
 pub(super) struct OperatorsBefore(BTreeSet<NodeId>);
 
 impl OperatorsBefore {
-    pub(super) fn of(authority: &Authority) -> Self {
+    pub(super) fn new(authority: &Authority) -> Self {
         Self(authority.operators())
     }
 
     /// Stores the authority's revocations, unless they revoke the last operator.
-    pub(super) fn store(self, authority: &Authority, options: &Revoking) -> Result<(), Failure> {
+    pub(super) fn store(
+        self,
+        authority: &Authority,
+        options: &RevokeOptions,
+    ) -> Result<(), Failure> {
         let dir = &options.home.dir;
         let revokes_last_operator = !self.0.is_empty() && authority.operators().is_empty();
         if revokes_last_operator && !options.last_operator {
@@ -27,7 +31,7 @@ impl OperatorsBefore {
                 "this would revoke the last operator ({}), and nobody could adopt its orders; first make another and \
                  start its agent: phalanx node issue ID --grant operator --out DIR{}; or add --last-operator; nothing \
                  was revoked",
-                listed(&self.0),
+                join_ids(&self.0),
                 dir_option(dir)
             )));
         }
@@ -37,7 +41,7 @@ impl OperatorsBefore {
 }
 
 /// The advice after a revocation, if any of the revoked certificates has a grant.
-pub(super) fn adoption<'a>(
+pub(super) fn adoption_advice<'a>(
     authority: &Authority,
     mut revoked: impl Iterator<Item = &'a Grants>,
 ) -> Option<String> {
@@ -48,12 +52,12 @@ pub(super) fn adoption<'a>(
     Some(format!(
         "another operator's agent should be running when the list is distributed, because it adopts the orders of \
          the revoked certificates; phalanx roles there lists them for review (operators on record: {})",
-        listed(&authority.operators())
+        join_ids(&authority.operators())
     ))
 }
 
 /// The grants for the end of a line, or nothing.
-pub(super) fn suffix(grants: &Grants) -> String {
+pub(super) fn grants_suffix(grants: &Grants) -> String {
     if grants.is_empty() {
         String::new()
     } else {
@@ -61,7 +65,7 @@ pub(super) fn suffix(grants: &Grants) -> String {
     }
 }
 
-fn listed(nodes: &BTreeSet<NodeId>) -> String {
+fn join_ids(nodes: &BTreeSet<NodeId>) -> String {
     let names: Vec<_> = nodes.iter().map(NodeId::as_str).collect();
     if names.is_empty() {
         "none".into()

@@ -8,7 +8,7 @@ use serde_json::{Value, json};
 use crate::report::{Failure, Report, utc};
 
 /// The maximum number of revoked serial numbers in text output; JSON has all.
-const REVOKED_SHOWN: usize = 20;
+const REVOKED_LINES_MAX: usize = 20;
 
 pub(crate) fn inspect(file: &Path) -> Result<Report, Failure> {
     let contents = Inspected::read_file(file)?;
@@ -22,10 +22,10 @@ pub(crate) fn inspect(file: &Path) -> Result<Report, Failure> {
     let mut items = Vec::with_capacity(contents.len());
     for inspected in &contents {
         let (lines, item) = match inspected {
-            Inspected::Certificate(certificate) => of_certificate(certificate),
-            Inspected::List(list) => of_list(list),
-            Inspected::Request(request) => of_request(request),
-            Inspected::Key(key) => of_key(key),
+            Inspected::Certificate(certificate) => describe_certificate(certificate),
+            Inspected::List(list) => describe_crl(list),
+            Inspected::Request(request) => describe_request(request),
+            Inspected::Key(key) => describe_key(key),
             _ => continue,
         };
         report = report.lines(lines);
@@ -37,7 +37,7 @@ pub(crate) fn inspect(file: &Path) -> Result<Report, Failure> {
         .field("items", items))
 }
 
-fn of_certificate(certificate: &InspectedCertificate) -> (Vec<String>, Value) {
+fn describe_certificate(certificate: &InspectedCertificate) -> (Vec<String>, Value) {
     let InspectedCertificate {
         name,
         subject,
@@ -92,7 +92,7 @@ fn of_certificate(certificate: &InspectedCertificate) -> (Vec<String>, Value) {
     (lines, item)
 }
 
-fn of_list(list: &InspectedList) -> (Vec<String>, Value) {
+fn describe_crl(list: &InspectedList) -> (Vec<String>, Value) {
     let InspectedList {
         issuer,
         number,
@@ -110,11 +110,14 @@ fn of_list(list: &InspectedList) -> (Vec<String>, Value) {
         format!("    made         {made_at}"),
         format!("    revoked      {}", revoked.len()),
     ];
-    for (serial, revoked_at) in revoked.iter().take(REVOKED_SHOWN) {
+    for (serial, revoked_at) in revoked.iter().take(REVOKED_LINES_MAX) {
         lines.push(format!("      {serial}  at {}", utc(*revoked_at)));
     }
-    if revoked.len() > REVOKED_SHOWN {
-        lines.push(format!("      and {} more", revoked.len() - REVOKED_SHOWN));
+    if revoked.len() > REVOKED_LINES_MAX {
+        lines.push(format!(
+            "      and {} more",
+            revoked.len() - REVOKED_LINES_MAX
+        ));
     }
 
     let revoked: Vec<_> = revoked
@@ -128,7 +131,7 @@ fn of_list(list: &InspectedList) -> (Vec<String>, Value) {
     (lines, item)
 }
 
-fn of_request(request: &InspectedRequest) -> (Vec<String>, Value) {
+fn describe_request(request: &InspectedRequest) -> (Vec<String>, Value) {
     let InspectedRequest {
         subject,
         asks_for,
@@ -166,7 +169,7 @@ fn of_request(request: &InspectedRequest) -> (Vec<String>, Value) {
     (lines, item)
 }
 
-fn of_key(inspected: &InspectedKey) -> (Vec<String>, Value) {
+fn describe_key(inspected: &InspectedKey) -> (Vec<String>, Value) {
     let InspectedKey {
         key,
         public_key,

@@ -10,13 +10,13 @@ use serde_json::{Value, json};
 use super::{
     authority,
     enrol::{NODE_SETTINGS, write_new},
-    grants::{OperatorsBefore, adoption, suffix},
+    grants::{OperatorsBefore, adoption_advice, grants_suffix},
     node::refuse_foreign_key,
     token,
 };
 use crate::{
-    options::{NewIssuer, Revoking},
-    report::{Failure, Report, dir_option, shell, utc},
+    options::{NewIssuer, RevokeOptions},
+    report::{Failure, Report, dir_option, shell_quoted, utc},
 };
 
 /// The default port of a node, which is assumed for the agents of other issuers.
@@ -46,14 +46,14 @@ pub(crate) fn create(options: &NewIssuer) -> Result<Report, Failure> {
     let authority = authority::load(&home.dir)?;
     let validity = Validity::days(options.days);
     let seeds = if options.seed.is_empty() {
-        agents_of_others(&authority, name)
+        other_issuers_as_seeds(&authority, name)
     } else {
         options.seed.clone()
     };
     let grants = options.grant.iter().cloned().collect();
     let issuer = authority.create_issuer_granted(name, address, validity, &grants)?;
 
-    let node = node_of(name)?;
+    let node = agent_node_id(name)?;
     if let Some(zone) = &options.zone {
         authority.pin_zone(&node, (!zone.is_empty()).then_some(zone.as_str()))?;
     }
@@ -61,7 +61,7 @@ pub(crate) fn create(options: &NewIssuer) -> Result<Report, Failure> {
         authority.grant_next(&node, &Grants::operator());
     }
     let identity = write_files(&authority, &home.dir, &issuer, validity, out)?;
-    let config = settings(address, seeds, identity.zone());
+    let config = agent_settings(address, seeds, identity.zone());
     write_new(&out.join("agent.toml"), &config)?;
 
     let info = issuer.info();
@@ -71,16 +71,16 @@ pub(crate) fn create(options: &NewIssuer) -> Result<Report, Failure> {
     );
     let certificate_line = format!(
         "  cert.pem    the certificate of that agent, {node}{}",
-        suffix(&identity.grants())
+        grants_suffix(&identity.grants())
     );
     let start_step = format!(
         "move {} to the issuer's host, and run there: phalanx agent --config agent.toml",
-        shell(out)
+        shell_quoted(out)
     );
     let token_step = format!("phalanx token lb-1 --out token{}", dir_option(&home.dir));
 
-    Ok(Report::new(summary + &suffix(&grants))
-        .warning(lost_grants(&authority, info))
+    Ok(Report::new(summary + &grants_suffix(&grants))
+        .warning(lost_grants_warning(&authority, info))
         .line(format!("  in {}", out.display()))
         .line(KEY_LINE)
         .line("  agent.toml  the configuration of its agent, which uses the other files")
@@ -89,7 +89,7 @@ pub(crate) fn create(options: &NewIssuer) -> Result<Report, Failure> {
         .next(start_step)
         .next(token_step)
         .field("dir", out.display().to_string())
-        .field("issuer", described(info)))
+        .field("issuer", issuer_as_json(info)))
 }
 
 pub(crate) fn renew(dir: &Path, name: &str, out: &Path, days: u32) -> Result<Report, Failure> {
@@ -102,12 +102,12 @@ pub(crate) fn renew(dir: &Path, name: &str, out: &Path, days: u32) -> Result<Rep
     let Some(old) = newest else {
         return Err(Failure::new(format!(
             "issuer {}: none has that name, or it is revoked; see phalanx issuer list{}, or use phalanx issuer create",
-            crate::shown::quoted(name),
+            crate::display::quoted(name),
             dir_option(dir)
         )));
     };
 
-    let node = node_of(name)?;
+    let node = agent_node_id(name)?;
     refuse_foreign_key(out, &node)?;
 
     // The agent's next certificate keeps the grants of its unrevoked certificates.
@@ -132,21 +132,21 @@ pub(crate) fn renew(dir: &Path, name: &str, out: &Path, days: u32) -> Result<Rep
     );
     let certificate_line = format!(
         "  cert.pem    the certificate of its agent, {node}{}",
-        suffix(&identity.grants())
+        grants_suffix(&identity.grants())
     );
     let next = format!(
         "copy the files in {} over those at the issuer's host, and restart its agent",
-        shell(out)
+        shell_quoted(out)
     );
 
-    Ok(Report::new(summary + &suffix(&info.grants))
+    Ok(Report::new(summary + &grants_suffix(&info.grants))
         .line(format!("  in {}", out.display()))
         .line(KEY_LINE)
         .line(certificate_line)
         .lines(tokens_of_predecessors(&authority, info))
         .next(next)
         .field("dir", out.display().to_string())
-        .field("issuer", described(info)))
+        .field("issuer", issuer_as_json(info)))
 }
 
 /// Certifies a new issuer's agent, records both, and writes their files. Returns the agent's
@@ -160,7 +160,7 @@ fn write_files(
 ) -> Result<Identity, Failure> {
     // The root signs the agent's certificate, so that the only issuer can start after its nodes'
     // certificates have expired.
-    let identity = authority.issue_for(&node_of(&issuer.info().name)?, validity)?;
+    let identity = authority.issue_for(&agent_node_id(&issuer.info().name)?, validity)?;
 
     authority.write_to(authority_dir)?;
     identity.write_to(out)?;
@@ -176,7 +176,7 @@ fn tokens_of_predecessors(authority: &Authority, successor: &IssuerInfo) -> Vec<
 
     let is_affected = |token: &TokenInfo| token.under_old_root || is_bound_to(token, &replaced);
     let heading = "these tokens do not work at the new issuer";
-    token::ending(authority, heading, is_affected)
+    token::affected_token_lines(authority, heading, is_affected)
 }
 
 fn is_bound_to(token: &TokenInfo, issuers: &[IssuerInfo]) -> bool {
@@ -207,7 +207,7 @@ fn refuse_ambiguous(name: &str, mut matches: Vec<IssuerInfo>, dir: &Path) -> Res
 
 /// A warning if a predecessor has more grants. A refusal would force its revocation before its
 /// nodes have moved.
-fn lost_grants(authority: &Authority, successor: &IssuerInfo) -> Option<String> {
+fn lost_grants_warning(authority: &Authority, successor: &IssuerInfo) -> Option<String> {
     let predecessor = authority.issuers().into_iter().find(|old| {
         let is_unrevoked = matches!(old.standing, Standing::Valid | Standing::Expired);
         old.name == successor.name && is_unrevoked && !successor.grants.covers(&old.grants)
@@ -220,11 +220,11 @@ fn lost_grants(authority: &Authority, successor: &IssuerInfo) -> Option<String> 
     ))
 }
 
-fn node_of(issuer: &str) -> Result<NodeId, phalanx::Error> {
+fn agent_node_id(issuer: &str) -> Result<NodeId, phalanx::Error> {
     NodeId::new(format!("issuer-{issuer}"))
 }
 
-fn agents_of_others(authority: &Authority, name: &str) -> Vec<String> {
+fn other_issuers_as_seeds(authority: &Authority, name: &str) -> Vec<String> {
     let others = authority
         .issuers()
         .into_iter()
@@ -244,7 +244,7 @@ fn agents_of_others(authority: &Authority, name: &str) -> Vec<String> {
     seeds
 }
 
-fn settings(address: &str, seeds: Vec<String>, zone: Option<&str>) -> String {
+fn agent_settings(address: &str, seeds: Vec<String>, zone: Option<&str>) -> String {
     let is_ipv6 = address
         .parse::<SocketAddr>()
         .is_ok_and(|address| address.is_ipv6());
@@ -277,17 +277,20 @@ pub(crate) fn list(dir: &Path) -> Result<Report, Failure> {
         authority.cluster_name()
     );
     Ok(Report::new(summary)
-        .lines(issuers.iter().map(line))
-        .field("issuers", issuers.iter().map(described).collect::<Vec<_>>()))
+        .lines(issuers.iter().map(issuer_line))
+        .field(
+            "issuers",
+            issuers.iter().map(issuer_as_json).collect::<Vec<_>>(),
+        ))
 }
 
-pub(crate) fn revoke(options: &Revoking, target: &str) -> Result<Report, Failure> {
+pub(crate) fn revoke(options: &RevokeOptions, target: &str) -> Result<Report, Failure> {
     let dir = &options.home.dir;
     let authority = authority::load(dir)?;
-    let operators = OperatorsBefore::of(&authority);
+    let operators = OperatorsBefore::new(&authority);
 
     if matching_issuers(&authority, target).is_empty() {
-        let target = crate::shown::quoted(target);
+        let target = crate::display::quoted(target);
         let dir = dir_option(dir);
         return Err(Failure::new(format!(
             "issuer {target}: none has that name or serial number; see phalanx issuer list{dir}"
@@ -308,7 +311,7 @@ pub(crate) fn revoke(options: &Revoking, target: &str) -> Result<Report, Failure
 
     let warning = "once the list is published, every node whose certificate comes from this issuer is shut out, until it \
                    enrols again with a valid token";
-    let warning = match adoption(&authority, grants.iter()) {
+    let warning = match adoption_advice(&authority, grants.iter()) {
         Some(adoption) => format!("{warning}; {adoption}"),
         None => warning.into(),
     };
@@ -316,13 +319,17 @@ pub(crate) fn revoke(options: &Revoking, target: &str) -> Result<Report, Failure
     let revoked = matching_issuers(&authority, target);
     let is_orphaned =
         |token: &TokenInfo| is_bound_to(token, &revoked) || !has_issuer(&authority, token);
-    let orphaned_tokens = token::ending(&authority, "these tokens have no issuer now", is_orphaned);
+    let orphaned_tokens =
+        token::affected_token_lines(&authority, "these tokens have no issuer now", is_orphaned);
 
     let report = Report::new(format!("revoked the issuer {target}, and its agent"))
-        .lines(revoked.iter().map(line))
+        .lines(revoked.iter().map(issuer_line))
         .lines(orphaned_tokens)
         .warning(Some(warning))
-        .field("revoked", revoked.iter().map(described).collect::<Vec<_>>())
+        .field(
+            "revoked",
+            revoked.iter().map(issuer_as_json).collect::<Vec<_>>(),
+        )
         .next(authority::publish_command(dir));
     Ok(report)
 }
@@ -337,7 +344,7 @@ fn matching_issuers(authority: &Authority, target: &str) -> Vec<IssuerInfo> {
 /// Revokes the certificate of an issuer's agent, which was made with the issuer and stored beside
 /// its key. Returns the grants of each revoked certificate.
 fn revoke_agent(authority: &Authority, issuer: &IssuerInfo) -> Result<Vec<Grants>, Failure> {
-    let node = node_of(&issuer.name)?;
+    let node = agent_node_id(&issuer.name)?;
     let mut grants = Vec::new();
     for leaf in authority.issued() {
         let belongs_to_agent =
@@ -363,7 +370,7 @@ fn has_issuer(authority: &Authority, token: &TokenInfo) -> bool {
         .any(|issuer| issuer.standing == Standing::Valid && issuer.grants.covers(&token.grants))
 }
 
-fn line(issuer: &IssuerInfo) -> String {
+fn issuer_line(issuer: &IssuerInfo) -> String {
     let IssuerInfo {
         serial,
         standing: status,
@@ -371,14 +378,14 @@ fn line(issuer: &IssuerInfo) -> String {
         address,
         ..
     } = issuer;
-    let grants = suffix(&issuer.grants);
+    let grants = grants_suffix(&issuer.grants);
     format!(
         "  {serial}  {status:<7}  until {}  {name} at {address}{grants}",
         utc(issuer.not_after)
     )
 }
 
-fn described(issuer: &IssuerInfo) -> Value {
+fn issuer_as_json(issuer: &IssuerInfo) -> Value {
     json!({
         "name": issuer.name,
         "serial": issuer.serial,
@@ -408,7 +415,7 @@ mod tests {
         }
 
         assert_eq!(
-            agents_of_others(&authority, "d"),
+            other_issuers_as_seeds(&authority, "d"),
             ["one.example:7946", "two.example:7946"]
         );
     }

@@ -9,14 +9,19 @@ use serde_json::{Value, json};
 
 use super::{
     authority,
-    grants::{OperatorsBefore, adoption, suffix},
+    grants::{OperatorsBefore, adoption_advice, grants_suffix},
 };
 use crate::{
-    options::{Revoking, Terms},
-    report::{Failure, Report, dir_option, shell, utc},
+    options::{CertificateOptions, RevokeOptions},
+    report::{Failure, Report, dir_option, shell_quoted, utc},
 };
 
-pub(crate) fn issue(dir: &Path, id: &str, out: &Path, options: &Terms) -> Result<Report, Failure> {
+pub(crate) fn issue(
+    dir: &Path,
+    id: &str,
+    out: &Path,
+    options: &CertificateOptions,
+) -> Result<Report, Failure> {
     let id = NodeId::new(id)?;
     let authority = authority::load(dir)?;
 
@@ -35,9 +40,9 @@ pub(crate) fn issue(dir: &Path, id: &str, out: &Path, options: &Terms) -> Result
         return Err(Failure::new(message));
     }
 
-    let validity = agree(&authority, &id, options)?;
+    let validity = apply_options(&authority, &id, options)?;
     let identity = authority.issue_for(&id, validity)?;
-    let leaf = Fresh::new(
+    let leaf = NewCertificate::new(
         &id,
         identity.serial(),
         identity.not_after(),
@@ -48,24 +53,30 @@ pub(crate) fn issue(dir: &Path, id: &str, out: &Path, options: &Terms) -> Result
     authority.write_to(dir)?;
     identity
         .write_to(out)
-        .map_err(|error| leaf.unwritten(&error))?;
+        .map_err(|error| leaf.write_failure(&error))?;
 
     Ok(leaf
         .report(format!("issued a certificate to {id}"), out)
         .line("  key.pem    its key: move it, do not leave a copy here")
-        .next(to_node(out))
+        .next(copy_step(out))
         .next("phalanx doctor --config FILE   (on the node, before it starts)"))
 }
 
 /// The failure of `node issue` for a node that has a valid certificate.
-fn already_issued(id: &NodeId, leaf: &Issued, dir: &Path, out: &Path, options: &Terms) -> Failure {
+fn already_issued(
+    id: &NodeId,
+    leaf: &Issued,
+    dir: &Path,
+    out: &Path,
+    options: &CertificateOptions,
+) -> Failure {
     let serial = &leaf.serial;
-    let out = shell(out);
+    let out = shell_quoted(out);
     let dir = dir_option(dir);
     let grants: Vec<_> = options
         .grant
         .iter()
-        .map(|grant| format!(" --grant {}", shell(grant.to_string().as_ref())))
+        .map(|grant| format!(" --grant {}", shell_quoted(grant.to_string().as_ref())))
         .collect();
 
     Failure::new(format!(
@@ -77,7 +88,11 @@ fn already_issued(id: &NodeId, leaf: &Issued, dir: &Path, out: &Path, options: &
 }
 
 /// Sets the requested zone and grants, and returns the validity of the node's next certificate.
-fn agree(authority: &Authority, id: &NodeId, options: &Terms) -> Result<Validity, phalanx::Error> {
+fn apply_options(
+    authority: &Authority,
+    id: &NodeId,
+    options: &CertificateOptions,
+) -> Result<Validity, phalanx::Error> {
     if let Some(zone) = &options.zone {
         authority.pin_zone(id, (!zone.is_empty()).then_some(zone.as_str()))?;
     }
@@ -106,7 +121,7 @@ pub(crate) fn csr(id: &str, out: &Path, keep_key: bool) -> Result<Report, Failur
     let request_line = format!("  {}  the request, for the authority", paths.csr.display());
     let next = format!(
         "phalanx node sign {} --id {id} --out certs/{id}   (where the authority is)",
-        shell(&paths.csr)
+        shell_quoted(&paths.csr)
     );
 
     Ok(Report::new(summary)
@@ -123,11 +138,11 @@ pub(crate) fn sign(
     csr: &Path,
     id: &str,
     out: &Path,
-    options: &Terms,
+    options: &CertificateOptions,
 ) -> Result<Report, Failure> {
     let id = NodeId::new(id)?;
     let authority = authority::load(dir)?;
-    let validity = agree(&authority, &id, options)?;
+    let validity = apply_options(&authority, &id, options)?;
 
     // A directory without a key belongs to no node, and may serve one request after another.
     if out.join("key.pem").exists() {
@@ -135,7 +150,7 @@ pub(crate) fn sign(
     }
 
     let certificate = authority.sign_csr_file(csr, &id, validity)?;
-    let leaf = Fresh::new(
+    let leaf = NewCertificate::new(
         &id,
         certificate.serial(),
         certificate.not_after(),
@@ -146,11 +161,11 @@ pub(crate) fn sign(
     authority.write_to(dir)?;
     certificate
         .write_to(out)
-        .map_err(|error| leaf.unwritten(&error))?;
+        .map_err(|error| leaf.write_failure(&error))?;
 
     let summary = format!("certified the key of {} as {id}'s", csr.display());
     let mut report = leaf.report(summary, out);
-    let ignored = requested(csr);
+    let ignored = requested_extensions(csr);
     if !ignored.is_empty() {
         report = report.line(format!(
             "  ignored    the request asks for {}",
@@ -160,13 +175,13 @@ pub(crate) fn sign(
 
     let next = format!(
         "copy ca.pem and cert.pem from {} to the node, beside its key.pem",
-        shell(out)
+        shell_quoted(out)
     );
     Ok(report.field("ignored", ignored).next(next))
 }
 
 /// The requested extensions, which the authority ignores.
-fn requested(csr: &Path) -> Vec<String> {
+fn requested_extensions(csr: &Path) -> Vec<String> {
     let contents = Inspected::read_file(csr).unwrap_or_default();
     let request = contents
         .into_iter()
@@ -186,17 +201,17 @@ pub(crate) fn renew(
     dir: &Path,
     id: &str,
     out: &Path,
-    options: &Terms,
+    options: &CertificateOptions,
     keep_key: bool,
 ) -> Result<Report, Failure> {
     let id = NodeId::new(id)?;
     let authority = authority::load(dir)?;
-    let validity = agree(&authority, &id, options)?;
+    let validity = apply_options(&authority, &id, options)?;
     refuse_foreign_key(out, &id)?;
 
     let leaf = if keep_key {
         let certificate = authority.renew_certificate(&id, validity)?;
-        let leaf = Fresh::new(
+        let leaf = NewCertificate::new(
             &id,
             certificate.serial(),
             certificate.not_after(),
@@ -207,11 +222,11 @@ pub(crate) fn renew(
         authority.write_to(dir)?;
         certificate
             .write_to(out)
-            .map_err(|error| leaf.unwritten(&error))?;
+            .map_err(|error| leaf.write_failure(&error))?;
         leaf
     } else {
         let identity = authority.renew_for(&id, validity)?;
-        let leaf = Fresh::new(
+        let leaf = NewCertificate::new(
             &id,
             identity.serial(),
             identity.not_after(),
@@ -222,7 +237,7 @@ pub(crate) fn renew(
         authority.write_to(dir)?;
         identity
             .write_to(out)
-            .map_err(|error| leaf.unwritten(&error))?;
+            .map_err(|error| leaf.write_failure(&error))?;
         leaf
     };
 
@@ -235,19 +250,19 @@ pub(crate) fn renew(
     Ok(leaf
         .report(summary, out)
         .field("key_kept", keep_key)
-        .next(to_node(out))
+        .next(copy_step(out))
         .next("reload the node's identity"))
 }
 
 pub(crate) fn revoke(
-    options: &Revoking,
+    options: &RevokeOptions,
     target: Option<&str>,
     cert: Option<&Path>,
     force: bool,
 ) -> Result<Report, Failure> {
     let dir = &options.home.dir;
     let authority = authority::load(dir)?;
-    let operators = OperatorsBefore::of(&authority);
+    let operators = OperatorsBefore::new(&authority);
 
     let enrolled = match (target, cert) {
         (Some(target), None) => enrolled_id(&authority, target, force),
@@ -264,7 +279,9 @@ pub(crate) fn revoke(
     }
     operators.store(&authority, options)?;
 
-    let group = enrolled.as_ref().and_then(|id| group_of(&authority, id));
+    let group = enrolled
+        .as_ref()
+        .and_then(|id| enrolling_group(&authority, id));
     let target = target.unwrap_or_default();
     let summary = match revoked.len() {
         _ if group.is_some() => format!(
@@ -279,14 +296,17 @@ pub(crate) fn revoke(
     };
     let certificate_lines = revoked
         .iter()
-        .map(|leaf| format!("  {}  {}", leaf.serial, of_whom(leaf)));
+        .map(|leaf| format!("  {}  {}", leaf.serial, holder(leaf)));
 
     Ok(Report::new(summary)
         .lines(certificate_lines)
-        .lines(group.and_then(|group| open_tokens(&authority, &group, dir)))
-        .warning(advice(&authority, &revoked, enrolled.as_ref()))
+        .lines(group.and_then(|group| valid_tokens_notice(&authority, &group, dir)))
+        .warning(revocation_advice(&authority, &revoked, enrolled.as_ref()))
         .field("revoked_id", enrolled.as_ref().map(NodeId::as_str))
-        .field("revoked", revoked.iter().map(described).collect::<Vec<_>>())
+        .field(
+            "revoked",
+            revoked.iter().map(certificate_as_json).collect::<Vec<_>>(),
+        )
         .next(authority::publish_command(dir)))
 }
 
@@ -326,7 +346,7 @@ fn enrolled_id(authority: &Authority, target: &str, force: bool) -> Option<NodeI
 }
 
 /// The group whose tokens can have enrolled a node.
-fn group_of(authority: &Authority, id: &NodeId) -> Option<NodeId> {
+fn enrolling_group(authority: &Authority, id: &NodeId) -> Option<NodeId> {
     let token = authority
         .tokens()
         .into_iter()
@@ -335,7 +355,7 @@ fn group_of(authority: &Authority, id: &NodeId) -> Option<NodeId> {
 }
 
 /// A notice that a group has valid tokens, which stay valid when one of its nodes is revoked.
-fn open_tokens(authority: &Authority, group: &NodeId, dir: &Path) -> Option<String> {
+fn valid_tokens_notice(authority: &Authority, group: &NodeId, dir: &Path) -> Option<String> {
     let is_valid = |token: &TokenInfo| token.name == *group && token.standing == Standing::Valid;
     if !authority.tokens().iter().any(is_valid) {
         return None;
@@ -349,14 +369,18 @@ fn open_tokens(authority: &Authority, group: &NodeId, dir: &Path) -> Option<Stri
 }
 
 /// The advice after revoking certificates, or an enrolled id, with grants.
-fn advice(authority: &Authority, revoked: &[Issued], enrolled: Option<&NodeId>) -> Option<String> {
+fn revocation_advice(
+    authority: &Authority,
+    revoked: &[Issued],
+    enrolled: Option<&NodeId>,
+) -> Option<String> {
     let mut tokens = authority.tokens();
     tokens.retain(|token| enrolled.is_some_and(|id| token.may_enrol(id)));
     let grants = revoked
         .iter()
         .map(|leaf| &leaf.grants)
         .chain(tokens.iter().map(|token| &token.grants));
-    let adoption = adoption(authority, grants)?;
+    let adoption = adoption_advice(authority, grants)?;
 
     let remaining = authority
         .issued()
@@ -404,24 +428,25 @@ pub(crate) fn list(dir: &Path) -> Result<Report, Failure> {
         report = report.line(format!(
             "  {}  {status:<7}  until {expires_at}  {}{root_suffix}",
             leaf.serial,
-            of_whom(leaf)
+            holder(leaf)
         ));
     }
 
-    Ok(report
-        .field("cluster", authority.cluster_name())
-        .field("issued", issued.iter().map(described).collect::<Vec<_>>()))
+    Ok(report.field("cluster", authority.cluster_name()).field(
+        "issued",
+        issued.iter().map(certificate_as_json).collect::<Vec<_>>(),
+    ))
 }
 
-fn of_whom(leaf: &Issued) -> String {
+fn holder(leaf: &Issued) -> String {
     let name = match &leaf.node_id {
         Some(id) => id.to_string(),
         None => "shared by nodes".into(),
     };
-    name + &suffix(&leaf.grants)
+    name + &grants_suffix(&leaf.grants)
 }
 
-fn described(leaf: &Issued) -> Value {
+fn certificate_as_json(leaf: &Issued) -> Value {
     json!({
         "serial": leaf.serial,
         "node_id": leaf.node_id.as_ref().map(NodeId::as_str),
@@ -435,21 +460,21 @@ fn described(leaf: &Issued) -> Value {
 }
 
 /// A newly issued certificate.
-struct Fresh<'a> {
+struct NewCertificate<'a> {
     id: &'a NodeId,
     serial: String,
-    end: String,
+    expires_at: String,
     /// The reason why its expiry differs from the requested one.
-    note: Option<String>,
+    expiry_remark: Option<String>,
     grants: Grants,
 }
 
-impl<'a> Fresh<'a> {
+impl<'a> NewCertificate<'a> {
     fn new(
         id: &'a NodeId,
         serial: &str,
         not_after: SystemTime,
-        options: &Terms,
+        options: &CertificateOptions,
         authority: &Authority,
     ) -> Self {
         let days = options.days;
@@ -474,20 +499,20 @@ impl<'a> Fresh<'a> {
         Self {
             id,
             serial: serial.to_owned(),
-            end: utc(not_after),
-            note: remark,
+            expires_at: utc(not_after),
+            expiry_remark: remark,
             grants,
         }
     }
 
     fn report(&self, summary: String, out: &Path) -> Report {
         let serial = self.serial.as_str();
-        let expires_at = self.end.as_str();
+        let expires_at = self.expires_at.as_str();
         let certificate_line =
             format!("  cert.pem   serial number {serial}, valid until {expires_at}");
-        let remark = self.note.as_ref();
+        let remark = self.expiry_remark.as_ref();
 
-        Report::new(summary + &suffix(&self.grants))
+        Report::new(summary + &grants_suffix(&self.grants))
             .line(format!("  in {}", out.display()))
             .line(certificate_line)
             .lines(remark.map(|remark| format!("             ({remark})")))
@@ -496,13 +521,13 @@ impl<'a> Fresh<'a> {
             .field("node_id", self.id.as_str())
             .field("serial", serial)
             .field("not_after", expires_at)
-            .field("note", self.note.clone())
+            .field("note", self.expiry_remark.clone())
             .field("grants", json!(self.grants))
     }
 
     /// The failure for a certificate that is already on record, but whose files could not be
     /// written.
-    fn unwritten(&self, error: &phalanx::Error) -> Failure {
+    fn write_failure(&self, error: &phalanx::Error) -> Failure {
         let id = self.id;
         let serial = &self.serial;
         Failure::new(format!(
@@ -552,10 +577,10 @@ pub(super) fn refuse_foreign_key(out: &Path, id: &NodeId) -> Result<(), Failure>
     Err(Failure::new(message))
 }
 
-fn to_node(out: &Path) -> String {
+fn copy_step(out: &Path) -> String {
     format!(
         "copy the files in {} to the node, and keep key.pem readable to its owner only",
-        shell(out)
+        shell_quoted(out)
     )
 }
 
@@ -567,7 +592,7 @@ mod tests {
     fn signing_keeps_the_certificate_beside_the_key_of_another_node() {
         let dir = tempfile::tempdir().unwrap();
         let [home, first, second] = ["ca", "lb-1", "lb-2"].map(|name| dir.path().join(name));
-        let options = Terms {
+        let options = CertificateOptions {
             days: 90,
             zone: None,
             grant: Vec::new(),

@@ -8,8 +8,8 @@ use serde_json::{Value, json};
 use super::authority;
 use crate::{
     ca::{fetch_certificate, token},
-    options::Seen,
-    report::{Failure, Report, dir_option, shell, utc},
+    options::RotationEvidence,
+    report::{Failure, Report, dir_option, shell_quoted, utc},
 };
 
 pub(crate) fn begin(dir: &Path) -> Result<Report, Failure> {
@@ -36,7 +36,7 @@ pub(crate) fn begin(dir: &Path) -> Result<Report, Failure> {
         format!("  {waiting} certificates are under the old root; from now on the new one issues");
     let copy_step = format!(
         "copy {} to tls.ca of every node, and reload their identities",
-        shell(&bundle)
+        shell_quoted(&bundle)
     );
     let node_step =
         "only then, for each node: phalanx node renew ID --out DIR, or node csr and node sign";
@@ -56,9 +56,9 @@ pub(crate) fn begin(dir: &Path) -> Result<Report, Failure> {
         .field("not_after", expires_at))
 }
 
-pub(crate) fn status(dir: &Path, evidence: &Seen) -> Result<Report, Failure> {
+pub(crate) fn status(dir: &Path, evidence: &RotationEvidence) -> Result<Report, Failure> {
     let authority = authority::load(dir)?;
-    let in_use = shown(evidence)?;
+    let in_use = collect_certificates(evidence)?;
     let Some(rotation) = authority.rotation(&in_use) else {
         return Ok(Report::new("no rotation is under way")
             .field("rotating", false)
@@ -77,9 +77,9 @@ pub(crate) fn status(dir: &Path, evidence: &Seen) -> Result<Report, Failure> {
     Ok(report.lines(old_tokens(&authority)).next(next))
 }
 
-pub(crate) fn finish(dir: &Path, evidence: &Seen) -> Result<Report, Failure> {
+pub(crate) fn finish(dir: &Path, evidence: &RotationEvidence) -> Result<Report, Failure> {
     let mut authority = authority::load(dir)?;
-    let in_use = shown(evidence)?;
+    let in_use = collect_certificates(evidence)?;
 
     if let Some(rotation) = authority.rotation(&in_use)
         && !rotation.waiting.is_empty()
@@ -88,7 +88,7 @@ pub(crate) fn finish(dir: &Path, evidence: &Seen) -> Result<Report, Failure> {
         let summary = format!("not finished: {count} certificates of the old root may be in use");
         let next = next_step(&rotation, evidence, dir);
         let report = with_waiting(Report::new(summary), &rotation, in_use.len());
-        return Ok(report.next(next).no());
+        return Ok(report.next(next).negative());
     }
 
     let token_lines = old_tokens(&authority);
@@ -103,7 +103,10 @@ pub(crate) fn finish(dir: &Path, evidence: &Seen) -> Result<Report, Failure> {
     Ok(Report::new(summary)
         .line(format!("  {}  the new root alone", ca.display()))
         .lines(token_lines)
-        .next(format!("copy {} to tls.ca of every node", shell(&ca)))
+        .next(format!(
+            "copy {} to tls.ca of every node",
+            shell_quoted(&ca)
+        ))
         .next(publish_step(dir))
         .field("ca", ca.display().to_string())
         .field("rotating", false)
@@ -119,11 +122,11 @@ fn publish_step(dir: &Path) -> String {
 
 fn old_tokens(authority: &Authority) -> Vec<String> {
     let heading = "these tokens work at no issuer of the new root";
-    token::ending(authority, heading, |token| token.under_old_root)
+    token::affected_token_lines(authority, heading, |token| token.under_old_root)
 }
 
 /// Collects the certificates given by `--shown` and `--ask`.
-fn shown(evidence: &Seen) -> Result<Shown, Failure> {
+fn collect_certificates(evidence: &RotationEvidence) -> Result<Shown, Failure> {
     let mut in_use = Shown::default();
     for path in &evidence.shown {
         in_use.add_path(path)?;
@@ -140,7 +143,7 @@ fn with_waiting(report: Report, rotation: &Rotation, presented_count: usize) -> 
         "  {} certificates are under the new root; {presented_count} were shown",
         rotation.moved
     );
-    let waiting: Vec<_> = rotation.waiting.iter().map(described).collect();
+    let waiting: Vec<_> = rotation.waiting.iter().map(waiting_as_json).collect();
 
     report
         .lines(rotation.waiting.iter().map(waiting_line))
@@ -175,7 +178,7 @@ fn waiting_line(leaf: &Waiting) -> String {
     )
 }
 
-fn described(leaf: &Waiting) -> Value {
+fn waiting_as_json(leaf: &Waiting) -> Value {
     json!({
         "serial": leaf.serial,
         "node_id": leaf.node_id.as_ref().map(NodeId::as_str),
@@ -186,7 +189,7 @@ fn described(leaf: &Waiting) -> Value {
     })
 }
 
-fn next_step(rotation: &Rotation, evidence: &Seen, dir: &Path) -> String {
+fn next_step(rotation: &Rotation, evidence: &RotationEvidence, dir: &Path) -> String {
     let option = dir_option(dir);
     let has_evidence = !evidence.shown.is_empty() || !evidence.ask.is_empty();
     let unrenewed = rotation

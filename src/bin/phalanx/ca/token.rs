@@ -7,10 +7,10 @@ use serde_json::{Value, json};
 
 use super::{
     authority,
-    grants::{OperatorsBefore, adoption, suffix},
+    grants::{OperatorsBefore, adoption_advice, grants_suffix},
 };
 use crate::{
-    options::{Revoking, TokenCommand, TokenOptions},
+    options::{RevokeOptions, TokenCommand, TokenOptions},
     report::{Failure, Report, utc},
 };
 
@@ -47,7 +47,7 @@ fn create(options: &TokenOptions) -> Result<Report, Failure> {
     let zone_warning = options
         .zone
         .as_deref()
-        .and_then(|zone| unknown_zone(&authority, zone));
+        .and_then(|zone| unknown_zone_warning(&authority, zone));
 
     let token = authority.create_token(&params)?;
     // The token is recorded before anybody has it, so that it can be revoked.
@@ -61,14 +61,14 @@ fn create(options: &TokenOptions) -> Result<Report, Failure> {
     );
     let agent_step = "phalanx agent --config /etc/phalanx/agent.toml --token-file FILE   (on the new host, with the token in FILE)";
     let package_step = "install -m 640 -g phalanx FILE /etc/phalanx/token && systemctl start phalanx-agent   (instead, with the Debian package)";
-    let report = Report::new(format!("made a token for {}", for_whom(info)))
+    let report = Report::new(format!("made a token for {}", token_scope(info)))
         .warning(zone_warning)
         .line(serial_line)
         .next(agent_step)
         .next(package_step)
         .field("serial", info.serial.as_str())
         .field("not_after", utc(info.not_after))
-        .field("terms", described(info));
+        .field("terms", token_as_json(info));
 
     Ok(match &options.out {
         Some(out) => {
@@ -79,12 +79,12 @@ fn create(options: &TokenOptions) -> Result<Report, Failure> {
         }
         None => report
             .field("token", token.reveal())
-            .product(token.reveal()),
+            .payload(token.reveal()),
     })
 }
 
 /// A warning if the authority has no record of a zone. An issuer is often named like its zone.
-fn unknown_zone(authority: &Authority, zone: &str) -> Option<String> {
+fn unknown_zone_warning(authority: &Authority, zone: &str) -> Option<String> {
     let mut known_zones = BTreeSet::new();
     known_zones.extend(authority.issued().into_iter().filter_map(|leaf| leaf.zone));
     let tokens = authority.tokens();
@@ -102,7 +102,7 @@ fn unknown_zone(authority: &Authority, zone: &str) -> Option<String> {
 }
 
 /// Lists, under a heading, the valid tokens that stop working because of another command.
-pub(super) fn ending(
+pub(super) fn affected_token_lines(
     authority: &Authority,
     heading: &str,
     is_affected: impl Fn(&TokenInfo) -> bool,
@@ -114,7 +114,11 @@ pub(super) fn ending(
     }
 
     let mut lines = vec![format!("  {heading}; replace those that are still in use:")];
-    lines.extend(tokens.iter().map(|token| format!("  {}", line(token))));
+    lines.extend(
+        tokens
+            .iter()
+            .map(|token| format!("  {}", token_line(token))),
+    );
     lines
 }
 
@@ -128,14 +132,17 @@ fn list(dir: &Path) -> Result<Report, Failure> {
         authority.cluster_name()
     );
     Ok(Report::new(summary)
-        .lines(tokens.iter().map(line))
-        .field("tokens", tokens.iter().map(described).collect::<Vec<_>>()))
+        .lines(tokens.iter().map(token_line))
+        .field(
+            "tokens",
+            tokens.iter().map(token_as_json).collect::<Vec<_>>(),
+        ))
 }
 
-fn revoke(options: &Revoking, target: &str, with_nodes: bool) -> Result<Report, Failure> {
+fn revoke(options: &RevokeOptions, target: &str, with_nodes: bool) -> Result<Report, Failure> {
     let dir = &options.home.dir;
     let authority = authority::load(dir)?;
-    let operators = OperatorsBefore::of(&authority);
+    let operators = OperatorsBefore::new(&authority);
 
     let same_name = authority
         .tokens()
@@ -159,7 +166,7 @@ fn revoke(options: &Revoking, target: &str, with_nodes: bool) -> Result<Report, 
     let mut revoked = authority.tokens();
     revoked.retain(|token| serials.contains(&token.serial) || !before.contains(token));
     let advice = if with_nodes {
-        adoption(&authority, revoked.iter().map(|token| &token.grants))
+        adoption_advice(&authority, revoked.iter().map(|token| &token.grants))
     } else {
         None
     };
@@ -172,14 +179,17 @@ fn revoke(options: &Revoking, target: &str, with_nodes: bool) -> Result<Report, 
     let summary =
         format!("revoked {target}; the nodes that have enrolled with it {effect_on_nodes}");
     Ok(Report::new(summary)
-        .lines(revoked.iter().map(line))
+        .lines(revoked.iter().map(token_line))
         .warning(advice)
-        .field("revoked", revoked.iter().map(described).collect::<Vec<_>>())
+        .field(
+            "revoked",
+            revoked.iter().map(token_as_json).collect::<Vec<_>>(),
+        )
         .field("with_nodes", with_nodes)
         .next(authority::publish_command(dir)))
 }
 
-fn line(token: &TokenInfo) -> String {
+fn token_line(token: &TokenInfo) -> String {
     let TokenInfo {
         serial,
         standing: status,
@@ -193,17 +203,17 @@ fn line(token: &TokenInfo) -> String {
     format!(
         "  {serial}  {status:<7}  until {}  {}{root_suffix}",
         utc(token.not_after),
-        for_whom(token)
+        token_scope(token)
     )
 }
 
-fn for_whom(token: &TokenInfo) -> String {
+fn token_scope(token: &TokenInfo) -> String {
     let zone = token
         .zone
         .as_ref()
         .map(|zone| format!(" in zone {zone}"))
         .unwrap_or_default();
-    let grants = suffix(&token.grants);
+    let grants = grants_suffix(&token.grants);
 
     if token.is_group {
         format!(
@@ -215,7 +225,7 @@ fn for_whom(token: &TokenInfo) -> String {
     }
 }
 
-fn described(token: &TokenInfo) -> Value {
+fn token_as_json(token: &TokenInfo) -> Value {
     json!({
         "serial": token.serial,
         "node_id": (!token.is_group).then_some(token.name.as_str()),

@@ -1,4 +1,4 @@
-//! The commands `export`, `apply` and `sources`.
+//! The commands `export`, `apply` and `sources_report`.
 
 use std::{iter::Peekable, path::PathBuf};
 
@@ -7,7 +7,8 @@ use serde_json::Value;
 
 use crate::{
     client::{
-        connection::{Agent, typed},
+        connection::{Agent, parse_answer},
+        format::{plural, sanitize, sanitized_report, table},
         list_file::{self, ListFile},
         options::ApplyOptions,
         orders,
@@ -15,7 +16,6 @@ use crate::{
             AppliedChanges, ApplyReport, ApplyRequest, DeclaredList, REQUEST_LEN_MAX, Request,
             SourceList,
         },
-        show::{clean, plural, report_of, table},
     },
     report::{Failure, Report},
 };
@@ -24,18 +24,18 @@ use crate::{
 /// flags and the user's name.
 const PART_LEN_MAX: usize = REQUEST_LEN_MAX - 4_096;
 
-pub(super) fn exported(items: Vec<Value>, json: bool) -> Result<Report, Failure> {
+pub(super) fn export_report(items: Vec<Value>, json: bool) -> Result<Report, Failure> {
     let mut list = DeclaredList::default();
     for item in items {
         let DeclaredList {
             backends, limits, ..
-        } = typed(item)?;
+        } = parse_answer(item)?;
         list.backends.extend(backends);
         list.limits.extend(limits);
     }
 
     if !json {
-        return Ok(Report::new(list_file::written(&list)));
+        return Ok(Report::new(list_file::to_toml(&list)));
     }
 
     let counts = [
@@ -52,7 +52,7 @@ pub(super) fn request(options: &ApplyOptions) -> ApplyRequest {
     request.dry_run = options.dry_run;
     request.allow_empty = options.allow_empty;
     request.below_floor = options.floor.below_floor;
-    request.who = orders::who();
+    request.who = orders::author();
     request
 }
 
@@ -61,7 +61,8 @@ pub(super) async fn apply(
     options: &ApplyOptions,
     socket: Option<PathBuf>,
 ) -> Result<Report, Failure> {
-    let refusal = |reason: String| Failure::new(format!("{}; nothing was changed", clean(&reason)));
+    let refusal =
+        |reason: String| Failure::new(format!("{}; nothing was changed", sanitize(&reason)));
     let (file, list) = ListFile::read(&options.file).map_err(refusal)?;
     let mut agent = Agent::connect(socket).await?;
 
@@ -71,24 +72,27 @@ pub(super) async fn apply(
     loop {
         let mut part = request(options);
         let mut len = 0;
-        part.backends = fitting(&mut backends, &mut len);
-        part.limits = fitting(&mut limits, &mut len);
+        part.backends = take_fitting(&mut backends, &mut len);
+        part.limits = take_fitting(&mut limits, &mut len);
         let has_more = backends.peek().is_some() || limits.peek().is_some();
         part.part = parts_sent;
         part.more = has_more;
 
-        let (_, answer) = agent.ask(&Request::Apply(part)).await?;
+        let (_, answer) = agent.request(&Request::Apply(part)).await?;
         match answer.get("mistake") {
-            Some(mistake) => return Err(refusal(file.locate(&typed(mistake.clone())?))),
+            Some(mistake) => return Err(refusal(file.locate(&parse_answer(mistake.clone())?))),
             None if has_more => parts_sent += 1,
-            None => return Ok(applied(&typed(answer)?)),
+            None => return Ok(apply_report(&parse_answer(answer)?)),
         }
     }
 }
 
 /// Removes and returns the items that fit into a part that already has `len` bytes. An empty part
 /// always gets one item.
-fn fitting<T: Serialize>(items: &mut Peekable<impl Iterator<Item = T>>, len: &mut usize) -> Vec<T> {
+fn take_fitting<T: Serialize>(
+    items: &mut Peekable<impl Iterator<Item = T>>,
+    len: &mut usize,
+) -> Vec<T> {
     let mut part = Vec::new();
     while let Some(item) = items.peek() {
         let is_first = *len == 0;
@@ -102,7 +106,7 @@ fn fitting<T: Serialize>(items: &mut Peekable<impl Iterator<Item = T>>, len: &mu
     part
 }
 
-pub(super) fn applied(answer: &ApplyReport) -> Report {
+pub(super) fn apply_report(answer: &ApplyReport) -> Report {
     let outcome = match (answer.changed, answer.dry_run) {
         (false, _) => "nothing to change",
         (true, true) => "dry run: nothing was changed",
@@ -136,10 +140,10 @@ pub(super) fn applied(answer: &ApplyReport) -> Report {
 
     lines.extend(answer.notes.iter().cloned());
     lines.extend(orders::consequences(&answer.emptied, &answer.silent));
-    report_of(lines).fields(answer)
+    sanitized_report(lines).fields(answer)
 }
 
-pub(super) fn sources(answer: &SourceList) -> Report {
+pub(super) fn sources_report(answer: &SourceList) -> Report {
     let count = answer
         .sources
         .chunk_by(|first, second| first.source == second.source)
@@ -155,11 +159,11 @@ pub(super) fn sources(answer: &SourceList) -> Report {
             None => "-".into(),
         };
         [
-            clean(&row.source),
+            sanitize(&row.source),
             row.node_id.to_string(),
             row.state.as_str().into(),
             backend_count,
-            clean(&row.why),
+            sanitize(&row.why),
         ]
     });
     report.lines(table(&["SOURCE", "NODE", "STATE", "FOUND", "DETAIL"], rows))

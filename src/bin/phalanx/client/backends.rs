@@ -1,20 +1,23 @@
 //! Formats the list of backends, and one backend in detail.
 
-use phalanx::for_command::cold::ColdSort as _;
+use phalanx::for_command::compact_sort::ColdSort as _;
 use phalanx::lb::{Backend, BackendState, external::UnusedCause};
 use serde_json::{Number, json};
 
 use crate::{
     client::{
+        format::{
+            ago, colourize, has_colours, has_text, plural, sanitize, sanitized_report, table,
+            worst_first,
+        },
         protocol::{AtBalancer, BackendList, BackendRow, OrderPart},
-        show::{ago, clean, has_colours, has_text, painted, plural, report_of, table, worst_first},
     },
     report::Report,
 };
 
 /// The maximum number of balancers that a row of the list names.
 const BALANCERS_MAX: usize = 4;
-const STATES: [BackendState; 6] = {
+const STATES_WORST_FIRST: [BackendState; 6] = {
     use BackendState::{Broken, Disabled, Down, Drained, Draining, Ready};
     [Down, Broken, Draining, Drained, Disabled, Ready]
 };
@@ -46,14 +49,14 @@ pub(super) fn list(answer: &BackendList) -> Report {
     report = report
         .lines(table)
         .lines(backends.iter().flat_map(differences));
-    noted(report, answer).fields(answer)
+    with_remarks(report, answer).fields(answer)
 }
 
 /// The number of backends in each state that occurs, the worst first: `1 down`, `3 ready`.
 fn counts_by_state(backends: &[BackendRow]) -> Vec<String> {
     let remarks = remarks_on_ready(backends);
     let mut counts = Vec::new();
-    for state in STATES {
+    for state in STATES_WORST_FIRST {
         let count = backends
             .iter()
             .filter(|backend| backend.state == state)
@@ -150,7 +153,7 @@ pub(super) fn rows(
     columns: usize,
     colours: bool,
 ) -> Vec<String> {
-    const HEADS: [&str; 10] = [
+    const HEADERS: [&str; 10] = [
         "BACKEND", "STATE", "FOR", "HEALTH", "ADDRESS", "WEIGHT", "ZONE", "POOL", "OPEN", "DETAIL",
     ];
 
@@ -164,9 +167,9 @@ pub(super) fn rows(
 
     let fits = |column: &usize| columns >= 110 || !(3..8).contains(column);
     let is_needed = |&column: &usize| column < 2 || rows.iter().any(|row| row[column] != "-");
-    let visible: Vec<_> = (0..HEADS.len()).filter(fits).filter(is_needed).collect();
+    let visible: Vec<_> = (0..HEADERS.len()).filter(fits).filter(is_needed).collect();
 
-    let headers: Vec<_> = visible.iter().map(|&column| HEADS[column]).collect();
+    let headers: Vec<_> = visible.iter().map(|&column| HEADERS[column]).collect();
     let cells = rows
         .iter()
         .map(|row| visible.iter().map(|&column| row[column].clone()));
@@ -177,7 +180,7 @@ pub(super) fn rows(
     let states = std::iter::once(String::new()).chain(backend_states);
     states
         .zip(lines)
-        .map(|(state, line)| painted(&state, &line, colours))
+        .map(|(state, line)| colourize(&state, &line, colours))
         .collect()
 }
 
@@ -215,7 +218,7 @@ fn detail(backend: &BackendRow) -> String {
         .balancers
         .iter()
         .filter(|balancer| balancer.open != 0)
-        .map(|balancer| format!("{} {}", place(balancer), balancer.open))
+        .map(|balancer| format!("{} {}", balancer_name(balancer), balancer.open))
         .collect();
     if counts.is_empty() {
         return backend.why.clone();
@@ -230,8 +233,8 @@ fn detail(backend: &BackendRow) -> String {
     format!("{}{separator}open: {listed}{more}", backend.why)
 }
 
-fn place(balancer: &AtBalancer) -> String {
-    clean(&balancer.place())
+fn balancer_name(balancer: &AtBalancer) -> String {
+    sanitize(&balancer.place())
 }
 
 /// One line for each way in which a balancer does not follow the fleet on a backend.
@@ -239,21 +242,21 @@ fn differences(backend: &BackendRow) -> Vec<String> {
     let mut lines = Vec::new();
     for balancer in &backend.balancers {
         for text in balancer.differs.iter().chain(&balancer.unusable) {
-            let line = format!("  {} at {}: {text}", backend.name, place(balancer));
-            lines.push(clean(&line));
+            let line = format!("  {} at {}: {text}", backend.name, balancer_name(balancer));
+            lines.push(sanitize(&line));
         }
     }
     lines
 }
 
 /// A backend's open connections, or the answer on its drain, and its differences at one balancer.
-pub(super) fn standing(balancer: &AtBalancer) -> String {
+pub(super) fn balancer_line(balancer: &AtBalancer) -> String {
     let answer = match &balancer.answer {
         Some(answer) => answer.to_string(),
         None if balancer.silent => "it does not answer".into(),
         None => format!("{} open", balancer.open),
     };
-    let mut text = format!("  {}: {answer}", place(balancer));
+    let mut text = format!("  {}: {answer}", balancer_name(balancer));
 
     let differences = balancer.differs.iter().chain(&balancer.unusable);
     let mut remarks: Vec<_> = differences.cloned().collect();
@@ -279,13 +282,13 @@ pub(super) fn standing(balancer: &AtBalancer) -> String {
         }
     }
 
-    clean(&text)
+    sanitize(&text)
 }
 
 /// Adds the rolls that are in progress, and warnings if the answer may be incomplete or stale.
-fn noted(mut report: Report, answer: &BackendList) -> Report {
+fn with_remarks(mut report: Report, answer: &BackendList) -> Report {
     for roll in &answer.rolls {
-        report = report.line(clean(&format!("  {}", roll.progress())));
+        report = report.line(sanitize(&format!("  {}", roll.progress())));
     }
 
     let silent: Vec<_> = answer.silent.iter().map(ToString::to_string).collect();
@@ -334,11 +337,11 @@ pub(super) fn entry_fields(entry: &Backend) -> impl Iterator<Item = (&'static st
 
     fields
         .into_iter()
-        .filter_map(|(name, value)| Some((name, clean(&value?))))
+        .filter_map(|(name, value)| Some((name, sanitize(&value?))))
 }
 
 /// The report of `backends show`.
-pub(super) fn one(mut answer: BackendList) -> Report {
+pub(super) fn detailed_report(mut answer: BackendList) -> Report {
     let backend = answer.backends.pop().unwrap_or_default();
     let reason = reason_suffix(&backend.why);
     let mut lines = vec![format!("{} is {}{reason}", backend.name, backend.state)];
@@ -380,9 +383,9 @@ pub(super) fn one(mut answer: BackendList) -> Report {
     for order in backend.drain.iter().flat_map(|drain| &drain.orders) {
         lines.push(drain_order_line(order));
     }
-    lines.extend(backend.balancers.iter().map(standing));
+    lines.extend(backend.balancers.iter().map(balancer_line));
 
-    let report = noted(report_of(lines), &answer);
+    let report = with_remarks(sanitized_report(lines), &answer);
     let BackendList {
         silent,
         current,

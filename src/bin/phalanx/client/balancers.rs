@@ -4,8 +4,8 @@ use phalanx::lb::BalancerCondition;
 
 use crate::{
     client::{
+        format::{colourize, has_colours, has_text, plural, table},
         protocol::{BalancerList, BalancerRow, SummaryLevel},
-        show::{has_colours, has_text, painted, plural, table},
     },
     report::Report,
 };
@@ -80,7 +80,7 @@ pub(super) fn rows(
     ];
     let cells = balancers
         .iter()
-        .map(|row| cells_of(row, condition_text(row)));
+        .map(|row| row_cells(row, condition_text(row)));
     let lines = table(&headers, cells);
 
     // Neither the header nor a balancer without a problem gets a colour.
@@ -91,11 +91,11 @@ pub(super) fn rows(
     std::iter::once("")
         .chain(levels)
         .zip(lines)
-        .map(|(level, line)| painted(level, &line, colours))
+        .map(|(level, line)| colourize(level, &line, colours))
         .collect()
 }
 
-fn cells_of(row: &BalancerRow, condition: String) -> [String; 6] {
+fn row_cells(row: &BalancerRow, condition: String) -> [String; 6] {
     let or_dash = |cell: Option<String>| cell.unwrap_or_else(|| "-".into());
     [
         format!("{}/{}", row.node_id, row.balancer),

@@ -6,9 +6,9 @@ use std::io::{IsTerminal as _, stderr, stdin};
 use crate::{
     client::{
         connection::Agent,
-        orders::pool,
+        format::sanitize,
+        orders::pool_name,
         protocol::{BACKENDS, DRAINS, MarginList, Request},
-        show::clean,
     },
     report::Failure,
 };
@@ -57,7 +57,7 @@ pub(super) async fn ask_for_consent(agent: &mut Agent, request: &Request) -> Res
     };
 
     let subject = if also.is_empty() && zone.is_none() {
-        format!("{} is", clean(&backend))
+        format!("{} is", sanitize(&backend))
     } else {
         "The order takes".into()
     };
@@ -69,14 +69,14 @@ pub(super) async fn ask_for_consent(agent: &mut Agent, request: &Request) -> Res
         also,
         zone,
     };
-    let Ok(MarginList { margins, .. }) = agent.ask_for(&margins_request).await else {
+    let Ok(MarginList { margins, .. }) = agent.query(&margins_request).await else {
         return Ok(true);
     };
 
     let emptied: Vec<_> = margins
         .iter()
         .filter(|margin| margin.is_last)
-        .map(pool)
+        .map(pool_name)
         .collect();
     if emptied.is_empty() || margins.iter().any(|margin| margin.crosses_floor) {
         return Ok(true); // the agent refuses an order that crosses a floor

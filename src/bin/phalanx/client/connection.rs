@@ -28,9 +28,9 @@ use crate::{
 };
 
 /// An agent that does not answer a trivial first request in this time is stopped or hung.
-pub(super) const GREETING_WITHIN: Duration = Duration::from_secs(5);
+pub(super) const GREETING_TIMEOUT: Duration = Duration::from_secs(5);
 /// Timeout of later requests.
-const ANSWER_WITHIN: Duration = Duration::from_secs(60);
+const ANSWER_TIMEOUT: Duration = Duration::from_secs(60);
 /// The socket that `contrib/phalanx-agent.service` sets.
 const SERVICE_SOCKET: &str = "/run/phalanx/agent.sock";
 
@@ -39,13 +39,13 @@ pub(super) struct Agent {
     /// The partly read line, kept here so that `next` is cancel safe.
     line: Vec<u8>,
     /// Timeout of an answer, on top of the request's own `wait`.
-    patience: Duration,
+    answer_timeout: Duration,
     /// The agent runs a release that refuses `who` with any order but `drain` and `disable`.
-    is_older: bool,
+    is_older_release: bool,
 }
 
 /// Reads an answer as its type.
-pub(super) fn typed<T: DeserializeOwned>(answer: Value) -> Result<T, Failure> {
+pub(super) fn parse_answer<T: DeserializeOwned>(answer: Value) -> Result<T, Failure> {
     serde_json::from_value(answer).map_err(|error| {
         Failure::new(format!(
             "the agent's answer cannot be read ({error}); upgrade this command"
@@ -54,8 +54,8 @@ pub(super) fn typed<T: DeserializeOwned>(answer: Value) -> Result<T, Failure> {
 }
 
 /// Reads each item of an answer as its type.
-pub(super) fn typed_items<T: DeserializeOwned>(items: Vec<Value>) -> Result<Vec<T>, Failure> {
-    items.into_iter().map(typed).collect()
+pub(super) fn parse_items<T: DeserializeOwned>(items: Vec<Value>) -> Result<Vec<T>, Failure> {
+    items.into_iter().map(parse_answer).collect()
 }
 
 impl Agent {
@@ -67,16 +67,16 @@ impl Agent {
         let credentials = agent.stream.get_ref().peer_cred().ok();
         let process = credentials.and_then(|peer| peer.pid());
 
-        let greeting = timeout(GREETING_WITHIN, agent.ask(&Request::Latency {})).await;
+        let greeting = timeout(GREETING_TIMEOUT, agent.request(&Request::Latency {})).await;
         if let Ok(greeting) = greeting {
             // Every command sends this request, so none may depend on the shape of the latencies.
             let (_, end) = greeting?;
-            agent.is_older = end.get("version").is_none();
+            agent.is_older_release = end.get("version").is_none();
             return Ok(agent);
         }
 
         let location = path.display();
-        let seconds = GREETING_WITHIN.as_secs();
+        let seconds = GREETING_TIMEOUT.as_secs();
         let process = process
             .map(|id| format!(" (process {id})"))
             .unwrap_or_default();
@@ -84,13 +84,13 @@ impl Agent {
             "the agent at {location}{process} has not answered within {seconds} s: it is stopped, or the machine is \
              overloaded; continue it with kill -CONT, or start it again"
         );
-        Err(Failure::unheard(message))
+        Err(Failure::no_agent(message))
     }
 
     /// Connects without timeouts, for views that outlast a pause of the agent.
-    pub(super) async fn connect_patiently(socket: Option<PathBuf>) -> Result<Self, Failure> {
+    pub(super) async fn connect_without_timeout(socket: Option<PathBuf>) -> Result<Self, Failure> {
         let (mut agent, _) = Self::open(socket).await?;
-        agent.patience = Duration::MAX;
+        agent.answer_timeout = Duration::MAX;
         Ok(agent)
     }
 
@@ -103,12 +103,16 @@ impl Agent {
         let mut is_service_stopped = false;
 
         for path in &paths {
-            let location = crate::shown::path(path);
+            let location = crate::display::path(path);
             let stream = match UnixStream::connect(path).await {
                 Ok(stream) => stream,
                 Err(error) => {
-                    is_service_stopped |= shows_stopped_service(path, error.kind(), Path::new("/"));
-                    errors.push(format!("{location}: {}", why_unconnected(path, &error)));
+                    is_service_stopped |=
+                        indicates_stopped_service(path, error.kind(), Path::new("/"));
+                    errors.push(format!(
+                        "{location}: {}",
+                        connect_error_reason(path, &error)
+                    ));
                     continue;
                 }
             };
@@ -119,8 +123,8 @@ impl Agent {
                 let agent = Self {
                     stream,
                     line: Vec::new(),
-                    patience: ANSWER_WITHIN,
-                    is_older: false,
+                    answer_timeout: ANSWER_TIMEOUT,
+                    is_older_release: false,
                 };
                 return Ok((agent, path.clone()));
             }
@@ -130,7 +134,7 @@ impl Agent {
         }
 
         let start_command = if is_service_stopped {
-            systemd_unit::START
+            systemd_unit::START_COMMAND
         } else {
             "phalanx agent --config FILE"
         };
@@ -138,23 +142,26 @@ impl Agent {
             "no agent answers ({}); start one with {start_command}, or name its socket with --socket",
             errors.join("; ")
         );
-        Err(Failure::unheard(message))
+        Err(Failure::no_agent(message))
     }
 
     /// Sends a request and returns the answer's items and final line.
-    pub(super) async fn ask(&mut self, request: &Request) -> Result<(Vec<Value>, Value), Failure> {
+    pub(super) async fn request(
+        &mut self,
+        request: &Request,
+    ) -> Result<(Vec<Value>, Value), Failure> {
         let mut items = Vec::new();
         let end = self.follow(request, |item| items.push(item)).await?;
         Ok((items, end))
     }
 
     /// Sends a request whose answer has no items, and returns that answer.
-    pub(super) async fn ask_for<T: DeserializeOwned>(
+    pub(super) async fn query<T: DeserializeOwned>(
         &mut self,
         request: &Request,
     ) -> Result<T, Failure> {
-        let (_, end) = self.ask(request).await?;
-        typed(end)
+        let (_, end) = self.request(request).await?;
+        parse_answer(end)
     }
 
     /// Fails if the agent would refuse this client's write of a type.
@@ -162,7 +169,7 @@ impl Agent {
         let request = Request::CheckWrite {
             state_type: state_type.into(),
         };
-        match self.ask_for(&request).await {
+        match self.query(&request).await {
             Ok(WriteCheck {
                 refusal: Some(refusal),
                 ..
@@ -187,14 +194,16 @@ impl Agent {
             }
             | Request::Drain {
                 wait: Some(wait), ..
-            } => self.patience.saturating_add(Duration::from_millis(*wait)),
-            _ => self.patience,
+            } => self
+                .answer_timeout
+                .saturating_add(Duration::from_millis(*wait)),
+            _ => self.answer_timeout,
         };
 
         loop {
             let Ok(line) = timeout(answer_timeout, self.next()).await else {
                 let reason = format!("no answer within {} s", answer_timeout.as_secs());
-                return Err(failed(&reason));
+                return Err(connection_failure(&reason));
             };
             match line? {
                 AnswerLine::Item(item) => on_item(item),
@@ -204,9 +213,10 @@ impl Agent {
     }
 
     pub(super) async fn send(&mut self, request: &Request) -> Result<(), Failure> {
-        let mut fields = serde_json::to_value(request).map_err(|error| failed(&error))?;
+        let mut fields =
+            serde_json::to_value(request).map_err(|error| connection_failure(&error))?;
         let always_has_author = matches!(request, Request::Drain { .. } | Request::Disable { .. });
-        if self.is_older
+        if self.is_older_release
             && !always_has_author
             && let Value::Object(fields) = &mut fields
         {
@@ -217,7 +227,9 @@ impl Agent {
         line.push(b'\n');
         match self.stream.write_all(&line).await {
             // A refusing agent closes early, and its reason can still be read.
-            Err(error) if error.kind() != io::ErrorKind::BrokenPipe => Err(failed(&error)),
+            Err(error) if error.kind() != io::ErrorKind::BrokenPipe => {
+                Err(connection_failure(&error))
+            }
             _ => Ok(()),
         }
     }
@@ -225,14 +237,15 @@ impl Agent {
     /// Reads the next line of the answer. Cancel safe.
     pub(super) async fn next(&mut self) -> Result<AnswerLine, Failure> {
         let read = self.stream.read_until(b'\n', &mut self.line).await;
-        read.map_err(|error| failed(&error))?;
+        read.map_err(|error| connection_failure(&error))?;
 
         let line = std::mem::take(&mut self.line);
         if line.last() != Some(&b'\n') {
-            return Err(failed(&"it hung up"));
+            return Err(connection_failure(&"it hung up"));
         }
 
-        let mut answer: Value = serde_json::from_slice(&line).map_err(|error| failed(&error))?;
+        let mut answer: Value =
+            serde_json::from_slice(&line).map_err(|error| connection_failure(&error))?;
         if let Some(item) = answer.get_mut("item") {
             return Ok(AnswerLine::Item(item.take()));
         }
@@ -258,7 +271,7 @@ struct RefusalLine {
 /// The kind of a refusal, which decides the exit code and the advice.
 enum RefusalKind {
     /// A backend is unknown or ambiguous, or a pool would fall below its floor.
-    OfBackend,
+    Backend,
     /// The agent does not know the request, or one of its fields.
     UnknownRequest,
     Other,
@@ -267,7 +280,7 @@ enum RefusalKind {
 impl RefusalLine {
     fn into_failure(self) -> Failure {
         match self.kind() {
-            RefusalKind::OfBackend => Failure::no(self.error), // like an unknown node or record
+            RefusalKind::Backend => Failure::negative(self.error), // like an unknown node or record
             RefusalKind::UnknownRequest => Failure::new(
                 "the agent is older than this command and does not know it; upgrade the agent, or ask another",
             ),
@@ -277,7 +290,7 @@ impl RefusalLine {
 
     fn kind(&self) -> RefusalKind {
         if self.unknown.is_some() || self.choices.is_some() || self.margins.is_some() {
-            return RefusalKind::OfBackend;
+            return RefusalKind::Backend;
         }
 
         // Agents pass serde's message on, and have no code for it. The text of a released agent
@@ -289,15 +302,15 @@ impl RefusalLine {
     }
 }
 
-fn failed(error: &impl std::fmt::Display) -> Failure {
-    Failure::unheard(format!(
+fn connection_failure(error: &impl std::fmt::Display) -> Failure {
+    Failure::no_agent(format!(
         "the connection to the agent failed ({error}); see its log"
     ))
 }
 
 /// Whether a failed connection means that the service of the system below `root` is installed and
 /// does not run.
-fn shows_stopped_service(path: &Path, error: io::ErrorKind, root: &Path) -> bool {
+fn indicates_stopped_service(path: &Path, error: io::ErrorKind, root: &Path) -> bool {
     let is_unserved = matches!(
         error,
         io::ErrorKind::NotFound | io::ErrorKind::ConnectionRefused
@@ -305,10 +318,10 @@ fn shows_stopped_service(path: &Path, error: io::ErrorKind, root: &Path) -> bool
     path == Path::new(SERVICE_SOCKET) && is_unserved && systemd_unit::is_installed(root)
 }
 
-fn why_unconnected(path: &Path, error: &io::Error) -> String {
+fn connect_error_reason(path: &Path, error: &io::Error) -> String {
     match error.kind() {
         io::ErrorKind::NotFound => "there is no socket".into(),
-        _ if is_something_else(path) => "it is not a socket".into(),
+        _ if is_other_file_type(path) => "it is not a socket".into(),
         io::ErrorKind::ConnectionRefused => "its agent is gone".into(),
         io::ErrorKind::PermissionDenied => {
             "it is another user's (try sudo, or join the group of socket-readers)".into()
@@ -319,7 +332,7 @@ fn why_unconnected(path: &Path, error: &io::Error) -> String {
 
 /// Whether the path exists but is not a socket. `connect` gives the same error as for a stale
 /// socket.
-fn is_something_else(path: &Path) -> bool {
+fn is_other_file_type(path: &Path) -> bool {
     path.metadata()
         .is_ok_and(|metadata| !metadata.file_type().is_socket())
 }
@@ -346,11 +359,11 @@ mod tests {
         let without_unit = root.join("bare");
         let other_socket = Path::new("lb-1.sock");
 
-        assert!(shows_stopped_service(socket, NotFound, root));
-        assert!(shows_stopped_service(socket, ConnectionRefused, root));
+        assert!(indicates_stopped_service(socket, NotFound, root));
+        assert!(indicates_stopped_service(socket, ConnectionRefused, root));
 
-        assert!(!shows_stopped_service(socket, PermissionDenied, root));
-        assert!(!shows_stopped_service(other_socket, NotFound, root));
-        assert!(!shows_stopped_service(socket, NotFound, &without_unit));
+        assert!(!indicates_stopped_service(socket, PermissionDenied, root));
+        assert!(!indicates_stopped_service(other_socket, NotFound, root));
+        assert!(!indicates_stopped_service(socket, NotFound, &without_unit));
     }
 }

@@ -5,14 +5,14 @@ use serde::Deserialize;
 use serde_json::Value;
 
 use crate::client::{
+    format::{sanitize, value},
     protocol::{EventSubject, RecordRow, if_readable},
-    show::{clean, value},
 };
 
 /// The displayed fields of all kinds of event and item.
 #[derive(Default, Deserialize)]
 #[serde(default)]
-struct Happening {
+struct EventLine {
     kind: String,
     timestamp: Option<String>,
     text: Option<String>,
@@ -34,19 +34,19 @@ struct WatchedBackend {
 }
 
 /// Formats an item with its time of day: `21:03:12  node-join lb-2 at …`.
-pub(super) fn happening(item: &Value) -> String {
-    Happening::deserialize(item).unwrap_or_default().line()
+pub(super) fn format_item(item: &Value) -> String {
+    EventLine::deserialize(item).unwrap_or_default().line()
 }
 
 /// Formats an event with its date and time.
-pub(super) fn dated(event: &Value) -> String {
-    let event = Happening::deserialize(event).unwrap_or_default();
+pub(super) fn format_dated_event(event: &Value) -> String {
+    let event = EventLine::deserialize(event).unwrap_or_default();
     let timestamp = event.timestamp.as_deref();
     let date = timestamp.and_then(|timestamp| timestamp.get(..10));
     format!("{} {}", date.unwrap_or_default(), event.line())
 }
 
-impl Happening {
+impl EventLine {
     fn line(&self) -> String {
         if let Some(record) = &self.record {
             let time = time_of_day(&record.timestamp);
@@ -77,11 +77,11 @@ impl Happening {
                 _,
             ) => {
                 let colon = if reason.is_empty() { "" } else { ": " };
-                clean(&format!("{name} is {state}{colon}{reason}"))
+                sanitize(&format!("{name} is {state}{colon}{reason}"))
             }
-            ("gone", Some(backend), _) => format!("{} is no longer known", clean(&backend.name)),
+            ("gone", Some(backend), _) => format!("{} is no longer known", sanitize(&backend.name)),
             ("complete", ..) => format!("complete; backends: {}", self.backends),
-            (.., Some(text)) => clean(text),
+            (.., Some(text)) => sanitize(text),
             (.., None) => format!(
                 "lagged: {} changes missed; all current records follow",
                 self.missed
@@ -95,11 +95,11 @@ fn time_of_day(timestamp: &str) -> &str {
 }
 
 fn record_text(record: &RecordRow) -> String {
-    let name = clean(&format!("{}/{}", record.state_type, record.key));
+    let name = sanitize(&format!("{}/{}", record.state_type, record.key));
     format!(
         "{name} = {}  by {}",
         value(&record.value),
-        clean(&record.source_node)
+        sanitize(&record.source_node)
     )
 }
 
@@ -142,16 +142,16 @@ mod tests {
                 "          complete; backends: 2",
             ),
         ] {
-            assert_eq!(happening(&item), line);
+            assert_eq!(format_item(&item), line);
         }
     }
 
     #[test]
     fn control_characters_in_events_and_records_are_replaced() {
         let event = json!({ "text": "x\x07", "timestamp": "2026-01-02T03:04:05.678Z" });
-        assert_eq!(happening(&event), "03:04:05  x\u{fffd}");
+        assert_eq!(format_item(&event), "03:04:05  x\u{fffd}");
 
         let put = json!({ "kind": "put", "record": { "key": "\x1b]0;", "value": "\x1b" } });
-        assert!(!happening(&put).chars().any(char::is_control));
+        assert!(!format_item(&put).chars().any(char::is_control));
     }
 }

@@ -5,11 +5,11 @@ use serde_json::Value;
 
 use crate::{
     client::{
-        connection::typed,
+        connection::parse_answer,
+        format::{plural, sanitize, table},
         options::{LimitsCommand, RuleRate},
-        orders::unless_stale,
+        orders::warn_if_stale,
         protocol::{KeyUsage, LimitList, Request, RuleChange, RuleRemoval, RuleRow},
-        show::{clean, plural, table},
     },
     report::{Failure, Report},
 };
@@ -69,21 +69,21 @@ fn with_options(mut rate: Rate, burst: Option<u64>, is_strict: bool) -> Rate {
 }
 
 pub(super) fn report(command: Option<&LimitsCommand>, answer: Value) -> Result<Report, Failure> {
-    let report = |text: String| Report::new(clean(&text));
+    let report = |text: String| Report::new(sanitize(&text));
 
     Ok(match command {
-        None | Some(LimitsCommand::List) => list(&typed(answer)?),
+        None | Some(LimitsCommand::List) => list(&parse_answer(answer)?),
         Some(LimitsCommand::Set { name, .. }) => {
-            let answer: RuleChange = typed(answer)?;
+            let answer: RuleChange = parse_answer(answer)?;
             let replaced = answer.old.iter().filter(|old| **old != answer.rule);
-            let lines = replaced.map(|old| clean(&format!("  replaces {}", described(old))));
-            report(format!("{name}: {}", described(&answer.rule)))
+            let lines = replaced.map(|old| sanitize(&format!("  replaces {}", describe_rule(old))));
+            report(format!("{name}: {}", describe_rule(&answer.rule)))
                 .lines(lines)
                 .fields(&answer)
-                .warning(answer.warning.as_deref().map(clean))
+                .warning(answer.warning.as_deref().map(sanitize))
         }
         Some(LimitsCommand::Show { .. }) => {
-            let answer: KeyUsage = typed(answer)?;
+            let answer: KeyUsage = parse_answer(answer)?;
             let summary = match answer.rules.len() {
                 0 => format!("{}: no rule applies, so it is not limited", answer.key),
                 count => format!("{}: {}", answer.key, plural(count, "rule")),
@@ -91,7 +91,7 @@ pub(super) fn report(command: Option<&LimitsCommand>, answer: Value) -> Result<R
             with_buckets(report(summary), &answer)
         }
         Some(LimitsCommand::Reset { rule, .. }) => {
-            let answer: KeyUsage = typed(answer)?;
+            let answer: KeyUsage = parse_answer(answer)?;
             let summary = match (answer.rules.len(), rule) {
                 (0, Some(rule)) => format!("{}: no rule {rule} counts it", answer.key),
                 (0, None) => {
@@ -108,25 +108,25 @@ pub(super) fn report(command: Option<&LimitsCommand>, answer: Value) -> Result<R
             };
             with_buckets(report(summary), &answer)
         }
-        Some(LimitsCommand::Remove { name }) => match typed(answer)? {
+        Some(LimitsCommand::Remove { name }) => match parse_answer(answer)? {
             RuleRemoval { removed: true, .. } => {
                 report(format!("removed the rule {name}")).field("removed", true)
             }
             RuleRemoval { current, .. } => {
                 let report = report(format!("there is no rule {name}"));
-                unless_stale(report, current)
+                warn_if_stale(report, current)
                     .field("removed", false)
                     .next("phalanx limits")
-                    .no()
+                    .negative()
             }
         },
     })
 }
 
 fn with_buckets(report: Report, answer: &KeyUsage) -> Report {
-    let report = unless_stale(report.fields(answer), answer.current);
+    let report = warn_if_stale(report.fields(answer), answer.current);
     if answer.rules.is_empty() {
-        return report.next("phalanx limits").no();
+        return report.next("phalanx limits").negative();
     }
 
     let rows = answer.rules.iter().map(|row| {
@@ -134,7 +134,7 @@ fn with_buckets(report: Report, answer: &KeyUsage) -> Report {
             Some(usage) => [
                 usage.used.to_string(),
                 usage.remaining.to_string(),
-                rounded_up(usage.full_in),
+                format_rounded_up(usage.full_in),
                 usage.keeper.clone(),
             ],
             None => ["-"; 4].map(String::from),
@@ -162,7 +162,7 @@ fn with_buckets(report: Report, answer: &KeyUsage) -> Report {
     report.lines(table(&headers, rows))
 }
 
-fn rounded_up(millis: u64) -> String {
+fn format_rounded_up(millis: u64) -> String {
     match millis.div_ceil(1_000) {
         seconds @ ..120 => format!("{seconds}s"),
         seconds @ ..7_200 => format!("{}min", seconds.div_ceil(60)),
@@ -172,10 +172,10 @@ fn rounded_up(millis: u64) -> String {
 
 fn rate(rule: &RuleRow) -> String {
     let debt = if rule.debt { " with debt" } else { "" };
-    marked(&format!("{}{debt}", rule.rate), rule.dry_run)
+    with_dry_run_mark(&format!("{}{debt}", rule.rate), rule.dry_run)
 }
 
-fn marked(rate: &str, is_dry_run: bool) -> String {
+fn with_dry_run_mark(rate: &str, is_dry_run: bool) -> String {
     if is_dry_run {
         format!("{rate} (dry run)")
     } else {
@@ -183,7 +183,7 @@ fn marked(rate: &str, is_dry_run: bool) -> String {
     }
 }
 
-fn described(rule: &RuleRow) -> String {
+fn describe_rule(rule: &RuleRow) -> String {
     format!("{} for {} matching {}", rate(rule), scope(rule), rule.keys)
 }
 
@@ -231,7 +231,7 @@ fn list(answer: &LimitList) -> Report {
             };
             [
                 limited_key.key.clone(),
-                marked(&limited_key.limit, limited_key.dry_run),
+                with_dry_run_mark(&limited_key.limit, limited_key.dry_run),
                 limited_key.denied.to_string(),
                 nodes,
             ]

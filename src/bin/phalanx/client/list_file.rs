@@ -14,7 +14,7 @@ use crate::{
     client::protocol::{
         BACKENDS_MAX, DeclaredBackend, DeclaredList, DeclaredMistake, DeclaredRule, RULES_MAX,
     },
-    shown,
+    display,
 };
 
 /// The maximum length of a file, in bytes: 800 for each backend of a full list.
@@ -46,7 +46,7 @@ impl ListFile {
         let name = if is_stdin {
             "the standard input".into()
         } else {
-            shown::path(path)
+            display::path(path)
         };
 
         let read = if is_stdin {
@@ -62,17 +62,17 @@ impl ListFile {
             ));
         }
 
-        let text = decoded(&bytes).map_err(|reason| format!("{name} {reason}"))?;
+        let text = decode_text(&bytes).map_err(|reason| format!("{name} {reason}"))?;
         let mut file = Self {
             name,
             text,
             starts: Vec::new(),
         };
-        file.check_extent()?;
+        file.check_size_and_end()?;
 
         let Tables { backend, limit } = toml::from_str(&file.text).map_err(|error| {
             let offset = error.span().map_or(0, |span| span.start);
-            file.at(offset, &explained(error.message()))
+            file.message_at(offset, &reword_parse_error(error.message()))
         })?;
 
         let backend_spans = backend.iter().map(Spanned::span);
@@ -86,13 +86,13 @@ impl ListFile {
     }
 
     /// Refuses a file that is cut off or has too many tables, without the cost of parsing it.
-    fn check_extent(&self) -> Result<(), String> {
+    fn check_size_and_end(&self) -> Result<(), String> {
         let first_lines = self.text.lines().filter(|line| line.trim() == FIRST_LINE);
         if first_lines.count() > self.count_lines_starting_with(LAST_LINE) {
             let reason = format!(
                 "the export is cut off; if it is whole, end it with the line {LAST_LINE:?}"
             );
-            return Err(self.at(self.text.trim_end().len(), &reason));
+            return Err(self.message_at(self.text.trim_end().len(), &reason));
         }
 
         for (header, max) in [("[[backend]]", BACKENDS_MAX), ("[[limit]]", RULES_MAX)] {
@@ -125,10 +125,10 @@ impl ListFile {
         let mut line_starts = table.match_indices('\n').map(|(offset, _)| offset + 1);
         let key_offset =
             line_starts.find(|&offset| starts_with_key(&table[offset..], &mistake.key));
-        self.at(start + key_offset.unwrap_or_default(), &mistake.fault)
+        self.message_at(start + key_offset.unwrap_or_default(), &mistake.fault)
     }
 
-    fn at(&self, offset: usize, reason: &str) -> String {
+    fn message_at(&self, offset: usize, reason: &str) -> String {
         let newlines = self.text.match_indices('\n');
         let line = 1 + newlines.take_while(|(index, _)| *index < offset).count();
         format!("{} line {line}: {reason}", self.name)
@@ -150,7 +150,7 @@ fn read_bounded(source: impl Read) -> io::Result<Vec<u8>> {
 }
 
 /// Rewords the parser's messages for the common mistakes.
-fn explained(message: &str) -> String {
+fn reword_parse_error(message: &str) -> String {
     let rewordings = [
         (
             "expected u32",
@@ -170,7 +170,7 @@ fn explained(message: &str) -> String {
         ),
     ];
 
-    let mut message = format!("{:.400}", shown::whole(message.into()));
+    let mut message = format!("{:.400}", display::redacted(message.into()));
     for (original, replacement) in rewordings {
         message = message.replace(original, replacement);
     }
@@ -178,7 +178,7 @@ fn explained(message: &str) -> String {
 }
 
 /// Decodes UTF-8, or the UTF-16 that a Windows shell writes. The error begins with the line.
-pub(crate) fn decoded(bytes: &[u8]) -> Result<String, String> {
+pub(crate) fn decode_text(bytes: &[u8]) -> Result<String, String> {
     // An error is the number of the line.
     let text = match bytes {
         [0xff, 0xfe, rest @ ..] => decode_utf16(rest, u16::from_le_bytes).ok_or(1),
@@ -205,7 +205,7 @@ fn decode_utf16(bytes: &[u8], read_unit: fn([u8; 2]) -> u16) -> Option<String> {
 }
 
 /// Writes a list with one line for each value, so that a change makes a small diff.
-pub(super) fn written(list: &DeclaredList) -> String {
+pub(super) fn to_toml(list: &DeclaredList) -> String {
     let mut text = format!("{FIRST_LINE}\n");
     for backend in &list.backends {
         write_backend(&mut text, backend);

@@ -5,8 +5,9 @@ mod backends;
 mod balancers;
 mod confirm;
 mod connection;
-mod empty_answers;
 mod event_line;
+mod first_sync;
+mod format;
 mod limits;
 pub(crate) mod list_file;
 mod one_shot;
@@ -16,7 +17,6 @@ mod records;
 mod roles;
 mod roll;
 mod screen;
-mod show;
 mod socket_owner;
 mod top;
 mod undrain_wait;
@@ -39,19 +39,19 @@ use tokio::{
 
 use self::{
     connection::Agent,
-    options::Ask,
+    options::ClientCommand,
     protocol::{InfoAnswer, Request},
 };
 use crate::report::Failure;
 
 pub(crate) fn run(
-    command: &Ask,
+    command: &ClientCommand,
     name: &str,
     socket: Option<PathBuf>,
     json: bool,
 ) -> Result<ExitCode, Failure> {
     match new_runtime() {
-        Ok(runtime) => runtime.block_on(asked(command, name, socket, json)),
+        Ok(runtime) => runtime.block_on(dispatch(command, name, socket, json)),
         Err(error) => {
             let failure = Failure::new(format!("{error}; raise this user's limits"));
             Ok(failure.print("ask", json))
@@ -60,14 +60,14 @@ pub(crate) fn run(
 }
 
 /// Whether the agent at `socket` was started with this configuration file.
-pub(crate) fn runs_by(config: &Path, socket: &Path) -> bool {
+pub(crate) fn is_started_with(config: &Path, socket: &Path) -> bool {
     let Ok(runtime) = new_runtime() else {
         return false;
     };
 
     let file = runtime.block_on(async {
         let mut agent = Agent::connect(Some(socket.into())).await.ok()?;
-        let answer: InfoAnswer = agent.ask_for(&Request::Info {}).await.ok()?;
+        let answer: InfoAnswer = agent.query(&Request::Info {}).await.ok()?;
         answer.info.config
     });
 
@@ -82,39 +82,39 @@ fn new_runtime() -> io::Result<Runtime> {
     runtime::Builder::new_current_thread().enable_all().build()
 }
 
-async fn asked(
-    command: &Ask,
+async fn dispatch(
+    command: &ClientCommand,
     name: &str,
     socket: Option<PathBuf>,
     json: bool,
 ) -> Result<ExitCode, Failure> {
     let watch_interval = match command {
-        Ask::Members { every }
-        | Ask::Stats { every }
-        | Ask::Backends { every, .. }
-        | Ask::Balancers { every }
-        | Ask::Limits { every, .. } => every.watch,
+        ClientCommand::Members { every }
+        | ClientCommand::Stats { every }
+        | ClientCommand::Backends { every, .. }
+        | ClientCommand::Balancers { every }
+        | ClientCommand::Limits { every, .. } => every.watch,
         _ => None,
     };
 
     match (command, watch_interval) {
-        (Ask::Top { filter }, _) if !json => top::top(socket, filter.clone()).await?,
-        (Ask::Watch { .. }, _) => {
+        (ClientCommand::Top { filter }, _) if !json => top::top(socket, filter.clone()).await?,
+        (ClientCommand::Watch { .. }, _) => {
             let request = one_shot::request(command, json)?;
             watch::watch(request, socket, json).await?;
         }
-        (Ask::Apply(options), _) => {
+        (ClientCommand::Apply(options), _) => {
             let report = apply::apply(options, socket).await?;
             return Ok(report.print(name, json));
         }
-        (Ask::Roll(options), _) => {
+        (ClientCommand::Roll(options), _) => {
             let report = roll::roll(options, socket, json).await?;
             return Ok(report.print(name, json));
         }
         (_, Some(interval)) => watch::refresh(command, name, interval, socket, json).await?,
         (_, None) => {
-            let report = one_shot::once(command, socket.clone(), json).await?;
-            return Ok(report.next_at(socket.as_deref()).print(name, json));
+            let report = one_shot::run_once(command, socket.clone(), json).await?;
+            return Ok(report.with_socket(socket.as_deref()).print(name, json));
         }
     }
 
@@ -127,13 +127,13 @@ fn stop_signal() -> Pin<Box<dyn Future<Output = ()>>> {
     let terminate = signal(SignalKind::terminate());
     Box::pin(async move {
         tokio::select! {
-            () = received(interrupt) => {}
-            () = received(terminate) => {}
+            () = wait_for_signal(interrupt) => {}
+            () = wait_for_signal(terminate) => {}
         }
     })
 }
 
-async fn received(signal: io::Result<Signal>) {
+async fn wait_for_signal(signal: io::Result<Signal>) {
     match signal {
         Ok(mut signal) => {
             signal.recv().await;

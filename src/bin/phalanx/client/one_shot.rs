@@ -8,38 +8,38 @@ use std::path::{Path, PathBuf};
 use serde_json::Value;
 
 pub(super) use self::{reports::report, requests::request};
-use self::{reports::unknown, requests::waited};
+use self::{reports::unknown_node_report, requests::wait_timeout};
 use crate::{
     client::{
         confirm,
-        connection::{Agent, typed},
-        empty_answers,
-        options::Ask,
+        connection::{Agent, parse_answer},
+        first_sync,
+        format::sanitize,
+        options::ClientCommand,
         orders,
         protocol::{ExplainAnswer, FORGETS, LIMIT, Request},
-        show::clean,
         top, undrain_wait,
     },
-    report::{Failure, Report, shell},
+    report::{Failure, Report, shell_quoted},
 };
 
 /// Runs a command. With `json`, the value of `set` is parsed as JSON too.
-pub(super) async fn once(
-    command: &Ask,
+pub(super) async fn run_once(
+    command: &ClientCommand,
     socket: Option<PathBuf>,
     json: bool,
 ) -> Result<Report, Failure> {
     let request = request(command, json)?;
     let mut agent = Agent::connect(socket).await?;
 
-    if let Ask::Forget { node } = command {
+    if let ClientCommand::Forget { node } = command {
         return forget(&mut agent, command, &request, node, json).await;
     }
     if !json && !confirm::ask_for_consent(&mut agent, &request).await? {
-        return Ok(Report::new("nothing was changed").no());
+        return Ok(Report::new("nothing was changed").negative());
     }
 
-    if let Ask::Drain { wait: Some(_), .. } = command {
+    if let ClientCommand::Drain { wait: Some(_), .. } = command {
         let answer = agent
             .follow(&request, |item| orders::show_progress(item, json))
             .await?;
@@ -49,23 +49,23 @@ pub(super) async fn once(
     let warning = if json {
         None
     } else {
-        lacking_json_flag(&mut agent, &request).await
+        missing_json_flag_warning(&mut agent, &request).await
     };
-    let (items, answer) = empty_answers::ask(&mut agent, &request).await?;
-    if let Ask::Undrain { wait, .. } = command
-        && let Some(limit) = waited(*wait, None)
+    let (items, answer) = first_sync::request_when_synced(&mut agent, &request).await?;
+    if let ClientCommand::Undrain { wait, .. } = command
+        && let Some(limit) = wait_timeout(*wait, None)
     {
-        return undrain_wait::wait(&mut agent, &typed(answer)?, limit).await;
+        return undrain_wait::wait(&mut agent, &parse_answer(answer)?, limit).await;
     }
 
     let report = report(command, items, answer, None, json)?.warning(warning);
-    if report.is_no()
+    if report.is_negative()
         && let Some(node) = node_argument(command)
     {
         return Ok(with_backend_hint(&mut agent, node, report).await);
     }
 
-    let Ask::Top { filter } = command else {
+    let ClientCommand::Top { filter } = command else {
         return Ok(report);
     };
 
@@ -76,20 +76,20 @@ pub(super) async fn once(
 
 async fn forget(
     agent: &mut Agent,
-    command: &Ask,
+    command: &ClientCommand,
     request: &Request,
     node: &str,
     json: bool,
 ) -> Result<Report, Failure> {
     agent.check_write(FORGETS).await?;
 
-    let was_refused = agent.ask(request).await.is_err();
+    let was_refused = agent.request(request).await.is_err();
     if was_refused {
         // `forget` has one error for all refusals, but an unknown node needs exit code 1.
         let explain = Request::Explain { node: node.into() };
-        let answer: ExplainAnswer = agent.ask_for(&explain).await?;
+        let answer: ExplainAnswer = agent.query(&explain).await?;
         if answer.explanation.is_null() {
-            return Ok(with_backend_hint(agent, node, unknown(node)).await);
+            return Ok(with_backend_hint(agent, node, unknown_node_report(node)).await);
         }
 
         // An agent of an earlier release refuses `who`. Any other refusal occurs again.
@@ -97,17 +97,17 @@ async fn forget(
             node: node.into(),
             who: String::new(),
         };
-        agent.ask(&without_author).await?;
+        agent.request(&without_author).await?;
     }
 
     report(command, Vec::new(), Value::Null, None, json)
 }
 
 /// The node that `explain` or `roles --adopt-from` names.
-fn node_argument(command: &Ask) -> Option<&str> {
+fn node_argument(command: &ClientCommand) -> Option<&str> {
     match command {
-        Ask::Explain { node } => Some(node),
-        Ask::Roles { adopt_from, .. } => adopt_from.as_deref(),
+        ClientCommand::Explain { node } => Some(node),
+        ClientCommand::Roles { adopt_from, .. } => adopt_from.as_deref(),
         _ => None,
     }
 }
@@ -117,18 +117,19 @@ async fn with_backend_hint(agent: &mut Agent, name: &str, report: Report) -> Rep
     let request = Request::Backends {
         backend: Some(name.into()),
     };
-    let Ok(_) = agent.ask(&request).await else {
+    let Ok(_) = agent.request(&request).await else {
         return report;
     };
 
-    let name = clean(name);
-    report
-        .line(format!("  {name} is a backend"))
-        .next(format!("phalanx backends show {}", shell(Path::new(&name))))
+    let name = sanitize(name);
+    report.line(format!("  {name} is a backend")).next(format!(
+        "phalanx backends show {}",
+        shell_quoted(Path::new(&name))
+    ))
 }
 
 /// Warns if `set` is about to replace an object or a list by a string that looks like one.
-async fn lacking_json_flag(agent: &mut Agent, request: &Request) -> Option<String> {
+async fn missing_json_flag_warning(agent: &mut Agent, request: &Request) -> Option<String> {
     let Request::Set {
         state_type,
         key,
@@ -148,7 +149,7 @@ async fn lacking_json_flag(agent: &mut Agent, request: &Request) -> Option<Strin
         key: Some(key.clone()),
         limit: 1,
     };
-    let (records, _) = agent.ask(&get).await.ok()?;
+    let (records, _) = agent.request(&get).await.ok()?;
 
     let old = &records.first()?["value"];
     let warning = "the value is now a text, which readers of the old value may not understand; to store JSON, add --json";

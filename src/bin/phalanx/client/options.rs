@@ -8,7 +8,7 @@ use phalanx::lb::{MinReady, Rate};
 use crate::client::protocol::{LIMIT, duration};
 
 /// The timeout of a wait, unless the user has named one.
-pub(crate) const DEFAULT_WAIT: std::time::Duration = std::time::Duration::from_secs(600);
+pub(crate) const DEFAULT_WAIT_TIMEOUT: std::time::Duration = std::time::Duration::from_secs(600);
 
 #[derive(Debug, Args)]
 pub(crate) struct AgentOptions {
@@ -62,7 +62,7 @@ pub(crate) enum AgentCommand {
     Agent(AgentOptions),
     /// Ask a running agent
     #[command(flatten)]
-    Ask(Ask),
+    Ask(ClientCommand),
     /// Print shell completions
     #[command(after_help = "Example:\n  phalanx completions bash > /etc/bash_completion.d/phalanx")]
     Completions {
@@ -72,12 +72,12 @@ pub(crate) enum AgentCommand {
 }
 
 #[derive(Clone, Debug, Subcommand)]
-pub(crate) enum Ask {
+pub(crate) enum ClientCommand {
     /// List the cluster's nodes and their status
     #[command(after_help = "Example:\n  phalanx members --watch")]
     Members {
         #[command(flatten)]
-        every: Every,
+        every: WatchInterval,
     },
     /// Describe the agent's node
     #[command(after_help = "Example:\n  phalanx info --json")]
@@ -137,7 +137,7 @@ Examples:
   phalanx backends add web-4 10.0.0.4:80 --pool web --pool api --label track=canary")]
     Backends {
         #[command(flatten)]
-        every: Every,
+        every: WatchInterval,
         #[command(subcommand)]
         about: Option<BackendsCommand>,
     },
@@ -163,7 +163,7 @@ Examples:
     #[command(after_help = "Example:\n  phalanx balancers --watch")]
     Balancers {
         #[command(flatten)]
-        every: Every,
+        every: WatchInterval,
     },
     /// Stop new requests to a backend at every balancer
     ///
@@ -179,13 +179,13 @@ Examples:
   phalanx drain --zone fra --for 2h")]
     Drain {
         #[command(flatten)]
-        which: Which,
+        which: BackendSelectionArgs,
         /// The reason, shown wherever the backend is listed
         #[arg(long, default_value = "", hide_default_value = true)]
         why: String,
         /// Wait up to this long, or 10 minutes, until no request is open and none can begin; exit
         /// code 1 otherwise
-        #[arg(long, value_name = "SECONDS", value_parser = seconds, num_args = 0..=1)]
+        #[arg(long, value_name = "SECONDS", value_parser = parse_seconds, num_args = 0..=1)]
         #[expect(
             clippy::option_option,
             reason = "clap's type of an option whose value may be left out"
@@ -193,29 +193,29 @@ Examples:
         wait: Option<Option<std::time::Duration>>,
         /// Close the connections that are still open after this long. Of the agent's balancers,
         /// only HAProxy can
-        #[arg(long, value_name = "SECONDS", value_parser = seconds_from_zero)]
+        #[arg(long, value_name = "SECONDS", value_parser = parse_seconds_from_zero)]
         then_close: Option<std::time::Duration>,
         /// Also wait for a balancer's idle old workers to exit, and fail if a lost agent has never
         /// confirmed the drain. Needs --wait
         #[arg(long, requires = "wait")]
         strict: bool,
         /// Cancel the order automatically after this long
-        #[arg(long = "for", value_name = "SECONDS", value_parser = seconds)]
+        #[arg(long = "for", value_name = "SECONDS", value_parser = parse_seconds)]
         lasts: Option<std::time::Duration>,
         /// Accept a name that no node knows, or that stands for different machines
         #[arg(long)]
         force: bool,
         #[command(flatten)]
-        floor: Floor,
+        floor: FloorOverride,
     },
     /// Cancel a backend's drain, even one ordered by another user or a program
     #[command(after_help = "Example:\n  phalanx undrain web-1 --wait 60")]
     Undrain {
         #[command(flatten)]
-        which: Which,
+        which: BackendSelectionArgs,
         /// Wait up to this long, or 10 minutes, until every balancer uses the backend; exit code 1
         /// otherwise
-        #[arg(long, value_name = "SECONDS", value_parser = seconds, num_args = 0..=1)]
+        #[arg(long, value_name = "SECONDS", value_parser = parse_seconds, num_args = 0..=1)]
         #[expect(
             clippy::option_option,
             reason = "clap's type of an option whose value may be left out"
@@ -240,7 +240,7 @@ Examples:
     #[command(after_help = "Example:\n  phalanx enable web-1")]
     Enable {
         #[command(flatten)]
-        which: Which,
+        which: BackendSelectionArgs,
     },
     /// Switch a backend off in the shared list, until `phalanx enable`
     ///
@@ -248,7 +248,7 @@ Examples:
     #[command(after_help = "Example:\n  phalanx disable web-1 --why disk")]
     Disable {
         #[command(flatten)]
-        which: Which,
+        which: BackendSelectionArgs,
         /// The reason, shown wherever the backend is listed
         #[arg(long, default_value = "", hide_default_value = true)]
         why: String,
@@ -256,7 +256,7 @@ Examples:
         #[arg(long)]
         force: bool,
         #[command(flatten)]
-        floor: Floor,
+        floor: FloorOverride,
     },
     /// Set a backend's weight, relative to the others in its pool
     ///
@@ -280,7 +280,7 @@ Examples:
         #[arg(long)]
         force: bool,
         #[command(flatten)]
-        floor: Floor,
+        floor: FloorOverride,
     },
     /// Make this agent's balancers ignore the fleet, until `phalanx thaw`
     ///
@@ -299,7 +299,7 @@ Examples:
   phalanx limits show edge/remote_address=192.0.2.7")]
     Limits {
         #[command(flatten)]
-        every: Every,
+        every: WatchInterval,
         #[command(subcommand)]
         about: Option<LimitsCommand>,
     },
@@ -351,13 +351,13 @@ Examples:
         #[arg(allow_negative_numbers = true)]
         value: String,
         /// Expire the record after this long, unless it is written again
-        #[arg(long, value_name = "SECONDS", value_parser = seconds)]
+        #[arg(long, value_name = "SECONDS", value_parser = parse_seconds)]
         ttl: Option<std::time::Duration>,
         /// Send the record ahead of other records
         #[arg(long)]
         urgent: bool,
         /// Wait up to this long until all nodes have the record; exit code 1 on timeout
-        #[arg(long, value_name = "SECONDS", value_parser = seconds, conflicts_with_all = ["ttl", "urgent"])]
+        #[arg(long, value_name = "SECONDS", value_parser = parse_seconds, conflicts_with_all = ["ttl", "urgent"])]
         wait: Option<std::time::Duration>,
     },
     /// Remove a record; for a per-node type, only this node's
@@ -391,7 +391,7 @@ Examples:
     #[command(after_help = "Example:\n  phalanx stats --watch 5")]
     Stats {
         #[command(flatten)]
-        every: Every,
+        every: WatchInterval,
     },
     /// Explain why a node is alive, suspect or dead
     #[command(after_help = "Example:\n  phalanx explain lb-2")]
@@ -451,13 +451,13 @@ pub(crate) enum BackendsCommand {
         #[arg(long)]
         pool: Vec<String>,
         /// Set a label, which templates see; may be repeated
-        #[arg(long, value_name = "NAME=TEXT", value_parser = label)]
+        #[arg(long, value_name = "NAME=TEXT", value_parser = parse_label)]
         label: Vec<(String, String)>,
         /// Remove a label; may be repeated
         #[arg(long, value_name = "NAME")]
         remove_label: Vec<String>,
         #[command(flatten)]
-        floor: Floor,
+        floor: FloorOverride,
     },
     /// Remove a backend from the shared list
     ///
@@ -466,7 +466,7 @@ pub(crate) enum BackendsCommand {
         /// The backend's name
         backend: String,
         #[command(flatten)]
-        floor: Floor,
+        floor: FloorOverride,
     },
 }
 
@@ -486,7 +486,7 @@ pub(crate) enum LimitsCommand {
         keys: String,
         /// The rate over all balancers: 100/s, 5/min, 20/10s, 1000/h, 9/d; 0/s denies everything;
         /// unlimited exempts the keys
-        #[arg(value_parser = rule_rate)]
+        #[arg(value_parser = parse_rule_rate)]
         rate: RuleRate,
         /// The number of requests allowed at once after a pause. Default: the rate's count, so 100
         /// for 100/s
@@ -540,7 +540,7 @@ pub(crate) struct ApplyOptions {
     #[arg(long, requires = "prune")]
     pub(crate) allow_empty: bool,
     #[command(flatten)]
-    pub(crate) floor: Floor,
+    pub(crate) floor: FloorOverride,
 }
 
 #[derive(Clone, Debug, Args)]
@@ -564,7 +564,7 @@ pub(crate) struct RollOptions {
     pub(crate) ready: String,
     /// How long --ready must pass without a failure: once before the undrain, and again under
     /// traffic. Default: 10s
-    #[arg(long, value_name = "SECONDS", value_parser = seconds_from_zero)]
+    #[arg(long, value_name = "SECONDS", value_parser = parse_seconds_from_zero)]
     pub(crate) steady: Option<std::time::Duration>,
     /// How many backends of each pool must keep working at every balancer, as a number or a share.
     /// Repeat the option as POOL=COUNT for single pools. Default: 50%
@@ -575,11 +575,11 @@ pub(crate) struct RollOptions {
     #[arg(long, value_name = "COUNT", value_parser = clap::value_parser!(u16).range(1..))]
     pub(crate) at_once: Option<u16>,
     /// The timeout of each step, not counting --steady. Default: 10m
-    #[arg(long, value_name = "SECONDS", value_parser = seconds)]
+    #[arg(long, value_name = "SECONDS", value_parser = parse_seconds)]
     pub(crate) wait: Option<std::time::Duration>,
     /// Close the connections that are still open once a drain has taken this long. If a balancer
     /// cannot, deploy anyway
-    #[arg(long, value_name = "SECONDS", value_parser = seconds_from_zero)]
+    #[arg(long, value_name = "SECONDS", value_parser = parse_seconds_from_zero)]
     pub(crate) then_close: Option<std::time::Duration>,
     /// Wait until a balancer's old workers have exited, even if they have no connection to the
     /// backend
@@ -628,7 +628,7 @@ impl fmt::Display for PoolFloor {
     }
 }
 
-fn label(text: &str) -> Result<(String, String), &'static str> {
+fn parse_label(text: &str) -> Result<(String, String), &'static str> {
     let (name, text) = text
         .split_once('=')
         .ok_or("write NAME=TEXT, as in track=canary")?;
@@ -639,7 +639,7 @@ fn label(text: &str) -> Result<(String, String), &'static str> {
 #[derive(Clone, Copy, Debug)]
 pub(crate) struct RuleRate(pub(crate) Option<Rate>);
 
-fn rule_rate(text: &str) -> Result<RuleRate, phalanx::Error> {
+fn parse_rule_rate(text: &str) -> Result<RuleRate, phalanx::Error> {
     if text == "unlimited" {
         return Ok(RuleRate(None));
     }
@@ -647,14 +647,14 @@ fn rule_rate(text: &str) -> Result<RuleRate, phalanx::Error> {
 }
 
 pub(crate) fn limits_wait(text: &str) -> Result<std::time::Duration, String> {
-    match seconds_from_zero(text) {
+    match parse_seconds_from_zero(text) {
         Ok(span) if span.as_millis() <= 5_000 => Ok(span),
         _ => Err("limits-wait: use a time from 0 to 5s, with a unit as in \"50ms\"".into()),
     }
 }
 
 #[derive(Clone, Copy, Debug, Args)]
-pub(crate) struct Floor {
+pub(crate) struct FloorOverride {
     /// Give the order even if it leaves a pool with fewer ready backends than min-ready. Also skips
     /// the question that a command at a terminal asks before it empties a pool
     #[arg(long)]
@@ -663,7 +663,7 @@ pub(crate) struct Floor {
 
 /// The backends of an order.
 #[derive(Clone, Debug, Args)]
-pub(crate) struct Which {
+pub(crate) struct BackendSelectionArgs {
     /// Backends: NAME, POOL/NAME, an IP address or HOST:PORT
     #[arg(value_name = "BACKEND", required_unless_present = "zone")]
     pub(crate) backends: Vec<String>,
@@ -673,7 +673,7 @@ pub(crate) struct Which {
     pub(crate) zone: Option<String>,
 }
 
-impl Which {
+impl BackendSelectionArgs {
     /// The fields `backend`, `also` and `zone` of a request.
     pub(crate) fn into_fields(self) -> (String, Vec<String>, Option<String>) {
         let mut backends = self.backends.into_iter();
@@ -683,11 +683,11 @@ impl Which {
 }
 
 #[derive(Clone, Debug, Args)]
-pub(crate) struct Every {
+pub(crate) struct WatchInterval {
     /// Refresh every 2 seconds, or at the given interval, until Ctrl-C
     // These commands have no positional argument that could be mistaken for the number.
     #[arg(long, value_name = "SECONDS", num_args = 0..=1, default_missing_value = "2")]
-    #[arg(value_parser = seconds)]
+    #[arg(value_parser = parse_seconds)]
     pub(crate) watch: Option<std::time::Duration>,
 }
 
@@ -703,8 +703,8 @@ pub(crate) fn web_address(text: &str) -> Result<SocketAddr, String> {
     address.parse().map_err(|_| usage.into())
 }
 
-fn seconds(text: &str) -> Result<std::time::Duration, String> {
-    match seconds_from_zero(text) {
+fn parse_seconds(text: &str) -> Result<std::time::Duration, String> {
+    match parse_seconds_from_zero(text) {
         Ok(span) if span.as_millis() >= 100 => Ok(span),
         _ => Err(
             "use a number of seconds, from 0.1 to a year, or a unit: 500ms, 30s, 10m, 2h".into(),
@@ -712,7 +712,7 @@ fn seconds(text: &str) -> Result<std::time::Duration, String> {
     }
 }
 
-fn seconds_from_zero(text: &str) -> Result<std::time::Duration, String> {
+fn parse_seconds_from_zero(text: &str) -> Result<std::time::Duration, String> {
     let without_unit = || std::time::Duration::try_from_secs_f64(text.parse().ok()?).ok();
     match duration(text).or_else(without_unit) {
         Some(span) if span.as_secs() <= 31_536_000 => Ok(span),

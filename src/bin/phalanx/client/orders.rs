@@ -15,18 +15,18 @@ use serde_json::Value;
 
 use crate::{
     client::{
-        backends::{entry_fields, standing},
+        backends::{balancer_line, entry_fields},
+        format::{sanitize, sanitized_report},
         protocol::{
             DrainProgress, DrainReport, EntryChange, EntryRemoval, ForEach, FreezeState, OrderPart,
             Undrained,
         },
-        show::{clean, report_of},
     },
-    report::{Report, shell},
+    report::{Report, shell_quoted},
 };
 
 /// The user name recorded with an order.
-pub(super) fn who() -> String {
+pub(super) fn author() -> String {
     let mut names = ["SUDO_USER", "USER", "LOGNAME"]
         .into_iter()
         .filter_map(|name| std::env::var(name).ok());
@@ -34,7 +34,7 @@ pub(super) fn who() -> String {
 }
 
 /// Adds a warning that "nothing to do" is only this node's view, unless the node is in sync.
-pub(super) fn unless_stale(report: Report, is_current: bool) -> Report {
+pub(super) fn warn_if_stale(report: Report, is_current: bool) -> Report {
     if is_current {
         report
     } else {
@@ -49,7 +49,7 @@ pub(super) fn consequences(emptied: &[PoolMargin], silent: &BTreeSet<NodeId>) ->
     let emptied = emptied.iter().map(|margin| {
         format!(
             "  {} has no ready backend left: its requests fail",
-            pool(margin)
+            pool_name(margin)
         )
     });
     let silent = silent
@@ -73,7 +73,7 @@ fn order_text(order: &OrderPart) -> String {
     format!("{subject} of {}{reason}", order.given_at)
 }
 
-pub(super) fn ended(answer: &Undrained) -> impl Iterator<Item = String> {
+pub(super) fn ended_order_lines(answer: &Undrained) -> impl Iterator<Item = String> {
     let orders = answer
         .orders
         .iter()
@@ -88,30 +88,30 @@ pub(super) fn ended(answer: &Undrained) -> impl Iterator<Item = String> {
 }
 
 /// Names the pool of a margin.
-pub(super) fn pool(margin: &PoolMargin) -> String {
+pub(super) fn pool_name(margin: &PoolMargin) -> String {
     if margin.pool.is_empty() {
         "the pool without a name".into()
     } else {
-        format!("pool {}", clean(&margin.pool))
+        format!("pool {}", sanitize(&margin.pool))
     }
 }
 
-pub(super) fn words<'a>(backends: impl Iterator<Item = &'a String>) -> String {
+pub(super) fn shell_words<'a>(backends: impl Iterator<Item = &'a String>) -> String {
     backends
-        .map(|backend| shell(Path::new(&clean(backend))))
+        .map(|backend| shell_quoted(Path::new(&sanitize(backend))))
         .collect::<Vec<_>>()
         .join(" ")
 }
 
-pub(super) fn removed(answer: &EntryRemoval) -> Report {
+pub(super) fn removal_report(answer: &EntryRemoval) -> Report {
     let summary = format!("{} was removed from the shared list", answer.backend);
     let mut lines = vec![summary];
     lines.extend(consequences(&answer.emptied, &answer.silent));
-    report_of(lines).fields(answer)
+    sanitized_report(lines).fields(answer)
 }
 
 /// The report of `freeze` and `thaw`.
-pub(super) fn frozen(answer: &FreezeState) -> Report {
+pub(super) fn freeze_report(answer: &FreezeState) -> Report {
     let node = &answer.node_id;
     let unchanged = if answer.changed { "" } else { " (unchanged)" };
     let report = if answer.frozen {
@@ -124,7 +124,7 @@ pub(super) fn frozen(answer: &FreezeState) -> Report {
 }
 
 /// The report of a command that edits the shared list.
-pub(super) fn changed(answer: &ForEach<EntryChange>) -> Report {
+pub(super) fn change_report(answer: &ForEach<EntryChange>) -> Report {
     let mut lines = Vec::new();
     for EntryChange {
         backend,
@@ -162,12 +162,12 @@ pub(super) fn changed(answer: &ForEach<EntryChange>) -> Report {
     }
 
     lines.extend(consequences(&answer.emptied, &answer.silent));
-    lines.extend(ignored(answer));
-    report_of(lines).fields(answer)
+    lines.extend(ignored_order_lines(answer));
+    sanitized_report(lines).fields(answer)
 }
 
 /// The lines on the nodes at which an order has no effect.
-fn ignored<T>(answer: &ForEach<T>) -> impl Iterator<Item = String> {
+fn ignored_order_lines<T>(answer: &ForEach<T>) -> impl Iterator<Item = String> {
     answer
         .ignored_by
         .notes()
@@ -189,13 +189,13 @@ fn field_text(name: &str, value: String) -> String {
 pub(super) fn show_progress(item: Value, json: bool) {
     let progress: DrainProgress = serde_json::from_value(item).unwrap_or_default();
     if !json && stderr().is_terminal() && progress.state == DrainState::Draining {
-        eprintln!("{}", clean(&progress.still_open_or_unknown()));
+        eprintln!("{}", sanitize(&progress.still_open_or_unknown()));
     }
 }
 
 /// The report of `drain`. With a wait, the exit code is 0 only if the answer on every backend is
 /// *drained*.
-pub(super) fn drained(
+pub(super) fn drain_report(
     wait_timeout: Option<Duration>,
     is_strict: bool,
     answer: &ForEach<DrainReport>,
@@ -215,16 +215,16 @@ pub(super) fn drained(
         );
     }
     if pending.is_empty() {
-        lines.extend(departed(&answer.first.departed));
+        lines.extend(departed_line(&answer.first.departed));
     }
     lines.extend(consequences(&answer.emptied, &answer.silent));
 
-    let mut report = report_of(lines).fields(answer);
+    let mut report = sanitized_report(lines).fields(answer);
     if answer.first.balancers.is_none() {
         report = report.field("balancers", Value::Null);
     }
 
-    let backends = words(pending.iter().map(|report| &report.progress.backend));
+    let backends = shell_words(pending.iter().map(|report| &report.progress.backend));
     let strict = if is_strict { " --strict" } else { "" };
     match wait_timeout {
         _ if pending.is_empty() => report,
@@ -235,13 +235,13 @@ pub(super) fn drained(
             let keep_waiting =
                 format!("phalanx drain {backends} --wait 600{strict}   (keeps waiting)");
             let undrain = format!("phalanx undrain {backends}");
-            report.next(keep_waiting).next(undrain).no()
+            report.next(keep_waiting).next(undrain).negative()
         }
     }
 }
 
 /// The line on the hosts that have shut down cleanly, if there are any.
-fn departed(nodes: &BTreeSet<NodeId>) -> Option<String> {
+fn departed_line(nodes: &BTreeSet<NodeId>) -> Option<String> {
     const NAMED_MAX: usize = 5;
 
     if nodes.is_empty() {
@@ -302,11 +302,11 @@ fn drain_lines(wait_timeout: Option<Duration>, report: &DrainReport) -> Vec<Stri
         lines.push(format!("  it also has {}", order_text(order)));
     }
     for remark in progress.notes() {
-        lines.push(clean(&format!("  {remark}")));
+        lines.push(sanitize(&format!("  {remark}")));
     }
 
     let balancers = || report.balancers.iter().flatten();
-    lines.extend(balancers().map(standing));
+    lines.extend(balancers().map(balancer_line));
     for (node, reason) in &progress.unknown {
         let has_line = balancers().any(|balancer| balancer.node_id == node.as_str());
         if !has_line {
@@ -343,7 +343,7 @@ fn effect_of_drain(report: &DrainReport) -> &'static str {
     "gets no new requests"
 }
 
-pub(super) fn undrained(answer: &ForEach<Undrained>) -> Report {
+pub(super) fn undrain_report(answer: &ForEach<Undrained>) -> Report {
     let mut lines = Vec::new();
     for result in answer.all() {
         let backend = &result.backend;
@@ -355,16 +355,16 @@ pub(super) fn undrained(answer: &ForEach<Undrained>) -> Report {
             BackendState::Ready => format!("{backend} is undrained"),
             state => format!("{backend} is undrained, but still {state}"),
         });
-        lines.extend(ended(result));
+        lines.extend(ended_order_lines(result));
     }
 
-    lines.extend(ignored(answer));
-    let mut report = report_of(lines).fields(answer);
+    lines.extend(ignored_order_lines(answer));
+    let mut report = sanitized_report(lines).fields(answer);
     let unready = answer
         .all()
         .find(|result| result.undrained && result.state != BackendState::Ready);
     if let Some(result) = unready {
-        let backend = words(std::iter::once(&result.backend));
+        let backend = shell_words(std::iter::once(&result.backend));
         report = report.next(format!("phalanx backends show {backend}"));
     }
 
@@ -372,7 +372,7 @@ pub(super) fn undrained(answer: &ForEach<Undrained>) -> Report {
         0 => report,
         // Some of several backends may be ready already, which only a node in sync can know.
         not_drained if not_drained <= answer.others.len() && answer.current => report,
-        _ => unless_stale(report, answer.current).no(),
+        _ => warn_if_stale(report, answer.current).negative(),
     }
 }
 
@@ -383,7 +383,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_drain_claims_to_stop_requests_only_if_no_balancer_is_in_doubt() {
+    fn a_drain_claims_to_stop_requests_only_if_every_balancer_is_known_to_obey() {
         let observer = json!({ "lb-1": "its node only observes" });
         let unknown = json!([{ "answer": { "is": "unknown", "because": "it has no state yet" } }]);
 

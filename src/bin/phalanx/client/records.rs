@@ -7,9 +7,9 @@ use serde_json::{Value, json};
 
 use crate::{
     client::{
-        orders::unless_stale,
+        format::{ago, plural, sanitize, table, truncated_value, value},
+        orders::warn_if_stale,
         protocol::{RecordRemoval, RecordRow, RecordWritten, ScanEnd, TypeRow},
-        show::{ago, clean, plural, shortened, table, value},
     },
     report::Report,
 };
@@ -36,12 +36,12 @@ pub(super) fn types(types: &[TypeRow]) -> Report {
 }
 
 pub(super) fn keys(state_type: &str, keys: Vec<String>, end: &ScanEnd) -> Report {
-    let heading = amount(keys.len(), "key", state_type, end);
-    let report = Report::new(heading).lines(keys.iter().map(|key| clean(key)));
+    let heading = count_heading(keys.len(), "key", state_type, end);
+    let report = Report::new(heading).lines(keys.iter().map(|key| sanitize(key)));
     report
         .field("keys", keys)
         .field("more", end.more)
-        .warning(cut_short(end))
+        .warning(truncation_warning(end))
 }
 
 /// Prints a single shared record as its bare value, for scripts, and anything else as a table.
@@ -52,13 +52,13 @@ pub(super) fn list(
     end: &ScanEnd,
     json: bool,
 ) -> Report {
-    let heading = amount(records.len(), "record", state_type, end);
+    let heading = count_heading(records.len(), "record", state_type, end);
     let report = match (key, records) {
         (Some(key), []) => {
             let message = format!("{state_type}/{key}: there is no such record");
-            Report::new(clean(&message)).without_output().no()
+            Report::new(sanitize(&message)).without_output().negative()
         }
-        (Some(_), [record]) if !end.per_node => Report::new(bare(&record.value)),
+        (Some(_), [record]) if !end.per_node => Report::new(plain_value(&record.value)),
         _ if json || records.is_empty() => Report::new(heading),
         _ => {
             let rows = records.iter().map(row);
@@ -69,10 +69,10 @@ pub(super) fn list(
     report
         .field("records", json!(records))
         .field("more", end.more)
-        .warning(cut_short(end))
+        .warning(truncation_warning(end))
 }
 
-fn cut_short(end: &ScanEnd) -> Option<String> {
+fn truncation_warning(end: &ScanEnd) -> Option<String> {
     if !end.more {
         return None;
     }
@@ -84,7 +84,7 @@ fn cut_short(end: &ScanEnd) -> Option<String> {
 }
 
 /// A value on its own. The control characters of a string are replaced only on a terminal.
-fn bare(json: &Value) -> String {
+fn plain_value(json: &Value) -> String {
     match json {
         Value::String(text) if !stdout().is_terminal() => text.clone(),
         _ => value(json),
@@ -94,24 +94,24 @@ fn bare(json: &Value) -> String {
 fn row(record: &RecordRow) -> [String; 4] {
     [
         record.key.clone(),
-        shortened(&record.value),
+        truncated_value(&record.value),
         record.source_node.clone(),
         ago(record.age.as_ref()),
     ]
 }
 
 /// A heading such as `3 keys of drain`, which also says if the list is truncated.
-fn amount(count: usize, noun: &str, state_type: &str, end: &ScanEnd) -> String {
+fn count_heading(count: usize, noun: &str, state_type: &str, end: &ScanEnd) -> String {
     let more = if end.more { ", and more (--limit)" } else { "" };
-    format!("{} of {}{more}", plural(count, noun), clean(state_type))
+    format!("{} of {}{more}", plural(count, noun), sanitize(state_type))
 }
 
-pub(super) fn written(name: &str, answer: &RecordWritten) -> Report {
+pub(super) fn write_report(name: &str, answer: &RecordWritten) -> Report {
     let record = answer.record.as_ref();
     let text = value(record.map_or(&Value::Null, |record| &record.value));
     let mut report = Report::new(format!("{name} = {text}"))
         .field("record", json!(record))
-        .warning(answer.warning.as_deref().map(clean));
+        .warning(answer.warning.as_deref().map(sanitize));
     let (Some(reached), Some(missing)) = (&answer.reached, &answer.missing) else {
         return report;
     };
@@ -128,19 +128,19 @@ pub(super) fn written(name: &str, answer: &RecordWritten) -> Report {
         missing.iter().map(NodeId::as_str).partition(is_silent);
     if !pending.is_empty() {
         let line = format!("  not yet to {}", pending.join(", "));
-        report = report.line(line).no();
+        report = report.line(line).negative();
     }
 
     let writer = record.map(|record| record.source_node.as_str());
     if let Some(index) = silent.iter().position(|node| Some(*node) == writer) {
         let writer_id = silent.remove(index);
         let line = format!("  {writer_id} has it, but has not found its cluster yet");
-        report = report.line(line).no();
+        report = report.line(line).negative();
     }
 
     if !silent.is_empty() {
         let line = format!("  no answer from {}, which may have it", silent.join(", "));
-        report = report.line(line).no();
+        report = report.line(line).negative();
     }
 
     report
@@ -150,10 +150,10 @@ pub(super) fn written(name: &str, answer: &RecordWritten) -> Report {
         .field("second_hand", json!(answer.second_hand))
 }
 
-pub(super) fn removed(name: &str, answer: &RecordRemoval) -> Report {
+pub(super) fn removal_report(name: &str, answer: &RecordRemoval) -> Report {
     let Some(record) = &answer.removed else {
-        let report = Report::new(format!("{name}: there is no such record")).no();
-        return unless_stale(report, answer.current);
+        let report = Report::new(format!("{name}: there is no such record")).negative();
+        return warn_if_stale(report, answer.current);
     };
 
     Report::new(format!("removed {name}")).field("removed", json!(record))

@@ -4,51 +4,51 @@ use phalanx::{MemberRole, NodeId, ReviewedOrder, Roles, RolesStatus};
 
 use crate::{
     client::{
+        format::{plural, sanitize, sanitized_report, table},
         protocol::AdoptedOrders,
-        show::{clean, plural, report_of, table},
     },
     report::Report,
 };
 
 /// The report of `roles`. With `is_check`, anything that blocks enforcement makes the exit code 1.
 pub(super) fn status(status: &RolesStatus, is_check: bool) -> Report {
-    let mut lines = vec![verdict(status)];
+    let mut lines = vec![headline(status)];
     for blocker in &status.obstacles {
         lines.push(format!("  {blocker}"));
     }
 
     let headers = ["NODE", "LIVE", "GRANTS", "ROLES", "ORPHANS", "GUARD-TYPES"];
-    lines.extend(table(&headers, status.members.iter().map(member)));
+    lines.extend(table(&headers, status.members.iter().map(member_row)));
 
     let adopted_label = "adopted by this node; undo any that you do not want";
-    lines.extend(reviewed(&status.adopted, adopted_label));
+    lines.extend(order_table(&status.adopted, adopted_label));
     let disputed_label = "disputed: held by peers, and refused by this node";
-    lines.extend(reviewed(&status.disputed, disputed_label));
+    lines.extend(order_table(&status.disputed, disputed_label));
 
-    let mut report = report_of(lines).fields(status);
+    let mut report = sanitized_report(lines).fields(status);
     if !status.disputed.is_empty() {
         report = report.next("phalanx roles --adopt-from NODE   (a holder that you trust)");
     }
     if is_check && !status.obstacles.is_empty() {
-        report.no()
+        report.negative()
     } else {
         report
     }
 }
 
-pub(super) fn adopted(from: &str, answer: &AdoptedOrders) -> Report {
-    let from = clean(from);
+pub(super) fn adoption_report(from: &str, answer: &AdoptedOrders) -> Report {
+    let from = sanitize(from);
     let report = match answer.count {
         0 => {
             let message = format!("{from} holds no disputed order; nothing was changed");
-            Report::new(message).no()
+            Report::new(message).negative()
         }
         count => Report::new(format!("adopted {} from {from}", plural(count, "order"))),
     };
     report.fields(answer).next("phalanx roles")
 }
 
-fn verdict(status: &RolesStatus) -> String {
+fn headline(status: &RolesStatus) -> String {
     let member_count = status.members.len();
     let enforcing = status
         .members
@@ -67,7 +67,7 @@ fn verdict(status: &RolesStatus) -> String {
     }
 }
 
-fn member((node, member): (&NodeId, &MemberRole)) -> [String; 6] {
+fn member_row((node, member): (&NodeId, &MemberRole)) -> [String; 6] {
     let live = if member.is_live { "yes" } else { "no" };
     let (roles, orphans) = match member.roles {
         Some(roles) => (roles.to_string(), member.orphans.to_string()),
@@ -80,11 +80,11 @@ fn member((node, member): (&NodeId, &MemberRole)) -> [String; 6] {
         member.grants.to_string(),
         roles,
         orphans,
-        listed(member.guard_types.iter().map(String::as_str)),
+        list_cell(member.guard_types.iter().map(String::as_str)),
     ]
 }
 
-fn reviewed(orders: &[ReviewedOrder], label: &str) -> Vec<String> {
+fn order_table(orders: &[ReviewedOrder], label: &str) -> Vec<String> {
     if orders.is_empty() {
         return Vec::new();
     }
@@ -105,11 +105,11 @@ fn order_row(order: &ReviewedOrder) -> [String; 5] {
         order.key.clone(),
         change.into(),
         order.writer.to_string(),
-        listed(order.holders.iter().map(NodeId::as_str)),
+        list_cell(order.holders.iter().map(NodeId::as_str)),
     ]
 }
 
-fn listed<'a>(names: impl Iterator<Item = &'a str>) -> String {
+fn list_cell<'a>(names: impl Iterator<Item = &'a str>) -> String {
     let cell = names.collect::<Vec<_>>().join(",");
     if cell.is_empty() { "-".into() } else { cell }
 }

@@ -7,16 +7,16 @@ use rustix::termios::{
     LocalModes, OptionalActions, SpecialCodeIndex, Termios, tcgetattr, tcgetwinsize, tcsetattr,
 };
 
-use crate::client::show;
+use crate::client::format;
 
 /// The size assumed if the terminal reports none.
-const USUAL_COLUMNS: usize = 80;
-const USUAL_ROWS: usize = 24;
+const DEFAULT_COLUMNS: usize = 80;
+const DEFAULT_ROWS: usize = 24;
 
 pub(super) struct Screen {
     is_terminal: bool,
     /// The terminal settings to restore.
-    keyboard: Option<Termios>,
+    saved_settings: Option<Termios>,
     has_drawn: bool,
 }
 
@@ -25,11 +25,11 @@ impl Screen {
         let is_terminal = Self::is_usable();
         let mut screen = Self {
             is_terminal,
-            keyboard: None,
+            saved_settings: None,
             has_drawn: false,
         };
         if is_terminal {
-            screen.keyboard = quiet_keyboard();
+            screen.saved_settings = capture_keyboard();
             // Switch to the alternate screen and hide the cursor.
             write("\x1b[?1049h\x1b[?25l");
         }
@@ -53,7 +53,7 @@ impl Screen {
             Ok(size) if size.ws_col > 0 && size.ws_row > 0 => {
                 (size.ws_col.into(), size.ws_row.into())
             }
-            _ => (USUAL_COLUMNS, USUAL_ROWS),
+            _ => (DEFAULT_COLUMNS, DEFAULT_ROWS),
         }
     }
 
@@ -65,7 +65,7 @@ impl Screen {
             frame += "\x1b[H"; // overwrite instead of clearing, to avoid flicker
             for (number, line) in lines.iter().take(rows).enumerate() {
                 frame += if number == 0 { "" } else { "\r\n" };
-                frame += &fitted(line, columns);
+                frame += &clip(line, columns);
                 frame += "\x1b[K";
             }
             frame += "\x1b[J";
@@ -89,7 +89,7 @@ impl Drop for Screen {
         if self.is_terminal {
             write("\x1b[?25h\x1b[?1049l");
         }
-        if let Some(saved) = &self.keyboard {
+        if let Some(saved) = &self.saved_settings {
             // Keys pressed here are not for the shell.
             let _ = tcsetattr(stdin(), OptionalActions::Flush, saved);
         }
@@ -103,7 +103,7 @@ fn write(text: &str) {
 
 /// Turns off echo and line buffering, and Ctrl-Z, which would leave the shell on the alternate
 /// screen.
-fn quiet_keyboard() -> Option<Termios> {
+fn capture_keyboard() -> Option<Termios> {
     let saved = tcgetattr(stdin()).ok()?;
 
     let mut settings = saved.clone();
@@ -117,7 +117,7 @@ fn quiet_keyboard() -> Option<Termios> {
 }
 
 /// Clips a line to `columns`, keeping all its colour codes.
-pub(super) fn fitted(line: &str, columns: usize) -> String {
+pub(super) fn clip(line: &str, columns: usize) -> String {
     let mut clipped = String::with_capacity(line.len());
     let mut width = 0;
     let mut is_in_colour_code = false;
@@ -128,7 +128,7 @@ pub(super) fn fitted(line: &str, columns: usize) -> String {
             clipped.push(c);
             is_in_colour_code = c != 'm';
         } else {
-            width += show::columns(c);
+            width += format::columns(c);
             if width <= columns {
                 clipped.push(c);
             }
@@ -144,10 +144,10 @@ mod tests {
 
     #[test]
     fn a_line_is_cut_where_the_terminal_ends_and_keeps_its_colours() {
-        assert_eq!(fitted("abcdef", 4), "abcd");
-        assert_eq!(fitted("\x1b[31mabcdef\x1b[0m", 4), "\x1b[31mabcd\x1b[0m");
-        assert_eq!(fitted("äöü", 2), "äö");
-        assert_eq!(fitted("名前a", 3), "名");
-        assert_eq!(fitted("ab", 80), "ab");
+        assert_eq!(clip("abcdef", 4), "abcd");
+        assert_eq!(clip("\x1b[31mabcdef\x1b[0m", 4), "\x1b[31mabcd\x1b[0m");
+        assert_eq!(clip("äöü", 2), "äö");
+        assert_eq!(clip("名前a", 3), "名");
+        assert_eq!(clip("ab", 80), "ab");
     }
 }

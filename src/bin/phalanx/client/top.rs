@@ -8,30 +8,30 @@ use std::{
     time::Duration,
 };
 
-use phalanx::for_command::cold::ColdSort as _;
+use phalanx::for_command::compact_sort::ColdSort as _;
 use phalanx::for_command::task::boxed;
 use serde::Serialize;
 use serde_json::Value;
 use tokio::{sync::mpsc, time::interval};
 
-use self::view::Picture;
+use self::view::TopView;
 use crate::{
     client::{
         backends, balancers,
-        connection::{Agent, AnswerLine, typed, typed_items},
+        connection::{Agent, AnswerLine, parse_answer, parse_items},
+        format::{has_colours, sanitize},
         protocol::{
             BackendList, BackendRow, BalancerList, BalancerRow, EventList, InfoAnswer, LatencyList,
             LatencyRow, MemberList, MemberPart, NodeDescription, RecordRow, Request, Summary,
             TypeList, TypeRow,
         },
         screen::Screen,
-        show::{clean, has_colours},
         stop_signal,
     },
-    report::{Failure, is_read},
+    report::{Failure, has_reader},
 };
 
-const EVERY: Duration = Duration::from_secs(1);
+const REFRESH_INTERVAL: Duration = Duration::from_secs(1);
 /// Listing records scans the whole table, so its interval grows by a second for each
 /// `RECORDS_PER_POLL` records.
 const RECORDS_PER_POLL: usize = 100_000;
@@ -40,12 +40,12 @@ const ROWS_MAX: usize = 256;
 
 pub(super) async fn top(socket: Option<PathBuf>, filter: String) -> Result<(), Failure> {
     let info = node_description(socket.clone()).await?;
-    let mut polling_agent = Agent::connect_patiently(socket.clone()).await?;
+    let mut polling_agent = Agent::connect_without_timeout(socket.clone()).await?;
 
     // An agent of 0.1.0 keeps no history, so its events are followed from here on.
     let mut watch = None;
     let has_history = polling_agent
-        .ask(&Request::Events { limit: 1 })
+        .request(&Request::Events { limit: 1 })
         .await
         .is_ok();
     if !has_history {
@@ -55,14 +55,14 @@ pub(super) async fn top(socket: Option<PathBuf>, filter: String) -> Result<(), F
             backends: false,
             complete: false,
         };
-        let mut agent = Agent::connect_patiently(socket).await?;
+        let mut agent = Agent::connect_without_timeout(socket).await?;
         agent.send(&request).await?;
         watch = Some(agent);
     }
 
-    let mut view = Picture::new(info, filter);
+    let mut view = TopView::new(info, filter);
     let (sender, mut answers) = mpsc::channel(1);
-    tokio::spawn(boxed(keep_asking(polling_agent, sender)));
+    tokio::spawn(boxed(poll_repeatedly(polling_agent, sender)));
     if let Some(snapshot) = answers.recv().await {
         view.update(snapshot?);
         view.select_initial_section();
@@ -70,14 +70,14 @@ pub(super) async fn top(socket: Option<PathBuf>, filter: String) -> Result<(), F
 
     let mut screen = Screen::open();
     let colours = has_colours();
-    let mut keys = keys(&screen);
+    let mut keys = spawn_key_reader(&screen);
     let mut stop = stop_signal();
-    let mut ticks = interval(EVERY);
+    let mut ticks = interval(REFRESH_INTERVAL);
 
     loop {
         let size = screen.is_terminal().then(Screen::size);
         let written = screen.draw(&view.lines(size, colours));
-        if !is_read(written)? || !screen.is_terminal() {
+        if !has_reader(written)? || !screen.is_terminal() {
             return Ok(());
         }
 
@@ -87,7 +87,7 @@ pub(super) async fn top(socket: Option<PathBuf>, filter: String) -> Result<(), F
             Some(AnswerLine::Item(event)) = async { watch.as_mut()?.next().await.ok() } => {
                 view.push_event(&event);
             }
-            _ = ticks.tick() => view.add_silence(EVERY),
+            _ = ticks.tick() => view.add_silence(REFRESH_INTERVAL),
             Some(key) = keys.recv() => {
                 let flow = view.on_key(key);
                 if flow.is_break() {
@@ -101,7 +101,7 @@ pub(super) async fn top(socket: Option<PathBuf>, filter: String) -> Result<(), F
 
 async fn node_description(socket: Option<PathBuf>) -> Result<NodeDescription, Failure> {
     let mut agent = Agent::connect(socket).await?;
-    let InfoAnswer { info, .. } = agent.ask_for(&Request::Info {}).await?;
+    let InfoAnswer { info, .. } = agent.query(&Request::Info {}).await?;
     Ok(info)
 }
 
@@ -138,8 +138,8 @@ struct TypeRecords {
 }
 
 /// Polls the agent until the receiver is dropped or a request fails.
-async fn keep_asking(mut agent: Agent, answers: mpsc::Sender<Result<TopSnapshot, Failure>>) {
-    let mut ticks = interval(EVERY);
+async fn poll_repeatedly(mut agent: Agent, answers: mpsc::Sender<Result<TopSnapshot, Failure>>) {
+    let mut ticks = interval(REFRESH_INTERVAL);
     let mut polls_until_records = 0;
     loop {
         ticks.tick().await;
@@ -171,8 +171,8 @@ pub(super) async fn poll(
     records_max: Option<usize>,
 ) -> Result<TopSnapshot, Failure> {
     // Older agents refuse these three requests, and applications without a fleet the first two.
-    let list = match agent.ask(&Request::Backends { backend: None }).await {
-        Ok((_, answer)) => typed::<BackendList>(answer),
+    let list = match agent.request(&Request::Backends { backend: None }).await {
+        Ok((_, answer)) => parse_answer::<BackendList>(answer),
         Err(_) => Ok(BackendList::default()),
     };
     let has_unreadable_backends = list.is_err();
@@ -182,19 +182,19 @@ pub(super) async fn poll(
         ..
     } = list.unwrap_or_default();
 
-    let balancer_list = agent.ask_for(&Request::Balancers {}).await;
+    let balancer_list = agent.query(&Request::Balancers {}).await;
     let BalancerList { balancers, .. } = balancer_list.unwrap_or_default();
 
     let request = Request::Events { limit: ROWS_MAX };
-    let history = agent.ask_for::<EventList<Value>>(&request).await;
+    let history = agent.query::<EventList<Value>>(&request).await;
     let events = history.map(|list| list.events).unwrap_or_default();
 
     let MemberList {
         members, summary, ..
-    } = agent.ask_for::<MemberList>(&Request::Members {}).await?;
-    let LatencyList { latencies, .. } = agent.ask_for(&Request::Latency {}).await?;
+    } = agent.query::<MemberList>(&Request::Members {}).await?;
+    let LatencyList { latencies, .. } = agent.query(&Request::Latency {}).await?;
     let state = if let Some(limit) = records_max {
-        Some(state(agent, limit).await?)
+        Some(fetch_state(agent, limit).await?)
     } else {
         None
     };
@@ -213,7 +213,7 @@ pub(super) async fn poll(
 }
 
 /// Reads key presses. The thread blocks on standard input, so it ends only with the process.
-fn keys(screen: &Screen) -> mpsc::Receiver<u8> {
+fn spawn_key_reader(screen: &Screen) -> mpsc::Receiver<u8> {
     let (sender, keys) = mpsc::channel(8);
     if screen.is_terminal() {
         std::thread::spawn(move || {
@@ -228,13 +228,13 @@ fn keys(screen: &Screen) -> mpsc::Receiver<u8> {
 }
 
 /// Fetches the types of state, each with up to `limit` records.
-async fn state(agent: &mut Agent, limit: usize) -> Result<Vec<TypeRecords>, Failure> {
+async fn fetch_state(agent: &mut Agent, limit: usize) -> Result<Vec<TypeRecords>, Failure> {
     let request = Request::Keys {
         state_type: None,
         prefix: String::new(),
         limit,
     };
-    let TypeList { types, .. } = agent.ask_for(&request).await?;
+    let TypeList { types, .. } = agent.query(&request).await?;
 
     let mut states = Vec::new();
     for row in types {
@@ -243,10 +243,12 @@ async fn state(agent: &mut Agent, limit: usize) -> Result<Vec<TypeRecords>, Fail
             key: None,
             limit,
         };
-        let (items, _) = agent.ask(&request).await?;
+        let (items, _) = agent.request(&request).await?;
 
-        let mut items: Vec<RecordRow> = typed_items(items)?;
-        items.cold_sort_by_cached_key(|record| (clean(&record.key), clean(&record.source_node)));
+        let mut items: Vec<RecordRow> = parse_items(items)?;
+        items.cold_sort_by_cached_key(|record| {
+            (sanitize(&record.key), sanitize(&record.source_node))
+        });
         states.push(TypeRecords { row, items });
     }
 

@@ -7,15 +7,15 @@ use tokio::time::{sleep, timeout};
 use crate::{
     client::{
         connection::Agent,
-        orders::{ended, words},
+        format::sanitized_report,
+        orders::{ended_order_lines, shell_words},
         protocol::{BackendList, ForEach, Request, Undrained},
-        show::report_of,
     },
     report::{Failure, Report},
 };
 
 /// The agent queries all nodes, and reuses their answers for half a second.
-const POLL: Duration = Duration::from_millis(100);
+const POLL_INTERVAL: Duration = Duration::from_millis(100);
 
 pub(super) async fn wait(
     agent: &mut Agent,
@@ -32,11 +32,11 @@ pub(super) async fn wait(
         backend: single_backend,
     };
 
-    let mut list: BackendList = agent.ask_for(&request).await?;
+    let mut list: BackendList = agent.query(&request).await?;
     let polling = async {
-        while !obstacles_in(&list, &keys).is_empty() {
-            sleep(POLL).await;
-            list = agent.ask_for(&request).await?;
+        while !blockers_in(&list, &keys).is_empty() {
+            sleep(POLL_INTERVAL).await;
+            list = agent.query(&request).await?;
         }
         Ok::<_, Failure>(())
     };
@@ -46,8 +46,8 @@ pub(super) async fn wait(
         polled?;
     }
 
-    let blockers = obstacles_in(&list, &keys);
-    let backends = words(answer.all().map(|result| &result.backend));
+    let blockers = blockers_in(&list, &keys);
+    let backends = shell_words(answer.all().map(|result| &result.backend));
     let headline = if !blockers.is_empty() {
         format!(
             "{backends}: undrained, but not in use at every balancer within {} s",
@@ -60,10 +60,10 @@ pub(super) async fn wait(
     };
 
     let mut lines = vec![headline];
-    lines.extend(answer.all().flat_map(ended));
+    lines.extend(answer.all().flat_map(ended_order_lines));
     lines.extend(blockers.iter().map(|blocker| format!("  {blocker}")));
 
-    let report = report_of(lines)
+    let report = sanitized_report(lines)
         .fields(answer)
         .field("in_use", blockers.is_empty());
     if blockers.is_empty() {
@@ -71,10 +71,10 @@ pub(super) async fn wait(
     }
 
     let next = format!("phalanx undrain {backends} --wait 600   (keeps waiting)");
-    Ok(report.next(next).no())
+    Ok(report.next(next).negative())
 }
 
-fn obstacles_in(list: &BackendList, keys: &[&str]) -> Vec<String> {
+fn blockers_in(list: &BackendList, keys: &[&str]) -> Vec<String> {
     let mut blockers: Vec<_> = list
         .silent
         .iter()

@@ -11,16 +11,16 @@ use serde::Deserialize as _;
 
 use crate::{
     client::{
-        connection::{Agent, AnswerLine, GREETING_WITHIN},
-        event_line::happening,
+        connection::{Agent, AnswerLine, GREETING_TIMEOUT},
+        event_line::format_item,
+        format::stale_view_notice,
         one_shot::{report, request},
-        options::Ask,
+        options::ClientCommand,
         protocol::{Request, StatsAnswer},
         screen::Screen,
-        show::no_answer_for,
         stop_signal,
     },
-    report::{Failure, is_read},
+    report::{Failure, has_reader},
 };
 
 /// Prints each item of a watch on one line.
@@ -34,7 +34,7 @@ pub(super) async fn watch(
 
     loop {
         let AnswerLine::Item(item) = agent.next().await? else {
-            return Err(Failure::unheard(
+            return Err(Failure::no_agent(
                 "the agent has ended; watch again once it is back",
             ));
         };
@@ -42,9 +42,9 @@ pub(super) async fn watch(
         let line = if json {
             item.to_string()
         } else {
-            happening(&item)
+            format_item(&item)
         };
-        if !is_read(writeln!(stdout(), "{line}"))? {
+        if !has_reader(writeln!(stdout(), "{line}"))? {
             return Ok(());
         }
     }
@@ -52,7 +52,7 @@ pub(super) async fn watch(
 
 /// Repeats a command and redraws its output. With `json`, prints one object per line.
 pub(super) async fn refresh(
-    command: &Ask,
+    command: &ClientCommand,
     name: &str,
     interval: Duration,
     socket: Option<PathBuf>,
@@ -77,9 +77,9 @@ pub(super) async fn refresh(
             let mut agent = if is_first {
                 Agent::connect(socket.clone()).await?
             } else {
-                Agent::connect_patiently(socket.clone()).await?
+                Agent::connect_without_timeout(socket.clone()).await?
             };
-            agent.ask(&request).await
+            agent.request(&request).await
         };
         let mut response = pin!(response);
 
@@ -88,13 +88,13 @@ pub(super) async fn refresh(
             tokio::select! {
                 answer = &mut response => break answer?,
                 () = &mut stop => return Ok(()),
-                () = tokio::time::sleep(GREETING_WITHIN) => {
-                    silence += GREETING_WITHIN;
+                () = tokio::time::sleep(GREETING_TIMEOUT) => {
+                    silence += GREETING_TIMEOUT;
                     if let Some(screen) = &mut screen
                         && !lines.is_empty()
                     {
-                        let stale_view = [&lines[..], &[no_answer_for(silence)]].concat();
-                        is_read(screen.draw(&stale_view))?;
+                        let stale_view = [&lines[..], &[stale_view_notice(silence)]].concat();
+                        has_reader(screen.draw(&stale_view))?;
                     }
                 }
             }
@@ -111,7 +111,7 @@ pub(super) async fn refresh(
             }
             None => writeln!(stdout(), "{}", report.into_json(name)),
         };
-        if !is_read(written)? {
+        if !has_reader(written)? {
             return Ok(());
         }
     }

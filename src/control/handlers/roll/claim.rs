@@ -8,20 +8,20 @@ use crate::{
     Cluster, Error, NodeId, Roles, RolesStatus,
     lb::{
         Fleet, Order,
-        roll_claim::{Contest, LASTS, OPTIONS, RENEW_AFTER, RollClaim, is_of_roll},
+        roll_claim::{CLAIM_TTL, ClaimAttempt, OPTIONS, RENEW_INTERVAL, RollClaim, is_roll_order},
     },
     util::clock,
 };
 
 /// A node that takes longer to confirm a claim is probably about to be declared dead.
-const CONFIRMS_WITHIN: Duration = Duration::from_secs(3);
+const CONFIRM_TIMEOUT: Duration = Duration::from_secs(3);
 /// The maximum delay between attempts, not counting the allowance for round trips.
-const PAUSE: Duration = Duration::from_millis(200);
+const RETRY_DELAY_MAX: Duration = Duration::from_millis(200);
 
 /// A claim that this node has written. Dropping it withdraws the claim.
 pub(super) struct WrittenClaim {
     cluster: Cluster,
-    written: RollClaim,
+    claim: RollClaim,
     written_at: Instant,
 }
 
@@ -33,7 +33,7 @@ impl WrittenClaim {
 
         let mut written_claim = Self {
             cluster: cluster.clone(),
-            written: claim.clone(),
+            claim: claim.clone(),
             written_at: clock::monotonic(),
         };
         written_claim.replace(claim)?;
@@ -41,23 +41,25 @@ impl WrittenClaim {
     }
 
     pub(super) const fn get(&self) -> &RollClaim {
-        &self.written
+        &self.claim
     }
 
     /// Waits until the live nodes have the claim, and then looks for rivals.
-    pub(super) async fn contest(&self) -> Result<Contest, Error> {
+    pub(super) async fn contest(&self) -> Result<ClaimAttempt, Error> {
         let state_type = RollClaim::state_type();
         let holders = self
             .cluster
-            .holders(state_type, &self.written.id, CONFIRMS_WITHIN)
+            .holders(state_type, &self.claim.id, CONFIRM_TIMEOUT)
             .await?;
-        Ok(self.written.contest(&holders, &standing(&self.cluster)))
+        Ok(self
+            .claim
+            .evaluate_attempt(&holders, &active_claims(&self.cluster)))
     }
 
     /// Withdraws the claim, and waits for a random time, so that two contenders do not collide
     /// again.
     pub(super) async fn back_off(self) {
-        let max_delay = PAUSE + self.written_at.elapsed().min(PAUSE * 4) * 4;
+        let max_delay = RETRY_DELAY_MAX + self.written_at.elapsed().min(RETRY_DELAY_MAX * 4) * 4;
         drop(self);
 
         let fraction = fastrand::Rng::with_seed(clock::entropy()).f64();
@@ -65,21 +67,21 @@ impl WrittenClaim {
     }
 
     /// Returns the reason why the claim is no longer valid, if it is not.
-    pub(super) fn why_lost(&self) -> Option<String> {
-        if self.written_at.elapsed() >= LASTS {
+    pub(super) fn loss_reason(&self) -> Option<String> {
+        if self.written_at.elapsed() >= CLAIM_TTL {
             return Some(format!(
-                "the claim has expired, because the roll or its agent stood still for {LASTS:?}"
+                "the claim has expired, because the roll or its agent stood still for {CLAIM_TTL:?}"
             ));
         }
 
-        let claims = standing(&self.cluster);
-        let rival = self.written.running_rival(&claims)?;
+        let claims = active_claims(&self.cluster);
+        let rival = self.claim.running_rival(&claims)?;
         Some(format!("the claim is lost: {}", rival.progress()))
     }
 
     /// Writes the claim again, if it has changed or is due for renewal.
     pub(super) fn renew(&mut self, claim: RollClaim) -> Result<(), Error> {
-        if claim == self.written && self.written_at.elapsed() < RENEW_AFTER {
+        if claim == self.claim && self.written_at.elapsed() < RENEW_INTERVAL {
             return Ok(());
         }
 
@@ -94,7 +96,7 @@ impl WrittenClaim {
             .broadcast_with(state_type, &claim.id, &claim, OPTIONS)?;
         record.ok_or(Error::NotRunning)?;
 
-        self.written = claim;
+        self.claim = claim;
         self.written_at = clock::monotonic();
         Ok(())
     }
@@ -104,13 +106,13 @@ impl Drop for WrittenClaim {
     fn drop(&mut self) {
         // If this fails, the claim expires.
         let state_type = RollClaim::state_type();
-        let _ = self.cluster.remove(state_type, &self.written.id);
+        let _ = self.cluster.remove(state_type, &self.claim.id);
     }
 }
 
 /// The rolls that are in progress.
 pub(in crate::control) fn running(cluster: &Cluster) -> Vec<RollClaim> {
-    standing(cluster)
+    active_claims(cluster)
         .into_iter()
         .filter(|claim| claim.is_running)
         .collect()
@@ -119,13 +121,14 @@ pub(in crate::control) fn running(cluster: &Cluster) -> Vec<RollClaim> {
 /// The backends whose drain a roll has left behind, each with that drain's author.
 ///
 /// The drains are the evidence, since a roll that is killed can write nothing else.
-pub(in crate::control) fn left_drained(
+pub(in crate::control) fn abandoned_drains(
     cluster: &Cluster,
     fleet: &Fleet,
 ) -> BTreeMap<String, String> {
     let running = running(cluster);
-    let is_abandoned =
-        |order: &Order| is_of_roll(order) && !running.iter().any(|roll| roll.has_given(order));
+    let is_abandoned = |order: &Order| {
+        is_roll_order(order) && !running.iter().any(|roll| roll.is_author_of(order))
+    };
 
     let mut abandoned = BTreeMap::new();
     for (backend, view) in fleet.drains().all() {
@@ -146,13 +149,13 @@ pub(super) fn check_operator(cluster: &Cluster) -> Result<(), String> {
     }
 }
 
-fn standing(cluster: &Cluster) -> Vec<RollClaim> {
+fn active_claims(cluster: &Cluster) -> Vec<RollClaim> {
     let records = cluster.states(&RollClaim::state_type());
     if records.is_empty() {
         return Vec::new();
     }
 
-    let mut claims = RollClaim::standing(records, &cluster.all_nodes());
+    let mut claims = RollClaim::active_claims(records, &cluster.all_nodes());
 
     // Any member can write a claim, but only an operator can act on it.
     let is_remote = |claim: &RollClaim| claim.node_id != cluster.node_id().as_str();

@@ -16,8 +16,8 @@ use crate::{
     },
     lb::Fleet,
     util::{
-        cold::ColdSort as _,
-        shown::{self, bare},
+        compact_sort::ColdSort as _,
+        display::{self, escaped},
     },
 };
 
@@ -43,7 +43,7 @@ impl RollScope {
         }
     }
 
-    pub(super) fn has(&self, known_server: &KnownServer) -> bool {
+    pub(super) fn contains(&self, known_server: &KnownServer) -> bool {
         self.pool
             .as_ref()
             .is_none_or(|pool| known_server.server.pool == *pool)
@@ -68,7 +68,7 @@ pub(super) struct TurnEndpoints {
 }
 
 impl TurnEndpoints {
-    pub(super) fn of(
+    pub(super) fn new(
         servers: &[&KnownServer],
         scope: &RollScope,
         fleet: &Fleet,
@@ -81,7 +81,7 @@ impl TurnEndpoints {
 
         let is_guarded = servers
             .iter()
-            .any(|known_server| scope.has(known_server) && scope.is_listed(known_server));
+            .any(|known_server| scope.contains(known_server) && scope.is_listed(known_server));
 
         let mut ranked = Vec::new();
         let mut listed_hosts = BTreeSet::new();
@@ -90,13 +90,13 @@ impl TurnEndpoints {
                 continue;
             };
             let accepted = if known_server.origin == AddressOrigin::List {
-                endpoints.test_networks(endpoint, fleet)
+                endpoints.accept_if_in_networks(endpoint, fleet)
             } else if scope.is_listed(known_server) {
-                let pool = bare(&known_server.server.pool);
+                let pool = escaped(&known_server.server.pool);
                 let reason = format!("the shared list of pool {pool} lacks it");
                 endpoints.refuse(&endpoint, &reason)
             } else if is_guarded {
-                endpoints.test_host(endpoint, known_server, &listed_hosts)
+                endpoints.accept_if_on_listed_host(endpoint, known_server, &listed_hosts)
             } else {
                 Some(endpoint)
             };
@@ -106,7 +106,7 @@ impl TurnEndpoints {
             if known_server.origin == AddressOrigin::List {
                 listed_hosts.insert(endpoint.host.clone());
             }
-            ranked.push((!scope.has(known_server), known_server.origin, endpoint));
+            ranked.push((!scope.contains(known_server), known_server.origin, endpoint));
         }
 
         ranked.cold_sort();
@@ -126,7 +126,11 @@ impl TurnEndpoints {
         Ok(endpoints)
     }
 
-    fn test_networks(&mut self, endpoint: RollEndpoint, fleet: &Fleet) -> Option<RollEndpoint> {
+    fn accept_if_in_networks(
+        &mut self,
+        endpoint: RollEndpoint,
+        fleet: &Fleet,
+    ) -> Option<RollEndpoint> {
         match fleet.allows_address(&endpoint.address) {
             Some(true) => Some(endpoint),
             Some(false) => self.refuse(&endpoint, "it is not within this node's backend-networks"),
@@ -138,7 +142,7 @@ impl TurnEndpoints {
     }
 
     /// Accepts a server of a balancer's own pool if it is on a listed host of the turn.
-    fn test_host(
+    fn accept_if_on_listed_host(
         &mut self,
         endpoint: RollEndpoint,
         known_server: &KnownServer,
@@ -167,8 +171,8 @@ impl TurnEndpoints {
 
         self.refused.insert(format!(
             "no command runs for {} at {}, because {reason}",
-            bare(name),
-            bare(address)
+            escaped(name),
+            escaped(address)
         ));
         None
     }
@@ -206,11 +210,11 @@ fn check_for_shell(endpoint: &RollEndpoint) -> Result<(), Refusal> {
     for text in [&endpoint.name, &endpoint.host, &endpoint.address] {
         let is_address = text.parse::<SocketAddr>().is_ok() || text.parse::<IpAddr>().is_ok();
         if !is_address && (text.starts_with('-') || !text.chars().all(is_plain)) {
-            return Err(Refusal::Fault(format!(
+            return Err(Refusal::Failed(format!(
                 "backend {}: a shell or a command could misread {}; use only A-Z a-z 0-9 . _ : - in its name and \
                  host, and no - in front",
-                shown::quoted(&endpoint.name),
-                shown::quoted(text)
+                display::quoted(&endpoint.name),
+                display::quoted(text)
             )));
         }
     }
@@ -222,7 +226,7 @@ mod tests {
     use super::*;
     use crate::{
         Cluster, Config,
-        control::selection::{KnownServers, by_name},
+        control::selection::{KnownServers, server_without_address},
         lb::{Backend, FleetRules, PoolServer},
     };
 
@@ -249,7 +253,7 @@ mod tests {
             let server = PoolServer {
                 address: words[1].parse().ok(),
                 host,
-                ..by_name(words[0], "a")
+                ..server_without_address(words[0], "a")
             };
             known_servers.add(server, &entry);
         }
@@ -258,7 +262,8 @@ mod tests {
             pool: pool.map(Into::into),
             listed_pools: ["web".into(), "db".into()].into(),
         };
-        let Ok(endpoints) = TurnEndpoints::of(&known_servers.named("a"), &scope, &fleet) else {
+        let Ok(endpoints) = TurnEndpoints::new(&known_servers.with_name("a"), &scope, &fleet)
+        else {
             unreachable!()
         };
 

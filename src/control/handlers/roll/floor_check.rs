@@ -4,9 +4,9 @@
 use std::collections::{BTreeMap, BTreeSet};
 
 use super::{
+    fleet_servers::ResolvedTurn,
     messages::{RollTerms, TurnStanding},
     plan::resolve,
-    survey::FoundTurn,
 };
 use crate::{
     NodeId,
@@ -20,35 +20,35 @@ use crate::{
         fleet::{BalancerRecords, FloorAnswers, PoolChange},
     },
     util::{
-        shown::{bare, listed},
+        display::{escaped, short_list},
         small_map::SmallMap,
     },
 };
 
 const HALF: MinReady = MinReady::percent(50);
 /// The maximum number of turns that a plan tests. Each test may query all nodes.
-const TESTS_MAX: usize = 16;
-const UNCOUNTED: &str =
+const TESTED_TURNS_MAX: usize = 16;
+const UNCOUNTED_MESSAGE: &str =
     "no balancer says how many backends work; --min-ready 0 goes on without that";
 
 /// The floors' effect on a whole roll.
-pub(super) enum RoomOutlook {
+pub(super) enum FloorForecast {
     Enough,
     /// A floor blocks a turn, and the roll itself will not change that. The string is the reason.
-    Lacking(String),
+    Blocked(String),
     /// A floor would block a turn even if all other backends worked.
     TooSmall(String),
 }
 
 /// Tests one turn of each kind: the floors treat all turns alike that take equally many servers
 /// from the same pools.
-pub(super) async fn outlook(
+pub(super) async fn forecast(
     service: &Service,
-    turns: &[FoundTurn],
+    turns: &[ResolvedTurn],
     params: &RollTerms,
-) -> Result<RoomOutlook, Refusal> {
+) -> Result<FloorForecast, Refusal> {
     let mut kinds = SmallMap::new();
-    for resolved in turns.iter().filter(|resolved| resolved.needs_room()) {
+    for resolved in turns.iter().filter(|resolved| resolved.needs_floor_check()) {
         let kind = (taken_by_pool(resolved), resolved.usage.backups.is_empty());
         kinds.entry(kind).or_insert(resolved);
     }
@@ -60,14 +60,15 @@ pub(super) async fn outlook(
         .map(taken_by_pool)
         .collect();
 
-    let mut forecast = RoomOutlook::Enough;
-    for ((taken, _), resolved) in kinds.iter().take(TESTS_MAX) {
+    let mut forecast = FloorForecast::Enough;
+    for ((taken, _), resolved) in kinds.iter().take(TESTED_TURNS_MAX) {
         let backend = &resolved.turn.backend;
-        let purpose = Purpose::Give { force: false };
+        let purpose = Purpose::Issue { force: false };
         let targets = resolve(service, &resolved.selectors, purpose).await?;
         let (margins, _) = margins(service, &targets, params).await?;
         if is_uncounted(&margins, &resolved.pools(), params) {
-            forecast = RoomOutlook::Lacking(format!("{backend} has no room: {UNCOUNTED}"));
+            forecast =
+                FloorForecast::Blocked(format!("{backend} has no room: {UNCOUNTED_MESSAGE}"));
         }
 
         for margin in margins.iter().filter(|margin| margin.crosses_floor) {
@@ -78,14 +79,14 @@ pub(super) async fn outlook(
                 .saturating_sub(taken_count)
                 .max(margin.remaining);
             if best_case < margin.floor {
-                let reason = too_small(backend, margin, best_case, params);
-                return Ok(RoomOutlook::TooSmall(reason));
+                let reason = too_small_message(backend, margin, best_case, params);
+                return Ok(FloorForecast::TooSmall(reason));
             }
 
             let gained: usize = repaired.iter().filter_map(|taken| taken.get(pool)).sum();
             let expected = margin.remaining + gained;
             if expected < margin.floor {
-                forecast = RoomOutlook::Lacking(format!(
+                forecast = FloorForecast::Blocked(format!(
                     "{backend} has no room: {margin}; return a backend that is out, or lower {}",
                     remedy(margin, best_case.min(expected), params)
                 ));
@@ -97,7 +98,7 @@ pub(super) async fn outlook(
 }
 
 /// Whether a turn's backend is out or down now, so that its pools gain one by the turn.
-const fn returns_a_backend(resolved: &FoundTurn) -> bool {
+const fn returns_a_backend(resolved: &ResolvedTurn) -> bool {
     matches!(
         resolved.turn.standing,
         TurnStanding::Inherited | TurnStanding::Down
@@ -105,14 +106,14 @@ const fn returns_a_backend(resolved: &FoundTurn) -> bool {
 }
 
 /// The reason why these targets cannot all be out at the same time now.
-pub(super) async fn lack_of_room(
+pub(super) async fn floor_blocker(
     service: &Service,
     targets: &[OrderTarget],
     params: &RollTerms,
 ) -> Result<Option<String>, Refusal> {
     let (margins, silent) = margins(service, targets, params).await?;
     if !silent.is_empty() {
-        let nodes = listed(silent.iter().map(NodeId::as_str));
+        let nodes = short_list(silent.iter().map(NodeId::as_str));
         return Ok(Some(format!("{nodes} does not answer")));
     }
 
@@ -122,7 +123,7 @@ pub(super) async fn lack_of_room(
         .cloned()
         .collect();
     if is_uncounted(&margins, &pools, params) {
-        return Ok(Some(UNCOUNTED.into()));
+        return Ok(Some(UNCOUNTED_MESSAGE.into()));
     }
 
     let crossed = margins.iter().find(|margin| margin.crosses_floor);
@@ -137,7 +138,7 @@ async fn margins(
     let fleet = service.fleet()?;
     let change = PoolChange {
         floors: floors(params),
-        ..targets::taking(targets)
+        ..targets::take_out_change(targets)
     };
     let (mut margins, silent) = fleet
         .margins_everywhere(service.cluster(), &change, FloorAnswers::default())
@@ -145,8 +146,10 @@ async fn margins(
 
     // A node without balancers counts by the list alone, even in a pool that no balancer of the
     // fleet has.
-    let records = BalancerRecords::of(service.cluster(), fleet);
-    margins.retain(|margin| margin.pool.is_empty() || !records.lack(&margin.pool));
+    let records = BalancerRecords::collect(service.cluster(), fleet);
+    margins.retain(|margin| {
+        margin.pool.is_empty() || !records.is_pool_missing_everywhere(&margin.pool)
+    });
     Ok((margins, silent))
 }
 
@@ -167,7 +170,7 @@ fn is_uncounted(margins: &[PoolMargin], pools: &BTreeSet<String>, params: &RollT
 }
 
 /// The number of backends that a turn takes from each pool.
-fn taken_by_pool(resolved: &FoundTurn) -> BTreeMap<String, usize> {
+fn taken_by_pool(resolved: &ResolvedTurn) -> BTreeMap<String, usize> {
     let backends: BTreeSet<_> = resolved
         .servers
         .iter()
@@ -181,14 +184,19 @@ fn taken_by_pool(resolved: &FoundTurn) -> BTreeMap<String, usize> {
     counts
 }
 
-fn too_small(backend: &str, margin: &PoolMargin, remaining: usize, params: &RollTerms) -> String {
+fn too_small_message(
+    backend: &str,
+    margin: &PoolMargin,
+    remaining: usize,
+    params: &RollTerms,
+) -> String {
     let PoolMargin {
         pool, size, floor, ..
     } = margin;
     format!(
         "pool {:?} is too small: without {backend} it has {remaining} of {size} backends, and its floor is {floor}; add a \
          backend, or lower {}; nothing was changed",
-        bare(pool),
+        escaped(pool),
         remedy(margin, remaining, params)
     )
 }
@@ -196,7 +204,7 @@ fn too_small(backend: &str, margin: &PoolMargin, remaining: usize, params: &Roll
 /// Names the setting from which a margin's floor comes, and the value that would allow the turn
 /// with `remaining` backends.
 fn remedy(margin: &PoolMargin, remaining: usize, params: &RollTerms) -> String {
-    let pool = bare(&margin.pool);
+    let pool = escaped(&margin.pool);
     let roll_floor = floors(params).for_orders(&margin.pool).of(margin.size);
     if roll_floor < margin.floor {
         "the balancers' min-ready".into()

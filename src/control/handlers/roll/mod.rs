@@ -1,40 +1,40 @@
 //! Handlers for the requests of `phalanx roll`. The client runs the commands and requests the steps
 //! in order.
 //!
-//! `survey` reads the backends, and `endpoints` chooses their addresses. `plan` orders the turns,
-//! `floor_check` checks the floors, and `claim` keeps other rolls out. `claimed` performs the
-//! steps.
+//! `fleet_servers` reads the backends, and `endpoints` chooses their addresses. `plan` orders the
+//! turns, `floor_check` checks the floors, and `claim` keeps other rolls out. `claimed` performs
+//! the steps.
 
 mod claim;
 mod claimed;
-mod closing;
+mod close_timer;
 mod endpoints;
+mod fleet_servers;
 mod floor_check;
 #[allow(missing_docs, reason = "docs/control-socket.md describes the requests")]
 pub(in crate::control) mod messages;
 mod plan;
-mod survey;
 
 use std::collections::BTreeSet;
 
 use self::{
     claim::WrittenClaim,
     endpoints::RollScope,
-    floor_check::RoomOutlook,
+    fleet_servers::{FleetServers, ResolvedTurn},
+    floor_check::FloorForecast,
     messages::{RollAnswer, RollStep, RollTerms, RollVerdict},
-    survey::{FoundTurn, Survey},
 };
 pub(in crate::control) use self::{
-    claim::{left_drained, running},
+    claim::{abandoned_drains, running},
     claimed::ClaimedRoll,
 };
 use crate::{
     control::{Service, messages::refusal::Refusal},
     lb::{
         Drain,
-        roll_claim::{Contest, RollClaim},
+        roll_claim::{ClaimAttempt, RollClaim},
     },
-    util::shown,
+    util::display,
 };
 
 /// The maximum number of characters of a user's name in the author of a drain.
@@ -43,7 +43,7 @@ const WHO_MAX: usize = 120;
 /// Answers `plan-roll`. Its notes name the rolls that would keep this one out.
 pub(super) async fn plan(service: &Service, params: &RollTerms) -> Result<RollAnswer, Refusal> {
     let scope = RollScope::new(service.fleet()?, params.pool.clone());
-    let (answer, pools) = planned(service, params, &scope).await?;
+    let (answer, pools) = build_plan(service, params, &scope).await?;
 
     let rivals = running(service.cluster())
         .into_iter()
@@ -62,12 +62,12 @@ pub(super) async fn claim(
 ) -> Result<RollAnswer, Refusal> {
     claim::check_operator(service.cluster())?;
     let scope = RollScope::new(service.fleet()?, params.pool.clone());
-    let (answer, pools) = planned(service, &params, &scope).await?;
+    let (answer, pools) = build_plan(service, &params, &scope).await?;
     if answer.verdict != RollVerdict::Passed {
         return Ok(answer);
     }
 
-    let who = shown::beginning(&params.who, WHO_MAX);
+    let who = display::truncated(&params.who, WHO_MAX);
     let claim = RollClaim {
         pools,
         who,
@@ -78,15 +78,15 @@ pub(super) async fn claim(
     let claim = WrittenClaim::write(service.cluster(), claim)?;
 
     match claim.contest().await? {
-        Contest::Won => {
+        ClaimAttempt::Won => {
             *claimed = Some(ClaimedRoll::begin(service, params, scope, claim)?);
             Ok(answer)
         }
-        Contest::Undecided(reason) => {
+        ClaimAttempt::Undecided(reason) => {
             claim.back_off().await;
             Ok(RollAnswer::waiting(reason))
         }
-        Contest::Lost(rival) => {
+        ClaimAttempt::Lost(rival) => {
             let reason = format!(
                 "{}; wait for its end; nothing was changed",
                 rival.progress()
@@ -108,7 +108,7 @@ pub(in crate::control) async fn step(
 }
 
 /// The answer with a roll's turns, and the pools that they touch.
-async fn planned(
+async fn build_plan(
     service: &Service,
     params: &RollTerms,
     scope: &RollScope,
@@ -118,16 +118,19 @@ async fn planned(
     // A node that is not in sync may be missing a listed pool, which the scope would then leave to
     // the balancers.
     let was_current = service.fleet()?.is_current();
-    let fleet_servers = Survey::take(service).await?;
+    let fleet_servers = FleetServers::read(service).await?;
     let resolved = plan::turns(service, &fleet_servers, params, scope).await;
     let pools: BTreeSet<_> = match &resolved {
-        Ok(turns) => turns.iter().flat_map(FoundTurn::pools).collect(),
+        Ok(turns) => turns.iter().flat_map(ResolvedTurn::pools).collect(),
         Err(_) => [params.pool.clone().unwrap_or_default()].into(),
     };
 
-    let blocker = fleet_servers
-        .gap(&pools)
-        .or_else(|| resolved.iter().flatten().find_map(FoundTurn::gap));
+    let blocker = fleet_servers.incomplete_reason(&pools).or_else(|| {
+        resolved
+            .iter()
+            .flatten()
+            .find_map(ResolvedTurn::incomplete_reason)
+    });
     if let Some(reason) = blocker {
         return Ok((RollAnswer::waiting(reason), BTreeSet::new()));
     }
@@ -140,12 +143,14 @@ async fn planned(
     plan::check(service, &fleet_servers, &turns, params).await?;
 
     let mut warnings = plan::warnings(&fleet_servers, &turns);
-    match floor_check::outlook(service, &turns, params).await? {
-        RoomOutlook::Enough => {}
-        RoomOutlook::Lacking(reason) => {
+    match floor_check::forecast(service, &turns, params).await? {
+        FloorForecast::Enough => {}
+        FloorForecast::Blocked(reason) => {
             warnings.push(format!("the roll cannot finish as things stand: {reason}"));
         }
-        RoomOutlook::TooSmall(reason) => return Ok((RollAnswer::stopped(reason), BTreeSet::new())),
+        FloorForecast::TooSmall(reason) => {
+            return Ok((RollAnswer::stopped(reason), BTreeSet::new()));
+        }
     }
 
     let answer = RollAnswer {

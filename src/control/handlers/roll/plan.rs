@@ -4,33 +4,33 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use super::{
     endpoints::{RollScope, host_of},
+    fleet_servers::{FleetServers, ResolvedTurn},
     messages::{RollTerms, TurnStanding},
-    survey::{FoundTurn, Survey},
 };
 use crate::{
     control::{
         Service,
-        handlers::targets::{self, Named, OrderTarget, Purpose, SELECTORS_MAX},
+        handlers::targets::{self, BackendSelection, OrderTarget, Purpose, SELECTORS_MAX},
         messages::refusal::Refusal,
     },
     lb::PoolServer,
     util::{
-        cold::ColdSort as _,
-        shown::{bare, listed},
+        compact_sort::ColdSort as _,
+        display::{escaped, short_list},
     },
 };
 
 /// The turns in their order.
 pub(super) async fn turns(
     service: &Service,
-    fleet_servers: &Survey<'_>,
+    fleet_servers: &FleetServers<'_>,
     params: &RollTerms,
     scope: &RollScope,
-) -> Result<Vec<FoundTurn>, Refusal> {
+) -> Result<Vec<ResolvedTurn>, Refusal> {
     let pool = params.pool.as_deref();
     let mut selectors = params.backends.clone();
     if let Some(zone) = &params.zone {
-        selectors.extend(targets::of_zone(service.fleet()?, zone)?);
+        selectors.extend(targets::backends_in_zone(service.fleet()?, zone)?);
     }
 
     let pool_selectors = pool
@@ -38,7 +38,7 @@ pub(super) async fn turns(
         .transpose()?;
     if selectors.is_empty() {
         selectors.extend(pool_selectors.into_iter().flatten());
-        selectors.cold_sort_by_cached_key(|selector| numbered(selector));
+        selectors.cold_sort_by_cached_key(|selector| natural_sort_key(selector));
     }
 
     if selectors.is_empty() || selectors.len() > SELECTORS_MAX {
@@ -53,7 +53,7 @@ pub(super) async fn turns(
     for selector in &selectors {
         let Some(resolved) = fleet_servers.turn(selector, scope)? else {
             if params.backends.contains(selector) {
-                return Err(unknown(service, selector, pool).await);
+                return Err(unknown_selector(service, selector, pool).await);
             }
             continue;
         };
@@ -90,8 +90,8 @@ pub(super) async fn turns(
 /// not exist.
 pub(super) async fn check(
     service: &Service,
-    fleet_servers: &Survey<'_>,
-    turns: &[FoundTurn],
+    fleet_servers: &FleetServers<'_>,
+    turns: &[ResolvedTurn],
     params: &RollTerms,
 ) -> Result<(), Refusal> {
     let pools = fleet_servers.pools();
@@ -100,7 +100,8 @@ pub(super) async fn check(
         .keys()
         .find(|pool| !pools.contains(pool))
     {
-        let suggestion = targets::near(pool, pools).map(|pool| format!("--min-ready {pool}=COUNT"));
+        let suggestion =
+            targets::closest_name(pool, pools).map(|pool| format!("--min-ready {pool}=COUNT"));
         return Err(Refusal::Unknown {
             backend: format!("in pool {pool}"),
             near: suggestion,
@@ -113,16 +114,16 @@ pub(super) async fn check(
         .flat_map(|resolved| &resolved.selectors)
         .collect();
     if !selectors.is_empty() {
-        resolve(service, selectors, Purpose::Give { force: false }).await?;
+        resolve(service, selectors, Purpose::Issue { force: false }).await?;
     }
     Ok(())
 }
 
 /// Names the addresses that no command gets, and the hosts on which a deploy may restart more than
 /// its turn.
-pub(super) fn warnings(fleet_servers: &Survey<'_>, turns: &[FoundTurn]) -> Vec<String> {
+pub(super) fn warnings(fleet_servers: &FleetServers<'_>, turns: &[ResolvedTurn]) -> Vec<String> {
     let mut by_host = BTreeMap::<String, Vec<&PoolServer>>::new();
-    for known_server in fleet_servers.known.all() {
+    for known_server in fleet_servers.servers.all() {
         if let Some(host) = known_server.address.as_deref().and_then(host_of) {
             by_host.entry(host).or_default().push(&known_server.server);
         }
@@ -150,7 +151,7 @@ pub(super) fn warnings(fleet_servers: &Survey<'_>, turns: &[FoundTurn]) -> Vec<S
             .iter()
             .any(|server| !resolved.servers.contains(server));
         if has_other_server {
-            let names: BTreeSet<_> = servers.iter().map(|server| bare(&server.name)).collect();
+            let names: BTreeSet<_> = servers.iter().map(|server| escaped(&server.name)).collect();
             shared_hosts.insert(host, names);
         }
     }
@@ -159,8 +160,8 @@ pub(super) fn warnings(fleet_servers: &Survey<'_>, turns: &[FoundTurn]) -> Vec<S
         warnings.push(format!(
             "{} share the host {host}, and are not drained together; if --run restarts the whole host, name the hosts \
              instead: {}",
-            listed(names),
-            listed(shared_hosts.keys())
+            short_list(names),
+            short_list(shared_hosts.keys())
         ));
     }
     warnings
@@ -173,14 +174,14 @@ pub(super) async fn resolve<'a>(
 ) -> Result<Vec<OrderTarget>, Refusal> {
     let mut selectors = selectors.into_iter().cloned();
     let first = selectors.next().unwrap_or_default();
-    let selection = Named::new(first, selectors.collect(), None);
+    let selection = BackendSelection::new(first, selectors.collect(), None);
     targets::resolve(service, &selection, purpose)
         .await
         .map_err(Refusal::without_force)
 }
 
 /// An earlier turn may have all servers of a later one, as with two entries for one address.
-fn has_own_server(resolved: &FoundTurn, owners: &BTreeMap<PoolServer, String>) -> bool {
+fn has_own_server(resolved: &ResolvedTurn, owners: &BTreeMap<PoolServer, String>) -> bool {
     resolved
         .servers
         .iter()
@@ -189,7 +190,7 @@ fn has_own_server(resolved: &FoundTurn, owners: &BTreeMap<PoolServer, String>) -
 
 /// Enters a turn's servers into `owners`, and refuses a server that an earlier turn has.
 fn assign_servers(
-    resolved: &FoundTurn,
+    resolved: &ResolvedTurn,
     owners: &mut BTreeMap<PoolServer, String>,
 ) -> Result<(), Refusal> {
     let selector = &resolved.turn.backend;
@@ -197,7 +198,7 @@ fn assign_servers(
         // The end of one turn would end the other's drain.
         let previous_owner = owners.insert(server.clone(), selector.clone());
         if let Some(other) = previous_owner {
-            let name = bare(&server.name);
+            let name = escaped(&server.name);
             let reason =
                 format!("{other} and {selector} both take {name} out; name their host instead");
             return Err(reason.into());
@@ -206,8 +207,8 @@ fn assign_servers(
     Ok(())
 }
 
-async fn unknown(service: &Service, selector: &str, pool: Option<&str>) -> Refusal {
-    let backend = match (targets::known(service, selector, false).await, pool) {
+async fn unknown_selector(service: &Service, selector: &str, pool: Option<&str>) -> Refusal {
+    let backend = match (targets::check_known(service, selector, false).await, pool) {
         (Err(refusal), _) => return refusal,
         (Ok(()), Some(pool)) => format!("{selector} in pool {pool}"),
         (Ok(()), None) => format!("{selector} with an address"),
@@ -221,7 +222,7 @@ async fn unknown(service: &Service, selector: &str, pool: Option<&str>) -> Refus
 }
 
 /// The key by which `web-9` comes before `web-10`.
-fn numbered(selector: &str) -> (String, usize, String) {
+fn natural_sort_key(selector: &str) -> (String, usize, String) {
     let prefix = selector.trim_end_matches(|c: char| c.is_ascii_digit());
     (prefix.into(), selector.len(), selector.into())
 }

@@ -8,7 +8,7 @@
 
 use std::collections::BTreeSet;
 
-use super::{OrderTarget, Purpose, TakesOut, taking, targets_of, twins};
+use super::{OrderTarget, Purpose, TakesOutOfUse, aliases, take_out_change, targets_of};
 use crate::{
     NodeId,
     control::{
@@ -23,10 +23,10 @@ pub(super) struct ServerSearch<'a> {
     pub(super) fleet: &'a Fleet,
     pub(super) selectors: &'a [String],
     pub(super) purpose: Purpose,
-    pub(super) takes_out: TakesOut<'a>,
+    pub(super) takes_out: TakesOutOfUse<'a>,
 }
 
-pub(super) struct FoundServers {
+pub(super) struct SearchResult {
     /// The servers that the selectors match at any balancer or in the list, with all others of the
     /// same names.
     pub(super) servers: KnownServers,
@@ -39,23 +39,23 @@ pub(super) struct FoundServers {
 #[derive(Default)]
 struct FollowUps {
     /// The selectors and names whose servers have been queried.
-    asked: BTreeSet<String>,
-    namesakes: BTreeSet<PoolServer>,
+    queried: BTreeSet<String>,
+    same_name_servers: BTreeSet<PoolServer>,
     floors: FloorAnswers,
 }
 
 impl ServerSearch<'_> {
-    pub(super) async fn run(&self) -> FoundServers {
+    pub(super) async fn run(&self) -> SearchResult {
         let cluster = self.service.cluster();
         let mut answers = FollowUps {
-            asked: self.selectors.iter().cloned().collect(),
+            queried: self.selectors.iter().cloned().collect(),
             ..FollowUps::default()
         };
 
         let early_queries = async {
-            if self.fleet.must_ask_for_servers(cluster, self.selectors) {
+            if self.fleet.must_query_for_servers(cluster, self.selectors) {
                 let local_servers = self.fleet.own_servers(self.selectors);
-                let names = self.names(&local_servers);
+                let names = self.matching_names(&local_servers);
                 self.follow_up(&local_servers, &names, &mut answers).await;
             }
         };
@@ -64,13 +64,13 @@ impl ServerSearch<'_> {
             early_queries
         );
 
-        let names = self.names(&servers);
-        if !names.is_subset(&answers.asked) {
+        let names = self.matching_names(&servers);
+        if !names.is_subset(&answers.queried) {
             self.follow_up(&servers, &names, &mut answers).await;
         }
 
-        servers.append(&mut answers.namesakes);
-        FoundServers {
+        servers.append(&mut answers.same_name_servers);
+        SearchResult {
             servers: self.with_list(servers, &names),
             silent,
             floors: answers.floors,
@@ -89,32 +89,37 @@ impl ServerSearch<'_> {
         let taken_out = targets
             .iter()
             .filter(|target| (self.takes_out)(&target.key));
-        let change = taking(taken_out);
+        let change = take_out_change(taken_out);
 
         // A name that was found by an address may be another machine at a balancer that does not
         // have that address.
-        let new_names = Vec::from_iter(names - &answers.asked);
+        let new_names = Vec::from_iter(names - &answers.queried);
         let same_name_servers = async {
             if !new_names.is_empty() {
                 let (servers, _) = self.fleet.servers_everywhere(cluster, &new_names).await;
-                answers.namesakes.extend(servers);
+                answers.same_name_servers.extend(servers);
             }
         };
         let floors = async {
-            if !change.taken.is_empty() {
+            if !change.excluded.is_empty() {
                 let floors = &mut answers.floors;
-                self.fleet.ask_floors(cluster, &change, floors).await;
+                self.fleet.query_floors(cluster, &change, floors).await;
             }
         };
         let reports = async {
             if targets.iter().any(|target| !target.servers.is_empty()) {
-                // Cached for `blind_balancer`.
-                let _ = self.service.shared.everywhere.ask(self.fleet).await;
+                // Cached for `find_scope_unaware_balancer`.
+                let _ = self
+                    .service
+                    .shared
+                    .open_connections
+                    .get_or_query(self.fleet)
+                    .await;
             }
         };
 
         tokio::join!(same_name_servers, floors, reports);
-        answers.asked.extend(new_names);
+        answers.queried.extend(new_names);
     }
 
     /// The targets of a new order if there are no other servers than these. A selector that matches
@@ -124,7 +129,7 @@ impl ServerSearch<'_> {
         servers: &BTreeSet<PoolServer>,
         names: &BTreeSet<String>,
     ) -> Vec<OrderTarget> {
-        if !matches!(self.purpose, Purpose::Give { .. }) {
+        if !matches!(self.purpose, Purpose::Issue { .. }) {
             return Vec::new();
         }
 
@@ -143,12 +148,12 @@ impl ServerSearch<'_> {
         }
 
         let keys = targets.iter().map(|target| target.key.clone()).collect();
-        targets.extend(twins(self.fleet, &keys).into_iter().map(OrderTarget::new));
+        targets.extend(aliases(self.fleet, &keys).into_iter().map(OrderTarget::new));
         targets
     }
 
     /// The names of these servers, and of the listed backends that the selectors match.
-    fn names(&self, servers: &BTreeSet<PoolServer>) -> BTreeSet<String> {
+    fn matching_names(&self, servers: &BTreeSet<PoolServer>) -> BTreeSet<String> {
         let mut names: BTreeSet<_> = servers.iter().map(|server| server.name.clone()).collect();
         for selector in self.selectors {
             if self.entry(selector).address.is_some() {
@@ -196,11 +201,7 @@ fn matches_any(name: &str, entry: &Backend, selectors: &[&String]) -> bool {
         .servers(name)
         .into_iter()
         .map(|server| KnownServer::new(server, entry))
-        .any(|server| {
-            selectors
-                .iter()
-                .any(|selector| server.is_meant_by(selector))
-        })
+        .any(|server| selectors.iter().any(|selector| server.matches(selector)))
 }
 
 #[cfg(all(test, feature = "testing"))]

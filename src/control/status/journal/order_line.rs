@@ -14,7 +14,7 @@ use crate::{
     },
     lb::{Backend, Drain, DrainView, LimitRule, Order, backends::Author},
     types::built_in::BuiltIn,
-    util::{clock, shown},
+    util::{clock, display},
 };
 
 /// The type of the records that name the author of an order.
@@ -60,7 +60,7 @@ impl OrderLine {
         }
     }
 
-    pub(in crate::control) fn at(self, given_at: SystemTime) -> Self {
+    pub(in crate::control) fn with_time(self, given_at: SystemTime) -> Self {
         Self { given_at, ..self }
     }
 
@@ -98,7 +98,7 @@ impl OrderLine {
             line.reason = "its time is over".into();
             line.author = OrderAuthor::Nobody;
         } else {
-            line.signer = OrderSigner::of::<Drain>(cluster, DRAINS, &drain_key(name, last), None);
+            line.signer = OrderSigner::find::<Drain>(cluster, DRAINS, &drain_key(name, last), None);
         }
         line
     }
@@ -125,7 +125,7 @@ impl OrderLine {
                 name: drain.who.clone(),
                 node: order.given_through.clone(),
             },
-            signer: OrderSigner::of(cluster, DRAINS, &drain_key(name, order), Some(drain)),
+            signer: OrderSigner::find(cluster, DRAINS, &drain_key(name, order), Some(drain)),
         }
     }
 
@@ -138,12 +138,12 @@ impl OrderLine {
         let empty = Backend::default();
 
         // An entry whose last field was unset leaves the table, but stays as an empty record.
-        let mut signer = OrderSigner::of(cluster, BACKENDS, name, new);
+        let mut signer = OrderSigner::find(cluster, BACKENDS, name, new);
         if signer.is_none() && new.is_none() {
-            signer = OrderSigner::of(cluster, BACKENDS, name, Some(&empty));
+            signer = OrderSigner::find(cluster, BACKENDS, name, Some(&empty));
         }
 
-        let mut lines = Self::of_entry(name, old.unwrap_or(&empty), new.unwrap_or(&empty));
+        let mut lines = Self::for_entry(name, old.unwrap_or(&empty), new.unwrap_or(&empty));
         for line in &mut lines {
             line.signer.clone_from(&signer);
         }
@@ -151,7 +151,7 @@ impl OrderLine {
     }
 
     /// The orders that turn one entry into another. A missing entry is the default.
-    pub(in crate::control) fn of_entry(name: &str, old: &Backend, new: &Backend) -> Vec<Self> {
+    pub(in crate::control) fn for_entry(name: &str, old: &Backend, new: &Backend) -> Vec<Self> {
         let line = |command: String| Self::new(command, BACKENDS, name);
 
         let is_redefined = definition(old) != definition(new);
@@ -189,12 +189,12 @@ impl OrderLine {
         new: Option<&LimitRule>,
     ) -> Vec<Self> {
         vec![Self {
-            signer: OrderSigner::of(cluster, LIMIT_RULES, name, new),
-            ..Self::of_rule(name, new)
+            signer: OrderSigner::find(cluster, LIMIT_RULES, name, new),
+            ..Self::for_rule(name, new)
         }]
     }
 
-    pub(in crate::control) fn of_rule(name: &str, rule: Option<&LimitRule>) -> Self {
+    pub(in crate::control) fn for_rule(name: &str, rule: Option<&LimitRule>) -> Self {
         let command = match rule {
             Some(rule) => format!("limits set {name} {}", Self::rule_arguments(rule)),
             None => format!("limits remove {name}"),
@@ -223,21 +223,21 @@ impl OrderLine {
         text
     }
 
-    pub(in crate::control) fn of_apply(changes: usize) -> Self {
+    pub(in crate::control) fn for_apply(changes: usize) -> Self {
         let command = format!("{APPLY_PREFIX}{changes} of the backends and limit rules changed");
         Self::new(command, AUTHOR_RECORDS, "")
     }
 
-    pub(in crate::control) fn of_forget(node: &NodeId) -> Self {
+    pub(in crate::control) fn for_forget(node: &NodeId) -> Self {
         Self::new(format!("{FORGET_PREFIX}{node}"), AUTHOR_RECORDS, "")
     }
 
-    pub(in crate::control) fn of_reset(key: &str, rule: Option<&str>) -> Self {
+    pub(in crate::control) fn for_reset(key: &str, rule: Option<&str>) -> Self {
         let command = match rule {
             Some(rule) => format!("{RESET_PREFIX}{key} --rule {rule}"),
             None => format!("{RESET_PREFIX}{key}"),
         };
-        Self::new(shown::one_line(&command), AUTHOR_RECORDS, "")
+        Self::new(display::one_line(&command), AUTHOR_RECORDS, "")
     }
 
     /// The line of a reset, `forget` or `apply`, if the change is the author record of one.
@@ -256,7 +256,7 @@ impl OrderLine {
 
         let author: Author = new.value.decode_compact().ok()?;
         Some(Self {
-            signer: OrderSigner::of(cluster, AUTHOR_RECORDS, &new.key, Some(&author)),
+            signer: OrderSigner::find(cluster, AUTHOR_RECORDS, &new.key, Some(&author)),
             command: new.key,
             reason: String::new(),
             given_at: author.time(),
@@ -269,14 +269,14 @@ impl OrderLine {
 
     /// The key of the order's author record.
     pub(super) fn author_key(&self) -> String {
-        shown::beginning(&self.command, 120)
+        display::truncated(&self.command, 120)
     }
 
     /// Broadcasts the author of the order. Called after the order, so that a later one has a later
     /// version.
-    pub(in crate::control) fn note_author(&self, cluster: &Cluster, name: &str) {
+    pub(in crate::control) fn publish_author(&self, cluster: &Cluster, name: &str) {
         let author = Author {
-            who: shown::beginning(name, 120),
+            who: display::truncated(name, 120),
             at_ms: unix_millis(self.given_at),
         };
         let options = Options {

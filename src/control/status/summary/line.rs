@@ -2,7 +2,7 @@
 
 use crate::{
     control::messages::answers::{Summary, SummaryLevel as Level},
-    util::shown::listed,
+    util::display::short_list,
 };
 
 /// A longer part becomes a headline without its names and causes.
@@ -32,7 +32,11 @@ impl SummaryLine {
             return;
         }
 
-        let text = format!("{} {label}: {}", plural(names.len(), noun), listed(&names));
+        let text = format!(
+            "{} {label}: {}",
+            plural(names.len(), noun),
+            short_list(&names)
+        );
         self.add(level, text);
     }
 

@@ -17,10 +17,10 @@ fn nodes(groups: &[(NodeStatus, usize, &str)]) -> Vec<NodeEntry> {
     nodes
 }
 
-fn totals(backends: &[(&str, BackendState)]) -> BackendCensus {
-    let mut totals = BackendCensus::default();
+fn totals(backends: &[(&str, BackendState)]) -> ReadinessTotals {
+    let mut totals = ReadinessTotals::default();
     for (_, state) in backends {
-        totals.add(Readiness::of_state(*state), ["web"], None);
+        totals.add(Readiness::from_state(*state), ["web"], None);
     }
     totals
 }
@@ -59,7 +59,7 @@ fn with_unreachable_zone() -> SummaryInput {
 }
 
 #[test]
-fn the_headline_is_the_worst_fact_without_its_detail() {
+fn the_headline_is_the_worst_finding_without_its_detail() {
     let all_down = totals(&[("a", BackendState::Down), ("b", BackendState::Down)]);
     let left_by_rolls = vec!["web-1 (roll 0a1b2c3d of alice)".into()];
 
@@ -127,7 +127,7 @@ fn a_pool_that_is_empty_at_one_node_names_that_node() {
 }
 
 #[test]
-fn failures_that_no_record_names_are_not_green() {
+fn failures_that_no_record_names_are_still_reported() {
     let input = SummaryInput {
         totals: totals(&[("a", BackendState::Down), ("b", BackendState::Ready)]),
         ..SummaryInput::default()
@@ -140,7 +140,7 @@ fn failures_that_no_record_names_are_not_green() {
 }
 
 #[test]
-fn the_summary_says_who_is_reached_through_whom() {
+fn the_summary_names_the_relays_of_indirectly_reached_nodes() {
     let reached_through = ["lb-1", "lb-2", "lb-3"].map(|name| (name.into(), "lb-0".into()));
     let input = SummaryInput {
         nodes: nodes(&[(NodeStatus::Alive, 2, "fra"), (NodeStatus::Alive, 2, "lon")]),
@@ -158,7 +158,7 @@ fn the_summary_says_who_is_reached_through_whom() {
 }
 
 #[test]
-fn a_summary_that_begins_with_a_letter_of_several_bytes_stays_whole() {
+fn a_multibyte_first_letter_is_capitalised() {
     let input = SummaryInput {
         nodes: nodes(&[(NodeStatus::Alive, 2, "")]),
         certificates: vec![(Level::Warn, "émetteur".into())],
@@ -169,7 +169,7 @@ fn a_summary_that_begins_with_a_letter_of_several_bytes_stays_whole() {
 }
 
 #[test]
-fn one_line_says_what_is_wrong_and_how_much_is_well() {
+fn the_text_has_the_problems_and_then_the_counts() {
     use NodeStatus::{Alive, Dead, Suspect};
 
     for (input, level, text) in [

@@ -25,7 +25,7 @@ impl FuzzInput<'_> {
     fn claim_body(&mut self, node_id: NodeId) -> ClaimBody {
         ClaimBody {
             node_id,
-            epoch: self.moment(),
+            epoch: self.timestamp_ms(),
             incarnation: self.number(),
             left: self.rarely(),
             address: self.address(),
@@ -35,16 +35,16 @@ impl FuzzInput<'_> {
     }
 
     /// A claim, usually with a valid signature.
-    fn claim_of(&mut self, node_id: NodeId) -> SignedClaim {
+    fn claim_for(&mut self, node_id: NodeId) -> SignedClaim {
         let body = self.claim_body(node_id);
         let mut claim = signed(&body);
 
         match self.byte() {
             0..=207 => {}
             208..=231 => claim.chain = None,
-            232..=239 => claim.signature = Bytes::copy_from_slice(self.raw(9)),
+            232..=239 => claim.signature = Bytes::copy_from_slice(self.raw_bytes(9)),
             240..=247 => claim.chain_hash = self.number(),
-            _ => claim.body = Bytes::copy_from_slice(self.raw(64)),
+            _ => claim.body = Bytes::copy_from_slice(self.raw_bytes(64)),
         }
 
         claim
@@ -52,17 +52,17 @@ impl FuzzInput<'_> {
 
     fn claim(&mut self) -> SignedClaim {
         let node_id = self.node();
-        self.claim_of(node_id)
+        self.claim_for(node_id)
     }
 
     /// Ranges that are usually ascending and disjoint.
     fn ranges(&mut self) -> WireRanges {
         if self.rarely() {
-            return self.many(3, |input| (input.number(), input.number()));
+            return self.list(3, |input| (input.number(), input.number()));
         }
 
         let mut cursor = 0;
-        self.many(3, |input| {
+        self.list(3, |input| {
             let start = cursor + 1 + u64::from(input.below(4));
             let end = start + u64::from(input.below(4));
             cursor = end + 1;
@@ -74,7 +74,7 @@ impl FuzzInput<'_> {
         Dots {
             state_type: self.type_name(),
             source: self.node(),
-            epoch: self.moment(),
+            epoch: self.timestamp_ms(),
             ranges: self.ranges(),
         }
     }
@@ -84,7 +84,7 @@ impl FuzzInput<'_> {
             seq: self.number(),
             key: self.key().into(),
             version: self.version(),
-            timestamp_ms: self.moment(),
+            timestamp_ms: self.timestamp_ms(),
             deleted: self.below(5) == 4,
             ttl_ms: self.ttl_ms(),
             value: self.value(),
@@ -101,9 +101,9 @@ impl FuzzInput<'_> {
         RecordBatch {
             state_type: self.type_name(),
             source: self.node(),
-            epoch: self.moment(),
-            records: self.many(3, Self::record),
-            carried: self.some(Self::ranges).unwrap_or_default(),
+            epoch: self.timestamp_ms(),
+            records: self.list(3, Self::record),
+            carried: self.optional(Self::ranges).unwrap_or_default(),
         }
     }
 
@@ -118,7 +118,7 @@ impl FuzzInput<'_> {
     fn accusation(&mut self) -> Accusation {
         Accusation {
             node_id: self.node(),
-            epoch: self.moment(),
+            epoch: self.timestamp_ms(),
             incarnation: self.number(),
             dead: self.flag(),
             accuser: self.node(),
@@ -128,7 +128,7 @@ impl FuzzInput<'_> {
     fn forget(&mut self) -> Forget {
         Forget {
             node_id: self.node(),
-            epoch: self.moment(),
+            epoch: self.timestamp_ms(),
             incarnation: self.number(),
         }
     }
@@ -136,7 +136,7 @@ impl FuzzInput<'_> {
     fn span(&mut self) -> Span {
         let (lo, hi) = match self.byte() {
             0..=127 => (0, u64::MAX),
-            _ => (self.any(), self.any()),
+            _ => (self.any_u64(), self.any_u64()),
         };
 
         Span {
@@ -146,7 +146,7 @@ impl FuzzInput<'_> {
         }
     }
 
-    fn row(&mut self) -> MemberRow {
+    fn member_row(&mut self) -> MemberRow {
         let statuses = [
             RowStatus::Alive,
             RowStatus::Suspect,
@@ -157,27 +157,27 @@ impl FuzzInput<'_> {
 
         MemberRow {
             node_id: self.node(),
-            epoch: self.moment(),
+            epoch: self.timestamp_ms(),
             incarnation: self.number(),
-            standing: self.pick(&statuses),
+            standing: self.choose(&statuses),
             since_ms: self.number(),
-            claim: self.any(),
+            claim: self.any_u64(),
         }
     }
 
     fn wants(&mut self) -> Wants {
-        let vectors = self.many(3, Self::dots);
+        let vectors = self.list(3, Self::dots);
         let hashes = vectors.iter().map(|_| self.number()).collect();
 
         Wants {
             stays: if self.rarely() { Vec::new() } else { hashes },
-            types: self.many(3, Self::type_name),
-            digests: self.many(3, Self::number),
-            compared: self.many(2, Self::type_name),
+            types: self.list(3, Self::type_name),
+            digests: self.list(3, Self::number),
+            compared: self.list(2, Self::type_name),
             vectors,
-            held: self.many(2, Self::dots),
-            sums: self.many(2, Self::dot_sums),
-            members: self.some(|input| input.many(4, Self::row)),
+            held: self.list(2, Self::dots),
+            sums: self.list(2, Self::dot_sums),
+            members: self.optional(|input| input.list(4, Self::member_row)),
             last: self.flag(),
         }
     }
@@ -193,37 +193,37 @@ impl FuzzInput<'_> {
     }
 
     fn covers(&mut self) -> Covers {
-        let vectors = self.many(4, Self::dots);
+        let vectors = self.list(4, Self::dots);
         let floors = match self.byte() {
-            0..=15 => self.many(4, Self::number),
+            0..=15 => self.list(4, Self::number),
             _ => vectors.iter().map(|_| self.number()).collect(),
         };
 
         Covers { vectors, floors }
     }
 
-    fn open(&mut self) -> ExchangeOpen {
+    fn exchange_open(&mut self) -> ExchangeOpen {
         ExchangeOpen {
             clock: self.version(),
             members: self.number(),
-            types: self.many(3, |input| (input.type_name(), input.number())),
+            types: self.list(3, |input| (input.type_name(), input.number())),
             disabled: self.disabled_types(),
         }
     }
 
     fn disabled_types(&mut self) -> Vec<TypeName> {
         if self.rarely() {
-            self.many(2, Self::type_name)
+            self.list(2, Self::type_name)
         } else {
             Vec::new()
         }
     }
 
-    fn spread(&mut self, packet: &mut Packet) {
+    fn push_spread(&mut self, packet: &mut Packet) {
         let head = SpreadHead {
             handoff: self.number(),
             origin: self.node(),
-            epoch: self.moment(),
+            epoch: self.timestamp_ms(),
             number: self.number(),
             span: self.span(),
         };
@@ -248,12 +248,12 @@ impl FuzzInput<'_> {
     pub(in crate::dev::fuzzing) fn message(&mut self) -> Bytes {
         let mut packet = Packet::new();
         for _ in 0..=self.below(3) {
-            self.part(&mut packet);
+            self.push_part(&mut packet);
         }
         packet.into_bytes()
     }
 
-    fn part(&mut self, packet: &mut Packet) {
+    fn push_part(&mut self, packet: &mut Packet) {
         match self.below(23) {
             0 => packet.push(kind::PING, &self.ping()),
             1 => packet.push(kind::ACK, &self.ack()),
@@ -267,9 +267,9 @@ impl FuzzInput<'_> {
             }
             7 | 8 => packet.push(kind::ACCUSATION, &self.accusation()),
             9 => packet.push(kind::SOLICIT, &self.solicit()),
-            10 | 11 => self.spread(packet),
+            10 | 11 => self.push_spread(packet),
             12 => {
-                let handoffs = self.many(4, Self::number);
+                let handoffs = self.list(4, Self::number);
                 packet.push(kind::TOOK, &Took { handoffs });
             }
             13 => packet.push(kind::NEWS, &self.dot_list()),
@@ -313,14 +313,14 @@ impl FuzzInput<'_> {
     fn solicit(&mut self) -> Solicit {
         Solicit {
             node_id: self.node(),
-            epoch: self.moment(),
+            epoch: self.timestamp_ms(),
             incarnation: self.number(),
         }
     }
 
     fn dot_list(&mut self) -> DotList {
         DotList {
-            dots: self.many(4, Self::dots),
+            dots: self.list(4, Self::dots),
         }
     }
 
@@ -329,7 +329,7 @@ impl FuzzInput<'_> {
             ticket: self.number(),
             state_type: self.type_name(),
             source: self.node(),
-            epoch: self.moment(),
+            epoch: self.timestamp_ms(),
             seq: self.number(),
         }
     }
@@ -354,14 +354,14 @@ impl FuzzInput<'_> {
         let mut packet = Packet::new();
         for _ in 0..=self.below(3) {
             match self.below(10) {
-                0 => packet.push(kind::OPEN, &self.open()),
+                0 => packet.push(kind::OPEN, &self.exchange_open()),
                 1 | 2 => packet.push(kind::WANTS, &self.wants()),
                 3 => packet.push(kind::CLAIM, &self.claim()),
                 4 => packet.push(kind::FORGET, &self.forget()),
                 5 => packet.push(kind::RECORDS, &self.batch()),
                 6 => packet.push(kind::COVERS, &self.covers()),
                 7 => {
-                    let dots = self.many(4, Self::dots);
+                    let dots = self.list(4, Self::dots);
                     packet.push(kind::BYGONE, &Bygone { dots });
                 }
                 8 => packet.push(kind::ANEW, &self.batch()),
@@ -373,7 +373,7 @@ impl FuzzInput<'_> {
     }
 
     pub(in crate::dev::fuzzing) fn introduction(&mut self, node_id: &NodeId) -> Introduction {
-        let claim = self.claim_of(node_id.clone());
+        let claim = self.claim_for(node_id.clone());
         let epoch = codec::decode::<ClaimBody>(&claim.body).map_or(WALL_MS, |body| body.epoch);
 
         let hello = CoreHello {
@@ -391,7 +391,11 @@ impl FuzzInput<'_> {
             incarnation: 0,
             zone: None,
             listen: Some(self.address()),
-            your_epoch: if self.rarely() { self.moment() } else { 0 },
+            your_epoch: if self.rarely() {
+                self.timestamp_ms()
+            } else {
+                0
+            },
             core: codec::encode(&hello).into(),
         }
     }

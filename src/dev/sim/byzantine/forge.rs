@@ -8,8 +8,8 @@ use bytes::Bytes;
 use crate::{
     NodeId, NodeInfo, StateType,
     dev::sim::{
+        adversary::{CapturedTraffic, Forgeries},
         fault_kinds::Lie,
-        liar::{CapturedTraffic, Forgeries},
     },
     proto::{Now, Protocol},
     wire::{
@@ -24,7 +24,7 @@ use crate::{
 
 pub(super) const DAY_MS: u64 = 86_400_000;
 /// Values at which a comparison or an addition could go wrong.
-const BORDERS: [u64; 7] = [
+const BOUNDARY_VALUES: [u64; 7] = [
     0,
     1,
     1 << 32,
@@ -34,12 +34,12 @@ const BORDERS: [u64; 7] = [
     u64::MAX,
 ];
 /// The number of invented node ids. Small, so that lies about one of them interact.
-const GHOSTS: u8 = 3;
+const FAKE_NODES: u8 = 3;
 
 pub(super) struct Forger<'a> {
     pub(super) rng: &'a mut fastrand::Rng,
     pub(super) core: &'a mut Protocol,
-    pub(super) memory: &'a CapturedTraffic,
+    pub(super) captured: &'a CapturedTraffic,
     pub(super) forgeries: &'a mut Forgeries,
     pub(super) types: Vec<StateType>,
     /// All known members, including the adversary.
@@ -68,9 +68,9 @@ impl Forger<'_> {
     }
 
     /// A number that has not been used before.
-    pub(super) fn fresh(&mut self) -> u64 {
-        self.forgeries.fresh += self.rng.u64(1..4);
-        1_000 + self.forgeries.fresh
+    pub(super) fn unused_number(&mut self) -> u64 {
+        self.forgeries.counter += self.rng.u64(1..4);
+        1_000 + self.forgeries.counter
     }
 
     /// Returns `actual` most often, else a nearby, extreme or random number.
@@ -85,11 +85,11 @@ impl Forger<'_> {
     }
 
     pub(super) fn boundary_value(&mut self) -> u64 {
-        BORDERS[self.rng.usize(..BORDERS.len())]
+        BOUNDARY_VALUES[self.rng.usize(..BOUNDARY_VALUES.len())]
     }
 
     /// An epoch or incarnation: near `actual`, or around the limit of one day ahead of the clock.
-    pub(super) fn moment(&mut self, actual: u64) -> u64 {
+    pub(super) fn near_or_day_ahead(&mut self, actual: u64) -> u64 {
         if self.one_in(8) {
             self.now.wall_ms + DAY_MS - 2 + self.rng.u64(..4)
         } else {
@@ -97,14 +97,14 @@ impl Forger<'_> {
         }
     }
 
-    fn ghost(&mut self) -> NodeId {
-        NodeId::new(format!("ghost{}", self.rng.u8(..GHOSTS))).expect("a valid name")
+    fn fake_node(&mut self) -> NodeId {
+        NodeId::new(format!("ghost{}", self.rng.u8(..FAKE_NODES))).expect("a valid name")
     }
 
     pub(super) fn node(&mut self) -> NodeId {
         let index = self.rng.usize(..self.members.len());
         if self.one_in(16) {
-            self.ghost()
+            self.fake_node()
         } else {
             self.members[index].node_id.clone()
         }
@@ -116,7 +116,7 @@ impl Forger<'_> {
     }
 
     /// A node with an epoch and an incarnation.
-    pub(super) fn life(&mut self) -> (NodeId, u64, u64) {
+    pub(super) fn node_incarnation(&mut self) -> (NodeId, u64, u64) {
         let node_id = self.node();
         let member = self.members.iter().find(|info| info.node_id == node_id);
         let (epoch, incarnation) = member.map_or((0, 0), |info| (info.epoch, info.incarnation));
@@ -125,7 +125,11 @@ impl Forger<'_> {
             return (node_id, epoch, incarnation);
         }
 
-        (node_id, self.moment(epoch), self.near(incarnation))
+        (
+            node_id,
+            self.near_or_day_ahead(epoch),
+            self.near(incarnation),
+        )
     }
 
     pub(super) fn type_name(&mut self) -> TypeName {
@@ -144,8 +148,8 @@ impl Forger<'_> {
 
     /// Dots of a captured batch, possibly extended.
     pub(super) fn dots(&mut self) -> Dots {
-        let Some(batch) = self.pick_captured(&self.memory.batches).cloned() else {
-            let (source, epoch, _) = self.life();
+        let Some(batch) = self.pick_captured(&self.captured.batches).cloned() else {
+            let (source, epoch, _) = self.node_incarnation();
             return Dots {
                 state_type: self.type_name(),
                 source,
@@ -163,7 +167,7 @@ impl Forger<'_> {
             _ => vec![(self.near(seq), self.near(seq))],
         };
         let epoch = if self.one_in(4) {
-            self.moment(batch.epoch)
+            self.near_or_day_ahead(batch.epoch)
         } else {
             batch.epoch
         };
@@ -176,7 +180,7 @@ impl Forger<'_> {
         }
     }
 
-    fn some_dots(&mut self) -> DotList {
+    fn dot_list(&mut self) -> DotList {
         let count = 1 + self.rng.usize(..3);
         let dots = (0..count).map(|_| self.dots()).collect();
         DotList { dots }
@@ -188,7 +192,7 @@ impl Forger<'_> {
     pub(super) fn message(&mut self, lie: Lie) -> Bytes {
         let mut packet = Packet::new();
         for _ in 0..=self.rng.usize(..3) {
-            self.part(lie, &mut packet);
+            self.push_part(lie, &mut packet);
         }
 
         let is_disseminated = matches!(
@@ -209,7 +213,7 @@ impl Forger<'_> {
         packet.into_bytes()
     }
 
-    fn part(&mut self, lie: Lie, packet: &mut Packet) {
+    fn push_part(&mut self, lie: Lie, packet: &mut Packet) {
         match lie {
             Lie::OwnClaims | Lie::TwoClaims => packet.push(kind::CLAIM, &self.own_claim(lie)),
             Lie::OthersClaims => {
@@ -217,9 +221,9 @@ impl Forger<'_> {
                     packet.push(kind::CLAIM, &claim);
                 }
             }
-            Lie::Accusations => self.accuse(packet),
+            Lie::Accusations => self.push_accusation(packet),
             Lie::Forgets => {
-                let (node_id, epoch, incarnation) = self.life();
+                let (node_id, epoch, incarnation) = self.node_incarnation();
                 let forget = Forget {
                     node_id,
                     epoch,
@@ -227,30 +231,30 @@ impl Forger<'_> {
                 };
                 packet.push(kind::FORGET, &forget);
             }
-            Lie::Probes => self.probe(packet),
+            Lie::Probes => self.push_probe(packet),
             Lie::OwnRecords | Lie::TwoContents => {
                 packet.push(kind::RECORDS, &self.own_records(lie));
             }
             Lie::OthersRecords => packet.push(kind::RECORDS, &self.others_records()),
             Lie::Coverage => packet.push(kind::RECORDS, &self.superseded_batch()),
             Lie::Bygone => packet.push_raw(kind::GONE, &[]),
-            Lie::Gossip => self.gossip(packet),
+            Lie::Gossip => self.push_gossip(packet),
             Lie::Spreads => {
                 let mut inner = Packet::new();
-                self.part(Lie::Accusations, &mut inner);
+                self.push_part(Lie::Accusations, &mut inner);
 
                 let head = self.false_hand_off_head();
                 packet.push_parts(&hand_off(&head, inner).slice(1..));
             }
-            Lie::Papers => self.papers(packet),
+            Lie::Papers => self.push_credentials(packet),
             Lie::Nonsense | Lie::Silence | Lie::Echoes | Lie::Noise | Lie::Alterations => {
-                self.nonsense(packet);
+                self.push_noise(packet);
             }
         }
     }
 
-    fn accuse(&mut self, packet: &mut Packet) {
-        let (node_id, epoch, incarnation) = self.life();
+    fn push_accusation(&mut self, packet: &mut Packet) {
+        let (node_id, epoch, incarnation) = self.node_incarnation();
         if self.one_in(4) {
             let solicit = Solicit {
                 node_id,
@@ -270,8 +274,8 @@ impl Forger<'_> {
         }
     }
 
-    fn probe(&mut self, packet: &mut Packet) {
-        let last_seq = self.memory.pings.back().copied().unwrap_or(1);
+    fn push_probe(&mut self, packet: &mut Packet) {
+        let last_seq = self.captured.pings.back().copied().unwrap_or(1);
         let seq = self.near(last_seq);
 
         let (state, members) = self.core.fingerprint();
@@ -297,10 +301,10 @@ impl Forger<'_> {
         }
     }
 
-    fn gossip(&mut self, packet: &mut Packet) {
+    fn push_gossip(&mut self, packet: &mut Packet) {
         match self.rng.u32(..7) {
-            0 | 1 => packet.push(kind::NEWS, &self.some_dots()),
-            2 => packet.push(kind::PULL, &self.some_dots()),
+            0 | 1 => packet.push(kind::NEWS, &self.dot_list()),
+            2 => packet.push(kind::PULL, &self.dot_list()),
             3 => {
                 let ticket = self.rng.u64(..9);
                 packet.push(kind::HELD, &Held { ticket });
@@ -310,7 +314,7 @@ impl Forger<'_> {
                 packet.push(kind::NEED_CLAIM, &NeedClaim { node_id });
             }
             5 => {
-                let last = self.memory.heads.back().map_or(1, |head| head.handoff);
+                let last = self.captured.heads.back().map_or(1, |head| head.handoff);
                 let handoffs = vec![self.near(last), self.near(last)];
                 packet.push(kind::TOOK, &Took { handoffs });
             }
@@ -332,10 +336,10 @@ impl Forger<'_> {
     fn own_hand_off_head(&mut self) -> SpreadHead {
         let local = self.core.local_node();
         SpreadHead {
-            handoff: self.fresh(),
+            handoff: self.unused_number(),
             origin: local.node_id,
             epoch: local.epoch,
-            number: self.fresh(),
+            number: self.unused_number(),
             span: Span {
                 zone: None,
                 lo: 0,
@@ -347,7 +351,7 @@ impl Forger<'_> {
     /// The head of a hand-off with a random range. It is replayed if one has been captured.
     fn false_hand_off_head(&mut self) -> SpreadHead {
         let mut head = self.own_hand_off_head();
-        if let Some(captured) = self.pick_captured(&self.memory.heads) {
+        if let Some(captured) = self.pick_captured(&self.captured.heads) {
             head.clone_from(captured);
             head.number = self.near(head.number);
         }
@@ -361,7 +365,7 @@ impl Forger<'_> {
     }
 
     /// Adds a part about revocation lists or certificate chains.
-    fn papers(&mut self, packet: &mut Packet) {
+    fn push_credentials(&mut self, packet: &mut Packet) {
         let lists = self.core.lists();
         let real_issuer = self.pick(&lists).map_or(1, |list| list.issuer);
         let issuer = self.near(real_issuer);
@@ -396,7 +400,7 @@ impl Forger<'_> {
     }
 
     /// Adds a part of a random kind with random bytes.
-    pub(super) fn nonsense(&mut self, packet: &mut Packet) {
+    pub(super) fn push_noise(&mut self, packet: &mut Packet) {
         let len = self.rng.usize(..40);
         let noise: Vec<u8> = (0..len).map(|_| self.rng.u8(..)).collect();
         packet.push_raw(self.rng.u8(..), &[&noise]);

@@ -58,7 +58,7 @@ impl Forger<'_> {
                     packet.push(kind::CLAIM, &claim);
                 }
             }
-            Lie::Nonsense => self.nonsense(&mut packet),
+            Lie::Nonsense => self.push_noise(&mut packet),
             _ => packet.push(kind::COVERS, &Covers::default()),
         }
 
@@ -135,7 +135,7 @@ impl Forger<'_> {
         };
         let stored_dots = self.version_vectors(vector_limit);
         let block_hashes = if is_about_state && self.rng.bool() {
-            self.sums()
+            self.block_hashes()
         } else {
             Vec::new()
         };
@@ -163,7 +163,7 @@ impl Forger<'_> {
     }
 
     /// Random block hashes.
-    fn sums(&mut self) -> Vec<DotSums> {
+    fn block_hashes(&mut self) -> Vec<DotSums> {
         let Dots {
             state_type,
             source,
@@ -186,11 +186,11 @@ impl Forger<'_> {
 
     fn member_rows(&mut self) -> Vec<MemberRow> {
         let count = self.rng.usize(..6);
-        (0..count).map(|_| self.row()).collect()
+        (0..count).map(|_| self.member_row()).collect()
     }
 
-    fn row(&mut self) -> MemberRow {
-        let (node_id, epoch, incarnation) = self.life();
+    fn member_row(&mut self) -> MemberRow {
+        let (node_id, epoch, incarnation) = self.node_incarnation();
         let statuses = [
             RowStatus::Alive,
             RowStatus::Suspect,

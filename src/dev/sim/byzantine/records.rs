@@ -19,12 +19,12 @@ impl Forger<'_> {
     pub(super) fn own_claim(&mut self, lie: Lie) -> SignedClaim {
         let local = self.core.local_node();
         let (mut epoch, mut incarnation) = match self.rng.u32(..8) {
-            0 => (self.moment(local.epoch), self.fresh()),
+            0 => (self.near_or_day_ahead(local.epoch), self.unused_number()),
             1 => (local.epoch, self.now.wall_ms + DAY_MS),
-            _ => (local.epoch, self.fresh()),
+            _ => (local.epoch, self.unused_number()),
         };
         if lie == Lie::TwoClaims {
-            let earlier_claim = self.pick(&self.forgeries.lives.clone());
+            let earlier_claim = self.pick(&self.forgeries.incarnations.clone());
             (epoch, incarnation) = earlier_claim.unwrap_or((local.epoch, local.incarnation));
         }
 
@@ -51,11 +51,11 @@ impl Forger<'_> {
     /// Another member's claim: current, replayed or forged.
     pub(super) fn others_claim(&mut self) -> Option<SignedClaim> {
         let member = self.node();
-        let captured = self.pick_captured(&self.memory.claims);
+        let captured = self.pick_captured(&self.captured.claims);
         let mut claim = if self.rng.bool() {
             captured?.clone()
         } else {
-            self.core.claim_heard_of(&member)?
+            self.core.relayed_claim(&member)?
         };
 
         match self.rng.u32(..8) {
@@ -72,8 +72,8 @@ impl Forger<'_> {
     /// Changes the body of a claim. The result has the old signature, or the adversary's.
     fn alter_claim(&mut self, mut claim: SignedClaim) -> Option<SignedClaim> {
         let mut body: ClaimBody = codec::decode(&claim.body).ok()?;
-        body.epoch = self.moment(body.epoch);
-        body.incarnation = self.moment(body.incarnation);
+        body.epoch = self.near_or_day_ahead(body.epoch);
+        body.incarnation = self.near_or_day_ahead(body.incarnation);
         body.left ^= self.rng.bool();
 
         if self.rng.bool() {
@@ -87,7 +87,9 @@ impl Forger<'_> {
     /// Signs a claim about any node with the adversary's key.
     fn sign(&mut self, body: &ClaimBody) -> SignedClaim {
         if body.node_id == self.core.local_node().node_id {
-            self.forgeries.lives.push((body.epoch, body.incarnation));
+            self.forgeries
+                .incarnations
+                .push((body.epoch, body.incarnation));
         }
 
         self.core.forge_claim(body)
@@ -101,7 +103,7 @@ impl Forger<'_> {
         let local = self.core.local_node();
         let state_type = self.type_name();
         let epoch = if self.one_in(8) {
-            self.moment(local.epoch)
+            self.near_or_day_ahead(local.epoch)
         } else {
             local.epoch
         };
@@ -125,7 +127,7 @@ impl Forger<'_> {
 
     /// Gives the records the dots of a captured batch from the same source, if there is one.
     fn reuse_dots(&mut self, batch: &mut RecordBatch) {
-        let captured = self.memory.batches.iter();
+        let captured = self.captured.batches.iter();
         let same_source: Vec<_> = captured
             .filter(|other| other.source == batch.source)
             .collect();
@@ -149,7 +151,7 @@ impl Forger<'_> {
     /// Other members' records, replayed or altered.
     pub(super) fn others_records(&mut self) -> RecordBatch {
         let local_id = self.core.local_node().node_id;
-        let captured = self.memory.batches.iter();
+        let captured = self.captured.batches.iter();
         let others: Vec<_> = captured.filter(|batch| batch.source != local_id).collect();
         let Some(mut batch) = self.pick(&others).cloned() else {
             return self.own_records(Lie::OwnRecords);
@@ -158,7 +160,7 @@ impl Forger<'_> {
         match self.rng.u32(..8) {
             0 | 1 => {}
             2 => batch.source = self.node(),
-            3 => batch.epoch = self.moment(batch.epoch),
+            3 => batch.epoch = self.near_or_day_ahead(batch.epoch),
             4 => batch.state_type = self.type_name(),
             _ => {
                 for record in &mut batch.records {
@@ -204,7 +206,7 @@ impl Forger<'_> {
 
     /// An unsigned record, under a captured key if there is one.
     fn record(&mut self) -> WireRecord {
-        let captured = self.memory.records();
+        let captured = self.captured.records();
         let keys: Vec<_> = captured.map(|record| record.key.clone()).collect();
         let key = self.pick(&keys).unwrap_or_else(|| "k0".into());
 
@@ -215,9 +217,9 @@ impl Forger<'_> {
             _ => None,
         };
         let seq = if self.one_in(16) {
-            (1 << 62) - self.fresh()
+            (1 << 62) - self.unused_number()
         } else {
-            self.fresh()
+            self.unused_number()
         };
 
         WireRecord {
@@ -239,7 +241,7 @@ impl Forger<'_> {
             1 => bound + 1,
             2 => u64::MAX,
             _ => {
-                let versions = self.memory.records().map(|record| record.version);
+                let versions = self.captured.records().map(|record| record.version);
                 let highest = versions.filter(|version| *version < bound / 2).max();
                 self.near(highest.unwrap_or(1))
             }

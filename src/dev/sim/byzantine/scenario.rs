@@ -5,24 +5,24 @@ use std::{collections::BTreeSet, time::Duration};
 
 use crate::{
     NodeId,
-    dev::sim::{World, arrivals::AwaitedWrite, fault_kinds::Lie, fault_scenario, micros},
+    dev::sim::{World, arrivals::PendingWrite, fault_kinds::Lie, fault_scenario, micros},
     proto::{ProtoCounters, Signed},
 };
 
 /// Time for an honest write to reach all honest nodes.
-const ARRIVES_WITHIN: Duration = Duration::from_secs(120);
+const PROPAGATION_TIMEOUT: Duration = Duration::from_secs(120);
 /// Time to converge after the revocation.
-const AGREE_WITHIN: Duration = Duration::from_secs(300);
+const CONVERGENCE_TIMEOUT: Duration = Duration::from_secs(300);
 
 /// In runs with churn, the mean interval at which an honest node joins, leaves or restarts.
-const CHANGE_EVERY: Duration = Duration::from_secs(60);
+const CHURN_INTERVAL: Duration = Duration::from_secs(60);
 /// Churn keeps the number of honest nodes within these bounds.
 const HONEST_MIN: usize = 3;
 const HONEST_MAX: usize = 8;
 
 /// Parameters of the scenario. The seed draws those that are `None`.
 #[derive(Clone, Debug, Default)]
-pub(crate) struct LiarOptions {
+pub(crate) struct ByzantineOptions {
     /// The number of nodes, including the adversary.
     pub(crate) nodes: Option<usize>,
     pub(crate) lies: Option<BTreeSet<Lie>>,
@@ -31,7 +31,7 @@ pub(crate) struct LiarOptions {
 }
 
 #[derive(Debug)]
-pub(crate) struct LiarOutcome {
+pub(crate) struct ByzantineOutcome {
     pub(crate) lies: BTreeSet<Lie>,
     pub(crate) signed: bool,
     pub(crate) writes: u64,
@@ -45,11 +45,11 @@ pub(crate) struct LiarOutcome {
 ///
 /// # Panics
 /// As soon as a check fails.
-pub(crate) fn run_with_liar(
+pub(crate) fn run_with_adversary(
     world: &mut World,
     duration: Duration,
-    options: &LiarOptions,
-) -> LiarOutcome {
+    options: &ByzantineOptions,
+) -> ByzantineOutcome {
     let signed = match options.signed {
         Some(signed) => signed,
         None => world.rng.bool(),
@@ -68,16 +68,16 @@ pub(crate) fn run_with_liar(
         None => world.draw_lies(&Lie::all().collect()),
     };
     let adversary = nodes[world.rng.usize(..nodes.len())].clone();
-    world.make_liar(&adversary, &lies);
+    world.make_adversary(&adversary, &lies);
 
-    let (writes, slowest) = write_meanwhile(world, duration);
+    let (writes, slowest) = write_for(world, duration);
 
     world.revoke(&adversary);
-    let agreed_after = world.run_to_agreement(AGREE_WITHIN);
+    let agreed_after = world.run_to_agreement(CONVERGENCE_TIMEOUT);
     assert_eq!(world.all_applied(), Ok(()));
 
     let slowest = Duration::from_micros(slowest);
-    LiarOutcome {
+    ByzantineOutcome {
         lies,
         signed,
         writes,
@@ -88,8 +88,8 @@ pub(crate) fn run_with_liar(
 
 /// Writes for `duration`. Returns the number of writes and the longest propagation time, in
 /// microseconds.
-fn write_meanwhile(world: &mut World, duration: Duration) -> (u64, u64) {
-    let interval_ms = fault_scenario::draw_pace(world);
+fn write_for(world: &mut World, duration: Duration) -> (u64, u64) {
+    let interval_ms = fault_scenario::draw_write_interval(world);
     let has_churn = world.rng.bool();
     let end = world.now + micros(duration);
     let mut next_churn = world.now;
@@ -99,10 +99,10 @@ fn write_meanwhile(world: &mut World, duration: Duration) -> (u64, u64) {
     while world.now < end {
         if has_churn && world.now >= next_churn {
             world.churn();
-            next_churn = world.now + world.rng.u64(..2 * micros(CHANGE_EVERY));
+            next_churn = world.now + world.rng.u64(..2 * micros(CHURN_INTERVAL));
         }
 
-        fault_scenario::write_something(world);
+        fault_scenario::write_random_key(world);
         writes += 1;
 
         let delay_ms = world.rng.u64(1..2 * interval_ms);
@@ -130,8 +130,8 @@ impl World {
     /// the longest delay.
     fn check_arrivals(&mut self) -> u64 {
         let mut slowest = 0;
-        let cutoff = self.now.saturating_sub(micros(ARRIVES_WITHIN));
-        while let Some(write) = self.checks.arrivals.next_by(cutoff) {
+        let cutoff = self.now.saturating_sub(micros(PROPAGATION_TIMEOUT));
+        while let Some(write) = self.checks.arrivals.pop_written_by(cutoff) {
             if !self.must_arrive(&write) {
                 continue;
             }
@@ -139,9 +139,10 @@ impl World {
             for node in self.recipients(&write) {
                 let pid = self.pid_of(&node);
                 if let Some(delivered_at) = self.checks.arrivals.delivered_at(pid, &write) {
-                    slowest = slowest.max(delivered_at.saturating_sub(write.at));
+                    slowest = slowest.max(delivered_at.saturating_sub(write.written_at));
                 } else {
-                    let reason = format!("has not received {write:?} within {ARRIVES_WITHIN:?}");
+                    let reason =
+                        format!("has not received {write:?} within {PROPAGATION_TIMEOUT:?}");
                     self.require(node.as_str(), Err(reason));
                 }
             }
@@ -151,8 +152,8 @@ impl World {
     }
 
     /// Whether a write is still current at its writer, and the adversary cannot suppress it.
-    fn must_arrive(&self, write: &AwaitedWrite) -> bool {
-        let (state_type, key) = &write.place;
+    fn must_arrive(&self, write: &PendingWrite) -> bool {
+        let (state_type, key) = &write.type_and_key;
         let writer = self.process(&write.source);
         let Some(stored) = writer.core.get(state_type, key) else {
             return false;
@@ -164,25 +165,25 @@ impl World {
         // The adversary can alter unsigned shared records, and can report the records of a node
         // that left as deleted.
         let may_be_altered = !state_type.is_per_node() && self.settings.signed == Signed::None;
-        let may_be_hidden = self.checks.may_be_hidden() && writer.leaving;
+        let may_be_hidden = self.checks.may_hide_records() && writer.leaving;
         !may_be_altered && !may_be_hidden
     }
 
     /// The honest nodes that must receive a write. Nodes that started later get it when they join.
-    fn recipients(&self, write: &AwaitedWrite) -> Vec<NodeId> {
+    fn recipients(&self, write: &PendingWrite) -> Vec<NodeId> {
         let mut nodes = self.live_honest_nodes();
-        nodes.retain(|id| *id != write.source && self.process(id).started <= write.at);
+        nodes.retain(|id| *id != write.source && self.process(id).started_at <= write.written_at);
         nodes
     }
 
     fn live_honest_nodes(&self) -> Vec<NodeId> {
         let mut nodes = self.live();
-        nodes.retain(|id| !self.is_liar(self.pid_of(id)));
+        nodes.retain(|id| !self.is_adversary(self.pid_of(id)));
         nodes
     }
 
     /// Sums a counter over all honest nodes.
-    pub(crate) fn counted(&self, counter: impl Fn(&ProtoCounters) -> u64) -> u64 {
+    pub(crate) fn sum_counter(&self, counter: impl Fn(&ProtoCounters) -> u64) -> u64 {
         self.procs
             .iter()
             .filter(|process| self.revoked.get() != Some(&process.id))

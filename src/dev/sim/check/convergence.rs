@@ -9,9 +9,9 @@ use crate::{NodeId, NodeStatus, StateType};
 /// Time allowed for a write to propagate, in microseconds.
 const PROPAGATION_DELAY: u64 = 1_000_000;
 
-/// Checks that a node that reports `synced` has all but the newest records of a peer. Both maps
-/// give the write time of each key.
-pub(crate) fn synced(
+/// Checks that a node that reports `check_synced` has all but the newest records of a peer. Both
+/// maps give the write time of each key.
+pub(crate) fn check_synced(
     stored: &BTreeMap<String, u64>,
     peer: &NodeId,
     peer_records: &BTreeMap<String, u64>,
@@ -29,7 +29,7 @@ pub(crate) fn synced(
 }
 
 /// Checks that a synced node has all but the newest acknowledged writes.
-pub(crate) fn acknowledged(
+pub(crate) fn check_acknowledged(
     acknowledged: &BTreeMap<String, u64>,
     stored: &BTreeMap<String, u64>,
     now: u64,
@@ -120,10 +120,10 @@ impl Checker {
         status: NodeStatus,
         epoch: u64,
     ) -> Result<(), NodeStatus> {
-        let (expected, is_excused) = match self.ends.get(node) {
+        let (expected, is_excused) = match self.exits.get(node) {
             None => return Ok(()),
             Some(Exit::Left) => {
-                let missed_leave = self.goodbyes_lost && status == NodeStatus::Dead;
+                let missed_leave = self.allows_lost_leaves && status == NodeStatus::Dead;
                 (NodeStatus::Left, missed_leave)
             }
             Some(Exit::Crashed(crash_epoch)) => {

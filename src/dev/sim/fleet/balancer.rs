@@ -18,19 +18,19 @@ use crate::{
         drain::DrainView,
         external::{BalancerView, Carried},
         health::{Health, HealthStatus},
-        live_nodes::Moment,
+        live_nodes::MonoTime,
         registers::TableWrite,
         table::{Changes, TableLogic as _},
     },
 };
 
 /// How often a backend is checked.
-pub(super) const INTERVAL: Duration = Duration::from_secs(5);
+pub(super) const CHECK_INTERVAL: Duration = Duration::from_secs(5);
 /// How long a check of a backend that hangs takes.
-const TIMEOUT: Duration = Duration::from_secs(3);
+const PROBE_TIMEOUT: Duration = Duration::from_secs(3);
 
 /// A counter to which each balancer adds one.
-const BALANCERS: &str = "balancers";
+const BALANCERS_COUNTER: &str = "balancers";
 
 /// A deliberate bug, to show that a checker fires.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -42,12 +42,12 @@ pub(super) enum Defect {
     HidesConnections,
     IsNeverDone,
     /// Claims connections whose packets go to other balancers.
-    TakesClients,
+    StealsFlows,
     /// Ignores membership changes.
-    SeesNobodyGo,
+    IgnoresMembership,
     IgnoresCircuits,
     /// Lets the fleet's verdicts overrule its own checks.
-    DoubtsOwnChecks,
+    OverrulesOwnChecks,
     NeverClosesCircuits,
 }
 
@@ -60,15 +60,15 @@ struct CachedViews {
 }
 
 impl CachedViews {
-    fn of(tables: &Tables) -> Self {
+    fn from_tables(tables: &Tables) -> Self {
         let health = tables.fleet.health.views();
         let drains = tables.fleet.drains.views();
-        let status_of = |name| health.look(name, |view| view.map(|view| view.status));
+        let status_of = |name| health.with_view(name, |view| view.map(|view| view.status));
 
         Self {
             is_down: BACKENDS.map(|name| status_of(name) == Some(HealthStatus::Unhealthy)),
             drains: BACKENDS.map(|name| drains.get(name)),
-            counter: tables.counters.views().get(BALANCERS),
+            counter: tables.counters.views().get(BALANCERS_COUNTER),
         }
     }
 }
@@ -77,13 +77,13 @@ impl CachedViews {
 /// balancer's tables, and not from its steering.
 #[derive(Clone, Copy)]
 #[expect(clippy::struct_excessive_bools, reason = "independent findings")]
-pub(super) struct BackendLook {
+pub(super) struct BackendObservation {
     /// The balancer has applied a drain.
-    pub(super) is_out: bool,
+    pub(super) is_drained: bool,
     /// No report calls the backend unhealthy, and it has no circuit.
-    pub(super) is_sound: bool,
+    pub(super) is_working: bool,
     /// The backend's last check has failed: the balancer's own, or else the fleet's.
-    pub(super) fails: bool,
+    pub(super) is_failing: bool,
     pub(super) is_unreachable: bool,
 }
 
@@ -94,21 +94,21 @@ pub(crate) struct SimBalancer {
     /// Its name in the drain table, if the table counts its connections, as it does for a `Fleet`.
     counted_as: Option<String>,
     /// The load that was last reported to the table.
-    told: [Option<Carried>; BACKENDS.len()],
+    reported_loads: [Option<Carried>; BACKENDS.len()],
     /// Its node has stopped, and will start again in the same process.
     pub(super) restarts_in_place: bool,
     /// The configured backends, each with the time of its next check.
-    has: Vec<(usize, u64)>,
+    next_checks: Vec<(usize, u64)>,
     /// Whether it reports only what has changed.
-    is_terse: bool,
+    reports_only_changes: bool,
     /// The checks in progress, each with its end time and result.
-    checks: BTreeMap<usize, (u64, HealthStatus)>,
+    running_checks: BTreeMap<usize, (u64, HealthStatus)>,
     /// The result of its own checks of each backend, and since when.
-    pub(super) found: BTreeMap<usize, (HealthStatus, u64)>,
+    pub(super) check_results: BTreeMap<usize, (HealthStatus, u64)>,
     /// The end times of the open connections to each backend.
-    pub(super) open: [Vec<u64>; BACKENDS.len()],
+    pub(super) connections: [Vec<u64>; BACKENDS.len()],
     pub(super) defect: Option<Defect>,
-    pub(super) looks: [Option<BackendLook>; BACKENDS.len()],
+    pub(super) observations: [Option<BackendObservation>; BACKENDS.len()],
 }
 
 impl SimBalancer {
@@ -144,37 +144,37 @@ impl SimBalancer {
             has_own_checks,
             views: CachedViews::default(),
             counted_as,
-            told: Default::default(),
+            reported_loads: Default::default(),
             restarts_in_place: false,
             tables,
-            has: next_checks,
-            is_terse: reports_only_changes,
-            checks: BTreeMap::new(),
-            found: BTreeMap::new(),
-            open: Default::default(),
+            next_checks,
+            reports_only_changes,
+            running_checks: BTreeMap::new(),
+            check_results: BTreeMap::new(),
+            connections: Default::default(),
             defect: None,
-            looks: [None; BACKENDS.len()],
+            observations: [None; BACKENDS.len()],
         }
     }
 
-    pub(super) fn hear(&mut self, process: &mut Process, now: Moment) -> Vec<TableWrite> {
-        if self.does(Defect::SeesNobodyGo) {
-            self.tables.look_away(process);
+    pub(super) fn feed_tables(&mut self, process: &mut Process, now: MonoTime) -> Vec<TableWrite> {
+        if self.has_defect(Defect::IgnoresMembership) {
+            self.tables.skip_membership_changes(process);
         }
 
-        let writes = self.tables.hear(process, now);
-        if self.tables.is_touched {
-            self.tables.is_touched = false;
-            self.views = CachedViews::of(&self.tables);
+        let writes = self.tables.feed_from_core(process, now);
+        if self.tables.may_have_changed {
+            self.tables.may_have_changed = false;
+            self.views = CachedViews::from_tables(&self.tables);
         }
 
         writes
     }
 
     /// Refreshes the cached views after the balancer's own reports.
-    fn read_own_reports(&mut self) {
+    fn refresh_views_after_writes(&mut self) {
         if self.tables.fleet.tables_with_writes() > 0 || self.tables.counters.has_writes() {
-            self.views = CachedViews::of(&self.tables);
+            self.views = CachedViews::from_tables(&self.tables);
         }
     }
 
@@ -183,13 +183,13 @@ impl SimBalancer {
     pub(super) fn leave(&mut self, in_place: bool, now: u64) {
         let is_counted = self.counted_as.is_some() && !self.tables.fleet.drains.has_writes();
 
-        for (connections, drain) in self.open.iter_mut().zip(&self.views.drains) {
+        for (connections, drain) in self.connections.iter_mut().zip(&self.views.drains) {
             if !is_counted || drain.is_none() {
                 connections.clear();
             }
         }
 
-        self.checks.clear();
+        self.running_checks.clear();
         self.restarts_in_place = in_place;
         self.tables.stop(Duration::from_micros(now));
     }
@@ -201,25 +201,29 @@ impl SimBalancer {
     /// Whether some balancer's breaker for the backend counts here.
     pub(super) fn sees_breaker(&self, backend: usize) -> bool {
         let has_view = self.tables.fleet.circuits.view(BACKENDS[backend]).is_some();
-        (has_view && !self.does(Defect::IgnoresCircuits)) || self.does(Defect::NeverClosesCircuits)
+        (has_view && !self.has_defect(Defect::IgnoresCircuits))
+            || self.has_defect(Defect::NeverClosesCircuits)
     }
 
     /// Whether it opens connections to the backend.
     pub(super) fn uses(&self, backend: usize) -> bool {
-        let follows_fleet = !self.has_own_checks || self.does(Defect::DoubtsOwnChecks);
+        let follows_fleet = !self.has_own_checks || self.has_defect(Defect::OverrulesOwnChecks);
         let is_failing = if follows_fleet {
             self.tables
-                .is(backend, |decision| decision.is_down || decision.is_broken)
+                .decision_matches(backend, |decision| decision.is_down || decision.is_broken)
         } else {
-            self.fails_here(backend)
+            self.has_failed_own_check(backend)
         };
 
-        !self.tables.is(backend, |decision| decision.is_drained) && !is_failing
+        !self
+            .tables
+            .decision_matches(backend, |decision| decision.is_drained)
+            && !is_failing
     }
 
     /// Whether a former checker found the backend healthy no earlier than another checker found it
     /// unhealthy.
-    pub(super) fn has_standing_objection(&self, backend: usize) -> bool {
+    pub(super) fn has_healthy_report_from_past_checker(&self, backend: usize) -> bool {
         let opinions = self.tables.fleet.health.status(BACKENDS[backend]).opinions;
 
         opinions
@@ -233,8 +237,8 @@ impl SimBalancer {
             })
     }
 
-    pub(super) fn look_at(&self, backend: usize) -> BackendLook {
-        let local_id = &self.tables.live.me;
+    pub(super) fn observe(&self, backend: usize) -> BackendObservation {
+        let local_id = &self.tables.live.local_node;
         let view = self.tables.fleet.health.status(BACKENDS[backend]);
         let circuit = self.tables.fleet.circuits.view(BACKENDS[backend]);
 
@@ -257,12 +261,14 @@ impl SimBalancer {
             .any(|opinion| opinion.node == *local_id);
         let has_reported_unreachable = own_report.is_some_and(|report| report.is_unreachable);
 
-        let is_drained = self.tables.is(backend, |decision| decision.is_drained);
+        let is_drained = self
+            .tables
+            .decision_matches(backend, |decision| decision.is_drained);
 
-        BackendLook {
-            is_out: is_drained && !self.has_drain_hold(backend),
-            is_sound: !has_unhealthy_report && circuit.is_none(),
-            fails: !self.has_own_checks && status == HealthStatus::Unhealthy,
+        BackendObservation {
+            is_drained: is_drained && !self.has_drain_hold(backend),
+            is_working: !has_unhealthy_report && circuit.is_none(),
+            is_failing: !self.has_own_checks && status == HealthStatus::Unhealthy,
             is_unreachable: has_opened_circuit || has_reported_unreachable,
         }
     }
@@ -270,54 +276,54 @@ impl SimBalancer {
     /// Whether steering holds back a drain of the backend.
     pub(super) fn has_drain_hold(&self, backend: usize) -> bool {
         self.tables
-            .is(backend, |decision| decision.drain_hold.is_some())
+            .decision_matches(backend, |decision| decision.drain_hold.is_some())
     }
 
     /// Whether its own last check of the backend failed.
-    pub(super) fn fails_here(&self, backend: usize) -> bool {
-        self.found
+    pub(super) fn has_failed_own_check(&self, backend: usize) -> bool {
+        self.check_results
             .get(&backend)
             .is_some_and(|(status, _)| *status == HealthStatus::Unhealthy)
     }
 
     /// Whether the fleet's verdict, as it sees it, leaves the backend in use.
     pub(super) fn sends_to(&self, backend: usize) -> bool {
-        let is_allowed = !self.views.is_down[backend] || self.does(Defect::IgnoresHealth);
-        is_allowed && !self.does(Defect::SendsNothing)
+        let is_allowed = !self.views.is_down[backend] || self.has_defect(Defect::IgnoresHealth);
+        is_allowed && !self.has_defect(Defect::SendsNothing)
     }
 
-    pub(super) fn does(&self, defect: Defect) -> bool {
+    pub(super) fn has_defect(&self, defect: Defect) -> bool {
         self.defect == Some(defect)
     }
 
-    pub(super) fn open_at(&self, backend: usize) -> usize {
-        self.open[backend].len()
+    pub(super) fn connection_count(&self, backend: usize) -> usize {
+        self.connections[backend].len()
     }
 
-    pub(super) fn act(
+    pub(super) fn tick(
         &mut self,
         now: u64,
         conditions: [Condition; BACKENDS.len()],
         rng: &mut fastrand::Rng,
     ) {
-        if self.does(Defect::NeverChecks) {
-            self.found.clear();
+        if self.has_defect(Defect::NeverChecks) {
+            self.check_results.clear();
         } else {
-            self.check(now, conditions);
-            self.read_own_reports();
+            self.run_checks(now, conditions);
+            self.refresh_views_after_writes();
         }
 
         if self.tables.is_synced() {
             self.serve(now, rng);
         }
 
-        self.tell(now);
-        self.read_own_reports();
+        self.report_progress(now);
+        self.refresh_views_after_writes();
 
-        debug_assert_eq!(self.views, CachedViews::of(&self.tables));
+        debug_assert_eq!(self.views, CachedViews::from_tables(&self.tables));
     }
 
-    fn check(&mut self, now: u64, conditions: [Condition; BACKENDS.len()]) {
+    fn run_checks(&mut self, now: u64, conditions: [Condition; BACKENDS.len()]) {
         self.advance_requested_checks(now);
         self.finish_checks(now, conditions);
         self.start_checks(now, conditions);
@@ -325,11 +331,15 @@ impl SimBalancer {
 
     /// Makes the checks that the health table has requested due immediately.
     fn advance_requested_checks(&mut self, now: u64) {
-        let mut mailbox = self.tables.due.lock().expect("no thread panics with it");
+        let mut mailbox = self
+            .tables
+            .requested_checks
+            .lock()
+            .expect("no thread panics with it");
         let requested = std::mem::take(&mut *mailbox);
         drop(mailbox);
 
-        for (backend, next_check_at) in &mut self.has {
+        for (backend, next_check_at) in &mut self.next_checks {
             let name = BACKENDS[*backend];
             if requested.iter().any(|target| **target == *name) {
                 *next_check_at = now;
@@ -340,23 +350,26 @@ impl SimBalancer {
     /// Records and reports the results of the checks that have ended.
     fn finish_checks(&mut self, now: u64, conditions: [Condition; BACKENDS.len()]) {
         let finished: Vec<_> = self
-            .checks
+            .running_checks
             .iter()
             .filter(|(_, (ends_at, _))| *ends_at <= now)
             .map(|(backend, (_, status))| (*backend, *status))
             .collect();
 
         for (backend, status) in finished {
-            self.checks.remove(&backend);
-            let previous = self.found.get(&backend).map(|(previous, _)| *previous);
+            self.running_checks.remove(&backend);
+            let previous = self
+                .check_results
+                .get(&backend)
+                .map(|(previous, _)| *previous);
             if previous != Some(status) {
-                self.found.insert(backend, (status, now));
+                self.check_results.insert(backend, (status, now));
             }
 
             let name = BACKENDS[backend];
             let reported = self.tables.fleet.health.reported(name);
             let has_changed = reported.is_none_or(|health| health.status != status);
-            if self.is_terse && !self.has_own_checks && !has_changed {
+            if self.reports_only_changes && !self.has_own_checks && !has_changed {
                 continue;
             }
 
@@ -373,43 +386,48 @@ impl SimBalancer {
     /// Starts the checks that are due, unless the health table assigns them to other nodes.
     fn start_checks(&mut self, now: u64, conditions: [Condition; BACKENDS.len()]) {
         let mono_now = Duration::from_micros(now);
-        for (backend, next_check_at) in &mut self.has {
-            if *next_check_at > now || self.checks.contains_key(backend) {
+        for (backend, next_check_at) in &mut self.next_checks {
+            if *next_check_at > now || self.running_checks.contains_key(backend) {
                 continue;
             }
-            *next_check_at = now + micros(INTERVAL);
+            *next_check_at = now + micros(CHECK_INTERVAL);
 
             if !self.has_own_checks {
                 let name = BACKENDS[*backend];
                 let is_assigned = self.tables.step(mono_now, |fleet, effects| {
-                    fleet.health.take_turn(name, mono_now, &mut effects.health)
+                    fleet
+                        .health
+                        .should_check(name, mono_now, &mut effects.health)
                 });
                 if !is_assigned {
-                    self.found.remove(backend);
+                    self.check_results.remove(backend);
                     continue;
                 }
             }
 
             let (status, duration) = match conditions[*backend] {
-                Condition::Well => (HealthStatus::Healthy, Duration::from_millis(1)),
+                Condition::Healthy => (HealthStatus::Healthy, Duration::from_millis(1)),
                 Condition::Refuses => (HealthStatus::Unhealthy, Duration::from_millis(1)),
-                Condition::Hangs => (HealthStatus::Unhealthy, TIMEOUT),
+                Condition::Hangs => (HealthStatus::Unhealthy, PROBE_TIMEOUT),
             };
             let ends_at = now + micros(duration);
-            self.checks.insert(*backend, (ends_at, status));
+            self.running_checks.insert(*backend, (ends_at, status));
         }
     }
 
     /// Closes the connections that have ended, and opens a new one.
     fn serve(&mut self, now: u64, rng: &mut fastrand::Rng) {
-        for connections in &mut self.open {
+        for connections in &mut self.connections {
             connections.retain(|ends_at| *ends_at > now);
         }
 
-        let (backend, _) = self.has[rng.usize(..self.has.len())];
-        if self.tables.is(backend, |decision| decision.is_drained) {
-            let queried_flags = self.tables.fleet.drains.asked();
-            queried_flags.look(BACKENDS[backend], |flag| {
+        let (backend, _) = self.next_checks[rng.usize(..self.next_checks.len())];
+        if self
+            .tables
+            .decision_matches(backend, |decision| decision.is_drained)
+        {
+            let queried_flags = self.tables.fleet.drains.query_flags();
+            queried_flags.with_view(BACKENDS[backend], |flag| {
                 if let Some(flag) = flag {
                     flag.store(true, SeqCst);
                 }
@@ -421,24 +439,24 @@ impl SimBalancer {
             } else {
                 rng.u64(1..5)
             };
-            self.open[backend].push(now + seconds * 1_000_000);
+            self.connections[backend].push(now + seconds * 1_000_000);
         }
     }
 
     /// Reports drain progress and its part of the counter.
-    fn tell(&mut self, now: u64) {
-        for index in 0..self.has.len() {
-            self.tell_progress(self.has[index].0, now);
+    fn report_progress(&mut self, now: u64) {
+        for index in 0..self.next_checks.len() {
+            self.report_drain_progress(self.next_checks[index].0, now);
         }
 
-        if !self.counts(&self.tables.live.me) {
+        if !self.counts(&self.tables.live.local_node) {
             let mut changes = Changes::new(false);
-            self.tables.counters.set(BALANCERS, 1, &mut changes);
-            self.views = CachedViews::of(&self.tables);
+            self.tables.counters.set(BALANCERS_COUNTER, 1, &mut changes);
+            self.views = CachedViews::from_tables(&self.tables);
         }
     }
 
-    fn tell_progress(&mut self, backend: usize, now: u64) {
+    fn report_drain_progress(&mut self, backend: usize, now: u64) {
         let load = self.drain_load(backend);
         let now = Duration::from_micros(now);
 
@@ -455,47 +473,47 @@ impl SimBalancer {
             return Carried::default();
         }
 
-        let open = if self.does(Defect::HidesConnections) {
+        let open = if self.has_defect(Defect::HidesConnections) {
             0
         } else {
-            self.open_at(backend) as u64
+            self.connection_count(backend) as u64
         };
         Carried {
             open,
-            obeys: !self.does(Defect::IsNeverDone),
+            obeys: !self.has_defect(Defect::IsNeverDone),
         }
     }
 
     /// Reports a changed load to a drain table that counts this balancer's connections.
-    fn report_load(&mut self, backend: usize, load: Carried, now: Moment) {
+    fn report_load(&mut self, backend: usize, load: Carried, now: MonoTime) {
         let Some(name) = &self.counted_as else {
             return;
         };
-        let previous = self.told[backend].replace(load);
+        let previous = self.reported_loads[backend].replace(load);
         if previous == Some(load) {
             return;
         }
 
         let mut report = BalancerView::default();
-        for &(backend, _) in &self.has {
-            let load = self.told[backend].unwrap_or_default();
+        for &(backend, _) in &self.next_checks {
+            let load = self.reported_loads[backend].unwrap_or_default();
             report.carried.insert(BACKENDS[backend].into(), load);
         }
 
         let balancers = &mut self.tables.fleet.drains.locals.balancers;
         balancers.insert(name.clone(), Arc::new(report));
         self.tables
-            .step(now, |fleet, _| fleet.drains.note_locals(None));
+            .step(now, |fleet, _| fleet.drains.mark_load_changed(None));
     }
 
     /// Reports changed progress to a drain table that does not count this balancer's connections.
-    fn advance_drain(&mut self, backend: usize, load: Carried, now: Moment) {
+    fn advance_drain(&mut self, backend: usize, load: Carried, now: MonoTime) {
         let Some(view) = self.drain(backend) else {
             return;
         };
 
         let is_done = load.open == 0 && load.obeys;
-        let reported = view.nodes.get(&self.tables.live.me);
+        let reported = view.nodes.get(&self.tables.live.local_node);
         if reported
             .is_some_and(|progress| progress.open == Some(load.open) && progress.done == is_done)
         {
@@ -506,7 +524,7 @@ impl SimBalancer {
         self.tables.step(now, |fleet, effects| {
             fleet
                 .drains
-                .advance(name, load.open, is_done, &mut effects.drains)
+                .report_progress(name, load.open, is_done, &mut effects.drains)
         });
     }
 
@@ -527,7 +545,7 @@ impl SimBalancer {
         }
     }
 
-    pub(super) fn carries(&self, client: u16) -> bool {
+    pub(super) fn owns_flow(&self, client: u16) -> bool {
         self.tables
             .flows
             .view(&flow_key(client))

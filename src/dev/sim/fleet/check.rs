@@ -2,38 +2,39 @@
 
 use std::time::Duration;
 
-use super::balancer::INTERVAL;
-use crate::lb::live_nodes::ABSENCE;
+use super::balancer::CHECK_INTERVAL;
+use crate::lb::live_nodes::ABSENCE_TIMEOUT;
 
 /// Allows for a check and its timeout, another interval for a balancer that reports only changes,
 /// and the network.
-pub(crate) const FOUND_BY: Duration = Duration::from_secs(15);
+pub(crate) const DETECTION_TIMEOUT: Duration = Duration::from_secs(15);
 /// Allows 10 s for a vanished checker's successor, and then for a check and its report.
-pub(crate) const REPLACED_BY: Duration = FOUND_BY.saturating_add(Duration::from_secs(10));
+pub(crate) const REPLACEMENT_TIMEOUT: Duration =
+    DETECTION_TIMEOUT.saturating_add(Duration::from_secs(10));
 /// Some node must check a backend before its last verdict expires.
-pub(crate) const CHECKED_BY: Duration = ABSENCE;
+pub(crate) const CHECK_TIMEOUT: Duration = ABSENCE_TIMEOUT;
 /// The time limit for the connections of a reachable balancer to become known.
-pub(crate) const KNOWN_BY: Duration = Duration::from_secs(5);
+pub(crate) const PROPAGATION_TIMEOUT: Duration = Duration::from_secs(5);
 /// The limit for an idle drain without faults: balancers without the backend take a minute, and
 /// so do vanished ones.
-pub(crate) const DRAINED_BY: Duration = Duration::from_secs(180);
+pub(crate) const DRAIN_TIMEOUT: Duration = Duration::from_secs(180);
 /// How long a connection may have two owners.
-pub(crate) const OWNED_BY: Duration = Duration::from_secs(3);
+pub(crate) const DOUBLE_OWNER_TIMEOUT: Duration = Duration::from_secs(3);
 /// A node that loses all peers simultaneously needs 46 s to declare them dead, and then treats
 /// their deaths as uncertain for a minute.
-pub(crate) const SURE_BY: Duration = Duration::from_secs(120);
+pub(crate) const CERTAIN_DEATH_TIMEOUT: Duration = Duration::from_secs(120);
 
 /// A balancer must follow a result on which all live checkers agree, within one interval of checks.
-pub(crate) fn sends(
+pub(crate) fn follows_verdict(
     is_in_use: bool,
     dead_for: Option<Duration>,
     healthy_for: Option<Duration>,
 ) -> Result<(), String> {
     match (dead_for, healthy_for) {
-        (Some(elapsed), _) if is_in_use && elapsed > INTERVAL => {
+        (Some(elapsed), _) if is_in_use && elapsed > CHECK_INTERVAL => {
             Err(format!("it is in use, and was found dead {elapsed:?} ago"))
         }
-        (_, Some(elapsed)) if !is_in_use && elapsed > INTERVAL => Err(format!(
+        (_, Some(elapsed)) if !is_in_use && elapsed > CHECK_INTERVAL => Err(format!(
             "it is out of use, and all have found it well for {elapsed:?}"
         )),
         _ => Ok(()),
@@ -49,7 +50,7 @@ pub(crate) struct PoolUse {
     pub(crate) used: usize,
     /// The allowed backends that are unused, although the balancer has not failed to connect to
     /// them. For a balancer with checks of its own, only the backends that pass them count.
-    pub(crate) unused_without_ground: usize,
+    pub(crate) unused_without_reason: usize,
     /// Whether the balancer has applied an order to a working backend since the last observation.
     pub(crate) has_lost_working: bool,
     /// The allowed backends that have not failed at both of the last two observations.
@@ -57,7 +58,7 @@ pub(crate) struct PoolUse {
 }
 
 /// No order may leave fewer working backends than the floor.
-pub(crate) fn room(pool: PoolUse) -> Result<(), String> {
+pub(crate) fn orders_respect_floor(pool: PoolUse) -> Result<(), String> {
     if pool.has_lost_working && pool.may_work < pool.floor {
         return Err(format!("an order has taken it below its floor: {pool:?}"));
     }
@@ -67,12 +68,12 @@ pub(crate) fn room(pool: PoolUse) -> Result<(), String> {
 
 /// Health may take a pool below its floor only by the backends to which the balancer cannot
 /// connect, and never empty it.
-pub(crate) fn floor(pool: PoolUse) -> Result<(), String> {
+pub(crate) fn health_respects_floor(pool: PoolUse) -> Result<(), String> {
     let PoolUse {
         floor,
         allowed,
         used,
-        unused_without_ground,
+        unused_without_reason: unused_without_ground,
         ..
     } = pool;
 
@@ -87,8 +88,8 @@ pub(crate) fn floor(pool: PoolUse) -> Result<(), String> {
 
 /// A balancer with checks of its own must use every backend that it would use alone, except for
 /// orders.
-pub(crate) fn judges(pool: PoolUse) -> Result<(), String> {
-    if pool.allowed < pool.floor || pool.unused_without_ground > 0 {
+pub(crate) fn own_checks_prevail(pool: PoolUse) -> Result<(), String> {
+    if pool.allowed < pool.floor || pool.unused_without_reason > 0 {
         return Err(format!(
             "it is worse off than with the balancer alone: {pool:?}"
         ));
@@ -98,8 +99,8 @@ pub(crate) fn judges(pool: PoolUse) -> Result<(), String> {
 }
 
 /// A backend that some balancer has must have a checker.
-pub(crate) fn checked(unchecked_for: Duration) -> Result<(), String> {
-    if unchecked_for > CHECKED_BY {
+pub(crate) fn backend_has_checker(unchecked_for: Duration) -> Result<(), String> {
+    if unchecked_for > CHECK_TIMEOUT {
         return Err(format!("nobody has checked it for {unchecked_for:?}"));
     }
 
@@ -108,12 +109,16 @@ pub(crate) fn checked(unchecked_for: Duration) -> Result<(), String> {
 
 /// A drain must not be complete while a balancer that is reachable, or may come back, has
 /// connections.
-pub(crate) fn drained(open: usize, is_reachable: bool, path_age: Duration) -> Result<(), String> {
+pub(crate) fn drain_waits_for_connections(
+    open: usize,
+    is_reachable: bool,
+    path_age: Duration,
+) -> Result<(), String> {
     // The wait starts when the balancer is declared dead, which is after it vanished.
     let must_wait = if is_reachable {
-        path_age > KNOWN_BY
+        path_age > PROPAGATION_TIMEOUT
     } else {
-        path_age < ABSENCE
+        path_age < ABSENCE_TIMEOUT
     };
 
     if open > 0 && must_wait {
@@ -132,8 +137,8 @@ pub(crate) fn drained(open: usize, is_reachable: bool, path_age: Duration) -> Re
 }
 
 /// A drain without connections must end.
-pub(crate) fn drains(idle_for: Duration) -> Result<(), String> {
-    if idle_for > DRAINED_BY {
+pub(crate) fn idle_drain_completes(idle_for: Duration) -> Result<(), String> {
+    if idle_for > DRAIN_TIMEOUT {
         return Err(format!(
             "it still drains, after {idle_for:?} without a connection"
         ));
@@ -144,14 +149,14 @@ pub(crate) fn drains(idle_for: Duration) -> Result<(), String> {
 
 /// A connection must have one owner: the balancer that gets its packets. The previous owner keeps
 /// it for a tenth of the time to live, from the arrival of its claim.
-pub(crate) fn carried(
+pub(crate) fn flow_has_one_owner(
     owners: usize,
     is_receiver_owner: bool,
     routed_for: Duration,
     ttl: Duration,
 ) -> Result<(), String> {
-    let has_two_owners = owners > 1 && routed_for > OWNED_BY;
-    let has_wrong_owner = !is_receiver_owner && routed_for > KNOWN_BY + ttl / 10;
+    let has_two_owners = owners > 1 && routed_for > DOUBLE_OWNER_TIMEOUT;
+    let has_wrong_owner = !is_receiver_owner && routed_for > PROPAGATION_TIMEOUT + ttl / 10;
 
     if has_two_owners || has_wrong_owner {
         return Err(format!(
@@ -163,8 +168,8 @@ pub(crate) fn carried(
 }
 
 /// A sum must not include a balancer whose death is certain.
-pub(crate) fn counted(dead_for: Duration) -> Result<(), String> {
-    if dead_for > SURE_BY {
+pub(crate) fn sum_excludes_dead_balancer(dead_for: Duration) -> Result<(), String> {
+    if dead_for > CERTAIN_DEATH_TIMEOUT {
         return Err(format!(
             "it has the part of a balancer that is gone for {dead_for:?}"
         ));
@@ -174,8 +179,8 @@ pub(crate) fn counted(dead_for: Duration) -> Result<(), String> {
 }
 
 /// A circuit must close when its period ends.
-pub(crate) fn open(overdue: Duration) -> Result<(), String> {
-    if overdue > KNOWN_BY {
+pub(crate) fn circuit_closes_on_time(overdue: Duration) -> Result<(), String> {
+    if overdue > PROPAGATION_TIMEOUT {
         return Err(format!("a circuit is open {overdue:?} after its period"));
     }
 
@@ -184,7 +189,7 @@ pub(crate) fn open(overdue: Duration) -> Result<(), String> {
 
 /// A circuit that a balancer has seen, or had time to see, must stay open whatever happens to the
 /// balancer that opened it.
-pub(crate) fn closed(is_known: bool, remaining: Duration) -> Result<(), String> {
+pub(crate) fn circuit_stays_open(is_known: bool, remaining: Duration) -> Result<(), String> {
     if is_known && remaining > Duration::from_secs(1) {
         return Err(format!(
             "a circuit is closed with {remaining:?} of its period left"

@@ -14,22 +14,24 @@ pub(super) struct OpenedCircuit {
     backend: usize,
     host: usize,
     pid: Pid,
-    since: u64,
-    ends: u64,
+    opened_at: u64,
+    ends_at: u64,
     /// The total duration of pauses and partitions since the circuit opened. A receiver cannot know
     /// how much of a record's time to live was spent in flight.
-    held_up: u64,
+    delay: u64,
     /// The processes that have seen the circuit open.
-    known_to: BTreeSet<Pid>,
+    seen_by: BTreeSet<Pid>,
 }
 
 impl SimFleet {
     /// Makes a balancer open a breaker, unless the last one is still being checked.
-    pub(super) fn trip(&mut self, world: &mut World, host: usize, period: Duration) {
+    pub(super) fn open_circuit(&mut self, world: &mut World, host: usize, period: Duration) {
         let opened_at = world.now;
         let ends_at = world.now + micros(period);
         let backend = match &self.circuit {
-            Some(last) if opened_at < last.ends + 4 * micros(check::KNOWN_BY) => return,
+            Some(last) if opened_at < last.ends_at + 4 * micros(check::PROPAGATION_TIMEOUT) => {
+                return;
+            }
             Some(last) => (last.backend + 1) % BACKENDS.len(),
             None => 0,
         };
@@ -56,15 +58,15 @@ impl SimFleet {
             backend,
             host,
             pid: tables.pid,
-            since: opened_at,
-            ends: ends_at,
-            held_up: 0,
-            known_to: BTreeSet::new(),
+            opened_at,
+            ends_at,
+            delay: 0,
+            seen_by: BTreeSet::new(),
         });
     }
 
     /// Adds the next `span` microseconds to the circuit's delay, if a pause or partition is active.
-    pub(super) fn note_delay(&mut self, world: &World, span: u64) {
+    pub(super) fn track_circuit_delay(&mut self, world: &World, span: u64) {
         let Some(circuit) = &mut self.circuit else {
             return;
         };
@@ -75,7 +77,7 @@ impl SimFleet {
             .filter_map(|host| host.balancer.as_ref())
             .any(|balancer| world.procs[balancer.tables.pid].paused);
         if has_paused_balancer || !world.cuts.is_empty() {
-            circuit.held_up += span;
+            circuit.delay += span;
         }
     }
 
@@ -97,17 +99,17 @@ impl SimFleet {
         }
 
         if is_open {
-            self.seen.circuits += 1;
-            circuit.known_to.insert(balancer.tables.pid);
-            let overdue = world.now.saturating_sub(circuit.ends + circuit.held_up);
-            return check::open(Duration::from_micros(overdue));
+            self.stats.open_circuit_checks += 1;
+            circuit.seen_by.insert(balancer.tables.pid);
+            let overdue = world.now.saturating_sub(circuit.ends_at + circuit.delay);
+            return check::circuit_closes_on_time(Duration::from_micros(overdue));
         }
 
         let has_had_time = path.is_open
             && world.pid_of(&opener.id) == circuit.pid
-            && world.now - path.since.max(circuit.since) > micros(check::FOUND_BY);
-        let is_known = has_had_time || circuit.known_to.contains(&balancer.tables.pid);
-        let remaining = Duration::from_micros(circuit.ends.saturating_sub(world.now));
-        check::closed(is_known, remaining)
+            && world.now - path.since.max(circuit.opened_at) > micros(check::DETECTION_TIMEOUT);
+        let is_known = has_had_time || circuit.seen_by.contains(&balancer.tables.pid);
+        let remaining = Duration::from_micros(circuit.ends_at.saturating_sub(world.now));
+        check::circuit_stays_open(is_known, remaining)
     }
 }

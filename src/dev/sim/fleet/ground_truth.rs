@@ -5,9 +5,9 @@ use std::time::Duration;
 #[cfg(test)]
 use super::Defect;
 use super::{
-    BACKENDS, CLIENTS, FLOOR, Host, POOLS, Path, QUIET, SimBalancer, SimFleet, acts,
+    BACKENDS, CLIENTS, FLOOR, Host, POOLS, Path, QUIET_INTERVALS, SimBalancer, SimFleet,
     check::{self, PoolUse},
-    flow_ttl,
+    flow_ttl, is_active,
 };
 use crate::{
     dev::sim::{World, micros},
@@ -19,14 +19,14 @@ use crate::{
 };
 
 /// The time in microseconds after which the network reroutes the packets of a silent balancer.
-const REROUTED_AFTER: u64 = 3_000_000;
+const REROUTE_DELAY: u64 = 3_000_000;
 
 impl SimFleet {
-    pub(super) fn look(&mut self, world: &mut World) {
-        self.note_hosts(world);
+    pub(super) fn check_invariants(&mut self, world: &mut World) {
+        self.track_hosts(world);
         self.track_paths(world);
         self.track_backends(world.now);
-        self.route(world);
+        self.route_packets(world);
 
         for host in 0..self.hosts.len() {
             if !self.is_synced(world, host) {
@@ -50,7 +50,7 @@ impl SimFleet {
     fn check_host(&mut self, world: &World, host: usize) -> Result<(), String> {
         for (backend, name) in BACKENDS.iter().enumerate() {
             if let Err(error) = self.check_backend(world, host, backend) {
-                let health = self.known_of(host, backend);
+                let health = self.describe_health(host, backend);
                 return Err(format!("{name}: {error}; {health}"));
             }
         }
@@ -71,12 +71,12 @@ impl SimFleet {
     fn is_synced(&self, world: &World, host: usize) -> bool {
         let Host { id, balancer, .. } = &self.hosts[host];
         let balancer = balancer.as_ref();
-        acts(world, id) && balancer.is_some_and(|balancer| balancer.tables.is_synced())
+        is_active(world, id) && balancer.is_some_and(|balancer| balancer.tables.is_synced())
     }
 
     /// Records which hosts run. It is called after every event, since a process may start and die
     /// between two checks.
-    pub(super) fn note_hosts(&mut self, world: &World) {
+    pub(super) fn track_hosts(&mut self, world: &World) {
         for host in &mut self.hosts {
             let is_up = world.is_up(&host.id) && !world.process(&host.id).leaving;
             if host.is_up != is_up {
@@ -96,7 +96,7 @@ impl SimFleet {
         let active: Vec<_> = self
             .hosts
             .iter()
-            .map(|host| acts(world, &host.id))
+            .map(|host| is_active(world, &host.id))
             .collect();
 
         for (from, paths) in self.paths.iter_mut().enumerate() {
@@ -117,32 +117,37 @@ impl SimFleet {
     fn track_backends(&mut self, now: u64) {
         for backend in 0..BACKENDS.len() {
             if self.is_in_use(backend) {
-                self.used[backend] = now;
+                self.used_at[backend] = now;
             }
 
-            for zone in 0..self.checked.len() {
+            for zone in 0..self.checked_at.len() {
                 if !self.is_missing_checker(zone, backend) {
-                    self.checked[zone][backend] = now;
+                    self.checked_at[zone][backend] = now;
                 }
             }
         }
     }
 
     fn is_in_use(&self, backend: usize) -> bool {
-        self.running()
-            .any(|(_, balancer)| balancer.open_at(backend) > 0 || balancer.has_drain_hold(backend))
+        self.running_balancers().any(|(_, balancer)| {
+            balancer.connection_count(backend) > 0 || balancer.has_drain_hold(backend)
+        })
     }
 
     /// Whether some balancer of the zone has the backend, but none checks it.
     fn is_missing_checker(&self, zone: usize, backend: usize) -> bool {
-        let in_zone = || self.running().filter(|(host, _)| host.zone == zone);
+        let in_zone = || {
+            self.running_balancers()
+                .filter(|(host, _)| host.zone == zone)
+        };
 
-        let has_checker = in_zone().any(|(_, balancer)| balancer.found.contains_key(&backend));
-        !has_checker && in_zone().any(|(host, _)| host.list.contains(&backend))
+        let has_checker =
+            in_zone().any(|(_, balancer)| balancer.check_results.contains_key(&backend));
+        !has_checker && in_zone().any(|(host, _)| host.backends.contains(&backend))
     }
 
     /// Balancers whose process runs, though it may hang or leave.
-    fn running(&self) -> impl Iterator<Item = (&Host, &SimBalancer)> {
+    fn running_balancers(&self) -> impl Iterator<Item = (&Host, &SimBalancer)> {
         self.hosts
             .iter()
             .filter(|host| host.is_up)
@@ -150,7 +155,7 @@ impl SimFleet {
     }
 
     /// Sends each client's packet to the balancer that the network has chosen.
-    fn route(&mut self, world: &mut World) {
+    fn route_packets(&mut self, world: &mut World) {
         let now = world.now;
         for number in 0..CLIENTS {
             let client = usize::from(number);
@@ -158,14 +163,14 @@ impl SimFleet {
 
             // A host's path to itself is open while its balancer is active.
             let path = self.paths[receiver][receiver];
-            let should_reroute = !path.is_open && now - path.since >= REROUTED_AFTER;
-            if should_reroute && let Some(other) = self.any(world) {
+            let should_reroute = !path.is_open && now - path.since >= REROUTE_DELAY;
+            if should_reroute && let Some(other) = self.random_active_host(world) {
                 self.clients[client] = (other, now);
             }
 
             let (receiver, routed_since) = &mut self.clients[client];
             let host = &mut self.hosts[*receiver];
-            if !acts(world, &host.id) {
+            if !is_active(world, &host.id) {
                 *routed_since = now;
             } else if let Some(balancer) = &mut host.balancer {
                 balancer.forward(number, now);
@@ -174,7 +179,7 @@ impl SimFleet {
             #[cfg(test)]
             for host in &mut self.hosts {
                 if let Some(balancer) = &mut host.balancer
-                    && balancer.does(Defect::TakesClients)
+                    && balancer.has_defect(Defect::StealsFlows)
                 {
                     balancer.forward(number, now);
                 }
@@ -183,7 +188,7 @@ impl SimFleet {
     }
 
     /// Describes the reports and check results for a backend, for a failure message.
-    fn known_of(&self, host: usize, backend: usize) -> String {
+    fn describe_health(&self, host: usize, backend: usize) -> String {
         let mut reports = Vec::new();
         if let Some(balancer) = &self.hosts[host].balancer {
             let view = balancer.tables.fleet.health.status(BACKENDS[backend]);
@@ -193,8 +198,8 @@ impl SimFleet {
         }
 
         let results: Vec<_> = self
-            .running()
-            .map(|(host, balancer)| (host.id.as_str(), balancer.found.get(&backend)))
+            .running_balancers()
+            .map(|(host, balancer)| (host.id.as_str(), balancer.check_results.get(&backend)))
             .collect();
 
         format!("{reports:?}; found by {results:?}")
@@ -204,21 +209,21 @@ impl SimFleet {
         let Some(balancer) = &self.hosts[host].balancer else {
             return Ok(());
         };
-        if !self.hosts[host].list.contains(&backend) {
+        if !self.hosts[host].backends.contains(&backend) {
             return Ok(());
         }
 
         let zone = self.hosts[host].zone;
-        let unchecked_since = self.troubled.max(self.checked[zone][backend]);
-        check::checked(Duration::from_micros(world.now - unchecked_since))?;
+        let unchecked_since = self.last_fault_at.max(self.checked_at[zone][backend]);
+        check::backend_has_checker(Duration::from_micros(world.now - unchecked_since))?;
 
         let Some((status, since)) = self.unanimous_result(world, host, backend) else {
             return Ok(());
         };
 
         // A checker that just left may have been the only one to see the latest change.
-        let changed_at = self.changed[zone][backend];
-        if since < changed_at && world.now - changed_at <= micros(check::FOUND_BY) {
+        let changed_at = self.condition_changed_at[zone][backend];
+        if since < changed_at && world.now - changed_at <= micros(check::DETECTION_TIMEOUT) {
             return Ok(());
         }
 
@@ -231,19 +236,19 @@ impl SimFleet {
         // The last report of a checker that disagreed counts while another node may replace it.
         let is_dead = status == HealthStatus::Unhealthy;
         if is_dead
-            && balancer.has_standing_objection(backend)
+            && balancer.has_healthy_report_from_past_checker(backend)
             && self.may_be_replacing_checker(world)
         {
             return Ok(());
         }
 
-        self.seen.dead += u64::from(is_dead);
+        self.stats.dead_backend_checks += u64::from(is_dead);
         let is_in_use = balancer.sends_to(backend);
         let elapsed = Duration::from_micros(world.now - since);
         if is_dead {
-            check::sends(is_in_use, Some(elapsed), None)
+            check::follows_verdict(is_in_use, Some(elapsed), None)
         } else {
-            check::sends(is_in_use, None, Some(elapsed))
+            check::follows_verdict(is_in_use, None, Some(elapsed))
         }
     }
 
@@ -260,13 +265,13 @@ impl SimFleet {
 
         let mut agreed = None;
         for (other, path) in self.paths_from(host) {
-            let is_live = live.nodes.get(&other.id).is_some_and(LiveNode::is_here);
+            let is_live = live.nodes.get(&other.id).is_some_and(LiveNode::is_present);
             if other.zone != zone || !is_live {
                 continue;
             }
 
             // A peer that is or recently was unreachable may have a different report here.
-            if !path.is_open || world.now - path.since <= micros(check::FOUND_BY) {
+            if !path.is_open || world.now - path.since <= micros(check::DETECTION_TIMEOUT) {
                 return None;
             }
 
@@ -299,7 +304,7 @@ impl SimFleet {
             };
 
             let has_vanished =
-                !path.is_open && world.now - path.since <= 2 * micros(check::FOUND_BY);
+                !path.is_open && world.now - path.since <= 2 * micros(check::DETECTION_TIMEOUT);
             let is_later = (agreed_since..=path.since).contains(&since);
             other.zone == zone && has_vanished && is_later && status != agreed_status
         })
@@ -308,9 +313,9 @@ impl SimFleet {
     /// Whether some balancer's view of the members has changed too recently for a new checker to
     /// have reported.
     fn may_be_replacing_checker(&self, world: &World) -> bool {
-        self.running().any(|(_, balancer)| {
+        self.running_balancers().any(|(_, balancer)| {
             let unchanged_for = world.now - micros(balancer.tables.live_since);
-            unchanged_for <= micros(check::REPLACED_BY)
+            unchanged_for <= micros(check::REPLACEMENT_TIMEOUT)
         })
     }
 
@@ -325,20 +330,20 @@ impl SimFleet {
             return Ok(());
         };
 
-        let backends = host.list.iter().copied();
+        let backends = host.backends.iter().copied();
         let mut members = backends.filter(|backend| POOLS[*backend] == pool);
         let pool_use = observe_pool(balancer, members.clone());
 
         if !balancer.has_own_checks && members.any(|backend| is_kept_by_floor(balancer, backend)) {
-            self.seen.floors += 1;
+            self.stats.floor_checks += 1;
         }
 
         let health_result = if balancer.has_own_checks {
-            check::judges(pool_use)
+            check::own_checks_prevail(pool_use)
         } else {
-            check::floor(pool_use)
+            check::health_respects_floor(pool_use)
         };
-        check::room(pool_use)
+        check::orders_respect_floor(pool_use)
             .and(health_result)
             .map_err(|error| format!("pool {pool}: {error}"))
     }
@@ -354,27 +359,27 @@ impl SimFleet {
 
         if view.state != DrainState::Drained {
             let idle_since = self
-                .troubled
-                .max(self.used[backend])
-                .max(self.ordered[backend])
+                .last_fault_at
+                .max(self.used_at[backend])
+                .max(self.ordered_at[backend])
                 .max(started_at);
-            return check::drains(Duration::from_micros(world.now - idle_since))
+            return check::idle_drain_completes(Duration::from_micros(world.now - idle_since))
                 .map_err(|error| format!("{error}; it waits for {:?}", view.waiting_for));
         }
 
-        self.seen.drained += 1;
+        self.stats.completed_drain_checks += 1;
 
         // A cancel may have been unable to spread until the last fault ended.
-        let mut cancelled_at = self.cancelled[backend];
-        if cancelled_at > self.ordered[backend] {
-            cancelled_at = cancelled_at.max(self.troubled);
+        let mut cancelled_at = self.cancelled_at[backend];
+        if cancelled_at > self.ordered_at[backend] {
+            cancelled_at = cancelled_at.max(self.last_fault_at);
         }
 
         for (other, path) in self.hosts.iter().zip(&self.paths[host]) {
             // The other host may use the backend again after a cancel that has not arrived here.
             // Partitions are recorded up to one check late.
             let last_heard = if path.is_open { world.now } else { path.since };
-            if cancelled_at + QUIET.look >= last_heard {
+            if cancelled_at + QUIET_INTERVALS.check >= last_heard {
                 continue;
             }
 
@@ -391,7 +396,7 @@ impl SimFleet {
 
             let connections = other.connection_count(world, backend);
             let path_age = Duration::from_micros(world.now - path.since);
-            check::drained(connections, path.is_open, path_age)
+            check::drain_waits_for_connections(connections, path.is_open, path_age)
                 .map_err(|error| format!("{error}: {}", other.id))?;
         }
 
@@ -414,12 +419,12 @@ impl SimFleet {
             if peer.is_some_and(|peer| peer.liveness == Liveness::Unreachable) {
                 continue;
             }
-            let Some(reachable_since) = self.reached(host, other.zone) else {
+            let Some(reachable_since) = self.zone_reachable_since(host, other.zone) else {
                 continue;
             };
 
             let dead_for = world.now - other.since.max(started_at).max(reachable_since);
-            check::counted(Duration::from_micros(dead_for))
+            check::sum_excludes_dead_balancer(Duration::from_micros(dead_for))
                 .map_err(|error| format!("{error}: {}", other.id))?;
         }
 
@@ -427,7 +432,7 @@ impl SimFleet {
     }
 
     /// The time since which a host has been able to reach some host of a zone.
-    fn reached(&self, host: usize, zone: usize) -> Option<u64> {
+    fn zone_reachable_since(&self, host: usize, zone: usize) -> Option<u64> {
         self.paths_from(host)
             .filter(|(other, path)| other.zone == zone && path.is_open)
             .map(|(_, path)| path.since)
@@ -436,12 +441,12 @@ impl SimFleet {
 
     fn check_client(&self, world: &World, client: u16) -> Result<(), String> {
         let (receiver, routed_since) = self.clients[usize::from(client)];
-        if !acts(world, &self.hosts[receiver].id) {
+        if !is_active(world, &self.hosts[receiver].id) {
             return Ok(());
         }
 
         // After a cut, each side first has to learn which connections the other one has taken over.
-        let catch_up_delay = micros(check::KNOWN_BY + check::OWNED_BY);
+        let catch_up_delay = micros(check::PROPAGATION_TIMEOUT + check::DOUBLE_OWNER_TIMEOUT);
         let mut owners = 0;
         for (index, (host, path)) in self.paths_from(receiver).enumerate() {
             let has_caught_up = path.is_open && world.now - path.since > catch_up_delay;
@@ -451,17 +456,17 @@ impl SimFleet {
         }
 
         let active_since = self.paths[receiver][receiver].since;
-        let stable_since = routed_since.max(active_since).max(self.troubled);
+        let stable_since = routed_since.max(active_since).max(self.last_fault_at);
         let routed_for = Duration::from_micros(world.now - stable_since);
         let is_receiver_owner = self.hosts[receiver].owns_client_flow(client);
-        check::carried(owners, is_receiver_owner, routed_for, flow_ttl(world))
+        check::flow_has_one_owner(owners, is_receiver_owner, routed_for, flow_ttl(world))
     }
 }
 
 impl Host {
     /// The result of the balancer's own checks of a backend, and since when it has had that result.
     fn check_result(&self, backend: usize) -> Option<(HealthStatus, u64)> {
-        self.balancer.as_ref()?.found.get(&backend).copied()
+        self.balancer.as_ref()?.check_results.get(&backend).copied()
     }
 
     /// The number of connections to a backend. A process that has ended has none.
@@ -472,7 +477,7 @@ impl Host {
 
         let is_running = balancer.restarts_in_place || world.is_up(&self.id);
         if is_running {
-            balancer.open_at(backend)
+            balancer.connection_count(backend)
         } else {
             0
         }
@@ -480,7 +485,7 @@ impl Host {
 
     fn owns_client_flow(&self, client: u16) -> bool {
         let balancer = self.balancer.as_ref();
-        balancer.is_some_and(|balancer| balancer.carries(client))
+        balancer.is_some_and(|balancer| balancer.owns_flow(client))
     }
 }
 
@@ -495,31 +500,36 @@ fn observe_pool(
     };
 
     for backend in members {
-        let current = balancer.look_at(backend);
-        let previous = balancer.looks[backend].replace(current).unwrap_or(current);
+        let current = balancer.observe(backend);
+        let previous = balancer.observations[backend]
+            .replace(current)
+            .unwrap_or(current);
 
-        let is_newly_drained = current.is_out && !previous.is_out;
-        pool_use.has_lost_working |= is_newly_drained && current.is_sound && previous.is_sound;
+        let is_newly_drained = current.is_drained && !previous.is_drained;
+        pool_use.has_lost_working |= is_newly_drained && current.is_working && previous.is_working;
 
-        let has_failed_twice = current.fails && previous.fails;
-        if !current.is_out && !has_failed_twice {
+        let has_failed_twice = current.is_failing && previous.is_failing;
+        if !current.is_drained && !has_failed_twice {
             pool_use.may_work += 1;
         }
 
-        if balancer.tables.is(backend, |decision| decision.is_drained) {
+        if balancer
+            .tables
+            .decision_matches(backend, |decision| decision.is_drained)
+        {
             continue;
         }
         pool_use.allowed += 1;
 
         let has_reason = if balancer.has_own_checks {
-            balancer.fails_here(backend)
+            balancer.has_failed_own_check(backend)
         } else {
             current.is_unreachable
         };
         if balancer.uses(backend) {
             pool_use.used += 1;
         } else if !has_reason {
-            pool_use.unused_without_ground += 1;
+            pool_use.unused_without_reason += 1;
         }
     }
 

@@ -11,7 +11,7 @@ use crate::dev::sim::seeds;
 fn a_flow_stays_with_the_node_that_gets_its_packets() {
     seeds(101..102, |world| {
         let mut fleet = SimFleet::start(world);
-        fleet.trouble(world);
+        fleet.start_events(world);
 
         fleet.run(world, Duration::from_secs(600));
     });

@@ -2,12 +2,12 @@
 
 use std::{ops::Range, time::Duration};
 
-use super::{BACKENDS, Condition, SimFleet, acts};
+use super::{BACKENDS, Condition, SimFleet, is_active};
 use crate::{
     NodeId, Options, StateType, Value,
     dev::sim::{World, micros},
     lb::drain::Drain,
-    types::drain_key::{key_of, name_of},
+    types::drain_key::{order_key, order_name},
 };
 
 /// A scheduled event. Hosts and backends are given by index.
@@ -15,136 +15,144 @@ use crate::{
 pub(super) enum FleetEvent {
     Start(usize),
     /// The end of a pause.
-    Awake(usize),
+    Resume(usize),
     Heal,
-    Trouble,
+    Fault,
     /// A backend gets better or worse.
-    Backend,
+    BackendChange,
     /// A random host loses its route to all backends (`None`), or the given host gets it back.
-    Route(Option<usize>),
+    RouteChange(Option<usize>),
     Order,
     Cancel(usize),
 }
 
 impl SimFleet {
     /// Starts the recurring faults, backend changes and drains.
-    pub(crate) fn trouble(&mut self, world: &mut World) {
+    pub(crate) fn start_events(&mut self, world: &mut World) {
         for event in [
-            FleetEvent::Trouble,
-            FleetEvent::Backend,
-            FleetEvent::Route(None),
+            FleetEvent::Fault,
+            FleetEvent::BackendChange,
+            FleetEvent::RouteChange(None),
             FleetEvent::Order,
         ] {
-            self.soon(world, 1..30_000, event);
+            self.schedule_within(world, 1..30_000, event);
         }
     }
 
     /// Schedules an event after a random delay from the range.
-    fn soon(&mut self, world: &mut World, delay_ms: Range<u64>, event: FleetEvent) {
+    fn schedule_within(&mut self, world: &mut World, delay_ms: Range<u64>, event: FleetEvent) {
         let time = world.now + world.rng.u64(delay_ms) * 1_000;
         self.schedule_at(time, event);
     }
 
     /// Schedules an event at `time`, or as many milliseconds later as it takes to find a free slot.
     fn schedule_at(&mut self, mut time: u64, event: FleetEvent) {
-        while self.plans.contains_key(&time) {
+        while self.events.contains_key(&time) {
             time += 1_000;
         }
 
-        self.plans.insert(time, event);
+        self.events.insert(time, event);
     }
 
-    pub(super) fn carry_out(&mut self, world: &mut World, event: FleetEvent) {
+    pub(super) fn run_event(&mut self, world: &mut World, event: FleetEvent) {
         match event {
-            FleetEvent::Trouble => {
-                self.strike(world);
+            FleetEvent::Fault => {
+                self.inject_fault(world);
 
-                let delay_max_ms = (micros(self.gap) / 1_000).max(5_001);
-                self.soon(world, 5_000..delay_max_ms, FleetEvent::Trouble);
+                let delay_max_ms = (micros(self.fault_interval_max) / 1_000).max(5_001);
+                self.schedule_within(world, 5_000..delay_max_ms, FleetEvent::Fault);
             }
             FleetEvent::Start(host) => {
                 let id = &self.hosts[host].id;
                 if !world.is_up(id) {
                     world.restart(id);
                 }
-                self.troubled = world.now;
+                self.last_fault_at = world.now;
             }
-            FleetEvent::Awake(host) => {
-                self.troubled = world.now;
+            FleetEvent::Resume(host) => {
+                self.last_fault_at = world.now;
                 if let Some(balancer) = &mut self.hosts[host].balancer {
-                    balancer.found.clear(); // The results from before the pause are stale.
+                    balancer.check_results.clear(); // The results from before the pause are stale.
                 }
             }
             FleetEvent::Heal => {
                 world.heal();
-                self.troubled = world.now;
+                self.last_fault_at = world.now;
             }
-            FleetEvent::Backend => {
+            FleetEvent::BackendChange => {
                 self.change_backend(world);
 
-                if let Some(host) = self.any(world) {
+                if let Some(host) = self.random_active_host(world) {
                     let period = Duration::from_secs(world.rng.u64(10..300));
-                    self.trip(world, host, period);
+                    self.open_circuit(world, host, period);
                 }
 
-                self.soon(world, 5_000..200_000, FleetEvent::Backend);
+                self.schedule_within(world, 5_000..200_000, FleetEvent::BackendChange);
             }
-            FleetEvent::Route(cut_off_host) => {
+            FleetEvent::RouteChange(cut_off_host) => {
                 let host = cut_off_host.unwrap_or_else(|| world.rng.usize(..self.hosts.len()));
-                self.hosts[host].is_blind = cut_off_host.is_none();
-                self.changed[self.hosts[host].zone] = [world.now; BACKENDS.len()];
+                self.hosts[host].is_cut_off_from_backends = cut_off_host.is_none();
+                self.condition_changed_at[self.hosts[host].zone] = [world.now; BACKENDS.len()];
 
                 match cut_off_host {
-                    None => self.soon(world, 10_000..300_000, FleetEvent::Route(Some(host))),
-                    Some(_) => self.soon(world, 100_000..1_500_000, FleetEvent::Route(None)),
+                    None => self.schedule_within(
+                        world,
+                        10_000..300_000,
+                        FleetEvent::RouteChange(Some(host)),
+                    ),
+                    Some(_) => self.schedule_within(
+                        world,
+                        100_000..1_500_000,
+                        FleetEvent::RouteChange(None),
+                    ),
                 }
             }
             FleetEvent::Order => {
                 let backend = world.rng.usize(..BACKENDS.len());
-                let is_ordered = self.order(world, backend);
+                let is_ordered = self.order_drain(world, backend);
                 if is_ordered {
-                    self.soon(world, 30_000..900_000, FleetEvent::Cancel(backend));
+                    self.schedule_within(world, 30_000..900_000, FleetEvent::Cancel(backend));
                 }
 
-                self.soon(world, 30_000..400_000, FleetEvent::Order);
+                self.schedule_within(world, 30_000..400_000, FleetEvent::Order);
             }
-            FleetEvent::Cancel(backend) => self.cancel(world, backend),
+            FleetEvent::Cancel(backend) => self.cancel_drain(world, backend),
         }
     }
 
     /// Makes a random backend fail or recover.
     fn change_backend(&mut self, world: &mut World) {
         let backend = world.rng.usize(..BACKENDS.len());
-        let zone = world.rng.usize(..self.backends.len());
+        let zone = world.rng.usize(..self.conditions.len());
         let is_everywhere = world.rng.bool();
         let hangs = world.rng.bool();
 
-        let condition = match self.backends[zone][backend] {
-            Condition::Well if hangs => Condition::Hangs,
-            Condition::Well => Condition::Refuses,
-            Condition::Refuses | Condition::Hangs => Condition::Well,
+        let condition = match self.conditions[zone][backend] {
+            Condition::Healthy if hangs => Condition::Hangs,
+            Condition::Healthy => Condition::Refuses,
+            Condition::Refuses | Condition::Hangs => Condition::Healthy,
         };
 
         // The failure may be in one zone's network path.
         let zones = if is_everywhere {
-            0..self.backends.len()
+            0..self.conditions.len()
         } else {
             zone..zone + 1
         };
         for zone in zones {
-            self.backends[zone][backend] = condition;
-            self.changed[zone][backend] = world.now;
+            self.conditions[zone][backend] = condition;
+            self.condition_changed_at[zone][backend] = world.now;
         }
     }
 
-    fn active(&self, world: &World) -> Vec<usize> {
+    fn active_hosts(&self, world: &World) -> Vec<usize> {
         (0..self.hosts.len())
-            .filter(|host| acts(world, &self.hosts[*host].id))
+            .filter(|host| is_active(world, &self.hosts[*host].id))
             .collect()
     }
 
-    pub(super) fn any(&self, world: &mut World) -> Option<usize> {
-        let active = self.active(world);
+    pub(super) fn random_active_host(&self, world: &mut World) -> Option<usize> {
+        let active = self.active_hosts(world);
         if active.is_empty() {
             return None;
         }
@@ -154,8 +162,8 @@ impl SimFleet {
 
     /// Drains a backend through a random balancer, as an operator would. Returns `false` if the
     /// backend already has a drain, or if there is no balancer to take the order.
-    pub(super) fn order(&mut self, world: &mut World, backend: usize) -> bool {
-        let Some(host) = self.any(world) else {
+    pub(super) fn order_drain(&mut self, world: &mut World, backend: usize) -> bool {
+        let Some(host) = self.random_active_host(world) else {
             return false;
         };
 
@@ -169,8 +177,8 @@ impl SimFleet {
             return false;
         }
 
-        let name = name_of((world.rng.u64(..), world.rng.u64(..)));
-        let key = key_of(target, &name);
+        let name = order_name((world.rng.u64(..), world.rng.u64(..)));
+        let key = order_key(target, &name);
         let drain = Value::encode(&Drain::new("web", "test", "")).expect("an order can be encoded");
         let urgent = Options {
             ttl: None,
@@ -181,13 +189,13 @@ impl SimFleet {
         balancer.tables.step(now, |fleet, effects| {
             fleet.drains.put_order(&written, now, &mut effects.drains);
         });
-        self.ordered[backend] = world.now;
+        self.ordered_at[backend] = world.now;
         true
     }
 
-    fn cancel(&mut self, world: &mut World, backend: usize) {
-        let Some(host) = self.any(world) else {
-            self.soon(world, 1_000..9_000, FleetEvent::Cancel(backend));
+    fn cancel_drain(&mut self, world: &mut World, backend: usize) {
+        let Some(host) = self.random_active_host(world) else {
+            self.schedule_within(world, 1_000..9_000, FleetEvent::Cancel(backend));
             return;
         };
         let host = &mut self.hosts[host];
@@ -195,26 +203,26 @@ impl SimFleet {
             return;
         };
 
-        self.cancelled[backend] = world.now;
+        self.cancelled_at[backend] = world.now;
         let now = Duration::from_micros(world.now);
         for key in balancer.tables.fleet.drains.keys(BACKENDS[backend]) {
             let removal = world.remove(&host.id, &StateType::DRAIN, &key);
             if removal.is_some() {
                 balancer.tables.step(now, |fleet, effects| {
-                    fleet.drains.take_back(&key, &mut effects.drains);
+                    fleet.drains.on_order_cancelled(&key, &mut effects.drains);
                 });
             }
         }
     }
 
-    fn strike(&mut self, world: &mut World) {
-        let active = self.active(world);
+    fn inject_fault(&mut self, world: &mut World) {
+        let active = self.active_hosts(world);
         if active.len() < 2 {
             return;
         }
 
-        self.seen.troubles += 1;
-        self.troubled = world.now;
+        self.stats.faults += 1;
+        self.last_fault_at = world.now;
         let victim = active[world.rng.usize(..active.len())];
         let id = self.hosts[victim].id.clone();
 
@@ -225,11 +233,11 @@ impl SimFleet {
                     balancer.leave(restarts_in_place, world.now);
                 }
                 world.leave(&id);
-                self.soon(world, 3_000..20_000, FleetEvent::Start(victim));
+                self.schedule_within(world, 3_000..20_000, FleetEvent::Start(victim));
             }
             2 => {
                 world.crash(&id);
-                self.soon(world, 100..200_000, FleetEvent::Start(victim));
+                self.schedule_within(world, 100..200_000, FleetEvent::Start(victim));
             }
             3 => {
                 // Sometimes for longer than the grace period.
@@ -239,14 +247,14 @@ impl SimFleet {
                 self.pause(world, victim, span);
             }
             4 => {
-                self.cut(world);
-                self.soon(world, 2_000..200_000, FleetEvent::Heal);
+                self.partition(world);
+                self.schedule_within(world, 2_000..200_000, FleetEvent::Heal);
             }
             _ => {
                 // A rack dies.
                 for host in active.into_iter().skip(1) {
                     world.crash(&self.hosts[host].id);
-                    self.soon(world, 20_000..400_000, FleetEvent::Start(host));
+                    self.schedule_within(world, 20_000..400_000, FleetEvent::Start(host));
                 }
             }
         }
@@ -254,16 +262,16 @@ impl SimFleet {
 
     pub(super) fn pause(&mut self, world: &mut World, host: usize, span: Duration) {
         world.pause(&self.hosts[host].id, span);
-        self.schedule_at(world.now + micros(span), FleetEvent::Awake(host));
+        self.schedule_at(world.now + micros(span), FleetEvent::Resume(host));
     }
 
     /// Cuts some balancers off from the others. With zones, the cut usually runs between the zones.
-    fn cut(&mut self, world: &mut World) {
+    fn partition(&mut self, world: &mut World) {
         let mut names = world.names.clone();
         world.rng.shuffle(&mut names);
         let mut split = world.rng.usize(1..names.len());
 
-        let has_zones = self.backends.len() > 1;
+        let has_zones = self.conditions.len() > 1;
         if has_zones && world.rng.u32(..3) > 0 {
             names.sort_by_key(|id| self.zone_of(id));
             split = names

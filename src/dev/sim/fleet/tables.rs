@@ -17,9 +17,9 @@ use crate::{
         drain::{DrainLogic, DrainRules, ProgramLoad},
         fleet::state::{FleetEffects, FleetState},
         health::{HealthLogic, HealthRules},
-        live_nodes::{ABSENCE, Live, Moment},
+        live_nodes::{ABSENCE_TIMEOUT, LiveNodes, MonoTime},
         registers::TableWrite,
-        steering::{Memory, Pools, Steering, SteeringDecision, SteeringRules},
+        steering::{Pools, SavedSteering, Steering, SteeringDecision, SteeringRules},
         table::{Changes, FeedInput, TableLogic},
     },
 };
@@ -39,27 +39,27 @@ pub(crate) struct Tables {
     pub(crate) pid: Pid,
     /// The membership revision that the tables last saw.
     revision: u64,
-    pub(crate) live: Arc<Live>,
+    pub(crate) live: Arc<LiveNodes>,
     /// When `live` last changed.
-    pub(super) live_since: Moment,
-    live_until: Option<Moment>,
+    pub(super) live_since: MonoTime,
+    live_until: Option<MonoTime>,
     /// The deadline for waiting to be synced. It is `None` once the process is synced.
-    joining: Option<Moment>,
+    join_deadline: Option<MonoTime>,
     /// Set by every input, timer and write that may have changed a view.
-    pub(super) is_touched: bool,
+    pub(super) may_have_changed: bool,
     pub(crate) fleet: FleetState,
     /// Always empty: a simulated balancer reports its load.
-    program: ProgramLoad,
+    application_load: ProgramLoad,
     pub(crate) counters: CounterLogic,
     pub(crate) flows: Flows,
     /// The targets that the balancer should check immediately.
-    pub(crate) due: Mailbox<Arc<str>>,
+    pub(crate) requested_checks: Mailbox<Arc<str>>,
     /// The flows that this node has taken over.
-    pub(crate) promoted: Mailbox<FlowKey>,
+    pub(crate) promoted_flows: Mailbox<FlowKey>,
 }
 
 impl Tables {
-    pub(crate) fn new(id: &NodeId, pid: Pid, ttl: Duration, now: Moment) -> Self {
+    pub(crate) fn new(id: &NodeId, pid: Pid, ttl: Duration, now: MonoTime) -> Self {
         let requested_checks = Mailbox::default();
         let promoted_flows = Mailbox::default();
         let check_mailbox = Arc::clone(&requested_checks);
@@ -75,11 +75,11 @@ impl Tables {
         let mut tables = Self {
             pid,
             revision: u64::MAX,
-            live: Arc::new(Live::alone(id.clone())),
+            live: Arc::new(LiveNodes::alone(id.clone())),
             live_since: now,
             live_until: None,
-            joining: Some(now + ABSENCE),
-            is_touched: true,
+            join_deadline: Some(now + ABSENCE_TIMEOUT),
+            may_have_changed: true,
             fleet: FleetState::new(
                 id.clone(),
                 HealthLogic::new(HealthRules::default(), id.clone(), on_turn),
@@ -87,11 +87,11 @@ impl Tables {
                 DrainLogic::new(id.clone(), DrainRules::default()),
                 Steering::default(),
             ),
-            program: ProgramLoad::default(),
+            application_load: ProgramLoad::default(),
             counters: CounterLogic::new(id.clone()),
             flows: Flows::new(rules, id.clone(), on_handover),
-            due: requested_checks,
-            promoted: promoted_flows,
+            requested_checks,
+            promoted_flows,
         };
 
         tables.start(pid, now);
@@ -101,8 +101,8 @@ impl Tables {
     pub(super) fn with_floor(
         mut self,
         floor: MinReady,
-        memory: Option<Memory>,
-        now: Moment,
+        memory: Option<SavedSteering>,
+        now: MonoTime,
     ) -> Self {
         let floors = FloorRules {
             health: floor,
@@ -124,7 +124,7 @@ impl Tables {
         &mut self,
         backends: &BTreeSet<usize>,
         member: PoolMember,
-        now: Moment,
+        now: MonoTime,
     ) {
         let mut pools = Pools::new();
         for backend in backends {
@@ -137,7 +137,7 @@ impl Tables {
         });
     }
 
-    pub(super) fn is(
+    pub(super) fn decision_matches(
         &self,
         backend: usize,
         predicate: impl FnOnce(&SteeringDecision) -> bool,
@@ -146,28 +146,28 @@ impl Tables {
     }
 
     /// Notifies the tables that their node has stopped, while the process continues.
-    pub(super) fn stop(&mut self, now: Moment) {
+    pub(super) fn stop(&mut self, now: MonoTime) {
         let live = Arc::new(self.live.stopped());
         self.feed_each(now, |state_type| FeedInput::Members(state_type, &live));
         self.live = live;
     }
 
     /// Attaches stopped tables to the next run of their node.
-    pub(super) fn start(&mut self, pid: Pid, now: Moment) {
+    pub(super) fn start(&mut self, pid: Pid, now: MonoTime) {
         self.pid = pid;
         self.revision = u64::MAX;
-        self.joining = Some(now + ABSENCE);
+        self.join_deadline = Some(now + ABSENCE_TIMEOUT);
 
         self.run_timers(now);
         self.feed_each(now, |state_type| FeedInput::BeginReading {
-            of: state_type,
+            state_type,
             is_new: true,
         });
     }
 
     pub(crate) fn step<R>(
         &mut self,
-        now: Moment,
+        now: MonoTime,
         input: impl FnOnce(&mut FleetState, &mut FleetEffects) -> R,
     ) -> R {
         let mut effects = FleetEffects::default();
@@ -175,12 +175,13 @@ impl Tables {
 
         let wall_time = SystemTime::UNIX_EPOCH + now;
         self.fleet.decide(now, wall_time, &mut effects);
-        self.fleet.confirm(&self.program, now, &mut effects);
-        self.is_touched = true;
+        self.fleet
+            .confirm(&self.application_load, now, &mut effects);
+        self.may_have_changed = true;
         result
     }
 
-    fn feed(&mut self, input: &FeedInput<'_>, now: Moment) {
+    fn feed(&mut self, input: &FeedInput<'_>, now: MonoTime) {
         self.step(now, |fleet, effects| fleet.handle(input, now, effects));
 
         if input.is_for(CounterLogic::TYPES) {
@@ -191,50 +192,58 @@ impl Tables {
         }
     }
 
-    fn feed_each<'a>(&mut self, now: Moment, input: impl Fn(&'static StateType) -> FeedInput<'a>) {
+    fn feed_each<'a>(
+        &mut self,
+        now: MonoTime,
+        input: impl Fn(&'static StateType) -> FeedInput<'a>,
+    ) {
         for state_type in &TYPES {
             self.feed(&input(state_type), now);
         }
     }
 
-    fn run_timers(&mut self, now: Moment) {
+    fn run_timers(&mut self, now: MonoTime) {
         while self.has_due_timer(now) {
             self.feed(&FeedInput::Timeout, now);
         }
     }
 
-    fn has_due_timer(&self, now: Moment) -> bool {
+    fn has_due_timer(&self, now: MonoTime) -> bool {
         is_due(self.fleet.next_timeout(), now)
             || is_due(self.counters.next_timeout(), now)
             || is_due(self.flows.next_timeout(), now)
     }
 
     pub(crate) const fn is_synced(&self) -> bool {
-        self.joining.is_none()
+        self.join_deadline.is_none()
     }
 
     /// Skips pending membership changes.
-    pub(super) fn look_away(&mut self, process: &Process) {
+    pub(super) fn skip_membership_changes(&mut self, process: &Process) {
         self.revision = process.core.presence_revision();
         self.live_until = None;
     }
 
     /// Applies the core's new changes and returns the pending writes.
-    pub(crate) fn hear(&mut self, process: &mut Process, now: Moment) -> Vec<TableWrite> {
-        let is_ready = process.record.synced.is_some() || is_due(self.joining, now);
-        let has_joined = is_ready && self.joining.is_some();
+    pub(crate) fn feed_from_core(
+        &mut self,
+        process: &mut Process,
+        now: MonoTime,
+    ) -> Vec<TableWrite> {
+        let is_ready = process.outputs.synced.is_some() || is_due(self.join_deadline, now);
+        let has_joined = is_ready && self.join_deadline.is_some();
         if has_joined {
-            self.joining = None;
+            self.join_deadline = None;
         }
 
         let revision = process.core.presence_revision();
         if revision != self.revision || has_joined || is_due(self.live_until, now) {
-            let live = self.look(process, now);
+            let live = self.refresh_live(process, now);
             self.revision = revision;
             self.feed_each(now, |state_type| FeedInput::Members(state_type, &live));
         }
 
-        for (change, epoch) in std::mem::take(&mut process.record.stored) {
+        for (change, epoch) in std::mem::take(&mut process.outputs.stored) {
             self.feed(&FeedInput::Record(&change, epoch), now);
         }
 
@@ -247,13 +256,13 @@ impl Tables {
         self.take_writes(now)
     }
 
-    fn take_writes(&mut self, now: Moment) -> Vec<TableWrite> {
+    fn take_writes(&mut self, now: MonoTime) -> Vec<TableWrite> {
         let mut writes = Vec::new();
         while self.has_writes() {
             writes.extend(self.fleet.take_writes(now));
             writes.extend(self.counters.take_writes(now));
             writes.extend(self.flows.take_writes(now));
-            self.is_touched = true;
+            self.may_have_changed = true;
         }
 
         writes
@@ -264,15 +273,15 @@ impl Tables {
     }
 
     /// Rebuilds `live` from the members as the core sees them, and returns it.
-    fn look(&mut self, process: &Process, now: Moment) -> Arc<Live> {
+    fn refresh_live(&mut self, process: &Process, now: MonoTime) -> Arc<LiveNodes> {
         let presences = process.core.presences(|_| true);
         let members = presences.into_iter().map(|(id, presence)| {
-            let absence_end = process.world_time(presence.since + ABSENCE);
+            let absence_end = process.world_time(presence.since + ABSENCE_TIMEOUT);
             (id, presence, Duration::from_micros(absence_end))
         });
 
-        let (live, until) = Live::of(process.id.clone(), members, now);
-        let live = if self.joining.is_some() {
+        let (live, until) = LiveNodes::from_members(process.id.clone(), members, now);
+        let live = if self.join_deadline.is_some() {
             live.joining(&self.live)
         } else {
             live
@@ -285,7 +294,7 @@ impl Tables {
     }
 }
 
-fn is_due(deadline: Option<Moment>, now: Moment) -> bool {
+fn is_due(deadline: Option<MonoTime>, now: MonoTime) -> bool {
     deadline.is_some_and(|deadline| deadline <= now)
 }
 

@@ -22,9 +22,9 @@ const fn secs(secs: u64) -> Duration {
 }
 
 /// The violation reported for a fleet of three with a defective balancer and an optional fault.
-fn complaint(defect: Defect, fault: Option<FleetFault>) -> String {
+fn violation(defect: Defect, fault: Option<FleetFault>) -> String {
     let mut world = World::new(1);
-    let mut fleet = SimFleet::start_of(&mut world, 3, 1, FLOOR);
+    let mut fleet = SimFleet::start_with_size(&mut world, 3, 1, FLOOR);
     fleet.run(&mut world, secs(30));
 
     fleet.inject(1, defect);
@@ -34,20 +34,20 @@ fn complaint(defect: Defect, fault: Option<FleetFault>) -> String {
         }
     }
 
-    fleet.backends[0][0] = Condition::Hangs;
+    fleet.conditions[0][0] = Condition::Hangs;
 
     // This connection to the drained backend outlasts those of the other balancers, whatever the
     // seed.
     let balancer = fleet.hosts[1].balancer.as_mut().expect("it runs");
-    balancer.open[1].push(world.now + 100_000_000);
+    balancer.connections[1].push(world.now + 100_000_000);
 
     // The connections of the other balancers end just after the fault.
     for other in [0, 2] {
         let balancer = fleet.hosts[other].balancer.as_mut().expect("it runs");
-        balancer.open[1] = vec![world.now + 3_000_000];
+        balancer.connections[1] = vec![world.now + 3_000_000];
     }
 
-    assert!(fleet.order(&mut world, 1));
+    assert!(fleet.order_drain(&mut world, 1));
 
     let outcome = catch_unwind(AssertUnwindSafe(|| {
         if let Some(fault) = fault {
@@ -63,13 +63,13 @@ fn complaint(defect: Defect, fault: Option<FleetFault>) -> String {
 
 /// The violation reported for a fleet of three in which only the first balancer still reaches the
 /// backends. That balancer has the defect, if one is given.
-fn complaint_of_survivor(floor: MinReady, defect: Option<Defect>) -> Option<String> {
+fn survivor_violation(floor: MinReady, defect: Option<Defect>) -> Option<String> {
     let mut world = World::new(1);
-    let mut fleet = SimFleet::start_of(&mut world, 3, 1, floor);
+    let mut fleet = SimFleet::start_with_size(&mut world, 3, 1, floor);
 
     for (index, host) in fleet.hosts.iter_mut().enumerate() {
         let balancer = host.balancer.as_mut().expect("it runs");
-        host.is_blind = index > 0;
+        host.is_cut_off_from_backends = index > 0;
         balancer.has_own_checks = index > 0 || defect.is_some();
 
         // The balancer may have reported on assigned checks so far.
@@ -89,12 +89,12 @@ fn complaint_of_survivor(floor: MinReady, defect: Option<Defect>) -> Option<Stri
 
 #[test]
 fn the_checker_of_the_floor_fires_when_the_floor_is_switched_off() {
-    assert_eq!(complaint_of_survivor(FLOOR, None), None);
+    assert_eq!(survivor_violation(FLOOR, None), None);
 
-    let violation = complaint_of_survivor(MinReady::NONE, None);
+    let violation = survivor_violation(MinReady::NONE, None);
     assert!(violation.unwrap().contains("below its floor"));
 
-    let violation = complaint_of_survivor(MinReady::NONE, Some(Defect::DoubtsOwnChecks));
+    let violation = survivor_violation(MinReady::NONE, Some(Defect::OverrulesOwnChecks));
     assert!(violation.unwrap().contains("than with the balancer alone"));
 }
 
@@ -111,28 +111,28 @@ fn the_checkers_of_the_floor_count_only_working_backends_and_failures_to_connect
         has_lost_working: true,
         ..pool
     };
-    assert!(check::room(pool).is_ok());
-    assert!(check::room(after_order).is_err());
+    assert!(check::orders_respect_floor(pool).is_ok());
+    assert!(check::orders_respect_floor(after_order).is_err());
 
     let pool = PoolUse { used: 1, ..pool };
     let with_needlessly_unused = PoolUse {
-        unused_without_ground: 1,
+        unused_without_reason: 1,
         ..pool
     };
-    assert!(check::floor(pool).is_ok());
-    assert!(check::floor(with_needlessly_unused).is_err());
+    assert!(check::health_respects_floor(pool).is_ok());
+    assert!(check::health_respects_floor(with_needlessly_unused).is_err());
 }
 
 #[test]
 fn tables_stay_correct_through_restarts_pauses_partitions_and_deaths() {
     seeds(0..12, |world| {
         let mut fleet = SimFleet::start(world);
-        fleet.trouble(world);
+        fleet.start_events(world);
 
         fleet.run(world, secs(600));
 
-        assert!(fleet.seen.troubles > 0);
-        assert!(fleet.seen.dead + fleet.seen.drained > 0);
+        assert!(fleet.stats.faults > 0);
+        assert!(fleet.stats.dead_backend_checks + fleet.stats.completed_drain_checks > 0);
     });
 }
 
@@ -143,7 +143,7 @@ mod slow {
     fn each_check_fires() {
         let hangs: FleetFault = |fleet, world| fleet.pause(world, 1, secs(50));
         let dies: FleetFault = |fleet, world| world.crash(&fleet.hosts[2].id);
-        let trips: FleetFault = |fleet, world| fleet.trip(world, 0, secs(30));
+        let trips: FleetFault = |fleet, world| fleet.open_circuit(world, 0, secs(30));
 
         for (defect, fault, expected) in [
             (
@@ -168,9 +168,9 @@ mod slow {
                 "it is drained, and a balancer that may come back has",
             ),
             (Defect::IsNeverDone, None, "it still drains"),
-            (Defect::TakesClients, None, "owners after"),
+            (Defect::StealsFlows, None, "owners after"),
             (
-                Defect::SeesNobodyGo,
+                Defect::IgnoresMembership,
                 Some(dies),
                 "it has the part of a balancer that is gone",
             ),
@@ -181,7 +181,7 @@ mod slow {
             ),
             (Defect::NeverClosesCircuits, Some(trips), "after its period"),
         ] {
-            let message = complaint(defect, fault);
+            let message = violation(defect, fault);
             assert!(message.contains(expected), "{defect:?}: {message}");
         }
     }
@@ -189,13 +189,13 @@ mod slow {
     /// Two checkers that disagree write in the same instant, and then the one that finds the
     /// backend healthy leaves.
     #[test]
-    fn reports_of_equal_versions_are_settled() {
+    fn conflicting_reports_of_equal_versions_are_resolved() {
         let mut world = World::for_counting(952);
         let mut fleet = SimFleet::start(&mut world);
-        fleet.trouble(&mut world);
+        fleet.start_events(&mut world);
 
         fleet.run(&mut world, secs(1_750));
 
-        assert!(fleet.seen.dead > 0);
+        assert!(fleet.stats.dead_backend_checks > 0);
     }
 }

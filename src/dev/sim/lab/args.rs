@@ -98,7 +98,7 @@ impl Args {
     }
 
     /// Formats the named options with their values, as on a command line.
-    pub(super) fn quote(&self, names: &[&str]) -> String {
+    pub(super) fn command_line(&self, names: &[&str]) -> String {
         names
             .iter()
             .map(|name| format!("--{name} {}", self.text(name)))

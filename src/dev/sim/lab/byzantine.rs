@@ -5,11 +5,11 @@ use std::{collections::BTreeMap, time::Duration};
 
 use super::{
     Args, Command, Failure, parallel,
-    table::{Table, describe_seconds, sorted},
+    table::{Table, describe_seconds, sorted_seconds},
 };
 use crate::{
     dev::sim::{
-        byzantine::scenario::{LiarOptions, LiarOutcome, run_with_liar},
+        byzantine::scenario::{ByzantineOptions, ByzantineOutcome, run_with_adversary},
         fault_kinds::Lie,
     },
     proto::ProtoCounters,
@@ -50,10 +50,10 @@ pub(super) const COMMAND: Command = Command {
 /// In a smaller cluster, nodes can identify neither the malicious peer nor their own isolation.
 const NODES_MIN: usize = 4;
 
-type Counted = fn(&ProtoCounters) -> u64;
+type CounterReader = fn(&ProtoCounters) -> u64;
 
 /// The counters of input that honest nodes refused.
-const REFUSALS: [(&str, Counted); 18] = [
+const REFUSALS: [(&str, CounterReader); 18] = [
     ("malformed messages", |counters| counters.malformed),
     ("violations", |counters| counters.violations),
     ("parts of a later version", |counters| {
@@ -88,18 +88,18 @@ const REFUSALS: [(&str, Counted); 18] = [
 
 /// The result and cost of one seed.
 struct Run {
-    outcome: Result<LiarOutcome, String>,
-    taken: Duration,
-    lived: Duration,
-    sent: BTreeMap<Lie, u64>,
-    refused: Vec<u64>,
+    outcome: Result<ByzantineOutcome, String>,
+    elapsed: Duration,
+    virtual_time: Duration,
+    lies_sent: BTreeMap<Lie, u64>,
+    refusals: Vec<u64>,
 }
 
 fn run(args: &Args) -> Result<(), Failure> {
     let seeds: Vec<u64> = args.seeds()?.collect();
     let span = args.span("span")?;
     let trace = args.text("trace") == "yes";
-    let options = terms(args)?;
+    let options = liar_options(args)?;
     if seeds.is_empty() || options.nodes.is_some_and(|nodes| nodes < NODES_MIN) {
         return Err(format!("a run needs a seed and {NODES_MIN} nodes at least").into());
     }
@@ -108,17 +108,17 @@ fn run(args: &Args) -> Result<(), Failure> {
         parallel::silence_panics();
     }
     let started_at = clock::monotonic();
-    let runs = parallel::work("seeds", args.get("threads")?, &seeds, |seed| {
+    let runs = parallel::run_jobs("seeds", args.get("threads")?, &seeds, |seed| {
         run_seed(*seed, span, &options, trace)
     });
 
     println!("{}", summary(&runs, started_at.elapsed()));
-    let arguments = args.quote(&["nodes", "span", "lies", "signed"]);
+    let arguments = args.command_line(&["nodes", "span", "lies", "signed"]);
     let command = format!("byzantine {arguments}");
     parallel::report_failures(&command, &seeds, runs.iter().map(|run| &run.outcome))
 }
 
-fn terms(args: &Args) -> Result<LiarOptions, Failure> {
+fn liar_options(args: &Args) -> Result<ByzantineOptions, Failure> {
     let signed = match args.text("signed") {
         "drawn" => None,
         "yes" => Some(true),
@@ -131,27 +131,28 @@ fn terms(args: &Args) -> Result<LiarOptions, Failure> {
         _ => Some(args.get("nodes")?),
     };
 
-    Ok(LiarOptions {
+    Ok(ByzantineOptions {
         nodes,
         lies: args.kinds("lies", Lie::all().collect())?,
         signed,
     })
 }
 
-fn run_seed(seed: u64, span: Duration, options: &LiarOptions, trace: bool) -> Run {
+fn run_seed(seed: u64, span: Duration, options: &ByzantineOptions, trace: bool) -> Run {
     let started_at = clock::monotonic();
-    let (world, outcome) =
-        parallel::run_checked(seed, trace, |world| run_with_liar(world, span, options));
+    let (world, outcome) = parallel::run_checked(seed, trace, |world| {
+        run_with_adversary(world, span, options)
+    });
     let outcome = outcome.map_err(|reason| format!("{reason}\n{}\n", world.last_lines()));
 
     Run {
         outcome,
-        taken: started_at.elapsed(),
-        lived: Duration::from_micros(world.now),
-        sent: world.lies_sent().clone(),
-        refused: REFUSALS
+        elapsed: started_at.elapsed(),
+        virtual_time: Duration::from_micros(world.now),
+        lies_sent: world.lies_sent().clone(),
+        refusals: REFUSALS
             .iter()
-            .map(|(_, read)| world.counted(read))
+            .map(|(_, read)| world.sum_counter(read))
             .collect(),
     }
 }
@@ -162,26 +163,34 @@ fn summary(runs: &[Run], elapsed: Duration) -> String {
         .filter_map(|run| run.outcome.as_ref().ok())
         .collect();
 
-    let totals = totals_table(runs, &passed, elapsed).markdown();
-    let lies = lies_table(runs, &passed).markdown();
-    let refusals = refusals_table(runs).markdown();
+    let totals = totals_table(runs, &passed, elapsed).to_markdown();
+    let lies = lies_table(runs, &passed).to_markdown();
+    let refusals = refusals_table(runs).to_markdown();
     format!("{totals}\n{lies}\n{refusals}")
 }
 
-fn totals_table(runs: &[Run], passed: &[&LiarOutcome], elapsed: Duration) -> Table {
+fn totals_table(runs: &[Run], passed: &[&ByzantineOutcome], elapsed: Duration) -> Table {
     let failures = runs.len() - passed.len();
     let minutes = elapsed.as_secs_f64() / 60.0;
-    let core_minutes = runs.iter().map(|run| run.taken.as_secs_f64()).sum::<f64>() / 60.0;
-    let hours = runs.iter().map(|run| run.lived.as_secs_f64()).sum::<f64>() / 3_600.0;
+    let core_minutes = runs
+        .iter()
+        .map(|run| run.elapsed.as_secs_f64())
+        .sum::<f64>()
+        / 60.0;
+    let hours = runs
+        .iter()
+        .map(|run| run.virtual_time.as_secs_f64())
+        .sum::<f64>()
+        / 3_600.0;
     let speed = hours / core_minutes;
 
     let signed_worlds = passed.iter().filter(|outcome| outcome.signed).count();
     let writes: u64 = passed.iter().map(|outcome| outcome.writes).sum();
-    let arrival = sorted(passed.iter().map(|outcome| outcome.slowest));
-    let agreement = sorted(passed.iter().map(|outcome| outcome.agreed_after));
+    let arrival = sorted_seconds(passed.iter().map(|outcome| outcome.slowest));
+    let agreement = sorted_seconds(passed.iter().map(|outcome| outcome.agreed_after));
 
     let mut table = Table::new(&["of all worlds", ""]);
-    let mut row = |label: &str, value: String| table.row(vec![label.into(), value]);
+    let mut row = |label: &str, value: String| table.add_row(vec![label.into(), value]);
     row("seeds, failed", format!("{}, {failures}", runs.len()));
     row("cluster-hours", format!("{hours:.1}"));
     row(
@@ -205,15 +214,15 @@ fn totals_table(runs: &[Run], passed: &[&LiarOutcome], elapsed: Duration) -> Tab
     table
 }
 
-fn lies_table(runs: &[Run], passed: &[&LiarOutcome]) -> Table {
+fn lies_table(runs: &[Run], passed: &[&ByzantineOutcome]) -> Table {
     let mut table = Table::new(&["kind of lie", "worlds", "sent"]);
     for lie in Lie::all() {
         let worlds = passed
             .iter()
             .filter(|outcome| outcome.lies.contains(&lie))
             .count();
-        let count: u64 = runs.iter().filter_map(|run| run.sent.get(&lie)).sum();
-        table.row(vec![
+        let count: u64 = runs.iter().filter_map(|run| run.lies_sent.get(&lie)).sum();
+        table.add_row(vec![
             format!("{lie:?}"),
             worlds.to_string(),
             count.to_string(),
@@ -226,8 +235,8 @@ fn lies_table(runs: &[Run], passed: &[&LiarOutcome]) -> Table {
 fn refusals_table(runs: &[Run]) -> Table {
     let mut table = Table::new(&["refused by the honest", ""]);
     for (index, (label, _)) in REFUSALS.iter().enumerate() {
-        let count: u64 = runs.iter().map(|run| run.refused[index]).sum();
-        table.row(vec![(*label).into(), count.to_string()]);
+        let count: u64 = runs.iter().map(|run| run.refusals[index]).sum();
+        table.add_row(vec![(*label).into(), count.to_string()]);
     }
 
     table

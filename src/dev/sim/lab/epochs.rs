@@ -44,10 +44,10 @@ fn run(args: &Args) -> Result<(), Failure> {
     let mut peer = nodes - 1;
 
     for (restart, node) in (1..=restarts).zip((0..nodes).cycle()) {
-        cluster.pass(DAY / count);
+        cluster.advance(DAY / count);
         cluster.restart(node);
         let join_bytes = cluster.exchange(node, peer);
-        check(&cluster, node, &state_type, &model)?;
+        check_against_model(&cluster, node, &state_type, &model)?;
 
         let key = format!("k{}", rng.u32(..KEYS));
         let is_removal = rng.u8(..4) == 0;
@@ -61,7 +61,7 @@ fn run(args: &Args) -> Result<(), Failure> {
             // Another node, up to a day behind, offers what has been retired and deleted since.
             let lagging_node = (node + rng.usize(1..nodes)) % nodes;
             cluster.exchange(lagging_node, node);
-            check(&cluster, lagging_node, &state_type, &model)?;
+            check_against_model(&cluster, lagging_node, &state_type, &model)?;
         }
         peer = node;
 
@@ -75,15 +75,15 @@ fn run(args: &Args) -> Result<(), Failure> {
             for value in [size.entries, size.stored, size.file_bytes, join_bytes] {
                 cells.push(value.to_string());
             }
-            table.row(cells);
+            table.add_row(cells);
         }
     }
 
-    println!("{}", table.markdown());
+    println!("{}", table.to_markdown());
     Ok(())
 }
 
-fn check(
+fn check_against_model(
     cluster: &Lockstep,
     node: usize,
     state_type: &StateType,

@@ -50,8 +50,8 @@ fn run(args: &Args) -> Result<(), Failure> {
     }
 
     let started_at = clock::monotonic();
-    let runs = parallel::work("seeds", args.get("threads")?, &seeds, |seed| {
-        (*seed, live_through(*seed, span, gap, (has_floor, trace)))
+    let runs = parallel::run_jobs("seeds", args.get("threads")?, &seeds, |seed| {
+        (*seed, run_fleet(*seed, span, gap, (has_floor, trace)))
     });
 
     let failed: Vec<_> = runs
@@ -83,14 +83,14 @@ fn print_totals(runs: &[(u64, Result<FleetStats, String>)], violations: usize, e
     let passed = || runs.iter().filter_map(|(_, run)| run.as_ref().ok());
     let total = |field: fn(&FleetStats) -> u64| passed().map(field).sum::<u64>();
     let hours = total(|stats| stats.micros) / 3_600_000_000;
-    let faults = total(|stats| stats.troubles);
-    let dead_checks = total(|stats| stats.dead);
-    let drain_checks = total(|stats| stats.drained);
-    let circuit_checks = total(|stats| stats.circuits);
-    let floor_checks = total(|stats| stats.floors);
+    let faults = total(|stats| stats.faults);
+    let dead_checks = total(|stats| stats.dead_backend_checks);
+    let drain_checks = total(|stats| stats.completed_drain_checks);
+    let circuit_checks = total(|stats| stats.open_circuit_checks);
+    let floor_checks = total(|stats| stats.floor_checks);
 
     let mut table = Table::new(&["of all fleets", ""]);
-    let mut row = |label: &str, value: String| table.row(vec![label.into(), value]);
+    let mut row = |label: &str, value: String| table.add_row(vec![label.into(), value]);
     row("seeds, violations", format!("{}, {violations}", runs.len()));
     row("virtual time without one", format!("{hours} h"));
     row("taken", format!("{elapsed:.1?}"));
@@ -103,10 +103,10 @@ fn print_totals(runs: &[(u64, Result<FleetStats, String>)], violations: usize, e
         floor_checks.to_string(),
     );
 
-    println!("{}", table.markdown());
+    println!("{}", table.to_markdown());
 }
 
-fn live_through(
+fn run_fleet(
     seed: u64,
     span: Duration,
     gap: Duration,
@@ -124,10 +124,10 @@ fn live_through(
             SimFleet::start_with(&mut world, MinReady::NONE)
         };
 
-        fleet.gap = gap;
-        fleet.trouble(&mut world);
+        fleet.fault_interval_max = gap;
+        fleet.start_events(&mut world);
         fleet.run(&mut world, span);
-        fleet.seen
+        fleet.stats
     }));
 
     outcome.map_err(|panic| parallel::describe_panic(&world, &*panic))

@@ -7,7 +7,7 @@ use std::{
 };
 
 use super::{Args, Command, Failure, parallel, table::Table};
-use crate::dev::sim::{World, keys::keep_keys};
+use crate::dev::sim::{World, keys::run_key_scenario};
 
 pub(super) const COMMAND: Command = Command {
     name: "keys",
@@ -37,8 +37,8 @@ fn run(args: &Args) -> Result<(), Failure> {
     if !trace {
         parallel::silence_panics();
     }
-    let runs = parallel::work("seeds", args.get("threads")?, &seeds, |seed| {
-        (*seed, live_through(*seed, span, trace))
+    let runs = parallel::run_jobs("seeds", args.get("threads")?, &seeds, |seed| {
+        (*seed, run_seed(*seed, span, trace))
     });
     let failed: Vec<_> = runs
         .iter()
@@ -69,22 +69,24 @@ fn print_totals(runs: &[(u64, Result<Run, String>)], violations: usize) {
     let deleted: u64 = passed().map(|run| run.keys_deleted).sum();
 
     let mut table = Table::new(&["of all clusters", ""]);
-    let mut row = |label: &str, value: String| table.row(vec![label.into(), value]);
+    let mut row = |label: &str, value: String| table.add_row(vec![label.into(), value]);
     row("seeds, violations", format!("{}, {violations}", runs.len()));
     row("virtual time without one", format!("{hours} h"));
     row("keys written, deleted", format!("{written}, {deleted}"));
 
-    println!("{}", table.markdown());
+    println!("{}", table.to_markdown());
 }
 
-fn live_through(seed: u64, span: Duration, trace: bool) -> Result<Run, String> {
+fn run_seed(seed: u64, span: Duration, trace: bool) -> Result<Run, String> {
     let mut world = World::for_counting(seed);
     if trace {
         world.print_trace();
     }
 
     let nodes = world.rng.usize(3..6);
-    let outcome = catch_unwind(AssertUnwindSafe(|| keep_keys(&mut world, nodes, span)));
+    let outcome = catch_unwind(AssertUnwindSafe(|| {
+        run_key_scenario(&mut world, nodes, span)
+    }));
     let ledger = outcome.map_err(|panic| parallel::describe_panic(&world, &*panic))?;
 
     Ok(Run {

@@ -8,10 +8,10 @@ use std::{
 
 use super::{
     Args, Command, Failure, parallel,
-    table::{Table, describe_seconds, sorted},
+    table::{Table, describe_seconds, sorted_seconds},
 };
 use crate::{
-    dev::sim::{fault_kinds::Trouble, fault_scenario},
+    dev::sim::{fault_kinds::ScheduledFault, fault_scenario},
     util::clock,
 };
 
@@ -44,9 +44,9 @@ const SPAN_MIN: Duration = Duration::from_secs(1);
 
 /// The result and cost of one seed.
 struct Run {
-    outcome: Result<fault_scenario::StormOutcome, String>,
-    taken: Duration,
-    lived: Duration,
+    outcome: Result<fault_scenario::FaultOutcome, String>,
+    elapsed: Duration,
+    virtual_time: Duration,
     steps: u64,
     inputs: u64,
     messages: u64,
@@ -66,13 +66,13 @@ fn run(args: &Args) -> Result<(), Failure> {
         let message = format!("a run needs a seed, {NODES_MIN} nodes and {seconds_min} s at least");
         return Err(message.into());
     }
-    let kinds = args.kinds("troubles", Trouble::all().collect())?;
+    let kinds = args.kinds("troubles", ScheduledFault::all().collect())?;
 
     if !trace {
         parallel::silence_panics();
     }
     let started_at = clock::monotonic();
-    let runs = parallel::work("seeds", args.get("threads")?, &seeds, |seed| {
+    let runs = parallel::run_jobs("seeds", args.get("threads")?, &seeds, |seed| {
         run_seed(
             *seed,
             (nodes, kept_connections),
@@ -84,7 +84,10 @@ fn run(args: &Args) -> Result<(), Failure> {
     let elapsed = started_at.elapsed();
 
     println!("{}", summary(&runs, elapsed));
-    let command = format!("run {}", args.quote(&["nodes", "kept", "span", "troubles"]));
+    let command = format!(
+        "run {}",
+        args.command_line(&["nodes", "kept", "span", "troubles"])
+    );
     parallel::report_failures(&command, &seeds, runs.iter().map(|run| &run.outcome))
 }
 
@@ -92,13 +95,13 @@ fn run_seed(
     seed: u64,
     (nodes, kept_connections): (usize, usize),
     span: Duration,
-    kinds: Option<&BTreeSet<Trouble>>,
+    kinds: Option<&BTreeSet<ScheduledFault>>,
     trace: bool,
 ) -> Run {
     let started_at = clock::monotonic();
     let (world, outcome) = parallel::run_checked(seed, trace, |world| {
-        world.settings.kept_connections = kept_connections;
-        fault_scenario::storm(world, nodes, span, kinds)
+        world.settings.overlay_degree = kept_connections;
+        fault_scenario::run_with_faults(world, nodes, span, kinds)
     });
 
     let counters: Vec<_> = world
@@ -112,14 +115,14 @@ fn run_seed(
 
     Run {
         outcome,
-        taken: started_at.elapsed(),
-        lived: virtual_time,
+        elapsed: started_at.elapsed(),
+        virtual_time,
         steps: world.steps,
         inputs: world.inputs,
         messages: counters.iter().map(|counters| counters.messages_sent).sum(),
         bytes: counters.iter().map(|counters| counters.bytes_sent).sum(),
         node_seconds,
-        faults: world.injected(),
+        faults: world.total_faults(),
     }
 }
 
@@ -128,10 +131,10 @@ fn summary(runs: &[Run], elapsed: Duration) -> String {
         .iter()
         .filter_map(|run| run.outcome.as_ref().ok())
         .collect();
-    let totals = totals_table(runs, &passed, elapsed).markdown();
+    let totals = totals_table(runs, &passed, elapsed).to_markdown();
 
-    let mut worlds_by_kind: BTreeMap<Trouble, u64> = BTreeMap::new();
-    for kind in passed.iter().flat_map(|outcome| &outcome.troubles) {
+    let mut worlds_by_kind: BTreeMap<ScheduledFault, u64> = BTreeMap::new();
+    for kind in passed.iter().flat_map(|outcome| &outcome.fault_kinds) {
         *worlds_by_kind.entry(*kind).or_default() += 1;
     }
     let counts: Vec<_> = worlds_by_kind
@@ -145,13 +148,13 @@ fn summary(runs: &[Run], elapsed: Duration) -> String {
 #[expect(clippy::cast_precision_loss, reason = "counts are far below 2^52")]
 fn totals_table(
     runs: &[Run],
-    passed: &[&fault_scenario::StormOutcome],
+    passed: &[&fault_scenario::FaultOutcome],
     elapsed: Duration,
 ) -> Table {
     let sum = |field: fn(&Run) -> u64| runs.iter().map(field).sum::<u64>() as f64;
     let seconds = elapsed.as_secs_f64();
-    let core_seconds: f64 = runs.iter().map(|run| run.taken.as_secs_f64()).sum();
-    let virtual_seconds: f64 = runs.iter().map(|run| run.lived.as_secs_f64()).sum();
+    let core_seconds: f64 = runs.iter().map(|run| run.elapsed.as_secs_f64()).sum();
+    let virtual_seconds: f64 = runs.iter().map(|run| run.virtual_time.as_secs_f64()).sum();
     let node_seconds: f64 = runs.iter().map(|run| run.node_seconds).sum();
 
     let virtual_hours = virtual_seconds / 3_600.0;
@@ -162,10 +165,10 @@ fn totals_table(
 
     let failures = runs.len() - passed.len();
     let writes: u64 = passed.iter().map(|outcome| outcome.writes).sum();
-    let agreement = sorted(passed.iter().map(|outcome| outcome.agreed_after));
+    let agreement = sorted_seconds(passed.iter().map(|outcome| outcome.agreed_after));
 
     let mut table = Table::new(&["of all worlds", ""]);
-    let mut row = |label: &str, value: String| table.row(vec![label.into(), value]);
+    let mut row = |label: &str, value: String| table.add_row(vec![label.into(), value]);
     row("seeds, failed", format!("{}, {failures}", runs.len()));
     row("virtual time", format!("{virtual_hours:.1} h"));
     row(

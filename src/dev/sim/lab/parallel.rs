@@ -17,7 +17,7 @@ use tokio::time::Instant;
 use super::Failure;
 use crate::{dev::sim::World, util::clock};
 
-const PROGRESS_EVERY: Duration = Duration::from_secs(5);
+const PROGRESS_INTERVAL: Duration = Duration::from_secs(5);
 
 struct Progress {
     jobs_done: usize,
@@ -25,7 +25,7 @@ struct Progress {
 }
 
 /// Returns the results in the order of `jobs`, whatever the number of threads.
-pub(super) fn work<J: Sync, R: Send>(
+pub(super) fn run_jobs<J: Sync, R: Send>(
     label: &str,
     threads: usize,
     jobs: &[J],
@@ -53,7 +53,7 @@ pub(super) fn work<J: Sync, R: Send>(
 
                     let mut progress = progress.lock().expect("nobody panics while it holds this");
                     progress.jobs_done += 1;
-                    let is_due = progress.printed_at.elapsed() >= PROGRESS_EVERY;
+                    let is_due = progress.printed_at.elapsed() >= PROGRESS_INTERVAL;
                     if is_due || progress.jobs_done == jobs.len() {
                         progress.printed_at = clock::monotonic();
                         print_progress(label, progress.jobs_done, jobs.len(), started_at.elapsed());

@@ -4,9 +4,9 @@ use std::{collections::BTreeMap, time::Duration};
 
 use super::{
     Args, Command, Failure, parallel,
-    table::{Table, percentile, sorted},
+    table::{Table, percentile, sorted_seconds},
 };
-use crate::dev::sim::rollout::{self, Choice, RolloutOutcome};
+use crate::dev::sim::rollout::{self, RolloutOutcome, SeedChoice};
 
 pub(super) const COMMAND: Command = Command {
     name: "restarts",
@@ -39,7 +39,7 @@ fn run(args: &Args) -> Result<(), Failure> {
     if !trace {
         parallel::silence_panics();
     }
-    let runs = parallel::work("seeds", args.get("threads")?, &seeds, |seed| {
+    let runs = parallel::run_jobs("seeds", args.get("threads")?, &seeds, |seed| {
         let size = sizes[usize::try_from(*seed).unwrap_or(0) % sizes.len()];
         let (world, outcome) =
             parallel::run_checked(*seed, trace, |world| rollout::roll_out(world, size, span));
@@ -49,14 +49,14 @@ fn run(args: &Args) -> Result<(), Failure> {
         })
     });
 
-    println!("{}", summary(&runs).markdown());
-    let command = format!("restarts {}", args.quote(&["nodes", "span"]));
+    println!("{}", summary(&runs).to_markdown());
+    let command = format!("restarts {}", args.command_line(&["nodes", "span"]));
     parallel::report_failures(&command, &seeds, runs.iter())
 }
 
 fn summary(runs: &[Result<Run, String>]) -> Table {
     // The group `None` has all runs.
-    let mut by_choice: BTreeMap<Option<Choice>, Vec<&Run>> = BTreeMap::new();
+    let mut by_choice: BTreeMap<Option<SeedChoice>, Vec<&Run>> = BTreeMap::new();
     for run in runs.iter().flatten() {
         by_choice
             .entry(Some(run.outcome.choice))
@@ -75,13 +75,13 @@ fn summary(runs: &[Result<Run, String>]) -> Table {
         "in sync after s: median, worst",
     ]);
     for (choice, runs) in by_choice {
-        table.row(summary_row(choice, &runs));
+        table.add_row(summary_row(choice, &runs));
     }
 
     table
 }
 
-fn summary_row(choice: Option<Choice>, runs: &[&Run]) -> Vec<String> {
+fn summary_row(choice: Option<SeedChoice>, runs: &[&Run]) -> Vec<String> {
     let label = choice.map_or("all".into(), |choice| format!("{choice:?}"));
     let hours: f64 = runs
         .iter()
@@ -104,7 +104,7 @@ fn summary_row(choice: Option<Choice>, runs: &[&Run]) -> Vec<String> {
 }
 
 fn median_and_worst<'a>(durations: impl Iterator<Item = &'a Duration>) -> String {
-    let seconds = sorted(durations.copied());
+    let seconds = sorted_seconds(durations.copied());
     let median = percentile(&seconds, 50.0);
     let worst = percentile(&seconds, 100.0);
     format!("{median:.2}, {worst:.2}")

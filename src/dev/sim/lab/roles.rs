@@ -4,7 +4,7 @@
 use std::time::Duration;
 
 use super::{Args, Command, Failure, parallel, table::Table};
-use crate::dev::sim::{FaultKind, roles::give_orders};
+use crate::dev::sim::{FaultKind, roles::run_roles_scenario};
 
 pub(super) const COMMAND: Command = Command {
     name: "roles",
@@ -35,12 +35,12 @@ fn run(args: &Args) -> Result<(), Failure> {
     if !trace {
         parallel::silence_panics();
     }
-    let runs = parallel::work("seeds", args.get("threads")?, &seeds, |seed| {
+    let runs = parallel::run_jobs("seeds", args.get("threads")?, &seeds, |seed| {
         run_seed(*seed, span, trace)
     });
 
-    println!("{}", summary(&runs).markdown());
-    let command = format!("roles {}", args.quote(&["span"]));
+    println!("{}", summary(&runs).to_markdown());
+    let command = format!("roles {}", args.command_line(&["span"]));
     parallel::report_failures(&command, &seeds, runs.iter())
 }
 
@@ -49,17 +49,17 @@ fn run_seed(seed: u64, span: Duration, trace: bool) -> Result<Run, String> {
         if !trace {
             world.trace.turn_off();
         }
-        give_orders(world, span)
+        run_roles_scenario(world, span)
     });
     let outcome = outcome?;
 
-    let orders_refused = world.counted(|counters| counters.orders_refused);
-    let orders_adopted = world.counted(|counters| counters.orders_adopted);
+    let orders_refused = world.sum_counter(|counters| counters.orders_refused);
+    let orders_adopted = world.sum_counter(|counters| counters.orders_adopted);
     let counts = [
         ("orders of operators", outcome.orders),
         ("operators revoked", outcome.revocations),
-        ("partitions", world.count(FaultKind::Partition)),
-        ("restarts", world.count(FaultKind::Restart)),
+        ("partitions", world.fault_count(FaultKind::Partition)),
+        ("restarts", world.fault_count(FaultKind::Restart)),
         ("lies", world.lies_sent().values().sum()),
         ("orders refused", orders_refused),
         ("orders adopted", orders_adopted),
@@ -80,7 +80,7 @@ fn summary(runs: &[Result<Run, String>]) -> Table {
     let slowest = agreement_times.max().unwrap_or_default();
 
     let mut table = Table::new(&["of all clusters", ""]);
-    let mut row = |label: &str, value: String| table.row(vec![label.into(), value]);
+    let mut row = |label: &str, value: String| table.add_row(vec![label.into(), value]);
     row("seeds, violations", format!("{}, {violations}", runs.len()));
     row("virtual time without one", format!("{hours} h"));
     row("agreement after a round, at worst", format!("{slowest:?}"));

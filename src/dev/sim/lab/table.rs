@@ -3,22 +3,22 @@
 use std::{fmt::Write as _, time::Duration};
 
 pub(super) struct Table {
-    head: Vec<String>,
+    header: Vec<String>,
     rows: Vec<Vec<String>>,
 }
 
 impl Table {
     pub(super) fn new(header: &[&str]) -> Self {
         Self {
-            head: header.iter().map(|&cell| cell.to_owned()).collect(),
+            header: header.iter().map(|&cell| cell.to_owned()).collect(),
             rows: Vec::new(),
         }
     }
 
-    pub(super) fn row(&mut self, cells: Vec<String>) {
+    pub(super) fn add_row(&mut self, cells: Vec<String>) {
         assert_eq!(
             cells.len(),
-            self.head.len(),
+            self.header.len(),
             "a row has as many cells as the head"
         );
         self.rows.push(cells);
@@ -26,14 +26,14 @@ impl Table {
 
     /// Formats the table with aligned columns, so that it is both valid Markdown and readable on a
     /// terminal.
-    pub(super) fn markdown(&self) -> String {
-        let widths: Vec<_> = (0..self.head.len())
+    pub(super) fn to_markdown(&self) -> String {
+        let widths: Vec<_> = (0..self.header.len())
             .map(|column| self.column_width(column))
             .collect();
         let separator: Vec<_> = widths.iter().map(|width| "-".repeat(*width)).collect();
 
         let mut text = String::new();
-        write_line(&mut text, &self.head, &widths);
+        write_line(&mut text, &self.header, &widths);
         write_line(&mut text, &separator, &widths);
         for row in &self.rows {
             write_line(&mut text, row, &widths);
@@ -43,7 +43,7 @@ impl Table {
     }
 
     fn column_width(&self, column: usize) -> usize {
-        let rows = self.rows.iter().chain([&self.head]);
+        let rows = self.rows.iter().chain([&self.header]);
         let widths = rows.map(|row| row[column].chars().count());
         widths.max().unwrap_or(0)
     }
@@ -80,7 +80,7 @@ pub(super) fn percentile(sorted: &[f64], percent: f64) -> f64 {
 }
 
 /// Converts durations to seconds, in ascending order.
-pub(super) fn sorted(durations: impl Iterator<Item = Duration>) -> Vec<f64> {
+pub(super) fn sorted_seconds(durations: impl Iterator<Item = Duration>) -> Vec<f64> {
     let mut seconds: Vec<_> = durations.map(|duration| duration.as_secs_f64()).collect();
     seconds.sort_unstable_by(f64::total_cmp);
     seconds

@@ -18,7 +18,7 @@ pub(super) const COMMAND: Command = Command {
     run,
 };
 
-const MONTH: usize = 30;
+const DAYS_PER_MONTH: usize = 30;
 
 fn run(args: &Args) -> Result<(), Failure> {
     let nodes = args.get("nodes")?;
@@ -28,16 +28,16 @@ fn run(args: &Args) -> Result<(), Failure> {
     }
 
     let mut world = World::for_counting(args.get("seed")?);
-    world.settings.kept_connections = args.get("connections")?;
-    let sizes = years::live(&mut world, nodes, days);
+    world.settings.overlay_degree = args.get("connections")?;
+    let sizes = years::run_days(&mut world, nodes, days);
 
     let mut table = Table::new(&[&["most until day"], &DAY_SIZES[..]].concat());
-    for (month, days) in sizes.chunks(MONTH).enumerate() {
-        let last_day = month * MONTH + days.len();
-        let cells = [last_day].into_iter().chain(years::most(days));
-        table.row(cells.map(|cell| cell.to_string()).collect());
+    for (month, days) in sizes.chunks(DAYS_PER_MONTH).enumerate() {
+        let last_day = month * DAYS_PER_MONTH + days.len();
+        let cells = [last_day].into_iter().chain(years::max_sizes(days));
+        table.add_row(cells.map(|cell| cell.to_string()).collect());
     }
-    println!("{}", table.markdown());
+    println!("{}", table.to_markdown());
 
-    Ok(years::stays_flat(&sizes)?)
+    Ok(years::check_no_growth(&sizes)?)
 }

@@ -3,7 +3,7 @@
 use super::secs;
 use crate::dev::sim::{
     World,
-    byzantine::scenario::{LiarOptions, run_with_liar},
+    byzantine::scenario::{ByzantineOptions, run_with_adversary},
     seeds,
 };
 
@@ -13,7 +13,7 @@ mod slow {
     #[test]
     fn honest_nodes_converge_despite_a_byzantine_member() {
         seeds(0..12, |world| {
-            run_with_liar(world, secs(90), &LiarOptions::default());
+            run_with_adversary(world, secs(90), &ByzantineOptions::default());
             assert!(world.lies_sent().values().sum::<u64>() > 0, "it never lied");
         });
     }
@@ -26,7 +26,7 @@ mod slow {
 
     fn hash_of_run(seed: u64) -> u64 {
         let mut world = World::new(seed);
-        run_with_liar(&mut world, secs(20), &LiarOptions::default());
+        run_with_adversary(&mut world, secs(20), &ByzantineOptions::default());
         world.trace_hash()
     }
 }

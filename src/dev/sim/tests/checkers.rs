@@ -10,8 +10,8 @@ use crate::{
     dev::sim::{
         arrivals::Arrivals,
         check::{
-            Checker, FRAMES_WAITING_MAX, NodeSnapshot, OUTPUTS_AT_ONCE_MAX, STEPS_AT_ONCE_MAX,
-            disagreement,
+            Checker, FRAMES_WAITING_MAX, NodeSnapshot, OUTPUTS_PER_INPUT_MAX,
+            STEPS_PER_INSTANT_MAX, disagreement,
         },
         fault_kinds::Lie,
     },
@@ -26,14 +26,14 @@ fn id(name: &str) -> NodeId {
 #[test]
 fn a_decreasing_epoch_is_found() {
     let mut checker = Checker::default();
-    assert!(checker.see_incarnation(0, &id("a"), (5, 3)).is_ok());
-    assert!(checker.see_incarnation(0, &id("a"), (6, 0)).is_ok());
+    assert!(checker.check_incarnation(0, &id("a"), (5, 3)).is_ok());
+    assert!(checker.check_incarnation(0, &id("a"), (6, 0)).is_ok());
     assert!(
-        checker.see_incarnation(1, &id("a"), (5, 3)).is_ok(),
+        checker.check_incarnation(1, &id("a"), (5, 3)).is_ok(),
         "observers are independent"
     );
 
-    assert!(checker.see_incarnation(0, &id("a"), (5, 9)).is_err());
+    assert!(checker.check_incarnation(0, &id("a"), (5, 9)).is_err());
 }
 
 fn record(state_type: StateType, source: &str, version: u64) -> SyncableState {
@@ -46,77 +46,90 @@ fn a_version_applied_twice_is_found() {
     let mut checker = Checker::default();
     let mut record = record(StateType::DRAIN, "a", 1);
 
-    assert!(checker.apply(0, &record).is_ok());
-    assert!(checker.apply(1, &record).is_ok());
-    assert!(checker.apply(0, &record).is_err());
+    assert!(checker.check_delivery(0, &record).is_ok());
+    assert!(checker.check_delivery(1, &record).is_ok());
+    assert!(checker.check_delivery(0, &record).is_err());
 
     record.deleted = true;
-    assert!(checker.apply(0, &record).is_ok(), "it has expired");
-    assert!(checker.apply(0, &record).is_err());
+    assert!(checker.check_delivery(0, &record).is_ok(), "it has expired");
+    assert!(checker.check_delivery(0, &record).is_err());
 
     record.version = 2;
     record.deleted = false;
-    assert!(checker.apply(0, &record).is_ok());
+    assert!(checker.check_delivery(0, &record).is_ok());
 }
 
 #[test]
 fn a_write_applied_out_of_order_is_found() {
     let mut checker = Checker::default();
-    assert!(checker.apply(0, &record(StateType::DRAIN, "b", 7)).is_ok());
     assert!(
-        checker.apply(0, &record(StateType::DRAIN, "c", 7)).is_ok(),
+        checker
+            .check_delivery(0, &record(StateType::DRAIN, "b", 7))
+            .is_ok()
+    );
+    assert!(
+        checker
+            .check_delivery(0, &record(StateType::DRAIN, "c", 7))
+            .is_ok(),
         "the greater source wins"
     );
-    assert!(checker.apply(0, &record(StateType::DRAIN, "a", 7)).is_err());
+    assert!(
+        checker
+            .check_delivery(0, &record(StateType::DRAIN, "a", 7))
+            .is_err()
+    );
 
     let mut checker = Checker::default();
     let [early, late] = [9, 3].map(|version| record(StateType::CONNTRACK, "b", version));
     let other_writers = record(StateType::CONNTRACK, "a", 1);
     for write in [&early, &late, &other_writers] {
-        checker.writes(7, 5, write, false);
+        checker.on_write(7, 5, write, false);
     }
 
-    assert!(checker.apply(0, &early).is_ok());
+    assert!(checker.check_delivery(0, &early).is_ok());
     assert!(
-        checker.apply(0, &late).is_ok(),
+        checker.check_delivery(0, &late).is_ok(),
         "its writer has restarted with lower versions"
     );
     assert!(
-        checker.apply(0, &other_writers).is_ok(),
+        checker.check_delivery(0, &other_writers).is_ok(),
         "a register of its own"
     );
 
-    assert!(checker.apply(1, &late).is_ok());
-    assert!(checker.apply(1, &early).is_err());
+    assert!(checker.check_delivery(1, &late).is_ok());
+    assert!(checker.check_delivery(1, &early).is_err());
 
     // A writer whose clock went back uses an epoch below the one that others know.
     let regressed = record(StateType::CONNTRACK, "b", 1);
-    checker.writes(8, 4, &regressed, false);
-    assert!(checker.apply(2, &regressed).is_ok());
-    assert!(checker.apply(2, &late).is_ok(), "of a later epoch");
-    assert!(checker.apply(2, &late).is_err(), "again");
+    checker.on_write(8, 4, &regressed, false);
+    assert!(checker.check_delivery(2, &regressed).is_ok());
+    assert!(checker.check_delivery(2, &late).is_ok(), "of a later epoch");
+    assert!(checker.check_delivery(2, &late).is_err(), "again");
     assert!(
-        checker.apply(2, &regressed).is_err(),
+        checker.check_delivery(2, &regressed).is_err(),
         "its writer has not gone beyond that epoch"
     );
 
-    checker.claims(8, &id("b"), (6, 0));
+    checker.on_own_claim(8, &id("b"), (6, 0));
     assert!(
-        checker.apply(2, &regressed).is_ok(),
+        checker.check_delivery(2, &regressed).is_ok(),
         "republished in a later epoch"
     );
 
-    assert!(checker.apply(3, &late).is_ok());
-    assert!(checker.apply(3, &early).is_err(), "of the same epoch");
+    assert!(checker.check_delivery(3, &late).is_ok());
+    assert!(
+        checker.check_delivery(3, &early).is_err(),
+        "of the same epoch"
+    );
 }
 
 #[test]
 fn a_record_that_nobody_wrote_is_found() {
     let mut checker = Checker::default();
     let written = record(StateType::DRAIN, "a", 1);
-    checker.writes(3, 5, &written, false);
+    checker.on_write(3, 5, &written, false);
 
-    assert!(checker.apply(0, &written).is_ok());
+    assert!(checker.check_delivery(0, &written).is_ok());
 
     let changes: [fn(&mut SyncableState); 4] = [
         |record| record.source_node = id("b"),
@@ -130,7 +143,7 @@ fn a_record_that_nobody_wrote_is_found() {
             ..written.clone()
         };
         change(&mut record);
-        assert!(checker.apply(0, &record).is_err(), "{record:?}");
+        assert!(checker.check_delivery(0, &record).is_err(), "{record:?}");
     }
 
     let removed = SyncableState {
@@ -138,20 +151,20 @@ fn a_record_that_nobody_wrote_is_found() {
         deleted: true,
         ..written
     };
-    checker.removes(3, 5, (&StateType::DRAIN, "k", &id("a")));
+    checker.on_remove(3, 5, (&StateType::DRAIN, "k", &id("a")));
 
-    assert!(checker.apply(0, &removed).is_ok());
+    assert!(checker.check_delivery(0, &removed).is_ok());
 }
 
 #[test]
 fn a_record_that_comes_back_to_its_writer_is_found() {
     let mut checker = Checker::default();
     let written = record(StateType::DRAIN, "me", 1);
-    checker.writes(3, 5, &written, false);
+    checker.on_write(3, 5, &written, false);
 
-    assert!(checker.apply(3, &written).is_err());
+    assert!(checker.check_delivery(3, &written).is_err());
     assert!(
-        checker.apply(4, &written).is_ok(),
+        checker.check_delivery(4, &written).is_ok(),
         "to a later process of its node it is news"
     );
 }
@@ -159,22 +172,22 @@ fn a_record_that_comes_back_to_its_writer_is_found() {
 #[test]
 fn an_incarnation_that_was_never_claimed_is_found() {
     let mut checker = Checker::default();
-    checker.claims(3, &id("a"), (5, 2));
+    checker.on_own_claim(3, &id("a"), (5, 2));
 
-    assert!(checker.see_incarnation(0, &id("a"), (5, 2)).is_ok());
-    assert!(checker.see_incarnation(1, &id("a"), (5, 3)).is_err());
+    assert!(checker.check_incarnation(0, &id("a"), (5, 2)).is_ok());
+    assert!(checker.check_incarnation(1, &id("a"), (5, 3)).is_err());
 }
 
 #[test]
 fn an_unbounded_queue_is_found() {
-    assert!(Checker::queues(&[("pings", 1_000), ("exchanges", 16)]).is_ok());
-    assert!(Checker::queues(&[("pings", 1_001)]).is_err());
-    assert!(Checker::queues(&[("pings", 1), ("exchanges", 17)]).is_err());
+    assert!(Checker::check_queues(&[("pings", 1_000), ("exchanges", 16)]).is_ok());
+    assert!(Checker::check_queues(&[("pings", 1_001)]).is_err());
+    assert!(Checker::check_queues(&[("pings", 1), ("exchanges", 17)]).is_err());
 }
 
 fn emit(checker: &mut Checker, kind: EventKind) -> Result<(), String> {
     let event = ClusterEvent::new(kind, Some(id("a")), UNIX_EPOCH, EventData::None);
-    checker.event(0, &id("me"), &event)
+    checker.check_event(0, &id("me"), &event)
 }
 
 /// Whether the checker accepts all these events about the member `a`, in order.
@@ -188,10 +201,10 @@ fn a_left_member_declared_dead_is_found() {
     let mut checker = Checker::default();
     assert!(accepts_all(&mut checker, &path));
 
-    checker.leaves(&id("a"));
+    checker.on_leave(&id("a"));
     assert!(emit(&mut checker, EventKind::NodeDead).is_err());
 
-    checker.restarted(&id("a"));
+    checker.on_restart(&id("a"));
     assert!(emit(&mut checker, EventKind::NodeDead).is_ok());
 }
 
@@ -236,7 +249,7 @@ fn events_out_of_order_are_found() {
 
     let mut checker = Checker::default();
     assert!(emit(&mut checker, NodeJoin).is_ok());
-    checker.forgotten(&id("a"));
+    checker.on_forget(&id("a"));
     assert!(
         emit(&mut checker, NodeJoin).is_ok(),
         "a forgotten node is new again"
@@ -245,27 +258,27 @@ fn events_out_of_order_are_found() {
 
 #[test]
 fn overdue_timers_and_endless_loops_are_found() {
-    assert!(Checker::timers(Some(11), 10).is_ok());
-    assert!(Checker::timers(None, 10).is_ok());
-    assert!(Checker::timers(Some(10), 10).is_err());
+    assert!(Checker::check_timers(Some(11), 10).is_ok());
+    assert!(Checker::check_timers(None, 10).is_ok());
+    assert!(Checker::check_timers(Some(10), 10).is_err());
 
     let mut checker = Checker::default();
-    assert!((0..STEPS_AT_ONCE_MAX).all(|_| checker.step(5).is_ok()));
-    assert!(checker.step(5).is_err());
-    assert!(checker.step(6).is_ok());
+    assert!((0..STEPS_PER_INSTANT_MAX).all(|_| checker.check_step(5).is_ok()));
+    assert!(checker.check_step(5).is_err());
+    assert!(checker.check_step(6).is_ok());
 
-    assert!(Checker::outputs(OUTPUTS_AT_ONCE_MAX).is_ok());
-    assert!(Checker::outputs(OUTPUTS_AT_ONCE_MAX + 1).is_err());
+    assert!(Checker::check_output_count(OUTPUTS_PER_INPUT_MAX).is_ok());
+    assert!(Checker::check_output_count(OUTPUTS_PER_INPUT_MAX + 1).is_err());
 
-    assert!(Checker::frames(FRAMES_WAITING_MAX).is_ok());
-    assert!(Checker::frames(FRAMES_WAITING_MAX + 1).is_err());
+    assert!(Checker::check_queued_frames(FRAMES_WAITING_MAX).is_ok());
+    assert!(Checker::check_queued_frames(FRAMES_WAITING_MAX + 1).is_err());
 }
 
 /// The views of two nodes that agree that both are alive, that `dead` crashed and that `gone` left.
-fn agreed() -> (Vec<NodeSnapshot>, Checker, BTreeSet<NodeId>) {
+fn agreeing_views() -> (Vec<NodeSnapshot>, Checker, BTreeSet<NodeId>) {
     let mut checker = Checker::default();
-    checker.crashed(&id("dead"), 1);
-    checker.leaves(&id("gone"));
+    checker.on_crash(&id("dead"), 1);
+    checker.on_leave(&id("gone"));
 
     let members = BTreeMap::from([
         (id("a"), (NodeStatus::Alive, 1, 0)),
@@ -287,14 +300,14 @@ fn agreed() -> (Vec<NodeSnapshot>, Checker, BTreeSet<NodeId>) {
 
 #[test]
 fn equal_views_agree() {
-    let (views, checker, live) = agreed();
+    let (views, checker, live) = agreeing_views();
     assert_eq!(disagreement(&views, &checker, &live), None);
 }
 
 #[test]
 fn a_node_whose_last_epoch_went_unnoticed_may_still_show_as_left() {
-    let (mut views, mut checker, live) = agreed();
-    checker.crashed(&id("gone"), 2);
+    let (mut views, mut checker, live) = agreeing_views();
+    checker.on_crash(&id("gone"), 2);
     assert_eq!(disagreement(&views, &checker, &live), None);
 
     let members = &mut views[0].members;
@@ -324,7 +337,7 @@ fn every_difference_is_found() {
     ];
 
     for (number, mutate) in mutations.iter().enumerate() {
-        let (mut views, checker, live) = agreed();
+        let (mut views, checker, live) = agreeing_views();
         mutate(&mut views[1]);
 
         assert!(
@@ -335,29 +348,29 @@ fn every_difference_is_found() {
 }
 
 /// A checker for a world in which the malicious peer `liar` sends these kinds of lies.
-fn with_liar(signed: &Signed, lies: &[Lie]) -> Checker {
+fn checker_with_liar(signed: &Signed, lies: &[Lie]) -> Checker {
     let mut checker = Checker::default();
     let lies = lies.iter().copied().collect();
-    checker.set_liar(&id("liar"), signed, &lies, super::secs(30));
+    checker.set_adversary(&id("liar"), signed, &lies, super::secs(30));
     checker
 }
 
 #[test]
 fn an_honest_node_that_a_lie_makes_dead_or_left_is_found() {
     for kind in [EventKind::NodeDead, EventKind::NodeLeave] {
-        let mut checker = with_liar(&Signed::None, &[]);
+        let mut checker = checker_with_liar(&Signed::None, &[]);
         let path = [EventKind::NodeJoin, EventKind::NodeSuspect];
         assert!(accepts_all(&mut checker, &path));
         assert!(emit(&mut checker, kind).is_err(), "{kind:?}");
 
-        checker.leaves(&id("a"));
+        checker.on_leave(&id("a"));
         assert!(
             emit(&mut checker, EventKind::NodeLeave).is_ok(),
             "it has left"
         );
     }
 
-    let mut checker = with_liar(&Signed::None, &[]);
+    let mut checker = checker_with_liar(&Signed::None, &[]);
     for kind in [
         EventKind::NodeJoin,
         EventKind::NodeSuspect,
@@ -365,7 +378,7 @@ fn an_honest_node_that_a_lie_makes_dead_or_left_is_found() {
     ] {
         let event = ClusterEvent::new(kind, Some(id("liar")), UNIX_EPOCH, EventData::None);
         assert!(
-            checker.event(0, &id("me"), &event).is_ok(),
+            checker.check_event(0, &id("me"), &event).is_ok(),
             "whatever becomes of the liar"
         );
     }
@@ -373,37 +386,37 @@ fn an_honest_node_that_a_lie_makes_dead_or_left_is_found() {
 
 #[test]
 fn a_connection_that_one_honest_node_closes_to_another_is_found() {
-    let checker = with_liar(&Signed::None, &[]);
+    let checker = checker_with_liar(&Signed::None, &[]);
 
-    let to_liar = checker.closes(&id("liar"), CloseCode::PROTOCOL_VIOLATION, "nonsense");
+    let to_liar = checker.check_close(&id("liar"), CloseCode::PROTOCOL_VIOLATION, "nonsense");
     assert!(to_liar.is_ok());
 
-    let to_honest = checker.closes(&id("a"), CloseCode::PROTOCOL_VIOLATION, "nonsense");
+    let to_honest = checker.check_close(&id("a"), CloseCode::PROTOCOL_VIOLATION, "nonsense");
     assert!(to_honest.is_err());
 
-    let ordinary = Checker::default().closes(&id("a"), CloseCode::UNSPECIFIED, "forgotten");
+    let ordinary = Checker::default().check_close(&id("a"), CloseCode::UNSPECIFIED, "forgotten");
     assert!(ordinary.is_ok());
 }
 
 #[test]
 fn a_member_that_a_liar_has_invented_is_found() {
-    let mut checker = with_liar(&Signed::None, &[]);
-    assert!(checker.see_incarnation(0, &id("ghost"), (5, 0)).is_err());
+    let mut checker = checker_with_liar(&Signed::None, &[]);
+    assert!(checker.check_incarnation(0, &id("ghost"), (5, 0)).is_err());
 
-    checker.signs(&id("liar"), (5, 1));
+    checker.on_signed_claim(&id("liar"), (5, 1));
     assert!(
-        checker.see_incarnation(0, &id("liar"), (5, 1)).is_ok(),
+        checker.check_incarnation(0, &id("liar"), (5, 1)).is_ok(),
         "it has signed that"
     );
-    assert!(checker.see_incarnation(0, &id("liar"), (5, 2)).is_err());
+    assert!(checker.check_incarnation(0, &id("liar"), (5, 2)).is_err());
 }
 
 #[test]
 fn a_deleted_record_comes_back_only_with_a_liar_and_after_its_tombstone_is_collected() {
-    let before_collection = apply_after_removal(with_liar(&Signed::All, &[]), 29);
+    let before_collection = apply_after_removal(checker_with_liar(&Signed::All, &[]), 29);
     assert!(before_collection.is_err());
 
-    let after_collection = apply_after_removal(with_liar(&Signed::All, &[]), 30);
+    let after_collection = apply_after_removal(checker_with_liar(&Signed::All, &[]), 30);
     assert!(after_collection.is_ok(), "the liar has kept it");
 
     let without_liar = apply_after_removal(Checker::default(), 3_600);
@@ -413,12 +426,12 @@ fn a_deleted_record_comes_back_only_with_a_liar_and_after_its_tombstone_is_colle
 /// Writes and removes a record, and applies it again `seconds` later.
 fn apply_after_removal(mut checker: Checker, seconds: u64) -> Result<(), String> {
     let written = record(StateType::DRAIN, "a", 1);
-    checker.writes(3, 5, &written, false);
-    checker.apply(0, &written).unwrap();
-    checker.removes(3, 5, (&StateType::DRAIN, "k", &id("a")));
+    checker.on_write(3, 5, &written, false);
+    checker.check_delivery(0, &written).unwrap();
+    checker.on_remove(3, 5, (&StateType::DRAIN, "k", &id("a")));
 
-    checker.step(seconds * 1_000_000).unwrap();
-    checker.apply(0, &written)
+    checker.check_step(seconds * 1_000_000).unwrap();
+    checker.check_delivery(0, &written)
 }
 
 #[test]
@@ -434,17 +447,21 @@ fn a_record_that_a_liar_has_altered_is_found_where_records_are_signed() {
         ..written.clone()
     };
 
-    let result = apply_instead(&written, &altered, with_liar(&Signed::All, &[Lie::Bygone]));
+    let result = apply_instead(
+        &written,
+        &altered,
+        checker_with_liar(&Signed::All, &[Lie::Bygone]),
+    );
     assert!(result.is_err());
-    let result = apply_instead(&written, &altered, with_liar(&Signed::None, &[]));
+    let result = apply_instead(&written, &altered, checker_with_liar(&Signed::None, &[]));
     assert!(result.is_ok(), "nobody can tell");
 
-    let result = apply_instead(&written, &tombstone, with_liar(&Signed::All, &[]));
+    let result = apply_instead(&written, &tombstone, checker_with_liar(&Signed::All, &[]));
     assert!(result.is_err());
     let result = apply_instead(
         &written,
         &tombstone,
-        with_liar(&Signed::All, &[Lie::Bygone]),
+        checker_with_liar(&Signed::All, &[Lie::Bygone]),
     );
     assert!(result.is_ok(), "any member may say that it is gone");
 
@@ -452,7 +469,7 @@ fn a_record_that_a_liar_has_altered_is_found_where_records_are_signed() {
         source_node: id("liar"),
         ..altered
     };
-    let result = apply_instead(&written, &liars_own, with_liar(&Signed::All, &[]));
+    let result = apply_instead(&written, &liars_own, checker_with_liar(&Signed::All, &[]));
     assert!(result.is_ok(), "its own record");
 }
 
@@ -462,38 +479,38 @@ fn apply_instead(
     applied: &SyncableState,
     mut checker: Checker,
 ) -> Result<(), String> {
-    checker.writes(3, 5, written, false);
-    checker.apply(0, applied)
+    checker.on_write(3, 5, written, false);
+    checker.check_delivery(0, applied)
 }
 
 #[test]
 fn an_undelivered_write_is_found() {
     let mut arrivals = Arrivals::default();
     let [first, second] = [5, 8].map(|version| record(StateType::CONNTRACK, "a", version));
-    arrivals.writes(100, &first);
+    arrivals.on_write(100, &first);
 
-    assert_eq!(arrivals.next_by(99), None);
-    let write = arrivals.next_by(100).unwrap();
+    assert_eq!(arrivals.pop_written_by(99), None);
+    let write = arrivals.pop_written_by(100).unwrap();
     assert_eq!(arrivals.delivered_at(0, &write), None);
 
-    arrivals.delivers(150, 0, &record(StateType::CONNTRACK, "b", 9), true);
-    arrivals.delivers(150, 0, &second, false);
+    arrivals.on_delivery(150, 0, &record(StateType::CONNTRACK, "b", 9), true);
+    arrivals.on_delivery(150, 0, &second, false);
     assert_eq!(
         arrivals.delivered_at(0, &write),
         None,
         "of another, and forged"
     );
 
-    arrivals.delivers(160, 0, &second, true);
+    arrivals.on_delivery(160, 0, &second, true);
     assert_eq!(arrivals.delivered_at(0, &write), Some(160));
     assert_eq!(arrivals.delivered_at(1, &write), None);
 
-    arrivals.writes(200, &record(StateType::DRAIN, "a", 5));
-    let write = arrivals.next_by(200).unwrap();
-    arrivals.delivers(210, 0, &record(StateType::DRAIN, "b", 4), true);
+    arrivals.on_write(200, &record(StateType::DRAIN, "a", 5));
+    let write = arrivals.pop_written_by(200).unwrap();
+    arrivals.on_delivery(210, 0, &record(StateType::DRAIN, "b", 4), true);
     assert_eq!(arrivals.delivered_at(0, &write), None);
 
-    arrivals.delivers(220, 0, &record(StateType::DRAIN, "b", 5), false);
+    arrivals.on_delivery(220, 0, &record(StateType::DRAIN, "b", 5), false);
     assert_eq!(
         arrivals.delivered_at(0, &write),
         Some(220),

@@ -1,6 +1,6 @@
 //! Tests of wall clocks that are wrong for a while: at a write, and at a boot.
 
-use super::{ms, record_count, secs, settled};
+use super::{ms, record_count, secs, start_converged};
 use crate::{
     NodeId, Options, StateType, Value,
     dev::sim::{World, seeds},
@@ -16,7 +16,7 @@ fn routes() -> StateType {
 
 /// One node writes a key several times. Then another, which is cut off, writes it once, and must
 /// win.
-fn later_write_wins(world: &mut World, nodes: &[NodeId], key: &str) {
+fn assert_later_write_wins(world: &mut World, nodes: &[NodeId], key: &str) {
     world.partition(&[&nodes[..1], &nodes[1..]]);
     for _ in 0..5 {
         world.broadcast(&nodes[1], &routes(), key, "old");
@@ -33,7 +33,7 @@ fn later_write_wins(world: &mut World, nodes: &[NodeId], key: &str) {
 #[test]
 fn a_clock_that_was_years_ahead_is_named_and_later_writes_still_win() {
     seeds(0..10, |world| {
-        let nodes = settled(world, 3);
+        let nodes = start_converged(world, 3);
 
         world.jump_clock(&nodes[2], TEN_YEARS_MS);
         world.broadcast(&nodes[2], &routes(), "its own", "from the future");
@@ -41,11 +41,14 @@ fn a_clock_that_was_years_ahead_is_named_and_later_writes_still_win() {
         world.jump_clock(&nodes[2], -TEN_YEARS_MS);
 
         for node in &nodes[..2] {
-            assert_eq!(world.process(node).record.wrong_clocks, [nodes[2].clone()]);
+            assert_eq!(
+                world.process(node).outputs.nodes_with_wrong_clock,
+                [nodes[2].clone()]
+            );
         }
 
         for key in ["another", "its own", "its own"] {
-            later_write_wins(world, &nodes, key);
+            assert_later_write_wins(world, &nodes, key);
         }
 
         let written = world.broadcast(&nodes[2], &routes(), "third", "old");
@@ -56,7 +59,7 @@ fn a_clock_that_was_years_ahead_is_named_and_later_writes_still_win() {
     });
 }
 
-fn lease(world: &mut World, node: &NodeId, key: &str, seconds: u64) {
+fn write_lease(world: &mut World, node: &NodeId, key: &str, seconds: u64) {
     let options = Options {
         ttl: Some(secs(seconds)),
         ..Options::default()
@@ -66,7 +69,7 @@ fn lease(world: &mut World, node: &NodeId, key: &str, seconds: u64) {
 }
 
 /// Restarts a node with its state file, after its clock has jumped by `jump_ms`.
-fn boot(world: &mut World, node: &NodeId, jump_ms: i64) {
+fn reboot_with_clock_jump(world: &mut World, node: &NodeId, jump_ms: i64) {
     let file = world.state_file(node);
     world.crash(node);
     world.jump_clock(node, jump_ms);
@@ -78,13 +81,13 @@ fn a_rolling_restart_with_clocks_ahead_neither_ends_nor_shortens_a_time_to_live(
     for signed in [Signed::None, Signed::All] {
         seeds(0..5, |world| {
             world.settings.signed = signed.clone();
-            let nodes = settled(world, 3);
-            lease(world, &nodes[0], "seems expired", 100);
-            lease(world, &nodes[0], "seems to end soon", 150);
+            let nodes = start_converged(world, 3);
+            write_lease(world, &nodes[0], "seems expired", 100);
+            write_lease(world, &nodes[0], "seems to end soon", 150);
             world.run(secs(1));
 
             for node in &nodes {
-                boot(world, node, 120_000);
+                reboot_with_clock_jump(world, node, 120_000);
                 world.run(secs(10));
             }
 
@@ -113,10 +116,10 @@ fn a_boot_with_the_clock_behind_prolongs_no_time_to_live() {
     // peer compares all records before the node has heard of the expiry.
     for downtime in [20, 60] {
         seeds(2..40, |world| {
-            world.checked = false;
+            world.is_checked = false;
             world.settings.tombstone_ttl = secs(30);
-            let nodes = settled(world, 3);
-            lease(world, &nodes[0], "lease", 15);
+            let nodes = start_converged(world, 3);
+            write_lease(world, &nodes[0], "lease", 15);
             world.run(ms(100));
 
             let file = world.state_file(&nodes[2]);
@@ -136,16 +139,16 @@ fn a_boot_with_the_clock_behind_prolongs_no_time_to_live() {
 #[test]
 fn a_cluster_that_boots_with_all_clocks_ahead_has_its_leases_once_they_are_set() {
     seeds(0..5, |world| {
-        let nodes = settled(world, 3);
-        lease(world, &nodes[0], "lease", 3_600);
+        let nodes = start_converged(world, 3);
+        write_lease(world, &nodes[0], "lease", 3_600);
         world.run(secs(1));
 
         for node in &nodes {
-            boot(world, node, 2 * HOUR_MS);
+            reboot_with_clock_jump(world, node, 2 * HOUR_MS);
         }
         world.run(secs(20));
 
-        boot(world, &nodes[1], 0);
+        reboot_with_clock_jump(world, &nodes[1], 0);
         world.run(secs(5));
         assert!(world.all_read(&routes(), "lease", None));
 
@@ -163,13 +166,13 @@ fn epoch_of(world: &World, node: &NodeId) -> u64 {
 #[test]
 fn a_corrected_epoch_follows_the_nodes_earlier_epochs() {
     seeds(0..5, |world| {
-        world.checked = false; // An epoch decreases.
-        let nodes = settled(world, 2);
+        world.is_checked = false; // An epoch decreases.
+        let nodes = start_converged(world, 2);
         world.partition(&[&nodes[..1], &nodes[1..]]);
 
-        boot(world, &nodes[1], 12 * HOUR_MS);
+        reboot_with_clock_jump(world, &nodes[1], 12 * HOUR_MS);
         world.broadcast(&nodes[1], &routes(), "key", "hours ahead");
-        boot(world, &nodes[1], TEN_YEARS_MS);
+        reboot_with_clock_jump(world, &nodes[1], TEN_YEARS_MS);
         world.jump_clock(&nodes[1], -TEN_YEARS_MS - 12 * HOUR_MS);
         world.run(secs(3));
 
@@ -182,14 +185,14 @@ fn a_corrected_epoch_follows_the_nodes_earlier_epochs() {
 /// Node 2 starts while its clock and that of node 1 are ten years ahead. Only node 1 accepts its
 /// epoch and its writes.
 fn start_among_two_wrong_clocks(world: &mut World) -> Vec<NodeId> {
-    let nodes = settled(world, 3);
+    let nodes = start_converged(world, 3);
     world.broadcast(&nodes[0], &routes(), "replaced", "old");
     world.broadcast(&nodes[0], &routes(), "removed", "old");
     world.run(secs(1));
 
-    world.checks.forgotten(&nodes[2]); // Its epoch will decrease.
+    world.checks.on_forget(&nodes[2]); // Its epoch will decrease.
     world.jump_clock(&nodes[1], TEN_YEARS_MS);
-    boot(world, &nodes[2], TEN_YEARS_MS);
+    reboot_with_clock_jump(world, &nodes[2], TEN_YEARS_MS);
 
     world.broadcast(&nodes[2], &routes(), "replaced", "new");
     world.broadcast(&nodes[2], &StateType::per_node("load"), "cpu", "high");
@@ -201,7 +204,7 @@ fn start_among_two_wrong_clocks(world: &mut World) -> Vec<NodeId> {
     nodes
 }
 
-fn agree_on_the_writes_of_the_wrong_epoch(world: &mut World) {
+fn assert_writes_of_wrong_epoch_survive(world: &mut World) {
     world.run_to_agreement(secs(90));
     assert!(world.all_read(&routes(), "replaced", Some("new")));
     assert!(world.all_read(&routes(), "removed", None));
@@ -219,7 +222,7 @@ fn a_member_whose_epoch_was_accepted_by_a_wrong_clock_can_restart() {
             world.jump_clock(&nodes[2], -TEN_YEARS_MS);
             world.restart(&nodes[2]);
 
-            agree_on_the_writes_of_the_wrong_epoch(world);
+            assert_writes_of_wrong_epoch_survive(world);
         });
     }
 }
@@ -231,7 +234,7 @@ fn a_wrong_epoch_of_a_member_that_never_returns_is_replaced_and_its_writes_stay(
 
         world.crash(&nodes[2]);
         world.jump_clock(&nodes[1], -TEN_YEARS_MS);
-        agree_on_the_writes_of_the_wrong_epoch(world);
+        assert_writes_of_wrong_epoch_survive(world);
     });
 }
 
@@ -241,7 +244,7 @@ fn a_connected_node_corrects_its_epoch_once_a_peers_clock_refuses_it_too() {
         let nodes = start_among_two_wrong_clocks(world);
         world.jump_clock(&nodes[1], -TEN_YEARS_MS);
         world.jump_clock(&nodes[2], -TEN_YEARS_MS);
-        agree_on_the_writes_of_the_wrong_epoch(world);
+        assert_writes_of_wrong_epoch_survive(world);
         let load = StateType::per_node("load");
         assert_eq!(record_count(world, &nodes[0], &load), 1);
     });
@@ -250,7 +253,7 @@ fn a_connected_node_corrects_its_epoch_once_a_peers_clock_refuses_it_too() {
 #[test]
 fn one_clock_that_goes_back_by_years_changes_no_epoch_and_no_record() {
     seeds(0..5, |world| {
-        let nodes = settled(world, 3);
+        let nodes = start_converged(world, 3);
         let written = world.broadcast(&nodes[0], &routes(), "key", "value");
         world.run(secs(1));
         let epoch = epoch_of(world, &nodes[1]);
@@ -269,18 +272,18 @@ fn one_clock_that_goes_back_by_years_changes_no_epoch_and_no_record() {
 #[test]
 fn a_write_in_a_wrong_epoch_that_a_reboot_loses_deletes_nothing() {
     seeds(0..5, |world| {
-        world.checked = false;
+        world.is_checked = false;
         world.settings.tombstone_ttl = secs(30);
-        let nodes = settled(world, 3);
+        let nodes = start_converged(world, 3);
 
         world.broadcast(&nodes[0], &routes(), "key", "old");
         world.broadcast(&nodes[0], &routes(), "collected", "old");
         world.remove(&nodes[0], &routes(), "collected");
         world.run(secs(90));
 
-        boot(world, &nodes[2], TEN_YEARS_MS);
+        reboot_with_clock_jump(world, &nodes[2], TEN_YEARS_MS);
         world.broadcast(&nodes[2], &routes(), "key", "new");
-        boot(world, &nodes[2], -TEN_YEARS_MS);
+        reboot_with_clock_jump(world, &nodes[2], -TEN_YEARS_MS);
 
         world.run_to_agreement(secs(90));
         assert!(world.all_read(&routes(), "key", Some("old")));

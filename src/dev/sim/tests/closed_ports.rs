@@ -3,7 +3,7 @@
 
 use std::time::Duration;
 
-use super::{every_nth, has_declared_dead, ms, named_zones, secs, settled};
+use super::{every_nth, has_declared_dead, ms, named_zones, secs, start_converged};
 use crate::{
     EventKind, NodeId, NodeStatus, StateType,
     dev::sim::{World, link::PortFault, seeds},
@@ -11,7 +11,7 @@ use crate::{
 };
 
 /// Writes at a node, whose hand-offs make it notice a silent peer immediately.
-fn write(world: &mut World, node: &NodeId) {
+fn trigger_hand_offs(world: &mut World, node: &NodeId) {
     world.broadcast(node, &StateType::DRAIN, "b1", "on");
 }
 
@@ -29,7 +29,7 @@ fn assert_no_death(world: &World) {
 fn a_killed_process_is_known_to_all_soon_after_the_first_missed_ping() {
     for count in [2, 3, 8] {
         seeds(0..4, |world| {
-            let nodes = settled(world, count);
+            let nodes = start_converged(world, count);
 
             world.kill(&nodes[1]);
             world.run_until(ms(2_500), |world| {
@@ -46,25 +46,25 @@ fn a_killed_process_is_known_to_all_soon_after_the_first_missed_ping() {
 #[test]
 fn one_refusal_after_a_missed_hand_off_suffices() {
     seeds(0..4, |world| {
-        let nodes = settled(world, 8);
+        let nodes = start_converged(world, 8);
         world.falsify_port(&nodes, &nodes[5], PortFault::RateLimited { next: 0 });
 
         world.kill(&nodes[5]);
-        write(world, &nodes[0]);
+        trigger_hand_offs(world, &nodes[0]);
         world.run_until(ms(250), |world| world.all_see(&nodes[5], NodeStatus::Dead));
     });
 }
 
 #[test]
-fn a_slow_moment_in_the_past_does_not_delay_the_check() {
+fn earlier_high_latency_does_not_delay_the_port_check() {
     seeds(0..4, |world| {
-        let nodes = settled(world, 8);
+        let nodes = start_converged(world, 8);
 
         run_with_delay(world, ms(40), secs(8));
         world.run(secs(1));
 
         world.kill(&nodes[5]);
-        write(world, &nodes[0]);
+        trigger_hand_offs(world, &nodes[0]);
         world.run_until(ms(350), |world| world.all_see(&nodes[5], NodeStatus::Dead));
     });
 }
@@ -80,7 +80,7 @@ fn run_with_delay(world: &mut World, delay: Duration, span: Duration) {
 #[test]
 fn the_slow_acks_of_a_restart_do_not_delay_the_next_detection() {
     seeds(0..4, |world| {
-        let nodes = settled(world, 8);
+        let nodes = start_converged(world, 8);
         let (others, restarted) = (&nodes[..7], &nodes[7]);
 
         world.kill(restarted);
@@ -113,7 +113,7 @@ fn max_rtt(world: &World, observers: &[NodeId], member: &NodeId) -> Option<Durat
 fn port_probes_can_be_turned_off() {
     let mut world = World::new(0);
     world.settings.port_probes = false;
-    let nodes = settled(&mut world, 4);
+    let nodes = start_converged(&mut world, 4);
 
     world.kill(&nodes[1]);
     world.run(secs(3));
@@ -129,7 +129,7 @@ fn a_pause_is_no_death_even_behind_a_nat_that_refuses_probes() {
         for (node, pause) in [(5, 1), (5, 3), (4, 1), (4, 3)] {
             world.run(secs(10));
             world.pause(&nodes[node], secs(pause));
-            write(world, &nodes[0]);
+            trigger_hand_offs(world, &nodes[0]);
         }
 
         world.run(secs(10));
@@ -140,7 +140,7 @@ fn a_pause_is_no_death_even_behind_a_nat_that_refuses_probes() {
 #[test]
 fn forged_refusals_on_a_lossy_network_cause_no_death() {
     seeds(0..8, |world| {
-        let nodes = settled(world, 8);
+        let nodes = start_converged(world, 8);
         for node in &nodes {
             world.falsify_port(&nodes, node, PortFault::Refusing);
         }
@@ -154,11 +154,11 @@ fn forged_refusals_on_a_lossy_network_cause_no_death() {
 #[test]
 fn a_refusal_forged_during_a_pause_deceives_only_its_receiver() {
     seeds(0..8, |world| {
-        let nodes = settled(world, 6);
+        let nodes = start_converged(world, 6);
         world.falsify_port(&nodes[..1], &nodes[5], PortFault::Refusing);
 
         world.pause(&nodes[5], secs(3));
-        write(world, &nodes[0]);
+        trigger_hand_offs(world, &nodes[0]);
         world.run(secs(6));
 
         for observer in &nodes[1..] {
@@ -170,33 +170,33 @@ fn a_refusal_forged_during_a_pause_deceives_only_its_receiver() {
 
 /// Cuts two groups apart with a firewall, or a host with a duplicate address, that refuses their
 /// packets.
-fn reject(world: &mut World, first_group: &[NodeId], second_group: &[NodeId]) {
+fn partition_with_refusals(world: &mut World, first_group: &[NodeId], second_group: &[NodeId]) {
     world.partition(&[first_group, second_group]);
     for (probers, targets) in [(first_group, second_group), (second_group, first_group)] {
         for target in targets {
             world.falsify_port(probers, target, PortFault::Refusing);
         }
     }
-    write(world, &first_group[0]);
+    trigger_hand_offs(world, &first_group[0]);
 }
 
 #[test]
 fn a_host_that_answers_for_a_member_on_one_path_causes_no_death() {
     seeds(0..4, |world| {
-        let nodes = settled(world, 6);
+        let nodes = start_converged(world, 6);
 
-        reject(world, &nodes[..1], &nodes[5..]);
+        partition_with_refusals(world, &nodes[..1], &nodes[5..]);
         world.run(secs(20));
         assert_no_death(world);
     });
 }
 
 #[test]
-fn a_node_that_is_refused_everywhere_blames_nobody() {
+fn a_node_that_is_refused_everywhere_declares_nobody_dead() {
     seeds(0..4, |world| {
-        let nodes = settled(world, 6);
+        let nodes = start_converged(world, 6);
 
-        reject(world, &nodes[..1], &nodes[1..]);
+        partition_with_refusals(world, &nodes[..1], &nodes[1..]);
         world.run(secs(10));
         assert_eq!(world.process(&nodes[0]).core.counters().deaths, 0);
     });
@@ -206,26 +206,26 @@ fn a_node_that_is_refused_everywhere_blames_nobody() {
 fn a_zone_behind_a_refusing_firewall_is_not_declared_dead() {
     seeds(0..4, |world| {
         world.zones = Some(named_zones(2, world.link));
-        let nodes = settled(world, 6);
+        let nodes = start_converged(world, 6);
         let first_zone = every_nth(&nodes, 0, 2);
         let second_zone = every_nth(&nodes, 1, 2);
 
-        reject(world, &first_zone, &second_zone);
+        partition_with_refusals(world, &first_zone, &second_zone);
         world.run(secs(30));
         assert_no_death(world);
     });
 }
 
 #[test]
-fn a_peer_that_connects_during_a_hand_over_takes_the_closed_port_for_no_death() {
+fn a_peer_that_connects_during_a_hand_over_does_not_treat_the_closed_port_as_a_death() {
     seeds(0..4, |world| {
-        let nodes = settled(world, 2);
+        let nodes = start_converged(world, 2);
         world.command(world.pid_of(&nodes[1]), Protocol::announce_hand_over);
         let joiner = world.start(1).remove(0);
         world.run(secs(1));
 
         world.kill(&nodes[1]);
-        write(world, &joiner);
+        trigger_hand_offs(world, &joiner);
         world.run(secs(2));
         assert_no_death(world);
     });
@@ -235,13 +235,13 @@ fn a_peer_that_connects_during_a_hand_over_takes_the_closed_port_for_no_death() 
 fn neither_a_restart_within_100_ms_nor_a_slow_hand_over_is_a_death() {
     for (downtime_ms, is_announced) in [(100, false), (2_000, true)] {
         seeds(0..4, |world| {
-            let nodes = settled(world, 6);
+            let nodes = start_converged(world, 6);
             if is_announced {
                 world.command(world.pid_of(&nodes[5]), Protocol::announce_hand_over);
             }
 
             world.kill(&nodes[5]);
-            write(world, &nodes[0]);
+            trigger_hand_offs(world, &nodes[0]);
             world.run(ms(downtime_ms));
             world.restart_with(&nodes[5], Vec::new());
             world.run(secs(10));
@@ -258,7 +258,7 @@ fn neither_a_restart_within_100_ms_nor_a_slow_hand_over_is_a_death() {
 #[test]
 fn quick_kills_and_restarts_are_no_isolation() {
     seeds(0..4, |world| {
-        let nodes = settled(world, 3);
+        let nodes = start_converged(world, 3);
 
         for node in nodes[1..].iter().cycle().take(6) {
             world.kill(node);
@@ -282,7 +282,7 @@ mod slow {
             (PortFault::Filtered, 1),
         ] {
             seeds(0..4, |world| {
-                let nodes = settled(world, 8);
+                let nodes = start_converged(world, 8);
                 world.falsify_port(&nodes[..affected_count], &nodes[5], fault);
 
                 world.kill(&nodes[5]);

@@ -17,7 +17,7 @@ const fn micros(micros: u64) -> Duration {
 
 /// The order of the steps of two handshakes, of which the second starts `offset` later. A hello
 /// arrives after three one-way delays, and its welcome after one more.
-fn order(outward_delay: u64, return_delay: u64, offset: u64) -> [&'static str; 4] {
+fn handshake_order(outward_delay: u64, return_delay: u64, offset: u64) -> [&'static str; 4] {
     let mut steps = [
         (3 * outward_delay, "hello of a"),
         (3 * outward_delay + return_delay, "welcome of b"),
@@ -40,7 +40,7 @@ mod slow {
 
         for (outward_delay, return_delay) in delays {
             for offset in (0..4_000).step_by(step) {
-                orders.insert(order(outward_delay, return_delay, offset));
+                orders.insert(handshake_order(outward_delay, return_delay, offset));
                 seeds(0..1, |world| {
                     let nodes = dial_each_other(world, outward_delay, return_delay, offset);
                     assert_share_one_connection(world, &nodes);
@@ -77,7 +77,7 @@ mod slow {
                 jitter_percent: 0,
                 ..world.link
             };
-            world.bad_link(&nodes[from], &nodes[to], link);
+            world.degrade_link(&nodes[from], &nodes[to], link);
         }
 
         world.dial(first, nodes[1].clone(), world.address_of(&nodes[1]));
@@ -106,7 +106,7 @@ mod slow {
         assert!(world.all_agree(), "{:?}", world.disagreement());
 
         for (observer, member) in [(&nodes[0], &nodes[1]), (&nodes[1], &nodes[0])] {
-            let log = &world.process(observer).record;
+            let log = &world.process(observer).outputs;
             assert_eq!(log.events.len(), 2, "joined and synced: {:?}", log.events);
             assert_eq!(log.changes.len(), 1, "and one write: {:?}", log.changes);
             assert_eq!(world.status(observer, member), Some(NodeStatus::Alive));
@@ -114,9 +114,9 @@ mod slow {
     }
 
     #[test]
-    fn nodes_that_start_at_once_know_one_another_before_each_connects_to_each() {
+    fn nodes_that_start_together_know_one_another_before_all_are_connected() {
         seeds(0..10, |world| {
-            world.settings.kept_connections = 32;
+            world.settings.overlay_degree = 32;
             let nodes = world.start(if cases::all() { 64 } else { 32 });
             world.run_until(Duration::from_millis(700), World::all_agree);
 

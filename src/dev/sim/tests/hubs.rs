@@ -16,11 +16,11 @@ use crate::{
 };
 
 /// Two crossings with their jitter, and a hop within each site.
-const TWO_CROSSINGS: Duration = ms(90);
+const TWO_CROSSINGS_DELAY: Duration = ms(90);
 /// The wait for the ack of a hand-off that crosses: two round trips, and their variance.
-const RETRY: Duration = ms(190);
+const RETRY_DELAY: Duration = ms(190);
 /// The time in which a new node finds its paths.
-const DISCOVERY: Duration = secs(15);
+const DISCOVERY_DELAY: Duration = secs(15);
 
 struct Star {
     hub: Vec<NodeId>,
@@ -50,20 +50,25 @@ impl Star {
     }
 
     /// Starts spokes that have never reached one another, and lets them find their paths.
-    fn formed(world: &mut World, spokes: usize, site_size: usize, are_named: bool) -> Self {
+    fn start_partitioned(
+        world: &mut World,
+        spokes: usize,
+        site_size: usize,
+        are_named: bool,
+    ) -> Self {
         let star = Self::start(world, spokes, site_size, are_named);
-        star.cut(world);
-        world.run(DISCOVERY);
+        star.partition_spokes(world);
+        world.run(DISCOVERY_DELAY);
         star
     }
 
-    fn cut(&self, world: &mut World) {
+    fn partition_spokes(&self, world: &mut World) {
         let groups: Vec<_> = self.spokes.iter().map(Vec::as_slice).collect();
         world.partition(&groups);
     }
 
     /// The first node of the first spoke, and that of the second.
-    fn ends(&self) -> (&NodeId, &NodeId) {
+    fn endpoints(&self) -> (&NodeId, &NodeId) {
         (&self.spokes[0][0], &self.spokes[1][0])
     }
 
@@ -81,7 +86,7 @@ impl Star {
     }
 }
 
-fn helper(world: &World, observer: &NodeId, member: &NodeId) -> Option<NodeId> {
+fn reached_through(world: &World, observer: &NodeId, member: &NodeId) -> Option<NodeId> {
     world.info(observer, member)?.reached_through
 }
 
@@ -104,8 +109,8 @@ pub(super) fn time_to_all(world: &mut World, writer: &NodeId, options: Options) 
     elapsed
 }
 
-/// Gives a writer enough acks for `RETRY` to hold. The variance of a path starts at half its round
-/// trip.
+/// Gives a writer enough acks for `RETRY_DELAY` to hold. The variance of a path starts at half its
+/// round trip.
 fn measure_paths(world: &mut World, writer: &NodeId) {
     for _ in 0..10 {
         time_to_all(world, writer, Options::default());
@@ -121,12 +126,12 @@ fn confirmed_write(world: &mut World, writer: &NodeId) -> Holders {
     });
 
     world.run_until(secs(6), |world| {
-        world.process(writer).record.holders.contains_key(&ticket)
+        world.process(writer).outputs.holders.contains_key(&ticket)
     });
-    world.process(writer).record.holders[&ticket].clone()
+    world.process(writer).outputs.holders[&ticket].clone()
 }
 
-fn assert_nobody_was(world: &World, kind: EventKind) {
+fn assert_no_event(world: &World, kind: EventKind) {
     for id in world.live() {
         assert!(!world.any_emitted(kind, &id), "{kind:?}: {id}");
     }
@@ -139,19 +144,19 @@ fn an_update_reaches_the_other_spokes_in_two_crossings() {
     for (spokes, site_size, are_named, signed) in layouts {
         seeds(0..4, |world| {
             world.settings.signed = signed.clone();
-            let star = Star::formed(world, spokes, site_size, are_named);
+            let star = Star::start_partitioned(world, spokes, site_size, are_named);
 
             for writer in world.live() {
                 let elapsed = time_to_all(world, &writer, Options::default());
                 let limit = if star.hub.contains(&writer) {
                     ms(130)
                 } else {
-                    TWO_CROSSINGS
+                    TWO_CROSSINGS_DELAY
                 };
                 assert!(elapsed <= limit, "{elapsed:?} from {writer}");
             }
 
-            assert_nobody_was(world, EventKind::NodeDead);
+            assert_no_event(world, EventKind::NodeDead);
         });
     }
 }
@@ -159,23 +164,26 @@ fn an_update_reaches_the_other_spokes_in_two_crossings() {
 #[test]
 fn a_small_update_crosses_twice_for_the_hub_and_once_on_each_leg_for_a_spoke() {
     seeds(0..4, |world| {
-        let star = Star::formed(world, 2, 3, true);
-        let copies_before = world.zones.unwrap().copies;
+        let star = Star::start_partitioned(world, 2, 3, true);
+        let copies_before = world.zones.unwrap().hand_off_packets;
 
-        time_to_all(world, star.ends().0, Options::default());
-        assert_eq!(world.zones.unwrap().copies - copies_before, 4);
+        time_to_all(world, star.endpoints().0, Options::default());
+        assert_eq!(world.zones.unwrap().hand_off_packets - copies_before, 4);
     });
 }
 
 #[test]
 fn losing_a_hub_node_costs_one_retry_and_an_urgent_update_none() {
-    for (urgent, limit) in [(false, TWO_CROSSINGS + RETRY), (true, TWO_CROSSINGS)] {
+    for (urgent, limit) in [
+        (false, TWO_CROSSINGS_DELAY + RETRY_DELAY),
+        (true, TWO_CROSSINGS_DELAY),
+    ] {
         seeds(0..4, |world| {
-            let star = Star::formed(world, 2, 2, true);
-            let (source, target) = star.ends();
+            let star = Star::start_partitioned(world, 2, 2, true);
+            let (source, target) = star.endpoints();
             measure_paths(world, source);
 
-            let hub_node = helper(world, source, target).unwrap();
+            let hub_node = reached_through(world, source, target).unwrap();
             world.crash(&hub_node);
             let options = Options {
                 urgent,
@@ -185,7 +193,7 @@ fn losing_a_hub_node_costs_one_retry_and_an_urgent_update_none() {
             assert!(elapsed <= limit, "{elapsed:?}");
 
             assert_eq!(confirmed_write(world, source).second_hand.len(), 2);
-            assert!(time_to_all(world, source, Options::default()) <= TWO_CROSSINGS);
+            assert!(time_to_all(world, source, Options::default()) <= TWO_CROSSINGS_DELAY);
         });
     }
 }
@@ -194,10 +202,10 @@ fn losing_a_hub_node_costs_one_retry_and_an_urgent_update_none() {
 fn a_confirmed_write_completes_with_second_hand_answers() {
     for are_named in [true, false] {
         seeds(0..4, |world| {
-            let star = Star::formed(world, 2, 2, are_named);
+            let star = Star::start_partitioned(world, 2, 2, are_named);
 
             let started_at = world.now;
-            let holders = confirmed_write(world, star.ends().0);
+            let holders = confirmed_write(world, star.endpoints().0);
 
             assert!(world.now - started_at < 200_000, "four crossings");
             assert_eq!(holders.confirmed.len(), 6, "{holders:?}");
@@ -215,8 +223,8 @@ fn a_confirmed_write_completes_with_second_hand_answers() {
 #[test]
 fn a_hub_confirms_nothing_for_a_member_that_it_does_not_reach() {
     seeds(0..4, |world| {
-        let star = Star::formed(world, 2, 2, true);
-        let (source, target) = star.ends();
+        let star = Star::start_partitioned(world, 2, 2, true);
+        let (source, target) = star.endpoints();
 
         world.pause(target, secs(3));
         let started_at = world.now;
@@ -243,7 +251,10 @@ fn a_node_behind_nat_that_reaches_one_peer_is_synced() {
         world.run_until(secs(10), |world| world.process(&joiner).core.is_synced());
 
         assert!(world.all_read(&StateType::DRAIN, "x", Some("on")));
-        assert_eq!(helper(world, &joiner, &nodes[1]).as_ref(), Some(&nodes[0]));
+        assert_eq!(
+            reached_through(world, &joiner, &nodes[1]).as_ref(),
+            Some(&nodes[0])
+        );
     });
 }
 
@@ -254,15 +265,17 @@ fn paths_are_found_after_a_cut_and_direct_ones_return_within_a_minute() {
             let star = Star::start(world, 2, 2, are_named);
             world.run(secs(10));
 
-            star.cut(world);
+            star.partition_spokes(world);
             let pairs = star.cross_pairs();
             world.run_until(secs(25), |world| {
                 pairs
                     .iter()
-                    .all(|(from, to)| helper(world, from, to).is_some())
+                    .all(|(from, to)| reached_through(world, from, to).is_some())
             });
 
-            assert!(time_to_all(world, star.ends().0, Options::default()) <= TWO_CROSSINGS);
+            assert!(
+                time_to_all(world, star.endpoints().0, Options::default()) <= TWO_CROSSINGS_DELAY
+            );
 
             // The connections time out, and the dials back off.
             world.run(secs(60));
@@ -271,10 +284,10 @@ fn paths_are_found_after_a_cut_and_direct_ones_return_within_a_minute() {
             world.run_until(secs(60), |world| {
                 pairs
                     .iter()
-                    .all(|(from, to)| helper(world, from, to).is_none())
+                    .all(|(from, to)| reached_through(world, from, to).is_none())
             });
-            assert!(time_to_all(world, star.ends().0, Options::default()) <= ms(45));
-            assert_nobody_was(world, EventKind::NodeDead);
+            assert!(time_to_all(world, star.endpoints().0, Options::default()) <= ms(45));
+            assert_no_event(world, EventKind::NodeDead);
         });
     }
 }
@@ -282,8 +295,8 @@ fn paths_are_found_after_a_cut_and_direct_ones_return_within_a_minute() {
 #[test]
 fn a_crash_in_another_spoke_is_a_death_and_not_the_loss_of_its_zone() {
     seeds(0..4, |world| {
-        let star = Star::formed(world, 2, 2, true);
-        let (source, target) = star.ends();
+        let star = Star::start_partitioned(world, 2, 2, true);
+        let (source, target) = star.endpoints();
 
         world.crash(target);
         world.run_until(secs(40), |world| world.all_see(target, NodeStatus::Dead));
@@ -294,8 +307,8 @@ fn a_crash_in_another_spoke_is_a_death_and_not_the_loss_of_its_zone() {
 #[test]
 fn a_liar_cannot_evict_a_member_that_is_reached_through_a_hub() {
     seeds(0..4, |world| {
-        let star = Star::formed(world, 2, 2, false);
-        let (source, target) = star.ends();
+        let star = Star::start_partitioned(world, 2, 2, false);
+        let (source, target) = star.endpoints();
         let liar = &star.spokes[0][1];
 
         let info = world.info(source, target).unwrap();
@@ -309,7 +322,7 @@ fn a_liar_cannot_evict_a_member_that_is_reached_through_a_hub() {
         world.inject(liar, source, message(kind::ACCUSATION, &lie));
         world.run(secs(3));
 
-        assert_nobody_was(world, EventKind::NodeDead);
+        assert_no_event(world, EventKind::NodeDead);
     });
 }
 
@@ -329,11 +342,13 @@ fn an_older_hub_relays_updates_and_confirms_nothing_second_hand() {
     }
 
     seeds(0..4, |world| {
-        let star = Star::formed(world, 2, 1, true);
-        let (source, target) = star.ends();
-        world.alters.insert(source.clone(), without_new_parts);
+        let star = Star::start_partitioned(world, 2, 1, true);
+        let (source, target) = star.endpoints();
+        world
+            .packet_rewriters
+            .insert(source.clone(), without_new_parts);
 
-        assert!(time_to_all(world, source, Options::default()) <= TWO_CROSSINGS);
+        assert!(time_to_all(world, source, Options::default()) <= TWO_CROSSINGS_DELAY);
         assert!(confirmed_write(world, source).silent.iter().eq([target]));
     });
 }
@@ -344,14 +359,14 @@ mod slow {
     #[test]
     fn a_hub_serves_the_ranges_that_its_relays_hand_back_and_then_does_without_them() {
         seeds(0..4, |world| {
-            let star = Star::formed(world, 4, 5, false);
+            let star = Star::start_partitioned(world, 4, 5, false);
 
             for limit in [ms(130), ms(45)] {
                 for writer in &star.hub {
                     let elapsed = time_to_all(world, writer, Options::default());
 
                     // A hub node that no spoke has asked for help learns nothing.
-                    let is_helper = is_helper_for(world, writer, star.ends().0);
+                    let is_helper = is_helper_for(world, writer, star.endpoints().0);
                     let limit = if is_helper { limit } else { ms(130) };
                     assert!(elapsed <= limit, "{elapsed:?} from {writer}");
                 }
@@ -366,7 +381,7 @@ mod slow {
         let observers = world.live();
         observers
             .iter()
-            .any(|observer| helper(world, observer, member).as_ref() == Some(hub_node))
+            .any(|observer| reached_through(world, observer, member).as_ref() == Some(hub_node))
     }
 
     /// The probe schedule of this cluster reaches a remote member once a minute, and dials back
@@ -374,8 +389,8 @@ mod slow {
     #[test]
     fn every_direct_path_is_tried_again_within_45_seconds() {
         seeds(0..2, |world| {
-            let star = Star::formed(world, 3, 5, true);
-            let observer = star.ends().0;
+            let star = Star::start_partitioned(world, 3, 5, true);
+            let observer = star.endpoints().0;
             let remote_members = star.spokes[1..].concat();
             let earlier: Vec<_> = remote_members
                 .iter()
@@ -394,23 +409,23 @@ mod slow {
     #[test]
     fn a_zone_that_was_lost_with_the_hub_returns_with_it() {
         seeds(0..4, |world| {
-            let star = Star::formed(world, 2, 2, true);
-            let (source, target) = star.ends();
+            let star = Star::start_partitioned(world, 2, 2, true);
+            let (source, target) = star.endpoints();
 
             world.partition(&[&star.hub, &star.spokes[1]]);
             world.run_until(secs(60), |world| {
                 world.process(source).core.lost_zones().count() == 1
             });
-            assert_eq!(helper(world, source, target), None);
+            assert_eq!(reached_through(world, source, target), None);
 
             world.heal();
-            star.cut(world);
+            star.partition_spokes(world);
             world.run_until(secs(60), |world| {
                 world.process(source).core.lost_zones().count() == 0
             });
 
             world.run(secs(10));
-            assert!(time_to_all(world, source, Options::default()) <= TWO_CROSSINGS);
+            assert!(time_to_all(world, source, Options::default()) <= TWO_CROSSINGS_DELAY);
         });
     }
 
@@ -419,7 +434,7 @@ mod slow {
         // Small spokes may keep their connections to different nodes of a large hub.
         for (hub_size, spoke_size) in [(7, 7), (16, 2)] {
             seeds(0..2, |world| {
-                world.settings.kept_connections = 6;
+                world.settings.overlay_degree = 6;
                 let mut star = Star::start(world, 3, hub_size, true);
                 world.is_nat_shared = true;
 
@@ -440,13 +455,13 @@ mod slow {
 
                 for writer in star.spokes.concat() {
                     let elapsed = time_to_all(world, &writer, Options::default());
-                    assert!(elapsed <= TWO_CROSSINGS, "{elapsed:?} from {writer}");
+                    assert!(elapsed <= TWO_CROSSINGS_DELAY, "{elapsed:?} from {writer}");
                 }
 
-                let holders = confirmed_write(world, star.ends().0);
+                let holders = confirmed_write(world, star.endpoints().0);
                 assert_eq!(holders.silent.len(), 0, "{holders:?}");
                 assert_eq!(holders.second_hand.len(), 2 * spoke_size, "{holders:?}");
-                assert_nobody_was(world, EventKind::NodeDead);
+                assert_no_event(world, EventKind::NodeDead);
             });
         }
     }

@@ -3,7 +3,7 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use super::{ms, secs, settled};
+use super::{ms, secs, start_converged};
 use crate::{
     NodeId, Options, StateType, Value,
     dev::sim::{World, seeds},
@@ -12,13 +12,13 @@ use crate::{
 const KEYS: u32 = 6;
 
 struct Ledger {
-    of: StateType,
+    state_type: StateType,
     /// The value of each key that was last written while all were connected.
     agreed: BTreeMap<String, Option<String>>,
     /// Values that a node had seen when it replaced or removed them.
     replaced: BTreeSet<String>,
     /// The world time by which a value must have expired.
-    ends: BTreeMap<String, u64>,
+    expiry_deadlines: BTreeMap<String, u64>,
 }
 
 impl Ledger {
@@ -27,13 +27,13 @@ impl Ledger {
         let node = world.rng.choice(nodes).unwrap();
         let key = format!("k{}", world.rng.u32(..KEYS));
         let text = world.now.to_string();
-        if let Some(previous) = world.text(node, &self.of, &key) {
+        if let Some(previous) = world.text(node, &self.state_type, &key) {
             self.replaced.insert(previous);
         }
 
         match world.rng.u32(..10) {
             0..4 => {
-                world.remove(node, &self.of, &key);
+                world.remove(node, &self.state_type, &key);
                 self.agreed.insert(key.clone(), None);
             }
             4..6 => {
@@ -43,14 +43,14 @@ impl Ledger {
                     urgent: false,
                 };
                 let value = Value::encode(&text).unwrap();
-                world.broadcast_with(node, &self.of, &key, value, options);
+                world.broadcast_with(node, &self.state_type, &key, value, options);
 
                 let deadline = world.now + (ttl_ms + 2_000) * 1_000;
-                self.ends.insert(text, deadline);
+                self.expiry_deadlines.insert(text, deadline);
                 self.agreed.remove(&key);
             }
             _ => {
-                world.broadcast(node, &self.of, &key, &text);
+                world.broadcast(node, &self.state_type, &key, &text);
                 self.agreed.insert(key.clone(), Some(text));
             }
         }
@@ -75,23 +75,23 @@ impl Ledger {
     /// Writes while the first node does not replicate the type.
     fn write_while_switched_off(&mut self, world: &mut World, nodes: &[NodeId]) {
         let pid = world.pid_of(&nodes[0]);
-        world.command(pid, |core, now| core.set_sync(&self.of, false, now));
+        world.command(pid, |core, now| core.set_sync(&self.state_type, false, now));
 
         let mut next_page = Some(0);
         while let Some(page) = next_page {
-            next_page = world.command(pid, |core, now| core.drop_page(&self.of, page, now));
+            next_page = world.command(pid, |core, now| core.drop_page(&self.state_type, page, now));
         }
 
         for _ in 0..world.rng.u32(1..6) {
             self.write(world, &nodes[1..]);
         }
 
-        world.command(pid, |core, now| core.set_sync(&self.of, true, now));
+        world.command(pid, |core, now| core.set_sync(&self.state_type, true, now));
     }
 
     fn check(&self, world: &World, node: &NodeId) {
         for key in (0..KEYS).map(|key| format!("k{key}")) {
-            let text = world.text(node, &self.of, &key);
+            let text = world.text(node, &self.state_type, &key);
             if let Some(agreed) = self.agreed.get(&key) {
                 assert_eq!(&text, agreed, "{key} at {node}");
             }
@@ -101,7 +101,7 @@ impl Ledger {
                 !self.replaced.contains(&text),
                 "{key} = {text} is back at {node}"
             );
-            if let Some(deadline) = self.ends.get(&text) {
+            if let Some(deadline) = self.expiry_deadlines.get(&text) {
                 assert!(world.now <= *deadline, "{key} has not expired at {node}");
             }
         }
@@ -114,7 +114,7 @@ mod slow {
     #[test]
     fn agreed_values_stay_and_replaced_ones_never_return_however_long_a_node_is_away() {
         seeds(0..12, |world| {
-            world.checked = false; // The checkers assume that nothing is learnt twice.
+            world.is_checked = false; // The checkers assume that nothing is learnt twice.
             world.settings.tombstone_ttl = secs(20);
             world.settings.dead_node_reclaim = secs(40);
 
@@ -124,14 +124,14 @@ mod slow {
                 StateType::shared("routes")
             };
             let mut ledger = Ledger {
-                of: state_type,
+                state_type,
                 agreed: BTreeMap::new(),
                 replaced: BTreeSet::new(),
-                ends: BTreeMap::new(),
+                expiry_deadlines: BTreeMap::new(),
             };
 
             let count = world.rng.usize(2..6);
-            let mut nodes = settled(world, count);
+            let mut nodes = start_converged(world, count);
 
             for _ in 0..14 {
                 world.rng.shuffle(&mut nodes);
@@ -140,7 +140,7 @@ mod slow {
                         world.restart(&nodes[0]);
                         world.run(secs(20));
                     }
-                    1 if ledger.of == StateType::DRAIN => {
+                    1 if ledger.state_type == StateType::DRAIN => {
                         ledger.write_while_switched_off(world, &nodes);
                     }
                     _ => ledger.write_in_partition(world, &nodes),

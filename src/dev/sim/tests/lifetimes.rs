@@ -3,50 +3,50 @@
 
 use std::time::Duration;
 
-use super::{secs, settled};
+use super::{secs, start_converged};
 use crate::{
     NodeId, StateType, SyncableState,
     dev::sim::{World, seeds},
 };
 
 /// The time to live of tombstones in these tests.
-const KEPT: Duration = secs(20);
+const TOMBSTONE_TTL: Duration = secs(20);
 
 fn routes() -> StateType {
     StateType::shared("routes")
 }
 
-fn own() -> StateType {
+fn weights() -> StateType {
     StateType::per_node("weights")
 }
 
 /// Starts a cluster with short-lived tombstones and some records with the value `old`.
-fn forgetful(world: &mut World, count: usize) -> Vec<NodeId> {
-    world.settings.tombstone_ttl = KEPT;
-    let nodes = settled(world, count);
+fn start_with_short_tombstone_ttl(world: &mut World, count: usize) -> Vec<NodeId> {
+    world.settings.tombstone_ttl = TOMBSTONE_TTL;
+    let nodes = start_converged(world, count);
 
     for (node, key) in [(0, "of-a"), (count - 1, "of-z"), (1, "kept")] {
         world.broadcast(&nodes[node], &routes(), key, "old");
     }
-    world.broadcast(&nodes[0], &own(), "x", "old");
+    world.broadcast(&nodes[0], &weights(), "x", "old");
     world.run(secs(3));
     nodes
 }
 
 /// Writes on both sides of a partition, deletes on one, and waits until the tombstones are
 /// collected.
-fn delete_meanwhile(world: &mut World, deleter: &NodeId, cut_off_node: &NodeId) {
+fn delete_during_partition(world: &mut World, deleter: &NodeId, cut_off_node: &NodeId) {
     world.remove(deleter, &routes(), "of-a");
     world.remove(deleter, &routes(), "of-z");
-    world.remove(deleter, &own(), "x");
+    world.remove(deleter, &weights(), "x");
 
     world.broadcast(deleter, &routes(), "here", "new");
     world.broadcast(cut_off_node, &routes(), "away", "new");
 
-    world.run(KEPT * 3);
+    world.run(TOMBSTONE_TTL * 3);
 }
 
-fn is_as_deleted(world: &World, owner: &NodeId) {
+fn assert_deletions_applied(world: &World, owner: &NodeId) {
     for (key, text) in [
         ("of-a", None),
         ("of-z", None),
@@ -58,7 +58,7 @@ fn is_as_deleted(world: &World, owner: &NodeId) {
     }
 
     for node in world.live() {
-        let registers = world.process(&node).core.states(&own());
+        let registers = world.process(&node).core.states(&weights());
         assert!(
             registers.iter().all(|record| record.source_node != *owner),
             "at {node}"
@@ -69,11 +69,11 @@ fn is_as_deleted(world: &World, owner: &NodeId) {
 #[test]
 fn a_deletion_reaches_a_node_that_was_away_for_longer_than_tombstones_are_kept() {
     seeds(0..6, |world| {
-        let nodes = forgetful(world, 5);
+        let nodes = start_with_short_tombstone_ttl(world, 5);
         world.partition(&[&nodes[..4], &nodes[4..]]);
         world.run(secs(1));
 
-        delete_meanwhile(world, &nodes[0], &nodes[4]);
+        delete_during_partition(world, &nodes[0], &nodes[4]);
         assert_eq!(
             world.text(&nodes[4], &routes(), "of-a").as_deref(),
             Some("old"),
@@ -82,41 +82,41 @@ fn a_deletion_reaches_a_node_that_was_away_for_longer_than_tombstones_are_kept()
 
         world.heal();
         world.run_to_agreement(secs(120));
-        is_as_deleted(world, &nodes[0]);
+        assert_deletions_applied(world, &nodes[0]);
 
         let counters = world.process(&nodes[4]).core.counters();
         assert!(counters.records_bygone >= 3, "{}", counters.records_bygone);
 
         // Its provider received the deletion.
-        let applied = &world.process(&nodes[4]).record.applied;
+        let applied = &world.process(&nodes[4]).outputs.applied;
         let is_deletion = |record: &SyncableState| record.deleted && record.key == "of-a";
         assert!(applied.iter().any(is_deletion));
     });
 }
 
 #[test]
-fn halves_that_were_apart_for_longer_than_tombstones_are_kept_agree() {
+fn halves_that_were_partitioned_for_longer_than_tombstones_are_kept_agree() {
     seeds(0..6, |world| {
-        let nodes = forgetful(world, 6);
+        let nodes = start_with_short_tombstone_ttl(world, 6);
         world.partition(&[&nodes[..3], &nodes[3..]]);
         world.run(secs(1));
 
-        delete_meanwhile(world, &nodes[0], &nodes[5]);
+        delete_during_partition(world, &nodes[0], &nodes[5]);
 
         world.heal();
         world.run_to_agreement(secs(120));
-        is_as_deleted(world, &nodes[0]);
+        assert_deletions_applied(world, &nodes[0]);
     });
 }
 
 #[test]
 fn a_node_that_joined_after_a_tombstone_was_collected_passes_the_deletion_on() {
     seeds(0..6, |world| {
-        let nodes = forgetful(world, 4);
+        let nodes = start_with_short_tombstone_ttl(world, 4);
         world.partition(&[&nodes[..3], &nodes[3..]]);
         world.run(secs(1));
 
-        delete_meanwhile(world, &nodes[0], &nodes[3]);
+        delete_during_partition(world, &nodes[0], &nodes[3]);
         let joiner = world.start(1).remove(0);
         world.run(secs(20));
 

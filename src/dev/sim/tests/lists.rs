@@ -1,13 +1,13 @@
 //! Tests that a revocation list given to one node reaches all, including those that were away.
 
-use super::{ms, secs, settled};
+use super::{ms, secs, start_converged};
 use crate::{
     NodeId,
     dev::sim::{FaultKind, World, seeds},
     proto::ProtoCounters,
 };
 
-fn all_have(world: &World, number: u64) -> bool {
+fn all_have_list(world: &World, number: u64) -> bool {
     world
         .live()
         .iter()
@@ -23,34 +23,34 @@ fn sum_counter(world: &World, nodes: &[NodeId], read: fn(&ProtoCounters) -> u64)
 #[test]
 fn a_list_spreads_despite_lost_announcements() {
     seeds(0..4, |world| {
-        let nodes = settled(world, 12);
+        let nodes = start_converged(world, 12);
         world.link.loss = 0.3;
 
-        world.give_list(&nodes[0], 1, 7);
-        world.run_until(secs(30), |world| all_have(world, 7));
-        assert!(world.count(FaultKind::Loss) > 0);
+        world.install_list(&nodes[0], 1, 7);
+        world.run_until(secs(30), |world| all_have_list(world, 7));
+        assert!(world.fault_count(FaultKind::Loss) > 0);
     });
 }
 
 #[test]
 fn a_node_that_was_cut_off_or_joins_later_gets_the_newest_list() {
     seeds(0..8, |world| {
-        let nodes = settled(world, 6);
+        let nodes = start_converged(world, 6);
         world.partition(&[&nodes[..4], &nodes[4..]]);
         world.run(secs(40)); // All connections across the partition time out.
 
-        world.give_list(&nodes[0], 1, 7);
-        world.give_list(&nodes[5], 1, 6);
+        world.install_list(&nodes[0], 1, 7);
+        world.install_list(&nodes[5], 1, 6);
         world.run(secs(5));
         assert_eq!(world.list_at(&nodes[3], 1), Some(7));
         assert_eq!(world.list_at(&nodes[4], 1), Some(6));
 
         world.heal();
-        world.run_until(secs(30), |world| all_have(world, 7));
+        world.run_until(secs(30), |world| all_have_list(world, 7));
 
         world.restart(&nodes[2]);
         let joiner = world.start(1).remove(0);
-        world.run_until(secs(10), |world| all_have(world, 7));
+        world.run_until(secs(10), |world| all_have_list(world, 7));
         assert_eq!(world.list_at(&joiner, 1), Some(7));
     });
 }
@@ -58,17 +58,17 @@ fn a_node_that_was_cut_off_or_joins_later_gets_the_newest_list() {
 #[test]
 fn an_older_list_stays_where_it_was_given() {
     seeds(0..4, |world| {
-        let nodes = settled(world, 5);
-        world.give_list(&nodes[0], 1, 7);
-        world.run_until(secs(1), |world| all_have(world, 7));
+        let nodes = start_converged(world, 5);
+        world.install_list(&nodes[0], 1, 7);
+        world.run_until(secs(1), |world| all_have_list(world, 7));
         let accepted_before = sum_counter(world, &nodes, |counters| counters.lists_taken);
 
-        world.give_list(&nodes[1], 1, 3);
+        world.install_list(&nodes[1], 1, 3);
         world.run(secs(30));
 
         // The real driver refuses an older list. The simulated one accepts it, and peers restore
         // the newer one.
-        assert!(all_have(world, 7));
+        assert!(all_have_list(world, 7));
         let accepted = sum_counter(world, &nodes, |counters| counters.lists_taken);
         assert_eq!(accepted, accepted_before + 1);
     });
@@ -80,15 +80,15 @@ mod slow {
     #[test]
     fn a_list_given_to_one_node_is_everywhere_within_a_gossip_round() {
         seeds(0..8, |world| {
-            let nodes = settled(world, 24);
+            let nodes = start_converged(world, 24);
 
-            world.give_list(&nodes[5], 1, 7);
-            world.run_until(ms(200), |world| all_have(world, 7));
+            world.install_list(&nodes[5], 1, 7);
+            world.run_until(ms(200), |world| all_have_list(world, 7));
             let served = sum_counter(world, &nodes, |counters| counters.lists_served);
             assert_eq!(served, 23, "it crosses to each node once");
 
-            world.give_list(&nodes[9], 1, 8);
-            world.run_until(ms(200), |world| all_have(world, 8));
+            world.install_list(&nodes[9], 1, 8);
+            world.run_until(ms(200), |world| all_have_list(world, 8));
         });
     }
 }

@@ -1,6 +1,6 @@
 //! Tests of many nodes that start together, and of relays under overload.
 
-use super::{ms, secs, settled};
+use super::{ms, secs, start_converged};
 use crate::{
     NodeId, StateType,
     dev::sim::{World, seeds},
@@ -8,7 +8,7 @@ use crate::{
 
 const NODES: usize = 48;
 
-fn handoffs(world: &World) -> usize {
+fn total_handoffs(world: &World) -> usize {
     let total: u64 = world
         .procs
         .iter()
@@ -18,12 +18,12 @@ fn handoffs(world: &World) -> usize {
 }
 
 /// Starts the nodes, and returns as soon as each sees all the others.
-fn started(world: &mut World) -> Vec<NodeId> {
+fn start_together(world: &mut World) -> Vec<NodeId> {
     world.zones = None;
     let nodes = world.start(NODES);
     world.run_until(secs(1), |world| {
         let mut cores = world.procs.iter().map(|process| &process.core);
-        cores.all(|core| core.lives().count() == NODES)
+        cores.all(|core| core.incarnations().count() == NODES)
     });
     nodes
 }
@@ -34,7 +34,7 @@ mod slow {
     #[test]
     fn an_update_gets_past_a_seed_that_crashes_during_the_start() {
         seeds(0..3, |world| {
-            let nodes = started(world);
+            let nodes = start_together(world);
             world.run(ms(100));
 
             world.crash(&nodes[0]);
@@ -48,7 +48,7 @@ mod slow {
     #[test]
     fn an_update_right_after_a_mass_start_waits_for_no_timer() {
         seeds(0..1, |world| {
-            let nodes = started(world);
+            let nodes = start_together(world);
 
             for (round, origin) in nodes.iter().take(10).enumerate() {
                 let value = round.to_string();
@@ -65,7 +65,7 @@ mod slow {
     fn retries_stop_when_all_acks_are_merely_late() {
         seeds(0..1, |world| {
             world.zones = None;
-            let nodes = settled(world, NODES);
+            let nodes = start_converged(world, NODES);
             world.run(secs(30));
 
             world.link.delay = ms(150);
@@ -83,12 +83,12 @@ mod slow {
 
     /// Lets each node write once, and returns the mean number of hand-offs for a write.
     fn handoffs_per_update(world: &mut World, nodes: &[NodeId]) -> usize {
-        let before = handoffs(world);
+        let before = total_handoffs(world);
         for origin in nodes {
             world.broadcast(origin, &StateType::DRAIN, "b1", "on");
             world.run(ms(100));
         }
 
-        (handoffs(world) - before) / NODES
+        (total_handoffs(world) - before) / NODES
     }
 }

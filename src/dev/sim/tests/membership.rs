@@ -2,7 +2,7 @@
 
 use std::collections::BTreeMap;
 
-use super::{assert_never_emitted, ms, secs, settled};
+use super::{assert_never_emitted, ms, secs, start_converged};
 use crate::{
     EventKind, NodeId, NodeStatus,
     dev::sim::{FaultKind, World, seeds},
@@ -12,7 +12,7 @@ use crate::{
 #[test]
 fn a_crash_is_seen_by_all_within_the_longest_suspicion_and_not_before_the_shortest() {
     seeds(0..8, |world| {
-        let nodes = settled(world, 8);
+        let nodes = start_converged(world, 8);
 
         world.crash(&nodes[3]);
         let crashed_at = world.now;
@@ -36,7 +36,7 @@ fn a_crash_is_seen_by_all_within_the_longest_suspicion_and_not_before_the_shorte
 #[test]
 fn a_leave_is_known_to_all_within_100_ms_and_is_never_a_death() {
     seeds(0..8, |world| {
-        let nodes = settled(world, 8);
+        let nodes = start_converged(world, 8);
 
         world.leave(&nodes[3]);
         world.run_until(ms(100), |world| world.all_see(&nodes[3], NodeStatus::Left));
@@ -51,7 +51,7 @@ fn a_leave_is_known_to_all_within_100_ms_and_is_never_a_death() {
 #[test]
 fn a_restarted_node_is_alive_everywhere_within_a_second_in_its_new_epoch() {
     seeds(0..8, |world| {
-        let nodes = settled(world, 8);
+        let nodes = start_converged(world, 8);
 
         world.crash(&nodes[3]);
         world.run(secs(1));
@@ -72,7 +72,7 @@ fn a_restarted_node_is_alive_everywhere_within_a_second_in_its_new_epoch() {
 #[test]
 fn a_node_that_was_declared_dead_comes_back() {
     seeds(0..4, |world| {
-        let nodes = settled(world, 6);
+        let nodes = start_converged(world, 6);
 
         world.crash(&nodes[2]);
         world.run(secs(40));
@@ -86,7 +86,7 @@ fn a_node_that_was_declared_dead_comes_back() {
 #[test]
 fn a_long_partition_heals_without_an_operator() {
     seeds(0..8, |world| {
-        let nodes = settled(world, 6);
+        let nodes = start_converged(world, 6);
 
         world.partition(&[&nodes[..3], &nodes[3..]]);
         world.run(secs(120));
@@ -97,14 +97,14 @@ fn a_long_partition_heals_without_an_operator() {
 
         world.heal();
         world.run_until(secs(60), World::all_agree);
-        assert!(world.count(FaultKind::Partition) > 0);
+        assert!(world.fault_count(FaultKind::Partition) > 0);
     });
 }
 
 #[test]
 fn a_cut_in_one_direction_causes_no_false_death() {
     seeds(0..4, |world| {
-        let nodes = settled(world, 6);
+        let nodes = start_converged(world, 6);
 
         world.cut(&nodes[1], &nodes[4]);
         world.run(secs(90));
@@ -117,7 +117,7 @@ fn a_cut_in_one_direction_causes_no_false_death() {
 }
 
 #[test]
-fn ten_percent_of_loss_kill_nobody() {
+fn ten_percent_of_packet_loss_causes_no_false_death() {
     seeds(0..4, |world| {
         world.link.loss = 0.10;
         let nodes = world.start(8);
@@ -127,14 +127,14 @@ fn ten_percent_of_loss_kill_nobody() {
         world.run(secs(120));
 
         assert_never_emitted(world, EventKind::NodeDead, &nodes);
-        assert!(world.count(FaultKind::Loss) > 0);
+        assert!(world.fault_count(FaultKind::Loss) > 0);
     });
 }
 
 #[test]
 fn a_node_that_paused_for_three_seconds_is_not_declared_dead() {
     seeds(0..8, |world| {
-        let nodes = settled(world, 6);
+        let nodes = start_converged(world, 6);
 
         world.pause(&nodes[2], secs(3));
         world.run(secs(30));
@@ -145,19 +145,19 @@ fn a_node_that_paused_for_three_seconds_is_not_declared_dead() {
 }
 
 #[test]
-fn a_second_process_with_an_id_that_lives_is_refused() {
+fn a_second_process_with_the_id_of_a_live_node_is_refused() {
     seeds(0..4, |world| {
-        let nodes = settled(world, 4);
+        let nodes = start_converged(world, 4);
         let epoch = world.process(&nodes[2]).epoch;
 
-        let twin = world.start_twin(&nodes[2]);
+        let twin = world.start_duplicate(&nodes[2]);
         world.run(secs(10));
 
         let known_nodes = world.procs[twin].core.nodes().len();
         assert_eq!(known_nodes, 1, "the twin has got in");
 
         let is_refused_as_duplicate = world
-            .refused
+            .refused_dials
             .iter()
             .any(|(_, pid, _, code)| *pid == twin && *code == CloseCode::DUPLICATE_ID);
         assert!(is_refused_as_duplicate);
@@ -172,7 +172,7 @@ fn a_second_process_with_an_id_that_lives_is_refused() {
 #[test]
 fn a_forgotten_node_is_gone_everywhere_until_it_comes_back() {
     seeds(0..4, |world| {
-        let nodes = settled(world, 5);
+        let nodes = start_converged(world, 5);
         world.crash(&nodes[4]);
         world.run_until(secs(40), |world| world.all_see(&nodes[4], NodeStatus::Dead));
 
@@ -201,7 +201,7 @@ fn is_unknown_to(world: &World, observers: &[NodeId], member: &NodeId) -> bool {
 #[test]
 fn new_tags_reach_everybody() {
     seeds(0..4, |world| {
-        let nodes = settled(world, 8);
+        let nodes = start_converged(world, 8);
 
         let tags = BTreeMap::from([("rack".to_owned(), "r7".to_owned())]);
         let pid = world.pid_of(&nodes[5]);
@@ -220,7 +220,7 @@ fn new_tags_reach_everybody() {
 #[test]
 fn a_partition_shorter_than_its_connections_heals() {
     seeds(0..4, |world| {
-        let nodes = settled(world, 6);
+        let nodes = start_converged(world, 6);
 
         let (first_half, second_half) = nodes.split_at(3);
 
@@ -253,11 +253,11 @@ mod slow {
     #[test]
     fn with_fast_detection_all_know_of_a_crash_within_a_second_and_nobody_else_is_declared_dead() {
         seeds(0..4, |world| {
-            world.settings = world.settings.clone().detecting_fast();
-            let nodes = settled(world, 16);
+            world.settings = world.settings.clone().with_fast_detection();
+            let nodes = start_converged(world, 16);
 
             world.link.loss = 0.05;
-            world.half_connect(&nodes[5], 0.8);
+            world.set_host_loss(&nodes[5], 0.8);
             world.pause(&nodes[6], ms(2_000));
             world.run(secs(20));
 
@@ -272,7 +272,7 @@ mod slow {
             }
 
             world.link.loss = 0.0;
-            world.half_connect(&nodes[5], 0.0);
+            world.set_host_loss(&nodes[5], 0.0);
             world.run_until(secs(60), World::all_agree);
 
             world.crash(&nodes[3]);

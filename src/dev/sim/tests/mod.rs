@@ -1,25 +1,25 @@
 //! Tests of whole clusters in the simulator, most over several sim seeds.
 
-mod ages;
+mod adverse_conditions;
 mod byzantine;
 mod checkers;
 mod clocks;
 mod closed_ports;
 mod dials;
-mod foreign;
+mod false_accusations;
 mod forgotten;
-mod hardship;
 mod hubs;
 mod ledger;
-mod liars;
 mod lifetimes;
 mod lists;
+mod long_uptime;
 mod mass_start;
 mod membership;
 mod old_files;
 mod overlay;
 mod overload;
 mod paths;
+mod probe_schedule;
 mod renewal;
 mod restarts;
 mod roles;
@@ -31,7 +31,7 @@ mod state;
 mod storm;
 mod sync;
 mod tables;
-mod turns;
+mod undecodable_values;
 mod upgrade;
 mod world;
 mod years;
@@ -53,7 +53,7 @@ const fn ms(ms: u64) -> Duration {
 }
 
 /// Starts a cluster, and waits until it has converged and is fully connected.
-fn settled(world: &mut World, count: usize) -> Vec<NodeId> {
+fn start_converged(world: &mut World, count: usize) -> Vec<NodeId> {
     let nodes = world.start(count);
     world.run_until(secs(10), World::all_agree);
     world.run(secs(5));
@@ -64,10 +64,10 @@ fn settled(world: &mut World, count: usize) -> Vec<NodeId> {
 const fn named_zones(count: usize, link: LinkSettings) -> Zones {
     Zones {
         count,
-        far: link,
+        cross_zone_link: link,
         are_named: true,
         bytes: 0,
-        copies: 0,
+        hand_off_packets: 0,
     }
 }
 

@@ -2,7 +2,7 @@
 
 use std::collections::BTreeSet;
 
-use super::{ms, record_count, secs, settled};
+use super::{ms, record_count, secs, start_converged};
 use crate::{
     NodeId, StateType,
     dev::sim::{World, keys, seeds},
@@ -15,10 +15,10 @@ fn routes() -> StateType {
 
 /// Starts three nodes for which a day is 30 s. Returns them with the last one's state file, which
 /// has two keys.
-fn with_backup(world: &mut World) -> (Vec<NodeId>, SavedSlices) {
-    world.checked = false;
+fn start_with_backup(world: &mut World) -> (Vec<NodeId>, SavedSlices) {
+    world.is_checked = false;
     world.settings.tombstone_ttl = secs(30);
-    let nodes = settled(world, 3);
+    let nodes = start_converged(world, 3);
 
     // The entries of the founders' epochs are retained for absent nodes.
     world.restart(&nodes[0]);
@@ -35,7 +35,7 @@ fn with_backup(world: &mut World) -> (Vec<NodeId>, SavedSlices) {
 }
 
 /// Deletes a key, and waits until the cluster has retired the entry that proves it.
-fn delete_and_forget(world: &mut World, writer: &NodeId) {
+fn delete_and_retire_entry(world: &mut World, writer: &NodeId) {
     let epoch = world.process(writer).epoch;
     for _ in 0..2 {
         world.broadcast(writer, &routes(), "deleted", "new");
@@ -53,7 +53,7 @@ fn delete_and_forget(world: &mut World, writer: &NodeId) {
     });
 }
 
-fn assert_keys(world: &mut World) {
+fn assert_keys_converge(world: &mut World) {
     world.run(secs(10));
     world.run_to_agreement(secs(60));
 
@@ -66,8 +66,8 @@ fn a_backup_that_is_older_than_the_clusters_memory_revives_nothing() {
     for signed in [Signed::None, Signed::All] {
         seeds(0..5, |world| {
             world.settings.signed = signed.clone();
-            let (nodes, backup) = with_backup(world);
-            delete_and_forget(world, &nodes[0]);
+            let (nodes, backup) = start_with_backup(world);
+            delete_and_retire_entry(world, &nodes[0]);
 
             // The memory must outlive the nodes that retired the entry.
             for node in &nodes {
@@ -76,7 +76,7 @@ fn a_backup_that_is_older_than_the_clusters_memory_revives_nothing() {
             }
 
             world.restart_from(&nodes[2], &backup);
-            assert_keys(world);
+            assert_keys_converge(world);
         });
     }
 }
@@ -84,8 +84,8 @@ fn a_backup_that_is_older_than_the_clusters_memory_revives_nothing() {
 #[test]
 fn an_old_file_revives_nothing_through_a_joiner_or_a_second_restart() {
     seeds(0..10, |world| {
-        let (nodes, backup) = with_backup(world);
-        delete_and_forget(world, &nodes[0]);
+        let (nodes, backup) = start_with_backup(world);
+        delete_and_retire_entry(world, &nodes[0]);
 
         world.crash(&nodes[2]);
         let joiner = world.start(1).swap_remove(0);
@@ -103,15 +103,15 @@ fn an_old_file_revives_nothing_through_a_joiner_or_a_second_restart() {
         }
 
         world.heal();
-        assert_keys(world);
+        assert_keys_converge(world);
     });
 }
 
 #[test]
 fn an_old_file_revives_nothing_when_the_whole_cluster_restarts() {
     seeds(0..10, |world| {
-        let (nodes, backup) = with_backup(world);
-        delete_and_forget(world, &nodes[0]);
+        let (nodes, backup) = start_with_backup(world);
+        delete_and_retire_entry(world, &nodes[0]);
 
         let files = [
             world.state_file(&nodes[0]),
@@ -121,14 +121,14 @@ fn an_old_file_revives_nothing_when_the_whole_cluster_restarts() {
         for (node, file) in nodes.iter().zip(&files) {
             world.restart_from(node, file);
         }
-        assert_keys(world);
+        assert_keys_converge(world);
     });
 }
 
 #[test]
-fn an_old_file_that_is_the_only_copy_is_taken_whole_before_a_new_node_is_synced() {
+fn an_old_file_that_is_the_only_copy_is_copied_in_full_before_a_new_node_is_synced() {
     seeds(0..10, |world| {
-        let (nodes, backup) = with_backup(world);
+        let (nodes, backup) = start_with_backup(world);
         for node in &nodes {
             world.crash(node);
         }
@@ -139,7 +139,7 @@ fn an_old_file_that_is_the_only_copy_is_taken_whole_before_a_new_node_is_synced(
             world.restart(node);
         }
         world.run_until(secs(30), |world| {
-            world.process(&nodes[0]).record.synced.is_some()
+            world.process(&nodes[0]).outputs.synced.is_some()
         });
 
         assert!(world.text(&nodes[0], &routes(), "deleted").is_some());
@@ -147,16 +147,16 @@ fn an_old_file_that_is_the_only_copy_is_taken_whole_before_a_new_node_is_synced(
 }
 
 #[test]
-fn nodes_that_sync_only_with_old_files_say_so_and_rejoin_safely_without_them() {
+fn nodes_that_sync_only_with_old_files_report_it_and_rejoin_safely_without_them() {
     seeds(0..10, |world| {
-        let (nodes, _) = with_backup(world);
+        let (nodes, _) = start_with_backup(world);
         let backups = [1, 2].map(|node| world.state_file(&nodes[node]));
-        delete_and_forget(world, &nodes[0]);
+        delete_and_retire_entry(world, &nodes[0]);
 
         world.restart_from(&nodes[2], &backups[1]);
-        assert_keys(world);
+        assert_keys_converge(world);
         assert!(
-            !world.process(&nodes[2]).record.has_old_state,
+            !world.process(&nodes[2]).outputs.has_old_state,
             "a current peer has checked the file"
         );
 
@@ -167,7 +167,7 @@ fn nodes_that_sync_only_with_old_files_say_so_and_rejoin_safely_without_them() {
         world.run_until(secs(30), |world| {
             nodes[1..]
                 .iter()
-                .all(|node| world.process(node).record.has_old_state)
+                .all(|node| world.process(node).outputs.has_old_state)
         });
 
         // The manual's steps: stop the restored nodes, repair the link, and start them without
@@ -179,14 +179,14 @@ fn nodes_that_sync_only_with_old_files_say_so_and_rejoin_safely_without_them() {
         for node in &nodes[1..] {
             world.restart(node);
         }
-        assert_keys(world);
+        assert_keys_converge(world);
     });
 }
 
 #[test]
 fn a_write_that_only_an_absent_nodes_file_has_is_kept() {
     seeds(0..5, |world| {
-        let (nodes, _) = with_backup(world);
+        let (nodes, _) = start_with_backup(world);
 
         world.partition(&[&nodes[..2], &nodes[2..]]);
         world.broadcast(&nodes[2], &routes(), "unspread", "only copy");
@@ -197,11 +197,11 @@ fn a_write_that_only_an_absent_nodes_file_has_is_kept() {
         world.run(secs(20));
         world.restart(&nodes[0]);
         world.run(secs(5));
-        delete_and_forget(world, &nodes[0]);
+        delete_and_retire_entry(world, &nodes[0]);
 
         world.heal();
         world.restart_from(&nodes[2], &file);
-        assert_keys(world);
+        assert_keys_converge(world);
         assert!(world.all_read(&routes(), "unspread", Some("only copy")));
     });
 }
@@ -210,13 +210,13 @@ fn a_write_that_only_an_absent_nodes_file_has_is_kept() {
 fn a_lost_and_a_returned_key_are_detected() {
     let mut ledger = keys::KeyLedger::default();
     let stored = BTreeSet::from(["a".to_owned()]);
-    assert_eq!(ledger.see(stored.clone(), |_| false), Ok(()));
+    assert_eq!(ledger.observe(stored.clone(), |_| false), Ok(()));
 
-    let after_loss = ledger.see(BTreeSet::new(), |_| false);
+    let after_loss = ledger.observe(BTreeSet::new(), |_| false);
     assert_eq!(after_loss, Err("the key a is lost".into()));
 
     ledger.deleted.insert("a".into());
-    let after_return = ledger.see(stored, |_| false);
+    let after_return = ledger.observe(stored, |_| false);
     assert_eq!(after_return, Err("the deleted key a has returned".into()));
 }
 
@@ -225,12 +225,12 @@ fn a_deleted_key_does_not_return_through_a_joiner_that_meets_a_stale_node_halfwa
     // A signed type has no divergence repair to fall back on. The stale node has run all along, and
     // so sends immediately.
     seeds(0..10, |world| {
-        world.checked = false;
+        world.is_checked = false;
         world.settings.tombstone_ttl = secs(3);
         world.settings.signed = Signed::All;
         world.settings.push_pull_interval = secs(120);
 
-        let nodes = settled(world, 2);
+        let nodes = start_converged(world, 2);
         world.broadcast(&nodes[0], &routes(), "deleted", "old");
         world.broadcast(&nodes[0], &routes(), "kept", "old");
         world.run(secs(1));
@@ -253,7 +253,7 @@ fn a_deleted_key_does_not_return_through_a_joiner_that_meets_a_stale_node_halfwa
         });
 
         // The stale node sends it the deleted key.
-        let stale_now = world.now_of(world.pid_of(&nodes[1]));
+        let stale_now = world.process_now(world.pid_of(&nodes[1]));
         let bytes = world
             .process(&nodes[1])
             .core
@@ -264,12 +264,12 @@ fn a_deleted_key_does_not_return_through_a_joiner_that_meets_a_stale_node_halfwa
         assert!(world.text(&joiner, &routes(), "deleted").is_some());
 
         world.run_until(secs(30), |world| {
-            world.process(&joiner).record.synced.is_some()
+            world.process(&joiner).outputs.synced.is_some()
         });
         assert_eq!(world.text(&joiner, &routes(), "deleted"), None);
 
         world.heal();
-        assert_keys(world);
+        assert_keys_converge(world);
     });
 }
 
@@ -279,7 +279,7 @@ mod slow {
     #[test]
     fn no_key_is_lost_and_none_returns_through_old_files_wrong_clocks_and_bad_links() {
         seeds(1..7, |world| {
-            let ledger = keys::keep_keys(world, 4, secs(300));
+            let ledger = keys::run_key_scenario(world, 4, secs(300));
             assert!(!ledger.deleted.is_empty());
         });
     }

@@ -1,18 +1,18 @@
 //! Tests of clusters that are too large for a full mesh.
 
-use super::{assert_never_emitted, ms, secs, settled};
+use super::{assert_never_emitted, ms, secs, start_converged};
 use crate::{
     EventKind, NodeId, NodeStatus, StateType,
-    dev::sim::{World, Zones, fault_scenario::storm, link::PortFault, seeds},
+    dev::sim::{World, Zones, fault_scenario::run_with_faults, link::PortFault, seeds},
 };
 
 const NODES: usize = 24;
-const KEPT: usize = 10;
+const KEPT_CONNECTIONS: usize = 10;
 
 /// Starts a cluster, and waits until it has released the connections that it opened to form.
-fn with_overlay(world: &mut World) -> Vec<NodeId> {
-    world.settings.kept_connections = KEPT;
-    let nodes = settled(world, NODES);
+fn start_overlay(world: &mut World) -> Vec<NodeId> {
+    world.settings.overlay_degree = KEPT_CONNECTIONS;
+    let nodes = start_converged(world, NODES);
     world.run(secs(30));
 
     for node in &nodes {
@@ -22,11 +22,11 @@ fn with_overlay(world: &mut World) -> Vec<NodeId> {
     nodes
 }
 
-fn open(world: &World, node: &NodeId) -> usize {
+fn connection_count(world: &World, node: &NodeId) -> usize {
     world.process(node).conns.len()
 }
 
-fn spreads_within(world: &mut World, origin: &NodeId, limit_ms: u64) {
+fn assert_spreads_within(world: &mut World, origin: &NodeId, limit_ms: u64) {
     let text = world.now.to_string();
     world.broadcast(origin, &StateType::DRAIN, "b1", &text);
     world.run_until(ms(limit_ms), |world| {
@@ -40,16 +40,18 @@ mod slow {
     #[test]
     fn surplus_connections_are_released_and_updates_and_probes_need_no_others() {
         seeds(0..4, |world| {
-            world.zones = Zones::drawn(world.seed, world.link);
-            let nodes = with_overlay(world);
+            world.zones = Zones::for_seed(world.seed, world.link);
+            let nodes = start_overlay(world);
             assert!(
-                nodes.iter().all(|node| open(world, node) < NODES - 1),
+                nodes
+                    .iter()
+                    .all(|node| connection_count(world, node) < NODES - 1),
                 "not even the seed keeps all"
             );
 
             let connections_before = world.conns.len();
             for origin in &nodes {
-                spreads_within(world, origin, 40);
+                assert_spreads_within(world, origin, 40);
             }
             world.run(secs(40));
 
@@ -60,12 +62,12 @@ mod slow {
     #[test]
     fn a_range_whose_relay_has_crashed_is_served_without_a_handshake() {
         seeds(0..6, |world| {
-            let nodes = with_overlay(world);
+            let nodes = start_overlay(world);
             let connections_before = world.conns.len();
 
             world.crash(&nodes[0]);
             for origin in &nodes[1..12] {
-                spreads_within(world, origin, 20);
+                assert_spreads_within(world, origin, 20);
             }
 
             assert_eq!(world.conns.len(), connections_before);
@@ -73,16 +75,16 @@ mod slow {
     }
 
     #[test]
-    fn unconnected_members_know_of_a_kill_at_once_and_spare_a_pause() {
+    fn unconnected_members_know_of_a_kill_immediately_and_tolerate_a_pause() {
         seeds(0..6, |world| {
-            let nodes = with_overlay(world);
+            let nodes = start_overlay(world);
 
             world.pause(&nodes[2], secs(3));
             world.falsify_port(&nodes, &nodes[3], PortFault::Refusing);
             world.run(secs(10));
 
             world.kill(&nodes[1]);
-            spreads_within(world, &nodes[0], 20);
+            assert_spreads_within(world, &nodes[0], 20);
             world.run_until(ms(300), |world| world.all_see(&nodes[1], NodeStatus::Dead));
 
             assert_never_emitted(world, EventKind::NodeDead, &nodes[2..]);
@@ -92,7 +94,7 @@ mod slow {
     #[test]
     fn a_cluster_that_shrinks_becomes_a_full_mesh_again() {
         seeds(0..4, |world| {
-            let nodes = with_overlay(world);
+            let nodes = start_overlay(world);
 
             for node in &nodes[..NODES - 6] {
                 world.crash(node);
@@ -112,9 +114,9 @@ mod slow {
 
     #[test]
     fn a_mass_start_ends_synced_with_few_handshakes_though_one_node_founds_the_cluster() {
-        for kept_connections in [4, KEPT] {
+        for kept_connections in [4, KEPT_CONNECTIONS] {
             seeds(0..3, |world| {
-                world.settings.kept_connections = kept_connections;
+                world.settings.overlay_degree = kept_connections;
                 world.start(1);
                 world.run(secs(5));
 
@@ -130,9 +132,9 @@ mod slow {
     }
 
     #[test]
-    fn a_member_that_the_others_have_forgotten_does_not_stay_alive_at_a_stranger() {
+    fn a_member_that_the_others_have_forgotten_does_not_stay_alive_at_an_unconnected_node() {
         seeds(0..3, |world| {
-            let nodes = with_overlay(world);
+            let nodes = start_overlay(world);
             let (crashed, others) = nodes.split_last().unwrap();
             let unconnected = others[1..]
                 .iter()
@@ -160,7 +162,7 @@ mod slow {
     #[test]
     fn a_confirmed_write_reaches_unconnected_members() {
         seeds(0..2, |world| {
-            let nodes = with_overlay(world);
+            let nodes = start_overlay(world);
 
             world.broadcast(&nodes[5], &StateType::DRAIN, "b1", "on");
             let pid = world.pid_of(&nodes[5]);
@@ -169,16 +171,16 @@ mod slow {
             });
 
             world.run_until(ms(50), |world| {
-                world.procs[pid].record.confirmed.contains_key(&1)
+                world.procs[pid].outputs.confirmed.contains_key(&1)
             });
         });
     }
 
     #[test]
-    fn the_thinnest_overlay_converges_after_any_faults() {
+    fn the_sparsest_overlay_converges_after_any_faults() {
         seeds(0..12, |world| {
-            world.settings.kept_connections = 4;
-            let outcome = storm(world, 14, secs(30), None);
+            world.settings.overlay_degree = 4;
+            let outcome = run_with_faults(world, 14, secs(30), None);
             assert!(outcome.agreed_after < secs(150));
         });
     }

@@ -2,15 +2,15 @@
 
 use std::time::Duration;
 
-use super::{assert_never_emitted, ms, secs, settled};
+use super::{assert_never_emitted, ms, secs, start_converged};
 use crate::{
     EventKind, NodeId, NodeStatus,
     dev::sim::{World, seeds},
 };
 
-fn at_rest(world: &mut World, count: usize) -> Vec<NodeId> {
+fn start_idle(world: &mut World, count: usize) -> Vec<NodeId> {
     world.zones = None;
-    let nodes = settled(world, count);
+    let nodes = start_converged(world, count);
     world.run(secs(15));
     nodes
 }
@@ -18,7 +18,7 @@ fn at_rest(world: &mut World, count: usize) -> Vec<NodeId> {
 #[test]
 fn a_sudden_delay_on_all_paths_causes_no_suspicion() {
     seeds(0..4, |world| {
-        let nodes = at_rest(world, 8);
+        let nodes = start_idle(world, 8);
 
         world.link.delay = ms(150);
         world.run(secs(10));
@@ -30,7 +30,7 @@ fn a_sudden_delay_on_all_paths_causes_no_suspicion() {
 #[test]
 fn false_alarms_about_several_members_delay_accusations_for_a_while() {
     seeds(0..4, |world| {
-        let nodes = at_rest(world, 8);
+        let nodes = start_idle(world, 8);
 
         for node in &nodes[..5] {
             pause_and_wait(world, node, ms(2_800), secs(1));
@@ -54,9 +54,9 @@ fn pause_and_wait(world: &mut World, node: &NodeId, pause: Duration, wait: Durat
 }
 
 #[test]
-fn a_kill_is_known_at_once_right_after_a_busy_spell() {
+fn a_kill_is_known_quickly_right_after_a_period_of_overload() {
     seeds(0..4, |world| {
-        let nodes = at_rest(world, 8);
+        let nodes = start_idle(world, 8);
         for _ in 0..8 {
             for node in &nodes {
                 world.pause(node, secs(2));
@@ -75,7 +75,7 @@ fn a_kill_is_known_at_once_right_after_a_busy_spell() {
 #[test]
 fn members_that_heard_a_crashed_node_last_declare_it_dead_with_the_others() {
     seeds(0..8, |world| {
-        let nodes = at_rest(world, 8);
+        let nodes = start_idle(world, 8);
 
         world.crash(&nodes[3]);
         world.run_until(secs(5), |world| {

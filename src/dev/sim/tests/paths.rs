@@ -1,6 +1,6 @@
 //! Tests connections that go silent between live nodes, as when a NAT drops its mappings.
 
-use super::{secs, settled};
+use super::{secs, start_converged};
 use crate::{
     EventKind, NodeId, StateType,
     dev::sim::{World, seeds},
@@ -10,10 +10,10 @@ use crate::{
 fn a_member_behind_silent_connections_is_redialled_and_never_declared_dead() {
     seeds(0..8, |world| {
         let count = [2, 3, 6, 12][usize::try_from(world.seed % 4).unwrap()];
-        let nodes = settled(world, count);
+        let nodes = start_converged(world, count);
 
         for node in [&nodes[0], &nodes[count - 1]] {
-            world.forget_connections(node);
+            world.reset_nat(node);
             world.broadcast(node, &StateType::HEALTH, node.as_str(), "up");
 
             // The limit is well below the idle timeout.
@@ -47,7 +47,7 @@ mod slow {
     fn a_connection_that_works_is_not_redialled_for_lost_packets() {
         seeds(0..2, |world| {
             world.link.loss = 0.01;
-            let nodes = settled(world, 12);
+            let nodes = start_converged(world, 12);
             world.run(secs(600));
 
             let saved: u64 = nodes

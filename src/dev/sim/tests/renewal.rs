@@ -3,7 +3,7 @@
 
 use std::sync::atomic::Ordering;
 
-use super::{ms, secs, settled};
+use super::{ms, secs, start_converged};
 use crate::{
     NodeId, StateType,
     dev::sim::{World, seeds},
@@ -19,9 +19,9 @@ fn types() -> [StateType; 2] {
 
 /// Starts a cluster that has the first node's signed records. Returns the nodes, and the hash of
 /// the chain that signed the records.
-fn written(world: &mut World, count: usize, keys: usize) -> (Vec<NodeId>, u64) {
+fn start_with_signed_records(world: &mut World, count: usize, keys: usize) -> (Vec<NodeId>, u64) {
     world.settings.signed = Signed::All;
-    let nodes = settled(world, count);
+    let nodes = start_converged(world, count);
 
     for state_type in types() {
         for number in 0..keys {
@@ -35,17 +35,17 @@ fn written(world: &mut World, count: usize, keys: usize) -> (Vec<NodeId>, u64) {
 }
 
 /// Replaces a node's certificate on its disk, where its next process finds it.
-fn issue(world: &World, node: &NodeId) {
+fn issue_certificate(world: &World, node: &NodeId) {
     world.renewals[node].fetch_add(1, Ordering::Relaxed);
 }
 
-fn renew(world: &mut World, node: &NodeId) {
-    issue(world, node);
+fn renew_certificate(world: &mut World, node: &NodeId) {
+    issue_certificate(world, node);
     world.command(world.pid_of(node), Protocol::on_new_certificate);
 }
 
 /// The number of live nodes that store records which the writer signed with this chain.
-fn holders(world: &World, writer: &NodeId, chain: u64) -> usize {
+fn holder_count(world: &World, writer: &NodeId, chain: u64) -> usize {
     world
         .live()
         .iter()
@@ -53,7 +53,7 @@ fn holders(world: &World, writer: &NodeId, chain: u64) -> usize {
         .count()
 }
 
-fn pulls(world: &World) -> u64 {
+fn pulls_served(world: &World) -> u64 {
     world
         .live()
         .iter()
@@ -64,32 +64,34 @@ fn pulls(world: &World) -> u64 {
 #[test]
 fn a_renewal_that_reaches_everybody_causes_no_pull() {
     seeds(0..2, |world| {
-        let (nodes, old_chain) = written(world, 4, KEYS);
-        let pulls_before = pulls(world);
+        let (nodes, old_chain) = start_with_signed_records(world, 4, KEYS);
+        let pulls_before = pulls_served(world);
 
-        renew(world, &nodes[0]);
+        renew_certificate(world, &nodes[0]);
         world.run(secs(1));
-        assert_eq!(holders(world, &nodes[0], old_chain), 0);
+        assert_eq!(holder_count(world, &nodes[0], old_chain), 0);
 
         world.run(secs(30));
-        assert_eq!(pulls(world), pulls_before);
+        assert_eq!(pulls_served(world), pulls_before);
     });
 }
 
 #[test]
 fn nodes_that_were_cut_off_during_a_renewal_pull_the_new_signatures() {
     seeds(0..2, |world| {
-        let (nodes, old_chain) = written(world, 4, KEYS);
+        let (nodes, old_chain) = start_with_signed_records(world, 4, KEYS);
         world.partition(&[&nodes[..2], &nodes[2..]]);
         world.run(secs(40));
 
-        renew(world, &nodes[0]);
+        renew_certificate(world, &nodes[0]);
         world.run(secs(10));
-        assert_eq!(holders(world, &nodes[0], old_chain), 2);
+        assert_eq!(holder_count(world, &nodes[0], old_chain), 2);
 
         world.heal();
         world.run_to_agreement(secs(60));
-        world.run_until(secs(15), |world| holders(world, &nodes[0], old_chain) == 0);
+        world.run_until(secs(15), |world| {
+            holder_count(world, &nodes[0], old_chain) == 0
+        });
         let counters = world.process(&nodes[3]).core.counters();
         assert_eq!(counters.records_renewed, 2 * KEYS as u64);
     });
@@ -98,50 +100,54 @@ fn nodes_that_were_cut_off_during_a_renewal_pull_the_new_signatures() {
 #[test]
 fn the_new_signatures_of_a_writer_that_has_left_come_from_other_nodes() {
     seeds(0..2, |world| {
-        let (nodes, old_chain) = written(world, 3, KEYS);
+        let (nodes, old_chain) = start_with_signed_records(world, 3, KEYS);
         world.partition(&[&nodes[..2], &nodes[2..]]);
         world.run(secs(40));
 
-        renew(world, &nodes[0]);
+        renew_certificate(world, &nodes[0]);
         world.run(secs(1));
         world.leave(&nodes[0]);
         world.run(secs(5));
-        assert_eq!(holders(world, &nodes[0], old_chain), 1);
+        assert_eq!(holder_count(world, &nodes[0], old_chain), 1);
 
         world.heal();
-        world.run_until(secs(90), |world| holders(world, &nodes[0], old_chain) == 0);
+        world.run_until(secs(90), |world| {
+            holder_count(world, &nodes[0], old_chain) == 0
+        });
     });
 }
 
 #[test]
 fn records_of_an_earlier_epoch_are_signed_again_after_a_restart_with_a_new_certificate() {
     seeds(0..2, |world| {
-        let (nodes, old_chain) = written(world, 3, KEYS);
+        let (nodes, old_chain) = start_with_signed_records(world, 3, KEYS);
 
         world.crash(&nodes[0]);
-        issue(world, &nodes[0]);
+        issue_certificate(world, &nodes[0]);
         world.restart(&nodes[0]);
 
         world.run_to_agreement(secs(60));
-        world.run_until(secs(30), |world| holders(world, &nodes[0], old_chain) == 0);
+        world.run_until(secs(30), |world| {
+            holder_count(world, &nodes[0], old_chain) == 0
+        });
     });
 }
 
 #[test]
 fn signatures_that_nobody_has_are_requested_less_and_less_often() {
     seeds(0..1, |world| {
-        let (nodes, old_chain) = written(world, 3, 1);
+        let (nodes, old_chain) = start_with_signed_records(world, 3, 1);
         world.crash(&nodes[0]);
-        issue(world, &nodes[0]);
+        issue_certificate(world, &nodes[0]);
         world.restart(&nodes[0]);
         world.run(ms(100));
         world.leave(&nodes[0]);
 
-        let pulls_before = pulls(world);
+        let pulls_before = pulls_served(world);
         world.run(secs(600));
 
-        assert_eq!(holders(world, &nodes[0], old_chain), 2);
-        let new_pulls = pulls(world) - pulls_before;
+        assert_eq!(holder_count(world, &nodes[0], old_chain), 2);
+        let new_pulls = pulls_served(world) - pulls_before;
         assert!((2..=2 * 9).contains(&new_pulls), "{new_pulls}");
     });
 }
@@ -152,14 +158,16 @@ mod slow {
     #[test]
     fn new_signatures_reach_nodes_that_are_not_connected_to_the_writer_despite_loss() {
         seeds(0..3, |world| {
-            let (nodes, old_chain) = written(world, 100, 40);
+            let (nodes, old_chain) = start_with_signed_records(world, 100, 40);
             world.link.loss = 0.02;
 
             world.crash(&nodes[0]);
-            issue(world, &nodes[0]);
+            issue_certificate(world, &nodes[0]);
             world.restart(&nodes[0]);
 
-            world.run_until(secs(240), |world| holders(world, &nodes[0], old_chain) == 0);
+            world.run_until(secs(240), |world| {
+                holder_count(world, &nodes[0], old_chain) == 0
+            });
         });
     }
 }

@@ -2,7 +2,7 @@
 
 use std::collections::BTreeMap;
 
-use super::{ms, named_zones, secs, settled};
+use super::{ms, named_zones, secs, start_converged};
 use crate::{
     NodeId, StateType,
     dev::sim::{World, check, rollout::roll_out, seeds},
@@ -18,9 +18,9 @@ fn no_acknowledged_write_is_lost_while_one_node_in_sync_stays_up() {
 }
 
 #[test]
-fn a_restarted_nodes_first_write_reaches_a_small_cluster_at_once() {
+fn a_restarted_nodes_first_write_reaches_a_small_cluster_immediately() {
     seeds(0..8, |world| {
-        let nodes = settled(world, 5);
+        let nodes = start_converged(world, 5);
         world.crash(&nodes[4]);
         world.restart(&nodes[4]);
         world.run_until(secs(5), |world| world.is_in_sync(&nodes[4]));
@@ -35,7 +35,7 @@ fn a_restarted_nodes_first_write_reaches_a_small_cluster_at_once() {
 #[test]
 fn a_synced_node_has_the_records_that_only_a_third_peer_has() {
     seeds(0..8, |world| {
-        let nodes = settled(world, 6);
+        let nodes = start_converged(world, 6);
         world.crash(&nodes[5]);
         world.partition(&[&nodes[..4], &nodes[4..5]]);
         world.broadcast(&nodes[4], &StateType::DRAIN, "b1", "on");
@@ -52,7 +52,7 @@ fn a_synced_node_has_the_records_that_only_a_third_peer_has() {
 #[test]
 fn nodes_that_were_down_for_long_and_know_only_each_other_are_back_within_a_second() {
     seeds(0..4, |world| {
-        let nodes = settled(world, 4);
+        let nodes = start_converged(world, 4);
         world.is_rollout = true;
         world.broadcast(&nodes[2], &StateType::DRAIN, "b1", "on");
 
@@ -72,14 +72,14 @@ fn nodes_that_were_down_for_long_and_know_only_each_other_are_back_within_a_seco
         world.run_until(ms(1_200), |world| {
             nodes
                 .iter()
-                .all(|id| world.is_met_by_all(id) && world.is_in_sync(id))
+                .all(|id| world.has_rejoined(id) && world.is_in_sync(id))
         });
         assert!(world.all_read(&StateType::DRAIN, "b1", Some("on")));
     });
 }
 
 #[test]
-fn unsynced_nodes_do_not_repeat_their_exchange_without_a_pause() {
+fn unsynced_nodes_do_not_repeat_their_exchange_without_a_delay() {
     let mut world = World::new(0);
     let nodes = world.start(5);
     world.run(secs(1));
@@ -95,7 +95,7 @@ fn unsynced_nodes_do_not_repeat_their_exchange_without_a_pause() {
 fn a_lost_zone_does_not_keep_a_node_from_syncing_with_its_only_peer() {
     seeds(0..4, |world| {
         world.zones = Some(named_zones(2, world.link));
-        let nodes = settled(world, 4);
+        let nodes = start_converged(world, 4);
 
         world.crash(&nodes[1]);
         world.crash(&nodes[3]);
@@ -111,11 +111,11 @@ fn a_premature_synced_is_found() {
     let remote = write_times(&[("old", 1), ("new", 4_900_000)]);
 
     let without_recent = write_times(&[("old", 1)]);
-    let result = check::synced(&without_recent, &peer, &remote, 5_000_000);
+    let result = check::check_synced(&without_recent, &peer, &remote, 5_000_000);
     assert_eq!(result, Ok(()));
 
     let without_old = write_times(&[("new", 4_900_000)]);
-    let error = check::synced(&without_old, &peer, &remote, 5_000_000).unwrap_err();
+    let error = check::check_synced(&without_old, &peer, &remote, 5_000_000).unwrap_err();
     assert!(error.contains("lacks 1 of 2 records of n00"), "{error}");
 }
 
@@ -132,11 +132,11 @@ fn an_acknowledged_write_that_is_lost_is_found() {
     let written = write_times(&[("w1", 1), ("w2", 4_900_000)]);
 
     let without_recent = write_times(&[("w1", 1)]);
-    let result = check::acknowledged(&written, &without_recent, 5_000_000);
+    let result = check::check_acknowledged(&written, &without_recent, 5_000_000);
     assert_eq!(result, Ok(()));
 
     let without_old = write_times(&[("w2", 1)]);
-    let error = check::acknowledged(&written, &without_old, 5_000_000).unwrap_err();
+    let error = check::check_acknowledged(&written, &without_old, 5_000_000).unwrap_err();
     assert!(error.contains("has lost w1"), "{error}");
 }
 
@@ -153,7 +153,7 @@ mod slow {
     use super::*;
 
     #[test]
-    fn a_cluster_that_starts_all_at_once_is_in_sync_soon() {
+    fn a_cluster_whose_nodes_all_start_together_is_in_sync_soon() {
         for count in [2, 5, 32] {
             seeds(0..4, |world| {
                 let nodes = world.start(count);

@@ -9,7 +9,7 @@ use crate::{
     Error, EventKind, Grants, NodeId, NodeStatus, Options, Roles, RolesStatus, StateType, Value,
     dev::sim::{
         WALL_BASE_MS, World,
-        roles::{OrderLedger, OrderView, backend, give_orders},
+        roles::{OrderLedger, OrderView, backend_type, run_roles_scenario},
         seeds,
     },
     proto::Protocol,
@@ -19,25 +19,25 @@ use crate::{
 
 /// Starts four members without grants and an operator, which has listed web-1. Tombstones of other
 /// types last for 30 s.
-fn cluster(world: &mut World, mode: Roles) -> (Vec<NodeId>, NodeId) {
-    world.checked = false;
+fn start_cluster(world: &mut World, mode: Roles) -> (Vec<NodeId>, NodeId) {
+    world.is_checked = false;
     world.settings.roles.mode = mode;
     world.settings.tombstone_ttl = secs(30);
 
     let members = world.start(4);
-    let operator = world.start_granted(Grants::operator());
+    let operator = world.start_with_grants(Grants::operator());
     world.run(secs(10));
 
-    order(world, &operator, "web-1", "first");
+    give_order(world, &operator, "web-1", "first");
     (members, operator)
 }
 
-fn order(world: &mut World, node: &NodeId, key: &str, value: &str) {
-    world.broadcast(node, &backend(), key, value);
+fn give_order(world: &mut World, node: &NodeId, key: &str, value: &str) {
+    world.broadcast(node, &backend_type(), key, value);
     world.run(secs(1));
 }
 
-fn view(orders: &[(&str, &str)]) -> OrderView {
+fn order_view(orders: &[(&str, &str)]) -> OrderView {
     orders
         .iter()
         .map(|(key, value)| ((*key).into(), (*value).into()))
@@ -45,21 +45,21 @@ fn view(orders: &[(&str, &str)]) -> OrderView {
 }
 
 #[track_caller]
-fn all_have(world: &World, nodes: &[NodeId], orders: &[(&str, &str)]) {
+fn assert_orders_at(world: &World, nodes: &[NodeId], orders: &[(&str, &str)]) {
     for node in nodes {
-        assert_eq!(world.orders_at(node), view(orders), "at {node}");
+        assert_eq!(world.orders_at(node), order_view(orders), "at {node}");
     }
 }
 
 #[track_caller]
-fn all_agree_on(world: &mut World, orders: &[(&str, &str)]) {
+fn assert_converges_to(world: &mut World, orders: &[(&str, &str)]) {
     world.run(secs(2));
     world.run_until(secs(90), |world| world.agree_on_orders(&world.live()));
-    all_have(world, &world.live(), orders);
+    assert_orders_at(world, &world.live(), orders);
 }
 
-fn status(world: &mut World, node: &NodeId) -> RolesStatus {
-    world.command(world.pid_of(node), Protocol::survey_roles)
+fn roles_status(world: &mut World, node: &NodeId) -> RolesStatus {
+    world.command(world.pid_of(node), Protocol::collect_roles_status)
 }
 
 fn try_to_write(world: &mut World, node: &NodeId, type_name: &str) -> Result<(), Error> {
@@ -81,15 +81,15 @@ fn write_error(world: &mut World, node: &NodeId, type_name: &str) -> String {
 
 fn all_dots_of(world: &World, node: &NodeId) -> Dots {
     let epoch = world.process(node).epoch;
-    Dots::new(&backend(), node, epoch, vec![(1, 1_000)])
+    Dots::new(&backend_type(), node, epoch, vec![(1, 1_000)])
 }
 
 #[test]
 fn a_forbidden_write_fails_locally_and_names_the_live_operators() {
     seeds(0..1, |world| {
-        world.settings.roles.further.insert("routes".into());
-        let (members, operator) = cluster(world, Roles::Enforce);
-        let job = world.start_granted(Grants::writes("drain").unwrap());
+        world.settings.roles.extra_types.insert("routes".into());
+        let (members, operator) = start_cluster(world, Roles::Enforce);
+        let job = world.start_with_grants(Grants::writes("drain").unwrap());
         world.run(secs(3));
 
         let guarded_types = [
@@ -113,7 +113,7 @@ fn a_forbidden_write_fails_locally_and_names_the_live_operators() {
         let text = write_error(world, &members[0], "drain");
         assert!(text.ends_with("n04, n05"));
 
-        assert_eq!(world.remove(&members[0], &backend(), "web-1"), None);
+        assert_eq!(world.remove(&members[0], &backend_type(), "web-1"), None);
 
         world.leave(&operator);
         world.run(secs(3));
@@ -125,7 +125,7 @@ fn a_forbidden_write_fails_locally_and_names_the_live_operators() {
 #[test]
 fn an_order_or_deletion_of_a_plain_member_is_refused_and_reported_like_a_forgery() {
     seeds(0..2, |world| {
-        let (members, _) = cluster(world, Roles::Enforce);
+        let (members, _) = start_cluster(world, Roles::Enforce);
 
         for (value, is_signed) in [
             (Some("forged"), true),
@@ -142,23 +142,23 @@ fn an_order_or_deletion_of_a_plain_member_is_refused_and_reported_like_a_forgery
 
         assert_eq!(world.process(&members[1]).core.counters().orders_refused, 3);
         assert!(world.any_emitted(EventKind::RecordForged, &members[0]));
-        all_agree_on(world, &[("web-1", "first")]);
+        assert_converges_to(world, &[("web-1", "first")]);
     });
 }
 
 #[test]
 fn no_majority_of_plain_members_gives_an_order_but_an_operator_can_adopt_it() {
     seeds(0..2, |world| {
-        let (members, operator) = cluster(world, Roles::Enforce);
+        let (members, operator) = start_cluster(world, Roles::Enforce);
         let batch = world.forged_order(&members[0], "web-2", Some("theirs"));
         for node in &members[1..] {
             world.push_orders(node, &batch);
         }
         world.run(secs(60));
 
-        all_have(world, slice::from_ref(&operator), &[("web-1", "first")]);
+        assert_orders_at(world, slice::from_ref(&operator), &[("web-1", "first")]);
 
-        assert_eq!(status(world, &operator).disputed[0].holders.len(), 3);
+        assert_eq!(roles_status(world, &operator).disputed[0].holders.len(), 3);
 
         let by_member = adopt(world, &members[0], &members[1]);
         assert!(matches!(by_member, Err(Error::Forbidden { .. })));
@@ -166,7 +166,7 @@ fn no_majority_of_plain_members_gives_an_order_but_an_operator_can_adopt_it() {
         assert!(matches!(from_itself, Err(Error::NotCompared { .. })));
 
         assert_eq!(adopt(world, &operator, &members[1]).unwrap(), 1);
-        all_agree_on(world, &[("web-1", "first"), ("web-2", "theirs")]);
+        assert_converges_to(world, &[("web-1", "first"), ("web-2", "theirs")]);
     });
 }
 
@@ -176,9 +176,9 @@ fn adopt(world: &mut World, node: &NodeId, source: &NodeId) -> Result<usize, Err
 }
 
 #[test]
-fn false_coverage_and_bygone_dots_neither_erase_nor_hide_an_order() {
+fn false_coverage_and_false_reports_of_old_deletions_neither_erase_nor_hide_an_order() {
     seeds(0..2, |world| {
-        let (members, operator) = cluster(world, Roles::Enforce);
+        let (members, operator) = start_cluster(world, Roles::Enforce);
 
         let pid = world.pid_of(&members[0]);
         let stream = StreamId(1 << 40 | 1);
@@ -187,11 +187,12 @@ fn false_coverage_and_bygone_dots_neither_erase_nor_hide_an_order() {
         world.transmit_frame(pid, stream, frame);
         world.run(secs(15));
 
-        assert_eq!(world.counted(|counters| counters.records_bygone), 0);
+        assert_eq!(world.sum_counter(|counters| counters.records_bygone), 0);
 
-        order(world, &operator, "web-2", "second");
-        all_have(world, &members, &[("web-1", "first"), ("web-2", "second")]);
-        let alarms = world.counted(|counters| counters.impersonations + counters.records_healed);
+        give_order(world, &operator, "web-2", "second");
+        assert_orders_at(world, &members, &[("web-1", "first"), ("web-2", "second")]);
+        let alarms =
+            world.sum_counter(|counters| counters.impersonations + counters.records_healed);
         assert_eq!(alarms, 0);
     });
 }
@@ -204,7 +205,8 @@ fn erasing_exchange(operator: &NodeId, dots: &Dots) -> Bytes {
         types: vec![],
         disabled: vec![],
     };
-    let mut batch: RecordBatch = RecordBatch::new(&backend(), operator, dots.epoch, Vec::new());
+    let mut batch: RecordBatch =
+        RecordBatch::new(&backend_type(), operator, dots.epoch, Vec::new());
     batch.carried.clone_from(&dots.ranges);
     let bygone = Bygone {
         dots: vec![dots.clone()],
@@ -214,7 +216,7 @@ fn erasing_exchange(operator: &NodeId, dots: &Dots) -> Bytes {
         floors: vec![1_000],
     };
 
-    let mut frame = Packet::of(kind::OPEN, &open);
+    let mut frame = Packet::with_part(kind::OPEN, &open);
     frame.push(kind::RECORDS, &batch);
     frame.push(kind::BYGONE, &bygone);
     frame.push(kind::COVERS, &covers);
@@ -228,9 +230,9 @@ fn an_order_that_is_dated_after_its_certificate_is_refused_and_earlier_ones_stay
         let operator_id = NodeId::new("n04").unwrap();
         let expires_at_ms = WALL_BASE_MS + 12_000;
         lock(&world.authority)
-            .ends_ms
+            .expiry_ms
             .insert(operator_id, expires_at_ms);
-        let (members, operator) = cluster(world, Roles::Enforce);
+        let (members, operator) = start_cluster(world, Roles::Enforce);
         world.run(secs(2));
 
         let text = write_error(world, &operator, "backend");
@@ -238,31 +240,31 @@ fn an_order_that_is_dated_after_its_certificate_is_refused_and_earlier_ones_stay
 
         world.crash(&operator);
         let late_order = world.forged_order(&operator, "web-1", Some("late"));
-        let packet = Packet::of(kind::RECORDS, &late_order).into_bytes();
+        let packet = Packet::with_part(kind::RECORDS, &late_order).into_bytes();
         world.inject(&members[0], &members[1], packet);
 
         world.start(1);
-        all_agree_on(world, &[("web-1", "first")]);
+        assert_converges_to(world, &[("web-1", "first")]);
     });
 }
 
 #[test]
 fn a_running_operator_adopts_the_orders_of_a_revoked_one_and_no_later_one() {
     seeds(0..3, |world| {
-        let (members, revoked) = cluster(world, Roles::Enforce);
-        let operator = world.start_granted(Grants::operator());
+        let (members, revoked) = start_cluster(world, Roles::Enforce);
+        let operator = world.start_with_grants(Grants::operator());
         world.run(secs(3));
 
         world.crash(&revoked);
         world.revoke_at(&revoked, &members[0]);
-        all_agree_on(world, &[("web-1", "first")]);
+        assert_converges_to(world, &[("web-1", "first")]);
 
         let forged = world.forged_order(&revoked, "web-1", Some("stolen"));
         world.push_orders(&members[0], &forged);
-        world.start_granted(Grants::default());
-        all_agree_on(world, &[("web-1", "first")]);
+        world.start_with_grants(Grants::default());
+        assert_converges_to(world, &[("web-1", "first")]);
 
-        let adopted = status(world, &operator).adopted;
+        let adopted = roles_status(world, &operator).adopted;
         assert!(
             matches!(&adopted[..], [order] if order.key == "web-1" && order.writer == revoked),
             "{adopted:?}"
@@ -273,8 +275,8 @@ fn a_running_operator_adopts_the_orders_of_a_revoked_one_and_no_later_one() {
 #[test]
 fn orders_that_a_revoked_operator_gave_a_minority_are_overruled() {
     seeds(0..3, |world| {
-        let (members, operator) = cluster(world, Roles::Enforce);
-        let revoked = world.start_granted(Grants::operator());
+        let (members, operator) = start_cluster(world, Roles::Enforce);
+        let revoked = world.start_with_grants(Grants::operator());
         world.run(secs(3));
 
         let minority = [members[0].clone(), revoked.clone()];
@@ -282,10 +284,10 @@ fn orders_that_a_revoked_operator_gave_a_minority_are_overruled() {
         world.partition(&[&minority, &majority]);
 
         world.revoke_at(&revoked, &members[1]);
-        order(world, &revoked, "web-1", "late");
-        order(world, &revoked, "web-2", "late");
+        give_order(world, &revoked, "web-1", "late");
+        give_order(world, &revoked, "web-2", "late");
         world.run(secs(20));
-        all_have(
+        assert_orders_at(
             world,
             &members[..1],
             &[("web-1", "late"), ("web-2", "late")],
@@ -293,15 +295,15 @@ fn orders_that_a_revoked_operator_gave_a_minority_are_overruled() {
 
         world.crash(&revoked);
         world.heal();
-        all_agree_on(world, &[("web-1", "first")]);
+        assert_converges_to(world, &[("web-1", "first")]);
     });
 }
 
 #[test]
 fn holders_of_one_order_under_different_dots_vote_together() {
     seeds(0..3, |world| {
-        let (members, operator) = cluster(world, Roles::Enforce);
-        let revoked = world.start_granted(Grants::operator());
+        let (members, operator) = start_cluster(world, Roles::Enforce);
+        let revoked = world.start_with_grants(Grants::operator());
         world.run(secs(3));
 
         // A writer that raises its epoch repeats its orders under new dots.
@@ -329,33 +331,33 @@ fn holders_of_one_order_under_different_dots_vote_together() {
             world.revoke_at(&revoked, node);
         }
         world.run(secs(1));
-        all_have(world, &members, &[("web-1", "first"), ("web-2", "second")]);
-        all_have(world, slice::from_ref(&operator), &[("web-1", "first")]);
+        assert_orders_at(world, &members, &[("web-1", "first"), ("web-2", "second")]);
+        assert_orders_at(world, slice::from_ref(&operator), &[("web-1", "first")]);
 
         world.heal();
-        all_agree_on(world, &[("web-1", "first"), ("web-2", "second")]);
+        assert_converges_to(world, &[("web-1", "first"), ("web-2", "second")]);
     });
 }
 
 #[test]
 fn not_even_an_operator_overrules_an_order_that_counts() {
     seeds(0..1, |world| {
-        let (members, operator) = cluster(world, Roles::Enforce);
+        let (members, operator) = start_cluster(world, Roles::Enforce);
 
         let dots = all_dots_of(world, &operator);
-        let overrule = Packet::of(kind::OVERRULE, &dots).into_bytes();
+        let overrule = Packet::with_part(kind::OVERRULE, &dots).into_bytes();
         world.inject(&operator, &members[0], overrule);
 
         world.run(secs(1));
-        assert_eq!(world.counted(|counters| counters.orders_overruled), 0);
+        assert_eq!(world.sum_counter(|counters| counters.orders_overruled), 0);
     });
 }
 
 #[test]
 fn all_nodes_drop_the_per_node_orders_of_a_revoked_signer() {
     seeds(0..1, |world| {
-        world.settings.roles.further.insert("quota".into());
-        let (members, operator) = cluster(world, Roles::Enforce);
+        world.settings.roles.extra_types.insert("quota".into());
+        let (members, operator) = start_cluster(world, Roles::Enforce);
         let quota = StateType::per_node("quota");
 
         world.broadcast(&operator, &quota, "k", "v");
@@ -376,7 +378,7 @@ fn total_records(world: &World, nodes: &[NodeId], state_type: &StateType) -> usi
 #[test]
 fn a_member_reports_only_in_its_own_name() {
     seeds(0..1, |world| {
-        let (members, _) = cluster(world, Roles::Enforce);
+        let (members, _) = start_cluster(world, Roles::Enforce);
 
         for state_type in [
             StateType::HEALTH,
@@ -388,7 +390,7 @@ fn a_member_reports_only_in_its_own_name() {
                 ..world.forged_order(&members[2], "web-1", Some("down"))
             };
             batch.records[0].proof = Bytes::new();
-            let packet = Packet::of(kind::RECORDS, &batch).into_bytes();
+            let packet = Packet::with_part(kind::RECORDS, &batch).into_bytes();
             world.inject(&members[0], &members[1], packet);
 
             let own_report = world.broadcast(&members[0], &state_type, "web-1", "down");
@@ -402,7 +404,7 @@ fn a_member_reports_only_in_its_own_name() {
 #[test]
 fn only_an_operator_has_a_member_forgotten() {
     seeds(0..2, |world| {
-        let (members, operator) = cluster(world, Roles::Enforce);
+        let (members, operator) = start_cluster(world, Roles::Enforce);
         world.crash(&members[3]);
         world.run_until(secs(60), |world| {
             world.all_see(&members[3], NodeStatus::Dead)
@@ -417,7 +419,7 @@ fn only_an_operator_has_a_member_forgotten() {
             epoch: u64::MAX,
             incarnation: 0,
         };
-        let packet = Packet::of(kind::FORGET, &unsigned).into_bytes();
+        let packet = Packet::with_part(kind::FORGET, &unsigned).into_bytes();
         world.inject(&members[0], &members[1], packet);
         world.run(secs(30));
         assert_eq!(
@@ -448,16 +450,20 @@ fn the_ledger_of_orders_finds_a_forged_an_overdue_and_a_lost_one() {
         (("b".into(), "lease".into()), 5),
     ];
     let ledger = OrderLedger {
-        given: orders.into(),
-        settled: view(&[("a", "order")]),
+        issued: orders.into(),
+        agreed: order_view(&[("a", "order")]),
         ..OrderLedger::default()
     };
-    let both = view(&[("a", "order"), ("b", "lease")]);
+    let both = order_view(&[("a", "order"), ("b", "lease")]);
 
     assert_eq!(ledger.check(&both, true, 5), Ok(()));
     assert!(ledger.check(&both, true, 6).is_err());
-    assert!(ledger.check(&view(&[("a", "forged")]), false, 0).is_err());
-    assert!(ledger.check(&view(&[]), true, 0).is_err());
+    assert!(
+        ledger
+            .check(&order_view(&[("a", "forged")]), false, 0)
+            .is_err()
+    );
+    assert!(ledger.check(&order_view(&[]), true, 0).is_err());
 }
 
 mod slow {
@@ -466,14 +472,14 @@ mod slow {
     #[test]
     fn replicas_converge_with_a_liar_partitions_and_revoked_operators() {
         seeds(0..4, |world| {
-            assert!(give_orders(world, secs(400)).orders > 0);
+            assert!(run_roles_scenario(world, secs(400)).orders > 0);
         });
     }
 
     #[test]
     fn all_nodes_keep_the_same_latest_tombstones_of_a_guarded_type() {
         seeds(0..1, |world| {
-            let (members, operator) = cluster(world, Roles::Enforce);
+            let (members, operator) = start_cluster(world, Roles::Enforce);
 
             // Each write is replaced before it is sent, and leaves a gap in the peers' vectors.
             for round in 0..200 {
@@ -482,16 +488,16 @@ mod slow {
                         let key = format!("{round}-{number}");
                         let value = Value::encode(&0).unwrap();
                         let options = Options::default();
-                        core.broadcast(&backend(), &key, value, options, now)
+                        core.broadcast(&backend_type(), &key, value, options, now)
                             .unwrap();
-                        core.remove(&backend(), &key, now);
+                        core.remove(&backend_type(), &key, now);
                     }
                 });
                 world.run(secs(1) / 10);
             }
 
             world.run(secs(60));
-            all_agree_on(world, &[("web-1", "first")]);
+            assert_converges_to(world, &[("web-1", "first")]);
 
             let stored: usize = world
                 .copy_orders(&members[0])
@@ -505,16 +511,16 @@ mod slow {
     #[test]
     fn a_later_operator_adopts_ten_thousand_orders_of_a_revoked_one() {
         seeds(0..1, |world| {
-            let (members, revoked) = cluster(world, Roles::Enforce);
+            let (members, revoked) = start_cluster(world, Roles::Enforce);
             for number in 2..=10_000 {
-                world.broadcast(&revoked, &backend(), &format!("web-{number}"), "x");
+                world.broadcast(&revoked, &backend_type(), &format!("web-{number}"), "x");
             }
             world.run(secs(5));
 
             world.crash(&revoked);
             world.revoke_at(&revoked, &members[0]);
 
-            let operator = world.start_granted(Grants::operator());
+            let operator = world.start_with_grants(Grants::operator());
             world.run_until(secs(120), |world| world.agree_on_orders(&world.live()));
             assert_eq!(world.orders_at(&operator).len(), 10_000);
         });
@@ -523,56 +529,56 @@ mod slow {
     #[test]
     fn a_replay_revives_neither_a_deleted_order_nor_a_lease_at_a_node_that_joins_much_later() {
         seeds(0..2, |world| {
-            let (members, operator) = cluster(world, Roles::Enforce);
+            let (members, operator) = start_cluster(world, Roles::Enforce);
 
             let lease = Options {
                 ttl: Some(secs(100)),
                 urgent: true,
             };
             let value = Value::encode("lease").unwrap();
-            world.broadcast_with(&operator, &backend(), "web-2", value, lease);
+            world.broadcast_with(&operator, &backend_type(), "web-2", value, lease);
             world.run(secs(1));
             let old_orders = world.copy_orders(&members[0]).remove(0);
 
-            world.remove(&operator, &backend(), "web-1");
+            world.remove(&operator, &backend_type(), "web-1");
             world.run(secs(200));
 
-            let joiner = world.start_granted(Grants::default());
+            let joiner = world.start_with_grants(Grants::default());
             world.run_until(secs(5), |world| world.info(&joiner, &operator).is_some());
-            let replay = Packet::of(kind::RECORDS, &old_orders).into_bytes();
+            let replay = Packet::with_part(kind::RECORDS, &old_orders).into_bytes();
             world.command(world.pid_of(&joiner), |core, now| {
                 // Drop what the joiner has synced, so that the replay arrives first.
-                core.drop_page(&backend(), 0, now);
+                core.drop_page(&backend_type(), 0, now);
                 core.handle_message(&operator, &replay, now);
             });
-            all_have(world, &[joiner], &[("web-1", "first")]);
+            assert_orders_at(world, &[joiner], &[("web-1", "first")]);
 
-            all_agree_on(world, &[]);
+            assert_converges_to(world, &[]);
 
             world.push_orders(&members[0], &old_orders);
             world.run(secs(1));
-            all_have(world, &world.live(), &[]);
+            assert_orders_at(world, &world.live(), &[]);
         });
     }
 
     #[test]
     fn a_cluster_goes_from_off_to_enforce_in_any_order_of_nodes_and_loses_no_order() {
         seeds(0..12, |world| {
-            let (members, operator) = cluster(world, Roles::Off);
-            order(world, &members[0], "web-2", "unsigned");
-            world.remove(&members[1], &backend(), "web-1");
+            let (members, operator) = start_cluster(world, Roles::Off);
+            give_order(world, &members[0], "web-2", "unsigned");
+            world.remove(&members[1], &backend_type(), "web-1");
             world.run(secs(1));
 
-            world.has_disk.clear();
+            world.nodes_with_disk.clear();
             for node in world.live() {
                 if world.rng.bool() {
-                    world.has_disk.insert(node);
+                    world.nodes_with_disk.insert(node);
                 }
             }
 
-            let mut expected = view(&[("web-2", "unsigned")]);
+            let mut expected = order_view(&[("web-2", "unsigned")]);
             for mode in [Roles::Report, Roles::Enforce] {
-                let is_ready = status(world, &operator).obstacles.is_empty();
+                let is_ready = roles_status(world, &operator).obstacles.is_empty();
                 assert_eq!(is_ready, mode == Roles::Enforce);
 
                 world.settings.roles.mode = mode;
@@ -591,7 +597,7 @@ mod slow {
                     };
                     let key = format!("{node} {mode}");
 
-                    order(world, writer, &key, "meanwhile");
+                    give_order(world, writer, &key, "meanwhile");
                     expected.insert(key, "meanwhile".into());
                     world.run(secs(2));
                 }
@@ -600,31 +606,32 @@ mod slow {
 
             assert!(world.agree_on_orders(&world.live()));
             assert_eq!(world.orders_at(&members[0]), expected);
-            assert!(world.counted(|counters| counters.orders_tolerated) > 0);
+            assert!(world.sum_counter(|counters| counters.orders_tolerated) > 0);
             let rejected =
-                world.counted(|counters| counters.orders_refused + counters.records_forged);
+                world.sum_counter(|counters| counters.orders_refused + counters.records_forged);
             assert_eq!(rejected, 0);
         });
     }
 
     #[test]
-    fn a_joiner_is_not_synced_until_a_later_operator_has_adopted_what_most_members_hold() {
+    fn a_joiner_is_not_synced_until_a_later_operator_has_adopted_what_most_members_store() {
         seeds(0..3, |world| {
-            let (members, revoked) = cluster(world, Roles::Enforce);
+            let (members, revoked) = start_cluster(world, Roles::Enforce);
 
             world.crash(&revoked);
             world.revoke_at(&revoked, &members[0]);
-            let joiner = world.start_granted(Grants::default());
+            let joiner = world.start_with_grants(Grants::default());
             world.run(secs(30));
 
-            let overrule = Packet::of(kind::OVERRULE, &all_dots_of(world, &revoked)).into_bytes();
+            let overrule =
+                Packet::with_part(kind::OVERRULE, &all_dots_of(world, &revoked)).into_bytes();
             world.inject(&members[0], &members[1], overrule);
             world.run(secs(1));
             assert!(!world.process(&joiner).core.is_synced());
-            all_have(world, &members, &[("web-1", "first")]);
+            assert_orders_at(world, &members, &[("web-1", "first")]);
 
-            world.start_granted(Grants::operator());
-            all_agree_on(world, &[("web-1", "first")]);
+            world.start_with_grants(Grants::operator());
+            assert_converges_to(world, &[("web-1", "first")]);
         });
     }
 }

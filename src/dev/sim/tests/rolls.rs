@@ -2,16 +2,16 @@
 
 use std::time::Duration;
 
-use super::{ms, secs, settled};
+use super::{ms, secs, start_converged};
 use crate::{
     Holders, NodeId, Value,
     dev::sim::{World, clock::micros, process::Pid, seeds},
-    lb::roll_claim::{Contest, OPTIONS, RENEW_AFTER, RollClaim},
+    lb::roll_claim::{ClaimAttempt, OPTIONS, RENEW_INTERVAL, RollClaim},
 };
 
-const TICK: Duration = ms(20);
+const TICK_INTERVAL: Duration = ms(20);
 /// After a partition, the halves have met and exchanged their records within this time.
-const HEALS_WITHIN: Duration = secs(20);
+const HEAL_TIMEOUT: Duration = secs(20);
 
 /// A client that rolls repeatedly, with the same requests as the real client.
 struct Client {
@@ -26,24 +26,24 @@ struct Client {
 enum Phase {
     Idle { until: u64 },
     Confirming { ticket: u64 },
-    Running { until: u64, renewed: u64 },
+    Running { until: u64, renewed_at: u64 },
 }
 
 struct Deploys {
     clients: Vec<Client>,
     /// Whether clients look for rivals only once their claim is confirmed.
-    waits: bool,
+    waits_for_confirmation: bool,
     attempts: u64,
-    started: u64,
+    rolls_started: u64,
     /// The last time at which two rolls of one pool ran.
-    overlap: Option<u64>,
+    last_overlap_at: Option<u64>,
 }
 
 impl Deploys {
     /// Starts five nodes with slow, lossy links. Two of the four clients share a node.
     fn new(world: &mut World) -> Self {
         world.link.delay = ms(40);
-        let nodes = settled(world, 5);
+        let nodes = start_converged(world, 5);
         world.link.loss = 0.05;
 
         let clients = vec![
@@ -54,28 +54,28 @@ impl Deploys {
         ];
         Self {
             clients,
-            waits: true,
+            waits_for_confirmation: true,
             attempts: 0,
-            started: 0,
-            overlap: None,
+            rolls_started: 0,
+            last_overlap_at: None,
         }
     }
 
     fn run(&mut self, world: &mut World, span: Duration) {
         let end = world.now + micros(span);
         while world.now < end {
-            world.run(TICK);
+            world.run(TICK_INTERVAL);
             for index in 0..self.clients.len() {
                 self.clients[index].phase = self.advance(world, index);
             }
 
-            if self.running() > 1 {
-                self.overlap = Some(world.now);
+            if self.running_count() > 1 {
+                self.last_overlap_at = Some(world.now);
             }
         }
     }
 
-    fn running(&self) -> usize {
+    fn running_count(&self) -> usize {
         self.clients
             .iter()
             .filter(|client| matches!(client.phase, Phase::Running { .. }))
@@ -100,29 +100,28 @@ impl Deploys {
                 client.begin(world, self.attempts)
             }
             Phase::Confirming { ticket } => {
-                let holders = match world.procs[client.pid].record.holders.get(&ticket) {
+                let holders = match world.procs[client.pid].outputs.holders.get(&ticket) {
                     Some(holders) => holders.clone(),
-                    None if self.waits => return client.phase,
+                    None if self.waits_for_confirmation => return client.phase,
                     None => Holders::default(),
                 };
 
-                let contest = client.claim.contest(&holders, &client.claims(world));
-                if contest != Contest::Won {
+                let contest = client
+                    .claim
+                    .evaluate_attempt(&holders, &client.claims(world));
+                if contest != ClaimAttempt::Won {
                     return client.withdraw(world);
                 }
 
-                self.started += 1;
+                self.rolls_started += 1;
                 client.claim.is_running = true;
-                client.write(world);
+                client.write_claim(world);
                 Phase::Running {
                     until: world.now + world.rng.u64(..micros(secs(40))),
-                    renewed: world.now,
+                    renewed_at: world.now,
                 }
             }
-            Phase::Running {
-                until,
-                renewed: renewed_at,
-            } => client.go_on(world, until, renewed_at),
+            Phase::Running { until, renewed_at } => client.continue_roll(world, until, renewed_at),
         }
     }
 }
@@ -145,7 +144,7 @@ impl Client {
     fn begin(&mut self, world: &mut World, ticket: u64) -> Phase {
         self.claim.id = ticket.to_string();
         self.claim.is_running = false;
-        self.write(world);
+        self.write_claim(world);
 
         let state_type = RollClaim::state_type();
         world.command(self.pid, |core, now| {
@@ -154,23 +153,23 @@ impl Client {
         Phase::Confirming { ticket }
     }
 
-    fn go_on(&mut self, world: &mut World, until: u64, renewed_at: u64) -> Phase {
+    fn continue_roll(&mut self, world: &mut World, until: u64, renewed_at: u64) -> Phase {
         if world.now >= until || self.claim.running_rival(&self.claims(world)).is_some() {
             return self.withdraw(world);
         }
 
-        if world.now - renewed_at < micros(RENEW_AFTER) {
+        if world.now - renewed_at < micros(RENEW_INTERVAL) {
             return self.phase;
         }
 
-        self.write(world);
+        self.write_claim(world);
         Phase::Running {
             until,
-            renewed: world.now,
+            renewed_at: world.now,
         }
     }
 
-    fn write(&mut self, world: &mut World) {
+    fn write_claim(&mut self, world: &mut World) {
         self.claim.epoch = world.procs[self.pid].core.local_node().epoch;
         let value = Value::encode(&self.claim).unwrap();
         let state_type = RollClaim::state_type();
@@ -186,18 +185,18 @@ impl Client {
 
     fn claims(&self, world: &World) -> Vec<RollClaim> {
         let core = &world.procs[self.pid].core;
-        RollClaim::standing(core.states(&RollClaim::state_type()), &core.nodes())
+        RollClaim::active_claims(core.states(&RollClaim::state_type()), &core.nodes())
     }
 }
 
 #[test]
-fn of_rolls_that_claim_a_pool_at_once_one_starts() {
+fn only_one_of_the_rolls_that_claim_a_pool_concurrently_starts() {
     seeds(0..20, |world| {
         let mut deploys = Deploys::new(world);
 
         deploys.run(world, secs(15));
-        assert!(deploys.started > 0);
-        assert_eq!(deploys.overlap, None);
+        assert!(deploys.rolls_started > 0);
+        assert_eq!(deploys.last_overlap_at, None);
     });
 }
 
@@ -205,11 +204,11 @@ fn of_rolls_that_claim_a_pool_at_once_one_starts() {
 fn rolls_that_look_for_rivals_before_their_claim_is_confirmed_both_start() {
     seeds(0..2, |world| {
         let mut deploys = Deploys::new(world);
-        deploys.waits = false;
+        deploys.waits_for_confirmation = false;
         deploys.clients.remove(0);
 
         deploys.run(world, secs(1));
-        assert!(deploys.overlap.is_some());
+        assert!(deploys.last_overlap_at.is_some());
     });
 }
 
@@ -230,8 +229,8 @@ mod slow {
                 deploys.run(world, secs(5));
             }
 
-            assert!(deploys.started > 1, "the claims of crashed nodes end");
-            assert_eq!(deploys.overlap, None);
+            assert!(deploys.rolls_started > 1, "the claims of crashed nodes end");
+            assert_eq!(deploys.last_overlap_at, None);
         });
     }
 
@@ -249,14 +248,14 @@ mod slow {
                 deploys.run(world, outage);
 
                 world.heal();
-                deploys.run(world, HEALS_WITHIN);
+                deploys.run(world, HEAL_TIMEOUT);
 
-                deploys.overlap = None;
+                deploys.last_overlap_at = None;
                 deploys.run(world, secs(20));
-                assert_eq!(deploys.overlap, None);
+                assert_eq!(deploys.last_overlap_at, None);
             }
 
-            assert!(deploys.started > 1);
+            assert!(deploys.rolls_started > 1);
         });
     }
 }

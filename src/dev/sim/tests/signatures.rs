@@ -4,7 +4,7 @@ use std::panic::{AssertUnwindSafe, catch_unwind};
 
 use bytes::Bytes;
 
-use super::{ms, secs, settled};
+use super::{ms, secs, start_converged};
 use crate::{
     EventKind, NodeId, StateType,
     dev::sim::{FaultKind, World, seeds},
@@ -16,14 +16,14 @@ use crate::{
 };
 
 /// Replaces the value of every record that `relay` forwards.
-fn altered(relay: &NodeId, packet: &Bytes) -> Bytes {
+fn alter_relayed_records(relay: &NodeId, packet: &Bytes) -> Bytes {
     let mut altered = Packet::new();
     for (part, body) in codec::parts(packet).expect("a core makes packets") {
         match part {
             kind::SPREAD => {
                 let (head, rest) = codec::head_and_rest(&body).expect("a hand-off has a head");
                 let mut inner = Packet::new();
-                for (part, body) in codec::bare_parts(&rest).expect("and parts") {
+                for (part, body) in codec::nested_parts(&rest).expect("and parts") {
                     push_altered(&mut inner, relay, part, &body);
                 }
 
@@ -49,7 +49,7 @@ fn push_altered(packet: &mut Packet, relay: &NodeId, part: u8, body: &Bytes) {
     }
 }
 
-fn forged(world: &World, node: &NodeId) -> u64 {
+fn forged_record_count(world: &World, node: &NodeId) -> u64 {
     world.process(node).core.counters().records_forged
 }
 
@@ -57,7 +57,7 @@ fn forged(world: &World, node: &NodeId) -> u64 {
 fn signed_clusters_converge_through_crashes_partitions_and_restarts() {
     seeds(0..6, |world| {
         world.settings.signed = Signed::All;
-        let nodes = settled(world, 8);
+        let nodes = start_converged(world, 8);
 
         for (number, node) in nodes.iter().enumerate() {
             world.broadcast(node, &StateType::DRAIN, &format!("b{number}"), "on");
@@ -100,13 +100,15 @@ mod slow {
     const NODES: usize = 36;
 
     #[test]
-    fn a_relay_that_alters_records_is_named_by_the_next_node_and_the_originals_still_arrive() {
+    fn a_relay_that_alters_records_is_reported_by_the_next_node_and_the_originals_still_arrive() {
         seeds(0..6, |world| {
             world.settings.signed = Signed::All;
             world.link.loss = 0.01;
-            let nodes = settled(world, NODES);
+            let nodes = start_converged(world, NODES);
             let malicious_relay = &nodes[5];
-            world.alters.insert(malicious_relay.clone(), altered);
+            world
+                .packet_rewriters
+                .insert(malicious_relay.clone(), alter_relayed_records);
 
             write_drains(world, &nodes);
 
@@ -116,16 +118,23 @@ mod slow {
                 })
             });
             world.run_to_agreement(secs(60));
-            assert!(world.count(FaultKind::Loss) > 0);
+            assert!(world.fault_count(FaultKind::Loss) > 0);
 
-            let detectors: Vec<_> = nodes.iter().filter(|id| forged(world, id) > 0).collect();
+            let detectors: Vec<_> = nodes
+                .iter()
+                .filter(|id| forged_record_count(world, id) > 0)
+                .collect();
             assert!(
                 !detectors.is_empty(),
                 "nothing was altered on the way to an honest node"
             );
             for node in &nodes {
                 let reports = world.event_times(node, EventKind::RecordForged, malicious_relay);
-                assert_eq!(!reports.is_empty(), forged(world, node) > 0, "{node}");
+                assert_eq!(
+                    !reports.is_empty(),
+                    forged_record_count(world, node) > 0,
+                    "{node}"
+                );
 
                 let false_reports =
                     world.event_times_of_others(node, EventKind::RecordForged, malicious_relay);
@@ -146,8 +155,10 @@ mod slow {
     #[test]
     fn without_signatures_the_same_relay_is_believed() {
         seeds(0..2, |world| {
-            let nodes = settled(world, NODES);
-            world.alters.insert(nodes[5].clone(), altered);
+            let nodes = start_converged(world, NODES);
+            world
+                .packet_rewriters
+                .insert(nodes[5].clone(), alter_relayed_records);
 
             // The simulator's checks panic when an altered record is delivered.
             let outcome = catch_unwind(AssertUnwindSafe(|| write_drains(world, &nodes)));

@@ -2,31 +2,31 @@
 
 use std::time::Duration;
 
-use super::{ms, record_count, secs, settled};
+use super::{ms, record_count, secs, start_converged};
 use crate::{
     EventKind, NodeId, NodeStatus, StateType,
     dev::sim::{World, seeds},
 };
 
 /// 128 kbit/s, in bytes per second.
-const RATE: u64 = 16_000;
-const LARGE: usize = 250_000;
+const SLOW_RATE: u64 = 16_000;
+const LARGE_LEN: usize = 250_000;
 
 fn blobs() -> StateType {
     StateType::shared("blobs")
 }
 
 /// Writes values of `len` bytes, `total` bytes in all.
-fn write(world: &mut World, node: &NodeId, len: usize, total: usize) {
+fn write_blobs(world: &mut World, node: &NodeId, len: usize, total: usize) {
     for number in 0..total / len {
         world.broadcast(node, &blobs(), &format!("{len}-{number}"), &"x".repeat(len));
     }
 }
 
 /// Starts a cluster that stores values of `len` bytes, `total` bytes in all.
-fn storing(world: &mut World, count: usize, len: usize, total: usize) -> Vec<NodeId> {
-    let nodes = settled(world, count);
-    write(world, &nodes[0], len, total);
+fn start_with_blobs(world: &mut World, count: usize, len: usize, total: usize) -> Vec<NodeId> {
+    let nodes = start_converged(world, count);
+    write_blobs(world, &nodes[0], len, total);
     world.run(secs(2));
     nodes
 }
@@ -37,26 +37,26 @@ fn join(world: &mut World, rate: Option<u64>) -> NodeId {
     joiner
 }
 
-fn stored(world: &World, node: &NodeId) -> usize {
+fn blob_count(world: &World, node: &NodeId) -> usize {
     record_count(world, node, &blobs())
 }
 
-fn until_synced(world: &mut World, node: &NodeId, limit: Duration) -> Duration {
+fn run_until_synced(world: &mut World, node: &NodeId, limit: Duration) -> Duration {
     world.run_until(limit, |world| world.process(node).core.is_synced())
 }
 
 /// The time that a transfer takes if this percentage of the rate carries useful data.
-fn time_of(bytes: usize, rate: u64, percent: u64) -> Duration {
+fn transfer_time(bytes: usize, rate: u64, percent: u64) -> Duration {
     ms(bytes as u64 * 100_000 / rate / percent)
 }
 
 #[test]
 fn a_sender_waits_while_a_slow_link_empties_its_window() {
     seeds(0..3, |world| {
-        let nodes = storing(world, 1, LARGE, 2_000_000);
+        let nodes = start_with_blobs(world, 1, LARGE_LEN, 2_000_000);
 
-        let joiner = join(world, Some(RATE));
-        until_synced(world, &joiner, time_of(2_000_000, RATE, 85));
+        let joiner = join(world, Some(SLOW_RATE));
+        run_until_synced(world, &joiner, transfer_time(2_000_000, SLOW_RATE, 85));
 
         assert_eq!(world.process(&nodes[0]).core.counters().records_synced, 0);
         assert_eq!(world.process(&joiner).core.counters().records_synced, 8);
@@ -64,11 +64,11 @@ fn a_sender_waits_while_a_slow_link_empties_its_window() {
 }
 
 #[test]
-fn a_value_that_takes_longer_than_a_turn_still_arrives() {
+fn a_value_that_takes_longer_than_one_peers_time_slice_still_arrives() {
     seeds(0..3, |world| {
-        storing(world, 4, LARGE, LARGE);
+        start_with_blobs(world, 4, LARGE_LEN, LARGE_LEN);
         let joiner = join(world, Some(2_500));
-        until_synced(world, &joiner, secs(400));
+        run_until_synced(world, &joiner, secs(400));
     });
 }
 
@@ -77,16 +77,16 @@ fn a_slow_peer_does_not_hold_up_a_joiner_whose_other_peer_is_fast() {
     for (slow_peer, joiner_rate) in [
         (0, None),
         (1, None),
-        (0, Some(10 * RATE)),
-        (1, Some(10 * RATE)),
+        (0, Some(10 * SLOW_RATE)),
+        (1, Some(10 * SLOW_RATE)),
     ] {
         seeds(0..3, |world| {
-            let nodes = storing(world, 2, LARGE, 1_000_000);
-            world.set_bandwidth(&nodes[slow_peer], Some(RATE));
+            let nodes = start_with_blobs(world, 2, LARGE_LEN, 1_000_000);
+            world.set_bandwidth(&nodes[slow_peer], Some(SLOW_RATE));
 
             let joiner = join(world, joiner_rate);
-            world.run_until(secs(10), |world| stored(world, &joiner) == 4);
-            until_synced(world, &joiner, secs(10));
+            world.run_until(secs(10), |world| blob_count(world, &joiner) == 4);
+            run_until_synced(world, &joiner, secs(10));
         });
     }
 }
@@ -94,20 +94,20 @@ fn a_slow_peer_does_not_hold_up_a_joiner_whose_other_peer_is_fast() {
 #[test]
 fn a_slow_seed_does_not_hold_up_a_joiner_that_knows_no_other() {
     seeds(0..4, |world| {
-        let nodes = storing(world, 3, 8_000, 500_000);
-        world.set_bandwidth(&nodes[0], Some(RATE));
+        let nodes = start_with_blobs(world, 3, 8_000, 500_000);
+        world.set_bandwidth(&nodes[0], Some(SLOW_RATE));
 
         let joiner = join(world, None);
         world.crash(&joiner);
         world.restart_with(&joiner, vec![world.address_of(&nodes[0])]);
-        until_synced(world, &joiner, secs(8));
+        run_until_synced(world, &joiner, secs(8));
     });
 }
 
 #[test]
 fn small_records_arrive_before_large_ones_of_any_type() {
     seeds(0..3, |world| {
-        let nodes = storing(world, 2, LARGE, 2 * LARGE);
+        let nodes = start_with_blobs(world, 2, LARGE_LEN, 2 * LARGE_LEN);
         let types = ["a", "blobs", "z"].map(StateType::shared);
         for state_type in &types {
             world.broadcast(&nodes[0], state_type, "medium", &"x".repeat(8_000));
@@ -115,7 +115,7 @@ fn small_records_arrive_before_large_ones_of_any_type() {
         }
         world.run(secs(2));
 
-        let joiner = join(world, Some(RATE));
+        let joiner = join(world, Some(SLOW_RATE));
         world.run_until(secs(1), |world| {
             has_key_in_all(world, &joiner, &types, "small")
         });
@@ -128,7 +128,7 @@ fn small_records_arrive_before_large_ones_of_any_type() {
             world.text(&joiner, &StateType::DRAIN, "web-1").is_some()
         });
         assert_eq!(
-            stored(world, &joiner),
+            blob_count(world, &joiner),
             2,
             "the large values are still on their way"
         );
@@ -147,41 +147,41 @@ fn has_key_in_all(world: &World, node: &NodeId, types: &[StateType], key: &str) 
 #[test]
 fn a_synced_node_behind_a_slow_link_receives_a_large_value_once() {
     seeds(0..3, |world| {
-        let nodes = settled(world, 5);
-        world.set_bandwidth(&nodes[4], Some(RATE));
+        let nodes = start_converged(world, 5);
+        world.set_bandwidth(&nodes[4], Some(SLOW_RATE));
 
-        write(world, &nodes[0], LARGE, LARGE);
-        world.run_until(time_of(LARGE, RATE, 75), |world| {
-            stored(world, &nodes[4]) == 1
+        write_blobs(world, &nodes[0], LARGE_LEN, LARGE_LEN);
+        world.run_until(transfer_time(LARGE_LEN, SLOW_RATE, 75), |world| {
+            blob_count(world, &nodes[4]) == 1
         });
 
         world.run(secs(60));
-        let [received, _] = world.carried(&nodes[4]);
-        assert!(received < 3 * LARGE as u64 / 2, "{received} bytes");
+        let [received, _] = world.bytes_transferred(&nodes[4]);
+        assert!(received < 3 * LARGE_LEN as u64 / 2, "{received} bytes");
     });
 }
 
 #[test]
 fn a_node_behind_a_slow_link_sends_a_large_value() {
     seeds(0..3, |world| {
-        let nodes = settled(world, 3);
-        world.set_bandwidth(&nodes[2], Some(RATE));
+        let nodes = start_converged(world, 3);
+        world.set_bandwidth(&nodes[2], Some(SLOW_RATE));
 
-        write(world, &nodes[2], LARGE, LARGE);
+        write_blobs(world, &nodes[2], LARGE_LEN, LARGE_LEN);
         // Each peer gets the value from a hand-off.
-        world.run_to_agreement(time_of(2 * LARGE, RATE, 75));
+        world.run_to_agreement(transfer_time(2 * LARGE_LEN, SLOW_RATE, 75));
 
         world.run(secs(60));
-        let [_, sent] = world.carried(&nodes[2]);
-        assert!(sent < 3 * LARGE as u64, "{sent} bytes");
+        let [_, sent] = world.bytes_transferred(&nodes[2]);
+        assert!(sent < 3 * LARGE_LEN as u64, "{sent} bytes");
     });
 }
 
 #[test]
 fn a_joiner_detects_a_crash_during_a_slow_sync_and_completes_it() {
     seeds(0..3, |world| {
-        let nodes = storing(world, 3, LARGE, 1_000_000);
-        let joiner = join(world, Some(RATE));
+        let nodes = start_with_blobs(world, 3, LARGE_LEN, 1_000_000);
+        let joiner = join(world, Some(SLOW_RATE));
         world.run(secs(10));
 
         world.crash(&nodes[2]);
@@ -189,20 +189,20 @@ fn a_joiner_detects_a_crash_during_a_slow_sync_and_completes_it() {
             world.status(&joiner, &nodes[2]) == Some(NodeStatus::Dead)
         });
 
-        until_synced(world, &joiner, secs(100));
+        run_until_synced(world, &joiner, secs(100));
     });
 }
 
 #[test]
 fn a_transfer_speeds_up_when_the_limit_is_lifted() {
     seeds(0..3, |world| {
-        storing(world, 2, LARGE, 2_000_000);
-        let joiner = join(world, Some(RATE));
+        start_with_blobs(world, 2, LARGE_LEN, 2_000_000);
+        let joiner = join(world, Some(SLOW_RATE));
         world.run(secs(5));
-        assert_eq!(stored(world, &joiner), 0);
+        assert_eq!(blob_count(world, &joiner), 0);
 
         world.set_bandwidth(&joiner, None);
-        until_synced(world, &joiner, secs(2));
+        run_until_synced(world, &joiner, secs(2));
     });
 }
 
@@ -211,14 +211,14 @@ mod slow {
 
     #[test]
     fn a_joiner_behind_a_slow_link_uses_most_of_it_for_records() {
-        for (peers, len) in [(1, LARGE), (2, 8_000), (5, LARGE)] {
+        for (peers, len) in [(1, LARGE_LEN), (2, 8_000), (5, LARGE_LEN)] {
             seeds(0..3, |world| {
-                storing(world, peers, len, 1_000_000);
+                start_with_blobs(world, peers, len, 1_000_000);
 
-                let joiner = join(world, Some(RATE));
-                until_synced(world, &joiner, time_of(1_000_000, RATE, 75));
+                let joiner = join(world, Some(SLOW_RATE));
+                run_until_synced(world, &joiner, transfer_time(1_000_000, SLOW_RATE, 75));
 
-                assert_eq!(stored(world, &joiner), 1_000_000 / len);
+                assert_eq!(blob_count(world, &joiner), 1_000_000 / len);
                 assert!(!world.any_emitted(EventKind::NodeSuspect, &joiner));
             });
         }

@@ -2,7 +2,7 @@
 
 use std::{collections::BTreeSet, time::Duration};
 
-use super::{assert_never_emitted, ms, record_count, secs, settled};
+use super::{assert_never_emitted, ms, record_count, secs, start_converged};
 use crate::{
     EventKind, NodeId, StateType, SyncableState, Value,
     dev::{
@@ -15,7 +15,7 @@ use crate::{
 #[test]
 fn a_restarted_node_gets_what_it_missed() {
     seeds(0..4, |world| {
-        let nodes = settled(world, 5);
+        let nodes = start_converged(world, 5);
 
         world.crash(&nodes[4]);
         world.run(secs(5));
@@ -32,7 +32,7 @@ fn a_restarted_node_gets_what_it_missed() {
 #[test]
 fn both_halves_of_a_partition_get_what_the_other_wrote() {
     seeds(0..4, |world| {
-        let nodes = settled(world, 6);
+        let nodes = start_converged(world, 6);
         world.partition(&[&nodes[..3], &nodes[3..]]);
         world.run(secs(40));
 
@@ -52,7 +52,7 @@ fn both_halves_of_a_partition_get_what_the_other_wrote() {
 #[test]
 fn a_removal_reaches_everybody_and_an_old_record_does_not_undo_it() {
     seeds(0..4, |world| {
-        let nodes = settled(world, 6);
+        let nodes = start_converged(world, 6);
         world.broadcast(&nodes[1], &StateType::DRAIN, "b1", "on");
         world.run(secs(1));
 
@@ -78,7 +78,7 @@ fn a_removal_reaches_everybody_and_an_old_record_does_not_undo_it() {
 #[test]
 fn each_node_has_a_register_of_its_own() {
     seeds(0..4, |world| {
-        let nodes = settled(world, 4);
+        let nodes = start_converged(world, 4);
 
         for node in &nodes {
             world.broadcast(node, &StateType::CONNTRACK, "c", node.as_str());
@@ -94,7 +94,7 @@ fn each_node_has_a_register_of_its_own() {
 }
 
 /// Writes a record, and returns the time until all live nodes have it.
-fn spread_of(world: &mut World, node: &NodeId, state_type: &StateType, key: &str) -> Duration {
+fn time_to_spread(world: &mut World, node: &NodeId, state_type: &StateType, key: &str) -> Duration {
     world.broadcast(node, state_type, key, "open");
 
     // Advance in fixed steps: `run_until` tests its condition only at an event that follows a gap
@@ -118,14 +118,14 @@ fn all_store_key(world: &World, state_type: &StateType, key: &str) -> bool {
 }
 
 /// A value of the typical size of a flow's.
-const FLOW: &str = "0123456789abcdef01234567";
+const FLOW_VALUE: &str = "0123456789abcdef01234567";
 
 #[test]
-fn a_type_that_is_switched_off_and_on_comes_back_whole() {
+fn a_type_that_is_switched_off_and_on_comes_back_complete() {
     const TYPES: [StateType; 3] = [StateType::HEALTH, StateType::DRAIN, StateType::CONNTRACK];
 
     seeds(0..12, |world| {
-        let nodes = settled(world, 4);
+        let nodes = start_converged(world, 4);
         world.link.loss = 0.02;
         let pid = world.pid_of(&nodes[1]);
         let mut disabled = BTreeSet::new();
@@ -180,11 +180,11 @@ fn toggle_sync(
     let enable = disabled.contains(state_type);
 
     // Disabling withdraws the node's observations, and enabling applies records again.
-    world.checks.relearns(pid, state_type);
+    world.checks.on_relearn(pid, state_type);
     let epoch = world.process(node).core.local_node().epoch;
     for number in 0..5 {
         let key = format!("k{number}");
-        world.checks.removes(pid, epoch, (state_type, &key, node));
+        world.checks.on_remove(pid, epoch, (state_type, &key, node));
     }
 
     world.command(pid, |core, now| core.set_sync(state_type, enable, now));
@@ -203,7 +203,7 @@ fn toggle_sync(
 #[test]
 fn a_confirmation_lists_the_reached_and_the_missing_nodes() {
     seeds(0..4, |world| {
-        let nodes = settled(world, 5);
+        let nodes = start_converged(world, 5);
 
         world.partition(&[&nodes[..4], &nodes[4..]]);
         world.broadcast(&nodes[0], &StateType::DRAIN, "b1", "on");
@@ -214,9 +214,9 @@ fn a_confirmation_lists_the_reached_and_the_missing_nodes() {
             core.confirm(&StateType::DRAIN, "b1", ms(400), 7, now);
         });
         world.run_until(secs(1), |world| {
-            world.process(&nodes[0]).record.confirmed.contains_key(&7)
+            world.process(&nodes[0]).outputs.confirmed.contains_key(&7)
         });
-        let (_, spread) = &world.process(&nodes[0]).record.confirmed[&7];
+        let (_, spread) = &world.process(&nodes[0]).outputs.confirmed[&7];
         assert_eq!(spread.reached, nodes[..4].iter().cloned().collect());
         assert_eq!(spread.missing, nodes[4..].iter().cloned().collect());
 
@@ -226,9 +226,9 @@ fn a_confirmation_lists_the_reached_and_the_missing_nodes() {
             core.confirm(&StateType::DRAIN, "b1", secs(1), 8, now);
         });
         world.run_until(secs(1), |world| {
-            world.process(&nodes[0]).record.confirmed.contains_key(&8)
+            world.process(&nodes[0]).outputs.confirmed.contains_key(&8)
         });
-        let (_, spread) = &world.process(&nodes[0]).record.confirmed[&8];
+        let (_, spread) = &world.process(&nodes[0]).outputs.confirmed[&8];
         assert!(
             spread.missing.is_empty() && spread.reached.len() == 5,
             "{spread:?}"
@@ -242,7 +242,7 @@ mod slow {
     #[test]
     fn a_record_reaches_32_nodes_within_20_ms() {
         seeds(0..4, |world| {
-            let nodes = settled(world, 32);
+            let nodes = start_converged(world, 32);
             world.broadcast(&nodes[7], &StateType::DRAIN, "b1", "on");
             world.run_until(ms(20), |world| {
                 world.all_read(&StateType::DRAIN, "b1", Some("on"))
@@ -253,7 +253,7 @@ mod slow {
     #[test]
     fn a_record_reaches_32_nodes_within_1500_ms_through_five_percent_of_loss() {
         seeds(0..4, |world| {
-            let nodes = settled(world, 32);
+            let nodes = start_converged(world, 32);
             world.link.loss = 0.05;
 
             for node in &nodes[..10] {
@@ -264,14 +264,14 @@ mod slow {
                 });
             }
 
-            assert!(world.count(FaultKind::Loss) > 0);
+            assert!(world.fault_count(FaultKind::Loss) > 0);
         });
     }
 
     #[test]
     fn a_late_joiner_has_all_records_when_it_reports_synced() {
         seeds(0..4, |world| {
-            let nodes = settled(world, 4);
+            let nodes = start_converged(world, 4);
 
             for key in 0..2_000 {
                 let writer = &nodes[key % 4];
@@ -281,7 +281,7 @@ mod slow {
 
             let joiner = world.start(1).remove(0);
             world.run_until(secs(5), |world| {
-                world.process(&joiner).record.synced.is_some()
+                world.process(&joiner).outputs.synced.is_some()
             });
 
             assert_eq!(record_count(world, &joiner, &StateType::CONNTRACK), 2_000);
@@ -292,13 +292,13 @@ mod slow {
     #[test]
     fn an_opened_circuit_overtakes_a_flood_of_flows() {
         seeds(0..2, |world| {
-            let nodes = settled(world, 10);
+            let nodes = start_converged(world, 10);
             let circuits = StateType::CIRCUIT_BREAKER;
 
             let mut worst_idle = Duration::ZERO;
             for round in 0..8 {
                 let key = format!("idle-{round}");
-                let elapsed = spread_of(world, &nodes[0], &circuits, &key);
+                let elapsed = time_to_spread(world, &nodes[0], &circuits, &key);
                 worst_idle = worst_idle.max(elapsed);
                 world.run(secs(1));
             }
@@ -308,9 +308,9 @@ mod slow {
             for round in 0..rounds {
                 for flow in 0..12_000 {
                     let key = format!("{round}-{flow:012}");
-                    world.broadcast(&nodes[0], &StateType::CONNTRACK, &key, FLOW);
+                    world.broadcast(&nodes[0], &StateType::CONNTRACK, &key, FLOW_VALUE);
                 }
-                let waiting = world.process(&nodes[0]).core.unspread_bytes();
+                let waiting = world.process(&nodes[0]).core.unsent_bytes();
                 assert!(
                     waiting > 500_000,
                     "the flood is over before the circuits: {waiting} bytes"
@@ -319,7 +319,7 @@ mod slow {
                 // From the node that floods, and from one that only passes the flood on.
                 for writer in [0, 9] {
                     let key = format!("{round}-{writer}");
-                    let elapsed = spread_of(world, &nodes[writer], &circuits, &key);
+                    let elapsed = time_to_spread(world, &nodes[writer], &circuits, &key);
                     worst_in_flood = worst_in_flood.max(elapsed);
                 }
             }
@@ -341,7 +341,7 @@ mod slow {
     #[test]
     fn ten_thousand_records_are_one_call_and_few_batches() {
         seeds(0..2, |world| {
-            let nodes = settled(world, 4);
+            let nodes = start_converged(world, 4);
             let pid = world.pid_of(&nodes[0]);
             let before = world.process(&nodes[0]).core.counters();
 
@@ -371,7 +371,7 @@ mod slow {
     /// A record of a flow, with the node's next version.
     fn flow_record(core: &mut Protocol, number: u32, now: Now) -> SyncableState {
         let key = format!("{number:016}");
-        let value = Value::encode(FLOW).unwrap();
+        let value = Value::encode(FLOW_VALUE).unwrap();
         let version = core.next_version(now);
         SyncableState::new(StateType::CONNTRACK, key, value, version, core.id().clone())
     }

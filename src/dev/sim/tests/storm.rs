@@ -3,17 +3,17 @@
 use super::secs;
 use crate::dev::{
     cases,
-    sim::{fault_scenario::storm, seeds},
+    sim::{fault_scenario::run_with_faults, seeds},
 };
 
 mod slow {
     use super::*;
 
     #[test]
-    fn a_cluster_in_a_storm_comes_to_agree() {
+    fn a_cluster_converges_after_a_random_mix_of_faults() {
         let nodes = if cases::all() { 32 } else { 12 };
         seeds(0..6, |world| {
-            storm(world, nodes, secs(120), None);
+            run_with_faults(world, nodes, secs(120), None);
         });
     }
 }

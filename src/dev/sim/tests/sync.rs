@@ -2,7 +2,7 @@
 
 use std::ops::Range;
 
-use super::{ms, record_count, secs, settled};
+use super::{ms, record_count, secs, start_converged};
 use crate::{
     NodeId, StateType, SyncableState, Value,
     dev::sim::{World, seeds},
@@ -10,14 +10,14 @@ use crate::{
     wire::limits,
 };
 
-const OF: StateType = StateType::CONNTRACK;
+const STATE_TYPE: StateType = StateType::CONNTRACK;
 
-fn value(number: u32) -> Value {
+fn padded_value(number: u32) -> Value {
     Value::encode(&format!("{number:031}")).unwrap()
 }
 
 /// Writes records with keys of 16 bytes and values of 32.
-fn write(world: &mut World, node: &NodeId, numbers: Range<u32>, round: u32) {
+fn write_records(world: &mut World, node: &NodeId, numbers: Range<u32>, round: u32) {
     let pid = world.pid_of(node);
     for first in numbers.clone().step_by(1_000) {
         let batch = first..numbers.end.min(first + 1_000);
@@ -36,17 +36,23 @@ fn write(world: &mut World, node: &NodeId, numbers: Range<u32>, round: u32) {
 /// A record with the node's next version. Its value depends on the round.
 fn numbered_record(core: &mut Protocol, number: u32, round: u32, now: Now) -> SyncableState {
     let key = format!("{number:016}");
-    let value = value(number ^ (round << 24));
-    SyncableState::new(OF, key, value, core.next_version(now), core.id().clone())
+    let value = padded_value(number ^ (round << 24));
+    SyncableState::new(
+        STATE_TYPE,
+        key,
+        value,
+        core.next_version(now),
+        core.id().clone(),
+    )
 }
 
-fn stored(world: &World, node: &NodeId) -> usize {
-    record_count(world, node, &OF)
+fn stored_count(world: &World, node: &NodeId) -> usize {
+    record_count(world, node, &STATE_TYPE)
 }
 
 /// The bytes that the nodes have sent in exchanges, and the number of exchanges that they have
 /// started.
-fn sync(world: &World, nodes: &[NodeId]) -> (u64, u64) {
+fn sync_totals(world: &World, nodes: &[NodeId]) -> (u64, u64) {
     let mut bytes = 0;
     let mut exchanges = 0;
     for node in nodes {
@@ -59,14 +65,14 @@ fn sync(world: &World, nodes: &[NodeId]) -> (u64, u64) {
 }
 
 /// The number of records that arrived in exchanges.
-fn received(world: &World, node: &NodeId) -> u64 {
+fn records_synced(world: &World, node: &NodeId) -> u64 {
     world.process(node).core.counters().records_synced
 }
 
 #[test]
 fn a_joiner_receives_the_maximum_number_of_types_and_the_built_in_ones_beyond_it() {
     seeds(0..1, |world| {
-        let nodes = settled(world, 2);
+        let nodes = start_converged(world, 2);
         for number in 0..limits::TYPES_MAX {
             let state_type = StateType::shared(format!("t{number}"));
             world.broadcast(&nodes[0], &state_type, "k", "v");
@@ -93,17 +99,17 @@ mod slow {
     use super::*;
 
     #[test]
-    fn equal_stores_settle_in_under_200_bytes_each_way_whatever_their_size() {
+    fn equal_stores_sync_in_under_200_bytes_each_way_whatever_their_size() {
         for records in [0, 1_000, 20_000] {
             seeds(0..1, |world| {
-                let nodes = settled(world, 2);
-                write(world, &nodes[0], 0..records, 0);
+                let nodes = start_converged(world, 2);
+                write_records(world, &nodes[0], 0..records, 0);
                 world.run(secs(30));
-                assert_eq!(stored(world, &nodes[1]), records as usize);
+                assert_eq!(stored_count(world, &nodes[1]), records as usize);
 
-                let (bytes_before, exchanges_before) = sync(world, &nodes);
+                let (bytes_before, exchanges_before) = sync_totals(world, &nodes);
                 world.run(secs(100));
-                let (bytes_after, exchanges_after) = sync(world, &nodes);
+                let (bytes_after, exchanges_after) = sync_totals(world, &nodes);
 
                 assert!(exchanges_after >= exchanges_before + 10, "push-pulls go on");
                 let exchanges = exchanges_after - exchanges_before;
@@ -117,13 +123,13 @@ mod slow {
     }
 
     #[test]
-    fn changes_cost_under_1_3_times_their_records_whatever_there_is_besides() {
+    fn changes_cost_under_1_3_times_their_records_whatever_the_size_of_the_store() {
         for changes in [1, 10, 100, 1_000, 10_000_u32] {
             seeds(0..1, |world| {
-                let nodes = settled(world, 2);
-                write(world, &nodes[0], 0..20_000, 0);
+                let nodes = start_converged(world, 2);
+                write_records(world, &nodes[0], 0..20_000, 0);
                 world.run(secs(15));
-                assert_eq!(stored(world, &nodes[1]), 20_000);
+                assert_eq!(stored_count(world, &nodes[1]), 20_000);
 
                 // A record on the wire: key, value, and 30 bytes of dot, version, timestamp and
                 // flags.
@@ -132,9 +138,9 @@ mod slow {
                 // Wait until no connection is left in which writes could queue.
                 world.partition(&[&nodes[..1], &nodes[1..]]);
                 world.run(secs(60));
-                write(world, &nodes[0], 0..changes, 1);
-                let records = world.process(&nodes[1]).core.states(&OF);
-                let first_change = value(1 << 24);
+                write_records(world, &nodes[0], 0..changes, 1);
+                let records = world.process(&nodes[1]).core.states(&STATE_TYPE);
+                let first_change = padded_value(1 << 24);
                 assert!(records.iter().all(|record| record.value != first_change));
 
                 world.heal();
@@ -165,15 +171,15 @@ mod slow {
         const RECORDS: u32 = 20_000;
         for members in [1, 2, 4] {
             seeds(0..3, |world| {
-                let nodes = settled(world, members);
-                write(world, &nodes[0], 0..RECORDS, 0);
+                let nodes = start_converged(world, members);
+                write_records(world, &nodes[0], 0..RECORDS, 0);
                 world.run(secs(30));
 
                 let joiner = world.start(1).remove(0);
                 world.run_until(secs(60), World::all_agree);
 
-                assert_eq!(stored(world, &joiner), RECORDS as usize);
-                let received = received(world, &joiner);
+                assert_eq!(stored_count(world, &joiner), RECORDS as usize);
+                let received = records_synced(world, &joiner);
                 assert!(
                     received <= u64::from(RECORDS) * 105 / 100,
                     "{received} records for {members} members"
@@ -186,15 +192,15 @@ mod slow {
     fn a_joiner_that_is_cut_off_half_way_resumes_its_sync() {
         const RECORDS: u32 = 40_000;
         seeds(0..3, |world| {
-            let nodes = settled(world, 1);
-            write(world, &nodes[0], 0..RECORDS, 0);
+            let nodes = start_converged(world, 1);
+            write_records(world, &nodes[0], 0..RECORDS, 0);
 
             let joiner = world.start(1).remove(0);
             world.run_until(secs(10), |world| {
-                received(world, &joiner) > u64::from(RECORDS) / 2
+                records_synced(world, &joiner) > u64::from(RECORDS) / 2
             });
             assert!(
-                received(world, &joiner) < u64::from(RECORDS) * 9 / 10,
+                records_synced(world, &joiner) < u64::from(RECORDS) * 9 / 10,
                 "cut half way"
             );
 
@@ -203,8 +209,8 @@ mod slow {
             world.heal();
             world.run_until(secs(60), World::all_agree);
 
-            assert_eq!(stored(world, &joiner), RECORDS as usize);
-            let received = received(world, &joiner);
+            assert_eq!(stored_count(world, &joiner), RECORDS as usize);
+            let received = records_synced(world, &joiner);
             assert!(
                 received <= u64::from(RECORDS) * 105 / 100,
                 "{received} records"

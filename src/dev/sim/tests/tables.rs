@@ -6,7 +6,7 @@ use std::{
     time::{Duration, SystemTime},
 };
 
-use super::{ms, secs, settled};
+use super::{ms, secs, start_converged};
 use crate::{
     NodeId, Options, StateType, Value,
     dev::sim::{FaultKind, World, fleet::Tables, seeds},
@@ -18,20 +18,20 @@ use crate::{
         registers::TableWrite,
         table::{Changes, FeedInput, TableLogic as _},
     },
-    types::drain_key::{key_of, name_of},
+    types::drain_key::{order_key, order_name},
     wire::message::WireRecord,
 };
 
 struct Fleet {
-    of: BTreeMap<NodeId, Tables>,
-    ttl: Duration,
+    tables: BTreeMap<NodeId, Tables>,
+    flow_ttl: Duration,
 }
 
 impl Fleet {
     fn new(ttl: Duration) -> Self {
         Self {
-            of: BTreeMap::new(),
-            ttl,
+            tables: BTreeMap::new(),
+            flow_ttl: ttl,
         }
     }
 
@@ -42,9 +42,9 @@ impl Fleet {
         let now = Duration::from_micros(world.now);
         for id in world.live() {
             let pid = world.pid_of(&id);
-            let ttl = self.ttl;
+            let ttl = self.flow_ttl;
             let tables = self
-                .of
+                .tables
                 .entry(id.clone())
                 .or_insert_with(|| Tables::new(&id, pid, ttl, now));
             if tables.pid != pid {
@@ -52,7 +52,7 @@ impl Fleet {
                 *tables = Tables::new(&id, pid, ttl, now);
             }
 
-            for write in tables.hear(&mut world.procs[pid], now) {
+            for write in tables.feed_from_core(&mut world.procs[pid], now) {
                 let TableWrite {
                     state_type,
                     key,
@@ -81,20 +81,20 @@ impl Fleet {
         }
     }
 
-    fn live<'a>(&'a self, world: &World) -> Vec<&'a Tables> {
+    fn live_tables<'a>(&'a self, world: &World) -> Vec<&'a Tables> {
         world
             .live()
             .iter()
-            .filter_map(|id| self.of.get(id))
+            .filter_map(|id| self.tables.get(id))
             .collect()
     }
 
     /// Makes a random write to a table of a random live node.
-    fn act(&mut self, world: &mut World) {
+    fn write_at_random(&mut self, world: &mut World) {
         let live: Vec<_> = world
             .live()
             .into_iter()
-            .filter(|id| self.of.contains_key(id))
+            .filter(|id| self.tables.contains_key(id))
             .collect();
         if live.is_empty() {
             return;
@@ -104,7 +104,7 @@ impl Fleet {
         let action = world.rng.u32(..12);
         let number = world.rng.u8(..4);
 
-        let tables = self.of.get_mut(id).unwrap();
+        let tables = self.tables.get_mut(id).unwrap();
         if tables.pid != world.pid_of(id) {
             return;
         }
@@ -132,7 +132,9 @@ impl Fleet {
             7 => cancel_drains(world, id, tables, &target),
             8 => {
                 _ = tables.step(now, |fleet, effects| {
-                    fleet.drains.advance(&target, 0, true, &mut effects.drains)
+                    fleet
+                        .drains
+                        .report_progress(&target, 0, true, &mut effects.drains)
                 });
             }
             9 => {
@@ -173,7 +175,7 @@ fn open_circuit(tables: &mut Tables, target: &str, period: Duration, now: Durati
 
 fn order_drain(world: &mut World, id: &NodeId, tables: &mut Tables, target: &str) {
     let now = Duration::from_micros(world.now);
-    let key = key_of(target, &name_of((world.rng.u64(..), 0)));
+    let key = order_key(target, &order_name((world.rng.u64(..), 0)));
     let drain = Value::encode(&Drain::new("web", "test", "")).unwrap();
     let urgent = Options {
         ttl: None,
@@ -192,7 +194,7 @@ fn cancel_drains(world: &mut World, id: &NodeId, tables: &mut Tables, target: &s
         let removal = world.remove(id, &StateType::DRAIN, &key);
         if removal.is_some() {
             tables.step(now, |fleet, effects| {
-                fleet.drains.take_back(&key, &mut effects.drains);
+                fleet.drains.on_order_cancelled(&key, &mut effects.drains);
             });
         }
     }
@@ -251,18 +253,18 @@ mod slow {
     const FLOWS: u16 = 300;
 
     #[test]
-    fn after_any_troubles_all_see_the_same_in_every_table() {
+    fn after_any_faults_all_see_the_same_in_every_table() {
         seeds(0..6, |world| {
             world.has_tables = true;
-            settled(world, 6);
+            start_converged(world, 6);
             let mut fleet = Fleet::new(secs(10_000));
             let span = secs(40);
-            world.draw_troubles(span);
+            world.schedule_random_faults(span);
 
             for _ in 0..400 {
                 fleet.run(world, ms(100));
                 for _ in 0..world.rng.u32(..4) {
-                    fleet.act(world);
+                    fleet.write_at_random(world);
                 }
             }
 
@@ -277,8 +279,8 @@ mod slow {
             fleet.run(world, ms(200));
 
             // An isolated node keeps the reports of members that it declared dead.
-            let mut live = fleet.live(world);
-            live.retain(|tables| !world.process(&tables.live.me).core.is_isolated());
+            let mut live = fleet.live_tables(world);
+            live.retain(|tables| !world.process(&tables.live.local_node).core.is_isolated());
             if live.is_empty() {
                 return;
             }
@@ -294,8 +296,8 @@ mod slow {
     /// Asserts that two nodes agree on the target and the flow with this number, and that the
     /// flow's owner is up.
     fn assert_same_views(world: &World, first: &Tables, second: &Tables, key: u8) {
-        let first_id = &first.live.me;
-        let second_id = &second.live.me;
+        let first_id = &first.live.local_node;
+        let second_id = &second.live.local_node;
         let target = format!("t{key}");
 
         assert_eq!(
@@ -333,10 +335,10 @@ mod slow {
     }
 
     #[test]
-    fn every_flow_of_the_dead_passes_to_one_survivor_and_stays_there_when_they_return() {
+    fn every_flow_of_a_dead_node_passes_to_one_survivor_and_stays_there_when_the_node_returns() {
         seeds(0..4, |world| {
             world.has_tables = true;
-            let nodes = settled(world, 8);
+            let nodes = start_converged(world, 8);
             world.link.loss = 0.02;
 
             let mut fleet = Fleet::new(secs(10_000));
@@ -345,7 +347,7 @@ mod slow {
             for number in 0..FLOWS {
                 let owner = &nodes[usize::from(number % 8)];
                 let now = Duration::from_micros(world.now);
-                let tables = fleet.of.get_mut(owner).unwrap();
+                let tables = fleet.tables.get_mut(owner).unwrap();
                 let changes = &mut Changes::new(true);
                 tables.flows.insert(flow_key(number), flow(), now, changes);
             }
@@ -356,11 +358,11 @@ mod slow {
             }
             fleet.run_until(world, secs(60), all_agree_on_live_owners);
             fleet.run(world, secs(5));
-            let new_owners = flow_owners(&fleet.of[&nodes[0]]);
+            let new_owners = flow_owners(&fleet.tables[&nodes[0]]);
 
             let mut promoted: Vec<FlowKey> = Vec::new();
-            for tables in fleet.live(world) {
-                promoted.extend(tables.promoted.lock().unwrap().iter());
+            for tables in fleet.live_tables(world) {
+                promoted.extend(tables.promoted_flows.lock().unwrap().iter());
             }
             promoted.sort_unstable();
             let mut expected: Vec<_> = (0..FLOWS)
@@ -377,21 +379,21 @@ mod slow {
             fleet.run(world, secs(10));
 
             assert!(all_agree_on_live_owners(&fleet, world));
-            let owners = flow_owners(&fleet.of[&nodes[0]]);
+            let owners = flow_owners(&fleet.tables[&nodes[0]]);
             assert_eq!(owners, new_owners, "they took back what had passed on");
-            assert_eq!(world.count(FaultKind::Crash), 2);
+            assert_eq!(world.fault_count(FaultKind::Crash), 2);
         });
     }
 
     fn all_know_every_flow(fleet: &Fleet, world: &World) -> bool {
-        let live = fleet.live(world);
+        let live = fleet.live_tables(world);
         live.iter()
             .all(|tables| tables.flows.len() == usize::from(FLOWS))
     }
 
     /// Whether all live nodes see the same owner for each flow, and that owner is up.
     fn all_agree_on_live_owners(fleet: &Fleet, world: &World) -> bool {
-        let live = fleet.live(world);
+        let live = fleet.live_tables(world);
         (0..FLOWS).all(|number| {
             let owners: BTreeSet<_> = live
                 .iter()

@@ -1,6 +1,6 @@
 //! Tests a rolling upgrade and downgrade between two wire versions.
 
-use super::{secs, settled};
+use super::{secs, start_converged};
 use crate::{
     EventKind, NodeId, StateType,
     dev::sim::{World, seeds},
@@ -33,7 +33,7 @@ fn roll_out(world: &mut World, nodes: &[NodeId], versions: (u16, u16)) {
 fn a_cluster_is_upgraded_node_by_node_and_back() {
     seeds(0..6, |world| {
         world.link.loss = 0.01;
-        let nodes = settled(world, 7);
+        let nodes = start_converged(world, 7);
 
         for versions in [(VERSION_MIN, VERSION_NEXT), (VERSION_MIN, VERSION_MAX)] {
             roll_out(world, &nodes, versions);
@@ -54,7 +54,7 @@ fn a_cluster_is_upgraded_node_by_node_and_back() {
 fn two_nodes_that_know_the_next_version_speak_it() {
     seeds(0..1, |world| {
         world.settings.versions = (VERSION_MIN, VERSION_NEXT);
-        let new = settled(world, 2);
+        let new = start_converged(world, 2);
         world.settings.versions = (VERSION_MIN, VERSION_MAX);
         let old = world.start(1);
         world.run_until(secs(10), World::all_agree);

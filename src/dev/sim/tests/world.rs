@@ -2,7 +2,7 @@
 
 use std::time::Duration;
 
-use crate::dev::sim::{World, fault_scenario::storm, seeds};
+use crate::dev::sim::{World, fault_scenario::run_with_faults, seeds};
 
 #[test]
 fn five_nodes_join_through_one_seed() {
@@ -12,7 +12,7 @@ fn five_nodes_join_through_one_seed() {
         world.run(Duration::from_secs(4));
 
         for node in &world.names[1..] {
-            assert!(world.process(node).record.synced.is_some());
+            assert!(world.process(node).outputs.synced.is_some());
         }
     });
 }
@@ -28,7 +28,7 @@ mod slow {
 
     fn hash_of_run(seed: u64) -> u64 {
         let mut world = World::new(seed);
-        storm(&mut world, 8, Duration::from_secs(20), None);
+        run_with_faults(&mut world, 8, Duration::from_secs(20), None);
         world.trace_hash()
     }
 }

@@ -3,14 +3,14 @@
 use super::secs;
 use crate::dev::{
     cases,
-    sim::{fault_scenario::storm, seeds, years},
+    sim::{fault_scenario::run_with_faults, seeds, years},
 };
 
 #[test]
 fn a_growing_size_is_detected() {
     let days: Vec<_> = (0..90).map(|day| [9, 100 + day, 9, 9, 9]).collect();
     assert_eq!(
-        years::stays_flat(&days),
+        years::check_no_growth(&days),
         Err("vector entries grew from 144 to 189".into())
     );
 }
@@ -24,8 +24,8 @@ mod slow {
         // must cost no key.
         let days = if cases::all() { 60 } else { 14 };
         seeds(0..1, |world| {
-            let sizes = years::live(world, 6, days);
-            assert_eq!(years::stays_flat(&sizes), Ok(()));
+            let sizes = years::run_days(world, 6, days);
+            assert_eq!(years::check_no_growth(&sizes), Ok(()));
         });
     }
 
@@ -33,12 +33,12 @@ mod slow {
     fn clusters_converge_after_faults_that_outlast_tombstones_and_dead_members() {
         seeds(0..12, |world| {
             // The checkers of each step assume that no member and no record is learnt twice.
-            world.checked = false;
+            world.is_checked = false;
             world.settings.tombstone_ttl = secs(20);
             world.settings.dead_node_reclaim = secs(30);
 
             let nodes = world.rng.usize(3..8);
-            let outcome = storm(world, nodes, secs(240), None);
+            let outcome = run_with_faults(world, nodes, secs(240), None);
             assert!(outcome.agreed_after < secs(120));
         });
     }

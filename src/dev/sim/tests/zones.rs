@@ -9,17 +9,17 @@ use crate::{
 };
 
 /// Starts three zones of `zone_size` nodes, with a round trip of 80 ms between them.
-fn three_zones(world: &mut World, zone_size: usize, loss: f64) -> [Vec<NodeId>; 3] {
+fn start_three_zones(world: &mut World, zone_size: usize, loss: f64) -> [Vec<NodeId>; 3] {
     let link = LinkSettings {
         delay: ms(40),
         jitter_percent: 5,
         loss,
         ..world.link
     };
-    three_zones_with_link(world, zone_size, link)
+    start_three_zones_with_link(world, zone_size, link)
 }
 
-fn three_zones_with_link(
+fn start_three_zones_with_link(
     world: &mut World,
     zone_size: usize,
     link: LinkSettings,
@@ -48,7 +48,7 @@ fn members_of_zone(world: &World, nodes: &[NodeId], name: &str) -> Vec<NodeId> {
 /// The zones named in an observer's events of this kind.
 fn zones_reported(world: &World, observer: &NodeId, kind: EventKind) -> BTreeSet<String> {
     let mut zones = BTreeSet::new();
-    for (_, event) in &world.process(observer).record.events {
+    for (_, event) in &world.process(observer).outputs.events {
         if event.kind == kind
             && let EventData::Zone {
                 zone: Some(zone), ..
@@ -94,14 +94,14 @@ fn no_hand_off_is_repeated_before_its_ack_can_be_back() {
         let nodes = world.start(4);
         world.run(secs(30));
 
-        let copies_before = world.zones.unwrap().copies;
+        let copies_before = world.zones.unwrap().hand_off_packets;
         for len in [10, 2_000] {
             let value = "x".repeat(len);
             world.broadcast(&nodes[0], &StateType::shared("routes"), "web", &value);
             world.run(secs(2));
         }
 
-        let copies = world.zones.unwrap().copies - copies_before;
+        let copies = world.zones.unwrap().hand_off_packets - copies_before;
         assert_eq!(copies, 3, "only the small one has a second copy");
     });
 }
@@ -109,7 +109,7 @@ fn no_hand_off_is_repeated_before_its_ack_can_be_back() {
 #[test]
 fn a_crash_in_another_zone_is_a_death_there_and_everywhere() {
     seeds(0..4, |world| {
-        let [zone, ..] = three_zones(world, 6, 0.01);
+        let [zone, ..] = start_three_zones(world, 6, 0.01);
 
         world.crash(&zone[2]);
         world.run_until(secs(40), |world| world.all_see(&zone[2], NodeStatus::Dead));
@@ -125,7 +125,7 @@ fn a_crash_in_another_zone_is_a_death_there_and_everywhere() {
 #[test]
 fn the_only_node_of_a_zone_is_dead_when_it_is_silent() {
     seeds(0..4, |world| {
-        let [zone, ..] = three_zones(world, 1, 0.0);
+        let [zone, ..] = start_three_zones(world, 1, 0.0);
         world.crash(&zone[0]);
         world.run_until(secs(60), |world| world.all_see(&zone[0], NodeStatus::Dead));
     });
@@ -134,7 +134,7 @@ fn the_only_node_of_a_zone_is_dead_when_it_is_silent() {
 #[test]
 fn updates_pass_through_a_third_zone_while_packets_are_lost_in_one_direction() {
     seeds(0..8, |world| {
-        let [local_zone, _, remote_zone] = three_zones(world, 2, 0.0);
+        let [local_zone, _, remote_zone] = start_three_zones(world, 2, 0.0);
         for from in &local_zone {
             for to in &remote_zone {
                 world.cut(from, to);
@@ -167,7 +167,7 @@ fn updates_pass_through_a_third_zone_while_packets_are_lost_in_one_direction() {
 #[test]
 fn a_node_that_restarts_while_a_zone_is_lost_suspects_it_and_syncs_with_its_one_peer() {
     seeds(0..8, |world| {
-        let [local_zone, second_zone, third_zone] = three_zones(world, 2, 0.0);
+        let [local_zone, second_zone, third_zone] = start_three_zones(world, 2, 0.0);
         let lost = [second_zone, third_zone].concat();
         world.partition(&[&local_zone, &lost]);
         world.run_until(secs(60), |world| {
@@ -178,7 +178,7 @@ fn a_node_that_restarts_while_a_zone_is_lost_suspects_it_and_syncs_with_its_one_
         let addresses = world.names.iter().map(|id| world.address_of(id)).collect();
         world.restart_with(&local_zone[0], addresses);
         world.run_until(secs(3), |world| {
-            world.process(&local_zone[0]).record.synced.is_some()
+            world.process(&local_zone[0]).outputs.synced.is_some()
         });
         assert_suspects(world, &local_zone[0], &lost);
 
@@ -202,7 +202,7 @@ mod slow {
     #[test]
     fn a_zone_that_is_cut_off_is_unreachable_and_none_of_its_nodes_is_declared_dead() {
         seeds(0..4, |world| {
-            let [lost_zone, second_zone, third_zone] = three_zones(world, 6, 0.01);
+            let [lost_zone, second_zone, third_zone] = start_three_zones(world, 6, 0.01);
             let rest = [second_zone, third_zone].concat();
             world.broadcast(&lost_zone[0], &StateType::HEALTH, "b", "up");
             world.run(secs(2));
@@ -266,7 +266,7 @@ mod slow {
     #[test]
     fn a_crash_in_a_zone_that_is_cut_off_is_known_to_all_once_it_is_back() {
         seeds(0..4, |world| {
-            let [zone, second_zone, third_zone] = three_zones(world, 6, 0.01);
+            let [zone, second_zone, third_zone] = start_three_zones(world, 6, 0.01);
             world.partition(&[&zone, &[second_zone, third_zone].concat()]);
             world.run(secs(40));
 
@@ -283,7 +283,7 @@ mod slow {
     #[test]
     fn two_zones_that_only_a_third_can_reach_declare_nobody_dead() {
         seeds(0..4, |world| {
-            let [first_zone, second_zone, _] = three_zones(world, 6, 0.0);
+            let [first_zone, second_zone, _] = start_three_zones(world, 6, 0.0);
             world.partition(&[&first_zone, &second_zone]);
             world.run(secs(90));
 
@@ -304,10 +304,10 @@ mod slow {
     }
 
     #[test]
-    fn a_whole_zone_that_is_gone_for_good_is_forgotten_by_an_operator_or_after_its_time() {
+    fn a_permanently_lost_zone_is_forgotten_by_an_operator_or_after_a_timeout() {
         let mut world = World::new(3);
         world.settings.dead_node_reclaim = secs(120);
-        let [lost_zone, local_zone, _] = three_zones(&mut world, 3, 0.0);
+        let [lost_zone, local_zone, _] = start_three_zones(&mut world, 3, 0.0);
 
         for id in &lost_zone {
             world.crash(id);
@@ -341,7 +341,7 @@ mod slow {
     #[test]
     fn a_small_update_crosses_to_each_zone_twice_under_a_light_load_and_otherwise_once() {
         seeds(0..4, |world| {
-            let [first_zone, ..] = three_zones(world, 10, 0.01);
+            let [first_zone, ..] = start_three_zones(world, 10, 0.01);
             for (interval, expected) in [(ms(50), 1_200..=1_320), (ms(2), 600..=760)] {
                 let copies = copies_of_300_updates(world, &first_zone[0], interval);
                 assert!(expected.contains(&copies), "{copies} copies");
@@ -356,7 +356,7 @@ mod slow {
                 delay: ms(1),
                 ..world.link
             };
-            let [first_zone, ..] = three_zones_with_link(world, 4, near);
+            let [first_zone, ..] = start_three_zones_with_link(world, 4, near);
 
             // Wait until the writer has measured each round trip.
             world.run(secs(30));
@@ -368,7 +368,7 @@ mod slow {
 
     /// Returns the number of copies that cross to the two other zones.
     fn copies_of_300_updates(world: &mut World, writer: &NodeId, interval: Duration) -> u64 {
-        let copies_before = world.zones.map_or(0, |zones| zones.copies);
+        let copies_before = world.zones.map_or(0, |zones| zones.hand_off_packets);
         for number in 0..300 {
             let key = format!("k{number}");
             world.broadcast(writer, &StateType::shared("routes"), &key, "on");
@@ -376,6 +376,6 @@ mod slow {
         }
 
         world.run_until(secs(10), World::all_agree);
-        world.zones.map_or(0, |zones| zones.copies) - copies_before
+        world.zones.map_or(0, |zones| zones.hand_off_packets) - copies_before
     }
 }

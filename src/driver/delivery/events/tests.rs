@@ -8,23 +8,23 @@ use std::{
 use futures_util::{FutureExt, StreamExt};
 
 use super::*;
-use crate::{driver::delivery::bounded_queue::FEED_LEN_MAX, util::sync::lock};
+use crate::{driver::delivery::bounded_queue::DEFAULT_QUEUE_CAPACITY, util::sync::lock};
 
 fn event(kind: EventKind) -> ClusterEvent {
     ClusterEvent::new(kind, None, clock::wall_now(), EventData::None)
 }
 
-fn reason(number: usize) -> ClusterEvent {
+fn numbered_event(number: usize) -> ClusterEvent {
     let data = EventData::Reason(number.to_string());
     ClusterEvent::new(EventKind::NodeConflict, None, clock::wall_now(), data)
 }
 
-const LIMIT: Duration = Duration::from_secs(20);
+const RECV_TIMEOUT: Duration = Duration::from_secs(20);
 
 /// The threads of a started cluster.
 fn threads() -> Arc<Threads> {
     let threads = Arc::<Threads>::default();
-    threads.begin().unwrap();
+    threads.start().unwrap();
     threads
 }
 
@@ -33,7 +33,7 @@ fn subscribers() -> Arc<Subscribers<ClusterEvent>> {
 }
 
 #[test]
-fn events_before_the_first_start_are_delivered_at_it() {
+fn events_before_the_first_start_are_delivered_at_the_start() {
     let threads = Arc::<Threads>::default();
     let subscribers = Arc::new(Subscribers::new(Arc::clone(&threads)));
     let (sender, received) = mpsc::channel();
@@ -44,10 +44,10 @@ fn events_before_the_first_start_are_delivered_at_it() {
     subscribers.publish(event(EventKind::SyncSwitched));
     assert!(received.try_recv().is_err());
 
-    threads.begin().unwrap();
-    subscribers.begin();
+    threads.start().unwrap();
+    subscribers.start_threads();
     assert_eq!(
-        received.recv_timeout(LIMIT).unwrap(),
+        received.recv_timeout(RECV_TIMEOUT).unwrap(),
         EventKind::SyncSwitched
     );
 }
@@ -62,31 +62,31 @@ fn a_callback_gets_events_in_order_on_a_thread_of_its_own() {
     }));
 
     for number in 0..100 {
-        subscribers.publish(reason(number));
+        subscribers.publish(numbered_event(number));
     }
 
     for number in 0..100 {
-        let (thread, event) = received.recv_timeout(LIMIT).unwrap();
+        let (thread, event) = received.recv_timeout(RECV_TIMEOUT).unwrap();
         assert_ne!(thread, std::thread::current().id());
-        assert_eq!(event.data, reason(number).data);
+        assert_eq!(event.data, numbered_event(number).data);
     }
 }
 
 #[tokio::test(start_paused = true)]
-async fn where_there_are_no_threads_one_is_asked_for_once_a_second_for_all() {
+async fn spawning_is_retried_once_a_second_for_all_subscribers_together() {
     static SPAWN_ATTEMPTS: AtomicU64 = AtomicU64::new(0);
     let threads = Threads::new(|_, job| match SPAWN_ATTEMPTS.fetch_add(1, SeqCst) {
         ..3 => Err(io::Error::other("none left")),
         _ => std::thread::Builder::new().spawn(job).map(drop),
     });
-    threads.begin().unwrap();
+    threads.start().unwrap();
     let subscribers = Subscribers::<ClusterEvent>::new(Arc::new(threads));
 
     let (sender, received) = mpsc::channel();
     for _ in 0..10 {
         let sender = sender.clone();
         let subscriber = Subscriber {
-            queue: BoundedQueue::with_capacity(FEED_LEN_MAX),
+            queue: BoundedQueue::with_capacity(DEFAULT_QUEUE_CAPACITY),
             callback: Box::new(move |_: &ClusterEvent| sender.send(()).unwrap()),
             has_thread: AtomicBool::new(false),
         };
@@ -94,14 +94,14 @@ async fn where_there_are_no_threads_one_is_asked_for_once_a_second_for_all() {
     }
 
     for number in 0..30 {
-        subscribers.publish(reason(number));
+        subscribers.publish(numbered_event(number));
         tokio::time::advance(Duration::from_millis(100)).await;
     }
     assert_eq!(SPAWN_ATTEMPTS.load(SeqCst), 3);
 
-    subscribers.publish(reason(30));
+    subscribers.publish(numbered_event(30));
     for _ in 0..10 * 31 {
-        received.recv_timeout(LIMIT).unwrap();
+        received.recv_timeout(RECV_TIMEOUT).unwrap();
     }
 }
 
@@ -129,7 +129,10 @@ fn a_callback_that_panics_is_called_for_the_next_event() {
         subscribers.publish(event(kind));
     }
 
-    assert_eq!(received.recv_timeout(LIMIT).unwrap(), EventKind::NodeJoin);
+    assert_eq!(
+        received.recv_timeout(RECV_TIMEOUT).unwrap(),
+        EventKind::NodeJoin
+    );
     assert_eq!(subscribers.panics(), 2);
 }
 
@@ -151,20 +154,23 @@ fn a_callback_that_blocks_misses_an_exact_number_and_harms_no_other() {
     }));
     let mut quick_stream = subscribers.stream(|_| true);
 
-    subscribers.publish(reason(0));
+    subscribers.publish(numbered_event(0));
     entered.wait();
-    for number in 1..=FEED_LEN_MAX + 7 {
-        subscribers.publish(reason(number));
+    for number in 1..=DEFAULT_QUEUE_CAPACITY + 7 {
+        subscribers.publish(numbered_event(number));
         while quick_stream.next().now_or_never().is_some() {}
     }
 
     gate.wait();
-    let event_data: Vec<_> = (0..=FEED_LEN_MAX + 1)
-        .map(|_| received.recv_timeout(LIMIT).unwrap())
+    let event_data: Vec<_> = (0..=DEFAULT_QUEUE_CAPACITY + 1)
+        .map(|_| received.recv_timeout(RECV_TIMEOUT).unwrap())
         .collect();
-    assert_eq!(event_data[FEED_LEN_MAX], reason(FEED_LEN_MAX).data);
     assert_eq!(
-        event_data[FEED_LEN_MAX + 1],
+        event_data[DEFAULT_QUEUE_CAPACITY],
+        numbered_event(DEFAULT_QUEUE_CAPACITY).data
+    );
+    assert_eq!(
+        event_data[DEFAULT_QUEUE_CAPACITY + 1],
         EventData::Lagged { missed: 7 }
     );
 }
@@ -187,10 +193,10 @@ fn unsubscribing_from_within_the_callback_ends_the_calls() {
         subscribers.publish(event(EventKind::NodeJoin));
     }
 
-    received.recv_timeout(LIMIT).unwrap();
+    received.recv_timeout(RECV_TIMEOUT).unwrap();
     // The callback and its sender are dropped with the thread.
     assert_eq!(
-        received.recv_timeout(LIMIT),
+        received.recv_timeout(RECV_TIMEOUT),
         Err(mpsc::RecvTimeoutError::Disconnected)
     );
 }
@@ -226,13 +232,16 @@ fn a_subscriber_without_records_is_not_called_for_them() {
     let (sender, kinds) = mpsc::channel();
     subscribers
         .stream_without_records()
-        .follow(Box::new(move |event: &ClusterEvent| {
+        .spawn_callback(Box::new(move |event: &ClusterEvent| {
             sender.send(event.kind).unwrap();
         }));
-    assert!(!subscribers.has_readers());
+    assert!(!subscribers.has_record_readers());
 
     subscribers.publish(event(EventKind::StateChanged));
     subscribers.publish(event(EventKind::RecordQuarantined));
-    assert_eq!(kinds.recv_timeout(LIMIT), Ok(EventKind::RecordQuarantined));
+    assert_eq!(
+        kinds.recv_timeout(RECV_TIMEOUT),
+        Ok(EventKind::RecordQuarantined)
+    );
     subscribers.close();
 }

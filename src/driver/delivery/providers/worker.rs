@@ -28,9 +28,9 @@ use crate::{
     types::error::OneLine,
     util::{
         clock,
-        log_backoff::Repeats,
+        log_backoff::LogBackoff,
         small_map::SmallMap,
-        sync::{guarded, lock},
+        sync::{call_user_code, lock},
     },
     wire::limits,
 };
@@ -51,12 +51,12 @@ pub(in crate::driver) struct Worker {
     node_id: NodeId,
     /// The maximum number of records per call; can be reconfigured.
     batch_len: Arc<AtomicUsize>,
-    queue: Mutex<WorkQueue>,
+    queue: Mutex<WorkerQueue>,
     changed: Condvar,
     threads: Arc<Threads>,
     has_thread: AtomicBool,
     counters: Counters,
-    rejection_log: Mutex<Repeats>,
+    rejection_log: Mutex<LogBackoff>,
     quarantine: Mutex<Quarantine>,
     hasher: RandomState,
 }
@@ -89,12 +89,12 @@ impl Worker {
     }
 
     /// Adds work, and starts the thread unless it runs.
-    pub(super) fn submit(self: &Arc<Self>, add: impl FnOnce(&mut WorkQueue)) {
+    pub(super) fn submit(self: &Arc<Self>, add: impl FnOnce(&mut WorkerQueue)) {
         self.enqueue(add);
         let _ = self.ensure_thread(); // not logged: the core may be locked
     }
 
-    pub(super) fn enqueue(&self, add: impl FnOnce(&mut WorkQueue)) {
+    pub(super) fn enqueue(&self, add: impl FnOnce(&mut WorkerQueue)) {
         let needs_waking = self.enqueue_without_waking(add);
         if needs_waking {
             self.wake();
@@ -103,7 +103,7 @@ impl Worker {
 
     /// Returns whether the thread needs waking. It only sleeps on an empty queue, and a
     /// notification costs even when nobody sleeps.
-    pub(super) fn enqueue_without_waking(&self, add: impl FnOnce(&mut WorkQueue)) -> bool {
+    pub(super) fn enqueue_without_waking(&self, add: impl FnOnce(&mut WorkerQueue)) -> bool {
         let mut queue = lock(&self.queue);
         let was_idle = queue.is_idle();
         add(&mut queue);
@@ -360,7 +360,11 @@ impl Worker {
         let started_at = clock::monotonic();
         let result = self.call(|provider| provider.apply_remote_state(batch));
         #[cfg(feature = "metrics")]
-        crate::metrics::applied(&self.node_id, &self.state_type, started_at.elapsed());
+        crate::metrics::record_provider_apply(
+            &self.node_id,
+            &self.state_type,
+            started_at.elapsed(),
+        );
 
         let Some(result) = result else { return false };
 
@@ -420,7 +424,7 @@ impl Worker {
 
         self.read_core(|core| {
             let local_writes: BTreeMap<_, _> = core
-                .own_since(delivered)
+                .newer_local_writes(delivered)
                 .into_iter()
                 .map(|record| (record.key.clone(), record))
                 .collect();
@@ -524,7 +528,7 @@ impl Worker {
     }
 
     fn log_rejection(&self, error: &Error) {
-        let times = lock(&self.rejection_log).note(clock::monotonic());
+        let times = lock(&self.rejection_log).record(clock::monotonic());
         let Some(times) = times else { return };
 
         let state_type = &self.state_type;
@@ -561,7 +565,7 @@ impl Worker {
     fn call<R>(&self, call: impl FnOnce(&dyn StateProvider) -> R) -> Option<R> {
         self.counters.calls.fetch_add(1, SeqCst);
 
-        let result = guarded("a state provider", || call(&*self.provider));
+        let result = call_user_code("a state provider", || call(&*self.provider));
         if result.is_none() {
             self.counters.panics.fetch_add(1, SeqCst);
         }
@@ -575,27 +579,27 @@ impl Worker {
 
 /// Whether the page at `page_start`, or a later one, makes a queued record redundant.
 fn is_covered(core: &Protocol, record: &SyncableState, page_start: u32) -> bool {
-    let index = core.place_of(record);
+    let index = core.slot_of(record);
     if index.is_none_or(|index| index < page_start) {
         return false;
     }
 
     // No page reports a deletion, so one is redundant only if the key was written again.
-    !record.deleted || core.is_shown(record)
+    !record.deleted || core.is_key_visible(record)
 }
 
 /// The records for whose keys the store has neither a record nor a tombstone.
 fn unknown_to_store(core: &Protocol, records: &[SyncableState]) -> Vec<SyncableState> {
     records
         .iter()
-        .filter(|record| core.place_of(record).is_none())
+        .filter(|record| core.slot_of(record).is_none())
         .cloned()
         .collect()
 }
 
 /// The work that waits for a provider's thread, and the state of that thread.
 #[derive(Default)]
-pub(super) struct WorkQueue {
+pub(super) struct WorkerQueue {
     pub(super) records: ProviderQueue,
     /// Removals that are delivered unless the store has the key by then.
     pub(super) vanished: Vec<SyncableState>,
@@ -609,7 +613,7 @@ pub(super) struct WorkQueue {
     is_closed: bool,
 }
 
-impl WorkQueue {
+impl WorkerQueue {
     fn is_idle(&self) -> bool {
         self.records.is_empty()
             && self.vanished.is_empty()

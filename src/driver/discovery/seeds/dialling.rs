@@ -5,27 +5,27 @@ use std::{collections::BTreeSet, net::SocketAddr, sync::Arc, time::Duration};
 
 use tokio::{sync::mpsc, task::JoinSet};
 
-use super::{Found, SeedOrigin, SeedOutcome, canonical, log::SeedLog};
+use super::{AddressGroups, SeedOrigin, SeedOutcome, canonical, log::SeedLog};
 use crate::{
     Error, NodeId, NodeStatus,
     driver::{
-        discovery::{routes::is_local, seed_census::SeedCount},
+        discovery::{routes::is_local, seed_tracker::SeedCount},
         running::Running,
     },
     net::reachability,
     proto::Protocol,
-    util::{clock, cold::ColdSort as _, debug_log, small_map::SmallMap},
+    util::{clock, compact_sort::ColdSort as _, debug_log, small_map::SmallMap},
     wire::limits,
 };
 
 /// How many addresses of one seed are dialled at a time.
-pub(super) const DIALS: usize = 16;
+pub(super) const CONCURRENT_DIALS_MAX: usize = 16;
 /// The minimum number of addresses that an attempt tries again once the seed has led to a member.
 /// Each dial sends about 12 kB.
 const RETRIES_MIN: usize = 2;
 /// The maximum number of addresses that are remembered although they are missing from the seed's
 /// latest answer. A name server may return only a sample.
-const ABSENT_MAX: usize = 1_024;
+const UNLISTED_MAX: usize = 1_024;
 
 /// The dials of one seed, over all its attempts.
 pub(super) struct SeedDialler {
@@ -36,15 +36,15 @@ pub(super) struct SeedDialler {
     needs_member: bool,
     /// Receives the first success as soon as there is one, or else the outcome of the first
     /// attempt.
-    first: Option<mpsc::Sender<SeedOutcome>>,
+    first_outcome: Option<mpsc::Sender<SeedOutcome>>,
     /// The node that answered at each address, with its epoch. Behind NAT it advertises another
     /// address.
-    met: SmallMap<SocketAddr, (NodeId, u64)>,
+    responders: SmallMap<SocketAddr, (NodeId, u64)>,
     /// The addresses that have led back to this node in the present attempt.
-    own: BTreeSet<SocketAddr>,
+    own_addresses: BTreeSet<SocketAddr>,
     /// The number of each address's latest dial.
-    tried: SmallMap<SocketAddr, u64>,
-    last_dial: u64,
+    last_dial_to: SmallMap<SocketAddr, u64>,
+    dial_count: u64,
     /// The addresses that have ever answered, and the others. `None` for the peers of the last
     /// start, which are no seeds.
     count: Option<SeedCount>,
@@ -59,31 +59,31 @@ impl SeedDialler {
         first_outcome: mpsc::Sender<SeedOutcome>,
     ) -> Self {
         let count = match origin {
-            SeedOrigin::Known(_) => None,
-            _ => Some(SeedCount::unresolved(origin.shown())),
+            SeedOrigin::KnownPeers(_) => None,
+            _ => Some(SeedCount::unresolved(origin.label())),
         };
 
         Self {
             number,
             needs_member: matches!(origin, SeedOrigin::Seed(_)),
-            first: Some(first_outcome),
-            met: SmallMap::new(),
-            own: BTreeSet::new(),
-            tried: SmallMap::new(),
-            last_dial: 0,
+            first_outcome: Some(first_outcome),
+            responders: SmallMap::new(),
+            own_addresses: BTreeSet::new(),
+            last_dial_to: SmallMap::new(),
+            dial_count: 0,
             count,
-            log: SeedLog::new(node, origin.shown()),
+            log: SeedLog::new(node, origin.label()),
         }
     }
 
     pub(super) fn report(&mut self, outcome: SeedOutcome) {
-        if let Some(sender) = self.first.take() {
+        if let Some(sender) = self.first_outcome.take() {
             let _ = sender.try_send(outcome); // the channel has one slot per seed
         }
     }
 
     pub(super) fn publish_count(&self, run: &Running) {
-        run.count_seed(self.number, self.count.clone());
+        run.set_seed_count(self.number, self.count.clone());
     }
 
     pub(super) fn count_unresolved(&mut self, names: Vec<String>) {
@@ -96,47 +96,50 @@ impl SeedDialler {
     pub(super) async fn attempt(
         &mut self,
         run: &Arc<Running>,
-        groups: Found,
+        groups: AddressGroups,
         dial_timeout: Duration,
     ) -> SeedOutcome {
-        let (addresses, local) = usable(run, groups, &mut self.log);
+        let (addresses, local) = usable_addresses(run, groups, &mut self.log);
         self.forget_outdated(run, &addresses);
 
-        let memberless = self.strangers(run, &addresses);
+        let memberless = self.without_member(run, &addresses);
         let (mut failed, untried): (Vec<_>, Vec<_>) = memberless
             .iter()
-            .partition(|address| self.tried.contains_key(address));
-        failed.cold_sort_by_key(|address| self.tried.get(address));
+            .partition(|address| self.last_dial_to.contains_key(address));
+        failed.cold_sort_by_key(|address| self.last_dial_to.get(address));
 
-        let mut outcome = SeedOutcome::Known;
+        let mut outcome = SeedOutcome::AlreadyKnown;
         if !untried.is_empty() {
-            run.step(|protocol, _| protocol.search_seed(self.number));
+            run.step(|protocol, _| protocol.mark_seed_searching(self.number));
             outcome = self.search(run, untried).await;
         } else if memberless.len() == addresses.len() {
-            failed.truncate(DIALS);
+            failed.truncate(CONCURRENT_DIALS_MAX);
             outcome = self.dial(run, &failed, dial_timeout, outcome).await;
         } else if !failed.is_empty() {
             // Stale addresses must not fill a low-bandwidth link, and a dial with a long timeout
             // seldom repeats its packets.
-            let retries = (failed.len() / DIALS).clamp(RETRIES_MIN, DIALS);
+            let retries =
+                (failed.len() / CONCURRENT_DIALS_MAX).clamp(RETRIES_MIN, CONCURRENT_DIALS_MAX);
             failed.truncate(retries);
-            outcome = self.dial(run, &failed, limits::HANDSHAKE, outcome).await;
-        } else if self.needs_member && self.met.is_empty() {
+            outcome = self
+                .dial(run, &failed, limits::HANDSHAKE_TIMEOUT, outcome)
+                .await;
+        } else if self.needs_member && self.responders.is_empty() {
             let sample = &addresses[..addresses.len().min(RETRIES_MIN)];
             outcome = self.dial(run, sample, dial_timeout, outcome).await;
         }
 
         self.log_members(run, &addresses);
-        let memberless = self.strangers(run, &addresses);
+        let memberless = self.without_member(run, &addresses);
         let memberless_count = memberless.len();
         self.recount(addresses.iter().chain(&local), memberless);
 
-        let leads_to_member = memberless_count + self.own.len() < addresses.len();
+        let leads_to_member = memberless_count + self.own_addresses.len() < addresses.len();
         if memberless_count > 0 && leads_to_member {
-            return outcome.in_part();
+            return outcome.into_partial();
         }
 
-        match self.met.values().next() {
+        match self.responders.values().next() {
             Some((node, _)) if self.needs_member => SeedOutcome::Joined(node.clone()),
             _ => outcome,
         }
@@ -166,12 +169,12 @@ impl SeedDialler {
 
     /// Dials addresses a few at a time, except those that new peers announce meanwhile.
     async fn search(&mut self, run: &Arc<Running>, mut addresses: Vec<SocketAddr>) -> SeedOutcome {
-        let mut outcome = SeedOutcome::Known;
-        let mut dial_timeout = limits::HANDSHAKE;
+        let mut outcome = SeedOutcome::AlreadyKnown;
+        let mut dial_timeout = limits::HANDSHAKE_TIMEOUT;
 
         while !addresses.is_empty() {
-            let next_batch_at = clock::monotonic() + limits::ANSWER;
-            let remaining = addresses.split_off(addresses.len().min(DIALS));
+            let next_batch_at = clock::monotonic() + limits::FIRST_RESPONSE_TIMEOUT;
+            let remaining = addresses.split_off(addresses.len().min(CONCURRENT_DIALS_MAX));
             outcome = self.dial(run, &addresses, dial_timeout, outcome).await;
 
             if !remaining.is_empty() {
@@ -179,8 +182,8 @@ impl SeedDialler {
                 tokio::time::sleep_until(next_batch_at).await;
             }
 
-            addresses = self.strangers(run, &remaining);
-            dial_timeout = limits::ANSWER; // 1,000 silent addresses then take a minute
+            addresses = self.without_member(run, &remaining);
+            dial_timeout = limits::FIRST_RESPONSE_TIMEOUT; // 1,000 silent addresses then take a minute
         }
         outcome
     }
@@ -195,20 +198,20 @@ impl SeedDialler {
     ) -> SeedOutcome {
         let mut dials = JoinSet::new();
         for &address in addresses {
-            self.last_dial += 1;
-            self.tried.insert(address, self.last_dial);
+            self.dial_count += 1;
+            self.last_dial_to.insert(address, self.dial_count);
             let run = Arc::clone(run);
             dials.spawn(async move { (address, run.dial_seed(address, dial_timeout).await) });
         }
 
         // A dial is aborted only when the node stops.
         while let Some(Ok((address, result))) = dials.join_next().await {
-            outcome = self.note_dial(run, address, result, outcome);
+            outcome = self.on_dial_result(run, address, result, outcome);
         }
         outcome
     }
 
-    fn note_dial(
+    fn on_dial_result(
         &mut self,
         run: &Running,
         address: SocketAddr,
@@ -218,30 +221,32 @@ impl SeedDialler {
         match result {
             Ok(Some(node)) => {
                 if let Some(epoch) = present_epoch(run, &node) {
-                    self.met.insert(address, (node.clone(), epoch));
+                    self.responders.insert(address, (node.clone(), epoch));
                 }
-                self.log.joined(address, &node);
+                self.log.on_joined(address, &node);
                 self.report(SeedOutcome::Joined(node.clone()));
                 SeedOutcome::Joined(node)
             }
             Ok(None) => {
-                self.log.skipped(address, "it leads back to this node");
-                self.own.insert(address);
+                self.log.on_skipped(address, "it leads back to this node");
+                self.own_addresses.insert(address);
                 outcome
             }
             Err(error) => {
-                self.log.failed(address, &error);
-                outcome.or(error)
+                self.log.on_dial_failed(address, &error);
+                outcome.merge_failure(error)
             }
         }
     }
 
     /// The addresses at which no member is known.
-    fn strangers(&self, run: &Running, addresses: &[SocketAddr]) -> Vec<SocketAddr> {
+    fn without_member(&self, run: &Running, addresses: &[SocketAddr]) -> Vec<SocketAddr> {
         let members = run.read_core(Protocol::peer_addresses).unwrap_or_default();
         addresses
             .iter()
-            .filter(|address| !self.met.contains_key(address) && !self.own.contains(address))
+            .filter(|address| {
+                !self.responders.contains_key(address) && !self.own_addresses.contains(address)
+            })
             .filter(|address| !members.contains(address))
             .copied()
             .collect()
@@ -250,15 +255,15 @@ impl SeedDialler {
     /// Logs the addresses that have needed no dial.
     fn log_members(&mut self, run: &Running, addresses: &[SocketAddr]) {
         // A seed whose member is missing is dialled in any case.
-        if !debug_log::is_on() || (self.needs_member && self.met.is_empty()) {
+        if !debug_log::is_on() || (self.needs_member && self.responders.is_empty()) {
             return;
         }
 
         let members = run.read_core(Protocol::peer_addresses).unwrap_or_default();
         for address in addresses {
-            if members.contains(address) && !self.met.contains_key(address) {
+            if members.contains(address) && !self.responders.contains_key(address) {
                 self.log
-                    .skipped(*address, "a member has this address already");
+                    .on_skipped(*address, "a member has this address already");
             }
         }
     }
@@ -266,20 +271,25 @@ impl SeedDialler {
     fn forget_outdated(&mut self, run: &Running, addresses: &[SocketAddr]) {
         let listed: BTreeSet<_> = addresses.iter().copied().collect();
 
-        self.own.clear();
-        self.met.retain(|address, (node, epoch)| {
+        self.own_addresses.clear();
+        self.responders.retain(|address, (node, epoch)| {
             listed.contains(address) && present_epoch(run, node) == Some(*epoch)
         });
 
-        if self.tried.len() > listed.len() + ABSENT_MAX {
-            self.tried.retain(|address, _| listed.contains(address));
+        if self.last_dial_to.len() > listed.len() + UNLISTED_MAX {
+            self.last_dial_to
+                .retain(|address, _| listed.contains(address));
         }
     }
 }
 
 /// The addresses that may lead to other nodes: by priority, and within one at random, which spreads
 /// a fleet's dials. Also returns those of this node.
-fn usable(run: &Running, groups: Found, log: &mut SeedLog) -> (Vec<SocketAddr>, Vec<SocketAddr>) {
+fn usable_addresses(
+    run: &Running,
+    groups: AddressGroups,
+    log: &mut SeedLog,
+) -> (Vec<SocketAddr>, Vec<SocketAddr>) {
     let mut random = fastrand::Rng::with_seed(clock::entropy());
     let mut addresses = Vec::new();
     for group in groups {
@@ -290,23 +300,26 @@ fn usable(run: &Running, groups: Found, log: &mut SeedLog) -> (Vec<SocketAddr>, 
 
     // Skip addresses of a family that the socket cannot reach. If there are no others, their dials
     // report the mismatch.
-    if addresses.iter().any(|address| has_way(run, *address)) {
-        for address in addresses.extract_if(.., |address| !has_way(run, *address)) {
-            log.skipped(address, "bind-address has the other IP version");
+    if addresses
+        .iter()
+        .any(|address| is_reachable_family(run, *address))
+    {
+        for address in addresses.extract_if(.., |address| !is_reachable_family(run, *address)) {
+            log.on_skipped(address, "bind-address has the other IP version");
         }
     }
 
     let local: Vec<_> = addresses
-        .extract_if(.., |address| is_own(run, *address))
+        .extract_if(.., |address| is_own_address(run, *address))
         .collect();
     for address in &local {
-        log.skipped(*address, "it is this node's own address");
+        log.on_skipped(*address, "it is this node's own address");
     }
     (addresses, local)
 }
 
-fn has_way(run: &Running, address: SocketAddr) -> bool {
-    reachability::wrong_family(run.bound.ip(), address).is_none()
+fn is_reachable_family(run: &Running, address: SocketAddr) -> bool {
+    reachability::wrong_family(run.bound_address.ip(), address).is_none()
 }
 
 /// The epoch of a live member that is connected. With an overlay it suffices that the member is
@@ -319,14 +332,14 @@ fn present_epoch(run: &Running, node: &NodeId) -> Option<u64> {
         return None;
     }
 
-    let is_connected = run.remote_of(node).is_some();
+    let is_connected = run.remote_address(node).is_some();
     let is_present = is_connected || (has_overlay && member.status == NodeStatus::Alive);
     is_present.then_some(member.epoch)
 }
 
 /// Whether dialling the address would reach this node.
-fn is_own(run: &Running, address: SocketAddr) -> bool {
-    let bound = canonical(run.bound);
+fn is_own_address(run: &Running, address: SocketAddr) -> bool {
+    let bound = canonical(run.bound_address);
     if address == bound || address == canonical(run.advertised()) {
         return true;
     }

@@ -40,8 +40,8 @@ impl SeedLog {
         }
     }
 
-    pub(super) fn resolved(&mut self, addresses: usize) {
-        let needs_line = self.note_result(SeedTopic::Lookup, &addresses.to_string());
+    pub(super) fn on_resolved(&mut self, addresses: usize) {
+        let needs_line = self.record_result(SeedTopic::Lookup, &addresses.to_string());
         if needs_line {
             tracing::debug!(
                 target: "phalanx::driver::seeds",
@@ -53,8 +53,8 @@ impl SeedLog {
         }
     }
 
-    pub(super) fn unresolved(&mut self, error: &Error) {
-        let needs_line = self.note_failure(SeedTopic::Lookup, error);
+    pub(super) fn on_unresolved(&mut self, error: &Error) {
+        let needs_line = self.record_failure(SeedTopic::Lookup, error);
         if needs_line {
             tracing::debug!(
                 target: "phalanx::driver::seeds",
@@ -66,13 +66,13 @@ impl SeedLog {
         }
     }
 
-    pub(super) fn unusable_entries(&mut self, errors: &[Error]) {
+    pub(super) fn on_unusable_entries(&mut self, errors: &[Error]) {
         if errors.is_empty() {
-            self.note_result(SeedTopic::Entries, "");
+            self.record_result(SeedTopic::Entries, "");
         }
 
         for error in errors {
-            let needs_line = self.note_failure(SeedTopic::Entries, error);
+            let needs_line = self.record_failure(SeedTopic::Entries, error);
             if needs_line {
                 tracing::debug!(
                     target: "phalanx::driver::seeds",
@@ -85,8 +85,8 @@ impl SeedLog {
         }
     }
 
-    pub(super) fn skipped(&mut self, address: SocketAddr, reason: &str) {
-        let needs_line = self.note_result(SeedTopic::Address(address), reason);
+    pub(super) fn on_skipped(&mut self, address: SocketAddr, reason: &str) {
+        let needs_line = self.record_result(SeedTopic::Address(address), reason);
         if needs_line {
             tracing::debug!(
                 target: "phalanx::driver::seeds::dialling",
@@ -99,8 +99,8 @@ impl SeedLog {
         }
     }
 
-    pub(super) fn failed(&mut self, address: SocketAddr, error: &Error) {
-        let needs_line = self.note_failure(SeedTopic::Address(address), error);
+    pub(super) fn on_dial_failed(&mut self, address: SocketAddr, error: &Error) {
+        let needs_line = self.record_failure(SeedTopic::Address(address), error);
         if needs_line {
             tracing::debug!(
                 target: "phalanx::driver::seeds::dialling",
@@ -113,8 +113,8 @@ impl SeedLog {
         }
     }
 
-    pub(super) fn joined(&mut self, address: SocketAddr, peer: &NodeId) {
-        let needs_line = self.note_result(SeedTopic::Address(address), peer.as_str());
+    pub(super) fn on_joined(&mut self, address: SocketAddr, peer: &NodeId) {
+        let needs_line = self.record_result(SeedTopic::Address(address), peer.as_str());
         if needs_line {
             tracing::debug!(
                 target: "phalanx::driver::seeds::dialling",
@@ -127,7 +127,7 @@ impl SeedLog {
         }
     }
 
-    pub(super) fn ended(&self, reason: &str) {
+    pub(super) fn on_ended(&self, reason: &str) {
         tracing::debug!(
             target: "phalanx::driver::seeds",
             node = %self.node,
@@ -138,8 +138,8 @@ impl SeedLog {
     }
 
     /// Stores the result, and returns whether it needs a line.
-    fn note_result(&mut self, topic: SeedTopic, result: &str) -> bool {
-        self.make_room();
+    fn record_result(&mut self, topic: SeedTopic, result: &str) -> bool {
+        self.clear_if_full();
         if !debug_log::is_on() || self.results.get(&topic).is_some_and(|last| last == result) {
             return false;
         }
@@ -151,8 +151,8 @@ impl SeedLog {
     }
 
     /// Stores the failure, and returns whether it needs a line.
-    fn note_failure(&mut self, topic: SeedTopic, error: &Error) -> bool {
-        self.make_room();
+    fn record_failure(&mut self, topic: SeedTopic, error: &Error) -> bool {
+        self.clear_if_full();
         if !debug_log::is_on() {
             return false;
         }
@@ -163,7 +163,7 @@ impl SeedLog {
 
     /// Forgets all results at the limit. Also does so while debug lines are off, so that the log is
     /// complete once they are on again.
-    fn make_room(&mut self) {
+    fn clear_if_full(&mut self) {
         if !debug_log::is_on() || self.results.len() + self.failures.len() >= RESULTS_MAX {
             self.results.clear();
             self.failures.clear();

@@ -20,10 +20,10 @@ use crate::util::{backoff, clock};
 
 /// The delay before a datagram is first sent again; it then doubles each time. Earlier datagrams
 /// may still be answered.
-const RESEND: Duration = Duration::from_secs(1);
+const RESEND_DELAY: Duration = Duration::from_secs(1);
 /// The time limit for connecting, after which a datagram is tried instead. It allows for one lost
 /// SYN.
-const CONNECTS_WITHIN: Duration = Duration::from_secs(2);
+const CONNECT_TIMEOUT: Duration = Duration::from_secs(2);
 /// Nothing over 512 bytes is requested, but some servers send more.
 const DATAGRAM_MAX: usize = 65_535;
 
@@ -63,30 +63,30 @@ impl Query {
         }
     }
 
-    pub(super) async fn put_to(
+    pub(super) async fn send_to(
         &self,
         server: SocketAddr,
         transport: DnsTransport,
     ) -> Result<DnsReply> {
-        let question = self.write()?;
+        let question = self.encode()?;
         let mut is_fallback = false;
 
         let bytes = match transport {
-            DnsTransport::Datagram => self.put_by_datagram(server, &question).await?,
+            DnsTransport::Datagram => self.send_by_datagram(server, &question).await?,
             DnsTransport::Tcp => {
                 let stream = TcpStream::connect(server).await?;
-                self.put_over(stream, &question).await?
+                self.send_over_tcp(stream, &question).await?
             }
             DnsTransport::TcpFirst(tcp_timeout) => {
                 let over_tcp = async {
-                    let stream = timeout(CONNECTS_WITHIN, TcpStream::connect(server)).await??;
-                    self.put_over(stream, &question).await
+                    let stream = timeout(CONNECT_TIMEOUT, TcpStream::connect(server)).await??;
+                    self.send_over_tcp(stream, &question).await
                 };
                 if let Ok(Ok(bytes)) = timeout(tcp_timeout, over_tcp).await {
                     bytes
                 } else {
                     is_fallback = true;
-                    self.put_by_datagram(server, &question).await?
+                    self.send_by_datagram(server, &question).await?
                 }
             }
         };
@@ -95,7 +95,7 @@ impl Query {
     }
 
     /// Repeats a datagram until it is answered, and turns to TCP if the answer is truncated.
-    async fn put_by_datagram(&self, server: SocketAddr, question: &[u8]) -> Result<Vec<u8>> {
+    async fn send_by_datagram(&self, server: SocketAddr, question: &[u8]) -> Result<Vec<u8>> {
         let wildcard = if server.is_ipv4() {
             Ipv4Addr::UNSPECIFIED.into()
         } else {
@@ -104,7 +104,7 @@ impl Query {
         let socket = UdpSocket::bind(SocketAddr::new(wildcard, 0)).await?;
         socket.connect(server).await?;
 
-        let mut resend_delay = RESEND;
+        let mut resend_delay = RESEND_DELAY;
         let answer = loop {
             socket.send(question).await?;
             if let Ok(answer) = timeout(resend_delay, self.receive(&socket)).await {
@@ -118,7 +118,7 @@ impl Query {
         }
 
         let stream = TcpStream::connect(server).await?;
-        self.put_over(stream, question).await
+        self.send_over_tcp(stream, question).await
     }
 
     /// Waits for the answer; `None` if it is truncated.
@@ -134,7 +134,7 @@ impl Query {
             }
 
             // Any other datagram is spoofed or late, so the wait continues.
-            if self.read(bytes).is_ok() {
+            if self.parse_response(bytes).is_ok() {
                 return Ok(Some(bytes.into()));
             }
         }
@@ -146,7 +146,7 @@ impl Query {
             && header_buffer::has_flags(bytes, flags) == Ok(true)
     }
 
-    async fn put_over(&self, mut stream: TcpStream, question: &[u8]) -> Result<Vec<u8>> {
+    async fn send_over_tcp(&self, mut stream: TcpStream, question: &[u8]) -> Result<Vec<u8>> {
         let length = u16::try_from(question.len()).map_err(Error::other)?;
         let frame = [&length.to_be_bytes(), question].concat();
         stream.write_all(&frame).await?;
@@ -155,12 +155,12 @@ impl Query {
         let mut answer = vec![0; answer_length.into()];
         stream.read_exact(&mut answer).await?;
 
-        self.read(&answer)?;
+        self.parse_response(&answer)?;
         Ok(answer)
     }
 
-    pub(super) fn write(&self) -> Result<Vec<u8>> {
-        let name = Name::new(&self.name).map_err(unreadable)?;
+    pub(super) fn encode(&self) -> Result<Vec<u8>> {
+        let name = Name::new(&self.name).map_err(invalid_answer)?;
         let question = Question::new(
             name,
             QTYPE::TYPE(self.kind),
@@ -171,12 +171,12 @@ impl Query {
         let mut packet = Packet::new_query(self.id);
         packet.set_flags(PacketFlag::RECURSION_DESIRED);
         packet.questions.push(question);
-        packet.build_bytes_vec().map_err(unreadable)
+        packet.build_bytes_vec().map_err(invalid_answer)
     }
 
     /// Parses a response, and fails unless it answers this query.
-    pub(super) fn read<'b>(&self, bytes: &'b [u8]) -> Result<Packet<'b>> {
-        let packet = Packet::parse(bytes).map_err(unreadable)?;
+    pub(super) fn parse_response<'b>(&self, bytes: &'b [u8]) -> Result<Packet<'b>> {
+        let packet = Packet::parse(bytes).map_err(invalid_answer)?;
         let repeats_question = match packet.questions.as_slice() {
             // A server that refuses need not repeat the question.
             [] => !matches!(packet.rcode(), RCODE::NoError | RCODE::NameError),
@@ -206,7 +206,7 @@ impl Query {
 }
 
 #[expect(clippy::needless_pass_by_value, reason = "so `map_err` hands it over")]
-fn unreadable(error: simple_dns::SimpleDnsError) -> Error {
+fn invalid_answer(error: simple_dns::SimpleDnsError) -> Error {
     Error::new(
         ErrorKind::InvalidData,
         format!("its answer cannot be read ({error})"),

@@ -13,17 +13,16 @@ use simple_dns::{Packet, TYPE};
 use tokio::task::JoinSet;
 
 use super::{
-    Resolver, Target, ip,
+    Resolver, Target, parse_ip, parse_target,
     query::DnsTransport,
-    search::{AfterFault, absent},
-    target,
+    search::{AfterError, not_found},
 };
 use crate::util::clock;
-use crate::util::cold::CollectMap as _;
+use crate::util::compact_sort::CollectMap as _;
 use crate::util::small_map::SmallMap;
 
 /// The maximum number of a service's hosts that are looked up concurrently.
-const AT_ONCE: usize = 16;
+const CONCURRENT_LOOKUPS_MAX: usize = 16;
 
 type PortsAndWeights = BTreeSet<(u16, u16)>;
 
@@ -47,10 +46,10 @@ pub enum DnsRecords {
 pub struct DnsAnswer {
     /// The addresses, with their weights in a service. The port is 0 unless a service's record
     /// names one.
-    pub found: BTreeMap<SocketAddr, u16>,
+    pub targets: BTreeMap<SocketAddr, u16>,
     /// The error of the query for IPv4 addresses, if only IPv6 addresses were found in their
     /// place.
-    pub v4_fault: Option<String>,
+    pub v4_error: Option<String>,
     /// TCP has failed, and the answer is a datagram, which the server may have shortened.
     pub is_fallback: bool,
 }
@@ -71,7 +70,7 @@ pub async fn look_up(
 ) -> Result<DnsAnswer> {
     let deadline = Some(clock::monotonic() + limit);
     let resolver = if servers.is_empty() {
-        Resolver::of_the_system().await
+        Resolver::from_system().await
     } else {
         Resolver::new(servers)
     };
@@ -109,44 +108,44 @@ async fn find(
         DnsRecords::A => TYPE::A,
         DnsRecords::Aaaa => TYPE::AAAA,
         DnsRecords::Addresses => {
-            let query = |name: String| async move { host(&name, name_resolver).await };
-            return search.find(name, AfterFault::NoFurtherDomain, query).await;
+            let query = |name: String| async move { look_up_host(&name, name_resolver).await };
+            return search.find(name, AfterError::NoFurtherDomain, query).await;
         }
-        DnsRecords::Srv => return service(name, name_resolver, host_resolver).await,
+        DnsRecords::Srv => return look_up_service(name, name_resolver, host_resolver).await,
     };
 
     let query = |name: String| async move {
-        let ips = name_resolver.ask(&name, kind, ip).await?;
-        answer_of(&name, ips)
+        let ips = name_resolver.query_records(&name, kind, parse_ip).await?;
+        answer_from_ips(&name, ips)
     };
-    search.find(name, AfterFault::NoFurtherDomain, query).await
+    search.find(name, AfterError::NoFurtherDomain, query).await
 }
 
-fn answer_of(name: &str, ips: Vec<IpAddr>) -> Result<DnsAnswer> {
+fn answer_from_ips(name: &str, ips: Vec<IpAddr>) -> Result<DnsAnswer> {
     if ips.is_empty() {
-        return Err(absent(format!("{name:?} has no address")));
+        return Err(not_found(format!("{name:?} has no address")));
     }
 
     let addresses = ips.into_iter().map(|ip| (SocketAddr::new(ip, 0), 0));
     Ok(DnsAnswer {
-        found: addresses.collect_map(),
+        targets: addresses.collect_map(),
         ..DnsAnswer::default()
     })
 }
 
 /// A host's IPv4 addresses, or else its IPv6 addresses.
-async fn host(name: &str, resolver: &Resolver) -> Result<DnsAnswer> {
-    let v4_error = match resolver.ask(name, TYPE::A, ip).await {
-        Ok(ips) if !ips.is_empty() => return answer_of(name, ips),
+async fn look_up_host(name: &str, resolver: &Resolver) -> Result<DnsAnswer> {
+    let v4_error = match resolver.query_records(name, TYPE::A, parse_ip).await {
+        Ok(ips) if !ips.is_empty() => return answer_from_ips(name, ips),
         result => result.err(),
     };
 
     // Some servers refuse the query for a family that they have no records of, so the caller
     // decides whether that error matters.
-    let v6_ips = resolver.ask(name, TYPE::AAAA, ip).await;
-    match v6_ips.and_then(|ips| answer_of(name, ips)) {
+    let v6_ips = resolver.query_records(name, TYPE::AAAA, parse_ip).await;
+    match v6_ips.and_then(|ips| answer_from_ips(name, ips)) {
         Ok(answer) => Ok(DnsAnswer {
-            v4_fault: v4_error.map(|error| error.to_string()),
+            v4_error: v4_error.map(|error| error.to_string()),
             ..answer
         }),
         Err(error) => Err(v4_error.unwrap_or(error)),
@@ -155,10 +154,10 @@ async fn host(name: &str, resolver: &Resolver) -> Result<DnsAnswer> {
 
 /// The targets of a service, and the IPv4 addresses that the server has added for their hosts (RFC
 /// 2782).
-fn targets(packet: &Packet<'_>) -> (Vec<Target>, BTreeMap<String, Vec<IpAddr>>) {
+fn parse_service(packet: &Packet<'_>) -> (Vec<Target>, BTreeMap<String, Vec<IpAddr>>) {
     let mut additional = BTreeMap::<_, Vec<_>>::new();
     for record in &packet.additional_records {
-        if let Some(address) = ip(&record.rdata).filter(IpAddr::is_ipv4) {
+        if let Some(address) = parse_ip(&record.rdata).filter(IpAddr::is_ipv4) {
             let host = record.name.to_string().to_ascii_lowercase();
             additional.entry(host).or_default().push(address);
         }
@@ -167,31 +166,33 @@ fn targets(packet: &Packet<'_>) -> (Vec<Target>, BTreeMap<String, Vec<IpAddr>>) 
     let targets = packet
         .answers
         .iter()
-        .filter_map(|record| target(&record.rdata))
+        .filter_map(|record| parse_target(&record.rdata))
         .collect();
     (targets, additional)
 }
 
-async fn ask_targets(
+async fn query_targets(
     name: String,
     resolver: &Resolver,
 ) -> Result<(Vec<Target>, BTreeMap<String, Vec<IpAddr>>)> {
-    let (targets, additional) = resolver.ask_for(&name, TYPE::SRV, targets).await?;
+    let (targets, additional) = resolver
+        .query_servers(&name, TYPE::SRV, parse_service)
+        .await?;
     if targets.is_empty() {
-        return Err(absent(format!("{name:?} has no service records")));
+        return Err(not_found(format!("{name:?} has no service records")));
     }
     Ok((targets, additional))
 }
 
-async fn service(
+async fn look_up_service(
     name: &str,
     name_resolver: &Resolver,
     host_resolver: &Resolver,
 ) -> Result<DnsAnswer> {
     let search = &name_resolver.search;
-    let query = |name| ask_targets(name, name_resolver);
+    let query = |name| query_targets(name, name_resolver);
     let (targets, mut additional) = search
-        .find(name, AfterFault::NoFurtherDomain, query)
+        .find(name, AfterError::NoFurtherDomain, query)
         .await?;
 
     let Some(mut hosts) = first_priority_hosts(targets) else {
@@ -201,15 +202,15 @@ async fn service(
     let mut answer = DnsAnswer::default();
     let mut lookups = JoinSet::new();
     loop {
-        while lookups.len() < AT_ONCE
+        while lookups.len() < CONCURRENT_LOOKUPS_MAX
             && let Some((name, ports)) = hosts.pop_first()
         {
             let resolver = host_resolver.clone();
             let known_ips = additional.remove(&name);
             lookups.spawn(async move {
                 let result = match known_ips {
-                    Some(ips) => answer_of(&name, ips),
-                    None => host(&name, &resolver).await,
+                    Some(ips) => answer_from_ips(&name, ips),
+                    None => look_up_host(&name, &resolver).await,
                 };
                 match result {
                     Ok(host_answer) => Ok((host_answer, ports)),
@@ -243,14 +244,14 @@ fn first_priority_hosts(mut targets: Vec<Target>) -> Option<SmallMap<String, Por
 
 /// Adds a host's addresses with each of its ports. A repeated address gets its greatest weight.
 fn add_host(answer: &mut DnsAnswer, host_answer: DnsAnswer, ports: PortsAndWeights) {
-    if answer.v4_fault.is_none() {
-        answer.v4_fault = host_answer.v4_fault;
+    if answer.v4_error.is_none() {
+        answer.v4_error = host_answer.v4_error;
     }
 
     for (port, weight) in ports {
-        for host_address in host_answer.found.keys() {
+        for host_address in host_answer.targets.keys() {
             let address = SocketAddr::new(host_address.ip(), port);
-            let max_weight = answer.found.entry(address).or_default();
+            let max_weight = answer.targets.entry(address).or_default();
             *max_weight = weight.max(*max_weight);
         }
     }

@@ -21,7 +21,7 @@ pub(super) struct SearchList {
 /// The next step after a query that has failed without saying that the name is absent. The name as
 /// it is written is always tried.
 #[derive(Clone, Copy, PartialEq, Eq)]
-pub(super) enum AfterFault {
+pub(super) enum AfterError {
     /// For seeds, where a wrong answer does no harm. Only a search domain that times out ends the
     /// list, to bound the wait.
     NextDomain,
@@ -57,11 +57,11 @@ impl SearchList {
     }
 
     /// Returns the first answer of `query` for the full names that `name` may represent. `query`
-    /// reports a name without the requested records as [`absent`].
+    /// reports a name without the requested records as [`not_found`].
     pub(super) async fn find<T, F: Future<Output = Result<T>>>(
         &self,
         name: &str,
-        after_error: AfterFault,
+        after_error: AfterError,
         query: impl Fn(String) -> F,
     ) -> Result<T> {
         let mut reasons = Vec::new();
@@ -83,7 +83,7 @@ impl SearchList {
             }
 
             let domain_timed_out = is_completed && error.kind() == ErrorKind::TimedOut;
-            if after_error == AfterFault::NoFurtherDomain || domain_timed_out {
+            if after_error == AfterError::NoFurtherDomain || domain_timed_out {
                 is_list_ended = true;
             }
 
@@ -117,7 +117,7 @@ impl SearchList {
 }
 
 /// The error for a name that does not exist, or has no records of the wanted type.
-pub(super) fn absent(message: String) -> Error {
+pub(super) fn not_found(message: String) -> Error {
     Error::new(ErrorKind::NotFound, message)
 }
 
@@ -157,7 +157,7 @@ mod tests {
 
     #[tokio::test]
     async fn a_failed_query_leads_a_seed_to_the_next_domain_but_not_a_source() {
-        use AfterFault::{NextDomain, NoFurtherDomain};
+        use AfterError::{NextDomain, NoFurtherDomain};
 
         for (after_error, kind, name, expected) in [
             (NoFurtherDomain, ErrorKind::NotFound, "a", "a.x a.y a"),

@@ -10,39 +10,39 @@ use bytes::Bytes;
 use rustls::pki_types::CertificateDer;
 use tokio::time::timeout;
 
-use super::notice::{self, AwaitedHosts};
+use super::notice::{self, PendingHosts};
 use crate::{
     Error, Issuer, NodeStatus, Roles,
     driver::{Driver, running::Running},
     identity::{
-        InForce, ListOutcome, Trust,
+        CurrentCredentials, ListOutcome, Trust,
         enrolment::{
-            decision::{Denied, Granted},
-            issuer_check::lists_by,
+            decision::{GrantedCertificate, IssuerError},
+            issuer_check::lists_signed_by,
             token_uses::TokenUses,
         },
     },
     net::enrolment::port::{Decide, IssuerPort},
     proto::Protocol,
     types::{error::OneLine, roles::FleetRoles},
-    util::{clock, cold::ColdSort as _, log_backoff::Faults, sync::lock},
+    util::{clock, compact_sort::ColdSort as _, log_backoff::KeyedLogBackoff, sync::lock},
     wire::enrolment::{EnrolAnswer, EnrolRequest},
 };
 
 /// The maximum wait for the node's first sync, which brings the revocations that it has missed. An
 /// issuer that is cut off must still renew; peers refuse what it wrongly grants to a revoked node.
-const SYNC_WAIT: Duration = Duration::from_secs(3);
+const SYNC_TIMEOUT: Duration = Duration::from_secs(3);
 /// The number of members that a client gets as seeds, besides the issuer's own node.
-const SEEDS: usize = 2;
+const EXTRA_SEEDS: usize = 2;
 
-struct Issuing {
+struct IssuerService {
     issuer: Issuer,
     uses: TokenUses,
-    in_force: InForce,
+    credentials: CurrentCredentials,
     run: Weak<Running>,
-    awaited: Arc<AwaitedHosts>,
+    pending_hosts: Arc<PendingHosts>,
     /// The log's back-off, by whether the refusal was final.
-    refusals: Mutex<Faults<bool>>,
+    refusals: Mutex<KeyedLogBackoff<bool>>,
 }
 
 impl Driver {
@@ -55,15 +55,15 @@ impl Driver {
         };
 
         // From now on the node passes the issuer's empty list to peers that require one.
-        self.learn(vec![issuer.certificate().clone()]);
-        let current = run.crypto.in_force.clone();
+        self.add_authorities(vec![issuer.certificate().clone()]);
+        let current = run.crypto.credentials.clone();
         if current.get().identity.lists().is_empty() {
             let reason = "its node has no revocation list".into();
             return Err(unusable_issuer(&issuer, reason, "set tls.crl"));
         }
         self.add_own_list(&run, &issuer)?;
 
-        let credentials = run.crypto.in_force.get();
+        let credentials = run.crypto.credentials.get();
         let key = issuer.server_key(credentials.identity.roots())?;
         let name = &issuer.info().name;
         let remedy = format!(
@@ -79,27 +79,27 @@ impl Driver {
             IssuerPort::new(socket, key, current.clone())?
         };
 
-        lock(&self.settings).renewals.issuer_end = Some(issuer.info().not_after);
-        self.enrolment.doubt(); // it may have been revoked while it was off
+        lock(&self.settings).renewals.issuer_expiry = Some(issuer.info().not_after);
+        self.enrolment.request_revocation_check(); // it may have been revoked while it was off
 
-        let pending_hosts = Arc::<AwaitedHosts>::default();
+        let pending_hosts = Arc::<PendingHosts>::default();
         run.spawn(notice::announce(
             Arc::downgrade(&run),
             issuer.info().clone(),
             Arc::clone(&pending_hosts),
         ));
 
-        let issuing = Issuing {
+        let issuing = IssuerService {
             issuer,
             uses,
-            in_force: current,
+            credentials: current,
             run: Arc::downgrade(&run),
-            awaited: pending_hosts,
+            pending_hosts,
             refusals: Mutex::default(),
         };
         let mut synced = run.synced();
         run.spawn(async move {
-            let _ = timeout(SYNC_WAIT, synced.wait_for(Option::is_some)).await;
+            let _ = timeout(SYNC_TIMEOUT, synced.wait_for(Option::is_some)).await;
 
             let info = issuing.issuer.info();
             tracing::info!(
@@ -125,8 +125,8 @@ impl Driver {
             return Ok(());
         };
 
-        if let ListOutcome::News(identity) = current.with_list_of_peer(&list, &[]) {
-            run.trust(&identity, settings.policy)?;
+        if let ListOutcome::Newer(identity) = current.with_list_of_peer(&list, &[]) {
+            run.reload_trust(&identity, settings.policy)?;
             settings.set_identity(*identity);
         }
         Ok(())
@@ -142,28 +142,29 @@ fn unusable_issuer(issuer: &Issuer, reason: String, remedy: &str) -> Error {
     }
 }
 
-impl Issuing {
+impl IssuerService {
     fn answer(
         &self,
         remote: SocketAddr,
         chain: &[CertificateDer<'static>],
         request: &EnrolRequest,
     ) -> EnrolAnswer {
-        let credentials = Arc::clone(&self.in_force.get());
-        let Granted { chain, node, token } = match self.decide(&credentials.trust, chain, request) {
-            Ok(granted) => granted,
-            Err(denied) => {
-                let lists = if denied.is_revocation() {
-                    credentials.identity.list_ders()
-                } else {
-                    Vec::new()
-                };
-                return EnrolAnswer {
-                    lists,
-                    ..self.refuse(remote, request, denied)
-                };
-            }
-        };
+        let credentials = Arc::clone(&self.credentials.get());
+        let GrantedCertificate { chain, node, token } =
+            match self.decide(&credentials.trust, chain, request) {
+                Ok(granted) => granted,
+                Err(denied) => {
+                    let lists = if denied.is_revocation() {
+                        credentials.identity.list_ders()
+                    } else {
+                        Vec::new()
+                    };
+                    return EnrolAnswer {
+                        lists,
+                        ..self.refuse(remote, request, denied)
+                    };
+                }
+            };
 
         let mut answer = EnrolAnswer {
             chain: to_bytes(&chain),
@@ -182,7 +183,7 @@ impl Issuing {
             answer.roots = to_bytes(credentials.identity.roots());
             answer.lists = credentials.identity.list_ders();
             answer.roles = self.roles();
-            self.awaited.add(node, chain);
+            self.pending_hosts.add(node, chain);
         } else if request.is_trial {
             answer.chain.remove(0); // no certificate leaves without a line in the log
         } else {
@@ -192,7 +193,8 @@ impl Issuing {
                 %remote,
                 "a node's certificate was renewed"
             );
-            answer.lists = lists_by(self.issuer.certificate(), &credentials.identity.list_ders());
+            answer.lists =
+                lists_signed_by(self.issuer.certificate(), &credentials.identity.list_ders());
         }
 
         answer
@@ -203,27 +205,32 @@ impl Issuing {
         trust: &Trust,
         chain: &[CertificateDer<'static>],
         request: &EnrolRequest,
-    ) -> Result<Granted, Denied> {
+    ) -> Result<GrantedCertificate, IssuerError> {
         // A list that revokes this node never becomes active here, so the decision would not
         // notice it.
         if self.driver().is_some_and(|driver| driver.is_revoked()) {
-            return Err(Denied::Failed("that issuer is revoked".into()));
+            return Err(IssuerError::Failed("that issuer is revoked".into()));
         }
 
         self.issuer
             .decide(trust, &self.uses, (chain, &request.csr), clock::wall_now())
     }
 
-    fn refuse(&self, remote: SocketAddr, request: &EnrolRequest, denied: Denied) -> EnrolAnswer {
+    fn refuse(
+        &self,
+        remote: SocketAddr,
+        request: &EnrolRequest,
+        denied: IssuerError,
+    ) -> EnrolAnswer {
         let (is_final, reason) = match denied {
-            Denied::Final(reason) => (true, reason.to_string()),
-            Denied::Failed(reason) => (false, reason),
+            IssuerError::Final(reason) => (true, reason.to_string()),
+            IssuerError::Failed(reason) => (false, reason),
         };
 
         let repeats = if request.is_trial {
             None
         } else {
-            lock(&self.refusals).note(is_final, clock::monotonic())
+            lock(&self.refusals).record(is_final, clock::monotonic())
         };
         if let Some(times) = repeats {
             tracing::warn!(
@@ -277,7 +284,7 @@ impl Issuing {
         // start.
         others.cold_sort_by_key(|member| member.epoch);
 
-        let other_seeds = others.iter().take(SEEDS).map(|member| member.address);
+        let other_seeds = others.iter().take(EXTRA_SEEDS).map(|member| member.address);
         [run.advertised()].into_iter().chain(other_seeds).collect()
     }
 }

@@ -33,29 +33,29 @@ use crate::{
         FilePaths, Policy,
         enrolment::{
             contacts::Contacts,
-            host_files::{Enrolment, NEW_TOKEN, Newcomer, enrolled_by},
+            host_files::{EnrollingHost, EnrolmentAnswer, NEW_TOKEN_REMEDY, enrolled_by},
             issuer::TAG,
             refusal::IssuerRefusal,
         },
     },
     net::{
         close,
-        enrolment::client::{Miss, ask},
+        enrolment::client::{EnrolFailure, request_in_sequence},
     },
     proto::Protocol,
     types::error::OneLine,
-    util::{backoff, clock, cold::ColdSort as _, shown::listed, sync::lock},
+    util::{backoff, clock, compact_sort::ColdSort as _, display::short_list, sync::lock},
     wire::enrolment::{EnrolAnswer, EnrolRequest},
 };
 
 /// The time after which no new attempt begins. It allows two handshakes to time out, and an issuer
 /// to restart.
-const PATIENCE: Duration = Duration::from_secs(9);
+const ENROL_TIMEOUT: Duration = Duration::from_secs(9);
 /// The mean delay after the first failed attempt. It doubles for each further one.
-const PAUSE: Duration = Duration::from_millis(500);
+const RETRY_DELAY: Duration = Duration::from_millis(500);
 /// The maximum number of issuers taken from members' tags, so that they do not displace the saved
 /// ones.
-const TAGGED_MAX: usize = 8;
+const TAGGED_ISSUERS_MAX: usize = 8;
 
 /// A handle's knowledge of its issuers and their answers.
 #[derive(Default)]
@@ -64,23 +64,23 @@ pub(in crate::driver) struct EnrolmentState {
     /// A renewed identity whose certificate is in use, but not in its file.
     unsaved: Mutex<Option<Identity>>,
     /// The reason why the last attempt to get or save a certificate failed.
-    fault: Mutex<Option<String>>,
+    last_error: Mutex<Option<String>>,
     /// The files have a new certificate that only a new handle can use, since it has another id or
     /// zone.
     needs_restart: tokio::sync::watch::Sender<bool>,
     /// The issuers must be queried to learn whether the certificate is revoked.
-    is_doubted: AtomicBool,
-    news: Arc<Notify>,
+    needs_revocation_check: AtomicBool,
+    wake_up: Arc<Notify>,
 }
 
 impl EnrolmentState {
     /// Makes the renewal task check the certificate now, and not at its next interval.
     pub(in crate::driver) fn wake(&self) {
-        self.news.notify_one();
+        self.wake_up.notify_one();
     }
 
-    fn doubt(&self) {
-        let was_requested = self.is_doubted.swap(true, SeqCst);
+    fn request_revocation_check(&self) {
+        let was_requested = self.needs_revocation_check.swap(true, SeqCst);
         if !was_requested {
             self.wake();
         }
@@ -90,11 +90,11 @@ impl EnrolmentState {
 impl Running {
     /// Queries the issuers if a close code says that the certificate was refused. A peer's claim
     /// alone proves no revocation.
-    pub(in crate::driver) fn note_refusal(&self, close_code: u64) {
-        if close::is_of_certificate(close_code)
+    pub(in crate::driver) fn on_connection_refused(&self, close_code: u64) {
+        if close::is_certificate_refusal(close_code)
             && let Some(driver) = self.driver()
         {
-            driver.enrolment.doubt();
+            driver.enrolment.request_revocation_check();
         }
     }
 }
@@ -126,12 +126,12 @@ impl Token {
             crl: Some(dir.as_ref().join("crl.pem")),
         };
 
-        apart(move || async move {
+        run_on_own_runtime(move || async move {
             if let Some(identity) = enrolled_by(&token, &files, clock::wall_now()) {
                 return Ok(identity);
             }
 
-            let newcomer = Newcomer::new(token, files, clock::wall_now())?;
+            let newcomer = EnrollingHost::new(token, files, clock::wall_now())?;
             enrol(&newcomer, newcomer.issuers(), Policy::default()).await
         })
         .await
@@ -143,7 +143,7 @@ impl Token {
 #[cfg(feature = "cli")]
 #[must_use]
 pub fn settings_of_issuer(cert: &Path) -> String {
-    let Some(roles) = Contacts::beside(cert).roles else {
+    let Some(roles) = Contacts::read_beside(cert).roles else {
         return String::new();
     };
 
@@ -156,7 +156,11 @@ pub fn settings_of_issuer(cert: &Path) -> String {
     lines.concat()
 }
 
-async fn enrol(newcomer: &Newcomer, issuers: &[String], policy: Policy) -> Result<Identity, Error> {
+async fn enrol(
+    newcomer: &EnrollingHost,
+    issuers: &[String],
+    policy: Policy,
+) -> Result<Identity, Error> {
     let applicant = Arc::new(newcomer.applicant());
     let request = EnrolRequest {
         csr: newcomer.request()?,
@@ -167,9 +171,9 @@ async fn enrol(newcomer: &Newcomer, issuers: &[String], policy: Policy) -> Resul
     let stored_key = newcomer.store_key()?;
     let started_at = clock::monotonic();
     let mut may_be_recorded = false;
-    let mut delay = PAUSE;
+    let mut delay = RETRY_DELAY;
     loop {
-        let failures = match ask(&applicant, issuers, &request, complete).await {
+        let failures = match request_in_sequence(&applicant, issuers, &request, complete).await {
             Ok(identity) => return Ok(identity),
             Err(misses) => misses,
         };
@@ -180,26 +184,26 @@ async fn enrol(newcomer: &Newcomer, issuers: &[String], policy: Policy) -> Resul
 
         let can_retry = failures.iter().any(|(_, failure)| is_temporary(failure))
             && !failures.iter().any(|(_, failure)| is_final(failure));
-        if !can_retry || started_at.elapsed() + delay > PATIENCE {
+        if !can_retry || started_at.elapsed() + delay > ENROL_TIMEOUT {
             if !may_be_recorded {
-                stored_key.undo();
+                stored_key.remove_all();
             }
 
             let label = format!("token for {}", newcomer.token().info().name);
-            return Err(failure(label, failures, NEW_TOKEN));
+            return Err(enrolment_error(label, failures, NEW_TOKEN_REMEDY));
         }
 
         sleep(jittered(delay)).await;
-        delay = backoff::doubled(delay, PATIENCE);
+        delay = backoff::doubled(delay, ENROL_TIMEOUT);
     }
 }
 
 fn complete_enrolment(
-    newcomer: &Newcomer,
+    newcomer: &EnrollingHost,
     answer: &EnrolAnswer,
     policy: Policy,
 ) -> Result<Identity, Error> {
-    let enrolment = Enrolment {
+    let enrolment = EnrolmentAnswer {
         chain: &answer.chain,
         roots: &answer.roots,
         lists: &answer.lists,
@@ -210,18 +214,21 @@ fn complete_enrolment(
 }
 
 /// Whether the issuer may have recorded the use of the token, although the attempt has failed.
-fn may_have_been_granted(failure: &Miss) -> bool {
-    matches!(failure, Miss::Lost(_) | Miss::Unusable(_))
+fn may_have_been_granted(failure: &EnrolFailure) -> bool {
+    matches!(failure, EnrolFailure::Lost(_) | EnrolFailure::Unusable(_))
 }
 
-fn is_temporary(failure: &Miss) -> bool {
-    matches!(failure, Miss::Lost(_) | Miss::Unavailable(_))
-}
-
-fn is_final(failure: &Miss) -> bool {
+fn is_temporary(failure: &EnrolFailure) -> bool {
     matches!(
         failure,
-        Miss::Refused(_) | Miss::Revoked(_) | Miss::Unusable(_)
+        EnrolFailure::Lost(_) | EnrolFailure::Unavailable(_)
+    )
+}
+
+fn is_final(failure: &EnrolFailure) -> bool {
+    matches!(
+        failure,
+        EnrolFailure::Refused(_) | EnrolFailure::Revoked(_) | EnrolFailure::Unusable(_)
     )
 }
 
@@ -234,13 +241,13 @@ impl Driver {
         if self.identity().is_none()
             && let Some(pending) = &setup.checked.enrolment
         {
-            let newcomer = Arc::clone(&pending.newcomer);
+            let newcomer = Arc::clone(&pending.enrollee);
             let work = move || async move { enrol(&newcomer, newcomer.issuers(), policy).await };
-            let identity = apart(work).await?;
+            let identity = run_on_own_runtime(work).await?;
             tracing::info!(target: "phalanx::driver::enrolment", %identity, "the node has enrolled");
 
             let mut settings = lock(&self.settings);
-            settings.given = Some(identity.clone());
+            settings.supplied_identity = Some(identity.clone());
             settings.set_identity(identity);
         }
 
@@ -249,7 +256,7 @@ impl Driver {
         };
 
         if let Some(cert) = setup.config.tls.cert.clone() {
-            let saved = spawn_blocking(move || Contacts::beside(&cert))
+            let saved = spawn_blocking(move || Contacts::read_beside(&cert))
                 .await
                 .unwrap_or_default();
             saved.check_roles(setup.config.roles)?;
@@ -260,10 +267,10 @@ impl Driver {
             return Ok(());
         }
         if identity.is_revoked(clock::wall_now()) {
-            lock(&self.settings).note_revoked(&identity);
+            lock(&self.settings).mark_revoked(&identity);
         }
 
-        if self.why_useless(&identity).is_some() {
+        if self.unusable_reason(&identity).is_some() {
             self.replace_certificate().await?;
         }
         Ok(())
@@ -281,10 +288,10 @@ impl Driver {
             .is_some_and(|identity| self.can_replace(identity));
         if can_replace {
             // The node may have been revoked while it was off, or have a revoked issuer.
-            self.enrolment.doubt();
+            self.enrolment.request_revocation_check();
         }
 
-        let wake_up = Arc::clone(&self.enrolment.news);
+        let wake_up = Arc::clone(&self.enrolment.wake_up);
         run.spawn(renewal::keep_certified(Arc::downgrade(self), wake_up));
 
         if is_first_run && identity.is_some_and(|identity| identity.is_enrolled()) {
@@ -299,8 +306,8 @@ impl Driver {
 
     /// The reason why the node cannot get or save its next certificate.
     #[cfg(all(feature = "control", unix))]
-    pub(crate) fn renewal_fault(&self) -> Option<String> {
-        lock(&self.enrolment.fault).clone()
+    pub(crate) fn renewal_error(&self) -> Option<String> {
+        lock(&self.enrolment.last_error).clone()
     }
 
     /// Whether the node has enrolled again under another id or zone, which needs a new handle.
@@ -347,7 +354,7 @@ impl Driver {
         let tagged_issuers = members
             .into_iter()
             .filter_map(|mut member| member.tags.remove(TAG))
-            .take(TAGGED_MAX);
+            .take(TAGGED_ISSUERS_MAX);
         let own_issuer = self
             .identity()
             .and_then(|identity| identity.issuer())
@@ -410,7 +417,7 @@ async fn warn_of_new_zone(run: Weak<Running>) {
         .collect();
 
     if !zones.is_empty() && !zones.contains(&zone) {
-        let others = listed(&zones);
+        let others = short_list(&zones);
         tracing::warn!(
             target: "phalanx::driver::enrolment",
             zone,
@@ -430,37 +437,41 @@ fn jittered(delay: Duration) -> Duration {
 
 /// The error for a round in which no issuer gave a certificate. The most informative reason comes
 /// first.
-fn failure(label: String, mut failures: Vec<(String, Miss)>, remedy_if_refused: &str) -> Error {
+fn enrolment_error(
+    label: String,
+    mut failures: Vec<(String, EnrolFailure)>,
+    remedy_if_refused: &str,
+) -> Error {
     failures.cold_sort_by_key(|(_, failure)| match failure {
-        Miss::Unusable(_) => 0,
-        Miss::Refused(_) | Miss::Revoked(_) => 1,
-        Miss::Lost(_) => 2,
-        Miss::Stranger(_) => 3,
-        Miss::Unavailable(_) => 4,
+        EnrolFailure::Unusable(_) => 0,
+        EnrolFailure::Refused(_) | EnrolFailure::Revoked(_) => 1,
+        EnrolFailure::Lost(_) => 2,
+        EnrolFailure::UntrustedServer(_) => 3,
+        EnrolFailure::Unavailable(_) => 4,
     });
 
     let mut reasons = Vec::new();
     let mut remedy = None;
     for (address, failure) in failures {
         let (reason, advice) = match failure {
-            Miss::Unusable(error) => return error,
-            Miss::Refused(reason) => (
+            EnrolFailure::Unusable(error) => return error,
+            EnrolFailure::Refused(reason) => (
                 format!("{reason} (says the issuer at {address})"),
                 remedy_if_refused,
             ),
-            Miss::Revoked(_) => (
+            EnrolFailure::Revoked(_) => (
                 format!("{} (says the issuer at {address})", IssuerRefusal::Revoked),
                 remedy_if_refused,
             ),
-            Miss::Lost(reason) => (
+            EnrolFailure::Lost(reason) => (
                 format!("the issuer at {address} gave no certificate: {reason}"),
                 "try again; the key is kept for that",
             ),
-            Miss::Stranger(reason) => (
+            EnrolFailure::UntrustedServer(reason) => (
                 format!("{address} is not its issuer: {reason}"),
                 "check the address and the clock, or use a token of that cluster",
             ),
-            Miss::Unavailable(reason) => (
+            EnrolFailure::Unavailable(reason) => (
                 format!("the issuer at {address} cannot be reached: {reason}"),
                 "check that it runs, and the firewall (UDP)",
             ),
@@ -479,7 +490,7 @@ fn failure(label: String, mut failures: Vec<(String, Miss)>, remedy_if_refused: 
 
 /// Runs work on a runtime of its own, on the blocking pool: it waits for the disk, and perhaps for
 /// a key in a device. Dropping the future ends the work at its next `await`.
-async fn apart<T: Send + 'static, F: Future<Output = Result<T, Error>>>(
+async fn run_on_own_runtime<T: Send + 'static, F: Future<Output = Result<T, Error>>>(
     work: impl FnOnce() -> F + Send + 'static,
 ) -> Result<T, Error> {
     let caller = runtime::Handle::try_current().map_err(|_| Error::NoRuntime)?;

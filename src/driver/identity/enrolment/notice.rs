@@ -15,25 +15,25 @@ use tokio::time::{Instant, sleep};
 use crate::{
     IssuerInfo, NodeId, NodeStatus, Options, Value,
     driver::{Driver, running::Running},
-    identity::{Trust, spiffe::zone_fault, validity::issuer_cure},
+    identity::{Trust, spiffe::zone_name_problem, validity::issuer_remedy},
     proto::time::wall_ms,
     types::built_in::BuiltIn,
     util::{clock, small_map::SmallMap, sync::lock},
 };
 
 const KEY: &str = "notice";
-const EVERY: Duration = Duration::from_secs(1);
+const CHECK_INTERVAL: Duration = Duration::from_secs(1);
 /// The record expires, so that a departed issuer leaves nothing behind. A running one writes it
 /// again.
-const LASTS: Duration = Duration::from_secs(3_600);
+const RECORD_TTL: Duration = Duration::from_secs(3_600);
 /// A host that enrols at its start is a member within this time.
-const JOINS_WITHIN: Duration = Duration::from_secs(10);
+const JOIN_TIMEOUT: Duration = Duration::from_secs(10);
 /// The maximum number of hosts that are tracked until they join.
-const AWAITED_MAX: usize = 1_024;
+const PENDING_HOSTS_MAX: usize = 1_024;
 /// The maximum number of hosts that the record names.
-const NAMED_MAX: usize = 16;
+const REPORTED_HOSTS_MAX: usize = 16;
 /// The log repeats the expiry warning, since it applies for 60 days.
-const REMINDER: Duration = Duration::from_secs(24 * 3_600);
+const REMINDER_INTERVAL: Duration = Duration::from_secs(24 * 3_600);
 
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(default)]
@@ -55,31 +55,31 @@ impl IssuerNotice {
         not(all(feature = "control", unix)),
         allow(dead_code, reason = "only the summary says it")
     )]
-    pub(crate) fn cure(&self) -> String {
+    pub(crate) fn remedy(&self) -> String {
         let name = self
             .name
             .as_deref()
-            .filter(|name| zone_fault(name).is_none());
-        issuer_cure(name.unwrap_or("NAME"))
+            .filter(|name| zone_name_problem(name).is_none());
+        issuer_remedy(name.unwrap_or("NAME"))
     }
 }
 
 /// The hosts that have enrolled here, until they are members.
 #[derive(Default)]
-pub(super) struct AwaitedHosts(Mutex<SmallMap<NodeId, AwaitedHost>>);
+pub(super) struct PendingHosts(Mutex<SmallMap<NodeId, PendingHost>>);
 
 #[derive(Clone)]
-struct AwaitedHost {
+struct PendingHost {
     chain: Vec<CertificateDer<'static>>,
     since: Instant,
     since_wall: SystemTime,
 }
 
-impl AwaitedHosts {
+impl PendingHosts {
     pub(super) fn add(&self, node: NodeId, chain: Vec<CertificateDer<'static>>) {
         let mut hosts = lock(&self.0);
-        if hosts.len() < AWAITED_MAX {
-            let host = AwaitedHost {
+        if hosts.len() < PENDING_HOSTS_MAX {
+            let host = PendingHost {
                 chain,
                 since: clock::monotonic(),
                 since_wall: clock::wall_now(),
@@ -90,7 +90,12 @@ impl AwaitedHosts {
 
     /// Drops the hosts that have joined, are revoked, or would be forgotten by now. Returns the
     /// first that are overdue.
-    fn overdue(&self, run: &Running, trust: &Trust, forgotten_after: Duration) -> Vec<NodeId> {
+    fn prune_and_find_overdue(
+        &self,
+        run: &Running,
+        trust: &Trust,
+        forgotten_after: Duration,
+    ) -> Vec<NodeId> {
         let mut overdue = Vec::new();
         let hosts = lock(&self.0).clone();
         for (node, host) in hosts {
@@ -99,13 +104,13 @@ impl AwaitedHosts {
                 member.status == NodeStatus::Alive || member.epoch >= wall_ms(host.since_wall)
             });
             let waited = host.since.elapsed();
-            let is_forgotten = waited >= forgotten_after.max(2 * JOINS_WITHIN);
+            let is_forgotten = waited >= forgotten_after.max(2 * JOIN_TIMEOUT);
             if has_joined || is_forgotten {
                 lock(&self.0).remove(&node);
                 continue;
             }
 
-            if waited < JOINS_WITHIN || overdue.len() >= NAMED_MAX {
+            if waited < JOIN_TIMEOUT || overdue.len() >= REPORTED_HOSTS_MAX {
                 continue;
             }
 
@@ -123,7 +128,7 @@ impl AwaitedHosts {
 pub(super) async fn announce(
     run: Weak<Running>,
     issuer: IssuerInfo,
-    pending_hosts: Arc<AwaitedHosts>,
+    pending_hosts: Arc<PendingHosts>,
 ) {
     let mut last = IssuerNotice::default();
     let mut next_reminder = SystemTime::UNIX_EPOCH;
@@ -134,8 +139,12 @@ pub(super) async fn announce(
         let Some(driver) = run.driver() else { return };
 
         let now = clock::wall_now();
-        let credentials = Arc::clone(&run.crypto.in_force.get());
-        let absent = pending_hosts.overdue(&run, &credentials.trust, driver.dead_node_reclaim());
+        let credentials = Arc::clone(&run.crypto.credentials.get());
+        let absent = pending_hosts.prune_and_find_overdue(
+            &run,
+            &credentials.trust,
+            driver.dead_node_reclaim(),
+        );
         let mut notice = IssuerNotice {
             absent,
             ..IssuerNotice::default()
@@ -155,7 +164,7 @@ pub(super) async fn announce(
                 advice = "run `phalanx issuer renew` at the CA",
                 "the issuer must be renewed"
             );
-            next_reminder = now + REMINDER;
+            next_reminder = now + REMINDER_INTERVAL;
         }
 
         let newly_absent = notice
@@ -185,7 +194,7 @@ pub(super) async fn announce(
         last = notice;
 
         drop((run, driver)); // do not keep them alive while waiting
-        sleep(EVERY).await;
+        sleep(CHECK_INTERVAL).await;
     }
 }
 
@@ -206,7 +215,7 @@ fn publish(driver: &Driver, notice: &IssuerNotice) {
         driver.command(|protocol, now| protocol.remove(&state_type, KEY, now));
     } else if let Ok(value) = Value::encode(notice) {
         let options = Options {
-            ttl: Some(LASTS),
+            ttl: Some(RECORD_TTL),
             urgent: false,
         };
         driver.command(|protocol, now| protocol.broadcast(&state_type, KEY, value, options, now));

@@ -16,7 +16,7 @@ use tokio::{
     time::{Instant, sleep, timeout},
 };
 
-use super::{PAUSE, apart, enrol, failure, jittered};
+use super::{RETRY_DELAY, enrol, enrolment_error, jittered, run_on_own_runtime};
 use crate::{
     Error, EventData, EventKind, Identity,
     config::Seed,
@@ -24,39 +24,39 @@ use crate::{
     identity::{
         enrolment::{
             contacts::Contacts,
-            host_files::{Newcomer, OldCertificate},
-            renewal::issuers_end,
+            host_files::{EnrollingHost, OldCertificate},
+            renewal::issuer_expiry,
         },
-        file::fault,
+        file::identity_error,
     },
-    net::enrolment::client::{Miss, Round, ask_all},
+    net::enrolment::client::{EnrolFailure, IssuerAnswers, request_from_all},
     types::error::OneLine,
-    util::{backoff, clock, cold::ColdSort as _, log_backoff::Repeats, sync::lock},
+    util::{backoff, clock, compact_sort::ColdSort as _, log_backoff::LogBackoff, sync::lock},
     wire::enrolment::{EnrolAnswer, EnrolRequest},
 };
 
 /// The maximum delay between attempts to renew. Shorter certificates get at least six attempts in
 /// their last third.
-const PAUSE_MAX: Duration = Duration::from_secs(600);
+const RETRY_DELAY_MAX: Duration = Duration::from_secs(600);
 /// The maximum delay of a node that is shut out, where somebody may wait for a new token to work.
-const SHUT_OUT_PAUSE_MAX: Duration = Duration::from_secs(8);
+const SHUT_OUT_RETRY_DELAY_MAX: Duration = Duration::from_secs(8);
 /// The maximum time between checks: the wall clock may jump, and a reload changes the certificate.
 const CHECK_INTERVAL: Duration = Duration::from_secs(60);
 /// The minimum time between two trials, which any member can provoke.
-const TRIAL_GAP: Duration = Duration::from_secs(5);
+const TRIAL_INTERVAL_MIN: Duration = Duration::from_secs(5);
 /// The maximum wait for further issuers, once one has answered.
-const STRAGGLERS: Duration = Duration::from_secs(2);
+const STRAGGLER_TIMEOUT: Duration = Duration::from_secs(2);
 
 /// The times of a run's attempts.
 struct Schedule {
     /// A random number that picks the time of the next renewal.
-    chance: u16,
+    jitter: u16,
     /// The time at which the certificate arrived, if that was in this run.
-    received: Option<SystemTime>,
+    received_at: Option<SystemTime>,
     /// The delay after the next failure.
-    pause: Duration,
+    retry_delay: Duration,
     next_trial: Instant,
-    failures: Repeats,
+    failures: LogBackoff,
 }
 
 pub(super) async fn keep_certified(driver: Weak<Driver>, wake_up: Arc<Notify>) {
@@ -73,7 +73,7 @@ pub(super) async fn keep_certified(driver: Weak<Driver>, wake_up: Arc<Notify>) {
         drop(driver); // do not keep it alive while waiting
 
         // A wake-up cuts a wait short, but never causes a busy loop.
-        let min_wait = wait.min(PAUSE / 5);
+        let min_wait = wait.min(RETRY_DELAY / 5);
         sleep(min_wait).await;
         let _ = timeout(wait.saturating_sub(min_wait), wake_up.notified()).await;
     }
@@ -84,11 +84,11 @@ impl Schedule {
         #[expect(clippy::cast_possible_truncation, reason = "any bits will do")]
         let jitter = clock::entropy() as u16;
         Self {
-            chance: jitter,
-            received: received_at,
-            pause: PAUSE,
+            jitter,
+            received_at,
+            retry_delay: RETRY_DELAY,
             next_trial: clock::monotonic(),
-            failures: Repeats::default(),
+            failures: LogBackoff::default(),
         }
     }
 
@@ -100,24 +100,24 @@ impl Schedule {
         };
 
         let can_replace = driver.can_replace(&identity);
-        if !can_replace && lock(&driver.settings).renewals.issuer_end.is_none() {
+        if !can_replace && lock(&driver.settings).renewals.issuer_expiry.is_none() {
             return CHECK_INTERVAL;
         }
 
         let until_renewal = self.time_until_renewal(&identity);
         let is_renewal_due = until_renewal == Some(Duration::ZERO);
-        if can_replace && (is_renewal_due || driver.why_useless(&identity).is_some()) {
+        if can_replace && (is_renewal_due || driver.unusable_reason(&identity).is_some()) {
             return self.replace(driver, &identity).await;
         }
 
         if driver.is_revocation_check_due(&identity) {
             let now = clock::monotonic();
             if now < self.next_trial {
-                return (self.next_trial - now).min(until_renewal.unwrap_or(TRIAL_GAP));
+                return (self.next_trial - now).min(until_renewal.unwrap_or(TRIAL_INTERVAL_MIN));
             }
 
-            self.next_trial = now + TRIAL_GAP;
-            driver.try_certificate(identity).await;
+            self.next_trial = now + TRIAL_INTERVAL_MIN;
+            driver.check_revocation(identity).await;
             return Duration::ZERO;
         }
 
@@ -125,7 +125,7 @@ impl Schedule {
         let saving = Arc::clone(driver);
         let saved = spawn_blocking(move || saving.save_certificate_and_contacts()).await;
         if let Ok(Err(error)) = saved {
-            if let Some(times) = self.note_failure(driver, &error) {
+            if let Some(times) = self.record_failure(driver, &error) {
                 tracing::warn!(
                     target: "phalanx::driver::enrolment::renewal",
                     times,
@@ -138,8 +138,8 @@ impl Schedule {
             return self.back_off(CHECK_INTERVAL).min(wait_max);
         }
 
-        *lock(&driver.enrolment.fault) = None;
-        self.pause = PAUSE;
+        *lock(&driver.enrolment.last_error) = None;
+        self.retry_delay = RETRY_DELAY;
 
         let wait = wait_max.min(CHECK_INTERVAL).min(identity.lifetime() / 4);
         wait.max(Duration::from_millis(10))
@@ -151,7 +151,7 @@ impl Schedule {
             return None;
         }
 
-        let renew_at = identity.renewal_time(self.received, self.chance);
+        let renew_at = identity.renewal_time(self.received_at, self.jitter);
         let remaining = renew_at.duration_since(clock::wall_now());
         Some(remaining.unwrap_or_default())
     }
@@ -163,10 +163,10 @@ impl Schedule {
                 next_trial: self.next_trial,
                 ..fresh
             };
-            return PAUSE;
+            return RETRY_DELAY;
         };
 
-        if let Some(times) = self.note_failure(driver, &error) {
+        if let Some(times) = self.record_failure(driver, &error) {
             tracing::warn!(
                 target: "phalanx::driver::enrolment::renewal",
                 times,
@@ -176,22 +176,22 @@ impl Schedule {
             );
         }
 
-        let max_delay = if driver.why_useless(identity).is_some() {
-            SHUT_OUT_PAUSE_MAX
+        let max_delay = if driver.unusable_reason(identity).is_some() {
+            SHUT_OUT_RETRY_DELAY_MAX
         } else {
-            PAUSE_MAX
+            RETRY_DELAY_MAX
         };
-        self.back_off((identity.lifetime() / 20).clamp(PAUSE, max_delay))
+        self.back_off((identity.lifetime() / 20).clamp(RETRY_DELAY, max_delay))
     }
 
     /// Counts a failure. If a report is due, publishes it, and returns the number of failures since
     /// the last one.
-    fn note_failure(&mut self, driver: &Driver, error: &Error) -> Option<u64> {
+    fn record_failure(&mut self, driver: &Driver, error: &Error) -> Option<u64> {
         lock(&driver.settings).renewals.failed += 1;
-        *lock(&driver.enrolment.fault) = Some(error.to_string());
+        *lock(&driver.enrolment.last_error) = Some(error.to_string());
 
-        let times = self.failures.note(clock::monotonic())?;
-        driver.publish_own(
+        let times = self.failures.record(clock::monotonic())?;
+        driver.publish_local_event(
             EventKind::IdentityReloadFailed,
             EventData::Reason(error.to_string()),
         );
@@ -199,15 +199,15 @@ impl Schedule {
     }
 
     fn back_off(&mut self, max_delay: Duration) -> Duration {
-        let delay = self.pause.min(max_delay);
+        let delay = self.retry_delay.min(max_delay);
         // Not limited to `max_delay`, which may be greater at the next failure.
-        self.pause = backoff::doubled(delay, PAUSE_MAX);
+        self.retry_delay = backoff::doubled(delay, RETRY_DELAY_MAX);
         jittered(delay)
     }
 }
 
 impl Driver {
-    pub(super) fn why_useless(&self, identity: &Identity) -> Option<OldCertificate> {
+    pub(super) fn unusable_reason(&self, identity: &Identity) -> Option<OldCertificate> {
         if self.is_revoked() {
             return Some(OldCertificate::Revoked);
         }
@@ -220,40 +220,45 @@ impl Driver {
     fn is_revocation_check_due(&self, identity: &Identity) -> bool {
         // A claim without proof may be a thief's, so the node checks until it is proved or
         // withdrawn.
-        let is_allegedly_revoked =
-            lock(&self.settings).renewals.called_revoked.as_deref() == Some(identity.serial());
+        let is_allegedly_revoked = lock(&self.settings)
+            .renewals
+            .allegedly_revoked_serial
+            .as_deref()
+            == Some(identity.serial());
         if is_allegedly_revoked {
             return true;
         }
 
-        self.enrolment.is_doubted.load(SeqCst) && !self.is_revoked()
+        self.enrolment.needs_revocation_check.load(SeqCst) && !self.is_revoked()
     }
 
     /// Queries the issuers to learn whether the certificate is revoked.
-    async fn try_certificate(self: &Arc<Self>, identity: Identity) {
-        self.enrolment.is_doubted.store(false, SeqCst);
+    async fn check_revocation(self: &Arc<Self>, identity: Identity) {
+        self.enrolment.needs_revocation_check.store(false, SeqCst);
         let driver = Arc::clone(self);
-        let trial = apart(move || async move {
-            Ok(driver.ask_issuers(&identity, &EnrolRequest::trial()).await)
+        let trial = run_on_own_runtime(move || async move {
+            Ok(driver
+                .query_issuers(&identity, &EnrolRequest::trial())
+                .await)
         });
         let _ = trial.await; // the next refusal prompts another check
     }
 
     /// Queries all known issuers, and records a revocation. Blocks on the disk.
-    async fn ask_issuers(&self, identity: &Identity, request: &EnrolRequest) -> Round {
+    async fn query_issuers(&self, identity: &Identity, request: &EnrolRequest) -> IssuerAnswers {
         let issuers = self.learn_contacts(&[]).issuers;
-        let straggler_timeout = STRAGGLERS.min(identity.lifetime() / 20);
-        let applicant = Arc::new(identity.applicant());
-        let round = ask_all(&applicant, &issuers, request, straggler_timeout).await;
+        let straggler_timeout = STRAGGLER_TIMEOUT.min(identity.lifetime() / 20);
+        let applicant = Arc::new(identity.issuer_client());
+        let round = request_from_all(&applicant, &issuers, request, straggler_timeout).await;
 
         let mut settings = lock(&self.settings);
         if round.proof.is_some() {
-            settings.note_revoked(identity);
-            settings.renewals.called_revoked = None;
-        } else if round.says_revoked() {
-            settings.renewals.called_revoked = Some(identity.serial().into());
+            settings.mark_revoked(identity);
+            settings.renewals.allegedly_revoked_serial = None;
+        } else if round.indicates_revocation() {
+            settings.renewals.allegedly_revoked_serial = Some(identity.serial().into());
         } else {
-            settings.renewals.called_revoked = None;
+            settings.renewals.allegedly_revoked_serial = None;
         }
 
         round
@@ -266,13 +271,13 @@ impl Driver {
         };
 
         let driver = Arc::clone(self);
-        apart(move || async move { driver.renew_or_enrol(&identity).await }).await
+        run_on_own_runtime(move || async move { driver.renew_or_enrol(&identity).await }).await
     }
 
     async fn renew_or_enrol(&self, identity: &Identity) -> Result<(), Error> {
-        let mut round = self.ask_issuers(identity, &EnrolRequest::default()).await;
-        if !round.says_revoked() {
-            let was_renewed = self.take_best_renewal(&mut round);
+        let mut round = self.query_issuers(identity, &EnrolRequest::default()).await;
+        if !round.indicates_revocation() {
+            let was_renewed = self.apply_best_renewal(&mut round);
             if was_renewed {
                 return Ok(());
             }
@@ -280,37 +285,43 @@ impl Driver {
 
         let remedy = self.setup().config.new_token_remedy();
         let label = format!("certificate of {}", self.node_id);
-        let old = match self.why_useless(identity) {
+        let old = match self.unusable_reason(identity) {
             Some(old) if self.setup().config.has_token() => old,
-            _ => return Err(failure(label, round.misses, &remedy)),
+            _ => return Err(enrolment_error(label, round.failures, &remedy)),
         };
 
         match self.enrol_again(old, &round).await {
-            Ok(enrolled) => self.take_enrolment(enrolled),
-            Err(error) => Err(fault(label, describe_failed_enrolment(old, error), remedy)),
+            Ok(enrolled) => self.apply_enrolment(enrolled),
+            Err(error) => Err(identity_error(
+                label,
+                describe_failed_enrolment(old, error),
+                remedy,
+            )),
         }
     }
 
     /// Applies the certificate of the issuer that expires last. Returns `false` if no answer can be
     /// used.
-    fn take_best_renewal(&self, round: &mut Round) -> bool {
+    fn apply_best_renewal(&self, round: &mut IssuerAnswers) -> bool {
         round
             .granted
-            .cold_sort_by_key(|(_, answer)| Reverse(issuers_end(&answer.chain)));
+            .cold_sort_by_key(|(_, answer)| Reverse(issuer_expiry(&answer.chain)));
 
         for (address, answer) in &round.granted {
-            match self.take_renewal(answer) {
+            match self.apply_renewal(answer) {
                 Ok(()) => return true,
-                Err(error) => round.misses.push((address.clone(), Miss::Unusable(error))),
+                Err(error) => round
+                    .failures
+                    .push((address.clone(), EnrolFailure::Unusable(error))),
             }
         }
         false
     }
 
     /// Puts a renewed certificate in use, and tries to save it. Blocks on the disk.
-    fn take_renewal(&self, answer: &EnrolAnswer) -> Result<(), Error> {
+    fn apply_renewal(&self, answer: &EnrolAnswer) -> Result<(), Error> {
         let supplied = lock(&self.settings)
-            .given
+            .supplied_identity
             .clone()
             .ok_or(Error::NotRunning)?;
         let policy = lock(&self.settings).policy;
@@ -365,17 +376,23 @@ impl Driver {
 
     /// Writes new files with the node's token. `round` has the issuers' answers to its old
     /// certificate.
-    async fn enrol_again(&self, old: OldCertificate, round: &Round) -> Result<Identity, Error> {
+    async fn enrol_again(
+        &self,
+        old: OldCertificate,
+        round: &IssuerAnswers,
+    ) -> Result<Identity, Error> {
         let config = &self.setup().config;
         let files = if config.identity.is_none() {
             config.tls.files()
         } else {
             None
         };
-        let files = files
-            .ok_or_else(|| fault("token", "the node has no files to write", "set tls.cert"))?;
+        let files = files.ok_or_else(|| {
+            identity_error("token", "the node has no files to write", "set tls.cert")
+        })?;
 
-        let newcomer = Newcomer::replacing(old, config.read_token()?, files, clock::wall_now())?;
+        let newcomer =
+            EnrollingHost::replacing(old, config.read_token()?, files, clock::wall_now())?;
         if let Some(proof) = &round.proof {
             newcomer.check_readmitted(proof)?; // before a use of the token is spent
         }
@@ -399,7 +416,7 @@ impl Driver {
 
     /// Puts the files of a new enrolment in use, and joins through the members that its issuer has
     /// named.
-    fn take_enrolment(&self, enrolled: Identity) -> Result<(), Error> {
+    fn apply_enrolment(&self, enrolled: Identity) -> Result<(), Error> {
         tracing::info!(
             target: "phalanx::driver::enrolment::renewal",
             identity = %enrolled,
@@ -413,12 +430,12 @@ impl Driver {
 
             let label = format!("certificate of {}", self.node_id);
             let reason = format!("it was of no use, and the node has enrolled again as {enrolled}");
-            return Err(fault(label, reason, "restart the program"));
+            return Err(identity_error(label, reason, "restart the program"));
         }
 
         self.apply_identity(enrolled)?;
 
-        let saved = config.tls.cert.as_deref().map(Contacts::beside);
+        let saved = config.tls.cert.as_deref().map(Contacts::read_beside);
         let contacts = self.learn_contacts(&saved.unwrap_or_default().seeds);
         let seeds = contacts.seeds.into_iter().map(Seed::Address).collect();
 

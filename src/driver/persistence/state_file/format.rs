@@ -52,14 +52,14 @@ struct Additions {
     format: u32,
     /// Ascending by slice and position.
     sections: Vec<OptionalPart>,
-    #[serde(skip_serializing_if = "Basis::is_synced")]
-    basis: Basis,
+    #[serde(skip_serializing_if = "StateOrigin::is_synced")]
+    basis: StateOrigin,
 }
 
 /// The origin of the records in a file. Readers that do not know this field skip it.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "kebab-case")]
-pub(in crate::driver) enum Basis {
+pub(in crate::driver) enum StateOrigin {
     /// The writer was synced, or its release does not record the origin.
     #[default]
     Synced,
@@ -70,7 +70,7 @@ pub(in crate::driver) enum Basis {
     Partial,
 }
 
-impl Basis {
+impl StateOrigin {
     #[expect(clippy::trivially_copy_pass_by_ref, reason = "serde hands it over so")]
     fn is_synced(&self) -> bool {
         *self == Self::Synced
@@ -91,7 +91,7 @@ struct OptionalPart {
 pub(in crate::driver) struct SavedState {
     pub(in crate::driver) summary: StateSummary,
     pub(super) slices: Vec<Bytes>,
-    pub(super) basis: Basis,
+    pub(super) origin: StateOrigin,
 }
 
 /// Writes a state file slice by slice.
@@ -114,7 +114,7 @@ impl<W: Write> StateWriter<W> {
         Ok(writer)
     }
 
-    pub(super) fn slice(&mut self, slice: &Bytes) -> io::Result<()> {
+    pub(super) fn write_slice(&mut self, slice: &Bytes) -> io::Result<()> {
         let parts = codec::parts(slice).map_err(|Malformed(reason)| io::Error::other(reason))?;
 
         let mut required = Packet::new();
@@ -134,10 +134,10 @@ impl<W: Write> StateWriter<W> {
         }
 
         self.slices += 1;
-        self.frame(&required.into_bytes())
+        self.write_frame(&required.into_bytes())
     }
 
-    pub(super) fn finish(mut self, summary: &StateSummary, origin: Basis) -> io::Result<W> {
+    pub(super) fn finish(mut self, summary: &StateSummary, origin: StateOrigin) -> io::Result<W> {
         let additions = Additions {
             format: FORMAT,
             sections: std::mem::take(&mut self.sections),
@@ -145,18 +145,18 @@ impl<W: Write> StateWriter<W> {
         };
         let head = FileHead { summary, additions };
         let encoded = rmp_serde::to_vec_named(&head).map_err(io::Error::other)?;
-        self.end(&encoded)
+        self.finish_with_head(&encoded)
     }
 
-    fn end(mut self, head: &[u8]) -> io::Result<W> {
-        self.frame(head)?;
+    fn finish_with_head(mut self, head: &[u8]) -> io::Result<W> {
+        self.write_frame(head)?;
         self.write(&END)?;
         self.out.write_all(&self.hasher.finish().to_be_bytes())?;
         self.out.flush()?;
         Ok(self.out)
     }
 
-    fn frame(&mut self, bytes: &[u8]) -> io::Result<()> {
+    fn write_frame(&mut self, bytes: &[u8]) -> io::Result<()> {
         let len = u32::try_from(bytes.len()).map_err(io::Error::other)?;
         self.write(&len.to_be_bytes())?;
         self.write(bytes)
@@ -217,7 +217,7 @@ fn decode(mut frames: Vec<Bytes>) -> Option<SavedState> {
     Some(SavedState {
         summary: codec::decode(&head).ok()?,
         slices: frames,
-        basis: additions.basis,
+        origin: additions.basis,
     })
 }
 
@@ -265,13 +265,16 @@ mod tests {
     fn file(slices: &[Bytes]) -> Bytes {
         let mut writer = StateWriter::new(Vec::new()).unwrap();
         for slice in slices {
-            writer.slice(slice).unwrap();
+            writer.write_slice(slice).unwrap();
         }
-        writer.finish(&summary(), Basis::Synced).unwrap().into()
+        writer
+            .finish(&summary(), StateOrigin::Synced)
+            .unwrap()
+            .into()
     }
 
     #[test]
-    fn a_file_that_was_cut_or_changed_is_never_taken_for_whole() {
+    fn a_truncated_or_changed_file_is_never_accepted() {
         let intact = file(&[slice(&[14, 200])]);
         assert_eq!(parse(&intact).unwrap().summary, summary());
 
@@ -284,7 +287,7 @@ mod tests {
     }
 
     #[test]
-    fn optional_parts_keep_their_places_and_are_hidden_from_readers_of_format_1() {
+    fn optional_parts_keep_their_positions_and_are_hidden_from_readers_of_format_1() {
         let slices = [
             slice(&[200, 14, 201, 202, 34, 203]),
             slice(&[14]),
@@ -301,15 +304,19 @@ mod tests {
     }
 
     #[test]
-    fn only_an_unsynced_writer_states_its_basis_and_earlier_readers_skip_it() {
-        for origin in [Basis::Synced, Basis::Restored, Basis::Partial] {
+    fn only_an_unsynced_writer_states_the_origin_and_earlier_readers_skip_it() {
+        for origin in [
+            StateOrigin::Synced,
+            StateOrigin::Restored,
+            StateOrigin::Partial,
+        ] {
             let writer = StateWriter::new(Vec::new()).unwrap();
             let file = writer.finish(&summary(), origin).unwrap().into();
-            assert_eq!(parse(&file).unwrap().basis, origin);
+            assert_eq!(parse(&file).unwrap().origin, origin);
 
             let head = frames(&file).unwrap().pop().unwrap();
             let has_origin_field = head.windows(5).any(|word| word == b"basis");
-            assert_eq!(has_origin_field, origin != Basis::Synced);
+            assert_eq!(has_origin_field, origin != StateOrigin::Synced);
 
             let decoded: StateSummary = rmp_serde::from_slice(&head).unwrap();
             assert_eq!(decoded, summary());
@@ -323,7 +330,10 @@ mod tests {
         by_name.extend(b"\xa6format\x03\xa5later\x91\x01");
 
         for head in [by_name, with_more_fields(&summary())] {
-            let file = StateWriter::new(Vec::new()).unwrap().end(&head).unwrap();
+            let file = StateWriter::new(Vec::new())
+                .unwrap()
+                .finish_with_head(&head)
+                .unwrap();
             assert_eq!(parse(&file.into()).unwrap().summary, summary());
         }
     }

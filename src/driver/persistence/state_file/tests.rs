@@ -9,7 +9,7 @@ use super::*;
 use crate::{
     Authority, Cluster, Config, Identity, WriteOptions,
     driver::tests::{address, started, until},
-    net::memory::{self, Network, Weather},
+    net::memory::{self, LinkConditions, Network},
     proto::testing::support::{at, core, id},
     wire::codec::Packet,
 };
@@ -18,15 +18,15 @@ const HOUR: Duration = Duration::from_secs(3_600);
 const WEEKEND_MS: i64 = 60 * 3_600 * 1_000;
 
 /// Three nodes with a state directory.
-struct Site {
+struct TestSite {
     network: Arc<Network>,
     authority: Authority,
     dir: TempDir,
 }
 
-impl Site {
+impl TestSite {
     fn new() -> Self {
-        let network = Network::new(7, Weather::default());
+        let network = Network::new(7, LinkConditions::default());
         memory::enter(&network);
         Self {
             network,
@@ -36,10 +36,10 @@ impl Site {
     }
 
     /// Forms a cluster that has saved a record with a time to live, one without, and a tombstone.
-    async fn formed() -> (Self, Vec<Cluster>) {
+    async fn with_records() -> (Self, Vec<Cluster>) {
         let site = Self::new();
         let fleet = site.start(&[1]).await;
-        meet(&fleet).await;
+        await_full_membership(&fleet).await;
 
         let options = WriteOptions::new().with_ttl(HOUR);
         fleet[0].write("routes", "lease", &1, options).unwrap();
@@ -47,7 +47,7 @@ impl Site {
         fleet[2].broadcast("routes", "deleted", &1).unwrap();
         fleet[2].remove("routes", "deleted").unwrap();
 
-        sleep(2 * EVERY).await;
+        sleep(2 * WRITE_INTERVAL).await;
         (site, fleet)
     }
 
@@ -84,7 +84,7 @@ impl Site {
     /// Ends all nodes without a leave, and dates their files back.
     async fn cut_power(&self, fleet: Vec<Cluster>, off_ms: i64) {
         drop(fleet);
-        sleep(EVERY).await;
+        sleep(WRITE_INTERVAL).await;
 
         for number in 1..=3 {
             backdate(&self.path(number), off_ms);
@@ -95,10 +95,10 @@ impl Site {
         self.dir.path().join(format!("n{number}.state"))
     }
 
-    fn set_switch(&self, is_connected: bool) {
+    fn set_connected(&self, is_connected: bool) {
         for number in 1..=3 {
             let group = if is_connected { 0 } else { number };
-            self.network.group(address(number), group);
+            self.network.set_group(address(number), group);
         }
     }
 }
@@ -115,12 +115,12 @@ fn backdate(path: &Path, by_ms: i64) {
 
     let mut writer = StateWriter::new(fs::File::create(path).unwrap()).unwrap();
     for slice in &saved.slices {
-        writer.slice(slice).unwrap();
+        writer.write_slice(slice).unwrap();
     }
-    writer.finish(&saved.summary, saved.basis).unwrap();
+    writer.finish(&saved.summary, saved.origin).unwrap();
 }
 
-async fn meet(fleet: &[Cluster]) {
+async fn await_full_membership(fleet: &[Cluster]) {
     let is_complete = || fleet.iter().all(|node| node.cluster_size() == 3);
     until("all see all", is_complete).await;
 }
@@ -132,14 +132,14 @@ fn revoked_count(node: &Cluster) -> usize {
 }
 
 #[tokio::test(start_paused = true)]
-async fn the_file_of_a_quiet_node_is_refreshed_hourly() {
-    let site = Site::new();
+async fn the_file_of_an_idle_node_is_refreshed_hourly() {
+    let site = TestSite::new();
     let _node = site.node(1, &[]).await;
     let path = site.path(1);
-    sleep(2 * EVERY).await;
+    sleep(2 * WRITE_INTERVAL).await;
 
     fs::remove_file(&path).unwrap();
-    sleep(2 * EVERY).await;
+    sleep(2 * WRITE_INTERVAL).await;
     assert!(!path.exists(), "nothing has changed");
 
     advance(HOUR).await;
@@ -181,7 +181,7 @@ fn a_file_of_0_1_0_is_restored_and_unknown_optional_parts_are_skipped() {
         extended.push_parts(&slice[1..]);
 
         let slice = extended.into_bytes();
-        node.restore(&slice, now.wall_ms, &mut Refused::default(), now)
+        node.restore(&slice, now.wall_ms, &mut RestoreFailures::default(), now)
             .unwrap();
     }
 
@@ -198,10 +198,10 @@ fn a_file_of_0_1_0_is_restored_and_unknown_optional_parts_are_skipped() {
 }
 
 #[test]
-fn a_damaged_file_is_set_aside_and_one_of_another_cluster_too() {
+fn a_damaged_file_is_quarantined_and_one_of_another_cluster_too() {
     let dir = tempfile::tempdir().unwrap();
     let node_id = NodeId::new("lb-1").unwrap();
-    let file = StateFile::of(dir.path(), &node_id, true, &Arc::default());
+    let file = StateFile::new(dir.path(), &node_id, true, &Arc::default());
     assert!(file.read("edge").1.is_none(), "none is no fault");
 
     let summary = StateSummary {
@@ -209,7 +209,7 @@ fn a_damaged_file_is_set_aside_and_one_of_another_cluster_too() {
         ..StateSummary::default()
     };
     let writer = StateWriter::new(Vec::new()).unwrap();
-    let foreign_file = writer.finish(&summary, Basis::Synced).unwrap();
+    let foreign_file = writer.finish(&summary, StateOrigin::Synced).unwrap();
 
     for (contents, expected_text) in [
         (&b"phalanx state 1\ntorn"[..], "damaged"),
@@ -219,7 +219,9 @@ fn a_damaged_file_is_set_aside_and_one_of_another_cluster_too() {
         let (saved, error) = file.read("edge");
 
         assert!(saved.slices.is_empty());
-        assert!(matches!(error, Some(ReadFault::SetAside(text)) if text.contains(expected_text)));
+        assert!(
+            matches!(error, Some(StateReadError::Quarantined(text)) if text.contains(expected_text))
+        );
 
         assert_eq!(fs::read(dir.path().join("lb-1.damaged")).unwrap(), contents);
         assert!(!file.path.exists());
@@ -233,7 +235,7 @@ fn a_damaged_file_is_set_aside_and_one_of_another_cluster_too() {
 
 #[tokio::test(start_paused = true)]
 async fn a_file_that_cannot_be_read_is_kept_until_it_is_removed() {
-    let site = Site::new();
+    let site = TestSite::new();
     // Root may read any file, but nobody can follow this link.
     #[cfg(unix)]
     std::os::unix::fs::symlink(site.path(1), site.path(1)).unwrap();
@@ -242,7 +244,7 @@ async fn a_file_that_cannot_be_read_is_kept_until_it_is_removed() {
 
     let node = site.node(1, &[]).await;
     node.broadcast("routes", "k", &1).unwrap();
-    sleep(2 * EVERY).await;
+    sleep(2 * WRITE_INTERVAL).await;
     assert!(!fs::symlink_metadata(site.path(1)).unwrap().is_file());
 
     fs::remove_file(site.path(1))
@@ -252,8 +254,8 @@ async fn a_file_that_cannot_be_read_is_kept_until_it_is_removed() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn a_revocation_list_from_a_peer_is_in_force_after_a_restart_without_peers() {
-    let site = Site::new();
+async fn a_revocation_list_from_a_peer_applies_after_a_restart_without_peers() {
+    let site = TestSite::new();
     let mut fleet = vec![site.node(1, &[]).await, site.node(2, &[1]).await];
     let without_list = site.identity(2);
 
@@ -264,17 +266,17 @@ async fn a_revocation_list_from_a_peer_is_in_force_after_a_restart_without_peers
     let path = site.dir.path().join("n2.lists");
     let elapsed = until("it is saved", || path.exists()).await;
     assert!(
-        elapsed < EVERY / 2,
+        elapsed < WRITE_INTERVAL / 2,
         "it does not wait for the next state file: {elapsed:?}"
     );
 
     fleet.clear();
-    sleep(EVERY).await;
+    sleep(WRITE_INTERVAL).await;
     let node = site.node_as(without_list.clone(), 2, &[]).await;
     assert_eq!(revoked_count(&node), 1);
     drop(node);
 
-    sleep(EVERY).await;
+    sleep(WRITE_INTERVAL).await;
     fs::write(&path, "phalanx lists 1\ntorn").unwrap();
     let node = site.node_as(without_list.clone(), 2, &[]).await;
     assert_eq!(
@@ -288,17 +290,17 @@ mod slow {
     use super::*;
 
     #[tokio::test(start_paused = true)]
-    async fn a_cluster_without_power_for_a_weekend_returns_whole_with_its_state() {
+    async fn a_cluster_without_power_for_a_weekend_forms_again_with_its_state() {
         // In the second case, the wall clock has gone backwards instead.
         for (off_ms, expected) in [
             (WEEKEND_MS, [true, false, false]),
             (-WEEKEND_MS, [true, true, false]),
         ] {
-            let (site, fleet) = Site::formed().await;
+            let (site, fleet) = TestSite::with_records().await;
             site.cut_power(fleet, off_ms).await;
 
             let fleet = site.start(&[]).await;
-            meet(&fleet).await;
+            await_full_membership(&fleet).await;
 
             for node in &fleet {
                 node.wait_synced(HOUR).await.unwrap();
@@ -313,26 +315,26 @@ mod slow {
     #[tokio::test(start_paused = true)]
     async fn nodes_that_are_alone_for_days_stop_waiting_for_their_peers_but_still_find_them() {
         for restarts in [false, true] {
-            let (site, fleet) = Site::formed().await;
+            let (site, fleet) = TestSite::with_records().await;
             site.cut_power(fleet, 0).await;
-            site.set_switch(false);
+            site.set_connected(false);
 
             let mut fleet = site.start(&[]).await;
             assert!(
-                fleet[0].wait_synced(2 * EVERY).await.is_err(),
+                fleet[0].wait_synced(2 * WRITE_INTERVAL).await.is_err(),
                 "it expects its peers"
             );
 
             advance(60 * HOUR).await;
-            sleep(3 * EVERY).await;
+            sleep(3 * WRITE_INTERVAL).await;
             if restarts {
                 site.cut_power(fleet, 0).await;
                 fleet = site.start(&[]).await;
             }
-            fleet[0].wait_synced(2 * EVERY).await.unwrap();
+            fleet[0].wait_synced(2 * WRITE_INTERVAL).await.unwrap();
 
-            site.set_switch(true);
-            meet(&fleet).await;
+            site.set_connected(true);
+            await_full_membership(&fleet).await;
         }
     }
 }

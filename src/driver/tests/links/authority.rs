@@ -11,13 +11,13 @@ use rcgen::{
 use crate::{Identity, util::clock};
 
 /// PKCS #8 of an Ed25519 key, up to its 32 secret bytes.
-const KEY_HEAD: &[u8] = b"\x30\x2e\x02\x01\x00\x30\x05\x06\x03\x2b\x65\x70\x04\x22\x04\x20";
+const KEY_PREFIX: &[u8] = b"\x30\x2e\x02\x01\x00\x30\x05\x06\x03\x2b\x65\x70\x04\x22\x04\x20";
 
 pub(super) struct SeededAuthority(CertifiedIssuer<'static, KeyPair>);
 
 impl SeededAuthority {
     pub(super) fn new() -> Self {
-        let mut params = named("spiffe://edge");
+        let mut params = params_for("spiffe://edge");
         params.is_ca = IsCa::Ca(BasicConstraints::Unconstrained);
         params.key_usages = vec![KeyUsagePurpose::KeyCertSign];
 
@@ -25,7 +25,7 @@ impl SeededAuthority {
     }
 
     pub(super) fn issue(&self, node: &str) -> Identity {
-        let mut params = named(&format!("spiffe://edge/node/{node}"));
+        let mut params = params_for(&format!("spiffe://edge/node/{node}"));
         params.key_usages = vec![KeyUsagePurpose::DigitalSignature];
         params.extended_key_usages = vec![
             ExtendedKeyUsagePurpose::ServerAuth,
@@ -49,7 +49,7 @@ impl SeededAuthority {
 
 /// Keeps rcgen's validity of two thousand years: rustls checks it by the machine's clock, and the
 /// nodes by that of the replay.
-fn named(uri: &str) -> CertificateParams {
+fn params_for(uri: &str) -> CertificateParams {
     let mut params = CertificateParams::default();
     params.distinguished_name.push(DnType::CommonName, uri);
     params.subject_alt_names = vec![SanType::URI(uri.try_into().unwrap())];
@@ -59,5 +59,5 @@ fn named(uri: &str) -> CertificateParams {
 fn seeded_key() -> KeyPair {
     let mut secret = [0; 32];
     fastrand::Rng::with_seed(clock::entropy()).fill(&mut secret);
-    KeyPair::try_from([KEY_HEAD, &secret].concat()).unwrap()
+    KeyPair::try_from([KEY_PREFIX, &secret].concat()).unwrap()
 }

@@ -70,12 +70,12 @@ pub(super) struct LinkCase {
     /// The number of values in the burst, and the bytes of each.
     pub(super) burst: (usize, usize),
     /// The time for which one zone is cut off after the burst.
-    pub(super) cut: Duration,
+    pub(super) partition_duration: Duration,
 }
 
 impl LinkCase {
     /// Two zones of two nodes on a short, fast link. Named tests change what they are about.
-    pub(super) fn plain() -> Self {
+    pub(super) fn baseline() -> Self {
         Self {
             sim_seed: 0,
             zones: vec![2, 2],
@@ -86,11 +86,11 @@ impl LinkCase {
             order: StartOrder::Shuffled(Duration::ZERO),
             value_len: 2_000,
             burst: (50, 2_000),
-            cut: Duration::ZERO,
+            partition_duration: Duration::ZERO,
         }
     }
 
-    pub(super) fn drawn(sim_seed: u64) -> Self {
+    pub(super) fn random(sim_seed: u64) -> Self {
         let rng = &mut Rng::with_seed(sim_seed);
         let seeds = one_of(rng, SEED_FORMS);
         let max_delay = Duration::from_millis(one_of(rng, &[0, 100, 2_000]));
@@ -116,23 +116,23 @@ impl LinkCase {
             order: one_of(rng, orders),
             value_len: one_of(rng, &[100, 800, 1_300, 2_000, 10_000]),
             burst: one_of(rng, BURSTS),
-            cut: Duration::from_secs(one_of(rng, &[0, 0, 1, 4, 12, 40])),
+            partition_duration: Duration::from_secs(one_of(rng, &[0, 0, 1, 4, 12, 40])),
         }
     }
 
     /// Below 2 Mbit/s, phalanx may be slow and send copies.
-    pub(super) fn is_thin(&self) -> bool {
+    pub(super) fn is_low_bandwidth(&self) -> bool {
         self.kbit < 2_000
     }
 
     /// The time that a link needs for these bytes.
-    pub(super) fn time_of(&self, bytes: usize) -> Duration {
+    pub(super) fn transfer_time(&self, bytes: usize) -> Duration {
         Duration::from_micros(bytes as u64 * 8_000 / self.kbit)
     }
 
     /// The interval between steady writes: ten a second, or as many as use half of the link.
     pub(super) fn write_interval(&self) -> Duration {
-        (self.time_of(self.value_len) * 2).max(Duration::from_millis(100))
+        (self.transfer_time(self.value_len) * 2).max(Duration::from_millis(100))
     }
 }
 

@@ -4,28 +4,28 @@
 //! Once a fault is fixed, its test fails: delete its `should_panic`, its clause and its row.
 
 use super::{
-    bed::Bed,
     case::{LinkCase, StartOrder},
     ms, on_paused_time,
-    ordinary::{Excess, Figure, PACKET, excesses},
-    scene::{OddHost, Scene},
+    path_bounds::{Figure, PACKET_PAYLOAD, SceneViolation, violations},
+    phases::{self, LinkViolation},
+    scene::{FaultyHost, Scene},
     score::Score,
-    story::{self, Breach},
+    test_bed::TestBed,
 };
-use crate::wire::path::FAR;
+use crate::wire::path::FAR_RTT_MIN;
 
 /// The sim seeds that a test tries. It ends at the first failure, so a change that only shifts the
 /// timing of a run does not look like a fix.
 const TRIES: u64 = 20;
 
 /// Whether a known fault explains a violation in a random case.
-pub(super) fn explain_breach(case: &LinkCase, violation: &Breach) -> bool {
-    matches!(violation, Breach::SyncedWithoutState { .. }) && case.kbit <= 512
+pub(super) fn explain_case_violation(case: &LinkCase, violation: &LinkViolation) -> bool {
+    matches!(violation, LinkViolation::SyncedWithoutState { .. }) && case.kbit <= 512
 }
 
 /// Whether a known fault explains a violation in a random scene. All need a host below 2 Mbit/s.
-pub(super) fn explain_excess(scene: &Scene, violation: &Excess) -> bool {
-    let Some(OddHost::Slow(kbit @ ..2_000)) = scene.odd_host else {
+pub(super) fn explain_scene_violation(scene: &Scene, violation: &SceneViolation) -> bool {
+    let Some(FaultyHost::Slow(kbit @ ..2_000)) = scene.faulty_host else {
         return false;
     };
 
@@ -33,37 +33,38 @@ pub(super) fn explain_excess(scene: &Scene, violation: &Excess) -> bool {
     let has_large_load = count * len >= 1_000_000;
 
     match violation {
-        Excess::FalseDeath { of: victim, .. } => {
-            let has_dead_near_hosts = scene.dead_zone > 0 && scene.links.round_trip < FAR;
-            *victim == scene.odd_node() && kbit <= 256 && (has_dead_near_hosts || has_large_load)
+        SceneViolation::FalseDeath { victim, .. } => {
+            let has_dead_near_hosts =
+                scene.dead_zone_size > 0 && scene.links.round_trip < FAR_RTT_MIN;
+            *victim == scene.faulty_node() && kbit <= 256 && (has_dead_near_hosts || has_large_load)
         }
-        Excess::Time {
+        SceneViolation::Time {
             figure: Figure::P99,
             ..
-        } => scene.loss > 0 && scene.links.value_len > PACKET,
-        Excess::Time {
+        } => scene.loss > 0 && scene.links.value_len > PACKET_PAYLOAD,
+        SceneViolation::Time {
             figure: Figure::WriteBesideLoad,
             ..
         } => has_large_load,
-        Excess::Time { .. } => false,
+        SceneViolation::Time { .. } => false,
     }
 }
 
 /// A scene whose second zone has a host at 256 kbit/s, and whose load is eight values of 250 kB.
-fn with_thin_host(zones: &[usize], round_trip_ms: u64, sim_seed: u64) -> Scene {
-    let mut scene = Scene::of(zones, ms(round_trip_ms));
-    scene.odd_host = Some(OddHost::Slow(256));
+fn with_slow_host(zones: &[usize], round_trip_ms: u64, sim_seed: u64) -> Scene {
+    let mut scene = Scene::new(zones, ms(round_trip_ms));
+    scene.faulty_host = Some(FaultyHost::Slow(256));
     scene.links.burst = (8, 250_000);
     scene.links.sim_seed = sim_seed;
     scene
 }
 
 /// Runs the updates of a scene and some loads, and panics with the violations of the first bad run.
-fn assert_no_excess(mut scene: Scene, loads: usize) {
+fn assert_no_violation(mut scene: Scene, loads: usize) {
     for _ in 0..TRIES {
         let score =
             on_paused_time(async { Score::measure_writes(&mut scene.bed(), &scene, loads).await });
-        let violations = excesses(&scene, &score);
+        let violations = violations(&scene, &score);
         assert!(violations.is_empty(), "{violations:?}");
 
         scene.links.sim_seed += 1;
@@ -75,7 +76,7 @@ mod slow {
 
     #[test]
     #[should_panic(expected = "SyncedWithoutState")]
-    fn a_new_site_behind_a_thin_link_is_not_synced_without_the_state() {
+    fn a_new_site_behind_a_slow_link_is_not_synced_without_the_state() {
         for sim_seed in 16_733_746..16_733_746 + TRIES {
             let case = LinkCase {
                 sim_seed,
@@ -83,52 +84,52 @@ mod slow {
                 round_trip: ms(80),
                 kbit: 256,
                 order: StartOrder::NewSites,
-                ..LinkCase::plain()
+                ..LinkCase::baseline()
             };
 
-            let violations = on_paused_time(async { story::start(&mut Bed::new(case)).await });
+            let violations = on_paused_time(async { phases::start(&mut TestBed::new(case)).await });
             assert!(violations.is_empty(), "{violations:?}");
         }
     }
 
     #[test]
     #[should_panic(expected = "FalseDeath")]
-    fn dials_to_dead_near_hosts_get_no_thin_host_declared_dead() {
-        let mut scene = with_thin_host(&[2, 3, 3], 4, 113);
+    fn dials_to_dead_near_hosts_get_no_slow_host_declared_dead() {
+        let mut scene = with_slow_host(&[2, 3, 3], 4, 113);
         scene.links.kbit = 10_000_000;
         scene.links.value_len = 700;
-        scene.dead_zone = 12;
+        scene.dead_zone_size = 12;
 
-        assert_no_excess(scene, 0);
+        assert_no_violation(scene, 0);
     }
 
     #[test]
     #[should_panic(expected = "FalseDeath")]
-    fn large_values_get_no_thin_host_declared_dead() {
-        let mut scene = with_thin_host(&[2, 4, 2], 50, 4_181);
+    fn large_values_get_no_slow_host_declared_dead() {
+        let mut scene = with_slow_host(&[2, 4, 2], 50, 4_181);
         scene.jitter = ms(25);
 
-        assert_no_excess(scene, 4);
+        assert_no_violation(scene, 4);
     }
 
     #[test]
     #[should_panic(expected = "P99")]
-    fn a_thin_host_on_a_lossy_network_delays_no_update_of_its_neighbours() {
-        let mut scene = with_thin_host(&[1, 4], 50, 2_378);
+    fn a_slow_host_on_a_lossy_network_delays_no_update_of_its_neighbours() {
+        let mut scene = with_slow_host(&[1, 4], 50, 2_378);
         scene.links.kbit = 10_000;
         scene.links.value_len = 2_000;
         scene.loss = 2;
 
-        assert_no_excess(scene, 0);
+        assert_no_violation(scene, 0);
     }
 
     #[test]
     #[should_panic(expected = "WriteBesideLoad")]
-    fn a_thin_host_delays_no_small_write_beside_a_load() {
-        let mut scene = with_thin_host(&[2, 2], 20, 8_330);
+    fn a_slow_host_delays_no_small_write_beside_a_load() {
+        let mut scene = with_slow_host(&[2, 2], 20, 8_330);
         scene.links.kbit = 100_000;
         scene.loss = 2;
 
-        assert_no_excess(scene, 4);
+        assert_no_violation(scene, 4);
     }
 }

@@ -1,31 +1,31 @@
 //! The test bed of links: complete nodes with the default settings, in zones that long-distance and
 //! low-bandwidth links connect.
 //!
-//! A `case` is drawn from a sim seed, `bed` builds it, and `story` runs it and checks the
+//! A `case` is drawn from a sim seed, `bed` builds it, and `phases` runs it and checks the
 //! guarantees that hold on every link. A `scene` is an ordinary network, on which speed counts too:
-//! `score` measures it, `ordinary` compares the figures with what the path allows, and `scorecard`
-//! with the recorded ones. `known_faults` has the expected failures of cases and scenes, and the
-//! other files have named cases.
+//! `score` measures it, `path_bounds` compares the figures with what the path allows, and
+//! `scorecard` with the recorded ones. `known_faults` has the expected failures of cases and
+//! scenes, and the other files have named cases.
 //!
 //! A run follows from its sim seed alone, as `replay` checks.
 
 mod authority;
-mod bed;
 mod case;
 mod known_faults;
-mod ordinary;
+mod path_bounds;
+mod phases;
 mod replay;
 mod scene;
 mod score;
 mod scorecard;
 mod seeds;
-mod story;
+mod test_bed;
 mod transfers;
 
 use std::time::Duration;
 
 use self::case::LinkCase;
-use crate::{StateType, dev::sim::band_asked_for};
+use crate::{StateType, dev::sim::seeds_from_env};
 
 const fn ms(count: u64) -> Duration {
     Duration::from_millis(count)
@@ -52,14 +52,14 @@ mod slow {
     use super::*;
 
     #[tokio::test(start_paused = true)]
-    async fn two_large_sites_meet_again_over_a_thin_link() {
-        let mut bed = bed::Bed::new(LinkCase {
+    async fn two_large_sites_reconnect_over_a_slow_link() {
+        let mut bed = test_bed::TestBed::new(LinkCase {
             zones: vec![9, 9],
             round_trip: ms(80),
             queue: 100,
-            ..LinkCase::plain()
+            ..LinkCase::baseline()
         });
-        assert!(story::start(&mut bed).await.is_empty());
+        assert!(phases::start(&mut bed).await.is_empty());
 
         bed.cut_off(Some(0));
         bed.run(secs(40)).await;
@@ -67,26 +67,29 @@ mod slow {
         bed.case.kbit = 256;
         bed.network.set_bottleneck(bed.zone_links());
         bed.cut_off(None);
-        assert!(bed.run_until(secs(300), bed::Bed::is_one_cluster).await);
+        assert!(
+            bed.run_until(secs(300), test_bed::TestBed::is_one_cluster)
+                .await
+        );
     }
 
     #[test]
-    fn a_near_node_behind_a_full_thin_link_returns_after_a_cut() {
+    fn a_near_node_behind_a_full_slow_link_returns_after_a_partition() {
         // With sim seed 4, the peers' dials fill the link before the node's own get through.
-        for sim_seed in band_asked_for().unwrap_or(4..5) {
+        for sim_seed in seeds_from_env().unwrap_or(4..5) {
             assert!(
-                on_paused_time(returns_after_cut(sim_seed)),
+                on_paused_time(returns_after_partition(sim_seed)),
                 "repeat it with PHALANX_SIM_SEED={sim_seed}"
             );
         }
     }
 
     /// Cuts a node off from eight near peers while a transfer fills its link of 256 kbit/s.
-    async fn returns_after_cut(sim_seed: u64) -> bool {
-        let mut scene = scene::Scene::of(&[8, 1], ms(2));
+    async fn returns_after_partition(sim_seed: u64) -> bool {
+        let mut scene = scene::Scene::new(&[8, 1], ms(2));
         scene.links.sim_seed = sim_seed;
         let mut bed = scene.bed();
-        assert!(story::start(&mut bed).await.is_empty());
+        assert!(phases::start(&mut bed).await.is_empty());
 
         bed.case.kbit = 256;
         bed.network.set_bottleneck(bed.zone_links());
@@ -97,17 +100,17 @@ mod slow {
         bed.run(secs(30)).await;
         bed.cut_off(None);
 
-        let is_back = |bed: &bed::Bed| bed.has_all_writes() && bed.is_one_cluster();
+        let is_back = |bed: &test_bed::TestBed| bed.has_all_writes() && bed.is_one_cluster();
         bed.run_until(secs(300), is_back).await
     }
 
     #[test]
-    fn drawn_cases_keep_the_promises_of_links() {
+    fn random_cases_keep_the_guarantees_of_links() {
         let mut failed_seeds = Vec::new();
-        for sim_seed in band_asked_for().unwrap_or(0..4) {
-            let case = LinkCase::drawn(sim_seed);
-            let mut violations = story::breaches_of(&case);
-            violations.retain(|violation| !known_faults::explain_breach(&case, violation));
+        for sim_seed in seeds_from_env().unwrap_or(0..4) {
+            let case = LinkCase::random(sim_seed);
+            let mut violations = phases::run_on_own_runtime(&case);
+            violations.retain(|violation| !known_faults::explain_case_violation(&case, violation));
             if !violations.is_empty() {
                 println!("{case:?}\n    {violations:?}");
                 failed_seeds.push(sim_seed);

@@ -3,20 +3,19 @@
 use std::thread;
 
 use super::{
-    bed::Bed,
     case::{LinkCase, SEED_FORMS},
-    ms, on_paused_time,
-    scene::{OddHost, Scene},
+    ms, on_paused_time, phases,
+    scene::{FaultyHost, Scene},
     score::Score,
-    story,
+    test_bed::TestBed,
 };
-use crate::{dev::sim::band_asked_for, net::memory::TracedPacket};
+use crate::{dev::sim::seeds_from_env, net::memory::TracedPacket};
 
 fn packets_of_case(case: &LinkCase) -> Vec<TracedPacket> {
     on_paused_time(async {
-        let mut bed = Bed::new(case.clone());
+        let mut bed = TestBed::new(case.clone());
         bed.network.begin_trace();
-        story::run(&mut bed).await;
+        phases::run(&mut bed).await;
         bed.network.take_trace()
     })
 }
@@ -54,7 +53,7 @@ mod slow {
             let case = LinkCase {
                 seeds,
                 zones: vec![2, 1],
-                ..LinkCase::plain()
+                ..LinkCase::baseline()
             };
             assert_replays(|| packets_of_case(&case));
         }
@@ -65,8 +64,8 @@ mod slow {
         let mut scene = Scene {
             loss: 2,
             jitter: ms(10),
-            odd_host: Some(OddHost::Dies),
-            ..Scene::of(&[2, 2], ms(50))
+            faulty_host: Some(FaultyHost::Dies),
+            ..Scene::new(&[2, 2], ms(50))
         };
         let packets = assert_replays(|| packets_of_scene(&scene));
 
@@ -76,9 +75,9 @@ mod slow {
     }
 
     #[test]
-    fn drawn_cases_replay() {
-        for sim_seed in band_asked_for().unwrap_or(0..1) {
-            let packets = assert_replays(|| packets_of_case(&LinkCase::drawn(sim_seed)));
+    fn random_cases_replay() {
+        for sim_seed in seeds_from_env().unwrap_or(0..1) {
+            let packets = assert_replays(|| packets_of_case(&LinkCase::random(sim_seed)));
             println!("sim seed {sim_seed}: {} packets", packets.len());
         }
     }

@@ -5,9 +5,9 @@ use std::{sync::Arc, time::Duration};
 use fastrand::Rng;
 
 use super::{
-    bed::{Bed, at},
     case::{LinkCase, one_of},
-    ms, secs, story,
+    ms, phases, secs,
+    test_bed::{TestBed, address_of},
 };
 use crate::net::memory::Bottleneck;
 
@@ -29,19 +29,19 @@ pub(super) struct Scene {
     /// The maximum extra delay of a packet between zones, which reorders packets.
     pub(super) jitter: Duration,
     /// Another program keeps packets for this time in each queue between zones.
-    pub(super) foreign_queue: Duration,
+    pub(super) cross_traffic_delay: Duration,
     /// The time that a new route adds to the round trip.
     pub(super) detour: Duration,
     /// The time for which the connections have carried pings, of which 2 % were lost.
     pub(super) age: Duration,
     /// The number of hosts in one more zone, which has lost power.
-    pub(super) dead_zone: usize,
-    pub(super) odd_host: Option<OddHost>,
+    pub(super) dead_zone_size: usize,
+    pub(super) faulty_host: Option<FaultyHost>,
 }
 
 /// The fault of the last host in the second zone.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(super) enum OddHost {
+pub(super) enum FaultyHost {
     /// The host loses power during the updates.
     Dies,
     /// Its own link has this rate, in kbit/s.
@@ -50,58 +50,58 @@ pub(super) enum OddHost {
 
 impl Scene {
     /// Zones on links of 1 Gbit/s, without any impairment.
-    pub(super) fn of(zones: &[usize], round_trip: Duration) -> Self {
+    pub(super) fn new(zones: &[usize], round_trip: Duration) -> Self {
         let links = LinkCase {
             zones: zones.to_vec(),
             round_trip,
             kbit: 1_000_000,
             value_len: 32,
             burst: (125, 8_000),
-            cut: secs(45),
-            ..LinkCase::plain()
+            partition_duration: secs(45),
+            ..LinkCase::baseline()
         };
         Self {
             links,
             loss: 0,
             jitter: Duration::ZERO,
-            foreign_queue: Duration::ZERO,
+            cross_traffic_delay: Duration::ZERO,
             detour: Duration::ZERO,
             age: Duration::ZERO,
-            dead_zone: 0,
-            odd_host: None,
+            dead_zone_size: 0,
+            faulty_host: None,
         }
     }
 
     /// Draws links, and up to two impairments.
-    pub(super) fn drawn(sim_seed: u64) -> Self {
+    pub(super) fn random(sim_seed: u64) -> Self {
         let rng = &mut Rng::with_seed(sim_seed);
         let zones: Vec<_> = (0..rng.usize(2..=3)).map(|_| rng.usize(1..=3)).collect();
         let round_trip = ms(one_of(rng, &[4, 20, 50, 100, 200, 300]));
 
-        let mut scene = Self::of(&zones, round_trip);
+        let mut scene = Self::new(&zones, round_trip);
         scene.links.sim_seed = sim_seed;
         scene.links.kbit = one_of(rng, &[10_000, 100_000, 1_000_000, 10_000_000]);
         scene.links.value_len = one_of(rng, &[32, 32, 700, 2_000]);
         scene.links.burst = one_of(rng, LOADS);
-        scene.links.cut = secs(one_of(rng, &[4, 12, 45, 100]));
+        scene.links.partition_duration = secs(one_of(rng, &[4, 12, 45, 100]));
 
         for _ in 0..2 {
             match rng.u8(..8) {
                 0 => scene.loss = one_of(rng, &[1, 2]),
                 1 => scene.jitter = (scene.links.round_trip / 2).min(ms(30)),
-                2 => scene.foreign_queue = ms(one_of(rng, &[50, 250])),
+                2 => scene.cross_traffic_delay = ms(one_of(rng, &[50, 250])),
                 3 => scene.detour = ms(one_of(rng, &[50, 400])),
                 4 => scene.age = secs(900),
-                5 => scene.dead_zone = rng.usize(2..=8),
-                6 => scene.odd_host = Some(OddHost::Dies),
-                _ => scene.odd_host = Some(OddHost::Slow(one_of(rng, &[256, 1_000, 4_000]))),
+                5 => scene.dead_zone_size = rng.usize(2..=8),
+                6 => scene.faulty_host = Some(FaultyHost::Dies),
+                _ => scene.faulty_host = Some(FaultyHost::Slow(one_of(rng, &[256, 1_000, 4_000]))),
             }
         }
 
         if scene.loss > 0 && scene.round_trip() > ms(50) {
             scene.links.value_len = 32; // Cubic would not carry larger updates at their pace
         }
-        if scene.odd_host.is_some() {
+        if scene.faulty_host.is_some() {
             scene.links.zones[1] += 1;
         }
 
@@ -115,33 +115,33 @@ impl Scene {
 
     /// The longest round trip between zones during the impairments.
     pub(super) fn round_trip(&self) -> Duration {
-        self.links.round_trip + self.detour + (self.jitter + self.foreign_queue) * 2
+        self.links.round_trip + self.detour + (self.jitter + self.cross_traffic_delay) * 2
     }
 
     /// How often the load is written. Chance decides whether a slow node relays it.
-    pub(super) fn loads(&self) -> usize {
-        if matches!(self.odd_host, Some(OddHost::Slow(_))) {
+    pub(super) fn load_count(&self) -> usize {
+        if matches!(self.faulty_host, Some(FaultyHost::Slow(_))) {
             4
         } else {
             1
         }
     }
 
-    pub(super) fn odd_node(&self) -> usize {
+    pub(super) fn faulty_node(&self) -> usize {
         self.links.zones[0] + self.links.zones[1] - 1
     }
 
-    pub(super) fn bed(&self) -> Bed {
+    pub(super) fn bed(&self) -> TestBed {
         let mut links = self.links.clone();
-        if self.dead_zone > 0 {
-            links.zones.push(self.dead_zone);
+        if self.dead_zone_size > 0 {
+            links.zones.push(self.dead_zone_size);
         }
-        Bed::new(links)
+        TestBed::new(links)
     }
 
     /// Forms the cluster, begins the lasting impairments, and gives the nodes time to adapt.
-    pub(super) async fn start(&self, bed: &mut Bed) {
-        let violations = story::start(bed).await;
+    pub(super) async fn start(&self, bed: &mut TestBed) {
+        let violations = phases::start(bed).await;
         assert!(violations.is_empty(), "{self:?}: {violations:?}");
 
         let network = Arc::clone(&bed.network);
@@ -150,17 +150,17 @@ impl Scene {
 
         network.set_loss(f64::from(self.loss) / 100.0);
         network.set_far_jitter(self.jitter);
-        network.set_bottleneck(bed.zone_links().shared_with(self.foreign_queue));
+        network.set_bottleneck(bed.zone_links().shared_with(self.cross_traffic_delay));
 
         if !self.detour.is_zero() {
             bed.case.round_trip += self.detour;
-            bed.lay_routes();
+            bed.set_latencies();
         }
 
-        if let Some(OddHost::Slow(kbit)) = self.odd_host {
-            let host = [(at(self.odd_node()), 0)].into();
+        if let Some(FaultyHost::Slow(kbit)) = self.faulty_host {
+            let host = [(address_of(self.faulty_node()), 0)].into();
             network.add_bottleneck(Bottleneck::new(host, kbit * 1_000, self.links.queue));
-            bed.excused.insert(self.odd_node());
+            bed.exempt.insert(self.faulty_node());
         }
 
         // The dead zone, if there is one, follows the zones of `links`.

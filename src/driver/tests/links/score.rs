@@ -4,20 +4,21 @@
 use std::time::Duration;
 
 use super::{
-    bed::Bed,
-    ms, on_paused_time, routes,
-    scene::{OddHost, Scene},
+    ms, on_paused_time,
+    phases::percentile,
+    routes,
+    scene::{FaultyHost, Scene},
     secs,
-    story::percentile,
+    test_bed::TestBed,
 };
 use crate::util::clock;
 
 const UPDATES: usize = 400;
 /// The interval between updates. It is prime, so that they fall into every phase of the nodes'
 /// timers.
-pub(super) const PAUSE: Duration = ms(37);
+pub(super) const UPDATE_INTERVAL: Duration = ms(37);
 /// The time limit for anything that only has to happen eventually.
-const EVENTUALLY: Duration = secs(400);
+const LIVENESS_TIMEOUT: Duration = secs(400);
 
 /// The figures of one run. Each time ends when the last healthy node has seen the change.
 #[derive(Debug, Default)]
@@ -28,7 +29,7 @@ pub(super) struct Score {
     pub(super) update_bytes: usize,
     pub(super) load: Duration,
     /// The latency of a small write of another type during the load.
-    pub(super) aside: Duration,
+    pub(super) write_beside_load: Duration,
     /// The bytes that enter the second zone during the load, as a percentage of its values' bytes.
     pub(super) load_percent: usize,
     /// The time from the end of a partition until both sides have the writes of that time.
@@ -41,20 +42,20 @@ pub(super) struct Score {
 
 impl Score {
     /// Runs a scene on a runtime of its own.
-    pub(super) fn of(scene: &Scene) -> Self {
+    pub(super) fn run(scene: &Scene) -> Self {
         on_paused_time(async { Self::measure(&mut scene.bed(), scene).await })
     }
 
     /// Runs a scene. Panics if a write is lost, or a death is never detected.
-    pub(super) async fn measure(bed: &mut Bed, scene: &Scene) -> Self {
-        let mut score = Self::measure_writes(bed, scene, scene.loads()).await;
+    pub(super) async fn measure(bed: &mut TestBed, scene: &Scene) -> Self {
+        let mut score = Self::measure_writes(bed, scene, scene.load_count()).await;
         score.heal = time_to_heal(bed).await;
         score.death = time_to_death(bed).await;
         score
     }
 
     /// Runs the first phases of a scene: the updates, and a number of loads.
-    pub(super) async fn measure_writes(bed: &mut Bed, scene: &Scene, loads: usize) -> Self {
+    pub(super) async fn measure_writes(bed: &mut TestBed, scene: &Scene, loads: usize) -> Self {
         scene.start(bed).await;
 
         let mut score = Self::default();
@@ -68,18 +69,18 @@ impl Score {
         score
     }
 
-    async fn measure_updates(&mut self, bed: &mut Bed, scene: &Scene) {
+    async fn measure_updates(&mut self, bed: &mut TestBed, scene: &Scene) {
         let before = bed.bytes_into_zones()[1];
 
         let mut writes = Vec::new();
         for number in 0..UPDATES {
-            if number == UPDATES / 2 && scene.odd_host == Some(OddHost::Dies) {
-                bed.crash(scene.odd_node());
+            if number == UPDATES / 2 && scene.faulty_host == Some(FaultyHost::Dies) {
+                bed.crash(scene.faulty_node());
             }
             writes.push(bed.write(0, (1, bed.case.value_len)));
-            bed.run(PAUSE).await;
+            bed.run(UPDATE_INTERVAL).await;
         }
-        time_until(bed, Bed::has_all_writes).await;
+        time_until(bed, TestBed::has_all_writes).await;
 
         self.median = percentile(bed, &writes, 50);
         self.p99 = percentile(bed, &writes, 99);
@@ -89,17 +90,17 @@ impl Score {
     }
 
     /// Keeps the worst figures of all calls.
-    async fn measure_load(&mut self, bed: &mut Bed) {
+    async fn measure_load(&mut self, bed: &mut TestBed) {
         let before = bed.bytes_into_zones()[1];
         let (count, len) = bed.case.burst;
 
         let load = bed.write(0, (count, len));
-        bed.run(PAUSE).await;
-        let small_write = bed.write_aside(0);
-        time_until(bed, Bed::has_all_writes).await;
+        bed.run(UPDATE_INTERVAL).await;
+        let small_write = bed.write_other_type(0);
+        time_until(bed, TestBed::has_all_writes).await;
 
         self.load = self.load.max(bed.latency(load));
-        self.aside = self.aside.max(bed.latency(small_write));
+        self.write_beside_load = self.write_beside_load.max(bed.latency(small_write));
 
         catch_up(bed).await;
         let percent = (bed.bytes_into_zones()[1] - before) * 100 / (count * len);
@@ -108,7 +109,7 @@ impl Score {
 }
 
 /// Waits until a slow node has all records too, and late copies have crossed.
-async fn catch_up(bed: &mut Bed) {
+async fn catch_up(bed: &mut TestBed) {
     let count = |node: &crate::Cluster| node.state_types().get(&routes()).copied();
     let written = count(&bed.nodes[0]);
     time_until(bed, |bed| {
@@ -120,22 +121,22 @@ async fn catch_up(bed: &mut Bed) {
     bed.run(secs(3)).await;
 }
 
-async fn time_to_heal(bed: &mut Bed) -> Duration {
+async fn time_to_heal(bed: &mut TestBed) -> Duration {
     bed.cut_off(Some(1));
     let phase = ms(bed.rng.u64(..1_000));
-    bed.run(bed.case.cut / 2 + phase).await;
+    bed.run(bed.case.partition_duration / 2 + phase).await;
 
-    bed.write_aside(0);
-    bed.write_aside(bed.nodes_in(1)[0]);
-    bed.run(bed.case.cut / 2).await;
+    bed.write_other_type(0);
+    bed.write_other_type(bed.nodes_in(1)[0]);
+    bed.run(bed.case.partition_duration / 2).await;
 
     bed.cut_off(None);
-    let elapsed = time_until(bed, Bed::has_all_writes).await;
+    let elapsed = time_until(bed, TestBed::has_all_writes).await;
     bed.run(secs(20)).await;
     elapsed
 }
 
-async fn time_to_death(bed: &mut Bed) -> Duration {
+async fn time_to_death(bed: &mut TestBed) -> Duration {
     let dead = bed.nodes[0].node_id();
     bed.crash(0);
     time_until(bed, |bed| {
@@ -144,9 +145,9 @@ async fn time_to_death(bed: &mut Bed) -> Duration {
     .await
 }
 
-async fn time_until(bed: &mut Bed, condition: impl FnMut(&Bed) -> bool) -> Duration {
+async fn time_until(bed: &mut TestBed, condition: impl FnMut(&TestBed) -> bool) -> Duration {
     let started_at = clock::monotonic();
-    let is_met = bed.run_until(EVENTUALLY, condition).await;
+    let is_met = bed.run_until(LIVENESS_TIMEOUT, condition).await;
     assert!(is_met, "no end in {:?}", bed.case);
     started_at.elapsed()
 }

@@ -4,7 +4,7 @@ use std::time::Duration;
 
 use super::{
     ms,
-    scene::{OddHost, Scene},
+    scene::{FaultyHost, Scene},
     score::Score,
     secs,
 };
@@ -39,20 +39,20 @@ pub(super) fn scenes() -> [(&'static str, Scene); 13] {
         ..two_nodes(100)
     };
     let dying_relay = Scene {
-        odd_host: Some(OddHost::Dies),
+        faulty_host: Some(FaultyHost::Dies),
         ..three_zones()
     };
     let slow_node = Scene {
-        odd_host: Some(OddHost::Slow(1_000)),
-        ..Scene::of(&[3, 3], ms(40))
+        faulty_host: Some(FaultyHost::Slow(1_000)),
+        ..Scene::new(&[3, 3], ms(40))
     };
     let dead_zone = Scene {
-        dead_zone: 8,
-        ..Scene::of(&[2, 2], ms(80))
+        dead_zone_size: 8,
+        ..Scene::new(&[2, 2], ms(80))
     };
 
     let mut backup = narrow_zones();
-    backup.foreign_queue = ms(250);
+    backup.cross_traffic_delay = ms(250);
     backup.links.value_len = 2_000;
 
     let mut new_route = two_nodes(20);
@@ -68,8 +68,8 @@ pub(super) fn scenes() -> [(&'static str, Scene); 13] {
     old_connection.links.value_len = 2_000;
 
     [
-        ("one region", Scene::of(&[3, 3, 3], ms(2))),
-        ("two continents", Scene::of(&[3, 3], ms(300))),
+        ("one region", Scene::new(&[3, 3, 3], ms(2))),
+        ("two continents", Scene::new(&[3, 3], ms(300))),
         ("loss", loss),
         ("loss, lone nodes", lone_nodes_with_loss),
         ("dying relay", dying_relay),
@@ -85,16 +85,16 @@ pub(super) fn scenes() -> [(&'static str, Scene); 13] {
 }
 
 fn three_zones() -> Scene {
-    Scene::of(&[3, 3, 3], ms(50))
+    Scene::new(&[3, 3, 3], ms(50))
 }
 
 fn two_nodes(round_trip_ms: u64) -> Scene {
-    Scene::of(&[1, 1], ms(round_trip_ms))
+    Scene::new(&[1, 1], ms(round_trip_ms))
 }
 
 /// Two zones on a link of 10 Mbit/s.
 fn narrow_zones() -> Scene {
-    Scene::of(&[2, 2], ms(20)).with(|scene| scene.links.kbit = 10_000)
+    Scene::new(&[2, 2], ms(20)).with(|scene| scene.links.kbit = 10_000)
 }
 
 #[test]
@@ -139,7 +139,7 @@ fn a_figure_beyond_its_noise_and_a_missing_row_are_regressions() {
 
 fn medians(scene: &Scene) -> Figures {
     let scenes = (0..RUNS).map(|run| scene.clone().with(|scene| scene.links.sim_seed = run));
-    let mut runs: Vec<_> = scenes.map(|scene| figures(&Score::of(&scene))).collect();
+    let mut runs: Vec<_> = scenes.map(|scene| figures(&Score::run(&scene))).collect();
 
     std::array::from_fn(|column| {
         runs.sort_unstable_by_key(|figures| figures[column]);
@@ -155,7 +155,7 @@ fn figures(score: &Score) -> Figures {
         millis(score.p99),
         score.update_bytes,
         millis(score.load),
-        millis(score.aside),
+        millis(score.write_beside_load),
         score.load_percent,
         millis(score.heal),
         millis(score.death),

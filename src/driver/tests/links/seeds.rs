@@ -3,13 +3,13 @@
 use std::{collections::BTreeSet, net::SocketAddr};
 
 use super::{
-    bed::{Bed, at, seed_name},
     case::{LinkCase, SEED_FORMS, SeedForm, StartOrder},
-    ms, on_paused_time, routes, secs, story,
+    ms, on_paused_time, phases, routes, secs,
+    test_bed::{TestBed, address_of, seed_name},
 };
 
 fn assert_starts(case: &LinkCase) {
-    let violations = on_paused_time(async { story::start(&mut Bed::new(case.clone())).await });
+    let violations = on_paused_time(async { phases::start(&mut TestBed::new(case.clone())).await });
     assert!(violations.is_empty(), "{case:?}: {violations:?}");
 }
 
@@ -21,13 +21,13 @@ fn silent_addresses(count: u16) -> BTreeSet<SocketAddr> {
 
 #[tokio::test(start_paused = true)]
 async fn join_returns_at_the_first_admission_among_silent_addresses() {
-    let mut bed = Bed::new(LinkCase {
+    let mut bed = TestBed::new(LinkCase {
         seeds: SeedForm::Name,
-        ..LinkCase::plain()
+        ..LinkCase::baseline()
     });
     bed.network.set_name(&seed_name(), Vec::new());
     let mut addresses = silent_addresses(5);
-    addresses.insert(at(0));
+    addresses.insert(address_of(0));
     bed.network.set_name("other.example:1", vec![addresses]);
 
     bed.start(0);
@@ -43,19 +43,19 @@ mod slow {
     use super::*;
 
     #[test]
-    fn the_handshakes_of_new_sites_do_not_keep_a_thin_link_full() {
+    fn the_handshakes_of_new_sites_do_not_keep_a_slow_link_full() {
         for sim_seed in [132, 190] {
-            let violations = story::breaches_of(&LinkCase::drawn(sim_seed));
+            let violations = phases::run_on_own_runtime(&LinkCase::random(sim_seed));
             assert!(violations.is_empty(), "sim seed {sim_seed}: {violations:?}");
         }
     }
 
     #[tokio::test(start_paused = true)]
     async fn a_name_of_a_thousand_addresses_is_tried_to_its_end_with_few_dials_at_a_time() {
-        let mut bed = Bed::new(LinkCase {
+        let mut bed = TestBed::new(LinkCase {
             zones: vec![1, 2],
             seeds: SeedForm::Join,
-            ..LinkCase::plain()
+            ..LinkCase::baseline()
         });
 
         bed.start(0);
@@ -63,9 +63,9 @@ mod slow {
         bed.nodes[0].broadcast(routes(), "old", "site").unwrap();
 
         let answer = vec![
-            [at(1), at(2)].into(),
+            [address_of(1), address_of(2)].into(),
             silent_addresses(1_000),
-            [at(0)].into(),
+            [address_of(0)].into(),
         ];
         bed.network.set_name(&seed_name(), answer);
         for node in &bed.nodes[1..] {
@@ -90,14 +90,15 @@ mod slow {
     }
 
     #[tokio::test(start_paused = true)]
-    async fn a_large_new_site_founds_no_cluster_while_the_state_crosses_a_thin_link() {
-        let mut bed = Bed::new(LinkCase {
+    async fn a_large_new_site_founds_no_cluster_while_the_state_crosses_a_slow_link() {
+        let mut bed = TestBed::new(LinkCase {
             zones: vec![1, 10],
             kbit: 1_000,
             seeds: SeedForm::Name,
-            ..LinkCase::plain()
+            ..LinkCase::baseline()
         });
-        bed.network.set_name(&seed_name(), vec![[at(0)].into()]);
+        bed.network
+            .set_name(&seed_name(), vec![[address_of(0)].into()]);
 
         bed.start(0);
         bed.run(secs(10)).await;
@@ -113,15 +114,15 @@ mod slow {
 
     #[tokio::test(start_paused = true)]
     async fn far_seeds_that_reboot_beside_dead_hosts_are_not_synced_without_the_state() {
-        let mut bed = Bed::new(LinkCase {
+        let mut bed = TestBed::new(LinkCase {
             zones: vec![6, 2],
             round_trip: ms(80),
             seeds: SeedForm::Name,
-            ..LinkCase::plain()
+            ..LinkCase::baseline()
         });
         bed.network
-            .set_name(&seed_name(), vec![[at(0), at(1)].into()]);
-        assert!(story::start(&mut bed).await.is_empty());
+            .set_name(&seed_name(), vec![[address_of(0), address_of(1)].into()]);
+        assert!(phases::start(&mut bed).await.is_empty());
 
         bed.nodes[6].broadcast(routes(), "old", "site").unwrap();
         for node in 2..6 {
@@ -154,7 +155,7 @@ mod slow {
                 seeds,
                 order: StartOrder::NewSites,
                 round_trip: ms(240),
-                ..LinkCase::plain()
+                ..LinkCase::baseline()
             });
         }
     }
@@ -165,7 +166,7 @@ mod slow {
             assert_starts(&LinkCase {
                 seeds,
                 order: StartOrder::BehindFirewall,
-                ..LinkCase::plain()
+                ..LinkCase::baseline()
             });
         }
     }

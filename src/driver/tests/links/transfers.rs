@@ -2,22 +2,23 @@
 //! orders beside them.
 
 use super::{
-    bed::{Bed, at},
     case::LinkCase,
-    ms, on_paused_time, secs,
-    story::{self, percentile, write_steadily},
+    ms, on_paused_time,
+    phases::{self, percentile, write_steadily},
+    secs,
+    test_bed::{TestBed, address_of},
 };
 
-async fn started(case: LinkCase) -> Bed {
-    let mut bed = Bed::new(case);
-    let violations = story::start(&mut bed).await;
+async fn started(case: LinkCase) -> TestBed {
+    let mut bed = TestBed::new(case);
+    let violations = phases::start(&mut bed).await;
     assert!(violations.is_empty(), "{violations:?}");
     bed
 }
 
 /// The bytes that have entered the second zone since `before`, as a percentage of the values'
 /// bytes.
-fn percent_carried(bed: &Bed, before: &[usize]) -> usize {
+fn percent_transferred(bed: &TestBed, before: &[usize]) -> usize {
     (bed.bytes_into_zones()[1] - before[1]) * 100 / bed.bytes_written
 }
 
@@ -26,7 +27,7 @@ async fn a_connection_that_carries_a_transfer_is_not_replaced_for_a_late_ack() {
     let mut bed = started(LinkCase {
         zones: vec![1, 1],
         kbit: 256,
-        ..LinkCase::plain()
+        ..LinkCase::baseline()
     })
     .await;
     let sender = bed.nodes[0].node_id();
@@ -35,9 +36,9 @@ async fn a_connection_that_carries_a_transfer_is_not_replaced_for_a_late_ack() {
     bed.write(0, (1, 250_000));
     receiver.path(&sender).unwrap(); // as for a late ping
     bed.run(ms(200)).await;
-    receiver.redial(&sender, at(0));
+    receiver.redial(&sender, address_of(0));
 
-    assert!(bed.run_until(secs(10), Bed::has_all_writes).await);
+    assert!(bed.run_until(secs(10), TestBed::has_all_writes).await);
     assert_eq!(bed.nodes[1].stats().net.dials_anew, 0);
 }
 
@@ -47,7 +48,7 @@ async fn orders_and_requests_pass_a_bulk_transfer() {
         zones: vec![1, 1],
         kbit: 2_000,
         queue: 100,
-        ..LinkCase::plain()
+        ..LinkCase::baseline()
     })
     .await;
     bed.nodes[1]
@@ -56,7 +57,7 @@ async fn orders_and_requests_pass_a_bulk_transfer() {
 
     let bulk = bed.write(0, (24, 250_000));
     for _ in 0..5 {
-        let order = bed.order(0);
+        let order = bed.write_order(0);
         bed.run(secs(3)).await;
         assert!(bed.latency(order) < ms(2_500), "{:?}", bed.latency(order));
 
@@ -72,7 +73,7 @@ async fn orders_and_requests_pass_a_bulk_transfer() {
 async fn a_backlog_goes_to_another_relay_when_its_relay_falls_silent() {
     let mut bed = started(LinkCase {
         kbit: 1_000,
-        ..LinkCase::plain()
+        ..LinkCase::baseline()
     })
     .await;
 
@@ -83,10 +84,11 @@ async fn a_backlog_goes_to_another_relay_when_its_relay_falls_silent() {
         .into_iter()
         .max_by_key(|node| bed.nodes[*node].stats().net.stream_messages_sent)
         .unwrap();
-    bed.network.group(at(relay), 1);
+    bed.network.set_group(address_of(relay), 1);
 
     let other_node = if relay == 2 { 3 } else { 2 };
-    let has_all_records = |bed: &Bed| bed.nodes[other_node].states(&super::routes()).len() == 20;
+    let has_all_records =
+        |bed: &TestBed| bed.nodes[other_node].states(&super::routes()).len() == 20;
     assert!(bed.run_until(secs(15), has_all_records).await);
 }
 
@@ -99,7 +101,7 @@ mod slow {
             on_paused_time(async {
                 let mut bed = started(LinkCase {
                     round_trip,
-                    ..LinkCase::plain()
+                    ..LinkCase::baseline()
                 })
                 .await;
 
@@ -107,7 +109,7 @@ mod slow {
                 let writes = write_steadily(&mut bed, 0, secs(10)).await;
                 bed.run(secs(2)).await;
 
-                let percent = percent_carried(&bed, &before);
+                let percent = percent_transferred(&bed, &before);
                 assert!(
                     (100..=130).contains(&percent),
                     "{percent} % at {round_trip:?}"
@@ -122,31 +124,31 @@ mod slow {
         let mut bed = started(LinkCase {
             kbit: 1_000,
             value_len: 6_000,
-            ..LinkCase::plain()
+            ..LinkCase::baseline()
         })
         .await;
 
-        let violations = story::burst(&mut bed).await;
+        let violations = phases::burst(&mut bed).await;
         assert!(violations.is_empty(), "{violations:?}");
     }
 
     #[tokio::test(start_paused = true)]
-    async fn a_megabyte_crosses_a_thin_link_once_and_kills_nobody() {
+    async fn a_megabyte_crosses_a_slow_link_once_and_causes_no_false_death() {
         let mut bed = started(LinkCase {
             zones: vec![2, 1],
             kbit: 256,
-            ..LinkCase::plain()
+            ..LinkCase::baseline()
         })
         .await;
 
         let before = bed.bytes_into_zones();
         bed.write(0, (4, 250_000));
-        let has_arrived = bed.run_until(secs(45), Bed::has_all_writes).await;
+        let has_arrived = bed.run_until(secs(45), TestBed::has_all_writes).await;
         bed.run(secs(20)).await;
 
         assert_eq!(bed.deaths, []);
         assert!(bed.suspicions <= 10, "{} suspicions", bed.suspicions);
-        let percent = percent_carried(&bed, &before);
+        let percent = percent_transferred(&bed, &before);
         assert!(has_arrived, "{percent} %");
         assert!(percent <= 130, "{percent} %");
     }
@@ -156,7 +158,7 @@ mod slow {
         let mut bed = started(LinkCase {
             zones: vec![1, 1],
             kbit: 256,
-            ..LinkCase::plain()
+            ..LinkCase::baseline()
         })
         .await;
 
@@ -164,9 +166,9 @@ mod slow {
             bed.write(0, (1, 700));
             tokio::time::sleep(ms(2)).await;
         }
-        let order = bed.order(0);
+        let order = bed.write_order(0);
 
-        assert!(bed.run_until(secs(15), Bed::has_all_writes).await);
+        assert!(bed.run_until(secs(15), TestBed::has_all_writes).await);
         assert!(bed.latency(order) < secs(3), "{:?}", bed.latency(order));
     }
 }

@@ -19,8 +19,8 @@ fn entry(address: &str, weight: Option<u32>, disabled: Option<&str>) -> Backend 
 }
 
 /// A node that has seen the address `a:1` at version 10, the weight 5 at 20, and `disable` at 30.
-fn disabled() -> EntryPast {
-    let mut prior = EntryPast::default();
+fn node_with_disabled_entry() -> PriorEntry {
+    let mut prior = PriorEntry::default();
     let values = entry("a:1", Some(5), Some("why")).into();
 
     for (field, version) in [(Address, 10), (Weight, 20), (Disabled, 30)] {
@@ -66,7 +66,7 @@ fn a_record_of_an_earlier_release_changes_only_what_its_command_named() {
     ];
 
     for (label, written, version, expected) in cases {
-        let mut prior = disabled();
+        let mut prior = node_with_disabled_entry();
 
         let needs_repair = prior.merge(&record(&written, version), false).unwrap();
 
@@ -79,14 +79,14 @@ fn a_record_of_an_earlier_release_changes_only_what_its_command_named() {
 fn a_whole_entry_replaces_all_fields_at_every_node() {
     let whole_entry = record(&Backend::at("b:1"), 40);
 
-    let mut writer = disabled();
+    let mut writer = node_with_disabled_entry();
     assert!(writer.merge(&whole_entry, true).unwrap());
 
-    let mut peer = disabled();
+    let mut peer = node_with_disabled_entry();
     peer.merge(&whole_entry, false).unwrap();
     peer.merge(&record(&writer.merged, 41), false).unwrap();
 
-    let mut other_peer = disabled();
+    let mut other_peer = node_with_disabled_entry();
     other_peer.merge(&record(&"b:1", 40), false).unwrap();
 
     for node in [writer, peer, other_peer] {
@@ -100,10 +100,10 @@ fn no_field_returns_from_before_a_removal() {
         deleted: true,
         ..record(&(), 40)
     };
-    let removed = disabled().current(Some(&tombstone), &tombstone.source_node);
+    let removed = node_with_disabled_entry().current(Some(&tombstone), &tombstone.source_node);
     let added = removed.edited(&[Address], &Backend::at("b:1").into(), 50);
 
-    let mut absent_node = disabled();
+    let mut absent_node = node_with_disabled_entry();
     absent_node.merge(&record(&added, 50), false).unwrap();
 
     assert_eq!(absent_node.merged.listing.effective(), Backend::at("b:1"));
@@ -111,7 +111,7 @@ fn no_field_returns_from_before_a_removal() {
 
 /// A node that has a file's entry with two pools, a label and the weight 5, which an operator has
 /// set to 3.
-fn declared() -> EntryPast {
+fn node_with_declared_entry() -> PriorEntry {
     let mut entry = entry("a:1", Some(5), None);
     entry.set_pools(["web", "api"]);
     entry.labels.insert("rack".into(), "7".into());
@@ -122,7 +122,7 @@ fn declared() -> EntryPast {
         ..Listing::default()
     };
 
-    let mut prior = EntryPast::default();
+    let mut prior = PriorEntry::default();
     let edited = prior.merged.edited(&EntryField::ALL, &listing, 10);
     prior.merge(&record(&edited, 10), false).unwrap();
 
@@ -138,18 +138,18 @@ fn one_repair_restores_the_fields_that_an_earlier_release_drops() {
             ..entry("a:1", weight, disabled)
         };
         let written = record(&old_release_entry, 40);
-        let mut expected = declared().merged.listing;
+        let mut expected = node_with_declared_entry().merged.listing;
         expected.operator_weight = weight;
         expected.entry.disabled = disabled.map(Into::into);
 
         // Only a node that knows the dropped fields repairs the record.
-        let mut repairer = declared();
-        let mut newcomer = EntryPast::default();
+        let mut repairer = node_with_declared_entry();
+        let mut newcomer = PriorEntry::default();
         assert!(repairer.merge(&written, false).unwrap());
         assert!(!newcomer.merge(&written, false).unwrap());
 
         let repair = record(&repairer.merged, 41);
-        for mut node in [repairer, newcomer, declared()] {
+        for mut node in [repairer, newcomer, node_with_declared_entry()] {
             assert!(!node.merge(&repair, false).unwrap());
             assert_eq!(node.merged.listing, expected);
         }
@@ -158,9 +158,9 @@ fn one_repair_restores_the_fields_that_an_earlier_release_drops() {
 
 #[test]
 fn an_operators_weight_outranks_a_later_declaration_that_has_not_seen_it() {
-    let mut prior = declared();
+    let mut prior = node_with_declared_entry();
     let values = entry("a:1", Some(8), None).into();
-    let concurrent_edit = Stamped::default().edited(&[Weight], &values, 40);
+    let concurrent_edit = VersionedListing::default().edited(&[Weight], &values, 40);
 
     prior.merge(&record(&concurrent_edit, 40), false).unwrap();
 
@@ -176,7 +176,7 @@ fn an_entry_whose_new_fields_have_another_meaning_stays_readable() {
         "other_pools": 7,
         "owner": "alice",
     });
-    let mut prior = EntryPast::default();
+    let mut prior = PriorEntry::default();
 
     let needs_repair = prior.merge(&record(&stored, 10), false).unwrap();
 
@@ -211,10 +211,10 @@ proptest! {
     fn each_field_has_its_latest_edit_whatever_the_order_of_arrival(edits in shuffled_edits()) {
         let fields = [Address, Weight, Disabled];
 
-        let mut prior = EntryPast::default();
+        let mut prior = PriorEntry::default();
         for ((index, value), version) in &edits {
             let values = listing_with(*value);
-            let edited = Stamped::default().edited(&[fields[*index]], &values, *version);
+            let edited = VersionedListing::default().edited(&[fields[*index]], &values, *version);
             prior.merge(&record(&edited, 100), false).unwrap();
         }
 
@@ -239,7 +239,7 @@ fn the_author_of_an_order_merges_with_its_field_and_is_not_blamed_for_an_earlier
         disabled_by: bob.clone(),
         ..entry("a:1", None, Some("disk")).into()
     };
-    let mut prior = EntryPast::default();
+    let mut prior = PriorEntry::default();
     let edited = prior.merged.edited(&[Address, Disabled], &by_bob, 10);
     prior.merge(&record(&edited, 10), false).unwrap();
 

@@ -4,9 +4,9 @@ use std::net::SocketAddr;
 
 use crate::NodeId;
 use crate::lb::conntrack::{
-    Claim, FlowKey, FlowView, leases::FlowLeases, short_moment::ShortMoment,
+    Claim, FlowKey, FlowView, compact_time::CompactTime, leases::FlowLeases,
 };
-use crate::lb::live_nodes::{Live, LiveNode, Moment, rank};
+use crate::lb::live_nodes::{LiveNode, LiveNodes, MonoTime, rank};
 use crate::lb::table::Changes;
 
 /// The claims on one flow. A node stores an entry for every flow of the cluster, so each byte
@@ -18,11 +18,11 @@ pub(super) struct FlowEntry {
     /// Present exactly if this node has a claim.
     pub(super) own: Option<Box<LocalClaim>>,
     /// The time since which the highest claim has belonged to a node that is gone.
-    pub(super) orphaned: Option<ShortMoment>,
+    pub(super) orphaned_since: Option<CompactTime>,
     /// The time of the next review. Queue entries with other times are stale.
-    pub(super) due: Option<ShortMoment>,
+    pub(super) review_at: Option<CompactTime>,
     /// A packet has come here while another node carried the flow.
-    pub(super) wants_flow: bool,
+    pub(super) needs_takeover: bool,
 }
 
 #[derive(Debug)]
@@ -30,9 +30,9 @@ pub(super) struct NodeClaim {
     pub(super) node: NodeId,
     pub(super) claim: Claim,
     /// The number of the last full read of the store that included the claim.
-    pub(super) reading: u32,
+    pub(super) last_seen_read: u32,
     /// The time at which the claim arrived or expired.
-    pub(super) changed_at: ShortMoment,
+    pub(super) changed_at: CompactTime,
     /// The claim expired while its node was unresponsive, so the node may still carry the flow.
     pub(super) is_expired: bool,
 }
@@ -48,17 +48,17 @@ pub(super) enum RevokedLease {
 /// Local state of a flow that this node claims.
 #[derive(Clone, Copy, Debug)]
 pub(super) struct LocalClaim {
-    pub(super) since: ShortMoment,
+    pub(super) claimed_at: CompactTime,
     /// The time of the last packet.
-    pub(super) seen: ShortMoment,
-    pub(super) sharing: Sharing,
+    pub(super) last_packet_at: CompactTime,
+    pub(super) sharing: ShareState,
     /// A lease may have counted further packets.
     pub(super) has_lease: bool,
 }
 
 /// The state of this node's claim in the store.
 #[derive(Clone, Copy, Debug)]
-pub(super) enum Sharing {
+pub(super) enum ShareState {
     /// Not written yet. The store may hold an earlier claim.
     Local {
         is_stored: bool,
@@ -67,16 +67,16 @@ pub(super) enum Sharing {
     Queued {
         is_stored: bool,
     },
-    Written(ShortMoment),
+    Written(CompactTime),
     /// Read back after a restart, with no packet since: the claim ends when its record does.
-    Resumed(ShortMoment),
+    Resumed(CompactTime),
 }
 
 impl LocalClaim {
-    pub(super) fn new(now: Moment, sharing: Sharing) -> Self {
+    pub(super) fn new(now: MonoTime, sharing: ShareState) -> Self {
         Self {
-            since: now.into(),
-            seen: now.into(),
+            claimed_at: now.into(),
+            last_packet_at: now.into(),
             sharing,
             has_lease: false,
         }
@@ -85,34 +85,34 @@ impl LocalClaim {
     pub(super) const fn is_stored(&self) -> bool {
         !matches!(
             self.sharing,
-            Sharing::Local { is_stored: false } | Sharing::Queued { is_stored: false }
+            ShareState::Local { is_stored: false } | ShareState::Queued { is_stored: false }
         )
     }
 
     pub(super) const fn is_resumed(&self) -> bool {
-        matches!(self.sharing, Sharing::Resumed(_))
+        matches!(self.sharing, ShareState::Resumed(_))
     }
 
-    pub(super) const fn shared(&self) -> Option<Moment> {
+    pub(super) const fn shared_at(&self) -> Option<MonoTime> {
         match self.sharing {
-            Sharing::Written(time) | Sharing::Resumed(time) => Some(time.get()),
-            Sharing::Local { .. } | Sharing::Queued { .. } => None,
+            ShareState::Written(time) | ShareState::Resumed(time) => Some(time.get()),
+            ShareState::Local { .. } | ShareState::Queued { .. } => None,
         }
     }
 
     /// Marks the claim as queued; `false` if it already was.
-    pub(super) const fn queue(&mut self) -> bool {
-        let was_queued = matches!(self.sharing, Sharing::Queued { .. });
-        self.sharing = Sharing::Queued {
+    pub(super) const fn mark_queued(&mut self) -> bool {
+        let was_queued = matches!(self.sharing, ShareState::Queued { .. });
+        self.sharing = ShareState::Queued {
             is_stored: self.is_stored(),
         };
         !was_queued
     }
 
-    pub(super) const fn lose_record(&mut self) {
+    pub(super) const fn mark_record_lost(&mut self) {
         self.sharing = match self.sharing {
-            Sharing::Queued { .. } => Sharing::Queued { is_stored: false },
-            _ => Sharing::Local { is_stored: false },
+            ShareState::Queued { .. } => ShareState::Queued { is_stored: false },
+            _ => ShareState::Local { is_stored: false },
         };
     }
 }
@@ -149,7 +149,7 @@ impl FlowEntry {
         self.claims = claims.into();
     }
 
-    pub(super) fn forget(&mut self, node: &NodeId) {
+    pub(super) fn remove_claim(&mut self, node: &NodeId) {
         let mut claims = Vec::from(std::mem::take(&mut self.claims));
         claims.retain(|stored| stored.node != *node);
         self.claims = claims.into();
@@ -212,7 +212,9 @@ impl FlowEntry {
 
         if let Some(own) = &mut self.own {
             own.has_lease = false;
-            own.seen = own.seen.max(last_packet_at.unwrap_or_default().into());
+            own.last_packet_at = own
+                .last_packet_at
+                .max(last_packet_at.unwrap_or_default().into());
         }
 
         match last_packet_at {
@@ -226,24 +228,24 @@ impl FlowEntry {
     pub(super) fn view_for_subscribers(
         &self,
         key: &FlowKey,
-        live: &Live,
+        live: &LiveNodes,
         changes: &Changes<FlowView>,
     ) -> Option<FlowView> {
-        if !changes.wanted() {
+        if !changes.is_collecting() {
             return None;
         }
         self.view(key, live)
     }
 
     /// The flow without the packets that a lease has counted.
-    pub(super) fn view(&self, key: &FlowKey, live: &Live) -> Option<FlowView> {
+    pub(super) fn view(&self, key: &FlowKey, live: &LiveNodes) -> Option<FlowView> {
         let NodeClaim { node, claim, .. } = self.highest_open(key)?;
         Some(FlowView {
             flow: claim.flow.clone(),
             owner: node.clone(),
             generation: claim.generation,
-            is_own: *node == live.me,
-            is_orphaned: !live.get(node).is_some_and(LiveNode::is_here),
+            is_own: *node == live.local_node,
+            is_orphaned: !live.get(node).is_some_and(LiveNode::is_present),
         })
     }
 }

@@ -2,11 +2,13 @@
 
 use std::sync::Arc;
 
-use super::entry::{LocalClaim, NodeClaim, Sharing};
-use super::{Flows, REFRESHES};
+use super::entry::{LocalClaim, NodeClaim, ShareState};
+use super::{Flows, REFRESHES_PER_TTL};
 use crate::NodeId;
-use crate::lb::conntrack::{Claim, Flow, FlowKey, FlowView, work::FlowTask, work::on_grid};
-use crate::lb::{live_nodes::Liveness, live_nodes::Moment, table::Changes};
+use crate::lb::conntrack::{
+    Claim, Flow, FlowKey, FlowView, work::FlowTask, work::round_up_to_batch,
+};
+use crate::lb::{live_nodes::Liveness, live_nodes::MonoTime, table::Changes};
 
 impl Flows {
     /// Claims a flow for this node; `false` if it was already the owner.
@@ -14,11 +16,11 @@ impl Flows {
         &mut self,
         key: FlowKey,
         mut flow: Flow,
-        now: Moment,
+        now: MonoTime,
         changes: &mut Changes<FlowView>,
     ) -> bool {
         let entry = self.entries.get(&key);
-        if entry.is_some_and(|entry| entry.is_carried_by(&self.live.me, &key)) {
+        if entry.is_some_and(|entry| entry.is_carried_by(&self.live.local_node, &key)) {
             self.update_own(&key, now, changes, |stored| stored.replace(flow));
             return false;
         }
@@ -37,7 +39,7 @@ impl Flows {
             closed: false,
             flow,
         };
-        self.claim(key, claim, now, changes);
+        self.claim_flow(key, claim, now, changes);
         true
     }
 
@@ -46,7 +48,7 @@ impl Flows {
         let Some(highest) = self.entries.get(key).and_then(|entry| entry.highest(key)) else {
             return false;
         };
-        highest.node != self.live.me && highest.claim.flow.nat != flow.nat
+        highest.node != self.live.local_node && highest.claim.flow.nat != flow.nat
     }
 
     /// Updates a flow after packets, taking it over if its owner is unresponsive; `false` if this
@@ -54,17 +56,17 @@ impl Flows {
     pub(crate) fn update(
         &mut self,
         key: &FlowKey,
-        now: Moment,
+        now: MonoTime,
         changes: &mut Changes<FlowView>,
         change: impl FnOnce(&mut Flow),
     ) -> bool {
         // An onlooker is not among the live nodes, so its own claim must be excluded explicitly.
         let entry = self.entries.get(key);
         if let Some(highest) = entry.and_then(|entry| entry.highest_open(key))
-            && highest.node != self.live.me
+            && highest.node != self.live.local_node
             && !self.is_alive(&highest.node)
         {
-            let claim = highest.claim.succeeding();
+            let claim = highest.claim.next_generation();
             self.promote(*key, claim, now, changes);
         }
 
@@ -80,7 +82,7 @@ impl Flows {
     pub(super) fn update_own(
         &mut self,
         key: &FlowKey,
-        now: Moment,
+        now: MonoTime,
         changes: &mut Changes<FlowView>,
         change: impl FnOnce(&mut Flow),
     ) -> bool {
@@ -88,13 +90,13 @@ impl Flows {
         let Some(entry) = self.entries.get_mut(key) else {
             return false;
         };
-        if !entry.is_carried_by(&live.me, key) {
+        if !entry.is_carried_by(&live.local_node, key) {
             return false;
         }
-        entry.revoke_lease(key, &live.me, &self.leases);
+        entry.revoke_lease(key, &live.local_node, &self.leases);
 
         let old = entry.view_for_subscribers(key, &live, changes);
-        let Some(Claim { flow, .. }) = entry.claim_of_mut(&live.me) else {
+        let Some(Claim { flow, .. }) = entry.claim_of_mut(&live.local_node) else {
             return false;
         };
 
@@ -112,13 +114,13 @@ impl Flows {
         let Some(own) = &mut entry.own else {
             return false;
         };
-        own.seen = now.into();
-        if let Sharing::Resumed(shared_at) = own.sharing {
-            own.sharing = Sharing::Written(shared_at);
+        own.last_packet_at = now.into();
+        if let ShareState::Resumed(shared_at) = own.sharing {
+            own.sharing = ShareState::Written(shared_at);
         }
 
-        let needs_write = match own.shared() {
-            Some(shared_at) => has_moved || now >= shared_at + self.rules.ttl / REFRESHES,
+        let needs_write = match own.shared_at() {
+            Some(shared_at) => has_moved || now >= shared_at + self.rules.ttl / REFRESHES_PER_TTL,
             None => is_busy,
         };
         if needs_write {
@@ -129,27 +131,27 @@ impl Flows {
 
     /// Queues every flow and every closed claim that the peers are missing, because the node is
     /// about to stop or pass to another process.
-    pub(crate) fn share_all(&mut self, now: Moment) {
+    pub(crate) fn share_all(&mut self, now: MonoTime) {
         for (key, entry) in self.entries.iter_mut() {
             if let Some(own) = &mut entry.own
-                && matches!(own.sharing, Sharing::Local { .. })
+                && matches!(own.sharing, ShareState::Local { .. })
             {
-                own.queue();
+                own.mark_queued();
                 self.work.push(FlowTask::Batch, now, key.unpacked());
             }
         }
 
-        self.work.release(Moment::MAX);
+        self.work.release_batches(MonoTime::MAX);
     }
 
     /// Ends a flow; `false` if this node does not carry it.
     pub(crate) fn remove(
         &mut self,
         key: &FlowKey,
-        now: Moment,
+        now: MonoTime,
         changes: &mut Changes<FlowView>,
     ) -> bool {
-        let local_node = self.live.me.clone();
+        let local_node = self.live.local_node.clone();
         let Some(entry) = self.entries.get(key) else {
             return false;
         };
@@ -165,26 +167,26 @@ impl Flows {
         }
 
         // Earlier owners' claims may still exist, and must not win again.
-        self.change(key, changes, |entry| {
+        self.update_entry(key, changes, |entry| {
             if let Some(claim) = entry.claim_of_mut(&local_node) {
                 claim.closed = true;
             }
             if let Some(own) = &mut entry.own {
-                own.seen = now.into();
+                own.last_packet_at = now.into();
             }
         });
         self.queue_write(*key, now);
         true
     }
 
-    pub(super) fn claim(
+    pub(super) fn claim_flow(
         &mut self,
         key: FlowKey,
         claim: Claim,
-        now: Moment,
+        now: MonoTime,
         changes: &mut Changes<FlowView>,
     ) {
-        let previous = self.own_of(&key);
+        let previous = self.local_claim(&key);
         let had_pending_removal = self.withdrawn.remove(&key);
         // A pending removal means that the store still has a record.
         let is_stored = had_pending_removal || previous.is_some_and(|own| own.is_stored());
@@ -194,16 +196,16 @@ impl Flows {
         let is_urgent =
             claim.generation > 0 || is_stored || claim.flow.packets >= self.rules.min_packets;
 
-        self.put_own(&key, claim, Sharing::Local { is_stored }, now, changes);
+        self.put_own(&key, claim, ShareState::Local { is_stored }, now, changes);
         if let Some(entry) = self.entries.get_mut(&key) {
-            entry.orphaned = None;
+            entry.orphaned_since = None;
         }
         if is_urgent {
             self.queue_write(key, now);
         }
 
         let review_delay = self.rules.min_age.min(self.rules.ttl);
-        self.schedule(key, now + review_delay);
+        self.schedule_review(key, now + review_delay);
     }
 
     /// Stores this node's claim, replacing any earlier one.
@@ -211,20 +213,20 @@ impl Flows {
         &mut self,
         key: &FlowKey,
         claim: Claim,
-        sharing: Sharing,
-        now: Moment,
+        sharing: ShareState,
+        now: MonoTime,
         changes: &mut Changes<FlowView>,
     ) {
         let node_claim = NodeClaim {
-            node: self.live.me.clone(),
+            node: self.live.local_node.clone(),
             claim,
-            reading: self.reading,
+            last_seen_read: self.read_number,
             changed_at: now.into(),
             is_expired: false,
         };
 
         let mut is_new = false;
-        self.change(key, changes, |entry| {
+        self.update_entry(key, changes, |entry| {
             entry.put(node_claim);
             is_new = entry.own.is_none();
             entry.own = Some(LocalClaim::new(now, sharing).into());
@@ -232,8 +234,13 @@ impl Flows {
         self.counts.own += usize::from(is_new);
     }
 
-    pub(super) fn withdraw(&mut self, key: &FlowKey, now: Moment, changes: &mut Changes<FlowView>) {
-        let is_stored = self.lapse(key, changes);
+    pub(super) fn withdraw(
+        &mut self,
+        key: &FlowKey,
+        now: MonoTime,
+        changes: &mut Changes<FlowView>,
+    ) {
+        let is_stored = self.forget_own_claim(key, changes);
         if is_stored {
             self.work.push(FlowTask::Batch, now, *key);
         }
@@ -241,45 +248,49 @@ impl Flows {
 
     /// Forgets this node's claim. Returns whether the store has a record of it, which expires
     /// unless it is removed.
-    pub(super) fn lapse(&mut self, key: &FlowKey, changes: &mut Changes<FlowView>) -> bool {
-        let local_node = self.live.me.clone();
-        let Some(own) = self.own_of(key) else {
+    pub(super) fn forget_own_claim(
+        &mut self,
+        key: &FlowKey,
+        changes: &mut Changes<FlowView>,
+    ) -> bool {
+        let local_node = self.live.local_node.clone();
+        let Some(own) = self.local_claim(key) else {
             return false;
         };
 
-        self.change(key, changes, |entry| {
-            entry.forget(&local_node);
+        self.update_entry(key, changes, |entry| {
+            entry.remove_claim(&local_node);
             entry.own = None;
         });
         self.counts.own -= 1;
 
-        let is_stored = own.is_stored() && self.linked;
+        let is_stored = own.is_stored() && self.has_store;
         if is_stored {
             self.withdrawn.insert(key);
         }
         is_stored
     }
 
-    pub(super) fn queue_write(&mut self, key: FlowKey, now: Moment) {
-        let Some(own) = self.own_of_mut(&key) else {
+    pub(super) fn queue_write(&mut self, key: FlowKey, now: MonoTime) {
+        let Some(own) = self.local_claim_mut(&key) else {
             return;
         };
 
-        let is_new = own.queue();
+        let is_new = own.mark_queued();
         if is_new {
             self.work.push(FlowTask::Batch, now, key);
         }
     }
 
-    pub(super) fn schedule(&mut self, key: FlowKey, review_at: Moment) {
-        let review_at = on_grid(review_at);
+    pub(super) fn schedule_review(&mut self, key: FlowKey, review_at: MonoTime) {
+        let review_at = round_up_to_batch(review_at);
         let Some(entry) = self.entries.get_mut(&key) else {
             return;
         };
 
-        let scheduled_at = entry.due;
+        let scheduled_at = entry.review_at;
         if scheduled_at.is_none_or(|scheduled_at| review_at < scheduled_at.get()) {
-            entry.due = Some(review_at.into());
+            entry.review_at = Some(review_at.into());
             self.work.push(FlowTask::Review, review_at, key);
         }
     }

@@ -15,70 +15,70 @@ use std::net::SocketAddr;
 use std::sync::Arc;
 
 use self::backend_counts::FlowsByBackend;
-use self::entry::{FlowEntry, LocalClaim, RevokedLease, Sharing};
+use self::entry::{FlowEntry, LocalClaim, RevokedLease, ShareState};
 use self::scan::Scan;
 use self::withdrawn::WithdrawnClaims;
 use super::leases::FlowLeases;
-use super::work::{FlowTask, PAGE, WorkQueue};
+use super::work::{FLOWS_PER_PAGE, FlowTask, WorkQueue};
 use super::{ConntrackRules, ConntrackStats, FlowKey, FlowView, Handover, shards::Shards};
-use crate::lb::live_nodes::{Live, LiveNode, Moment};
-use crate::lb::registers::{TableWrite, Unreadable};
+use crate::lb::live_nodes::{LiveNode, LiveNodes, MonoTime};
+use crate::lb::registers::{TableWrite, UnreadableValues};
 use crate::lb::table::{Changes, FeedInput, TableLogic};
 use crate::{NodeId, Options, StateChange, StateType, util::small_map::SmallMap};
 
 /// A claim whose flow has had packets is written again this number of times per time to live.
-const REFRESHES: u32 = 3;
+const REFRESHES_PER_TTL: u32 = 3;
 
 pub(crate) type HandoverSink = Box<dyn FnMut(Vec<(FlowKey, Handover)>) + Send + Sync>;
 
 pub(crate) struct Flows {
     rules: ConntrackRules,
-    live: Arc<Live>,
+    live: Arc<LiveNodes>,
     entries: Shards<FlowEntry>,
     pub(super) leases: Arc<FlowLeases>,
     backends: FlowsByBackend,
     scan: Scan,
     /// The number of flows that each other node claims.
-    claimed: SmallMap<NodeId, usize>,
+    claim_counts: SmallMap<NodeId, usize>,
     work: WorkQueue,
     withdrawn: WithdrawnClaims,
     /// Whether a store has been attached, which confirms this node's writes.
-    linked: bool,
+    has_store: bool,
     /// The number of the current full read.
-    reading: u32,
+    read_number: u32,
     /// The time at which each live node was last seen to take over an orphaned flow.
-    successors: SmallMap<NodeId, Moment>,
+    successors: SmallMap<NodeId, MonoTime>,
     handovers: Vec<(FlowKey, Handover)>,
     sink: HandoverSink,
     /// The running counts; `stats` adds those that follow from other state.
     pub(crate) counts: ConntrackStats,
-    unreadable: Unreadable,
+    unreadable: UnreadableValues,
 }
 
 impl Flows {
     pub(crate) fn new(rules: ConntrackRules, local_node: NodeId, sink: HandoverSink) -> Self {
         Self {
             rules,
-            live: Arc::new(Live::alone(local_node)),
+            live: Arc::new(LiveNodes::alone(local_node)),
             entries: Shards::new(0),
             leases: FlowLeases::new(0).into(),
             backends: FlowsByBackend::default(),
             scan: Scan::default(),
-            claimed: SmallMap::new(),
+            claim_counts: SmallMap::new(),
             work: WorkQueue::default(),
             withdrawn: WithdrawnClaims::default(),
-            linked: false,
-            reading: 0,
+            has_store: false,
+            read_number: 0,
             successors: SmallMap::new(),
             handovers: Vec::new(),
             sink,
             counts: ConntrackStats::default(),
-            unreadable: Unreadable::default(),
+            unreadable: UnreadableValues::default(),
         }
     }
 
     /// Makes the distribution over shards unpredictable.
-    pub(super) fn salted(self, salt: u64) -> Self {
+    pub(super) fn with_salt(self, salt: u64) -> Self {
         Self {
             entries: Shards::new(salt),
             leases: FlowLeases::new(salt).into(),
@@ -105,22 +105,22 @@ impl Flows {
     }
 
     pub(crate) fn view(&self, key: &FlowKey) -> Option<FlowView> {
-        self.view_of(key, self.entries.get(key)?)
+        self.entry_view(key, self.entries.get(key)?)
     }
 
     /// The flows of one of the `SHARDS`.
-    pub(super) fn views(&self, index: usize) -> Vec<(FlowKey, FlowView)> {
+    pub(super) fn shard_views(&self, index: usize) -> Vec<(FlowKey, FlowView)> {
         let mut views = Vec::new();
         for (key, entry) in self.entries.shard(index) {
             let key = key.unpacked();
-            if let Some(view) = self.view_of(&key, entry) {
+            if let Some(view) = self.entry_view(&key, entry) {
                 views.push((key, view));
             }
         }
         views
     }
 
-    fn view_of(&self, key: &FlowKey, entry: &FlowEntry) -> Option<FlowView> {
+    fn entry_view(&self, key: &FlowKey, entry: &FlowEntry) -> Option<FlowView> {
         let mut view = entry.view(key, &self.live)?;
         if entry.has_lease()
             && let Some(lease) = self.leases.get(key)
@@ -130,25 +130,25 @@ impl Flows {
         Some(view)
     }
 
-    fn own_of(&self, key: &FlowKey) -> Option<LocalClaim> {
+    fn local_claim(&self, key: &FlowKey) -> Option<LocalClaim> {
         self.entries.get(key)?.own.as_deref().copied()
     }
 
-    fn own_of_mut(&mut self, key: &FlowKey) -> Option<&mut LocalClaim> {
+    fn local_claim_mut(&mut self, key: &FlowKey) -> Option<&mut LocalClaim> {
         self.entries.get_mut(key)?.own.as_deref_mut()
     }
 
     /// The write for a key from the queue; `None` if the key was queued twice.
-    fn take_write(&mut self, key: &FlowKey, now: Moment) -> Option<TableWrite> {
+    fn take_write(&mut self, key: &FlowKey, now: MonoTime) -> Option<TableWrite> {
         let mut value = None;
-        if let Some(own) = self.own_of(key) {
-            if !matches!(own.sharing, Sharing::Queued { .. }) {
+        if let Some(own) = self.local_claim(key) {
+            if !matches!(own.sharing, ShareState::Queued { .. }) {
                 return None;
             }
 
             let lease = self.revoke_lease(key);
-            self.own_of_mut(key)?.sharing = Sharing::Written(now.into());
-            let claim = self.entries.get(key)?.claim_of(&self.live.me)?;
+            self.local_claim_mut(key)?.sharing = ShareState::Written(now.into());
+            let claim = self.entries.get(key)?.claim_of(&self.live.local_node)?;
             value = claim.to_value().ok();
             if lease != RevokedLease::Absent {
                 self.grant_lease(key, now);
@@ -168,7 +168,12 @@ impl Flows {
         })
     }
 
-    fn apply_record(&mut self, change: &StateChange, now: Moment, changes: &mut Changes<FlowView>) {
+    fn apply_record(
+        &mut self,
+        change: &StateChange,
+        now: MonoTime,
+        changes: &mut Changes<FlowView>,
+    ) {
         let Some(record) = change.record() else {
             return;
         };
@@ -182,44 +187,49 @@ impl Flows {
         };
 
         let node = &record.source_node;
-        if *node == self.live.me {
-            self.end_own_record(&key, now, changes);
+        if *node == self.live.local_node {
+            self.on_own_record_ended(&key, now, changes);
         } else if matches!(change, StateChange::Expired { .. }) && !self.is_alive(node) {
-            self.keep_expired(&key, node, now);
-            self.resolve(&key, now, changes);
+            self.retain_expired(&key, node, now);
+            self.resolve_owner(&key, now, changes);
         } else {
             self.drop_claim(&key, node, now, changes);
         }
     }
 
-    fn apply_members(&mut self, live: Arc<Live>, now: Moment, changes: &mut Changes<FlowView>) {
+    fn apply_members(
+        &mut self,
+        live: Arc<LiveNodes>,
+        now: MonoTime,
+        changes: &mut Changes<FlowView>,
+    ) {
         let old = std::mem::replace(&mut self.live, live);
         self.successors
-            .retain(|node, _| self.live.get(node).is_some_and(LiveNode::is_here));
+            .retain(|node, _| self.live.get(node).is_some_and(LiveNode::is_present));
 
         // Only nodes with claims matter.
         let changed_nodes: Vec<_> = self
-            .claimed
+            .claim_counts
             .keys()
             .filter(|node| availability(&old, node) != availability(&self.live, node))
             .cloned()
             .collect();
         if !changed_nodes.is_empty() {
             self.begin_scan(now);
-            self.scan.changed.extend(changed_nodes);
+            self.scan.changed_nodes.extend(changed_nodes);
             self.process_page(now, changes); // a small table is finished immediately
         }
     }
 
-    fn begin_full_read(&mut self, is_new: bool, now: Moment) {
-        self.linked = true;
+    fn begin_full_read(&mut self, is_new: bool, now: MonoTime) {
+        self.has_store = true;
 
         // Removals that are not written yet must still hide the older records.
         let unwritten: BTreeSet<_> = self.work.unwritten().copied().collect();
         self.withdrawn.retain(|key| unwritten.contains(key));
 
-        self.reading = self.reading.wrapping_add(1);
-        self.scan.sweeps = false; // until this read ends
+        self.read_number = self.read_number.wrapping_add(1);
+        self.scan.drops_stale_claims = false; // until this read ends
         if !is_new {
             return;
         }
@@ -229,18 +239,18 @@ impl Flows {
             if let Some(own) = &mut entry.own
                 && !own.is_resumed()
             {
-                own.lose_record();
+                own.mark_record_lost();
             }
         }
         self.begin_scan(now);
-        self.scan.rewrites = true;
+        self.scan.rewrites_own_claims = true;
     }
 }
 
 /// Whether a node takes part, and whether it may be alive. `None` if it is unknown.
-fn availability(live: &Live, node: &NodeId) -> Option<(bool, bool)> {
+fn availability(live: &LiveNodes, node: &NodeId) -> Option<(bool, bool)> {
     let peer = live.get(node)?;
-    Some((peer.is_here(), peer.may_live()))
+    Some((peer.is_present(), peer.may_be_alive()))
 }
 
 impl TableLogic for Flows {
@@ -248,42 +258,42 @@ impl TableLogic for Flows {
 
     const TYPES: &[StateType] = &[StateType::CONNTRACK];
 
-    fn handle(&mut self, input: &FeedInput<'_>, now: Moment, changes: &mut Changes<FlowView>) {
+    fn handle(&mut self, input: &FeedInput<'_>, now: MonoTime, changes: &mut Changes<FlowView>) {
         match *input {
             FeedInput::Record(change, _) => self.apply_record(change, now, changes),
             FeedInput::Members(_, live) => self.apply_members(Arc::clone(live), now, changes),
             FeedInput::BeginReading { is_new, .. } => self.begin_full_read(is_new, now),
             FeedInput::EndReading(_) => {
                 self.begin_scan(now);
-                self.scan.sweeps = true;
+                self.scan.drops_stale_claims = true;
                 self.process_page(now, changes);
             }
             FeedInput::Timeout => {
                 self.withdrawn.expire(self.rules.ttl, now);
                 self.process_page(now, changes);
-                self.review_due(now, changes);
-                self.work.release(now);
+                self.run_due_reviews(now, changes);
+                self.work.release_batches(now);
                 self.publish_handovers();
             }
             FeedInput::Synced | FeedInput::Restored => {}
         }
     }
 
-    fn next_timeout(&self) -> Option<Moment> {
-        let review_at = self.work.next(FlowTask::Review);
-        let batch_at = self.work.next(FlowTask::Batch);
-        let scan_at = (self.scan.left > 0).then_some(self.scan.since);
+    fn next_timeout(&self) -> Option<MonoTime> {
+        let review_at = self.work.next_due_at(FlowTask::Review);
+        let batch_at = self.work.next_due_at(FlowTask::Batch);
+        let scan_at = (self.scan.remaining_shards > 0).then_some(self.scan.started_at);
 
         [review_at, batch_at, scan_at].into_iter().flatten().min()
     }
 
     fn has_writes(&self) -> bool {
-        self.work.next(FlowTask::TableWrite).is_some()
+        self.work.next_due_at(FlowTask::TableWrite).is_some()
     }
 
-    fn take_writes(&mut self, now: Moment) -> Vec<TableWrite> {
+    fn take_writes(&mut self, now: MonoTime) -> Vec<TableWrite> {
         let mut writes = Vec::new();
-        for _ in 0..PAGE {
+        for _ in 0..FLOWS_PER_PAGE {
             let Some((_, key)) = self.work.pop(FlowTask::TableWrite, now) else {
                 break;
             };
@@ -297,10 +307,10 @@ impl TableLogic for Flows {
             return;
         };
 
-        if let Some(own) = self.own_of_mut(&key) {
-            own.queue();
+        if let Some(own) = self.local_claim_mut(&key) {
+            own.mark_queued();
         }
-        self.work.push(FlowTask::TableWrite, Moment::ZERO, key);
+        self.work.push(FlowTask::TableWrite, MonoTime::ZERO, key);
     }
 
     fn unreadable(&self) -> u64 {

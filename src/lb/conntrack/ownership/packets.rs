@@ -3,25 +3,25 @@
 use std::net::SocketAddr;
 
 use super::{
-    Flows, REFRESHES,
-    entry::{RevokedLease, Sharing},
+    Flows, REFRESHES_PER_TTL,
+    entry::{RevokedLease, ShareState},
 };
 use crate::lb::{
     conntrack::{Flow, FlowKey, FlowView, leases::FlowLease},
-    live_nodes::Moment,
+    live_nodes::MonoTime,
     table::Changes,
 };
 
 /// After each claim, a live owner keeps its flow for the time to live divided by this number.
 /// Otherwise a flow whose packets alternate between two nodes would cost a write for each packet.
-const KEEPS_FOR_PART: u32 = 10;
+const OWNER_HOLD_DIVISOR: u32 = 10;
 
 impl Flows {
     /// Handles a packet of any node's flow, and returns its backend.
     pub(crate) fn route(
         &mut self,
         key: &FlowKey,
-        now: Moment,
+        now: MonoTime,
         changes: &mut Changes<FlowView>,
         count: impl FnOnce(&mut Flow),
     ) -> Option<SocketAddr> {
@@ -29,14 +29,14 @@ impl Flows {
         let highest = entry.highest_open(key)?;
         let backend = highest.claim.flow.nat;
 
-        if highest.node != self.live.me {
-            entry.wants_flow = true;
-            self.take_if_wanted(key, now, changes);
+        if highest.node != self.live.local_node {
+            entry.needs_takeover = true;
+            self.take_over_if_needed(key, now, changes);
         }
 
         let is_own = self.update_own(key, now, changes, count);
         // A subscriber is notified of each packet, so no lease is granted while there is one.
-        if is_own && !changes.wanted() {
+        if is_own && !changes.is_collecting() {
             self.grant_lease(key, now);
         }
         backend
@@ -44,16 +44,16 @@ impl Flows {
 
     /// Takes over a flow whose packets have come here, now or once its owner's claim is old enough.
     /// No further packet is needed for that, so even a single one keeps the flow from expiring.
-    pub(super) fn take_if_wanted(
+    pub(super) fn take_over_if_needed(
         &mut self,
         key: &FlowKey,
-        now: Moment,
+        now: MonoTime,
         changes: &mut Changes<FlowView>,
     ) {
         let Some(entry) = self.entries.get_mut(key) else {
             return;
         };
-        let needs_takeover = std::mem::take(&mut entry.wants_flow);
+        let needs_takeover = std::mem::take(&mut entry.needs_takeover);
         if !needs_takeover {
             return;
         }
@@ -61,28 +61,28 @@ impl Flows {
         let Some(highest) = entry.highest_open(key) else {
             return;
         };
-        if highest.node == self.live.me {
+        if highest.node == self.live.local_node {
             return;
         }
 
-        let claim = highest.claim.succeeding();
+        let claim = highest.claim.next_generation();
         let owner = highest.node.clone();
         let is_expired = highest.is_expired;
-        let takeover_at = highest.changed_at.get() + self.rules.ttl / KEEPS_FOR_PART;
+        let takeover_at = highest.changed_at.get() + self.rules.ttl / OWNER_HOLD_DIVISOR;
 
         if !self.is_alive(&owner) {
             self.promote(*key, claim, now, changes);
         } else if is_expired || now >= takeover_at {
             self.take_over(*key, claim, now, changes);
         } else if let Some(entry) = self.entries.get_mut(key) {
-            entry.wants_flow = true;
-            self.schedule(*key, takeover_at);
+            entry.needs_takeover = true;
+            self.schedule_review(*key, takeover_at);
         }
     }
 
     /// Lets packets be counted without this state machine, if this node carries the flow.
-    pub(super) fn grant_lease(&mut self, key: &FlowKey, now: Moment) {
-        let local_node = &self.live.me;
+    pub(super) fn grant_lease(&mut self, key: &FlowKey, now: MonoTime) {
+        let local_node = &self.live.local_node;
         let Some(entry) = self.entries.get_mut(key) else {
             return;
         };
@@ -99,11 +99,11 @@ impl Flows {
 
         // A review collects the packets at every refresh. So the record of a flow that has any
         // within the lease is written again before it expires.
-        let refresh_interval = self.rules.ttl / REFRESHES;
-        let shared_at = own.shared().unwrap_or(now);
+        let refresh_interval = self.rules.ttl / REFRESHES_PER_TTL;
+        let shared_at = own.shared_at().unwrap_or(now);
         let expires_at = shared_at + refresh_interval + refresh_interval / 2;
         let packets_max = match own.sharing {
-            Sharing::Local { .. } => packets_until_busy.saturating_sub(1),
+            ShareState::Local { .. } => packets_until_busy.saturating_sub(1),
             _ => u64::MAX,
         };
 
@@ -115,7 +115,7 @@ impl Flows {
     /// Ends a flow's lease, and adds the packets that it has counted.
     pub(super) fn revoke_lease(&mut self, key: &FlowKey) -> RevokedLease {
         match self.entries.get_mut(key) {
-            Some(entry) => entry.revoke_lease(key, &self.live.me, &self.leases),
+            Some(entry) => entry.revoke_lease(key, &self.live.local_node, &self.leases),
             None => RevokedLease::Absent,
         }
     }

@@ -1,16 +1,16 @@
 //! Applies the store's records of flows: other nodes' claims, and this node's from an earlier run.
 
-use super::entry::{NodeClaim, Sharing};
-use super::{Flows, REFRESHES};
+use super::entry::{NodeClaim, ShareState};
+use super::{Flows, REFRESHES_PER_TTL};
 use crate::lb::conntrack::{Claim, FlowKey, FlowView, Handover};
-use crate::lb::{live_nodes::Moment, table::Changes};
+use crate::lb::{live_nodes::MonoTime, table::Changes};
 use crate::{Error, NodeId, SyncableState};
 
 impl Flows {
     pub(super) fn apply_put(
         &mut self,
         record: &SyncableState,
-        now: Moment,
+        now: MonoTime,
         changes: &mut Changes<FlowView>,
     ) {
         let node = &record.source_node;
@@ -18,21 +18,25 @@ impl Flows {
             let error = Error::Decode {
                 source: "its key is not a flow key".into(),
             };
-            self.unreadable.note(record, error, &mut changes.lines);
+            self.unreadable
+                .track(record, error, &mut changes.after_unlock);
             return;
         };
 
         match Claim::from_value(&record.value) {
-            Ok(claim) if *node == self.live.me => self.resume(key, claim, now, changes),
+            Ok(claim) if *node == self.live.local_node => {
+                self.resume_own_claim(key, claim, now, changes)
+            }
             Ok(claim) => {
                 let is_stored = self.put_claim(key, node, claim, now, changes);
                 if is_stored {
-                    self.resolve(&key, now, changes);
+                    self.resolve_owner(&key, now, changes);
                 }
             }
             Err(error) => {
-                self.unreadable.note(record, error, &mut changes.lines);
-                if *node != self.live.me {
+                self.unreadable
+                    .track(record, error, &mut changes.after_unlock);
+                if *node != self.live.local_node {
                     // The value replaces its earlier claim.
                     self.drop_claim(&key, node, now, changes);
                 }
@@ -41,49 +45,55 @@ impl Flows {
     }
 
     /// Handles the removal or the expiry of this node's own record of a flow.
-    pub(super) fn end_own_record(
+    pub(super) fn on_own_record_ended(
         &mut self,
         key: &FlowKey,
-        now: Moment,
+        now: MonoTime,
         changes: &mut Changes<FlowView>,
     ) {
         self.withdrawn.remove(key);
-        let Some(own) = self.own_of_mut(key) else {
+        let Some(own) = self.local_claim_mut(key) else {
             return;
         };
 
         let was_resumed = own.is_resumed();
-        own.lose_record();
+        own.mark_record_lost();
 
         // Any other claim stays: its record expired while the flow was idle, and the next packets
         // write it again.
         if was_resumed {
             self.expire(key, changes);
-            self.resolve(key, now, changes);
+            self.resolve_owner(key, now, changes);
         }
     }
 
     /// Resumes a claim that this node made before it restarted or attached the table.
-    fn resume(&mut self, key: FlowKey, claim: Claim, now: Moment, changes: &mut Changes<FlowView>) {
-        let own = self.own_of(&key);
+    fn resume_own_claim(
+        &mut self,
+        key: FlowKey,
+        claim: Claim,
+        now: MonoTime,
+        changes: &mut Changes<FlowView>,
+    ) {
+        let own = self.local_claim(&key);
         // Several old claims may come back; the store delivers the latest last.
         let has_newer_claim = own.is_some_and(|own| !own.is_resumed());
         if has_newer_claim || self.withdrawn.contains(&key) {
             return;
         }
 
-        self.put_own(&key, claim, Sharing::Resumed(now.into()), now, changes);
-        self.schedule(key, now + self.rules.ttl / REFRESHES);
-        self.resolve(&key, now, changes);
+        self.put_own(&key, claim, ShareState::Resumed(now.into()), now, changes);
+        self.schedule_review(key, now + self.rules.ttl / REFRESHES_PER_TTL);
+        self.resolve_owner(&key, now, changes);
 
         // A restarted process does not forward the flow yet, so it is notified as after a takeover.
         if own.is_none()
             && let Some(entry) = self.entries.get(&key)
-            && entry.is_carried_by(&self.live.me, &key)
-            && let Some(claim) = entry.claim_of(&self.live.me)
+            && entry.is_carried_by(&self.live.local_node, &key)
+            && let Some(claim) = entry.claim_of(&self.live.local_node)
         {
             let flow = claim.flow.clone();
-            self.note_handover(key, Handover::Taken { flow });
+            self.queue_handover(key, Handover::Taken { flow });
         }
     }
 
@@ -93,26 +103,26 @@ impl Flows {
         key: FlowKey,
         node: &NodeId,
         claim: Claim,
-        now: Moment,
+        now: MonoTime,
         changes: &mut Changes<FlowView>,
     ) -> bool {
         if !self.has_claim(&key, node) {
-            let count = self.claimed.get(node).copied().unwrap_or(0);
+            let count = self.claim_counts.get(node).copied().unwrap_or(0);
             if count >= self.rules.max_per_source {
                 self.count_over_cap(node, changes);
                 return false;
             }
-            self.claimed.insert(node.clone(), count + 1);
+            self.claim_counts.insert(node.clone(), count + 1);
         }
 
         let node_claim = NodeClaim {
             node: node.clone(),
             claim,
-            reading: self.reading,
+            last_seen_read: self.read_number,
             changed_at: now.into(),
             is_expired: false,
         };
-        self.change(&key, changes, |entry| entry.put(node_claim));
+        self.update_entry(&key, changes, |entry| entry.put(node_claim));
         true
     }
 
@@ -132,7 +142,7 @@ impl Flows {
 
         let peer = node.clone();
         let max_per_source = self.rules.max_per_source;
-        changes.lines.push(move || {
+        changes.after_unlock.push(move || {
             tracing::warn!(
                 target: "phalanx::lb::conntrack::ownership::takeover",
                 %peer,
@@ -148,21 +158,21 @@ impl Flows {
         &mut self,
         key: &FlowKey,
         node: &NodeId,
-        now: Moment,
+        now: MonoTime,
         changes: &mut Changes<FlowView>,
     ) {
         if !self.has_claim(key, node) {
             return;
         }
 
-        if let Some(count) = self.claimed.get_mut(node) {
+        if let Some(count) = self.claim_counts.get_mut(node) {
             *count -= 1;
             if *count == 0 {
-                self.claimed.remove(node);
+                self.claim_counts.remove(node);
             }
         }
 
-        self.change(key, changes, |entry| entry.forget(node));
-        self.resolve(key, now, changes);
+        self.update_entry(key, changes, |entry| entry.remove_claim(node));
+        self.resolve_owner(key, now, changes);
     }
 }

@@ -4,36 +4,36 @@
 use std::{sync::Arc, time::Duration};
 
 use super::entry::{FlowEntry, NodeClaim, RevokedLease};
-use super::{Flows, REFRESHES};
+use super::{Flows, REFRESHES_PER_TTL};
 use crate::lb::conntrack::{Claim, ConntrackRules, FlowKey, FlowView, Handover};
-use crate::lb::live_nodes::{LiveNode, Moment, rank};
+use crate::lb::live_nodes::{LiveNode, MonoTime, rank};
 use crate::{NodeId, lb::table::Changes};
 
 /// Delay before the first successor takes over an orphan, so that a node back from a partition sees
 /// earlier takeovers.
-const FIRST: Duration = Duration::from_millis(250);
+const FIRST_TAKEOVER_DELAY: Duration = Duration::from_millis(250);
 /// The time for which each successor waits for the one before it, which may have no table or be
 /// dead itself. The wait restarts while that node's claims keep arriving: a million take seconds.
-const GRACE: Duration = Duration::from_secs(2);
+const SUCCESSOR_TIMEOUT: Duration = Duration::from_secs(2);
 /// The number of times to live for which an unresponsive node's expired claim is retained:
 /// confirming its death may take that long.
-const EXPIRED_KEPT: u32 = 2;
+const EXPIRED_RETENTION_TTLS: u32 = 2;
 /// The minimum difference at which one claim's last packet counts as earlier than another's. Times
 /// are shared in whole seconds, and by different clocks.
-const LATER_BY: Duration = Duration::from_secs(2);
+const LAST_SEEN_TOLERANCE: Duration = Duration::from_secs(2);
 /// The maximum number of handovers published in one batch.
 const HANDOVERS_MAX: usize = 1_024;
 
 impl Flows {
     /// Changes a flow's claims and records the change of view. Removes an entry without claims.
-    pub(super) fn change(
+    pub(super) fn update_entry(
         &mut self,
         key: &FlowKey,
         changes: &mut Changes<FlowView>,
         change: impl FnOnce(&mut FlowEntry),
     ) {
         let entry = self.entries.get_or_insert(key, FlowEntry::default);
-        entry.revoke_lease(key, &self.live.me, &self.leases);
+        entry.revoke_lease(key, &self.live.local_node, &self.leases);
         let old_backend = entry.backend(key);
         let old = entry.view_for_subscribers(key, &self.live, changes);
 
@@ -51,9 +51,14 @@ impl Flows {
     }
 
     /// Yields to a higher claim, or takes over an orphan if this node is the next successor.
-    pub(super) fn resolve(&mut self, key: &FlowKey, now: Moment, changes: &mut Changes<FlowView>) {
+    pub(super) fn resolve_owner(
+        &mut self,
+        key: &FlowKey,
+        now: MonoTime,
+        changes: &mut Changes<FlowView>,
+    ) {
         if let Some(claim) = self.contesting_claim(key) {
-            self.claim(*key, claim, now, changes);
+            self.claim_flow(*key, claim, now, changes);
             return;
         }
 
@@ -74,38 +79,38 @@ impl Flows {
             return;
         }
 
-        if *owner == self.live.me {
-            entry.orphaned = None;
+        if *owner == self.live.local_node {
+            entry.orphaned_since = None;
             return;
         }
 
         // Another node's claim is valid if it has ended the flow, or if that node may be alive.
-        if highest.claim.closed || self.live.get(owner).is_some_and(LiveNode::may_live) {
+        if highest.claim.closed || self.live.get(owner).is_some_and(LiveNode::may_be_alive) {
             let must_yield = entry.own.is_some();
-            let was_orphaned = entry.orphaned.is_some();
+            let was_orphaned = entry.orphaned_since.is_some();
             if !must_yield && !was_orphaned {
                 return;
             }
 
             let owner = owner.clone();
-            entry.orphaned = None;
+            entry.orphaned_since = None;
             if was_orphaned {
                 self.successors.insert(owner.clone(), now);
             }
             if must_yield {
                 self.counts.yielded += 1;
                 self.withdraw(key, now, changes);
-                self.note_handover(*key, Handover::Yielded { to: owner });
+                self.queue_handover(*key, Handover::Yielded { to: owner });
             }
             return;
         }
 
         // The flow is an orphan.
-        let claim = highest.claim.succeeding();
-        let orphaned_since = entry.orphaned.get_or_insert(now.into()).get();
+        let claim = highest.claim.next_generation();
+        let orphaned_since = entry.orphaned_since.get_or_insert(now.into()).get();
         let takeover_at = self.takeover_time(key, orphaned_since);
         if takeover_at > now {
-            self.schedule(*key, takeover_at);
+            self.schedule_review(*key, takeover_at);
         } else {
             self.promote(*key, claim, now, changes);
         }
@@ -123,13 +128,15 @@ impl Flows {
             return None;
         }
 
-        let own = entry.claim_of(&self.live.me).filter(|own| !own.closed)?;
+        let own = entry
+            .claim_of(&self.live.local_node)
+            .filter(|own| !own.closed)?;
         let highest = entry.highest(key)?;
         let other = &highest.claim;
 
         let differs = other.closed || other.flow.nat != own.flow.nat;
         let lead = own.flow.last_seen.duration_since(other.flow.last_seen);
-        let is_outdated = lead.is_ok_and(|lead| lead >= LATER_BY);
+        let is_outdated = lead.is_ok_and(|lead| lead >= LAST_SEEN_TOLERANCE);
         let was_absent = !self.is_alive(&highest.node) || self.live.get(&highest.node)?.is_recent;
         if !(differs && is_outdated && was_absent) {
             return None;
@@ -143,11 +150,11 @@ impl Flows {
 
     /// The time at which this node takes over an orphaned flow, unless a higher-ranked node has
     /// done so.
-    fn takeover_time(&self, key: &FlowKey, orphaned_since: Moment) -> Moment {
-        let local_node = &self.live.me;
+    fn takeover_time(&self, key: &FlowKey, orphaned_since: MonoTime) -> MonoTime {
+        let local_node = &self.live.local_node;
         let key = key.packed();
         let bytes = key.as_bytes();
-        let position = self.live.turn_of(local_node, bytes);
+        let position = self.live.position_of(local_node, bytes);
         let position = u32::try_from(position).unwrap_or(u32::MAX);
 
         // The wait restarts whenever a higher-ranked node takes over a flow.
@@ -159,8 +166,8 @@ impl Flows {
             .max()
             .unwrap_or_default();
 
-        let wait_starts_at = last_takeover_at.max(orphaned_since + FIRST);
-        wait_starts_at + GRACE.saturating_mul(position)
+        let wait_starts_at = last_takeover_at.max(orphaned_since + FIRST_TAKEOVER_DELAY);
+        wait_starts_at + SUCCESSOR_TIMEOUT.saturating_mul(position)
     }
 
     /// Takes a flow over from an unresponsive node.
@@ -168,7 +175,7 @@ impl Flows {
         &mut self,
         key: FlowKey,
         claim: Claim,
-        now: Moment,
+        now: MonoTime,
         changes: &mut Changes<FlowView>,
     ) {
         self.counts.promoted += 1;
@@ -179,17 +186,17 @@ impl Flows {
         &mut self,
         key: FlowKey,
         claim: Claim,
-        now: Moment,
+        now: MonoTime,
         changes: &mut Changes<FlowView>,
     ) {
         let flow = claim.flow.clone();
-        self.note_handover(key, Handover::Taken { flow });
-        self.claim(key, claim, now, changes);
+        self.queue_handover(key, Handover::Taken { flow });
+        self.claim_flow(key, claim, now, changes);
     }
 
     /// Retains a claim that expired while its node was unresponsive: another node may still take
     /// the flow over.
-    pub(super) fn keep_expired(&mut self, key: &FlowKey, node: &NodeId, now: Moment) {
+    pub(super) fn retain_expired(&mut self, key: &FlowKey, node: &NodeId, now: MonoTime) {
         let Some(entry) = self.entries.get_mut(key) else {
             return;
         };
@@ -197,7 +204,7 @@ impl Flows {
         if let Some(stored) = entry.claims.iter_mut().find(|stored| stored.node == *node) {
             stored.changed_at = now.into();
             stored.is_expired = true;
-            self.schedule(*key, now + self.rules.ttl * EXPIRED_KEPT);
+            self.schedule_review(*key, now + self.rules.ttl * EXPIRED_RETENTION_TTLS);
         }
     }
 
@@ -205,7 +212,7 @@ impl Flows {
     pub(super) fn drop_expired(
         &mut self,
         key: &FlowKey,
-        now: Moment,
+        now: MonoTime,
         changes: &mut Changes<FlowView>,
     ) {
         let Some(entry) = self.entries.get(key) else {
@@ -215,7 +222,7 @@ impl Flows {
         let nodes: Vec<_> = entry
             .claims
             .iter()
-            .filter(|stored| self.is_over(stored, now))
+            .filter(|stored| self.should_drop_expired(stored, now))
             .map(|stored| stored.node.clone())
             .collect();
         for node in &nodes {
@@ -223,12 +230,12 @@ impl Flows {
         }
     }
 
-    fn is_over(&self, stored: &NodeClaim, now: Moment) -> bool {
-        let retained_until = stored.changed_at.get() + self.rules.ttl * EXPIRED_KEPT;
+    fn should_drop_expired(&self, stored: &NodeClaim, now: MonoTime) -> bool {
+        let retained_until = stored.changed_at.get() + self.rules.ttl * EXPIRED_RETENTION_TTLS;
         stored.is_expired && (self.is_alive(&stored.node) || now >= retained_until)
     }
 
-    pub(super) fn note_handover(&mut self, key: FlowKey, handover: Handover) {
+    pub(super) fn queue_handover(&mut self, key: FlowKey, handover: Handover) {
         self.handovers.push((key, handover));
         if self.handovers.len() >= HANDOVERS_MAX {
             self.publish_handovers();
@@ -245,26 +252,31 @@ impl Flows {
     pub(super) fn run_timers(
         &mut self,
         key: &FlowKey,
-        now: Moment,
+        now: MonoTime,
         changes: &mut Changes<FlowView>,
     ) {
         let lease = self.revoke_lease(key);
         self.drop_expired(key, now, changes);
-        self.take_if_wanted(key, now, changes);
-        self.resolve(key, now, changes);
+        self.take_over_if_needed(key, now, changes);
+        self.resolve_owner(key, now, changes);
 
         let ConntrackRules { ttl, min_age, .. } = self.rules;
-        let Some(own) = self.own_of(key) else { return };
-        let expires_at = own.seen.get() + ttl;
+        let Some(own) = self.local_claim(key) else {
+            return;
+        };
+        let expires_at = own.last_packet_at.get() + ttl;
         if now >= expires_at {
             self.expire(key, changes);
             return;
         }
 
-        let refresh_interval = ttl / REFRESHES;
-        let (share_at, has_unshared_packets) = match own.shared() {
-            Some(shared_at) => (shared_at + refresh_interval, own.seen.get() > shared_at),
-            None => (own.since.get() + min_age, true),
+        let refresh_interval = ttl / REFRESHES_PER_TTL;
+        let (share_at, has_unshared_packets) = match own.shared_at() {
+            Some(shared_at) => (
+                shared_at + refresh_interval,
+                own.last_packet_at.get() > shared_at,
+            ),
+            None => (own.claimed_at.get() + min_age, true),
         };
         if now >= share_at && has_unshared_packets {
             self.queue_write(*key, now);
@@ -275,9 +287,9 @@ impl Flows {
         } else {
             now + refresh_interval
         };
-        self.schedule(*key, review_at.min(expires_at));
+        self.schedule_review(*key, review_at.min(expires_at));
 
-        if lease == RevokedLease::Used && !changes.wanted() {
+        if lease == RevokedLease::Used && !changes.is_collecting() {
             self.grant_lease(key, now);
         }
     }
@@ -285,9 +297,9 @@ impl Flows {
     /// Forgets this node's claim to a flow that has had no packets, and notifies the data path.
     pub(super) fn expire(&mut self, key: &FlowKey, changes: &mut Changes<FlowView>) {
         let entry = self.entries.get(key);
-        if entry.is_some_and(|entry| entry.is_carried_by(&self.live.me, key)) {
-            self.note_handover(*key, Handover::Expired);
+        if entry.is_some_and(|entry| entry.is_carried_by(&self.live.local_node, key)) {
+            self.queue_handover(*key, Handover::Expired);
         }
-        self.lapse(key, changes);
+        self.forget_own_claim(key, changes);
     }
 }

@@ -8,15 +8,15 @@ use std::{collections::HashSet, time::Duration};
 
 use crate::lb::{
     conntrack::{FlowKey, flow::PackedKey},
-    live_nodes::Moment,
+    live_nodes::MonoTime,
 };
 
 #[derive(Default)]
 pub(super) struct WithdrawnClaims {
-    /// The keys since `turned_at`, and those of the period before.
+    /// The keys since `rotated_at`, and those of the period before.
     recent: HashSet<PackedKey>,
     earlier: HashSet<PackedKey>,
-    turned_at: Moment,
+    rotated_at: MonoTime,
 }
 
 impl WithdrawnClaims {
@@ -43,10 +43,10 @@ impl WithdrawnClaims {
     }
 
     /// Forgets keys whose records have expired.
-    pub(super) fn expire(&mut self, ttl: Duration, now: Moment) {
-        if now >= self.turned_at + ttl {
+    pub(super) fn expire(&mut self, ttl: Duration, now: MonoTime) {
+        if now >= self.rotated_at + ttl {
             self.earlier = std::mem::take(&mut self.recent);
-            self.turned_at = now;
+            self.rotated_at = now;
         }
     }
 }
@@ -56,7 +56,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_key_that_no_store_confirms_lasts_one_time_to_live_and_goes_within_two() {
+    fn an_unconfirmed_key_is_kept_for_one_time_to_live_and_dropped_within_two() {
         let ttl = Duration::from_secs(60);
         let key = FlowKey::udp(([192, 0, 2, 1], 1).into(), ([192, 0, 2, 2], 2).into());
         let mut withdrawn = WithdrawnClaims::default();

@@ -11,7 +11,7 @@ use std::time::Duration;
 use super::EarlierLoad;
 use super::{DrainLogic, NODE_REPORT_KEY, Progress, TargetUsage};
 use crate::lb::drain::{DrainView, ProgramLoad};
-use crate::lb::live_nodes::Moment;
+use crate::lb::live_nodes::MonoTime;
 use crate::lb::registers::shared_key;
 use crate::lb::table::Changes;
 
@@ -23,7 +23,7 @@ const SWEEP_INTERVAL: Duration = Duration::from_secs(15 * 60);
 /// Progress that the application reports itself.
 impl DrainLogic {
     /// Reports this node's progress. Returns `false` if the target has no active order.
-    pub(crate) fn advance(
+    pub(crate) fn report_progress(
         &mut self,
         target: &str,
         open: u64,
@@ -53,7 +53,7 @@ impl DrainLogic {
     }
 
     /// Stores and reports the application's declaration of whether it uses a target.
-    pub(crate) fn set_apart(
+    pub(crate) fn set_unused(
         &mut self,
         target: &str,
         is_unused: bool,
@@ -101,7 +101,7 @@ impl DrainLogic {
 /// Progress that follows from the local load.
 impl DrainLogic {
     /// Marks the local load as changed on one target or, with `None`, on all.
-    pub(crate) fn note_locals(&mut self, target: Option<&str>) {
+    pub(crate) fn mark_load_changed(&mut self, target: Option<&str>) {
         let Some(target) = target else {
             self.are_all_targets_dirty = true;
             return;
@@ -120,13 +120,13 @@ impl DrainLogic {
         };
 
         if old_reason.as_deref() != reason {
-            self.note_locals(Some(target));
+            self.mark_load_changed(Some(target));
         }
     }
 
     /// Stores the load of this node's earlier processes, and updates the reports that it changes.
     #[cfg(unix)]
-    pub(in crate::lb) fn note_earlier(
+    pub(in crate::lb) fn set_earlier_load(
         &mut self,
         load: Option<EarlierLoad>,
         changes: &mut Changes<DrainView>,
@@ -154,7 +154,7 @@ impl DrainLogic {
     pub(crate) fn report_loads(
         &mut self,
         program: &ProgramLoad,
-        now: Moment,
+        now: MonoTime,
         changes: &mut Changes<DrainView>,
     ) {
         self.sweep_if_due(program, now);
@@ -181,7 +181,7 @@ impl DrainLogic {
         }
     }
 
-    fn sweep_if_due(&mut self, program: &ProgramLoad, now: Moment) {
+    fn sweep_if_due(&mut self, program: &ProgramLoad, now: MonoTime) {
         if self.next_sweep_at.is_some_and(|deadline| deadline <= now) {
             self.next_sweep_at = None;
             program.sweep();
@@ -194,8 +194,8 @@ impl DrainLogic {
 
     /// Updates the node's report on itself.
     fn report_on_node(&mut self, program: &ProgramLoad) {
-        let node_report = self.locals.of_node(program);
-        if self.locals.is_announced && self.own_progress(NODE_REPORT_KEY) != node_report {
+        let node_report = self.locals.node_report(program);
+        if self.locals.reports_on_itself && self.own_progress(NODE_REPORT_KEY) != node_report {
             self.progress.report(NODE_REPORT_KEY, &node_report, None);
         }
     }
@@ -207,7 +207,7 @@ impl DrainLogic {
         target: &Arc<str>,
         program: &ProgramLoad,
         is_count_due: bool,
-        now: Moment,
+        now: MonoTime,
     ) -> bool {
         let Some(order) = self.newest_order_name(target) else {
             return false;
@@ -293,7 +293,7 @@ fn differs_only_in_count(old: &Progress, new: &Progress) -> bool {
 
 /// Detection of the draining targets that the application does not use.
 impl DrainLogic {
-    pub(super) fn initial_usage(&self, target: &str, now: Moment) -> TargetUsage {
+    pub(super) fn initial_usage(&self, target: &str, now: MonoTime) -> TargetUsage {
         if self.served_targets.contains(target) {
             TargetUsage::Used
         } else {
@@ -307,7 +307,7 @@ impl DrainLogic {
     }
 
     /// Advances each usage whose period has ended, and reports the targets that turn out unused.
-    pub(super) fn advance_usages(&mut self, now: Moment, changes: &mut Changes<DrainView>) {
+    pub(super) fn advance_usages(&mut self, now: MonoTime, changes: &mut Changes<DrainView>) {
         let expired_usages: Vec<_> = self
             .usages
             .iter()
@@ -436,9 +436,11 @@ impl DrainLogic {
 
     /// This node's progress report in its current epoch.
     fn published_progress(&self, target: &str) -> Progress {
-        let me = self.live.get(&self.live.me);
+        let me = self.live.get(&self.live.local_node);
         match self.progress.own(target) {
-            Some(register) if me.is_none_or(|me| register.is_of(me)) => register.value.clone(),
+            Some(register) if me.is_none_or(|me| register.is_from_current_epoch(me)) => {
+                register.value.clone()
+            }
             _ => Progress::default(),
         }
     }

@@ -5,13 +5,13 @@ use std::sync::Arc;
 
 use super::{DrainLogic, NODE_REPORT_KEY, Progress, StoredOrder};
 use crate::NodeId;
-use crate::lb::drain::evidence::are_apart;
+use crate::lb::drain::balancer_report::are_disjoint;
 use crate::lb::drain::log::DrainWaits;
 use crate::lb::drain::{DrainState, DrainView, NodeProgress, Order};
-use crate::lb::live_nodes::{LiveNode, Liveness, Sight};
+use crate::lb::live_nodes::{LiveNode, Liveness, SyncPhase};
 use crate::lb::registers::NodeReports;
 use crate::lb::table::Changes;
-use crate::util::{cold::ColdSort as _, debug_log};
+use crate::util::{compact_sort::ColdSort as _, debug_log};
 
 impl DrainLogic {
     pub(super) fn update_all_views(&mut self, changes: &mut Changes<DrainView>) {
@@ -32,7 +32,7 @@ impl DrainLogic {
     /// The view of a drain: its orders, and the progress of each node that may have connections.
     fn compute_view(&self, target: &str, orders: &BTreeMap<String, StoredOrder>) -> DrainView {
         // A joining node does not know all members yet.
-        let state = if self.live.sight == Sight::Joining {
+        let state = if self.live.phase == SyncPhase::Joining {
             DrainState::Draining
         } else {
             DrainState::Drained
@@ -62,7 +62,7 @@ impl DrainLogic {
                 continue;
             }
 
-            let is_missing_without_report = !peer.is_here() && !is_for_active_order;
+            let is_missing_without_report = !peer.is_present() && !is_for_active_order;
             if is_missing_without_report && serves_only_other_pools(node_report, orders) {
                 continue;
             }
@@ -89,16 +89,16 @@ impl DrainLogic {
         }
 
         let view = self.views.get(target).unwrap_or_default();
-        let new = DrainWaits::of(&self.live.me, target, &view, &self.locals);
+        let new = DrainWaits::new(&self.live.local_node, target, &view, &self.locals);
         if view.state != DrainState::Active {
             self.logged_waits.insert(Arc::clone(target), new.clone());
         }
 
         if new != old {
-            let me = self.live.me.clone();
+            let me = self.live.local_node.clone();
             let target = Arc::clone(target);
             let log_changes = move || new.log_changes(&old, &me, &target, view.open);
-            changes.lines.push(log_changes);
+            changes.after_unlock.push(log_changes);
         }
     }
 }
@@ -120,7 +120,9 @@ fn current_report<'a>(
     peer: &LiveNode,
 ) -> Option<&'a Progress> {
     let register = reports?.get(node)?;
-    register.is_of(peer).then_some(&register.value)
+    register
+        .is_from_current_epoch(peer)
+        .then_some(&register.value)
 }
 
 /// Whether a node's report on itself shows that it serves none of the pools of these orders.
@@ -131,7 +133,7 @@ fn serves_only_other_pools(
     let served_pools = node_report.and_then(|report| report.pools.as_ref());
     orders
         .values()
-        .all(|stored| are_apart(&stored.order.drain.pools, served_pools))
+        .all(|stored| are_disjoint(&stored.order.drain.pools, served_pools))
 }
 
 /// Adds the progress of a node that may have connections to a drain's view.
@@ -146,7 +148,7 @@ fn add_node(
     let is_pending = !done && !progress.apart;
 
     // The drain has stopped waiting for a node that has been missing for too long.
-    if !peer.is_here() && !peer.is_recent {
+    if !peer.is_present() && !peer.is_recent {
         if is_pending {
             view.unconfirmed.insert(node.clone());
         }
@@ -163,7 +165,7 @@ fn add_node(
         open: None,
         done,
         serves: !progress.apart,
-        is_missing: !peer.is_here(),
+        is_missing: !peer.is_present(),
         held: None,
         unknown: None,
         old_worker: None,

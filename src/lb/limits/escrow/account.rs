@@ -3,61 +3,61 @@
 //! Whatever the callers request, two sums over the fleet hold: the shares in use are at most the
 //! home shares, and the tokens in buckets and in messages are at most the size of those shares.
 
-use super::message::{LoanGrant, NodeNumber, Portion};
-use super::terms::BucketTerms;
-use crate::lb::live_nodes::Moment;
+use super::message::{BucketShare, LoanGrant, NodeNumber};
+use super::params::BucketParams;
+use crate::lb::live_nodes::MonoTime;
 use crate::util::small_map::SmallMap;
 
 #[derive(Clone, Copy, Debug)]
 struct Loan {
-    portion: Portion,
-    until: Moment,
+    share: BucketShare,
+    expires_at: MonoTime,
 }
 
 /// The state of an account when a loan request was sent, which limits what the answer may bring.
 #[derive(Clone, Copy, Debug)]
-pub(super) struct RequestStub {
-    sent: Moment,
+pub(super) struct AccountSnapshot {
+    sent_at: MonoTime,
     /// The value of `inflow` at which the capacity that was free then is used up.
     inflow_max: f64,
 }
 
 #[derive(Debug)]
 pub(super) struct Account {
-    terms: BucketTerms,
+    params: BucketParams,
     home: f64,
     /// The home share, less `lent`, plus `borrowed`.
-    held: Portion,
+    share: BucketShare,
     /// The tokens that are missing from this node's share of the bucket, or the open leases.
     used: f64,
     /// The total of free capacity that was ever filled or given away.
     inflow: f64,
-    now: Moment,
-    next_expiry: Moment,
+    now: MonoTime,
+    next_expiry: MonoTime,
     lent: SmallMap<NodeNumber, Loan>,
     borrowed: SmallMap<NodeNumber, Loan>,
 }
 
 impl Account {
-    pub(super) fn new(params: BucketTerms, home: f64, used: f64, now: Moment) -> Self {
+    pub(super) fn new(params: BucketParams, home: f64, used: f64, now: MonoTime) -> Self {
         Self {
-            terms: params,
+            params,
             home,
-            held: Portion::even(home),
+            share: BucketShare::even(home),
             used,
             inflow: 0.0,
             now,
-            next_expiry: Moment::MAX,
+            next_expiry: MonoTime::MAX,
             lent: SmallMap::new(),
             borrowed: SmallMap::new(),
         }
     }
 
-    pub(super) const fn terms(&self) -> &BucketTerms {
-        &self.terms
+    pub(super) const fn params(&self) -> &BucketParams {
+        &self.params
     }
 
-    pub(super) const fn now(&self) -> Moment {
+    pub(super) const fn now(&self) -> MonoTime {
         self.now
     }
 
@@ -65,8 +65,8 @@ impl Account {
         self.home
     }
 
-    pub(super) const fn held(&self) -> Portion {
-        self.held
+    pub(super) const fn share(&self) -> BucketShare {
+        self.share
     }
 
     pub(super) const fn used(&self) -> f64 {
@@ -74,17 +74,17 @@ impl Account {
     }
 
     pub(super) fn capacity(&self) -> f64 {
-        self.held.size * self.terms.size
+        self.share.size * self.params.size
     }
 
     pub(super) fn level(&self) -> f64 {
         self.capacity() - self.used
     }
 
-    pub(super) fn borrowed_from(&self, lender: NodeNumber) -> Portion {
+    pub(super) fn borrowed_from(&self, lender: NodeNumber) -> BucketShare {
         self.borrowed
             .get(&lender)
-            .map_or(Portion::NONE, |loan| loan.portion)
+            .map_or(BucketShare::ZERO, |loan| loan.share)
     }
 
     pub(super) fn is_borrowing(&self) -> bool {
@@ -97,22 +97,23 @@ impl Account {
 
     /// The borrowers whose loan has expired. A loan for leases outlasts its TTL, since the leases
     /// may still be open.
-    pub(super) fn overdue(&self) -> impl Iterator<Item = NodeNumber> {
+    pub(super) fn overdue_borrowers(&self) -> impl Iterator<Item = NodeNumber> {
         self.lent
             .iter()
-            .filter(|(_, loan)| loan.until <= self.now)
+            .filter(|(_, loan)| loan.expires_at <= self.now)
             .map(|(borrower, _)| *borrower)
     }
 
     /// Refills the bucket and ends loans up to `now`. No timer is involved, so a paused process
     /// wakes up without loans.
-    pub(super) fn advance(&mut self, now: Moment) {
+    pub(super) fn advance(&mut self, now: MonoTime) {
         while self.next_expiry <= now {
             let expiry = self.next_expiry;
             self.refill(expiry);
-            self.borrowed.retain(|_, loan| loan.until > expiry);
-            let is_rate = self.terms.is_rate();
-            self.lent.retain(|_, loan| loan.until > expiry || !is_rate);
+            self.borrowed.retain(|_, loan| loan.expires_at > expiry);
+            let is_rate = self.params.is_rate();
+            self.lent
+                .retain(|_, loan| loan.expires_at > expiry || !is_rate);
             self.rebalance();
         }
 
@@ -132,7 +133,7 @@ impl Account {
 
     /// Removes up to `tokens` for a peer, and returns how many it removed.
     pub(super) fn withdraw(&mut self, tokens: f64) -> f64 {
-        let tokens = if self.terms.is_rate() {
+        let tokens = if self.params.is_rate() {
             tokens.min(self.level()).max(0.0)
         } else {
             0.0
@@ -146,28 +147,33 @@ impl Account {
     pub(super) fn set_home(&mut self, home: f64) {
         let old_capacity = self.capacity();
         let is_first = self.home <= 0.0 && !self.has_loans();
-        let fill_ratio = if is_first { 1.0 } else { self.fill() };
+        let fill_ratio = if is_first { 1.0 } else { self.fill_ratio() };
 
         self.home = home;
         self.rebalance();
 
         let gained_capacity = self.capacity() - old_capacity;
-        self.fill_gain(old_capacity, gained_capacity * fill_ratio);
+        self.fill_gained_capacity(old_capacity, gained_capacity * fill_ratio);
     }
 
     /// Cuts a borrowed loan down to `desired`, as far as open leases allow. Returns the tokens that
     /// go back with it, of which `reserve` stay if they fit.
-    pub(super) fn give_back(&mut self, lender: NodeNumber, desired: Portion, reserve: f64) -> f64 {
+    pub(super) fn give_back(
+        &mut self,
+        lender: NodeNumber,
+        desired: BucketShare,
+        reserve: f64,
+    ) -> f64 {
         let excess = self
             .borrowed_from(lender)
-            .above(desired)
-            .min(self.unoccupied());
-        let tokens = excess.size * self.terms.size * self.fill();
+            .excess_over(desired)
+            .min(self.unoccupied_share());
+        let tokens = excess.size * self.params.size * self.fill_ratio();
 
         let Some(loan) = self.borrowed.get_mut(&lender) else {
             return 0.0;
         };
-        loan.portion = loan.portion.above(excess);
+        loan.share = loan.share.excess_over(excess);
 
         let tokens = self.withdraw(tokens.min(self.level() - reserve));
         self.inflow -= tokens; // their capacity was never free
@@ -180,7 +186,7 @@ impl Account {
     pub(super) fn take_back(
         &mut self,
         borrower: NodeNumber,
-        retained: Portion,
+        retained: BucketShare,
         debt: f64,
         tokens: f64,
     ) {
@@ -189,16 +195,16 @@ impl Account {
             return;
         };
 
-        let cover = if self.terms.is_rate() {
+        let cover = if self.params.is_rate() {
             0.0
         } else {
-            debt / self.terms.size
+            debt / self.params.size
         };
         let size = retained.size + cover;
-        loan.portion = loan.portion.min(Portion { size, ..retained });
+        loan.share = loan.share.min(BucketShare { size, ..retained });
 
         self.rebalance();
-        self.fill_gain(old_capacity, tokens);
+        self.fill_gained_capacity(old_capacity, tokens);
     }
 
     /// Renews a loan and raises it towards `desired`, out of the home share that exceeds
@@ -206,64 +212,66 @@ impl Account {
     pub(super) fn lend(
         &mut self,
         borrower: NodeNumber,
-        desired: Portion,
-        reserved: Portion,
-    ) -> (Portion, f64) {
-        let home = Portion::even(self.home);
-        let lent = total(&self.lent);
+        desired: BucketShare,
+        reserved: BucketShare,
+    ) -> (BucketShare, f64) {
+        let home = BucketShare::even(self.home);
+        let lent = total_share(&self.lent);
         let old_share = self
             .lent
             .get(&borrower)
-            .map_or(Portion::NONE, |loan| loan.portion);
+            .map_or(BucketShare::ZERO, |loan| loan.share);
         let available = home
-            .above(lent)
-            .min(self.held.above(reserved))
-            .min(self.unoccupied());
+            .excess_over(lent)
+            .min(self.share.excess_over(reserved))
+            .min(self.unoccupied_share());
 
-        let share = old_share + desired.above(old_share).min(available);
-        let expires_at = self.now + self.terms.term();
-        let loan = Loan {
-            portion: share,
-            until: expires_at,
-        };
+        let share = old_share + desired.excess_over(old_share).min(available);
+        let expires_at = self.now + self.params.loan_ttl();
+        let loan = Loan { share, expires_at };
         self.lent.insert(borrower, loan);
         let displaced = self.rebalance();
 
         // After the home share has shrunk, less is renewed. The whole loan stays reserved until the
         // borrower confirms that.
-        (share.above(lent.above(home)), displaced)
+        (share.excess_over(lent.excess_over(home)), displaced)
     }
 
-    pub(super) fn stub(&self) -> RequestStub {
-        RequestStub {
-            sent: self.now,
+    pub(super) fn snapshot(&self) -> AccountSnapshot {
+        AccountSnapshot {
+            sent_at: self.now,
             inflow_max: self.inflow + self.used,
         }
     }
 
     /// Applies a lender's answer.
-    pub(super) fn borrow(&mut self, lender: NodeNumber, grant: &LoanGrant, snapshot: RequestStub) {
+    pub(super) fn borrow(
+        &mut self,
+        lender: NodeNumber,
+        grant: &LoanGrant,
+        snapshot: AccountSnapshot,
+    ) {
         // The peer may also be a borrower from this node, whose loan expired before the request.
         let own_loan = self.lent.get(&lender);
-        if own_loan.is_some_and(|loan| loan.until <= snapshot.sent) {
-            self.take_back(lender, Portion::NONE, grant.position.debt(), 0.0);
+        if own_loan.is_some_and(|loan| loan.expires_at <= snapshot.sent_at) {
+            self.take_back(lender, BucketShare::ZERO, grant.position.debt(), 0.0);
         }
 
         // The lender's TTL began later than this one, and its clock may run 1 % faster.
-        let expires_at = snapshot.sent + self.terms.term() * 99 / 100;
+        let expires_at = snapshot.sent_at + self.params.loan_ttl() * 99 / 100;
 
         let old_capacity = self.capacity();
         if expires_at > self.now {
             let loan = Loan {
-                portion: grant.loan,
-                until: expires_at,
+                share: grant.loan,
+                expires_at,
             };
             self.borrowed.insert(lender, loan);
             self.rebalance();
         }
 
-        let surplus = self.fill_gain(old_capacity, grant.tokens);
-        if self.terms.is_rate() {
+        let surplus = self.fill_gained_capacity(old_capacity, grant.tokens);
+        if self.params.is_rate() {
             // The lender's bucket refilled while these tokens were in flight, so they need capacity
             // that was free all that time.
             let free_capacity = snapshot.inflow_max - self.inflow;
@@ -271,16 +279,16 @@ impl Account {
         }
     }
 
-    fn refill(&mut self, now: Moment) {
+    fn refill(&mut self, now: MonoTime) {
         let elapsed = now.saturating_sub(self.now).as_secs_f64();
-        self.credit(elapsed * self.terms.rate * self.held.rate);
+        self.credit(elapsed * self.params.rate * self.share.rate);
         self.now = self.now.max(now);
     }
 
     /// Puts tokens into the capacity that was gained since the bucket had `old_capacity`. Returns
     /// the tokens that do not fit.
-    fn fill_gain(&mut self, old_capacity: f64, tokens: f64) -> f64 {
-        let gain = if self.terms.is_rate() {
+    fn fill_gained_capacity(&mut self, old_capacity: f64, tokens: f64) -> f64 {
+        let gain = if self.params.is_rate() {
             (self.capacity() - old_capacity).min(self.used)
         } else {
             0.0
@@ -291,7 +299,7 @@ impl Account {
         tokens - fitting
     }
 
-    fn fill(&self) -> f64 {
+    fn fill_ratio(&self) -> f64 {
         if self.level() > 0.0 {
             self.level() / self.capacity()
         } else {
@@ -300,31 +308,32 @@ impl Account {
     }
 
     /// The largest share that can be given away without leaving an open lease uncovered.
-    fn unoccupied(&self) -> Portion {
-        let fraction = if self.terms.is_rate() {
+    fn unoccupied_share(&self) -> BucketShare {
+        let fraction = if self.params.is_rate() {
             1.0
         } else {
-            self.level().max(0.0) / self.terms.size
+            self.level().max(0.0) / self.params.size
         };
-        Portion::even(fraction)
+        BucketShare::even(fraction)
     }
 
     /// Recomputes this node's share. Gained capacity is empty. Returns the tokens that no longer
     /// fit.
     fn rebalance(&mut self) -> f64 {
         let old_capacity = self.capacity();
-        self.lent.retain(|_, loan| !loan.portion.is_none());
-        self.borrowed.retain(|_, loan| !loan.portion.is_none());
+        self.lent.retain(|_, loan| !loan.share.is_zero());
+        self.borrowed.retain(|_, loan| !loan.share.is_zero());
         self.next_expiry = first_expiry(&self.borrowed);
-        self.held = Portion::even(self.home) - total(&self.lent) + total(&self.borrowed);
+        self.share =
+            BucketShare::even(self.home) - total_share(&self.lent) + total_share(&self.borrowed);
 
-        if !self.terms.is_rate() {
+        if !self.params.is_rate() {
             return 0.0;
         }
 
         // Only a rate's loans end by themselves at the lender.
         self.next_expiry = self.next_expiry.min(first_expiry(&self.lent));
-        self.held = self.held.above(Portion::NONE);
+        self.share = self.share.excess_over(BucketShare::ZERO);
 
         let used = self.used + (self.capacity() - old_capacity);
         self.inflow += (self.used - used.max(0.0)).max(0.0);
@@ -333,16 +342,16 @@ impl Account {
     }
 }
 
-fn first_expiry(loans: &SmallMap<NodeNumber, Loan>) -> Moment {
+fn first_expiry(loans: &SmallMap<NodeNumber, Loan>) -> MonoTime {
     loans
         .values()
-        .map(|loan| loan.until)
+        .map(|loan| loan.expires_at)
         .min()
-        .unwrap_or(Moment::MAX)
+        .unwrap_or(MonoTime::MAX)
 }
 
-fn total(loans: &SmallMap<NodeNumber, Loan>) -> Portion {
+fn total_share(loans: &SmallMap<NodeNumber, Loan>) -> BucketShare {
     loans
         .values()
-        .fold(Portion::NONE, |sum, loan| sum + loan.portion)
+        .fold(BucketShare::ZERO, |sum, loan| sum + loan.share)
 }

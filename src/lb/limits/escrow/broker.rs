@@ -5,8 +5,8 @@ use std::collections::VecDeque;
 use std::{sync::Arc, time::Duration};
 
 use super::message::{LoanGrant, LoanGrants, LoanRequests, NodeNumber, REQUESTS_MAX};
-use super::{buckets::Buckets, seats::Division};
-use crate::lb::live_nodes::Moment;
+use super::{buckets::Buckets, shares::Allocation};
+use crate::lb::live_nodes::MonoTime;
 use crate::util::small_map::SmallMap;
 
 /// The time after which the caller reports a message as unanswered.
@@ -18,14 +18,14 @@ pub(crate) const ANSWER_TIMEOUT: Duration = Duration::from_millis(400);
 struct PeerQueue {
     queued: VecDeque<u64>,
     /// The sequence number and the keys of the message that is in flight.
-    sent: Option<(u64, Vec<u64>)>,
+    in_flight: Option<(u64, Vec<u64>)>,
     /// The sequence number of the peer's latest message.
-    received: u64,
+    last_received: u64,
 }
 
 pub(crate) struct Broker {
     buckets: Arc<Buckets>,
-    division: Arc<Division>,
+    allocation: Arc<Allocation>,
     peers: SmallMap<NodeNumber, PeerQueue>,
     sequence: u64,
 }
@@ -34,19 +34,19 @@ impl Broker {
     pub(crate) fn new(buckets: Arc<Buckets>) -> Self {
         Self {
             buckets,
-            division: Arc::default(),
+            allocation: Arc::default(),
             peers: SmallMap::new(),
             sequence: 0,
         }
     }
 
-    pub(crate) fn set_division(&mut self, allocation: &Division, now: Moment) {
-        if *allocation == *self.division {
+    pub(crate) fn set_allocation(&mut self, allocation: &Allocation, now: MonoTime) {
+        if *allocation == *self.allocation {
             return;
         }
 
-        self.division = Arc::new(allocation.clone());
-        self.buckets.set_division(&self.division, now);
+        self.allocation = Arc::new(allocation.clone());
+        self.buckets.set_allocation(&self.allocation, now);
 
         // A peer that is no longer live will not answer, so its requests end without a grant.
         for (node, peer) in self.peers.iter_mut() {
@@ -54,9 +54,9 @@ impl Broker {
                 continue;
             }
 
-            let in_flight = peer.sent.take().into_iter().flat_map(|(_, keys)| keys);
+            let in_flight = peer.in_flight.take().into_iter().flat_map(|(_, keys)| keys);
             for key in in_flight.chain(peer.queued.drain(..)) {
-                self.buckets.settle(key, *node, None, now);
+                self.buckets.on_answer(key, *node, None, now);
             }
         }
 
@@ -64,18 +64,18 @@ impl Broker {
             .retain(|node, _| allocation.live.contains(node) || allocation.silent.contains(node));
     }
 
-    pub(crate) fn next_timeout(&self) -> Option<Moment> {
+    pub(crate) fn next_timeout(&self) -> Option<MonoTime> {
         self.buckets.next_timer().map(|(deadline, _)| deadline)
     }
 
     /// Runs a batch of due timers, and returns the messages to send. Each needs a call of
-    /// [`settle`](Self::settle).
-    pub(crate) fn poll(&mut self, now: Moment) -> Vec<LoanRequests> {
+    /// [`on_answer`](Self::on_answer).
+    pub(crate) fn poll(&mut self, now: MonoTime) -> Vec<LoanRequests> {
         self.run_timers(now);
 
         let mut messages = Vec::new();
         for (&to, peer) in self.peers.iter_mut() {
-            if peer.sent.is_some() || peer.queued.is_empty() {
+            if peer.in_flight.is_some() || peer.queued.is_empty() {
                 continue;
             }
 
@@ -90,9 +90,9 @@ impl Broker {
             }
 
             self.sequence += 1;
-            peer.sent = Some((self.sequence, keys));
+            peer.in_flight = Some((self.sequence, keys));
             messages.push(LoanRequests {
-                from: self.division.me,
+                from: self.allocation.local_node,
                 to,
                 sequence: self.sequence,
                 items,
@@ -102,7 +102,7 @@ impl Broker {
         messages
     }
 
-    fn run_timers(&mut self, now: Moment) {
+    fn run_timers(&mut self, now: MonoTime) {
         for _ in 0..REQUESTS_MAX {
             let Some((deadline, key)) = self.buckets.next_timer() else {
                 break;
@@ -119,16 +119,17 @@ impl Broker {
 
     /// Answers a peer's message. A message that was overtaken, or is from or for another node, gets
     /// no grants.
-    pub(crate) fn answer(&mut self, message: &LoanRequests, now: Moment) -> LoanGrants {
-        if message.to != self.division.me || !self.division.live.contains(&message.from) {
+    pub(crate) fn answer(&mut self, message: &LoanRequests, now: MonoTime) -> LoanGrants {
+        if message.to != self.allocation.local_node || !self.allocation.live.contains(&message.from)
+        {
             return LoanGrants::default();
         }
 
         let peer = self.peers.entry(message.from).or_default();
-        if message.sequence <= peer.received {
+        if message.sequence <= peer.last_received {
             return LoanGrants::default();
         }
-        peer.received = message.sequence;
+        peer.last_received = message.sequence;
 
         let mut grants = Vec::new();
         for request in message.items.iter().take(REQUESTS_MAX) {
@@ -143,17 +144,20 @@ impl Broker {
     }
 
     /// Handles the answer to a message.
-    pub(crate) fn settle(
+    pub(crate) fn on_answer(
         &mut self,
         lender: NodeNumber,
         sequence: u64,
         grants: LoanGrants,
-        now: Moment,
+        now: MonoTime,
     ) {
         let Some(peer) = self.peers.get_mut(&lender) else {
             return;
         };
-        let Some((_, mut keys)) = peer.sent.take_if(|(in_flight, _)| *in_flight == sequence) else {
+        let Some((_, mut keys)) = peer
+            .in_flight
+            .take_if(|(in_flight, _)| *in_flight == sequence)
+        else {
             return;
         };
 
@@ -165,7 +169,7 @@ impl Broker {
         let mut grants = grants.0.into_iter();
         for key in keys {
             let grant = grants.next().flatten().filter(LoanGrant::is_valid);
-            self.buckets.settle(key, lender, grant, now);
+            self.buckets.on_answer(key, lender, grant, now);
         }
     }
 }

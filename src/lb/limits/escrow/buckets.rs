@@ -11,15 +11,15 @@ use serde::Serialize;
 use siphasher::sip::SipHasher13;
 
 use super::message::{LoanGrant, LoanRequest, NodeNumber};
-use super::terms::{BucketTerms, TERM_MIN, allowed, covers, denied, is_low};
-use super::{account::Account, cold::ColdKeys, hot::HotKey, seats::Division};
+use super::params::{BucketParams, LOAN_TTL_MIN, allowed, covers, denied, is_low};
+use super::{account::Account, cold::ColdKeys, hot::HotKey, shares::Allocation};
 use crate::lb::limits::rate::{Allowance, Decision, PERIOD_MAX};
-use crate::lb::live_nodes::Moment;
+use crate::lb::live_nodes::MonoTime;
 use crate::util::sync::lock;
 
 /// The maximum number of hot keys on up to 8 nodes. A larger fleet has fewer, since each key stores
 /// every peer's position.
-pub(super) const HOT_MAX: usize = 16_384;
+pub(super) const HOT_KEYS_MAX: usize = 16_384;
 
 /// The counts of one node's [`Limits`](crate::lb::Limits).
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize)]
@@ -59,20 +59,20 @@ impl Hasher for Prehashed {
     }
 }
 
-struct Slot {
+struct HotEntry {
     key: HotKey,
     /// The key's timer. Leases that concern no peer have none.
-    due: Option<Moment>,
+    deadline: Option<MonoTime>,
 }
 
 #[derive(Default)]
 struct Shard {
     /// The latest time seen: threads read the clock before they get the lock.
-    now: Moment,
-    division: Arc<Division>,
+    now: MonoTime,
+    allocation: Arc<Allocation>,
     /// One table for each mode, since they overflow differently.
     cold: [ColdKeys; 2],
-    hot: HashMap<u64, Slot, BuildHasherDefault<Prehashed>>,
+    hot: HashMap<u64, HotEntry, BuildHasherDefault<Prehashed>>,
     allowed: u64,
     denied: u64,
     overflows: u64,
@@ -82,7 +82,7 @@ pub(crate) struct Buckets {
     shards: Box<[Mutex<Shard>]>,
     /// Keyed with a secret, so that no client can choose a key that collides with another's.
     hasher: SipHasher13,
-    timers: Mutex<BTreeSet<(Moment, u64)>>,
+    timers: Mutex<BTreeSet<(MonoTime, u64)>>,
     timer_count: AtomicUsize,
     /// Called when the earliest timer becomes earlier.
     wake: Box<dyn Fn() + Send + Sync>,
@@ -121,12 +121,12 @@ impl Buckets {
         limit: Allowance,
         cost: u64,
         may_wait: bool,
-        now: Moment,
+        now: MonoTime,
     ) -> Option<Decision> {
         let fingerprint = self.fingerprint(key, limit);
-        let params = BucketTerms::of(limit);
-        let shard = &mut *self.shard(fingerprint, now);
-        let has_capacity = self.has_room(&shard.division);
+        let params = BucketParams::new(limit);
+        let shard = &mut *self.lock_shard(fingerprint, now);
+        let has_capacity = self.has_capacity(&shard.allocation);
 
         if !shard.hot.contains_key(&fingerprint) {
             if let Some(decision) =
@@ -140,9 +140,9 @@ impl Buckets {
             shard.insert(fingerprint, key, account, own_use);
         }
 
-        let decision = self.change(shard, fingerprint, |entry| {
+        let decision = self.update_hot_key(shard, fingerprint, |entry| {
             // Waiting needs a timer, and the number of timers is limited.
-            let may_wait = may_wait && (has_capacity || entry.due.is_some());
+            let may_wait = may_wait && (has_capacity || entry.deadline.is_some());
             entry.key.request(cost, may_wait)
         });
         let decision = decision.flatten()?;
@@ -155,28 +155,29 @@ impl Buckets {
         fingerprint: u64,
         cost: u64,
         may_wait: bool,
-        now: Moment,
+        now: MonoTime,
     ) -> Option<Decision> {
-        let shard = &mut *self.shard(fingerprint, now);
-        let decision = self.change(shard, fingerprint, |entry| entry.key.resume(cost, may_wait));
+        let shard = &mut *self.lock_shard(fingerprint, now);
+        let decision =
+            self.update_hot_key(shard, fingerprint, |entry| entry.key.resume(cost, may_wait));
         let decision = decision.flatten()?;
         Some(shard.count(decision, cost))
     }
 
-    pub(crate) fn abandon(&self, fingerprint: u64, cost: u64, now: Moment) {
-        let shard = &mut *self.shard(fingerprint, now);
-        self.change(shard, fingerprint, |entry| entry.key.abandon(cost));
+    pub(crate) fn abandon(&self, fingerprint: u64, cost: u64, now: MonoTime) {
+        let shard = &mut *self.lock_shard(fingerprint, now);
+        self.update_hot_key(shard, fingerprint, |entry| entry.key.abandon(cost));
     }
 
     /// Puts tokens back, or ends leases.
-    pub(crate) fn refund(&self, fingerprint: u64, limit: Allowance, cost: u64, now: Moment) {
-        let shard = &mut *self.shard(fingerprint, now);
-        let home = shard.division.home(limit.mode);
+    pub(crate) fn refund(&self, fingerprint: u64, limit: Allowance, cost: u64, now: MonoTime) {
+        let shard = &mut *self.lock_shard(fingerprint, now);
+        let home = shard.allocation.home(limit.mode);
 
-        let refunded = self.change(shard, fingerprint, |entry| entry.key.refund(cost));
+        let refunded = self.update_hot_key(shard, fingerprint, |entry| entry.key.refund(cost));
         let is_cold = refunded.is_none();
         if is_cold && home > 0.0 {
-            let params = BucketTerms::of(limit);
+            let params = BucketParams::new(limit);
             let now = shard.now.as_secs_f64();
             let cold = &mut shard.cold[limit.mode as usize];
             let used = cold.used(fingerprint, &params, now) - cost as f64 / home;
@@ -185,7 +186,7 @@ impl Buckets {
     }
 
     /// The keys that are being limited, with their denials.
-    pub(crate) fn limited(&self, now: Moment) -> Vec<(u64, Arc<str>, Allowance)> {
+    pub(crate) fn limited_keys(&self, now: MonoTime) -> Vec<(u64, Arc<str>, Allowance)> {
         let mut limited = Vec::new();
         for shard in &self.shards {
             if self.timer_count.load(Relaxed) == 0 {
@@ -196,7 +197,7 @@ impl Buckets {
             let keys = shard.hot.values().map(|entry| &entry.key);
             let denied_keys = keys.filter(|key| key.denials(now) > 0);
             limited.extend(denied_keys.map(|key| {
-                let limit = key.account().terms().limit;
+                let limit = key.account().params().limit;
                 (key.denials(now), Arc::clone(key.key()), limit)
             }));
         }
@@ -211,12 +212,12 @@ impl Buckets {
             stats.hot_keys += shard.hot.len() as u64;
             let cold_overflows: u64 = shard.cold.iter().map(ColdKeys::overflows).sum();
             stats.overflows += shard.overflows + cold_overflows;
-            stats.nodes = shard.division.live.len() as u64 + 1;
+            stats.nodes = shard.allocation.live.len() as u64 + 1;
         }
         stats
     }
 
-    fn shard(&self, fingerprint: u64, now: Moment) -> MutexGuard<'_, Shard> {
+    fn lock_shard(&self, fingerprint: u64, now: MonoTime) -> MutexGuard<'_, Shard> {
         // A shard's tables use the lowest and the highest bits.
         let index = (fingerprint >> 32) as usize & (self.shards.len() - 1);
         let mut shard = lock(&self.shards[index]);
@@ -224,28 +225,28 @@ impl Buckets {
         shard
     }
 
-    fn has_room(&self, allocation: &Division) -> bool {
+    fn has_capacity(&self, allocation: &Allocation) -> bool {
         let nodes = (allocation.live.len() + 1).max(8);
-        self.timer_count.load(Relaxed) * nodes < HOT_MAX * 8
+        self.timer_count.load(Relaxed) * nodes < HOT_KEYS_MAX * 8
     }
 
     /// Updates a hot key and sets its timer. Returns `None` if the key is not hot.
-    fn change<R>(
+    fn update_hot_key<R>(
         &self,
         shard: &mut Shard,
         fingerprint: u64,
-        update: impl FnOnce(&mut Slot) -> R,
+        update: impl FnOnce(&mut HotEntry) -> R,
     ) -> Option<R> {
         let entry = shard.hot.get_mut(&fingerprint)?;
         let now = shard.now;
         entry.key.advance(now);
         let result = update(entry);
 
-        let next_round = entry.key.round_due();
-        if self.needs_timer(entry, next_round, &shard.division, now) {
+        let next_round = entry.key.round_deadline();
+        if self.needs_timer(entry, next_round, &shard.allocation, now) {
             let deadline = match next_round {
                 Some(next_round) => next_round.max(now),
-                None => entry.due.unwrap_or(now + TERM_MIN),
+                None => entry.deadline.unwrap_or(now + LOAN_TTL_MIN),
             };
             self.set_timer(entry, fingerprint, deadline);
         } else if entry.key.account().used() <= 0.0 {
@@ -260,23 +261,23 @@ impl Buckets {
     #[inline]
     fn needs_timer(
         &self,
-        entry: &Slot,
-        next_round: Option<Moment>,
-        allocation: &Division,
-        now: Moment,
+        entry: &HotEntry,
+        next_round: Option<MonoTime>,
+        allocation: &Allocation,
+        now: MonoTime,
     ) -> bool {
-        if entry.due.is_some() || entry.key.account().terms().is_rate() {
+        if entry.deadline.is_some() || entry.key.account().params().is_rate() {
             return true;
         }
 
         let has_work = next_round.is_some() || entry.key.denials(now) > 0;
-        has_work && self.has_room(allocation)
+        has_work && self.has_capacity(allocation)
     }
 
     /// Sets a key's timer, unless it has an earlier one.
-    fn set_timer(&self, entry: &mut Slot, fingerprint: u64, deadline: Moment) {
+    fn set_timer(&self, entry: &mut HotEntry, fingerprint: u64, deadline: MonoTime) {
         if entry
-            .due
+            .deadline
             .is_some_and(|old_deadline| old_deadline <= deadline)
         {
             return;
@@ -284,7 +285,7 @@ impl Buckets {
 
         let mut timers = lock(&self.timers);
         let is_first = timers.first().is_none_or(|(first, _)| deadline < *first);
-        if let Some(old_deadline) = entry.due.replace(deadline) {
+        if let Some(old_deadline) = entry.deadline.replace(deadline) {
             timers.remove(&(old_deadline, fingerprint));
         }
         timers.insert((deadline, fingerprint));
@@ -296,8 +297,8 @@ impl Buckets {
         }
     }
 
-    fn clear_timer(&self, entry: &mut Slot, fingerprint: u64) {
-        if let Some(deadline) = entry.due.take() {
+    fn clear_timer(&self, entry: &mut HotEntry, fingerprint: u64) {
+        if let Some(deadline) = entry.deadline.take() {
             let mut timers = lock(&self.timers);
             timers.remove(&(deadline, fingerprint));
             self.timer_count.store(timers.len(), Relaxed);
@@ -307,34 +308,34 @@ impl Buckets {
 
 /// The methods that the broker calls.
 impl Buckets {
-    pub(super) fn set_division(&self, allocation: &Arc<Division>, now: Moment) {
+    pub(super) fn set_allocation(&self, allocation: &Arc<Allocation>, now: MonoTime) {
         for mut shard in self.shards.iter().map(lock) {
-            shard.division = Arc::clone(allocation);
+            shard.allocation = Arc::clone(allocation);
             shard.now = shard.now.max(now);
 
             let fingerprints: Vec<_> = shard.hot.keys().copied().collect();
             for fingerprint in fingerprints {
-                self.change(&mut shard, fingerprint, |entry| {
-                    entry.key.set_division(allocation);
+                self.update_hot_key(&mut shard, fingerprint, |entry| {
+                    entry.key.set_allocation(allocation);
                 });
             }
         }
     }
 
-    pub(super) fn next_timer(&self) -> Option<(Moment, u64)> {
+    pub(super) fn next_timer(&self) -> Option<(MonoTime, u64)> {
         lock(&self.timers).first().copied()
     }
 
     /// Runs a key's timer, and returns the peers for which it has a loan request.
-    pub(super) fn tick(&self, fingerprint: u64, now: Moment) -> Vec<NodeNumber> {
-        let shard = &mut *self.shard(fingerprint, now);
+    pub(super) fn tick(&self, fingerprint: u64, now: MonoTime) -> Vec<NodeNumber> {
+        let shard = &mut *self.lock_shard(fingerprint, now);
         let Some(entry) = shard.hot.get_mut(&fingerprint) else {
             return Vec::new();
         };
 
         self.clear_timer(entry, fingerprint);
         entry.key.advance(shard.now);
-        let (lenders, next_tick) = entry.key.tick(&shard.division);
+        let (lenders, next_tick) = entry.key.tick(&shard.allocation);
         if let Some(next_tick) = next_tick {
             self.set_timer(entry, fingerprint, next_tick);
             return lenders;
@@ -342,7 +343,7 @@ impl Buckets {
 
         // A key with open leases stays hot. The last lease removes it.
         let account = entry.key.account();
-        let params = account.terms();
+        let params = account.params();
         let used = account.used();
         if !params.is_rate() && used > 0.0 {
             return lenders;
@@ -359,7 +360,7 @@ impl Buckets {
         if may_remove {
             shard.hot.remove(&fingerprint);
         } else {
-            self.set_timer(entry, fingerprint, shard.now + TERM_MIN);
+            self.set_timer(entry, fingerprint, shard.now + LOAN_TTL_MIN);
         }
 
         lenders
@@ -369,48 +370,50 @@ impl Buckets {
         &self,
         fingerprint: u64,
         lender: NodeNumber,
-        now: Moment,
+        now: MonoTime,
     ) -> Option<LoanRequest> {
-        let shard = &mut *self.shard(fingerprint, now);
-        self.change(shard, fingerprint, |entry| entry.key.loan_request(lender))?
+        let shard = &mut *self.lock_shard(fingerprint, now);
+        self.update_hot_key(shard, fingerprint, |entry| {
+            entry.key.build_loan_request(lender)
+        })?
     }
 
     pub(super) fn grant(
         &self,
         borrower: NodeNumber,
         request: &LoanRequest,
-        now: Moment,
+        now: MonoTime,
     ) -> Option<LoanGrant> {
         let fingerprint = self.fingerprint(&request.key, request.limit);
-        let shard = &mut *self.shard(fingerprint, now);
+        let shard = &mut *self.lock_shard(fingerprint, now);
 
         if !shard.hot.contains_key(&fingerprint) {
-            if !self.has_room(&shard.division) {
+            if !self.has_capacity(&shard.allocation) {
                 shard.overflows += 1;
                 return None;
             }
 
-            let account = shard.open_account(fingerprint, BucketTerms::of(request.limit));
+            let account = shard.open_account(fingerprint, BucketParams::new(request.limit));
             shard.insert(fingerprint, &request.key, account, 0.0);
         }
 
-        let local_node = shard.division.me;
-        self.change(shard, fingerprint, |entry| {
+        let local_node = shard.allocation.local_node;
+        self.update_hot_key(shard, fingerprint, |entry| {
             self.set_timer(entry, fingerprint, now);
             entry.key.grant(borrower, request, local_node)
         })
     }
 
-    pub(super) fn settle(
+    pub(super) fn on_answer(
         &self,
         fingerprint: u64,
         lender: NodeNumber,
         grant: Option<LoanGrant>,
-        now: Moment,
+        now: MonoTime,
     ) {
-        let shard = &mut *self.shard(fingerprint, now);
-        self.change(shard, fingerprint, |entry| {
-            let is_round_over = entry.key.settle(lender, grant);
+        let shard = &mut *self.lock_shard(fingerprint, now);
+        self.update_hot_key(shard, fingerprint, |entry| {
+            let is_round_over = entry.key.on_answer(lender, grant);
             if is_round_over {
                 self.set_timer(entry, fingerprint, now);
             }
@@ -418,7 +421,7 @@ impl Buckets {
     }
 
     /// Frees the full buckets of some shards. Calls once a second reach every shard in 32 seconds.
-    pub(crate) fn sweep(&self, now: Moment) {
+    pub(crate) fn sweep(&self, now: MonoTime) {
         let first_index = (now.as_secs() % 32) as usize;
         for shard in self.shards.iter().skip(first_index).step_by(32) {
             let mut shard = lock(shard);
@@ -436,7 +439,7 @@ impl Shard {
     fn decide_cold(
         &mut self,
         fingerprint: u64,
-        params: &BucketTerms,
+        params: &BucketParams,
         cost: f64,
         has_capacity: bool,
     ) -> Option<Decision> {
@@ -444,7 +447,7 @@ impl Shard {
             return None;
         }
 
-        let home = self.division.home(params.limit.mode);
+        let home = self.allocation.home(params.limit.mode);
         let now = self.now.as_secs_f64();
         let cold = &mut self.cold[params.limit.mode as usize];
         let used = cold.used(fingerprint, params, now);
@@ -457,7 +460,7 @@ impl Shard {
             return Some(allowed(remaining));
         }
 
-        let has_lenders = !self.division.live.is_empty();
+        let has_lenders = !self.allocation.live.is_empty();
         let is_short = !covers(level, cost);
         if is_short || (has_lenders && is_low(level - cost, params.size * home, cost)) {
             if has_capacity {
@@ -484,7 +487,7 @@ impl Shard {
         let is_stored = cold.store(fingerprint, params, used + cost / home, now);
         if !is_stored {
             return Some(Decision::Denied {
-                retry_after: TERM_MIN,
+                retry_after: LOAN_TTL_MIN,
             });
         }
 
@@ -492,8 +495,8 @@ impl Shard {
     }
 
     /// Moves a bucket from its cold table into an account.
-    fn open_account(&mut self, fingerprint: u64, params: BucketTerms) -> Account {
-        let home = self.division.home(params.limit.mode);
+    fn open_account(&mut self, fingerprint: u64, params: BucketParams) -> Account {
+        let home = self.allocation.home(params.limit.mode);
         let cold = &mut self.cold[params.limit.mode as usize];
         let used = cold.used(fingerprint, &params, self.now.as_secs_f64()) * home;
         cold.remove(fingerprint);
@@ -501,8 +504,14 @@ impl Shard {
     }
 
     fn insert(&mut self, fingerprint: u64, key: &str, account: Account, own_use: f64) {
-        let key = HotKey::new(key, account, own_use, &self.division);
-        self.hot.insert(fingerprint, Slot { key, due: None });
+        let key = HotKey::new(key, account, own_use, &self.allocation);
+        self.hot.insert(
+            fingerprint,
+            HotEntry {
+                key,
+                deadline: None,
+            },
+        );
     }
 
     fn count(&mut self, decision: Decision, cost: u64) -> Decision {

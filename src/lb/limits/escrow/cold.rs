@@ -5,13 +5,13 @@
 //! membership touches nothing. The table probes linearly, since among a million keys the second
 //! cache miss of a Swiss table dominates a check.
 
-use super::terms::BucketTerms;
+use super::params::BucketParams;
 use crate::lb::limits::rate::LimitMode;
 
 /// The entries that fit in a table of 2,048 cells, a quarter of which stay empty.
 pub(super) const ENTRIES_MAX: usize = 1_536;
 /// The time between searches of a table that is full, in seconds.
-const SWEEP_PAUSE: f64 = 0.1;
+const SWEEP_INTERVAL: f64 = 0.1;
 
 #[derive(Clone, Copy, Debug, Default)]
 struct Entry {
@@ -29,7 +29,7 @@ struct Entry {
 #[derive(Debug, Default)]
 pub(super) struct ColdKeys {
     /// The length is zero or a power of two. Only a rebuild empties a cell.
-    places: Box<[Entry]>,
+    cells: Box<[Entry]>,
     len: usize,
     next_sweep: f64,
     overflows: u64,
@@ -48,17 +48,17 @@ impl ColdKeys {
 
     #[cfg(test)]
     pub(super) fn bytes(&self) -> usize {
-        size_of_val(&*self.places)
+        size_of_val(&*self.cells)
     }
 
     /// The tokens that would be missing from the whole bucket if all of it were as empty as this
     /// node's share.
-    pub(super) fn used(&self, fingerprint: u64, params: &BucketTerms, now: f64) -> f64 {
+    pub(super) fn used(&self, fingerprint: u64, params: &BucketParams, now: f64) -> f64 {
         let Some(index) = self.find(fingerprint) else {
             return 0.0;
         };
 
-        let entry = &self.places[index];
+        let entry = &self.cells[index];
         let time_to_full = entry.full_at - now + f64::from(entry.residue);
         time_to_full.max(0.0) * params.rate
     }
@@ -71,7 +71,7 @@ impl ColdKeys {
     pub(super) fn store(
         &mut self,
         fingerprint: u64,
-        params: &BucketTerms,
+        params: &BucketParams,
         used: f64,
         now: f64,
     ) -> bool {
@@ -92,12 +92,12 @@ impl ColdKeys {
         };
 
         if let Some(index) = self.find(fingerprint) {
-            self.places[index] = entry;
+            self.cells[index] = entry;
             return true;
         }
 
-        if !self.has_room() {
-            let has_capacity = self.make_room(params.limit.mode, now);
+        if !self.has_capacity() {
+            let has_capacity = self.make_capacity(params.limit.mode, now);
             if !has_capacity {
                 self.overflows += 1;
                 return false;
@@ -110,7 +110,7 @@ impl ColdKeys {
 
     pub(super) fn remove(&mut self, fingerprint: u64) {
         if let Some(index) = self.find(fingerprint) {
-            self.places[index] = Entry {
+            self.cells[index] = Entry {
                 fingerprint,
                 ..Entry::default()
             };
@@ -119,9 +119,9 @@ impl ColdKeys {
 
     /// Drops full buckets, and frees their memory.
     pub(super) fn sweep(&mut self, now: f64) {
-        let retained = self.in_use(now);
+        let retained = self.entries_in_use(now);
         if retained.is_empty() {
-            self.places = Box::default();
+            self.cells = Box::default();
             self.len = 0;
         } else if retained.len() < self.len {
             self.rebuild(retained);
@@ -131,35 +131,35 @@ impl ColdKeys {
     /// Rebuilds the table without full buckets. At its greatest size, a fair table also evicts the
     /// keys that are farthest from their limits, so that a flood of new keys does not free a
     /// limited one. A strict table evicts nothing.
-    fn make_room(&mut self, mode: LimitMode, now: f64) -> bool {
-        const KEPT_MAX: usize = ENTRIES_MAX * 3 / 4;
+    fn make_capacity(&mut self, mode: LimitMode, now: f64) -> bool {
+        const RETAINED_MAX: usize = ENTRIES_MAX * 3 / 4;
 
         if now < self.next_sweep {
             return false;
         }
 
-        let mut retained = self.in_use(now);
-        if retained.len() > KEPT_MAX && mode == LimitMode::Fair {
-            retained.select_nth_unstable_by(KEPT_MAX, |a, b| {
+        let mut retained = self.entries_in_use(now);
+        if retained.len() > RETAINED_MAX && mode == LimitMode::Fair {
+            retained.select_nth_unstable_by(RETAINED_MAX, |a, b| {
                 let by_pressure = b.pressure.total_cmp(&a.pressure);
                 by_pressure.then(b.full_at.total_cmp(&a.full_at))
             });
-            self.overflows += (retained.len() - KEPT_MAX) as u64;
-            retained.truncate(KEPT_MAX);
-        } else if retained.len() > KEPT_MAX {
-            self.next_sweep = now + SWEEP_PAUSE;
+            self.overflows += (retained.len() - RETAINED_MAX) as u64;
+            retained.truncate(RETAINED_MAX);
+        } else if retained.len() > RETAINED_MAX {
+            self.next_sweep = now + SWEEP_INTERVAL;
         }
 
         self.rebuild(retained);
-        self.has_room()
+        self.has_capacity()
     }
 
-    fn has_room(&self) -> bool {
-        self.len < self.places.len() * 3 / 4
+    fn has_capacity(&self) -> bool {
+        self.len < self.cells.len() * 3 / 4
     }
 
-    fn in_use(&self, now: f64) -> Vec<Entry> {
-        self.places
+    fn entries_in_use(&self, now: f64) -> Vec<Entry> {
+        self.cells
             .iter()
             .copied()
             .filter(|entry| entry.full_at > now)
@@ -170,7 +170,7 @@ impl ColdKeys {
         let len = (2 * entries.len())
             .next_power_of_two()
             .clamp(16, ENTRIES_MAX * 4 / 3);
-        self.places = vec![Entry::default(); len].into();
+        self.cells = vec![Entry::default(); len].into();
         self.len = 0;
 
         for entry in entries {
@@ -180,21 +180,21 @@ impl ColdKeys {
 
     fn insert(&mut self, entry: Entry) {
         if let Some(index) = self.probe(entry.fingerprint) {
-            self.places[index] = entry;
+            self.cells[index] = entry;
             self.len += 1;
         }
     }
 
     fn find(&self, fingerprint: u64) -> Option<usize> {
         self.probe(fingerprint)
-            .filter(|index| self.places[*index].fingerprint != 0)
+            .filter(|index| self.cells[*index].fingerprint != 0)
     }
 
     /// The index of the cell that has the fingerprint, or else of the empty cell where it belongs.
     fn probe(&self, fingerprint: u64) -> Option<usize> {
         let first = (fingerprint & 0xffff) as usize;
-        let count = self.places.len();
+        let count = self.cells.len();
         let mut indices = (first..first + count).map(|index| index & (count - 1));
-        indices.find(|index| [fingerprint, 0].contains(&self.places[*index].fingerprint))
+        indices.find(|index| [fingerprint, 0].contains(&self.cells[*index].fingerprint))
     }
 }

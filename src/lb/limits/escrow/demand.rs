@@ -3,44 +3,44 @@
 
 use std::time::Duration;
 
-use super::terms::BucketTerms;
-use crate::lb::live_nodes::Moment;
+use super::params::BucketParams;
+use crate::lb::live_nodes::MonoTime;
 
 /// The shortest time constant of the moving count, in seconds.
-const WINDOW_MIN: f64 = 0.02;
+const WINDOW_SECONDS_MIN: f64 = 0.02;
 /// The minimum number of requests, at the limit's rate, that the time constant must span.
 const WINDOW_REQUESTS: f64 = 16.0;
 /// Time constants over which a steady demand is averaged.
 const STEADY_WINDOWS: f64 = 16.0;
 /// The shortest and the longest time after its last request for which a node expects another.
-const LINGER_MIN: Duration = Duration::from_secs(2);
-const LINGER_MAX: Duration = Duration::from_secs(60);
+const IDLE_TIMEOUT_MIN: Duration = Duration::from_secs(2);
+const IDLE_TIMEOUT_MAX: Duration = Duration::from_secs(60);
 
 #[derive(Debug, Default)]
 pub(super) struct Demand {
     /// The highest recent cost of a request; 0 while none is expected.
     cost: f64,
-    cost_at: Moment,
-    linger: Duration,
+    cost_at: MonoTime,
+    idle_timeout: Duration,
     /// The time constant, in seconds.
     window: f64,
     /// The requested tokens, decaying exponentially.
     count: f64,
-    counted_at: Moment,
+    counted_at: MonoTime,
     /// The value of `count` that the peers plan with.
-    stated: f64,
-    stated_at: Moment,
-    since_stated: f64,
+    announced: f64,
+    announced_at: MonoTime,
+    tokens_since_announced: f64,
 }
 
 impl Demand {
     /// Starts with the tokens that the key used while it was cold.
-    pub(super) fn new(params: &BucketTerms, used: f64, now: Moment) -> Self {
-        let idle_timeout = params.fill_time().clamp(LINGER_MIN, LINGER_MAX);
+    pub(super) fn new(params: &BucketParams, used: f64, now: MonoTime) -> Self {
+        let idle_timeout = params.fill_time().clamp(IDLE_TIMEOUT_MIN, IDLE_TIMEOUT_MAX);
         Self {
             count: used,
             counted_at: now,
-            linger: idle_timeout,
+            idle_timeout,
             ..Self::default()
         }
     }
@@ -52,24 +52,29 @@ impl Demand {
     /// The demand in tokens a second.
     pub(super) fn rate(&self) -> f64 {
         if self.cost > 0.0 {
-            self.stated / self.window
+            self.announced / self.window
         } else {
             0.0
         }
     }
 
     /// Counts a request. Returns whether the demand changed by more than chance.
-    pub(super) fn note(&mut self, params: &BucketTerms, cost: f64, now: Moment) -> bool {
+    pub(super) fn track_request(
+        &mut self,
+        params: &BucketParams,
+        cost: f64,
+        now: MonoTime,
+    ) -> bool {
         let has_changed = self.update(now);
         let is_higher = cost > self.cost;
         self.count += cost;
-        self.since_stated += cost;
+        self.tokens_since_announced += cost;
 
         if is_higher {
             self.cost = cost;
             let tokens = (params.size / 4.0).max(WINDOW_REQUESTS * cost);
-            self.window = (tokens / params.rate).max(WINDOW_MIN);
-            self.state(self.count, now);
+            self.window = (tokens / params.rate).max(WINDOW_SECONDS_MIN);
+            self.announce(self.count, now);
         }
         if cost >= self.cost {
             self.cost_at = now;
@@ -79,7 +84,7 @@ impl Demand {
     }
 
     /// Advances the estimate to `now`. Returns whether the demand changed by more than chance.
-    pub(super) fn update(&mut self, now: Moment) -> bool {
+    pub(super) fn update(&mut self, now: MonoTime) -> bool {
         if self.window <= 0.0 {
             return false;
         }
@@ -88,32 +93,32 @@ impl Demand {
         self.count /= approximate_exp(windows);
         self.counted_at = now;
 
-        if now >= self.cost_at + self.linger {
+        if now >= self.cost_at + self.idle_timeout {
             let was_expected = self.cost > 0.0;
             self.cost = 0.0;
             return was_expected;
         }
 
-        let change = (self.count - self.stated).abs();
-        let greater = self.count.max(self.stated);
+        let change = (self.count - self.announced).abs();
+        let greater = self.count.max(self.announced);
         // The variance of the count is half its mean, so this is about four standard deviations.
         let is_significant = change * change > 8.0 * self.cost * greater;
         if is_significant && change > greater / 3.0 {
-            self.state(self.count, now);
+            self.announce(self.count, now);
             return true;
         }
 
-        let elapsed = now.saturating_sub(self.stated_at).as_secs_f64();
+        let elapsed = now.saturating_sub(self.announced_at).as_secs_f64();
         if elapsed >= STEADY_WINDOWS * self.window {
-            self.state(self.since_stated * self.window / elapsed, now);
+            self.announce(self.tokens_since_announced * self.window / elapsed, now);
         }
         false
     }
 
-    const fn state(&mut self, count: f64, now: Moment) {
-        self.stated = count;
-        self.stated_at = now;
-        self.since_stated = 0.0;
+    const fn announce(&mut self, count: f64, now: MonoTime) {
+        self.announced = count;
+        self.announced_at = now;
+        self.tokens_since_announced = 0.0;
     }
 }
 

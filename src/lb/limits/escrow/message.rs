@@ -19,13 +19,13 @@ pub(crate) type NodeNumber = u64;
 /// Fractions of a bucket's rate and of its size. They differ, since a node with little demand needs
 /// capacity for a request.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Serialize, Deserialize)]
-pub(super) struct Portion {
+pub(super) struct BucketShare {
     pub(super) rate: f64,
     pub(super) size: f64,
 }
 
-impl Portion {
-    pub(super) const NONE: Self = Self::even(0.0);
+impl BucketShare {
+    pub(super) const ZERO: Self = Self::even(0.0);
 
     pub(super) const fn even(fraction: f64) -> Self {
         Self {
@@ -46,12 +46,12 @@ impl Portion {
     }
 
     /// The part that exceeds `other`.
-    pub(super) fn above(self, other: Self) -> Self {
-        (self - other).zip(Self::NONE, f64::max)
+    pub(super) fn excess_over(self, other: Self) -> Self {
+        (self - other).zip(Self::ZERO, f64::max)
     }
 
     /// Whether nothing but rounding errors is left.
-    pub(super) fn is_none(self) -> bool {
+    pub(super) fn is_zero(self) -> bool {
         self.rate.abs() + self.size.abs() < 1e-12
     }
 
@@ -60,7 +60,7 @@ impl Portion {
     }
 }
 
-impl Add for Portion {
+impl Add for BucketShare {
     type Output = Self;
 
     fn add(self, other: Self) -> Self {
@@ -68,7 +68,7 @@ impl Add for Portion {
     }
 }
 
-impl Sub for Portion {
+impl Sub for BucketShare {
     type Output = Self;
 
     fn sub(self, other: Self) -> Self {
@@ -101,7 +101,7 @@ impl Position {
     }
 
     /// The tokens that the node would give up for a request that waits.
-    pub(super) fn free(&self) -> f64 {
+    pub(super) fn free_tokens(&self) -> f64 {
         if self.is_saving {
             0.0
         } else {
@@ -148,11 +148,11 @@ pub(super) struct LoanRequest {
     pub(super) limit: Allowance,
     pub(super) position: Position,
     /// The part of the loan that the borrower keeps. It has stopped using the rest.
-    pub(super) kept: Portion,
+    pub(super) kept: BucketShare,
     /// The tokens that were in the rest.
     pub(super) returned: f64,
     /// The whole loan that the borrower requests.
-    pub(super) wanted: Portion,
+    pub(super) wanted: BucketShare,
     /// The maximum number of tokens that the borrower accepts, besides those that fit in a greater
     /// loan.
     pub(super) tokens: f64,
@@ -174,13 +174,16 @@ impl LoanRequest {
 pub(super) struct LoanGrant {
     pub(super) position: Position,
     /// The whole loan, for one TTL from when the loan request was sent.
-    pub(super) loan: Portion,
+    pub(super) loan: BucketShare,
     pub(super) tokens: f64,
 }
 
 impl LoanGrant {
     pub(super) fn is_valid(&self) -> bool {
-        let is_within_home = self.loan.above(Portion::even(self.position.home)).is_none();
+        let is_within_home = self
+            .loan
+            .excess_over(BucketShare::even(self.position.home))
+            .is_zero();
         self.position.is_valid() && self.loan.is_valid() && is_within_home && is_amount(self.tokens)
     }
 }
@@ -211,7 +214,7 @@ mod tests {
     use crate::{dev::hex, lb::limits::rate::LimitMode};
 
     #[test]
-    fn the_bytes_of_0_1_1_stay() {
+    fn the_encoding_matches_release_0_1_1() {
         let urgency = Urgency::Denying;
         let position = Position {
             home: 0.5,
@@ -231,12 +234,12 @@ mod tests {
                 mode: LimitMode::Fair,
             },
             position,
-            kept: Portion {
+            kept: BucketShare {
                 rate: 0.25,
                 size: 0.5,
             },
             returned: 4.0,
-            wanted: Portion::even(0.125),
+            wanted: BucketShare::even(0.125),
             tokens: 8.0,
             draw: Draw::Even,
         };
@@ -249,7 +252,7 @@ mod tests {
 
         let grant = LoanGrant {
             position,
-            loan: Portion::even(0.25),
+            loan: BucketShare::even(0.25),
             tokens: 6.0,
         };
         let grants = LoanGrants(vec![None, Some(grant)]);

@@ -7,7 +7,7 @@
 //! before another starts to use it (Balegas et al., *Extending Eventually Consistent Cloud
 //! Databases for Enforcing Numeric Invariants*, 2015).
 //!
-//! 1. [`seats`]: the nodes agree on each node's *home share*, 1/n of every limit.
+//! 1. [`shares`]: the nodes agree on each node's *home share*, 1/n of every limit.
 //! 2. [`cold`]: a key for which the home share is enough takes 24 bytes here, and is unknown to the
 //!    peers.
 //! 3. [`hot`]: a key that runs low starts a *round*. The node sends each peer its [`demand`], and
@@ -18,7 +18,7 @@
 //!    never doubles it.
 //!
 //! [`buckets`] stores the keys for the threads that serve requests, and [`broker`] batches the
-//! rounds of all keys into one message for each peer. The bounds rest on `seats` and `account`; a
+//! rounds of all keys into one message for each peer. The bounds rest on `shares` and `account`; a
 //! wrong plan costs only use of the limit.
 //!
 //! Amounts are floats, since a share of a small limit is a fraction of a token. Only operations
@@ -38,8 +38,8 @@ mod hot;
 pub(super) mod message;
 mod peers;
 mod plan;
-pub(super) mod seats;
+pub(super) mod shares;
 #[cfg(test)]
 pub(super) mod tests;
 
-use super::terms;
+use super::params;

@@ -3,114 +3,125 @@
 
 use std::time::Duration;
 
-use super::message::{Draw, NodeNumber, Portion, Position, Urgency};
-use super::terms::{BucketTerms, TERM_MIN};
-use super::{account::RequestStub, seats::Division};
-use crate::lb::live_nodes::Moment;
+use super::message::{BucketShare, Draw, NodeNumber, Position, Urgency};
+use super::params::{BucketParams, LOAN_TTL_MIN};
+use super::{account::AccountSnapshot, shares::Allocation};
+use crate::lb::live_nodes::MonoTime;
 use crate::util::small_map::SmallMap;
 
 /// The shortest delay between rounds, unless a request depends on the next.
-pub(super) const PAUSE_MIN: Duration = Duration::from_millis(4);
+pub(super) const ROUND_DELAY_MIN: Duration = Duration::from_millis(4);
 /// The longest time for which a round holds up the next.
-const ROUND_MAX: Duration = Duration::from_millis(20);
+const ROUND_TIMEOUT: Duration = Duration::from_millis(20);
 
 /// A loan request that is queued or in flight.
 #[derive(Clone, Copy, Debug)]
 pub(super) struct OpenRequest {
-    pub(super) wanted: Portion,
+    pub(super) desired: BucketShare,
     pub(super) tokens: f64,
     pub(super) draw: Draw,
-    pub(super) stub: Option<RequestStub>,
+    pub(super) snapshot: Option<AccountSnapshot>,
 }
 
 #[derive(Debug)]
-struct Known {
+struct PeerEntry {
     node: NodeNumber,
     position: Position,
     /// `None` while the position is assumed: no demand, and a full home share.
-    heard: Option<Moment>,
+    last_heard: Option<MonoTime>,
     /// Whether the current round waits for this peer's answer.
-    is_awaited: bool,
+    is_pending: bool,
 }
 
-impl Known {
+impl PeerEntry {
     /// Whether the peer has sent its position recently enough to plan with it.
-    fn is_fresh(&self, loan_ttl: Duration, now: Moment) -> bool {
+    fn is_fresh(&self, loan_ttl: Duration, now: MonoTime) -> bool {
         let has_share = self.position.home > 0.0;
-        let ttl = if has_share { loan_ttl } else { TERM_MIN };
-        self.heard.is_some_and(|last_heard| now < last_heard + ttl)
+        let ttl = if has_share { loan_ttl } else { LOAN_TTL_MIN };
+        self.last_heard
+            .is_some_and(|last_heard| now < last_heard + ttl)
     }
 }
 
 /// Sums over the peers, precomputed for the hot path of requests.
 #[derive(Clone, Copy, Debug, Default)]
-pub(super) struct Elsewhere {
+pub(super) struct PeerTotals {
     pub(super) home: f64,
     pub(super) level: f64,
     /// The tokens that peers would give up for a request that waits.
     pub(super) free: f64,
     pub(super) debt: f64,
     /// The open leases, for a concurrency limit.
-    pub(super) open: f64,
+    pub(super) open_leases: f64,
     pub(super) is_active: bool,
     /// Whether a peer denies or delays requests.
     pub(super) is_short: bool,
-    is_awaited: bool,
+    is_pending: bool,
 }
 
 #[derive(Debug, Default)]
 pub(super) struct KeyPeers {
-    known: Vec<Known>,
+    entries: Vec<PeerEntry>,
     requests: SmallMap<NodeNumber, OpenRequest>,
-    sums: Elsewhere,
-    round_began: Option<Moment>,
-    round_ended: Moment,
+    totals: PeerTotals,
+    round_started_at: Option<MonoTime>,
+    round_ended_at: MonoTime,
 }
 
 impl KeyPeers {
-    pub(super) const fn sums(&self) -> &Elsewhere {
-        &self.sums
+    pub(super) const fn totals(&self) -> &PeerTotals {
+        &self.totals
     }
 
     pub(super) fn positions(&self) -> impl Iterator<Item = (NodeNumber, Position)> {
-        self.known.iter().map(|peer| (peer.node, peer.position))
+        self.entries.iter().map(|peer| (peer.node, peer.position))
     }
 
     /// Follows the membership, and forgets positions that are older than a loan's TTL.
-    pub(super) fn refresh(&mut self, params: &BucketTerms, allocation: &Division, now: Moment) {
+    pub(super) fn refresh(
+        &mut self,
+        params: &BucketParams,
+        allocation: &Allocation,
+        now: MonoTime,
+    ) {
         let home = 1.0 / (allocation.live.len() + 1) as f64;
-        let loan_ttl = params.term();
+        let loan_ttl = params.loan_ttl();
         let position = Position {
             home,
             level: home * params.size,
             ..Position::default()
         };
 
-        self.known
+        self.entries
             .retain(|peer| allocation.live.contains(&peer.node));
-        let new_peers = allocation.live.len() - self.known.len();
-        self.known.reserve_exact(new_peers);
+        let new_peers = allocation.live.len() - self.entries.len();
+        self.entries.reserve_exact(new_peers);
 
         for (index, &node) in allocation.live.iter().enumerate() {
-            let assumed = Known {
+            let assumed = PeerEntry {
                 node,
                 position,
-                heard: None,
-                is_awaited: false,
+                last_heard: None,
+                is_pending: false,
             };
-            match self.known.get_mut(index).filter(|peer| peer.node == node) {
+            match self.entries.get_mut(index).filter(|peer| peer.node == node) {
                 Some(peer) if peer.is_fresh(loan_ttl, now) => {}
                 Some(_) if self.requests.contains_key(&node) => {}
                 Some(peer) => *peer = assumed,
-                None => self.known.insert(index, assumed),
+                None => self.entries.insert(index, assumed),
             }
         }
 
-        self.add_up();
+        self.recompute_totals();
     }
 
     /// Stores a peer's position. Returns whether it differs enough to change the plan.
-    pub(super) fn hear(&mut self, node: NodeNumber, position: Position, now: Moment) -> bool {
+    pub(super) fn store_position(
+        &mut self,
+        node: NodeNumber,
+        position: Position,
+        now: MonoTime,
+    ) -> bool {
         let Some(peer) = self.find(node) else {
             return false;
         };
@@ -122,8 +133,8 @@ impl KeyPeers {
         let has_changed = is_revised || had_share_before != has_share || is_waiting;
 
         peer.position = position;
-        peer.heard = Some(now);
-        self.add_up();
+        peer.last_heard = Some(now);
+        self.recompute_totals();
         has_changed
     }
 
@@ -132,20 +143,20 @@ impl KeyPeers {
     pub(super) fn begin_round(
         &mut self,
         requests: Vec<OpenRequest>,
-        now: Moment,
+        now: MonoTime,
     ) -> Vec<NodeNumber> {
         let mut lenders = Vec::new();
-        for (peer, request) in self.known.iter_mut().zip(requests) {
+        for (peer, request) in self.entries.iter_mut().zip(requests) {
             let is_free = !self.requests.contains_key(&peer.node);
-            peer.is_awaited = is_free && peer.position.home > 0.0;
+            peer.is_pending = is_free && peer.position.home > 0.0;
             if is_free {
                 self.requests.insert(peer.node, request);
                 lenders.push(peer.node);
             }
         }
 
-        self.round_began = Some(now);
-        self.add_up();
+        self.round_started_at = Some(now);
+        self.recompute_totals();
         lenders
     }
 
@@ -153,16 +164,16 @@ impl KeyPeers {
         self.requests.get_mut(&node)
     }
 
-    pub(super) fn close_request(&mut self, node: NodeNumber, now: Moment) -> Option<OpenRequest> {
+    pub(super) fn close_request(&mut self, node: NodeNumber, now: MonoTime) -> Option<OpenRequest> {
         let mut was_pending = false;
         if let Some(peer) = self.find(node) {
-            was_pending = peer.is_awaited;
-            peer.is_awaited = false;
+            was_pending = peer.is_pending;
+            peer.is_pending = false;
         }
 
-        self.add_up();
-        if was_pending && !self.sums.is_awaited {
-            self.round_ended = now;
+        self.recompute_totals();
+        if was_pending && !self.totals.is_pending {
+            self.round_ended_at = now;
         }
 
         let request = self.requests.remove(&node);
@@ -173,8 +184,8 @@ impl KeyPeers {
     }
 
     /// The tokens that the current round may still bring.
-    pub(super) fn expected(&self) -> f64 {
-        let pending = self.known.iter().filter(|peer| peer.is_awaited);
+    pub(super) fn expected_tokens(&self) -> f64 {
+        let pending = self.entries.iter().filter(|peer| peer.is_pending);
         pending
             .filter_map(|peer| self.requests.get(&peer.node))
             .map(|request| request.tokens)
@@ -185,53 +196,53 @@ impl KeyPeers {
         !self.requests.is_empty()
     }
 
-    pub(super) fn is_in_round(&self, now: Moment) -> bool {
-        let Some(started_at) = self.round_began else {
+    pub(super) fn is_in_round(&self, now: MonoTime) -> bool {
+        let Some(started_at) = self.round_started_at else {
             return false;
         };
-        self.sums.is_awaited && now < started_at + ROUND_MAX
+        self.totals.is_pending && now < started_at + ROUND_TIMEOUT
     }
 
     /// The time since the last complete round.
-    pub(super) const fn age(&self, now: Moment) -> Duration {
-        now.saturating_sub(self.round_ended)
+    pub(super) const fn age(&self, now: MonoTime) -> Duration {
+        now.saturating_sub(self.round_ended_at)
     }
 
     /// The time at which the next round may begin, `delay` after the last.
-    pub(super) fn next_round(&self, delay: Duration) -> Moment {
-        let Some(started_at) = self.round_began else {
-            return Moment::ZERO;
+    pub(super) fn next_round(&self, delay: Duration) -> MonoTime {
+        let Some(started_at) = self.round_started_at else {
+            return MonoTime::ZERO;
         };
 
-        if self.sums.is_awaited {
-            started_at + delay.max(ROUND_MAX)
-        } else if started_at > self.round_ended {
-            started_at + delay.max(PAUSE_MIN)
+        if self.totals.is_pending {
+            started_at + delay.max(ROUND_TIMEOUT)
+        } else if started_at > self.round_ended_at {
+            started_at + delay.max(ROUND_DELAY_MIN)
         } else {
-            (started_at + delay).max(self.round_ended + delay.min(PAUSE_MIN))
+            (started_at + delay).max(self.round_ended_at + delay.min(ROUND_DELAY_MIN))
         }
     }
 
-    fn find(&mut self, node: NodeNumber) -> Option<&mut Known> {
+    fn find(&mut self, node: NodeNumber) -> Option<&mut PeerEntry> {
         let index = self
-            .known
+            .entries
             .binary_search_by_key(&node, |peer| peer.node)
             .ok()?;
-        self.known.get_mut(index)
+        self.entries.get_mut(index)
     }
 
-    fn add_up(&mut self) {
-        let mut totals = Elsewhere::default();
-        for peer in &self.known {
+    fn recompute_totals(&mut self) {
+        let mut totals = PeerTotals::default();
+        for peer in &self.entries {
             totals.home += peer.position.home;
             totals.level += peer.position.level;
-            totals.free += peer.position.free();
+            totals.free += peer.position.free_tokens();
             totals.debt += peer.position.debt();
-            totals.open += peer.position.floor;
+            totals.open_leases += peer.position.floor;
             totals.is_active |= peer.position.is_active();
             totals.is_short |= peer.position.urgency != Urgency::Served;
-            totals.is_awaited |= peer.is_awaited;
+            totals.is_pending |= peer.is_pending;
         }
-        self.sums = totals;
+        self.totals = totals;
     }
 }

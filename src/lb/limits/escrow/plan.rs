@@ -2,44 +2,44 @@
 
 use std::{cmp::Reverse, ops::Mul as _};
 
-use super::message::{NodeNumber, Portion, Position, Urgency};
-use super::terms::{BucketTerms, SLACK, covers};
-use crate::util::cold::ColdSort as _;
+use super::message::{BucketShare, NodeNumber, Position, Urgency};
+use super::params::{BucketParams, ROUNDING_TOLERANCE, covers};
+use crate::util::compact_sort::ColdSort as _;
 
 /// The rate that a node gets for each unit of its demand, while there is enough for all.
 const HEADROOM: f64 = 1.5;
 /// The requests for which a node with little demand keeps capacity, since they do not come evenly.
-const ROOM: f64 = 3.0;
+const RESERVED_REQUESTS: f64 = 3.0;
 
-struct Part {
+struct NodePlan {
     node: NodeNumber,
     position: Position,
-    need: Portion,
+    need: BucketShare,
 }
 
-impl Part {
-    fn surplus(&self) -> Portion {
-        Portion::even(self.position.home).above(self.need)
+impl NodePlan {
+    fn surplus(&self) -> BucketShare {
+        BucketShare::even(self.position.home).excess_over(self.need)
     }
 
-    fn deficit(&self) -> Portion {
-        self.need.above(Portion::even(self.position.home))
+    fn deficit(&self) -> BucketShare {
+        self.need.excess_over(BucketShare::even(self.position.home))
     }
 }
 
 /// The share that each node needs. A share that no node needs stays with its owner.
-pub(super) struct LoanPlan(Vec<Part>);
+pub(super) struct LoanPlan(Vec<NodePlan>);
 
 impl LoanPlan {
     pub(super) fn new(
-        params: &BucketTerms,
+        params: &BucketParams,
         positions: impl Iterator<Item = (NodeNumber, Position)>,
     ) -> Self {
         let mut parts: Vec<_> = positions
-            .map(|(node, position)| Part {
+            .map(|(node, position)| NodePlan {
                 node,
                 position,
-                need: Portion::NONE,
+                need: BucketShare::ZERO,
             })
             .collect();
         let total_share: f64 = parts.iter().map(|part| part.position.home).sum();
@@ -59,8 +59,8 @@ impl LoanPlan {
         Self(parts)
     }
 
-    pub(super) fn need_of(&self, node: NodeNumber) -> Portion {
-        self.part_of(node).map_or(Portion::NONE, |part| part.need)
+    pub(super) fn need_of(&self, node: NodeNumber) -> BucketShare {
+        self.find(node).map_or(BucketShare::ZERO, |part| part.need)
     }
 
     /// The loan that `borrower` should have from each other node: all lenders give the same
@@ -68,12 +68,14 @@ impl LoanPlan {
     pub(super) fn loans_to(
         &self,
         borrower: NodeNumber,
-    ) -> impl Iterator<Item = (NodeNumber, Portion)> {
-        let total_surplus = self.total(Part::surplus);
-        let total_deficit = self.total(Part::deficit);
+    ) -> impl Iterator<Item = (NodeNumber, BucketShare)> {
+        let total_surplus = self.total(NodePlan::surplus);
+        let total_deficit = self.total(NodePlan::deficit);
         let turnover = total_surplus.zip(total_deficit, f64::max);
 
-        let deficit = self.part_of(borrower).map_or(Portion::NONE, Part::deficit);
+        let deficit = self
+            .find(borrower)
+            .map_or(BucketShare::ZERO, NodePlan::deficit);
         let fraction = deficit.zip(turnover, ratio);
 
         let lenders = self.0.iter().filter(move |part| part.node != borrower);
@@ -83,13 +85,13 @@ impl LoanPlan {
         })
     }
 
-    fn total(&self, share: fn(&Part) -> Portion) -> Portion {
+    fn total(&self, share: fn(&NodePlan) -> BucketShare) -> BucketShare {
         self.0
             .iter()
-            .fold(Portion::NONE, |sum, part| sum + share(part))
+            .fold(BucketShare::ZERO, |sum, part| sum + share(part))
     }
 
-    fn part_of(&self, node: NodeNumber) -> Option<&Part> {
+    fn find(&self, node: NodeNumber) -> Option<&NodePlan> {
         self.0.iter().find(|part| part.node == node)
     }
 }
@@ -100,7 +102,7 @@ fn ratio(amount: f64, total: f64) -> f64 {
 
 /// Gives capacity for a request to as many nodes as fit, and divides the rate and the remaining
 /// capacity among them by demand.
-fn divide_rate(active: &mut [&mut Part], total_share: f64, size: f64) {
+fn divide_rate(active: &mut [&mut NodePlan], total_share: f64, size: f64) {
     let count = active.len() as f64;
     let demand: f64 = active.iter().map(|part| part.position.demand).sum();
     let is_busy = |position: &Position| position.demand * count > 1.5 * demand;
@@ -114,17 +116,19 @@ fn divide_rate(active: &mut [&mut Part], total_share: f64, size: f64) {
 
     let mut unassigned = total_share;
     let mut rate = 0.0;
-    for Part { position, need, .. } in active.iter_mut() {
+    for NodePlan { position, need, .. } in active.iter_mut() {
         if !covers(unassigned * size, position.floor) {
             continue;
         }
 
         let size_min = position.floor / size;
         let desired_size = if is_busy(position) {
-            (ROOM + 1.0) * size_min * position.demand.min(1.0)
+            (RESERVED_REQUESTS + 1.0) * size_min * position.demand.min(1.0)
         } else {
             let size_max = total_share / count / 2.0;
-            (ROOM * size_min).min(size_max).min(position.home)
+            (RESERVED_REQUESTS * size_min)
+                .min(size_max)
+                .min(position.home)
         };
         need.size = desired_size.max(size_min).min(unassigned);
 
@@ -137,9 +141,9 @@ fn divide_rate(active: &mut [&mut Part], total_share: f64, size: f64) {
         rate += need.rate;
     }
 
-    for Part { need, .. } in active {
+    for NodePlan { need, .. } in active {
         let fraction = need.rate / total_share.max(rate);
-        *need = Portion {
+        *need = BucketShare {
             rate: fraction * total_share,
             size: need.size.max(fraction * (unassigned + need.size)),
         };
@@ -147,17 +151,19 @@ fn divide_rate(active: &mut [&mut Part], total_share: f64, size: f64) {
 }
 
 /// Covers the open leases, and assigns the free ones undivided, to the most urgent nodes first.
-fn divide_leases(active: &mut [&mut Part], total_share: f64, size: f64) {
+fn divide_leases(active: &mut [&mut NodePlan], total_share: f64, size: f64) {
     active.cold_sort_by_key(|part| (Reverse(part.position.urgency), part.node));
 
     let open: f64 = active.iter().map(|part| part.position.floor).sum();
-    let mut free = (total_share * size - open + SLACK).floor().max(0.0);
+    let mut free = (total_share * size - open + ROUNDING_TOLERANCE)
+        .floor()
+        .max(0.0);
     let mut claimants = active
         .iter()
         .filter(|part| part.position.demand > 0.0)
         .count();
 
-    for Part { position, need, .. } in active {
+    for NodePlan { position, need, .. } in active {
         let even_split = (free / claimants.max(1) as f64).ceil();
         let further_leases = position.demand.min(even_split);
         need.size = (position.floor + further_leases) / size;

@@ -7,8 +7,8 @@ use std::sync::{Arc, RwLock};
 use hashbrown::HashTable;
 
 use super::message::{AMOUNT_MAX, BucketName};
+use crate::lb::limits::params::{BucketParams, covers};
 use crate::lb::limits::rate::{Allowance, LimitMode};
-use crate::lb::limits::terms::{BucketTerms, covers};
 use crate::util::sync::{read, write};
 
 /// The maximum number of buckets of a node. A limit stops growing when it has as many buckets as
@@ -21,8 +21,8 @@ const UNSENT_MAX: f32 = 1e29;
 
 /// The task that is queued for a bucket.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
-pub(super) enum Queued {
-    No,
+pub(super) enum QueuedTask {
+    None,
     Batched,
     Urgent,
 }
@@ -34,16 +34,16 @@ pub(super) struct BucketFlags(u8);
 impl BucketFlags {
     /// A node has allowed a request of this key without asking, and so should be notified when the
     /// bucket is empty.
-    pub(super) const TELLS_EMPTYING: u8 = 1;
+    pub(super) const NOTIFIES_WHEN_EMPTY: u8 = 1;
     /// Other nodes may believe that the bucket is empty, and so should be notified of a refund.
-    pub(super) const TELLS_REFUNDS: u8 = 2;
+    pub(super) const NOTIFIES_OF_REFUNDS: u8 = 2;
     const KEEPS_USE: u8 = 4;
 
     pub(super) fn has(self, flag: u8) -> bool {
         self.0 & flag != 0
     }
 
-    pub(super) fn add_if(&mut self, flag: u8, is_needed: bool) {
+    pub(super) fn set_if(&mut self, flag: u8, is_needed: bool) {
         self.0 |= flag * u8::from(is_needed);
     }
 
@@ -56,16 +56,16 @@ impl BucketFlags {
 pub(super) struct LocalBucket {
     key: u64,
     /// Shared by all keys of the limit, so its count of references is their number.
-    pub(super) terms: Arc<BucketTerms>,
+    pub(super) params: Arc<BucketParams>,
     /// The tokens that were missing from the bucket at its last refill; more than its size for a
     /// debt.
     pub(super) used: f64,
     /// In seconds.
-    at: f64,
+    refilled_at: f64,
     /// The part of `used` that the keeper, or the keeper's deputy, has not been sent. Negative for
     /// tokens that were paid for and not used.
     pub(super) unsent: f32,
-    pub(super) queued: Queued,
+    pub(super) queued: QueuedTask,
     pub(super) half: u8,
     pub(super) flags: BucketFlags,
     /// 0, or 1 more than the denials that are missing from the key's entry in the list of limited
@@ -78,23 +78,23 @@ impl LocalBucket {
         let keeps_use = self.flags.has(BucketFlags::KEEPS_USE);
         BucketName {
             key: self.key,
-            limit: self.terms.limit,
+            limit: self.params.limit,
             keeps_use,
             half: self.half,
         }
     }
 
     pub(super) fn level(&self) -> f64 {
-        self.terms.size - self.used
+        self.params.size - self.used
     }
 
     /// Refills the bucket up to `now`, and returns the tokens that overflowed.
     #[inline]
     pub(super) fn refill(&mut self, now: f64) -> f64 {
         // Threads read the clock before they get the lock, so `now` may be a little behind.
-        let missing = self.used - (now - self.at).max(0.0) * self.terms.rate;
+        let missing = self.used - (now - self.refilled_at).max(0.0) * self.params.rate;
         self.used = missing.max(0.0);
-        self.at = self.at.max(now);
+        self.refilled_at = self.refilled_at.max(now);
         self.used - missing
     }
 
@@ -117,12 +117,13 @@ impl LocalBucket {
         self.used = if replaces { used } else { old_used.max(used) };
 
         let is_empty = !covers(self.level(), 1.0);
-        self.flags.add_if(BucketFlags::TELLS_REFUNDS, is_empty);
+        self.flags
+            .set_if(BucketFlags::NOTIFIES_OF_REFUNDS, is_empty);
         self.used > old_used
     }
 
     /// The tokens used, without those that a report will bring.
-    pub(super) fn sent(&self) -> f64 {
+    pub(super) fn used_without_unsent(&self) -> f64 {
         (self.used - f64::from(self.unsent)).clamp(0.0, AMOUNT_MAX)
     }
 }
@@ -130,7 +131,7 @@ impl LocalBucket {
 /// The limits that are in use at a node, and the number of its buckets.
 #[derive(Debug)]
 pub(super) struct BucketBudget {
-    limits: RwLock<BTreeMap<Allowance, Arc<BucketTerms>>>,
+    limits: RwLock<BTreeMap<Allowance, Arc<BucketParams>>>,
     buckets: AtomicUsize,
     buckets_max: usize,
     /// An odd secret. Keys hash alike in every fleet, so a client could otherwise crowd one
@@ -156,7 +157,7 @@ impl BucketBudget {
         write(&self.limits).retain(|_, params| Arc::strong_count(params) > 1);
     }
 
-    fn terms(&self, limit: Allowance) -> Arc<BucketTerms> {
+    fn params(&self, limit: Allowance) -> Arc<BucketParams> {
         if let Some(params) = read(&self.limits).get(&limit) {
             return Arc::clone(params);
         }
@@ -164,11 +165,11 @@ impl BucketBudget {
         let mut limits = write(&self.limits);
         let params = limits
             .entry(limit)
-            .or_insert_with(|| BucketTerms::of(limit).into());
+            .or_insert_with(|| BucketParams::new(limit).into());
         Arc::clone(params)
     }
 
-    fn is_full_for(&self, params: &Arc<BucketTerms>) -> bool {
+    fn is_full_for(&self, params: &Arc<BucketParams>) -> bool {
         Arc::strong_count(params) + self.len() >= self.buckets_max
     }
 
@@ -177,7 +178,7 @@ impl BucketBudget {
         reason = "folds the halves of the product"
     )]
     #[inline]
-    fn place(&self, key: u64) -> u64 {
+    fn table_hash(&self, key: u64) -> u64 {
         let product = u128::from(key) * u128::from(self.multiplier);
         product as u64 ^ (product >> 64) as u64
     }
@@ -192,7 +193,7 @@ pub(super) struct BucketTable {
 }
 
 impl BucketTable {
-    pub(super) fn iter(&mut self) -> impl Iterator<Item = &mut LocalBucket> {
+    pub(super) fn iter_mut(&mut self) -> impl Iterator<Item = &mut LocalBucket> {
         self.table.iter_mut()
     }
 
@@ -203,29 +204,30 @@ impl BucketTable {
         budget: &BucketBudget,
     ) -> Option<&mut LocalBucket> {
         let matches_name =
-            |bucket: &LocalBucket| bucket.key == name.key && bucket.terms.limit == name.limit;
-        self.table.find_mut(budget.place(name.key), matches_name)
+            |bucket: &LocalBucket| bucket.key == name.key && bucket.params.limit == name.limit;
+        self.table
+            .find_mut(budget.table_hash(name.key), matches_name)
     }
 
     /// Finds or creates a bucket. Returns `None` if there is no capacity.
-    pub(super) fn open(
+    pub(super) fn find_or_insert(
         &mut self,
         name: &BucketName,
         budget: &BucketBudget,
         now: f64,
     ) -> Option<&mut LocalBucket> {
         if self.find(name, budget).is_none() {
-            self.add(name, budget, now);
+            self.insert(name, budget, now);
         }
 
         let bucket = self.find(name, budget)?;
-        bucket.flags.add_if(BucketFlags::KEEPS_USE, name.keeps_use);
+        bucket.flags.set_if(BucketFlags::KEEPS_USE, name.keeps_use);
         Some(bucket)
     }
 
-    fn add(&mut self, name: &BucketName, budget: &BucketBudget, now: f64) {
-        let hash = budget.place(name.key);
-        let params = budget.terms(name.limit);
+    fn insert(&mut self, name: &BucketName, budget: &BucketBudget, now: f64) {
+        let hash = budget.table_hash(name.key);
+        let params = budget.params(name.limit);
 
         let is_under_former_limit = |bucket: &LocalBucket| name.keeps_use && bucket.key == name.key;
         if let Some(bucket) = self.table.find_mut(hash, is_under_former_limit) {
@@ -233,8 +235,8 @@ impl BucketTable {
             // A lowered limit is used up, and not in debt: its requests were within the limit of
             // their time.
             bucket.used = bucket.used.min(params.size);
-            bucket.terms = params;
-            bucket.queued = Queued::No;
+            bucket.params = params;
+            bucket.queued = QueuedTask::None;
             bucket.denials = 0;
             return;
         }
@@ -250,16 +252,16 @@ impl BucketTable {
         budget.buckets.fetch_add(1, Relaxed);
         let bucket = LocalBucket {
             key: name.key,
-            terms: params,
+            params,
             used: 0.0,
-            at: 0.0,
+            refilled_at: 0.0,
             unsent: 0.0,
-            queued: Queued::No,
+            queued: QueuedTask::None,
             half: name.half,
             flags: BucketFlags::default(),
             denials: 0,
         };
-        let rehash = |bucket: &LocalBucket| budget.place(bucket.key);
+        let rehash = |bucket: &LocalBucket| budget.table_hash(bucket.key);
         self.table.insert_unique(hash, bucket, rehash);
     }
 
@@ -271,21 +273,21 @@ impl BucketTable {
         });
 
         let capacity = self.table.len() * 5 / 4;
-        let rehash = |bucket: &LocalBucket| budget.place(bucket.key);
+        let rehash = |bucket: &LocalBucket| budget.table_hash(bucket.key);
         self.table.shrink_to(capacity, rehash);
     }
 
     /// Drops the quarter of a fair limit's keys that is farthest from the limit, so that a flood of
     /// new keys does not free a limited one. A strict limit loses no key. Returns whether any was
     /// dropped.
-    fn evict(&mut self, params: &Arc<BucketTerms>, budget: &BucketBudget, now: f64) -> bool {
+    fn evict(&mut self, params: &Arc<BucketParams>, budget: &BucketBudget, now: f64) -> bool {
         if params.limit.mode == LimitMode::Strict {
             return false;
         }
 
-        let has_this_limit = |bucket: &LocalBucket| Arc::ptr_eq(&bucket.terms, params);
+        let has_this_limit = |bucket: &LocalBucket| Arc::ptr_eq(&bucket.params, params);
         let mut used = Vec::new();
-        for bucket in self.iter().filter(|bucket| has_this_limit(bucket)) {
+        for bucket in self.iter_mut().filter(|bucket| has_this_limit(bucket)) {
             bucket.refill(now);
             used.push(bucket.used);
         }
@@ -333,14 +335,14 @@ mod tests {
         /// Uses tokens of a key, and returns its total use; `None` if it gets no bucket.
         fn draw(&mut self, key: &str, rate: Rate, tokens: f64) -> Option<f64> {
             let name = BucketName::new(key, rate.0, false);
-            let bucket = self.buckets.open(&name, &self.budget, 0.0)?;
+            let bucket = self.buckets.find_or_insert(&name, &self.budget, 0.0)?;
             bucket.used += tokens;
             Some(bucket.used)
         }
     }
 
     #[test]
-    fn a_flood_of_keys_under_one_limit_frees_no_limited_key_and_leaves_room_for_other_limits() {
+    fn a_flood_of_keys_under_one_limit_frees_no_limited_key_and_leaves_capacity_for_others() {
         for flooded in [Rate::per_hour(100), Rate::per_hour(100).strict()] {
             let mut node = Fixture {
                 budget: BucketBudget::new(200, 0x9e37_79b9_7f4a_7c15),

@@ -6,12 +6,12 @@ use std::time::Duration;
 use super::message::{BucketSnapshot, ITEMS_MAX, KeeperMessage, StrictShare};
 use super::peer::{KeeperPeer, OpenTokenRequest};
 use super::{placement::RunId, store::BucketStore};
-use crate::lb::live_nodes::Moment;
+use crate::lb::live_nodes::MonoTime;
 
 /// The timeout of a message with snapshots, which may be the first over a new connection.
 const SNAPSHOTS_TIMEOUT: Duration = Duration::from_secs(3);
 /// The further time for each snapshot in it, which suffices at 64 kbit/s.
-const PER_SNAPSHOT: Duration = Duration::from_millis(5);
+const TIMEOUT_PER_SNAPSHOT: Duration = Duration::from_millis(5);
 
 /// A message to send. Its answer, or its absence, goes to `KeeperProtocol::handle_reply` with
 /// `pending`.
@@ -23,7 +23,7 @@ pub(crate) struct KeeperCall {
 
 pub(crate) struct PendingCall {
     pub(crate) to: RunId,
-    pub(super) sent: Moment,
+    pub(super) sent_at: MonoTime,
     pub(super) contents: CallContents,
 }
 
@@ -36,10 +36,10 @@ pub(super) enum CallContents {
     },
 }
 
-pub(super) fn pack_requests(to: RunId, peer: &mut KeeperPeer, now: Moment) -> KeeperCall {
+pub(super) fn pack_requests(to: RunId, peer: &mut KeeperPeer, now: MonoTime) -> KeeperCall {
     let batch_len = peer.requests.len().min(ITEMS_MAX);
     let requests: Vec<_> = peer.requests.drain(..batch_len).collect();
-    peer.note_requests_sent(now);
+    peer.on_requests_sent(now);
 
     let token_requests = requests.iter().map(|(request, _)| *request).collect();
     KeeperCall {
@@ -47,7 +47,7 @@ pub(super) fn pack_requests(to: RunId, peer: &mut KeeperPeer, now: Moment) -> Ke
         timeout: peer.timeout(),
         pending: PendingCall {
             to,
-            sent: now,
+            sent_at: now,
             contents: CallContents::Requests(requests),
         },
     }
@@ -60,7 +60,7 @@ pub(super) fn pack_snapshots(
     peer: &mut KeeperPeer,
     store: &BucketStore,
     share_of: impl Fn(usize) -> StrictShare,
-    now: Moment,
+    now: MonoTime,
 ) -> KeeperCall {
     let items_max = if peer.is_down { 0 } else { ITEMS_MAX };
 
@@ -96,7 +96,7 @@ pub(super) fn pack_snapshots(
         .collect();
     let is_last_batch = peer.seeds.is_empty() && peer.snapshots.is_empty();
     let ends_flush = peer.needs_flush && is_last_batch && peer.requests.is_empty();
-    peer.note_snapshots_sent(now);
+    peer.on_snapshots_sent(now);
 
     let count = u32::try_from(snapshots.len()).unwrap_or(0);
     KeeperCall {
@@ -105,10 +105,10 @@ pub(super) fn pack_snapshots(
             shares,
             seeded: is_last_batch.then_some(to),
         },
-        timeout: SNAPSHOTS_TIMEOUT + PER_SNAPSHOT * count,
+        timeout: SNAPSHOTS_TIMEOUT + TIMEOUT_PER_SNAPSHOT * count,
         pending: PendingCall {
             to,
-            sent: now,
+            sent_at: now,
             contents: CallContents::Snapshots {
                 snapshots,
                 slots,

@@ -215,7 +215,7 @@ mod tests {
     };
 
     #[test]
-    fn the_bytes_of_0_1_1_stay() {
+    fn the_encoding_matches_release_0_1_1() {
         let name = BucketName::new("login/alice", LIMIT, true);
         let requests = vec![TokenRequest {
             name,
@@ -261,7 +261,7 @@ mod tests {
     }
 
     #[test]
-    fn the_bytes_of_0_1_2_stay() {
+    fn the_encoding_matches_release_0_1_2() {
         let name = BucketName::new("login/alice", LIMIT, true).half(1);
         let requests = vec![TokenRequest {
             name,

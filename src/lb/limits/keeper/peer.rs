@@ -5,19 +5,19 @@ use std::time::Duration;
 
 use super::message::{BucketName, TokenRequest};
 use super::store::WaitingRequest;
-use crate::lb::live_nodes::Moment;
+use crate::lb::live_nodes::MonoTime;
 
 /// The time for which waiting requests are batched, for each message that is in flight. At a round
 /// trip of 130 ms that costs up to 6 ms. It keeps the messages near the 64 that a connection
 /// carries concurrently, whatever the load.
-const GATHERING: Duration = Duration::from_micros(125);
+const BATCH_DELAY_PER_MESSAGE: Duration = Duration::from_micros(125);
 /// The interval between messages for which no request waits, so that batches grow with the load.
-const PAUSE: Duration = Duration::from_millis(5);
+const SEND_INTERVAL: Duration = Duration::from_millis(5);
 /// The interval between attempts to reach a peer that does not answer.
-const RETRY: Duration = Duration::from_millis(250);
+const RETRY_INTERVAL: Duration = Duration::from_millis(250);
 /// The time beyond three round trips after which a peer counts as down. A busy host answers within
 /// it.
-const PATIENCE: Duration = Duration::from_millis(400);
+const REPLY_TIMEOUT_MARGIN: Duration = Duration::from_millis(400);
 
 /// A token request, and the request that waits for its reply.
 pub(super) type OpenTokenRequest = (TokenRequest, Option<WaitingRequest>);
@@ -25,7 +25,7 @@ pub(super) type OpenTokenRequest = (TokenRequest, Option<WaitingRequest>);
 /// The speed with which a peer confirms snapshots.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum PeerLag {
-    Prompt,
+    OnTime,
     Late,
     Down,
 }
@@ -47,14 +47,14 @@ pub(super) struct KeeperPeer {
     pub(super) has_seeded_us: bool,
     pub(super) knows_halves: bool,
     pub(super) is_down: bool,
-    pub(super) requests_open: u32,
+    pub(super) requests_in_flight: u32,
     /// The time at which the snapshots that are in flight were sent. One message at a time keeps
     /// them in order.
-    pub(super) snapshots_sent: Option<Moment>,
-    requests_sent: Moment,
-    next_snapshots: Moment,
+    pub(super) snapshots_sent_at: Option<MonoTime>,
+    requests_sent_at: MonoTime,
+    next_snapshots_at: MonoTime,
     /// The last two round trips.
-    trips: [Option<Duration>; 2],
+    round_trips: [Option<Duration>; 2],
 }
 
 impl KeeperPeer {
@@ -69,24 +69,28 @@ impl KeeperPeer {
     /// The lesser of the last two round trips, since one may have included a handshake or a lost
     /// packet.
     pub(super) fn round_trip(&self) -> Duration {
-        self.trips.into_iter().flatten().min().unwrap_or_default()
+        self.round_trips
+            .into_iter()
+            .flatten()
+            .min()
+            .unwrap_or_default()
     }
 
     pub(super) fn timeout(&self) -> Duration {
-        3 * self.round_trip() + PATIENCE
+        3 * self.round_trip() + REPLY_TIMEOUT_MARGIN
     }
 
-    pub(super) fn lag(&self, now: Moment) -> PeerLag {
+    pub(super) fn lag(&self, now: MonoTime) -> PeerLag {
         let age = self
-            .snapshots_sent
+            .snapshots_sent_at
             .map_or(Duration::ZERO, |sent_at| now.saturating_sub(sent_at));
 
         if self.is_down || age > self.timeout() {
             PeerLag::Down
-        } else if age > 2 * self.round_trip() + 4 * PAUSE {
+        } else if age > 2 * self.round_trip() + 4 * SEND_INTERVAL {
             PeerLag::Late
         } else {
-            PeerLag::Prompt
+            PeerLag::OnTime
         }
     }
 
@@ -96,7 +100,7 @@ impl KeeperPeer {
         }
     }
 
-    pub(super) fn requests_due(&self) -> Option<Moment> {
+    pub(super) fn requests_deadline(&self) -> Option<MonoTime> {
         if self.requests.is_empty() {
             return None;
         }
@@ -104,53 +108,53 @@ impl KeeperPeer {
         let is_urgent =
             self.needs_flush || self.requests.iter().any(|(_, waiting)| waiting.is_some());
         if is_urgent {
-            return Some(self.requests_sent + GATHERING * self.requests_open);
+            return Some(self.requests_sent_at + BATCH_DELAY_PER_MESSAGE * self.requests_in_flight);
         }
 
         // No request waits for these reports, so they wait for the messages in flight.
-        if self.requests_open > 0 {
+        if self.requests_in_flight > 0 {
             return None;
         }
 
-        Some(self.requests_sent + PAUSE / 5)
+        Some(self.requests_sent_at + SEND_INTERVAL / 5)
     }
 
-    pub(super) fn snapshots_due(&self) -> Option<Moment> {
-        if self.snapshots_sent.is_some() {
+    pub(super) fn snapshots_deadline(&self) -> Option<MonoTime> {
+        if self.snapshots_sent_at.is_some() {
             return None;
         }
 
         let has_queued = !self.snapshots.is_empty() || !self.seeds.is_empty();
         let needs_message = self.needs_ping || self.needs_flush || has_queued;
-        needs_message.then_some(self.next_snapshots)
+        needs_message.then_some(self.next_snapshots_at)
     }
 
-    pub(super) fn note_requests_sent(&mut self, now: Moment) {
-        self.requests_open += 1;
-        self.requests_sent = now;
+    pub(super) fn on_requests_sent(&mut self, now: MonoTime) {
+        self.requests_in_flight += 1;
+        self.requests_sent_at = now;
     }
 
-    pub(super) fn note_snapshots_sent(&mut self, now: Moment) {
-        self.snapshots_sent = Some(now);
-        self.next_snapshots = now + PAUSE;
+    pub(super) fn on_snapshots_sent(&mut self, now: MonoTime) {
+        self.snapshots_sent_at = Some(now);
+        self.next_snapshots_at = now + SEND_INTERVAL;
         self.needs_ping = false;
     }
 
     /// Handles an answer. A round trip that is the first, or much longer than usual, is measured
     /// again immediately.
-    pub(super) fn note_answer(&mut self, round_trip: Duration) {
-        let is_first = self.trips[0].is_none();
-        let is_outlier = round_trip > 2 * self.round_trip() + PAUSE;
+    pub(super) fn on_answer(&mut self, round_trip: Duration) {
+        let is_first = self.round_trips[0].is_none();
+        let is_outlier = round_trip > 2 * self.round_trip() + SEND_INTERVAL;
         self.needs_ping |= is_first || is_outlier;
 
-        self.trips = [Some(round_trip), self.trips[0]];
+        self.round_trips = [Some(round_trip), self.round_trips[0]];
         self.is_down = false;
     }
 
-    pub(super) fn note_failure(&mut self, now: Moment) {
+    pub(super) fn on_failure(&mut self, now: MonoTime) {
         self.is_down = true;
         self.needs_ping = true;
         self.needs_flush = false;
-        self.next_snapshots = now + RETRY;
+        self.next_snapshots_at = now + RETRY_INTERVAL;
     }
 }

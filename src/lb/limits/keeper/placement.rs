@@ -65,7 +65,7 @@ impl Candidates {
     }
 
     /// Whether no node is known to be silent, and none can be without this member knowing of it.
-    pub(super) const fn is_whole(&self) -> bool {
+    pub(super) const fn are_all_live(&self) -> bool {
         self.is_complete && self.vacant.is_empty()
     }
 }
@@ -84,7 +84,7 @@ impl SlotReplicas {
         self.deputy.into_iter().chain(self.learners.iter().copied())
     }
 
-    fn has(&self, run: RunId) -> bool {
+    fn contains(&self, run: RunId) -> bool {
         self.keeper == Some(run) || self.followers().any(|follower| follower == run)
     }
 
@@ -101,8 +101,8 @@ impl SlotReplicas {
             .flatten()
             .any(|run| candidates.is_vacant(*run));
 
-        let are_all_live = candidates.is_whole();
-        if !next.has(local_run) && (self.has(local_run) || are_all_live) {
+        let are_all_live = candidates.are_all_live();
+        if !next.contains(local_run) && (self.contains(local_run) || are_all_live) {
             return StrictShare::Nothing;
         }
 
@@ -115,12 +115,12 @@ impl SlotReplicas {
 }
 
 /// A candidate with the hash of its name.
-type Hashed<'a> = (u64, &'a Candidate);
+type HashedCandidate<'a> = (u64, &'a Candidate);
 
 /// The candidates, prepared for rendezvous hashing.
 pub(crate) struct Ranking<'a> {
-    holders: Vec<Hashed<'a>>,
-    learners: Vec<Hashed<'a>>,
+    holders: Vec<HashedCandidate<'a>>,
+    learners: Vec<HashedCandidate<'a>>,
 }
 
 impl<'a> Ranking<'a> {
@@ -136,22 +136,22 @@ impl<'a> Ranking<'a> {
     }
 
     pub(crate) fn keeper(&self, slot: usize) -> Option<&'a Candidate> {
-        self.first(slot, |_| true)
+        self.highest_ranked(slot, |_| true)
     }
 
     /// The holder with the highest rank among the eligible ones.
-    pub(super) fn first(
+    pub(super) fn highest_ranked(
         &self,
         slot: usize,
         is_eligible: impl Fn(RunId) -> bool,
     ) -> Option<&'a Candidate> {
         let holders = self.holders.iter().copied();
         let eligible = holders.filter(|(_, candidate)| is_eligible(candidate.run));
-        first(eligible, slot)
+        highest_ranked(eligible, slot)
     }
 
     pub(super) fn replicas(&self, slot: usize) -> SlotReplicas {
-        let [keeper, deputy] = pair(self.holders.iter().copied(), slot);
+        let [keeper, deputy] = keeper_and_deputy(self.holders.iter().copied(), slot);
         let learners = self
             .learners
             .iter()
@@ -167,14 +167,17 @@ impl<'a> Ranking<'a> {
     }
 
     /// Whether a learner will be the slot's keeper or deputy once it is seeded.
-    fn will_be_replica(&self, learner: Hashed<'a>, slot: usize) -> bool {
+    fn will_be_replica(&self, learner: HashedCandidate<'a>, slot: usize) -> bool {
         let (_, candidate) = learner;
         let holders = self.holders.iter().copied().chain([learner]);
-        pair(holders, slot).contains(&Some(candidate.run))
+        keeper_and_deputy(holders, slot).contains(&Some(candidate.run))
     }
 }
 
-fn first<'a>(nodes: impl Iterator<Item = Hashed<'a>>, slot: usize) -> Option<&'a Candidate> {
+fn highest_ranked<'a>(
+    nodes: impl Iterator<Item = HashedCandidate<'a>>,
+    slot: usize,
+) -> Option<&'a Candidate> {
     nodes
         .max_by_key(|(node_hash, candidate)| {
             (!candidate.candidacy.is_remote, rank(*node_hash, slot))
@@ -184,8 +187,11 @@ fn first<'a>(nodes: impl Iterator<Item = Hashed<'a>>, slot: usize) -> Option<&'a
 
 /// The keeper, and its deputy. The deputy is in another zone if there is one, so that the loss of a
 /// zone loses no bucket.
-fn pair<'a>(nodes: impl Iterator<Item = Hashed<'a>> + Clone, slot: usize) -> [Option<RunId>; 2] {
-    let Some(keeper) = first(nodes.clone(), slot) else {
+fn keeper_and_deputy<'a>(
+    nodes: impl Iterator<Item = HashedCandidate<'a>> + Clone,
+    slot: usize,
+) -> [Option<RunId>; 2] {
+    let Some(keeper) = highest_ranked(nodes.clone(), slot) else {
         return [None; 2];
     };
 

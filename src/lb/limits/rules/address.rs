@@ -4,7 +4,7 @@ use std::fmt;
 use std::net::{IpAddr, Ipv4Addr, Ipv6Addr};
 
 /// The name under which a key has the client's address. It is Envoy's.
-pub(super) const CLIENT: &str = "remote_address";
+pub(super) const CLIENT_NAME: &str = "remote_address";
 /// An IPv6 host can use any address of its /64.
 const HOST_BITS: u32 = 64;
 
@@ -22,7 +22,7 @@ const HOST_BITS: u32 = 64;
 /// ```
 #[must_use]
 pub fn client_key(address: IpAddr) -> String {
-    AddressBlock::single(address).of_clients().to_string()
+    AddressBlock::single(address).to_client_block().to_string()
 }
 
 /// An address or a network. Its host bits are zero.
@@ -44,7 +44,7 @@ impl AddressBlock {
             return None;
         }
 
-        Some(single.widened(bits))
+        Some(single.widen_to(bits))
     }
 
     const fn single(first: IpAddr) -> Self {
@@ -52,7 +52,7 @@ impl AddressBlock {
         Self { first, bits }
     }
 
-    fn widened(self, bits: u32) -> Self {
+    fn widen_to(self, bits: u32) -> Self {
         let bits = bits.min(self.bits);
         let first = match self.first {
             IpAddr::V4(address) => {
@@ -68,13 +68,13 @@ impl AddressBlock {
     }
 
     /// The smallest block that covers this one and consists of whole clients.
-    pub(super) fn of_clients(self) -> Self {
+    pub(super) fn to_client_block(self) -> Self {
         match self.first.to_canonical() {
             first @ IpAddr::V4(_) if self.first.is_ipv6() => Self {
                 first,
                 bits: self.bits - 96,
             },
-            _ => self.widened(HOST_BITS),
+            _ => self.widen_to(HOST_BITS),
         }
     }
 
@@ -94,12 +94,12 @@ impl AddressBlock {
 
     /// Whether one of the blocks lies in the other.
     pub(super) fn overlaps(self, other: Self) -> bool {
-        self.widened(other.bits) == other.widened(self.bits)
+        self.widen_to(other.bits) == other.widen_to(self.bits)
     }
 
     /// The whole octets or groups that all addresses of the block have, such as `192.0.2.` for a
     /// /24 to a /31.
-    pub(super) fn stem(self) -> String {
+    pub(super) fn common_prefix(self) -> String {
         let parts: Vec<_> = match self.first {
             IpAddr::V4(address) => {
                 let count = (self.bits / 8).min(3) as usize;
@@ -123,7 +123,7 @@ impl AddressBlock {
         }
 
         // A group of zeros may be written as `::`.
-        let prefix = self.stem();
+        let prefix = self.common_prefix();
         if prefix.split(':').any(|group| group == "0") {
             return None;
         }

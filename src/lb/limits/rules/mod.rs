@@ -19,15 +19,15 @@ use serde::{Deserialize, Serialize};
 pub use self::address::client_key;
 use self::pattern::{KeyPattern, Specificity, SplitKey, is_same_pattern};
 use super::{Charge, rate::Rate};
-use crate::lb::list::{ListEntry, ReadEntry, SharedList};
+use crate::lb::list::{DecodedEntry, ListEntry, SharedList};
 use crate::lb::table::{AttachedTable, TableLogic};
 use crate::lb::{Change, ChangeStream, record_check, validate};
-use crate::util::shown;
+use crate::util::display;
 use crate::util::sync::{read, write};
 use crate::{
     Cluster, Error, StateType, Subscription, SyncableState, Value,
     types::built_in::BuiltIn,
-    util::{cold::ColdSort as _, small_map::SmallMap},
+    util::{compact_sort::ColdSort as _, small_map::SmallMap},
 };
 
 /// The type of the rules' records.
@@ -139,7 +139,7 @@ impl TryFrom<RuleRecord> for LimitRule {
 }
 
 impl ListEntry for LimitRule {
-    type Past = ();
+    type PriorState = ();
     type Index = Arc<RwLock<RuleIndex>>;
 
     const TYPE: StateType = TYPE;
@@ -153,8 +153,8 @@ impl ListEntry for LimitRule {
         write(index).set(name, new);
     }
 
-    fn read(record: &SyncableState, _: bool, (): &mut ()) -> Result<ReadEntry<Self>, Error> {
-        Ok(ReadEntry {
+    fn read(record: &SyncableState, _: bool, (): &mut ()) -> Result<DecodedEntry<Self>, Error> {
+        Ok(DecodedEntry {
             entry: Some(record.value.decode_compact()?),
             repair: None,
         })
@@ -227,7 +227,11 @@ fn check_text(label: &str, text: &str) -> Result<(), Error> {
     }
 
     let reason = format!("use 1 to {TEXT_LEN_MAX} bytes without control characters");
-    Err(validate::refused(label, shown::quoted(text), &reason))
+    Err(validate::invalid_argument(
+        label,
+        display::quoted(text),
+        &reason,
+    ))
 }
 
 pub(super) type NamedRule = (Arc<str>, Arc<LimitRule>);
@@ -243,10 +247,10 @@ struct IndexedRule {
 #[derive(Default)]
 pub(crate) struct RuleIndex {
     prefixes: BTreeMap<Arc<str>, Vec<u8>>,
-    by_prefix: SmallMap<usize, BTreeMap<Vec<u8>, ByName>>,
+    by_prefix: SmallMap<usize, BTreeMap<Vec<u8>, RulesByName>>,
 }
 
-type ByName = BTreeMap<Arc<str>, IndexedRule>;
+type RulesByName = BTreeMap<Arc<str>, IndexedRule>;
 
 impl RuleIndex {
     fn set(&mut self, name: &Arc<str>, rule: Option<&LimitRule>) {
@@ -312,7 +316,7 @@ impl RuleIndex {
 /// pattern.
 ///
 /// A dry run is selected if it would be as an enforced rule, but it displaces no enforced rule.
-fn applying(mut matching: Vec<NamedRule>) -> Vec<NamedRule> {
+fn select_applying(mut matching: Vec<NamedRule>) -> Vec<NamedRule> {
     let mut per_key_rules = matching
         .iter()
         .map(|(_, rule)| rule)
@@ -362,7 +366,7 @@ pub struct LimitRules {
 impl fmt::Debug for LimitRules {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         f.debug_struct("LimitRules")
-            .field("rules", &self.table.look(SharedList::len))
+            .field("rules", &self.table.with_state(SharedList::len))
             .finish_non_exhaustive()
     }
 }
@@ -439,7 +443,7 @@ impl LimitRules {
     /// tie a pattern without wildcards wins, and then that of the first rule by name.
     #[must_use]
     pub fn applying(&self, key: impl AsRef<str>) -> Vec<(Arc<str>, Arc<LimitRule>)> {
-        applying(read(&self.index).matching(key.as_ref()))
+        select_applying(read(&self.index).matching(key.as_ref()))
     }
 
     /// Calls `callback` with every change of a rule, in order, on a dedicated thread.
@@ -458,13 +462,13 @@ impl LimitRules {
     /// The number of records that were skipped as unreadable.
     #[must_use]
     pub fn unreadable(&self) -> u64 {
-        self.table.look(TableLogic::unreadable)
+        self.table.with_state(TableLogic::unreadable)
     }
 }
 
 /// Refuses a local write that the table could not read.
 fn check_record(state_type: &StateType, key: &str, value: &Value) -> Result<(), Error> {
     let expected = r#"{"keys":"ip/*","rate":"100/s burst 50"}, as phalanx::lb::LimitRule has it"#;
-    let result = check_name(key).and_then(|()| record_check::reads::<LimitRule>(value));
-    result.map_err(|cause| record_check::refusal(state_type, key, &cause, expected))
+    let result = check_name(key).and_then(|()| record_check::check_decodable::<LimitRule>(value));
+    result.map_err(|cause| record_check::unreadable_error(state_type, key, &cause, expected))
 }

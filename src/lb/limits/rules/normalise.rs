@@ -1,27 +1,27 @@
 //! Turns the patterns and keys that operators type into the form that agents give their keys.
 
-use super::address::{AddressBlock, CLIENT};
+use super::address::{AddressBlock, CLIENT_NAME};
 use super::pattern::{joined, segments};
 #[cfg(all(feature = "control", unix))]
 pub(crate) use super::{check_name, check_pattern};
-use crate::util::shown;
+use crate::util::display;
 
-const FORM: &str = "write DOMAIN/NAME=VALUE, as in edge/remote_address=192.0.2.0/24";
+const FORM_HINT: &str = "write DOMAIN/NAME=VALUE, as in edge/remote_address=192.0.2.0/24";
 
 /// Normalises a pattern, and refuses one that can never match.
 pub(crate) fn pattern(input: &str) -> Result<String, String> {
     let input = input.trim();
     let is_network = AddressBlock::parse(input).is_some_and(|block| !block.is_one_client());
-    if is_network || input.starts_with(&format!("{CLIENT}=")) {
-        let reason = format!("it has no domain; {FORM}");
+    if is_network || input.starts_with(&format!("{CLIENT_NAME}=")) {
+        let reason = format!("it has no domain; {FORM_HINT}");
         return Err(never_matches(input, &reason));
     }
 
-    normalised(input, client_pattern).map_err(|reason| never_matches(input, &reason))
+    normalise_pairs(input, normalise_client_pattern).map_err(|reason| never_matches(input, &reason))
 }
 
 fn never_matches(pattern: &str, reason: &str) -> String {
-    let pattern = shown::quoted(pattern);
+    let pattern = display::quoted(pattern);
     format!("the pattern {pattern} can never match: {reason}")
 }
 
@@ -40,14 +40,14 @@ pub(crate) fn warning(pattern: &str) -> Option<String> {
     }
 
     Some(format!(
-        "this pattern never matches a key of an agent, only a program's own; {FORM}"
+        "this pattern never matches a key of an agent, only a program's own; {FORM_HINT}"
     ))
 }
 
 /// Normalises a key.
 pub(crate) fn key(input: &str) -> Result<String, String> {
-    normalised(input, one_client)
-        .map_err(|reason| format!("the key {}: {reason}", shown::quoted(input)))
+    normalise_pairs(input, normalise_client)
+        .map_err(|reason| format!("the key {}: {reason}", display::quoted(input)))
 }
 
 /// The key with its names in lower case, as checks over HTTP have them.
@@ -58,7 +58,7 @@ pub(crate) fn with_lower_names(key: &str) -> String {
     joined(segments)
 }
 
-fn normalised(
+fn normalise_pairs(
     input: &str,
     normalise_address: impl Fn(&str) -> Result<String, String>,
 ) -> Result<String, String> {
@@ -79,10 +79,12 @@ fn normalised(
 
     for (name, value) in &mut pairs[1..] {
         if name.is_empty() || name.trim() != *name {
-            return Err(format!("a name is empty or has spaces around it; {FORM}"));
+            return Err(format!(
+                "a name is empty or has spaces around it; {FORM_HINT}"
+            ));
         }
 
-        *value = if name.eq_ignore_ascii_case(CLIENT) {
+        *value = if name.eq_ignore_ascii_case(CLIENT_NAME) {
             normalise_address(value)?
         } else {
             escaped(value)
@@ -92,21 +94,21 @@ fn normalised(
     Ok(joined(pairs))
 }
 
-fn one_client(value: &str) -> Result<String, String> {
-    match AddressBlock::parse(value).map(AddressBlock::of_clients) {
+fn normalise_client(value: &str) -> Result<String, String> {
+    match AddressBlock::parse(value).map(AddressBlock::to_client_block) {
         Some(block) if block.is_one_client() => Ok(block.to_string()),
         None if !value.contains('*') => Ok(escaped(value)),
         _ => Err("it stands for many clients; name one address".into()),
     }
 }
 
-fn client_pattern(value: &str) -> Result<String, String> {
+fn normalise_client_pattern(value: &str) -> Result<String, String> {
     let (address, further_pairs) = match value.strip_suffix("/*") {
         Some(address) => (address, "/*"),
         None => (value, ""),
     };
 
-    match AddressBlock::parse(address).map(AddressBlock::of_clients) {
+    match AddressBlock::parse(address).map(AddressBlock::to_client_block) {
         Some(block) if block.is_one_client() || further_pairs.is_empty() => {
             Ok(format!("{block}{further_pairs}"))
         }
@@ -116,7 +118,7 @@ fn client_pattern(value: &str) -> Result<String, String> {
         }
         None => Err(format!(
             "{} is no address; use one like 192.0.2.7, a network like 192.0.2.0/24 or 2001:db8::/48, or *",
-            shown::quoted(value)
+            display::quoted(value)
         )),
     }
 }

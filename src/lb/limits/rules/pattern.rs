@@ -3,7 +3,7 @@
 //! The key `edge/user=ann/path=/a` has the segments `edge`, `user=ann` and `path=/a`. A value may
 //! have a `/` but no `=`, so a segment begins after the last `/` before each `=`.
 
-use super::address::{AddressBlock, CLIENT};
+use super::address::{AddressBlock, CLIENT_NAME};
 
 /// A parsed pattern.
 #[derive(Debug)]
@@ -133,7 +133,7 @@ impl KeyPattern {
 
     /// The string with which every matching key begins, in lower case.
     pub(super) fn prefix(&self) -> Vec<u8> {
-        let text = self.with_networks(|network| Some(prefix_text(network)));
+        let text = self.replace_networks(|network| Some(prefix_text(network)));
         text.bytes()
             .take_while(|byte| *byte != b'*')
             .map(|byte| byte.to_ascii_lowercase())
@@ -143,7 +143,7 @@ impl KeyPattern {
     /// A network counts like the wildcard for its whole octets, so that it ranks between that and
     /// its addresses.
     pub(super) fn specificity(&self) -> Specificity {
-        let text = self.with_networks(|network| Some(specificity_text(network)));
+        let text = self.replace_networks(|network| Some(specificity_text(network)));
         let literal_len = text.split('*').map(str::len).sum();
         let is_exact = !text.contains('*');
         let network_bits = self
@@ -157,11 +157,11 @@ impl KeyPattern {
 
     /// The pattern for nodes that know no networks, as far as wildcards can express them.
     pub(super) fn without_networks(&self) -> String {
-        self.with_networks(AddressBlock::as_wildcard)
+        self.replace_networks(AddressBlock::as_wildcard)
     }
 
     /// The pattern, with each network replaced by the string that `replace` returns for it, if any.
-    fn with_networks(&self, replace: impl Fn(AddressBlock) -> Option<String>) -> String {
+    fn replace_networks(&self, replace: impl Fn(AddressBlock) -> Option<String>) -> String {
         let has_networks = self
             .segments
             .iter()
@@ -182,7 +182,7 @@ impl KeyPattern {
 /// The wildcard that replaces a network in a pattern's prefix.
 fn prefix_text(network: AddressBlock) -> String {
     if network.is_ipv4() {
-        network.stem() + "*"
+        network.common_prefix() + "*"
     } else {
         "*".into()
     }
@@ -190,9 +190,9 @@ fn prefix_text(network: AddressBlock) -> String {
 
 /// The string that replaces a network when the literal text of a pattern is counted.
 fn specificity_text(network: AddressBlock) -> String {
-    let prefix = network.stem();
+    let prefix = network.common_prefix();
     if network.is_one_client() {
-        let client = network.of_clients().to_string();
+        let client = network.to_client_block().to_string();
         if client.len() > prefix.len() {
             return client;
         }
@@ -213,7 +213,7 @@ impl PatternSegment {
         // Keys have the /64 of an IPv6 client, so a rule for one of its addresses applies to the
         // /64.
         let network = block.filter(|block| {
-            let is_ipv6_client = name == CLIENT && !block.is_ipv4();
+            let is_ipv6_client = name == CLIENT_NAME && !block.is_ipv4();
             !block.is_one_client() || is_ipv6_client
         });
 

@@ -5,7 +5,7 @@ use serde_json::json;
 
 use super::*;
 
-fn index(rules: &[(&str, &str, &str)]) -> RuleIndex {
+fn build_index(rules: &[(&str, &str, &str)]) -> RuleIndex {
     let mut index = RuleIndex::default();
     for (name, keys, kind) in rules {
         let mut rule = LimitRule::new(*keys, Rate::per_second(1));
@@ -23,7 +23,7 @@ fn names(rules: &[NamedRule]) -> Vec<&str> {
 #[track_caller]
 fn assert_matches(cases: &[(&str, &str, bool)]) {
     for (keys, key, expected) in cases {
-        let rules = index(&[("a", keys, "")]).matching(key);
+        let rules = build_index(&[("a", keys, "")]).matching(key);
         assert_eq!(rules.len(), usize::from(*expected), "{keys} {key}");
     }
 }
@@ -143,7 +143,7 @@ fn the_narrower_network_wins() {
             .collect();
         let rules: Vec<_> = patterns.iter().map(|keys| (&**keys, &**keys, "")).collect();
 
-        let matching = index(&rules).matching(&patterns[0]);
+        let matching = build_index(&rules).matching(&patterns[0]);
 
         assert_eq!(names(&matching), patterns);
     }
@@ -151,7 +151,7 @@ fn the_narrower_network_wins() {
 
 #[test]
 fn the_most_specific_pattern_and_all_shared_rules_apply_and_a_dry_run_displaces_none() {
-    let index = index(&[
+    let index = build_index(&[
         ("trial", "e/ip=10.0.0.*", "dry"),
         ("office", "e/ip=10.0.*", "shared"),
         ("daily", "e/ip=10.*", ""),
@@ -161,22 +161,22 @@ fn the_most_specific_pattern_and_all_shared_rules_apply_and_a_dry_run_displaces_
         ("total", "*", "shared dry"),
     ]);
 
-    let rules = applying(index.matching("e/ip=10.0.0.1"));
+    let rules = select_applying(index.matching("e/ip=10.0.0.1"));
     assert_eq!(names(&rules), ["trial", "office", "daily", "peak", "total"]);
 
-    let rules = applying(index.matching("e/ip=11.0.0.1"));
+    let rules = select_applying(index.matching("e/ip=11.0.0.1"));
     assert_eq!(names(&rules), ["default", "outranked", "total"]);
 }
 
 #[test]
 fn patterns_that_differ_in_the_case_of_names_apply_together() {
-    let index = index(&[
+    let index = build_index(&[
         ("a", "e/X-User=*a*", ""),
         ("b", "e/x-user=*a*", ""),
         ("c", "e/x-user=*A*", ""),
     ]);
 
-    let rules = applying(index.matching("e/x-user=Anna"));
+    let rules = select_applying(index.matching("e/x-user=Anna"));
     assert_eq!(names(&rules), ["a", "b"]);
 }
 
@@ -208,7 +208,7 @@ fn a_record_gives_older_nodes_a_pattern_that_is_safe_for_them() {
 }
 
 #[test]
-fn a_typed_pattern_is_normalised() {
+fn an_operators_pattern_is_normalised() {
     let cases = [
         (
             "e/remote_address=192.0.2.7/24",
@@ -249,7 +249,7 @@ fn a_typed_pattern_is_normalised() {
 }
 
 #[test]
-fn a_pattern_that_can_never_match_is_refused_and_one_that_only_a_program_can_match_has_a_warning() {
+fn a_pattern_that_can_never_match_is_refused_and_one_that_no_agent_can_match_has_a_warning() {
     let wildcards = [
         "192.0.*/24",
         "10.0.0.0/8/*",
@@ -281,11 +281,11 @@ fn a_pattern_that_can_never_match_is_refused_and_one_that_only_a_program_can_mat
     }
 }
 
-fn matches(pattern: &[u8], key: &[u8]) -> bool {
+fn naive_matches(pattern: &[u8], key: &[u8]) -> bool {
     match pattern {
         [] => key.is_empty(),
-        [b'*', rest @ ..] => (0..=key.len()).any(|skipped| matches(rest, &key[skipped..])),
-        [byte, rest @ ..] => key.first() == Some(byte) && matches(rest, &key[1..]),
+        [b'*', rest @ ..] => (0..=key.len()).any(|skipped| naive_matches(rest, &key[skipped..])),
+        [byte, rest @ ..] => key.first() == Some(byte) && naive_matches(rest, &key[1..]),
     }
 }
 
@@ -304,7 +304,7 @@ proptest! {
         }
 
         naive.retain(|_, keys| {
-            keys.as_ref().is_some_and(|keys| matches(keys.as_bytes(), key.as_bytes()))
+            keys.as_ref().is_some_and(|keys| naive_matches(keys.as_bytes(), key.as_bytes()))
         });
         let indexed: BTreeMap<_, _> = index
             .matching(&key)
@@ -318,10 +318,10 @@ proptest! {
     #[test]
     fn depth_only_narrows_a_pattern(keys in "[é*/=]{1,7}", key in "[é/=]{0,7}") {
         let rule = LimitRule::new(&keys, Rate::per_second(1));
-        prop_assert!(!rule.matches(&key) || matches(keys.as_bytes(), key.as_bytes()));
+        prop_assert!(!rule.matches(&key) || naive_matches(keys.as_bytes(), key.as_bytes()));
         prop_assert!(rule.matches(&keys.replace('*', "é")));
 
-        let indexed = index(&[("a", &keys, "")]).matching(&key);
+        let indexed = build_index(&[("a", &keys, "")]).matching(&key);
         prop_assert_eq!(indexed.len(), usize::from(rule.matches(&key)));
     }
 }

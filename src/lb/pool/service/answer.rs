@@ -5,18 +5,18 @@ use std::fmt::Display;
 use http::HeaderMap;
 use tokio::time::Instant;
 
-use super::{failure::AttemptFailure, http2::StreamPlace};
-use crate::lb::error_streak::Blame;
-use crate::lb::pool::{silence::RequestStart, slot::Picked};
+use super::{failure::AttemptFailure, http2::StreamLease};
+use crate::lb::consecutive_errors::ErrorOrigin;
+use crate::lb::pool::{slot::Picked, unresponsive::RequestStart};
 
 /// A request that has no answer yet. It is dropped when the client disconnects, or at a caller's
 /// time limit.
-pub(super) struct Unanswered {
+pub(super) struct PendingAttempt {
     picked: Option<Picked>,
     start: RequestStart,
 }
 
-impl Unanswered {
+impl PendingAttempt {
     pub(super) fn new(picked: Picked) -> Self {
         Self {
             start: picked.slot().clients.answers.start(),
@@ -42,25 +42,25 @@ impl Unanswered {
         let slot = picked.slot();
 
         match failure {
-            AttemptFailure::Unreachable => picked.unreachable_with(error),
-            AttemptFailure::NotConnected => picked.note_error(Blame::Backend, error),
-            AttemptFailure::Later => picked.erred_with(error),
+            AttemptFailure::Unreachable => picked.report_unreachable(error),
+            AttemptFailure::NotConnected => picked.count_head_error(ErrorOrigin::Backend, error),
+            AttemptFailure::MaybeProcessed => picked.report_error(error),
             AttemptFailure::Unprocessed => {
-                let is_unresponsive = slot.clients.answers.note_dropped(self.start);
+                let is_unresponsive = slot.clients.answers.on_dropped(self.start);
                 if !is_unresponsive {
                     return;
                 }
-                picked.note_error(picked.blame_of_request(), error);
+                picked.count_head_error(picked.request_as_origin(), error);
             }
         }
 
-        if slot.count.streak.is_failing() {
-            slot.clients.replace();
+        if slot.count.consecutive_errors.is_failing() {
+            slot.clients.evict_all();
         }
     }
 }
 
-impl Drop for Unanswered {
+impl Drop for PendingAttempt {
     fn drop(&mut self) {
         let error = "callers have given up, and it has answered nobody meanwhile";
         self.report(AttemptFailure::Unprocessed, &error);
@@ -69,33 +69,33 @@ impl Drop for Unanswered {
 
 /// A response whose head has arrived. It is a success once it is past the point at which its
 /// backend has last failed.
-pub(super) struct Answering {
+pub(super) struct OpenResponse {
     pub(super) picked: Picked,
     started_at: Instant,
     /// The backend's consecutive errors after the head; `None` once the response has its result.
     errors_at_head: Option<u32>,
-    _stream: Option<StreamPlace>,
+    _stream: Option<StreamLease>,
 }
 
-impl Answering {
+impl OpenResponse {
     /// Reports the head, which may indicate an error.
     pub(super) fn new(
         picked: Picked,
         started_at: Instant,
         error: Option<&dyn Display>,
-        stream: Option<StreamPlace>,
+        stream: Option<StreamLease>,
     ) -> Self {
         let count = &picked.slot().count;
         if let Some(error) = error {
-            picked.erred_with(error);
-        } else if count.streak.on_good_head(started_at) {
+            picked.report_error(error);
+        } else if count.consecutive_errors.on_good_head(started_at) {
             picked.succeeded();
         } else {
-            count.failures.note_success(); // it has accepted the connection
+            count.failures.track_success(); // it has accepted the connection
         }
 
         Self {
-            errors_at_head: error.is_none().then(|| count.streak.errors()),
+            errors_at_head: error.is_none().then(|| count.consecutive_errors.errors()),
             picked,
             started_at,
             _stream: stream,
@@ -105,7 +105,14 @@ impl Answering {
     /// Reports that the body has ended successfully.
     pub(super) fn succeed(mut self) {
         let is_pending = self.errors_at_head.take().is_some();
-        if is_pending && self.picked.slot().count.streak.has_broken_body() {
+        if is_pending
+            && self
+                .picked
+                .slot()
+                .count
+                .consecutive_errors
+                .has_broken_body()
+        {
             self.picked.succeeded();
         }
     }
@@ -117,21 +124,21 @@ impl Answering {
         };
 
         let picked = &self.picked;
-        let errors = &picked.slot().count.streak;
+        let errors = &picked.slot().count.consecutive_errors;
         let is_further_error = errors.on_broken_body(self.started_at, errors_at_head);
         if is_further_error {
-            picked.count_error(picked.blame_of_request(), error);
+            picked.count_error(picked.request_as_origin(), error);
         }
     }
 }
 
-impl Drop for Answering {
+impl Drop for OpenResponse {
     fn drop(&mut self) {
         if self.errors_at_head.is_none() {
             return;
         }
 
-        let errors = &self.picked.slot().count.streak;
+        let errors = &self.picked.slot().count.consecutive_errors;
         let is_success = errors.on_dropped_body(self.started_at);
         if is_success {
             self.picked.succeeded();
@@ -140,7 +147,7 @@ impl Drop for Answering {
 }
 
 /// The server error that a head or trailers report. gRPC's other errors are about the call.
-pub(super) fn grpc_fault(headers: &HeaderMap) -> Option<&'static str> {
+pub(super) fn grpc_server_error(headers: &HeaderMap) -> Option<&'static str> {
     static GRPC_STATUS: http::HeaderName = http::HeaderName::from_static("grpc-status");
 
     match headers.get(&GRPC_STATUS)?.as_bytes() {

@@ -7,61 +7,61 @@ use http::uri::{PathAndQuery, Scheme};
 use http::{HeaderValue, Method, Response, StatusCode, Uri, request::Parts};
 use http_body::Body;
 
-use super::answer::{Answering, Unanswered, grpc_fault};
+use super::answer::{OpenResponse, PendingAttempt, grpc_server_error};
 use super::{
     BoxError,
     body::PoolBody,
-    failure::{AttemptFailure, is_connection_error, is_turned_away},
-    spare_head::SpareHead,
+    failure::{AttemptFailure, is_connection_error, is_refused_stream},
+    head_copy::HeadCopy,
 };
 use crate::lb::pool::{NoBackend, Pool, Upstream, error_chain::causes, slot::Slot};
 
 const ATTEMPTS_MAX: usize = 3;
 
 pub(super) struct Attempts {
-    spare: SpareHead,
+    head_copy: HeadCopy,
     scheme: Scheme,
     /// The hash of the request's key.
     key: Option<u64>,
     /// The first attempt has met a routine GOAWAY, which must not move a key to another backend.
-    keeps_home: bool,
-    pub(super) failed: Vec<(Upstream, AttemptFailure)>,
+    may_reuse_backend: bool,
+    pub(super) failures: Vec<(Upstream, AttemptFailure)>,
 }
 
 impl Attempts {
     pub(super) fn new(head: &Parts, scheme: Scheme, key: Option<u64>) -> Self {
         Self {
-            spare: SpareHead::of(head),
+            head_copy: HeadCopy::new(head),
             scheme,
             key,
-            keeps_home: false,
-            failed: Vec::new(),
+            may_reuse_backend: false,
+            failures: Vec::new(),
         }
     }
 
     /// Picks a backend that has not failed the request. If there is none, one that has accepted a
     /// connection may get another.
-    pub(super) fn pick(&self, pool: &Pool) -> Result<Unanswered, NoBackend> {
-        let is_untried = |slot: &Slot| self.keeps_home || self.failure_at(slot).is_none();
+    pub(super) fn pick(&self, pool: &Pool) -> Result<PendingAttempt, NoBackend> {
+        let is_untried = |slot: &Slot| self.may_reuse_backend || self.failure_at(slot).is_none();
         let has_connected = |slot: &Slot| self.has_connected_to(slot);
 
         let picked = pool
-            .roster
+            .backend_set
             .pick(pool.scope, self.key, &is_untried)
-            .or_else(|_| pool.roster.pick(pool.scope, self.key, &has_connected))?;
-        Ok(Unanswered::new(picked))
+            .or_else(|_| pool.backend_set.pick(pool.scope, self.key, &has_connected))?;
+        Ok(PendingAttempt::new(picked))
     }
 
     /// Whether the last failed attempt at a backend had a connection.
     fn has_connected_to(&self, slot: &Slot) -> bool {
         matches!(
             self.failure_at(slot),
-            Some(AttemptFailure::Unprocessed | AttemptFailure::Later)
+            Some(AttemptFailure::Unprocessed | AttemptFailure::MaybeProcessed)
         )
     }
 
     fn failure_at(&self, slot: &Slot) -> Option<AttemptFailure> {
-        let (_, failure) = self.failed.iter().rfind(|(upstream, _)| {
+        let (_, failure) = self.failures.iter().rfind(|(upstream, _)| {
             upstream.name() == slot.name() && upstream.address() == slot.upstream.address()
         })?;
         Some(*failure)
@@ -71,12 +71,12 @@ impl Attempts {
     /// URI.
     pub(super) fn head_for(
         &self,
-        attempt: &Unanswered,
+        attempt: &PendingAttempt,
         original: Option<Parts>,
     ) -> Result<Parts, BoxError> {
         let mut head = match original {
             Some(head) => head,
-            None => self.spare.restore()?,
+            None => self.head_copy.restore()?,
         };
 
         let picked = attempt.picked();
@@ -96,9 +96,9 @@ impl Attempts {
 
     /// Reports a failed attempt. Returns whether another may follow, if the body is still
     /// available.
-    pub(super) fn fail(
+    pub(super) fn on_failure(
         &mut self,
-        attempt: Unanswered,
+        attempt: PendingAttempt,
         failure: AttemptFailure,
         error: &(dyn Error + 'static),
     ) -> bool {
@@ -106,69 +106,69 @@ impl Attempts {
         attempt.report(failure, root_cause);
         let picked = attempt.end();
 
-        let is_first_keyed_attempt = self.key.is_some() && self.failed.is_empty();
-        self.keeps_home = is_first_keyed_attempt && causes(error).any(is_turned_away);
+        let is_first_keyed_attempt = self.key.is_some() && self.failures.is_empty();
+        self.may_reuse_backend = is_first_keyed_attempt && causes(error).any(is_refused_stream);
 
         // A request that may have arrived is repeated only once, so that one that crashes its
         // backend does not reach all of them (RFC 9110, 9.2.2).
         let may_arrive_again = self.is_idempotent() && !self.may_have_arrived();
-        self.failed.push((picked.upstream().clone(), failure));
+        self.failures.push((picked.upstream().clone(), failure));
 
         // This request may have ended the connection, and would end those of further backends.
-        if failure == AttemptFailure::Later && causes(error).any(is_connection_error) {
+        if failure == AttemptFailure::MaybeProcessed && causes(error).any(is_connection_error) {
             return false;
         }
 
-        let is_safe_to_repeat = failure != AttemptFailure::Later || may_arrive_again;
-        self.failed.len() < ATTEMPTS_MAX && is_safe_to_repeat
+        let is_safe_to_repeat = failure != AttemptFailure::MaybeProcessed || may_arrive_again;
+        self.failures.len() < ATTEMPTS_MAX && is_safe_to_repeat
     }
 
     pub(super) fn is_idempotent(&self) -> bool {
-        self.spare.method().is_idempotent()
+        self.head_copy.method().is_idempotent()
     }
 
     pub(super) fn may_have_arrived(&self) -> bool {
-        self.failed
+        self.failures
             .iter()
-            .any(|(_, failure)| *failure == AttemptFailure::Later)
+            .any(|(_, failure)| *failure == AttemptFailure::MaybeProcessed)
     }
 
     /// Adds the backend to a response's extensions, and makes the response hold the pick for as
     /// long as the backend works on the request.
-    pub(super) fn answer<B: Body>(
+    pub(super) fn on_response<B: Body>(
         &self,
-        attempt: Unanswered,
+        attempt: PendingAttempt,
         mut response: Response<B>,
     ) -> Response<PoolBody<B>> {
         let started_at = attempt.started_at();
         let picked = attempt.end();
-        picked.slot().clients.answers.note_answer();
+        picked.slot().clients.answers.on_answer();
 
         let status = response.status();
         response.extensions_mut().insert(picked.upstream().clone());
 
-        let is_tunnel = self.spare.method() == Method::CONNECT && status.is_success();
+        let is_tunnel = self.head_copy.method() == Method::CONNECT && status.is_success();
         if is_tunnel || status == StatusCode::SWITCHING_PROTOCOLS {
             picked.succeeded();
             response.extensions_mut().insert(Arc::new(picked));
             return response.map(PoolBody::from);
         }
 
-        let grpc_error = grpc_fault(response.headers());
+        let grpc_error = grpc_server_error(response.headers());
         let error: Option<&dyn Display> = match &grpc_error {
             _ if status.is_server_error() => Some(&status),
             Some(error) => Some(error),
             None => None,
         };
         let stream = response.extensions_mut().remove();
-        let open_response = Answering::new(picked, started_at, error, stream);
+        let open_response = OpenResponse::new(picked, started_at, error, stream);
 
         if response.body().is_end_stream() {
             open_response.succeed();
             return response.map(PoolBody::from);
         }
 
-        response.map(|body| PoolBody::of_response(body, Some(open_response)))
+        response.map(|body| PoolBody::for_response(body, Some(open_response)))
     }
 }
 

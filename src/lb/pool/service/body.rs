@@ -10,7 +10,7 @@ use std::task::{Context, Poll, ready};
 use http_body::{Body, Frame, SizeHint};
 use pin_project_lite::pin_project;
 
-use super::answer::{Answering, grpc_fault};
+use super::answer::{OpenResponse, grpc_server_error};
 use crate::lb::pool::slot::Picked;
 use crate::util::sync::lock;
 
@@ -22,29 +22,29 @@ pin_project! {
         #[pin]
         inner: Option<B>,
         // A request's body, until it is first read.
-        shared_body: Option<Arc<Loan<B>>>,
-        open_response: Option<Answering>,
+        shared_body: Option<Arc<SharedBody<B>>>,
+        open_response: Option<OpenResponse>,
     }
 }
 
 /// A request's body, shared by the layer and the client.
-pub(super) struct Loan<B> {
+pub(super) struct SharedBody<B> {
     body: Mutex<Option<B>>,
-    was_seen: AtomicBool,
+    was_accessed: AtomicBool,
 }
 
-impl<B> Loan<B> {
+impl<B> SharedBody<B> {
     pub(super) fn new(body: B) -> Arc<Self> {
         Arc::new(Self {
             body: Mutex::new(Some(body)),
-            was_seen: AtomicBool::new(false),
+            was_accessed: AtomicBool::new(false),
         })
     }
 
     /// Whether the client has requested the body's length or data. It needs the length to write the
     /// head, so otherwise it has sent nothing.
-    pub(super) fn was_seen(&self) -> bool {
-        self.was_seen.load(SeqCst)
+    pub(super) fn was_accessed(&self) -> bool {
+        self.was_accessed.load(SeqCst)
     }
 
     /// Returns the body if the client has dropped it unread.
@@ -53,12 +53,12 @@ impl<B> Loan<B> {
     }
 
     fn take(&self) -> Option<B> {
-        self.was_seen.store(true, SeqCst);
+        self.was_accessed.store(true, SeqCst);
         lock(&self.body).take()
     }
 
-    fn look<R>(&self, read: impl FnOnce(&B) -> R) -> Option<R> {
-        self.was_seen.store(true, SeqCst);
+    fn with_body<R>(&self, read: impl FnOnce(&B) -> R) -> Option<R> {
+        self.was_accessed.store(true, SeqCst);
         lock(&self.body).as_ref().map(read)
     }
 }
@@ -71,7 +71,7 @@ impl<B> PoolBody<B> {
         Some(&open_response.picked)
     }
 
-    pub(super) fn of_request(shared_body: &Arc<Loan<B>>) -> Self {
+    pub(super) fn for_request(shared_body: &Arc<SharedBody<B>>) -> Self {
         Self {
             inner: None,
             shared_body: Some(Arc::clone(shared_body)),
@@ -79,7 +79,7 @@ impl<B> PoolBody<B> {
         }
     }
 
-    pub(super) const fn of_response(body: B, open_response: Option<Answering>) -> Self {
+    pub(super) const fn for_response(body: B, open_response: Option<OpenResponse>) -> Self {
         Self {
             inner: Some(body),
             shared_body: None,
@@ -87,9 +87,9 @@ impl<B> PoolBody<B> {
         }
     }
 
-    fn look<R>(&self, read: impl FnOnce(&B) -> R) -> Option<R> {
+    fn with_body<R>(&self, read: impl FnOnce(&B) -> R) -> Option<R> {
         match &self.shared_body {
-            Some(shared_body) => shared_body.look(read),
+            Some(shared_body) => shared_body.with_body(read),
             None => self.inner.as_ref().map(read),
         }
     }
@@ -108,7 +108,7 @@ impl<B> Default for PoolBody<B> {
 /// Wraps the body of an answer that the application makes itself, such as an error page.
 impl<B> From<B> for PoolBody<B> {
     fn from(body: B) -> Self {
-        Self::of_response(body, None)
+        Self::for_response(body, None)
     }
 }
 
@@ -137,7 +137,7 @@ impl<B: Body> Body for PoolBody<B> {
         // The request no longer counts as open once `open_response` is dropped.
         if has_ended && let Some(open_response) = this.open_response.take() {
             let error = match &frame {
-                Some(Ok(frame)) => frame.trailers_ref().and_then(grpc_fault),
+                Some(Ok(frame)) => frame.trailers_ref().and_then(grpc_server_error),
                 Some(Err(_)) => Some("a response has broken off"),
                 None => None,
             };
@@ -151,11 +151,11 @@ impl<B: Body> Body for PoolBody<B> {
     }
 
     fn is_end_stream(&self) -> bool {
-        self.look(B::is_end_stream).unwrap_or(true)
+        self.with_body(B::is_end_stream).unwrap_or(true)
     }
 
     fn size_hint(&self) -> SizeHint {
-        self.look(B::size_hint)
+        self.with_body(B::size_hint)
             .unwrap_or_else(|| SizeHint::with_exact(0))
     }
 }

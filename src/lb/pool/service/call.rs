@@ -12,13 +12,13 @@ use tower_service::Service;
 
 use super::{BoxError, request_body::RequestBody};
 
-type Answer<Out> = Result<Response<Out>, BoxError>;
+type CallResult<Out> = Result<Response<Out>, BoxError>;
 
 pin_project! {
     #[project = Pinned]
     pub(super) enum BackendCall<F, Out> {
         Sent { #[pin] answer: F },
-        Boxed { answer: Pin<Box<dyn Future<Output = Answer<Out>> + Send>> },
+        Boxed { answer: Pin<Box<dyn Future<Output = CallResult<Out>> + Send>> },
     }
 }
 
@@ -43,7 +43,7 @@ impl<F: Send, Out> BackendCall<F, Out> {
         }
     }
 
-    pub(super) fn boxed(answer: impl Future<Output = Answer<Out>> + Send + 'static) -> Self {
+    pub(super) fn boxed(answer: impl Future<Output = CallResult<Out>> + Send + 'static) -> Self {
         Self::Boxed {
             answer: Box::pin(answer),
         }
@@ -55,9 +55,9 @@ where
     F: Future<Output = Result<Response<Out>, E>>,
     E: Into<BoxError>,
 {
-    type Output = Answer<Out>;
+    type Output = CallResult<Out>;
 
-    fn poll(self: Pin<&mut Self>, cx: &mut Context<'_>) -> Poll<Answer<Out>> {
+    fn poll(self: Pin<&mut Self>, cx: &mut Context<'_>) -> Poll<CallResult<Out>> {
         match self.project() {
             Pinned::Sent { answer } => answer.poll(cx).map_err(Into::into),
             Pinned::Boxed { answer } => answer.as_mut().poll(cx),

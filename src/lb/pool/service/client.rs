@@ -19,9 +19,9 @@ use super::call::BackendCall;
 use super::request_body::{RequestBody, Upload};
 use super::{
     BoxError,
-    answer::Unanswered,
+    answer::PendingAttempt,
     body::PoolBody,
-    failure::{AttemptFailure, Silence},
+    failure::{AnswerTimeout, AttemptFailure},
 };
 use crate::lb::pool::{
     Pool, Upstream,
@@ -31,7 +31,7 @@ use crate::types::members::owner_hash;
 
 /// The maximum number of concurrent requests that have a dedicated client. A lost HTTP/2 connection
 /// may have had thousands of requests.
-const FRESH_MAX: usize = 64;
+const DEDICATED_CLIENTS_MAX: usize = 64;
 
 type KeyHash = dyn Fn(&Parts) -> Option<u64> + Send + Sync;
 
@@ -58,17 +58,17 @@ impl Pool {
             id,
             pool: self.clone(),
             make: Box::new(make),
-            fresh: Semaphore::new(FRESH_MAX).into(),
+            dedicated_permits: Semaphore::new(DEDICATED_CLIENTS_MAX).into(),
         };
-        let options = Rules {
+        let options = SendOptions {
             scheme: Scheme::HTTP,
             key: None,
-            limit: None,
+            answer_timeout: None,
         };
 
         PoolClient(Arc::new(Sender {
             clients: Arc::new(clients),
-            rules: options,
+            options,
         }))
     }
 }
@@ -115,14 +115,14 @@ pub struct PoolClient<S>(Arc<Sender<S>>);
 
 struct Sender<S> {
     clients: Arc<Clients<S>>,
-    rules: Rules,
+    options: SendOptions,
 }
 
 #[derive(Clone)]
-struct Rules {
+struct SendOptions {
     scheme: Scheme,
     key: Option<Arc<KeyHash>>,
-    limit: Option<Duration>,
+    answer_timeout: Option<Duration>,
 }
 
 struct Clients<S> {
@@ -130,15 +130,15 @@ struct Clients<S> {
     id: u64,
     pool: Pool,
     make: Box<dyn Fn(&Upstream) -> S + Send + Sync>,
-    fresh: Arc<Semaphore>,
+    dedicated_permits: Arc<Semaphore>,
 }
 
 impl<S> PoolClient<S> {
     /// Gives every request the scheme `https` in place of `http`, for a client with TLS.
     pub fn https(self) -> Self {
-        self.with(Rules {
+        self.with_options(SendOptions {
             scheme: Scheme::HTTPS,
-            ..self.0.rules.clone()
+            ..self.0.options.clone()
         })
     }
 
@@ -149,9 +149,9 @@ impl<S> PoolClient<S> {
         key: impl Fn(&Parts) -> Option<K> + Send + Sync + 'static,
     ) -> Self {
         let hash = move |head: &Parts| Some(owner_hash(key(head)?.as_ref()));
-        self.with(Rules {
+        self.with_options(SendOptions {
             key: Some(Arc::new(hash)),
-            ..self.0.rules.clone()
+            ..self.0.options.clone()
         })
     }
 
@@ -159,16 +159,16 @@ impl<S> PoolClient<S> {
     /// of the request was sent. Unlike a time limit around the whole service, this lets a long
     /// upload finish, and leaves time to try another backend. By default there is no limit.
     pub fn answer_within(self, limit: Duration) -> Self {
-        self.with(Rules {
-            limit: Some(limit),
-            ..self.0.rules.clone()
+        self.with_options(SendOptions {
+            answer_timeout: Some(limit),
+            ..self.0.options.clone()
         })
     }
 
-    fn with(&self, options: Rules) -> Self {
+    fn with_options(&self, options: SendOptions) -> Self {
         Self(Arc::new(Sender {
             clients: Arc::clone(&self.0.clients),
-            rules: options,
+            options,
         }))
     }
 }
@@ -191,10 +191,10 @@ where
 
     fn call(&mut self, request: Request<In>) -> Self::Future {
         let (mut head, body) = request.into_parts();
-        as_http1(&mut head);
+        convert_to_http1(&mut head);
         announce_body(&mut head, &body);
 
-        let Rules { scheme, key, .. } = &self.0.rules;
+        let SendOptions { scheme, key, .. } = &self.0.options;
         let key_hash = key.as_ref().and_then(|hash_key| hash_key(&head));
         let attempts = Attempts::new(&head, scheme.clone(), key_hash);
         let attempt = match attempts.pick(&self.0.clients.pool) {
@@ -205,7 +205,7 @@ where
         let upload = Upload::new(body, attempts.is_idempotent());
         let body = upload.begin().expect("nothing has read it");
         let call = self.0.begin(&attempts, &attempt, Some(head), body);
-        Box::pin(Arc::clone(&self.0).follow(attempts, attempt, upload, call))
+        Box::pin(Arc::clone(&self.0).run_attempts(attempts, attempt, upload, call))
     }
 }
 
@@ -222,7 +222,7 @@ where
     fn begin(
         &self,
         attempts: &Attempts,
-        attempt: &Unanswered,
+        attempt: &PendingAttempt,
         head: Option<Parts>,
         body: RequestBody,
     ) -> BackendCall<S::Future, Out> {
@@ -242,9 +242,11 @@ where
         } else if attempts.is_idempotent() {
             false
         } else {
-            slot.clients.take_wary_request()
+            slot.clients.take_new_connection_request()
         };
-        if needs_new_connection && let Ok(permit) = Arc::clone(&clients.fresh).try_acquire_owned() {
+        if needs_new_connection
+            && let Ok(permit) = Arc::clone(&clients.dedicated_permits).try_acquire_owned()
+        {
             let call = BackendCall::begin(make_client(), request);
             return BackendCall::boxed(async move {
                 let _permit = permit;
@@ -252,28 +254,28 @@ where
             });
         }
 
-        let client = slot.clients.get_or(clients.id, make_client);
+        let client = slot.clients.get_or_insert_with(clients.id, make_client);
         BackendCall::begin(client, request)
     }
 
     /// Awaits the first attempt, and makes further ones.
-    async fn follow(
+    async fn run_attempts(
         self: Arc<Self>,
         mut attempts: Attempts,
-        mut attempt: Unanswered,
+        mut attempt: PendingAttempt,
         upload: Upload,
         mut call: BackendCall<S::Future, Out>,
     ) -> Result<Response<PoolBody<Out>>, BoxError> {
         loop {
-            let error = match within(self.rules.limit, &upload, pin!(call)).await {
-                Ok(response) => return Ok(attempts.answer(attempt, response)),
+            let error = match await_answer(self.options.answer_timeout, &upload, pin!(call)).await {
+                Ok(response) => return Ok(attempts.on_response(attempt, response)),
                 Err(source) => UpstreamError {
                     upstream: attempt.picked().upstream().clone(),
                     source,
                 },
             };
 
-            let may_repeat = fail(&mut attempts, attempt, &upload, &error);
+            let may_repeat = report_failure(&mut attempts, attempt, &upload, &error);
             if !may_repeat {
                 return Err(error.into());
             }
@@ -288,13 +290,13 @@ where
 }
 
 /// Reports a failed attempt. Returns whether another may follow.
-fn fail(
+fn report_failure(
     attempts: &mut Attempts,
-    attempt: Unanswered,
+    attempt: PendingAttempt,
     upload: &Upload,
     error: &UpstreamError,
 ) -> bool {
-    let is_stalled_upload = error.source.is::<Silence>() && upload.is_awaited();
+    let is_stalled_upload = error.source.is::<AnswerTimeout>() && upload.is_waiting_for_caller();
     let has_bad_host = error.source.is::<InvalidUri>();
     if upload.has_failed() || is_stalled_upload || has_bad_host {
         drop(attempt.end()); // the caller has caused the error
@@ -302,20 +304,20 @@ fn fail(
     }
 
     let was_accessed = upload.end_attempt();
-    let failure = AttemptFailure::of(&*error.source, was_accessed);
+    let failure = AttemptFailure::classify(&*error.source, was_accessed);
 
     // Only HTTP/1 closes a connection without saying which requests it has accepted.
-    let is_reset = failure == AttemptFailure::Later
+    let is_reset = failure == AttemptFailure::MaybeProcessed
         && causes(&*error.source).any(<dyn Error>::is::<legacy::Error>);
     if is_reset {
-        attempt.picked().slot().clients.note_reset();
+        attempt.picked().slot().clients.on_reset();
     }
 
-    attempts.fail(attempt, failure, &*error.source)
+    attempts.on_failure(attempt, failure, &*error.source)
 }
 
 /// Awaits an answer until `limit` after the body was last read.
-async fn within<T>(
+async fn await_answer<T>(
     limit: Option<Duration>,
     upload: &Upload,
     mut answer: Pin<&mut impl Future<Output = Result<T, BoxError>>>,
@@ -335,14 +337,14 @@ async fn within<T>(
             None => Duration::ZERO,
         };
         if remaining.is_zero() {
-            return Err(Silence(limit).into());
+            return Err(AnswerTimeout(limit).into());
         }
     }
 }
 
 /// Gives a head the form that every client accepts: HTTP/1.1, with a `Host` and one `Cookie` (RFC
 /// 9113, 8.2.3 and 8.3.1).
-fn as_http1(head: &mut Parts) {
+fn convert_to_http1(head: &mut Parts) {
     if let Some(host) = host_of(&head.uri) {
         head.headers.insert(HOST, host);
     }
@@ -382,7 +384,7 @@ fn announce_body(head: &mut Parts, body: &impl Body) {
 
 impl<S> Drop for Clients<S> {
     fn drop(&mut self) {
-        self.pool.roster.drop_clients(self.id);
+        self.pool.backend_set.drop_clients(self.id);
     }
 }
 
@@ -418,7 +420,7 @@ impl UpstreamError {
     /// Whether the backend has not connected or [answered](PoolClient::answer_within) in time.
     #[must_use]
     pub fn is_timeout(&self) -> bool {
-        self.source.is::<Silence>()
+        self.source.is::<AnswerTimeout>()
             || io_kinds(&*self.source).any(|kind| kind == io::ErrorKind::TimedOut)
     }
 }

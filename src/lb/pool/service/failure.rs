@@ -4,7 +4,7 @@ use std::{error::Error, io, time::Duration};
 
 use hyper_util::client::legacy;
 
-use super::{http2::HandedBack, http2_connection::NotConnected};
+use super::{http2::UnsentRequest, http2_connection::NotConnected};
 use crate::lb::pool::error_chain::{causes, io_kinds, is_unreachable};
 
 /// The meaning of a client's error.
@@ -19,13 +19,13 @@ pub(super) enum AttemptFailure {
     /// 8.7).
     Unprocessed,
     /// The backend may have processed the request.
-    Later,
+    MaybeProcessed,
 }
 
 impl AttemptFailure {
     /// Classifies an error. A client that has not seen the body has sent nothing, since it needs
     /// the length to write the head.
-    pub(super) fn of(error: &(dyn Error + 'static), has_seen_body: bool) -> Self {
+    pub(super) fn classify(error: &(dyn Error + 'static), has_seen_body: bool) -> Self {
         let is_connect_error = causes(error).any(is_connect_failure);
         let is_unsent = is_connect_error || !has_seen_body;
 
@@ -41,12 +41,12 @@ impl AttemptFailure {
         }
 
         for cause in causes(error) {
-            if is_turned_away(cause) || (is_unsent && is_given_up(cause)) {
+            if is_refused_stream(cause) || (is_unsent && is_timeout_or_cancellation(cause)) {
                 return Self::Unprocessed;
             }
         }
 
-        Self::Later
+        Self::MaybeProcessed
     }
 }
 
@@ -56,10 +56,10 @@ fn is_connect_failure(error: &(dyn Error + 'static)) -> bool {
 
 #[derive(Debug, thiserror::Error)]
 #[error("no answer within {0:?}")]
-pub(super) struct Silence(pub(super) Duration);
+pub(super) struct AnswerTimeout(pub(super) Duration);
 
 /// Whether an HTTP/2 connection has not accepted the request.
-pub(super) fn is_turned_away(error: &(dyn Error + 'static)) -> bool {
+pub(super) fn is_refused_stream(error: &(dyn Error + 'static)) -> bool {
     if let Some(error) = error.downcast_ref::<h2::Error>() {
         // h2 passes a GOAWAY only to the streams after the last one that the backend has accepted.
         let harmless_reason = if error.is_go_away() {
@@ -70,7 +70,7 @@ pub(super) fn is_turned_away(error: &(dyn Error + 'static)) -> bool {
         return error.is_remote() && error.reason() == Some(harmless_reason);
     }
 
-    error.is::<HandedBack>()
+    error.is::<UnsentRequest>()
 }
 
 /// Whether the backend has ended an HTTP/2 connection with an error (RFC 9113, 5.4.1).
@@ -82,6 +82,6 @@ pub(super) fn is_connection_error(error: &(dyn Error + 'static)) -> bool {
 
 /// Whether the request has timed out or was cancelled. Neither proves by itself that nothing was
 /// sent: hyper also cancels a request that h2 has queued, and later sends.
-fn is_given_up(error: &(dyn Error + 'static)) -> bool {
-    error.is::<Silence>() || error.downcast_ref().is_some_and(hyper::Error::is_canceled)
+fn is_timeout_or_cancellation(error: &(dyn Error + 'static)) -> bool {
+    error.is::<AnswerTimeout>() || error.downcast_ref().is_some_and(hyper::Error::is_canceled)
 }

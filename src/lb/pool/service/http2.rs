@@ -9,7 +9,7 @@ use hyper::client::conn::http2::Builder;
 use hyper::{body::Incoming, rt};
 use tower_service::Service;
 
-use super::http2_connection::{Adjust, Http2Connection, Http2Executor};
+use super::http2_connection::{AdjustBuilder, Http2Connection, Http2Executor};
 use super::large_head::{SIZE_CLASSES, size_class};
 use super::{BoxError, http2_dial::Http2Dial, request_body::RequestBody};
 use crate::util::sync::lock;
@@ -17,7 +17,7 @@ use crate::util::sync::lock;
 /// A request's reservation of a stream on a connection. The response carries it, and its body then
 /// holds it.
 #[derive(Clone)]
-pub(super) struct StreamPlace(Arc<Http2Dial>);
+pub(super) struct StreamLease(Arc<Http2Dial>);
 
 /// An HTTP/2 client for one backend, to be returned by the closure of
 /// [`Pool::client`](crate::lb::Pool::client). Needs the feature `tower`.
@@ -45,13 +45,13 @@ pub(super) struct StreamPlace(Arc<Http2Dial>);
 /// let client = pool.client(|_| Http2Client::new(HttpConnector::new()));
 /// # }
 /// ```
-pub struct Http2Client<C>(Arc<Link<C>>);
+pub struct Http2Client<C>(Arc<ClientInner<C>>);
 
-struct Link<C> {
+struct ClientInner<C> {
     connector: C,
-    adjust: AssertUnwindSafe<Arc<Adjust>>,
+    adjust: AssertUnwindSafe<Arc<AdjustBuilder>>,
     /// The connections for each size class of heads. Each further reference to a connection is a
-    /// `StreamPlace`.
+    /// `StreamLease`.
     connections: [Mutex<Vec<Arc<Http2Dial>>>; SIZE_CLASSES],
 }
 
@@ -77,7 +77,7 @@ impl<C> Http2Client<C> {
         connector: C,
         adjust: impl Fn(&mut Builder<Http2Executor>) + Send + Sync + 'static,
     ) -> Self {
-        Self(Arc::new(Link {
+        Self(Arc::new(ClientInner {
             connector,
             adjust: AssertUnwindSafe(Arc::new(adjust)),
             connections: Default::default(),
@@ -103,7 +103,7 @@ where
         Box::pin(async move {
             let size_class = size_class(&request);
             let (lease, mut sender) = loop {
-                let (lease, streams_ahead) = inner.take_place(size_class);
+                let (lease, streams_ahead) = inner.reserve_stream(size_class);
                 let connecting = lease.0.connection(|| {
                     let adjust = Arc::clone(&inner.adjust);
                     Http2Connection::open(inner.connector.clone(), request.uri().clone(), adjust)
@@ -111,7 +111,7 @@ where
 
                 let connection = connecting.await?;
                 if streams_ahead > 0 {
-                    connection.settings().await;
+                    connection.wait_for_settings().await;
                 }
                 if streams_ahead < connection.streams_max() {
                     let sender = connection.sender.clone();
@@ -127,7 +127,7 @@ where
                     Ok(response)
                 }
                 Err(error) if error.message().is_some() => {
-                    Err(HandedBack(error.into_error()).into())
+                    Err(UnsentRequest(error.into_error()).into())
                 }
                 Err(error) => Err(error.into_error().into()),
             }
@@ -135,27 +135,27 @@ where
     }
 }
 
-impl<C> Link<C> {
+impl<C> ClientInner<C> {
     /// Reserves a stream on the first connection that has a free one, or on a new connection. Also
     /// returns the number of earlier reservations on that connection.
-    fn take_place(&self, size_class: usize) -> (StreamPlace, usize) {
+    fn reserve_stream(&self, size_class: usize) -> (StreamLease, usize) {
         let mut connections = lock(&self.connections[size_class]);
         connections.retain(|dial| !has_ended(dial));
 
         let free_connection = connections
             .iter()
-            .position(|dial| places_taken(dial) < places(dial));
+            .position(|dial| reserved_streams(dial) < stream_capacity(dial));
         let index = free_connection.unwrap_or(connections.len());
         if free_connection.is_none() {
             connections.push(Arc::default());
         }
 
-        let streams_ahead = places_taken(&connections[index]);
-        let lease = StreamPlace(Arc::clone(&connections[index]));
+        let streams_ahead = reserved_streams(&connections[index]);
+        let lease = StreamLease(Arc::clone(&connections[index]));
 
         // Once the peak of the load is over, close the idle connections.
-        if streams_ahead <= places(&lease.0) / 2 {
-            connections.retain(|dial| places_taken(dial) > 0);
+        if streams_ahead <= stream_capacity(&lease.0) / 2 {
+            connections.retain(|dial| reserved_streams(dial) > 0);
         }
 
         (lease, streams_ahead)
@@ -170,13 +170,13 @@ fn has_ended(dial: &Http2Dial) -> bool {
     }
 }
 
-fn places_taken(dial: &Arc<Http2Dial>) -> usize {
+fn reserved_streams(dial: &Arc<Http2Dial>) -> usize {
     Arc::strong_count(dial) - 1
 }
 
 /// The number of streams that may be reserved on a connection. All requests wait for a connection
 /// that is being established. Those beyond its limit then move to the next.
-fn places(dial: &Http2Dial) -> usize {
+fn stream_capacity(dial: &Http2Dial) -> usize {
     match dial.result() {
         Some(Ok(connection)) => connection.streams_max(),
         Some(Err(_)) | None => usize::MAX,
@@ -210,4 +210,4 @@ impl<C> fmt::Debug for Http2Client<C> {
 /// The error of a request that hyper has returned unsent.
 #[derive(Debug, thiserror::Error)]
 #[error("the connection has ended before the request was sent")]
-pub(super) struct HandedBack(#[source] hyper::Error);
+pub(super) struct UnsentRequest(#[source] hyper::Error);

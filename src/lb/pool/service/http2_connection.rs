@@ -26,7 +26,7 @@ const STREAMS_UNKNOWN: usize = 1_234_567_891;
 /// cookies.
 const HEADERS_LEN_MAX: u32 = 64 * 1024;
 
-pub(super) type Adjust = dyn Fn(&mut Builder<Http2Executor>) + Send + Sync;
+pub(super) type AdjustBuilder = dyn Fn(&mut Builder<Http2Executor>) + Send + Sync;
 type SocketTask = Pin<Box<dyn Future<Output = ()> + Send>>;
 
 pub(super) struct Http2Connection {
@@ -38,7 +38,7 @@ impl Http2Connection {
     pub(super) async fn open<C>(
         mut connector: C,
         backend: Uri,
-        adjust: Arc<Adjust>,
+        adjust: Arc<AdjustBuilder>,
     ) -> Result<Self, BoxError>
     where
         C: Service<Uri, Error: Into<BoxError>>,
@@ -82,7 +82,7 @@ impl Http2Connection {
     }
 
     /// Waits until the backend has announced its limit of streams, or the connection has ended.
-    pub(super) async fn settings(&self) {
+    pub(super) async fn wait_for_settings(&self) {
         if *self.streams_max.borrow() != STREAMS_UNKNOWN {
             return;
         }
@@ -102,18 +102,18 @@ impl Http2Connection {
     unnameable_types,
     reason = "a program meets it only as the parameter of hyper's builder"
 )]
-pub struct Http2Executor(Arc<HeldTask>);
+pub struct Http2Executor(Arc<SocketTaskSlot>);
 
 #[derive(Default)]
-struct HeldTask {
+struct SocketTaskSlot {
     task: Mutex<Option<SocketTask>>,
     /// The handshake is past its first task, so all further tasks are spawned.
-    is_past: AtomicBool,
+    is_closed: AtomicBool,
 }
 
 impl Http2Executor {
     fn take_socket_task(&self) -> SocketTask {
-        self.0.is_past.store(true, Relaxed);
+        self.0.is_closed.store(true, Relaxed);
         lock(&self.0.task)
             .take()
             .unwrap_or_else(|| Box::pin(async {}))
@@ -122,7 +122,7 @@ impl Http2Executor {
 
 impl<F: Future<Output = ()> + Send + 'static> rt::Executor<F> for Http2Executor {
     fn execute(&self, task: F) {
-        let was_closed = self.0.is_past.swap(true, Relaxed);
+        let was_closed = self.0.is_closed.swap(true, Relaxed);
         if was_closed {
             tokio::spawn(task);
         } else {

@@ -8,7 +8,7 @@ use tokio::{sync::SetOnce, task::AbortHandle, time::timeout};
 
 use super::BoxError;
 use super::http2_connection::{Http2Connection, NotConnected};
-use crate::lb::pool::kept_clients::DIAL_TIMEOUT;
+use crate::lb::pool::client_cache::DIAL_TIMEOUT;
 
 type DialResult = Result<Http2Connection, NotConnected>;
 

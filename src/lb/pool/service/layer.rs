@@ -10,8 +10,8 @@ use tower_layer::Layer;
 use tower_service::Service;
 
 use super::attempts::{Attempts, host_of};
-use super::body::{Loan, PoolBody};
-use super::{BoxError, answer::Unanswered, failure::AttemptFailure};
+use super::body::{PoolBody, SharedBody};
+use super::{BoxError, answer::PendingAttempt, failure::AttemptFailure};
 use crate::lb::Pool;
 
 impl Pool {
@@ -103,7 +103,7 @@ where
             client: self.inner.clone(),
             pool: Arc::clone(&self.pool),
             attempts: Attempts::new(&head, scheme, None),
-            stage: Stage::Over,
+            stage: Stage::Finished,
         };
 
         let prepared = match exchange.attempts.pick(&self.pool) {
@@ -142,11 +142,11 @@ struct Exchange<S, In> {
 }
 
 enum Stage<In> {
-    Sending(Unanswered, Arc<Loan<In>>),
+    Sending(PendingAttempt, Arc<SharedBody<In>>),
     /// The next attempt waits for the client. The error is that of the last one.
     Waiting(In, BoxError),
     Failed(BoxError),
-    Over,
+    Finished,
 }
 
 impl<S, F, In, Out> Future for PoolFuture<S, F, In>
@@ -170,12 +170,15 @@ where
                 ready!(exchange.client.poll_ready(cx)).map_err(Into::into)?;
             }
 
-            match (std::mem::replace(&mut exchange.stage, Stage::Over), answer) {
+            match (
+                std::mem::replace(&mut exchange.stage, Stage::Finished),
+                answer,
+            ) {
                 (Stage::Sending(attempt, _), Some(Ok(response))) => {
-                    return Poll::Ready(Ok(exchange.attempts.answer(attempt, response)));
+                    return Poll::Ready(Ok(exchange.attempts.on_response(attempt, response)));
                 }
                 (Stage::Sending(attempt, shared_body), Some(Err(error))) => {
-                    exchange.fail(attempt, shared_body, error.into())?;
+                    exchange.on_failure(attempt, shared_body, error.into())?;
                 }
                 (Stage::Waiting(body, error), _) => {
                     let Ok(attempt) = exchange.attempts.pick(&exchange.pool) else {
@@ -185,7 +188,7 @@ where
                     this.sending.set(Some(exchange.client.call(request)));
                 }
                 (Stage::Failed(error), _) => return Poll::Ready(Err(error)),
-                (Stage::Sending(..) | Stage::Over, _) => {
+                (Stage::Sending(..) | Stage::Finished, _) => {
                     let reason = "the future of a request was polled after its end";
                     return Poll::Ready(Err(reason.into()));
                 }
@@ -198,27 +201,27 @@ impl<S, In> Exchange<S, In> {
     /// Makes the request for one backend.
     fn prepare(
         &mut self,
-        attempt: Unanswered,
+        attempt: PendingAttempt,
         original: Option<Parts>,
         body: In,
     ) -> Result<Request<PoolBody<In>>, BoxError> {
         let head = self.attempts.head_for(&attempt, original)?;
 
-        let shared_body = Loan::new(body);
-        let request = Request::from_parts(head, PoolBody::of_request(&shared_body));
+        let shared_body = SharedBody::new(body);
+        let request = Request::from_parts(head, PoolBody::for_request(&shared_body));
         self.stage = Stage::Sending(attempt, shared_body);
         Ok(request)
     }
 
     /// Reports a failed attempt. Returns the error unless another attempt may follow.
-    fn fail(
+    fn on_failure(
         &mut self,
-        attempt: Unanswered,
-        shared_body: Arc<Loan<In>>,
+        attempt: PendingAttempt,
+        shared_body: Arc<SharedBody<In>>,
         error: BoxError,
     ) -> Result<(), BoxError> {
-        let failure = AttemptFailure::of(&*error, shared_body.was_seen());
-        let may_repeat = self.attempts.fail(attempt, failure, &*error);
+        let failure = AttemptFailure::classify(&*error, shared_body.was_accessed());
+        let may_repeat = self.attempts.on_failure(attempt, failure, &*error);
         if !may_repeat {
             return Err(error);
         }
@@ -234,7 +237,7 @@ impl<S, In> Exchange<S, In> {
 impl<S, F, In> fmt::Debug for PoolFuture<S, F, In> {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         f.debug_struct("PoolFuture")
-            .field("failed", &self.exchange.attempts.failed)
+            .field("failed", &self.exchange.attempts.failures)
             .finish_non_exhaustive()
     }
 }

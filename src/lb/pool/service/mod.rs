@@ -1,7 +1,7 @@
 //! Sends the requests of tower through a pool.
 //!
 //! `client` keeps a client for each backend, and `layer` wraps one for all. Both use `attempts`,
-//! which chooses backends and decides on retries, with `failure` and `spare_head`. `answer` reports
+//! which chooses backends and decides on retries, with `failure` and `head_copy`. `answer` reports
 //! the result of a request. `request_body` and `body` carry the bodies, and `http2` is a client
 //! that keeps one connection for all hosts.
 
@@ -11,13 +11,13 @@ mod body;
 mod call;
 mod client;
 mod failure;
+mod head_copy;
 mod http2;
 mod http2_connection;
 mod http2_dial;
 mod large_head;
 mod layer;
 mod request_body;
-mod spare_head;
 
 pub use self::{
     body::PoolBody,

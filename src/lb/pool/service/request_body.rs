@@ -15,9 +15,9 @@ use crate::util::{clock, sync::lock};
 
 /// The maximum number of bytes buffered for one request. Pingora's buffer for retries has the same
 /// size.
-const KEPT_MAX: usize = 64 * 1024;
+const BUFFERED_BYTES_MAX: usize = 64 * 1024;
 /// The maximum number of buffered frames, since tiny ones cost more than their bytes.
-const FRAMES_MAX: usize = 256;
+const BUFFERED_FRAMES_MAX: usize = 256;
 
 /// The body that a [`PoolClient`](crate::lb::PoolClient) passes to a backend's client. Needs the
 /// feature `tower`.
@@ -33,15 +33,15 @@ pub struct RequestBody {
 pub(super) struct Upload(Option<Arc<Mutex<Recording>>>);
 
 struct Recording {
-    rest: UnsyncBoxBody<Bytes, BoxError>,
+    source_body: UnsyncBoxBody<Bytes, BoxError>,
     /// The frames that were read; `None` once they were too many.
-    kept: Option<Vec<Frame<Bytes>>>,
-    source: SourceState,
+    buffered: Option<Vec<Frame<Bytes>>>,
+    source_state: SourceState,
     /// Only the latest attempt may read.
     attempt: usize,
     /// Wakes the attempt that waits for the source, which must learn if it is replaced.
-    waiting: Option<Waker>,
-    was_seen: bool,
+    waker: Option<Waker>,
+    was_accessed: bool,
     last_read: Option<Instant>,
 }
 
@@ -62,12 +62,12 @@ impl Upload {
         }
 
         let recording = Recording {
-            rest: body.map_err(Into::into).boxed_unsync(),
-            kept: Some(Vec::new()),
-            source: SourceState::Open,
+            source_body: body.map_err(Into::into).boxed_unsync(),
+            buffered: Some(Vec::new()),
+            source_state: SourceState::Open,
             attempt: 0,
-            waiting: None,
-            was_seen: false,
+            waker: None,
+            was_accessed: false,
             last_read: None,
         };
         Self(Some(Arc::new(Mutex::new(recording))))
@@ -85,7 +85,7 @@ impl Upload {
         };
 
         let recording = lock(recording);
-        if recording.kept.is_none() || recording.source == SourceState::Failed {
+        if recording.buffered.is_none() || recording.source_state == SourceState::Failed {
             return None;
         }
 
@@ -102,25 +102,25 @@ impl Upload {
 
         let mut recording = lock(recording);
         recording.attempt += 1;
-        if let Some(waker) = recording.waiting.take() {
+        if let Some(waker) = recording.waker.take() {
             waker.wake();
         }
 
-        std::mem::take(&mut recording.was_seen)
+        std::mem::take(&mut recording.was_accessed)
     }
 
     /// Whether the caller's own body has failed, as when a client aborts an upload.
     pub(super) fn has_failed(&self) -> bool {
         self.0
             .as_ref()
-            .is_some_and(|recording| lock(recording).source == SourceState::Failed)
+            .is_some_and(|recording| lock(recording).source_state == SourceState::Failed)
     }
 
     /// Whether the backend waits for the caller's next frame.
-    pub(super) fn is_awaited(&self) -> bool {
+    pub(super) fn is_waiting_for_caller(&self) -> bool {
         self.0
             .as_ref()
-            .is_some_and(|recording| lock(recording).waiting.is_some())
+            .is_some_and(|recording| lock(recording).waker.is_some())
     }
 
     pub(super) fn last_read(&self) -> Option<Instant> {
@@ -133,34 +133,36 @@ impl Recording {
         &mut self,
         cx: &mut Context<'_>,
     ) -> Poll<Option<Result<Frame<Bytes>, BoxError>>> {
-        if self.source == SourceState::Ended {
+        if self.source_state == SourceState::Ended {
             return Poll::Ready(None);
         }
 
-        let polled = Pin::new(&mut self.rest).poll_frame(cx);
-        self.waiting = polled.is_pending().then(|| cx.waker().clone());
+        let polled = Pin::new(&mut self.source_body).poll_frame(cx);
+        self.waker = polled.is_pending().then(|| cx.waker().clone());
         let frame = ready!(polled);
 
         self.last_read = Some(clock::monotonic());
         match &frame {
-            Some(Ok(frame)) => self.keep(frame),
-            Some(Err(_)) => self.source = SourceState::Failed,
-            None => self.source = SourceState::Ended,
+            Some(Ok(frame)) => self.buffer_frame(frame),
+            Some(Err(_)) => self.source_state = SourceState::Failed,
+            None => self.source_state = SourceState::Ended,
         }
         Poll::Ready(frame)
     }
 
-    fn keep(&mut self, frame: &Frame<Bytes>) {
-        let Some(frames) = &mut self.kept else { return };
+    fn buffer_frame(&mut self, frame: &Frame<Bytes>) {
+        let Some(frames) = &mut self.buffered else {
+            return;
+        };
 
         frames.push(copy_of(frame));
-        if frames.len() > FRAMES_MAX || len_of(frames) > KEPT_MAX {
-            self.kept = None;
+        if frames.len() > BUFFERED_FRAMES_MAX || len_of(frames) > BUFFERED_BYTES_MAX {
+            self.buffered = None;
         }
     }
 
-    fn kept_from(&self, first: usize) -> &[Frame<Bytes>] {
-        self.kept
+    fn buffered_from(&self, first: usize) -> &[Frame<Bytes>] {
+        self.buffered
             .as_ref()
             .and_then(|frames| frames.get(first..))
             .unwrap_or_default()
@@ -185,8 +187,8 @@ impl Body for RequestBody {
             return Poll::Ready(Some(Err("the request has gone to another backend".into())));
         }
 
-        recording.was_seen = true;
-        let frame = match recording.kept_from(this.replayed).first() {
+        recording.was_accessed = true;
+        let frame = match recording.buffered_from(this.replayed).first() {
             Some(frame) => Some(Ok(copy_of(frame))),
             None => ready!(recording.poll_source(cx)),
         };
@@ -201,11 +203,12 @@ impl Body for RequestBody {
         };
 
         let mut recording = lock(recording);
-        let has_ended = recording.source == SourceState::Ended || recording.rest.is_end_stream();
-        recording.was_seen |= has_ended; // a client needs to know no more of an empty body
+        let has_ended =
+            recording.source_state == SourceState::Ended || recording.source_body.is_end_stream();
+        recording.was_accessed |= has_ended; // a client needs to know no more of an empty body
 
         let is_current_attempt = recording.attempt == self.attempt;
-        has_ended && is_current_attempt && recording.kept_from(self.replayed).is_empty()
+        has_ended && is_current_attempt && recording.buffered_from(self.replayed).is_empty()
     }
 
     fn size_hint(&self) -> SizeHint {
@@ -214,10 +217,10 @@ impl Body for RequestBody {
         };
 
         let mut recording = lock(recording);
-        recording.was_seen = true;
+        recording.was_accessed = true;
 
-        let buffered_len = len_of(recording.kept_from(self.replayed)) as u64;
-        match recording.rest.size_hint().exact() {
+        let buffered_len = len_of(recording.buffered_from(self.replayed)) as u64;
+        match recording.source_body.size_hint().exact() {
             Some(unread_len) => SizeHint::with_exact(buffered_len + unread_len),
             None => SizeHint::new(),
         }

@@ -9,7 +9,7 @@ const SCORE_MAX: u32 = 8;
 pub(in crate::proto) struct Awareness {
     score: u32,
     /// The score without late wake-ups.
-    missed: u32,
+    missed_score: u32,
 }
 
 impl Awareness {
@@ -26,27 +26,27 @@ impl Awareness {
     /// probes that they affect, and with long periods a brief overload would slow detection for
     /// most of a minute.
     pub(super) fn period_factor(&self) -> u32 {
-        debug_assert!(self.missed <= self.score);
-        self.missed + 1
+        debug_assert!(self.missed_score <= self.score);
+        self.missed_score + 1
     }
 
     pub(super) fn misses_messages(&self) -> bool {
-        self.missed > 0
+        self.missed_score > 0
     }
 
     /// Lowers the score after a probe was answered.
     pub(super) fn improve(&mut self) {
         self.score = self.score.saturating_sub(1);
-        self.missed = self.missed.saturating_sub(1);
+        self.missed_score = self.missed_score.saturating_sub(1);
     }
 
     /// Counts signs of a local problem: missed nacks, void probes and checks, refutations.
     pub(in crate::proto) fn degrade(&mut self, signs: u32) {
         self.score = self.score.saturating_add(signs).min(SCORE_MAX);
-        self.missed = self.missed.saturating_add(signs).min(SCORE_MAX);
+        self.missed_score = self.missed_score.saturating_add(signs).min(SCORE_MAX);
     }
 
-    pub(in crate::proto::membership) fn note_late_wakeup(&mut self) {
+    pub(in crate::proto::membership) fn on_late_wakeup(&mut self) {
         self.score = (self.score + 1).min(SCORE_MAX);
     }
 }

@@ -16,36 +16,36 @@ use crate::wire::{Packet, Solicit, kind};
 use crate::{NodeId, NodeStatus, util::small_map::SmallMap};
 
 /// The time that a restarting process has to open the port again. No kill is detected sooner.
-const REOPEN: Duration = Duration::from_millis(150);
+const REOPEN_TIMEOUT: Duration = Duration::from_millis(150);
 /// How long the member is suspect after the pings, in case an ack is late. It adds to the time of
 /// detection.
-const GRACE: Duration = Duration::from_millis(25);
+const GRACE_DELAY: Duration = Duration::from_millis(25);
 /// The delay if fewer than two helpers tried, whose silence is weaker evidence.
-const GRACE_FEW_HELPERS: Duration = Duration::from_millis(250);
+const FEW_HELPERS_GRACE_DELAY: Duration = Duration::from_millis(250);
 /// The shortest wait for the answer to a port probe, so that scheduling delay does not use up the
 /// attempts.
-const ANSWER_MIN: Duration = Duration::from_millis(50);
+const ANSWER_TIMEOUT_MIN: Duration = Duration::from_millis(50);
 /// The wait for the first pings, in multiples of the path's shortest round trip. An indirect ping
 /// takes about two.
-const ROUND_TRIPS: u32 = 8;
+const PING_ROUND_TRIPS: u32 = 8;
 /// The maximum number of attempts at a stage that ends without a result. It bounds the packets of a
 /// check.
-const TRIES: u32 = 3;
+const ATTEMPTS_MAX: u32 = 3;
 /// Linux sends 50 ICMP errors in a burst and then one per millisecond, so further members spread
 /// their probes out.
 const ICMP_BURST: usize = 32;
-const ICMP_EVERY: Duration = Duration::from_millis(1);
-/// Checks per second for each `PortCue`. It bounds the sockets and pings that a malicious peer or
-/// an overload can cause.
+const ICMP_INTERVAL: Duration = Duration::from_millis(1);
+/// Checks per second for each `PortProbeReason`. It bounds the sockets and pings that a malicious
+/// peer or an overload can cause.
 const CHECK_RATE: u32 = 2;
-/// The burst of checks for each `PortCue`. If more processes are killed together, the rest are left
-/// to `suspicion`.
+/// The burst of checks for each `PortProbeReason`. If more processes are killed together, the rest
+/// are left to `suspicion`.
 const CHECK_BURST: u32 = 16;
 
 /// The reason for probing a port. Each has its own budget, so that neither overload nor a malicious
 /// peer exhausts the others.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(in crate::proto) enum PortCue {
+pub(in crate::proto) enum PortProbeReason {
     MissedPing,
     /// A host sends each peer a burst of only six ICMP errors, which retries would use up before
     /// the next ping.
@@ -64,10 +64,10 @@ pub(in crate::proto) struct PortChecks {
 #[derive(Clone, Copy, Debug)]
 struct PortCheck {
     stage: Stage,
-    tries: u32,
+    attempts: u32,
     /// The number that a port probe's answer must carry.
-    probe: u64,
-    refused: Option<Time>,
+    probe_number: u64,
+    refused_at: Option<Time>,
     /// A peer has already spread that the port is closed.
     is_reported: bool,
 }
@@ -98,13 +98,13 @@ impl PortChecks {
         self.last_probe
     }
 
-    pub(super) fn awaits_pings(&self, id: &NodeId, seq: u64) -> bool {
+    pub(super) fn is_waiting_for_pings(&self, id: &NodeId, seq: u64) -> bool {
         let check = self.running.get(id);
         check.is_some_and(|check| check.stage == Stage::Pings(seq))
     }
 
     /// Starts a check, if the budget for its reason allows.
-    fn begin(&mut self, cx: &mut Context, id: &NodeId, reason: PortCue) {
+    fn begin(&mut self, cx: &mut Context, id: &NodeId, reason: PortProbeReason) {
         let budget = &mut self.budgets[reason as usize];
         let has_budget = budget.take(&cx.members.me().body.node_id, cx.now.time);
         if !has_budget {
@@ -112,22 +112,22 @@ impl PortChecks {
         }
 
         let probe = self.next_probe();
-        let is_reported = reason == PortCue::Report;
+        let is_reported = reason == PortProbeReason::Report;
         let check = PortCheck {
             stage: Stage::FirstProbe,
-            tries: 0,
-            probe,
-            refused: None,
+            attempts: 0,
+            probe_number: probe,
+            refused_at: None,
             is_reported,
         };
 
         // A report makes all members probe the port, which can exceed the host's ICMP burst.
         let excess_probers = if is_reported {
-            cx.members.live().saturating_sub(ICMP_BURST)
+            cx.members.live_count().saturating_sub(ICMP_BURST)
         } else {
             0
         };
-        let max_delay = ICMP_EVERY * u32::try_from(excess_probers).unwrap_or(u32::MAX);
+        let max_delay = ICMP_INTERVAL * u32::try_from(excess_probers).unwrap_or(u32::MAX);
         let delay = cx.io.jitter(max_delay);
         self.continue_at(&mut cx.io, id, check, cx.now.time + delay);
     }
@@ -141,16 +141,16 @@ impl PortChecks {
 impl Swim {
     /// Handles a sign of life, which proves an earlier refusal false.
     pub(in crate::proto) fn disprove_refusal(&mut self, cx: &mut Context, id: &NodeId) {
-        let check = self.ports.running.get(id);
-        if check.is_some_and(|check| check.refused.is_some()) {
+        let check = self.port_checks.running.get(id);
+        if check.is_some_and(|check| check.refused_at.is_some()) {
             self.distrust_port(cx, id);
         }
     }
 
     /// Ignores refusals at a member's address until it restarts or moves.
     pub(in crate::proto) fn distrust_port(&mut self, cx: &mut Context, id: &NodeId) {
-        cx.members.note(id, |member| {
-            member.port = PortTrust::Misleads;
+        cx.members.update_local(id, |member| {
+            member.port_trust = PortTrust::Unreliable;
         });
         self.end_port_check(cx, id);
     }
@@ -159,7 +159,7 @@ impl Swim {
     pub(in crate::proto) fn end_port_check(&mut self, cx: &mut Context, id: &NodeId) {
         cx.io.timers.clear(&Timer::PortCheck(id.clone()));
 
-        let Some(check) = self.ports.running.remove(id) else {
+        let Some(check) = self.port_checks.running.remove(id) else {
             return;
         };
         if let Stage::Pings(seq) = check.stage {
@@ -170,23 +170,23 @@ impl Swim {
 
 impl Protocol {
     /// Starts to check a member's port, if a refusal would mean anything.
-    pub(in crate::proto) fn check_port(&mut self, id: &NodeId, reason: PortCue) {
-        let is_reported = reason == PortCue::Report;
-        if let Some(check) = self.swim.ports.running.get_mut(id) {
+    pub(in crate::proto) fn check_port(&mut self, id: &NodeId, reason: PortProbeReason) {
+        let is_reported = reason == PortProbeReason::Report;
+        if let Some(check) = self.swim.port_checks.running.get_mut(id) {
             check.is_reported |= is_reported;
             return;
         }
 
         // For an untested port, this node relies on the reporter's test.
         let member = self.cx.members.get(id);
-        let is_tested = member.is_some_and(|member| member.port == PortTrust::Answers);
+        let is_tested = member.is_some_and(|member| member.port_trust == PortTrust::Reliable);
         if (is_tested || is_reported) && self.may_check_port(id) {
-            self.swim.ports.begin(&mut self.cx, id, reason);
+            self.swim.port_checks.begin(&mut self.cx, id, reason);
         }
     }
 
     fn may_check_port(&self, id: &NodeId) -> bool {
-        !self.swim.leave.has_begun() && is_refusal_evidence(&self.cx, &self.swim.lost, id)
+        !self.swim.leave.has_started() && is_refusal_evidence(&self.cx, &self.swim.lost_zones, id)
     }
 
     /// Handles a peer's report of a closed port.
@@ -198,7 +198,7 @@ impl Protocol {
 
         let is_allowed = self.swim.report_limit.take(from, self.cx.now.time);
         if is_allowed {
-            self.check_port(&report.node_id, PortCue::Report);
+            self.check_port(&report.node_id, PortProbeReason::Report);
         }
     }
 
@@ -207,11 +207,11 @@ impl Protocol {
     pub(crate) fn handle_port(&mut self, id: &NodeId, probe: u64, is_open: bool, now: Now) {
         self.enter(now);
 
-        let check = self.swim.ports.running.get_mut(id);
-        let Some(check) = check.filter(|check| check.probe == probe) else {
+        let check = self.swim.port_checks.running.get_mut(id);
+        let Some(check) = check.filter(|check| check.probe_number == probe) else {
             let was_test = self.swim.port_tests.end(&mut self.cx, probe);
             if was_test {
-                self.cx.note_port_test(id, is_open);
+                self.cx.on_port_test_result(id, is_open);
             }
             return;
         };
@@ -224,14 +224,14 @@ impl Protocol {
         match check.stage {
             Stage::FirstProbe => {
                 check.stage = Stage::Pings(0);
-                check.tries = 0;
-                check.refused = Some(now.time);
+                check.attempts = 0;
+                check.refused_at = Some(now.time);
 
                 if !check.is_reported
                     && let Some(member) = self.cx.members.get(id)
                 {
                     let report = member.solicitation();
-                    self.spread(Packet::of(kind::PORT_CLOSED, &report), true);
+                    self.spread(Packet::with_part(kind::PORT_CLOSED, &report), true);
                 }
 
                 self.continue_port_check(id);
@@ -243,10 +243,10 @@ impl Protocol {
 
     /// Runs the next step of a check.
     pub(in crate::proto) fn continue_port_check(&mut self, id: &NodeId) {
-        let Some(mut check) = self.swim.ports.running.get(id).copied() else {
+        let Some(mut check) = self.swim.port_checks.running.get(id).copied() else {
             return;
         };
-        if check.tries >= TRIES || !self.may_check_port(id) {
+        if check.attempts >= ATTEMPTS_MAX || !self.may_check_port(id) {
             self.swim.end_port_check(&mut self.cx, id);
             return;
         }
@@ -254,37 +254,37 @@ impl Protocol {
             return;
         };
 
-        check.tries += 1;
+        check.attempts += 1;
 
         // The path to a member outside the overlay is not measured, so its zone gives an estimate.
         let is_measured = !self.cx.needs_handshake(member);
         let min_rtt = if is_measured {
-            member.rtt().map(|rtt| rtt.least)
+            member.rtt().map(|rtt| rtt.min)
         } else {
             zone_round_trip(&self.cx.members, member)
         };
         let estimate = match min_rtt {
-            Some(min_rtt) if !is_measured => min_rtt * ROUND_TRIPS,
+            Some(min_rtt) if !is_measured => min_rtt * PING_ROUND_TRIPS,
             _ => Duration::MAX,
         };
 
         let ack_timeout = self.swim.timeouts.for_ack(&self.cx, id);
-        let timeout = ack_timeout.min(estimate).max(ANSWER_MIN);
-        let mut deadline = self.cx.now.time + timeout * check.tries;
+        let timeout = ack_timeout.min(estimate).max(ANSWER_TIMEOUT_MIN);
+        let mut deadline = self.cx.now.time + timeout * check.attempts;
 
         match check.stage {
-            Stage::FirstProbe => probe_port(&mut self.cx, id, check.probe),
+            Stage::FirstProbe => probe_port(&mut self.cx, id, check.probe_number),
             Stage::Pings(_) => {
-                let seq = self.send_port_check_pings(id, min_rtt, check.tries);
+                let seq = self.send_port_check_pings(id, min_rtt, check.attempts);
                 check.stage = Stage::Pings(seq);
 
-                let probe_end = self.cx.io.timers.at(&Timer::ProbeEnd(seq));
+                let probe_end = self.cx.io.timers.deadline(&Timer::ProbeEnd(seq));
                 deadline = probe_end.unwrap_or(self.cx.now.time);
             }
             Stage::Grace => {
                 check.stage = Stage::LastProbe;
-                check.probe = self.swim.ports.next_probe();
-                probe_port(&mut self.cx, id, check.probe);
+                check.probe_number = self.swim.port_checks.next_probe();
+                probe_port(&mut self.cx, id, check.probe_number);
             }
             Stage::LastProbe => {
                 self.declare_killed(id, check);
@@ -292,7 +292,7 @@ impl Protocol {
             }
         }
 
-        let checks = &mut self.swim.ports;
+        let checks = &mut self.swim.port_checks;
         checks.continue_at(&mut self.cx.io, id, check, deadline);
     }
 
@@ -305,8 +305,8 @@ impl Protocol {
     ) -> u64 {
         // A brief overload inflates a rarely used path's smoothed round trip for minutes.
         let max_timeout = match min_rtt {
-            Some(min_rtt) if attempt < TRIES => {
-                let timeout = (min_rtt * ROUND_TRIPS).max(REOPEN);
+            Some(min_rtt) if attempt < ATTEMPTS_MAX => {
+                let timeout = (min_rtt * PING_ROUND_TRIPS).max(REOPEN_TIMEOUT);
                 Some(timeout * attempt)
             }
             _ => None,
@@ -314,11 +314,11 @@ impl Protocol {
 
         // Ping twice, because one lost packet must not decide.
         let seq = self.begin_probe(id);
-        self.ask_sign_of_life(id);
+        self.send_liveness_ping(id);
 
         // The indirect pings do not wait for the direct ping's timeout.
         self.cx.io.timers.clear(&Timer::ProbeDirect(seq));
-        self.ask_helpers(seq, max_timeout);
+        self.request_indirect_pings(seq, max_timeout);
 
         seq
     }
@@ -330,31 +330,31 @@ impl Protocol {
         let Some(member) = self.cx.members.get(id) else {
             return;
         };
-        let Some(check) = self.swim.ports.running.get(id) else {
+        let Some(check) = self.swim.port_checks.running.get(id) else {
             return;
         };
 
-        let is_only_peer = self.cx.members.live() == 2;
+        let is_only_peer = self.cx.members.live_count() == 2;
         if !is_only_peer && !has_conclusive_nack(&self.cx.members, member, helpers) {
             return;
         }
 
         let grace = if helpers.len() > 1 {
-            GRACE
+            GRACE_DELAY
         } else {
-            GRACE_FEW_HELPERS
+            FEW_HELPERS_GRACE_DELAY
         };
         let mut deadline = self.cx.now.time + grace;
-        if let Some(refused_at) = check.refused {
-            deadline = deadline.max(refused_at + REOPEN);
+        if let Some(refused_at) = check.refused_at {
+            deadline = deadline.max(refused_at + REOPEN_TIMEOUT);
         }
 
         let check = PortCheck {
             stage: Stage::Grace,
-            tries: 0,
+            attempts: 0,
             ..*check
         };
-        let checks = &mut self.swim.ports;
+        let checks = &mut self.swim.port_checks;
         checks.continue_at(&mut self.cx.io, id, check, deadline);
 
         if let Some(accusation) = self.cx.members.accusation(id, false) {
@@ -376,7 +376,8 @@ impl Protocol {
         // Peers without evidence of their own check a reported death for only one ping timeout. An
         // earlier report would let one deceived node make them all mistake a pause for a death.
         let ping_timeout = self.cx.config.ping_timeout;
-        let suspicion_timeout = suspicion::shortest(&self.cx.config, self.cx.members.live());
+        let suspicion_timeout =
+            suspicion::min_timeout(&self.cx.config, self.cx.members.live_count());
         let mut delay = suspicion_timeout.saturating_sub(ping_timeout);
         if check.is_reported {
             delay += ping_timeout / 4 + self.cx.io.jitter(ping_timeout);
@@ -394,7 +395,7 @@ impl Protocol {
         }
 
         if let Some(accusation) = self.cx.members.accusation(id, true) {
-            self.spread(Packet::of(kind::ACCUSATION, &accusation), false);
+            self.spread(Packet::with_part(kind::ACCUSATION, &accusation), false);
             self.swim.piggyback_accusation(&self.cx, &accusation);
         }
     }
@@ -403,7 +404,7 @@ impl Protocol {
 pub(super) fn probe_port(cx: &mut Context, id: &NodeId, probe: u64) {
     if let Some(member) = cx.members.get(id) {
         cx.io.outputs.push_back(Output::ProbePort {
-            of: id.clone(),
+            member: id.clone(),
             address: member.body.address,
             probe,
         });
@@ -419,7 +420,7 @@ fn is_refusal_evidence(cx: &Context, lost_zones: &LostZones, id: &NodeId) -> boo
         return false;
     };
 
-    let is_port_trusted = member.port != PortTrust::Misleads;
+    let is_port_trusted = member.port_trust != PortTrust::Unreliable;
     member.is_live() && is_port_trusted && !lost_zones.contains(&member.body.zone)
 }
 
@@ -447,7 +448,7 @@ fn zone_round_trip(members: &Members, member: &Member) -> Option<Duration> {
         .others()
         .filter(|(_, other)| other.body.zone == member.body.zone)
         .filter_map(|(_, other)| other.rtt())
-        .map(|rtt| rtt.least)
+        .map(|rtt| rtt.min)
         .collect();
 
     round_trips.sort_unstable();

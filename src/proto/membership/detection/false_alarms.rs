@@ -12,7 +12,7 @@ use crate::proto::Time;
 
 /// How long a false alarm counts. A longer time keeps a busy cluster calm, and detects real deaths
 /// later meanwhile.
-const REMEMBERED: Duration = Duration::from_secs(30);
+const ALARM_TTL: Duration = Duration::from_secs(30);
 /// The maximum number of alarms that count. With default settings they reach the longest delay at
 /// any cluster size.
 const ALARMS_MAX: usize = 32;
@@ -23,7 +23,7 @@ const ALARMS_MAX: usize = 32;
 pub(in crate::proto) struct FalseAlarms(VecDeque<(NodeId, Time)>);
 
 impl FalseAlarms {
-    pub(in crate::proto) fn note(&mut self, id: &NodeId, now: Time) {
+    pub(in crate::proto) fn track(&mut self, id: &NodeId, now: Time) {
         self.0.retain(|(other, _)| other != id);
         if self.0.len() == ALARMS_MAX {
             self.0.pop_front();
@@ -36,10 +36,10 @@ impl FalseAlarms {
         self.0.retain(|(other, _)| other != member);
     }
 
-    pub(in crate::proto::membership) fn recent(&self, now: Time) -> u32 {
+    pub(in crate::proto::membership) fn count_recent(&self, now: Time) -> u32 {
         self.0
             .iter()
-            .map(|(_, cleared_at)| u32::from(now.since(*cleared_at) < REMEMBERED))
+            .map(|(_, cleared_at)| u32::from(now.since(*cleared_at) < ALARM_TTL))
             .sum()
     }
 }

@@ -1,8 +1,8 @@
 //! Consults the transport before a missing ack counts against a member. On a saturated link a ping
 //! may wait for seconds, while the member's authenticated packets show that it is running.
 //!
-//! A transport can outlive a core that hangs, so the grace period ends `PERIODS` after it began,
-//! unless a message arrives.
+//! A transport can outlive a core that hangs, so the grace period ends `GRACE_PERIODS_MAX` after it
+//! began, unless a message arrives.
 
 use std::time::Duration;
 
@@ -11,25 +11,25 @@ use crate::proto::{Context, Time};
 use crate::wire::path::PathReport;
 
 /// The maximum length of a grace period, in probe periods.
-const PERIODS: u32 = 10;
+const GRACE_PERIODS_MAX: u32 = 10;
 
 /// A ping that has not been answered.
 #[derive(Clone, Copy)]
 pub(super) struct LatePing {
-    pub(super) sent: Time,
+    pub(super) sent_at: Time,
     /// Only packets that arrived after this time excuse the member.
     pub(super) counts_from: Time,
     /// The time for which one packet excuses the member.
-    pub(super) excuses_for: Duration,
+    pub(super) excuse_ttl: Duration,
 }
 
 impl LatePing {
     /// A ping whose target is excused for a period by each packet that has arrived since.
-    pub(super) fn sent_at(sent_at: Time, cx: &Context) -> Self {
+    pub(super) fn new(sent_at: Time, cx: &Context) -> Self {
         Self {
-            sent: sent_at,
+            sent_at,
             counts_from: sent_at,
-            excuses_for: cx.config.ping_interval,
+            excuse_ttl: cx.config.ping_interval,
         }
     }
 
@@ -44,12 +44,12 @@ impl LatePing {
         let now = cx.now.time;
         let path = path?;
 
-        let mut deadline = self.sent + path.answer_within;
+        let mut deadline = self.sent_at + path.answer_timeout;
         let last_arrival = now - path.since_arrival;
         if last_arrival > self.counts_from {
-            let started_at = begin_grace(cx, id)?.min(self.sent);
-            let grace_end = started_at + cx.config.ping_interval * PERIODS;
-            let excused_until = last_arrival + self.excuses_for.max(path.answer_within);
+            let started_at = begin_grace(cx, id)?.min(self.sent_at);
+            let grace_end = started_at + cx.config.ping_interval * GRACE_PERIODS_MAX;
+            let excused_until = last_arrival + self.excuse_ttl.max(path.answer_timeout);
             deadline = deadline.max(excused_until.min(grace_end));
         }
 
@@ -65,7 +65,7 @@ impl LatePing {
 /// another 50 % under load.
 pub(super) fn is_merely_slow(path: PathReport, elapsed: Duration) -> bool {
     let has_acked_since_ping = path.since_ack < elapsed;
-    let may_be_queued = path.is_queued && elapsed < path.answer_within;
+    let may_be_queued = path.is_queued && elapsed < path.answer_timeout;
     has_acked_since_ping || may_be_queued
 }
 
@@ -73,13 +73,13 @@ pub(super) fn is_merely_slow(path: PathReport, elapsed: Duration) -> bool {
 /// message.
 fn begin_grace(cx: &mut Context, id: &NodeId) -> Option<Time> {
     let member = cx.members.get(id)?;
-    let started_at = match member.notes().grace_begun {
-        Some(started_at) if member.heard < Some(started_at) => started_at,
+    let started_at = match member.details().grace_started_at {
+        Some(started_at) if member.last_heard < Some(started_at) => started_at,
         _ => cx.now.time,
     };
 
-    cx.members.note(id, |member| {
-        member.notes_mut().grace_begun = Some(started_at);
+    cx.members.update_local(id, |member| {
+        member.details_mut().grace_started_at = Some(started_at);
     });
     Some(started_at)
 }

@@ -13,18 +13,18 @@ const DEATHS_MAX: usize = 65_536;
 #[derive(Clone, Debug, Default)]
 pub(in crate::proto) struct Isolation {
     /// When a message last arrived from any member.
-    heard: Time,
+    last_heard: Time,
     deaths: VecDeque<(Time, NodeId)>,
     cut_off: Option<CutOff>,
     /// The member count in an `IsolationSuspected` event that no `IsolationEnded` has followed yet.
-    reported: Option<usize>,
+    reported_members: Option<usize>,
 }
 
 #[derive(Clone, Copy, Debug)]
 pub(super) struct CutOff {
     /// The number of live members before the cut, and of those still known to be alive.
-    before: usize,
-    alive: usize,
+    live_before: usize,
+    live_now: usize,
     /// Deaths from this time on are unverified.
     since: Time,
     wall_ms: u64,
@@ -33,17 +33,17 @@ pub(super) struct CutOff {
 impl Isolation {
     pub(in crate::proto) fn new(now: Time) -> Self {
         Self {
-            heard: now,
+            last_heard: now,
             ..Self::default()
         }
     }
 
-    pub(in crate::proto) fn heard(&self) -> Time {
-        self.heard
+    pub(in crate::proto) fn last_heard(&self) -> Time {
+        self.last_heard
     }
 
-    pub(in crate::proto) fn note_heard(&mut self, time: Time) {
-        self.heard = time;
+    pub(in crate::proto) fn set_last_heard(&mut self, time: Time) {
+        self.last_heard = time;
     }
 
     /// Stops counting a member's death, or a few quick restarts would look like the loss of a
@@ -53,36 +53,36 @@ impl Isolation {
     }
 
     /// Whether a member was declared dead during the current isolation.
-    pub(in crate::proto) fn is_doubted(&self, member: &Member) -> bool {
-        member.status == NodeStatus::Dead && member.doubted && self.cut_off.is_some()
+    pub(in crate::proto) fn is_death_unverified(&self, member: &Member) -> bool {
+        member.status == NodeStatus::Dead && member.is_death_unverified && self.cut_off.is_some()
     }
 
     /// The isolation that follows if nothing has arrived for the maximum suspicion timeout. Probes
     /// are not void from then on, or a sole survivor would never declare the others dead.
     pub(super) fn cut_off_by_silence(&self, cx: &Context) -> Option<CutOff> {
-        let live_before = cx.members.live();
-        let silence = cx.now.time.since(self.heard);
-        if silence < suspicion::longest(&cx.config, live_before) {
+        let live_before = cx.members.live_count();
+        let silence = cx.now.time.since(self.last_heard);
+        if silence < suspicion::max_timeout(&cx.config, live_before) {
             return None;
         }
 
         Some(CutOff {
-            before: live_before,
-            alive: 0,
-            since: self.heard,
+            live_before,
+            live_now: 0,
+            since: self.last_heard,
             wall_ms: cx.now.wall_ms,
         })
     }
 
     /// Emits `IsolationSuspected`; `end_isolation` emits its counterpart.
     pub(super) fn report(&mut self, cx: &mut Context, live_now: usize, live_before: usize) {
-        self.reported = Some(live_before);
+        self.reported_members = Some(live_before);
 
         let data = EventData::Isolation {
             alive: live_now,
             before: live_before,
         };
-        cx.event_data(EventKind::IsolationSuspected, None, data);
+        cx.emit_event(EventKind::IsolationSuspected, None, data);
     }
 
     /// Counts a death. Returns an isolation if over half of the members died within the maximum
@@ -91,7 +91,7 @@ impl Isolation {
         self.deaths.push_back((cx.now.time, id.clone()));
         self.drop_old_deaths(cx);
 
-        let live_now = cx.members.live().saturating_sub(1);
+        let live_now = cx.members.live_count().saturating_sub(1);
         let &(since, _) = self.deaths.front()?;
         let live_before = live_now + self.deaths.len();
 
@@ -101,15 +101,15 @@ impl Isolation {
         }
 
         Some(CutOff {
-            before: live_before,
-            alive: live_now,
+            live_before,
+            live_now,
             since,
             wall_ms: cx.now.wall_ms,
         })
     }
 
     fn drop_old_deaths(&mut self, cx: &Context) {
-        let window = suspicion::longest(&cx.config, cx.members.live());
+        let window = suspicion::max_timeout(&cx.config, cx.members.live_count());
 
         while let Some(&(died_at, _)) = self.deaths.front() {
             let is_recent = cx.now.time.since(died_at) <= window;
@@ -127,13 +127,13 @@ impl Isolation {
         };
 
         let mut members = cx.members.iter();
-        let is_any_missing = members.any(|(_, member)| self.is_doubted(member));
-        let is_half_back = cx.members.live() * 2 >= cut_off.before;
+        let is_any_missing = members.any(|(_, member)| self.is_death_unverified(member));
+        let is_half_back = cx.members.live_count() * 2 >= cut_off.live_before;
         if is_any_missing && !is_half_back {
             return false;
         }
 
-        let is_alone = cx.members.live() == 1;
+        let is_alone = cx.members.live_count() == 1;
         is_alone || self.cut_off_by_silence(cx).is_none()
     }
 }
@@ -147,7 +147,7 @@ impl Protocol {
     pub(crate) fn view(&self) -> ClusterView {
         let since_ms = match self.swim.isolation.cut_off {
             Some(cut_off) => Some(cut_off.wall_ms),
-            None => self.swim.lost.majority_since_ms(&self.cx.members),
+            None => self.swim.lost_zones.majority_since_ms(&self.cx.members),
         };
 
         match since_ms {
@@ -158,7 +158,7 @@ impl Protocol {
 
     /// Counts a death. If most members die together, this node is more likely cut off, and keeps
     /// its state as it is. Call this before the table shows the death, so that no register flaps.
-    pub(in crate::proto) fn note_death(&mut self, id: &NodeId) {
+    pub(in crate::proto) fn on_death(&mut self, id: &NodeId) {
         let cut_off = self.swim.isolation.count_death(&self.cx, id);
         if let Some(cut_off) = cut_off {
             self.set_isolated(Some(cut_off));
@@ -173,17 +173,17 @@ impl Protocol {
             self.set_isolated(None);
         }
 
-        if let Some(live_before) = self.swim.isolation.reported
+        if let Some(live_before) = self.swim.isolation.reported_members
             && self.view() == ClusterView::Connected
         {
-            self.swim.isolation.reported = None;
+            self.swim.isolation.reported_members = None;
 
-            let live_now = self.cx.members.live();
+            let live_now = self.cx.members.live_count();
             let data = EventData::Isolation {
                 alive: live_now,
                 before: live_before,
             };
-            self.cx.event_data(EventKind::IsolationEnded, None, data);
+            self.cx.emit_event(EventKind::IsolationEnded, None, data);
         }
     }
 
@@ -196,18 +196,18 @@ impl Protocol {
         self.change_members(&dead_ids, |core| {
             if let Some(cut_off) = cut_off {
                 for id in &dead_ids {
-                    core.cx.members.note(id, |member| {
-                        member.doubted = member.since >= cut_off.since;
+                    core.cx.members.update_local(id, |member| {
+                        member.is_death_unverified = member.since >= cut_off.since;
                     });
                 }
             }
             core.swim.isolation.cut_off = cut_off;
         });
-        self.cx.members.touch();
+        self.cx.members.mark_changed();
 
         if let Some(CutOff {
-            alive: live_now,
-            before: live_before,
+            live_now,
+            live_before,
             ..
         }) = cut_off
         {

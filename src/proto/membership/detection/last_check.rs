@@ -19,15 +19,15 @@ use crate::proto::{Context, Io, Member, Members, PathReports, Protocol, Time, Ti
 use crate::util::small_map::SmallMap;
 
 /// The shortest timeout of a check, so that scheduling delay does not cause a death.
-const CHECK_MIN: Duration = Duration::from_millis(50);
+const CHECK_TIMEOUT_MIN: Duration = Duration::from_millis(50);
 /// Pings to a suspect that is checked before its minimum suspicion timeout. With a single short
 /// one, a false report and a pause of 200 ms were enough for a death.
 const EARLY_PINGS: usize = 3;
 /// The longest wait for a handshake with a suspect. It outlasts the retransmission of a lost
 /// packet, which takes a second.
-const DIAL_WAIT_MAX: Duration = Duration::from_millis(2_500);
+const DIAL_TIMEOUT_MAX: Duration = Duration::from_millis(2_500);
 /// The size of the control group. Two must answer, so one may have failed too.
-const CHECK_OTHERS: usize = 3;
+const CONTROL_GROUP_SIZE: usize = 3;
 /// Pings to each member from a node that has been missing messages. Its checks are repeatedly void,
 /// and with single pings one in 200 would pass by chance if it lost 80 % in each direction.
 const LOSSY_PINGS: usize = 3;
@@ -38,15 +38,15 @@ pub(in crate::proto) struct LastChecks(SmallMap<NodeId, Check>);
 
 #[derive(Clone, Debug)]
 struct Check {
-    begun: Time,
+    started_at: Time,
     /// The size of the control group, the pings to each of its members, and their acks.
-    asked: usize,
-    pings: usize,
-    answered: usize,
+    group_size: usize,
+    pings_each: usize,
+    acks: usize,
     /// The number of members pinged in the suspect's zone, if that is remote.
     neighbours: usize,
     /// The control group and the members pinged in the suspect's zone.
-    witnesses: Vec<NodeId>,
+    pinged_members: Vec<NodeId>,
 }
 
 /// The meaning of a suspect's silence.
@@ -54,7 +54,7 @@ struct Check {
 enum Silence {
     Death,
     /// The whole zone is silent.
-    OfZone,
+    WholeZone,
     /// Other members of the zone answer, and none accuses the suspect.
     Unconfirmed,
 }
@@ -65,9 +65,9 @@ impl LastChecks {
     }
 
     /// Counts an ack from the control group.
-    pub(super) fn note_answer(&mut self, suspect: &NodeId) {
+    pub(super) fn on_control_ack(&mut self, suspect: &NodeId) {
         if let Some(check) = self.0.get_mut(suspect) {
-            check.answered += 1;
+            check.acks += 1;
         }
     }
 
@@ -93,9 +93,9 @@ impl LastChecks {
         paths: PathReports<'_>,
     ) -> Option<Time> {
         let late_ping = LatePing {
-            sent: self.0.get(suspect)?.begun,
+            sent_at: self.0.get(suspect)?.started_at,
             counts_from: cx.members.get(suspect)?.since,
-            excuses_for: suspicion::shortest(&cx.config, cx.members.live()),
+            excuse_ttl: suspicion::min_timeout(&cx.config, cx.members.live_count()),
         };
         late_ping.grant_grace(cx, suspect, paths(suspect))
     }
@@ -119,39 +119,39 @@ impl Swim {
     }
 
     fn remove_last_check(&mut self, cx: &mut Context, suspect: &NodeId) {
-        self.checks.take(&mut cx.io, &mut self.prober, suspect);
+        self.last_checks.take(&mut cx.io, &mut self.prober, suspect);
     }
 }
 
 impl Check {
     /// Whether the control group shows that the problem is not this node's.
     fn is_valid(&self, suspicion: &Suspicion, live_count: usize, now: Time) -> bool {
-        if self.asked == 0 {
+        if self.group_size == 0 {
             // No control group: blame the suspect among two or three nodes, else wait for the
             // maximum timeout.
-            return live_count <= 3 || suspicion.ends_at_most() <= now;
+            return live_count <= 3 || suspicion.latest_deadline() <= now;
         }
 
         // Two members must answer, and may miss one of their repeated pings.
-        let required_acks = self.asked.min(2) * self.pings;
-        let tolerated_losses = usize::from(self.pings > 1);
-        self.answered + tolerated_losses >= required_acks
+        let required_acks = self.group_size.min(2) * self.pings_each;
+        let tolerated_losses = usize::from(self.pings_each > 1);
+        self.acks + tolerated_losses >= required_acks
     }
 
     /// The time by which all pinged members should have answered. A queue on the path can outlast
     /// the ping timeout.
-    fn answers_due(&self, paths: PathReports<'_>) -> Time {
+    fn ack_deadline(&self, paths: PathReports<'_>) -> Time {
         let timeouts = self
-            .witnesses
+            .pinged_members
             .iter()
             .filter_map(paths)
-            .map(|path| path.answer_within);
-        self.begun + timeouts.max().unwrap_or_default()
+            .map(|path| path.answer_timeout);
+        self.started_at + timeouts.max().unwrap_or_default()
     }
 
     /// Interprets a suspect's silence. `has_helper` if this node reaches its zone only through a
     /// helper.
-    fn silence(
+    fn interpret_silence(
         &self,
         members: &Members,
         lost_zones: &LostZones,
@@ -167,7 +167,7 @@ impl Check {
         }
 
         if !has_helper && !self.has_heard_zone(members, suspect) {
-            return Silence::OfZone;
+            return Silence::WholeZone;
         }
 
         let Some(suspicion) = &suspect.suspicion else {
@@ -189,7 +189,7 @@ impl Check {
         members
             .others()
             .filter(|(_, other)| other.body.zone == suspect.body.zone)
-            .any(|(_, other)| other.heard > Some(self.begun))
+            .any(|(_, other)| other.last_heard > Some(self.started_at))
     }
 }
 
@@ -197,7 +197,7 @@ impl Protocol {
     /// Starts the last check, when a suspicion times out or a peer reports the suspect dead.
     pub(in crate::proto) fn begin_check(&mut self, suspect: &NodeId) {
         let now = self.cx.now;
-        if self.swim.checks.is_running(suspect) {
+        if self.swim.last_checks.is_running(suspect) {
             return;
         }
         let Some(member) = self.cx.members.get(suspect) else {
@@ -207,7 +207,7 @@ impl Protocol {
             return;
         };
 
-        let excused_until = self.swim.lost.excused_until(&self.cx, suspect);
+        let excused_until = self.swim.lost_zones.excused_until(&self.cx, suspect);
         if let Some(deadline) = excused_until
             && now.time < deadline
         {
@@ -225,7 +225,7 @@ impl Protocol {
         // A lost handshake is retransmitted only after a delay, so a check that must dial outlasts
         // a few retransmissions.
         let dial_timeout = if self.cx.needs_handshake(member) {
-            suspicion.ends().since(now.time).min(DIAL_WAIT_MAX)
+            suspicion.deadline().since(now.time).min(DIAL_TIMEOUT_MAX)
         } else {
             Duration::ZERO
         };
@@ -234,20 +234,22 @@ impl Protocol {
         let pings = if is_lossy { LOSSY_PINGS } else { 1 };
         let pings_to_suspect = if is_early { EARLY_PINGS } else { pings };
         for _ in 0..pings_to_suspect {
-            self.ping(suspect, PingPurpose::Check, None);
+            self.ping(suspect, PingPurpose::CheckSuspect, None);
         }
-        self.swim.indirect.ask_for_refutation(&mut self.cx, suspect);
+        self.swim
+            .indirect_paths
+            .request_refutation(&mut self.cx, suspect);
 
         let control_group = pick_control_group(&mut self.cx, suspect);
-        let neighbours = self.cx.pick_neighbours(suspect, CHECK_OTHERS);
+        let neighbours = self.cx.pick_neighbours(suspect, CONTROL_GROUP_SIZE);
         for _ in 0..pings {
             for peer in &control_group {
-                self.ping(peer, PingPurpose::CheckOther(suspect.clone()), None);
+                self.ping(peer, PingPurpose::CheckControl(suspect.clone()), None);
             }
         }
 
         // These pings evaluate a whole zone, so one lost or late packet must not decide.
-        for neighbour in neighbours.iter().cycle().take(CHECK_OTHERS) {
+        for neighbour in neighbours.iter().cycle().take(CONTROL_GROUP_SIZE) {
             let purpose = PingPurpose::CheckNeighbour(suspect.clone());
             self.ping(neighbour, purpose, None);
         }
@@ -260,16 +262,16 @@ impl Protocol {
         }
 
         let check = Check {
-            begun: now.time,
-            asked: control_group.len(),
-            pings,
-            answered: 0,
+            started_at: now.time,
+            group_size: control_group.len(),
+            pings_each: pings,
+            acks: 0,
             neighbours: neighbours.len(),
-            witnesses: [control_group, neighbours].concat(),
+            pinged_members: [control_group, neighbours].concat(),
         };
-        self.swim.checks.0.insert(suspect.clone(), check);
+        self.swim.last_checks.0.insert(suspect.clone(), check);
 
-        let deadline = now.time + timeout.max(CHECK_MIN).max(dial_timeout);
+        let deadline = now.time + timeout.max(CHECK_TIMEOUT_MIN).max(dial_timeout);
         set_check_timer(&mut self.cx, suspect, deadline);
     }
 
@@ -281,16 +283,19 @@ impl Protocol {
 
     /// Ends a check that the suspect did not answer.
     pub(in crate::proto) fn end_check(&mut self, suspect: &NodeId, paths: PathReports<'_>) {
-        let grace_end = self.swim.checks.grant_grace(&mut self.cx, suspect, paths);
+        let grace_end = self
+            .swim
+            .last_checks
+            .grant_grace(&mut self.cx, suspect, paths);
         if let Some(deadline) = grace_end {
-            self.ping(suspect, PingPurpose::Check, None);
+            self.ping(suspect, PingPurpose::CheckSuspect, None);
             set_check_timer(&mut self.cx, suspect, deadline);
             return;
         }
 
         let now = self.cx.now;
         let members = &self.cx.members;
-        let Some(check) = self.swim.checks.0.get(suspect) else {
+        let Some(check) = self.swim.last_checks.0.get(suspect) else {
             return;
         };
 
@@ -301,14 +306,14 @@ impl Protocol {
             return;
         };
 
-        let is_valid = check.is_valid(suspicion, members.live(), now.time);
+        let is_valid = check.is_valid(suspicion, members.live_count(), now.time);
         let has_helper = self.zone_helper(suspect).is_some();
-        let silence = check.silence(members, &self.swim.lost, member, has_helper);
-        let is_connected = check.asked == 0 || check.answered > 0;
+        let silence = check.interpret_silence(members, &self.swim.lost_zones, member, has_helper);
+        let is_connected = check.group_size == 0 || check.acks > 0;
 
         // Acks that are still queued could change either of these results.
-        let may_change = !is_valid || silence == Silence::OfZone;
-        let ack_deadline = check.answers_due(paths);
+        let may_change = !is_valid || silence == Silence::WholeZone;
+        let ack_deadline = check.ack_deadline(paths);
         if may_change && now.time < ack_deadline {
             set_check_timer(&mut self.cx, suspect, ack_deadline);
             return;
@@ -316,11 +321,11 @@ impl Protocol {
 
         self.swim.remove_last_check(&mut self.cx, suspect);
 
-        if silence == Silence::OfZone && is_connected {
-            self.lose_zone_of(suspect);
+        if silence == Silence::WholeZone && is_connected {
+            self.mark_zone_lost(suspect);
         } else if is_valid && silence == Silence::Unconfirmed {
             // A death in a remote zone needs a confirmation from that zone, so request one again.
-            let timeout = suspicion::shortest(&self.cx.config, self.cx.members.live());
+            let timeout = suspicion::min_timeout(&self.cx.config, self.cx.members.live_count());
             self.cx.set_suspicion_timer(suspect, now.time + timeout);
             self.solicit(suspect);
         } else if is_valid {
@@ -357,13 +362,14 @@ fn pick_control_group(cx: &mut Context, suspect: &NodeId) -> Vec<NodeId> {
     let rng = &mut cx.io.rng;
     let except = BTreeSet::from([suspect.clone()]);
 
-    let local_range = members.local_part();
-    let local_group = members.some_alive_within(rng, local_range.clone(), CHECK_OTHERS, &except);
+    let local_range = members.local_range();
+    let local_group =
+        members.pick_alive_within(rng, local_range.clone(), CONTROL_GROUP_SIZE, &except);
 
     let covers_ring = local_range.len() == members.ring().len();
     if local_group.len() > 1 || covers_ring {
         return local_group;
     }
 
-    members.some_alive(rng, CHECK_OTHERS, &except)
+    members.pick_alive(rng, CONTROL_GROUP_SIZE, &except)
 }

@@ -33,7 +33,7 @@ impl LostZones {
     /// The time since which most live members have been in lost zones, in milliseconds since 1970.
     pub(super) fn majority_since_ms(&self, members: &Members) -> Option<u64> {
         let latest_ms = self.0.values().map(|(_, wall_ms)| *wall_ms).max()?;
-        let is_majority_lost = self.live(members) * 2 > members.live();
+        let is_majority_lost = self.count_live(members) * 2 > members.live_count();
         is_majority_lost.then_some(latest_ms)
     }
 
@@ -54,7 +54,7 @@ impl LostZones {
         }
 
         let candidates = cx.members.ids_where(|member| {
-            let is_unconnected = member.is_live() && !member.linked;
+            let is_unconnected = member.is_live() && !member.is_connected;
             is_unconnected && self.contains(&member.body.zone)
         });
         if candidates.is_empty() {
@@ -69,13 +69,13 @@ impl LostZones {
     ///
     /// A node that is alone in its zone probes all members in turn, and up to nine periods apart if
     /// it hears nobody. The probes of a lost zone would hide a further death for over a minute.
-    pub(super) fn substitute_for(&self, cx: &mut Context, target: &NodeId) -> Option<NodeId> {
+    pub(super) fn pick_substitute(&self, cx: &mut Context, target: &NodeId) -> Option<NodeId> {
         // Outside a mesh, most members are watched by others and would need a handshake.
         if !self.contains_member(&cx.members, target) || !cx.is_meshed() {
             return None;
         }
 
-        let mut picked_ids = cx.members.some_alive(&mut cx.io.rng, 1, &BTreeSet::new());
+        let mut picked_ids = cx.members.pick_alive(&mut cx.io.rng, 1, &BTreeSet::new());
         picked_ids.pop()
     }
 
@@ -88,7 +88,7 @@ impl LostZones {
     }
 
     /// The number of live members in lost zones.
-    fn live(&self, members: &Members) -> usize {
+    fn count_live(&self, members: &Members) -> usize {
         members
             .others()
             .filter(|(_, member)| member.is_live() && self.contains(&member.body.zone))
@@ -98,11 +98,11 @@ impl LostZones {
 
 impl Protocol {
     pub(crate) fn lost_zones(&self) -> impl Iterator<Item = &Zone> {
-        self.swim.lost.0.keys()
+        self.swim.lost_zones.0.keys()
     }
 
     /// Marks a zone as lost. Its members stay suspect for up to `dead_node_reclaim`.
-    pub(super) fn lose_zone_of(&mut self, id: &NodeId) {
+    pub(super) fn mark_zone_lost(&mut self, id: &NodeId) {
         let now = self.cx.now;
         let Some(zone) = zone_of(&self.cx.members, id) else {
             return;
@@ -118,23 +118,23 @@ impl Protocol {
             .map(|member| silent_since(member, now.time))
             .max()
             .unwrap_or(now.time);
-        let lost_zones = &mut self.swim.lost.0;
+        let lost_zones = &mut self.swim.lost_zones.0;
         lost_zones.insert(zone.clone(), (lost_at, now.wall_ms));
 
         for id in &zone_members {
             self.suspect_for_zone(id);
-            self.cx.members.note(id, |member| {
+            self.cx.members.update_local(id, |member| {
                 member.since = member.since.min(lost_at);
             });
         }
 
         let nodes = zone_members.len();
         let data = EventData::Zone { zone, nodes };
-        self.cx.event_data(EventKind::ZoneUnreachable, None, data);
+        self.cx.emit_event(EventKind::ZoneUnreachable, None, data);
 
         // Only the zone that completes the loss of the majority reports the isolation.
-        let live_count = self.cx.members.live();
-        let lost_count = self.swim.lost.live(&self.cx.members);
+        let live_count = self.cx.members.live_count();
+        let lost_count = self.swim.lost_zones.count_live(&self.cx.members);
         let is_majority = |count: usize| count * 2 > live_count;
         if !self.is_isolated() && is_majority(lost_count) && !is_majority(lost_count - nodes) {
             let reachable_count = live_count - lost_count;
@@ -142,25 +142,25 @@ impl Protocol {
             isolation.report(&mut self.cx, reachable_count, live_count);
         }
 
-        self.cx.members.touch();
+        self.cx.members.mark_changed();
     }
 
     /// Keeps a member suspect while its zone is lost, regardless of accusations.
     pub(super) fn suspect_for_zone(&mut self, id: &NodeId) {
         let now = self.cx.now;
-        let Some(deadline) = self.swim.lost.excused_until(&self.cx, id) else {
+        let Some(deadline) = self.swim.lost_zones.excused_until(&self.cx, id) else {
             return;
         };
 
         if self.cx.members.has_status(id, NodeStatus::Alive) {
-            let live_count = self.cx.members.live();
+            let live_count = self.cx.members.live_count();
             let suspicion = Suspicion::new(self.me.clone(), &self.cx.config, live_count, now.time);
 
             let cause = "its zone cannot be reached";
             self.cx.members.update(id, now.time, |member| {
                 member.set_suspect(suspicion, cause);
             });
-            self.event(EventKind::NodeSuspect, id, cause);
+            self.emit_member_event(EventKind::NodeSuspect, id, cause);
         }
 
         self.swim.clear_suspicion(&mut self.cx, id);
@@ -169,20 +169,20 @@ impl Protocol {
 
     /// Recovers a lost zone when a member of it is heard. Suspects accused from within the zone get
     /// a new timeout; the others become alive.
-    pub(in crate::proto) fn regain_zone_of(&mut self, id: &NodeId) {
-        if self.swim.lost.0.is_empty() {
+    pub(in crate::proto) fn recover_zone_of(&mut self, id: &NodeId) {
+        if self.swim.lost_zones.0.is_empty() {
             return;
         }
         let Some(zone) = zone_of(&self.cx.members, id) else {
             return;
         };
 
-        let was_lost = self.swim.lost.0.remove(&zone).is_some();
+        let was_lost = self.swim.lost_zones.0.remove(&zone).is_some();
         if !was_lost {
             return;
         }
 
-        let timeout = suspicion::shortest(&self.cx.config, self.cx.members.live());
+        let timeout = suspicion::min_timeout(&self.cx.config, self.cx.members.live_count());
         let zone_members = live_ids_in(&self.cx.members, &zone);
         for id in &zone_members {
             let member = self.cx.members.get(id);
@@ -196,15 +196,15 @@ impl Protocol {
             } else {
                 let cause = "its zone can be reached again";
                 self.set_alive(id, cause);
-                self.event(EventKind::NodeAlive, id, cause);
+                self.emit_member_event(EventKind::NodeAlive, id, cause);
             }
         }
-        self.cx.members.touch();
+        self.cx.members.mark_changed();
 
         let nodes = zone_members.len();
         let data = EventData::Zone { zone, nodes };
-        self.cx.event_data(EventKind::ZoneReachable, None, data);
-        self.on_member(id, MemberChange::Returned);
+        self.cx.emit_event(EventKind::ZoneReachable, None, data);
+        self.on_member_change(id, MemberChange::Returned);
     }
 }
 
@@ -218,8 +218,8 @@ fn live_ids_in(members: &Members, zone: &Zone) -> Vec<NodeId> {
 
 /// The time at which peers began to suspect a member that this node has never heard, or else `now`.
 fn silent_since(member: &Member, now: Time) -> Time {
-    match member.notes().suspected_since {
-        Some(suspected_since) if member.heard.is_none() => suspected_since,
+    match member.details().suspected_since {
+        Some(suspected_since) if member.last_heard.is_none() => suspected_since,
         _ => now,
     }
 }

@@ -10,12 +10,12 @@ use crate::NodeId;
 use crate::proto::{Member, Members, Time};
 
 /// The shortest time for which a sign of overload counts.
-const LASTS_MIN: Duration = Duration::from_millis(750);
+const OVERLOAD_TTL_MIN: Duration = Duration::from_millis(750);
 /// An ack has waited in a queue if it takes this delay on top of two of the path's shortest round
 /// trips.
-const QUEUED: Duration = Duration::from_millis(50);
+const QUEUE_DELAY_MIN: Duration = Duration::from_millis(50);
 /// The maximum delay that slow acks can cause. Gossip repairs losses meanwhile.
-const ACKS_MAX: Duration = Duration::from_secs(4);
+const OVERLOAD_DELAY_MAX: Duration = Duration::from_secs(4);
 
 #[derive(Clone, Debug, Default)]
 pub(in crate::proto) struct Overload {
@@ -27,42 +27,42 @@ pub(in crate::proto) struct Overload {
 
 impl Overload {
     /// Handles the round trip of an ack, before the path's estimate includes it.
-    pub(in crate::proto::membership) fn note_ack(
+    pub(in crate::proto::membership) fn on_ack(
         &mut self,
         members: &Members,
         from: &NodeId,
         elapsed: Duration,
         now: Time,
     ) {
-        if elapsed < QUEUED {
+        if elapsed < QUEUE_DELAY_MIN {
             return;
         }
         let Some(rtt) = members.get(from).and_then(Member::rtt) else {
             return;
         };
 
-        if elapsed >= rtt.least * 2 + QUEUED {
-            self.note_slow_ack(from, elapsed.saturating_sub(rtt.least), now);
+        if elapsed >= rtt.min * 2 + QUEUE_DELAY_MIN {
+            self.on_slow_ack(from, elapsed.saturating_sub(rtt.min), now);
         }
     }
 
     /// Handles a slow ack. An overload requires two slow peers, since one may have been paused, or
     /// may stall on purpose.
-    fn note_slow_ack(&mut self, from: &NodeId, queue_time: Duration, now: Time) {
+    fn on_slow_ack(&mut self, from: &NodeId, queue_time: Duration, now: Time) {
         let previous_ack = self.slow_ack.replace((from.clone(), queue_time, now));
         let Some((previous_sender, previous_queue_time, arrived_at)) = previous_ack else {
             return;
         };
 
-        if previous_sender != *from && now.since(arrived_at) < ACKS_MAX {
+        if previous_sender != *from && now.since(arrived_at) < OVERLOAD_DELAY_MAX {
             let delay = queue_time.min(previous_queue_time) * 4;
-            self.raise(delay.min(ACKS_MAX), now);
+            self.raise(delay.min(OVERLOAD_DELAY_MAX), now);
         }
     }
 
     fn raise(&mut self, delay: Duration, now: Time) {
         if delay >= self.delay(now) {
-            self.delay = Some((delay, now + delay.max(LASTS_MIN)));
+            self.delay = Some((delay, now + delay.max(OVERLOAD_TTL_MIN)));
         }
     }
 
@@ -86,10 +86,10 @@ mod tests {
 
         for (peer, queue_ms, delay_ms) in [("a", 900, 0), ("a", 900, 0), ("b", 100, 400)] {
             let peer = NodeId::new(peer).unwrap();
-            overload.note_slow_ack(&peer, ms(queue_ms), Time::ZERO);
+            overload.on_slow_ack(&peer, ms(queue_ms), Time::ZERO);
             assert_eq!(overload.delay(Time::ZERO), ms(delay_ms));
         }
 
-        assert_eq!(overload.delay(Time::ZERO + LASTS_MIN), ms(0));
+        assert_eq!(overload.delay(Time::ZERO + OVERLOAD_TTL_MIN), ms(0));
     }
 }

@@ -11,16 +11,16 @@ use crate::proto::{Context, Now, Protocol, Timer};
 use crate::wire::{Packet, kind};
 
 /// The interval between tests, each of which needs a socket.
-const TEST_EVERY: Duration = Duration::from_millis(10);
+const TEST_INTERVAL: Duration = Duration::from_millis(10);
 /// The maximum number of probes of a silent port per connection. It bounds the cost of a firewall
 /// that drops them.
-const TRIES: usize = 3;
+const ATTEMPTS_MAX: usize = 3;
 
 /// Tests of ports, one at a time. Invariant: `Timer::PortTest` is set while any is queued.
 #[derive(Clone, Debug, Default)]
 pub(in crate::proto) struct PortTests {
     /// The members to test, and the number of probes that each has had.
-    due: VecDeque<(NodeId, usize)>,
+    queue: VecDeque<(NodeId, usize)>,
     /// The member under test, and the number of the probe.
     running: Option<(NodeId, u64)>,
     /// This node is about to pass its own port to another process.
@@ -28,20 +28,20 @@ pub(in crate::proto) struct PortTests {
 }
 
 impl PortTests {
-    pub(in crate::proto) fn plan(&mut self, cx: &mut Context, id: &NodeId) {
+    pub(in crate::proto) fn schedule(&mut self, cx: &mut Context, id: &NodeId) {
         if !cx.needs_port_test(id) || self.is_queued(id) {
             return;
         }
 
-        self.due.push_back((id.clone(), 0));
+        self.queue.push_back((id.clone(), 0));
         if self.running.is_none() {
-            let start_at = cx.now.time + TEST_EVERY;
-            cx.io.timers.set_by(Timer::PortTest, start_at);
+            let start_at = cx.now.time + TEST_INTERVAL;
+            cx.io.timers.set_at_latest(Timer::PortTest, start_at);
         }
     }
 
     fn is_queued(&self, id: &NodeId) -> bool {
-        self.due.iter().any(|(queued_id, _)| queued_id == id)
+        self.queue.iter().any(|(queued_id, _)| queued_id == id)
     }
 
     /// Informs a peer of a hand-over that has begun, or the closed port would look like a kill.
@@ -58,14 +58,14 @@ impl PortTests {
     pub(in crate::proto) fn test_next(&mut self, cx: &mut Context, checks: &mut PortChecks) {
         self.running = None;
 
-        while let Some((id, attempts)) = self.due.pop_front() {
-            if attempts >= TRIES || !cx.needs_port_test(&id) {
+        while let Some((id, attempts)) = self.queue.pop_front() {
+            if attempts >= ATTEMPTS_MAX || !cx.needs_port_test(&id) {
                 continue;
             }
 
             let probe = checks.next_probe();
             closed_port::probe_port(cx, &id, probe);
-            self.due.push_back((id.clone(), attempts + 1));
+            self.queue.push_back((id.clone(), attempts + 1));
             self.running = Some((id, probe));
 
             let deadline = cx.now.time + cx.config.ping_timeout;
@@ -82,23 +82,26 @@ impl PortTests {
         }
 
         self.running = None;
-        cx.io.timers.set(Timer::PortTest, cx.now.time + TEST_EVERY);
+        cx.io
+            .timers
+            .set(Timer::PortTest, cx.now.time + TEST_INTERVAL);
         true
     }
 }
 
 impl Context {
-    pub(super) fn note_port_test(&mut self, id: &NodeId, is_open: bool) {
+    pub(super) fn on_port_test_result(&mut self, id: &NodeId, is_open: bool) {
         if !self.needs_port_test(id) {
             return;
         }
 
         let trust = if is_open {
-            PortTrust::Answers
+            PortTrust::Reliable
         } else {
-            PortTrust::Misleads
+            PortTrust::Unreliable
         };
-        self.members.note(id, |member| member.port = trust);
+        self.members
+            .update_local(id, |member| member.port_trust = trust);
     }
 
     fn needs_port_test(&self, id: &NodeId) -> bool {
@@ -109,7 +112,7 @@ impl Context {
             return false;
         };
 
-        member.is_live() && member.linked && member.port == PortTrust::Untested
+        member.is_live() && member.is_connected && member.port_trust == PortTrust::Untested
     }
 }
 
@@ -123,10 +126,10 @@ impl Protocol {
             tests.running = None;
         }
 
-        self.cx.members.note(id, |member| {
-            member.port = PortTrust::Untested;
+        self.cx.members.update_local(id, |member| {
+            member.port_trust = PortTrust::Untested;
         });
-        self.swim.port_tests.plan(&mut self.cx, id);
+        self.swim.port_tests.schedule(&mut self.cx, id);
     }
 
     /// Informs the connected peers that this node's port will be closed until the next process
@@ -139,7 +142,7 @@ impl Protocol {
         self.enter(now);
         self.swim.port_tests.is_handing_over = true;
 
-        for peer in self.cx.members.ids_where(|member| member.linked) {
+        for peer in self.cx.members.ids_where(|member| member.is_connected) {
             self.swim.port_tests.send_hand_over(&mut self.cx, &peer);
         }
     }

@@ -6,40 +6,40 @@ use crate::NodeId;
 use crate::proto::Protocol;
 
 /// A round trip up to this length leaves the timeouts of pings at their minimum.
-const SHORT: Duration = Duration::from_millis(2);
+const SHORT_RTT_MAX: Duration = Duration::from_millis(2);
 
 /// A path's round trip, smoothed (RFC 6298).
 #[derive(Clone, Copy, Debug)]
 pub(crate) struct Rtt {
-    pub(crate) smooth: Duration,
-    pub(crate) var: Duration,
-    pub(crate) least: Duration,
+    pub(crate) smoothed: Duration,
+    pub(crate) variation: Duration,
+    pub(crate) min: Duration,
 }
 
 impl Rtt {
     /// Adds a sample to the `previous` estimate, or starts a new estimate.
-    pub(crate) fn sampled(previous: Option<Self>, sample: Duration) -> Self {
+    pub(crate) fn with_sample(previous: Option<Self>, sample: Duration) -> Self {
         // A sample far below all earlier ones shows that those measured a queue, or another path.
-        let previous = previous.filter(|rtt| rtt.least <= SHORT.max(sample * 2));
+        let previous = previous.filter(|rtt| rtt.min <= SHORT_RTT_MAX.max(sample * 2));
         let Some(previous) = previous else {
             return Self {
-                smooth: sample,
-                var: sample / 2,
-                least: sample,
+                smoothed: sample,
+                variation: sample / 2,
+                min: sample,
             };
         };
 
-        let deviation = previous.smooth.abs_diff(sample);
+        let deviation = previous.smoothed.abs_diff(sample);
         Self {
-            var: (previous.var * 3 + deviation) / 4,
-            smooth: (previous.smooth * 7 + sample) / 8,
-            least: previous.least.min(sample),
+            variation: (previous.variation * 3 + deviation) / 4,
+            smoothed: (previous.smoothed * 7 + sample) / 8,
+            min: previous.min.min(sample),
         }
     }
 
     /// The expected upper bound of a round trip.
     pub(in crate::proto) fn bound(self) -> Duration {
-        self.smooth + self.var * 4
+        self.smoothed + self.variation * 4
     }
 }
 
@@ -50,9 +50,9 @@ impl Protocol {
     pub(crate) fn handle_round_trip(&mut self, peer: &NodeId, min_rtt: Duration) {
         if let Some(member) = self.cx.members.get(peer)
             && let Some(rtt) = member.rtt()
-            && min_rtt < rtt.least
+            && min_rtt < rtt.min
         {
-            self.cx.members.note_rtt(peer, min_rtt);
+            self.cx.members.track_rtt(peer, min_rtt);
         }
     }
 }

@@ -119,7 +119,7 @@ mod tests {
     }
 
     #[test]
-    fn within_reach_are_as_many_to_either_side_and_each_has_its_turn() {
+    fn a_pass_uses_each_step_within_reach_on_both_sides_once() {
         let cases = [
             (17, 2, vec![1, 2, 15, 16]),
             (17, 8, (1..17).collect()),
@@ -159,7 +159,7 @@ mod tests {
     }
 
     #[test]
-    fn alone_there_is_nobody_to_probe() {
+    fn a_single_node_has_no_target() {
         assert_eq!(Schedule::new((1, 2)).step(5, 1, 1), None);
     }
 

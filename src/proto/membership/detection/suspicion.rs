@@ -20,11 +20,11 @@ const ACCUSERS_MAX: usize = 8;
 pub(crate) struct Suspicion {
     pub(crate) since: Time,
     /// The first accusation that the suspect has not answered, which may precede the suspicion.
-    accused: Time,
+    accused_at: Time,
     accusers: SmallMap<NodeId, Time>,
-    min: Duration,
-    max: Duration,
-    needed: usize,
+    min_timeout: Duration,
+    max_timeout: Duration,
+    confirmations_needed: usize,
     /// A peer reported the suspect dead, which starts the last check early.
     pub(crate) reported_dead: bool,
     /// A member of the suspect's own zone is among the accusers.
@@ -32,7 +32,7 @@ pub(crate) struct Suspicion {
 }
 
 /// The minimum timeout: `suspicion-mult · max(1, log10 members) · ping-interval`.
-pub(crate) fn shortest(config: &ProtocolConfig, members: usize) -> Duration {
+pub(crate) fn min_timeout(config: &ProtocolConfig, members: usize) -> Duration {
     if let Some(fixed_timeout) = config.suspicion {
         return fixed_timeout;
     }
@@ -40,17 +40,17 @@ pub(crate) fn shortest(config: &ProtocolConfig, members: usize) -> Duration {
     let members = f64::from(u32::try_from(members).unwrap_or(u32::MAX));
     let scale = members.max(1.0).log10().max(1.0);
     let base_timeout = config.ping_interval * config.suspicion_mult;
-    whole_ms(base_timeout.mul_f64(scale))
+    round_to_ms(base_timeout.mul_f64(scale))
 }
 
 /// Floats are rounded to whole milliseconds before they decide, so that a seed replays anywhere.
-fn whole_ms(span: Duration) -> Duration {
+fn round_to_ms(span: Duration) -> Duration {
     let ms = (span + Duration::from_micros(500)).as_millis();
     Duration::from_millis(u64::try_from(ms).unwrap_or(u64::MAX))
 }
 
-pub(crate) fn longest(config: &ProtocolConfig, members: usize) -> Duration {
-    shortest(config, members) * BETA
+pub(crate) fn max_timeout(config: &ProtocolConfig, members: usize) -> Duration {
+    min_timeout(config, members) * BETA
 }
 
 /// Lifeguard's K, limited to the members other than the suspect and the first accuser.
@@ -62,11 +62,11 @@ impl Suspicion {
     pub(crate) fn new(accuser: NodeId, config: &ProtocolConfig, members: usize, now: Time) -> Self {
         Self {
             since: now,
-            accused: now,
+            accused_at: now,
             accusers: SmallMap::from([(accuser, now)]),
-            min: shortest(config, members),
-            max: longest(config, members),
-            needed: confirmations_needed(config, members),
+            min_timeout: min_timeout(config, members),
+            max_timeout: max_timeout(config, members),
+            confirmations_needed: confirmations_needed(config, members),
             reported_dead: false,
             by_neighbour: false,
         }
@@ -75,16 +75,16 @@ impl Suspicion {
     /// Counts an earlier accusation that this node only forwarded, unless it is older than the
     /// maximum timeout. A node that heard the suspect last thus declares it dead together with the
     /// others.
-    pub(crate) fn note_forwarded(&mut self, accused_at: Time) {
-        if self.since.since(accused_at) < self.max {
-            self.accused = accused_at;
+    pub(crate) fn count_forwarded(&mut self, accused_at: Time) {
+        if self.since.since(accused_at) < self.max_timeout {
+            self.accused_at = accused_at;
         }
     }
 
     /// Recomputes the timeout as if the suspicion had started under these settings.
     pub(crate) fn reconfigure(&mut self, config: &ProtocolConfig, members: usize) {
-        self.min = shortest(config, members);
-        self.max = longest(config, members);
+        self.min_timeout = min_timeout(config, members);
+        self.max_timeout = max_timeout(config, members);
     }
 
     /// Adds an accuser and returns whether that shortens the timeout.
@@ -94,16 +94,16 @@ impl Suspicion {
         }
 
         self.accusers.insert(accuser, now);
-        self.confirmations() <= self.needed
+        self.confirmations() <= self.confirmations_needed
     }
 
     /// Whether the minimum timeout is still running.
     pub(crate) fn is_early(&self, now: Time) -> bool {
-        now.since(self.accused) < self.min
+        now.since(self.accused_at) < self.min_timeout
     }
 
     pub(crate) fn is_confirmed(&self) -> bool {
-        self.confirmations() >= self.needed
+        self.confirmations() >= self.confirmations_needed
     }
 
     /// The number of accusers besides the first.
@@ -116,27 +116,27 @@ impl Suspicion {
     }
 
     /// The deadline: `max − (max − min)·ln(C+1)/ln(K+1)` after the first accusation.
-    pub(crate) fn ends(&self) -> Time {
-        self.since + self.wait()
+    pub(crate) fn deadline(&self) -> Time {
+        self.since + self.timeout()
     }
 
     /// The deadline without confirmations.
-    pub(crate) fn ends_at_most(&self) -> Time {
-        self.since + self.max
+    pub(crate) fn latest_deadline(&self) -> Time {
+        self.since + self.max_timeout
     }
 
-    fn wait(&self) -> Duration {
-        if self.needed == 0 {
-            return self.min; // no member could confirm
+    fn timeout(&self) -> Duration {
+        if self.confirmations_needed == 0 {
+            return self.min_timeout; // no member could confirm
         }
 
         let ln = |count: usize| f64::from(u32::try_from(count + 1).unwrap_or(u32::MAX)).ln();
-        let confirmations = self.confirmations().min(self.needed);
-        let share = ln(confirmations) / ln(self.needed);
+        let confirmations = self.confirmations().min(self.confirmations_needed);
+        let share = ln(confirmations) / ln(self.confirmations_needed);
 
-        let range = self.max.saturating_sub(self.min);
-        let timeout = self.max.saturating_sub(range.mul_f64(share));
-        whole_ms(timeout).max(self.min)
+        let range = self.max_timeout.saturating_sub(self.min_timeout);
+        let timeout = self.max_timeout.saturating_sub(range.mul_f64(share));
+        round_to_ms(timeout).max(self.min_timeout)
     }
 }
 
@@ -151,13 +151,13 @@ mod tests {
 
         let mut timeouts_ms = Vec::new();
         for accuser in ["b", "c", "d", "e"] {
-            timeouts_ms.push(suspicion.ends().since(Time::ZERO).as_millis());
+            timeouts_ms.push(suspicion.deadline().since(Time::ZERO).as_millis());
             suspicion.confirm(id(accuser), Time::ZERO);
         }
 
         // The minimum is 3 · log10 32 · 1 s = 4.515 s, and the maximum is six times that.
         assert_eq!(timeouts_ms, [27_090, 15_803, 9_200, 4_515]);
-        assert_eq!(suspicion.ends().since(Time::ZERO).as_millis(), 4_515);
+        assert_eq!(suspicion.deadline().since(Time::ZERO).as_millis(), 4_515);
     }
 
     #[test]
@@ -170,8 +170,11 @@ mod tests {
     }
 
     #[test]
-    fn where_nobody_can_confirm_the_shortest_wait_holds() {
+    fn the_minimum_timeout_applies_if_no_member_can_confirm() {
         let suspicion = Suspicion::new(id("a"), &config("me"), 2, Time::ZERO);
-        assert_eq!(suspicion.ends().since(Time::ZERO), Duration::from_secs(3));
+        assert_eq!(
+            suspicion.deadline().since(Time::ZERO),
+            Duration::from_secs(3)
+        );
     }
 }

@@ -4,15 +4,15 @@
 use std::ops::Range;
 
 use crate::NodeId;
-use crate::proto::membership::{links::connections::MIX, table::members};
+use crate::proto::membership::{links::connections::HASH_MULTIPLIER, table::members};
 use crate::proto::{Context, Member, Members, RingPlace};
-use crate::util::cold::ColdSort as _;
-use crate::wire::path::FAR;
+use crate::util::compact_sort::ColdSort as _;
+use crate::wire::path::FAR_RTT_MIN;
 use crate::wire::{Accusation, Solicit, Span};
 
 /// The number of periods between probes of a remote zone. It trades traffic between zones for the
 /// time to notice a partition.
-const REMOTE_EVERY: u64 = 4;
+const REMOTE_PROBE_PERIODS: u64 = 4;
 /// The share of push-pull partners drawn from all zones. It trades traffic between zones for the
 /// time to repair a loss.
 const REMOTE_PERCENT: u8 = 25;
@@ -29,7 +29,7 @@ impl Members {
         };
 
         let is_remote = member.body.zone != *self.my_zone();
-        is_remote || member.rtt().is_some_and(|rtt| rtt.least >= FAR)
+        is_remote || member.rtt().is_some_and(|rtt| rtt.min >= FAR_RTT_MIN)
     }
 
     pub(in crate::proto) fn my_zone(&self) -> &Zone {
@@ -37,18 +37,18 @@ impl Members {
     }
 
     /// The ring indexes of a zone.
-    pub(in crate::proto) fn part_of(&mut self, zone: &Zone) -> Range<usize> {
+    pub(in crate::proto) fn zone_range(&mut self, zone: &Zone) -> Range<usize> {
         let span = Span {
             zone: zone.clone(),
             lo: 0,
             hi: u64::MAX,
         };
-        members::part_within(self.ring(), &span)
+        members::range_within(self.ring(), &span)
     }
 
     /// The ring indexes of the local zone, or the whole ring if this node is alone in its zone.
-    pub(in crate::proto) fn local_part(&mut self) -> Range<usize> {
-        let local_range = self.part_of(&self.my_zone().clone());
+    pub(in crate::proto) fn local_range(&mut self) -> Range<usize> {
+        let local_range = self.zone_range(&self.my_zone().clone());
         if local_range.is_empty() {
             0..self.ring().len()
         } else {
@@ -69,8 +69,8 @@ impl Members {
 
 impl Context {
     /// The ring indexes to draw a push-pull partner from.
-    pub(in crate::proto) fn part_to_compare_with(&mut self) -> Range<usize> {
-        let local_range = self.members.local_part();
+    pub(in crate::proto) fn pick_push_pull_range(&mut self) -> Range<usize> {
+        let local_range = self.members.local_range();
         let full_range = 0..self.members.ring().len();
         if local_range == full_range {
             return full_range;
@@ -95,7 +95,7 @@ impl Context {
         }
 
         let zone = member.body.zone.clone();
-        let range = self.members.part_of(&zone);
+        let range = self.members.zone_range(&zone);
         let mut neighbours: Vec<_> = self.members.ring()[range]
             .iter()
             .map(|place| place.node_id.clone())
@@ -106,7 +106,7 @@ impl Context {
         self.io.rng.shuffle(&mut neighbours);
         neighbours.cold_sort_by_key(|id| {
             let member = self.members.get(id)?;
-            Some((member.status, !member.linked))
+            Some((member.status, !member.is_connected))
         });
 
         neighbours.truncate(count);
@@ -116,31 +116,31 @@ impl Context {
 
 /// A period in which this node probes outside its zone. A zone's nodes work through the remote
 /// members together.
-pub(super) struct RemoteTurn {
+pub(super) struct RemoteProbeSlot {
     number: u64,
     /// The ring indexes of the local zone, and this node's rank in it.
-    home: Range<usize>,
+    local_range: Range<usize>,
     rank: u64,
 }
 
-impl RemoteTurn {
+impl RemoteProbeSlot {
     /// The slot in a period, if the period has one.
-    pub(super) fn of(members: &mut Members, period: u64) -> Option<Self> {
-        let local_range = members.part_of(&members.my_zone().clone());
-        let my_place = RingPlace::of(members.me());
+    pub(super) fn for_period(members: &mut Members, period: u64) -> Option<Self> {
+        let local_range = members.zone_range(&members.my_zone().clone());
+        let my_place = RingPlace::for_member(members.me());
         let ring = members.ring();
 
         // A node that is alone in its zone probes remote members every period anyway.
         let is_alone = local_range.is_empty();
         let is_only_zone = local_range.len() == ring.len();
-        if !period.is_multiple_of(REMOTE_EVERY) || is_alone || is_only_zone {
+        if !period.is_multiple_of(REMOTE_PROBE_PERIODS) || is_alone || is_only_zone {
             return None;
         }
 
         let rank = ring[local_range.clone()].partition_point(|other| *other < my_place) as u64;
         Some(Self {
-            number: period / REMOTE_EVERY,
-            home: local_range,
+            number: period / REMOTE_PROBE_PERIODS,
+            local_range,
             rank,
         })
     }
@@ -154,12 +154,12 @@ impl RemoteTurn {
     /// The target among all remote members.
     pub(super) fn target_in_mesh(&self, members: &mut Members) -> Option<NodeId> {
         let ring = members.ring();
-        let local_range = &self.home;
+        let local_range = &self.local_range;
         let remote_count = (ring.len() - local_range.len()) as u64;
         let local_count = local_range.len() as u64 + 1;
 
         // Rotate the pairs, so that a member is not always probed over the same bad path.
-        let rotation = self.number.wrapping_mul(MIX) >> 32;
+        let rotation = self.number.wrapping_mul(HASH_MULTIPLIER) >> 32;
         let rank = (self.rank + rotation) % local_count;
         let sequence = self.number.wrapping_mul(local_count).wrapping_add(rank);
         let remote_index = usize::try_from(sequence % remote_count).ok()?;
@@ -202,7 +202,7 @@ fn can_confirm_death(members: &Members, requester: &NodeId, solicit: &Solicit) -
         };
         return (forgotten.epoch, forgotten.incarnation) >= solicited_version;
     };
-    if !member.is_gone_unsigned() || member.claim_version() != solicited_version {
+    if !member.is_dead_or_closed() || member.claim_version() != solicited_version {
         return false;
     }
 

@@ -12,35 +12,35 @@ use crate::proto::{
 };
 use crate::util::backoff;
 use crate::util::small_map::SmallMap;
-use crate::wire::{CloseCode, limits::HANDSHAKE};
+use crate::wire::{CloseCode, limits::HANDSHAKE_TIMEOUT};
 
 /// Staggers the dials of nodes that discover each other together: a handshake costs each side about
 /// 1 ms.
-const DIAL_SPREAD_PER_MEMBER: Duration = Duration::from_millis(10);
+const DIAL_JITTER_PER_MEMBER: Duration = Duration::from_millis(10);
 /// The maximum delay that this jitter adds to a first dial.
-const DIAL_SPREAD_MAX: Duration = Duration::from_secs(2);
+const DIAL_JITTER_MAX: Duration = Duration::from_secs(2);
 /// The base of the back-off after failed dials.
-const DIAL_BACK_OFF: Duration = Duration::from_secs(1);
+const DIAL_BACKOFF: Duration = Duration::from_secs(1);
 /// The longest back-off after failed dials. It bounds how long a member that is reachable again
 /// stays unconnected.
-const DIAL_BACK_OFF_MAX: Duration = Duration::from_secs(60);
+const DIAL_BACKOFF_MAX: Duration = Duration::from_secs(60);
 
 /// Spreads the bits of a sum (Knuth's multiplicative hash).
-pub(crate) const MIX: u64 = 0x9e37_79b9_7f4a_7c15;
+pub(crate) const HASH_MULTIPLIER: u64 = 0x9e37_79b9_7f4a_7c15;
 
 /// The maximum number of planned dials in flight. On busy machines more would only time out and
 /// start over: 64 nodes on one machine took 9 s to start when each dialled all others concurrently.
-const DIALS_AHEAD: usize = 4;
+const CONCURRENT_DIALS_MAX: usize = 4;
 /// The time after which a dial counts as ended, so that a result that is never reported cannot
 /// block the others.
-const DIAL_MAX: Duration = HANDSHAKE.saturating_mul(3);
+const DIAL_TIMEOUT: Duration = HANDSHAKE_TIMEOUT.saturating_mul(3);
 
 #[derive(Clone, Debug, Default)]
 pub(in crate::proto) struct Dials {
     /// The number of members whose `linked` is set.
-    links: usize,
+    connected_count: usize,
     /// The members whose planned dial is waiting for another to end.
-    due: VecDeque<NodeId>,
+    queue: VecDeque<NodeId>,
     running: SmallMap<NodeId, Time>,
 }
 
@@ -48,43 +48,43 @@ impl Dials {
     /// Drops a member that was removed from the table.
     pub(in crate::proto) fn forget(&mut self, member: &Member) {
         let id = &member.body.node_id;
-        self.links -= usize::from(member.linked);
-        self.due.retain(|queued_id| queued_id != id);
+        self.connected_count -= usize::from(member.is_connected);
+        self.queue.retain(|queued_id| queued_id != id);
     }
 
     /// Marks a member as connected, and cancels its planned dial.
-    pub(super) fn note_connected(&mut self, cx: &mut Context, peer: &NodeId) {
-        cx.members.note(peer, |member| {
-            if !member.linked {
-                self.links += 1;
+    pub(super) fn mark_connected(&mut self, cx: &mut Context, peer: &NodeId) {
+        cx.members.update_local(peer, |member| {
+            if !member.is_connected {
+                self.connected_count += 1;
             }
-            member.linked = true;
+            member.is_connected = true;
             member.failed_dials = 0;
-            member.missed = false;
-            member.refuses = false;
+            member.missed_direct_ping = false;
+            member.refuses_dials = false;
         });
 
         cx.io.timers.clear(&Timer::Dial(peer.clone()));
     }
 
-    fn note_disconnected(&mut self, members: &mut Members, peer: &NodeId) {
-        members.note(peer, |member| {
-            if member.linked {
-                member.linked = false;
-                self.links -= 1;
+    fn mark_disconnected(&mut self, members: &mut Members, peer: &NodeId) {
+        members.update_local(peer, |member| {
+            if member.is_connected {
+                member.is_connected = false;
+                self.connected_count -= 1;
             }
         });
     }
 
     /// The number of connected members.
-    pub(in crate::proto) fn links(&self) -> usize {
-        self.links
+    pub(in crate::proto) fn connected_count(&self) -> usize {
+        self.connected_count
     }
 
     /// Whether a dial to a member is planned or running.
     pub(super) fn is_pending(&self, io: &Io, id: &NodeId) -> bool {
-        let is_scheduled = io.timers.at(&Timer::Dial(id.clone())).is_some();
-        is_scheduled || self.due.contains(id) || self.running.contains_key(id)
+        let is_scheduled = io.timers.deadline(&Timer::Dial(id.clone())).is_some();
+        is_scheduled || self.queue.contains(id) || self.running.contains_key(id)
     }
 }
 
@@ -92,20 +92,20 @@ impl Dials {
 impl Swim {
     /// Schedules a dial to a live member ahead of need, if the connection limit allows.
     pub(in crate::proto) fn plan_dial(&self, cx: &mut Context, id: &NodeId) {
-        let is_at_limit = self.dials.links >= cx.config.max_connections;
-        if is_at_limit || self.leave.has_begun() || !self.overlay.keeps(cx, id) {
+        let is_at_limit = self.dials.connected_count >= cx.config.max_connections;
+        if is_at_limit || self.leave.has_started() || !self.overlay.includes(cx, id) {
             return;
         }
         let Some(member) = cx.members.get(id) else {
             return;
         };
-        if !member.is_live() || member.linked {
+        if !member.is_live() || member.is_connected {
             return;
         }
 
         let retry_delay = match member.failed_dials {
             0 => Duration::ZERO,
-            failures => backoff::after(failures, DIAL_BACK_OFF, DIAL_BACK_OFF_MAX),
+            failures => backoff::after_doublings(failures, DIAL_BACKOFF, DIAL_BACKOFF_MAX),
         };
         let max_jitter = max_dial_jitter(cx).max(retry_delay / 4);
         let dial_at = cx.now.time + retry_delay + cx.io.jitter(max_jitter);
@@ -115,7 +115,7 @@ impl Swim {
     /// Whether to wait for a member's planned first dial, because this node has just started or is
     /// behind with its dials. Dialling on demand would make nodes that start together all dial
     /// concurrently.
-    pub(in crate::proto) fn is_awaited(
+    pub(in crate::proto) fn should_wait_for_dial(
         &self,
         cx: &Context,
         sync_state: &SyncState,
@@ -124,17 +124,17 @@ impl Swim {
         let Some(member) = cx.members.get(id) else {
             return false;
         };
-        let is_new = !member.linked && member.rtt().is_none() && member.failed_dials == 0;
+        let is_new = !member.is_connected && member.rtt().is_none() && member.failed_dials == 0;
         if !is_new {
             return false;
         }
 
-        let has_backlog = !self.dials.due.is_empty();
+        let has_backlog = !self.dials.queue.is_empty();
         if !has_backlog && !cx.is_starting(sync_state) {
             return false;
         }
 
-        self.dials.is_pending(&cx.io, id) || cx.io.timers.at(&Timer::Overlay).is_some()
+        self.dials.is_pending(&cx.io, id) || cx.io.timers.deadline(&Timer::Overlay).is_some()
     }
 
     /// Ends a planned dial, which lets the next one start.
@@ -148,16 +148,16 @@ impl Swim {
     fn dial_next(&mut self, cx: &mut Context) {
         let dials = &mut self.dials;
         let running = &mut dials.running;
-        running.retain(|_, started_at| cx.now.time.since(*started_at) < DIAL_MAX);
+        running.retain(|_, started_at| cx.now.time.since(*started_at) < DIAL_TIMEOUT);
 
-        while running.len() < DIALS_AHEAD {
-            let Some(id) = dials.due.pop_front() else {
+        while running.len() < CONCURRENT_DIALS_MAX {
+            let Some(id) = dials.queue.pop_front() else {
                 break;
             };
             let Some(member) = cx.members.get(&id) else {
                 continue;
             };
-            if !member.is_live() || member.linked || !self.overlay.keeps(cx, &id) {
+            if !member.is_live() || member.is_connected || !self.overlay.includes(cx, &id) {
                 continue;
             }
 
@@ -170,20 +170,20 @@ impl Swim {
 /// The maximum jitter of a first dial, which grows with the number of peers to connect to.
 fn max_dial_jitter(cx: &Context) -> Duration {
     let peers = if cx.is_meshed() {
-        cx.members.live()
+        cx.members.live_count()
     } else {
-        cx.config.kept_connections
+        cx.config.overlay_degree
     };
     let peers = u32::try_from(peers).unwrap_or(u32::MAX);
 
-    let jitter = DIAL_SPREAD_PER_MEMBER.saturating_mul(peers);
-    jitter.min(DIAL_SPREAD_MAX)
+    let jitter = DIAL_JITTER_PER_MEMBER.saturating_mul(peers);
+    jitter.min(DIAL_JITTER_MAX)
 }
 
 impl Context {
     /// Whether a member is outside the overlay's connections, so that a ping must dial first.
     pub(in crate::proto::membership) fn needs_handshake(&self, member: &Member) -> bool {
-        !member.linked && !self.is_meshed()
+        !member.is_connected && !self.is_meshed()
     }
 
     pub(in crate::proto) fn dial(&mut self, id: &NodeId) {
@@ -198,7 +198,7 @@ impl Context {
     /// Opens a second connection to a silent member before it is declared dead. The first may be
     /// broken by a NAT timeout or a moved host, and would take half a minute to time out.
     pub(in crate::proto) fn redial(&mut self, id: &NodeId) {
-        if let Some(member) = self.members.get(id).filter(|member| member.linked) {
+        if let Some(member) = self.members.get(id).filter(|member| member.is_connected) {
             self.io.outputs.push_back(Output::Redial {
                 to: id.clone(),
                 address: member.body.address,
@@ -217,24 +217,24 @@ impl Protocol {
         now: Now,
     ) {
         self.enter(now);
-        self.on_member(peer, MemberChange::Disconnected);
+        self.on_member_change(peer, MemberChange::Disconnected);
 
         let Some(is_live) = self.cx.members.get(peer).map(Member::is_live) else {
             return;
         };
         let dials = &mut self.swim.dials;
-        dials.note_disconnected(&mut self.cx.members, peer);
+        dials.mark_disconnected(&mut self.cx.members, peer);
 
         if !is_live {
-            self.swim.await_return(&mut self.cx, peer); // it was still shutting down
+            self.swim.schedule_redial(&mut self.cx, peer); // it was still shutting down
             return;
         }
-        if self.swim.leave.has_begun() {
+        if self.swim.leave.has_started() {
             self.end_leave_if_spread();
             return;
         }
         if by_peer && code == CloseCode::LEFT {
-            self.note_left(peer, "it closed its connection to leave");
+            self.mark_left(peer, "it closed its connection to leave");
             return;
         }
 
@@ -246,7 +246,7 @@ impl Protocol {
 
         if code == CloseCode::RATE_LIMITED {
             // The peer is alive, and would refuse an immediate dial.
-            self.cx.members.note(peer, |member| {
+            self.cx.members.update_local(peer, |member| {
                 member.failed_dials = member.failed_dials.saturating_add(1);
             });
         } else {
@@ -266,14 +266,14 @@ impl Protocol {
         self.enter(now);
 
         rejoin::stop_if_refused(&mut self.cx, peer, close_code);
-        self.cx.members.note(peer, |member| {
+        self.cx.members.update_local(peer, |member| {
             member.failed_dials = member.failed_dials.saturating_add(1);
         });
 
         self.swim.end_dial(&mut self.cx, peer);
         self.swim.plan_dial(&mut self.cx, peer);
         if close_code.is_none() {
-            self.look_for_path(peer);
+            self.probe_for_path(peer);
         }
     }
 
@@ -284,8 +284,8 @@ impl Protocol {
             return;
         }
 
-        if !self.swim.dials.due.contains(id) {
-            self.swim.dials.due.push_back(id.clone());
+        if !self.swim.dials.queue.contains(id) {
+            self.swim.dials.queue.push_back(id.clone());
         }
         self.swim.dial_next(&mut self.cx);
     }
@@ -295,12 +295,14 @@ impl Protocol {
     /// a hub seconds later.
     pub(in crate::proto) fn check_connection(&mut self, id: &NodeId) {
         let member = self.cx.members.get(id);
-        let has_missed_before = member.is_some_and(|member| member.missed);
-        self.cx.members.note(id, |member| member.missed = true);
+        let has_missed_before = member.is_some_and(|member| member.missed_direct_ping);
+        self.cx
+            .members
+            .update_local(id, |member| member.missed_direct_ping = true);
 
         if has_missed_before {
             self.cx.redial(id);
-        } else if self.cx.members.is_linked(id) {
+        } else if self.cx.members.is_connected(id) {
             self.probe_now(id);
         }
     }

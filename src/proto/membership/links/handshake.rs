@@ -9,8 +9,8 @@ use crate::proto::membership::table::claims::{ClaimCheck, ClaimOrigin, ClaimOutc
 use crate::proto::membership::table::{rate_limit::RateLimit, stored_claim::StoredClaim};
 use crate::proto::{Context, MemberChange, Members, Now, Output, Protocol};
 use crate::wire::{
-    ClaimBody, CloseCode, CoreHello, Judgement, SeenAt, SignedClaim, codec, hello::Introduction,
-    kind,
+    AdmissionDecision, ClaimBody, CloseCode, CoreHello, SeenAt, SignedClaim, codec,
+    hello::Introduction, kind,
 };
 
 impl Protocol {
@@ -19,8 +19,8 @@ impl Protocol {
         let me = self.cx.members.me();
 
         // Send the chain that signed the claim; the current one may be newer.
-        let chain = self.cx.members.chain(me.signed.chain_hash);
-        let claim = me.signed.to_wire(chain);
+        let chain = self.cx.members.chain(me.signed_claim.chain_hash);
+        let claim = me.signed_claim.to_wire(chain);
         let core = CoreHello {
             claim,
             clock: self.store.clock(),
@@ -43,8 +43,8 @@ impl Protocol {
     }
 
     /// Decides whether to admit a peer that the transport has authenticated.
-    pub(crate) fn judge(&self, peer: &Introduction, now: Now) -> Judgement {
-        let refuse = |code, reason: &str| Judgement::Refuse(code, reason.into());
+    pub(crate) fn evaluate_admission(&self, peer: &Introduction, now: Now) -> AdmissionDecision {
+        let refuse = |code, reason: &str| AdmissionDecision::Refuse(code, reason.into());
 
         if peer.node_id == self.me {
             let reason = format!(
@@ -52,7 +52,7 @@ impl Protocol {
                 self.me,
                 self.cx.members.me().body.address
             );
-            return Judgement::Refuse(CloseCode::DUPLICATE_ID, reason);
+            return AdmissionDecision::Refuse(CloseCode::DUPLICATE_ID, reason);
         }
 
         let Ok(hello) = codec::decode::<CoreHello>(&peer.core) else {
@@ -94,19 +94,19 @@ impl Protocol {
         match self.cx.members.get(&peer.node_id) {
             // An equal address proves nothing: the newcomer may have copied it.
             Some(member) if member.is_live() && member.body.epoch != body.epoch => {
-                Judgement::Incumbent {
+                AdmissionDecision::Incumbent {
                     epoch: member.body.epoch,
                     address: member.body.address,
                 }
             }
-            _ => Judgement::Admit,
+            _ => AdmissionDecision::Admit,
         }
     }
 
     fn is_hello_claim_signed(&self, body: &ClaimBody, signed: &SignedClaim) -> bool {
         // A stored claim was verified when it arrived.
         let member = self.cx.members.get(&body.node_id);
-        if member.is_some_and(|member| member.signed == StoredClaim::of(signed)) {
+        if member.is_some_and(|member| member.signed_claim == StoredClaim::from_wire(signed)) {
             return true;
         }
 
@@ -142,42 +142,42 @@ impl Protocol {
 
         let is_new = self.cx.members.get(peer).is_none();
         let was_forgotten = self.cx.members.forgotten(peer).is_some();
-        let outcome = self.on_claim(peer, &hello.claim, ClaimOrigin::Directly);
+        let outcome = self.on_claim(peer, &hello.claim, ClaimOrigin::Handshake);
 
         // The peer has entered the cluster here, so no other member may know it.
-        if outcome == ClaimOutcome::News
+        if outcome == ClaimOutcome::Changed
             && introduction.your_epoch == 0
             && let Some(claim) = self.cx.members.claim_with_chain(peer)
         {
-            self.spread(codec::Packet::of(kind::CLAIM, &claim), false);
+            self.spread(codec::Packet::with_part(kind::CLAIM, &claim), false);
         }
 
         if self.cx.members.get(peer).is_none() {
             return; // its claim was refused, which was counted
         }
 
-        self.swim.dials.note_connected(&mut self.cx, peer);
+        self.swim.dials.mark_connected(&mut self.cx, peer);
         if hello.signed != self.cx.config.signed {
             let output = Output::SigningDiffers(peer.clone());
             self.cx.io.outputs.push_back(output);
         }
 
-        self.cx.members.note(peer, |member| {
-            member.speaks = introduction.versions.1;
+        self.cx.members.update_local(peer, |member| {
+            member.wire_version = introduction.versions.1;
 
-            let details = member.notes_mut();
-            details.seen_at = None; // the peer reports it again
-            details.rtt.get_or_insert(Rtt::sampled(None, rtt));
-            details.disabled = hello.disabled.iter().map(Into::into).collect();
+            let details = member.details_mut();
+            details.observed_address = None; // the peer reports it again
+            details.rtt.get_or_insert(Rtt::with_sample(None, rtt));
+            details.disabled_types = hello.disabled.iter().map(Into::into).collect();
             details.signed_types = hello.signed;
         });
 
-        self.swim.indirect.end(&mut self.cx.members, peer);
-        self.hear(peer);
-        self.swim.port_tests.plan(&mut self.cx, peer);
+        self.swim.indirect_paths.end(&mut self.cx.members, peer);
+        self.on_direct_message(peer);
+        self.swim.port_tests.schedule(&mut self.cx, peer);
         self.swim.port_tests.send_hand_over(&mut self.cx, peer);
         if !self.cx.is_starting(&self.sync_state) {
-            self.cx.await_settling(peer);
+            self.cx.schedule_warm_up_end(peer);
         }
 
         self.raise_epoch_for_peer(introduction.your_epoch);
@@ -190,15 +190,15 @@ impl Protocol {
             send_seen_at(&mut self.cx, peer, from);
         }
 
-        self.store.witness_clock(hello.clock, now);
-        self.on_member(peer, MemberChange::Introduced { is_new });
+        self.store.observe_version(hello.clock, now);
+        self.on_member_change(peer, MemberChange::Introduced { is_new });
     }
 
     /// An address at which some peer sees this node, if its IP differs from the advertised one.
-    pub(crate) fn seen_elsewhere(&self) -> Option<SocketAddr> {
+    pub(crate) fn mismatched_address(&self) -> Option<SocketAddr> {
         let members = &self.cx.members;
         let mut peers = members.others();
-        peers.find_map(|(id, _)| members.seen_elsewhere_by(id))
+        peers.find_map(|(id, _)| members.mismatched_address_at(id))
     }
 }
 
@@ -217,9 +217,9 @@ fn send_seen_at(cx: &mut Context, peer: &NodeId, from: SocketAddr) {
 
 impl Members {
     /// The address at which a peer sees this node, if its IP differs from the advertised one.
-    pub(in crate::proto) fn seen_elsewhere_by(&self, peer: &NodeId) -> Option<SocketAddr> {
+    pub(in crate::proto) fn mismatched_address_at(&self, peer: &NodeId) -> Option<SocketAddr> {
         let advertised_ip = self.me().body.address.ip().to_canonical();
-        let observed_address = self.get(peer)?.notes().seen_at;
+        let observed_address = self.get(peer)?.details().observed_address;
         observed_address.filter(|address| address.ip().to_canonical() != advertised_ip)
     }
 }
@@ -234,7 +234,7 @@ impl Context {
         report: SeenAt,
     ) {
         let member = self.members.get(from);
-        let stored_address = member.and_then(|member| member.notes().seen_at);
+        let stored_address = member.and_then(|member| member.details().observed_address);
         if stored_address == Some(report.address) {
             return;
         }
@@ -244,11 +244,11 @@ impl Context {
             return;
         }
 
-        self.members.note(from, |member| {
-            member.notes_mut().seen_at = Some(report.address);
+        self.members.update_local(from, |member| {
+            member.details_mut().observed_address = Some(report.address);
         });
 
-        if self.members.seen_elsewhere_by(from).is_some() {
+        if self.members.mismatched_address_at(from).is_some() {
             self.io.outputs.push_back(Output::SeenAt {
                 by: from.clone(),
                 address: report.address,

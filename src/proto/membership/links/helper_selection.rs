@@ -6,14 +6,14 @@ use std::cmp::Reverse;
 use super::{indirect_paths::distinct, overlay};
 use crate::NodeId;
 use crate::proto::{Context, Members, RingPlace, membership::Swim};
-use crate::util::cold::ColdSort as _;
+use crate::util::compact_sort::ColdSort as _;
 
 /// The maximum number of members queried when no helper is known. Most may be in this node's own
 /// site, and of no use.
-const SEARCH_MAX: usize = 12;
+const SEARCH_HELPERS_MAX: usize = 12;
 /// The maximum number of unconnected members dialled in such a search, since each costs a
 /// handshake.
-const DIALLED_MAX: usize = 4;
+const SEARCH_DIALS_MAX: usize = 4;
 
 impl Swim {
     /// Picks the helpers of a probe, and extra helpers, whose nacks say nothing about this node's
@@ -24,23 +24,23 @@ impl Swim {
         id: &NodeId,
     ) -> (Vec<NodeId>, Vec<NodeId>) {
         let count = cx.config.ping_req_count;
-        let mut nearby_peers = cx.some_alive_near(id, count);
+        let mut nearby_peers = cx.pick_alive_near(id, count);
         if count == 0 {
             return (nearby_peers, Vec::new());
         }
-        let Some(place) = cx.members.get(id).map(RingPlace::of) else {
+        let Some(place) = cx.members.get(id).map(RingPlace::for_member) else {
             return (nearby_peers, Vec::new());
         };
 
-        let known_helpers = self.indirect.helpers_of_any(&cx.members, [id]);
+        let known_helpers = self.indirect_paths.helpers_of_any(&cx.members, [id]);
 
         if !self.seems_out_of_reach(cx, id) {
-            let third_zone_peers = one_of_each_third_zone(&mut cx.io.rng, &mut cx.members, &place);
+            let third_zone_peers = pick_third_zone_peers(&mut cx.io.rng, &mut cx.members, &place);
             let candidates = known_helpers
                 .iter()
                 .chain(&third_zone_peers)
                 .filter(|peer| *peer != id && !nearby_peers.contains(peer));
-            let extra_helpers = distinct(candidates, SEARCH_MAX.saturating_sub(count));
+            let extra_helpers = distinct(candidates, SEARCH_HELPERS_MAX.saturating_sub(count));
 
             if nearby_peers.is_empty() {
                 return (extra_helpers, Vec::new());
@@ -52,7 +52,11 @@ impl Swim {
         let relays = relays_farthest_first(&cx.members).filter(|peer| *peer != id);
         let known_helpers = known_helpers.iter().filter(|peer| *peer != id);
 
-        let has_path = self.indirect.helpers_of(&cx.members, id).next().is_some();
+        let has_path = self
+            .indirect_paths
+            .helpers_of(&cx.members, id)
+            .next()
+            .is_some();
         if has_path {
             let helpers = distinct(known_helpers.chain(relays), count);
             return (helpers, Vec::new());
@@ -60,7 +64,7 @@ impl Swim {
 
         // No path is known, so search for one.
         let candidates = known_helpers.chain(&nearby_peers).chain(relays);
-        let mut helpers = distinct(candidates, SEARCH_MAX.max(count));
+        let mut helpers = distinct(candidates, SEARCH_HELPERS_MAX.max(count));
         let mut extra_helpers = helpers.split_off(count.min(helpers.len()));
 
         for partner in unconnected_partners_of(cx, &place) {
@@ -78,12 +82,12 @@ impl Swim {
         let Some(member) = cx.members.get(id) else {
             return false;
         };
-        if member.indirect || member.missed || member.is_alive_but_unreached() {
+        if member.is_indirect || member.missed_direct_ping || member.is_alive_but_unreached() {
             return true;
         }
 
         // The member should be connected, but has never been heard.
-        member.heard.is_none() && !member.linked && self.overlay.keeps(cx, id)
+        member.last_heard.is_none() && !member.is_connected && self.overlay.includes(cx, id)
     }
 }
 
@@ -98,7 +102,7 @@ fn relays_farthest_first(members: &Members) -> impl Iterator<Item = &NodeId> {
 
     relays.cold_sort_by_key(|(_, member)| {
         let is_local = member.body.zone == *my_zone;
-        let min_rtt = member.rtt().map(|rtt| rtt.least);
+        let min_rtt = member.rtt().map(|rtt| rtt.min);
         (is_local, Reverse(min_rtt))
     });
 
@@ -107,7 +111,7 @@ fn relays_farthest_first(members: &Members) -> impl Iterator<Item = &NodeId> {
 
 /// Picks a connected member of each zone but this node's and that of a remote member.
 /// Without these helpers, a cut between two sites causes suspicions although a third reaches both.
-fn one_of_each_third_zone(
+fn pick_third_zone_peers(
     rng: &mut fastrand::Rng,
     members: &mut Members,
     place: &RingPlace,
@@ -151,17 +155,17 @@ fn unconnected_partners_of(cx: &mut Context, place: &RingPlace) -> Vec<NodeId> {
     let mut partners: Vec<_> = ring
         .chunk_by(|a, b| a.zone == b.zone)
         .filter(|zone| zone[0].zone != place.zone && zone.iter().any(can_relay))
-        .flat_map(|zone| overlay::around(zone, place.hash, 2))
+        .flat_map(|zone| overlay::places_around(zone, place.hash, 2))
         .collect();
 
     partners.retain(|partner| {
         let member = members.get(&partner.node_id);
-        member.is_some_and(|member| !member.linked && !member.indirect)
+        member.is_some_and(|member| !member.is_connected && !member.is_indirect)
     });
     partners.cold_sort_by_key(|partner| partner.zone == *members.my_zone());
 
     let partner_ids = partners.into_iter().map(|partner| &partner.node_id);
-    let partner_ids = distinct(partner_ids, DIALLED_MAX);
+    let partner_ids = distinct(partner_ids, SEARCH_DIALS_MAX);
 
     cx.members.put_ring(ring);
     partner_ids

@@ -12,12 +12,12 @@ use crate::proto::{Context, Member, Members, Now, Protocol, RingPlace, Time};
 use crate::wire::kind;
 use crate::{
     NodeId, NodeInfo, NodeStatus,
-    util::{cold::ColdSort as _, small_map::SmallMap},
+    util::{compact_sort::ColdSort as _, small_map::SmallMap},
 };
 
 /// The first sweep after this time probes a path again. Its direct ping dials, so a direct path
 /// that has returned is found within a minute.
-const REFRESH: Duration = Duration::from_secs(30);
+const REFRESH_INTERVAL: Duration = Duration::from_secs(30);
 /// The maximum number of helpers remembered per path. Two spare ones let a hand-off be retried
 /// without a new probe.
 const HELPERS_MAX: usize = 3;
@@ -46,10 +46,10 @@ pub(in crate::proto) struct IndirectPaths {
 struct IndirectPath {
     /// The helpers that reached the member, the quickest first.
     helpers: Vec<NodeId>,
-    found: Time,
+    found_at: Time,
     /// The probe that found the path, and its helpers that have not answered yet.
     seq: u64,
-    awaited: Vec<NodeId>,
+    pending_helpers: Vec<NodeId>,
 }
 
 impl IndirectPaths {
@@ -65,7 +65,7 @@ impl IndirectPaths {
         self.paths.remove(member);
         for path in self.paths.values_mut() {
             path.helpers.retain(|helper| helper != member);
-            path.awaited.retain(|helper| helper != member);
+            path.pending_helpers.retain(|helper| helper != member);
         }
     }
 
@@ -74,11 +74,11 @@ impl IndirectPaths {
         let Some(path) = self.paths.values_mut().find(|path| path.seq == seq) else {
             return false;
         };
-        let Some(index) = path.awaited.iter().position(|id| id == helper) else {
+        let Some(index) = path.pending_helpers.iter().position(|id| id == helper) else {
             return false;
         };
 
-        let helper = path.awaited.swap_remove(index);
+        let helper = path.pending_helpers.swap_remove(index);
         path.helpers.push(helper);
         path.helpers.truncate(HELPERS_MAX);
         true
@@ -88,14 +88,14 @@ impl IndirectPaths {
     pub(in crate::proto) fn end(&mut self, members: &mut Members, id: &NodeId) {
         let had_path = self.paths.remove(id).is_some();
         if had_path {
-            members.note(id, |member| member.indirect = false);
-            members.touch();
+            members.update_local(id, |member| member.is_indirect = false);
+            members.mark_changed();
         }
     }
 
     /// Requests the helpers to pass the accusation on to a suspect that this node cannot ping. Only
     /// its refutation clears it.
-    pub(in crate::proto) fn ask_for_refutation(&self, cx: &mut Context, id: &NodeId) {
+    pub(in crate::proto) fn request_refutation(&self, cx: &mut Context, id: &NodeId) {
         let Some(member) = cx.members.get(id) else {
             return;
         };
@@ -122,12 +122,12 @@ impl IndirectPaths {
     }
 
     pub(in crate::proto) fn has_paths_into_own_zone(&self, members: &Members) -> bool {
-        self.reached(members)
+        self.indirect_members(members)
             .any(|member| member.body.zone == members.me().body.zone)
     }
 
     /// The members that have a path.
-    fn reached<'a>(&'a self, members: &'a Members) -> impl Iterator<Item = &'a Member> {
+    fn indirect_members<'a>(&'a self, members: &'a Members) -> impl Iterator<Item = &'a Member> {
         self.paths.keys().filter_map(|id| members.get(id))
     }
 
@@ -164,7 +164,7 @@ impl IndirectPaths {
 
         let ids = nodes.iter().map(|place| &place.node_id);
         let mut members = ids.clone().filter_map(|id| cx.members.get(id));
-        if !members.any(|member| member.indirect) {
+        if !members.any(|member| member.is_indirect) {
             return Vec::new();
         }
 
@@ -188,7 +188,7 @@ impl IndirectPaths {
         }
 
         let helper = self
-            .reached(members)
+            .indirect_members(members)
             .filter(|member| member.body.zone == *zone && member.status == NodeStatus::Alive)
             .find_map(|member| self.helpers_of(members, &member.body.node_id).next())?;
 
@@ -225,7 +225,7 @@ impl IndirectPaths {
 
 impl Protocol {
     /// Records that `helper` has reached a member that probe `seq` did not reach directly.
-    pub(in crate::proto) fn note_path(
+    pub(in crate::proto) fn record_path(
         &mut self,
         id: &NodeId,
         helper: &NodeId,
@@ -234,28 +234,32 @@ impl Protocol {
     ) {
         let path = IndirectPath {
             helpers: vec![helper.clone()],
-            found: self.cx.now.time,
+            found_at: self.cx.now.time,
             seq,
-            awaited: pending_helpers,
+            pending_helpers,
         };
-        let old_path = self.swim.indirect.paths.insert(id.clone(), path);
-        self.cx.members.note(id, |member| member.indirect = true);
+        let old_path = self.swim.indirect_paths.paths.insert(id.clone(), path);
+        self.cx
+            .members
+            .update_local(id, |member| member.is_indirect = true);
 
-        if !self.swim.overlay.keeps(&self.cx, helper) {
-            self.swim.overlay.hold_connections(self.cx.now);
+        if !self.swim.overlay.includes(&self.cx, helper) {
+            self.swim.overlay.retain_connections(self.cx.now);
         }
 
         if self.cx.members.has_status(id, NodeStatus::Alive) {
             // All members of a lost zone were made suspect, so this one has signed a claim since.
-            self.regain_zone_of(id);
+            self.recover_zone_of(id);
         } else {
-            self.swim.indirect.ask_for_refutation(&mut self.cx, id);
+            self.swim
+                .indirect_paths
+                .request_refutation(&mut self.cx, id);
         }
 
         if old_path.is_none() {
-            self.cx.members.touch();
+            self.cx.members.mark_changed();
 
-            let targets = follow_ups(&self.cx, id, |member| self.lacks_path(member));
+            let targets = follow_ups(&self.cx, id, |member| self.is_missing_path(member));
             for target in targets {
                 self.probe_now(&target);
             }
@@ -264,24 +268,24 @@ impl Protocol {
 
     /// Whether a member that this node should be connected to has no path, and no probe that may
     /// find one.
-    fn lacks_path(&self, member: &Member) -> bool {
-        if member.status != NodeStatus::Alive || member.indirect {
+    fn is_missing_path(&self, member: &Member) -> bool {
+        if member.status != NodeStatus::Alive || member.is_indirect {
             return false;
         }
 
         let id = &member.body.node_id;
-        self.swim.overlay.keeps(&self.cx, id) && !self.swim.prober.is_probing(id)
+        self.swim.overlay.includes(&self.cx, id) && !self.swim.prober.is_probing(id)
     }
 
     /// Probes a member after the first dial that got no answer, so that a new node behind a hub
     /// finds its paths immediately.
-    pub(super) fn look_for_path(&mut self, id: &NodeId) {
+    pub(super) fn probe_for_path(&mut self, id: &NodeId) {
         let Some(member) = self.cx.members.get(id) else {
             return;
         };
 
-        let is_first_failure = member.failed_dials == 1 && !member.linked;
-        if is_first_failure && self.lacks_path(member) {
+        let is_first_failure = member.failed_dials == 1 && !member.is_connected;
+        if is_first_failure && self.is_missing_path(member) {
             self.probe_now(id);
         }
     }
@@ -289,38 +293,40 @@ impl Protocol {
     /// Probes old paths again.
     pub(in crate::proto) fn sweep_paths(&mut self) {
         let now = self.cx.now;
-        self.swim.indirect.forward_limit.sweep(now.time);
+        self.swim.indirect_paths.forward_limit.sweep(now.time);
 
-        let paths = self.swim.indirect.paths.iter();
+        let paths = self.swim.indirect_paths.paths.iter();
         let stale_ids: Vec<_> = paths
-            .filter(|(_, path)| now.time.since(path.found) >= REFRESH)
+            .filter(|(_, path)| now.time.since(path.found_at) >= REFRESH_INTERVAL)
             .map(|(id, _)| id.clone())
             .collect();
 
         for id in stale_ids {
-            if self.swim.overlay.keeps(&self.cx, &id) {
+            if self.swim.overlay.includes(&self.cx, &id) {
                 self.probe_now(&id);
             } else {
-                self.swim.indirect.end(&mut self.cx.members, &id);
+                self.swim.indirect_paths.end(&mut self.cx.members, &id);
             }
         }
     }
 
     #[cfg(any(test, feature = "fuzzing"))]
     pub(in crate::proto) fn check_paths(&self) {
-        let indirect_paths = &self.swim.indirect;
+        let indirect_paths = &self.swim.indirect_paths;
         let members = &self.cx.members;
 
-        let indirect_ids = members.ids_where(|member| member.indirect);
+        let indirect_ids = members.ids_where(|member| member.is_indirect);
         assert!(indirect_paths.paths.keys().eq(&indirect_ids));
 
-        let are_all_live = indirect_paths.reached(members).all(Member::is_live);
+        let are_all_live = indirect_paths
+            .indirect_members(members)
+            .all(Member::is_live);
         assert!(are_all_live, "a path to a member that is gone");
     }
 
     /// The helper through which this node reaches a member's zone.
     pub(crate) fn zone_helper(&self, id: &NodeId) -> Option<&NodeId> {
-        self.swim.indirect.zone_helper(&self.cx.members, id)
+        self.swim.indirect_paths.zone_helper(&self.cx.members, id)
     }
 
     /// Describes all members. Each zone's helper is looked up once, since that scans the table.
@@ -329,7 +335,7 @@ impl Protocol {
         let mut zone_helpers = BTreeMap::new();
 
         let infos = members.iter().map(|(id, member)| {
-            let info = self.swim.indirect.describe(members, member, || {
+            let info = self.swim.indirect_paths.describe(members, member, || {
                 let entry = zone_helpers.entry(&member.body.zone);
                 *entry.or_insert_with(|| self.zone_helper(id))
             });
@@ -352,9 +358,9 @@ fn follow_ups(cx: &Context, id: &NodeId, is_missing_path: impl Fn(&Member) -> bo
         .filter(|(_, member)| member.body.zone == *zone && is_missing_path(member))
         .filter(|(_, member)| !member.is_heard_within(cx.config.ping_interval, cx.now.time))
         .collect();
-    quiet_members.cold_sort_by_key(|(_, member)| member.heard);
+    quiet_members.cold_sort_by_key(|(_, member)| member.last_heard);
 
-    let unheard_count = quiet_members.partition_point(|(_, member)| member.heard.is_none());
+    let unheard_count = quiet_members.partition_point(|(_, member)| member.last_heard.is_none());
     let count = unheard_count.clamp(FOLLOW_UPS_MIN, FOLLOW_UPS_MAX);
     quiet_members
         .into_iter()

@@ -12,7 +12,7 @@
 
 use std::{collections::BTreeSet, time::Duration};
 
-use super::connections::MIX;
+use super::connections::HASH_MULTIPLIER;
 use crate::proto::{
     Context, Members, Now, Output, Protocol, ProtocolConfig, RingPlace, SyncState, Time, Timer,
 };
@@ -20,33 +20,33 @@ use crate::{NodeId, NodeStatus};
 
 /// The degree divided by this number gives the nearest neighbours to keep on each side. The other
 /// connections keep relay trees shallow.
-const NEAR_PART: usize = 5;
+const NEIGHBOUR_DIVISOR: usize = 5;
 /// Changes of the member table within this time are handled together, since each choice scans the
 /// ring.
-const REPLAN: Duration = Duration::from_millis(50);
+const REPLAN_DELAY: Duration = Duration::from_millis(50);
 /// By this time every synced peer has heard of a new member. Less would probe joiners needlessly.
-const KNOWN_TO_ALL: Duration = Duration::from_secs(10);
+const JOIN_PROPAGATION_DELAY: Duration = Duration::from_secs(10);
 /// The time for which surplus connections stay open, which trades their memory for handshakes. A
 /// confirmed write needs a connection to every member, and another such write is likely to follow.
-const MESH_HELD: Duration = Duration::from_secs(300);
+const RETAIN_TTL: Duration = Duration::from_secs(300);
 
 #[derive(Clone, Debug, Default)]
 pub(in crate::proto) struct Overlay {
     /// The members to stay connected to. The set is empty in a full mesh.
-    kept: BTreeSet<NodeId>,
-    /// The revision of the member table from which `kept` was chosen.
+    peers: BTreeSet<NodeId>,
+    /// The revision of the member table from which `peers` was chosen.
     revision: u64,
     /// The connected members that were not in the overlay at the last sweep.
     surplus: BTreeSet<NodeId>,
-    held_until: Option<Time>,
+    retain_until: Option<Time>,
 }
 
 /// The shape of the overlay, which follows from the member table.
 impl Context {
     /// Whether every member stays connected to every other.
     pub(in crate::proto) fn is_meshed(&self) -> bool {
-        let max_mesh_size = (2 * self.config.kept_connections).min(self.config.max_connections);
-        self.members.live() <= max_mesh_size
+        let max_mesh_size = (2 * self.config.overlay_degree).min(self.config.max_connections);
+        self.members.live_count() <= max_mesh_size
     }
 
     /// The number of ring neighbours on each side that belong to the overlay.
@@ -54,13 +54,13 @@ impl Context {
         if self.is_meshed() {
             usize::MAX
         } else {
-            (degree(&self.config) / NEAR_PART).max(1)
+            (degree(&self.config) / NEIGHBOUR_DIVISOR).max(1)
         }
     }
 
     /// The members to keep in other zones: in each, the two around this node's position.
     pub(in crate::proto) fn remote_partners(&mut self) -> Vec<NodeId> {
-        let my_place = RingPlace::of(self.members.me());
+        let my_place = RingPlace::for_member(self.members.me());
         let is_meshed = self.is_meshed();
 
         let mut partners = Vec::new();
@@ -70,7 +70,7 @@ impl Context {
             }
 
             let count = if is_meshed { zone.len() } else { 2 };
-            let places = around(zone, my_place.hash, count);
+            let places = places_around(zone, my_place.hash, count);
             partners.extend(places.map(|place| place.node_id.clone()));
         }
 
@@ -80,47 +80,49 @@ impl Context {
 
 impl Overlay {
     /// Whether to be connected to a member ahead of need.
-    pub(in crate::proto) fn keeps(&self, cx: &Context, id: &NodeId) -> bool {
-        cx.is_meshed() || self.kept.contains(id)
+    pub(in crate::proto) fn includes(&self, cx: &Context, id: &NodeId) -> bool {
+        cx.is_meshed() || self.peers.contains(id)
     }
 
     /// Whether a member is in the overlay, or may be once the overlay is chosen.
-    pub(in crate::proto) fn may_keep(&self, cx: &Context, id: &NodeId) -> bool {
-        self.kept.is_empty() || self.keeps(cx, id)
+    pub(in crate::proto) fn may_include(&self, cx: &Context, id: &NodeId) -> bool {
+        self.peers.is_empty() || self.includes(cx, id)
     }
 
     /// Whether most of the chosen members are connected. A node that reaches few of them needs any
     /// connection.
     pub(super) fn is_established(&self, members: &Members) -> bool {
-        let connected_peers = self.kept.iter().filter(|id| members.is_linked(id));
-        2 * connected_peers.count() > self.kept.len()
+        let connected_peers = self.peers.iter().filter(|id| members.is_connected(id));
+        2 * connected_peers.count() > self.peers.len()
     }
 
-    pub(in crate::proto) fn lacks_connections(&self, members: &Members) -> bool {
-        self.kept.iter().any(|id| !members.is_linked(id))
+    pub(in crate::proto) fn is_missing_connections(&self, members: &Members) -> bool {
+        self.peers.iter().any(|id| !members.is_connected(id))
     }
 
     /// Schedules `plan_overlay`, because the ring has changed.
     pub(in crate::proto) fn replan(&self, cx: &mut Context) {
-        if !cx.is_meshed() || !self.kept.is_empty() {
-            cx.io.timers.set_by(Timer::Overlay, cx.now.time + REPLAN);
+        if !cx.is_meshed() || !self.peers.is_empty() {
+            cx.io
+                .timers
+                .set_at_latest(Timer::Overlay, cx.now.time + REPLAN_DELAY);
         }
     }
 
-    /// Suspends the release of surplus connections for `MESH_HELD`.
-    pub(in crate::proto) fn hold_connections(&mut self, now: Now) {
-        self.held_until = Some(now.time + MESH_HELD);
+    /// Suspends the release of surplus connections for `RETAIN_TTL`.
+    pub(in crate::proto) fn retain_connections(&mut self, now: Now) {
+        self.retain_until = Some(now.time + RETAIN_TTL);
     }
 
     /// Releases the connections that have been surplus for a whole sweep.
     fn release_surplus(&mut self, cx: &mut Context, sync_state: &SyncState) {
-        let is_retaining = self.held_until.is_some_and(|until| cx.now.time < until);
+        let is_retaining = self.retain_until.is_some_and(|until| cx.now.time < until);
         if is_retaining || !sync_state.is_synced() || !self.is_established(&cx.members) {
             return;
         }
 
         let surplus_ids = cx.members.ids_where(|member| {
-            member.linked && member.is_live() && !self.kept.contains(&member.body.node_id)
+            member.is_connected && member.is_live() && !self.peers.contains(&member.body.node_id)
         });
         let old_surplus = std::mem::take(&mut self.surplus);
         self.surplus = surplus_ids.into_iter().collect();
@@ -142,7 +144,7 @@ impl Protocol {
     pub(in crate::proto) fn plan_overlay(&mut self) {
         let chosen_ids = self.choose_overlay();
         self.swim.overlay.revision = self.cx.members.revision();
-        self.swim.overlay.kept = if self.cx.is_meshed() {
+        self.swim.overlay.peers = if self.cx.is_meshed() {
             BTreeSet::new()
         } else {
             chosen_ids.clone()
@@ -157,8 +159,8 @@ impl Protocol {
 
     /// The members to keep. Within a zone, two nodes with equal tables choose each other.
     pub(crate) fn choose_overlay(&mut self) -> BTreeSet<NodeId> {
-        let my_place = RingPlace::of(self.cx.members.me());
-        let local_range = self.cx.members.local_part();
+        let my_place = RingPlace::for_member(self.cx.members.me());
+        let local_range = self.cx.members.local_range();
         let reach = self.cx.reach();
         let degree = degree(&self.cx.config);
 
@@ -177,13 +179,19 @@ impl Protocol {
         peer: &NodeId,
         is_listed: impl Fn(&NodeId) -> bool,
     ) {
-        if self.cx.is_meshed() || self.cx.members.get(peer).is_none_or(|peer| peer.unsynced) {
+        if self.cx.is_meshed()
+            || self
+                .cx
+                .members
+                .get(peer)
+                .is_none_or(|peer| peer.is_unsynced)
+        {
             return;
         }
 
         let now = self.cx.now.time;
         let unlisted_ids = self.cx.members.ids_where(|member| {
-            let is_widely_known = now.since(member.since) > KNOWN_TO_ALL;
+            let is_widely_known = now.since(member.since) > JOIN_PROPAGATION_DELAY;
             member.status == NodeStatus::Alive
                 && is_widely_known
                 && !is_listed(&member.body.node_id)
@@ -204,7 +212,7 @@ impl Protocol {
 
         let overlay = &self.swim.overlay;
         let is_outdated = overlay.revision != self.cx.members.revision();
-        if is_outdated || overlay.lacks_connections(&self.cx.members) {
+        if is_outdated || overlay.is_missing_connections(&self.cx.members) {
             self.plan_overlay();
         }
 
@@ -215,11 +223,11 @@ impl Protocol {
 
 /// The mean number of connections within the zone. Half of the limit remains for those on demand.
 fn degree(config: &ProtocolConfig) -> usize {
-    config.kept_connections.min(config.max_connections / 2)
+    config.overlay_degree.min(config.max_connections / 2)
 }
 
 /// Up to `count` members of a zone, starting with the last one before a position.
-pub(super) fn around(
+pub(super) fn places_around(
     zone: &[RingPlace],
     hash: u64,
     count: usize,
@@ -257,7 +265,10 @@ fn small_world<'a>(
 
         // The draw belongs to the pair, so it is the same at both ends, and a join changes few
         // choices.
-        let draw = my_hash.wrapping_add(other.hash).wrapping_mul(MIX) >> 32;
+        let draw = my_hash
+            .wrapping_add(other.hash)
+            .wrapping_mul(HASH_MULTIPLIER)
+            >> 32;
         let scaled_draw = (draw * total_weight) >> 32;
         scaled_draw < far_count * distance_weight(distance)
     });

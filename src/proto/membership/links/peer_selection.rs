@@ -8,23 +8,23 @@ use crate::proto::{Context, Members, RingPlace};
 use crate::{NodeId, NodeStatus};
 
 /// Random draws per requested member before falling back to a full scan.
-const DRAWS: usize = 4;
+const DRAWS_PER_MEMBER: usize = 4;
 
 impl Members {
     /// Picks up to `count` random alive members; only connected ones, if there are any.
-    pub(in crate::proto) fn some_alive(
+    pub(in crate::proto) fn pick_alive(
         &mut self,
         rng: &mut Rng,
         count: usize,
         except: &BTreeSet<NodeId>,
     ) -> Vec<NodeId> {
         let full_range = 0..self.ring().len();
-        self.some_alive_within(rng, full_range, count, except)
+        self.pick_alive_within(rng, full_range, count, except)
     }
 
     /// Picks up to `count` random alive members from a part of the ring; only connected ones, if
     /// there are any.
-    pub(in crate::proto) fn some_alive_within(
+    pub(in crate::proto) fn pick_alive_within(
         &mut self,
         rng: &mut Rng,
         range: Range<usize>,
@@ -37,7 +37,7 @@ impl Members {
         let is_new = |picks: &[NodeId], id: &NodeId| !except.contains(id) && !picks.contains(id);
 
         // A few draws usually suffice and avoid scanning a large ring.
-        for _ in 0..places.len().min(DRAWS * count) {
+        for _ in 0..places.len().min(DRAWS_PER_MEMBER * count) {
             let id = &places[rng.usize(..places.len())].node_id;
             if picks.len() < count && self.can_relay(id) && is_new(&picks, id) {
                 picks.push(id.clone());
@@ -74,18 +74,18 @@ impl Context {
     /// Picks helpers for pinging `id`, preferring its ring neighbours, which are connected to it,
     /// then its zone. For a remote zone a third come from elsewhere, since the link to that zone
     /// may be what fails.
-    pub(in crate::proto) fn some_alive_near(&mut self, id: &NodeId, count: usize) -> Vec<NodeId> {
+    pub(in crate::proto) fn pick_alive_near(&mut self, id: &NodeId, count: usize) -> Vec<NodeId> {
         let ring_len = self.members.ring().len();
         let reach = self.reach();
         let members = &mut self.members;
         let rng = &mut self.io.rng;
 
         let mut except = BTreeSet::from([id.clone()]);
-        let Some(place) = members.get(id).map(RingPlace::of) else {
-            return members.some_alive_within(rng, 0..ring_len, count, &except);
+        let Some(place) = members.get(id).map(RingPlace::for_member) else {
+            return members.pick_alive_within(rng, 0..ring_len, count, &except);
         };
 
-        let zone_range = members.part_of(&place.zone);
+        let zone_range = members.zone_range(&place.zone);
         let is_remote = place.zone != *members.my_zone();
         let max_from_zone = if is_remote { count - count / 3 } else { count };
 
@@ -95,14 +95,14 @@ impl Context {
             let start = rank.saturating_sub(reach).max(zone_range.start);
             let end = (rank + reach + 1).min(zone_range.end);
 
-            helpers = members.some_alive_within(rng, start..end, max_from_zone, &except);
-            helpers.retain(|helper| members.is_linked(helper));
+            helpers = members.pick_alive_within(rng, start..end, max_from_zone, &except);
+            helpers.retain(|helper| members.is_connected(helper));
             except.extend(helpers.iter().cloned());
         }
 
         if helpers.len() < max_from_zone {
             let missing_count = max_from_zone - helpers.len();
-            let picks = members.some_alive_within(rng, zone_range.clone(), missing_count, &except);
+            let picks = members.pick_alive_within(rng, zone_range.clone(), missing_count, &except);
             helpers.extend(picks);
         }
 
@@ -116,7 +116,7 @@ impl Context {
             except.extend(helpers.iter().cloned());
 
             let missing_count = count - helpers.len();
-            let picks = members.some_alive_within(rng, outside_range, missing_count, &except);
+            let picks = members.pick_alive_within(rng, outside_range, missing_count, &except);
             helpers.extend(picks);
         }
 

@@ -6,24 +6,24 @@ use std::{cmp::Reverse, collections::BTreeSet, net::SocketAddr, time::Duration};
 use crate::proto::membership::Swim;
 use crate::proto::{Context, Member, Members, Output, Protocol, RingPlace, Timer};
 use crate::wire::CloseCode;
-use crate::{NodeId, NodeStatus, util::cold::ColdSort as _};
+use crate::{NodeId, NodeStatus, util::compact_sort::ColdSort as _};
 
 /// Roughly the time that a process needs to restart.
-const FIRST: Duration = Duration::from_millis(50);
+const FIRST_DIAL_DELAY: Duration = Duration::from_millis(50);
 /// The interval between rounds of dials to a missing member. It bounds how long a restarted member
 /// stays alone.
-pub(in crate::proto) const EVERY: Duration = Duration::from_secs(1);
+pub(in crate::proto) const REDIAL_INTERVAL: Duration = Duration::from_secs(1);
 /// How long all members dial a missing one. After that it is *absent*, and only its ring successors
 /// dial it.
-pub(crate) const REDIALLED_FOR: Duration = Duration::from_secs(60);
+pub(crate) const REDIAL_TIMEOUT: Duration = Duration::from_secs(60);
 /// The number of members that dial per round, cluster-wide: a thousand would keep the member from
 /// starting.
 const DIALLERS: usize = 4;
 /// The ring successors that dial an absent member; the second covers an unnoticed crash of the
 /// first.
 const SUCCESSORS: usize = 2;
-/// Absent members dialled per `EVERY`. Where names change with each start, there are always some
-/// that never return.
+/// Absent members dialled per `REDIAL_INTERVAL`. Where names change with each start, there are
+/// always some that never return.
 const ABSENT_PER_ROUND: usize = 4;
 /// The maximum number of absent members dialled, so that each is reached before it concludes that
 /// it is the first node.
@@ -31,24 +31,26 @@ const ABSENT_MAX: usize = 2 * ABSENT_PER_ROUND;
 
 impl Swim {
     /// Starts dialling a member that left, died or does not answer.
-    pub(in crate::proto) fn await_return(&self, cx: &mut Context, id: &NodeId) {
-        if self.leave.has_begun() {
+    pub(in crate::proto) fn schedule_redial(&self, cx: &mut Context, id: &NodeId) {
+        if self.leave.has_started() {
             return;
         }
 
-        let dial_at = cx.now.time + first_wait(cx);
-        cx.io.timers.set_by(Timer::DialMissing(id.clone()), dial_at);
+        let dial_at = cx.now.time + draw_first_delay(cx);
+        cx.io
+            .timers
+            .set_at_latest(Timer::DialMissing(id.clone()), dial_at);
     }
 
     /// Dials absent members until they are forgotten. One that returns with no seed up would start
     /// an empty cluster.
     pub(in crate::proto) fn dial_absent(&self, cx: &mut Context) {
-        if self.leave.has_begun() || cx.members.len() == cx.members.live() {
+        if self.leave.has_started() || cx.members.len() == cx.members.live_count() {
             return;
         }
 
         let absent_members = latest_absent(cx);
-        let interval = EVERY.max(cx.config.ping_interval);
+        let interval = REDIAL_INTERVAL.max(cx.config.ping_interval);
         let rounds = if absent_members.len() > ABSENT_PER_ROUND {
             2
         } else {
@@ -57,7 +59,7 @@ impl Swim {
         let next_round_at = cx.now.time + interval * rounds;
         cx.io.timers.set(Timer::DialAbsent, next_round_at);
 
-        let hears_nobody = cx.now.time.since(self.isolation.heard()) > interval;
+        let hears_nobody = cx.now.time.since(self.isolation.last_heard()) > interval;
         for (place, address) in absent_members {
             if hears_nobody || is_successor_of(&cx.members, &place) {
                 cx.io.outputs.push_back(Output::DialMissing {
@@ -72,7 +74,7 @@ impl Swim {
 impl Protocol {
     /// Dials a member that has recently gone missing, and schedules the next round.
     pub(in crate::proto) fn dial_missing(&mut self, id: &NodeId) {
-        if self.swim.leave.has_begun() {
+        if self.swim.leave.has_started() {
             return;
         }
         let Some(member) = self.cx.members.get(id) else {
@@ -80,13 +82,13 @@ impl Protocol {
         };
 
         let status = member.status;
-        let is_connected = member.linked;
+        let is_connected = member.is_connected;
         let address = member.body.address;
 
         let is_over = match status {
             // A sole survivor's probes are void, so it suspects nobody for a long time.
-            NodeStatus::Alive => !member.is_unanswering(),
-            _ => self.cx.now.time.since(member.since) >= REDIALLED_FOR,
+            NodeStatus::Alive => !member.is_unresponsive(),
+            _ => self.cx.now.time.since(member.since) >= REDIAL_TIMEOUT,
         };
         if is_over || is_address_reused(&self.cx.members, id, address) {
             if !member.is_live() {
@@ -105,13 +107,13 @@ impl Protocol {
         }
 
         match status {
-            NodeStatus::Suspect => self.ask_sign_of_life(id),
+            NodeStatus::Suspect => self.send_liveness_ping(id),
             // If the old process is alive after all, it refutes this.
             NodeStatus::Dead if is_connected => self.cx.send_dead(id),
             _ => {}
         }
 
-        let next_round_at = self.cx.now.time + shared_interval(&self.cx.members, EVERY);
+        let next_round_at = self.cx.now.time + shared_interval(&self.cx.members, REDIAL_INTERVAL);
         let timer = Timer::DialMissing(id.clone());
         self.cx.io.timers.set(timer, next_round_at);
     }
@@ -122,9 +124,9 @@ impl Protocol {
         let next_round_at = self.cx.now.time + self.cx.config.push_pull_interval / 4;
         self.cx.io.timers.set(Timer::HealPartition, next_round_at);
 
-        let dead_ids = self.cx.members.ids_where(Member::is_gone_unsigned);
-        let lost_member = self.swim.lost.pick_member(&mut self.cx);
-        if self.swim.leave.has_begun() {
+        let dead_ids = self.cx.members.ids_where(Member::is_dead_or_closed);
+        let lost_member = self.swim.lost_zones.pick_member(&mut self.cx);
+        if self.swim.leave.has_started() {
             return;
         }
 
@@ -138,7 +140,7 @@ impl Protocol {
 
         let index = self.cx.io.rng.usize(..dead_ids.len());
         let id = &dead_ids[index];
-        if self.cx.members.is_linked(id) {
+        if self.cx.members.is_connected(id) {
             self.cx.send_dead(id);
         } else {
             self.cx.dial(id);
@@ -156,15 +158,15 @@ fn is_address_reused(members: &Members, id: &NodeId, address: SocketAddr) -> boo
 
 /// Scales an interval so that about `DIALLERS` members act in each `interval`.
 pub(super) fn shared_interval(members: &Members, interval: Duration) -> Duration {
-    let others = members.live().saturating_sub(1);
+    let others = members.live_count().saturating_sub(1);
     let factor = others.div_ceil(DIALLERS).max(1);
     interval * u32::try_from(factor).unwrap_or(u32::MAX)
 }
 
 /// Draws the delay before the first dial to a missing member.
-fn first_wait(cx: &mut Context) -> Duration {
-    let max_jitter = shared_interval(&cx.members, EVERY).saturating_sub(EVERY);
-    FIRST + cx.io.jitter(max_jitter)
+fn draw_first_delay(cx: &mut Context) -> Duration {
+    let max_jitter = shared_interval(&cx.members, REDIAL_INTERVAL).saturating_sub(REDIAL_INTERVAL);
+    FIRST_DIAL_DELAY + cx.io.jitter(max_jitter)
 }
 
 /// Stops dialling after a permanent refusal: another node has the address, or this node is not
@@ -181,14 +183,17 @@ pub(super) fn stop_if_refused(cx: &mut Context, id: &NodeId, code: Option<CloseC
 
     if code.is_some_and(|code| !temporary_codes.contains(&code)) {
         cx.io.timers.clear(&Timer::DialMissing(id.clone()));
-        cx.members.note(id, |member| member.refuses = true);
+        cx.members
+            .update_local(id, |member| member.refuses_dials = true);
     }
 }
 
 /// Starts the rounds of `dial_absent`, unless they are running.
 pub(in crate::proto) fn plan_absent_dials(cx: &mut Context) {
-    if cx.io.timers.at(&Timer::DialAbsent).is_none() {
-        cx.io.timers.set(Timer::DialAbsent, cx.now.time + FIRST);
+    if cx.io.timers.deadline(&Timer::DialAbsent).is_none() {
+        cx.io
+            .timers
+            .set(Timer::DialAbsent, cx.now.time + FIRST_DIAL_DELAY);
     }
 }
 
@@ -210,12 +215,12 @@ fn latest_absent(cx: &Context) -> Vec<(RingPlace, SocketAddr)> {
     for member in departed_members {
         let is_last_at_address = used_addresses.insert(member.body.address);
         let redial_timer = Timer::DialMissing(member.body.node_id.clone());
-        let is_being_redialled = cx.io.timers.at(&redial_timer).is_some();
-        let is_shutting_down = member.status != NodeStatus::Dead && member.linked;
+        let is_being_redialled = cx.io.timers.deadline(&redial_timer).is_some();
+        let is_shutting_down = member.status != NodeStatus::Dead && member.is_connected;
 
-        let needs_dial = !member.refuses && !is_being_redialled && !is_shutting_down;
+        let needs_dial = !member.refuses_dials && !is_being_redialled && !is_shutting_down;
         if is_last_at_address && needs_dial {
-            absent_members.push((RingPlace::of(member), member.body.address));
+            absent_members.push((RingPlace::for_member(member), member.body.address));
         }
 
         if absent_members.len() == ABSENT_MAX {
@@ -228,7 +233,7 @@ fn latest_absent(cx: &Context) -> Vec<(RingPlace, SocketAddr)> {
 
 /// Whether this node is among the first `SUCCESSORS` alive members after a ring position.
 fn is_successor_of(members: &Members, place: &RingPlace) -> bool {
-    let distance = |member: &Member| member.place.wrapping_sub(place.hash);
+    let distance = |member: &Member| member.ring_position.wrapping_sub(place.hash);
     let my_distance = distance(members.me());
 
     let nearer_members = members

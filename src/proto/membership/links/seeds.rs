@@ -9,28 +9,28 @@ use crate::util::backoff;
 use crate::{NodeId, NodeStatus, util::small_map::SmallMap};
 
 /// The interval for a seed that answers: its name may resolve differently later.
-const ANSWERED: Duration = Duration::from_secs(30);
+const ANSWERED_INTERVAL: Duration = Duration::from_secs(30);
 /// The cluster-wide interval for a silent seed. It bounds how long a seed that starts late stays
 /// alone.
-const SILENT: Duration = rejoin::EVERY;
-/// The interval after `LONG` of silence, when the seed may be gone permanently. Each contact costs
-/// a full packet.
-const SILENT_LONG: Duration = SILENT.saturating_mul(2);
-const LONG: Duration = rejoin::REDIALLED_FOR;
+const SILENT_INTERVAL: Duration = rejoin::REDIAL_INTERVAL;
+/// The interval after `SILENCE_TIMEOUT` of silence, when the seed may be gone permanently. Each
+/// contact costs a full packet.
+const LONG_SILENT_INTERVAL: Duration = SILENT_INTERVAL.saturating_mul(2);
+const SILENCE_TIMEOUT: Duration = rejoin::REDIAL_TIMEOUT;
 /// The first back-off after a refusal. It doubles, because both sides log each refusal.
-const REFUSED_MIN: Duration = Duration::from_secs(1);
+const REFUSAL_BACKOFF_MIN: Duration = Duration::from_secs(1);
 /// The longest such back-off, which bounds the wait once the cause is fixed.
-const REFUSED_MAX: Duration = Duration::from_secs(60);
+const REFUSAL_BACKOFF_MAX: Duration = Duration::from_secs(60);
 /// A seed's member is pinged after this much silence. If it restarts and is its own only seed, only
 /// a packet to the new process reveals that it is back.
-const UNHEARD: Duration = Duration::from_millis(400);
+const WATCH_INTERVAL: Duration = Duration::from_millis(400);
 
 /// The result of contacting a seed.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(crate) enum Answer {
     Member(NodeId),
     /// The seed resolves only to this node or to known members.
-    NobodyElse,
+    NoNewNodes,
     Refused,
     /// An address does not answer, or there is none at present.
     Silence,
@@ -38,7 +38,7 @@ pub(crate) enum Answer {
 
 #[derive(Clone, Debug)]
 struct Seed {
-    asked: Time,
+    contacted_at: Time,
     answer: Option<Answer>,
     /// When the kind of answer last changed.
     since: Time,
@@ -49,7 +49,7 @@ struct Seed {
 }
 
 impl Seed {
-    fn note_answer(&mut self, answer: Answer, now: Time) {
+    fn on_answer(&mut self, answer: Answer, now: Time) {
         self.refusals = if answer == Answer::Refused {
             self.refusals.saturating_add(1)
         } else {
@@ -75,7 +75,7 @@ impl Seed {
         if member.status != NodeStatus::Alive {
             return None;
         }
-        if !member.linked && !overlay.is_established(members) {
+        if !member.is_connected && !overlay.is_established(members) {
             return None;
         }
 
@@ -85,18 +85,20 @@ impl Seed {
     /// The interval between contacts while the seed leads to no present member.
     fn interval(&self, cx: &Context, sync_state: &SyncState) -> Duration {
         match self.answer {
-            Some(Answer::Member(_)) => SILENT,
+            Some(Answer::Member(_)) => SILENT_INTERVAL,
             // When nodes start together, a name gains its addresses one by one.
-            Some(Answer::NobodyElse) if !sync_state.is_synced() => SILENT,
-            Some(Answer::NobodyElse) => ANSWERED,
-            Some(Answer::Refused) => {
-                backoff::after(self.refusals.saturating_sub(1), REFUSED_MIN, REFUSED_MAX)
-            }
+            Some(Answer::NoNewNodes) if !sync_state.is_synced() => SILENT_INTERVAL,
+            Some(Answer::NoNewNodes) => ANSWERED_INTERVAL,
+            Some(Answer::Refused) => backoff::after_doublings(
+                self.refusals.saturating_sub(1),
+                REFUSAL_BACKOFF_MIN,
+                REFUSAL_BACKOFF_MAX,
+            ),
             Some(Answer::Silence) | None => {
-                let interval = if cx.now.time.since(self.since) < LONG {
-                    SILENT
+                let interval = if cx.now.time.since(self.since) < SILENCE_TIMEOUT {
+                    SILENT_INTERVAL
                 } else {
-                    SILENT_LONG
+                    LONG_SILENT_INTERVAL
                 };
                 shared_interval(&cx.members, interval)
             }
@@ -138,19 +140,19 @@ impl Protocol {
         self.enter(now);
 
         let seed = Seed {
-            asked: now.time,
+            contacted_at: now.time,
             answer: None,
             since: now.time,
             refusals: 0,
             is_searching: false,
         };
         self.swim.seeds.0.insert(number, seed);
-        self.cx.io.outputs.push_back(Output::AskSeed { number });
+        self.cx.io.outputs.push_back(Output::ContactSeed { number });
     }
 
     /// Marks a seed as having untried addresses. This node starts no new cluster before the seed's
     /// next answer.
-    pub(crate) fn search_seed(&mut self, number: u64) {
+    pub(crate) fn mark_seed_searching(&mut self, number: u64) {
         if let Some(seed) = self.swim.seeds.0.get_mut(&number) {
             seed.is_searching = true;
         }
@@ -165,7 +167,7 @@ impl Protocol {
         let Some(seed) = self.swim.seeds.0.get_mut(&number) else {
             return;
         };
-        seed.note_answer(answer, self.cx.now.time);
+        seed.on_answer(answer, self.cx.now.time);
 
         if let Some(id) = seed.present_member(&self.cx.members, &self.swim.overlay) {
             self.watch_seed(number, &id);
@@ -173,41 +175,41 @@ impl Protocol {
         }
 
         let interval = seed.interval(&self.cx, &self.sync_state);
-        let contact_at = seed.asked + interval + self.cx.io.jitter(interval / 4);
+        let contact_at = seed.contacted_at + interval + self.cx.io.jitter(interval / 4);
         let contact_at = contact_at.max(self.cx.now.time);
         self.cx.io.timers.set(Timer::Seed(number), contact_at);
     }
 
-    pub(in crate::proto) fn ask_seed(&mut self, number: u64) {
-        if self.swim.leave.has_begun() {
+    pub(in crate::proto) fn contact_seed(&mut self, number: u64) {
+        if self.swim.leave.has_started() {
             return;
         }
         let Some(seed) = self.swim.seeds.0.get_mut(&number) else {
             return;
         };
 
-        if self.cx.now.time.since(seed.asked) < ANSWERED
+        if self.cx.now.time.since(seed.contacted_at) < ANSWERED_INTERVAL
             && let Some(id) = seed.present_member(&self.cx.members, &self.swim.overlay)
         {
             self.watch_seed(number, &id);
             return;
         }
 
-        seed.asked = self.cx.now.time;
-        self.cx.io.outputs.push_back(Output::AskSeed { number });
+        seed.contacted_at = self.cx.now.time;
+        self.cx.io.outputs.push_back(Output::ContactSeed { number });
     }
 
     /// Pings a seed's member if it has been quiet.
     fn watch_seed(&mut self, number: u64, id: &NodeId) {
         let now = self.cx.now.time;
         if let Some(member) = self.cx.members.get(id)
-            && member.linked
-            && !member.is_heard_within(UNHEARD, now)
+            && member.is_connected
+            && !member.is_heard_within(WATCH_INTERVAL, now)
         {
-            self.ask_sign_of_life(id);
+            self.send_liveness_ping(id);
         }
 
-        let interval = shared_interval(&self.cx.members, UNHEARD);
+        let interval = shared_interval(&self.cx.members, WATCH_INTERVAL);
         self.cx.io.timers.set(Timer::Seed(number), now + interval);
     }
 }

@@ -45,7 +45,7 @@ impl Swim {
     fn stop_watching(&mut self, cx: &mut Context, id: &NodeId) {
         self.clear_suspicion(cx, id);
         self.prober.cancel_probes_of(&mut cx.io, id);
-        self.indirect.end(&mut cx.members, id);
+        self.indirect_paths.end(&mut cx.members, id);
     }
 }
 
@@ -111,7 +111,7 @@ impl Protocol {
             // relays.
             let is_within_budget = self.swim.suspicion_limit.take(&self.me, now.time);
             if !is_within_budget {
-                check_soon(&mut self.cx, id);
+                schedule_early_check(&mut self.cx, id);
             }
         }
     }
@@ -134,28 +134,28 @@ impl Protocol {
 
         if member.status == NodeStatus::Alive {
             let suspicion = new_suspicion(&self.cx, member, accusation, by_neighbour);
-            let check_at = suspicion.ends() - lead_time;
+            let check_at = suspicion.deadline() - lead_time;
             self.cx.set_suspicion_timer(id, check_at.max(now.time));
 
             self.cx.members.update(id, now.time, |member| {
                 member.set_suspect(suspicion, cause);
             });
             self.cx.io.counters.suspicions += 1;
-            self.event(EventKind::NodeSuspect, id, cause);
+            self.emit_member_event(EventKind::NodeSuspect, id, cause);
         } else {
             let new_deadline = add_accuser(&mut self.cx, accusation, by_neighbour);
 
             // A running last check sets the timer itself when it ends.
             if let Some(deadline) = new_deadline
-                && !self.swim.checks.is_running(id)
+                && !self.swim.last_checks.is_running(id)
             {
                 let check_at = deadline - lead_time;
                 self.cx.set_suspicion_timer(id, check_at.max(now.time));
             }
         }
 
-        if accusation.dead && !self.swim.checks.is_running(id) {
-            check_soon(&mut self.cx, id);
+        if accusation.dead && !self.swim.last_checks.is_running(id) {
+            schedule_early_check(&mut self.cx, id);
         }
     }
 
@@ -168,7 +168,7 @@ impl Protocol {
 
         match &member.suspicion {
             Some(suspicion) if suspicion.reported_dead => self.begin_check(id),
-            Some(_) if member.linked => self.ask_sign_of_life(id),
+            Some(_) if member.is_connected => self.send_liveness_ping(id),
             _ => {}
         }
     }
@@ -189,7 +189,7 @@ impl Protocol {
             return;
         }
 
-        self.spread(Packet::of(kind::ACCUSATION, &accusation), false);
+        self.spread(Packet::with_part(kind::ACCUSATION, &accusation), false);
         self.swim.piggyback_accusation(&self.cx, &accusation);
         if is_first {
             self.solicit(id);
@@ -220,35 +220,36 @@ impl Protocol {
         };
 
         let solicit = member.solicitation();
-        let count = suspicion::confirmations_needed(&self.cx.config, self.cx.members.live()) + 2;
-        for peer in self.cx.some_alive_near(id, count) {
+        let count =
+            suspicion::confirmations_needed(&self.cx.config, self.cx.members.live_count()) + 2;
+        for peer in self.cx.pick_alive_near(id, count) {
             self.cx.send_part(&peer, kind::SOLICIT, &solicit);
         }
     }
 
     /// Handles a message that came directly from a member, which proves it alive whatever peers
     /// report.
-    pub(in crate::proto) fn hear(&mut self, id: &NodeId) {
+    pub(in crate::proto) fn on_direct_message(&mut self, id: &NodeId) {
         let now = self.cx.now;
-        self.swim.isolation.note_heard(now.time);
+        self.swim.isolation.set_last_heard(now.time);
         self.swim.disprove_refusal(&mut self.cx, id);
 
         let mut old_status = NodeStatus::Alive;
         let mut row_status = RowStatus::Alive;
-        self.cx.members.note(id, |member| {
-            member.heard = Some(now.time);
-            member.heard_ms = now.wall_ms;
+        self.cx.members.update_local(id, |member| {
+            member.last_heard = Some(now.time);
+            member.last_heard_ms = now.wall_ms;
             old_status = member.status;
-            row_status = member.standing();
+            row_status = member.row_status();
         });
 
         match row_status {
             RowStatus::Suspect => {
-                self.swim.timeouts.false_alarms.note(id, now.time);
+                self.swim.timeouts.false_alarms.track(id, now.time);
 
                 let cause = "a message arrived from it";
                 self.set_alive(id, cause);
-                self.event(EventKind::NodeAlive, id, cause);
+                self.emit_member_event(EventKind::NodeAlive, id, cause);
             }
             RowStatus::Dead | RowStatus::Closed => {
                 // The other members need a refutation.
@@ -256,14 +257,14 @@ impl Protocol {
 
                 let cause = "it is reachable again";
                 self.change_member(id, |core| core.set_alive(id, cause));
-                self.event(EventKind::NodeJoin, id, cause);
+                self.emit_member_event(EventKind::NodeJoin, id, cause);
                 self.after_revival(id, old_status);
             }
             RowStatus::Left => resend_leave_claim(&mut self.cx, id),
             RowStatus::Alive => {}
         }
 
-        self.regain_zone_of(id);
+        self.recover_zone_of(id);
         self.end_isolation();
     }
 
@@ -297,7 +298,7 @@ impl Protocol {
 
         // Only the first to declare a death spreads it, or every member would.
         if !suspicion.reported_dead {
-            self.spread(Packet::of(kind::ACCUSATION, &accusation), false);
+            self.spread(Packet::with_part(kind::ACCUSATION, &accusation), false);
         }
         self.swim.piggyback_accusation(&self.cx, &accusation);
     }
@@ -306,26 +307,26 @@ impl Protocol {
         let now = self.cx.now;
         self.swim.stop_watching(&mut self.cx, id);
         self.cx.io.counters.deaths += 1;
-        self.note_death(id);
+        self.on_death(id);
 
         let is_isolated = self.is_isolated();
         self.change_member(id, |core| {
             core.cx.members.update(id, now.time, |member| {
                 member.set_status(NodeStatus::Dead, cause, now.time);
-                member.doubted = is_isolated;
+                member.is_death_unverified = is_isolated;
             });
         });
 
-        self.event(EventKind::NodeDead, id, cause);
+        self.emit_member_event(EventKind::NodeDead, id, cause);
         self.cx.io.outputs.push_back(Output::NodeFailed(id.clone()));
         self.swim.overlay.replan(&mut self.cx);
-        self.swim.await_return(&mut self.cx, id);
+        self.swim.schedule_redial(&mut self.cx, id);
     }
 
     /// Marks a member as left on the evidence of a close code alone. Other nodes declare it dead
     /// until a push-pull corrects them. That needs no signature, since the member is dialled and
     /// can return either way.
-    pub(in crate::proto) fn note_left(&mut self, id: &NodeId, cause: &str) {
+    pub(in crate::proto) fn mark_left(&mut self, id: &NodeId, cause: &str) {
         let now = self.cx.now;
         self.swim.stop_watching(&mut self.cx, id);
 
@@ -340,9 +341,9 @@ impl Protocol {
             });
         });
 
-        self.event(EventKind::NodeLeave, id, cause);
+        self.emit_member_event(EventKind::NodeLeave, id, cause);
         self.swim.overlay.replan(&mut self.cx);
-        self.swim.await_return(&mut self.cx, id);
+        self.swim.schedule_redial(&mut self.cx, id);
     }
 
     /// Follows up on a member becoming alive: syncs with it if it was dead or had left.
@@ -350,11 +351,11 @@ impl Protocol {
         self.end_isolation();
 
         if matches!(old_status, NodeStatus::Dead | NodeStatus::Left) {
-            self.cx.members.note_return(id);
+            self.cx.members.count_revival(id);
             self.swim.overlay.replan(&mut self.cx);
             self.swim.isolation.forget_death(id);
-            if self.cx.members.is_linked(id) {
-                self.on_member(id, MemberChange::Returned);
+            if self.cx.members.is_connected(id) {
+                self.on_member_change(id, MemberChange::Returned);
             }
         }
     }
@@ -368,14 +369,14 @@ fn new_suspicion(
     by_neighbour: bool,
 ) -> Suspicion {
     let accuser = accusation.accuser.clone();
-    let mut suspicion = Suspicion::new(accuser, &cx.config, cx.members.live(), cx.now.time);
+    let mut suspicion = Suspicion::new(accuser, &cx.config, cx.members.live_count(), cx.now.time);
     suspicion.reported_dead = accusation.dead;
     suspicion.by_neighbour = by_neighbour;
 
-    if let Some(warned_at) = member.notes().warned
-        && member.heard < Some(warned_at)
+    if let Some(warned_at) = member.details().warned_at
+        && member.last_heard < Some(warned_at)
     {
-        suspicion.note_forwarded(warned_at);
+        suspicion.count_forwarded(warned_at);
     }
 
     suspicion
@@ -385,7 +386,7 @@ fn new_suspicion(
 fn add_accuser(cx: &mut Context, accusation: &Accusation, by_neighbour: bool) -> Option<Time> {
     let mut new_deadline = None;
 
-    cx.members.note(&accusation.node_id, |member| {
+    cx.members.update_local(&accusation.node_id, |member| {
         let Some(suspicion) = &mut member.suspicion else {
             return;
         };
@@ -394,7 +395,7 @@ fn add_accuser(cx: &mut Context, accusation: &Accusation, by_neighbour: bool) ->
 
         let is_shortened = suspicion.confirm(accusation.accuser.clone(), cx.now.time);
         if is_shortened {
-            new_deadline = Some(suspicion.ends());
+            new_deadline = Some(suspicion.deadline());
         }
     });
 
@@ -404,7 +405,7 @@ fn add_accuser(cx: &mut Context, accusation: &Accusation, by_neighbour: bool) ->
 /// Forwards an accusation to its subject, at most once per gossip tick, which is as often as it
 /// refutes.
 fn warn_accused(cx: &mut Context, accusation: &Accusation) {
-    let may_warn = take_warning(cx, &accusation.node_id, cx.config.gossip_interval);
+    let may_warn = try_record_warning(cx, &accusation.node_id, cx.config.gossip_interval);
     if may_warn {
         cx.send_part(&accusation.node_id, kind::ACCUSATION, accusation);
     }
@@ -413,7 +414,7 @@ fn warn_accused(cx: &mut Context, accusation: &Accusation) {
 /// Sends a member that left its own leave claim. It may have restarted with a lower epoch, and must
 /// then raise it.
 fn resend_leave_claim(cx: &mut Context, id: &NodeId) {
-    let may_warn = take_warning(cx, id, cx.config.ping_interval);
+    let may_warn = try_record_warning(cx, id, cx.config.ping_interval);
     if may_warn {
         cx.send_claim(id, id);
     }
@@ -421,22 +422,25 @@ fn resend_leave_claim(cx: &mut Context, id: &NodeId) {
 
 /// Records a warning to a member, unless the last one is less than `interval` old. Returns whether
 /// it did.
-fn take_warning(cx: &mut Context, id: &NodeId, interval: Duration) -> bool {
-    let last_warning = cx.members.get(id).and_then(|member| member.notes().warned);
+fn try_record_warning(cx: &mut Context, id: &NodeId, interval: Duration) -> bool {
+    let last_warning = cx
+        .members
+        .get(id)
+        .and_then(|member| member.details().warned_at);
     if last_warning.is_some_and(|warned_at| cx.now.time.since(warned_at) < interval) {
         return false;
     }
 
-    cx.members.note(id, |member| {
-        member.notes_mut().warned = Some(cx.now.time);
+    cx.members.update_local(id, |member| {
+        member.details_mut().warned_at = Some(cx.now.time);
     });
     true
 }
 
 /// Schedules an early check, with jitter, because all members receive an accusation at the same
 /// time.
-fn check_soon(cx: &mut Context, id: &NodeId) {
+fn schedule_early_check(cx: &mut Context, id: &NodeId) {
     let jitter = cx.io.jitter(cx.config.ping_timeout / 4);
     let timer = Timer::EarlyCheck(id.clone());
-    cx.io.timers.set_by(timer, cx.now.time + jitter);
+    cx.io.timers.set_at_latest(timer, cx.now.time + jitter);
 }

@@ -14,10 +14,10 @@ use crate::util::small_map::SmallMap;
 use crate::wire::{Packet, SignedClaim, kind};
 
 /// The minimum delay, in which a claim that is already being relayed can arrive.
-const WAIT: Duration = Duration::from_millis(50);
+const ANNOUNCE_DELAY_MIN: Duration = Duration::from_millis(50);
 /// The jitter added to it. With more, fewer nodes spread the same claim, but the first does so
 /// later.
-const SPREAD: Duration = Duration::from_secs(2);
+const ANNOUNCE_JITTER: Duration = Duration::from_secs(2);
 
 /// When each member's claim is due to be spread.
 #[derive(Clone, Debug, Default)]
@@ -25,9 +25,9 @@ pub(in crate::proto) struct Announcements(SmallMap<NodeId, Time>);
 
 impl Announcements {
     pub(in crate::proto) fn schedule(&mut self, cx: &mut Context, id: &NodeId) {
-        let announce_at = cx.now.time + WAIT + cx.io.jitter(SPREAD);
+        let announce_at = cx.now.time + ANNOUNCE_DELAY_MIN + cx.io.jitter(ANNOUNCE_JITTER);
         self.0.entry(id.clone()).or_insert(announce_at);
-        cx.io.timers.set_by(Timer::Announce, announce_at);
+        cx.io.timers.set_at_latest(Timer::Announce, announce_at);
     }
 
     /// Cancels an announcement because another node has spread the claim.
@@ -67,12 +67,12 @@ impl Protocol {
             if !self.cx.members.is_live(&id) {
                 continue;
             }
-            if self.cx.is_meshed() && self.cx.members.is_linked(&id) {
+            if self.cx.is_meshed() && self.cx.members.is_connected(&id) {
                 continue;
             }
 
             if let Some(claim) = self.cx.members.claim_with_chain(&id) {
-                self.spread(Packet::of(kind::CLAIM, &claim), false);
+                self.spread(Packet::with_part(kind::CLAIM, &claim), false);
             }
         }
 

@@ -17,12 +17,12 @@ use crate::{EventKind, NodeId, NodeStatus, util::small_map::SmallMap};
 pub(crate) const AHEAD_MAX_MS: u64 = 24 * 3_600 * 1_000;
 /// The minimum interval between requests for one claim. Less repeats requests whose answer is in
 /// flight.
-const REQUEST_EVERY: Duration = Duration::from_millis(500);
+const REQUEST_INTERVAL: Duration = Duration::from_millis(500);
 /// The maximum number of claim requests in flight, since a peer can name any number of unknown
 /// nodes.
 const REQUESTS_MAX: usize = 4_096;
 /// The time after which an unanswered request stops counting towards that bound.
-const REQUEST_AGE_MAX: Duration = Duration::from_secs(60);
+const REQUEST_TTL: Duration = Duration::from_secs(60);
 
 /// When each missing claim was last requested.
 #[derive(Clone, Debug, Default)]
@@ -32,7 +32,8 @@ impl ClaimRequests {
     /// Requests a claim and its certificates from the peer that named it.
     pub(super) fn request(&mut self, cx: &mut Context, peer: &NodeId, id: &NodeId) {
         let last_request = self.0.get(id);
-        let is_recent = last_request.is_some_and(|time| cx.now.time.since(*time) < REQUEST_EVERY);
+        let is_recent =
+            last_request.is_some_and(|time| cx.now.time.since(*time) < REQUEST_INTERVAL);
         if is_recent || self.0.len() >= REQUESTS_MAX {
             return;
         }
@@ -52,7 +53,7 @@ impl ClaimRequests {
 
     pub(in crate::proto) fn sweep(&mut self, now: Time) {
         self.0
-            .retain(|_, requested_at| now.since(*requested_at) < REQUEST_AGE_MAX);
+            .retain(|_, requested_at| now.since(*requested_at) < REQUEST_TTL);
     }
 }
 
@@ -60,7 +61,7 @@ impl ClaimRequests {
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum ClaimOrigin {
     /// In its own node's handshake.
-    Directly,
+    Handshake,
     Relayed,
     /// In a push-pull, with the member's status at the sender and the age of that status.
     Row(RowStatus, Duration),
@@ -68,7 +69,7 @@ pub(crate) enum ClaimOrigin {
 
 impl ClaimOrigin {
     /// The member's status, if the claim or its sender reports it as dead or left.
-    pub(super) fn gone_as(self, body: &ClaimBody) -> Option<NodeStatus> {
+    pub(super) fn departed_status(self, body: &ClaimBody) -> Option<NodeStatus> {
         match self {
             _ if body.left => Some(NodeStatus::Left),
             Self::Row(RowStatus::Dead, _) => Some(NodeStatus::Dead),
@@ -91,9 +92,9 @@ impl ClaimOrigin {
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum ClaimOutcome {
     /// The table changed.
-    News,
+    Changed,
     /// Nothing changed, or the certificates are missing.
-    Nothing,
+    Unchanged,
     Refused,
 }
 
@@ -107,7 +108,7 @@ pub(in crate::proto) fn is_future(epoch: u64, wall_ms: u64) -> bool {
     epoch > wall_ms.saturating_add(AHEAD_MAX_MS)
 }
 
-fn within_bounds(body: &ClaimBody, wall_ms: u64) -> bool {
+fn is_within_bounds(body: &ClaimBody, wall_ms: u64) -> bool {
     if is_future(body.epoch, wall_ms) || is_future(body.incarnation, wall_ms) {
         return false;
     }
@@ -129,7 +130,7 @@ impl SignedClaim {
             return None;
         }
 
-        within_bounds(&body, now.wall_ms).then_some(body)
+        is_within_bounds(&body, now.wall_ms).then_some(body)
     }
 }
 
@@ -155,16 +156,16 @@ impl ClaimCheck<'_> {
     }
 
     /// Whether the chain's key signed the claim, whoever issued the chain.
-    pub(in crate::proto) fn is_by_key(&self, crypto: &dyn CoreCrypto) -> bool {
+    pub(in crate::proto) fn is_signed_by_key(&self, crypto: &dyn CoreCrypto) -> bool {
         let message = signed_message(self.cluster, &self.signed.body);
-        crypto.is_by(self.chain, &message, &self.signed.signature)
+        crypto.is_signed_by(self.chain, &message, &self.signed.signature)
     }
 
     /// Whether the signature is valid if expiry, revocation and zone are ignored.
     pub(in crate::proto) fn was_signed(&self, crypto: &dyn CoreCrypto) -> bool {
         self.names_chain()
             && crypto.has_issued(&self.body.node_id, self.chain)
-            && self.is_by_key(crypto)
+            && self.is_signed_by_key(crypto)
     }
 }
 
@@ -192,21 +193,21 @@ impl Protocol {
         };
         if body.node_id == self.me {
             self.on_own_claim(sender, &body, signed);
-            return ClaimOutcome::Nothing;
+            return ClaimOutcome::Unchanged;
         }
 
         let is_change = would_change(&self.cx, &body, &signed.body, origin);
         let is_equivocation = self.cx.members.get(&body.node_id).is_some_and(|member| {
-            let is_conflicting = member.is_doubled_by(&body, &signed.body);
+            let is_conflicting = member.conflicts_with(&body, &signed.body);
             is_conflicting && (is_change || member.may_report_equivocation(now))
         });
         if !is_change && !is_equivocation {
-            return ClaimOutcome::Nothing;
+            return ClaimOutcome::Unchanged;
         }
 
         let Some(chain) = self.cx.members.chain_for(signed) else {
             self.request_chain(sender, &body.node_id, signed.chain_hash);
-            return ClaimOutcome::Nothing;
+            return ClaimOutcome::Unchanged;
         };
 
         // Verifying a signature costs as much as a hundred pings. A push-pull carries a whole
@@ -217,9 +218,9 @@ impl Protocol {
         } else {
             limit.has_token(sender, now.time)
         };
-        if origin != ClaimOrigin::Directly && !is_allowed {
+        if origin != ClaimOrigin::Handshake && !is_allowed {
             self.cx.io.counters.claims_over_budget += 1;
-            return ClaimOutcome::Nothing;
+            return ClaimOutcome::Unchanged;
         }
 
         let crypto = &*self.crypto;
@@ -240,12 +241,13 @@ impl Protocol {
                 && check.was_signed(crypto)
             {
                 if !is_change {
-                    return ClaimOutcome::Nothing;
+                    return ClaimOutcome::Unchanged;
                 }
                 return self.on_revoked_claim(body, signed, &chain, row_status, age);
             }
 
-            self.unknown.count_refused_claim(io, crypto, &check, now);
+            self.unknown_roots
+                .count_refused_claim(io, crypto, &check, now);
             self.swim.report_limit.take(sender, now.time);
             return ClaimOutcome::Refused;
         }
@@ -255,17 +257,20 @@ impl Protocol {
             self.cx.report_equivocation(&body.node_id, description);
         }
         if !is_change {
-            return ClaimOutcome::Nothing;
+            return ClaimOutcome::Unchanged;
         }
 
-        self.cx.members.keep_chain(signed.chain_hash, &chain);
+        self.cx.members.store_chain(signed.chain_hash, &chain);
         self.swim.claim_requests.0.remove(&body.node_id);
         self.store_claim(sender, body, signed, origin)
     }
 
     /// Requests the certificates that a claim names, unless they have arrived recently.
     fn request_chain(&mut self, sender: &NodeId, id: &NodeId, chain_hash: u64) {
-        if !self.unknown.has_met(id, chain_hash, self.cx.now.time) {
+        if !self
+            .unknown_roots
+            .has_seen_chain(id, chain_hash, self.cx.now.time)
+        {
             self.swim.claim_requests.request(&mut self.cx, sender, id);
         }
     }
@@ -282,7 +287,7 @@ impl Protocol {
 
         // A live newcomer to a full table replaces a member that is dead or has left.
         let is_new = self.cx.members.get(&id).is_none();
-        let is_live = origin.gone_as(&body).is_none();
+        let is_live = origin.departed_status(&body).is_none();
         if is_new
             && is_live
             && let Some(evicted_id) = self.cx.members.next_to_evict()
@@ -309,9 +314,9 @@ impl Protocol {
             }
         }
 
-        note_term(&mut self.cx.members, &*self.crypto, &id);
+        update_validity(&mut self.cx.members, &*self.crypto, &id);
         self.swim.overlay.replan(&mut self.cx);
-        ClaimOutcome::News
+        ClaimOutcome::Changed
     }
 
     /// Stores the last claim of a revoked node from a push-pull. This never revives the node, but
@@ -325,7 +330,7 @@ impl Protocol {
         mut age: Duration,
     ) -> ClaimOutcome {
         let now = self.cx.now;
-        let mut has_departed = row_status.is_gone_unsigned() || body.left;
+        let mut has_departed = row_status.is_absent_unsigned() || body.left;
 
         // The sender is about to declare it dead. Until then this node would miss the member, whose
         // balancer may still run.
@@ -346,12 +351,12 @@ impl Protocol {
             return ClaimOutcome::Refused;
         }
 
-        self.cx.members.keep_chain(signed.chain_hash, chain);
+        self.cx.members.store_chain(signed.chain_hash, chain);
 
         let id = body.node_id.clone();
         if self.cx.members.get(&id).is_none() {
             self.admit(body, signed, ClaimOrigin::Row(row_status, age));
-            return ClaimOutcome::Nothing; // not worth spreading
+            return ClaimOutcome::Unchanged; // not worth spreading
         }
 
         let status = if row_status == RowStatus::Dead && !body.left {
@@ -366,7 +371,7 @@ impl Protocol {
                 member.set_claim(body, signed);
             });
         });
-        ClaimOutcome::Nothing
+        ClaimOutcome::Unchanged
     }
 
     /// Adds a new member to the table.
@@ -375,8 +380,8 @@ impl Protocol {
         let id = body.node_id.clone();
         self.cx.members.readmit(&id);
 
-        let departed_status = origin.gone_as(&body);
-        let position = self.cx.members.place_of(&id);
+        let departed_status = origin.departed_status(&body);
+        let position = self.cx.members.position_of(&id);
         let mut member = Member::new(body, signed, position, now.time, now.wall_ms);
         member.cause = "first seen".into();
 
@@ -390,20 +395,20 @@ impl Protocol {
         }
 
         if let ClaimOrigin::Row(RowStatus::Suspect, age) = origin {
-            member.notes_mut().suspected_since = Some(now.time - age);
+            member.details_mut().suspected_since = Some(now.time - age);
         }
 
         // Registers that arrived before the claim become visible.
         self.change_member(&id, |core| core.cx.members.insert(member, now.time));
         self.end_isolation();
-        self.swim.lost.renew(&self.cx, &id);
+        self.swim.lost_zones.renew(&self.cx, &id);
 
-        let cause = if origin == ClaimOrigin::Directly {
+        let cause = if origin == ClaimOrigin::Handshake {
             "it connected"
         } else {
             "a peer announced it"
         };
-        self.event(EventKind::NodeJoin, &id, cause);
+        self.emit_member_event(EventKind::NodeJoin, &id, cause);
         self.swim.plan_dial(&mut self.cx, &id);
     }
 
@@ -429,7 +434,7 @@ impl Protocol {
             });
 
             if row_status == RowStatus::Closed && old_status == NodeStatus::Dead {
-                self.note_left(&id, "a peer saw it leave");
+                self.mark_left(&id, "a peer saw it leave");
             }
             return;
         }
@@ -445,7 +450,7 @@ impl Protocol {
         let (event_kind, cause) = describe_change(old_status, &old_body, &body);
 
         if !has_left {
-            self.swim.lost.renew(&self.cx, &id);
+            self.swim.lost_zones.renew(&self.cx, &id);
         }
 
         self.change_member(&id, |core| {
@@ -469,14 +474,14 @@ impl Protocol {
 
                 if has_restarted || has_moved {
                     member.failed_dials = 0;
-                    member.refuses = false;
+                    member.refuses_dials = false;
                 }
             });
         });
 
         let is_refutation = old_status == NodeStatus::Suspect && !has_restarted && !has_left;
         if is_refutation {
-            self.swim.timeouts.false_alarms.note(&id, now.time);
+            self.swim.timeouts.false_alarms.track(&id, now.time);
         }
 
         self.swim.clear_suspicion(&mut self.cx, &id);
@@ -491,12 +496,12 @@ impl Protocol {
         self.swim.prober.cancel_probes_of(&mut self.cx.io, &id);
 
         if let Some(event_kind) = event_kind {
-            self.event(event_kind, &id, cause);
+            self.emit_member_event(event_kind, &id, cause);
         }
 
         if has_left {
-            self.swim.indirect.end(&mut self.cx.members, &id);
-            self.swim.await_return(&mut self.cx, &id);
+            self.swim.indirect_paths.end(&mut self.cx.members, &id);
+            self.swim.schedule_redial(&mut self.cx, &id);
         } else {
             self.after_alive_claim(&id, old_status);
         }
@@ -507,7 +512,7 @@ impl Protocol {
         self.swim.plan_dial(&mut self.cx, id);
 
         // The claim came from the lost zone, so a helper may reach it.
-        if self.swim.lost.contains_member(&self.cx.members, id) {
+        if self.swim.lost_zones.contains_member(&self.cx.members, id) {
             self.probe_now(id);
         }
     }
@@ -538,7 +543,7 @@ fn would_change(cx: &Context, body: &ClaimBody, encoded_body: &[u8], origin: Cla
 
     // A forgotten member that connects is readmitted; a relayed claim must be newer.
     let is_newer = (body.epoch, body.incarnation) > (forgotten.epoch, forgotten.incarnation);
-    origin == ClaimOrigin::Directly || is_newer || is_future(forgotten.epoch, wall_ms)
+    origin == ClaimOrigin::Handshake || is_newer || is_future(forgotten.epoch, wall_ms)
 }
 
 /// The event, if any, and the cause for a member whose claim `new` replaces `old`.
@@ -575,10 +580,10 @@ fn describe_change(
 
 /// Stores the validity of the certificate behind a member's claim, which may be newer than its
 /// connection's.
-fn note_term(members: &mut Members, crypto: &dyn CoreCrypto, id: &NodeId) {
+fn update_validity(members: &mut Members, crypto: &dyn CoreCrypto, id: &NodeId) {
     let member = members.get(id);
-    let chain = member.and_then(|member| members.chain(member.signed.chain_hash));
-    let validity = chain.and_then(|chain| crypto.term(&chain));
+    let chain = member.and_then(|member| members.chain(member.signed_claim.chain_hash));
+    let validity = chain.and_then(|chain| crypto.validity(&chain));
 
-    members.note(id, |member| member.term = validity);
+    members.update_local(id, |member| member.validity = validity);
 }

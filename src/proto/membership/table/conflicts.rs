@@ -10,15 +10,15 @@ use crate::{EventData, EventKind, NodeId};
 
 /// The minimum interval between conflict events for one member. A conflict lasts until an operator
 /// ends it.
-const CONFLICT_EVERY: Duration = Duration::from_secs(60);
+const CONFLICT_REPORT_INTERVAL: Duration = Duration::from_secs(60);
 
 fn may_report(reported_at: Option<Time>, now: Now) -> bool {
-    reported_at.is_none_or(|reported_at| now.time.since(reported_at) >= CONFLICT_EVERY)
+    reported_at.is_none_or(|reported_at| now.time.since(reported_at) >= CONFLICT_REPORT_INTERVAL)
 }
 
 impl Member {
     pub(super) fn may_report_equivocation(&self, now: Now) -> bool {
-        may_report(self.notes().doubled, now)
+        may_report(self.details().equivocation_reported_at, now)
     }
 }
 
@@ -31,13 +31,13 @@ impl Context {
             return;
         }
 
-        self.members.note(id, |member| {
-            member.notes_mut().doubled = Some(self.now.time);
+        self.members.update_local(id, |member| {
+            member.details_mut().equivocation_reported_at = Some(self.now.time);
         });
         self.io.counters.signed_twice += 1;
 
         let data = EventData::Reason(format!("it signed {description}: its key is used twice"));
-        self.event_data(EventKind::NodeConflict, Some(id.clone()), data);
+        self.emit_event(EventKind::NodeConflict, Some(id.clone()), data);
     }
 
     /// Reports that another process acts in this node's name.
@@ -65,16 +65,16 @@ impl Context {
         let Some(member) = self.members.get(node) else {
             return false;
         };
-        if !may_report(member.notes().conflict, self.now) {
+        if !may_report(member.details().conflict_reported_at, self.now) {
             return false;
         }
 
-        self.members.note(node, |member| {
-            member.notes_mut().conflict = Some(self.now.time);
+        self.members.update_local(node, |member| {
+            member.details_mut().conflict_reported_at = Some(self.now.time);
         });
 
         let data = EventData::Reason(reason.into());
-        self.event_data(EventKind::NodeConflict, Some(node.clone()), data);
+        self.emit_event(EventKind::NodeConflict, Some(node.clone()), data);
         true
     }
 }
@@ -87,9 +87,9 @@ impl Protocol {
         let now = self.cx.now;
         let me = self.cx.members.me();
 
-        let has_same_incarnation = me.is_doubled_by(body, &signed.body);
+        let has_same_incarnation = me.conflicts_with(body, &signed.body);
         let is_outdated = rank(body) < rank(&me.body) && !has_same_incarnation;
-        let is_echo = signed.body == me.signed.body();
+        let is_echo = signed.body == me.signed_claim.body();
         if is_outdated || is_echo {
             return;
         }
@@ -114,7 +114,8 @@ impl Protocol {
         };
         if !check.names_chain() || !check.is_signed(crypto) {
             let io = &mut self.cx.io;
-            self.unknown.count_refused_claim(io, crypto, &check, now);
+            self.unknown_roots
+                .count_refused_claim(io, crypto, &check, now);
             return;
         }
 
@@ -145,7 +146,7 @@ impl Protocol {
 
     /// Reports that this node found two live processes with one id. Returns whether an event was
     /// emitted.
-    pub(crate) fn meet_conflict(&mut self, node: &NodeId, reason: &str, now: Now) -> bool {
+    pub(crate) fn report_duplicate_id(&mut self, node: &NodeId, reason: &str, now: Now) -> bool {
         self.enter(now);
 
         let was_emitted = self.cx.emit_conflict(node, reason);
@@ -153,7 +154,7 @@ impl Protocol {
             let conflict = Conflict {
                 node_id: node.clone(),
             };
-            self.spread(Packet::of(kind::CONFLICT, &conflict), false);
+            self.spread(Packet::with_part(kind::CONFLICT, &conflict), false);
         }
 
         was_emitted

@@ -35,13 +35,13 @@ impl Members {
             };
 
             let mut since = now.time - Duration::from_millis(row.since_ms);
-            if let Some(last_heard) = member.heard {
+            if let Some(last_heard) = member.last_heard {
                 since = since.max(last_heard);
             }
 
             let is_same_claim = member.claim_version() == (row.epoch, row.incarnation);
             if is_same_claim && !member.is_live() && since < member.since {
-                self.note(&row.node_id, |member| member.since = since);
+                self.update_local(&row.node_id, |member| member.since = since);
             }
         }
     }
@@ -70,7 +70,7 @@ impl Protocol {
             return false;
         };
 
-        let is_zone_lost = self.swim.lost.contains_member(&self.cx.members, id);
+        let is_zone_lost = self.swim.lost_zones.contains_member(&self.cx.members, id);
         let is_outdated = member.claim_version() > (forget.epoch, forget.incarnation);
         if !member.is_forgettable(is_zone_lost) || is_outdated {
             return false;
@@ -78,7 +78,7 @@ impl Protocol {
 
         if member.is_live() {
             // Subscribers have counted it as live until now.
-            self.event(EventKind::NodeDead, id, "it was forgotten");
+            self.emit_member_event(EventKind::NodeDead, id, "it was forgotten");
         }
 
         self.swim.clear_suspicion(&mut self.cx, id);
@@ -108,13 +108,13 @@ impl Protocol {
         self.swim.piggyback.forget(id);
         self.swim.timeouts.false_alarms.forget(id);
         self.swim.dials.forget(&member);
-        self.swim.indirect.forget(id);
+        self.swim.indirect_paths.forget(id);
         self.swim.end_dial(&mut self.cx, id);
 
-        self.on_member(id, MemberChange::Removed);
+        self.on_member_change(id, MemberChange::Removed);
         self.cx.io.outputs.push_back(Output::Forgotten(id.clone()));
 
-        if member.linked {
+        if member.is_connected {
             // A new handshake readmits it.
             self.cx.io.outputs.push_back(Output::Close {
                 peer: id.clone(),
@@ -131,7 +131,7 @@ impl Protocol {
             return Err(not_forgettable(node, "unknown"));
         };
 
-        let is_zone_lost = self.swim.lost.contains_member(&self.cx.members, node);
+        let is_zone_lost = self.swim.lost_zones.contains_member(&self.cx.members, node);
         if *node == self.me || !member.is_forgettable(is_zone_lost) {
             return Err(not_forgettable(node, member.status.as_str()));
         }
@@ -142,7 +142,7 @@ impl Protocol {
             incarnation: member.body.incarnation,
         };
         self.forget_member(&forget);
-        self.spread(Packet::of(kind::FORGET, &forget), false);
+        self.spread(Packet::with_part(kind::FORGET, &forget), false);
         Ok(())
     }
 }

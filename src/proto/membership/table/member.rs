@@ -5,7 +5,7 @@ use std::{borrow::Cow, collections::BTreeSet, net::SocketAddr, sync::Arc, time::
 
 use super::stored_claim::StoredClaim;
 use crate::proto::membership::detection::{round_trip::Rtt, suspicion::Suspicion};
-use crate::proto::{Time, crypto::ChainTerm, time::wall_time};
+use crate::proto::{Time, crypto::ChainValidity, time::wall_time};
 use crate::types::members::{LiveMember, owner_hash};
 use crate::wire::{ClaimBody, RowStatus, Signed, SignedClaim, Solicit, Span};
 use crate::{LastProbe, NodeInfo, NodeStatus, ProbeOutcome, StateType};
@@ -16,84 +16,84 @@ use crate::{LastProbe, NodeInfo, NodeStatus, ProbeOutcome, StateType};
 pub(crate) struct Member {
     pub(crate) body: ClaimBody,
     /// The signed encoding of `body`.
-    pub(crate) signed: StoredClaim,
+    pub(crate) signed_claim: StoredClaim,
     pub(crate) status: NodeStatus,
     /// When the status last changed.
     pub(crate) since: Time,
     pub(crate) cause: Cow<'static, str>,
     pub(crate) joined_ms: u64,
     /// When a message last arrived directly from the member.
-    pub(crate) heard: Option<Time>,
-    pub(crate) heard_ms: u64,
+    pub(crate) last_heard: Option<Time>,
+    pub(crate) last_heard_ms: u64,
     /// A connection is established.
-    pub(crate) linked: bool,
+    pub(crate) is_connected: bool,
     /// The member last reported that its initial sync is incomplete.
-    pub(crate) unsynced: bool,
+    pub(crate) is_unsynced: bool,
     /// The position on the ring.
-    pub(crate) place: u64,
+    pub(crate) ring_position: u64,
     /// Invariant: `Some` exactly while the status is `Suspect`. Boxed, since few rows have one.
     pub(crate) suspicion: Option<Box<Suspicion>>,
-    pub(crate) port: PortTrust,
+    pub(crate) port_trust: PortTrust,
     /// The number of consecutive failed dials.
     pub(crate) failed_dials: u32,
     /// The last dial was refused for a permanent reason, so the member is not redialled.
-    pub(crate) refuses: bool,
+    pub(crate) refuses_dials: bool,
     /// The last probe succeeded only indirectly.
-    pub(crate) missed: bool,
+    pub(crate) missed_direct_ping: bool,
     /// The member is reached only through helpers, even if a connection has not timed out yet.
-    pub(crate) indirect: bool,
+    pub(crate) is_indirect: bool,
     /// The member's newest wire version; 0 before the first handshake.
-    pub(crate) speaks: u16,
+    pub(crate) wire_version: u16,
     /// The member was declared dead while this node was isolated.
-    pub(crate) doubted: bool,
+    pub(crate) is_death_unverified: bool,
     /// The number of times that the member came back after being declared dead, except for
     /// unverified deaths.
-    pub(crate) returns: u32,
+    pub(crate) revivals: u32,
     /// The validity of the certificate that signed the claim.
-    pub(crate) term: Option<ChainTerm>,
+    pub(crate) validity: Option<ChainValidity>,
     /// The seldom used fields. Most rows of a large cluster have none, since a node deals with few
     /// members.
-    notes: Option<Box<MemberNotes>>,
+    details: Option<Box<MemberDetails>>,
 }
 
 /// The fields of a member that keep their defaults until this node has dealt with it.
 #[derive(Clone, Debug)]
-pub(crate) struct MemberNotes {
+pub(crate) struct MemberDetails {
     pub(crate) rtt: Option<Rtt>,
     /// How this node's last probe of it ended, and when.
-    pub(crate) probed: Option<(ProbeOutcome, u64)>,
+    pub(crate) last_probe: Option<(ProbeOutcome, u64)>,
     /// Types that the member does not replicate.
-    pub(crate) disabled: BTreeSet<StateType>,
+    pub(crate) disabled_types: BTreeSet<StateType>,
     pub(crate) signed_types: Signed,
     /// The time since which peers have suspected a member that this node has never heard.
     pub(crate) suspected_since: Option<Time>,
     /// When the arrival of its packets first excused a missing ack. A later message outdates it.
-    pub(crate) grace_begun: Option<Time>,
+    pub(crate) grace_started_at: Option<Time>,
     /// The address at which the member sees this node, if it reported a mismatch.
-    pub(crate) seen_at: Option<SocketAddr>,
+    pub(crate) observed_address: Option<SocketAddr>,
     /// When the member was last sent an accusation against it, or its own leave claim.
-    pub(crate) warned: Option<Time>,
+    pub(crate) warned_at: Option<Time>,
     /// When the member was last reported for signing two different things under one number.
-    pub(crate) doubled: Option<Time>,
+    pub(crate) equivocation_reported_at: Option<Time>,
     /// When a duplicate of the member's id was last reported.
-    pub(crate) conflict: Option<Time>,
+    pub(crate) conflict_reported_at: Option<Time>,
     /// The earliest time for the next early push-pull, and the back-off after it.
     pub(crate) early_sync: (Time, Duration),
     /// The time until which the member counts as unable to reach some members of its zone.
     pub(crate) needs_help_until: Time,
 }
 
-static NO_NOTES: MemberNotes = MemberNotes {
+static DEFAULT_DETAILS: MemberDetails = MemberDetails {
     rtt: None,
-    probed: None,
-    disabled: BTreeSet::new(),
+    last_probe: None,
+    disabled_types: BTreeSet::new(),
     signed_types: Signed::None,
     suspected_since: None,
-    grace_begun: None,
-    seen_at: None,
-    warned: None,
-    doubled: None,
-    conflict: None,
+    grace_started_at: None,
+    observed_address: None,
+    warned_at: None,
+    equivocation_reported_at: None,
+    conflict_reported_at: None,
     early_sync: (Time::ZERO, Duration::ZERO),
     needs_help_until: Time::ZERO,
 };
@@ -102,9 +102,9 @@ static NO_NOTES: MemberNotes = MemberNotes {
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum PortTrust {
     Untested,
-    Answers,
+    Reliable,
     /// The port may appear closed although the member is alive.
-    Misleads,
+    Unreliable,
 }
 
 impl Member {
@@ -117,40 +117,41 @@ impl Member {
     ) -> Self {
         Self {
             body,
-            signed: StoredClaim::of(signed),
+            signed_claim: StoredClaim::from_wire(signed),
             status: NodeStatus::Alive,
             since: now,
             cause: Cow::default(),
             joined_ms: wall_ms,
-            heard: None,
-            heard_ms: wall_ms,
-            linked: false,
-            unsynced: false,
-            place: ring_position,
+            last_heard: None,
+            last_heard_ms: wall_ms,
+            is_connected: false,
+            is_unsynced: false,
+            ring_position,
             suspicion: None,
-            port: PortTrust::Untested,
+            port_trust: PortTrust::Untested,
             failed_dials: 0,
-            refuses: false,
-            missed: false,
-            indirect: false,
-            speaks: 0,
-            doubted: false,
-            returns: 0,
-            term: None,
-            notes: None,
+            refuses_dials: false,
+            missed_direct_ping: false,
+            is_indirect: false,
+            wire_version: 0,
+            is_death_unverified: false,
+            revivals: 0,
+            validity: None,
+            details: None,
         }
     }
 
-    pub(crate) fn notes(&self) -> &MemberNotes {
-        self.notes.as_deref().unwrap_or(&NO_NOTES)
+    pub(crate) fn details(&self) -> &MemberDetails {
+        self.details.as_deref().unwrap_or(&DEFAULT_DETAILS)
     }
 
-    pub(crate) fn notes_mut(&mut self) -> &mut MemberNotes {
-        self.notes.get_or_insert_with(|| Box::new(NO_NOTES.clone()))
+    pub(crate) fn details_mut(&mut self) -> &mut MemberDetails {
+        self.details
+            .get_or_insert_with(|| Box::new(DEFAULT_DETAILS.clone()))
     }
 
     pub(crate) fn rtt(&self) -> Option<Rtt> {
-        self.notes().rtt
+        self.details().rtt
     }
 
     /// The epoch and incarnation of the member's claim, in the order in which they are compared.
@@ -160,14 +161,14 @@ impl Member {
 
     pub(crate) fn set_claim(&mut self, body: ClaimBody, signed: &SignedClaim) {
         self.body = body;
-        self.signed = StoredClaim::of(signed);
+        self.signed_claim = StoredClaim::from_wire(signed);
     }
 
     /// Drops the state left by accusations, which a new claim overrides.
     pub(crate) fn forget_accusations(&mut self) {
-        if let Some(details) = &mut self.notes {
+        if let Some(details) = &mut self.details {
             details.suspected_since = None;
-            details.warned = None;
+            details.warned_at = None;
         }
     }
 
@@ -190,7 +191,7 @@ impl Member {
 
     /// Whether the member has a connection that is not known to be cut.
     pub(crate) fn is_direct(&self) -> bool {
-        self.linked && !self.indirect
+        self.is_connected && !self.is_indirect
     }
 
     pub(crate) fn can_relay(&self) -> bool {
@@ -198,25 +199,25 @@ impl Member {
     }
 
     pub(crate) fn is_within(&self, span: &Span) -> bool {
-        span.zone == self.body.zone && (span.lo..=span.hi).contains(&self.place)
+        span.zone == self.body.zone && (span.lo..=span.hi).contains(&self.ring_position)
     }
 
     /// Whether the member speaks wire version 2 or later in the epoch of its claim. Needs no
     /// connection.
     pub(crate) fn speaks_v2(&self) -> bool {
-        self.signed.speaks_v2()
+        self.signed_claim.speaks_v2()
     }
 
     pub(crate) fn is_heard_within(&self, span: Duration, now: Time) -> bool {
-        self.heard
+        self.last_heard
             .is_some_and(|last_heard| now.since(last_heard) < span)
     }
 
     /// Whether the last probe got no answer, and nothing has arrived since.
-    pub(crate) fn is_unanswering(&self) -> bool {
-        match self.notes().probed {
+    pub(crate) fn is_unresponsive(&self) -> bool {
+        match self.details().last_probe {
             Some((ProbeOutcome::Void | ProbeOutcome::Failed, probed_ms)) => {
-                self.heard_ms < probed_ms
+                self.last_heard_ms < probed_ms
             }
             _ => false,
         }
@@ -228,12 +229,12 @@ impl Member {
         if self.status != NodeStatus::Alive {
             return false;
         }
-        if !self.linked && self.failed_dials > 0 {
+        if !self.is_connected && self.failed_dials > 0 {
             return true;
         }
 
-        let has_failed_probe = matches!(self.notes().probed, Some((ProbeOutcome::Failed, _)));
-        has_failed_probe && self.is_unanswering()
+        let has_failed_probe = matches!(self.details().last_probe, Some((ProbeOutcome::Failed, _)));
+        has_failed_probe && self.is_unresponsive()
     }
 
     /// A request that a peer ping the member's current incarnation.
@@ -246,10 +247,13 @@ impl Member {
     }
 
     pub(crate) fn info(&self) -> NodeInfo {
-        let last_probe = self.notes().probed.map(|(outcome, probed_ms)| LastProbe {
-            outcome,
-            at: wall_time(probed_ms),
-        });
+        let last_probe = self
+            .details()
+            .last_probe
+            .map(|(outcome, probed_ms)| LastProbe {
+                outcome,
+                at: wall_time(probed_ms),
+            });
 
         NodeInfo {
             node_id: self.body.node_id.clone(),
@@ -258,14 +262,16 @@ impl Member {
             epoch: self.body.epoch,
             status: self.status,
             join_time: wall_time(self.joined_ms),
-            last_seen: wall_time(self.heard_ms),
+            last_seen: wall_time(self.last_heard_ms),
             last_probe,
             reached_through: None,
             zone: self.body.zone.clone(),
             tags: self.body.tags.clone(),
-            rtt: self.rtt().map(|rtt| rtt.smooth),
-            certificate_end: self.term.map(|validity| wall_time(validity.end_ms)),
-            renew_by: self.term.map(|validity| wall_time(validity.renew_by_ms)),
+            rtt: self.rtt().map(|rtt| rtt.smoothed),
+            certificate_end: self.validity.map(|validity| wall_time(validity.end_ms)),
+            renew_by: self
+                .validity
+                .map(|validity| wall_time(validity.renew_by_ms)),
         }
     }
 
@@ -287,7 +293,7 @@ impl Member {
         let is_in_lost_zone = is_zone_lost && self.status == NodeStatus::Suspect;
 
         if let Some(row) = previous
-            && row.is_in_lost_zone == is_in_lost_zone
+            && row.is_in_unreachable_zone == is_in_lost_zone
             && (row.status, row.epoch, row.address) == (self.status, *epoch, *address)
             && (&row.zone, &row.tags) == (zone, tags)
         {
@@ -301,30 +307,30 @@ impl Member {
             status: self.status,
             zone: zone.clone(),
             tags: tags.clone(),
-            is_in_lost_zone,
+            is_in_unreachable_zone: is_in_lost_zone,
             hash: owner_hash(node_id.as_str().as_bytes()),
         })
     }
 
     /// Whether the member is dead, or has left without a signed claim. Such a member is dialled
     /// periodically and revives when heard.
-    pub(crate) fn is_gone_unsigned(&self) -> bool {
-        self.standing().is_gone_unsigned()
+    pub(crate) fn is_dead_or_closed(&self) -> bool {
+        self.row_status().is_absent_unsigned()
     }
 
     /// Whether a claim supersedes the stored one. The bytes break ties, so nodes converge even if a
     /// key is shared.
     pub(crate) fn is_superseded_by(&self, body: &ClaimBody, encoded_body: &[u8]) -> bool {
-        (rank(body), encoded_body) > (rank(&self.body), self.signed.body())
+        (rank(body), encoded_body) > (rank(&self.body), self.signed_claim.body())
     }
 
     /// Whether a claim differs from the stored one despite equal epoch and incarnation.
-    pub(crate) fn is_doubled_by(&self, body: &ClaimBody, encoded_body: &[u8]) -> bool {
+    pub(crate) fn conflicts_with(&self, body: &ClaimBody, encoded_body: &[u8]) -> bool {
         let has_same_version = (body.epoch, body.incarnation) == self.claim_version();
-        has_same_version && encoded_body != self.signed.body()
+        has_same_version && encoded_body != self.signed_claim.body()
     }
 
-    pub(crate) fn standing(&self) -> RowStatus {
+    pub(crate) fn row_status(&self) -> RowStatus {
         match self.status {
             NodeStatus::Alive => RowStatus::Alive,
             NodeStatus::Suspect => RowStatus::Suspect,

@@ -19,10 +19,10 @@ pub(crate) struct RingPlace {
 }
 
 impl RingPlace {
-    pub(crate) fn of(member: &Member) -> Self {
+    pub(crate) fn for_member(member: &Member) -> Self {
         Self {
             zone: member.body.zone.clone(),
-            hash: member.place,
+            hash: member.ring_position,
             node_id: member.body.node_id.clone(),
         }
     }
@@ -30,11 +30,11 @@ impl RingPlace {
 
 /// The part of a ring that lies in a range of one zone.
 pub(crate) fn within<'a>(ring: &'a [RingPlace], span: &Span) -> &'a [RingPlace] {
-    &ring[part_within(ring, span)]
+    &ring[range_within(ring, span)]
 }
 
 /// The ring indexes that lie in a span.
-pub(crate) fn part_within(ring: &[RingPlace], span: &Span) -> Range<usize> {
+pub(crate) fn range_within(ring: &[RingPlace], span: &Span) -> Range<usize> {
     let start = ring.partition_point(|place| (&place.zone, place.hash) < (&span.zone, span.lo));
     let end = ring.partition_point(|place| (&place.zone, place.hash) <= (&span.zone, span.hi));
     start..end.max(start) // a peer may send an inverted span
@@ -63,7 +63,7 @@ pub(crate) struct Members {
     table: BTreeMap<NodeId, Arc<Member>>,
     /// The sum of the rows' hashes.
     hash: u64,
-    live: usize,
+    live_count: usize,
     forgotten: SmallMap<NodeId, Forgotten>,
     last_departure: Option<Time>,
     chains: Arc<BTreeMap<u64, Bytes>>,
@@ -72,7 +72,7 @@ pub(crate) struct Members {
     /// The other live members in ring order, built on first use.
     ring: Option<Vec<RingPlace>>,
     /// When the table last changed.
-    pub(crate) changed: Time,
+    pub(crate) changed_at: Time,
     revision: u64,
 }
 
@@ -83,13 +83,13 @@ impl Members {
             hash_key,
             table: BTreeMap::new(),
             hash: 0,
-            live: 0,
+            live_count: 0,
             forgotten: SmallMap::new(),
             last_departure: None,
             chains: Arc::default(),
             has_shrunk: false,
             ring: None,
-            changed: Time::ZERO,
+            changed_at: Time::ZERO,
             revision: 0,
         }
     }
@@ -129,8 +129,8 @@ impl Members {
     }
 
     /// The number of members that are alive or suspect, this node included.
-    pub(crate) fn live(&self) -> usize {
-        self.live
+    pub(crate) fn live_count(&self) -> usize {
+        self.live_count
     }
 
     pub(crate) fn is_live(&self, id: &NodeId) -> bool {
@@ -141,8 +141,8 @@ impl Members {
         self.get(id).is_some_and(|member| member.status == status)
     }
 
-    pub(crate) fn is_linked(&self, id: &NodeId) -> bool {
-        self.get(id).is_some_and(|member| member.linked)
+    pub(crate) fn is_connected(&self, id: &NodeId) -> bool {
+        self.get(id).is_some_and(|member| member.is_connected)
     }
 
     pub(crate) fn is_direct(&self, id: &NodeId) -> bool {
@@ -155,15 +155,15 @@ impl Members {
 
     /// Changes this node's own observations of a member: the fields that affect neither the hash
     /// nor the ring.
-    pub(crate) fn note(&mut self, id: &NodeId, change: impl FnOnce(&mut Member)) {
+    pub(crate) fn update_local(&mut self, id: &NodeId, change: impl FnOnce(&mut Member)) {
         if let Some(member) = self.table.get_mut(id) {
             change(Arc::make_mut(member));
         }
     }
 
-    pub(crate) fn note_rtt(&mut self, peer: &NodeId, sample: Duration) {
-        self.note(peer, |member| {
-            member.notes_mut().rtt = Some(Rtt::sampled(member.rtt(), sample));
+    pub(crate) fn track_rtt(&mut self, peer: &NodeId, sample: Duration) {
+        self.update_local(peer, |member| {
+            member.details_mut().rtt = Some(Rtt::with_sample(member.rtt(), sample));
         });
     }
 
@@ -174,7 +174,7 @@ impl Members {
         };
         let mut member = Arc::unwrap_or_clone(member);
 
-        self.discount(id, &member);
+        self.unindex(id, &member);
         change(&mut member);
         debug_assert_eq!(
             member.suspicion.is_some(),
@@ -188,24 +188,24 @@ impl Members {
     pub(crate) fn insert(&mut self, member: Member, now: Time) {
         let id = member.body.node_id.clone();
         self.hash = self.hash.wrapping_add(self.row_hash(&id, &member));
-        self.live += usize::from(member.is_live());
+        self.live_count += usize::from(member.is_live());
 
         if id != self.me
             && member.is_live()
             && let Some(ring) = &mut self.ring
         {
-            let place = RingPlace::of(&member);
+            let place = RingPlace::for_member(&member);
             let index = ring.partition_point(|other| *other < place);
             ring.insert(index, place);
         }
 
         self.table.insert(id, Arc::new(member));
-        self.changed = now;
-        self.touch();
+        self.changed_at = now;
+        self.mark_changed();
     }
 
     /// Raises the revision, so that readers reload the membership.
-    pub(crate) fn touch(&mut self) {
+    pub(crate) fn mark_changed(&mut self) {
         self.revision += 1;
     }
 
@@ -214,26 +214,26 @@ impl Members {
     }
 
     /// Counts a return from being declared dead: by this node or, for its own row, by a peer.
-    pub(crate) fn note_return(&mut self, id: &NodeId) {
-        self.note(id, |member| {
-            if member.doubted {
-                member.doubted = false;
+    pub(crate) fn count_revival(&mut self, id: &NodeId) {
+        self.update_local(id, |member| {
+            if member.is_death_unverified {
+                member.is_death_unverified = false;
             } else {
-                member.returns = member.returns.saturating_add(1);
+                member.revivals = member.revivals.saturating_add(1);
             }
         });
-        self.touch();
+        self.mark_changed();
     }
 
     pub(crate) fn remove(&mut self, id: &NodeId, now: Time) -> Option<Member> {
         debug_assert_ne!(*id, self.me);
         let member = Arc::unwrap_or_clone(self.table.remove(id)?);
         self.has_shrunk = true;
-        self.discount(id, &member);
-        self.changed = now;
+        self.unindex(id, &member);
+        self.changed_at = now;
 
         self.last_departure = self.last_departure.max(Some(member.since));
-        self.touch();
+        self.mark_changed();
         Some(member)
     }
 
@@ -243,15 +243,15 @@ impl Members {
     }
 
     /// Removes a member from the hash, the live count and the ring.
-    fn discount(&mut self, id: &NodeId, member: &Member) {
+    fn unindex(&mut self, id: &NodeId, member: &Member) {
         self.hash = self.hash.wrapping_sub(self.row_hash(id, member));
-        self.live -= usize::from(member.is_live());
+        self.live_count -= usize::from(member.is_live());
 
         if *id != self.me
             && member.is_live()
             && let Some(ring) = &mut self.ring
         {
-            let place = RingPlace::of(member);
+            let place = RingPlace::for_member(member);
             let index = ring.partition_point(|other| *other < place);
             if ring.get(index) == Some(&place) {
                 ring.remove(index);
@@ -262,7 +262,7 @@ impl Members {
     /// Hashes the part of a row that nodes must agree on. Suspicion is local, so it counts as
     /// alive.
     fn row_hash(&self, id: &NodeId, member: &Member) -> u64 {
-        let status_tag = match member.standing() {
+        let status_tag = match member.row_status() {
             RowStatus::Alive | RowStatus::Suspect => 0,
             RowStatus::Dead => 1,
             RowStatus::Left => 2,
@@ -272,7 +272,7 @@ impl Members {
         let mut hasher = SipHasher13::new_with_keys(self.hash_key.0, self.hash_key.1);
         hasher.write(id.as_str().as_bytes());
         hasher.write_u8(0);
-        hasher.write(member.signed.body());
+        hasher.write(member.signed_claim.body());
         hasher.write_u8(status_tag);
         hasher.finish()
     }
@@ -289,7 +289,7 @@ impl Members {
     }
 
     /// A node's position on the ring.
-    pub(crate) fn place_of(&self, id: &NodeId) -> u64 {
+    pub(crate) fn position_of(&self, id: &NodeId) -> u64 {
         self.hash_of(id.as_str().as_bytes())
     }
 
@@ -299,7 +299,7 @@ impl Members {
             let mut ring: Vec<_> = self
                 .others()
                 .filter(|(_, member)| member.is_live())
-                .map(|(_, member)| RingPlace::of(member))
+                .map(|(_, member)| RingPlace::for_member(member))
                 .collect();
             ring.sort_unstable();
             self.ring = Some(ring);
@@ -332,11 +332,11 @@ impl Members {
 
     /// A member's signed claim, with the certificates that verify it.
     pub(crate) fn claim_with_chain(&self, id: &NodeId) -> Option<SignedClaim> {
-        let stored = &self.get(id)?.signed;
+        let stored = &self.get(id)?.signed_claim;
         Some(stored.to_wire(self.chain(stored.chain_hash)))
     }
 
-    pub(crate) fn keep_chain(&mut self, hash: u64, chain: &Bytes) {
+    pub(crate) fn store_chain(&mut self, hash: u64, chain: &Bytes) {
         // This is true for most claims, and lets simulated nodes go on sharing their chains.
         if self.chain(hash).as_ref() == Some(chain) {
             return;
@@ -352,7 +352,7 @@ impl Members {
         let used_hashes: BTreeSet<_> = self
             .table
             .values()
-            .map(|member| member.signed.chain_hash)
+            .map(|member| member.signed_claim.chain_hash)
             .collect();
         Arc::make_mut(&mut self.chains).retain(|hash, _| used_hashes.contains(hash));
     }

@@ -3,7 +3,7 @@
 //! `members` holds a row for each `member`. It is changed by signed `claims` and unsigned
 //! `accusations`, within a `rate_limit` per sender. `conflicts` reports ids and keys that are used
 //! twice. `stored_claim` keeps the table small, and `forgetting` removes from it. `piggyback` and
-//! `announcements` pass updates on, and `settling` concerns members that have just started.
+//! `announcements` pass updates on, and `warm_up` concerns members that have just started.
 
 pub(super) mod accusations;
 pub(super) mod announcements;
@@ -14,6 +14,6 @@ mod member;
 pub(in crate::proto) mod members;
 pub(super) mod piggyback;
 pub(super) mod rate_limit;
-pub(in crate::proto) mod settling;
 pub(crate) mod stored_claim;
 pub(in crate::proto) mod unverified;
+pub(in crate::proto) mod warm_up;

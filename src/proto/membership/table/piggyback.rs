@@ -37,7 +37,7 @@ impl Piggyback {
             return; // left to the relays
         }
 
-        let remaining_sends = 3 * schedule::log10_ceil(members.live() + 1);
+        let remaining_sends = 3 * schedule::log10_ceil(members.live_count() + 1);
         self.0.insert(id.clone(), (part, remaining_sends));
     }
 

@@ -21,7 +21,7 @@ pub(in crate::proto) struct RateLimit {
     burst: u32,
     /// The time of each sender's last charge, and the thousandths of tokens that remained. A sender
     /// without an entry has a full bucket.
-    left: SmallMap<NodeId, (Time, u64)>,
+    buckets: SmallMap<NodeId, (Time, u64)>,
 }
 
 impl RateLimit {
@@ -29,58 +29,61 @@ impl RateLimit {
         Self {
             per_second,
             burst,
-            left: SmallMap::new(),
+            buckets: SmallMap::new(),
         }
     }
 
     pub(in crate::proto) fn for_reports() -> Self {
-        Self::new(limits::HEARSAY.per_second, limits::HEARSAY.burst)
+        Self::new(
+            limits::MEMBER_REPORTS.per_second,
+            limits::MEMBER_REPORTS.burst,
+        )
     }
 
     pub(in crate::proto) fn for_suspicions() -> Self {
         Self::new(SUSPICIONS_PER_SECOND, SUSPICIONS_BURST)
     }
 
-    fn full(&self) -> u64 {
+    fn capacity(&self) -> u64 {
         u64::from(self.burst) * TOKEN
     }
 
-    fn left(&self, sender: &NodeId, now: Time) -> u64 {
-        let Some(&(charged_at, balance)) = self.left.get(sender) else {
-            return self.full();
+    fn balance(&self, sender: &NodeId, now: Time) -> u64 {
+        let Some(&(charged_at, balance)) = self.buckets.get(sender) else {
+            return self.capacity();
         };
 
         let elapsed_ms = u64::try_from(now.since(charged_at).as_millis()).unwrap_or(u64::MAX);
         let refill = elapsed_ms.saturating_mul(u64::from(self.per_second));
-        refill.saturating_add(balance).min(self.full())
+        refill.saturating_add(balance).min(self.capacity())
     }
 
     pub(in crate::proto) fn has_token(&self, sender: &NodeId, now: Time) -> bool {
-        self.left(sender, now) >= TOKEN
+        self.balance(sender, now) >= TOKEN
     }
 
     /// Consumes a token, and returns whether there was one.
     pub(in crate::proto) fn take(&mut self, sender: &NodeId, now: Time) -> bool {
-        let balance = self.left(sender, now);
+        let balance = self.balance(sender, now);
         if balance < TOKEN {
             return false;
         }
 
-        self.left.insert(sender.clone(), (now, balance - TOKEN));
+        self.buckets.insert(sender.clone(), (now, balance - TOKEN));
         true
     }
 
     /// Forgets full buckets.
     pub(in crate::proto) fn sweep(&mut self, now: Time) {
         let idle_senders: Vec<_> = self
-            .left
+            .buckets
             .keys()
-            .filter(|sender| self.left(sender, now) >= self.full())
+            .filter(|sender| self.balance(sender, now) >= self.capacity())
             .cloned()
             .collect();
 
         for sender in idle_senders {
-            self.left.remove(&sender);
+            self.buckets.remove(&sender);
         }
     }
 }
@@ -118,6 +121,6 @@ mod tests {
         assert_eq!(granted, 0, "a clock that goes back gives nothing");
 
         limit.sweep(at(10_000));
-        assert_eq!(limit.left.len(), 1, "the bucket of b is full again");
+        assert_eq!(limit.buckets.len(), 1, "the bucket of b is full again");
     }
 }

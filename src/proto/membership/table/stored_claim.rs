@@ -17,7 +17,7 @@ pub(crate) struct StoredClaim {
 }
 
 impl StoredClaim {
-    pub(crate) fn of(signed: &SignedClaim) -> Self {
+    pub(crate) fn from_wire(signed: &SignedClaim) -> Self {
         let bytes = [&signed.body[..], &signed.signature[..]].concat().into();
         Self {
             bytes,

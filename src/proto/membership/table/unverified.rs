@@ -9,9 +9,9 @@ use crate::proto::{Context, CoreCrypto, Io, Output, Time};
 use crate::util::small_map::SmallMap;
 
 /// The time for which a refusal is normal: a list or a new root may still be in flight.
-const GRACE: Duration = Duration::from_secs(60);
-/// The number of push-pull intervals without a refusal after which, on top of `GRACE`, a node is
-/// forgotten.
+const REPORT_DELAY: Duration = Duration::from_secs(60);
+/// The number of push-pull intervals without a refusal after which, on top of `REPORT_DELAY`, a
+/// node is forgotten.
 const QUIET_INTERVALS: u32 = 3;
 /// The maximum number of nodes. A peer can invent any number, and the first ones show the cause.
 const NODES_MAX: usize = 64;
@@ -27,7 +27,7 @@ struct Refusals {
 
 impl Refusals {
     fn are_overdue(&self) -> bool {
-        self.last_at.since(self.first_at) >= GRACE
+        self.last_at.since(self.first_at) >= REPORT_DELAY
     }
 }
 
@@ -42,7 +42,7 @@ impl UnverifiedClaims {
         is_verified: bool,
     ) {
         let node = &claim.body.node_id;
-        if is_verified || origin.gone_as(claim.body).is_some() {
+        if is_verified || origin.departed_status(claim.body).is_some() {
             self.forget(io, node);
             return;
         }
@@ -53,11 +53,11 @@ impl UnverifiedClaims {
         if !is_listed || !has_capacity {
             return;
         }
-        if !claim.names_chain() || !claim.is_by_key(crypto) {
+        if !claim.names_chain() || !claim.is_signed_by_key(crypto) {
             return;
         }
 
-        let now = io.entered;
+        let now = io.last_input;
         let refusals = self.0.entry(node.clone()).or_insert(Refusals {
             first_at: now,
             last_at: now,
@@ -84,7 +84,7 @@ impl UnverifiedClaims {
     }
 
     pub(in crate::proto) fn sweep(&mut self, cx: &mut Context) {
-        let max_age = GRACE + cx.config.push_pull_interval * QUIET_INTERVALS;
+        let max_age = REPORT_DELAY + cx.config.push_pull_interval * QUIET_INTERVALS;
         let expired_nodes: Vec<_> = self
             .0
             .iter()

@@ -11,9 +11,12 @@ use std::time::Duration;
 
 use bytes::Bytes;
 
-use super::rights::{self, RightsCache};
-use super::{LISTED_MAX, orders::hold_to_signed_end, review_soon, reviewed, size_of_order};
-use crate::proto::records::signatures::{RecordFault, read_proof};
+use super::signer_rights::{self, RightsCache};
+use super::{
+    LISTED_MAX, orders::clamp_to_signed_expiry, schedule_early_review, size_of_order,
+    to_reviewed_order,
+};
+use crate::proto::records::signatures::{RecordError, read_proof};
 use crate::proto::{
     Context, CoreCrypto, Members, Now, Protocol, Store, Time, store::Precedence, time::millis,
 };
@@ -21,7 +24,7 @@ use crate::wire::{Dots, Packet, RecordBatch, WireRecord, codec, kind};
 use crate::{
     Error, NodeId, NodeStatus, ReviewedOrder, StateType,
     types::built_in::BuiltIn,
-    util::{cold::ColdSort as _, small_map::SmallMap},
+    util::{compact_sort::ColdSort as _, small_map::SmallMap},
 };
 
 /// The maximum bytes of refused orders retained per peer, some 5,000 orders. The rest follows once
@@ -29,9 +32,9 @@ use crate::{
 const OFFER_LEN_MAX: usize = 1 << 20;
 /// After this timeout, the answers of more than half of the members decide, so that a silent one
 /// cannot block a vote. It is three times the default back-off between early push-pulls.
-const PATIENCE: Duration = Duration::from_secs(30);
+const VOTE_TIMEOUT: Duration = Duration::from_secs(30);
 /// The maximum number of disputes decided in one review, which bounds its signatures and messages.
-const SETTLED_AT_ONCE: usize = 256;
+const DECIDED_PER_REVIEW_MAX: usize = 256;
 
 /// The hash of an order without its proof and its dot, either of which would split the vote. A
 /// relay can encode the proof in other ways, and a writer that raises its epoch repeats its orders
@@ -98,11 +101,11 @@ fn copy_out_of_frame(record: &WireRecord) -> WireRecord {
 
 #[derive(Clone, Debug)]
 struct Dispute {
-    of: StateType,
-    /// A batch of one record, whose time to live counts from `read`.
+    state_type: StateType,
+    /// A batch of one record, whose time to live counts from `read_at`.
     batch: RecordBatch,
-    read: Time,
-    since: Time,
+    read_at: Time,
+    opened_at: Time,
     /// The revocation is its only defect. No number of members can make any other order count.
     is_genuine: bool,
 }
@@ -110,13 +113,13 @@ struct Dispute {
 /// A peer's latest complete push-pull.
 #[derive(Clone, Debug)]
 struct Ballot {
-    asked: Time,
-    held: BTreeSet<OrderHash>,
-    /// `held` is not truncated.
-    is_whole: bool,
+    requested_at: Time,
+    stored_orders: BTreeSet<OrderHash>,
+    /// `stored_orders` is not truncated.
+    is_complete: bool,
     is_synced: bool,
     /// The guarded types that the push-pull left out.
-    skipped: BTreeSet<StateType>,
+    skipped_types: BTreeSet<StateType>,
 }
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -127,28 +130,28 @@ pub(super) enum DisputeVerdict {
 
 #[derive(Clone, Copy, Debug, Default)]
 struct VoteCount {
-    hold: usize,
-    lack: usize,
+    holders: usize,
+    non_holders: usize,
     /// Members whose not having the order proves nothing, such as those that have just restarted.
-    abstain: usize,
+    abstainers: usize,
     silent: usize,
 }
 
 impl VoteCount {
     fn verdict(mut self, is_genuine: bool, is_overdue: bool) -> Option<DisputeVerdict> {
-        if is_overdue && self.hold + self.lack > self.silent {
+        if is_overdue && self.holders + self.non_holders > self.silent {
             self.silent = 0;
         }
 
         // The operator is missing the order too, and so breaks a tie among members that all know
         // the state.
-        let operator_votes = self.lack > 0 && self.abstain == 0;
-        let against = self.lack + usize::from(operator_votes);
+        let operator_votes = self.non_holders > 0 && self.abstainers == 0;
+        let against = self.non_holders + usize::from(operator_votes);
 
-        let has_majority = self.hold >= 2 && self.hold > self.lack + self.silent;
+        let has_majority = self.holders >= 2 && self.holders > self.non_holders + self.silent;
         if is_genuine && has_majority {
             Some(DisputeVerdict::Adopt)
-        } else if against > self.hold + self.silent {
+        } else if against > self.holders + self.silent {
             Some(DisputeVerdict::Overrule)
         } else {
             None
@@ -164,8 +167,8 @@ pub(super) struct Disputes {
 
 impl Disputes {
     /// When the latest dispute began.
-    pub(super) fn latest(&self) -> Option<Time> {
-        self.open.values().map(|dispute| dispute.since).max()
+    pub(super) fn latest_opened_at(&self) -> Option<Time> {
+        self.open.values().map(|dispute| dispute.opened_at).max()
     }
 
     pub(super) fn has_synced_answer(&self) -> bool {
@@ -173,7 +176,7 @@ impl Disputes {
     }
 
     /// The reachable voters that have not answered a request made since that time.
-    pub(super) fn unanswered(
+    pub(super) fn pending_voters(
         &self,
         members: &Members,
         voters: &[NodeId],
@@ -188,21 +191,21 @@ impl Disputes {
 
     fn has_answered(&self, voter: &NodeId, since: Time) -> bool {
         let ballot = self.ballots.get(voter);
-        ballot.is_some_and(|ballot| ballot.asked >= since)
+        ballot.is_some_and(|ballot| ballot.requested_at >= since)
     }
 
     /// Ends the disputes whose order no peer stores any more, or has been replaced here.
-    pub(super) fn close_settled(&mut self, cx: &Context, store: &Store) {
+    pub(super) fn close_obsolete(&mut self, cx: &Context, store: &Store) {
         self.ballots.retain(|id, _| cx.members.is_live(id));
 
         self.open.retain(|hash, dispute| {
             let mut ballots = self.ballots.values();
-            if !ballots.any(|ballot| ballot.held.contains(hash)) {
+            if !ballots.any(|ballot| ballot.stored_orders.contains(hash)) {
                 return false;
             }
 
             let order = &dispute.batch.records[0];
-            store.precedence(&dispute.of, &dispute.batch, order, cx.now) == Precedence::Wins
+            store.precedence(&dispute.state_type, &dispute.batch, order, cx.now) == Precedence::Wins
         });
     }
 
@@ -217,11 +220,11 @@ impl Disputes {
             .open
             .iter()
             .filter(|(hash, dispute)| {
-                let is_overdue = now.time.since(dispute.since) >= PATIENCE;
-                let tally = self.count(hash, dispute, voters);
+                let is_overdue = now.time.since(dispute.opened_at) >= VOTE_TIMEOUT;
+                let tally = self.count_votes(hash, dispute, voters);
                 tally.verdict(dispute.is_genuine, is_overdue) == Some(verdict)
             })
-            .take(SETTLED_AT_ONCE)
+            .take(DECIDED_PER_REVIEW_MAX)
             .map(|(hash, _)| hash.clone())
             .collect();
 
@@ -232,18 +235,20 @@ impl Disputes {
         decided
     }
 
-    fn count(&self, hash: &OrderHash, dispute: &Dispute, voters: &[NodeId]) -> VoteCount {
+    fn count_votes(&self, hash: &OrderHash, dispute: &Dispute, voters: &[NodeId]) -> VoteCount {
         let mut count = VoteCount::default();
         for voter in voters {
             match self.ballots.get(voter) {
-                Some(ballot) if ballot.held.contains(hash) => count.hold += 1,
-                Some(ballot) if ballot.asked < dispute.since || !ballot.is_whole => {
+                Some(ballot) if ballot.stored_orders.contains(hash) => count.holders += 1,
+                Some(ballot) if ballot.requested_at < dispute.opened_at || !ballot.is_complete => {
                     count.silent += 1;
                 }
-                Some(ballot) if ballot.is_synced && !ballot.skipped.contains(&dispute.of) => {
-                    count.lack += 1;
+                Some(ballot)
+                    if ballot.is_synced && !ballot.skipped_types.contains(&dispute.state_type) =>
+                {
+                    count.non_holders += 1;
                 }
-                Some(_) => count.abstain += 1,
+                Some(_) => count.abstainers += 1,
                 None => count.silent += 1,
             }
         }
@@ -256,12 +261,12 @@ impl Disputes {
 
         let holders = self.holders(hash);
         for ballot in self.ballots.values_mut() {
-            ballot.held.remove(hash);
+            ballot.stored_orders.remove(hash);
         }
 
         let mut batch = dispute.batch;
         if let Some(ttl_ms) = &mut batch.records[0].ttl_ms {
-            let elapsed_ms = millis(now.time.since(dispute.read));
+            let elapsed_ms = millis(now.time.since(dispute.read_at));
             *ttl_ms = ttl_ms.saturating_sub(elapsed_ms);
         }
 
@@ -271,12 +276,12 @@ impl Disputes {
     fn holders(&self, hash: &OrderHash) -> BTreeSet<NodeId> {
         self.ballots
             .iter()
-            .filter(|(_, ballot)| ballot.held.contains(hash))
+            .filter(|(_, ballot)| ballot.stored_orders.contains(hash))
             .map(|(id, _)| id.clone())
             .collect()
     }
 
-    pub(super) fn listed(&self) -> Vec<ReviewedOrder> {
+    pub(super) fn list_open(&self) -> Vec<ReviewedOrder> {
         let mut open: Vec<_> = self
             .open
             .iter()
@@ -288,14 +293,14 @@ impl Disputes {
 
         open.into_iter()
             .take(LISTED_MAX)
-            .map(|(hash, batch, record)| reviewed(batch, record, self.holders(hash)))
+            .map(|(hash, batch, record)| to_reviewed_order(batch, record, self.holders(hash)))
             .collect()
     }
 }
 
 impl Protocol {
     /// Records a complete push-pull as the peer's vote.
-    pub(in crate::proto) fn take_ballot(
+    pub(in crate::proto) fn record_ballot(
         &mut self,
         peer: &NodeId,
         refused: RefusedOrders,
@@ -312,25 +317,26 @@ impl Protocol {
             if !self.cx.config.roles.guards(state_type.as_str()) {
                 return false;
             }
-            member.notes().disabled.contains(state_type) || !self.cx.signs_alike(state_type, peer)
+            member.details().disabled_types.contains(state_type)
+                || !self.cx.agrees_on_signing(state_type, peer)
         });
 
         let mut ballot = Ballot {
-            asked: requested_at,
-            held: BTreeSet::new(),
-            is_whole: refused.len < OFFER_LEN_MAX,
+            requested_at,
+            stored_orders: BTreeSet::new(),
+            is_complete: refused.len < OFFER_LEN_MAX,
             is_synced,
-            skipped,
+            skipped_types: skipped,
         };
         for order in refused.orders {
             if let Some(hash) = self.open_dispute(peer, order, now) {
-                ballot.held.insert(hash);
+                ballot.stored_orders.insert(hash);
             }
         }
 
         self.guard.disputes.ballots.insert(peer.clone(), ballot);
         if !self.guard.disputes.open.is_empty() || self.guard.orphans.awaits_answers() {
-            review_soon(&mut self.cx);
+            schedule_early_review(&mut self.cx);
         }
     }
 
@@ -353,16 +359,16 @@ impl Protocol {
         if existing.is_some_and(|dispute| dispute.is_genuine) {
             return Some(hash);
         }
-        let opened_at = existing.map(|dispute| dispute.since);
+        let opened_at = existing.map(|dispute| dispute.opened_at);
 
         let is_genuine = self.verify_revoked_order(peer, &state_type, &batch, &mut record, now);
         if is_genuine || opened_at.is_none() {
             batch.records.push(record);
             let dispute = Dispute {
-                of: state_type,
+                state_type,
                 batch,
-                read: now.time,
-                since: opened_at.unwrap_or(now.time),
+                read_at: now.time,
+                opened_at: opened_at.unwrap_or(now.time),
                 is_genuine,
             };
             self.guard.disputes.open.insert(hash.clone(), dispute);
@@ -388,9 +394,10 @@ impl Protocol {
         let signer = (batch.source.clone(), proof.chain_hash);
         let chains = &self.signatures.chains;
         let cache = &mut self.guard.rights;
-        let rights = cache.of_signer(&*self.crypto, chains, &self.cx.members, &signer);
-        let rights_check = rights::judge(rights, state_type.as_str(), record.timestamp_ms);
-        if rights_check != Err(RecordFault::Revoked) {
+        let rights = cache.for_signer(&*self.crypto, chains, &self.cx.members, &signer);
+        let rights_check =
+            signer_rights::validate(rights, state_type.as_str(), record.timestamp_ms);
+        if rights_check != Err(RecordError::Revoked) {
             return false;
         }
 
@@ -399,7 +406,7 @@ impl Protocol {
             return false;
         }
 
-        hold_to_signed_end(record, &proof, now).is_ok()
+        clamp_to_signed_expiry(record, &proof, now).is_ok()
     }
 
     /// Adopts the disputed orders that a peer stores, whatever the vote. Returns their number.
@@ -407,7 +414,9 @@ impl Protocol {
         self.enter(now);
 
         let roles = &self.cx.config.roles;
-        let has_any_grant = roles.guarded().any(|name| self.guard.has_grant(name, now));
+        let has_any_grant = roles
+            .guarded_types()
+            .any(|name| self.guard.has_grant(name, now));
         if !has_any_grant {
             self.check_grant(&BuiltIn::Backend.state_type(), now)?;
         }
@@ -420,7 +429,7 @@ impl Protocol {
         };
 
         let mut adopted = 0;
-        for hash in ballot.held.clone() {
+        for hash in ballot.stored_orders.clone() {
             if let Some((batch, holders)) = self.guard.disputes.take(&hash, now) {
                 adopted += self.adopt_orders(&batch, &holders);
             }
@@ -432,7 +441,7 @@ impl Protocol {
 
 fn is_reachable(members: &Members, id: &NodeId) -> bool {
     let member = members.get(id);
-    member.is_some_and(|member| member.is_live() && !member.indirect)
+    member.is_some_and(|member| member.is_live() && !member.is_indirect)
 }
 
 /// The other members, unless they have left or are revoked. Dead ones count, or one side of a
@@ -446,7 +455,7 @@ pub(super) fn voters(
         .others()
         .filter(|(_, member)| member.status != NodeStatus::Left)
         .filter(|(_, member)| {
-            let member_rights = rights.of_member(crypto, members, member);
+            let member_rights = rights.for_member(crypto, members, member);
             member_rights.is_none_or(|rights| !rights.is_revoked)
         })
         .map(|(id, _)| id.clone())
@@ -454,15 +463,15 @@ pub(super) fn voters(
 }
 
 /// The message that replaces a disputed order by this node's record under its key, if there is one.
-pub(super) fn overruling(store: &Store, disputed: &RecordBatch, now: Now) -> Packet {
+pub(super) fn overrule_packet(store: &Store, disputed: &RecordBatch, now: Now) -> Packet {
     let state_type = StateType::from(&disputed.state_type);
     let record = &disputed.records[0];
     let ranges = vec![(record.seq, record.seq)];
     let dots = Dots::new(&state_type, &disputed.source, disputed.epoch, ranges);
-    let mut packet = Packet::of(kind::OVERRULE, &dots);
+    let mut packet = Packet::with_part(kind::OVERRULE, &dots);
 
     // A record that is still unsigned is about to be spread.
-    if let Some(replacement) = store.batch_under(&state_type, &record.key, &disputed.source, now)
+    if let Some(replacement) = store.batch_for_key(&state_type, &record.key, &disputed.source, now)
         && !replacement.records[0].proof.is_empty()
     {
         packet.push(kind::RECORDS, &replacement);
@@ -507,9 +516,9 @@ mod tests {
 
         for ([holders, non_holders, abstainers, silent], expected) in cases {
             let count = VoteCount {
-                hold: holders,
-                lack: non_holders,
-                abstain: abstainers,
+                holders,
+                non_holders,
+                abstainers,
                 silent,
             };
 

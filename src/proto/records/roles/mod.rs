@@ -11,12 +11,14 @@
 pub(in crate::proto) mod disputes;
 mod orders;
 mod orphans;
-mod rights;
+mod signer_rights;
 mod status;
 
 use std::{collections::BTreeSet, time::Duration};
 
-use self::{disputes::Disputes, orphans::Orphans, rights::RightsCache, status::PublishedSetting};
+use self::{
+    disputes::Disputes, orphans::Orphans, signer_rights::RightsCache, status::PublishedSetting,
+};
 use super::writer_chains::WriterChains;
 use crate::proto::membership::table::stored_claim::chain_hash;
 use crate::proto::records::forgotten;
@@ -32,14 +34,14 @@ use crate::{
 /// The maximum number of orders listed for review. The log has those that no longer fit.
 const LISTED_MAX: usize = 1_024;
 /// The interval between reviews, each of which may read all orders.
-const REVIEW_EVERY: Duration = Duration::from_secs(1);
+const REVIEW_INTERVAL: Duration = Duration::from_secs(1);
 /// The wait for a review that has work to do. It bounds the share of time that reviews take.
-const REVIEW_SOON: Duration = Duration::from_millis(100);
+const EARLY_REVIEW_DELAY: Duration = Duration::from_millis(100);
 
 #[derive(Clone, Debug, Default)]
 pub(in crate::proto) struct OrderGuard {
     /// The rights of this node's certificate.
-    own: Option<SignerRights>,
+    own_rights: Option<SignerRights>,
     rights: RightsCache,
     pub(in crate::proto) orphans: Orphans,
     disputes: Disputes,
@@ -57,13 +59,14 @@ impl OrderGuard {
         state_type: &StateType,
         order: &WireRecord,
     ) -> bool {
-        let rights = self.rights.of_signer(crypto, chains, &cx.members, signer);
-        rights.is_some() && rights::judge(rights, state_type.as_str(), order.timestamp_ms).is_err()
+        let rights = self.rights.for_signer(crypto, chains, &cx.members, signer);
+        rights.is_some()
+            && signer_rights::validate(rights, state_type.as_str(), order.timestamp_ms).is_err()
     }
 
     /// Whether peers would accept an order of this type from this node.
     fn has_grant(&self, name: &str, now: Now) -> bool {
-        rights::judge(self.own.as_ref(), name, now.wall_ms).is_ok()
+        signer_rights::validate(self.own_rights.as_ref(), name, now.wall_ms).is_ok()
     }
 }
 
@@ -87,13 +90,13 @@ impl Protocol {
             .others()
             .filter(|(_, member)| member.is_live())
             .filter(|(_, member)| {
-                let rights = self.guard.rights.of_member(&*self.crypto, members, member);
-                rights::judge(rights.as_ref(), name, now.wall_ms).is_ok()
+                let rights = self.guard.rights.for_member(&*self.crypto, members, member);
+                signer_rights::validate(rights.as_ref(), name, now.wall_ms).is_ok()
             })
             .map(|(id, _)| id.clone())
             .collect();
 
-        let own_rights = self.guard.own.as_ref();
+        let own_rights = self.guard.own_rights.as_ref();
         Error::Forbidden {
             node_id: self.me.clone(),
             state_type: state_type.to_string(),
@@ -109,7 +112,7 @@ impl Protocol {
         self.check_grant(&state_type, now)?;
         self.enter(now);
 
-        if forgotten::has_remains(self, node) {
+        if forgotten::has_leftover_records(self, node) {
             return forgotten::order_drop(self, node);
         }
 
@@ -137,30 +140,33 @@ impl Protocol {
         }
 
         let chain = self.crypto.chain();
-        self.guard.own = self.crypto.judge_signer(&self.me, &chain);
+        self.guard.own_rights = self.crypto.signer_rights(&self.me, &chain);
 
         // Orders keep their signatures after a renewal, so peers go on needing this chain.
         let chain_key = (self.me.clone(), chain_hash(&chain));
         let chains = &mut self.signatures.chains;
-        chains.keep(&self.store, &self.cx.members, &chain_key, chain);
+        chains.insert_verified(&self.store, &self.cx.members, &chain_key, chain);
 
         self.guard.rights = RightsCache::default();
         self.guard.orphans.invalidate();
-        self.cx.io.timers.set_by(Timer::Review, self.cx.now.time);
+        self.cx
+            .io
+            .timers
+            .set_at_latest(Timer::Review, self.cx.now.time);
     }
 
     /// Finds the orphans, and resolves those that this node may.
     pub(in crate::proto) fn review_orders(&mut self) {
-        if self.swim.leave.has_begun() {
+        if self.swim.leave.has_started() {
             return;
         }
-        let next_review = self.cx.now.time + REVIEW_EVERY;
+        let next_review = self.cx.now.time + REVIEW_INTERVAL;
         self.cx.io.timers.set(Timer::Review, next_review);
 
         let cache = &mut self.guard.rights;
-        cache.learn_members(&*self.crypto, &self.cx.members);
+        cache.cache_members(&*self.crypto, &self.cx.members);
         self.find_orphans();
-        self.settle_orphans();
+        self.resolve_orphans();
 
         if self.cx.config.roles.is_enforcing() {
             for forget in orders_to_forget(&self.store) {
@@ -172,7 +178,7 @@ impl Protocol {
     }
 
     fn publish_role_setting(&mut self) {
-        let Some((state_type, key, value, options)) = self.guard.setting_to_publish(&self.cx)
+        let Some((state_type, key, value, options)) = self.guard.take_setting_to_publish(&self.cx)
         else {
             return;
         };
@@ -184,14 +190,14 @@ impl Protocol {
     }
 }
 
-pub(in crate::proto) fn review_soon(cx: &mut Context) {
-    let review_at = cx.now.time + REVIEW_SOON;
-    cx.io.timers.set_by(Timer::Review, review_at);
+pub(in crate::proto) fn schedule_early_review(cx: &mut Context) {
+    let review_at = cx.now.time + EARLY_REVIEW_DELAY;
+    cx.io.timers.set_at_latest(Timer::Review, review_at);
 }
 
 fn orders_to_forget(store: &Store) -> Vec<Forget> {
     store
-        .live(&BuiltIn::Forget.state_type())
+        .live_records(&BuiltIn::Forget.state_type())
         .filter_map(|(record, _)| decode_forget(record))
         .collect()
 }
@@ -211,7 +217,11 @@ fn size_of_order(record: &WireRecord) -> usize {
     record.key.len() + record.value.len() + record.proof.len().max(128)
 }
 
-fn reviewed(batch: &RecordBatch, record: &WireRecord, holders: BTreeSet<NodeId>) -> ReviewedOrder {
+fn to_reviewed_order(
+    batch: &RecordBatch,
+    record: &WireRecord,
+    holders: BTreeSet<NodeId>,
+) -> ReviewedOrder {
     ReviewedOrder {
         state_type: batch.state_type.name.clone(),
         key: record.key.to_string(),

@@ -1,9 +1,9 @@
 //! Decides whether a peer's record of a guarded type counts: by the record, its signer's chain and
 //! the revocation lists.
 
-use super::rights;
+use super::signer_rights;
 use crate::proto::records::path::RecordPath;
-use crate::proto::records::signatures::{RecordFault, read_proof};
+use crate::proto::records::signatures::{RecordError, read_proof};
 use crate::proto::{Now, Protocol, store::Precedence};
 use crate::wire::{Proof, RecordBatch, WireRecord};
 use crate::{NodeId, StateType};
@@ -18,7 +18,7 @@ impl Protocol {
         batch: &RecordBatch,
         record: &mut WireRecord,
         path: RecordPath,
-    ) -> Result<(), RecordFault> {
+    ) -> Result<(), RecordError> {
         let dot = (&batch.source, batch.epoch, record.seq);
         let is_enforcing = self.cx.config.roles.is_enforcing();
         let precedence = self
@@ -33,18 +33,19 @@ impl Protocol {
         } else {
             !self
                 .store
-                .holds(state_type, &batch.source, batch.epoch, record.seq)
+                .knows_dot(state_type, &batch.source, batch.epoch, record.seq)
         };
         if !is_new && !restores_proof && path != RecordPath::Spread {
-            return Err(RecordFault::Needless);
+            return Err(RecordError::Redundant);
         }
 
         let proof = read_proof(record)?;
         let signer = (batch.source.clone(), proof.chain_hash);
         let chains = &self.signatures.chains;
         let cache = &mut self.guard.rights;
-        let rights = cache.of_signer(&*self.crypto, chains, &self.cx.members, &signer);
-        let rights_check = rights::judge(rights, state_type.as_str(), record.timestamp_ms);
+        let rights = cache.for_signer(&*self.crypto, chains, &self.cx.members, &signer);
+        let rights_check =
+            signer_rights::validate(rights, state_type.as_str(), record.timestamp_ms);
         if is_enforcing && rights.is_some() {
             // The rights come before the signature, since a peer offers its orphans in every
             // exchange.
@@ -56,7 +57,7 @@ impl Protocol {
         rights_check?;
 
         if is_enforcing {
-            hold_to_signed_end(record, &proof, self.cx.now)?;
+            clamp_to_signed_expiry(record, &proof, self.cx.now)?;
         }
         if restores_proof {
             self.store
@@ -71,16 +72,16 @@ impl Protocol {
 /// Ends a lease at its signed time, by this node's clock. Otherwise a replay would start it again.
 ///
 /// A lease that seems to be over is not turned into a tombstone, since this clock may be wrong.
-pub(super) fn hold_to_signed_end(
+pub(super) fn clamp_to_signed_expiry(
     record: &mut WireRecord,
     proof: &Proof,
     now: Now,
-) -> Result<(), RecordFault> {
+) -> Result<(), RecordError> {
     if !record.deleted
         && let Some(lease) = &proof.lease
     {
         let remaining_ms = lease.ends_ms.checked_sub(now.wall_ms);
-        record.ttl_ms = Some(remaining_ms.ok_or(RecordFault::Mistimed)?);
+        record.ttl_ms = Some(remaining_ms.ok_or(RecordError::Mistimed)?);
     }
 
     Ok(())

@@ -7,9 +7,11 @@
 use std::collections::{BTreeSet, VecDeque};
 use std::time::Duration;
 
-use super::disputes::{DisputeVerdict, overruling, voters};
-use super::{LISTED_MAX, OrderGuard, review_soon, reviewed, rights, size_of_order};
-use crate::proto::output::OrderNews;
+use super::disputes::{DisputeVerdict, overrule_packet, voters};
+use super::{
+    LISTED_MAX, OrderGuard, schedule_early_review, signer_rights, size_of_order, to_reviewed_order,
+};
+use crate::proto::output::OrderDecision;
 use crate::proto::{
     Io, Now, Output, Protocol, Ranges, Store, Time, Vector, store::PAGE, store::Precedence,
 };
@@ -20,24 +22,24 @@ use crate::{
 };
 
 /// The bytes of orphans adopted in one review: about 300 orders, whose signatures take 10 ms.
-const ADOPTED_AT_ONCE: usize = 48 * 1024;
+const ADOPTED_BYTES_PER_REVIEW: usize = 48 * 1024;
 /// How long an enforcing operator waits for all members to answer whether they store successors of
 /// its orphans.
-const ASKS_FOR: Duration = Duration::from_secs(5);
+const ANSWER_TIMEOUT: Duration = Duration::from_secs(5);
 
 #[derive(Clone, Debug, Default)]
 pub(in crate::proto) struct Orphans {
     /// The orphans' dots by type. No vector is empty.
     dots: SmallMap<StateType, Vector>,
     /// The digest of each type when it was last searched.
-    searched: SmallMap<StateType, u64>,
+    searched_digests: SmallMap<StateType, u64>,
     /// Since when there are orphans that this node may adopt.
-    since: Option<Time>,
+    adoptable_since: Option<Time>,
     adopted: VecDeque<ReviewedOrder>,
 }
 
 impl Orphans {
-    pub(in crate::proto) fn of_type(&self, state_type: &StateType) -> Option<&Vector> {
+    pub(in crate::proto) fn for_type(&self, state_type: &StateType) -> Option<&Vector> {
         self.dots.get(state_type)
     }
 
@@ -46,7 +48,7 @@ impl Orphans {
         state_type: &StateType,
         (source, epoch, seq): (&NodeId, u64, u64),
     ) -> bool {
-        self.of_type(state_type)
+        self.for_type(state_type)
             .and_then(|dots| dots.get(&(source.clone(), epoch)))
             .is_some_and(|dots| dots.contains(seq))
     }
@@ -65,11 +67,11 @@ impl Orphans {
 
     /// Has the next review search all types, after a change that no digest shows.
     pub(super) fn invalidate(&mut self) {
-        self.searched.clear();
+        self.searched_digests.clear();
     }
 
     pub(super) fn awaits_answers(&self) -> bool {
-        self.since.is_some()
+        self.adoptable_since.is_some()
     }
 
     fn entries(&self) -> impl Iterator<Item = (&StateType, &(NodeId, u64), &Ranges)> {
@@ -79,8 +81,8 @@ impl Orphans {
         })
     }
 
-    fn note_adopted(&mut self, io: &mut Io, order: ReviewedOrder) {
-        let event = Box::new(OrderNews::Adopted(order.clone()));
+    fn report_adopted(&mut self, io: &mut Io, order: ReviewedOrder) {
+        let event = Box::new(OrderDecision::Adopted(order.clone()));
         io.outputs.push_back(Output::Orders(event));
 
         if self.adopted.len() == LISTED_MAX {
@@ -108,7 +110,7 @@ impl OrderGuard {
             }
 
             for seq in dots.iter().flat_map(|(first, last)| first..=last) {
-                if bytes >= ADOPTED_AT_ONCE {
+                if bytes >= ADOPTED_BYTES_PER_REVIEW {
                     return batches;
                 }
 
@@ -139,7 +141,7 @@ impl Protocol {
             }
 
             let digest = self.store.digest(&state_type);
-            let searched = &mut self.guard.orphans.searched;
+            let searched = &mut self.guard.orphans.searched_digests;
             let previous_digest = searched.insert(state_type.clone(), digest);
             if previous_digest == Some(digest) {
                 continue;
@@ -159,9 +161,9 @@ impl Protocol {
             guard.may_adopt(state_type, *source == self.me, now)
         });
         if has_adoptable {
-            guard.orphans.since.get_or_insert(now.time);
+            guard.orphans.adoptable_since.get_or_insert(now.time);
         } else {
-            guard.orphans.since = None;
+            guard.orphans.adoptable_since = None;
         }
     }
 
@@ -171,34 +173,34 @@ impl Protocol {
         let members = &self.cx.members;
         let chains = &self.signatures.chains;
         let cache = &mut self.guard.rights;
-        let own_rights = self.guard.own.as_ref();
+        let own_rights = self.guard.own_rights.as_ref();
         let own_entry = (&self.me, members.me().body.epoch);
 
         store.dots_where(state_type, |(source, epoch), chain_hash, timestamp_ms| {
             let rights = match chain_hash {
                 Some(chain_hash) => {
                     let signer = (source.clone(), chain_hash);
-                    cache.of_signer(&*self.crypto, chains, members, &signer)
+                    cache.for_signer(&*self.crypto, chains, members, &signer)
                 }
                 // A local record is signed when it is sent.
                 None if (source, epoch) == own_entry => own_rights,
                 None => None,
             };
-            rights::judge(rights, state_type.as_str(), timestamp_ms).is_err()
+            signer_rights::validate(rights, state_type.as_str(), timestamp_ms).is_err()
         })
     }
 
     /// Adopts and overrules as far as the votes allow, and requests the missing ones.
-    pub(super) fn settle_orphans(&mut self) {
+    pub(super) fn resolve_orphans(&mut self) {
         let now = self.cx.now;
         let is_enforcing = self.cx.config.roles.is_enforcing();
         if is_enforcing {
             self.drop_per_node_orphans(now);
         }
 
-        self.guard.disputes.close_settled(&self.cx, &self.store);
-        let orphans_since = self.guard.orphans.since;
-        let Some(since) = orphans_since.max(self.guard.disputes.latest()) else {
+        self.guard.disputes.close_obsolete(&self.cx, &self.store);
+        let orphans_since = self.guard.orphans.adoptable_since;
+        let Some(since) = orphans_since.max(self.guard.disputes.latest_opened_at()) else {
             return;
         };
 
@@ -210,7 +212,7 @@ impl Protocol {
 
         let pending_voters = if is_enforcing {
             let disputes = &self.guard.disputes;
-            disputes.unanswered(&self.cx.members, &voters, since)
+            disputes.pending_voters(&self.cx.members, &voters, since)
         } else {
             Vec::new()
         };
@@ -254,15 +256,16 @@ impl Protocol {
         // one above.
         let disputes = &self.guard.disputes;
         if self.cx.config.roles.is_enforcing() {
-            let pending_voters = disputes.unanswered(&self.cx.members, voters, since);
-            if !pending_voters.is_empty() && now.time.since(since) < ASKS_FOR {
+            let pending_voters = disputes.pending_voters(&self.cx.members, voters, since);
+            if !pending_voters.is_empty() && now.time.since(since) < ANSWER_TIMEOUT {
                 return;
             }
         }
 
         let is_informed = self.sync_state.is_synced() || disputes.has_synced_answer();
-        let backlog = self.store.unspread_bytes() + self.signatures.queue.bytes();
-        if !is_informed || backlog >= ADOPTED_AT_ONCE || !self.sync_state.purges.is_empty() {
+        let backlog = self.store.unsent_bytes() + self.signatures.queue.bytes();
+        if !is_informed || backlog >= ADOPTED_BYTES_PER_REVIEW || !self.sync_state.purges.is_empty()
+        {
             return;
         }
 
@@ -276,7 +279,8 @@ impl Protocol {
         let disputes = &mut self.guard.disputes;
         for (batch, holders) in disputes.take_decided(DisputeVerdict::Overrule, voters, now) {
             for holder in &holders {
-                self.cx.send(holder, overruling(&self.store, &batch, now));
+                self.cx
+                    .send(holder, overrule_packet(&self.store, &batch, now));
             }
         }
     }
@@ -308,25 +312,25 @@ impl Protocol {
 
             // Thousands of old deletions and records of authors would push the active orders off
             // the list.
-            let is_old =
-                record.deleted && record.timestamp_ms < self.store.tombstones_reach_ms(now);
+            let is_old = record.deleted
+                && record.timestamp_ms < self.store.tombstones_complete_since_ms(now);
             if !is_old && state_type.as_str() != BuiltIn::OrderAuthor.name() {
-                let order = reviewed(batch, record, holders.clone());
-                self.guard.orphans.note_adopted(&mut self.cx.io, order);
+                let order = to_reviewed_order(batch, record, holders.clone());
+                self.guard.orphans.report_adopted(&mut self.cx.io, order);
             }
         }
 
-        self.note_own_write(&state_type);
+        self.on_local_write(&state_type);
         self.perform_effects(effects);
         self.flush_soon();
-        review_soon(&mut self.cx);
+        schedule_early_review(&mut self.cx);
         adopted
     }
 
     /// Drops orphans that most members are missing, at the request of a peer with the grant. An
     /// order that counts is never dropped.
     pub(in crate::proto) fn on_overrule(&mut self, from: &NodeId, overruled: &Dots) {
-        let Some((state_type, dots)) = self.store.kept_dots(overruled) else {
+        let Some((state_type, dots)) = self.store.replicated_dots(overruled) else {
             return;
         };
         if !self.cx.config.roles.enforces(state_type.as_str()) {
@@ -337,21 +341,23 @@ impl Protocol {
             return;
         };
         let cache = &self.guard.rights;
-        let rights = cache.of_member(&*self.crypto, &self.cx.members, peer);
-        if rights::judge(rights.as_ref(), state_type.as_str(), self.cx.now.wall_ms).is_err() {
+        let rights = cache.for_member(&*self.crypto, &self.cx.members, peer);
+        if signer_rights::validate(rights.as_ref(), state_type.as_str(), self.cx.now.wall_ms)
+            .is_err()
+        {
             self.cx.io.counters.bygone_refused += 1;
             return;
         }
 
         let entry = (overruled.source.clone(), overruled.epoch);
-        let orphans = self.guard.orphans.of_type(&state_type);
+        let orphans = self.guard.orphans.for_type(&state_type);
         let Some(orphan_dots) = orphans.and_then(|vector| vector.get(&entry)) else {
             return;
         };
 
         let dots = dots.intersection(orphan_dots);
         let dropped = drop_orphans(&mut self.cx.io, &mut self.store, &state_type, &entry, &dots);
-        self.sync_state.note_change(self.cx.now.time);
+        self.sync_state.mark_changed(self.cx.now.time);
         self.emit_deleted(dropped);
     }
 }
@@ -374,7 +380,7 @@ fn drop_orphans(
     io.counters.records_bygone += dropped.len() as u64;
     io.counters.orders_overruled += dropped.len() as u64;
     for order in &dropped {
-        let event = Box::new(OrderNews::Dropped(order.clone()));
+        let event = Box::new(OrderDecision::Dropped(order.clone()));
         io.outputs.push_back(Output::Orders(event));
     }
 

@@ -16,8 +16,8 @@ use crate::{
 const KEY: &str = "setting";
 /// The record lasts as long as a dead node is remembered, within these bounds. It is renewed after
 /// a third of that.
-const LASTS_MIN: Duration = Duration::from_secs(30);
-const LASTS_MAX: Duration = Duration::from_secs(24 * 3_600);
+const SETTING_TTL_MIN: Duration = Duration::from_secs(30);
+const SETTING_TTL_MAX: Duration = Duration::from_secs(24 * 3_600);
 
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 struct Setting {
@@ -34,18 +34,21 @@ impl OrderGuard {
     fn own_setting(&self, config: &ProtocolConfig) -> Setting {
         Setting {
             roles: config.roles.mode,
-            guard_types: config.roles.further.clone(),
+            guard_types: config.roles.extra_types.clone(),
             orphans: self.orphans.count(),
         }
     }
 
     /// Returns the record to write, if it has changed or is due, and marks it as published.
-    pub(super) fn setting_to_publish(
+    pub(super) fn take_setting_to_publish(
         &mut self,
         cx: &Context,
     ) -> Option<(StateType, &'static str, Value, Options)> {
         let orphans = self.orphans.count();
-        let ttl = cx.config.dead_node_reclaim.clamp(LASTS_MIN, LASTS_MAX);
+        let ttl = cx
+            .config
+            .dead_node_reclaim
+            .clamp(SETTING_TTL_MIN, SETTING_TTL_MAX);
         if let Some((published_orphans, published_at)) = self.setting.0
             && published_orphans == orphans
             && cx.now.time.since(published_at) < ttl / 3
@@ -68,7 +71,7 @@ impl OrderGuard {
 fn setting_of(store: &Store, member: &Member) -> Option<Setting> {
     let state_type = BuiltIn::RoleSetting.state_type();
     let (record, _) = store
-        .of_source(&state_type, &member.body.node_id)
+        .records_by_source(&state_type, &member.body.node_id)
         .into_iter()
         .find(|(record, epoch)| record.key == KEY && *epoch == member.body.epoch)?;
 
@@ -77,14 +80,14 @@ fn setting_of(store: &Store, member: &Member) -> Option<Setting> {
 
 impl Protocol {
     /// Searches for orphans first, so that an order of the last second is not overlooked.
-    pub(crate) fn survey_roles(&mut self, now: Now) -> RolesStatus {
+    pub(crate) fn collect_roles_status(&mut self, now: Now) -> RolesStatus {
         self.enter(now);
         self.find_orphans();
 
         let mut status = RolesStatus {
             roles: self.cx.config.roles.mode,
             adopted: self.guard.orphans.adopted(),
-            disputed: self.guard.disputes.listed(),
+            disputed: self.guard.disputes.list_open(),
             ..RolesStatus::default()
         };
         for (id, member) in self.cx.members.iter() {
@@ -93,7 +96,7 @@ impl Protocol {
             }
         }
 
-        status.find_obstacles(&self.me, self.sync_state.is_synced());
+        status.find_blockers(&self.me, self.sync_state.is_synced());
         status
     }
 
@@ -104,7 +107,7 @@ impl Protocol {
         }
 
         let cache = &self.guard.rights;
-        let rights = cache.of_member(&*self.crypto, &self.cx.members, member);
+        let rights = cache.for_member(&*self.crypto, &self.cx.members, member);
         if rights.as_ref().is_some_and(|rights| rights.is_revoked) {
             return None;
         }
@@ -142,7 +145,7 @@ impl Protocol {
             epoch,
             records,
             ..
-        } = self.store.batch_under(state_type, key, &self.me, now)?;
+        } = self.store.batch_for_key(state_type, key, &self.me, now)?;
 
         let is_unsent = source == self.me
             && epoch == self.cx.members.me().body.epoch
@@ -156,7 +159,7 @@ impl Protocol {
             None => return None,
         };
 
-        let serial = self.crypto.judge_signer(&source, &chain)?.serial;
+        let serial = self.crypto.signer_rights(&source, &chain)?.serial;
         Some((source, serial))
     }
 }

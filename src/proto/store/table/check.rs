@@ -3,7 +3,7 @@
 
 use std::collections::BTreeMap;
 
-use super::{Fate, RecordRef, RecordTable, signer_of, terms, vector::range_hash};
+use super::{Lifetime, RecordRef, RecordTable, hash_terms, signer_of, vector::range_hash};
 use crate::proto::store::dots::block_of;
 use crate::util::small_map::SmallMap;
 
@@ -18,22 +18,22 @@ impl RecordTable {
         let mut permanent_hashes = vec![0_u64; self.entries.len()];
         let mut lease_hash = 0_u64;
 
-        for (slot, stored) in self.from(0) {
-            self.check_places(slot, stored);
+        for (slot, stored) in self.records_from(0) {
+            self.check_indexes(slot, stored);
 
             let entry = stored.slot.entry();
-            let (digest_term, block_term) = terms(stored.hash(), stored.fate());
+            let (digest_term, block_term) = hash_terms(stored.hash(), stored.lifetime());
             digest = digest.wrapping_add(digest_term);
             permanent_hashes[entry as usize] =
                 permanent_hashes[entry as usize].wrapping_add(digest_term);
 
-            match stored.fate() {
-                Fate::Stays => permanent_count += 1,
-                Fate::Ends(_) => {
+            match stored.lifetime() {
+                Lifetime::Permanent => permanent_count += 1,
+                Lifetime::Expires(_) => {
                     expiring_count += 1;
                     lease_hash = lease_hash.wrapping_add(block_term);
                 }
-                Fate::Ended(_) => tombstone_count += 1,
+                Lifetime::Tombstone(_) => tombstone_count += 1,
             }
 
             let block_hash = block_hashes
@@ -55,16 +55,16 @@ impl RecordTable {
 
         assert_eq!(
             (digest, permanent_count + expiring_count),
-            (self.digest, self.live),
+            (self.digest, self.live_count),
             "the hash of all, and how many live"
         );
 
         let bytes: usize = self
-            .from(0)
+            .records_from(0)
             .map(|(_, stored)| stored.key().len() + stored.value().len())
             .sum();
         assert_eq!(self.bytes, bytes);
-        assert_eq!(lease_hash, self.leases, "the hash of those that expire");
+        assert_eq!(lease_hash, self.lease_hash, "the hash of those that expire");
 
         // Each record was found in each index, so with as many entries as records there is nothing
         // else in it.
@@ -92,7 +92,7 @@ impl RecordTable {
         block_hashes: BTreeMap<(u32, u64), u64>,
         signers: SmallMap<(u32, u64), u32>,
     ) {
-        let stored_hashes = self.entries.iter().map(|entry| entry.stays);
+        let stored_hashes = self.entries.iter().map(|entry| entry.permanent_hash);
         assert!(
             stored_hashes.eq(permanent_hashes),
             "the hash of an entry is not that of its records"
@@ -100,7 +100,7 @@ impl RecordTable {
 
         let entries = || (0_u32..).zip(&self.entries);
         let stored_blocks = entries().flat_map(|(index, entry)| {
-            let hashes = entry.dots.sums();
+            let hashes = entry.dots.block_hashes();
             hashes.map(move |(block, hash)| ((index, block), hash))
         });
         assert!(
@@ -119,7 +119,7 @@ impl RecordTable {
     }
 
     /// Checks that every index finds the record.
-    fn check_places(&self, slot: u32, stored: RecordRef<'_>) {
+    fn check_indexes(&self, slot: u32, stored: RecordRef<'_>) {
         let key = stored.key();
         let seq = stored.seq();
 
@@ -140,10 +140,10 @@ impl RecordTable {
             "a record outside the vector: {key}"
         );
 
-        let has_deadline = match stored.fate() {
-            Fate::Stays => true,
-            Fate::Ends(deadline) => self.expiries.contains(&(deadline, slot)),
-            Fate::Ended(deadline) => self.tombstones.contains(&(deadline, slot)),
+        let has_deadline = match stored.lifetime() {
+            Lifetime::Permanent => true,
+            Lifetime::Expires(deadline) => self.expiries.contains(&(deadline, slot)),
+            Lifetime::Tombstone(deadline) => self.tombstones.contains(&(deadline, slot)),
         };
         assert!(has_deadline, "a record that would never end: {key}");
     }
@@ -164,16 +164,16 @@ mod tests {
         let mut table = RecordTable::new(false, (1, 2), (3, 4));
         let deadline = Time::from_micros(5);
         let lifetimes = [
-            Fate::Stays,
-            Fate::Stays,
-            Fate::Ends(deadline),
-            Fate::Ended(deadline),
+            Lifetime::Permanent,
+            Lifetime::Permanent,
+            Lifetime::Expires(deadline),
+            Lifetime::Tombstone(deadline),
         ];
 
         for (seq, lifetime) in (1..).zip(lifetimes) {
             let key = format!("k{seq}");
             let source = id("x");
-            let is_tombstone = matches!(lifetime, Fate::Ended(_));
+            let is_tombstone = matches!(lifetime, Lifetime::Tombstone(_));
             let record = Incoming {
                 key: &key,
                 source: &source,
@@ -182,14 +182,14 @@ mod tests {
                     seq,
                     version: seq,
                     timestamp_ms: 0,
-                    fate: lifetime,
+                    lifetime,
                 },
                 value: if is_tombstone { b"" } else { b"\x01" },
                 proof: b"",
             };
 
-            table.learn(&source, 1, |inserter| inserter.add(seq, seq, usize::MAX));
-            table.place(table.key_hash(&key, &source), &record, false);
+            table.insert_dots(&source, 1, |inserter| inserter.add(seq, seq, usize::MAX));
+            table.insert(table.key_hash(&key, &source), &record, false);
         }
 
         table.check();
@@ -198,10 +198,10 @@ mod tests {
 
     #[test]
     fn every_corrupt_index_is_detected() {
-        type Fault = fn(&mut RecordTable);
-        let corruptions: [(&str, Fault); 13] = [
+        type Corruption = fn(&mut RecordTable);
+        let corruptions: [(&str, Corruption); 13] = [
             ("digest", |table| table.digest += 1),
-            ("live", |table| table.live += 1),
+            ("live", |table| table.live_count += 1),
             ("index lacks one", |table| table.index = Index::default()),
             ("index has one more", |table| table.index.insert(0, 99)),
             ("expiries lack one", |table| table.expiries.clear()),
@@ -222,7 +222,7 @@ mod tests {
                 table.entries[0].dots.remove(1, 0, 0);
                 table.entries[0].dots.insert(1, 0, 7);
             }),
-            ("what stays", |table| table.entries[0].stays += 1),
+            ("what stays", |table| table.entries[0].permanent_hash += 1),
             ("signers", |table| _ = table.entries[0].signers.insert(7, 1)),
         ];
 

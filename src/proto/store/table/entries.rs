@@ -9,19 +9,19 @@ pub(in super::super) struct EntrySummary<'a> {
     pub(in super::super) source: &'a NodeId,
     pub(in super::super) epoch: u64,
     /// The number of its records and tombstones.
-    pub(in super::super) stored: usize,
+    pub(in super::super) stored_count: usize,
     pub(in super::super) spent_ms: Option<u64>,
 }
 
 impl RecordTable {
     /// All entries, by source and then epoch.
     pub(in super::super) fn summaries(&self) -> impl DoubleEndedIterator<Item = EntrySummary<'_>> {
-        self.numbers.values().map(|index| {
+        self.entry_indexes.values().map(|index| {
             let entry = &self.entries[*index as usize];
             EntrySummary {
                 source: &entry.source,
                 epoch: entry.epoch,
-                stored: entry.dots.len(),
+                stored_count: entry.dots.len(),
                 spent_ms: entry.spent_ms,
             }
         })
@@ -29,7 +29,7 @@ impl RecordTable {
 
     /// Whether there is neither a record nor a tombstone.
     pub(in super::super) fn is_empty(&self) -> bool {
-        self.live == 0 && self.tombstones.is_empty()
+        self.live_count == 0 && self.tombstones.is_empty()
     }
 
     /// Records the time at which entries have become spent, and clears it for entries that are in
@@ -39,7 +39,7 @@ impl RecordTable {
         wall_ms: u64,
         has_ended: impl Fn(&NodeId, u64) -> bool,
     ) {
-        for index in self.numbers.values() {
+        for index in self.entry_indexes.values() {
             let entry = &mut self.entries[*index as usize];
             let is_spent = entry.dots.len() == 0 && has_ended(&entry.source, entry.epoch);
             if !is_spent {
@@ -58,7 +58,7 @@ impl RecordTable {
     }
 
     /// Marks an entry as spent at `wall_ms`, unless it has a later date.
-    pub(in super::super) fn raise_spent(&mut self, source: &NodeId, epoch: u64, wall_ms: u64) {
+    pub(in super::super) fn raise_spent_date(&mut self, source: &NodeId, epoch: u64, wall_ms: u64) {
         if let Some(entry) = self.entry_mut(source, epoch) {
             entry.spent_ms = entry.spent_ms.max(Some(wall_ms));
         }
@@ -70,13 +70,13 @@ impl RecordTable {
         source: &NodeId,
         epoch: u64,
     ) -> Vec<(String, OwnedRecord)> {
-        let (dropped, _) = self.drop_page_of((source, epoch), (0, u64::MAX), true, usize::MAX);
-        self.unlearn(source, epoch);
+        let (dropped, _) = self.drop_page_by_dot((source, epoch), (0, u64::MAX), true, usize::MAX);
+        self.clear_dots(source, epoch);
 
-        if let Some(index) = self.numbers.remove(&(source.clone(), epoch)) {
-            self.unused.push(index);
+        if let Some(index) = self.entry_indexes.remove(&(source.clone(), epoch)) {
+            self.unused_entries.push(index);
         }
-        self.latest = u32::MAX;
+        self.cached_entry = u32::MAX;
 
         dropped
     }

@@ -4,8 +4,8 @@ use std::ops::Deref;
 
 use bytes::Bytes;
 
-use super::{BlockSums, SourceEpoch};
-use crate::proto::store::slots::{Fate, RecordHead, Stored};
+use super::{BlockHashes, SourceEpoch};
+use crate::proto::store::slots::{Lifetime, RecordHead, SlotRef};
 use crate::proto::store::{RECORD_OVERHEAD, dots::block_of};
 use crate::proto::time::wall_time;
 use crate::{NodeId, StateType, SyncableState, Value};
@@ -37,19 +37,20 @@ pub(in super::super) struct Incoming<'a> {
 #[derive(Clone, Copy)]
 pub(in super::super) struct RecordRef<'a> {
     pub(super) entry: &'a SourceEpoch,
-    pub(super) slot: Stored<'a>,
+    pub(super) slot: SlotRef<'a>,
 }
 
 impl OwnedRecord {
     pub(in super::super) fn is_deleted(&self) -> bool {
-        matches!(self.head.fate, Fate::Ended(_))
+        matches!(self.head.lifetime, Lifetime::Tombstone(_))
     }
 
     pub(in super::super) fn to_state(&self, state_type: &StateType, key: &str) -> SyncableState {
-        self.under(key).to_state(state_type, || self.value.clone())
+        self.with_key(key)
+            .to_state(state_type, || self.value.clone())
     }
 
-    pub(in super::super) fn under<'a>(&'a self, key: &'a str) -> Incoming<'a> {
+    pub(in super::super) fn with_key<'a>(&'a self, key: &'a str) -> Incoming<'a> {
         let Self {
             source,
             epoch,
@@ -70,7 +71,7 @@ impl OwnedRecord {
 
 impl Incoming<'_> {
     pub(in super::super) fn is_deleted(&self) -> bool {
-        matches!(self.head.fate, Fate::Ended(_))
+        matches!(self.head.lifetime, Lifetime::Tombstone(_))
     }
 
     pub(in super::super) fn to_state(
@@ -97,9 +98,9 @@ impl Incoming<'_> {
 }
 
 impl<'a> Deref for RecordRef<'a> {
-    type Target = Stored<'a>;
+    type Target = SlotRef<'a>;
 
-    fn deref(&self) -> &Stored<'a> {
+    fn deref(&self) -> &SlotRef<'a> {
         &self.slot
     }
 }
@@ -119,13 +120,13 @@ impl<'a> RecordRef<'a> {
     }
 
     /// Whether a peer has the same hash for this record's block.
-    pub(in super::super) fn is_in_step(self, peer_hashes: &BlockSums) -> bool {
+    pub(in super::super) fn has_same_block_hash(self, peer_hashes: &BlockHashes) -> bool {
         let block = block_of(self.seq());
         let entry_key = (self.source().clone(), self.epoch());
         let peer_hash = peer_hashes
             .get(&entry_key)
             .and_then(|hashes| hashes.get(&block));
-        peer_hash.copied() == self.entry.dots.sum(block)
+        peer_hash.copied() == self.entry.dots.block_hash(block)
     }
 
     /// The approximate wire size.
@@ -153,7 +154,7 @@ impl<'a> RecordRef<'a> {
     }
 
     /// Whether readers would see no difference, given equal keys.
-    pub(super) fn says_the_same(self, other: &Incoming<'_>) -> bool {
+    pub(super) fn has_same_content(self, other: &Incoming<'_>) -> bool {
         if !self.is_same_write(other) || self.is_deleted() != other.is_deleted() {
             return false;
         }

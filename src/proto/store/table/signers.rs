@@ -15,13 +15,13 @@ impl RecordTable {
         let Some(slot) = self.find_dot(key, dot) else {
             return;
         };
-        let Some(record) = self.at_number(slot).map(RecordRef::to_record) else {
+        let Some(record) = self.record_in_slot(slot).map(RecordRef::to_record) else {
             return;
         };
 
         let signed_record = Incoming {
             proof,
-            ..record.under(key)
+            ..record.with_key(key)
         };
         self.rewrite(slot, &signed_record);
     }
@@ -35,7 +35,7 @@ impl RecordTable {
     }
 
     /// The number of a source's records that this chain has not signed.
-    pub(in super::super) fn not_signed_by(&self, source: &NodeId, chain_hash: u64) -> usize {
+    pub(in super::super) fn count_not_signed_by(&self, source: &NodeId, chain_hash: u64) -> usize {
         self.entries_from(source, 0)
             .map(|entry| {
                 let signed_count = entry.signers.get(&chain_hash).copied().unwrap_or(0);

@@ -12,7 +12,7 @@ use crate::util::small_map::SmallMap;
 
 impl RecordTable {
     pub(in super::super) fn vector(&self) -> impl Iterator<Item = (&NodeId, u64, &Ranges)> {
-        self.numbers
+        self.entry_indexes
             .values()
             .map(|index| &self.entries[*index as usize])
             .filter(|entry| !entry.known.is_empty())
@@ -20,8 +20,8 @@ impl RecordTable {
     }
 
     /// The number of vector entries, including empty ones.
-    pub(in super::super) fn entries(&self) -> usize {
-        self.numbers.len()
+    pub(in super::super) fn entry_count(&self) -> usize {
+        self.entry_indexes.len()
     }
 
     pub(in super::super) fn has_entry(&self, source: &NodeId, epoch: u64) -> bool {
@@ -39,23 +39,23 @@ impl RecordTable {
     ) {
         let all_epochs = (source.clone(), 0)..=(source.clone(), u64::MAX);
         let reserved_count = self
-            .numbers
+            .entry_indexes
             .range(all_epochs)
             .filter(|(_, index)| **index as usize >= shared_entries)
             .count();
 
         if reserved_count < max_entries {
-            self.entry_number(source, epoch);
+            self.ensure_entry(source, epoch);
         }
     }
 
     pub(super) fn entry(&self, source: &NodeId, epoch: u64) -> Option<&SourceEpoch> {
-        let index = self.numbers.get(&(source.clone(), epoch))?;
+        let index = self.entry_indexes.get(&(source.clone(), epoch))?;
         self.entries.get(*index as usize)
     }
 
     pub(super) fn entry_mut(&mut self, source: &NodeId, epoch: u64) -> Option<&mut SourceEpoch> {
-        let index = self.numbers.get(&(source.clone(), epoch))?;
+        let index = self.entry_indexes.get(&(source.clone(), epoch))?;
         self.entries.get_mut(*index as usize)
     }
 
@@ -66,19 +66,19 @@ impl RecordTable {
         epoch: u64,
     ) -> impl Iterator<Item = &SourceEpoch> {
         let epochs = (source.clone(), epoch)..=(source.clone(), u64::MAX);
-        self.numbers
+        self.entry_indexes
             .range(epochs)
             .map(|(_, index)| &self.entries[*index as usize])
     }
 
     /// The index of a source epoch's entry, which is added if necessary.
     #[inline]
-    pub(super) fn entry_number(&mut self, source: &NodeId, epoch: u64) -> u32 {
+    pub(super) fn ensure_entry(&mut self, source: &NodeId, epoch: u64) -> u32 {
         // The records of a batch share one source epoch.
-        if let Some(entry) = self.entries.get(self.latest as usize)
+        if let Some(entry) = self.entries.get(self.cached_entry as usize)
             && (entry.epoch, &entry.source) == (epoch, source)
         {
-            return self.latest;
+            return self.cached_entry;
         }
 
         self.find_or_add_entry(source, epoch)
@@ -86,19 +86,19 @@ impl RecordTable {
 
     fn find_or_add_entry(&mut self, source: &NodeId, epoch: u64) -> u32 {
         let end = u32::try_from(self.entries.len()).expect("vector entries are bounded");
-        let free_index = self.unused.last().copied().unwrap_or(end);
+        let free_index = self.unused_entries.last().copied().unwrap_or(end);
         let key = (source.clone(), epoch);
-        let index = *self.numbers.entry(key).or_insert(free_index);
+        let index = *self.entry_indexes.entry(key).or_insert(free_index);
 
         if index == free_index {
             let entry = SourceEpoch::new(source, epoch, self.hash_key);
-            match self.unused.pop() {
+            match self.unused_entries.pop() {
                 Some(unused) => self.entries[unused as usize] = entry,
                 None => self.entries.push(entry),
             }
         }
 
-        self.latest = index;
+        self.cached_entry = index;
         index
     }
 
@@ -129,8 +129,9 @@ impl RecordTable {
         self.entry(source, epoch).map_or(0, |entry| entry.floor)
     }
 
-    pub(in super::super) fn stays(&self, source: &NodeId, epoch: u64) -> u64 {
-        self.entry(source, epoch).map_or(0, |entry| entry.stays)
+    pub(in super::super) fn permanent_hash(&self, source: &NodeId, epoch: u64) -> u64 {
+        self.entry(source, epoch)
+            .map_or(0, |entry| entry.permanent_hash)
     }
 
     /// Raises the floor, but not above the known dots.
@@ -144,38 +145,38 @@ impl RecordTable {
     }
 
     /// Lets `insert` add dots to a source epoch.
-    pub(in super::super) fn learn<R>(
+    pub(in super::super) fn insert_dots<R>(
         &mut self,
         source: &NodeId,
         epoch: u64,
-        insert: impl FnOnce(&mut Learner<'_>) -> R,
+        insert: impl FnOnce(&mut DotInserter<'_>) -> R,
     ) -> R {
-        let index = self.entry_number(source, epoch) as usize;
+        let index = self.ensure_entry(source, epoch) as usize;
         let SourceEpoch { known, dots, .. } = &mut self.entries[index];
 
-        self.named.take();
+        self.cached_named_digest.take();
 
-        let mut inserter = Learner {
+        let mut inserter = DotInserter {
             known,
-            held: dots.len(),
+            stored_count: dots.len(),
             key: (self.hash_key, source, epoch),
             digest: &mut self.digest,
-            last: None,
+            pending_range: None,
         };
         let result = insert(&mut inserter);
-        inserter.count_last();
+        inserter.flush_pending_range();
         result
     }
 
-    pub(super) fn unlearn(&mut self, source: &NodeId, epoch: u64) {
-        let index = self.entry_number(source, epoch) as usize;
+    pub(super) fn clear_dots(&mut self, source: &NodeId, epoch: u64) {
+        let index = self.ensure_entry(source, epoch) as usize;
         let entry = &mut self.entries[index];
         entry.floor = 0;
 
         let known = std::mem::take(&mut entry.known);
         for range in known.iter() {
             let hash = range_hash((self.hash_key, source, epoch), range);
-            self.named.take();
+            self.cached_named_digest.take();
             self.digest = self.digest.wrapping_sub(hash);
         }
     }
@@ -200,7 +201,7 @@ impl SourceEpoch {
             spent_ms: None,
             dots: DotIndex::default(),
             hasher,
-            stays: 0,
+            permanent_hash: 0,
             signers: SmallMap::new(),
         }
     }
@@ -208,20 +209,20 @@ impl SourceEpoch {
 
 /// Adds dots to a vector entry and updates the digest incrementally, at a cost independent of the
 /// entry's size.
-pub(in super::super) struct Learner<'a> {
+pub(in super::super) struct DotInserter<'a> {
     known: &'a mut Ranges,
     /// The number of stored records of the entry.
-    pub(in super::super) held: usize,
+    pub(in super::super) stored_count: usize,
     key: ((u64, u64), &'a NodeId, u64),
     digest: &'a mut u64,
     /// The latest range, not yet in the digest, since most dots arrive in order and extend it.
-    last: Option<(u64, u64)>,
+    pending_range: Option<(u64, u64)>,
 }
 
-impl Learner<'_> {
+impl DotInserter<'_> {
     /// Whether all of `lo..=hi` is known.
     #[inline]
-    pub(in super::super) fn knows(&self, lo: u64, hi: u64) -> bool {
+    pub(in super::super) fn contains(&self, lo: u64, hi: u64) -> bool {
         // Fast path for dots that arrive in order.
         if self.known.max() < Some(hi) {
             return false;
@@ -234,19 +235,19 @@ impl Learner<'_> {
     #[inline]
     pub(in super::super) fn add(&mut self, lo: u64, hi: u64, max_ranges: usize) -> bool {
         // Most dots extend the latest range, which needs no hashing.
-        if let Some((_, end)) = &mut self.last
+        if let Some((_, end)) = &mut self.pending_range
             && lo.checked_sub(1) == Some(*end)
-            && self.known.lengthen(*end, hi)
+            && self.known.extend_last(*end, hi)
         {
             *end = hi;
             return true;
         }
 
-        self.add_apart(lo, hi, max_ranges)
+        self.add_separate_range(lo, hi, max_ranges)
     }
 
     /// Adds a range that does not continue the latest one.
-    fn add_apart(&mut self, lo: u64, hi: u64, max_ranges: usize) -> bool {
+    fn add_separate_range(&mut self, lo: u64, hi: u64, max_ranges: usize) -> bool {
         let touching = self.known.touching(lo, hi);
         if self.known.len() + 1 - touching.len() > max_ranges {
             return false;
@@ -254,21 +255,21 @@ impl Learner<'_> {
 
         let mut replaced_hash = 0_u64;
         for range in touching {
-            if self.last == Some(*range) {
-                self.last = None; // not in the digest yet
+            if self.pending_range == Some(*range) {
+                self.pending_range = None; // not in the digest yet
             } else {
                 replaced_hash = replaced_hash.wrapping_add(range_hash(self.key, *range));
             }
         }
         *self.digest = self.digest.wrapping_sub(replaced_hash);
 
-        self.count_last();
-        self.last = Some(self.known.insert_range(lo, hi));
+        self.flush_pending_range();
+        self.pending_range = Some(self.known.insert_range(lo, hi));
         true
     }
 
-    fn count_last(&mut self) {
-        if let Some(range) = self.last.take() {
+    fn flush_pending_range(&mut self) {
+        if let Some(range) = self.pending_range.take() {
             *self.digest = self.digest.wrapping_add(range_hash(self.key, range));
         }
     }

@@ -4,7 +4,7 @@ use std::collections::BTreeSet;
 
 use proptest::prelude::*;
 
-use super::{at, merge, routes, store, sync};
+use super::{merge, now_at, routes, store, sync};
 use crate::proto::store::{Effect, Store, Vector};
 use crate::proto::testing::support::id;
 use crate::wire::RecordBatch;
@@ -104,13 +104,13 @@ fn apply(stores: &mut [Store], sent: &mut Vec<RecordBatch>, step: Step) {
             let value = Value::encode(&(version % 3)).unwrap();
             let source = id(NAMES[node]);
             let state = SyncableState::new(state_type, key.to_string(), value, version, source);
-            stores[node].put_as(state, at(0), &mut Vec::new());
+            stores[node].put_as(state, now_at(0), &mut Vec::new());
         }
         Step::Remove { node, key } => {
-            stores[node].remove(&routes(), &key.to_string(), at(0), &mut Vec::new());
+            stores[node].remove(&routes(), &key.to_string(), now_at(0), &mut Vec::new());
         }
         Step::Spread { node, to } => {
-            while let Some((batch, _)) = stores[node].take_unspread(64, at(0)) {
+            while let Some((batch, _)) = stores[node].take_unsent(64, now_at(0)) {
                 for (other, is_receiver) in to.iter().enumerate() {
                     if *is_receiver && other != node {
                         merge(&mut stores[other], &batch);
@@ -121,7 +121,7 @@ fn apply(stores: &mut [Store], sent: &mut Vec<RecordBatch>, step: Step) {
         }
         Step::Replay { batch, to } => {
             if let Some(batch) = sent.get(batch)
-                && batch.source != stores[to].config.me
+                && batch.source != stores[to].config.local_id
             {
                 merge(&mut stores[to], batch);
             }
@@ -130,7 +130,7 @@ fn apply(stores: &mut [Store], sent: &mut Vec<RecordBatch>, step: Step) {
             // Records before the abort stay; the coverage never arrives.
             for state_type in stores[from].types() {
                 let peer_vector = stores[to].vector(&state_type);
-                let (batches, _) = stores[from].delta(&state_type, &peer_vector, 40, at(0));
+                let (batches, _) = stores[from].delta(&state_type, &peer_vector, 40, now_at(0));
                 for batch in batches {
                     merge(&mut stores[to], &batch);
                 }
@@ -172,7 +172,7 @@ fn snapshot(store: &Store, state_type: &StateType) -> Snapshot {
     store.check();
 
     let mut records = Vec::new();
-    for (state, epoch) in store.live(state_type) {
+    for (state, epoch) in store.live_records(state_type) {
         records.push((
             state.key,
             state.source_node,
@@ -233,9 +233,9 @@ fn an_accepted_version_is_applied_once() {
 fn merge_all_records(sender: &Store, reader: &mut Store) -> Vec<SyncableState> {
     let mut effects = Vec::new();
     for state_type in sender.types() {
-        let (batches, _) = sender.delta(&state_type, &Vector::new(), usize::MAX, at(0));
+        let (batches, _) = sender.delta(&state_type, &Vector::new(), usize::MAX, now_at(0));
         for batch in batches {
-            reader.merge(&batch, at(0), &mut effects);
+            reader.merge(&batch, now_at(0), &mut effects);
         }
     }
 

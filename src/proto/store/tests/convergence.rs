@@ -42,25 +42,25 @@ enum Step {
         to: u8,
     },
     /// Delivers a sent batch, late or again.
-    Arrive {
+    Deliver {
         sent: prop::sample::Index,
         to: usize,
     },
-    Begin {
+    BeginExchange {
         from: usize,
         to: usize,
         per_node: bool,
     },
     /// Advances an exchange by a slice, or ends it with its coverage. An unfinished one counts as
     /// aborted.
-    Go {
+    AdvanceExchange {
         exchange: prop::sample::Index,
     },
-    Pass {
+    AdvanceTime {
         ms: u64,
     },
     /// Converges, then waits until all tombstones are collected.
-    Rest,
+    CollectTombstones,
 }
 
 fn steps() -> impl Strategy<Value = Vec<Step>> {
@@ -98,7 +98,7 @@ fn steps() -> impl Strategy<Value = Vec<Step>> {
         key,
     });
     let begin_exchange = (node(), node(), any::<bool>())
-        .prop_map(|(from, to, per_node)| Step::Begin { from, to, per_node });
+        .prop_map(|(from, to, per_node)| Step::BeginExchange { from, to, per_node });
 
     let step = prop_oneof![
         6 => put,
@@ -106,11 +106,11 @@ fn steps() -> impl Strategy<Value = Vec<Step>> {
         3 => remove,
         1 => node().prop_map(|node| Step::NewEpoch { node }),
         8 => (node(), any::<u8>()).prop_map(|(node, to)| Step::Spread { node, to }),
-        4 => (index(), node()).prop_map(|(sent, to)| Step::Arrive { sent, to }),
+        4 => (index(), node()).prop_map(|(sent, to)| Step::Deliver { sent, to }),
         4 => begin_exchange,
-        10 => index().prop_map(|exchange| Step::Go { exchange }),
-        2 => (1..20_u64).prop_map(|ms| Step::Pass { ms }),
-        1 => Just(Step::Rest),
+        10 => index().prop_map(|exchange| Step::AdvanceExchange { exchange }),
+        2 => (1..20_u64).prop_map(|ms| Step::AdvanceTime { ms }),
+        1 => Just(Step::CollectTombstones),
     ];
     prop::collection::vec(step, 0..80)
 }
@@ -120,56 +120,56 @@ fn steps() -> impl Strategy<Value = Vec<Step>> {
 struct Exchange {
     from: usize,
     to: usize,
-    of: StateType,
-    theirs: Vector,
+    state_type: StateType,
+    peer_vector: Vector,
 }
 
 /// The stores, the messages in flight, and all writes so far.
 struct World {
     stores: Vec<Store>,
-    written: Vec<ModelRecord>,
+    writes: Vec<ModelRecord>,
     /// The number of writes of each type, source and epoch.
-    counts: BTreeMap<(&'static str, usize, u64), u64>,
+    write_counts: BTreeMap<(&'static str, usize, u64), u64>,
     sent: Vec<RecordBatch>,
     exchanges: Vec<Exchange>,
-    ms: u64,
+    now_ms: u64,
 }
 
 impl World {
     fn new() -> Self {
         Self {
             stores: NAMES.into_iter().map(store).collect(),
-            written: Vec::new(),
-            counts: BTreeMap::new(),
+            writes: Vec::new(),
+            write_counts: BTreeMap::new(),
             sent: Vec::new(),
             exchanges: Vec::new(),
-            ms: 0,
+            now_ms: 0,
         }
     }
 
     fn now(&self) -> Now {
-        at(self.ms)
+        now_at(self.now_ms)
     }
 
     /// The writes whose dots a node knows.
-    fn known(&self, node: usize) -> Vec<&ModelRecord> {
+    fn known_writes(&self, node: usize) -> Vec<&ModelRecord> {
         let dots = dots_of(&self.stores[node]);
-        self.written
+        self.writes
             .iter()
             .filter(|record| dots.contains(&record.dot))
             .collect()
     }
 
     /// The record that a node's write under the key must beat.
-    fn held(&self, node: usize, state_type: &StateType, key: &str) -> Option<&ModelRecord> {
+    fn winner(&self, node: usize, state_type: &StateType, key: &str) -> Option<&ModelRecord> {
         let owner = state_type.is_per_node().then(|| NAMES[node].to_owned());
         let conflict_key = (name_of(state_type), key.to_owned(), owner);
-        winners(self.known(node))
+        winners(self.known_writes(node))
             .into_iter()
-            .find(|record| record.place() == conflict_key)
+            .find(|record| record.conflict_key() == conflict_key)
     }
 
-    fn note(
+    fn record_write(
         &mut self,
         node: usize,
         state_type: &StateType,
@@ -179,14 +179,14 @@ impl World {
     ) {
         let epoch = self.stores[node].config.epoch;
         let count = self
-            .counts
+            .write_counts
             .entry((name_of(state_type), node, epoch))
             .or_insert(0);
         *count += 1;
 
         let dot = (name_of(state_type), NAMES[node].to_owned(), epoch, *count);
         let value = if deleted { Bytes::new() } else { value };
-        self.written.push(ModelRecord {
+        self.writes.push(ModelRecord {
             dot,
             key: key.into(),
             version,
@@ -196,73 +196,74 @@ impl World {
         });
     }
 
-    fn arrive(&mut self, batch: &RecordBatch, to: usize) {
+    fn deliver(&mut self, batch: &RecordBatch, to: usize) {
         let is_own = batch.source.as_str() == NAMES[to];
-        let outcome = self.stores[to].merge(batch, at(self.ms), &mut Vec::new());
+        let outcome = self.stores[to].merge(batch, now_at(self.now_ms), &mut Vec::new());
 
         let has_new_own_dots = is_own && outcome.new_dots;
         assert!(outcome.refused.is_empty(), "{outcome:?}");
         assert!(!outcome.forged && !has_new_own_dots, "{outcome:?}");
     }
 
-    fn go(&mut self, index: usize) {
+    fn advance_exchange(&mut self, index: usize) {
         let exchange = &mut self.exchanges[index];
         let Exchange { from, to, .. } = *exchange;
-        let state_type = exchange.of.clone();
+        let state_type = exchange.state_type.clone();
 
         let sender = &self.stores[from];
-        let (batches, has_more) = sender.delta(&state_type, &exchange.theirs, 40, at(self.ms));
+        let (batches, has_more) =
+            sender.delta(&state_type, &exchange.peer_vector, 40, now_at(self.now_ms));
         for batch in &batches {
-            add_dots(&mut exchange.theirs, batch);
+            add_dots(&mut exchange.peer_vector, batch);
         }
 
         for batch in batches {
-            self.arrive(&batch, to);
+            self.deliver(&batch, to);
             self.sent.push(batch);
         }
 
         if !has_more {
             let claims = self.stores[from].vector(&state_type);
-            let forged_epoch = self.stores[to].cover(&state_type, &claims, at(self.ms));
+            let forged_epoch = self.stores[to].cover(&state_type, &claims, now_at(self.now_ms));
             assert_eq!(forged_epoch, None);
             self.exchanges.swap_remove(index);
         }
     }
 
-    fn begin(&mut self, from: usize, to: usize, state_type: StateType) {
+    fn begin_exchange(&mut self, from: usize, to: usize, state_type: StateType) {
         let peer_vector = self.stores[to].vector(&state_type);
         self.exchanges.push(Exchange {
             from,
             to,
-            of: state_type,
-            theirs: peer_vector,
+            state_type,
+            peer_vector,
         });
     }
 
     /// Runs exchanges between all pairs until nothing changes.
-    fn settle(&mut self) {
+    fn converge(&mut self) {
         self.exchanges.clear();
         for _ in 0..2 {
             for (from, to) in [(0, 1), (1, 0), (1, 2), (2, 1), (0, 2), (2, 0)] {
-                for state_type in [shared(), owned()] {
-                    self.begin(from, to, state_type);
+                for state_type in [shared_type(), per_node_type()] {
+                    self.begin_exchange(from, to, state_type);
                     while !self.exchanges.is_empty() {
-                        self.go(0);
+                        self.advance_exchange(0);
                     }
                 }
             }
         }
     }
 
-    fn pass(&mut self, ms: u64) {
-        self.ms += ms;
+    fn advance_time(&mut self, ms: u64) {
+        self.now_ms += ms;
 
         // Expiring records are delivered immediately, since a delay would shift their expiry.
         self.sent
             .retain(|batch| batch.records.iter().all(|record| record.ttl_ms.is_none()));
 
         for store in &mut self.stores {
-            store.expire(at(self.ms), &mut Vec::new());
+            store.expire(now_at(self.now_ms), &mut Vec::new());
         }
     }
 
@@ -292,24 +293,24 @@ impl World {
             } => self.remove(node, &type_for(per_node), &key.to_string()),
             Step::NewEpoch { node } => self.new_epoch(node),
             Step::Spread { node, to } => self.spread(node, to),
-            Step::Arrive { sent, to } => {
+            Step::Deliver { sent, to } => {
                 if !self.sent.is_empty() {
                     let batch = sent.get(&self.sent).clone();
-                    self.arrive(&batch, to);
+                    self.deliver(&batch, to);
                 }
             }
-            Step::Begin { from, to, per_node } => {
+            Step::BeginExchange { from, to, per_node } => {
                 if from != to {
-                    self.begin(from, to, type_for(per_node));
+                    self.begin_exchange(from, to, type_for(per_node));
                 }
             }
-            Step::Go { exchange } => {
+            Step::AdvanceExchange { exchange } => {
                 if !self.exchanges.is_empty() {
-                    self.go(exchange.index(self.exchanges.len()));
+                    self.advance_exchange(exchange.index(self.exchanges.len()));
                 }
             }
-            Step::Pass { ms } => self.pass(ms),
-            Step::Rest => self.collect_tombstones(),
+            Step::AdvanceTime { ms } => self.advance_time(ms),
+            Step::CollectTombstones => self.collect_tombstones(),
         }
     }
 
@@ -330,15 +331,19 @@ impl World {
             &mut Vec::new(),
         );
 
-        let max_known_version = self.known(node).iter().map(|record| record.version).max();
+        let max_known_version = self
+            .known_writes(node)
+            .iter()
+            .map(|record| record.version)
+            .max();
         assert!(
             Some(state.version) > max_known_version,
             "it must win over all it has seen"
         );
 
-        let expires = ttl_ms.map(|ttl| self.ms + ttl);
+        let expires = ttl_ms.map(|ttl| self.now_ms + ttl);
         let content = (state.version, false, value);
-        self.note(node, state_type, &key, content, expires);
+        self.record_write(node, state_type, &key, content, expires);
     }
 
     fn put_as(
@@ -358,7 +363,7 @@ impl World {
         let mut state = SyncableState::new(state_type.clone(), key, encoded, version, id(source));
         state.deleted = deleted;
 
-        let should_win = match self.held(node, state_type, key) {
+        let should_win = match self.winner(node, state_type, key) {
             None => true,
             Some(stored) if state_type.is_per_node() => version > stored.version,
             // An expiring record is not replaced at an equal version: nodes where it has
@@ -373,28 +378,28 @@ impl World {
         assert_eq!(has_won, should_win);
 
         if has_won {
-            self.note(node, state_type, key, (version, deleted, value), None);
+            self.record_write(node, state_type, key, (version, deleted, value), None);
         }
     }
 
     fn remove(&mut self, node: usize, state_type: &StateType, key: &str) {
         let now = self.now();
-        let stored = self.held(node, state_type, key);
-        let was_live = stored.is_some_and(|stored| stored.is_live(self.ms));
+        let stored = self.winner(node, state_type, key);
+        let was_live = stored.is_some_and(|stored| stored.is_live(self.now_ms));
 
         let removed = self.stores[node].remove(state_type, key, now, &mut Vec::new());
         assert_eq!(removed.is_some(), was_live);
 
         if was_live {
             let version = self.stores[node].clock();
-            self.note(node, state_type, key, (version, true, Bytes::new()), None);
+            self.record_write(node, state_type, key, (version, true, Bytes::new()), None);
         }
     }
 
     fn new_epoch(&mut self, node: usize) {
         let now = self.now();
         let old_epoch = self.stores[node].config.epoch;
-        let mut own_records: Vec<ModelRecord> = winners(self.known(node))
+        let mut own_records: Vec<ModelRecord> = winners(self.known_writes(node))
             .into_iter()
             .filter(|record| record.dot.1 == NAMES[node] && record.dot.2 == old_epoch)
             .cloned()
@@ -406,16 +411,16 @@ impl World {
         for record in own_records {
             let state_type = type_for(record.dot.0 == "owned");
             let content = (record.version, record.deleted, record.value);
-            self.note(node, &state_type, &record.key, content, record.expires);
+            self.record_write(node, &state_type, &record.key, content, record.expires);
         }
     }
 
     fn spread(&mut self, node: usize, receiver_mask: u8) {
         let now = self.now();
-        while let Some((batch, _)) = self.stores[node].take_unspread(40, now) {
+        while let Some((batch, _)) = self.stores[node].take_unsent(40, now) {
             for receiver in nodes_in(receiver_mask) {
                 if receiver != node {
-                    self.arrive(&batch, receiver);
+                    self.deliver(&batch, receiver);
                 }
             }
             self.sent.push(batch);
@@ -423,21 +428,21 @@ impl World {
     }
 
     fn collect_tombstones(&mut self) {
-        self.settle();
-        self.pass(TOMBSTONE_MS);
-        self.pass(TOMBSTONE_MS);
+        self.converge();
+        self.advance_time(TOMBSTONE_TTL_MS);
+        self.advance_time(TOMBSTONE_TTL_MS);
         for store in &mut self.stores {
-            store.collect(at(self.ms));
+            store.collect_tombstones(now_at(self.now_ms));
         }
 
         // Only the dots remain of a key whose winner was collected.
-        let collected_keys: BTreeSet<_> = winners(&self.written)
+        let collected_keys: BTreeSet<_> = winners(&self.writes)
             .into_iter()
-            .filter(|record| !record.is_live(self.ms))
-            .map(ModelRecord::place)
+            .filter(|record| !record.is_live(self.now_ms))
+            .map(ModelRecord::conflict_key)
             .collect();
-        self.written
-            .retain(|record| !collected_keys.contains(&record.place()));
+        self.writes
+            .retain(|record| !collected_keys.contains(&record.conflict_key()));
     }
 
     /// Checks that each node has the winners among the writes that it knows.
@@ -445,7 +450,7 @@ impl World {
         for (node, store) in self.stores.iter().enumerate() {
             store.check();
 
-            let expected = view(self.known(node), self.ms);
+            let expected = view(self.known_writes(node), self.now_ms);
             assert_eq!(view_of(store), expected, "{}", NAMES[node]);
         }
     }
@@ -456,23 +461,30 @@ fn an_expiring_record_is_not_replaced_at_an_equal_version() {
     let mut a = store("a");
     let ttl = Some(Duration::from_millis(5));
     let options = Options { ttl, urgent: false };
-    let expiring = a.put(&shared(), "x", value(1), options, at(0), &mut Vec::new());
+    let expiring = a.put(
+        &shared_type(),
+        "x",
+        value(1),
+        options,
+        now_at(0),
+        &mut Vec::new(),
+    );
     let mut batches = Vec::new();
-    batches.extend(a.take_unspread(usize::MAX, at(0)));
+    batches.extend(a.take_unsent(usize::MAX, now_at(0)));
 
     let other_value = Value::from_checked(value(2));
-    let mut state = SyncableState::new(shared(), "x", other_value, expiring.version, id("a"));
-    assert!(!a.put_as(state.clone(), at(0), &mut Vec::new()));
+    let mut state = SyncableState::new(shared_type(), "x", other_value, expiring.version, id("a"));
+    assert!(!a.put_as(state.clone(), now_at(0), &mut Vec::new()));
 
     state.version += 1;
-    assert!(a.put_as(state, at(0), &mut Vec::new()));
-    batches.extend(a.take_unspread(usize::MAX, at(0)));
+    assert!(a.put_as(state, now_at(0), &mut Vec::new()));
+    batches.extend(a.take_unsent(usize::MAX, now_at(0)));
 
     // The first record expires before the second arrives.
     let mut b = store("b");
     for (batch, _) in &batches {
-        b.merge(batch, at(0), &mut Vec::new());
-        b.expire(at(5), &mut Vec::new());
+        b.merge(batch, now_at(0), &mut Vec::new());
+        b.expire(now_at(5), &mut Vec::new());
     }
     assert_eq!(view_of(&b), view_of(&a));
 }
@@ -489,19 +501,19 @@ mod slow {
                 world.check();
             }
 
-            world.settle();
+            world.converge();
             world.check();
 
             for (node, store) in world.stores.iter().enumerate() {
-                prop_assert_eq!(view_of(store), view(&world.written, world.ms));
+                prop_assert_eq!(view_of(store), view(&world.writes, world.now_ms));
 
-                for ((type_name, source, epoch), count) in &world.counts {
+                for ((type_name, source, epoch), count) in &world.write_counts {
                     let state_type = type_for(*type_name == "owned");
                     let known_dots = store.ranges(&state_type, &id(NAMES[*source]), *epoch);
                     prop_assert_eq!(known_dots.to_wire(), [(1, *count)]);
                 }
 
-                for state_type in [shared(), owned()] {
+                for state_type in [shared_type(), per_node_type()] {
                     let expected = world.stores[0].digest(&state_type);
                     prop_assert_eq!(store.digest(&state_type), expected, "{}", NAMES[node]);
                 }
@@ -516,7 +528,7 @@ mod slow {
         proptest!(|(steps in steps(), first_order in shuffle(), second_order in shuffle())| {
             let mut world = World::new();
             for step in steps {
-                if !matches!(step, Step::Pass { .. } | Step::Rest) {
+                if !matches!(step, Step::AdvanceTime { .. } | Step::CollectTombstones) {
                     world.step(&step);
                 }
             }
@@ -526,7 +538,7 @@ mod slow {
 
             prop_assert_eq!(view_of(&reader), view_of(&other_reader));
             prop_assert_eq!(dots_of(&reader), dots_of(&other_reader));
-            for state_type in [shared(), owned()] {
+            for state_type in [shared_type(), per_node_type()] {
                 prop_assert_eq!(reader.digest(&state_type), other_reader.digest(&state_type));
             }
         });
@@ -539,7 +551,7 @@ mod slow {
             let mut batches: Vec<_> = world.sent.iter().zip(order.iter().cycle()).collect();
             batches.sort_by_key(|(_, sort_key)| Reverse(**sort_key));
             for (batch, _) in batches {
-                reader.merge(batch, at(world.ms), &mut Vec::new());
+                reader.merge(batch, now_at(world.now_ms), &mut Vec::new());
             }
         }
 

@@ -64,7 +64,7 @@ fn batch_from(source: &str, state_type: &StateType, records: Vec<WireRecord>) ->
 /// Merges records of the source `x`.
 fn merge_records(store: &mut Store, state_type: &StateType, records: Vec<WireRecord>) {
     let batch = batch_from("x", state_type, records);
-    store.merge(&batch, at(0), &mut Vec::new());
+    store.merge(&batch, now_at(0), &mut Vec::new());
 }
 
 #[test]
@@ -77,18 +77,18 @@ fn stores_converge_despite_duplicate_dots() {
         for (batch, receiver_mask) in batches {
             has_expiring |= batch.records.iter().any(|record| record.ttl_ms.is_some());
             for receiver in nodes_in(receiver_mask) {
-                world.stores[receiver].merge(&batch, at(0), &mut Vec::new());
+                world.stores[receiver].merge(&batch, now_at(0), &mut Vec::new());
             }
         }
 
-        world.settle(order);
+        world.converge(order);
 
         for store in &world.stores {
             store.check();
 
             // Two expiring records may differ until they expire.
             prop_assert!(has_expiring || view_of(store) == view_of(&world.stores[0]));
-            for state_type in [shared(), owned()] {
+            for state_type in [shared_type(), per_node_type()] {
                 prop_assert_eq!(store.digest(&state_type), world.stores[0].digest(&state_type));
             }
         }
@@ -99,20 +99,21 @@ fn stores_converge_despite_duplicate_dots() {
 fn a_duplicate_dot_resends_one_block_and_not_the_whole_store() {
     let mut a = store("a");
     let mut b = store("b");
-    merge_records(&mut a, &shared(), records_with_one_variant(1));
-    merge_records(&mut b, &shared(), records_with_one_variant(2));
+    merge_records(&mut a, &shared_type(), records_with_one_variant(1));
+    merge_records(&mut b, &shared_type(), records_with_one_variant(2));
 
-    let peer_vector = a.vector(&shared());
-    let peer_stored = a.holdings(&shared());
+    let peer_vector = a.vector(&shared_type());
+    let peer_stored = a.stored_dots_and_hashes(&shared_type());
     let peer = (&peer_vector, &peer_stored, (&id("a"), 1));
 
     let mut next_page = Some(0);
     let mut resent_count = 0;
     while let Some(first) = next_page {
-        let page = b.unheld(&shared(), peer, None, first, usize::MAX, at(0));
+        let page =
+            b.missing_despite_known_dots(&shared_type(), peer, None, first, usize::MAX, now_at(0));
         for batch in page.batches {
             resent_count += batch.records.len();
-            a.heal(&batch, at(0), &mut Vec::new());
+            a.merge_known_dots(&batch, now_at(0), &mut Vec::new());
         }
         next_page = page.next;
     }
@@ -156,10 +157,10 @@ fn a_record_and_a_tombstone_under_one_dot_differ_unless_it_expires() {
         (&tombstone, &tombstone, false),
     ] {
         let mut a = store("a");
-        merge_records(&mut a, &owned(), vec![stored.clone()]);
+        merge_records(&mut a, &per_node_type(), vec![stored.clone()]);
 
-        let batch = batch_from("x", &owned(), vec![received.clone()]);
-        let differs = a.is_doubled_by(&owned(), &batch, &batch.records[0]);
+        let batch = batch_from("x", &per_node_type(), vec![received.clone()]);
+        let differs = a.has_other_write_under_dot(&per_node_type(), &batch, &batch.records[0]);
 
         assert_eq!(differs, should_differ, "{stored:?}, {batch:?}");
     }
@@ -180,20 +181,20 @@ fn an_expiring_record_is_resent_to_a_peer_that_stores_its_predecessor() {
         let mut a = store("a");
         let mut b = store("b");
         for store in [&mut a, &mut b] {
-            merge_records(store, &shared(), vec![predecessor.clone()]);
+            merge_records(store, &shared_type(), vec![predecessor.clone()]);
         }
 
-        merge_records(&mut a, &shared(), vec![successor("k", Some(60_000))]);
+        merge_records(&mut a, &shared_type(), vec![successor("k", Some(60_000))]);
         if let Some(other_record) = other_record {
-            merge_records(&mut b, &shared(), vec![other_record]);
+            merge_records(&mut b, &shared_type(), vec![other_record]);
         }
-        b.cover(&shared(), &a.vector(&shared()), at(0));
+        b.cover(&shared_type(), &a.vector(&shared_type()), now_at(0));
 
         repair(&a, &mut b);
         repair(&b, &mut a);
 
         assert_eq!(view_of(&b), view_of(&a));
-        assert_eq!(b.digest(&shared()), a.digest(&shared()));
+        assert_eq!(b.digest(&shared_type()), a.digest(&shared_type()));
     }
 }
 
@@ -208,12 +209,13 @@ fn successor(key: &str, ttl_ms: Option<u64>) -> WireRecord {
 
 /// Sends the records that `to` is missing although it knows their dots.
 fn repair(from: &Store, to: &mut Store) {
-    let peer_vector = to.vector(&shared());
-    let peer_stored = to.holdings(&shared());
+    let peer_vector = to.vector(&shared_type());
+    let peer_stored = to.stored_dots_and_hashes(&shared_type());
     let peer = (&peer_vector, &peer_stored, (&id("m"), 1));
 
-    let page = from.unheld(&shared(), peer, None, 0, usize::MAX, at(0));
+    let page =
+        from.missing_despite_known_dots(&shared_type(), peer, None, 0, usize::MAX, now_at(0));
     for batch in &page.batches {
-        to.heal(batch, at(0), &mut Vec::new());
+        to.merge_known_dots(batch, now_at(0), &mut Vec::new());
     }
 }

@@ -19,7 +19,7 @@ use crate::{
 const WALL_MS: u64 = 1_767_225_600_000;
 const EPOCH: u64 = WALL_MS;
 
-fn at(ms: u64) -> Now {
+fn now_at(ms: u64) -> Now {
     Now {
         time: Time::from_micros(ms * 1_000),
         wall_ms: WALL_MS + ms,
@@ -28,9 +28,9 @@ fn at(ms: u64) -> Now {
 
 fn config(name: &str) -> StoreConfig {
     StoreConfig {
-        me: id(name),
+        local_id: id(name),
         epoch: EPOCH,
-        begun_ms: WALL_MS,
+        started_ms: WALL_MS,
         tombstone_ttl: Duration::from_secs(60),
         max_batch_size: 100,
         disabled: BTreeSet::from([StateType::CONNTRACK]),
@@ -64,7 +64,7 @@ fn put_with(
         key,
         value(number),
         options,
-        at(0),
+        now_at(0),
         &mut Vec::new(),
     )
 }
@@ -75,22 +75,22 @@ fn state_with_version(version: u64, number: u64) -> SyncableState {
     SyncableState::new(routes(), "x", value, version, id("a"))
 }
 
-fn take(store: &mut Store) -> RecordBatch {
+fn take_batch(store: &mut Store) -> RecordBatch {
     let (batch, _) = store
-        .take_unspread(usize::MAX, at(0))
+        .take_unsent(usize::MAX, now_at(0))
         .expect("something waits");
     batch
 }
 
 fn merge(store: &mut Store, batch: &RecordBatch) -> BatchOutcome {
-    let outcome = store.merge(batch, at(0), &mut Vec::new());
+    let outcome = store.merge(batch, now_at(0), &mut Vec::new());
     store.check();
     outcome
 }
 
-fn number(store: &Store, state_type: &StateType, key: &str) -> Option<u64> {
+fn read_number(store: &Store, state_type: &StateType, key: &str) -> Option<u64> {
     store
-        .held(state_type, key)
+        .live_record(state_type, key)
         .map(|(.., state)| state.value.decode().unwrap())
 }
 
@@ -103,7 +103,7 @@ fn sync(from: &Store, to: &mut Store) {
     for state_type in from.types() {
         let mut peer_vector = to.vector(&state_type);
         loop {
-            let (batches, has_more) = from.delta(&state_type, &peer_vector, 40, at(0));
+            let (batches, has_more) = from.delta(&state_type, &peer_vector, 40, now_at(0));
             for batch in &batches {
                 merge(to, batch);
                 add_dots(&mut peer_vector, batch);
@@ -113,7 +113,7 @@ fn sync(from: &Store, to: &mut Store) {
             }
         }
 
-        let forged_epoch = to.cover(&state_type, &from.vector(&state_type), at(0));
+        let forged_epoch = to.cover(&state_type, &from.vector(&state_type), now_at(0));
         assert_eq!(forged_epoch, None);
     }
 }
@@ -135,18 +135,20 @@ fn a_record_is_written_read_and_replaced() {
     let second = put(&mut a, &routes(), "x", 2);
 
     assert!(second.version > first.version);
-    assert_eq!(number(&a, &routes(), "x"), Some(2));
-    assert_eq!(a.live(&routes()).count(), 1);
+    assert_eq!(read_number(&a, &routes(), "x"), Some(2));
+    assert_eq!(a.live_records(&routes()).count(), 1);
 
-    let removed = a.remove(&routes(), "x", at(0), &mut Vec::new()).unwrap();
+    let removed = a
+        .remove(&routes(), "x", now_at(0), &mut Vec::new())
+        .unwrap();
     assert_eq!(removed.version, second.version);
-    assert_eq!((number(&a, &routes(), "x"), a.len()), (None, 0));
-    assert_eq!(a.remove(&routes(), "x", at(0), &mut Vec::new()), None);
+    assert_eq!((read_number(&a, &routes(), "x"), a.len()), (None, 0));
+    assert_eq!(a.remove(&routes(), "x", now_at(0), &mut Vec::new()), None);
     a.check();
 }
 
 #[test]
-fn a_key_written_twice_before_it_is_spread_costs_one_record_and_leaves_no_hole() {
+fn a_key_written_twice_before_it_is_sent_costs_one_record_and_leaves_no_gap() {
     let mut a = store("a");
     let mut b = store("b");
     for number in 0..5 {
@@ -154,12 +156,12 @@ fn a_key_written_twice_before_it_is_spread_costs_one_record_and_leaves_no_hole()
     }
     put(&mut a, &routes(), "y", 7);
 
-    let batch = take(&mut a);
+    let batch = take_batch(&mut a);
     assert_eq!(
         (batch.records.len(), &batch.carried[..]),
         (2, &[(1, 4)][..])
     );
-    assert!(!a.has_unspread());
+    assert!(!a.has_unsent());
 
     let outcome = merge(&mut b, &batch);
     assert_eq!((outcome.accepted, outcome.new_dots), (2, true));
@@ -170,27 +172,27 @@ fn a_key_written_twice_before_it_is_spread_costs_one_record_and_leaves_no_hole()
 fn a_write_after_a_repair_wins() {
     let mut a = store("a");
     let mut b = store("b");
-    a.witness_clock(1_000, at(0));
+    a.observe_version(1_000, now_at(0));
     put(&mut a, &routes(), "x", 1);
-    let batch = take(&mut a);
+    let batch = take_batch(&mut a);
 
-    b.cover(&routes(), &a.vector(&routes()), at(0));
-    assert_eq!(b.heal(&batch, at(0), &mut Vec::new()), 1);
+    b.cover(&routes(), &a.vector(&routes()), now_at(0));
+    assert_eq!(b.merge_known_dots(&batch, now_at(0), &mut Vec::new()), 1);
 
     put(&mut b, &routes(), "x", 2);
-    assert_eq!(number(&b, &routes(), "x"), Some(2));
+    assert_eq!(read_number(&b, &routes(), "x"), Some(2));
 }
 
 #[test]
-fn an_own_write_that_lost_before_it_was_spread_stays_a_gap_till_its_successor_comes() {
+fn an_own_write_that_lost_before_it_was_sent_stays_a_gap_until_it_is_covered() {
     let mut a = store("a");
     let mut b = store("b");
     put(&mut a, &routes(), "x", 1);
-    b.witness_clock(10, at(0));
+    b.observe_version(10, now_at(0));
     put(&mut b, &routes(), "x", 2);
 
-    merge(&mut a, &take(&mut b));
-    assert!(a.take_unspread(usize::MAX, at(0)).is_none());
+    merge(&mut a, &take_batch(&mut b));
+    assert!(a.take_unsent(usize::MAX, now_at(0)).is_none());
 
     sync(&a, &mut b);
     assert_eq!(b.digest(&routes()), a.digest(&routes()));
@@ -206,25 +208,25 @@ fn urgent_keys_go_first() {
     };
     put_with(&mut a, &routes(), "fast", 2, options);
 
-    let (batch, urgent) = a.take_unspread(1, at(0)).unwrap();
+    let (batch, urgent) = a.take_unsent(1, now_at(0)).unwrap();
     assert_eq!((&batch.records[0].key[..], urgent), ("fast", true));
 
-    let (_, urgent) = a.take_unspread(1, at(0)).unwrap();
+    let (_, urgent) = a.take_unsent(1, now_at(0)).unwrap();
     assert!(!urgent);
 }
 
 #[test]
-fn of_a_per_node_type_each_source_has_its_own_register() {
+fn each_source_has_its_own_register_in_a_per_node_type() {
     let mut a = store("a");
     let mut b = store("b");
     put(&mut a, &StateType::HEALTH, "x", 1);
     put(&mut b, &StateType::HEALTH, "x", 2);
 
-    merge(&mut b, &take(&mut a));
+    merge(&mut b, &take_batch(&mut a));
 
-    assert_eq!(number(&b, &StateType::HEALTH, "x"), Some(2));
-    assert_eq!(b.live(&StateType::HEALTH).count(), 2);
-    assert_eq!(b.of_source(&StateType::HEALTH, &id("a")).len(), 1);
+    assert_eq!(read_number(&b, &StateType::HEALTH, "x"), Some(2));
+    assert_eq!(b.live_records(&StateType::HEALTH).count(), 2);
+    assert_eq!(b.records_by_source(&StateType::HEALTH, &id("a")).len(), 1);
     assert_eq!(
         b.register_epoch(&StateType::HEALTH, "x", &id("a")),
         Some(EPOCH)
@@ -238,7 +240,7 @@ fn an_invalid_record_is_refused_and_its_dot_stays_unknown() {
 
     let mut a = store("a");
     put(&mut a, &routes(), "x", 1);
-    let valid = take(&mut a);
+    let valid = take_batch(&mut a);
 
     let corruptions: [(&str, Corruption); 10] = [
         ("a key that is empty", |batch| {
@@ -257,7 +259,7 @@ fn an_invalid_record_is_refused_and_its_dot_stays_unknown() {
             batch.records[0].version = lamport::bound(WALL_MS) + 1;
         }),
         ("an epoch days ahead", |batch| {
-            batch.epoch = WALL_MS + EPOCH_AHEAD_MS + 1;
+            batch.epoch = WALL_MS + EPOCH_AHEAD_MAX_MS + 1;
         }),
         ("the dot 0", |batch| batch.records[0].seq = 0),
         ("a dot that could wrap", |batch| {
@@ -279,7 +281,7 @@ fn an_invalid_record_is_refused_and_its_dot_stays_unknown() {
 
         assert_eq!((outcome.refused.len(), outcome.accepted), (1, 0), "{label}");
         assert!(
-            !b.holds(&routes(), &id("a"), EPOCH, invalid.records[0].seq),
+            !b.knows_dot(&routes(), &id("a"), EPOCH, invalid.records[0].seq),
             "{label}"
         );
 
@@ -292,11 +294,11 @@ fn a_version_refused_now_is_accepted_later() {
     let mut a = store("a");
     let mut b = store("b");
     put(&mut a, &routes(), "x", 1);
-    let mut batch = take(&mut a);
+    let mut batch = take_batch(&mut a);
     batch.records[0].version = lamport::bound(WALL_MS) + 1;
 
     assert_eq!(merge(&mut b, &batch).refused, [1]);
-    assert_eq!(b.merge(&batch, at(1), &mut Vec::new()).accepted, 1);
+    assert_eq!(b.merge(&batch, now_at(1), &mut Vec::new()).accepted, 1);
 }
 
 #[test]
@@ -308,10 +310,13 @@ fn a_disabled_type_is_neither_stored_nor_covered() {
     put(&mut other, &StateType::CONNTRACK, "flow", 1);
     let mut a = store("a");
 
-    assert_eq!(merge(&mut a, &take(&mut other)), BatchOutcome::default());
+    assert_eq!(
+        merge(&mut a, &take_batch(&mut other)),
+        BatchOutcome::default()
+    );
 
     let vector = other.vector(&StateType::CONNTRACK);
-    assert_eq!(a.cover(&StateType::CONNTRACK, &vector, at(0)), None);
+    assert_eq!(a.cover(&StateType::CONNTRACK, &vector, now_at(0)), None);
     assert_eq!(a.types(), []);
 }
 
@@ -321,18 +326,18 @@ fn an_own_dot_that_this_node_did_not_write_is_an_impersonation() {
     let mut twin = store("a");
     put(&mut twin, &routes(), "x", 1);
 
-    assert!(merge(&mut a, &take(&mut twin)).forged);
+    assert!(merge(&mut a, &take_batch(&mut twin)).forged);
     assert_eq!(a.len(), 0);
     assert_eq!(
-        a.cover(&routes(), &twin.vector(&routes()), at(0)),
+        a.cover(&routes(), &twin.vector(&routes()), now_at(0)),
         Some(EPOCH)
     );
 
-    a.new_epoch(EPOCH + 1, at(0));
+    a.new_epoch(EPOCH + 1, now_at(0));
 
     // Under an earlier epoch it is an ordinary record.
     put(&mut twin, &routes(), "x", 1);
-    assert!(!merge(&mut a, &take(&mut twin)).forged);
+    assert!(!merge(&mut a, &take_batch(&mut twin)).forged);
     assert_eq!(a.len(), 1);
 }
 
@@ -340,7 +345,7 @@ fn an_own_dot_that_this_node_did_not_write_is_an_impersonation() {
 fn a_record_of_a_later_own_epoch_is_refused() {
     let mut a = store("a");
     put(&mut a, &StateType::HEALTH, "x", 1);
-    let mut batch = take(&mut a);
+    let mut batch = take_batch(&mut a);
     batch.epoch = EPOCH + 12 * 3_600_000;
     batch.records[0].value = value(666);
 
@@ -348,13 +353,13 @@ fn a_record_of_a_later_own_epoch_is_refused() {
 
     // The forged record would supersede all writes of the current epoch.
     put(&mut a, &StateType::HEALTH, "x", 2);
-    assert_eq!(number(&a, &StateType::HEALTH, "x"), Some(2));
-    assert_eq!(take(&mut a).records.len(), 1);
+    assert_eq!(read_number(&a, &StateType::HEALTH, "x"), Some(2));
+    assert_eq!(take_batch(&mut a).records.len(), 1);
 
     let dots = Ranges::from_wire(&[(1, 1)]).unwrap();
     let claim = Vector::from([((id("a"), batch.epoch), dots)]);
     assert_eq!(
-        a.cover(&StateType::HEALTH, &claim, at(0)),
+        a.cover(&StateType::HEALTH, &claim, now_at(0)),
         Some(batch.epoch)
     );
 }
@@ -367,7 +372,7 @@ fn a_value_republished_in_a_new_epoch_causes_no_effect() {
     put(&mut a, &routes(), "y", 2);
 
     let mut effects = Vec::new();
-    b.merge(&take(&mut a), at(1), &mut effects);
+    b.merge(&take_batch(&mut a), now_at(1), &mut effects);
     let [
         Effect::Change(_),
         Effect::Change(_),
@@ -379,10 +384,10 @@ fn a_value_republished_in_a_new_epoch_causes_no_effect() {
     assert_eq!(delivery.len(), 2);
 
     effects.clear();
-    a.new_epoch(EPOCH + 1, at(2));
+    a.new_epoch(EPOCH + 1, now_at(2));
     put(&mut a, &routes(), "y", 3);
 
-    let outcome = b.merge(&take(&mut a), at(3), &mut effects);
+    let outcome = b.merge(&take_batch(&mut a), now_at(3), &mut effects);
     assert_eq!(outcome.accepted, 2);
     let [Effect::Change(_), Effect::Apply(delivery)] = &effects[..] else {
         panic!("{effects:?}");
@@ -396,7 +401,7 @@ fn a_refused_record_creates_no_type() {
     let mut a = store("a");
     let mut b = store("b");
     put(&mut a, &routes(), "x", 1);
-    let valid = take(&mut a);
+    let valid = take_batch(&mut a);
     let mut invalid = valid.clone();
     invalid.records[0].seq = 0;
 
@@ -410,14 +415,14 @@ fn a_refused_record_creates_no_type() {
 }
 
 #[test]
-fn a_reply_cut_for_its_length_says_that_there_is_more() {
+fn a_truncated_reply_reports_that_records_were_omitted() {
     let mut a = store("a");
     for key in 0..5 {
         put(&mut a, &routes(), &key.to_string(), key);
     }
 
     let requested = Ranges::from_wire(&[(1, 5)]).unwrap();
-    let (batch, has_omitted) = a.records_at(&routes(), &id("a"), EPOCH, &requested, 1, at(0));
+    let (batch, has_omitted) = a.records_at(&routes(), &id("a"), EPOCH, &requested, 1, now_at(0));
     assert_eq!((batch.unwrap().records.len(), has_omitted), (1, true));
 }
 
@@ -427,17 +432,17 @@ fn a_new_epoch_republishes_own_records() {
     let mut b = store("b");
     put(&mut a, &routes(), "x", 1);
     put(&mut a, &StateType::HEALTH, "y", 2);
-    merge(&mut b, &take(&mut a));
+    merge(&mut b, &take_batch(&mut a));
 
-    a.new_epoch(EPOCH + 5, at(0));
+    a.new_epoch(EPOCH + 5, now_at(0));
     a.check();
 
-    while let Some((batch, _)) = a.take_unspread(usize::MAX, at(0)) {
+    while let Some((batch, _)) = a.take_unsent(usize::MAX, now_at(0)) {
         assert_eq!(batch.epoch, EPOCH + 5);
         merge(&mut b, &batch);
     }
 
-    assert_eq!((number(&b, &routes(), "x"), b.len()), (Some(1), 2));
+    assert_eq!((read_number(&b, &routes(), "x"), b.len()), (Some(1), 2));
     assert_eq!(
         b.register_epoch(&StateType::HEALTH, "y", &id("a")),
         Some(EPOCH + 5)
@@ -452,18 +457,18 @@ fn a_record_expires_everywhere_without_messages_and_never_returns() {
         ttl: Some(Duration::from_secs(5)),
         urgent: false,
     };
-    a.put(&routes(), "x", value(1), lease, at(0), &mut Vec::new());
+    a.put(&routes(), "x", value(1), lease, now_at(0), &mut Vec::new());
 
-    let (batch, _) = a.take_unspread(usize::MAX, at(1_000)).unwrap();
+    let (batch, _) = a.take_unsent(usize::MAX, now_at(1_000)).unwrap();
     assert_eq!(batch.records[0].ttl_ms, Some(4_000));
-    b.merge(&batch, at(1_000), &mut Vec::new());
+    b.merge(&batch, now_at(1_000), &mut Vec::new());
 
     for store in [&mut a, &mut b] {
         let mut effects = Vec::new();
-        store.expire(at(4_999), &mut effects);
+        store.expire(now_at(4_999), &mut effects);
         assert!(effects.is_empty());
 
-        store.expire(at(5_000), &mut effects);
+        store.expire(now_at(5_000), &mut effects);
         let [
             Effect::Apply(delivery),
             Effect::Change(StateChange::Expired { old }),
@@ -497,17 +502,17 @@ fn an_expired_record_does_not_return_under_a_new_dot() {
             urgent: false,
         };
         put_with(&mut a, &state_type, "x", 1, lease);
-        b.merge(&take(&mut a), at(0), &mut Vec::new());
-        b.expire(at(5_000), &mut Vec::new());
+        b.merge(&take_batch(&mut a), now_at(0), &mut Vec::new());
+        b.expire(now_at(5_000), &mut Vec::new());
 
         // The writer's clock is slower, so its copy is still live.
-        a.new_epoch(EPOCH + 1, at(4_900));
+        a.new_epoch(EPOCH + 1, now_at(4_900));
         let mut effects = Vec::new();
-        let (batch, _) = a.take_unspread(usize::MAX, at(4_900)).unwrap();
-        b.merge(&batch, at(5_000), &mut effects);
+        let (batch, _) = a.take_unsent(usize::MAX, now_at(4_900)).unwrap();
+        b.merge(&batch, now_at(5_000), &mut effects);
         assert_eq!((effects, b.len(), b.next_expiry()), (vec![], 0, None));
 
-        a.expire(at(5_000), &mut Vec::new());
+        a.expire(now_at(5_000), &mut Vec::new());
         b.check();
         sync(&a, &mut b);
         assert_eq!(a.digest(&state_type), b.digest(&state_type));
@@ -517,13 +522,13 @@ fn an_expired_record_does_not_return_under_a_new_dot() {
         let mut long_lived = batch;
         long_lived.records[0].seq += 1;
         long_lived.records[0].ttl_ms = Some(u64::MAX);
-        b.merge(&long_lived, at(5_000), &mut Vec::new());
+        b.merge(&long_lived, now_at(5_000), &mut Vec::new());
         assert_eq!(b.len(), u64::from(state_type.is_per_node()));
     }
 }
 
 #[test]
-fn pages_list_each_lasting_record_once_despite_concurrent_writes() {
+fn pages_list_each_surviving_record_once_despite_concurrent_writes() {
     let mut a = store("a");
     for key in 0..2_000 {
         put(&mut a, &routes(), &format!("k{key}"), 0);
@@ -542,7 +547,7 @@ fn pages_list_each_lasting_record_once_despite_concurrent_writes() {
         // Overwrite, remove and add some records.
         for key in (pages * 7..2_000).step_by(13) {
             if key % 3 == 0 {
-                a.remove(&routes(), &format!("k{key}"), at(0), &mut Vec::new());
+                a.remove(&routes(), &format!("k{key}"), now_at(0), &mut Vec::new());
             } else {
                 put(&mut a, &routes(), &format!("k{key}"), 1);
             }
@@ -568,12 +573,12 @@ fn a_tombstone_is_forgotten_after_its_time_and_its_dot_is_not() {
     let mut a = store("a");
     let mut b = store("b");
     put(&mut a, &routes(), "x", 1);
-    let old_batch = take(&mut a);
-    a.remove(&routes(), "x", at(0), &mut Vec::new());
-    merge(&mut b, &take(&mut a));
+    let old_batch = take_batch(&mut a);
+    a.remove(&routes(), "x", now_at(0), &mut Vec::new());
+    merge(&mut b, &take_batch(&mut a));
 
-    assert_eq!(b.collect(at(59_999)), 0);
-    assert_eq!(b.collect(at(60_000)), 1);
+    assert_eq!(b.collect_tombstones(now_at(59_999)), 0);
+    assert_eq!(b.collect_tombstones(now_at(60_000)), 1);
     b.check();
 
     sync(&a, &mut b);
@@ -584,7 +589,7 @@ fn a_tombstone_is_forgotten_after_its_time_and_its_dot_is_not() {
 
 #[test]
 fn the_tombstone_of_an_expiring_record_is_collected_early() {
-    let minutes = |minutes: u64| at(minutes * 60_000);
+    let minutes = |minutes: u64| now_at(minutes * 60_000);
     let mut a = store("a");
     let mut b = store("b");
     for store in [&mut a, &mut b] {
@@ -596,40 +601,40 @@ fn the_tombstone_of_an_expiring_record_is_collected_early() {
         put_with(&mut a, &routes(), key, 1, Options { ttl, urgent: false });
     }
     put(&mut a, &routes(), "stays", 1);
-    merge(&mut b, &take(&mut a));
+    merge(&mut b, &take_batch(&mut a));
 
     for key in ["removed", "stays"] {
-        a.remove(&routes(), key, at(0), &mut Vec::new());
+        a.remove(&routes(), key, now_at(0), &mut Vec::new());
     }
-    merge(&mut b, &take(&mut a));
+    merge(&mut b, &take_batch(&mut a));
 
     for store in [&mut a, &mut b] {
         store.expire(minutes(2), &mut Vec::new());
-        assert_eq!((store.len(), store.collect(minutes(11))), (0, 0));
+        assert_eq!((store.len(), store.collect_tombstones(minutes(11))), (0, 0));
     }
 
     let key = "removed after its end";
     let mut removal = SyncableState::new(routes(), key, Value::NIL, a.clock() + 1, id("a"));
     removal.deleted = true;
     a.put_as(removal, minutes(11), &mut Vec::new());
-    let (batch, _) = a.take_unspread(usize::MAX, minutes(11)).unwrap();
+    let (batch, _) = a.take_unsent(usize::MAX, minutes(11)).unwrap();
     b.merge(&batch, minutes(11), &mut Vec::new());
 
     for store in [&mut a, &mut b] {
         assert_eq!(
-            store.collect(minutes(12)),
+            store.collect_tombstones(minutes(12)),
             2,
             "what ended or would have, ten minutes ago"
         );
-        assert_eq!(store.collect(minutes(20)), 0);
+        assert_eq!(store.collect_tombstones(minutes(20)), 0);
         assert_eq!(
-            store.collect(minutes(21)),
+            store.collect_tombstones(minutes(21)),
             1,
             "that of it which was heard of last"
         );
-        assert_eq!(store.collect(minutes(1_439)), 0);
+        assert_eq!(store.collect_tombstones(minutes(1_439)), 0);
         assert_eq!(
-            store.collect(minutes(1_440)),
+            store.collect_tombstones(minutes(1_440)),
             1,
             "what had no end is remembered for a day"
         );
@@ -644,7 +649,7 @@ fn records_are_found_by_dot_and_superseded_dots_are_reported() {
     let mut a = store("a");
     for number in 0..3 {
         put(&mut a, &routes(), "x", number);
-        take(&mut a);
+        take_batch(&mut a);
     }
     put(&mut a, &routes(), "y", 7);
 
@@ -656,63 +661,73 @@ fn records_are_found_by_dot_and_superseded_dots_are_reported() {
 /// The sequence numbers of the records of `a` in a range, and whether any was omitted.
 fn request_dots(store: &Store, range: (u64, u64)) -> (Option<Vec<u64>>, bool) {
     let requested = Ranges::from_wire(&[range]).unwrap();
-    let (batch, has_omitted) =
-        store.records_at(&routes(), &id("a"), EPOCH, &requested, usize::MAX, at(0));
+    let (batch, has_omitted) = store.records_at(
+        &routes(),
+        &id("a"),
+        EPOCH,
+        &requested,
+        usize::MAX,
+        now_at(0),
+    );
 
     let seqs = batch.map(|batch| batch.records.iter().map(|record| record.seq).collect());
     (seqs, has_omitted)
 }
 
 #[test]
-fn put_as_takes_only_what_wins() {
+fn put_as_stores_only_a_winning_record() {
     let mut a = store("a");
     let mut effects = Vec::new();
 
-    assert!(a.put_as(state_with_version(5, 1), at(0), &mut effects));
-    assert!(!a.put_as(state_with_version(5, 1), at(0), &mut effects));
-    assert!(!a.put_as(state_with_version(4, 2), at(0), &mut effects));
-    assert!(a.put_as(state_with_version(6, 3), at(0), &mut effects));
+    assert!(a.put_as(state_with_version(5, 1), now_at(0), &mut effects));
+    assert!(!a.put_as(state_with_version(5, 1), now_at(0), &mut effects));
+    assert!(!a.put_as(state_with_version(4, 2), now_at(0), &mut effects));
+    assert!(a.put_as(state_with_version(6, 3), now_at(0), &mut effects));
 
-    assert_eq!((effects.len(), number(&a, &routes(), "x")), (2, Some(3)));
-    assert!(a.next_version(at(0)) > 6);
+    assert_eq!(
+        (effects.len(), read_number(&a, &routes(), "x")),
+        (2, Some(3))
+    );
+    assert!(a.next_version(now_at(0)) > 6);
     a.check();
 }
 
 /// A record from a run that started the given number of minutes earlier.
-fn of_an_earlier_life(minutes: u64, version: u64, number: u64) -> RecordBatch {
+fn batch_from_earlier_run(minutes: u64, version: u64, number: u64) -> RecordBatch {
     let mut earlier = Store::new(StoreConfig {
         epoch: EPOCH - minutes * 60_000,
         ..config("a")
     });
 
     let state = state_with_version(version, number);
-    assert!(earlier.put_as(state, at(0), &mut Vec::new()));
-    take(&mut earlier)
+    assert!(earlier.put_as(state, now_at(0), &mut Vec::new()));
+    take_batch(&mut earlier)
 }
 
 #[test]
 fn the_last_write_wins_after_a_restart_although_earlier_versions_ran_ahead() {
-    let ahead_version = lamport::least(WALL_MS + 5_000);
+    let ahead_version = lamport::min_version(WALL_MS + 5_000);
     let mut a = store("a");
     let mut b = store("b");
-    merge(&mut b, &of_an_earlier_life(2, ahead_version, 1));
+    merge(&mut b, &batch_from_earlier_run(2, ahead_version, 1));
 
     put(&mut a, &routes(), "x", 2);
-    let outcome = merge(&mut a, &of_an_earlier_life(2, ahead_version, 1));
-    assert!(outcome.rewritten && a.has_unspread());
+    let outcome = merge(&mut a, &batch_from_earlier_run(2, ahead_version, 1));
+    assert!(outcome.rewritten && a.has_unsent());
 
-    merge(&mut b, &take(&mut a));
+    merge(&mut b, &take_batch(&mut a));
     assert_eq!(
-        [&a, &b].map(|store| number(store, &routes(), "x")),
+        [&a, &b].map(|store| read_number(store, &routes(), "x")),
         [Some(2); 2]
     );
 
     // A removal survives too.
-    a.remove(&routes(), "x", at(0), &mut Vec::new()).unwrap();
-    assert!(merge(&mut a, &of_an_earlier_life(1, ahead_version + 100, 1)).rewritten);
-    merge(&mut b, &take(&mut a));
+    a.remove(&routes(), "x", now_at(0), &mut Vec::new())
+        .unwrap();
+    assert!(merge(&mut a, &batch_from_earlier_run(1, ahead_version + 100, 1)).rewritten);
+    merge(&mut b, &take_batch(&mut a));
     assert_eq!(
-        [&a, &b].map(|store| number(store, &routes(), "x")),
+        [&a, &b].map(|store| read_number(store, &routes(), "x")),
         [None; 2]
     );
 }
@@ -720,14 +735,14 @@ fn the_last_write_wins_after_a_restart_although_earlier_versions_ran_ahead() {
 #[test]
 fn a_persisted_record_does_not_supersede_a_later_write() {
     let mut a = store("a");
-    let later_version = lamport::least(WALL_MS - 1_000);
+    let later_version = lamport::min_version(WALL_MS - 1_000);
     let persisted = state_with_version(later_version - 9, 1);
-    assert!(a.put_as(persisted, at(0), &mut Vec::new()));
+    assert!(a.put_as(persisted, now_at(0), &mut Vec::new()));
 
-    let outcome = merge(&mut a, &of_an_earlier_life(1, later_version, 2));
+    let outcome = merge(&mut a, &batch_from_earlier_run(1, later_version, 2));
 
     assert!(!outcome.rewritten);
-    assert_eq!(number(&a, &routes(), "x"), Some(2));
+    assert_eq!(read_number(&a, &routes(), "x"), Some(2));
 }
 
 mod slow {
@@ -740,13 +755,13 @@ mod slow {
         for number in 0..1_000 {
             let mut other = store(&format!("{number:0>60}"));
             put(&mut other, &routes(), &number.to_string(), number);
-            merge(&mut a, &take(&mut other));
+            merge(&mut a, &take_batch(&mut other));
         }
 
         let mut peer_vector = Vector::default();
         let mut sent_count = 0;
         loop {
-            let (batches, has_more) = a.delta(&routes(), &peer_vector, SLICE, at(0));
+            let (batches, has_more) = a.delta(&routes(), &peer_vector, SLICE, now_at(0));
 
             // The last record may lie across the bound.
             let size: usize = batches.iter().map(|batch| codec::encode(batch).len()).sum();
@@ -769,7 +784,7 @@ mod slow {
     fn a_peer_cannot_make_more_gaps_than_the_bound() {
         let mut a = store("a");
         put(&mut a, &routes(), "x", 1);
-        let mut batch = take(&mut a);
+        let mut batch = take_batch(&mut a);
         let template = batch.records[0].clone();
         batch.records = (1..=34_000)
             .map(|seq| WireRecord {
@@ -786,14 +801,14 @@ mod slow {
         let even_dots: Vec<_> = (1..70_000).map(|half| (half * 2, half * 2)).collect();
         let gaps = Ranges::from_wire(&even_dots).unwrap();
         let claim = Vector::from([((id("a"), EPOCH), gaps)]);
-        b.cover(&routes(), &claim, at(0));
+        b.cover(&routes(), &claim, now_at(0));
         // One gap per stored record, plus as many as the bound allows.
         assert_eq!(b.ranges(&routes(), &id("a"), EPOCH).len(), 2 * RANGES_MAX);
         b.check();
     }
 
     #[test]
-    fn a_source_whose_live_records_are_sparse_is_taken_over_whole() {
+    fn a_source_whose_live_records_are_sparse_is_replicated_completely() {
         let mut a = store("a");
         let mut b = store("b");
         let count = 70_000;
@@ -802,7 +817,7 @@ mod slow {
         }
 
         // Every other dot of the first writes has no record any more.
-        let (batches, has_more) = a.delta(&routes(), &Vector::new(), usize::MAX, at(0));
+        let (batches, has_more) = a.delta(&routes(), &Vector::new(), usize::MAX, now_at(0));
         assert!(!has_more);
         for batch in &batches {
             for slice in batch.records.chunks(1_000) {
@@ -810,7 +825,7 @@ mod slow {
                     records: slice.to_vec(),
                     ..batch.clone()
                 };
-                let outcome = b.merge(&slice, at(0), &mut Vec::new());
+                let outcome = b.merge(&slice, now_at(0), &mut Vec::new());
                 assert_eq!(
                     (outcome.accepted, outcome.refused),
                     (slice.records.len() as u64, Vec::new())
@@ -820,7 +835,7 @@ mod slow {
 
         assert!(b.ranges(&routes(), &id("a"), EPOCH).len() > RANGES_MAX);
 
-        b.cover(&routes(), &a.vector(&routes()), at(0));
+        b.cover(&routes(), &a.vector(&routes()), now_at(0));
         assert_eq!(
             (b.len(), b.digest(&routes())),
             (a.len(), a.digest(&routes()))

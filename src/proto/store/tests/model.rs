@@ -11,9 +11,9 @@ use crate::{
 const WALL_MS: u64 = 1_767_225_600_000;
 pub(super) const NAMES: [&str; 3] = ["a", "b", "c"];
 /// How long a tombstone is kept here.
-pub(super) const TOMBSTONE_MS: u64 = 60_000;
+pub(super) const TOMBSTONE_TTL_MS: u64 = 60_000;
 
-pub(super) fn at(ms: u64) -> Now {
+pub(super) fn now_at(ms: u64) -> Now {
     Now {
         time: Time::from_micros(ms * 1_000),
         wall_ms: WALL_MS + ms,
@@ -22,10 +22,10 @@ pub(super) fn at(ms: u64) -> Now {
 
 pub(super) fn store(name: &str) -> Store {
     Store::new(StoreConfig {
-        me: id(name),
+        local_id: id(name),
         epoch: 1,
-        begun_ms: WALL_MS,
-        tombstone_ttl: Duration::from_millis(TOMBSTONE_MS),
+        started_ms: WALL_MS,
+        tombstone_ttl: Duration::from_millis(TOMBSTONE_TTL_MS),
         max_batch_size: 3,
         disabled: BTreeSet::new(),
         signed: Signed::None,
@@ -34,16 +34,20 @@ pub(super) fn store(name: &str) -> Store {
     })
 }
 
-pub(super) fn shared() -> StateType {
+pub(super) fn shared_type() -> StateType {
     StateType::shared("shared")
 }
 
-pub(super) fn owned() -> StateType {
+pub(super) fn per_node_type() -> StateType {
     StateType::per_node("owned")
 }
 
 pub(super) fn type_for(per_node: bool) -> StateType {
-    if per_node { owned() } else { shared() }
+    if per_node {
+        per_node_type()
+    } else {
+        shared_type()
+    }
 }
 
 /// The indexes of the nodes whose bits are set in `mask`.
@@ -71,7 +75,7 @@ pub(super) struct ModelRecord {
 
 impl ModelRecord {
     /// The key under which records compete; includes the source for a per-node type.
-    pub(super) fn place(&self) -> (&'static str, String, Option<String>) {
+    pub(super) fn conflict_key(&self) -> (&'static str, String, Option<String>) {
         let owner = (self.dot.0 == "owned").then(|| self.dot.1.clone());
         (self.dot.0, self.key.clone(), owner)
     }
@@ -103,7 +107,7 @@ pub(super) fn winners<'a>(
 ) -> Vec<&'a ModelRecord> {
     let mut winners: BTreeMap<_, &ModelRecord> = BTreeMap::new();
     for record in records {
-        let winner = winners.entry(record.place()).or_insert(record);
+        let winner = winners.entry(record.conflict_key()).or_insert(record);
         if record.rank() > winner.rank() {
             *winner = record;
         }
@@ -136,9 +140,9 @@ pub(super) fn view<'a>(records: impl IntoIterator<Item = &'a ModelRecord>, ms: u
 
 pub(super) fn view_of(store: &Store) -> ModelView {
     let mut view = ModelView::new();
-    for state_type in [shared(), owned()] {
+    for state_type in [shared_type(), per_node_type()] {
         let type_name = name_of(&state_type);
-        for (state, epoch) in store.live(&state_type) {
+        for (state, epoch) in store.live_records(&state_type) {
             let source = state.source_node.to_string();
             let value = state.value.into_bytes();
             view.insert((type_name, state.key, source, epoch, state.version, value));
@@ -150,7 +154,7 @@ pub(super) fn view_of(store: &Store) -> ModelView {
 
 pub(super) fn dots_of(store: &Store) -> BTreeSet<Dot> {
     let mut dots = BTreeSet::new();
-    for (name, state_type) in [("shared", shared()), ("owned", owned())] {
+    for (name, state_type) in [("shared", shared_type()), ("owned", per_node_type())] {
         for ((source, epoch), ranges) in store.vector(&state_type) {
             for seq in ranges.iter().flat_map(|(lo, hi)| lo..=hi) {
                 dots.insert((name, source.to_string(), epoch, seq));
@@ -266,7 +270,7 @@ impl ModelStore {
         };
         let previous = winners(&self.records)
             .into_iter()
-            .find(|winner| winner.place() == record.place());
+            .find(|winner| winner.conflict_key() == record.conflict_key());
         let has_same_content =
             previous.is_some_and(|previous| previous.content() == record.content());
 
@@ -294,7 +298,7 @@ fn a_merge_keeps_the_greatest_record_of_each_key_and_knows_each_dot_once() {
             let (expected, renumbered_count) = model.merge(&batch);
 
             let mut effects = Vec::new();
-            let outcome = store.merge(&batch, at(0), &mut effects);
+            let outcome = store.merge(&batch, now_at(0), &mut effects);
             store.check();
 
             // The same value under another dot causes no effect.
@@ -321,7 +325,7 @@ fn delivered_count(effects: &[Effect]) -> u64 {
 }
 
 #[test]
-fn a_claim_of_coverage_adds_its_dots_to_those_known_and_nothing_else() {
+fn a_claim_of_coverage_adds_only_its_own_dots() {
     let batches = prop::collection::vec(any_batch(), 0..4);
     let claim = (any::<bool>(), 0..3_usize, 0..3_u64, 1..20_u64, 0..5_u64);
     let claims = prop::collection::vec(claim, 0..6);
@@ -329,7 +333,7 @@ fn a_claim_of_coverage_adds_its_dots_to_those_known_and_nothing_else() {
     proptest!(|(batches in batches, claims in claims)| {
         let mut store = store("a");
         for batch in &batches {
-            store.merge(batch, at(0), &mut Vec::new());
+            store.merge(batch, now_at(0), &mut Vec::new());
         }
         let view_before = view_of(&store);
 
@@ -347,7 +351,7 @@ fn a_claim_of_coverage_adds_its_dots_to_those_known_and_nothing_else() {
 
             let ranges = Ranges::from_wire(&[(lo, lo + len)]).unwrap();
             let vector = Vector::from([((id(source), epoch), ranges)]);
-            let forged_epoch = store.cover(&state_type, &vector, at(0));
+            let forged_epoch = store.cover(&state_type, &vector, now_at(0));
             store.check();
 
             prop_assert_eq!(forged_epoch, is_own.then_some(epoch));

@@ -32,7 +32,7 @@ enum Step {
     },
     /// Collects all tombstones after syncing with their writers, which in practice happens long
     /// before.
-    Forget { node: usize },
+    CollectTombstones { node: usize },
 }
 
 fn steps() -> impl Strategy<Value = Vec<Step>> {
@@ -64,19 +64,19 @@ fn steps() -> impl Strategy<Value = Vec<Step>> {
         6 => remove,
         4 => (node(), any::<u8>()).prop_map(|(node, to)| Step::Spread { node, to }),
         8 => exchange,
-        4 => node().prop_map(|node| Step::Forget { node }),
+        4 => node().prop_map(|node| Step::CollectTombstones { node }),
     ];
     prop::collection::vec(step, 0..60)
 }
 
 /// The key under which writes compete: whether the type is per-node, the key, and the owner if it
 /// is.
-type Place = (bool, String, Option<usize>);
+type ConflictKey = (bool, String, Option<usize>);
 
 /// A write, and the values under its key that the writer knew.
 #[derive(Debug)]
 struct Write {
-    place: Place,
+    conflict_key: ConflictKey,
     rank: (u64, String),
     value: Option<Bytes>,
     seen: BTreeSet<Bytes>,
@@ -86,7 +86,7 @@ pub(super) struct GcWorld {
     pub(super) stores: Vec<Store>,
     writes: Vec<Write>,
     /// Each value with its key, by the dots under which it has been known.
-    values: BTreeMap<Dot, (Place, Bytes)>,
+    values: BTreeMap<Dot, (ConflictKey, Bytes)>,
 }
 
 impl GcWorld {
@@ -105,7 +105,7 @@ impl GcWorld {
     }
 
     /// The values under a key that a node knows, visible or not.
-    fn known(&self, node: usize, conflict_key: &Place) -> BTreeSet<Bytes> {
+    fn known_values(&self, node: usize, conflict_key: &ConflictKey) -> BTreeSet<Bytes> {
         let dots = dots_of(&self.stores[node]);
         self.values
             .iter()
@@ -115,17 +115,17 @@ impl GcWorld {
     }
 
     /// Remembers the dots under which a node's own values are known by now.
-    fn number(&mut self, node: usize) {
+    fn track_own_values(&mut self, node: usize) {
         let source = id(NAMES[node]);
         let epoch = self.stores[node].config.epoch;
 
-        for (per_node, state_type) in [(false, shared()), (true, owned())] {
+        for (per_node, state_type) in [(false, shared_type()), (true, per_node_type())] {
             let Some(table) = self.stores[node].tables.get(&state_type) else {
                 continue;
             };
 
             let type_name = name_of(&state_type);
-            let records = table.at(&source, epoch, 0, u64::MAX);
+            let records = table.records_in_range(&source, epoch, 0, u64::MAX);
             for stored in records.filter(|stored| !stored.is_deleted()) {
                 let conflict_key = (per_node, stored.key().to_owned(), per_node.then_some(node));
                 let dot = (type_name, NAMES[node].to_owned(), epoch, stored.seq());
@@ -140,15 +140,22 @@ impl GcWorld {
         let state_type = type_for(per_node);
         let key = key.to_string();
         let conflict_key = (per_node, key.clone(), per_node.then_some(node));
-        let seen = self.known(node, &conflict_key);
+        let seen = self.known_values(node, &conflict_key);
 
         let store = &mut self.stores[node];
         let effects = &mut Vec::new();
         let value = is_put.then(|| value(1_000 + self.writes.len() as u64));
         if let Some(value) = value.clone() {
-            store.put(&state_type, &key, value, Options::default(), at(0), effects);
+            store.put(
+                &state_type,
+                &key,
+                value,
+                Options::default(),
+                now_at(0),
+                effects,
+            );
         } else {
-            let removed = store.remove(&state_type, &key, at(0), effects);
+            let removed = store.remove(&state_type, &key, now_at(0), effects);
             if removed.is_none() {
                 return;
             }
@@ -156,12 +163,12 @@ impl GcWorld {
 
         let rank = (store.clock(), NAMES[node].to_owned());
         self.writes.push(Write {
-            place: conflict_key,
+            conflict_key,
             rank,
             value,
             seen,
         });
-        self.number(node);
+        self.track_own_values(node);
     }
 
     /// Sends the delta in slices, then the bygone dots and the coverage.
@@ -170,20 +177,21 @@ impl GcWorld {
         let mut peer_vector = initial_vector.clone();
 
         for _ in 0..slices {
-            let (batches, has_more) = self.stores[from].delta(state_type, &peer_vector, 30, at(0));
+            let (batches, has_more) =
+                self.stores[from].delta(state_type, &peer_vector, 30, now_at(0));
             for batch in batches {
                 add_dots(&mut peer_vector, &batch);
-                self.stores[to].merge(&batch, at(0), &mut Vec::new());
+                self.stores[to].merge(&batch, now_at(0), &mut Vec::new());
             }
 
             if !has_more {
-                self.conclude(from, to, state_type, &initial_vector, &peer_vector);
+                self.finish_exchange(from, to, state_type, &initial_vector, &peer_vector);
                 return;
             }
         }
     }
 
-    fn conclude(
+    fn finish_exchange(
         &mut self,
         from: usize,
         to: usize,
@@ -212,7 +220,7 @@ impl GcWorld {
 
         let mut claims = self.stores[from].vector(state_type);
         claims.retain(|(source, _), _| !skipped_sources.contains(source));
-        self.stores[to].cover(state_type, &claims, at(0));
+        self.stores[to].cover(state_type, &claims, now_at(0));
 
         for (source, epoch) in claims.keys() {
             let floor = self.stores[from].floor(state_type, source, *epoch);
@@ -221,7 +229,7 @@ impl GcWorld {
     }
 
     /// Repairs divergence between stores with equal vectors.
-    fn heal(&mut self, from: usize, to: usize, state_type: &StateType) {
+    fn repair(&mut self, from: usize, to: usize, state_type: &StateType) {
         let sender = &self.stores[from];
         let receiver = &self.stores[to];
         let peer_vector = receiver.vector(state_type);
@@ -230,17 +238,18 @@ impl GcWorld {
             return;
         }
 
-        let peer_stored = receiver.holdings(state_type);
+        let peer_stored = receiver.stored_dots_and_hashes(state_type);
         let peer_entry = (&id(NAMES[to]), receiver.config.epoch);
         let peer = (&peer_vector, &peer_stored, peer_entry);
-        let page = sender.unheld(state_type, peer, None, 0, usize::MAX, at(0));
+        let page =
+            sender.missing_despite_known_dots(state_type, peer, None, 0, usize::MAX, now_at(0));
         assert_eq!(page.next, None);
 
-        for range in page.gone.values().flat_map(Ranges::iter) {
+        for range in page.superseded.values().flat_map(Ranges::iter) {
             self.stores[from].drop_bygone(state_type, peer_entry, range, true);
         }
         for batch in page.batches {
-            self.stores[to].heal(&batch, at(0), &mut Vec::new());
+            self.stores[to].merge_known_dots(&batch, now_at(0), &mut Vec::new());
         }
     }
 
@@ -257,9 +266,9 @@ impl GcWorld {
                 key,
             } => self.write(node, per_node, key, false),
             Step::Spread { node, to } => {
-                while let Some((batch, _)) = self.stores[node].take_unspread(40, at(0)) {
+                while let Some((batch, _)) = self.stores[node].take_unsent(40, now_at(0)) {
                     for receiver in nodes_in(to).filter(|receiver| *receiver != node) {
-                        self.stores[receiver].merge(&batch, at(0), &mut Vec::new());
+                        self.stores[receiver].merge(&batch, now_at(0), &mut Vec::new());
                     }
                 }
             }
@@ -272,24 +281,27 @@ impl GcWorld {
                 self.exchange(from, to, &type_for(per_node), slices);
             }
             Step::Exchange { .. } => {}
-            Step::Forget { node } => {
-                for (from, per_node) in self.was_forgotten(node) {
+            Step::CollectTombstones { node } => {
+                for (from, per_node) in self.tombstone_writers(node) {
                     self.exchange(from, node, &type_for(per_node), 99);
                 }
-                self.stores[node].collect(at(0));
+                self.stores[node].collect_tombstones(now_at(0));
             }
         }
     }
 
     /// The other sources whose tombstones a node stores.
-    fn was_forgotten(&self, node: usize) -> BTreeSet<(usize, bool)> {
+    fn tombstone_writers(&self, node: usize) -> BTreeSet<(usize, bool)> {
         let mut writers = BTreeSet::new();
         for per_node in [false, true] {
             let Some(table) = self.stores[node].tables.get(&type_for(per_node)) else {
                 continue;
             };
 
-            for (_, stored) in table.from(0).filter(|(_, stored)| stored.is_deleted()) {
+            for (_, stored) in table
+                .records_from(0)
+                .filter(|(_, stored)| stored.is_deleted())
+            {
                 let source = stored.source().as_str();
                 let writer = NAMES.iter().position(|name| *name == source);
                 if let Some(writer) = writer
@@ -304,7 +316,7 @@ impl GcWorld {
     }
 
     /// Syncs all pairs repeatedly.
-    pub(super) fn settle(&mut self, seed: u64) {
+    pub(super) fn converge(&mut self, seed: u64) {
         let mut rng = fastrand::Rng::with_seed(seed);
         for _ in 0..150 {
             let from = rng.usize(..NAMES.len());
@@ -313,9 +325,9 @@ impl GcWorld {
                 continue;
             }
 
-            for state_type in [shared(), owned()] {
+            for state_type in [shared_type(), per_node_type()] {
                 self.exchange(from, to, &state_type, 99);
-                self.heal(from, to, &state_type);
+                self.repair(from, to, &state_type);
             }
         }
     }
@@ -339,7 +351,7 @@ mod slow {
                 world.check();
             }
 
-            world.settle(order);
+            world.converge(order);
             world.check();
 
             check_convergence(&world.stores)?;
@@ -354,7 +366,7 @@ mod slow {
     fn check_convergence(stores: &[Store]) -> Result<(), TestCaseError> {
         for store in stores {
             prop_assert_eq!(view_of(store), view_of(&stores[0]));
-            for state_type in [shared(), owned()] {
+            for state_type in [shared_type(), per_node_type()] {
                 prop_assert_eq!(store.vector(&state_type), stores[0].vector(&state_type));
                 prop_assert_eq!(store.digest(&state_type), stores[0].digest(&state_type));
             }
@@ -386,9 +398,9 @@ mod slow {
         writes: &[Write],
         visible_values: &BTreeSet<Bytes>,
     ) -> Result<(), TestCaseError> {
-        let mut winners: BTreeMap<&Place, &Write> = BTreeMap::new();
+        let mut winners: BTreeMap<&ConflictKey, &Write> = BTreeMap::new();
         for write in writes {
-            let winner = winners.entry(&write.place).or_insert(write);
+            let winner = winners.entry(&write.conflict_key).or_insert(write);
             if write.rank > winner.rank {
                 *winner = write;
             }

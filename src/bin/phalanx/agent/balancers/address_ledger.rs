@@ -9,7 +9,7 @@ use std::{
     net::SocketAddr,
 };
 
-/// The format of [`AddressLedger::saved`].
+/// The format of [`AddressLedger::serialize`].
 const FORMAT: u8 = 1;
 
 /// Addresses, each with the name of a backend. Port 0 represents any port.
@@ -27,19 +27,19 @@ pub(super) struct UpstreamConnection {
 pub(super) struct AddressLedger {
     listed: Addresses,
     /// The listed addresses, and the former ones that a process may still use.
-    pub(super) known: Addresses,
+    pub(super) known_addresses: Addresses,
     /// The backends of each connection. They do not change when another backend gets the address.
     owners: BTreeMap<UpstreamConnection, BTreeSet<String>>,
     /// The number of open connections, by backend.
-    open: BTreeMap<String, u64>,
+    open_counts: BTreeMap<String, u64>,
 }
 
 impl AddressLedger {
     /// Reads the addresses that an earlier run of the agent has saved.
-    pub(super) fn restored(saved: &[u8]) -> Self {
+    pub(super) fn from_saved(saved: &[u8]) -> Self {
         match serde_json::from_slice(saved) {
             Ok((FORMAT, addresses)) => Self {
-                known: addresses,
+                known_addresses: addresses,
                 ..Self::default()
             },
             _ => Self::default(),
@@ -47,8 +47,8 @@ impl AddressLedger {
     }
 
     /// The addresses at which a backend may have connections when the agent next starts.
-    pub(super) fn saved(&self) -> Vec<u8> {
-        let mut addresses = self.known.clone();
+    pub(super) fn serialize(&self) -> Vec<u8> {
+        let mut addresses = self.known_addresses.clone();
         for (upstream, names) in &self.owners {
             addresses.extend(names.iter().map(|name| (upstream.remote, name.clone())));
         }
@@ -57,17 +57,18 @@ impl AddressLedger {
     }
 
     pub(super) fn set_listed(&mut self, listed: Addresses) {
-        self.known.extend(listed.iter().cloned());
+        self.known_addresses.extend(listed.iter().cloned());
         self.listed = listed;
     }
 
     pub(super) fn forget_former(&mut self) {
-        self.known.retain(|entry| self.listed.contains(entry));
+        self.known_addresses
+            .retain(|entry| self.listed.contains(entry));
     }
 
     pub(super) fn assign(&mut self, open: BTreeSet<UpstreamConnection>) {
         let mut previous_owners = std::mem::take(&mut self.owners);
-        self.open.clear();
+        self.open_counts.clear();
 
         for upstream in open {
             let names = previous_owners
@@ -75,7 +76,7 @@ impl AddressLedger {
                 .unwrap_or_else(|| self.names_at(upstream.remote));
 
             for name in &names {
-                *self.open.entry(name.clone()).or_default() += 1;
+                *self.open_counts.entry(name.clone()).or_default() += 1;
             }
             if !names.is_empty() {
                 self.owners.insert(upstream, names);
@@ -93,7 +94,7 @@ impl AddressLedger {
     }
 
     fn names_at_exactly(&self, address: SocketAddr) -> impl Iterator<Item = &String> {
-        self.known
+        self.known_addresses
             .range((address, String::new())..)
             .take_while(move |(entry_address, _)| *entry_address == address)
             .map(|(_, name)| name)
@@ -101,38 +102,40 @@ impl AddressLedger {
 
     /// Whether a process snapshot could let the ledger forget something.
     pub(super) fn has_history(&self) -> bool {
-        self.known.len() > self.listed.len() || !self.owners.is_empty()
+        self.known_addresses.len() > self.listed.len() || !self.owners.is_empty()
     }
 
     /// The backends that have connections.
-    pub(super) fn users(&self) -> impl Iterator<Item = &String> {
-        self.open.keys()
+    pub(super) fn connected_backends(&self) -> impl Iterator<Item = &String> {
+        self.open_counts.keys()
     }
 
     /// Whether a process may have a backend of this name or at this address.
     pub(super) fn knows(&self, target: &str) -> bool {
         let target_address = target.parse().ok();
         let has_entry = self
-            .known
+            .known_addresses
             .iter()
             .any(|(address, name)| name == target || Some(*address) == target_address);
 
-        has_entry || self.open(target) > 0
+        has_entry || self.open_count(target) > 0
     }
 
     /// The number of open connections to a backend or a scope. A connection does not show its pool,
     /// so `pool/name` counts all connections to that name.
-    pub(super) fn open(&self, target: &str) -> u64 {
+    pub(super) fn open_count(&self, target: &str) -> u64 {
         let by_name = self
-            .open
+            .open_counts
             .get(target)
-            .or_else(|| self.open.get(target.split_once('/')?.1));
-        let by_address = target.parse().map_or(0, |remote| self.open_at(remote));
+            .or_else(|| self.open_counts.get(target.split_once('/')?.1));
+        let by_address = target
+            .parse()
+            .map_or(0, |remote| self.open_count_at(remote));
 
         by_name.copied().unwrap_or_default().max(by_address)
     }
 
-    fn open_at(&self, remote: SocketAddr) -> u64 {
+    fn open_count_at(&self, remote: SocketAddr) -> u64 {
         let first = UpstreamConnection { remote, id: 0 };
         let last = UpstreamConnection {
             remote,
@@ -148,11 +151,11 @@ mod tests {
     use super::*;
 
     #[test]
-    fn the_file_of_0_1_2_is_read_and_written_alike() {
+    fn the_file_of_0_1_2_is_read_and_written_unchanged() {
         let released =
             br#"[1,[["10.0.0.1:80","web-1"],["10.0.0.2:0","web-2"],["[fd00::3]:80","web-3"]]]"#;
-        let mut ledger = AddressLedger::restored(released);
-        assert_eq!(ledger.saved(), released);
+        let mut ledger = AddressLedger::from_saved(released);
+        assert_eq!(ledger.serialize(), released);
 
         let remotes = ["10.0.0.1:80", "10.0.0.2:443", "[fd00::3]:80"];
         let connections = remotes.map(|remote| UpstreamConnection {
@@ -161,6 +164,6 @@ mod tests {
         });
         ledger.assign(connections.into());
 
-        assert!(ledger.users().eq(["web-1", "web-2", "web-3"]));
+        assert!(ledger.connected_backends().eq(["web-1", "web-2", "web-3"]));
     }
 }

@@ -7,7 +7,7 @@ use std::{
     time::Duration,
 };
 
-use phalanx::for_command::files::{self, beside, replace};
+use phalanx::for_command::files::{self, hidden_sibling, replace};
 use phalanx::lb::{
     Balancer, BalancerCondition, BalancerStatus, BalancerView, Carried, LoadQueries, LoadQuery,
     PoolMember, PoolServer, external::Unused,
@@ -17,32 +17,35 @@ use tokio::{sync::watch, time::Instant};
 use super::{
     address_ledger::AddressLedger,
     desired::DesiredState,
-    empty_state_guard::Continuity,
-    inbox::{ChangeInbox, times},
-    report::{BalancerReport, mark_partly_used, note},
-    scopes::{InPool, Scopes},
+    desired_backend::{DesiredBackend, DesiredBackends},
+    drain_tracker::{
+        DrainEvidence, DrainStatus, DrainTracker, Gate, ProcessSnapshot, describe_old_worker,
+        evaluate_drain,
+    },
+    empty_state_guard::EmptyStateGuard,
+    inbox::{ChangeInbox, multiply},
+    report::{BalancerReport, append_note, mark_partly_used},
+    scopes::{Scopes, ServerKey},
     shared_handles::LocalNode,
-    target::{DesiredBackend, DesiredBackends},
-    witness::{Census, DrainFacts, Gate, Testimony, Witness, decide, untold},
 };
 use crate::agent::{clock, sync::lock};
 
 /// An agent that cannot follow the fleet within this timeout withdraws the verdicts of its previous
 /// run. A normal restart syncs sooner.
-const ADRIFT: Duration = Duration::from_secs(5);
+const STALE_TIMEOUT: Duration = Duration::from_secs(5);
 /// The polling interval: a base, an increment per backend, and a maximum.
-const POLL: Duration = Duration::from_millis(50);
-const POLL_EACH: Duration = Duration::from_micros(100);
-const POLL_MAX: Duration = Duration::from_secs(1);
+const POLL_INTERVAL_BASE: Duration = Duration::from_millis(50);
+const POLL_INTERVAL_PER_BACKEND: Duration = Duration::from_micros(100);
+const POLL_INTERVAL_MAX: Duration = Duration::from_secs(1);
 /// The maximum interval between two polls while a drain waits. A drain can wait for days, and each
 /// process snapshot costs tens of milliseconds, because the kernel walks its whole table of
 /// sockets.
-const AWAITED_MAX: Duration = Duration::from_millis(400);
+const DRAIN_POLL_INTERVAL_MAX: Duration = Duration::from_millis(400);
 
 /// The interval between two polls of a balancer with that many `backends`, while something waits
 /// for the result.
-pub(super) fn polling_pause(backends: usize) -> Duration {
-    (POLL + times(POLL_EACH, backends)).min(POLL_MAX)
+pub(super) fn poll_interval(backends: usize) -> Duration {
+    (POLL_INTERVAL_BASE + multiply(POLL_INTERVAL_PER_BACKEND, backends)).min(POLL_INTERVAL_MAX)
 }
 
 pub(super) struct Bridge {
@@ -51,7 +54,7 @@ pub(super) struct Bridge {
     /// `None` for a template that feeds no balancer. Such a template is not reported to the fleet.
     balancer: Option<Balancer>,
     pub(super) scopes: Scopes,
-    pub(super) witness: Witness,
+    pub(super) drain_tracker: DrainTracker,
     /// The file in which the drain tracker's ledger outlives the agent, and its contents.
     ledger_file: Option<(PathBuf, Vec<u8>)>,
     inbox: Arc<ChangeInbox>,
@@ -62,15 +65,15 @@ pub(super) struct Bridge {
     start: StartPhase,
     leaving: Option<watch::Receiver<()>>,
     /// The node is leaving, so its peers will keep the next report.
-    pub(super) is_last_look: bool,
+    pub(super) is_final_poll: bool,
     /// The queries that the driver has not taken yet.
-    asked: Vec<LoadQuery>,
-    continuity: Option<Continuity>,
+    pending_queries: Vec<LoadQuery>,
+    empty_state_guard: Option<EmptyStateGuard>,
     /// When the desired state was last known, or the agent started.
-    known_at: Instant,
+    desired_known_at: Instant,
     /// The number of the balancer's servers.
-    size: usize,
-    pools: OwnPools,
+    server_count: usize,
+    pools: ConfiguredPools,
     /// The pools that the balancer can use, by its last report.
     usable_pools: Option<BTreeSet<String>>,
     /// The balancer takes all its backends from the shared list.
@@ -80,8 +83,8 @@ pub(super) struct Bridge {
     /// The time since which one of those orders has needed another poll.
     pending_since: Option<Instant>,
     /// The time that the last poll and its report took; `None` until the first.
-    took: Option<Duration>,
-    logged: Option<String>,
+    last_poll_duration: Option<Duration>,
+    logged_error: Option<String>,
 }
 
 #[derive(Clone, Copy, PartialEq, Eq)]
@@ -94,15 +97,15 @@ enum StartPhase {
 }
 
 /// The backends of a balancer's own configuration, by pool and name.
-pub(super) type OwnPools = BTreeMap<String, BTreeMap<String, PoolMember>>;
+pub(super) type ConfiguredPools = BTreeMap<String, BTreeMap<String, PoolMember>>;
 
 impl Bridge {
     /// Registers a balancer whose state outlives the agent in `file`.
     pub(super) fn new(node: &LocalNode, name: &str, file: Option<&Path>) -> Self {
-        Self::with(node, Some(node.fleet.balancer(name)), name, file)
+        Self::with_balancer(node, Some(node.fleet.balancer(name)), name, file)
     }
 
-    pub(super) fn with(
+    pub(super) fn with_balancer(
         node: &LocalNode,
         balancer: Option<Balancer>,
         name: &str,
@@ -121,14 +124,14 @@ impl Bridge {
 
         // An observer writes no files.
         let file = if is_observing { None } else { file };
-        let ledger_file = file.map(|file| beside(file, "addresses"));
+        let ledger_file = file.map(|file| hidden_sibling(file, "addresses"));
         let saved = ledger_file
             .as_ref()
             .and_then(|path| files::read(path).ok())
             .unwrap_or_default();
 
-        let mut tracker = Witness::default();
-        tracker.ledger = AddressLedger::restored(&saved);
+        let mut tracker = DrainTracker::default();
+        tracker.ledger = AddressLedger::from_saved(&saved);
 
         let bridge = Self {
             node: node.clone(),
@@ -137,24 +140,24 @@ impl Bridge {
             unwritten,
             start: StartPhase::Resolving,
             leaving: Some(node.leaving.subscribe()),
-            is_last_look: false,
+            is_final_poll: false,
             balancer,
             scopes: Scopes::default(),
-            witness: tracker,
+            drain_tracker: tracker,
             ledger_file: ledger_file.map(|path| (path, saved)),
             inbox,
             desired: DesiredState::default(),
-            asked: Vec::new(),
-            continuity: file.map(Continuity::new),
-            known_at: clock::now(),
-            size: 0,
-            pools: OwnPools::new(),
+            pending_queries: Vec::new(),
+            empty_state_guard: file.map(EmptyStateGuard::new),
+            desired_known_at: clock::now(),
+            server_count: 0,
+            pools: ConfiguredPools::new(),
             usable_pools: None,
             follows_only_list: false,
             reported_orders: BTreeSet::new(),
             pending_since: None,
-            took: None,
-            logged: None,
+            last_poll_duration: None,
+            logged_error: None,
         };
 
         bridge.report_unread(None, Vec::new());
@@ -171,7 +174,7 @@ impl Bridge {
         view.pools = pools;
         view.servers = servers;
 
-        self.tell_fleet(|balancer| balancer.report_all(view));
+        self.notify_fleet(|balancer| balancer.report_all(view));
         self.report_unsteered();
     }
 
@@ -180,7 +183,7 @@ impl Bridge {
     pub(super) fn follow_only_list(&mut self, pools: Option<BTreeSet<String>>) {
         self.follows_only_list = true;
 
-        if self.took.is_none() {
+        if self.last_poll_duration.is_none() {
             self.report_unread(pools, Vec::new());
         }
     }
@@ -191,8 +194,8 @@ impl Bridge {
 
     /// Whether the desired state has been unknown for so long that the verdicts must be withdrawn
     /// from the balancer.
-    pub(super) fn is_adrift(&self) -> bool {
-        self.known_at.elapsed() >= ADRIFT && !self.is_observing()
+    pub(super) fn is_stale(&self) -> bool {
+        self.desired_known_at.elapsed() >= STALE_TIMEOUT && !self.is_observing()
     }
 
     /// Brings the desired state up to date, and returns whether it has changed since that was last
@@ -210,14 +213,14 @@ impl Bridge {
             let view = self.node.fleet.view(&name);
             self.desired.update(&view, &self.node);
         }
-        self.witness
-            .keep_drains(|target| self.desired.is_ordered(target));
+        self.drain_tracker
+            .retain_drains(|target| self.desired.is_ordered(target));
 
         let has_orders = self
             .targets()
             .values()
             .any(|backend| backend.has_drain || (backend.is_listed && !backend.is_leaving));
-        let is_intact = match &mut self.continuity {
+        let is_intact = match &mut self.empty_state_guard {
             Some(guard) if !self.node.fleet.is_frozen() => {
                 guard.admit(&self.node.cluster, has_orders)
             }
@@ -234,17 +237,17 @@ impl Bridge {
             return None;
         }
 
-        self.known_at = clock::now();
+        self.desired_known_at = clock::now();
         self.start = StartPhase::Done;
         let has_changed = std::mem::take(&mut self.desired.has_changed);
 
         // The floor may let a held order on a scope pass at any time.
-        Some(has_changed || !self.scopes.held.is_empty())
+        Some(has_changed || !self.scopes.hold_reasons.is_empty())
     }
 
     /// The desired state as of the last [`Self::refresh`].
     pub(super) const fn targets(&self) -> &DesiredBackends {
-        &self.desired.all
+        &self.desired.backends
     }
 
     /// The desired state for a balancer that takes all its backends from the shared list: each
@@ -268,7 +271,7 @@ impl Bridge {
         self.follow_scopes(&servers);
 
         for target in &mut targets {
-            if let Some(scoped) = self.scopes.applied(&target.in_pool(), Some(target)) {
+            if let Some(scoped) = self.scopes.apply_orders(&target.server_key(), Some(target)) {
                 *target = Arc::new(DesiredBackend {
                     weight: scoped.scope_weight.or(scoped.weight),
                     ..scoped
@@ -280,25 +283,25 @@ impl Bridge {
 
     /// Decides on the orders for the scopes of the balancer's servers.
     pub(super) fn follow_scopes(&mut self, servers: &[PoolServer]) {
-        let previously_excluded = self.scopes.obeyed.clone();
+        let previously_excluded = self.scopes.excluded.clone();
         self.scopes
-            .follow(&self.node.fleet, servers, &self.desired.all);
-        self.size = servers.len();
+            .follow(&self.node.fleet, servers, &self.desired.backends);
+        self.server_count = servers.len();
 
-        if self.scopes.obeyed != previously_excluded {
+        if self.scopes.excluded != previously_excluded {
             self.send_pools();
         }
     }
 
     /// Puts the pools of the balancer's own configuration under the floor.
-    pub(super) fn report_pools(&mut self, pools: OwnPools) {
+    pub(super) fn report_pools(&mut self, pools: ConfiguredPools) {
         if self.pools != pools {
             self.pools = pools;
             self.send_pools();
         }
     }
 
-    fn tell_fleet(&self, notify: impl FnOnce(&Balancer)) {
+    fn notify_fleet(&self, notify: impl FnOnce(&Balancer)) {
         if let Some(balancer) = &self.balancer {
             notify(balancer);
         }
@@ -306,33 +309,38 @@ impl Bridge {
 
     fn send_pools(&self) {
         let mut pools = self.pools.clone();
-        for (pool, name) in self.scopes.obeyed.iter().cloned() {
+        for (pool, name) in self.scopes.excluded.iter().cloned() {
             let members = pools.entry(pool).or_default();
             members.insert(name, PoolMember::Ordered);
         }
 
-        self.tell_fleet(|balancer| balancer.report_pools(pools));
+        self.notify_fleet(|balancer| balancer.report_pools(pools));
     }
 
     /// Counts a server for its backend, and for each of its scopes that has an order.
-    pub(super) fn count(
+    pub(super) fn count_server(
         &self,
         report: &mut BalancerReport,
-        server: &InPool,
+        server: &ServerKey,
         open: u64,
         gate: &Gate,
     ) {
         let (_, backend) = server;
         report.count(backend, open, gate);
 
-        for scope in self.scopes.of(server) {
+        for scope in self.scopes.names_for(server) {
             report.count(scope, open, gate);
         }
     }
 
     /// Records that the balancer's file differs from the fleet at a backend. An observer adds the
     /// state that it would write.
-    pub(super) fn differ(&self, report: &mut BalancerReport, target: &DesiredBackend, text: &str) {
+    pub(super) fn add_difference(
+        &self,
+        report: &mut BalancerReport,
+        target: &DesiredBackend,
+        text: &str,
+    ) {
         let text = if self.is_observing() {
             format!("{text}, with it {}", target.state)
         } else {
@@ -352,7 +360,7 @@ impl Bridge {
 
     /// The delay after the last report until a drain needs the next; `None` if no drain waits for
     /// this balancer.
-    pub(super) fn awaited_after(&self) -> Option<Duration> {
+    pub(super) fn drain_poll_delay(&self) -> Option<Duration> {
         self.balancer.as_ref()?;
 
         let mut orders = self.desired.draining.values();
@@ -362,38 +370,38 @@ impl Bridge {
 
         // Back off as the drain goes on, and rest for at least as long as a poll takes.
         let waited = self.pending_since?.elapsed();
-        let backoff = AWAITED_MAX.min(waited / 4);
-        Some(backoff.max(self.took?))
+        let backoff = DRAIN_POLL_INTERVAL_MAX.min(waited / 4);
+        Some(backoff.max(self.last_poll_duration?))
     }
 
     /// Returns the queries for the balancer's load. The driver drops them once it has reported a
     /// fresh count.
     pub(super) fn take_queries(&mut self) -> Vec<LoadQuery> {
-        std::mem::take(&mut self.asked)
+        std::mem::take(&mut self.pending_queries)
     }
 
     /// Replaces the balancer's connection counts, check results and differences from the fleet.
     pub(super) fn report(&mut self, report: BalancerReport) {
         let BalancerReport {
             mut view,
-            mut facts,
-            former,
-            findings,
+            evidence: mut facts,
+            former_gate: former,
+            check_results: findings,
             can_close,
         } = report;
 
         // Notes are shown only for reported backends, so a backend that is missing from the serving
         // process is reported too.
         for name in self.other_backends(&view, &facts) {
-            facts.entry(name).or_insert_with(|| DrainFacts {
+            facts.entry(name).or_insert_with(|| DrainEvidence {
                 gate: former.clone(),
-                ..DrainFacts::default()
+                ..DrainEvidence::default()
             });
         }
 
         let pending_since = self.pending_since.take().unwrap_or_else(clock::now);
         for (name, evidence) in facts {
-            let is_pending = self.testify(&mut view, name, evidence);
+            let is_pending = self.add_target_status(&mut view, name, evidence);
             if is_pending {
                 self.pending_since = Some(pending_since);
             }
@@ -414,21 +422,21 @@ impl Bridge {
         // An observer's check results would steer the balancers of other nodes.
         if !self.is_observing() {
             let node = &self.node;
-            node.findings.report(&node.fleet, &self.name, findings);
+            node.check_results.report(&node.fleet, &self.name, findings);
         }
-        self.tell_fleet(|balancer| balancer.report_all(view));
+        self.notify_fleet(|balancer| balancer.report_all(view));
 
         self.save_ledger();
-        self.took = Some(self.known_at.elapsed());
+        self.last_poll_duration = Some(self.desired_known_at.elapsed());
     }
 
     /// The backends that must be reported even if the driver has no `evidence` on them.
     fn other_backends(
         &self,
         view: &BalancerView,
-        evidence: &BTreeMap<String, DrainFacts>,
+        evidence: &BTreeMap<String, DrainEvidence>,
     ) -> Vec<String> {
-        let ledger = &self.witness.ledger;
+        let ledger = &self.drain_tracker.ledger;
         let draining = self.desired.draining.keys();
         let only_in_ledger =
             draining.filter(|name| !evidence.contains_key(*name) && ledger.knows(name));
@@ -436,7 +444,7 @@ impl Bridge {
         view.differs
             .keys()
             .chain(view.unusable.keys())
-            .chain(ledger.users())
+            .chain(ledger.connected_backends())
             .chain(only_in_ledger)
             .cloned()
             .collect()
@@ -444,8 +452,13 @@ impl Bridge {
 
     /// Adds a target's load to the view, and the status of its drain if it has one. Returns
     /// whether that drain is still pending.
-    fn testify(&mut self, view: &mut BalancerView, name: String, mut evidence: DrainFacts) -> bool {
-        evidence.open += self.witness.ledger.open(&name);
+    fn add_target_status(
+        &mut self,
+        view: &mut BalancerView,
+        name: String,
+        mut evidence: DrainEvidence,
+    ) -> bool {
+        evidence.open += self.drain_tracker.ledger.open_count(&name);
 
         // A server may be closed for another reason than an order, and open again at any time.
         let is_ordered = self.desired.is_ordered(&name);
@@ -463,27 +476,28 @@ impl Bridge {
             return false;
         }
 
-        self.witness.complete(&name, &mut evidence);
+        self.drain_tracker.complete_evidence(&name, &mut evidence);
         if evidence.gate.is_closed()
             && let Some((worker, _)) = evidence.old_worker
         {
-            view.old_workers.insert(name.clone(), untold(worker));
+            view.old_workers
+                .insert(name.clone(), describe_old_worker(worker));
         }
 
-        let status = decide(evidence);
-        let mut is_pending = !matches!(status, Testimony::Drained { .. });
+        let status = evaluate_drain(evidence);
+        let mut is_pending = !matches!(status, DrainStatus::Drained { .. });
 
         // Nodes of every release let a note on old workers block a strict wait, and no other.
-        if !is_pending && let Some(reason) = self.witness.unseen() {
+        if !is_pending && let Some(reason) = self.drain_tracker.hidden_reason() {
             view.old_workers.insert(name.clone(), reason.clone());
             is_pending = true;
         }
 
         let (notes, text) = match status {
-            Testimony::Drained { caveat } => (&mut view.caveats, caveat),
-            Testimony::DrainedButFor(worker) => (&mut view.old_workers, Some(worker)),
-            Testimony::Open { why: detail } => (&mut view.lingering, detail),
-            Testimony::Unknown { because: cause } => (&mut view.unknown, Some(cause)),
+            DrainStatus::Drained { caveat } => (&mut view.caveats, caveat),
+            DrainStatus::DrainedExceptOldWorker(worker) => (&mut view.old_workers, Some(worker)),
+            DrainStatus::Open { reason: detail } => (&mut view.lingering, detail),
+            DrainStatus::Unknown { reason: cause } => (&mut view.unknown, Some(cause)),
         };
         if let Some(text) = text {
             notes.insert(name, text);
@@ -494,13 +508,18 @@ impl Bridge {
 
     /// Adds the reasons for which this node holds orders back.
     fn add_hold_reasons(&self, view: &mut BalancerView) {
-        for (name, reason) in self.desired.held.iter().chain(&self.scopes.held) {
+        for (name, reason) in self
+            .desired
+            .hold_reasons
+            .iter()
+            .chain(&self.scopes.hold_reasons)
+        {
             if view.carried.contains_key(name) {
-                note(&mut view.differs, name, reason);
+                append_note(&mut view.differs, name, reason);
             }
         }
 
-        view.lingering.extend(self.scopes.held.clone());
+        view.lingering.extend(self.scopes.hold_reasons.clone());
     }
 
     /// Adds a note to each backend with open connections that its drain is meant to close.
@@ -508,7 +527,7 @@ impl Bridge {
         for name in self.desired.closing.keys() {
             let has_connections = view.carried.get(name).is_some_and(|load| load.open > 0);
             if has_connections {
-                note(
+                append_note(
                     &mut view.lingering,
                     name,
                     "this balancer cannot be told to close them",
@@ -522,7 +541,7 @@ impl Bridge {
             return;
         };
 
-        let saved = self.witness.ledger.saved();
+        let saved = self.drain_tracker.ledger.serialize();
         if saved == *written {
             return;
         }
@@ -537,7 +556,8 @@ impl Bridge {
     /// Reports that a balancer which has answered before does not run. It has no connections, and
     /// starts from its files.
     pub(super) fn report_stopped(&mut self, reason: &str) {
-        self.witness.count(Census::default(), true, clock::now());
+        self.drain_tracker
+            .on_snapshot(ProcessSnapshot::default(), true, clock::now());
 
         let mut report = BalancerReport::default();
         report.view.fault = Some(BalancerStatus::new(BalancerCondition::Stopped, reason));
@@ -547,12 +567,14 @@ impl Bridge {
 
     /// Reports that the state of the balancer's backends is unknown. Their drains wait.
     pub(super) fn report_silence(&self, condition: BalancerCondition, reason: impl Into<String>) {
-        self.tell_fleet(|balancer| balancer.report_silence(BalancerStatus::new(condition, reason)));
+        self.notify_fleet(|balancer| {
+            balancer.report_silence(BalancerStatus::new(condition, reason))
+        });
     }
 
     /// Reports that the agent does not know the desired state.
     pub(super) fn report_unsteered(&self) {
-        if self.is_adrift() {
+        if self.is_stale() {
             self.report_silence(
                 BalancerCondition::Outdated,
                 "its agent does not have the fleet's state; see its log",
@@ -566,8 +588,8 @@ impl Bridge {
     }
 
     /// Logs the driver's current error or its end, unless that was logged last.
-    pub(super) fn log(&mut self, error: Option<String>) {
-        if error == self.logged {
+    pub(super) fn log_error(&mut self, error: Option<String>) {
+        if error == self.logged_error {
             return;
         }
 
@@ -582,12 +604,12 @@ impl Bridge {
             tracing::info!(balancer, "the balancer's fault has ended");
         }
 
-        self.logged = error;
+        self.logged_error = error;
     }
 
     /// Lets the next [`Self::refresh`] read every change, even one that is still being debounced.
-    pub(super) fn hurry(&mut self) {
-        self.inbox.empty_into(&mut self.desired.stale);
+    pub(super) fn flush_inbox(&mut self) {
+        self.inbox.drain_into(&mut self.desired.stale);
     }
 
     /// Lets a booting balancer start, if the driver has had the desired state for its files.
@@ -602,7 +624,7 @@ impl Bridge {
     pub(super) async fn wait(&mut self, timer: Duration) -> bool {
         self.allow_boot();
 
-        if self.is_last_look {
+        if self.is_final_poll {
             self.leaving = None;
         }
 
@@ -613,20 +635,20 @@ impl Bridge {
                 // This branch is also taken if the sender was dropped.
                 _ = self.node.ended.wait_for(|ended| *ended) => return false,
                 Some(()) = async { self.leaving.as_mut()?.changed().await.ok() } => {
-                    self.is_last_look = true;
+                    self.is_final_poll = true;
                     break;
                 }
                 Some(query) = async { self.queries.as_mut()?.recv().await } => {
-                    self.asked.push(query);
+                    self.pending_queries.push(query);
                     break;
                 }
-                () = self.inbox.due(self.size) => break,
+                () = self.inbox.wait_until_due(self.server_count) => break,
                 () = &mut timer => return true,
-                Ok(()) = self.node.resolved.changed() => self.inbox.note_lookup(),
+                Ok(()) = self.node.resolved.changed() => self.inbox.on_lookup(),
             }
         }
 
-        self.hurry();
+        self.flush_inbox();
         true
     }
 }

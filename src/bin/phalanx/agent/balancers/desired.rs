@@ -11,28 +11,28 @@ use phalanx::lb::{BackendView, Fleet, HoldCause};
 use tokio::time::Instant;
 
 use super::{
-    inbox::{StaleBackends, times},
+    desired_backend::{DesiredBackend, DesiredBackends, order_id},
+    inbox::{StaleBackends, multiply},
     shared_handles::LocalNode,
-    target::{DesiredBackend, DesiredBackends, order_id},
 };
 use crate::agent::clock;
 
 /// The interval at which the volatile backends are read: a base, and an increment for each of them.
-const VOLATILE: Duration = Duration::from_secs(1);
-const VOLATILE_EACH: Duration = Duration::from_millis(1);
+const VOLATILE_INTERVAL_BASE: Duration = Duration::from_secs(1);
+const VOLATILE_INTERVAL_PER_BACKEND: Duration = Duration::from_millis(1);
 /// Sticky clients are sent elsewhere ahead of the time at which `--then-close` ends the
 /// connections, so that their last requests finish.
-const SEALS_BEFORE: Duration = Duration::from_secs(5);
+const STICKY_CUTOFF_LEAD_TIME: Duration = Duration::from_secs(5);
 
 #[derive(Default)]
 pub(super) struct DesiredState {
     /// A backend without an entry, an order or a failing check is absent.
-    pub(super) all: DesiredBackends,
+    pub(super) backends: DesiredBackends,
     pub(super) stale: StaleBackends,
     /// Something has changed that the driver has not acted on.
     pub(super) has_changed: bool,
     /// The reasons for which this node holds orders back, by backend.
-    pub(super) held: BTreeMap<String, String>,
+    pub(super) hold_reasons: BTreeMap<String, String>,
     /// The backends and scopes that have a drain, each with the id of the latest order.
     pub(super) draining: BTreeMap<String, String>,
     /// The drains that end open connections, each with its delay and the time at which this agent
@@ -49,7 +49,9 @@ pub(super) struct DesiredState {
 
 impl DesiredState {
     pub(super) fn is_ordered(&self, name: &str) -> bool {
-        self.all.get(name).is_some_and(|target| target.is_ordered())
+        self.backends
+            .get(name)
+            .is_some_and(|target| target.is_ordered())
     }
 
     /// Returns the backends to read now.
@@ -58,11 +60,12 @@ impl DesiredState {
         if is_all || self.volatile_read_at.is_none() {
             self.has_changed = true;
             names.extend(fleet.names());
-            names.extend(self.all.keys().cloned());
-            names.extend(self.held.keys().cloned());
+            names.extend(self.backends.keys().cloned());
+            names.extend(self.hold_reasons.keys().cloned());
         }
 
-        let interval = VOLATILE + times(VOLATILE_EACH, self.volatile.len());
+        let interval =
+            VOLATILE_INTERVAL_BASE + multiply(VOLATILE_INTERVAL_PER_BACKEND, self.volatile.len());
         let is_due = self
             .volatile_read_at
             .is_none_or(|read_at| read_at.elapsed() >= interval);
@@ -77,50 +80,51 @@ impl DesiredState {
 
     pub(super) fn update(&mut self, view: &BackendView, node: &LocalNode) {
         let name = &view.name;
-        let (address, is_pending) = node.names.of(view);
+        let (address, is_pending) = node.names.address_for(view);
         let mut new = DesiredBackend::new(view, address, &node.cluster.node_id(), &node.checks);
-        self.follow_closing(view, &mut new);
+        self.track_closing(view, &mut new);
 
         let is_volatile =
             new.host.is_some() || new.verdict.fails_for_fleet || view.health.fails_open;
-        set_member(&mut self.volatile, name, is_volatile);
-        set_member(&mut self.unresolved, name, is_pending);
+        set_membership(&mut self.volatile, name, is_volatile);
+        set_membership(&mut self.unresolved, name, is_pending);
 
         self.draining.remove(name);
         if let Some(id) = order_id(view) {
             self.draining.insert(name.clone(), id.clone());
         }
-        self.follow_hold(view);
+        self.track_hold(view);
 
-        let blank = DesiredBackend::named(name);
-        let old = self.all.get(name).map_or(&blank, Arc::as_ref);
+        let blank = DesiredBackend::blank(name);
+        let old = self.backends.get(name).map_or(&blank, Arc::as_ref);
         if *old == new {
             return;
         }
 
         self.has_changed = true;
         if new == blank {
-            self.all.remove(name);
+            self.backends.remove(name);
         } else {
-            self.all.insert(name.clone(), Arc::new(new));
+            self.backends.insert(name.clone(), Arc::new(new));
         }
     }
 
     /// Stores the reason for which this node holds the backend's order back.
-    fn follow_hold(&mut self, view: &BackendView) {
-        let previous_reason = self.held.remove(&view.name);
+    fn track_hold(&mut self, view: &BackendView) {
+        let previous_reason = self.hold_reasons.remove(&view.name);
         if let Some(hold) = &view.held
             && hold.cause != HoldCause::Health
         {
-            self.held.insert(view.name.clone(), hold.why.clone());
+            self.hold_reasons
+                .insert(view.name.clone(), hold.why.clone());
         }
 
-        self.has_changed |= self.held.get(&view.name) != previous_reason.as_ref();
+        self.has_changed |= self.hold_reasons.get(&view.name) != previous_reason.as_ref();
     }
 
     /// Tracks the backend's `--then-close`, and marks in `desired` which of its deadlines have
     /// passed.
-    fn follow_closing(&mut self, view: &BackendView, desired: &mut DesiredBackend) {
+    fn track_closing(&mut self, view: &BackendView, desired: &mut DesiredBackend) {
         let previous = self.closing.remove(&view.name);
         let orders = view.drain.iter().flat_map(|drain| &drain.orders);
         let Some(delay) = orders.filter_map(|order| order.drain.close_after).min() else {
@@ -134,12 +138,12 @@ impl DesiredState {
         self.closing.insert(view.name.clone(), (delay, since));
 
         let remaining = delay.saturating_sub(since.elapsed());
-        desired.is_sealed = desired.is_ordered() && remaining <= SEALS_BEFORE;
+        desired.is_sticky_cut_off = desired.is_ordered() && remaining <= STICKY_CUTOFF_LEAD_TIME;
         desired.is_closing = desired.is_ordered() && remaining.is_zero();
     }
 }
 
-fn set_member(set: &mut BTreeSet<String>, name: &str, is_member: bool) {
+fn set_membership(set: &mut BTreeSet<String>, name: &str, is_member: bool) {
     if is_member {
         set.insert(name.into());
     } else {
@@ -173,9 +177,9 @@ mod tests {
                 state: BackendState::Draining,
                 ..DesiredBackend::default()
             };
-            state.follow_closing(&view, &mut desired);
+            state.track_closing(&view, &mut desired);
 
-            timeline.push(match (desired.is_sealed, desired.is_closing) {
+            timeline.push(match (desired.is_sticky_cut_off, desired.is_closing) {
                 (_, true) => 'c',
                 (true, _) => 's',
                 _ => '.',

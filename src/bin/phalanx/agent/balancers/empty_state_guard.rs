@@ -14,7 +14,7 @@ use phalanx::{
     Cluster,
     for_command::{
         BuiltIn,
-        files::{self, beside},
+        files::{self, hidden_sibling},
     },
 };
 use tokio::time::Instant;
@@ -23,9 +23,9 @@ use crate::agent::clock;
 
 /// After a partition heals, records arrive in any order: a backend may come before its drain. This
 /// delay lets the remaining records arrive.
-const MERGE: Duration = Duration::from_secs(3);
+const MERGE_DELAY: Duration = Duration::from_secs(3);
 
-pub(super) struct Continuity {
+pub(super) struct EmptyStateGuard {
     marker: PathBuf,
     /// Whether the marker file is from a previous run and the cluster's state has not been accepted
     /// yet.
@@ -34,9 +34,9 @@ pub(super) struct Continuity {
     merging_since: Option<Instant>,
 }
 
-impl Continuity {
+impl EmptyStateGuard {
     pub(super) fn new(file: &Path) -> Self {
-        let marker = beside(file, "in-use");
+        let marker = hidden_sibling(file, "in-use");
         Self {
             is_inherited: marker.exists(),
             marker,
@@ -48,20 +48,20 @@ impl Continuity {
     /// Updates the markers, and returns whether the state of the synced `cluster` may be applied.
     /// After it has returned true once, it always does.
     pub(super) fn admit(&mut self, cluster: &Cluster, has_orders: bool) -> bool {
-        let state_type = BuiltIn::Continuity.state_type();
+        let state_type = BuiltIn::AgentMarker.state_type();
         let key = "had-orders";
         let is_recorded = cluster.get(&state_type, key).is_some();
         let is_marked = self.marker.exists();
 
         if self.is_inherited && is_marked {
             if !has_orders && !is_recorded {
-                self.note_empty_cluster();
+                self.on_empty_cluster();
                 return false;
             }
 
             if self.was_empty {
                 let merging_since = self.merging_since.get_or_insert_with(clock::now);
-                if merging_since.elapsed() < MERGE {
+                if merging_since.elapsed() < MERGE_DELAY {
                     return false;
                 }
             }
@@ -82,7 +82,7 @@ impl Continuity {
         true
     }
 
-    fn note_empty_cluster(&mut self) {
+    fn on_empty_cluster(&mut self) {
         if !self.was_empty {
             let marker = self.marker.display();
             tracing::warn!(

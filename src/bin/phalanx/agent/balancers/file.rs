@@ -10,7 +10,7 @@ use std::{
     path::{Path, PathBuf},
 };
 
-use phalanx::for_command::files::{self, FileStamp, Replacement, beside, replace};
+use phalanx::for_command::files::{self, FileStamp, Replacement, hidden_sibling, replace};
 use rustix::fs::Access;
 
 /// The maximum number of backups besides the latest. The first ones stay, since the user's original
@@ -31,7 +31,7 @@ pub(super) struct GeneratedFile {
 
 /// The contents of a generated file at one moment, and those that phalanx had last written.
 pub(super) struct FileSnapshot {
-    found: Option<Vec<u8>>,
+    on_disk: Option<Vec<u8>>,
     written: Option<Vec<u8>>,
 }
 
@@ -40,14 +40,14 @@ pub(super) enum FileStatus {
     Same,
     Written,
     /// The file was edited by hand. The edit stays until the generated contents change.
-    ByHand,
+    ManuallyEdited,
 }
 
 impl GeneratedFile {
     pub(super) fn new(path: PathBuf) -> Self {
         Self {
-            written: files::read(&beside(&path, "last")).ok(),
-            neutral: files::read(&beside(&path, "neutral")).ok(),
+            written: files::read(&hidden_sibling(&path, "last")).ok(),
+            neutral: files::read(&hidden_sibling(&path, "neutral")).ok(),
             stamp: None,
             path,
         }
@@ -65,20 +65,20 @@ impl GeneratedFile {
     }
 
     /// Whether the file was written, replaced or removed since the last call, by anyone.
-    pub(super) fn take_touch(&mut self) -> bool {
+    pub(super) fn take_modified(&mut self) -> bool {
         let previous = self.stamp;
-        self.stamp = FileStamp::of(&self.path);
+        self.stamp = FileStamp::for_path(&self.path);
         self.stamp != previous
     }
 
-    /// Whether [`Self::settle`] would write `contents` over `on_disk`.
+    /// Whether [`Self::reconcile`] would write `contents` over `on_disk`.
     pub(super) fn is_stale(&self, on_disk: Option<&[u8]>, contents: &[u8]) -> bool {
         on_disk
             .is_none_or(|on_disk| on_disk != contents && self.written.as_deref() != Some(contents))
     }
 
     /// Writes `contents`, unless the file has them already or was edited by hand since it had them.
-    pub(super) fn settle(&mut self, contents: &[u8]) -> io::Result<FileStatus> {
+    pub(super) fn reconcile(&mut self, contents: &[u8]) -> io::Result<FileStatus> {
         let on_disk = self.read()?;
 
         let status = if on_disk.as_deref() == Some(contents) {
@@ -87,11 +87,11 @@ impl GeneratedFile {
             self.overwrite(on_disk.as_deref(), contents)?;
             FileStatus::Written
         } else {
-            return Ok(FileStatus::ByHand);
+            return Ok(FileStatus::ManuallyEdited);
         };
 
         if self.written.as_deref() != Some(contents) {
-            self.remember(contents.into())?;
+            self.save_written(contents.into())?;
         }
         Ok(status)
     }
@@ -107,7 +107,7 @@ impl GeneratedFile {
             tracing::info!(%path, %old, "replacing a file that phalanx did not write; a backup is kept");
         }
 
-        self.forget();
+        self.clear_written();
         replace(&self.path, contents)?;
         Ok(())
     }
@@ -130,8 +130,8 @@ impl GeneratedFile {
         }
 
         match contents {
-            Some(contents) => _ = self.copy(contents, "neutral")?,
-            None => _ = files::remove(&beside(&self.path, "neutral")),
+            Some(contents) => _ = self.write_hidden_copy(contents, "neutral")?,
+            None => _ = files::remove(&hidden_sibling(&self.path, "neutral")),
         }
         self.neutral = contents.map(Into::into);
         Ok(())
@@ -147,27 +147,27 @@ impl GeneratedFile {
 
     pub(super) fn snapshot(&self) -> io::Result<FileSnapshot> {
         Ok(FileSnapshot {
-            found: self.read()?,
+            on_disk: self.read()?,
             written: self.written.clone(),
         })
     }
 
     /// Restores the file after a failed check, and the knowledge of who wrote it.
-    pub(super) fn put_back(&mut self, snapshot: FileSnapshot) -> io::Result<()> {
-        self.forget();
-        match snapshot.found {
+    pub(super) fn restore(&mut self, snapshot: FileSnapshot) -> io::Result<()> {
+        self.clear_written();
+        match snapshot.on_disk {
             Some(contents) => _ = replace(&self.path, &contents)?,
             None => files::remove(&self.path)?,
         }
 
         if let Some(written) = snapshot.written {
-            self.remember(written)?;
+            self.save_written(written)?;
         }
         Ok(())
     }
 
-    fn remember(&mut self, written: Vec<u8>) -> io::Result<()> {
-        self.copy(&written, "last")?;
+    fn save_written(&mut self, written: Vec<u8>) -> io::Result<()> {
+        self.write_hidden_copy(&written, "last")?;
         self.written = Some(written);
         Ok(())
     }
@@ -175,31 +175,32 @@ impl GeneratedFile {
     /// Saves contents that phalanx did not write. An earlier backup gets the first number that is
     /// free.
     fn back_up(&self, contents: &[u8]) -> io::Result<PathBuf> {
-        if let Ok(earlier) = files::read(&beside(&self.path, "old"))
+        if let Ok(earlier) = files::read(&hidden_sibling(&self.path, "old"))
             && earlier != contents
         {
             let mut suffixes = (1..=BACKUPS_MAX).map(|number| format!("old-{number}"));
-            if let Some(free_suffix) = suffixes.find(|suffix| !beside(&self.path, suffix).exists())
+            if let Some(free_suffix) =
+                suffixes.find(|suffix| !hidden_sibling(&self.path, suffix).exists())
             {
-                self.copy(&earlier, &free_suffix)?;
+                self.write_hidden_copy(&earlier, &free_suffix)?;
             }
         }
 
-        self.copy(contents, "old")
+        self.write_hidden_copy(contents, "old")
     }
 
     /// Forgets the last written contents. Called before each write, so that a crash cannot make the
     /// write look like a manual edit.
-    fn forget(&mut self) {
+    fn clear_written(&mut self) {
         self.written = None;
-        let _ = files::remove(&beside(&self.path, "last"));
+        let _ = files::remove(&hidden_sibling(&self.path, "last"));
     }
 
     /// Writes a hidden copy that only the agent's user can read: the file may contain secrets.
-    fn copy(&self, contents: &[u8], suffix: &str) -> io::Result<PathBuf> {
+    fn write_hidden_copy(&self, contents: &[u8], suffix: &str) -> io::Result<PathBuf> {
         // The copy is published atomically, because the neutral copy may go live.
-        let path = beside(&self.path, suffix);
-        let mut copy = Replacement::anew(&path, 0o600)?;
+        let path = hidden_sibling(&self.path, suffix);
+        let mut copy = Replacement::without_inheriting(&path, 0o600)?;
         copy.write_all(contents)?;
 
         // An Envoy with `watched_directory` loads all its files again at each rename, but not for a
@@ -214,7 +215,7 @@ impl GeneratedFile {
 }
 
 /// The reason why the agent cannot create a file in the directory of `path`; `None` if it can.
-pub(super) fn unwritable(path: &Path) -> Option<String> {
+pub(super) fn write_blocker(path: &Path) -> Option<String> {
     let dir = path
         .parent()
         .filter(|dir| !dir.as_os_str().is_empty())
@@ -239,20 +240,20 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_file_that_is_put_back_after_a_failed_check_is_still_the_agents_own() {
+    fn a_file_that_is_restored_after_a_failed_check_is_still_the_agents_own() {
         let dir = tempfile::tempdir().unwrap();
         let mut file = GeneratedFile::new(dir.path().join("f"));
         fs::write(file.path(), "by hand").unwrap();
-        file.settle(b"1").unwrap();
+        file.reconcile(b"1").unwrap();
 
         let before = file.snapshot().unwrap();
-        file.settle(b"2").unwrap();
-        file.put_back(before).unwrap();
+        file.reconcile(b"2").unwrap();
+        file.restore(before).unwrap();
 
         let mut file = GeneratedFile::new(file.path); // the agent restarts
         assert!(!file.is_foreign());
 
-        file.settle(b"2").unwrap();
+        file.reconcile(b"2").unwrap();
         let backup = fs::read_to_string(dir.path().join(".f.phalanx-old")).unwrap();
         assert_eq!(backup, "by hand");
     }
@@ -264,10 +265,11 @@ mod tests {
 
         for (by_hand, generated) in [("original", "1"), ("edit", "2"), ("edit", "3")] {
             fs::write(file.path(), by_hand).unwrap();
-            file.settle(generated.as_bytes()).unwrap();
+            file.reconcile(generated.as_bytes()).unwrap();
         }
 
-        let backup = |suffix| fs::read_to_string(beside(file.path(), suffix)).unwrap_or_default();
+        let backup =
+            |suffix| fs::read_to_string(hidden_sibling(file.path(), suffix)).unwrap_or_default();
         assert_eq!(
             ["old", "old-1", "old-2"].map(backup),
             ["edit", "original", ""]
@@ -275,24 +277,24 @@ mod tests {
     }
 
     #[test]
-    fn a_file_that_was_changed_by_hand_stays_until_there_is_news_and_is_kept() {
+    fn a_manual_edit_stays_until_the_generated_contents_change_and_is_then_backed_up() {
         let dir = tempfile::tempdir().unwrap();
         let mut file = GeneratedFile::new(dir.path().join("f"));
         let read = |name: &str| fs::read_to_string(dir.path().join(name)).unwrap();
-        assert_eq!(file.settle(b"1").unwrap(), FileStatus::Written);
-        assert_eq!(file.settle(b"1").unwrap(), FileStatus::Same);
+        assert_eq!(file.reconcile(b"1").unwrap(), FileStatus::Written);
+        assert_eq!(file.reconcile(b"1").unwrap(), FileStatus::Same);
 
         fs::write(file.path(), "mine").unwrap();
         let mut file = GeneratedFile::new(file.path); // the agent restarts
-        assert_eq!(file.settle(b"1").unwrap(), FileStatus::ByHand);
+        assert_eq!(file.reconcile(b"1").unwrap(), FileStatus::ManuallyEdited);
         assert_eq!(read("f"), "mine");
 
-        assert_eq!(file.settle(b"2").unwrap(), FileStatus::Written);
+        assert_eq!(file.reconcile(b"2").unwrap(), FileStatus::Written);
         assert_eq!(read("f"), "2");
         assert_eq!(read(".f.phalanx-old"), "mine");
 
         fs::remove_file(file.path()).unwrap();
-        assert_eq!(file.settle(b"2").unwrap(), FileStatus::Written);
+        assert_eq!(file.reconcile(b"2").unwrap(), FileStatus::Written);
         assert_eq!(read("f"), "2");
     }
 }

@@ -12,13 +12,13 @@ use crate::agent::sync::lock;
 
 /// Prefix that distinguishes these reports from those of the agent's own checks, which take
 /// precedence.
-const MARK: &str = "found by ";
+const REASON_PREFIX: &str = "found by ";
 /// The health table's limit on a reason, in bytes.
-const REASON_MAX: usize = 1_024;
+const REASON_LEN_MAX: usize = 1_024;
 
 /// The result of a balancer's own health checks of a backend.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
-pub(super) struct Finding {
+pub(super) struct BalancerCheck {
     pub(super) is_up: bool,
     pub(super) reason: String,
     /// The check got no connection.
@@ -38,8 +38,8 @@ enum ReportOrigin {
 impl ReportOrigin {
     /// Derives the origin from the reason, since a report that an earlier process has left has no
     /// other sign of it.
-    fn of(health: &Health) -> Self {
-        if health.reason.starts_with(MARK) {
+    fn from_report(health: &Health) -> Self {
+        if health.reason.starts_with(REASON_PREFIX) {
             Self::Balancer
         } else {
             Self::Agent
@@ -49,11 +49,16 @@ impl ReportOrigin {
 
 /// The check results of all local balancers, by balancer and target.
 #[derive(Clone, Default)]
-pub(super) struct Findings(Arc<Mutex<BTreeMap<String, BTreeMap<String, Finding>>>>);
+pub(super) struct BalancerChecks(Arc<Mutex<BTreeMap<String, BTreeMap<String, BalancerCheck>>>>);
 
-impl Findings {
+impl BalancerChecks {
     /// Replaces the check results of `balancer` and reports them.
-    pub(super) fn report(&self, fleet: &Fleet, balancer: &str, results: BTreeMap<String, Finding>) {
+    pub(super) fn report(
+        &self,
+        fleet: &Fleet,
+        balancer: &str,
+        results: BTreeMap<String, BalancerCheck>,
+    ) {
         let mut by_balancer = lock(&self.0);
         let previous = by_balancer
             .insert(balancer.into(), results)
@@ -67,14 +72,14 @@ impl Findings {
                 .iter()
                 .filter_map(|(balancer, results)| Some((balancer.as_str(), results.get(name)?)))
                 .collect();
-            report(fleet, name, opinion(&target_results));
+            report(fleet, name, merge_results(&target_results));
         }
     }
 }
 
 /// The result of the majority of the local balancers. A tie counts as healthy, as it does among
 /// nodes.
-fn opinion(results: &[(&str, &Finding)]) -> Option<Health> {
+fn merge_results(results: &[(&str, &BalancerCheck)]) -> Option<Health> {
     let down_count = results.iter().filter(|(_, result)| !result.is_up).count();
     let is_up = down_count * 2 <= results.len();
     let (balancer, result) = results.iter().find(|(_, result)| result.is_up == is_up)?;
@@ -93,8 +98,8 @@ fn opinion(results: &[(&str, &Finding)]) -> Option<Health> {
         HealthStatus::Unhealthy
     };
 
-    let mut reason = format!("{MARK}{balancer}: {}", result.reason);
-    let len_max = REASON_MAX.min(reason.len());
+    let mut reason = format!("{REASON_PREFIX}{balancer}: {}", result.reason);
+    let len_max = REASON_LEN_MAX.min(reason.len());
     let end = (0..=len_max).rfind(|end| reason.is_char_boundary(*end));
     reason.truncate(end.unwrap_or_default());
 
@@ -108,7 +113,7 @@ fn opinion(results: &[(&str, &Finding)]) -> Option<Health> {
 fn report(fleet: &Fleet, name: &str, merged: Option<Health>) {
     let table = fleet.health();
     let reported = table.reported(name);
-    if reported.as_ref().map(ReportOrigin::of) == Some(ReportOrigin::Agent) {
+    if reported.as_ref().map(ReportOrigin::from_report) == Some(ReportOrigin::Agent) {
         return;
     }
 
@@ -138,17 +143,17 @@ mod tests {
 
     /// Merges one result with an overlong reason for each balancer, given whether it is up.
     fn merge(balancers: &[(&str, bool)]) -> Option<Health> {
-        let down_and_up = [false, true].map(|is_up| Finding {
+        let down_and_up = [false, true].map(|is_up| BalancerCheck {
             is_up,
             reason: "é".repeat(2_000),
-            ..Finding::default()
+            ..BalancerCheck::default()
         });
         let results: Vec<_> = balancers
             .iter()
             .map(|(balancer, is_up)| (*balancer, &down_and_up[usize::from(*is_up)]))
             .collect();
 
-        opinion(&results)
+        merge_results(&results)
     }
 
     #[test]

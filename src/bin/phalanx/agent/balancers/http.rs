@@ -9,25 +9,27 @@ use hyper::{
 };
 use tokio::{net::TcpStream, time::timeout};
 
-use crate::agent::http_client::{self, HttpMode, invalid};
+use crate::agent::http_client::{self, HttpMode, invalid_data};
 
 /// The timeout for the response to begin, and then for each further part.
-const SILENCE_MAX: Duration = Duration::from_secs(2);
+const IDLE_TIMEOUT: Duration = Duration::from_secs(2);
 /// The bounds on a complete response. Envoy's list of clusters can have tens of megabytes.
-const TIME_MAX: Duration = Duration::from_secs(10);
+const TOTAL_TIMEOUT: Duration = Duration::from_secs(10);
 const BODY_LEN_MAX: usize = 256 << 20;
 
 /// Returns the body of a complete response with status 200.
 pub(super) async fn get(server: &str, path: &str) -> io::Result<Vec<u8>> {
-    let result = within(TIME_MAX, ask(server, path)).await;
+    let result = with_timeout(TOTAL_TIMEOUT, fetch_body(server, path)).await;
 
     result.map_err(|error| match error.kind() {
-        io::ErrorKind::InvalidData => invalid(&format!("unexpected response to {path}: {error}")),
+        io::ErrorKind::InvalidData => {
+            invalid_data(&format!("unexpected response to {path}: {error}"))
+        }
         _ => error,
     })
 }
 
-async fn ask(server: &str, path: &str) -> io::Result<Vec<u8>> {
+async fn fetch_body(server: &str, path: &str) -> io::Result<Vec<u8>> {
     let request = Request::get(http_client::target(path)?)
         .header(HOST, server)
         .header(CONNECTION, "close");
@@ -37,27 +39,27 @@ async fn ask(server: &str, path: &str) -> io::Result<Vec<u8>> {
         let stream = TcpStream::connect(server).await?;
         http_client::send(Box::new(stream), HttpMode::Http1, request).await
     };
-    let mut reply = within(SILENCE_MAX, head).await?;
+    let mut reply = with_timeout(IDLE_TIMEOUT, head).await?;
 
     let status = reply.response.status();
     if status != StatusCode::OK {
         let version = reply.response.version();
-        return Err(invalid(&format!("\"{version:?} {status}\"")));
+        return Err(invalid_data(&format!("\"{version:?} {status}\"")));
     }
 
     let mut body = Vec::new();
-    while let Some(frame) = within(SILENCE_MAX, reply.frame()).await? {
+    while let Some(frame) = with_timeout(IDLE_TIMEOUT, reply.frame()).await? {
         body.extend_from_slice(&frame.into_data().unwrap_or_default());
         if body.len() > BODY_LEN_MAX {
             let message = format!("it has more than {} MiB", BODY_LEN_MAX >> 20);
-            return Err(invalid(&message));
+            return Err(invalid_data(&message));
         }
     }
 
     Ok(body)
 }
 
-pub(super) async fn within<T>(
+pub(super) async fn with_timeout<T>(
     limit: Duration,
     work: impl Future<Output = io::Result<T>>,
 ) -> io::Result<T> {
@@ -75,7 +77,7 @@ mod tests {
 
     use super::*;
 
-    async fn body(response: &[u8]) -> io::Result<Vec<u8>> {
+    async fn get_from_mock(response: &[u8]) -> io::Result<Vec<u8>> {
         let server = TcpListener::bind("127.0.0.1:0").await.unwrap();
         let address = server.local_addr().unwrap().to_string();
 
@@ -90,20 +92,20 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn a_body_is_taken_whole_or_not_at_all() {
+    async fn only_a_complete_body_is_returned() {
         let response =
             b"HTTP/1.1 200 OK\r\nTransfer-Encoding: chunked\r\n\r\n3\r\nabc\r\n2;x\r\nde\r\n0\r\n\r\n";
-        assert_eq!(body(response).await.unwrap(), b"abcde");
+        assert_eq!(get_from_mock(response).await.unwrap(), b"abcde");
 
         for end in 0..response.len() - 4 {
-            let error = body(&response[..end]).await.unwrap_err();
+            let error = get_from_mock(&response[..end]).await.unwrap_err();
             assert_eq!(error.kind(), io::ErrorKind::InvalidData, "{end}");
         }
 
         let large = [b"HTTP/1.0 200 OK\r\n\r\n".to_vec(), vec![0; 40 << 20]].concat();
-        assert_eq!(body(&large).await.unwrap().len(), 40 << 20);
+        assert_eq!(get_from_mock(&large).await.unwrap().len(), 40 << 20);
 
-        let missing = body(b"HTTP/1.1 404 Not Found\r\n\r\nabc")
+        let missing = get_from_mock(b"HTTP/1.1 404 Not Found\r\n\r\nabc")
             .await
             .unwrap_err();
         assert_eq!(

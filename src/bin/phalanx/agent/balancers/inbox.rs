@@ -12,14 +12,14 @@ use tokio::{
     time::{Instant, sleep_until},
 };
 
-use super::target::{is_order, order_id};
+use super::desired_backend::{is_order, order_id};
 use crate::agent::{clock, sync::lock};
 
 /// The time that must pass without a further change: a base, and an increment per backend.
-const REST: Duration = Duration::from_millis(10);
-const REST_EACH: Duration = Duration::from_micros(20);
+const DEBOUNCE_DELAY_BASE: Duration = Duration::from_millis(10);
+const DEBOUNCE_DELAY_PER_BACKEND: Duration = Duration::from_micros(20);
 /// No change waits for longer.
-const DELAY_MAX: Duration = Duration::from_secs(1);
+const DEBOUNCE_DELAY_MAX: Duration = Duration::from_secs(1);
 
 /// The backends that must be read again.
 #[derive(Default)]
@@ -31,20 +31,20 @@ pub(super) struct StaleBackends {
 
 #[derive(Default)]
 pub(super) struct ChangeInbox {
-    unread: Mutex<Unread>,
-    /// Wakes [`Self::due`] when changes may be due sooner than it has computed.
-    sooner: Notify,
+    unread: Mutex<UnreadChanges>,
+    /// Wakes [`Self::wait_until_due`] when changes may be due sooner than it has computed.
+    deadline_changed: Notify,
 }
 
 #[derive(Default)]
-struct Unread {
+struct UnreadChanges {
     stale: StaleBackends,
     has_order: bool,
     /// The times of the first change and of the last.
     span: Option<(Instant, Instant)>,
 }
 
-impl Unread {
+impl UnreadChanges {
     /// The time at which the changes are due, with the given `debounce` delay. `None` without a
     /// change.
     fn due_at(&self, debounce: Duration) -> Option<Instant> {
@@ -53,12 +53,12 @@ impl Unread {
             return Some(first);
         }
 
-        Some((last + debounce).min(first + DELAY_MAX))
+        Some((last + debounce).min(first + DEBOUNCE_DELAY_MAX))
     }
 }
 
 impl ChangeInbox {
-    pub(super) fn note(&self, change: &Change<BackendView>) {
+    pub(super) fn on_change(&self, change: &Change<BackendView>) {
         let Change::Changed { key, old, new, .. } = change else {
             self.add(None, true);
             return;
@@ -68,7 +68,7 @@ impl ChangeInbox {
         self.add(Some(key), is_order);
     }
 
-    pub(super) fn note_lookup(&self) {
+    pub(super) fn on_lookup(&self) {
         self.add(None, false);
     }
 
@@ -84,7 +84,7 @@ impl ChangeInbox {
         }
 
         if is_order || unread.span.is_none() {
-            self.sooner.notify_one();
+            self.deadline_changed.notify_one();
         }
 
         unread.has_order |= is_order;
@@ -93,8 +93,8 @@ impl ChangeInbox {
     }
 
     /// Waits until changes are due at a balancer with that many `backends`.
-    pub(super) async fn due(&self, backends: usize) {
-        let debounce = REST + times(REST_EACH, backends);
+    pub(super) async fn wait_until_due(&self, backends: usize) {
+        let debounce = DEBOUNCE_DELAY_BASE + multiply(DEBOUNCE_DELAY_PER_BACKEND, backends);
 
         loop {
             let due_at = lock(&self.unread).due_at(debounce);
@@ -102,15 +102,15 @@ impl ChangeInbox {
                 Some(due_at) if due_at <= clock::now() => return,
                 Some(due_at) => tokio::select! {
                     () = sleep_until(due_at) => {}
-                    () = self.sooner.notified() => {}
+                    () = self.deadline_changed.notified() => {}
                 },
-                None => self.sooner.notified().await,
+                None => self.deadline_changed.notified().await,
             }
         }
     }
 
     /// Moves all changes to `stale`, due or not.
-    pub(super) fn empty_into(&self, stale: &mut StaleBackends) {
+    pub(super) fn drain_into(&self, stale: &mut StaleBackends) {
         let new = std::mem::take(&mut *lock(&self.unread)).stale;
         stale.names.extend(new.names);
         stale.is_all |= new.is_all;
@@ -125,7 +125,7 @@ fn order_of(view: Option<&BackendView>) -> (bool, Option<&String>) {
     (is_order(view.state), order_id(view))
 }
 
-pub(super) fn times(duration: Duration, count: usize) -> Duration {
+pub(super) fn multiply(duration: Duration, count: usize) -> Duration {
     duration.saturating_mul(u32::try_from(count).unwrap_or(u32::MAX))
 }
 
@@ -136,22 +136,24 @@ mod tests {
     use super::*;
 
     #[tokio::test(start_paused = true)]
-    async fn a_stream_of_changes_is_due_once_a_second_and_an_order_at_once() {
+    async fn a_stream_of_changes_is_due_once_a_second_and_an_order_immediately() {
         let inbox = ChangeInbox::default();
         let mut polls = 0;
 
         for _ in 0..3_500 {
-            inbox.note_lookup();
+            inbox.on_lookup();
 
-            let result = timeout(Duration::from_millis(1), inbox.due(0)).await;
+            let result = timeout(Duration::from_millis(1), inbox.wait_until_due(0)).await;
             if result.is_ok() {
-                inbox.empty_into(&mut StaleBackends::default());
+                inbox.drain_into(&mut StaleBackends::default());
                 polls += 1;
             }
         }
         assert_eq!(polls, 3);
 
         inbox.add(None, true);
-        timeout(Duration::ZERO, inbox.due(10_000)).await.unwrap();
+        timeout(Duration::ZERO, inbox.wait_until_due(10_000))
+            .await
+            .unwrap();
     }
 }

@@ -5,6 +5,8 @@ mod address_ledger;
 mod boot;
 mod bridge;
 mod desired;
+mod desired_backend;
+mod drain_tracker;
 mod empty_state_guard;
 mod envoy;
 mod file;
@@ -18,10 +20,8 @@ mod report;
 mod scopes;
 mod shared_handles;
 mod sockets;
-mod target;
 mod template;
 mod thread;
-mod witness;
 
 use std::{
     collections::BTreeSet,
@@ -30,19 +30,19 @@ use std::{
     sync::{Arc, atomic::Ordering::SeqCst},
 };
 
-use phalanx::for_command::files::beside;
+use phalanx::for_command::files::hidden_sibling;
 use phalanx::for_command::follow;
 use phalanx::{Cluster, Subscription, lb::Fleet};
 use tokio::{sync::watch, task::JoinSet};
 
 use self::{
-    bridge::Bridge, health_reports::Findings, shared_handles::LocalNode, thread::DriverThread,
+    bridge::Bridge, health_reports::BalancerChecks, shared_handles::LocalNode, thread::DriverThread,
 };
 pub(super) use self::{
     envoy::EnvoySettings as Envoy, haproxy::HaProxySettings as HaProxy,
     template::TemplateSettings as Template,
 };
-use crate::agent::{Names, checks::CheckSettings, setting_values::path_below, sync::lock};
+use crate::agent::{Names, checks::CheckSettings, setting_values::resolve_path, sync::lock};
 
 /// The `[haproxy]`, `[envoy]` and `[[template]]` tables of the agent's configuration.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
@@ -54,7 +54,7 @@ pub(super) struct BalancerSettings {
 
 impl BalancerSettings {
     /// Resolves relative paths against `dir`, the directory of the configuration file.
-    pub(super) fn below(mut self, dir: &Path) -> Self {
+    pub(super) fn relative_to(mut self, dir: &Path) -> Self {
         let haproxy = self.haproxy.iter_mut().flat_map(HaProxy::paths);
         let envoy = self
             .envoy
@@ -63,7 +63,7 @@ impl BalancerSettings {
         let templates = self.template.iter_mut().flat_map(Template::paths);
 
         for path in haproxy.chain(envoy).chain(templates) {
-            *path = path_below(dir, path);
+            *path = resolve_path(dir, path);
         }
 
         for settings in &mut self.template {
@@ -78,16 +78,16 @@ impl BalancerSettings {
     }
 
     /// Tries what the agent will do with each balancer, and changes nothing.
-    pub(super) async fn examine(&self) -> Examination {
-        let mut diagnosis = Examination::default();
+    pub(super) async fn diagnose(&self) -> BalancerDiagnosis {
+        let mut diagnosis = BalancerDiagnosis::default();
         for settings in &self.haproxy {
-            diagnosis.add(&settings.name, &haproxy::examine(settings).await);
+            diagnosis.add(&settings.name, &haproxy::diagnose(settings).await);
         }
         for settings in &self.envoy {
-            diagnosis.add(&settings.name, &envoy::examine(settings).await);
+            diagnosis.add(&settings.name, &envoy::diagnose(settings).await);
         }
         for settings in &self.template {
-            diagnosis.add(&settings.name, &settings.examine().await);
+            diagnosis.add(&settings.name, &settings.diagnose().await);
         }
 
         let state_files = self
@@ -136,18 +136,18 @@ impl BalancerSettings {
 
 /// The result of trying balancers for `phalanx doctor`.
 #[derive(Default)]
-pub(super) struct Examination {
+pub(super) struct BalancerDiagnosis {
     /// The reasons why no drain could be proved, each with the remedy.
-    pub(super) faults: Vec<String>,
+    pub(super) errors: Vec<String>,
     /// The other things that would not work.
     pub(super) warnings: Vec<String>,
 }
 
-impl Examination {
+impl BalancerDiagnosis {
     /// Adds the result of one balancer, with its name before each message.
     fn add(&mut self, name: &str, other: &Self) {
         let with_name = |text: &String| format!("{name}: {text}");
-        self.faults.extend(other.faults.iter().map(with_name));
+        self.errors.extend(other.errors.iter().map(with_name));
         self.warnings.extend(other.warnings.iter().map(with_name));
     }
 }
@@ -162,13 +162,13 @@ pub(super) struct BalancerSetup<'a> {
 }
 
 /// The timeout for the drivers' final poll. A pod's sidecar may have only two seconds in total.
-const LAST_LOOK_MAX: std::time::Duration = std::time::Duration::from_secs(1);
+const FINAL_POLL_TIMEOUT: std::time::Duration = std::time::Duration::from_secs(1);
 
 /// The local balancers. Registered before the node starts, so that no drain completes without them.
 pub(super) struct Balancers {
     node: LocalNode,
     drivers: Vec<DriverThread>,
-    following: [Subscription; 2],
+    subscriptions: [Subscription; 2],
 }
 
 impl Balancers {
@@ -183,7 +183,7 @@ impl Balancers {
         let node = LocalNode {
             cluster: cluster.clone(),
             fleet: fleet.clone(),
-            findings: Findings::default(),
+            check_results: BalancerChecks::default(),
             names: names.clone(),
             checks: setup.checks.into(),
             shared_pools: setup.shared_pools.into(),
@@ -200,7 +200,7 @@ impl Balancers {
         let subscriptions = [
             follow(fleet.changes(), move |change| {
                 for inbox in &*lock(&inboxes) {
-                    inbox.note(change);
+                    inbox.on_change(change);
                 }
             }),
             follow(fleet.health().changes(), move |_| {
@@ -211,13 +211,13 @@ impl Balancers {
         let mut balancers = Self {
             node: node.clone(),
             drivers: Vec::new(),
-            following: subscriptions,
+            subscriptions,
         };
 
         for (index, settings) in settings.haproxy.iter().cloned().enumerate() {
             let bridge = Bridge::new(&node, &settings.name, settings.state_file.as_deref());
             let applied_file = match &settings.state_file {
-                Some(state_file) => beside(state_file, "notes"),
+                Some(state_file) => hidden_sibling(state_file, "notes"),
                 None => format!("{}-haproxy-{}", setup.memory_file.display(), index + 1).into(),
             };
 
@@ -241,10 +241,11 @@ impl Balancers {
             } else {
                 None
             };
-            let bridge = Bridge::with(&node, balancer, &settings.name, Some(&settings.target));
+            let bridge =
+                Bridge::with_balancer(&node, balancer, &settings.name, Some(&settings.target));
 
-            let create = ready(template::Program::new(bridge, settings));
-            let driver = DriverThread::prepare(create, template::Program::run).await;
+            let create = ready(template::TemplateDriver::new(bridge, settings));
+            let driver = DriverThread::prepare(create, template::TemplateDriver::run).await;
             balancers.drivers.push(driver);
         }
 
@@ -262,7 +263,7 @@ impl Balancers {
 
     /// Returns a future that lets each driver report once more. A node that leaves is lost unless
     /// its balancers have stopped.
-    pub(super) fn last_look(&self) -> impl Future<Output = ()> + use<> {
+    pub(super) fn final_poll(&self) -> impl Future<Output = ()> + use<> {
         let LocalNode {
             cluster,
             fleet,
@@ -273,7 +274,7 @@ impl Balancers {
         async move {
             leaving.send_replace(());
             // If a driver is too busy to answer, its previous report remains in effect.
-            let _ = tokio::time::timeout(LAST_LOOK_MAX, leaving.closed()).await;
+            let _ = tokio::time::timeout(FINAL_POLL_TIMEOUT, leaving.closed()).await;
             fleet.share_record(&cluster);
         }
     }
@@ -284,7 +285,7 @@ impl Balancers {
         let mut tasks: JoinSet<()> = self.drivers.into_iter().map(DriverThread::run).collect();
         while tasks.join_next().await.is_some() {}
 
-        for subscription in self.following {
+        for subscription in self.subscriptions {
             subscription.unsubscribe();
         }
     }

@@ -11,7 +11,7 @@ use std::{
 use super::process::HostProcess;
 
 /// The kernel appends this to the source of a mount once that file has been replaced.
-const REPLACED: &str = "//deleted";
+const REPLACED_SUFFIX: &str = "//deleted";
 
 /// The state of a file that is mounted by itself.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -60,7 +60,7 @@ fn find(table: &str, own_table: &str, file: &Path) -> Option<MountedFile> {
         .filter(|mount| mount.device == own_mount.device);
 
     same_device.find_map(|mount| {
-        let (path, state) = match mount.source.strip_suffix(REPLACED) {
+        let (path, state) = match mount.source.strip_suffix(REPLACED_SUFFIX) {
             Some(former) => (former, MountedFile::Replaced),
             None => (mount.source.as_str(), MountedFile::Current),
         };

@@ -13,14 +13,14 @@ use rustix::time::{ClockId, clock_gettime};
 use crate::agent::clock;
 
 /// The positions in `/proc/ID/stat`, counted after the name, which may contain anything.
-const STATE: usize = 0;
-const PARENT: usize = 1;
-const GROUP: usize = 2;
-const FLAGS: usize = 6;
-const STARTED: usize = 19;
-/// The unit of `STARTED`, which Linux keeps the same whatever its timer's frequency.
+const STATE_FIELD: usize = 0;
+const PARENT_FIELD: usize = 1;
+const GROUP_FIELD: usize = 2;
+const FLAGS_FIELD: usize = 6;
+const START_TIME_FIELD: usize = 19;
+/// The unit of `START_TIME_FIELD`, which Linux keeps the same whatever its timer's frequency.
 const TICK_MILLIS: u64 = 10;
-/// The clock of `STARTED`. systemd's `ProcSubset=pid` hides `/proc/uptime`.
+/// The clock of `START_TIME_FIELD`. systemd's `ProcSubset=pid` hides `/proc/uptime`.
 #[cfg(target_os = "linux")]
 const SINCE_BOOT: ClockId = ClockId::Boottime;
 #[cfg(not(target_os = "linux"))]
@@ -34,7 +34,7 @@ const FORKS_MAX: usize = 2;
 /// id.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub(super) struct HostProcess {
-    started: u64,
+    start_ticks: u64,
     pub(super) id: u32,
 }
 
@@ -50,7 +50,7 @@ pub(super) fn in_any_listing(
     let mut seen = BTreeSet::new();
 
     for _ in 0..=FORKS_MAX {
-        let listed = HostProcess::named(&matches_name);
+        let listed = HostProcess::list_by_name(&matches_name);
         if predicate(&listed) {
             return true;
         }
@@ -65,10 +65,10 @@ pub(super) fn in_any_listing(
 }
 
 /// A field of a process that has not ended.
-fn field<T: std::str::FromStr>(id: u32, index: usize) -> Option<T> {
+fn stat_field<T: std::str::FromStr>(id: u32, index: usize) -> Option<T> {
     let stat = fs::read_to_string(format!("/proc/{id}/stat")).ok()?;
     let fields: Vec<_> = stat.rsplit_once(") ")?.1.split(' ').collect();
-    if fields[STATE] == "Z" {
+    if fields[STATE_FIELD] == "Z" {
         return None;
     }
 
@@ -82,20 +82,20 @@ fn name_of(id: u32) -> String {
 
 impl HostProcess {
     /// `None` if the process has ended or is hidden from the agent.
-    pub(super) fn of(id: u32) -> Option<Self> {
+    pub(super) fn from_id(id: u32) -> Option<Self> {
         Some(Self {
             id,
-            started: field(id, STARTED)?,
+            start_ticks: stat_field(id, START_TIME_FIELD)?,
         })
     }
 
     /// All processes whose name passes `matches_name`. Linux keeps 15 bytes of a name.
-    pub(super) fn named(matches_name: impl Fn(&str) -> bool) -> Vec<Self> {
+    pub(super) fn list_by_name(matches_name: impl Fn(&str) -> bool) -> Vec<Self> {
         let entries = fs::read_dir("/proc").into_iter().flatten().flatten();
         let ids = entries.filter_map(|entry| entry.file_name().to_str()?.parse().ok());
 
         ids.filter(|id| matches_name(&name_of(*id)))
-            .filter_map(Self::of)
+            .filter_map(Self::from_id)
             .collect()
     }
 
@@ -107,20 +107,20 @@ impl HostProcess {
     pub(super) fn started_at(self) -> SystemTime {
         let uptime = Duration::try_from(clock_gettime(SINCE_BOOT)).unwrap_or_default();
         let booted_at = clock::wall_now() - uptime;
-        booted_at + Duration::from_millis((self.started + 1) * TICK_MILLIS)
+        booted_at + Duration::from_millis((self.start_ticks + 1) * TICK_MILLIS)
     }
 
     pub(super) fn parent(self) -> Option<Self> {
-        Self::of(field(self.id, PARENT)?)
+        Self::from_id(stat_field(self.id, PARENT_FIELD)?)
     }
 
     pub(super) fn group(self) -> Option<u32> {
-        field(self.id, GROUP)
+        stat_field(self.id, GROUP_FIELD)
     }
 
     /// Whether the process has executed no program since it was forked.
     pub(super) fn is_fork(self) -> bool {
-        field(self.id, FLAGS).is_some_and(|flags: u32| flags & FORKED_WITHOUT_EXEC != 0)
+        stat_field(self.id, FLAGS_FIELD).is_some_and(|flags: u32| flags & FORKED_WITHOUT_EXEC != 0)
     }
 
     /// The id by which the process knows itself, which is another one in a container.
@@ -161,7 +161,7 @@ impl HostProcess {
     }
 
     pub(super) fn is_alive(self) -> bool {
-        Self::of(self.id) == Some(self)
+        Self::from_id(self.id) == Some(self)
     }
 
     pub(super) fn path(self, file: &str) -> PathBuf {
@@ -169,11 +169,11 @@ impl HostProcess {
     }
 
     pub(super) fn title(self) -> String {
-        self.words().join(" ")
+        self.arguments().join(" ")
     }
 
     /// The arguments, or the title with which the process has replaced them, split at blanks.
-    pub(super) fn words(self) -> Vec<String> {
+    pub(super) fn arguments(self) -> Vec<String> {
         let line = fs::read(self.path("cmdline")).unwrap_or_default();
         String::from_utf8_lossy(&line)
             .split(['\0', ' '])

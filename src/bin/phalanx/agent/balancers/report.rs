@@ -8,20 +8,20 @@ use phalanx::lb::{
 };
 
 use super::{
-    health_reports::Finding,
-    target::DesiredBackend,
-    witness::{DrainFacts, Gate},
+    desired_backend::DesiredBackend,
+    drain_tracker::{DrainEvidence, Gate},
+    health_reports::BalancerCheck,
 };
 
 #[derive(Default)]
 pub(super) struct BalancerReport {
     pub(super) view: BalancerView,
     /// The evidence on each backend, and on each scope that has an order.
-    pub(super) facts: BTreeMap<String, DrainFacts>,
+    pub(super) evidence: BTreeMap<String, DrainEvidence>,
     /// The gate of the backends that only the drain tracker remembers.
-    pub(super) former: Gate,
+    pub(super) former_gate: Gate,
     /// The results of the balancer's own checks, by the target under which they are shared.
-    pub(super) findings: BTreeMap<String, Finding>,
+    pub(super) check_results: BTreeMap<String, BalancerCheck>,
     /// The balancer supports a command to end connections.
     pub(super) can_close: bool,
 }
@@ -29,7 +29,7 @@ pub(super) struct BalancerReport {
 impl BalancerReport {
     /// Adds one of the servers through which a target gets requests. The worst gate wins.
     pub(super) fn count(&mut self, target: &str, open: u64, gate: &Gate) {
-        let evidence = self.facts.entry(target.into()).or_default();
+        let evidence = self.evidence.entry(target.into()).or_default();
         evidence.open += open;
         if *gate > evidence.gate {
             evidence.gate = gate.clone();
@@ -62,7 +62,7 @@ impl BalancerReport {
     }
 
     /// Sets `reason` as the balancer's error, unless the report has one already.
-    pub(super) fn add_fault(&mut self, condition: BalancerCondition, reason: Option<String>) {
+    pub(super) fn add_error(&mut self, condition: BalancerCondition, reason: Option<String>) {
         if self.view.fault.is_none() {
             self.view.fault = reason.map(|reason| BalancerStatus::new(condition, reason));
         }
@@ -79,7 +79,7 @@ pub(super) fn tally<K: Ord>(keys: impl Iterator<Item = K>) -> BTreeMap<K, u64> {
 }
 
 /// Appends a string to a backend's notes.
-pub(super) fn note(notes: &mut BTreeMap<String, String>, backend: &str, text: &str) {
+pub(super) fn append_note(notes: &mut BTreeMap<String, String>, backend: &str, text: &str) {
     if let Some(existing) = notes.get_mut(backend) {
         existing.extend(["; ", text]);
     } else {

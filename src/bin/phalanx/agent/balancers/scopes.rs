@@ -7,10 +7,10 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use phalanx::lb::{BackendState, Fleet, PoolServer};
 
-use super::target::{DesiredBackend, DesiredBackends};
+use super::desired_backend::{DesiredBackend, DesiredBackends};
 
 /// A pool, and the name of a backend in it.
-pub(super) type InPool = (String, String);
+pub(super) type ServerKey = (String, String);
 
 /// Whether a target is named like a scope, and has an order or a weight.
 fn is_scope_with_order(target: &DesiredBackend) -> bool {
@@ -36,14 +36,14 @@ fn crosses_floor(fleet: &Fleet, taken_out: &[&PoolServer], server: &PoolServer) 
 #[derive(Default)]
 pub(super) struct Scopes {
     /// The orders on the scopes of each server.
-    orders: BTreeMap<InPool, Vec<DesiredBackend>>,
+    orders: BTreeMap<ServerKey, Vec<DesiredBackend>>,
     /// The servers that such an order has taken out. The floor never puts them back.
-    pub(super) obeyed: BTreeSet<InPool>,
+    pub(super) excluded: BTreeSet<ServerKey>,
     /// The scopes whose orders the floor holds back, each with the reason.
-    pub(super) held: BTreeMap<String, String>,
+    pub(super) hold_reasons: BTreeMap<String, String>,
     /// False until the first call of `follow`. The orders of that call count as applied already:
     /// someone may be rebooting those machines.
-    has_begun: bool,
+    has_started: bool,
 }
 
 impl Scopes {
@@ -60,7 +60,7 @@ impl Scopes {
             .collect();
 
         let previous = std::mem::take(self);
-        self.has_begun = true;
+        self.has_started = true;
         if scopes.is_empty() {
             return;
         }
@@ -79,7 +79,7 @@ impl Scopes {
             let key = (server.pool.clone(), server.name.clone());
             let exclusions: Vec<_> = orders.iter().filter(|order| order.is_ordered()).collect();
             if !exclusions.is_empty() {
-                let is_new = previous.has_begun && !previous.obeyed.contains(&key);
+                let is_new = previous.has_started && !previous.excluded.contains(&key);
                 let is_forced = exclusions.iter().any(|order| order.below_floor);
 
                 if is_new && !is_forced && crosses_floor(fleet, &taken_out, server) {
@@ -88,7 +88,7 @@ impl Scopes {
                     if is_new {
                         taken_out.push(server);
                     }
-                    self.obeyed.insert(key.clone());
+                    self.excluded.insert(key.clone());
                 }
             }
 
@@ -101,12 +101,12 @@ impl Scopes {
         let reason = format!("the order is held, because pool {pool} is at its floor");
 
         for order in orders {
-            self.held.insert(order.name.clone(), reason.clone());
+            self.hold_reasons.insert(order.name.clone(), reason.clone());
         }
     }
 
     /// The scopes of a server that have an order.
-    pub(super) fn of(&self, key: &InPool) -> impl Iterator<Item = &str> {
+    pub(super) fn names_for(&self, key: &ServerKey) -> impl Iterator<Item = &str> {
         self.orders
             .get(key)
             .into_iter()
@@ -116,15 +116,15 @@ impl Scopes {
 
     /// Returns the server's backend with the orders on its scopes applied; `None` if there are
     /// none.
-    pub(super) fn applied(
+    pub(super) fn apply_orders(
         &self,
-        key: &InPool,
+        key: &ServerKey,
         backend: Option<&DesiredBackend>,
     ) -> Option<DesiredBackend> {
         let orders = self.orders.get(key)?;
         let mut backend = backend
             .cloned()
-            .unwrap_or_else(|| DesiredBackend::named(&key.1));
+            .unwrap_or_else(|| DesiredBackend::blank(&key.1));
 
         for order in orders {
             // An entry with an address is a backend of its own that is named like a scope, and
@@ -133,12 +133,12 @@ impl Scopes {
                 backend.scope_weight = order.weight;
             }
 
-            if order.is_ordered() && self.obeyed.contains(key) {
+            if order.is_ordered() && self.excluded.contains(key) {
                 if !backend.is_ordered() || order.state == BackendState::Disabled {
                     backend.state = order.state;
-                    backend.why.clone_from(&order.why);
+                    backend.reason.clone_from(&order.reason);
                 }
-                backend.is_sealed |= order.is_sealed;
+                backend.is_sticky_cut_off |= order.is_sticky_cut_off;
                 backend.is_closing |= order.is_closing;
             }
         }

@@ -8,14 +8,14 @@ use std::{
 use phalanx::{Cluster, lb::Fleet};
 use tokio::sync::watch;
 
-use super::{health_reports::Findings, inbox::ChangeInbox};
+use super::{health_reports::BalancerChecks, inbox::ChangeInbox};
 use crate::agent::{Names, checks::CheckSettings};
 
 #[derive(Clone)]
 pub(super) struct LocalNode {
     pub(super) cluster: Cluster,
     pub(super) fleet: Fleet,
-    pub(super) findings: Findings,
+    pub(super) check_results: BalancerChecks,
     pub(super) names: Names,
     pub(super) checks: Arc<[CheckSettings]>,
     /// The pools with `shared-health`.

@@ -19,7 +19,7 @@ const FULL_READ_MIN: usize = 3_500;
 pub(super) fn connections_of(
     processes: &[HostProcess],
 ) -> io::Result<BTreeSet<UpstreamConnection>> {
-    let mut open = tables(processes)?;
+    let mut open = read_tables(processes)?;
 
     let mut socket_inodes = BTreeSet::new();
     for process in processes {
@@ -32,14 +32,14 @@ pub(super) fn connections_of(
 
 /// All connections in the network namespaces of these processes, or else in the agent's. The
 /// agent's own are left out, because its checks must not block a drain.
-pub(super) fn connections_beside(
+pub(super) fn namespace_connections(
     processes: &[HostProcess],
 ) -> io::Result<BTreeSet<UpstreamConnection>> {
-    let agent_process = HostProcess::of(std::process::id()).ok_or(io::ErrorKind::NotFound)?;
+    let agent_process = HostProcess::from_id(std::process::id()).ok_or(io::ErrorKind::NotFound)?;
     let mut open = if processes.is_empty() {
-        tables(&[agent_process])?
+        read_tables(&[agent_process])?
     } else {
-        tables(processes)?
+        read_tables(processes)?
     };
 
     let agent_inodes = inodes(agent_process)?;
@@ -48,7 +48,7 @@ pub(super) fn connections_beside(
 }
 
 /// Reads the tables of the network namespaces of these processes.
-fn tables(processes: &[HostProcess]) -> io::Result<BTreeSet<UpstreamConnection>> {
+fn read_tables(processes: &[HostProcess]) -> io::Result<BTreeSet<UpstreamConnection>> {
     let mut open = BTreeSet::new();
     let mut seen = BTreeSet::new();
 
@@ -63,7 +63,7 @@ fn tables(processes: &[HostProcess]) -> io::Result<BTreeSet<UpstreamConnection>>
                 seen.insert(namespace);
             }
             // Workers come and go, and one that has ended has no connections.
-            Err(_) if process.words().is_empty() => {}
+            Err(_) if process.arguments().is_empty() => {}
             Err(error) => return Err(error),
         }
     }
@@ -77,17 +77,17 @@ fn read_namespace(process: HostProcess, open: &mut BTreeSet<UpstreamConnection>)
     for _ in 0..2 {
         // A system may have no IPv6, so errors are ignored here. This table is read first, because
         // the read of the IPv4 table then shows that the process has not ended instead.
-        let ipv6_rows = rows(&process.path("net/tcp6")).unwrap_or_default();
-        open.extend(ipv6_rows.lines().filter_map(upstream));
+        let ipv6_rows = read_rows(&process.path("net/tcp6")).unwrap_or_default();
+        open.extend(ipv6_rows.lines().filter_map(parse_row));
 
-        let ipv4_rows = rows(&process.path("net/tcp"))?;
-        open.extend(ipv4_rows.lines().filter_map(upstream));
+        let ipv4_rows = read_rows(&process.path("net/tcp"))?;
+        open.extend(ipv4_rows.lines().filter_map(parse_row));
     }
     Ok(())
 }
 
 /// Parses a row, if a process has that connection open.
-fn upstream(line: &str) -> Option<UpstreamConnection> {
+fn parse_row(line: &str) -> Option<UpstreamConnection> {
     let mut fields = line.split_ascii_whitespace();
     let remote = fields.nth(2)?;
     let state = fields.next()?;
@@ -100,7 +100,7 @@ fn upstream(line: &str) -> Option<UpstreamConnection> {
 
     let id = fields.nth(5)?.parse().ok().filter(|inode| *inode != 0)?; // a closed socket has none
     Some(UpstreamConnection {
-        remote: address(remote)?,
+        remote: parse_address(remote)?,
         id,
     })
 }
@@ -110,7 +110,7 @@ fn upstream(line: &str) -> Option<UpstreamConnection> {
 /// At a read after the end, the kernel walks the table again and returns as many rows as it has
 /// gained meanwhile. On a host whose connections in `TIME_WAIT` were growing, the end of the file
 /// came only after 50 s.
-fn rows(path: &Path) -> io::Result<String> {
+fn read_rows(path: &Path) -> io::Result<String> {
     let mut file = fs::File::open(path)?;
     let mut page = vec![0; 1 << 17];
     let mut text = Vec::new();
@@ -161,7 +161,7 @@ pub(super) fn descriptors(process: HostProcess) -> io::Result<Vec<(OsString, Str
 }
 
 /// Parses hexadecimal 32-bit words in native byte order, followed by the port.
-fn address(text: &str) -> Option<SocketAddr> {
+fn parse_address(text: &str) -> Option<SocketAddr> {
     let (words, port) = text.split_once(':')?;
     let port = u16::from_str_radix(port, 16).ok()?;
 
@@ -188,7 +188,7 @@ mod tests {
     use super::*;
 
     fn count(address: SocketAddr) -> usize {
-        let process = HostProcess::of(std::process::id()).unwrap();
+        let process = HostProcess::from_id(std::process::id()).unwrap();
         let open = connections_of(&[process]).unwrap();
 
         open.iter()
@@ -233,7 +233,7 @@ mod tests {
             .stdin(std::process::Stdio::piped())
             .spawn()
             .unwrap();
-        let ended = HostProcess::of(child.id()).unwrap();
+        let ended = HostProcess::from_id(child.id()).unwrap();
         child.wait().unwrap();
 
         assert_eq!(connections_of(&[ended]).unwrap(), BTreeSet::new());
@@ -245,7 +245,7 @@ mod tests {
             1: 0000000000000000FFFF00000100007F:A411 0000000000000000FFFF00000100007F:A412 01 0:0 0:0 0 0 0 7";
 
         let cuts = (0..=text.len()).flat_map(|end| text[..end].lines());
-        let open: BTreeSet<_> = cuts.filter_map(upstream).collect();
+        let open: BTreeSet<_> = cuts.filter_map(parse_row).collect();
 
         let expected = UpstreamConnection {
             remote: "127.0.0.1:42002".parse().unwrap(),

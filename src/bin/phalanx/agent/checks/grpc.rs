@@ -6,17 +6,17 @@ use std::io;
 use bytes::Bytes;
 use hyper::{HeaderMap, StatusCode};
 
-use crate::agent::http_client::{HttpReply, invalid};
+use crate::agent::http_client::{HttpReply, invalid_data};
 
 pub(super) const PATH: &str = "/grpc.health.v1.Health/Check";
 const RESPONSE_LEN_MAX: usize = 4_096;
 /// The keys of field 1, as a string in the request and as a number in the response.
-const SERVICE: u8 = 0x0a;
-const STATUS: u64 = 0x08;
+const SERVICE_KEY: u8 = 0x0a;
+const STATUS_KEY: u64 = 0x08;
 
 /// Encodes the body of a request. An empty name queries the whole server.
 pub(super) fn request(service: &str) -> Bytes {
-    let mut message = vec![SERVICE];
+    let mut message = vec![SERVICE_KEY];
 
     let mut length = service.len();
     while length >= 0x80 {
@@ -35,35 +35,37 @@ pub(super) fn request(service: &str) -> Bytes {
 
 /// Succeeds if the call succeeds and answers `SERVING`. The server's own message is left out: it
 /// may quote a header.
-pub(super) async fn judge(mut reply: HttpReply) -> io::Result<()> {
+pub(super) async fn validate_reply(mut reply: HttpReply) -> io::Result<()> {
     let status = reply.response.status();
     if status != StatusCode::OK {
-        return Err(invalid(&format!("HTTP status {}", status.as_u16())));
+        return Err(invalid_data(&format!("HTTP status {}", status.as_u16())));
     }
 
     // A call that fails immediately has its trailers in the head.
-    let mut code = code_in(reply.response.headers());
+    let mut code = grpc_status(reply.response.headers());
     let mut body = Vec::new();
     while code.is_none()
         && body.len() <= RESPONSE_LEN_MAX
         && let Some(frame) = reply.frame().await?
     {
-        code = frame.trailers_ref().and_then(code_in);
+        code = frame.trailers_ref().and_then(grpc_status);
         body.extend_from_slice(&frame.into_data().unwrap_or_default());
     }
 
     match (code, serving_status(&body)) {
         (Some(0), Some(1)) => Ok(()),
-        (Some(0), Some(2)) => Err(invalid("gRPC health NOT_SERVING")),
-        (Some(0), Some(3)) | (Some(5), _) => Err(invalid("gRPC health does not know the service")),
-        (Some(0), Some(_)) => Err(invalid("gRPC health UNKNOWN")),
-        (Some(0) | None, _) => Err(invalid("the response is not gRPC")),
-        (Some(12), _) => Err(invalid("the server has no gRPC health service")),
-        (Some(code), _) => Err(invalid(&format!("gRPC status {code}"))),
+        (Some(0), Some(2)) => Err(invalid_data("gRPC health NOT_SERVING")),
+        (Some(0), Some(3)) | (Some(5), _) => {
+            Err(invalid_data("gRPC health does not know the service"))
+        }
+        (Some(0), Some(_)) => Err(invalid_data("gRPC health UNKNOWN")),
+        (Some(0) | None, _) => Err(invalid_data("the response is not gRPC")),
+        (Some(12), _) => Err(invalid_data("the server has no gRPC health service")),
+        (Some(code), _) => Err(invalid_data(&format!("gRPC status {code}"))),
     }
 }
 
-fn code_in(headers: &HeaderMap) -> Option<u8> {
+fn grpc_status(headers: &HeaderMap) -> Option<u8> {
     headers.get("grpc-status")?.to_str().ok()?.parse().ok()
 }
 
@@ -77,19 +79,19 @@ fn serving_status(body: &[u8]) -> Option<u64> {
 
     let mut status = 0;
     while !rest.is_empty() {
-        let key = varint(&mut rest)?;
+        let key = read_varint(&mut rest)?;
         let wire_type = key & 7;
         let skipped = match wire_type {
-            0 if key == STATUS => {
-                status = varint(&mut rest)?;
+            0 if key == STATUS_KEY => {
+                status = read_varint(&mut rest)?;
                 0
             }
             0 => {
-                varint(&mut rest)?;
+                read_varint(&mut rest)?;
                 0
             }
             1 => 8,
-            2 => varint(&mut rest)?.try_into().ok()?,
+            2 => read_varint(&mut rest)?.try_into().ok()?,
             5 => 4,
             _ => return None,
         };
@@ -101,7 +103,7 @@ fn serving_status(body: &[u8]) -> Option<u64> {
 }
 
 /// Consumes a number of up to ten bytes from the front of `rest`.
-fn varint(rest: &mut &[u8]) -> Option<u64> {
+fn read_varint(rest: &mut &[u8]) -> Option<u64> {
     let last = rest.iter().take(10).position(|byte| *byte < 0x80)?;
     let bytes = rest.split_off(..=last)?;
 
@@ -117,7 +119,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn only_a_whole_message_has_a_status() {
+    fn only_a_complete_message_has_a_status() {
         let longer = b"\0\0\0\0\x09\x12\x02\x08\x02\x08\x01\x18\x80\x01";
         assert_eq!(serving_status(longer), Some(1));
         assert!((0..longer.len()).all(|end| serving_status(&longer[..end]).is_none()));

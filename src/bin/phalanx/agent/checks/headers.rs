@@ -35,7 +35,7 @@ pub(super) fn read(table: Option<toml::Value>, host: Option<String>) -> Result<H
             ));
         }
 
-        let Some(mut value) = value_of(&name, &value) else {
+        let Some(mut value) = parse_value(&name, &value) else {
             return Err(format!(
                 "header {name}: use a valid text of one line, in quotes"
             ));
@@ -50,7 +50,7 @@ pub(super) fn read(table: Option<toml::Value>, host: Option<String>) -> Result<H
     Ok(headers)
 }
 
-fn value_of(name: &HeaderName, raw: &toml::Value) -> Option<HeaderValue> {
+fn parse_value(name: &HeaderName, raw: &toml::Value) -> Option<HeaderValue> {
     let text = raw.as_str()?.trim_matches(' ');
     if *name == HOST && !is_word(text) {
         return None;

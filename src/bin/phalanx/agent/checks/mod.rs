@@ -4,7 +4,7 @@
 mod grpc;
 mod headers;
 mod probe;
-mod reach;
+mod reachability;
 mod settings;
 mod tls;
 mod verifier;
@@ -24,22 +24,22 @@ use tokio::sync::watch;
 
 pub(super) use self::settings::CheckSettings;
 use self::{
-    reach::Reach,
-    settings::{Selection, split},
+    reachability::BackendReachability,
+    settings::{Selection, split_address},
 };
 use crate::agent::{Names, sync::lock};
 
 /// The maximum and the minimum number of concurrent checks of one pool.
-const AT_ONCE_MAX: usize = 256;
-const AT_ONCE_MIN: usize = 2;
+const CONCURRENCY_MAX: usize = 256;
+const CONCURRENCY_MIN: usize = 2;
 /// The interval at which unused host names are forgotten.
-const SWEEP: Duration = Duration::from_secs(600);
+const NAME_SWEEP_INTERVAL: Duration = Duration::from_secs(600);
 
 struct AgentChecks {
     tables: Vec<CheckSettings>,
-    reach: Reach,
+    reachability: BackendReachability,
     /// The backends that were logged as having no address.
-    unknown: Mutex<BTreeSet<String>>,
+    without_address: Mutex<BTreeSet<String>>,
 }
 
 /// Checks backends until the agent stops.
@@ -52,13 +52,13 @@ pub(super) async fn run(
     let has_checks = !checks.is_empty();
     let plan = AgentChecks {
         tables: checks,
-        reach: Reach::default(),
-        unknown: Mutex::default(),
+        reachability: BackendReachability::default(),
+        without_address: Mutex::default(),
     };
 
     let sweeping = async {
         loop {
-            tokio::time::sleep(SWEEP).await;
+            tokio::time::sleep(NAME_SWEEP_INTERVAL).await;
             names.retain(|_| true);
         }
     };
@@ -74,7 +74,7 @@ pub(super) async fn run(
 pub(super) fn pools(checks: &[CheckSettings]) -> Vec<(String, Vec<String>)> {
     let mut pools = Vec::new();
     for (index, settings) in checks.iter().enumerate() {
-        let Selection::These(names) = &settings.selection else {
+        let Selection::ByName(names) = &settings.selection else {
             continue;
         };
 
@@ -89,10 +89,10 @@ pub(super) fn pools(checks: &[CheckSettings]) -> Vec<(String, Vec<String>)> {
 }
 
 impl CheckPlan for AgentChecks {
-    fn named(&self) -> Vec<String> {
+    fn unlisted_backends(&self) -> Vec<String> {
         let mut named = Vec::new();
         for settings in &self.tables {
-            if let Selection::These(names) = &settings.selection {
+            if let Selection::ByName(names) = &settings.selection {
                 named.extend(names.keys().cloned());
             }
         }
@@ -100,7 +100,7 @@ impl CheckPlan for AgentChecks {
     }
 
     /// The first table that selects a backend and knows its address wins.
-    fn check_of(&self, name: &str, entry: &Backend) -> Option<BackendCheck> {
+    fn check_for(&self, name: &str, entry: &Backend) -> Option<BackendCheck> {
         let mut selecting = self
             .tables
             .iter()
@@ -108,10 +108,11 @@ impl CheckPlan for AgentChecks {
             .filter(|(_, settings)| settings.selects(name, entry))
             .peekable();
         let is_selected = selecting.peek().is_some();
-        let check = selecting.find_map(|(table, settings)| check_by(table, settings, name, entry));
+        let check =
+            selecting.find_map(|(table, settings)| check_from_table(table, settings, name, entry));
 
         let has_no_address = is_selected && check.is_none();
-        let is_first_report = has_no_address && lock(&self.unknown).insert(name.into());
+        let is_first_report = has_no_address && lock(&self.without_address).insert(name.into());
         if is_first_report {
             tracing::info!(
                 backend = name,
@@ -120,20 +121,20 @@ impl CheckPlan for AgentChecks {
         }
 
         let address = check.as_ref().map(|check| check.address.as_str());
-        self.reach.set_backend(name, address);
+        self.reachability.set_backend(name, address);
         check
     }
 
     /// A quarter of the file descriptors is shared out, because the pools that were there earlier
     /// keep their larger shares.
-    fn places(&self, pools: usize) -> usize {
+    fn max_concurrent_checks(&self, pools: usize) -> usize {
         let limit = getrlimit(Resource::Nofile).current;
         let descriptors = limit
             .and_then(|limit| usize::try_from(limit).ok())
             .unwrap_or(usize::MAX);
 
         let share = descriptors / 4 / pools.max(1);
-        share.clamp(AT_ONCE_MIN, AT_ONCE_MAX)
+        share.clamp(CONCURRENCY_MIN, CONCURRENCY_MAX)
     }
 
     fn probe<'a>(
@@ -144,12 +145,12 @@ impl CheckPlan for AgentChecks {
     ) -> Probing<'a> {
         let settings = &self.tables[check.group.0];
         Box::pin(async move {
-            let (host, _) = split(&check.address);
-            let mut health = self.reach.check(name, host, address, settings).await;
+            let (host, _) = split_address(&check.address);
+            let mut health = self.reachability.check(name, host, address, settings).await;
 
             // The port of the check need not be that of the service.
-            let configured = given_address(settings, name);
-            let knows_port = configured.is_none_or(|text| split(text).1.is_some());
+            let configured = configured_address(settings, name);
+            let knows_port = configured.is_none_or(|text| split_address(text).1.is_some());
             health.address = knows_port.then_some(address);
             health
         })
@@ -157,21 +158,21 @@ impl CheckPlan for AgentChecks {
 }
 
 /// A backend's address in a `[[check]]` table. The port may be missing.
-fn given_address<'a>(settings: &'a CheckSettings, name: &str) -> Option<&'a String> {
-    let Selection::These(names) = &settings.selection else {
+fn configured_address<'a>(settings: &'a CheckSettings, name: &str) -> Option<&'a String> {
+    let Selection::ByName(names) = &settings.selection else {
         return None;
     };
     names.get(name)?.as_ref()
 }
 
-fn check_by(
+fn check_from_table(
     table: usize,
     settings: &CheckSettings,
     name: &str,
     entry: &Backend,
 ) -> Option<BackendCheck> {
-    let configured = given_address(settings, name);
-    let address = match configured.map(|text| split(text)) {
+    let configured = configured_address(settings, name);
+    let address = match configured.map(|text| split_address(text)) {
         Some((host, port)) => format!("{host}:{}", port.or(settings.port).unwrap_or_default()),
         None => entry.address.clone()?,
     };
@@ -191,8 +192,8 @@ fn check_by(
     Some(BackendCheck {
         address,
         is_listed: configured.is_none(),
-        every: interval,
-        first_pause: interval / 2 + phase(name, interval),
+        interval,
+        first_delay: interval / 2 + phase(name, interval),
         rise,
         fall,
         group: (table, pool.cloned()),

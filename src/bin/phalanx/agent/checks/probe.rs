@@ -21,12 +21,12 @@ use tokio_rustls::TlsConnector;
 
 use super::{
     grpc,
-    settings::{BODY_LEN_MAX, CheckProtocol, CheckSettings, split},
+    settings::{BODY_LEN_MAX, CheckProtocol, CheckSettings, split_address},
     tls, verifier,
 };
 use crate::agent::{
     clock,
-    http_client::{self, HttpMode, HttpReply, HttpStream, invalid},
+    http_client::{self, HttpMode, HttpReply, HttpStream, invalid_data},
 };
 
 /// A failed check with its reason. The variant says whether the backend or this host is to blame.
@@ -40,7 +40,7 @@ pub(super) enum CheckFailure {
     Silent(String),
     /// This host could not try: it is missing a file descriptor, a port, memory or a valid
     /// certificate.
-    Own(String),
+    Local(String),
     /// This host has no route to the backend.
     NoRoute(String),
 }
@@ -51,20 +51,20 @@ pub(super) async fn check(
     host: &str,
     settings: &CheckSettings,
 ) -> Result<(), CheckFailure> {
-    let tls = secure(host, settings).map_err(CheckFailure::Own)?;
-    let request =
-        request(address, host, settings).map_err(|error| CheckFailure::Own(error.to_string()))?;
+    let tls = tls_client(host, settings).map_err(CheckFailure::Local)?;
+    let request = build_request(address, host, settings)
+        .map_err(|error| CheckFailure::Local(error.to_string()))?;
 
     let deadline = clock::now() + settings.timeout;
     let stream = connect(address, settings.timeout).await?;
-    let exchange = ask(stream, tls, request, &settings.protocol);
+    let exchange = send_check(stream, tls, request, &settings.protocol);
     match timeout_at(deadline, exchange).await {
         Ok(answer) => answer.map_err(|error| CheckFailure::Backend(describe(&error))),
-        Err(_) => Err(CheckFailure::Backend(late(settings.timeout))),
+        Err(_) => Err(CheckFailure::Backend(timeout_reason(settings.timeout))),
     }
 }
 
-fn secure(
+fn tls_client(
     host: &str,
     settings: &CheckSettings,
 ) -> Result<Option<(TlsConnector, ServerName<'static>)>, String> {
@@ -72,13 +72,15 @@ fn secure(
         return Ok(None);
     };
 
-    let name = settings.server_name().unwrap_or_else(|| split(host).0);
+    let name = settings
+        .server_name()
+        .unwrap_or_else(|| split_address(host).0);
     let name = tls::server_name(name)?;
     let connector = tls.config()?.into();
     Ok(Some((connector, name)))
 }
 
-fn request(
+fn build_request(
     address: SocketAddr,
     host: &str,
     settings: &CheckSettings,
@@ -124,27 +126,27 @@ pub(super) async fn connect(
 ) -> Result<TcpStream, CheckFailure> {
     match timeout(limit, TcpStream::connect(address)).await {
         Ok(Ok(stream)) => Ok(stream),
-        Ok(Err(error)) => Err(failure(&error)),
-        Err(_) => Err(CheckFailure::Silent(late(limit))),
+        Ok(Err(error)) => Err(classify_connect_error(&error)),
+        Err(_) => Err(CheckFailure::Silent(timeout_reason(limit))),
     }
 }
 
-fn failure(error: &io::Error) -> CheckFailure {
+fn classify_connect_error(error: &io::Error) -> CheckFailure {
     match Errno::from_io_error(error) {
         Some(Errno::CONNREFUSED | Errno::CONNRESET) => CheckFailure::Refused(describe(error)),
         Some(Errno::NETUNREACH) => CheckFailure::NoRoute(error.to_string()),
         Some(Errno::HOSTUNREACH | Errno::HOSTDOWN | Errno::TIMEDOUT) => {
             CheckFailure::Silent(describe(error))
         }
-        _ => CheckFailure::Own(error.to_string()),
+        _ => CheckFailure::Local(error.to_string()),
     }
 }
 
-fn late(limit: Duration) -> String {
+fn timeout_reason(limit: Duration) -> String {
     format!("no answer within {limit:?}")
 }
 
-async fn ask(
+async fn send_check(
     stream: TcpStream,
     tls: Option<(TlsConnector, ServerName<'static>)>,
     request: Request<Bytes>,
@@ -167,7 +169,7 @@ async fn ask(
         }
         CheckProtocol::Grpc { .. } => {
             let reply = http_client::send(stream, HttpMode::Http2, request).await?;
-            grpc::judge(reply).await
+            grpc::validate_reply(reply).await
         }
         CheckProtocol::Http { expected, body, .. } => {
             let mode = if body.is_some() {
@@ -176,20 +178,20 @@ async fn ask(
                 HttpMode::StatusOnly
             };
             let reply = http_client::send(stream, mode, request).await?;
-            judge(reply, expected, body.as_deref()).await
+            validate_reply(reply, expected, body.as_deref()).await
         }
     }
 }
 
 /// Succeeds if a response has an expected status, and `needle` near the start of its body.
-async fn judge(
+async fn validate_reply(
     mut reply: HttpReply,
     expected: &[RangeInclusive<u16>],
     needle: Option<&str>,
 ) -> io::Result<()> {
     let status = reply.response.status().as_u16();
     if !expected.iter().any(|range| range.contains(&status)) {
-        return Err(invalid(&format!("HTTP status {status}")));
+        return Err(invalid_data(&format!("HTTP status {status}")));
     }
 
     let Some(needle) = needle.map(str::as_bytes) else {
@@ -208,14 +210,14 @@ async fn judge(
             return Ok(());
         }
         if body.len() == BODY_LEN_MAX {
-            return Err(invalid(&format!(
+            return Err(invalid_data(&format!(
                 "the first {} KiB of the body lack the expected text",
                 BODY_LEN_MAX >> 10
             )));
         }
     }
 
-    Err(invalid("the body lacks the expected text"))
+    Err(invalid_data("the body lacks the expected text"))
 }
 
 fn describe(error: &io::Error) -> String {
@@ -265,7 +267,7 @@ mod tests {
         }
     }
 
-    async fn found(answer: &[u8]) -> Result<(), String> {
+    async fn check_against(answer: &[u8]) -> Result<(), String> {
         let (result, request) = exchange("http = '/health'", answer).await;
 
         let headers =
@@ -285,12 +287,12 @@ mod tests {
             b"HTTP/1.0 200OK\nTransfer-Encoding: chunked\n\nendless",
             b"HTTP/1.1 100 Continue\r\n\r\nHTTP/1.1 302 Found\r\n",
         ] {
-            assert_eq!(found(answer).await, Ok(()), "{answer:?}");
+            assert_eq!(check_against(answer).await, Ok(()), "{answer:?}");
         }
     }
 
     #[tokio::test]
-    async fn given_headers_replace_the_default_ones() {
+    async fn configured_headers_replace_the_default_ones() {
         let table = "http = '/<a>?{b}'\nheaders = { host = 'h', User-Agent = 'u', X-Token = 't' }";
         let headers = "Host: h\r\nUser-Agent: u\r\nAccept: */*\r\nConnection: close\r\nX-Token: t";
 
@@ -302,7 +304,7 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn the_expected_text_is_sought_in_the_beginning_of_the_body() {
+    async fn the_expected_text_is_sought_at_the_start_of_the_body() {
         let text_after = |length| format!("200 OK\n\n{}well", "a".repeat(length));
 
         for (answer, expected_error) in [
@@ -336,25 +338,25 @@ mod tests {
         let settings = toml::from_str(&table).unwrap();
 
         let result = check(server.local_addr().unwrap(), "a", &settings).await;
-        assert!(matches!(result, Err(CheckFailure::Own(_))));
+        assert!(matches!(result, Err(CheckFailure::Local(_))));
     }
 
     #[tokio::test]
-    async fn a_backend_is_well_if_it_answers_with_an_expected_status() {
+    async fn a_backend_is_healthy_if_it_answers_with_an_expected_status() {
         assert_eq!(
-            found(b"HTTP/1.1 200 OK\r\ncontent-length: 0\r\n\r\n").await,
+            check_against(b"HTTP/1.1 200 OK\r\ncontent-length: 0\r\n\r\n").await,
             Ok(())
         );
         assert_eq!(
-            found(b"HTTP/1.1 503 Service Unavailable\r\n\r\n").await,
+            check_against(b"HTTP/1.1 503 Service Unavailable\r\n\r\n").await,
             Err("HTTP status 503".into())
         );
         assert_eq!(
-            found(b"hello\n").await,
+            check_against(b"hello\n").await,
             Err("the response is not HTTP".into())
         );
         assert_eq!(
-            found(b"").await,
+            check_against(b"").await,
             Err("connection closed without a response".into())
         );
 
@@ -368,7 +370,7 @@ mod tests {
     }
 
     #[test]
-    fn trouble_of_this_host_is_not_the_backends() {
+    fn a_local_error_is_not_blamed_on_the_backend() {
         for errno in [
             Errno::MFILE,
             Errno::NFILE,
@@ -377,17 +379,20 @@ mod tests {
             Errno::PERM,
         ] {
             assert!(
-                matches!(failure(&errno.into()), CheckFailure::Own(_)),
+                matches!(
+                    classify_connect_error(&errno.into()),
+                    CheckFailure::Local(_)
+                ),
                 "{errno}"
             );
         }
 
         assert!(matches!(
-            failure(&Errno::NETUNREACH.into()),
+            classify_connect_error(&Errno::NETUNREACH.into()),
             CheckFailure::NoRoute(_)
         ));
         assert!(matches!(
-            failure(&Errno::HOSTUNREACH.into()),
+            classify_connect_error(&Errno::HOSTUNREACH.into()),
             CheckFailure::Silent(_)
         ));
     }

@@ -17,15 +17,15 @@ use super::{
 use crate::{
     agent::{
         http_client,
-        setting_values::{GivenDuration, is_word, within},
+        setting_values::{ConfiguredDuration, is_word, value_in_range},
     },
     client::protocol::is_mistyped_ip,
-    shown,
+    display,
 };
 
 /// A number of seconds without a unit, from this value on, was probably intended as milliseconds,
 /// which HAProxy and `[cluster]` count.
-const SUSPICIOUS: Duration = Duration::from_secs(100);
+const SUSPICIOUS_DURATION_MIN: Duration = Duration::from_secs(100);
 /// The maximum number of bytes of a body that are searched for the expected text.
 pub(super) const BODY_LEN_MAX: usize = 64 << 10;
 const NO_PROTOCOL: &str =
@@ -57,7 +57,7 @@ pub(super) enum Selection {
     All,
     Pool(String),
     /// Backends by name. A missing address is taken from the shared list.
-    These(BTreeMap<String, Option<String>>),
+    ByName(BTreeMap<String, Option<String>>),
 }
 
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -94,8 +94,8 @@ struct Table {
     host: Option<String>,
     status: Option<Status>,
     port: Option<u16>,
-    interval: Option<GivenDuration>,
-    timeout: Option<GivenDuration>,
+    interval: Option<ConfiguredDuration>,
+    timeout: Option<ConfiguredDuration>,
     rise: Option<u32>,
     fall: Option<u32>,
 }
@@ -139,9 +139,9 @@ impl Table {
             (Some(path), None, None, false) | (None, Some(path), None, false) => {
                 let key = if self.http.is_some() { "http" } else { "https" };
                 Ok(CheckProtocol::Http {
-                    path: path_of(key, path)?,
-                    expected: expected(self.status.take())?,
-                    body: self.body.take().map(body_of).transpose()?,
+                    path: parse_path(key, path)?,
+                    expected: expected_statuses(self.status.take())?,
+                    body: self.body.take().map(validate_body).transpose()?,
                 })
             }
             (None, None, ..) if self.status.is_some() || self.body.is_some() => {
@@ -183,12 +183,12 @@ impl TryFrom<Table> for CheckSettings {
         let protocol = table.take_protocol()?;
         let tls = table.take_tls(&protocol)?;
         let selection = parse_selection(table.pool, table.backends, table.port)?;
-        let host = table.host.map(host_of).transpose()?;
+        let host = table.host.map(validate_host).transpose()?;
         let headers = headers::read(table.headers, host)?;
 
-        let interval = span("interval", table.interval, Duration::from_secs(2))?;
+        let interval = parse_duration("interval", table.interval, Duration::from_secs(2))?;
         let default_timeout = Duration::from_secs(1).min(interval);
-        let timeout = span("timeout", table.timeout, default_timeout)?;
+        let timeout = parse_duration("timeout", table.timeout, default_timeout)?;
         let durations = [("interval", table.interval), ("timeout", table.timeout)];
         let warnings = warnings(&selection, durations);
         if timeout > interval {
@@ -197,8 +197,8 @@ impl TryFrom<Table> for CheckSettings {
             ));
         }
 
-        let rise = times("rise", table.rise, 2)?;
-        let fall = times("fall", table.fall, 3)?;
+        let rise = parse_count("rise", table.rise, 2)?;
+        let fall = parse_count("fall", table.fall, 3)?;
         let port = table.port;
         if port == Some(0) {
             return Err("port 0 cannot be reached".into());
@@ -260,7 +260,7 @@ impl CheckSettings {
             return Some(name);
         }
 
-        let (host, _) = split(self.host()?);
+        let (host, _) = split_address(self.host()?);
         Some(host)
     }
 
@@ -271,13 +271,13 @@ impl CheckSettings {
             Selection::Pool(pool) => {
                 entry.address.is_some() && entry.pools().any(|name| name == pool)
             }
-            Selection::These(names) => names.contains_key(name),
+            Selection::ByName(names) => names.contains_key(name),
         }
     }
 }
 
 /// Splits an address into its host, which keeps the brackets of IPv6, and its port if it has one.
-pub(super) fn split(address: &str) -> (&str, Option<u16>) {
+pub(super) fn split_address(address: &str) -> (&str, Option<u16>) {
     if let Some((host, port)) = address.rsplit_once(':')
         && let Ok(port) = port.parse()
     {
@@ -296,27 +296,27 @@ fn parse_selection(
         (Some(pool), None) => Ok(Selection::Pool(pool)),
         (None, Some(Names::Listed(names))) => {
             let addresses = names.into_iter().map(|name| (name, None)).collect();
-            Ok(Selection::These(addresses))
+            Ok(Selection::ByName(addresses))
         }
         (None, Some(Names::Addressed(names))) => {
             let mut addresses = BTreeMap::new();
             for (name, address) in names {
-                addresses.insert(name, Some(address_of(&address, port)?));
+                addresses.insert(name, Some(normalize_address(&address, port)?));
             }
-            Ok(Selection::These(addresses))
+            Ok(Selection::ByName(addresses))
         }
         (Some(_), Some(_)) => Err("a check has a pool or backends, not both".into()),
     }
 }
 
-/// Brings an address into the form that [`split`] reads. An address that resolves to nothing gives
-/// no result, so it blames no backend.
-fn address_of(text: &str, port: Option<u16>) -> Result<String, String> {
-    let (host, explicit_port) = split(text);
+/// Brings an address into the form that [`split_address`] reads. An address that resolves to
+/// nothing gives no result, so it blames no backend.
+fn normalize_address(text: &str, port: Option<u16>) -> Result<String, String> {
+    let (host, explicit_port) = split_address(text);
     if text.contains('/') || explicit_port.or(port).is_none() {
         return Err(format!(
             "address {}: use HOST:PORT or [IPV6]:PORT",
-            shown::quoted(text)
+            display::quoted(text)
         ));
     }
 
@@ -329,7 +329,7 @@ fn address_of(text: &str, port: Option<u16>) -> Result<String, String> {
     })
 }
 
-fn path_of(key: &str, path: &str) -> Result<PathAndQuery, String> {
+fn parse_path(key: &str, path: &str) -> Result<PathAndQuery, String> {
     if path.starts_with('/')
         && is_word(path)
         && let Ok(target) = http_client::target(path)
@@ -338,11 +338,11 @@ fn path_of(key: &str, path: &str) -> Result<PathAndQuery, String> {
     }
     Err(format!(
         "{key} = {}: a path begins with / and has no blanks; write others as %20",
-        shown::quoted(path)
+        display::quoted(path)
     ))
 }
 
-fn body_of(text: String) -> Result<String, String> {
+fn validate_body(text: String) -> Result<String, String> {
     if (1..=BODY_LEN_MAX).contains(&text.len()) {
         return Ok(text);
     }
@@ -351,17 +351,17 @@ fn body_of(text: String) -> Result<String, String> {
     ))
 }
 
-fn host_of(host: String) -> Result<String, String> {
+fn validate_host(host: String) -> Result<String, String> {
     if is_word(&host) {
         return Ok(host);
     }
     Err(format!(
         "host = {}: use a name as browsers send it",
-        shown::quoted(&host)
+        display::quoted(&host)
     ))
 }
 
-fn expected(status: Option<Status>) -> Result<Vec<RangeInclusive<u16>>, String> {
+fn expected_statuses(status: Option<Status>) -> Result<Vec<RangeInclusive<u16>>, String> {
     let text = match status {
         None => return Ok(vec![200..=399]),
         Some(Status::One(code)) => code.to_string(),
@@ -372,7 +372,7 @@ fn expected(status: Option<Status>) -> Result<Vec<RangeInclusive<u16>>, String> 
     ranges.ok_or_else(|| {
         format!(
             "status = {}: use codes such as 200, or \"200-299,401\"",
-            shown::quoted(&text)
+            display::quoted(&text)
         )
     })
 }
@@ -387,9 +387,13 @@ fn status_range(text: &str) -> Option<RangeInclusive<u16>> {
     is_valid.then_some(first..=last)
 }
 
-fn span(name: &str, raw: Option<GivenDuration>, default: Duration) -> Result<Duration, String> {
+fn parse_duration(
+    name: &str,
+    raw: Option<ConfiguredDuration>,
+    default: Duration,
+) -> Result<Duration, String> {
     let range = Duration::from_millis(50)..=Duration::from_secs(3_600);
-    within(range, raw, default).map_err(|duration| {
+    value_in_range(range, raw, default).map_err(|duration| {
         format!(
             "{name} = {}: use seconds from 0.05 to 3600, or a unit as in \"500ms\"",
             duration.as_secs_f64()
@@ -397,14 +401,17 @@ fn span(name: &str, raw: Option<GivenDuration>, default: Duration) -> Result<Dur
     })
 }
 
-fn warnings(selection: &Selection, durations: [(&str, Option<GivenDuration>); 2]) -> Vec<String> {
+fn warnings(
+    selection: &Selection,
+    durations: [(&str, Option<ConfiguredDuration>); 2],
+) -> Vec<String> {
     let mut warnings = Vec::new();
     for (name, raw) in durations {
         if let Some(raw) = raw
-            && raw.is_bare
-            && raw.span >= SUSPICIOUS
+            && raw.is_unitless
+            && raw.duration >= SUSPICIOUS_DURATION_MIN
         {
-            let seconds = raw.span.as_secs();
+            let seconds = raw.duration.as_secs();
             let minutes = (seconds + 30) / 60;
             warnings.push(format!(
                 "[[check]] has {name} = {seconds}, which is seconds: {minutes} minutes; write \"{seconds}ms\" or \"{seconds}s\""
@@ -412,12 +419,12 @@ fn warnings(selection: &Selection, durations: [(&str, Option<GivenDuration>); 2]
         }
     }
 
-    let Selection::These(names) = selection else {
+    let Selection::ByName(names) = selection else {
         return warnings;
     };
     for address in names.values().flatten() {
         if is_mistyped_ip(address) {
-            let address = shown::quoted(address);
+            let address = display::quoted(address);
             warnings.push(format!(
                 "[[check]] has {address}, which is no IPv4 address, and is not checked"
             ));
@@ -426,8 +433,8 @@ fn warnings(selection: &Selection, durations: [(&str, Option<GivenDuration>); 2]
     warnings
 }
 
-fn times(name: &str, raw: Option<u32>, default: u32) -> Result<u32, String> {
-    within(1..=100, raw, default).map_err(|count| format!("{name} = {count}: use 1 to 100"))
+fn parse_count(name: &str, raw: Option<u32>, default: u32) -> Result<u32, String> {
+    value_in_range(1..=100, raw, default).map_err(|count| format!("{name} = {count}: use 1 to 100"))
 }
 
 #[cfg(test)]
@@ -439,7 +446,7 @@ mod tests {
     }
 
     #[test]
-    fn what_is_left_out_is_as_in_other_balancers() {
+    fn the_defaults_are_those_of_other_balancers() {
         let settings = read("http = \"/health\"").unwrap();
         assert_eq!(settings.selection, Selection::All);
         assert_eq!(settings.rise, 2);
@@ -456,7 +463,7 @@ mod tests {
         assert_eq!(quick.protocol, CheckProtocol::Tcp);
         assert_eq!(quick.timeout, Duration::from_millis(200));
         let addresses = BTreeMap::from([("db".into(), Some("10.0.0.7:5432".into()))]);
-        assert_eq!(quick.selection, Selection::These(addresses));
+        assert_eq!(quick.selection, Selection::ByName(addresses));
 
         let settings = read("http = \"/\"\nstatus = \"200-299, 401\"").unwrap();
         let CheckProtocol::Http { expected, .. } = settings.protocol else {
@@ -496,12 +503,12 @@ mod tests {
     #[test]
     fn an_ipv6_address_without_a_port_is_not_cut() {
         assert!(read("tcp = true\nport = 80\nbackends = { db = \"[::1]\" }").is_ok());
-        assert_eq!(split("[::1]"), ("[::1]", None));
-        assert_eq!(split("[::1]:80"), ("[::1]", Some(80)));
+        assert_eq!(split_address("[::1]"), ("[::1]", None));
+        assert_eq!(split_address("[::1]:80"), ("[::1]", Some(80)));
     }
 
     #[test]
-    fn the_addresses_that_earlier_versions_took_keep_their_meaning() {
+    fn the_addresses_that_earlier_versions_accepted_keep_their_meaning() {
         for (text, port, expected) in [
             ("::1:80", None, "[::1]:80"),
             ("fd00::7:80", Some(81), "[fd00::7]:80"),
@@ -510,12 +517,12 @@ mod tests {
             ("[::1]:http", Some(80), "[::1]"),
             ("db:5432", None, "db:5432"),
         ] {
-            assert_eq!(address_of(text, port).unwrap(), expected);
+            assert_eq!(normalize_address(text, port).unwrap(), expected);
         }
     }
 
     #[test]
-    fn what_makes_no_sense_is_refused_with_what_would() {
+    fn an_invalid_table_is_refused_with_advice() {
         for (text, expected) in [
             ("pool = \"web\"", "either http"),
             ("http = \"/\"\ntcp = true", "either http"),

@@ -28,18 +28,18 @@ use tokio::time::Instant;
 use x509_parser::{certificate::Validity, parse_x509_certificate};
 use zeroize::Zeroizing;
 
-use super::verifier::{BackendVerifier, covers};
+use super::verifier::{BackendVerifier, is_valid_at};
 use crate::{
     agent::{
         clock,
         setting_values::{is_pem, resolve_paths},
         sync::lock,
     },
-    shown,
+    display,
 };
 
 /// The interval at which the files are polled while checks run.
-const LOOK: Duration = Duration::from_secs(1);
+const FILE_POLL_INTERVAL: Duration = Duration::from_secs(1);
 /// The system's roots are hundreds of files, so they are reloaded only at this age.
 const SYSTEM_ROOTS_AGE_MAX: Duration = Duration::from_secs(600);
 const FILE_LEN_MAX: u64 = 4 << 20;
@@ -66,7 +66,7 @@ pub(super) struct CheckTls {
 
 /// The loaded files. They are no setting, so a renewal does not make two configurations differ.
 #[derive(Clone, Default)]
-struct Cache(Arc<Mutex<Option<Loaded>>>);
+struct Cache(Arc<Mutex<Option<LoadedFiles>>>);
 
 impl PartialEq for Cache {
     fn eq(&self, _: &Self) -> bool {
@@ -85,15 +85,15 @@ impl fmt::Debug for Cache {
 /// The contents of `ca`, `cert` and `key`; empty where the key is not set.
 type Contents = [Zeroizing<Vec<u8>>; 3];
 
-struct Loaded {
+struct LoadedFiles {
     config: Arc<ClientConfig>,
     /// The validity of the client certificate.
     validity: Option<Validity>,
     contents: Contents,
-    at: Instant,
-    looked_at: Instant,
+    loaded_at: Instant,
+    polled_at: Instant,
     /// The error of the last reload, which is not logged again.
-    logged: Option<String>,
+    logged_error: Option<String>,
 }
 
 impl CheckTls {
@@ -142,12 +142,12 @@ impl CheckTls {
         let loaded = match &mut *cache {
             Some(loaded) => loaded,
             empty => {
-                let contents = self.read()?;
+                let contents = self.read_files()?;
                 empty.insert(self.load(contents)?)
             }
         };
 
-        if loaded.looked_at.elapsed() >= LOOK {
+        if loaded.polled_at.elapsed() >= FILE_POLL_INTERVAL {
             self.poll_files(loaded);
         }
 
@@ -156,9 +156,9 @@ impl CheckTls {
     }
 
     /// Reloads the files, and logs an error unless it is the same as at the last poll.
-    fn poll_files(&self, loaded: &mut Loaded) {
+    fn poll_files(&self, loaded: &mut LoadedFiles) {
         let error = self.reload(loaded).err();
-        if error != loaded.logged
+        if error != loaded.logged_error
             && let Some(error) = &error
         {
             tracing::warn!(
@@ -168,28 +168,28 @@ impl CheckTls {
             );
         }
 
-        loaded.looked_at = clock::now();
-        loaded.logged = error;
+        loaded.polled_at = clock::now();
+        loaded.logged_error = error;
     }
 
-    fn reload(&self, loaded: &mut Loaded) -> Result<(), String> {
-        let contents = self.read()?;
-        let has_old_roots = self.ca.is_none() && loaded.at.elapsed() >= SYSTEM_ROOTS_AGE_MAX;
+    fn reload(&self, loaded: &mut LoadedFiles) -> Result<(), String> {
+        let contents = self.read_files()?;
+        let has_old_roots = self.ca.is_none() && loaded.loaded_at.elapsed() >= SYSTEM_ROOTS_AGE_MAX;
         if contents != loaded.contents || has_old_roots {
             *loaded = self.load(contents)?;
         }
         self.check_validity(loaded.validity.as_ref())
     }
 
-    fn read(&self) -> Result<Contents, String> {
+    fn read_files(&self) -> Result<Contents, String> {
         Ok([
-            read("ca", self.ca.as_deref())?,
-            read("cert", self.cert.as_deref())?,
-            read("key", self.key.as_deref())?,
+            read_file("ca", self.ca.as_deref())?,
+            read_file("cert", self.cert.as_deref())?,
+            read_file("key", self.key.as_deref())?,
         ])
     }
 
-    fn load(&self, contents: Contents) -> Result<Loaded, String> {
+    fn load(&self, contents: Contents) -> Result<LoadedFiles, String> {
         let provider = Arc::new(backend::default_provider());
         let [ca, cert, key] = &contents;
         let verifier = self.verifier(ca, &provider)?;
@@ -220,13 +220,13 @@ impl CheckTls {
         config.resumption = Resumption::disabled();
 
         let now = clock::now();
-        Ok(Loaded {
+        Ok(LoadedFiles {
             config: config.into(),
             validity,
             contents,
-            at: now,
-            looked_at: now,
-            logged: None,
+            loaded_at: now,
+            polled_at: now,
+            logged_error: None,
         })
     }
 
@@ -238,7 +238,7 @@ impl CheckTls {
         match &self.ca {
             Some(path) => certificates(ca)
                 .and_then(|roots| BackendVerifier::new(roots, provider))
-                .ok_or_else(|| fault("ca", Some(path), NO_CERTIFICATE)),
+                .ok_or_else(|| file_error("ca", Some(path), NO_CERTIFICATE)),
             None if self.skip_verify => Ok(BackendVerifier::accepting_all(provider)),
             None => {
                 let roots = rustls_native_certs::load_native_certs().certs;
@@ -253,7 +253,7 @@ impl CheckTls {
         key: &[u8],
         provider: &CryptoProvider,
     ) -> Result<(CertifiedKey, Validity), String> {
-        let no_certificate = || fault("cert", self.cert.as_deref(), NO_CERTIFICATE);
+        let no_certificate = || file_error("cert", self.cert.as_deref(), NO_CERTIFICATE);
         let chain = certificates(cert).ok_or_else(no_certificate)?;
         let (_, leaf) = parse_x509_certificate(&chain[0]).map_err(|_| no_certificate())?;
 
@@ -262,7 +262,7 @@ impl CheckTls {
             .and_then(|key| provider.key_provider.load_private_key(key).ok());
         let Some(key) = key else {
             let reason = "it has no usable private key; use PEM without a passphrase";
-            return Err(fault("key", self.key.as_deref(), reason));
+            return Err(file_error("key", self.key.as_deref(), reason));
         };
 
         // rustls would compare the keys too, but refuses the certificates of version 1 that
@@ -272,7 +272,7 @@ impl CheckTls {
             .is_some_and(|public| *public != *leaf.public_key().raw);
         if is_other_key {
             let reason = "it is not the key of the first certificate in tls.cert";
-            return Err(fault("key", self.key.as_deref(), reason));
+            return Err(file_error("key", self.key.as_deref(), reason));
         }
 
         let validity = leaf.validity().clone();
@@ -285,7 +285,7 @@ impl CheckTls {
         let Some(validity) = validity else {
             return Ok(());
         };
-        if covers(validity, UnixTime::now()) {
+        if is_valid_at(validity, UnixTime::now()) {
             return Ok(());
         }
 
@@ -294,7 +294,7 @@ impl CheckTls {
             not_after,
         } = validity;
         let reason = format!("it is valid only from {not_before} to {not_after}; renew it");
-        Err(fault("cert", self.cert.as_deref(), &reason))
+        Err(file_error("cert", self.cert.as_deref(), &reason))
     }
 }
 
@@ -304,12 +304,12 @@ pub(super) fn server_name(host: &str) -> Result<ServerName<'static>, String> {
     ServerName::try_from(name).map_err(|_| {
         format!(
             "{} is no name for a certificate; set tls.server-name to a DNS name or an IP address",
-            shown::quoted(host)
+            display::quoted(host)
         )
     })
 }
 
-fn read(key: &str, path: Option<&Path>) -> Result<Zeroizing<Vec<u8>>, String> {
+fn read_file(key: &str, path: Option<&Path>) -> Result<Zeroizing<Vec<u8>>, String> {
     let Some(file) = path else {
         return Ok(Zeroizing::default());
     };
@@ -319,12 +319,12 @@ fn read(key: &str, path: Option<&Path>) -> Result<Zeroizing<Vec<u8>>, String> {
         && (!metadata.is_file() || metadata.len() > FILE_LEN_MAX)
     {
         let reason = format!("it is no regular file of up to {} MiB", FILE_LEN_MAX >> 20);
-        return Err(fault(key, path, &reason));
+        return Err(file_error(key, path, &reason));
     }
 
     let mut bytes = fs::read(file).map(Zeroizing::new).map_err(|error| {
         let reason = format!("it cannot be read ({error}); check path and rights");
-        fault(key, path, &reason)
+        file_error(key, path, &reason)
     })?;
 
     // PEM is ASCII, so this undoes byte order marks and UTF-16.
@@ -350,7 +350,7 @@ fn certificates(pem: &[u8]) -> Option<Vec<CertificateDer<'static>>> {
     is_complete.then_some(certificates)
 }
 
-fn fault(key: &str, path: Option<&Path>, reason: &str) -> String {
-    let path = path.map(shown::path).unwrap_or_default();
+fn file_error(key: &str, path: Option<&Path>, reason: &str) -> String {
+    let path = path.map(display::path).unwrap_or_default();
     format!("tls.{key} {path}: {reason}")
 }

@@ -22,7 +22,7 @@ use x509_parser::{certificate::Validity, parse_x509_certificate};
 pub(super) struct BackendVerifier {
     /// `None` with `tls.skip-verify`. The handshake's signature then proves nothing either, and
     /// webpki could not check that of a certificate of version 1.
-    usual: Option<Arc<WebPkiServerVerifier>>,
+    webpki: Option<Arc<WebPkiServerVerifier>>,
     schemes: Vec<SignatureScheme>,
     roots: Vec<CertificateDer<'static>>,
 }
@@ -40,7 +40,7 @@ impl BackendVerifier {
             WebPkiServerVerifier::builder_with_provider(store.into(), Arc::clone(provider));
         let verifier = builder.build().ok()?;
         Some(Self {
-            usual: Some(verifier),
+            webpki: Some(verifier),
             roots,
             ..Self::accepting_all(provider)
         })
@@ -49,7 +49,7 @@ impl BackendVerifier {
     pub(super) fn accepting_all(provider: &CryptoProvider) -> Self {
         let algorithms = &provider.signature_verification_algorithms;
         Self {
-            usual: None,
+            webpki: None,
             schemes: algorithms.supported_schemes(),
             roots: Vec::new(),
         }
@@ -65,13 +65,13 @@ impl ServerCertVerifier for BackendVerifier {
         ocsp: &[u8],
         now: UnixTime,
     ) -> Result<ServerCertVerified, Error> {
-        let Some(verifier) = &self.usual else {
+        let Some(verifier) = &self.webpki else {
             return Ok(ServerCertVerified::assertion());
         };
 
         if self.roots.contains(presented)
             && let Ok((_, parsed)) = parse_x509_certificate(presented)
-            && covers(parsed.validity(), now)
+            && is_valid_at(parsed.validity(), now)
         {
             verify_server_name(&presented.try_into()?, name)?;
             return Ok(ServerCertVerified::assertion());
@@ -86,7 +86,7 @@ impl ServerCertVerifier for BackendVerifier {
         presented: &CertificateDer<'_>,
         signature: &DigitallySignedStruct,
     ) -> Result<HandshakeSignatureValid, Error> {
-        let Some(verifier) = &self.usual else {
+        let Some(verifier) = &self.webpki else {
             return Ok(HandshakeSignatureValid::assertion());
         };
         verifier.verify_tls12_signature(message, presented, signature)
@@ -98,7 +98,7 @@ impl ServerCertVerifier for BackendVerifier {
         presented: &CertificateDer<'_>,
         signature: &DigitallySignedStruct,
     ) -> Result<HandshakeSignatureValid, Error> {
-        let Some(verifier) = &self.usual else {
+        let Some(verifier) = &self.webpki else {
             return Ok(HandshakeSignatureValid::assertion());
         };
         verifier.verify_tls13_signature(message, presented, signature)
@@ -109,7 +109,7 @@ impl ServerCertVerifier for BackendVerifier {
     }
 }
 
-pub(super) fn covers(validity: &Validity, now: UnixTime) -> bool {
+pub(super) fn is_valid_at(validity: &Validity, now: UnixTime) -> bool {
     let period = validity.not_before.timestamp()..=validity.not_after.timestamp();
     period.contains(&now.as_secs().cast_signed())
 }

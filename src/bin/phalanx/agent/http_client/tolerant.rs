@@ -19,10 +19,10 @@ pub(super) struct TolerantStream<S> {
     stream: S,
     /// Until the request is written, the task that waits to read.
     early_reader: Option<Waker>,
-    reading: Reading,
+    reading: ReadState,
 }
 
-enum Reading {
+enum ReadState {
     Everything,
     /// The bytes so far of a response whose status alone counts.
     Status(Vec<u8>),
@@ -33,9 +33,9 @@ enum Reading {
 impl<S> TolerantStream<S> {
     pub(super) fn new(stream: S, is_status_enough: bool) -> Self {
         let reading = if is_status_enough {
-            Reading::Status(Vec::new())
+            ReadState::Status(Vec::new())
         } else {
-            Reading::Everything
+            ReadState::Everything
         };
         Self {
             stream,
@@ -63,22 +63,22 @@ impl<S: AsyncRead + Unpin> AsyncRead for TolerantStream<S> {
 
         loop {
             match reading {
-                Reading::Everything => return read_leniently(stream, context, out),
-                Reading::Substitute(rest) => {
+                ReadState::Everything => return read_leniently(stream, context, out),
+                ReadState::Substitute(rest) => {
                     let len = rest.len().min(out.remaining());
                     out.put_slice(&rest.split_to(len));
                     return Poll::Ready(Ok(()));
                 }
-                Reading::Status(head) => {
+                ReadState::Status(head) => {
                     let mut buffer = [0; 4_096];
                     let mut chunk = ReadBuf::new(&mut buffer);
                     ready!(read_leniently(stream, context, &mut chunk))?;
                     head.extend(chunk.filled());
 
-                    match status(head) {
+                    match final_status(head) {
                         Ok(Some(code)) => {
                             let response = format!("HTTP/1.1 {code} \r\n\r\n");
-                            *reading = Reading::Substitute(response.into());
+                            *reading = ReadState::Substitute(response.into());
                         }
                         Ok(None) if chunk.filled().is_empty() => return Poll::Ready(Ok(())),
                         Ok(None) if head.len() < HEAD_LEN_MAX => {}
@@ -128,7 +128,7 @@ pub(super) fn not_http() -> io::Error {
 }
 
 /// The final status of a partial response; `None` if more bytes are needed.
-fn status(head: &[u8]) -> Result<Option<u16>, ()> {
+fn final_status(head: &[u8]) -> Result<Option<u16>, ()> {
     let mut rest = head;
     loop {
         let prefix_len = rest.len().min(7);
@@ -160,7 +160,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn the_status_is_that_of_the_last_answer_however_it_comes() {
+    fn the_status_is_that_of_the_final_response_however_it_arrives() {
         let early = "HTTP/1.1 103 Early Hints\r\nlink: </a>\r\n\r\nHTTP/1.1 204 No Content\r\n";
         for (head, expected) in [
             ("", Ok(None)),
@@ -174,7 +174,7 @@ mod tests {
             ("HTTP/1.1 OK\r\n", Err(())),
             ("HTTP/1.1\n", Err(())),
         ] {
-            assert_eq!(status(head.as_bytes()), expected, "{head:?}");
+            assert_eq!(final_status(head.as_bytes()), expected, "{head:?}");
         }
     }
 }

@@ -17,12 +17,12 @@ use tokio::net::TcpStream;
 
 use super::{
     key,
-    limiter::{KeyCheck, Limiter, Ruling},
+    limiter::{KeyCheck, Limiter, RuleDecision},
 };
-use crate::shown;
+use crate::display;
 
 /// Longer than balancers keep an idle connection, so that none is closed during a request.
-const IDLE_MAX: Duration = Duration::from_secs(180);
+const IDLE_TIMEOUT: Duration = Duration::from_secs(180);
 /// Large enough for a client's cookies, if the balancer passes them on.
 const REQUEST_LEN_MAX: usize = 64 * 1024;
 const USAGE: &str = "use /check/DOMAIN, then any of /header=NAME, /cost=NUMBER and /status=403";
@@ -40,7 +40,7 @@ pub(super) async fn serve(
 
     http1::Builder::new()
         .timer(TokioTimer::new())
-        .header_read_timeout(IDLE_MAX)
+        .header_read_timeout(IDLE_TIMEOUT)
         .max_buf_size(REQUEST_LEN_MAX)
         .serve_connection(TokioIo::new(stream), handler)
         .await
@@ -58,7 +58,7 @@ async fn handle(
     };
 
     let mut decisions = limiter.check(&[key_check], None).await;
-    answer(decisions.pop().flatten(), denial_status)
+    build_response(decisions.pop().flatten(), denial_status)
 }
 
 /// Parses the key to check, and the status of a denial.
@@ -74,13 +74,13 @@ fn parse(
     let domain = segments
         .next()
         .filter(|domain| !domain.is_empty() && !domain.contains('='));
-    let domain = domain.ok_or_else(|| format!("path {}: {USAGE}", shown::quoted(path)))?;
+    let domain = domain.ok_or_else(|| format!("path {}: {USAGE}", display::quoted(path)))?;
 
     let mut entries = Vec::new();
     let mut cost = 1;
     let mut denial_status = StatusCode::TOO_MANY_REQUESTS;
     for option in segments {
-        let invalid = || format!("option {}: {USAGE}", shown::quoted(option));
+        let invalid = || format!("option {}: {USAGE}", display::quoted(option));
         match option.split_once('=').ok_or_else(invalid)? {
             ("header", name) => {
                 let name: HeaderName = name.parse().map_err(|_| invalid())?;
@@ -94,11 +94,11 @@ fn parse(
     }
 
     let key = if entries.is_empty() {
-        let address = client(headers, proxies)?.to_string();
-        key::of(domain, [(key::CLIENT, address)])
+        let address = client_address(headers, proxies)?.to_string();
+        key::from_entries(domain, [(key::CLIENT, address)])
     } else {
         let entries = entries.iter().map(|(name, value)| (name.as_str(), value));
-        key::of(domain, entries)
+        key::from_entries(domain, entries)
     };
 
     let key_check = KeyCheck {
@@ -126,12 +126,12 @@ fn only_value<'a>(headers: &'a HeaderMap, name: &HeaderName) -> Result<&'a [u8],
 
 /// The last address in `X-Forwarded-For` that is not a trusted proxy's. The balancer wrote the last
 /// one, and each trusted proxy the one before its own. The client may have written the others.
-fn client(headers: &HeaderMap, proxies: &[IpNetwork]) -> Result<IpAddr, &'static str> {
+fn client_address(headers: &HeaderMap, proxies: &[IpNetwork]) -> Result<IpAddr, &'static str> {
     let lines = headers.get_all("x-forwarded-for").iter().rev();
     let last_first = lines.flat_map(|line| line.as_bytes().rsplit(|byte| *byte == b','));
 
     let mut client = None;
-    for address in last_first.map_while(key::address) {
+    for address in last_first.map_while(key::parse_address) {
         client = Some(address);
         if !proxies.iter().any(|network| network.contains(address)) {
             break;
@@ -145,7 +145,7 @@ fn client(headers: &HeaderMap, proxies: &[IpNetwork]) -> Result<IpAddr, &'static
 
 /// The answer has no body: nginx does not read one, and would close the connection instead of
 /// reusing it.
-fn answer(strictest: Option<Ruling>, denial_status: StatusCode) -> Response<String> {
+fn build_response(strictest: Option<RuleDecision>, denial_status: StatusCode) -> Response<String> {
     let mut response = Response::default();
     let Some(strictest) = strictest else {
         return response;
@@ -154,7 +154,7 @@ fn answer(strictest: Option<Ruling>, denial_status: StatusCode) -> Response<Stri
     let headers = response.headers_mut();
     headers.insert("x-ratelimit-limit", strictest.rate.count().into());
     headers.insert("x-ratelimit-remaining", strictest.remaining().into());
-    headers.insert("x-ratelimit-reset", strictest.reset().into());
+    headers.insert("x-ratelimit-reset", strictest.seconds_until_reset().into());
 
     if let Some(seconds) = strictest.retry_after() {
         headers.insert(RETRY_AFTER, seconds.into());
@@ -182,7 +182,7 @@ fn bad_request(reason: String) -> Response<String> {
 mod tests {
     use super::*;
 
-    fn parsed(path: &str, headers: &[(&str, &str)]) -> Result<(KeyCheck, StatusCode), String> {
+    fn parse_with(path: &str, headers: &[(&str, &str)]) -> Result<(KeyCheck, StatusCode), String> {
         let headers = headers
             .iter()
             .map(|(name, value)| (name.parse().unwrap(), value.as_bytes().try_into().unwrap()))
@@ -211,7 +211,7 @@ mod tests {
                 ("x-forwarded-for", "203.0.113.9"),
                 ("x-forwarded-for", list),
             ];
-            let (key_check, _) = parsed("/check/edge/", &headers).unwrap();
+            let (key_check, _) = parse_with("/check/edge/", &headers).unwrap();
             assert_eq!(key_check.key, format!("edge/remote_address={client}"));
         }
     }
@@ -226,7 +226,7 @@ mod tests {
         };
 
         assert_eq!(
-            parsed(path, &[("x-user", "ann")]),
+            parse_with(path, &[("x-user", "ann")]),
             Ok((charge, StatusCode::FORBIDDEN))
         );
     }
@@ -245,7 +245,7 @@ mod tests {
             ("/check/edge/header=x-user", "send it once"),
             ("/check/edge", "let the balancer set it"),
         ] {
-            let error = parsed(path, &[("x-user", "ann"), ("x-user", "bob")]).unwrap_err();
+            let error = parse_with(path, &[("x-user", "ann"), ("x-user", "bob")]).unwrap_err();
             assert!(error.contains(expected), "{path}: {error}");
         }
     }

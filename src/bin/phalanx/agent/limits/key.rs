@@ -15,7 +15,7 @@ pub(super) const CLIENT: &str = "remote_address";
 
 /// Joins a domain and its entries. Values may come from clients, so `=` is escaped: no value can
 /// pose as an entry.
-pub(super) fn of<'a>(
+pub(super) fn from_entries<'a>(
     domain: &str,
     entries: impl IntoIterator<Item = (&'a str, impl AsRef<[u8]>)>,
 ) -> String {
@@ -23,7 +23,7 @@ pub(super) fn of<'a>(
     for (name, value) in entries {
         key.extend(["/", name, "="]);
         let text: Cow<'_, str> = if name == CLIENT
-            && let Some(client) = address(value.as_ref())
+            && let Some(client) = parse_address(value.as_ref())
         {
             client_key(client).into()
         } else {
@@ -45,7 +45,7 @@ fn push_escaped(key: &mut String, value: &str) {
 }
 
 /// Reads an address as proxies write it: some add the port, or an IPv6 zone.
-pub(super) fn address(text: &[u8]) -> Option<IpAddr> {
+pub(super) fn parse_address(text: &[u8]) -> Option<IpAddr> {
     let text = str::from_utf8(text).ok()?.trim();
     let without_zone = text.split('%').next()?.trim_matches(['[', ']']);
     if let Ok(address) = without_zone.parse() {
@@ -69,7 +69,7 @@ mod tests {
             "2001:db8::3%eth0",
         ] {
             assert_eq!(
-                of("edge", [(CLIENT, address)]),
+                from_entries("edge", [(CLIENT, address)]),
                 "edge/remote_address=2001:db8::/64"
             );
         }
@@ -78,15 +78,15 @@ mod tests {
     #[test]
     fn a_value_cannot_pose_as_another_entry_or_value() {
         assert_eq!(
-            of("edge", [("user", "a"), ("plan", "gold")]),
+            from_entries("edge", [("user", "a"), ("plan", "gold")]),
             "edge/user=a/plan=gold"
         );
         assert_eq!(
-            of("edge", [("user", "a/plan=gold")]),
+            from_entries("edge", [("user", "a/plan=gold")]),
             "edge/user=a/plan%3Dgold"
         );
         assert_eq!(
-            of("edge", [("user", "a/plan%3Dgold")]),
+            from_entries("edge", [("user", "a/plan%3Dgold")]),
             "edge/user=a/plan%253Dgold"
         );
     }

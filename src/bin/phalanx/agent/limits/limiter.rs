@@ -14,7 +14,7 @@ use tokio::time::Instant;
 use crate::agent::{clock, sync::lock};
 
 /// The minimum interval between two warnings that the wait is too short.
-const WARN_AGAIN: Duration = Duration::from_secs(600);
+const WARNING_INTERVAL: Duration = Duration::from_secs(600);
 /// Replaces the rule's name if the balancer supplies the rate.
 const OVERRIDE: &str = "(override)";
 
@@ -23,7 +23,7 @@ pub(super) struct Limiter {
     rules: LimitRules,
     meter: LimitMeter,
     wait: Option<Duration>,
-    warned: Mutex<Option<Instant>>,
+    warned_at: Mutex<Option<Instant>>,
 }
 
 /// One key of a request.
@@ -38,7 +38,7 @@ pub(super) struct KeyCheck {
 
 /// The decision of the rule that denies a key for longest, or else of the rule with the fewest
 /// tokens left.
-pub(super) struct Ruling {
+pub(super) struct RuleDecision {
     #[cfg_attr(
         not(feature = "envoy-limits"),
         expect(dead_code, reason = "only Envoy is told the rule")
@@ -49,7 +49,7 @@ pub(super) struct Ruling {
 }
 
 /// The charge of a request to one bucket.
-struct BucketDraw {
+struct BucketCharge {
     rule: Arc<str>,
     is_dry_run: bool,
     allows_debt: bool,
@@ -70,7 +70,7 @@ impl Limiter {
             rules,
             meter,
             wait,
-            warned: Mutex::default(),
+            warned_at: Mutex::default(),
         }
     }
 
@@ -80,19 +80,20 @@ impl Limiter {
         &self,
         keys: &[KeyCheck],
         timeout: Option<Duration>,
-    ) -> Vec<Option<Ruling>> {
+    ) -> Vec<Option<RuleDecision>> {
         let arrived_at = clock::now();
-        let wait = wait(self.wait, self.limits.usual_wait(), timeout);
+        let wait = effective_wait(self.wait, self.limits.usual_wait(), timeout);
         self.warn_if_short(wait, arrived_at);
 
-        let buckets = self.draws(keys, |key, unlimited| self.count_uncharged(key, unlimited));
+        let buckets =
+            self.bucket_charges(keys, |key, unlimited| self.count_uncharged(key, unlimited));
         let (dry_runs, enforced): (Vec<_>, Vec<_>) =
             buckets.into_iter().partition(|bucket| bucket.is_dry_run);
 
-        let decisions = self.take(&enforced, wait).await;
+        let decisions = self.charge_all(&enforced, wait).await;
         if decisions.iter().all(Decision::is_allowed) {
             let remaining_wait = wait.saturating_sub(clock::now() - arrived_at);
-            self.take(&dry_runs, remaining_wait).await;
+            self.charge_all(&dry_runs, remaining_wait).await;
         } else {
             self.charge_debts(&dry_runs);
         }
@@ -116,8 +117,8 @@ impl Limiter {
             return;
         }
 
-        let mut warned_at = lock(&self.warned);
-        if warned_at.is_none_or(|warned_at| now >= warned_at + WARN_AGAIN) {
+        let mut warned_at = lock(&self.warned_at);
+        if warned_at.is_none_or(|warned_at| now >= warned_at + WARNING_INTERVAL) {
             *warned_at = Some(now);
             tracing::warn!(
                 ?round_trip,
@@ -129,7 +130,7 @@ impl Limiter {
     }
 
     /// Charges the costs of a denied request that may have been reported after its response.
-    fn charge_debts(&self, buckets: &[BucketDraw]) {
+    fn charge_debts(&self, buckets: &[BucketCharge]) {
         for bucket in buckets {
             if bucket.allows_debt && bucket.charge.cost > 1 {
                 self.limits.spend(&bucket.charge);
@@ -140,7 +141,7 @@ impl Limiter {
     /// Gives the costs back to the keys' buckets.
     #[cfg(feature = "envoy-limits")]
     pub(super) fn refund(&self, keys: &[KeyCheck]) {
-        for BucketDraw { charge, .. } in self.draws(keys, |_, _| {}) {
+        for BucketCharge { charge, .. } in self.bucket_charges(keys, |_, _| {}) {
             self.limits.refund(&charge.key, charge.rate, charge.cost);
         }
     }
@@ -148,11 +149,11 @@ impl Limiter {
     /// Returns the charges of a request. A bucket that several keys lead to is charged once, with
     /// the highest of their costs. `on_uncharged` gets each unlimited rule, and `None` for each key
     /// without a rule.
-    fn draws(
+    fn bucket_charges(
         &self,
         keys: &[KeyCheck],
         on_uncharged: impl Fn(&str, Option<&str>),
-    ) -> Vec<BucketDraw> {
+    ) -> Vec<BucketCharge> {
         let mut buckets = BTreeMap::new();
         for (index, KeyCheck { key, cost, rate }) in keys.iter().enumerate() {
             let mut rules = self.rules.applying(key);
@@ -178,7 +179,7 @@ impl Limiter {
                 };
 
                 let bucket_id = (charge.key.clone(), charge.rate);
-                let bucket = buckets.entry(bucket_id).or_insert_with(|| BucketDraw {
+                let bucket = buckets.entry(bucket_id).or_insert_with(|| BucketCharge {
                     rule: name,
                     is_dry_run: rule.dry_run,
                     allows_debt: rule.debt,
@@ -194,7 +195,7 @@ impl Limiter {
     }
 
     /// Charges all buckets or none, and counts the outcome.
-    async fn take(&self, buckets: &[BucketDraw], wait: Duration) -> Vec<Decision> {
+    async fn charge_all(&self, buckets: &[BucketCharge], wait: Duration) -> Vec<Decision> {
         if buckets.is_empty() {
             return Vec::new();
         }
@@ -212,7 +213,7 @@ impl Limiter {
         }
 
         for (bucket, decision) in buckets.iter().zip(&mut decisions) {
-            let BucketDraw { rule, charge, .. } = bucket;
+            let BucketCharge { rule, charge, .. } = bucket;
             match decision {
                 Decision::Denied { .. } if bucket.is_dry_run => {
                     self.meter.count(rule, CheckOutcome::WouldDeny);
@@ -236,13 +237,13 @@ impl Limiter {
 /// Returns, for each key, the strictest decision of the buckets that it leads to.
 fn strictest_per_key(
     keys: &[KeyCheck],
-    buckets: &[BucketDraw],
+    buckets: &[BucketCharge],
     decisions: Vec<Decision>,
-) -> Vec<Option<Ruling>> {
-    let mut strictest: Vec<Option<Ruling>> = keys.iter().map(|_| None).collect();
+) -> Vec<Option<RuleDecision>> {
+    let mut strictest: Vec<Option<RuleDecision>> = keys.iter().map(|_| None).collect();
     for (bucket, decision) in buckets.iter().zip(decisions) {
         for &index in &bucket.keys {
-            let candidate = Ruling {
+            let candidate = RuleDecision {
                 rule: Arc::clone(&bucket.rule),
                 rate: bucket.charge.rate,
                 decision,
@@ -259,7 +260,11 @@ fn strictest_per_key(
 
 /// The longest wait for other nodes. A quarter of the balancer's `timeout` is reserved for the
 /// round trip to the balancer.
-fn wait(setting: Option<Duration>, usual: Duration, timeout: Option<Duration>) -> Duration {
+fn effective_wait(
+    setting: Option<Duration>,
+    usual: Duration,
+    timeout: Option<Duration>,
+) -> Duration {
     let wait = setting.unwrap_or(usual);
     timeout.map_or(wait, |timeout| wait.min(timeout / 4 * 3))
 }
@@ -269,7 +274,7 @@ fn is_short(wait: Duration, round_trip: Duration) -> bool {
     !wait.is_zero() && round_trip > wait / 4 * 3
 }
 
-impl Ruling {
+impl RuleDecision {
     /// Whether this decision denies for longer, or else leaves fewer tokens.
     fn is_stricter_than(&self, other: &Self) -> bool {
         let leniency = (Reverse(self.retry_after()), self.remaining());
@@ -290,20 +295,20 @@ impl Ruling {
         let Decision::Denied { retry_after } = self.decision else {
             return None;
         };
-        Some(whole_seconds(retry_after).max(1))
+        Some(ceil_seconds(retry_after).max(1))
     }
 
     /// The `X-RateLimit-Reset` in seconds: until the bucket is full, or until a denied request
     /// would pass.
-    pub(super) fn reset(&self) -> u64 {
+    pub(super) fn seconds_until_reset(&self) -> u64 {
         if let Some(seconds) = self.retry_after() {
             return seconds;
         }
-        whole_seconds(self.rate.time_to_fill(self.remaining()))
+        ceil_seconds(self.rate.time_to_fill(self.remaining()))
     }
 }
 
-fn whole_seconds(duration: Duration) -> u64 {
+fn ceil_seconds(duration: Duration) -> u64 {
     let has_fraction = duration.subsec_nanos() > 0;
     duration.as_secs().saturating_add(u64::from(has_fraction))
 }
@@ -323,7 +328,7 @@ mod tests {
             (Some(500), 120, Some(400), 300),
             (Some(0), 120, None, 0),
         ] {
-            let actual = wait(setting.map(ms), ms(usual), timeout.map(ms));
+            let actual = effective_wait(setting.map(ms), ms(usual), timeout.map(ms));
             assert_eq!(actual, ms(expected));
         }
     }
@@ -348,7 +353,7 @@ mod tests {
             let decision = Decision::Denied {
                 retry_after: Duration::from_millis(millis),
             };
-            let rule_decision = Ruling {
+            let rule_decision = RuleDecision {
                 rule: "a".into(),
                 rate: Rate::per_second(1),
                 decision,

@@ -27,7 +27,7 @@ const CONNECTIONS_MAX: usize = 8_192;
 const BACKLOG: u32 = 4_096;
 /// The time limit for checks that wait for the rules after a start. Without rules, everything is
 /// allowed.
-const RULES_WITHIN: Duration = Duration::from_secs(1);
+const RULES_SYNC_TIMEOUT: Duration = Duration::from_secs(1);
 const ACCEPT_RETRY_DELAY: Duration = Duration::from_millis(10);
 
 /// The settings of `[agent]` that affect a check.
@@ -39,12 +39,12 @@ pub(super) struct LimitSettings {
 
 /// The protocol of a port.
 #[derive(Clone, Copy, Debug)]
-pub(super) enum Dialect {
+pub(super) enum LimitProtocol {
     Http,
     Envoy,
 }
 
-impl Dialect {
+impl LimitProtocol {
     /// Binds a port without listening, so that balancers are refused instead of kept waiting while
     /// the node starts.
     pub(super) fn bind(self, address: SocketAddr) -> Result<TcpSocket, String> {
@@ -98,7 +98,7 @@ pub(super) struct LimitPorts {
     rules: LimitRules,
     limits: Limits,
     settings: LimitSettings,
-    sockets: Vec<(Dialect, SocketAddr, TcpSocket)>,
+    sockets: Vec<(LimitProtocol, SocketAddr, TcpSocket)>,
 }
 
 impl LimitPorts {
@@ -106,7 +106,7 @@ impl LimitPorts {
     pub(super) fn bind(
         cluster: &Cluster,
         rules: &LimitRules,
-        ports: impl Iterator<Item = (Dialect, SocketAddr)>,
+        ports: impl Iterator<Item = (LimitProtocol, SocketAddr)>,
         settings: LimitSettings,
     ) -> Result<Option<Self>, String> {
         let mut sockets = Vec::new();
@@ -159,7 +159,7 @@ impl LimitPorts {
             let limiter = Arc::clone(&limiter);
             let proxies = Arc::clone(&proxies);
             tasks.spawn(boxed(async move {
-                let _ = cluster.wait_synced(RULES_WITHIN).await; // a node that is alone answers too
+                let _ = cluster.wait_synced(RULES_SYNC_TIMEOUT).await; // a node that is alone answers too
                 accept(&listener, protocol, &limiter, &proxies).await;
             }));
         }
@@ -170,7 +170,7 @@ impl LimitPorts {
 
 async fn accept(
     listener: &TcpListener,
-    protocol: Dialect,
+    protocol: LimitProtocol,
     limiter: &Arc<Limiter>,
     proxies: &Arc<[IpNetwork]>,
 ) {

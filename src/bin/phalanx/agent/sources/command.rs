@@ -9,24 +9,24 @@ use tokio::{
 };
 
 use crate::{
+    display,
     shell::{ShellCommand, ShellError},
-    shown,
 };
 
 /// The longest output, in bytes: 400 for each backend of a full list.
-const OUTPUT_MAX: usize = 8 << 20;
+const OUTPUT_LEN_MAX: usize = 8 << 20;
 /// The number of bytes retained from the end of the standard error.
-const ERRORS_MAX: usize = 16 << 10;
+const STDERR_TAIL_LEN: usize = 16 << 10;
 /// The maximum number of characters that a message quotes from the last line.
 const ERROR_LINE_LEN_MAX: usize = 300;
 /// Once the command has exited, a pipe that stays silent for this timeout counts as closed. A child
 /// in the background may keep it open, as the master of `ssh`'s `ControlPersist` does.
-const QUIET: Duration = Duration::from_secs(1);
+const PIPE_IDLE_TIMEOUT: Duration = Duration::from_secs(1);
 
 /// Returns the output of a command that succeeds within `timeout`. Dropping the future ends the
 /// command.
 pub(super) async fn run(line: &str, dir: &Path, timeout: Duration) -> Result<Vec<u8>, String> {
-    match output_of(line, dir, timeout).await {
+    match capture_output(line, dir, timeout).await {
         Ok(output) => Ok(output),
         Err(ShellError::TimedOut(_)) => Err(format!(
             "there was no answer within the timeout of {timeout:?}"
@@ -35,15 +35,20 @@ pub(super) async fn run(line: &str, dir: &Path, timeout: Duration) -> Result<Vec
     }
 }
 
-async fn output_of(line: &str, dir: &Path, timeout: Duration) -> Result<Vec<u8>, ShellError> {
+async fn capture_output(line: &str, dir: &Path, timeout: Duration) -> Result<Vec<u8>, ShellError> {
     let mut command = ShellCommand::start(line, dir, Stdio::piped(), Stdio::piped())?;
     let pipes = command.child.stdout.take().zip(command.child.stderr.take());
     let Some((stdout, stderr)) = pipes else {
         return Err(ShellError::Io(io::ErrorKind::BrokenPipe.into()));
     };
 
-    let exited = command.ended();
-    let reading = async { tokio::try_join!(bounded(stdout, &exited), last_line(stderr, &exited)) };
+    let exited = command.subscribe_to_end();
+    let reading = async {
+        tokio::try_join!(
+            read_bounded(stdout, &exited),
+            read_last_line(stderr, &exited)
+        )
+    };
     let (status, (output, last_error)) = command.finish(timeout, reading).await?;
 
     if !status.success() {
@@ -53,12 +58,12 @@ async fn output_of(line: &str, dir: &Path, timeout: Duration) -> Result<Vec<u8>,
     Ok(output)
 }
 
-async fn bounded(
+async fn read_bounded(
     mut pipe: impl AsyncRead + Unpin,
     exited: &watch::Receiver<bool>,
 ) -> io::Result<Vec<u8>> {
     let mut output = Vec::new();
-    while output.len() <= OUTPUT_MAX {
+    while output.len() <= OUTPUT_LEN_MAX {
         tokio::select! {
             biased;
             read = pipe.read_buf(&mut output) => {
@@ -66,26 +71,26 @@ async fn bounded(
                     return Ok(output);
                 }
             }
-            () = quiet_after_end(exited) => return Ok(output),
+            () = idle_after_exit(exited) => return Ok(output),
         }
     }
 
     Err(io::Error::other(format!(
         "it prints more than {} MiB",
-        OUTPUT_MAX >> 20
+        OUTPUT_LEN_MAX >> 20
     )))
 }
 
 /// Returns a colon and the last line, or an empty string. Does not wait for a child that continues
 /// to write after the command has exited.
-async fn last_line(
+async fn read_last_line(
     mut pipe: impl AsyncRead + Unpin,
     exited: &watch::Receiver<bool>,
 ) -> io::Result<String> {
     let mut text = Vec::new();
     let reading = async {
         while pipe.read_buf(&mut text).await? > 0 {
-            let surplus = text.len().saturating_sub(ERRORS_MAX);
+            let surplus = text.len().saturating_sub(STDERR_TAIL_LEN);
             text.drain(..surplus);
         }
         io::Result::Ok(())
@@ -93,20 +98,20 @@ async fn last_line(
     tokio::select! {
         biased;
         read = reading => read?,
-        () = quiet_after_end(exited) => {}
+        () = idle_after_exit(exited) => {}
     }
 
-    let text = shown::whole(String::from_utf8_lossy(&text).into());
+    let text = display::redacted(String::from_utf8_lossy(&text).into());
     let Some(line) = text.trim().lines().next_back() else {
         return Ok(String::new());
     };
     Ok(format!(": {line:.ERROR_LINE_LEN_MAX$}"))
 }
 
-async fn quiet_after_end(exited: &watch::Receiver<bool>) {
+async fn idle_after_exit(exited: &watch::Receiver<bool>) {
     let mut exited = exited.clone();
     let _ = exited.wait_for(|has_exited| *has_exited).await; // the sender outlives this future
-    sleep(QUIET).await;
+    sleep(PIPE_IDLE_TIMEOUT).await;
 }
 
 #[cfg(test)]
@@ -115,10 +120,13 @@ mod tests {
 
     #[tokio::test]
     async fn the_last_line_of_long_errors_is_shown() {
-        let errors = format!("{}no such host\n", "trying again\n".repeat(ERRORS_MAX / 4));
+        let errors = format!(
+            "{}no such host\n",
+            "trying again\n".repeat(STDERR_TAIL_LEN / 4)
+        );
         let (_running, exited) = watch::channel(false);
 
-        let line = last_line(errors.as_bytes(), &exited).await.unwrap();
+        let line = read_last_line(errors.as_bytes(), &exited).await.unwrap();
         assert_eq!(line, ": no such host");
     }
 }

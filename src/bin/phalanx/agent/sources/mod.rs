@@ -29,15 +29,15 @@ use crate::{
 };
 
 /// The interval at which the election and the drains are polled.
-const TICK: Duration = Duration::from_millis(500);
+const POLL_INTERVAL: Duration = Duration::from_millis(500);
 /// The interval at which a persistent error is logged again.
-const WARN_AGAIN: Duration = Duration::from_secs(600);
+const WARNING_INTERVAL: Duration = Duration::from_secs(600);
 
-struct Fetched {
-    began: Instant,
-    found: Result<Vec<DeclaredBackend>, String>,
+struct FetchResult {
+    started_at: Instant,
+    backends: Result<Vec<DeclaredBackend>, String>,
     /// The error of a query for IPv4 addresses, if IPv6 addresses were found in their place.
-    v4_fault: Option<String>,
+    v4_error: Option<String>,
     /// The answer is a datagram that the name server may have shortened.
     may_be_shortened: bool,
 }
@@ -63,18 +63,18 @@ pub(super) async fn run(service: Service, settings: SourceSettings) {
     }
 }
 
-async fn fetch(settings: &SourceSettings, tcp_history: &mut TcpHistory) -> Fetched {
-    let mut fetched = Fetched {
-        began: clock::now(),
-        found: Ok(Vec::new()),
-        v4_fault: None,
+async fn fetch(settings: &SourceSettings, tcp_history: &mut TcpHistory) -> FetchResult {
+    let mut fetched = FetchResult {
+        started_at: clock::now(),
+        backends: Ok(Vec::new()),
+        v4_error: None,
         may_be_shortened: false,
     };
 
     match &settings.kind {
         SourceKind::Command(line) => {
             let output = command::run(line, &settings.dir, settings.timeout).await;
-            fetched.found = output.and_then(|output| output::read(&output, settings));
+            fetched.backends = output.and_then(|output| output::read(&output, settings));
         }
         SourceKind::Dns {
             name,
@@ -85,12 +85,12 @@ async fn fetch(settings: &SourceSettings, tcp_history: &mut TcpHistory) -> Fetch
             let only_tcp = *tcp || *tcp_history == TcpHistory::Worked;
             match dns::look_up(name, *records, servers, only_tcp, settings.timeout).await {
                 Ok(answer) => {
-                    fetched.found = of_dns(&answer, settings);
+                    fetched.backends = backends_from_dns(&answer, settings);
                     fetched.may_be_shortened = !tcp_history.on_answer(answer.is_fallback);
-                    fetched.v4_fault = answer.v4_fault;
+                    fetched.v4_error = answer.v4_error;
                 }
-                Err(error) if only_tcp => fetched.found = Err(format!("{error} (over TCP)")),
-                Err(error) => fetched.found = Err(error.to_string()),
+                Err(error) if only_tcp => fetched.backends = Err(format!("{error} (over TCP)")),
+                Err(error) => fetched.backends = Err(error.to_string()),
             }
         }
     }
@@ -98,8 +98,11 @@ async fn fetch(settings: &SourceSettings, tcp_history: &mut TcpHistory) -> Fetch
     fetched
 }
 
-fn of_dns(answer: &DnsAnswer, settings: &SourceSettings) -> Result<Vec<DeclaredBackend>, String> {
-    if answer.found.len() > BACKENDS_MAX {
+fn backends_from_dns(
+    answer: &DnsAnswer,
+    settings: &SourceSettings,
+) -> Result<Vec<DeclaredBackend>, String> {
+    if answer.targets.len() > BACKENDS_MAX {
         return Err(format!(
             "DNS has more than {BACKENDS_MAX} addresses, which is the limit"
         ));
@@ -107,9 +110,9 @@ fn of_dns(answer: &DnsAnswer, settings: &SourceSettings) -> Result<Vec<DeclaredB
 
     // In DNS, a weight of 0 means "seldom", or "alike" if all have it. In the list it would switch
     // the backend off.
-    let has_weights = answer.found.values().any(|weight| *weight > 0);
+    let has_weights = answer.targets.values().any(|weight| *weight > 0);
     let mut backends = Vec::new();
-    for (record_address, weight) in &answer.found {
+    for (record_address, weight) in &answer.targets {
         let address = SocketAddr::new(
             record_address.ip(),
             settings.port.unwrap_or(record_address.port()),
@@ -126,12 +129,12 @@ fn of_dns(answer: &DnsAnswer, settings: &SourceSettings) -> Result<Vec<DeclaredB
     Ok(backends)
 }
 
-impl Fetched {
+impl FetchResult {
     /// The backends that were found. Fails if a listed address is missing, and a failed query may
     /// be the cause.
-    fn whole(&self, follower: &SourceFollower) -> Result<&[DeclaredBackend], String> {
-        let backends = self.found.as_ref()?;
-        if self.v4_fault.is_none() && !self.may_be_shortened {
+    fn complete_backends(&self, follower: &SourceFollower) -> Result<&[DeclaredBackend], String> {
+        let backends = self.backends.as_ref()?;
+        if self.v4_error.is_none() && !self.may_be_shortened {
             return Ok(backends);
         }
 
@@ -142,7 +145,7 @@ impl Fetched {
         let mut missing = follower.listed_addresses();
         missing.retain(|address| !answered.contains(address));
 
-        if let Some(error) = &self.v4_fault
+        if let Some(error) = &self.v4_error
             && missing.iter().any(SocketAddr::is_ipv4)
         {
             return Err(format!("only one of A and AAAA was answered: {error}"));
@@ -159,7 +162,7 @@ impl Fetched {
 async fn follow(
     service: &Service,
     settings: &SourceSettings,
-    mut results: watch::Receiver<Option<Arc<Fetched>>>,
+    mut results: watch::Receiver<Option<Arc<FetchResult>>>,
     refetch: &Notify,
 ) {
     let mut candidate = SourceCandidate::new(&service.control, &settings.name);
@@ -168,9 +171,9 @@ async fn follow(
     let mut log = SourceLog {
         service,
         source: &settings.name,
-        of_fault: None,
-        of_trouble: None,
-        of_returns: None,
+        failure_warned_at: None,
+        difference_warned_at: None,
+        flapping_warned_at: None,
         claim: None,
     };
 
@@ -179,7 +182,7 @@ async fn follow(
         let Some(fetched) = results.borrow_and_update().clone() else {
             return;
         };
-        let backends = fetched.whole(&follower);
+        let backends = fetched.complete_backends(&follower);
 
         let mut needs_step = true;
         loop {
@@ -189,23 +192,25 @@ async fn follow(
             };
             let difference = follower.trouble();
             let claim = candidate.update(size, &difference);
-            let predates_claim = claim.is_some_and(|claimed_at| fetched.began < claimed_at);
+            let predates_claim = claim.is_some_and(|claimed_at| fetched.started_at < claimed_at);
             if predates_claim && claim != log.claim {
                 refetch.notify_one();
             }
 
-            log.note(claim, size.err(), &difference);
+            log.report(claim, size.err(), &difference);
             match (claim, &backends) {
                 // An answer from before the claim may be older than the previous writer's.
-                (Some(claimed_at), Ok(backends)) if needs_step && fetched.began >= claimed_at => {
+                (Some(claimed_at), Ok(backends))
+                    if needs_step && fetched.started_at >= claimed_at =>
+                {
                     needs_step = follower.step(backends).await;
-                    log.warn_of_returns(follower.returning());
+                    log.warn_of_flapping(follower.returning());
                 }
                 (None, _) => follower.stand_by(),
                 _ => {}
             }
 
-            let next_result = timeout(TICK, results.changed()).await;
+            let next_result = timeout(POLL_INTERVAL, results.changed()).await;
             if next_result.is_ok() {
                 break;
             }
@@ -218,17 +223,17 @@ struct SourceLog<'a> {
     service: &'a Service,
     source: &'a str,
     /// The time of the last warning that the source fails, while it does.
-    of_fault: Option<Instant>,
+    failure_warned_at: Option<Instant>,
     /// The time of the last warning that the list differs from the source, while it does.
-    of_trouble: Option<Instant>,
+    difference_warned_at: Option<Instant>,
     /// The time of the last warning that backends keep returning, while they do.
-    of_returns: Option<Instant>,
+    flapping_warned_at: Option<Instant>,
     claim: Option<Instant>,
 }
 
 impl SourceLog<'_> {
-    fn warn_of_returns(&mut self, backend: Option<&str>) {
-        let should_warn = renew_warning(&mut self.of_returns, backend.is_some());
+    fn warn_of_flapping(&mut self, backend: Option<&str>) {
+        let should_warn = renew_warning(&mut self.flapping_warned_at, backend.is_some());
         if should_warn {
             tracing::warn!(
                 source = self.source,
@@ -240,14 +245,14 @@ impl SourceLog<'_> {
         }
     }
 
-    fn note(&mut self, claim: Option<Instant>, error: Option<&str>, difference: &str) {
+    fn report(&mut self, claim: Option<Instant>, error: Option<&str>, difference: &str) {
         let source = self.source;
 
-        if error.is_none() && self.of_fault.is_some() {
+        if error.is_none() && self.failure_warned_at.is_some() {
             tracing::info!(source, "the source answers again");
         }
 
-        let should_warn = renew_warning(&mut self.of_fault, error.is_some());
+        let should_warn = renew_warning(&mut self.failure_warned_at, error.is_some());
         if should_warn {
             tracing::warn!(
                 source,
@@ -258,7 +263,7 @@ impl SourceLog<'_> {
             );
         }
 
-        let should_warn = renew_warning(&mut self.of_trouble, !difference.is_empty());
+        let should_warn = renew_warning(&mut self.difference_warned_at, !difference.is_empty());
         if should_warn {
             tracing::warn!(
                 source,
@@ -302,7 +307,7 @@ fn renew_warning(warned_at: &mut Option<Instant>, is_active: bool) -> bool {
         return false;
     }
 
-    let is_due = warned_at.is_none_or(|warned_at| warned_at.elapsed() >= WARN_AGAIN);
+    let is_due = warned_at.is_none_or(|warned_at| warned_at.elapsed() >= WARNING_INTERVAL);
     if is_due {
         *warned_at = Some(clock::now());
     }

@@ -9,19 +9,19 @@ use std::{
 use super::settings::{SourceSettings, check_name};
 use crate::{
     client::{
-        list_file::decoded,
+        list_file::decode_text,
         protocol::{BACKENDS_MAX, DeclaredBackend},
     },
-    shown,
+    display,
 };
 
-const FORM: &str = "print [NAME] HOST:PORT [weight=N] [zone=ZONE] [LABEL=TEXT]";
+const LINE_FORMAT_ADVICE: &str = "print [NAME] HOST:PORT [weight=N] [zone=ZONE] [LABEL=TEXT]";
 
 pub(super) fn read(
     output: &[u8],
     settings: &SourceSettings,
 ) -> Result<Vec<DeclaredBackend>, String> {
-    let text = decoded(output).map_err(|reason| format!("the command's output, {reason}"))?;
+    let text = decode_text(output).map_err(|reason| format!("the command's output, {reason}"))?;
 
     let mut backends = BTreeMap::<String, DeclaredBackend>::new();
     for (number, line) in (1_usize..).zip(text.lines()) {
@@ -39,14 +39,14 @@ pub(super) fn read(
             return Err(at_line(reason.into()));
         }
 
-        let parsed = backend(&words, settings).map_err(at_line)?;
+        let parsed = parse_backend(&words, settings).map_err(at_line)?;
 
         // Kubernetes lists an endpoint twice while it moves between slices.
         let first = backends
             .entry(parsed.name.clone())
             .or_insert_with(|| parsed.clone());
         if first.address != parsed.address {
-            let name = shown::bare(&parsed.name);
+            let name = display::escaped(&parsed.name);
             return Err(at_line(format!("{name} has another address above")));
         }
         if backends.len() > BACKENDS_MAX {
@@ -75,13 +75,13 @@ fn begins_with_two_addresses(words: &[&str]) -> bool {
     }
 }
 
-fn backend(words: &[&str], settings: &SourceSettings) -> Result<DeclaredBackend, String> {
+fn parse_backend(words: &[&str], settings: &SourceSettings) -> Result<DeclaredBackend, String> {
     let positional_len = words.iter().take_while(|word| !word.contains('=')).count();
     let (positional, pairs) = words.split_at(positional_len);
     let (name, address) = match *positional {
         [address] => (None, address),
         [name, address] => (Some(name), address),
-        _ => return Err(format!("it is not a backend; {FORM}")),
+        _ => return Err(format!("it is not a backend; {LINE_FORMAT_ADVICE}")),
     };
 
     let mut backend = settings.backend_at(normalize_address(address, settings.port));
@@ -92,8 +92,11 @@ fn backend(words: &[&str], settings: &SourceSettings) -> Result<DeclaredBackend,
 
     let mut labels = Vec::new();
     for pair in pairs {
-        let invalid = |remedy| format!("{}: {remedy}", shown::quoted(pair));
-        match pair.split_once('=').ok_or_else(|| invalid(FORM))? {
+        let invalid = |remedy| format!("{}: {remedy}", display::quoted(pair));
+        match pair
+            .split_once('=')
+            .ok_or_else(|| invalid(LINE_FORMAT_ADVICE))?
+        {
             (_, "") => {} // a template has found no value
             ("weight", weight) => {
                 backend.weight = Some(weight.parse().map_err(|_| invalid("use a whole number"))?);

@@ -12,14 +12,14 @@ use phalanx::{for_command::dns::DnsRecords, lb::BackendLabels};
 use serde::Deserialize;
 
 use crate::{
-    agent::setting_values::{GivenDuration, within},
+    agent::setting_values::{ConfiguredDuration, value_in_range},
     client::protocol::{DeclaredBackend, one_or_more},
-    shown,
+    display,
 };
 
 /// Every agent fetches, so ten of them send two queries a second to a name server or API.
-const INTERVAL: Duration = Duration::from_secs(5);
-const TIMEOUT: Duration = Duration::from_secs(30);
+const FETCH_INTERVAL: Duration = Duration::from_secs(5);
+const FETCH_TIMEOUT: Duration = Duration::from_secs(30);
 /// `phalanx drain --wait` has the same default.
 const DRAIN_TIMEOUT: Duration = Duration::from_secs(600);
 /// Long enough for a backend's name to contain a source's name and any host name.
@@ -70,10 +70,10 @@ struct SourceTable {
     weight: Option<u32>,
     zone: Option<String>,
     labels: BackendLabels,
-    interval: Option<GivenDuration>,
-    timeout: Option<GivenDuration>,
-    drain_timeout: Option<GivenDuration>,
-    hold_obsolete: Option<GivenDuration>,
+    interval: Option<ConfiguredDuration>,
+    timeout: Option<ConfiguredDuration>,
+    drain_timeout: Option<ConfiguredDuration>,
+    hold_obsolete: Option<ConfiguredDuration>,
 }
 
 impl TryFrom<SourceTable> for SourceSettings {
@@ -100,10 +100,10 @@ impl TryFrom<SourceTable> for SourceSettings {
             name,
             kind,
             port: table.port.map(NonZeroU16::get),
-            interval: span("interval", table.interval, INTERVAL)?,
-            timeout: span("timeout", table.timeout, TIMEOUT)?,
-            drain_timeout: span("drain-timeout", table.drain_timeout, DRAIN_TIMEOUT)?,
-            hold_obsolete: hold(table.hold_obsolete)?,
+            interval: parse_duration("interval", table.interval, FETCH_INTERVAL)?,
+            timeout: parse_duration("timeout", table.timeout, FETCH_TIMEOUT)?,
+            drain_timeout: parse_duration("drain-timeout", table.drain_timeout, DRAIN_TIMEOUT)?,
+            hold_obsolete: parse_hold_obsolete(table.hold_obsolete)?,
             allow_empty: table.allow_empty,
             dir: PathBuf::new(),
             common,
@@ -118,7 +118,7 @@ impl SourceTable {
             (Some(_), None) if self.allow_empty => {
                 Err("allow-empty is for a command; take it out".into())
             }
-            (Some(name), None) => self.dns(name),
+            (Some(name), None) => self.dns_kind(name),
             (None, Some(_)) if has_dns_keys => {
                 Err("type, name-server and tcp are for dns; take them out".into())
             }
@@ -127,12 +127,12 @@ impl SourceTable {
         }
     }
 
-    fn dns(&self, raw_name: &str) -> Result<SourceKind, String> {
+    fn dns_kind(&self, raw_name: &str) -> Result<SourceKind, String> {
         let name = raw_name.strip_suffix('.').unwrap_or(raw_name);
         if !is_dns_name(name) {
             return Err(format!(
                 "dns = {}: use a full name, and give its port as port = 80",
-                shown::quoted(name)
+                display::quoted(name)
             ));
         }
 
@@ -145,7 +145,7 @@ impl SourceTable {
             Some(other) => {
                 return Err(format!(
                     "type = {}: use \"A\", \"AAAA\" or \"SRV\"",
-                    shown::quoted(other)
+                    display::quoted(other)
                 ));
             }
         };
@@ -182,18 +182,22 @@ fn name_server(text: &str) -> Result<SocketAddr, String> {
         return Ok(SocketAddr::new(ip, 53));
     }
     text.parse()
-        .map_err(|_| format!("name-server = {}: use IP or IP:PORT", shown::quoted(text)))
+        .map_err(|_| format!("name-server = {}: use IP or IP:PORT", display::quoted(text)))
 }
 
-fn span(key: &str, raw: Option<GivenDuration>, default: Duration) -> Result<Duration, String> {
+fn parse_duration(
+    key: &str,
+    raw: Option<ConfiguredDuration>,
+    default: Duration,
+) -> Result<Duration, String> {
     let range = Duration::from_millis(100)..=Duration::from_secs(24 * 3_600);
-    within(range, raw, default)
+    value_in_range(range, raw, default)
         .map_err(|duration| format!("{key} of {duration:?}: use \"100ms\" to \"24h\""))
 }
 
-fn hold(raw: Option<GivenDuration>) -> Result<Duration, String> {
+fn parse_hold_obsolete(raw: Option<ConfiguredDuration>) -> Result<Duration, String> {
     let range = Duration::ZERO..=Duration::from_secs(24 * 3_600);
-    within(range, raw, Duration::ZERO)
+    value_in_range(range, raw, Duration::ZERO)
         .map_err(|duration| format!("hold-obsolete of {duration:?}: use at most \"24h\""))
 }
 
@@ -220,7 +224,7 @@ pub(super) fn check_name(name: &str) -> Result<(), String> {
 
     Err(format!(
         "the name {}: use 1 to {NAME_LEN_MAX} of A-Z a-z 0-9 . _ -",
-        shown::quoted(name)
+        display::quoted(name)
     ))
 }
 

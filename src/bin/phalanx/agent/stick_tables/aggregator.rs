@@ -6,19 +6,19 @@ use std::collections::{BTreeMap, BTreeSet};
 use phalanx::NodeId;
 
 use super::{
-    codec::{EntryUpdate, PeerFault},
+    codec::{EntryUpdate, PeerProtocolError},
     layout::{Millis, TableLayout},
     local::LocalTable,
     queue::HEAD_START,
-    records::{CLOCK_KEY, CLOCK_RENEWAL, ClockReading, EntryPage, StickRecord},
+    records::{CLOCK_KEY, CLOCK_RENEWAL_INTERVAL, ClockReading, EntryPage, StickRecord},
     replicas::TableReplicas,
     session::{PeerSession, SessionEvent, TABLES_MAX},
 };
 
 /// The time for which a disconnected HAProxy's entries count. It redials within about two seconds.
-const RECONNECT: Millis = 3_000;
+const RECONNECT_TIMEOUT: Millis = 3_000;
 /// Two processes that share a name beyond this timeout are not the old and the new one of a reload.
-const OVERLAP_MAX: Millis = 10_000;
+const OVERLAP_TIMEOUT: Millis = 10_000;
 
 pub(super) struct Aggregator {
     node: NodeId,
@@ -27,17 +27,17 @@ pub(super) struct Aggregator {
     /// The sessions, by an id that rises with each connection.
     sessions: BTreeMap<u64, PeerSession>,
     /// The tables, by the names of HAProxy and table, which survive a reload.
-    tables: BTreeMap<(String, String), Shared>,
+    tables: BTreeMap<(String, String), SharedTable>,
     replicas: TableReplicas,
-    next_clock: Millis,
+    next_clock_renewal: Millis,
 }
 
 /// A local table and the sessions that feed it.
-struct Shared {
+struct SharedTable {
     table: LocalTable,
     sessions: BTreeSet<u64>,
-    /// The time of the last change to `sessions`, until `review_sessions` has acted on it.
-    changed: Option<Millis>,
+    /// The time of the last change to `sessions`, until `check_sessions` has acted on it.
+    sessions_changed_at: Option<Millis>,
     was_full: bool,
 }
 
@@ -51,12 +51,17 @@ impl Aggregator {
             sessions: BTreeMap::new(),
             tables: BTreeMap::new(),
             replicas,
-            next_clock: Millis::MIN,
+            next_clock_renewal: Millis::MIN,
         }
     }
 
     /// Consumes bytes from a connection. After an error the connection must be closed.
-    pub(super) fn receive(&mut self, id: u64, bytes: &[u8], now: Millis) -> Result<(), PeerFault> {
+    pub(super) fn receive(
+        &mut self,
+        id: u64,
+        bytes: &[u8],
+        now: Millis,
+    ) -> Result<(), PeerProtocolError> {
         let session = self.sessions.entry(id).or_default();
         let mut is_resynced = false;
         session.receive(bytes, &self.replicas, now, |balancer, event| {
@@ -64,13 +69,13 @@ impl Aggregator {
                 SessionEvent::Defined(layout) => {
                     let names = (balancer.into(), layout.name.clone());
                     if self.tables.len() == TABLES_MAX && !self.tables.contains_key(&names) {
-                        return Err(PeerFault::TooManyTables);
+                        return Err(PeerProtocolError::TooManyTables);
                     }
 
                     let shared = self
                         .tables
                         .entry(names)
-                        .or_insert_with(|| Shared::new(layout, self.max_keys));
+                        .or_insert_with(|| SharedTable::new(layout, self.max_keys));
                     shared.attach(id, layout, now);
                 }
                 SessionEvent::Updated(layout, update) => {
@@ -111,7 +116,7 @@ impl Aggregator {
         for shared in self.tables.values_mut() {
             let was_attached = shared.sessions.remove(&id);
             if was_attached {
-                shared.changed = Some(now);
+                shared.sessions_changed_at = Some(now);
             }
         }
     }
@@ -156,13 +161,13 @@ impl Aggregator {
         };
 
         let mut records = Vec::new();
-        if !self.tables.is_empty() && self.next_clock <= now {
-            self.next_clock = now + CLOCK_RENEWAL;
+        if !self.tables.is_empty() && self.next_clock_renewal <= now {
+            self.next_clock_renewal = now + CLOCK_RENEWAL_INTERVAL;
             records.push((CLOCK_KEY.into(), Some(StickRecord::Clock(reading))));
         }
 
         for ((balancer, name), shared) in &mut self.tables {
-            shared.review_sessions(balancer, now);
+            shared.check_sessions(balancer, now);
             for (number, entries) in shared.table.flush(now) {
                 let table = shared.table.layout().family();
                 let types = shared.table.layout().summed_types();
@@ -192,12 +197,12 @@ impl Aggregator {
     }
 }
 
-impl Shared {
+impl SharedTable {
     fn new(layout: &TableLayout, max_keys: usize) -> Self {
         Self {
             table: LocalTable::new(layout, max_keys),
             sessions: BTreeSet::new(),
-            changed: None,
+            sessions_changed_at: None,
             was_full: false,
         }
     }
@@ -208,7 +213,7 @@ impl Shared {
 
     fn attach(&mut self, session: u64, layout: &TableLayout, now: Millis) {
         self.sessions.insert(session);
-        self.changed = Some(now);
+        self.sessions_changed_at = Some(now);
         if self.sessions.last() == Some(&session) {
             self.table.redefine(layout, now);
         }
@@ -230,20 +235,20 @@ impl Shared {
         }
     }
 
-    fn review_sessions(&mut self, balancer: &str, now: Millis) {
-        let Some(changed_at) = self.changed else {
+    fn check_sessions(&mut self, balancer: &str, now: Millis) {
+        let Some(changed_at) = self.sessions_changed_at else {
             return;
         };
         let timeout = if self.sessions.is_empty() {
-            RECONNECT
+            RECONNECT_TIMEOUT
         } else {
-            OVERLAP_MAX
+            OVERLAP_TIMEOUT
         };
         if now - changed_at < timeout {
             return;
         }
 
-        self.changed = None;
+        self.sessions_changed_at = None;
         match self.sessions.len() {
             0 => self.table.clear(now),
             1 => {}
@@ -259,7 +264,10 @@ impl Shared {
 fn report_tables(session: &PeerSession) {
     let balancer = session.name();
     for source in session.layouts().filter(|layout| layout.is_shared()) {
-        if session.layouts().any(|layout| layout.takes_sums_of(source)) {
+        if session
+            .layouts()
+            .any(|layout| layout.accepts_sums_of(source))
+        {
             tracing::info!(balancer, table = source.name, "a stick table is summed");
         } else {
             tracing::warn!(

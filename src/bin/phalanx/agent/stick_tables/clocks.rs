@@ -11,7 +11,7 @@ use super::{layout::Millis, records::ClockReading};
 
 /// The time without a clock record after which a live node stops counting: it may have restarted
 /// without a peer.
-const SILENCE_MAX: Millis = 15_000;
+const SILENCE_TIMEOUT: Millis = 15_000;
 /// A correction above this is worth sending the sums again.
 const TOLERANCE: Millis = 100;
 
@@ -22,14 +22,14 @@ struct Estimate {
     run: u64,
     /// Local time minus the agent's: the minimum seen, which includes the shortest delay.
     offset: Millis,
-    heard: Millis,
-    counts: bool,
+    last_heard: Millis,
+    is_counted: bool,
     is_corrected: bool,
 }
 
 impl Estimate {
-    fn is_heard(&self, now: Millis) -> bool {
-        now - self.heard < SILENCE_MAX
+    fn is_recent(&self, now: Millis) -> bool {
+        now - self.last_heard < SILENCE_TIMEOUT
     }
 }
 
@@ -40,8 +40,8 @@ impl AgentClocks {
             let estimate = Estimate {
                 run: reading.run,
                 offset: now.saturating_sub(reading.time),
-                heard: now,
-                counts: false,
+                last_heard: now,
+                is_counted: false,
                 is_corrected: true,
             };
             self.0.insert(node.clone(), estimate);
@@ -53,7 +53,7 @@ impl AgentClocks {
         let offset = now.saturating_sub(reading.time);
         let excess = offset.saturating_sub(estimate.offset);
         estimate.offset = estimate.offset.saturating_add(excess / 8);
-        estimate.heard = now;
+        estimate.last_heard = now;
 
         self.refine(node, reading, now);
     }
@@ -76,29 +76,29 @@ impl AgentClocks {
     /// The time on the clock of a node's run, or `None` if the entries of that run do not count.
     pub(super) fn time_at(&self, node: &NodeId, run: u64, now: Millis) -> Option<Millis> {
         let estimate = self.0.get(node)?;
-        if !estimate.counts || estimate.run != run {
+        if !estimate.is_counted || estimate.run != run {
             return None;
         }
         Some(now.saturating_sub(estimate.offset))
     }
 
     /// Returns the nodes whose entries must be added up again.
-    pub(super) fn review(
+    pub(super) fn take_changed_nodes(
         &mut self,
         is_member: impl Fn(&NodeId) -> bool,
         now: Millis,
     ) -> Vec<NodeId> {
         let mut changed = Vec::new();
         for (node, estimate) in &mut self.0 {
-            let is_counted = estimate.is_heard(now) && is_member(node);
-            if estimate.is_corrected || estimate.counts != is_counted {
+            let is_counted = estimate.is_recent(now) && is_member(node);
+            if estimate.is_corrected || estimate.is_counted != is_counted {
                 changed.push(node.clone());
             }
-            estimate.counts = is_counted;
+            estimate.is_counted = is_counted;
             estimate.is_corrected = false;
         }
 
-        self.0.retain(|_, estimate| estimate.is_heard(now));
+        self.0.retain(|_, estimate| estimate.is_recent(now));
         changed
     }
 }

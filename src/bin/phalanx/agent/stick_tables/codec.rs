@@ -28,7 +28,7 @@ const NEXT_TIMED_UPDATE: u8 = 134;
 
 /// A reason to close a connection.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
-pub(super) enum PeerFault {
+pub(super) enum PeerProtocolError {
     #[error(
         "the client does not speak the peers protocol 2.1; use this address in a peers section, without ssl"
     )]
@@ -82,10 +82,10 @@ pub(super) struct EntryUpdate {
 
 /// Consumes the opening lines from `input` and returns the sender's name, or `None` if they are
 /// incomplete.
-pub(super) fn decode_hello(input: &mut &[u8]) -> Result<Option<String>, PeerFault> {
+pub(super) fn decode_hello(input: &mut &[u8]) -> Result<Option<String>, PeerProtocolError> {
     let mut prefix = input.iter().zip(b"HAProxyS 2.");
     if prefix.any(|(byte, expected)| byte != expected) {
-        return Err(PeerFault::Hello);
+        return Err(PeerProtocolError::Hello);
     }
 
     let head = &input[..input.len().min(HELLO_MAX)];
@@ -94,13 +94,13 @@ pub(super) fn decode_hello(input: &mut &[u8]) -> Result<Option<String>, PeerFaul
         return if head.len() < HELLO_MAX {
             Ok(None)
         } else {
-            Err(PeerFault::Hello)
+            Err(PeerProtocolError::Hello)
         };
     };
 
     *input = &input[head.len() - rest.len()..];
     let first_word = sender.split(|byte| *byte == b' ').next();
-    name(first_word.unwrap_or_default()).map(Some)
+    parse_name(first_word.unwrap_or_default()).map(Some)
 }
 
 /// Consumes one message from `input`, or nothing if it is incomplete. `table` is the sender's
@@ -108,10 +108,10 @@ pub(super) fn decode_hello(input: &mut &[u8]) -> Result<Option<String>, PeerFaul
 pub(super) fn decode(
     input: &mut &[u8],
     table: Option<&TableLayout>,
-) -> Result<Option<PeerMessage>, PeerFault> {
+) -> Result<Option<PeerMessage>, PeerProtocolError> {
     let mut reader = Reader(input);
     let (class, kind, mut body) = match reader.frame() {
-        Err(PeerFault::Truncated) => return Ok(None),
+        Err(PeerProtocolError::Truncated) => return Ok(None),
         frame => frame?,
     };
     *input = reader.0;
@@ -122,11 +122,11 @@ pub(super) fn decode(
         (CONTROL, 2) => PeerMessage::Signal(PeerSignal::ResyncPartial),
         (CONTROL, 3) => PeerMessage::Signal(PeerSignal::ResyncConfirm),
         (CONTROL, 4) => PeerMessage::Signal(PeerSignal::Heartbeat),
-        (ERROR, _) => return Err(PeerFault::Refused),
+        (ERROR, _) => return Err(PeerProtocolError::Refused),
         (TABLE, DEFINE) => PeerMessage::Define(body.number()?, body.layout()?),
         (TABLE, SWITCH) => PeerMessage::Switch(body.number()?),
         (TABLE, UPDATE | NEXT_UPDATE | TIMED_UPDATE | NEXT_TIMED_UPDATE) => {
-            let table = table.ok_or(PeerFault::Invalid)?;
+            let table = table.ok_or(PeerProtocolError::Invalid)?;
             PeerMessage::Update(body.update(kind, table)?)
         }
         _ => PeerMessage::Other,
@@ -134,10 +134,10 @@ pub(super) fn decode(
     Ok(Some(message))
 }
 
-fn name(bytes: &[u8]) -> Result<String, PeerFault> {
+fn parse_name(bytes: &[u8]) -> Result<String, PeerProtocolError> {
     let is_valid = (1..=NAME_MAX).contains(&bytes.len()) && bytes.iter().all(u8::is_ascii_graphic);
     if !is_valid {
-        return Err(PeerFault::Name);
+        return Err(PeerProtocolError::Name);
     }
     Ok(String::from_utf8_lossy(bytes).into())
 }
@@ -145,17 +145,17 @@ fn name(bytes: &[u8]) -> Result<String, PeerFault> {
 struct Reader<'a>(&'a [u8]);
 
 impl<'a> Reader<'a> {
-    fn frame(&mut self) -> Result<(u8, u8, Self), PeerFault> {
+    fn frame(&mut self) -> Result<(u8, u8, Self), PeerProtocolError> {
         let [class, kind] = self.array()?;
         let len = if kind < UPDATE { 0 } else { self.number()? };
         if len > BODY_MAX {
-            return Err(PeerFault::Invalid);
+            return Err(PeerProtocolError::Invalid);
         }
         Ok((class, kind, Self(self.bytes(len)?)))
     }
 
-    fn layout(&mut self) -> Result<TableLayout, PeerFault> {
-        let name = name(self.string()?)?;
+    fn layout(&mut self) -> Result<TableLayout, PeerProtocolError> {
+        let name = parse_name(self.string()?)?;
         let key_type = self.number()?;
         let key_len = self.number()?;
         let bits = self.number::<u64>()?;
@@ -177,7 +177,7 @@ impl<'a> Reader<'a> {
         })
     }
 
-    fn stored_type(&mut self, id: u8) -> Result<StoredType, PeerFault> {
+    fn stored_type(&mut self, id: u8) -> Result<StoredType, PeerProtocolError> {
         let plain = StoredType {
             id,
             elements: 1,
@@ -191,7 +191,7 @@ impl<'a> Reader<'a> {
         let elements: u8 = if plain.is_array() { self.number()? } else { 1 };
         let period = if plain.is_rate() { self.number()? } else { 0 };
         if repeated_id != id || elements > ELEMENTS_MAX {
-            return Err(PeerFault::Invalid);
+            return Err(PeerProtocolError::Invalid);
         }
 
         Ok(StoredType {
@@ -201,14 +201,14 @@ impl<'a> Reader<'a> {
         })
     }
 
-    fn update(&mut self, kind: u8, table: &TableLayout) -> Result<EntryUpdate, PeerFault> {
+    fn update(&mut self, kind: u8, table: &TableLayout) -> Result<EntryUpdate, PeerProtocolError> {
         let id = if matches!(kind, UPDATE | TIMED_UPDATE) {
-            Some(self.word()?)
+            Some(self.fixed_u32()?)
         } else {
             None
         };
         let lifetime = if matches!(kind, TIMED_UPDATE | NEXT_TIMED_UPDATE) {
-            Some(self.word()?)
+            Some(self.fixed_u32()?)
         } else {
             None
         };
@@ -219,7 +219,7 @@ impl<'a> Reader<'a> {
             self.bytes(table.key_len)?
         };
         if key.len() > table.key_len {
-            return Err(PeerFault::Invalid);
+            return Err(PeerProtocolError::Invalid);
         }
 
         let width = table.types.iter().map(|stored| stored.width()).sum();
@@ -247,34 +247,37 @@ impl<'a> Reader<'a> {
 
     /// Reads HAProxy's variable-length integer, in which the continuation bits count towards the
     /// value.
-    fn number<T: TryFrom<u128>>(&mut self) -> Result<T, PeerFault> {
+    fn number<T: TryFrom<u128>>(&mut self) -> Result<T, PeerProtocolError> {
         let mut number = 0;
         for shift in [0, 4, 11, 18, 25, 32, 39, 46, 53, 60] {
             let [byte] = self.array()?;
             number += u128::from(byte) << shift;
             let continuation = if shift == 0 { 240 } else { 128 };
             if byte < continuation {
-                return T::try_from(number).map_err(|_| PeerFault::Invalid);
+                return T::try_from(number).map_err(|_| PeerProtocolError::Invalid);
             }
         }
-        Err(PeerFault::Invalid)
+        Err(PeerProtocolError::Invalid)
     }
 
-    fn word(&mut self) -> Result<u32, PeerFault> {
+    fn fixed_u32(&mut self) -> Result<u32, PeerProtocolError> {
         self.array().map(u32::from_be_bytes)
     }
 
-    fn string(&mut self) -> Result<&'a [u8], PeerFault> {
+    fn string(&mut self) -> Result<&'a [u8], PeerProtocolError> {
         let len = self.number()?;
         self.bytes(len)
     }
 
-    fn bytes(&mut self, len: usize) -> Result<&'a [u8], PeerFault> {
-        self.0.split_off(..len).ok_or(PeerFault::Truncated)
+    fn bytes(&mut self, len: usize) -> Result<&'a [u8], PeerProtocolError> {
+        self.0.split_off(..len).ok_or(PeerProtocolError::Truncated)
     }
 
-    fn array<const N: usize>(&mut self) -> Result<[u8; N], PeerFault> {
-        let (array, rest) = self.0.split_first_chunk().ok_or(PeerFault::Truncated)?;
+    fn array<const N: usize>(&mut self) -> Result<[u8; N], PeerProtocolError> {
+        let (array, rest) = self
+            .0
+            .split_first_chunk()
+            .ok_or(PeerProtocolError::Truncated)?;
         self.0 = rest;
         Ok(*array)
     }

@@ -23,8 +23,8 @@ pub(super) const STRING: u8 = 6;
 
 /// The suffixes of the names of tables that receive sums: with and without the receiver's own
 /// counts.
-const FLEET: &str = "_fleet";
-const OTHERS: &str = "_others";
+const FLEET_SUFFIX: &str = "_fleet";
+const OTHERS_SUFFIX: &str = "_others";
 
 /// One item of a table's `store` list.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
@@ -65,7 +65,7 @@ impl StoredType {
 }
 
 /// Finds the data type `id` and its numbers in an entry that stores `types`.
-pub(super) fn find<'a>(
+pub(super) fn find_numbers<'a>(
     id: u8,
     types: &[StoredType],
     numbers: &'a [u64],
@@ -101,7 +101,7 @@ impl TableLayout {
     }
 
     pub(super) fn omits_own_counts(&self) -> bool {
-        self.name.ends_with(OTHERS)
+        self.name.ends_with(OTHERS_SUFFIX)
     }
 
     /// Whether the table's entries go to the other agents.
@@ -110,7 +110,7 @@ impl TableLayout {
     }
 
     /// Whether this table can receive the sums of `source`.
-    pub(super) fn takes_sums_of(&self, source: &Self) -> bool {
+    pub(super) fn accepts_sums_of(&self, source: &Self) -> bool {
         self.receives_sums() && self.family() == source.family() && self.key_len >= source.key_len
     }
 
@@ -132,8 +132,8 @@ impl TableLayout {
 
     fn source_name(&self) -> Option<&str> {
         self.name
-            .strip_suffix(FLEET)
-            .or_else(|| self.name.strip_suffix(OTHERS))
+            .strip_suffix(FLEET_SUFFIX)
+            .or_else(|| self.name.strip_suffix(OTHERS_SUFFIX))
     }
 }
 

@@ -13,7 +13,7 @@ use super::{
     codec::EntryUpdate,
     layout::{self, CONN_CUR, Millis, StickKey, StoredType, TableLayout},
     queue::{HEAD_START, KeyQueue},
-    records::{PAGE_RENEWAL, StickEntry},
+    records::{PAGE_RENEWAL_INTERVAL, StickEntry},
 };
 
 const PAGE_ENTRIES_MAX: usize = 256;
@@ -27,10 +27,10 @@ const CHANGES_PER_FLUSH: usize = 2_048;
 const REWRITES_PER_FLUSH: usize = 8;
 /// The delay before a page is rewritten without its outdated entries, so that one rewrite covers
 /// many.
-const CLEANUP: Millis = 5_000;
+const CLEANUP_DELAY: Millis = 5_000;
 /// The lifetime of an entry that does not expire: 35 years. Being finite, it keeps such entries in
 /// the order of use.
-const FOREVER: Millis = 1 << 40;
+const UNLIMITED_TTL: Millis = 1 << 40;
 
 pub(super) struct LocalTable {
     layout: TableLayout,
@@ -53,16 +53,16 @@ struct Slot {
 struct Page {
     keys: BTreeSet<StickKey>,
     /// The time by which the page is to be written again; `None` if it has no record.
-    rewrite: Option<Millis>,
+    rewrite_at: Option<Millis>,
 }
 
 impl Page {
-    fn rewrite_by(&mut self, time: Millis) {
-        self.rewrite = self.rewrite.map(|rewrite_at| rewrite_at.min(time));
+    fn schedule_rewrite(&mut self, time: Millis) {
+        self.rewrite_at = self.rewrite_at.map(|rewrite_at| rewrite_at.min(time));
     }
 
     fn is_due(&self, now: Millis) -> bool {
-        self.rewrite.is_some_and(|rewrite_at| rewrite_at <= now)
+        self.rewrite_at.is_some_and(|rewrite_at| rewrite_at <= now)
     }
 }
 
@@ -85,7 +85,7 @@ impl LocalTable {
 
     /// Whether the table has neither entries nor records.
     pub(super) fn is_empty(&self) -> bool {
-        self.slots.is_empty() && self.pages.iter().all(|page| page.rewrite.is_none())
+        self.slots.is_empty() && self.pages.iter().all(|page| page.rewrite_at.is_none())
     }
 
     pub(super) fn is_full(&self) -> bool {
@@ -118,10 +118,10 @@ impl LocalTable {
             if old.entry.expires > expires
                 && let Some(page) = page
             {
-                self.pages[page].rewrite_by(now + CLEANUP);
+                self.pages[page].schedule_rewrite(now + CLEANUP_DELAY);
             }
         } else if self.is_full() {
-            self.remove_first(now);
+            self.remove_next_to_expire(now);
         }
 
         let is_resync = update.lifetime.is_some();
@@ -158,7 +158,7 @@ impl LocalTable {
         if !stale.is_empty() {
             // Any page may have an older copy of a dropped entry.
             for page in &mut self.pages {
-                page.rewrite_by(now);
+                page.schedule_rewrite(now);
             }
         }
     }
@@ -173,17 +173,17 @@ impl LocalTable {
         while let Some((expires, _)) = self.expiry.first()
             && *expires <= now
         {
-            self.remove_first(now);
+            self.remove_next_to_expire(now);
         }
 
-        let mut numbers = self.place_changes(now);
+        let mut numbers = self.move_changes_to_pages(now);
         let due_pages = (0..self.pages.len()).filter(|number| self.pages[*number].is_due(now));
         numbers.extend(due_pages.take(REWRITES_PER_FLUSH));
 
         let mut written = Vec::with_capacity(numbers.len());
         for number in numbers {
             let page = &mut self.pages[number];
-            page.rewrite = (!page.keys.is_empty()).then_some(now + PAGE_RENEWAL);
+            page.rewrite_at = (!page.keys.is_empty()).then_some(now + PAGE_RENEWAL_INTERVAL);
             let entries = page
                 .keys
                 .iter()
@@ -195,13 +195,13 @@ impl LocalTable {
 
     fn expiry_of(&self, session: u64, update: &EntryUpdate, now: Millis) -> Millis {
         // HAProxy keeps an entry as long as a connection tracks it.
-        let connections = layout::find(CONN_CUR, &self.types, &update.numbers);
+        let connections = layout::find_numbers(CONN_CUR, &self.types, &update.numbers);
         if connections.is_some_and(|(_, open)| open != [0]) {
-            return now + 2 * FOREVER;
+            return now + 2 * UNLIMITED_TTL;
         }
 
         if self.layout.expire == 0 {
-            return now + FOREVER;
+            return now + UNLIMITED_TTL;
         }
 
         let lifetime = update.lifetime.unwrap_or(self.layout.expire);
@@ -214,7 +214,7 @@ impl LocalTable {
     }
 
     /// Moves changed entries to the emptiest pages, and returns the numbers of these pages.
-    fn place_changes(&mut self, now: Millis) -> BTreeSet<usize> {
+    fn move_changes_to_pages(&mut self, now: Millis) -> BTreeSet<usize> {
         let mut keys = Vec::new();
         while keys.len() < CHANGES_PER_FLUSH
             && let Some(key) = self.changed.pop_due(now)
@@ -276,7 +276,7 @@ impl LocalTable {
         (PAGE_BYTES_MAX / entry_len_max).clamp(1, PAGE_ENTRIES_MAX)
     }
 
-    fn remove_first(&mut self, now: Millis) {
+    fn remove_next_to_expire(&mut self, now: Millis) {
         let Some((_, key)) = self.expiry.pop_first() else {
             return;
         };
@@ -292,7 +292,7 @@ impl LocalTable {
         let Some(page) = *page else { return };
         self.leave_page(page, &entry.key, now);
         if entry.expires > now {
-            self.pages[page].rewrite_by(now + CLEANUP); // an expiry needs no message
+            self.pages[page].schedule_rewrite(now + CLEANUP_DELAY); // an expiry needs no message
         }
     }
 
@@ -300,7 +300,7 @@ impl LocalTable {
         let page = &mut self.pages[number];
         page.keys.remove(key);
         if page.keys.is_empty() {
-            page.rewrite_by(now + CLEANUP);
+            page.schedule_rewrite(now + CLEANUP_DELAY);
         }
     }
 }

@@ -53,20 +53,22 @@ use tokio::{
 };
 
 pub(super) use self::settings::StickTableSettings;
-use self::{aggregator::Aggregator, codec::PeerFault, layout::Millis, records::StickRecord};
+use self::{
+    aggregator::Aggregator, codec::PeerProtocolError, layout::Millis, records::StickRecord,
+};
 use super::{clock, sync::lock};
 
 /// The interval at which changes are published and sums are sent. A count waits for one at each
 /// end.
-const TICK: Duration = Duration::from_millis(20);
+const TICK_INTERVAL: Duration = Duration::from_millis(20);
 /// The delay after a short read. HAProxy writes once for each request, and each read costs a
 /// wake-up.
-const READ_PAUSE: Duration = Duration::from_millis(5);
+const READ_DELAY: Duration = Duration::from_millis(5);
 /// The time limit on each read and write. An idle HAProxy sends a heartbeat every three seconds.
-const SILENCE_MAX: Duration = Duration::from_secs(15);
+const IO_TIMEOUT: Duration = Duration::from_secs(15);
 /// The longest wait for the other agents' entries, without which a restarted agent would lower
 /// HAProxy's sums.
-const SYNC_MAX: Duration = Duration::from_secs(1);
+const SYNC_TIMEOUT: Duration = Duration::from_secs(1);
 /// Further connections wait in the listen backlog.
 const CONNECTIONS_MAX: usize = 64;
 
@@ -79,7 +81,7 @@ pub(super) struct StickTables {
 
 struct Shared {
     aggregator: Mutex<Aggregator>,
-    started: Instant,
+    started_at: Instant,
     ticked: Notify,
 }
 
@@ -99,7 +101,7 @@ impl StickTables {
         let aggregator = Aggregator::new(cluster.node_id(), run, settings.max_keys());
         let shared = Arc::new(Shared {
             aggregator: Mutex::new(aggregator),
-            started: clock::now(),
+            started_at: clock::now(),
             ticked: Notify::new(),
         });
         cluster
@@ -125,14 +127,14 @@ impl StickTables {
     async fn publish(&self) {
         let mut unsent = BTreeMap::new();
         loop {
-            let records = self
-                .shared
-                .with(|aggregator, now| aggregator.tick(|node| self.is_member(node), now));
+            let records = self.shared.with_aggregator(|aggregator, now| {
+                aggregator.tick(|node| self.is_member(node), now)
+            });
             unsent.extend(records);
 
             self.shared.ticked.notify_waiters();
             self.write_unsent(&mut unsent);
-            sleep(TICK).await;
+            sleep(TICK_INTERVAL).await;
         }
     }
 
@@ -174,7 +176,7 @@ impl StickTables {
     }
 
     async fn accept(&self) {
-        let _ = self.cluster.wait_synced(SYNC_MAX).await; // a node that is alone serves too
+        let _ = self.cluster.wait_synced(SYNC_TIMEOUT).await; // a node that is alone serves too
 
         let mut connections = JoinSet::new();
         let mut logged = Vec::new();
@@ -185,7 +187,7 @@ impl StickTables {
                     Ok((stream, _)) => {
                         connections.spawn(self.shared.clone().serve(id, stream));
                     }
-                    Err(_) => sleep(TICK).await, // probably out of file descriptors
+                    Err(_) => sleep(TICK_INTERVAL).await, // probably out of file descriptors
                 },
                 Some(closed) = connections.join_next() => {
                     // Each kind of error is logged once: a client can repeat an error at will.
@@ -205,14 +207,14 @@ impl StickTables {
 
 impl Shared {
     /// Reads the clock under the lock, so that the aggregator never sees time go back.
-    fn with<T>(&self, call: impl FnOnce(&mut Aggregator, Millis) -> T) -> T {
+    fn with_aggregator<T>(&self, call: impl FnOnce(&mut Aggregator, Millis) -> T) -> T {
         let mut aggregator = lock(&self.aggregator);
-        let elapsed = clock::now() - self.started;
+        let elapsed = clock::now() - self.started_at;
         let now = elapsed.as_millis().try_into().unwrap_or(Millis::MAX);
         call(&mut aggregator, now)
     }
 
-    async fn serve(self: Arc<Self>, id: u64, mut stream: TcpStream) -> Option<PeerFault> {
+    async fn serve(self: Arc<Self>, id: u64, mut stream: TcpStream) -> Option<PeerProtocolError> {
         let _ = stream.set_nodelay(true); // only latency depends on it
         let (reader, writer) = stream.split();
 
@@ -221,7 +223,7 @@ impl Shared {
             result = self.write_to(id, writer) => result,
         };
 
-        self.with(|aggregator, now| aggregator.close(id, now));
+        self.with_aggregator(|aggregator, now| aggregator.close(id, now));
         tracing::debug!(ended = ?result, "a connection to [haproxy-peer] has ended");
         result.err()?.downcast().ok()
     }
@@ -229,16 +231,17 @@ impl Shared {
     async fn read_from(&self, id: u64, mut reader: ReadHalf<'_>) -> io::Result<()> {
         let mut buffer = vec![0; 16 * 1_024];
         loop {
-            let len = timeout(SILENCE_MAX, reader.read(&mut buffer)).await??;
+            let len = timeout(IO_TIMEOUT, reader.read(&mut buffer)).await??;
             if len == 0 {
                 return Ok(());
             }
 
-            let received = self.with(|aggregator, now| aggregator.receive(id, &buffer[..len], now));
+            let received =
+                self.with_aggregator(|aggregator, now| aggregator.receive(id, &buffer[..len], now));
             received.map_err(io::Error::other)?;
 
             if len < buffer.len() {
-                sleep(READ_PAUSE).await;
+                sleep(READ_DELAY).await;
             } else {
                 yield_now().await;
             }
@@ -248,11 +251,11 @@ impl Shared {
     async fn write_to(&self, id: u64, mut writer: WriteHalf<'_>) -> io::Result<()> {
         loop {
             let ticked = self.ticked.notified();
-            let bytes = self.with(|aggregator, now| aggregator.transmit(id, now));
+            let bytes = self.with_aggregator(|aggregator, now| aggregator.transmit(id, now));
             if bytes.is_empty() {
                 ticked.await;
             } else {
-                timeout(SILENCE_MAX, writer.write_all(&bytes)).await??;
+                timeout(IO_TIMEOUT, writer.write_all(&bytes)).await??;
                 yield_now().await;
             }
         }
@@ -272,7 +275,7 @@ impl StateProvider for Shared {
         let applied = states.len();
         for state in states {
             let record = state.value.decode().ok(); // an unreadable record counts as a removal
-            self.with(|aggregator, now| {
+            self.with_aggregator(|aggregator, now| {
                 aggregator.apply(state.source_node, state.key, record, now);
             });
         }

@@ -12,8 +12,8 @@ use super::layout::{Millis, StickKey, StoredType, TableFamily};
 pub(super) const CLOCK_KEY: &str = "clock";
 
 /// Intervals at which records are written again. Each record lives twice as long.
-pub(super) const CLOCK_RENEWAL: Millis = 1_000;
-pub(super) const PAGE_RENEWAL: Millis = 300_000;
+pub(super) const CLOCK_RENEWAL_INTERVAL: Millis = 1_000;
+pub(super) const PAGE_RENEWAL_INTERVAL: Millis = 300_000;
 
 #[derive(Clone, Debug, Serialize, Deserialize)]
 #[serde(rename_all = "kebab-case")]
@@ -26,9 +26,9 @@ pub(super) enum StickRecord {
 impl StickRecord {
     pub(super) fn ttl(&self) -> Duration {
         let renewal = if matches!(self, Self::Clock(_)) {
-            CLOCK_RENEWAL
+            CLOCK_RENEWAL_INTERVAL
         } else {
-            PAGE_RENEWAL
+            PAGE_RENEWAL_INTERVAL
         };
         Duration::from_millis(2 * renewal.unsigned_abs())
     }

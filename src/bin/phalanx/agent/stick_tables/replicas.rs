@@ -16,7 +16,7 @@ use super::{
 
 /// The time for which a replaced page's entries still count: they may have moved to a page that is
 /// yet to arrive.
-const GRACE: Millis = 1_000;
+const REPLACED_PAGE_TTL: Millis = 1_000;
 
 /// A node, its run, and the name of one of its balancers.
 type Source = (NodeId, u64, String);
@@ -60,14 +60,15 @@ impl TableReplicas {
             Some(StickRecord::Page(page)) => {
                 let page = Arc::new(page);
                 self.clocks.refine(&node, page.written, now);
-                self.index(&node, &page, on_change);
+                self.index_page(&node, &page, on_change);
                 self.pages.insert((node.clone(), key), page)
             }
             None => self.pages.remove(&(node.clone(), key)),
         };
 
         if let Some(page) = old {
-            self.replaced.push_back((now + GRACE, node, page));
+            self.replaced
+                .push_back((now + REPLACED_PAGE_TTL, node, page));
         }
     }
 
@@ -84,10 +85,10 @@ impl TableReplicas {
             .is_some_and(|(expires_at, ..)| *expires_at <= now)
             && let Some((_, node, page)) = self.replaced.pop_front()
         {
-            self.unindex(&node, &page, now, &mut on_change);
+            self.unindex_page(&node, &page, now, &mut on_change);
         }
 
-        for node in self.clocks.review(is_member, now) {
+        for node in self.clocks.take_changed_nodes(is_member, now) {
             for (_, page) in self.pages.iter().filter(|((writer, _), _)| *writer == node) {
                 for entry in &page.entries {
                     on_change(&page.table, &entry.key);
@@ -140,7 +141,7 @@ impl TableReplicas {
         summands
     }
 
-    fn index(
+    fn index_page(
         &mut self,
         node: &NodeId,
         page: &Arc<EntryPage>,
@@ -164,7 +165,7 @@ impl TableReplicas {
         }
     }
 
-    fn unindex(
+    fn unindex_page(
         &mut self,
         node: &NodeId,
         page: &Arc<EntryPage>,

@@ -4,7 +4,7 @@
 use std::collections::BTreeMap;
 
 use super::{
-    codec::{self, EntryUpdate, PeerFault, PeerMessage, PeerSignal, PeerWriter},
+    codec::{self, EntryUpdate, PeerMessage, PeerProtocolError, PeerSignal, PeerWriter},
     layout::{CONN_CUR, GPT0, Millis, StickKey, TableFamily, TableLayout},
     queue::KeyQueue,
     replicas::TableReplicas,
@@ -14,10 +14,10 @@ use super::{
 /// The limit on the tables of one connection, and on the tables that an agent shares.
 pub(super) const TABLES_MAX: usize = 256;
 /// HAProxy closes a connection that is silent for five seconds.
-const HEARTBEAT: Millis = 2_000;
+const HEARTBEAT_INTERVAL: Millis = 2_000;
 /// The delay before a partial resync is repeated. HAProxy never pushes the entries that it inherits
 /// in a reload.
-const RESYNC_RETRY: Millis = 500;
+const RESYNC_RETRY_DELAY: Millis = 500;
 /// Sums computed for each table in one call, during which other connections wait.
 const SUMS_PER_TRANSMIT: usize = 512;
 /// The limit on a table's waiting sums. Further keys are skipped until they change again.
@@ -40,11 +40,11 @@ pub(super) struct PeerSession {
     replies: Vec<PeerSignal>,
     /// The tables, by HAProxy's id, which the agent uses for its own messages too.
     tables: BTreeMap<u64, Table>,
-    current: u64,
+    current_table: u64,
     /// The time at which the next request for a resync is due.
-    resync: Option<Millis>,
+    resync_at: Option<Millis>,
     /// The time at which the next heartbeat is due.
-    heartbeat: Millis,
+    heartbeat_at: Millis,
     is_resynced: bool,
     /// More is known about HAProxy's tables than when `gpt0` was last assigned.
     has_new_tables: bool,
@@ -81,8 +81,8 @@ impl PeerSession {
         bytes: &[u8],
         replicas: &TableReplicas,
         now: Millis,
-        mut handle: impl FnMut(&str, SessionEvent<'_>) -> Result<(), PeerFault>,
-    ) -> Result<(), PeerFault> {
+        mut handle: impl FnMut(&str, SessionEvent<'_>) -> Result<(), PeerProtocolError>,
+    ) -> Result<(), PeerProtocolError> {
         let buffer = [&self.unread, bytes].concat();
         let mut input = &buffer[..];
 
@@ -91,7 +91,7 @@ impl PeerSession {
         {
             self.unsent.accept_hello();
             self.name = Some(name);
-            self.resync = Some(now);
+            self.resync_at = Some(now);
         }
 
         if let Some(name) = self.name.clone() {
@@ -101,7 +101,7 @@ impl PeerSession {
                     PeerMessage::Define(id, layout) => self.on_define(id, layout, replicas, now)?,
                     PeerMessage::Update(update) => self.on_update(update, now),
                     PeerMessage::Switch(id) => {
-                        self.current = id;
+                        self.current_table = id;
                         None
                     }
                     PeerMessage::Other => None,
@@ -148,12 +148,12 @@ impl PeerSession {
             }
         }
 
-        if self.resync.is_some_and(|due_at| due_at <= now) {
-            self.resync = None;
+        if self.resync_at.is_some_and(|due_at| due_at <= now) {
+            self.resync_at = None;
             out.signal(PeerSignal::ResyncRequest);
         }
-        if self.heartbeat <= now {
-            self.heartbeat = now + HEARTBEAT;
+        if self.heartbeat_at <= now {
+            self.heartbeat_at = now + HEARTBEAT_INTERVAL;
             out.signal(PeerSignal::Heartbeat);
         }
 
@@ -181,20 +181,22 @@ impl PeerSession {
             };
             let source = sources
                 .iter()
-                .find(|source| table.layout.takes_sums_of(source));
+                .find(|source| table.layout.accepts_sums_of(source));
             let is_free = match source {
                 Some(source) => source.stores(CONN_CUR) && !source.stores(GPT0),
                 // HAProxy has defined all its tables once it has sent all entries.
                 None => self.is_resynced,
             };
             if table.layout.stores(GPT0) && is_free != sums.layout.stores(GPT0) {
-                sums.fill(table.layout.clone(), is_free, replicas, now);
+                sums.configure(table.layout.clone(), is_free, replicas, now);
             }
         }
     }
 
     fn current_layout(&self) -> Option<&TableLayout> {
-        self.tables.get(&self.current).map(|table| &table.layout)
+        self.tables
+            .get(&self.current_table)
+            .map(|table| &table.layout)
     }
 
     fn on_signal(&mut self, signal: PeerSignal, now: Millis) -> Option<SessionEvent<'_>> {
@@ -208,7 +210,7 @@ impl PeerSession {
                 PeerSignal::ResyncConfirm
             }
             PeerSignal::ResyncPartial => {
-                self.resync = Some(now + RESYNC_RETRY);
+                self.resync_at = Some(now + RESYNC_RETRY_DELAY);
                 PeerSignal::ResyncConfirm
             }
             PeerSignal::ResyncConfirm | PeerSignal::Heartbeat => return None,
@@ -226,19 +228,19 @@ impl PeerSession {
         layout: TableLayout,
         replicas: &TableReplicas,
         now: Millis,
-    ) -> Result<Option<SessionEvent<'_>>, PeerFault> {
-        self.current = id;
+    ) -> Result<Option<SessionEvent<'_>>, PeerProtocolError> {
+        self.current_table = id;
 
         // HAProxy repeats the definition whenever it changes between tables.
         if let Some(defined) = self.current_layout() {
             return if *defined == layout {
                 Ok(None)
             } else {
-                Err(PeerFault::Invalid)
+                Err(PeerProtocolError::Invalid)
             };
         }
         if self.tables.len() == TABLES_MAX {
-            return Err(PeerFault::TooManyTables);
+            return Err(PeerProtocolError::TooManyTables);
         }
 
         self.has_new_tables = true;
@@ -259,7 +261,7 @@ impl PeerSession {
     }
 
     fn on_update(&mut self, mut update: EntryUpdate, now: Millis) -> Option<SessionEvent<'_>> {
-        let table = self.tables.get_mut(&self.current)?;
+        let table = self.tables.get_mut(&self.current_table)?;
         table.last_update = update.id.unwrap_or(table.last_update.wrapping_add(1));
         update.id = Some(table.last_update);
 
@@ -286,12 +288,12 @@ impl Sums {
             waiting: KeyQueue::default(),
             last_update: 0,
         };
-        sums.fill(layout, false, replicas, now);
+        sums.configure(layout, false, replicas, now);
         sums
     }
 
     /// Chooses the data types that the agent writes, and queues all sums.
-    fn fill(
+    fn configure(
         &mut self,
         mut layout: TableLayout,
         uses_gpt0: bool,

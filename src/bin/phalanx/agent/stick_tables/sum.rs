@@ -9,7 +9,7 @@
 use super::layout::{self, CONN_CUR, GPT0, StoredType, TableLayout};
 
 /// The lifetime of an entry without summands, in milliseconds. The protocol cannot delete an entry.
-const ZEROS_LIFETIME: u64 = 1;
+const EMPTY_SUM_TTL: u64 = 1;
 /// Rates are added in these fractions of an event, so that rounding errors do not add up.
 const FRACTIONS: u128 = 1_024;
 
@@ -24,12 +24,12 @@ pub(super) struct Summand<'a> {
 
 impl Summand<'_> {
     fn count(&self, id: u8, element: usize) -> Option<u64> {
-        let (_, numbers) = layout::find(id, self.types, self.numbers)?;
+        let (_, numbers) = layout::find_numbers(id, self.types, self.numbers)?;
         numbers.get(element).copied()
     }
 
     fn rate(&self, id: u8, element: usize) -> Option<Rate> {
-        let (stored, numbers) = layout::find(id, self.types, self.numbers)?;
+        let (stored, numbers) = layout::find_numbers(id, self.types, self.numbers)?;
         let (triples, _) = numbers.as_chunks();
         Rate::after(self.age, *triples.get(element)?, stored.period)
     }
@@ -49,8 +49,8 @@ impl EntrySum {
             .iter()
             .map(|summand| summand.lifetime)
             .max()
-            .unwrap_or(ZEROS_LIFETIME);
-        let lifetime = narrow(longest).min(table.expire);
+            .unwrap_or(EMPTY_SUM_TTL);
+        let lifetime = saturating_u32(longest).min(table.expire);
         let mut sum = Self {
             numbers: Vec::new(),
             lifetime,
@@ -59,11 +59,11 @@ impl EntrySum {
 
         for summand in summands {
             if summand.lifetime < longest || table.expire == 0 {
-                sum.expire_in(summand.lifetime);
+                sum.limit_validity(summand.lifetime);
             }
         }
         if table.expire != 0 && longest > table.expire.into() {
-            sum.expire_in((table.expire / 2).into());
+            sum.limit_validity((table.expire / 2).into());
         }
 
         for stored in &table.types {
@@ -122,18 +122,19 @@ impl EntrySum {
 
         // HAProxy reads the rate into 32 bits, where an overflow would look like a low rate.
         let headroom = u128::from(u32::MAX - current);
-        let previous_max = narrow(headroom * u128::from(period) / u128::from(remaining.max(1)));
+        let previous_max =
+            saturating_u32(headroom * u128::from(period) / u128::from(remaining.max(1)));
         let triple = [period - remaining, current, previous.min(previous_max)];
         self.numbers.extend(triple.map(u64::from));
 
         if rates.len() > 1 || rates.iter().any(|rate| rate.period != period) {
-            self.expire_in(remaining.into());
+            self.limit_validity(remaining.into());
         }
     }
 
-    fn expire_in(&mut self, time: u64) {
+    fn limit_validity(&mut self, time: u64) {
         let valid_for = self.valid_for.unwrap_or(u32::MAX);
-        self.valid_for = Some(valid_for.min(narrow(time)));
+        self.valid_for = Some(valid_for.min(saturating_u32(time)));
     }
 }
 
@@ -158,12 +159,15 @@ impl Rate {
         };
 
         let (current, previous) = match age.checked_div(period.into())? {
-            0 => (narrow(current).into(), narrow(previous).into()),
-            1 => (0, narrow(current).into()),
+            0 => (
+                saturating_u32(current).into(),
+                saturating_u32(previous).into(),
+            ),
+            1 => (0, saturating_u32(current).into()),
             _ => return None,
         };
 
-        let remaining = period - narrow(age % u64::from(period));
+        let remaining = period - saturating_u32(age % u64::from(period));
         (current + previous > 0).then_some(Self {
             period,
             remaining,
@@ -174,9 +178,9 @@ impl Rate {
 }
 
 fn round_to_events(fractions: u128) -> u32 {
-    narrow((fractions + FRACTIONS / 2) / FRACTIONS)
+    saturating_u32((fractions + FRACTIONS / 2) / FRACTIONS)
 }
 
-fn narrow(number: impl TryInto<u32>) -> u32 {
+fn saturating_u32(number: impl TryInto<u32>) -> u32 {
     number.try_into().unwrap_or(u32::MAX)
 }

@@ -7,7 +7,7 @@
 
 use std::fmt::{Display, Write as _};
 
-use phalanx::for_command::cold::ColdSort as _;
+use phalanx::for_command::compact_sort::ColdSort as _;
 use phalanx::for_command::gauges::{self, FleetGauge, SERIES_MAX};
 use phalanx::lb::BalancerCondition;
 
@@ -18,17 +18,17 @@ pub(super) fn render(service: &Service) -> String {
     let mut page = GaugePage::new(service.cluster.node_id().as_str());
 
     let version = [("version", env!("CARGO_PKG_VERSION"))];
-    page.gauge(
+    page.write_gauge(
         "phalanx_build_info",
         "Always 1; the label has the agent's version",
         [(version, 1)],
     );
 
-    page.gauges(&gauges::of_fleet(&service.fleet));
+    page.write_gauges(&gauges::fleet_gauges(&service.fleet));
     write_unused(&mut page, service);
 
     let cannot_save = [([], u8::from(service.fleet.cannot_save()))];
-    page.gauge(
+    page.write_gauge(
         "phalanx_state_unsaved",
         "1 while a node with persist-state cannot write its file",
         cannot_save,
@@ -40,14 +40,14 @@ pub(super) fn render(service: &Service) -> String {
     let samples = left_drained
         .iter()
         .map(|name| ([("backend", name.as_str())], 1));
-    page.gauge(
+    page.write_gauge(
         "phalanx_roll_stopped",
         "1 for each backend that a stopped roll has left drained",
         samples,
     );
 
     let rule_count = [([], service.control.limits().rules.len())];
-    page.gauge("phalanx_limit_rules", "Rules of rate limits", rule_count);
+    page.write_gauge("phalanx_limit_rules", "Rules of rate limits", rule_count);
 
     page.finish()
 }
@@ -73,7 +73,7 @@ fn write_unused(page: &mut GaugePage, service: &Service) {
             (labels, 1)
         });
 
-    page.gauge(
+    page.write_gauge(
         "phalanx_backend_unused",
         "1 for each backend that gets no requests at an agent's balancer",
         samples,
@@ -95,7 +95,7 @@ fn write_balancers(page: &mut GaugePage, service: &Service) {
         let labels = [("balancer", *name), ("condition", condition.as_str())];
         (labels, 1)
     });
-    page.gauge(
+    page.write_gauge(
         "phalanx_balancer_condition",
         "1 for the current condition of each balancer of this node",
         samples,
@@ -112,7 +112,7 @@ fn write_balancers(page: &mut GaugePage, service: &Service) {
         ];
         (labels, 1)
     });
-    page.gauge(
+    page.write_gauge(
         "phalanx_balancer_unattended",
         "1 for each balancer of another node whose agent has left or is dead",
         samples,
@@ -135,18 +135,18 @@ impl GaugePage {
         }
     }
 
-    fn gauges(&mut self, gauges: &[FleetGauge]) {
+    fn write_gauges(&mut self, gauges: &[FleetGauge]) {
         for gauge in gauges {
             let samples = gauge.samples.iter().map(|(text, value)| {
                 let label = gauge.label.map(|label| (label, text.as_str()));
                 (label, value)
             });
-            self.gauge(gauge.name, gauge.meaning, samples);
+            self.write_gauge(gauge.name, gauge.description, samples);
         }
     }
 
     /// Appends a gauge with its first [`SERIES_MAX`] samples, and counts the rest.
-    fn gauge<'a, L: IntoIterator<Item = (&'static str, &'a str)>, V: Display>(
+    fn write_gauge<'a, L: IntoIterator<Item = (&'static str, &'a str)>, V: Display>(
         &mut self,
         name: &str,
         meaning: &str,
@@ -174,7 +174,7 @@ impl GaugePage {
 
     fn finish(mut self) -> String {
         let omitted = [([], self.omitted)];
-        self.gauge(
+        self.write_gauge(
             "phalanx_series_omitted",
             "Series left off this page because a gauge has too many",
             omitted,
@@ -202,7 +202,7 @@ mod tests {
     fn a_name_cannot_end_its_label_or_its_line() {
         let mut page = GaugePage::new("a");
         let pools = BTreeMap::from([("x\\\"} 1\ny\\".into(), (2, 1))]);
-        page.gauges(&gauges::of_pools(pools));
+        page.write_gauges(&gauges::pool_gauges(pools));
 
         let line = r#"phalanx_pool_backends{node_id="a",pool="x\\\"} 1\ny\\"} 2"#;
         assert!(page.finish().lines().any(|written| written == line));
@@ -214,7 +214,7 @@ mod tests {
         let pools = healthy.chain([("zebra".into(), (3, 1))]).collect();
 
         let mut page = GaugePage::new("a");
-        page.gauges(&gauges::of_pools(pools));
+        page.write_gauges(&gauges::pool_gauges(pools));
         let text = page.finish();
 
         assert_eq!(text.matches("\nphalanx_pool_backends{").count(), SERIES_MAX);

@@ -13,7 +13,7 @@ use crate::agent::{
 
 pub(super) const PATH: &str = "/metrics";
 /// Interval at which samples are folded into buckets, so that they do not pile up between scrapes.
-const UPKEEP: Duration = Duration::from_secs(5);
+const UPKEEP_INTERVAL: Duration = Duration::from_secs(5);
 
 /// The recorder of this process.
 #[derive(Clone)]
@@ -21,7 +21,7 @@ pub(super) struct Exporter(PrometheusHandle);
 
 impl Exporter {
     /// Installs the global recorder.
-    pub(super) fn begin() -> Result<Self, String> {
+    pub(super) fn install() -> Result<Self, String> {
         let seconds = Matcher::Suffix("_seconds".into());
         let bytes = Matcher::Suffix("_bytes".into());
 
@@ -34,10 +34,10 @@ impl Exporter {
     }
 
     /// Runs the recorder's upkeep until shutdown.
-    pub(super) async fn upkeep(&self, service: &Service) {
+    pub(super) async fn run_upkeep(&self, service: &Service) {
         loop {
             tokio::select! {
-                () = sleep(UPKEEP) => self.0.run_upkeep(),
+                () = sleep(UPKEEP_INTERVAL) => self.0.run_upkeep(),
                 () = service.stopped() => return,
             }
         }

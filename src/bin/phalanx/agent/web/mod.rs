@@ -48,15 +48,15 @@ use crate::agent::Service;
 /// that no host can lock out the others.
 const CLIENTS_MAX: usize = 256;
 const CLIENTS_PER_HOST: usize = 32;
-const REQUEST_WITHIN: Duration = Duration::from_secs(10);
+const REQUEST_TIMEOUT: Duration = Duration::from_secs(10);
 const REQUEST_LEN_MAX: usize = 16 * 1024;
 /// A client that reads nothing for this timeout is disconnected. Data in the kernel's buffer counts
 /// as read, so the buffer is small: otherwise a quiet stream would keep a stalled client for an
 /// hour.
-const READ_WITHIN: Duration = Duration::from_secs(10);
+const CLIENT_READ_TIMEOUT: Duration = Duration::from_secs(10);
 const SEND_BUFFER: usize = 64 * 1024;
 /// Time allowed at shutdown for responses in progress.
-const LAST_ANSWERS: Duration = Duration::from_secs(1);
+const SHUTDOWN_GRACE_TIMEOUT: Duration = Duration::from_secs(1);
 /// Interval between attempts to bind a port that is in use.
 const BIND_RETRY_INTERVAL: Duration = Duration::from_secs(5);
 const ACCEPT_RETRY_DELAY: Duration = Duration::from_millis(100);
@@ -78,7 +78,7 @@ pub(super) fn sites(
     if let Some(address) = exporter {
         sites.push(Site {
             address,
-            exporter: Some(Exporter::begin()?),
+            exporter: Some(Exporter::install()?),
             view: None,
         });
     }
@@ -102,7 +102,7 @@ pub(super) fn sites(
 }
 
 /// Fails if the command was built without the live view.
-pub(super) fn has_view() -> Result<(), String> {
+pub(super) fn check_view_is_built() -> Result<(), String> {
     LiveView::new().map(drop)
 }
 
@@ -111,13 +111,13 @@ impl Site {
     pub(super) async fn serve(self, service: Service) {
         let upkeep = async {
             if let Some(exporter) = &self.exporter {
-                exporter.upkeep(&service).await;
+                exporter.run_upkeep(&service).await;
             }
         };
-        tokio::join!(upkeep, self.answer_all(&service));
+        tokio::join!(upkeep, self.accept_clients(&service));
     }
 
-    async fn answer_all(&self, service: &Service) {
+    async fn accept_clients(&self, service: &Service) {
         let Some(listener) = self.listen(service).await else {
             return;
         };
@@ -142,7 +142,7 @@ impl Site {
             match accepted {
                 Ok((stream, peer)) => {
                     let host_permits = hosts
-                        .entry(host(peer.ip()))
+                        .entry(host_key(peer.ip()))
                         .or_insert_with(|| Semaphore::new(CLIENTS_PER_HOST).into());
                     let Ok(host_permit) = Arc::clone(host_permits).try_acquire_owned() else {
                         continue;
@@ -240,7 +240,7 @@ impl Client {
         });
         let connection = http1::Builder::new()
             .timer(TokioTimer::new())
-            .header_read_timeout(REQUEST_WITHIN)
+            .header_read_timeout(REQUEST_TIMEOUT)
             .max_buf_size(REQUEST_LEN_MAX)
             .keep_alive(false) // an idle connection would hold a permit
             .serve_connection(TokioIo::new(stream), handler);
@@ -249,13 +249,13 @@ impl Client {
         loop {
             tokio::select! {
                 _ = &mut connection => return,
-                read = timeout(READ_WITHIN, progress_receiver.changed()) => {
+                read = timeout(CLIENT_READ_TIMEOUT, progress_receiver.changed()) => {
                     if read.is_err() {
                         return;
                     }
                 }
                 () = service.stopped() => {
-                    let _ = timeout(LAST_ANSWERS, connection).await;
+                    let _ = timeout(SHUTDOWN_GRACE_TIMEOUT, connection).await;
                     return;
                 }
             }
@@ -264,7 +264,7 @@ impl Client {
 
     async fn answer(&self, request: Request<Incoming>, progress: watch::Sender<()>) -> HttpAnswer {
         let (request, _) = request.into_parts();
-        if let Err(refusal) = self.may_ask(&request) {
+        if let Err(refusal) = self.validate_request(&request) {
             return refusal;
         }
 
@@ -281,7 +281,7 @@ impl Client {
 
     /// Checks method and host. Only IP addresses and `localhost` are accepted, which prevents DNS
     /// rebinding.
-    fn may_ask(&self, request: &Parts) -> Result<(), HttpAnswer> {
+    fn validate_request(&self, request: &Parts) -> Result<(), HttpAnswer> {
         if ![Method::GET, Method::HEAD].contains(&request.method) {
             return Err(plain(
                 StatusCode::METHOD_NOT_ALLOWED,
@@ -319,7 +319,7 @@ impl Client {
 }
 
 /// The key of the per-host limit. An IPv6 host can use its whole /64.
-fn host(address: IpAddr) -> IpAddr {
+fn host_key(address: IpAddr) -> IpAddr {
     match address.to_canonical() {
         IpAddr::V6(address) => {
             let prefix = address.to_bits() >> 64 << 64;

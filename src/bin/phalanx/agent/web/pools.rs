@@ -3,7 +3,7 @@
 
 use std::collections::BTreeMap;
 
-use phalanx::for_command::cold::ColdSort as _;
+use phalanx::for_command::compact_sort::ColdSort as _;
 use phalanx::lb::DrainAnswer;
 use serde::Serialize;
 use serde_json::{Value, json};
@@ -48,7 +48,7 @@ struct CountsAtBalancer {
 /// The first backends, with counts that cover all of them. `words` is the page's filter, in lower
 /// case.
 pub(super) fn message(mut list: BackendList, words: &[String]) -> Value {
-    list.backends = most_wanted_first(list.backends, words);
+    list.backends = most_relevant_first(list.backends, words);
 
     let count = list.backends.len();
     let ready = list
@@ -59,7 +59,7 @@ pub(super) fn message(mut list: BackendList, words: &[String]) -> Value {
     let matching = list
         .backends
         .partition_point(|backend| matches(backend, words));
-    let pools = json!(pools(&list.backends, matching));
+    let pools = json!(count_by_pool(&list.backends, matching));
 
     list.backends.truncate(BACKENDS_MAX);
     for backend in &mut list.backends {
@@ -81,7 +81,7 @@ pub(super) fn message(mut list: BackendList, words: &[String]) -> Value {
 ///
 /// Pools and conditions are interleaved, so that a thousand dead backends hide neither another pool
 /// nor a drain.
-fn most_wanted_first(backends: Vec<BackendRow>, words: &[String]) -> Vec<BackendRow> {
+fn most_relevant_first(backends: Vec<BackendRow>, words: &[String]) -> Vec<BackendRow> {
     let mut group_sizes = BTreeMap::<_, usize>::new();
     let mut ranked = Vec::new();
     for backend in backends {
@@ -146,7 +146,7 @@ fn has_remark(backend: &BackendRow) -> bool {
 ///
 /// The pools of the first `BACKENDS_MAX` backends are all listed, and others until the list has
 /// that length.
-fn pools(backends: &[BackendRow], matching: usize) -> Vec<PoolCounts<'_>> {
+fn count_by_pool(backends: &[BackendRow], matching: usize) -> Vec<PoolCounts<'_>> {
     let mut pools = BTreeMap::<Option<&String>, PoolCounts<'_>>::new();
     for (index, backend) in backends.iter().enumerate() {
         let no_pool = backend.pools.is_empty().then_some(None);
@@ -216,7 +216,7 @@ mod tests {
         message(serde_json::from_value(list).unwrap(), words)
     }
 
-    fn has(message: &Value, name: &str) -> bool {
+    fn has_backend(message: &Value, name: &str) -> bool {
         message["backends"]
             .as_array()
             .unwrap()
@@ -258,11 +258,11 @@ mod tests {
         ];
 
         let unfiltered = message_of(&groups, &[]);
-        assert!(has(&unfiltered, "web-0"));
-        assert!(!has(&unfiltered, "auth-0"));
+        assert!(has_backend(&unfiltered, "web-0"));
+        assert!(!has_backend(&unfiltered, "auth-0"));
 
         let filtered = message_of(&groups, &["auth".into(), "ready".into()]);
-        assert!(has(&filtered, "auth-0"));
+        assert!(has_backend(&filtered, "auth-0"));
         assert_eq!(filtered["matching"], 1);
     }
 }

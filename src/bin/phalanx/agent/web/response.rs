@@ -35,7 +35,7 @@ pub(super) fn plain(status: StatusCode, text: &str) -> HttpAnswer {
     HttpAnswer {
         status,
         content_type: "text/plain; charset=utf-8",
-        content: Content::whole(text.to_owned()),
+        content: Content::buffered(text.to_owned()),
     }
 }
 
@@ -44,7 +44,7 @@ impl HttpAnswer {
         Self {
             status: StatusCode::OK,
             content_type,
-            content: Content::whole(content),
+            content: Content::buffered(content),
         }
     }
 
@@ -66,25 +66,25 @@ impl HttpAnswer {
 
 pub(super) enum Content {
     /// `None` once it was handed over.
-    Whole(Option<Bytes>),
+    Buffered(Option<Bytes>),
     #[cfg_attr(
         not(feature = "ui"),
         expect(dead_code, reason = "only the live view streams")
     )]
     Live {
-        pieces: mpsc::Receiver<Bytes>,
+        chunks: mpsc::Receiver<Bytes>,
         /// Signalled for each chunk that hyper takes, which it does only while the client reads.
         progress: watch::Sender<()>,
     },
 }
 
 impl Content {
-    fn whole(content: impl Into<Bytes>) -> Self {
+    fn buffered(content: impl Into<Bytes>) -> Self {
         let content: Bytes = content.into();
         if content.is_empty() {
-            return Self::Whole(None);
+            return Self::Buffered(None);
         }
-        Self::Whole(Some(content))
+        Self::Buffered(Some(content))
     }
 }
 
@@ -97,11 +97,8 @@ impl Body for Content {
         context: &mut Context<'_>,
     ) -> Poll<Option<Result<Frame<Bytes>, Infallible>>> {
         let next = match &mut *self {
-            Self::Whole(bytes) => Poll::Ready(bytes.take()),
-            Self::Live {
-                pieces: chunks,
-                progress,
-            } => {
+            Self::Buffered(bytes) => Poll::Ready(bytes.take()),
+            Self::Live { chunks, progress } => {
                 let chunk = chunks.poll_recv(context);
                 if chunk.is_ready() {
                     progress.send_replace(());
@@ -113,12 +110,12 @@ impl Body for Content {
     }
 
     fn is_end_stream(&self) -> bool {
-        matches!(self, Self::Whole(None))
+        matches!(self, Self::Buffered(None))
     }
 
     fn size_hint(&self) -> SizeHint {
         match self {
-            Self::Whole(content) => {
+            Self::Buffered(content) => {
                 let len = content.as_ref().map_or(0, Bytes::len);
                 SizeHint::with_exact(len as u64)
             }
@@ -134,13 +131,10 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_piece_that_nobody_has_taken_is_no_progress() {
+    fn a_chunk_that_hyper_has_not_taken_is_no_progress() {
         let (sender, chunks) = mpsc::channel(1);
         let (progress, mut progress_receiver) = watch::channel(());
-        let mut body = Content::Live {
-            pieces: chunks,
-            progress,
-        };
+        let mut body = Content::Live { chunks, progress };
         let mut context = Context::from_waker(Waker::noop());
         let mut read = || Pin::new(&mut body).poll_frame(&mut context);
         assert!(read().is_pending());

@@ -36,12 +36,12 @@ use crate::{
 /// Concurrent streams. Each makes the node copy every record change.
 const READERS_MAX: usize = 16;
 /// Messages buffered per stream. One message can list every node.
-const AHEAD: usize = 2;
+const BUFFERED_MESSAGES_MAX: usize = 2;
 /// The longest delay before a status change is sent.
-const TICK: Duration = Duration::from_millis(250);
-/// Ticks between periodic snapshots, for each `NODES_PER_VIEW` nodes.
-const TICKS_PER_VIEW: usize = 4;
-const NODES_PER_VIEW: usize = 250;
+const TICK_INTERVAL: Duration = Duration::from_millis(250);
+/// Ticks between periodic snapshots, for each `NODES_PER_SNAPSHOT_STEP` nodes.
+const TICKS_PER_SNAPSHOT: usize = 4;
+const NODES_PER_SNAPSHOT_STEP: usize = 250;
 /// Keeps that interval below the 10 s after which a stream counts as stalled.
 const TICKS_MAX: usize = 20;
 /// Record changes sent between two snapshots. Further ones are only counted.
@@ -51,9 +51,10 @@ const RECORDS_MAX: usize = 200;
 const VALUE_LEN_MAX: usize = 300;
 /// Nodes per snapshot that get the cause and age of their status.
 const EXPLAINED_MAX: usize = 50;
-/// The interval of the backends for each `NODES_PER_LOOK` nodes, since every node is queried.
-const BACKENDS_EVERY: Duration = Duration::from_secs(1);
-const NODES_PER_LOOK: usize = 100;
+/// The interval of the backends for each `NODES_PER_BACKENDS_STEP` nodes, since every node is
+/// queried.
+const BACKENDS_INTERVAL: Duration = Duration::from_secs(1);
+const NODES_PER_BACKENDS_STEP: usize = 100;
 /// Balancers sent with the backends.
 const BALANCERS_MAX: usize = 500;
 /// Rules of rate limits sent with a snapshot.
@@ -140,28 +141,25 @@ impl LiveView {
             return plain(StatusCode::SERVICE_UNAVAILABLE, &text);
         };
 
-        let filter = field(query, "find").to_lowercase();
+        let filter = query_field(query, "find").to_lowercase();
         let words = filter
             .split_whitespace()
             .take(WORDS_MAX)
             .map(str::to_owned)
             .collect();
-        let chunks = live(service.clone(), words, permit);
+        let chunks = spawn_stream(service.clone(), words, permit);
 
         HttpAnswer {
             status: StatusCode::OK,
             content_type: "text/event-stream",
-            content: Content::Live {
-                pieces: chunks,
-                progress,
-            },
+            content: Content::Live { chunks, progress },
         }
     }
 }
 
 /// Explains the status of the node that the query names.
 fn explain(service: &Service, query: &str) -> HttpAnswer {
-    let node = NodeId::new(field(query, "node")).ok();
+    let node = NodeId::new(query_field(query, "node")).ok();
     let explanation = node.and_then(|node| service.cluster.explain(&node));
     let text = explanation.map(|explanation| explanation.to_string());
     HttpAnswer::ok("application/json", json!({ "text": text }).to_string())
@@ -169,17 +167,17 @@ fn explain(service: &Service, query: &str) -> HttpAnswer {
 
 /// Streams events until the page disconnects or the agent stops. Backends that match `words` are
 /// sent first.
-fn live(
+fn spawn_stream(
     service: Service,
     words: Vec<String>,
     permit: OwnedSemaphorePermit,
 ) -> mpsc::Receiver<Bytes> {
-    let (chunks, receiver) = mpsc::channel(AHEAD);
+    let (chunks, receiver) = mpsc::channel(BUFFERED_MESSAGES_MAX);
     tokio::spawn(boxed(async move {
         let stream = PageStream {
-            pieces: chunks.clone(),
+            chunks: chunks.clone(),
             changes: 0,
-            left_out: 0,
+            omitted: 0,
         };
         tokio::select! {
             _ = stream.run(&service) => {}
@@ -204,17 +202,17 @@ async fn send_backends(
         let (backend_list, balancer_list) =
             tokio::join!(service.control.backends(), service.control.balancers());
         send(chunks, "backends", &pools::message(backend_list, words)).await?;
-        send(chunks, "balancers", &balancers(balancer_list)).await?;
+        send(chunks, "balancers", &balancers_message(balancer_list)).await?;
 
         let nodes = service.cluster.cluster_size();
-        let steps = u32::try_from(1 + nodes / NODES_PER_LOOK).unwrap_or(u32::MAX);
-        sleep(BACKENDS_EVERY * steps).await;
+        let steps = u32::try_from(1 + nodes / NODES_PER_BACKENDS_STEP).unwrap_or(u32::MAX);
+        sleep(BACKENDS_INTERVAL * steps).await;
     }
 }
 
 /// The first balancers, with counts that cover all of them. The list begins with those that have
 /// problems.
-fn balancers(mut list: BalancerList) -> Value {
+fn balancers_message(mut list: BalancerList) -> Value {
     let count = list.balancers.len();
     let departed = list.balancers.iter().filter(|row| row.departed).count();
     let ok = list
@@ -228,17 +226,17 @@ fn balancers(mut list: BalancerList) -> Value {
 }
 
 struct PageStream {
-    pieces: mpsc::Sender<Bytes>,
+    chunks: mpsc::Sender<Bytes>,
     /// Record changes since the last snapshot, and how many of them were dropped.
     changes: usize,
-    left_out: usize,
+    omitted: usize,
 }
 
 impl PageStream {
     /// Returns once the page has disconnected.
     async fn run(mut self, service: &Service) -> Option<()> {
         let mut events = service.cluster.events();
-        let mut ticks = interval(TICK);
+        let mut ticks = interval(TICK_INTERVAL);
         ticks.set_missed_tick_behavior(MissedTickBehavior::Delay);
 
         let mut ticks_waited = 0;
@@ -246,7 +244,7 @@ impl PageStream {
         let mut history_position = 0;
         loop {
             tokio::select! {
-                event = next(&mut events) => {
+                event = next_event(&mut events) => {
                     let event = event?;
                     match event.kind {
                         EventKind::StateChanged => self.send_change(&event).await?,
@@ -272,8 +270,8 @@ impl PageStream {
     async fn send_history(&self, service: &Service, position: usize) -> Option<usize> {
         let (next_position, events) = service.control.events_from(position);
         if next_position != position {
-            let messages = events.iter().map(message).collect();
-            send(&self.pieces, "events", &messages).await?;
+            let messages = events.iter().map(event_message).collect();
+            send(&self.chunks, "events", &messages).await?;
         }
         Some(next_position)
     }
@@ -281,11 +279,11 @@ impl PageStream {
     /// Sends a snapshot of the cluster and its rate limits, and returns the number of nodes.
     async fn send_snapshot(&mut self, service: &Service) -> Option<usize> {
         let nodes = service.cluster.all_nodes();
-        let snapshot = view(service, &nodes);
+        let snapshot = snapshot(service, &nodes);
 
-        self.send_left_out().await?;
-        send(&self.pieces, "view", &snapshot).await?;
-        send(&self.pieces, "limits", &limits(service)).await?;
+        self.send_omitted_count().await?;
+        send(&self.chunks, "view", &snapshot).await?;
+        send(&self.chunks, "limits", &limits_message(service)).await?;
         Some(nodes.len())
     }
 
@@ -296,7 +294,7 @@ impl PageStream {
 
         self.changes += 1;
         if self.changes > CHANGES_MAX {
-            self.left_out += 1;
+            self.omitted += 1;
             return Some(());
         }
 
@@ -314,21 +312,21 @@ impl PageStream {
             "node_id": event.node_id.as_ref().map(NodeId::as_str),
             "state_type": state_type.as_str(),
         });
-        send(&self.pieces, "event", &message).await
+        send(&self.chunks, "event", &message).await
     }
 
-    async fn send_left_out(&mut self) -> Option<()> {
+    async fn send_omitted_count(&mut self) -> Option<()> {
         self.changes = 0;
-        match std::mem::take(&mut self.left_out) {
+        match std::mem::take(&mut self.omitted) {
             0 => Some(()),
-            count => send(&self.pieces, "left-out", &json!({ "changes": count })).await,
+            count => send(&self.chunks, "left-out", &json!({ "changes": count })).await,
         }
     }
 }
 
 fn ticks_per_snapshot(node_count: usize) -> usize {
-    let steps = 1 + node_count / NODES_PER_VIEW;
-    (TICKS_PER_VIEW * steps).min(TICKS_MAX)
+    let steps = 1 + node_count / NODES_PER_SNAPSHOT_STEP;
+    (TICKS_PER_SNAPSHOT * steps).min(TICKS_MAX)
 }
 
 async fn send(chunks: &mpsc::Sender<Bytes>, name: &str, data: &Value) -> Option<()> {
@@ -353,7 +351,7 @@ struct EventMessage<'a> {
     signer: Option<&'a OrderSigner>,
 }
 
-fn message(event: &EventRow) -> Value {
+fn event_message(event: &EventRow) -> Value {
     let mut message = EventMessage {
         kind: &event.kind,
         timestamp: &event.timestamp,
@@ -391,12 +389,12 @@ fn message(event: &EventRow) -> Value {
     json!(message)
 }
 
-async fn next(events: &mut EventStream) -> Option<ClusterEvent> {
+async fn next_event(events: &mut EventStream) -> Option<ClusterEvent> {
     poll_fn(|context| Pin::new(&mut *events).poll_next(context)).await
 }
 
 /// A snapshot of the cluster.
-fn view(service: &Service, nodes: &BTreeMap<NodeId, NodeInfo>) -> Value {
+fn snapshot(service: &Service, nodes: &BTreeMap<NodeId, NodeInfo>) -> Value {
     let cluster = &service.cluster;
     let local_id = cluster.node_id();
     let stats = cluster.stats();
@@ -470,7 +468,7 @@ struct LimitsMessage {
 }
 
 /// The first rules of rate limits, and the keys that are being denied.
-fn limits(service: &Service) -> Value {
+fn limits_message(service: &Service) -> Value {
     let mut list = service.control.limits();
     let count = list.rules.len();
     list.rules.truncate(RULES_MAX);
@@ -480,8 +478,8 @@ fn limits(service: &Service) -> Value {
 /// The first records of a type whose keys contain the filter. The scan holds `permit` even if the
 /// client disconnects.
 async fn table(service: &Service, query: &str, permit: Option<OwnedSemaphorePermit>) -> HttpAnswer {
-    let type_name = field(query, "type");
-    let filter = field(query, "filter");
+    let type_name = query_field(query, "type");
+    let filter = query_field(query, "filter");
     let cluster = service.cluster.clone();
 
     // The table may be large.
@@ -515,11 +513,11 @@ fn scan_table(cluster: &Cluster, type_name: &str, filter: &str) -> Value {
         });
     }
 
-    let rows: Vec<_> = records.values().map(row).collect();
+    let rows: Vec<_> = records.values().map(record_row).collect();
     json!({ "records": rows, "more": has_more })
 }
 
-fn row(record: &SyncableState) -> Value {
+fn record_row(record: &SyncableState) -> Value {
     let value = match of_value(&record.value) {
         Value::String(text) => text,
         other => other.to_string(),
@@ -540,7 +538,7 @@ fn row(record: &SyncableState) -> Value {
 }
 
 /// Decodes a field of a URL-encoded query.
-fn field(query: &str, name: &str) -> String {
+fn query_field(query: &str, name: &str) -> String {
     let value = query
         .split('&')
         .find_map(|field| field.strip_prefix(name)?.strip_prefix('='));
@@ -572,8 +570,8 @@ mod tests {
     #[test]
     fn a_query_is_read_as_browsers_write_it() {
         let query = "type=drain%2Fx&filter=a+%C3%A9%25%";
-        assert_eq!(field(query, "type"), "drain/x");
-        assert_eq!(field(query, "filter"), "a é%%");
-        assert_eq!(field(query, "none"), "");
+        assert_eq!(query_field(query, "type"), "drain/x");
+        assert_eq!(query_field(query, "filter"), "a é%%");
+        assert_eq!(query_field(query, "none"), "");
     }
 }

@@ -2,24 +2,24 @@
 
 use serde_json::{Value, json};
 
-use super::requests::waited;
+use super::requests::wait_timeout;
 use crate::{
     client::{
         apply, backends, balancers,
-        connection::{typed, typed_items},
-        event_line::dated,
+        connection::{parse_answer, parse_items},
+        event_line::format_dated_event,
+        format::{
+            MEMBER_HEADERS, colourize, counters, has_colours, member_cells, plural, sanitize,
+            sanitized_report, status_counts, table, value,
+        },
         limits,
-        options::{Ask, BackendsCommand},
+        options::{BackendsCommand, ClientCommand},
         orders,
         protocol::{
             EventList, ExplainAnswer, InfoAnswer, JoinAnswer, MemberList, MemberPart, RecordRow,
             ReloadAnswer, StatsAnswer, TypeList,
         },
         records, roles,
-        show::{
-            MEMBER, clean, counted, counters, has_colours, member, painted, plural, report_of,
-            table, value,
-        },
     },
     report::{Failure, Report},
 };
@@ -27,115 +27,131 @@ use crate::{
 /// Formats an answer. `previous_stats` has the last counters of `stats --watch`; `json` skips the
 /// table of records.
 pub(in crate::client) fn report(
-    command: &Ask,
+    command: &ClientCommand,
     items: Vec<Value>,
     answer: Value,
     previous_stats: Option<&Value>,
     json: bool,
 ) -> Result<Report, Failure> {
     Ok(match command {
-        Ask::Balancers { .. } => balancers::list(&typed(answer)?),
-        Ask::Members { .. } | Ask::Top { .. } => members(typed(answer)?)?,
-        Ask::Info => info(&typed(answer)?),
-        Ask::Stats { .. } => stats(typed(answer)?, previous_stats),
-        Ask::Get {
+        ClientCommand::Balancers { .. } => balancers::list(&parse_answer(answer)?),
+        ClientCommand::Members { .. } | ClientCommand::Top { .. } => {
+            members(parse_answer(answer)?)?
+        }
+        ClientCommand::Info => info(&parse_answer(answer)?),
+        ClientCommand::Stats { .. } => stats(parse_answer(answer)?, previous_stats),
+        ClientCommand::Get {
             state_type, key, ..
         } => {
-            let rows: Vec<RecordRow> = typed_items(items)?;
-            records::list(state_type, key.as_deref(), &rows, &typed(answer)?, json)
+            let rows: Vec<RecordRow> = parse_items(items)?;
+            records::list(
+                state_type,
+                key.as_deref(),
+                &rows,
+                &parse_answer(answer)?,
+                json,
+            )
         }
-        Ask::Keys {
+        ClientCommand::Keys {
             state_type: None, ..
-        } => records::types(&typed::<TypeList>(answer)?.types),
-        Ask::Keys {
+        } => records::types(&parse_answer::<TypeList>(answer)?.types),
+        ClientCommand::Keys {
             state_type: Some(state_type),
             ..
-        } => records::keys(state_type, typed_items(items)?, &typed(answer)?),
-        Ask::Set {
+        } => records::keys(state_type, parse_items(items)?, &parse_answer(answer)?),
+        ClientCommand::Set {
             state_type, key, ..
-        } => records::written(&record_name(state_type, key), &typed(answer)?),
-        Ask::Remove { state_type, key } => {
-            records::removed(&record_name(state_type, key), &typed(answer)?)
+        } => records::write_report(&record_name(state_type, key), &parse_answer(answer)?),
+        ClientCommand::Remove { state_type, key } => {
+            records::removal_report(&record_name(state_type, key), &parse_answer(answer)?)
         }
-        Ask::Explain { node } => explained(node, typed(answer)?),
-        Ask::Forget { node } => Report::new(format!("{node} is forgotten")),
-        Ask::Join { addresses } => joined(addresses.len(), &typed(answer)?),
-        Ask::Leave => Report::new("the node has left, and its agent ends"),
-        Ask::Reload => reloaded(&typed(answer)?),
-        Ask::Watch { .. } | Ask::Roll(_) => Report::new("it is shown as it happens"),
-        Ask::Events { .. } => events(typed(answer)?),
-        Ask::Backends { about: None, .. } => backends::list(&typed(answer)?),
-        Ask::Backends {
+        ClientCommand::Explain { node } => explain_report(node, parse_answer(answer)?),
+        ClientCommand::Forget { node } => Report::new(format!("{node} is forgotten")),
+        ClientCommand::Join { addresses } => join_report(addresses.len(), &parse_answer(answer)?),
+        ClientCommand::Leave => Report::new("the node has left, and its agent ends"),
+        ClientCommand::Reload => reload_report(&parse_answer(answer)?),
+        ClientCommand::Watch { .. } | ClientCommand::Roll(_) => {
+            Report::new("it is shown as it happens")
+        }
+        ClientCommand::Events { .. } => events(parse_answer(answer)?),
+        ClientCommand::Backends { about: None, .. } => backends::list(&parse_answer(answer)?),
+        ClientCommand::Backends {
             about: Some(BackendsCommand::Show { .. }),
             ..
-        } => backends::one(typed(answer)?),
-        Ask::Backends {
+        } => backends::detailed_report(parse_answer(answer)?),
+        ClientCommand::Backends {
             about: Some(BackendsCommand::Remove { .. }),
             ..
-        } => orders::removed(&typed(answer)?),
-        Ask::Export => apply::exported(items, json)?,
-        Ask::Apply(_) => apply::applied(&typed(answer)?),
-        Ask::Sources => apply::sources(&typed(answer)?),
-        Ask::Freeze | Ask::Thaw => orders::frozen(&typed(answer)?),
-        Ask::Backends {
+        } => orders::removal_report(&parse_answer(answer)?),
+        ClientCommand::Export => apply::export_report(items, json)?,
+        ClientCommand::Apply(_) => apply::apply_report(&parse_answer(answer)?),
+        ClientCommand::Sources => apply::sources_report(&parse_answer(answer)?),
+        ClientCommand::Freeze | ClientCommand::Thaw => {
+            orders::freeze_report(&parse_answer(answer)?)
+        }
+        ClientCommand::Backends {
             about: Some(BackendsCommand::Add { .. }),
             ..
         }
-        | Ask::Enable { .. }
-        | Ask::Disable { .. }
-        | Ask::Weight { .. } => orders::changed(&typed(answer)?),
-        Ask::Drain {
+        | ClientCommand::Enable { .. }
+        | ClientCommand::Disable { .. }
+        | ClientCommand::Weight { .. } => orders::change_report(&parse_answer(answer)?),
+        ClientCommand::Drain {
             wait,
             then_close,
             strict,
             ..
-        } => orders::drained(waited(*wait, *then_close), *strict, &typed(answer)?),
-        Ask::Roles {
+        } => orders::drain_report(
+            wait_timeout(*wait, *then_close),
+            *strict,
+            &parse_answer(answer)?,
+        ),
+        ClientCommand::Roles {
             adopt_from: Some(from),
             ..
-        } => roles::adopted(from, &typed(answer)?),
-        Ask::Roles { check, .. } => roles::status(&typed(answer)?, *check),
-        Ask::Undrain { .. } => orders::undrained(&typed(answer)?),
-        Ask::Limits {
+        } => roles::adoption_report(from, &parse_answer(answer)?),
+        ClientCommand::Roles { check, .. } => roles::status(&parse_answer(answer)?, *check),
+        ClientCommand::Undrain { .. } => orders::undrain_report(&parse_answer(answer)?),
+        ClientCommand::Limits {
             about: subcommand, ..
         } => limits::report(subcommand.as_ref(), answer)?,
     })
 }
 
 fn record_name(state_type: &str, key: &str) -> String {
-    clean(&format!("{state_type}/{key}"))
+    sanitize(&format!("{state_type}/{key}"))
 }
 
-pub(super) fn unknown(node: &str) -> Report {
-    Report::new(format!("{}: no node of that name is known", clean(node))).no()
+pub(super) fn unknown_node_report(node: &str) -> Report {
+    Report::new(format!("{}: no node of that name is known", sanitize(node))).negative()
 }
 
 fn events(answer: EventList<Value>) -> Report {
     let events = answer.events;
     let report = Report::new(format!("{} remembered", plural(events.len(), "event")));
     report
-        .lines(events.iter().map(dated))
+        .lines(events.iter().map(format_dated_event))
         .field("events", events)
 }
 
-fn explained(node: &str, answer: ExplainAnswer) -> Report {
+fn explain_report(node: &str, answer: ExplainAnswer) -> Report {
     let Some(text) = answer.text else {
-        return unknown(node);
+        return unknown_node_report(node);
     };
-    report_of(text.lines().map(Into::into)).field("explanation", answer.explanation)
+    sanitized_report(text.lines().map(Into::into)).field("explanation", answer.explanation)
 }
 
 /// Lists the members. The JSON has them as they were sent, without defaults for the fields that an
 /// older agent omits.
 fn members(answer: MemberList<Value>) -> Result<Report, Failure> {
-    let members: Vec<MemberPart> = typed_items(answer.members.clone())?;
-    let mut lines = table(&MEMBER, members.iter().map(member)).into_iter();
+    let members: Vec<MemberPart> = parse_items(answer.members.clone())?;
+    let mut lines = table(&MEMBER_HEADERS, members.iter().map(member_cells)).into_iter();
     let header = lines.next().unwrap_or_default();
 
-    let mut report = Report::new(counted(&members.iter())).line(header);
+    let mut report = Report::new(status_counts(&members.iter())).line(header);
     let colours = has_colours();
     for (member, line) in members.iter().zip(lines) {
-        report = report.line(painted(&member.status, &line, colours));
+        report = report.line(colourize(&member.status, &line, colours));
     }
 
     Ok(report.field("members", answer.members))
@@ -144,7 +160,7 @@ fn members(answer: MemberList<Value>) -> Result<Report, Failure> {
 /// Lists every field, also those that only a newer agent knows.
 fn info(answer: &InfoAnswer) -> Report {
     let summary = format!("{}: {}", answer.info.node_id, answer.info.status);
-    let mut report = Report::new(clean(&summary));
+    let mut report = Report::new(sanitize(&summary));
 
     let fields = json!(answer.info);
     for (name, field) in fields.as_object().into_iter().flatten() {
@@ -164,18 +180,18 @@ fn stats(answer: StatsAnswer, previous_stats: Option<&Value>) -> Report {
         .field("stats", stats)
 }
 
-fn joined(address_count: usize, answer: &JoinAnswer) -> Report {
+fn join_report(address_count: usize, answer: &JoinAnswer) -> Report {
     let report =
         Report::new(format!("{} of {address_count} answered", answer.answered)).fields(answer);
     if answer.answered == 0 {
-        report.next("see the agent's log for the reason").no()
+        report.next("see the agent's log for the reason").negative()
     } else {
         report
     }
 }
 
-fn reloaded(answer: &ReloadAnswer) -> Report {
-    let indented = |change: &String| format!("  {}", clean(change));
+fn reload_report(answer: &ReloadAnswer) -> Report {
+    let indented = |change: &String| format!("  {}", sanitize(change));
     let text = if answer.changes.is_empty() {
         "nothing new was taken over"
     } else {
@@ -200,14 +216,14 @@ mod tests {
     fn json_output_keeps_unknown_fields_and_words_and_adds_none_to_a_member() {
         let members = json!([{ "node_id": "a", "status": "novel", "novel": 1 }]);
         let answer = json!({ "members": members, "summary": { "level": "novel", "text": "" } });
-        let top = Ask::Top {
+        let top = ClientCommand::Top {
             filter: String::new(),
         };
         let output = report(&top, Vec::new(), answer, None, true).ok().unwrap();
         assert_eq!(output.into_json("top")["members"], members);
 
         let answer = json!({ "info": { "node_id": "a", "novel": 1 } });
-        let output = report(&Ask::Info, Vec::new(), answer, None, true)
+        let output = report(&ClientCommand::Info, Vec::new(), answer, None, true)
             .ok()
             .unwrap();
         assert_eq!(output.into_json("info")["info"]["novel"], 1);
@@ -215,7 +231,7 @@ mod tests {
 
     /// The report of `get` for a type with one record.
     fn get_report(value: &str, json: bool) -> Report {
-        let get = Ask::Get {
+        let get = ClientCommand::Get {
             state_type: "notes".into(),
             key: None,
             limit: 9,

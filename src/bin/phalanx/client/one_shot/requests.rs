@@ -10,7 +10,10 @@ use serde_json::Value;
 use crate::{
     client::{
         apply, limits,
-        options::{Ask, BackendsCommand, DEFAULT_WAIT, Floor, Which},
+        options::{
+            BackendSelectionArgs, BackendsCommand, ClientCommand, DEFAULT_WAIT_TIMEOUT,
+            FloorOverride,
+        },
         orders,
         protocol::{REQUEST_LEN_MAX, Request},
         roll,
@@ -19,15 +22,15 @@ use crate::{
 };
 
 #[expect(clippy::too_many_lines, reason = "one arm for each command")]
-pub(in crate::client) fn request(command: &Ask, json: bool) -> Result<Request, Failure> {
+pub(in crate::client) fn request(command: &ClientCommand, json: bool) -> Result<Request, Failure> {
     let millis = |span: &Duration| u64::try_from(span.as_millis()).unwrap_or(u64::MAX);
-    let author = orders::who();
+    let author = orders::author();
 
     Ok(match command.clone() {
-        Ask::Members { .. } | Ask::Top { .. } => Request::Members {},
-        Ask::Balancers { .. } => Request::Balancers {},
-        Ask::Info => Request::Info {},
-        Ask::Watch {
+        ClientCommand::Members { .. } | ClientCommand::Top { .. } => Request::Members {},
+        ClientCommand::Balancers { .. } => Request::Balancers {},
+        ClientCommand::Info => Request::Info {},
+        ClientCommand::Watch {
             state_type,
             nodes,
             backends,
@@ -37,7 +40,7 @@ pub(in crate::client) fn request(command: &Ask, json: bool) -> Result<Request, F
             backends,
             complete: false,
         },
-        Ask::Get {
+        ClientCommand::Get {
             state_type,
             key,
             limit,
@@ -46,7 +49,7 @@ pub(in crate::client) fn request(command: &Ask, json: bool) -> Result<Request, F
             key,
             limit,
         },
-        Ask::Set {
+        ClientCommand::Set {
             state_type,
             key,
             value,
@@ -56,13 +59,13 @@ pub(in crate::client) fn request(command: &Ask, json: bool) -> Result<Request, F
         } => Request::Set {
             state_type,
             key,
-            value: given(&value, json)?,
+            value: value_to_write(&value, json)?,
             urgent,
             ttl: ttl.as_ref().map(millis),
             wait: wait.as_ref().map(millis),
         },
-        Ask::Remove { state_type, key } => Request::Remove { state_type, key },
-        Ask::Keys {
+        ClientCommand::Remove { state_type, key } => Request::Remove { state_type, key },
+        ClientCommand::Keys {
             state_type,
             prefix,
             limit,
@@ -71,23 +74,23 @@ pub(in crate::client) fn request(command: &Ask, json: bool) -> Result<Request, F
             prefix,
             limit,
         },
-        Ask::Stats { .. } => Request::Stats {},
-        Ask::Explain { node } => Request::Explain { node },
-        Ask::Forget { node } => Request::Forget { node, who: author },
-        Ask::Join { addresses } => Request::Join { addresses },
-        Ask::Leave => Request::Leave {},
-        Ask::Reload => Request::Reload {},
-        Ask::Events { limit } => Request::Events { limit },
-        Ask::Backends { about: None, .. } => Request::Backends { backend: None },
-        Ask::Backends {
+        ClientCommand::Stats { .. } => Request::Stats {},
+        ClientCommand::Explain { node } => Request::Explain { node },
+        ClientCommand::Forget { node } => Request::Forget { node, who: author },
+        ClientCommand::Join { addresses } => Request::Join { addresses },
+        ClientCommand::Leave => Request::Leave {},
+        ClientCommand::Reload => Request::Reload {},
+        ClientCommand::Events { limit } => Request::Events { limit },
+        ClientCommand::Backends { about: None, .. } => Request::Backends { backend: None },
+        ClientCommand::Backends {
             about: Some(subcommand),
             ..
-        } => about_backend(subcommand, author),
-        Ask::Export => Request::Export {},
-        Ask::Apply(options) => Request::Apply(apply::request(&options)),
-        Ask::Sources => Request::Sources {},
-        Ask::Roll(options) => roll::request(&options)?,
-        Ask::Drain {
+        } => backend_request(subcommand, author),
+        ClientCommand::Export => Request::Export {},
+        ClientCommand::Apply(options) => Request::Apply(apply::request(&options)),
+        ClientCommand::Sources => Request::Sources {},
+        ClientCommand::Roll(options) => roll::request(&options)?,
+        ClientCommand::Drain {
             which: selection,
             why: reason,
             wait,
@@ -95,9 +98,9 @@ pub(in crate::client) fn request(command: &Ask, json: bool) -> Result<Request, F
             strict,
             lasts: lifetime,
             force,
-            floor: Floor { below_floor },
+            floor: FloorOverride { below_floor },
         } => {
-            let wait = waited(wait, then_close).as_ref().map(millis);
+            let wait = wait_timeout(wait, then_close).as_ref().map(millis);
             let lifetime = lifetime.as_ref().map(millis);
             let then_close = then_close.as_ref().map(millis);
             let (backend, also, zone) = selection.into_fields();
@@ -115,7 +118,7 @@ pub(in crate::client) fn request(command: &Ask, json: bool) -> Result<Request, F
                 below_floor,
             }
         }
-        Ask::Undrain {
+        ClientCommand::Undrain {
             which: selection, ..
         } => {
             let (backend, also, zone) = selection.into_fields();
@@ -126,7 +129,7 @@ pub(in crate::client) fn request(command: &Ask, json: bool) -> Result<Request, F
                 who: author,
             }
         }
-        Ask::Enable { which: selection } => {
+        ClientCommand::Enable { which: selection } => {
             let (backend, also, zone) = selection.into_fields();
             Request::Enable {
                 backend,
@@ -135,11 +138,11 @@ pub(in crate::client) fn request(command: &Ask, json: bool) -> Result<Request, F
                 who: author,
             }
         }
-        Ask::Disable {
+        ClientCommand::Disable {
             which: selection,
             why: reason,
             force,
-            floor: Floor { below_floor },
+            floor: FloorOverride { below_floor },
         } => {
             let (backend, also, zone) = selection.into_fields();
             Request::Disable {
@@ -152,16 +155,16 @@ pub(in crate::client) fn request(command: &Ask, json: bool) -> Result<Request, F
                 below_floor,
             }
         }
-        Ask::Weight {
+        ClientCommand::Weight {
             mut words,
             zone,
             force,
-            floor: Floor { below_floor },
+            floor: FloorOverride { below_floor },
         } => {
             let last = words.pop();
             let has_backends = !words.is_empty() || zone.is_some();
-            let weight = weight(if has_backends { last.as_deref() } else { None })?;
-            let selection = Which {
+            let weight = parse_weight(if has_backends { last.as_deref() } else { None })?;
+            let selection = BackendSelectionArgs {
                 backends: words,
                 zone,
             };
@@ -176,19 +179,19 @@ pub(in crate::client) fn request(command: &Ask, json: bool) -> Result<Request, F
                 below_floor,
             }
         }
-        Ask::Roles { adopt_from, .. } => match adopt_from {
+        ClientCommand::Roles { adopt_from, .. } => match adopt_from {
             Some(from) => Request::AdoptOrders { from },
             None => Request::Roles {},
         },
-        Ask::Freeze => Request::Freeze {},
-        Ask::Thaw => Request::Thaw {},
-        Ask::Limits {
+        ClientCommand::Freeze => Request::Freeze {},
+        ClientCommand::Thaw => Request::Thaw {},
+        ClientCommand::Limits {
             about: subcommand, ..
         } => limits::request(subcommand, author)?,
     })
 }
 
-fn about_backend(command: BackendsCommand, author: String) -> Request {
+fn backend_request(command: BackendsCommand, author: String) -> Request {
     match command {
         BackendsCommand::Show { backend } => Request::Backends {
             backend: Some(backend),
@@ -226,7 +229,7 @@ fn about_backend(command: BackendsCommand, author: String) -> Request {
         }
         BackendsCommand::Remove {
             backend,
-            floor: Floor { below_floor },
+            floor: FloorOverride { below_floor },
         } => Request::RemoveBackend {
             backend,
             who: author,
@@ -240,15 +243,15 @@ fn about_backend(command: BackendsCommand, author: String) -> Request {
     clippy::option_option,
     reason = "clap's type of an option whose value may be left out"
 )]
-pub(super) fn waited(
+pub(super) fn wait_timeout(
     wait: Option<Option<Duration>>,
     then_close: Option<Duration>,
 ) -> Option<Duration> {
-    wait.map(|limit| limit.unwrap_or(DEFAULT_WAIT + then_close.unwrap_or_default()))
+    wait.map(|limit| limit.unwrap_or(DEFAULT_WAIT_TIMEOUT + then_close.unwrap_or_default()))
 }
 
 /// Reads the last word of `weight`; `None` represents `default`.
-fn weight(word: Option<&str>) -> Result<Option<u32>, Failure> {
+fn parse_weight(word: Option<&str>) -> Result<Option<u32>, Failure> {
     if word == Some("default") {
         return Ok(None);
     }
@@ -261,7 +264,7 @@ fn weight(word: Option<&str>) -> Result<Option<u32>, Failure> {
 }
 
 /// The value to write: the argument, or standard input for `-`.
-fn given(argument: &str, json: bool) -> Result<Value, Failure> {
+fn value_to_write(argument: &str, json: bool) -> Result<Value, Failure> {
     let text = if argument == "-" {
         read_stdin()?
     } else {

@@ -55,7 +55,7 @@ impl Commands {
     }
 
     /// Awaits `work`, and passes the signals that arrive meanwhile to the commands.
-    pub(super) async fn passing_signals<T>(&mut self, work: impl Future<Output = T>) -> T {
+    pub(super) async fn forward_signals_during<T>(&mut self, work: impl Future<Output = T>) -> T {
         let mut work = pin!(work);
         poll_fn(|context| {
             for (signal, stream) in &mut self.signals {

@@ -13,19 +13,19 @@ use phalanx::for_command::files;
 use serde_json::json;
 
 use super::{
+    muted_terminal::MutedTerminal,
     steps::{FinishedStep, Roll},
-    terminal_echo::MutedTerminal,
     turn::{Stage, Turn},
 };
 use crate::client::{
+    format::sanitize,
     protocol::RollStep,
-    screen::{Screen, fitted},
-    show::clean,
+    screen::{Screen, clip},
 };
 
 const CLEAR_LINE: &str = "\r\x1b[K";
 /// The interval at which a roll without a terminal reports what a long step waits for.
-const SILENCE_MAX: Duration = Duration::from_secs(20);
+const WAIT_LOG_INTERVAL: Duration = Duration::from_secs(20);
 
 /// The output of a roll. A write that fails is ignored: the loss of its reader must not end a roll
 /// with a backend half deployed.
@@ -33,16 +33,16 @@ pub(super) struct Console {
     json: bool,
     terminal: Option<Terminal>,
     /// The time of the last line on what the roll waits for.
-    told_at: Duration,
+    wait_logged_at: Duration,
 }
 
 struct Terminal {
     /// The commands write into a file, from which their output is shown above the status. A pipe
     /// would end them, and the daemons that they start, together with the roll.
     output: File,
-    unread: File,
+    output_reader: File,
     /// The finished steps of the current turns.
-    parts: BTreeMap<usize, Vec<FinishedStep>>,
+    finished_steps: BTreeMap<usize, Vec<FinishedStep>>,
     status: String,
     /// Set once a command has left a line unfinished, as a prompt does.
     muted: Option<MutedTerminal>,
@@ -60,7 +60,7 @@ impl Console {
         Self {
             json,
             terminal,
-            told_at: Duration::ZERO,
+            wait_logged_at: Duration::ZERO,
         }
     }
 
@@ -77,7 +77,7 @@ impl Console {
         let status = format!("waiting for {} s: {reason}", elapsed.as_secs());
         if let Some(terminal) = &mut self.terminal {
             terminal.set_status(&status);
-        } else if elapsed >= self.told_at + SILENCE_MAX {
+        } else if elapsed >= self.wait_logged_at + WAIT_LOG_INTERVAL {
             self.log_wait(&status, elapsed);
         }
     }
@@ -87,7 +87,7 @@ impl Console {
             terminal.show_output();
             terminal.set_status("");
         }
-        let _ = writeln!(stderr(), "warning: {}", clean(text));
+        let _ = writeln!(stderr(), "warning: {}", sanitize(text));
     }
 
     /// Removes the roll's finished steps, and shows them with its current steps.
@@ -100,15 +100,15 @@ impl Console {
 
         for step in finished {
             let line = if self.json {
-                object(roll, &step)
+                step_as_json(roll, &step)
             } else {
-                lines(roll, step.turn, &[step])
+                step_lines(roll, step.turn, &[step])
             };
             let _ = writeln!(stdout(), "{line}");
         }
 
-        let is_long = |turn: &Turn| turn.is_active() && turn.time_in_step(now) >= SILENCE_MAX;
-        if now >= self.told_at + SILENCE_MAX && roll.turns.iter().any(is_long) {
+        let is_long = |turn: &Turn| turn.is_active() && turn.time_in_step(now) >= WAIT_LOG_INTERVAL;
+        if now >= self.wait_logged_at + WAIT_LOG_INTERVAL && roll.turns.iter().any(is_long) {
             self.log_wait(&status(roll, now), now);
         }
     }
@@ -116,8 +116,8 @@ impl Console {
     /// Writes to standard error, because programs read each line of standard output as a finished
     /// step.
     fn log_wait(&mut self, status: &str, now: Duration) {
-        self.told_at = now;
-        let _ = writeln!(stderr(), "{}", clean(status));
+        self.wait_logged_at = now;
+        let _ = writeln!(stderr(), "{}", sanitize(status));
     }
 }
 
@@ -130,8 +130,8 @@ impl Terminal {
 
         Ok(Self {
             output,
-            unread: output_reader?,
-            parts: BTreeMap::new(),
+            output_reader: output_reader?,
+            finished_steps: BTreeMap::new(),
             status: String::new(),
             muted: None,
         })
@@ -141,15 +141,15 @@ impl Terminal {
         self.show_output();
 
         for step in finished {
-            self.parts.entry(step.turn).or_default().push(step);
+            self.finished_steps.entry(step.turn).or_default().push(step);
         }
 
-        for (index, steps) in std::mem::take(&mut self.parts) {
+        for (index, steps) in std::mem::take(&mut self.finished_steps) {
             if roll.turns[index].is_active() {
-                self.parts.insert(index, steps);
+                self.finished_steps.insert(index, steps);
             } else {
                 self.set_status("");
-                let _ = writeln!(stdout(), "{}", lines(roll, index, &steps));
+                let _ = writeln!(stdout(), "{}", step_lines(roll, index, &steps));
             }
         }
 
@@ -158,7 +158,7 @@ impl Terminal {
 
     fn show_output(&mut self) {
         let mut output = Vec::new();
-        let _ = self.unread.read_to_end(&mut output);
+        let _ = self.output_reader.read_to_end(&mut output);
         if output.is_empty() {
             return;
         }
@@ -176,7 +176,7 @@ impl Terminal {
 
     fn set_status(&mut self, status: &str) {
         let (columns, _) = Screen::size();
-        let status = fitted(&clean(status), columns.saturating_sub(1));
+        let status = clip(&sanitize(status), columns.saturating_sub(1));
         if status != self.status {
             let _ = write!(stderr(), "{CLEAR_LINE}{status}");
             self.status = status;
@@ -195,13 +195,17 @@ fn status(roll: &Roll, now: Duration) -> String {
     let mut parts = Vec::new();
     for (index, turn) in roll.turns.iter().enumerate() {
         if turn.is_active() {
-            parts.push(format!("{}: {}", head(roll, index), doing(turn, now)));
+            parts.push(format!(
+                "{}: {}",
+                turn_label(roll, index),
+                describe_current_step(turn, now)
+            ));
         }
     }
     parts.join(" | ")
 }
 
-fn head(roll: &Roll, index: usize) -> String {
+fn turn_label(roll: &Roll, index: usize) -> String {
     format!(
         "{} ({} of {})",
         roll.turns[index].backend,
@@ -211,24 +215,24 @@ fn head(roll: &Roll, index: usize) -> String {
 }
 
 /// The line with some steps of a turn, and their notes below it.
-fn lines(roll: &Roll, index: usize, steps: &[FinishedStep]) -> String {
+fn step_lines(roll: &Roll, index: usize, steps: &[FinishedStep]) -> String {
     let texts: Vec<_> = steps.iter().map(|step| step.text.as_str()).collect();
-    let line = format!("{}: {}", head(roll, index), texts.join(", "));
+    let line = format!("{}: {}", turn_label(roll, index), texts.join(", "));
 
-    let mut lines = vec![clean(&line)];
+    let mut lines = vec![sanitize(&line)];
     for remark in steps.iter().flat_map(|step| &step.notes) {
-        lines.push(format!("  {}", clean(remark)));
+        lines.push(format!("  {}", sanitize(remark)));
     }
     lines.join("\n")
 }
 
-fn object(roll: &Roll, step: &FinishedStep) -> String {
+fn step_as_json(roll: &Roll, step: &FinishedStep) -> String {
     let object = json!({
         "backend": roll.turns[step.turn].backend,
         "number": step.turn + 1,
         "total": roll.turns.len(),
         "step": step.name,
-        "took": u64::try_from(step.took.as_millis()).unwrap_or(u64::MAX),
+        "took": u64::try_from(step.elapsed.as_millis()).unwrap_or(u64::MAX),
         "message": step.text,
         "notes": step.notes,
     });
@@ -236,22 +240,22 @@ fn object(roll: &Roll, step: &FinishedStep) -> String {
 }
 
 /// The current step of a turn, with its time.
-fn doing(turn: &Turn, now: Duration) -> String {
+fn describe_current_step(turn: &Turn, now: Duration) -> String {
     let step = match turn.stage {
-        Stage::Asking(RollStep::Room) => "waiting for room",
-        Stage::Asking(RollStep::Drain | RollStep::Drained) => "draining",
+        Stage::Requesting(RollStep::Room) => "waiting for room",
+        Stage::Requesting(RollStep::Drain | RollStep::Drained) => "draining",
         Stage::Run => "running",
         Stage::Ready => "waiting until ready",
-        Stage::Steady | Stage::Asking(RollStep::Review) => "checking it under traffic",
+        Stage::Steady | Stage::Requesting(RollStep::Review) => "checking it under traffic",
         Stage::Recheck => "checking the earlier backends",
-        Stage::TakeOut => "draining it again",
+        Stage::Redrain => "draining it again",
         _ => "returning",
     };
 
-    let blocker = if turn.obstacle.is_empty() {
+    let blocker = if turn.blocker.is_empty() {
         String::new()
     } else {
-        format!(" ({})", turn.obstacle)
+        format!(" ({})", turn.blocker)
     };
     format!("{step}, {} s{blocker}", turn.time_in_step(now).as_secs())
 }

@@ -5,10 +5,10 @@
 
 mod commands;
 mod console;
+mod muted_terminal;
 mod outcome;
 mod precheck;
 mod steps;
-mod terminal_echo;
 mod turn;
 
 use std::{collections::BTreeMap, io, path::PathBuf, time::Duration};
@@ -26,24 +26,24 @@ use crate::{
     agent::clock,
     client::{
         connection::Agent,
-        options::{DEFAULT_WAIT, PoolFloor, RollOptions},
+        format::{format_duration, sanitize},
+        options::{DEFAULT_WAIT_TIMEOUT, PoolFloor, RollOptions},
         orders,
         protocol::{Request, RollAnswer, RollEndpoint, RollStep, RollTerms, RollVerdict},
-        show::{clean, span},
     },
     report::{Failure, Report},
     shell::{self, ShellCommand},
 };
 
-const DEFAULT_STEADY: Duration = Duration::from_secs(10);
+const DEFAULT_STEADY_PERIOD: Duration = Duration::from_secs(10);
 /// The interval at which commands are polled.
-const TICK: Duration = Duration::from_millis(25);
+const TICK_INTERVAL: Duration = Duration::from_millis(25);
 /// The longest wait before the first turn. The claim of a roll whose agent is lost has expired by
 /// then.
-const BEGINS_WITHIN: Duration = Duration::from_secs(45);
-const OLDER_AGENT: &str = "the agent is older than this command: it does not follow a backend to a new address, and cannot \
+const BEGIN_TIMEOUT: Duration = Duration::from_secs(45);
+const OLDER_AGENT_WARNING: &str = "the agent is older than this command: it does not follow a backend to a new address, and cannot \
     drain one again that fails under traffic; upgrade it";
-const NO_TERMINAL: &str =
+const NO_TERMINAL_WARNING: &str =
     "a roll's commands have no terminal, so they cannot ask for a password or confirm a host key";
 
 pub(super) async fn roll(
@@ -73,10 +73,10 @@ pub(super) async fn roll(
         .map_err(|error| Failure::new(format!("{error}; raise this user's limits")))?;
     let mut runner = Runner {
         agent,
-        lost: None,
+        connection_failure: None,
         commands,
         console: Console::open(json),
-        began: clock::now(),
+        started_at: clock::now(),
     };
 
     let mut plan = runner.begin(&request).await?;
@@ -88,24 +88,24 @@ pub(super) async fn roll(
         runner.console.warn(warning);
     }
     if !plan.can_review {
-        runner.console.warn(OLDER_AGENT);
+        runner.console.warn(OLDER_AGENT_WARNING);
     }
 
     runner
         .order_by_readiness(&mut plan.turns, &options.ready)
         .await?;
 
-    let default_timeout = DEFAULT_WAIT + options.then_close.unwrap_or_default();
+    let default_timeout = DEFAULT_WAIT_TIMEOUT + options.then_close.unwrap_or_default();
     let pace = Pace {
-        at_once: options.at_once.map_or(1, usize::from),
-        steady: options.steady.unwrap_or(DEFAULT_STEADY),
-        limit: options.wait.unwrap_or(default_timeout),
+        concurrency: options.at_once.map_or(1, usize::from),
+        steady_period: options.steady.unwrap_or(DEFAULT_STEADY_PERIOD),
+        step_timeout: options.wait.unwrap_or(default_timeout),
         can_review: plan.can_review,
     };
     let mut roll = Roll::new(plan.turns.into_iter().map(|turn| turn.backend), pace);
     runner.drive(&mut roll, options).await;
 
-    outcome::of(&roll, options, &global_options)
+    outcome::final_report(&roll, options, &global_options)
 }
 
 /// The first request of a roll.
@@ -133,7 +133,7 @@ pub(super) fn request(options: &RollOptions) -> Result<Request, Failure> {
         .then_close
         .map(|time| u64::try_from(time.as_millis()).unwrap_or(u64::MAX));
     params.why = options.why.clone().unwrap_or_default();
-    params.who = orders::who();
+    params.who = orders::author();
 
     Ok(if options.dry_run {
         Request::PlanRoll(params)
@@ -146,41 +146,43 @@ struct Runner {
     agent: Agent,
     /// The failure of the connection. The claim has ended with it, so another connection would be
     /// of no use.
-    lost: Option<Failure>,
+    connection_failure: Option<Failure>,
     commands: Commands,
     console: Console,
-    began: Instant,
+    started_at: Instant,
 }
 
 impl Runner {
     /// Repeats the first request until it passes.
     async fn begin(&mut self, request: &Request) -> Result<RollAnswer, Failure> {
         loop {
-            let answer = self.ask(request).await?;
-            let reason = clean(&answer.why);
+            let answer = self.request(request).await?;
+            let reason = sanitize(&answer.why);
             match answer.verdict {
                 _ if self.commands.is_interrupted => {
-                    return Err(Failure::no("interrupted; nothing was changed"));
+                    return Err(Failure::negative("interrupted; nothing was changed"));
                 }
                 RollVerdict::Passed => return Ok(answer),
-                RollVerdict::Waiting if self.began.elapsed() < BEGINS_WITHIN => {
-                    self.console.show_wait(&reason, self.began.elapsed());
-                    self.commands.passing_signals(sleep(TICK * 4)).await;
+                RollVerdict::Waiting if self.started_at.elapsed() < BEGIN_TIMEOUT => {
+                    self.console.show_wait(&reason, self.started_at.elapsed());
+                    self.commands
+                        .forward_signals_during(sleep(TICK_INTERVAL * 4))
+                        .await;
                 }
                 RollVerdict::Waiting => {
-                    let timeout = span(BEGINS_WITHIN);
-                    return Err(Failure::no(format!(
+                    let timeout = format_duration(BEGIN_TIMEOUT);
+                    return Err(Failure::negative(format!(
                         "the roll cannot begin within {timeout}: {reason}; nothing was changed"
                     )));
                 }
-                _ => return Err(Failure::no(reason)),
+                _ => return Err(Failure::negative(reason)),
             }
         }
     }
 
     async fn drive(&mut self, roll: &mut Roll, options: &RollOptions) {
         loop {
-            let now = self.began.elapsed();
+            let now = self.started_at.elapsed();
             if self.commands.is_interrupted {
                 roll.interrupt();
             }
@@ -189,7 +191,7 @@ impl Runner {
                 let has_run_failed = result.is_err() && roll.turns[index].stage == Stage::Run;
                 roll.on_exit(index, result, now);
                 if has_run_failed && !self.commands.is_interrupted && shell::has_terminal() {
-                    self.console.warn(NO_TERMINAL);
+                    self.console.warn(NO_TERMINAL_WARNING);
                 }
             }
 
@@ -199,19 +201,23 @@ impl Runner {
             self.console.show(roll, now);
 
             match action {
-                Action::Ask(index, step) => {
+                Action::Request(index, step) => {
                     let answer = self.take_step(step, &roll.turns[index].backend).await;
-                    roll.on_answer(index, step, answer, self.began.elapsed());
+                    roll.on_answer(index, step, answer, self.started_at.elapsed());
                 }
                 Action::Renew => {
                     let answer = self.take_step(RollStep::Renew, "").await;
-                    roll.on_renewal(answer, self.began.elapsed());
+                    roll.on_renewal(answer, self.started_at.elapsed());
                 }
                 Action::Run(index, endpoint) => self.start(roll, index, &options.run, &endpoint),
                 Action::Check(index, endpoint) => {
                     self.start(roll, index, &options.ready, &endpoint);
                 }
-                Action::Pause => self.commands.passing_signals(sleep(TICK)).await,
+                Action::Wait => {
+                    self.commands
+                        .forward_signals_during(sleep(TICK_INTERVAL))
+                        .await
+                }
                 Action::End => return,
             }
         }
@@ -219,20 +225,20 @@ impl Runner {
 
     async fn take_step(&mut self, step: RollStep, backend: &str) -> Result<RollAnswer, Failure> {
         let backend = backend.into();
-        self.ask(&Request::RollStep { step, backend }).await
+        self.request(&Request::RollStep { step, backend }).await
     }
 
-    async fn ask(&mut self, request: &Request) -> Result<RollAnswer, Failure> {
-        if let Some(failure) = &self.lost {
+    async fn request(&mut self, request: &Request) -> Result<RollAnswer, Failure> {
+        if let Some(failure) = &self.connection_failure {
             return Err(failure.clone());
         }
 
-        let response = self.agent.ask_for(request);
-        let answer = self.commands.passing_signals(response).await;
+        let response = self.agent.query(request);
+        let answer = self.commands.forward_signals_during(response).await;
         if let Err(failure) = &answer
-            && failure.is_unheard()
+            && failure.is_no_agent()
         {
-            self.lost = Some(failure.clone());
+            self.connection_failure = Some(failure.clone());
         }
         answer
     }
@@ -244,7 +250,7 @@ impl Runner {
             }
             Err(error) => {
                 let reason = format!("cannot be started ({error})");
-                roll.on_exit(index, Err(reason), self.began.elapsed());
+                roll.on_exit(index, Err(reason), self.started_at.elapsed());
             }
         }
     }

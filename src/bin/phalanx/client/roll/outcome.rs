@@ -6,11 +6,11 @@ use std::path::Path;
 use super::{commands::variables, steps::Roll, turn::Stage};
 use crate::{
     client::{
+        format::{format_duration, sanitize, sanitized_report},
         options::RollOptions,
         protocol::{RollAnswer, RollEndpoint, TurnStanding},
-        show::{clean, report_of, span},
     },
-    report::{Failure, Report, shell},
+    report::{Failure, Report, shell_quoted},
 };
 
 /// The report of `--dry-run`.
@@ -42,7 +42,7 @@ pub(super) fn plan(answer: &RollAnswer, options: &RollOptions) -> Report {
         lines.push(format!("it cannot begin while {other_roll}"));
     }
 
-    report_of(lines)
+    sanitized_report(lines)
         .field("dry_run", true)
         .field("turns", serde_json::json!(turns))
         .field("warnings", answer.warnings.clone())
@@ -58,14 +58,14 @@ fn invocation(line: &str, endpoint: &RollEndpoint) -> String {
 
 /// The report of a roll that has ended, or its failure. `global_options` has the options that any
 /// command takes, as the user gave them.
-pub(super) fn of(
+pub(super) fn final_report(
     roll: &Roll,
     options: &RollOptions,
     global_options: &[String],
 ) -> Result<Report, Failure> {
     let done = backends_at(roll, Stage::Done);
     let skipped = backends_at(roll, Stage::Skipped);
-    let out_of_use = backends_at(roll, Stage::Out);
+    let out_of_use = backends_at(roll, Stage::OutOfUse);
     let untouched = backends_at(roll, Stage::Untouched);
     let fields = serde_json::json!({
         "done": done, "skipped": skipped, "left_out": out_of_use, "untouched": untouched,
@@ -80,7 +80,7 @@ pub(super) fn of(
             format!("; skipped {}", and_list(&skipped))
         };
         let summary = format!("rolled {} of {}{skipped}", done.len(), roll.turns.len());
-        return Ok(report_of([summary]).fields(&fields));
+        return Ok(sanitized_report([summary]).fields(&fields));
     }
 
     let mut parts: Vec<_> = roll
@@ -98,12 +98,12 @@ pub(super) fn of(
         _ => parts.push(format!("{} are untouched", and_list(&untouched))),
     }
 
-    let message = clean(&parts.join("; "));
+    let message = sanitize(&parts.join("; "));
     let failure = match roll.failures.first() {
-        Some(first) if out_of_use.is_empty() => first.reworded(message),
-        _ => Failure::left_out(message),
+        Some(first) if out_of_use.is_empty() => first.with_message(message),
+        _ => Failure::backend_out_of_use(message),
     };
-    let next = command(&remaining, options, global_options);
+    let next = resume_command(&remaining, options, global_options);
     Err(failure.next(next).fields(fields))
 }
 
@@ -113,7 +113,7 @@ fn backends_at(roll: &Roll, stage: Stage) -> Vec<&str> {
 }
 
 /// The command that rolls these backends as the options say.
-fn command(backends: &[&str], options: &RollOptions, global_options: &[String]) -> String {
+fn resume_command(backends: &[&str], options: &RollOptions, global_options: &[String]) -> String {
     let mut words = vec!["phalanx".to_owned(), "roll".to_owned()];
     words.extend(backends.iter().map(|backend| quoted(backend)));
 
@@ -125,12 +125,12 @@ fn command(backends: &[&str], options: &RollOptions, global_options: &[String]) 
         ("--pool", options.pool.clone()),
         ("--run", Some(options.run.clone())),
         ("--ready", Some(options.ready.clone())),
-        ("--steady", options.steady.map(span)),
+        ("--steady", options.steady.map(format_duration)),
     ];
     let trailing = [
         ("--at-once", options.at_once.map(|count| count.to_string())),
-        ("--wait", options.wait.map(span)),
-        ("--then-close", options.then_close.map(span)),
+        ("--wait", options.wait.map(format_duration)),
+        ("--then-close", options.then_close.map(format_duration)),
         ("--why", options.why.clone()),
     ];
 
@@ -147,7 +147,7 @@ fn command(backends: &[&str], options: &RollOptions, global_options: &[String]) 
 }
 
 fn quoted(text: &str) -> String {
-    shell(Path::new(text))
+    shell_quoted(Path::new(text))
 }
 
 fn and_list(names: &[&str]) -> String {

@@ -9,23 +9,23 @@ use std::{
     time::Duration,
 };
 
-use phalanx::for_command::cold::ColdSort as _;
+use phalanx::for_command::compact_sort::ColdSort as _;
 use tokio::time::sleep;
 
-use super::{Runner, TICK, commands, steps::RENEWAL};
+use super::{Runner, TICK_INTERVAL, commands, steps::RENEWAL_INTERVAL};
 use crate::{
     agent::clock,
     client::{
+        format::sanitize,
         protocol::{RollStep, RollTurn, RollVerdict, TurnStanding},
-        show::clean,
     },
     report::Failure,
 };
 
 /// The maximum number of checks that run concurrently.
-const AT_ONCE: usize = 8;
+const CONCURRENT_CHECKS_MAX: usize = 8;
 /// A check that takes longer counts as failed.
-const LIMIT: Duration = Duration::from_secs(10);
+const CHECK_TIMEOUT: Duration = Duration::from_secs(10);
 
 impl Runner {
     /// Moves the working turns that fail `--ready` in front of the other working ones.
@@ -42,7 +42,7 @@ impl Runner {
             return Ok(());
         }
 
-        let failing = self.failing(&working, ready).await?;
+        let failing = self.find_failing(&working, ready).await?;
         turns.cold_sort_by_key(|turn| match turn.standing {
             TurnStanding::Working if failing.contains(&turn.backend) => 1,
             TurnStanding::Working => 2,
@@ -51,7 +51,7 @@ impl Runner {
         Ok(())
     }
 
-    async fn failing(
+    async fn find_failing(
         &mut self,
         turns: &[&RollTurn],
         ready: &str,
@@ -66,7 +66,7 @@ impl Runner {
         let mut renewed_at = clock::now();
 
         while waiting.peek().is_some() || !running.is_empty() {
-            let free_slots = AT_ONCE - running.len();
+            let free_slots = CONCURRENT_CHECKS_MAX - running.len();
             for (number, (backend, endpoint)) in waiting.by_ref().take(free_slots) {
                 let command = commands::start(ready, endpoint, Stdio::null(), Stdio::null());
                 let command = command.map_err(|error| {
@@ -78,9 +78,11 @@ impl Runner {
                 running.insert(number, (backend, clock::now()));
             }
 
-            self.commands.passing_signals(sleep(TICK)).await;
+            self.commands
+                .forward_signals_during(sleep(TICK_INTERVAL))
+                .await;
             if self.commands.is_interrupted {
-                return Err(Failure::no("interrupted; nothing was changed"));
+                return Err(Failure::negative("interrupted; nothing was changed"));
             }
 
             let mut results = Vec::new();
@@ -88,7 +90,7 @@ impl Runner {
                 results.push((number, result.is_ok()));
             }
             for (number, (_, started_at)) in &running {
-                if started_at.elapsed() >= LIMIT {
+                if started_at.elapsed() >= CHECK_TIMEOUT {
                     results.push((*number, false));
                 }
             }
@@ -101,8 +103,8 @@ impl Runner {
                 }
             }
 
-            if renewed_at.elapsed() >= RENEWAL {
-                self.keep_claim().await?;
+            if renewed_at.elapsed() >= RENEWAL_INTERVAL {
+                self.renew_claim().await?;
                 renewed_at = clock::now();
             }
         }
@@ -110,14 +112,16 @@ impl Runner {
         Ok(failing)
     }
 
-    async fn keep_claim(&mut self) -> Result<(), Failure> {
-        self.console
-            .show_wait("--ready is asked about each backend", self.began.elapsed());
+    async fn renew_claim(&mut self) -> Result<(), Failure> {
+        self.console.show_wait(
+            "--ready is asked about each backend",
+            self.started_at.elapsed(),
+        );
 
         let answer = self.take_step(RollStep::Renew, "").await?;
         if answer.verdict != RollVerdict::Passed {
-            let message = format!("{}; nothing was changed", clean(&answer.why));
-            return Err(Failure::no(message));
+            let message = format!("{}; nothing was changed", sanitize(&answer.why));
+            return Err(Failure::negative(message));
         }
         Ok(())
     }

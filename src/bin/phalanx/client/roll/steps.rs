@@ -14,24 +14,24 @@ use std::{collections::BTreeMap, time::Duration};
 use super::turn::{Stage, Turn, TurnAction};
 use crate::{
     client::{
+        format::{format_duration, plural},
         protocol::{RollAnswer, RollEndpoint, RollStep, RollVerdict},
-        show::{plural, span},
     },
     report::Failure,
 };
 
 /// The interval of renewals, by which the roll learns that it has lost its claim or its agent.
-pub(super) const RENEWAL: Duration = Duration::from_secs(1);
+pub(super) const RENEWAL_INTERVAL: Duration = Duration::from_secs(1);
 /// The delay before a request is repeated.
-const POLL: Duration = Duration::from_millis(200);
-const UNCONFIRMED: &str = "is undrained, but not known to work under traffic";
+const RETRY_DELAY: Duration = Duration::from_millis(200);
+const UNCONFIRMED_STATUS: &str = "is undrained, but not known to work under traffic";
 
 #[derive(Clone, Copy)]
 pub(super) struct Pace {
-    pub(super) at_once: usize,
-    pub(super) steady: Duration,
+    pub(super) concurrency: usize,
+    pub(super) steady_period: Duration,
     /// The timeout of each step.
-    pub(super) limit: Duration,
+    pub(super) step_timeout: Duration,
     /// The agent knows the steps `addresses` and `review`, which an agent of 0.1.2 does not.
     pub(super) can_review: bool,
 }
@@ -39,11 +39,11 @@ pub(super) struct Pace {
 /// The next action of a roll. Numbers are indices of turns.
 #[derive(Debug, PartialEq, Eq)]
 pub(super) enum Action {
-    Ask(usize, RollStep),
+    Request(usize, RollStep),
     Renew,
     Run(usize, RollEndpoint),
     Check(usize, RollEndpoint),
-    Pause,
+    Wait,
     End,
 }
 
@@ -51,7 +51,7 @@ pub(super) enum Action {
 pub(super) struct FinishedStep {
     pub(super) turn: usize,
     pub(super) name: &'static str,
-    pub(super) took: Duration,
+    pub(super) elapsed: Duration,
     pub(super) text: String,
     pub(super) notes: Vec<String>,
 }
@@ -65,10 +65,10 @@ pub(super) struct Roll {
     pace: Pace,
     is_halted: bool,
     /// A backend has stayed ready in use.
-    has_proved: bool,
+    has_steady_backend: bool,
     /// A backend has failed after its return.
     pub(super) is_release_bad: bool,
-    renewal_due: Duration,
+    next_renewal_at: Duration,
     /// The answer to `in-use` of each turn, for an agent that cannot review.
     first_use: BTreeMap<usize, RollAnswer>,
 }
@@ -81,9 +81,9 @@ impl Roll {
             failures: Vec::new(),
             pace,
             is_halted: false,
-            has_proved: false,
+            has_steady_backend: false,
             is_release_bad: false,
-            renewal_due: RENEWAL,
+            next_renewal_at: RENEWAL_INTERVAL,
             first_use: BTreeMap::new(),
         }
     }
@@ -92,17 +92,17 @@ impl Roll {
     /// again.
     pub(super) fn next(&mut self, now: Duration) -> Action {
         for index in 0..self.turns.len() {
-            self.enforce_limit(index, now);
+            self.enforce_timeout(index, now);
         }
         for index in 0..self.turns.len() {
-            self.obey_stop(index, now);
+            self.wind_down(index, now);
         }
         self.begin_turn(now);
 
         if self.active().next().is_none() {
             return Action::End;
         }
-        if now >= self.renewal_due {
+        if now >= self.next_renewal_at {
             return Action::Renew;
         }
 
@@ -112,8 +112,10 @@ impl Roll {
             .enumerate()
             .filter_map(|(index, turn)| Some((index, turn.next_action()?)));
         match actions.min_by_key(|(_, (due_at, _))| *due_at) {
-            Some((index, (due_at, action))) if due_at <= now => self.act(index, action, now),
-            _ => Action::Pause,
+            Some((index, (due_at, action))) if due_at <= now => {
+                self.start_action(index, action, now)
+            }
+            _ => Action::Wait,
         }
     }
 
@@ -124,8 +126,8 @@ impl Roll {
         answer: Result<RollAnswer, Failure>,
         now: Duration,
     ) {
-        if self.turns[index].stage == Stage::TakeOut {
-            self.on_taken_out(index, answer, now);
+        if self.turns[index].stage == Stage::Redrain {
+            self.on_redrain_answer(index, answer, now);
             return;
         }
 
@@ -141,24 +143,24 @@ impl Roll {
             RollVerdict::Passed => self.pass(index, step, answer, now),
             RollVerdict::Skipped => self.skip(index, step, &answer, now),
             RollVerdict::Waiting => {
-                self.turns[index].obstacle = answer.why;
-                self.turns[index].question_due = now + POLL;
+                self.turns[index].blocker = answer.why;
+                self.turns[index].next_request_at = now + RETRY_DELAY;
             }
             _ if !answer.turns.is_empty() => self.on_down(&answer, now),
             _ if answer.is_undrained && step != RollStep::Drained => {
-                self.fail(Failure::no(answer.why));
-                self.leave(index, "may have got requests before it was ready", now);
+                self.fail(Failure::negative(answer.why));
+                self.abandon_turn(index, "may have got requests before it was ready", now);
             }
-            _ => self.fail_step(index, step, Failure::no(answer.why), now),
+            _ => self.fail_step(index, step, Failure::negative(answer.why), now),
         }
     }
 
     pub(super) fn on_renewal(&mut self, answer: Result<RollAnswer, Failure>, now: Duration) {
-        self.renewal_due = now + RENEWAL;
+        self.next_renewal_at = now + RENEWAL_INTERVAL;
         match answer {
             _ if self.is_halted => {}
             Ok(answer) if answer.verdict == RollVerdict::Passed => {}
-            Ok(answer) => self.halt(Failure::no(answer.why)),
+            Ok(answer) => self.halt(Failure::negative(answer.why)),
             Err(failure) => self.halt(failure),
         }
     }
@@ -177,7 +179,7 @@ impl Roll {
             }
             (Stage::Run, Err(reason)) => {
                 let status = format!("has failed: --run {reason}, and it stays drained");
-                self.leave(index, &status, now);
+                self.abandon_turn(index, &status, now);
             }
             (_, Ok(())) => self.pass_check(index, now),
             (_, Err(reason)) => self.fail_check(index, &format!("--ready {reason}"), now),
@@ -186,7 +188,7 @@ impl Roll {
 
     /// Ends the roll before its next step, after a signal that its commands have received too.
     pub(super) fn interrupt(&mut self) {
-        self.halt(Failure::no("the roll was interrupted"));
+        self.halt(Failure::negative("the roll was interrupted"));
         for index in 0..self.turns.len() {
             if self.turns[index].stage == Stage::Run && self.turns[index].is_busy {
                 self.warn_of_remote_command(index);
@@ -203,12 +205,12 @@ impl Roll {
     fn warn_of_remote_command(&mut self, index: usize) {
         let backend = &self.turns[index].backend;
         let warning = format!("a remote command of --run may still be running for {backend}");
-        self.fail(Failure::no(warning));
+        self.fail(Failure::negative(warning));
     }
 
-    fn act(&mut self, index: usize, action: TurnAction, now: Duration) -> Action {
+    fn start_action(&mut self, index: usize, action: TurnAction, now: Duration) -> Action {
         match action {
-            TurnAction::Ask(step) => Action::Ask(index, step),
+            TurnAction::Request(step) => Action::Request(index, step),
             TurnAction::Run(endpoint) => {
                 self.turns[index].is_busy = true;
                 Action::Run(index, endpoint)
@@ -218,7 +220,7 @@ impl Roll {
                 Action::Check(index, endpoint)
             }
             TurnAction::BeginRound if self.pace.can_review => {
-                Action::Ask(index, RollStep::Addresses)
+                Action::Request(index, RollStep::Addresses)
             }
             TurnAction::BeginRound => {
                 self.begin_round(index, now);
@@ -231,9 +233,9 @@ impl Roll {
         let next = match step {
             RollStep::Room => {
                 self.turns[index].endpoints = answer.turns.pop().unwrap_or_default().endpoints;
-                Stage::Asking(RollStep::Drain)
+                Stage::Requesting(RollStep::Drain)
             }
-            RollStep::Drain => Stage::Asking(RollStep::Drained),
+            RollStep::Drain => Stage::Requesting(RollStep::Drained),
             RollStep::Drained => {
                 let label = if answer.is_cut_short {
                     "out of use, but not drained,"
@@ -245,7 +247,7 @@ impl Roll {
             }
             RollStep::Undrain => {
                 self.turns[index].returned_at = now;
-                Stage::Asking(RollStep::InUse)
+                Stage::Requesting(RollStep::InUse)
             }
             RollStep::InUse => {
                 self.first_use.insert(index, answer);
@@ -266,14 +268,14 @@ impl Roll {
                 self.finished.push(FinishedStep {
                     turn: index,
                     name: "skip",
-                    took: elapsed,
+                    elapsed,
                     text,
                     notes: Vec::new(),
                 });
                 self.turns[index].enter(Stage::Skipped, now);
             }
             RollStep::InUse | RollStep::Review => self.end_trial(index, answer, now),
-            _ => self.leave(index, "stays drained", now),
+            _ => self.abandon_turn(index, "stays drained", now),
         }
     }
 
@@ -286,12 +288,12 @@ impl Roll {
             (_, count) => ("use", format!("in use at {}", plural(count, "balancer"))),
         };
 
-        self.has_proved |= answer.verdict != RollVerdict::Skipped;
+        self.has_steady_backend |= answer.verdict != RollVerdict::Skipped;
         let elapsed = now.saturating_sub(self.turns[index].returned_at);
         self.finished.push(FinishedStep {
             turn: index,
             name,
-            took: elapsed,
+            elapsed,
             text,
             notes: answer.notes.clone(),
         });
@@ -301,55 +303,58 @@ impl Roll {
     fn fail_step(&mut self, index: usize, step: RollStep, cause: Failure, now: Duration) {
         self.fail(cause);
         match step {
-            _ if self.turns[index].stage.is_on_trial() => self.leave(index, UNCONFIRMED, now),
+            _ if self.turns[index].stage.is_on_trial() => {
+                self.abandon_turn(index, UNCONFIRMED_STATUS, now)
+            }
             RollStep::Room => self.turns[index].enter(Stage::Untouched, now),
             // An order may have been given although its answer is missing.
             RollStep::Drain | RollStep::Drained => {
-                self.turns[index].enter(Stage::Asking(RollStep::Withdraw), now);
+                self.turns[index].enter(Stage::Requesting(RollStep::Withdraw), now);
             }
-            RollStep::Addresses => self.leave(index, "stays drained", now),
-            _ => self.leave(index, "may stay drained", now),
+            RollStep::Addresses => self.abandon_turn(index, "stays drained", now),
+            _ => self.abandon_turn(index, "may stay drained", now),
         }
     }
 
-    fn enforce_limit(&mut self, index: usize, now: Duration) {
+    fn enforce_timeout(&mut self, index: usize, now: Duration) {
         // The other turns have timeouts of their own, and will free capacity.
-        if self.turns[index].stage == Stage::Asking(RollStep::Room) && self.active().count() > 1 {
-            self.turns[index].since = now;
+        if self.turns[index].stage == Stage::Requesting(RollStep::Room) && self.active().count() > 1
+        {
+            self.turns[index].stage_started_at = now;
         }
 
         let turn = &self.turns[index];
         // A backend that passes `--ready` gets the time to prove steady. The timeout then only ends
         // a check that hangs.
         let since = match (turn.stage, turn.steady_since) {
-            (Stage::Ready, Some(steady_since)) => steady_since + self.pace.steady,
-            (Stage::Steady, _) => turn.since + self.pace.steady,
-            _ => turn.since,
+            (Stage::Ready, Some(steady_since)) => steady_since + self.pace.steady_period,
+            (Stage::Steady, _) => turn.stage_started_at + self.pace.steady_period,
+            _ => turn.stage_started_at,
         };
-        if !turn.is_active() || now < since + self.pace.limit {
+        if !turn.is_active() || now < since + self.pace.step_timeout {
             return;
         }
 
-        let blocker = if turn.obstacle.is_empty() {
+        let blocker = if turn.blocker.is_empty() {
             String::new()
         } else {
-            format!(" ({})", turn.obstacle)
+            format!(" ({})", turn.blocker)
         };
-        let timeout = span(self.pace.limit);
+        let timeout = format_duration(self.pace.step_timeout);
 
         match turn.stage {
-            Stage::Asking(step @ RollStep::Room) => {
+            Stage::Requesting(step @ RollStep::Room) => {
                 let failure = timeout_failure(&turn.backend, "has no room", &timeout, &blocker);
                 self.fail_step(index, step, failure, now);
             }
-            Stage::Asking(step @ RollStep::Drained) => {
+            Stage::Requesting(step @ RollStep::Drained) => {
                 let failure = timeout_failure(&turn.backend, "is not drained", &timeout, &blocker);
                 self.fail_step(index, step, failure, now);
             }
             Stage::Run => {
                 let status =
                     format!("has failed: --run was killed after {timeout}, and it stays drained");
-                self.leave(index, &status, now);
+                self.abandon_turn(index, &status, now);
                 self.warn_of_remote_command(index);
             }
             Stage::Ready => {
@@ -360,11 +365,11 @@ impl Roll {
                     String::new()
                 };
                 let status = format!("is not ready within {timeout}{cause}, and stays drained");
-                self.leave(index, &status, now);
+                self.abandon_turn(index, &status, now);
             }
-            Stage::Asking(RollStep::InUse | RollStep::Review) => {
+            Stage::Requesting(RollStep::InUse | RollStep::Review) => {
                 let status = format!("is undrained, but not in use within {timeout}{blocker}");
-                self.leave(index, &status, now);
+                self.abandon_turn(index, &status, now);
             }
             Stage::Steady | Stage::Recheck => {
                 let reason = format!("--ready has not passed within {timeout}");
@@ -375,7 +380,7 @@ impl Roll {
     }
 
     /// After a failure, ends a turn as early as its stage allows.
-    fn obey_stop(&mut self, index: usize, now: Duration) {
+    fn wind_down(&mut self, index: usize, now: Duration) {
         let turn = &mut self.turns[index];
         if self.failures.is_empty() || turn.is_busy {
             return;
@@ -383,23 +388,27 @@ impl Roll {
 
         let forbids_return = self.is_halted || self.is_release_bad;
         match turn.stage {
-            Stage::Asking(RollStep::Room | RollStep::Drain) => turn.enter(Stage::Untouched, now),
-            Stage::Asking(RollStep::Drained) | Stage::Run => {
-                turn.enter(Stage::Asking(RollStep::Withdraw), now);
+            Stage::Requesting(RollStep::Room | RollStep::Drain) => {
+                turn.enter(Stage::Untouched, now)
             }
-            Stage::Ready | Stage::Asking(RollStep::Undrain) if forbids_return => {
-                self.leave(index, "stays drained", now);
+            Stage::Requesting(RollStep::Drained) | Stage::Run => {
+                turn.enter(Stage::Requesting(RollStep::Withdraw), now);
+            }
+            Stage::Ready | Stage::Requesting(RollStep::Undrain) if forbids_return => {
+                self.abandon_turn(index, "stays drained", now);
             }
             Stage::Recheck => turn.enter(Stage::Done, now),
-            stage if stage.is_on_trial() && self.is_halted => self.leave(index, UNCONFIRMED, now),
+            stage if stage.is_on_trial() && self.is_halted => {
+                self.abandon_turn(index, UNCONFIRMED_STATUS, now)
+            }
             _ => {}
         }
     }
 
     fn begin_turn(&mut self, now: Duration) {
         // The first backend goes alone, so that a bad release affects only one.
-        let concurrency = if self.has_proved {
-            self.pace.at_once
+        let concurrency = if self.has_steady_backend {
+            self.pace.concurrency
         } else {
             1
         };
@@ -411,14 +420,14 @@ impl Roll {
 
         let mut turns = self.turns.iter_mut();
         if let Some(turn) = turns.find(|turn| turn.stage == Stage::Untouched) {
-            turn.enter(Stage::Asking(RollStep::Room), now);
+            turn.enter(Stage::Requesting(RollStep::Room), now);
         }
     }
 
     fn is_any_at(&self, step: RollStep) -> bool {
         self.turns
             .iter()
-            .any(|turn| turn.stage == Stage::Asking(step))
+            .any(|turn| turn.stage == Stage::Requesting(step))
     }
 
     fn active(&self) -> impl Iterator<Item = &Turn> {
@@ -438,17 +447,17 @@ impl Roll {
         self.finished.push(FinishedStep {
             turn: index,
             name,
-            took: elapsed,
+            elapsed,
             text,
             notes,
         });
     }
 
     /// Ends a turn with its backend out of use, and records the backend's status as a failure.
-    fn leave(&mut self, index: usize, status: &str, now: Duration) {
-        self.turns[index].enter(Stage::Out, now);
+    fn abandon_turn(&mut self, index: usize, status: &str, now: Duration) {
+        self.turns[index].enter(Stage::OutOfUse, now);
         let message = format!("{} {status}", self.turns[index].backend);
-        self.fail(Failure::no(message));
+        self.fail(Failure::negative(message));
     }
 
     fn fail(&mut self, cause: Failure) {
@@ -459,7 +468,7 @@ impl Roll {
 }
 
 fn timeout_failure(backend: &str, problem: &str, timeout: &str, blocker: &str) -> Failure {
-    Failure::no(format!("{backend} {problem} within {timeout}{blocker}"))
+    Failure::negative(format!("{backend} {problem} within {timeout}{blocker}"))
 }
 
 #[cfg(test)]

@@ -5,13 +5,13 @@ use std::{collections::VecDeque, time::Duration};
 use crate::client::protocol::{RollEndpoint, RollStep};
 
 /// The interval between the beginnings of two rounds of `--ready`.
-const ROUND: Duration = Duration::from_secs(1);
+const ROUND_INTERVAL: Duration = Duration::from_secs(1);
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum Stage {
     /// The backend is as it was.
     Untouched,
-    Asking(RollStep),
+    Requesting(RollStep),
     Run,
     Ready,
     /// The backend is in use, and must keep passing `--ready`.
@@ -19,11 +19,11 @@ pub(super) enum Stage {
     /// The backend has proved steady, and `--ready` runs for the backends of earlier turns.
     Recheck,
     /// The backend has failed after its return, and is to be drained again.
-    TakeOut,
+    Redrain,
     Done,
     Skipped,
     /// The roll has left the backend out of use, or may have.
-    Out,
+    OutOfUse,
 }
 
 impl Stage {
@@ -31,14 +31,14 @@ impl Stage {
     pub(super) const fn is_on_trial(self) -> bool {
         matches!(
             self,
-            Self::Asking(RollStep::InUse | RollStep::Review) | Self::Steady
+            Self::Requesting(RollStep::InUse | RollStep::Review) | Self::Steady
         )
     }
 }
 
 /// The next action of a turn.
 pub(super) enum TurnAction {
-    Ask(RollStep),
+    Request(RollStep),
     Run(RollEndpoint),
     Check(RollEndpoint),
     /// A round of `--ready` is due, for which the addresses are needed.
@@ -49,9 +49,9 @@ pub(super) struct Turn {
     pub(super) backend: String,
     pub(super) stage: Stage,
     /// The beginning of the stage.
-    pub(super) since: Duration,
+    pub(super) stage_started_at: Duration,
     /// The last reason for which the stage has not passed.
-    pub(super) obstacle: String,
+    pub(super) blocker: String,
     /// A command of the turn runs. It must be killed if this turns false before its end.
     pub(super) is_busy: bool,
     pub(super) endpoints: Vec<RollEndpoint>,
@@ -59,9 +59,9 @@ pub(super) struct Turn {
     pub(super) steady_since: Option<Duration>,
     /// The time of the undrain.
     pub(super) returned_at: Duration,
-    pub(super) question_due: Duration,
-    round_due: Duration,
-    round_began: Duration,
+    pub(super) next_request_at: Duration,
+    next_round_at: Duration,
+    round_started_at: Duration,
     /// The remaining checks of this round, each with the index of the turn that owns the
     /// address.
     checks: VecDeque<(usize, RollEndpoint)>,
@@ -72,15 +72,15 @@ impl Turn {
         Self {
             backend,
             stage: Stage::Untouched,
-            since: Duration::ZERO,
-            obstacle: String::new(),
+            stage_started_at: Duration::ZERO,
+            blocker: String::new(),
             is_busy: false,
             endpoints: Vec::new(),
             steady_since: None,
             returned_at: Duration::ZERO,
-            question_due: Duration::ZERO,
-            round_due: Duration::ZERO,
-            round_began: Duration::ZERO,
+            next_request_at: Duration::ZERO,
+            next_round_at: Duration::ZERO,
+            round_started_at: Duration::ZERO,
             checks: VecDeque::new(),
         }
     }
@@ -88,25 +88,25 @@ impl Turn {
     pub(super) const fn is_active(&self) -> bool {
         !matches!(
             self.stage,
-            Stage::Untouched | Stage::Done | Stage::Skipped | Stage::Out
+            Stage::Untouched | Stage::Done | Stage::Skipped | Stage::OutOfUse
         )
     }
 
     pub(super) const fn time_in_step(&self, now: Duration) -> Duration {
-        now.saturating_sub(self.since)
+        now.saturating_sub(self.stage_started_at)
     }
 
     pub(super) fn enter(&mut self, stage: Stage, now: Duration) {
         self.stage = stage;
-        self.since = now;
-        self.question_due = now;
-        self.round_due = if matches!(stage, Stage::Asking(_)) {
-            now + ROUND
+        self.stage_started_at = now;
+        self.next_request_at = now;
+        self.next_round_at = if matches!(stage, Stage::Requesting(_)) {
+            now + ROUND_INTERVAL
         } else {
             now
         };
 
-        self.obstacle.clear();
+        self.blocker.clear();
         self.is_busy = false;
         self.steady_since = (stage == Stage::Steady).then_some(now);
         self.checks.clear();
@@ -118,19 +118,21 @@ impl Turn {
             return None;
         }
         if let Some((_, endpoint)) = self.checks.front() {
-            return Some((self.round_began, TurnAction::Check(endpoint.clone())));
+            return Some((self.round_started_at, TurnAction::Check(endpoint.clone())));
         }
 
-        let round = (self.round_due, TurnAction::BeginRound);
+        let round = (self.next_round_at, TurnAction::BeginRound);
         match self.stage {
             Stage::Ready | Stage::Steady => Some(round),
             // The first balancer sends requests long before the last one may answer.
-            stage if stage.is_on_trial() && self.round_due < self.question_due => Some(round),
-            Stage::Asking(step) => Some((self.question_due, TurnAction::Ask(step))),
-            Stage::TakeOut => Some((self.question_due, TurnAction::Ask(RollStep::Drain))),
+            stage if stage.is_on_trial() && self.next_round_at < self.next_request_at => {
+                Some(round)
+            }
+            Stage::Requesting(step) => Some((self.next_request_at, TurnAction::Request(step))),
+            Stage::Redrain => Some((self.next_request_at, TurnAction::Request(RollStep::Drain))),
             Stage::Run => {
                 let endpoint = self.endpoints.first().cloned().unwrap_or_default();
-                Some((self.since, TurnAction::Run(endpoint)))
+                Some((self.stage_started_at, TurnAction::Run(endpoint)))
             }
             _ => None,
         }
@@ -139,15 +141,15 @@ impl Turn {
     /// Begins a round over these addresses, each with the index of its turn. A round may be empty.
     pub(super) fn begin_round(&mut self, checks: VecDeque<(usize, RollEndpoint)>, now: Duration) {
         self.checks = checks;
-        self.round_began = now;
-        self.round_due = now + ROUND;
+        self.round_started_at = now;
+        self.next_round_at = now + ROUND_INTERVAL;
     }
 
     /// Handles a check that has passed. If that ends the round, returns the time at which the round
     /// began.
     pub(super) fn pass_check(&mut self) -> Option<Duration> {
         self.checks.pop_front();
-        self.checks.is_empty().then_some(self.round_began)
+        self.checks.is_empty().then_some(self.round_started_at)
     }
 
     /// Handles a check that has failed, which ends the round. Returns the index of the turn that

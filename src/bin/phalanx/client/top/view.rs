@@ -7,41 +7,41 @@ use std::{
 };
 
 use phalanx::for_command::BuiltIn;
-use phalanx::for_command::cold::ColdSort as _;
+use phalanx::for_command::compact_sort::ColdSort as _;
 use serde_json::Value;
 
 use super::{ROWS_MAX, TopSnapshot, TypeRecords};
 use crate::client::{
     backends, balancers,
-    connection::GREETING_WITHIN,
-    event_line::happening,
+    connection::GREETING_TIMEOUT,
+    event_line::format_item,
+    format::{
+        MEMBER_HEADERS, ago, colourize, latency, member_cells, plural, sanitize, stale_view_notice,
+        status_counts, table, truncated_value, worst_first, wrapped,
+    },
     protocol::{
         BackendRow, BalancerRow, LatencyRow, MemberPart, NodeDescription, Summary, TypeRow,
-    },
-    show::{
-        MEMBER, ago, clean, counted, latency, member, no_answer_for, painted, plural, shortened,
-        table, worst_first, wrapped,
     },
 };
 
 /// The number of sections below the nodes.
-const PARTS: usize = 4;
+const SECTION_COUNT: usize = 4;
 /// The rows reserved for the first section.
-const PART_ROWS: usize = 8;
+const SECTION_ROWS: usize = 8;
 /// Rows needed to start another section.
-const ROWS_MIN: usize = 4;
+const SECTION_ROWS_MIN: usize = 4;
 /// Types of records that the table of backends shows.
-const OF_BACKENDS: [BuiltIn; 4] = [
+const BACKEND_TYPES: [BuiltIn; 4] = [
     BuiltIn::Backend,
     BuiltIn::Health,
     BuiltIn::CircuitBreaker,
     BuiltIn::Drain,
 ];
-const KEYS: &str = "Tab: next section   /: filter   q: quit";
+const KEY_HELP: &str = "Tab: next section   /: filter   q: quit";
 
 /// The data that `top` shows, and the state of its controls.
 #[derive(Default)]
-pub(super) struct Picture {
+pub(super) struct TopView {
     info: NodeDescription,
     summary: Summary,
     members: Vec<MemberPart>,
@@ -56,12 +56,12 @@ pub(super) struct Picture {
     latencies: Vec<LatencyRow>,
     events: Vec<String>,
     /// The first section below the nodes.
-    first: usize,
+    first_section: usize,
     /// Time since the agent's last answer.
-    silent: Duration,
+    silence: Duration,
 }
 
-impl Picture {
+impl TopView {
     pub(super) fn new(info: NodeDescription, filter: String) -> Self {
         Self {
             info,
@@ -71,10 +71,10 @@ impl Picture {
     }
 
     pub(super) fn update(&mut self, snapshot: TopSnapshot) {
-        self.silent = Duration::ZERO;
+        self.silence = Duration::ZERO;
 
         if !snapshot.events.is_empty() {
-            self.events = snapshot.events.iter().rev().map(happening).collect();
+            self.events = snapshot.events.iter().rev().map(format_item).collect();
         }
 
         self.summary = snapshot.summary.unwrap_or_default();
@@ -90,17 +90,17 @@ impl Picture {
 
     /// Puts the backends first, or the events if there are no backends.
     pub(super) fn select_initial_section(&mut self) {
-        self.first = usize::from(self.backends.is_empty());
+        self.first_section = usize::from(self.backends.is_empty());
     }
 
     pub(super) fn push_event(&mut self, event: &Value) {
         self.events.truncate(ROWS_MAX - 1);
-        self.events.insert(0, happening(event));
+        self.events.insert(0, format_item(event));
     }
 
     /// Adds to the time since the agent's last answer.
     pub(super) fn add_silence(&mut self, elapsed: Duration) {
-        self.silent += elapsed;
+        self.silence += elapsed;
     }
 
     /// Handles a key press. Returns `Break` if the user quits.
@@ -110,9 +110,9 @@ impl Picture {
             b'q' | b'Q' => return ControlFlow::Break(()),
             b'/' => {
                 self.is_typing = true;
-                self.first = 0;
+                self.first_section = 0;
             }
-            b'\t' => self.first = (self.first + 1) % PARTS,
+            b'\t' => self.first_section = (self.first_section + 1) % SECTION_COUNT,
             _ => {}
         }
         ControlFlow::Continue(())
@@ -141,14 +141,14 @@ impl Picture {
 
         let mut lines = self.summary_lines(columns, size.is_some(), colours);
         let zone_lines = wrapped(&zones(&self.members), columns);
-        lines.extend(zone_lines.into_iter().take(rows / PART_ROWS));
+        lines.extend(zone_lines.into_iter().take(rows / SECTION_ROWS));
 
         let balancer_rows = body_rows.saturating_sub(lines.len()) / 4;
         lines.extend(self.balancers(balancer_rows, colours));
 
         // Backends come before healthy nodes.
-        let mut node_rows = body_rows.saturating_sub(lines.len() + PART_ROWS);
-        if self.backends.len() > PART_ROWS {
+        let mut node_rows = body_rows.saturating_sub(lines.len() + SECTION_ROWS);
+        if self.backends.len() > SECTION_ROWS {
             node_rows = node_rows.min(body_rows / 4);
         }
         lines.extend(nodes(&self.members, node_rows, colours));
@@ -164,8 +164,8 @@ impl Picture {
 
     /// The cluster's summary, this node's name, and a notice if the view is out of date.
     fn summary_lines(&self, columns: usize, is_terminal: bool, colours: bool) -> Vec<String> {
-        let summary = clean(&self.summary.text);
-        let headline = clean(&self.summary.headline);
+        let summary = sanitize(&self.summary.text);
+        let headline = sanitize(&self.summary.headline);
         let mut lines = wrapped(&summary, columns);
         // Without a terminal the first line is the whole summary, which scripts read.
         if is_terminal && !summary.starts_with(&headline) {
@@ -175,16 +175,16 @@ impl Picture {
         let level = self.summary.level.as_str();
         let mut lines: Vec<_> = lines
             .iter()
-            .map(|line| painted(level, line, colours))
+            .map(|line| colourize(level, line, colours))
             .collect();
 
-        let node = clean(&self.info.node_id);
-        let cluster = clean(self.info.cluster.as_deref().unwrap_or("?"));
-        let counts = counted(&self.members.iter());
+        let node = sanitize(&self.info.node_id);
+        let cluster = sanitize(self.info.cluster.as_deref().unwrap_or("?"));
+        let counts = status_counts(&self.members.iter());
         lines.push(format!("{node} of cluster {cluster}: {counts}"));
 
-        if self.silent >= GREETING_WITHIN {
-            lines.push(no_answer_for(self.silent));
+        if self.silence >= GREETING_TIMEOUT {
+            lines.push(stale_view_notice(self.silence));
         }
         lines
     }
@@ -197,22 +197,23 @@ impl Picture {
         body_rows: usize,
         colours: bool,
     ) {
-        for position in 0..PARTS {
+        for position in 0..SECTION_COUNT {
             let free_rows = body_rows.saturating_sub(lines.len());
-            if free_rows < ROWS_MIN {
+            if free_rows < SECTION_ROWS_MIN {
                 break;
             }
 
             // Leave half of the rows to later sections, if that fits one.
-            let half = (free_rows / 2).max(PART_ROWS);
-            let is_last = position + 1 == PARTS || free_rows.saturating_sub(half) < PART_ROWS;
+            let half = (free_rows / 2).max(SECTION_ROWS);
+            let is_last =
+                position + 1 == SECTION_COUNT || free_rows.saturating_sub(half) < SECTION_ROWS;
             let share = if is_last { free_rows } else { half };
 
             // An empty line precedes each section.
             lines.push(String::new());
             let max_rows = share - 1;
 
-            let section = match (self.first + position) % PARTS {
+            let section = match (self.first_section + position) % SECTION_COUNT {
                 0 => self.backends(columns, max_rows, colours),
                 1 => self.events(),
                 2 => self.state(max_rows),
@@ -223,13 +224,13 @@ impl Picture {
     }
 
     fn footer(&self) -> String {
-        let filter = clean(&self.filter);
+        let filter = sanitize(&self.filter);
         if self.is_typing {
             format!("Filter: {filter}_   Enter: keep   Esc: clear")
         } else if filter.is_empty() {
-            KEYS.into()
+            KEY_HELP.into()
         } else {
-            format!("{KEYS}   showing: {filter}")
+            format!("{KEY_HELP}   showing: {filter}")
         }
     }
 
@@ -288,9 +289,9 @@ impl Picture {
         }
 
         if omitted_pools == 0 {
-            lines.extend(shared_out(groups, free_rows));
+            lines.extend(fit_groups(groups, free_rows));
         } else {
-            lines.extend(shared_out(groups, free_rows.saturating_sub(1)));
+            lines.extend(fit_groups(groups, free_rows.saturating_sub(1)));
             lines.push(format!("and {}", plural(omitted_pools, "more pool")));
         }
         lines
@@ -320,7 +321,7 @@ impl Picture {
             let label = if name.is_empty() {
                 "without a pool".into()
             } else {
-                format!("pool {}", clean(name))
+                format!("pool {}", sanitize(name))
             };
             pools.push(PoolRows {
                 heading: format!("{label}: {ready} of {size} ready"),
@@ -352,7 +353,7 @@ impl Picture {
             rows: rows.collect(),
             count: matching.len(),
         };
-        shared_out(vec![group], max_rows)
+        fit_groups(vec![group], max_rows)
     }
 
     fn state(&self, max_rows: usize) -> Vec<String> {
@@ -371,7 +372,7 @@ impl Picture {
                 record.key.clone(),
                 record.source_node.clone(),
                 ago(record.age.as_ref()),
-                shortened(&record.value),
+                truncated_value(&record.value),
             ]
         });
         let mut rows = indented(table(&["KEY", "WRITER", "AGE", "VALUE"], cells));
@@ -381,7 +382,7 @@ impl Picture {
         let mut groups = Vec::new();
         for TypeRecords { row, items } in visible {
             let count = row.records.max(items.len());
-            let heading = format!("{}: {}", clean(&row.state_type), plural(count, "record"));
+            let heading = format!("{}: {}", sanitize(&row.state_type), plural(count, "record"));
             groups.push(Group {
                 heading,
                 rows: rows.by_ref().take(items.len()).collect(),
@@ -389,7 +390,7 @@ impl Picture {
             });
         }
 
-        lines.extend(shared_out(groups, max_rows.saturating_sub(lines.len())));
+        lines.extend(fit_groups(groups, max_rows.saturating_sub(lines.len())));
         lines
     }
 
@@ -400,10 +401,10 @@ impl Picture {
             return true;
         }
 
-        let Some(built_in) = BuiltIn::named(row.state_type.as_str()) else {
+        let Some(built_in) = BuiltIn::from_name(row.state_type.as_str()) else {
             return true;
         };
-        !built_in.is_internal() && !OF_BACKENDS.contains(&built_in)
+        !built_in.is_internal() && !BACKEND_TYPES.contains(&built_in)
     }
 
     fn latencies(&self) -> Vec<String> {
@@ -444,7 +445,7 @@ fn zones(members: &[MemberPart]) -> String {
     let mut zones: BTreeMap<String, Vec<&MemberPart>> = BTreeMap::new();
     for member in members {
         let zone = match &member.zone {
-            Some(zone) => format!("zone {}", clean(zone)),
+            Some(zone) => format!("zone {}", sanitize(zone)),
             None => "no zone".into(),
         };
         zones.entry(zone).or_default().push(member);
@@ -452,7 +453,7 @@ fn zones(members: &[MemberPart]) -> String {
 
     let zones = zones
         .iter()
-        .map(|(zone, members)| format!("{zone}: {}", counted(&members.iter().copied())));
+        .map(|(zone, members)| format!("{zone}: {}", status_counts(&members.iter().copied())));
     zones.collect::<Vec<_>>().join("; ")
 }
 
@@ -461,9 +462,9 @@ fn nodes(members: &[MemberPart], max_rows: usize, colours: bool) -> Vec<String> 
     let mut members: Vec<_> = members.iter().collect();
     members.cold_sort_by_cached_key(|node| worst_first(&node.status, &node.node_id));
 
-    let headers = [&MEMBER[..2], &["FOR"], &MEMBER[2..]].concat();
+    let headers = [&MEMBER_HEADERS[..2], &["FOR"], &MEMBER_HEADERS[2..]].concat();
     let cells = members.iter().map(|node| {
-        let [node_id, status, rest @ ..] = member(node);
+        let [node_id, status, rest @ ..] = member_cells(node);
         let since = if node.since_ago.is_none() {
             "-".into()
         } else {
@@ -477,14 +478,14 @@ fn nodes(members: &[MemberPart], max_rows: usize, colours: bool) -> Vec<String> 
     let rows = members
         .iter()
         .zip(lines)
-        .map(|(node, row)| painted(&node.status, &row, colours));
+        .map(|(node, row)| colourize(&node.status, &row, colours));
 
     let group = Group {
         heading,
         rows: rows.collect(),
         count: members.len(),
     };
-    shared_out(vec![group], max_rows)
+    fit_groups(vec![group], max_rows)
 }
 
 fn indented(lines: Vec<String>) -> impl Iterator<Item = String> {
@@ -508,7 +509,7 @@ struct Group {
 }
 
 /// Divides `max_rows` rows among the groups, and counts the rows that do not fit.
-fn shared_out(groups: Vec<Group>, max_rows: usize) -> Vec<String> {
+fn fit_groups(groups: Vec<Group>, max_rows: usize) -> Vec<String> {
     let share = max_rows / groups.len().max(1);
     let mut lines = Vec::new();
     for Group {
@@ -544,13 +545,13 @@ mod tests {
     }
 
     /// Five nodes in two zones, and records of three types.
-    fn picture() -> Picture {
+    fn sample_view() -> TopView {
         let backend = json!({
             "name": "web-1", "state": "down", "why": "refused", "entry": { "pool": "web" },
         });
         let latency = json!({ "node_id": "lb-2", "changes": 40, "median": 0, "p99": 12 });
 
-        Picture {
+        TopView {
             info: read(json!({ "node_id": "lb-1", "cluster": "edge" })),
             members: (1..=5).map(alive_member).collect(),
             state: vec![
@@ -561,7 +562,7 @@ mod tests {
             backends: vec![read(backend)],
             latencies: vec![read(latency)],
             events: (0..9).map(|number| format!("event {number}")).collect(),
-            ..Picture::default()
+            ..TopView::default()
         }
     }
 
@@ -604,11 +605,11 @@ mod tests {
     const LATENCIES: &str = "Replication latency:";
 
     /// The headings of the sections that fit, in order.
-    fn parts(view: &Picture, rows: Option<usize>) -> Vec<String> {
+    fn section_headings(view: &TopView, rows: Option<usize>) -> Vec<String> {
         let lines = view.lines(rows.map(|rows| (80, rows)), false);
         if let Some(rows) = rows {
             assert_eq!(lines.len(), rows, "{lines:#?}");
-            assert_eq!(lines[rows - 1], KEYS, "{lines:#?}");
+            assert_eq!(lines[rows - 1], KEY_HELP, "{lines:#?}");
         }
 
         lines
@@ -619,24 +620,30 @@ mod tests {
 
     #[test]
     fn a_small_terminal_shows_some_sections_and_a_large_one_all() {
-        let mut view = picture();
-        assert_eq!(parts(&view, Some(24)), [BACKENDS, EVENTS]);
-        assert_eq!(parts(&view, Some(80)), [BACKENDS, EVENTS, STATE, LATENCIES]);
-        assert_eq!(parts(&view, None), [BACKENDS, EVENTS, STATE, LATENCIES]);
+        let mut view = sample_view();
+        assert_eq!(section_headings(&view, Some(24)), [BACKENDS, EVENTS]);
+        assert_eq!(
+            section_headings(&view, Some(80)),
+            [BACKENDS, EVENTS, STATE, LATENCIES]
+        );
+        assert_eq!(
+            section_headings(&view, None),
+            [BACKENDS, EVENTS, STATE, LATENCIES]
+        );
 
         for (first, heading) in [(1, EVENTS), (2, STATE), (3, LATENCIES)] {
-            view.first = first;
-            assert_eq!(parts(&view, Some(24))[0], heading);
+            view.first_section = first;
+            assert_eq!(section_headings(&view, Some(24))[0], heading);
         }
 
         for rows in 1..60 {
-            parts(&view, Some(rows)); // there is no terminal too small
+            section_headings(&view, Some(rows)); // there is no terminal too small
         }
     }
 
     #[test]
     fn records_are_listed_by_type_with_writer_and_latency() {
-        let output = picture().lines(None, false).join("\n");
+        let output = sample_view().lines(None, false).join("\n");
         for expected in [
             "routes: 2 records\n  web-1  lb-2    1.0 s  up\n  web-2  lb-2    1.0 s  up\nweights: 1 record\n",
             "  WRITTEN BY  CHANGES  MEDIAN  99 %\n  lb-2        40       < 1 ms  12 ms",
@@ -648,10 +655,10 @@ mod tests {
     #[test]
     fn a_small_terminal_shows_the_whole_summary_and_the_worst_nodes_with_their_age() {
         let text = "Zone lon does not answer (10 nodes); 1 node dead: lb-30; 2 backends down: web-1, web-2";
-        let view = Picture {
+        let view = TopView {
             summary: read(json!({ "level": "bad", "text": text })),
             members: (1..=30).map(member_during_outage).collect(),
-            ..picture()
+            ..sample_view()
         };
 
         let lines = view.lines(Some((80, 24)), false);
@@ -670,9 +677,9 @@ mod tests {
         let text = "1 node dead: lb-3; no backend takes requests";
         let summary =
             read(json!({ "level": "bad", "text": text, "headline": "No backend is ready" }));
-        let view = Picture {
+        let view = TopView {
             summary,
-            ..picture()
+            ..sample_view()
         };
 
         assert_eq!(
@@ -684,10 +691,10 @@ mod tests {
 
     #[test]
     fn an_unreadable_list_of_backends_is_not_shown_as_empty() {
-        let view = Picture {
+        let view = TopView {
             backends: Vec::new(),
             has_unreadable_backends: true,
-            ..picture()
+            ..sample_view()
         };
 
         let output = view.lines(None, false).join("\n");
@@ -697,8 +704,8 @@ mod tests {
 
     #[test]
     fn rows_that_do_not_fit_are_counted() {
-        let output = shared_out(vec![group("a", 2), group("b", 100)], 8);
+        let output = fit_groups(vec![group("a", 2), group("b", 100)], 8);
         assert_eq!(output, ["a", "0", "1", "b", "0", "1", "  and 98 more"]);
-        assert_eq!(shared_out(vec![group("a", 0)], 0), ["a"]);
+        assert_eq!(fit_groups(vec![group("a", 0)], 0), ["a"]);
     }
 }

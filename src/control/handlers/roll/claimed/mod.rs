@@ -7,12 +7,12 @@ use std::time::Duration;
 
 use super::{
     claim::WrittenClaim,
-    closing::{self, Closing},
+    close_timer::{self, CloseTimer},
     endpoints::RollScope,
+    fleet_servers::{FleetServers, ResolvedTurn},
     floor_check,
     messages::{RollAnswer, RollStep, RollTerms, RollTurn, RollVerdict, TurnStanding},
     plan,
-    survey::{FoundTurn, Survey},
 };
 use crate::{
     NodeId,
@@ -27,10 +27,10 @@ use crate::{
     },
     lb::{
         Drain, DrainAnswer, DrainView, Order,
-        roll_claim::{RollClaim, is_of_roll},
+        roll_claim::{RollClaim, is_roll_order},
     },
     util::{
-        shown::{self, listed},
+        display::{self, short_list},
         small_map::SmallMap,
     },
 };
@@ -38,30 +38,30 @@ use crate::{
 /// The roll that a client's connection has claimed.
 pub(in crate::control) struct ClaimedRoll {
     service: Service,
-    terms: RollTerms,
+    params: RollTerms,
     scope: RollScope,
     claim: WrittenClaim,
     /// The turns that have passed the floor check, by their selector.
-    turns: SmallMap<String, BegunTurn>,
+    turns: SmallMap<String, StartedTurn>,
     /// The number of turns that have passed the floor check or were skipped.
-    begun: usize,
+    turns_started: usize,
 }
 
-struct BegunTurn {
-    found: FoundTurn,
+struct StartedTurn {
+    resolved: ResolvedTurn,
     targets: Vec<OrderTarget>,
     phase: TurnPhase,
-    closing: Option<Closing>,
+    closing: Option<CloseTimer>,
     /// The client has requested the addresses, so it will also request a review.
     has_read_addresses: bool,
-    /// The value of `begun` when the client was last instructed to check the backend.
-    checked_at: usize,
+    /// The value of `turns_started` when the client was last instructed to check the backend.
+    checked_at_turn: usize,
 }
 
 #[derive(Clone, Copy, PartialEq, Eq)]
 enum TurnPhase {
     /// The backend has the roll's drain, or is about to get it.
-    Out,
+    TakenOut,
     Undrained,
     /// Every balancer has used the backend, and the client still checks it.
     OnTrial,
@@ -79,13 +79,13 @@ impl ClaimedRoll {
     ) -> Result<Self, Refusal> {
         let mut roll = Self {
             service: service.clone(),
-            terms: params,
+            params,
             scope,
             claim,
             turns: SmallMap::new(),
-            begun: 0,
+            turns_started: 0,
         };
-        roll.share()?;
+        roll.renew_claim()?;
         Ok(roll)
     }
 
@@ -94,32 +94,33 @@ impl ClaimedRoll {
         step: RollStep,
         selector: &str,
     ) -> Result<RollAnswer, Refusal> {
-        let loss_reason = self.claim.why_lost();
+        let loss_reason = self.claim.loss_reason();
         let answer = match (step, &loss_reason) {
             // These take nothing out and put nothing in that another roll could object to.
             (RollStep::Withdraw, _) => self.withdraw(selector)?,
             (RollStep::InUse, _) => self.in_use(selector).await?,
             (RollStep::Review, _) => self.review(selector).await?,
             (_, Some(reason)) => RollAnswer::stopped(reason.clone()),
-            (RollStep::Room, None) => self.room(selector).await?,
+            (RollStep::Room, None) => self.start_turn(selector).await?,
             (RollStep::Drain, None) => self.drain(selector)?,
-            (RollStep::Drained, None) => self.drained(selector).await?,
+            (RollStep::Drained, None) => self.check_drained(selector).await?,
             (RollStep::Addresses, None) => self.addresses(selector).await?,
             (RollStep::Undrain, None) => self.undrain(selector).await?,
             (RollStep::Renew, None) => RollAnswer::passed(),
         };
 
         if loss_reason.is_none() {
-            self.share()?;
+            self.renew_claim()?;
         }
         Ok(answer)
     }
 
-    /// Answers the step `room`: starts a turn, once the floors allow its backends to be taken out.
-    async fn room(&mut self, selector: &str) -> Result<RollAnswer, Refusal> {
+    /// Answers the step `start_turn`: starts a turn, once the floors allow its backends to be taken
+    /// out.
+    async fn start_turn(&mut self, selector: &str) -> Result<RollAnswer, Refusal> {
         let service = self.service.clone();
-        let fleet_servers = Survey::take(&service).await?;
-        if let Some(reason) = fleet_servers.gap(&self.claim.get().pools) {
+        let fleet_servers = FleetServers::read(&service).await?;
+        if let Some(reason) = fleet_servers.incomplete_reason(&self.claim.get().pools) {
             return Ok(RollAnswer::waiting(reason));
         }
         if let Some(answer) = self.stop_for_failed(&fleet_servers) {
@@ -129,7 +130,7 @@ impl ClaimedRoll {
         let Some(resolved) = fleet_servers.turn(selector, &self.scope)? else {
             return Ok(self.skip("it has been removed"));
         };
-        if let Some(reason) = resolved.gap() {
+        if let Some(reason) = resolved.incomplete_reason() {
             return Ok(RollAnswer::waiting(reason));
         }
         if let TurnStanding::Skipped { why: reason } = &resolved.turn.standing {
@@ -145,24 +146,24 @@ impl ClaimedRoll {
         let targets = plan::resolve(
             &service,
             &resolved.selectors,
-            Purpose::Give { force: false },
+            Purpose::Issue { force: false },
         )
         .await?;
-        if resolved.needs_room()
+        if resolved.needs_floor_check()
             && let Some(reason) = self.floor_blocker(&targets).await?
         {
             return Ok(RollAnswer::waiting(reason));
         }
 
         let turns = vec![resolved.turn.clone()];
-        self.begun += 1;
-        let turn = BegunTurn {
-            found: resolved,
+        self.turns_started += 1;
+        let turn = StartedTurn {
+            resolved,
             targets,
-            phase: TurnPhase::Out,
+            phase: TurnPhase::TakenOut,
             closing: None,
             has_read_addresses: false,
-            checked_at: self.begun,
+            checked_at_turn: self.turns_started,
         };
         self.turns.insert(selector.into(), turn);
 
@@ -179,27 +180,27 @@ impl ClaimedRoll {
         let all_targets: Vec<_> = self
             .turns
             .values()
-            .filter(|turn| matches!(turn.phase, TurnPhase::Out | TurnPhase::Undrained))
+            .filter(|turn| matches!(turn.phase, TurnPhase::TakenOut | TurnPhase::Undrained))
             .flat_map(|turn| &turn.targets)
             .chain(targets)
             .cloned()
             .collect();
 
-        floor_check::lack_of_room(&self.service, &all_targets, &self.terms).await
+        floor_check::floor_blocker(&self.service, &all_targets, &self.params).await
     }
 
     fn skip(&mut self, reason: &str) -> RollAnswer {
-        self.begun += 1;
+        self.turns_started += 1;
         RollAnswer::new(RollVerdict::Skipped, reason)
     }
 
     /// Takes a backend out, for its deploy or because it has failed after its return.
     fn drain(&mut self, selector: &str) -> Result<RollAnswer, Refusal> {
         self.give_orders(&self.turn(selector)?.targets)?;
-        let closing = self.close_after().map(Closing::begin);
+        let closing = self.close_after().map(CloseTimer::start);
 
         let turn = self.turn_mut(selector)?;
-        turn.phase = TurnPhase::Out;
+        turn.phase = TurnPhase::TakenOut;
         turn.closing = closing;
         Ok(RollAnswer::passed())
     }
@@ -210,17 +211,17 @@ impl ClaimedRoll {
         for OrderTarget { key, pools, .. } in targets {
             let entry = fleet.backends().get(key);
             let pool = entry.and_then(|entry| entry.pool).unwrap_or_default();
-            let mut drain = Drain::new(pool, self.claim.get().author(), &self.terms.why);
+            let mut drain = Drain::new(pool, self.claim.get().author(), &self.params.why);
             drain.close_after = self.close_after();
             drain.pools.clone_from(pools);
 
-            let replaced = self.order_keys(key, is_of_roll)?;
+            let replaced = self.order_keys(key, is_roll_order)?;
             fleet.drains().replace(key, drain, &replaced)?;
         }
         Ok(())
     }
 
-    async fn drained(&mut self, selector: &str) -> Result<RollAnswer, Refusal> {
+    async fn check_drained(&mut self, selector: &str) -> Result<RollAnswer, Refusal> {
         if let Some(answer) = self.stop_if_undrained(selector)? {
             return Ok(answer);
         }
@@ -229,7 +230,7 @@ impl ClaimedRoll {
         let mut open_drains = Vec::new();
         let strictness = Strictness {
             includes_lost_nodes: true,
-            includes_old_workers: self.terms.strict,
+            includes_old_workers: self.params.strict,
         };
         for target in &self.turn(selector)?.targets {
             let view = self.service.fleet()?.drains().status(&target.key);
@@ -237,7 +238,7 @@ impl ClaimedRoll {
                 return Ok(RollAnswer::stopped(format!(
                     "{} is lost, and may still send {selector} requests: start its agent, or run phalanx forget if its \
                      balancer is gone",
-                    listed(view.unconfirmed.iter().map(NodeId::as_str))
+                    short_list(view.unconfirmed.iter().map(NodeId::as_str))
                 )));
             }
 
@@ -259,7 +260,7 @@ impl ClaimedRoll {
             let drains = open_drains
                 .iter()
                 .map(|(key, view, _)| (key.as_str(), view));
-            let Some(notes) = self.cut_short(selector, drains.collect()).await? else {
+            let Some(notes) = self.try_cut_short(selector, drains.collect()).await? else {
                 return Ok(RollAnswer::waiting(reason));
             };
             answer.is_cut_short = !notes.is_empty();
@@ -273,7 +274,7 @@ impl ClaimedRoll {
     }
 
     const fn advice_on(&self, view: &DrainView) -> &'static str {
-        if view.open > 0 && self.terms.then_close.is_none() {
+        if view.open > 0 && self.params.then_close.is_none() {
             "; --then-close limits this wait"
         } else {
             ""
@@ -282,27 +283,34 @@ impl ClaimedRoll {
 
     /// Describes the open connections, if the time of `--then-close` is over and only they keep
     /// these drains from completing.
-    async fn cut_short(
+    async fn try_cut_short(
         &mut self,
         selector: &str,
         drains: Vec<(&str, &DrainView)>,
     ) -> Result<Option<Vec<String>>, Refusal> {
         let fleet = self.service.fleet()?;
         let closing = self.turn(selector)?.closing.as_ref();
-        if !closing.is_some_and(Closing::is_near) || !fleet.is_current() {
+        if !closing.is_some_and(CloseTimer::is_near) || !fleet.is_current() {
             return Ok(None);
         }
 
-        let reports = self.service.shared.everywhere.ask(fleet).await?;
+        let reports = self
+            .service
+            .shared
+            .open_connections
+            .get_or_query(fleet)
+            .await?;
         let notes: Option<Vec<_>> = drains
             .iter()
-            .map(|(key, view)| closing::still_open(key, view, &reports, self.terms.strict))
+            .map(|(key, view)| {
+                close_timer::open_connection_notes(key, view, &reports, self.params.strict)
+            })
             .collect();
 
         let Some(closing) = &mut self.turn_mut(selector)?.closing else {
             return Ok(None);
         };
-        let is_over = closing.is_over(notes.is_some());
+        let is_over = closing.poll_expired(notes.is_some());
         if !is_over {
             return Ok(None);
         }
@@ -314,7 +322,7 @@ impl ClaimedRoll {
     async fn extend_drain(&mut self, selector: &str) -> Result<bool, Refusal> {
         let turn = self.turn(selector)?;
         let mut new_target =
-            plan::resolve(&self.service, &turn.found.selectors, Purpose::Extend).await?;
+            plan::resolve(&self.service, &turn.resolved.selectors, Purpose::Extend).await?;
         new_target.retain(|new_target| {
             turn.targets
                 .iter()
@@ -324,7 +332,7 @@ impl ClaimedRoll {
             return Ok(false);
         }
 
-        let closing = self.close_after().map(Closing::begin);
+        let closing = self.close_after().map(CloseTimer::start);
         let turn = self.turn_mut(selector)?;
         turn.targets.extend_from_slice(&new_target);
         turn.closing = closing;
@@ -340,12 +348,12 @@ impl ClaimedRoll {
         let turn = self.turn_mut(selector)?;
         if !turn.has_read_addresses {
             turn.has_read_addresses = true;
-            self.service.shared.everywhere.clear().await; // the reports are from before the deploy
+            self.service.shared.open_connections.clear().await; // the reports are from before the deploy
         }
 
-        let resolved = &self.turn(selector)?.found;
-        let fleet_servers = Survey::take(&self.service).await?;
-        if let Some(reason) = fleet_servers.gap(&resolved.pools()) {
+        let resolved = &self.turn(selector)?.resolved;
+        let fleet_servers = FleetServers::read(&self.service).await?;
+        if let Some(reason) = fleet_servers.incomplete_reason(&resolved.pools()) {
             return Ok(RollAnswer::waiting(reason));
         }
 
@@ -373,12 +381,12 @@ impl ClaimedRoll {
 
         self.end_orders(selector)?;
         self.turn_mut(selector)?.phase = TurnPhase::Undrained;
-        self.service.shared.everywhere.clear().await;
+        self.service.shared.open_connections.clear().await;
         Ok(RollAnswer::passed())
     }
 
     fn withdraw(&mut self, selector: &str) -> Result<RollAnswer, Refusal> {
-        if self.turn(selector)?.found.turn.standing == TurnStanding::Inherited {
+        if self.turn(selector)?.resolved.turn.standing == TurnStanding::Inherited {
             return Ok(RollAnswer::new(
                 RollVerdict::Skipped,
                 "an earlier roll has left it drained",
@@ -394,7 +402,7 @@ impl ClaimedRoll {
     /// orders.
     fn stop_if_undrained(&self, selector: &str) -> Result<Option<RollAnswer>, Refusal> {
         let turn = self.turn(selector)?;
-        if turn.phase != TurnPhase::Out {
+        if turn.phase != TurnPhase::TakenOut {
             return Ok(None);
         }
 
@@ -415,14 +423,14 @@ impl ClaimedRoll {
         for OrderTarget { key, .. } in &self.turn(selector)?.targets {
             let line = OrderLine::undrain(key);
             let fleet = self.service.fleet()?;
-            fleet.drains().end(&self.own_order_keys(key)?)?;
-            line.note_author(self.service.cluster(), &self.claim.get().author());
+            fleet.drains().cancel_orders(&self.own_order_keys(key)?)?;
+            line.publish_author(self.service.cluster(), &self.claim.get().author());
         }
         Ok(())
     }
 
     fn own_order_keys(&self, target: &str) -> Result<Vec<String>, Refusal> {
-        self.order_keys(target, |order| self.claim.get().has_given(order))
+        self.order_keys(target, |order| self.claim.get().is_author_of(order))
     }
 
     fn order_keys(
@@ -439,21 +447,23 @@ impl ClaimedRoll {
     }
 
     fn close_after(&self) -> Option<Duration> {
-        self.terms.then_close.map(Duration::from_millis)
+        self.params.then_close.map(Duration::from_millis)
     }
 
-    fn turn(&self, selector: &str) -> Result<&BegunTurn, String> {
-        self.turns.get(selector).ok_or_else(|| no_turn(selector))
+    fn turn(&self, selector: &str) -> Result<&StartedTurn, String> {
+        self.turns
+            .get(selector)
+            .ok_or_else(|| no_turn_message(selector))
     }
 
-    fn turn_mut(&mut self, selector: &str) -> Result<&mut BegunTurn, String> {
+    fn turn_mut(&mut self, selector: &str) -> Result<&mut StartedTurn, String> {
         self.turns
             .get_mut(selector)
-            .ok_or_else(|| no_turn(selector))
+            .ok_or_else(|| no_turn_message(selector))
     }
 
     /// Renews the claim, with the roll's progress.
-    fn share(&mut self) -> Result<(), Refusal> {
+    fn renew_claim(&mut self) -> Result<(), Refusal> {
         let current_turns = self
             .turns
             .iter()
@@ -465,13 +475,16 @@ impl ClaimedRoll {
         let claim = RollClaim {
             is_running: true,
             backends,
-            begun: self.begun,
+            begun: self.turns_started,
             ..self.claim.get().clone()
         };
         Ok(self.claim.renew(claim)?)
     }
 }
 
-fn no_turn(selector: &str) -> String {
-    format!("{} has no turn; ask for room first", shown::bare(selector))
+fn no_turn_message(selector: &str) -> String {
+    format!(
+        "{} has no turn; ask for room first",
+        display::escaped(selector)
+    )
 }

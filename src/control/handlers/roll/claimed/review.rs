@@ -1,16 +1,16 @@
 //! Follows the backends that a roll has returned: each must come into use, and none may go down
 //! afterwards.
 
-use super::{BegunTurn, ClaimedRoll, TurnPhase};
+use super::{ClaimedRoll, StartedTurn, TurnPhase};
 use crate::{
     control::{
         handlers::roll::{
+            fleet_servers::{FleetServers, ResolvedTurn},
             messages::{RollAnswer, RollTurn, RollVerdict, TurnStanding},
-            survey::{FoundTurn, Survey},
         },
         messages::refusal::Refusal,
     },
-    util::{cold::ColdSort as _, shown::listed},
+    util::{compact_sort::ColdSort as _, display::short_list},
 };
 
 /// The maximum number of earlier backends that the client checks again after a turn, so that a
@@ -20,7 +20,7 @@ const RECHECKED_MAX: usize = 8;
 impl ClaimedRoll {
     pub(super) async fn in_use(&mut self, selector: &str) -> Result<RollAnswer, Refusal> {
         let service = self.service.clone();
-        let fleet_servers = Survey::take(&service).await?;
+        let fleet_servers = FleetServers::read(&service).await?;
         let phase = if self.turn(selector)?.has_read_addresses {
             TurnPhase::OnTrial
         } else {
@@ -31,8 +31,8 @@ impl ClaimedRoll {
 
     pub(super) async fn review(&mut self, selector: &str) -> Result<RollAnswer, Refusal> {
         let service = self.service.clone();
-        let fleet_servers = Survey::take(&service).await?;
-        if let Some(reason) = fleet_servers.gap(&self.claim.get().pools) {
+        let fleet_servers = FleetServers::read(&service).await?;
+        if let Some(reason) = fleet_servers.incomplete_reason(&self.claim.get().pools) {
             return Ok(RollAnswer::waiting(reason));
         }
         if let Some(answer) = self.stop_for_failed(&fleet_servers) {
@@ -47,14 +47,17 @@ impl ClaimedRoll {
     }
 
     /// The answer that stops the roll if a backend that was in use after its deploy is down now.
-    pub(super) fn stop_for_failed(&mut self, fleet_servers: &Survey<'_>) -> Option<RollAnswer> {
+    pub(super) fn stop_for_failed(
+        &mut self,
+        fleet_servers: &FleetServers<'_>,
+    ) -> Option<RollAnswer> {
         let mut turns = Vec::new();
         let mut first_cause = None;
         for turn in self.turns.values_mut() {
             if !matches!(turn.phase, TurnPhase::OnTrial | TurnPhase::Done) {
                 continue;
             }
-            let Some(cause) = why_down(&turn.found, fleet_servers) else {
+            let Some(cause) = down_reason(&turn.resolved, fleet_servers) else {
                 continue;
             };
 
@@ -62,12 +65,12 @@ impl ClaimedRoll {
             turn.phase = TurnPhase::Failed;
             turns.push(RollTurn {
                 standing: TurnStanding::Down,
-                ..turn.found.turn.clone()
+                ..turn.resolved.turn.clone()
             });
         }
 
         let cause = first_cause?;
-        let names = listed(turns.iter().map(|turn| &turn.backend));
+        let names = short_list(turns.iter().map(|turn| &turn.backend));
         let reason = format!("the release seems bad: {names} went down after the deploy ({cause})");
         Some(RollAnswer {
             turns,
@@ -80,11 +83,11 @@ impl ClaimedRoll {
     fn advance_if_used(
         &mut self,
         selector: &str,
-        fleet_servers: &Survey<'_>,
+        fleet_servers: &FleetServers<'_>,
         phase: TurnPhase,
     ) -> Result<RollAnswer, Refusal> {
         let turn = self.turn_mut(selector)?;
-        let answer = use_of(&turn.found, fleet_servers);
+        let answer = usage_answer(&turn.resolved, fleet_servers);
         match answer.verdict {
             RollVerdict::Passed => turn.phase = phase,
             RollVerdict::Skipped => _ = self.turns.remove(selector),
@@ -97,9 +100,9 @@ impl ClaimedRoll {
     fn take_rechecks(
         &mut self,
         selector: &str,
-        fleet_servers: &Survey<'_>,
+        fleet_servers: &FleetServers<'_>,
     ) -> Result<Vec<RollTurn>, Refusal> {
-        let max = if self.begun < self.claim.get().total {
+        let max = if self.turns_started < self.claim.get().total {
             RECHECKED_MAX
         } else {
             usize::MAX
@@ -110,15 +113,17 @@ impl ClaimedRoll {
             .values_mut()
             .filter(|turn| can_recheck(turn, selector, fleet_servers))
             .collect();
-        earlier.cold_sort_by_key(|turn| turn.checked_at);
+        earlier.cold_sort_by_key(|turn| turn.checked_at_turn);
 
         let mut turns = Vec::new();
         for turn in earlier.into_iter().take(max) {
-            turn.checked_at = self.begun;
-            let endpoints = fleet_servers.endpoints(&turn.found, &self.scope)?.accepted;
+            turn.checked_at_turn = self.turns_started;
+            let endpoints = fleet_servers
+                .endpoints(&turn.resolved, &self.scope)?
+                .accepted;
             turns.push(RollTurn {
                 endpoints,
-                ..turn.found.turn.clone()
+                ..turn.resolved.turn.clone()
             });
         }
         Ok(turns)
@@ -126,21 +131,23 @@ impl ClaimedRoll {
 }
 
 /// Whether a turn other than that of `selector` is done, and nobody else keeps its backend out.
-fn can_recheck(turn: &BegunTurn, selector: &str, fleet_servers: &Survey<'_>) -> bool {
+fn can_recheck(turn: &StartedTurn, selector: &str, fleet_servers: &FleetServers<'_>) -> bool {
     turn.phase == TurnPhase::Done
-        && turn.found.turn.backend != selector
-        && fleet_servers.foreign_order(&turn.found.servers).is_none()
+        && turn.resolved.turn.backend != selector
+        && fleet_servers
+            .foreign_order(&turn.resolved.servers)
+            .is_none()
 }
 
 /// Passes if every balancer uses a turn's backend, and skips if somebody else keeps it out.
-fn use_of(resolved: &FoundTurn, fleet_servers: &Survey<'_>) -> RollAnswer {
+fn usage_answer(resolved: &ResolvedTurn, fleet_servers: &FleetServers<'_>) -> RollAnswer {
     if fleet_servers.has_left_source(&resolved.servers) {
-        return RollAnswer::waiting(left_source(resolved));
+        return RollAnswer::waiting(left_source_message(resolved));
     }
     if let Some(reason) = fleet_servers.foreign_order(&resolved.servers) {
         return RollAnswer::new(RollVerdict::Skipped, reason);
     }
-    if let Some(reason) = fleet_servers.gap(&resolved.pools()) {
+    if let Some(reason) = fleet_servers.incomplete_reason(&resolved.pools()) {
         return RollAnswer::waiting(reason);
     }
 
@@ -167,10 +174,10 @@ fn use_of(resolved: &FoundTurn, fleet_servers: &Survey<'_>) -> RollAnswer {
 }
 
 /// The reason why a backend that was in use is down. An operator's order is not a failure.
-fn why_down(resolved: &FoundTurn, fleet_servers: &Survey<'_>) -> Option<String> {
+fn down_reason(resolved: &ResolvedTurn, fleet_servers: &FleetServers<'_>) -> Option<String> {
     // A service that dies leaves its registry, and its source then drains and removes it.
     if fleet_servers.has_left_source(&resolved.servers) {
-        return Some(left_source(resolved));
+        return Some(left_source_message(resolved));
     }
     if fleet_servers.foreign_order(&resolved.servers).is_some() {
         return None;
@@ -185,6 +192,6 @@ fn why_down(resolved: &FoundTurn, fleet_servers: &Survey<'_>) -> Option<String> 
     fleet_servers.usage_of(resolved).failing.into_iter().next()
 }
 
-fn left_source(resolved: &FoundTurn) -> String {
+fn left_source_message(resolved: &ResolvedTurn) -> String {
     format!("{} has left its source", resolved.turn.backend)
 }

@@ -22,14 +22,14 @@ const SERVICE: &str = "_phalanx._udp.test";
 
 /// The transport over which a question has arrived.
 #[derive(Clone, Copy, PartialEq)]
-enum By {
+enum Via {
     Datagram,
     Tcp,
 }
 
 /// Starts a name server that answers a question with these messages, in turn.
 async fn server(
-    answers: impl Fn(&Packet<'_>, By) -> Vec<Vec<u8>> + Send + Sync + 'static,
+    answers: impl Fn(&Packet<'_>, Via) -> Vec<Vec<u8>> + Send + Sync + 'static,
 ) -> SocketAddr {
     let (socket, listener) = loop {
         let listener = TcpListener::bind((Ipv4Addr::LOCALHOST, 0)).await.unwrap();
@@ -46,7 +46,7 @@ async fn server(
         loop {
             let (length, from) = socket.recv_from(&mut bytes).await.unwrap();
             let question = Packet::parse(&bytes[..length]).unwrap();
-            for answer in answers(&question, By::Datagram) {
+            for answer in answers(&question, Via::Datagram) {
                 socket.send_to(&answer, from).await.unwrap();
             }
         }
@@ -60,7 +60,7 @@ async fn server(
             stream.read_exact(&mut bytes).await.unwrap();
 
             let question = Packet::parse(&bytes).unwrap();
-            for answer in over_tcp(&question, By::Tcp) {
+            for answer in over_tcp(&question, Via::Tcp) {
                 let length = answer.len().try_into().unwrap();
                 stream.write_u16(length).await.unwrap();
                 stream.write_all(&answer).await.unwrap();
@@ -84,11 +84,11 @@ fn reply<'a>(question: &Packet<'a>, records: impl IntoIterator<Item = RData<'a>>
     reply
 }
 
-fn bytes(packet: &Packet<'_>) -> Vec<u8> {
+fn encode(packet: &Packet<'_>) -> Vec<u8> {
     packet.build_bytes_vec_compressed().unwrap()
 }
 
-fn record(priority: u16, weight: u16, port: u16, host: &str) -> RData<'static> {
+fn srv_record(priority: u16, weight: u16, port: u16, host: &str) -> RData<'static> {
     RData::SRV(SRV {
         priority,
         weight,
@@ -97,7 +97,7 @@ fn record(priority: u16, weight: u16, port: u16, host: &str) -> RData<'static> {
     })
 }
 
-fn kind(question: &Packet<'_>) -> TYPE {
+fn query_type(question: &Packet<'_>) -> TYPE {
     match question.questions[0].qtype {
         QTYPE::TYPE(kind) => kind,
         other => panic!("{other:?}"),
@@ -105,13 +105,13 @@ fn kind(question: &Packet<'_>) -> TYPE {
 }
 
 /// A correct answer: these records, and the address 10.0.0.N for each host `hN`.
-fn honest(question: &Packet<'_>, records: &[RData<'static>]) -> Vec<u8> {
+fn correct_answer(question: &Packet<'_>, records: &[RData<'static>]) -> Vec<u8> {
     let name = question.questions[0].qname.to_string();
     let host = name
         .strip_prefix('h')
         .and_then(|rest| rest.split('.').next()?.parse::<u16>().ok());
 
-    let data = match (kind(question), host) {
+    let data = match (query_type(question), host) {
         (TYPE::SRV, _) => records.to_vec(),
         (TYPE::A, Some(host)) => {
             let [high, low] = host.to_be_bytes();
@@ -119,10 +119,12 @@ fn honest(question: &Packet<'_>, records: &[RData<'static>]) -> Vec<u8> {
         }
         _ => Vec::new(),
     };
-    bytes(&reply(question, data))
+    encode(&reply(question, data))
 }
 
-async fn found(server: SocketAddr) -> std::result::Result<Vec<BTreeSet<SocketAddr>>, String> {
+async fn look_up_service(
+    server: SocketAddr,
+) -> std::result::Result<Vec<BTreeSet<SocketAddr>>, String> {
     Resolver::new(&[server])
         .service(SERVICE, HOSTS_MAX)
         .await
@@ -138,31 +140,31 @@ fn addresses(range: RangeInclusive<u8>, port: u16) -> BTreeSet<SocketAddr> {
 #[tokio::test]
 async fn a_service_is_found_by_priority() {
     let records = [
-        record(20, 0, 7, "h4.test"),
-        record(10, 5, 7, "h1.test"),
-        record(10, 0, 7, "h2.test"),
+        srv_record(20, 0, 7, "h4.test"),
+        srv_record(10, 5, 7, "h1.test"),
+        srv_record(10, 0, 7, "h2.test"),
     ];
-    let server = server(move |question, _| vec![honest(question, &records)]).await;
+    let server = server(move |question, _| vec![correct_answer(question, &records)]).await;
 
     assert_eq!(
-        found(server).await.unwrap(),
+        look_up_service(server).await.unwrap(),
         [addresses(1..=2, 7), addresses(4..=4, 7)]
     );
 }
 
 #[tokio::test]
-async fn an_answer_without_a_service_says_why() {
+async fn an_answer_without_a_service_is_an_error_with_the_reason() {
     for (records, reason) in [
         (vec![], "no service records"),
-        (vec![record(0, 0, 0, ".")], "no such service"),
-        (vec![record(0, 0, 7, ".")], "no such service"),
+        (vec![srv_record(0, 0, 0, ".")], "no such service"),
+        (vec![srv_record(0, 0, 7, ".")], "no such service"),
         (
-            vec![record(0, 0, 7, "nobody.test")],
+            vec![srv_record(0, 0, 7, "nobody.test")],
             "\"nobody.test\" has no address",
         ),
     ] {
-        let server = server(move |question, _| vec![honest(question, &records)]).await;
-        let error = found(server).await.unwrap_err();
+        let server = server(move |question, _| vec![correct_answer(question, &records)]).await;
+        let error = look_up_service(server).await.unwrap_err();
         assert!(error.contains(reason), "{error}");
     }
 
@@ -173,11 +175,11 @@ async fn an_answer_without_a_service_says_why() {
         let server = server(move |question, _| {
             let mut reply = reply(question, []);
             *reply.rcode_mut() = code;
-            vec![bytes(&reply)]
+            vec![encode(&reply)]
         })
         .await;
 
-        let error = found(server).await.unwrap_err();
+        let error = look_up_service(server).await.unwrap_err();
         assert!(error.contains(reason), "{error}");
     }
 }
@@ -185,8 +187,8 @@ async fn an_answer_without_a_service_says_why() {
 #[tokio::test]
 async fn a_response_to_another_query_is_ignored() {
     let server = server(|question, _| {
-        let good = honest(question, &[record(0, 0, 7, "h1.test")]);
-        let spoofed = [record(0, 0, 7, "h66.test")];
+        let good = correct_answer(question, &[srv_record(0, 0, 7, "h1.test")]);
+        let spoofed = [srv_record(0, 0, 7, "h66.test")];
 
         let mut wrong_id = reply(question, spoofed.clone());
         wrong_id.set_id(question.id().wrapping_add(1));
@@ -202,35 +204,38 @@ async fn a_response_to_another_query_is_ignored() {
             vec![],
             vec![0xff; 400],
             truncated,
-            bytes(&wrong_id),
-            bytes(&wrong_name),
-            bytes(&not_a_response),
+            encode(&wrong_id),
+            encode(&wrong_name),
+            encode(&not_a_response),
             good,
         ]
     })
     .await;
 
-    assert_eq!(found(server).await.unwrap(), [addresses(1..=1, 7)]);
+    assert_eq!(
+        look_up_service(server).await.unwrap(),
+        [addresses(1..=1, 7)]
+    );
 }
 
 #[tokio::test]
-async fn of_hundreds_of_records_a_few_are_looked_up() {
+async fn only_a_sample_of_hundreds_of_records_is_looked_up() {
     let records: Vec<_> = (1..=600)
-        .map(|host| record(0, 1, 7, &format!("h{host}.test")))
+        .map(|host| srv_record(0, 1, 7, &format!("h{host}.test")))
         .collect();
     let server = server(move |question, transport| {
-        let complete = honest(question, &records);
-        if transport == By::Tcp || complete.len() <= 512 {
+        let complete = correct_answer(question, &records);
+        if transport == Via::Tcp || complete.len() <= 512 {
             return vec![complete];
         }
 
         let mut truncated = reply(question, []);
         truncated.set_flags(PacketFlag::TRUNCATION);
-        vec![bytes(&truncated)]
+        vec![encode(&truncated)]
     })
     .await;
 
-    let groups = found(server).await.unwrap();
+    let groups = look_up_service(server).await.unwrap();
     let sizes: Vec<_> = groups.iter().map(BTreeSet::len).collect();
     assert_eq!(sizes, [HOSTS_MAX]);
 }
@@ -240,23 +245,23 @@ async fn silence_ends_within_the_time_for_one_question() {
     let started_at = clock::monotonic();
     let silent = server(|_, _| Vec::new()).await;
 
-    let error = found(silent).await.unwrap_err();
+    let error = look_up_service(silent).await.unwrap_err();
 
     assert!(error.contains("does not answer"), "{error}");
     let elapsed = started_at.elapsed();
     assert!(
-        elapsed < ASK_MAX + Duration::from_millis(100),
+        elapsed < QUERY_TIMEOUT + Duration::from_millis(100),
         "{elapsed:?}"
     );
 }
 
 #[test]
-fn the_first_priority_and_the_greatest_weight_are_chosen_of_many() {
+fn the_first_priority_and_the_greatest_weight_are_chosen_first() {
     let mut targets: Vec<_> = (0..1_000).map(|_| new_target(1, 0, 7)).collect();
     targets.push(new_target(1, u16::MAX, 8));
     targets.push(new_target(0, 0, 9));
 
-    let chosen: Vec<_> = chosen(targets, HOSTS_MAX).collect();
+    let chosen: Vec<_> = select_targets(targets, HOSTS_MAX).collect();
 
     assert_eq!(chosen.len(), HOSTS_MAX);
     assert_eq!([chosen[0].port, chosen[1].port], [9, 8]);
@@ -275,7 +280,7 @@ fn new_target(priority: u16, weight: u16, port: u16) -> Target {
 fn targets_of_a_later_priority_are_chosen_too() {
     let targets = (0..1_000).map(|index| new_target(u16::from(index >= 16), 0, 7));
 
-    assert!(chosen(targets.collect(), HOSTS_MAX).any(|target| target.priority == 1));
+    assert!(select_targets(targets.collect(), HOSTS_MAX).any(|target| target.priority == 1));
 }
 
 #[test]
@@ -310,21 +315,21 @@ proptest! {
         changes in prop::collection::vec((any::<prop::sample::Index>(), any::<u8>()), 1..8),
     ) {
         let query = Query { id: 7, ..Query::new(SERVICE, TYPE::SRV) };
-        let _ = query.read(&noise);
+        let _ = query.parse_response(&noise);
 
-        let question = query.write().unwrap();
+        let question = query.encode().unwrap();
         let question = Packet::parse(&question).unwrap();
-        let records = [record(0, 0, 7, "h1.test"), record(0, 0, 7, "h2.test")];
-        let mut answer = honest(&question, &records);
+        let records = [srv_record(0, 0, 7, "h1.test"), srv_record(0, 0, 7, "h2.test")];
+        let mut answer = correct_answer(&question, &records);
         for (position, byte) in changes {
             let offset = position.index(answer.len());
             answer[offset] = byte;
         }
 
-        if let Ok(packet) = query.read(&answer) {
-            let targets = packet.answers.iter().filter_map(|record| target(&record.rdata));
+        if let Ok(packet) = query.parse_response(&answer) {
+            let targets = packet.answers.iter().filter_map(|record| parse_target(&record.rdata));
             for target in targets {
-                let _ = Query::new(&target.host, TYPE::A).write();
+                let _ = Query::new(&target.host, TYPE::A).encode();
             }
         }
     }
@@ -348,13 +353,13 @@ fn node(authority: &Authority, name: &str, seed: Option<SocketAddr>) -> Cluster 
 #[tokio::test]
 async fn a_node_that_is_not_synced_resolves_every_target_in_one_lookup() {
     let records: Vec<_> = (0..20)
-        .map(|number| record(number, 0, 7, &format!("gone{number}")))
+        .map(|number| srv_record(number, 0, 7, &format!("gone{number}")))
         .collect();
     let (sender, mut questions) = tokio::sync::mpsc::channel(1_000);
     let server = server(move |question, _| {
         let name = question.questions[0].qname.to_string();
-        let _ = sender.try_send((kind(question), name));
-        vec![honest(question, &records)]
+        let _ = sender.try_send((query_type(question), name));
+        vec![correct_answer(question, &records)]
     })
     .await;
     let node = node(&Authority::generate("edge").unwrap(), "n1", Some(server));
@@ -380,12 +385,12 @@ async fn a_node_joins_through_the_service_that_its_seed_names() {
 
     let port = first.local_node().address.port();
     let server = server(move |question, _| {
-        let data = match kind(question) {
-            TYPE::SRV => vec![record(0, 0, port, "n1.test")],
+        let data = match query_type(question) {
+            TYPE::SRV => vec![srv_record(0, 0, port, "n1.test")],
             TYPE::A => vec![RData::A(Ipv4Addr::LOCALHOST.into())],
             _ => Vec::new(),
         };
-        vec![bytes(&reply(question, data))]
+        vec![encode(&reply(question, data))]
     })
     .await;
 
@@ -413,7 +418,8 @@ mod slow {
     async fn a_server_that_fails_is_followed_by_the_next() {
         let dead = server(|_, _| Vec::new()).await;
         let good =
-            server(|question, _| vec![honest(question, &[record(0, 0, 7, "h1.test")])]).await;
+            server(|question, _| vec![correct_answer(question, &[srv_record(0, 0, 7, "h1.test")])])
+                .await;
 
         let groups = Resolver::new(&[dead, good])
             .service(SERVICE, HOSTS_MAX)
@@ -423,7 +429,7 @@ mod slow {
     }
 
     #[tokio::test]
-    async fn a_silent_name_server_holds_up_neither_start_nor_stop() {
+    async fn a_silent_name_server_blocks_neither_start_nor_stop() {
         let silent = server(|_, _| Vec::new()).await;
         let node = node(&Authority::generate("edge").unwrap(), "n1", Some(silent));
 

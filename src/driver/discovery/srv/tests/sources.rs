@@ -7,15 +7,15 @@ use simple_dns::rdata::NS;
 use super::*;
 use crate::driver::discovery::srv::records::{DnsRecords, look_up};
 
-const LIMIT: Duration = Duration::from_secs(60);
+const LOOKUP_TIMEOUT: Duration = Duration::from_secs(60);
 
-fn a<'a>(host: u8) -> RData<'a> {
+fn a_record<'a>(host: u8) -> RData<'a> {
     RData::A(Ipv4Addr::new(10, 0, 0, host).into())
 }
 
-async fn count(records: DnsRecords, servers: &[SocketAddr]) -> usize {
-    let answer = look_up(SERVICE, records, servers, false, LIMIT).await;
-    answer.unwrap().found.len()
+async fn count_addresses(records: DnsRecords, servers: &[SocketAddr]) -> usize {
+    let answer = look_up(SERVICE, records, servers, false, LOOKUP_TIMEOUT).await;
+    answer.unwrap().targets.len()
 }
 
 /// Starts a server without TCP, whose answers come after `delay`.
@@ -49,80 +49,89 @@ async fn datagram_server(delay: Duration, answer: fn(&Packet<'_>) -> Vec<u8>) ->
 #[tokio::test]
 async fn a_name_with_both_families_lists_each_machine_once() {
     let server = server(|question, _| {
-        let data = if kind(question) == TYPE::A {
-            a(1)
+        let data = if query_type(question) == TYPE::A {
+            a_record(1)
         } else {
             RData::AAAA(Ipv6Addr::LOCALHOST.into())
         };
-        vec![bytes(&reply(question, [data]))]
+        vec![encode(&reply(question, [data]))]
     })
     .await;
 
-    let answer = look_up(SERVICE, DnsRecords::Addresses, &[server], false, LIMIT)
-        .await
-        .unwrap();
+    let answer = look_up(
+        SERVICE,
+        DnsRecords::Addresses,
+        &[server],
+        false,
+        LOOKUP_TIMEOUT,
+    )
+    .await
+    .unwrap();
 
     assert_eq!(
-        answer.found.into_keys().collect::<BTreeSet<_>>(),
+        answer.targets.into_keys().collect::<BTreeSet<_>>(),
         addresses(1..=1, 0)
     );
 }
 
 #[tokio::test]
-async fn a_server_that_shortens_its_datagrams_is_asked_over_tcp() {
+async fn a_server_that_shortens_its_datagrams_is_queried_over_tcp() {
     let server = server(|question, transport| {
-        let last = if transport == By::Tcp { 8 } else { 3 };
-        vec![bytes(&reply(question, (1..=last).map(a)))]
+        let last = if transport == Via::Tcp { 8 } else { 3 };
+        vec![encode(&reply(question, (1..=last).map(a_record)))]
     })
     .await;
 
-    assert_eq!(count(DnsRecords::Addresses, &[server]).await, 8);
+    assert_eq!(count_addresses(DnsRecords::Addresses, &[server]).await, 8);
 }
 
 #[tokio::test]
-async fn a_long_datagram_of_a_server_without_tcp_is_read_whole() {
+async fn a_long_datagram_of_a_server_without_tcp_is_read_completely() {
     let server = datagram_server(Duration::ZERO, |question| {
-        bytes(&reply(question, (1..=200).map(a)))
+        encode(&reply(question, (1..=200).map(a_record)))
     })
     .await;
 
-    assert_eq!(count(DnsRecords::A, &[server]).await, 200);
+    assert_eq!(count_addresses(DnsRecords::A, &[server]).await, 200);
 
-    let over_tcp_only = look_up(SERVICE, DnsRecords::A, &[server], true, LIMIT).await;
+    let over_tcp_only = look_up(SERVICE, DnsRecords::A, &[server], true, LOOKUP_TIMEOUT).await;
     assert!(over_tcp_only.is_err());
 }
 
 #[tokio::test]
 async fn an_answer_counts_until_the_limit_although_the_question_was_repeated() {
-    let server = datagram_server(ASK_MAX, |question| bytes(&reply(question, [a(1)]))).await;
+    let server = datagram_server(QUERY_TIMEOUT, |question| {
+        encode(&reply(question, [a_record(1)]))
+    })
+    .await;
 
-    assert_eq!(count(DnsRecords::A, &[server]).await, 1);
+    assert_eq!(count_addresses(DnsRecords::A, &[server]).await, 1);
 }
 
 #[tokio::test]
-async fn a_referral_or_a_bare_refusal_is_followed_by_the_next_server() {
+async fn a_referral_or_a_refusal_without_the_question_is_followed_by_the_next_server() {
     let referring = server(|question, _| {
         let mut reply = reply(question, []);
         let root = RData::NS(NS(Name::new("a.root-servers.test").unwrap()));
         let referral = ResourceRecord::new(Name::new("test").unwrap(), CLASS::IN, 5, root);
         reply.name_servers.push(referral);
-        vec![bytes(&reply)]
+        vec![encode(&reply)]
     });
     let refusing = server(|question, _| {
         let mut reply = Packet::new_reply(question.id());
         *reply.rcode_mut() = RCODE::Refused;
-        vec![bytes(&reply)]
+        vec![encode(&reply)]
     });
     let good = server(|question, _| {
-        let mut reply = reply(question, [a(1)]);
+        let mut reply = reply(question, [a_record(1)]);
         reply.questions[0].qname = Name::new("_PHALANX._udp.Test").unwrap();
-        vec![bytes(&reply)]
+        vec![encode(&reply)]
     });
     let servers = [referring.await, refusing.await, good.await];
 
-    assert_eq!(count(DnsRecords::A, &servers).await, 1);
+    assert_eq!(count_addresses(DnsRecords::A, &servers).await, 1);
 
-    let result = look_up(SERVICE, DnsRecords::A, &servers[..2], false, LIMIT).await;
+    let result = look_up(SERVICE, DnsRecords::A, &servers[..2], false, LOOKUP_TIMEOUT).await;
     let error = result.unwrap_err().to_string();
     assert!(error.contains("does not resolve this name"), "{error}");
     assert!(error.contains("Refused"), "{error}");
@@ -134,12 +143,12 @@ async fn behind_a_silent_server_only_the_hosts_without_an_additional_record_are_
     let silent = server(|_, _| Vec::new());
     let counter = Arc::clone(&questions);
     let records: Vec<_> = (1..=600)
-        .map(|host| record(0, 1, 7, &format!("h{host}.test")))
+        .map(|host| srv_record(0, 1, 7, &format!("h{host}.test")))
         .collect();
     let good = server(move |question, _| {
-        if kind(question) != TYPE::SRV {
+        if query_type(question) != TYPE::SRV {
             counter.fetch_add(1, SeqCst);
-            return vec![honest(question, &[])];
+            return vec![correct_answer(question, &[])];
         }
 
         let mut reply = reply(question, records.clone());
@@ -149,12 +158,12 @@ async fn behind_a_silent_server_only_the_hosts_without_an_additional_record_are_
             let record = ResourceRecord::new(name, CLASS::IN, 5, address);
             reply.additional_records.push(record);
         }
-        vec![bytes(&reply)]
+        vec![encode(&reply)]
     });
 
     let servers = [silent.await, good.await];
 
-    assert_eq!(count(DnsRecords::Srv, &servers).await, 600);
+    assert_eq!(count_addresses(DnsRecords::Srv, &servers).await, 600);
     // A loaded machine may delay the one question until it is repeated.
     assert!((1..10).contains(&questions.load(SeqCst)));
 }

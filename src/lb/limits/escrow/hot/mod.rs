@@ -7,19 +7,19 @@ mod rounds;
 
 use std::{sync::Arc, time::Duration};
 
-use super::peers::{KeyPeers, PAUSE_MIN};
-use super::terms::{SLACK, allowed, covers, denied, is_low};
-use super::{account::Account, demand::Demand, seats::Division};
+use super::params::{ROUNDING_TOLERANCE, allowed, covers, denied, is_low};
+use super::peers::{KeyPeers, ROUND_DELAY_MIN};
+use super::{account::Account, demand::Demand, shares::Allocation};
 use crate::lb::limits::rate::{Decision, PERIOD_MAX};
-use crate::lb::live_nodes::Moment;
+use crate::lb::live_nodes::MonoTime;
 
 /// The time after its last denial for which a key counts as limited.
-const LIMITED_FOR: Duration = Duration::from_secs(5);
+const LIMITED_TTL: Duration = Duration::from_secs(5);
 /// The wait that a denial names while tokens are being fetched: time for a few rounds.
-const FETCH_TIME: Duration = Duration::from_millis(20);
+const FETCH_RETRY_DELAY: Duration = Duration::from_millis(20);
 /// The rounds after which a waiting request gives up. One is too few: it misses tokens that travel
 /// between two peers.
-const SEARCHES: u8 = 3;
+const SEARCH_ROUNDS_MAX: u8 = 3;
 
 #[derive(Debug)]
 pub(super) struct HotKey {
@@ -28,42 +28,42 @@ pub(super) struct HotKey {
     demand: Demand,
     peers: KeyPeers,
     /// The total cost of the requests that wait for a round.
-    waiting: u128,
+    waiting_cost: u128,
     /// The rounds for which these requests keep waiting although no tokens were found.
-    searches: u8,
+    search_rounds_left: u8,
     /// The bucket ran low since the last round began, and peers may have tokens.
     wants_tokens: bool,
     /// The demand changed since the last round began.
-    has_news: bool,
+    has_demand_changed: bool,
     revision: u8,
     /// The open leases at the last revision.
-    stated_open: f64,
+    announced_leases: f64,
     /// The delay between rounds. It doubles with each round that brings little.
-    pause: Duration,
+    round_delay: Duration,
     /// The tokens that the last round brought.
-    gained: f64,
+    tokens_gained: f64,
     denials: u64,
-    denied_at: Option<Moment>,
+    denied_at: Option<MonoTime>,
 }
 
 impl HotKey {
-    pub(super) fn new(key: &str, account: Account, own_use: f64, allocation: &Division) -> Self {
+    pub(super) fn new(key: &str, account: Account, own_use: f64, allocation: &Allocation) -> Self {
         let mut peers = KeyPeers::default();
-        peers.refresh(account.terms(), allocation, account.now());
+        peers.refresh(account.params(), allocation, account.now());
 
         Self {
             key: key.into(),
-            demand: Demand::new(account.terms(), own_use, account.now()),
+            demand: Demand::new(account.params(), own_use, account.now()),
             account,
             peers,
-            waiting: 0,
-            searches: 0,
+            waiting_cost: 0,
+            search_rounds_left: 0,
             wants_tokens: false,
-            has_news: false,
+            has_demand_changed: false,
             revision: 0,
-            stated_open: 0.0,
-            pause: PAUSE_MIN,
-            gained: 0.0,
+            announced_leases: 0.0,
+            round_delay: ROUND_DELAY_MIN,
+            tokens_gained: 0.0,
             denials: 0,
             denied_at: None,
         }
@@ -77,15 +77,15 @@ impl HotKey {
         &self.account
     }
 
-    pub(super) fn advance(&mut self, now: Moment) {
+    pub(super) fn advance(&mut self, now: MonoTime) {
         self.account.advance(now);
     }
 
     /// The denials since the key began to be limited; 0 if it is not limited at `now`.
-    pub(super) fn denials(&self, now: Moment) -> u64 {
+    pub(super) fn denials(&self, now: MonoTime) -> u64 {
         if self
             .denied_at
-            .is_some_and(|denied_at| now < denied_at + LIMITED_FOR)
+            .is_some_and(|denied_at| now < denied_at + LIMITED_TTL)
         {
             self.denials
         } else {
@@ -100,7 +100,7 @@ impl HotKey {
             return Some(allowed(self.fleet_level()));
         }
 
-        if cost as f64 > self.account.terms().size {
+        if cost as f64 > self.account.params().size {
             self.count_denial();
             return Some(Decision::Denied {
                 retry_after: PERIOD_MAX,
@@ -108,14 +108,16 @@ impl HotKey {
         }
 
         let now = self.account.now();
-        let has_changed = self.demand.note(self.account.terms(), cost as f64, now);
+        let has_changed = self
+            .demand
+            .track_request(self.account.params(), cost as f64, now);
         if has_changed {
-            self.revise();
+            self.mark_plan_outdated();
         }
 
         let decision = self.decide(cost, may_wait, false);
         if decision.is_none() {
-            self.searches = SEARCHES;
+            self.search_rounds_left = SEARCH_ROUNDS_MAX;
         }
         decision
     }
@@ -123,19 +125,19 @@ impl HotKey {
     /// Decides a request that has waited.
     pub(super) fn resume(&mut self, cost: u64, may_wait: bool) -> Option<Decision> {
         self.abandon(cost);
-        let has_rounds = self.searches > 0 || self.peers.is_in_round(self.account.now());
-        let is_searching = has_rounds && self.peers.sums().is_active;
+        let has_rounds = self.search_rounds_left > 0 || self.peers.is_in_round(self.account.now());
+        let is_searching = has_rounds && self.peers.totals().is_active;
         self.decide(cost, may_wait, is_searching)
     }
 
     pub(super) fn abandon(&mut self, cost: u64) {
-        self.waiting = self.waiting.saturating_sub(cost.into());
+        self.waiting_cost = self.waiting_cost.saturating_sub(cost.into());
     }
 
     /// Puts tokens back, or ends leases.
     pub(super) fn refund(&mut self, cost: u64) {
         self.account.credit(cost as f64);
-        self.note_leases();
+        self.track_leases();
     }
 
     fn decide(
@@ -147,31 +149,31 @@ impl HotKey {
         let cost = integer_cost as f64;
 
         // A lease that may wait is borrowed, or every node would open a first one.
-        let is_lease = !self.account.terms().is_rate();
+        let is_lease = !self.account.params().is_rate();
         let must_borrow = may_wait && is_lease && !covers(self.account.level(), cost);
         if !must_borrow && self.can_afford(cost) {
             return Some(self.allow(cost));
         }
 
-        let showed_fleet_level = self.is_even();
+        let showed_fleet_level = self.shows_fleet_level();
         let is_obtainable = is_searching || self.is_obtainable(cost - self.account.level());
         self.wants_tokens |= is_obtainable && !self.peers.is_in_round(self.account.now());
         if is_obtainable && may_wait {
-            self.waiting += u128::from(integer_cost);
+            self.waiting_cost += u128::from(integer_cost);
             return None;
         }
 
         self.count_denial();
-        let rate = self.account.terms().rate;
+        let rate = self.account.params().rate;
         let home = self.account.home();
         let denial = if !covers(self.fleet_level(), cost) {
-            let fleet_rate = rate * (home + self.peers.sums().home);
+            let fleet_rate = rate * (home + self.peers.totals().home);
             denied(cost - self.fleet_level(), fleet_rate)
         } else if showed_fleet_level {
             denied(cost * home - self.account.level(), rate * home)
         } else {
             Decision::Denied {
-                retry_after: FETCH_TIME,
+                retry_after: FETCH_RETRY_DELAY,
             }
         };
         Some(denial)
@@ -186,7 +188,7 @@ impl HotKey {
         };
 
         self.account.spend(cost);
-        self.note_leases();
+        self.track_leases();
         if is_low(self.account.level(), self.account.capacity(), cost) {
             self.wants_tokens |= is_pooled || self.is_obtainable(cost);
         }
@@ -195,9 +197,9 @@ impl HotKey {
     }
 
     fn can_afford(&self, cost: f64) -> bool {
-        let params = self.account.terms();
+        let params = self.account.params();
         let level = self.account.level();
-        let peers = self.peers.sums();
+        let peers = self.peers.totals();
         let may_overdraw = params.may_overdraw(self.account.home(), cost);
 
         if !params.is_rate() {
@@ -207,7 +209,7 @@ impl HotKey {
             }
 
             let is_first_lease = may_overdraw && self.account.used() <= 0.0;
-            return is_first_lease && covers(params.size - peers.open, cost);
+            return is_first_lease && covers(params.size - peers.open_leases, cost);
         }
 
         if covers(level, cost) {
@@ -215,14 +217,15 @@ impl HotKey {
         }
 
         // The fleet has the tokens if all buckets are as full as this one.
-        let fleet_has_tokens = level > SLACK && covers(level, cost * self.account.held().size);
-        fleet_has_tokens && (may_overdraw || self.is_even())
+        let fleet_has_tokens =
+            level > ROUNDING_TOLERANCE && covers(level, cost * self.account.share().size);
+        fleet_has_tokens && (may_overdraw || self.shows_fleet_level())
     }
 
     /// Whether the peers may have `tokens` to give. After a round that found none, the answer is no
     /// until the next round is due.
     fn is_obtainable(&self, tokens: f64) -> bool {
-        let peers = self.peers.sums();
+        let peers = self.peers.totals();
         let peers_have_shares = peers.home > 0.0;
         if !peers_have_shares {
             return false;
@@ -231,24 +234,24 @@ impl HotKey {
             return true;
         }
 
-        let is_stale = self.peers.age(self.account.now()) >= self.pause;
+        let is_stale = self.peers.age(self.account.now()) >= self.round_delay;
         if !is_stale {
             return false;
         }
 
         // Tokens also move between peers, unseen from here.
-        peers.is_active || !self.account.terms().is_rate() || covers(self.level_elsewhere(), tokens)
+        peers.is_active || !self.account.params().is_rate() || covers(self.peer_level(), tokens)
     }
 
     fn fleet_level(&self) -> f64 {
-        self.account.level() + self.level_elsewhere()
+        self.account.level() + self.peer_level()
     }
 
     /// The peers' tokens, if they have spent none since the last round.
-    fn level_elsewhere(&self) -> f64 {
-        let params = self.account.terms();
-        let share = self.account.held();
-        let peers = self.peers.sums();
+    fn peer_level(&self) -> f64 {
+        let params = self.account.params();
+        let share = self.account.share();
+        let peers = self.peers.totals();
         let total_share = self.account.home() + peers.home;
 
         let age = self.peers.age(self.account.now());
@@ -258,12 +261,12 @@ impl HotKey {
     }
 
     fn is_pooled(&self) -> bool {
-        let params = self.account.terms();
+        let params = self.account.params();
         !self.account.has_loans() && params.is_pooled(self.account.home(), self.demand.cost())
     }
 
     /// Whether this bucket shows the fleet's level: it is pooled, and no round is outstanding.
-    fn is_even(&self) -> bool {
+    fn shows_fleet_level(&self) -> bool {
         self.is_pooled() && !self.wants_tokens && !self.peers.is_in_round(self.account.now())
     }
 
@@ -274,24 +277,26 @@ impl HotKey {
     }
 
     /// Marks the plan as outdated if the number of open leases has changed by enough.
-    fn note_leases(&mut self) {
+    fn track_leases(&mut self) {
         let open_leases = self.account.used();
-        let tolerance = if self.peers.sums().is_short {
+        let tolerance = if self.peers.totals().is_short {
             0.0
         } else {
-            self.stated_open / 8.0
+            self.announced_leases / 8.0
         };
 
-        if !self.account.terms().is_rate() && (open_leases - self.stated_open).abs() > tolerance {
-            self.stated_open = open_leases;
-            self.revise();
+        if !self.account.params().is_rate()
+            && (open_leases - self.announced_leases).abs() > tolerance
+        {
+            self.announced_leases = open_leases;
+            self.mark_plan_outdated();
         }
     }
 
     /// Marks the plan as outdated, so that the next round comes soon.
-    fn revise(&mut self) {
+    fn mark_plan_outdated(&mut self) {
         self.revision = self.revision.wrapping_add(1);
-        self.has_news |= self.account.has_loans() || self.peers.sums().is_active;
-        self.pause = PAUSE_MIN;
+        self.has_demand_changed |= self.account.has_loans() || self.peers.totals().is_active;
+        self.round_delay = ROUND_DELAY_MIN;
     }
 }

@@ -2,50 +2,50 @@
 
 use super::{
     traffic::SkewedLoad,
-    world::{DETECTION, EscrowWorld},
+    world::{DETECTION_TIMEOUT_MS, EscrowWorld},
 };
 use crate::lb::limits::rate::{Concurrency, Rate};
 
 const RATE: Rate = Rate::per_second(1_000).burst(100);
 
 /// A load with even demand, on a fleet in which half of the nodes are cut off.
-fn halved(rate: Rate) -> SkewedLoad {
+fn partitioned_load(rate: Rate) -> SkewedLoad {
     let mut load = SkewedLoad::new(rate, 4_000, 1);
     load.run(300);
 
     load.favourite = None;
-    load.world.cut = 0b1111;
+    load.world.partition_mask = 0b1111;
     load
 }
 
 #[test]
 #[should_panic(expected = "over the bound")]
 fn the_checker_fires_when_both_sides_of_a_partition_use_the_whole_limit() {
-    halved(RATE).run(2 * DETECTION);
+    partitioned_load(RATE).run(2 * DETECTION_TIMEOUT_MS);
 }
 
 #[test]
 fn each_side_of_a_partition_gets_a_fair_limit_once() {
-    let mut load = halved(RATE);
-    load.run(DETECTION - 300);
+    let mut load = partitioned_load(RATE);
+    load.run(DETECTION_TIMEOUT_MS - 300);
 
     load.bound.rate = 2_000.0;
     load.bound.burst = 200.0;
     load.run(1_000);
     assert!(load.run(500) >= 950);
 
-    load.world.cut = 0;
+    load.world.partition_mask = 0;
     load.run(1_000);
     assert!((475..=600).contains(&load.run(500)));
 }
 
 #[test]
 fn the_sides_of_a_partition_share_a_strict_limit_even_if_nodes_join_both() {
-    let mut load = halved(RATE.strict());
-    load.run(DETECTION + 500);
+    let mut load = partitioned_load(RATE.strict());
+    load.run(DETECTION_TIMEOUT_MS + 500);
 
     load.nodes = 10;
-    load.world.cut = 0b1_0000_1111;
+    load.world.partition_mask = 0b1_0000_1111;
     load.world.start(8);
     load.world.start(9);
     load.run(2_600);
@@ -106,7 +106,7 @@ fn the_leases_of_a_dead_node_end_at_its_death_if_fair_and_when_it_is_forgotten_i
 
 fn disturb_network(world: &mut EscrowWorld) {
     match world.rng.u8(..5) {
-        0 => world.cut = world.rng.u64(..),
+        0 => world.partition_mask = world.rng.u64(..),
         1 => {
             world.loss = world.rng.f64() * 0.3;
             world.delay_max = world.rng.u64(1..40);
@@ -121,12 +121,12 @@ fn disturb_network(world: &mut EscrowWorld) {
 }
 
 fn heal_network(world: &mut EscrowWorld) {
-    world.cut = 0;
+    world.partition_mask = 0;
     world.loss = 0.0;
     world.delay_max = 1;
 }
 
-fn rate_under_random_faults(seed: u64) {
+fn check_rate_under_random_faults(seed: u64) {
     let burst = [100, 3, 20, 1_000][(seed % 4) as usize];
     let mut load = SkewedLoad::new(RATE.burst(burst).strict(), 2_000, seed);
     load.nodes = 10;
@@ -152,7 +152,7 @@ fn rate_under_random_faults(seed: u64) {
     load.world.idle(3_000);
 
     for node in 0..10 {
-        if !load.world.runs(node) {
+        if !load.world.is_running(node) {
             load.world.start(node);
         }
     }
@@ -171,7 +171,7 @@ fn rate_under_random_faults(seed: u64) {
     );
 }
 
-fn leases_under_random_faults(seed: u64) {
+fn check_leases_under_random_faults(seed: u64) {
     let max = [40, 1, 5][(seed % 3) as usize];
     let mut world = EscrowWorld::new(8, seed);
     let limit = Concurrency::new(max).strict().0;
@@ -193,8 +193,9 @@ fn leases_under_random_faults(seed: u64) {
             }
             peak = peak.max(open_leases.len() as u64);
 
-            let ended =
-                open_leases.extract_if(.., |(node, end)| *end <= world.now && world.runs(*node));
+            let ended = open_leases.extract_if(.., |(node, end)| {
+                *end <= world.now && world.is_running(*node)
+            });
             for (node, _) in ended {
                 world.release(node, limit);
             }
@@ -214,8 +215,8 @@ mod slow {
 
     #[test]
     fn strict_limits_hold_under_random_faults() {
-        rate_under_random_faults(0);
-        leases_under_random_faults(0);
+        check_rate_under_random_faults(0);
+        check_leases_under_random_faults(0);
     }
 
     /// `LIMIT_SEEDS` sets the number of seeds.
@@ -229,8 +230,8 @@ mod slow {
 
         for seed in 1..=seeds {
             println!("seed {seed}");
-            rate_under_random_faults(seed);
-            leases_under_random_faults(seed);
+            check_rate_under_random_faults(seed);
+            check_leases_under_random_faults(seed);
         }
     }
 }

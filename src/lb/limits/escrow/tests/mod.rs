@@ -1,7 +1,7 @@
 //! Tests the escrow in simulation. Every allowed request passes the checker of its bound.
 
+mod bounds;
 mod faults;
-mod parts;
 mod sharing;
 pub(crate) mod traffic;
 mod world;

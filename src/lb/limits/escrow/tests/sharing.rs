@@ -78,7 +78,9 @@ fn requests_that_wait_get_exactly_the_burst_wherever_they_arrive() {
             let limit = Rate::per_hour(count as u64 * cost).with_mode(mode).0;
 
             for request in 0..count + 8 {
-                let is_allowed = world.wait(request * stride % 7, limit, cost).is_allowed();
+                let is_allowed = world
+                    .check_waiting(request * stride % 7, limit, cost)
+                    .is_allowed();
                 assert_eq!(
                     is_allowed,
                     request < count,
@@ -112,18 +114,18 @@ fn a_request_passes_after_the_wait_that_its_denial_names() {
         let limit = Rate::per_minute(5).with_mode(mode).0;
         assert_eq!(world.count_allowed(0, limit, 5), 5);
 
-        let Decision::Denied { retry_after } = world.wait(0, limit, 1) else {
+        let Decision::Denied { retry_after } = world.check_waiting(0, limit, 1) else {
             panic!("a sixth passed")
         };
         assert_eq!(retry_after.as_secs(), 11, "{mode}");
 
         world.idle(u64::try_from(retry_after.as_millis()).unwrap() + 10);
-        assert!(world.wait(0, limit, 1).is_allowed(), "{mode}");
+        assert!(world.check_waiting(0, limit, 1).is_allowed(), "{mode}");
     }
 }
 
 #[test]
-fn unspent_tokens_go_home_with_their_loans() {
+fn unspent_tokens_return_to_the_lenders_with_their_loans() {
     let mut world = EscrowWorld::new(4, 1);
     let limit = Rate::per_day(100).strict().0;
     assert_eq!(world.count_allowed(0, limit, 60), 60);
@@ -144,12 +146,12 @@ fn one_node_can_take_all_leases_and_another_gets_those_that_end() {
 
         world.idle(3_000);
         for node in 0..8 {
-            assert!(!world.wait(node, limit, 1).is_allowed(), "{limit}");
+            assert!(!world.check_waiting(node, limit, 1).is_allowed(), "{limit}");
         }
 
         world.release(0, limit);
         world.idle(20);
-        assert!(world.wait(3, limit, 1).is_allowed(), "{limit}");
+        assert!(world.check_waiting(3, limit, 1).is_allowed(), "{limit}");
 
         world.release(3, limit);
         for _ in 1..max {

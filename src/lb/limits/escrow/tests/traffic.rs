@@ -1,7 +1,7 @@
 //! Simulated requests, and the checker of a rate's bound.
 
 use super::world::EscrowWorld;
-use crate::lb::limits::{rate::Rate, terms::BucketTerms};
+use crate::lb::limits::{params::BucketParams, rate::Rate};
 
 /// Checks that no interval has more than `burst + rate × its length`: one ideal bucket must afford
 /// all that was allowed.
@@ -9,24 +9,24 @@ pub(crate) struct BoundChecker {
     pub(super) rate: f64,
     pub(super) burst: f64,
     used: f64,
-    at: u64,
+    updated_at: u64,
 }
 
 impl BoundChecker {
     pub(crate) fn new(rate: Rate) -> Self {
-        let params = BucketTerms::of(rate.0);
+        let params = BucketParams::new(rate.0);
         Self {
             rate: params.rate,
             burst: params.size,
             used: 0.0,
-            at: 0,
+            updated_at: 0,
         }
     }
 
     pub(crate) fn allow(&mut self, cost: u64, now: u64) {
-        let refill = (now - self.at) as f64 * self.rate / 1e3;
+        let refill = (now - self.updated_at) as f64 * self.rate / 1e3;
         self.used = (self.used - refill).max(0.0) + cost as f64;
-        self.at = now;
+        self.updated_at = now;
 
         assert!(
             self.used <= self.burst + 1e-3,

@@ -8,22 +8,22 @@ use crate::lb::limits::{
         broker::{ANSWER_TIMEOUT, Broker},
         buckets::{Buckets, LimitStats},
         message::{LoanGrants, LoanRequests, NodeNumber},
-        seats::{Roster, Seat, Seating},
+        shares::{MemberClaims, ShareAllocator, ShareClaim},
     },
     rate::{Allowance, Decision, LimitMode},
 };
 
 /// Milliseconds of silence after which the quickest node declares a peer dead.
-pub(super) const DETECTION: u64 = 1_500;
+pub(super) const DETECTION_TIMEOUT_MS: u64 = 1_500;
 const KEY: &str = "client";
 
 struct Process {
     buckets: Arc<Buckets>,
     broker: Broker,
-    seating: Seating,
+    allocator: ShareAllocator,
     strict_home: f64,
     /// Each peer's latest claim, and when it was last heard.
-    view: BTreeMap<usize, (Seat, u64)>,
+    view: BTreeMap<usize, (ShareClaim, u64)>,
     paused_until: u64,
 }
 
@@ -45,7 +45,7 @@ pub(super) struct EscrowWorld {
     pub(super) delay_max: u64,
     pub(super) messages: u64,
     /// The nodes behind the partition, as bits.
-    pub(super) cut: u64,
+    pub(super) partition_mask: u64,
     nodes: BTreeMap<usize, Process>,
     packets: BTreeMap<u64, Vec<(usize, Packet)>>,
 }
@@ -59,7 +59,7 @@ impl EscrowWorld {
             loss: 0.0,
             delay_max: 1,
             messages: 0,
-            cut: 0,
+            partition_mask: 0,
             nodes: BTreeMap::new(),
             packets: BTreeMap::new(),
         };
@@ -67,7 +67,7 @@ impl EscrowWorld {
         for node in 0..nodes {
             world.start(node);
         }
-        while !world.nodes.values().all(|node| node.seating.is_ready()) {
+        while !world.nodes.values().all(|node| node.allocator.is_ready()) {
             world.idle(50);
         }
 
@@ -82,7 +82,7 @@ impl EscrowWorld {
         let process = Process {
             broker: Broker::new(Arc::clone(&buckets)),
             buckets,
-            seating: Seating::new(self.rng.u64(..)),
+            allocator: ShareAllocator::new(self.rng.u64(..)),
             strict_home: 0.0,
             view: BTreeMap::new(),
             paused_until: 0,
@@ -110,7 +110,7 @@ impl EscrowWorld {
         }
     }
 
-    pub(super) fn runs(&self, node: usize) -> bool {
+    pub(super) fn is_running(&self, node: usize) -> bool {
         self.nodes
             .get(&node)
             .is_some_and(|process| process.paused_until <= self.now)
@@ -126,7 +126,7 @@ impl EscrowWorld {
     }
 
     pub(super) fn check(&self, node: usize, limit: Allowance, cost: u64) -> bool {
-        if !self.runs(node) {
+        if !self.is_running(node) {
             return false;
         }
 
@@ -136,7 +136,7 @@ impl EscrowWorld {
     }
 
     /// Decides a request that may wait for 50 ms.
-    pub(super) fn wait(&mut self, node: usize, limit: Allowance, cost: u64) -> Decision {
+    pub(super) fn check_waiting(&mut self, node: usize, limit: Allowance, cost: u64) -> Decision {
         let buckets = Arc::clone(&self.nodes[&node].buckets);
         let fingerprint = buckets.fingerprint(KEY, limit);
         let deadline = self.now + 50;
@@ -153,7 +153,7 @@ impl EscrowWorld {
     pub(super) fn count_allowed(&mut self, node: usize, limit: Allowance, requests: u64) -> u64 {
         let mut allowed = 0;
         for _ in 0..requests {
-            let decision = self.wait(node, limit, 1);
+            let decision = self.check_waiting(node, limit, 1);
             allowed += u64::from(decision.is_allowed());
         }
         allowed
@@ -199,7 +199,7 @@ impl EscrowWorld {
         while self.now < end {
             let next = self.next_event(end.min(self.now + 200));
             if next >= self.now + 50 {
-                for node in self.running() {
+                for node in self.running_nodes() {
                     self.gossip(node);
                 }
             }
@@ -227,7 +227,7 @@ impl EscrowWorld {
         }
 
         let now = self.time();
-        for node in self.running() {
+        for node in self.running_nodes() {
             if self.rng.u8(..50) == 0 {
                 self.gossip(node);
             }
@@ -242,7 +242,7 @@ impl EscrowWorld {
     /// Sends loan requests, and schedules the empty answer that represents their timeout.
     fn send_requests(&mut self, from: usize, requests: LoanRequests) {
         self.messages += 1;
-        let empty_answer = answer(&requests, LoanGrants::default());
+        let empty_answer = answer_packet(&requests, LoanGrants::default());
         self.schedule(self.now + millis(ANSWER_TIMEOUT), from, empty_answer);
 
         let view = &self.nodes[&from].view;
@@ -269,22 +269,22 @@ impl EscrowWorld {
         match packet {
             Packet::LoanRequests(from, requests) => {
                 let grants = process.broker.answer(&requests, now);
-                self.send(to, from, answer(&requests, grants));
+                self.send(to, from, answer_packet(&requests, grants));
             }
-            Packet::LoanGrants { borrower, .. } if borrower != process.seating.seat().node => {}
+            Packet::LoanGrants { borrower, .. } if borrower != process.allocator.claim().node => {}
             Packet::LoanGrants {
                 lender,
                 sequence,
                 grants,
                 ..
             } => {
-                process.broker.settle(lender, sequence, grants, now);
+                process.broker.on_answer(lender, sequence, grants, now);
             }
         }
     }
 
     fn send(&mut self, from: usize, to: usize, packet: Packet) {
-        if !self.connects(from, to) {
+        if !self.are_connected(from, to) {
             return;
         }
         let is_lost = self.rng.f64() < self.loss;
@@ -310,9 +310,9 @@ impl EscrowWorld {
         let claims = self.claims_seen_by(node);
         let now = self.time();
         let process = self.nodes.get_mut(&node).unwrap();
-        let allocation = process.seating.update(&claims, now);
+        let allocation = process.allocator.update(&claims, now);
         process.strict_home = allocation.home(LimitMode::Strict);
-        process.broker.set_division(&allocation, now);
+        process.broker.set_allocation(&allocation, now);
 
         let sum: f64 = self.nodes.values().map(|process| process.strict_home).sum();
         assert!(
@@ -326,7 +326,7 @@ impl EscrowWorld {
     fn update_view(&mut self, node: usize) {
         let mut updates: Vec<_> = self
             .neighbours(node)
-            .map(|(id, peer)| (id, (peer.seating.seat(), self.now)))
+            .map(|(id, peer)| (id, (peer.allocator.claim(), self.now)))
             .collect();
         if let Some((_, peer)) = self.neighbours(node).next() {
             updates.extend(peer.view.clone());
@@ -341,15 +341,15 @@ impl EscrowWorld {
         }
     }
 
-    fn claims_seen_by(&self, node: usize) -> Roster {
+    fn claims_seen_by(&self, node: usize) -> MemberClaims {
         let view = &self.nodes[&node].view;
-        let mut claims = Roster {
+        let mut claims = MemberClaims {
             members: view.len() + 1,
             is_synced: true,
-            ..Roster::default()
+            ..MemberClaims::default()
         };
 
-        let detection_timeout = DETECTION + 40 * node as u64;
+        let detection_timeout = DETECTION_TIMEOUT_MS + 40 * node as u64;
         for (claim, last_heard) in view.values() {
             if self.now < last_heard + detection_timeout {
                 claims.live.push(*claim);
@@ -363,11 +363,11 @@ impl EscrowWorld {
     fn neighbours(&self, node: usize) -> impl Iterator<Item = (usize, &Process)> {
         let processes = self.nodes.iter().map(|(id, process)| (*id, process));
         processes.filter(move |(id, peer)| {
-            *id != node && peer.paused_until <= self.now && self.connects(node, *id)
+            *id != node && peer.paused_until <= self.now && self.are_connected(node, *id)
         })
     }
 
-    fn running(&self) -> Vec<usize> {
+    fn running_nodes(&self) -> Vec<usize> {
         self.nodes
             .iter()
             .filter(|(_, node)| node.paused_until <= self.now)
@@ -375,8 +375,8 @@ impl EscrowWorld {
             .collect()
     }
 
-    const fn connects(&self, a: usize, b: usize) -> bool {
-        (self.cut >> a) & 1 == (self.cut >> b) & 1
+    const fn are_connected(&self, a: usize, b: usize) -> bool {
+        (self.partition_mask >> a) & 1 == (self.partition_mask >> b) & 1
     }
 
     const fn time(&self) -> Duration {
@@ -384,7 +384,7 @@ impl EscrowWorld {
     }
 }
 
-const fn answer(requests: &LoanRequests, grants: LoanGrants) -> Packet {
+const fn answer_packet(requests: &LoanRequests, grants: LoanGrants) -> Packet {
     Packet::LoanGrants {
         borrower: requests.from,
         lender: requests.to,

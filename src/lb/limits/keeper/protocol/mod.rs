@@ -18,15 +18,15 @@ use super::message::{
 use super::peer::KeeperPeer;
 use super::placement::{Candidates, RunId, SlotReplicas};
 use super::store::{BucketStore, KeeperTask, SlotRoute};
-use crate::lb::live_nodes::Moment;
+use crate::lb::live_nodes::MonoTime;
 use crate::util::small_map::SmallMap;
 
 /// The time without a seed after which a new node stops waiting for a peer that answers.
-const SEEDING_STALLED: Duration = Duration::from_secs(30);
+const SEEDING_TIMEOUT: Duration = Duration::from_secs(30);
 /// The time without a seed after which a new node stops waiting for a peer that is down.
-const SEEDING_UNREACHED: Duration = Duration::from_secs(3);
+const DOWN_PEER_SEEDING_TIMEOUT: Duration = Duration::from_secs(3);
 /// The time for which halves outlast a failure, so that the halves of both sides can be merged.
-const HALVES_STAY: Duration = Duration::from_secs(5);
+const HALVES_TTL: Duration = Duration::from_secs(5);
 
 #[derive(Clone, Default)]
 struct SlotState {
@@ -39,7 +39,7 @@ struct SlotState {
     decider: Option<RunId>,
     /// At the decider: the node that would decide without it, unless that is the deputy. It gets
     /// copies, but no share.
-    heir: Option<RunId>,
+    successor: Option<RunId>,
     /// The route and the number of nodes, as the store has them.
     route: Option<(SlotRoute, usize)>,
 }
@@ -47,7 +47,7 @@ struct SlotState {
 impl SlotState {
     /// The strict share that a peer gets with this slot's buckets.
     fn share_for(&self, peer: RunId) -> StrictShare {
-        if self.heir == Some(peer) {
+        if self.successor == Some(peer) {
             StrictShare::Nothing
         } else {
             self.share
@@ -58,35 +58,35 @@ impl SlotState {
 pub(crate) struct KeeperProtocol {
     store: Arc<BucketStore>,
     /// `None` while the node does not run.
-    me: Option<RunId>,
+    local_run: Option<RunId>,
     candidates: Candidates,
     slots: Vec<SlotState>,
     peers: SmallMap<RunId, KeeperPeer>,
     /// The tasks that wait, by the time at which they are due.
-    later: BTreeMap<Moment, Vec<KeeperTask>>,
+    postponed: BTreeMap<MonoTime, Vec<KeeperTask>>,
     /// The time of the sync, or of the last seed.
-    seeded_at: Moment,
+    seeded_at: MonoTime,
     /// Set while the store may have halves: the last time at which they were needed.
-    halved_at: Option<Moment>,
+    halved_at: Option<MonoTime>,
 }
 
 impl KeeperProtocol {
     pub(crate) fn new(store: Arc<BucketStore>) -> Self {
         Self {
             store,
-            me: None,
+            local_run: None,
             candidates: Candidates::default(),
             slots: vec![SlotState::default(); SLOTS],
             peers: SmallMap::new(),
-            later: BTreeMap::new(),
-            seeded_at: Moment::ZERO,
+            postponed: BTreeMap::new(),
+            seeded_at: MonoTime::ZERO,
             halved_at: None,
         }
     }
 
     /// Whether this node knows all nodes, and has the buckets of the slots that it would take, or
     /// has timed out waiting for them.
-    pub(crate) fn has_buckets(&self, now: Moment) -> bool {
+    pub(crate) fn has_received_buckets(&self, now: MonoTime) -> bool {
         if !self.candidates.is_complete {
             return false;
         }
@@ -100,17 +100,17 @@ impl KeeperProtocol {
         !seeded_peers.any(|peer| self.expects_seed_from(peer, now))
     }
 
-    fn expects_seed_from(&self, peer: &KeeperPeer, now: Moment) -> bool {
+    fn expects_seed_from(&self, peer: &KeeperPeer, now: MonoTime) -> bool {
         let timeout = if peer.is_down {
-            SEEDING_UNREACHED
+            DOWN_PEER_SEEDING_TIMEOUT
         } else {
-            SEEDING_STALLED
+            SEEDING_TIMEOUT
         };
         !peer.has_seeded_us && now < self.seeded_at + timeout
     }
 
     /// Begins to send the peers all that they are missing, before a leave.
-    pub(crate) fn flush(&mut self, now: Moment) {
+    pub(crate) fn flush(&mut self, now: MonoTime) {
         self.store.send_all(now);
         for peer in self.peers.values_mut() {
             peer.needs_flush = !peer.is_down;
@@ -123,21 +123,21 @@ impl KeeperProtocol {
 
     /// Drops the halves once a failure is over, so that the next one starts from the keys' own
     /// buckets.
-    pub(crate) fn sweep(&mut self, now: Moment) {
+    pub(crate) fn sweep(&mut self, now: MonoTime) {
         let Some(halved_at) = self.halved_at else {
             return;
         };
 
         if self.needs_halves() {
             self.halved_at = Some(now);
-        } else if now > halved_at.max(self.seeded_at) + HALVES_STAY {
+        } else if now > halved_at.max(self.seeded_at) + HALVES_TTL {
             self.halved_at = None;
             self.store.drop_halves();
         }
     }
 
     fn needs_halves(&self) -> bool {
-        if !self.candidates.is_whole() {
+        if !self.candidates.are_all_live() {
             return true;
         }
 
@@ -145,7 +145,7 @@ impl KeeperProtocol {
         peers.any(|peer| peer.is_down || !peer.seeds.is_empty())
     }
 
-    pub(crate) fn misses_a_peer(&self) -> bool {
+    pub(crate) fn has_down_peer(&self) -> bool {
         self.peers.values().any(|peer| peer.is_down)
     }
 
@@ -159,27 +159,27 @@ impl KeeperProtocol {
             .unwrap_or_default()
     }
 
-    pub(crate) fn next_timeout(&self) -> Option<Moment> {
+    pub(crate) fn next_timeout(&self) -> Option<MonoTime> {
         let peer_deadlines = self
             .peers
             .values()
-            .flat_map(|peer| [peer.requests_due(), peer.snapshots_due()])
+            .flat_map(|peer| [peer.requests_deadline(), peer.snapshots_deadline()])
             .flatten();
-        let task_deadline = self.later.keys().next().copied();
+        let task_deadline = self.postponed.keys().next().copied();
         peer_deadlines.chain(task_deadline).min()
     }
 
     /// Runs the tasks that are due, and returns the messages to send.
-    pub(crate) fn poll(&mut self, now: Moment) -> Vec<KeeperCall> {
+    pub(crate) fn poll(&mut self, now: MonoTime) -> Vec<KeeperCall> {
         self.run_tasks(now);
 
-        let is_due = |deadline: Option<Moment>| deadline.is_some_and(|deadline| deadline <= now);
+        let is_due = |deadline: Option<MonoTime>| deadline.is_some_and(|deadline| deadline <= now);
         let mut calls = Vec::new();
         for (&to, peer) in self.peers.iter_mut() {
-            if is_due(peer.requests_due()) {
+            if is_due(peer.requests_deadline()) {
                 calls.push(pack_requests(to, peer, now));
             }
-            if is_due(peer.snapshots_due()) {
+            if is_due(peer.snapshots_deadline()) {
                 let share_of = |slot: usize| self.slots[slot].share_for(to);
                 calls.push(pack_snapshots(to, peer, &self.store, share_of, now));
             }
@@ -187,9 +187,9 @@ impl KeeperProtocol {
         calls
     }
 
-    fn run_tasks(&mut self, now: Moment) {
+    fn run_tasks(&mut self, now: MonoTime) {
         let mut tasks = Vec::new();
-        while let Some(entry) = self.later.first_entry()
+        while let Some(entry) = self.postponed.first_entry()
             && *entry.key() <= now
         {
             tasks.extend(entry.remove());
@@ -197,11 +197,11 @@ impl KeeperProtocol {
 
         for task in tasks.into_iter().chain(self.store.take_tasks()) {
             match task {
-                KeeperTask::Ask(waiting) => self.ask(waiting, now),
-                KeeperTask::Send { due: deadline, .. } if deadline > now => {
+                KeeperTask::Request(waiting) => self.route_request(waiting, now),
+                KeeperTask::Send { deadline, .. } if deadline > now => {
                     self.postpone(task, deadline, 50);
                 }
-                KeeperTask::Send { name, since, .. } => self.send(name, since, now),
+                KeeperTask::Send { name, since, .. } => self.send_unsent(name, since, now),
             }
         }
     }
@@ -211,7 +211,7 @@ impl KeeperProtocol {
         &mut self,
         from: Option<RunId>,
         message: KeeperMessage,
-        now: Moment,
+        now: MonoTime,
     ) -> Vec<TokenReply> {
         match message {
             KeeperMessage::Requests(requests) => requests
@@ -232,7 +232,7 @@ impl KeeperProtocol {
 
                 self.apply_shares(shares);
                 if let Some(peer) = from.and_then(|from| self.peers.get_mut(&from)) {
-                    peer.has_seeded_us = seeded == self.me;
+                    peer.has_seeded_us = seeded == self.local_run;
                 }
                 Vec::new()
             }
@@ -253,14 +253,14 @@ impl KeeperProtocol {
     fn apply_shares(&mut self, shares: Vec<(u16, StrictShare)>) {
         for (index, share) in shares {
             let slot = &mut self.slots[usize::from(index)];
-            if slot.replicas.keeper != self.me || slot.share == StrictShare::Nothing {
+            if slot.replicas.keeper != self.local_run || slot.share == StrictShare::Nothing {
                 slot.share = share;
             }
         }
     }
 
     /// Refills a bucket and its halves, here and at all peers.
-    fn reset(&mut self, name: BucketName, now: Moment) {
+    fn reset(&mut self, name: BucketName, now: MonoTime) {
         for half in [0, 1, 2] {
             let name = name.half(half);
             self.store.reset(&name, now);
@@ -273,11 +273,11 @@ impl KeeperProtocol {
         &mut self,
         pending: PendingCall,
         replies: Option<Vec<TokenReply>>,
-        now: Moment,
+        now: MonoTime,
     ) {
         let PendingCall {
             to,
-            sent: sent_at,
+            sent_at,
             contents,
         } = pending;
         let expected_replies = match &contents {
@@ -294,15 +294,15 @@ impl KeeperProtocol {
         let was_down = peer.is_down;
         let old_round_trip_ms = peer.round_trip().as_millis();
         match replies {
-            Some(_) => peer.note_answer(round_trip),
-            None => peer.note_failure(now),
+            Some(_) => peer.on_answer(round_trip),
+            None => peer.on_failure(now),
         }
         let has_changed =
             peer.is_down != was_down || peer.round_trip().as_millis() != old_round_trip_ms;
 
         match (contents, replies) {
             (CallContents::Snapshots { ends_flush, .. }, Some(_)) => {
-                peer.snapshots_sent = None;
+                peer.snapshots_sent_at = None;
                 peer.needs_flush &= !ends_flush;
             }
             (
@@ -311,7 +311,7 @@ impl KeeperProtocol {
                 },
                 None,
             ) => {
-                peer.snapshots_sent = None;
+                peer.snapshots_sent_at = None;
                 for snapshot in &snapshots {
                     peer.queue_snapshot(snapshot.name, snapshot.is_lowered);
                 }
@@ -320,15 +320,15 @@ impl KeeperProtocol {
                 }
             }
             (CallContents::Requests(requests), Some(replies)) => {
-                peer.requests_open = peer.requests_open.saturating_sub(1);
+                peer.requests_in_flight = peer.requests_in_flight.saturating_sub(1);
                 // A reply knows nothing of the token requests that were sent after its own.
-                let is_latest = peer.requests_open == 0 && peer.requests.is_empty();
+                let is_latest = peer.requests_in_flight == 0 && peer.requests.is_empty();
                 self.apply_replies(requests, &replies, is_latest, round_trip, now);
             }
             (CallContents::Requests(mut requests), None) => {
-                peer.requests_open = peer.requests_open.saturating_sub(1);
+                peer.requests_in_flight = peer.requests_in_flight.saturating_sub(1);
                 requests.extend(peer.requests.drain(..));
-                self.retry_elsewhere(requests, now);
+                self.reroute_requests(requests, now);
             }
         }
 
@@ -339,16 +339,16 @@ impl KeeperProtocol {
 
     /// Lets a task wait until `deadline`, rounded up to a multiple of `step_ms` so that tasks form
     /// batches.
-    fn postpone(&mut self, task: KeeperTask, deadline: Moment, step_ms: u128) {
+    fn postpone(&mut self, task: KeeperTask, deadline: MonoTime, step_ms: u128) {
         let rounded_ms = deadline.as_millis().next_multiple_of(step_ms);
         let rounded_ms = u64::try_from(rounded_ms).unwrap_or(u64::MAX);
         let run_at = Duration::from_millis(rounded_ms + 1);
-        self.later.entry(run_at).or_default().push(task);
+        self.postponed.entry(run_at).or_default().push(task);
     }
 
     /// Reports a bucket's unsent tokens to the keeper, or copies the keeper's bucket to its
     /// followers.
-    fn send(&mut self, name: BucketName, since: Moment, now: Moment) {
+    fn send_unsent(&mut self, name: BucketName, since: MonoTime, now: MonoTime) {
         let Some(unsent) = self.store.take_unsent(&name, now) else {
             return;
         };
@@ -367,10 +367,10 @@ impl KeeperProtocol {
                 cost: None,
             };
             peer.requests.push_back((report, None));
-        } else if unsent.is_news {
+        } else if unsent.needs_broadcast {
             self.copy_to_all(name, is_lowered);
         } else {
-            self.copy(name, is_lowered, None);
+            self.copy_to_followers(name, is_lowered, None);
         }
     }
 
@@ -384,9 +384,9 @@ impl KeeperProtocol {
         }
     }
 
-    fn copy(&mut self, name: BucketName, is_lowered: bool, except: Option<RunId>) {
+    fn copy_to_followers(&mut self, name: BucketName, is_lowered: bool, except: Option<RunId>) {
         let slot = &self.slots[name.slot()];
-        for follower in slot.replicas.followers().chain(slot.heir) {
+        for follower in slot.replicas.followers().chain(slot.successor) {
             if Some(follower) == except {
                 continue;
             }
@@ -396,7 +396,7 @@ impl KeeperProtocol {
         }
     }
 
-    fn apply_snapshot(&mut self, snapshot: &BucketSnapshot, from: Option<RunId>, now: Moment) {
+    fn apply_snapshot(&mut self, snapshot: &BucketSnapshot, from: Option<RunId>, now: MonoTime) {
         let BucketSnapshot {
             name,
             used,
@@ -407,8 +407,8 @@ impl KeeperProtocol {
             return;
         }
 
-        if self.slots[name.slot()].replicas.keeper == self.me {
-            self.copy(name, false, from);
+        if self.slots[name.slot()].replicas.keeper == self.local_run {
+            self.copy_to_followers(name, false, from);
         }
 
         // The mean of both halves is what the key has used on both sides.

@@ -11,14 +11,14 @@ use crate::lb::limits::keeper::message::{Grant, StrictShare, TokenReply, TokenRe
 use crate::lb::limits::keeper::peer::{OpenTokenRequest, PeerLag};
 use crate::lb::limits::keeper::placement::Candidate;
 use crate::lb::limits::keeper::store::{KeeperTask, WaitingRequest, decision_of};
-use crate::lb::limits::{rate::LimitMode, terms::BucketTerms};
-use crate::lb::live_nodes::Moment;
+use crate::lb::limits::{params::BucketParams, rate::LimitMode};
+use crate::lb::live_nodes::MonoTime;
 
 /// The delay before a request that could not be decided is tried again.
-const ASK_AGAIN: Duration = Duration::from_millis(5);
+const RETRY_DELAY: Duration = Duration::from_millis(5);
 
 impl KeeperProtocol {
-    pub(super) fn ask(&mut self, waiting: WaitingRequest, now: Moment) {
+    pub(super) fn route_request(&mut self, waiting: WaitingRequest, now: MonoTime) {
         let slot = &self.slots[waiting.name.slot()];
         let request = TokenRequest {
             name: waiting.name,
@@ -29,7 +29,7 @@ impl KeeperProtocol {
 
         let is_strict = waiting.name.limit.mode == LimitMode::Strict;
         let is_keeper_down = slot.decider != slot.replicas.keeper;
-        if waiting.answer.is_closed() || self.me.is_none() || (is_strict && is_keeper_down) {
+        if waiting.answer.is_closed() || self.local_run.is_none() || (is_strict && is_keeper_down) {
             return; // the caller decides without an answer
         }
 
@@ -50,7 +50,7 @@ impl KeeperProtocol {
         }
     }
 
-    pub(super) fn apply_request(&mut self, request: &TokenRequest, now: Moment) -> TokenReply {
+    pub(super) fn apply_request(&mut self, request: &TokenRequest, now: MonoTime) -> TokenReply {
         let SlotState {
             replicas,
             share,
@@ -58,15 +58,15 @@ impl KeeperProtocol {
             ..
         } = &self.slots[request.name.slot()];
         let deputy = replicas.deputy.and_then(|run| self.peers.get(&run));
-        let deputy_lag = deputy.map_or(PeerLag::Prompt, |peer| peer.lag(now));
+        let deputy_lag = deputy.map_or(PeerLag::OnTime, |peer| peer.lag(now));
 
         let grant = match (share, deputy_lag) {
             _ if request.name.limit.mode == LimitMode::Fair => Grant::Granted,
-            _ if replicas.keeper != self.me || !self.candidates.is_complete => Grant::Later,
+            _ if replicas.keeper != self.local_run || !self.candidates.is_complete => Grant::Later,
             (StrictShare::Nothing, _) => Grant::Withheld,
             // The deputy could allow again the requests that it has not received.
             (_, PeerLag::Late) => Grant::Later,
-            (StrictShare::Whole, PeerLag::Prompt) => Grant::Granted,
+            (StrictShare::Whole, PeerLag::OnTime) => Grant::Granted,
             _ => return self.apply_to_half(request, *half, now),
         };
         self.store.apply_request(request, grant, now)
@@ -74,7 +74,7 @@ impl KeeperProtocol {
 
     /// Decides a strict request by this side's half of the limit, and charges its true cost to the
     /// key.
-    fn apply_to_half(&mut self, request: &TokenRequest, half: u8, now: Moment) -> TokenReply {
+    fn apply_to_half(&mut self, request: &TokenRequest, half: u8, now: MonoTime) -> TokenReply {
         let doubled = TokenRequest {
             cost: request.cost.map(|cost| cost.saturating_mul(2)),
             ..*request
@@ -94,7 +94,7 @@ impl KeeperProtocol {
             ..doubled
         };
         let used = self.store.used(&request.name, now);
-        self.store.raise(&half_request.name, used, now);
+        self.store.raise_used(&half_request.name, used, now);
 
         let half_reply = self.store.apply_request(&half_request, Grant::Granted, now);
         self.store.apply_request(request, half_reply.grant, now)
@@ -106,7 +106,7 @@ impl KeeperProtocol {
         replies: &[TokenReply],
         is_latest: bool,
         round_trip: Duration,
-        now: Moment,
+        now: MonoTime,
     ) {
         for ((request, _), reply) in requests.iter().zip(replies) {
             if reply.grant == Grant::Later {
@@ -114,10 +114,11 @@ impl KeeperProtocol {
             }
 
             // The copies that a deputy gets may be newer than the reply.
-            let is_deputy = self.slots[request.name.slot()].replicas.deputy == self.me;
+            let is_deputy = self.slots[request.name.slot()].replicas.deputy == self.local_run;
             let replaces = is_latest && !is_deputy;
 
-            let refill = BucketTerms::of(request.name.limit).rate * round_trip.as_secs_f64() / 2.0;
+            let refill =
+                BucketParams::new(request.name.limit).rate * round_trip.as_secs_f64() / 2.0;
             let used = reply.used - refill;
             self.store.merge(&request.name, used, replaces, now);
         }
@@ -131,16 +132,16 @@ impl KeeperProtocol {
     }
 
     /// Answers a request, unless a failure keeps it from tokens that its bucket has.
-    fn finish_request(&mut self, waiting: WaitingRequest, reply: TokenReply, now: Moment) {
+    fn finish_request(&mut self, waiting: WaitingRequest, reply: TokenReply, now: MonoTime) {
         let cost = if reply.grant == Grant::Granted {
             0
         } else {
             waiting.cost
         };
-        let decision = decision_of(&BucketTerms::of(waiting.name.limit), reply.used, cost);
+        let decision = decision_of(&BucketParams::new(waiting.name.limit), reply.used, cost);
 
         if reply.grant == Grant::Later {
-            self.postpone(KeeperTask::Ask(waiting), now + ASK_AGAIN, 1);
+            self.postpone(KeeperTask::Request(waiting), now + RETRY_DELAY, 1);
         } else if !decision.is_allowed() {
             let _ = waiting.answer.send(decision); // the caller may have given up
         } else if reply.grant == Grant::Granted {
@@ -153,15 +154,15 @@ impl KeeperProtocol {
 
     /// Sends token requests that got no answer to the next node. A refund is not repeated, since it
     /// may have arrived.
-    pub(super) fn retry_elsewhere(&mut self, requests: Vec<OpenTokenRequest>, now: Moment) {
+    pub(super) fn reroute_requests(&mut self, requests: Vec<OpenTokenRequest>, now: MonoTime) {
         for (request, waiting) in requests {
             self.store.confirm(&request);
             if request.spent > 0.0 {
-                self.store.put_back(&request.name, request.spent, now);
+                self.store.restore_unsent(&request.name, request.spent, now);
             }
 
-            let tasks = self.later.entry(now).or_default();
-            tasks.extend(waiting.map(KeeperTask::Ask));
+            let tasks = self.postponed.entry(now).or_default();
+            tasks.extend(waiting.map(KeeperTask::Request));
         }
     }
 }

@@ -4,7 +4,7 @@
 use super::{KeeperProtocol, SlotState};
 use crate::lb::limits::keeper::placement::{Candidates, Ranking, RunId, SlotReplicas};
 use crate::lb::limits::keeper::{peer::KeeperPeer, store::SlotRoute};
-use crate::lb::live_nodes::Moment;
+use crate::lb::live_nodes::MonoTime;
 use crate::util::small_map::SmallMap;
 
 impl KeeperProtocol {
@@ -13,14 +13,14 @@ impl KeeperProtocol {
         &mut self,
         local_run: Option<RunId>,
         candidates: Candidates,
-        now: Moment,
+        now: MonoTime,
     ) {
-        if local_run == self.me && candidates == self.candidates {
+        if local_run == self.local_run && candidates == self.candidates {
             return;
         }
 
-        let is_new_run = self.me != local_run;
-        self.me = local_run;
+        let is_new_run = self.local_run != local_run;
+        self.local_run = local_run;
         if is_new_run {
             self.slots.fill(SlotState::default());
         }
@@ -35,11 +35,11 @@ impl KeeperProtocol {
     }
 
     /// Adds and removes peers, and returns the new peers.
-    fn update_peers(&mut self, is_new_run: bool, now: Moment) -> Vec<RunId> {
+    fn update_peers(&mut self, is_new_run: bool, now: MonoTime) -> Vec<RunId> {
         let mut old_peers = std::mem::take(&mut self.peers);
         let mut new_peers = Vec::new();
         for candidate in &self.candidates.live {
-            let is_peer = self.me.is_some_and(|run| run != candidate.run);
+            let is_peer = self.local_run.is_some_and(|run| run != candidate.run);
             if !is_peer {
                 continue;
             }
@@ -58,14 +58,14 @@ impl KeeperProtocol {
         }
 
         let unsent_requests = old_peers.into_values().flat_map(|peer| peer.requests);
-        self.retry_elsewhere(unsent_requests.collect(), now);
+        self.reroute_requests(unsent_requests.collect(), now);
 
         new_peers
     }
 
     /// Recomputes each slot's replicas, share and half, and queues the seeds that the change needs.
     fn update_replicas(&mut self, new_peers: &[RunId]) {
-        let local_run = self.me.unwrap_or_default();
+        let local_run = self.local_run.unwrap_or_default();
         let ranking = Ranking::new(&self.candidates.live);
         let live_and_vacant = [&self.candidates.live[..], &self.candidates.vacant].concat();
         let full_ranking = Ranking::new(&live_and_vacant);
@@ -96,31 +96,32 @@ impl KeeperProtocol {
     pub(super) fn update_routes(&mut self) {
         let ranking = Ranking::new(&self.candidates.live);
         let nodes = self.peers.len() + 1;
-        let is_alone = self.peers.is_empty() && self.candidates.is_whole();
+        let is_alone = self.peers.is_empty() && self.candidates.are_all_live();
 
         for (index, slot) in self.slots.iter_mut().enumerate() {
             let is_up = |run| self.peers.get(&run).is_none_or(|peer| !peer.is_down);
-            let was_substitute = slot.decider == self.me && slot.replicas.keeper != self.me;
-            let decider = ranking.first(index, is_up);
-            slot.decider = decider.map(|candidate| candidate.run).or(self.me);
+            let was_substitute =
+                slot.decider == self.local_run && slot.replicas.keeper != self.local_run;
+            let decider = ranking.highest_ranked(index, is_up);
+            slot.decider = decider.map(|candidate| candidate.run).or(self.local_run);
 
-            let runner_up = if slot.decider == self.me {
-                ranking.first(index, |run| Some(run) != self.me && is_up(run))
+            let runner_up = if slot.decider == self.local_run {
+                ranking.highest_ranked(index, |run| Some(run) != self.local_run && is_up(run))
             } else {
                 None
             };
             let successor = runner_up
                 .map(|candidate| candidate.run)
                 .filter(|run| Some(*run) != slot.replicas.deputy);
-            if slot.heir != successor
+            if slot.successor != successor
                 && let Some(peer) = successor.and_then(|run| self.peers.get_mut(&run))
             {
                 peer.seeds.insert(index, false);
             }
-            slot.heir = successor;
+            slot.successor = successor;
 
             let route = match slot.decider.and_then(|run| self.peers.get_mut(&run)) {
-                _ if self.me.is_none() => SlotRoute::Closed,
+                _ if self.local_run.is_none() => SlotRoute::Closed,
                 Some(peer) => {
                     // The new decider needs the buckets that this node has kept for it meanwhile.
                     if was_substitute {

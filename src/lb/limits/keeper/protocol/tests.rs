@@ -6,12 +6,12 @@ use super::*;
 use crate::NodeId;
 use crate::lb::limits::keeper::message::FORMAT;
 use crate::lb::limits::keeper::placement::{Candidacy, Candidate};
-use crate::lb::limits::keeper::store::Pending;
+use crate::lb::limits::keeper::store::PendingDecision;
 use crate::lb::{Decision, Rate};
 
 const QUOTA: Rate = Rate::per_day(10).strict();
 
-fn node(run: RunId, format: u8) -> Candidate {
+fn candidate(run: RunId, format: u8) -> Candidate {
     let candidacy = Candidacy {
         is_seeded: true,
         is_remote: false,
@@ -27,61 +27,65 @@ fn node(run: RunId, format: u8) -> Candidate {
 }
 
 /// Creates the node `n1`, with one peer of the given format.
-fn beside(format: u8) -> KeeperProtocol {
+fn with_peer_of_format(format: u8) -> KeeperProtocol {
     let store = BucketStore::new(100_000, 7, Box::new(|| ()));
     let mut protocol = KeeperProtocol::new(Arc::new(store));
 
     let candidates = Candidates {
-        live: vec![node(1, FORMAT), node(2, format)],
+        live: vec![candidate(1, FORMAT), candidate(2, format)],
         vacant: Vec::new(),
         is_complete: true,
     };
-    protocol.set_candidates(Some(1), candidates, Moment::ZERO);
+    protocol.set_candidates(Some(1), candidates, MonoTime::ZERO);
     protocol
 }
 
-fn ask(protocol: &KeeperProtocol, name: &BucketName, now: Moment) -> Option<Receiver<Decision>> {
+fn request_token(
+    protocol: &KeeperProtocol,
+    name: &BucketName,
+    now: MonoTime,
+) -> Option<Receiver<Decision>> {
     let wait = Duration::from_secs(1);
     match protocol.store.request("key", name, 1, wait, now) {
-        Pending::Asked(answer) => Some(answer),
-        Pending::Decided(_) => None,
+        PendingDecision::Waiting(answer) => Some(answer),
+        PendingDecision::Decided(_) => None,
     }
 }
 
 #[test]
 fn a_half_is_charged_twice_while_the_silent_node_is_of_format_1() {
     for (format, used) in [(FORMAT, 5.0), (0, 10.0)] {
-        let mut protocol = beside(format);
+        let mut protocol = with_peer_of_format(format);
         let candidates = Candidates {
-            live: vec![node(1, FORMAT)],
-            vacant: vec![node(2, format)],
+            live: vec![candidate(1, FORMAT)],
+            vacant: vec![candidate(2, format)],
             is_complete: true,
         };
-        protocol.set_candidates(Some(1), candidates, Moment::ZERO);
+        protocol.set_candidates(Some(1), candidates, MonoTime::ZERO);
 
         let name = BucketName::new("key", QUOTA.0, false);
         let answers: Vec<_> = (0..8)
-            .filter_map(|_| ask(&protocol, &name, Moment::ZERO))
+            .filter_map(|_| request_token(&protocol, &name, MonoTime::ZERO))
             .collect();
-        protocol.poll(Moment::ZERO);
+        protocol.poll(MonoTime::ZERO);
 
         let decisions = answers
             .into_iter()
             .filter_map(|mut answer| answer.try_recv().ok());
         assert_eq!(decisions.filter(Decision::is_allowed).count(), 5);
-        assert!((protocol.store.used(&name, Moment::ZERO) - used).abs() < 1e-9);
+        assert!((protocol.store.used(&name, MonoTime::ZERO) - used).abs() < 1e-9);
     }
 }
 
 #[test]
 fn a_node_of_format_1_is_sent_no_half() {
     for (format, count) in [(FORMAT, 3), (0, 1)] {
-        let mut protocol = beside(format);
+        let mut protocol = with_peer_of_format(format);
         let name = BucketName::new("key", QUOTA.0, false);
 
         let reset = KeeperMessage::Inspect { name, resets: true };
-        protocol.answer(None, reset, Moment::ZERO);
-        let calls = protocol.poll(Moment::ZERO);
+        protocol.answer(None, reset, MonoTime::ZERO);
+        let calls = protocol.poll(MonoTime::ZERO);
 
         let KeeperMessage::Snapshots { snapshots, .. } = &calls[0].message else {
             panic!()
@@ -92,7 +96,7 @@ fn a_node_of_format_1_is_sent_no_half() {
 
 #[test]
 fn requests_to_a_far_keeper_leave_within_10_ms_and_in_fewer_messages_than_a_connection_carries() {
-    let mut protocol = beside(FORMAT);
+    let mut protocol = with_peer_of_format(FORMAT);
     let names = (0..).map(|key| BucketName::new(&key.to_string(), QUOTA.0, false));
     let mut remote_names = names.filter(|name| protocol.slots[name.slot()].decider == Some(2));
     let name = remote_names.next().unwrap();
@@ -101,7 +105,7 @@ fn requests_to_a_far_keeper_leave_within_10_ms_and_in_fewer_messages_than_a_conn
     let mut send_times = Vec::new();
     // 10,000 requests a second, for one round trip of 240 ms.
     for now in (0..2_400).map(|step| Duration::from_micros(100 * step)) {
-        answers.extend(ask(&protocol, &name, now));
+        answers.extend(request_token(&protocol, &name, now));
         for call in protocol.poll(now) {
             if matches!(call.message, KeeperMessage::Requests(_)) {
                 send_times.push(now);

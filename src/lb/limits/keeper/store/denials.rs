@@ -7,10 +7,10 @@ use hashbrown::HashTable;
 use crate::lb::limits::keeper::bucket::{BucketBudget, BucketTable, LocalBucket};
 use crate::lb::limits::keeper::message::BucketName;
 use crate::lb::limits::{charge::shortened, rate::Allowance};
-use crate::util::cold::ColdSort as _;
+use crate::util::compact_sort::ColdSort as _;
 
 /// The time after its last denial for which a key counts as limited, in seconds.
-const LIMITED_FOR: f64 = 5.0;
+const LIMITED_TTL_SECONDS: f64 = 5.0;
 /// The maximum number of limited keys that a shard lists.
 const LIMITED_MAX: usize = 32;
 
@@ -18,7 +18,7 @@ struct Denials {
     name: BucketName,
     key: Arc<str>,
     count: u64,
-    last: f64,
+    last_denied_at: f64,
 }
 
 #[derive(Default)]
@@ -32,7 +32,7 @@ impl DeniedKeys {
     /// Counts a denial. A listed key's further denials accumulate in its bucket, which spares each
     /// check a second look-up.
     #[inline(always)]
-    pub(super) fn count_in(
+    pub(super) fn count_in_bucket(
         &mut self,
         bucket: &mut LocalBucket,
         key: &str,
@@ -53,7 +53,7 @@ impl DeniedKeys {
             |denials: &Denials| denials.name.key == name.key && denials.name.limit == name.limit;
         if let Some(denials) = self.0.find_mut(hash(name), matches_name) {
             denials.count += count;
-            denials.last = now;
+            denials.last_denied_at = now;
             return true;
         }
 
@@ -65,7 +65,7 @@ impl DeniedKeys {
             name: *name,
             key: shortened(key).into(),
             count,
-            last: now,
+            last_denied_at: now,
         });
         true
     }
@@ -86,11 +86,12 @@ impl DeniedKeys {
             let accumulated = std::mem::take(&mut bucket.denials);
             if accumulated > 1 {
                 denials.count += u64::from(accumulated - 1);
-                denials.last = now;
+                denials.last_denied_at = now;
             }
         }
 
-        self.0.retain(|denials| now < denials.last + LIMITED_FOR);
+        self.0
+            .retain(|denials| now < denials.last_denied_at + LIMITED_TTL_SECONDS);
         let report = self
             .0
             .iter()
@@ -143,9 +144,9 @@ mod tests {
             }
 
             total += denials;
-            assert_eq!(store.limited(now)[0].0, total);
+            assert_eq!(store.limited_keys(now)[0].0, total);
         }
 
-        assert!(store.limited(Duration::from_secs(20)).is_empty());
+        assert!(store.limited_keys(Duration::from_secs(20)).is_empty());
     }
 }

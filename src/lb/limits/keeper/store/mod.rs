@@ -13,16 +13,16 @@ use std::time::Duration;
 use tokio::sync::oneshot;
 
 use self::denials::DeniedKeys;
-use super::bucket::{BucketBudget, BucketFlags, BucketTable, LocalBucket, Queued};
+use super::bucket::{BucketBudget, BucketFlags, BucketTable, LocalBucket, QueuedTask};
 use super::message::{BucketName, SLOTS};
 use crate::lb::limits::escrow::buckets::LimitStats;
+use crate::lb::limits::params::{BucketParams, allowed, covers, denied};
 use crate::lb::limits::rate::{Allowance, Decision, LimitMode, PERIOD_MAX};
-use crate::lb::limits::terms::{BucketTerms, allowed, covers, denied};
-use crate::lb::live_nodes::Moment;
+use crate::lb::live_nodes::MonoTime;
 use crate::util::sync::lock;
 
 /// The time for which requests far from their limit are collected for one report.
-const BATCH: Duration = Duration::from_millis(100);
+const BATCH_DELAY: Duration = Duration::from_millis(100);
 /// The denial of a strict request whose bucket is out of reach.
 pub(crate) const UNDECIDED: Decision = Decision::Denied {
     retry_after: Duration::from_secs(1),
@@ -53,12 +53,12 @@ struct SlotRouting {
 #[derive(Debug)]
 pub(crate) enum KeeperTask {
     /// A request waits for the keeper.
-    Ask(WaitingRequest),
+    Request(WaitingRequest),
     /// A bucket has had something to send since `since`.
     Send {
         name: BucketName,
-        since: Moment,
-        due: Moment,
+        since: MonoTime,
+        deadline: MonoTime,
     },
 }
 
@@ -71,9 +71,9 @@ pub(crate) struct WaitingRequest {
 
 /// The result of a request that may wait.
 #[derive(Debug)]
-pub(crate) enum Pending {
+pub(crate) enum PendingDecision {
     Decided(Decision),
-    Asked(oneshot::Receiver<Decision>),
+    Waiting(oneshot::Receiver<Decision>),
 }
 
 #[derive(Default)]
@@ -82,7 +82,7 @@ struct Shard {
     buckets: BucketTable,
     /// The tokens of each key whose report is in flight to the keeper.
     unconfirmed: BTreeMap<u64, u64>,
-    limited: DeniedKeys,
+    denied_keys: DeniedKeys,
     allowed: u64,
     denied: u64,
 }
@@ -109,26 +109,34 @@ impl BucketStore {
     /// Decides a request by the view alone, and counts it.
     #[inline]
     pub(crate) fn decide(&self, key: &str, name: &BucketName, cost: u64, seconds: f64) -> Decision {
-        let mut guard = self.shard(name);
+        let mut guard = self.lock_shard(name);
         let shard = &mut *guard;
         let bucket = match shard.buckets.find(name, &self.budget) {
-            None => shard.buckets.open(name, &self.budget, seconds),
+            None => shard.buckets.find_or_insert(name, &self.budget, seconds),
             existing => existing,
         };
         let Some(bucket) = bucket else {
-            return shard.count(key, name, cost, without_room(name.limit, cost), seconds);
+            return shard.count(
+                key,
+                name,
+                cost,
+                decision_without_bucket(name.limit, cost),
+                seconds,
+            );
         };
 
         bucket.refill(seconds);
         if cost == 0 || covers(bucket.level(), cost as f64) {
-            let decision = self.take(bucket, cost, shard.routing, seconds);
+            let decision = self.charge(bucket, cost, shard.routing, seconds);
             return shard.count(key, name, cost, decision, seconds);
         }
 
-        let params = *bucket.terms;
+        let params = *bucket.params;
         let used = bucket.used;
         shard.denied += 1;
-        shard.limited.count_in(bucket, key, name, seconds);
+        shard
+            .denied_keys
+            .count_in_bucket(bucket, key, name, seconds);
         drop(guard); // no other thread should wait for the division that the retry time needs
         decision_of(&params, used, cost)
     }
@@ -140,13 +148,13 @@ impl BucketStore {
         name: &BucketName,
         cost: u64,
         wait: Duration,
-        now: Moment,
-    ) -> Pending {
-        let shard = &mut *self.shard(name);
+        now: MonoTime,
+    ) -> PendingDecision {
+        let shard = &mut *self.lock_shard(name);
         let seconds = now.as_secs_f64();
-        let Some(bucket) = shard.buckets.open(name, &self.budget, seconds) else {
-            let decision = without_room(name.limit, cost);
-            return Pending::Decided(shard.count(key, name, cost, decision, seconds));
+        let Some(bucket) = shard.buckets.find_or_insert(name, &self.budget, seconds) else {
+            let decision = decision_without_bucket(name.limit, cost);
+            return PendingDecision::Decided(shard.count(key, name, cost, decision, seconds));
         };
 
         bucket.refill(seconds);
@@ -154,27 +162,27 @@ impl BucketStore {
             let (answer, receiver) = oneshot::channel();
             if shard.routing.route != SlotRoute::Closed {
                 let name = *name;
-                self.queue(KeeperTask::Ask(WaitingRequest { name, cost, answer }));
+                self.queue_task(KeeperTask::Request(WaitingRequest { name, cost, answer }));
             }
-            return Pending::Asked(receiver);
+            return PendingDecision::Waiting(receiver);
         }
 
-        let decision = self.take(bucket, cost, shard.routing, seconds);
+        let decision = self.charge(bucket, cost, shard.routing, seconds);
 
         // An early report brings the keeper's answer back before the next request needs it, and
         // keeps the view of a slow limit fresh.
-        let threshold = bucket.level().abs().min(bucket.terms.rate);
+        let threshold = bucket.level().abs().min(bucket.params.rate);
         if f64::from(bucket.unsent) * 8.0 * shard.routing.nodes > threshold {
-            self.send(bucket, Queued::Urgent, Duration::ZERO, now);
+            self.queue_send(bucket, QueuedTask::Urgent, Duration::ZERO, now);
         }
 
-        Pending::Decided(shard.count(key, name, cost, decision, seconds))
+        PendingDecision::Decided(shard.count(key, name, cost, decision, seconds))
     }
 
     /// The decision of the view, which is neither charged nor counted.
-    pub(crate) fn preview(&self, name: &BucketName, cost: u64, now: Moment) -> Decision {
-        self.with(name, now, |bucket, _| preview(bucket, cost))
-            .unwrap_or_else(|| without_room(name.limit, cost))
+    pub(crate) fn preview(&self, name: &BucketName, cost: u64, now: MonoTime) -> Decision {
+        self.with_bucket(name, now, |bucket, _| preview(bucket, cost))
+            .unwrap_or_else(|| decision_without_bucket(name.limit, cost))
     }
 
     /// Counts a decision that was made elsewhere.
@@ -184,28 +192,31 @@ impl BucketStore {
         name: &BucketName,
         cost: u64,
         decision: Decision,
-        now: Moment,
+        now: MonoTime,
     ) -> Decision {
         let seconds = now.as_secs_f64();
-        self.shard(name).count(key, name, cost, decision, seconds)
+        self.lock_shard(name)
+            .count(key, name, cost, decision, seconds)
     }
 
     /// Charges tokens that were allowed elsewhere, or puts tokens back.
-    pub(crate) fn draw(&self, name: &BucketName, tokens: f64, now: Moment) {
-        self.with(name, now, |bucket, routing| {
+    pub(crate) fn draw(&self, name: &BucketName, tokens: f64, now: MonoTime) {
+        self.with_bucket(name, now, |bucket, routing| {
             bucket.draw(tokens);
             let is_use = tokens > 0.0;
-            bucket.flags.add_if(BucketFlags::TELLS_EMPTYING, is_use);
-            self.note(bucket, routing, now.as_secs_f64());
+            bucket
+                .flags
+                .set_if(BucketFlags::NOTIFIES_WHEN_EMPTY, is_use);
+            self.schedule_send(bucket, routing, now.as_secs_f64());
         });
     }
 
     /// The keys that are being limited, with their denials.
-    pub(crate) fn limited(&self, now: Moment) -> Vec<(u64, Arc<str>, Allowance)> {
+    pub(crate) fn limited_keys(&self, now: MonoTime) -> Vec<(u64, Arc<str>, Allowance)> {
         let mut keys = Vec::new();
         for shard in &self.shards {
             let shard = &mut *lock(shard);
-            let denied_keys = &mut shard.limited;
+            let denied_keys = &mut shard.denied_keys;
             let mut report =
                 denied_keys.report(&mut shard.buckets, &self.budget, now.as_secs_f64());
             keys.append(&mut report);
@@ -214,26 +225,28 @@ impl BucketStore {
     }
 
     /// Adds this store's counts to `stats`. Its keys that are not limited are the cold ones.
-    pub(crate) fn add_to(&self, stats: &mut LimitStats) {
+    pub(crate) fn add_stats_to(&self, stats: &mut LimitStats) {
         stats.cold_keys = self.budget.len() as u64;
         for shard in self.shards.iter().map(lock) {
             stats.allowed += shard.allowed;
             stats.denied += shard.denied;
-            stats.cold_keys = stats.cold_keys.saturating_sub(shard.limited.len() as u64);
-            stats.hot_keys += shard.limited.len() as u64;
+            stats.cold_keys = stats
+                .cold_keys
+                .saturating_sub(shard.denied_keys.len() as u64);
+            stats.hot_keys += shard.denied_keys.len() as u64;
             stats.overflows += shard.buckets.overflows;
         }
     }
 
     /// Frees the full buckets of some shards. Calls once a second reach every shard in 32 seconds.
-    pub(crate) fn sweep(&self, now: Moment) {
+    pub(crate) fn sweep(&self, now: MonoTime) {
         let first_index = (now.as_secs() % 32) as usize;
         for shard in self.shards.iter().skip(first_index).step_by(32) {
             let mut shard = lock(shard);
             shard.buckets.sweep(&self.budget, now.as_secs_f64());
-            for bucket in shard.buckets.iter() {
-                if bucket.used <= 0.0 && bucket.queued == Queued::No {
-                    self.send(bucket, Queued::Batched, BATCH, now);
+            for bucket in shard.buckets.iter_mut() {
+                if bucket.used <= 0.0 && bucket.queued == QueuedTask::None {
+                    self.queue_send(bucket, QueuedTask::Batched, BATCH_DELAY, now);
                 }
             }
         }
@@ -242,26 +255,28 @@ impl BucketStore {
     }
 
     #[inline]
-    fn shard(&self, name: &BucketName) -> MutexGuard<'_, Shard> {
+    fn lock_shard(&self, name: &BucketName) -> MutexGuard<'_, Shard> {
         lock(&self.shards[name.slot()])
     }
 
     /// Calls `update` with a refilled bucket, and with its slot's routing.
-    fn with<R>(
+    fn with_bucket<R>(
         &self,
         name: &BucketName,
-        now: Moment,
+        now: MonoTime,
         update: impl FnOnce(&mut LocalBucket, SlotRouting) -> R,
     ) -> Option<R> {
-        let shard = &mut *self.shard(name);
-        let bucket = shard.buckets.open(name, &self.budget, now.as_secs_f64())?;
+        let shard = &mut *self.lock_shard(name);
+        let bucket = shard
+            .buckets
+            .find_or_insert(name, &self.budget, now.as_secs_f64())?;
         bucket.refill(now.as_secs_f64());
         Some(update(bucket, shard.routing))
     }
 
     /// Decides a request by a refilled bucket, and charges it.
     #[inline(always)]
-    fn take(
+    fn charge(
         &self,
         bucket: &mut LocalBucket,
         cost: u64,
@@ -271,39 +286,46 @@ impl BucketStore {
         let decision = preview(bucket, cost);
         if decision.is_allowed() && cost > 0 {
             bucket.draw(cost as f64);
-            self.note(bucket, routing, seconds);
+            self.schedule_send(bucket, routing, seconds);
         }
         decision
     }
 
     /// Queues what a bucket has to send: immediately near the limit, in a batch far from it.
     #[inline(always)]
-    fn note(&self, bucket: &mut LocalBucket, routing: SlotRouting, seconds: f64) {
+    fn schedule_send(&self, bucket: &mut LocalBucket, routing: SlotRouting, seconds: f64) {
         let SlotRouting { route, nodes } = routing;
-        let now = || Moment::from_secs_f64(seconds.max(0.0));
+        let now = || MonoTime::from_secs_f64(seconds.max(0.0));
         let unsent = f64::from(bucket.unsent);
 
         if matches!(route, SlotRoute::Closed | SlotRoute::Alone) {
             bucket.unsent = 0.0; // a later keeper is seeded with the whole bucket
         } else if unsent < 0.0 || unsent * 4.0 * nodes > bucket.level() {
-            self.send(bucket, Queued::Urgent, Duration::ZERO, now());
-        } else if bucket.queued == Queued::No && unsent * 1_000.0 * nodes > bucket.terms.size {
-            self.send(bucket, Queued::Batched, BATCH, now()); // less than this waits for the sweep
+            self.queue_send(bucket, QueuedTask::Urgent, Duration::ZERO, now());
+        } else if bucket.queued == QueuedTask::None && unsent * 1_000.0 * nodes > bucket.params.size
+        {
+            self.queue_send(bucket, QueuedTask::Batched, BATCH_DELAY, now()); // less than this waits for the sweep
         }
     }
 
-    fn send(&self, bucket: &mut LocalBucket, urgency: Queued, delay: Duration, now: Moment) {
+    fn queue_send(
+        &self,
+        bucket: &mut LocalBucket,
+        urgency: QueuedTask,
+        delay: Duration,
+        now: MonoTime,
+    ) {
         if bucket.queued < urgency {
             bucket.queued = urgency;
-            self.queue(KeeperTask::Send {
+            self.queue_task(KeeperTask::Send {
                 name: bucket.name(),
                 since: now,
-                due: now + delay,
+                deadline: now + delay,
             });
         }
     }
 
-    fn queue(&self, task: KeeperTask) {
+    fn queue_task(&self, task: KeeperTask) {
         let mut tasks = lock(&self.tasks);
         tasks.push(task);
         if tasks.len() == 1 {
@@ -327,7 +349,7 @@ impl Shard {
             self.allowed += u64::from(cost > 0);
         } else {
             self.denied += 1;
-            self.limited.count(key, name, 1, now);
+            self.denied_keys.count(key, name, 1, now);
         }
         decision
     }
@@ -356,15 +378,15 @@ fn needs_keeper(
         SlotRoute::Peer(round_trip) if round_trip > wait => false,
         SlotRoute::Peer(_) => {
             let in_flight = unconfirmed.get(&name.key).copied().unwrap_or(0);
-            cost == 0 || unsent + in_flight as f64 > unasked_max(bucket, routing.nodes)
+            cost == 0 || unsent + in_flight as f64 > unconfirmed_max(bucket, routing.nodes)
         }
     }
 }
 
 /// The tokens that a node may use of a fair limit before the keeper has confirmed them. All nodes
 /// together stay under a quarter of what is left. A limit that is small and slow stays exact.
-fn unasked_max(bucket: &LocalBucket, nodes: f64) -> f64 {
-    let is_large = bucket.terms.size >= 20.0 * nodes || bucket.terms.rate >= 4.0 * nodes;
+fn unconfirmed_max(bucket: &LocalBucket, nodes: f64) -> f64 {
+    let is_large = bucket.params.size >= 20.0 * nodes || bucket.params.rate >= 4.0 * nodes;
     if is_large {
         bucket.level() / (4.0 * nodes)
     } else {
@@ -374,12 +396,12 @@ fn unasked_max(bucket: &LocalBucket, nodes: f64) -> f64 {
 
 #[inline]
 fn preview(bucket: &LocalBucket, cost: u64) -> Decision {
-    decision_of(&bucket.terms, bucket.used, cost)
+    decision_of(&bucket.params, bucket.used, cost)
 }
 
 /// The decision of a bucket from which `used` tokens are missing.
 #[inline]
-pub(super) fn decision_of(params: &BucketTerms, used: f64, cost: u64) -> Decision {
+pub(super) fn decision_of(params: &BucketParams, used: f64, cost: u64) -> Decision {
     let level = params.size - used;
     let tokens = cost as f64;
     if cost == 0 || covers(level, tokens) {
@@ -394,10 +416,10 @@ pub(super) fn decision_of(params: &BucketTerms, used: f64, cost: u64) -> Decisio
 }
 
 /// The decision for a key that gets no bucket, because the budget is used up.
-fn without_room(limit: Allowance, cost: u64) -> Decision {
+fn decision_without_bucket(limit: Allowance, cost: u64) -> Decision {
     if limit.mode == LimitMode::Strict && cost > 0 {
         UNDECIDED
     } else {
-        decision_of(&BucketTerms::of(limit), 0.0, cost)
+        decision_of(&BucketParams::new(limit), 0.0, cost)
     }
 }

@@ -3,26 +3,26 @@
 use std::{collections::btree_map::Entry, time::Duration};
 
 use super::{BucketStore, KeeperTask, SlotRoute, SlotRouting};
-use crate::lb::limits::keeper::bucket::{BucketFlags, LocalBucket, Queued};
+use crate::lb::limits::keeper::bucket::{BucketFlags, LocalBucket, QueuedTask};
 use crate::lb::limits::keeper::message::{
     BucketName, BucketSnapshot, Grant, KeeperMessage, SLOTS, TokenReply, TokenRequest,
 };
 use crate::lb::limits::{
+    params::{covers, floor_tokens},
     rate::LimitMode,
-    terms::{covers, whole},
 };
-use crate::lb::live_nodes::Moment;
+use crate::lb::live_nodes::MonoTime;
 use crate::util::sync::lock;
 
 /// The time for which a node keeps tokens that came after their strict request gave up: a client
 /// retries after a second.
-const SPARE_FOR: Duration = Duration::from_millis(1_500);
+const SPARE_TTL: Duration = Duration::from_millis(1_500);
 
 /// The unsent part of a bucket, taken out for a report or a copy.
-pub(crate) struct Unsent {
+pub(crate) struct UnsentTokens {
     pub(crate) tokens: f64,
     /// Whether all nodes should get the bucket, since it has just become empty or stopped being so.
-    pub(crate) is_news: bool,
+    pub(crate) needs_broadcast: bool,
 }
 
 impl BucketStore {
@@ -35,47 +35,51 @@ impl BucketStore {
         lock(&self.shards[slot]).routing = SlotRouting { route, nodes };
     }
 
-    pub(crate) fn take_unsent(&self, name: &BucketName, now: Moment) -> Option<Unsent> {
-        let shard = &mut *self.shard(name);
+    pub(crate) fn take_unsent(&self, name: &BucketName, now: MonoTime) -> Option<UnsentTokens> {
+        let shard = &mut *self.lock_shard(name);
         let bucket = shard.buckets.find(name, &self.budget)?;
         bucket.refill(now.as_secs_f64());
-        bucket.queued = Queued::No;
+        bucket.queued = QueuedTask::None;
         let tokens = f64::from(std::mem::take(&mut bucket.unsent));
 
         // A token that comes within 20 ms would overtake the broadcast.
-        let is_empty = !covers(bucket.level() + bucket.terms.rate * 0.02, 1.0);
-        let is_watched =
-            bucket.flags.has(BucketFlags::TELLS_EMPTYING) || name.limit.mode == LimitMode::Strict;
+        let is_empty = !covers(bucket.level() + bucket.params.rate * 0.02, 1.0);
+        let is_watched = bucket.flags.has(BucketFlags::NOTIFIES_WHEN_EMPTY)
+            || name.limit.mode == LimitMode::Strict;
         let needs_broadcast = if tokens < 0.0 {
-            bucket.flags.has(BucketFlags::TELLS_REFUNDS)
+            bucket.flags.has(BucketFlags::NOTIFIES_OF_REFUNDS)
         } else {
             tokens > 0.0 && is_empty && is_watched
         };
 
         if needs_broadcast {
-            bucket.flags.remove(BucketFlags::TELLS_REFUNDS);
+            bucket.flags.remove(BucketFlags::NOTIFIES_OF_REFUNDS);
         }
-        bucket.flags.add_if(BucketFlags::TELLS_REFUNDS, is_empty);
+        bucket
+            .flags
+            .set_if(BucketFlags::NOTIFIES_OF_REFUNDS, is_empty);
 
         if matches!(shard.routing.route, SlotRoute::Peer(_)) && tokens >= 1.0 {
             let unconfirmed = shard.unconfirmed.entry(name.key).or_default();
-            *unconfirmed = unconfirmed.saturating_add(whole(tokens));
+            *unconfirmed = unconfirmed.saturating_add(floor_tokens(tokens));
         }
 
-        Some(Unsent {
+        Some(UnsentTokens {
             tokens,
-            is_news: needs_broadcast,
+            needs_broadcast,
         })
     }
 
     /// Stops counting a report as in flight, since it was answered or has failed.
     pub(crate) fn confirm(&self, request: &TokenRequest) {
-        let mut shard = self.shard(&request.name);
+        let mut shard = self.lock_shard(&request.name);
         let Entry::Occupied(mut unconfirmed) = shard.unconfirmed.entry(request.name.key) else {
             return;
         };
 
-        let remaining = unconfirmed.get().saturating_sub(whole(request.spent));
+        let remaining = unconfirmed
+            .get()
+            .saturating_sub(floor_tokens(request.spent));
         if remaining == 0 {
             unconfirmed.remove();
         } else {
@@ -84,10 +88,14 @@ impl BucketStore {
     }
 
     /// Queues every bucket that has unsent tokens, however few.
-    pub(crate) fn send_all(&self, now: Moment) {
+    pub(crate) fn send_all(&self, now: MonoTime) {
         for mut shard in self.shards.iter().map(lock) {
-            for bucket in shard.buckets.iter().filter(|bucket| bucket.unsent != 0.0) {
-                self.send(bucket, Queued::Urgent, Duration::ZERO, now);
+            for bucket in shard
+                .buckets
+                .iter_mut()
+                .filter(|bucket| bucket.unsent != 0.0)
+            {
+                self.queue_send(bucket, QueuedTask::Urgent, Duration::ZERO, now);
             }
         }
     }
@@ -104,10 +112,10 @@ impl BucketStore {
         clippy::cast_possible_truncation,
         reason = "the figure came from this field"
     )]
-    pub(crate) fn put_back(&self, name: &BucketName, tokens: f64, now: Moment) {
-        self.with(name, now, |bucket, _| {
+    pub(crate) fn restore_unsent(&self, name: &BucketName, tokens: f64, now: MonoTime) {
+        self.with_bucket(name, now, |bucket, _| {
             bucket.unsent += tokens as f32;
-            self.send(bucket, Queued::Urgent, Duration::ZERO, now);
+            self.queue_send(bucket, QueuedTask::Urgent, Duration::ZERO, now);
         });
     }
 
@@ -117,11 +125,14 @@ impl BucketStore {
         &self,
         request: &TokenRequest,
         grant: Grant,
-        now: Moment,
+        now: MonoTime,
     ) -> TokenReply {
-        let shard = &mut *self.shard(&request.name);
+        let shard = &mut *self.lock_shard(&request.name);
         let seconds = now.as_secs_f64();
-        let Some(bucket) = shard.buckets.open(&request.name, &self.budget, seconds) else {
+        let Some(bucket) = shard
+            .buckets
+            .find_or_insert(&request.name, &self.budget, seconds)
+        else {
             let grant = match request.name.limit.mode {
                 LimitMode::Fair => Grant::Granted,
                 LimitMode::Strict => Grant::Withheld,
@@ -132,10 +143,12 @@ impl BucketStore {
         // Reported requests are in the past: tokens that have overflowed since then would have paid
         // for them.
         let overflow = bucket.refill(seconds);
-        let overflow = overflow.min(f64::from(request.age) * bucket.terms.rate);
+        let overflow = overflow.min(f64::from(request.age) * bucket.params.rate);
         bucket.draw(request.spent - overflow.min(request.spent.max(0.0)));
         let has_spent = request.spent > 0.0;
-        bucket.flags.add_if(BucketFlags::TELLS_EMPTYING, has_spent);
+        bucket
+            .flags
+            .set_if(BucketFlags::NOTIFIES_WHEN_EMPTY, has_spent);
 
         let tokens = request.cost.unwrap_or(0) as f64;
         let grant = match grant {
@@ -149,9 +162,9 @@ impl BucketStore {
         };
 
         if request.name.limit.mode == LimitMode::Strict && bucket.unsent > 0.0 {
-            self.send(bucket, Queued::Urgent, Duration::ZERO, now);
+            self.queue_send(bucket, QueuedTask::Urgent, Duration::ZERO, now);
         }
-        self.note(bucket, shard.routing, seconds);
+        self.schedule_send(bucket, shard.routing, seconds);
 
         TokenReply {
             grant,
@@ -161,38 +174,45 @@ impl BucketStore {
 
     /// Merges another node's figure into a bucket, or lets it replace the bucket. Returns whether
     /// its use rose.
-    pub(crate) fn merge(&self, name: &BucketName, used: f64, replaces: bool, now: Moment) -> bool {
-        self.with(name, now, |bucket, _| bucket.merge(used, replaces))
+    pub(crate) fn merge(
+        &self,
+        name: &BucketName,
+        used: f64,
+        replaces: bool,
+        now: MonoTime,
+    ) -> bool {
+        self.with_bucket(name, now, |bucket, _| bucket.merge(used, replaces))
             .unwrap_or(false)
     }
 
     /// Refunds tokens that were granted to a request that no longer waits. A strict retry may
     /// use them for a while.
-    pub(crate) fn keep_spare(&self, name: &BucketName, cost: u64, now: Moment) {
+    pub(crate) fn keep_spare(&self, name: &BucketName, cost: u64, now: MonoTime) {
         let delay = if name.limit.mode == LimitMode::Strict {
-            SPARE_FOR
+            SPARE_TTL
         } else {
             Duration::ZERO
         };
 
-        self.with(name, now, |bucket, _| {
+        self.with_bucket(name, now, |bucket, _| {
             bucket.draw(-(cost as f64));
-            self.send(bucket, Queued::Urgent, delay, now);
+            self.queue_send(bucket, QueuedTask::Urgent, delay, now);
         });
     }
 
     /// The tokens that are missing from a bucket.
-    pub(crate) fn used(&self, name: &BucketName, now: Moment) -> f64 {
-        self.with(name, now, |bucket, _| bucket.used).unwrap_or(0.0)
+    pub(crate) fn used(&self, name: &BucketName, now: MonoTime) -> f64 {
+        self.with_bucket(name, now, |bucket, _| bucket.used)
+            .unwrap_or(0.0)
     }
 
     /// Raises a bucket's use to at least `used`.
-    pub(crate) fn raise(&self, name: &BucketName, used: f64, now: Moment) {
-        self.with(name, now, |bucket, _| bucket.used = bucket.used.max(used));
+    pub(crate) fn raise_used(&self, name: &BucketName, used: f64, now: MonoTime) {
+        self.with_bucket(name, now, |bucket, _| bucket.used = bucket.used.max(used));
     }
 
-    pub(crate) fn reset(&self, name: &BucketName, now: Moment) {
-        self.with(name, now, |bucket, _| {
+    pub(crate) fn reset(&self, name: &BucketName, now: MonoTime) {
+        self.with_bucket(name, now, |bucket, _| {
             bucket.used = 0.0;
             bucket.unsent = 0.0;
         });
@@ -202,13 +222,13 @@ impl BucketStore {
         &self,
         name: BucketName,
         is_lowered: bool,
-        now: Moment,
+        now: MonoTime,
     ) -> Option<BucketSnapshot> {
-        let shard = &mut *self.shard(&name);
+        let shard = &mut *self.lock_shard(&name);
         let used = match shard.buckets.find(&name, &self.budget) {
             Some(bucket) => {
                 bucket.refill(now.as_secs_f64());
-                bucket.sent()
+                bucket.used_without_unsent()
             }
             None if is_lowered => 0.0,
             None => return None,
@@ -222,7 +242,7 @@ impl BucketStore {
     }
 
     /// All buckets, as one message.
-    pub(crate) fn export(&self, now: Moment) -> KeeperMessage {
+    pub(crate) fn export(&self, now: MonoTime) -> KeeperMessage {
         let names = (0..SLOTS).flat_map(|slot| self.names(slot, false, now));
         let snapshots = names
             .filter_map(|name| self.snapshot(name, false, now))
@@ -235,13 +255,13 @@ impl BucketStore {
     }
 
     /// The buckets of a slot that have been used: all of them, or only the empty ones.
-    pub(crate) fn names(&self, slot: usize, only_empty: bool, now: Moment) -> Vec<BucketName> {
+    pub(crate) fn names(&self, slot: usize, only_empty: bool, now: MonoTime) -> Vec<BucketName> {
         let shard = &mut *lock(&self.shards[slot]);
         let mut names = Vec::new();
-        for bucket in shard.buckets.iter() {
+        for bucket in shard.buckets.iter_mut() {
             bucket.refill(now.as_secs_f64());
             let is_empty = !covers(bucket.level(), 1.0);
-            if bucket.sent() > 0.0 && (is_empty || !only_empty) {
+            if bucket.used_without_unsent() > 0.0 && (is_empty || !only_empty) {
                 names.push(bucket.name());
             }
         }

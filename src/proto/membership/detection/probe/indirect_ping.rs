@@ -2,9 +2,9 @@
 
 use std::time::Duration;
 
-use super::{PingPurpose, Pinged, Prober};
+use super::{PendingPing, PingPurpose, Prober};
 use crate::proto::membership::{
-    detection::{closed_port::PortCue, grace},
+    detection::{closed_port::PortProbeReason, grace},
     timeouts,
 };
 use crate::proto::{Context, Io, PathReports, Protocol, Timer};
@@ -13,15 +13,20 @@ use crate::{NodeId, ProbeOutcome};
 
 /// The maximum number of indirect pings in flight on behalf of peers. It bounds the memory that
 /// they can use.
-const HELPS_MAX: usize = 1_024;
+const INDIRECT_PINGS_MAX: usize = 1_024;
 
 impl Prober {
     /// Records whether the path of a probe works, now that its direct ack is late.
-    pub(in crate::proto) fn judge_path(&mut self, cx: &Context, seq: u64, paths: PathReports<'_>) {
+    pub(in crate::proto) fn evaluate_path(
+        &mut self,
+        cx: &Context,
+        seq: u64,
+        paths: PathReports<'_>,
+    ) {
         if let Some(probe) = self.probes.get_mut(&seq)
             && let Some(path) = paths(&probe.target)
         {
-            let elapsed = cx.now.time.since(probe.since);
+            let elapsed = cx.now.time.since(probe.started_at);
             probe.is_merely_slow = grace::is_merely_slow(path, elapsed);
         }
     }
@@ -34,41 +39,43 @@ impl Prober {
 
         if let Some(has_nacked) = probe.helpers.get_mut(from) {
             *has_nacked = true;
-        } else if !probe.further.contains(from) {
+        } else if !probe.extra_helpers.contains(from) {
             io.counters.answers_ignored += 1;
         }
     }
 
     pub(in crate::proto) fn send_nack(&self, cx: &mut Context, ping_seq: u64) {
         if let Some(ping) = self.pings.get(&ping_seq)
-            && let PingPurpose::Help {
-                asker: requester,
-                seq,
-            } = &ping.why
+            && let PingPurpose::Indirect { requester, seq } = &ping.purpose
         {
             cx.send_part(requester, kind::NACK, &Nack { seq: *seq });
         }
     }
 
-    pub(in crate::proto) fn end_help(&mut self, ping_seq: u64) {
+    pub(in crate::proto) fn end_indirect_ping(&mut self, ping_seq: u64) {
         self.pings.remove(&ping_seq);
     }
 
     fn can_help(&self) -> bool {
-        let is_indirect = |ping: &&Pinged| matches!(ping.why, PingPurpose::Help { .. });
-        self.pings.values().filter(is_indirect).count() < HELPS_MAX
+        let is_indirect =
+            |ping: &&PendingPing| matches!(ping.purpose, PingPurpose::Indirect { .. });
+        self.pings.values().filter(is_indirect).count() < INDIRECT_PINGS_MAX
     }
 }
 
 impl Protocol {
     /// Requests helpers to ping a probe's target, and gives them at most `max_timeout`.
-    pub(in crate::proto) fn ask_helpers(&mut self, seq: u64, max_timeout: Option<Duration>) {
+    pub(in crate::proto) fn request_indirect_pings(
+        &mut self,
+        seq: u64,
+        max_timeout: Option<Duration>,
+    ) {
         let Some(probe) = self.swim.prober.probes.get(&seq) else {
             return;
         };
         let target = probe.target.clone();
 
-        self.check_port(&target, PortCue::MissedPing);
+        self.check_port(&target, PortProbeReason::MissedPing);
 
         let (helpers, extra_helpers) = self.swim.choose_helpers(&mut self.cx, &target);
         if helpers.is_empty() {
@@ -81,12 +88,15 @@ impl Protocol {
             timeout = timeout.min(max_timeout);
         }
         let deadline = self.cx.now.time + timeout;
-        self.cx.io.timers.set_by(Timer::ProbeEnd(seq), deadline);
+        self.cx
+            .io
+            .timers
+            .set_at_latest(Timer::ProbeEnd(seq), deadline);
 
         let members = &self.cx.members;
         let needs_help = members
             .get(&target)
-            .is_some_and(|member| member.indirect && member.body.zone == *members.my_zone());
+            .is_some_and(|member| member.is_indirect && member.body.zone == *members.my_zone());
 
         for helper in helpers.iter().chain(&extra_helpers) {
             self.cx.io.counters.indirect_probes += 1;
@@ -106,7 +116,7 @@ impl Protocol {
 
         if let Some(probe) = self.swim.prober.probes.get_mut(&seq) {
             probe.helpers = helpers.into_iter().map(|helper| (helper, false)).collect();
-            probe.further = extra_helpers;
+            probe.extra_helpers = extra_helpers;
         }
     }
 
@@ -115,7 +125,7 @@ impl Protocol {
         // Sequence numbers can be guessed, so only a chosen helper counts.
         let probe = self.swim.prober.probes.get(&reached.seq);
         if !probe.is_some_and(|probe| probe.has_helper(from)) {
-            let was_pending = self.swim.indirect.add_helper(from, reached.seq);
+            let was_pending = self.swim.indirect_paths.add_helper(from, reached.seq);
             if !was_pending {
                 self.cx.io.counters.answers_ignored += 1;
             }
@@ -137,11 +147,11 @@ impl Protocol {
         // On a connection, one missed ping is more likely a lost packet.
         if let Some(member) = self.cx.members.get(&probe.target)
             && member.is_live()
-            && (!member.linked || member.missed)
+            && (!member.is_connected || member.missed_direct_ping)
         {
-            let all_helpers = probe.helpers.into_keys().chain(probe.further);
+            let all_helpers = probe.helpers.into_keys().chain(probe.extra_helpers);
             let pending_helpers = all_helpers.filter(|helper| helper != from).collect();
-            self.note_path(&probe.target, from, reached.seq, pending_helpers);
+            self.record_path(&probe.target, from, reached.seq, pending_helpers);
         }
 
         self.check_connection(&probe.target);
@@ -165,8 +175,8 @@ impl Protocol {
             return;
         }
 
-        let purpose = PingPurpose::Help {
-            asker: from.clone(),
+        let purpose = PingPurpose::Indirect {
+            requester: from.clone(),
             seq: request.seq,
         };
         let seq = self.ping(&request.target, purpose, None);

@@ -10,20 +10,20 @@ pub(in crate::proto::membership) mod timing;
 
 use std::time::Duration;
 
-use super::{grace::LatePing, zones::RemoteTurn};
+use super::{grace::LatePing, zones::RemoteProbeSlot};
 use crate::proto::{Context, Io, Output, PathReports, Protocol, Time, Timer};
 use crate::wire::{Ping, kind};
 use crate::{NodeId, ProbeOutcome, util::small_map::SmallMap};
 
 /// The time after which an unanswered ping is forgotten, which bounds their number. Pings that
 /// decide anything end sooner.
-const PING_AGE_MAX: Duration = Duration::from_secs(60);
+const PING_TTL: Duration = Duration::from_secs(60);
 
 /// Pings and probes in flight, by sequence number. Invariant: each probe has a `Timer::ProbeEnd`.
 #[derive(Clone, Debug, Default)]
 pub(in crate::proto) struct Prober {
-    last_ping: u64,
-    pings: SmallMap<u64, Pinged>,
+    last_seq: u64,
+    pings: SmallMap<u64, PendingPing>,
     probes: SmallMap<u64, Probe>,
 }
 
@@ -31,41 +31,41 @@ pub(in crate::proto) struct Prober {
 struct Probe {
     seq: u64,
     target: NodeId,
-    since: Time,
+    started_at: Time,
     /// The helpers of the indirect ping, and whether each has sent a nack.
     helpers: SmallMap<NodeId, bool>,
     /// Further members that got the request, in search of one that reaches the target.
-    further: Vec<NodeId>,
+    extra_helpers: Vec<NodeId>,
     /// The transport has shown that the direct path works, although the ack is late.
     is_merely_slow: bool,
 }
 
 #[derive(Clone, Debug)]
-struct Pinged {
+struct PendingPing {
     to: NodeId,
-    sent: Time,
+    sent_at: Time,
     /// The ack's delay is a round trip: the ping needed no handshake, and was not repeated (Karn's
     /// rule).
     is_timed: bool,
-    why: PingPurpose,
+    purpose: PingPurpose,
 }
 
 #[derive(Clone, Debug)]
 pub(in crate::proto) enum PingPurpose {
     Probe,
     /// An indirect ping, with the requester's sequence number.
-    Help {
-        asker: NodeId,
+    Indirect {
+        requester: NodeId,
         seq: u64,
     },
     /// A peer requested confirmation of a suspicion.
     Solicited,
     /// A ping that elicits a sign of life. A missing ack has no consequence.
-    Sign,
+    Liveness,
     /// A ping to the suspect of a last check.
-    Check,
+    CheckSuspect,
     /// A ping to the control group of this suspect's last check.
-    CheckOther(NodeId),
+    CheckControl(NodeId),
     /// A ping to another member of this suspect's remote zone.
     CheckNeighbour(NodeId),
 }
@@ -76,14 +76,14 @@ impl Prober {
     }
 
     pub(in crate::proto) fn sweep(&mut self, now: Time) {
-        let is_recent = |ping: &Pinged| now.since(ping.sent) < PING_AGE_MAX;
+        let is_recent = |ping: &PendingPing| now.since(ping.sent_at) < PING_TTL;
         self.pings.retain(|_, ping| is_recent(ping));
     }
 
     pub(super) fn cancel_check_pings(&mut self, suspect: &NodeId) {
-        self.pings.retain(|_, ping| match &ping.why {
-            PingPurpose::Check => ping.to != *suspect,
-            PingPurpose::CheckOther(id) | PingPurpose::CheckNeighbour(id) => id != suspect,
+        self.pings.retain(|_, ping| match &ping.purpose {
+            PingPurpose::CheckSuspect => ping.to != *suspect,
+            PingPurpose::CheckControl(id) | PingPurpose::CheckNeighbour(id) => id != suspect,
             _ => true,
         });
     }
@@ -138,15 +138,15 @@ impl Prober {
     }
 }
 
-impl Pinged {
+impl PendingPing {
     fn is_solicited(&self) -> bool {
-        matches!(self.why, PingPurpose::Solicited)
+        matches!(self.purpose, PingPurpose::Solicited)
     }
 }
 
 impl Probe {
     fn has_helper(&self, id: &NodeId) -> bool {
-        self.helpers.contains_key(id) || self.further.contains(id)
+        self.helpers.contains_key(id) || self.extra_helpers.contains(id)
     }
 
     fn missed_nacks(&self) -> usize {
@@ -163,16 +163,16 @@ impl Probe {
             ProbeOutcome::Failed => cx.io.counters.probes_failed += 1,
         }
 
-        cx.members.note(&self.target, |member| {
-            member.notes_mut().probed = Some((outcome, cx.now.wall_ms));
+        cx.members.update_local(&self.target, |member| {
+            member.details_mut().last_probe = Some((outcome, cx.now.wall_ms));
         });
 
         let peer = self.target.clone();
-        let elapsed = cx.now.time.since(self.since);
+        let elapsed = cx.now.time.since(self.started_at);
         cx.io.outputs.push_back(Output::Probed {
             peer,
             probe: self.seq,
-            took: elapsed,
+            elapsed,
             outcome,
         });
     }
@@ -180,22 +180,25 @@ impl Probe {
 
 impl Protocol {
     pub(in crate::proto) fn begin_period(&mut self) {
-        let slots = &mut self.swim.turns;
-        slots.plan_next_period(&mut self.cx, &self.swim.timeouts);
+        let slots = &mut self.swim.probe_slots;
+        slots.schedule_next_period(&mut self.cx, &self.swim.timeouts);
 
         self.correct_epoch_if_alone();
         self.raise_deferred_epoch();
 
-        let local_target = self.swim.turns.target(&mut self.cx);
+        let local_target = self.swim.probe_slots.target(&mut self.cx);
         let remote_target = remote_target(&mut self.cx);
         let substitute = match &local_target {
-            Some(target) => self.swim.lost.substitute_for(&mut self.cx, target),
+            Some(target) => self.swim.lost_zones.pick_substitute(&mut self.cx, target),
             None => None,
         };
 
         let targets = [local_target, substitute, remote_target];
         for target in targets.into_iter().flatten() {
-            if !self.swim.is_awaited(&self.cx, &self.sync_state, &target) {
+            if !self
+                .swim
+                .should_wait_for_dial(&self.cx, &self.sync_state, &target)
+            {
                 self.begin_probe(&target);
             }
         }
@@ -203,7 +206,7 @@ impl Protocol {
 
     /// Probes a member immediately, unless it is being probed.
     pub(in crate::proto) fn probe_now(&mut self, id: &NodeId) {
-        if self.swim.prober.is_probing(id) || self.swim.leave.has_begun() {
+        if self.swim.prober.is_probing(id) || self.swim.leave.has_started() {
             return;
         }
 
@@ -221,9 +224,9 @@ impl Protocol {
         let probe = Probe {
             seq,
             target: target.clone(),
-            since: now.time,
+            started_at: now.time,
             helpers: SmallMap::new(),
-            further: Vec::new(),
+            extra_helpers: Vec::new(),
             is_merely_slow: false,
         };
         self.swim.prober.probes.insert(seq, probe);
@@ -246,7 +249,7 @@ impl Protocol {
         };
         let target = &probe.target;
 
-        if self.swim.ports.awaits_pings(target, seq) {
+        if self.swim.port_checks.is_waiting_for_pings(target, seq) {
             // All members run this probe concurrently, so an accusation from each would flood the
             // cluster.
             probe.report(&mut self.cx, ProbeOutcome::Failed);
@@ -256,12 +259,13 @@ impl Protocol {
 
         // If the target was heard during the probe, only the ack was lost.
         let member = self.cx.members.get(target);
-        if member.is_none_or(|member| member.heard <= Some(probe.since)) {
+        if member.is_none_or(|member| member.last_heard <= Some(probe.started_at)) {
             self.cx.redial(target);
-            self.swim.await_return(&mut self.cx, target);
+            self.swim.schedule_redial(&mut self.cx, target);
         }
 
-        let heard_nobody = !probe.helpers.is_empty() && self.swim.isolation.heard() <= probe.since;
+        let heard_nobody =
+            !probe.helpers.is_empty() && self.swim.isolation.last_heard() <= probe.started_at;
         if heard_nobody {
             let Some(cut_off) = self.swim.isolation.cut_off_by_silence(&self.cx) else {
                 // The problem is probably local.
@@ -276,9 +280,9 @@ impl Protocol {
         }
 
         probe.report(&mut self.cx, ProbeOutcome::Failed);
-        self.swim.indirect.end(&mut self.cx.members, target);
+        self.swim.indirect_paths.end(&mut self.cx.members, target);
 
-        let excused_until = self.swim.lost.excused_until(&self.cx, target);
+        let excused_until = self.swim.lost_zones.excused_until(&self.cx, target);
         if excused_until.is_some_and(|deadline| self.cx.now.time < deadline) {
             self.suspect_for_zone(target);
             return;
@@ -311,10 +315,15 @@ impl Protocol {
         let timeouts = &self.swim.timeouts;
         let timeout = timeouts.before_accusation(&self.cx, may_be_queued);
 
-        let late_ping = LatePing::sent_at(probe.since, &self.cx);
+        let late_ping = LatePing::new(probe.started_at, &self.cx);
         let grace_end = late_ping.grant_grace(&mut self.cx, &probe.target, paths(&probe.target));
-        let deadline = grace_end.unwrap_or(probe.since + timeout);
-        if deadline <= self.cx.now.time || self.swim.ports.awaits_pings(&probe.target, seq) {
+        let deadline = grace_end.unwrap_or(probe.started_at + timeout);
+        if deadline <= self.cx.now.time
+            || self
+                .swim
+                .port_checks
+                .is_waiting_for_pings(&probe.target, seq)
+        {
             return false;
         }
 
@@ -338,17 +347,17 @@ impl Protocol {
         let io = &mut self.cx.io;
 
         io.counters.late_wakeups += 1;
-        swim.timeouts.awareness.note_late_wakeup();
+        swim.timeouts.awareness.on_late_wakeup();
 
         // The silence during the pause is no sign of isolation.
-        let last_heard = swim.isolation.heard().max(now.time);
-        swim.isolation.note_heard(last_heard);
+        let last_heard = swim.isolation.last_heard().max(now.time);
+        swim.isolation.set_last_heard(last_heard);
 
         let restart_at = now.time + self.cx.config.ping_interval;
         swim.prober.cancel_probes(io, |_| true);
-        swim.checks.postpone(io, &mut swim.prober, restart_at);
+        swim.last_checks.postpone(io, &mut swim.prober, restart_at);
 
-        io.timers.put_off(lateness, |timer| {
+        io.timers.postpone(lateness, |timer| {
             matches!(timer, Timer::Suspicion(_) | Timer::EarlyCheck(_))
         });
     }
@@ -357,7 +366,7 @@ impl Protocol {
 /// The member of another zone to probe in the current period, if any.
 fn remote_target(cx: &mut Context) -> Option<NodeId> {
     let period = timing::period(cx);
-    let slot = RemoteTurn::of(&mut cx.members, period)?;
+    let slot = RemoteProbeSlot::for_period(&mut cx.members, period)?;
 
     if cx.is_meshed() {
         slot.target_in_mesh(&mut cx.members)

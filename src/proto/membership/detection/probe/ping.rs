@@ -1,6 +1,6 @@
 //! Sends pings and handles their acks. Some pings serve to confirm a peer's suspicion.
 
-use super::{PingPurpose, Pinged};
+use super::{PendingPing, PingPurpose};
 use crate::proto::{
     PathReports, Protocol, Timer,
     membership::detection::{grace::LatePing, zones},
@@ -15,16 +15,16 @@ impl Protocol {
         purpose: PingPurpose,
         accusation: Option<&Accusation>,
     ) -> u64 {
-        self.swim.prober.last_ping += 1;
-        let seq = self.swim.prober.last_ping;
+        self.swim.prober.last_seq += 1;
+        let seq = self.swim.prober.last_seq;
         let Some(member) = self.cx.members.get(to) else {
             return seq;
         };
-        let is_connected = member.linked;
+        let is_connected = member.is_connected;
 
         // A mere liveness ping must not cause a refutation, or a malicious peer could flood the
         // cluster with them.
-        let may_cause_refutation = !matches!(purpose, PingPurpose::Sign);
+        let may_cause_refutation = !matches!(purpose, PingPurpose::Liveness);
         let own_accusation = if member.status == NodeStatus::Suspect && may_cause_refutation {
             self.cx.members.accusation(to, false)
         } else {
@@ -45,11 +45,11 @@ impl Protocol {
             self.cx.dial(to);
         }
 
-        let pending_ping = Pinged {
+        let pending_ping = PendingPing {
             to: to.clone(),
-            sent: self.cx.now.time,
+            sent_at: self.cx.now.time,
             is_timed: is_connected,
-            why: purpose,
+            purpose,
         };
         self.swim.prober.pings.insert(seq, pending_ping);
         self.cx.send(to, packet);
@@ -57,8 +57,8 @@ impl Protocol {
     }
 
     /// Pings a member without accusing it if the ack is missing.
-    pub(in crate::proto) fn ask_sign_of_life(&mut self, id: &NodeId) {
-        self.ping(id, PingPurpose::Sign, None);
+    pub(in crate::proto) fn send_liveness_ping(&mut self, id: &NodeId) {
+        self.ping(id, PingPurpose::Liveness, None);
     }
 
     pub(in crate::proto) fn on_ping(&mut self, from: &NodeId, ping: &Ping) {
@@ -86,27 +86,26 @@ impl Protocol {
             return;
         };
 
-        self.cx.members.note(from, |member| member.missed = false);
-        self.swim.indirect.end(&mut self.cx.members, from);
+        self.cx
+            .members
+            .update_local(from, |member| member.missed_direct_ping = false);
+        self.swim.indirect_paths.end(&mut self.cx.members, from);
 
         if ping.is_timed {
-            let elapsed = self.cx.now.time.since(ping.sent);
-            self.swim.timeouts.note_ack(&mut self.cx, from, elapsed);
+            let elapsed = self.cx.now.time.since(ping.sent_at);
+            self.swim.timeouts.on_ack(&mut self.cx, from, elapsed);
             #[cfg(feature = "metrics")]
-            crate::proto::Sample::RoundTrip(elapsed).keep_in(&mut self.samples);
+            crate::proto::Sample::RoundTrip(elapsed).push_to(&mut self.samples);
         }
 
-        match ping.why {
+        match ping.purpose {
             PingPurpose::Probe => {
                 if let Some(probe) = self.swim.prober.take(&mut self.cx.io, ack.seq) {
                     probe.report(&mut self.cx, ProbeOutcome::Answered);
                 }
                 self.swim.timeouts.awareness.improve();
             }
-            PingPurpose::Help {
-                asker: requester,
-                seq,
-            } => {
+            PingPurpose::Indirect { requester, seq } => {
                 self.cx.io.timers.clear(&Timer::HelpNack(ack.seq));
                 self.cx.io.timers.clear(&Timer::HelpEnd(ack.seq));
                 self.cx
@@ -114,8 +113,8 @@ impl Protocol {
             }
             PingPurpose::Solicited => self.cx.io.timers.clear(&Timer::SolicitEnd(ack.seq)),
             // `hear` has already ended the suspicion or marked the zone as reachable.
-            PingPurpose::Sign | PingPurpose::Check | PingPurpose::CheckNeighbour(_) => {}
-            PingPurpose::CheckOther(suspect) => self.swim.checks.note_answer(&suspect),
+            PingPurpose::Liveness | PingPurpose::CheckSuspect | PingPurpose::CheckNeighbour(_) => {}
+            PingPurpose::CheckControl(suspect) => self.swim.last_checks.on_control_ack(&suspect),
         }
     }
 
@@ -169,10 +168,10 @@ impl Protocol {
             return;
         };
 
-        let late_ping = LatePing::sent_at(ping.sent, &self.cx);
+        let late_ping = LatePing::new(ping.sent_at, &self.cx);
         let grace_end = late_ping.grant_grace(&mut self.cx, &ping.to, paths(&ping.to));
         let timeout = self.swim.timeouts.before_confirmation(&self.cx);
-        let deadline = grace_end.unwrap_or(ping.sent + timeout);
+        let deadline = grace_end.unwrap_or(ping.sent_at + timeout);
         if self.cx.now.time < deadline {
             self.cx.io.timers.set(Timer::SolicitEnd(seq), deadline);
             return;
@@ -183,7 +182,7 @@ impl Protocol {
         };
 
         // If no message at all has arrived since the ping, the problem may be local.
-        if self.swim.isolation.heard() > ping.sent {
+        if self.swim.isolation.last_heard() > ping.sent_at {
             self.accuse(&ping.to, "no answer to a ping that a peer asked for");
         }
     }

@@ -18,20 +18,20 @@ use crate::{NodeId, NodeStatus};
 
 /// This node's slots in the schedule.
 #[derive(Clone, Debug)]
-pub(in crate::proto) struct Turns {
+pub(in crate::proto) struct ProbeSlots {
     schedule: Schedule,
     /// The clocks when the last period began.
-    begun: Option<Now>,
+    period_started_at: Option<Now>,
     /// The wall clock has advanced with the monotonic clock since the previous period. It jumps
     /// when it is set, and stands still on paused time.
-    is_in_step: bool,
+    is_clock_steady: bool,
     /// The period, prober and time of the next ping. Invariant: `Timer::ExpectedPing` is set
     /// exactly while it is `Some`.
-    expected: Option<(u64, NodeId, Time)>,
+    expected_ping: Option<(u64, NodeId, Time)>,
 }
 
 /// A node's target and prober in one period of the schedule.
-struct Turn {
+struct ProbeSlot {
     target: NodeId,
     /// When this node probes, from the start of the period.
     probes_at: Duration,
@@ -39,33 +39,35 @@ struct Turn {
     probed_at: Duration,
 }
 
-impl Turns {
+impl ProbeSlots {
     pub(in crate::proto) fn new(key: (u64, u64)) -> Self {
         Self {
             schedule: Schedule::new(key),
-            begun: None,
-            is_in_step: false,
-            expected: None,
+            period_started_at: None,
+            is_clock_steady: false,
+            expected_ping: None,
         }
     }
 
     /// Sets the timer of the next period, which local health may postpone by whole periods.
-    pub(super) fn plan_next_period(&mut self, cx: &mut Context, timeouts: &Timeouts) {
+    pub(super) fn schedule_next_period(&mut self, cx: &mut Context, timeouts: &Timeouts) {
         let now = schedule_clocks(cx);
-        let previous_start = self.begun;
-        self.is_in_step = previous_start.is_some_and(|start| has_kept_pace(start, now));
-        self.begun = Some(now);
+        let previous_start = self.period_started_at;
+        self.is_clock_steady = previous_start.is_some_and(|start| clocks_agree(start, now));
+        self.period_started_at = Some(now);
 
         let periods = timeouts.awareness.period_factor();
         let period = period(cx) + u64::from(periods);
-        let next_start = match self.timed_turn(cx, period) {
+        let next_start = match self.timed_slot(cx, period) {
             Some(slot) => start_of(cx, period) + slot.probes_at,
             None => cx.now.time + cx.config.ping_interval * periods,
         };
         cx.io.timers.set(Timer::Period, next_start);
 
-        debug_assert!(self.expected.is_some() || cx.io.timers.at(&Timer::ExpectedPing).is_none());
-        if self.expected.is_none() {
+        debug_assert!(
+            self.expected_ping.is_some() || cx.io.timers.deadline(&Timer::ExpectedPing).is_none()
+        );
+        if self.expected_ping.is_none() {
             self.expect_next_ping(cx, timeouts);
         }
     }
@@ -74,15 +76,15 @@ impl Turns {
     /// a connected ring neighbour, since a probe that needs a handshake costs more and takes longer
     /// to fail.
     pub(in crate::proto) fn target(&mut self, cx: &mut Context) -> Option<NodeId> {
-        let slot = self.turn(cx, period(cx))?;
+        let slot = self.slot(cx, period(cx))?;
         Some(slot.target)
     }
 
     /// The scheduled prober, if its ping has not arrived.
     fn missing_prober(&self, cx: &Context) -> Option<NodeId> {
-        let (_, prober, expected_at) = self.expected.as_ref()?;
+        let (_, prober, expected_at) = self.expected_ping.as_ref()?;
         let member = cx.members.get(prober)?;
-        if member.status != NodeStatus::Alive || !member.linked {
+        if member.status != NodeStatus::Alive || !member.is_connected {
             return None;
         }
 
@@ -93,7 +95,7 @@ impl Turns {
 
         // The ping may have come early, if the prober's clock is ahead.
         let earliest_arrival = *expected_at - cx.config.ping_interval / 4;
-        if member.heard >= Some(earliest_arrival) {
+        if member.last_heard >= Some(earliest_arrival) {
             return None;
         }
 
@@ -103,13 +105,13 @@ impl Turns {
     /// Replaces the expected ping with the one that follows it.
     fn expect_next_ping(&mut self, cx: &mut Context, timeouts: &Timeouts) {
         let current_period = period(cx);
-        let last_period = match self.expected.take() {
+        let last_period = match self.expected_ping.take() {
             Some((period, ..)) => period,
             None => current_period,
         };
 
         let period = (last_period + 1).clamp(current_period, current_period + 1);
-        let Some(slot) = self.timed_turn(cx, period) else {
+        let Some(slot) = self.timed_slot(cx, period) else {
             return;
         };
 
@@ -118,22 +120,22 @@ impl Turns {
         let deadline = expected_at + timeouts.for_ack(cx, &slot.prober) * 2;
         if deadline > cx.now.time {
             cx.io.timers.set(Timer::ExpectedPing, deadline);
-            self.expected = Some((period, slot.prober, expected_at));
+            self.expected_ping = Some((period, slot.prober, expected_at));
         }
     }
 
     /// This node's slot, if the wall clock can time it.
-    fn timed_turn(&mut self, cx: &mut Context, period: u64) -> Option<Turn> {
-        if self.is_in_step {
-            self.turn(cx, period)
+    fn timed_slot(&mut self, cx: &mut Context, period: u64) -> Option<ProbeSlot> {
+        if self.is_clock_steady {
+            self.slot(cx, period)
         } else {
             None
         }
     }
 
-    fn turn(&mut self, cx: &mut Context, period: u64) -> Option<Turn> {
-        let my_place = RingPlace::of(cx.members.me());
-        let local_range = cx.members.local_part();
+    fn slot(&mut self, cx: &mut Context, period: u64) -> Option<ProbeSlot> {
+        let my_place = RingPlace::for_member(cx.members.me());
+        let local_range = cx.members.local_range();
         let reach = cx.reach();
 
         let others = &cx.members.ring()[local_range];
@@ -150,7 +152,7 @@ impl Turns {
         let prober = place_at(prober_rank);
 
         let interval = cx.config.ping_interval;
-        Some(Turn {
+        Some(ProbeSlot {
             target: target.node_id.clone(),
             probes_at: schedule::offset(interval, (rank, my_place.hash), step, nodes),
             prober: prober.node_id.clone(),
@@ -169,14 +171,14 @@ impl Protocol {
 
     /// Probes the scheduled prober if its ping has not arrived, and continues with the next period.
     pub(in crate::proto) fn check_expected_ping(&mut self) {
-        if let Some(prober) = self.swim.turns.missing_prober(&self.cx)
+        if let Some(prober) = self.swim.probe_slots.missing_prober(&self.cx)
             && !self.swim.timeouts.awareness.misses_messages()
         {
             self.cx.io.counters.pings_missed += 1;
             self.probe_now(&prober);
         }
 
-        let slots = &mut self.swim.turns;
+        let slots = &mut self.swim.probe_slots;
         slots.expect_next_ping(&mut self.cx, &self.swim.timeouts);
     }
 }
@@ -197,7 +199,7 @@ pub(super) fn period(cx: &Context) -> u64 {
 }
 
 /// Whether the wall clock has advanced as much as the monotonic one, give or take an eighth.
-fn has_kept_pace(before: Now, after: Now) -> bool {
+fn clocks_agree(before: Now, after: Now) -> bool {
     let wall_elapsed = Duration::from_millis(after.wall_ms.saturating_sub(before.wall_ms));
     let elapsed = after.time.since(before.time);
     wall_elapsed.abs_diff(elapsed) <= elapsed / 8

@@ -14,10 +14,10 @@ use crate::agent::balancers::http::get;
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub(super) struct Endpoint {
     /// Active requests and TCP-proxied connections. Idle pooled connections do not count.
-    pub(super) open: u64,
+    pub(super) open_requests: u64,
     pub(super) is_draining: bool,
     /// The endpoint is missing from the file, and Envoy keeps it for as long as its checks pass.
-    pub(super) is_kept: bool,
+    pub(super) is_pending_removal: bool,
     pub(super) zone: Option<String>,
     /// The result of Envoy's active health checks, if any.
     pub(super) is_up: Option<bool>,
@@ -27,9 +27,9 @@ pub(super) struct Endpoint {
 #[derive(Default)]
 pub(super) struct LoadedPool {
     /// A cluster reads the pool: one with that `service_name`, or without one and of that name.
-    pub(super) is_read: bool,
+    pub(super) has_cluster: bool,
     /// Such a cluster has active health checks.
-    pub(super) is_checked: bool,
+    pub(super) has_health_checks: bool,
     /// The endpoints, summed over the clusters.
     pub(super) endpoints: BTreeMap<SocketAddr, Endpoint>,
 }
@@ -39,7 +39,7 @@ pub(super) struct LoadedPool {
 pub(super) struct ClusterGauges {
     /// The lines with the numbers of each cluster's endpoints: all, healthy, degraded and not yet
     /// checked.
-    pub(super) members: String,
+    pub(super) membership: String,
     uptime: u64,
     epoch: u64,
     /// The server's state: 0 is live, 1 is draining, and higher values are stages of the start.
@@ -61,7 +61,7 @@ impl ClusterGauges {
                 "server.hot_restart_epoch" => gauges.epoch = value.parse().unwrap_or_default(),
                 "server.state" => gauges.state = value.parse().ok(),
                 "server.parent_connections" => gauges.parent_connections = value.parse().ok(),
-                _ => gauges.members.push_str(line),
+                _ => gauges.membership.push_str(line),
             }
         }
 
@@ -77,13 +77,13 @@ impl ClusterGauges {
     }
 
     /// Whether these gauges come from the same process as the `earlier` ones.
-    pub(super) const fn continues(&self, earlier: &Self) -> bool {
+    pub(super) const fn is_same_process_as(&self, earlier: &Self) -> bool {
         self.uptime >= earlier.uptime && self.epoch == earlier.epoch
     }
 }
 
 /// The configuration of every cluster.
-pub(super) async fn cluster_configs(admin: &str) -> io::Result<Vec<Value>> {
+pub(super) async fn read_cluster_configs(admin: &str) -> io::Result<Vec<Value>> {
     let mut clusters = Vec::new();
     for resource in ["static_clusters", "dynamic_active_clusters"] {
         let body = get(admin, &format!("/config_dump?resource={resource}")).await?;
@@ -97,7 +97,7 @@ pub(super) async fn cluster_configs(admin: &str) -> io::Result<Vec<Value>> {
     Ok(clusters)
 }
 
-pub(super) async fn pools(admin: &str) -> io::Result<BTreeMap<String, LoadedPool>> {
+pub(super) async fn read_pools(admin: &str) -> io::Result<BTreeMap<String, LoadedPool>> {
     // Only the statistics show which clusters have active health checks.
     let counters = get(admin, "/stats?type=Counters&filter=health_check.attempt").await?;
     let checked_clusters = String::from_utf8_lossy(&counters)
@@ -106,7 +106,7 @@ pub(super) async fn pools(admin: &str) -> io::Result<BTreeMap<String, LoadedPool
         .collect();
 
     let body = get(admin, "/clusters?format=json").await?;
-    read(&body, &checked_clusters)
+    parse_pools(&body, &checked_clusters)
 }
 
 /// The name of the cluster in a line with a `health_check.attempt` counter.
@@ -183,7 +183,7 @@ struct Health {
     pending_dynamic_removal: bool,
 }
 
-fn read(
+fn parse_pools(
     body: &[u8],
     checked_clusters: &BTreeSet<String>,
 ) -> io::Result<BTreeMap<String, LoadedPool>> {
@@ -202,8 +202,8 @@ fn read(
         let service_name = cluster.eds_service_name.filter(|name| !name.is_empty());
         let pool_name = service_name.unwrap_or(cluster.name);
         let pool = pools.entry(pool_name).or_default();
-        pool.is_read = true;
-        pool.is_checked |= has_checks;
+        pool.has_cluster = true;
+        pool.has_health_checks |= has_checks;
 
         for host in cluster.host_statuses {
             add_host(pool, host, has_checks);
@@ -228,12 +228,12 @@ fn add_host(pool: &mut LoadedPool, host: Host, has_checks: bool) {
         zone: host.locality.zone,
         ..Endpoint::default()
     });
-    endpoint.open += host.open;
+    endpoint.open_requests += host.open;
 
     // The clusters load a file one after the other. A cluster that still uses the endpoint decides.
     let health = host.health_status;
     endpoint.is_draining &= health.eds_health_status == "DRAINING";
-    endpoint.is_kept |= health.pending_dynamic_removal;
+    endpoint.is_pending_removal |= health.pending_dynamic_removal;
 
     if has_checks && !health.pending_active_hc {
         let is_up = !health.failed_active_health_check;
@@ -255,17 +255,17 @@ mod tests {
         {"address":{"pipe":{"path":"/x"}},"stats":[],"health_status":{}}]},{"name":"empty"}]}"#;
 
     #[test]
-    fn the_endpoints_of_envoy_are_read() {
+    fn the_endpoints_of_envoy_are_parsed() {
         let key = |address: &str| address.parse().unwrap();
         let cases = [("", [None; 2]), ("web", [Some(false), Some(true)])];
 
         for (checked_cluster, [is_busy_up, is_idle_up]) in cases {
             let checked_clusters = BTreeSet::from([checked_cluster.into()]);
-            let pools = read(CLUSTERS.as_bytes(), &checked_clusters).unwrap();
+            let pools = parse_pools(CLUSTERS.as_bytes(), &checked_clusters).unwrap();
             let web = &pools["web"];
 
             let busy = Endpoint {
-                open: 2,
+                open_requests: 2,
                 is_draining: true,
                 is_up: is_busy_up,
                 ..Endpoint::default()
@@ -276,7 +276,7 @@ mod tests {
             };
             let expected = [(key("127.0.0.1:42001"), busy), (key("[::1]:42002"), idle)];
             assert_eq!(web.endpoints, BTreeMap::from(expected));
-            assert_eq!(web.is_checked, !checked_cluster.is_empty());
+            assert_eq!(web.has_health_checks, !checked_cluster.is_empty());
         }
     }
 }

@@ -4,13 +4,13 @@ use std::{collections::BTreeMap, fmt::Write as _, net::SocketAddr};
 
 use serde_json::json;
 
-use crate::agent::balancers::target::{DesiredBackend, weights_up_to};
+use crate::agent::balancers::desired_backend::{DesiredBackend, weight_scaler};
 
 /// The addresses of draining endpoints, each with its zone. If an endpoint moved to another zone,
 /// Envoy would reset its counters.
-pub(super) type Parting = BTreeMap<SocketAddr, Option<String>>;
+pub(super) type DrainingEndpoints = BTreeMap<SocketAddr, Option<String>>;
 
-const TYPE: &str = "type.googleapis.com/envoy.config.endpoint.v3.ClusterLoadAssignment";
+const RESOURCE_TYPE: &str = "type.googleapis.com/envoy.config.endpoint.v3.ClusterLoadAssignment";
 
 /// The file name of a pool, percent-encoded so that it cannot leave the directory.
 pub(super) fn file_name(pool: &str) -> String {
@@ -30,12 +30,16 @@ pub(super) fn file_name(pool: &str) -> String {
 
 /// The file's contents, with one line for each endpoint. Backends without a known address are
 /// omitted.
-pub(super) fn endpoints(pool: &str, serving: &[&DesiredBackend], draining: &Parting) -> String {
+pub(super) fn format_file(
+    pool: &str,
+    serving: &[&DesiredBackend],
+    draining: &DrainingEndpoints,
+) -> String {
     // Envoy refuses endpoints of one locality whose weights add up to more than 32 bits.
     let endpoint_count = u32::try_from(serving.len() + draining.len()).unwrap_or(u32::MAX);
     let weight_max = u32::MAX / endpoint_count.max(1);
     let weights = serving.iter().filter_map(|target| target.weight);
-    let scale_weight = weights_up_to(weight_max, weights);
+    let scale_weight = weight_scaler(weight_max, weights);
 
     let mut lines_by_zone: BTreeMap<Option<&str>, String> = BTreeMap::new();
     for target in serving {
@@ -56,11 +60,11 @@ pub(super) fn endpoints(pool: &str, serving: &[&DesiredBackend], draining: &Part
     let pool = json!(pool);
     let localities = lines_by_zone
         .iter()
-        .map(|(zone, lines)| locality(*zone, lines))
+        .map(|(zone, lines)| format_locality(*zone, lines))
         .collect::<Vec<_>>()
         .join(", ");
     let document = format!(
-        r#"{{"resources": [{{"@type": "{TYPE}", "cluster_name": {pool}, "endpoints": [{localities}]}}]}}"#
+        r#"{{"resources": [{{"@type": "{RESOURCE_TYPE}", "cluster_name": {pool}, "endpoints": [{localities}]}}]}}"#
     );
     document + "\n"
 }
@@ -96,7 +100,7 @@ fn add_endpoint(lines: &mut String, address: SocketAddr, other_fields: &str) {
     );
 }
 
-fn locality(zone: Option<&str>, lines: &str) -> String {
+fn format_locality(zone: Option<&str>, lines: &str) -> String {
     let zone = match zone {
         Some(zone) => format!(r#""locality": {{"zone": {}}}, "#, json!(zone)),
         None => String::new(),
@@ -150,9 +154,9 @@ mod tests {
             target(Some(u32::MAX), Some("lon\"\n"), 3),
             target(Some(7), None, 4),
         ];
-        let draining = Parting::from([(address(2), Some("fra".into()))]);
+        let draining = DrainingEndpoints::from([(address(2), Some("fra".into()))]);
 
-        let text = endpoints("we\"b", &targets.each_ref(), &draining);
+        let text = format_file("we\"b", &targets.each_ref(), &draining);
 
         let document: Value = serde_json::from_str(&text).unwrap();
         let resource = &document["resources"][0];

@@ -3,7 +3,7 @@
 use std::{io, net::SocketAddr, path::Path};
 
 use super::{
-    eds::{self, Parting},
+    eds::{self, DrainingEndpoints},
     pool::EnvoyPool,
 };
 use crate::agent::balancers::{
@@ -37,10 +37,10 @@ impl PoolFile {
     ) -> io::Result<Option<String>> {
         let path = self.file.path().display().to_string();
         let shares_health = node.shared_pools.contains(&self.name);
-        let serving = self.pool.serving(shares_health);
+        let serving = self.pool.serving_backends(shares_health);
 
         if node.fleet.is_observing() {
-            let contents = eds::endpoints(&self.name, &serving, &Parting::new());
+            let contents = eds::format_file(&self.name, &serving, &DrainingEndpoints::new());
             let on_disk = self.file.read()?;
             if on_disk.as_deref() == Some(contents.as_bytes()) {
                 return Ok(None);
@@ -55,17 +55,18 @@ impl PoolFile {
         }
 
         // The neutral file has the endpoints that the pool would have without the fleet's verdicts.
-        let without_verdicts = self.pool.unordered();
+        let without_verdicts = self.pool.backends_without_verdicts();
         if without_verdicts.len() > serving.len() {
-            let neutral = eds::endpoints(&self.name, &without_verdicts, &Parting::new());
+            let neutral =
+                eds::format_file(&self.name, &without_verdicts, &DrainingEndpoints::new());
             self.file.set_neutral(Some(neutral.as_bytes()))?;
         } else {
             self.file.set_neutral(None)?;
         }
 
-        let draining = self.pool.parting(&serving, needs_envoy_counter);
-        let contents = eds::endpoints(&self.name, &serving, &draining);
-        let status = self.file.settle(contents.as_bytes())?;
+        let draining = self.pool.draining_endpoints(&serving, needs_envoy_counter);
+        let contents = eds::format_file(&self.name, &serving, &draining);
+        let status = self.file.reconcile(contents.as_bytes())?;
         if status == FileStatus::Written {
             tracing::info!(%path, "wrote Envoy's endpoints");
         }
@@ -73,7 +74,7 @@ impl PoolFile {
         let serving_addresses = serving.iter().filter_map(|target| target.address).collect();
         self.pool.set_written(serving_addresses, draining);
 
-        if status == FileStatus::ByHand {
+        if status == FileStatus::ManuallyEdited {
             return Ok(Some(format!("{path} was changed by hand")));
         }
         Ok(None)
@@ -90,7 +91,7 @@ impl PoolFile {
             return Ok(());
         };
 
-        self.file.settle(&neutral)?;
+        self.file.reconcile(&neutral)?;
         self.file.set_neutral(None)
     }
 }

@@ -10,24 +10,24 @@ use phalanx::lb::{
 use super::{Envoy, endpoints_file::PoolFile, pool::EnvoyPool, processes::EnvoyProcesses};
 use crate::agent::{
     balancers::{
-        address_ledger::UpstreamConnection, health_reports::Finding, report::BalancerReport,
-        target::DesiredBackend, witness::Gate,
+        address_ledger::UpstreamConnection, desired_backend::DesiredBackend, drain_tracker::Gate,
+        health_reports::BalancerCheck, report::BalancerReport,
     },
     clock,
 };
 
 /// Envoy loads a file within milliseconds. After this timeout, the agent assumes that Envoy does
 /// not watch the file.
-const LOADS_WITHIN: Duration = Duration::from_secs(10);
+const LOAD_TIMEOUT: Duration = Duration::from_secs(10);
 
-pub(super) fn unread(pool: &str) -> String {
+pub(super) fn no_cluster_message(pool: &str) -> String {
     format!("no cluster of Envoy has the name or the service_name {pool:?}")
 }
 
-pub(super) const BY_COUNTERS: &str = "only Envoy's own counters were read, which miss a request that waits for its \
+pub(super) const COUNTERS_ONLY_MESSAGE: &str = "only Envoy's own counters were read, which miss a request that waits for its \
     connection or began before a change of its cluster or zone";
 
-pub(super) const UNSEEN: &str =
+pub(super) const NO_PROCESS_MESSAGE: &str =
     "the agent sees no process of Envoy; run the agent in Envoy's PID namespace";
 
 impl Envoy {
@@ -38,8 +38,10 @@ impl Envoy {
             return;
         }
 
-        if self.bridge.awaited_after().is_some() || self.bridge.witness.ledger.has_history() {
-            self.take_census();
+        if self.bridge.drain_poll_delay().is_some()
+            || self.bridge.drain_tracker.ledger.has_history()
+        {
+            self.take_snapshot();
         }
 
         let mut report = BalancerReport::default();
@@ -48,31 +50,31 @@ impl Envoy {
         for file in self.pools.values() {
             let problem = match write_error {
                 Some(error) => Some(error.into()),
-                None => self.trouble(file),
+                None => self.problem(file),
             };
 
             for target in &file.pool.listed {
                 self.report_listed(&mut report, file, target, problem.as_ref());
             }
 
-            if file.pool.loaded.is_read {
+            if file.pool.loaded.has_cluster {
                 let gate = self.gate(file, None, problem.as_ref());
-                report.former = report.former.max(gate);
+                report.former_gate = report.former_gate.max(gate);
             }
-            report.add_fault(BalancerCondition::Outdated, problem);
+            report.add_error(BalancerCondition::Outdated, problem);
         }
 
         self.bridge.report(report);
     }
 
     /// The reason why Envoy does not have a pool in its desired state.
-    fn trouble(&self, file: &PoolFile) -> Option<String> {
+    fn problem(&self, file: &PoolFile) -> Option<String> {
         let pool = &file.pool;
-        if !pool.loaded.is_read {
+        if !pool.loaded.has_cluster {
             if pool.listed.is_empty() {
                 return None;
             }
-            return Some(unread(&file.name));
+            return Some(no_cluster_message(&file.name));
         }
 
         if self.bridge.is_observing() {
@@ -86,7 +88,7 @@ impl Envoy {
             return Some(difference.clone());
         }
 
-        if pool.is_loaded() || self.changed_at.elapsed() < LOADS_WITHIN {
+        if pool.is_loaded() || self.changed_at.elapsed() < LOAD_TIMEOUT {
             return None;
         }
 
@@ -95,10 +97,13 @@ impl Envoy {
     }
 
     /// Passes Envoy's processes and connections to the drain tracker.
-    fn take_census(&mut self) {
-        self.processes.search(&self.settings.endpoints);
-        let mut snapshot = self.processes.census().unwrap_or_default();
-        snapshot.unseen = self.processes.is_none().then(|| UNSEEN.into());
+    fn take_snapshot(&mut self) {
+        self.processes.refresh(&self.settings.endpoints);
+        let mut snapshot = self.processes.snapshot().unwrap_or_default();
+        snapshot.hidden_reason = self
+            .processes
+            .has_no_candidate()
+            .then(|| NO_PROCESS_MESSAGE.into());
 
         // Envoy keeps idle connections to its endpoints, so its own counters replace their sockets.
         let connections = &mut snapshot.open;
@@ -107,8 +112,10 @@ impl Envoy {
             add_unlisted_requests(connections, &file.pool);
         }
 
-        let is_loaded = self.pools.values().all(|file| file.pool.is_settled());
-        self.bridge.witness.count(snapshot, is_loaded, clock::now());
+        let is_loaded = self.pools.values().all(|file| file.pool.is_stable());
+        self.bridge
+            .drain_tracker
+            .on_snapshot(snapshot, is_loaded, clock::now());
     }
 
     fn has_endpoint(&self, address: SocketAddr) -> bool {
@@ -124,9 +131,12 @@ impl Envoy {
         target: &DesiredBackend,
         problem: Option<&String>,
     ) {
-        let open = target.address.map_or(0, |address| file.pool.open(address));
+        let open = target
+            .address
+            .map_or(0, |address| file.pool.open_requests(address));
         let gate = self.gate(file, Some(target), problem);
-        self.bridge.count(report, &target.in_pool(), open, &gate);
+        self.bridge
+            .count_server(report, &target.server_key(), open, &gate);
         report.view.servers.push(target.server());
         add_unused(report, file, target);
 
@@ -137,7 +147,7 @@ impl Envoy {
         };
 
         if let Some(difference) = file.difference.as_ref().or(problem) {
-            self.bridge.differ(report, target, difference);
+            self.bridge.add_difference(report, target, difference);
         }
 
         add_check_result(report, file, target, address);
@@ -151,7 +161,7 @@ impl Envoy {
         target: Option<&DesiredBackend>,
         problem: Option<&String>,
     ) -> Gate {
-        let sees_sockets = matches!(self.processes, EnvoyProcesses::Seen(_));
+        let sees_sockets = matches!(self.processes, EnvoyProcesses::Visible(_));
         if !sees_sockets && self.gauges.may_have_parent() {
             return Gate::Unknown("the old process of a hot restart may still serve".into());
         }
@@ -171,7 +181,7 @@ impl Envoy {
         if sees_sockets && !address.is_some_and(|address| self.has_endpoint(address)) {
             Gate::Closed
         } else {
-            Gate::Unproven(BY_COUNTERS.into())
+            Gate::Unproven(COUNTERS_ONLY_MESSAGE.into())
         }
     }
 }
@@ -183,7 +193,7 @@ fn add_unlisted_requests(connections: &mut BTreeSet<UpstreamConnection>, pool: &
             continue;
         }
 
-        let request_ids = 0..pool.open(remote);
+        let request_ids = 0..pool.open_requests(remote);
         connections.extend(request_ids.map(|id| UpstreamConnection { remote, id }));
     }
 }
@@ -201,19 +211,19 @@ fn add_check_result(
     };
 
     // The result is shared for all pools of the backend, so it fails only if it does in each.
-    if is_up || !report.findings.contains_key(&target.name) {
+    if is_up || !report.check_results.contains_key(&target.name) {
         let reason = if is_up {
             "its health checks pass"
         } else {
             "its health checks fail"
         };
-        let result = Finding {
+        let result = BalancerCheck {
             is_up,
             reason: reason.into(),
             address: Some(address),
-            ..Finding::default()
+            ..BalancerCheck::default()
         };
-        report.findings.insert(target.name.clone(), result);
+        report.check_results.insert(target.name.clone(), result);
     }
 
     if !is_up && target.is_ready() {
@@ -234,7 +244,7 @@ fn add_unused(report: &mut BalancerReport, file: &PoolFile, target: &DesiredBack
         Some(endpoint) if endpoint.is_up == Some(false) => "its checks fail".into(),
         Some(_) => return,
         None if target.address.is_none() => "its address is not known".into(),
-        None if !file.pool.loaded.is_read => unread(&file.name),
+        None if !file.pool.loaded.has_cluster => no_cluster_message(&file.name),
         None => {
             report.add_left_out(target, pool);
             return;

@@ -5,10 +5,10 @@
 //! `evidence` reports.
 
 mod admin;
+mod diagnose;
 mod eds;
 mod endpoints_file;
 mod evidence;
-mod examine;
 mod polling;
 mod pool;
 mod processes;
@@ -27,12 +27,13 @@ use phalanx::lb::BalancerCondition;
 use serde::Deserialize;
 use tokio::time::Instant;
 
-pub(super) use self::examine::examine;
+pub(super) use self::diagnose::diagnose;
 use self::{
-    admin::ClusterGauges, eds::Parting, endpoints_file::PoolFile, processes::EnvoyProcesses,
+    admin::ClusterGauges, eds::DrainingEndpoints, endpoints_file::PoolFile,
+    processes::EnvoyProcesses,
 };
 use crate::agent::{
-    balancers::{bridge::Bridge, target::DesiredBackend},
+    balancers::{bridge::Bridge, desired_backend::DesiredBackend},
     clock,
 };
 
@@ -84,27 +85,27 @@ struct Envoy {
     /// When the endpoints were last read; `None` after an error.
     read_at: Option<Instant>,
     /// The number of endpoints at the last read.
-    size: usize,
+    endpoint_count: usize,
     /// The membership gauges at the last read. A query for fresh counts clears them.
-    members_read: String,
+    membership_at_read: String,
     /// When Envoy last started, or a pool that it had loaded changed.
     changed_at: Instant,
     /// Envoy has responded since the agent started or saw it stop, so it may have requests open.
-    has_answered: bool,
+    has_responded: bool,
     processes: EnvoyProcesses,
     /// The addresses that an order takes out of one pool and leaves in another. A socket does not
     /// show its pool.
-    shared: BTreeSet<SocketAddr>,
+    partly_ordered_addresses: BTreeSet<SocketAddr>,
 }
 
 pub(super) async fn run(bridge: Bridge, settings: EnvoySettings) {
     let mut envoy = Envoy::new(bridge, settings);
-    let write_error = envoy.make_files().err().map(unwritable);
-    envoy.bridge.log(write_error);
+    let write_error = envoy.create_missing_files().err().map(describe_write_error);
+    envoy.bridge.log_error(write_error);
 
     // Envoy is read before the first write. Otherwise a restart of the agent would briefly lift the
     // verdicts. If this read fails, the first poll reports the error.
-    envoy.has_answered = envoy.read(false).await.is_ok();
+    envoy.has_responded = envoy.read_admin_port(false).await.is_ok();
     for file in envoy.pools.values_mut() {
         file.pool.adopt_loaded();
     }
@@ -112,17 +113,17 @@ pub(super) async fn run(bridge: Bridge, settings: EnvoySettings) {
     loop {
         envoy.poll().await;
 
-        let is_running = envoy.bridge.wait(envoy.pause()).await;
+        let is_running = envoy.bridge.wait(envoy.poll_delay()).await;
         if !is_running {
             break;
         }
     }
 
-    let write_error = envoy.lift_verdicts().err().map(unwritable);
-    envoy.bridge.log(write_error);
+    let write_error = envoy.lift_verdicts().err().map(describe_write_error);
+    envoy.bridge.log_error(write_error);
 }
 
-fn unwritable(error: impl Display) -> String {
+fn describe_write_error(error: impl Display) -> String {
     format!("cannot write the endpoint files: {error}")
 }
 
@@ -145,17 +146,17 @@ impl Envoy {
             is_stale: true,
             gauges: ClusterGauges::default(),
             read_at: None,
-            members_read: String::new(),
+            membership_at_read: String::new(),
             changed_at: clock::now(),
-            size: 0,
-            has_answered: false,
+            endpoint_count: 0,
+            has_responded: false,
             processes: EnvoyProcesses::default(),
-            shared: BTreeSet::new(),
+            partly_ordered_addresses: BTreeSet::new(),
         }
     }
 
     /// Creates the missing files, without which Envoy does not start.
-    fn make_files(&mut self) -> io::Result<()> {
+    fn create_missing_files(&mut self) -> io::Result<()> {
         if self.bridge.is_observing() {
             return Ok(());
         }
@@ -163,8 +164,8 @@ impl Envoy {
         files::create_dir(&self.settings.endpoints)?;
         for (name, pool) in &mut self.pools {
             if !pool.file.path().exists() {
-                let contents = eds::endpoints(name, &[], &Parting::new());
-                pool.file.settle(contents.as_bytes())?;
+                let contents = eds::format_file(name, &[], &DrainingEndpoints::new());
+                pool.file.reconcile(contents.as_bytes())?;
             }
         }
 
@@ -177,44 +178,45 @@ impl Envoy {
         // This is `None` while the fleet's state is unknown.
         let has_fleet_changed = self.bridge.refresh();
         let write_result = match has_fleet_changed {
-            Some(has_changed) => self.follow(has_changed),
-            None if self.bridge.is_adrift() => self.lift_verdicts().map(|()| false),
+            Some(has_changed) => self.update_files(has_changed),
+            None if self.bridge.is_stale() => self.lift_verdicts().map(|()| false),
             None => Ok(false),
         };
         let is_unchanged = has_fleet_changed == Some(false) && matches!(write_result, Ok(false));
-        let write_error = write_result.err().map(unwritable);
+        let write_error = write_result.err().map(describe_write_error);
 
-        let read_error = match self.read(!queries.is_empty()).await {
+        let read_error = match self.read_admin_port(!queries.is_empty()).await {
             Ok(has_read_endpoints) => {
-                self.has_answered = true;
-                if !is_unchanged || has_read_endpoints || self.bridge.awaited_after().is_some() {
+                self.has_responded = true;
+                if !is_unchanged || has_read_endpoints || self.bridge.drain_poll_delay().is_some() {
                     self.report(write_error.as_deref());
                 }
                 None
             }
-            Err(error) => Some(self.on_silence(&error, write_error.as_deref())),
+            Err(error) => Some(self.on_no_response(&error, write_error.as_deref())),
         };
 
-        self.bridge.log(write_error.or(read_error));
+        self.bridge.log_error(write_error.or(read_error));
     }
 
     /// Renders the files that are out of date, and returns whether that has changed anything.
-    fn follow(&mut self, has_changed: bool) -> io::Result<bool> {
+    fn update_files(&mut self, has_changed: bool) -> io::Result<bool> {
         if has_changed {
-            self.list_backends();
+            self.assign_backends();
         }
 
         // This flag stays set if a write fails, so that the next poll tries again.
         let was_stale = std::mem::replace(&mut self.is_stale, true);
 
         // Envoy's own counter is needed where the sockets cannot show an endpoint's requests.
-        let sees_sockets = matches!(self.processes, EnvoyProcesses::Seen(_));
-        let is_uncountable = |address: &SocketAddr| !sees_sockets || self.shared.contains(address);
-        let needs_counter = |address: &SocketAddr| self.has_answered && is_uncountable(address);
+        let sees_sockets = matches!(self.processes, EnvoyProcesses::Visible(_));
+        let is_uncountable =
+            |address: &SocketAddr| !sees_sockets || self.partly_ordered_addresses.contains(address);
+        let needs_counter = |address: &SocketAddr| self.has_responded && is_uncountable(address);
 
         let mut has_status_changed = false;
         for file in self.pools.values_mut() {
-            let was_modified = file.file.take_touch();
+            let was_modified = file.file.take_modified();
             if !was_modified && !was_stale {
                 continue;
             }
@@ -236,7 +238,7 @@ impl Envoy {
     }
 
     /// Gives each pool its backends.
-    fn list_backends(&mut self) {
+    fn assign_backends(&mut self) {
         let is_own = |target: &DesiredBackend| has_file(&self.settings, &self.pools, target);
         let mut targets = self.bridge.listed_targets(is_own);
         targets.retain(|target| is_own(target));
@@ -277,19 +279,19 @@ impl Envoy {
             }
         }
 
-        self.bridge.witness.ledger.set_listed(listed);
-        self.shared = with_order.intersection(&without_order).copied().collect();
+        self.bridge.drain_tracker.ledger.set_listed(listed);
+        self.partly_ordered_addresses = with_order.intersection(&without_order).copied().collect();
     }
 
     /// Reports an Envoy that has not responded, and returns the message for the log. `write_error`
     /// says why the files cannot be written.
-    fn on_silence(&mut self, error: &io::Error, write_error: Option<&str>) -> String {
+    fn on_no_response(&mut self, error: &io::Error, write_error: Option<&str>) -> String {
         self.read_at = None;
         if !self.processes.is_any_alive() {
-            self.processes.search(&self.settings.endpoints);
+            self.processes.refresh(&self.settings.endpoints);
         }
 
-        if self.processes != EnvoyProcesses::Gone {
+        if self.processes != EnvoyProcesses::Exited {
             let reason = format!("Envoy does not answer at {}: {error}", self.settings.admin);
             self.bridge
                 .report_silence(BalancerCondition::Unreachable, reason);
@@ -297,8 +299,8 @@ impl Envoy {
         }
 
         // A stopped Envoy has no connections and reads the files when it starts.
-        if self.has_answered {
-            self.has_answered = false;
+        if self.has_responded {
+            self.has_responded = false;
             for file in self.pools.values_mut() {
                 file.pool.forget_endpoints();
             }
@@ -350,7 +352,7 @@ mod tests {
     use super::*;
     use crate::agent::{
         Names,
-        balancers::{health_reports::Findings, shared_handles::LocalNode},
+        balancers::{health_reports::BalancerChecks, shared_handles::LocalNode},
     };
 
     #[tokio::test]
@@ -364,7 +366,7 @@ mod tests {
             leaving: watch::Sender::default(),
             cluster,
             fleet,
-            findings: Findings::default(),
+            check_results: BalancerChecks::default(),
             resolved: names.changes(),
             names,
             checks: Vec::new().into(),
@@ -382,14 +384,14 @@ mod tests {
         };
 
         let mut envoy = Envoy::new(Bridge::new(&node, "envoy", None), settings);
-        envoy.make_files().unwrap();
-        envoy.follow(false).unwrap();
+        envoy.create_missing_files().unwrap();
+        envoy.update_files(false).unwrap();
 
         let path = dir.path().join(eds::file_name("web"));
         fs::remove_file(&path).unwrap();
         fs::create_dir(&path).unwrap();
 
-        assert!(envoy.follow(false).is_err());
-        assert!(envoy.follow(false).is_err(), "the fault lasts");
+        assert!(envoy.update_files(false).is_err());
+        assert!(envoy.update_files(false).is_err(), "the fault lasts");
     }
 }

@@ -11,49 +11,49 @@ use super::{
     admin::{self, ClusterGauges},
 };
 use crate::agent::{
-    balancers::{bridge::polling_pause, inbox::times},
+    balancers::{bridge::poll_interval, inbox::multiply},
     clock,
 };
 
 /// The interval between two reads of the gauges: a base, and an increment per cluster. These reads
 /// cost Envoy 0.3 % of a core.
-const GAUGES: Duration = Duration::from_millis(500);
-const GAUGES_EACH: Duration = Duration::from_millis(5);
+const GAUGES_INTERVAL_BASE: Duration = Duration::from_millis(500);
+const GAUGES_INTERVAL_PER_CLUSTER: Duration = Duration::from_millis(5);
 
 /// The interval between two reads of the endpoints: a base, and increments per endpoint and per
 /// cluster. These reads cost 0.3 % too.
-const ALL: Duration = Duration::from_secs(3);
-const ALL_EACH_ENDPOINT: Duration = Duration::from_millis(8);
-const ALL_EACH_CLUSTER: Duration = Duration::from_millis(100);
+const READ_INTERVAL_BASE: Duration = Duration::from_secs(3);
+const READ_INTERVAL_PER_ENDPOINT: Duration = Duration::from_millis(8);
+const READ_INTERVAL_PER_CLUSTER: Duration = Duration::from_millis(100);
 
 /// The interval between two reads of the endpoints when the gauges have changed, per endpoint.
 /// Flapping checks then cost Envoy 10 % at most.
-const NEWS_EACH: Duration = Duration::from_micros(220);
+const FAST_READ_INTERVAL_PER_ENDPOINT: Duration = Duration::from_micros(220);
 
 impl Envoy {
     /// Reads the gauges, and the endpoints if their interval has passed. Returns whether it has
     /// read the endpoints.
-    pub(super) async fn read(&mut self, has_query: bool) -> io::Result<bool> {
+    pub(super) async fn read_admin_port(&mut self, has_query: bool) -> io::Result<bool> {
         let admin = &self.settings.admin;
         let gauges = ClusterGauges::read(admin).await?;
-        let is_same_process = gauges.continues(&self.gauges);
+        let is_same_process = gauges.is_same_process_as(&self.gauges);
         self.gauges = gauges;
 
         if has_query {
-            self.members_read.clear();
+            self.membership_at_read.clear();
         }
 
         if self.read_at.is_none() || !is_same_process {
-            self.processes.search(&self.settings.endpoints);
+            self.processes.refresh(&self.settings.endpoints);
             self.changed_at = clock::now();
         } else if !self.is_read_due() {
             return Ok(false);
         }
 
-        let mut loaded_pools = admin::pools(admin).await?;
-        self.size = loaded_pools.values().map(|pool| pool.endpoints.len()).sum();
+        let mut loaded_pools = admin::read_pools(admin).await?;
+        self.endpoint_count = loaded_pools.values().map(|pool| pool.endpoints.len()).sum();
         self.read_at = Some(clock::now());
-        self.members_read.clone_from(&self.gauges.members);
+        self.membership_at_read.clone_from(&self.gauges.membership);
         self.is_stale = true;
 
         for file in self.pools.values_mut() {
@@ -66,24 +66,27 @@ impl Envoy {
 
     fn is_read_due(&self) -> bool {
         self.read_at
-            .is_none_or(|read_at| read_at.elapsed() >= self.read_pause())
+            .is_none_or(|read_at| read_at.elapsed() >= self.read_interval())
     }
 
     /// The time after which the endpoints are read again.
-    fn read_pause(&self) -> Duration {
-        let drain_needs_counters = self.bridge.awaited_after().is_some()
-            && self.pools.values().any(|file| file.pool.is_counted());
-        let have_gauges_changed = self.members_read != self.gauges.members;
+    fn read_interval(&self) -> Duration {
+        let drain_needs_counters = self.bridge.drain_poll_delay().is_some()
+            && self
+                .pools
+                .values()
+                .any(|file| file.pool.has_draining_endpoint());
+        let have_gauges_changed = self.membership_at_read != self.gauges.membership;
 
         let interval = if drain_needs_counters || have_gauges_changed {
-            times(NEWS_EACH, self.size)
+            multiply(FAST_READ_INTERVAL_PER_ENDPOINT, self.endpoint_count)
         } else {
-            let for_endpoints = times(ALL_EACH_ENDPOINT, self.size);
-            let for_clusters = times(ALL_EACH_CLUSTER, self.pools.len());
-            ALL + for_endpoints + for_clusters
+            let for_endpoints = multiply(READ_INTERVAL_PER_ENDPOINT, self.endpoint_count);
+            let for_clusters = multiply(READ_INTERVAL_PER_CLUSTER, self.pools.len());
+            READ_INTERVAL_BASE + for_endpoints + for_clusters
         };
 
-        if self.pools.values().all(|file| file.pool.is_settled()) {
+        if self.pools.values().all(|file| file.pool.is_stable()) {
             return interval;
         }
 
@@ -92,13 +95,14 @@ impl Envoy {
     }
 
     /// The delay until the next poll.
-    pub(super) fn pause(&self) -> Duration {
+    pub(super) fn poll_delay(&self) -> Duration {
         if self.read_at.is_none() || !self.is_steered {
-            return polling_pause(self.size).max(GAUGES / 4);
+            return poll_interval(self.endpoint_count).max(GAUGES_INTERVAL_BASE / 4);
         }
 
-        let idle_interval = GAUGES + times(GAUGES_EACH, self.pools.len());
-        let delay = self.bridge.awaited_after().unwrap_or(idle_interval);
-        delay.min(self.read_pause()).max(polling_pause(0))
+        let idle_interval =
+            GAUGES_INTERVAL_BASE + multiply(GAUGES_INTERVAL_PER_CLUSTER, self.pools.len());
+        let delay = self.bridge.drain_poll_delay().unwrap_or(idle_interval);
+        delay.min(self.read_interval()).max(poll_interval(0))
     }
 }

@@ -11,13 +11,13 @@ use std::{collections::BTreeMap, net::SocketAddr, sync::Arc};
 
 use super::{
     admin::{Endpoint, LoadedPool},
-    eds::Parting,
+    eds::DrainingEndpoints,
 };
-use crate::agent::balancers::target::DesiredBackend;
+use crate::agent::balancers::desired_backend::DesiredBackend;
 
 /// Envoy's workers follow its admin port after a short delay, so one response does not show that
 /// they have loaded a file.
-const ANSWERS_NEEDED: u8 = 2;
+const MATCHING_RESPONSES_MIN: u8 = 2;
 
 #[derive(Default)]
 pub(super) struct EnvoyPool {
@@ -28,17 +28,17 @@ pub(super) struct EnvoyPool {
     /// Envoy's last response.
     pub(super) loaded: LoadedPool,
     /// The number of consecutive responses since the last write that match the file.
-    agreements: u8,
+    matching_responses: u8,
     /// The listed backends that are missing from the file, each with whether Envoy has since loaded
     /// a file without it.
-    left_out: BTreeMap<String, bool>,
+    omitted_backends: BTreeMap<String, bool>,
 }
 
 impl EnvoyPool {
     /// The backends that take requests. With `shares_health`, the fleet's verdicts apply although
     /// Envoy has checks of its own.
-    pub(super) fn serving(&self, shares_health: bool) -> Vec<&DesiredBackend> {
-        let mut serving = self.unordered();
+    pub(super) fn serving_backends(&self, shares_health: bool) -> Vec<&DesiredBackend> {
+        let mut serving = self.backends_without_verdicts();
 
         // Like Envoy's own checks, verdicts never empty a cluster.
         let are_all_excluded = serving
@@ -55,7 +55,7 @@ impl EnvoyPool {
     fn is_excluded(&self, target: &DesiredBackend, shares_health: bool) -> bool {
         // An Envoy that checks a cluster itself decides on its health. So does an Envoy that has
         // not yet reported whether it checks the cluster.
-        let is_unchecked = self.loaded.is_read && !self.loaded.is_checked;
+        let is_unchecked = self.loaded.has_cluster && !self.loaded.has_health_checks;
 
         // Envoy leaves out an endpoint that fails its checks, and would stop checking it if it were
         // missing from the file.
@@ -67,7 +67,7 @@ impl EnvoyPool {
     }
 
     /// The backends that would take requests without any verdict.
-    pub(super) fn unordered(&self) -> Vec<&DesiredBackend> {
+    pub(super) fn backends_without_verdicts(&self) -> Vec<&DesiredBackend> {
         self.listed
             .iter()
             .map(AsRef::as_ref)
@@ -77,11 +77,11 @@ impl EnvoyPool {
 
     /// The endpoints that stay in the file as `DRAINING`. `needs_envoy_counter` selects the
     /// addresses whose connections the kernel cannot count.
-    pub(super) fn parting(
+    pub(super) fn draining_endpoints(
         &self,
         serving: &[&DesiredBackend],
         needs_envoy_counter: impl Fn(&SocketAddr) -> bool,
-    ) -> Parting {
+    ) -> DrainingEndpoints {
         let counted_by_envoy = self
             .written
             .iter()
@@ -94,12 +94,12 @@ impl EnvoyPool {
             .loaded
             .endpoints
             .iter()
-            .filter(|(_, endpoint)| endpoint.is_kept && !endpoint.is_draining)
+            .filter(|(_, endpoint)| endpoint.is_pending_removal && !endpoint.is_draining)
             .map(|(address, _)| *address);
 
-        let mut draining: Parting = counted_by_envoy
+        let mut draining: DrainingEndpoints = counted_by_envoy
             .chain(pending_removal)
-            .filter(|address| !self.has_ended(*address))
+            .filter(|address| !self.is_drained(*address))
             .map(|address| (address, self.loaded_zone(address)))
             .collect();
         for address in serving.iter().filter_map(|target| target.address) {
@@ -113,21 +113,21 @@ impl EnvoyPool {
         self.loaded.endpoints.get(&address)?.zone.clone()
     }
 
-    fn has_ended(&self, address: SocketAddr) -> bool {
+    fn is_drained(&self, address: SocketAddr) -> bool {
         let is_written_as_draining = self.written.get(&address) == Some(&false);
-        is_written_as_draining && self.is_loaded() && self.open(address) == 0
+        is_written_as_draining && self.is_loaded() && self.open_requests(address) == 0
     }
 
-    pub(super) fn set_written(&mut self, serving: Vec<SocketAddr>, draining: Parting) {
+    pub(super) fn set_written(&mut self, serving: Vec<SocketAddr>, draining: DrainingEndpoints) {
         let serving = serving.into_iter().map(|address| (address, true));
         let draining = draining.into_keys().map(|address| (address, false));
         let written = serving.chain(draining).collect();
         if self.written != written {
             self.written = written;
-            self.agreements = 0;
+            self.matching_responses = 0;
         }
 
-        let previously_omitted = std::mem::take(&mut self.left_out);
+        let previously_omitted = std::mem::take(&mut self.omitted_backends);
         for target in &self.listed {
             if let Some(address) = target.address
                 && self.written.contains_key(&address)
@@ -137,7 +137,8 @@ impl EnvoyPool {
 
             let was_unloaded = previously_omitted.get(&target.name) == Some(&true);
             let is_unloaded = was_unloaded || self.is_loaded();
-            self.left_out.insert(target.name.clone(), is_unloaded);
+            self.omitted_backends
+                .insert(target.name.clone(), is_unloaded);
         }
     }
 
@@ -145,7 +146,7 @@ impl EnvoyPool {
     pub(super) fn adopt_loaded(&mut self) {
         let endpoints = self.loaded.endpoints.iter();
         self.written = endpoints
-            .filter(|(_, endpoint)| !endpoint.is_kept)
+            .filter(|(_, endpoint)| !endpoint.is_pending_removal)
             .map(|(address, endpoint)| (*address, !endpoint.is_draining))
             .collect();
     }
@@ -154,19 +155,19 @@ impl EnvoyPool {
     pub(super) fn forget_endpoints(&mut self) {
         self.loaded.endpoints.clear();
         self.written.clear();
-        self.agreements = 0;
+        self.matching_responses = 0;
     }
 
     pub(super) fn set_loaded(&mut self, loaded: LoadedPool) {
         self.loaded = loaded;
-        self.agreements = if self.response_matches_file() {
-            self.agreements.saturating_add(1)
+        self.matching_responses = if self.response_matches_file() {
+            self.matching_responses.saturating_add(1)
         } else {
             0
         };
 
         if self.is_loaded() {
-            for is_unloaded in self.left_out.values_mut() {
+            for is_unloaded in self.omitted_backends.values_mut() {
                 *is_unloaded = true;
             }
         }
@@ -184,24 +185,26 @@ impl EnvoyPool {
             .iter()
             .all(|(address, endpoint)| self.written.contains_key(address) || is_retired(endpoint));
 
-        has_all && has_no_other && self.loaded.is_read
+        has_all && has_no_other && self.loaded.has_cluster
     }
 
     /// Whether Envoy's workers have the endpoints of the file, and use no others.
     pub(super) const fn is_loaded(&self) -> bool {
-        self.agreements >= ANSWERS_NEEDED
+        self.matching_responses >= MATCHING_RESPONSES_MIN
     }
 
     /// Whether no request to a listed backend can begin. The exception is Envoy's panic mode, which
     /// can reach an endpoint that Envoy keeps.
     pub(super) fn is_closed(&self, target: &DesiredBackend) -> bool {
-        let is_unloaded = self.left_out.get(&target.name) == Some(&true);
-        is_unloaded && self.loaded.is_read && self.loaded_endpoint(target).is_none_or(is_retired)
+        let is_unloaded = self.omitted_backends.get(&target.name) == Some(&true);
+        is_unloaded
+            && self.loaded.has_cluster
+            && self.loaded_endpoint(target).is_none_or(is_retired)
     }
 
     /// Whether no cluster reads the file, or else Envoy has loaded it and no endpoint is draining.
-    pub(super) fn is_settled(&self) -> bool {
-        if !self.loaded.is_read {
+    pub(super) fn is_stable(&self) -> bool {
+        if !self.loaded.has_cluster {
             return true;
         }
 
@@ -209,7 +212,7 @@ impl EnvoyPool {
     }
 
     /// Whether Envoy has an endpoint that takes no new requests, and counts its remaining ones.
-    pub(super) fn is_counted(&self) -> bool {
+    pub(super) fn has_draining_endpoint(&self) -> bool {
         self.loaded
             .endpoints
             .values()
@@ -218,11 +221,11 @@ impl EnvoyPool {
 
     /// The open requests to an address according to Envoy's counter, which is removed with the
     /// endpoint.
-    pub(super) fn open(&self, address: SocketAddr) -> u64 {
+    pub(super) fn open_requests(&self, address: SocketAddr) -> u64 {
         self.loaded
             .endpoints
             .get(&address)
-            .map_or(0, |endpoint| endpoint.open)
+            .map_or(0, |endpoint| endpoint.open_requests)
     }
 
     /// Envoy's endpoint at the address of a backend.
@@ -243,7 +246,7 @@ fn can_serve(target: &DesiredBackend) -> bool {
 
 /// Whether Envoy keeps an endpoint only for its health checks, and sends it no requests.
 const fn is_retired(endpoint: &Endpoint) -> bool {
-    endpoint.is_kept && endpoint.is_draining
+    endpoint.is_pending_removal && endpoint.is_draining
 }
 
 #[cfg(test)]

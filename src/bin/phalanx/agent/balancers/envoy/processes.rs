@@ -3,12 +3,12 @@
 
 use std::{fs, os::unix::fs::MetadataExt as _, path::Path};
 
-use phalanx::for_command::cold::ColdSort as _;
+use phalanx::for_command::compact_sort::ColdSort as _;
 
 use crate::agent::balancers::{
+    drain_tracker::ProcessSnapshot,
     process::HostProcess,
     sockets::{connections_of, descriptors},
-    witness::Census,
 };
 
 /// The result of the agent's search for an Envoy's processes.
@@ -16,24 +16,24 @@ use crate::agent::balancers::{
 pub(super) enum EnvoyProcesses {
     /// The agent has seen no process. Envoy may be in another container, or have another name.
     #[default]
-    Unseen,
+    NeverSeen,
     /// An Envoy runs whose open files the agent may not read, so it may be another instance.
     Hidden,
     /// These processes watch the directory, the oldest first.
-    Seen(Vec<HostProcess>),
+    Visible(Vec<HostProcess>),
     /// All processes that the agent has seen have ended.
-    Gone,
+    Exited,
 }
 
 impl EnvoyProcesses {
     /// Searches the host for the processes that watch `dir`.
-    pub(super) fn search(&mut self, dir: &Path) {
+    pub(super) fn refresh(&mut self, dir: &Path) {
         let inode = fs::metadata(dir).map(|dir| dir.ino()).unwrap_or_default();
         let inode_field = format!(" ino:{inode:x} ");
 
         let mut watchers = Vec::new();
         let mut has_hidden_process = false;
-        for process in HostProcess::named(|name| name.contains("envoy")) {
+        for process in HostProcess::list_by_name(|name| name.contains("envoy")) {
             let Ok(files) = descriptors(process) else {
                 has_hidden_process = true;
                 continue;
@@ -50,24 +50,24 @@ impl EnvoyProcesses {
         watchers.cold_sort();
 
         *self = if !watchers.is_empty() {
-            Self::Seen(watchers)
+            Self::Visible(watchers)
         } else if has_hidden_process {
             Self::Hidden
-        } else if *self == Self::Unseen {
-            Self::Unseen
+        } else if *self == Self::NeverSeen {
+            Self::NeverSeen
         } else {
-            Self::Gone
+            Self::Exited
         };
     }
 
     /// Whether the last search has found no process that may be this Envoy.
-    pub(super) const fn is_none(&self) -> bool {
-        matches!(self, Self::Unseen | Self::Gone)
+    pub(super) const fn has_no_candidate(&self) -> bool {
+        matches!(self, Self::NeverSeen | Self::Exited)
     }
 
     /// Whether a process that the last search has found still runs.
     pub(super) fn is_any_alive(&self) -> bool {
-        let Self::Seen(processes) = self else {
+        let Self::Visible(processes) = self else {
             return false;
         };
 
@@ -76,19 +76,19 @@ impl EnvoyProcesses {
 
     /// The processes and their connections; `None` unless the agent can see their sockets. Only the
     /// newest process has the admin port.
-    pub(super) fn census(&self) -> Option<Census> {
-        let Self::Seen(processes) = self else {
+    pub(super) fn snapshot(&self) -> Option<ProcessSnapshot> {
+        let Self::Visible(processes) = self else {
             return None;
         };
         let (newest, older) = processes.split_last()?;
 
         let old = older.iter().map(|process| process.id).collect();
         let open = connections_of(processes).ok()?;
-        Some(Census {
+        Some(ProcessSnapshot {
             current: [newest.id].into(),
             old,
             open,
-            ..Census::default()
+            ..ProcessSnapshot::default()
         })
     }
 }

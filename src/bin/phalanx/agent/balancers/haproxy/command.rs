@@ -2,13 +2,13 @@
 
 use std::{fmt, net::SocketAddr};
 
-use super::report::{AdminState, Row, ServerId};
+use super::runtime_state::{AdminState, Row, ServerId};
 
 /// A runtime command. Contains only HAProxy's own names and numbers, so user text cannot inject
 /// commands.
 #[derive(Debug)]
 pub(super) struct SetServer {
-    pub(super) place: ServerId,
+    pub(super) server_id: ServerId,
     change: ServerChange,
 }
 
@@ -30,7 +30,7 @@ impl ServerChange {
     /// Returns the command for a server, and changes its row as the command will.
     pub(super) fn apply_to(self, row: &mut Row) -> SetServer {
         match self {
-            Self::State(state) => row.set_order(state),
+            Self::State(state) => row.set_admin_state(state),
             Self::Weight(weight) => row.weight = weight,
             Self::Address(address) => row.set_address(address),
             Self::AgentCheck(is_on) => row.set_agent_check(is_on),
@@ -38,7 +38,7 @@ impl ServerChange {
         }
 
         SetServer {
-            place: row.place(),
+            server_id: row.server_id(),
             change: self,
         }
     }
@@ -54,11 +54,11 @@ impl SetServer {
 
 impl fmt::Display for SetServer {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        let (pool, server) = &self.place;
+        let (pool, server) = &self.server_id;
 
         match self.change {
             ServerChange::State(state) => {
-                write!(f, "set server {pool}/{server} state {}", state.word())
+                write!(f, "set server {pool}/{server} state {}", state.as_str())
             }
             ServerChange::Unchecked => write!(f, "set server {pool}/{server} health stopping"),
             ServerChange::Weight(weight) => write!(f, "set server {pool}/{server} weight {weight}"),

@@ -13,10 +13,10 @@ use std::{
     time::Duration,
 };
 
-use phalanx::for_command::cold::ColdSort as _;
+use phalanx::for_command::compact_sort::ColdSort as _;
 use phalanx::for_command::files::FileStamp;
 
-use super::report::{AdminState, Row, ServerId};
+use super::runtime_state::{AdminState, Row, ServerId};
 use crate::agent::balancers::process::HostProcess;
 
 /// The host and port of a `server` line.
@@ -27,7 +27,7 @@ pub(super) struct ServerLine {
 }
 
 impl ServerLine {
-    fn read(address: &str) -> Option<Self> {
+    fn parse(address: &str) -> Option<Self> {
         let address = address
             .strip_prefix("ipv4@")
             .or(address.strip_prefix("ipv6@"))
@@ -111,10 +111,10 @@ impl ConfigFiles {
         if let Some(path) = setting {
             self.paths = vec![path.into()];
         } else if let Some(worker) = worker {
-            self.paths = paths_of(worker);
+            self.paths = config_paths(worker);
         }
 
-        let arguments = worker.map(HostProcess::words).unwrap_or_default();
+        let arguments = worker.map(HostProcess::arguments).unwrap_or_default();
         self.has_flag_against_warnings = arguments.iter().any(|argument| argument == "-dW");
 
         self.stamps = self.current_stamps();
@@ -136,7 +136,7 @@ impl ConfigFiles {
     fn current_stamps(&self) -> Vec<(PathBuf, FileStamp)> {
         let files = self.paths.iter().map(PathBuf::as_path).flat_map(files_at);
         files
-            .filter_map(|file| FileStamp::of(&file).map(|stamp| (file, stamp)))
+            .filter_map(|file| FileStamp::for_path(&file).map(|stamp| (file, stamp)))
             .collect()
     }
 
@@ -159,7 +159,7 @@ impl ConfigFiles {
     }
 
     /// Whether the files have the server's section, but no line for it.
-    pub(super) fn lacks(&self, server_id: &ServerId) -> bool {
+    pub(super) fn is_missing_server(&self, server_id: &ServerId) -> bool {
         self.sections.contains_key(&*server_id.0) && !self.servers.contains_key(server_id)
     }
 
@@ -173,7 +173,7 @@ impl ConfigFiles {
     /// The state to write in the row of a server that is to start in `state`. HAProxy warns of a
     /// row that enables a `disabled` server, and 2.6 of one with `drain`; no version warns of
     /// `maint`.
-    pub(super) fn start_for(&self, row: &Row, state: AdminState) -> AdminState {
+    pub(super) fn safe_start_state(&self, row: &Row, state: AdminState) -> AdminState {
         let is_enabling = self.forbids_warnings && row.is_disabled();
         let may_forbid = self.forbids_warnings || self.sections.is_empty();
 
@@ -185,7 +185,7 @@ impl ConfigFiles {
     }
 
     fn parse(&mut self, text: &str) {
-        let lines: Vec<Vec<_>> = text.lines().map(words).collect();
+        let lines: Vec<Vec<_>> = text.lines().map(split_words).collect();
 
         let base = last_value(&lines, "server-state-base").unwrap_or("");
         let state_file = last_value(&lines, "server-state-file");
@@ -207,7 +207,7 @@ impl ConfigFiles {
 
             let mut section = inherited.cloned().unwrap_or_default();
             for words in section_lines {
-                section.read(words);
+                section.apply_line(words);
             }
 
             match header[..] {
@@ -241,7 +241,7 @@ impl ConfigFiles {
                 let line = if self.servers.contains_key(&server_id) {
                     None
                 } else {
-                    ServerLine::read(address)
+                    ServerLine::parse(address)
                 };
                 self.servers.insert(server_id, line);
             }
@@ -249,7 +249,7 @@ impl ConfigFiles {
     }
 
     #[cfg(test)]
-    pub(super) fn of(text: &str) -> Self {
+    pub(super) fn from_text(text: &str) -> Self {
         let mut config = Self::default();
         config.parse(text);
         config
@@ -283,7 +283,7 @@ fn age_of(file: &Path) -> Option<Duration> {
 }
 
 /// The configuration files on a process's command line.
-pub(super) fn paths_of(process: HostProcess) -> Vec<PathBuf> {
+pub(super) fn config_paths(process: HostProcess) -> Vec<PathBuf> {
     let arguments = fs::read_to_string(process.path("cmdline")).unwrap_or_default();
     // An unreadable working directory leaves relative paths unreadable.
     let cwd = fs::read_link(process.path("cwd")).unwrap_or_else(|_| process.path("cwd"));
@@ -331,7 +331,7 @@ fn template_names(prefix: &str, range: &str) -> Vec<String> {
 }
 
 /// The words of a line, without its comment and their quotes.
-fn words(line: &str) -> Vec<&str> {
+fn split_words(line: &str) -> Vec<&str> {
     let without_comment = line.split('#').next().unwrap_or_default();
 
     without_comment
@@ -341,7 +341,7 @@ fn words(line: &str) -> Vec<&str> {
 }
 
 impl Section {
-    fn read(&mut self, words: &[&str]) {
+    fn apply_line(&mut self, words: &[&str]) {
         let persistence = match words {
             ["cookie" | "use-server" | "persist", _, ..] | ["stick", "on" | "match", ..] => {
                 Persistence::Sticky
@@ -377,7 +377,7 @@ mod tests {
             listen db\n stick on dst\nbackend routed\n use-server a if { path /a }\nbackend forced\n option persist\n\
             defaults\n cookie S insert\nbackend later\n";
 
-        let sections = ConfigFiles::of(text).sections;
+        let sections = ConfigFiles::from_text(text).sections;
 
         let persistence =
             ["plain", "db", "routed", "forced", "later"].map(|name| sections[name].persistence);
@@ -395,7 +395,7 @@ mod tests {
 
     #[test]
     fn a_section_has_the_settings_of_the_latest_defaults_or_of_those_that_it_names() {
-        let config = ConfigFiles::of(
+        let config = ConfigFiles::from_text(
             "global\n server-state-base /var/lib\n server-state-file \"state\"\n # zero-warning\n\
              defaults base\n load-server-state-from-file global\nbackend a\nbackend b\n load-server-state-from-file none\n\
              defaults tcp\nbackend c\nbackend d from base\ndefaults more from base\nlisten e\n",
@@ -411,7 +411,7 @@ mod tests {
 
     #[test]
     fn only_plain_lines_give_an_address() {
-        let config = ConfigFiles::of(
+        let config = ConfigFiles::from_text(
             "listen web # the shop\r\n\tserver a 10.0.0.1:80 check\r\n server b [::1]:81\n server c \"${HOST}:82\"\n\
              server d 10.0.0.1:+5\n server e 10.0.0.1\n server f unix@/run/x:1\n# server g 10.0.0.1:80\n\
              .if defined(X)\n server h a:1\n.else\n server h a:2\n.endif\n server-template t 2-3 web.example:84 check\n\

@@ -9,14 +9,14 @@ use phalanx::lb::{BalancerCondition, BalancerStatus};
 
 use super::{
     HaProxy,
-    report::{AdminState, Row, ServerId},
+    runtime_state::{AdminState, Row, ServerId},
 };
 use crate::agent::{
     balancers::{
         address_ledger::Addresses,
-        report::{BalancerReport, note},
-        scopes::InPool,
-        witness::{Census, Gate},
+        drain_tracker::{Gate, ProcessSnapshot},
+        report::{BalancerReport, append_note},
+        scopes::ServerKey,
     },
     clock,
 };
@@ -25,24 +25,24 @@ impl HaProxy {
     pub(super) async fn report(&mut self) {
         self.count_old_workers().await;
 
-        let check_results = self.results.update(
-            &self.last,
+        let check_results = self.check_results.update(
+            &self.runtime,
             &self.reconciler.slots,
             self.bridge.targets(),
             &self.settings,
         );
         let mut report = BalancerReport {
-            findings: check_results,
+            check_results,
             can_close: true,
             ..BalancerReport::default()
         };
         report.view.differs.clone_from(&self.plan.differences);
         report.view.unusable.clone_from(&self.plan.unusable);
 
-        let sections = self.last.sections(&self.settings);
+        let sections = self.runtime.sections(&self.settings);
         report.view.pools = Some(sections.into_keys().map(Into::into).collect());
 
-        self.count_current(&mut report);
+        self.count_current_worker(&mut report);
         self.add_unused(&mut report);
 
         if let Some(reason) = self.refusal() {
@@ -53,13 +53,13 @@ impl HaProxy {
             report.view.fault = Some(BalancerStatus::new(BalancerCondition::Refusing, reason));
         }
 
-        report.view.servers = self.reconciler.pool_servers(&self.last, &self.settings);
+        report.view.servers = self.reconciler.pool_servers(&self.runtime, &self.settings);
         self.bridge.report(report);
     }
 
     /// The managed servers that have a backend.
-    pub(super) fn backends(&self) -> impl Iterator<Item = (&Row, InPool)> {
-        let rows = self.last.rows.iter();
+    pub(super) fn backends(&self) -> impl Iterator<Item = (&Row, ServerKey)> {
+        let rows = self.runtime.rows.iter();
         let managed = rows.filter(|row| self.settings.has_pool(row.pool()));
 
         managed.filter_map(|row| {
@@ -75,14 +75,14 @@ impl HaProxy {
             .collect()
     }
 
-    fn count_current(&mut self, report: &mut BalancerReport) {
+    fn count_current_worker(&mut self, report: &mut BalancerReport) {
         let mut fails_everywhere = BTreeMap::new();
         let mut counted_scopes = BTreeMap::new();
 
         for (row, key) in self.backends() {
             let scopes = self.count_row(report, row, &key);
             if !scopes.is_empty() {
-                counted_scopes.insert(row.place(), scopes);
+                counted_scopes.insert(row.server_id(), scopes);
             }
 
             let (pool, name) = key;
@@ -90,9 +90,9 @@ impl HaProxy {
             members.push(name.clone());
 
             let fails = fails_everywhere.entry(name).or_insert(true);
-            *fails &= self.last.traffic_of(row).is_down;
+            *fails &= self.runtime.traffic_of(row).is_down;
         }
-        self.scopes = counted_scopes;
+        self.counted_scopes = counted_scopes;
 
         for (name, fails) in fails_everywhere {
             if !fails {
@@ -101,7 +101,7 @@ impl HaProxy {
 
             let target = self.bridge.targets().get(&name);
             if target.is_none_or(|target| target.is_ready()) {
-                note(
+                append_note(
                     &mut report.view.unusable,
                     &name,
                     "HAProxy's own checks fail",
@@ -111,24 +111,30 @@ impl HaProxy {
     }
 
     /// Adds one server to the report, and returns the scopes for which it was counted.
-    fn count_row(&self, report: &mut BalancerReport, row: &Row, key: &InPool) -> BTreeSet<String> {
-        if let Some(refusal) = self.refused.get(&row.id) {
+    fn count_row(
+        &self,
+        report: &mut BalancerReport,
+        row: &Row,
+        key: &ServerKey,
+    ) -> BTreeSet<String> {
+        if let Some(refusal) = self.refused_commands.get(&row.id) {
             let (_, name) = key;
             report.view.differs.insert(name.clone(), refusal.clone());
         }
 
-        let traffic = self.last.traffic_of(row);
-        let problem = self.trouble(row);
+        let traffic = self.runtime.traffic_of(row);
+        let problem = self.problem(row);
         let sticky_timeout = self.settings.sticky_timeout();
         let mut gate = self.sticky.gate(row, traffic, sticky_timeout);
         if let (Gate::Open(_), Some(cause)) = (&gate, &problem) {
             gate = Gate::Unknown(cause.clone());
         }
 
-        report.add_fault(BalancerCondition::Refusing, problem);
-        self.bridge.count(report, key, traffic.open, &gate);
+        report.add_error(BalancerCondition::Refusing, problem);
+        self.bridge.count_server(report, key, traffic.open, &gate);
 
-        let mut scopes: BTreeSet<String> = self.bridge.scopes.of(key).map(Into::into).collect();
+        let mut scopes: BTreeSet<String> =
+            self.bridge.scopes.names_for(key).map(Into::into).collect();
         if traffic.open > 0 {
             // A server that DNS has given another address keeps the connections to its previous
             // one.
@@ -143,12 +149,14 @@ impl HaProxy {
 
     /// The reason why a server is not in its desired state: HAProxy has refused a command, or the
     /// server is ready again.
-    fn trouble(&self, row: &Row) -> Option<String> {
-        if let Some(refusal) = self.refused.get(&row.id) {
+    fn problem(&self, row: &Row) -> Option<String> {
+        if let Some(refusal) = self.refused_commands.get(&row.id) {
             return Some(refusal.clone());
         }
 
-        if row.order() != AdminState::Ready || self.reconciler.wanted(&row.id).is_none() {
+        if row.admin_state() != AdminState::Ready
+            || self.reconciler.desired_order(&row.id).is_none()
+        {
             return None;
         }
 
@@ -162,7 +170,7 @@ impl HaProxy {
     /// The draining scopes for which a server was last counted, and which are not among its
     /// `current` ones.
     fn former_scopes(&self, server_id: &ServerId, current: &BTreeSet<String>) -> Vec<String> {
-        let Some(counted) = self.scopes.get(server_id) else {
+        let Some(counted) = self.counted_scopes.get(server_id) else {
             return Vec::new();
         };
 
@@ -178,15 +186,16 @@ impl HaProxy {
     /// connections.
     async fn count_old_workers(&mut self) {
         // The ledger has addresses only from a reload until its old workers have exited.
-        let is_needed = self.bridge.has_drains() || !self.bridge.witness.ledger.known.is_empty();
+        let is_needed = self.bridge.has_drains()
+            || !self.bridge.drain_tracker.ledger.known_addresses.is_empty();
         let snapshot = if is_needed {
-            self.processes.census(&self.last).await
+            self.processes.snapshot(&self.runtime).await
         } else {
-            Census::default()
+            ProcessSnapshot::default()
         };
 
         if !snapshot.open.is_empty() && !self.bridge.is_observing() {
-            self.close_in(&snapshot.old).await;
+            self.close_in_old_workers(&snapshot.old).await;
         }
 
         let listed = if snapshot.old.is_empty() {
@@ -194,19 +203,21 @@ impl HaProxy {
         } else {
             self.addresses()
         };
-        self.bridge.witness.ledger.set_listed(listed);
-        self.bridge.witness.count(snapshot, true, clock::now());
+        self.bridge.drain_tracker.ledger.set_listed(listed);
+        self.bridge
+            .drain_tracker
+            .on_snapshot(snapshot, true, clock::now());
     }
 
     /// Ends the old workers' connections to the backends that are past `--then-close`. A reload may
     /// have renamed a server, and a slot may have had another backend, so the section and the
     /// address identify them.
-    async fn close_in(&mut self, workers: &BTreeSet<u32>) {
+    async fn close_in_old_workers(&mut self, workers: &BTreeSet<u32>) {
         let closing: Vec<_> = self
-            .last
+            .runtime
             .rows
             .iter()
-            .filter(|row| matches!(self.reconciler.wanted(&row.id), Some((_, true))))
+            .filter(|row| matches!(self.reconciler.desired_order(&row.id), Some((_, true))))
             .map(|row| (row.pool(), row.address()))
             .collect();
 
@@ -219,6 +230,6 @@ impl HaProxy {
             let has_closing_address = closing.contains(&(pool, Some(address)));
             has_closing_address || targets.get(&**name).is_some_and(|target| target.is_closing)
         };
-        self.processes.close(workers, is_closing).await;
+        self.processes.close_connections(workers, is_closing).await;
     }
 }

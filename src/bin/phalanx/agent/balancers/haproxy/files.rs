@@ -1,6 +1,6 @@
 //! The two files that the agent keeps for an HAProxy: the server-state file, from which HAProxy
-//! starts, and the notes file with the agent's [`Notes`], which an operator's dump of the state
-//! must not destroy.
+//! starts, and the notes file with the agent's [`AppliedState`], which an operator's dump of the
+//! state must not destroy.
 //!
 //! A row of the state file overrides the configuration. So a server has a row only if it must start
 //! in another state than its line gives it, and the row omits the optional fields: `ssl`, and the
@@ -28,20 +28,20 @@ use serde::{Deserialize, Serialize};
 
 use super::{
     config::ConfigFiles,
-    report::{AdminState, Row, RuntimeState, ServerId},
+    runtime_state::{AdminState, Row, RuntimeState, ServerId},
 };
 
-const STATE_HEAD: &str = "1\n# be_id be_name srv_id srv_name srv_addr srv_op_state srv_admin_state srv_uweight srv_iweight \
+const STATE_HEADER: &str = "1\n# be_id be_name srv_id srv_name srv_addr srv_op_state srv_admin_state srv_uweight srv_iweight \
     srv_time_since_last_change srv_check_status srv_check_result srv_check_health srv_check_state srv_agent_state \
     bk_f_forced_id srv_f_forced_id srv_fqdn srv_port srvrecord\n";
-/// The notes file has this line, each server's row, and a line that begins with [`NOTES`] for each
-/// server on which phalanx has set something.
-const NOTES_HEAD: &str = "# phalanx notes, format 2\n";
-/// The prefix of a line with [`Notes`]. Format 1 had these lines in the state file.
-const NOTES: &str = "# phalanx notes ";
+/// The notes file has this line, each server's row, and a line that begins with [`APPLIED_PREFIX`]
+/// for each server on which phalanx has set something.
+const NOTES_HEADER: &str = "# phalanx notes, format 2\n";
+/// The prefix of a line with [`AppliedState`]. Format 1 had these lines in the state file.
+const APPLIED_PREFIX: &str = "# phalanx notes ";
 /// In format 1, the prefix of a row that HAProxy was not to read.
-const UNMODIFIED: &str = "#unmodified:";
-const UNSAVED: &str =
+const UNMODIFIED_PREFIX: &str = "#unmodified:";
+const UNSAVED_MESSAGE: &str =
     "the state file cannot be written: a restart of HAProxy would not obey at once";
 
 /// The values that phalanx set on a server, saved so that a restarted agent can distinguish them
@@ -52,7 +52,7 @@ const UNSAVED: &str =
     clippy::struct_excessive_bools,
     reason = "independent fields of a stored format"
 )]
-pub(super) struct Notes {
+pub(super) struct AppliedState {
     pub(super) order: Option<AdminState>,
     /// `order` was set for reasons of health, and must not outlast the agent.
     pub(super) is_verdict: bool,
@@ -76,8 +76,8 @@ pub(super) struct Notes {
 }
 
 pub(super) struct StateFiles {
-    state: Option<PathBuf>,
-    notes: PathBuf,
+    state_path: Option<PathBuf>,
+    notes_path: PathBuf,
     /// The hashes of the notes file and the state file as they were last written; `None` if they
     /// may have been overwritten.
     notes_hash: Option<u64>,
@@ -91,30 +91,31 @@ impl StateFiles {
     pub(super) fn open(
         state_path: Option<PathBuf>,
         notes_path: PathBuf,
-    ) -> (Self, Vec<Row>, BTreeMap<ServerId, Notes>) {
+    ) -> (Self, Vec<Row>, BTreeMap<ServerId, AppliedState>) {
         let state_text = state_path
             .as_ref()
             .and_then(|path| read_text(path).ok())
             .unwrap_or_default();
 
         // An earlier version may have run since the notes file was written.
-        let is_format_1 = state_text.contains(NOTES) || state_text.contains(UNMODIFIED);
+        let is_format_1 =
+            state_text.contains(APPLIED_PREFIX) || state_text.contains(UNMODIFIED_PREFIX);
         let notes_text = if is_format_1 {
             None
         } else {
             read_text(&notes_path).ok()
         };
-        let (rows, applied) = read(notes_text.as_ref().unwrap_or(&state_text));
+        let (rows, applied) = parse_saved(notes_text.as_ref().unwrap_or(&state_text));
 
         let pinned = state_text
             .lines()
-            .filter_map(Row::read)
-            .map(|row| row.place())
+            .filter_map(Row::parse)
+            .map(|row| row.server_id())
             .collect();
 
         let files = Self {
-            state: state_path,
-            notes: notes_path,
+            state_path,
+            notes_path,
             notes_hash: None,
             state_hash: None,
             pinned,
@@ -131,20 +132,20 @@ impl StateFiles {
     pub(super) fn save(
         &mut self,
         report: &RuntimeState,
-        applied: &BTreeMap<&ServerId, &Notes>,
+        applied: &BTreeMap<&ServerId, &AppliedState>,
         config: &ConfigFiles,
     ) -> Result<(), String> {
         let rows = state_rows(report, applied, config);
-        let mut state_text = STATE_HEAD.to_owned();
+        let mut state_text = STATE_HEADER.to_owned();
         for (server_id, row) in rows {
             let _ = writeln!(state_text, "{row}");
             self.pinned.insert(server_id);
         }
 
         // A failure to write the notes file must not keep the state file from being written.
-        let notes_text = notes_file(&report.rows, applied);
-        let notes_result = write_if_changed(&self.notes, &notes_text, &mut self.notes_hash);
-        if let Some(path) = &self.state {
+        let notes_text = format_notes_file(&report.rows, applied);
+        let notes_result = write_if_changed(&self.notes_path, &notes_text, &mut self.notes_hash);
+        if let Some(path) = &self.state_path {
             write_if_changed(path, &state_text, &mut self.state_hash)?;
         }
 
@@ -160,35 +161,35 @@ fn write_if_changed(path: &Path, text: &str, written_hash: &mut Option<u64>) -> 
     }
 
     replace(path, text.as_bytes())
-        .map_err(|error| format!("{UNSAVED} ({}: {error})", path.display()))?;
+        .map_err(|error| format!("{UNSAVED_MESSAGE} ({}: {error})", path.display()))?;
     *written_hash = Some(hash);
     Ok(())
 }
 
 /// Parses a notes file, a state file of format 1, or a dump of HAProxy.
-fn read(text: &str) -> (Vec<Row>, BTreeMap<ServerId, Notes>) {
+fn parse_saved(text: &str) -> (Vec<Row>, BTreeMap<ServerId, AppliedState>) {
     let rows = text
         .lines()
-        .map(|line| line.trim_start_matches(UNMODIFIED))
-        .filter_map(Row::read)
+        .map(|line| line.trim_start_matches(UNMODIFIED_PREFIX))
+        .filter_map(Row::parse)
         .collect();
     let applied = text
         .lines()
-        .filter_map(|line| serde_json::from_str(line.strip_prefix(NOTES)?).ok())
+        .filter_map(|line| serde_json::from_str(line.strip_prefix(APPLIED_PREFIX)?).ok())
         .collect();
 
     (rows, applied)
 }
 
-fn notes_file(rows: &[Row], applied: &BTreeMap<&ServerId, &Notes>) -> String {
-    let mut text = NOTES_HEAD.to_owned();
+fn format_notes_file(rows: &[Row], applied: &BTreeMap<&ServerId, &AppliedState>) -> String {
+    let mut text = NOTES_HEADER.to_owned();
     for row in rows {
-        let _ = writeln!(text, "{}", row.lasting());
+        let _ = writeln!(text, "{}", row.stable_line());
     }
 
     for entry in applied {
         let json = serde_json::to_string(&entry).unwrap_or_default();
-        let _ = writeln!(text, "{NOTES}{json}");
+        let _ = writeln!(text, "{APPLIED_PREFIX}{json}");
     }
 
     text
@@ -197,21 +198,21 @@ fn notes_file(rows: &[Row], applied: &BTreeMap<&ServerId, &Notes>) -> String {
 /// The rows of the servers that must not start as they are configured.
 fn state_rows(
     report: &RuntimeState,
-    applied: &BTreeMap<&ServerId, &Notes>,
+    applied: &BTreeMap<&ServerId, &AppliedState>,
     config: &ConfigFiles,
 ) -> BTreeMap<ServerId, String> {
     let serving_sections: BTreeSet<_> = report
         .traffic
         .iter()
-        .filter(|(_, traffic)| traffic.is_open)
+        .filter(|(_, traffic)| traffic.accepts_requests)
         .map(|((pool, _), _)| pool)
         .collect();
-    let nothing_applied = Notes::default();
+    let nothing_applied = AppliedState::default();
 
     let mut rows = BTreeMap::new();
     for row in &report.rows {
         let applied = applied.get(&row.id).copied().unwrap_or(&nothing_applied);
-        let state = config.start_for(row, start_state(row, applied));
+        let state = config.safe_start_state(row, start_state(row, applied));
         let new_address = changed_address(applied);
         let weight = applied
             .weight
@@ -242,7 +243,10 @@ fn state_rows(
             .map(|address| address.port())
             .or(configured_port);
         let ip = new_address.map(|address| address.ip());
-        rows.insert(row.place(), row.saved(state, weight, ip, port, is_down));
+        rows.insert(
+            row.server_id(),
+            row.state_file_line(state, weight, ip, port, is_down),
+        );
     }
 
     rows
@@ -250,12 +254,12 @@ fn state_rows(
 
 /// The state in which a server is to start. A verdict must not outlast the agent, so it is left
 /// out.
-fn start_state(row: &Row, applied: &Notes) -> AdminState {
+fn start_state(row: &Row, applied: &AppliedState) -> AdminState {
     if applied.is_held {
         return AdminState::Maint;
     }
 
-    let state = row.order();
+    let state = row.admin_state();
     if applied.is_verdict && applied.order == Some(state) {
         AdminState::Ready
     } else {
@@ -264,7 +268,7 @@ fn start_state(row: &Row, applied: &Notes) -> AdminState {
 }
 
 /// The address that phalanx has set, if the server's row must contain it.
-fn changed_address(applied: &Notes) -> Option<SocketAddr> {
+fn changed_address(applied: &AppliedState) -> Option<SocketAddr> {
     let address = applied.address?;
     let differs_from_line = applied
         .configured
@@ -287,31 +291,39 @@ mod tests {
     use std::fs;
 
     use super::{
-        super::report::tests::{CHECKED_3_4, place},
+        super::runtime_state::tests::{CHECKED_3_4, web_server},
         *,
     };
 
     const CONFIG: &str = "listen web\nserver web-1 127.0.0.1:18051\n\
         server web-2 127.0.0.1:18052\nserver web-3 localhost:18051";
 
-    fn rows(report: &RuntimeState, applied: &[(&str, Notes)], config: &str) -> Vec<String> {
+    fn saved_rows(
+        report: &RuntimeState,
+        applied: &[(&str, AppliedState)],
+        config: &str,
+    ) -> Vec<String> {
         let applied: BTreeMap<_, _> = applied
             .iter()
-            .map(|(server, state)| (place(server), state.clone()))
+            .map(|(server, state)| (web_server(server), state.clone()))
             .collect();
-        let rows = state_rows(report, &applied.iter().collect(), &ConfigFiles::of(config));
+        let rows = state_rows(
+            report,
+            &applied.iter().collect(),
+            &ConfigFiles::from_text(config),
+        );
 
         rows.into_iter()
-            .filter(|(server, _)| *server != place("slot1"))
+            .filter(|(server, _)| *server != web_server("slot1"))
             .map(|(_, row)| row)
             .collect()
     }
 
     #[test]
     fn a_failure_that_haproxy_saw_is_saved_unless_the_server_is_edited_or_nothing_else_is_up() {
-        let mut report = RuntimeState::read(CHECKED_3_4);
+        let mut report = RuntimeState::parse(CHECKED_3_4);
         assert_eq!(
-            rows(&report, &[], CONFIG),
+            saved_rows(&report, &[], CONFIG),
             ["2 web 2 web-2 - 0 0 1 1 0 1 0 0 0 0 0 0 - 18052 -"]
         );
 
@@ -320,52 +332,53 @@ mod tests {
             CONFIG.replace("1:18052", "2:18052"),
             String::new(),
         ] {
-            assert_eq!(rows(&report, &[], &config), [""; 0], "{config}");
+            assert_eq!(saved_rows(&report, &[], &config), [""; 0], "{config}");
         }
 
         for row in &report.rows {
-            report.traffic.get_mut(&row.id).unwrap().is_open = false;
+            report.traffic.get_mut(&row.id).unwrap().accepts_requests = false;
         }
-        assert_eq!(rows(&report, &[], CONFIG), [""; 0]);
+        assert_eq!(saved_rows(&report, &[], CONFIG), [""; 0]);
     }
 
     #[test]
     fn an_order_is_saved_with_the_configured_port_and_a_verdict_is_not() {
-        let mut report = RuntimeState::read(CHECKED_3_4);
+        let mut report = RuntimeState::parse(CHECKED_3_4);
         report.traffic.clear();
-        report.rows[2].set_order(AdminState::Drain);
-        let mut applied = Notes {
+        report.rows[2].set_admin_state(AdminState::Drain);
+        let mut applied = AppliedState {
             order: Some(AdminState::Drain),
-            ..Notes::default()
+            ..AppliedState::default()
         };
 
         let edited = CONFIG.replace("localhost:18051", "localhost:443");
         assert_eq!(
-            rows(&report, &[("web-3", applied.clone())], &edited),
+            saved_rows(&report, &[("web-3", applied.clone())], &edited),
             ["2 web 3 web-3 - 2 8 1 1 0 1 0 0 0 0 0 0 - 443 -"]
         );
 
         applied.is_verdict = true;
-        assert_eq!(rows(&report, &[("web-3", applied)], CONFIG), [""; 0]);
+        assert_eq!(saved_rows(&report, &[("web-3", applied)], CONFIG), [""; 0]);
     }
 
     #[test]
     fn under_zero_warning_a_drain_is_saved_as_maintenance_and_neither_a_failure_nor_an_enabled_slot()
      {
-        let mut report = RuntimeState::read(CHECKED_3_4);
+        let mut report = RuntimeState::parse(CHECKED_3_4);
         for row in &mut report.rows {
             let state = if row.name() == "web-3" {
                 AdminState::Drain
             } else {
                 AdminState::Ready
             };
-            row.set_order(state);
+            row.set_admin_state(state);
         }
 
-        let saved = |config: &str| state_rows(&report, &BTreeMap::new(), &ConfigFiles::of(config));
+        let saved =
+            |config: &str| state_rows(&report, &BTreeMap::new(), &ConfigFiles::from_text(config));
         assert_eq!(
             saved(CONFIG).into_keys().collect::<Vec<_>>(),
-            ["slot1", "web-2", "web-3"].map(place)
+            ["slot1", "web-2", "web-3"].map(web_server)
         );
 
         let saved = saved(&format!("global\nzero-warning\n{CONFIG}"));
@@ -376,7 +389,7 @@ mod tests {
     }
 
     #[test]
-    fn notes_survive_a_dump_and_are_taken_over_from_a_state_file_of_format_1() {
+    fn the_applied_state_survives_a_dump_and_is_taken_over_from_a_state_file_of_format_1() {
         let dir = tempfile::tempdir().unwrap();
         let state = dir.path().join("state");
 
@@ -389,14 +402,14 @@ mod tests {
 
         let (mut files, rows, applied) = open();
         assert_eq!(rows.len(), 2);
-        assert_eq!(applied[&place("web-1")].order, Some(AdminState::Drain));
+        assert_eq!(applied[&web_server("web-1")].order, Some(AdminState::Drain));
 
         let report = RuntimeState {
             rows,
             ..RuntimeState::default()
         };
         let applied_refs = applied.iter().collect();
-        let config = ConfigFiles::of("backend web");
+        let config = ConfigFiles::from_text("backend web");
         let mut save = || files.save(&report, &applied_refs, &config).unwrap();
 
         save();

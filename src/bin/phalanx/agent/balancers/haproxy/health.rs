@@ -14,14 +14,14 @@ use std::collections::{BTreeMap, BTreeSet};
 use phalanx::lb::{Evidence, Fleet, PoolMember, service_target};
 
 use super::{
-    report::{AdminState, Row, RuntimeState, ServerId, Traffic},
+    runtime_state::{AdminState, Row, RuntimeState, ServerId, Traffic},
     settings::HaProxySettings,
     slots::SpareServers,
 };
 use crate::agent::balancers::{
-    health_reports::Finding,
+    desired_backend::{DesiredBackend, DesiredBackends},
+    health_reports::BalancerCheck,
     report::tally,
-    target::{DesiredBackend, DesiredBackends},
 };
 
 /// A server with everything that its health depends on.
@@ -46,10 +46,10 @@ impl SectionServer<'_> {
 
         let verdict = self
             .target
-            .filter(|target| self.is_meant_by(target))
+            .filter(|target| self.is_subject_of(target))
             .map(|target| &target.verdict);
         let is_selected = verdict.is_some_and(|verdict| verdict.is_selected);
-        let follows_fleet = is_shared || is_selected || !self.traffic.is_judged(self.row);
+        let follows_fleet = is_shared || is_selected || !self.traffic.is_monitored(self.row);
         if !follows_fleet {
             return evidence;
         }
@@ -65,7 +65,7 @@ impl SectionServer<'_> {
     }
 
     /// Whether the verdict on the backend of the server's name is about this service.
-    fn is_meant_by(&self, target: &DesiredBackend) -> bool {
+    fn is_subject_of(&self, target: &DesiredBackend) -> bool {
         let pool = self.row.pool();
         let address = self.row.address();
         let verdict = &target.verdict;
@@ -135,7 +135,12 @@ pub(super) fn pools(
         let members: BTreeMap<_, _> = rows
             .into_iter()
             .filter(|row| !row.is_dormant() && !is_slot(row))
-            .map(|row| (row.name().to_owned(), member(row, report.traffic_of(row))))
+            .map(|row| {
+                (
+                    row.name().to_owned(),
+                    pool_member(row, report.traffic_of(row)),
+                )
+            })
             .collect();
         pools.insert(pool.to_owned(), members);
     }
@@ -143,8 +148,8 @@ pub(super) fn pools(
     pools
 }
 
-fn member(row: &Row, traffic: &Traffic) -> PoolMember {
-    if !traffic.is_judged(row) {
+fn pool_member(row: &Row, traffic: &Traffic) -> PoolMember {
+    if !traffic.is_monitored(row) {
         PoolMember::Unchecked
     } else if traffic.is_down {
         PoolMember::Failing
@@ -156,7 +161,7 @@ fn member(row: &Row, traffic: &Traffic) -> PoolMember {
 /// The last result of HAProxy's checks of each server. A result stays while a new process has not
 /// checked yet.
 #[derive(Default)]
-pub(super) struct CheckResults(BTreeMap<ServerId, Finding>);
+pub(super) struct CheckResults(BTreeMap<ServerId, BalancerCheck>);
 
 impl CheckResults {
     /// Returns the results by the target under which they are shared: the backend's name if that
@@ -167,7 +172,7 @@ impl CheckResults {
         slots: &SpareServers,
         targets: &DesiredBackends,
         settings: &HaProxySettings,
-    ) -> BTreeMap<String, Finding> {
+    ) -> BTreeMap<String, BalancerCheck> {
         let mut previous = std::mem::take(&mut self.0);
 
         let checked_rows = report
@@ -184,7 +189,7 @@ impl CheckResults {
         let mut results = BTreeMap::new();
         let mut ambiguous = BTreeSet::new();
         for row in checked_rows {
-            if row.order() == AdminState::Maint || row.is_unresolved() {
+            if row.admin_state() == AdminState::Maint || row.is_unresolved() {
                 continue;
             }
             let Some(name) = slots.backend_at(&row.id) else {
@@ -197,7 +202,7 @@ impl CheckResults {
             let previous_result = previous
                 .remove(&row.id)
                 .filter(|result| result.address == Some(address));
-            let Some(mut result) = report.traffic_of(row).finding().or(previous_result) else {
+            let Some(mut result) = report.traffic_of(row).check_result().or(previous_result) else {
                 continue;
             };
 
@@ -213,7 +218,7 @@ impl CheckResults {
                 Some(listed) => listed == address,
                 None => !row.is_dynamic(&host_counts),
             };
-            let is_that_backend = slots.has(&row.id) || (is_in_its_pool && is_at_its_address);
+            let is_that_backend = slots.is_slot(&row.id) || (is_in_its_pool && is_at_its_address);
 
             // Each pool of a backend may check it in another way.
             let has_one_pool = target.is_none_or(|target| target.other_pools.is_empty());
@@ -222,7 +227,7 @@ impl CheckResults {
             let is_listed = is_shared_by_name && listed_address.is_some();
             result.pool = if is_listed { None } else { Some(pool.into()) };
             result.address = Some(address);
-            self.0.insert(row.place(), result.clone());
+            self.0.insert(row.server_id(), result.clone());
 
             let key = if is_shared_by_name {
                 name.into()

@@ -3,14 +3,14 @@
 
 mod command;
 mod config;
+mod diagnose;
 mod evidence;
-mod examine;
 mod files;
 mod health;
 mod plan;
 mod processes;
 mod reply;
-mod report;
+mod runtime_state;
 mod settings;
 mod slot_tables;
 mod slots;
@@ -30,68 +30,68 @@ use std::{
 use phalanx::lb::BalancerCondition;
 use tokio::time::Instant;
 
-pub(super) use self::examine::examine;
+pub(super) use self::diagnose::diagnose;
 pub(in crate::agent) use self::settings::HaProxySettings;
 use self::{
     command::SetServer,
     config::ConfigFiles,
     files::StateFiles,
     health::{CheckResults, SectionServer},
-    plan::{Inputs, Reconciler, ServerChanges},
+    plan::{PlanInputs, Reconciler, ServerChanges},
     processes::HaProxyProcesses,
-    report::{AdminState, RuntimeState, ServerId},
-    socket::{ask, runtime_state},
+    runtime_state::{AdminState, RuntimeState, ServerId},
+    socket::{runtime_state, send_command},
     sticky::StickyClients,
 };
 use crate::agent::{
     balancers::{
-        bridge::{Bridge, polling_pause},
-        inbox::times,
+        bridge::{Bridge, poll_interval},
+        inbox::multiply,
         shared_handles::LocalNode,
     },
     clock,
 };
 
 /// A command line must fit `tune.bufsize`, which is 16 kB by default and may be set as low as this.
-const LINE_MAX: usize = 1_000;
+const COMMAND_LINE_LEN_MAX: usize = 1_000;
 /// HAProxy confirms address changes with these words; any other output is a refusal.
 const CONFIRMATIONS: [&str; 3] = ["changed from", "nothing changed", "no need to change"];
-const STOPPED: &str = "HAProxy does not run";
+const STOPPED_MESSAGE: &str = "HAProxy does not run";
 /// The interval between two full polls, for each server. The polls then cost HAProxy about 1.5 % of
 /// a core.
-const FULL_POLL_EACH: Duration = Duration::from_micros(750);
+const FULL_POLL_INTERVAL_PER_SERVER: Duration = Duration::from_micros(750);
 /// The interval between two plans while nothing changes: a base, and an increment per server. These
 /// plans repeat failed writes of the files, and detect the exit of old workers.
-const IDLE_PLAN: Duration = Duration::from_secs(1);
-const IDLE_PLAN_EACH: Duration = Duration::from_millis(6);
+const IDLE_PLAN_INTERVAL_BASE: Duration = Duration::from_secs(1);
+const IDLE_PLAN_INTERVAL_PER_SERVER: Duration = Duration::from_millis(6);
 
 pub(super) struct HaProxy {
     bridge: Bridge,
     settings: HaProxySettings,
     reconciler: Reconciler,
     /// The latest report, or the saved rows until HAProxy has answered.
-    last: RuntimeState,
+    runtime: RuntimeState,
     processes: HaProxyProcesses,
     /// The agent has the fleet's state.
     is_steerable: bool,
     /// Whether the current process has been reconciled with the fleet.
-    is_settled: bool,
+    is_reconciled: bool,
     files: StateFiles,
     config: ConfigFiles,
-    results: CheckResults,
+    check_results: CheckResults,
     /// When the last full poll ended, and the last one with a plan and a report.
     polled_at: Instant,
     planned_at: Instant,
     /// The count of health changes at the last plan; `None` if another plan is due immediately.
-    planned_for: Option<u64>,
+    planned_health_count: Option<u64>,
     /// The last plan, without its commands.
     plan: ServerChanges,
     sticky: StickyClients,
     /// The commands that HAProxy has refused, with its reply, for as long as the server differs
     /// from the fleet.
-    refused: BTreeMap<ServerId, String>,
+    refused_commands: BTreeMap<ServerId, String>,
     /// The scopes for which each server's connections were last counted.
-    scopes: BTreeMap<ServerId, BTreeSet<String>>,
+    counted_scopes: BTreeMap<ServerId, BTreeSet<String>>,
     /// HAProxy's processes have been seen to end.
     is_stopped: bool,
 }
@@ -117,7 +117,7 @@ impl HaProxy {
         let mut haproxy = Self {
             bridge,
             reconciler: Reconciler::new(applied),
-            last: RuntimeState {
+            runtime: RuntimeState {
                 rows,
                 uptime: Duration::MAX,
                 ..RuntimeState::default()
@@ -125,17 +125,17 @@ impl HaProxy {
             processes: HaProxyProcesses::default(),
             is_steerable: false,
             settings,
-            is_settled: false,
+            is_reconciled: false,
             files,
             config: ConfigFiles::default(),
-            results: CheckResults::default(),
+            check_results: CheckResults::default(),
             polled_at: clock::now(),
             planned_at: clock::now(),
-            planned_for: None,
+            planned_health_count: None,
             plan: ServerChanges::default(),
             sticky: StickyClients::default(),
-            refused: BTreeMap::new(),
-            scopes: BTreeMap::new(),
+            refused_commands: BTreeMap::new(),
+            counted_scopes: BTreeMap::new(),
             is_stopped: false,
         };
 
@@ -154,7 +154,7 @@ impl HaProxy {
             return;
         }
 
-        let mut servers = self.reconciler.pool_servers(&self.last, &self.settings);
+        let mut servers = self.reconciler.pool_servers(&self.runtime, &self.settings);
         servers.retain(|server| !self.settings.is_slot_name(&server.name));
 
         let pools = self.settings.pools.iter().cloned().collect();
@@ -165,7 +165,7 @@ impl HaProxy {
         loop {
             self.poll().await;
 
-            let interval = polling_pause(self.last.rows.len());
+            let interval = poll_interval(self.runtime.rows.len());
             let should_continue = self.bridge.wait(interval).await;
             if !should_continue {
                 break;
@@ -173,12 +173,12 @@ impl HaProxy {
         }
 
         self.lift_verdicts().await;
-        if self.is_settled {
+        if self.is_reconciled {
             // Save no check failures: once the agent has stopped, nothing would remove them from
             // the state file.
-            self.last.traffic.clear();
+            self.runtime.traffic.clear();
             let save_result = self.save();
-            self.bridge.log(save_result.err());
+            self.bridge.log_error(save_result.err());
         }
     }
 
@@ -187,26 +187,27 @@ impl HaProxy {
     async fn poll(&mut self) {
         let queries = self.bridge.take_queries();
         let plan_age = self.planned_at.elapsed();
-        let has_changed = self.take_news();
-        let full_poll_interval = times(FULL_POLL_EACH, self.last.rows.len());
+        let has_changed = self.refresh_inputs();
+        let full_poll_interval = multiply(FULL_POLL_INTERVAL_PER_SERVER, self.runtime.rows.len());
 
         let is_query_due = !queries.is_empty() && plan_age >= full_poll_interval / 10;
-        let drain_delay = self.bridge.awaited_after();
+        let drain_delay = self.bridge.drain_poll_delay();
         let is_drain_due = drain_delay.is_some_and(|delay| plan_age >= delay);
-        if has_changed || is_query_due || is_drain_due || !self.is_settled {
-            self.planned_for = None;
+        if has_changed || is_query_due || is_drain_due || !self.is_reconciled {
+            self.planned_health_count = None;
         }
 
-        let is_due = self.planned_for.is_none() || self.polled_at.elapsed() >= full_poll_interval;
+        let is_due =
+            self.planned_health_count.is_none() || self.polled_at.elapsed() >= full_poll_interval;
         if !is_due && self.is_same_process().await {
             return;
         }
 
-        match runtime_state(&self.settings.socket, &self.last.rows).await {
-            Ok(report) if self.is_plan_current() && report.repeats(&self.last) => {
-                self.last = report;
+        match runtime_state(&self.settings.socket, &self.runtime.rows).await {
+            Ok(report) if self.is_plan_current() && report.is_equivalent_to(&self.runtime) => {
+                self.runtime = report;
             }
-            Ok(report) if report.process.is_some() => self.answered(report).await,
+            Ok(report) if report.process.is_some() => self.on_runtime_state(report).await,
             Ok(_) => self.on_unreachable("the reply is not from a stats socket"),
             Err(error) if has_no_listener(&error) => self.on_closed(&error),
             Err(error) => self.on_unreachable(error),
@@ -216,7 +217,7 @@ impl HaProxy {
     }
 
     /// Reads the fleet's state and HAProxy's configuration, and returns whether either has changed.
-    fn take_news(&mut self) -> bool {
+    fn refresh_inputs(&mut self) -> bool {
         let has_changed = self.bridge.refresh();
         self.is_steerable = has_changed.is_some();
 
@@ -232,54 +233,55 @@ impl HaProxy {
     }
 
     async fn is_same_process(&self) -> bool {
-        let reply = ask(&self.settings.socket, "show info").await;
-        reply.is_ok_and(|info| RuntimeState::read(&info).continues(&self.last))
+        let reply = send_command(&self.settings.socket, "show info").await;
+        reply.is_ok_and(|info| RuntimeState::parse(&info).is_same_process_as(&self.runtime))
     }
 
     /// Whether the last plan and report remain valid, as long as HAProxy's state does not change.
     fn is_plan_current(&self) -> bool {
         let health_count = self.bridge.node.health_changes.load(SeqCst);
-        if self.planned_for != Some(health_count) {
+        if self.planned_health_count != Some(health_count) {
             return false;
         }
 
-        let plan_interval = IDLE_PLAN + times(IDLE_PLAN_EACH, self.last.rows.len());
+        let plan_interval = IDLE_PLAN_INTERVAL_BASE
+            + multiply(IDLE_PLAN_INTERVAL_PER_SERVER, self.runtime.rows.len());
         if self.planned_at.elapsed() >= plan_interval {
             return false;
         }
 
         // A deleted state file must be written again.
         let state_file = self.settings.state_file.as_ref();
-        !self.steers() || state_file.is_none_or(|file| file.exists())
+        !self.may_steer() || state_file.is_none_or(|file| file.exists())
     }
 
     /// Reconciles HAProxy with the fleet from a fresh `report`, and reports the result.
-    async fn answered(&mut self, report: RuntimeState) {
-        if !report.continues(&self.last)
+    async fn on_runtime_state(&mut self, report: RuntimeState) {
+        if !report.is_same_process_as(&self.runtime)
             && let Some(process) = report.process
         {
             self.on_new_process(process, report.uptime).await;
         }
 
-        self.last = report;
-        self.planned_for = Some(self.bridge.node.health_changes.load(SeqCst));
+        self.runtime = report;
+        self.planned_health_count = Some(self.bridge.node.health_changes.load(SeqCst));
         self.report_pools();
 
-        let commands = self.settle();
+        let commands = self.plan_commands();
         if !commands.is_empty() {
             self.send_and_verify(commands).await;
         }
 
-        if self.is_settled {
+        if self.is_reconciled {
             let save_result = self.save();
             let error = self.refusal().or(save_result.err());
-            self.bridge.log(error);
+            self.bridge.log_error(error);
 
             self.report().await;
             self.planned_at = clock::now();
         } else {
             self.bridge.report_unsteered(); // slots and counts are not known yet
-            if self.bridge.is_adrift() {
+            if self.bridge.is_stale() {
                 self.lift_verdicts().await;
             }
         }
@@ -287,27 +289,30 @@ impl HaProxy {
 
     /// Sends the commands, and reads HAProxy's state again.
     async fn send_and_verify(&mut self, commands: Vec<SetServer>) {
-        let error = self.order(&commands).await;
+        let error = self.send_commands(&commands).await;
 
         // Only a fresh poll shows that HAProxy has applied the commands, and counts the requests
         // that arrived until it did.
-        let reply = runtime_state(&self.settings.socket, &self.last.rows).await;
+        let reply = runtime_state(&self.settings.socket, &self.runtime.rows).await;
         match reply {
-            Ok(report) if report.continues(&self.last) => self.last = report,
-            _ => self.is_settled = false,
+            Ok(report) if report.is_same_process_as(&self.runtime) => self.runtime = report,
+            _ => self.is_reconciled = false,
         }
 
         if let Some(error) = error {
-            self.note_refusals(commands, &error);
+            self.track_refusals(commands, &error);
         }
     }
 
     async fn on_new_process(&mut self, process: u32, uptime: Duration) {
         let previous_addresses = self.addresses();
-        self.bridge.witness.ledger.set_listed(previous_addresses);
+        self.bridge
+            .drain_tracker
+            .ledger
+            .set_listed(previous_addresses);
 
-        let worker = self.processes.replace(process, &self.settings).await;
-        self.is_settled = false;
+        let worker = self.processes.on_new_worker(process, &self.settings).await;
+        self.is_reconciled = false;
         self.is_stopped = false;
         self.files.on_new_process();
 
@@ -319,38 +324,39 @@ impl HaProxy {
             BTreeMap::new()
         };
 
-        let tables = ask(&self.settings.socket, "show table").await;
+        let tables = send_command(&self.settings.socket, "show table").await;
         self.sticky.has_tables = !tables.is_ok_and(|tables| tables.trim().is_empty());
     }
 
     /// Stores the commands that HAProxy has not carried out, with its `error`.
-    fn note_refusals(&mut self, commands: Vec<SetServer>, error: &str) {
+    fn track_refusals(&mut self, commands: Vec<SetServer>, error: &str) {
         let rows: BTreeMap<_, _> = self
-            .last
+            .runtime
             .rows
             .iter()
-            .map(|row| (row.place(), row))
+            .map(|row| (row.server_id(), row))
             .collect();
 
         for command in commands {
-            let row = rows.get(&command.place);
+            let row = rows.get(&command.server_id);
             let is_refused = row.is_some_and(|row| !command.is_in_effect(row));
             if is_refused {
                 let message = format!("HAProxy refuses `{command}`: {error}");
-                self.refused.insert(command.place.clone(), message);
+                self.refused_commands
+                    .insert(command.server_id.clone(), message);
             }
         }
     }
 
     fn report_pools(&mut self) {
         let is_slot = |row: &_| self.reconciler.is_slot(row, &self.settings);
-        let pools = health::pools(&self.last, &self.settings, is_slot);
+        let pools = health::pools(&self.runtime, &self.settings, is_slot);
         self.bridge.report_pools(pools);
     }
 
     /// Whether the agent may change HAProxy and its files.
-    fn steers(&self) -> bool {
-        !self.bridge.is_observing() && self.last.low_level.is_none()
+    fn may_steer(&self) -> bool {
+        !self.bridge.is_observing() && self.runtime.insufficient_level.is_none()
     }
 
     /// The reason why HAProxy takes no orders; `None` if it does, or if the agent only observes.
@@ -358,26 +364,26 @@ impl HaProxy {
         if self.bridge.is_observing() {
             None
         } else {
-            self.last.refusal()
+            self.runtime.refusal()
         }
     }
 
     async fn lift_verdicts(&mut self) {
-        if self.steers() {
-            let commands = self.reconciler.lift_verdicts(&mut self.last);
-            self.order(&commands).await;
+        if self.may_steer() {
+            let commands = self.reconciler.lift_verdicts(&mut self.runtime);
+            self.send_commands(&commands).await;
         }
     }
 
     /// Plans the commands to send: none while the fleet's state is unknown.
-    fn settle(&mut self) -> Vec<SetServer> {
+    fn plan_commands(&mut self) -> Vec<SetServer> {
         if !self.is_steerable {
             return Vec::new();
         }
 
-        let is_new = !self.is_settled;
-        self.is_settled = true;
-        let may_steer = self.steers();
+        let is_new = !self.is_reconciled;
+        self.is_reconciled = true;
+        let may_steer = self.may_steer();
 
         let mut commands = if is_new && may_steer {
             self.restore_ports()
@@ -387,7 +393,7 @@ impl HaProxy {
 
         let targets = self.bridge.targets();
         self.reconciler
-            .fill_slots(&self.last, targets, &self.settings);
+            .fill_slots(&self.runtime, targets, &self.settings);
         if may_steer && !self.bridge.node.fleet.is_frozen() {
             let tables = &mut self.reconciler.slots.tables;
             tables.publish(&self.bridge.node.cluster);
@@ -396,27 +402,27 @@ impl HaProxy {
         self.follow_scopes();
 
         let is_ordered_to_maint =
-            |id: &ServerId| self.reconciler.ordered(id) == Some(AdminState::Maint);
+            |id: &ServerId| self.reconciler.applied_order(id) == Some(AdminState::Maint);
         let sticky_timeout = self.settings.sticky_timeout();
         let sticky_cut_off =
             self.sticky
-                .update_sealed(&self.last, sticky_timeout, is_ordered_to_maint);
+                .update_cut_off(&self.runtime, sticky_timeout, is_ordered_to_maint);
 
         let Bridge { node, scopes, .. } = &self.bridge;
-        let inputs = Inputs {
+        let inputs = PlanInputs {
             targets: self.bridge.targets(),
             scopes,
-            sealed: &sticky_cut_off,
+            sticky_cut_off: &sticky_cut_off,
             settings: &self.settings,
             config: &self.config,
-            may_cut: self.sticky.may_maintenance_cut(),
+            may_close_connections: self.sticky.may_maintenance_close_connections(),
             is_new,
-            judge: &|servers| excluded_by_fleet(node, servers),
+            excluded_by_health: &|servers| excluded_by_fleet(node, servers),
         };
         self.plan = if may_steer {
-            self.reconciler.settle(&mut self.last, &inputs)
+            self.reconciler.reconcile(&mut self.runtime, &inputs)
         } else {
-            self.reconciler.rehearse(&self.last, &inputs)
+            self.reconciler.dry_run(&self.runtime, &inputs)
         };
         commands.append(&mut self.plan.commands);
 
@@ -425,13 +431,13 @@ impl HaProxy {
     }
 
     fn follow_scopes(&mut self) {
-        let servers = self.reconciler.pool_servers(&self.last, &self.settings);
+        let servers = self.reconciler.pool_servers(&self.runtime, &self.settings);
         self.bridge.follow_scopes(&servers);
     }
 
     /// Forgets the refused commands of the servers that no longer differ from the fleet.
     fn forget_resolved_refusals(&mut self) {
-        self.refused.retain(|server_id, _| {
+        self.refused_commands.retain(|server_id, _| {
             let backend = self.reconciler.slots.backend_at(server_id);
             backend.is_some_and(|name| self.plan.differences.contains_key(name))
         });
@@ -440,13 +446,13 @@ impl HaProxy {
     /// Plans the commands for the servers that have started with an outdated port from the state
     /// file.
     fn restore_ports(&mut self) -> Vec<SetServer> {
-        if !self.config.are_older_than(self.last.uptime) {
+        if !self.config.are_older_than(self.runtime.uptime) {
             return Vec::new(); // an edit must not take effect before its reload
         }
 
         let pinned_servers = std::mem::take(&mut self.files.pinned);
         let mut commands = Vec::new();
-        for row in &mut self.last.rows {
+        for row in &mut self.runtime.rows {
             let Some(line) = self.config.line(&row.id) else {
                 continue;
             };
@@ -460,24 +466,26 @@ impl HaProxy {
     }
 
     /// Sends the commands, and returns HAProxy's first error.
-    async fn order(&mut self, commands: &[SetServer]) -> Option<String> {
+    async fn send_commands(&mut self, commands: &[SetServer]) -> Option<String> {
         let socket = self.settings.socket.display();
 
         let mut lines: Vec<String> = Vec::new();
         for text in commands.iter().map(SetServer::to_string) {
-            self.planned_for = None;
+            self.planned_health_count = None;
             tracing::info!(%socket, "sending to HAProxy: {text}");
 
             match lines.last_mut() {
-                Some(line) if line.len() + text.len() < LINE_MAX => line.extend([";", &text]),
+                Some(line) if line.len() + text.len() < COMMAND_LINE_LEN_MAX => {
+                    line.extend([";", &text])
+                }
                 _ => lines.push(text),
             }
         }
 
         let mut first_error = None;
         for line in lines {
-            let Ok(reply) = ask(&self.settings.socket, &line).await else {
-                self.is_settled = false; // everything is reconciled once HAProxy answers
+            let Ok(reply) = send_command(&self.settings.socket, &line).await else {
+                self.is_reconciled = false; // everything is reconciled once HAProxy answers
                 continue;
             };
 
@@ -498,34 +506,35 @@ impl HaProxy {
 
     /// Updates the files, so that a restarted HAProxy obeys from its first request.
     fn save(&mut self) -> Result<(), String> {
-        if !self.steers() {
+        if !self.may_steer() {
             return Ok(());
         }
 
-        let applied = self.reconciler.notes().collect();
-        self.files.save(&self.last, &applied, &self.config)
+        let applied = self.reconciler.applied_states().collect();
+        self.files.save(&self.runtime, &applied, &self.config)
     }
 
     /// Handles a socket without a listener. The next HAProxy starts from the state file, so that is
     /// kept current.
     fn on_closed(&mut self, error: &io::Error) {
         // No process has read the configuration.
-        self.last.process = None;
-        self.last.traffic = HashMap::new();
-        self.last.uptime = Duration::MAX;
+        self.runtime.process = None;
+        self.runtime.traffic = HashMap::new();
+        self.runtime.uptime = Duration::MAX;
 
-        self.is_settled = false;
-        self.settle();
-        let is_planned = std::mem::take(&mut self.is_settled);
+        self.is_reconciled = false;
+        self.plan_commands();
+        let is_planned = std::mem::take(&mut self.is_reconciled);
         let save_result = if is_planned { self.save() } else { Ok(()) };
 
         // The search for a process that is starting is repeated only for a drain.
-        if !self.is_stopped || self.bridge.is_last_look || self.bridge.awaited_after().is_some() {
-            self.is_stopped = self.processes.are_gone();
+        if !self.is_stopped || self.bridge.is_final_poll || self.bridge.drain_poll_delay().is_some()
+        {
+            self.is_stopped = self.processes.have_all_exited();
         }
 
-        if self.bridge.is_last_look && self.has_never_started() {
-            self.bridge.report_stopped(STOPPED);
+        if self.bridge.is_final_poll && self.has_never_started() {
+            self.bridge.report_stopped(STOPPED_MESSAGE);
             return;
         }
 
@@ -536,13 +545,13 @@ impl HaProxy {
 
         // Unless its state file is current, the next HAProxy may miss a drain.
         match save_result {
-            Ok(()) if is_planned => self.bridge.report_stopped(STOPPED),
+            Ok(()) if is_planned => self.bridge.report_stopped(STOPPED_MESSAGE),
             Ok(()) => self.bridge.report_unsteered(),
             Err(error) => self
                 .bridge
                 .report_silence(BalancerCondition::Outdated, error),
         }
-        self.bridge.log(Some(STOPPED.into()));
+        self.bridge.log_error(Some(STOPPED_MESSAGE.into()));
     }
 
     /// Whether no HAProxy has left a trace here: a saved server, a socket or a process. One socket
@@ -555,11 +564,11 @@ impl HaProxy {
         let has_no_sockets = [master, &self.settings.socket]
             .iter()
             .all(|socket| matches!(socket.try_exists(), Ok(false)));
-        if !has_no_sockets || !self.last.rows.is_empty() {
+        if !has_no_sockets || !self.runtime.rows.is_empty() {
             return false;
         }
 
-        super::process::HostProcess::named(|name| name.starts_with("haproxy")).is_empty()
+        super::process::HostProcess::list_by_name(|name| name.starts_with("haproxy")).is_empty()
     }
 
     fn on_unreachable(&mut self, error: impl Display) {
@@ -570,8 +579,8 @@ impl HaProxy {
 
         self.bridge
             .report_silence(BalancerCondition::Unreachable, &reason);
-        self.bridge.log(Some(reason));
-        self.planned_for = None;
+        self.bridge.log_error(Some(reason));
+        self.planned_health_count = None;
     }
 }
 

@@ -16,25 +16,25 @@ use std::{
 use tokio::time::Instant;
 
 use super::{
-    config::paths_of,
-    report::{RuntimeState, ServerId},
+    config::config_paths,
+    runtime_state::{RuntimeState, ServerId},
     settings::HaProxySettings,
-    socket::{ask, listener},
+    socket::{listener_pid, send_command},
 };
 use crate::agent::{
     balancers::{
         address_ledger::UpstreamConnection,
+        drain_tracker::ProcessSnapshot,
         process::{HostProcess, in_any_listing},
         sockets::connections_of,
-        witness::Census,
     },
     clock,
 };
 
 /// The minimum interval between two queries to an old worker through the master.
-const ASKED_APART: Duration = Duration::from_secs(1);
+const WORKER_QUERY_INTERVAL: Duration = Duration::from_secs(1);
 
-pub(super) const UNSEEN: &str = "the agent sees no process of HAProxy, so it would miss the old workers of a reload; \
+pub(super) const HIDDEN_PROCESSES_MESSAGE: &str = "the agent sees no process of HAProxy, so it would miss the old workers of a reload; \
     set `master`, or run the agent in HAProxy's PID namespace";
 
 /// The servers of an old worker that have connections, each with its address and their number.
@@ -48,20 +48,20 @@ pub(super) struct HaProxyProcesses {
     visible: BTreeMap<u32, HostProcess>,
     /// The name of the last visible worker, and the files that it was started with.
     program: Option<(String, Vec<PathBuf>)>,
-    answers: BTreeMap<u32, WorkerAnswer>,
+    replies: BTreeMap<u32, WorkerReply>,
 }
 
 /// An old worker's last reply through the master.
-struct WorkerAnswer {
+struct WorkerReply {
     /// `None` if the worker did not answer.
-    busy: Option<BusyServers>,
+    busy_servers: Option<BusyServers>,
     /// `None` if the query timed out. Such a worker is never queried again.
-    ask_again_at: Option<Instant>,
+    next_query_at: Option<Instant>,
 }
 
-impl WorkerAnswer {
+impl WorkerReply {
     fn is_outdated(&self) -> bool {
-        self.ask_again_at
+        self.next_query_at
             .is_some_and(|next_query_at| next_query_at <= clock::now())
     }
 }
@@ -80,7 +80,7 @@ fn is_own_listener(arguments: &[String]) -> bool {
 /// The ids of the workers that a process was started to replace.
 fn predecessors(process: HostProcess) -> Vec<u32> {
     let ids = process
-        .words()
+        .arguments()
         .into_iter()
         .skip_while(|word| word != "-sf" && word != "-st")
         .skip(1);
@@ -90,11 +90,11 @@ fn predecessors(process: HostProcess) -> Vec<u32> {
 /// Whether a process began before a worker, in its container and with its files. The workers in
 /// between may have exited.
 fn is_earlier_run(process: HostProcess, worker: HostProcess) -> bool {
-    let paths = paths_of(worker);
+    let paths = config_paths(worker);
 
     process < worker
         && !paths.is_empty()
-        && paths_of(process) == paths
+        && config_paths(process) == paths
         && process.container() == worker.container()
 }
 
@@ -106,7 +106,7 @@ fn has_parent_in(process: HostProcess, processes: &BTreeSet<HostProcess>) -> boo
 
 impl HaProxyProcesses {
     /// Handles a new worker, and returns it if it is visible.
-    pub(super) async fn replace(
+    pub(super) async fn on_new_worker(
         &mut self,
         worker_id: u32,
         settings: &HaProxySettings,
@@ -115,24 +115,25 @@ impl HaProxyProcesses {
 
         // In a container HAProxy has other ids, but the kernel reports which process has opened its
         // sockets.
-        let by_id = HostProcess::of(worker_id).filter(|process| is_haproxy(&process.words()));
+        let by_id =
+            HostProcess::from_id(worker_id).filter(|process| is_haproxy(&process.arguments()));
         let mut identified = Vec::from_iter(by_id);
         for socket in self.master.iter().chain([&settings.socket]) {
-            let opener = listener(socket).await.and_then(HostProcess::of);
-            identified.extend(opener.filter(|process| is_own_listener(&process.words())));
+            let opener = listener_pid(socket).await.and_then(HostProcess::from_id);
+            identified.extend(opener.filter(|process| is_own_listener(&process.arguments())));
         }
 
-        let name = self.name(&identified);
-        let same_name = HostProcess::named(|other| name.as_deref() == Some(other));
-        self.search(identified, &same_name, worker_id);
+        let name = self.process_name(&identified);
+        let same_name = HostProcess::list_by_name(|other| name.as_deref() == Some(other));
+        self.update_visible(identified, &same_name, worker_id);
 
         let worker = self.visible.get(&worker_id).copied();
-        self.program = worker.map(|worker| (worker.name(), paths_of(worker)));
+        self.program = worker.map(|worker| (worker.name(), config_paths(worker)));
         worker
     }
 
     /// The name of the oldest living process among the visible and the `identified` ones.
-    fn name(&self, identified: &[HostProcess]) -> Option<String> {
+    fn process_name(&self, identified: &[HostProcess]) -> Option<String> {
         let processes: BTreeSet<_> = self.visible.values().chain(identified).collect();
 
         // A process can exit between the two reads, and has no name then.
@@ -145,7 +146,12 @@ impl HaProxyProcesses {
 
     /// Adds the `identified` processes, and then those of the `same_name` that are masters,
     /// workers, predecessors or successors of the known ones.
-    fn search(&mut self, identified: Vec<HostProcess>, same_name: &[HostProcess], current: u32) {
+    fn update_visible(
+        &mut self,
+        identified: Vec<HostProcess>,
+        same_name: &[HostProcess],
+        current: u32,
+    ) {
         let mut related: BTreeSet<_> = self
             .visible
             .values()
@@ -186,7 +192,7 @@ impl HaProxyProcesses {
 
     /// Whether the agent has seen HAProxy's processes, all have ended, and none is starting with
     /// the same files.
-    pub(super) fn are_gone(&self) -> bool {
+    pub(super) fn have_all_exited(&self) -> bool {
         let Some((name, paths)) = &self.program else {
             return false;
         };
@@ -197,19 +203,27 @@ impl HaProxyProcesses {
 
         let is_starting = in_any_listing(
             |other| other == name,
-            |listed| listed.iter().any(|process| paths_of(*process) == *paths),
+            |listed| {
+                listed
+                    .iter()
+                    .any(|process| config_paths(*process) == *paths)
+            },
         );
         !is_starting
     }
 
     /// Takes a snapshot of the processes beside the worker whose `state` has just been read.
-    pub(super) async fn census(&mut self, state: &RuntimeState) -> Census {
-        let mut snapshot = Census::default();
-        snapshot.fault = self.count(state, &mut snapshot).await.err();
+    pub(super) async fn snapshot(&mut self, state: &RuntimeState) -> ProcessSnapshot {
+        let mut snapshot = ProcessSnapshot::default();
+        snapshot.error = self.fill_snapshot(state, &mut snapshot).await.err();
         snapshot
     }
 
-    async fn count(&mut self, state: &RuntimeState, snapshot: &mut Census) -> Result<(), String> {
+    async fn fill_snapshot(
+        &mut self,
+        state: &RuntimeState,
+        snapshot: &mut ProcessSnapshot,
+    ) -> Result<(), String> {
         let current = state.process.unwrap_or_default();
         snapshot.current.insert(current);
         let was_visible = self.visible.contains_key(&current);
@@ -240,7 +254,7 @@ impl HaProxyProcesses {
             hidden = old_ids;
             hidden.retain(|id| *id != current && !old.contains_key(id));
         } else if !self.visible.contains_key(&current) {
-            snapshot.unseen = Some(UNSEEN.into());
+            snapshot.hidden_reason = Some(HIDDEN_PROCESSES_MESSAGE.into());
         }
 
         if is_reloading {
@@ -248,7 +262,7 @@ impl HaProxyProcesses {
         }
 
         snapshot.old = old.keys().chain(&hidden).copied().collect();
-        self.answers.retain(|id, _| snapshot.old.contains(id));
+        self.replies.retain(|id, _| snapshot.old.contains(id));
 
         if hidden.is_empty() {
             let old_workers: Vec<_> = old.into_values().collect();
@@ -276,12 +290,12 @@ impl HaProxyProcesses {
     /// this `state`.
     fn search_for_successor(&mut self, state: &RuntimeState) -> bool {
         let current = state.process.unwrap_or_default();
-        let name = self.name(&[]);
+        let name = self.process_name(&[]);
 
         in_any_listing(
             |other| name.as_deref() == Some(other),
             |same_name| {
-                self.search(Vec::new(), same_name, current);
+                self.update_visible(Vec::new(), same_name, current);
                 self.has_successor(current, state)
             },
         )
@@ -315,19 +329,19 @@ impl HaProxyProcesses {
             ));
         };
 
-        let last_reply = self.answers.get(&worker);
-        if last_reply.is_none_or(WorkerAnswer::is_outdated) {
+        let last_reply = self.replies.get(&worker);
+        if last_reply.is_none_or(WorkerReply::is_outdated) {
             let reply = query_old_worker(master, worker).await;
-            self.answers.insert(worker, reply);
+            self.replies.insert(worker, reply);
         }
 
-        let servers = self.answers[&worker].busy.clone();
+        let servers = self.replies[&worker].busy_servers.clone();
         servers.ok_or_else(|| format!("the old worker {worker} does not answer through the master"))
     }
 
     /// Ends the connections of the old workers' servers that `is_closing`, one by one: old workers
     /// refuse `shutdown sessions`.
-    pub(super) async fn close(
+    pub(super) async fn close_connections(
         &mut self,
         workers: &BTreeSet<u32>,
         is_closing: impl Fn(&ServerId, SocketAddr) -> bool,
@@ -351,23 +365,23 @@ impl HaProxyProcesses {
     }
 }
 
-async fn query_old_worker(master: &Path, worker: u32) -> WorkerAnswer {
-    let reply = ask(master, &format!("@!{worker} show stat -1 5 -1")).await;
+async fn query_old_worker(master: &Path, worker: u32) -> WorkerReply {
+    let reply = send_command(master, &format!("@!{worker} show stat -1 5 -1")).await;
 
     let next_query_at = match &reply {
         Err(error) if error.kind() == ErrorKind::TimedOut => None,
-        _ => Some(clock::now() + ASKED_APART),
+        _ => Some(clock::now() + WORKER_QUERY_INTERVAL),
     };
 
-    WorkerAnswer {
-        busy: busy_in(&reply.unwrap_or_default()),
-        ask_again_at: next_query_at,
+    WorkerReply {
+        busy_servers: parse_busy_servers(&reply.unwrap_or_default()),
+        next_query_at,
     }
 }
 
 /// Ends each session of an old worker whose line of `show sess` contains one of the `patterns`.
 async fn shut_down_sessions(master: &Path, worker: u32, patterns: &[String]) {
-    let reply = ask(master, &format!("@!{worker} show sess")).await;
+    let reply = send_command(master, &format!("@!{worker} show sess")).await;
     let sessions = reply.unwrap_or_default();
 
     for line in sessions.lines() {
@@ -380,15 +394,15 @@ async fn shut_down_sessions(master: &Path, worker: u32, patterns: &[String]) {
 
         if id.bytes().all(|byte| byte.is_ascii_alphanumeric()) {
             // The next snapshot shows whether the session has ended.
-            let _ = ask(master, &format!("@!{worker} shutdown session {id}")).await;
+            let _ = send_command(master, &format!("@!{worker} shutdown session {id}")).await;
         }
     }
 }
 
 /// Reads the statistics of a worker's frontends and servers. A master that is reloading answers
 /// with nothing.
-fn busy_in(reply: &str) -> Option<BusyServers> {
-    let servers = RuntimeState::read(reply).traffic;
+fn parse_busy_servers(reply: &str) -> Option<BusyServers> {
+    let servers = RuntimeState::parse(reply).traffic;
     if servers.is_empty() {
         return None;
     }
@@ -403,12 +417,12 @@ fn busy_in(reply: &str) -> Option<BusyServers> {
 
 /// Queries a master for its current workers and its old ones; `None` if none answers.
 pub(super) async fn listed_workers(master: &Path) -> Option<[BTreeSet<u32>; 2]> {
-    let reply = ask(master, "show proc").await.ok()?;
-    workers_in(&reply)
+    let reply = send_command(master, "show proc").await.ok()?;
+    parse_workers(&reply)
 }
 
 /// Parses the output of `show proc`; `None` if it is not that of a master.
-fn workers_in(output: &str) -> Option<[BTreeSet<u32>; 2]> {
+fn parse_workers(output: &str) -> Option<[BTreeSet<u32>; 2]> {
     if !output.contains("# workers") {
         return None;
     }
@@ -445,7 +459,7 @@ mod tests {
     }
 
     #[test]
-    fn the_master_process_tells_which_workers_are_old() {
+    fn the_master_process_reports_which_workers_are_old() {
         let text = "#<PID>          <type>          <reloads>       <uptime>        <version>      \n\
              29137           master          1 [failed: 0]   0d00h00m07s     2.6.12-1+deb12u4\n\
              # workers\n\
@@ -454,7 +468,7 @@ mod tests {
              29139           worker          1               0d00h00m06s     2.6.12-1+deb12u4\n\
              # programs\n\n";
 
-        assert_eq!(workers_in(text), Some([[29456].into(), [29139].into()]));
-        assert_eq!(workers_in(""), None);
+        assert_eq!(parse_workers(text), Some([[29456].into(), [29139].into()]));
+        assert_eq!(parse_workers(""), None);
     }
 }

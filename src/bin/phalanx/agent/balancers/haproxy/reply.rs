@@ -3,7 +3,7 @@
 
 use std::{sync::Arc, time::Duration};
 
-use super::report::{Row, RuntimeState, ServerId, Traffic};
+use super::runtime_state::{Row, RuntimeState, ServerId, Traffic};
 
 /// The query for a [`RuntimeState`]. Server statistics come last because they quote text from
 /// backends.
@@ -12,7 +12,7 @@ pub(super) const QUERY: &str = "show cli level;show info;show servers state;show
 const ROWS_TITLE: &str = "# be_id ";
 const STATISTICS_TITLE: &str = "# pxname";
 /// The columns of `show stat` that a [`Traffic`] is made of.
-const TEXTS: [&str; 7] = [
+const TEXT_COLUMNS: [&str; 7] = [
     "svname",
     "status",
     "check_status",
@@ -21,14 +21,14 @@ const TEXTS: [&str; 7] = [
     "cookie",
     "tracked",
 ];
-const NUMBERS: [&str; 4] = ["scur", "qcur", "stot", "bck"];
+const NUMBER_COLUMNS: [&str; 4] = ["scur", "qcur", "stot", "bck"];
 
-/// The positions of [`TEXTS`] and of [`NUMBERS`].
+/// The positions of [`TEXT_COLUMNS`] and of [`NUMBER_COLUMNS`].
 type Columns = ([Option<usize>; 7], [Option<usize>; 4]);
 
 impl RuntimeState {
     /// Parses the complete reply to a query.
-    pub(super) fn read(reply: &str) -> Self {
+    pub(super) fn parse(reply: &str) -> Self {
         let mut reader = ReplyReader::default();
         reader.read(reply);
         reader.finish()
@@ -40,16 +40,16 @@ pub(super) struct ReplyReader<'a> {
     state: RuntimeState,
     /// The rows of the previous reply. New rows share their names, so that all maps of servers have
     /// one copy.
-    known: &'a [Row],
+    previous_rows: &'a [Row],
     has_rows: bool,
     /// `None` until the statistics begin.
     columns: Option<Columns>,
 }
 
 impl<'a> ReplyReader<'a> {
-    pub(super) fn after(previous_rows: &'a [Row]) -> Self {
+    pub(super) fn with_previous_rows(previous_rows: &'a [Row]) -> Self {
         let mut reader = Self {
-            known: previous_rows,
+            previous_rows,
             ..Self::default()
         };
         reader.state.rows.reserve_exact(previous_rows.len());
@@ -61,7 +61,7 @@ impl<'a> ReplyReader<'a> {
         while self.columns.is_none()
             && let Some((line, rest)) = text.split_once('\n')
         {
-            self.read_head(line);
+            self.read_head_line(line);
             text = rest;
         }
 
@@ -73,7 +73,7 @@ impl<'a> ReplyReader<'a> {
         while let Some(rest) = read_csv_line(text, &mut line) {
             text = rest;
 
-            let (name, traffic) = traffic(&line, columns);
+            let (name, traffic) = parse_traffic(&line, columns);
             let template = self.state.rows.get(self.state.traffic.len());
             let server_id = shared_id(template, line[0], name);
             self.state.traffic.insert(server_id, traffic);
@@ -104,18 +104,21 @@ impl<'a> ReplyReader<'a> {
     }
 
     /// Reads one of the lines up to the title of the statistics.
-    fn read_head(&mut self, line: &str) {
+    fn read_head_line(&mut self, line: &str) {
         let state = &mut self.state;
 
         if line.starts_with(STATISTICS_TITLE) {
             let position = |title| line.split(',').position(|column| column == title);
-            self.columns = Some((TEXTS.map(position), NUMBERS.map(position)));
+            self.columns = Some((TEXT_COLUMNS.map(position), NUMBER_COLUMNS.map(position)));
             state.traffic.reserve(state.rows.len());
         } else if !self.has_rows {
             self.has_rows = line.starts_with(ROWS_TITLE);
             read_info_line(state, line);
-        } else if let Some(mut row) = Row::read(line) {
-            let template = self.known.get(state.rows.len()).or(state.rows.last());
+        } else if let Some(mut row) = Row::parse(line) {
+            let template = self
+                .previous_rows
+                .get(state.rows.len())
+                .or(state.rows.last());
             row.id = shared_id(template, row.pool(), row.name());
             state.rows.push(row);
         }
@@ -135,9 +138,9 @@ fn read_info_line(state: &mut RuntimeState, line: &str) {
     if line.starts_with("Version: 2.") || line.starts_with("Version: 3.0") {
         state.parses_in_master = true;
     }
-    if state.low_level.is_none() {
+    if state.insufficient_level.is_none() {
         let mut low_levels = ["operator", "user"].into_iter();
-        state.low_level = low_levels.find(|level| *level == line);
+        state.insufficient_level = low_levels.find(|level| *level == line);
     }
 }
 
@@ -147,12 +150,12 @@ fn shared_id(template: Option<&Row>, pool: &str, name: &str) -> ServerId {
         return (pool.into(), name.into());
     };
 
-    let pool = shared_text(&template.id.0, pool);
-    let name = shared_text(&template.id.1, name);
+    let pool = shared_str(&template.id.0, pool);
+    let name = shared_str(&template.id.1, name);
     (pool, name)
 }
 
-fn shared_text(existing: &Arc<str>, text: &str) -> Arc<str> {
+fn shared_str(existing: &Arc<str>, text: &str) -> Arc<str> {
     if **existing == *text {
         Arc::clone(existing)
     } else {
@@ -161,7 +164,7 @@ fn shared_text(existing: &Arc<str>, text: &str) -> Arc<str> {
 }
 
 /// Parses a line of `show stat` into the server's name and its statistics.
-fn traffic<'t>(line: &[&'t str], (texts, numbers): &Columns) -> (&'t str, Traffic) {
+fn parse_traffic<'t>(line: &[&'t str], (texts, numbers): &Columns) -> (&'t str, Traffic) {
     let text = |column| value_in(line, column);
     let number = |column| text(column).parse::<u64>().unwrap_or_default();
     let [
@@ -203,13 +206,13 @@ fn traffic<'t>(line: &[&'t str], (texts, numbers): &Columns) -> (&'t str, Traffi
         address: address.parse().ok(),
         has_cookie: !cookie.is_empty(),
         is_backup: backup > 0,
-        is_open: accepts_requests,
+        accepts_requests,
         is_down,
         tracks: tracked
             .split_once('/')
             .map(|(pool, name)| (pool.into(), name.into())),
         has_busy_tracker: false,
-        checked: last_check,
+        last_check,
     };
     (name, traffic)
 }
@@ -255,14 +258,14 @@ fn unquote(value: &str) -> &str {
 
 #[cfg(test)]
 mod tests {
-    use super::{super::report::tests::ANSWER, *};
+    use super::{super::runtime_state::tests::REPLY_2_6, *};
 
     #[test]
     fn a_reply_reads_the_same_wherever_it_is_split() {
-        let expected = RuntimeState::read(ANSWER);
+        let expected = RuntimeState::parse(REPLY_2_6);
 
-        for (first, second) in (0..ANSWER.len()).map(|offset| ANSWER.split_at(offset)) {
-            let mut reader = ReplyReader::after(&expected.rows[1..]);
+        for (first, second) in (0..REPLY_2_6.len()).map(|offset| REPLY_2_6.split_at(offset)) {
+            let mut reader = ReplyReader::with_previous_rows(&expected.rows[1..]);
             let rest = reader.read(first).to_owned() + second;
             reader.read(&rest);
 

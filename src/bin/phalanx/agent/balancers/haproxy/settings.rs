@@ -4,7 +4,7 @@ use std::{path::PathBuf, time::Duration};
 
 use serde::Deserialize;
 
-use crate::agent::setting_values::GivenDuration;
+use crate::agent::setting_values::ConfiguredDuration;
 
 /// The default for `sticky-timeout`. It is longer than the gap between the requests of one page or
 /// one script; a deploy waits for it at each backend.
@@ -32,7 +32,7 @@ pub(in crate::agent) struct HaProxySettings {
     slots: String,
     /// A draining server with sticky clients goes to maintenance once none has come within this
     /// timeout.
-    sticky_timeout: Option<GivenDuration>,
+    sticky_timeout: Option<ConfiguredDuration>,
 }
 
 fn name() -> String {
@@ -53,7 +53,7 @@ impl HaProxySettings {
 
     pub(super) fn sticky_timeout(&self) -> Duration {
         self.sticky_timeout
-            .map_or(STICKY_TIMEOUT, |timeout| timeout.span)
+            .map_or(STICKY_TIMEOUT, |timeout| timeout.duration)
     }
 
     pub(super) fn has_pool(&self, pool: &str) -> bool {

@@ -12,15 +12,15 @@ use std::{
     net::SocketAddr,
 };
 
-use phalanx::for_command::cold::ColdSort as _;
+use phalanx::for_command::compact_sort::ColdSort as _;
 
 use super::{
-    files::Notes,
-    report::{AdminState, Row, RuntimeState, ServerId, Traffic},
+    files::AppliedState,
+    runtime_state::{AdminState, Row, RuntimeState, ServerId, Traffic},
     settings::HaProxySettings,
     slot_tables::SlotTables,
 };
-use crate::agent::balancers::target::{DesiredBackend, DesiredBackends};
+use crate::agent::balancers::desired_backend::{DesiredBackend, DesiredBackends};
 
 #[derive(Default)]
 pub(super) struct SpareServers {
@@ -29,7 +29,7 @@ pub(super) struct SpareServers {
     tenants: BTreeMap<ServerId, Option<String>>,
     /// The slots that are no backend's best one. Each keeps its address while its tenant's new slot
     /// awaits a check.
-    left: BTreeMap<ServerId, Option<SocketAddr>>,
+    vacated: BTreeMap<ServerId, Option<SocketAddr>>,
     pub(super) tables: SlotTables,
 }
 
@@ -38,7 +38,7 @@ struct Slot<'a> {
     traffic: &'a Traffic,
     tenant: Option<String>,
     /// The address at which the slot serves its tenant; `None` once it is being closed.
-    given: Option<SocketAddr>,
+    applied_address: Option<SocketAddr>,
 }
 
 impl<'a> Slot<'a> {
@@ -47,10 +47,10 @@ impl<'a> Slot<'a> {
     fn new(
         row: &'a Row,
         traffic: &'a Traffic,
-        applied: Option<&Notes>,
+        applied: Option<&AppliedState>,
         by_address: &BTreeMap<Option<SocketAddr>, &String>,
     ) -> Self {
-        let is_closed = row.order() == AdminState::Maint;
+        let is_closed = row.admin_state() == AdminState::Maint;
         let applied_address = match applied {
             Some(applied) => applied.address,
             None if is_closed => None,
@@ -68,7 +68,7 @@ impl<'a> Slot<'a> {
             row,
             traffic,
             tenant: if is_released { None } else { tenant.cloned() },
-            given: applied_address,
+            applied_address,
         }
     }
 
@@ -84,17 +84,17 @@ impl<'a> Slot<'a> {
 
     /// Whether the slot has its tenant's address, but is drained or in maintenance.
     fn is_taken_out(&self) -> bool {
-        self.given.is_some() && self.row.order() != AdminState::Ready
+        self.applied_address.is_some() && self.row.admin_state() != AdminState::Ready
     }
 
     /// Whether the slot takes no requests yet, although no check has failed.
     fn awaits_check(&self) -> bool {
-        !self.traffic.is_open && !self.traffic.is_down
+        !self.traffic.accepts_requests && !self.traffic.is_down
     }
 
-    fn fits(&self, target: &DesiredBackend) -> bool {
+    fn is_set_up_for(&self, target: &DesiredBackend) -> bool {
         self.tenant.as_ref() == Some(&target.name)
-            && self.given.or(self.row.address()) == target.address
+            && self.applied_address.or(self.row.address()) == target.address
     }
 
     /// The slot's backend, if it is one of the `names`.
@@ -105,7 +105,7 @@ impl<'a> Slot<'a> {
 }
 
 impl SpareServers {
-    pub(super) fn has(&self, server_id: &ServerId) -> bool {
+    pub(super) fn is_slot(&self, server_id: &ServerId) -> bool {
         self.tenants.contains_key(server_id)
     }
 
@@ -123,14 +123,18 @@ impl SpareServers {
         server_id: &ServerId,
         listed: Option<SocketAddr>,
     ) -> Option<SocketAddr> {
-        self.left.get(server_id).copied().unwrap_or(listed)
+        self.vacated.get(server_id).copied().unwrap_or(listed)
     }
 
     /// Whether a server is a slot. The name is not enough: a working server may be called `slot1`.
-    pub(super) fn is_spare(row: &Row, applied: Option<&Notes>, settings: &HaProxySettings) -> bool {
+    pub(super) fn is_spare(
+        row: &Row,
+        applied: Option<&AppliedState>,
+        settings: &HaProxySettings,
+    ) -> bool {
         let is_managed =
             applied.is_some_and(|applied| applied.order.is_some() && applied.address.is_some());
-        let is_off = row.is_disabled() && (row.order() == AdminState::Maint || is_managed);
+        let is_off = row.is_disabled() && (row.admin_state() == AdminState::Maint || is_managed);
         settings.is_slot_name(row.name()) && (row.is_dummy() || is_off)
     }
 
@@ -141,7 +145,7 @@ impl SpareServers {
         report: &'a RuntimeState,
         targets: &DesiredBackends,
         settings: &HaProxySettings,
-        applied: impl Fn(&ServerId) -> Option<&'a Notes>,
+        applied: impl Fn(&ServerId) -> Option<&'a AppliedState>,
     ) -> BTreeMap<String, String> {
         let is_slot = |row: &&Row| Self::is_spare(row, applied(&row.id), settings);
         let mut sections = report.sections(settings);
@@ -168,7 +172,7 @@ impl SpareServers {
 
         let mut unplaced = BTreeMap::new();
         self.tenants.clear();
-        self.left.clear();
+        self.vacated.clear();
 
         for (pool, rows) in sections {
             let (slot_rows, other_rows): (Vec<_>, Vec<_>) = rows.into_iter().partition(is_slot);
@@ -191,15 +195,15 @@ impl SpareServers {
             let staying_count = desired.partition_point(|target| !target.is_leaving);
             desired.truncate(staying_count.max(usable_count));
 
-            let assigned_slots = self.homes(pool, &slots, &desired, targets);
+            let assigned_slots = self.update_table(pool, &slots, &desired, targets);
             release_for_exchange(&mut slots, &assigned_slots);
 
             let reason = if usable_count == 0 {
-                UNRESOLVED
+                UNRESOLVED_SLOTS_MESSAGE
             } else {
                 "has no free slot for it"
             };
-            let without_slot = self.place(slots, &desired, &assigned_slots);
+            let without_slot = self.assign(slots, &desired, &assigned_slots);
             for name in without_slot {
                 unplaced.insert(name, format!("{pool} {reason}"));
             }
@@ -210,7 +214,7 @@ impl SpareServers {
 
     /// Adds the backends that are missing from the section's table, and returns the slot index of
     /// each backend that has one.
-    fn homes(
+    fn update_table(
         &mut self,
         pool: &str,
         slots: &[Slot<'_>],
@@ -262,7 +266,7 @@ impl SpareServers {
 
     /// Gives each backend the best slot that it can have now, and returns the names of those that
     /// get none.
-    fn place(
+    fn assign(
         &mut self,
         mut slots: Vec<Slot<'_>>,
         desired: &[&DesiredBackend],
@@ -272,7 +276,7 @@ impl SpareServers {
         for (index, slot) in slots.iter().enumerate() {
             let indexes = slots_by_tenant.entry(slot.tenant.clone()).or_default();
             indexes.push(index);
-            self.left.insert(slot.row.place(), None);
+            self.vacated.insert(slot.row.server_id(), None);
         }
 
         let mut choice = SlotChoice::new(&slots, assigned_slots);
@@ -284,7 +288,7 @@ impl SpareServers {
             // Slots that still serve come first, and among them those with the right address.
             occupied.cold_sort_by_key(|&index| {
                 let slot = &slots[index];
-                (slot.given.is_none(), !slot.fits(target))
+                (slot.applied_address.is_none(), !slot.is_set_up_for(target))
             });
 
             // A move would end a state that was set by hand, and gains nothing for a backend that
@@ -292,7 +296,7 @@ impl SpareServers {
             if let Some(&current) = occupied.first()
                 && slots[current].is_taken_out()
             {
-                self.left.remove(&slots[current].row.id);
+                self.vacated.remove(&slots[current].row.id);
                 continue;
             }
 
@@ -305,16 +309,17 @@ impl SpareServers {
                 // The old slots serve the backend meanwhile.
                 for index in occupied {
                     let slot = &slots[index];
-                    self.left.insert(slot.row.place(), slot.given);
+                    self.vacated
+                        .insert(slot.row.server_id(), slot.applied_address);
                 }
             }
 
-            self.left.remove(&slots[best].row.id);
+            self.vacated.remove(&slots[best].row.id);
             slots[best].tenant = Some(target.name.clone());
         }
 
         for slot in slots {
-            self.tenants.insert(slot.row.place(), slot.tenant);
+            self.tenants.insert(slot.row.server_id(), slot.tenant);
         }
         unplaced
     }
@@ -329,7 +334,7 @@ fn is_listed_in(targets: &DesiredBackends, name: &str, pool: &str) -> bool {
 /// Chooses among the slots of one section. A backend's *assigned* slot is the one that the fleet's
 /// table gives it.
 struct SlotChoice<'a> {
-    homes: &'a BTreeMap<String, usize>,
+    assigned_slots: &'a BTreeMap<String, usize>,
     /// The slots that are assigned to some backend.
     reserved: BTreeSet<usize>,
     /// The free slots that are not reserved.
@@ -344,7 +349,7 @@ impl<'a> SlotChoice<'a> {
             .collect();
 
         Self {
-            homes: assigned_slots,
+            assigned_slots,
             reserved,
             spare,
         }
@@ -357,15 +362,15 @@ impl<'a> SlotChoice<'a> {
         target: &DesiredBackend,
         occupied: &[usize],
     ) -> Option<usize> {
-        if let Some(&assigned) = self.homes.get(&target.name)
-            && (slots[assigned].is_free() || slots[assigned].fits(target))
+        if let Some(&assigned) = self.assigned_slots.get(&target.name)
+            && (slots[assigned].is_free() || slots[assigned].is_set_up_for(target))
         {
             return Some(assigned);
         }
 
         // Until its assigned slot is free, the backend stays in one that no other backend needs.
         for &index in occupied {
-            if slots[index].fits(target) && !self.reserved.contains(&index) {
+            if slots[index].is_set_up_for(target) && !self.reserved.contains(&index) {
                 return Some(index);
             }
         }
@@ -399,7 +404,7 @@ fn release_for_exchange(slots: &mut [Slot<'_>], assigned_slots: &BTreeMap<String
 
     let can_all_move = moves.iter().all(|(&index, assigned)| {
         let traffic = slots[index].traffic;
-        traffic.is_open && traffic.open == 0 && moves.contains_key(assigned)
+        traffic.accepts_requests && traffic.open == 0 && moves.contains_key(assigned)
     });
     if can_all_move {
         for index in moves.into_keys() {
@@ -408,5 +413,5 @@ fn release_for_exchange(slots: &mut [Slot<'_>], assigned_slots: &BTreeMap<String
     }
 }
 
-pub(super) const UNRESOLVED: &str =
+pub(super) const UNRESOLVED_SLOTS_MESSAGE: &str =
     "has slots that HAProxy cannot use: give them `init-addr last,127.0.0.1` and no `resolvers`";

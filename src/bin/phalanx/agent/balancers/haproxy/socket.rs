@@ -9,22 +9,22 @@ use tokio::{
 
 use super::{
     reply::{QUERY, ReplyReader},
-    report::{Row, RuntimeState},
+    runtime_state::{Row, RuntimeState},
 };
-use crate::agent::balancers::http::within;
+use crate::agent::balancers::http::with_timeout;
 
 /// The timeouts for each part of a reply, and for all of it. A busy HAProxy with many servers
 /// answers slowly, but steadily.
-const SILENCE_MAX: Duration = Duration::from_secs(2);
-const REPLY_MAX: Duration = Duration::from_secs(10);
-const BUFFER: usize = 64 << 10;
+const IDLE_TIMEOUT: Duration = Duration::from_secs(2);
+const REPLY_TIMEOUT: Duration = Duration::from_secs(10);
+const BUFFER_LEN: usize = 64 << 10;
 
 /// Reads HAProxy's state. `previous_rows` are those of the previous state.
 pub(super) async fn runtime_state(
     socket: &Path,
     previous_rows: &[Row],
 ) -> io::Result<RuntimeState> {
-    let mut reader = ReplyReader::after(previous_rows);
+    let mut reader = ReplyReader::with_previous_rows(previous_rows);
     let mut unread = String::new();
 
     let reading = exchange(socket, QUERY, |lines| {
@@ -32,23 +32,23 @@ pub(super) async fn runtime_state(
         let rest_len = reader.read(&unread).len();
         unread.drain(..unread.len() - rest_len);
     });
-    within(REPLY_MAX, reading).await?;
+    with_timeout(REPLY_TIMEOUT, reading).await?;
 
     Ok(reader.finish())
 }
 
 /// Sends one command line and returns the complete reply.
-pub(super) async fn ask(socket: &Path, command: &str) -> io::Result<String> {
+pub(super) async fn send_command(socket: &Path, command: &str) -> io::Result<String> {
     let mut reply = String::new();
 
     let reading = exchange(socket, command, |lines| reply.push_str(lines));
-    within(REPLY_MAX, reading).await?;
+    with_timeout(REPLY_TIMEOUT, reading).await?;
 
     Ok(reply)
 }
 
 /// The id of the process that has opened a socket, if the agent can see that.
-pub(super) async fn listener(socket: &Path) -> Option<u32> {
+pub(super) async fn listener_pid(socket: &Path) -> Option<u32> {
     let stream = UnixStream::connect(socket).await.ok()?;
     let pid = stream.peer_cred().ok()?.pid()?;
     pid.try_into().ok()
@@ -57,13 +57,13 @@ pub(super) async fn listener(socket: &Path) -> Option<u32> {
 /// Sends one command line, and passes the reply on as its lines arrive.
 async fn exchange(socket: &Path, command: &str, mut on_lines: impl FnMut(&str)) -> io::Result<()> {
     let mut stream = UnixStream::connect(socket).await?;
-    let mut bytes: Vec<u8> = Vec::with_capacity(BUFFER);
+    let mut bytes: Vec<u8> = Vec::with_capacity(BUFFER_LEN);
 
     stream.write_all(format!("{command}\n").as_bytes()).await?;
     stream.shutdown().await?; // the master process waits for end of input
 
     loop {
-        let read_len = within(SILENCE_MAX, stream.read_buf(&mut bytes)).await?;
+        let read_len = with_timeout(IDLE_TIMEOUT, stream.read_buf(&mut bytes)).await?;
         if read_len == 0 {
             break;
         }

@@ -14,9 +14,9 @@ use tokio::time::Instant;
 
 use super::{
     config::{Persistence, Section},
-    report::{AdminState, Row, RuntimeState, ServerId, Traffic},
+    runtime_state::{AdminState, Row, RuntimeState, ServerId, Traffic},
 };
-use crate::agent::{balancers::witness::Gate, clock};
+use crate::agent::{balancers::drain_tracker::Gate, clock};
 
 #[derive(Default)]
 pub(super) struct StickyClients {
@@ -25,7 +25,7 @@ pub(super) struct StickyClients {
     /// The process has a stick table, which any section could use.
     pub(super) has_tables: bool,
     /// The request total of each draining server, and the time since which it has not changed.
-    quiet: BTreeMap<ServerId, (u64, Instant)>,
+    idle_since: BTreeMap<ServerId, (u64, Instant)>,
 }
 
 impl StickyClients {
@@ -37,7 +37,7 @@ impl StickyClients {
     }
 
     /// Whether maintenance may end connections, as it does with `on-marked-down shutdown-sessions`.
-    pub(super) fn may_maintenance_cut(&self) -> bool {
+    pub(super) fn may_maintenance_close_connections(&self) -> bool {
         let mut sections = self.sections.values();
         self.sections.is_empty() || sections.any(|section| section.shuts_sessions_down)
     }
@@ -45,23 +45,23 @@ impl StickyClients {
     /// Tracks which draining servers have had requests, and returns those for which a drain now
     /// means maintenance. `is_ordered_to_maint` returns whether phalanx has put a server into
     /// maintenance.
-    pub(super) fn update_sealed(
+    pub(super) fn update_cut_off(
         &mut self,
         report: &RuntimeState,
         timeout: Duration,
         is_ordered_to_maint: impl Fn(&ServerId) -> bool,
     ) -> BTreeSet<ServerId> {
-        let previous = std::mem::take(&mut self.quiet);
+        let previous = std::mem::take(&mut self.idle_since);
         let mut cut_off = BTreeSet::new();
 
         for row in &report.rows {
-            let is_ready = row.order() == AdminState::Ready;
+            let is_ready = row.admin_state() == AdminState::Ready;
             if is_ready || self.persistence(row.pool()) == Persistence::None {
                 continue;
             }
 
-            let server_id = row.place();
-            if row.order() == AdminState::Maint {
+            let server_id = row.server_id();
+            if row.admin_state() == AdminState::Maint {
                 if is_ordered_to_maint(&server_id) {
                     cut_off.insert(server_id);
                 }
@@ -85,7 +85,8 @@ impl StickyClients {
                 cut_off.insert(server_id.clone());
             }
 
-            self.quiet.insert(server_id, (traffic.total, idle_since));
+            self.idle_since
+                .insert(server_id, (traffic.total, idle_since));
         }
 
         cut_off
@@ -95,12 +96,12 @@ impl StickyClients {
         let pool = row.pool();
         let name = row.name();
 
-        match row.order() {
+        match row.admin_state() {
             AdminState::Ready => Gate::Open(None),
             _ if self.persistence(pool) == Persistence::Forced => Gate::Unknown(format!(
                 "`option persist` or `force-persist` lets clients through to {pool}/{name} in any state"
             )),
-            _ if row.may_be_readied() => Gate::Open(Some(format!(
+            _ if row.may_agent_check_reopen() => Gate::Open(Some(format!(
                 "the agent-check of {pool}/{name} may still answer"
             ))),
             _ if traffic.has_busy_tracker => Gate::Open(Some(format!(

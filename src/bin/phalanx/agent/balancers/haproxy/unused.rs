@@ -6,34 +6,34 @@ use phalanx::lb::external::{Unused, UnusedCause};
 
 use super::{
     HaProxy,
-    report::{AdminState, Row, Traffic},
+    runtime_state::{AdminState, Row, Traffic},
 };
 use crate::agent::balancers::report::BalancerReport;
 
 impl HaProxy {
     pub(super) fn add_unused(&self, report: &mut BalancerReport) {
         let active_sections: BTreeSet<_> = self
-            .last
+            .runtime
             .rows
             .iter()
-            .filter(|row| is_active_primary(row, self.last.traffic_of(row)))
+            .filter(|row| is_active_primary(row, self.runtime.traffic_of(row)))
             .map(Row::pool)
             .collect();
 
         // The pools in which HAProxy uses a backend that is unusable in others.
         let mut used = BTreeSet::new();
         for (row, (pool, name)) in self.backends() {
-            if self.reconciler.wanted(&row.id).is_some() {
+            if self.reconciler.desired_order(&row.id).is_some() {
                 continue;
             }
 
-            let traffic = self.last.traffic_of(row);
+            let traffic = self.runtime.traffic_of(row);
             let explanation = if self.reconciler.has_verdict(&row.id) {
                 Some((UnusedCause::Failing, "the fleet's checks fail".into()))
-            } else if self.reconciler.ordered(&row.id).is_some() {
+            } else if self.reconciler.applied_order(&row.id).is_some() {
                 Some((UnusedCause::Pending, "an order keeps it out".into()))
             } else {
-                own_reason(row, traffic, active_sections.contains(row.pool()))
+                reason_in_haproxy(row, traffic, active_sections.contains(row.pool()))
             };
 
             if let Some((cause, reason)) = explanation {
@@ -69,19 +69,19 @@ impl HaProxy {
 
 /// Whether a server takes requests, and is not a backup.
 fn is_active_primary(row: &Row, traffic: &Traffic) -> bool {
-    traffic.is_open && !traffic.is_backup && row.weight > 0
+    traffic.accepts_requests && !traffic.is_backup && row.weight > 0
 }
 
 /// The reason that lies in HAProxy's own state. `has_active_primary` means that a server of the
 /// section that is not a backup takes requests.
-fn own_reason(
+fn reason_in_haproxy(
     row: &Row,
     traffic: &Traffic,
     has_active_primary: bool,
 ) -> Option<(UnusedCause, String)> {
     let excluded = |reason: &str| Some((UnusedCause::SetAside, reason.into()));
 
-    match row.order() {
+    match row.admin_state() {
         _ if row.is_unresolved() => excluded("DNS has no address for it"),
         AdminState::Maint if row.is_disabled() => excluded("its line says `disabled`"),
         AdminState::Maint => excluded("it is in maintenance by hand"),
@@ -90,11 +90,11 @@ fn own_reason(
         AdminState::Ready if traffic.is_down => {
             Some((UnusedCause::Failing, "its checks fail".into()))
         }
-        AdminState::Ready if !traffic.is_open => match &traffic.tracks {
+        AdminState::Ready if !traffic.accepts_requests => match &traffic.tracks {
             Some((pool, name)) => {
                 excluded(&format!("it tracks {pool}/{name}, which takes no requests"))
             }
-            None if row.has_checks() && traffic.checked.is_none() => {
+            None if row.has_checks() && traffic.last_check.is_none() => {
                 Some((UnusedCause::Failing, "it has not passed a check yet".into()))
             }
             None => excluded("its `agent-check` or `disable-on-404` keeps it out"),

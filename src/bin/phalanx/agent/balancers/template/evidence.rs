@@ -7,19 +7,20 @@ use phalanx::lb::BalancerCondition;
 use tokio::time::Instant;
 
 use super::{
-    Program, nginx_workers::WorkerConfig, process_finder::SearchDoubt, source::revision_in,
+    TemplateDriver, nginx_workers::WorkerConfig, process_finder::SearchUncertainty,
+    source::revision_in,
 };
 use crate::agent::{
-    balancers::{report::BalancerReport, target::DesiredBackend, witness::Gate},
+    balancers::{desired_backend::DesiredBackend, drain_tracker::Gate, report::BalancerReport},
     clock,
 };
 
-const IN_OTHER_POOLS: &str = "the backend stays in another pool, and a connection does not show its pool; drain it by its name";
+const IN_OTHER_POOLS_MESSAGE: &str = "the backend stays in another pool, and a connection does not show its pool; drain it by its name";
 
-impl Program {
+impl TemplateDriver {
     /// Takes a snapshot of the processes, and checks whether the balancer has loaded the offered
     /// file.
-    pub(super) async fn look(&mut self) {
+    pub(super) async fn inspect(&mut self) {
         if self.targets.is_none() {
             return;
         }
@@ -28,41 +29,43 @@ impl Program {
         if self.load.is_loaded() {
             self.finder.require_current_file();
         }
-        let snapshot = self.finder.take_census();
+        let snapshot = self.finder.take_snapshot();
 
         if self.finder.has_run
             && let Some(contents) = self.missed_reload.take()
         {
             let reason = "nginx was starting during the last reload".into();
-            self.load.fail(&contents, reason, started_at);
-            self.load.set_file(None);
+            self.load.on_failure(&contents, reason, started_at);
+            self.load.set_file_backends(None);
         }
 
-        let evidence = self.evidence(&snapshot.current).await;
-        self.load.look(evidence, started_at);
-        self.end_reload();
+        let evidence = self.check_loaded(&snapshot.current).await;
+        self.load.on_inspection(evidence, started_at);
+        self.clear_pending_marker();
         if self.is_written {
-            self.load.set_file(Some(self.uses()));
+            self.load.set_file_backends(Some(self.usable_backends()));
         }
 
-        self.reload_if_in_doubt(started_at);
+        self.reload_if_unverified(started_at);
 
         // Host names in the template may resolve to other addresses by now.
-        self.list_addresses();
+        self.update_addresses();
 
         let is_loaded = self.has_current_file();
-        self.bridge.witness.count(snapshot, is_loaded, started_at);
+        self.bridge
+            .drain_tracker
+            .on_snapshot(snapshot, is_loaded, started_at);
     }
 
     /// Whether the balancer is known to serve with the file that the fleet's state gives.
     fn has_current_file(&self) -> bool {
-        self.is_written && self.load.is_loaded() && self.doubt_of_workers().is_none()
+        self.is_written && self.load.is_loaded() && self.unverified_workers_reason().is_none()
     }
 
     /// The reason why nginx's workers may have a file that the agent has never offered.
-    fn doubt_of_workers(&self) -> Option<String> {
-        if self.finder.worker_config != WorkerConfig::Doubtful {
-            return self.unloaded_file();
+    fn unverified_workers_reason(&self) -> Option<String> {
+        if self.finder.worker_config != WorkerConfig::Unverified {
+            return self.not_loaded_reason();
         }
 
         Some(format!(
@@ -72,7 +75,7 @@ impl Program {
     }
 
     /// The reason why nginx's workers are known not to have loaded the file.
-    pub(super) fn unloaded_file(&self) -> Option<String> {
+    pub(super) fn not_loaded_reason(&self) -> Option<String> {
         match self.finder.worker_config {
             WorkerConfig::NotIncluded => self.finder.check_inclusion().err(),
             WorkerConfig::NotReloaded => Some(format!(
@@ -85,10 +88,10 @@ impl Program {
 
     /// Schedules a reload if a drain needs one as its proof. Without a drain, an operator's edit
     /// does not take effect before the operator wants it to.
-    fn reload_if_in_doubt(&mut self, now: Instant) {
+    fn reload_if_unverified(&mut self, now: Instant) {
         let would_help = matches!(
             self.finder.worker_config,
-            WorkerConfig::Doubtful | WorkerConfig::NotReloaded
+            WorkerConfig::Unverified | WorkerConfig::NotReloaded
         );
         let is_possible =
             self.settings.command.is_some() && self.is_written && self.load.is_loaded();
@@ -96,22 +99,22 @@ impl Program {
         if would_help
             && is_possible
             && self.bridge.holds_up_drain()
-            && let Some(reason) = self.doubt_of_workers()
+            && let Some(reason) = self.unverified_workers_reason()
             && let Ok(Some(contents)) = &self.contents
         {
-            self.load.fail(contents, reason, now);
-            self.load.set_file(None);
+            self.load.on_failure(contents, reason, now);
+            self.load.set_file_backends(None);
         }
     }
 
     /// Fails unless the balancer reads the target itself, nginx's `accepting` workers are new, and
     /// the `loaded` URL shows the revision.
-    async fn evidence(&self, accepting: &BTreeSet<u32>) -> Result<(), String> {
-        let Some(offer) = self.load.awaited() else {
+    async fn check_loaded(&self, accepting: &BTreeSet<u32>) -> Result<(), String> {
+        let Some(offer) = self.load.pending_offer() else {
             return Ok(());
         };
 
-        self.finder.check_reading()?;
+        self.finder.check_reads_target()?;
 
         let mut is_confirmed = accepting.is_disjoint(&offer.workers);
         if let Some(url) = &self.settings.loaded {
@@ -132,17 +135,17 @@ impl Program {
 
     /// The backends that the current contents let the balancer use. A backend that only fails its
     /// checks is included, because it may be a fallback.
-    pub(super) fn uses(&self) -> BTreeSet<String> {
+    pub(super) fn usable_backends(&self) -> BTreeSet<String> {
         self.targets
             .iter()
             .flatten()
-            .filter(|target| !target.is_ordered() || self.trials.ignores(&target.name))
+            .filter(|target| !target.is_ordered() || self.trials.ignores_drain(&target.name))
             .map(|target| target.name.clone())
             .collect()
     }
 
     pub(super) fn report(&mut self) {
-        let outdated_reason = self.lag();
+        let outdated_reason = self.outdated_reason();
 
         let Some(targets) = &self.targets else {
             match &self.contents {
@@ -165,7 +168,7 @@ impl Program {
             self.add_gates(&mut report, memberships, outdated_reason.as_ref());
         }
         if !self.has_current_file() {
-            report.former = open_gate(outdated_reason.as_ref());
+            report.former_gate = open_gate(outdated_reason.as_ref());
         }
 
         let pools = self.source.pools();
@@ -180,7 +183,7 @@ impl Program {
             self.add_difference(&mut report, target, outdated_reason.as_ref());
         }
 
-        report.add_fault(BalancerCondition::Outdated, outdated_reason);
+        report.add_error(BalancerCondition::Outdated, outdated_reason);
         report.view.servers = targets.iter().map(DesiredBackend::server).collect();
         report.view.pools = pools;
         self.bridge.report(report);
@@ -202,13 +205,13 @@ impl Program {
             .iter()
             .any(|other| other.is_ordered() != backend.is_ordered());
         let scope_gate = if is_partly_ordered {
-            Gate::Unknown(IN_OTHER_POOLS.into())
+            Gate::Unknown(IN_OTHER_POOLS_MESSAGE.into())
         } else {
             backend_gate
         };
 
-        for server in memberships.iter().map(DesiredBackend::in_pool) {
-            for scope in self.bridge.scopes.of(&server) {
+        for server in memberships.iter().map(DesiredBackend::server_key) {
+            for scope in self.bridge.scopes.names_for(&server) {
                 report.count(scope, 0, &scope_gate);
             }
         }
@@ -216,7 +219,7 @@ impl Program {
 
     /// Whether a verdict excludes the backend, or the balancer has not loaded a file with it.
     fn is_left_out(&self, target: &DesiredBackend) -> bool {
-        let is_excluded = target.is_unhealthy() && !self.trials.ignores(&target.name);
+        let is_excluded = target.is_unhealthy() && !self.trials.ignores_drain(&target.name);
         is_excluded || !self.load.has_loaded(&target.name)
     }
 
@@ -228,7 +231,7 @@ impl Program {
         outdated_reason: Option<&String>,
     ) {
         if let Some(difference) = &self.difference {
-            self.bridge.differ(report, target, difference);
+            self.bridge.add_difference(report, target, difference);
             return;
         }
 
@@ -237,7 +240,7 @@ impl Program {
             && target.is_ordered() == self.load.is_live(&target.name)
         {
             let message = format!("it is out of date: {reason}");
-            self.bridge.differ(report, target, &message);
+            self.bridge.add_difference(report, target, &message);
         }
     }
 
@@ -246,7 +249,7 @@ impl Program {
     fn report_absence(&mut self, outdated_reason: Option<String>) {
         let process = self.settings.process.as_deref().unwrap_or_default();
 
-        if self.finder.doubt == Some(SearchDoubt::Ambiguous) {
+        if self.finder.uncertainty == Some(SearchUncertainty::Ambiguous) {
             let reason = "several nginx run whose configurations the agent cannot read; set `pid-file`, or for a container run the agent as root";
             self.report_unreachable(reason);
         } else if let Err(reason) = self.finder.check_inclusion() {
@@ -257,7 +260,7 @@ impl Program {
                 self.settings.target.display()
             );
             self.report_unreachable(reason);
-        } else if self.finder.doubt == Some(SearchDoubt::Starting) {
+        } else if self.finder.uncertainty == Some(SearchUncertainty::Starting) {
             let reason = format!("{process} is starting, and may have read an earlier file");
             self.report_unreachable(reason);
         } else if self.is_written {
@@ -282,11 +285,11 @@ impl Program {
     /// Whether a request to a backend can begin.
     fn gate(&self, name: &str, outdated_reason: Option<&String>) -> Gate {
         let settings = &self.settings;
-        if let Some(reason) = settings.lack_of_evidence() {
+        if let Some(reason) = settings.no_evidence_reason() {
             return Gate::Unknown(reason);
         }
 
-        if self.trials.ignores(name) {
+        if self.trials.ignores_drain(name) {
             let reason = "the template has it in the file whether it is drained or not; let it test `.down`, \
                  or set `balancer = false` if no balancer reads the file";
             return Gate::Unknown(reason.into());
@@ -296,11 +299,11 @@ impl Program {
             return open_gate(outdated_reason);
         }
 
-        if let Some(reason) = self.doubt_of_workers() {
+        if let Some(reason) = self.unverified_workers_reason() {
             return Gate::Unknown(reason);
         }
 
-        if self.trials.unaddressed.contains(name) {
+        if self.trials.without_address.contains(name) {
             return self.gate_without_address();
         }
 
@@ -315,15 +318,15 @@ impl Program {
     /// The gate of a backend whose address is unknown, so that its connections cannot be counted.
     /// In nginx only old workers have any, until they exit.
     fn gate_without_address(&self) -> Gate {
-        const UNCOUNTED: &str = "its address is not known, so its connections cannot be counted; list it with its address";
+        const UNCOUNTED_MESSAGE: &str = "its address is not known, so its connections cannot be counted; list it with its address";
 
         let is_nginx = self.finder.is_nginx;
-        if is_nginx && !self.bridge.witness.has_old_workers() {
+        if is_nginx && !self.bridge.drain_tracker.has_old_workers() {
             Gate::Closed
         } else if !is_nginx && self.settings.process.is_none() {
-            Gate::Unproven(UNCOUNTED.into())
+            Gate::Unproven(UNCOUNTED_MESSAGE.into())
         } else {
-            Gate::Unknown(UNCOUNTED.into())
+            Gate::Unknown(UNCOUNTED_MESSAGE.into())
         }
     }
 }

@@ -6,10 +6,10 @@ use phalanx::for_command::backoff;
 use tokio::time::Instant;
 
 /// A balancer that has not loaded a file within this timeout has rejected it.
-const LOADS_WITHIN: Duration = Duration::from_secs(10);
+const LOAD_TIMEOUT: Duration = Duration::from_secs(10);
 /// The first delay of the exponential backoff after a failure.
-const RETRY: Duration = Duration::from_secs(1);
-const RETRY_MAX: Duration = Duration::from_secs(60);
+const RETRY_DELAY_MIN: Duration = Duration::from_secs(1);
+const RETRY_DELAY_MAX: Duration = Duration::from_secs(60);
 
 #[derive(Default)]
 pub(super) struct FileLoad {
@@ -18,9 +18,9 @@ pub(super) struct FileLoad {
     failure: Option<Failure>,
     /// The backends of every file that the serving processes may have. Until a file is loaded this
     /// is `None`, which means all backends.
-    live: Option<BTreeSet<String>>,
+    live_backends: Option<BTreeSet<String>>,
     /// The live backends that are missing from the last loaded file.
-    arriving: BTreeSet<String>,
+    unloaded_backends: BTreeSet<String>,
 }
 
 #[derive(Default)]
@@ -33,7 +33,7 @@ enum Stage {
     Rejected(Offer),
     /// The evidence has arrived. Until this time, a request that was in flight may not have its
     /// connection yet.
-    Shown(Instant),
+    Confirmed(Instant),
     Loaded,
 }
 
@@ -42,22 +42,22 @@ pub(super) struct Offer {
     pub(super) contents: String,
     /// nginx's workers from before the reload.
     pub(super) workers: BTreeSet<u32>,
-    since: Instant,
+    offered_at: Instant,
     /// The time for which the balancer may use its old file in any case.
-    grace: Duration,
+    grace_period: Duration,
 }
 
 struct Failure {
     contents: String,
-    why: String,
-    tries: u32,
-    again: Instant,
+    reason: String,
+    attempts: u32,
+    retry_at: Instant,
 }
 
 impl FileLoad {
     /// Whether to write these contents and reload now. `is_stale` means that the file has other
     /// contents.
-    pub(super) fn is_due(&self, contents: &str, is_stale: bool, now: Instant) -> bool {
+    pub(super) fn is_reload_due(&self, contents: &str, is_stale: bool, now: Instant) -> bool {
         // While nginx replaces its workers, the workers of a second reload could not be
         // distinguished from those of the first.
         if let Stage::Offered(offer) = &self.stage {
@@ -65,15 +65,16 @@ impl FileLoad {
         }
 
         match &self.failure {
-            Some(failure) => failure.contents != contents || now >= failure.again,
+            Some(failure) => failure.contents != contents || now >= failure.retry_at,
             None => is_stale,
         }
     }
 
     /// Records the backends of contents that may be written from now on.
-    pub(super) fn may_use(&mut self, backends: BTreeSet<String>) {
-        if let Some(live) = &mut self.live {
-            self.arriving.extend(backends.difference(live).cloned());
+    pub(super) fn add_live_backends(&mut self, backends: BTreeSet<String>) {
+        if let Some(live) = &mut self.live_backends {
+            self.unloaded_backends
+                .extend(backends.difference(live).cloned());
             live.extend(backends);
         }
     }
@@ -89,30 +90,30 @@ impl FileLoad {
         self.stage = Stage::Offered(Offer {
             contents,
             workers,
-            since: now,
-            grace,
+            offered_at: now,
+            grace_period: grace,
         });
     }
 
     /// Records that `check` or `command` has failed.
-    pub(super) fn fail(&mut self, contents: &str, reason: String, now: Instant) {
+    pub(super) fn on_failure(&mut self, contents: &str, reason: String, now: Instant) {
         let attempts = match &self.failure {
-            Some(failure) if failure.contents == contents => failure.tries,
+            Some(failure) if failure.contents == contents => failure.attempts,
             _ => 0,
         };
-        let retry_at = now + backoff::after(attempts, RETRY, RETRY_MAX);
+        let retry_at = now + backoff::after_doublings(attempts, RETRY_DELAY_MIN, RETRY_DELAY_MAX);
 
         self.failure = Some(Failure {
             contents: contents.into(),
-            why: reason,
-            tries: attempts + 1,
-            again: retry_at,
+            reason,
+            attempts: attempts + 1,
+            retry_at,
         });
         self.stage = Stage::Unknown;
     }
 
     /// The offer for which evidence is missing.
-    pub(super) const fn awaited(&self) -> Option<&Offer> {
+    pub(super) const fn pending_offer(&self) -> Option<&Offer> {
         match &self.stage {
             Stage::Offered(offer) | Stage::Rejected(offer) => Some(offer),
             _ => None,
@@ -121,36 +122,38 @@ impl FileLoad {
 
     /// Handles the result of an inspection: the evidence for the pending offer, or the reason why
     /// it is missing.
-    pub(super) fn look(&mut self, evidence: Result<(), String>, started_at: Instant) {
+    pub(super) fn on_inspection(&mut self, evidence: Result<(), String>, started_at: Instant) {
         self.stage = match (std::mem::take(&mut self.stage), evidence) {
             (Stage::Offered(offer) | Stage::Rejected(offer), Ok(())) => {
                 self.failure = None;
-                Stage::Shown(offer.since + offer.grace)
+                Stage::Confirmed(offer.offered_at + offer.grace_period)
             }
-            (Stage::Offered(offer), Err(reason)) if started_at >= offer.since + LOADS_WITHIN => {
-                self.fail(&offer.contents, reason, started_at);
+            (Stage::Offered(offer), Err(reason))
+                if started_at >= offer.offered_at + LOAD_TIMEOUT =>
+            {
+                self.on_failure(&offer.contents, reason, started_at);
                 Stage::Rejected(offer)
             }
-            (Stage::Shown(grace_end), _) if started_at >= grace_end => Stage::Loaded,
+            (Stage::Confirmed(grace_end), _) if started_at >= grace_end => Stage::Loaded,
             (stage, _) => stage,
         };
     }
 
     /// Records the backends of the current file; `None` if someone else has written it.
-    pub(super) fn set_file(&mut self, backends: Option<BTreeSet<String>>) {
+    pub(super) fn set_file_backends(&mut self, backends: Option<BTreeSet<String>>) {
         if backends.is_none() || self.is_loaded() {
-            self.live = backends;
-            self.arriving.clear();
+            self.live_backends = backends;
+            self.unloaded_backends.clear();
         }
     }
 
     /// Whether nothing has been offered or tried since the agent started.
-    pub(super) const fn is_fresh(&self) -> bool {
+    pub(super) const fn is_untried(&self) -> bool {
         matches!(self.stage, Stage::Unknown) && self.failure.is_none()
     }
 
     /// Whether an inspection could advance the file to its next stage.
-    pub(super) const fn is_under_way(&self) -> bool {
+    pub(super) const fn is_in_progress(&self) -> bool {
         !matches!(self.stage, Stage::Unknown | Stage::Loaded)
     }
 
@@ -160,26 +163,32 @@ impl FileLoad {
 
     /// Whether the balancer has the last file, or can be left to load it.
     pub(super) fn needs_no_reload(&self) -> bool {
-        if self.failure.is_some() || self.is_fresh() {
+        if self.failure.is_some() || self.is_untried() {
             return false;
         }
 
-        self.awaited().is_none_or(|offer| offer.workers.is_empty())
+        self.pending_offer()
+            .is_none_or(|offer| offer.workers.is_empty())
     }
 
-    pub(super) fn fault(&self) -> Option<&String> {
-        self.failure.as_ref().map(|failure| &failure.why)
+    pub(super) fn failure_reason(&self) -> Option<&String> {
+        self.failure.as_ref().map(|failure| &failure.reason)
     }
 
     /// Whether the serving processes are known to have loaded a file with the backend.
     pub(super) fn has_loaded(&self, name: &str) -> bool {
-        let is_live = self.live.as_ref().is_some_and(|live| live.contains(name));
-        is_live && !self.arriving.contains(name)
+        let is_live = self
+            .live_backends
+            .as_ref()
+            .is_some_and(|live| live.contains(name));
+        is_live && !self.unloaded_backends.contains(name)
     }
 
     /// Whether a serving process may have a file that uses the backend.
     pub(super) fn is_live(&self, name: &str) -> bool {
-        self.live.as_ref().is_none_or(|live| live.contains(name))
+        self.live_backends
+            .as_ref()
+            .is_none_or(|live| live.contains(name))
     }
 }
 

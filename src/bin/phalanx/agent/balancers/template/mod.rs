@@ -17,23 +17,23 @@ mod trials;
 
 use std::{collections::BTreeSet, io, ops::Range, path::PathBuf, sync::Arc, time::Duration};
 
-use phalanx::for_command::files::{self, beside};
+use phalanx::for_command::files::{self, hidden_sibling};
 use phalanx::lb::PoolMember;
 use tokio::time::Instant;
 
 pub(in crate::agent) use self::settings::TemplateSettings;
 use self::{
     load::FileLoad,
-    process_finder::{Finder, SearchDoubt},
+    process_finder::{ProcessFinder, SearchUncertainty},
     source::TemplateSource,
-    trials::Trials,
+    trials::TrialRenderings,
 };
 use crate::{
     agent::{
         balancers::{
-            bridge::{Bridge, polling_pause},
+            bridge::{Bridge, poll_interval},
+            desired_backend::DesiredBackend,
             file::{FileStatus, GeneratedFile},
-            target::DesiredBackend,
         },
         clock,
     },
@@ -41,23 +41,23 @@ use crate::{
 };
 
 /// Changes within this delay after the first change share one reload.
-const TOGETHER: Duration = Duration::from_millis(50);
+const RELOAD_DEBOUNCE_DELAY: Duration = Duration::from_millis(50);
 /// The minimum time between the starts of two reloads, each of which closes idle client
 /// connections.
-const APART: Duration = Duration::from_millis(500);
+const RELOAD_INTERVAL_MIN: Duration = Duration::from_millis(500);
 /// The minimum time for which a balancer may use its old file after a reload. The grace period is
 /// twice the duration of the check, if that is longer.
-const TAKES_OVER: Duration = Duration::from_secs(1);
+const GRACE_PERIOD_MIN: Duration = Duration::from_secs(1);
 /// A rendering that has failed is repeated after this delay, even without a change: the host may
 /// have been busy.
-const RENDERS_AGAIN: Duration = Duration::from_secs(10);
+const RENDER_RETRY_DELAY: Duration = Duration::from_secs(10);
 /// The minimum interval between two polls of the template, the file and the balancer's processes.
-const LOOKS: Duration = Duration::from_millis(200);
+const POLL_INTERVAL_MIN: Duration = Duration::from_millis(200);
 /// The interval between two searches for a balancer that does not run.
-const SEARCHES: Duration = Duration::from_secs(1);
+const PROCESS_SEARCH_INTERVAL: Duration = Duration::from_secs(1);
 
 /// Drives a generated file and the balancer that reads it.
-pub(super) struct Program {
+pub(super) struct TemplateDriver {
     bridge: Bridge,
     settings: TemplateSettings,
     source: TemplateSource,
@@ -70,34 +70,34 @@ pub(super) struct Program {
     /// template.
     contents: Result<Option<String>, String>,
     rendered_at: Instant,
-    trials: Trials,
+    trials: TrialRenderings,
     /// The file has the contents that the fleet's state gives, and its check has passed.
     is_written: bool,
     load: FileLoad,
-    finder: Finder,
+    finder: ProcessFinder,
     /// The earliest start of the next reload.
-    next_reload: Instant,
+    next_reload_at: Instant,
     /// The contents of a reload that ran during nginx's first start. The reload is repeated once
     /// nginx runs.
     missed_reload: Option<String>,
 }
 
-impl Program {
+impl TemplateDriver {
     pub(super) fn new(bridge: Bridge, settings: TemplateSettings) -> Self {
         let mut driver = Self {
             bridge,
             source: TemplateSource::new(settings.source.clone()),
             file: GeneratedFile::new(settings.target.clone()),
-            finder: Finder::new(&settings),
+            finder: ProcessFinder::new(&settings),
             settings,
             difference: None,
             targets: None,
             contents: Ok(None),
             rendered_at: clock::now(),
-            trials: Trials::default(),
+            trials: TrialRenderings::default(),
             is_written: false,
             load: FileLoad::default(),
-            next_reload: clock::now(),
+            next_reload_at: clock::now(),
             missed_reload: None,
         };
 
@@ -118,9 +118,10 @@ impl Program {
         }
 
         if let Err(error) = self.lift_verdicts().await {
-            self.bridge.log(Some(self.unwritable(&error)));
+            self.bridge
+                .log_error(Some(self.describe_write_error(&error)));
         }
-        self.end_reload();
+        self.clear_pending_marker();
     }
 
     /// Updates the file, and inspects the balancer and reports if that is due. `last_inspection`
@@ -129,48 +130,49 @@ impl Program {
         let queries = self.bridge.take_queries();
         let refresh_result = self.source.refresh();
         let was_rendered = self.render_if_changed(refresh_result == Ok(true));
-        let was_modified = self.file.take_touch();
+        let was_modified = self.file.take_modified();
         let has_changed = was_rendered || was_modified;
 
-        let outdated_reason = self.lag();
-        if has_changed || self.load.is_under_way() || outdated_reason.is_some() {
-            self.follow().await;
+        let outdated_reason = self.outdated_reason();
+        if has_changed || self.load.is_in_progress() || outdated_reason.is_some() {
+            self.update_file().await;
         }
 
-        let needs_report = has_changed || self.lag() != outdated_reason;
-        if needs_report || self.is_look_due(last_inspection, !queries.is_empty()) {
+        let needs_report = has_changed || self.outdated_reason() != outdated_reason;
+        if needs_report || self.is_inspection_due(last_inspection, !queries.is_empty()) {
             last_inspection.start = clock::now();
-            self.look().await;
+            self.inspect().await;
             self.report();
             last_inspection.end = clock::now();
         }
 
         // Dropping the queries completes them.
         drop(queries);
-        self.bridge.log(self.lag().or(refresh_result.err()));
+        self.bridge
+            .log_error(self.outdated_reason().or(refresh_result.err()));
     }
 
     /// The delay until the next poll. It grows with the number of backends, except during a reload.
     fn poll_delay(&self) -> Duration {
-        let backend_count = if self.load.is_under_way() {
+        let backend_count = if self.load.is_in_progress() {
             0
         } else {
             self.targets.as_ref().map_or(0, Vec::len)
         };
 
-        LOOKS.max(polling_pause(backend_count))
+        POLL_INTERVAL_MIN.max(poll_interval(backend_count))
     }
 
     /// The reason why the balancer does not use the file that the fleet's state gives. Always
     /// `None` for an observer, which does not write the file.
-    fn lag(&self) -> Option<String> {
+    fn outdated_reason(&self) -> Option<String> {
         if self.bridge.is_observing() {
             return None;
         }
 
-        match self.load.fault().or(self.difference.as_ref()) {
+        match self.load.failure_reason().or(self.difference.as_ref()) {
             Some(reason) => Some(reason.clone()),
-            None => self.unloaded_file(),
+            None => self.not_loaded_reason(),
         }
     }
 
@@ -178,28 +180,28 @@ impl Program {
     ///
     /// A snapshot takes tens of milliseconds even on an idle host. So one is taken only when it is
     /// needed, and each is followed by a delay of the same length.
-    fn is_look_due(&self, previous: &Range<Instant>, has_query: bool) -> bool {
+    fn is_inspection_due(&self, previous: &Range<Instant>, has_query: bool) -> bool {
         let age = previous.end.elapsed();
         let is_needed = has_query || self.needs_inspection(age);
 
         let previous_duration = previous.end - previous.start;
-        self.bridge.is_last_look || (is_needed && age >= previous_duration)
+        self.bridge.is_final_poll || (is_needed && age >= previous_duration)
     }
 
     /// Whether a reload or a drain waits, or the balancer may have started or stopped. `age` is the
     /// time since the last inspection.
     fn needs_inspection(&self, age: Duration) -> bool {
-        if self.load.is_under_way() {
+        if self.load.is_in_progress() {
             return true;
         }
 
-        if let Some(drain_delay) = self.bridge.awaited_after()
+        if let Some(drain_delay) = self.bridge.drain_poll_delay()
             && age >= drain_delay
         {
             return true;
         }
 
-        let is_search_due = age >= SEARCHES;
+        let is_search_due = age >= PROCESS_SEARCH_INTERVAL;
         if self.finder.is_missing() && (self.finder.has_run || is_search_due) {
             return true;
         }
@@ -213,7 +215,7 @@ impl Program {
     /// Puts the backends that the template selects by name under the floor, as a pool with the
     /// template's name.
     fn report_pool(&mut self) {
-        let names = self.source.named().into_iter();
+        let names = self.source.named_backends().into_iter();
         let members = names.map(|name| (name, PoolMember::Unchecked)).collect();
 
         let pool = (self.bridge.name.clone(), members);
@@ -222,18 +224,18 @@ impl Program {
 
     /// The path of a marker that exists from the write until the balancer has loaded the file. An
     /// agent that dies in between then reloads at its next start.
-    fn pending(&self) -> PathBuf {
-        beside(&self.settings.target, "pending")
+    fn pending_marker(&self) -> PathBuf {
+        hidden_sibling(&self.settings.target, "pending")
     }
 
-    fn end_reload(&self) {
+    fn clear_pending_marker(&self) {
         if self.load.needs_no_reload() {
-            let _ = files::remove(&self.pending());
+            let _ = files::remove(&self.pending_marker());
         }
     }
 
     /// Brings the file up to date, or records why that is not possible.
-    async fn follow(&mut self) {
+    async fn update_file(&mut self) {
         self.is_written = false;
         let mut difference = match self.contents.clone() {
             Ok(Some(contents)) => self.write(contents).await,
@@ -241,19 +243,20 @@ impl Program {
             Err(error) => Ok(Some(error)),
         };
 
-        if self.have_verdicts_lapsed() {
+        if self.have_verdicts_expired() {
             difference = self.lift_verdicts().await.and(difference);
         }
 
-        self.difference = difference.unwrap_or_else(|error| Some(self.unwritable(&error)));
+        self.difference =
+            difference.unwrap_or_else(|error| Some(self.describe_write_error(&error)));
     }
 
     /// Whether the verdicts in the file have expired. A verdict is a lease. It ends when the file
     /// cannot follow the fleet, and the agent no longer knows that the verdict is valid.
-    fn have_verdicts_lapsed(&self) -> bool {
+    fn have_verdicts_expired(&self) -> bool {
         match self.contents {
             Ok(Some(_)) => false,
-            Ok(None) => self.bridge.is_adrift(),
+            Ok(None) => self.bridge.is_stale(),
             Err(_) => {
                 let mut written = self.targets.iter().flatten();
                 !self.bridge.node.fleet.is_current()
@@ -286,12 +289,12 @@ impl Program {
             return Ok(Some(format!("the agent would write {path}")));
         }
 
-        if let Some(error) = self.settings.overwrites_source() {
+        if let Some(error) = self.settings.same_file_error() {
             return Ok(Some(error));
         }
 
         if !self.is_written
-            && let Some(precondition) = self.lack()
+            && let Some(precondition) = self.takeover_precondition()
         {
             return Ok(Some(format!(
                 "{path} is not the agent's, and stays until {precondition}"
@@ -299,21 +302,22 @@ impl Program {
         }
 
         let is_stale = self.file.is_stale(on_disk.as_deref(), contents.as_bytes());
-        let was_interrupted = self.load.is_fresh() && self.pending().exists();
-        if was_interrupted || self.load.is_due(&contents, is_stale, clock::now()) {
+        let was_interrupted = self.load.is_untried() && self.pending_marker().exists();
+        if was_interrupted || self.load.is_reload_due(&contents, is_stale, clock::now()) {
             self.reload_latest().await?;
             return Ok(self.contents.clone().err());
         }
 
-        if !is_stale && self.file.settle(contents.as_bytes())? == FileStatus::ByHand {
-            self.load.set_file(None);
+        if !is_stale && self.file.reconcile(contents.as_bytes())? == FileStatus::ManuallyEdited {
+            self.load.set_file_backends(None);
             return Ok(Some(format!("{path} was changed by hand")));
         }
 
         // At the agent's start, a file that needs no reload must still be confirmed as loaded.
-        if self.load.is_fresh() {
+        if self.load.is_untried() {
             let now = clock::now();
-            self.load.offer(contents, BTreeSet::new(), TAKES_OVER, now);
+            self.load
+                .offer(contents, BTreeSet::new(), GRACE_PERIOD_MIN, now);
         }
 
         Ok(None)
@@ -321,16 +325,18 @@ impl Program {
 
     /// Waits for further changes, and reloads the balancer with the latest contents.
     async fn reload_latest(&mut self) -> io::Result<()> {
-        let start_at = self.next_reload.max(clock::now() + TOGETHER);
+        let start_at = self
+            .next_reload_at
+            .max(clock::now() + RELOAD_DEBOUNCE_DELAY);
         tokio::time::sleep_until(start_at).await;
-        self.next_reload = clock::now() + APART;
+        self.next_reload_at = clock::now() + RELOAD_INTERVAL_MIN;
 
-        self.bridge.hurry();
+        self.bridge.flush_inbox();
         self.render_if_changed(false);
 
         self.is_written = false;
         if let Ok(Some(contents)) = self.contents.clone()
-            && self.lack().is_none()
+            && self.takeover_precondition().is_none()
         {
             self.reload(&contents).await?;
             self.is_written = self.file.read()? == Some(contents.into_bytes());
@@ -341,13 +347,13 @@ impl Program {
 
     /// Describes the backends that must be listed before a file that phalanx did not write may be
     /// replaced; `None` if nothing is missing.
-    fn lack(&self) -> Option<String> {
-        let precondition = self.source.lack(self.targets.as_deref()?)?;
-        let is_foreign = self.file.is_foreign() && !self.pending().exists();
+    fn takeover_precondition(&self) -> Option<String> {
+        let precondition = self.source.missing_backends(self.targets.as_deref()?)?;
+        let is_foreign = self.file.is_foreign() && !self.pending_marker().exists();
         is_foreign.then_some(precondition)
     }
 
-    fn rendered(&self, targets: &[DesiredBackend]) -> Result<Option<String>, String> {
+    fn render_targets(&self, targets: &[DesiredBackend]) -> Result<Option<String>, String> {
         let cluster = &self.bridge.node.cluster;
         let node = cluster.node_id();
         let zone = cluster.config().zone.unwrap_or_default();
@@ -358,10 +364,11 @@ impl Program {
     /// Renders again if the fleet's state or the template has changed. Returns `false` if neither
     /// has.
     fn render_if_changed(&mut self, is_edited: bool) -> bool {
-        let is_retry_due = self.contents.is_err() && self.rendered_at.elapsed() >= RENDERS_AGAIN;
+        let is_retry_due =
+            self.contents.is_err() && self.rendered_at.elapsed() >= RENDER_RETRY_DELAY;
 
         if is_edited {
-            self.trials = Trials::default();
+            self.trials = TrialRenderings::default();
             self.report_pool();
             self.bridge.follow_only_list(self.source.pools());
         }
@@ -377,12 +384,12 @@ impl Program {
     }
 
     fn render(&mut self) -> Result<Option<String>, String> {
-        let named_backends = self.source.named();
+        let named_backends = self.source.named_backends();
         let is_mentionable = |target: &DesiredBackend| can_mention(target, &named_backends);
         let listed = self.bridge.listed_targets(is_mentionable);
         let mut targets: Vec<_> = listed.into_iter().map(Arc::unwrap_or_clone).collect();
 
-        let Some(contents) = self.rendered(&targets)? else {
+        let Some(contents) = self.render_targets(&targets)? else {
             return Ok(None);
         };
         if self.may_write(&targets) {
@@ -393,13 +400,13 @@ impl Program {
         targets.retain(is_mentionable);
         for name in &named_backends {
             if !self.bridge.targets().contains_key(name) {
-                targets.push(DesiredBackend::named(name));
+                targets.push(DesiredBackend::blank(name));
             }
         }
 
         self.targets = Some(targets);
-        self.list_addresses();
-        self.load.may_use(self.uses());
+        self.update_addresses();
+        self.load.add_live_backends(self.usable_backends());
 
         Ok(Some(contents))
     }
@@ -410,7 +417,7 @@ impl Program {
             return false;
         }
 
-        self.source.lack(targets).is_none() || !self.file.is_foreign()
+        self.source.missing_backends(targets).is_none() || !self.file.is_foreign()
     }
 
     /// Saves the contents that the file would have without the fleet's verdicts, if they differ
@@ -422,12 +429,12 @@ impl Program {
                 .iter()
                 .map(DesiredBackend::without_verdict)
                 .collect();
-            let rendered = self.rendered(&without_verdicts)?;
+            let rendered = self.render_targets(&without_verdicts)?;
             neutral = rendered.filter(|neutral| neutral != contents);
         }
 
         let result = self.file.set_neutral(neutral.as_deref().map(str::as_bytes));
-        result.map_err(|error| self.unwritable(&error))
+        result.map_err(|error| self.describe_write_error(&error))
     }
 
     /// Loads the file without the fleet's verdicts, if it has any.
@@ -456,9 +463,9 @@ impl Program {
             ..
         } = self.settings.clone();
 
-        files::create_marker(&self.pending())?;
+        files::create_marker(&self.pending_marker())?;
         let old_file = self.file.snapshot()?;
-        self.file.settle(contents.as_bytes())?;
+        self.file.reconcile(contents.as_bytes())?;
 
         // An nginx that starts later reads this file. The reload cannot wait for an earlier one:
         // with `master_process off`, nginx always looks as if it were starting.
@@ -466,27 +473,27 @@ impl Program {
         self.missed_reload = is_first_start.then(|| contents.into());
 
         let check_started_at = clock::now();
-        let output = beside(&target, "output");
+        let output = hidden_sibling(&target, "output");
         let target = target.display();
         if let Some(check) = check
             && let Err(error) = run_into_file(&check, &dir, &output).await
         {
             let reason = format!("{target}: the check failed, so the old file stays: {error}");
-            self.load.fail(contents, reason, clock::now());
-            return self.file.put_back(old_file);
+            self.load.on_failure(contents, reason, clock::now());
+            return self.file.restore(old_file);
         }
 
-        let grace_period = TAKES_OVER.max(check_started_at.elapsed() * 2);
+        let grace_period = GRACE_PERIOD_MIN.max(check_started_at.elapsed() * 2);
 
         // The command only signals nginx: new workers are the evidence.
         let workers = self.finder.prepare_reload();
 
         // A command that tolerates a stopped nginx would succeed without reloading it.
         let is_nginx_starting =
-            self.finder.is_nginx && self.finder.doubt == Some(SearchDoubt::Starting);
+            self.finder.is_nginx && self.finder.uncertainty == Some(SearchUncertainty::Starting);
         if command.is_some() && is_nginx_starting {
             let reason = format!("{target}: the reload waits until nginx has started");
-            self.load.fail(contents, reason, clock::now());
+            self.load.on_failure(contents, reason, clock::now());
             return Ok(());
         }
 
@@ -496,7 +503,7 @@ impl Program {
             && let Err(error) = run_into_file(&command, &dir, &output).await
         {
             let reason = format!("{target}: the reload failed: {error}");
-            self.load.fail(contents, reason, clock::now());
+            self.load.on_failure(contents, reason, clock::now());
             return Ok(());
         }
 
@@ -507,7 +514,7 @@ impl Program {
         Ok(())
     }
 
-    fn unwritable(&self, error: &io::Error) -> String {
+    fn describe_write_error(&self, error: &io::Error) -> String {
         format!(
             "{}: cannot write the file ({error})",
             self.settings.target.display()

@@ -2,19 +2,19 @@
 
 use std::{fs, path::Path};
 
-use super::nginx_config::{ConfigPlace, Inclusion, NginxConfig};
+use super::nginx_config::{ConfigLocation, Inclusion, NginxConfig};
 use crate::agent::balancers::process::HostProcess;
 
 /// The titles of a worker before a reload has replaced it, and after.
-pub(super) const ACCEPTING: &str = "nginx: worker process";
-pub(super) const RETIRING: &str = "nginx: worker process is shutting down";
-const MASTER: &str = "nginx: master process";
+pub(super) const WORKER_TITLE: &str = "nginx: worker process";
+pub(super) const OLD_WORKER_TITLE: &str = "nginx: worker process is shutting down";
+const MASTER_TITLE: &str = "nginx: master process";
 /// The prefix of every title. A process that is starting still has its command line instead.
-const TITLED: &str = "nginx: ";
+const TITLE_PREFIX: &str = "nginx: ";
 /// With these options nginx exits without serving.
 const ONE_SHOT_OPTIONS: [&str; 5] = ["-s", "-t", "-T", "-v", "-V"];
 
-pub(super) fn is_name(name: &str) -> bool {
+pub(super) fn is_process_name(name: &str) -> bool {
     name == "nginx" || name == "openresty"
 }
 
@@ -32,38 +32,38 @@ pub(super) fn is_master(process: HostProcess) -> bool {
 }
 
 fn has_master_title(process: HostProcess) -> bool {
-    process.title().starts_with(MASTER)
+    process.title().starts_with(MASTER_TITLE)
 }
 
 /// Whether a process is a worker whose master has ended.
 pub(super) fn is_orphan(process: HostProcess) -> bool {
-    process.title().starts_with(ACCEPTING) && !process.parent().is_some_and(is_master)
+    process.title().starts_with(WORKER_TITLE) && !process.parent().is_some_and(is_master)
 }
 
 /// Searches a master's configuration for the target.
 pub(super) fn inclusion(master: HostProcess, target: &Path) -> Inclusion {
-    match config(master, &master.words()) {
+    match find_config(master, &master.arguments()) {
         Some(config) => config.inclusion(target),
         None => Inclusion::Unreadable,
     }
 }
 
 /// The location of a master's configuration; `None` for any other process.
-pub(super) fn config_place(process: HostProcess) -> Option<ConfigPlace> {
+pub(super) fn config_location(process: HostProcess) -> Option<ConfigLocation> {
     if !is_master(process) {
         return None;
     }
 
-    config(process, &process.words())?.into_place()
+    find_config(process, &process.arguments())?.into_location()
 }
 
 /// Whether a process is about to become a master, and may have read the target already.
 pub(super) fn is_starting(process: HostProcess, target: &Path) -> bool {
-    let arguments = process.words();
+    let arguments = process.arguments();
     let is_one_shot = arguments
         .iter()
         .any(|argument| ONE_SHOT_OPTIONS.contains(&argument.as_str()));
-    if arguments.is_empty() || is_one_shot || arguments.join(" ").starts_with(TITLED) {
+    if arguments.is_empty() || is_one_shot || arguments.join(" ").starts_with(TITLE_PREFIX) {
         return false;
     }
 
@@ -72,7 +72,7 @@ pub(super) fn is_starting(process: HostProcess, target: &Path) -> bool {
 }
 
 /// Finds the configuration that a process names in the `arguments` of its command line.
-fn config(process: HostProcess, arguments: &[String]) -> Option<NginxConfig> {
+fn find_config(process: HostProcess, arguments: &[String]) -> Option<NginxConfig> {
     let working_dir = fs::read_link(process.path("cwd")).unwrap_or_default();
     let prefix = working_dir.join(option_value(arguments, "-p").unwrap_or(""));
     let binary = fs::read_link(process.path("exe")).unwrap_or_default();

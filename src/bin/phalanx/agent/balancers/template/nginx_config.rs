@@ -26,7 +26,7 @@ pub(super) struct NginxConfig {
 
 /// The location of a main file, which stays the same across edits and restarts.
 #[derive(PartialEq, Eq)]
-pub(super) struct ConfigPlace {
+pub(super) struct ConfigLocation {
     /// The device and inode of the root directory.
     root: (u64, u64),
     pub(super) main: PathBuf,
@@ -83,13 +83,13 @@ impl NginxConfig {
     pub(super) fn find(root: PathBuf, candidates: Vec<PathBuf>) -> Option<Self> {
         let main = candidates
             .into_iter()
-            .find(|file| rooted(&root, file).exists())?;
+            .find(|file| under_root(&root, file).exists())?;
         Some(Self { root, main })
     }
 
-    pub(super) fn into_place(self) -> Option<ConfigPlace> {
-        Some(ConfigPlace {
-            root: identity(&self.root)?,
+    pub(super) fn into_location(self) -> Option<ConfigLocation> {
+        Some(ConfigLocation {
+            root: file_id(&self.root)?,
             main: self.main,
         })
     }
@@ -101,15 +101,15 @@ impl NginxConfig {
 
     fn search(&self, target: &Path) -> Option<Inclusion> {
         let target = std::path::absolute(target).ok()?;
-        let target_id = identity(&target)?;
+        let target_id = file_id(&target)?;
         let target_text = fs::read_to_string(&target).unwrap_or_default();
 
         // A container can have a copy at the same path.
-        let is_same_under_root = identity(&rooted(&self.root, &target)) == Some(target_id);
+        let is_same_under_root = file_id(&under_root(&self.root, &target)) == Some(target_id);
         let dir = self.main.parent()?;
 
         let mut queue = VecDeque::from([QueuedFile {
-            path: rooted(&self.root, &self.main),
+            path: under_root(&self.root, &self.main),
             included_by: Vec::new(),
         }]);
 
@@ -134,16 +134,16 @@ impl NginxConfig {
             };
 
             let text = String::from_utf8_lossy(&bytes);
-            let words = words(&text);
+            let words = split_words(&text);
 
             let names_target =
                 is_same_under_root && words.iter().any(|word| Path::new(word) == target);
-            let is_target = identity(&path) == Some(target_id);
+            let is_target = file_id(&path) == Some(target_id);
 
             let mut chain = included_by;
             chain.push(path);
             if names_target || is_target {
-                return self.versions(&chain, &target).map(Inclusion::Direct);
+                return self.read_versions(&chain, &target).map(Inclusion::Direct);
             }
 
             has_copy |= !target_text.is_empty() && text.contains(&target_text);
@@ -159,8 +159,8 @@ impl NginxConfig {
                     continue;
                 }
 
-                let include_path = rooted(&self.root, &dir.join(argument));
-                let Some(paths) = included(&include_path) else {
+                let include_path = under_root(&self.root, &dir.join(argument));
+                let Some(paths) = included_files(&include_path) else {
                     is_complete = false;
                     continue;
                 };
@@ -175,7 +175,7 @@ impl NginxConfig {
         None
     }
 
-    fn versions(&self, chain: &[PathBuf], target: &Path) -> Option<IncludeChain> {
+    fn read_versions(&self, chain: &[PathBuf], target: &Path) -> Option<IncludeChain> {
         let target_metadata = fs::metadata(target).ok()?;
         let mut changes = vec![last_change(&target_metadata)?];
 
@@ -209,17 +209,17 @@ fn last_change(file: &fs::Metadata) -> Option<SystemTime> {
     SystemTime::UNIX_EPOCH.checked_add(Duration::new(seconds, nanoseconds))
 }
 
-fn rooted(root: &Path, path: &Path) -> PathBuf {
+fn under_root(root: &Path, path: &Path) -> PathBuf {
     root.join(path.strip_prefix("/").unwrap_or(path))
 }
 
 /// The device and inode of a file.
-fn identity(path: &Path) -> Option<(u64, u64)> {
+fn file_id(path: &Path) -> Option<(u64, u64)> {
     fs::metadata(path).ok().map(|file| (file.dev(), file.ino()))
 }
 
 /// Splits a configuration into its words, without comments.
-fn words(text: &str) -> Vec<&str> {
+fn split_words(text: &str) -> Vec<&str> {
     let is_separator = |c: char| c.is_whitespace() || ";{}\"'".contains(c);
 
     text.lines()
@@ -230,7 +230,7 @@ fn words(text: &str) -> Vec<&str> {
 }
 
 /// The files that an `include` of this path reads; `None` if its pattern is not understood.
-fn included(path: &Path) -> Option<Vec<PathBuf>> {
+fn included_files(path: &Path) -> Option<Vec<PathBuf>> {
     if !path.to_string_lossy().contains(WILDCARDS) {
         return Some(vec![path.into()]);
     }
@@ -239,7 +239,7 @@ fn included(path: &Path) -> Option<Vec<PathBuf>> {
     for part in path {
         let text = part.to_string_lossy();
         paths = if text.contains(WILDCARDS) {
-            let pattern = pattern(&text)?;
+            let pattern = parse_pattern(&text)?;
             paths
                 .iter()
                 .flat_map(|dir| entries_matching(dir, &pattern))
@@ -255,7 +255,7 @@ fn included(path: &Path) -> Option<Vec<PathBuf>> {
 
 /// Translates one part of a path from the syntax of glob(3). The `glob` crate has no escapes and no
 /// classes like `[[:digit:]]`.
-fn pattern(part: &str) -> Option<Pattern> {
+fn parse_pattern(part: &str) -> Option<Pattern> {
     if part.contains('\\') || part.contains("[:") {
         return None;
     }
@@ -343,7 +343,7 @@ mod tests {
     }
 
     #[test]
-    fn a_directory_that_is_renamed_into_place_is_a_change_and_a_new_file_in_it_is_none() {
+    fn a_renamed_directory_is_a_change_and_a_new_file_in_it_is_not() {
         let dir = tempfile::tempdir().unwrap();
         let config = dir.path().join("config");
         let renamed = dir.path().join("aside");
@@ -376,7 +376,7 @@ mod tests {
     }
 
     #[test]
-    fn an_unreadable_include_leaves_a_doubt_unless_another_has_the_target() {
+    fn an_unreadable_include_leaves_the_result_unknown_unless_another_has_the_target() {
         for unreadable in ["include missing.conf;", "include [[:digit:]]*.conf;"] {
             assert_eq!(search(unreadable, "web.conf"), None, "{unreadable}");
 

@@ -29,7 +29,7 @@ pub(super) enum WorkerConfig {
     /// nginx includes a copy of the target.
     Copy,
     /// The target, or a file that includes it, has changed since a worker started.
-    Doubtful,
+    Unverified,
     /// The `include` is new, and nginx has not been reloaded since.
     NotReloaded,
     NotIncluded,
@@ -38,14 +38,14 @@ pub(super) enum WorkerConfig {
 #[derive(Default)]
 pub(super) struct NginxWorkers {
     /// The workers that have loaded the target, each with the version that it has.
-    loaded: BTreeMap<HostProcess, ContentHash>,
+    loaded_versions: BTreeMap<HostProcess, ContentHash>,
     /// The masters whose configuration was once missing the target, and that have not loaded it
     /// since.
-    lacking: BTreeSet<HostProcess>,
+    masters_without_target: BTreeSet<HostProcess>,
     /// The workers just before the agent's last reload.
-    replaced: BTreeSet<HostProcess>,
+    replaced_workers: BTreeSet<HostProcess>,
     /// The masters' files just before the agent's last reload.
-    offered: Vec<IncludeChain>,
+    offered_chains: Vec<IncludeChain>,
 }
 
 impl NginxWorkers {
@@ -54,8 +54,9 @@ impl NginxWorkers {
     pub(super) fn inclusion(&mut self, master: HostProcess, target: &Path) -> Inclusion {
         let inclusion = nginx::inclusion(master, target);
         if inclusion == Inclusion::Absent {
-            self.lacking.retain(|master| master.is_alive());
-            self.lacking.insert(master);
+            self.masters_without_target
+                .retain(|master| master.is_alive());
+            self.masters_without_target.insert(master);
         }
 
         inclusion
@@ -63,13 +64,13 @@ impl NginxWorkers {
 
     /// Records the files that the coming reload will read.
     pub(super) fn on_reload(&mut self, accepting: &BTreeSet<HostProcess>, target: &Path) {
-        self.replaced.clone_from(accepting);
-        self.offered.clear();
+        self.replaced_workers.clone_from(accepting);
+        self.offered_chains.clear();
 
         let masters: BTreeSet<_> = accepting.iter().copied().filter_map(master_of).collect();
         for master in masters {
             if let Inclusion::Direct(chain) = nginx::inclusion(master, target) {
-                self.offered.push(chain);
+                self.offered_chains.push(chain);
             }
         }
     }
@@ -77,21 +78,23 @@ impl NginxWorkers {
     /// Forgets the workers whose version of the target is not the current one.
     pub(super) fn forget_outdated(&mut self, target: &Path) {
         let current = ContentHash::read(target);
-        self.loaded.retain(|_, version| Some(*version) == current);
+        self.loaded_versions
+            .retain(|_, version| Some(*version) == current);
     }
 
     /// Returns the worst case among the workers. A worker that has loaded any version counts as
     /// loaded.
-    pub(super) fn examine(
+    pub(super) fn classify(
         &mut self,
         accepting: &BTreeSet<HostProcess>,
         target: &Path,
     ) -> WorkerConfig {
-        self.loaded.retain(|worker, _| accepting.contains(worker));
+        self.loaded_versions
+            .retain(|worker, _| accepting.contains(worker));
 
         let mut unknown_by_master = BTreeMap::<_, Vec<_>>::new();
         for worker in accepting {
-            if !self.loaded.contains_key(worker) {
+            if !self.loaded_versions.contains_key(worker) {
                 let workers = unknown_by_master.entry(master_of(*worker)).or_default();
                 workers.push(*worker);
             }
@@ -100,8 +103,8 @@ impl NginxWorkers {
         let mut worst = WorkerConfig::Loaded;
         for (master, workers) in unknown_by_master {
             let config = match master {
-                Some(master) => self.examine_master(master, &workers, target),
-                None => WorkerConfig::Doubtful,
+                Some(master) => self.classify_workers_of(master, &workers, target),
+                None => WorkerConfig::Unverified,
             };
             worst = worst.max(config);
         }
@@ -109,7 +112,7 @@ impl NginxWorkers {
         worst
     }
 
-    fn examine_master(
+    fn classify_workers_of(
         &mut self,
         master: HostProcess,
         workers: &[HostProcess],
@@ -124,26 +127,27 @@ impl NginxWorkers {
 
         let are_all_newer = workers
             .iter()
-            .all(|worker| self.began_after(*worker, &chain));
+            .all(|worker| self.started_after(*worker, &chain));
         if !are_all_newer {
-            if self.lacking.contains(&master) {
+            if self.masters_without_target.contains(&master) {
                 return WorkerConfig::NotReloaded;
             }
-            return WorkerConfig::Doubtful;
+            return WorkerConfig::Unverified;
         }
 
-        self.lacking.remove(&master);
+        self.masters_without_target.remove(&master);
         for worker in workers {
-            self.loaded.insert(*worker, chain.target);
+            self.loaded_versions.insert(*worker, chain.target);
         }
 
         WorkerConfig::Loaded
     }
 
     /// Whether a worker started after the last change of these files.
-    fn began_after(&self, worker: HostProcess, chain: &IncludeChain) -> bool {
+    fn started_after(&self, worker: HostProcess, chain: &IncludeChain) -> bool {
         // This needs no clock, so a reload decides it even if a file has a date in the future.
-        let follows_reload = self.offered.contains(chain) && !self.replaced.contains(&worker);
+        let follows_reload =
+            self.offered_chains.contains(chain) && !self.replaced_workers.contains(&worker);
         follows_reload || !chain.has_changed_since(worker.started_at())
     }
 }

@@ -11,33 +11,33 @@ use std::{
     path::PathBuf,
 };
 
-use phalanx::for_command::cold::ColdSort as _;
+use phalanx::for_command::compact_sort::ColdSort as _;
 
 use super::{
     TemplateSettings, nginx,
-    nginx_config::{ConfigPlace, Inclusion},
+    nginx_config::{ConfigLocation, Inclusion},
     nginx_workers::{NginxWorkers, WorkerConfig},
 };
 use crate::agent::balancers::{
     address_ledger::UpstreamConnection,
+    drain_tracker::ProcessSnapshot,
     mounts::{self, MountedFile},
     process::{HostProcess, in_any_listing},
-    sockets::{connections_beside, connections_of},
-    witness::Census,
+    sockets::{connections_of, namespace_connections},
 };
 
 /// The maximum length in bytes of a process's name on Linux.
-const NAME_MAX: usize = 15;
+const PROCESS_NAME_LEN_MAX: usize = 15;
 
-const UNNAMED: &str = "the agent sees no process of the program, so it may miss connections; \
+const NO_PROCESS_MESSAGE: &str = "the agent sees no process of the program, so it may miss connections; \
     set `process`, and run the agent in the program's PID namespace, or set `balancer = false` if it is none";
 
-const UNREADABLE: &str = "the agent cannot read nginx's configuration, so it cannot tell whether nginx \
+const UNREADABLE_CONFIG_MESSAGE: &str = "the agent cannot read nginx's configuration, so it cannot tell whether nginx \
     includes the file; run the agent as root, or set `loaded`";
 
 /// Recognises a balancer's processes, and remembers the results of earlier searches.
 #[derive(Default)]
-pub(super) struct Finder {
+pub(super) struct ProcessFinder {
     name: Option<String>,
     pub(super) is_nginx: bool,
     pid_file: Option<PathBuf>,
@@ -49,24 +49,24 @@ pub(super) struct Finder {
     masters: BTreeMap<HostProcess, Option<u32>>,
     /// The process groups of the main processes that have ended. nginx's workers go on serving when
     /// their master is killed.
-    orphaned: BTreeSet<Option<u32>>,
+    orphaned_groups: BTreeSet<Option<u32>>,
     /// The processes of the last search, the oldest first.
-    found: Vec<HostProcess>,
+    processes: Vec<HostProcess>,
     /// All processes of the same name when the balancer last ran.
-    known: Vec<HostProcess>,
+    last_same_name: Vec<HostProcess>,
     /// The location of the configuration with which nginx last ran.
-    config: Option<ConfigPlace>,
+    config_location: Option<ConfigLocation>,
     workers: NginxWorkers,
     /// The file that nginx's workers had at the last snapshot.
     pub(super) worker_config: WorkerConfig,
     /// This run of the agent has seen the balancer.
     pub(super) has_run: bool,
-    pub(super) doubt: Option<SearchDoubt>,
+    pub(super) uncertainty: Option<SearchUncertainty>,
 }
 
 /// The reason why the balancer may run although the last search has not found it.
 #[derive(Clone, Copy, PartialEq, Eq)]
-pub(super) enum SearchDoubt {
+pub(super) enum SearchUncertainty {
     /// Several nginx run whose configurations cannot be read, so any of them may be the balancer.
     Ambiguous,
     /// The balancer is starting again: nginx has no master yet, or the pid file is not written.
@@ -75,7 +75,7 @@ pub(super) enum SearchDoubt {
     NotIncluded,
 }
 
-impl Finder {
+impl ProcessFinder {
     pub(super) fn new(settings: &TemplateSettings) -> Self {
         let TemplateSettings {
             process,
@@ -97,14 +97,14 @@ impl Finder {
     /// processes.
     pub(super) fn is_missing(&self) -> bool {
         let is_include_missing =
-            self.doubt == Some(SearchDoubt::NotIncluded) && !self.has_loaded_url;
-        self.found.is_empty() && (self.name.is_some() || is_include_missing)
+            self.uncertainty == Some(SearchUncertainty::NotIncluded) && !self.has_loaded_url;
+        self.processes.is_empty() && (self.name.is_some() || is_include_missing)
     }
 
     /// Whether the oldest process or the newest has ended, as they do after a stop and after a
     /// reload.
     pub(super) fn has_changed(&self) -> bool {
-        let oldest_and_newest = [self.found.first(), self.found.last()];
+        let oldest_and_newest = [self.processes.first(), self.processes.last()];
         oldest_and_newest
             .into_iter()
             .flatten()
@@ -115,7 +115,7 @@ impl Finder {
     pub(super) fn prepare_reload(&mut self) -> BTreeSet<u32> {
         self.search();
 
-        let accepting = self.titled(nginx::ACCEPTING);
+        let accepting = self.with_title(nginx::WORKER_TITLE);
         self.workers.on_reload(&accepting, &self.target);
         ids(&accepting)
     }
@@ -125,35 +125,35 @@ impl Finder {
         self.workers.forget_outdated(&self.target);
     }
 
-    fn titled(&self, title: &str) -> BTreeSet<HostProcess> {
-        self.found
+    fn with_title(&self, title: &str) -> BTreeSet<HostProcess> {
+        self.processes
             .iter()
             .copied()
             .filter(|process| process.title() == title)
             .collect()
     }
 
-    pub(super) fn take_census(&mut self) -> Census {
+    pub(super) fn take_snapshot(&mut self) -> ProcessSnapshot {
         self.search();
-        let accepting = self.titled(nginx::ACCEPTING);
-        self.worker_config = self.examine_workers(&accepting);
+        let accepting = self.with_title(nginx::WORKER_TITLE);
+        self.worker_config = self.classify_workers(&accepting);
 
-        let mut snapshot = Census {
+        let mut snapshot = ProcessSnapshot {
             current: ids(&accepting),
-            old: ids(&self.titled(nginx::RETIRING)),
-            ..Census::default()
+            old: ids(&self.with_title(nginx::OLD_WORKER_TITLE)),
+            ..ProcessSnapshot::default()
         };
 
         if self.is_missing() {
             return snapshot;
         }
 
-        snapshot.unseen = self.lack_of_sight();
+        snapshot.hidden_reason = self.hidden_reason();
         match self.read_connections() {
             Ok(connections) => snapshot.open = connections,
             Err(error) => {
                 let message = format!("the agent cannot read the connections in /proc ({error})");
-                snapshot.fault = Some(message);
+                snapshot.error = Some(message);
             }
         }
 
@@ -163,17 +163,17 @@ impl Finder {
     /// The connections of the balancer's processes, or else all those of their network namespace.
     fn read_connections(&self) -> io::Result<BTreeSet<UpstreamConnection>> {
         // nginx's master has no connections to backends, and only root may read its sockets.
-        let mut serving = self.found.clone();
+        let mut serving = self.processes.clone();
         serving.retain(|process| !nginx::is_master(*process));
 
         // systemd's `ProcSubset=pid` hides `/proc/net`, and `ProtectProc` other users' processes.
         match connections_of(&serving) {
-            Ok(connections) if !self.found.is_empty() => Ok(connections),
-            _ => connections_beside(&self.found),
+            Ok(connections) if !self.processes.is_empty() => Ok(connections),
+            _ => namespace_connections(&self.processes),
         }
     }
 
-    fn examine_workers(&mut self, accepting: &BTreeSet<HostProcess>) -> WorkerConfig {
+    fn classify_workers(&mut self, accepting: &BTreeSet<HostProcess>) -> WorkerConfig {
         // There is nothing to load yet.
         if !self.target.exists() {
             return WorkerConfig::Loaded;
@@ -181,7 +181,7 @@ impl Finder {
 
         // With a pid file, `command` may copy the target into place, and may modify the copy.
         let may_copy = self.pid_file.is_some();
-        match self.workers.examine(accepting, &self.target) {
+        match self.workers.classify(accepting, &self.target) {
             WorkerConfig::Unreadable if self.has_loaded_url => WorkerConfig::Loaded,
             WorkerConfig::NotIncluded if may_copy && self.has_loaded_url => WorkerConfig::Copy,
             WorkerConfig::Copy if !may_copy => WorkerConfig::NotIncluded,
@@ -190,13 +190,13 @@ impl Finder {
     }
 
     /// The reason why the processes of the last snapshot prove nothing about the file.
-    fn lack_of_sight(&self) -> Option<String> {
-        if self.found.is_empty() {
-            return Some(UNNAMED.into());
+    fn hidden_reason(&self) -> Option<String> {
+        if self.processes.is_empty() {
+            return Some(NO_PROCESS_MESSAGE.into());
         }
 
         match self.worker_config {
-            WorkerConfig::Unreadable => Some(UNREADABLE.into()),
+            WorkerConfig::Unreadable => Some(UNREADABLE_CONFIG_MESSAGE.into()),
             WorkerConfig::Copy => Some(format!(
                 "nginx does not include {} itself; include it, and not a copy",
                 self.target.display()
@@ -206,9 +206,9 @@ impl Finder {
     }
 
     /// Fails if a reload cannot give the target, as it is now, to the processes of the last search.
-    pub(super) fn check_reading(&self) -> Result<(), String> {
+    pub(super) fn check_reads_target(&self) -> Result<(), String> {
         // A balancer that does not run reads the file when it starts.
-        let Some(&main) = self.found.first() else {
+        let Some(&main) = self.processes.first() else {
             return Ok(());
         };
 
@@ -221,7 +221,8 @@ impl Finder {
 
     /// Fails if the last snapshot has found that nginx runs without the target.
     pub(super) fn check_inclusion(&self) -> Result<(), String> {
-        let is_absent = self.is_missing() && self.doubt == Some(SearchDoubt::NotIncluded);
+        let is_absent =
+            self.is_missing() && self.uncertainty == Some(SearchUncertainty::NotIncluded);
         if !is_absent && self.worker_config != WorkerConfig::NotIncluded {
             return Ok(());
         }
@@ -234,26 +235,26 @@ impl Finder {
 
     /// Whether any process with the balancer's name has the target mounted as a single file.
     pub(super) fn is_target_mounted(&self) -> bool {
-        self.namesakes()
+        self.same_name_processes()
             .into_iter()
             .any(|process| mounts::mounted_file(process, &self.target).is_some())
     }
 
-    fn namesakes(&self) -> Vec<HostProcess> {
+    fn same_name_processes(&self) -> Vec<HostProcess> {
         if self.name.is_none() && !self.is_nginx {
             return Vec::new();
         }
 
-        HostProcess::named(|name| self.is_own_name(name))
+        HostProcess::list_by_name(|name| self.matches_name(name))
     }
 
-    fn is_own_name(&self, other: &str) -> bool {
+    fn matches_name(&self, other: &str) -> bool {
         match &self.name {
             Some(name) => {
-                let truncated_len = name.len().min(NAME_MAX);
+                let truncated_len = name.len().min(PROCESS_NAME_LEN_MAX);
                 other.as_bytes() == &name.as_bytes()[..truncated_len]
             }
-            None => self.is_nginx && nginx::is_name(other),
+            None => self.is_nginx && nginx::is_process_name(other),
         }
     }
 
@@ -261,7 +262,7 @@ impl Finder {
         let is_starting = |process: &HostProcess| nginx::is_starting(*process, &self.target);
 
         in_any_listing(
-            |name| self.is_own_name(name),
+            |name| self.matches_name(name),
             |processes| processes.iter().any(is_starting),
         )
     }
@@ -274,18 +275,18 @@ impl Finder {
         self.find_running();
 
         if self.pid_file.is_some() && !self.is_nginx {
-            self.look_for_newcomer();
+            self.detect_new_process();
         }
 
         // With `master_process off`, an nginx never gets a title. Such a process must not delay a
         // running one's reloads.
-        let has_nginx_stopped = self.is_nginx && self.has_run && self.found.is_empty();
+        let has_nginx_stopped = self.is_nginx && self.has_run && self.processes.is_empty();
         if !has_nginx_stopped {
             return;
         }
 
         if self.is_nginx_starting() {
-            self.doubt = Some(SearchDoubt::Starting);
+            self.uncertainty = Some(SearchUncertainty::Starting);
         } else {
             // A starting process may have become a master in between.
             self.find_running();
@@ -294,60 +295,61 @@ impl Finder {
 
     /// Treats the balancer as starting if a process has appeared since it stopped. That process may
     /// be the balancer, before it has written its pid file.
-    fn look_for_newcomer(&mut self) {
-        let same_name = self.namesakes();
-        if self.found.is_empty() && !same_name.iter().all(|process| self.was_seen(*process)) {
-            self.doubt = Some(SearchDoubt::Starting);
+    fn detect_new_process(&mut self) {
+        let same_name = self.same_name_processes();
+        if self.processes.is_empty() && !same_name.iter().all(|process| self.was_seen(*process)) {
+            self.uncertainty = Some(SearchUncertainty::Starting);
         }
     }
 
     /// Whether a process or its parent existed when the balancer last ran.
     fn was_seen(&self, process: HostProcess) -> bool {
-        if self.known.contains(&process) {
+        if self.last_same_name.contains(&process) {
             return true;
         }
 
         let parent = process.parent();
-        parent.is_some_and(|parent| self.known.contains(&parent))
+        parent.is_some_and(|parent| self.last_same_name.contains(&parent))
     }
 
     fn find_running(&mut self) {
-        let mut same_name = self.namesakes();
+        let mut same_name = self.same_name_processes();
         same_name.cold_sort();
-        self.found.clone_from(&same_name);
+        self.processes.clone_from(&same_name);
 
         if self.is_nginx || self.pid_file.is_some() {
             let masters = self.find_masters();
-            let orphaned = &self.orphaned;
-            self.found
+            let orphaned = &self.orphaned_groups;
+            self.processes
                 .retain(|process| belongs_to_instance(*process, &masters, orphaned));
         }
 
-        if let Some(oldest) = self.found.first() {
+        if let Some(oldest) = self.processes.first() {
             self.has_run = true;
-            if let Some(location) = nginx::config_place(*oldest) {
-                self.config = Some(location);
+            if let Some(location) = nginx::config_location(*oldest) {
+                self.config_location = Some(location);
             }
-            self.known = same_name;
+            self.last_same_name = same_name;
         } else if self.has_run && same_name.iter().any(|process| self.is_successor(*process)) {
             // An nginx that has returned without the target has not stopped.
             let uncertainty = match self.pid_file {
-                Some(_) => SearchDoubt::Starting,
-                None => SearchDoubt::NotIncluded,
+                Some(_) => SearchUncertainty::Starting,
+                None => SearchUncertainty::NotIncluded,
             };
-            self.doubt.get_or_insert(uncertainty);
+            self.uncertainty.get_or_insert(uncertainty);
         }
     }
 
     /// Whether a process is a master with the main file of the nginx that last ran.
     fn is_successor(&self, process: HostProcess) -> bool {
-        let (Some(last), Some(location)) = (&self.config, nginx::config_place(process)) else {
+        let (Some(last), Some(location)) = (&self.config_location, nginx::config_location(process))
+        else {
             return false;
         };
 
         // A container has another root after each restart. A container that ran beside nginx is not
         // its successor.
-        let is_new_container = self.pid_file.is_none() && !self.known.contains(&process);
+        let is_new_container = self.pid_file.is_none() && !self.last_same_name.contains(&process);
         location == *last || (is_new_container && location.main == last.main)
     }
 
@@ -360,7 +362,7 @@ impl Finder {
 
         let mut unreadable = Vec::new();
         let mut is_target_missing = false;
-        for process in self.found.iter().copied() {
+        for process in self.processes.iter().copied() {
             if self.masters.contains_key(&process) {
                 continue;
             }
@@ -381,8 +383,8 @@ impl Finder {
             }
         }
 
-        self.doubt = None;
-        let has_known_master = !self.masters.is_empty() || !self.orphaned.is_empty();
+        self.uncertainty = None;
+        let has_known_master = !self.masters.is_empty() || !self.orphaned_groups.is_empty();
         if has_known_master {
             return self.masters.keys().copied().collect();
         }
@@ -394,9 +396,9 @@ impl Finder {
         }
 
         if !unreadable.is_empty() {
-            self.doubt = Some(SearchDoubt::Ambiguous);
+            self.uncertainty = Some(SearchUncertainty::Ambiguous);
         } else if is_target_missing && !self.has_run {
-            self.doubt = Some(SearchDoubt::NotIncluded);
+            self.uncertainty = Some(SearchUncertainty::NotIncluded);
         }
 
         BTreeSet::new()
@@ -406,7 +408,7 @@ impl Finder {
     fn forget_ended_masters(&mut self) {
         for (master, group) in &self.masters {
             if !master.is_alive() {
-                self.orphaned.insert(*group);
+                self.orphaned_groups.insert(*group);
             }
         }
 

@@ -6,14 +6,14 @@ use serde::Deserialize;
 
 use super::{
     nginx,
-    process_finder::{Finder, SearchDoubt},
+    process_finder::{ProcessFinder, SearchUncertainty},
     source::TemplateSource,
 };
-use crate::agent::balancers::{Examination, file::unwritable, http, mounts};
+use crate::agent::balancers::{BalancerDiagnosis, file::write_blocker, http, mounts};
 
 /// The keywords of the manual's recipes that a drain relies on: the balancer, the keyword, and the
 /// consequence of omitting it.
-const RELIED_ON: [(&str, &str, &str); 3] = [
+const REQUIRED_KEYWORDS: [(&str, &str, &str); 3] = [
     (
         "traefik",
         "idleConnTimeout",
@@ -116,7 +116,7 @@ impl TemplateSettings {
     }
 
     pub(in crate::agent) fn check(&self) -> Result<(), String> {
-        let text = TemplateSource::parsed(&self.source)?;
+        let text = TemplateSource::read_valid(&self.source)?;
         if self.loaded.is_some() && !text.contains("revision") {
             return Err(format!(
                 "template {}: `loaded` needs {{{{ revision }}}} in it; see docs/templates.md",
@@ -129,7 +129,7 @@ impl TemplateSettings {
 
     pub(super) fn is_nginx(&self) -> bool {
         if let Some(process) = &self.process {
-            return nginx::is_name(process);
+            return nginx::is_process_name(process);
         }
 
         let mut commands = self.check.iter().chain(&self.command);
@@ -138,7 +138,7 @@ impl TemplateSettings {
 
     /// The reason why the agent can never know whether the balancer has loaded a file, if there is
     /// one.
-    pub(super) fn lack_of_evidence(&self) -> Option<String> {
+    pub(super) fn no_evidence_reason(&self) -> Option<String> {
         if self.command.is_some() || self.loaded.is_some() || self.is_nginx() {
             return None;
         }
@@ -150,7 +150,7 @@ impl TemplateSettings {
     }
 
     /// An error message if the source and the target are the same file.
-    pub(super) fn overwrites_source(&self) -> Option<String> {
+    pub(super) fn same_file_error(&self) -> Option<String> {
         let source = self.source.canonicalize().ok()?;
         let target = self.target.canonicalize().ok()?;
         if source != target {
@@ -164,12 +164,12 @@ impl TemplateSettings {
     }
 
     /// Finds each action that the agent could not perform. Runs no command.
-    pub(in crate::agent) async fn examine(&self) -> Examination {
-        let mut finder = Finder::new(self);
-        let snapshot = finder.take_census();
+    pub(in crate::agent) async fn diagnose(&self) -> BalancerDiagnosis {
+        let mut finder = ProcessFinder::new(self);
+        let snapshot = finder.take_snapshot();
 
-        let mut diagnosis = Examination::default();
-        let text = match TemplateSource::read(&self.source) {
+        let mut diagnosis = BalancerDiagnosis::default();
+        let text = match TemplateSource::read_usable(&self.source) {
             Ok(text) => text,
             Err(error) => {
                 diagnosis.warnings.push(error);
@@ -183,7 +183,7 @@ impl TemplateSettings {
         }
 
         self.diagnose_processes(&finder, &mut diagnosis.warnings);
-        diagnosis.warnings.extend(snapshot.fault);
+        diagnosis.warnings.extend(snapshot.error);
         self.diagnose_keywords(&text, &mut diagnosis.warnings);
 
         if let Some(url) = &self.loaded
@@ -193,14 +193,14 @@ impl TemplateSettings {
         }
 
         if finder.is_target_mounted() {
-            diagnosis.faults.push(mounts::remedy(&self.target));
+            diagnosis.errors.push(mounts::remedy(&self.target));
         }
 
         if self.command.is_some() || self.loaded.is_some() {
-            diagnosis.faults.extend(snapshot.unseen);
+            diagnosis.errors.extend(snapshot.hidden_reason);
         } else {
             // Perhaps no balancer reads the file.
-            diagnosis.warnings.extend(snapshot.unseen);
+            diagnosis.warnings.extend(snapshot.hidden_reason);
         }
 
         diagnosis
@@ -214,15 +214,15 @@ impl TemplateSettings {
             ));
         }
 
-        warnings.extend(self.overwrites_source());
-        warnings.extend(unwritable(&self.target));
+        warnings.extend(self.same_file_error());
+        warnings.extend(write_blocker(&self.target));
     }
 
-    fn diagnose_processes(&self, finder: &Finder, warnings: &mut Vec<String>) {
-        warnings.extend(self.lack_of_evidence());
+    fn diagnose_processes(&self, finder: &ProcessFinder, warnings: &mut Vec<String>) {
+        warnings.extend(self.no_evidence_reason());
         warnings.extend(finder.check_inclusion().err());
 
-        if finder.is_missing() && finder.doubt != Some(SearchDoubt::NotIncluded) {
+        if finder.is_missing() && finder.uncertainty != Some(SearchUncertainty::NotIncluded) {
             let process = self.process.as_deref().unwrap_or_default();
             warnings.push(format!(
 "the agent sees no process {process:?} that reads the file; drains wait until it does"
@@ -233,7 +233,7 @@ impl TemplateSettings {
     fn diagnose_keywords(&self, text: &str, warnings: &mut Vec<String>) {
         let process = self.process.as_deref().unwrap_or_default();
 
-        for (balancer, word, loss) in RELIED_ON {
+        for (balancer, word, loss) in REQUIRED_KEYWORDS {
             if balancer == process && !text.contains(word) {
                 warnings.push(format!("the template lacks `{word}`, so {loss}"));
             }

@@ -16,15 +16,15 @@ use std::{
 
 use tokio::time::Instant;
 
-use super::language::{REVISION_MARK, Template, TemplateFacts, TemplateRow};
-use crate::agent::{balancers::target::DesiredBackend, clock, sync::lock};
+use super::language::{BackendUsage, REVISION_PREFIX, Template, TemplateRow};
+use crate::agent::{balancers::desired_backend::DesiredBackend, clock, sync::lock};
 
 /// The time for which an edited template must stay unchanged: editors and deployment tools write
 /// files in place.
-const SETTLED: Duration = Duration::from_secs(1);
+const EDIT_DEBOUNCE_DELAY: Duration = Duration::from_secs(1);
 /// The delay before a template that has reached a limit is tried again, so that it cannot keep a
 /// core busy.
-const REST: Duration = Duration::from_secs(15);
+const LIMIT_RETRY_DELAY: Duration = Duration::from_secs(15);
 const TEXT_LEN_MAX: usize = 8 << 20;
 
 pub(super) struct TemplateSource {
@@ -37,10 +37,10 @@ pub(super) struct TemplateSource {
 /// One version of the file's text.
 struct Version {
     text: String,
-    since: Instant,
+    first_seen_at: Instant,
     template: Result<Template, String>,
     /// When the template last reached a limit, and the error.
-    exhausted: Mutex<Option<(Instant, String)>>,
+    last_limit_error: Mutex<Option<(Instant, String)>>,
 }
 
 impl TemplateSource {
@@ -51,7 +51,7 @@ impl TemplateSource {
             latest: None,
         };
 
-        if let Ok(version) = source.look()
+        if let Ok(version) = source.read_latest()
             && version.template.is_ok()
         {
             source.live = Some(version);
@@ -61,8 +61,8 @@ impl TemplateSource {
     }
 
     /// Reads a template, and fails unless it can be parsed.
-    pub(super) fn parsed(path: &Path) -> Result<String, String> {
-        let text = text_of(path)?;
+    pub(super) fn read_valid(path: &Path) -> Result<String, String> {
+        let text = read_text(path)?;
 
         match Template::parse(&text) {
             Ok(_) => Ok(text),
@@ -72,26 +72,26 @@ impl TemplateSource {
 
     /// Reads a template that may go live. An empty template does not keep the agent from starting,
     /// but is never rendered.
-    pub(super) fn read(path: &Path) -> Result<String, String> {
-        let text = text_of(path)?;
-        usable(path, &text)?;
+    pub(super) fn read_usable(path: &Path) -> Result<String, String> {
+        let text = read_text(path)?;
+        parse_non_empty(path, &text)?;
         Ok(text)
     }
 
     /// Adopts an edit that no longer changes, and returns whether there was one. After an error the
     /// previous text stays in use.
     pub(super) fn refresh(&mut self) -> Result<bool, String> {
-        let latest = self.look()?;
-        let usage = &latest.template.as_ref()?.facts;
+        let latest = self.read_latest()?;
+        let usage = &latest.template.as_ref()?.usage;
 
-        if self.facts().is_some_and(TemplateFacts::uses_backends) && !usage.uses_backends() {
+        if self.usage().is_some_and(BackendUsage::uses_backends) && !usage.uses_backends() {
             let display = self.path.display();
             return Err(format!(
                 "template {display}: it no longer uses any backend; restart the agent if that is meant"
             ));
         }
 
-        let is_stable = latest.since.elapsed() >= SETTLED;
+        let is_stable = latest.first_seen_at.elapsed() >= EDIT_DEBOUNCE_DELAY;
         let is_edited = is_stable && !self.is_live(&latest);
         if is_edited {
             self.live = Some(latest);
@@ -106,19 +106,19 @@ impl TemplateSource {
     }
 
     /// Returns the file's contents. Parses them only if they have changed.
-    fn look(&mut self) -> Result<Arc<Version>, String> {
+    fn read_latest(&mut self) -> Result<Arc<Version>, String> {
         let previous = self.latest.take();
-        let text = text_of(&self.path)?;
+        let text = read_text(&self.path)?;
 
         let latest = match previous {
             Some(previous) if previous.text == text => previous,
             _ => {
-                let template = usable(&self.path, &text);
+                let template = parse_non_empty(&self.path, &text);
                 Arc::new(Version {
                     text,
-                    since: clock::now(),
+                    first_seen_at: clock::now(),
                     template,
-                    exhausted: Mutex::default(),
+                    last_limit_error: Mutex::default(),
                 })
             }
         };
@@ -139,22 +139,24 @@ impl TemplateSource {
             return Ok(None);
         };
 
-        if let Some((failed_at, message)) = &*lock(&live.exhausted)
-            && failed_at.elapsed() < REST
+        if let Some((failed_at, message)) = &*lock(&live.last_limit_error)
+            && failed_at.elapsed() < LIMIT_RETRY_DELAY
         {
             return Err(message.clone());
         }
 
         let template = live.template.as_ref()?;
-        let rows = targets.iter().map(row).collect();
+        let rows = targets.iter().map(template_row).collect();
         let error = match template.render(rows, node, zone) {
             Ok(contents) => return Ok(Some(contents)),
             Err(error) => error,
         };
 
-        let message = format!("template {} {}", self.path.display(), error.text);
-        let limit_error = error.is_exhausted.then(|| (clock::now(), message.clone()));
-        *lock(&live.exhausted) = limit_error;
+        let message = format!("template {} {}", self.path.display(), error.message);
+        let limit_error = error
+            .has_reached_limit
+            .then(|| (clock::now(), message.clone()));
+        *lock(&live.last_limit_error) = limit_error;
 
         Err(message)
     }
@@ -162,20 +164,20 @@ impl TemplateSource {
     /// The pools that the template takes backends from; `None` unless each of its loops selects by
     /// pool.
     pub(super) fn pools(&self) -> Option<BTreeSet<String>> {
-        self.facts()?.pools()
+        self.usage()?.pools()
     }
 
     /// The backends that the template selects by name.
-    pub(super) fn named(&self) -> BTreeSet<String> {
-        self.facts()
-            .map(|usage| usage.named.clone())
+    pub(super) fn named_backends(&self) -> BTreeSet<String> {
+        self.usage()
+            .map(|usage| usage.named_backends.clone())
             .unwrap_or_default()
     }
 
     /// Names the backends that are missing for the template's loops to produce anything; `None` if
     /// none are.
-    pub(super) fn lack(&self, targets: &[DesiredBackend]) -> Option<String> {
-        let usage = self.facts().filter(|usage| usage.lists_backends())?;
+    pub(super) fn missing_backends(&self, targets: &[DesiredBackend]) -> Option<String> {
+        let usage = self.usage().filter(|usage| usage.lists_backends())?;
         let listed_pools: BTreeSet<_> = targets
             .iter()
             .filter(|target| target.address.is_some())
@@ -195,13 +197,13 @@ impl TemplateSource {
         None
     }
 
-    fn facts(&self) -> Option<&TemplateFacts> {
+    fn usage(&self) -> Option<&BackendUsage> {
         let template = self.live.as_ref()?.template.as_ref().ok()?;
-        Some(&template.facts)
+        Some(&template.usage)
     }
 }
 
-fn text_of(path: &Path) -> Result<String, String> {
+fn read_text(path: &Path) -> Result<String, String> {
     let display = path.display();
 
     let mut bytes = Vec::new();
@@ -237,7 +239,7 @@ const fn is_utf16(bytes: &[u8]) -> bool {
     )
 }
 
-fn usable(path: &Path, text: &str) -> Result<Template, String> {
+fn parse_non_empty(path: &Path, text: &str) -> Result<Template, String> {
     let display = path.display();
     if text.trim().is_empty() {
         return Err(format!(
@@ -250,16 +252,16 @@ fn usable(path: &Path, text: &str) -> Result<Template, String> {
 
 /// The value of `revision` in a rendered file, if the file contains it.
 pub(super) fn revision_in(contents: &str) -> Option<&str> {
-    let revision_len = REVISION_MARK.len() + 16;
+    let revision_len = REVISION_PREFIX.len() + 16;
 
     contents
-        .match_indices(REVISION_MARK)
+        .match_indices(REVISION_PREFIX)
         .filter_map(|(start, _)| contents.get(start..start + revision_len))
         .find(|revision| ends_in_hash(revision))
 }
 
 fn ends_in_hash(revision: &str) -> bool {
-    let mut digits = revision.bytes().skip(REVISION_MARK.len());
+    let mut digits = revision.bytes().skip(REVISION_PREFIX.len());
     digits.all(|byte| byte.is_ascii_hexdigit())
 }
 
@@ -297,7 +299,7 @@ fn has_port(word: &str) -> bool {
         .is_some_and(|(host, port)| !host.is_empty() && port.parse::<u16>().is_ok())
 }
 
-fn row(target: &DesiredBackend) -> TemplateRow {
+fn template_row(target: &DesiredBackend) -> TemplateRow {
     TemplateRow {
         name: target.name.clone(),
         address: target.address,
@@ -307,7 +309,7 @@ fn row(target: &DesiredBackend) -> TemplateRow {
         other_pools: target.other_pools.clone(),
         labels: target.labels.clone(),
         state: target.state,
-        why: target.why.clone(),
+        reason: target.reason.clone(),
         is_down: !target.is_ready() || target.weight == Some(0),
         is_unhealthy: target.is_unhealthy(),
     }
@@ -337,11 +339,11 @@ mod tests {
         let file = tempfile::NamedTempFile::new().unwrap();
         fs::write(&file, text).unwrap();
 
-        TemplateSource::new(file.path().into()).lack(targets)
+        TemplateSource::new(file.path().into()).missing_backends(targets)
     }
 
     #[tokio::test(start_paused = true)]
-    async fn an_edit_goes_live_only_when_it_is_complete_and_has_settled() {
+    async fn an_edit_goes_live_only_when_it_is_complete_and_no_longer_changes() {
         let file = tempfile::NamedTempFile::new().unwrap();
         fs::write(&file, LOOP).unwrap();
         let mut source = TemplateSource::new(file.path().into());
@@ -354,7 +356,7 @@ mod tests {
             fs::write(&file, partial).unwrap();
             for _ in 0..2 {
                 assert!(source.refresh().unwrap_err().contains(message), "{partial}");
-                tokio::time::advance(SETTLED).await;
+                tokio::time::advance(EDIT_DEBOUNCE_DELAY).await;
             }
             assert_eq!(rendered(&source), "80");
         }
@@ -363,13 +365,13 @@ mod tests {
         source.refresh().unwrap();
         assert_eq!(rendered(&source), "80");
 
-        tokio::time::advance(SETTLED).await;
+        tokio::time::advance(EDIT_DEBOUNCE_DELAY).await;
         source.refresh().unwrap();
         assert_eq!(rendered(&source), "80;");
     }
 
     #[test]
-    fn a_template_lacks_the_pools_that_it_names() {
+    fn a_template_needs_a_backend_in_each_pool_that_it_names() {
         assert!(missing_for("{{ backends | join(' ', 'address') }}", &[]).is_some());
 
         let missing = missing_for(LOOP, &[target("web")]).unwrap();
@@ -390,7 +392,7 @@ mod tests {
         ] {
             fs::write(&file, bytes).unwrap();
 
-            let error = TemplateSource::parsed(file.path()).unwrap_err();
+            let error = TemplateSource::read_valid(file.path()).unwrap_err();
             assert!(error.contains(cause), "{bytes:?}");
         }
     }

@@ -9,38 +9,38 @@ use std::{
     net::{IpAddr, Ipv4Addr, SocketAddr},
 };
 
-use phalanx::for_command::cold::ColdSort as _;
+use phalanx::for_command::compact_sort::ColdSort as _;
 use phalanx::lb::BackendState;
 
-use super::{Program, source::addresses_between};
-use crate::agent::balancers::{address_ledger::Addresses, target::DesiredBackend};
+use super::{TemplateDriver, source::addresses_between};
+use crate::agent::balancers::{address_ledger::Addresses, desired_backend::DesiredBackend};
 
 /// The maximum number of other backends in a trial. Without it, draining a zone would render the
 /// whole list for each of its backends.
-const TRIAL_OTHERS: usize = 32;
+const OTHER_BACKENDS_MAX: usize = 32;
 
 /// The results of rendering the template for states other than the current one. They are valid
 /// until the template changes.
 #[derive(Default)]
-pub(super) struct Trials {
+pub(super) struct TrialRenderings {
     /// The addresses that the template itself has for the backends that it names.
-    written: Option<BTreeMap<String, BTreeSet<String>>>,
+    literal_addresses: Option<BTreeMap<String, BTreeSet<String>>>,
     /// Whether each draining backend appears in the file exactly as if it were ready.
-    is_ignored: BTreeMap<String, bool>,
+    is_drain_ignored: BTreeMap<String, bool>,
     /// The backends that neither the list nor the template has an address for.
-    pub(super) unaddressed: BTreeSet<String>,
+    pub(super) without_address: BTreeSet<String>,
 }
 
-impl Trials {
-    pub(super) fn ignores(&self, backend: &str) -> bool {
-        self.is_ignored.get(backend) == Some(&true)
+impl TrialRenderings {
+    pub(super) fn ignores_drain(&self, backend: &str) -> bool {
+        self.is_drain_ignored.get(backend) == Some(&true)
     }
 }
 
-impl Program {
+impl TemplateDriver {
     /// Renders the template with one backend in another state, or without it; `None` if that fails.
     fn render_with(&self, name: &str, state: Option<BackendState>) -> Option<String> {
-        self.render_among(TRIAL_OTHERS, name, state)
+        self.render_among(OTHER_BACKENDS_MAX, name, state)
             .or_else(|| self.render_among(usize::MAX, name, state))
     }
 
@@ -62,7 +62,7 @@ impl Program {
         for membership in all_targets.filter(|target| target.name == name) {
             let normalised = DesiredBackend {
                 weight: Some(1),
-                why: String::new(),
+                reason: String::new(),
                 ..membership.clone()
             };
 
@@ -86,7 +86,7 @@ impl Program {
         }
 
         targets.cold_sort_by(|a, b| a.name.cmp(&b.name));
-        self.rendered(&targets).ok().flatten()
+        self.render_targets(&targets).ok().flatten()
     }
 
     fn render_ready_and_drained(&self, name: &str) -> [Option<String>; 2] {
@@ -96,7 +96,7 @@ impl Program {
     }
 
     /// The addresses that the template itself has for a backend.
-    fn written_addresses(&self, name: &str) -> BTreeSet<String> {
+    fn find_literal_addresses(&self, name: &str) -> BTreeSet<String> {
         let [ready, drained] = self.render_ready_and_drained(name);
         let ready = ready.unwrap_or_default();
         let drained = drained.unwrap_or_default();
@@ -117,15 +117,15 @@ impl Program {
     }
 
     fn update_trials(&mut self) {
-        if self.trials.written.is_none() {
-            let names = self.source.named().into_iter();
+        if self.trials.literal_addresses.is_none() {
+            let names = self.source.named_backends().into_iter();
             let addresses = names
-                .map(|name| (name.clone(), self.written_addresses(&name)))
+                .map(|name| (name.clone(), self.find_literal_addresses(&name)))
                 .collect();
-            self.trials.written = Some(addresses);
+            self.trials.literal_addresses = Some(addresses);
         }
 
-        let previous = std::mem::take(&mut self.trials.is_ignored);
+        let previous = std::mem::take(&mut self.trials.is_drain_ignored);
         if self.settings.process.is_none() {
             return;
         }
@@ -137,21 +137,23 @@ impl Program {
                 Some(is_ignored) => *is_ignored,
                 None => self.ignores_drain_of(name),
             };
-            self.trials.is_ignored.insert(name.clone(), is_ignored);
+            self.trials
+                .is_drain_ignored
+                .insert(name.clone(), is_ignored);
         }
     }
 
     /// Brings the trials up to date, and passes the addresses of all the template's backends to the
     /// drain tracker.
-    pub(super) fn list_addresses(&mut self) {
+    pub(super) fn update_addresses(&mut self) {
         self.update_trials();
 
         let mut listed = Addresses::new();
-        self.trials.unaddressed.clear();
+        self.trials.without_address.clear();
         for target in self.targets.iter().flatten() {
             let addresses = self.addresses_of(target);
             if addresses.is_empty() {
-                self.trials.unaddressed.insert(target.name.clone());
+                self.trials.without_address.insert(target.name.clone());
             }
 
             for address in addresses {
@@ -159,13 +161,13 @@ impl Program {
             }
         }
 
-        self.bridge.witness.ledger.set_listed(listed);
+        self.bridge.drain_tracker.ledger.set_listed(listed);
     }
 
     /// The addresses that the template itself has for a backend, and its address in the shared
     /// list.
     fn addresses_of(&self, target: &DesiredBackend) -> Vec<SocketAddr> {
-        let by_backend = self.trials.written.as_ref();
+        let by_backend = self.trials.literal_addresses.as_ref();
         let literals = by_backend.and_then(|by_backend| by_backend.get(&target.name));
 
         literals

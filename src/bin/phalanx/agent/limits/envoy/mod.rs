@@ -29,7 +29,7 @@ use self::{
 };
 use super::{
     key,
-    limiter::{KeyCheck, Limiter, Ruling},
+    limiter::{KeyCheck, Limiter, RuleDecision},
 };
 
 const METHOD: &str = "/envoy.service.ratelimit.v3.RateLimitService/ShouldRateLimit";
@@ -39,18 +39,18 @@ const REQUEST_LEN_MAX: usize = 1 << 20;
 /// Envoy's default limit of requests in flight to a cluster.
 const STREAMS_MAX: u32 = 1_024;
 /// Interval of the pings that detect a connection whose other end has disappeared.
-const PING_EVERY: Duration = Duration::from_secs(60);
+const PING_INTERVAL: Duration = Duration::from_secs(60);
 
-const DAY: u64 = 86_400;
+const SECONDS_PER_DAY: u64 = 86_400;
 /// The seconds in each unit. Overrides have an enum of their own, with the same numbers.
 const UNITS: [(LimitUnit, u64); 7] = [
     (LimitUnit::Second, 1),
     (LimitUnit::Minute, 60),
     (LimitUnit::Hour, 3_600),
-    (LimitUnit::Day, DAY),
-    (LimitUnit::Week, 7 * DAY),
-    (LimitUnit::Month, 30 * DAY),
-    (LimitUnit::Year, 365 * DAY),
+    (LimitUnit::Day, SECONDS_PER_DAY),
+    (LimitUnit::Week, 7 * SECONDS_PER_DAY),
+    (LimitUnit::Month, 30 * SECONDS_PER_DAY),
+    (LimitUnit::Year, 365 * SECONDS_PER_DAY),
 ];
 
 /// Serves one connection of an Envoy.
@@ -67,7 +67,7 @@ pub(super) async fn serve(stream: TcpStream, limiter: Arc<Limiter>) -> hyper::Re
 
     http2::Builder::new(TokioExecutor::new())
         .timer(TokioTimer::new())
-        .keep_alive_interval(PING_EVERY)
+        .keep_alive_interval(PING_INTERVAL)
         .max_concurrent_streams(STREAMS_MAX)
         // Envoy resets each check that times out, so many resets can be pending after a stall.
         .max_pending_accept_reset_streams(STREAMS_MAX as usize)
@@ -142,7 +142,7 @@ async fn decide(
         } else {
             &mut charges
         };
-        keys.push(charge(request, descriptor));
+        keys.push(key_check(request, descriptor));
     }
 
     limiter.refund(&refunds);
@@ -159,11 +159,11 @@ async fn decide(
         decisions.push(decision);
     }
 
-    Ok(response(&decisions))
+    Ok(build_response(&decisions))
 }
 
 /// Translates a descriptor. An override with an unknown unit leaves the rules active.
-fn charge(request: &RateLimitRequest, descriptor: &RateLimitDescriptor) -> KeyCheck {
+fn key_check(request: &RateLimitRequest, descriptor: &RateLimitDescriptor) -> KeyCheck {
     let entries = descriptor
         .entries
         .iter()
@@ -175,7 +175,7 @@ fn charge(request: &RateLimitRequest, descriptor: &RateLimitDescriptor) -> KeyCh
     let cost = descriptor.hits_addend.unwrap_or(default_cost);
 
     KeyCheck {
-        key: key::of(&request.domain, entries),
+        key: key::from_entries(&request.domain, entries),
         cost,
         rate,
     }
@@ -189,11 +189,11 @@ fn override_rate(limit: RateLimitOverride) -> Option<Rate> {
     Some(Rate::new(limit.requests_per_unit.into(), period))
 }
 
-fn response(decisions: &[Option<Ruling>]) -> RateLimitResponse {
+fn build_response(decisions: &[Option<RuleDecision>]) -> RateLimitResponse {
     let retry_after = decisions
         .iter()
         .flatten()
-        .filter_map(Ruling::retry_after)
+        .filter_map(RuleDecision::retry_after)
         .max();
     let overall_code = if retry_after.is_some() {
         LimitCode::OverLimit
@@ -203,7 +203,11 @@ fn response(decisions: &[Option<Ruling>]) -> RateLimitResponse {
 
     RateLimitResponse {
         overall_code: overall_code.into(),
-        statuses: decisions.iter().map(Option::as_ref).map(status).collect(),
+        statuses: decisions
+            .iter()
+            .map(Option::as_ref)
+            .map(descriptor_status)
+            .collect(),
         response_headers_to_add: retry_after.map(retry_after_header).into_iter().collect(),
     }
 }
@@ -216,7 +220,7 @@ fn retry_after_header(seconds: u64) -> ResponseHeader {
 }
 
 /// The result for one descriptor, from which Envoy makes its `X-RateLimit` headers.
-fn status(strictest: Option<&Ruling>) -> DescriptorStatus {
+fn descriptor_status(strictest: Option<&RuleDecision>) -> DescriptorStatus {
     let Some(strictest) = strictest else {
         return DescriptorStatus {
             code: LimitCode::Ok.into(),
@@ -235,7 +239,9 @@ fn status(strictest: Option<&Ruling>) -> DescriptorStatus {
         requests_per_unit,
         unit: unit.into(),
     };
-    let seconds = i32::try_from(strictest.reset()).unwrap_or(i32::MAX).into();
+    let seconds = i32::try_from(strictest.seconds_until_reset())
+        .unwrap_or(i32::MAX)
+        .into();
 
     DescriptorStatus {
         code: code.into(),

@@ -6,7 +6,7 @@ use proptest::{collection::vec, option, prelude::*};
 use super::fleet::{HELLO, layout};
 use crate::agent::stick_tables::{
     aggregator::Aggregator,
-    codec::{EntryUpdate, PeerFault, PeerMessage, PeerWriter, decode, decode_hello},
+    codec::{EntryUpdate, PeerMessage, PeerProtocolError, PeerWriter, decode, decode_hello},
     layout::{DATA_TYPES, SERVER_KEY, STRING, StoredType, TableLayout},
     session::TABLES_MAX,
 };
@@ -184,19 +184,25 @@ fn each_kind_of_bad_input_is_refused() {
     }
 
     for (bytes, expected) in [
-        (b"GET /".to_vec(), PeerFault::Hello),
-        (b"HAProxyS 3.0\n".to_vec(), PeerFault::Hello),
-        (b"HAProxyS 2.1".repeat(100), PeerFault::Hello),
+        (b"GET /".to_vec(), PeerProtocolError::Hello),
+        (b"HAProxyS 3.0\n".to_vec(), PeerProtocolError::Hello),
+        (b"HAProxyS 2.1".repeat(100), PeerProtocolError::Hello),
         (
             b"HAProxyS 2.1\nphalanx\n\x1b[2J 1 1\n".to_vec(),
-            PeerFault::Name,
+            PeerProtocolError::Name,
         ),
-        (after_hello(&[10, 130, 255, 255, 127]), PeerFault::Invalid), // too long
-        (after_hello(&[255; 20]), PeerFault::Invalid),                // an endless number
-        (after_hello(&[10, 129, 0]), PeerFault::Invalid),             // an update without a table
-        (after_hello(&[10, 130, 2, 1, 9]), PeerFault::Truncated),
-        (after_hello(&[1, 0]), PeerFault::Refused),
-        (after_hello(&tables.0), PeerFault::TooManyTables),
+        (
+            after_hello(&[10, 130, 255, 255, 127]),
+            PeerProtocolError::Invalid,
+        ), // too long
+        (after_hello(&[255; 20]), PeerProtocolError::Invalid), // an endless number
+        (after_hello(&[10, 129, 0]), PeerProtocolError::Invalid), // an update without a table
+        (
+            after_hello(&[10, 130, 2, 1, 9]),
+            PeerProtocolError::Truncated,
+        ),
+        (after_hello(&[1, 0]), PeerProtocolError::Refused),
+        (after_hello(&tables.0), PeerProtocolError::TooManyTables),
     ] {
         assert_eq!(
             aggregator().receive(0, &bytes, 0),

@@ -17,8 +17,8 @@ pub(super) const RATE: StoredType = StoredType {
     elements: 1,
     period: 10_000,
 };
-pub(super) const EXPIRE: Millis = 60_000;
-pub(super) const TICK: Millis = 20;
+pub(super) const ENTRY_TTL: Millis = 60_000;
+pub(super) const TICK_INTERVAL: Millis = 20;
 
 /// A table of integers with `conn_cur`, `http_req_cnt` and `http_req_rate`.
 pub(super) fn layout(name: &str) -> TableLayout {
@@ -27,7 +27,7 @@ pub(super) fn layout(name: &str) -> TableLayout {
         elements: 1,
         period: 0,
     });
-    let expire = EXPIRE.try_into().unwrap();
+    let expire = ENTRY_TTL.try_into().unwrap();
     TableLayout {
         name: name.into(),
         key_type: 2,
@@ -51,7 +51,7 @@ pub(super) struct Simulation {
     pub(super) records: BTreeMap<(usize, String), (Value, Millis)>,
     pub(super) bytes_written: usize,
     /// The chance, in percent, that a record in transit arrives in a tick.
-    pub(super) arrival: u8,
+    pub(super) arrival_percent: u8,
     pub(super) rng: fastrand::Rng,
     max_keys: usize,
     now: Millis,
@@ -78,14 +78,14 @@ impl Simulation {
             hosts: Vec::new(),
             records: BTreeMap::new(),
             bytes_written: 0,
-            arrival: 100,
+            arrival_percent: 100,
             rng: fastrand::Rng::with_seed(1),
             max_keys,
             now: 0,
         };
 
         fleet.hosts = (0..hosts).map(|host| fleet.start_agent(host)).collect();
-        fleet.pass(2 * TICK);
+        fleet.advance(2 * TICK_INTERVAL);
         fleet
     }
 
@@ -132,16 +132,16 @@ impl Simulation {
         }
     }
 
-    pub(super) fn pass(&mut self, time: Millis) {
+    pub(super) fn advance(&mut self, time: Millis) {
         let alive: Vec<_> = (0..self.hosts.len())
             .filter(|host| self.hosts[*host].is_alive)
             .collect();
         let members: Vec<_> = alive.iter().copied().map(node).collect();
 
-        for _ in 0..time / TICK {
-            self.now += TICK;
+        for _ in 0..time / TICK_INTERVAL {
+            self.now += TICK_INTERVAL;
             for host in &mut self.hosts {
-                host.clock += TICK;
+                host.clock += TICK_INTERVAL;
             }
             self.expire_records();
 
@@ -180,11 +180,11 @@ impl Simulation {
         self.deliver_from(host);
     }
 
-    /// Delivers each record in transit from `host` with the chance `arrival`.
+    /// Delivers each record in transit from `host` with the chance `arrival_percent`.
     fn deliver_from(&mut self, host: usize) {
         for receiver in &mut self.hosts {
             receiver.in_transit.retain(|(writer, key), value| {
-                let arrives = *writer == host && self.rng.u8(..100) < self.arrival;
+                let arrives = *writer == host && self.rng.u8(..100) < self.arrival_percent;
                 if arrives {
                     let record = value.as_ref().map(|value| value.decode().unwrap());
                     let aggregator = &mut receiver.aggregator;

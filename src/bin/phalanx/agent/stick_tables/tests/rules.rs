@@ -1,24 +1,24 @@
 //! The rules of summing, shown on simulated hosts.
 
-use super::fleet::{EXPIRE, Simulation, TICK, entry, layout};
+use super::fleet::{ENTRY_TTL, Simulation, TICK_INTERVAL, entry, layout};
 use crate::agent::stick_tables::{
     codec::{EntryUpdate, PeerSignal},
     layout::TableLayout,
-    records::PAGE_RENEWAL,
+    records::PAGE_RENEWAL_INTERVAL,
 };
 
 /// Two hosts that have counted 100 and 30 requests for key 1.
-fn counted() -> Simulation {
+fn fleet_with_counts() -> Simulation {
     let mut fleet = Simulation::new(2, 1_000);
     fleet.hosts[0].count(1, 0, 100);
     fleet.hosts[1].count(1, 0, 30);
-    fleet.pass(2 * TICK);
+    fleet.advance(2 * TICK_INTERVAL);
     fleet
 }
 
 #[test]
 fn every_haproxy_has_the_sum_after_two_ticks() {
-    let fleet = counted();
+    let fleet = fleet_with_counts();
     assert_eq!([fleet.sums(0, 1), fleet.sums(1, 1)], [[0, 130, 130]; 2]);
 }
 
@@ -26,7 +26,7 @@ fn every_haproxy_has_the_sum_after_two_ticks() {
 fn each_summand_decays_and_expires_at_its_own_time() {
     let mut fleet = Simulation::new(2, 10);
     fleet.hosts[0].count(1, 0, 100);
-    fleet.pass(5_000);
+    fleet.advance(5_000);
     fleet.hosts[1].count(1, 0, 30);
 
     for (time, requests, rate) in [
@@ -37,22 +37,22 @@ fn each_summand_decays_and_expires_at_its_own_time() {
         (35_000, 30, 0),
         (5_000, 0, 0),
     ] {
-        fleet.pass(time);
+        fleet.advance(time);
         assert_eq!(fleet.sums(0, 1), [0, requests, rate]);
         assert_eq!(fleet.sums(1, 1), [0, requests, rate]);
     }
 
-    fleet.pass(6_000);
+    fleet.advance(6_000);
     assert_eq!(fleet.records.len(), 2, "only the clocks are left");
 }
 
 #[test]
 fn a_rate_that_arrives_late_has_decayed() {
-    let mut fleet = counted();
-    fleet.pass(14_000 - 2 * TICK);
+    let mut fleet = fleet_with_counts();
+    fleet.advance(14_000 - 2 * TICK_INTERVAL);
 
     fleet.restart_agent(1);
-    fleet.pass(1_000);
+    fleet.advance(1_000);
     assert_eq!(fleet.sums(1, 1), [0, 100, 50]);
 }
 
@@ -66,7 +66,7 @@ fn open_connections_and_tables_without_expire_outlive_their_records() {
     });
     fleet.hosts[1].count(1, 0, 5);
 
-    fleet.pass(2 * PAGE_RENEWAL + 2_000);
+    fleet.advance(2 * PAGE_RENEWAL_INTERVAL + 2_000);
     assert_eq!([fleet.sums(0, 1), fleet.sums(1, 1)], [[3, 6, 0]; 2]);
 }
 
@@ -75,40 +75,40 @@ fn a_node_that_joins_does_not_count_a_connection_that_has_closed() {
     let mut fleet = Simulation::new(2, 10);
     fleet.hosts[0].count(1, 1, 1);
     fleet.hosts[0].count(2, 1, 1); // keeps the first page in use
-    fleet.pass(TICK);
+    fleet.advance(TICK_INTERVAL);
 
     fleet.hosts[0].count(1, 0, 1);
-    fleet.pass(EXPIRE + 10_000);
+    fleet.advance(ENTRY_TTL + 10_000);
 
     fleet.restart_agent(1);
-    fleet.pass(2 * TICK);
+    fleet.advance(2 * TICK_INTERVAL);
     assert_eq!([fleet.sums(1, 1), fleet.sums(1, 2)], [[0; 3], [1, 1, 0]]);
 }
 
 #[test]
 fn a_dead_agent_leaves_the_sums_and_returns_if_it_was_only_cut_off() {
-    let mut fleet = counted();
+    let mut fleet = fleet_with_counts();
     for (is_alive, time, requests) in [
-        (false, TICK, 100),
+        (false, TICK_INTERVAL, 100),
         (false, 20_000, 100),
-        (true, 2 * TICK, 130),
+        (true, 2 * TICK_INTERVAL, 130),
     ] {
         fleet.hosts[1].is_alive = is_alive;
-        fleet.pass(time);
+        fleet.advance(time);
         assert_eq!(fleet.sums(0, 1)[1], requests);
     }
 }
 
 #[test]
 fn a_restarted_agent_does_not_count_twice() {
-    let mut fleet = counted();
+    let mut fleet = fleet_with_counts();
     fleet.hosts[1].count(2, 0, 7); // in a page that the next run does not overwrite
-    fleet.pass(2 * TICK);
+    fleet.advance(2 * TICK_INTERVAL);
 
     fleet.restart_agent(1);
     fleet.hosts[1].count(1, 0, 31);
     fleet.hosts[1].count(2, 0, 8);
-    fleet.pass(2 * TICK);
+    fleet.advance(2 * TICK_INTERVAL);
 
     for host in 0..2 {
         assert_eq!([fleet.sums(host, 1)[1], fleet.sums(host, 2)[1]], [131, 8]);
@@ -117,16 +117,16 @@ fn a_restarted_agent_does_not_count_twice() {
 
 #[test]
 fn a_partial_resync_is_repeated_and_only_a_finished_one_drops_entries() {
-    let mut fleet = counted();
+    let mut fleet = fleet_with_counts();
     fleet.hosts[1].reconnect(&layout("/t"));
-    fleet.pass(TICK);
+    fleet.advance(TICK_INTERVAL);
 
     for (end, requests) in [
         (PeerSignal::ResyncPartial, 130),
         (PeerSignal::ResyncFinished, 100),
     ] {
         fleet.hosts[1].send(|out| out.signal(end));
-        fleet.pass(1_100);
+        fleet.advance(1_100);
         assert_eq!(fleet.sums(0, 1)[1], requests);
         assert_eq!(fleet.hosts[1].resync_requests, 3);
     }
@@ -145,14 +145,14 @@ fn an_update_that_is_repeated_after_a_resync_keeps_its_expiry() {
     }
 
     for requests in [5, 0] {
-        fleet.pass(600);
+        fleet.advance(600);
         assert_eq!(fleet.sums(0, 1)[1], requests);
     }
 }
 
 #[test]
 fn a_sum_whose_summands_vanished_while_the_agent_was_down_is_reset() {
-    let mut fleet = counted();
+    let mut fleet = fleet_with_counts();
     fleet.hosts[1].is_alive = false;
     fleet.restart_agent(0);
 
@@ -160,17 +160,17 @@ fn a_sum_whose_summands_vanished_while_the_agent_was_down_is_reset() {
         out.define(1, &layout("/t_fleet"));
         out.update(&layout("/t_fleet"), &entry(1, 0, 130));
     });
-    fleet.pass(TICK);
+    fleet.advance(TICK_INTERVAL);
     assert_eq!(fleet.sums(0, 1), [0; 3]);
 }
 
 #[test]
 fn a_stopped_haproxy_leaves_the_sums_and_no_records() {
-    let mut fleet = counted();
+    let mut fleet = fleet_with_counts();
     fleet.hosts[1].disconnect();
 
     for requests in [130, 100] {
-        fleet.pass(2_500);
+        fleet.advance(2_500);
         assert_eq!(fleet.sums(0, 1)[1], requests);
     }
 
@@ -180,7 +180,7 @@ fn a_stopped_haproxy_leaves_the_sums_and_no_records() {
 #[test]
 fn sums_neither_fall_nor_overshoot_when_records_arrive_out_of_order() {
     let mut fleet = Simulation::new(3, 1_000);
-    fleet.arrival = 30;
+    fleet.arrival_percent = 30;
     let mut counts = [[0; 3]; 40];
     let mut last_sums = [0; 40];
 
@@ -195,7 +195,7 @@ fn sums_neither_fall_nor_overshoot_when_records_arrive_out_of_order() {
             fleet.hosts[host].count(key.into(), 0, *count);
         }
 
-        fleet.pass(TICK);
+        fleet.advance(TICK_INTERVAL);
         for (key, counts) in (0_u8..).zip(counts) {
             let sum = fleet.sums(0, key.into())[1];
             let seen = last_sums[usize::from(key)];
@@ -218,12 +218,12 @@ fn a_full_table_drops_its_oldest_entries_but_no_open_connection() {
         let open = u64::from(key == 0);
         fleet.hosts[0].count(key, open, 1);
         if key % 3 == 1 {
-            fleet.pass(TICK);
+            fleet.advance(TICK_INTERVAL);
         }
         assert!(fleet.records.len() < 40);
     }
 
-    fleet.pass(7_000);
+    fleet.advance(7_000);
     let counted: Vec<_> = (0..2_000)
         .filter(|key| fleet.sums(0, *key)[1] == 1)
         .collect();
@@ -243,7 +243,7 @@ fn a_live_change_overtakes_a_resync() {
     }
 
     fleet.hosts[0].count(2_999, 0, 2);
-    fleet.pass(TICK);
+    fleet.advance(TICK_INTERVAL);
     assert_eq!([fleet.sums(0, 2_998)[1], fleet.sums(0, 2_999)[1]], [0, 2]);
 }
 
@@ -256,18 +256,18 @@ mod slow {
         for key in 0..100_000 {
             fleet.hosts[0].count(key, 0, 1);
         }
-        fleet.pass(1_000);
+        fleet.advance(1_000);
         assert!((0..100_000).all(|key| fleet.sums(0, key)[1] == 1));
         let filling = std::mem::take(&mut fleet.bytes_written) / 100_000;
 
-        fleet.pass(10_000);
+        fleet.advance(10_000);
         let idle = std::mem::take(&mut fleet.bytes_written) / 10;
 
         for _ in 0..100 {
             for _ in 0..100 {
                 fleet.hosts[0].count(fleet.rng.u32(..100_000), 0, 2);
             }
-            fleet.pass(TICK);
+            fleet.advance(TICK_INTERVAL);
         }
         let changing = fleet.bytes_written / 10_000;
         let records = fleet.records.len();

@@ -3,12 +3,12 @@
 
 use std::{collections::VecDeque, time::Duration};
 
-use super::{Roll, UNCONFIRMED};
+use super::{Roll, UNCONFIRMED_STATUS};
 use crate::{
     client::{
+        format::format_duration,
         protocol::{RollAnswer, RollStep, RollTurn, RollVerdict},
         roll::turn::Stage,
-        show::span,
     },
     report::Failure,
 };
@@ -23,12 +23,12 @@ impl Roll {
                 // The time for which another address has passed proves nothing.
                 match turn.stage {
                     Stage::Steady => turn.steady_since = Some(now),
-                    Stage::Asking(RollStep::Review) => turn.enter(Stage::Steady, now),
+                    Stage::Requesting(RollStep::Review) => turn.enter(Stage::Steady, now),
                     _ => turn.steady_since = None,
                 }
             }
             None if turn.stage == Stage::Ready => {
-                turn.obstacle = answer.why;
+                turn.blocker = answer.why;
                 turn.steady_since = None;
                 turn.endpoints.clear();
             }
@@ -75,11 +75,11 @@ impl Roll {
     }
 
     pub(super) fn pass_check(&mut self, index: usize, now: Duration) {
-        let steady = self.pace.steady;
+        let steady = self.pace.steady_period;
         let turn = &mut self.turns[index];
         if turn.stage == Stage::Recheck {
             // The timeout is for one check, since the last turn makes one for each backend.
-            turn.since = now;
+            turn.stage_started_at = now;
         }
 
         let Some(round_started_at) = turn.pass_check() else {
@@ -88,11 +88,11 @@ impl Roll {
 
         match turn.stage {
             Stage::Ready => {
-                turn.obstacle = format!("--ready has not passed for {}", span(steady));
+                turn.blocker = format!("--ready has not passed for {}", format_duration(steady));
                 let steady_since = *turn.steady_since.get_or_insert(now);
                 if now >= steady_since + steady {
                     self.finish_timed(index, "ready", "ready", Vec::new(), now);
-                    self.turns[index].enter(Stage::Asking(RollStep::Undrain), now);
+                    self.turns[index].enter(Stage::Requesting(RollStep::Undrain), now);
                 }
             }
             Stage::Steady => {
@@ -105,7 +105,7 @@ impl Roll {
 
                 let first_use = self.first_use.remove(&index).unwrap_or_default();
                 if self.pace.can_review {
-                    turn.enter(Stage::Asking(RollStep::Review), now);
+                    turn.enter(Stage::Requesting(RollStep::Review), now);
                 } else {
                     self.end_trial(index, &first_use, now);
                 }
@@ -120,12 +120,12 @@ impl Roll {
         let owner = turn.fail_check().unwrap_or(index);
         match turn.stage {
             Stage::Ready => {
-                turn.obstacle = reason.into();
+                turn.blocker = reason.into();
                 turn.steady_since = None;
             }
             // The signal that has halted the roll has also ended the check.
             Stage::Recheck if self.is_halted => turn.enter(Stage::Done, now),
-            _ if self.is_halted => self.leave(index, UNCONFIRMED, now),
+            _ if self.is_halted => self.abandon_turn(index, UNCONFIRMED_STATUS, now),
             stage => {
                 if stage == Stage::Recheck {
                     turn.enter(Stage::Done, now);
@@ -137,45 +137,45 @@ impl Roll {
                     "the release seems bad: {} failed {seconds} s after its return ({reason})",
                     turn.backend
                 );
-                self.fail(Failure::no(message));
-                self.give_up_on(owner, now);
+                self.fail(Failure::negative(message));
+                self.on_bad_release(owner, now);
             }
         }
     }
 
     /// Handles an answer that names returned backends which are down.
     pub(super) fn on_down(&mut self, answer: &RollAnswer, now: Duration) {
-        self.fail(Failure::no(&answer.why));
+        self.fail(Failure::negative(&answer.why));
         for turn in &answer.turns {
             if let Some(index) = self.index_of(&turn.backend) {
-                self.give_up_on(index, now);
+                self.on_bad_release(index, now);
             }
         }
     }
 
-    pub(super) fn on_taken_out(
+    pub(super) fn on_redrain_answer(
         &mut self,
         index: usize,
         answer: Result<RollAnswer, Failure>,
         now: Duration,
     ) {
         if answer.is_ok_and(|answer| answer.verdict == RollVerdict::Passed) {
-            self.leave(index, "is drained again", now);
+            self.abandon_turn(index, "is drained again", now);
         } else {
             let status = "could not be drained again, and may still get requests";
-            self.leave(index, status, now);
+            self.abandon_turn(index, status, now);
         }
     }
 
     /// Handles a backend that has failed after its return. Only a backend on trial is drained
     /// again: the capacity that an earlier turn used has gone to later turns, and a fault that all
     /// backends share would empty the pool.
-    fn give_up_on(&mut self, index: usize, now: Duration) {
+    fn on_bad_release(&mut self, index: usize, now: Duration) {
         self.is_release_bad = true;
         match self.turns[index].stage {
-            Stage::TakeOut | Stage::Out => {}
-            stage if stage.is_on_trial() => self.turns[index].enter(Stage::TakeOut, now),
-            _ => self.leave(index, "is not drained, and may still get requests", now),
+            Stage::Redrain | Stage::OutOfUse => {}
+            stage if stage.is_on_trial() => self.turns[index].enter(Stage::Redrain, now),
+            _ => self.abandon_turn(index, "is not drained, and may still get requests", now),
         }
     }
 

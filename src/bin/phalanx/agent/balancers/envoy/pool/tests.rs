@@ -9,21 +9,21 @@ fn address(port: u16) -> SocketAddr {
 }
 
 /// Lists one backend for each state. The backends have the ports 1, 2 and so on.
-fn list(pool: &mut EnvoyPool, states: &[BackendState]) {
+fn set_listed(pool: &mut EnvoyPool, states: &[BackendState]) {
     pool.listed.clear();
     for (state, port) in states.iter().zip(1..) {
         pool.listed.push(Arc::new(DesiredBackend {
             state: *state,
             address: Some(address(port)),
-            ..DesiredBackend::named(&port.to_string())
+            ..DesiredBackend::blank(&port.to_string())
         }));
     }
 }
 
 /// Writes the file, and returns its ports: negative if they are draining.
 fn write(pool: &mut EnvoyPool, needs_envoy_counter: bool) -> Vec<i32> {
-    let serving = pool.serving(true);
-    let draining = pool.parting(&serving, |_| needs_envoy_counter);
+    let serving = pool.serving_backends(true);
+    let draining = pool.draining_endpoints(&serving, |_| needs_envoy_counter);
     let serving = serving.iter().filter_map(|target| target.address).collect();
     pool.set_written(serving, draining);
 
@@ -36,10 +36,10 @@ fn write(pool: &mut EnvoyPool, needs_envoy_counter: bool) -> Vec<i32> {
 }
 
 /// Simulates a response of Envoy with the file's endpoints, as modified by `edit`.
-fn answer(pool: &mut EnvoyPool, edit: impl Fn(&mut LoadedPool)) {
+fn respond(pool: &mut EnvoyPool, edit: impl Fn(&mut LoadedPool)) {
     let mut loaded = LoadedPool {
-        is_read: true,
-        is_checked: false,
+        has_cluster: true,
+        has_health_checks: false,
         endpoints: BTreeMap::new(),
     };
     for (&address, is_serving) in &pool.written {
@@ -55,18 +55,18 @@ fn answer(pool: &mut EnvoyPool, edit: impl Fn(&mut LoadedPool)) {
 }
 
 /// The endpoint of the first backend, which is added if it is missing.
-fn first(loaded: &mut LoadedPool) -> &mut Endpoint {
+fn first_endpoint(loaded: &mut LoadedPool) -> &mut Endpoint {
     loaded.endpoints.entry(address(1)).or_default()
 }
 
 /// A pool that Envoy has loaded with two backends. The first has since been ordered to drain.
-fn draining() -> EnvoyPool {
+fn draining_pool() -> EnvoyPool {
     let mut pool = EnvoyPool::default();
-    list(&mut pool, &[Ready, Ready]);
+    set_listed(&mut pool, &[Ready, Ready]);
     write(&mut pool, false);
-    answer(&mut pool, |_| {});
+    respond(&mut pool, |_| {});
 
-    list(&mut pool, &[Draining, Ready]);
+    set_listed(&mut pool, &[Draining, Ready]);
     pool
 }
 
@@ -75,34 +75,36 @@ fn is_closed(pool: &EnvoyPool) -> bool {
 }
 
 #[test]
-fn a_drained_backend_leaves_the_file_at_once_and_is_closed_after_two_answers_without_it() {
-    let mut pool = draining();
+fn a_drained_backend_leaves_the_file_immediately_and_is_closed_after_two_responses_without_it() {
+    let mut pool = draining_pool();
     assert_eq!(write(&mut pool, false), [2]);
 
     // Envoy still has the endpoint in its first response.
-    answer(&mut pool, |loaded| _ = first(loaded));
+    respond(&mut pool, |loaded| _ = first_endpoint(loaded));
     for _ in 0..2 {
         assert!(!is_closed(&pool));
-        answer(&mut pool, |_| {});
+        respond(&mut pool, |_| {});
     }
     assert!(is_closed(&pool));
-    assert!(pool.is_settled());
+    assert!(pool.is_stable());
 
-    list(&mut pool, &[Draining, Ready, Ready]);
+    set_listed(&mut pool, &[Draining, Ready, Ready]);
     write(&mut pool, false);
     assert!(is_closed(&pool), "another change does not open it");
 
-    answer(&mut pool, |loaded| _ = first(loaded));
+    respond(&mut pool, |loaded| _ = first_endpoint(loaded));
     assert!(!is_closed(&pool), "an Envoy that has it again does");
 }
 
 #[test]
 fn an_endpoint_that_only_envoy_can_count_stays_until_its_last_request_has_ended() {
-    let mut pool = draining();
+    let mut pool = draining_pool();
 
     for open in [0, 1, 1, 0] {
         assert_eq!(write(&mut pool, true), [-1, 2]);
-        answer(&mut pool, |loaded| first(loaded).open = open);
+        respond(&mut pool, |loaded| {
+            first_endpoint(loaded).open_requests = open
+        });
         assert!(!is_closed(&pool));
     }
 
@@ -111,20 +113,22 @@ fn an_endpoint_that_only_envoy_can_count_stays_until_its_last_request_has_ended(
 
 #[test]
 fn an_endpoint_that_envoy_keeps_for_its_checks_is_marked_as_draining() {
-    let mut pool = draining();
+    let mut pool = draining_pool();
     write(&mut pool, false);
-    answer(&mut pool, |loaded| first(loaded).is_kept = true);
+    respond(&mut pool, |loaded| {
+        first_endpoint(loaded).is_pending_removal = true
+    });
 
     for _ in 0..2 {
         assert_eq!(write(&mut pool, false), [-1, 2]);
-        answer(&mut pool, |_| {});
+        respond(&mut pool, |_| {});
     }
 
     for _ in 0..2 {
         assert_eq!(write(&mut pool, false), [2]);
-        answer(&mut pool, |loaded| {
-            *first(loaded) = Endpoint {
-                is_kept: true,
+        respond(&mut pool, |loaded| {
+            *first_endpoint(loaded) = Endpoint {
+                is_pending_removal: true,
                 is_draining: true,
                 ..Endpoint::default()
             }
@@ -132,26 +136,29 @@ fn an_endpoint_that_envoy_keeps_for_its_checks_is_marked_as_draining() {
     }
 
     assert!(is_closed(&pool));
-    assert!(pool.is_settled());
+    assert!(pool.is_stable());
 }
 
 #[test]
 fn failing_backends_are_left_out_unless_all_fail_or_envoy_checks_them_itself() {
-    let mut pool = draining();
-    list(&mut pool, &[Down, Ready, Down, Down]);
+    let mut pool = draining_pool();
+    set_listed(&mut pool, &[Down, Ready, Down, Down]);
     assert_eq!(write(&mut pool, false), [2]);
 
-    list(&mut pool, &[Down, Down]);
+    set_listed(&mut pool, &[Down, Down]);
     assert_eq!(write(&mut pool, false), [1, 2]);
 
-    list(&mut pool, &[Down, Ready]);
+    set_listed(&mut pool, &[Down, Ready]);
     for (is_up, serving_with_shared_health) in [(false, 2), (true, 1)] {
-        answer(&mut pool, |loaded| {
-            loaded.is_checked = true;
-            first(loaded).is_up = Some(is_up);
+        respond(&mut pool, |loaded| {
+            loaded.has_health_checks = true;
+            first_endpoint(loaded).is_up = Some(is_up);
         });
 
-        assert_eq!(pool.serving(false).len(), 2);
-        assert_eq!(pool.serving(true).len(), serving_with_shared_health);
+        assert_eq!(pool.serving_backends(false).len(), 2);
+        assert_eq!(
+            pool.serving_backends(true).len(),
+            serving_with_shared_health
+        );
     }
 }

@@ -17,16 +17,16 @@ use self::server::{DesiredServer, ManagedServer};
 use super::{
     command::{ServerChange, SetServer},
     config::{ConfigFiles, ServerLine},
-    files::Notes,
+    files::AppliedState,
     health::SectionServer,
-    report::{AdminState, Row, RuntimeState, ServerId, Traffic},
+    runtime_state::{AdminState, Row, RuntimeState, ServerId, Traffic},
     settings::HaProxySettings,
-    slots::{SpareServers, UNRESOLVED},
+    slots::{SpareServers, UNRESOLVED_SLOTS_MESSAGE},
 };
 use crate::agent::balancers::{
-    report::{note, tally},
+    desired_backend::{DesiredBackend, DesiredBackends, weight_scaler},
+    report::{append_note, tally},
     scopes::Scopes,
-    target::{DesiredBackend, DesiredBackends, weights_up_to},
 };
 
 const WEIGHT_MAX: u32 = 256;
@@ -50,23 +50,23 @@ pub(super) struct ServerChanges {
 }
 
 /// The inputs of a plan, besides HAProxy's report.
-pub(super) struct Inputs<'a> {
+pub(super) struct PlanInputs<'a> {
     pub(super) targets: &'a DesiredBackends,
     pub(super) scopes: &'a Scopes,
     /// The servers for which a drain means maintenance.
-    pub(super) sealed: &'a BTreeSet<ServerId>,
+    pub(super) sticky_cut_off: &'a BTreeSet<ServerId>,
     pub(super) settings: &'a HaProxySettings,
     pub(super) config: &'a ConfigFiles,
     /// Maintenance may end a server's connections.
-    pub(super) may_cut: bool,
+    pub(super) may_close_connections: bool,
     /// HAProxy or the agent has started, or a command was lost, since the last plan.
     pub(super) is_new: bool,
     /// Returns which servers of a section the fleet's verdicts take out.
-    pub(super) judge: &'a dyn Fn(&[SectionServer<'_>]) -> Vec<bool>,
+    pub(super) excluded_by_health: &'a dyn Fn(&[SectionServer<'_>]) -> Vec<bool>,
 }
 
 impl Reconciler {
-    pub(super) fn new(applied: BTreeMap<ServerId, Notes>) -> Self {
+    pub(super) fn new(applied: BTreeMap<ServerId, AppliedState>) -> Self {
         let servers = applied
             .into_iter()
             .map(|(id, state)| (id, Box::new(ManagedServer::new(state))))
@@ -79,16 +79,16 @@ impl Reconciler {
     }
 
     /// The applied state to save for the next start of HAProxy or the agent.
-    pub(super) fn notes(&self) -> impl Iterator<Item = (&ServerId, &Notes)> {
+    pub(super) fn applied_states(&self) -> impl Iterator<Item = (&ServerId, &AppliedState)> {
         self.servers
             .iter()
-            .map(|(id, server)| (id, &server.gave))
-            .filter(|(_, applied)| **applied != Notes::default())
+            .map(|(id, server)| (id, &server.applied))
+            .filter(|(_, applied)| **applied != AppliedState::default())
     }
 
     /// The state that an order has given a server.
-    pub(super) fn ordered(&self, server_id: &ServerId) -> Option<AdminState> {
-        let applied = &self.servers.get(server_id)?.gave;
+    pub(super) fn applied_order(&self, server_id: &ServerId) -> Option<AdminState> {
+        let applied = &self.servers.get(server_id)?.applied;
         if applied.is_verdict {
             return None;
         }
@@ -100,12 +100,12 @@ impl Reconciler {
     pub(super) fn has_verdict(&self, server_id: &ServerId) -> bool {
         self.servers
             .get(server_id)
-            .is_some_and(|server| server.gave.is_verdict)
+            .is_some_and(|server| server.applied.is_verdict)
     }
 
     /// The state that an order requires of a server, and whether its connections are to be ended.
-    pub(super) fn wanted(&self, server_id: &ServerId) -> Option<(AdminState, bool)> {
-        let desired = self.servers.get(server_id)?.wish.as_ref()?;
+    pub(super) fn desired_order(&self, server_id: &ServerId) -> Option<(AdminState, bool)> {
+        let desired = self.servers.get(server_id)?.desired.as_ref()?;
         if desired.is_verdict {
             return None;
         }
@@ -141,7 +141,7 @@ impl Reconciler {
             };
             server.weight = Some(row.weight);
 
-            if !self.slots.has(&row.id) {
+            if !self.slots.is_slot(&row.id) {
                 server.is_dynamic = row.is_dynamic(&host_counts);
                 server.host = if server.is_dynamic {
                     None
@@ -163,12 +163,12 @@ impl Reconciler {
         targets: &DesiredBackends,
         settings: &HaProxySettings,
     ) {
-        let applied = |id: &ServerId| self.servers.get(id).map(|server| &server.gave);
+        let applied = |id: &ServerId| self.servers.get(id).map(|server| &server.applied);
         self.unplaced = self.slots.fill(report, targets, settings, applied);
     }
 
     pub(super) fn is_slot(&self, row: &Row, settings: &HaProxySettings) -> bool {
-        let applied = self.servers.get(&row.id).map(|server| &server.gave);
+        let applied = self.servers.get(&row.id).map(|server| &server.applied);
         SpareServers::is_spare(row, applied, settings)
     }
 
@@ -181,7 +181,7 @@ impl Reconciler {
         is_pinned: bool,
     ) -> Option<SetServer> {
         let current = row.address()?;
-        let applied = &mut self.servers.entry(row.place()).or_default().gave;
+        let applied = &mut self.servers.entry(row.server_id()).or_default().applied;
 
         if applied.address.is_some() {
             let resolved = applied.configured.unwrap_or(current);
@@ -204,28 +204,28 @@ impl Reconciler {
             let Some(server) = self.servers.get_mut(&row.id) else {
                 continue;
             };
-            if !server.gave.is_verdict {
+            if !server.applied.is_verdict {
                 continue;
             }
 
-            if server.gave.order == Some(row.order()) {
+            if server.applied.order == Some(row.admin_state()) {
                 commands.push(ServerChange::State(AdminState::Ready).apply_to(row));
             }
-            server.gave.order = Some(AdminState::Ready);
-            server.gave.is_verdict = false;
-            server.wish = None;
+            server.applied.order = Some(AdminState::Ready);
+            server.applied.is_verdict = false;
+            server.desired = None;
         }
 
         commands
     }
 
     /// Compares `report` with the targets, and updates its rows as if the commands had succeeded.
-    pub(super) fn settle(
+    pub(super) fn reconcile(
         &mut self,
         report: &mut RuntimeState,
-        inputs: &Inputs<'_>,
+        inputs: &PlanInputs<'_>,
     ) -> ServerChanges {
-        let mut desired_servers = self.wishes(report, inputs);
+        let mut desired_servers = self.desired_servers(report, inputs);
         let mut plan = ServerChanges {
             unusable: std::mem::take(&mut self.unplaced),
             ..ServerChanges::default()
@@ -249,25 +249,25 @@ impl Reconciler {
         row: &mut Row,
         traffic: Option<&Traffic>,
         desired: &DesiredServer,
-        inputs: &Inputs<'_>,
+        inputs: &PlanInputs<'_>,
         plan: &mut ServerChanges,
     ) {
-        let server_id = row.place();
+        let server_id = row.server_id();
         let server = self.servers.entry(server_id.clone()).or_default();
 
         // A server from `add server` may have been deleted and added again, which looks like a
         // manual `ready`.
-        if inputs.config.lacks(&server_id) && desired.order > Some(row.order()) {
-            server.wish = None;
+        if inputs.config.is_missing_server(&server_id) && desired.order > Some(row.admin_state()) {
+            server.desired = None;
         }
 
         let total = traffic.map_or(0, |traffic| traffic.total);
-        let differences = server.settle(row, total, desired, inputs.is_new, &mut plan.commands);
+        let differences = server.reconcile(row, total, desired, inputs.is_new, &mut plan.commands);
 
-        let state = row.order();
-        let applied = &mut server.gave;
+        let state = row.admin_state();
+        let applied = &mut server.applied;
         applied.avoids_warning =
-            applied.order == Some(state) && inputs.config.start_for(row, state) != state;
+            applied.order == Some(state) && inputs.config.safe_start_state(row, state) != state;
 
         let backend = self.slots.backend_at(&server_id);
         applied.tenant = if desired.is_slot {
@@ -283,35 +283,43 @@ impl Reconciler {
         let Some(name) = backend else { return };
         let (pool, server) = &server_id;
         if desired.is_slot && row.is_unresolved() {
-            note(&mut plan.unusable, name, &format!("{pool} {UNRESOLVED}"));
+            append_note(
+                &mut plan.unusable,
+                name,
+                &format!("{pool} {UNRESOLVED_SLOTS_MESSAGE}"),
+            );
         } else if !differences.is_empty() {
             let message = format!("{pool}/{server} {}", differences.join(" and "));
-            note(&mut plan.differences, name, &message);
+            append_note(&mut plan.differences, name, &message);
         }
     }
 
     /// Plans as an agent that has just started would, and returns the commands as differences.
     /// Changes no server.
-    pub(super) fn rehearse(&mut self, report: &RuntimeState, inputs: &Inputs<'_>) -> ServerChanges {
+    pub(super) fn dry_run(
+        &mut self,
+        report: &RuntimeState,
+        inputs: &PlanInputs<'_>,
+    ) -> ServerChanges {
         let applied = self
-            .notes()
+            .applied_states()
             .map(|(id, state)| (id.clone(), state.clone()))
             .collect();
         let mut trial = Self::new(applied);
         trial.slots.tables = std::mem::take(&mut self.slots.tables);
         trial.fill_slots(report, inputs.targets, inputs.settings);
 
-        let trial_inputs = Inputs {
+        let trial_inputs = PlanInputs {
             is_new: true,
             ..*inputs
         };
-        let mut plan = trial.settle(&mut report.clone(), &trial_inputs);
+        let mut plan = trial.reconcile(&mut report.clone(), &trial_inputs);
 
         for command in plan.commands.drain(..) {
-            let backend = trial.slots.backend_at(&command.place);
-            let name = backend.unwrap_or(&command.place.1);
+            let backend = trial.slots.backend_at(&command.server_id);
+            let name = backend.unwrap_or(&command.server_id.1);
             let message = format!("the agent would send `{command}`");
-            note(&mut plan.differences, name, &message);
+            append_note(&mut plan.differences, name, &message);
         }
 
         self.slots = trial.slots;
@@ -319,10 +327,10 @@ impl Reconciler {
     }
 
     /// The desired state of each managed server.
-    fn wishes(
+    fn desired_servers(
         &self,
         report: &RuntimeState,
-        inputs: &Inputs<'_>,
+        inputs: &PlanInputs<'_>,
     ) -> BTreeMap<ServerId, DesiredServer> {
         let name_counts = tally(report.rows.iter().map(Row::name));
         let mut desired_servers = BTreeMap::new();
@@ -334,7 +342,7 @@ impl Reconciler {
                 .iter()
                 .flatten()
                 .filter_map(|target| weight_in(pool, target));
-            let scale_weight = weights_up_to(WEIGHT_MAX, weights);
+            let scale_weight = weight_scaler(WEIGHT_MAX, weights);
 
             let mut services = Vec::new();
             for (row, target) in rows.iter().copied().zip(targets.iter().copied()) {
@@ -356,13 +364,13 @@ impl Reconciler {
                     });
                 }
 
-                desired_servers.insert(row.place(), desired);
+                desired_servers.insert(row.server_id(), desired);
             }
 
-            let excluded = (inputs.judge)(&services);
+            let excluded = (inputs.excluded_by_health)(&services);
             apply_health(&services, &excluded, &mut desired_servers);
-            if inputs.may_cut {
-                spare_connections(report, &rows, &mut desired_servers);
+            if inputs.may_close_connections {
+                drain_before_maintenance(report, &rows, &mut desired_servers);
             }
         }
 
@@ -374,7 +382,7 @@ impl Reconciler {
         &self,
         row: &Row,
         target: Option<&DesiredBackend>,
-        inputs: &Inputs<'_>,
+        inputs: &PlanInputs<'_>,
     ) -> DesiredServer {
         // An order applies in every section that has the backend's name, its address and weight
         // only in its pool.
@@ -382,12 +390,12 @@ impl Reconciler {
         let listed_address = listed.and_then(|target| target.address);
         let address = self.slots.address_for(&row.id, listed_address);
 
-        let is_sticky_cut_off =
-            target.is_some_and(|target| target.is_sealed) || inputs.sealed.contains(&row.id);
+        let is_sticky_cut_off = target.is_some_and(|target| target.is_sticky_cut_off)
+            || inputs.sticky_cut_off.contains(&row.id);
         let order = target.and_then(|target| order_for(target.state, is_sticky_cut_off));
 
         // A slot without a backend is off, and one with a backend is on.
-        let is_slot = self.slots.has(&row.id);
+        let is_slot = self.slots.is_slot(&row.id);
         let order = if is_slot && address.is_none() {
             Some(AdminState::Maint)
         } else if is_slot {
@@ -408,9 +416,9 @@ impl Reconciler {
 
     /// Whether an operator, an order or a weight of 0 takes a server out.
     fn is_taken_out(&self, row: &Row, desired: &DesiredServer) -> bool {
-        let state = row.order();
+        let state = row.admin_state();
         let server = self.servers.get(&row.id);
-        let applied_state = server.and_then(|server| server.gave.order);
+        let applied_state = server.and_then(|server| server.applied.order);
 
         let is_manual =
             !desired.is_slot && state != AdminState::Ready && applied_state != Some(state);
@@ -422,12 +430,12 @@ impl Reconciler {
     }
 
     /// The backend at a server, with the orders on its scopes applied.
-    fn target_of<'a>(&self, row: &Row, inputs: &Inputs<'a>) -> Option<Cow<'a, DesiredBackend>> {
+    fn target_of<'a>(&self, row: &Row, inputs: &PlanInputs<'a>) -> Option<Cow<'a, DesiredBackend>> {
         let name = self.slots.backend_at(&row.id)?;
         let target = inputs.targets.get(name).map(|target| &**target);
 
         let key = (row.pool().into(), name.into());
-        let scoped = inputs.scopes.applied(&key, target);
+        let scoped = inputs.scopes.apply_orders(&key, target);
         scoped.map(Cow::Owned).or(target.map(Cow::Borrowed))
     }
 }
@@ -454,7 +462,7 @@ fn apply_health(
             // `maint` also keeps sticky clients away, but stops HAProxy's checks. Forcing the
             // server's `health` down would be undone by those checks, and read back as their result
             // until then.
-            desired.order = Some(if traffic.is_judged(row) {
+            desired.order = Some(if traffic.is_monitored(row) {
                 AdminState::Drain
             } else {
                 AdminState::Maint
@@ -466,13 +474,13 @@ fn apply_health(
 
 /// Lets the servers that are to go to maintenance drain first, unless their connections are to be
 /// ended.
-fn spare_connections(
+fn drain_before_maintenance(
     report: &RuntimeState,
     rows: &[&Row],
     desired_servers: &mut BTreeMap<ServerId, DesiredServer>,
 ) {
     for row in rows {
-        let may_have_connections = match row.order() {
+        let may_have_connections = match row.admin_state() {
             AdminState::Ready => true,
             AdminState::Drain => report.traffic_of(row).is_busy(),
             AdminState::Maint => false,

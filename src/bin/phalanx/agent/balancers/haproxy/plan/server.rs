@@ -18,15 +18,15 @@ use tokio::time::Instant;
 use crate::agent::{
     balancers::haproxy::{
         command::{ServerChange, SetServer},
-        files::Notes,
-        report::{AdminState, Row},
+        files::AppliedState,
+        runtime_state::{AdminState, Row},
     },
     clock,
 };
 
 /// The time after a state command during which a reload may still come up with the state from
 /// before it.
-const RELOAD_MAX: Duration = Duration::from_secs(60);
+const RELOAD_DURATION_MAX: Duration = Duration::from_secs(60);
 
 /// The desired state of a server. `None` leaves a property to HAProxy.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
@@ -43,12 +43,12 @@ pub(super) struct DesiredServer {
 
 #[derive(Default)]
 pub(super) struct ManagedServer {
-    pub(super) gave: Notes,
-    pub(super) wish: Option<DesiredServer>,
+    pub(super) applied: AppliedState,
+    pub(super) desired: Option<DesiredServer>,
     /// The state that the last command replaced, and when.
     replaced: Option<(AdminState, Instant)>,
     /// The server's requests so far. A server that has fewer now was deleted and added again.
-    total: u64,
+    request_total: u64,
 }
 
 /// The party that has set a server's present state.
@@ -58,7 +58,7 @@ enum StateOwner {
     Agent,
     /// The server's line says `disabled`. Were that adopted as an order, the order's end would
     /// switch the server on.
-    Line,
+    Config,
     /// An operator is at least as strict as the fleet. Once that ends, the fleet's state applies.
     StrictOperator,
     /// An operator has undone the agent's state. That stays until the backend's desired state
@@ -66,38 +66,38 @@ enum StateOwner {
     LaxOperator,
 }
 
-enum Step<T> {
+enum PropertyAction<T> {
     Keep,
-    Give(T),
-    Differ,
+    Set(T),
+    ReportDifference,
 }
 
 /// Decides on one property of a server. `applied` is the last value that phalanx set, and is
 /// updated. `has_changed` means that there is a new reason to set the `desired` value.
-fn step<T: Copy + PartialEq + fmt::Debug>(
+fn reconcile_property<T: Copy + PartialEq + fmt::Debug>(
     current: T,
     desired: Option<T>,
     configured: T,
     applied: &mut Option<T>,
     has_changed: bool,
-) -> Step<T> {
+) -> PropertyAction<T> {
     let Some(desired) = desired else {
         let is_set_by_agent = *applied == Some(current);
         *applied = None;
         return if is_set_by_agent && configured != current {
-            Step::Give(configured)
+            PropertyAction::Set(configured)
         } else {
-            Step::Keep
+            PropertyAction::Keep
         };
     };
 
     if desired == current {
         *applied = Some(desired);
-        return Step::Keep;
+        return PropertyAction::Keep;
     }
 
     if !has_changed {
-        return Step::Differ;
+        return PropertyAction::ReportDifference;
     }
 
     if applied.is_some_and(|applied| applied != current) {
@@ -109,20 +109,20 @@ fn step<T: Copy + PartialEq + fmt::Debug>(
     }
 
     *applied = Some(desired);
-    Step::Give(desired)
+    PropertyAction::Set(desired)
 }
 
 impl ManagedServer {
-    pub(super) fn new(applied: Notes) -> Self {
+    pub(super) fn new(applied: AppliedState) -> Self {
         Self {
-            gave: applied,
+            applied,
             ..Self::default()
         }
     }
 
     /// Appends the commands for one server and returns its differences. `is_new` is true after a
     /// start of HAProxy or the agent.
-    pub(super) fn settle(
+    pub(super) fn reconcile(
         &mut self,
         row: &mut Row,
         total: u64,
@@ -130,11 +130,11 @@ impl ManagedServer {
         is_new: bool,
         commands: &mut Vec<SetServer>,
     ) -> Vec<String> {
-        let is_added_again = total < self.total;
-        let is_desired_state_new = self.wish.as_ref() != Some(desired);
+        let is_added_again = total < self.request_total;
+        let is_desired_state_new = self.desired.as_ref() != Some(desired);
         let has_changed = is_desired_state_new || is_new || is_added_again;
-        self.total = total;
-        self.wish = Some(desired.clone());
+        self.request_total = total;
+        self.desired = Some(desired.clone());
 
         // Both values describe the server as it was found, before any command.
         let owner = self.owner(row, desired, is_new);
@@ -142,31 +142,31 @@ impl ManagedServer {
 
         let mut differences = Vec::new();
         // The address is set before the state, so that no request goes to the old one.
-        let address_difference = self.settle_address(row, desired, has_changed, commands);
+        let address_difference = self.reconcile_address(row, desired, has_changed, commands);
         differences.extend(address_difference);
 
         // A check that was in progress may still undo the order. No operator has intended that, so
         // the order is repeated.
-        let is_repeated = self.settle_agent_check(row, desired, commands);
+        let is_repeated = self.reconcile_agent_check(row, desired, commands);
 
-        let weight_difference = self.settle_weight(row, desired, has_changed, commands);
+        let weight_difference = self.reconcile_weight(row, desired, has_changed, commands);
         differences.extend(weight_difference);
 
         match owner {
-            StateOwner::Line => {}
+            StateOwner::Config => {}
             StateOwner::StrictOperator => {
                 self.yield_to_operator();
-                differences.push(by_hand(row.order()).into());
+                differences.push(describe_manual_state(row.admin_state()).into());
             }
             StateOwner::LaxOperator if !has_changed && !is_repeated => {
-                differences.push(by_hand(row.order()).into());
+                differences.push(describe_manual_state(row.admin_state()).into());
             }
             StateOwner::LaxOperator | StateOwner::Agent => {
-                self.give_state(row, desired.order, is_restored, commands);
+                self.apply_state(row, desired.order, is_restored, commands);
             }
         }
 
-        self.note_for_next_start(row, desired);
+        self.update_start_flags(row, desired);
         differences
     }
 
@@ -174,11 +174,11 @@ impl ManagedServer {
     /// that has just started would take such a server for healthy, if only it had been able to
     /// restore it.
     fn was_in_service(&self) -> bool {
-        self.gave.address.is_some() && self.gave.order != Some(AdminState::Maint)
+        self.applied.address.is_some() && self.applied.order != Some(AdminState::Maint)
     }
 
     /// Appends the command for a server's address, and returns the difference if there is one.
-    fn settle_address(
+    fn reconcile_address(
         &mut self,
         row: &mut Row,
         desired: &DesiredServer,
@@ -186,7 +186,7 @@ impl ManagedServer {
         commands: &mut Vec<SetServer>,
     ) -> Option<String> {
         let current = row.address()?;
-        let applied = &mut self.gave;
+        let applied = &mut self.applied;
 
         // After a restart, a server without a host name has its configured IP address and the saved
         // port.
@@ -204,7 +204,7 @@ impl ManagedServer {
             applied.configured.unwrap_or(current)
         };
 
-        let action = step(
+        let action = reconcile_property(
             current,
             desired.address,
             configured,
@@ -212,13 +212,13 @@ impl ManagedServer {
             has_changed,
         );
         let difference = match action {
-            Step::Keep => None,
-            Step::Give(address) => {
+            PropertyAction::Keep => None,
+            PropertyAction::Set(address) => {
                 commands.push(ServerChange::Address(address).apply_to(row));
                 applied.configured = applied.configured.or(Some(current));
                 None
             }
-            Step::Differ => Some(format!("is at {current}")),
+            PropertyAction::ReportDifference => Some(format!("is at {current}")),
         };
 
         if desired.is_slot && applied.address.is_some() && row.host_name().is_some() {
@@ -234,7 +234,7 @@ impl ManagedServer {
 
     /// Switches the server's `agent-check` off while an order keeps it out, because the answer
     /// `ready` would end that. Returns whether it is to be off.
-    fn settle_agent_check(
+    fn reconcile_agent_check(
         &mut self,
         row: &mut Row,
         desired: &DesiredServer,
@@ -243,7 +243,7 @@ impl ManagedServer {
         let is_out = desired.order.unwrap_or_default() != AdminState::Ready;
         let is_ordered_out = is_out && !desired.is_verdict;
         let should_pause = row.has_agent_check() && is_ordered_out;
-        let was_paused = self.gave.pauses_agent_check;
+        let was_paused = self.applied.pauses_agent_check;
         let is_on = row.is_agent_check_on();
 
         let must_disable = should_pause && is_on;
@@ -252,74 +252,75 @@ impl ManagedServer {
             commands.push(ServerChange::AgentCheck(must_enable).apply_to(row));
         }
 
-        self.gave.pauses_agent_check = should_pause && (is_on || was_paused);
+        self.applied.pauses_agent_check = should_pause && (is_on || was_paused);
         should_pause
     }
 
     /// Appends the command for a server's weight, and returns the difference if there is one.
-    fn settle_weight(
+    fn reconcile_weight(
         &mut self,
         row: &mut Row,
         desired: &DesiredServer,
         has_changed: bool,
         commands: &mut Vec<SetServer>,
     ) -> Option<String> {
-        let action = step(
+        let action = reconcile_property(
             row.weight,
             desired.weight,
             row.initial_weight,
-            &mut self.gave.weight,
+            &mut self.applied.weight,
             has_changed,
         );
 
         match action {
-            Step::Keep => None,
-            Step::Give(weight) => {
+            PropertyAction::Keep => None,
+            PropertyAction::Set(weight) => {
                 commands.push(ServerChange::Weight(weight).apply_to(row));
                 None
             }
-            Step::Differ => Some(format!("has the weight {}", row.weight)),
+            PropertyAction::ReportDifference => Some(format!("has the weight {}", row.weight)),
         }
     }
 
     /// Forgets the agent's state. Otherwise the end of the operator's state would look as if the
     /// operator had undone it.
     fn yield_to_operator(&mut self) {
-        if self.gave.order.is_some() {
-            self.gave.order = Some(AdminState::Ready);
+        if self.applied.order.is_some() {
+            self.applied.order = Some(AdminState::Ready);
         }
         self.replaced = None;
     }
 
     /// Records whether the server's state is for reasons of health, and whether the state file must
     /// keep it in maintenance.
-    fn note_for_next_start(&mut self, row: &Row, desired: &DesiredServer) {
-        self.gave.is_verdict = desired.is_verdict && self.gave.order == desired.order;
-        let starts_in_maintenance = row.order() == AdminState::Maint && !self.gave.is_verdict;
-        self.gave.is_held = self.would_start_at_wrong_address(row) && !starts_in_maintenance;
+    fn update_start_flags(&mut self, row: &Row, desired: &DesiredServer) {
+        self.applied.is_verdict = desired.is_verdict && self.applied.order == desired.order;
+        let starts_in_maintenance =
+            row.admin_state() == AdminState::Maint && !self.applied.is_verdict;
+        self.applied.is_held = self.would_start_at_wrong_address(row) && !starts_in_maintenance;
     }
 
     /// HAProxy restores the IP address only of a server that has a host name.
     fn would_start_at_wrong_address(&self, row: &Row) -> bool {
-        let Some(applied_address) = self.gave.address else {
+        let Some(applied_address) = self.applied.address else {
             return false;
         };
 
-        let Some(configured) = self.gave.configured else {
-            return self.gave.is_held;
+        let Some(configured) = self.applied.configured else {
+            return self.applied.is_held;
         };
 
         applied_address.ip() != configured.ip() && row.host_name().is_none()
     }
 
     fn owner(&self, row: &Row, desired: &DesiredServer, is_new: bool) -> StateOwner {
-        let current = row.order();
-        let applied = &self.gave;
+        let current = row.admin_state();
+        let applied = &self.applied;
         let desired_state = desired.order.unwrap_or_default();
         let is_maint = current == AdminState::Maint;
 
         if is_maint && row.is_disabled() && !desired.is_slot && applied.order.is_none() {
-            return StateOwner::Line;
+            return StateOwner::Config;
         }
 
         if applied.order.unwrap_or_default() == current {
@@ -329,7 +330,7 @@ impl ManagedServer {
         // After a start, the state may be from the state file, or from a command that was never
         // recorded.
         let is_replaced_state = self.replaced.is_some_and(|(state, replaced_at)| {
-            state == current && replaced_at.elapsed() < RELOAD_MAX
+            state == current && replaced_at.elapsed() < RELOAD_DURATION_MAX
         });
         let is_from_state_file = is_maint && (applied.is_held || applied.avoids_warning);
         if is_new && (is_replaced_state || current == desired_state || is_from_state_file) {
@@ -347,35 +348,35 @@ impl ManagedServer {
         }
     }
 
-    fn give_state(
+    fn apply_state(
         &mut self,
         row: &mut Row,
         order: Option<AdminState>,
         is_restored: bool,
         commands: &mut Vec<SetServer>,
     ) {
-        self.gave.order = order;
+        self.applied.order = order;
         let desired_state = order.unwrap_or_default();
-        if row.order() == desired_state {
+        if row.admin_state() == desired_state {
             return;
         }
 
-        self.replaced = Some((row.order(), clock::now()));
+        self.replaced = Some((row.admin_state(), clock::now()));
 
         // HAProxy takes a server that leaves maintenance for healthy, even a replica in a section
         // of primaries.
-        if row.order() == AdminState::Maint && row.has_checks() && !is_restored {
+        if row.admin_state() == AdminState::Maint && row.has_checks() && !is_restored {
             commands.push(ServerChange::State(AdminState::Drain).apply_to(row));
             commands.push(ServerChange::Unchecked.apply_to(row));
         }
 
-        if row.order() != desired_state {
+        if row.admin_state() != desired_state {
             commands.push(ServerChange::State(desired_state).apply_to(row));
         }
     }
 }
 
-const fn by_hand(state: AdminState) -> &'static str {
+const fn describe_manual_state(state: AdminState) -> &'static str {
     match state {
         AdminState::Ready => "takes requests",
         AdminState::Drain => "is drained by hand",

@@ -3,9 +3,9 @@
 mod slots;
 
 use super::{
-    super::report::{
+    super::runtime_state::{
         self,
-        tests::{ANSWER, place},
+        tests::{REPLY_2_6, web_server},
     },
     *,
 };
@@ -27,7 +27,7 @@ struct Model {
     report: RuntimeState,
     reconciler: Reconciler,
     config: ConfigFiles,
-    may_cut: bool,
+    may_close_connections: bool,
     is_new: bool,
 }
 
@@ -35,22 +35,22 @@ impl Model {
     /// Without orders: `web-1` has checks and `web-2` has none, `slot2` is free, and nothing is
     /// open.
     fn new() -> Self {
-        let mut report = RuntimeState::read(ANSWER);
-        report.rows[0].set_order(AdminState::Ready);
+        let mut report = RuntimeState::parse(REPLY_2_6);
+        report.rows[0].set_admin_state(AdminState::Ready);
         report.rows[0].weight = 1;
         report.traffic.clear();
 
         Self {
             report,
             reconciler: Reconciler::default(),
-            config: ConfigFiles::of("backend web\nserver web-1 $ONE\nserver web-2 $TWO"),
-            may_cut: false,
+            config: ConfigFiles::from_text("backend web\nserver web-1 $ONE\nserver web-2 $TWO"),
+            may_close_connections: false,
             is_new: true,
         }
     }
 
     /// Plans once, and returns the commands and the differences.
-    fn settle(&mut self, targets: &[DesiredBackend]) -> (Vec<String>, Vec<String>) {
+    fn reconcile(&mut self, targets: &[DesiredBackend]) -> (Vec<String>, Vec<String>) {
         let is_new = std::mem::take(&mut self.is_new);
         let targets = &targets
             .iter()
@@ -59,17 +59,17 @@ impl Model {
         self.reconciler
             .fill_slots(&self.report, targets, &settings());
 
-        let inputs = Inputs {
+        let inputs = PlanInputs {
             targets,
             scopes: &Scopes::default(),
-            sealed: &BTreeSet::new(),
+            sticky_cut_off: &BTreeSet::new(),
             settings: &settings(),
             config: &self.config,
-            may_cut: self.may_cut,
+            may_close_connections: self.may_close_connections,
             is_new,
-            judge: &exclude_unhealthy,
+            excluded_by_health: &exclude_unhealthy,
         };
-        let plan = self.reconciler.settle(&mut self.report, &inputs);
+        let plan = self.reconciler.reconcile(&mut self.report, &inputs);
 
         let commands = plan.commands.iter().map(ToString::to_string).collect();
         let differences = plan
@@ -81,13 +81,13 @@ impl Model {
         (commands, differences)
     }
 
-    fn traffic(&mut self, server: &str) -> &mut report::Traffic {
-        self.report.traffic.entry(place(server)).or_default()
+    fn traffic(&mut self, server: &str) -> &mut runtime_state::Traffic {
+        self.report.traffic.entry(web_server(server)).or_default()
     }
 
-    fn set(&mut self, server: &str, state: AdminState) {
+    fn set_state(&mut self, server: &str, state: AdminState) {
         let row = self.report.rows.iter_mut().find(|row| row.name() == server);
-        row.unwrap().set_order(state);
+        row.unwrap().set_admin_state(state);
     }
 }
 
@@ -101,7 +101,7 @@ fn exclude_unhealthy(services: &[SectionServer<'_>]) -> Vec<bool> {
         .collect()
 }
 
-const NOTHING: (Vec<String>, Vec<String>) = (Vec::new(), Vec::new());
+const NO_CHANGES: (Vec<String>, Vec<String>) = (Vec::new(), Vec::new());
 
 fn commands(commands: &[&str]) -> (Vec<String>, Vec<String>) {
     let commands = commands
@@ -112,9 +112,9 @@ fn commands(commands: &[&str]) -> (Vec<String>, Vec<String>) {
 }
 
 #[test]
-fn an_order_is_given_once_and_taken_back_when_it_has_ended() {
+fn an_order_is_sent_once_and_reverted_when_it_has_ended() {
     let mut haproxy = Model::new();
-    haproxy.settle(&[]); // brings the slots into their desired state
+    haproxy.reconcile(&[]); // brings the slots into their desired state
 
     for (state, checked, unchecked) in [
         (BackendState::Draining, "drain", "drain"),
@@ -126,8 +126,8 @@ fn an_order_is_given_once_and_taken_back_when_it_has_ended() {
         let checked_command = format!("web-1 state {checked}");
         let unchecked_command = format!("web-2 state {unchecked}");
         let expected = commands(&[&checked_command, &unchecked_command]);
-        assert_eq!(haproxy.settle(&targets), expected, "{state}");
-        assert_eq!(haproxy.settle(&targets), NOTHING, "{state}");
+        assert_eq!(haproxy.reconcile(&targets), expected, "{state}");
+        assert_eq!(haproxy.reconcile(&targets), NO_CHANGES, "{state}");
 
         // Only a checked server that leaves maintenance needs the first two commands.
         let reverting = [
@@ -138,27 +138,27 @@ fn an_order_is_given_once_and_taken_back_when_it_has_ended() {
         ];
         let first = if checked == "maint" { 0 } else { 2 };
         assert_eq!(
-            haproxy.settle(&[]),
+            haproxy.reconcile(&[]),
             commands(&reverting[first..]),
             "{state}"
         );
     }
 
-    assert_eq!(haproxy.settle(&[]), NOTHING);
+    assert_eq!(haproxy.reconcile(&[]), NO_CHANGES);
 }
 
 #[test]
-fn a_sealed_server_goes_to_maintenance_and_keeps_its_connections() {
+fn a_server_past_its_sticky_cutoff_goes_to_maintenance_and_keeps_its_connections() {
     let mut haproxy = Model::new();
-    haproxy.settle(&[]);
+    haproxy.reconcile(&[]);
     haproxy.traffic("web-2").open = 1;
 
     let cut_off = DesiredBackend {
-        is_sealed: true,
+        is_sticky_cut_off: true,
         ..target("web-2", BackendState::Draining)
     };
     assert_eq!(
-        haproxy.settle(std::slice::from_ref(&cut_off)),
+        haproxy.reconcile(std::slice::from_ref(&cut_off)),
         commands(&["web-2 state maint"])
     );
 
@@ -166,37 +166,46 @@ fn a_sealed_server_goes_to_maintenance_and_keeps_its_connections() {
         is_closing: true,
         ..cut_off
     };
-    let (sent, _) = haproxy.settle(&[closing]);
+    let (sent, _) = haproxy.reconcile(&[closing]);
     assert_eq!(sent, ["shutdown sessions server web/web-2"]);
 }
 
 #[test]
-fn what_an_operator_sets_by_hand_is_shown_and_stays() {
+fn a_state_that_an_operator_sets_by_hand_is_reported_and_stays() {
     let mut haproxy = Model::new();
-    haproxy.settle(&[]);
+    haproxy.reconcile(&[]);
 
-    haproxy.set("web-1", AdminState::Maint);
+    haproxy.set_state("web-1", AdminState::Maint);
     let difference = |text: &str| (Vec::new(), vec![format!("web-1: web/web-1 {text}")]);
-    assert_eq!(haproxy.settle(&[]), difference("is in maintenance by hand"));
+    assert_eq!(
+        haproxy.reconcile(&[]),
+        difference("is in maintenance by hand")
+    );
 
     haproxy.is_new = true; // HAProxy restarts, and keeps it
     let draining = [target("web-1", BackendState::Draining)];
     assert_eq!(
-        haproxy.settle(&draining),
+        haproxy.reconcile(&draining),
         difference("is in maintenance by hand"),
         "it is stricter"
     );
-    assert_eq!(haproxy.settle(&[]), difference("is in maintenance by hand"));
+    assert_eq!(
+        haproxy.reconcile(&[]),
+        difference("is in maintenance by hand")
+    );
 
-    haproxy.set("web-1", AdminState::Ready);
-    assert_eq!(haproxy.settle(&draining), commands(&["web-1 state drain"]));
+    haproxy.set_state("web-1", AdminState::Ready);
+    assert_eq!(
+        haproxy.reconcile(&draining),
+        commands(&["web-1 state drain"])
+    );
 
-    haproxy.set("web-1", AdminState::Ready);
-    assert_eq!(haproxy.settle(&draining), difference("takes requests"));
-    assert_eq!(haproxy.settle(&[]), NOTHING);
+    haproxy.set_state("web-1", AdminState::Ready);
+    assert_eq!(haproxy.reconcile(&draining), difference("takes requests"));
+    assert_eq!(haproxy.reconcile(&[]), NO_CHANGES);
 
     assert_eq!(
-        haproxy.settle(&draining),
+        haproxy.reconcile(&draining),
         commands(&["web-1 state drain"]),
         "another order"
     );
@@ -207,71 +216,86 @@ fn an_order_applies_again_to_a_server_that_was_deleted_and_added() {
     let mut haproxy = Model::new();
     let draining = [target("web-2", BackendState::Draining)];
     haproxy.traffic("web-2").total = 9;
-    haproxy.settle(&draining);
+    haproxy.reconcile(&draining);
 
     for is_maintenance_seen in [false, true] {
         if is_maintenance_seen {
-            haproxy.set("web-2", AdminState::Maint);
-            haproxy.settle(&draining);
+            haproxy.set_state("web-2", AdminState::Maint);
+            haproxy.reconcile(&draining);
         }
 
         haproxy.traffic("web-2").total = 0;
-        haproxy.set("web-2", AdminState::Ready);
-        assert_eq!(haproxy.settle(&draining), commands(&["web-2 state drain"]));
+        haproxy.set_state("web-2", AdminState::Ready);
+        assert_eq!(
+            haproxy.reconcile(&draining),
+            commands(&["web-2 state drain"])
+        );
     }
 
     // Without a line in the configuration, it need not have had a request.
-    haproxy.config = ConfigFiles::of("backend web");
-    haproxy.set("web-2", AdminState::Ready);
-    assert_eq!(haproxy.settle(&draining), commands(&["web-2 state drain"]));
+    haproxy.config = ConfigFiles::from_text("backend web");
+    haproxy.set_state("web-2", AdminState::Ready);
+    assert_eq!(
+        haproxy.reconcile(&draining),
+        commands(&["web-2 state drain"])
+    );
 }
 
 #[test]
-fn a_server_goes_to_maintenance_only_once_that_can_cut_nothing() {
+fn a_server_goes_to_maintenance_only_once_that_can_close_no_connection() {
     let mut haproxy = Model::new();
-    haproxy.settle(&[]);
-    haproxy.may_cut = true;
+    haproxy.reconcile(&[]);
+    haproxy.may_close_connections = true;
 
     let disabled = [target("web-1", BackendState::Disabled)];
-    assert_eq!(haproxy.settle(&disabled), commands(&["web-1 state drain"]));
+    assert_eq!(
+        haproxy.reconcile(&disabled),
+        commands(&["web-1 state drain"])
+    );
 
     for (open, has_busy_tracker) in [(1, false), (0, true)] {
-        *haproxy.traffic("web-1") = report::Traffic {
+        *haproxy.traffic("web-1") = runtime_state::Traffic {
             open,
             has_busy_tracker,
-            ..report::Traffic::default()
+            ..runtime_state::Traffic::default()
         };
-        assert_eq!(haproxy.settle(&disabled), NOTHING);
+        assert_eq!(haproxy.reconcile(&disabled), NO_CHANGES);
     }
 
     haproxy.report.traffic.clear();
-    assert_eq!(haproxy.settle(&disabled), commands(&["web-1 state maint"]));
+    assert_eq!(
+        haproxy.reconcile(&disabled),
+        commands(&["web-1 state maint"])
+    );
 }
 
 #[test]
 fn a_drain_that_starts_as_maintenance_under_zero_warning_is_the_agents() {
     let mut haproxy = Model::new();
-    haproxy.config = ConfigFiles::of("zero-warning\nbackend web");
+    haproxy.config = ConfigFiles::from_text("zero-warning\nbackend web");
     let draining = [target("web-2", BackendState::Draining)];
-    haproxy.settle(&draining);
+    haproxy.reconcile(&draining);
 
-    haproxy.set("web-2", AdminState::Maint);
+    haproxy.set_state("web-2", AdminState::Maint);
     haproxy.is_new = true;
-    assert_eq!(haproxy.settle(&draining), commands(&["web-2 state drain"]));
+    assert_eq!(
+        haproxy.reconcile(&draining),
+        commands(&["web-2 state drain"])
+    );
 }
 
 #[test]
 fn a_restarted_agent_reverts_only_its_own_orders() {
     let mut haproxy = Model::new();
-    haproxy.set("web-1", AdminState::Drain);
-    haproxy.set("web-2", AdminState::Drain);
-    let applied = Notes {
+    haproxy.set_state("web-1", AdminState::Drain);
+    haproxy.set_state("web-2", AdminState::Drain);
+    let applied = AppliedState {
         order: Some(AdminState::Drain),
-        ..Notes::default()
+        ..AppliedState::default()
     };
-    haproxy.reconciler = Reconciler::new([(place("web-1"), applied)].into());
+    haproxy.reconciler = Reconciler::new([(web_server("web-1"), applied)].into());
 
-    let (commands, differences) = haproxy.settle(&[]);
+    let (commands, differences) = haproxy.reconcile(&[]);
     assert_eq!(commands[0], "set server web/web-1 state ready");
     assert_eq!(differences, ["web-2: web/web-2 is drained by hand"]);
 }
@@ -280,34 +304,37 @@ fn a_restarted_agent_reverts_only_its_own_orders() {
 fn orders_are_repeated_after_a_restart_without_a_state_file() {
     let mut haproxy = Model::new();
     let draining = [target("web-1", BackendState::Drained)];
-    haproxy.settle(&draining);
+    haproxy.reconcile(&draining);
 
-    haproxy.set("web-1", AdminState::Ready);
+    haproxy.set_state("web-1", AdminState::Ready);
     haproxy.is_new = true;
-    assert_eq!(haproxy.settle(&draining), commands(&["web-1 state drain"]));
+    assert_eq!(
+        haproxy.reconcile(&draining),
+        commands(&["web-1 state drain"])
+    );
 }
 
 #[test]
-fn weights_and_addresses_of_the_shared_list_are_given() {
+fn weights_and_addresses_of_the_shared_list_are_applied() {
     let mut haproxy = Model::new();
-    haproxy.settle(&[]);
+    haproxy.reconcile(&[]);
 
     let mut listed = target("web-1", BackendState::Ready);
     listed.weight = Some(50);
     listed.address = "10.0.0.1:80".parse().ok();
     let expected = commands(&["web-1 addr 10.0.0.1 port 80", "web-1 weight 50"]);
-    assert_eq!(haproxy.settle(std::slice::from_ref(&listed)), expected);
+    assert_eq!(haproxy.reconcile(std::slice::from_ref(&listed)), expected);
 
     listed.weight = None;
     assert_eq!(
-        haproxy.settle(std::slice::from_ref(&listed)),
+        haproxy.reconcile(std::slice::from_ref(&listed)),
         commands(&["web-1 weight 1"])
     );
 
     listed.pool = Some("mail".into());
     listed.weight = Some(7);
     assert_eq!(
-        haproxy.settle(&[listed]),
+        haproxy.reconcile(&[listed]),
         commands(&["web-1 addr 127.0.0.1 port 42001"]),
         "it belongs elsewhere"
     );
@@ -316,7 +343,7 @@ fn weights_and_addresses_of_the_shared_list_are_given() {
 #[test]
 fn a_server_that_was_moved_begins_in_maintenance_until_it_is_moved_again() {
     let mut haproxy = Model::new();
-    haproxy.settle(&[]);
+    haproxy.reconcile(&[]);
 
     let unmoved = DesiredBackend {
         address: haproxy.report.rows[1].address(),
@@ -328,14 +355,14 @@ fn a_server_that_was_moved_begins_in_maintenance_until_it_is_moved_again() {
     };
     let targets = [moved, unmoved];
 
-    haproxy.settle(&targets);
+    haproxy.reconcile(&targets);
     let applied: BTreeMap<_, _> = haproxy
         .reconciler
-        .notes()
+        .applied_states()
         .map(|(id, state)| (id.clone(), state.clone()))
         .collect();
-    assert!(applied[&place("web-1")].is_held);
-    assert!(!applied[&place("web-2")].is_held);
+    assert!(applied[&web_server("web-1")].is_held);
+    assert!(!applied[&web_server("web-2")].is_held);
 
     // HAProxy restarts from that state: first alone, and then together with the agent.
     let running = std::mem::take(&mut haproxy.reconciler);
@@ -343,35 +370,35 @@ fn a_server_that_was_moved_begins_in_maintenance_until_it_is_moved_again() {
     for reconciler in [running, restarted] {
         haproxy.reconciler = reconciler;
         haproxy.report.rows[0].set_address("127.0.0.1:42001".parse().unwrap());
-        haproxy.set("web-1", AdminState::Maint);
+        haproxy.set_state("web-1", AdminState::Maint);
         haproxy.is_new = true;
 
         let expected = commands(&["web-1 addr 10.0.0.1 port 80", "web-1 state ready"]);
-        assert_eq!(haproxy.settle(&targets), expected);
+        assert_eq!(haproxy.reconcile(&targets), expected);
     }
 }
 
 #[test]
 fn an_undrain_that_races_with_a_reload_is_repeated() {
     let mut haproxy = Model::new();
-    haproxy.settle(&[target("web-1", BackendState::Drained)]);
-    haproxy.settle(&[]);
+    haproxy.reconcile(&[target("web-1", BackendState::Drained)]);
+    haproxy.reconcile(&[]);
 
-    haproxy.set("web-1", AdminState::Drain);
+    haproxy.set_state("web-1", AdminState::Drain);
     haproxy.is_new = true;
-    assert_eq!(haproxy.settle(&[]), commands(&["web-1 state ready"]));
+    assert_eq!(haproxy.reconcile(&[]), commands(&["web-1 state ready"]));
 }
 
 #[test]
 fn a_manual_drain_outlasts_an_outage_of_the_backend() {
     let mut haproxy = Model::new();
-    haproxy.settle(&[]);
+    haproxy.reconcile(&[]);
 
-    haproxy.set("web-1", AdminState::Drain);
-    haproxy.settle(&[target("web-1", BackendState::Down)]);
+    haproxy.set_state("web-1", AdminState::Drain);
+    haproxy.reconcile(&[target("web-1", BackendState::Down)]);
 
     assert_eq!(
-        haproxy.settle(&[]).1,
+        haproxy.reconcile(&[]).1,
         ["web-1: web/web-1 is drained by hand"]
     );
 }

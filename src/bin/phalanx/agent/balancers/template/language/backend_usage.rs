@@ -5,31 +5,31 @@ use std::collections::BTreeSet;
 
 use super::{
     loops::{ForTag, Loops, PoolTest, literal_pools},
-    pools::KEEP_BACKENDS,
+    pools::SUBSET_FILTERS,
     tokens::{self, Tag, TagToken},
 };
 
 /// A template's use of backends and pools, as far as its text shows it.
 #[derive(Debug, Default)]
-pub(in super::super) struct TemplateFacts {
+pub(in super::super) struct BackendUsage {
     /// The backends that the template selects by name.
-    pub(crate) named: BTreeSet<String>,
+    pub(crate) named_backends: BTreeSet<String>,
     /// The names that the template compares a backend's pool with.
     pub(crate) compared_pools: BTreeSet<String>,
     /// For each use of `backends` as a list, the pools that it is known to be limited to.
-    lists: Vec<Option<BTreeSet<String>>>,
+    list_pools: Vec<Option<BTreeSet<String>>>,
     /// The template looks up a backend by name.
-    looks_up: bool,
+    has_lookup: bool,
     pub(super) reads_revision: bool,
 }
 
-impl TemplateFacts {
-    pub(super) fn of(tags: &[Tag<'_>], loops: &Loops<'_, '_>) -> Self {
+impl BackendUsage {
+    pub(super) fn from_tags(tags: &[Tag<'_>], loops: &Loops<'_, '_>) -> Self {
         let mut usage = Self::default();
         for (tag_index, tag) in tags.iter().enumerate() {
             let for_tag = loops.get(&tag_index);
             for run in tag.runs() {
-                usage.read(run, for_tag);
+                usage.scan(run, for_tag);
             }
         }
 
@@ -37,27 +37,27 @@ impl TemplateFacts {
     }
 
     pub(crate) fn lists_backends(&self) -> bool {
-        !self.lists.is_empty()
+        !self.list_pools.is_empty()
     }
 
     pub(crate) fn uses_backends(&self) -> bool {
-        self.lists_backends() || self.looks_up
+        self.lists_backends() || self.has_lookup
     }
 
     /// The pools that the template takes backends from; `None` unless each use of `backends`
     /// explicitly selects by pool.
     pub(crate) fn pools(&self) -> Option<BTreeSet<String>> {
-        if self.looks_up {
+        if self.has_lookup {
             return None;
         }
 
-        let pools: Option<Vec<_>> = self.lists.iter().map(Option::as_ref).collect();
+        let pools: Option<Vec<_>> = self.list_pools.iter().map(Option::as_ref).collect();
         Some(pools?.into_iter().flatten().cloned().collect())
     }
 
-    fn read(&mut self, run: &[TagToken<'_>], for_tag: Option<&ForTag<'_, '_>>) {
+    fn scan(&mut self, run: &[TagToken<'_>], for_tag: Option<&ForTag<'_, '_>>) {
         for (clause, _) in tokens::clauses(run) {
-            if let Some(test) = PoolTest::of(clause)
+            if let Some(test) = PoolTest::parse(clause)
                 && let Some(pools) = test.literal_pools()
             {
                 self.compared_pools.extend(pools);
@@ -72,14 +72,14 @@ impl TemplateFacts {
                     key @ TagToken::Group('[', inner),
                     ..,
                 ] if !is_position(inner) => {
-                    self.looks_up = true;
-                    self.named.extend(key.field().map(Into::into));
+                    self.has_lookup = true;
+                    self.named_backends.extend(key.field().map(Into::into));
                 }
                 [TagToken::Word("backends"), filters @ ..] => {
                     // The loop's condition applies only if this is the list that it iterates over.
                     let list_start = run[index..].as_ptr();
                     let for_tag = for_tag.filter(|for_tag| for_tag.list.as_ptr() == list_start);
-                    self.lists.push(limit_of(filters, for_tag));
+                    self.list_pools.push(limiting_pools(filters, for_tag));
                 }
                 rest => {
                     if let Some(pools) = selected_pools(rest) {
@@ -103,13 +103,13 @@ fn is_position(key: &[TagToken<'_>]) -> bool {
 
 /// The pools that `backends` is limited to by the filters after it, and by the condition of the
 /// loop that iterates over it.
-fn limit_of(
+fn limiting_pools(
     mut filters: &[TagToken<'_>],
     for_tag: Option<&ForTag<'_, '_>>,
 ) -> Option<BTreeSet<String>> {
     let mut limits = Vec::new();
     while let [TagToken::Filter(name), rest @ ..] = filters
-        && KEEP_BACKENDS.contains(name)
+        && SUBSET_FILTERS.contains(name)
     {
         limits.extend(selected_pools(filters));
 

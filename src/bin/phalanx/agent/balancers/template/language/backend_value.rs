@@ -17,7 +17,7 @@ use minijinja::{
 };
 use phalanx::lb::{BackendLabels, BackendState};
 
-use super::percent_encoding::plain;
+use super::percent_encoding::undo_marks;
 use crate::agent::sync::lock;
 
 pub(super) const FIELDS: [&str; 14] = [
@@ -52,7 +52,7 @@ pub(in super::super) struct TemplateRow {
     pub(crate) other_pools: Vec<String>,
     pub(crate) labels: BackendLabels,
     pub(crate) state: BackendState,
-    pub(crate) why: String,
+    pub(crate) reason: String,
     pub(crate) is_down: bool,
     pub(crate) is_unhealthy: bool,
 }
@@ -75,11 +75,11 @@ pub(super) struct RowTable {
     /// The last row is that of an unknown backend.
     pub(super) rows: Vec<TemplateRow>,
     /// The number of backends that take requests, by pool.
-    up: BTreeMap<String, usize>,
+    up_counts: BTreeMap<String, usize>,
     /// The fields that the template does not expect to exist.
-    optional: BTreeSet<String>,
+    optional_fields: BTreeSet<String>,
     /// The row and the name of the last label that was looked up unsuccessfully.
-    missed: Mutex<Option<(usize, Value)>>,
+    missing_label: Mutex<Option<(usize, Value)>>,
 }
 
 impl RowTable {
@@ -94,15 +94,15 @@ impl RowTable {
         rows.push(TemplateRow::default());
         Self {
             rows,
-            up: up_counts,
-            optional: optional_fields,
-            missed: Mutex::default(),
+            up_counts,
+            optional_fields,
+            missing_label: Mutex::default(),
         }
     }
 
     /// Describes the last label that was looked up unsuccessfully, and forgets it.
-    pub(super) fn missed_label(&self) -> Option<String> {
-        let (row, label) = lock(&self.missed).take()?;
+    pub(super) fn take_missing_label(&self) -> Option<String> {
+        let (row, label) = lock(&self.missing_label).take()?;
         Some(format!(
             "backend {:?} has no label {:?}",
             self.rows[row].name,
@@ -113,54 +113,54 @@ impl RowTable {
 
 /// A flag that the parts of a backend share in one loop. It is set once the loop has visited one of
 /// them.
-pub(super) type SplitMark = Arc<AtomicBool>;
+pub(super) type VisitedFlag = Arc<AtomicBool>;
 
 /// A backend in some of its pools.
 #[derive(Clone, Debug)]
 pub(super) struct BackendItem {
     table: Arc<RowTable>,
     /// The backend's first row, which identifies it.
-    backend: usize,
+    first_row: usize,
     /// The rows that this item represents; never empty.
     rows: Vec<usize>,
     /// The template has selected these rows by their pool.
-    is_chosen: bool,
-    is_taken: Option<SplitMark>,
+    is_selected: bool,
+    visited: Option<VisitedFlag>,
 }
 
 impl BackendItem {
     pub(super) fn new(table: &Arc<RowTable>, rows: Range<usize>) -> Self {
         Self {
             table: Arc::clone(table),
-            backend: rows.start,
+            first_row: rows.start,
             rows: rows.collect(),
-            is_chosen: false,
-            is_taken: None,
+            is_selected: false,
+            visited: None,
         }
     }
 
-    pub(super) fn of(value: &Value) -> Option<&Self> {
+    pub(super) fn from_value(value: &Value) -> Option<&Self> {
         value.downcast_object_ref()
     }
 
-    pub(super) const fn backend(&self) -> usize {
-        self.backend
+    pub(super) const fn id(&self) -> usize {
+        self.first_row
     }
 
     pub(super) fn pool(&self) -> &str {
-        &self.first().pool
+        &self.primary_row().pool
     }
 
     pub(super) fn has_address(&self) -> bool {
-        self.first().address.is_some()
+        self.primary_row().address.is_some()
     }
 
     pub(super) fn has_several_pools(&self) -> bool {
-        !self.first().other_pools.is_empty()
+        !self.primary_row().other_pools.is_empty()
     }
 
-    pub(super) const fn is_chosen(&self) -> bool {
-        self.is_chosen
+    pub(super) const fn is_selected(&self) -> bool {
+        self.is_selected
     }
 
     /// Splits the item into one *part* for each of its pools.
@@ -171,23 +171,23 @@ impl BackendItem {
         })
     }
 
-    pub(super) fn chosen(&self) -> Self {
+    pub(super) fn to_selected(&self) -> Self {
         Self {
-            is_chosen: true,
+            is_selected: true,
             ..self.clone()
         }
     }
 
-    pub(super) fn marked(&self, flag: &SplitMark) -> Self {
+    pub(super) fn with_visited_flag(&self, flag: &VisitedFlag) -> Self {
         Self {
-            is_taken: Some(Arc::clone(flag)),
-            ..self.chosen()
+            visited: Some(Arc::clone(flag)),
+            ..self.to_selected()
         }
     }
 
     /// Combines both items into one, if `part` is another part of this backend.
-    pub(super) fn joined(&self, part: &Self) -> Option<Self> {
-        let is_other_part = self.backend == part.backend && !self.rows.contains(&part.rows[0]);
+    pub(super) fn merged_with(&self, part: &Self) -> Option<Self> {
+        let is_other_part = self.first_row == part.first_row && !self.rows.contains(&part.rows[0]);
         if !is_other_part {
             return None;
         }
@@ -200,8 +200,8 @@ impl BackendItem {
 
     /// Marks the backend as visited, and returns whether this is the first visit. An item without a
     /// flag always returns `true`.
-    pub(super) fn take_once(&self) -> bool {
-        let Some(visited) = &self.is_taken else {
+    pub(super) fn visit_once(&self) -> bool {
+        let Some(visited) = &self.visited else {
             return true;
         };
 
@@ -209,34 +209,34 @@ impl BackendItem {
         !was_visited
     }
 
-    fn first(&self) -> &TemplateRow {
+    fn primary_row(&self) -> &TemplateRow {
         &self.table.rows[self.rows[0]]
     }
 
     /// The row that gives the state. A drain in one pool must not be hidden by the others.
-    fn worst(&self) -> &TemplateRow {
+    fn worst_row(&self) -> &TemplateRow {
         self.rows
             .iter()
             .map(|row| &self.table.rows[*row])
             .filter(|row| row.is_down)
             .min_by_key(|row| row.is_unhealthy)
-            .unwrap_or_else(|| self.first())
+            .unwrap_or_else(|| self.primary_row())
     }
 
     /// Whether the backend is the only one that takes requests in one of the item's pools.
     fn is_only_one_up(&self) -> bool {
-        if self.worst().is_down {
+        if self.worst_row().is_down {
             return false;
         }
 
         let table = &self.table;
         let mut pools = self.rows.iter().map(|row| &table.rows[*row].pool);
-        pools.any(|pool| table.up.get(pool) == Some(&1))
+        pools.any(|pool| table.up_counts.get(pool) == Some(&1))
     }
 
     /// The names of all the backend's pools, including those that this item does not represent.
     fn pool_names(&self) -> Value {
-        let row = &self.table.rows[self.backend];
+        let row = &self.table.rows[self.first_row];
 
         std::iter::once(&row.pool)
             .chain(&row.other_pools)
@@ -252,7 +252,7 @@ impl Object for BackendItem {
     }
 
     fn get_value_by_str(self: &Arc<Self>, field: &str) -> Option<Value> {
-        let row = self.first();
+        let row = self.primary_row();
 
         let value = match (field, row.address) {
             ("address", Some(address)) => address.to_string().into(),
@@ -264,14 +264,14 @@ impl Object for BackendItem {
             ("pool", _) => row.pool.as_str().into(),
             // nginx rejects a weight of 0, which sets `down` instead.
             ("weight", _) => row.weight.max(1).into(),
-            ("down", _) => self.worst().is_down.into(),
-            ("unhealthy", _) => self.worst().is_unhealthy.into(),
-            ("state", _) => self.worst().state.to_string().into(),
-            ("why", _) => self.worst().why.as_str().into(),
-            ("labels", _) => Value::from_object(LabelsOf(Arc::clone(self))),
+            ("down", _) => self.worst_row().is_down.into(),
+            ("unhealthy", _) => self.worst_row().is_unhealthy.into(),
+            ("state", _) => self.worst_row().state.to_string().into(),
+            ("why", _) => self.worst_row().reason.as_str().into(),
+            ("labels", _) => Value::from_object(LabelsValue(Arc::clone(self))),
             ("only", _) => self.is_only_one_up().into(),
             ("pools", _) => self.pool_names(),
-            _ if self.table.optional.contains(field) => return None,
+            _ if self.table.optional_fields.contains(field) => return None,
             // Undefined would be false in a condition, and a misspelt `.down` would hide a drain.
             _ => Error::new(ErrorKind::InvalidOperation, unknown_field(field)).into(),
         };
@@ -286,15 +286,15 @@ impl Object for BackendItem {
 
 /// A backend's `labels` as templates see them.
 #[derive(Debug)]
-struct LabelsOf(Arc<BackendItem>);
+struct LabelsValue(Arc<BackendItem>);
 
-impl Object for LabelsOf {
+impl Object for LabelsValue {
     fn get_value(self: &Arc<Self>, key: &Value) -> Option<Value> {
         let item = &self.0;
-        let name = plain(key.as_str()?);
+        let name = undo_marks(key.as_str()?);
 
-        let Some(label) = item.first().labels.get(&name) else {
-            *lock(&item.table.missed) = Some((item.backend, key.clone()));
+        let Some(label) = item.primary_row().labels.get(&name) else {
+            *lock(&item.table.missing_label) = Some((item.first_row, key.clone()));
             return None;
         };
 
@@ -302,7 +302,7 @@ impl Object for LabelsOf {
     }
 
     fn enumerate(self: &Arc<Self>) -> Enumerator {
-        let names = self.0.first().labels.keys();
+        let names = self.0.primary_row().labels.keys();
         Enumerator::Values(names.map(|name| name.as_str().into()).collect())
     }
 }

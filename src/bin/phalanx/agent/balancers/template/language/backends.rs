@@ -13,7 +13,7 @@ use minijinja::{
 
 use super::{
     backend_value::{BackendItem, RowTable, SAMPLE, TemplateRow},
-    percent_encoding::plain,
+    percent_encoding::undo_marks,
     pools::PoolBackends,
 };
 use crate::agent::sync::lock;
@@ -24,12 +24,12 @@ pub(super) struct TemplateBackends {
     /// The backends that have an address. A server line without one would be invalid.
     list: Arc<PoolBackends>,
     by_name: BTreeMap<String, Value>,
-    asked: Mutex<Asked>,
+    lookups: Mutex<TrialLookups>,
 }
 
 /// The backends that a template has looked up unsuccessfully, and the pools that it has selected.
 #[derive(Debug, Default)]
-pub(super) struct Asked {
+pub(super) struct TrialLookups {
     pub(super) names: BTreeSet<String>,
     pub(super) pools: BTreeSet<String>,
 }
@@ -58,12 +58,12 @@ impl TemplateBackends {
             table,
             list: Arc::new(PoolBackends::new(addressed)),
             by_name,
-            asked: Mutex::default(),
+            lookups: Mutex::default(),
         }
     }
 
     /// The list within `backends`, or any other value as it is.
-    pub(super) fn list_of(value: &Value) -> Value {
+    pub(super) fn unwrap_list(value: &Value) -> Value {
         match value.downcast_object_ref::<Self>() {
             Some(backends) => Value::from_dyn_object(Arc::clone(&backends.list)),
             None => value.clone(),
@@ -71,19 +71,19 @@ impl TemplateBackends {
     }
 
     /// The number of rows, without the last one, which represents an unknown backend.
-    pub(super) fn rows(&self) -> usize {
+    pub(super) fn row_count(&self) -> usize {
         self.table.rows.len() - 1
     }
 
-    pub(super) fn has(&self, name: &str) -> bool {
+    pub(super) fn is_listed(&self, name: &str) -> bool {
         self.by_name
             .get(name)
-            .and_then(BackendItem::of)
+            .and_then(BackendItem::from_value)
             .is_some_and(BackendItem::has_address)
     }
 
     /// Records a name, or a list of names, that the rendering compares pools with.
-    pub(super) fn note_pools(state: &State<'_, '_>, pools: &Value) {
+    pub(super) fn record_pools(state: &State<'_, '_>, pools: &Value) {
         let variable = state.lookup("backends");
         let Some(backends) = variable.and_then(|value| value.downcast_object::<Self>()) else {
             return;
@@ -94,13 +94,13 @@ impl TemplateBackends {
             .into_iter()
             .flatten()
             .chain([pools.clone()])
-            .filter_map(|pool| pool.as_str().map(|name| plain(name).into_owned()));
-        lock(&backends.asked).pools.extend(names);
+            .filter_map(|pool| pool.as_str().map(|name| undo_marks(name).into_owned()));
+        lock(&backends.lookups).pools.extend(names);
     }
 
     /// The names that a trial has looked up, without those that it derived from the sample.
-    pub(super) fn take_asked(&self) -> Asked {
-        let mut lookups = std::mem::take(&mut *lock(&self.asked));
+    pub(super) fn take_lookups(&self) -> TrialLookups {
+        let mut lookups = std::mem::take(&mut *lock(&self.lookups));
         for names in [&mut lookups.names, &mut lookups.pools] {
             names.retain(|name| !name.is_empty() && !name.contains(SAMPLE));
         }
@@ -108,14 +108,14 @@ impl TemplateBackends {
         lookups
     }
 
-    fn named(&self, name: &str) -> Value {
+    fn look_up(&self, name: &str) -> Value {
         if let Some(item) = self.by_name.get(name) {
             return item.clone();
         }
 
-        lock(&self.asked).names.insert(name.into());
+        lock(&self.lookups).names.insert(name.into());
 
-        let unknown_row = self.rows()..self.table.rows.len();
+        let unknown_row = self.row_count()..self.table.rows.len();
         Value::from_object(BackendItem::new(&self.table, unknown_row))
     }
 }
@@ -131,12 +131,12 @@ impl Object for TemplateBackends {
 
     fn get_value(self: &Arc<Self>, key: &Value) -> Option<Value> {
         match key.as_str() {
-            Some(name) => Some(self.named(&plain(name))),
-            None => self.list.whole().get(key.as_usize()?).cloned(),
+            Some(name) => Some(self.look_up(&undo_marks(name))),
+            None => self.list.backends().get(key.as_usize()?).cloned(),
         }
     }
 
     fn enumerate(self: &Arc<Self>) -> Enumerator {
-        Enumerator::Seq(self.list.whole().len())
+        Enumerator::Seq(self.list.backends().len())
     }
 }

@@ -12,18 +12,18 @@ use tokio::time::Instant;
 use super::backend_value::BackendItem;
 use crate::agent::clock;
 
-const TIME_MAX: Duration = Duration::from_secs(5);
+const RENDER_TIMEOUT: Duration = Duration::from_secs(5);
 pub(super) const OUTPUT_MAX: usize = 64 << 20;
 /// Printing, comparing and dropping a value recurse through all its levels.
 const DEPTH_MAX: usize = 32;
-const FUEL: u64 = 2_000_000;
+const FUEL_BASE: u64 = 2_000_000;
 const FUEL_PER_ROW: u64 = 500;
 /// The syntax of 0.1.0 can build no data, so its fuel need not bound memory.
 pub(super) const CLASSIC_FUEL: u64 = 200_000_000;
 const BYTES_PER_FUEL: usize = 64;
 
 /// The time of a rendering's first check.
-struct Begun(Instant);
+struct StartTime(Instant);
 
 /// The output of a rendering, which refuses to grow beyond its limit.
 #[derive(Default)]
@@ -44,14 +44,16 @@ impl io::Write for BoundedOutput {
 }
 
 pub(super) fn fuel(row_count: usize) -> u64 {
-    FUEL + FUEL_PER_ROW * row_count as u64
+    FUEL_BASE + FUEL_PER_ROW * row_count as u64
 }
 
 /// Fails if the rendering has reached its timeout.
 pub(super) fn check_time(state: &mut State<'_, '_>) -> Result<(), Error> {
-    let Begun(started_at) = state.get_or_insert_extension_with(|| Begun(clock::now()));
-    if started_at.elapsed() > TIME_MAX {
-        return Err(exhausted(format!("it takes more than {TIME_MAX:?}")));
+    let StartTime(started_at) = state.get_or_insert_extension_with(|| StartTime(clock::now()));
+    if started_at.elapsed() > RENDER_TIMEOUT {
+        return Err(limit_error(format!(
+            "it takes more than {RENDER_TIMEOUT:?}"
+        )));
     }
 
     Ok(())
@@ -63,30 +65,30 @@ pub(super) fn charge_bytes(state: &State<'_, '_>, bytes: usize) -> Result<(), Er
 
 /// Charges for a value and all that it contains, except for the fields of backends.
 pub(super) fn charge(state: &State<'_, '_>, value: &Value) -> Result<(), Error> {
-    charge_at(state, value, 0)
+    charge_nested(state, value, 0)
 }
 
-fn charge_at(state: &State<'_, '_>, value: &Value, depth: usize) -> Result<(), Error> {
+fn charge_nested(state: &State<'_, '_>, value: &Value, depth: usize) -> Result<(), Error> {
     if depth > DEPTH_MAX {
         let excess = format!("a value has more than {DEPTH_MAX} levels");
-        return Err(exhausted(excess));
+        return Err(limit_error(excess));
     }
 
     charge_bytes(state, value.as_str().map_or(0, str::len))?;
-    if value.as_object().is_none() || BackendItem::of(value).is_some() {
+    if value.as_object().is_none() || BackendItem::from_value(value).is_some() {
         return Ok(());
     }
 
     for part in value.try_iter().into_iter().flatten() {
-        charge_at(state, &part, depth + 1)?;
+        charge_nested(state, &part, depth + 1)?;
         if value.kind() == ValueKind::Map {
-            charge_at(state, &value.get_item(&part)?, depth + 1)?;
+            charge_nested(state, &value.get_item(&part)?, depth + 1)?;
         }
     }
 
     Ok(())
 }
 
-fn exhausted(excess: String) -> Error {
+fn limit_error(excess: String) -> Error {
     Error::new(ErrorKind::OutOfFuel, excess)
 }

@@ -28,7 +28,7 @@ pub(super) fn translate(text: &str) -> Option<String> {
     let mut translator = Translator::default();
     let mut jinja = String::new();
     for line in text.split_inclusive('\n') {
-        jinja += &translator.line(line)?;
+        jinja += &translator.translate_line(line)?;
     }
 
     translator.blocks.is_empty().then_some(jinja)
@@ -43,7 +43,7 @@ struct Translator<'a> {
 }
 
 impl<'a> Translator<'a> {
-    fn line(&mut self, mut rest: &'a str) -> Option<String> {
+    fn translate_line(&mut self, mut rest: &'a str) -> Option<String> {
         let mut translated = String::new();
         let mut tags = String::new();
         let mut has_output = false;
@@ -73,12 +73,12 @@ impl<'a> Translator<'a> {
     fn translate_tag(&mut self, open: &str, text: &'a str) -> Option<(String, &'a str)> {
         match open {
             "{{" => {
-                let (inner, after) = up_to(text, "}}")?;
-                Some((self.print(inner)?, after))
+                let (inner, after) = split_at_close(text, "}}")?;
+                Some((self.translate_value_tag(inner)?, after))
             }
             "{%" => {
-                let (inner, after) = up_to(text, "%}")?;
-                Some((self.tag(inner)?, after))
+                let (inner, after) = split_at_close(text, "%}")?;
+                Some((self.translate_statement(inner)?, after))
             }
             _ => {
                 let (_, after) = text.split_once("#}")?;
@@ -87,9 +87,9 @@ impl<'a> Translator<'a> {
         }
     }
 
-    fn print(&mut self, text: &'a str) -> Option<String> {
-        self.words = words(text)?;
-        let value = self.expression(0)?;
+    fn translate_value_tag(&mut self, text: &'a str) -> Option<String> {
+        self.words = split_words(text)?;
+        let value = self.translate_expression(0)?;
         let filter = match self.words.make_contiguous() {
             [] => "|forceescape",
             ["|", "json"] => "|json",
@@ -99,15 +99,15 @@ impl<'a> Translator<'a> {
         Some(format!("{{{{ ({value}){filter} }}}}"))
     }
 
-    fn tag(&mut self, tag: &'a str) -> Option<String> {
+    fn translate_statement(&mut self, tag: &'a str) -> Option<String> {
         let is_in_condition = self.blocks.last() == Some(&None);
         let jinja = match tag.split_once(' ').unwrap_or((tag, "")) {
             ("if", condition) => {
                 self.blocks.push(None);
-                format!("if {}", self.condition(condition)?)
+                format!("if {}", self.translate_condition(condition)?)
             }
             ("elif", condition) if is_in_condition => {
-                format!("elif {}", self.condition(condition)?)
+                format!("elif {}", self.translate_condition(condition)?)
             }
             // Further branches may follow an `else`.
             ("else", "") if is_in_condition => "elif true".into(),
@@ -134,31 +134,34 @@ impl<'a> Translator<'a> {
         }
 
         let condition = filter.strip_prefix("if ")?;
-        Some(format!("{head} if {}", self.condition(condition)?))
+        Some(format!(
+            "{head} if {}",
+            self.translate_condition(condition)?
+        ))
     }
 
-    fn condition(&mut self, text: &'a str) -> Option<String> {
-        self.words = words(text)?;
-        let condition = self.expression(0)?;
+    fn translate_condition(&mut self, text: &'a str) -> Option<String> {
+        self.words = split_words(text)?;
+        let condition = self.translate_expression(0)?;
 
         self.words.is_empty().then_some(condition)
     }
 
-    fn expression(&mut self, depth: usize) -> Option<String> {
+    fn translate_expression(&mut self, depth: usize) -> Option<String> {
         let mut jinja = String::new();
         let mut has_operator = false;
 
         loop {
-            while self.take(&["not"]).is_some() {
+            while self.take_one_of(&["not"]).is_some() {
                 jinja += "not ";
             }
 
-            jinja += &self.value(depth)?;
-            if let Some(operator) = self.take(&["==", "!="]) {
-                jinja.extend([operator, &self.value(depth)?]);
+            jinja += &self.translate_value(depth)?;
+            if let Some(operator) = self.take_one_of(&["==", "!="]) {
+                jinja.extend([operator, &self.translate_value(depth)?]);
             }
 
-            let Some(operator) = self.take(&["and", "or"]) else {
+            let Some(operator) = self.take_one_of(&["and", "or"]) else {
                 break;
             };
             jinja.extend([" ", operator, " "]);
@@ -172,15 +175,15 @@ impl<'a> Translator<'a> {
         Some(jinja)
     }
 
-    fn value(&mut self, depth: usize) -> Option<String> {
+    fn translate_value(&mut self, depth: usize) -> Option<String> {
         if depth >= DEPTH_MAX {
             return None;
         }
 
         let word = self.words.pop_front()?;
         if word == "(" {
-            let inner = self.expression(depth + 1)?;
-            self.take(&[")"])?;
+            let inner = self.translate_expression(depth + 1)?;
+            self.take_one_of(&[")"])?;
             return Some(format!("({inner})"));
         }
 
@@ -198,8 +201,8 @@ impl<'a> Translator<'a> {
             None => return None,
         };
 
-        self.take(&["."])?;
-        let field = self.take(&FIELDS)?;
+        self.take_one_of(&["."])?;
+        let field = self.take_one_of(&FIELDS)?;
 
         // As a string, even port 0 is true.
         let filter = if field == "port" { "|string" } else { "" };
@@ -209,16 +212,16 @@ impl<'a> Translator<'a> {
 
     /// Translates the subscript after `backends`, which is always a name and never a position.
     fn translate_lookup(&mut self, depth: usize) -> Option<String> {
-        self.take(&["["])?;
-        let name = self.value(depth + 1)?;
-        self.take(&["]"])?;
+        self.take_one_of(&["["])?;
+        let name = self.translate_value(depth + 1)?;
+        self.take_one_of(&["]"])?;
 
         let to_string = if name.starts_with('"') { "" } else { " ~ ''" };
         Some(format!("backends[{name}{to_string}]"))
     }
 
     /// Consumes the next word if it is one of the `candidates`.
-    fn take(&mut self, candidates: &[&str]) -> Option<&'a str> {
+    fn take_one_of(&mut self, candidates: &[&str]) -> Option<&'a str> {
         if candidates.contains(self.words.front()?) {
             self.words.pop_front()
         } else {
@@ -234,7 +237,7 @@ fn find_tag(text: &str) -> Option<usize> {
 }
 
 /// Splits `text` at the first `close` outside a quoted string.
-fn up_to<'a>(text: &'a str, close: &str) -> Option<(&'a str, &'a str)> {
+fn split_at_close<'a>(text: &'a str, close: &str) -> Option<(&'a str, &'a str)> {
     let mut is_quoted = false;
     for (offset, c) in text.char_indices() {
         is_quoted ^= c == '"';
@@ -247,7 +250,7 @@ fn up_to<'a>(text: &'a str, close: &str) -> Option<(&'a str, &'a str)> {
 }
 
 /// Splits an expression into names, operators and strings.
-fn words(text: &str) -> Option<VecDeque<&str>> {
+fn split_words(text: &str) -> Option<VecDeque<&str>> {
     let mut words = VecDeque::new();
     let mut rest = text.trim_start();
     while let Some(first) = rest.chars().next() {

@@ -8,7 +8,7 @@ use minijinja::{Environment, Error, State, Value, value::ValueKind};
 use super::{
     backend_value::SAMPLE_POOL,
     backends::TemplateBackends,
-    escape::{text, unescaped},
+    escape::{plain_text, unescaped},
 };
 
 /// The names of each operator as a test.
@@ -43,7 +43,7 @@ fn add_operator_test(
     environment.add_test(
         name,
         move |state: &State<'_, '_>, left: &Value, right: &Value| {
-            holds(state, left, operator, right)
+            evaluate(state, left, operator, right)
         },
     );
 }
@@ -58,12 +58,12 @@ fn compare(
     if matches!(operator, "==" | "in") {
         for (side, other) in [(left, right), (right, left)] {
             if is_sample_pool(side)? {
-                TemplateBackends::note_pools(state, other);
+                TemplateBackends::record_pools(state, other);
             }
         }
     }
 
-    holds(state, left, operator, right)
+    evaluate(state, left, operator, right)
 }
 
 /// Whether a value is the sample's pool, or a list that begins with it.
@@ -77,7 +77,7 @@ fn is_sample_pool(value: &Value) -> Result<bool, Error> {
     Ok(pool.as_str() == Some(SAMPLE_POOL))
 }
 
-fn holds(
+fn evaluate(
     state: &State<'_, '_>,
     left: &Value,
     operator: &str,
@@ -111,7 +111,7 @@ fn is_equal(state: &State<'_, '_>, left: &Value, right: &Value) -> Result<bool, 
         (_, Undefined) => is_equal(state, left, &"".into()),
         (Number, Number) => Ok(left == right),
         (Bool | Number | String, Bool | Number | String) => {
-            Ok(text(state, left)? == text(state, right)?)
+            Ok(plain_text(state, left)? == plain_text(state, right)?)
         }
         _ => Ok(unescaped(state, left)? == unescaped(state, right)?),
     }
@@ -125,7 +125,7 @@ fn is_in(state: &State<'_, '_>, item: &Value, container: &Value) -> Result<bool,
     if let Some(backends) = container.downcast_object_ref::<TemplateBackends>()
         && let Some(name) = item.as_str()
     {
-        return Ok(backends.has(name));
+        return Ok(backends.is_listed(name));
     }
 
     if container.kind() == ValueKind::Seq {
@@ -155,7 +155,7 @@ pub(super) fn starts_with(
     subject: &Value,
     affixes: &Value,
 ) -> Result<bool, Error> {
-    has_any(state, subject, affixes, |subject, affix| {
+    matches_any(state, subject, affixes, |subject, affix| {
         subject.starts_with(affix)
     })
 }
@@ -165,13 +165,13 @@ pub(super) fn ends_with(
     subject: &Value,
     affixes: &Value,
 ) -> Result<bool, Error> {
-    has_any(state, subject, affixes, |subject, affix| {
+    matches_any(state, subject, affixes, |subject, affix| {
         subject.ends_with(affix)
     })
 }
 
 /// Whether `subject` has a prefix or suffix. `affixes` is one string or a list of them.
-fn has_any(
+fn matches_any(
     state: &State<'_, '_>,
     subject: &Value,
     affixes: &Value,
@@ -181,9 +181,9 @@ fn has_any(
         return Ok(false);
     }
 
-    let subject = text(state, subject)?;
+    let subject = plain_text(state, subject)?;
     if affixes.as_object().is_none() {
-        return Ok(has_affix(&subject, &text(state, affixes)?));
+        return Ok(has_affix(&subject, &plain_text(state, affixes)?));
     }
 
     let affixes = unescaped(state, affixes)?;

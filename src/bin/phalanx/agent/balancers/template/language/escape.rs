@@ -11,7 +11,7 @@ use minijinja::{
 use super::{
     backend_value::BackendItem,
     budget,
-    percent_encoding::{self, marked, plain},
+    percent_encoding::{self, add_marks, undo_marks},
 };
 
 /// JSON grows with its indentation before minijinja charges for it.
@@ -24,27 +24,30 @@ pub(super) fn print(
 ) -> Result<(), Error> {
     let is_escaped = !matches!(state.auto_escape(), AutoEscape::None);
     let printed = if is_escaped {
-        printed(state, value)?
+        printed_text(state, value)?
     } else {
-        text(state, value)?
+        plain_text(state, value)?
     };
 
     Ok(out.write_str(&printed)?)
 }
 
 /// A value as it is printed, with marks.
-fn printed<'a>(state: &State<'_, '_>, value: &'a Value) -> Result<Cow<'a, str>, Error> {
+fn printed_text<'a>(state: &State<'_, '_>, value: &'a Value) -> Result<Cow<'a, str>, Error> {
     match value.as_str() {
         Some(text) if value.is_safe() => Ok(text.into()),
-        _ if value.is_number() => text(state, value),
-        _ => Ok(marked(&text(state, value)?).into()),
+        _ if value.is_number() => plain_text(state, value),
+        _ => Ok(add_marks(&plain_text(state, value)?).into()),
     }
 }
 
 /// A value as unescaped text. False is empty, as it was in 0.1.0.
-pub(super) fn text<'a>(state: &State<'_, '_>, value: &'a Value) -> Result<Cow<'a, str>, Error> {
+pub(super) fn plain_text<'a>(
+    state: &State<'_, '_>,
+    value: &'a Value,
+) -> Result<Cow<'a, str>, Error> {
     Ok(match value.as_str() {
-        Some(text) => plain(text),
+        Some(text) => undo_marks(text),
         None if value.kind() == ValueKind::Bool && value.is_true() => "true".into(),
         None if value.kind() == ValueKind::Bool => "".into(),
         None => unescaped(state, value)?.to_string().into(),
@@ -62,12 +65,14 @@ fn without_marks(state: &State<'_, '_>, value: &Value) -> Result<Value, Error> {
         // An `if` without `else` gives an undefined value that counts as empty. Only minijinja can
         // distinguish it from other undefined values.
         ValueKind::Undefined => filters::string(state, value),
-        ValueKind::String => Ok(plain(value.as_str().unwrap_or_default()).as_ref().into()),
+        ValueKind::String => Ok(undo_marks(value.as_str().unwrap_or_default())
+            .as_ref()
+            .into()),
         ValueKind::Seq | ValueKind::Iterable => value
             .try_iter()?
             .map(|item| without_marks(state, &item))
             .collect(),
-        ValueKind::Map if BackendItem::of(value).is_none() => {
+        ValueKind::Map if BackendItem::from_value(value).is_none() => {
             let mut pairs = Vec::new();
             for key in value.try_iter()? {
                 let plain_key = without_marks(state, &key)?;
@@ -82,15 +87,15 @@ fn without_marks(state: &State<'_, '_>, value: &Value) -> Result<Value, Error> {
 
 /// Joins values and the template's own strings. If no piece is such a string, the result is an
 /// unsafe value like its pieces.
-fn joined(state: &State<'_, '_>, pieces: &[Value]) -> Result<Value, Error> {
+fn concatenate(state: &State<'_, '_>, pieces: &[Value]) -> Result<Value, Error> {
     let is_safe = pieces.iter().any(Value::is_safe);
 
     let mut result = String::new();
     for piece in pieces {
         let text = if is_safe {
-            printed(state, piece)?
+            printed_text(state, piece)?
         } else {
-            text(state, piece)?
+            plain_text(state, piece)?
         };
         budget::charge_bytes(state, text.len())?;
         result += &text;
@@ -131,7 +136,7 @@ pub(super) fn join(
         pieces.push(value);
     }
 
-    joined(state, &pieces)
+    concatenate(state, &pieces)
 }
 
 /// Replaces matches in the plain text, so that escaping neither hides a match nor creates one.
@@ -142,8 +147,8 @@ pub(super) fn replace(
     new: &Value,
     count: Option<usize>,
 ) -> Result<Value, Error> {
-    let old = text(state, old)?;
-    let subject = text(state, value)?;
+    let old = plain_text(state, old)?;
+    let subject = plain_text(state, value)?;
     let pieces_max = count.unwrap_or(usize::MAX).saturating_add(1);
 
     // `rest` follows the same position in the marked text, from which a safe string's pieces are
@@ -167,11 +172,11 @@ pub(super) fn replace(
         }
     }
 
-    joined(state, &pieces)
+    concatenate(state, &pieces)
 }
 
 /// Keeps a slice of a safe string safe.
-pub(super) fn slice_of(slice: Value, original: &Value) -> Value {
+pub(super) fn preserve_safety(slice: Value, original: &Value) -> Value {
     if original.is_safe() {
         Value::from_safe_string(slice.to_string())
     } else {
@@ -180,12 +185,12 @@ pub(super) fn slice_of(slice: Value, original: &Value) -> Value {
 }
 
 pub(super) fn safe(text: &str) -> Value {
-    Value::from_safe_string(plain(text).into())
+    Value::from_safe_string(undo_marks(text).into())
 }
 
-pub(super) fn force(state: &State<'_, '_>, value: &Value) -> Result<Value, Error> {
-    let marked_text = marked(&text(state, value)?);
-    let encoded = percent_encoding::encoded(&marked_text);
+pub(super) fn force_escape(state: &State<'_, '_>, value: &Value) -> Result<Value, Error> {
+    let marked_text = add_marks(&plain_text(state, value)?);
+    let encoded = percent_encoding::encode_marks(&marked_text);
     Ok(Value::from_safe_string(encoded))
 }
 
@@ -197,7 +202,7 @@ pub(super) fn json(state: &mut State<'_, '_>, value: &Value) -> Result<Value, Er
     }
 
     let is_plain = |c: char| c == ' ' || (c.is_ascii_graphic() && !"\"\\$`'<>&".contains(c));
-    let escaped = with_unicode_escapes(&text(state, value)?, is_plain);
+    let escaped = with_unicode_escapes(&plain_text(state, value)?, is_plain);
     Ok(Value::from_safe_string(format!("\"{escaped}\"")))
 }
 

@@ -12,7 +12,7 @@ use super::{
     backend_value::{BackendItem, SAMPLE},
     backends::TemplateBackends,
     budget, compare, escape,
-    percent_encoding::plain,
+    percent_encoding::undo_marks,
     pools,
 };
 
@@ -38,7 +38,7 @@ pub(super) const METHODS: [&str; 14] = [
 const RECURSION_MAX: usize = 160;
 
 /// The strings that `bool` treats as false, in upper or lower case. Labels are always strings.
-const FALSE: [&str; 4] = ["false", "no", "off", "0"];
+const FALSE_WORDS: [&str; 4] = ["false", "no", "off", "0"];
 
 pub(super) fn environment() -> Environment<'static> {
     let syntax = SyntaxConfig::builder().keep_trailing_newline(true).build();
@@ -51,34 +51,38 @@ pub(super) fn environment() -> Environment<'static> {
     environment.set_undefined_behavior(UndefinedBehavior::SemiStrict);
     environment.set_auto_escape_callback(|_| AutoEscape::Custom("word".into()));
     environment.set_formatter(escape::print);
-    environment.set_unknown_method_callback(method);
+    environment.set_unknown_method_callback(call_method);
     compare::add_to(&mut environment);
 
     environment.add_filter("bool", is_true);
     environment.add_filter("d", default);
     environment.add_filter("default", default);
-    environment.add_filter("forceescape", escape::force);
+    environment.add_filter("forceescape", escape::force_escape);
     environment.add_filter("join", escape::join);
     environment.add_filter("json", escape::json);
     environment.add_filter("replace", escape::replace);
     environment.add_filter("safe", escape::safe);
     environment.add_filter("tojson", escape::tojson);
-    environment.add_filter("urlencode", escape::force);
+    environment.add_filter("urlencode", escape::force_escape);
 
     environment.add_filter("__by_pool", by_pool);
-    environment.add_filter("__charged", charged);
+    environment.add_filter("__charged", charge_value);
     environment.add_filter("__filter", filter);
     environment.add_filter("__in_pool", in_pool);
     environment.add_filter("__once", once);
     environment.add_filter("__percent", percent);
-    environment.add_filter("__slice_of", escape::slice_of);
-    environment.add_filter("__timed", timed);
+    environment.add_filter("__slice_of", escape::preserve_safety);
+    environment.add_filter("__timed", check_loop_time);
 
     environment
 }
 
 fn is_true(value: &Value) -> bool {
-    let is_false = |text: &str| FALSE.iter().any(|word| text.eq_ignore_ascii_case(word));
+    let is_false = |text: &str| {
+        FALSE_WORDS
+            .iter()
+            .any(|word| text.eq_ignore_ascii_case(word))
+    };
     value.is_true() && !value.as_str().is_some_and(is_false)
 }
 
@@ -102,12 +106,12 @@ fn default(value: Value, arguments: Rest<ValueOrKwargs>) -> Result<Value, Error>
 }
 
 fn by_pool(list: &Value) -> Result<Vec<Value>, Error> {
-    pools::by_pool(&TemplateBackends::list_of(list))
+    pools::by_pool(&TemplateBackends::unwrap_list(list))
 }
 
 /// Lets only the first of a backend's parts pass a loop's condition.
 fn once(part: &Value) -> bool {
-    BackendItem::of(part).is_none_or(BackendItem::take_once)
+    BackendItem::from_value(part).is_none_or(BackendItem::visit_once)
 }
 
 fn filter(
@@ -151,17 +155,17 @@ fn apply(
             input.clone()
         }
         ("d" | "default", _) => input.clone(),
-        _ => TemplateBackends::list_of(input),
+        _ => TemplateBackends::unwrap_list(input),
     };
 
     let result = pools::apply(state, name, [&[input], arguments].concat())?;
-    charged(state, result)
+    charge_value(state, result)
 }
 
 /// Undoes the marks of a string. If the string contained values, all of it then counts as a value,
 /// and is no longer safe.
 fn without_marks(text: &str, string: &Value) -> Value {
-    let plain = plain(text);
+    let plain = undo_marks(text);
     if plain == text {
         string.clone()
     } else {
@@ -181,12 +185,12 @@ fn in_pool(state: &State<'_, '_>, list: &Value, pool: &Value) -> Result<Value, E
     let revision = state.lookup("revision");
     let is_trial = revision.is_some_and(|revision| revision.as_str() == Some(SAMPLE));
     if is_trial {
-        TemplateBackends::note_pools(state, pool);
+        TemplateBackends::record_pools(state, pool);
     }
 
-    let list = TemplateBackends::list_of(list);
+    let list = TemplateBackends::unwrap_list(list);
     match pool.as_str() {
-        Some(pool) => pools::in_pool(&list, &plain(pool)),
+        Some(pool) => pools::in_pool(&list, &undo_marks(pool)),
         None => Ok(list),
     }
 }
@@ -203,7 +207,7 @@ fn percent(state: &mut State<'_, '_>, format: &Value, values: &Value) -> Result<
 }
 
 /// Returns the list of a loop, unless the rendering has reached its timeout.
-fn timed(state: &mut State<'_, '_>, list: &Value) -> Result<Value, Error> {
+fn check_loop_time(state: &mut State<'_, '_>, list: &Value) -> Result<Value, Error> {
     budget::check_time(state)?;
 
     if list.is_undefined() {
@@ -213,7 +217,7 @@ fn timed(state: &mut State<'_, '_>, list: &Value) -> Result<Value, Error> {
     }
 }
 
-fn charged(state: &mut State<'_, '_>, value: Value) -> Result<Value, Error> {
+fn charge_value(state: &mut State<'_, '_>, value: Value) -> Result<Value, Error> {
     budget::check_time(state)?;
     budget::charge(state, &value)?;
 
@@ -226,7 +230,7 @@ fn charged(state: &mut State<'_, '_>, value: Value) -> Result<Value, Error> {
     }
 }
 
-fn method(
+fn call_method(
     state: &mut State<'_, '_>,
     value: &Value,
     name: &str,

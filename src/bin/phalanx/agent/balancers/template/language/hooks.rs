@@ -8,134 +8,145 @@ use std::{fmt::Write as _, ops::Range};
 
 use super::{
     loops::{ForTag, Loops},
-    tokens::{self, Compared, Tag, TagToken},
+    tokens::{self, Tag, TagComparison, TagToken},
 };
 
 /// Joins the rewritten tags and the text between them.
-pub(super) fn source(
+pub(super) fn rewrite(
     text: &str,
     tags: &[Tag<'_>],
     gaps: &[Range<usize>],
     loops: &Loops<'_, '_>,
 ) -> String {
-    let mut out = Source(text[gaps[0].clone()].into());
+    let mut out = SourceWriter(text[gaps[0].clone()].into());
 
     for (tag_index, (tag, gap)) in tags.iter().zip(&gaps[1..]).enumerate() {
         let start = out.0.len();
-        out.put(tag.open).put(" ");
+        out.push(tag.open).push(" ");
         match (tag.keyword(), loops.get(&tag_index)) {
-            (_, Some(for_tag)) => out.for_tag(for_tag),
-            (Some("set"), _) => out.set_tag(&tag.tokens[1..]),
-            (Some(keyword), _) => out.put(keyword).put(" ").expression(&tag.tokens[1..]),
-            (None, _) => out.expression(&tag.tokens),
+            (_, Some(for_tag)) => out.push_for_tag(for_tag),
+            (Some("set"), _) => out.push_set_tag(&tag.tokens[1..]),
+            (Some(keyword), _) => out
+                .push(keyword)
+                .push(" ")
+                .push_expression(&tag.tokens[1..]),
+            (None, _) => out.push_expression(&tag.tokens),
         };
 
         // Restore the tag's own line breaks, and that of a line without output.
         let original_breaks = text[tag.span.start..gap.start].matches('\n').count();
         let written_breaks = out.0[start..].matches('\n').count();
         let missing_breaks = original_breaks.saturating_sub(written_breaks);
-        out.put(&"\n".repeat(missing_breaks));
+        out.push(&"\n".repeat(missing_breaks));
 
-        out.put(" ").put(tag.close);
-        out.put(&text[gap.clone()]);
+        out.push(" ").push(tag.close);
+        out.push(&text[gap.clone()]);
     }
 
     out.0
 }
 
-struct Source(String);
+struct SourceWriter(String);
 
-impl Source {
-    fn put(&mut self, text: &str) -> &mut Self {
+impl SourceWriter {
+    fn push(&mut self, text: &str) -> &mut Self {
         self.0 += text;
         self
     }
 
     /// Writes a `for` tag. The loop sees a backend once for each pool if its body reads `.pool`,
     /// and otherwise at most once.
-    fn for_tag(&mut self, for_tag: &ForTag<'_, '_>) -> &mut Self {
+    fn push_for_tag(&mut self, for_tag: &ForTag<'_, '_>) -> &mut Self {
         let selects_by_pool = for_tag.selects_by_pool();
 
-        self.put("for ").operand(for_tag.target);
-        self.put(" in (").expression(for_tag.list).put(")|__timed");
+        self.push("for ").push_operand(for_tag.target);
+        self.push(" in (")
+            .push_expression(for_tag.list)
+            .push(")|__timed");
 
         if let Some(pool) = for_tag.required_pool() {
-            self.put("|__in_pool(").operand(pool).put(")");
+            self.push("|__in_pool(").push_operand(pool).push(")");
         }
-        if selects_by_pool || for_tag.shows_pool {
-            self.put("|__by_pool");
+        if selects_by_pool || for_tag.body_reads_pool {
+            self.push("|__by_pool");
         }
 
         if !for_tag.condition.is_empty() {
-            self.put(" if (").expression(for_tag.condition).put(")");
+            self.push(" if (")
+                .push_expression(for_tag.condition)
+                .push(")");
         }
-        if selects_by_pool && !for_tag.shows_pool {
-            self.put(" and ").operand(for_tag.target).put("|__once");
+        if selects_by_pool && !for_tag.body_reads_pool {
+            self.push(" and ")
+                .push_operand(for_tag.target)
+                .push("|__once");
         }
 
         if for_tag.is_recursive {
-            self.put(" recursive");
+            self.push(" recursive");
         }
         self
     }
 
     /// Writes a `set` tag. Only assignments can build a value step by step, so each is charged for
     /// all that the value contains.
-    fn set_tag(&mut self, tokens: &[TagToken<'_>]) -> &mut Self {
+    fn push_set_tag(&mut self, tokens: &[TagToken<'_>]) -> &mut Self {
         let Some(index) = tokens
             .iter()
             .position(|token| *token == TagToken::Sign("="))
         else {
-            return self.put("set ").expression(tokens);
+            return self.push("set ").push_expression(tokens);
         };
 
         let target = &tokens[..index];
         let value = &tokens[index + 1..];
-        self.put("set ").operand(target);
-        self.put(" = (").expression(value).put(")|__charged");
+        self.push("set ").push_operand(target);
+        self.push(" = (").push_expression(value).push(")|__charged");
 
         // A namespace may contain itself now, which would overflow the stack later.
         if has_field(target) {
-            self.put(" %}{% set __ = [").operand(target);
-            self.put("]|__charged");
+            self.push(" %}{% set __ = [").push_operand(target);
+            self.push("]|__charged");
         }
 
         self
     }
 
-    fn expression(&mut self, tokens: &[TagToken<'_>]) -> &mut Self {
+    fn push_expression(&mut self, tokens: &[TagToken<'_>]) -> &mut Self {
         for (clause, end) in tokens::clauses(tokens) {
-            match Compared::of(clause) {
+            match TagComparison::parse(clause) {
                 Some(comparison) => self.push_comparison(&comparison),
-                None => self.operand(clause),
+                None => self.push_operand(clause),
             };
 
             if let Some(end) = end {
-                self.operand(std::slice::from_ref(end));
+                self.push_operand(std::slice::from_ref(end));
             }
         }
 
         self
     }
 
-    fn push_comparison(&mut self, comparison: &Compared<'_, '_>) -> &mut Self {
-        self.put("(").side(comparison.left).put(")");
-        self.put("|__compare('").put(comparison.operator).put("', ");
-        self.side(comparison.right).put(") ")
+    fn push_comparison(&mut self, comparison: &TagComparison<'_, '_>) -> &mut Self {
+        self.push("(").push_side(comparison.left).push(")");
+        self.push("|__compare('")
+            .push(comparison.operator)
+            .push("', ");
+        self.push_side(comparison.right).push(") ")
     }
 
     /// Writes one side of a comparison. The side is undefined if it calculates with an undefined
     /// value, or takes an item of one.
-    fn side(&mut self, tokens: &[TagToken<'_>]) -> &mut Self {
-        self.operand(tokens);
+    fn push_side(&mut self, tokens: &[TagToken<'_>]) -> &mut Self {
+        self.push_operand(tokens);
 
         if !tokens.iter().any(|token| is_sign(token) || is_index(token)) {
             return self;
         }
 
         let mut keyword = "if ";
-        for input in tokens.split(is_sign).filter_map(input_of) {
-            self.put(keyword).operand(input).put("is defined ");
+        for input in tokens.split(is_sign).filter_map(input_variable) {
+            self.push(keyword).push_operand(input).push("is defined ");
             keyword = "and ";
         }
 
@@ -143,25 +154,25 @@ impl Source {
     }
 
     /// Writes tokens that have no comparison outside their brackets.
-    fn operand(&mut self, mut tokens: &[TagToken<'_>]) -> &mut Self {
+    fn push_operand(&mut self, mut tokens: &[TagToken<'_>]) -> &mut Self {
         while !tokens.is_empty() {
-            tokens = self.first_of(tokens);
-            self.put(" ");
+            tokens = self.push_first(tokens);
+            self.push(" ");
         }
 
         self
     }
 
     /// Writes the first token and those that belong to it. Returns the rest.
-    fn first_of<'t, 'a>(&mut self, tokens: &'t [TagToken<'a>]) -> &'t [TagToken<'a>] {
+    fn push_first<'t, 'a>(&mut self, tokens: &'t [TagToken<'a>]) -> &'t [TagToken<'a>] {
         match tokens {
             [
                 subject @ (TagToken::Word(_) | TagToken::Text(_)),
                 slice @ TagToken::Group('[', bounds),
                 rest @ ..,
             ] if bounds.contains(&TagToken::Sign(":")) => {
-                self.put("(").token(subject).token(slice);
-                self.put("|__slice_of(").token(subject).put("))");
+                self.push("(").push_token(subject).push_token(slice);
+                self.push("|__slice_of(").push_token(subject).push("))");
                 rest
             }
             [format @ TagToken::Text(_), TagToken::Sign("%"), rest @ ..] => {
@@ -169,8 +180,8 @@ impl Source {
                 let next_sign = (1..rest.len()).find(|index| is_sign(&rest[*index]));
                 let (values, after) = rest.split_at(next_sign.unwrap_or(rest.len()));
 
-                self.token(format);
-                self.put("|__percent(").operand(values).put(")");
+                self.push_token(format);
+                self.push("|__percent(").push_operand(values).push(")");
                 after
             }
             [
@@ -178,27 +189,28 @@ impl Source {
                 TagToken::Group('(', arguments),
                 rest @ ..,
             ] => {
-                self.put("|__filter('").put(name).put("', ");
-                self.expression(arguments).put(")");
+                self.push("|__filter('").push(name).push("', ");
+                self.push_expression(arguments).push(")");
                 rest
             }
             [token, rest @ ..] => {
-                self.token(token);
+                self.push_token(token);
                 rest
             }
             [] => tokens,
         }
     }
 
-    fn token(&mut self, token: &TagToken<'_>) -> &mut Self {
+    fn push_token(&mut self, token: &TagToken<'_>) -> &mut Self {
         match token {
-            TagToken::Word(text) | TagToken::Sign(text) => self.put(text),
-            TagToken::Text(quoted) => self.put("(").put(quoted).put("|safe)"),
-            TagToken::Field(name) => self.put(".").put(name),
-            TagToken::Filter(name) => self.put("|__filter('").put(name).put("')"),
+            TagToken::Word(text) | TagToken::Sign(text) => self.push(text),
+            TagToken::Text(quoted) => self.push("(").push(quoted).push("|safe)"),
+            TagToken::Field(name) => self.push(".").push(name),
+            TagToken::Filter(name) => self.push("|__filter('").push(name).push("')"),
             TagToken::Group(bracket, inner) => {
                 let _ = write!(self.0, "{bracket} ");
-                self.expression(inner).put(tokens::closing(*bracket))
+                self.push_expression(inner)
+                    .push(tokens::closing_bracket(*bracket))
             }
         }
     }
@@ -219,7 +231,7 @@ fn has_field(tokens: &[TagToken<'_>]) -> bool {
 }
 
 /// The variable that a term begins with, and its fields. `None` if the term has a default.
-fn input_of<'t, 'a>(term: &'t [TagToken<'a>]) -> Option<&'t [TagToken<'a>]> {
+fn input_variable<'t, 'a>(term: &'t [TagToken<'a>]) -> Option<&'t [TagToken<'a>]> {
     let has_default = term
         .iter()
         .any(|token| matches!(token, TagToken::Filter("default" | "d")));
@@ -228,7 +240,9 @@ fn input_of<'t, 'a>(term: &'t [TagToken<'a>]) -> Option<&'t [TagToken<'a>]> {
     }
 
     match term {
-        [TagToken::Group('(', inner), ..] if tokens::clauses(inner).len() == 1 => input_of(inner),
+        [TagToken::Group('(', inner), ..] if tokens::clauses(inner).len() == 1 => {
+            input_variable(inner)
+        }
         [TagToken::Word(_), rest @ ..] => {
             let field_count = rest
                 .iter()

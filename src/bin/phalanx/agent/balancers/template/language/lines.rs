@@ -14,7 +14,7 @@ struct Line {
     /// The line's offset in the template.
     start: usize,
     /// The line has text or a value, or controls its white space itself.
-    is_kept: bool,
+    is_retained: bool,
 }
 
 /// The text before each tag, and that after the last.
@@ -25,12 +25,12 @@ pub(super) fn gaps(text: &str, tags: &[Tag<'_>]) -> Vec<Range<usize>> {
 }
 
 /// The gaps without the white space of lines that produce no output.
-pub(super) fn kept_gaps(text: &str, tags: &[Tag<'_>]) -> Vec<Range<usize>> {
+pub(super) fn retained_gaps(text: &str, tags: &[Tag<'_>]) -> Vec<Range<usize>> {
     let mut gaps = gaps(text, tags);
     let mut line = Line {
         first_gap: 0,
         start: 0,
-        is_kept: false,
+        is_retained: false,
     };
 
     for index in 0..gaps.len() {
@@ -40,27 +40,27 @@ pub(super) fn kept_gaps(text: &str, tags: &[Tag<'_>]) -> Vec<Range<usize>> {
         let data = &text[gap.clone()];
 
         if let Some((head, _)) = data.split_once('\n') {
-            line.is_kept |= !head.trim().is_empty();
-            line.end(&mut gaps[..=index], gap.start + head.len() + 1);
+            line.is_retained |= !head.trim().is_empty();
+            line.finish(&mut gaps[..=index], gap.start + head.len() + 1);
 
             let tail = data.rsplit('\n').next().unwrap_or_default();
             line = Line {
                 first_gap: index,
                 start: gap.end - tail.len(),
-                is_kept: !tail.trim().is_empty(),
+                is_retained: !tail.trim().is_empty(),
             };
         } else {
-            line.is_kept |= !data.trim().is_empty();
+            line.is_retained |= !data.trim().is_empty();
         }
 
         if let Some(tag) = tag_after {
             let prints_value = tag.open.starts_with("{{");
             let controls_white_space = tag.open.len() > 2 || tag.close.len() > 2;
-            line.is_kept |= prints_value || controls_white_space;
+            line.is_retained |= prints_value || controls_white_space;
         }
     }
 
-    line.end(&mut gaps, text.len());
+    line.finish(&mut gaps, text.len());
     gaps
 }
 
@@ -84,8 +84,8 @@ fn trimmed(
 impl Line {
     /// Ends the line at an offset in the last of these gaps, and cuts it out of them unless it is
     /// retained or has no tag.
-    fn end(&self, gaps: &mut [Range<usize>], end: usize) {
-        if !self.is_kept
+    fn finish(&self, gaps: &mut [Range<usize>], end: usize) {
+        if !self.is_retained
             && let [first, between @ .., last] = &mut gaps[self.first_gap..]
         {
             first.end = self.start;

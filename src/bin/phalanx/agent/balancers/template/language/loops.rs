@@ -3,11 +3,11 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use super::tokens::{self, CHAIN_MAX, Compared, NESTING_MAX, Tag, TagToken};
+use super::tokens::{self, CHAIN_MAX, NESTING_MAX, Tag, TagComparison, TagToken};
 
 /// The maximum number of rounds in the search for macros that call other macros. Deeper calls
 /// exceed the recursion limit.
-const CALLS_MAX: usize = 32;
+const CALL_DEPTH_MAX: usize = 32;
 
 /// A `for` tag, in its parts.
 pub(super) struct ForTag<'t, 'a> {
@@ -17,14 +17,14 @@ pub(super) struct ForTag<'t, 'a> {
     pub(super) condition: &'t [TagToken<'a>],
     pub(super) is_recursive: bool,
     /// The body reads the `pool` of the loop's variable.
-    pub(super) shows_pool: bool,
+    pub(super) body_reads_pool: bool,
 }
 
 /// The `for` tags, by their indices among all tags.
 pub(super) type Loops<'t, 'a> = BTreeMap<usize, ForTag<'t, 'a>>;
 
-pub(super) fn loops<'t, 'a>(tags: &'t [Tag<'a>]) -> Result<Loops<'t, 'a>, String> {
-    let blocks = blocks(tags)?;
+pub(super) fn find_loops<'t, 'a>(tags: &'t [Tag<'a>]) -> Result<Loops<'t, 'a>, String> {
+    let blocks = find_blocks(tags)?;
     let macros = macros_that_read_pools(&blocks);
 
     let mut loops = Loops::new();
@@ -32,21 +32,21 @@ pub(super) fn loops<'t, 'a>(tags: &'t [Tag<'a>]) -> Result<Loops<'t, 'a>, String
         if block.head.keyword() != Some("for") {
             continue;
         }
-        let Some(mut for_tag) = ForTag::of(&block.head.tokens[1..]) else {
+        let Some(mut for_tag) = ForTag::parse(&block.head.tokens[1..]) else {
             continue;
         };
 
         if let Some(variable) = for_tag.variable() {
-            for_tag.shows_pool = shows_pool(block.body, variable, &macros);
+            for_tag.body_reads_pool = body_reads_pool(block.body, variable, &macros);
         }
-        loops.insert(block.number, for_tag);
+        loops.insert(block.tag_index, for_tag);
     }
 
     Ok(loops)
 }
 
 impl<'t, 'a> ForTag<'t, 'a> {
-    fn of(tokens: &'t [TagToken<'a>]) -> Option<Self> {
+    fn parse(tokens: &'t [TagToken<'a>]) -> Option<Self> {
         let (target, rest) = split_at_word(tokens, "in")?;
         let without_recursive = rest.strip_suffix(&[TagToken::Word("recursive")]);
         let rest = without_recursive.unwrap_or(rest);
@@ -61,7 +61,7 @@ impl<'t, 'a> ForTag<'t, 'a> {
             list,
             condition,
             is_recursive: without_recursive.is_some(),
-            shows_pool: false,
+            body_reads_pool: false,
         })
     }
 
@@ -94,7 +94,7 @@ impl<'t, 'a> ForTag<'t, 'a> {
 
         conjuncts(self.condition)
             .into_iter()
-            .filter_map(PoolTest::of)
+            .filter_map(PoolTest::parse)
             .filter(|test| test.is_about(variable) && test.field == field && !test.is_list)
             .map(|test| test.pools)
             .find(|pool| is_loop_invariant(pool, variable))
@@ -129,23 +129,23 @@ pub(super) struct PoolTest<'t, 'a> {
 }
 
 impl<'t, 'a> PoolTest<'t, 'a> {
-    pub(super) fn of(clause: &'t [TagToken<'a>]) -> Option<Self> {
-        let Compared {
+    pub(super) fn parse(clause: &'t [TagToken<'a>]) -> Option<Self> {
+        let TagComparison {
             left,
             operator,
             right,
-        } = Compared::of(clause)?;
+        } = TagComparison::parse(clause)?;
 
         match operator {
-            "==" => Self::with(left, "pool", right, false)
-                .or_else(|| Self::with(right, "pool", left, false)),
-            "in" => Self::with(left, "pool", right, true)
-                .or_else(|| Self::with(right, "pools", left, false)),
+            "==" => Self::from_operands(left, "pool", right, false)
+                .or_else(|| Self::from_operands(right, "pool", left, false)),
+            "in" => Self::from_operands(left, "pool", right, true)
+                .or_else(|| Self::from_operands(right, "pools", left, false)),
             _ => None,
         }
     }
 
-    fn with(
+    fn from_operands(
         side: &'t [TagToken<'a>],
         field: &'a str,
         pools: &'t [TagToken<'a>],
@@ -189,7 +189,7 @@ pub(super) fn literal_pools(pools: &[TagToken<'_>], is_list: bool) -> Option<BTr
 }
 
 fn possible_pools(condition: &[TagToken<'_>], variable: &str) -> Option<BTreeSet<String>> {
-    let condition = unwrapped(condition);
+    let condition = unwrap_condition(condition);
     if condition.contains(&TagToken::Word("if")) {
         return None;
     }
@@ -216,8 +216,8 @@ fn pools_of_conjunct(conjunct: &[TagToken<'_>], variable: &str) -> Option<BTreeS
         return possible_pools(conjunct, variable);
     }
 
-    let test = PoolTest::of(conjunct)?;
-    if !test.is_about(variable) || !is_plain(conjunct) {
+    let test = PoolTest::parse(conjunct)?;
+    if !test.is_about(variable) || !is_single_clause(conjunct) {
         return None;
     }
 
@@ -226,7 +226,7 @@ fn pools_of_conjunct(conjunct: &[TagToken<'_>], variable: &str) -> Option<BTreeS
 
 /// The clauses that must all be true for a condition to be true.
 fn conjuncts<'t, 'a>(condition: &'t [TagToken<'a>]) -> Vec<&'t [TagToken<'a>]> {
-    let condition = unwrapped(condition);
+    let condition = unwrap_condition(condition);
     let has_alternatives = condition
         .iter()
         .any(|token| matches!(token, TagToken::Word("or" | "if")));
@@ -238,7 +238,7 @@ fn conjuncts<'t, 'a>(condition: &'t [TagToken<'a>]) -> Vec<&'t [TagToken<'a>]> {
     for part in condition.split(|token| *token == TagToken::Word("and")) {
         match part {
             [TagToken::Group('(', _)] => clauses.extend(conjuncts(part)),
-            _ if is_plain(part) => clauses.push(part),
+            _ if is_single_clause(part) => clauses.push(part),
             _ => {}
         }
     }
@@ -246,16 +246,18 @@ fn conjuncts<'t, 'a>(condition: &'t [TagToken<'a>]) -> Vec<&'t [TagToken<'a>]> {
     clauses
 }
 
-fn is_plain(part: &[TagToken<'_>]) -> bool {
+fn is_single_clause(part: &[TagToken<'_>]) -> bool {
     tokens::clauses(part).len() == 1
 }
 
 /// A condition without outer parentheses, and without the `not not` that makes it a truth value.
-fn unwrapped<'t, 'a>(condition: &'t [TagToken<'a>]) -> &'t [TagToken<'a>] {
+fn unwrap_condition<'t, 'a>(condition: &'t [TagToken<'a>]) -> &'t [TagToken<'a>] {
     use TagToken::{Group, Word};
 
     match condition {
-        [Group('(', inner)] | [Word("not"), Word("not"), Group('(', inner)] => unwrapped(inner),
+        [Group('(', inner)] | [Word("not"), Word("not"), Group('(', inner)] => {
+            unwrap_condition(inner)
+        }
         _ => condition,
     }
 }
@@ -279,7 +281,7 @@ fn reads_pool_of(run: &[TagToken<'_>], variable: &str) -> bool {
 
 /// Whether a body reads the `pool` of `variable`, or passes `variable` on and reads the `pool` of
 /// any value.
-fn shows_pool(body: &[Tag<'_>], variable: &str, macros: &BTreeSet<&str>) -> bool {
+fn body_reads_pool(body: &[Tag<'_>], variable: &str, macros: &BTreeSet<&str>) -> bool {
     let runs = || body.iter().flat_map(Tag::runs);
     if runs().any(|run| reads_pool_of(run, variable)) {
         return true;
@@ -310,7 +312,7 @@ fn reads_any_pool(body: &[Tag<'_>], macros: &BTreeSet<&str>) -> bool {
 
 fn macros_that_read_pools<'a>(blocks: &[Block<'_, 'a>]) -> BTreeSet<&'a str> {
     let mut macros = BTreeSet::new();
-    for _ in 0..CALLS_MAX {
+    for _ in 0..CALL_DEPTH_MAX {
         let previous_count = macros.len();
         for block in blocks {
             if let [TagToken::Word("macro"), TagToken::Word(name), ..] = block.head.tokens[..]
@@ -330,12 +332,12 @@ fn macros_that_read_pools<'a>(blocks: &[Block<'_, 'a>]) -> BTreeSet<&'a str> {
 
 /// An `if`, a `for` or a `macro`, with the tags up to its end.
 struct Block<'t, 'a> {
-    number: usize,
+    tag_index: usize,
     head: &'t Tag<'a>,
     body: &'t [Tag<'a>],
 }
 
-fn blocks<'t, 'a>(tags: &'t [Tag<'a>]) -> Result<Vec<Block<'t, 'a>>, String> {
+fn find_blocks<'t, 'a>(tags: &'t [Tag<'a>]) -> Result<Vec<Block<'t, 'a>>, String> {
     let mut blocks = Vec::new();
     // Each open block has the index of its first tag, and the number of branches before it.
     let mut open_blocks = Vec::<(usize, usize)>::new();
@@ -352,7 +354,7 @@ fn blocks<'t, 'a>(tags: &'t [Tag<'a>]) -> Result<Vec<Block<'t, 'a>>, String> {
 
                 if let Some((start, earlier_branch_count)) = closed {
                     blocks.push(Block {
-                        number: start,
+                        tag_index: start,
                         head: &tags[start],
                         body: &tags[start + 1..index],
                     });

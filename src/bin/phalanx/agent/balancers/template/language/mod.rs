@@ -35,33 +35,33 @@ use std::{
 
 use minijinja::{Environment, Error, ErrorKind, Value};
 
-pub(super) use self::{backend_usage::TemplateFacts, backend_value::TemplateRow};
+pub(super) use self::{backend_usage::BackendUsage, backend_value::TemplateRow};
 use self::{
     backend_value::SAMPLE, backends::TemplateBackends, budget::BoundedOutput,
-    unknown_names::OwnWords,
+    unknown_names::DeclaredNames,
 };
 
 /// The prefix of the value of `revision`.
-pub(super) const REVISION_MARK: &str = "rev";
-const NAME: &str = "template";
+pub(super) const REVISION_PREFIX: &str = "rev";
+const TEMPLATE_NAME: &str = "template";
 /// The stack size of the compiler's thread. minijinja's compiler recurses once for each operator of
 /// a chain and for each `elif`, up to the bounds in `tokens`.
-const COMPILER_STACK: usize = 256 << 20;
+const COMPILER_STACK_SIZE: usize = 256 << 20;
 
 pub(super) struct Template {
     environment: Environment<'static>,
     is_classic: bool,
     /// The fields that the template does not expect to exist.
-    optional: BTreeSet<String>,
-    pub(super) facts: TemplateFacts,
+    optional_fields: BTreeSet<String>,
+    pub(super) usage: BackendUsage,
 }
 
 /// The reason why a template produced no file.
 #[derive(Debug)]
-pub(super) struct RenderFault {
-    pub(super) text: String,
+pub(super) struct RenderError {
+    pub(super) message: String,
     /// The template reached a limit, so another attempt is expensive.
-    pub(super) is_exhausted: bool,
+    pub(super) has_reached_limit: bool,
 }
 
 impl Template {
@@ -69,7 +69,7 @@ impl Template {
     pub(super) fn parse(text: &str) -> Result<Self, String> {
         thread::scope(|scope| {
             let compiler = thread::Builder::new()
-                .stack_size(COMPILER_STACK)
+                .stack_size(COMPILER_STACK_SIZE)
                 .spawn_scoped(scope, || Self::compile(text))
                 .map_err(|error| format!("cannot be compiled ({error})"))?;
 
@@ -87,36 +87,40 @@ impl Template {
             None => text.trim_start_matches('\u{feff}'),
         };
 
-        let tags = tokens::tags(text)?;
-        let loops = loops::loops(&tags)?;
+        let tags = tokens::find_tags(text)?;
+        let loops = loops::find_loops(&tags)?;
         let gaps = if classic.is_some() {
             lines::gaps(text, &tags)
         } else {
-            lines::kept_gaps(text, &tags)
+            lines::retained_gaps(text, &tags)
         };
-        let source = hooks::source(text, &tags, &gaps, &loops);
+        let source = hooks::rewrite(text, &tags, &gaps, &loops);
 
         let mut environment = filters::environment();
-        let declared = OwnWords::of(&tags);
+        let declared = DeclaredNames::from_tags(&tags);
         declared.check_tags(&tags, &environment)?;
 
-        let added = environment.add_template_owned(NAME, source);
-        added.map_err(|error| located(&error))?;
+        let added = environment.add_template_owned(TEMPLATE_NAME, source);
+        added.map_err(|error| describe_with_line(&error))?;
 
         let compiled = environment
-            .get_template(NAME)
-            .map_err(|error| located(&error))?;
+            .get_template(TEMPLATE_NAME)
+            .map_err(|error| describe_with_line(&error))?;
         let undeclared = compiled.undeclared_variables(false).into_iter().collect();
         declared.check_names(&tags, &undeclared)?;
 
         let mut template = Self {
             environment,
             is_classic: classic.is_some(),
-            optional: declared.optional.into_iter().map(Into::into).collect(),
-            facts: TemplateFacts::of(&tags, &loops),
+            optional_fields: declared
+                .optional_names
+                .into_iter()
+                .map(Into::into)
+                .collect(),
+            usage: BackendUsage::from_tags(&tags, &loops),
         };
         if !template.is_classic {
-            template.try_out()?;
+            template.run_trials()?;
         }
 
         Ok(template)
@@ -124,21 +128,21 @@ impl Template {
 
     /// Renders the template without backends, and with a sample backend. These trials find endless
     /// work, and the pools and names that the template computes.
-    fn try_out(&mut self) -> Result<(), String> {
+    fn run_trials(&mut self) -> Result<(), String> {
         for rows in [Vec::new(), vec![TemplateRow::sample()]] {
-            let backends = Arc::new(TemplateBackends::new(rows, self.optional.clone()));
+            let backends = Arc::new(TemplateBackends::new(rows, self.optional_fields.clone()));
 
             // Any error other than a limit may be due to the sample, which has no labels, for
             // example.
             if let Err(error) = self.run(&backends, [SAMPLE; 3])
-                && error.is_exhausted
+                && error.has_reached_limit
             {
-                return Err(error.text);
+                return Err(error.message);
             }
 
-            let lookups = backends.take_asked();
-            self.facts.named.extend(lookups.names);
-            self.facts.compared_pools.extend(lookups.pools);
+            let lookups = backends.take_lookups();
+            self.usage.named_backends.extend(lookups.names);
+            self.usage.compared_pools.extend(lookups.pools);
         }
 
         Ok(())
@@ -150,9 +154,9 @@ impl Template {
         mut rows: Vec<TemplateRow>,
         node: &str,
         zone: &str,
-    ) -> Result<String, RenderFault> {
+    ) -> Result<String, RenderError> {
         // A backend that the template names gets a row with that name, even if it is not listed.
-        let mut unlisted = self.facts.named.clone();
+        let mut unlisted = self.usage.named_backends.clone();
         for row in &rows {
             unlisted.remove(&row.name);
         }
@@ -163,16 +167,16 @@ impl Template {
             });
         }
 
-        let backends = Arc::new(TemplateBackends::new(rows, self.optional.clone()));
+        let backends = Arc::new(TemplateBackends::new(rows, self.optional_fields.clone()));
         let contents = self.run(&backends, [node, zone, ""])?;
-        if !self.facts.reads_revision {
+        if !self.usage.reads_revision {
             return Ok(contents);
         }
 
         // The revision is the hash of the contents that were rendered without it.
         let mut hasher = DefaultHasher::new();
         contents.hash(&mut hasher);
-        let revision = format!("{REVISION_MARK}{:016x}", hasher.finish());
+        let revision = format!("{REVISION_PREFIX}{:016x}", hasher.finish());
         self.run(&backends, [node, zone, &revision])
     }
 
@@ -180,11 +184,11 @@ impl Template {
         &self,
         backends: &Arc<TemplateBackends>,
         [node, zone, revision]: [&str; 3],
-    ) -> Result<String, RenderFault> {
+    ) -> Result<String, RenderError> {
         let fuel = if self.is_classic {
             budget::CLASSIC_FUEL
         } else {
-            budget::fuel(backends.rows())
+            budget::fuel(backends.row_count())
         };
         let mut environment = self.environment.clone();
         environment.set_fuel(Some(fuel));
@@ -192,21 +196,21 @@ impl Template {
         let list = Value::from_dyn_object(Arc::clone(backends));
         let context = minijinja::context! { backends => list, node, zone, revision };
 
-        let explain = |error: Error| explained(&error, backends);
-        let template = environment.get_template(NAME).map_err(explain)?;
+        let explain = |error: Error| explain_error(&error, backends);
+        let template = environment.get_template(TEMPLATE_NAME).map_err(explain)?;
         let mut output = BoundedOutput::default();
         template
             .render_captured_to(context, &mut output)
             .map_err(explain)?;
 
         let marked = String::from_utf8_lossy(&output.0);
-        Ok(percent_encoding::encoded(&marked))
+        Ok(percent_encoding::encode_marks(&marked))
     }
 }
 
 /// The cause of a failed rendering.
 #[derive(Clone, Copy)]
-enum RenderCause {
+enum RenderErrorKind {
     OutOfFuel,
     OutputTooLong,
     UndefinedValue,
@@ -214,8 +218,8 @@ enum RenderCause {
     Other,
 }
 
-impl RenderCause {
-    fn of(error: &Error) -> Self {
+impl RenderErrorKind {
+    fn from_error(error: &Error) -> Self {
         match error.kind() {
             ErrorKind::OutOfFuel => Self::OutOfFuel,
             ErrorKind::WriteFailure => Self::OutputTooLong,
@@ -233,45 +237,48 @@ fn mentions_undefined(error: &Error) -> bool {
         .is_some_and(|detail| detail.contains("undefined"))
 }
 
-fn explained(error: &Error, backends: &TemplateBackends) -> RenderFault {
-    let kind = RenderCause::of(error);
-    let has_reached_limit = matches!(kind, RenderCause::OutOfFuel | RenderCause::OutputTooLong);
+fn explain_error(error: &Error, backends: &TemplateBackends) -> RenderError {
+    let kind = RenderErrorKind::from_error(error);
+    let has_reached_limit = matches!(
+        kind,
+        RenderErrorKind::OutOfFuel | RenderErrorKind::OutputTooLong
+    );
 
     let line = error.line().unwrap_or(1);
-    let label = match backends.table.missed_label() {
+    let label = match backends.table.take_missing_label() {
         Some(missing) => format!(" ({missing})"),
         None => String::new(),
     };
 
     let message = match kind {
-        RenderCause::OutOfFuel => {
+        RenderErrorKind::OutOfFuel => {
             let excess = error
                 .detail()
                 .unwrap_or("it takes too many steps or too much memory");
             format!("line {line}: {excess}; see the limits in docs/template-language.md")
         }
-        RenderCause::OutputTooLong => {
+        RenderErrorKind::OutputTooLong => {
             format!(
                 "prints more than {} MiB; see the limits in docs/template-language.md",
                 budget::OUTPUT_MAX >> 20
             )
         }
-        RenderCause::UndefinedValue => {
+        RenderErrorKind::UndefinedValue => {
             format!(
                 "line {line}: a value is undefined{label}; test it first, or add `| default(…)`"
             )
         }
-        RenderCause::UndefinedOperand => located(error) + &label,
-        RenderCause::Other => located(error),
+        RenderErrorKind::UndefinedOperand => describe_with_line(error) + &label,
+        RenderErrorKind::Other => describe_with_line(error),
     };
 
-    RenderFault {
-        text: message,
-        is_exhausted: has_reached_limit,
+    RenderError {
+        message,
+        has_reached_limit,
     }
 }
 
-fn located(error: &Error) -> String {
+fn describe_with_line(error: &Error) -> String {
     let detail = match error.detail() {
         Some(detail) => format!(": {detail}"),
         None => String::new(),

@@ -8,11 +8,11 @@
 use std::{borrow::Cow, fmt::Write as _};
 
 /// The mark of the byte 0.
-const FIRST: u32 = 0x0010_fe00;
+const FIRST_MARK: u32 = 0x0010_fe00;
 
 /// Marks each byte that could keep a value from being a single word that is inert in a
 /// configuration file, shell command or path.
-pub(super) fn marked(value: &str) -> String {
+pub(super) fn add_marks(value: &str) -> String {
     let mut word = String::with_capacity(value.len());
     for byte in value.bytes() {
         match byte {
@@ -20,7 +20,7 @@ pub(super) fn marked(value: &str) -> String {
                 word.push(byte.into());
             }
             b'.' | b'-' if !word.is_empty() => word.push(byte.into()),
-            _ => word.extend(char::from_u32(FIRST + u32::from(byte))),
+            _ => word.extend(char::from_u32(FIRST_MARK + u32::from(byte))),
         }
     }
 
@@ -28,14 +28,14 @@ pub(super) fn marked(value: &str) -> String {
 }
 
 /// Replaces each mark with its byte.
-pub(super) fn plain(text: &str) -> Cow<'_, str> {
+pub(super) fn undo_marks(text: &str) -> Cow<'_, str> {
     if text.is_ascii() {
         return text.into();
     }
 
     let mut bytes = Vec::with_capacity(text.len());
     for c in text.chars() {
-        match byte_of(c) {
+        match marked_byte(c) {
             Some(byte) => bytes.push(byte),
             None => bytes.extend_from_slice(c.encode_utf8(&mut [0; 4]).as_bytes()),
         }
@@ -51,7 +51,7 @@ pub(super) fn split_at_plain(text: &str, mut len: usize) -> (&str, &str) {
             return text.split_at(offset);
         }
 
-        let plain_len = if byte_of(c).is_some() {
+        let plain_len = if marked_byte(c).is_some() {
             1
         } else {
             c.len_utf8()
@@ -64,10 +64,10 @@ pub(super) fn split_at_plain(text: &str, mut len: usize) -> (&str, &str) {
 
 /// Percent-encodes the marks of a string. A dot or a dash that continues a word needs no encoding
 /// after all.
-pub(super) fn encoded(text: &str) -> String {
+pub(super) fn encode_marks(text: &str) -> String {
     let mut out = String::with_capacity(text.len());
     for c in text.chars() {
-        match byte_of(c) {
+        match marked_byte(c) {
             None => out.push(c),
             Some(byte @ (b'.' | b'-')) if ends_in_word(&out) => out.push(byte.into()),
             Some(byte) => _ = write!(out, "%{byte:02X}"),
@@ -81,7 +81,7 @@ fn ends_in_word(text: &str) -> bool {
     text.ends_with(|c: char| c.is_ascii_alphanumeric() || c == '_')
 }
 
-fn byte_of(mark: char) -> Option<u8> {
-    let offset = u32::from(mark).checked_sub(FIRST)?;
+fn marked_byte(mark: char) -> Option<u8> {
+    let offset = u32::from(mark).checked_sub(FIRST_MARK)?;
     u8::try_from(offset).ok()
 }

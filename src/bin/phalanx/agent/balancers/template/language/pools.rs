@@ -14,10 +14,10 @@ use minijinja::{
     value::{Enumerator, Kwargs, Object, ObjectRepr, from_args},
 };
 
-use super::backend_value::{BackendItem, SplitMark};
+use super::backend_value::{BackendItem, VisitedFlag};
 
 /// The filters that return some of the backends that they are given.
-pub(super) const KEEP_BACKENDS: [&str; 8] = [
+pub(super) const SUBSET_FILTERS: [&str; 8] = [
     "list",
     "reject",
     "rejectattr",
@@ -31,7 +31,7 @@ pub(super) const KEEP_BACKENDS: [&str; 8] = [
 /// A list of backends.
 #[derive(Debug)]
 pub(super) struct PoolBackends {
-    whole: Vec<Value>,
+    backends: Vec<Value>,
     parts: Vec<Value>,
     /// The parts of each pool. This index keeps a loop over all pools linear.
     by_pool: OnceLock<BTreeMap<String, Value>>,
@@ -41,13 +41,13 @@ impl PoolBackends {
     pub(super) fn new(backends: Vec<Value>) -> Self {
         Self {
             parts: split(&backends),
-            whole: backends,
+            backends,
             by_pool: OnceLock::new(),
         }
     }
 
-    pub(super) fn whole(&self) -> &[Value] {
-        &self.whole
+    pub(super) fn backends(&self) -> &[Value] {
+        &self.backends
     }
 
     fn pool(&self, pool: &str) -> Value {
@@ -61,9 +61,9 @@ impl PoolBackends {
 
     fn index_by_pool(&self) -> BTreeMap<String, Value> {
         let mut pools = BTreeMap::<_, Vec<_>>::new();
-        for part in self.parts.iter().filter_map(BackendItem::of) {
+        for part in self.parts.iter().filter_map(BackendItem::from_value) {
             let members = pools.entry(part.pool().to_owned()).or_default();
-            members.push(Value::from_object(part.chosen()));
+            members.push(Value::from_object(part.to_selected()));
         }
 
         pools
@@ -79,11 +79,11 @@ impl Object for PoolBackends {
     }
 
     fn get_value(self: &Arc<Self>, key: &Value) -> Option<Value> {
-        self.whole.get(key.as_usize()?).cloned()
+        self.backends.get(key.as_usize()?).cloned()
     }
 
     fn enumerate(self: &Arc<Self>) -> Enumerator {
-        Enumerator::Seq(self.whole.len())
+        Enumerator::Seq(self.backends.len())
     }
 }
 
@@ -93,19 +93,19 @@ pub(super) fn apply(
     filter: &str,
     mut arguments: Vec<Value>,
 ) -> Result<Value, Error> {
-    if goes_by_pool(filter, &arguments) {
+    if uses_pool_field(filter, &arguments) {
         return apply_by_pool(state, filter, arguments);
     }
 
     let result = state.apply_filter(filter, &arguments)?;
-    if !KEEP_BACKENDS.contains(&filter) || arguments[0].as_object().is_none() {
+    if !SUBSET_FILTERS.contains(&filter) || arguments[0].as_object().is_none() {
         return Ok(result);
     }
 
     let parts = parts(&arguments[0])?;
     let has_split_backend = parts
         .iter()
-        .filter_map(BackendItem::of)
+        .filter_map(BackendItem::from_value)
         .any(BackendItem::has_several_pools);
     if !has_split_backend {
         return Ok(result);
@@ -116,7 +116,7 @@ pub(super) fn apply(
     let filtered_parts = state.apply_filter(filter, &arguments)?;
     let parts = items(&filtered_parts)?;
     Ok(Value::from_object(PoolBackends {
-        whole: items(&result)?,
+        backends: items(&result)?,
         parts,
         by_pool: OnceLock::new(),
     }))
@@ -143,14 +143,14 @@ fn apply_by_pool(
 
 /// Marks a part as selected by its pool. Any other value is returned as it is.
 fn mark_selected(part: Value) -> Value {
-    match BackendItem::of(&part) {
-        Some(item) => Value::from_object(item.chosen()),
+    match BackendItem::from_value(&part) {
+        Some(item) => Value::from_object(item.to_selected()),
         None => part,
     }
 }
 
 /// Whether a filter's arguments name the field `pool`.
-fn goes_by_pool(filter: &str, arguments: &[Value]) -> bool {
+fn uses_pool_field(filter: &str, arguments: &[Value]) -> bool {
     let positional = match filter {
         "groupby" | "rejectattr" | "selectattr" => arguments.get(1),
         "join" => arguments.get(2),
@@ -199,36 +199,36 @@ pub(super) fn in_pool(list: &Value, pool: &str) -> Result<Value, Error> {
 }
 
 fn is_selected_part(value: &Value) -> bool {
-    BackendItem::of(value).is_some_and(BackendItem::is_chosen)
+    BackendItem::from_value(value).is_some_and(BackendItem::is_selected)
 }
 
 /// Selects a part if it is in `pool`, and otherwise drops it. A part that is already selected, and
 /// any other value, is returned as it is.
 fn narrow(part: Value, pool: &str) -> Option<Value> {
-    let Some(item) = BackendItem::of(&part) else {
+    let Some(item) = BackendItem::from_value(&part) else {
         return Some(part);
     };
 
-    if item.is_chosen() {
+    if item.is_selected() {
         Some(part)
     } else if item.pool() == pool {
-        Some(Value::from_object(item.chosen()))
+        Some(Value::from_object(item.to_selected()))
     } else {
         None
     }
 }
 
 /// Lists each backend once for each of its pools, for a loop. The parts of one backend share a flag
-/// for `BackendItem::take_once`.
+/// for `BackendItem::visit_once`.
 pub(super) fn by_pool(list: &Value) -> Result<Vec<Value>, Error> {
-    let mut flags = BTreeMap::<usize, SplitMark>::new();
+    let mut flags = BTreeMap::<usize, VisitedFlag>::new();
     let mut parts = parts(list)?;
     for part in &mut parts {
-        if let Some(item) = BackendItem::of(part)
+        if let Some(item) = BackendItem::from_value(part)
             && item.has_several_pools()
         {
-            let flag = flags.entry(item.backend()).or_default();
-            *part = Value::from_object(item.marked(flag));
+            let flag = flags.entry(item.id()).or_default();
+            *part = Value::from_object(item.with_visited_flag(flag));
         }
     }
 
@@ -249,7 +249,7 @@ fn parts(list: &Value) -> Result<Vec<Value>, Error> {
 fn split(items: &[Value]) -> Vec<Value> {
     let mut parts = Vec::with_capacity(items.len());
     for value in items {
-        match BackendItem::of(value).filter(|item| item.has_several_pools()) {
+        match BackendItem::from_value(value).filter(|item| item.has_several_pools()) {
             Some(item) => parts.extend(item.parts().map(Value::from_object)),
             None => parts.push(value.clone()),
         }
@@ -263,9 +263,9 @@ fn merge(parts: Vec<Value>) -> Vec<Value> {
     let mut items = Vec::<Value>::new();
     for part in parts {
         if let Some(last) = items.last_mut()
-            && let Some(last_item) = BackendItem::of(last)
-            && let Some(item) = BackendItem::of(&part)
-            && let Some(joined) = last_item.joined(item)
+            && let Some(last_item) = BackendItem::from_value(last)
+            && let Some(item) = BackendItem::from_value(&part)
+            && let Some(joined) = last_item.merged_with(item)
         {
             *last = Value::from_object(joined);
         } else {

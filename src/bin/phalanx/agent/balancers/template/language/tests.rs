@@ -57,7 +57,7 @@ fn render(text: &str, rows: Vec<TemplateRow>) -> Result<String, String> {
     let template = Template::parse(text)?;
     template
         .render(rows, "lb-1", "fra")
-        .map_err(|error| error.text)
+        .map_err(|error| error.message)
 }
 
 #[track_caller]
@@ -268,7 +268,7 @@ fn values_are_escaped_and_literals_are_not() {
 }
 
 #[test]
-fn a_backend_appears_for_each_pool_only_where_the_template_looks_at_pools() {
+fn a_backend_appears_for_each_pool_only_where_the_template_reads_pools() {
     let rows = fleet_with_shared_backend();
 
     for (list, expected) in [
@@ -545,7 +545,7 @@ fn endless_work_is_refused() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn a_rendering_ends_when_its_time_is_up() {
+async fn a_rendering_ends_at_its_timeout() {
     let environment = filters::environment();
     let mut state = environment.empty_state();
     assert!(budget::check_time(&mut state).is_ok());
@@ -566,7 +566,7 @@ async fn ten_thousand_backends_in_a_thousand_pools_are_within_the_limits() {
 }
 
 #[test]
-fn the_pools_of_a_template_are_unknown_unless_it_plainly_selects_them() {
+fn the_pools_of_a_template_are_unknown_unless_it_explicitly_selects_them() {
     let joined = |names: BTreeSet<String>| names.into_iter().collect::<String>();
     for (list, pools, compared) in [
         (
@@ -591,15 +591,18 @@ fn the_pools_of_a_template_are_unknown_unless_it_plainly_selects_them() {
         ("backends | groupby('pool')", None, ""),
     ] {
         let text = format!("{{% for b in {list} %}}{{% endfor %}}");
-        let usage = Template::parse(&text).unwrap().facts;
+        let usage = Template::parse(&text).unwrap().usage;
 
         assert_eq!(usage.pools().map(joined).as_deref(), pools, "{list}");
         assert_eq!(joined(usage.compared_pools), compared, "{list}");
     }
 
     let text = "{% set all = backends %}{{ all | selectattr('pool', 'eq', 'a') }}{{ all }}";
-    assert_eq!(Template::parse(text).unwrap().facts.pools(), None);
+    assert_eq!(Template::parse(text).unwrap().usage.pools(), None);
 
     let text = "{{ backends[ 'a' ].down }}{% for n in ['b', node] %}{{ backends[n].down }}{% endfor %}{# backends[\"c\"] #}";
-    assert_eq!(joined(Template::parse(text).unwrap().facts.named), "ab");
+    assert_eq!(
+        joined(Template::parse(text).unwrap().usage.named_backends),
+        "ab"
+    );
 }

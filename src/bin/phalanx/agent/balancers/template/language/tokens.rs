@@ -114,14 +114,14 @@ pub(super) fn clauses<'t, 'a>(
 }
 
 /// A clause with exactly one comparison operator.
-pub(super) struct Compared<'t, 'a> {
+pub(super) struct TagComparison<'t, 'a> {
     pub(super) left: &'t [TagToken<'a>],
     pub(super) operator: &'a str,
     pub(super) right: &'t [TagToken<'a>],
 }
 
-impl<'t, 'a> Compared<'t, 'a> {
-    pub(super) fn of(clause: &'t [TagToken<'a>]) -> Option<Self> {
+impl<'t, 'a> TagComparison<'t, 'a> {
+    pub(super) fn parse(clause: &'t [TagToken<'a>]) -> Option<Self> {
         let mut comparisons = (0..clause.len()).filter_map(|index| Self::split_at(clause, index));
         let first = comparisons.next()?;
 
@@ -153,7 +153,7 @@ impl<'t, 'a> Compared<'t, 'a> {
     }
 }
 
-pub(super) const fn closing(bracket: char) -> &'static str {
+pub(super) const fn closing_bracket(bracket: char) -> &'static str {
     match bracket {
         '(' => ")",
         '[' => "]",
@@ -162,11 +162,11 @@ pub(super) const fn closing(bracket: char) -> &'static str {
 }
 
 /// Finds all tags. Errors name the line.
-pub(super) fn tags(text: &str) -> Result<Vec<Tag<'_>>, String> {
+pub(super) fn find_tags(text: &str) -> Result<Vec<Tag<'_>>, String> {
     let mut scanner = Scanner {
         text,
-        at: 0,
-        tokens: 0,
+        offset: 0,
+        token_count: 0,
     };
     let mut tags = Vec::<Tag<'_>>::new();
     let mut line = 1;
@@ -181,7 +181,7 @@ pub(super) fn tags(text: &str) -> Result<Vec<Tag<'_>>, String> {
         let previous_start = last.map_or(0, |last| last.span.start);
         line += text[previous_start..start].matches('\n').count();
 
-        match scanner.tag(start, line) {
+        match scanner.read_tag(start, line) {
             Ok(tag) => tags.push(tag),
             Err(error) => return Err(format!("line {line}: {error}")),
         }
@@ -190,19 +190,19 @@ pub(super) fn tags(text: &str) -> Result<Vec<Tag<'_>>, String> {
 
 struct Scanner<'a> {
     text: &'a str,
-    at: usize,
+    offset: usize,
     /// The number of tokens in the current tag so far.
-    tokens: usize,
+    token_count: usize,
 }
 
 impl<'a> Scanner<'a> {
     fn rest(&self) -> &'a str {
-        &self.text[self.at..]
+        &self.text[self.offset..]
     }
 
     fn take(&mut self, len: usize) -> &'a str {
         let text = &self.rest()[..len];
-        self.at += len;
+        self.offset += len;
         text
     }
 
@@ -218,44 +218,44 @@ impl<'a> Scanner<'a> {
         let (start, _) = rest
             .match_indices('{')
             .find(|(start, _)| opens_tag(&rest[start + 1..], is_raw))?;
-        Some(self.at + start)
+        Some(self.offset + start)
     }
 
-    fn tag(&mut self, start: usize, line: usize) -> Result<Tag<'a>, String> {
-        self.at = start;
-        self.tokens = 0;
+    fn read_tag(&mut self, start: usize, line: usize) -> Result<Tag<'a>, String> {
+        self.offset = start;
+        self.token_count = 0;
 
         let has_control = self.rest()[2..].starts_with(['-', '+']);
         let open = self.take(if has_control { 3 } else { 2 });
 
         let (tokens, close) = match &open[..2] {
-            "{{" => self.tokens_up_to("}}", 0)?,
-            "{%" => self.tokens_up_to("%}", 0)?,
-            _ => (Vec::new(), self.end_comment()?),
+            "{{" => self.read_tokens_until("}}", 0)?,
+            "{%" => self.read_tokens_until("%}", 0)?,
+            _ => (Vec::new(), self.read_comment_end()?),
         };
 
         Ok(Tag {
             open,
             close,
             tokens,
-            span: start..self.at,
+            span: start..self.offset,
             line,
         })
     }
 
-    fn end_comment(&mut self) -> Result<&'a str, String> {
+    fn read_comment_end(&mut self) -> Result<&'a str, String> {
         let Some((comment, _)) = self.rest().split_once("#}") else {
             return Err("syntax error: #} is missing".into());
         };
 
         let control_len = usize::from(comment.ends_with(['-', '+']));
-        self.at += comment.len() - control_len;
+        self.offset += comment.len() - control_len;
         Ok(self.take(control_len + 2))
     }
 
     /// Reads up to the end of a tag or a bracket. Returns the tokens, and that end as it is
     /// written.
-    fn tokens_up_to(
+    fn read_tokens_until(
         &mut self,
         close: &str,
         depth: usize,
@@ -270,8 +270,8 @@ impl<'a> Scanner<'a> {
                 return Ok((tokens, self.take(control_len + close.len())));
             }
 
-            self.tokens += 1;
-            if self.tokens > CHAIN_MAX || depth > NESTING_MAX {
+            self.token_count += 1;
+            if self.token_count > CHAIN_MAX || depth > NESTING_MAX {
                 return Err(too_many_parts());
             }
 
@@ -279,27 +279,27 @@ impl<'a> Scanner<'a> {
                 None | Some(')' | ']' | '}') => {
                     return Err(format!("syntax error: {close} is missing"));
                 }
-                Some(first) => tokens.push(self.token(first, depth)?),
+                Some(first) => tokens.push(self.read_token(first, depth)?),
             }
         }
     }
 
-    fn token(&mut self, first: char, depth: usize) -> Result<TagToken<'a>, String> {
+    fn read_token(&mut self, first: char, depth: usize) -> Result<TagToken<'a>, String> {
         let rest = self.rest();
         let token = match first {
             '(' | '[' | '{' => {
-                self.at += 1;
-                let (inner, _) = self.tokens_up_to(closing(first), depth + 1)?;
+                self.offset += 1;
+                let (inner, _) = self.read_tokens_until(closing_bracket(first), depth + 1)?;
                 TagToken::Group(first, inner)
             }
             '"' | '\'' => {
                 let len = strings_len(rest).ok_or("syntax error: a string has no end")?;
                 TagToken::Text(self.take(len))
             }
-            '.' => TagToken::Field(self.name_after_sign()),
-            '|' => TagToken::Filter(self.name_after_sign()),
+            '.' => TagToken::Field(self.read_name_after_sign()),
+            '|' => TagToken::Filter(self.read_name_after_sign()),
             '0'..='9' => TagToken::Word(self.take(number_len(rest))),
-            _ if is_name(first) => TagToken::Word(self.take_while(is_name)),
+            _ if is_name_char(first) => TagToken::Word(self.take_while(is_name_char)),
             _ if matches!(rest.get(..2), Some("==" | "!=" | "<=" | ">=" | "**" | "//")) => {
                 TagToken::Sign(self.take(2))
             }
@@ -309,10 +309,10 @@ impl<'a> Scanner<'a> {
         Ok(token)
     }
 
-    fn name_after_sign(&mut self) -> &'a str {
-        self.at += 1;
+    fn read_name_after_sign(&mut self) -> &'a str {
+        self.offset += 1;
         self.take_while(char::is_whitespace);
-        self.take_while(is_name)
+        self.take_while(is_name_char)
     }
 }
 
@@ -332,7 +332,7 @@ pub(super) fn too_many_parts() -> String {
     format!("a tag or a condition has over {CHAIN_MAX} parts or {NESTING_MAX} levels; split it")
 }
 
-fn is_name(c: char) -> bool {
+fn is_name_char(c: char) -> bool {
     c.is_alphanumeric() || c == '_'
 }
 

@@ -39,9 +39,9 @@ const OTHER_FIELDS: [&str; 13] = [
 
 /// The names that a template introduces itself.
 #[derive(Default)]
-pub(super) struct OwnWords<'a> {
+pub(super) struct DeclaredNames<'a> {
     /// The names and fields that the template tests with `is defined`, or gives a `default`.
-    pub(super) optional: BTreeSet<&'a str>,
+    pub(super) optional_names: BTreeSet<&'a str>,
     /// The template's variables and macros, which it may define further down than their use.
     names: BTreeSet<&'a str>,
     /// The keys of the template's maps and namespaces.
@@ -50,19 +50,19 @@ pub(super) struct OwnWords<'a> {
     has_any_key: bool,
 }
 
-impl<'a> OwnWords<'a> {
-    pub(super) fn of(tags: &[Tag<'a>]) -> Self {
+impl<'a> DeclaredNames<'a> {
+    pub(super) fn from_tags(tags: &[Tag<'a>]) -> Self {
         let mut declared = Self::default();
         for tag in tags {
             if let Some("set" | "macro") = tag.keyword() {
                 let mut sides = tag.tokens[1..].split(|token| *token == TagToken::Sign("="));
                 let target = sides.next().unwrap_or_default();
-                declared.names.extend(target.iter().filter_map(word_of));
+                declared.names.extend(target.iter().filter_map(as_word));
             }
 
             for run in tag.runs() {
                 for index in 0..run.len() {
-                    declared.read(&run[index], &run[index + 1..]);
+                    declared.scan(&run[index], &run[index + 1..]);
                 }
             }
         }
@@ -70,10 +70,10 @@ impl<'a> OwnWords<'a> {
         declared
     }
 
-    fn read(&mut self, token: &TagToken<'a>, rest: &[TagToken<'a>]) {
+    fn scan(&mut self, token: &TagToken<'a>, rest: &[TagToken<'a>]) {
         use TagToken::{Filter, Group, Sign, Word};
 
-        let Some(word) = word_of(token).or(token.field()).or(token.literal()) else {
+        let Some(word) = as_word(token).or(token.field()).or(token.literal()) else {
             return;
         };
 
@@ -81,9 +81,9 @@ impl<'a> OwnWords<'a> {
             [Sign("=" | ":"), ..] => _ = self.keys.insert(word),
             [Word("is"), Word("defined" | "undefined"), ..]
             | [Word("is"), Word("not"), Word("defined" | "undefined"), ..]
-            | [Filter("default" | "d"), ..] => _ = self.optional.insert(word),
+            | [Filter("default" | "d"), ..] => _ = self.optional_names.insert(word),
             [Sign(","), argument, ..] if marks_optional(argument) => {
-                self.optional.insert(word);
+                self.optional_names.insert(word);
             }
             _ => {}
         }
@@ -110,7 +110,7 @@ impl<'a> OwnWords<'a> {
             for run in tag.runs() {
                 for index in 0..run.len() {
                     let (before, rest) = run.split_at(index);
-                    if let Some(error) = self.fault(before, rest, environment) {
+                    if let Some(error) = self.token_error(before, rest, environment) {
                         return Err(format!("line {}: {error}", tag.line));
                     }
                 }
@@ -121,7 +121,7 @@ impl<'a> OwnWords<'a> {
     }
 
     /// The error in the first token of `rest`, given the tokens before it.
-    fn fault(
+    fn token_error(
         &self,
         before: &[TagToken<'_>],
         rest: &[TagToken<'_>],
@@ -137,30 +137,30 @@ impl<'a> OwnWords<'a> {
             (_, [Field(name), Group('(', _), ..]) => method_error(name),
             ([.., labels], [Field(_), ..]) if labels.field() == Some("labels") => None,
             ([.., Word("backends")], [Field(name), ..])
-                if !self.optional.contains(name) && !is_index(name) =>
+                if !self.optional_names.contains(name) && !is_index(name) =>
             {
                 Some(format!(
                     ".{name} of a list is undefined; use a loop, or backends[\"NAME\"]"
                 ))
             }
-            (_, [Field(name), ..]) => self.field_fault(name),
+            (_, [Field(name), ..]) => self.field_error(name),
             (_, [Filter(name), Group('(', arguments), ..]) if ATTRIBUTE_FILTERS.contains(name) => {
                 let path = arguments.first()?.literal()?;
                 let field = path.split('.').next()?;
-                self.field_fault(field)
+                self.field_error(field)
             }
             ([.., Word("attribute"), Sign("=")], [paths, ..]) => {
                 let field = paths.literal()?.split(['.', ',']).next()?;
-                self.field_fault(field.trim())
+                self.field_error(field.trim())
             }
             _ => None,
         }
     }
 
-    fn field_fault(&self, name: &str) -> Option<String> {
+    fn field_error(&self, name: &str) -> Option<String> {
         let is_built_in = FIELDS.contains(&name) || OTHER_FIELDS.contains(&name) || is_index(name);
         let is_declared =
-            self.has_any_key || self.keys.contains(name) || self.optional.contains(name);
+            self.has_any_key || self.keys.contains(name) || self.optional_names.contains(name);
         if is_built_in || is_declared {
             return None;
         }
@@ -187,7 +187,7 @@ impl<'a> OwnWords<'a> {
                 _ => {}
             }
 
-            for name in tag.runs().into_iter().flatten().filter_map(word_of) {
+            for name in tag.runs().into_iter().flatten().filter_map(as_word) {
                 let is_unknown = undeclared.contains(name) && !self.is_defined(name);
                 if is_unknown && !is_loop_variable(name, &loop_targets) {
                     let line = tag.line;
@@ -205,7 +205,7 @@ impl<'a> OwnWords<'a> {
     /// Whether phalanx or the template defines a name, or the template treats it as optional.
     fn is_defined(&self, name: &str) -> bool {
         let is_built_in = VARIABLES.contains(&name) || FUNCTIONS.contains(&name);
-        is_built_in || self.names.contains(name) || self.optional.contains(name)
+        is_built_in || self.names.contains(name) || self.optional_names.contains(name)
     }
 }
 
@@ -256,10 +256,10 @@ fn method_error(name: &str) -> Option<String> {
 
 fn is_loop_variable(name: &str, loop_targets: &[&[TagToken<'_>]]) -> bool {
     let mut tokens = loop_targets.iter().copied().flatten();
-    tokens.any(|token| word_of(token) == Some(name))
+    tokens.any(|token| as_word(token) == Some(name))
 }
 
-fn word_of<'a>(token: &TagToken<'a>) -> Option<&'a str> {
+fn as_word<'a>(token: &TagToken<'a>) -> Option<&'a str> {
     if let TagToken::Word(word) = token {
         Some(word)
     } else {

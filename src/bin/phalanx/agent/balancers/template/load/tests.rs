@@ -9,16 +9,16 @@ fn names(names: &[&str]) -> BTreeSet<String> {
 }
 
 /// The state of a balancer that has loaded a file with the backends a and b, and the current time.
-fn loaded() -> (FileLoad, Instant) {
+fn loaded_file() -> (FileLoad, Instant) {
     let mut load = FileLoad::default();
     let now = crate::agent::clock::now();
-    assert!(load.is_fresh());
+    assert!(load.is_untried());
     assert!(load.is_live("any"));
 
     load.offer("ab".into(), BTreeSet::new(), Duration::ZERO, now);
-    load.look(Ok(()), now);
-    load.look(Ok(()), now);
-    load.set_file(Some(names(&["a", "b"])));
+    load.on_inspection(Ok(()), now);
+    load.on_inspection(Ok(()), now);
+    load.set_file_backends(Some(names(&["a", "b"])));
     assert!(load.is_loaded());
     assert!(!load.is_live("any"));
 
@@ -26,9 +26,9 @@ fn loaded() -> (FileLoad, Instant) {
 }
 
 #[test]
-fn a_backend_is_live_until_a_look_after_the_evidence_and_the_grace() {
-    let (mut load, now) = loaded();
-    load.may_use(names(&["b", "c"]));
+fn a_backend_is_live_until_an_inspection_after_the_evidence_and_the_grace_period() {
+    let (mut load, now) = loaded_file();
+    load.add_live_backends(names(&["b", "c"]));
     load.offer("bc".into(), [7].into(), SECOND, now);
 
     for (evidence, inspected_at) in [
@@ -37,12 +37,12 @@ fn a_backend_is_live_until_a_look_after_the_evidence_and_the_grace() {
         (Ok(()), now + SECOND / 2),
         (Ok(()), now + SECOND),
     ] {
-        assert!(load.is_under_way());
+        assert!(load.is_in_progress());
         assert!(load.is_live("a"));
         assert!(load.is_live("c"));
 
-        load.look(evidence, inspected_at);
-        load.set_file(Some(names(&["b", "c"])));
+        load.on_inspection(evidence, inspected_at);
+        load.set_file_backends(Some(names(&["b", "c"])));
     }
 
     assert!(load.is_loaded());
@@ -51,52 +51,52 @@ fn a_backend_is_live_until_a_look_after_the_evidence_and_the_grace() {
 
 #[test]
 fn no_second_reload_begins_while_nginx_replaces_its_workers() {
-    let (mut load, now) = loaded();
+    let (mut load, now) = loaded_file();
     load.offer("b".into(), [7].into(), SECOND, now);
-    assert!(!load.is_due("c", true, now));
+    assert!(!load.is_reload_due("c", true, now));
     assert!(!load.needs_no_reload());
 
-    load.look(Ok(()), now);
-    assert!(load.is_due("c", true, now));
+    load.on_inspection(Ok(()), now);
+    assert!(load.is_reload_due("c", true, now));
     assert!(load.needs_no_reload());
 }
 
 #[test]
-fn a_rejected_file_is_offered_again_and_stays_a_fault_until_it_is_loaded() {
-    let (mut load, mut now) = loaded();
+fn a_rejected_file_is_offered_again_and_stays_an_error_until_it_is_loaded() {
+    let (mut load, mut now) = loaded_file();
 
     for backoff_secs in [1, 2, 4] {
         load.offer("b".into(), [7].into(), SECOND, now);
-        now += LOADS_WITHIN;
-        load.look(Err("rejected".into()), now);
-        assert_eq!(load.fault().unwrap(), "rejected");
+        now += LOAD_TIMEOUT;
+        load.on_inspection(Err("rejected".into()), now);
+        assert_eq!(load.failure_reason().unwrap(), "rejected");
 
         now += SECOND * backoff_secs;
-        assert!(!load.is_due("b", false, now - SECOND / 2));
-        assert!(load.is_due("b", false, now));
+        assert!(!load.is_reload_due("b", false, now - SECOND / 2));
+        assert!(load.is_reload_due("b", false, now));
     }
 
-    load.look(Ok(()), now);
-    assert!(load.fault().is_none(), "late evidence counts");
+    load.on_inspection(Ok(()), now);
+    assert!(load.failure_reason().is_none(), "late evidence counts");
 }
 
 #[test]
 fn other_contents_do_not_wait_for_the_backoff_of_a_failed_command() {
-    let (mut load, now) = loaded();
+    let (mut load, now) = loaded_file();
 
-    load.fail("b", "the check failed".into(), now);
+    load.on_failure("b", "the check failed".into(), now);
 
-    assert!(!load.is_due("b", true, now));
-    assert!(load.is_due("ab", false, now));
-    assert!(!load.is_fresh());
+    assert!(!load.is_reload_due("b", true, now));
+    assert!(load.is_reload_due("ab", false, now));
+    assert!(!load.is_untried());
     assert!(!load.needs_no_reload());
 }
 
 #[test]
 fn a_file_that_was_edited_by_hand_may_use_any_backend() {
-    let (mut load, _) = loaded();
+    let (mut load, _) = loaded_file();
 
-    load.set_file(None);
+    load.set_file_backends(None);
 
     assert!(load.is_live("any"));
 }

@@ -3,12 +3,14 @@
 
 mod model;
 
-use self::model::{Interruption, LIMIT, Model, NAMES, STEADY, TAKES, TICK, endpoint};
+use self::model::{
+    Interruption, Model, NAMES, STEADY_PERIOD, STEP_DURATION, STEP_TIMEOUT, TICK_INTERVAL, endpoint,
+};
 use super::*;
 
 const SECOND: Duration = Duration::from_secs(1);
 
-fn all() -> Vec<String> {
+fn all_backends() -> Vec<String> {
     NAMES.map(String::from).into()
 }
 
@@ -46,9 +48,9 @@ fn check_success(model: &Model, roll: &Roll, case: &str) {
 }
 
 /// The times from zero to `last`, in ticks.
-fn times_to(last: Duration) -> impl Iterator<Item = Duration> {
+fn times_up_to(last: Duration) -> impl Iterator<Item = Duration> {
     (0..)
-        .map(|ticks| TICK * ticks)
+        .map(|ticks| TICK_INTERVAL * ticks)
         .take_while(move |time| *time <= last)
 }
 
@@ -59,7 +61,7 @@ fn messages(roll: &Roll) -> Vec<&str> {
 #[test]
 fn each_backend_is_drained_run_ready_and_in_use_in_this_order() {
     let mut model = Model::new();
-    let roll = model.roll(&all(), 1, None);
+    let roll = model.roll(&all_backends(), 1, None);
 
     let steps: Vec<_> = roll
         .finished
@@ -69,32 +71,35 @@ fn each_backend_is_drained_run_ready_and_in_use_in_this_order() {
     let expected =
         (0..4).flat_map(|turn| ["drain", "run", "ready", "use"].map(|name| (turn, name)));
     assert_eq!(steps, expected.collect::<Vec<_>>());
-    assert_eq!(model.most_out, 1);
+    assert_eq!(model.max_out_of_use, 1);
     assert_eq!(model.runs(), [1; 4]);
 }
 
 #[test]
-fn backends_go_at_once_as_far_as_the_floor_has_room() {
+fn backends_are_rolled_concurrently_as_far_as_the_floor_allows() {
     for concurrency in [2, 4] {
         let mut model = Model::new();
-        let roll = model.roll(&all(), concurrency, None);
+        let roll = model.roll(&all_backends(), concurrency, None);
 
         assert_eq!(at_stage(&roll, &[Stage::Done]), NAMES);
-        assert_eq!(model.most_out, 2);
+        assert_eq!(model.max_out_of_use, 2);
     }
 }
 
-fn interrupt_and_go_on(concurrency: usize, number: usize, interruption: Interruption) {
+fn interrupt_and_resume(concurrency: usize, number: usize, interruption: Interruption) {
     let case = format!("{interruption:?} at action {number}, {concurrency} at once");
     let mut model = Model::new();
-    let roll = model.roll(&all(), concurrency, Some((number, interruption)));
+    let roll = model.roll(&all_backends(), concurrency, Some((number, interruption)));
     check_success(&model, &roll, &case);
 
-    let mut remaining = all();
+    let mut remaining = all_backends();
     if interruption != Interruption::ClientKilled {
-        let reported_out = at_stage(&roll, &[Stage::Out]);
+        let reported_out = at_stage(&roll, &[Stage::OutOfUse]);
         assert!(
-            model.out().iter().all(|name| reported_out.contains(name)),
+            model
+                .out_of_use()
+                .iter()
+                .all(|name| reported_out.contains(name)),
             "{case}: a backend is out in silence"
         );
         for name in at_stage(&roll, &[Stage::Untouched]) {
@@ -108,30 +113,30 @@ fn interrupt_and_go_on(concurrency: usize, number: usize, interruption: Interrup
                 "{case}: a drain is not withdrawn"
             );
         }
-        remaining = at_stage(&roll, &[Stage::Out, Stage::Untouched]);
+        remaining = at_stage(&roll, &[Stage::OutOfUse, Stage::Untouched]);
     }
 
     let second_roll = model.roll(&remaining, concurrency, None);
     assert_eq!(messages(&second_roll), [""; 0], "{case}");
-    assert_eq!(model.out(), [""; 0], "{case}");
+    assert_eq!(model.out_of_use(), [""; 0], "{case}");
     assert!(
         model.runs().iter().all(|runs| (1..=2).contains(runs)),
         "{case}"
     );
-    assert!(model.most_out <= 2, "{case}");
+    assert!(model.max_out_of_use <= 2, "{case}");
 }
 
 #[test]
 fn a_backend_that_never_becomes_ready_stays_drained_and_stops_the_roll() {
     let mut model = Model::new();
     model.never_ready = ["web-2"].into();
-    let roll = model.roll(&all(), 1, None);
+    let roll = model.roll(&all_backends(), 1, None);
 
     assert_eq!(
         messages(&roll),
         ["web-2 is not ready within 20s, and stays drained"]
     );
-    assert_eq!(model.out(), ["web-2"]);
+    assert_eq!(model.out_of_use(), ["web-2"]);
     assert_eq!(model.runs(), [1, 1, 0, 0]);
 }
 
@@ -140,12 +145,12 @@ fn a_drain_that_an_earlier_roll_has_left_is_never_withdrawn() {
     let mut model = Model::new();
     model.failing_run = true;
     model.never_ready = NAMES.into();
-    model.roll(&all(), 2, None);
+    model.roll(&all_backends(), 2, None);
     assert_eq!(model.runs(), [1, 0, 0, 0]);
 
     for number in 0..8 {
-        model.roll(&all(), 1, Some((number, Interruption::Signal)));
-        assert_eq!(model.out(), ["web-1"]);
+        model.roll(&all_backends(), 1, Some((number, Interruption::Signal)));
+        assert_eq!(model.out_of_use(), ["web-1"]);
     }
 }
 
@@ -153,23 +158,23 @@ fn a_drain_that_an_earlier_roll_has_left_is_never_withdrawn() {
 fn a_drain_that_does_not_end_is_withdrawn() {
     let mut model = Model::new();
     model.never_drained = true;
-    let roll = model.roll(&all(), 1, None);
+    let roll = model.roll(&all_backends(), 1, None);
 
     assert_eq!(
         messages(&roll),
         ["web-1 is not drained within 20s (not yet)"]
     );
     assert_eq!(at_stage(&roll, &[Stage::Untouched]), NAMES);
-    assert_eq!(model.out(), [""; 0]);
+    assert_eq!(model.out_of_use(), [""; 0]);
 }
 
 #[test]
 fn every_address_of_a_turn_must_pass_without_a_failure_for_the_steady_time() {
     // The timeout would expire during the steady period.
     let pace = Pace {
-        at_once: 1,
-        steady: STEADY,
-        limit: SECOND * 3,
+        concurrency: 1,
+        steady_period: STEADY_PERIOD,
+        step_timeout: SECOND * 3,
         can_review: false,
     };
     let mut roll = Roll::new(std::iter::once("host".into()), pace);
@@ -185,26 +190,26 @@ fn every_address_of_a_turn_must_pass_without_a_failure_for_the_steady_time() {
                 roll.on_exit(index, result, now);
             }
             Action::Renew => roll.on_renewal(Ok(RollAnswer::passed()), now),
-            Action::Pause => now += TICK,
+            Action::Wait => now += TICK_INTERVAL,
             action => {
-                assert_eq!(action, Action::Ask(0, RollStep::Undrain));
+                assert_eq!(action, Action::Request(0, RollStep::Undrain));
                 break;
             }
         }
     }
 
-    assert_eq!(now, SECOND * 2 + STEADY);
+    assert_eq!(now, SECOND * 2 + STEADY_PERIOD);
 }
 
 #[test]
 fn a_release_that_dies_within_the_steady_time_takes_out_only_the_first_backend() {
     for (concurrency, has_checks) in [(1, false), (1, true), (4, false), (4, true)] {
-        for lifetime in times_to(STEADY + TAKES) {
+        for lifetime in times_up_to(STEADY_PERIOD + STEP_DURATION) {
             let case = format!("after {lifetime:?}, {concurrency} at once, checks: {has_checks}");
             let mut model = Model::new();
             model.lifetime = Some(lifetime);
             model.has_checks = has_checks;
-            let roll = model.roll(&all(), concurrency, None);
+            let roll = model.roll(&all_backends(), concurrency, None);
 
             assert_eq!(model.runs(), [1, 0, 0, 0], "{case}");
             assert!(model.backends["web-1"].drained_since.is_some(), "{case}");
@@ -221,16 +226,16 @@ fn a_release_that_dies_within_the_steady_time_takes_out_only_the_first_backend()
 #[test]
 fn a_release_that_dies_later_stops_the_roll_within_a_turn_and_is_never_a_success() {
     let mut baseline = Model::new();
-    baseline.roll(&all(), 1, None);
+    baseline.roll(&all_backends(), 1, None);
     let turn_duration = baseline.now / 4;
 
     for (concurrency, has_checks) in [(1, false), (1, true), (2, false), (2, true)] {
-        for lifetime in times_to(baseline.now) {
+        for lifetime in times_up_to(baseline.now) {
             let case = format!("after {lifetime:?}, {concurrency} at once, checks: {has_checks}");
             let mut model = Model::new();
             model.lifetime = Some(lifetime);
             model.has_checks = has_checks;
-            let roll = model.roll(&all(), concurrency, None);
+            let roll = model.roll(&all_backends(), concurrency, None);
 
             check_success(&model, &roll, &case);
             let first_death = model.backends["web-1"].dies_at.unwrap();
@@ -247,10 +252,10 @@ fn a_release_that_dies_later_stops_the_roll_within_a_turn_and_is_never_a_success
 #[test]
 fn a_backend_is_checked_at_the_address_that_it_has_after_its_deploy() {
     // The model asserts at each return that the new address has passed for the steady time.
-    for moves_after in times_to(LIMIT / 2) {
+    for moves_after in times_up_to(STEP_TIMEOUT / 2) {
         let mut model = Model::new();
         model.moves_after = Some(moves_after);
-        let roll = model.roll(&all(), 1, None);
+        let roll = model.roll(&all_backends(), 1, None);
 
         assert_eq!(messages(&roll), [""; 0], "{moves_after:?}");
         check_success(&model, &roll, &format!("{moves_after:?}"));
@@ -258,15 +263,19 @@ fn a_backend_is_checked_at_the_address_that_it_has_after_its_deploy() {
 }
 
 #[test]
-fn a_roll_whose_drain_somebody_ends_at_any_point_is_no_success_and_one_beside_a_maintenance_is() {
+fn an_undrain_at_any_point_fails_the_roll_but_a_maintenance_drain_does_not() {
     for concurrency in [1, 2] {
         let mut baseline = Model::new();
-        baseline.roll(&all(), concurrency, None);
+        baseline.roll(&all_backends(), concurrency, None);
 
         for number in 0..baseline.actions {
             let case = format!("at action {number}, {concurrency} at once");
             let mut model = Model::new();
-            let roll = model.roll(&all(), concurrency, Some((number, Interruption::Undrain)));
+            let roll = model.roll(
+                &all_backends(),
+                concurrency,
+                Some((number, Interruption::Undrain)),
+            );
             let was_undrained = model
                 .backends
                 .values()
@@ -276,7 +285,7 @@ fn a_roll_whose_drain_somebody_ends_at_any_point_is_no_success_and_one_beside_a_
             let mut model = Model::new();
             model.has_checks = true;
             let roll = model.roll(
-                &all(),
+                &all_backends(),
                 concurrency,
                 Some((number, Interruption::Maintenance)),
             );
@@ -290,11 +299,11 @@ fn a_roll_whose_drain_somebody_ends_at_any_point_is_no_success_and_one_beside_a_
 fn with_an_older_agent_a_roll_succeeds_and_still_stops_a_bad_release() {
     let mut model = Model::new();
     model.is_agent_older = true;
-    let roll = model.roll(&all(), 1, None);
+    let roll = model.roll(&all_backends(), 1, None);
     assert_eq!(at_stage(&roll, &[Stage::Done]), NAMES);
 
-    model.lifetime = Some(STEADY);
-    let roll = model.roll(&all(), 1, None);
+    model.lifetime = Some(STEADY_PERIOD);
+    let roll = model.roll(&all_backends(), 1, None);
     assert_eq!(model.runs(), [2, 1, 1, 1]);
     assert_eq!(
         messages(&roll)[1],
@@ -305,11 +314,11 @@ fn with_an_older_agent_a_roll_succeeds_and_still_stops_a_bad_release() {
 #[test]
 fn a_signal_during_a_deploy_warns_of_its_remote_command() {
     let mut baseline = Model::new();
-    baseline.roll(&all(), 1, None);
+    baseline.roll(&all_backends(), 1, None);
 
     for number in 0..baseline.actions {
         let mut model = Model::new();
-        let roll = model.roll(&all(), 1, Some((number, Interruption::Signal)));
+        let roll = model.roll(&all_backends(), 1, Some((number, Interruption::Signal)));
 
         let failures = messages(&roll);
         let mentions = |words| failures.iter().any(|message| message.contains(words));
@@ -331,11 +340,11 @@ mod slow {
 
         for concurrency in [1, 2] {
             let mut baseline = Model::new();
-            baseline.roll(&all(), concurrency, None);
+            baseline.roll(&all_backends(), concurrency, None);
 
             for interruption in [Signal, LostClaim, AgentKilled, AnswerLost, ClientKilled] {
                 for number in 0..baseline.actions {
-                    interrupt_and_go_on(concurrency, number, interruption);
+                    interrupt_and_resume(concurrency, number, interruption);
                 }
             }
         }

@@ -14,12 +14,12 @@ use crate::{
 };
 
 pub(super) const NAMES: [&str; 4] = ["web-1", "web-2", "web-3", "web-4"];
-pub(super) const TICK: Duration = Duration::from_millis(250);
-pub(super) const STEADY: Duration = Duration::from_secs(2);
-pub(super) const LIMIT: Duration = Duration::from_secs(20);
+pub(super) const TICK_INTERVAL: Duration = Duration::from_millis(250);
+pub(super) const STEADY_PERIOD: Duration = Duration::from_secs(2);
+pub(super) const STEP_TIMEOUT: Duration = Duration::from_secs(20);
 /// The time of a drain, of `--run`, of a backend's start after that, and of its return to the last
 /// balancer.
-pub(super) const TAKES: Duration = Duration::from_secs(1);
+pub(super) const STEP_DURATION: Duration = Duration::from_secs(1);
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum Interruption {
@@ -96,7 +96,7 @@ pub(super) struct Model {
     /// The balancers notice a dead backend.
     pub(super) has_checks: bool,
     pub(super) is_agent_older: bool,
-    pub(super) most_out: usize,
+    pub(super) max_out_of_use: usize,
     pub(super) actions: usize,
 }
 
@@ -120,9 +120,9 @@ impl Model {
         let mut names = names.to_vec();
         names.sort_by_key(|name| self.backends[name].drained_since.is_none());
         let pace = Pace {
-            at_once: concurrency,
-            steady: STEADY,
-            limit: LIMIT,
+            concurrency,
+            steady_period: STEADY_PERIOD,
+            step_timeout: STEP_TIMEOUT,
             can_review: !self.is_agent_older,
         };
         let mut roll = Roll::new(names.into_iter(), pace);
@@ -145,18 +145,18 @@ impl Model {
             let continues = if is_killed {
                 false
             } else {
-                self.act(&mut roll)
+                self.perform_action(&mut roll)
             };
             if !continues {
                 self.commands.clear();
                 return roll;
             }
-            self.most_out = self.most_out.max(self.out().len());
+            self.max_out_of_use = self.max_out_of_use.max(self.out_of_use().len());
         }
     }
 
     /// The backends that the roll keeps from taking requests.
-    pub(super) fn out(&self) -> Vec<String> {
+    pub(super) fn out_of_use(&self) -> Vec<String> {
         self.backends
             .iter()
             .filter(|(_, backend)| backend.is_out_of_use(self.now))
@@ -195,7 +195,7 @@ impl Model {
     }
 
     /// Carries out one action. Returns whether the roll continues.
-    fn act(&mut self, roll: &mut Roll) -> bool {
+    fn perform_action(&mut self, roll: &mut Roll) -> bool {
         let now = self.now;
         for (index, (ends_at, result)) in &self.commands {
             if *ends_at <= now {
@@ -208,17 +208,17 @@ impl Model {
         self.commands.retain(|index, _| roll.turns[*index].is_busy);
 
         match action {
-            Action::Ask(index, step) => {
-                let answer = self.ask(step, &roll.turns[index].backend);
+            Action::Request(index, step) => {
+                let answer = self.request(step, &roll.turns[index].backend);
                 roll.on_answer(index, step, answer, now);
             }
             Action::Renew => {
-                let answer = self.ask(RollStep::Renew, NAMES[0]);
+                let answer = self.request(RollStep::Renew, NAMES[0]);
                 roll.on_renewal(answer, now);
             }
             Action::Run(index, endpoint) => self.run(index, &endpoint.name),
             Action::Check(index, endpoint) => self.check(index, &endpoint),
-            Action::Pause => self.now += TICK,
+            Action::Wait => self.now += TICK_INTERVAL,
             Action::End => {
                 assert!(self.commands.is_empty(), "a roll waits for its commands");
                 return false;
@@ -246,7 +246,7 @@ impl Model {
         let backend = self.backends.get_mut(name).unwrap();
         let is_drained = backend
             .drained_since
-            .is_some_and(|since| self.now >= since + TAKES);
+            .is_some_and(|since| self.now >= since + STEP_DURATION);
         assert!(
             is_drained || backend.was_undrained_by_other,
             "{name} is not drained"
@@ -256,7 +256,7 @@ impl Model {
         backend.works_from = if self.never_ready.contains(name) {
             Duration::MAX
         } else {
-            self.now + TAKES * 2
+            self.now + STEP_DURATION * 2
         };
         backend.moves_at = self.moves_after.map(|delay| self.now + delay);
         backend.passed_at = None;
@@ -267,7 +267,8 @@ impl Model {
         } else {
             Ok(())
         };
-        self.commands.insert(index, (self.now + TAKES, result));
+        self.commands
+            .insert(index, (self.now + STEP_DURATION, result));
     }
 
     fn check(&mut self, index: usize, endpoint: &RollEndpoint) {
@@ -281,7 +282,7 @@ impl Model {
         self.commands.insert(index, (now, result));
     }
 
-    fn ask(&mut self, step: RollStep, name: &str) -> Result<RollAnswer, Failure> {
+    fn request(&mut self, step: RollStep, name: &str) -> Result<RollAnswer, Failure> {
         let needs_newer_agent = matches!(step, RollStep::Addresses | RollStep::Review);
         assert!(
             !(needs_newer_agent && self.is_agent_older),
@@ -297,11 +298,11 @@ impl Model {
             Some(Interruption::LostClaim) if needs_claim => {
                 Ok(RollAnswer::new(RollVerdict::Stopped, "lost"))
             }
-            Some(Interruption::AgentKilled) => Err(Failure::unheard("it hung up")),
+            Some(Interruption::AgentKilled) => Err(Failure::no_agent("it hung up")),
             Some(Interruption::AnswerLost) => {
                 self.answer(step, name);
                 self.interruption = Some(Interruption::AgentKilled);
-                Err(Failure::unheard("it hung up"))
+                Err(Failure::no_agent("it hung up"))
             }
             _ if self.is_agent_older && is_redrain => Err(Failure::new("it has no turn")),
             _ => Ok(self.answer(step, name)),
@@ -309,13 +310,17 @@ impl Model {
     }
 
     fn answer(&mut self, step: RollStep, name: &str) -> RollAnswer {
-        if let Some(answer) = self.stop(step, name) {
+        if let Some(answer) = self.stop_answer(step, name) {
             return answer;
         }
 
         let now = self.now;
-        let has_capacity =
-            self.out().iter().filter(|other| *other != name).count() < NAMES.len() / 2;
+        let has_capacity = self
+            .out_of_use()
+            .iter()
+            .filter(|other| *other != name)
+            .count()
+            < NAMES.len() / 2;
 
         let mut answer = RollAnswer::passed();
         answer.turns = match step {
@@ -344,7 +349,7 @@ impl Model {
                 true
             }
             RollStep::Drained => {
-                !self.never_drained && now >= backend.drained_since.unwrap() + TAKES
+                !self.never_drained && now >= backend.drained_since.unwrap() + STEP_DURATION
             }
             RollStep::Withdraw if backend.was_inherited => {
                 return RollAnswer::new(RollVerdict::Skipped, "");
@@ -360,12 +365,12 @@ impl Model {
                     .filter(|time| Some(*time) <= backend.passed_at);
                 let since = backend.works_from.max(moved_at.unwrap_or_default());
                 assert!(
-                    since.saturating_add(STEADY) <= now,
+                    since.saturating_add(STEADY_PERIOD) <= now,
                     "{name} is not ready at its address"
                 );
 
                 backend.drained_since = None;
-                backend.used_from = now + TAKES;
+                backend.used_from = now + STEP_DURATION;
                 // The first balancer sends requests immediately.
                 backend.dies_at = self.lifetime.map(|lifetime| now + lifetime);
                 true
@@ -388,7 +393,7 @@ impl Model {
 
     /// The answer by which the agent stops a roll whose drain has ended, or whose earlier backends
     /// are down.
-    fn stop(&mut self, step: RollStep, name: &str) -> Option<RollAnswer> {
+    fn stop_answer(&mut self, step: RollStep, name: &str) -> Option<RollAnswer> {
         let now = self.now;
         let mut answer = RollAnswer::new(RollVerdict::Stopped, "stopped");
         if matches!(

@@ -16,7 +16,7 @@ fn with_slots(count: usize) -> Model {
     }
 
     Model {
-        report: RuntimeState::read(&reply),
+        report: RuntimeState::parse(&reply),
         ..Model::new()
     }
 }
@@ -45,7 +45,7 @@ fn opening_commands(port: u16) -> (Vec<String>, Vec<String>) {
 
 /// The port that a slot serves, or 0.
 fn served_port(row: &Row) -> u16 {
-    if row.order() == AdminState::Ready {
+    if row.admin_state() == AdminState::Ready {
         row.address().unwrap().port()
     } else {
         0
@@ -57,10 +57,10 @@ impl Model {
     /// serves, or 0.
     fn step(&mut self, targets: &[DesiredBackend]) -> Vec<u16> {
         for row in self.report.rows.clone() {
-            self.traffic(row.name()).is_open = row.order() == AdminState::Ready;
+            self.traffic(row.name()).accepts_requests = row.admin_state() == AdminState::Ready;
         }
 
-        self.settle(targets);
+        self.reconcile(targets);
         self.report.rows.iter().map(served_port).collect()
     }
 
@@ -73,27 +73,27 @@ impl Model {
 #[test]
 fn a_backend_gets_a_free_slot_through_drain_and_gives_it_back_once_nothing_is_open() {
     let mut haproxy = with_slots(1);
-    assert_eq!(haproxy.settle(&listed(&[("a", 1)])), opening_commands(1));
+    assert_eq!(haproxy.reconcile(&listed(&[("a", 1)])), opening_commands(1));
 
     let next = listed(&[("b\n", 2)]);
     // The report shows no request, but one may have begun since it was read. So the slot is closed
     // before it is used again.
-    let (closing, differences) = haproxy.settle(&next);
+    let (closing, differences) = haproxy.reconcile(&next);
     assert_eq!(closing, commands(&["slot1 state maint"]).0);
     assert_eq!(differences, ["b\n: web has no free slot for it"]);
 
     haproxy.traffic("slot1").open = 1;
-    assert_eq!(haproxy.settle(&next).0, NOTHING.0);
+    assert_eq!(haproxy.reconcile(&next).0, NO_CHANGES.0);
 
     haproxy.traffic("slot1").open = 0;
-    assert_eq!(haproxy.settle(&next), opening_commands(2));
+    assert_eq!(haproxy.reconcile(&next), opening_commands(2));
 }
 
 #[test]
 fn a_backend_that_is_in_a_slot_when_the_agent_starts_stays_there() {
     let mut haproxy = with_slots(3);
     haproxy.report.rows[2].set_address(([10, 0, 0, 9], 1).into());
-    haproxy.set("slot3", AdminState::Ready);
+    haproxy.set_state("slot3", AdminState::Ready);
 
     assert_eq!(haproxy.step(&listed(&[("a", 1), ("b", 2)])), [2, 0, 1]);
     assert_eq!(*haproxy.table(), ["b", "", "a"]);
@@ -125,7 +125,7 @@ fn a_backend_gets_to_a_new_address_through_another_slot_and_serves_all_the_way()
 }
 
 #[test]
-fn after_a_lost_write_of_the_table_the_backends_change_places_and_none_is_ever_out() {
+fn after_a_lost_write_of_the_table_the_backends_swap_slots_and_none_is_ever_out() {
     let backends = listed(&[("a", 1), ("b", 2), ("c", 3)]);
 
     for spare in 0..3 {
@@ -149,7 +149,7 @@ fn a_slot_in_maintenance_by_hand_keeps_its_backend() {
     let backends = listed(&[("a", 1)]);
     haproxy.step(&backends);
 
-    haproxy.set("slot1", AdminState::Maint);
+    haproxy.set_state("slot1", AdminState::Maint);
     haproxy.table().reverse();
 
     assert_eq!(haproxy.step(&backends), [0, 0]);

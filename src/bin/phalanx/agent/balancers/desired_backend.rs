@@ -1,0 +1,281 @@
+//! The desired state of a backend, combined from the shared list and the fleet's tables.
+
+use std::{collections::BTreeMap, net::SocketAddr, sync::Arc};
+
+use phalanx::{
+    NodeId,
+    lb::{
+        Backend, BackendLabels, BackendState, BackendView, CircuitState, Health, HealthStatus,
+        HoldCause, PoolServer,
+    },
+};
+
+use crate::agent::checks::CheckSettings;
+
+/// Backends by name.
+pub(super) type DesiredBackends = BTreeMap<String, Arc<DesiredBackend>>;
+
+#[derive(Clone, Debug, Default, PartialEq, Eq)]
+#[expect(
+    clippy::struct_excessive_bools,
+    reason = "independent facts of the list and of the orders"
+)]
+pub(super) struct DesiredBackend {
+    pub(super) name: String,
+    /// Whether the shared list has the backend. Others are known only from a check, a drain or a
+    /// balancer.
+    pub(super) is_listed: bool,
+    /// The entry was removed, and only the floor keeps it.
+    pub(super) is_leaving: bool,
+    /// The listed address, with a host name resolved.
+    pub(super) address: Option<SocketAddr>,
+    /// The host name of the listed address.
+    pub(super) host: Option<String>,
+    pub(super) weight: Option<u32>,
+    /// The weight of an order on one of the backend's scopes, which applies outside the listed pool
+    /// too.
+    pub(super) scope_weight: Option<u32>,
+    pub(super) zone: Option<String>,
+    pub(super) pool: Option<String>,
+    pub(super) other_pools: Vec<String>,
+    pub(super) labels: BackendLabels,
+    /// The pools in which health excludes the backend, although another pool keeps it ready.
+    pub(super) down_in: Vec<String>,
+    pub(super) state: BackendState,
+    pub(super) reason: String,
+    /// A drain is active, even if this node holds it back.
+    pub(super) has_drain: bool,
+    /// The drain's time for sticky clients is over.
+    pub(super) is_sticky_cut_off: bool,
+    /// The drain's time for open connections is over.
+    pub(super) is_closing: bool,
+    pub(super) below_floor: bool,
+    pub(super) awaits_check: bool,
+    pub(super) verdict: Verdict,
+}
+
+/// The fleet's health results on a backend, before any floor.
+#[derive(Clone, Debug, Default, PartialEq, Eq)]
+#[expect(clippy::struct_excessive_bools, reason = "independent findings")]
+pub(super) struct Verdict {
+    pub(super) fails_for_fleet: bool,
+    pub(super) fails_here: bool,
+    /// This node cannot connect to the backend, or the backend has never passed a check.
+    pub(super) is_unreachable: bool,
+    /// A `[[check]]` of this agent selects the backend.
+    pub(super) is_selected: bool,
+    /// The pool and the address that the failing reports name.
+    pub(super) pool: Option<String>,
+    pub(super) address: Option<SocketAddr>,
+}
+
+impl Verdict {
+    fn new(view: &BackendView, local_id: &NodeId, checks: &[CheckSettings]) -> Self {
+        let opinions = view.health.opinions.iter();
+        let mut failing = opinions.filter(|report| report.health.status == HealthStatus::Unhealthy);
+        let first_failure: Option<&Health> = failing.clone().next().map(|report| &report.health);
+        let local_failure = failing.find(|report| report.node == *local_id && !report.is_past);
+
+        let is_unhealthy = view.health.status == HealthStatus::Unhealthy;
+        let is_broken =
+            view.circuit.state != CircuitState::Closed && !view.circuit.probers.contains(local_id);
+        let cannot_connect = local_failure.is_some_and(|report| report.health.is_unreachable);
+        let is_selected = checks
+            .iter()
+            .any(|check| check.selects(&view.name, &view.entry));
+
+        Self {
+            fails_for_fleet: is_unhealthy || is_broken || view.awaits_check,
+            fails_here: local_failure.is_some() || view.awaits_check,
+            is_unreachable: cannot_connect || view.awaits_check,
+            is_selected,
+            pool: first_failure.and_then(|health| health.pool.clone()),
+            address: first_failure.and_then(|health| health.address),
+        }
+    }
+}
+
+impl DesiredBackend {
+    pub(super) fn new(
+        view: &BackendView,
+        address: Option<SocketAddr>,
+        local_id: &NodeId,
+        checks: &[CheckSettings],
+    ) -> Self {
+        let entry = &view.entry;
+        let host_and_port = entry
+            .address
+            .as_ref()
+            .filter(|text| text.parse::<SocketAddr>().is_err());
+        let host = host_and_port.and_then(|text| Some(text.rsplit_once(':')?.0.into()));
+
+        let hold = view.held.as_ref();
+        let is_leaving = hold.is_some_and(|hold| hold.cause == HoldCause::Removal);
+
+        let mut orders = view.drain.iter().flat_map(|drain| &drain.orders);
+        let below_floor = entry.below_floor || orders.any(|order| order.drain.below_floor);
+
+        Self {
+            name: view.name.clone(),
+            is_listed: *entry != Backend::default(),
+            is_leaving,
+            address,
+            host,
+            weight: entry.weight,
+            scope_weight: None,
+            has_drain: view.drain.is_some(),
+            is_sticky_cut_off: false,
+            is_closing: false,
+            below_floor,
+            awaits_check: view.awaits_check,
+            zone: entry.zone.clone(),
+            pool: entry.pool.clone(),
+            other_pools: entry.other_pools.clone(),
+            labels: entry.labels.clone(),
+            down_in: view.down_in.clone(),
+            state: view.state,
+            reason: view.why.clone(),
+            verdict: Verdict::new(view, local_id, checks),
+        }
+    }
+
+    /// A backend without an entry, an order or a verdict.
+    pub(super) fn blank(name: &str) -> Self {
+        Self {
+            name: name.into(),
+            ..Self::default()
+        }
+    }
+
+    pub(super) fn pools(&self) -> impl Iterator<Item = &str> {
+        self.pool
+            .iter()
+            .chain(&self.other_pools)
+            .map(String::as_str)
+    }
+
+    /// Whether the backend's entry applies in a pool: it names that one, or none.
+    pub(super) fn applies_in(&self, pool: &str) -> bool {
+        self.pool.is_none() || self.pools().any(|own_pool| own_pool == pool)
+    }
+
+    /// Returns one copy of the backend for each of its pools, with that pool as `pool` and the
+    /// state that the backend has there.
+    pub(super) fn in_each_pool(self: &Arc<Self>) -> Vec<Arc<Self>> {
+        if self.other_pools.is_empty() {
+            return vec![Arc::clone(self)];
+        }
+
+        self.pools()
+            .map(|pool| Arc::new(self.for_pool(pool)))
+            .collect()
+    }
+
+    fn for_pool(&self, pool: &str) -> Self {
+        let other_pools = self
+            .pools()
+            .filter(|other| *other != pool)
+            .map(Into::into)
+            .collect();
+        let mut backend = Self {
+            pool: Some(pool.into()),
+            other_pools,
+            ..self.clone()
+        };
+
+        if self.is_ready() && self.down_in.iter().any(|down_pool| down_pool == pool) {
+            backend.state = BackendState::Down;
+            backend.reason = "it fails, and only another pool needs it".into();
+        }
+
+        backend
+    }
+
+    /// The backend as a server of its listed pool.
+    pub(super) fn server(&self) -> PoolServer {
+        let mut server = PoolServer::default();
+        server.pool = self.pool.clone().unwrap_or_default();
+        server.name.clone_from(&self.name);
+        server.address = self.address;
+        server.host.clone_from(&self.host);
+        server.weight = self.weight;
+        server
+    }
+
+    pub(super) fn server_key(&self) -> (String, String) {
+        (self.pool.clone().unwrap_or_default(), self.name.clone())
+    }
+
+    /// Whether health or a circuit excludes the backend, and no order.
+    pub(super) fn is_unhealthy(&self) -> bool {
+        matches!(self.state, BackendState::Down | BackendState::Broken)
+    }
+
+    /// Whether an order excludes the backend.
+    pub(super) fn is_ordered(&self) -> bool {
+        is_order(self.state)
+    }
+
+    /// Returns the backend with only the orders applied.
+    pub(super) fn without_verdict(&self) -> Self {
+        if self.is_unhealthy() {
+            Self {
+                state: BackendState::Ready,
+                reason: String::new(),
+                ..self.clone()
+            }
+        } else {
+            self.clone()
+        }
+    }
+
+    pub(super) fn is_ready(&self) -> bool {
+        self.state == BackendState::Ready
+    }
+}
+
+/// Whether a state is the result of an order.
+pub(super) const fn is_order(state: BackendState) -> bool {
+    !matches!(
+        state,
+        BackendState::Ready | BackendState::Down | BackendState::Broken
+    )
+}
+
+/// The id of the backend's latest drain.
+pub(super) fn order_id(view: &BackendView) -> Option<&String> {
+    Some(&view.drain.as_ref()?.orders.last()?.id)
+}
+
+/// Returns a function that scales weights proportionally so that none exceeds `limit`.
+pub(super) fn weight_scaler(limit: u32, weights: impl Iterator<Item = u32>) -> impl Fn(u32) -> u32 {
+    let highest = weights.max().unwrap_or_default().max(limit);
+
+    move |weight| {
+        let scaled = u64::from(weight) * u64::from(limit) / u64::from(highest);
+        let scaled = u32::try_from(scaled).unwrap_or(limit);
+
+        // A positive weight is never rounded down to 0.
+        scaled.max(weight.min(1))
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    fn scale_to_256(weights: &[u32]) -> Vec<u32> {
+        let scale = weight_scaler(256, weights.iter().copied());
+        weights.iter().copied().map(scale).collect()
+    }
+
+    #[test]
+    fn weights_above_a_balancers_limit_keep_their_proportion() {
+        assert_eq!(scale_to_256(&[0, 1, 100, 256]), [0, 1, 100, 256]);
+        assert_eq!(
+            scale_to_256(&[0, 1, 1_000, 2_000, u32::MAX]),
+            [0, 1, 1, 1, 256]
+        );
+        assert_eq!(scale_to_256(&[1_000, 500]), [256, 128]);
+    }
+}

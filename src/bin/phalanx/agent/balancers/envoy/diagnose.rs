@@ -1,0 +1,125 @@
+//! Diagnoses an Envoy for `phalanx doctor`: tries its admin port and files, and checks the cluster
+//! settings that the agent relies on.
+
+use std::path::Path;
+
+use serde_json::Value;
+
+use super::{
+    EnvoySettings, admin, eds,
+    evidence::{COUNTERS_ONLY_MESSAGE, NO_PROCESS_MESSAGE, no_cluster_message},
+    processes::EnvoyProcesses,
+};
+use crate::agent::balancers::{BalancerDiagnosis, file::write_blocker};
+
+/// Finds each action that the agent could not perform, and each requirement that is not met.
+pub(in crate::agent::balancers) async fn diagnose(settings: &EnvoySettings) -> BalancerDiagnosis {
+    let admin = &settings.admin;
+    let mut diagnosis = BalancerDiagnosis::default();
+
+    match admin::read_cluster_configs(admin).await {
+        _ if admin.contains('/') => {
+            let warning = format!("admin = {admin:?} is a URL; write HOST:PORT");
+            diagnosis.warnings.push(warning);
+        }
+        Err(error) => {
+            let warning =
+                format!("Envoy does not answer at {admin} ({error}); drains wait until it does");
+            diagnosis.warnings.push(warning);
+        }
+        Ok(clusters) => diagnose_running(&mut diagnosis, settings, &clusters),
+    }
+
+    // The agent creates the directory, so the nearest one that exists decides.
+    let file = settings.endpoints.join("*.json");
+    let first_to_create = file.ancestors().find(|path| has_existing_parent(path));
+    let write_blocker = first_to_create.and_then(write_blocker);
+    diagnosis.warnings.extend(write_blocker);
+
+    diagnosis
+}
+
+/// Checks the clusters and the processes of an Envoy that has responded.
+fn diagnose_running(
+    diagnosis: &mut BalancerDiagnosis,
+    settings: &EnvoySettings,
+    clusters: &[Value],
+) {
+    let mut reads_any_pool = false;
+    for pool in &settings.pools {
+        let readers: Vec<_> = clusters
+            .iter()
+            .filter(|cluster| pool_of(cluster) == pool)
+            .collect();
+        if readers.is_empty() {
+            diagnosis.warnings.push(no_cluster_message(pool));
+            continue;
+        }
+
+        reads_any_pool = true;
+        for cluster in readers {
+            diagnosis.warnings.extend(unmet_requirements(cluster, pool));
+        }
+    }
+
+    // An Envoy is recognised by its watch on the agent's directory. That watch is missing until it
+    // reads a pool.
+    let mut processes = EnvoyProcesses::default();
+    processes.refresh(&settings.endpoints);
+    if processes.has_no_candidate() && reads_any_pool {
+        diagnosis.errors.push(NO_PROCESS_MESSAGE.into());
+    } else if processes.snapshot().is_none() {
+        diagnosis.warnings.push(format!(
+            "its sockets are hidden from this user, so a drain proves less: {COUNTERS_ONLY_MESSAGE}"
+        ));
+    }
+}
+
+fn has_existing_parent(path: &Path) -> bool {
+    path.parent()
+        .is_none_or(|dir| dir.as_os_str().is_empty() || dir.exists())
+}
+
+fn pool_of(cluster: &Value) -> &Value {
+    cluster["eds_cluster_config"]
+        .get("service_name")
+        .unwrap_or(&cluster["name"])
+}
+
+/// The manual's requirements that a cluster does not meet, each with its consequence.
+fn unmet_requirements(cluster: &Value, pool: &str) -> Vec<String> {
+    let eds = &cluster["eds_cluster_config"]["eds_config"];
+    let source = eds.get("path_config_source").unwrap_or(eds);
+    let source_path = Path::new(source["path"].as_str().unwrap_or_default());
+    let balancing = &cluster["common_lb_config"];
+    let has_checks = cluster["health_checks"].is_array();
+
+    let problems = [
+        (
+            !source_path.ends_with(eds::file_name(pool)),
+            "does not read the agent's file, so it obeys no order",
+        ),
+        (
+            has_checks && cluster["ignore_health_on_host_removal"] != true,
+            "lacks `ignore_health_on_host_removal`, so a panic or a session cookie can still reach a drained backend",
+        ),
+        (
+            has_checks && balancing["ignore_new_hosts_until_first_hc"] != true,
+            "lacks `ignore_new_hosts_until_first_hc`, so new backends count as failing and can cause a panic",
+        ),
+        (
+            balancing["update_merge_window"] != "0s",
+            "lacks `update_merge_window: 0s`, so a weight or a drain can take effect a second late",
+        ),
+        (
+            source["watched_directory"].is_object(),
+            "has `watched_directory`, so a change of any pool makes Envoy load this one too",
+        ),
+    ];
+
+    problems
+        .into_iter()
+        .filter(|(is_present, _)| *is_present)
+        .map(|(_, text)| format!("cluster {} {text}", cluster["name"]))
+        .collect()
+}

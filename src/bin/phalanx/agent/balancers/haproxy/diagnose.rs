@@ -1,0 +1,240 @@
+//! Tries an HAProxy's sockets and files for `phalanx doctor`, and checks what the agent relies on
+//! in its configuration.
+
+use std::path::{Path, PathBuf};
+
+use super::{
+    config::{ConfigFiles, Persistence, Section},
+    processes::{HIDDEN_PROCESSES_MESSAGE, HaProxyProcesses, listed_workers},
+    runtime_state::{Row, RuntimeState},
+    settings::HaProxySettings,
+    slots::UNRESOLVED_SLOTS_MESSAGE,
+    socket::runtime_state,
+};
+use crate::agent::balancers::{
+    BalancerDiagnosis, file::write_blocker, mounts, process::HostProcess, sockets::connections_of,
+};
+
+const FORGETS_DRAINS: &str = "so a reload or restart forgets drains until the agent has reached it";
+
+/// Finds each operation that the agent could not perform, and each requirement that is not met.
+pub(in crate::agent::balancers) async fn diagnose(settings: &HaProxySettings) -> BalancerDiagnosis {
+    let socket = settings.socket.display();
+    let mut errors = Vec::new();
+    let mut warnings = Vec::new();
+
+    let report = runtime_state(&settings.socket, &[]).await;
+    match &report {
+        Ok(report) if report.process.is_some() => {}
+        Ok(_) => warnings.push(format!("{socket} is not HAProxy's stats socket")),
+        Err(error) => {
+            warnings.push(format!(
+                "HAProxy does not answer at {socket} ({error}); drains wait until it does"
+            ));
+        }
+    }
+
+    if let Some(master) = &settings.master
+        && listed_workers(master).await.is_none()
+    {
+        warnings.push(format!(
+            "no master answers at {}; drains wait until one does",
+            master.display()
+        ));
+    }
+
+    if let Some(blocker) = settings.state_file.as_deref().and_then(write_blocker) {
+        warnings.push(format!("{blocker}, or a restarted HAProxy forgets drains"));
+    }
+
+    if let Some(path) = &settings.config
+        && let Err(error) = std::fs::File::open(path)
+    {
+        warnings.push(format!(
+            "{} cannot be read ({error}); correct `config`",
+            path.display()
+        ));
+    }
+
+    if let Ok(report) = report
+        && let Some(id) = report.process
+    {
+        warnings.extend(report.refusal());
+
+        let worker = HaProxyProcesses::default()
+            .on_new_worker(id, settings)
+            .await;
+        if worker.is_none() && settings.master.is_none() {
+            errors.push(HIDDEN_PROCESSES_MESSAGE.into());
+        } else if let Some(warning) = visibility_warning(worker, settings) {
+            warnings.push(warning.into());
+        }
+
+        if let Some((worker, file)) = worker.zip(settings.state_file.as_deref()) {
+            check_state_file_access(worker, file, &mut warnings);
+        }
+
+        let mut config = ConfigFiles::default();
+        config.locate(settings.config.as_deref(), worker);
+        warnings.extend(unmet_requirements(settings, &report, &config));
+    }
+
+    BalancerDiagnosis { errors, warnings }
+}
+
+/// A warning if the agent cannot see HAProxy's processes or their sockets.
+fn visibility_warning(
+    worker: Option<HostProcess>,
+    settings: &HaProxySettings,
+) -> Option<&'static str> {
+    let Some(worker) = worker else {
+        return Some("its processes are hidden from the agent, so drains wait while it is stopped");
+    };
+
+    if settings.master.is_some() || connections_of(&[worker]).is_ok() {
+        return None;
+    }
+
+    Some(
+        "its sockets are hidden from the agent, so drains wait until old workers exit; set `master`",
+    )
+}
+
+/// Adds a warning for each reason why the next worker could not read the current state `file`.
+fn check_state_file_access(worker: HostProcess, file: &Path, warnings: &mut Vec<String>) {
+    if mounts::mounted_file(worker, file).is_some() {
+        warnings.push(mounts::remedy(file));
+    }
+
+    // A worker may have dropped its rights. Its master keeps those with which the next one reads
+    // the file.
+    let master = worker
+        .parent()
+        .filter(|parent| parent.name() == worker.name());
+    if let Some(master) = master
+        && master.may_read(file) == Some(false)
+    {
+        warnings.push(format!(
+            "the mode of the state file {} keeps HAProxy's user out, {FORGETS_DRAINS}; run `chmod a+r` on it, and give \
+             the agent the umask 022",
+            file.display()
+        ));
+    }
+}
+
+/// The manual's requirements that the configuration does not meet, each with its consequence.
+fn unmet_requirements(
+    settings: &HaProxySettings,
+    report: &RuntimeState,
+    config: &ConfigFiles,
+) -> Vec<String> {
+    let sections = report.sections(settings);
+    let missing = settings
+        .pools
+        .iter()
+        .filter(|pool| !sections.contains_key(pool.as_str()));
+    let mut warnings: Vec<_> = missing
+        .map(|pool| format!("HAProxy has no section {pool:?} with servers; correct `pools`"))
+        .collect();
+
+    if config.sections.is_empty() {
+        warnings.push(
+            "its configuration cannot be read, so the agent must guess at sticky sections and `zero-warning`, \
+             and cannot tell whether it loads the state file; set `config`"
+                .into(),
+        );
+        return warnings;
+    }
+
+    match (&settings.state_file, &config.state_file) {
+        (None, _) => warnings.push(format!("`state-file` is not set, {FORGETS_DRAINS}")),
+        (Some(agent_file), _) if config.forbids_warnings && !agent_file.exists() => {
+            warnings.push(format!(
+                "{} is missing, so under `zero-warning` HAProxy 2.6 would not start",
+                agent_file.display()
+            ));
+        }
+        (Some(agent_file), Some(haproxy_file)) if is_same_file(agent_file, haproxy_file) => {}
+        (Some(agent_file), _) => {
+            warnings.push(format!(
+                "its `server-state-file` is not {}, {FORGETS_DRAINS}",
+                agent_file.display()
+            ));
+        }
+    }
+
+    for (pool, rows) in sections {
+        let Some(section) = config.sections.get(pool) else {
+            continue;
+        };
+
+        for text in section_problems(section, &rows, settings, config) {
+            warnings.push(format!("section {pool} {text}"));
+        }
+    }
+
+    warnings
+}
+
+/// The unmet requirements of one section, each worded to follow the section's name.
+fn section_problems(
+    section: &Section,
+    rows: &[&Row],
+    settings: &HaProxySettings,
+    config: &ConfigFiles,
+) -> Vec<String> {
+    let mut problems = Vec::new();
+
+    if !section.loads_state {
+        problems.push(format!(
+            "lacks `load-server-state-from-file global`, {FORGETS_DRAINS}"
+        ));
+    }
+    if section.persistence == Persistence::Forced {
+        problems.push("has `option persist` or `force-persist`, so no drain ends".into());
+    }
+
+    let slots = rows.iter().copied().filter(|row| is_slot(row, settings));
+    let any_slot = |predicate: fn(&Row) -> bool| slots.clone().any(predicate);
+
+    if any_slot(|row| row.is_unresolved() || row.address().is_none()) {
+        problems.push(UNRESOLVED_SLOTS_MESSAGE.into());
+    }
+
+    let has_slots = any_slot(|_| true);
+    if any_slot(|row| row.host_name().is_none()) || (section.forgets_slots && has_slots) {
+        problems.push(
+            "has slots without a dummy host name and `init-addr last,127.0.0.1`, so a reload loses their addresses"
+                .into(),
+        );
+    }
+
+    if config.forbids_warnings && any_slot(Row::is_disabled) {
+        problems.push(
+            "has `disabled` slots, which `zero-warning` keeps off after a reload until the agent has reached it; \
+             remove `disabled`"
+                .into(),
+        );
+    }
+
+    problems
+}
+
+fn is_slot(row: &Row, settings: &HaProxySettings) -> bool {
+    settings.is_slot_name(row.name()) && (row.is_disabled() || row.is_dummy())
+}
+
+/// HAProxy's working directory at its start is not known, so a relative path of it is compared by
+/// its name.
+fn is_same_file(agent_file: &Path, haproxy_file: &Path) -> bool {
+    if agent_file.file_name() != haproxy_file.file_name() {
+        return false;
+    }
+
+    haproxy_file.is_relative() || canonical_dir(agent_file) == canonical_dir(haproxy_file)
+}
+
+fn canonical_dir(file: &Path) -> Option<PathBuf> {
+    let absolute = std::path::absolute(file).ok()?;
+    absolute.parent()?.canonicalize().ok()
+}

@@ -1,0 +1,167 @@
+//! Probes a backend, and blames it only for its own failures.
+//!
+//! The node's own failures are a name that has never resolved, a shortage of file descriptors or
+//! ports, and a missing route. The check then reports no result, and another agent takes over.
+
+use std::{collections::BTreeMap, net::SocketAddr, sync::Mutex, time::Duration};
+
+use phalanx::{for_command::no_result, lb::Health};
+use tokio::{task::JoinSet, time::Instant};
+
+use super::{
+    probe::{self, CheckFailure},
+    settings::CheckSettings,
+};
+use crate::agent::{clock, sync::lock};
+
+/// The number of other hosts that are tried to distinguish a silent backend from a lost route.
+const CONTROL_HOSTS_MAX: usize = 4;
+/// With more backends than this, the control hosts come from a cached sample of this size.
+/// Otherwise each check of a node that is cut off would walk all backends.
+const SAMPLE_LEN: usize = 64;
+const SAMPLE_AGE_MAX: Duration = Duration::from_secs(1);
+
+/// The evidence that this host has a route to its backends.
+#[derive(Default)]
+pub(super) struct BackendReachability(Mutex<ReachabilityState>);
+
+#[derive(Default)]
+struct ReachabilityState {
+    /// When a backend's host last answered, even with a refusal.
+    last_answer_at: Option<Instant>,
+    /// The address at which each backend is checked, if it is known.
+    addresses: BTreeMap<String, Option<SocketAddr>>,
+    sample: Vec<SocketAddr>,
+    sampled_at: Option<Instant>,
+}
+
+impl ReachabilityState {
+    /// Returns addresses spread over all backends, on two hosts or more if there are so many.
+    fn current_sample(&mut self) -> &[SocketAddr] {
+        let is_due = self.addresses.len() <= SAMPLE_LEN || self.is_sample_stale();
+        if is_due {
+            self.resample();
+        }
+        &self.sample
+    }
+
+    fn is_sample_stale(&self) -> bool {
+        self.sampled_at
+            .is_none_or(|sampled_at| sampled_at.elapsed() >= SAMPLE_AGE_MAX)
+    }
+
+    fn resample(&mut self) {
+        let addresses: Vec<SocketAddr> = self.addresses.values().flatten().copied().collect();
+        let mut sample = evenly_spaced(&addresses, SAMPLE_LEN);
+
+        let on_another_host = addresses
+            .iter()
+            .find(|address| sample.iter().all(|sampled| sampled.ip() != address.ip()));
+        sample.extend(on_another_host.copied());
+
+        self.sample = sample;
+        self.sampled_at = Some(clock::now());
+    }
+
+    /// The backends to try when one is silent. They are on other hosts if there are any, and spread
+    /// over all of them, because neighbours often fail together.
+    fn control_addresses(&mut self, silent: SocketAddr) -> Vec<SocketAddr> {
+        let mut others = self.current_sample().to_vec();
+        others.retain(|other| *other != silent);
+
+        if others.iter().any(|other| other.ip() != silent.ip()) {
+            others.retain(|other| other.ip() != silent.ip());
+        }
+
+        evenly_spaced(&others, CONTROL_HOSTS_MAX)
+    }
+}
+
+/// Up to `max` of the addresses, at even distances.
+fn evenly_spaced(addresses: &[SocketAddr], max: usize) -> Vec<SocketAddr> {
+    let step = addresses.len().div_ceil(max).max(1);
+    addresses.iter().step_by(step).copied().collect()
+}
+
+impl BackendReachability {
+    /// Stores the address of a backend's check, or removes the backend if it has none any more.
+    pub(super) fn set_backend(&self, name: &str, address: Option<&str>) {
+        let addresses = &mut lock(&self.0).addresses;
+        let previous = addresses.remove(name).flatten();
+        if let Some(address) = address {
+            addresses.insert(name.into(), address.parse().ok().or(previous));
+        }
+    }
+
+    /// Tries other backends, and returns whether none answers either. The silence may then be this
+    /// node's own.
+    async fn probe_for_lost_route(&self, silent: SocketAddr, settings: &CheckSettings) -> bool {
+        let controls = {
+            let mut state = lock(&self.0);
+            let since_last_answer = state
+                .last_answer_at
+                .map(|answered_at| answered_at.elapsed());
+            if since_last_answer.is_some_and(|elapsed| elapsed < settings.timeout) {
+                return false;
+            }
+            state.control_addresses(silent)
+        };
+
+        let mut answers: JoinSet<_> = controls
+            .iter()
+            .map(|address| probe::connect(*address, settings.timeout))
+            .collect();
+        while let Some(answer) = answers.join_next().await {
+            if matches!(answer, Ok(Ok(_) | Err(CheckFailure::Refused(_)))) {
+                lock(&self.0).last_answer_at = Some(clock::now());
+                return false;
+            }
+        }
+
+        !controls.is_empty()
+    }
+
+    pub(super) async fn check(
+        &self,
+        name: &str,
+        host: &str,
+        mut address: SocketAddr,
+        settings: &CheckSettings,
+    ) -> Health {
+        address.set_port(settings.port.unwrap_or(address.port()));
+        let host = format!("{host}:{}", address.port());
+        let result = probe::check(address, &host, settings).await;
+
+        {
+            let mut state = lock(&self.0);
+            if let Some(stored) = state.addresses.get_mut(name) {
+                *stored = Some(address);
+            }
+            let has_answered = matches!(
+                result,
+                Ok(()) | Err(CheckFailure::Backend(_) | CheckFailure::Refused(_))
+            );
+            if has_answered {
+                state.last_answer_at = Some(clock::now());
+            }
+        }
+
+        match result {
+            Ok(()) => Health::healthy(),
+            Err(CheckFailure::Silent(_)) if self.probe_for_lost_route(address, settings).await => {
+                no_result("it reaches no backend")
+            }
+            Err(CheckFailure::Backend(reason)) => Health::unhealthy(reason),
+            Err(CheckFailure::Refused(reason) | CheckFailure::Silent(reason)) => {
+                mark_unreachable(Health::unhealthy(reason))
+            }
+            Err(CheckFailure::NoRoute(reason)) => mark_unreachable(no_result(&reason)),
+            Err(CheckFailure::Local(reason)) => no_result(&reason),
+        }
+    }
+}
+
+fn mark_unreachable(mut health: Health) -> Health {
+    health.is_unreachable = true;
+    health
+}

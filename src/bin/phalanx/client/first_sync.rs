@@ -1,0 +1,66 @@
+//! Prevents a script from mistaking the answer of an agent that has no state yet for the cluster's
+//! state.
+
+use std::time::Duration;
+
+use serde_json::Value;
+use tokio::time::sleep;
+
+use crate::client::connection::Agent;
+use crate::client::protocol::{InfoAnswer, Request};
+use crate::report::Failure;
+
+/// The polls add up to a wait of five seconds for the first sync.
+const POLL_INTERVAL: Duration = Duration::from_millis(50);
+const POLLS_MAX: usize = 100;
+
+/// Sends a request. If the answer has nothing, or only the agent's own writes, repeats it once the
+/// agent is known to have state.
+pub(super) async fn request_when_synced(
+    agent: &mut Agent,
+    request: &Request,
+) -> Result<(Vec<Value>, Value), Failure> {
+    let (items, answer) = agent.request(request).await?;
+    let is_partial = answer["lacks_state"] == true;
+    let has_nothing = items.is_empty() && is_empty(request, &answer);
+    if !is_partial && !has_nothing {
+        return Ok((items, answer));
+    }
+
+    for _ in 0..POLLS_MAX {
+        let InfoAnswer { info, .. } = agent.query(&Request::Info {}).await?;
+        if info.lacks_state.is_none() {
+            return agent.request(request).await;
+        }
+        sleep(POLL_INTERVAL).await;
+    }
+
+    Err(Failure::new(
+        "this node has not had its cluster's state yet; check that its seeds answer, or ask another agent",
+    ))
+}
+
+fn is_empty(request: &Request, answer: &Value) -> bool {
+    match request {
+        Request::Get { .. }
+        | Request::Keys {
+            state_type: Some(_),
+            ..
+        } => true,
+        // Per-node types may hold nothing but the node's own reports.
+        Request::Keys { .. } => {
+            let types = rows(answer, "types");
+            types.iter().all(|row| row["per_node"] == true)
+        }
+        Request::Backends { backend: None } => rows(answer, "backends").is_empty(),
+        Request::Balancers {} => rows(answer, "balancers").is_empty(),
+        Request::Limits {} => rows(answer, "rules").is_empty(),
+        Request::Sources {} => rows(answer, "sources").is_empty(),
+        _ => false,
+    }
+}
+
+/// The items of an array in an answer; none if the field is missing.
+fn rows<'a>(answer: &'a Value, field: &str) -> &'a [Value] {
+    answer[field].as_array().map_or(&[], Vec::as_slice)
+}

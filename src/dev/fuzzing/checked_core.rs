@@ -1,0 +1,353 @@
+//! Wraps a fuzzed core and checks its outputs against invariants that hold for any sequence of
+//! inputs.
+
+use std::{
+    collections::{BTreeMap, BTreeSet},
+    time::Duration,
+};
+
+use bytes::Bytes;
+
+use crate::{
+    ClusterEvent, EventKind, NodeId, NodeStatus,
+    proto::{
+        AHEAD_MAX_MS, Now, Output, Protocol, ProtocolConfig,
+        testing::fixtures::{WALL_MS, core_with, drain, id},
+    },
+    wire::{CloseCode, StreamEvent, StreamId, codec, hello::Introduction, limits},
+};
+
+/// The maximum number of outputs for one input. More count as a loop: a frame full of the smallest
+/// records produces about 50,000.
+const OUTPUTS_MAX: usize = 100_000;
+/// The maximum number of frames queued on one stream. The transport ends the stream beyond this.
+const QUEUED_FRAMES_MAX: usize = 32;
+/// The maximum number of timers that fire one by one within one step of time.
+const TIMERS_MAX: usize = 64;
+
+/// The state of a stream, as the transport would track it.
+#[derive(Clone, Debug, Default)]
+struct StreamState {
+    queued_frames: usize,
+    is_finished: bool,
+}
+
+/// A core, and the state needed to check its outputs.
+#[derive(Clone)]
+pub(super) struct CheckedCore {
+    pub(super) core: Protocol,
+    local_id: NodeId,
+    /// Each member's epoch and incarnation, in the table's order.
+    incarnations: Vec<(NodeId, (u64, u64))>,
+    /// Each member's status, according to the events so far.
+    statuses: BTreeMap<NodeId, NodeStatus>,
+    streams: BTreeMap<StreamId, StreamState>,
+    last_stream_number: u64,
+    /// The wall clock when timers last fired.
+    wall_ms: u64,
+    /// The confirmations that were requested and have not been reported yet.
+    pending_tickets: BTreeSet<u64>,
+    is_synced: bool,
+    pub(super) has_left: bool,
+}
+
+impl CheckedCore {
+    pub(super) fn new(name: &str, configure: impl FnOnce(&mut ProtocolConfig)) -> Self {
+        Self {
+            core: core_with(name, configure),
+            local_id: id(name),
+            incarnations: Vec::new(),
+            statuses: BTreeMap::new(),
+            streams: BTreeMap::new(),
+            last_stream_number: 0,
+            wall_ms: WALL_MS,
+            pending_tickets: BTreeSet::new(),
+            is_synced: false,
+            has_left: false,
+        }
+    }
+
+    /// Delivers a stream event, unless it would open a stream twice.
+    pub(super) fn handle_stream(
+        &mut self,
+        peer: &NodeId,
+        stream: StreamId,
+        event: StreamEvent,
+        now: Now,
+    ) {
+        match (&event, self.streams.get_mut(&stream)) {
+            (StreamEvent::Opened, Some(_)) => return, // a number is never used twice
+            (StreamEvent::Opened, None) => _ = self.streams.insert(stream, StreamState::default()),
+            (StreamEvent::Sent, Some(state)) => {
+                state.queued_frames = state.queued_frames.saturating_sub(1)
+            }
+            (StreamEvent::Lost, _) => _ = self.streams.remove(&stream),
+            _ => {}
+        }
+
+        self.core.handle_stream(peer, stream, event, now);
+    }
+
+    pub(super) fn connect(&mut self, peer: &NodeId, introduction: &Introduction, now: Now) {
+        let remote = ([10, 0, 0, 9], 7_000).into();
+        let rtt = Duration::from_micros(500);
+        self.core
+            .handle_connected(peer, introduction, Some(remote), rtt, now);
+    }
+
+    pub(super) fn disconnect(&mut self, peer: &NodeId, now: Now) {
+        self.core
+            .handle_disconnected(peer, CloseCode::UNSPECIFIED, false, now);
+    }
+
+    /// Drops a stream whose connection has closed.
+    pub(super) fn drop_stream(&mut self, stream: StreamId) {
+        self.streams.remove(&stream);
+    }
+
+    /// Records that a confirmation was requested.
+    pub(super) fn expect_confirmation(&mut self, ticket: u64) {
+        self.pending_tickets.insert(ticket);
+    }
+
+    /// Advances time to `until`, firing timers on the way and passing their outputs to
+    /// `on_outputs`.
+    pub(super) fn advance_time(
+        &mut self,
+        now: Now,
+        until: Now,
+        mut on_outputs: impl FnMut(Vec<Output>),
+    ) {
+        // A node without peers does nothing in between.
+        let steps = if self.incarnations.len() > 1 {
+            TIMERS_MAX
+        } else {
+            0
+        };
+
+        let mut current = now;
+        for _ in 0..steps {
+            let next_timer = self.core.poll_timeout();
+            let Some(deadline) = next_timer.filter(|deadline| *deadline <= until.time) else {
+                break;
+            };
+
+            current.time = current.time.max(deadline);
+            self.fire_timers(current);
+            on_outputs(self.drain_outputs());
+        }
+
+        self.fire_timers(until);
+        on_outputs(self.drain_outputs());
+    }
+
+    /// Fires the expired timers, and checks that none remains.
+    pub(super) fn fire_timers(&mut self, now: Now) {
+        self.wall_ms = now.wall_ms;
+        self.core.handle_timeout(now);
+
+        let next_timer = self.core.poll_timeout();
+        assert!(
+            next_timer.is_none_or(|deadline| deadline > now.time),
+            "a timer of {next_timer:?} is still due at {now:?}"
+        );
+    }
+
+    /// Drains the core's outputs, and checks both them and its internal state.
+    pub(super) fn drain_and_check_state(&mut self) -> Vec<Output> {
+        let outputs = self.drain_outputs();
+        self.core.check();
+        outputs
+    }
+
+    /// Drains and checks the core's outputs. Cheaper than `drain_and_check_state`.
+    pub(super) fn drain_outputs(&mut self) -> Vec<Output> {
+        let outputs = drain(&mut self.core);
+        let count = outputs.len();
+        assert!(count <= OUTPUTS_MAX, "{count} outputs of one input: a loop");
+
+        for output in &outputs {
+            self.check_output(output);
+        }
+        self.check_incarnations();
+
+        outputs
+    }
+
+    /// Checks that no member's epoch and incarnation decrease. This is the hottest check, so it
+    /// copies only new members.
+    fn check_incarnations(&mut self) {
+        // Both lists are sorted by id, so one pass merges them.
+        let mut index = 0;
+        for (id, current) in self.core.incarnations() {
+            let removed_count = self.incarnations[index..]
+                .iter()
+                .take_while(|(stored_id, _)| stored_id < id)
+                .count();
+            self.incarnations.drain(index..index + removed_count);
+
+            match self.incarnations.get_mut(index) {
+                Some((stored_id, previous)) if stored_id == id => {
+                    // An epoch that is over a day ahead of the clock is abandoned.
+                    let (previous_epoch, _) = *previous;
+                    let is_corrected = self.wall_ms.saturating_add(AHEAD_MAX_MS) < previous_epoch;
+                    assert!(
+                        current >= *previous || is_corrected,
+                        "{id} went back from {previous:?} to {current:?}"
+                    );
+                    *previous = current;
+                }
+                _ => self.incarnations.insert(index, (id.clone(), current)),
+            }
+            index += 1;
+        }
+
+        self.incarnations.truncate(index);
+    }
+
+    fn check_output(&mut self, output: &Output) {
+        match output {
+            Output::Send { to, bytes } | Output::SendOnStream { to, bytes } => {
+                assert_ne!(*to, self.local_id, "a message to itself");
+                check_message(bytes);
+            }
+            Output::Dial { to, .. }
+            | Output::Redial { to, .. }
+            | Output::Release { peer: to }
+            | Output::DialMissing { to, .. }
+            | Output::ProbePort { member: to, .. } => {
+                assert_ne!(*to, self.local_id, "it dials itself");
+            }
+            Output::OpenStream { stream, .. } => self.check_open(*stream),
+            Output::Frame { stream, bytes } => self.check_frame(*stream, bytes),
+            Output::Finish { stream } => self.check_finish(*stream),
+            Output::Reset { stream } => _ = self.streams.remove(stream),
+            Output::Event(event) => self.check_event(event),
+            Output::Apply(delivery) => {
+                for record in delivery.records() {
+                    check_delivered(&record);
+                }
+            }
+            Output::Confirmed { ticket, .. } => {
+                let was_pending = self.pending_tickets.remove(ticket);
+                assert!(
+                    was_pending,
+                    "confirmation {ticket} is unrequested or repeated"
+                );
+            }
+            Output::Synced { .. } => {
+                assert!(!self.is_synced, "synced twice");
+                self.is_synced = true;
+            }
+            Output::LeaveSpread => {
+                assert!(!self.has_left, "left twice");
+                self.has_left = true;
+            }
+            Output::Close { .. }
+            | Output::Change(_)
+            | Output::Mapped(_)
+            | Output::Stored(..)
+            | Output::Arrived { .. }
+            | Output::NodeFailed(_)
+            | Output::PollProviders
+            | Output::List { .. }
+            | Output::SeenAt { .. }
+            | Output::ClockDiffers { .. }
+            | Output::OldState(_)
+            | Output::Unverified { .. }
+            | Output::SigningDiffers(_)
+            | Output::UnknownSigner { .. }
+            | Output::Founded
+            | Output::Orders(_)
+            | Output::Decided(_)
+            | Output::ContactSeed { .. }
+            | Output::Forgotten(_)
+            | Output::Probed { .. } => {}
+        }
+    }
+
+    /// Checks that the core opens streams with odd, increasing numbers.
+    fn check_open(&mut self, stream: StreamId) {
+        let is_unused = stream.0 % 2 == 1 && stream.0 > self.last_stream_number;
+        assert!(is_unused, "{stream:?} was used before");
+
+        self.last_stream_number = stream.0;
+        self.streams.insert(stream, StreamState::default());
+    }
+
+    fn check_frame(&mut self, stream: StreamId, bytes: &Bytes) {
+        let len = bytes.len();
+        assert!(len <= limits::FRAME_LEN_MAX, "a frame of {len} bytes");
+        assert!(codec::parts(bytes).is_ok(), "malformed frame: {bytes:?}");
+
+        let state = self
+            .streams
+            .get_mut(&stream)
+            .expect("a frame of a stream that is there");
+        assert!(!state.is_finished, "a frame after the last");
+
+        state.queued_frames += 1;
+        assert!(
+            state.queued_frames <= QUEUED_FRAMES_MAX,
+            "the transport would end the stream"
+        );
+    }
+
+    fn check_finish(&mut self, stream: StreamId) {
+        let state = self
+            .streams
+            .get_mut(&stream)
+            .expect("an end of a stream that is there");
+
+        assert!(!state.is_finished, "it ends twice");
+        state.is_finished = true;
+    }
+
+    /// Checks that a member's events are in a legal order: it joins first, is suspected before it
+    /// dies, and so on.
+    fn check_event(&mut self, event: &ClusterEvent) {
+        let Some(node) = event
+            .node_id
+            .as_ref()
+            .filter(|node| **node != self.local_id)
+        else {
+            return;
+        };
+
+        let previous = self.statuses.get(node).copied();
+        let is_absent = matches!(previous, None | Some(NodeStatus::Dead | NodeStatus::Left));
+        let (status, is_legal) = match event.kind {
+            EventKind::NodeJoin => (NodeStatus::Alive, is_absent),
+            EventKind::NodeSuspect => (NodeStatus::Suspect, previous == Some(NodeStatus::Alive)),
+            EventKind::NodeAlive => (NodeStatus::Alive, previous == Some(NodeStatus::Suspect)),
+            EventKind::NodeUpdate => (NodeStatus::Alive, previous == Some(NodeStatus::Alive)),
+            EventKind::NodeDead => (NodeStatus::Dead, previous == Some(NodeStatus::Suspect)),
+            // A member that was first seen as dead has had no join event.
+            EventKind::NodeLeave => (NodeStatus::Left, previous != Some(NodeStatus::Left)),
+            _ => return,
+        };
+
+        assert!(is_legal, "{node} was {previous:?}, and then came: {event}");
+        self.statuses.insert(node.clone(), status);
+    }
+}
+
+fn check_message(bytes: &Bytes) {
+    let len = bytes.len();
+    assert!(len <= limits::FRAME_LEN_MAX, "a message of {len} bytes");
+
+    let has_parts = codec::parts(bytes).is_ok_and(|parts| !parts.is_empty());
+    assert!(has_parts, "malformed message: {bytes:?}");
+}
+
+/// Checks that a record that is delivered to a provider is within the limits.
+fn check_delivered(record: &crate::SyncableState) {
+    let key_len = record.key.len();
+    assert!(
+        (1..=limits::KEY_LEN_MAX).contains(&key_len),
+        "a provider is handed a key of {key_len} bytes"
+    );
+
+    let is_valid = limits::check_value(record.value.as_bytes()).is_ok();
+    assert!(is_valid, "invalid value: {record:?}");
+}

@@ -1,0 +1,81 @@
+//! Tests that members are monitored twice a period with one probe each, and what happens if clocks
+//! differ.
+
+use super::{assert_never_emitted, ms, secs, start_converged};
+use crate::{
+    EventKind, NodeStatus,
+    dev::sim::{World, seeds},
+};
+
+/// Runs for `seconds`. Returns the number of probes of all nodes in that time, and the number of
+/// missed pings.
+fn count_probes_during(world: &mut World, seconds: u64) -> (u64, u64) {
+    let probes_before = world.sum_counter(|counters| counters.probes);
+    let missed_before = world.sum_counter(|counters| counters.pings_missed);
+
+    world.run(secs(seconds));
+
+    let probes = world.sum_counter(|counters| counters.probes) - probes_before;
+    let missed = world.sum_counter(|counters| counters.pings_missed) - missed_before;
+    (probes, missed)
+}
+
+#[test]
+fn with_equal_clocks_a_node_probes_once_a_period() {
+    seeds(0..4, |world| {
+        start_converged(world, 7);
+
+        let (probes, missed) = count_probes_during(world, 20);
+        assert!(
+            probes.abs_diff(7 * 20) <= 7 && missed == 0,
+            "{probes} probes, {missed} pings missed"
+        );
+    });
+}
+
+#[test]
+fn clocks_that_differ_cost_at_most_one_more_probe_a_period_and_no_suspicion() {
+    seeds(0..4, |world| {
+        let nodes = start_converged(world, 7);
+        for (node, jump_ms) in nodes.iter().zip([200, -450, 700, 86_000, -3_600_000]) {
+            world.jump_clock(node, jump_ms);
+        }
+
+        let (probes, missed) = count_probes_during(world, 20);
+        assert!(
+            missed > 0 && (7 * 19..=7 * 41).contains(&probes),
+            "{probes} probes, {missed} pings missed"
+        );
+        assert_never_emitted(world, EventKind::NodeSuspect, &nodes);
+    });
+}
+
+mod slow {
+    use super::*;
+
+    #[test]
+    fn a_kill_at_any_phase_is_known_to_all_within_a_period() {
+        for (count, kept_connections) in [(4, 16), (12, 4)] {
+            seeds(0..4, |world| {
+                world.settings.overlay_degree = kept_connections;
+                let nodes = start_converged(world, count);
+
+                let mut times = Vec::new();
+                for phase in (0..1_000).step_by(125) {
+                    let into_period = world.now / 1_000 % 1_000;
+                    world.run(ms(6_000 + phase - into_period));
+
+                    world.kill(&nodes[1]);
+                    let elapsed = world
+                        .run_until(secs(1), |world| world.all_see(&nodes[1], NodeStatus::Dead));
+                    times.push(elapsed);
+                    world.restart(&nodes[1]);
+                }
+
+                times.sort_unstable();
+                let median = times[times.len() / 2];
+                assert!(median < ms(650), "{times:?}");
+            });
+        }
+    }
+}

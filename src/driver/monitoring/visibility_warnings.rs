@@ -1,0 +1,76 @@
+//! Names the parts of its cluster that a node may not see: silent seeds, nodes whose claims or
+//! records it cannot verify, and peers that sign other types.
+
+use crate::driver::running::Running;
+use crate::types::error::OneLine;
+use crate::util::{clock, sync::lock};
+use crate::{NodeId, StateType};
+
+impl Running {
+    pub(in crate::driver) fn warn_of_unverified(&self, peer: &NodeId, reason: &str) {
+        let nodes = lock(&self.unverified).reasons.len();
+        tracing::warn!(
+            target: "phalanx::driver::log",
+            node = %self.node_id,
+            %peer,
+            reason = %OneLine(reason),
+            nodes,
+            advice = "give all nodes the same authorities and revocation lists; until then, this node does not see that one",
+            "peers list a node whose claim cannot be verified here"
+        );
+    }
+
+    pub(in crate::driver) fn warn_of_unknown_signer(
+        &self,
+        writer: &NodeId,
+        state_type: &StateType,
+    ) {
+        let Some(times) = lock(&self.unknown_signer_warnings).record(clock::monotonic()) else {
+            return;
+        };
+
+        tracing::warn!(
+            target: "phalanx::driver::log",
+            node = %self.node_id,
+            %writer,
+            %state_type,
+            times,
+            advice = "write those records again at a running node, or put the old root back into tls.ca",
+            "this node lacks records that its peers have, because it does not trust the root under which they were signed"
+        );
+    }
+
+    pub(in crate::driver) fn warn_of_signing(&self, peer: &NodeId) {
+        let Some(times) = lock(&self.signing_warnings).record(clock::monotonic()) else {
+            return;
+        };
+
+        tracing::warn!(
+            target: "phalanx::driver::log",
+            node = %self.node_id,
+            %peer,
+            times,
+            advice = "give all nodes the same `sign` and `sign-types`, and restart them together",
+            "a peer signs other types than this node, so they exchange no records of those types"
+        );
+    }
+}
+
+#[cfg(all(feature = "control", unix))]
+impl crate::driver::Driver {
+    /// A sentence for each reason why this node may not know all balancers.
+    pub(crate) fn visibility_warnings(&self) -> Vec<String> {
+        let mut descriptions = Vec::new();
+        descriptions.extend(self.silent_seeds().map(|seeds| seeds.describe()));
+
+        let Some(run) = self.run() else {
+            return descriptions;
+        };
+        let unverified = lock(&run.unverified);
+        if let Some(reason) = unverified.reasons.values().next() {
+            let nodes = crate::util::display::short_list(unverified.reasons.keys());
+            descriptions.push(format!("this node cannot verify {nodes} ({reason})"));
+        }
+        descriptions
+    }
+}

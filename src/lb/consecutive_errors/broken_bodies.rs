@@ -1,0 +1,158 @@
+//! Decides when a backend whose last error was in a response body works again. A good response head
+//! does not show that: a response must outlive the age at which the others broke.
+//!
+//! A restart breaks responses of all ages, and slow readers report that late. So the age to outlive
+//! is the lowest age of a broken response, and only a younger response can refute an open one.
+
+use std::time::Duration;
+
+use tokio::time::Instant;
+
+use super::ConsecutiveErrors;
+use crate::util::{clock, sync::lock};
+
+/// The minimum age at which an open response counts as a success. A stream may never end.
+const SUCCESS_AGE_MIN: Duration = Duration::from_secs(15);
+/// The longest wait for a response to outlive the broken ones.
+const SUCCESS_AGE_MAX: Duration = Duration::from_secs(120);
+/// The minimum age at which a response that its client drops counts as a success.
+const DROPPED_SUCCESS_AGE_MIN: Duration = Duration::from_secs(1);
+/// Open responses that break within this time have the same cause.
+const SAME_CAUSE_INTERVAL: Duration = Duration::from_millis(100);
+
+#[derive(Default)]
+pub(super) struct BodyErrors {
+    /// Present if the backend's last error was in a body, and no success has followed.
+    current: Option<BrokenBodies>,
+    /// The time of the last break before a success. Responses that began earlier do not count as
+    /// further errors.
+    recovered_break_at: Option<Instant>,
+}
+
+struct BrokenBodies {
+    /// The lowest age at which one of these responses broke.
+    min_age: Duration,
+    /// The time of the last break that was counted.
+    counted_at: Instant,
+    /// The start of a later response that is still open.
+    open_since: Option<Instant>,
+}
+
+impl BodyErrors {
+    pub(super) fn on_success(&mut self) {
+        if let Some(bodies) = self.current.take() {
+            self.recovered_break_at = Some(bodies.counted_at);
+        }
+    }
+}
+
+impl BrokenBodies {
+    /// The age at which an open response counts as a success.
+    fn success_age(&self) -> Duration {
+        let age_with_margin = self.min_age * 3 / 2;
+        if age_with_margin > SUCCESS_AGE_MAX {
+            return SUCCESS_AGE_MIN; // an age that high is not worth the wait
+        }
+        age_with_margin.max(SUCCESS_AGE_MIN)
+    }
+
+    fn has_long_lived_response(&self) -> bool {
+        let age = self.open_since.map(|since| since.elapsed());
+        age >= Some(self.success_age())
+    }
+}
+
+impl ConsecutiveErrors {
+    /// Handles the good head of a request that began at `started_at`. Returns whether it is a
+    /// success.
+    pub(in crate::lb) fn on_good_head(&self, started_at: Instant) -> bool {
+        if !self.has_errors() {
+            return true;
+        }
+
+        let mut errors = lock(&self.details.body_errors);
+        let Some(bodies) = &mut errors.current else {
+            return true;
+        };
+        bodies.open_since.get_or_insert(started_at);
+
+        // Trials whose bodies nobody reads neither break nor succeed.
+        let is_expired = self.is_failing() && bodies.counted_at.elapsed() >= SUCCESS_AGE_MAX;
+        is_expired || bodies.has_long_lived_response()
+    }
+
+    /// Handles an error before a body, after which a good head is a success again.
+    pub(in crate::lb) fn on_failed_head(&self) {
+        lock(&self.details.body_errors).current = None;
+    }
+
+    /// Whether the last error was in a body, so that a complete response is the next success.
+    pub(in crate::lb) fn has_broken_body(&self) -> bool {
+        self.has_errors() && lock(&self.details.body_errors).current.is_some()
+    }
+
+    /// Handles a response that its client drops before the end. Returns whether it is a success.
+    pub(in crate::lb) fn on_dropped_body(&self, started_at: Instant) -> bool {
+        if !self.has_errors() {
+            return false;
+        }
+
+        let mut errors = lock(&self.details.body_errors);
+        let Some(bodies) = &mut errors.current else {
+            return false;
+        };
+        bodies.open_since.take_if(|since| *since == started_at);
+
+        // A response that began before the break may be dead, without its reader having noticed.
+        let min_age = (bodies.min_age * 2 + DROPPED_SUCCESS_AGE_MIN).min(bodies.success_age());
+        started_at >= bodies.counted_at && started_at.elapsed() >= min_age
+    }
+
+    /// Handles an error in a body, given the backend's errors when the head arrived. Returns
+    /// whether it is a further error, which the caller must count.
+    pub(in crate::lb) fn on_broken_body(&self, started_at: Instant, errors_before: u32) -> bool {
+        let now = clock::monotonic();
+        let age = now.saturating_duration_since(started_at);
+        let has_erred_since_head = self.errors() > errors_before;
+
+        let mut errors = lock(&self.details.body_errors);
+        if errors
+            .recovered_break_at
+            .is_some_and(|time| started_at < time)
+        {
+            return false;
+        }
+
+        let Some(bodies) = &mut errors.current else {
+            // If errors in heads have followed, the backend is down, and those errors decide.
+            if !has_erred_since_head {
+                errors.current = Some(BrokenBodies {
+                    min_age: age,
+                    counted_at: now,
+                    open_since: None,
+                });
+            }
+            return !has_erred_since_head;
+        };
+
+        bodies.min_age = bodies.min_age.min(age);
+        bodies.open_since.take_if(|since| *since <= started_at);
+        if has_erred_since_head && now < bodies.counted_at + SAME_CAUSE_INTERVAL {
+            return false;
+        }
+
+        bodies.counted_at = now;
+        true
+    }
+
+    /// Whether a response has been open for so long that it counts as a success.
+    pub(super) fn has_long_lived_response(&self) -> bool {
+        // A pick calls this, and must not wait.
+        let Ok(errors) = self.details.body_errors.try_lock() else {
+            return false;
+        };
+
+        let current = errors.current.as_ref();
+        current.is_some_and(BrokenBodies::has_long_lived_response)
+    }
+}

@@ -1,0 +1,663 @@
+//! Assigns health checks to nodes. Balancers may have different targets and do not publish their
+//! lists, so a node checks each of its targets unless enough higher-ranked nodes report on it.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::{sync::Arc, time::Duration};
+
+use super::verdict::{HealthEvaluator, is_up_to_date};
+use super::{Health, HealthRule, HealthRules, HealthStatus, HealthView};
+use crate::lb::live_nodes::{
+    ABSENCE_TIMEOUT, LiveNodes, MonoTime, SyncPhase, highest_ranked, rank,
+};
+use crate::lb::observations::Observations;
+use crate::lb::registers::{Register, TableWrite};
+use crate::lb::table::{Changes, FeedInput, TableLogic};
+use crate::lb::views::Views;
+use crate::{NodeId, StateType};
+
+/// How long a node waits for reports on a target from nodes of higher rank, before it concludes
+/// that they do not have it. The lower its own rank, the longer it waits, up to twice as long:
+/// otherwise all would check the target concurrently.
+const TAKEOVER_DELAY: Duration = Duration::from_secs(5);
+/// An application that skips this number of intervals for a target is assumed to have dropped it.
+const MISSED_INTERVALS_MAX: u32 = 3;
+/// The maximum number of targets that are reassigned in one call.
+const PAGE_LEN: usize = 128;
+
+/// Receives the targets that this node has become a checker of.
+pub(crate) type AssignmentSink = Box<dyn FnMut(Vec<Arc<str>>) + Send + Sync>;
+
+/// Whether this node is to check a target.
+#[derive(Clone, Copy, PartialEq, Eq)]
+enum CheckAssignment {
+    Check,
+    /// Check from this time on, unless enough other nodes report first.
+    CheckFrom(MonoTime),
+    Skip,
+}
+
+/// A target for which the application calls `should_check`.
+struct AssignedCheck {
+    /// The time of the last call; `interval` is the gap before it.
+    queried_at: MonoTime,
+    interval: Option<Duration>,
+    /// The time since which reports of higher-ranked nodes have been missing.
+    missing_reports_since: Option<MonoTime>,
+    /// The application knows that it is to check.
+    is_notified: bool,
+    /// The application has called while its report was unconfirmed, and has not reported on the
+    /// target since then.
+    is_rechecking: bool,
+    /// The time at which the assignment is next recomputed.
+    next_review_at: MonoTime,
+}
+
+pub(crate) struct HealthLogic {
+    pub(in crate::lb) observations: Observations<HealthEvaluator>,
+    checks: BTreeMap<Arc<str>, AssignedCheck>,
+    review_queue: BTreeSet<(MonoTime, Arc<str>)>,
+    /// Targets whose assignments are older than the current view of the members.
+    outdated_targets: BTreeSet<Arc<str>>,
+    outdated_since: MonoTime,
+    /// Until this time, nodes may still be taking over checks after the last change of the members.
+    takeover_until: Option<MonoTime>,
+    /// The targets that this node checks even if it is not assigned to them.
+    checked_here: BTreeSet<Arc<str>>,
+    newly_assigned: Vec<Arc<str>>,
+    sink: AssignmentSink,
+    /// For targets whose latest checks contradict this node's report: the new status and its
+    /// consecutive count.
+    pending_statuses: BTreeMap<Arc<str>, (HealthStatus, u32)>,
+    /// While the node is stopped: the time of the stop, and the targets checked since.
+    stopped: Option<(MonoTime, BTreeSet<Arc<str>>)>,
+}
+
+impl HealthLogic {
+    pub(crate) fn new(rules: HealthRules, local_node: NodeId, sink: AssignmentSink) -> Self {
+        Self {
+            observations: Observations::new(HealthEvaluator::new(rules), local_node),
+            checks: BTreeMap::new(),
+            review_queue: BTreeSet::new(),
+            outdated_targets: BTreeSet::new(),
+            outdated_since: MonoTime::ZERO,
+            takeover_until: None,
+            checked_here: BTreeSet::new(),
+            newly_assigned: Vec::new(),
+            sink,
+            pending_statuses: BTreeMap::new(),
+            stopped: None,
+        }
+    }
+
+    /// The nodes that should check a target if they have it: the first ones of each zone, or of the
+    /// whole cluster.
+    pub(super) fn checkers(&self, target: &str) -> BTreeSet<NodeId> {
+        let live = &self.observations.live;
+        let rules = &self.observations.rules.rules;
+        let zones: BTreeSet<_> = live
+            .nodes
+            .values()
+            .map(|peer| peer.zone.as_deref())
+            .collect();
+
+        let checkers_of_zone =
+            |zone| highest_ranked(self.candidates(zone), target.as_bytes(), rules.checkers);
+        zones
+            .into_iter()
+            .flat_map(checkers_of_zone)
+            .cloned()
+            .collect()
+    }
+
+    /// The alive nodes among which the checks for a zone are distributed.
+    fn candidates(&self, zone: Option<&str>) -> impl Iterator<Item = &NodeId> {
+        let rules = &self.observations.rules.rules;
+        let live = &self.observations.live;
+        live.alive_where(move |other| rules.share_checks(zone, other))
+    }
+
+    pub(crate) fn reported(&self, target: &str) -> Option<&Health> {
+        let report = self.current_report(target, &self.observations.live.local_node)?;
+        Some(&report.value)
+    }
+
+    /// A node's report on a target, unless that node is gone or has not checked since it was away.
+    fn current_report(&self, target: &str, node: &NodeId) -> Option<&Register<Health>> {
+        let peer = self.observations.live.get(node)?;
+        let report = self.observations.registers.get(target)?.get(node)?;
+        is_up_to_date(report, peer).then_some(report)
+    }
+
+    /// The reports of all nodes on a target.
+    fn reports_on(&self, target: &str) -> impl Iterator<Item = &(NodeId, Register<Health>)> {
+        self.observations
+            .registers
+            .get(target)
+            .into_iter()
+            .flatten()
+    }
+
+    #[cfg(any(test, feature = "sim"))]
+    pub(crate) fn status(&self, target: &str) -> HealthView {
+        let view = self.observations.view(target);
+        self.observations.rules.visible_view(view.as_deref())
+    }
+
+    pub(crate) fn evaluator(&self) -> &Arc<HealthEvaluator> {
+        &self.observations.rules
+    }
+
+    /// Sets whether this node checks a target even if it is not assigned to it.
+    pub(crate) fn set_checked_here(&mut self, target: &Arc<str>, is_enabled: bool) {
+        if !is_enabled {
+            self.checked_here.remove(target);
+            return;
+        }
+
+        let is_new = self.checked_here.insert(Arc::clone(target));
+        if is_new {
+            (self.sink)(vec![Arc::clone(target)]);
+        }
+    }
+
+    /// Records a check's result. A change of status needs `required_checks` consecutive results.
+    pub(crate) fn report(
+        &mut self,
+        target: &str,
+        health: Health,
+        required_checks: u32,
+        changes: &mut Changes<HealthView>,
+    ) {
+        if let Some(check) = self.checks.get_mut(target) {
+            check.is_notified = true;
+            check.is_rechecking = false;
+        }
+        if let Some((_, checked_targets)) = &mut self.stopped {
+            checked_targets.insert(target.into());
+        }
+
+        let Some(health) = self.apply_rise_and_fall(target, health, required_checks) else {
+            return;
+        };
+        if self.needs_write(target, &health) {
+            self.observations.report(target, health, None, changes);
+        }
+    }
+
+    /// Applies rise and fall; `Stopped` while the previous report stays.
+    fn apply_rise_and_fall(
+        &mut self,
+        target: &str,
+        mut health: Health,
+        required_checks: u32,
+    ) -> Option<Health> {
+        let previous = self.previous_status(target);
+        let is_either_unknown =
+            previous == HealthStatus::Unknown || health.status == HealthStatus::Unknown;
+        if required_checks <= 1 || previous == health.status || is_either_unknown {
+            self.pending_statuses.remove(target);
+            return Some(health);
+        }
+
+        let count = match self.pending_statuses.remove(target) {
+            Some((status, count)) if status == health.status => count + 1,
+            _ => 1,
+        };
+        if count < required_checks {
+            self.pending_statuses
+                .insert(target.into(), (health.status, count));
+            return None;
+        }
+
+        let counter = match health.status {
+            HealthStatus::Healthy => &mut health.consecutive_successes,
+            _ => &mut health.consecutive_failures,
+        };
+        *counter = count.max(*counter);
+        Some(health)
+    }
+
+    /// The status that a new result is compared with.
+    fn previous_status(&self, target: &str) -> HealthStatus {
+        if let Some(report) = self.reported(target) {
+            return report.status;
+        }
+
+        // A new checker, too, needs more than one check to contradict the others.
+        let views = self.observations.views();
+        let verdict = views.with_view(target, |view| view.map(|view| view.verdict));
+        verdict.unwrap_or_default()
+    }
+
+    /// Whether a report needs to be written.
+    fn needs_write(&self, target: &str, health: &Health) -> bool {
+        let live = &self.observations.live;
+        let rule = &self.observations.rules.rules.rule;
+        let Some(own) = self.current_report(target, &live.local_node) else {
+            return true;
+        };
+        if !own.value.has_same_result(health) {
+            return true;
+        }
+
+        // A custom rule may use the counters of consecutive checks.
+        if matches!(rule, HealthRule::Custom(_)) && !own.value.has_same_counters(health) {
+            return true;
+        }
+
+        // Versions order the checks, so write again to supersede a differing report. Of two live
+        // nodes that disagree, only the one that finds the target healthy does: its report then
+        // still counts after it has gone.
+        for (node, report) in self.reports_on(target) {
+            let disagrees = *node != live.local_node
+                && has_known_status(report)
+                && report.value.status != health.status;
+            if !disagrees || report.version < own.version {
+                continue;
+            }
+
+            if health.status == HealthStatus::Healthy || matches!(rule, HealthRule::Latest) {
+                return true;
+            }
+            if self.current_report(target, node).is_none() && !self.is_takeover_pending(target) {
+                return true;
+            }
+        }
+
+        false
+    }
+
+    /// Whether another node may be about to replace a checker that has just gone. Until then this
+    /// node's failing check must not overrule that checker: the problem may be in this node's own
+    /// route.
+    fn is_takeover_pending(&self, target: &str) -> bool {
+        if self.takeover_until.is_none() {
+            return false;
+        }
+
+        let live = &self.observations.live;
+        self.candidates(live.local_zone())
+            .any(|node| *node != live.local_node && self.current_report(target, node).is_none())
+    }
+
+    /// Withdraws this node's report on a target that the application does not have any more.
+    /// Returns whether there was one.
+    pub(crate) fn withdraw(&mut self, target: &str, changes: &mut Changes<HealthView>) -> bool {
+        self.pending_statuses.remove(target);
+        self.remove_check(target);
+        self.observations.withdraw(target, changes)
+    }
+
+    /// Lets the check of a backend that has left the list expire, even if the application has
+    /// queried it only once.
+    pub(crate) fn on_unlisted(&mut self, target: &str, now: MonoTime) {
+        if let Some((target, mut check)) = self.remove_check(target) {
+            check.interval.get_or_insert(Duration::ZERO);
+            self.insert_check(target, check, CheckAssignment::CheckFrom(now)); // the feeder reassigns it
+        }
+    }
+
+    /// Implements `should_check`.
+    pub(crate) fn should_check(
+        &mut self,
+        target: &str,
+        now: MonoTime,
+        changes: &mut Changes<HealthView>,
+    ) -> bool {
+        let (target, mut check) = match self.remove_check(target) {
+            Some((target, mut check)) => {
+                check.interval = Some(now.saturating_sub(check.queried_at));
+                check.queried_at = now;
+                (target, check)
+            }
+            None => (target.into(), AssignedCheck::new(now)),
+        };
+
+        // Many applications report only changes, so the absence of a report since the last call
+        // confirms the old one.
+        let unconfirmed = self.unconfirmed_report(&target).cloned();
+        let was_rechecking = check.is_rechecking;
+        check.is_rechecking = unconfirmed.is_some();
+        if was_rechecking && let Some(mut health) = unconfirmed {
+            health.is_outdated = false;
+            self.observations.report(&target, health, None, changes);
+        }
+
+        let assignment = self.decide_assignment(&target, &mut check.missing_reports_since, now);
+        if assignment == CheckAssignment::Skip {
+            self.pending_statuses.remove(&target);
+            self.observations.withdraw(&target, changes);
+        }
+
+        check.is_notified = assignment == CheckAssignment::Check;
+        self.insert_check(target, check, assignment);
+        assignment == CheckAssignment::Check
+    }
+
+    /// This node's report, if it is outdated or the later report of an absent node contradicts it.
+    fn unconfirmed_report(&self, target: &str) -> Option<&Health> {
+        let live = &self.observations.live;
+        let reports = self.observations.registers.get(target)?;
+        let own = reports.get(&live.local_node)?;
+        if own.value.is_outdated {
+            return Some(&own.value);
+        }
+
+        let is_contradicted = reports.iter().any(|(node, report)| {
+            let is_absent = live.get(node).is_some_and(|peer| !peer.is_present());
+            is_absent && report.version >= own.version && report.value.status != own.value.status
+        });
+        if !is_contradicted || self.reported(target).is_none() {
+            return None;
+        }
+
+        let may_overrule =
+            own.value.status == HealthStatus::Healthy || !self.is_takeover_pending(target);
+        may_overrule.then_some(&own.value)
+    }
+
+    /// Marks this node's reports as outdated after an absence, and has all its targets checked
+    /// again.
+    fn mark_outdated(&mut self, except: &BTreeSet<Arc<str>>, changes: &mut Changes<HealthView>) {
+        for check in self.checks.values_mut() {
+            check.is_notified = false;
+        }
+
+        let own_reports = self.observations.registers.own_reports();
+        let reports: Vec<_> = own_reports
+            .filter(|(target, health)| !health.is_outdated && !except.contains(*target))
+            .map(|(target, health)| (Arc::clone(target), health.clone()))
+            .collect();
+
+        for (target, mut health) in reports {
+            health.is_outdated = true;
+            self.observations.report(&target, health, None, changes);
+        }
+    }
+
+    /// Decides whether this node checks a target. `waiting_since` is the start of its wait for
+    /// other nodes' reports.
+    fn decide_assignment(
+        &self,
+        target: &str,
+        waiting_since: &mut Option<MonoTime>,
+        now: MonoTime,
+    ) -> CheckAssignment {
+        let previous_start = waiting_since.take(); // it is set again only if the wait continues
+        if self.checked_here.contains(target) {
+            return CheckAssignment::Check;
+        }
+
+        let live: &LiveNodes = &self.observations.live;
+        let checkers = self.observations.rules.rules.checkers;
+        let own_report = self.observations.registers.own(target);
+        let own_rank = rank(&live.local_node, target.as_bytes());
+        let ranks_higher =
+            |node: &NodeId| *node != live.local_node && rank(node, target.as_bytes()) > own_rank;
+
+        let mut reporters = 0;
+        let mut higher_reporters = 0;
+        for (node, report) in self.reports_on(target) {
+            if !self.is_peer_report_for_zone(node, report) {
+                continue;
+            }
+
+            reporters += 1;
+            if ranks_higher(node) && own_report.is_none_or(|own| can_replace(report, own)) {
+                higher_reporters += 1;
+            }
+        }
+
+        // A node that checks already continues until enough higher-ranked nodes replace it.
+        if higher_reporters >= checkers {
+            return CheckAssignment::Skip;
+        }
+        if own_report.is_some() {
+            return CheckAssignment::Check;
+        }
+
+        let zone = live.local_zone();
+        let position = self
+            .candidates(zone)
+            .filter(|node| ranks_higher(node))
+            .count();
+        if position < checkers {
+            return CheckAssignment::Check;
+        }
+        if reporters >= checkers {
+            return CheckAssignment::Skip;
+        }
+
+        let wait_start = previous_start.unwrap_or(now);
+        *waiting_since = Some(wait_start);
+
+        // Stagger by rank, or all nodes would start checking concurrently.
+        let candidate_count = self.candidates(zone).count().max(1);
+        let per_mille = u32::try_from(position * 1_000 / candidate_count).unwrap_or(1_000);
+        let takeover_at = wait_start + TAKEOVER_DELAY + TAKEOVER_DELAY * per_mille / 1_000;
+        if now >= takeover_at {
+            CheckAssignment::Check
+        } else {
+            CheckAssignment::CheckFrom(takeover_at)
+        }
+    }
+
+    /// Whether a report is another node's current result, and counts in this node's zone.
+    fn is_peer_report_for_zone(&self, node: &NodeId, report: &Register<Health>) -> bool {
+        let live = &self.observations.live;
+        if *node == live.local_node || !has_known_status(report) {
+            return false;
+        }
+        let Some(peer) = live.get(node) else {
+            return false;
+        };
+
+        let rules = &self.observations.rules.rules;
+        rules.share_checks(peer.zone.as_deref(), live.local_zone()) && is_up_to_date(report, peer)
+    }
+
+    fn remove_check(&mut self, target: &str) -> Option<(Arc<str>, AssignedCheck)> {
+        let (target, check) = self.checks.remove_entry(target)?;
+        self.review_queue
+            .remove(&(check.next_review_at, Arc::clone(&target)));
+        Some((target, check))
+    }
+
+    /// Stores a check, and schedules its next review.
+    fn insert_check(
+        &mut self,
+        target: Arc<str>,
+        mut check: AssignedCheck,
+        assignment: CheckAssignment,
+    ) {
+        let expires_at = check.expires_at().unwrap_or(MonoTime::MAX);
+        check.next_review_at = match assignment {
+            CheckAssignment::CheckFrom(takeover_at) => expires_at.min(takeover_at),
+            CheckAssignment::Check | CheckAssignment::Skip => expires_at,
+        };
+
+        self.review_queue
+            .insert((check.next_review_at, Arc::clone(&target)));
+        self.checks.insert(target, check);
+    }
+
+    /// Reassigns a target, and notifies the application if this node became a checker.
+    fn reassign(&mut self, target: &str, now: MonoTime, changes: &mut Changes<HealthView>) {
+        let Some((target, mut check)) = self.remove_check(target) else {
+            return;
+        };
+
+        if check
+            .expires_at()
+            .is_some_and(|expires_at| expires_at <= now)
+        {
+            self.pending_statuses.remove(&target);
+            self.observations.withdraw(&target, changes);
+            return;
+        }
+
+        let assignment = self.decide_assignment(&target, &mut check.missing_reports_since, now);
+        if assignment == CheckAssignment::Check && !check.is_notified {
+            self.newly_assigned.push(Arc::clone(&target));
+        }
+
+        check.is_notified = assignment == CheckAssignment::Check;
+        self.insert_check(target, check, assignment);
+    }
+
+    fn process_page(&mut self, now: MonoTime, changes: &mut Changes<HealthView>) {
+        for _ in 0..PAGE_LEN {
+            let Some(target) = self.outdated_targets.pop_first() else {
+                break;
+            };
+            self.reassign(&target, now, changes);
+        }
+
+        for _ in 0..PAGE_LEN {
+            let Some((review_at, target)) = self.review_queue.first() else {
+                break;
+            };
+            if *review_at > now {
+                break;
+            }
+
+            let target = Arc::clone(target);
+            self.reassign(&target, now, changes);
+        }
+
+        if !self.newly_assigned.is_empty() {
+            (self.sink)(std::mem::take(&mut self.newly_assigned));
+        }
+    }
+
+    fn apply_members(
+        &mut self,
+        live: Arc<LiveNodes>,
+        now: MonoTime,
+        changes: &mut Changes<HealthView>,
+    ) {
+        let previous = &self.observations.live;
+        let is_no_longer_recent = is_local_node_recent(previous) && !is_local_node_recent(&live);
+        let was_away = local_node_returns(previous) < local_node_returns(&live);
+
+        self.observations.apply_members(live, now, changes);
+        if was_away {
+            self.mark_outdated(&BTreeSet::new(), changes);
+        }
+
+        if self.observations.live.phase == SyncPhase::Stopped {
+            self.stopped.get_or_insert((now, BTreeSet::new()));
+        } else if let Some((stopped_at, checked_targets)) = self.stopped.take() {
+            // A start writes all reports again, as if they were new.
+            if now >= stopped_at + TAKEOVER_DELAY {
+                self.mark_outdated(&checked_targets, changes);
+            }
+        }
+
+        if is_no_longer_recent {
+            self.observations.withdraw_earlier_epochs(changes);
+        }
+
+        self.outdated_targets = self.checks.keys().cloned().collect();
+        self.outdated_since = now;
+        self.takeover_until = Some(now + 2 * TAKEOVER_DELAY);
+        self.process_page(now, changes);
+    }
+}
+
+fn is_local_node_recent(live: &LiveNodes) -> bool {
+    live.get(&live.local_node)
+        .is_some_and(|node| node.is_recent)
+}
+
+/// The number of times that this node has returned after an absence.
+fn local_node_returns(live: &LiveNodes) -> u32 {
+    live.get(&live.local_node)
+        .map_or(0, |node| node.return_count)
+}
+
+fn has_known_status(report: &Register<Health>) -> bool {
+    !matches!(report.value.status, HealthStatus::Unknown)
+}
+
+/// Whether another node's report can replace this node's: it agrees, or is not earlier.
+fn can_replace(report: &Register<Health>, own: &Register<Health>) -> bool {
+    report.value.status == own.value.status || report.version >= own.version
+}
+
+impl AssignedCheck {
+    const fn new(now: MonoTime) -> Self {
+        Self {
+            queried_at: now,
+            interval: None,
+            missing_reports_since: None,
+            is_notified: false,
+            is_rechecking: false,
+            next_review_at: now,
+        }
+    }
+
+    /// The time at which the check is dropped, unless the application queries it again.
+    fn expires_at(&self) -> Option<MonoTime> {
+        let ttl = (self.interval? * MISSED_INTERVALS_MAX).max(ABSENCE_TIMEOUT);
+        Some(self.queried_at + ttl)
+    }
+}
+
+impl TableLogic for HealthLogic {
+    type View = HealthView;
+
+    const TYPES: &[StateType] = &[StateType::HEALTH];
+
+    fn views(&self) -> Arc<Views<HealthView>> {
+        self.observations.views()
+    }
+
+    fn handle(&mut self, input: &FeedInput<'_>, now: MonoTime, changes: &mut Changes<HealthView>) {
+        if let FeedInput::Members(_, live) = *input {
+            self.apply_members(Arc::clone(live), now, changes);
+            return;
+        }
+
+        self.observations.handle(input, now, changes);
+        if let Some(record) = input.record() {
+            self.reassign(&record.key, now, changes);
+        } else if matches!(input, FeedInput::Timeout) {
+            self.takeover_until.take_if(|until| *until <= now);
+            self.process_page(now, changes);
+        }
+    }
+
+    fn next_timeout(&self) -> Option<MonoTime> {
+        let outdated_since = (!self.outdated_targets.is_empty()).then_some(self.outdated_since);
+        let next_review_at = self
+            .review_queue
+            .first()
+            .map(|(review_at, _)| *review_at)
+            .filter(|review_at| *review_at < MonoTime::MAX);
+
+        let timeouts = [
+            outdated_since,
+            next_review_at,
+            self.takeover_until,
+            self.observations.next_timeout(),
+        ];
+        timeouts.into_iter().flatten().min()
+    }
+
+    fn has_writes(&self) -> bool {
+        self.observations.has_writes()
+    }
+
+    fn take_writes(&mut self, now: MonoTime) -> Vec<TableWrite> {
+        self.observations.take_writes(now)
+    }
+
+    fn retry(&mut self, write: &TableWrite) {
+        self.observations.retry(write);
+    }
+
+    fn unreadable(&self) -> u64 {
+        self.observations.unreadable()
+    }
+}

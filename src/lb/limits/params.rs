@@ -1,0 +1,130 @@
+//! A limit in tokens and seconds, and the thresholds that follow from it.
+
+#![expect(
+    clippy::cast_precision_loss,
+    reason = "counts above 2^53 need not be exact"
+)]
+
+use std::time::Duration;
+
+use super::rate::{Allowance, Decision, LimitMode, PERIOD_MAX};
+
+/// The TTL of the loans of a bucket that fills within two seconds, and of concurrency limits.
+pub(super) const LOAN_TTL_MIN: Duration = Duration::from_secs(1);
+const LOAN_TTL_MAX: Duration = Duration::from_secs(10);
+/// Tokens that rounding may lose: three thirds of a token must buy a request.
+pub(super) const ROUNDING_TOLERANCE: f64 = 1e-6;
+/// The highest request rate, per second, at which a round after each request is affordable.
+const POOLED_RATE_MAX: f64 = 25.0;
+/// A home share of fewer requests than this would strand much of the bucket as fractions of tokens.
+const POOLED_SHARE_MAX: f64 = 4.0;
+
+#[derive(Clone, Copy, Debug)]
+pub(super) struct BucketParams {
+    pub(super) limit: Allowance,
+    /// Tokens a second; 0 for a concurrency limit.
+    pub(super) rate: f64,
+    pub(super) size: f64,
+}
+
+impl BucketParams {
+    pub(super) fn new(limit: Allowance) -> Self {
+        let rate = if limit.is_rate() {
+            limit.count as f64 * 1e3 / limit.period_ms as f64
+        } else {
+            0.0
+        };
+        let size = if limit.count == 0 {
+            0.0
+        } else {
+            limit.burst as f64
+        };
+
+        Self { limit, rate, size }
+    }
+
+    pub(super) const fn is_rate(&self) -> bool {
+        self.limit.is_rate()
+    }
+
+    /// The time in which an empty bucket fills; zero for a concurrency limit.
+    pub(super) fn fill_time(&self) -> Duration {
+        if self.is_rate() {
+            duration_from_secs(self.size / self.rate)
+        } else {
+            Duration::ZERO
+        }
+    }
+
+    pub(super) fn time_to_gain(&self, tokens: f64) -> Duration {
+        duration_from_secs(tokens / self.rate)
+    }
+
+    /// The time for which a loan, and a peer's position, is valid.
+    pub(super) fn loan_ttl(&self) -> Duration {
+        (self.fill_time() / 2).clamp(LOAN_TTL_MIN, LOAN_TTL_MAX)
+    }
+
+    /// Whether a node may go into debt for a request, because its home share could never hold it.
+    pub(super) fn may_overdraw(&self, home: f64, cost: f64) -> bool {
+        self.limit.mode == LimitMode::Fair && !covers(home * self.size, cost)
+    }
+
+    /// Whether the nodes keep their buckets equally full instead of lending. Each bucket then shows
+    /// the fleet's level, so any node can allow the next request of a limit as small as 5 a minute.
+    pub(super) fn is_pooled(&self, home: f64, cost: f64) -> bool {
+        let is_slow = self.is_rate() && self.rate <= POOLED_RATE_MAX * cost;
+        is_slow && self.may_overdraw(home, POOLED_SHARE_MAX * cost)
+    }
+}
+
+/// Whether `level` tokens pay for `cost`, apart from rounding errors.
+pub(super) fn covers(level: f64, cost: f64) -> bool {
+    level + ROUNDING_TOLERANCE >= cost
+}
+
+/// Whether a node should ask for more now, so that the answer comes before it has to deny.
+pub(super) fn is_low(level: f64, capacity: f64, cost: f64) -> bool {
+    !covers(level, cost.max(capacity / 4.0))
+}
+
+#[inline]
+#[expect(
+    clippy::cast_possible_truncation,
+    clippy::cast_sign_loss,
+    reason = "the cast saturates"
+)]
+pub(super) fn floor_tokens(tokens: f64) -> u64 {
+    (tokens + ROUNDING_TOLERANCE) as u64
+}
+
+#[inline]
+pub(super) fn allowed(remaining: f64) -> Decision {
+    Decision::Allowed {
+        remaining: floor_tokens(remaining),
+    }
+}
+
+/// A denial that lasts until `missing` tokens have come at `rate`.
+#[inline]
+pub(super) fn denied(missing: f64, rate: f64) -> Decision {
+    let retry_after = if rate > 0.0 {
+        duration_from_secs((missing / rate).max(1e-3))
+    } else {
+        LOAN_TTL_MIN
+    };
+    Decision::Denied { retry_after }
+}
+
+#[inline]
+#[expect(
+    clippy::cast_possible_truncation,
+    clippy::cast_sign_loss,
+    reason = "the cast saturates"
+)]
+fn duration_from_secs(seconds: f64) -> Duration {
+    // A signed conversion takes fewer instructions, and every denial makes one.
+    let nanos = (seconds * 1e9 + 0.999) as i64;
+    let nanos = nanos.clamp(0, PERIOD_MAX.as_nanos() as i64);
+    Duration::from_nanos(nanos as u64)
+}

@@ -1,0 +1,558 @@
+//! Stores the backends of each pool that the application picks from, and publishes them as a
+//! snapshot that needs no lock.
+//!
+//! The fleet updates a backend set under its lock, so a change is in effect before a drain reads
+//! its count.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::net::SocketAddr;
+use std::sync::{Arc, Mutex, RwLock};
+
+use arc_swap::ArcSwap;
+use tokio::sync::{Notify, watch};
+
+use super::no_backend::{NoBackend, StatusCounts};
+use super::slot::{EndReporter, Picked, Slot, weight_of};
+use super::weighted::WeightedSet;
+use super::{consecutive_successes::ConsecutiveSuccesses, outliers::Outliers};
+use crate::lb::{
+    Backend, consecutive_errors::ConsecutiveErrors, drain::ProgramLoad, steering::pools_of,
+};
+use crate::util::small_map::SmallMap;
+use crate::util::sync::{AfterUnlock, lock, read, write};
+
+/// Sets without backends and handles are dropped when the number of sets is a multiple of this. An
+/// application may name its pools after its clients' input.
+const SETS_PER_SWEEP: usize = 64;
+
+/// The fleet's decision on a backend in one pool.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(in crate::lb) enum PickStatus {
+    Ready,
+    /// Only a peer's circuit excludes the backend, so it gets a trial request.
+    OnTrial,
+    /// The backend fails, but the floor keeps it in use.
+    KeptByFloor,
+    Drained,
+    Disabled,
+    /// The backend's checks fail, or its circuit is open.
+    Down,
+}
+
+/// The backends among which a pick begins.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(super) enum PickScope {
+    AllZones,
+    OwnZoneFirst,
+}
+
+#[derive(Default)]
+pub(in crate::lb) struct BackendSets {
+    by_pool: RwLock<SmallMap<Arc<str>, Arc<BackendSet>>>,
+    lookup_needed: Arc<Notify>,
+}
+
+impl BackendSets {
+    pub(in crate::lb) fn get(&self, pool: &str) -> Option<Arc<BackendSet>> {
+        read(&self.by_pool).get(pool).cloned()
+    }
+
+    pub(in crate::lb) fn all(&self) -> Vec<Arc<BackendSet>> {
+        read(&self.by_pool).values().cloned().collect()
+    }
+
+    /// The names of the ready backends that have too many consecutive errors.
+    #[cfg(feature = "metrics")]
+    pub(in crate::lb) fn ejected(&self) -> BTreeSet<String> {
+        let snapshots: Vec<_> = self
+            .all()
+            .iter()
+            .map(|backend_set| backend_set.snapshot.load_full())
+            .collect();
+
+        snapshots
+            .iter()
+            .flat_map(|snapshot| snapshot.subsets[Subset::Ready as usize].slots())
+            .filter(|slot| slot.count.consecutive_errors.is_failing_for(None))
+            .map(|slot| slot.name().to_owned())
+            .collect()
+    }
+
+    /// Returns the signal that a host name needs a lookup.
+    pub(in crate::lb) fn lookup_needed(&self) -> Arc<Notify> {
+        Arc::clone(&self.lookup_needed)
+    }
+
+    pub(in crate::lb) fn add(&self, backend_set: &Arc<BackendSet>) {
+        let name = Arc::clone(backend_set.name());
+        write(&self.by_pool).insert(name, Arc::clone(backend_set));
+        self.lookup_needed.notify_one();
+    }
+
+    /// Drops the sets that have neither a backend nor a handle, and returns their names. This does
+    /// nothing unless the number of sets is a multiple of `SETS_PER_SWEEP`.
+    pub(in crate::lb) fn drop_unused(&self) -> Vec<Arc<str>> {
+        let mut by_pool = write(&self.by_pool);
+        if !by_pool.len().is_multiple_of(SETS_PER_SWEEP) {
+            return Vec::new();
+        }
+
+        let unused: Vec<_> = by_pool
+            .values()
+            .filter(|set| Arc::strong_count(set) == 1 && set.is_empty())
+            .map(|set| Arc::clone(set.name()))
+            .collect();
+        for pool in &unused {
+            by_pool.remove(pool);
+        }
+        unused
+    }
+
+    /// Updates a backend in the sets of its old and its new pools.
+    pub(in crate::lb) fn update(
+        &self,
+        name: &Arc<str>,
+        old: Option<&Arc<Backend>>,
+        entry: Option<&Arc<Backend>>,
+        status_in: impl Fn(&str) -> PickStatus,
+        after_unlock: &mut AfterUnlock<'_>,
+    ) {
+        let pools: BTreeSet<&str> = old
+            .into_iter()
+            .chain(entry)
+            .flat_map(|entry| pools_of(entry))
+            .collect();
+
+        for backend_set in pools.into_iter().filter_map(|pool| self.get(pool)) {
+            // The old slot may own clients of the application, so it is dropped after unlocking.
+            let slot = lock(&backend_set.members)
+                .get(name)
+                .and_then(|member| member.slot.clone());
+            after_unlock.push(|| drop(slot));
+
+            backend_set.update(name, entry, status_in(backend_set.name()));
+            if backend_set.has_pending_lookup() {
+                self.lookup_needed.notify_one();
+            }
+        }
+    }
+}
+
+pub(in crate::lb) struct BackendSetParams {
+    pub(in crate::lb) name: Arc<str>,
+    /// This node's zone.
+    pub(in crate::lb) zone: Option<String>,
+    /// The rules have switched the pool's floor off.
+    pub(in crate::lb) may_be_emptied: bool,
+    pub(in crate::lb) program: Arc<ProgramLoad>,
+    pub(in crate::lb) reporter: Arc<EndReporter>,
+}
+
+pub(in crate::lb) struct BackendSet {
+    params: BackendSetParams,
+    /// Locked while the snapshot is replaced.
+    members: Mutex<BTreeMap<Arc<str>, SetMember>>,
+    snapshot: ArcSwap<Snapshot>,
+    successes: Arc<ConsecutiveSuccesses>,
+}
+
+/// The state of a backend in one set.
+#[derive(Clone, PartialEq, Eq)]
+struct BackendInfo {
+    entry: Arc<Backend>,
+    status: PickStatus,
+    /// A host name keeps the previous address until a lookup finds one that is allowed.
+    address: Option<SocketAddr>,
+    is_lookup_pending: bool,
+}
+
+struct SetMember {
+    info: BackendInfo,
+    slot: Option<Arc<Slot>>,
+    /// Shared by all slots of the backend until an order takes it out.
+    is_ordered_out: watch::Sender<bool>,
+    /// The slot's chunk in each of the subsets that contain it.
+    chunks: Vec<(Subset, usize)>,
+}
+
+#[derive(Clone, Copy)]
+enum Subset {
+    Ready,
+    /// The ready backends of this node's zone, except those that only the floor keeps.
+    Local,
+    Down,
+}
+
+#[derive(Clone, Default)]
+struct Snapshot {
+    subsets: [WeightedSet; 3],
+    /// The weight of all backends of this node's zone, ready or not.
+    zone_weight: u64,
+    counts: StatusCounts,
+    pending_lookups: usize,
+    outliers: Outliers,
+}
+
+impl BackendSet {
+    pub(in crate::lb) fn new(params: BackendSetParams) -> Self {
+        Self {
+            params,
+            members: Mutex::default(),
+            snapshot: ArcSwap::default(),
+            successes: Arc::default(),
+        }
+    }
+
+    pub(super) const fn name(&self) -> &Arc<str> {
+        &self.params.name
+    }
+
+    pub(super) fn pick(
+        &self,
+        scope: PickScope,
+        key: Option<u64>,
+        accept: &impl Fn(&Slot) -> bool,
+    ) -> Result<Picked, NoBackend> {
+        loop {
+            let snapshot = self.snapshot.load();
+            let Some(slot) = snapshot.choose(scope, key, accept) else {
+                return Err(NoBackend::new(self.name(), snapshot.counts));
+            };
+
+            // A slot closes only after a snapshot without it was stored, so the next iteration
+            // cannot choose it again.
+            if let Some(picked) = slot.enter(key) {
+                return Ok(picked);
+            }
+        }
+    }
+
+    pub(super) fn has_working(&self) -> bool {
+        let ready = &self.snapshot.load().subsets[Subset::Ready as usize];
+        ready.slots().any(|slot| !slot.is_kept_by_floor)
+    }
+
+    /// Drops the clients that one `PoolClient` has made.
+    #[cfg(feature = "tower")]
+    pub(super) fn drop_clients(&self, id: u64) {
+        let snapshot = self.snapshot.load_full();
+        for slot in snapshot.subsets.iter().flat_map(WeightedSet::slots) {
+            slot.clients.remove(id);
+        }
+    }
+
+    pub(in crate::lb) fn with_host_names(&self) -> Vec<Arc<str>> {
+        lock(&self.members)
+            .iter()
+            .filter(|(_, member)| has_host_name(&member.info.entry))
+            .map(|(name, _)| Arc::clone(name))
+            .collect()
+    }
+
+    pub(super) fn has_pending_lookup(&self) -> bool {
+        self.snapshot.load().pending_lookups > 0
+    }
+
+    fn is_empty(&self) -> bool {
+        lock(&self.members).is_empty()
+    }
+
+    pub(in crate::lb) fn update(
+        &self,
+        name: &Arc<str>,
+        entry: Option<&Arc<Backend>>,
+        status: PickStatus,
+    ) {
+        let mut members = lock(&self.members);
+        let old = members.get(name).map(|member| &member.info);
+
+        let entry = entry.filter(|entry| pools_of(entry).any(|pool| pool == &*self.params.name));
+        let info = entry.map(|entry| BackendInfo::new(entry, status, old));
+        self.replace(&mut members, name, info);
+    }
+
+    /// Stores the result of a lookup, unless the backend's address is no longer `listed_address`.
+    pub(in crate::lb) fn on_lookup(
+        &self,
+        name: &Arc<str>,
+        listed_address: Option<&str>,
+        resolved: Option<SocketAddr>,
+    ) {
+        let mut members = lock(&self.members);
+        let Some(member) = members.get(name) else {
+            return;
+        };
+        let old = &member.info;
+        if old.entry.address.as_deref() != listed_address {
+            return;
+        }
+
+        let info = BackendInfo {
+            address: resolved.or(old.address),
+            is_lookup_pending: false,
+            ..old.clone()
+        };
+        self.replace(&mut members, name, Some(info));
+    }
+
+    fn replace(
+        &self,
+        members: &mut BTreeMap<Arc<str>, SetMember>,
+        name: &Arc<str>,
+        info: Option<BackendInfo>,
+    ) {
+        if members.get(name).map(|member| &member.info) == info.as_ref() {
+            return;
+        }
+
+        let mut snapshot = Snapshot::clone(&self.snapshot.load());
+        let old = members.remove(name);
+        if let Some(old) = &old {
+            self.remove_from(&mut snapshot, old);
+        }
+
+        let is_ordered_out = info.as_ref().is_none_or(BackendInfo::is_ordered_out);
+        if let Some(info) = info {
+            let member = self.add_to(&mut snapshot, name, info, old.as_ref());
+            members.insert(Arc::clone(name), member);
+        }
+
+        self.snapshot.store(Arc::new(snapshot));
+
+        // The old slot closes only now, so that a pick that fails to enter it finds the new
+        // snapshot.
+        let Some(old) = old else { return };
+        if let Some(slot) = old.slot {
+            slot.close();
+        }
+        if is_ordered_out {
+            old.is_ordered_out.send_replace(true);
+        }
+    }
+
+    fn add_to(
+        &self,
+        snapshot: &mut Snapshot,
+        name: &str,
+        info: BackendInfo,
+        old: Option<&SetMember>,
+    ) -> SetMember {
+        let old = old.filter(|old| !old.info.is_ordered_out());
+        let is_ordered_out = old
+            .map(|old| old.is_ordered_out.clone())
+            .unwrap_or_default();
+
+        *info.counter_in(&mut snapshot.counts) += 1;
+        snapshot.pending_lookups += usize::from(info.is_lookup_pending);
+        snapshot.zone_weight += self.weight_in_zone(&info.entry);
+
+        let subsets = self.subsets_for(&info);
+        let mut member = SetMember {
+            info,
+            slot: None,
+            is_ordered_out,
+            chunks: Vec::new(),
+        };
+
+        if let Some(address) = member.info.address
+            && !subsets.is_empty()
+        {
+            let slot = Arc::new(self.create_slot(name, address, &member, old));
+            for subset in subsets {
+                let chunk_index = snapshot.subsets[*subset as usize].insert(&slot);
+                member.chunks.push((*subset, chunk_index));
+            }
+            member.slot = Some(slot);
+        }
+
+        member
+    }
+
+    /// The subsets of a snapshot to which a backend belongs.
+    fn subsets_for(&self, info: &BackendInfo) -> &'static [Subset] {
+        if weight_of(&info.entry) == 0 {
+            return &[];
+        }
+
+        let is_local = self.weight_in_zone(&info.entry) > 0;
+        match info.status {
+            PickStatus::Ready | PickStatus::OnTrial if is_local => &[Subset::Ready, Subset::Local],
+            PickStatus::Ready | PickStatus::OnTrial | PickStatus::KeptByFloor => &[Subset::Ready],
+            PickStatus::Down if !self.params.may_be_emptied => &[Subset::Down],
+            PickStatus::Down | PickStatus::Drained | PickStatus::Disabled => &[],
+        }
+    }
+
+    /// Creates a member's slot, and adjusts the backend's error count to its new status.
+    fn create_slot(
+        &self,
+        name: &str,
+        address: SocketAddr,
+        member: &SetMember,
+        old: Option<&SetMember>,
+    ) -> Slot {
+        let info = &member.info;
+        let count = self.params.program.counter(name);
+        let reporter = Arc::clone(&self.params.reporter);
+        info.adjust_errors(&count.consecutive_errors, old.map(|old| &old.info));
+
+        let mut slot = Slot::new(Arc::clone(&info.entry), address, count, reporter);
+        slot.is_kept_by_floor = info.status == PickStatus::KeptByFloor;
+        slot.pool_successes = Arc::clone(&self.successes);
+        slot.is_ordered_out = member.is_ordered_out.clone();
+
+        #[cfg(feature = "tower")]
+        if let Some(old_slot) = old.and_then(|old| old.slot.as_ref()) {
+            slot.inherit_clients(old_slot);
+        }
+
+        slot
+    }
+
+    fn remove_from(&self, snapshot: &mut Snapshot, member: &SetMember) {
+        *member.info.counter_in(&mut snapshot.counts) -= 1;
+        snapshot.pending_lookups -= usize::from(member.info.is_lookup_pending);
+        snapshot.zone_weight -= self.weight_in_zone(&member.info.entry);
+
+        let Some(slot) = &member.slot else { return };
+        for (subset, chunk_index) in &member.chunks {
+            snapshot.subsets[*subset as usize].remove(*chunk_index, slot);
+        }
+    }
+
+    fn weight_in_zone(&self, entry: &Backend) -> u64 {
+        let is_local = entry.zone.is_some() && entry.zone == self.params.zone;
+        if is_local { weight_of(entry) } else { 0 }
+    }
+}
+
+impl BackendInfo {
+    fn new(entry: &Arc<Backend>, status: PickStatus, old: Option<&Self>) -> Self {
+        let mut info = Self {
+            entry: Arc::clone(entry),
+            status,
+            address: literal_address(entry),
+            is_lookup_pending: false,
+        };
+
+        if has_host_name(entry) {
+            info.address = old.and_then(|old| old.address);
+            info.is_lookup_pending =
+                old.is_none_or(|old| old.is_lookup_pending || old.entry.address != entry.address);
+        }
+
+        info
+    }
+
+    fn is_ordered_out(&self) -> bool {
+        let is_excluded = matches!(self.status, PickStatus::Drained | PickStatus::Disabled);
+        is_excluded || weight_of(&self.entry) == 0
+    }
+
+    /// Adjusts a backend's errors to its new status. `old` is `None` if it was not in the pool.
+    fn adjust_errors(&self, errors: &ConsecutiveErrors, old: Option<&Self>) {
+        let old_status = old.map(|old| old.status);
+        let was_failing = matches!(old_status, Some(PickStatus::Down | PickStatus::KeptByFloor));
+        let has_recovered = was_failing && self.status == PickStatus::Ready;
+        let has_new_address = old.is_none_or(|old| old.address != self.address);
+
+        if self.status != PickStatus::OnTrial {
+            errors.clear_peer_circuit();
+        }
+        if has_recovered || has_new_address {
+            errors.readmit();
+        }
+        if self.status == PickStatus::OnTrial && old_status != Some(PickStatus::OnTrial) {
+            errors.on_peer_circuit_open();
+        }
+    }
+
+    fn counter_in<'a>(&self, counts: &'a mut StatusCounts) -> &'a mut usize {
+        match self.status {
+            PickStatus::Drained => &mut counts.drained,
+            PickStatus::Disabled => &mut counts.disabled,
+            // Only a node that observes calls such a backend ready.
+            _ if weight_of(&self.entry) == 0 => &mut counts.disabled,
+            _ if self.address.is_none() => &mut counts.without_address,
+            PickStatus::Down => &mut counts.down,
+            PickStatus::Ready | PickStatus::OnTrial | PickStatus::KeptByFloor => &mut counts.ready,
+        }
+    }
+}
+
+impl Snapshot {
+    fn choose(
+        &self,
+        scope: PickScope,
+        key: Option<u64>,
+        accept: &impl Fn(&Slot) -> bool,
+    ) -> Option<&Arc<Slot>> {
+        let [ready, local, down] = &self.subsets;
+
+        // The floor does not know whether the backends that it keeps have an address. If none has
+        // one, the failing backends replace them.
+        let candidates = if ready.total_weight() == 0 {
+            down
+        } else {
+            ready
+        };
+        let is_ejected = |slot: &Slot| self.is_ejected(candidates, slot, key);
+
+        if scope == PickScope::OwnZoneFirst
+            && self.is_half_of_zone_usable(candidates)
+            && let Some(slot) = local.choose_working(key, accept, is_ejected)
+        {
+            return Some(slot);
+        }
+
+        if let Some(slot) = candidates.choose_working(key, accept, is_ejected) {
+            return Some(slot);
+        }
+
+        // All accepted backends are ejected. A key draws only its own backend, so the others would
+        // get no trial.
+        if key.is_some() {
+            for slot in candidates.slots() {
+                if accept(slot) && slot.count.consecutive_errors.take_trial(1) {
+                    return Some(slot);
+                }
+            }
+        }
+
+        let ejected = candidates.choose(key, accept)?;
+        ejected.count.consecutive_errors.clear_trial_delay();
+        Some(ejected)
+    }
+
+    #[inline]
+    fn is_ejected(&self, candidates: &WeightedSet, slot: &Slot, key: Option<u64>) -> bool {
+        if !slot.count.consecutive_errors.is_failing() {
+            return false;
+        }
+
+        self.refreshed_outliers(candidates).is_ejected(slot, key)
+    }
+
+    /// Whether at least half of the weight of this node's zone is ready and not ejected.
+    #[inline]
+    fn is_half_of_zone_usable(&self, candidates: &WeightedSet) -> bool {
+        let ready_weight = self.subsets[Subset::Local as usize].total_weight();
+        let ejected_weight = self.refreshed_outliers(candidates).ejected_local_weight();
+        (ready_weight - ejected_weight) * 2 >= self.zone_weight
+    }
+
+    #[inline]
+    fn refreshed_outliers(&self, candidates: &WeightedSet) -> &Outliers {
+        let local = &self.subsets[Subset::Local as usize];
+        self.outliers.refresh(candidates, local);
+        &self.outliers
+    }
+}
+
+fn literal_address(entry: &Backend) -> Option<SocketAddr> {
+    entry.address.as_ref()?.parse().ok()
+}
+
+fn has_host_name(entry: &Backend) -> bool {
+    entry.address.is_some() && literal_address(entry).is_none()
+}

@@ -1,0 +1,55 @@
+//! Distinguishes an unresponsive backend from a client that disconnects. Both end a request without
+//! an answer.
+
+use std::sync::Mutex;
+use std::sync::atomic::{AtomicU64, Ordering::Relaxed};
+use std::time::Duration;
+
+use tokio::time::Instant;
+
+use crate::util::{clock, sync::lock};
+
+/// The time without an answer after which a backend counts as unresponsive. At a backend with
+/// little traffic, a client may drop many requests between two answers.
+const UNRESPONSIVE_TIMEOUT: Duration = Duration::from_secs(1);
+
+#[derive(Default)]
+pub(super) struct AnswerCount {
+    answers: AtomicU64,
+    /// The earliest request that was dropped after the last answer.
+    first_dropped: Mutex<Option<RequestStart>>,
+}
+
+#[derive(Clone, Copy)]
+pub(super) struct RequestStart {
+    pub(super) time: Instant,
+    /// The backend's number of answers at that time.
+    answers: u64,
+}
+
+impl AnswerCount {
+    pub(super) fn start(&self) -> RequestStart {
+        RequestStart {
+            time: clock::monotonic(),
+            answers: self.answers.load(Relaxed),
+        }
+    }
+
+    pub(super) fn on_answer(&self) {
+        self.answers.fetch_add(1, Relaxed);
+    }
+
+    /// Handles a request that has got no answer. Returns whether that counts against the backend.
+    pub(super) fn on_dropped(&self, start: RequestStart) -> bool {
+        if self.answers.load(Relaxed) != start.answers {
+            return false;
+        }
+
+        // Forget the stored request if an answer has followed it, or if this one is earlier.
+        let mut first_dropped = lock(&self.first_dropped);
+        first_dropped.take_if(|first| first.answers != start.answers || first.time > start.time);
+
+        let silent_since = first_dropped.get_or_insert(start).time;
+        clock::monotonic().saturating_duration_since(silent_since) >= UNRESPONSIVE_TIMEOUT
+    }
+}

@@ -1,0 +1,115 @@
+//! The steering's inputs: the parts of the tables' views that affect its decisions.
+
+use std::{net::SocketAddr, sync::Arc, time::SystemTime};
+
+use super::floor::{Evidence, StateInPool};
+use crate::NodeId;
+use crate::lb::{Backend, CircuitState, CircuitView, DrainView, Health, HealthStatus, HealthView};
+
+/// A change of the information about one backend.
+#[derive(Clone, Debug)]
+pub(crate) enum SteeringInput {
+    /// The backend's entry in the shared list, and the time of the change.
+    Listed(Option<Arc<Backend>>, SystemTime),
+    /// Whether the backend may leave its pools even below their floors.
+    Waived(bool),
+    Drain(Option<DrainOrder>),
+    Health(HealthResults),
+    /// The result of the application's check for one of the backend's pools, which counts there in
+    /// place of `Health`.
+    PoolCheck(String, Option<HealthResults>),
+    Circuit(HealthResults),
+    /// An address outside the networks, if the backend's host name resolves to no other.
+    Resolved(Option<SocketAddr>),
+    /// The pools in which a balancer of this node does not use the backend, although no order says
+    /// so.
+    Unused(Vec<(String, StateInPool)>),
+}
+
+/// A result of health checks or circuit breakers, for the fleet and at this node.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+pub(crate) struct HealthResults {
+    pub(super) fleet: HealthStatus,
+    pub(super) own: HealthStatus,
+    /// This node cannot connect to the backend.
+    pub(super) is_unreachable: bool,
+}
+
+impl HealthResults {
+    /// The evidence of these results. A backend that `is_new` fails in every respect.
+    pub(super) fn evidence(self, is_new: bool) -> Evidence {
+        let fails_here = self.own == HealthStatus::Unhealthy;
+        Evidence {
+            is_ordered: false,
+            fails_for_fleet: is_new || self.fleet == HealthStatus::Unhealthy,
+            fails_here: is_new || fails_here,
+            is_unreachable: is_new || (fails_here && self.is_unreachable),
+        }
+    }
+}
+
+/// An active drain.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(crate) struct DrainOrder {
+    pub(super) given_at: SystemTime,
+    pub(super) below_floor: bool,
+}
+
+impl SteeringInput {
+    pub(crate) fn from_health(view: Option<&HealthView>, local_node: &NodeId) -> Self {
+        let Some(view) = view else {
+            return Self::Health(HealthResults::default());
+        };
+
+        let own = view
+            .opinions
+            .iter()
+            .find(|opinion| opinion.node == *local_node && !opinion.is_past);
+        Self::Health(HealthResults {
+            fleet: view.verdict,
+            own: own.map(|own| own.health.status).unwrap_or_default(),
+            is_unreachable: own.is_some_and(|own| own.health.is_unreachable),
+        })
+    }
+
+    pub(crate) fn from_pool_check(pool: &str, result: Option<&Health>) -> Self {
+        let results = result.map(|health| HealthResults {
+            fleet: health.status,
+            own: health.status,
+            is_unreachable: health.is_unreachable,
+        });
+        Self::PoolCheck(pool.into(), results)
+    }
+
+    pub(crate) fn from_circuit(view: Option<&CircuitView>, local_node: &NodeId) -> Self {
+        let Some(view) = view.filter(|view| !view.allows_requests_from(local_node)) else {
+            return Self::Circuit(HealthResults::default());
+        };
+
+        let is_own = view.opinions.iter().any(|opinion| {
+            opinion.node == *local_node && opinion.breaker.state != CircuitState::Closed
+        });
+        let own = if is_own {
+            HealthStatus::Unhealthy
+        } else {
+            HealthStatus::Unknown
+        };
+
+        Self::Circuit(HealthResults {
+            fleet: HealthStatus::Unhealthy,
+            own,
+            is_unreachable: is_own,
+        })
+    }
+
+    pub(crate) fn from_drain(view: Option<&DrainView>) -> Self {
+        let orders = view.map_or(&[][..], |view| &view.orders);
+        let below_floor = orders.iter().any(|order| order.drain.below_floor);
+        let given_at = orders.iter().map(|order| order.given_at).min();
+
+        Self::Drain(given_at.map(|given_at| DrainOrder {
+            given_at,
+            below_floor,
+        }))
+    }
+}

@@ -1,0 +1,88 @@
+//! The decisions that must survive a restart: the applied orders, and whether the node is frozen.
+//! Without them a restart would put back a drained backend, apply held removals, and unfreeze the
+//! node.
+
+use std::{collections::BTreeMap, sync::Arc};
+
+use serde::{Deserialize, Serialize};
+
+use super::{Steering, member::Orders};
+use crate::lb::live_nodes::MonoTime;
+use crate::util::compact_sort::CollectMap as _;
+use crate::wire::decoder;
+
+const FORMAT: u32 = 1;
+
+#[derive(Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub(crate) struct SavedSteering {
+    format: u32,
+    frozen: Option<bool>,
+    obeyed: BTreeMap<String, Orders>,
+    /// Always empty. 0.1.1 needs the field.
+    sizes: BTreeMap<String, usize>,
+}
+
+impl SavedSteering {
+    pub(crate) fn encode(&self) -> Vec<u8> {
+        rmp_serde::to_vec_named(self).expect("strings, numbers and maps can be encoded")
+    }
+
+    pub(crate) fn decode(bytes: &[u8]) -> Result<Self, String> {
+        let saved: Self =
+            decoder::from_slice(bytes).map_err(|_| "it is damaged, or another program's")?;
+        match saved.format {
+            FORMAT => Ok(saved),
+            other => Err(format!(
+                "it has format {other}, and this version reads format {FORMAT}"
+            )),
+        }
+    }
+}
+
+impl Steering {
+    /// The revision number of the state to save; `None` if this node simply follows the fleet.
+    pub(crate) fn revision(&self) -> Option<u64> {
+        let has_decided = self.has_synced || self.is_restored || self.is_frozen();
+        (self.may_deviate() && has_decided).then_some(self.revision)
+    }
+
+    pub(crate) fn saved_state(&self) -> Option<SavedSteering> {
+        self.revision()?;
+
+        let applied_orders = self
+            .members
+            .iter()
+            .filter(|(_, member)| member.applied != Orders::default())
+            .map(|(name, member)| (name.to_string(), member.applied.clone()))
+            .collect_map();
+        Some(SavedSteering {
+            format: FORMAT,
+            frozen: self.frozen,
+            obeyed: applied_orders,
+            sizes: BTreeMap::new(),
+        })
+    }
+
+    /// Resumes from a saved state, before any input has arrived.
+    pub(crate) fn restore(&mut self, saved: SavedSteering, now: MonoTime) {
+        self.frozen = saved.frozen;
+        if !self.may_deviate() {
+            return;
+        }
+
+        self.is_restored = true;
+        for (name, mut applied) in saved.obeyed {
+            let member = self.members.entry(Arc::from(name)).or_default();
+
+            // The networks may have been narrowed since, so the saved entry is tested like a listed
+            // one.
+            member.listed = applied.entry.take();
+            applied.entry = member.desired_orders(&self.rules.networks).entry;
+            member.listed = None;
+
+            member.applied = applied;
+        }
+
+        self.recompute_many(self.members.keys().cloned().collect(), now);
+    }
+}

@@ -1,0 +1,155 @@
+//! Runs a *feed*: the background work that keeps a *follower*, a table or a node's maps, up to date
+//! with the store.
+//!
+//! A feed has a thread, so that its follower needs no runtime; it begins with the cluster's first
+//! `start`. In tests on paused time it is a task instead, because paused time would advance without
+//! waiting for a thread.
+
+use std::sync::atomic::{AtomicBool, Ordering::SeqCst};
+use std::sync::{Arc, OnceLock, Weak};
+use std::task::{Context, Poll, Wake, Waker};
+use std::{future::poll_fn, ops::ControlFlow, thread::Thread, time::Duration};
+
+use tokio::{
+    runtime::Handle,
+    time::{Instant, timeout},
+};
+
+use crate::Error;
+use crate::driver::{Driver, Threads, core_clock};
+use crate::util::{clock, task::boxed};
+
+/// Monotonic time since the follower was created.
+pub(crate) type MonoTime = Duration;
+/// The result of a feed's work: either the feed ends, or it sleeps until it is woken or the delay
+/// has passed.
+pub(crate) type NextWake = ControlFlow<(), Option<Duration>>;
+type FeedWork = dyn FnMut(&mut Context<'_>) -> NextWake + Send;
+
+#[derive(Clone, Copy)]
+pub(crate) enum FeedThread {
+    /// The node's background thread, which drains depend on.
+    Shared,
+    /// A thread of this name, for work that runs the application's code or has no bound.
+    Dedicated(&'static str),
+}
+
+/// A follower's connection to its node and its feed. It keeps neither alive.
+pub(crate) struct FeedLink {
+    driver: Weak<Driver>,
+    threads: Arc<Threads>,
+    created_at: Instant,
+    /// The runtime whose paused time is the cluster's, in a test.
+    paused_runtime: Option<Handle>,
+    waker: OnceLock<Waker>,
+    /// The id of the feed's job, if it had to wait for its thread.
+    job_id: OnceLock<u64>,
+    is_closed: AtomicBool,
+}
+
+impl FeedLink {
+    pub(crate) fn new(driver: &Arc<Driver>) -> Self {
+        Self {
+            driver: Arc::downgrade(driver),
+            threads: Arc::clone(driver.threads()),
+            created_at: clock::monotonic(),
+            paused_runtime: core_clock::paused_runtime(),
+            waker: OnceLock::new(),
+            job_id: OnceLock::new(),
+            is_closed: AtomicBool::new(false),
+        }
+    }
+
+    pub(crate) fn driver(&self) -> Option<Arc<Driver>> {
+        self.driver.upgrade()
+    }
+
+    pub(crate) fn now(&self) -> MonoTime {
+        // A subscriber's thread has no runtime, and would read a clock that is not paused.
+        let _clock = self.paused_runtime.as_ref().map(Handle::enter);
+        self.to_mono_time(clock::monotonic())
+    }
+
+    pub(crate) fn to_mono_time(&self, instant: Instant) -> MonoTime {
+        instant.saturating_duration_since(self.created_at)
+    }
+
+    /// Whether the cluster's first `start` has given the feed its thread.
+    pub(crate) fn has_started(&self) -> bool {
+        self.threads.has_started()
+    }
+
+    /// Calls `work` in the background whenever it is due, until it returns `Break`.
+    pub(crate) fn spawn(&self, thread: FeedThread, work: Box<FeedWork>) -> Result<(), Error> {
+        let spawned = match thread {
+            FeedThread::Dedicated(name) if self.paused_runtime.is_none() => {
+                self.threads.run(name, || run_on_thread(work))
+            }
+            _ => self.threads.run_task(boxed(run_as_task(work))),
+        };
+
+        let job_id = spawned.map_err(|source| Error::NoThread { source })?;
+        if let Some(job_id) = job_id {
+            self.job_id.get_or_init(|| job_id);
+        }
+        Ok(())
+    }
+
+    /// Stores the feed's waker, which is the same each time, and returns whether it is new. The
+    /// feed calls this before it looks for work.
+    pub(crate) fn set_waker(&self, cx: &Context<'_>) -> bool {
+        self.waker.set(cx.waker().clone()).is_ok()
+    }
+
+    /// Wakes the feed, so that it asks the follower again for its work and its next timeout.
+    pub(crate) fn wake(&self) {
+        if let Some(waker) = self.waker.get() {
+            waker.wake_by_ref();
+        }
+    }
+
+    /// Ends the feed once its current work is done.
+    pub(crate) fn close(&self) {
+        self.is_closed.store(true, SeqCst);
+        self.wake();
+        self.threads.cancel_deferred(self.job_id.get().copied());
+    }
+
+    pub(crate) fn is_closed(&self) -> bool {
+        self.is_closed.load(SeqCst)
+    }
+}
+
+fn run_on_thread(mut work: Box<FeedWork>) {
+    let waker = Waker::from(Arc::new(Unpark(std::thread::current())));
+    let mut cx = Context::from_waker(&waker);
+
+    while let ControlFlow::Continue(delay) = work(&mut cx) {
+        match delay {
+            Some(delay) => std::thread::park_timeout(delay),
+            None => std::thread::park(),
+        }
+    }
+}
+
+async fn run_as_task(mut work: Box<FeedWork>) {
+    while let ControlFlow::Continue(delay) = poll_fn(|cx| Poll::Ready(work(cx))).await {
+        // The future is pending once. The task is polled again only after it was woken.
+        let mut first_poll = Some(Poll::Pending);
+        let woken = poll_fn(|_| first_poll.take().unwrap_or(Poll::Ready(())));
+
+        match delay {
+            Some(Duration::ZERO) => tokio::task::yield_now().await,
+            Some(delay) => _ = timeout(delay, woken).await,
+            None => woken.await,
+        }
+    }
+}
+
+struct Unpark(Thread);
+
+impl Wake for Unpark {
+    fn wake(self: Arc<Self>) {
+        self.0.unpark();
+    }
+}

@@ -1,0 +1,525 @@
+//! Splits the ring into ranges and chooses a relay for each.
+
+use std::{iter, sync::Arc};
+
+use super::helpers::route_through_helpers;
+use super::{Batch, Disseminator, Route, batching::BATCH_INTERVAL};
+use crate::proto::membership::{Swim, table::members};
+use crate::proto::{Context, Member, Members, Protocol, RingPlace, Timer};
+use crate::wire::Span;
+use crate::wire::path::FAR_RTT_MIN;
+use crate::{NodeId, NodeStatus};
+
+/// The fanout. For the same bytes, 8 needs fewer levels than 4 and so has fewer chances of loss.
+/// Among 1,000 simulated nodes an update takes about one copy for each, where gossip in rounds
+/// takes 16.
+const FANOUT: usize = 8;
+/// The fanout for a short batch of records at a node that awaits no ack. Sending a copy takes less
+/// time than another hop.
+const WIDE_FANOUT: usize = 32;
+/// Random draws before falling back to a full scan.
+const DRAWS_MAX: usize = 4;
+
+/// The routes of one batch from this node, as they are chosen.
+struct Routing<'a> {
+    batch: &'a Batch,
+    disseminator: &'a Disseminator,
+    fanout: usize,
+    is_meshed: bool,
+    /// Other zones get the batch twice.
+    has_second_copies: bool,
+    routes: Vec<Route>,
+    /// The routes that get the batch again, because there is no second relay.
+    repeated: Vec<Route>,
+}
+
+impl Protocol {
+    /// Splits `span` among relays; without a span, the entire ring, zone by zone.
+    pub(super) fn delegate(
+        &mut self,
+        batch: &Arc<Batch>,
+        span: Option<&Span>,
+        from: Option<&NodeId>,
+    ) {
+        let ring = self.cx.members.take_ring();
+        let is_meshed = self.cx.is_meshed();
+        if span.is_none() {
+            self.disseminator.remember_own(&self.cx, batch);
+        }
+
+        let has_second_copies = self
+            .disseminator
+            .second_copies
+            .grant(batch, self.cx.now.time);
+        let fanout = if batch.is_light() && self.disseminator.handoffs.is_empty() {
+            WIDE_FANOUT
+        } else {
+            FANOUT
+        };
+
+        let mut routing = Routing {
+            batch,
+            disseminator: &self.disseminator,
+            fanout,
+            is_meshed,
+            has_second_copies,
+            routes: Vec::new(),
+            repeated: Vec::new(),
+        };
+        match span {
+            Some(span) => routing.cover_span(&mut self.cx, &ring, span, from),
+            None => routing.cover_ring(&mut self.cx, &self.swim, &ring, from),
+        }
+        let mut routes = routing.routes;
+
+        for route in routing.repeated {
+            let copy = (Arc::clone(batch), route);
+            self.disseminator.second_copies.waiting.push(copy);
+
+            let next_flush = self.cx.now.time + BATCH_INTERVAL;
+            self.cx.io.timers.set_at_latest(Timer::Flush, next_flush);
+        }
+
+        if self.swim.indirect_paths.has_paths() {
+            let helpers_into = |span: &Span| {
+                let places = members::within(&ring, span);
+                self.swim.indirect_paths.helpers_into(&self.cx, places)
+            };
+            let detours = route_through_helpers(&self.cx.members, batch, &mut routes, helpers_into);
+            self.cx.io.counters.detours += detours;
+        }
+
+        let may_detour = span.is_none_or(|span| self.cx.members.me().is_within(span));
+        let except: Vec<_> = iter::once(&batch.origin).chain(from).cloned().collect();
+        for Route { to, span, .. } in routes.iter_mut().filter(|route| !route.leaf) {
+            avoid_dial(&mut self.cx, &ring, span, &except, to, may_detour);
+        }
+
+        // Members that still await their first dial catch up by push-pull. But in a small cluster,
+        // a few handshakes cost less than a write that stays at its writer for a second. A node
+        // that leaves has no later chance.
+        let is_small_cluster = ring.len() <= FANOUT;
+        let is_leaving = self.cx.members.me().body.left;
+        let dials_now = (batch.has_local_writes && is_small_cluster) || is_leaving;
+        self.cx.members.put_ring(ring);
+        if !dials_now && is_meshed {
+            routes.retain(|route| {
+                !self
+                    .swim
+                    .should_wait_for_dial(&self.cx, &self.sync_state, &route.to)
+            });
+        }
+
+        for route in routes {
+            self.hand_off(batch, route, may_detour);
+        }
+    }
+}
+
+impl Routing<'_> {
+    /// Finds the routes for a range that this node was asked to serve.
+    fn cover_span(
+        &mut self,
+        cx: &mut Context,
+        ring: &[RingPlace],
+        span: &Span,
+        from: Option<&NodeId>,
+    ) {
+        let is_entire_zone = span.lo == 0 && span.hi == u64::MAX;
+        if is_entire_zone && span.zone != *cx.members.my_zone() {
+            // This node is the origin's helper, and one copy crosses from here too.
+            let nodes: Vec<_> = members::within(ring, span).iter().collect();
+            self.assign(cx, &nodes, span.clone());
+        } else {
+            self.split(cx, ring, span, from);
+        }
+    }
+
+    /// Finds the routes for the entire ring, zone by zone.
+    fn cover_ring(
+        &mut self,
+        cx: &mut Context,
+        swim: &Swim,
+        ring: &[RingPlace],
+        from: Option<&NodeId>,
+    ) {
+        let my_zone = cx.members.me().body.zone.clone();
+
+        for zone in ring.chunk_by(|a, b| a.zone == b.zone) {
+            if swim.lost_zones.contains(&zone[0].zone) {
+                continue; // push-pull catches the zone up when it returns
+            }
+
+            let zone_span = Span {
+                zone: zone[0].zone.clone(),
+                lo: 0,
+                hi: u64::MAX,
+            };
+            if zone_span.zone == my_zone {
+                self.split(cx, zone, &zone_span, from);
+            } else {
+                // Another zone is one range, so that its relay makes the copies there.
+                let nodes: Vec<_> = zone.iter().collect();
+                self.assign(cx, &nodes, zone_span);
+            }
+        }
+    }
+
+    fn add(&mut self, to: NodeId, span: Span) {
+        self.routes.push(Route {
+            to,
+            span,
+            leaf: false,
+        });
+    }
+
+    /// Cuts a range of one zone into about `fanout` ranges, and finds a relay for each.
+    fn split(&mut self, cx: &mut Context, ring: &[RingPlace], span: &Span, from: Option<&NodeId>) {
+        let batch = self.batch;
+        let nodes: Vec<_> = members::within(ring, span)
+            .iter()
+            .filter(|place| place.node_id != batch.origin && Some(&place.node_id) != from)
+            .collect();
+        if nodes.is_empty() {
+            return;
+        }
+
+        // Ranges must exclude nodes that have the batch, or a relay with a different view would
+        // send it back.
+        let mut holes: Vec<_> = [Some(cx.members.my_id()), Some(&batch.origin), from]
+            .into_iter()
+            .flatten()
+            .map(|id| cx.members.position_of(id))
+            .collect();
+        holes.sort_unstable();
+
+        let size = nodes.len().div_ceil(self.fanout);
+        let mut lo = span.lo;
+        let mut start = 0;
+        while start < nodes.len() {
+            let first = nodes[start].hash;
+
+            // The range lies between the holes on either side of its first node.
+            if let Some(hole_before) = holes.iter().rev().find(|hole| **hole < first) {
+                lo = lo.max(hole_before.saturating_add(1));
+            }
+            let hole_after = holes.iter().find(|hole| **hole > first).copied();
+            let stretch_end =
+                nodes.partition_point(|node| hole_after.is_none_or(|hole| node.hash < hole));
+            let stretch = &nodes[start..stretch_end];
+            let end = start + self.first_range_len(&cx.members, stretch, size);
+
+            // Extend to the next range, to cover members that this node does not know.
+            let mut hi = span.hi;
+            if let Some(next) = nodes.get(end) {
+                hi = hi.min(next.hash.saturating_sub(1));
+            }
+            if let Some(hole) = hole_after {
+                hi = hi.min(hole - 1);
+            }
+            hi = hi.max(nodes[end - 1].hash);
+
+            let range = Span {
+                zone: span.zone.clone(),
+                lo,
+                hi,
+            };
+            self.assign(cx, &nodes[start..end], range);
+
+            lo = hi.saturating_add(1);
+            start = end;
+        }
+    }
+
+    /// The length of the first range in a stretch of the ring, ideally `size`. In the overlay it
+    /// ends halfway between two connected members, so that every range has one.
+    fn first_range_len(&self, members: &Members, stretch: &[&RingPlace], size: usize) -> usize {
+        if self.is_meshed {
+            return size.min(stretch.len());
+        }
+
+        let mut relays =
+            (0..stretch.len()).filter(|index| members.can_relay(&stretch[*index].node_id));
+        let Some(mut last) = relays.next() else {
+            return stretch.len();
+        };
+
+        for next in relays {
+            if next >= size {
+                return last.midpoint(next) + 1;
+            }
+            last = next;
+        }
+
+        stretch.len()
+    }
+
+    /// Assigns a range to one relay or two. Suspects get copies but never relay.
+    fn assign(&mut self, cx: &mut Context, nodes: &[&RingPlace], span: Span) {
+        let Some(relay) = choose_relay(cx, nodes, &[]) else {
+            self.add_leaves(nodes, &span);
+            return;
+        };
+
+        if self.is_reached_better_without(cx, &relay, nodes.len()) {
+            self.serve_directly(&cx.members, nodes, &span);
+            return;
+        }
+
+        if !self.batch.urgent && span.zone == *cx.members.my_zone() {
+            self.add(relay, span);
+            return;
+        }
+
+        let may_dial = self.batch.urgent && self.is_meshed;
+        let second = choose_relay(cx, nodes, std::slice::from_ref(&relay));
+        let second = second.filter(|second| may_dial || cx.members.can_relay(second));
+        self.assign_among(&cx.members, relay, second, span);
+    }
+
+    /// Gives each node of a range its own copy, with nothing to relay.
+    fn add_leaves(&mut self, nodes: &[&RingPlace], span: &Span) {
+        for node in nodes {
+            let span = Span {
+                zone: span.zone.clone(),
+                lo: node.hash,
+                hi: node.hash,
+            };
+            self.routes.push(Route {
+                to: node.node_id.clone(),
+                span,
+                leaf: true,
+            });
+        }
+    }
+
+    /// Uses the quicker of two relays, so that a slow node relays little. The other gets any second
+    /// copy.
+    fn assign_among(
+        &mut self,
+        members: &Members,
+        mut relay: NodeId,
+        mut other: Option<NodeId>,
+        span: Span,
+    ) {
+        let streams = &self.disseminator.streams;
+        if let Some(other) = &mut other
+            && streams.delay(members, other) < streams.delay(members, &relay)
+        {
+            std::mem::swap(other, &mut relay);
+        }
+
+        let crosses_twice = self.crosses_twice(members, &relay, other.as_ref(), &span);
+        match other {
+            Some(other) if self.batch.urgent || crosses_twice => self.add(other, span.clone()),
+            None if crosses_twice && members.can_relay(&relay) => {
+                self.repeated.push(Route {
+                    to: relay.clone(),
+                    span: span.clone(),
+                    leaf: false,
+                });
+            }
+            _ => {}
+        }
+
+        self.add(relay, span);
+    }
+
+    /// Whether a range in another zone gets a second copy of the batch.
+    fn crosses_twice(
+        &self,
+        members: &Members,
+        relay: &NodeId,
+        other: Option<&NodeId>,
+        span: &Span,
+    ) -> bool {
+        if !self.has_second_copies || span.zone == *members.my_zone() {
+            return false;
+        }
+
+        // Between near zones a retry is quick, and the traffic is often billed.
+        let round_trip = members.get(relay).and_then(Member::rtt);
+        if round_trip.is_some_and(|rtt| rtt.min < FAR_RTT_MIN) {
+            return false;
+        }
+
+        let mut relays = iter::once(relay).chain(other);
+        relays.any(|relay| self.disseminator.has_capacity_for_copy(relay))
+    }
+
+    /// Whether to serve a range directly, because its relay would hand parts back.
+    fn is_reached_better_without(&self, cx: &Context, relay: &NodeId, node_count: usize) -> bool {
+        self.is_meshed && node_count > 1 && self.disseminator.help_requests.needs_help(cx, relay)
+    }
+
+    /// Sends a copy to each connected node of a range, and one to each run of unconnected nodes.
+    fn serve_directly(&mut self, members: &Members, nodes: &[&RingPlace], span: &Span) {
+        let is_direct = |place: &RingPlace| members.is_direct(&place.node_id);
+
+        let mut lo = span.lo;
+        for part in nodes.chunk_by(|a, b| !is_direct(a) && !is_direct(b)) {
+            let last = part[part.len() - 1];
+            let next = nodes.iter().find(|node| node.hash > last.hash);
+            let hi = next.map_or(span.hi, |next| next.hash - 1);
+
+            let range = Span {
+                zone: span.zone.clone(),
+                lo,
+                hi,
+            };
+            self.add(part[0].node_id.clone(), range);
+            lo = hi.saturating_add(1);
+        }
+    }
+}
+
+/// Chooses a random alive member, preferring connected ones.
+pub(super) fn choose_relay(
+    cx: &mut Context,
+    nodes: &[&RingPlace],
+    except: &[NodeId],
+) -> Option<NodeId> {
+    // A few draws usually suffice and avoid a full scan.
+    for _ in 0..nodes.len().min(DRAWS_MAX) {
+        let place = nodes[cx.io.rng.usize(..nodes.len())];
+        if is_candidate(&cx.members, place, except, true) {
+            return Some(place.node_id.clone());
+        }
+    }
+
+    for is_direct in [true, false] {
+        let candidates: Vec<_> = nodes
+            .iter()
+            .filter(|place| is_candidate(&cx.members, place, except, is_direct))
+            .collect();
+
+        if !candidates.is_empty() {
+            let index = cx.io.rng.usize(..candidates.len());
+            return Some(candidates[index].node_id.clone());
+        }
+    }
+
+    None
+}
+
+/// Whether a member is alive, not excepted, and connected or not as `is_direct` requires.
+fn is_candidate(members: &Members, place: &RingPlace, except: &[NodeId], is_direct: bool) -> bool {
+    if except.contains(&place.node_id) {
+        return false;
+    }
+
+    members
+        .get(&place.node_id)
+        .is_some_and(|member| member.status == NodeStatus::Alive && member.is_direct() == is_direct)
+}
+
+/// Routes greedily through the overlay: to the connected member nearest to the range, if it is
+/// nearer than this node, so there are no loops. Failing that, to the range's nearest member, whose
+/// connection is worth keeping.
+fn route_greedily(
+    cx: &mut Context,
+    ring: &[RingPlace],
+    span: &Span,
+    except: &[NodeId],
+    to: &mut NodeId,
+) {
+    let me = cx.members.me();
+    if span.zone != me.body.zone {
+        return;
+    }
+
+    let my_distance = distance_to(span, me.ring_position);
+    let vicinity = Span {
+        zone: span.zone.clone(),
+        lo: span.lo.saturating_sub(my_distance),
+        hi: span.hi.saturating_add(my_distance),
+    };
+
+    let nearest_relay = untried_within(ring, &vicinity, except)
+        .filter(|place| distance_to(span, place.hash) < my_distance)
+        .filter(|place| cx.members.can_relay(&place.node_id))
+        .min_by_key(|place| distance_to(span, place.hash));
+    if let Some(relay) = nearest_relay {
+        *to = relay.node_id.clone();
+        cx.io.counters.detours += 1;
+        return;
+    }
+
+    let nearest_inside = untried_within(ring, span, except)
+        .filter(|place| is_alive(&cx.members, &place.node_id))
+        .min_by_key(|place| place.hash.abs_diff(me.ring_position));
+    if let Some(place) = nearest_inside {
+        *to = place.node_id.clone();
+    }
+}
+
+/// The distance from a hash to the nearer end of a range, or zero inside the range.
+fn distance_to(span: &Span, hash: u64) -> u64 {
+    let below = span.lo.saturating_sub(hash);
+    let above = hash.saturating_sub(span.hi);
+    below.max(above)
+}
+
+fn untried_within<'a>(
+    ring: &'a [RingPlace],
+    span: &Span,
+    except: &[NodeId],
+) -> impl Iterator<Item = &'a RingPlace> {
+    members::within(ring, span)
+        .iter()
+        .filter(|place| !except.contains(&place.node_id))
+}
+
+pub(super) fn is_alive(members: &Members, id: &NodeId) -> bool {
+    members
+        .get(id)
+        .is_some_and(|member| member.status == NodeStatus::Alive)
+}
+
+/// The members of a range's zone, outside the range, that can relay.
+fn relays_outside<'a>(
+    members: &'a Members,
+    ring: &[RingPlace],
+    span: &Span,
+    except: &[NodeId],
+) -> Vec<&'a Member> {
+    let part = members::range_within(ring, span);
+    let outside = ring[..part.start].iter().chain(&ring[part.end..]);
+
+    outside
+        .filter(|place| place.zone == span.zone && !except.contains(&place.node_id))
+        .filter_map(|place| members.get(&place.node_id))
+        .filter(|member| member.can_relay())
+        .collect()
+}
+
+/// Replaces an unconnected relay with a connected member outside the range, since a lost handshake
+/// costs a second.
+pub(super) fn avoid_dial(
+    cx: &mut Context,
+    ring: &[RingPlace],
+    span: &Span,
+    except: &[NodeId],
+    to: &mut NodeId,
+    may_detour: bool,
+) {
+    if cx.members.can_relay(to) {
+        return;
+    }
+
+    if !cx.is_meshed() {
+        route_greedily(cx, ring, span, except, to);
+        return;
+    }
+
+    // Only a node inside its own range may detour, which prevents loops.
+    if !may_detour {
+        return;
+    }
+
+    let candidates = relays_outside(&cx.members, ring, span, except);
+    if let Some(member) = cx.io.rng.choice(candidates) {
+        cx.io.counters.detours += 1;
+        *to = member.body.node_id.clone();
+    }
+}

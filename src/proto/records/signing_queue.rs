@@ -1,0 +1,336 @@
+//! Queues local records for a key that the core must not wait for, and spreads each once it is
+//! signed.
+//!
+//! The queue has one entry per key. A write that is overwritten while it waits is never signed. One
+//! that is overwritten while it is being signed is still sent, or a key that changes faster than it
+//! is signed would never spread.
+
+use std::{collections::BTreeMap, time::Duration};
+
+use bytes::Bytes;
+
+use super::path::RecordPath;
+use super::signing::{RecordKey, attach_proof, keeps_proof};
+use crate::proto::store::SendLane;
+use crate::proto::{Context, Now, Protocol, ProtocolConfig, Ranges, Store, Time, time::millis};
+use crate::wire::{Packet, Proof, RecordBatch, WireRecord, kind};
+use crate::{Error, NodeId, StateType};
+
+/// Queued bytes above which writes of signed types fail with `Error::Overloaded`. It bounds the
+/// queue's memory.
+const QUEUED_BYTES_MAX: usize = 16 * 1024 * 1024;
+/// An entry's approximate size without key and value.
+const ENTRY_OVERHEAD: usize = 128;
+/// The maximum number of ranges of superseded dots sent with a record. A push-pull covers the rest.
+const SUPERSEDED_RANGES_MAX: usize = 32;
+
+/// Orders the queue: first signatures before renewed ones, then by lane, then by arrival.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
+struct Rank {
+    is_renewal: bool,
+    lane: SendLane,
+    number: u64,
+}
+
+#[derive(Clone, Debug)]
+struct Entry {
+    state_type: StateType,
+    epoch: u64,
+    record: WireRecord,
+    /// The time from which the record's time to live counts.
+    read_at: Time,
+    /// Superseded dots that were never sent.
+    superseded: Ranges,
+    urgent: bool,
+}
+
+impl Entry {
+    fn queue_key(&self) -> (StateType, String) {
+        (self.state_type.clone(), self.record.key.to_string())
+    }
+
+    fn dot(&self) -> (u64, u64) {
+        (self.epoch, self.record.seq)
+    }
+
+    fn size(&self) -> usize {
+        ENTRY_OVERHEAD + self.record.key.len() + self.record.value.len()
+    }
+
+    /// A batch of this record alone, with its remaining time to live.
+    fn to_batch(&self, source: &NodeId, now: Now) -> RecordBatch {
+        let ttl_ms = match self.record.ttl_ms {
+            // Nodes of wire version 1 take a signed tombstone with a time for forged.
+            Some(ttl_ms) if !self.record.deleted => {
+                let elapsed = now.time.since(self.read_at);
+                let remaining = Duration::from_millis(ttl_ms).saturating_sub(elapsed);
+                Some(millis(remaining))
+            }
+            _ => None,
+        };
+
+        let records = vec![WireRecord {
+            ttl_ms,
+            ..self.record.clone()
+        }];
+        RecordBatch {
+            carried: self.superseded.to_wire(),
+            ..RecordBatch::new(&self.state_type, source, self.epoch, records)
+        }
+    }
+
+    /// Combines two writes of one key into the later.
+    fn merge(self, other: Self) -> Self {
+        let (mut later, earlier) = if self.dot() >= other.dot() {
+            (self, other)
+        } else {
+            (other, self)
+        };
+
+        later.urgent |= earlier.urgent;
+        if later.epoch == earlier.epoch {
+            later.superseded.union(&earlier.superseded);
+            if earlier.dot() != later.dot() && earlier.record.proof.is_empty() {
+                later.superseded.insert(earlier.record.seq);
+            }
+            later.superseded.truncate(SUPERSEDED_RANGES_MAX);
+        }
+
+        later
+    }
+}
+
+/// Local records that wait for their signatures.
+#[derive(Clone, Debug, Default)]
+pub(super) struct SigningQueue {
+    entries: BTreeMap<Rank, Entry>,
+    /// Invariant: maps exactly the keys in `entries` to their ranks.
+    ranks: BTreeMap<(StateType, String), Rank>,
+    last_number: u64,
+    bytes: usize,
+    /// The entry that the host is signing, and its proof without the signature.
+    signing: Option<(Rank, Entry, Proof)>,
+}
+
+impl SigningQueue {
+    pub(super) fn bytes(&self) -> usize {
+        self.bytes
+    }
+
+    /// Refuses a write of a signed type while too much waits for the key. Urgent ones are never
+    /// refused.
+    pub(super) fn check_backlog(
+        &self,
+        config: &ProtocolConfig,
+        state_type: &StateType,
+        urgent: bool,
+    ) -> Result<(), Error> {
+        let waiting = self.bytes;
+        if waiting > QUEUED_BYTES_MAX
+            && config.signs(state_type.as_str())
+            && SendLane::for_write(state_type, urgent) != SendLane::Urgent
+        {
+            return Err(Error::Overloaded {
+                waiting,
+                limit: QUEUED_BYTES_MAX,
+            });
+        }
+
+        Ok(())
+    }
+
+    /// Queues the records of a local batch that the current certificate has not signed, and removes
+    /// those without any signature. Returns whether the batch is still complete.
+    pub(super) fn add(
+        &mut self,
+        cx: &Context,
+        key: &RecordKey<'_>,
+        batch: &mut RecordBatch,
+        urgent: bool,
+    ) -> bool {
+        let state_type = StateType::from(&batch.state_type);
+        let epoch = batch.epoch;
+        let original_len = batch.records.len();
+
+        for record in &batch.records {
+            if keeps_proof(&cx.config, batch, record, key.chain_hash()) {
+                continue;
+            }
+
+            let superseded = std::mem::take(&mut batch.carried);
+            self.push(Entry {
+                state_type: state_type.clone(),
+                epoch,
+                record: record.clone(),
+                read_at: cx.now.time,
+                superseded: Ranges::from_wire(&superseded).unwrap_or_default(),
+                urgent,
+            });
+        }
+
+        batch.records.retain(|record| !record.proof.is_empty());
+        batch.records.len() == original_len
+    }
+
+    /// Selects the next entry that is still this node's record under its key, and returns the
+    /// message to sign.
+    fn begin_signing(
+        &mut self,
+        cx: &Context,
+        key: &RecordKey<'_>,
+        store: &Store,
+        me: &NodeId,
+    ) -> Option<Vec<u8>> {
+        loop {
+            let (rank, entry) = self.pop()?;
+
+            // The entry is skipped if a peer's record has won meanwhile, or this node has raised
+            // its epoch.
+            if store.register_epoch(&entry.state_type, &entry.record.key, me) != Some(entry.epoch) {
+                continue;
+            }
+
+            let batch = entry.to_batch(me, cx.now);
+            let (proof, message) = key.draft_proof(cx, &batch, &batch.records[0]);
+            self.signing = Some((rank, entry, proof));
+            return Some(message);
+        }
+    }
+
+    /// Puts the entry that is being signed back into the queue, with its rank.
+    pub(super) fn requeue_current(&mut self) {
+        if let Some((rank, entry, _)) = self.signing.take() {
+            self.insert(rank, entry);
+        }
+    }
+
+    fn push(&mut self, entry: Entry) {
+        if let Some((_, in_progress, _)) = &self.signing
+            && in_progress.state_type == entry.state_type
+            && in_progress.dot() == entry.dot()
+        {
+            return;
+        }
+
+        self.last_number += 1;
+        let rank = Rank {
+            is_renewal: !entry.record.proof.is_empty(),
+            lane: SendLane::for_write(&entry.state_type, entry.urgent),
+            number: self.last_number,
+        };
+        self.insert(rank, entry);
+    }
+
+    /// Inserts an entry. If its key is queued already, the two are merged, and get the earlier
+    /// rank.
+    fn insert(&mut self, mut rank: Rank, mut entry: Entry) {
+        let key = entry.queue_key();
+        if let Some(&queued_rank) = self.ranks.get(&key)
+            && let Some(queued) = self.entries.remove(&queued_rank)
+        {
+            self.bytes -= queued.size();
+            rank = Rank {
+                number: rank.number.min(queued_rank.number),
+                ..rank.min(queued_rank)
+            };
+            entry = queued.merge(entry);
+        }
+
+        self.bytes += entry.size();
+        self.ranks.insert(key, rank);
+        self.entries.insert(rank, entry);
+    }
+
+    fn pop(&mut self) -> Option<(Rank, Entry)> {
+        let (rank, entry) = self.entries.pop_first()?;
+        self.ranks.remove(&entry.queue_key());
+        self.bytes -= entry.size();
+        Some((rank, entry))
+    }
+
+    /// The number of the oldest entry that was never signed.
+    fn oldest_unsigned(&self) -> Option<u64> {
+        let queued = [SendLane::Urgent, SendLane::State, SendLane::Bulk]
+            .into_iter()
+            .filter_map(|lane| self.first_rank_from(lane));
+        let in_progress = self.signing.as_ref().map(|(rank, ..)| rank);
+
+        queued
+            .chain(in_progress)
+            .filter(|rank| !rank.is_renewal)
+            .map(|rank| rank.number)
+            .min()
+    }
+
+    /// The first rank in the queue that is not before a lane's unsigned entries.
+    fn first_rank_from(&self, lane: SendLane) -> Option<&Rank> {
+        let start = Rank {
+            is_renewal: false,
+            lane,
+            number: 0,
+        };
+        let (rank, _) = self.entries.range(start..).next()?;
+        Some(rank)
+    }
+}
+
+impl Protocol {
+    /// The number of the latest record queued for the key, if records of this type go there.
+    pub(crate) fn last_to_sign(&self, state_type: &StateType) -> Option<u64> {
+        if !self.cx.config.signs(state_type.as_str()) {
+            return None;
+        }
+
+        Some(self.signatures.queue.last_number)
+    }
+
+    /// The number of the oldest record that waits for its first signature.
+    pub(crate) fn oldest_to_sign(&self) -> Option<u64> {
+        self.signatures.queue.oldest_unsigned()
+    }
+
+    /// Returns the next record for the host to sign, one at a time. The host answers with
+    /// `handle_record_signature`.
+    pub(crate) fn poll_record_to_sign(&mut self, now: Now) -> Option<Vec<u8>> {
+        self.enter(now);
+        let queue = &mut self.signatures.queue;
+        if queue.entries.is_empty() || queue.signing.is_some() {
+            return None;
+        }
+
+        let key = RecordKey::new(&self.cx, &*self.crypto);
+        if self.signatures.backoff.blocked_until(&key, now).is_some() {
+            return None;
+        }
+
+        queue.begin_signing(&self.cx, &key, &self.store, &self.me)
+    }
+
+    /// Handles the signature for `poll_record_to_sign`; `None` if the key failed.
+    pub(crate) fn handle_record_signature(&mut self, signature: Option<Bytes>, now: Now) {
+        self.enter(now);
+        let Some(signature) = signature else {
+            self.signatures.backoff.on_failure(&mut self.cx);
+            self.signatures.queue.requeue_current();
+            return;
+        };
+
+        let Some((_, entry, proof)) = self.signatures.queue.signing.take() else {
+            return;
+        };
+
+        let mut batch = entry.to_batch(&self.me, now);
+        let proof = Proof { signature, ..proof };
+        attach_proof(&mut self.cx.io, &mut self.store, &mut batch, 0, &proof);
+
+        self.cx.io.counters.records_spread += 1;
+        self.on_new_dots(
+            &entry.state_type,
+            &batch.source,
+            entry.epoch,
+            RecordPath::Spread,
+        );
+        self.spread(Packet::with_part(kind::RECORDS, &batch), entry.urgent);
+        self.end_leave_if_spread();
+    }
+}
