@@ -17,11 +17,14 @@ const SYNC_TIMEOUT: Duration = Duration::from_secs(60);
 const POLL_INTERVAL: Duration = Duration::from_millis(100);
 
 /// Returns once every driver has dropped its receiver of `unwritten`, or the wait has timed out.
-pub(super) async fn files_written(cluster: &Cluster, unwritten: &watch::Sender<()>) {
+pub(super) async fn files_written(cluster: &Cluster, files_pending: &watch::Sender<()>) {
     let started_at = clock::now();
     let mut deadline = started_at + PEER_TIMEOUT;
 
-    while timeout(POLL_INTERVAL, unwritten.closed()).await.is_err() {
+    while timeout(POLL_INTERVAL, files_pending.closed())
+        .await
+        .is_err()
+    {
         let now = clock::now();
         if is_syncing(cluster) {
             deadline = (now + PEER_TIMEOUT).min(started_at + SYNC_TIMEOUT);

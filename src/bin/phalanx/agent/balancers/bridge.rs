@@ -116,7 +116,7 @@ impl Bridge {
 
         let is_observing = node.fleet.is_observing();
         let is_steering = balancer.is_some() && !is_observing;
-        let unwritten = if is_steering {
+        let files_pending = if is_steering {
             Some(node.unwritten.subscribe())
         } else {
             None
@@ -137,7 +137,7 @@ impl Bridge {
             node: node.clone(),
             name: balancer.as_ref().map_or(name, Balancer::name).into(),
             queries: balancer.as_ref().map(Balancer::load_queries),
-            unwritten,
+            unwritten: files_pending,
             start: StartPhase::Resolving,
             leaving: Some(node.leaving.subscribe()),
             is_final_poll: false,
@@ -257,28 +257,31 @@ impl Bridge {
         &mut self,
         balancer_has: impl Fn(&DesiredBackend) -> bool,
     ) -> Vec<Arc<DesiredBackend>> {
-        let mut targets: Vec<_> = self
+        let mut backends: Vec<_> = self
             .targets()
             .values()
             .flat_map(DesiredBackend::in_each_pool)
             .collect();
 
-        let servers: Vec<_> = targets
+        let servers: Vec<_> = backends
             .iter()
-            .filter(|target| balancer_has(target))
-            .map(|target| target.server())
+            .filter(|backend| balancer_has(backend))
+            .map(|backend| backend.server())
             .collect();
         self.follow_scopes(&servers);
 
-        for target in &mut targets {
-            if let Some(scoped) = self.scopes.apply_orders(&target.server_key(), Some(target)) {
-                *target = Arc::new(DesiredBackend {
+        for backend in &mut backends {
+            if let Some(scoped) = self
+                .scopes
+                .apply_orders(&backend.server_key(), Some(backend))
+            {
+                *backend = Arc::new(DesiredBackend {
                     weight: scoped.scope_weight.or(scoped.weight),
                     ..scoped
                 });
             }
         }
-        targets
+        backends
     }
 
     /// Decides on the orders for the scopes of the balancer's servers.
@@ -338,15 +341,15 @@ impl Bridge {
     pub(super) fn add_difference(
         &self,
         report: &mut BalancerReport,
-        target: &DesiredBackend,
+        backend: &DesiredBackend,
         text: &str,
     ) {
         let text = if self.is_observing() {
-            format!("{text}, with it {}", target.state)
+            format!("{text}, with it {}", backend.state)
         } else {
             text.into()
         };
-        report.view.differs.insert(target.name.clone(), text);
+        report.view.differs.insert(backend.name.clone(), text);
     }
 
     pub(super) fn has_drains(&self) -> bool {
@@ -384,23 +387,25 @@ impl Bridge {
     pub(super) fn report(&mut self, report: BalancerReport) {
         let BalancerReport {
             mut view,
-            evidence: mut facts,
-            former_gate: former,
-            check_results: findings,
+            evidence: mut evidence_by_target,
+            former_gate,
+            check_results,
             can_close,
         } = report;
 
         // Notes are shown only for reported backends, so a backend that is missing from the serving
         // process is reported too.
-        for name in self.other_backends(&view, &facts) {
-            facts.entry(name).or_insert_with(|| DrainEvidence {
-                gate: former.clone(),
-                ..DrainEvidence::default()
-            });
+        for name in self.other_backends(&view, &evidence_by_target) {
+            evidence_by_target
+                .entry(name)
+                .or_insert_with(|| DrainEvidence {
+                    gate: former_gate.clone(),
+                    ..DrainEvidence::default()
+                });
         }
 
         let pending_since = self.pending_since.take().unwrap_or_else(clock::now);
-        for (name, evidence) in facts {
+        for (name, evidence) in evidence_by_target {
             let is_pending = self.add_target_status(&mut view, name, evidence);
             if is_pending {
                 self.pending_since = Some(pending_since);
@@ -422,7 +427,8 @@ impl Bridge {
         // An observer's check results would steer the balancers of other nodes.
         if !self.is_observing() {
             let node = &self.node;
-            node.check_results.report(&node.fleet, &self.name, findings);
+            node.check_results
+                .report(&node.fleet, &self.name, check_results);
         }
         self.notify_fleet(|balancer| balancer.report_all(view));
 
@@ -493,14 +499,14 @@ impl Bridge {
             is_pending = true;
         }
 
-        let (notes, text) = match status {
+        let (details, text) = match status {
             DrainStatus::Drained { caveat } => (&mut view.caveats, caveat),
             DrainStatus::DrainedExceptOldWorker(worker) => (&mut view.old_workers, Some(worker)),
-            DrainStatus::Open { reason: detail } => (&mut view.lingering, detail),
-            DrainStatus::Unknown { reason: cause } => (&mut view.unknown, Some(cause)),
+            DrainStatus::Open { reason } => (&mut view.lingering, reason),
+            DrainStatus::Unknown { reason } => (&mut view.unknown, Some(reason)),
         };
         if let Some(text) = text {
-            notes.insert(name, text);
+            details.insert(name, text);
         }
 
         is_pending
@@ -537,19 +543,19 @@ impl Bridge {
     }
 
     fn save_ledger(&mut self) {
-        let Some((path, written)) = &mut self.ledger_file else {
+        let Some((path, saved_contents)) = &mut self.ledger_file else {
             return;
         };
 
-        let saved = self.drain_tracker.ledger.serialize();
-        if saved == *written {
+        let contents = self.drain_tracker.ledger.serialize();
+        if contents == *saved_contents {
             return;
         }
 
         // A directory that cannot be written is reported for the balancer's own file.
-        let result = replace(path, &saved);
+        let result = replace(path, &contents);
         if result.is_ok() {
-            *written = saved;
+            *saved_contents = contents;
         }
     }
 
@@ -621,14 +627,14 @@ impl Bridge {
 
     /// Waits for a change in the fleet, a query, or the end of the `delay`. Returns `false` when
     /// the agent stops.
-    pub(super) async fn wait(&mut self, timer: Duration) -> bool {
+    pub(super) async fn wait(&mut self, delay: Duration) -> bool {
         self.allow_boot();
 
         if self.is_final_poll {
             self.leaving = None;
         }
 
-        let mut timer = std::pin::pin!(tokio::time::sleep(timer));
+        let mut timer = std::pin::pin!(tokio::time::sleep(delay));
         loop {
             tokio::select! {
                 biased;

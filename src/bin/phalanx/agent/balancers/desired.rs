@@ -51,7 +51,7 @@ impl DesiredState {
     pub(super) fn is_ordered(&self, name: &str) -> bool {
         self.backends
             .get(name)
-            .is_some_and(|target| target.is_ordered())
+            .is_some_and(|backend| backend.is_ordered())
     }
 
     /// Returns the backends to read now.
@@ -81,11 +81,11 @@ impl DesiredState {
     pub(super) fn update(&mut self, view: &BackendView, node: &LocalNode) {
         let name = &view.name;
         let (address, is_pending) = node.names.address_for(view);
-        let mut new = DesiredBackend::new(view, address, &node.cluster.node_id(), &node.checks);
-        self.track_closing(view, &mut new);
+        let mut desired = DesiredBackend::new(view, address, &node.cluster.node_id(), &node.checks);
+        self.track_closing(view, &mut desired);
 
         let is_volatile =
-            new.host.is_some() || new.verdict.fails_for_fleet || view.health.fails_open;
+            desired.host.is_some() || desired.verdict.fails_for_fleet || view.health.fails_open;
         set_membership(&mut self.volatile, name, is_volatile);
         set_membership(&mut self.unresolved, name, is_pending);
 
@@ -96,16 +96,16 @@ impl DesiredState {
         self.track_hold(view);
 
         let blank = DesiredBackend::blank(name);
-        let old = self.backends.get(name).map_or(&blank, Arc::as_ref);
-        if *old == new {
+        let previous = self.backends.get(name).map_or(&blank, Arc::as_ref);
+        if *previous == desired {
             return;
         }
 
         self.has_changed = true;
-        if new == blank {
+        if desired == blank {
             self.backends.remove(name);
         } else {
-            self.backends.insert(name.clone(), Arc::new(new));
+            self.backends.insert(name.clone(), Arc::new(desired));
         }
     }
 

@@ -177,7 +177,7 @@ impl Balancers {
         fleet: &Fleet,
         names: &Names,
         setup: BalancerSetup<'_>,
-        ended: &watch::Receiver<bool>,
+        shutdown: &watch::Receiver<bool>,
     ) -> Self {
         let settings = setup.settings;
         let node = LocalNode {
@@ -192,7 +192,7 @@ impl Balancers {
             resolved: names.changes(),
             unwritten: watch::Sender::default(),
             leaving: watch::Sender::default(),
-            ended: ended.clone(),
+            ended: shutdown.clone(),
         };
 
         let inboxes = Arc::clone(&node.inboxes);
@@ -255,10 +255,12 @@ impl Balancers {
     /// Returns a future that ends once the balancers may start.
     pub(super) fn files_written(&self) -> impl Future<Output = ()> + use<> {
         let LocalNode {
-            cluster, unwritten, ..
+            cluster,
+            unwritten: files_pending,
+            ..
         } = self.node.clone();
 
-        async move { boot::files_written(&cluster, &unwritten).await }
+        async move { boot::files_written(&cluster, &files_pending).await }
     }
 
     /// Returns a future that lets each driver report once more. A node that leaves is lost unless
@@ -267,14 +269,14 @@ impl Balancers {
         let LocalNode {
             cluster,
             fleet,
-            leaving,
+            leaving: final_poll,
             ..
         } = self.node.clone();
 
         async move {
-            leaving.send_replace(());
+            final_poll.send_replace(());
             // If a driver is too busy to answer, its previous report remains in effect.
-            let _ = tokio::time::timeout(FINAL_POLL_TIMEOUT, leaving.closed()).await;
+            let _ = tokio::time::timeout(FINAL_POLL_TIMEOUT, final_poll.closed()).await;
             fleet.share_record(&cluster);
         }
     }

@@ -47,18 +47,18 @@ impl BalancerReport {
 
     /// Records why a listed backend is missing from what the balancer has loaded, unless an order
     /// says so.
-    pub(super) fn add_left_out(&mut self, target: &DesiredBackend, pool: &str) {
-        let (cause, reason) = match target.state {
+    pub(super) fn add_left_out(&mut self, backend: &DesiredBackend, pool: &str) {
+        let (cause, reason) = match backend.state {
             BackendState::Ready => (UnusedCause::Pending, "it is not loaded yet"),
             BackendState::Broken => (UnusedCause::Failing, "its circuit is open"),
-            BackendState::Down if target.awaits_check => {
+            BackendState::Down if backend.awaits_check => {
                 (UnusedCause::Failing, "it has not passed a check yet")
             }
             BackendState::Down => (UnusedCause::Failing, "its checks fail"),
             _ => return,
         };
 
-        self.add_unused(&target.name, Unused::new(pool, cause, reason));
+        self.add_unused(&backend.name, Unused::new(pool, cause, reason));
     }
 
     /// Sets `reason` as the balancer's error, unless the report has one already.

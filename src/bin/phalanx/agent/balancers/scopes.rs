@@ -13,15 +13,15 @@ use super::desired_backend::{DesiredBackend, DesiredBackends};
 pub(super) type ServerKey = (String, String);
 
 /// Whether a target is named like a scope, and has an order or a weight.
-fn is_scope_with_order(target: &DesiredBackend) -> bool {
-    target.name.contains(['/', ':'])
-        && (target.has_drain || target.is_ordered() || target.weight.is_some())
+fn is_scope_with_order(backend: &DesiredBackend) -> bool {
+    backend.name.contains(['/', ':'])
+        && (backend.has_drain || backend.is_ordered() || backend.weight.is_some())
 }
 
 /// Whether the server's pool would cross its floor without the server and those that are
 /// `taken_out` already.
-fn crosses_floor(fleet: &Fleet, taken_out: &[&PoolServer], server: &PoolServer) -> bool {
-    let mut servers: Vec<_> = taken_out
+fn crosses_floor(fleet: &Fleet, newly_excluded: &[&PoolServer], server: &PoolServer) -> bool {
+    let mut servers: Vec<_> = newly_excluded
         .iter()
         .map(|other| (other.name.clone(), Some(other.pool.clone())))
         .collect();
@@ -51,12 +51,12 @@ impl Scopes {
         &mut self,
         fleet: &Fleet,
         servers: &[PoolServer],
-        targets: &DesiredBackends,
+        backends: &DesiredBackends,
     ) {
-        let scopes: BTreeMap<&String, &DesiredBackend> = targets
+        let scopes: BTreeMap<&String, &DesiredBackend> = backends
             .values()
-            .filter(|target| is_scope_with_order(target))
-            .map(|target| (&target.name, &**target))
+            .filter(|backend| is_scope_with_order(backend))
+            .map(|backend| (&backend.name, &**backend))
             .collect();
 
         let previous = std::mem::take(self);
@@ -65,7 +65,7 @@ impl Scopes {
             return;
         }
 
-        let mut taken_out = Vec::new();
+        let mut newly_excluded = Vec::new();
         for server in servers {
             let orders: Vec<_> = server
                 .scopes()
@@ -82,11 +82,11 @@ impl Scopes {
                 let is_new = previous.has_started && !previous.excluded.contains(&key);
                 let is_forced = exclusions.iter().any(|order| order.below_floor);
 
-                if is_new && !is_forced && crosses_floor(fleet, &taken_out, server) {
+                if is_new && !is_forced && crosses_floor(fleet, &newly_excluded, server) {
                     self.hold_back(&exclusions, &server.pool);
                 } else {
                     if is_new {
-                        taken_out.push(server);
+                        newly_excluded.push(server);
                     }
                     self.excluded.insert(key.clone());
                 }

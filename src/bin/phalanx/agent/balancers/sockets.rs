@@ -244,8 +244,8 @@ mod tests {
         let text = "0: 0100007F:A411 0100007F:A412 01 0:0 0:0 0 0 0 7\n\
             1: 0000000000000000FFFF00000100007F:A411 0000000000000000FFFF00000100007F:A412 01 0:0 0:0 0 0 0 7";
 
-        let cuts = (0..=text.len()).flat_map(|end| text[..end].lines());
-        let open: BTreeSet<_> = cuts.filter_map(parse_row).collect();
+        let truncated_rows = (0..=text.len()).flat_map(|end| text[..end].lines());
+        let open: BTreeSet<_> = truncated_rows.filter_map(parse_row).collect();
 
         let expected = UpstreamConnection {
             remote: "127.0.0.1:42002".parse().unwrap(),

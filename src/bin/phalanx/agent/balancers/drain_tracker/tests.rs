@@ -120,12 +120,12 @@ fn a_backend_is_drained_only_if_all_three_conditions_are_met() {
         }
     }
 
-    let weak = DrainEvidence {
+    let unproven = DrainEvidence {
         gate: gates[1].clone(),
         ..DrainEvidence::default()
     };
     let caveat = Some("weak".into());
-    assert_eq!(evaluate_drain(weak), DrainStatus::Drained { caveat });
+    assert_eq!(evaluate_drain(unproven), DrainStatus::Drained { caveat });
 }
 
 #[test]

@@ -23,9 +23,9 @@ pub(in crate::agent::balancers) async fn diagnose(settings: &HaProxySettings) ->
     let mut errors = Vec::new();
     let mut warnings = Vec::new();
 
-    let report = runtime_state(&settings.socket, &[]).await;
-    match &report {
-        Ok(report) if report.process.is_some() => {}
+    let reply = runtime_state(&settings.socket, &[]).await;
+    match &reply {
+        Ok(runtime) if runtime.process.is_some() => {}
         Ok(_) => warnings.push(format!("{socket} is not HAProxy's stats socket")),
         Err(error) => {
             warnings.push(format!(
@@ -56,10 +56,10 @@ pub(in crate::agent::balancers) async fn diagnose(settings: &HaProxySettings) ->
         ));
     }
 
-    if let Ok(report) = report
-        && let Some(id) = report.process
+    if let Ok(runtime) = reply
+        && let Some(id) = runtime.process
     {
-        warnings.extend(report.refusal());
+        warnings.extend(runtime.refusal());
 
         let worker = HaProxyProcesses::default()
             .on_new_worker(id, settings)
@@ -76,7 +76,7 @@ pub(in crate::agent::balancers) async fn diagnose(settings: &HaProxySettings) ->
 
         let mut config = ConfigFiles::default();
         config.locate(settings.config.as_deref(), worker);
-        warnings.extend(unmet_requirements(settings, &report, &config));
+        warnings.extend(unmet_requirements(settings, &runtime, &config));
     }
 
     BalancerDiagnosis { errors, warnings }
@@ -125,10 +125,10 @@ fn check_state_file_access(worker: HostProcess, file: &Path, warnings: &mut Vec<
 /// The manual's requirements that the configuration does not meet, each with its consequence.
 fn unmet_requirements(
     settings: &HaProxySettings,
-    report: &RuntimeState,
+    runtime: &RuntimeState,
     config: &ConfigFiles,
 ) -> Vec<String> {
-    let sections = report.sections(settings);
+    let sections = runtime.sections(settings);
     let missing = settings
         .pools
         .iter()
@@ -168,8 +168,8 @@ fn unmet_requirements(
             continue;
         };
 
-        for text in section_problems(section, &rows, settings, config) {
-            warnings.push(format!("section {pool} {text}"));
+        for problem in section_problems(section, &rows, settings, config) {
+            warnings.push(format!("section {pool} {problem}"));
         }
     }
 

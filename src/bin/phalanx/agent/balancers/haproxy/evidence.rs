@@ -99,8 +99,8 @@ impl HaProxy {
                 continue;
             }
 
-            let target = self.bridge.targets().get(&name);
-            if target.is_none_or(|target| target.is_ready()) {
+            let backend = self.bridge.targets().get(&name);
+            if backend.is_none_or(|backend| backend.is_ready()) {
                 append_note(
                     &mut report.view.unusable,
                     &name,
@@ -174,10 +174,14 @@ impl HaProxy {
             return Vec::new();
         };
 
-        let targets = self.bridge.targets();
+        let backends = self.bridge.targets();
         counted
             .difference(current)
-            .filter(|scope| targets.get(*scope).is_some_and(|target| target.has_drain))
+            .filter(|scope| {
+                backends
+                    .get(*scope)
+                    .is_some_and(|backend| backend.has_drain)
+            })
             .cloned()
             .collect()
     }
@@ -221,14 +225,17 @@ impl HaProxy {
             .map(|row| (row.pool(), row.address()))
             .collect();
 
-        let targets = self.bridge.targets();
-        if !targets.values().any(|target| target.is_closing) {
+        let backends = self.bridge.targets();
+        if !backends.values().any(|backend| backend.is_closing) {
             return;
         }
 
         let is_closing = |(pool, name): &ServerId, address: SocketAddr| {
             let has_closing_address = closing.contains(&(pool, Some(address)));
-            has_closing_address || targets.get(&**name).is_some_and(|target| target.is_closing)
+            has_closing_address
+                || backends
+                    .get(&**name)
+                    .is_some_and(|backend| backend.is_closing)
         };
         self.processes.close_connections(workers, is_closing).await;
     }

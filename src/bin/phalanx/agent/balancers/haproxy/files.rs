@@ -131,11 +131,11 @@ impl StateFiles {
 
     pub(super) fn save(
         &mut self,
-        report: &RuntimeState,
+        runtime: &RuntimeState,
         applied: &BTreeMap<&ServerId, &AppliedState>,
         config: &ConfigFiles,
     ) -> Result<(), String> {
-        let rows = state_rows(report, applied, config);
+        let rows = state_rows(runtime, applied, config);
         let mut state_text = STATE_HEADER.to_owned();
         for (server_id, row) in rows {
             let _ = writeln!(state_text, "{row}");
@@ -143,7 +143,7 @@ impl StateFiles {
         }
 
         // A failure to write the notes file must not keep the state file from being written.
-        let notes_text = format_notes_file(&report.rows, applied);
+        let notes_text = format_notes_file(&runtime.rows, applied);
         let notes_result = write_if_changed(&self.notes_path, &notes_text, &mut self.notes_hash);
         if let Some(path) = &self.state_path {
             write_if_changed(path, &state_text, &mut self.state_hash)?;
@@ -197,11 +197,11 @@ fn format_notes_file(rows: &[Row], applied: &BTreeMap<&ServerId, &AppliedState>)
 
 /// The rows of the servers that must not start as they are configured.
 fn state_rows(
-    report: &RuntimeState,
+    runtime: &RuntimeState,
     applied: &BTreeMap<&ServerId, &AppliedState>,
     config: &ConfigFiles,
 ) -> BTreeMap<ServerId, String> {
-    let serving_sections: BTreeSet<_> = report
+    let serving_sections: BTreeSet<_> = runtime
         .traffic
         .iter()
         .filter(|(_, traffic)| traffic.accepts_requests)
@@ -210,7 +210,7 @@ fn state_rows(
     let nothing_applied = AppliedState::default();
 
     let mut rows = BTreeMap::new();
-    for row in &report.rows {
+    for row in &runtime.rows {
         let applied = applied.get(&row.id).copied().unwrap_or(&nothing_applied);
         let state = config.safe_start_state(row, start_state(row, applied));
         let new_address = changed_address(applied);
@@ -220,7 +220,7 @@ fn state_rows(
 
         // A failure of HAProxy's own check is saved only for the same address, and only if the
         // section has something better to use. HAProxy warns of such a row.
-        let has_failed_check = report.traffic_of(row).is_down && row.has_checks();
+        let has_failed_check = runtime.traffic_of(row).is_down && row.has_checks();
         let is_moved_by_row = new_address.is_some() && !config.sections.is_empty();
         let is_down = has_failed_check
             && !config.forbids_warnings
@@ -299,7 +299,7 @@ mod tests {
         server web-2 127.0.0.1:18052\nserver web-3 localhost:18051";
 
     fn saved_rows(
-        report: &RuntimeState,
+        runtime: &RuntimeState,
         applied: &[(&str, AppliedState)],
         config: &str,
     ) -> Vec<String> {
@@ -308,7 +308,7 @@ mod tests {
             .map(|(server, state)| (web_server(server), state.clone()))
             .collect();
         let rows = state_rows(
-            report,
+            runtime,
             &applied.iter().collect(),
             &ConfigFiles::from_text(config),
         );
@@ -321,9 +321,9 @@ mod tests {
 
     #[test]
     fn a_failure_that_haproxy_saw_is_saved_unless_the_server_is_edited_or_nothing_else_is_up() {
-        let mut report = RuntimeState::parse(CHECKED_3_4);
+        let mut runtime = RuntimeState::parse(CHECKED_3_4);
         assert_eq!(
-            saved_rows(&report, &[], CONFIG),
+            saved_rows(&runtime, &[], CONFIG),
             ["2 web 2 web-2 - 0 0 1 1 0 1 0 0 0 0 0 0 - 18052 -"]
         );
 
@@ -332,20 +332,20 @@ mod tests {
             CONFIG.replace("1:18052", "2:18052"),
             String::new(),
         ] {
-            assert_eq!(saved_rows(&report, &[], &config), [""; 0], "{config}");
+            assert_eq!(saved_rows(&runtime, &[], &config), [""; 0], "{config}");
         }
 
-        for row in &report.rows {
-            report.traffic.get_mut(&row.id).unwrap().accepts_requests = false;
+        for row in &runtime.rows {
+            runtime.traffic.get_mut(&row.id).unwrap().accepts_requests = false;
         }
-        assert_eq!(saved_rows(&report, &[], CONFIG), [""; 0]);
+        assert_eq!(saved_rows(&runtime, &[], CONFIG), [""; 0]);
     }
 
     #[test]
     fn an_order_is_saved_with_the_configured_port_and_a_verdict_is_not() {
-        let mut report = RuntimeState::parse(CHECKED_3_4);
-        report.traffic.clear();
-        report.rows[2].set_admin_state(AdminState::Drain);
+        let mut runtime = RuntimeState::parse(CHECKED_3_4);
+        runtime.traffic.clear();
+        runtime.rows[2].set_admin_state(AdminState::Drain);
         let mut applied = AppliedState {
             order: Some(AdminState::Drain),
             ..AppliedState::default()
@@ -353,19 +353,19 @@ mod tests {
 
         let edited = CONFIG.replace("localhost:18051", "localhost:443");
         assert_eq!(
-            saved_rows(&report, &[("web-3", applied.clone())], &edited),
+            saved_rows(&runtime, &[("web-3", applied.clone())], &edited),
             ["2 web 3 web-3 - 2 8 1 1 0 1 0 0 0 0 0 0 - 443 -"]
         );
 
         applied.is_verdict = true;
-        assert_eq!(saved_rows(&report, &[("web-3", applied)], CONFIG), [""; 0]);
+        assert_eq!(saved_rows(&runtime, &[("web-3", applied)], CONFIG), [""; 0]);
     }
 
     #[test]
     fn under_zero_warning_a_drain_is_saved_as_maintenance_and_neither_a_failure_nor_an_enabled_slot()
      {
-        let mut report = RuntimeState::parse(CHECKED_3_4);
-        for row in &mut report.rows {
+        let mut runtime = RuntimeState::parse(CHECKED_3_4);
+        for row in &mut runtime.rows {
             let state = if row.name() == "web-3" {
                 AdminState::Drain
             } else {
@@ -375,7 +375,7 @@ mod tests {
         }
 
         let saved =
-            |config: &str| state_rows(&report, &BTreeMap::new(), &ConfigFiles::from_text(config));
+            |config: &str| state_rows(&runtime, &BTreeMap::new(), &ConfigFiles::from_text(config));
         assert_eq!(
             saved(CONFIG).into_keys().collect::<Vec<_>>(),
             ["slot1", "web-2", "web-3"].map(web_server)
@@ -404,13 +404,13 @@ mod tests {
         assert_eq!(rows.len(), 2);
         assert_eq!(applied[&web_server("web-1")].order, Some(AdminState::Drain));
 
-        let report = RuntimeState {
+        let runtime = RuntimeState {
             rows,
             ..RuntimeState::default()
         };
         let applied_refs = applied.iter().collect();
         let config = ConfigFiles::from_text("backend web");
-        let mut save = || files.save(&report, &applied_refs, &config).unwrap();
+        let mut save = || files.save(&runtime, &applied_refs, &config).unwrap();
 
         save();
         fs::write(&state, "1\n").unwrap();

@@ -46,8 +46,8 @@ impl SectionServer<'_> {
 
         let verdict = self
             .target
-            .filter(|target| self.is_subject_of(target))
-            .map(|target| &target.verdict);
+            .filter(|backend| self.is_subject_of(backend))
+            .map(|backend| &backend.verdict);
         let is_selected = verdict.is_some_and(|verdict| verdict.is_selected);
         let follows_fleet = is_shared || is_selected || !self.traffic.is_monitored(self.row);
         if !follows_fleet {
@@ -65,12 +65,12 @@ impl SectionServer<'_> {
     }
 
     /// Whether the verdict on the backend of the server's name is about this service.
-    fn is_subject_of(&self, target: &DesiredBackend) -> bool {
+    fn is_subject_of(&self, backend: &DesiredBackend) -> bool {
         let pool = self.row.pool();
         let address = self.row.address();
-        let verdict = &target.verdict;
+        let verdict = &backend.verdict;
 
-        let is_at_address = match (target.address, verdict.address) {
+        let is_at_address = match (backend.address, verdict.address) {
             // The agent gives the listed address to the servers of the listed pool.
             (Some(_), _) => true,
             (None, Some(checked_address)) if Some(checked_address) == address => true,
@@ -79,38 +79,32 @@ impl SectionServer<'_> {
                 let is_same_ip = Some(checked_address.ip()) == address.map(|address| address.ip());
                 verdict.pool.is_none() && self.is_unique && is_same_ip
             }
-            (None, None) => self.is_unique || target.pool.is_some(),
+            (None, None) => self.is_unique || backend.pool.is_some(),
         };
         let is_in_checked_pool = verdict
             .pool
             .as_ref()
             .is_none_or(|checked_pool| checked_pool == pool);
 
-        target.applies_in(pool) && is_in_checked_pool && is_at_address
+        backend.applies_in(pool) && is_in_checked_pool && is_at_address
     }
 }
 
 /// Returns which servers of a section the fleet's verdicts take out. HAProxy alone decides on the
 /// servers that it checks, unless the section `is_shared` or a `[[check]]` selects them.
-pub(super) fn excluded(
-    fleet: &Fleet,
-    is_shared: bool,
-    services: &[SectionServer<'_>],
-) -> Vec<bool> {
-    let evidence: Vec<_> = services
+pub(super) fn excluded(fleet: &Fleet, is_shared: bool, servers: &[SectionServer<'_>]) -> Vec<bool> {
+    let evidence: Vec<_> = servers
         .iter()
-        .map(|service| service.evidence(fleet, is_shared))
+        .map(|server| server.evidence(fleet, is_shared))
         .collect();
 
-    let pool = services.first().map_or("", |service| service.row.pool());
+    let pool = servers.first().map_or("", |server| server.row.pool());
     let exclusions = fleet.excluded_by_health(pool, &evidence);
 
     exclusions
         .into_iter()
-        .zip(services)
-        .map(|(is_excluded, service)| {
-            is_excluded && !service.traffic.is_down && !service.is_ordered
-        })
+        .zip(servers)
+        .map(|(is_excluded, server)| is_excluded && !server.traffic.is_down && !server.is_ordered)
         .collect()
 }
 
@@ -126,19 +120,19 @@ pub(super) fn fails_by_address(fleet: &Fleet, row: &Row) -> bool {
 
 /// The servers that HAProxy is configured to use, by section and name, for the floor.
 pub(super) fn pools(
-    report: &RuntimeState,
+    runtime: &RuntimeState,
     settings: &HaProxySettings,
     is_slot: impl Fn(&Row) -> bool,
 ) -> BTreeMap<String, BTreeMap<String, PoolMember>> {
     let mut pools = BTreeMap::new();
-    for (pool, rows) in report.sections(settings) {
+    for (pool, rows) in runtime.sections(settings) {
         let members: BTreeMap<_, _> = rows
             .into_iter()
             .filter(|row| !row.is_dormant() && !is_slot(row))
             .map(|row| {
                 (
                     row.name().to_owned(),
-                    pool_member(row, report.traffic_of(row)),
+                    pool_member(row, runtime.traffic_of(row)),
                 )
             })
             .collect();
@@ -168,14 +162,14 @@ impl CheckResults {
     /// can only mean this service, otherwise its section and address.
     pub(super) fn update(
         &mut self,
-        report: &RuntimeState,
+        runtime: &RuntimeState,
         slots: &SpareServers,
-        targets: &DesiredBackends,
+        backends: &DesiredBackends,
         settings: &HaProxySettings,
     ) -> BTreeMap<String, BalancerCheck> {
         let mut previous = std::mem::take(&mut self.0);
 
-        let checked_rows = report
+        let checked_rows = runtime
             .rows
             .iter()
             .filter(|row| settings.has_pool(row.pool()) && row.has_checks());
@@ -202,14 +196,15 @@ impl CheckResults {
             let previous_result = previous
                 .remove(&row.id)
                 .filter(|result| result.address == Some(address));
-            let Some(mut result) = report.traffic_of(row).check_result().or(previous_result) else {
+            let Some(mut result) = runtime.traffic_of(row).check_result().or(previous_result)
+            else {
                 continue;
             };
 
             let pool = row.pool();
-            let target = targets.get(name);
-            let listed_pool = target.and_then(|target| target.pool.as_deref());
-            let listed_address = target.and_then(|target| target.address);
+            let backend = backends.get(name);
+            let listed_pool = backend.and_then(|backend| backend.pool.as_deref());
+            let listed_address = backend.and_then(|backend| backend.address);
             let is_in_its_pool = match listed_pool {
                 Some(listed) => listed == pool,
                 None => name_counts[row.name()] == 1,
@@ -218,11 +213,11 @@ impl CheckResults {
                 Some(listed) => listed == address,
                 None => !row.is_dynamic(&host_counts),
             };
-            let is_that_backend = slots.is_slot(&row.id) || (is_in_its_pool && is_at_its_address);
+            let is_named_backend = slots.is_slot(&row.id) || (is_in_its_pool && is_at_its_address);
 
             // Each pool of a backend may check it in another way.
-            let has_one_pool = target.is_none_or(|target| target.other_pools.is_empty());
-            let is_shared_by_name = has_one_pool && is_that_backend;
+            let has_one_pool = backend.is_none_or(|backend| backend.other_pools.is_empty());
+            let is_shared_by_name = has_one_pool && is_named_backend;
 
             let is_listed = is_shared_by_name && listed_address.is_some();
             result.pool = if is_listed { None } else { Some(pool.into()) };

@@ -108,10 +108,10 @@ impl HaProxy {
             StateFiles::open(settings.state_file.clone(), applied_file);
 
         let reply = runtime_state(&settings.socket, &rows).await;
-        if let Ok(report) = reply
-            && report.process.is_some()
+        if let Ok(runtime) = reply
+            && runtime.process.is_some()
         {
-            rows = report.rows;
+            rows = runtime.rows;
         }
 
         let mut haproxy = Self {
@@ -204,10 +204,10 @@ impl HaProxy {
         }
 
         match runtime_state(&self.settings.socket, &self.runtime.rows).await {
-            Ok(report) if self.is_plan_current() && report.is_equivalent_to(&self.runtime) => {
-                self.runtime = report;
+            Ok(runtime) if self.is_plan_current() && runtime.is_equivalent_to(&self.runtime) => {
+                self.runtime = runtime;
             }
-            Ok(report) if report.process.is_some() => self.on_runtime_state(report).await,
+            Ok(runtime) if runtime.process.is_some() => self.on_runtime_state(runtime).await,
             Ok(_) => self.on_unreachable("the reply is not from a stats socket"),
             Err(error) if has_no_listener(&error) => self.on_closed(&error),
             Err(error) => self.on_unreachable(error),
@@ -256,14 +256,14 @@ impl HaProxy {
     }
 
     /// Reconciles HAProxy with the fleet from a fresh `report`, and reports the result.
-    async fn on_runtime_state(&mut self, report: RuntimeState) {
-        if !report.is_same_process_as(&self.runtime)
-            && let Some(process) = report.process
+    async fn on_runtime_state(&mut self, runtime: RuntimeState) {
+        if !runtime.is_same_process_as(&self.runtime)
+            && let Some(process) = runtime.process
         {
-            self.on_new_process(process, report.uptime).await;
+            self.on_new_process(process, runtime.uptime).await;
         }
 
-        self.runtime = report;
+        self.runtime = runtime;
         self.planned_health_count = Some(self.bridge.node.health_changes.load(SeqCst));
         self.report_pools();
 
@@ -295,7 +295,7 @@ impl HaProxy {
         // that arrived until it did.
         let reply = runtime_state(&self.settings.socket, &self.runtime.rows).await;
         match reply {
-            Ok(report) if report.is_same_process_as(&self.runtime) => self.runtime = report,
+            Ok(runtime) if runtime.is_same_process_as(&self.runtime) => self.runtime = runtime,
             _ => self.is_reconciled = false,
         }
 
@@ -391,9 +391,9 @@ impl HaProxy {
             Vec::new()
         };
 
-        let targets = self.bridge.targets();
+        let backends = self.bridge.targets();
         self.reconciler
-            .fill_slots(&self.runtime, targets, &self.settings);
+            .fill_slots(&self.runtime, backends, &self.settings);
         if may_steer && !self.bridge.node.fleet.is_frozen() {
             let tables = &mut self.reconciler.slots.tables;
             tables.publish(&self.bridge.node.cluster);

@@ -447,12 +447,12 @@ web,slot2,0,0,0,MAINT,,,,,,
 
     #[test]
     fn a_reply_of_haproxy_is_parsed() {
-        let report = RuntimeState::parse(REPLY_2_6);
-        assert_eq!(report.process, Some(29139));
-        assert_eq!(report.rows.len(), 4);
-        assert_eq!(report.traffic.len(), 4);
+        let runtime = RuntimeState::parse(REPLY_2_6);
+        assert_eq!(runtime.process, Some(29139));
+        assert_eq!(runtime.rows.len(), 4);
+        assert_eq!(runtime.traffic.len(), 4);
 
-        let states: Vec<_> = report.rows.iter().map(Row::admin_state).collect();
+        let states: Vec<_> = runtime.rows.iter().map(Row::admin_state).collect();
         assert_eq!(
             states,
             [
@@ -463,14 +463,14 @@ web,slot2,0,0,0,MAINT,,,,,,
             ]
         );
 
-        assert_eq!(report.rows[0].weight, 7);
-        assert_eq!(report.rows[0].initial_weight, 1);
+        assert_eq!(runtime.rows[0].weight, 7);
+        assert_eq!(runtime.rows[0].initial_weight, 1);
         assert_eq!(
-            report.rows[2].address(),
+            runtime.rows[2].address(),
             Some("[::1]:42003".parse().unwrap())
         );
 
-        let web = |server: &str| report.traffic[&web_server(server)].clone();
+        let web = |server: &str| runtime.traffic[&web_server(server)].clone();
         let draining = Traffic {
             open: 4,
             last_check: Some("L7OK".into()),
@@ -494,11 +494,11 @@ web,slot2,0,0,0,MAINT,,,,,,
 
     /// For each server of a reply: whether its last check passed, and whether HAProxy monitors it.
     fn check_states(reply: &str) -> Vec<(Option<bool>, bool)> {
-        let report = RuntimeState::parse(reply);
+        let runtime = RuntimeState::parse(reply);
 
         let mut states = Vec::new();
-        for row in &report.rows {
-            let traffic = report.traffic_of(row);
+        for row in &runtime.rows {
+            let traffic = runtime.traffic_of(row);
             let is_up = traffic.check_result().map(|result| result.is_up);
             states.push((is_up, traffic.is_monitored(row)));
         }

@@ -92,9 +92,9 @@ impl<'a> Slot<'a> {
         !self.traffic.accepts_requests && !self.traffic.is_down
     }
 
-    fn is_set_up_for(&self, target: &DesiredBackend) -> bool {
-        self.tenant.as_ref() == Some(&target.name)
-            && self.applied_address.or(self.row.address()) == target.address
+    fn is_set_up_for(&self, backend: &DesiredBackend) -> bool {
+        self.tenant.as_ref() == Some(&backend.name)
+            && self.applied_address.or(self.row.address()) == backend.address
     }
 
     /// The slot's backend, if it is one of the `names`.
@@ -142,13 +142,13 @@ impl SpareServers {
     /// that get none, each with the reason.
     pub(super) fn fill<'a>(
         &mut self,
-        report: &'a RuntimeState,
-        targets: &DesiredBackends,
+        runtime: &'a RuntimeState,
+        backends: &DesiredBackends,
         settings: &HaProxySettings,
         applied: impl Fn(&ServerId) -> Option<&'a AppliedState>,
     ) -> BTreeMap<String, String> {
         let is_slot = |row: &&Row| Self::is_spare(row, applied(&row.id), settings);
-        let mut sections = report.sections(settings);
+        let mut sections = runtime.sections(settings);
         sections.retain(|_, rows| rows.iter().any(is_slot));
 
         // A backend without a pool is placed only if the choice is unambiguous.
@@ -159,14 +159,17 @@ impl SpareServers {
         };
 
         let mut listed: BTreeMap<&str, Vec<_>> = BTreeMap::new();
-        for target in targets.values().filter(|target| target.address.is_some()) {
-            let implied = if target.pool.is_none() {
+        for backend in backends
+            .values()
+            .filter(|backend| backend.address.is_some())
+        {
+            let implied = if backend.pool.is_none() {
                 only_pool
             } else {
                 None
             };
-            for pool in target.pools().chain(implied) {
-                listed.entry(pool).or_default().push(target.as_ref());
+            for pool in backend.pools().chain(implied) {
+                listed.entry(pool).or_default().push(backend.as_ref());
             }
         }
 
@@ -178,24 +181,24 @@ impl SpareServers {
             let (slot_rows, other_rows): (Vec<_>, Vec<_>) = rows.into_iter().partition(is_slot);
             let server_names: BTreeSet<_> = other_rows.into_iter().map(Row::name).collect();
             let mut desired = listed.remove(pool).unwrap_or_default();
-            desired.retain(|target| !server_names.contains(target.name.as_str()));
+            desired.retain(|backend| !server_names.contains(backend.name.as_str()));
 
             let by_address: BTreeMap<_, _> = desired
                 .iter()
-                .map(|target| (target.address, &target.name))
+                .map(|backend| (backend.address, &backend.name))
                 .collect();
             let mut slots: Vec<_> = slot_rows
                 .into_iter()
-                .map(|row| Slot::new(row, report.traffic_of(row), applied(&row.id), &by_address))
+                .map(|row| Slot::new(row, runtime.traffic_of(row), applied(&row.id), &by_address))
                 .collect();
             let usable_count = slots.iter().filter(|slot| slot.is_usable()).count();
 
             // An entry that only the floor keeps gives way to a replacement.
-            desired.cold_sort_by_key(|target| target.is_leaving);
-            let staying_count = desired.partition_point(|target| !target.is_leaving);
+            desired.cold_sort_by_key(|backend| backend.is_leaving);
+            let staying_count = desired.partition_point(|backend| !backend.is_leaving);
             desired.truncate(staying_count.max(usable_count));
 
-            let assigned_slots = self.update_table(pool, &slots, &desired, targets);
+            let assigned_slots = self.update_table(pool, &slots, &desired, backends);
             release_for_exchange(&mut slots, &assigned_slots);
 
             let reason = if usable_count == 0 {
@@ -219,12 +222,12 @@ impl SpareServers {
         pool: &str,
         slots: &[Slot<'_>],
         desired: &[&DesiredBackend],
-        targets: &DesiredBackends,
+        backends: &DesiredBackends,
     ) -> BTreeMap<String, usize> {
         let table = self.tables.sections.entry(pool.into()).or_default();
         table.resize(table.len().max(slots.len()), String::new());
 
-        let names: BTreeSet<_> = desired.iter().map(|target| &target.name).collect();
+        let names: BTreeSet<_> = desired.iter().map(|backend| &backend.name).collect();
         let mut missing = names.clone();
         for name in &*table {
             missing.remove(name);
@@ -233,7 +236,7 @@ impl SpareServers {
         // The shared list decides, and not this HAProxy's needs. Otherwise two agents could
         // overwrite each other indefinitely.
         let mut vacant: Vec<_> = (0..slots.len())
-            .filter(|index| !is_listed_in(targets, &table[*index], pool))
+            .filter(|index| !is_listed_in(backends, &table[*index], pool))
             .collect();
 
         // A backend stays where it is. The others get unused slots first, which have no connection
@@ -281,14 +284,14 @@ impl SpareServers {
 
         let mut choice = SlotChoice::new(&slots, assigned_slots);
         let mut unplaced = Vec::new();
-        for target in desired {
-            let tenant = Some(target.name.clone());
+        for backend in desired {
+            let tenant = Some(backend.name.clone());
             let mut occupied = slots_by_tenant.remove(&tenant).unwrap_or_default();
 
             // Slots that still serve come first, and among them those with the right address.
             occupied.cold_sort_by_key(|&index| {
                 let slot = &slots[index];
-                (slot.applied_address.is_none(), !slot.is_set_up_for(target))
+                (slot.applied_address.is_none(), !slot.is_set_up_for(backend))
             });
 
             // A move would end a state that was set by hand, and gains nothing for a backend that
@@ -300,8 +303,8 @@ impl SpareServers {
                 continue;
             }
 
-            let Some(best) = choice.take_best(&slots, target, &occupied) else {
-                unplaced.push(target.name.clone());
+            let Some(best) = choice.take_best(&slots, backend, &occupied) else {
+                unplaced.push(backend.name.clone());
                 continue;
             };
 
@@ -315,7 +318,7 @@ impl SpareServers {
             }
 
             self.vacated.remove(&slots[best].row.id);
-            slots[best].tenant = Some(target.name.clone());
+            slots[best].tenant = Some(backend.name.clone());
         }
 
         for slot in slots {
@@ -325,10 +328,10 @@ impl SpareServers {
     }
 }
 
-fn is_listed_in(targets: &DesiredBackends, name: &str, pool: &str) -> bool {
-    targets
+fn is_listed_in(backends: &DesiredBackends, name: &str, pool: &str) -> bool {
+    backends
         .get(name)
-        .is_some_and(|target| target.is_listed && target.applies_in(pool))
+        .is_some_and(|backend| backend.is_listed && backend.applies_in(pool))
 }
 
 /// Chooses among the slots of one section. A backend's *assigned* slot is the one that the fleet's
@@ -359,18 +362,18 @@ impl<'a> SlotChoice<'a> {
     fn take_best(
         &mut self,
         slots: &[Slot<'_>],
-        target: &DesiredBackend,
+        backend: &DesiredBackend,
         occupied: &[usize],
     ) -> Option<usize> {
-        if let Some(&assigned) = self.assigned_slots.get(&target.name)
-            && (slots[assigned].is_free() || slots[assigned].is_set_up_for(target))
+        if let Some(&assigned) = self.assigned_slots.get(&backend.name)
+            && (slots[assigned].is_free() || slots[assigned].is_set_up_for(backend))
         {
             return Some(assigned);
         }
 
         // Until its assigned slot is free, the backend stays in one that no other backend needs.
         for &index in occupied {
-            if slots[index].is_set_up_for(target) && !self.reserved.contains(&index) {
+            if slots[index].is_set_up_for(backend) && !self.reserved.contains(&index) {
                 return Some(index);
             }
         }

@@ -47,14 +47,14 @@ impl StickyClients {
     /// maintenance.
     pub(super) fn update_cut_off(
         &mut self,
-        report: &RuntimeState,
+        runtime: &RuntimeState,
         timeout: Duration,
         is_ordered_to_maint: impl Fn(&ServerId) -> bool,
     ) -> BTreeSet<ServerId> {
         let previous = std::mem::take(&mut self.idle_since);
         let mut cut_off = BTreeSet::new();
 
-        for row in &report.rows {
+        for row in &runtime.rows {
             let is_ready = row.admin_state() == AdminState::Ready;
             if is_ready || self.persistence(row.pool()) == Persistence::None {
                 continue;
@@ -68,7 +68,7 @@ impl StickyClients {
                 continue;
             }
 
-            let Some(traffic) = report.traffic.get(&server_id) else {
+            let Some(traffic) = runtime.traffic.get(&server_id) else {
                 continue;
             };
             let idle_since = match previous.get(&server_id) {

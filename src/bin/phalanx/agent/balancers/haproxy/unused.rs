@@ -50,15 +50,15 @@ impl HaProxy {
     /// `used`.
     fn add_unusable(&self, report: &mut BalancerReport, used: &BTreeSet<(&str, &str)>) {
         for (name, reason) in &self.plan.unusable {
-            let Some(target) = self.bridge.targets().get(name) else {
+            let Some(backend) = self.bridge.targets().get(name) else {
                 continue;
             };
-            if target.is_ordered() {
+            if backend.is_ordered() {
                 continue;
             }
 
             report.view.unused.remove(name);
-            for pool in target.pools() {
+            for pool in backend.pools() {
                 if !used.contains(&(pool, name.as_str())) {
                     report.add_unused(name, Unused::new(pool, UnusedCause::Failing, reason));
                 }

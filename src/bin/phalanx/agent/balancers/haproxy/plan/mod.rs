@@ -117,13 +117,13 @@ impl Reconciler {
     /// The managed servers that have a backend, under its name.
     pub(super) fn pool_servers(
         &self,
-        report: &RuntimeState,
+        runtime: &RuntimeState,
         settings: &HaProxySettings,
     ) -> Vec<PoolServer> {
-        let host_counts = tally(report.rows.iter().map(|row| (row.pool(), row.host_name())));
-        let mut servers = Vec::with_capacity(report.rows.len());
+        let host_counts = tally(runtime.rows.iter().map(|row| (row.pool(), row.host_name())));
+        let mut servers = Vec::with_capacity(runtime.rows.len());
 
-        for row in &report.rows {
+        for row in &runtime.rows {
             if !settings.has_pool(row.pool()) {
                 continue;
             }
@@ -159,12 +159,12 @@ impl Reconciler {
     /// Assigns the slots for the plan that follows.
     pub(super) fn fill_slots(
         &mut self,
-        report: &RuntimeState,
-        targets: &DesiredBackends,
+        runtime: &RuntimeState,
+        backends: &DesiredBackends,
         settings: &HaProxySettings,
     ) {
         let applied = |id: &ServerId| self.servers.get(id).map(|server| &server.applied);
-        self.unplaced = self.slots.fill(report, targets, settings, applied);
+        self.unplaced = self.slots.fill(runtime, backends, settings, applied);
     }
 
     pub(super) fn is_slot(&self, row: &Row, settings: &HaProxySettings) -> bool {
@@ -198,9 +198,9 @@ impl Reconciler {
     }
 
     /// Reverts the states that were set for reasons of health.
-    pub(super) fn lift_verdicts(&mut self, report: &mut RuntimeState) -> Vec<SetServer> {
+    pub(super) fn lift_verdicts(&mut self, runtime: &mut RuntimeState) -> Vec<SetServer> {
         let mut commands = Vec::new();
-        for row in &mut report.rows {
+        for row in &mut runtime.rows {
             let Some(server) = self.servers.get_mut(&row.id) else {
                 continue;
             };
@@ -222,10 +222,10 @@ impl Reconciler {
     /// Compares `report` with the targets, and updates its rows as if the commands had succeeded.
     pub(super) fn reconcile(
         &mut self,
-        report: &mut RuntimeState,
+        runtime: &mut RuntimeState,
         inputs: &PlanInputs<'_>,
     ) -> ServerChanges {
-        let mut desired_servers = self.desired_servers(report, inputs);
+        let mut desired_servers = self.desired_servers(runtime, inputs);
         let mut plan = ServerChanges {
             unusable: std::mem::take(&mut self.unplaced),
             ..ServerChanges::default()
@@ -233,9 +233,9 @@ impl Reconciler {
         self.servers
             .retain(|id, _| desired_servers.contains_key(id));
 
-        for row in &mut report.rows {
+        for row in &mut runtime.rows {
             if let Some(desired) = desired_servers.remove(&row.id) {
-                let traffic = report.traffic.get(&row.id);
+                let traffic = runtime.traffic.get(&row.id);
                 self.reconcile_row(row, traffic, &desired, inputs, &mut plan);
             }
         }
@@ -298,7 +298,7 @@ impl Reconciler {
     /// Changes no server.
     pub(super) fn dry_run(
         &mut self,
-        report: &RuntimeState,
+        runtime: &RuntimeState,
         inputs: &PlanInputs<'_>,
     ) -> ServerChanges {
         let applied = self
@@ -307,13 +307,13 @@ impl Reconciler {
             .collect();
         let mut trial = Self::new(applied);
         trial.slots.tables = std::mem::take(&mut self.slots.tables);
-        trial.fill_slots(report, inputs.targets, inputs.settings);
+        trial.fill_slots(runtime, inputs.targets, inputs.settings);
 
         let trial_inputs = PlanInputs {
             is_new: true,
             ..*inputs
         };
-        let mut plan = trial.reconcile(&mut report.clone(), &trial_inputs);
+        let mut plan = trial.reconcile(&mut runtime.clone(), &trial_inputs);
 
         for command in plan.commands.drain(..) {
             let backend = trial.slots.backend_at(&command.server_id);
@@ -329,24 +329,24 @@ impl Reconciler {
     /// The desired state of each managed server.
     fn desired_servers(
         &self,
-        report: &RuntimeState,
+        runtime: &RuntimeState,
         inputs: &PlanInputs<'_>,
     ) -> BTreeMap<ServerId, DesiredServer> {
-        let name_counts = tally(report.rows.iter().map(Row::name));
+        let name_counts = tally(runtime.rows.iter().map(Row::name));
         let mut desired_servers = BTreeMap::new();
 
-        for (pool, rows) in report.sections(inputs.settings) {
+        for (pool, rows) in runtime.sections(inputs.settings) {
             let scoped: Vec<_> = rows.iter().map(|row| self.target_of(row, inputs)).collect();
-            let targets: Vec<_> = scoped.iter().map(Option::as_deref).collect();
-            let weights = targets
+            let backends: Vec<_> = scoped.iter().map(Option::as_deref).collect();
+            let weights = backends
                 .iter()
                 .flatten()
-                .filter_map(|target| weight_in(pool, target));
+                .filter_map(|backend| weight_in(pool, backend));
             let scale_weight = weight_scaler(WEIGHT_MAX, weights);
 
-            let mut services = Vec::new();
-            for (row, target) in rows.iter().copied().zip(targets.iter().copied()) {
-                let mut desired = self.desired_by_orders(row, target, inputs);
+            let mut servers = Vec::new();
+            for (row, backend) in rows.iter().copied().zip(backends.iter().copied()) {
+                let mut desired = self.desired_by_orders(row, backend, inputs);
                 desired.weight = desired.weight.map(&scale_weight);
 
                 let is_in_pool = if desired.is_slot {
@@ -355,10 +355,10 @@ impl Reconciler {
                     !row.is_dormant()
                 };
                 if is_in_pool {
-                    services.push(SectionServer {
+                    servers.push(SectionServer {
                         row,
-                        traffic: report.traffic_of(row),
-                        target,
+                        traffic: runtime.traffic_of(row),
+                        target: backend,
                         is_unique: desired.is_slot || name_counts[row.name()] == 1,
                         is_ordered: self.is_taken_out(row, &desired),
                     });
@@ -367,10 +367,10 @@ impl Reconciler {
                 desired_servers.insert(row.server_id(), desired);
             }
 
-            let excluded = (inputs.excluded_by_health)(&services);
-            apply_health(&services, &excluded, &mut desired_servers);
+            let excluded = (inputs.excluded_by_health)(&servers);
+            apply_health(&servers, &excluded, &mut desired_servers);
             if inputs.may_close_connections {
-                drain_before_maintenance(report, &rows, &mut desired_servers);
+                drain_before_maintenance(runtime, &rows, &mut desired_servers);
             }
         }
 
@@ -381,18 +381,18 @@ impl Reconciler {
     fn desired_by_orders(
         &self,
         row: &Row,
-        target: Option<&DesiredBackend>,
+        backend: Option<&DesiredBackend>,
         inputs: &PlanInputs<'_>,
     ) -> DesiredServer {
         // An order applies in every section that has the backend's name, its address and weight
         // only in its pool.
-        let listed = target.filter(|target| target.applies_in(row.pool()));
-        let listed_address = listed.and_then(|target| target.address);
+        let listed = backend.filter(|backend| backend.applies_in(row.pool()));
+        let listed_address = listed.and_then(|backend| backend.address);
         let address = self.slots.address_for(&row.id, listed_address);
 
-        let is_sticky_cut_off = target.is_some_and(|target| target.is_sticky_cut_off)
+        let is_sticky_cut_off = backend.is_some_and(|backend| backend.is_sticky_cut_off)
             || inputs.sticky_cut_off.contains(&row.id);
-        let order = target.and_then(|target| order_for(target.state, is_sticky_cut_off));
+        let order = backend.and_then(|backend| order_for(backend.state, is_sticky_cut_off));
 
         // A slot without a backend is off, and one with a backend is on.
         let is_slot = self.slots.is_slot(&row.id);
@@ -408,8 +408,8 @@ impl Reconciler {
             is_slot,
             order,
             is_verdict: false,
-            is_closing: target.is_some_and(|target| target.is_closing),
-            weight: target.and_then(|target| weight_in(row.pool(), target)),
+            is_closing: backend.is_some_and(|backend| backend.is_closing),
+            weight: backend.and_then(|backend| weight_in(row.pool(), backend)),
             address,
         }
     }
@@ -432,32 +432,32 @@ impl Reconciler {
     /// The backend at a server, with the orders on its scopes applied.
     fn target_of<'a>(&self, row: &Row, inputs: &PlanInputs<'a>) -> Option<Cow<'a, DesiredBackend>> {
         let name = self.slots.backend_at(&row.id)?;
-        let target = inputs.targets.get(name).map(|target| &**target);
+        let backend = inputs.targets.get(name).map(|backend| &**backend);
 
         let key = (row.pool().into(), name.into());
-        let scoped = inputs.scopes.apply_orders(&key, target);
-        scoped.map(Cow::Owned).or(target.map(Cow::Borrowed))
+        let scoped = inputs.scopes.apply_orders(&key, backend);
+        scoped.map(Cow::Owned).or(backend.map(Cow::Borrowed))
     }
 }
 
 /// A backend's weight in a section. The listed weight applies only in the listed pools, and that of
 /// a scope in any.
-fn weight_in(pool: &str, target: &DesiredBackend) -> Option<u32> {
-    let listed = if target.applies_in(pool) {
-        target.weight
+fn weight_in(pool: &str, backend: &DesiredBackend) -> Option<u32> {
+    let listed = if backend.applies_in(pool) {
+        backend.weight
     } else {
         None
     };
-    target.scope_weight.or(listed)
+    backend.scope_weight.or(listed)
 }
 
 /// Takes the `excluded` servers of a section out.
 fn apply_health(
-    services: &[SectionServer<'_>],
+    servers: &[SectionServer<'_>],
     excluded: &[bool],
     desired_servers: &mut BTreeMap<ServerId, DesiredServer>,
 ) {
-    for (SectionServer { row, traffic, .. }, is_excluded) in services.iter().zip(excluded) {
+    for (SectionServer { row, traffic, .. }, is_excluded) in servers.iter().zip(excluded) {
         if *is_excluded && let Some(desired) = desired_servers.get_mut(&row.id) {
             // `maint` also keeps sticky clients away, but stops HAProxy's checks. Forcing the
             // server's `health` down would be undone by those checks, and read back as their result
@@ -475,14 +475,14 @@ fn apply_health(
 /// Lets the servers that are to go to maintenance drain first, unless their connections are to be
 /// ended.
 fn drain_before_maintenance(
-    report: &RuntimeState,
+    runtime: &RuntimeState,
     rows: &[&Row],
     desired_servers: &mut BTreeMap<ServerId, DesiredServer>,
 ) {
     for row in rows {
         let may_have_connections = match row.admin_state() {
             AdminState::Ready => true,
-            AdminState::Drain => report.traffic_of(row).is_busy(),
+            AdminState::Drain => runtime.traffic_of(row).is_busy(),
             AdminState::Maint => false,
         };
         let Some(desired) = desired_servers.get_mut(&row.id) else {

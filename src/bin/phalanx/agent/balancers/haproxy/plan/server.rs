@@ -125,15 +125,15 @@ impl ManagedServer {
     pub(super) fn reconcile(
         &mut self,
         row: &mut Row,
-        total: u64,
+        request_total: u64,
         desired: &DesiredServer,
         is_new: bool,
         commands: &mut Vec<SetServer>,
     ) -> Vec<String> {
-        let is_added_again = total < self.request_total;
+        let is_added_again = request_total < self.request_total;
         let is_desired_state_new = self.desired.as_ref() != Some(desired);
         let has_changed = is_desired_state_new || is_new || is_added_again;
-        self.request_total = total;
+        self.request_total = request_total;
         self.desired = Some(desired.clone());
 
         // Both values describe the server as it was found, before any command.

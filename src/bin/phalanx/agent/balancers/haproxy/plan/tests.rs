@@ -50,17 +50,17 @@ impl Model {
     }
 
     /// Plans once, and returns the commands and the differences.
-    fn reconcile(&mut self, targets: &[DesiredBackend]) -> (Vec<String>, Vec<String>) {
+    fn reconcile(&mut self, backends: &[DesiredBackend]) -> (Vec<String>, Vec<String>) {
         let is_new = std::mem::take(&mut self.is_new);
-        let targets = &targets
+        let backends = &backends
             .iter()
-            .map(|target| (target.name.clone(), target.clone().into()))
+            .map(|backend| (backend.name.clone(), backend.clone().into()))
             .collect();
         self.reconciler
-            .fill_slots(&self.report, targets, &settings());
+            .fill_slots(&self.report, backends, &settings());
 
         let inputs = PlanInputs {
-            targets,
+            targets: backends,
             scopes: &Scopes::default(),
             sticky_cut_off: &BTreeSet::new(),
             settings: &settings(),
@@ -92,12 +92,10 @@ impl Model {
 }
 
 /// Replaces the fleet's verdicts: excludes each unhealthy server that is not taken out already.
-fn exclude_unhealthy(services: &[SectionServer<'_>]) -> Vec<bool> {
-    services
+fn exclude_unhealthy(servers: &[SectionServer<'_>]) -> Vec<bool> {
+    servers
         .iter()
-        .map(|service| {
-            !service.is_ordered && service.target.is_some_and(DesiredBackend::is_unhealthy)
-        })
+        .map(|server| !server.is_ordered && server.target.is_some_and(DesiredBackend::is_unhealthy))
         .collect()
 }
 
@@ -122,12 +120,12 @@ fn an_order_is_sent_once_and_reverted_when_it_has_ended() {
         (BackendState::Down, "drain", "maint"),
         (BackendState::Broken, "drain", "maint"),
     ] {
-        let targets = [target("web-1", state), target("web-2", state)];
+        let backends = [target("web-1", state), target("web-2", state)];
         let checked_command = format!("web-1 state {checked}");
         let unchecked_command = format!("web-2 state {unchecked}");
         let expected = commands(&[&checked_command, &unchecked_command]);
-        assert_eq!(haproxy.reconcile(&targets), expected, "{state}");
-        assert_eq!(haproxy.reconcile(&targets), NO_CHANGES, "{state}");
+        assert_eq!(haproxy.reconcile(&backends), expected, "{state}");
+        assert_eq!(haproxy.reconcile(&backends), NO_CHANGES, "{state}");
 
         // Only a checked server that leaves maintenance needs the first two commands.
         let reverting = [
@@ -353,9 +351,9 @@ fn a_server_that_was_moved_begins_in_maintenance_until_it_is_moved_again() {
         address: "10.0.0.1:80".parse().ok(),
         ..target("web-1", BackendState::Ready)
     };
-    let targets = [moved, unmoved];
+    let backends = [moved, unmoved];
 
-    haproxy.reconcile(&targets);
+    haproxy.reconcile(&backends);
     let applied: BTreeMap<_, _> = haproxy
         .reconciler
         .applied_states()
@@ -374,7 +372,7 @@ fn a_server_that_was_moved_begins_in_maintenance_until_it_is_moved_again() {
         haproxy.is_new = true;
 
         let expected = commands(&["web-1 addr 10.0.0.1 port 80", "web-1 state ready"]);
-        assert_eq!(haproxy.reconcile(&targets), expected);
+        assert_eq!(haproxy.reconcile(&backends), expected);
     }
 }
 

@@ -55,12 +55,12 @@ fn served_port(row: &Row) -> u16 {
 impl Model {
     /// Plans once, after the checks of all open slots have passed. Returns the port that each slot
     /// serves, or 0.
-    fn step(&mut self, targets: &[DesiredBackend]) -> Vec<u16> {
+    fn step(&mut self, backends: &[DesiredBackend]) -> Vec<u16> {
         for row in self.report.rows.clone() {
             self.traffic(row.name()).accepts_requests = row.admin_state() == AdminState::Ready;
         }
 
-        self.reconcile(targets);
+        self.reconcile(backends);
         self.report.rows.iter().map(served_port).collect()
     }
 
