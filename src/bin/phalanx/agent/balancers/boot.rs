@@ -16,7 +16,8 @@ const PEER_TIMEOUT: Duration = Duration::from_secs(5);
 const SYNC_TIMEOUT: Duration = Duration::from_secs(60);
 const POLL_INTERVAL: Duration = Duration::from_millis(100);
 
-/// Returns once every driver has dropped its receiver of `unwritten`, or the wait has timed out.
+/// Returns once every driver has dropped its receiver of `files_pending`, or the wait has timed
+/// out.
 pub(super) async fn files_written(cluster: &Cluster, files_pending: &watch::Sender<()>) {
     let started_at = clock::now();
     let mut deadline = started_at + PEER_TIMEOUT;

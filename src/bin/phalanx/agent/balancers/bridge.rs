@@ -74,7 +74,7 @@ pub(super) struct Bridge {
     /// The number of the balancer's servers.
     server_count: usize,
     pools: ConfiguredPools,
-    /// The pools that the balancer can use, by its last report.
+    /// The pools that the balancer can use, according to its last report.
     usable_pools: Option<BTreeSet<String>>,
     /// The balancer takes all its backends from the shared list.
     follows_only_list: bool,
@@ -198,11 +198,12 @@ impl Bridge {
         self.desired_known_at.elapsed() >= STALE_TIMEOUT && !self.is_observing()
     }
 
-    /// Brings the desired state up to date, and returns whether it has changed since that was last
-    /// returned. `None` if it is unknown, and the balancer must keep its orders.
+    /// Brings the desired state up to date, and returns whether it has changed since the last call
+    /// that returned `Some`. Returns `None` if the state is unknown, and the balancer must keep its
+    /// orders.
     ///
-    /// The next report confirms the drains that this finds, so the driver must read its balancer in
-    /// between.
+    /// The next report confirms the drains that this call finds, so the driver must read its
+    /// balancer in between.
     pub(super) fn refresh(&mut self) -> Option<bool> {
         if !self.node.fleet.is_synced() {
             self.desired.has_changed = true;
@@ -241,7 +242,7 @@ impl Bridge {
         self.start = StartPhase::Done;
         let has_changed = std::mem::take(&mut self.desired.has_changed);
 
-        // The floor may let a held order on a scope pass at any time.
+        // The floor may release a scope's order that it holds back at any time.
         Some(has_changed || !self.scopes.hold_reasons.is_empty())
     }
 
@@ -271,10 +272,8 @@ impl Bridge {
         self.follow_scopes(&servers);
 
         for backend in &mut backends {
-            if let Some(scoped) = self
-                .scopes
-                .apply_orders(&backend.server_key(), Some(backend))
-            {
+            let key = backend.server_key();
+            if let Some(scoped) = self.scopes.apply_orders(&key, Some(backend)) {
                 *backend = Arc::new(DesiredBackend {
                     weight: scoped.scope_weight.or(scoped.weight),
                     ..scoped
@@ -393,15 +392,14 @@ impl Bridge {
             can_close,
         } = report;
 
-        // Notes are shown only for reported backends, so a backend that is missing from the serving
-        // process is reported too.
+        // Only reported backends have their details shown, so a backend that is missing from the
+        // serving process is reported too.
         for name in self.other_backends(&view, &evidence_by_target) {
-            evidence_by_target
-                .entry(name)
-                .or_insert_with(|| DrainEvidence {
-                    gate: former_gate.clone(),
-                    ..DrainEvidence::default()
-                });
+            let entry = evidence_by_target.entry(name);
+            entry.or_insert_with(|| DrainEvidence {
+                gate: former_gate.clone(),
+                ..DrainEvidence::default()
+            });
         }
 
         let pending_since = self.pending_since.take().unwrap_or_else(clock::now);
@@ -426,9 +424,8 @@ impl Bridge {
 
         // An observer's check results would steer the balancers of other nodes.
         if !self.is_observing() {
-            let node = &self.node;
-            node.check_results
-                .report(&node.fleet, &self.name, check_results);
+            let host_results = &self.node.check_results;
+            host_results.report(&self.node.fleet, &self.name, check_results);
         }
         self.notify_fleet(|balancer| balancer.report_all(view));
 
@@ -493,7 +490,7 @@ impl Bridge {
         let status = evaluate_drain(evidence);
         let mut is_pending = !matches!(status, DrainStatus::Drained { .. });
 
-        // Nodes of every release let a note on old workers block a strict wait, and no other.
+        // On nodes of every release, an entry in `old_workers` blocks only a strict wait.
         if !is_pending && let Some(reason) = self.drain_tracker.hidden_reason() {
             view.old_workers.insert(name.clone(), reason.clone());
             is_pending = true;
@@ -514,12 +511,8 @@ impl Bridge {
 
     /// Adds the reasons for which this node holds orders back.
     fn add_hold_reasons(&self, view: &mut BalancerView) {
-        for (name, reason) in self
-            .desired
-            .hold_reasons
-            .iter()
-            .chain(&self.scopes.hold_reasons)
-        {
+        let backend_reasons = self.desired.hold_reasons.iter();
+        for (name, reason) in backend_reasons.chain(&self.scopes.hold_reasons) {
             if view.carried.contains_key(name) {
                 append_note(&mut view.differs, name, reason);
             }
@@ -574,7 +567,8 @@ impl Bridge {
     /// Reports that the state of the balancer's backends is unknown. Their drains wait.
     pub(super) fn report_silence(&self, condition: BalancerCondition, reason: impl Into<String>) {
         self.notify_fleet(|balancer| {
-            balancer.report_silence(BalancerStatus::new(condition, reason))
+            let status = BalancerStatus::new(condition, reason);
+            balancer.report_silence(status);
         });
     }
 
@@ -593,7 +587,7 @@ impl Bridge {
         }
     }
 
-    /// Logs the driver's current error or its end, unless that was logged last.
+    /// Logs the driver's current error, or its recovery from one, unless that was logged last.
     pub(super) fn log_error(&mut self, error: Option<String>) {
         if error == self.logged_error {
             return;

@@ -40,8 +40,8 @@ pub(super) struct DesiredState {
     pub(super) closing: BTreeMap<String, (Duration, Instant)>,
     /// The backends whose first lookup is pending.
     pub(super) unresolved: BTreeSet<String>,
-    /// The backends that can change unannounced: a lookup expires, and a verdict depends on the
-    /// share of failing backends.
+    /// The backends that can change without a notification: a lookup expires, and a verdict depends
+    /// on the share of failing backends.
     volatile: BTreeSet<String>,
     /// `None` until all backends have been read once.
     volatile_read_at: Option<Instant>,

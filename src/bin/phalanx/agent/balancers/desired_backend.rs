@@ -206,7 +206,7 @@ impl DesiredBackend {
         (self.pool.clone().unwrap_or_default(), self.name.clone())
     }
 
-    /// Whether health or a circuit excludes the backend, and no order.
+    /// Whether the backend is excluded by health or a circuit, rather than by an order.
     pub(super) fn is_unhealthy(&self) -> bool {
         matches!(self.state, BackendState::Down | BackendState::Broken)
     }

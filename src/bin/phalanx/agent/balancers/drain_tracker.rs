@@ -49,8 +49,8 @@ impl Gate {
     }
 }
 
-/// A balancer's processes, and those of their connections that its driver does not count by the
-/// balancer's own figures.
+/// A balancer's processes, and the connections that they have open beyond those in the balancer's
+/// own statistics.
 #[derive(Default)]
 pub(super) struct ProcessSnapshot {
     /// The ids of the processes whose state the driver reads back.
@@ -175,7 +175,8 @@ impl DrainTracker {
         !self.snapshot.old.is_empty()
     }
 
-    /// The reason why processes may be missing from the last snapshot. No status is a proof then.
+    /// The reason why processes may be missing from the last snapshot. If there is one, no status
+    /// proves a drain.
     pub(super) const fn hidden_reason(&self) -> Option<&String> {
         self.snapshot.hidden_reason.as_ref()
     }

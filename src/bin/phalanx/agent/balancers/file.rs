@@ -2,8 +2,10 @@
 //!
 //! A replaced file keeps its mode, its access control list and other attributes, and a symbolic
 //! link to it. It keeps its owner and group as far as the agent's user may set them. Another hard
-//! link keeps the old contents. A link of another user than root is neither written nor read, since
-//! a backup would reveal its target.
+//! link keeps the old contents.
+//!
+//! A link that belongs to a user other than root is neither written nor read, since a backup would
+//! reveal its target.
 
 use std::{
     io::{self, Write as _},
@@ -73,8 +75,11 @@ impl GeneratedFile {
 
     /// Whether [`Self::reconcile`] would write `contents` over `on_disk`.
     pub(super) fn is_stale(&self, on_disk: Option<&[u8]>, contents: &[u8]) -> bool {
-        on_disk
-            .is_none_or(|on_disk| on_disk != contents && self.written.as_deref() != Some(contents))
+        let Some(on_disk) = on_disk else {
+            return true;
+        };
+
+        on_disk != contents && self.written.as_deref() != Some(contents)
     }
 
     /// Writes `contents`, unless the file has them already or was edited by hand since it had them.
@@ -142,7 +147,11 @@ impl GeneratedFile {
         let neutral = self.neutral.as_ref()?;
         let is_unedited =
             self.written.is_none() || self.read().is_ok_and(|on_disk| on_disk == self.written);
-        is_unedited.then(|| neutral.clone())
+        if is_unedited {
+            Some(neutral.clone())
+        } else {
+            None
+        }
     }
 
     pub(super) fn snapshot(&self) -> io::Result<FileSnapshot> {
@@ -179,9 +188,8 @@ impl GeneratedFile {
             && earlier != contents
         {
             let mut suffixes = (1..=BACKUPS_MAX).map(|number| format!("old-{number}"));
-            if let Some(free_suffix) =
-                suffixes.find(|suffix| !hidden_sibling(&self.path, suffix).exists())
-            {
+            let is_free = |suffix: &String| !hidden_sibling(&self.path, suffix).exists();
+            if let Some(free_suffix) = suffixes.find(is_free) {
                 self.write_hidden_copy(&earlier, &free_suffix)?;
             }
         }

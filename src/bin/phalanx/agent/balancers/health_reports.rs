@@ -36,8 +36,8 @@ enum ReportOrigin {
 }
 
 impl ReportOrigin {
-    /// Derives the origin from the reason, since a report that an earlier process has left has no
-    /// other sign of it.
+    /// Derives the origin from the reason, since nothing else shows the origin of a report from an
+    /// earlier run of the agent.
     fn from_report(health: &Health) -> Self {
         if health.reason.starts_with(REASON_PREFIX) {
             Self::Balancer

@@ -18,7 +18,7 @@ use crate::agent::{clock, sync::lock};
 /// The time that must pass without a further change: a base, and an increment per backend.
 const DEBOUNCE_DELAY_BASE: Duration = Duration::from_millis(10);
 const DEBOUNCE_DELAY_PER_BACKEND: Duration = Duration::from_micros(20);
-/// No change waits for longer.
+/// The maximum time for which a change waits.
 const DEBOUNCE_DELAY_MAX: Duration = Duration::from_secs(1);
 
 /// The backends that must be read again.
@@ -111,9 +111,9 @@ impl ChangeInbox {
 
     /// Moves all changes to `stale`, due or not.
     pub(super) fn drain_into(&self, stale: &mut StaleBackends) {
-        let new = std::mem::take(&mut *lock(&self.unread)).stale;
-        stale.names.extend(new.names);
-        stale.is_all |= new.is_all;
+        let unread = std::mem::take(&mut *lock(&self.unread));
+        stale.names.extend(unread.stale.names);
+        stale.is_all |= unread.stale.is_all;
     }
 }
 

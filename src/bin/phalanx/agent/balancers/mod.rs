@@ -139,7 +139,7 @@ impl BalancerSettings {
 pub(super) struct BalancerDiagnosis {
     /// The reasons why no drain could be proved, each with the remedy.
     pub(super) errors: Vec<String>,
-    /// The other things that would not work.
+    /// Descriptions of anything else that would not work.
     pub(super) warnings: Vec<String>,
 }
 
@@ -157,7 +157,8 @@ pub(super) struct BalancerSetup<'a> {
     pub(super) settings: &'a BalancerSettings,
     pub(super) checks: &'a [CheckSettings],
     pub(super) shared_pools: BTreeSet<String>,
-    /// The applied state of an HAProxy without a state file is saved next to this file.
+    /// The path prefix of the file that stores the applied state of an HAProxy without a state
+    /// file.
     pub(super) memory_file: &'a Path,
 }
 
@@ -216,9 +217,11 @@ impl Balancers {
 
         for (index, settings) in settings.haproxy.iter().cloned().enumerate() {
             let bridge = Bridge::new(&node, &settings.name, settings.state_file.as_deref());
-            let applied_file = match &settings.state_file {
-                Some(state_file) => hidden_sibling(state_file, "notes"),
-                None => format!("{}-haproxy-{}", setup.memory_file.display(), index + 1).into(),
+            let applied_file = if let Some(state_file) = &settings.state_file {
+                hidden_sibling(state_file, "notes")
+            } else {
+                let prefix = setup.memory_file.display();
+                format!("{prefix}-haproxy-{}", index + 1).into()
             };
 
             let create = haproxy::HaProxy::new(bridge, settings, applied_file);

@@ -1,7 +1,8 @@
-//! Finds out from Linux's `/proc` whether a process has one of the agent's files mounted by itself.
+//! Detects, through Linux's `/proc`, whether a process has one of the agent's files as a
+//! single-file mount.
 //!
-//! The agent replaces a file by a rename. A mount of the file, unlike one of its directory, goes on
-//! showing the old one.
+//! The agent replaces a file by a rename. A mount of the file, unlike a mount of its directory,
+//! keeps showing the old file.
 
 use std::{
     fs,
@@ -13,7 +14,7 @@ use super::process::HostProcess;
 /// The kernel appends this to the source of a mount once that file has been replaced.
 const REPLACED_SUFFIX: &str = "//deleted";
 
-/// The state of a file that is mounted by itself.
+/// The state of a single-file mount.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum MountedFile {
     /// The mount shows the current file, until the next write.
@@ -29,14 +30,15 @@ struct Mount<'a> {
     point: PathBuf,
 }
 
-/// `None` if the process has no such mount of the file, or the tables cannot be read.
+/// The state of the process's single-file mount of `file`; `None` if it has none, or the mount
+/// tables cannot be read.
 pub(super) fn mounted_file(process: HostProcess, file: &Path) -> Option<MountedFile> {
     let own_table = fs::read_to_string("/proc/self/mountinfo").ok()?;
     let table = fs::read_to_string(process.path("mountinfo")).ok()?;
     find(&table, &own_table, &file.canonicalize().ok()?)
 }
 
-/// Describes the problem with such a mount, with the remedy.
+/// Describes the problem with a single-file mount, and the remedy.
 pub(super) fn remedy(file: &Path) -> String {
     format!(
         "its container mounts the file {} itself, and so misses every change; mount the directory instead",

@@ -40,8 +40,8 @@ pub(super) struct HostProcess {
 
 /// Whether `predicate` is true of a listing of the processes whose name passes `matches_name`.
 ///
-/// `/proc` is no snapshot. Between the listing and the reading, a process can fork and then exit or
-/// execute itself. Only its child has its command line then. So the processes are listed again
+/// `/proc` is not a snapshot. Between the listing and the reading, a process can fork and then exit
+/// or execute itself. Only its child has its command line then. So the processes are listed again
 /// until no new one has appeared.
 pub(super) fn in_any_listing(
     matches_name: impl Fn(&str) -> bool,
@@ -64,7 +64,7 @@ pub(super) fn in_any_listing(
     false
 }
 
-/// A field of a process that has not ended.
+/// Reads a field of `/proc/ID/stat`; `None` if the process has ended.
 fn stat_field<T: std::str::FromStr>(id: u32, index: usize) -> Option<T> {
     let stat = fs::read_to_string(format!("/proc/{id}/stat")).ok()?;
     let fields: Vec<_> = stat.rsplit_once(") ")?.1.split(' ').collect();
@@ -123,7 +123,7 @@ impl HostProcess {
         stat_field(self.id, FLAGS_FIELD).is_some_and(|flags: u32| flags & FORKED_WITHOUT_EXEC != 0)
     }
 
-    /// The id by which the process knows itself, which is another one in a container.
+    /// The process's id in its own PID namespace, which differs from `id` in a container.
     pub(super) fn own_id(self) -> u32 {
         let status = fs::read_to_string(self.path("status")).unwrap_or_default();
         let line = status.lines().find(|line| line.starts_with("NSpid:"));
@@ -132,8 +132,8 @@ impl HostProcess {
         innermost_id.unwrap_or(self.id)
     }
 
-    /// The control group of a process that has ids of its own. Unlike its namespaces, any user can
-    /// read that.
+    /// The control group of a process that has its own PID namespace. Any user can read the control
+    /// group, unlike the namespaces.
     pub(super) fn container(self) -> Option<String> {
         if self.own_id() == self.id {
             return None;

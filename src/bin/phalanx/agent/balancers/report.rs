@@ -36,7 +36,7 @@ impl BalancerReport {
         }
     }
 
-    /// Records that a backend gets no requests in a pool, although no order says so.
+    /// Records that a backend gets no requests in a pool, although no order excludes it.
     pub(super) fn add_unused(&mut self, name: &str, unused: Unused) {
         self.view
             .unused
@@ -45,8 +45,8 @@ impl BalancerReport {
             .push(unused);
     }
 
-    /// Records why a listed backend is missing from what the balancer has loaded, unless an order
-    /// says so.
+    /// Records why a listed backend is missing from the balancer's loaded configuration, unless an
+    /// order excludes it.
     pub(super) fn add_left_out(&mut self, backend: &DesiredBackend, pool: &str) {
         let (cause, reason) = match backend.state {
             BackendState::Ready => (UnusedCause::Pending, "it is not loaded yet"),
@@ -87,7 +87,7 @@ pub(super) fn append_note(notes: &mut BTreeMap<String, String>, backend: &str, t
     }
 }
 
-/// Marks the unused backends that have a further server, which gets requests.
+/// Marks the unused backends that get requests through another of their servers.
 pub(super) fn mark_partly_used(view: &mut BalancerView) {
     for server in &view.servers {
         let Some(entries) = view.unused.get_mut(&server.name) else {

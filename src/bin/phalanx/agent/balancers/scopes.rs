@@ -1,7 +1,7 @@
 //! Applies the orders that name a backend in one pool (`api/web-1`) or by its address.
 //!
 //! The fleet knows such a scope only as a backend that is in no pool. So this module keeps the
-//! floor for it, and reports to the fleet which servers it has taken out.
+//! floor for it, and reports to the fleet which servers it has excluded.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -12,14 +12,14 @@ use super::desired_backend::{DesiredBackend, DesiredBackends};
 /// A pool, and the name of a backend in it.
 pub(super) type ServerKey = (String, String);
 
-/// Whether a target is named like a scope, and has an order or a weight.
+/// Whether a backend is named like a scope, and has an order or a weight.
 fn is_scope_with_order(backend: &DesiredBackend) -> bool {
     backend.name.contains(['/', ':'])
         && (backend.has_drain || backend.is_ordered() || backend.weight.is_some())
 }
 
 /// Whether the server's pool would cross its floor without the server and those that are
-/// `taken_out` already.
+/// `newly_excluded`.
 fn crosses_floor(fleet: &Fleet, newly_excluded: &[&PoolServer], server: &PoolServer) -> bool {
     let mut servers: Vec<_> = newly_excluded
         .iter()
@@ -37,7 +37,7 @@ fn crosses_floor(fleet: &Fleet, newly_excluded: &[&PoolServer], server: &PoolSer
 pub(super) struct Scopes {
     /// The orders on the scopes of each server.
     orders: BTreeMap<ServerKey, Vec<DesiredBackend>>,
-    /// The servers that such an order has taken out. The floor never puts them back.
+    /// The servers that an order on a scope has excluded. The floor never puts them back.
     pub(super) excluded: BTreeSet<ServerKey>,
     /// The scopes whose orders the floor holds back, each with the reason.
     pub(super) hold_reasons: BTreeMap<String, String>,
@@ -127,8 +127,8 @@ impl Scopes {
             .unwrap_or_else(|| DesiredBackend::blank(&key.1));
 
         for order in orders {
-            // An entry with an address is a backend of its own that is named like a scope, and
-            // keeps its weight to itself.
+            // An entry with an address is a real backend that is merely named like a scope, so its
+            // weight applies to no other server.
             if order.address.is_none() && order.weight.is_some_and(|weight| weight > 0) {
                 backend.scope_weight = order.weight;
             }

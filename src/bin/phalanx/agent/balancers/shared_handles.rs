@@ -25,10 +25,12 @@ pub(super) struct LocalNode {
     /// Counts the changes of the health table. A change of a service that is no backend reaches no
     /// inbox.
     pub(super) health_changes: Arc<AtomicU64>,
+    /// Signals that a host name has been looked up.
     pub(super) resolved: watch::Receiver<()>,
     /// Each driver holds a receiver until its balancer's files have the fleet's state.
     pub(super) unwritten: watch::Sender<()>,
     /// Asks the drivers for their final poll. Each drops its receiver once it has reported.
     pub(super) leaving: watch::Sender<()>,
+    /// Becomes true when the agent stops.
     pub(super) ended: watch::Receiver<bool>,
 }

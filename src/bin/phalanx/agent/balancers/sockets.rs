@@ -75,8 +75,8 @@ fn read_namespace(process: HostProcess, open: &mut BTreeSet<UpstreamConnection>)
     // A table is not a snapshot: while other sockets open and close, a read can repeat a row or
     // miss one.
     for _ in 0..2 {
-        // A system may have no IPv6, so errors are ignored here. This table is read first, because
-        // the read of the IPv4 table then shows that the process has not ended instead.
+        // A system may have no IPv6, so errors are ignored here. This table is read first: if the
+        // error means that the process has ended, the read of the IPv4 table fails too.
         let ipv6_rows = read_rows(&process.path("net/tcp6")).unwrap_or_default();
         open.extend(ipv6_rows.lines().filter_map(parse_row));
 
@@ -98,7 +98,8 @@ fn parse_row(line: &str) -> Option<UpstreamConnection> {
         return None;
     }
 
-    let id = fields.nth(5)?.parse().ok().filter(|inode| *inode != 0)?; // a closed socket has none
+    // A closed socket has no inode.
+    let id = fields.nth(5)?.parse().ok().filter(|inode| *inode != 0)?;
     Some(UpstreamConnection {
         remote: parse_address(remote)?,
         id,

@@ -36,8 +36,8 @@ impl DriverThread {
 
             // The second change is the drop of the sender.
             tokio::select! {
-            () = run(driver) => {}
-            _ = started.changed() => {}
+                () = run(driver) => {}
+                _ = started.changed() => {}
             }
         });
 

@@ -95,12 +95,14 @@ fn a_backend_is_drained_only_if_all_three_conditions_are_met() {
         Gate::Unknown("silent".into()),
     ];
 
+    let old_workers = [
+        None,
+        Some((7, Duration::ZERO)),
+        Some((7, OLD_WORKER_IDLE_TIMEOUT)),
+    ];
+
     for (gate, open) in gates.iter().flat_map(|gate| [(gate, 0), (gate, 1)]) {
-        for old_worker in [
-            None,
-            Some((7, Duration::ZERO)),
-            Some((7, OLD_WORKER_IDLE_TIMEOUT)),
-        ] {
+        for old_worker in old_workers {
             let is_idle = gate.is_closed() && open == 0;
             let status = evaluate_drain(DrainEvidence {
                 gate: gate.clone(),
@@ -111,7 +113,10 @@ fn a_backend_is_drained_only_if_all_three_conditions_are_met() {
             let is_drained = matches!(status, DrainStatus::Drained { .. });
             assert_eq!(is_drained, is_idle && old_worker.is_none());
 
-            let is_excepted = matches!(&status, DrainStatus::DrainedExceptOldWorker(text) if text.contains("old worker 7"));
+            let is_excepted = match &status {
+                DrainStatus::DrainedExceptOldWorker(text) => text.contains("old worker 7"),
+                _ => false,
+            };
             assert_eq!(
                 is_excepted,
                 is_idle && old_worker == Some((7, OLD_WORKER_IDLE_TIMEOUT)),
@@ -135,7 +140,7 @@ fn an_old_worker_is_excepted_after_30_s_without_a_connection_to_this_backend() {
     balancer.open = vec![(2, 1), (2, 2)];
 
     assert_eq!(balancer.count_unknown_polls(), 30);
-    assert_eq!(balancer.status(), "DrainedButFor");
+    assert_eq!(balancer.status(), "DrainedExceptOldWorker");
 
     balancer.open.push((1, 3));
     assert_eq!(balancer.status(), "Open");

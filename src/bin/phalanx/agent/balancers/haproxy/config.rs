@@ -2,8 +2,8 @@
 //! servers' configured addresses, and the settings that the agent relies on.
 //!
 //! HAProxy takes a server's port from its row in the state file, and a row cannot omit it. With the
-//! configured port known, a row does not undo an edit of the configuration. A server whose line
-//! is not plain stays unknown.
+//! configured port known, a row does not undo an edit of the configuration. A server's address
+//! stays unknown unless its line has a literal host and port.
 
 use std::{
     collections::BTreeMap,
@@ -102,6 +102,7 @@ pub(super) struct ConfigFiles {
     /// With `zero-warning` or `-dW`, HAProxy does not start if a row of the state file makes it
     /// warn.
     pub(super) forbids_warnings: bool,
+    /// The worker's command line has `-dW`.
     has_flag_against_warnings: bool,
 }
 
@@ -163,7 +164,8 @@ impl ConfigFiles {
         self.sections.contains_key(&*server_id.0) && !self.servers.contains_key(server_id)
     }
 
-    /// Whether a process of this age has read the files as they are now.
+    /// Whether the files are at least as old as a process with this `uptime`, which has therefore
+    /// read their current contents.
     pub(super) fn are_older_than(&self, uptime: Duration) -> bool {
         self.stamps
             .iter()

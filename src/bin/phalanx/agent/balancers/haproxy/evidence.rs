@@ -101,11 +101,8 @@ impl HaProxy {
 
             let backend = self.bridge.targets().get(&name);
             if backend.is_none_or(|backend| backend.is_ready()) {
-                append_note(
-                    &mut report.view.unusable,
-                    &name,
-                    "HAProxy's own checks fail",
-                );
+                let unusable = &mut report.view.unusable;
+                append_note(unusable, &name, "HAProxy's own checks fail");
             }
         }
     }
@@ -154,9 +151,8 @@ impl HaProxy {
             return Some(refusal.clone());
         }
 
-        if row.admin_state() != AdminState::Ready
-            || self.reconciler.desired_order(&row.id).is_none()
-        {
+        let is_ready = row.admin_state() == AdminState::Ready;
+        if !is_ready || self.reconciler.desired_order(&row.id).is_none() {
             return None;
         }
 
@@ -207,10 +203,10 @@ impl HaProxy {
         } else {
             self.addresses()
         };
-        self.bridge.drain_tracker.ledger.set_listed(listed);
-        self.bridge
-            .drain_tracker
-            .on_snapshot(snapshot, true, clock::now());
+
+        let tracker = &mut self.bridge.drain_tracker;
+        tracker.ledger.set_listed(listed);
+        tracker.on_snapshot(snapshot, true, clock::now());
     }
 
     /// Ends the old workers' connections to the backends that are past `--then-close`. A reload may

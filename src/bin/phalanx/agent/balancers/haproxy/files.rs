@@ -82,7 +82,7 @@ pub(super) struct StateFiles {
     /// may have been overwritten.
     notes_hash: Option<u64>,
     state_hash: Option<u64>,
-    /// The servers that have had a row since HAProxy started, or before.
+    /// The servers that the state file pins: those with a row since HAProxy started, or before.
     pub(super) pinned: BTreeSet<ServerId>,
 }
 
@@ -218,8 +218,8 @@ fn state_rows(
             .weight
             .filter(|weight| *weight == row.weight && *weight != row.initial_weight);
 
-        // A failure of HAProxy's own check is saved only for the same address, and only if the
-        // section has something better to use. HAProxy warns of such a row.
+        // A failure of HAProxy's own check is saved only for the same address, and only if another
+        // server of the section accepts requests. HAProxy warns of such a row.
         let has_failed_check = runtime.traffic_of(row).is_down && row.has_checks();
         let is_moved_by_row = new_address.is_some() && !config.sections.is_empty();
         let is_down = has_failed_check
@@ -243,10 +243,8 @@ fn state_rows(
             .map(|address| address.port())
             .or(configured_port);
         let ip = new_address.map(|address| address.ip());
-        rows.insert(
-            row.server_id(),
-            row.state_file_line(state, weight, ip, port, is_down),
-        );
+        let line = row.state_file_line(state, weight, ip, port, is_down);
+        rows.insert(row.server_id(), line);
     }
 
     rows
@@ -307,11 +305,8 @@ mod tests {
             .iter()
             .map(|(server, state)| (web_server(server), state.clone()))
             .collect();
-        let rows = state_rows(
-            runtime,
-            &applied.iter().collect(),
-            &ConfigFiles::from_text(config),
-        );
+        let config = ConfigFiles::from_text(config);
+        let rows = state_rows(runtime, &applied.iter().collect(), &config);
 
         rows.into_iter()
             .filter(|(server, _)| *server != web_server("slot1"))
@@ -362,8 +357,7 @@ mod tests {
     }
 
     #[test]
-    fn under_zero_warning_a_drain_is_saved_as_maintenance_and_neither_a_failure_nor_an_enabled_slot()
-     {
+    fn under_zero_warning_only_a_drain_is_saved_and_it_becomes_maintenance() {
         let mut runtime = RuntimeState::parse(CHECKED_3_4);
         for row in &mut runtime.rows {
             let state = if row.name() == "web-3" {
@@ -374,16 +368,17 @@ mod tests {
             row.set_admin_state(state);
         }
 
-        let saved =
-            |config: &str| state_rows(&runtime, &BTreeMap::new(), &ConfigFiles::from_text(config));
+        let config = ConfigFiles::from_text(CONFIG);
+        let rows = state_rows(&runtime, &BTreeMap::new(), &config);
         assert_eq!(
-            saved(CONFIG).into_keys().collect::<Vec<_>>(),
+            rows.into_keys().collect::<Vec<_>>(),
             ["slot1", "web-2", "web-3"].map(web_server)
         );
 
-        let saved = saved(&format!("global\nzero-warning\n{CONFIG}"));
+        let config = ConfigFiles::from_text(&format!("global\nzero-warning\n{CONFIG}"));
+        let rows = state_rows(&runtime, &BTreeMap::new(), &config);
         assert_eq!(
-            saved.into_values().collect::<Vec<_>>(),
+            rows.into_values().collect::<Vec<_>>(),
             ["2 web 3 web-3 - 2 1 1 1 0 1 0 0 0 0 0 0 - 18051 -"]
         );
     }

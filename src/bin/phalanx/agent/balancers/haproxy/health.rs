@@ -126,16 +126,14 @@ pub(super) fn pools(
 ) -> BTreeMap<String, BTreeMap<String, PoolMember>> {
     let mut pools = BTreeMap::new();
     for (pool, rows) in runtime.sections(settings) {
-        let members: BTreeMap<_, _> = rows
-            .into_iter()
-            .filter(|row| !row.is_dormant() && !is_slot(row))
-            .map(|row| {
-                (
-                    row.name().to_owned(),
-                    pool_member(row, runtime.traffic_of(row)),
-                )
-            })
-            .collect();
+        let mut members = BTreeMap::new();
+        for row in rows {
+            if !row.is_dormant() && !is_slot(row) {
+                let member = pool_member(row, runtime.traffic_of(row));
+                members.insert(row.name().to_owned(), member);
+            }
+        }
+
         pools.insert(pool.to_owned(), members);
     }
 
@@ -158,8 +156,8 @@ fn pool_member(row: &Row, traffic: &Traffic) -> PoolMember {
 pub(super) struct CheckResults(BTreeMap<ServerId, BalancerCheck>);
 
 impl CheckResults {
-    /// Returns the results by the target under which they are shared: the backend's name if that
-    /// can only mean this service, otherwise its section and address.
+    /// Returns the results by the name under which they are shared: the backend's name if that can
+    /// only mean this service, otherwise its section and address.
     pub(super) fn update(
         &mut self,
         runtime: &RuntimeState,
@@ -174,11 +172,10 @@ impl CheckResults {
             .iter()
             .filter(|row| settings.has_pool(row.pool()) && row.has_checks());
         let name_counts = tally(checked_rows.clone().map(Row::name));
-        let host_counts = tally(
-            checked_rows
-                .clone()
-                .map(|row| (row.pool(), row.host_name())),
-        );
+        let hosts = checked_rows
+            .clone()
+            .map(|row| (row.pool(), row.host_name()));
+        let host_counts = tally(hosts);
 
         let mut results = BTreeMap::new();
         let mut ambiguous = BTreeSet::new();
@@ -196,8 +193,8 @@ impl CheckResults {
             let previous_result = previous
                 .remove(&row.id)
                 .filter(|result| result.address == Some(address));
-            let Some(mut result) = runtime.traffic_of(row).check_result().or(previous_result)
-            else {
+            let new_result = runtime.traffic_of(row).check_result();
+            let Some(mut result) = new_result.or(previous_result) else {
                 continue;
             };
 

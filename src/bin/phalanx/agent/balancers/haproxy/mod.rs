@@ -69,7 +69,7 @@ pub(super) struct HaProxy {
     bridge: Bridge,
     settings: HaProxySettings,
     reconciler: Reconciler,
-    /// The latest report, or the saved rows until HAProxy has answered.
+    /// The latest runtime state, or the saved rows until HAProxy has answered.
     runtime: RuntimeState,
     processes: HaProxyProcesses,
     /// The agent has the fleet's state.
@@ -97,8 +97,8 @@ pub(super) struct HaProxy {
 }
 
 impl HaProxy {
-    /// Reports HAProxy's sections to the fleet, which needs them for the floor before it has any
-    /// order.
+    /// Creates the driver, and reports HAProxy's sections to the fleet, which needs them for the
+    /// floor before it has any order.
     pub(super) async fn new(
         bridge: Bridge,
         settings: HaProxySettings,
@@ -147,8 +147,8 @@ impl HaProxy {
         haproxy
     }
 
-    /// Confines the drains that wait for the first poll to the managed sections, and to the
-    /// saved servers.
+    /// Reports the managed sections and the saved servers, so that only their drains wait for the
+    /// first poll.
     fn report_unread(&self) {
         if self.settings.pools.is_empty() {
             return;
@@ -182,8 +182,8 @@ impl HaProxy {
         }
     }
 
-    /// Reads all servers if there is a reason, and reconciles them with the fleet. So each plan and
-    /// each confirmation of a drain is based on a poll that began after the order.
+    /// Reads all servers if a poll is due, and reconciles them with the fleet. Each plan and each
+    /// confirmation of a drain is thus based on a poll that began after the order.
     async fn poll(&mut self) {
         let queries = self.bridge.take_queries();
         let plan_age = self.planned_at.elapsed();
@@ -255,7 +255,7 @@ impl HaProxy {
         !self.may_steer() || state_file.is_none_or(|file| file.exists())
     }
 
-    /// Reconciles HAProxy with the fleet from a fresh `report`, and reports the result.
+    /// Reconciles HAProxy with the fleet from a fresh `runtime` state, and reports the result.
     async fn on_runtime_state(&mut self, runtime: RuntimeState) {
         if !runtime.is_same_process_as(&self.runtime)
             && let Some(process) = runtime.process
@@ -306,10 +306,8 @@ impl HaProxy {
 
     async fn on_new_process(&mut self, process: u32, uptime: Duration) {
         let previous_addresses = self.addresses();
-        self.bridge
-            .drain_tracker
-            .ledger
-            .set_listed(previous_addresses);
+        let ledger = &mut self.bridge.drain_tracker.ledger;
+        ledger.set_listed(previous_addresses);
 
         let worker = self.processes.on_new_worker(process, &self.settings).await;
         self.is_reconciled = false;
@@ -476,7 +474,7 @@ impl HaProxy {
 
             match lines.last_mut() {
                 Some(line) if line.len() + text.len() < COMMAND_LINE_LEN_MAX => {
-                    line.extend([";", &text])
+                    line.extend([";", &text]);
                 }
                 _ => lines.push(text),
             }
@@ -528,8 +526,10 @@ impl HaProxy {
         let save_result = if is_planned { self.save() } else { Ok(()) };
 
         // The search for a process that is starting is repeated only for a drain.
-        if !self.is_stopped || self.bridge.is_final_poll || self.bridge.drain_poll_delay().is_some()
-        {
+        let is_check_due = !self.is_stopped
+            || self.bridge.is_final_poll
+            || self.bridge.drain_poll_delay().is_some();
+        if is_check_due {
             self.is_stopped = self.processes.have_all_exited();
         }
 
@@ -547,15 +547,16 @@ impl HaProxy {
         match save_result {
             Ok(()) if is_planned => self.bridge.report_stopped(STOPPED_MESSAGE),
             Ok(()) => self.bridge.report_unsteered(),
-            Err(error) => self
-                .bridge
-                .report_silence(BalancerCondition::Outdated, error),
+            Err(error) => {
+                let condition = BalancerCondition::Outdated;
+                self.bridge.report_silence(condition, error);
+            }
         }
         self.bridge.log_error(Some(STOPPED_MESSAGE.into()));
     }
 
-    /// Whether no HAProxy has left a trace here: a saved server, a socket or a process. One socket
-    /// alone may be misspelt.
+    /// Whether no HAProxy has left a trace here: a saved server, a socket or a process. Both
+    /// sockets must be missing, since the path of a single one may be misspelt.
     fn has_never_started(&self) -> bool {
         let Some(master) = &self.settings.master else {
             return false;

@@ -1,9 +1,9 @@
 //! Finds an HAProxy's processes: the old workers after a reload, a reload in progress, and whether
 //! any is left.
 //!
-//! The kernel is queried wherever the agent can see them. A command that the master forwards to a
-//! worker can cost it one of its ten connections permanently (haproxy/haproxy#3351, #3070), so that
-//! is the last resort, and is used sparingly.
+//! The kernel is queried wherever the agent can see the processes. A command that the master
+//! forwards to a worker can cost the master one of its ten connections permanently
+//! (haproxy/haproxy#3351, #3070), so that is the last resort, and is used sparingly.
 
 use std::{
     collections::{BTreeMap, BTreeSet},
@@ -201,13 +201,10 @@ impl HaProxyProcesses {
             return false;
         }
 
+        let has_same_files = |process: &HostProcess| config_paths(*process) == *paths;
         let is_starting = in_any_listing(
             |other| other == name,
-            |listed| {
-                listed
-                    .iter()
-                    .any(|process| config_paths(*process) == *paths)
-            },
+            |listed| listed.iter().any(has_same_files),
         );
         !is_starting
     }

@@ -1,5 +1,5 @@
-//! Parses a reply of HAProxy's runtime socket while it arrives: that of ten thousand servers has
-//! 3 MB. Does no I/O.
+//! Parses a reply of HAProxy's runtime socket while it arrives, since the reply for ten thousand
+//! servers has 3 MB. Does no I/O.
 
 use std::{sync::Arc, time::Duration};
 
@@ -82,7 +82,8 @@ impl<'a> ReplyReader<'a> {
         text
     }
 
-    /// Marks the servers that a busy one tracks, directly or through others.
+    /// Returns the state, after marking the servers that a busy one tracks, directly or through
+    /// others.
     pub(super) fn finish(mut self) -> RuntimeState {
         let servers = &mut self.state.traffic;
         let mut tracked: Vec<_> = servers
@@ -189,10 +190,10 @@ fn parse_traffic<'t>(line: &[&'t str], (texts, numbers): &Columns) -> (&'t str, 
     let last_check = match check_detail {
         _ if !is_checked => None,
         "" => Some(check_status.into()),
-        _ => Some(format!(
-            "{check_status}: {}",
-            check_detail.replace("\"\"", "\"")
-        )),
+        _ => {
+            let detail = check_detail.replace("\"\"", "\"");
+            Some(format!("{check_status}: {detail}"))
+        }
     };
 
     // Only the status is reliable: after a start, HAProxy 3.4 counts `check_health` up from 0 while

@@ -133,8 +133,8 @@ impl Row {
         self.admin & admin::UNRESOLVED != 0
     }
 
-    /// Whether the server is no part of its pool for now: it is `disabled`, or an unfilled server
-    /// of a DNS template.
+    /// Whether the server is currently not part of its pool: it is `disabled`, or an unfilled
+    /// server of a DNS template.
     pub(super) fn is_dormant(&self) -> bool {
         self.is_unresolved() || (self.is_disabled() && self.admin_state() == AdminState::Maint)
     }
@@ -313,10 +313,10 @@ impl Traffic {
         let reason = self.last_check.clone()?;
 
         // HAProxy's codes for a connection that has failed or timed out.
-        let is_unreachable = self.is_down
-            && ["L4CON", "L4TOUT"]
-                .iter()
-                .any(|code| reason.starts_with(code));
+        let is_connection_error = ["L4CON", "L4TOUT"]
+            .iter()
+            .any(|code| reason.starts_with(code));
+        let is_unreachable = self.is_down && is_connection_error;
 
         Some(BalancerCheck {
             is_up: !self.is_down,
@@ -326,8 +326,7 @@ impl Traffic {
         })
     }
 
-    /// Whether maintenance could end a connection, here or at a server to which HAProxy passes it
-    /// on.
+    /// Whether maintenance could end a connection, at this server or at one that tracks it.
     pub(super) const fn is_busy(&self) -> bool {
         self.open > 0 || self.has_busy_tracker
     }
@@ -364,11 +363,8 @@ impl RuntimeState {
             return false;
         }
 
-        self.rows == earlier.rows
-            && self
-                .rows
-                .iter()
-                .all(|row| self.planning_flags(row) == earlier.planning_flags(row))
+        let has_same_flags = |row| self.planning_flags(row) == earlier.planning_flags(row);
+        self.rows == earlier.rows && self.rows.iter().all(has_same_flags)
     }
 
     /// The parts of a server's statistics on which a plan depends.

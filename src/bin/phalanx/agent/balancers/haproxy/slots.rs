@@ -61,7 +61,7 @@ impl<'a> Slot<'a> {
             .and_then(|applied| applied.tenant.as_ref())
             .or(by_address.get(&applied_address).copied());
 
-        // Until the slot is closed, a request may have begun since the report was read.
+        // Until the slot is closed, a request may have begun since the runtime state was read.
         let is_released = applied_address.is_none() && is_closed && traffic.open == 0;
 
         Self {
@@ -358,7 +358,7 @@ impl<'a> SlotChoice<'a> {
         }
     }
 
-    /// Takes the best slot for a backend that is in the `occupied` slots now.
+    /// Chooses the best slot for a backend that is in the `occupied` slots now.
     fn take_best(
         &mut self,
         slots: &[Slot<'_>],
@@ -390,7 +390,8 @@ impl<'a> SlotChoice<'a> {
 /// Lets the backends of a full section swap slots, at a moment when none of them has a
 /// connection or fails.
 fn release_for_exchange(slots: &mut [Slot<'_>], assigned_slots: &BTreeMap<String, usize>) {
-    // The assigned slot of each backend that is in another one, by the index of that one.
+    // The moves that are needed: from the index of a backend's current slot to that of its assigned
+    // one.
     let mut moves = BTreeMap::new();
     for (index, slot) in slots.iter().enumerate() {
         if let Some(tenant) = &slot.tenant

@@ -72,8 +72,8 @@ fn is_active_primary(row: &Row, traffic: &Traffic) -> bool {
     traffic.accepts_requests && !traffic.is_backup && row.weight > 0
 }
 
-/// The reason that lies in HAProxy's own state. `has_active_primary` means that a server of the
-/// section that is not a backup takes requests.
+/// Explains an unused server by HAProxy's own state. `has_active_primary` means that a server of
+/// the section that is not a backup takes requests.
 fn reason_in_haproxy(
     row: &Row,
     traffic: &Traffic,

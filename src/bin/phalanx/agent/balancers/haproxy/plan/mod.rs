@@ -31,7 +31,7 @@ use crate::agent::balancers::{
 
 const WEIGHT_MAX: u32 = 256;
 
-/// The values that phalanx has set in an HAProxy and not reverted.
+/// Computes an HAProxy's commands, and remembers the values that phalanx has set and not reverted.
 #[derive(Default)]
 pub(super) struct Reconciler {
     servers: BTreeMap<ServerId, Box<ManagedServer>>,
@@ -49,7 +49,7 @@ pub(super) struct ServerChanges {
     pub(super) unusable: BTreeMap<String, String>,
 }
 
-/// The inputs of a plan, besides HAProxy's report.
+/// The inputs of a plan, besides HAProxy's runtime state.
 pub(super) struct PlanInputs<'a> {
     pub(super) targets: &'a DesiredBackends,
     pub(super) scopes: &'a Scopes,
@@ -219,7 +219,8 @@ impl Reconciler {
         commands
     }
 
-    /// Compares `report` with the targets, and updates its rows as if the commands had succeeded.
+    /// Compares the `runtime` state with the desired backends, and updates its rows as if the
+    /// commands had succeeded.
     pub(super) fn reconcile(
         &mut self,
         runtime: &mut RuntimeState,
@@ -283,11 +284,8 @@ impl Reconciler {
         let Some(name) = backend else { return };
         let (pool, server) = &server_id;
         if desired.is_slot && row.is_unresolved() {
-            append_note(
-                &mut plan.unusable,
-                name,
-                &format!("{pool} {UNRESOLVED_SLOTS_MESSAGE}"),
-            );
+            let message = format!("{pool} {UNRESOLVED_SLOTS_MESSAGE}");
+            append_note(&mut plan.unusable, name, &message);
         } else if !differences.is_empty() {
             let message = format!("{pool}/{server} {}", differences.join(" and "));
             append_note(&mut plan.differences, name, &message);
@@ -451,7 +449,7 @@ fn weight_in(pool: &str, backend: &DesiredBackend) -> Option<u32> {
     backend.scope_weight.or(listed)
 }
 
-/// Takes the `excluded` servers of a section out.
+/// Gives the `excluded` servers of a section the state that a verdict requires.
 fn apply_health(
     servers: &[SectionServer<'_>],
     excluded: &[bool],
@@ -462,11 +460,12 @@ fn apply_health(
             // `maint` also keeps sticky clients away, but stops HAProxy's checks. Forcing the
             // server's `health` down would be undone by those checks, and read back as their result
             // until then.
-            desired.order = Some(if traffic.is_monitored(row) {
+            let state = if traffic.is_monitored(row) {
                 AdminState::Drain
             } else {
                 AdminState::Maint
-            });
+            };
+            desired.order = Some(state);
             desired.is_verdict = true;
         }
     }

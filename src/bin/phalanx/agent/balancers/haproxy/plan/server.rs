@@ -170,9 +170,8 @@ impl ManagedServer {
         differences
     }
 
-    /// Whether the server had an address from the agent, and was not in maintenance. An HAProxy
-    /// that has just started would take such a server for healthy, if only it had been able to
-    /// restore it.
+    /// Whether the server had an address from the agent, and was not in maintenance. A new HAProxy
+    /// would have assumed such a server to be healthy, had it been able to restore the address.
     fn was_in_service(&self) -> bool {
         self.applied.address.is_some() && self.applied.order != Some(AdminState::Maint)
     }
@@ -337,7 +336,8 @@ impl ManagedServer {
             return StateOwner::Agent;
         }
 
-        // The state of a slot's previous backend, or of none, does not bind the next.
+        // A state that was set for a slot's previous backend, or for a free slot, does not apply to
+        // the next backend.
         let has_desired_address =
             applied.address == desired.address && row.address() == desired.address;
         let is_same_backend = !desired.is_slot || has_desired_address;

@@ -180,12 +180,12 @@ fn a_state_that_an_operator_sets_by_hand_is_reported_and_stays() {
         difference("is in maintenance by hand")
     );
 
-    haproxy.is_new = true; // HAProxy restarts, and keeps it
+    haproxy.is_new = true; // HAProxy restarts, and keeps the state
     let draining = [target("web-1", BackendState::Draining)];
     assert_eq!(
         haproxy.reconcile(&draining),
         difference("is in maintenance by hand"),
-        "it is stricter"
+        "the manual state is stricter than the order"
     );
     assert_eq!(
         haproxy.reconcile(&[]),
@@ -205,7 +205,7 @@ fn a_state_that_an_operator_sets_by_hand_is_reported_and_stays() {
     assert_eq!(
         haproxy.reconcile(&draining),
         commands(&["web-1 state drain"]),
-        "another order"
+        "a new order overrides the manual state"
     );
 }
 
@@ -230,7 +230,7 @@ fn an_order_applies_again_to_a_server_that_was_deleted_and_added() {
         );
     }
 
-    // Without a line in the configuration, it need not have had a request.
+    // Without a line in the configuration, the server need not have had a request.
     haproxy.config = ConfigFiles::from_text("backend web");
     haproxy.set_state("web-2", AdminState::Ready);
     assert_eq!(
@@ -334,7 +334,7 @@ fn weights_and_addresses_of_the_shared_list_are_applied() {
     assert_eq!(
         haproxy.reconcile(&[listed]),
         commands(&["web-1 addr 127.0.0.1 port 42001"]),
-        "it belongs elsewhere"
+        "the entry applies only in another pool"
     );
 }
 

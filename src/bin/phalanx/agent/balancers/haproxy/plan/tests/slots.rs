@@ -76,8 +76,8 @@ fn a_backend_gets_a_free_slot_through_drain_and_gives_it_back_once_nothing_is_op
     assert_eq!(haproxy.reconcile(&listed(&[("a", 1)])), opening_commands(1));
 
     let next = listed(&[("b\n", 2)]);
-    // The report shows no request, but one may have begun since it was read. So the slot is closed
-    // before it is used again.
+    // The runtime state shows no request, but one may have begun since it was read. So the slot is
+    // closed before it is used again.
     let (closing, differences) = haproxy.reconcile(&next);
     assert_eq!(closing, commands(&["slot1 state maint"]).0);
     assert_eq!(differences, ["b\n: web has no free slot for it"]);
