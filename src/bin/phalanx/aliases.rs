@@ -33,11 +33,11 @@ pub(crate) fn parse(arguments: &[OsString]) -> Result<ArgMatches, Error> {
     let Some(index) = command_position(arguments) else {
         return Err(error);
     };
-    let Some(shorter) = without_list(arguments, index) else {
+    let Some(stripped_arguments) = without_list(arguments, index) else {
         return Err(with_better_tip(error, &arguments[index].to_string_lossy()));
     };
 
-    let matches = help::command().try_get_matches_from(shorter)?;
+    let matches = help::command().try_get_matches_from(stripped_arguments)?;
     // `backends list remove web-1` must not remove anything.
     let has_subcommand = matches
         .subcommand()

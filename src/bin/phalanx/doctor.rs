@@ -54,7 +54,7 @@ pub(crate) fn doctor(config: &Path) -> Report {
     } = diagnosis;
     warnings.extend(agent_warnings);
 
-    let name = config.display();
+    let config_name = config.display();
     let would_start = faults.is_empty() && agent_faults.is_empty();
     let consequence = if would_start {
         "no drain could be proved"
@@ -63,9 +63,9 @@ pub(crate) fn doctor(config: &Path) -> Report {
     };
     agent_faults.extend(balancer_faults);
     let mut report = Report::new(match faults.len() + agent_faults.len() {
-        0 => format!("{name}: no faults found"),
-        1 => format!("{name}: 1 fault; {consequence}"),
-        count => format!("{name}: {count} faults; {consequence}"),
+        0 => format!("{config_name}: no faults found"),
+        1 => format!("{config_name}: 1 fault; {consequence}"),
+        count => format!("{config_name}: {count} faults; {consequence}"),
     });
 
     let node_faults = faults.iter().map(ToString::to_string);
@@ -92,10 +92,10 @@ pub(crate) fn doctor(config: &Path) -> Report {
     report = report.lines(anchors.iter().map(describe_anchor));
 
     let json_faults = faults_as_json(&faults, &agent_faults);
-    let is_sound = json_faults.is_empty();
+    let has_no_faults = json_faults.is_empty();
     let json_anchors: Vec<_> = anchors.iter().map(anchor_as_json).collect();
     let report = report
-        .field("config", name.to_string())
+        .field("config", config_name.to_string())
         .field("faults", json_faults)
         .field("warnings", warnings)
         .field("node_id", node_id.as_ref().map(NodeId::as_str))
@@ -104,20 +104,20 @@ pub(crate) fn doctor(config: &Path) -> Report {
         .field("anchors", json_anchors)
         .field("running", running_at.is_some());
 
-    if is_sound {
-        let next = if running_at.is_some() {
+    if has_no_faults {
+        let next_step = if running_at.is_some() {
             "phalanx reload, to apply changes"
         } else {
             "start the node"
         };
-        return report.next(next);
+        return report.next(next_step);
     }
 
-    let next = format!(
+    let next_step = format!(
         "fix these, then: phalanx doctor --config {}",
         shell_quoted(config)
     );
-    report.next(next).negative()
+    report.next(next_step).negative()
 }
 
 fn faults_as_json(node_faults: &[ConfigFault], agent_faults: &[String]) -> Vec<serde_json::Value> {

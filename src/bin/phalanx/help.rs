@@ -69,8 +69,8 @@ pub(crate) fn command() -> Command {
 }
 
 /// Lists the commands that this build has under their headings. A group without any is left out.
-fn groups(program: &Command) -> String {
-    let width = program
+fn groups(root: &Command) -> String {
+    let width = root
         .get_subcommands()
         .map(|command| command.get_name().len())
         .max()
@@ -80,7 +80,7 @@ fn groups(program: &Command) -> String {
     for (heading, names) in GROUPS {
         let lines: Vec<_> = names
             .iter()
-            .filter_map(|name| program.find_subcommand(name))
+            .filter_map(|name| root.find_subcommand(name))
             .map(|command| command_line(command, width))
             .collect();
         if !lines.is_empty() {
@@ -107,14 +107,14 @@ mod tests {
 
     #[test]
     fn a_group_without_commands_has_no_heading() {
-        let program = Command::new("phalanx").subcommand(Command::new("ca").about("Create it"));
-        assert_eq!(groups(&program), "Certificates:\n  ca  Create it\n\n");
+        let root = Command::new("phalanx").subcommand(Command::new("ca").about("Create it"));
+        assert_eq!(groups(&root), "Certificates:\n  ca  Create it\n\n");
     }
 
     #[test]
     fn each_visible_command_is_in_exactly_one_group() {
-        let program = Cli::command();
-        let visible = program
+        let root = Cli::command();
+        let visible = root
             .get_subcommands()
             .filter(|command| !command.is_hide_set());
 

@@ -125,7 +125,7 @@ fn run_agent_command(
     use client::options::AgentCommand;
 
     match command {
-        AgentCommand::Ask(request) => client::run(&request, name, socket, json),
+        AgentCommand::Ask(command) => client::run(&command, name, socket, json),
         AgentCommand::Agent(_) if std::process::id() == 1 => match agent::init::run_as_init() {
             Ok(code) => Ok(code),
             Err(error) => Err(Failure::new(format!(

@@ -530,13 +530,13 @@ mod tests {
         let mut words = vec![String::new()];
         let mut quote = None;
 
-        for letter in line.chars() {
-            match (quote, letter) {
+        for character in line.chars() {
+            match (quote, character) {
                 (None, '|' | '&' | '<' | '>' | '#') => break,
                 (None, ' ') => words.push(String::new()),
-                (None, '"' | '\'') => quote = Some(letter),
-                _ if quote == Some(letter) => quote = None,
-                _ => words.last_mut().unwrap().push(letter),
+                (None, '"' | '\'') => quote = Some(character),
+                _ if quote == Some(character) => quote = None,
+                _ => words.last_mut().unwrap().push(character),
             }
         }
 

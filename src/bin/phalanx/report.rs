@@ -117,10 +117,10 @@ impl Report {
                 continue;
             }
 
-            let remark_starts = ["   (", ", or connect", ", and connect"];
-            let remark = remark_starts.iter().find_map(|start| next.rfind(start));
+            let remark_prefixes = ["   (", ", or connect", ", and connect"];
+            let remark_offset = remark_prefixes.iter().find_map(|prefix| next.rfind(prefix));
             let option = format!(" --socket {}", shell_quoted(socket));
-            next.insert_str(remark.unwrap_or(next.len()), &option);
+            next.insert_str(remark_offset.unwrap_or(next.len()), &option);
         }
 
         self

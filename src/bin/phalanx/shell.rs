@@ -46,13 +46,18 @@ pub(crate) struct ShellCommand {
 }
 
 impl ShellCommand {
-    pub(crate) fn start(line: &str, dir: &Path, stdout: Stdio, stderr: Stdio) -> io::Result<Self> {
-        Self::start_with(line, dir, &[], stdout, stderr)
+    pub(crate) fn start(
+        command_line: &str,
+        dir: &Path,
+        stdout: Stdio,
+        stderr: Stdio,
+    ) -> io::Result<Self> {
+        Self::start_with(command_line, dir, &[], stdout, stderr)
     }
 
     /// Starts a command with further variables in its environment.
     fn start_with(
-        line: &str,
+        command_line: &str,
         dir: &Path,
         variables: &[(&str, &str)],
         stdout: Stdio,
@@ -60,7 +65,7 @@ impl ShellCommand {
     ) -> io::Result<Self> {
         let mut command = Command::new("sh");
         command
-            .args(["-c", line])
+            .args(["-c", command_line])
             .current_dir(Path::new(".").join(dir))
             .process_group(0);
         Self::spawn(command, variables, stdout, stderr)
@@ -74,13 +79,13 @@ impl ShellCommand {
     /// new process can begin a session without `unsafe`, so this program starts itself: see
     /// [`exec_in_new_session_if_requested`].
     pub(crate) fn start_without_terminal(
-        line: &str,
+        command_line: &str,
         variables: &[(&str, &str)],
         stdout: Stdio,
         stderr: Stdio,
     ) -> io::Result<Self> {
         if !has_terminal() {
-            return Self::start_with(line, Path::new("."), variables, stdout, stderr);
+            return Self::start_with(command_line, Path::new("."), variables, stdout, stderr);
         }
 
         // The link in `/proc` still leads to this program after a deploy has replaced its file.
@@ -91,7 +96,7 @@ impl ShellCommand {
         };
 
         let mut command = Command::new(program);
-        command.arg0(NEW_SESSION_ARG0).arg(line);
+        command.arg0(NEW_SESSION_ARG0).arg(command_line);
         Self::spawn(command, variables, stdout, stderr)
     }
 
@@ -197,11 +202,11 @@ pub(crate) fn exec_in_new_session_if_requested() -> Result<(), ExitCode> {
 }
 
 /// Checks a command's syntax, and that its first program exists. Runs none of it.
-pub(crate) async fn check(line: &str) -> Result<(), String> {
-    let Some(program) = line.split_whitespace().next() else {
+pub(crate) async fn check(command_line: &str) -> Result<(), String> {
+    let Some(program) = command_line.split_whitespace().next() else {
         return Err("it is empty; give a shell command".into());
     };
-    if !succeeds(r#"sh -n -c "$TEXT""#, line).await? {
+    if !succeeds(r#"sh -n -c "$TEXT""#, command_line).await? {
         return Err("the shell cannot read it; check its quotes and brackets".into());
     }
 
@@ -230,9 +235,9 @@ pub(crate) async fn ignores_hangups() -> bool {
 }
 
 /// Runs a command with `text` in the variable `TEXT_WIDTH`, and returns whether it has succeeded.
-async fn succeeds(line: &str, text: &str) -> Result<bool, String> {
+async fn succeeds(command_line: &str, text: &str) -> Result<bool, String> {
     let spawned = ShellCommand::start_with(
-        line,
+        command_line,
         Path::new("."),
         &[("TEXT", text)],
         Stdio::null(),
@@ -250,14 +255,18 @@ async fn succeeds(line: &str, text: &str) -> Result<bool, String> {
 
 /// Runs a command in `dir`. Its output goes to the file `output`, not to a pipe: a daemon that it
 /// starts would keep a pipe open, and be killed by it when the agent ends.
-pub(crate) async fn run_into_file(line: &str, dir: &Path, output: &Path) -> Result<(), String> {
-    let reason = match status_and_output(line, dir, output).await {
+pub(crate) async fn run_into_file(
+    command_line: &str,
+    dir: &Path,
+    output: &Path,
+) -> Result<(), String> {
+    let reason = match status_and_output(command_line, dir, output).await {
         Ok((status, _)) if status.success() => return Ok(()),
         Ok((status, text)) => format!("ended with {status}: {}", on_one_line(&text)),
         Err(error @ ShellError::TimedOut(_)) => error.to_string(),
         Err(ShellError::Io(error)) => format!("cannot be run: {error}"),
     };
-    Err(format!("{line:?} {reason}"))
+    Err(format!("{command_line:?} {reason}"))
 }
 
 /// Joins the lines of a command's output, since a balancer's error is printed on one line.
@@ -273,7 +282,7 @@ fn on_one_line(output: &[u8]) -> String {
 
 /// Runs a command into the file `output`, and returns its status and the beginning of that file.
 async fn status_and_output(
-    line: &str,
+    command_line: &str,
     dir: &Path,
     output: &Path,
 ) -> Result<(ExitStatus, Vec<u8>), ShellError> {
@@ -282,7 +291,7 @@ async fn status_and_output(
 
     let stdout = file.try_clone()?.into();
     let stderr = file.try_clone()?.into();
-    let command = ShellCommand::start(line, dir, stdout, stderr)?;
+    let command = ShellCommand::start(command_line, dir, stdout, stderr)?;
     let status = command.status().await?;
 
     let mut text = Vec::new();
@@ -298,9 +307,9 @@ mod tests {
     #[tokio::test]
     async fn the_output_of_a_failed_command_is_quoted_on_one_line() {
         let dir = tempfile::tempdir().unwrap();
-        let line = r"printf 'unknown\tdirective\r\n\n  test failed\n'; false";
+        let command_line = r"printf 'unknown\tdirective\r\n\n  test failed\n'; false";
 
-        let result = run_into_file(line, dir.path(), &dir.path().join("output")).await;
+        let result = run_into_file(command_line, dir.path(), &dir.path().join("output")).await;
 
         let error = result.unwrap_err();
         assert!(

@@ -106,8 +106,8 @@ mod tests {
     /// The warnings for the shipped unit beside one more file.
     fn cycles_with(file: &str, text: &str) -> Vec<String> {
         let root = root_with_unit();
-        let shipped = include_str!("../../../contrib/phalanx-agent.service");
-        fs::write(unit_file(root.path(), AGENT_UNIT).unwrap(), shipped).unwrap();
+        let shipped_unit = include_str!("../../../contrib/phalanx-agent.service");
+        fs::write(unit_file(root.path(), AGENT_UNIT).unwrap(), shipped_unit).unwrap();
 
         let path = root.path().join("etc/systemd/system").join(file);
         fs::create_dir_all(path.parent().unwrap()).unwrap();

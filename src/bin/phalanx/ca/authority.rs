@@ -39,14 +39,14 @@ pub(crate) fn init(cluster: &str, dir: &Path) -> Result<Report, Failure> {
         "made the authority of cluster {cluster} in {}",
         dir.display()
     );
-    let next = format!(
+    let next_step = format!(
         "phalanx node issue lb-1 --out certs/lb-1{}",
         dir_option(dir)
     );
 
     Ok(Report::new(summary)
         .lines([certificate_line, key_line, crl_line])
-        .next(next)
+        .next(next_step)
         .field("cluster", cluster)
         .field("dir", dir.display().to_string())
         .field("not_after", expires_at))
@@ -55,24 +55,24 @@ pub(crate) fn init(cluster: &str, dir: &Path) -> Result<Report, Failure> {
 pub(crate) fn allow_issuers(dir: &Path) -> Result<Report, Failure> {
     let mut authority = load(dir)?;
     let changed = authority.allow_issuers()?;
-    let ca = shell_quoted(&dir.join("ca.pem"));
+    let ca_file = shell_quoted(&dir.join("ca.pem"));
     authority.write_to(dir)?;
 
     let report = if changed {
-        let next = format!(
-            "copy {ca} to tls.ca of every node, and reload them; until then they refuse enrolled nodes"
+        let next_step = format!(
+            "copy {ca_file} to tls.ca of every node, and reload them; until then they refuse enrolled nodes"
         );
         Report::new("signed the root again, with room for issuers; all certificates stay valid")
-            .next(next)
+            .next(next_step)
     } else {
         Report::new("the root allows issuers already")
     };
 
-    let create = format!(
+    let create_step = format!(
         "phalanx issuer create NAME --address HOST:7947 --out issuer-NAME{}",
         dir_option(dir)
     );
-    Ok(report.next(create).field("changed", changed))
+    Ok(report.next(create_step).field("changed", changed))
 }
 
 pub(crate) fn publish(dir: &Path, out: &Path, with_issuers: bool) -> Result<Report, Failure> {
@@ -95,13 +95,13 @@ pub(crate) fn publish(dir: &Path, out: &Path, with_issuers: bool) -> Result<Repo
         };
 
         let number = &list.number;
-        let revoked = list.revoked.len();
+        let revoked_count = list.revoked.len();
         report = report.line(format!(
-            "  of {}: number {number}, {revoked} revoked",
+            "  of {}: number {number}, {revoked_count} revoked",
             list.issuer
         ));
         lists.push(serde_json::json!({
-            "issuer": list.issuer, "number": number, "revoked": revoked, "this_update": utc(list.this_update),
+            "issuer": list.issuer, "number": number, "revoked": revoked_count, "this_update": utc(list.this_update),
         }));
     }
 
@@ -116,12 +116,12 @@ pub(crate) fn publish(dir: &Path, out: &Path, with_issuers: bool) -> Result<Repo
         report = report.line(line);
     }
 
-    let next = format!(
+    let next_step = format!(
         "copy {} to tls.crl of every node; the first node that reloads sends it to the others",
         shell_quoted(out)
     );
     Ok(report
-        .next(next)
+        .next(next_step)
         .field("file", out.display().to_string())
         .field("lists", lists))
 }
@@ -148,12 +148,12 @@ pub(super) fn load(dir: &Path) -> Result<Authority, Failure> {
 
     // A node's directory has a ca.pem too, but no ca.key.
     let is_missing = |name: &&str| matches!(dir.join(name).try_exists(), Ok(false));
-    let Some(missing) = ["ca.pem", "ca.key"].into_iter().find(is_missing) else {
+    let Some(missing_file) = ["ca.pem", "ca.key"].into_iter().find(is_missing) else {
         return Err(error.into());
     };
 
     Err(Failure::new(format!(
         "there is no {}; name the authority's directory with --dir DIR, or create an authority with phalanx ca init",
-        display::path(&dir.join(missing))
+        display::path(&dir.join(missing_file))
     )))
 }

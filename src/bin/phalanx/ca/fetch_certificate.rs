@@ -34,16 +34,16 @@ pub(crate) fn certificate(address: &str) -> Result<CertificateDer<'static>, Stri
             format!("cannot ask {address}: {error}; check the limits of this process")
         })?;
 
-    let mut reason = "it has no address".to_owned();
+    let mut last_error = "it has no address".to_owned();
     for address in addresses {
         match runtime.block_on(presented_by(address)) {
             Ok(der) => return Ok(der),
-            Err(error) => reason = error,
+            Err(error) => last_error = error,
         }
     }
 
     Err(format!(
-        "node {address}: it showed no certificate ({reason}); check the address, the port and the firewall \
+        "node {address}: it showed no certificate ({last_error}); check the address, the port and the firewall \
          (UDP), or give its certificate file with --shown"
     ))
 }
@@ -70,11 +70,11 @@ async fn presented_by(address: SocketAddr) -> Result<CertificateDer<'static>, St
     let mut endpoint = quinn::Endpoint::client(local).map_err(|error| error.to_string())?;
     endpoint.set_default_client_config(quinn::ClientConfig::new(Arc::new(tls)));
 
-    let dialling = endpoint
+    let connecting = endpoint
         .connect(address, "phalanx")
         .map_err(|error| error.to_string())?;
     // The node refuses a client without a certificate, but only after presenting its own.
-    let handshake = tokio::time::timeout(HANDSHAKE_TIMEOUT, dialling).await;
+    let handshake = tokio::time::timeout(HANDSHAKE_TIMEOUT, connecting).await;
     let presented = recorder.take_certificate();
     endpoint.close(0_u32.into(), b"asked");
 
@@ -130,7 +130,7 @@ impl ServerCertVerifier for CertificateRecorder {
         signature: &DigitallySignedStruct,
     ) -> Result<HandshakeSignatureValid, rustls::Error> {
         let algorithms = &self.provider.signature_verification_algorithms;
-        let valid =
+        let verified =
             rustls::crypto::verify_tls13_signature(message, certificate, signature, algorithms)?;
 
         let mut presented = self
@@ -138,7 +138,7 @@ impl ServerCertVerifier for CertificateRecorder {
             .lock()
             .unwrap_or_else(PoisonError::into_inner);
         *presented = Some(certificate.clone().into_owned());
-        Ok(valid)
+        Ok(verified)
     }
 
     fn supported_verify_schemes(&self) -> Vec<SignatureScheme> {

@@ -102,12 +102,12 @@ fn describe_crl(list: &InspectedList) -> (Vec<String>, Value) {
         ..
     } = list;
 
-    let made_at = utc(*this_update);
+    let issued_at = utc(*this_update);
     let mut lines = vec![
         "  a revocation list".to_owned(),
         format!("    issuer       {issuer}"),
         format!("    number       {number}"),
-        format!("    made         {made_at}"),
+        format!("    made         {issued_at}"),
         format!("    revoked      {}", revoked.len()),
     ];
     for (serial, revoked_at) in revoked.iter().take(REVOKED_LINES_MAX) {
@@ -125,7 +125,7 @@ fn describe_crl(list: &InspectedList) -> (Vec<String>, Value) {
         .map(|(serial, revoked_at)| json!({ "serial": serial, "revoked_at": utc(*revoked_at) }))
         .collect();
     let item = json!({
-        "kind": "revocation-list", "issuer": issuer, "number": number, "this_update": made_at,
+        "kind": "revocation-list", "issuer": issuer, "number": number, "this_update": issued_at,
         "next_update": next_update.map(utc), "revoked": revoked,
     });
     (lines, item)

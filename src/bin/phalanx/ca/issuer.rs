@@ -99,7 +99,7 @@ pub(crate) fn renew(dir: &Path, name: &str, out: &Path, days: u32) -> Result<Rep
         .issuers()
         .into_iter()
         .rfind(|issuer| issuer.name == name && issuer.standing != Standing::Revoked);
-    let Some(old) = newest else {
+    let Some(predecessor) = newest else {
         return Err(Failure::new(format!(
             "issuer {}: none has that name, or it is revoked; see phalanx issuer list{}, or use phalanx issuer create",
             crate::display::quoted(name),
@@ -121,7 +121,12 @@ pub(crate) fn renew(dir: &Path, name: &str, out: &Path, days: u32) -> Result<Rep
     authority.grant_next(&node, &agent_grants);
 
     let validity = Validity::days(days);
-    let issuer = authority.create_issuer_granted(name, &old.address, validity, &old.grants)?;
+    let issuer = authority.create_issuer_granted(
+        name,
+        &predecessor.address,
+        validity,
+        &predecessor.grants,
+    )?;
     let identity = write_files(&authority, dir, &issuer, validity, out)?;
 
     let info = issuer.info();
@@ -134,7 +139,7 @@ pub(crate) fn renew(dir: &Path, name: &str, out: &Path, days: u32) -> Result<Rep
         "  cert.pem    the certificate of its agent, {node}{}",
         grants_suffix(&identity.grants())
     );
-    let next = format!(
+    let copy_step = format!(
         "copy the files in {} over those at the issuer's host, and restart its agent",
         shell_quoted(out)
     );
@@ -144,7 +149,7 @@ pub(crate) fn renew(dir: &Path, name: &str, out: &Path, days: u32) -> Result<Rep
         .line(KEY_LINE)
         .line(certificate_line)
         .lines(tokens_of_predecessors(&authority, info))
-        .next(next)
+        .next(copy_step)
         .field("dir", out.display().to_string())
         .field("issuer", issuer_as_json(info)))
 }

@@ -119,7 +119,7 @@ pub(crate) fn csr(id: &str, out: &Path, keep_key: bool) -> Result<Report, Failur
     };
     let summary = format!("made a signing request for {key_origin} of {id}");
     let request_line = format!("  {}  the request, for the authority", paths.csr.display());
-    let next = format!(
+    let next_step = format!(
         "phalanx node sign {} --id {id} --out certs/{id}   (where the authority is)",
         shell_quoted(&paths.csr)
     );
@@ -127,7 +127,7 @@ pub(crate) fn csr(id: &str, out: &Path, keep_key: bool) -> Result<Report, Failur
     Ok(Report::new(summary)
         .line(format!("  {}  the key; it stays here", paths.key.display()))
         .line(request_line)
-        .next(next)
+        .next(next_step)
         .field("node_id", id.as_str())
         .field("key", paths.key.display().to_string())
         .field("csr", paths.csr.display().to_string()))
@@ -173,11 +173,11 @@ pub(crate) fn sign(
         ));
     }
 
-    let next = format!(
+    let next_step = format!(
         "copy ca.pem and cert.pem from {} to the node, beside its key.pem",
         shell_quoted(out)
     );
-    Ok(report.field("ignored", ignored).next(next))
+    Ok(report.field("ignored", ignored).next(next_step))
 }
 
 /// The requested extensions, which the authority ignores.
@@ -478,7 +478,7 @@ impl<'a> NewCertificate<'a> {
         authority: &Authority,
     ) -> Self {
         let days = options.days;
-        let remark = if not_after > Validity::days(days).not_after {
+        let expiry_remark = if not_after > Validity::days(days).not_after {
             Some(format!(
                 "asked for {days} days: a renewal ends no earlier than what it replaces"
             ))
@@ -500,7 +500,7 @@ impl<'a> NewCertificate<'a> {
             id,
             serial: serial.to_owned(),
             expires_at: utc(not_after),
-            expiry_remark: remark,
+            expiry_remark,
             grants,
         }
     }
@@ -591,23 +591,24 @@ mod tests {
     #[test]
     fn signing_keeps_the_certificate_beside_the_key_of_another_node() {
         let dir = tempfile::tempdir().unwrap();
-        let [home, first, second] = ["ca", "lb-1", "lb-2"].map(|name| dir.path().join(name));
+        let [authority_dir, first_dir, second_dir] =
+            ["ca", "lb-1", "lb-2"].map(|name| dir.path().join(name));
         let options = CertificateOptions {
             days: 90,
             zone: None,
             grant: Vec::new(),
         };
         let authority = Authority::generate("edge").unwrap();
-        authority.write_to(&home).unwrap();
+        authority.write_to(&authority_dir).unwrap();
 
-        assert!(issue(&home, "lb-1", &first, &options).is_ok());
-        assert!(csr("lb-2", &second, false).is_ok());
+        assert!(issue(&authority_dir, "lb-1", &first_dir, &options).is_ok());
+        assert!(csr("lb-2", &second_dir, false).is_ok());
 
-        let request = second.join("node.csr");
-        let before = std::fs::read(first.join("cert.pem")).unwrap();
-        assert!(sign(&home, &request, "lb-2", &first, &options).is_err());
-        assert_eq!(std::fs::read(first.join("cert.pem")).unwrap(), before);
+        let request = second_dir.join("node.csr");
+        let before = std::fs::read(first_dir.join("cert.pem")).unwrap();
+        assert!(sign(&authority_dir, &request, "lb-2", &first_dir, &options).is_err());
+        assert_eq!(std::fs::read(first_dir.join("cert.pem")).unwrap(), before);
 
-        assert!(sign(&home, &request, "lb-2", &second, &options).is_ok());
+        assert!(sign(&authority_dir, &request, "lb-2", &second_dir, &options).is_ok());
     }
 }

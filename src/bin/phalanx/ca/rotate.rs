@@ -72,9 +72,9 @@ pub(crate) fn status(dir: &Path, evidence: &RotationEvidence) -> Result<Report, 
             format!("a rotation is under way; {count} certificates of the old root may be in use")
         }
     };
-    let next = next_step(&rotation, evidence, dir);
+    let step = next_step(&rotation, evidence, dir);
     let report = with_waiting(Report::new(summary), &rotation, in_use.len());
-    Ok(report.lines(old_tokens(&authority)).next(next))
+    Ok(report.lines(old_tokens(&authority)).next(step))
 }
 
 pub(crate) fn finish(dir: &Path, evidence: &RotationEvidence) -> Result<Report, Failure> {
@@ -86,29 +86,29 @@ pub(crate) fn finish(dir: &Path, evidence: &RotationEvidence) -> Result<Report, 
     {
         let count = rotation.waiting.len();
         let summary = format!("not finished: {count} certificates of the old root may be in use");
-        let next = next_step(&rotation, evidence, dir);
+        let step = next_step(&rotation, evidence, dir);
         let report = with_waiting(Report::new(summary), &rotation, in_use.len());
-        return Ok(report.next(next).negative());
+        return Ok(report.next(step).negative());
     }
 
     let token_lines = old_tokens(&authority);
     authority.finish_rotation(&in_use)?;
     authority.write_to(dir)?;
 
-    let ca = dir.join("ca.pem");
+    let ca_file = dir.join("ca.pem");
     let summary = format!(
         "dropped the old root of cluster {}",
         authority.cluster_name()
     );
     Ok(Report::new(summary)
-        .line(format!("  {}  the new root alone", ca.display()))
+        .line(format!("  {}  the new root alone", ca_file.display()))
         .lines(token_lines)
         .next(format!(
             "copy {} to tls.ca of every node",
-            shell_quoted(&ca)
+            shell_quoted(&ca_file)
         ))
         .next(publish_step(dir))
-        .field("ca", ca.display().to_string())
+        .field("ca", ca_file.display().to_string())
         .field("rotating", false)
         .field("waiting", Vec::<Value>::new()))
 }

@@ -153,7 +153,7 @@ fn revoke(options: &RevokeOptions, target: &str, with_nodes: bool) -> Result<Rep
         serials.push(target.into());
     }
 
-    let before = authority.tokens();
+    let tokens_before = authority.tokens();
     for serial in &serials {
         if with_nodes {
             authority.revoke_token_with_nodes(serial)?;
@@ -164,7 +164,7 @@ fn revoke(options: &RevokeOptions, target: &str, with_nodes: bool) -> Result<Rep
     operators.store(&authority, options)?;
 
     let mut revoked = authority.tokens();
-    revoked.retain(|token| serials.contains(&token.serial) || !before.contains(token));
+    revoked.retain(|token| serials.contains(&token.serial) || !tokens_before.contains(token));
     let advice = if with_nodes {
         adoption_advice(&authority, revoked.iter().map(|token| &token.grants))
     } else {

@@ -61,9 +61,9 @@ pub(super) async fn apply(
     options: &ApplyOptions,
     socket: Option<PathBuf>,
 ) -> Result<Report, Failure> {
-    let refusal =
+    let to_failure =
         |reason: String| Failure::new(format!("{}; nothing was changed", sanitize(&reason)));
-    let (file, list) = ListFile::read(&options.file).map_err(refusal)?;
+    let (file, list) = ListFile::read(&options.file).map_err(to_failure)?;
     let mut agent = Agent::connect(socket).await?;
 
     let mut backends = list.backends.into_iter().peekable();
@@ -80,7 +80,7 @@ pub(super) async fn apply(
 
         let (_, answer) = agent.request(&Request::Apply(part)).await?;
         match answer.get("mistake") {
-            Some(mistake) => return Err(refusal(file.locate(&parse_answer(mistake.clone())?))),
+            Some(mistake) => return Err(to_failure(file.locate(&parse_answer(mistake.clone())?))),
             None if has_more => parts_sent += 1,
             None => return Ok(apply_report(&parse_answer(answer)?)),
         }

@@ -150,8 +150,8 @@ fn labels(entry: &Backend) -> Option<String> {
 pub(super) fn rows(
     backends: &[&BackendRow],
     state_text: fn(&BackendRow) -> String,
-    columns: usize,
-    colours: bool,
+    terminal_width: usize,
+    use_colours: bool,
 ) -> Vec<String> {
     const HEADERS: [&str; 10] = [
         "BACKEND", "STATE", "FOR", "HEALTH", "ADDRESS", "WEIGHT", "ZONE", "POOL", "OPEN", "DETAIL",
@@ -165,7 +165,7 @@ pub(super) fn rows(
         return Vec::new();
     }
 
-    let fits = |column: &usize| columns >= 110 || !(3..8).contains(column);
+    let fits = |column: &usize| terminal_width >= 110 || !(3..8).contains(column);
     let is_needed = |&column: &usize| column < 2 || rows.iter().any(|row| row[column] != "-");
     let visible: Vec<_> = (0..HEADERS.len()).filter(fits).filter(is_needed).collect();
 
@@ -180,7 +180,7 @@ pub(super) fn rows(
     let states = std::iter::once(String::new()).chain(backend_states);
     states
         .zip(lines)
-        .map(|(state, line)| colourize(&state, &line, colours))
+        .map(|(state, line)| colourize(&state, &line, use_colours))
         .collect()
 }
 
@@ -274,10 +274,10 @@ pub(super) fn balancer_line(balancer: &AtBalancer) -> String {
 
     for remark in remarks {
         // The answer or an earlier remark may say the same in other words.
-        let gist = remark
+        let without_prefix = remark
             .trim_start_matches("it is out of date: ")
             .trim_start_matches("it ");
-        if !text.contains(gist) {
+        if !text.contains(without_prefix) {
             text = format!("{text}; {remark}");
         }
     }
@@ -360,13 +360,13 @@ pub(super) fn detailed_report(mut answer: BackendList) -> Report {
     }
 
     for (field, author) in &backend.authors {
-        let by = author_suffix(&author.who);
+        let by_author = author_suffix(&author.who);
         let label = if field == "weight" {
             "given its weight"
         } else {
             field
         };
-        lines.push(format!("  {label}{by} at {}", author.given_at));
+        lines.push(format!("  {label}{by_author} at {}", author.given_at));
     }
 
     for opinion in backend.health.opinions.iter().flatten() {
@@ -402,18 +402,18 @@ pub(super) fn detailed_report(mut answer: BackendList) -> Report {
 
 fn drain_order_line(order: &OrderPart) -> String {
     let drain = &order.drain;
-    let by = author_suffix(&drain.who);
+    let by_author = author_suffix(&drain.who);
     let node = &order.given_through;
-    let limit = match drain.deadline {
-        Some(limit) => {
-            let millis = Number::from_f64(limit.as_secs_f64() * 1_000.0);
+    let deadline_suffix = match drain.deadline {
+        Some(deadline) => {
+            let millis = Number::from_f64(deadline.as_secs_f64() * 1_000.0);
             format!(" for {}", ago(millis.as_ref()))
         }
         None => String::new(),
     };
 
     format!(
-        "  drained{by} through {node}{limit}{} (at {})",
+        "  drained{by_author} through {node}{deadline_suffix}{} (at {})",
         reason_suffix(&drain.why),
         order.given_at
     )

@@ -64,7 +64,7 @@ fn plain_condition(row: &BalancerRow) -> String {
 pub(super) fn rows(
     balancers: &[&BalancerRow],
     condition_text: fn(&BalancerRow) -> String,
-    colours: bool,
+    use_colours: bool,
 ) -> Vec<String> {
     if balancers.is_empty() {
         return Vec::new();
@@ -91,7 +91,7 @@ pub(super) fn rows(
     std::iter::once("")
         .chain(levels)
         .zip(lines)
-        .map(|(level, line)| colourize(level, &line, colours))
+        .map(|(level, line)| colourize(level, &line, use_colours))
         .collect()
 }
 

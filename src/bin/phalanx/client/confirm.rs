@@ -19,29 +19,29 @@ pub(super) async fn ask_for_consent(agent: &mut Agent, request: &Request) -> Res
         return Ok(true);
     }
 
-    let (backend, also, zone) = match request.clone() {
+    let (backend, other_backends, zone) = match request.clone() {
         Request::Drain {
             backend,
-            also,
+            also: other_backends,
             zone,
             below_floor: false,
             ..
         }
         | Request::Disable {
             backend,
-            also,
+            also: other_backends,
             zone,
             below_floor: false,
             ..
         }
         | Request::Weight {
             backend,
-            also,
+            also: other_backends,
             zone,
             weight: Some(0),
             below_floor: false,
             ..
-        } => (backend, also, zone),
+        } => (backend, other_backends, zone),
         Request::AddBackend {
             backend,
             weight: Some(0),
@@ -56,7 +56,7 @@ pub(super) async fn ask_for_consent(agent: &mut Agent, request: &Request) -> Res
         _ => return Ok(true),
     };
 
-    let subject = if also.is_empty() && zone.is_none() {
+    let subject = if other_backends.is_empty() && zone.is_none() {
         format!("{} is", sanitize(&backend))
     } else {
         "The order takes".into()
@@ -66,7 +66,7 @@ pub(super) async fn ask_for_consent(agent: &mut Agent, request: &Request) -> Res
     // itself.
     let margins_request = Request::Margins {
         backend,
-        also,
+        also: other_backends,
         zone,
     };
     let Ok(MarginList { margins, .. }) = agent.query(&margins_request).await else {

@@ -65,7 +65,7 @@ impl Agent {
     pub(super) async fn connect(socket: Option<PathBuf>) -> Result<Self, Failure> {
         let (mut agent, path) = Self::open(socket).await?;
         let credentials = agent.stream.get_ref().peer_cred().ok();
-        let process = credentials.and_then(|peer| peer.pid());
+        let pid = credentials.and_then(|peer| peer.pid());
 
         let greeting = timeout(GREETING_TIMEOUT, agent.request(&Request::Latency {})).await;
         if let Ok(greeting) = greeting {
@@ -77,9 +77,7 @@ impl Agent {
 
         let location = path.display();
         let seconds = GREETING_TIMEOUT.as_secs();
-        let process = process
-            .map(|id| format!(" (process {id})"))
-            .unwrap_or_default();
+        let process = pid.map(|id| format!(" (process {id})")).unwrap_or_default();
         let message = format!(
             "the agent at {location}{process} has not answered within {seconds} s: it is stopped, or the machine is \
              overloaded; continue it with kill -CONT, or start it again"
@@ -350,8 +348,8 @@ mod tests {
 
     #[test]
     fn systemctl_is_advised_only_for_the_unserved_socket_of_an_installed_unit() {
-        let shipped = include_str!("../../../../contrib/phalanx-agent.service");
-        assert!(shipped.contains(&format!("PHALANX_SOCKET={SERVICE_SOCKET}\n")));
+        let unit_file = include_str!("../../../../contrib/phalanx-agent.service");
+        assert!(unit_file.contains(&format!("PHALANX_SOCKET={SERVICE_SOCKET}\n")));
 
         let root = systemd_unit::root_with_unit();
         let socket = Path::new(SERVICE_SOCKET);

@@ -266,13 +266,13 @@ fn write_table(text: &mut String, name: &str, values: &[(&str, Option<String>)])
 /// A TOML string on one line. The library would write a string with line breaks on several lines.
 fn quoted(text: &str) -> String {
     let mut quoted = String::from('"');
-    for letter in text.chars() {
-        match letter {
-            '"' | '\\' => quoted.extend(['\\', letter]),
-            _ if letter.is_control() => {
-                let _ = write!(quoted, "\\u{:04X}", u32::from(letter)); // cannot fail
+    for character in text.chars() {
+        match character {
+            '"' | '\\' => quoted.extend(['\\', character]),
+            _ if character.is_control() => {
+                let _ = write!(quoted, "\\u{:04X}", u32::from(character)); // cannot fail
             }
-            _ => quoted.push(letter),
+            _ => quoted.push(character),
         }
     }
     quoted + "\""

@@ -65,17 +65,21 @@ pub(crate) fn is_started_with(config: &Path, socket: &Path) -> bool {
         return false;
     };
 
-    let file = runtime.block_on(async {
+    let running_config = runtime.block_on(async {
         let mut agent = Agent::connect(Some(socket.into())).await.ok()?;
         let answer: InfoAnswer = agent.query(&Request::Info {}).await.ok()?;
         answer.info.config
     });
 
-    let Some(file) = file else { return false };
-    let Ok(running) = Path::new(&file).canonicalize() else {
+    let Some(running_config) = running_config else {
         return false;
     };
-    config.canonicalize().is_ok_and(|config| config == running)
+    let Ok(running_config) = Path::new(&running_config).canonicalize() else {
+        return false;
+    };
+    config
+        .canonicalize()
+        .is_ok_and(|config| config == running_config)
 }
 
 fn new_runtime() -> io::Result<Runtime> {

@@ -53,9 +53,9 @@ pub(super) async fn run_once(
     };
     let (items, answer) = first_sync::request_when_synced(&mut agent, &request).await?;
     if let ClientCommand::Undrain { wait, .. } = command
-        && let Some(limit) = wait_timeout(*wait, None)
+        && let Some(timeout) = wait_timeout(*wait, None)
     {
-        return undrain_wait::wait(&mut agent, &parse_answer(answer)?, limit).await;
+        return undrain_wait::wait(&mut agent, &parse_answer(answer)?, timeout).await;
     }
 
     let report = report(command, items, answer, None, json)?.warning(warning);
@@ -151,8 +151,8 @@ async fn missing_json_flag_warning(agent: &mut Agent, request: &Request) -> Opti
     };
     let (records, _) = agent.request(&get).await.ok()?;
 
-    let old = &records.first()?["value"];
+    let old_value = &records.first()?["value"];
     let warning = "the value is now a text, which readers of the old value may not understand; to store JSON, add --json";
-    let was_structured = old.is_object() || old.is_array();
+    let was_structured = old_value.is_object() || old_value.is_array();
     was_structured.then(|| warning.into())
 }

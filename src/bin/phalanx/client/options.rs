@@ -648,7 +648,7 @@ fn parse_rule_rate(text: &str) -> Result<RuleRate, phalanx::Error> {
 
 pub(crate) fn limits_wait(text: &str) -> Result<std::time::Duration, String> {
     match parse_seconds_from_zero(text) {
-        Ok(span) if span.as_millis() <= 5_000 => Ok(span),
+        Ok(time) if time.as_millis() <= 5_000 => Ok(time),
         _ => Err("limits-wait: use a time from 0 to 5s, with a unit as in \"50ms\"".into()),
     }
 }
@@ -705,7 +705,7 @@ pub(crate) fn web_address(text: &str) -> Result<SocketAddr, String> {
 
 fn parse_seconds(text: &str) -> Result<std::time::Duration, String> {
     match parse_seconds_from_zero(text) {
-        Ok(span) if span.as_millis() >= 100 => Ok(span),
+        Ok(time) if time.as_millis() >= 100 => Ok(time),
         _ => Err(
             "use a number of seconds, from 0.1 to a year, or a unit: 500ms, 30s, 10m, 2h".into(),
         ),
@@ -715,7 +715,7 @@ fn parse_seconds(text: &str) -> Result<std::time::Duration, String> {
 fn parse_seconds_from_zero(text: &str) -> Result<std::time::Duration, String> {
     let without_unit = || std::time::Duration::try_from_secs_f64(text.parse().ok()?).ok();
     match duration(text).or_else(without_unit) {
-        Some(span) if span.as_secs() <= 31_536_000 => Ok(span),
+        Some(time) if time.as_secs() <= 31_536_000 => Ok(time),
         _ => Err("use a number of seconds, up to a year, or a unit: 500ms, 30s, 10m, 2h".into()),
     }
 }

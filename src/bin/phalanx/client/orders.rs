@@ -325,12 +325,12 @@ fn drain_lines(wait_timeout: Option<Duration>, report: &DrainReport) -> Vec<Stri
 
 /// Describes the effect of an incomplete drain on new requests.
 fn effect_of_drain(report: &DrainReport) -> &'static str {
-    let holder_count = report.progress.held_by.len();
-    if holder_count > 0 && holder_count == report.served_by {
+    let disobeying_count = report.progress.held_by.len();
+    if disobeying_count > 0 && disobeying_count == report.served_by {
         return "is ordered to drain, but no balancer obeys";
     }
 
-    if holder_count > 0 || matches!(report.answer(), DrainAnswer::Unknown { .. }) {
+    if disobeying_count > 0 || matches!(report.answer(), DrainAnswer::Unknown { .. }) {
         return "is ordered to drain, but not every balancer obeys";
     }
 
@@ -360,10 +360,10 @@ pub(super) fn undrain_report(answer: &ForEach<Undrained>) -> Report {
 
     lines.extend(ignored_order_lines(answer));
     let mut report = sanitized_report(lines).fields(answer);
-    let unready = answer
+    let not_ready = answer
         .all()
         .find(|result| result.undrained && result.state != BackendState::Ready);
-    if let Some(result) = unready {
+    if let Some(result) = not_ready {
         let backend = shell_words(std::iter::once(&result.backend));
         report = report.next(format!("phalanx backends show {backend}"));
     }

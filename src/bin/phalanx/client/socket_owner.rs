@@ -13,10 +13,10 @@ const WRITABLE_BY_OTHERS: u32 = 0o022;
 const STICKY: u32 = 0o1000;
 
 /// Whether the user `listener` may serve at `socket`.
-pub(super) fn is_trusted(socket: &Path, listener: u32) -> bool {
+pub(super) fn is_trusted(socket: &Path, listener_uid: u32) -> bool {
     me() == 0
-        || is_me_or_root(listener)
-        || is_reserved(socket, listener, LINKS_MAX).unwrap_or(false)
+        || is_me_or_root(listener_uid)
+        || is_reserved(socket, listener_uid, LINKS_MAX).unwrap_or(false)
 }
 
 fn is_me_or_root(user: u32) -> bool {
@@ -24,7 +24,7 @@ fn is_me_or_root(user: u32) -> bool {
 }
 
 /// Whether every part of the path is protected, so that no other user can have claimed it first.
-fn is_reserved(path: &Path, listener: u32, remaining_links: u8) -> io::Result<bool> {
+fn is_reserved(path: &Path, listener_uid: u32, remaining_links: u8) -> io::Result<bool> {
     let path = std::path::absolute(path)?;
     for (ancestor, parent) in path.ancestors().zip(path.ancestors().skip(1)) {
         let entry = ancestor.symlink_metadata()?;
@@ -32,13 +32,14 @@ fn is_reserved(path: &Path, listener: u32, remaining_links: u8) -> io::Result<bo
 
         // Only its owner can replace an entry of a sticky directory. A file there may be another
         // user's hard link.
-        let is_pinned = dir.mode() & STICKY != 0 && entry.is_dir() && is_me_or_root(entry.uid());
-        let is_protected = dir.mode() & WRITABLE_BY_OTHERS == 0 || is_pinned;
+        let is_protected_by_sticky_bit =
+            dir.mode() & STICKY != 0 && entry.is_dir() && is_me_or_root(entry.uid());
+        let is_protected = dir.mode() & WRITABLE_BY_OTHERS == 0 || is_protected_by_sticky_bit;
         if !is_protected {
             return Ok(false);
         }
 
-        let has_trusted_owner = is_me_or_root(entry.uid()) || entry.uid() == listener;
+        let has_trusted_owner = is_me_or_root(entry.uid()) || entry.uid() == listener_uid;
         if !has_trusted_owner {
             return Ok(false);
         }
@@ -49,7 +50,7 @@ fn is_reserved(path: &Path, listener: u32, remaining_links: u8) -> io::Result<bo
             }
 
             let target = parent.join(ancestor.read_link()?);
-            if !is_reserved(&target, listener, remaining_links - 1)? {
+            if !is_reserved(&target, listener_uid, remaining_links - 1)? {
                 return Ok(false);
             }
         }

@@ -69,14 +69,14 @@ pub(super) async fn top(socket: Option<PathBuf>, filter: String) -> Result<(), F
     }
 
     let mut screen = Screen::open();
-    let colours = has_colours();
+    let use_colours = has_colours();
     let mut keys = spawn_key_reader(&screen);
     let mut stop = stop_signal();
     let mut ticks = interval(REFRESH_INTERVAL);
 
     loop {
         let size = screen.is_terminal().then(Screen::size);
-        let written = screen.draw(&view.lines(size, colours));
+        let written = screen.draw(&view.lines(size, use_colours));
         if !has_reader(written)? || !screen.is_terminal() {
             return Ok(());
         }

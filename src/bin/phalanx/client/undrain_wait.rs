@@ -70,8 +70,8 @@ pub(super) async fn wait(
         return Ok(report);
     }
 
-    let next = format!("phalanx undrain {backends} --wait 600   (keeps waiting)");
-    Ok(report.next(next).negative())
+    let next_step = format!("phalanx undrain {backends} --wait 600   (keeps waiting)");
+    Ok(report.next(next_step).negative())
 }
 
 fn blockers_in(list: &BackendList, keys: &[&str]) -> Vec<String> {

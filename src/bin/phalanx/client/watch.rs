@@ -83,17 +83,17 @@ pub(super) async fn refresh(
         };
         let mut response = pin!(response);
 
-        let mut silence = Duration::ZERO;
+        let mut unanswered_for = Duration::ZERO;
         let (items, end) = loop {
             tokio::select! {
                 answer = &mut response => break answer?,
                 () = &mut stop => return Ok(()),
                 () = tokio::time::sleep(GREETING_TIMEOUT) => {
-                    silence += GREETING_TIMEOUT;
+                    unanswered_for += GREETING_TIMEOUT;
                     if let Some(screen) = &mut screen
                         && !lines.is_empty()
                     {
-                        let stale_view = [&lines[..], &[stale_view_notice(silence)]].concat();
+                        let stale_view = [&lines[..], &[stale_view_notice(unanswered_for)]].concat();
                         has_reader(screen.draw(&stale_view))?;
                     }
                 }

@@ -23,7 +23,7 @@ use crate::{
 
 #[expect(clippy::too_many_lines, reason = "one arm for each command")]
 pub(in crate::client) fn request(command: &ClientCommand, json: bool) -> Result<Request, Failure> {
-    let millis = |span: &Duration| u64::try_from(span.as_millis()).unwrap_or(u64::MAX);
+    let millis = |duration: &Duration| u64::try_from(duration.as_millis()).unwrap_or(u64::MAX);
     let author = orders::author();
 
     Ok(match command.clone() {
@@ -103,10 +103,10 @@ pub(in crate::client) fn request(command: &ClientCommand, json: bool) -> Result<
             let wait = wait_timeout(wait, then_close).as_ref().map(millis);
             let lifetime = lifetime.as_ref().map(millis);
             let then_close = then_close.as_ref().map(millis);
-            let (backend, also, zone) = selection.into_fields();
+            let (backend, others, zone) = selection.into_fields();
             Request::Drain {
                 backend,
-                also,
+                also: others,
                 zone,
                 then_close,
                 strict,
@@ -121,19 +121,19 @@ pub(in crate::client) fn request(command: &ClientCommand, json: bool) -> Result<
         ClientCommand::Undrain {
             which: selection, ..
         } => {
-            let (backend, also, zone) = selection.into_fields();
+            let (backend, others, zone) = selection.into_fields();
             Request::Undrain {
                 backend,
-                also,
+                also: others,
                 zone,
                 who: author,
             }
         }
         ClientCommand::Enable { which: selection } => {
-            let (backend, also, zone) = selection.into_fields();
+            let (backend, others, zone) = selection.into_fields();
             Request::Enable {
                 backend,
-                also,
+                also: others,
                 zone,
                 who: author,
             }
@@ -144,10 +144,10 @@ pub(in crate::client) fn request(command: &ClientCommand, json: bool) -> Result<
             force,
             floor: FloorOverride { below_floor },
         } => {
-            let (backend, also, zone) = selection.into_fields();
+            let (backend, others, zone) = selection.into_fields();
             Request::Disable {
                 backend,
-                also,
+                also: others,
                 zone,
                 why: reason,
                 who: author,
@@ -168,10 +168,10 @@ pub(in crate::client) fn request(command: &ClientCommand, json: bool) -> Result<
                 backends: words,
                 zone,
             };
-            let (backend, also, zone) = selection.into_fields();
+            let (backend, others, zone) = selection.into_fields();
             Request::Weight {
                 backend,
-                also,
+                also: others,
                 zone,
                 who: author,
                 weight,

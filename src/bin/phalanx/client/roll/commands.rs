@@ -12,12 +12,12 @@ use crate::{
 
 /// Starts a command for one address of a backend.
 pub(super) fn start(
-    line: &str,
+    command_line: &str,
     endpoint: &RollEndpoint,
     stdout: Stdio,
     stderr: Stdio,
 ) -> io::Result<ShellCommand> {
-    ShellCommand::start_without_terminal(line, &variables(endpoint), stdout, stderr)
+    ShellCommand::start_without_terminal(command_line, &variables(endpoint), stdout, stderr)
 }
 
 /// The environment of a command.

@@ -52,8 +52,8 @@ pub(super) async fn roll(
     json: bool,
 ) -> Result<Report, Failure> {
     let request = request(options)?;
-    for (option, line) in [("--run", &options.run), ("--ready", &options.ready)] {
-        if let Err(error) = shell::check(line).await {
+    for (option, command_line) in [("--run", &options.run), ("--ready", &options.ready)] {
+        if let Err(error) = shell::check(command_line).await {
             let message = format!("{option}: {error}; nothing was changed");
             return Err(Failure::usage(message));
         }
@@ -243,8 +243,14 @@ impl Runner {
         answer
     }
 
-    fn start(&mut self, roll: &mut Roll, index: usize, line: &str, endpoint: &RollEndpoint) {
-        match self.spawn(line, endpoint) {
+    fn start(
+        &mut self,
+        roll: &mut Roll,
+        index: usize,
+        command_line: &str,
+        endpoint: &RollEndpoint,
+    ) {
+        match self.spawn(command_line, endpoint) {
             Ok(command) => {
                 self.commands.running.insert(index, command);
             }
@@ -255,9 +261,9 @@ impl Runner {
         }
     }
 
-    fn spawn(&self, line: &str, endpoint: &RollEndpoint) -> io::Result<ShellCommand> {
+    fn spawn(&self, command_line: &str, endpoint: &RollEndpoint) -> io::Result<ShellCommand> {
         let stdout = self.console.command_output()?;
         let stderr = self.console.command_output()?;
-        commands::start(line, endpoint, stdout, stderr)
+        commands::start(command_line, endpoint, stdout, stderr)
     }
 }

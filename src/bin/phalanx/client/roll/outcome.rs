@@ -51,9 +51,9 @@ pub(super) fn plan(answer: &RollAnswer, options: &RollOptions) -> Report {
 }
 
 /// A command as a user could type it.
-fn invocation(line: &str, endpoint: &RollEndpoint) -> String {
+fn invocation(command_line: &str, endpoint: &RollEndpoint) -> String {
     let variables = variables(endpoint).map(|(name, value)| format!("{name}={}", quoted(value)));
-    format!("{} sh -c {}", variables.join(" "), quoted(line))
+    format!("{} sh -c {}", variables.join(" "), quoted(command_line))
 }
 
 /// The report of a roll that has ended, or its failure. `global_options` has the options that any
@@ -103,8 +103,8 @@ pub(super) fn final_report(
         Some(first) if out_of_use.is_empty() => first.with_message(message),
         _ => Failure::backend_out_of_use(message),
     };
-    let next = resume_command(&remaining, options, global_options);
-    Err(failure.next(next).fields(fields))
+    let next_step = resume_command(&remaining, options, global_options);
+    Err(failure.next(next_step).fields(fields))
 }
 
 fn backends_at(roll: &Roll, stage: Stage) -> Vec<&str> {

@@ -32,7 +32,7 @@ impl Runner {
     pub(super) async fn order_by_readiness(
         &mut self,
         turns: &mut [RollTurn],
-        ready: &str,
+        ready_command: &str,
     ) -> Result<(), Failure> {
         let working: Vec<_> = turns
             .iter()
@@ -42,7 +42,7 @@ impl Runner {
             return Ok(());
         }
 
-        let failing = self.find_failing(&working, ready).await?;
+        let failing = self.find_failing(&working, ready_command).await?;
         turns.cold_sort_by_key(|turn| match turn.standing {
             TurnStanding::Working if failing.contains(&turn.backend) => 1,
             TurnStanding::Working => 2,
@@ -54,7 +54,7 @@ impl Runner {
     async fn find_failing(
         &mut self,
         turns: &[&RollTurn],
-        ready: &str,
+        ready_command: &str,
     ) -> Result<BTreeSet<String>, Failure> {
         let checks = turns.iter().flat_map(|turn| {
             let endpoints = turn.endpoints.iter();
@@ -68,7 +68,8 @@ impl Runner {
         while waiting.peek().is_some() || !running.is_empty() {
             let free_slots = CONCURRENT_CHECKS_MAX - running.len();
             for (number, (backend, endpoint)) in waiting.by_ref().take(free_slots) {
-                let command = commands::start(ready, endpoint, Stdio::null(), Stdio::null());
+                let command =
+                    commands::start(ready_command, endpoint, Stdio::null(), Stdio::null());
                 let command = command.map_err(|error| {
                     Failure::new(format!(
                         "--ready cannot be started ({error}); nothing was changed"

@@ -74,12 +74,12 @@ pub(super) struct Roll {
 }
 
 impl Roll {
-    pub(super) fn new(backends: impl Iterator<Item = String>, pace: Pace) -> Self {
+    pub(super) fn new(backends: impl Iterator<Item = String>, settings: Pace) -> Self {
         Self {
             turns: backends.map(Turn::new).collect(),
             finished: Vec::new(),
             failures: Vec::new(),
-            pace,
+            pace: settings,
             is_halted: false,
             has_steady_backend: false,
             is_release_bad: false,
@@ -230,7 +230,7 @@ impl Roll {
     }
 
     fn pass(&mut self, index: usize, step: RollStep, mut answer: RollAnswer, now: Duration) {
-        let next = match step {
+        let next_stage = match step {
             RollStep::Room => {
                 self.turns[index].endpoints = answer.turns.pop().unwrap_or_default().endpoints;
                 Stage::Requesting(RollStep::Drain)
@@ -257,7 +257,7 @@ impl Roll {
             _ => Stage::Untouched, // the drain is withdrawn
         };
 
-        self.turns[index].enter(next, now);
+        self.turns[index].enter(next_stage, now);
     }
 
     fn skip(&mut self, index: usize, step: RollStep, answer: &RollAnswer, now: Duration) {
@@ -326,12 +326,12 @@ impl Roll {
         let turn = &self.turns[index];
         // A backend that passes `--ready` gets the time to prove steady. The timeout then only ends
         // a check that hangs.
-        let since = match (turn.stage, turn.steady_since) {
+        let timer_started_at = match (turn.stage, turn.steady_since) {
             (Stage::Ready, Some(steady_since)) => steady_since + self.pace.steady_period,
             (Stage::Steady, _) => turn.stage_started_at + self.pace.steady_period,
             _ => turn.stage_started_at,
         };
-        if !turn.is_active() || now < since + self.pace.step_timeout {
+        if !turn.is_active() || now < timer_started_at + self.pace.step_timeout {
             return;
         }
 
@@ -413,8 +413,9 @@ impl Roll {
             1
         };
 
-        let is_beginning = self.is_any_at(RollStep::Room) || self.is_any_at(RollStep::Drain);
-        if !self.failures.is_empty() || is_beginning || self.active().count() >= concurrency {
+        let is_another_starting = self.is_any_at(RollStep::Room) || self.is_any_at(RollStep::Drain);
+        if !self.failures.is_empty() || is_another_starting || self.active().count() >= concurrency
+        {
             return;
         }
 
@@ -439,7 +440,7 @@ impl Roll {
         index: usize,
         name: &'static str,
         label: &str,
-        notes: Vec<String>,
+        remarks: Vec<String>,
         now: Duration,
     ) {
         let elapsed = self.turns[index].time_in_step(now);
@@ -449,7 +450,7 @@ impl Roll {
             name,
             elapsed,
             text,
-            notes,
+            notes: remarks,
         });
     }
 

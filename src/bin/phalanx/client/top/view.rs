@@ -135,25 +135,25 @@ impl TopView {
     }
 
     /// Renders a frame of `size` columns and rows, or everything if there is no terminal.
-    pub(super) fn lines(&self, size: Option<(usize, usize)>, colours: bool) -> Vec<String> {
+    pub(super) fn lines(&self, size: Option<(usize, usize)>, use_colours: bool) -> Vec<String> {
         let (columns, rows) = size.unwrap_or((usize::MAX, usize::MAX));
         let body_rows = rows.saturating_sub(1); // the last row lists the keys
 
-        let mut lines = self.summary_lines(columns, size.is_some(), colours);
+        let mut lines = self.summary_lines(columns, size.is_some(), use_colours);
         let zone_lines = wrapped(&zones(&self.members), columns);
         lines.extend(zone_lines.into_iter().take(rows / SECTION_ROWS));
 
         let balancer_rows = body_rows.saturating_sub(lines.len()) / 4;
-        lines.extend(self.balancers(balancer_rows, colours));
+        lines.extend(self.balancers(balancer_rows, use_colours));
 
         // Backends come before healthy nodes.
         let mut node_rows = body_rows.saturating_sub(lines.len() + SECTION_ROWS);
         if self.backends.len() > SECTION_ROWS {
             node_rows = node_rows.min(body_rows / 4);
         }
-        lines.extend(nodes(&self.members, node_rows, colours));
+        lines.extend(nodes(&self.members, node_rows, use_colours));
 
-        self.push_sections(&mut lines, columns, body_rows, colours);
+        self.push_sections(&mut lines, columns, body_rows, use_colours);
 
         if size.is_some() {
             lines.resize(body_rows, String::new());
@@ -163,7 +163,7 @@ impl TopView {
     }
 
     /// The cluster's summary, this node's name, and a notice if the view is out of date.
-    fn summary_lines(&self, columns: usize, is_terminal: bool, colours: bool) -> Vec<String> {
+    fn summary_lines(&self, columns: usize, is_terminal: bool, use_colours: bool) -> Vec<String> {
         let summary = sanitize(&self.summary.text);
         let headline = sanitize(&self.summary.headline);
         let mut lines = wrapped(&summary, columns);
@@ -175,7 +175,7 @@ impl TopView {
         let level = self.summary.level.as_str();
         let mut lines: Vec<_> = lines
             .iter()
-            .map(|line| colourize(level, line, colours))
+            .map(|line| colourize(level, line, use_colours))
             .collect();
 
         let node = sanitize(&self.info.node_id);
@@ -195,7 +195,7 @@ impl TopView {
         lines: &mut Vec<String>,
         columns: usize,
         body_rows: usize,
-        colours: bool,
+        use_colours: bool,
     ) {
         for position in 0..SECTION_COUNT {
             let free_rows = body_rows.saturating_sub(lines.len());
@@ -214,7 +214,7 @@ impl TopView {
             let max_rows = share - 1;
 
             let section = match (self.first_section + position) % SECTION_COUNT {
-                0 => self.backends(columns, max_rows, colours),
+                0 => self.backends(columns, max_rows, use_colours),
                 1 => self.events(),
                 2 => self.state(max_rows),
                 _ => self.latencies(),
@@ -246,7 +246,7 @@ impl TopView {
         lines
     }
 
-    fn backends(&self, columns: usize, max_rows: usize, colours: bool) -> Vec<String> {
+    fn backends(&self, columns: usize, max_rows: usize, use_colours: bool) -> Vec<String> {
         if self.has_unreadable_backends {
             return vec![
                 "The agent's list of backends cannot be read; upgrade this command.".into(),
@@ -261,7 +261,7 @@ impl TopView {
             .iter()
             .flat_map(|pool| pool.backends.iter().copied())
             .collect();
-        let table = backends::rows(&backends, BackendRow::condition, columns, colours);
+        let table = backends::rows(&backends, BackendRow::condition, columns, use_colours);
         let mut rows = indented(table);
 
         let heading = if backends.is_empty() {
@@ -336,13 +336,13 @@ impl TopView {
         pools
     }
 
-    fn balancers(&self, max_rows: usize, colours: bool) -> Vec<String> {
+    fn balancers(&self, max_rows: usize, use_colours: bool) -> Vec<String> {
         let matching: Vec<_> = self
             .balancers
             .iter()
             .filter(|row| balancers::matches(row, &self.filter))
             .collect();
-        let table = balancers::rows(&matching, BalancerRow::shown_condition, colours);
+        let table = balancers::rows(&matching, BalancerRow::shown_condition, use_colours);
         let mut rows = indented(table);
         let Some(heading) = rows.next() else {
             return Vec::new();
@@ -458,7 +458,7 @@ fn zones(members: &[MemberPart]) -> String {
 }
 
 /// The member table, worst status first, so that healthy nodes are the first to be cut.
-fn nodes(members: &[MemberPart], max_rows: usize, colours: bool) -> Vec<String> {
+fn nodes(members: &[MemberPart], max_rows: usize, use_colours: bool) -> Vec<String> {
     let mut members: Vec<_> = members.iter().collect();
     members.cold_sort_by_cached_key(|node| worst_first(&node.status, &node.node_id));
 
@@ -478,7 +478,7 @@ fn nodes(members: &[MemberPart], max_rows: usize, colours: bool) -> Vec<String> 
     let rows = members
         .iter()
         .zip(lines)
-        .map(|(node, row)| colourize(&node.status, &row, colours));
+        .map(|(node, row)| colourize(&node.status, &row, use_colours));
 
     let group = Group {
         heading,

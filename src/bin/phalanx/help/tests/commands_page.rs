@@ -38,17 +38,17 @@ fn markup_is_escaped_outside_code() {
 }
 
 fn paragraphs() -> Vec<String> {
-    let mut program = help::command().disable_help_subcommand(true);
-    program.build(); // gives each subcommand its full name
+    let mut root = help::command().disable_help_subcommand(true);
+    root.build(); // gives each subcommand its full name
 
-    let mut page = exit_codes_and_output(&text(program.get_after_help()));
+    let mut page = exit_codes_and_output(&text(root.get_after_help()));
     page.push("## Global options".into());
-    page.extend(table(program.get_arguments()));
+    page.extend(table(root.get_arguments()));
 
     for (heading, names) in GROUPS {
         page.push(format!("## {heading}"));
         for name in names {
-            describe(program.find_subcommand_mut(name).unwrap(), &mut page);
+            describe(root.find_subcommand_mut(name).unwrap(), &mut page);
         }
     }
     page
@@ -152,7 +152,8 @@ fn markdown(help: &str) -> String {
 }
 
 fn markdown_word(word: &str) -> String {
-    let trimmed = word.trim_matches(|letter: char| letter != '-' && !letter.is_alphanumeric());
+    let trimmed =
+        word.trim_matches(|character: char| character != '-' && !character.is_alphanumeric());
     if trimmed.starts_with("--") {
         word.replace(trimmed, &format!("`{trimmed}`"))
     } else {

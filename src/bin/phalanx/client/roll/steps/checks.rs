@@ -75,7 +75,7 @@ impl Roll {
     }
 
     pub(super) fn pass_check(&mut self, index: usize, now: Duration) {
-        let steady = self.pace.steady_period;
+        let steady_period = self.pace.steady_period;
         let turn = &mut self.turns[index];
         if turn.stage == Stage::Recheck {
             // The timeout is for one check, since the last turn makes one for each backend.
@@ -88,9 +88,12 @@ impl Roll {
 
         match turn.stage {
             Stage::Ready => {
-                turn.blocker = format!("--ready has not passed for {}", format_duration(steady));
+                turn.blocker = format!(
+                    "--ready has not passed for {}",
+                    format_duration(steady_period)
+                );
                 let steady_since = *turn.steady_since.get_or_insert(now);
-                if now >= steady_since + steady {
+                if now >= steady_since + steady_period {
                     self.finish_timed(index, "ready", "ready", Vec::new(), now);
                     self.turns[index].enter(Stage::Requesting(RollStep::Undrain), now);
                 }
@@ -98,7 +101,7 @@ impl Roll {
             Stage::Steady => {
                 // A check that began earlier could have missed a death at the end of the steady
                 // period.
-                let steady_until = turn.steady_since.map(|since| since + steady);
+                let steady_until = turn.steady_since.map(|since| since + steady_period);
                 if steady_until.is_none_or(|until| round_started_at < until) {
                     return;
                 }

@@ -86,10 +86,14 @@ fn backends_are_rolled_concurrently_as_far_as_the_floor_allows() {
     }
 }
 
-fn interrupt_and_resume(concurrency: usize, number: usize, interruption: Interruption) {
-    let case = format!("{interruption:?} at action {number}, {concurrency} at once");
+fn interrupt_and_resume(concurrency: usize, action_number: usize, interruption: Interruption) {
+    let case = format!("{interruption:?} at action {action_number}, {concurrency} at once");
     let mut model = Model::new();
-    let roll = model.roll(&all_backends(), concurrency, Some((number, interruption)));
+    let roll = model.roll(
+        &all_backends(),
+        concurrency,
+        Some((action_number, interruption)),
+    );
     check_success(&model, &roll, &case);
 
     let mut remaining = all_backends();
@@ -148,8 +152,12 @@ fn a_drain_that_an_earlier_roll_has_left_is_never_withdrawn() {
     model.roll(&all_backends(), 2, None);
     assert_eq!(model.runs(), [1, 0, 0, 0]);
 
-    for number in 0..8 {
-        model.roll(&all_backends(), 1, Some((number, Interruption::Signal)));
+    for action_number in 0..8 {
+        model.roll(
+            &all_backends(),
+            1,
+            Some((action_number, Interruption::Signal)),
+        );
         assert_eq!(model.out_of_use(), ["web-1"]);
     }
 }
@@ -171,13 +179,13 @@ fn a_drain_that_does_not_end_is_withdrawn() {
 #[test]
 fn every_address_of_a_turn_must_pass_without_a_failure_for_the_steady_time() {
     // The timeout would expire during the steady period.
-    let pace = Pace {
+    let settings = Pace {
         concurrency: 1,
         steady_period: STEADY_PERIOD,
         step_timeout: SECOND * 3,
         can_review: false,
     };
-    let mut roll = Roll::new(std::iter::once("host".into()), pace);
+    let mut roll = Roll::new(std::iter::once("host".into()), settings);
     roll.turns[0].endpoints = ["web", "api"].map(|name| endpoint(name, "")).into();
     roll.turns[0].enter(Stage::Ready, Duration::ZERO);
 
@@ -268,13 +276,13 @@ fn an_undrain_at_any_point_fails_the_roll_but_a_maintenance_drain_does_not() {
         let mut baseline = Model::new();
         baseline.roll(&all_backends(), concurrency, None);
 
-        for number in 0..baseline.actions {
-            let case = format!("at action {number}, {concurrency} at once");
+        for action_number in 0..baseline.actions {
+            let case = format!("at action {action_number}, {concurrency} at once");
             let mut model = Model::new();
             let roll = model.roll(
                 &all_backends(),
                 concurrency,
-                Some((number, Interruption::Undrain)),
+                Some((action_number, Interruption::Undrain)),
             );
             let was_undrained = model
                 .backends
@@ -287,7 +295,7 @@ fn an_undrain_at_any_point_fails_the_roll_but_a_maintenance_drain_does_not() {
             let roll = model.roll(
                 &all_backends(),
                 concurrency,
-                Some((number, Interruption::Maintenance)),
+                Some((action_number, Interruption::Maintenance)),
             );
             assert_eq!(messages(&roll), [""; 0], "{case}");
             check_success(&model, &roll, &case);
@@ -316,9 +324,13 @@ fn a_signal_during_a_deploy_warns_of_its_remote_command() {
     let mut baseline = Model::new();
     baseline.roll(&all_backends(), 1, None);
 
-    for number in 0..baseline.actions {
+    for action_number in 0..baseline.actions {
         let mut model = Model::new();
-        let roll = model.roll(&all_backends(), 1, Some((number, Interruption::Signal)));
+        let roll = model.roll(
+            &all_backends(),
+            1,
+            Some((action_number, Interruption::Signal)),
+        );
 
         let failures = messages(&roll);
         let mentions = |words| failures.iter().any(|message| message.contains(words));
@@ -343,8 +355,8 @@ mod slow {
             baseline.roll(&all_backends(), concurrency, None);
 
             for interruption in [Signal, LostClaim, AgentKilled, AnswerLost, ClientKilled] {
-                for number in 0..baseline.actions {
-                    interrupt_and_resume(concurrency, number, interruption);
+                for action_number in 0..baseline.actions {
+                    interrupt_and_resume(concurrency, action_number, interruption);
                 }
             }
         }

@@ -115,17 +115,17 @@ impl Model {
         &mut self,
         names: &[String],
         concurrency: usize,
-        planned: Option<(usize, Interruption)>,
+        planned_interruption: Option<(usize, Interruption)>,
     ) -> Roll {
         let mut names = names.to_vec();
         names.sort_by_key(|name| self.backends[name].drained_since.is_none());
-        let pace = Pace {
+        let settings = Pace {
             concurrency,
             steady_period: STEADY_PERIOD,
             step_timeout: STEP_TIMEOUT,
             can_review: !self.is_agent_older,
         };
-        let mut roll = Roll::new(names.into_iter(), pace);
+        let mut roll = Roll::new(names.into_iter(), settings);
 
         self.interruption = None;
         self.actions = 0;
@@ -134,7 +134,7 @@ impl Model {
         }
 
         loop {
-            if let Some((number, interruption)) = planned
+            if let Some((number, interruption)) = planned_interruption
                 && number == self.actions
             {
                 self.interrupt(&mut roll, interruption);
@@ -202,7 +202,7 @@ impl Model {
                 roll.on_exit(*index, result.clone(), now);
             }
         }
-        self.commands.retain(|_, (end, _)| *end > now);
+        self.commands.retain(|_, (ends_at, _)| *ends_at > now);
 
         let action = roll.next(now);
         self.commands.retain(|index, _| roll.turns[*index].is_busy);
