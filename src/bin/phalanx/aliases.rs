@@ -1,4 +1,4 @@
-//! Parses the arguments, and allows for words that users know from other programs.
+//! Parses the arguments, and handles the synonyms that users know from other programs.
 
 use std::ffi::OsString;
 
@@ -9,7 +9,8 @@ use clap::{
 
 use crate::help;
 
-/// The commands that list something without a subcommand. `keys list` would name a type.
+/// The commands that list something without a subcommand. `keys` is not among them, because in
+/// `keys list` the word would name a record type.
 const LISTINGS: [&str; 7] = [
     "backends",
     "balancers",
@@ -20,7 +21,8 @@ const LISTINGS: [&str; 7] = [
     "sources",
 ];
 
-/// Parses the arguments, of which the first is the program. A listing may be followed by `list`.
+/// Parses the arguments, of which the first is the executable's name. A listing command may be
+/// followed by `list`, which is ignored.
 pub(crate) fn parse(arguments: &[OsString]) -> Result<ArgMatches, Error> {
     let error = match help::command().try_get_matches_from(arguments) {
         Ok(matches) => return Ok(matches),
@@ -78,11 +80,12 @@ fn with_better_tip(mut error: Error, name: &str) -> Error {
 
     if error.get(ContextKind::InvalidArg) == Some(&ContextValue::String("--reason".into())) {
         // The usage line has clap's guess too.
-        for guess in [
+        let guesses = [
             ContextKind::SuggestedArg,
             ContextKind::Suggested,
             ContextKind::Usage,
-        ] {
+        ];
+        for guess in guesses {
             error.remove(guess);
         }
 

@@ -16,10 +16,8 @@ pub(crate) fn check(matches: &ArgMatches) -> Result<(), clap::Error> {
     {
         let message =
             format!("there is no {SYSTEM_CONFIG}; name a configuration with --config <FILE>\n");
-        return Err(clap::Error::raw(
-            ErrorKind::MissingRequiredArgument,
-            message,
-        ));
+        let error = clap::Error::raw(ErrorKind::MissingRequiredArgument, message);
+        return Err(error);
     }
 
     Ok(())

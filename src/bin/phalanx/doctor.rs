@@ -62,11 +62,13 @@ pub(crate) fn doctor(config: &Path) -> Report {
         "a node would not start"
     };
     agent_faults.extend(balancer_faults);
-    let mut report = Report::new(match faults.len() + agent_faults.len() {
+
+    let summary = match faults.len() + agent_faults.len() {
         0 => format!("{config_name}: no faults found"),
         1 => format!("{config_name}: 1 fault; {consequence}"),
         count => format!("{config_name}: {count} faults; {consequence}"),
-    });
+    };
+    let mut report = Report::new(summary);
 
     let node_faults = faults.iter().map(ToString::to_string);
     for fault in node_faults.chain(agent_faults.iter().cloned()) {
@@ -84,10 +86,9 @@ pub(crate) fn doctor(config: &Path) -> Report {
         let node = node_id
             .as_ref()
             .map_or("any node (shared certificate)", NodeId::as_str);
-        report = report.line(format!(
-            "  {node} of cluster {cluster}, certificate valid until {}",
-            utc(expires_at)
-        ));
+        let expires_at = utc(expires_at);
+        let line = format!("  {node} of cluster {cluster}, certificate valid until {expires_at}");
+        report = report.line(line);
     }
     report = report.lines(anchors.iter().map(describe_anchor));
 
@@ -176,7 +177,7 @@ fn running_address(path: &Path, diagnosis: &Diagnosis, has_agent: bool) -> Optio
         Inspected::Certificate(certificate) => certificate.name,
         _ => None,
     })?;
-    names
-        .contains(&GeneralName::URI(&own_name))
-        .then_some(address)
+
+    let is_same_node = names.contains(&GeneralName::URI(&own_name));
+    is_same_node.then_some(address)
 }

@@ -1,4 +1,4 @@
-//! The program's main help, which lists the commands in groups.
+//! The top-level help of `phalanx`, which lists the commands in groups.
 
 use clap::{Command, CommandFactory as _};
 
@@ -87,6 +87,7 @@ fn groups(root: &Command) -> String {
             paragraphs.push(format!("{heading}:\n{}\n\n", lines.join("\n")));
         }
     }
+
     paragraphs.concat()
 }
 

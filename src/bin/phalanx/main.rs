@@ -52,16 +52,14 @@ fn main() -> ExitCode {
 fn options() -> Result<(Cli, String), ExitCode> {
     let parsed = parse_arguments();
 
-    // The program's own path is no argument, and a hash in it may look like a key.
+    // The executable's path is skipped, because a hash in it may look like a key.
     let arguments: Vec<_> = env::args_os()
         .skip(1)
         .map(|argument| argument.to_string_lossy().into_owned())
         .collect();
     let has_key_material = match &parsed {
-        Ok((options, _)) => {
-            !options.has_state_argument()
-                && arguments.iter().any(|argument| display::is_pem(argument))
-        }
+        Ok((options, _)) if options.has_state_argument() => false,
+        Ok(_) => arguments.iter().any(|argument| display::is_pem(argument)),
         Err(_) => arguments
             .iter()
             .any(|argument| display::may_be_key(argument)),
@@ -98,10 +96,13 @@ fn parse_arguments() -> Result<(Cli, String), clap::Error> {
 /// The field `command` of the JSON output: the subcommands as they were typed, such as
 /// `ca rotate begin`.
 fn command_name(matches: &ArgMatches) -> String {
-    let levels = std::iter::successors(matches.subcommand(), |(_, subcommand)| {
-        subcommand.subcommand()
-    });
-    let words: Vec<_> = levels.map(|(word, _)| word).collect();
+    let mut words = Vec::new();
+    let mut current = matches;
+    while let Some((word, subcommand)) = current.subcommand() {
+        words.push(word);
+        current = subcommand;
+    }
+
     // `list` is the default of `limits`, so both are one command.
     if words == ["limits", "list"] {
         "limits".into()

@@ -139,10 +139,10 @@ impl Cli {
     )]
     pub(crate) fn has_state_argument(&self) -> bool {
         #[cfg(feature = "agent")]
-        if let CliCommand::Agent(crate::client::options::AgentCommand::Ask(request)) = &self.command
-        {
-            use crate::client::options::ClientCommand;
+        use crate::client::options::{AgentCommand, ClientCommand};
 
+        #[cfg(feature = "agent")]
+        if let CliCommand::Agent(AgentCommand::Ask(request)) = &self.command {
             return matches!(
                 request,
                 ClientCommand::Set { .. }

@@ -83,8 +83,8 @@ impl Report {
         self
     }
 
-    /// Sets a warning, unless there is one. It goes to standard error, so that scripts read the
-    /// same output with and without it.
+    /// Sets a warning, unless one is already set. The warning goes to standard error, so that
+    /// scripts read the same output with and without it.
     pub(crate) fn warning(mut self, warning: Option<String>) -> Self {
         self.warning = self.warning.or(warning);
         self

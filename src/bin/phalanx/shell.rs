@@ -26,7 +26,7 @@ use crate::display;
 const DEFAULT_TIMEOUT: Duration = Duration::from_secs(30);
 /// The maximum number of bytes of a failed command's output that are logged.
 const OUTPUT_MAX: u64 = 1_000;
-/// The name under which this program starts itself to run a command in a new session.
+/// The name under which this executable starts itself to run a command in a new session.
 const NEW_SESSION_ARG0: &str = "phalanx (new session)";
 const OWN_PROGRAM: &str = "/proc/self/exe";
 
@@ -76,7 +76,7 @@ impl ShellCommand {
     ///
     /// A command that is only in a process group of its own would be stopped at its prompt. The
     /// answer, which may be a password, would then be echoed and left for the user's shell. Only a
-    /// new process can begin a session without `unsafe`, so this program starts itself: see
+    /// new process can begin a session without `unsafe`, so this executable starts itself: see
     /// [`exec_in_new_session_if_requested`].
     pub(crate) fn start_without_terminal(
         command_line: &str,
@@ -88,7 +88,7 @@ impl ShellCommand {
             return Self::start_with(command_line, Path::new("."), variables, stdout, stderr);
         }
 
-        // The link in `/proc` still leads to this program after a deploy has replaced its file.
+        // The link in `/proc` still leads to this executable after a deploy has replaced its file.
         let program = if Path::new(OWN_PROGRAM).exists() {
             OWN_PROGRAM.into()
         } else {
@@ -179,7 +179,7 @@ pub(crate) fn has_terminal() -> bool {
     File::open("/dev/tty").is_ok()
 }
 
-/// Begins a session and replaces this process with a command's shell, if the program was started
+/// Begins a session and replaces this process with a command's shell, if this process was started
 /// for that purpose. In that case it returns only on failure.
 pub(crate) fn exec_in_new_session_if_requested() -> Result<(), ExitCode> {
     let mut arguments = env::args_os();
@@ -234,7 +234,8 @@ pub(crate) async fn ignores_hangups() -> bool {
     succeeds("kill -HUP $$", "").await.unwrap_or_default()
 }
 
-/// Runs a command with `text` in the variable `TEXT_WIDTH`, and returns whether it has succeeded.
+/// Runs a command with `text` in the environment variable `$TEXT`, and returns whether it has
+/// succeeded.
 async fn succeeds(command_line: &str, text: &str) -> Result<bool, String> {
     let spawned = ShellCommand::start_with(
         command_line,
@@ -247,6 +248,7 @@ async fn succeeds(command_line: &str, text: &str) -> Result<bool, String> {
         Ok(command) => command.status().await,
         Err(error) => Err(ShellError::Io(error)),
     };
+
     match status {
         Ok(status) => Ok(status.success()),
         Err(error) => Err(format!("sh cannot be run ({error})")),
@@ -254,7 +256,7 @@ async fn succeeds(command_line: &str, text: &str) -> Result<bool, String> {
 }
 
 /// Runs a command in `dir`. Its output goes to the file `output`, not to a pipe: a daemon that it
-/// starts would keep a pipe open, and be killed by it when the agent ends.
+/// starts would keep a pipe open, and get SIGPIPE once the agent has ended.
 pub(crate) async fn run_into_file(
     command_line: &str,
     dir: &Path,

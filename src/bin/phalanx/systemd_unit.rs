@@ -1,6 +1,5 @@
-//! Reads the agent's systemd unit, to learn whether it is installed and whether its order at boot
-//! is possible. If it is installed, the advice is to start the service, and not a second agent
-//! beside it.
+//! Reads the agent's systemd unit, to learn whether it is installed and whether its boot order has
+//! a cycle. If it is installed, the commands advise starting the service instead of a second agent.
 
 use std::{
     collections::{BTreeMap, BTreeSet},
@@ -62,11 +61,11 @@ fn drop_ins(root: &Path, unit: &str) -> impl Iterator<Item = PathBuf> {
         }
     }
 
-    let files = by_name.into_values();
-    files.filter(|file| {
+    let is_conf = |file: &PathBuf| {
         file.extension()
             .is_some_and(|extension| extension == "conf")
-    })
+    };
+    by_name.into_values().filter(is_conf)
 }
 
 /// The units that `unit` names under `key`. No drop-in can remove a name from the list.
@@ -118,7 +117,7 @@ mod tests {
     #[test]
     fn an_order_that_contradicts_the_units_own_is_found() {
         let agent_drop_in = "phalanx-agent.service.d/order.conf";
-        for (file, text, remedy) in [
+        let cases = [
             (
                 agent_drop_in,
                 "[Unit]\nAfter=haproxy.service\n",
@@ -134,7 +133,9 @@ mod tests {
                 "Before=phalanx-agent.service",
                 "from nginx.service",
             ),
-        ] {
+        ];
+
+        for (file, text, remedy) in cases {
             let warnings = cycles_with(file, text);
             assert!(
                 warnings.len() == 1 && warnings[0].contains(remedy),
@@ -145,7 +146,7 @@ mod tests {
 
     #[test]
     fn a_line_that_systemd_ignores_or_accepts_is_no_cycle() {
-        for (file, text) in [
+        let cases = [
             (
                 "phalanx-agent.service.d/a.conf",
                 "#After=haproxy.service\nAfter=consul.service",
@@ -155,7 +156,9 @@ mod tests {
                 "After=haproxy.service",
             ),
             ("haproxy.service.d/a.conf", "After=phalanx-agent.service"),
-        ] {
+        ];
+
+        for (file, text) in cases {
             assert_eq!(cycles_with(file, text), [""; 0], "{file}");
         }
     }

@@ -56,14 +56,15 @@ pub(crate) fn allow_issuers(dir: &Path) -> Result<Report, Failure> {
     let mut authority = load(dir)?;
     let changed = authority.allow_issuers()?;
     let ca_file = shell_quoted(&dir.join("ca.pem"));
+
     authority.write_to(dir)?;
 
     let report = if changed {
         let next_step = format!(
             "copy {ca_file} to tls.ca of every node, and reload them; until then they refuse enrolled nodes"
         );
-        Report::new("signed the root again, with room for issuers; all certificates stay valid")
-            .next(next_step)
+        let summary = "signed the root again, with room for issuers; all certificates stay valid";
+        Report::new(summary).next(next_step)
     } else {
         Report::new("the root allows issuers already")
     };
@@ -96,19 +97,20 @@ pub(crate) fn publish(dir: &Path, out: &Path, with_issuers: bool) -> Result<Repo
 
         let number = &list.number;
         let revoked_count = list.revoked.len();
-        report = report.line(format!(
+        let line = format!(
             "  of {}: number {number}, {revoked_count} revoked",
             list.issuer
-        ));
+        );
+        report = report.line(line);
+
         lists.push(serde_json::json!({
             "issuer": list.issuer, "number": number, "revoked": revoked_count, "this_update": utc(list.this_update),
         }));
     }
 
     if !with_issuers && has_valid_issuer(&authority) {
-        report = report.line(
-            "  it lacks the issuers' lists: if nodes set tls.crl-required, publish with --with-issuers",
-        );
+        let line = "  it lacks the issuers' lists: if nodes set tls.crl-required, publish with --with-issuers";
+        report = report.line(line);
     }
 
     if authority.rotation(&phalanx::Shown::default()).is_some() {

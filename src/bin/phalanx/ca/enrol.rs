@@ -21,7 +21,7 @@ pub(crate) const TOKEN_VARIABLE: &str = "PHALANX_TOKEN";
 /// The maximum input length. It exceeds that of any token, so that the library refuses a longer
 /// input with its reason.
 const INPUT_LEN_MAX: u64 = 1 << 20;
-/// The beginning of each configuration that a command writes.
+/// The settings with which every generated configuration begins.
 pub(super) const NODE_SETTINGS: &str = "\
 # Paths are relative to this file. docs/configuration.md lists all settings.
 [cluster]
@@ -51,15 +51,14 @@ pub(crate) fn enrol(token_file: Option<&Path>, config: &Path) -> Result<Report, 
     let is_new = !config.exists();
     if is_new {
         let issuer_settings = settings_of_issuer(&dir.join("cert.pem"));
-        write_new(
-            config,
-            &format!("{NODE_SETTINGS}{issuer_settings}\n[agent]\n"),
-        )?;
+        let settings = format!("{NODE_SETTINGS}{issuer_settings}\n[agent]\n");
+        write_new(config, &settings)?;
     }
 
     let node = identity.node_id();
-    let expires_at = utc(identity.not_after());
     let node = node.as_ref().map_or("", NodeId::as_str);
+    let expires_at = utc(identity.not_after());
+
     let summary = format!("enrolled {node} in cluster {}", identity.cluster_name());
     let certificate_line =
         format!("  cert.pem    valid until {expires_at}; a running node renews it");
@@ -105,6 +104,7 @@ pub(crate) fn enrol_if_unconfigured(
     if has_token && config.symlink_metadata().is_err() {
         enrol(token_file, config)?;
     }
+
     Ok(())
 }
 
@@ -159,10 +159,8 @@ mod tests {
         let root = systemd_unit::root_with_unit();
         let config = Path::new(SYSTEM_CONFIG);
 
-        assert_eq!(
-            start_command(config, root.path()),
-            systemd_unit::START_COMMAND
-        );
+        let with_unit = start_command(config, root.path());
+        assert_eq!(with_unit, systemd_unit::START_COMMAND);
 
         let without_unit = start_command(config, &root.path().join("bare"));
         assert!(without_unit.starts_with("phalanx agent"));

@@ -54,6 +54,7 @@ async fn presented_by(address: SocketAddr) -> Result<CertificateDer<'static>, St
         provider: Arc::clone(&provider),
         presented: Mutex::default(),
     });
+
     let mut tls = rustls::ClientConfig::builder_with_provider(provider)
         .with_protocol_versions(&[&rustls::version::TLS13])
         .map_err(|error| error.to_string())?
@@ -138,6 +139,7 @@ impl ServerCertVerifier for CertificateRecorder {
             .lock()
             .unwrap_or_else(PoisonError::into_inner);
         *presented = Some(certificate.clone().into_owned());
+
         Ok(verified)
     }
 

@@ -56,7 +56,7 @@ pub(super) fn adoption_advice<'a>(
     ))
 }
 
-/// The grants for the end of a line, or nothing.
+/// The grants as the suffix of a line, or an empty string if there are none.
 pub(super) fn grants_suffix(grants: &Grants) -> String {
     if grants.is_empty() {
         String::new()

@@ -110,14 +110,13 @@ fn describe_crl(list: &InspectedList) -> (Vec<String>, Value) {
         format!("    made         {issued_at}"),
         format!("    revoked      {}", revoked.len()),
     ];
+
     for (serial, revoked_at) in revoked.iter().take(REVOKED_LINES_MAX) {
         lines.push(format!("      {serial}  at {}", utc(*revoked_at)));
     }
     if revoked.len() > REVOKED_LINES_MAX {
-        lines.push(format!(
-            "      and {} more",
-            revoked.len() - REVOKED_LINES_MAX
-        ));
+        let omitted = revoked.len() - REVOKED_LINES_MAX;
+        lines.push(format!("      and {omitted} more"));
     }
 
     let revoked: Vec<_> = revoked
@@ -149,10 +148,9 @@ fn describe_request(request: &InspectedRequest) -> (Vec<String>, Value) {
         format!("    public key   {public_key}"),
     ];
     if !asks_for.is_empty() {
-        lines.push(format!(
-            "    asks for     {} (ignored when it is signed)",
-            asks_for.join(", ")
-        ));
+        let extensions = asks_for.join(", ");
+        let line = format!("    asks for     {extensions} (ignored when it is signed)");
+        lines.push(line);
     }
     if *asks_for_authority {
         let line = "    asks for     the rights of an authority (ignored when it is signed)";

@@ -33,10 +33,10 @@ pub(crate) fn create(options: &NewIssuer) -> Result<Report, Failure> {
         home,
         ..
     } = options;
-    let mut files = ["issuer.key", "key.pem", "agent.toml"]
-        .into_iter()
-        .map(|name| out.join(name));
-    if let Some(existing) = files.find(|file| file.symlink_metadata().is_ok()) {
+
+    let files = ["issuer.key", "key.pem", "agent.toml"];
+    let mut paths = files.into_iter().map(|file| out.join(file));
+    if let Some(existing) = paths.find(|path| path.symlink_metadata().is_ok()) {
         return Err(Failure::new(format!(
             "{}: it is there already; choose another directory",
             existing.display()
@@ -55,11 +55,13 @@ pub(crate) fn create(options: &NewIssuer) -> Result<Report, Failure> {
 
     let node = agent_node_id(name)?;
     if let Some(zone) = &options.zone {
-        authority.pin_zone(&node, (!zone.is_empty()).then_some(zone.as_str()))?;
+        let zone = (!zone.is_empty()).then_some(zone.as_str());
+        authority.pin_zone(&node, zone)?;
     }
     if options.operator {
         authority.grant_next(&node, &Grants::operator());
     }
+
     let identity = write_files(&authority, &home.dir, &issuer, validity, out)?;
     let config = agent_settings(address, seeds, identity.zone());
     write_new(&out.join("agent.toml"), &config)?;
@@ -165,7 +167,8 @@ fn write_files(
 ) -> Result<Identity, Failure> {
     // The root signs the agent's certificate, so that the only issuer can start after its nodes'
     // certificates have expired.
-    let identity = authority.issue_for(&agent_node_id(&issuer.info().name)?, validity)?;
+    let node = agent_node_id(&issuer.info().name)?;
+    let identity = authority.issue_for(&node, validity)?;
 
     authority.write_to(authority_dir)?;
     identity.write_to(out)?;
@@ -210,8 +213,8 @@ fn refuse_ambiguous(name: &str, mut matches: Vec<IssuerInfo>, dir: &Path) -> Res
     )))
 }
 
-/// A warning if a predecessor has more grants. A refusal would force its revocation before its
-/// nodes have moved.
+/// A warning if a predecessor has more grants than its successor. This is not an error, because
+/// that would force the predecessor's revocation before its nodes have moved to the successor.
 fn lost_grants_warning(authority: &Authority, successor: &IssuerInfo) -> Option<String> {
     let predecessor = authority.issuers().into_iter().find(|old| {
         let is_unrevoked = matches!(old.standing, Standing::Valid | Standing::Expired);
@@ -281,12 +284,11 @@ pub(crate) fn list(dir: &Path) -> Result<Report, Failure> {
         issuers.len(),
         authority.cluster_name()
     );
+    let entries: Vec<_> = issuers.iter().map(issuer_as_json).collect();
+
     Ok(Report::new(summary)
         .lines(issuers.iter().map(issuer_line))
-        .field(
-            "issuers",
-            issuers.iter().map(issuer_as_json).collect::<Vec<_>>(),
-        ))
+        .field("issuers", entries))
 }
 
 pub(crate) fn revoke(options: &RevokeOptions, target: &str) -> Result<Report, Failure> {
@@ -327,14 +329,12 @@ pub(crate) fn revoke(options: &RevokeOptions, target: &str) -> Result<Report, Fa
     let orphaned_tokens =
         token::affected_token_lines(&authority, "these tokens have no issuer now", is_orphaned);
 
+    let entries: Vec<_> = revoked.iter().map(issuer_as_json).collect();
     let report = Report::new(format!("revoked the issuer {target}, and its agent"))
         .lines(revoked.iter().map(issuer_line))
         .lines(orphaned_tokens)
         .warning(Some(warning))
-        .field(
-            "revoked",
-            revoked.iter().map(issuer_as_json).collect::<Vec<_>>(),
-        )
+        .field("revoked", entries)
         .next(authority::publish_command(dir));
     Ok(report)
 }
@@ -409,14 +409,14 @@ mod tests {
     #[test]
     fn a_host_of_several_issuers_is_one_seed() {
         let authority = Authority::generate("edge").unwrap();
-        for (name, address) in [
+        let issuers = [
             ("a", "one.example:7947"),
             ("b", "two.example:7947"),
             ("c", "one.example:7948"),
-        ] {
-            authority
-                .create_issuer(name, address, Validity::days(400))
-                .unwrap();
+        ];
+        for (name, address) in issuers {
+            let validity = Validity::days(400);
+            authority.create_issuer(name, address, validity).unwrap();
         }
 
         assert_eq!(

@@ -94,10 +94,12 @@ fn apply_options(
     options: &CertificateOptions,
 ) -> Result<Validity, phalanx::Error> {
     if let Some(zone) = &options.zone {
-        authority.pin_zone(id, (!zone.is_empty()).then_some(zone.as_str()))?;
+        let zone = (!zone.is_empty()).then_some(zone.as_str());
+        authority.pin_zone(id, zone)?;
     }
     if !options.grant.is_empty() {
-        authority.grant_next(id, &options.grant.iter().cloned().collect());
+        let grants = options.grant.iter().cloned().collect();
+        authority.grant_next(id, &grants);
     }
 
     authority.validity(options.days)
@@ -165,12 +167,11 @@ pub(crate) fn sign(
 
     let summary = format!("certified the key of {} as {id}'s", csr.display());
     let mut report = leaf.report(summary, out);
+
     let ignored = requested_extensions(csr);
     if !ignored.is_empty() {
-        report = report.line(format!(
-            "  ignored    the request asks for {}",
-            ignored.join(", ")
-        ));
+        let line = format!("  ignored    the request asks for {}", ignored.join(", "));
+        report = report.line(line);
     }
 
     let next_step = format!(
@@ -282,6 +283,7 @@ pub(crate) fn revoke(
     let group = enrolled
         .as_ref()
         .and_then(|id| enrolling_group(&authority, id));
+
     let target = target.unwrap_or_default();
     let summary = match revoked.len() {
         _ if group.is_some() => format!(
@@ -297,16 +299,16 @@ pub(crate) fn revoke(
     let certificate_lines = revoked
         .iter()
         .map(|leaf| format!("  {}  {}", leaf.serial, holder(leaf)));
+    let tokens_notice = group.and_then(|group| valid_tokens_notice(&authority, &group, dir));
+    let advice = revocation_advice(&authority, &revoked, enrolled.as_ref());
+    let entries: Vec<_> = revoked.iter().map(certificate_as_json).collect();
 
     Ok(Report::new(summary)
         .lines(certificate_lines)
-        .lines(group.and_then(|group| valid_tokens_notice(&authority, &group, dir)))
-        .warning(revocation_advice(&authority, &revoked, enrolled.as_ref()))
+        .lines(tokens_notice)
+        .warning(advice)
         .field("revoked_id", enrolled.as_ref().map(NodeId::as_str))
-        .field(
-            "revoked",
-            revoked.iter().map(certificate_as_json).collect::<Vec<_>>(),
-        )
+        .field("revoked", entries)
         .next(authority::publish_command(dir)))
 }
 
@@ -338,7 +340,7 @@ fn revoke_id_or_serial(
     }
 }
 
-/// The id that `target` names, if a token on record can have enrolled it, or with `force`.
+/// The id that `target` names, if `force` is set or a token on record can have enrolled that id.
 fn enrolled_id(authority: &Authority, target: &str, force: bool) -> Option<NodeId> {
     let id = NodeId::new(target).ok()?;
     let is_enrolled = force || authority.tokens().iter().any(|token| token.may_enrol(&id));
@@ -368,7 +370,7 @@ fn valid_tokens_notice(authority: &Authority, group: &NodeId, dir: &Path) -> Opt
     ))
 }
 
-/// The advice after revoking certificates, or an enrolled id, with grants.
+/// The advice after a revocation, if the revoked certificates or the enrolled id have grants.
 fn revocation_advice(
     authority: &Authority,
     revoked: &[Issued],
@@ -376,24 +378,22 @@ fn revocation_advice(
 ) -> Option<String> {
     let mut tokens = authority.tokens();
     tokens.retain(|token| enrolled.is_some_and(|id| token.may_enrol(id)));
-    let grants = revoked
-        .iter()
-        .map(|leaf| &leaf.grants)
-        .chain(tokens.iter().map(|token| &token.grants));
-    let adoption = adoption_advice(authority, grants)?;
+
+    let certificate_grants = revoked.iter().map(|leaf| &leaf.grants);
+    let token_grants = tokens.iter().map(|token| &token.grants);
+    let adoption = adoption_advice(authority, certificate_grants.chain(token_grants))?;
 
     let remaining = authority
         .issued()
         .into_iter()
         .find(|other| keeps_grants(other, revoked));
-    Some(match remaining.and_then(|other| other.node_id) {
-        Some(id) => {
-            format!(
-                "{id} keeps its grants by other certificates, until you revoke its id; {adoption}"
-            )
-        }
-        None => adoption,
-    })
+    let Some(id) = remaining.and_then(|other| other.node_id) else {
+        return Some(adoption);
+    };
+
+    Some(format!(
+        "{id} keeps its grants by other certificates, until you revoke its id; {adoption}"
+    ))
 }
 
 /// Whether a certificate still gives grants to the node of a revoked one.
@@ -411,11 +411,10 @@ fn looks_like_serial(text: &str) -> bool {
 pub(crate) fn list(dir: &Path) -> Result<Report, Failure> {
     let authority = authority::load(dir)?;
     let issued = authority.issued();
+
     let count = issued.len();
-    let mut report = Report::new(format!(
-        "{count} on record for cluster {}",
-        authority.cluster_name()
-    ));
+    let cluster = authority.cluster_name();
+    let mut report = Report::new(format!("{count} on record for cluster {cluster}"));
 
     for leaf in &issued {
         let root_suffix = if leaf.under_old_root {
@@ -425,17 +424,16 @@ pub(crate) fn list(dir: &Path) -> Result<Report, Failure> {
         };
         let status = leaf.standing;
         let expires_at = utc(leaf.not_after);
-        report = report.line(format!(
+        let line = format!(
             "  {}  {status:<7}  until {expires_at}  {}{root_suffix}",
             leaf.serial,
             holder(leaf)
-        ));
+        );
+        report = report.line(line);
     }
 
-    Ok(report.field("cluster", authority.cluster_name()).field(
-        "issued",
-        issued.iter().map(certificate_as_json).collect::<Vec<_>>(),
-    ))
+    let entries: Vec<_> = issued.iter().map(certificate_as_json).collect();
+    Ok(report.field("cluster", cluster).field("issued", entries))
 }
 
 fn holder(leaf: &Issued) -> String {

@@ -100,13 +100,12 @@ pub(crate) fn finish(dir: &Path, evidence: &RotationEvidence) -> Result<Report, 
         "dropped the old root of cluster {}",
         authority.cluster_name()
     );
+    let copy_step = format!("copy {} to tls.ca of every node", shell_quoted(&ca_file));
+
     Ok(Report::new(summary)
         .line(format!("  {}  the new root alone", ca_file.display()))
         .lines(token_lines)
-        .next(format!(
-            "copy {} to tls.ca of every node",
-            shell_quoted(&ca_file)
-        ))
+        .next(copy_step)
         .next(publish_step(dir))
         .field("ca", ca_file.display().to_string())
         .field("rotating", false)

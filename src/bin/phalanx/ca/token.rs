@@ -34,6 +34,7 @@ fn create(options: &TokenOptions) -> Result<Report, Failure> {
     } else {
         TokenTerms::for_node(name)
     };
+
     let mut params = params.valid_for(options.lifetime);
     if let Some(zone) = &options.zone {
         params = params.in_zone(zone);
@@ -114,11 +115,9 @@ pub(super) fn affected_token_lines(
     }
 
     let mut lines = vec![format!("  {heading}; replace those that are still in use:")];
-    lines.extend(
-        tokens
-            .iter()
-            .map(|token| format!("  {}", token_line(token))),
-    );
+    for token in &tokens {
+        lines.push(format!("  {}", token_line(token)));
+    }
     lines
 }
 
@@ -131,12 +130,11 @@ fn list(dir: &Path) -> Result<Report, Failure> {
         tokens.len(),
         authority.cluster_name()
     );
+    let entries: Vec<_> = tokens.iter().map(token_as_json).collect();
+
     Ok(Report::new(summary)
         .lines(tokens.iter().map(token_line))
-        .field(
-            "tokens",
-            tokens.iter().map(token_as_json).collect::<Vec<_>>(),
-        ))
+        .field("tokens", entries))
 }
 
 fn revoke(options: &RevokeOptions, target: &str, with_nodes: bool) -> Result<Report, Failure> {
@@ -178,13 +176,12 @@ fn revoke(options: &RevokeOptions, target: &str, with_nodes: bool) -> Result<Rep
 
     let summary =
         format!("revoked {target}; the nodes that have enrolled with it {effect_on_nodes}");
+    let entries: Vec<_> = revoked.iter().map(token_as_json).collect();
+
     Ok(Report::new(summary)
         .lines(revoked.iter().map(token_line))
         .warning(advice)
-        .field(
-            "revoked",
-            revoked.iter().map(token_as_json).collect::<Vec<_>>(),
-        )
+        .field("revoked", entries)
         .field("with_nodes", with_nodes)
         .next(authority::publish_command(dir)))
 }
@@ -208,11 +205,10 @@ fn token_line(token: &TokenInfo) -> String {
 }
 
 fn token_scope(token: &TokenInfo) -> String {
-    let zone = token
-        .zone
-        .as_ref()
-        .map(|zone| format!(" in zone {zone}"))
-        .unwrap_or_default();
+    let zone = match &token.zone {
+        Some(zone) => format!(" in zone {zone}"),
+        None => String::new(),
+    };
     let grants = grants_suffix(&token.grants);
 
     if token.is_group {

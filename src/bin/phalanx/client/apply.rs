@@ -1,4 +1,4 @@
-//! The commands `export`, `apply` and `sources_report`.
+//! The commands `export`, `apply` and `sources`.
 
 use std::{iter::Peekable, path::PathBuf};
 
@@ -20,8 +20,8 @@ use crate::{
     report::{Failure, Report},
 };
 
-/// The maximum number of bytes of declarations in one request. The rest of its length is for the
-/// flags and the user's name.
+/// The maximum number of bytes of declarations in one request. The rest of the request is reserved
+/// for the flags and the user's name.
 const PART_LEN_MAX: usize = REQUEST_LEN_MAX - 4_096;
 
 pub(super) fn export_report(items: Vec<Value>, json: bool) -> Result<Report, Failure> {
@@ -74,16 +74,21 @@ pub(super) async fn apply(
         let mut len = 0;
         part.backends = take_fitting(&mut backends, &mut len);
         part.limits = take_fitting(&mut limits, &mut len);
+
         let has_more = backends.peek().is_some() || limits.peek().is_some();
         part.part = parts_sent;
         part.more = has_more;
 
         let (_, answer) = agent.request(&Request::Apply(part)).await?;
-        match answer.get("mistake") {
-            Some(mistake) => return Err(to_failure(file.locate(&parse_answer(mistake.clone())?))),
-            None if has_more => parts_sent += 1,
-            None => return Ok(apply_report(&parse_answer(answer)?)),
+        if let Some(mistake) = answer.get("mistake") {
+            let mistake = parse_answer(mistake.clone())?;
+            return Err(to_failure(file.locate(&mistake)));
         }
+
+        if !has_more {
+            return Ok(apply_report(&parse_answer(answer)?));
+        }
+        parts_sent += 1;
     }
 }
 
@@ -114,10 +119,11 @@ pub(super) fn apply_report(answer: &ApplyReport) -> Report {
     };
 
     let mut lines = vec![outcome.to_owned()];
-    for (label, changes) in [
+    let sections = [
         ("backends", &answer.backends),
         ("limit rules", &answer.limits),
-    ] {
+    ];
+    for (label, changes) in sections {
         let AppliedChanges {
             added,
             changed,
@@ -125,16 +131,17 @@ pub(super) fn apply_report(answer: &ApplyReport) -> Report {
             undeclared,
             ..
         } = changes;
+
         lines.push(format!("{label}: {changes}"));
         lines.extend(added.iter().map(|name| format!("  + {name}")));
         for (name, change) in changed {
             lines.push(format!("  ~ {name}: {change}"));
         }
         lines.extend(removed.iter().map(|name| format!("  - {name}")));
+
         if *undeclared > 0 {
-            lines.push(format!(
-                "  {undeclared} not in the file, which --prune would remove"
-            ));
+            let line = format!("  {undeclared} not in the file, which --prune would remove");
+            lines.push(line);
         }
     }
 

@@ -24,28 +24,22 @@ const STATES_WORST_FIRST: [BackendState; 6] = {
 
 pub(super) fn list(answer: &BackendList) -> Report {
     let backends = &answer.backends;
-    let counts = counts_by_state(backends);
+    let counts = counts_by_state(backends).join(", ");
+    let total = plural(backends.len(), "backend");
     let colon = if backends.is_empty() { "" } else { ": " };
-    let mut report = Report::new(format!(
-        "{}{colon}{}",
-        plural(backends.len(), "backend"),
-        counts.join(", ")
-    ));
+
+    let mut report = Report::new(format!("{total}{colon}{counts}"));
     if backends.is_empty() {
-        report = report.next(
-            "phalanx backends add NAME HOST:PORT, or connect a balancer: docs/configuration.md",
-        );
+        let next_step =
+            "phalanx backends add NAME HOST:PORT, or connect a balancer: docs/configuration.md";
+        report = report.next(next_step);
     }
 
     let mut sorted: Vec<_> = backends.iter().collect();
     sort(&mut sorted);
 
-    let table = rows(
-        &sorted,
-        |backend| backend.state.to_string(),
-        usize::MAX,
-        has_colours(),
-    );
+    let state_text = |backend: &BackendRow| backend.state.to_string();
+    let table = rows(&sorted, state_text, usize::MAX, has_colours());
     report = report
         .lines(table)
         .lines(backends.iter().flat_map(differences));
@@ -75,7 +69,7 @@ fn counts_by_state(backends: &[BackendRow]) -> Vec<String> {
     counts
 }
 
-/// Counts the backends that count as ready, but are down or not in use everywhere.
+/// Remarks on the backends whose state is ready, but that are down or not in use at every balancer.
 fn remarks_on_ready(backends: &[BackendRow]) -> Vec<String> {
     let mut remarks = Vec::new();
 
@@ -99,15 +93,16 @@ fn remarks_on_ready(backends: &[BackendRow]) -> Vec<String> {
 }
 
 fn is_kept_by_floor(backend: &BackendRow) -> bool {
-    // `held` has no type, so that a newer agent's cause cannot make the list unreadable.
+    // The field `held` is read as untyped JSON, so that a cause that only a newer agent knows
+    // cannot make the list unreadable.
     let hold = backend.rest.get("held");
     hold.is_some_and(|hold| hold["cause"] == "health")
 }
 
 /// Puts the worst state first.
 pub(super) fn sort(backends: &mut [&BackendRow]) {
-    backends
-        .cold_sort_by_cached_key(|backend| worst_first(&backend.state.to_string(), &backend.name));
+    let sort_key = |backend: &&BackendRow| worst_first(&backend.state.to_string(), &backend.name);
+    backends.cold_sort_by_cached_key(sort_key);
 }
 
 pub(super) fn matches(backend: &BackendRow, filter: &str) -> bool {
@@ -191,12 +186,13 @@ fn row(backend: &BackendRow, state: String) -> [String; 10] {
         zone,
         ..
     } = backend.entry.clone();
+    let verdict = Some(backend.health.verdict.clone()).filter(|verdict| verdict != "unknown");
 
     let cells = [
         Some(backend.name.clone()),
         Some(state),
         backend.since_ago.as_ref().map(|millis| ago(Some(millis))),
-        Some(backend.health.verdict.clone()).filter(|verdict| verdict != "unknown"),
+        verdict,
         address,
         weight.map(|weight| weight.to_string()),
         zone,
@@ -249,7 +245,8 @@ fn differences(backend: &BackendRow) -> Vec<String> {
     lines
 }
 
-/// A backend's open connections, or the answer on its drain, and its differences at one balancer.
+/// The line on one balancer: its answer on the backend's drain, or else its open connections, and
+/// the ways in which it differs from the fleet.
 pub(super) fn balancer_line(balancer: &AtBalancer) -> String {
     let answer = match &balancer.answer {
         Some(answer) => answer.to_string(),
@@ -273,7 +270,7 @@ pub(super) fn balancer_line(balancer: &AtBalancer) -> String {
     }
 
     for remark in remarks {
-        // The answer or an earlier remark may say the same in other words.
+        // The answer or an earlier remark may already contain this text, without the prefix.
         let without_prefix = remark
             .trim_start_matches("it is out of date: ")
             .trim_start_matches("it ");
@@ -293,11 +290,11 @@ fn with_remarks(mut report: Report, answer: &BackendList) -> Report {
 
     let silent: Vec<_> = answer.silent.iter().map(ToString::to_string).collect();
     if !silent.is_empty() {
-        report = report.line(format!(
-            "  no answer from {}: their connections are not counted",
-            silent.join(", ")
-        ));
+        let nodes = silent.join(", ");
+        let line = format!("  no answer from {nodes}: their connections are not counted");
+        report = report.line(line);
     }
+
     if !answer.current {
         report = report.line("  this node is not in sync with its cluster: other nodes may differ");
     }
@@ -309,6 +306,7 @@ fn with_remarks(mut report: Report, answer: &BackendList) -> Report {
     if answer.observing {
         report = report.line("  this node only observes: it changes nothing at its balancers");
     }
+
     report
 }
 
@@ -347,10 +345,8 @@ pub(super) fn detailed_report(mut answer: BackendList) -> Report {
     let mut lines = vec![format!("{} is {}{reason}", backend.name, backend.state)];
 
     if let Some(since) = &backend.since {
-        lines.push(format!(
-            "  since     {since} ({} ago)",
-            ago(backend.since_ago.as_ref())
-        ));
+        let age = ago(backend.since_ago.as_ref());
+        lines.push(format!("  since     {since} ({age} ago)"));
     }
     for (name, value) in entry_fields(&backend.entry) {
         lines.push(format!("  {name:<9} {value}"));
@@ -372,11 +368,11 @@ pub(super) fn detailed_report(mut answer: BackendList) -> Report {
     for opinion in backend.health.opinions.iter().flatten() {
         let node = &opinion.node;
         let health = &opinion.health;
+        let age = ago(health.checked_ago.as_ref());
+        let status = &health.status;
+        let reason = reason_suffix(&health.reason);
         lines.push(format!(
-            "  {node} reported {} ago that it is {}{}",
-            ago(health.checked_ago.as_ref()),
-            health.status,
-            reason_suffix(&health.reason)
+            "  {node} reported {age} ago that it is {status}{reason}"
         ));
     }
 
@@ -386,6 +382,7 @@ pub(super) fn detailed_report(mut answer: BackendList) -> Report {
     lines.extend(backend.balancers.iter().map(balancer_line));
 
     let report = with_remarks(sanitized_report(lines), &answer);
+
     let BackendList {
         silent,
         current,

@@ -1,5 +1,5 @@
-//! Asks a person at a terminal before an order takes the last ready backend of a pool. Scripts are
-//! never asked.
+//! Asks for confirmation at a terminal before an order takes a pool's last ready backend out of
+//! service. Scripts are never asked.
 
 use std::io::{IsTerminal as _, stderr, stdin};
 
@@ -88,14 +88,13 @@ pub(super) async fn ask_for_consent(agent: &mut Agent, request: &Request) -> Res
     };
     agent.check_write(state_type).await?;
 
-    eprint!(
-        "{subject} the last ready backend of {}. Continue? [y/N] ",
-        emptied.join(" and ")
-    );
+    let pools = emptied.join(" and ");
+    eprint!("{subject} the last ready backend of {pools}. Continue? [y/N] ");
 
     let mut answer = String::new();
     if stdin().read_line(&mut answer).is_err() {
         return Ok(false);
     }
+
     Ok(matches!(answer.trim().to_lowercase().as_str(), "y" | "yes"))
 }

@@ -40,11 +40,12 @@ pub(super) struct Agent {
     line: Vec<u8>,
     /// Timeout of an answer, on top of the request's own `wait`.
     answer_timeout: Duration,
-    /// The agent runs a release that refuses `who` with any order but `drain` and `disable`.
+    /// Whether the agent runs an older release, which refuses the field `who` in any order but
+    /// `drain` and `disable`.
     is_older_release: bool,
 }
 
-/// Reads an answer as its type.
+/// Deserialises an answer.
 pub(super) fn parse_answer<T: DeserializeOwned>(answer: Value) -> Result<T, Failure> {
     serde_json::from_value(answer).map_err(|error| {
         Failure::new(format!(
@@ -53,7 +54,7 @@ pub(super) fn parse_answer<T: DeserializeOwned>(answer: Value) -> Result<T, Fail
     })
 }
 
-/// Reads each item of an answer as its type.
+/// Deserialises each item of an answer.
 pub(super) fn parse_items<T: DeserializeOwned>(items: Vec<Value>) -> Result<Vec<T>, Failure> {
     items.into_iter().map(parse_answer).collect()
 }
@@ -77,7 +78,10 @@ impl Agent {
 
         let location = path.display();
         let seconds = GREETING_TIMEOUT.as_secs();
-        let process = pid.map(|id| format!(" (process {id})")).unwrap_or_default();
+        let process = match pid {
+            Some(id) => format!(" (process {id})"),
+            None => String::new(),
+        };
         let message = format!(
             "the agent at {location}{process} has not answered within {seconds} s: it is stopped, or the machine is \
              overloaded; continue it with kill -CONT, or start it again"
@@ -85,7 +89,7 @@ impl Agent {
         Err(Failure::no_agent(message))
     }
 
-    /// Connects without timeouts, for views that outlast a pause of the agent.
+    /// Connects without timeouts, for live views, which keep running while the agent is suspended.
     pub(super) async fn connect_without_timeout(socket: Option<PathBuf>) -> Result<Self, Failure> {
         let (mut agent, _) = Self::open(socket).await?;
         agent.answer_timeout = Duration::MAX;
@@ -107,10 +111,9 @@ impl Agent {
                 Err(error) => {
                     is_service_stopped |=
                         indicates_stopped_service(path, error.kind(), Path::new("/"));
-                    errors.push(format!(
-                        "{location}: {}",
-                        connect_error_reason(path, &error)
-                    ));
+
+                    let reason = connect_error_reason(path, &error);
+                    errors.push(format!("{location}: {reason}"));
                     continue;
                 }
             };
@@ -126,6 +129,7 @@ impl Agent {
                 };
                 return Ok((agent, path.clone()));
             }
+
             errors.push(format!(
                 "{location}: another user's program listens there, at a path that is not reserved for that user"
             ));
@@ -167,6 +171,7 @@ impl Agent {
         let request = Request::CheckWrite {
             state_type: state_type.into(),
         };
+
         match self.query(&request).await {
             Ok(WriteCheck {
                 refusal: Some(refusal),
@@ -186,18 +191,7 @@ impl Agent {
     ) -> Result<Value, Failure> {
         self.send(request).await?;
 
-        let answer_timeout = match request {
-            Request::Set {
-                wait: Some(wait), ..
-            }
-            | Request::Drain {
-                wait: Some(wait), ..
-            } => self
-                .answer_timeout
-                .saturating_add(Duration::from_millis(*wait)),
-            _ => self.answer_timeout,
-        };
-
+        let answer_timeout = self.timeout_for(request);
         loop {
             let Ok(line) = timeout(answer_timeout, self.next()).await else {
                 let reason = format!("no answer within {} s", answer_timeout.as_secs());
@@ -208,6 +202,16 @@ impl Agent {
                 AnswerLine::End(end) => return Ok(end),
             }
         }
+    }
+
+    /// The timeout of each line of the answer to a request.
+    fn timeout_for(&self, request: &Request) -> Duration {
+        let (Request::Set { wait, .. } | Request::Drain { wait, .. }) = request else {
+            return self.answer_timeout;
+        };
+
+        let wait = Duration::from_millis(wait.unwrap_or(0));
+        self.answer_timeout.saturating_add(wait)
     }
 
     pub(super) async fn send(&mut self, request: &Request) -> Result<(), Failure> {
@@ -247,8 +251,10 @@ impl Agent {
         if let Some(item) = answer.get_mut("item") {
             return Ok(AnswerLine::Item(item.take()));
         }
+
         match RefusalLine::deserialize(&answer) {
-            // Only the caller can name the line of a mistake.
+            // A refusal that names a mistake in a file goes to the caller, which alone can find its
+            // line.
             Ok(refusal) if refusal.mistake.is_none() => Err(refusal.into_failure()),
             _ => Ok(AnswerLine::End(answer)),
         }

@@ -67,18 +67,7 @@ impl EventLine {
         }
 
         match (self.kind.as_str(), &self.backend, &self.text) {
-            (
-                "backend",
-                Some(WatchedBackend {
-                    name,
-                    state,
-                    why: reason,
-                }),
-                _,
-            ) => {
-                let colon = if reason.is_empty() { "" } else { ": " };
-                sanitize(&format!("{name} is {state}{colon}{reason}"))
-            }
+            ("backend", Some(backend), _) => backend.description(),
             ("gone", Some(backend), _) => format!("{} is no longer known", sanitize(&backend.name)),
             ("complete", ..) => format!("complete; backends: {}", self.backends),
             (.., Some(text)) => sanitize(text),
@@ -87,6 +76,16 @@ impl EventLine {
                 self.missed
             ),
         }
+    }
+}
+
+impl WatchedBackend {
+    fn description(&self) -> String {
+        let name = &self.name;
+        let state = &self.state;
+        let reason = &self.why;
+        let colon = if reason.is_empty() { "" } else { ": " };
+        sanitize(&format!("{name} is {state}{colon}{reason}"))
     }
 }
 
@@ -116,7 +115,7 @@ mod tests {
         let removal = json!({ "state": { "record": record, "removed": true } });
         let down = json!({ "name": "web-1", "state": "down", "why": "refused" });
 
-        for (item, line) in [
+        let cases = [
             (
                 json!({ "kind": "novel", "record": record }),
                 "03:04:05  novel    t/k = 1  by a",
@@ -141,7 +140,9 @@ mod tests {
                 json!({ "kind": "complete", "backends": 2 }),
                 "          complete; backends: 2",
             ),
-        ] {
+        ];
+
+        for (item, line) in cases {
             assert_eq!(format_item(&item), line);
         }
     }

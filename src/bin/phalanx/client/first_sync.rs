@@ -10,7 +10,7 @@ use crate::client::connection::Agent;
 use crate::client::protocol::{InfoAnswer, Request};
 use crate::report::Failure;
 
-/// The polls add up to a wait of five seconds for the first sync.
+/// `POLLS_MAX` polls at this interval wait five seconds for the first sync.
 const POLL_INTERVAL: Duration = Duration::from_millis(50);
 const POLLS_MAX: usize = 100;
 

@@ -64,6 +64,7 @@ pub(super) fn truncated_value(json: &Value) -> String {
             end = offset + c.len_utf8();
         }
     }
+
     text
 }
 
@@ -101,6 +102,7 @@ pub(super) fn table<R: IntoIterator<Item = String>>(
         line += &row[last];
         lines.push(line.trim_end().to_owned());
     }
+
     lines
 }
 
@@ -207,6 +209,7 @@ pub(super) fn wrapped(list: &str, columns: usize) -> Vec<String> {
             _ => lines.push(item.into()),
         }
     }
+
     lines
 }
 
@@ -241,6 +244,7 @@ pub(super) fn status_counts<'a>(
             counts.push(format!("{count} {status}"));
         }
     }
+
     counts.join(", ")
 }
 
@@ -285,8 +289,7 @@ fn add_counters(rows: &mut Vec<[String; 3]>, path: &str, value: &Value, previous
             }
         }
         Value::Number(number) if number.as_f64() != Some(0.0) => {
-            let increase =
-                previous.and_then(|previous| value.as_u64()?.checked_sub(previous.as_u64()?));
+            let increase = previous.and_then(|previous| increase_since(previous, value));
             let increase = match increase {
                 Some(increase) if increase > 0 => format!("+{increase}"),
                 _ => String::new(),
@@ -295,6 +298,10 @@ fn add_counters(rows: &mut Vec<[String; 3]>, path: &str, value: &Value, previous
         }
         _ => {}
     }
+}
+
+fn increase_since(previous: &Value, current: &Value) -> Option<u64> {
+    current.as_u64()?.checked_sub(previous.as_u64()?)
 }
 
 #[cfg(test)]
@@ -306,10 +313,8 @@ mod tests {
     #[test]
     fn control_characters_from_peers_are_replaced() {
         let hostile = json!({ "node_id": "lb-1", "zone": "a\x1b[2Jb", "tags": { "k\n": "\r" } });
-        let table = table(
-            &MEMBER_HEADERS,
-            [member_cells(&serde_json::from_value(hostile).unwrap())],
-        );
+        let member = serde_json::from_value(hostile).unwrap();
+        let table = table(&MEMBER_HEADERS, [member_cells(&member)]);
 
         for text in [table.concat(), value(&json!(["\x1b"]))] {
             assert!(!text.chars().any(char::is_control), "{text:?}");
@@ -319,9 +324,10 @@ mod tests {
     #[test]
     fn bidirectional_controls_are_replaced() {
         // As in `admin\u{202e}…`, which reads as something else from there on.
-        for c in [
+        let controls = [
             '\u{61c}', '\u{200f}', '\u{2028}', '\u{202a}', '\u{202e}', '\u{2066}', '\u{2069}',
-        ] {
+        ];
+        for c in controls {
             assert_eq!(sanitize(&format!("a{c}b")), "a\u{fffd}b", "{c:?}");
         }
 
@@ -349,6 +355,7 @@ mod tests {
     #[test]
     fn a_long_value_is_cut_and_marked() {
         let truncate = |c: &str, count| truncated_value(&json!(c.repeat(count)));
+
         assert_eq!(
             truncate("x", VALUE_COLUMNS_MAX),
             "x".repeat(VALUE_COLUMNS_MAX)
@@ -365,13 +372,15 @@ mod tests {
 
     #[test]
     fn durations_use_a_readable_unit() {
-        for (millis, text) in [
+        let cases = [
             (0, "0.0 s"),
             (9_400, "9.4 s"),
             (90_000, "90 s"),
             (600_000, "10 min"),
             (86_400_000, "24 h"),
-        ] {
+        ];
+
+        for (millis, text) in cases {
             assert_eq!(ago(Some(&Number::from(millis))), text);
         }
     }

@@ -69,58 +69,60 @@ fn with_options(mut rate: Rate, burst: Option<u64>, is_strict: bool) -> Rate {
 }
 
 pub(super) fn report(command: Option<&LimitsCommand>, answer: Value) -> Result<Report, Failure> {
-    let report = |text: String| Report::new(sanitize(&text));
-
     Ok(match command {
         None | Some(LimitsCommand::List) => list(&parse_answer(answer)?),
-        Some(LimitsCommand::Set { name, .. }) => {
-            let answer: RuleChange = parse_answer(answer)?;
-            let replaced = answer.old.iter().filter(|old| **old != answer.rule);
-            let lines = replaced.map(|old| sanitize(&format!("  replaces {}", describe_rule(old))));
-            report(format!("{name}: {}", describe_rule(&answer.rule)))
-                .lines(lines)
-                .fields(&answer)
-                .warning(answer.warning.as_deref().map(sanitize))
-        }
-        Some(LimitsCommand::Show { .. }) => {
-            let answer: KeyUsage = parse_answer(answer)?;
-            let summary = match answer.rules.len() {
-                0 => format!("{}: no rule applies, so it is not limited", answer.key),
-                count => format!("{}: {}", answer.key, plural(count, "rule")),
-            };
-            with_buckets(report(summary), &answer)
-        }
+        Some(LimitsCommand::Set { name, .. }) => set_report(name, &parse_answer(answer)?),
+        Some(LimitsCommand::Show { .. }) => usage_report(&parse_answer(answer)?),
         Some(LimitsCommand::Reset { rule, .. }) => {
-            let answer: KeyUsage = parse_answer(answer)?;
-            let summary = match (answer.rules.len(), rule) {
-                (0, Some(rule)) => format!("{}: no rule {rule} counts it", answer.key),
-                (0, None) => {
-                    format!(
-                        "{}: it has no bucket of its own; name a shared rule with --rule",
-                        answer.key
-                    )
-                }
-                (count, _) => format!(
-                    "reset {} under {}; before:",
-                    answer.key,
-                    plural(count, "rule")
-                ),
-            };
-            with_buckets(report(summary), &answer)
+            reset_report(rule.as_deref(), &parse_answer(answer)?)
         }
-        Some(LimitsCommand::Remove { name }) => match parse_answer(answer)? {
-            RuleRemoval { removed: true, .. } => {
-                report(format!("removed the rule {name}")).field("removed", true)
-            }
-            RuleRemoval { current, .. } => {
-                let report = report(format!("there is no rule {name}"));
-                warn_if_stale(report, current)
-                    .field("removed", false)
-                    .next("phalanx limits")
-                    .negative()
-            }
-        },
+        Some(LimitsCommand::Remove { name }) => removal_report(name, &parse_answer(answer)?),
     })
+}
+
+fn set_report(name: &str, answer: &RuleChange) -> Report {
+    let summary = format!("{name}: {}", describe_rule(&answer.rule));
+    let replaced = answer.old.iter().filter(|old| **old != answer.rule);
+    let lines = replaced.map(|old| sanitize(&format!("  replaces {}", describe_rule(old))));
+
+    Report::new(sanitize(&summary))
+        .lines(lines)
+        .fields(answer)
+        .warning(answer.warning.as_deref().map(sanitize))
+}
+
+fn usage_report(answer: &KeyUsage) -> Report {
+    let key = &answer.key;
+    let summary = match answer.rules.len() {
+        0 => format!("{key}: no rule applies, so it is not limited"),
+        count => format!("{key}: {}", plural(count, "rule")),
+    };
+
+    with_buckets(Report::new(sanitize(&summary)), answer)
+}
+
+fn reset_report(rule: Option<&str>, answer: &KeyUsage) -> Report {
+    let key = &answer.key;
+    let summary = match (answer.rules.len(), rule) {
+        (0, Some(rule)) => format!("{key}: no rule {rule} counts it"),
+        (0, None) => format!("{key}: it has no bucket of its own; name a shared rule with --rule"),
+        (count, _) => format!("reset {key} under {}; before:", plural(count, "rule")),
+    };
+
+    with_buckets(Report::new(sanitize(&summary)), answer)
+}
+
+fn removal_report(name: &str, answer: &RuleRemoval) -> Report {
+    if answer.removed {
+        let summary = format!("removed the rule {name}");
+        return Report::new(sanitize(&summary)).field("removed", true);
+    }
+
+    let summary = format!("there is no rule {name}");
+    warn_if_stale(Report::new(sanitize(&summary)), answer.current)
+        .field("removed", false)
+        .next("phalanx limits")
+        .negative()
 }
 
 fn with_buckets(report: Report, answer: &KeyUsage) -> Report {
@@ -214,9 +216,9 @@ fn list(answer: &LimitList) -> Report {
 
     let mut report = Report::new(summary);
     if rules.is_empty() {
-        report = report.next(
-            "phalanx limits set per-client '*' 100/s, and connect a balancer: docs/limits.md",
-        );
+        let next_step =
+            "phalanx limits set per-client '*' 100/s, and connect a balancer: docs/limits.md";
+        report = report.next(next_step);
     } else {
         let rows = rules.iter().map(rule_cells);
         report = report.lines(table(&["RULE", "KEYS", "RATE", "FOR"], rows));

@@ -31,7 +31,7 @@ struct Tables {
     limit: Vec<Spanned<DeclaredRule>>,
 }
 
-/// A file that was read, for naming the line of a mistake.
+/// The text of a parsed file, which is kept to find the line of a mistake.
 pub(super) struct ListFile {
     name: String,
     text: String,
@@ -88,7 +88,8 @@ impl ListFile {
     /// Refuses a file that is cut off or has too many tables, without the cost of parsing it.
     fn check_size_and_end(&self) -> Result<(), String> {
         let first_lines = self.text.lines().filter(|line| line.trim() == FIRST_LINE);
-        if first_lines.count() > self.count_lines_starting_with(LAST_LINE) {
+        let is_cut_off = first_lines.count() > self.count_lines_starting_with(LAST_LINE);
+        if is_cut_off {
             let reason = format!(
                 "the export is cut off; if it is whole, end it with the line {LAST_LINE:?}"
             );
@@ -177,9 +178,9 @@ fn reword_parse_error(message: &str) -> String {
     message
 }
 
-/// Decodes UTF-8, or the UTF-16 that a Windows shell writes. The error begins with the line.
+/// Decodes UTF-8, or the UTF-16 that a Windows shell writes. The error begins with the line number.
 pub(crate) fn decode_text(bytes: &[u8]) -> Result<String, String> {
-    // An error is the number of the line.
+    // The error of this step is a line number.
     let text = match bytes {
         [0xff, 0xfe, rest @ ..] => decode_utf16(rest, u16::from_le_bytes).ok_or(1),
         [0xfe, 0xff, rest @ ..] => decode_utf16(rest, u16::from_be_bytes).ok_or(1),

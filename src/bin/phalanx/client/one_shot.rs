@@ -40,9 +40,8 @@ pub(super) async fn run_once(
     }
 
     if let ClientCommand::Drain { wait: Some(_), .. } = command {
-        let answer = agent
-            .follow(&request, |item| orders::show_progress(item, json))
-            .await?;
+        let on_progress = |item| orders::show_progress(item, json);
+        let answer = agent.follow(&request, on_progress).await?;
         return report(command, Vec::new(), answer, None, json);
     }
 
@@ -51,6 +50,7 @@ pub(super) async fn run_once(
     } else {
         missing_json_flag_warning(&mut agent, &request).await
     };
+
     let (items, answer) = first_sync::request_when_synced(&mut agent, &request).await?;
     if let ClientCommand::Undrain { wait, .. } = command
         && let Some(timeout) = wait_timeout(*wait, None)
@@ -122,10 +122,10 @@ async fn with_backend_hint(agent: &mut Agent, name: &str, report: Report) -> Rep
     };
 
     let name = sanitize(name);
-    report.line(format!("  {name} is a backend")).next(format!(
-        "phalanx backends show {}",
-        shell_quoted(Path::new(&name))
-    ))
+    let next_step = format!("phalanx backends show {}", shell_quoted(Path::new(&name)));
+    report
+        .line(format!("  {name} is a backend"))
+        .next(next_step)
 }
 
 /// Warns if `set` is about to replace an object or a list by a string that looks like one.

@@ -604,16 +604,15 @@ impl FromStr for PoolFloor {
     type Err = phalanx::Error;
 
     fn from_str(text: &str) -> Result<Self, Self::Err> {
-        match text.rsplit_once('=') {
-            Some((pool, floor)) => Ok(Self {
-                pool: Some(pool.into()),
-                floor: floor.parse()?,
-            }),
-            None => Ok(Self {
-                pool: None,
-                floor: text.parse()?,
-            }),
-        }
+        let (pool, floor) = match text.rsplit_once('=') {
+            Some((pool, floor)) => (Some(pool.into()), floor),
+            None => (None, text),
+        };
+
+        Ok(Self {
+            pool,
+            floor: floor.parse()?,
+        })
     }
 }
 
@@ -691,7 +690,7 @@ pub(crate) struct WatchInterval {
     pub(crate) watch: Option<std::time::Duration>,
 }
 
-/// Parses `PORT` or `IP:PORT`. A bare port means localhost.
+/// Parses `PORT` or `IP:PORT`. A port alone means localhost.
 pub(crate) fn web_address(text: &str) -> Result<SocketAddr, String> {
     if let Ok(port) = text.parse::<u16>() {
         return Ok(([127, 0, 0, 1], port).into());
@@ -704,18 +703,19 @@ pub(crate) fn web_address(text: &str) -> Result<SocketAddr, String> {
 }
 
 fn parse_seconds(text: &str) -> Result<std::time::Duration, String> {
+    let usage = "use a number of seconds, from 0.1 to a year, or a unit: 500ms, 30s, 10m, 2h";
     match parse_seconds_from_zero(text) {
         Ok(time) if time.as_millis() >= 100 => Ok(time),
-        _ => Err(
-            "use a number of seconds, from 0.1 to a year, or a unit: 500ms, 30s, 10m, 2h".into(),
-        ),
+        _ => Err(usage.into()),
     }
 }
 
 fn parse_seconds_from_zero(text: &str) -> Result<std::time::Duration, String> {
+    const SECONDS_PER_YEAR: u64 = 31_536_000;
+
     let without_unit = || std::time::Duration::try_from_secs_f64(text.parse().ok()?).ok();
     match duration(text).or_else(without_unit) {
-        Some(time) if time.as_secs() <= 31_536_000 => Ok(time),
+        Some(time) if time.as_secs() <= SECONDS_PER_YEAR => Ok(time),
         _ => Err("use a number of seconds, up to a year, or a unit: 500ms, 30s, 10m, 2h".into()),
     }
 }

@@ -126,16 +126,17 @@ pub(super) fn freeze_report(answer: &FreezeState) -> Report {
 /// The report of a command that edits the shared list.
 pub(super) fn change_report(answer: &ForEach<EntryChange>) -> Report {
     let mut lines = Vec::new();
-    for EntryChange {
-        backend,
-        entry,
-        changed,
-        state,
-        held: hold,
-        notes,
-        ..
-    } in answer.all()
-    {
+    for change in answer.all() {
+        let EntryChange {
+            backend,
+            entry,
+            changed,
+            state,
+            held: hold,
+            notes: remarks,
+            ..
+        } = change;
+
         let fields: Vec<_> = entry_fields(entry)
             .map(|(name, value)| field_text(name, value))
             .collect();
@@ -158,7 +159,7 @@ pub(super) fn change_report(answer: &ForEach<EntryChange>) -> Report {
         if let Some(hold) = hold {
             lines.push(format!("  at this node, {}", hold.why));
         }
-        lines.extend(notes.iter().map(|remark| format!("  {remark}")));
+        lines.extend(remarks.iter().map(|remark| format!("  {remark}")));
     }
 
     lines.extend(consequences(&answer.emptied, &answer.silent));
@@ -210,9 +211,8 @@ pub(super) fn drain_report(
         .collect();
 
     if !pending.is_empty() && !answer.current {
-        lines.push(
-            "  this node is not in sync with its cluster: others may not have the order yet".into(),
-        );
+        let line = "  this node is not in sync with its cluster: others may not have the order yet";
+        lines.push(line.into());
     }
     if pending.is_empty() {
         lines.extend(departed_line(&answer.first.departed));
@@ -228,9 +228,10 @@ pub(super) fn drain_report(
     let strict = if is_strict { " --strict" } else { "" };
     match wait_timeout {
         _ if pending.is_empty() => report,
-        None => report.next(format!(
-            "phalanx drain {backends} --wait 600   (returns once none is open)"
-        )),
+        None => {
+            let wait = format!("phalanx drain {backends} --wait 600   (returns once none is open)");
+            report.next(wait)
+        }
         Some(_) => {
             let keep_waiting =
                 format!("phalanx drain {backends} --wait 600{strict}   (keeps waiting)");
@@ -315,11 +316,12 @@ fn drain_lines(wait_timeout: Option<Duration>, report: &DrainReport) -> Vec<Stri
     }
 
     if !lost.is_empty() {
+        let nodes = lost.join(", ");
         lines.push(format!(
-            "  {} never confirmed, and may still send it requests",
-            lost.join(", ")
+            "  {nodes} never confirmed, and may still send it requests"
         ));
     }
+
     lines
 }
 
@@ -334,7 +336,7 @@ fn effect_of_drain(report: &DrainReport) -> &'static str {
         return "is ordered to drain, but not every balancer obeys";
     }
 
-    // The record of a balancer with a fault does not say that its node only observes.
+    // The record of a failing balancer does not state whether its node only observes.
     let mut balancers = report.balancers.iter().flatten();
     if balancers.any(|balancer| matches!(balancer.answer, Some(DrainAnswer::Unknown { .. }))) {
         return "is ordered to drain, but not every balancer is known to obey";
@@ -360,6 +362,7 @@ pub(super) fn undrain_report(answer: &ForEach<Undrained>) -> Report {
 
     lines.extend(ignored_order_lines(answer));
     let mut report = sanitized_report(lines).fields(answer);
+
     let not_ready = answer
         .all()
         .find(|result| result.undrained && result.state != BackendState::Ready);
@@ -368,12 +371,14 @@ pub(super) fn undrain_report(answer: &ForEach<Undrained>) -> Report {
         report = report.next(format!("phalanx backends show {backend}"));
     }
 
-    match answer.all().filter(|report| !report.undrained).count() {
-        0 => report,
-        // Some of several backends may be ready already, which only a node in sync can know.
-        not_drained if not_drained <= answer.others.len() && answer.current => report,
-        _ => warn_if_stale(report, answer.current).negative(),
+    let unchanged_count = answer.all().filter(|result| !result.undrained).count();
+    // Some of several backends may be ready already, which only a node in sync can know.
+    let is_partly_undrained = unchanged_count <= answer.others.len();
+    if unchanged_count == 0 || (is_partly_undrained && answer.current) {
+        return report;
     }
+
+    warn_if_stale(report, answer.current).negative()
 }
 
 #[cfg(test)]
@@ -387,12 +392,14 @@ mod tests {
         let observer = json!({ "lb-1": "its node only observes" });
         let unknown = json!([{ "answer": { "is": "unknown", "because": "it has no state yet" } }]);
 
-        for (held_by, served_by, balancers, expected_suffix) in [
+        let cases = [
             (json!({}), 1, json!([]), "gets no new requests"),
             (observer.clone(), 1, json!([]), "no balancer obeys"),
             (observer, 2, json!([]), "not every balancer obeys"),
             (json!({}), 1, unknown, "is known to obey"),
-        ] {
+        ];
+
+        for (held_by, served_by, balancers, expected_suffix) in cases {
             let report = json!({ "state": "draining", "held_by": held_by, "served_by": served_by, "balancers": balancers });
 
             let effect = effect_of_drain(&serde_json::from_value(report).unwrap());

@@ -44,7 +44,8 @@ pub(super) fn keys(state_type: &str, keys: Vec<String>, end: &ScanEnd) -> Report
         .warning(truncation_warning(end))
 }
 
-/// Prints a single shared record as its bare value, for scripts, and anything else as a table.
+/// The report of `get`. A single shared record is printed as its value alone, for scripts, and
+/// anything else as a table.
 pub(super) fn list(
     state_type: &str,
     key: Option<&str>,
@@ -112,6 +113,7 @@ pub(super) fn write_report(name: &str, answer: &RecordWritten) -> Report {
     let mut report = Report::new(format!("{name} = {text}"))
         .field("record", json!(record))
         .warning(answer.warning.as_deref().map(sanitize));
+
     let (Some(reached), Some(missing)) = (&answer.reached, &answer.missing) else {
         return report;
     };

@@ -29,6 +29,7 @@ pub(super) fn status(status: &RolesStatus, is_check: bool) -> Report {
     if !status.disputed.is_empty() {
         report = report.next("phalanx roles --adopt-from NODE   (a holder that you trust)");
     }
+
     if is_check && !status.obstacles.is_empty() {
         report.negative()
     } else {

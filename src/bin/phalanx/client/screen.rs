@@ -90,7 +90,7 @@ impl Drop for Screen {
             write("\x1b[?25h\x1b[?1049l");
         }
         if let Some(saved) = &self.saved_settings {
-            // Keys pressed here are not for the shell.
+            // Flushing discards pending key presses, which were not meant for the shell.
             let _ = tcsetattr(stdin(), OptionalActions::Flush, saved);
         }
     }

@@ -12,7 +12,7 @@ const LINKS_MAX: u8 = 8;
 const WRITABLE_BY_OTHERS: u32 = 0o022;
 const STICKY: u32 = 0o1000;
 
-/// Whether the user `listener` may serve at `socket`.
+/// Whether the user `listener_uid` may serve at `socket`.
 pub(super) fn is_trusted(socket: &Path, listener_uid: u32) -> bool {
     me() == 0
         || is_me_or_root(listener_uid)

@@ -129,7 +129,7 @@ impl TopSnapshot {
     }
 }
 
-/// A type of state with the first of its records.
+/// A record type with its first records.
 #[derive(Serialize)]
 struct TypeRecords {
     #[serde(flatten)]
@@ -145,9 +145,9 @@ async fn poll_repeatedly(mut agent: Agent, answers: mpsc::Sender<Result<TopSnaps
         ticks.tick().await;
         let records_max = (polls_until_records == 0).then_some(ROWS_MAX);
         let answer = poll(&mut agent, records_max).await;
-        if let Ok(TopSnapshot {
-            state: Some(state), ..
-        }) = &answer
+
+        if let Ok(snapshot) = &answer
+            && let Some(state) = &snapshot.state
         {
             let records = state
                 .iter()
@@ -157,7 +157,8 @@ async fn poll_repeatedly(mut agent: Agent, answers: mpsc::Sender<Result<TopSnaps
         }
 
         let has_failed = answer.is_err();
-        if answers.send(answer).await.is_err() || has_failed {
+        let is_receiver_gone = answers.send(answer).await.is_err();
+        if is_receiver_gone || has_failed {
             return;
         }
 
@@ -193,6 +194,7 @@ pub(super) async fn poll(
         members, summary, ..
     } = agent.query::<MemberList>(&Request::Members {}).await?;
     let LatencyList { latencies, .. } = agent.query(&Request::Latency {}).await?;
+
     let state = if let Some(limit) = records_max {
         Some(fetch_state(agent, limit).await?)
     } else {

@@ -23,7 +23,7 @@ pub(super) async fn wait(
     wait_timeout: Duration,
 ) -> Result<Report, Failure> {
     let keys: Vec<_> = answer.all().map(|result| result.backend.as_str()).collect();
-    // The key of a scope names no backend once its order has ended.
+    // A key with `/` or `:` is a scope, which names no backend once its order has ended.
     let single_backend = match keys.as_slice() {
         [name] if !name.contains(['/', ':']) => Some((*name).to_owned()),
         _ => None,

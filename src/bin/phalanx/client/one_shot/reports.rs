@@ -44,13 +44,8 @@ pub(in crate::client) fn report(
             state_type, key, ..
         } => {
             let rows: Vec<RecordRow> = parse_items(items)?;
-            records::list(
-                state_type,
-                key.as_deref(),
-                &rows,
-                &parse_answer(answer)?,
-                json,
-            )
+            let end = parse_answer(answer)?;
+            records::list(state_type, key.as_deref(), &rows, &end, json)
         }
         ClientCommand::Keys {
             state_type: None, ..
@@ -101,11 +96,10 @@ pub(in crate::client) fn report(
             then_close,
             strict,
             ..
-        } => orders::drain_report(
-            wait_timeout(*wait, *then_close),
-            *strict,
-            &parse_answer(answer)?,
-        ),
+        } => {
+            let timeout = wait_timeout(*wait, *then_close);
+            orders::drain_report(timeout, *strict, &parse_answer(answer)?)
+        }
         ClientCommand::Roles {
             adopt_from: Some(from),
             ..
@@ -157,7 +151,7 @@ fn members(answer: MemberList<Value>) -> Result<Report, Failure> {
     Ok(report.field("members", answer.members))
 }
 
-/// Lists every field, also those that only a newer agent knows.
+/// Lists every field, including those that only a newer agent knows.
 fn info(answer: &InfoAnswer) -> Report {
     let summary = format!("{}: {}", answer.info.node_id, answer.info.status);
     let mut report = Report::new(sanitize(&summary));
@@ -165,7 +159,8 @@ fn info(answer: &InfoAnswer) -> Report {
     let fields = json!(answer.info);
     for (name, field) in fields.as_object().into_iter().flatten() {
         if !field.is_null() {
-            report = report.line(format!("  {:<16} {}", name.replace('_', " "), value(field)));
+            let label = name.replace('_', " ");
+            report = report.line(format!("  {label:<16} {}", value(field)));
         }
     }
 
@@ -181,8 +176,9 @@ fn stats(answer: StatsAnswer, previous_stats: Option<&Value>) -> Report {
 }
 
 fn join_report(address_count: usize, answer: &JoinAnswer) -> Report {
-    let report =
-        Report::new(format!("{} of {address_count} answered", answer.answered)).fields(answer);
+    let summary = format!("{} of {address_count} answered", answer.answered);
+    let report = Report::new(summary).fields(answer);
+
     if answer.answered == 0 {
         report.next("see the agent's log for the reason").negative()
     } else {

@@ -161,9 +161,11 @@ pub(in crate::client) fn request(command: &ClientCommand, json: bool) -> Result<
             force,
             floor: FloorOverride { below_floor },
         } => {
-            let last = words.pop();
+            let last_word = words.pop();
             let has_backends = !words.is_empty() || zone.is_some();
-            let weight = parse_weight(if has_backends { last.as_deref() } else { None })?;
+            let weight_word = if has_backends { last_word } else { None };
+            let weight = parse_weight(weight_word.as_deref())?;
+
             let selection = BackendSelectionArgs {
                 backends: words,
                 zone,
@@ -247,7 +249,7 @@ pub(super) fn wait_timeout(
     wait: Option<Option<Duration>>,
     then_close: Option<Duration>,
 ) -> Option<Duration> {
-    wait.map(|limit| limit.unwrap_or(DEFAULT_WAIT_TIMEOUT + then_close.unwrap_or_default()))
+    wait.map(|timeout| timeout.unwrap_or(DEFAULT_WAIT_TIMEOUT + then_close.unwrap_or_default()))
 }
 
 /// Reads the last word of `weight`; `None` represents `default`.
@@ -255,6 +257,7 @@ fn parse_weight(word: Option<&str>) -> Result<Option<u32>, Failure> {
     if word == Some("default") {
         return Ok(None);
     }
+
     match word.map(str::parse::<u32>) {
         Some(Ok(weight)) => Ok(Some(weight)),
         _ => Err(Failure::usage(

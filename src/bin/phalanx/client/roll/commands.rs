@@ -30,7 +30,7 @@ pub(super) fn variables(endpoint: &RollEndpoint) -> [(&'static str, &str); 3] {
 }
 
 pub(super) struct Commands {
-    /// The command of each turn that has one. Removing it kills it.
+    /// The running command of each turn. Removing a command from this map kills it.
     pub(super) running: BTreeMap<usize, ShellCommand>,
     /// The roll has received a signal.
     pub(super) is_interrupted: bool,
@@ -66,6 +66,7 @@ impl Commands {
                     }
                 }
             }
+
             work.as_mut().poll(context)
         })
         .await
@@ -87,6 +88,7 @@ impl Commands {
         for (index, _) in &ended {
             self.running.remove(index);
         }
+
         ended
     }
 }

@@ -1,5 +1,5 @@
-//! Shows a roll's steps: on a terminal as a line that grows, and elsewhere as a line or an object
-//! for each.
+//! Shows a roll's steps. A terminal gets a status line that is updated in place. Other output gets
+//! a line or a JSON object for each step.
 
 use std::{
     collections::BTreeMap,
@@ -37,8 +37,9 @@ pub(super) struct Console {
 }
 
 struct Terminal {
-    /// The commands write into a file, from which their output is shown above the status. A pipe
-    /// would end them, and the daemons that they start, together with the roll.
+    /// The commands write into a file, from which their output is shown above the status. With a
+    /// pipe, the commands and the daemons that they start would get SIGPIPE once the roll has
+    /// ended.
     output: File,
     output_reader: File,
     /// The finished steps of the current turns.
@@ -90,7 +91,7 @@ impl Console {
         let _ = writeln!(stderr(), "warning: {}", sanitize(text));
     }
 
-    /// Removes the roll's finished steps, and shows them with its current steps.
+    /// Takes the finished steps out of the roll, and shows them with its current steps.
     pub(super) fn show(&mut self, roll: &mut Roll, now: Duration) {
         let finished = std::mem::take(&mut roll.finished);
         if let Some(terminal) = &mut self.terminal {
@@ -108,7 +109,8 @@ impl Console {
         }
 
         let is_long = |turn: &Turn| turn.is_active() && turn.time_in_step(now) >= WAIT_LOG_INTERVAL;
-        if now >= self.wait_logged_at + WAIT_LOG_INTERVAL && roll.turns.iter().any(is_long) {
+        let is_log_due = now >= self.wait_logged_at + WAIT_LOG_INTERVAL;
+        if is_log_due && roll.turns.iter().any(is_long) {
             self.log_wait(&status(roll, now), now);
         }
     }
@@ -195,26 +197,20 @@ fn status(roll: &Roll, now: Duration) -> String {
     let mut parts = Vec::new();
     for (index, turn) in roll.turns.iter().enumerate() {
         if turn.is_active() {
-            parts.push(format!(
-                "{}: {}",
-                turn_label(roll, index),
-                describe_current_step(turn, now)
-            ));
+            let label = turn_label(roll, index);
+            let step = describe_current_step(turn, now);
+            parts.push(format!("{label}: {step}"));
         }
     }
     parts.join(" | ")
 }
 
 fn turn_label(roll: &Roll, index: usize) -> String {
-    format!(
-        "{} ({} of {})",
-        roll.turns[index].backend,
-        index + 1,
-        roll.turns.len()
-    )
+    let backend = &roll.turns[index].backend;
+    format!("{backend} ({} of {})", index + 1, roll.turns.len())
 }
 
-/// The line with some steps of a turn, and their notes below it.
+/// The line with some steps of a turn, and their remarks below it.
 fn step_lines(roll: &Roll, index: usize, steps: &[FinishedStep]) -> String {
     let texts: Vec<_> = steps.iter().map(|step| step.text.as_str()).collect();
     let line = format!("{}: {}", turn_label(roll, index), texts.join(", "));

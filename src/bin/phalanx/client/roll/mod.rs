@@ -96,13 +96,14 @@ pub(super) async fn roll(
         .await?;
 
     let default_timeout = DEFAULT_WAIT_TIMEOUT + options.then_close.unwrap_or_default();
-    let pace = Pace {
+    let settings = Pace {
         concurrency: options.at_once.map_or(1, usize::from),
         steady_period: options.steady.unwrap_or(DEFAULT_STEADY_PERIOD),
         step_timeout: options.wait.unwrap_or(default_timeout),
         can_review: plan.can_review,
     };
-    let mut roll = Roll::new(plan.turns.into_iter().map(|turn| turn.backend), pace);
+    let mut roll = Roll::new(plan.turns.into_iter().map(|turn| turn.backend), settings);
+
     runner.drive(&mut roll, options).await;
 
     outcome::final_report(&roll, options, &global_options)
@@ -153,7 +154,7 @@ struct Runner {
 }
 
 impl Runner {
-    /// Repeats the first request until it passes.
+    /// Repeats the first request until the agent accepts it.
     async fn begin(&mut self, request: &Request) -> Result<RollAnswer, Failure> {
         loop {
             let answer = self.request(request).await?;
@@ -165,9 +166,7 @@ impl Runner {
                 RollVerdict::Passed => return Ok(answer),
                 RollVerdict::Waiting if self.started_at.elapsed() < BEGIN_TIMEOUT => {
                     self.console.show_wait(&reason, self.started_at.elapsed());
-                    self.commands
-                        .forward_signals_during(sleep(TICK_INTERVAL * 4))
-                        .await;
+                    self.sleep(TICK_INTERVAL * 4).await;
                 }
                 RollVerdict::Waiting => {
                     let timeout = format_duration(BEGIN_TIMEOUT);
@@ -213,14 +212,15 @@ impl Runner {
                 Action::Check(index, endpoint) => {
                     self.start(roll, index, &options.ready, &endpoint);
                 }
-                Action::Wait => {
-                    self.commands
-                        .forward_signals_during(sleep(TICK_INTERVAL))
-                        .await
-                }
+                Action::Wait => self.sleep(TICK_INTERVAL).await,
                 Action::End => return,
             }
         }
+    }
+
+    /// Sleeps, and passes the signals that arrive meanwhile to the commands.
+    async fn sleep(&mut self, duration: Duration) {
+        self.commands.forward_signals_during(sleep(duration)).await;
     }
 
     async fn take_step(&mut self, step: RollStep, backend: &str) -> Result<RollAnswer, Failure> {
@@ -240,6 +240,7 @@ impl Runner {
         {
             self.connection_failure = Some(failure.clone());
         }
+
         answer
     }
 

@@ -1,7 +1,7 @@
 //! Hides what a user types at a prompt from the screen and from the user's shell.
 //!
-//! A command has no terminal here, but `ssh -tt` gives a remote one its own, and shows its prompt.
-//! No answer reaches it.
+//! A roll's commands have no terminal. However, `ssh -tt` gives the remote command one, and shows
+//! its prompt. The user's answer never reaches that command.
 
 use std::fs::File;
 

@@ -92,6 +92,7 @@ pub(super) fn final_report(
         parts.push(format!("the release also runs on {}", and_list(&done)));
         remaining = [out_of_use.as_slice(), done.as_slice(), untouched.as_slice()].concat();
     }
+
     match untouched.len() {
         0 => {}
         1 => parts.push(format!("{} is untouched", untouched[0])),
@@ -139,9 +140,11 @@ fn resume_command(backends: &[&str], options: &RollOptions, global_options: &[St
         let separator = if value.starts_with('-') { '=' } else { ' ' };
         words.push(format!("{option}{separator}{}", quoted(&value)));
     }
+
     if options.strict {
         words.push("--strict".into());
     }
+
     words.extend(global_options.iter().map(|word| quoted(word)));
     words.join(" ")
 }

@@ -10,7 +10,6 @@ use std::{
 };
 
 use phalanx::for_command::compact_sort::ColdSort as _;
-use tokio::time::sleep;
 
 use super::{Runner, TICK_INTERVAL, commands, steps::RENEWAL_INTERVAL};
 use crate::{
@@ -79,9 +78,7 @@ impl Runner {
                 running.insert(number, (backend, clock::now()));
             }
 
-            self.commands
-                .forward_signals_during(sleep(TICK_INTERVAL))
-                .await;
+            self.sleep(TICK_INTERVAL).await;
             if self.commands.is_interrupted {
                 return Err(Failure::negative("interrupted; nothing was changed"));
             }
@@ -114,10 +111,8 @@ impl Runner {
     }
 
     async fn renew_claim(&mut self) -> Result<(), Failure> {
-        self.console.show_wait(
-            "--ready is asked about each backend",
-            self.started_at.elapsed(),
-        );
+        let reason = "--ready is asked about each backend";
+        self.console.show_wait(reason, self.started_at.elapsed());
 
         let answer = self.take_step(RollStep::Renew, "").await?;
         if answer.verdict != RollVerdict::Passed {

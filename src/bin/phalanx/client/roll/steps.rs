@@ -1,7 +1,8 @@
 //! The steps of a roll, as a state machine without I/O. Times count from the start of the roll.
 //!
 //! A command runs only on a backend that is drained, and only a backend that is ready returns to
-//! use. A backend is done once it has stayed ready in use, which `checks` decides.
+//! use. The backend is then on trial: it is done once it has stayed ready under traffic, which
+//! `checks` decides.
 //!
 //! After a failure no further backend is deployed, but the turns that are past that point finish. A
 //! halt also ends those turns before their next step. After a bad release, none of their backends
@@ -60,7 +61,8 @@ pub(super) struct Roll {
     pub(super) turns: Vec<Turn>,
     /// The steps that have not been shown yet.
     pub(super) finished: Vec<FinishedStep>,
-    /// The reasons for which the roll stops, and what it leaves behind.
+    /// The reasons for which the roll stops, and the status of each backend that it leaves out of
+    /// use.
     pub(super) failures: Vec<Failure>,
     pace: Pace,
     is_halted: bool,
@@ -201,7 +203,7 @@ impl Roll {
         self.fail(cause);
     }
 
-    /// The end of `ssh` does not end the command at its other side.
+    /// Warns that the command may still be running: killing `ssh` does not end the remote command.
     fn warn_of_remote_command(&mut self, index: usize) {
         let backend = &self.turns[index].backend;
         let warning = format!("a remote command of --run may still be running for {backend}");
@@ -304,7 +306,7 @@ impl Roll {
         self.fail(cause);
         match step {
             _ if self.turns[index].stage.is_on_trial() => {
-                self.abandon_turn(index, UNCONFIRMED_STATUS, now)
+                self.abandon_turn(index, UNCONFIRMED_STATUS, now);
             }
             RollStep::Room => self.turns[index].enter(Stage::Untouched, now),
             // An order may have been given although its answer is missing.
@@ -318,8 +320,8 @@ impl Roll {
 
     fn enforce_timeout(&mut self, index: usize, now: Duration) {
         // The other turns have timeouts of their own, and will free capacity.
-        if self.turns[index].stage == Stage::Requesting(RollStep::Room) && self.active().count() > 1
-        {
+        let awaits_capacity = self.turns[index].stage == Stage::Requesting(RollStep::Room);
+        if awaits_capacity && self.active().count() > 1 {
             self.turns[index].stage_started_at = now;
         }
 
@@ -389,7 +391,7 @@ impl Roll {
         let forbids_return = self.is_halted || self.is_release_bad;
         match turn.stage {
             Stage::Requesting(RollStep::Room | RollStep::Drain) => {
-                turn.enter(Stage::Untouched, now)
+                turn.enter(Stage::Untouched, now);
             }
             Stage::Requesting(RollStep::Drained) | Stage::Run => {
                 turn.enter(Stage::Requesting(RollStep::Withdraw), now);
@@ -399,7 +401,7 @@ impl Roll {
             }
             Stage::Recheck => turn.enter(Stage::Done, now),
             stage if stage.is_on_trial() && self.is_halted => {
-                self.abandon_turn(index, UNCONFIRMED_STATUS, now)
+                self.abandon_turn(index, UNCONFIRMED_STATUS, now);
             }
             _ => {}
         }

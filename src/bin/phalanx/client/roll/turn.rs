@@ -9,7 +9,7 @@ const ROUND_INTERVAL: Duration = Duration::from_secs(1);
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum Stage {
-    /// The backend is as it was.
+    /// The roll has not changed the backend.
     Untouched,
     Requesting(RollStep),
     Run,
@@ -52,10 +52,11 @@ pub(super) struct Turn {
     pub(super) stage_started_at: Duration,
     /// The last reason for which the stage has not passed.
     pub(super) blocker: String,
-    /// A command of the turn runs. It must be killed if this turns false before its end.
+    /// Whether a command of the turn is running. If this turns false before the command ends, the
+    /// caller must kill the command.
     pub(super) is_busy: bool,
     pub(super) endpoints: Vec<RollEndpoint>,
-    /// The time since which the present addresses have passed `--ready` in this stage.
+    /// The time since which the current addresses have passed `--ready` in this stage.
     pub(super) steady_since: Option<Duration>,
     /// The time of the undrain.
     pub(super) returned_at: Duration,

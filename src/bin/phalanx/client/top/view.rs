@@ -46,11 +46,11 @@ pub(super) struct TopView {
     summary: Summary,
     members: Vec<MemberPart>,
     backends: Vec<BackendRow>,
-    /// A newer agent has listed its backends in words that this command does not know.
+    /// A newer agent has sent a list of backends that this command cannot parse.
     has_unreadable_backends: bool,
     balancers: Vec<BalancerRow>,
     filter: String,
-    /// Keys go to the filter.
+    /// Key presses edit the filter.
     is_typing: bool,
     state: Vec<TypeRecords>,
     latencies: Vec<LatencyRow>,
@@ -146,7 +146,7 @@ impl TopView {
         let balancer_rows = body_rows.saturating_sub(lines.len()) / 4;
         lines.extend(self.balancers(balancer_rows, use_colours));
 
-        // Backends come before healthy nodes.
+        // Backends have priority over healthy nodes for the available rows.
         let mut node_rows = body_rows.saturating_sub(lines.len() + SECTION_ROWS);
         if self.backends.len() > SECTION_ROWS {
             node_rows = node_rows.min(body_rows / 4);
@@ -248,9 +248,8 @@ impl TopView {
 
     fn backends(&self, columns: usize, max_rows: usize, use_colours: bool) -> Vec<String> {
         if self.has_unreadable_backends {
-            return vec![
-                "The agent's list of backends cannot be read; upgrade this command.".into(),
-            ];
+            let notice = "The agent's list of backends cannot be read; upgrade this command.";
+            return vec![notice.into()];
         }
         if self.backends.is_empty() {
             return vec!["No backends yet.".into()];
@@ -315,6 +314,7 @@ impl TopView {
             if backends.is_empty() {
                 continue;
             }
+
             backends::sort(&mut backends);
             backends.cold_sort_by_key(|backend| backend.is_ready());
 
@@ -512,12 +512,12 @@ struct Group {
 fn fit_groups(groups: Vec<Group>, max_rows: usize) -> Vec<String> {
     let share = max_rows / groups.len().max(1);
     let mut lines = Vec::new();
-    for Group {
-        heading,
-        rows,
-        count,
-    } in groups
-    {
+    for group in groups {
+        let Group {
+            heading,
+            rows,
+            count,
+        } = group;
         lines.push(heading);
 
         let allowed = if count < share {
@@ -531,6 +531,7 @@ fn fit_groups(groups: Vec<Group>, max_rows: usize) -> Vec<String> {
             lines.push(format!("  and {} more", count - visible));
         }
     }
+
     lines
 }
 
@@ -622,14 +623,10 @@ mod tests {
     fn a_small_terminal_shows_some_sections_and_a_large_one_all() {
         let mut view = sample_view();
         assert_eq!(section_headings(&view, Some(24)), [BACKENDS, EVENTS]);
-        assert_eq!(
-            section_headings(&view, Some(80)),
-            [BACKENDS, EVENTS, STATE, LATENCIES]
-        );
-        assert_eq!(
-            section_headings(&view, None),
-            [BACKENDS, EVENTS, STATE, LATENCIES]
-        );
+
+        let all_sections = [BACKENDS, EVENTS, STATE, LATENCIES];
+        assert_eq!(section_headings(&view, Some(80)), all_sections);
+        assert_eq!(section_headings(&view, None), all_sections);
 
         for (first, heading) in [(1, EVENTS), (2, STATE), (3, LATENCIES)] {
             view.first_section = first;
@@ -637,7 +634,7 @@ mod tests {
         }
 
         for rows in 1..60 {
-            section_headings(&view, Some(rows)); // there is no terminal too small
+            section_headings(&view, Some(rows)); // no size may cause a panic
         }
     }
 

@@ -51,6 +51,7 @@ fn paragraphs() -> Vec<String> {
             describe(root.find_subcommand_mut(name).unwrap(), &mut page);
         }
     }
+
     page
 }
 

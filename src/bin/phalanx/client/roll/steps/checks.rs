@@ -20,7 +20,7 @@ impl Roll {
         match answer.turns.pop() {
             Some(RollTurn { endpoints, .. }) if endpoints != turn.endpoints => {
                 turn.endpoints = endpoints;
-                // The time for which another address has passed proves nothing.
+                // Checks that have passed at the old address prove nothing about the new one.
                 match turn.stage {
                     Stage::Steady => turn.steady_since = Some(now),
                     Stage::Requesting(RollStep::Review) => turn.enter(Stage::Steady, now),
@@ -54,14 +54,14 @@ impl Roll {
     /// that one of their backends has died.
     pub(super) fn recheck(&mut self, index: usize, earlier: &[RollTurn], now: Duration) {
         let mut checks = VecDeque::new();
-        for RollTurn {
-            backend, endpoints, ..
-        } in earlier
-        {
-            let Some(owner) = self.index_of(backend) else {
+        for turn in earlier {
+            let Some(owner) = self.index_of(&turn.backend) else {
                 continue;
             };
-            checks.extend(endpoints.iter().map(|endpoint| (owner, endpoint.clone())));
+
+            for endpoint in &turn.endpoints {
+                checks.push_back((owner, endpoint.clone()));
+            }
         }
 
         let turn = &mut self.turns[index];
@@ -78,7 +78,7 @@ impl Roll {
         let steady_period = self.pace.steady_period;
         let turn = &mut self.turns[index];
         if turn.stage == Stage::Recheck {
-            // The timeout is for one check, since the last turn makes one for each backend.
+            // The timeout applies to each check, because the last turn checks every backend.
             turn.stage_started_at = now;
         }
 
@@ -92,6 +92,7 @@ impl Roll {
                     "--ready has not passed for {}",
                     format_duration(steady_period)
                 );
+
                 let steady_since = *turn.steady_since.get_or_insert(now);
                 if now >= steady_since + steady_period {
                     self.finish_timed(index, "ready", "ready", Vec::new(), now);
@@ -106,11 +107,11 @@ impl Roll {
                     return;
                 }
 
-                let first_use = self.first_use.remove(&index).unwrap_or_default();
+                let in_use_answer = self.first_use.remove(&index).unwrap_or_default();
                 if self.pace.can_review {
                     turn.enter(Stage::Requesting(RollStep::Review), now);
                 } else {
-                    self.end_trial(index, &first_use, now);
+                    self.end_trial(index, &in_use_answer, now);
                 }
             }
             Stage::Recheck => turn.enter(Stage::Done, now),
@@ -121,6 +122,7 @@ impl Roll {
     pub(super) fn fail_check(&mut self, index: usize, reason: &str, now: Duration) {
         let turn = &mut self.turns[index];
         let owner = turn.fail_check().unwrap_or(index);
+
         match turn.stage {
             Stage::Ready => {
                 turn.blocker = reason.into();
@@ -146,7 +148,7 @@ impl Roll {
         }
     }
 
-    /// Handles an answer that names returned backends which are down.
+    /// Handles an answer that names backends which are down after their return to use.
     pub(super) fn on_down(&mut self, answer: &RollAnswer, now: Duration) {
         self.fail(Failure::negative(&answer.why));
         for turn in &answer.turns {

@@ -99,24 +99,24 @@ fn interrupt_and_resume(concurrency: usize, action_number: usize, interruption: 
     let mut remaining = all_backends();
     if interruption != Interruption::ClientKilled {
         let reported_out = at_stage(&roll, &[Stage::OutOfUse]);
+        let out_of_use = model.out_of_use();
+        let all_are_reported = out_of_use.iter().all(|name| reported_out.contains(name));
         assert!(
-            model
-                .out_of_use()
-                .iter()
-                .all(|name| reported_out.contains(name)),
-            "{case}: a backend is out in silence"
+            all_are_reported,
+            "{case}: a backend is out of use, but not reported"
         );
+
         for name in at_stage(&roll, &[Stage::Untouched]) {
             assert_eq!(model.backends[&name].runs, 0, "{case}");
         }
+
         if interruption == Interruption::Signal {
-            assert!(
-                reported_out
-                    .iter()
-                    .all(|name| model.backends[name].runs == 1),
-                "{case}: a drain is not withdrawn"
-            );
+            let all_have_run = reported_out
+                .iter()
+                .all(|name| model.backends[name].runs == 1);
+            assert!(all_have_run, "{case}: a drain is not withdrawn");
         }
+
         remaining = at_stage(&roll, &[Stage::OutOfUse, Stage::Untouched]);
     }
 
@@ -221,6 +221,7 @@ fn a_release_that_dies_within_the_steady_time_takes_out_only_the_first_backend()
 
             assert_eq!(model.runs(), [1, 0, 0, 0], "{case}");
             assert!(model.backends["web-1"].drained_since.is_some(), "{case}");
+
             let failures = messages(&roll);
             assert!(
                 failures[0].starts_with("the release seems bad: web-1 failed"),
@@ -279,11 +280,9 @@ fn an_undrain_at_any_point_fails_the_roll_but_a_maintenance_drain_does_not() {
         for action_number in 0..baseline.actions {
             let case = format!("at action {action_number}, {concurrency} at once");
             let mut model = Model::new();
-            let roll = model.roll(
-                &all_backends(),
-                concurrency,
-                Some((action_number, Interruption::Undrain)),
-            );
+            let undrain = Some((action_number, Interruption::Undrain));
+            let roll = model.roll(&all_backends(), concurrency, undrain);
+
             let was_undrained = model
                 .backends
                 .values()
@@ -292,11 +291,9 @@ fn an_undrain_at_any_point_fails_the_roll_but_a_maintenance_drain_does_not() {
 
             let mut model = Model::new();
             model.has_checks = true;
-            let roll = model.roll(
-                &all_backends(),
-                concurrency,
-                Some((action_number, Interruption::Maintenance)),
-            );
+            let maintenance = Some((action_number, Interruption::Maintenance));
+            let roll = model.roll(&all_backends(), concurrency, maintenance);
+
             assert_eq!(messages(&roll), [""; 0], "{case}");
             check_success(&model, &roll, &case);
         }

@@ -43,20 +43,20 @@ pub(super) enum Interruption {
 pub(super) struct ModelBackend {
     pub(super) drained_since: Option<Duration>,
     used_from: Duration,
-    /// The time from which it can serve. `Duration::MAX` after a deploy that was cut short.
+    /// The time from which the backend can serve. `Duration::MAX` after an interrupted deploy.
     works_from: Duration,
     pub(super) dies_at: Option<Duration>,
-    /// The time at which it goes to its other address.
+    /// The time at which the backend moves to its other address.
     pub(super) moves_at: Option<Duration>,
     pub(super) runs: usize,
     was_inherited: bool,
-    /// The roll has seen it in use since its deploy, and has not learned of a failure.
+    /// The roll has seen the backend in use since its deploy, and has not learned of a failure.
     is_returned: bool,
     pub(super) has_foreign_drain: bool,
     pub(super) was_undrained_by_other: bool,
     /// The time of the last `--ready`, if that passed.
     pub(super) passed_at: Option<Duration>,
-    /// The agent's last answer on it was that every balancer uses it.
+    /// The agent's last answer was that every balancer uses the backend.
     pub(super) is_seen_in_use: bool,
 }
 
@@ -142,17 +142,19 @@ impl Model {
             self.actions += 1;
 
             let is_killed = self.interruption == Some(Interruption::ClientKilled);
-            let continues = if is_killed {
-                false
-            } else {
-                self.perform_action(&mut roll)
-            };
+            if is_killed {
+                break;
+            }
+
+            let continues = self.perform_action(&mut roll);
             if !continues {
-                self.commands.clear();
-                return roll;
+                break;
             }
             self.max_out_of_use = self.max_out_of_use.max(self.out_of_use().len());
         }
+
+        self.commands.clear();
+        roll
     }
 
     /// The backends that the roll keeps from taking requests.
@@ -240,7 +242,7 @@ impl Model {
             .any(|backend| backend.runs > 0 && backend.drained_since.is_none());
         assert!(
             has_returned_backend || self.commands.is_empty(),
-            "the first backend goes alone"
+            "the first backend must be deployed alone"
         );
 
         let backend = self.backends.get_mut(name).unwrap();
@@ -267,8 +269,8 @@ impl Model {
         } else {
             Ok(())
         };
-        self.commands
-            .insert(index, (self.now + STEP_DURATION, result));
+        let ends_at = self.now + STEP_DURATION;
+        self.commands.insert(index, (ends_at, result));
     }
 
     fn check(&mut self, index: usize, endpoint: &RollEndpoint) {
@@ -315,12 +317,9 @@ impl Model {
         }
 
         let now = self.now;
-        let has_capacity = self
-            .out_of_use()
-            .iter()
-            .filter(|other| *other != name)
-            .count()
-            < NAMES.len() / 2;
+        let out_of_use = self.out_of_use();
+        let others_out_of_use = out_of_use.iter().filter(|other| *other != name).count();
+        let has_capacity = others_out_of_use < NAMES.len() / 2;
 
         let mut answer = RollAnswer::passed();
         answer.turns = match step {
@@ -396,10 +395,12 @@ impl Model {
     fn stop_answer(&mut self, step: RollStep, name: &str) -> Option<RollAnswer> {
         let now = self.now;
         let mut answer = RollAnswer::new(RollVerdict::Stopped, "stopped");
-        if matches!(
+
+        let detects_undrain = matches!(
             step,
             RollStep::Drained | RollStep::Addresses | RollStep::Undrain
-        ) {
+        );
+        if detects_undrain {
             answer.is_undrained = self.backends[name].was_undrained_by_other;
             return answer.is_undrained.then_some(answer);
         }
@@ -417,6 +418,7 @@ impl Model {
             backend.is_returned = false;
             backend.is_seen_in_use = false;
         }
+
         (!answer.turns.is_empty()).then_some(answer)
     }
 
