@@ -98,8 +98,8 @@ impl TestCluster {
     ///
     /// # Panics
     /// Panics on a runtime with several threads.
-    pub async fn start(nodes: usize) -> Result<Self, Error> {
-        Self::start_with(nodes, |_, config| config).await
+    pub async fn start(node_count: usize) -> Result<Self, Error> {
+        Self::start_with(node_count, |_, config| config).await
     }
 
     /// Starts nodes as [`start`](Self::start) does, but `configure` can change each node's
@@ -111,7 +111,7 @@ impl TestCluster {
     /// # Panics
     /// Panics on a runtime with several threads.
     pub async fn start_with(
-        nodes: usize,
+        node_count: usize,
         configure: impl Fn(usize, Config) -> Config,
     ) -> Result<Self, Error> {
         let is_single_threaded = Handle::try_current()
@@ -132,7 +132,7 @@ impl TestCluster {
             partitions: Mutex::default(),
         };
 
-        for index in 0..nodes {
+        for index in 0..node_count {
             let seeds = (0..index.min(2))
                 .map(|seed| address(seed).to_string())
                 .collect();
@@ -152,8 +152,8 @@ impl TestCluster {
         }
 
         cluster
-            .until("all see all", |members| {
-                members.iter().all(|node| node.cluster_size() == nodes)
+            .until("all see all", |nodes| {
+                nodes.iter().all(|node| node.cluster_size() == node_count)
             })
             .await;
 

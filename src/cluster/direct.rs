@@ -187,13 +187,13 @@ impl Cluster {
         check_channel(channel)?;
 
         let handler = Arc::new(handler);
-        let work = Box::new(move |from, bytes| -> HandlerFuture {
+        let boxed_handler = Box::new(move |from, bytes| -> HandlerFuture {
             // The handler is called inside the future, so that a panic before its first await is
             // contained too.
             let handler = Arc::clone(&handler);
             Box::pin(async move { handler(from, bytes).await.map(Into::into) })
         });
-        self.driver().handle_channel(channel, work)
+        self.driver().handle_channel(channel, boxed_handler)
     }
 
     /// Registers a handler as [`on_message`](Self::on_message) does, but decodes each message and

@@ -74,7 +74,7 @@ impl Diagnosis {
             Ok(loaded) => loaded,
             Err(error) => return Self::unreadable(path, &error),
         };
-        let is_readable = errors.is_empty();
+        let is_fully_parsed = errors.is_empty();
 
         let config = config.with_default_files();
         let (mut setting_errors, checked) = config.diagnose();
@@ -86,7 +86,7 @@ impl Diagnosis {
             seeds,
             ..
         } = checked;
-        if !is_readable {
+        if !is_fully_parsed {
             // A key that is reported as missing may be the misspelt one.
             setting_errors.retain(|error| error.value != "none");
         }
@@ -100,14 +100,14 @@ impl Diagnosis {
         if let Some(file) = &config.seeds_file {
             warnings.extend(seeds_file_warnings(file));
         }
-        if !config.enabled && is_readable {
+        if !config.enabled && is_fully_parsed {
             warnings.push("enabled = false: a start does nothing, and returns None".into());
         }
 
         #[cfg(feature = "authority")]
-        if let Some(pending) = &enrolment {
+        if let Some(enrolment) = &enrolment {
             let (key, value) = config.token_setting();
-            if let Some(refusal) = trial::refusal_of_token(&pending.enrollee) {
+            if let Some(refusal) = trial::refusal_of_token(&enrolment.enrollee) {
                 errors.push(config_error(key, &value, &refusal));
             }
         }
@@ -298,8 +298,8 @@ fn state_dir_warning(dir: &Path) -> Option<String> {
 }
 
 /// Creates an empty file with a new name beside `probe`, and removes it.
-fn try_writing(probe: &Path) -> std::io::Result<()> {
-    Replacement::without_inheriting(probe, 0o600).map(drop)
+fn try_writing(path: &Path) -> std::io::Result<()> {
+    Replacement::without_inheriting(path, 0o600).map(drop)
 }
 
 /// Warns of invalid entries in the seeds file. A missing file is only a warning too: it may be

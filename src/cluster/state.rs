@@ -573,10 +573,10 @@ impl Cluster {
 
     fn check_key(&self, state_type: &StateType, key: &str) -> Result<(), Error> {
         check_type(state_type)?;
-        if let Some(switch) = self.driver().disabling_key(state_type) {
+        if let Some(config_key) = self.driver().disabling_key(state_type) {
             return Err(Error::TypeDisabled {
                 state_type: state_type.to_string(),
-                key: switch,
+                key: config_key,
             });
         }
         limits::check_key(key)

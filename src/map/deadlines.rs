@@ -24,7 +24,7 @@ impl<T> Deadlines<T> {
     /// Replaces a key's deadline. Returns whether it is now the earliest.
     pub(super) fn set(&mut self, key: &str, deadline: MonoTime, payload: T) -> bool {
         self.clear(key);
-        let is_earliest = self.next().is_none_or(|next| deadline < next);
+        let is_earliest = self.next().is_none_or(|earliest| deadline < earliest);
 
         let key = SmolStr::new(key);
         self.by_time.insert((deadline, key.clone()), payload);

@@ -81,14 +81,14 @@ impl FeedLink {
 
     /// Calls `work` in the background whenever it is due, until it returns `Break`.
     pub(crate) fn spawn(&self, thread: FeedThread, work: Box<FeedWork>) -> Result<(), Error> {
-        let spawned = match thread {
+        let result = match thread {
             FeedThread::Dedicated(name) if self.paused_runtime.is_none() => {
                 self.threads.run(name, || run_on_thread(work))
             }
             _ => self.threads.run_task(boxed(run_as_task(work))),
         };
 
-        let job_id = spawned.map_err(|source| Error::NoThread { source })?;
+        let job_id = result.map_err(|source| Error::NoThread { source })?;
         if let Some(job_id) = job_id {
             self.job_id.get_or_init(|| job_id);
         }

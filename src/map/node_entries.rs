@@ -108,22 +108,22 @@ impl<T: Send + Sync + 'static> NodeEntries<T> {
         } else {
             None
         };
-        let visible_nodes = self.visible.rows().get(key);
-        let nodes = visible_nodes.unwrap_or_else(|| Arc::clone(&self.no_values));
-        if nodes.get(node).map(Arc::as_ptr) == value.map(Arc::as_ptr) {
+        let visible_values = self.visible.rows().get(key);
+        let values = visible_values.unwrap_or_else(|| Arc::clone(&self.no_values));
+        if values.get(node).map(Arc::as_ptr) == value.map(Arc::as_ptr) {
             return;
         }
 
-        let mut nodes = Arc::unwrap_or_clone(nodes);
+        let mut values = Arc::unwrap_or_clone(values);
         match value {
-            Some(value) => nodes.insert(node.clone(), Arc::clone(value)),
-            None => nodes.remove(node),
+            Some(value) => values.insert(node.clone(), Arc::clone(value)),
+            None => values.remove(node),
         };
 
-        if nodes.is_empty() {
+        if values.is_empty() {
             self.visible.replace(key, None);
         } else {
-            self.visible.replace(key, Some(Arc::new(nodes)));
+            self.visible.replace(key, Some(Arc::new(values)));
         }
     }
 
@@ -143,8 +143,8 @@ impl<T: Send + Sync + 'static> NodeEntries<T> {
         let remaining_rows = rows.range_mut((Excluded(cursor), Unbounded));
         for (key, stored) in remaining_rows.take(REFRESH_BATCH_LEN) {
             if stored.row.sequence < min_sequence {
-                let old = std::mem::replace(&mut stored.row, MapRow::empty(min_sequence));
-                dropped_values.extend(old.value.map(|value| value as AnyEntry));
+                let outdated_row = std::mem::replace(&mut stored.row, MapRow::empty(min_sequence));
+                dropped_values.extend(outdated_row.value.map(|value| value as AnyEntry));
                 outdated_keys.push(key.clone());
             }
 

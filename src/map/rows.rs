@@ -202,7 +202,7 @@ impl<V> Rows<V> {
     pub(super) fn swap_if_later(&self, key: &str, row: &mut MapRow<V>, source: RowSource) -> bool {
         let (hash, shard) = self.0.locate(key);
         let shard = &mut *write(shard);
-        let leaves_row = row.leaves_row(source);
+        let must_keep = row.leaves_row(source);
 
         let (head, indexed, expiries) = shard.find_or_add(hash, key);
         let head_index = indexed.head_index as usize;
@@ -226,7 +226,7 @@ impl<V> Rows<V> {
 
         shard.value_count += usize::from(has_value);
         shard.value_count -= usize::from(row.value.is_some());
-        if !leaves_row {
+        if !must_keep {
             shard.remove(head_index, |key| self.0.locate(key).0);
         }
         true

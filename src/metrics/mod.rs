@@ -191,8 +191,13 @@ impl Meter {
         histogram!(APPLY, "node_id" => self.node_id.clone(), "way" => path).record(elapsed);
     }
 
-    pub(crate) fn record_handshake(&self, dialled: bool, result: &'static str, elapsed: Duration) {
-        let direction = if dialled { "outbound" } else { "inbound" };
+    pub(crate) fn record_handshake(
+        &self,
+        is_outbound: bool,
+        result: &'static str,
+        elapsed: Duration,
+    ) {
+        let direction = if is_outbound { "outbound" } else { "inbound" };
         let node_id = self.node_id.clone();
         histogram!(HANDSHAKE, "node_id" => node_id, "direction" => direction, "result" => result)
             .record(elapsed);

@@ -96,15 +96,19 @@ impl Reporter {
             self.update_counter(&name, &[], value);
         });
 
-        let refused = "Connections refused by either side.";
-        let closed = "Established connections that ended.";
+        let refused_help = "Connections refused by either side.";
+        let closed_help = "Established connections that ended.";
         let counters = [
-            ("phalanx_net_refused_total", refused, &stats.net.refused),
-            ("phalanx_net_closed_total", closed, &stats.net.closed),
+            (
+                "phalanx_net_refused_total",
+                refused_help,
+                &stats.net.refused,
+            ),
+            ("phalanx_net_closed_total", closed_help, &stats.net.closed),
         ];
-        for (name, description, causes) in counters {
+        for (name, description, counts_by_reason) in counters {
             describe_counter(name, description);
-            for (reason, count) in causes {
+            for (reason, count) in counts_by_reason {
                 self.update_counter(name, &[("reason", reason)], *count);
             }
         }
@@ -370,10 +374,10 @@ impl Reporter {
     }
 
     fn update_counter(&mut self, name: &str, labels: Labels<'_>, value: u64) {
-        let last = self.counters.entry(series(name, labels)).or_default();
+        let last_value = self.counters.entry(series(name, labels)).or_default();
         // The node's counters restart at zero with each run.
-        let increase = value.checked_sub(*last).unwrap_or(value);
-        *last = value;
+        let increase = value.checked_sub(*last_value).unwrap_or(value);
+        *last_value = value;
 
         counter!(name.to_owned(), self.labels(labels)).increment(increase);
     }

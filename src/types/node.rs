@@ -390,8 +390,8 @@ mod tests {
 
     #[test]
     fn an_id_contains_only_what_a_certificate_can_carry() {
-        for good in ["a", "lb-1.fra", "A_b-9", "...", &"x".repeat(128)] {
-            assert_eq!(NodeId::new(good).unwrap().as_str(), good);
+        for valid_id in ["a", "lb-1.fra", "A_b-9", "...", &"x".repeat(128)] {
+            assert_eq!(NodeId::new(valid_id).unwrap().as_str(), valid_id);
         }
 
         let cases = [
@@ -402,9 +402,9 @@ mod tests {
             ("ä", "'ä'"),
             ("a/b", "'/'"),
         ];
-        for (bad, expected) in cases {
-            let error = NodeId::new(bad).unwrap_err().to_string();
-            assert!(error.contains(expected), "{bad:?}: {error}");
+        for (invalid_id, expected) in cases {
+            let error = NodeId::new(invalid_id).unwrap_err().to_string();
+            assert!(error.contains(expected), "{invalid_id:?}: {error}");
         }
 
         let error = NodeId::new("x".repeat(129)).unwrap_err().to_string();

@@ -291,45 +291,45 @@ impl Value {
     /// - [`Error::ValueTooLarge`] if the result has more than 256 KiB.
     /// - [`Error::MalformedValue`] if it nests deeper than 32 levels.
     pub fn encode<T: Serialize + ?Sized>(value: &T) -> Result<Self, Error> {
-        let mut sink = limits::CappedWriter::new(limits::VALUE_LEN_MAX);
-        let mut serializer = rmp_serde::Serializer::new(&mut sink).with_struct_map();
+        let mut writer = limits::CappedWriter::new(limits::VALUE_LEN_MAX);
+        let mut serializer = rmp_serde::Serializer::new(&mut writer).with_struct_map();
         let result = value.serialize(&mut serializer);
 
-        Self::from_sink(sink, result)?.unwrap_if_value::<T>()
+        Self::from_sink(writer, result)?.unwrap_if_value::<T>()
     }
 
     /// Like `encode`, in serde's human-readable forms, where an address is text. Only those can be
     /// read under `tag`, `flatten` and `untagged`.
     pub(crate) fn encode_readable<T: Serialize>(value: &T) -> Result<Self, Error> {
-        let mut sink = limits::CappedWriter::new(limits::VALUE_LEN_MAX);
-        let mut serializer = rmp_serde::Serializer::new(&mut sink)
+        let mut writer = limits::CappedWriter::new(limits::VALUE_LEN_MAX);
+        let mut serializer = rmp_serde::Serializer::new(&mut writer)
             .with_struct_map()
             .with_human_readable();
         let result = value.serialize(&mut serializer);
 
-        Self::from_sink(sink, result)?.unwrap_if_value::<T>()
+        Self::from_sink(writer, result)?.unwrap_if_value::<T>()
     }
 
     /// Builds the value from a serialiser's output. An exceeded limit is reported in preference to
     /// the serialiser's error.
     fn from_sink(
-        sink: limits::CappedWriter,
+        writer: limits::CappedWriter,
         result: Result<(), rmp_serde::encode::Error>,
     ) -> Result<Self, Error> {
-        if let Some(size) = sink.overflow() {
+        if let Some(size) = writer.overflow() {
             return Err(Error::ValueTooLarge {
                 size,
                 limit: limits::VALUE_LEN_MAX,
             });
         }
-        if let Some(error) = sink.depth_error() {
+        if let Some(error) = writer.depth_error() {
             return Err(error);
         }
 
         result.map_err(|source| Error::Encode {
             source: source.into(),
         })?;
-        Self::from_bytes(sink.into_bytes())
+        Self::from_bytes(writer.into_bytes())
     }
 
     /// Undoes the second encoding of a `T` that is a `Value` itself.

@@ -203,11 +203,11 @@ impl Replica {
 
     /// Drops the rows that a complete read of the store has not confirmed, and ends the read.
     fn on_last_page(&self, progress: &mut QueueProgress) {
-        if let Some(since) = progress.reading_since {
+        if let Some(start_sequence) = progress.reading_since {
             match &mut progress.previous_run {
                 // An unsynced store does not prove that the previous run's entries were removed.
-                Some(run) => run.end_sequence = since.max(run.end_sequence),
-                None => self.entries.drop_rows_below(since),
+                Some(run) => run.end_sequence = start_sequence.max(run.end_sequence),
+                None => self.entries.drop_rows_below(start_sequence),
             }
         }
 
@@ -235,16 +235,18 @@ impl Replica {
         };
 
         match progress.reading_since {
-            Some(since) => progress.reading_since = Some(since.max(run.end_sequence)),
+            Some(start_sequence) => {
+                progress.reading_since = Some(start_sequence.max(run.end_sequence))
+            }
             None => self.entries.drop_rows_below(run.end_sequence),
         }
     }
 
     /// Applies the next records of a batch, `max` at most, and returns their number. The rest of
     /// the batch is left in `progress`.
-    fn apply(&self, progress: &mut QueueProgress, batch: PartialBatch, max: usize) -> usize {
+    fn apply(&self, progress: &mut QueueProgress, batch: PartialBatch, max_count: usize) -> usize {
         let len = batch.queued.batch.records.len();
-        let end = len.min(batch.applied + max);
+        let end = len.min(batch.applied + max_count);
         let changes: Vec<_> = (batch.applied..end)
             .map(|index| self.decode(&batch, index))
             .collect();
@@ -255,18 +257,18 @@ impl Replica {
             .find(|change| change.row.is_unreadable())
             .map(|change| change.key);
 
-        let mut replaced = Vec::new();
+        let mut replaced_values = Vec::new();
         let mut local_writes = lock(&self.local_writes);
         for change in changes {
             let old_value = self.entries.apply(change);
-            replaced.extend(old_value);
+            replaced_values.extend(old_value);
         }
         if end == len {
             self.queue.mark_applied();
             self.drop_empty_rows(&mut local_writes, batch.sequence);
         }
         drop(local_writes);
-        discard(replaced);
+        discard(replaced_values);
 
         if let Some(key) = unreadable_key {
             self.warn_unreadable(progress, key);

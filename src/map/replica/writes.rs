@@ -327,8 +327,8 @@ impl Replica {
     /// started has no feed.
     #[inline]
     pub(in crate::map) fn expire_local(&self) {
-        let next = self.next_expiry.load(Relaxed);
-        if next != NEVER && next <= micros(self.link.now()) {
+        let next_expiry = self.next_expiry.load(Relaxed);
+        if next_expiry != NEVER && next_expiry <= micros(self.link.now()) {
             self.remove_expired();
         }
     }
