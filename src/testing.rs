@@ -126,6 +126,7 @@ impl TestCluster {
         memory::enter(&network);
         // The nodes keep these clocks after the guard is dropped.
         let _clocks = TestClocks::enter();
+
         let mut cluster = Self {
             network,
             nodes: Vec::new(),
@@ -133,35 +134,20 @@ impl TestCluster {
         };
 
         for index in 0..node_count {
-            let seeds = (0..index.min(2))
-                .map(|seed| address(seed).to_string())
-                .collect();
-            let node_id = NodeId::new(format!("n{index}"))?;
-            let config = Config {
-                enabled: true,
-                bind_address: address(index).ip(),
-                bind_port: PORT,
-                seeds,
-                identity: Some(authority.issue(&node_id)?),
-                ..Config::default()
-            };
-
+            let config = default_config(index, &authority)?;
             let node = Cluster::new(configure(index, config))?;
             node.start().await?;
             cluster.nodes.push(node);
         }
 
-        cluster
-            .until("all see all", |nodes| {
-                nodes.iter().all(|node| node.cluster_size() == node_count)
-            })
-            .await;
+        cluster.until("all see all", is_converged).await;
 
-        // Otherwise chance would decide whether the survivors of an early crash can found the
-        // cluster.
+        // Without this wait, chance would decide whether the survivors of an early crash can
+        // bootstrap the cluster.
         for node in &cluster.nodes {
             let _ = node.wait_synced(SYNC_TIMEOUT).await;
         }
+
         Ok(cluster)
     }
 
@@ -205,11 +191,15 @@ impl TestCluster {
             .map(|node| node + 1)
             .fold(self.nodes.len(), usize::max);
 
-        let latencies = (0..node_count)
-            .flat_map(|from| (0..node_count).map(move |to| (from, to)))
-            .filter(|(from, to)| zone_of(*from) != zone_of(*to))
-            .map(|(from, to)| ((address(from), address(to)), one_way))
-            .collect();
+        let mut latencies = BTreeMap::new();
+        for from in 0..node_count {
+            for to in 0..node_count {
+                if zone_of(from) != zone_of(to) {
+                    latencies.insert((address(from), address(to)), one_way);
+                }
+            }
+        }
+
         self.network.set_latencies(latencies);
     }
 
@@ -252,7 +242,7 @@ impl TestCluster {
         let node = &self.nodes[index];
         let mut config = node.config();
         if config.seeds.is_empty() && self.nodes.len() > 1 {
-            // The first node has no seeds, and would found a new cluster without them.
+            // The first node has no seeds, and would bootstrap a new cluster without them.
             let others = (0..self.nodes.len()).filter(|other| *other != index);
             config.seeds = others
                 .take(2)
@@ -265,7 +255,7 @@ impl TestCluster {
         Ok(())
     }
 
-    /// Waits for a condition and returns the virtual time that took.
+    /// Waits for a condition, and returns the virtual time that has elapsed.
     ///
     /// # Panics
     /// Panics after ten minutes of virtual time, with `label` in the message.
@@ -300,6 +290,28 @@ impl Deref for TestCluster {
     }
 }
 
+/// The configuration of the node with this index. The first two nodes are the seeds.
+fn default_config(index: usize, authority: &Authority) -> Result<Config, Error> {
+    let seeds = (0..index.min(2))
+        .map(|seed| address(seed).to_string())
+        .collect();
+    let node_id = NodeId::new(format!("n{index}"))?;
+
+    Ok(Config {
+        enabled: true,
+        bind_address: address(index).ip(),
+        bind_port: PORT,
+        seeds,
+        identity: Some(authority.issue(&node_id)?),
+        ..Config::default()
+    })
+}
+
+/// Whether every node believes that all nodes are alive.
+fn is_converged(nodes: &[Cluster]) -> bool {
+    nodes.iter().all(|node| node.cluster_size() == nodes.len())
+}
+
 fn address(index: usize) -> SocketAddr {
     let host = u8::try_from(index + 1).unwrap_or(u8::MAX);
     (Ipv4Addr::new(10, 0, 0, host), PORT).into()
@@ -311,6 +323,13 @@ mod tests {
 
     fn has_route(node: &Cluster, key: &str) -> bool {
         node.get(&"routes".into(), key).is_some()
+    }
+
+    async fn until_has_route(cluster: &TestCluster, index: usize, key: &str) -> Duration {
+        let label = format!("node {index} has the route {key}");
+        cluster
+            .until(&label, |nodes| has_route(&nodes[index], key))
+            .await
     }
 
     #[tokio::test(start_paused = true)]
@@ -344,27 +363,17 @@ mod tests {
         let cluster = TestCluster::start(3).await.unwrap();
         cluster.limit_rate(&[&[2]], 800_000);
 
-        cluster[0]
-            .broadcast("routes", "large", &"x".repeat(200_000))
-            .unwrap();
-        let near = cluster
-            .until("the neighbour has it", |nodes| {
-                has_route(&nodes[1], "large")
-            })
-            .await;
-        let further_delay = cluster
-            .until("the other zone has it", |nodes| {
-                has_route(&nodes[2], "large")
-            })
-            .await;
-        let far = near + further_delay;
+        let value = "x".repeat(200_000);
+        cluster[0].broadcast("routes", "large", &value).unwrap();
+        let same_zone = until_has_route(&cluster, 1, "large").await;
+        let other_zone = same_zone + until_has_route(&cluster, 2, "large").await;
 
-        assert!(near.as_millis() < 200, "{near:?}, {far:?}");
-        assert!((2..10).contains(&far.as_secs()), "{near:?}, {far:?}");
+        assert!(same_zone.as_millis() < 200, "{same_zone:?}");
+        assert!((2..10).contains(&other_zone.as_secs()), "{other_zone:?}");
     }
 
-    /// Among three nodes, a fixed probe target can leave a survivor that gets no answer at all, and
-    /// so doubts its own health.
+    /// Among three nodes, a fixed probe target can leave a survivor that gets no answer at all.
+    /// That survivor's local health score (Lifeguard) would worsen.
     #[tokio::test(start_paused = true)]
     async fn a_crash_is_detected_as_quickly_as_in_a_real_cluster() {
         for victim in (0..3).cycle().take(24) {
@@ -372,25 +381,25 @@ mod tests {
             let id = cluster[victim].node_id();
             cluster.crash(victim);
 
-            let elapsed = cluster
-                .until("both know of its death", |nodes| {
-                    nodes.iter().filter(|node| node.is_dead(&id)).count() == 2
-                })
-                .await;
+            let is_detected = |nodes: &[Cluster]| count_declaring_dead(nodes, &id) == 2;
+            let elapsed = cluster.until("both survivors detect it", is_detected).await;
 
             // A period until a probe fails, three for the suspicion, and the timeouts of both.
             assert!(elapsed < Duration::from_secs(6), "{elapsed:?}");
         }
     }
 
+    fn count_declaring_dead(nodes: &[Cluster], id: &NodeId) -> usize {
+        nodes.iter().filter(|node| node.is_dead(id)).count()
+    }
+
     #[tokio::test(start_paused = true)]
     async fn a_lone_node_whose_seed_is_missing_starts_unsynced() {
-        let cluster = TestCluster::start_with(1, |_, config| Config {
+        let with_missing_seed = |_, config| Config {
             seeds: vec![address(9).to_string()],
             ..config
-        })
-        .await
-        .unwrap();
+        };
+        let cluster = TestCluster::start_with(1, with_missing_seed).await.unwrap();
 
         assert!(!cluster[0].is_synced());
     }
@@ -404,19 +413,14 @@ mod tests {
         cluster.restart(1).await.unwrap();
 
         cluster[0].broadcast("routes", "web", "backend-3").unwrap();
-        cluster
-            .until("it has its neighbour", |nodes| has_route(&nodes[1], "web"))
-            .await;
+        until_has_route(&cluster, 1, "web").await;
         assert!(!has_route(&cluster[2], "web"));
 
         cluster.crash(1);
         cluster.heal();
         cluster.restart(1).await.unwrap();
-        cluster
-            .until("all see all", |nodes| {
-                nodes.iter().all(|node| node.cluster_size() == 3)
-            })
-            .await;
+
+        cluster.until("membership converges", is_converged).await;
     }
 
     #[tokio::test(start_paused = true)]
@@ -456,11 +460,8 @@ mod tests {
         let mut cluster = TestCluster::start(3).await.unwrap();
         cluster.crash(0);
         cluster[1].broadcast("routes", "web", "backend-3").unwrap();
-        cluster
-            .until("its death is known", |nodes| {
-                nodes[1].is_dead(&nodes[0].node_id())
-            })
-            .await;
+        let is_dead = |nodes: &[Cluster]| nodes[1].is_dead(&nodes[0].node_id());
+        cluster.until("node 0 is declared dead", is_dead).await;
 
         cluster.restart(0).await.unwrap();
         let synced = cluster[0].wait_synced(CONDITION_TIMEOUT).await.unwrap();

@@ -74,7 +74,8 @@ impl Cluster {
         channel: &str,
         message: impl Into<Bytes>,
     ) -> Result<(), Error> {
-        self.deliver(to, channel, false, message.into(), SEND_TIMEOUT)
+        let message = message.into();
+        self.deliver(to, channel, false, message, SEND_TIMEOUT)
             .await?;
         Ok(())
     }
@@ -120,8 +121,8 @@ impl Cluster {
         message: impl Into<Bytes>,
         timeout: Duration,
     ) -> Result<Bytes, Error> {
-        self.deliver(to, channel, true, message.into(), timeout)
-            .await
+        let message = message.into();
+        self.deliver(to, channel, true, message, timeout).await
     }
 
     /// Serialises a value, and sends it to an [`on_value`](Self::on_value) handler as
@@ -193,6 +194,7 @@ impl Cluster {
             let handler = Arc::clone(&handler);
             Box::pin(async move { handler(from, bytes).await.map(Into::into) })
         });
+
         self.driver().handle_channel(channel, boxed_handler)
     }
 

@@ -86,6 +86,7 @@ impl Diagnosis {
             seeds,
             ..
         } = checked;
+
         if !is_fully_parsed {
             // A key that is reported as missing may be the misspelt one.
             setting_errors.retain(|error| error.value != "none");
@@ -247,12 +248,10 @@ fn diagnose_issuers(
         return;
     };
 
-    if identity.not_after() < clock::wall_now() && !config.has_valid_token() {
-        errors.push(config_error(
-            "tls.cert",
-            &cert.display().to_string(),
-            &refusal,
-        ));
+    let has_expired = identity.not_after() < clock::wall_now();
+    if has_expired && !config.has_valid_token() {
+        let cert = cert.display().to_string();
+        errors.push(config_error("tls.cert", &cert, &refusal));
     } else {
         warnings.push(refusal.to_string());
     }
@@ -297,7 +296,7 @@ fn state_dir_warning(dir: &Path) -> Option<String> {
     ))
 }
 
-/// Creates an empty file with a new name beside `probe`, and removes it.
+/// Creates an empty file with a new name beside `path`, and removes it.
 fn try_writing(path: &Path) -> std::io::Result<()> {
     Replacement::without_inheriting(path, 0o600).map(drop)
 }
@@ -393,7 +392,8 @@ fn seed_route_warning(seed: &str, bind_address: IpAddr) -> Option<String> {
     Some(format!("seeds = {}: {}", display::quoted(seed), last.text))
 }
 
-/// Warns if `advertise-address` gives a loopback, unless the cluster is meant for one host.
+/// Warns if `advertise-address` resolves to a loopback address, unless the cluster is meant for one
+/// host.
 fn loopback_warning(config: &Config, advertise: Advertise, seeds: Vec<Seed>) -> Option<String> {
     let bind_address = config.bind_address;
 
@@ -411,11 +411,8 @@ fn loopback_warning(config: &Config, advertise: Advertise, seeds: Vec<Seed>) -> 
         sender.send(loopback)
     });
 
-    let configured_address = config.advertise_address.as_deref()?;
-    let setting = format!(
-        "advertise-address = {}",
-        display::quoted(configured_address)
-    );
+    let address = config.advertise_address.as_deref()?;
+    let setting = format!("advertise-address = {}", display::quoted(address));
     let Ok(loopback) = result.recv_timeout(RESOLVE_TIMEOUT) else {
         return Some(format!(
             "{setting}: it was not checked, since DNS does not answer"
@@ -443,6 +440,7 @@ fn unintended_loopback(
             (ip, name == "localhost")
         }
     };
+
     if !is_loopback(ip) {
         return None;
     }
@@ -504,6 +502,6 @@ mod tests {
         assert_eq!(state_dir_warning(dir.path()), None);
         assert_eq!(std::fs::read_to_string(&target).unwrap(), "kept");
         let file_count = std::fs::read_dir(dir.path()).unwrap().count();
-        assert_eq!(file_count, 2, "nothing else is left");
+        assert_eq!(file_count, 2, "the check removes its temporary file");
     }
 }

@@ -1,5 +1,5 @@
 //! Detects calls that name a type with the wrong kind, shared or per-node. A plain name always
-//! means a shared type, so it misses a per-node one.
+//! means a shared type, so a call with it misses the records of a per-node type.
 //!
 //! Released applications may use one name for both kinds. So a call fails only if it clearly means
 //! the other kind, and is otherwise logged.
@@ -9,7 +9,7 @@ use crate::util::{clock, sync::lock};
 use crate::{Error, StateType};
 
 impl Cluster {
-    /// The type that this node's provider or map of that name has.
+    /// The type of this node's provider or map with that name.
     pub(crate) fn declared_type(&self, name: &str) -> Option<StateType> {
         self.driver()
             .provided_type(name)

@@ -57,11 +57,8 @@ impl Cluster {
     /// Returns whether a node has been declared dead. A node that left is not dead.
     #[must_use]
     pub fn is_dead(&self, node: &NodeId) -> bool {
-        self.read(|protocol| {
-            protocol
-                .node(node)
-                .is_some_and(|node| node.status == NodeStatus::Dead)
-        })
+        let status = self.read(|core| core.node(node).map(|info| info.status));
+        status == Some(NodeStatus::Dead)
     }
 
     fn has_status(&self, node: &NodeId, status: NodeStatus) -> bool {

@@ -1,6 +1,6 @@
 //! The methods of `Cluster` for roles: which nodes may give orders, and what blocks enforcement.
 
-use crate::{Cluster, Error, NodeId, RolesStatus, StateType};
+use crate::{Cluster, Error, NodeId, RolesStatus, StateType, driver::Core};
 
 /// # Roles
 impl Cluster {
@@ -21,7 +21,7 @@ impl Cluster {
     /// ```
     pub fn roles(&self) -> Result<RolesStatus, Error> {
         self.driver()
-            .command(crate::driver::Core::collect_roles_status)
+            .command(Core::collect_roles_status)
             .ok_or(Error::NotRunning)
     }
 

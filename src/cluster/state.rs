@@ -323,8 +323,8 @@ impl Cluster {
 
             if !record.deleted {
                 self.check_kind(&record.state_type)?;
-                self.driver()
-                    .check_for_table(&record.state_type, &record.key, &record.value)?;
+                let driver = self.driver();
+                driver.check_for_table(&record.state_type, &record.key, &record.value)?;
             }
         }
 
@@ -372,10 +372,12 @@ impl Cluster {
             if !drain_key::is_order_for(key, &order.key) {
                 continue;
             }
+
             if let Some(removed) = self.remove_checked(&state_type, &order.key) {
                 last_removed = Some(removed);
             }
         }
+
         Ok(last_removed)
     }
 
@@ -460,8 +462,8 @@ impl Cluster {
     ///
     /// While 1,024 changes wait, further ones are merged by key. A slow reader then skips versions,
     /// but still gets the newest state of each key, removals included. Once it has caught up,
-    /// `Lagged` says how many changes it has skipped. Its copy is right at that point, so it should
-    /// just read on. A stream that nobody reads can grow to a copy of the type.
+    /// `Lagged` says how many changes it has skipped. Its copy is correct at that point, so it
+    /// should just read on. A stream that nobody reads can grow to a copy of the type.
     ///
     /// The stream lasts across restarts, and ends when the last handle is dropped. Each restart
     /// yields all records again, and after its sync a `Removed` for each record that has vanished
@@ -579,6 +581,7 @@ impl Cluster {
                 key: config_key,
             });
         }
+
         limits::check_key(key)
     }
 }

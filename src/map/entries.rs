@@ -15,7 +15,7 @@ use crate::util::sync::{call_user_code, lock};
 use crate::{Error, NodeId, Value, util::small_map::SmallMap};
 
 /// The number of keys that a new stream lists in one step. The stream lists the others as it is
-/// read, so that it never holds up a writer.
+/// read, so that it never blocks a writer for long.
 const LIST_BATCH_LEN: usize = 1_024;
 
 /// A value of the application's type.
@@ -185,8 +185,8 @@ impl<V> MapEntries<V> {
         self.update_unreadable_count(row.is_unreadable(), is_unreadable);
 
         for stream in streams.by_id.values_mut() {
-            let is_listed =
-                stream.next_shard == SHARDS || self.rows.shard_of(key) < stream.next_shard;
+            let has_listed_all = stream.next_shard == SHARDS;
+            let is_listed = has_listed_all || self.rows.shard_of(key) < stream.next_shard;
             if is_listed && (was_present || is_present) {
                 stream.on_change(key, was_present, is_present);
             }
@@ -270,8 +270,8 @@ impl StreamBacklog {
 
     fn list_keys<V>(&mut self, rows: &Rows<V>) {
         while self.next_shard < SHARDS && self.initial_keys.len() < LIST_BATCH_LEN {
-            self.initial_keys
-                .extend(rows.keys_in(self.next_shard, u64::MAX));
+            let keys = rows.keys_in(self.next_shard, u64::MAX);
+            self.initial_keys.extend(keys);
             self.next_shard += 1;
         }
     }

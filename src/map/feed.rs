@@ -1,9 +1,9 @@
 //! Runs a *feed*: the background work that keeps a *follower*, a table or a node's maps, up to date
 //! with the store.
 //!
-//! A feed has a thread, so that its follower needs no runtime; it begins with the cluster's first
-//! `start`. In tests on paused time it is a task instead, because paused time would advance without
-//! waiting for a thread.
+//! A feed runs on a thread, so that its follower needs no runtime. The thread begins with the
+//! cluster's first `start`. In tests on paused time the feed is a task instead, because paused time
+//! would advance without waiting for a thread.
 
 use std::sync::atomic::{AtomicBool, Ordering::SeqCst};
 use std::sync::{Arc, OnceLock, Weak};
@@ -92,6 +92,7 @@ impl FeedLink {
         if let Some(job_id) = job_id {
             self.job_id.get_or_init(|| job_id);
         }
+
         Ok(())
     }
 

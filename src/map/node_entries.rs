@@ -55,10 +55,11 @@ impl<T> Writers<T> {
 
         for node in self.rows.keys() {
             if min_visible_epoch(&members, node) != min_visible_epoch(&self.members, node) {
-                self.refresh_cursors
-                    .insert(node.clone(), SmolStr::default());
+                let cursor = SmolStr::default();
+                self.refresh_cursors.insert(node.clone(), cursor);
             }
         }
+
         self.members = members;
     }
 
@@ -81,6 +82,7 @@ impl<T: Send + Sync + 'static> NodeEntries<T> {
             members,
             refresh_cursors: SmallMap::new(),
         };
+
         Self {
             visible: Arc::default(),
             no_values: Arc::default(),
@@ -99,8 +101,9 @@ impl<T: Send + Sync + 'static> NodeEntries<T> {
     ) {
         let is_visible = stored.epoch >= min_visible_epoch(members, node);
         let is_counted_unreadable = is_visible && stored.row.is_unreadable();
+        let was_counted_unreadable = stored.is_counted_unreadable;
         self.visible
-            .update_unreadable_count(stored.is_counted_unreadable, is_counted_unreadable);
+            .update_unreadable_count(was_counted_unreadable, is_counted_unreadable);
         stored.is_counted_unreadable = is_counted_unreadable;
 
         let value = if is_visible {
@@ -155,6 +158,7 @@ impl<T: Send + Sync + 'static> NodeEntries<T> {
         for key in outdated_keys {
             writers.remove(&node, &key);
         }
+
         Some(dropped_values)
     }
 
@@ -184,11 +188,12 @@ impl<T: DeserializeOwned + Send + Sync + 'static> TypedEntries for NodeEntries<T
         writers.update_members();
 
         let rows = writers.rows.entry(node.clone()).or_default();
-        let stored = rows.entry(key.into()).or_insert(NodeRow {
+        let vacant_row = NodeRow {
             row: MapRow::empty(0),
             epoch,
             is_counted_unreadable: false,
-        });
+        };
+        let stored = rows.entry(key.into()).or_insert(vacant_row);
 
         if row.sequence >= stored.row.sequence {
             stored.epoch = epoch;

@@ -46,14 +46,14 @@ impl OpenMaps {
         let replica = self.find_or_add(driver, id, &|| Arc::new(new_entries()))?;
         replica.fill(driver);
 
-        let entries: Arc<dyn Any + Send + Sync> = replica.entries().clone();
-        let entries = entries
+        let erased: Arc<dyn Any + Send + Sync> = replica.entries().clone();
+        let entries = erased
             .downcast()
             .expect("a map is listed under the type of its entries");
         Ok((replica, entries))
     }
 
-    /// The type of the map with this name, if that is in use.
+    /// The type of the map with this name, if that map is in use.
     pub(crate) fn type_by_name(&self, name: &str) -> Option<StateType> {
         let maps = read(&self.replicas);
         for ((state_type, _), map) in maps.iter() {
@@ -76,9 +76,9 @@ impl OpenMaps {
         }
 
         let state_type = id.0.clone();
-        driver
-            .read_core(|core| check_kind(core, &state_type))
-            .transpose()?;
+        let kind_check = driver.read_core(|core| check_kind(core, &state_type));
+        kind_check.transpose()?;
+
         let link = self.start_thread(driver)?;
 
         let mut replicas = write(&self.replicas);
@@ -89,7 +89,8 @@ impl OpenMaps {
         });
         let handle = ReplicaHandle::new(&map.replica);
 
-        // The thread does this too, but a node that was never started has none.
+        // The maps' thread closes idle maps too, but a node that was never started has no such
+        // thread.
         close_idle(driver, &mut replicas);
         Ok(handle)
     }
@@ -146,7 +147,7 @@ fn close_idle(driver: &Driver, replicas: &mut Replicas) {
     });
 }
 
-/// Serves the maps in turn, until none has work.
+/// Runs the background work of each map in turn, until no map has work that is due.
 fn run_maps(
     link: &FeedLink,
     open_maps: &RwLock<Replicas>,
@@ -179,7 +180,8 @@ fn run_maps(
         }
 
         let delay = next_deadline.map(|deadline| deadline.saturating_sub(link.now()));
-        if delay.is_none_or(|delay| !delay.is_zero()) {
+        let has_due_work = delay.is_some_and(|delay| delay.is_zero());
+        if !has_due_work {
             return ControlFlow::Continue(delay);
         }
     }

@@ -151,8 +151,8 @@ impl<T: Serialize + DeserializeOwned + Send + Sync + 'static> NodeMap<T> {
         driver: &Arc<Driver>,
         state_type: StateType,
     ) -> Result<Self, Error> {
-        let (replica, entries) =
-            maps.open(driver, state_type, || NodeEntries::new(driver.members()))?;
+        let new_entries = || NodeEntries::new(driver.members());
+        let (replica, entries) = maps.open(driver, state_type, new_entries)?;
         Ok(Self { replica, entries })
     }
 }

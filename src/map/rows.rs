@@ -15,9 +15,10 @@ use crate::util::sync::{read, write};
 pub(super) struct MapRow<V: ?Sized> {
     /// The sequence number of the change that created this row. The higher number wins.
     pub(super) sequence: u64,
-    /// Identifies the write, so that reading it again is no change. `None` for a removal.
+    /// Identifies the write, so that reading it again does not count as a change. `None` for a
+    /// removal.
     pub(super) hash: Option<NonZeroU64>,
-    /// `None` also if the value does not decode.
+    /// The decoded value. `None` for a removal, and for a value that does not decode.
     pub(super) value: Option<Arc<V>>,
     /// The time at which the store will expire the record.
     pub(super) expiry: Expiry,
@@ -80,7 +81,7 @@ impl<V: ?Sized> MapRow<V> {
         true
     }
 
-    /// Whether the change leaves a row.
+    /// Whether the map must keep this row after it has applied the change.
     pub(super) fn leaves_row(&self, source: RowSource) -> bool {
         self.hash.is_some() || source == RowSource::Application
     }
@@ -192,10 +193,8 @@ impl<V> Rows<V> {
             return (false, Expiry::NEVER);
         };
 
-        (
-            row.value.is_some(),
-            shard.expiries.get(row.head_index as usize),
-        )
+        let expiry = shard.expiries.get(row.head_index as usize);
+        (row.value.is_some(), expiry)
     }
 
     /// Applies `MapRow::swap_if_later` to the row of a key.
@@ -236,7 +235,7 @@ impl<V> Rows<V> {
         let mut entries = BTreeMap::new();
         for shard in self.0.all() {
             // The rows are sorted after the lock is released, because a writer that waits for the
-            // lock holds up the readers.
+            // lock blocks the readers.
             let rows = read(shard).clone_entries();
             entries.extend(rows.into_iter().map(|(key, value)| (key.into(), value)));
         }
@@ -244,11 +243,8 @@ impl<V> Rows<V> {
     }
 
     pub(super) fn len(&self) -> usize {
-        self.0
-            .all()
-            .iter()
-            .map(|shard| read(shard).value_count)
-            .sum()
+        let shards = self.0.all();
+        shards.iter().map(|shard| read(shard).value_count).sum()
     }
 
     pub(super) fn shard_of(&self, key: &str) -> usize {
@@ -269,7 +265,7 @@ impl<V> Rows<V> {
 
 #[expect(
     clippy::cast_possible_truncation,
-    reason = "half a hash is meant, and no shard has 2^32 rows"
+    reason = "the hash is truncated on purpose, and no shard has 2^32 rows"
 )]
 impl<V> RowShard<V> {
     #[inline]
@@ -352,10 +348,12 @@ impl<V> RowShard<V> {
         }
 
         if len < self.heads.capacity() / 8 {
-            self.heads.shrink_to(2 * len);
-            self.expiries.0.shrink_to(2 * len);
-            self.index
-                .shrink_to(2 * len, |indexed| table_hash(indexed.short_hash));
+            let capacity = 2 * len;
+            self.heads.shrink_to(capacity);
+            self.expiries.0.shrink_to(capacity);
+
+            let rehash = |indexed: &IndexedValue<V>| table_hash(indexed.short_hash);
+            self.index.shrink_to(capacity, rehash);
         }
     }
 }

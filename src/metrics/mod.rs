@@ -199,8 +199,14 @@ impl Meter {
     ) {
         let direction = if is_outbound { "outbound" } else { "inbound" };
         let node_id = self.node_id.clone();
-        histogram!(HANDSHAKE, "node_id" => node_id, "direction" => direction, "result" => result)
-            .record(elapsed);
+
+        let histogram = histogram!(
+            HANDSHAKE,
+            "node_id" => node_id,
+            "direction" => direction,
+            "result" => result,
+        );
+        histogram.record(elapsed);
     }
 }
 

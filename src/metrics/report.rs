@@ -48,7 +48,7 @@ const PROVIDER_COUNTERS: [(&str, &str, ProviderCounter); 6] = [
 pub(crate) struct Reporter {
     node_id: String,
     counters: SmallMap<Series, u64>,
-    /// Whether each gauge was set in this update; the others fall to zero.
+    /// Whether each gauge was set in this update. The other gauges are reset to zero.
     gauges: SmallMap<Series, bool>,
     zones: LabelValues,
     types: LabelValues,

@@ -61,18 +61,7 @@ fn distinct_stats() -> (Stats, GaugeValues) {
             counters: ProtoCounters::numbered(&mut next),
         },
         config: Config::default(),
-        providers: BTreeMap::from([(
-            "health".into(),
-            ProviderStats {
-                calls: next().into(),
-                applied: next().into(),
-                conflicts: next().into(),
-                rejected: next().into(),
-                panics: next().into(),
-                quarantined: next().into(),
-                pending: next() as usize,
-            },
-        )]),
+        providers: BTreeMap::from([("health".into(), distinct_provider_stats(&mut next))]),
         identity,
         net: NetStats::numbered(&mut next),
         subscriber_panics: next().into(),
@@ -99,6 +88,18 @@ fn distinct_stats() -> (Stats, GaugeValues) {
     };
 
     (stats, gauges)
+}
+
+fn distinct_provider_stats(next: &mut impl FnMut() -> u32) -> ProviderStats {
+    ProviderStats {
+        calls: next().into(),
+        applied: next().into(),
+        conflicts: next().into(),
+        rejected: next().into(),
+        panics: next().into(),
+        quarantined: next().into(),
+        pending: next() as usize,
+    }
 }
 
 /// Collects every number outside the configuration, by its JSON path.
@@ -131,12 +132,12 @@ fn reported_values(snapshotter: &Snapshotter) -> BTreeMap<String, u64> {
     for (key, _, description, value) in snapshotter.snapshot().into_vec() {
         assert!(description.is_some(), "{key:?} is not described");
 
+        let key = key.key();
         let labels: Vec<_> = key
-            .key()
             .labels()
             .map(|label| format!("{}={}", label.key(), label.value()))
             .collect();
-        let series = format!("{}{{{}}}", key.key().name(), labels.join(","));
+        let series = format!("{}{{{}}}", key.name(), labels.join(","));
 
         let value = match value {
             DebugValue::Counter(count) => count,
@@ -155,9 +156,8 @@ fn every_number_of_stats_is_reported() {
     let (stats, gauges) = distinct_stats();
 
     metrics::with_local_recorder(&recorder, || reporter.update(&stats, &gauges));
-    let actual: BTreeSet<_> = reported_values(&recorder.snapshotter())
-        .into_values()
-        .collect();
+    let values = reported_values(&recorder.snapshotter());
+    let actual: BTreeSet<_> = values.into_values().collect();
 
     let mut expected = BTreeMap::new();
     collect_numbers(&serde_json::to_value(&stats).unwrap(), "", &mut expected);
@@ -326,7 +326,10 @@ fn render_tables() -> String {
 
     let descriptions = recorder.0.into_inner().unwrap();
     for name in STABLE_COUNTERS {
-        assert!(descriptions.contains_key(name), "{name} is promised");
+        assert!(
+            descriptions.contains_key(name),
+            "the stable counter {name} is missing"
+        );
     }
 
     let mut table = String::new();

@@ -284,7 +284,7 @@ pub enum Error {
         /// The maximum number of bytes that may be queued.
         limit: usize,
     },
-    /// The node runs as many confirmations as it may. The call's write, if it has one, is stored
+    /// The limit on concurrent confirmations is reached. The call's write, if it has one, is stored
     /// and spreads like any other.
     #[error(
         "{limit} confirmations are running, which is the limit; any write of this call is stored and spreads, but is not confirmed; wait for earlier calls to return, and try again"

@@ -155,11 +155,10 @@ impl Grants {
         match word.strip_prefix(WRITES) {
             Some(type_name) => Self::writes(type_name),
             None if word == OPERATOR => Ok(Self::operator()),
-            None => Err(invalid_grant(
-                word,
-                "it is unknown",
-                "use operator, or writes:TYPE",
-            )),
+            None => {
+                let remedy = "use operator, or writes:TYPE";
+                Err(invalid_grant(word, "it is unknown", remedy))
+            }
         }
     }
 }

@@ -212,9 +212,8 @@ impl<'a> IntoIterator for &'a Membership {
 
 impl fmt::Debug for Membership {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.debug_map()
-            .entries(self.iter().map(|member| (&member.node_id, member.status)))
-            .finish()
+        let statuses = self.iter().map(|member| (&member.node_id, member.status));
+        f.debug_map().entries(statuses).finish()
     }
 }
 

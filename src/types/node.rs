@@ -251,7 +251,7 @@ pub struct LastProbe {
 #[serde(rename_all = "lowercase")]
 #[non_exhaustive]
 pub enum ClusterView {
-    /// At least half of the members are reachable. Members that are known to have gone do not
+    /// At least half of the members are reachable. Members that are known to have departed do not
     /// count.
     #[default]
     Connected,

@@ -117,7 +117,7 @@ pub trait StateProvider: Send + Sync + 'static {
     /// Keep each record's version and timestamp when you store it. An
     /// [old record](crate::Cluster::broadcast_many) that was deleted while this node was off is
     /// then not written again, and the provider receives its removal. A node that finds no peer
-    /// founds a cluster and writes all old records, so give each node another as a seed.
+    /// bootstraps a cluster and writes all old records, so give each node another as a seed.
     fn sync_state(&self) -> Vec<SyncableState>;
 
     /// Returns the version of each of this node's keys. It is called before each push-pull. While

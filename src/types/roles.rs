@@ -135,8 +135,9 @@ impl RolesStatus {
 
         let live_without_roles = self.ids_where(|member| member.is_live && !has_roles_on(member));
         let dead_without_roles = self.ids_where(|member| !member.is_live && !has_roles_on(member));
-        let with_other_types = self
-            .ids_where(|member| has_roles_on(member) && Some(&member.guard_types) != local_types);
+        let has_other_types = |member: &MemberRole| Some(&member.guard_types) != local_types;
+        let with_other_types =
+            self.ids_where(|member| has_roles_on(member) && has_other_types(member));
         let with_orphans = self.ids_where(|member| member.is_live && member.orphans > 0);
 
         let by_member = [

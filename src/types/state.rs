@@ -3,6 +3,7 @@
 
 use std::{
     any::type_name,
+    collections::{BTreeMap, BTreeSet},
     fmt,
     sync::Arc,
     time::{Duration, SystemTime},
@@ -326,9 +327,12 @@ impl Value {
             return Err(error);
         }
 
-        result.map_err(|source| Error::Encode {
-            source: source.into(),
-        })?;
+        if let Err(source) = result {
+            return Err(Error::Encode {
+                source: source.into(),
+            });
+        }
+
         Self::from_bytes(writer.into_bytes())
     }
 
@@ -393,9 +397,7 @@ impl Value {
                 .or_else(|first_error| Self::deserialize_readable(&self.0).map_err(|_| first_error))
         };
 
-        decoded.map_err(|source| Error::Decode {
-            source: source.into(),
-        })
+        decoded.map_err(decode_error)
     }
 
     /// Whether this is a byte string that contains another value. Releases up to 0.1.1 wrap a
@@ -408,9 +410,7 @@ impl Value {
     /// Decodes a type whose compact and human-readable forms are equal, as those of all built-in
     /// records are. `decode` would compile a second decoder for it.
     pub(crate) fn decode_compact<T: DeserializeOwned>(&self) -> Result<T, Error> {
-        rmp_serde::from_slice(&self.0).map_err(|source| Error::Decode {
-            source: source.into(),
-        })
+        rmp_serde::from_slice(&self.0).map_err(decode_error)
     }
 
     /// Like `decode`, but tries the human-readable forms first.
@@ -421,9 +421,7 @@ impl Value {
 
         let decoded = Self::deserialize_readable(bytes)
             .or_else(|first_error| rmp_serde::from_slice(bytes).map_err(|_| first_error));
-        decoded.map_err(|source| Error::Decode {
-            source: source.into(),
-        })
+        decoded.map_err(decode_error)
     }
 
     fn deserialize_readable<T: DeserializeOwned>(
@@ -437,6 +435,12 @@ impl Value {
     #[must_use]
     pub fn as_bytes(&self) -> &[u8] {
         &self.0
+    }
+}
+
+fn decode_error(source: rmp_serde::decode::Error) -> Error {
+    Error::Decode {
+        source: source.into(),
     }
 }
 
@@ -614,8 +618,8 @@ pub enum StateChange {
         old: SyncableState,
     },
     /// The reader was too slow for every change, and got only the newest change of some keys. A
-    /// copy that it keeps is right, so it should read on. A reader that starts a new watch instead
-    /// must clear its copy first.
+    /// copy that it keeps is still correct, so it should read on. A reader that starts a new watch
+    /// instead must clear its copy first.
     Lagged {
         /// The number of skipped changes.
         missed: u64,
@@ -644,10 +648,10 @@ impl StateChange {
 )]
 pub struct Spread {
     /// The alive nodes that confirmed the record, this node included.
-    pub reached: std::collections::BTreeSet<NodeId>,
+    pub reached: BTreeSet<NodeId>,
     /// The alive nodes that did not confirm it in time. The set includes this node while it does
     /// not know its peers yet.
-    pub missing: std::collections::BTreeSet<NodeId>,
+    pub missing: BTreeSet<NodeId>,
 }
 
 /// The nodes' answers on whether they have a record. See [`holders`](crate::Cluster::holders).
@@ -655,17 +659,17 @@ pub struct Spread {
 #[non_exhaustive]
 pub struct Holders {
     /// The alive nodes that confirmed the record.
-    pub confirmed: std::collections::BTreeSet<NodeId>,
+    pub confirmed: BTreeSet<NodeId>,
     /// The nodes that answered that they do not have it yet.
-    pub lacking: std::collections::BTreeSet<NodeId>,
+    pub lacking: BTreeSet<NodeId>,
     /// The nodes that did not answer or could not be asked, and may have it. A node of an older
     /// version does not answer while it is missing the record. The set includes this node while it
     /// does not know its peers yet, since it may have the only copy.
-    pub silent: std::collections::BTreeSet<NodeId>,
+    pub silent: BTreeSet<NodeId>,
     /// The nodes in `confirmed` that this node cannot reach, each with the member that passed its
     /// answer on. Such an answer is only as trustworthy as that member.
     #[serde(default)]
-    pub second_hand: std::collections::BTreeMap<NodeId, NodeId>,
+    pub second_hand: BTreeMap<NodeId, NodeId>,
 }
 
 impl From<Holders> for Spread {

@@ -1,7 +1,7 @@
 //! Applies a map's queue, one input after the other.
 //!
-//! Only the maps' thread and the opening of a map do this. It runs the application's decoder, which
-//! must never delay the task that answers pings.
+//! Only the maps' thread and the opening of a map apply the queue. Applying it runs the
+//! application's decoder, which must never delay the task that answers pings.
 
 use std::sync::Arc;
 use std::sync::atomic::Ordering::SeqCst;
@@ -18,7 +18,8 @@ use crate::util::sync::{call_user_code, lock, try_lock};
 use crate::util::{clock, log_backoff::LogBackoff};
 
 /// How long a restarted node shows the entries of its previous run while it waits for the sync.
-/// Tables wait as long.
+/// How long a restarted node shows the entries of its previous run while it waits for the sync. The
+/// tables of `lb` use the same timeout.
 const SYNC_TIMEOUT: Duration = Duration::from_secs(60);
 /// The maximum number of records that a map applies in one pass, whether they came in one batch or
 /// in many. All other maps wait while these are decoded.
@@ -33,7 +34,7 @@ pub(super) struct QueueProgress {
     unfinished: Option<PartialBatch>,
     /// The sequence number at which the current read of the store started.
     reading_since: Option<u64>,
-    /// Whether changes were dropped since then, so that another read must follow.
+    /// Whether changes were dropped since that read started, so that another read must follow.
     has_lagged: bool,
     /// Set from a restart until the sync.
     previous_run: Option<PreviousRun>,
@@ -79,7 +80,7 @@ impl MapReader for Replica {
 }
 
 impl Replica {
-    /// Reads the store on this thread, unless the map has done so.
+    /// Reads the store on this thread, unless the map has read it before.
     pub(in crate::map) fn fill(&self, driver: &Driver) {
         if self.is_filled.load(SeqCst) {
             return;
@@ -146,6 +147,7 @@ impl Replica {
             let Some((sequence, input)) = self.queue.pop() else {
                 return false;
             };
+
             if !matches!(input, MapInput::Changes(_)) {
                 budget -= 1;
             }
@@ -173,7 +175,7 @@ impl Replica {
             MapInput::PageEnd(Some(next)) => self.read_page(driver, progress, next),
             MapInput::PageEnd(None) => self.on_last_page(progress),
             MapInput::NewStore if self.state_type.is_per_node() => {
-                self.entries.drop_rows_below(sequence)
+                self.entries.drop_rows_below(sequence);
             }
             MapInput::NewStore => {
                 progress.previous_run = Some(PreviousRun {
@@ -184,7 +186,7 @@ impl Replica {
             MapInput::Synced => self.drop_previous_run(progress),
             MapInput::Members => self.entries.refresh_members(),
             MapInput::Barrier(barrier) if progress.has_lagged => {
-                progress.next_barriers.push(barrier)
+                progress.next_barriers.push(barrier);
             }
             MapInput::Barrier(barrier) if progress.reading_since.is_some() => {
                 progress.barriers.push(barrier);
@@ -236,13 +238,13 @@ impl Replica {
 
         match progress.reading_since {
             Some(start_sequence) => {
-                progress.reading_since = Some(start_sequence.max(run.end_sequence))
+                progress.reading_since = Some(start_sequence.max(run.end_sequence));
             }
             None => self.entries.drop_rows_below(run.end_sequence),
         }
     }
 
-    /// Applies the next records of a batch, `max` at most, and returns their number. The rest of
+    /// Applies up to `max_count` further records of a batch, and returns their number. The rest of
     /// the batch is left in `progress`.
     fn apply(&self, progress: &mut QueueProgress, batch: PartialBatch, max_count: usize) -> usize {
         let len = batch.queued.batch.records.len();
@@ -273,6 +275,7 @@ impl Replica {
         if let Some(key) = unreadable_key {
             self.warn_unreadable(progress, key);
         }
+
         if end < len {
             progress.unfinished = Some(PartialBatch {
                 applied: end,
@@ -311,8 +314,10 @@ impl Replica {
 
     /// Runs the application's decoder. Returns `None` if it fails or panics.
     fn decode_value(&self, value: &[u8]) -> Option<AnyEntry> {
-        let decode = || self.entries.decode(value).ok();
-        call_user_code("the decoder of a map's values", decode).flatten()
+        let decoded = call_user_code("the decoder of a map's values", || {
+            self.entries.decode(value).ok()
+        });
+        decoded.flatten()
     }
 
     /// Warns of an unreadable entry. The decoder's error is left out, because it quotes the value.

@@ -1,9 +1,9 @@
 //! Keeps a map's decoded entries equal to the store. `inputs` applies the map's queue, and `writes`
 //! the application's writes.
 //!
-//! Lock order: `progress`, `local_writes`, then the core's lock or those of the entries. The
-//! application's `Serialize`, `Deserialize` and `Drop` run under none of them but `progress`, for
-//! which only the opening of the map waits.
+//! Lock order: `progress`, `local_writes`, then the core's lock or those of the entries. Of these
+//! locks, only `progress` may be held while the application's `Serialize`, `Deserialize` or `Drop`
+//! runs. Only the opening of the map waits for that lock.
 
 mod handle;
 mod inputs;
@@ -77,8 +77,8 @@ impl Replica {
         &self.entries
     }
 
-    /// Whether the application has a handle, or the entries depend on the map: it renews them, or
-    /// has their only copy.
+    /// Whether the application has a handle, or the entries depend on the map. They do if the map
+    /// renews their leases, or has their only copy.
     pub(super) fn is_in_use(&self) -> bool {
         if self.handles.is_nonzero() || self.state_type.is_per_node() {
             return true;
@@ -100,7 +100,7 @@ impl Replica {
 
     /// Returns the hash that identifies a write.
     fn write_hash(&self, version: u64, value: &[u8]) -> NonZeroU64 {
-        // The renewal of a per-node record has a new version, and is no change.
+        // The renewal of a per-node record has a new version, but must not count as a change.
         let version = if self.state_type.is_per_node() {
             0
         } else {

@@ -161,12 +161,11 @@ impl Replica {
         }
 
         let result = driver.command(|core, now| {
-            let Some(write) = core
-                .as_store()
-                .prolongation(&self.state_type, key, ttl, now)
-            else {
+            let store = core.as_store();
+            let Some(write) = store.prolongation(&self.state_type, key, ttl, now) else {
                 return Ok(());
             };
+
             core.as_store().check_backlog(SendLane::State)?;
 
             let options = Options {
@@ -207,9 +206,8 @@ impl Replica {
     ) -> Result<(LocalWrite, u64), Error> {
         let result = driver.command(|core, now| {
             check_kind(core, &self.state_type)?;
-            let (record, sequence) = self
-                .queue
-                .without_echo(|| core.broadcast(&self.state_type, key, value, options, now));
+            let broadcast = || core.broadcast(&self.state_type, key, value, options, now);
+            let (record, sequence) = self.queue.without_echo(broadcast);
             let SyncableState { value, version, .. } = record?;
 
             let write = LocalWrite {
@@ -226,9 +224,9 @@ impl Replica {
     fn erase(&self, driver: &Driver, key: &str) -> Result<u64, Error> {
         let result = driver.command(|core, now| {
             check_kind(core, &self.state_type)?;
-            let (result, sequence) = self
-                .queue
-                .without_echo(|| core.erase(&self.state_type, key, now));
+
+            let erase = || core.erase(&self.state_type, key, now);
+            let (result, sequence) = self.queue.without_echo(erase);
             result.map(|()| sequence)
         });
         result.ok_or(Error::NotRunning)?
@@ -321,7 +319,7 @@ impl Replica {
     }
 }
 
-/// Entries without a cluster.
+/// The methods for entries that were written without a cluster.
 impl Replica {
     /// Drops the local entries that have expired. Reads call this too, since a node that is never
     /// started has no feed.

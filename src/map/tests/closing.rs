@@ -10,7 +10,7 @@ use crate::testing::TestCluster;
 use crate::{Cluster, Config, Map};
 
 const MAP_COUNT: usize = 500;
-/// The bytes of 40 maps.
+/// The memory of 40 maps, in bytes.
 const BYTES_MAX: i64 = 1 << 20;
 
 fn open_many(node: &Cluster) -> impl Iterator<Item = Map<u32>> {

@@ -89,7 +89,9 @@ async fn an_entry_with_nothing_to_prolong_is_touched_while_the_core_is_locked() 
     sessions.insert_with("own", &1, options.clone()).unwrap();
     sessions.insert("permanent", &1).unwrap();
     remote.insert_with("remote", &1, options).unwrap();
-    nodes.until("it arrives", |_| sessions.len() == 3).await;
+    nodes
+        .until("all entries arrive", |_| sessions.len() == 3)
+        .await;
 
     let (sender, answers) = mpsc::channel();
     std::thread::scope(|scope| {
@@ -116,6 +118,7 @@ async fn a_record_that_is_being_decoded_does_not_replace_a_later_local_write() {
     impl From<u32> for Slow {
         fn from(number: u32) -> Self {
             if number == 1 {
+                // The test makes its local write between the two waits.
                 DECODING.wait();
                 DECODING.wait();
             }
@@ -150,7 +153,7 @@ async fn a_record_that_is_being_decoded_does_not_replace_a_later_local_write() {
 
     let shard = entries.rows().shard_of("k");
     let keys = entries.rows().keys_in(shard, u64::MAX);
-    assert!(keys.is_empty(), "the empty row has gone");
+    assert!(keys.is_empty(), "the empty row was dropped");
 }
 
 /// A node moves to a later epoch without a restart if its clock was set back, or a peer has forged
@@ -167,13 +170,13 @@ async fn a_node_that_changes_its_epoch_keeps_its_entries() {
         maps[0].insert(&user.to_string(), &()).unwrap();
     }
     nodes
-        .until("they are spread", |_| maps[1].len() == 3_000)
+        .until("the peer has all entries", |_| maps[1].len() == 3_000)
         .await;
 
     let epoch = nodes[0].local_node().epoch;
-    nodes[0]
-        .driver()
-        .command(|core, _| core.raise_epoch_for_records(&nodes[1].node_id(), epoch));
+    let peer_id = nodes[1].node_id();
+    let driver = nodes[0].driver();
+    driver.command(|core, _| core.raise_epoch_for_records(&peer_id, epoch));
     sleep(Duration::from_secs(10)).await;
 
     let members = nodes[1].members();

@@ -39,8 +39,10 @@ enum Step {
 /// Steps, each with its node and its first key.
 fn steps() -> impl Strategy<Value = Vec<(usize, u32, Step)>> {
     let keys = || prop_oneof![7 => 1..5_u32, 1 => Just(BURST_LEN)];
+    let insert = (keys(), proptest::option::of(0..20_u64))
+        .prop_map(|(keys, ttl)| Step::Insert { keys, ttl });
     let step = prop_oneof![
-        8 => (keys(), proptest::option::of(0..20_u64)).prop_map(|(keys, ttl)| Step::Insert { keys, ttl }),
+        8 => insert,
         4 => keys().prop_map(|keys| Step::Remove { keys }),
         3 => (0..50_u64).prop_map(|ttl| Step::Touch { ttl }),
         1 => Just(Step::WriteUnreadable),
@@ -140,7 +142,7 @@ impl Application {
         for change in take_ready(&mut self.watch, items) {
             match change {
                 StateChange::Put { new, .. } => {
-                    _ = self.watched_versions.insert(new.key, new.version)
+                    self.watched_versions.insert(new.key, new.version);
                 }
                 StateChange::Removed { old } | StateChange::Expired { old } => {
                     self.watched_versions.remove(&old.key);
@@ -196,8 +198,9 @@ fn visible_sessions(
     let mut online = BTreeMap::<String, Arc<Sessions>>::new();
     for record in node.states(&StateType::per_node("online")) {
         let session: Arc<Session> = record.value.decode().unwrap();
+        let (run, _) = *session;
         let is_member = node.members().get(&record.source_node).is_some();
-        if is_member && session.0 == runs[&record.source_node] {
+        if is_member && run == runs[&record.source_node] {
             let sessions = online.entry(record.key).or_default();
             Arc::make_mut(sessions).insert(record.source_node, session);
         }
@@ -229,9 +232,9 @@ fn write_at_random(node: &Cluster, seed: u64) {
             7 => app.insert(node, &private_key, (0, number), None),
             8 => app.read(10),
             _ => {
-                // The removal overtakes this in the queue.
-                node.broadcast("prices", private_key.clone(), &number)
-                    .unwrap();
+                // The removal overtakes this write, which is still in the map's queue.
+                let key = private_key.clone();
+                node.broadcast("prices", key, &number).unwrap();
                 app.remove(node, &private_key);
             }
         }
@@ -295,11 +298,8 @@ async fn run(steps: Vec<(usize, u32, Step)>) {
         }
     }
 
-    nodes
-        .until("all see all", |nodes| {
-            nodes.iter().all(|node| node.cluster_size() == NODES)
-        })
-        .await;
+    let is_converged = |nodes: &[Cluster]| nodes.iter().all(|node| node.cluster_size() == NODES);
+    nodes.until("membership converges", is_converged).await;
     sleep(Duration::from_secs(60)).await;
 
     for (app, node) in apps.iter_mut().zip(nodes.iter()) {

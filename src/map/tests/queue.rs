@@ -10,7 +10,7 @@ use super::{MapEntries, OpenMaps, paused_runtime, start_real_nodes};
 use crate::testing::TestCluster;
 use crate::{Cluster, Map, SyncableState, Value, WriteOptions};
 
-/// The number of keys is so large that one more handshake does not affect the result.
+/// Enough keys that the allocations of one more handshake do not affect the result.
 const KEYS: u32 = 15_000;
 const TIMEOUT: Duration = Duration::from_secs(60);
 
@@ -51,10 +51,10 @@ fn count_allocations(has_map: bool) -> [u64; 2] {
 
 #[test]
 fn a_map_adds_under_two_allocations_for_each_key() {
-    for (with_map, without_map) in count_allocations(true)
-        .into_iter()
-        .zip(count_allocations(false))
-    {
+    let counts_with_map = count_allocations(true);
+    let counts_without_map = count_allocations(false);
+
+    for (with_map, without_map) in counts_with_map.into_iter().zip(counts_without_map) {
         println!("{KEYS} keys take {with_map} allocations with a map, and {without_map} without");
         assert!(with_map < without_map + 2 * u64::from(KEYS));
     }
@@ -118,25 +118,19 @@ fn has_last_write(node: &Cluster, key: &str) -> bool {
 async fn a_pass_applies_as_many_records_of_one_batch_as_of_many_batches() {
     let nodes = TestCluster::start(1).await.unwrap();
     let node = &nodes[0];
+    let driver = node.driver();
     let maps = OpenMaps::default();
-    let [(single_batch, single_entries), (many_batches, many_entries)] =
-        ["one", "many"].map(|name| {
-            maps.open(node.driver(), name.into(), MapEntries::<u32>::default)
-                .unwrap()
-        });
+    let new_entries = MapEntries::<u32>::default;
+    let (single_batch, single_entries) = maps.open(driver, "one".into(), new_entries).unwrap();
+    let (many_batches, many_entries) = maps.open(driver, "many".into(), new_entries).unwrap();
 
     let mut batch = Vec::new();
     for number in 0..1_000_u32 {
         let key = number.to_string();
         let value = Value::encode(&number).unwrap();
         let version = node.next_version();
-        batch.push(SyncableState::new(
-            "one",
-            key,
-            value,
-            version,
-            node.node_id(),
-        ));
+        let record = SyncableState::new("one", key, value, version, node.node_id());
+        batch.push(record);
     }
     node.broadcast_many(batch).unwrap();
 
@@ -145,8 +139,8 @@ async fn a_pass_applies_as_many_records_of_one_batch_as_of_many_batches() {
     }
 
     for len in [256, 512, 768, 1_000] {
-        single_batch.run_once(node.driver());
-        many_batches.run_once(node.driver());
+        single_batch.run_once(driver);
+        many_batches.run_once(driver);
         assert_eq!(single_entries.rows().len(), len);
         assert_eq!(many_entries.rows().len(), len);
     }
