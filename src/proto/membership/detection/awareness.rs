@@ -57,15 +57,15 @@ mod tests {
 
     #[test]
     fn health_stays_within_its_bounds() {
-        let mut health = Awareness::default();
+        let mut awareness = Awareness::default();
 
-        health.improve();
-        assert_eq!(health.factor(), 1);
+        awareness.improve();
+        assert_eq!(awareness.factor(), 1);
 
-        health.degrade(u32::MAX);
-        assert_eq!(health.factor(), 9);
+        awareness.degrade(u32::MAX);
+        assert_eq!(awareness.factor(), 9);
 
-        health.improve();
-        assert_eq!(health.score(), 7);
+        awareness.improve();
+        assert_eq!(awareness.score(), 7);
     }
 }

@@ -111,12 +111,12 @@ impl PortChecks {
             return;
         }
 
-        let probe = self.next_probe();
+        let probe_number = self.next_probe();
         let is_reported = reason == PortProbeReason::Report;
         let check = PortCheck {
             stage: Stage::FirstProbe,
             attempts: 0,
-            probe_number: probe,
+            probe_number,
             refused_at: None,
             is_reported,
         };
@@ -204,12 +204,12 @@ impl Protocol {
 
     /// Handles the answer to an `Output::ProbePort`: from a QUIC endpoint if `is_open`, else the
     /// host's refusal.
-    pub(crate) fn handle_port(&mut self, id: &NodeId, probe: u64, is_open: bool, now: Now) {
+    pub(crate) fn handle_port(&mut self, id: &NodeId, probe_number: u64, is_open: bool, now: Now) {
         self.enter(now);
 
         let check = self.swim.port_checks.running.get_mut(id);
-        let Some(check) = check.filter(|check| check.probe_number == probe) else {
-            let was_test = self.swim.port_tests.end(&mut self.cx, probe);
+        let Some(check) = check.filter(|check| check.probe_number == probe_number) else {
+            let was_test = self.swim.port_tests.end(&mut self.cx, probe_number);
             if was_test {
                 self.cx.on_port_test_result(id, is_open);
             }

@@ -32,8 +32,8 @@ impl FalseAlarms {
         self.0.push_back((id.clone(), now));
     }
 
-    pub(in crate::proto) fn forget(&mut self, member: &NodeId) {
-        self.0.retain(|(other, _)| other != member);
+    pub(in crate::proto) fn forget(&mut self, id: &NodeId) {
+        self.0.retain(|(other, _)| other != id);
     }
 
     pub(in crate::proto::membership) fn count_recent(&self, now: Time) -> u32 {

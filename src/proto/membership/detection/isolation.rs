@@ -122,13 +122,13 @@ impl Isolation {
 
     /// Whether half of the members are back, or all missing ones have left or been forgotten.
     fn is_over(&self, cx: &Context) -> bool {
-        let Some(cut_off) = self.cut_off else {
+        let Some(disconnection) = self.cut_off else {
             return false;
         };
 
         let mut members = cx.members.iter();
         let is_any_missing = members.any(|(_, member)| self.is_death_unverified(member));
-        let is_half_back = cx.members.live_count() * 2 >= cut_off.live_before;
+        let is_half_back = cx.members.live_count() * 2 >= disconnection.live_before;
         if is_any_missing && !is_half_back {
             return false;
         }
@@ -146,7 +146,7 @@ impl Protocol {
     /// Whether this node considers itself connected or isolated.
     pub(crate) fn view(&self) -> ClusterView {
         let since_ms = match self.swim.isolation.cut_off {
-            Some(cut_off) => Some(cut_off.wall_ms),
+            Some(disconnection) => Some(disconnection.wall_ms),
             None => self.swim.lost_zones.majority_since_ms(&self.cx.members),
         };
 
@@ -159,9 +159,9 @@ impl Protocol {
     /// Counts a death. If most members die together, this node is more likely cut off, and keeps
     /// its state as it is. Call this before the table shows the death, so that no register flaps.
     pub(in crate::proto) fn on_death(&mut self, id: &NodeId) {
-        let cut_off = self.swim.isolation.count_death(&self.cx, id);
-        if let Some(cut_off) = cut_off {
-            self.set_isolated(Some(cut_off));
+        let disconnection = self.swim.isolation.count_death(&self.cx, id);
+        if let Some(disconnection) = disconnection {
+            self.set_isolated(Some(disconnection));
         }
     }
 
@@ -189,19 +189,19 @@ impl Protocol {
 
     /// Starts or ends an isolation, during which the registers of members whose deaths are
     /// unverified stay visible.
-    pub(super) fn set_isolated(&mut self, cut_off: Option<CutOff>) {
+    pub(super) fn set_isolated(&mut self, disconnection: Option<CutOff>) {
         let members = &self.cx.members;
         let dead_ids = members.ids_where(|member| member.status == NodeStatus::Dead);
 
         self.change_members(&dead_ids, |core| {
-            if let Some(cut_off) = cut_off {
+            if let Some(disconnection) = disconnection {
                 for id in &dead_ids {
                     core.cx.members.update_local(id, |member| {
-                        member.is_death_unverified = member.since >= cut_off.since;
+                        member.is_death_unverified = member.since >= disconnection.since;
                     });
                 }
             }
-            core.swim.isolation.cut_off = cut_off;
+            core.swim.isolation.cut_off = disconnection;
         });
         self.cx.members.mark_changed();
 
@@ -209,7 +209,7 @@ impl Protocol {
             live_now,
             live_before,
             ..
-        }) = cut_off
+        }) = disconnection
         {
             self.swim
                 .isolation

@@ -308,11 +308,11 @@ impl Protocol {
 
         let is_valid = check.is_valid(suspicion, members.live_count(), now.time);
         let has_helper = self.zone_helper(suspect).is_some();
-        let silence = check.interpret_silence(members, &self.swim.lost_zones, member, has_helper);
+        let cause = check.interpret_silence(members, &self.swim.lost_zones, member, has_helper);
         let is_connected = check.group_size == 0 || check.acks > 0;
 
         // Acks that are still queued could change either of these results.
-        let may_change = !is_valid || silence == Silence::WholeZone;
+        let may_change = !is_valid || cause == Silence::WholeZone;
         let ack_deadline = check.ack_deadline(paths);
         if may_change && now.time < ack_deadline {
             set_check_timer(&mut self.cx, suspect, ack_deadline);
@@ -321,9 +321,9 @@ impl Protocol {
 
         self.swim.remove_last_check(&mut self.cx, suspect);
 
-        if silence == Silence::WholeZone && is_connected {
+        if cause == Silence::WholeZone && is_connected {
             self.mark_zone_lost(suspect);
-        } else if is_valid && silence == Silence::Unconfirmed {
+        } else if is_valid && cause == Silence::Unconfirmed {
             // A death in a remote zone needs a confirmation from that zone, so request one again.
             let timeout = suspicion::min_timeout(&self.cx.config, self.cx.members.live_count());
             self.cx.set_suspicion_timer(suspect, now.time + timeout);

@@ -128,15 +128,18 @@ impl Protocol {
             });
         }
 
-        let nodes = zone_members.len();
-        let data = EventData::Zone { zone, nodes };
+        let zone_size = zone_members.len();
+        let data = EventData::Zone {
+            zone,
+            nodes: zone_size,
+        };
         self.cx.emit_event(EventKind::ZoneUnreachable, None, data);
 
         // Only the zone that completes the loss of the majority reports the isolation.
         let live_count = self.cx.members.live_count();
         let lost_count = self.swim.lost_zones.count_live(&self.cx.members);
         let is_majority = |count: usize| count * 2 > live_count;
-        if !self.is_isolated() && is_majority(lost_count) && !is_majority(lost_count - nodes) {
+        if !self.is_isolated() && is_majority(lost_count) && !is_majority(lost_count - zone_size) {
             let reachable_count = live_count - lost_count;
             let isolation = &mut self.swim.isolation;
             isolation.report(&mut self.cx, reachable_count, live_count);
@@ -201,8 +204,11 @@ impl Protocol {
         }
         self.cx.members.mark_changed();
 
-        let nodes = zone_members.len();
-        let data = EventData::Zone { zone, nodes };
+        let zone_size = zone_members.len();
+        let data = EventData::Zone {
+            zone,
+            nodes: zone_size,
+        };
         self.cx.emit_event(EventKind::ZoneReachable, None, data);
         self.on_member_change(id, MemberChange::Returned);
     }

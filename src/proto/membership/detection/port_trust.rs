@@ -63,10 +63,10 @@ impl PortTests {
                 continue;
             }
 
-            let probe = checks.next_probe();
-            closed_port::probe_port(cx, &id, probe);
+            let probe_number = checks.next_probe();
+            closed_port::probe_port(cx, &id, probe_number);
             self.queue.push_back((id.clone(), attempts + 1));
-            self.running = Some((id, probe));
+            self.running = Some((id, probe_number));
 
             let deadline = cx.now.time + cx.config.ping_timeout;
             cx.io.timers.set(Timer::PortTest, deadline);
@@ -75,8 +75,8 @@ impl PortTests {
     }
 
     /// Ends the running test if `probe` is its number. Returns whether it did.
-    pub(super) fn end(&mut self, cx: &mut Context, probe: u64) -> bool {
-        let is_running = matches!(self.running, Some((_, number)) if number == probe);
+    pub(super) fn end(&mut self, cx: &mut Context, probe_number: u64) -> bool {
+        let is_running = matches!(self.running, Some((_, number)) if number == probe_number);
         if !is_running {
             return false;
         }

@@ -88,8 +88,9 @@ pub(crate) fn offset(
 }
 
 /// The decimal logarithm, rounded up, and at least 1.
-pub(crate) fn log10_ceil(n: usize) -> u32 {
-    n.saturating_sub(1)
+pub(crate) fn log10_ceil(value: usize) -> u32 {
+    value
+        .saturating_sub(1)
         .checked_ilog10()
         .map_or(1, |log| log + 1)
 }

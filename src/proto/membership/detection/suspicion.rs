@@ -32,13 +32,13 @@ pub(crate) struct Suspicion {
 }
 
 /// The minimum timeout: `suspicion-mult · max(1, log10 members) · ping-interval`.
-pub(crate) fn min_timeout(config: &ProtocolConfig, members: usize) -> Duration {
+pub(crate) fn min_timeout(config: &ProtocolConfig, member_count: usize) -> Duration {
     if let Some(fixed_timeout) = config.suspicion {
         return fixed_timeout;
     }
 
-    let members = f64::from(u32::try_from(members).unwrap_or(u32::MAX));
-    let scale = members.max(1.0).log10().max(1.0);
+    let member_count = f64::from(u32::try_from(member_count).unwrap_or(u32::MAX));
+    let scale = member_count.max(1.0).log10().max(1.0);
     let base_timeout = config.ping_interval * config.suspicion_mult;
     round_to_ms(base_timeout.mul_f64(scale))
 }
@@ -49,24 +49,29 @@ fn round_to_ms(span: Duration) -> Duration {
     Duration::from_millis(u64::try_from(ms).unwrap_or(u64::MAX))
 }
 
-pub(crate) fn max_timeout(config: &ProtocolConfig, members: usize) -> Duration {
-    min_timeout(config, members) * BETA
+pub(crate) fn max_timeout(config: &ProtocolConfig, member_count: usize) -> Duration {
+    min_timeout(config, member_count) * BETA
 }
 
 /// Lifeguard's K, limited to the members other than the suspect and the first accuser.
-pub(crate) fn confirmations_needed(config: &ProtocolConfig, members: usize) -> usize {
-    members.saturating_sub(2).min(config.confirmations)
+pub(crate) fn confirmations_needed(config: &ProtocolConfig, member_count: usize) -> usize {
+    member_count.saturating_sub(2).min(config.confirmations)
 }
 
 impl Suspicion {
-    pub(crate) fn new(accuser: NodeId, config: &ProtocolConfig, members: usize, now: Time) -> Self {
+    pub(crate) fn new(
+        accuser: NodeId,
+        config: &ProtocolConfig,
+        member_count: usize,
+        now: Time,
+    ) -> Self {
         Self {
             since: now,
             accused_at: now,
             accusers: SmallMap::from([(accuser, now)]),
-            min_timeout: min_timeout(config, members),
-            max_timeout: max_timeout(config, members),
-            confirmations_needed: confirmations_needed(config, members),
+            min_timeout: min_timeout(config, member_count),
+            max_timeout: max_timeout(config, member_count),
+            confirmations_needed: confirmations_needed(config, member_count),
             reported_dead: false,
             by_neighbour: false,
         }
@@ -82,9 +87,9 @@ impl Suspicion {
     }
 
     /// Recomputes the timeout as if the suspicion had started under these settings.
-    pub(crate) fn reconfigure(&mut self, config: &ProtocolConfig, members: usize) {
-        self.min_timeout = min_timeout(config, members);
-        self.max_timeout = max_timeout(config, members);
+    pub(crate) fn reconfigure(&mut self, config: &ProtocolConfig, member_count: usize) {
+        self.min_timeout = min_timeout(config, member_count);
+        self.max_timeout = max_timeout(config, member_count);
     }
 
     /// Adds an accuser and returns whether that shortens the timeout.

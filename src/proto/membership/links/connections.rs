@@ -169,14 +169,14 @@ impl Swim {
 
 /// The maximum jitter of a first dial, which grows with the number of peers to connect to.
 fn max_dial_jitter(cx: &Context) -> Duration {
-    let peers = if cx.is_meshed() {
+    let peer_count = if cx.is_meshed() {
         cx.members.live_count()
     } else {
         cx.config.overlay_degree
     };
-    let peers = u32::try_from(peers).unwrap_or(u32::MAX);
+    let peer_count = u32::try_from(peer_count).unwrap_or(u32::MAX);
 
-    let jitter = DIAL_JITTER_PER_MEMBER.saturating_mul(peers);
+    let jitter = DIAL_JITTER_PER_MEMBER.saturating_mul(peer_count);
     jitter.min(DIAL_JITTER_MAX)
 }
 

@@ -28,14 +28,15 @@ impl Swim {
         if count == 0 {
             return (nearby_peers, Vec::new());
         }
-        let Some(place) = cx.members.get(id).map(RingPlace::for_member) else {
+        let Some(target_place) = cx.members.get(id).map(RingPlace::for_member) else {
             return (nearby_peers, Vec::new());
         };
 
         let known_helpers = self.indirect_paths.helpers_of_any(&cx.members, [id]);
 
         if !self.seems_out_of_reach(cx, id) {
-            let third_zone_peers = pick_third_zone_peers(&mut cx.io.rng, &mut cx.members, &place);
+            let third_zone_peers =
+                pick_third_zone_peers(&mut cx.io.rng, &mut cx.members, &target_place);
             let candidates = known_helpers
                 .iter()
                 .chain(&third_zone_peers)
@@ -67,7 +68,7 @@ impl Swim {
         let mut helpers = distinct(candidates, SEARCH_HELPERS_MAX.max(count));
         let mut extra_helpers = helpers.split_off(count.min(helpers.len()));
 
-        for partner in unconnected_partners_of(cx, &place) {
+        for partner in unconnected_partners_of(cx, &target_place) {
             cx.dial(&partner);
             extra_helpers.push(partner);
         }
@@ -114,17 +115,17 @@ fn relays_farthest_first(members: &Members) -> impl Iterator<Item = &NodeId> {
 fn pick_third_zone_peers(
     rng: &mut fastrand::Rng,
     members: &mut Members,
-    place: &RingPlace,
+    target_place: &RingPlace,
 ) -> Vec<NodeId> {
-    if place.zone == members.me().body.zone {
+    if target_place.zone == members.me().body.zone {
         return Vec::new();
     }
 
-    let places = members.take_ring();
+    let ring = members.take_ring();
     let mut peers = Vec::new();
-    for zone_places in places.chunk_by(|a, b| a.zone == b.zone) {
+    for zone_places in ring.chunk_by(|a, b| a.zone == b.zone) {
         let zone = &zone_places[0].zone;
-        if *zone == place.zone || zone == members.my_zone() {
+        if *zone == target_place.zone || zone == members.my_zone() {
             continue;
         }
 
@@ -137,13 +138,13 @@ fn pick_third_zone_peers(
         }
     }
 
-    members.put_ring(places);
+    members.put_ring(ring);
     peers
 }
 
 /// The unconnected members to which a remote member keeps connections in the overlay. Behind NAT,
 /// no others reach it.
-fn unconnected_partners_of(cx: &mut Context, place: &RingPlace) -> Vec<NodeId> {
+fn unconnected_partners_of(cx: &mut Context, target_place: &RingPlace) -> Vec<NodeId> {
     if cx.is_meshed() {
         return Vec::new();
     }
@@ -154,8 +155,8 @@ fn unconnected_partners_of(cx: &mut Context, place: &RingPlace) -> Vec<NodeId> {
 
     let mut partners: Vec<_> = ring
         .chunk_by(|a, b| a.zone == b.zone)
-        .filter(|zone| zone[0].zone != place.zone && zone.iter().any(can_relay))
-        .flat_map(|zone| overlay::places_around(zone, place.hash, 2))
+        .filter(|zone| zone[0].zone != target_place.zone && zone.iter().any(can_relay))
+        .flat_map(|zone| overlay::places_around(zone, target_place.hash, 2))
         .collect();
 
     partners.retain(|partner| {

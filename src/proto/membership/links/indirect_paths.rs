@@ -61,11 +61,11 @@ impl IndirectPaths {
     }
 
     /// Drops a member that was removed from the table.
-    pub(in crate::proto) fn forget(&mut self, member: &NodeId) {
-        self.paths.remove(member);
+    pub(in crate::proto) fn forget(&mut self, id: &NodeId) {
+        self.paths.remove(id);
         for path in self.paths.values_mut() {
-            path.helpers.retain(|helper| helper != member);
-            path.pending_helpers.retain(|helper| helper != member);
+            path.helpers.retain(|helper| helper != id);
+            path.pending_helpers.retain(|helper| helper != id);
         }
     }
 
@@ -157,12 +157,12 @@ impl IndirectPaths {
 
     /// The helpers that lead into a part of one zone, the best first. Empty if no member there has
     /// a path.
-    pub(in crate::proto) fn helpers_into(&self, cx: &Context, nodes: &[RingPlace]) -> Vec<NodeId> {
+    pub(in crate::proto) fn helpers_into(&self, cx: &Context, places: &[RingPlace]) -> Vec<NodeId> {
         if !self.has_paths() {
             return Vec::new();
         }
 
-        let ids = nodes.iter().map(|place| &place.node_id);
+        let ids = places.iter().map(|place| &place.node_id);
         let mut members = ids.clone().filter_map(|id| cx.members.get(id));
         if !members.any(|member| member.is_indirect) {
             return Vec::new();

@@ -31,8 +31,8 @@ impl Members {
         count: usize,
         except: &BTreeSet<NodeId>,
     ) -> Vec<NodeId> {
-        let all_places = self.take_ring();
-        let places = &all_places[range];
+        let ring = self.take_ring();
+        let places = &ring[range];
         let mut picks: Vec<NodeId> = Vec::new();
         let is_new = |picks: &[NodeId], id: &NodeId| !except.contains(id) && !picks.contains(id);
 
@@ -60,7 +60,7 @@ impl Members {
             picks.extend(more_picks.into_iter().cloned());
         }
 
-        self.put_ring(all_places);
+        self.put_ring(ring);
         picks
     }
 
@@ -81,17 +81,19 @@ impl Context {
         let rng = &mut self.io.rng;
 
         let mut except = BTreeSet::from([id.clone()]);
-        let Some(place) = members.get(id).map(RingPlace::for_member) else {
+        let Some(target_place) = members.get(id).map(RingPlace::for_member) else {
             return members.pick_alive_within(rng, 0..ring_len, count, &except);
         };
 
-        let zone_range = members.zone_range(&place.zone);
-        let is_remote = place.zone != *members.my_zone();
+        let zone_range = members.zone_range(&target_place.zone);
+        let is_remote = target_place.zone != *members.my_zone();
         let max_from_zone = if is_remote { count - count / 3 } else { count };
 
         let mut helpers = Vec::new();
         if reach < ring_len {
-            let rank = members.ring().partition_point(|other| *other < place);
+            let rank = members
+                .ring()
+                .partition_point(|other| *other < target_place);
             let start = rank.saturating_sub(reach).max(zone_range.start);
             let end = (rank + reach + 1).min(zone_range.end);
 

@@ -59,9 +59,9 @@ impl Swim {
         let next_round_at = cx.now.time + interval * rounds;
         cx.io.timers.set(Timer::DialAbsent, next_round_at);
 
-        let hears_nobody = cx.now.time.since(self.isolation.last_heard()) > interval;
+        let are_all_silent = cx.now.time.since(self.isolation.last_heard()) > interval;
         for (place, address) in absent_members {
-            if hears_nobody || is_successor_of(&cx.members, &place) {
+            if are_all_silent || is_successor_of(&cx.members, &place) {
                 cx.io.outputs.push_back(Output::DialMissing {
                     to: place.node_id,
                     address,
@@ -85,12 +85,12 @@ impl Protocol {
         let is_connected = member.is_connected;
         let address = member.body.address;
 
-        let is_over = match status {
+        let should_stop = match status {
             // A sole survivor's probes are void, so it suspects nobody for a long time.
             NodeStatus::Alive => !member.is_unresponsive(),
             _ => self.cx.now.time.since(member.since) >= REDIAL_TIMEOUT,
         };
-        if is_over || is_address_reused(&self.cx.members, id, address) {
+        if should_stop || is_address_reused(&self.cx.members, id, address) {
             if !member.is_live() {
                 plan_absent_dials(&mut self.cx);
             }

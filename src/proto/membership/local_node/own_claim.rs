@@ -138,7 +138,7 @@ impl Protocol {
 
         // The chain is attached only when new; peers that are missing it request it.
         let needs_chain = body.incarnation == 0 || signed.chain_hash != old_chain_hash;
-        let with_chain = SignedClaim {
+        let signed_with_chain = SignedClaim {
             chain: Some(chain.clone()),
             ..signed.clone()
         };
@@ -152,7 +152,11 @@ impl Protocol {
         let piggyback = &mut self.swim.piggyback;
         piggyback.queue(members, &self.me, kind::CLAIM, &signed);
 
-        let claim = if needs_chain { with_chain } else { signed };
+        let claim = if needs_chain {
+            signed_with_chain
+        } else {
+            signed
+        };
         self.spread(Packet::with_part(kind::CLAIM, &claim), body.left);
     }
 

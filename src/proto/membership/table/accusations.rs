@@ -12,13 +12,13 @@ use crate::{EventKind, NodeId, NodeStatus};
 
 impl Members {
     /// Builds this node's accusation of a member's current incarnation.
-    pub(in crate::proto) fn accusation(&self, id: &NodeId, dead: bool) -> Option<Accusation> {
+    pub(in crate::proto) fn accusation(&self, id: &NodeId, is_dead: bool) -> Option<Accusation> {
         let member = self.get(id)?;
         Some(Accusation {
             node_id: id.clone(),
             epoch: member.body.epoch,
             incarnation: member.body.incarnation,
-            dead,
+            dead: is_dead,
             accuser: self.my_id().clone(),
         })
     }

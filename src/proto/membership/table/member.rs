@@ -208,9 +208,9 @@ impl Member {
         self.signed_claim.speaks_v2()
     }
 
-    pub(crate) fn is_heard_within(&self, span: Duration, now: Time) -> bool {
+    pub(crate) fn is_heard_within(&self, window: Duration, now: Time) -> bool {
         self.last_heard
-            .is_some_and(|last_heard| now.since(last_heard) < span)
+            .is_some_and(|last_heard| now.since(last_heard) < window)
     }
 
     /// Whether the last probe got no answer, and nothing has arrived since.

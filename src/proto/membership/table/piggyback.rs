@@ -16,8 +16,8 @@ const UPDATE_LEN_MAX: usize = 1_000;
 pub(in crate::proto) struct Piggyback(SmallMap<NodeId, (Bytes, u32)>);
 
 impl Piggyback {
-    pub(in crate::proto) fn forget(&mut self, member: &NodeId) {
-        self.0.remove(member);
+    pub(in crate::proto) fn forget(&mut self, id: &NodeId) {
+        self.0.remove(id);
     }
 
     /// Queues an update, replacing any earlier one about the same member.

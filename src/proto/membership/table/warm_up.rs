@@ -39,12 +39,12 @@ impl Members {
 
 impl Context {
     /// Whether this node has just started. In a large cluster that lasts until it is synced.
-    pub(in crate::proto) fn is_starting(&self, sync: &SyncState) -> bool {
+    pub(in crate::proto) fn is_starting(&self, sync_state: &SyncState) -> bool {
         if is_warming_up(self.members.me(), self.now) {
             return true;
         }
 
-        !sync.is_synced() && !self.is_meshed()
+        !sync_state.is_synced() && !self.is_meshed()
     }
 
     /// Whether members have joined so recently that more are likely to follow.

@@ -267,7 +267,7 @@ impl Protocol {
         let heard_nobody =
             !probe.helpers.is_empty() && self.swim.isolation.last_heard() <= probe.started_at;
         if heard_nobody {
-            let Some(cut_off) = self.swim.isolation.cut_off_by_silence(&self.cx) else {
+            let Some(disconnection) = self.swim.isolation.cut_off_by_silence(&self.cx) else {
                 // The problem is probably local.
                 probe.report(&mut self.cx, ProbeOutcome::Void);
                 self.swim.timeouts.awareness.degrade(1);
@@ -275,7 +275,7 @@ impl Protocol {
             };
 
             if !self.is_isolated() {
-                self.set_isolated(Some(cut_off));
+                self.set_isolated(Some(disconnection));
             }
         }
 
@@ -334,8 +334,8 @@ impl Protocol {
         let ping = Ping { seq, digests };
         self.cx.send_part(&probe.target, kind::PING, &ping);
 
-        let review_at = deadline.min(self.cx.now.time + self.cx.config.ping_timeout);
-        self.cx.io.timers.set(Timer::ProbeEnd(seq), review_at);
+        let check_again_at = deadline.min(self.cx.now.time + self.cx.config.ping_timeout);
+        self.cx.io.timers.set(Timer::ProbeEnd(seq), check_again_at);
         true
     }
 

@@ -140,11 +140,11 @@ impl ProbeSlots {
 
         let others = &cx.members.ring()[local_range];
         let rank = others.partition_point(|other| *other < my_place);
-        let nodes = others.len() + 1;
+        let node_count = others.len() + 1;
 
-        let step = self.schedule.step(period, nodes, reach)?;
-        let target_rank = (rank + step) % nodes;
-        let prober_rank = (rank + nodes - step) % nodes;
+        let step = self.schedule.step(period, node_count, reach)?;
+        let target_rank = (rank + step) % node_count;
+        let prober_rank = (rank + node_count - step) % node_count;
 
         // Ranks count this node, which `others` does not contain.
         let place_at = |other_rank: usize| &others[other_rank - usize::from(other_rank > rank)];
@@ -154,9 +154,9 @@ impl ProbeSlots {
         let interval = cx.config.ping_interval;
         Some(ProbeSlot {
             target: target.node_id.clone(),
-            probes_at: schedule::offset(interval, (rank, my_place.hash), step, nodes),
+            probes_at: schedule::offset(interval, (rank, my_place.hash), step, node_count),
             prober: prober.node_id.clone(),
-            probed_at: schedule::offset(interval, (prober_rank, prober.hash), step, nodes),
+            probed_at: schedule::offset(interval, (prober_rank, prober.hash), step, node_count),
         })
     }
 }
