@@ -1,5 +1,5 @@
 //! SWIM membership and failure detection, with the Lifeguard extensions: the member `table`, the
-//! `detection` of failures, this node's `local_node` membership, and the `links` to peers.
+//! `detection` of failures, the membership of the `local_node`, and the `links` to peers.
 //! `timeouts` decides how long to wait, and `wrong_clocks` reports members whose clocks differ.
 
 pub(super) mod detection;
@@ -86,8 +86,10 @@ impl Protocol {
         debug_assert_eq!(self.swim.dials.connected_count(), count_connected(members));
 
         let reclaim = self.cx.config.dead_node_reclaim;
-        let expired_ids = members
-            .ids_where(|member| !member.is_live() && now.time.since(member.since) >= reclaim);
+        let expired_ids = members.ids_where(|member| {
+            let age = now.time.since(member.since);
+            !member.is_live() && age >= reclaim
+        });
         for id in expired_ids {
             self.remove_member(&id);
         }

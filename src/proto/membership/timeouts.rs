@@ -34,7 +34,7 @@ pub(in crate::proto) struct Timeouts {
     pub(super) false_alarms: FalseAlarms,
 }
 
-/// Evidence that concerns several parts.
+/// Inputs that update several kinds of evidence.
 impl Timeouts {
     /// Handles the round trip of a ping or a hand-off.
     pub(in crate::proto) fn on_ack(&mut self, cx: &mut Context, from: &NodeId, elapsed: Duration) {
@@ -112,8 +112,8 @@ impl Timeouts {
         self.after_false_alarms(cx).max(timeout)
     }
 
-    /// A ping timeout for each false alarm but the first, which a single member may have caused.
-    /// The cap bounds what a malicious peer gains by causing them.
+    /// The delay after false alarms: a ping timeout for each but the first, which a single member
+    /// may have caused. The cap bounds what a malicious peer gains by causing them.
     fn after_false_alarms(&self, cx: &Context) -> Duration {
         let alarms = self.false_alarms.count_recent(cx.io.last_input);
         let delay = cx.config.ping_timeout * alarms.saturating_sub(1);
@@ -143,7 +143,7 @@ impl Timeouts {
 /// The parameters of the wait before a retry that are the same for all paths.
 #[derive(Clone, Copy)]
 pub(in crate::proto) struct RetryWait {
-    /// The latest time for the first review of a hand-off.
+    /// The longest time until a hand-off is first checked for progress.
     review_by: Duration,
     /// The allowance for an overload.
     pub(in crate::proto) overload_delay: Duration,
@@ -166,8 +166,8 @@ impl RetryWait {
         path_time.clamp(RETRY_DELAY_MIN, RETRY_DELAY_MAX) + transfer_time + self.overload_delay
     }
 
-    /// The time until a hand-off is first reviewed. On a far path that is long before its ack is
-    /// due, since the batch must not keep its place in the bulk window from nearer relays.
+    /// The time until a hand-off is first checked for progress. On a long path that is well before
+    /// its ack is due, since the batch must not occupy the bulk window while nearer relays wait.
     pub(in crate::proto) fn until_review(
         self,
         members: &Members,

@@ -7,8 +7,8 @@ use crate::NodeId;
 use crate::proto::{Context, Output, Time};
 use crate::util::small_map::SmallMap;
 
-/// A smaller difference may be the time that a frame has spent on a slow link, or in a paused
-/// process.
+/// A smaller difference may be the time that a frame has spent on a low-bandwidth link, or in a
+/// paused process.
 const DIFFERENCE_MIN_MS: u64 = 10 * 60 * 1_000;
 /// The interval between warnings about one node. A wrong clock persists, and would otherwise fill
 /// the log.

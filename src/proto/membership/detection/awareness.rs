@@ -40,7 +40,8 @@ impl Awareness {
         self.missed_score = self.missed_score.saturating_sub(1);
     }
 
-    /// Counts signs of a local problem: missed nacks, void probes and checks, refutations.
+    /// Counts signs of a local problem: missed nacks, refutations, and probes and checks that were
+    /// void because too few other members answered.
     pub(in crate::proto) fn degrade(&mut self, signs: u32) {
         self.score = self.score.saturating_add(signs).min(SCORE_MAX);
         self.missed_score = self.missed_score.saturating_add(signs).min(SCORE_MAX);

@@ -17,8 +17,8 @@ use crate::{NodeId, NodeStatus, util::small_map::SmallMap};
 
 /// The time that a restarting process has to open the port again. No kill is detected sooner.
 const REOPEN_TIMEOUT: Duration = Duration::from_millis(150);
-/// How long the member is suspect after the pings, in case an ack is late. It adds to the time of
-/// detection.
+/// How long the member stays suspect after the pings, in case an ack is late. The delay adds to the
+/// time of detection.
 const GRACE_DELAY: Duration = Duration::from_millis(25);
 /// The delay if fewer than two helpers tried, whose silence is weaker evidence.
 const FEW_HELPERS_GRACE_DELAY: Duration = Duration::from_millis(250);
@@ -35,8 +35,8 @@ const ATTEMPTS_MAX: u32 = 3;
 /// their probes out.
 const ICMP_BURST: usize = 32;
 const ICMP_INTERVAL: Duration = Duration::from_millis(1);
-/// Checks per second for each `PortProbeReason`. It bounds the sockets and pings that a malicious
-/// peer or an overload can cause.
+/// The maximum rate of checks per second for each `PortProbeReason`. It bounds the sockets and
+/// pings that a malicious peer or an overload can cause.
 const CHECK_RATE: u32 = 2;
 /// The burst of checks for each `PortProbeReason`. If more processes are killed together, the rest
 /// are left to `suspicion`.
@@ -46,10 +46,12 @@ const CHECK_BURST: u32 = 16;
 /// peer exhausts the others.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(in crate::proto) enum PortProbeReason {
+    /// The member missed a direct ping.
     MissedPing,
-    /// A host sends each peer a burst of only six ICMP errors, which retries would use up before
-    /// the next ping.
+    /// The member missed a hand-off. A host sends each peer a burst of only six ICMP errors, which
+    /// retries would use up before the next ping.
     MissedHandoff,
+    /// A peer reported that the port is closed.
     Report,
 }
 
@@ -68,7 +70,7 @@ struct PortCheck {
     /// The number that a port probe's answer must carry.
     probe_number: u64,
     refused_at: Option<Time>,
-    /// A peer has already spread that the port is closed.
+    /// A peer has already reported that the port is closed.
     is_reported: bool,
 }
 
@@ -324,8 +326,9 @@ impl Protocol {
     }
 
     /// Handles the failure of a check's pings, given the helpers and whether each sent a nack.
-    /// Without a nack, from the member's zone if that was queried, a firewall may be refusing this
-    /// node's packets to all of them.
+    ///
+    /// The check proceeds only after a nack, which must come from the member's zone if that was
+    /// queried. Without one, a firewall may be refusing this node's packets to all of them.
     pub(super) fn on_port_pings_failed(&mut self, id: &NodeId, helpers: &SmallMap<NodeId, bool>) {
         let Some(member) = self.cx.members.get(id) else {
             return;
@@ -360,7 +363,7 @@ impl Protocol {
         if let Some(accusation) = self.cx.members.accusation(id, false) {
             self.suspect(&accusation, "its port is closed");
 
-            // This confirms peers' suspicions, should the check end without a death.
+            // The accusation confirms peers' suspicions, in case the check ends without a death.
             self.swim.piggyback_accusation(&self.cx, &accusation);
         }
     }
@@ -376,8 +379,8 @@ impl Protocol {
         // Peers without evidence of their own check a reported death for only one ping timeout. An
         // earlier report would let one deceived node make them all mistake a pause for a death.
         let ping_timeout = self.cx.config.ping_timeout;
-        let suspicion_timeout =
-            suspicion::min_timeout(&self.cx.config, self.cx.members.live_count());
+        let live_count = self.cx.members.live_count();
+        let suspicion_timeout = suspicion::min_timeout(&self.cx.config, live_count);
         let mut delay = suspicion_timeout.saturating_sub(ping_timeout);
         if check.is_reported {
             delay += ping_timeout / 4 + self.cx.io.jitter(ping_timeout);

@@ -15,14 +15,16 @@ pub(in crate::proto) struct Isolation {
     /// When a message last arrived from any member.
     last_heard: Time,
     deaths: VecDeque<(Time, NodeId)>,
+    /// The current isolation, if any.
     cut_off: Option<CutOff>,
     /// The member count in an `IsolationSuspected` event that no `IsolationEnded` has followed yet.
     reported_members: Option<usize>,
 }
 
+/// The state of the cluster when this node concluded that it is isolated.
 #[derive(Clone, Copy, Debug)]
 pub(super) struct CutOff {
-    /// The number of live members before the cut, and of those still known to be alive.
+    /// The number of live members before the isolation, and of those still known to be alive.
     live_before: usize,
     live_now: usize,
     /// Deaths from this time on are unverified.
@@ -57,8 +59,8 @@ impl Isolation {
         member.status == NodeStatus::Dead && member.is_death_unverified && self.cut_off.is_some()
     }
 
-    /// The isolation that follows if nothing has arrived for the maximum suspicion timeout. Probes
-    /// are not void from then on, or a sole survivor would never declare the others dead.
+    /// Returns a new isolation if nothing has arrived for the maximum suspicion timeout. From then
+    /// on unanswered probes count again, or a sole survivor would never declare the others dead.
     pub(super) fn cut_off_by_silence(&self, cx: &Context) -> Option<CutOff> {
         let live_before = cx.members.live_count();
         let silence = cx.now.time.since(self.last_heard);
@@ -205,15 +207,11 @@ impl Protocol {
         });
         self.cx.members.mark_changed();
 
-        if let Some(CutOff {
-            live_now,
-            live_before,
-            ..
-        }) = disconnection
-        {
-            self.swim
-                .isolation
-                .report(&mut self.cx, live_now, live_before);
+        if let Some(disconnection) = disconnection {
+            let live_now = disconnection.live_now;
+            let live_before = disconnection.live_before;
+            let isolation = &mut self.swim.isolation;
+            isolation.report(&mut self.cx, live_now, live_before);
         }
     }
 }

@@ -20,16 +20,17 @@ use crate::util::small_map::SmallMap;
 
 /// The shortest timeout of a check, so that scheduling delay does not cause a death.
 const CHECK_TIMEOUT_MIN: Duration = Duration::from_millis(50);
-/// Pings to a suspect that is checked before its minimum suspicion timeout. With a single short
-/// one, a false report and a pause of 200 ms were enough for a death.
+/// The number of pings to a suspect that is checked before its minimum suspicion timeout. With a
+/// single short one, a false report and a pause of 200 ms were enough for a death.
 const EARLY_PINGS: usize = 3;
 /// The longest wait for a handshake with a suspect. It outlasts the retransmission of a lost
 /// packet, which takes a second.
 const DIAL_TIMEOUT_MAX: Duration = Duration::from_millis(2_500);
 /// The size of the control group. Two must answer, so one may have failed too.
 const CONTROL_GROUP_SIZE: usize = 3;
-/// Pings to each member from a node that has been missing messages. Its checks are repeatedly void,
-/// and with single pings one in 200 would pass by chance if it lost 80 % in each direction.
+/// The number of pings to each member from a node that has been missing messages. Such a node
+/// repeats its checks, since the control group does not answer. With single pings, one check in 200
+/// would pass by chance if the node lost 80 % in each direction.
 const LOSSY_PINGS: usize = 3;
 
 /// The running checks, by suspect. Invariant: each has a `Timer::CheckEnd`.
@@ -39,9 +40,10 @@ pub(in crate::proto) struct LastChecks(SmallMap<NodeId, Check>);
 #[derive(Clone, Debug)]
 struct Check {
     started_at: Time,
-    /// The size of the control group, the pings to each of its members, and their acks.
+    /// The size of the control group.
     group_size: usize,
     pings_each: usize,
+    /// The number of acks from the control group.
     acks: usize,
     /// The number of members pinged in the suspect's zone, if that is remote.
     neighbours: usize,
@@ -49,7 +51,7 @@ struct Check {
     pinged_members: Vec<NodeId>,
 }
 
-/// The meaning of a suspect's silence.
+/// The explanation for a suspect's silence.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 enum Silence {
     Death,
@@ -149,8 +151,8 @@ impl Check {
         self.started_at + timeouts.max().unwrap_or_default()
     }
 
-    /// Interprets a suspect's silence. `has_helper` if this node reaches its zone only through a
-    /// helper.
+    /// Interprets a suspect's silence. `has_helper` is set if this node reaches the suspect's zone
+    /// only through a helper.
     fn interpret_silence(
         &self,
         members: &Members,
@@ -236,9 +238,9 @@ impl Protocol {
         for _ in 0..pings_to_suspect {
             self.ping(suspect, PingPurpose::CheckSuspect, None);
         }
-        self.swim
-            .indirect_paths
-            .request_refutation(&mut self.cx, suspect);
+
+        let indirect_paths = &self.swim.indirect_paths;
+        indirect_paths.request_refutation(&mut self.cx, suspect);
 
         let control_group = pick_control_group(&mut self.cx, suspect);
         let neighbours = self.cx.pick_neighbours(suspect, CONTROL_GROUP_SIZE);
@@ -283,10 +285,8 @@ impl Protocol {
 
     /// Ends a check that the suspect did not answer.
     pub(in crate::proto) fn end_check(&mut self, suspect: &NodeId, paths: PathReports<'_>) {
-        let grace_end = self
-            .swim
-            .last_checks
-            .grant_grace(&mut self.cx, suspect, paths);
+        let checks = &self.swim.last_checks;
+        let grace_end = checks.grant_grace(&mut self.cx, suspect, paths);
         if let Some(deadline) = grace_end {
             self.ping(suspect, PingPurpose::CheckSuspect, None);
             set_check_timer(&mut self.cx, suspect, deadline);
@@ -331,6 +331,7 @@ impl Protocol {
         } else if is_valid {
             self.declare_dead(suspect);
         } else {
+            // Too few of the control group answered, so the problem may be local.
             self.cx.io.counters.self_checks_void += 1;
             self.swim.timeouts.awareness.degrade(1);
 

@@ -65,12 +65,12 @@ impl LostZones {
         Some(candidates[index].clone())
     }
 
-    /// Picks an alive member to probe beside a scheduled target in a lost zone.
+    /// Picks an alive member to probe in addition to a scheduled target that is in a lost zone.
     ///
     /// A node that is alone in its zone probes all members in turn, and up to nine periods apart if
-    /// it hears nobody. The probes of a lost zone would hide a further death for over a minute.
+    /// no messages arrive. The probes of a lost zone would hide a further death for over a minute.
     pub(super) fn pick_substitute(&self, cx: &mut Context, target: &NodeId) -> Option<NodeId> {
-        // Outside a mesh, most members are watched by others and would need a handshake.
+        // Outside a mesh, most members are probed by others and would need a handshake.
         if !self.contains_member(&cx.members, target) || !cx.is_meshed() {
             return None;
         }
@@ -101,7 +101,7 @@ impl Protocol {
         self.swim.lost_zones.0.keys()
     }
 
-    /// Marks a zone as lost. Its members stay suspect for up to `dead_node_reclaim`.
+    /// Marks a member's zone as lost. Its members stay suspect for up to `dead_node_reclaim`.
     pub(super) fn mark_zone_lost(&mut self, id: &NodeId) {
         let now = self.cx.now;
         let Some(zone) = zone_of(&self.cx.members, id) else {
@@ -128,18 +128,15 @@ impl Protocol {
             });
         }
 
-        let zone_size = zone_members.len();
-        let data = EventData::Zone {
-            zone,
-            nodes: zone_size,
-        };
+        let nodes = zone_members.len();
+        let data = EventData::Zone { zone, nodes };
         self.cx.emit_event(EventKind::ZoneUnreachable, None, data);
 
         // Only the zone that completes the loss of the majority reports the isolation.
         let live_count = self.cx.members.live_count();
         let lost_count = self.swim.lost_zones.count_live(&self.cx.members);
         let is_majority = |count: usize| count * 2 > live_count;
-        if !self.is_isolated() && is_majority(lost_count) && !is_majority(lost_count - zone_size) {
+        if !self.is_isolated() && is_majority(lost_count) && !is_majority(lost_count - nodes) {
             let reachable_count = live_count - lost_count;
             let isolation = &mut self.swim.isolation;
             isolation.report(&mut self.cx, reachable_count, live_count);
@@ -170,8 +167,8 @@ impl Protocol {
         self.cx.set_suspicion_timer(id, deadline.max(now.time));
     }
 
-    /// Recovers a lost zone when a member of it is heard. Suspects accused from within the zone get
-    /// a new timeout; the others become alive.
+    /// Recovers a lost zone when a message arrives from one of its members. Suspects accused from
+    /// within the zone get a new timeout; the others become alive.
     pub(in crate::proto) fn recover_zone_of(&mut self, id: &NodeId) {
         if self.swim.lost_zones.0.is_empty() {
             return;
@@ -204,11 +201,8 @@ impl Protocol {
         }
         self.cx.members.mark_changed();
 
-        let zone_size = zone_members.len();
-        let data = EventData::Zone {
-            zone,
-            nodes: zone_size,
-        };
+        let nodes = zone_members.len();
+        let data = EventData::Zone { zone, nodes };
         self.cx.emit_event(EventKind::ZoneReachable, None, data);
         self.on_member_change(id, MemberChange::Returned);
     }
@@ -222,7 +216,8 @@ fn live_ids_in(members: &Members, zone: &Zone) -> Vec<NodeId> {
     members.ids_where(|member| member.body.zone == *zone && member.is_live())
 }
 
-/// The time at which peers began to suspect a member that this node has never heard, or else `now`.
+/// The time at which peers began to suspect a member that this node has never heard from, or else
+/// `now`.
 fn silent_since(member: &Member, now: Time) -> Time {
     match member.details().suspected_since {
         Some(suspected_since) if member.last_heard.is_none() => suspected_since,

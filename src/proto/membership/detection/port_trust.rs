@@ -74,7 +74,7 @@ impl PortTests {
         }
     }
 
-    /// Ends the running test if `probe` is its number. Returns whether it did.
+    /// Ends the running test if it has this probe number. Returns whether it did.
     pub(super) fn end(&mut self, cx: &mut Context, probe_number: u64) -> bool {
         let is_running = matches!(self.running, Some((_, number)) if number == probe_number);
         if !is_running {
@@ -82,9 +82,8 @@ impl PortTests {
         }
 
         self.running = None;
-        cx.io
-            .timers
-            .set(Timer::PortTest, cx.now.time + TEST_INTERVAL);
+        let next_test_at = cx.now.time + TEST_INTERVAL;
+        cx.io.timers.set(Timer::PortTest, next_test_at);
         true
     }
 }
@@ -100,8 +99,9 @@ impl Context {
         } else {
             PortTrust::Unreliable
         };
-        self.members
-            .update_local(id, |member| member.port_trust = trust);
+        self.members.update_local(id, |member| {
+            member.port_trust = trust;
+        });
     }
 
     fn needs_port_test(&self, id: &NodeId) -> bool {

@@ -17,6 +17,7 @@ pub(crate) struct Schedule {
 struct Pass {
     number: u64,
     nodes: usize,
+    /// The maximum ring distance of a target, on either side.
     reach: usize,
     /// The ring offsets, shuffled.
     steps: Vec<u32>,

@@ -2,8 +2,9 @@
 //! follows it.
 //!
 //! This rule prevents more false deaths than Lifeguard's others. In the paper's interval
-//! experiment, simulated with 128 nodes, it leaves 5.7 % of SWIM's. All three rules leave 3.5 %,
-//! and none remain with void probes and the last check.
+//! experiment, simulated with 128 nodes, it leaves 5.7 % of SWIM's false deaths. All three rules
+//! leave 3.5 %. None remain with two further rules: the last check, and that a probe accuses no
+//! member if no message at all arrived during it.
 
 use std::time::Duration;
 
@@ -78,8 +79,8 @@ impl Suspicion {
     }
 
     /// Counts an earlier accusation that this node only forwarded, unless it is older than the
-    /// maximum timeout. A node that heard the suspect last thus declares it dead together with the
-    /// others.
+    /// maximum timeout. A node that was the last to hear from the suspect thus declares it dead
+    /// together with the others.
     pub(crate) fn count_forwarded(&mut self, accused_at: Time) {
         if self.since.since(accused_at) < self.max_timeout {
             self.accused_at = accused_at;
@@ -177,9 +178,8 @@ mod tests {
     #[test]
     fn the_minimum_timeout_applies_if_no_member_can_confirm() {
         let suspicion = Suspicion::new(id("a"), &config("me"), 2, Time::ZERO);
-        assert_eq!(
-            suspicion.deadline().since(Time::ZERO),
-            Duration::from_secs(3)
-        );
+
+        let timeout = suspicion.deadline().since(Time::ZERO);
+        assert_eq!(timeout, Duration::from_secs(3));
     }
 }

@@ -114,7 +114,7 @@ impl Context {
     }
 }
 
-/// A period in which this node probes outside its zone. A zone's nodes work through the remote
+/// A period in which this node probes outside its zone. The nodes of a zone cover the remote
 /// members together.
 pub(super) struct RemoteProbeSlot {
     number: u64,
@@ -145,7 +145,7 @@ impl RemoteProbeSlot {
         })
     }
 
-    /// The target among the remote members that the overlay keeps.
+    /// The target among the remote members that belong to the overlay.
     pub(super) fn target_among(&self, partners: Vec<NodeId>) -> Option<NodeId> {
         let index = (self.number + self.rank) % partners.len() as u64;
         partners.into_iter().nth(usize::try_from(index).ok()?)

@@ -1,5 +1,5 @@
-//! Decides whom to dial when, and handles lost connections and failed dials. A lost connection
-//! triggers a probe, never a death.
+//! Decides when to dial each member, and handles lost connections and failed dials. A lost
+//! connection triggers a probe, never a death.
 
 use std::collections::VecDeque;
 use std::time::Duration;
@@ -14,8 +14,8 @@ use crate::util::backoff;
 use crate::util::small_map::SmallMap;
 use crate::wire::{CloseCode, limits::HANDSHAKE_TIMEOUT};
 
-/// Staggers the dials of nodes that discover each other together: a handshake costs each side about
-/// 1 ms.
+/// The jitter that each peer adds to a first dial. It staggers the dials of nodes that discover
+/// each other together: a handshake costs each side about 1 ms.
 const DIAL_JITTER_PER_MEMBER: Duration = Duration::from_millis(10);
 /// The maximum delay that this jitter adds to a first dial.
 const DIAL_JITTER_MAX: Duration = Duration::from_secs(2);
@@ -25,7 +25,7 @@ const DIAL_BACKOFF: Duration = Duration::from_secs(1);
 /// stays unconnected.
 const DIAL_BACKOFF_MAX: Duration = Duration::from_secs(60);
 
-/// Spreads the bits of a sum (Knuth's multiplicative hash).
+/// The multiplier of Knuth's multiplicative hash, which mixes the bits of a sum.
 pub(crate) const HASH_MULTIPLIER: u64 = 0x9e37_79b9_7f4a_7c15;
 
 /// The maximum number of planned dials in flight. On busy machines more would only time out and
@@ -37,7 +37,7 @@ const DIAL_TIMEOUT: Duration = HANDSHAKE_TIMEOUT.saturating_mul(3);
 
 #[derive(Clone, Debug, Default)]
 pub(in crate::proto) struct Dials {
-    /// The number of members whose `linked` is set.
+    /// The number of members whose `is_connected` is set.
     connected_count: usize,
     /// The members whose planned dial is waiting for another to end.
     queue: VecDeque<NodeId>,
@@ -290,15 +290,15 @@ impl Protocol {
         self.swim.dial_next(&mut self.cx);
     }
 
-    /// Handles a member that only indirect pings reached: probes again the first time, redials the
-    /// second. After a cut between two sites, the next scheduled probe would find the path through
-    /// a hub seconds later.
+    /// Handles a member that only indirect pings reached: probes it again the first time, and
+    /// redials it the second. After a link between two sites fails, the next scheduled probe would
+    /// find the path through a hub only seconds later.
     pub(in crate::proto) fn check_connection(&mut self, id: &NodeId) {
         let member = self.cx.members.get(id);
         let has_missed_before = member.is_some_and(|member| member.missed_direct_ping);
-        self.cx
-            .members
-            .update_local(id, |member| member.missed_direct_ping = true);
+        self.cx.members.update_local(id, |member| {
+            member.missed_direct_ping = true;
+        });
 
         if has_missed_before {
             self.cx.redial(id);

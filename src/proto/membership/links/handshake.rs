@@ -144,7 +144,7 @@ impl Protocol {
         let was_forgotten = self.cx.members.forgotten(peer).is_some();
         let outcome = self.on_claim(peer, &hello.claim, ClaimOrigin::Handshake);
 
-        // The peer has entered the cluster here, so no other member may know it.
+        // The peer has joined through this node, so the other members may not know it yet.
         if outcome == ClaimOutcome::Changed
             && introduction.your_epoch == 0
             && let Some(claim) = self.cx.members.claim_with_chain(peer)

@@ -9,7 +9,7 @@ use crate::proto::{Context, Members, RingPlace, membership::Swim};
 use crate::util::compact_sort::ColdSort as _;
 
 /// The maximum number of members queried when no helper is known. Most may be in this node's own
-/// site, and of no use.
+/// site, where they cannot help.
 const SEARCH_HELPERS_MAX: usize = 12;
 /// The maximum number of unconnected members dialled in such a search, since each costs a
 /// handshake.
@@ -35,8 +35,8 @@ impl Swim {
         let known_helpers = self.indirect_paths.helpers_of_any(&cx.members, [id]);
 
         if !self.seems_out_of_reach(cx, id) {
-            let third_zone_peers =
-                pick_third_zone_peers(&mut cx.io.rng, &mut cx.members, &target_place);
+            let rng = &mut cx.io.rng;
+            let third_zone_peers = pick_third_zone_peers(rng, &mut cx.members, &target_place);
             let candidates = known_helpers
                 .iter()
                 .chain(&third_zone_peers)
@@ -53,11 +53,8 @@ impl Swim {
         let relays = relays_farthest_first(&cx.members).filter(|peer| *peer != id);
         let known_helpers = known_helpers.iter().filter(|peer| *peer != id);
 
-        let has_path = self
-            .indirect_paths
-            .helpers_of(&cx.members, id)
-            .next()
-            .is_some();
+        let path_helper = self.indirect_paths.helpers_of(&cx.members, id).next();
+        let has_path = path_helper.is_some();
         if has_path {
             let helpers = distinct(known_helpers.chain(relays), count);
             return (helpers, Vec::new());
@@ -87,7 +84,7 @@ impl Swim {
             return true;
         }
 
-        // The member should be connected, but has never been heard.
+        // The member should be connected, but has never been heard from.
         member.last_heard.is_none() && !member.is_connected && self.overlay.includes(cx, id)
     }
 }
@@ -110,8 +107,8 @@ fn relays_farthest_first(members: &Members) -> impl Iterator<Item = &NodeId> {
     relays.into_iter().map(|(id, _)| id)
 }
 
-/// Picks a connected member of each zone but this node's and that of a remote member.
-/// Without these helpers, a cut between two sites causes suspicions although a third reaches both.
+/// Picks a connected member of each zone except this node's and the remote target's. Without these
+/// helpers, a failed link between two sites causes suspicions although a third site reaches both.
 fn pick_third_zone_peers(
     rng: &mut fastrand::Rng,
     members: &mut Members,
@@ -121,9 +118,9 @@ fn pick_third_zone_peers(
         return Vec::new();
     }
 
-    let ring = members.take_ring();
+    let full_ring = members.take_ring();
     let mut peers = Vec::new();
-    for zone_places in ring.chunk_by(|a, b| a.zone == b.zone) {
+    for zone_places in full_ring.chunk_by(|a, b| a.zone == b.zone) {
         let zone = &zone_places[0].zone;
         if *zone == target_place.zone || zone == members.my_zone() {
             continue;
@@ -138,12 +135,12 @@ fn pick_third_zone_peers(
         }
     }
 
-    members.put_ring(ring);
+    members.put_ring(full_ring);
     peers
 }
 
-/// The unconnected members to which a remote member keeps connections in the overlay. Behind NAT,
-/// no others reach it.
+/// The members to which a remote target keeps connections in the overlay, and to which this node
+/// has none. If the target is behind NAT, no others reach it.
 fn unconnected_partners_of(cx: &mut Context, target_place: &RingPlace) -> Vec<NodeId> {
     if cx.is_meshed() {
         return Vec::new();

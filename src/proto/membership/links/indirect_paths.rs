@@ -24,18 +24,18 @@ const HELPERS_MAX: usize = 3;
 /// The maximum number of members that are probed after a new path is found, which bounds the burst
 /// of indirect pings.
 const FOLLOW_UPS_MAX: usize = 8;
-/// Members that were heard before only fill the follow-ups up to this number, because heavy loss
-/// makes paths too.
+/// The number up to which the follow-up probes include members that this node has heard from
+/// before. It is low, because heavy packet loss also creates indirect paths.
 const FOLLOW_UPS_MIN: usize = 2;
-/// The polls per second that this node forwards for one peer, which bounds the traffic that a peer
-/// can cause.
+/// The maximum number of polls per second that this node forwards for one peer, which bounds the
+/// traffic that a peer can cause.
 const FORWARDS_PER_SECOND: u32 = 1_000;
 /// The burst of such polls. A confirmed write polls all members behind a helper concurrently.
 const FORWARDS_BURST: u32 = 2_000;
 
 #[derive(Clone, Debug)]
 pub(in crate::proto) struct IndirectPaths {
-    /// Invariant: the keys are exactly the members whose `indirect` is set, and those are live.
+    /// Invariant: the keys are exactly the members whose `is_indirect` is set, and those are live.
     paths: SmallMap<NodeId, IndirectPath>,
     /// The limit of forwarded polls. It is separate from the limit of reports, so that confirmed
     /// writes cannot crowd out indirect pings.
@@ -93,8 +93,8 @@ impl IndirectPaths {
         }
     }
 
-    /// Requests the helpers to pass the accusation on to a suspect that this node cannot ping. Only
-    /// its refutation clears it.
+    /// Requests that the helpers pass the accusation on to a suspect that this node cannot ping.
+    /// Only its refutation clears it.
     pub(in crate::proto) fn request_refutation(&self, cx: &mut Context, id: &NodeId) {
         let Some(member) = cx.members.get(id) else {
             return;
@@ -239,9 +239,9 @@ impl Protocol {
             pending_helpers,
         };
         let old_path = self.swim.indirect_paths.paths.insert(id.clone(), path);
-        self.cx
-            .members
-            .update_local(id, |member| member.is_indirect = true);
+        self.cx.members.update_local(id, |member| {
+            member.is_indirect = true;
+        });
 
         if !self.swim.overlay.includes(&self.cx, helper) {
             self.swim.overlay.retain_connections(self.cx.now);
@@ -251,9 +251,8 @@ impl Protocol {
             // All members of a lost zone were made suspect, so this one has signed a claim since.
             self.recover_zone_of(id);
         } else {
-            self.swim
-                .indirect_paths
-                .request_refutation(&mut self.cx, id);
+            let indirect_paths = &self.swim.indirect_paths;
+            indirect_paths.request_refutation(&mut self.cx, id);
         }
 
         if old_path.is_none() {
@@ -321,7 +320,7 @@ impl Protocol {
         let are_all_live = indirect_paths
             .indirect_members(members)
             .all(Member::is_live);
-        assert!(are_all_live, "a path to a member that is gone");
+        assert!(are_all_live, "a dead or left member still has a path");
     }
 
     /// The helper through which this node reaches a member's zone.
@@ -332,10 +331,11 @@ impl Protocol {
     /// Describes all members. Each zone's helper is looked up once, since that scans the table.
     pub(crate) fn nodes(&self) -> BTreeMap<NodeId, NodeInfo> {
         let members = &self.cx.members;
+        let indirect_paths = &self.swim.indirect_paths;
         let mut zone_helpers = BTreeMap::new();
 
         let infos = members.iter().map(|(id, member)| {
-            let info = self.swim.indirect_paths.describe(members, member, || {
+            let info = indirect_paths.describe(members, member, || {
                 let entry = zone_helpers.entry(&member.body.zone);
                 *entry.or_insert_with(|| self.zone_helper(id))
             });

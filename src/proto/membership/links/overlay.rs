@@ -24,7 +24,7 @@ const NEIGHBOUR_DIVISOR: usize = 5;
 /// Changes of the member table within this time are handled together, since each choice scans the
 /// ring.
 const REPLAN_DELAY: Duration = Duration::from_millis(50);
-/// By this time every synced peer has heard of a new member. Less would probe joiners needlessly.
+/// The time by which every synced peer knows of a new member. Less would probe joiners needlessly.
 const JOIN_PROPAGATION_DELAY: Duration = Duration::from_secs(10);
 /// The time for which surplus connections stay open, which trades their memory for handshakes. A
 /// confirmed write needs a connection to every member, and another such write is likely to follow.
@@ -103,9 +103,8 @@ impl Overlay {
     /// Schedules `plan_overlay`, because the ring has changed.
     pub(in crate::proto) fn replan(&self, cx: &mut Context) {
         if !cx.is_meshed() || !self.peers.is_empty() {
-            cx.io
-                .timers
-                .set_at_latest(Timer::Overlay, cx.now.time + REPLAN_DELAY);
+            let plan_at = cx.now.time + REPLAN_DELAY;
+            cx.io.timers.set_at_latest(Timer::Overlay, plan_at);
         }
     }
 
@@ -173,28 +172,25 @@ impl Protocol {
     }
 
     /// Probes one of the alive members that a peer does not list. If the others have forgotten it,
-    /// no neighbour watches it, and it would stay alive here indefinitely.
+    /// no neighbour probes it, and it would stay alive here indefinitely.
     pub(in crate::proto) fn probe_unwatched(
         &mut self,
         peer: &NodeId,
         is_listed: impl Fn(&NodeId) -> bool,
     ) {
-        if self.cx.is_meshed()
-            || self
-                .cx
-                .members
-                .get(peer)
-                .is_none_or(|peer| peer.is_unsynced)
-        {
+        if self.cx.is_meshed() {
+            return;
+        }
+        let member = self.cx.members.get(peer);
+        if member.is_none_or(|member| member.is_unsynced) {
             return;
         }
 
         let now = self.cx.now.time;
         let unlisted_ids = self.cx.members.ids_where(|member| {
+            let is_alive = member.status == NodeStatus::Alive;
             let is_widely_known = now.since(member.since) > JOIN_PROPAGATION_DELAY;
-            member.status == NodeStatus::Alive
-                && is_widely_known
-                && !is_listed(&member.body.node_id)
+            is_alive && is_widely_known && !is_listed(&member.body.node_id)
         });
 
         let target = self.cx.io.rng.choice(unlisted_ids);
@@ -265,10 +261,8 @@ fn small_world<'a>(
 
         // The draw belongs to the pair, so it is the same at both ends, and a join changes few
         // choices.
-        let draw = my_hash
-            .wrapping_add(other.hash)
-            .wrapping_mul(HASH_MULTIPLIER)
-            >> 32;
+        let pair_hash = my_hash.wrapping_add(other.hash);
+        let draw = pair_hash.wrapping_mul(HASH_MULTIPLIER) >> 32;
         let scaled_draw = (draw * total_weight) >> 32;
         scaled_draw < far_count * distance_weight(distance)
     });

@@ -7,7 +7,7 @@ use fastrand::Rng;
 use crate::proto::{Context, Members, RingPlace};
 use crate::{NodeId, NodeStatus};
 
-/// Random draws per requested member before falling back to a full scan.
+/// The number of random draws per requested member before falling back to a full scan.
 const DRAWS_PER_MEMBER: usize = 4;
 
 impl Members {
@@ -31,8 +31,8 @@ impl Members {
         count: usize,
         except: &BTreeSet<NodeId>,
     ) -> Vec<NodeId> {
-        let ring = self.take_ring();
-        let places = &ring[range];
+        let full_ring = self.take_ring();
+        let places = &full_ring[range];
         let mut picks: Vec<NodeId> = Vec::new();
         let is_new = |picks: &[NodeId], id: &NodeId| !except.contains(id) && !picks.contains(id);
 
@@ -60,7 +60,7 @@ impl Members {
             picks.extend(more_picks.into_iter().cloned());
         }
 
-        self.put_ring(ring);
+        self.put_ring(full_ring);
         picks
     }
 

@@ -1,5 +1,5 @@
 //! Redials dead and departed members at their last address, since a node that restarts or was cut
-//! off may know no peer. A member revives only once it is heard.
+//! off may know no peer. A member revives only once a message arrives from it.
 
 use std::{cmp::Reverse, collections::BTreeSet, net::SocketAddr, time::Duration};
 
@@ -16,14 +16,14 @@ pub(in crate::proto) const REDIAL_INTERVAL: Duration = Duration::from_secs(1);
 /// How long all members dial a missing one. After that it is *absent*, and only its ring successors
 /// dial it.
 pub(crate) const REDIAL_TIMEOUT: Duration = Duration::from_secs(60);
-/// The number of members that dial per round, cluster-wide: a thousand would keep the member from
-/// starting.
+/// The number of members that dial per round, cluster-wide. A thousand dials would keep the member
+/// from starting.
 const DIALLERS: usize = 4;
-/// The ring successors that dial an absent member; the second covers an unnoticed crash of the
-/// first.
+/// The number of ring successors that dial an absent member; the second covers an unnoticed crash
+/// of the first.
 const SUCCESSORS: usize = 2;
-/// Absent members dialled per `REDIAL_INTERVAL`. Where names change with each start, there are
-/// always some that never return.
+/// The number of absent members dialled per `REDIAL_INTERVAL`. Where names change with each start,
+/// there are always some that never return.
 const ABSENT_PER_ROUND: usize = 4;
 /// The maximum number of absent members dialled, so that each is reached before it concludes that
 /// it is the first node.
@@ -37,13 +37,12 @@ impl Swim {
         }
 
         let dial_at = cx.now.time + draw_first_delay(cx);
-        cx.io
-            .timers
-            .set_at_latest(Timer::DialMissing(id.clone()), dial_at);
+        let timer = Timer::DialMissing(id.clone());
+        cx.io.timers.set_at_latest(timer, dial_at);
     }
 
-    /// Dials absent members until they are forgotten. One that returns with no seed up would start
-    /// an empty cluster.
+    /// Dials absent members until they are forgotten. A member that returns while no seed is
+    /// running would otherwise start an empty cluster.
     pub(in crate::proto) fn dial_absent(&self, cx: &mut Context) {
         if self.leave.has_started() || cx.members.len() == cx.members.live_count() {
             return;
@@ -86,7 +85,8 @@ impl Protocol {
         let address = member.body.address;
 
         let should_stop = match status {
-            // A sole survivor's probes are void, so it suspects nobody for a long time.
+            // A sole survivor's probes accuse nobody for a long time, so the member may still count
+            // as alive.
             NodeStatus::Alive => !member.is_unresponsive(),
             _ => self.cx.now.time.since(member.since) >= REDIAL_TIMEOUT,
         };
@@ -183,17 +183,17 @@ pub(super) fn stop_if_refused(cx: &mut Context, id: &NodeId, code: Option<CloseC
 
     if code.is_some_and(|code| !temporary_codes.contains(&code)) {
         cx.io.timers.clear(&Timer::DialMissing(id.clone()));
-        cx.members
-            .update_local(id, |member| member.refuses_dials = true);
+        cx.members.update_local(id, |member| {
+            member.refuses_dials = true;
+        });
     }
 }
 
 /// Starts the rounds of `dial_absent`, unless they are running.
 pub(in crate::proto) fn plan_absent_dials(cx: &mut Context) {
     if cx.io.timers.deadline(&Timer::DialAbsent).is_none() {
-        cx.io
-            .timers
-            .set(Timer::DialAbsent, cx.now.time + FIRST_DIAL_DELAY);
+        let dial_at = cx.now.time + FIRST_DIAL_DELAY;
+        cx.io.timers.set(Timer::DialAbsent, dial_at);
     }
 }
 

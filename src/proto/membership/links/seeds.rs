@@ -21,8 +21,8 @@ const SILENCE_TIMEOUT: Duration = rejoin::REDIAL_TIMEOUT;
 const REFUSAL_BACKOFF_MIN: Duration = Duration::from_secs(1);
 /// The longest such back-off, which bounds the wait once the cause is fixed.
 const REFUSAL_BACKOFF_MAX: Duration = Duration::from_secs(60);
-/// A seed's member is pinged after this much silence. If it restarts and is its own only seed, only
-/// a packet to the new process reveals that it is back.
+/// The time without a message after which a seed's member is pinged. If that member restarts and is
+/// its own only seed, only a packet to the new process reveals that it is back.
 const WATCH_INTERVAL: Duration = Duration::from_millis(400);
 
 /// The result of contacting a seed.
@@ -66,7 +66,7 @@ impl Seed {
     }
 
     /// The seed's member, if it is connected, or needs no connection because its neighbours in the
-    /// overlay watch it.
+    /// overlay probe it.
     fn present_member(&self, members: &Members, overlay: &Overlay) -> Option<NodeId> {
         let Some(Answer::Member(id)) = &self.answer else {
             return None;
@@ -118,7 +118,7 @@ impl Seeds {
             .any(|seed| matches!(seed.answer, None | Some(Answer::Refused | Answer::Silence)))
     }
 
-    /// Whether an address of a seed has yet to be tried to the end.
+    /// Whether the host is still dialling untried addresses of any seed.
     pub(in crate::proto) fn is_any_searching(&self) -> bool {
         self.0.values().any(|seed| seed.is_searching)
     }

@@ -8,8 +8,8 @@ use crate::proto::{MemberChange, Members, Now, Protocol, Ranges, Store, Time};
 use crate::util::backoff;
 use crate::{NodeId, StateType};
 
-/// The largest random step of an epoch. Two processes that leave one epoch draw the same step with
-/// a chance of one in this number.
+/// The largest random step of an epoch. Two processes that abandon the same epoch draw the same
+/// step with a chance of one in this number.
 pub(crate) const EPOCH_STEP_MAX_MS: u64 = 1_024;
 /// The minimum interval between raises for a rival claim. The rival may be a live process that does
 /// the same.
@@ -111,8 +111,8 @@ impl Protocol {
         self.raise_epoch_for_peer(remembered_epoch);
     }
 
-    /// Leaves an epoch that has foreign records: they are forged, or this node lost its state or
-    /// its clock went back.
+    /// Abandons an epoch with records that this process did not write: they are forged, or this
+    /// node lost its state or its clock went back.
     pub(crate) fn raise_epoch_for_records(&mut self, sender: &NodeId, used_epoch: u64) {
         if is_future(used_epoch, self.cx.now.wall_ms) {
             return;
@@ -139,7 +139,7 @@ impl Protocol {
     /// Switches to a later epoch and republishes this node's records.
     pub(in crate::proto) fn begin_epoch(&mut self, epoch: u64) {
         if epoch <= self.cx.members.me().body.epoch {
-            return; // its dots are used
+            return; // its dots may already be in use
         }
 
         self.switch_epoch(epoch);
@@ -189,7 +189,7 @@ impl Protocol {
 }
 
 /// Draws an epoch greater than `above` and not before now. The step is random, because an earlier
-/// process may have left the same epoch, and two writers in one epoch would reuse dots.
+/// process may have abandoned the same epoch, and two writers in one epoch would reuse dots.
 fn draw_epoch(rng: &mut fastrand::Rng, above: u64, now: Now) -> u64 {
     let max_epoch = now.wall_ms.saturating_add(AHEAD_MAX_MS); // peers refuse anything later
     let step = rng.u64(1..=EPOCH_STEP_MAX_MS);

@@ -65,10 +65,8 @@ impl Protocol {
             member.status = NodeStatus::Left;
         });
 
-        self.cx
-            .io
-            .timers
-            .set(Timer::Leave, now.time + LEAVE_TIMEOUT);
+        let deadline = now.time + LEAVE_TIMEOUT;
+        self.cx.io.timers.set(Timer::Leave, deadline);
         self.end_leave_if_spread();
     }
 

@@ -15,8 +15,8 @@ use crate::wire::{ClaimBody, Packet, SignedClaim, kind, limits};
 
 /// The wait after the key failed to sign. Less burdens a failing key; more delays a refutation.
 const SIGN_RETRY_DELAY: Duration = Duration::from_secs(1);
-/// The time after which a slow key's silence counts as a failure, repeatedly. The request is not
-/// withdrawn.
+/// The time after which a slow key's missing answer counts as a failure. It counts again after each
+/// further timeout, and the request is not withdrawn.
 const SIGN_TIMEOUT: Duration = Duration::from_secs(3);
 
 /// The progress of signing the claim with a slow key. `Timer::Sign` is set for as long as the
@@ -27,7 +27,7 @@ pub(in crate::proto) enum OwnClaim {
     Idle,
     NeedsSignature,
     /// The key is signing this claim. A claim that is outdated meanwhile is still sent, or frequent
-    /// changes would keep all from spreading.
+    /// changes would keep every claim from spreading.
     Signing(Box<ClaimBody>),
 }
 
@@ -123,10 +123,8 @@ impl Protocol {
     fn spread_own_claim(&mut self, body: &ClaimBody, signature: Option<Bytes>) {
         let Some(signature) = signature else {
             self.cx.io.counters.sign_failures += 1;
-            self.cx
-                .io
-                .timers
-                .set(Timer::Sign, self.cx.now.time + SIGN_RETRY_DELAY);
+            let retry_at = self.cx.now.time + SIGN_RETRY_DELAY;
+            self.cx.io.timers.set(Timer::Sign, retry_at);
             return;
         };
 

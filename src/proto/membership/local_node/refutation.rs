@@ -51,7 +51,7 @@ impl Protocol {
             return;
         }
 
-        // If the accuser has just returned, it was the absent one.
+        // If the accuser has just returned, the accuser was cut off, and not this node.
         let was_absent = accusation.dead && !self.has_just_returned(&accusation.accuser);
         if was_absent {
             self.cx.members.count_revival(&self.me);
@@ -78,8 +78,8 @@ impl Protocol {
             return;
         }
 
-        // Ignore `accused_incarnation`: a later incarnation is forged, and must not drive this
-        // node's to its bound.
+        // The refutation ignores `accused_incarnation`: a later incarnation than this node's is
+        // forged, and must not drive this node's to its upper bound.
         let refutation = &mut self.swim.refutation;
         refutation.on_accusation(own_claim.incarnation, sender);
 

@@ -56,9 +56,8 @@ impl Protocol {
         let id = &accusation.node_id;
 
         // An accusation that is out of bounds is not charged to the rate limit.
-        if is_future(accusation.epoch, now.wall_ms)
-            || is_future(accusation.incarnation, now.wall_ms)
-        {
+        let is_out_of_bounds = |version| is_future(version, now.wall_ms);
+        if is_out_of_bounds(accusation.epoch) || is_out_of_bounds(accusation.incarnation) {
             self.cx.io.counters.accusations_ignored += 1;
             return;
         }
@@ -79,7 +78,7 @@ impl Protocol {
 
         let accused_version = (accusation.epoch, accusation.incarnation);
         if accused_version < member.claim_version() {
-            // The accuser has not heard the refutation yet.
+            // The accuser has not received the refutation yet.
             if *from == accusation.accuser {
                 self.cx.send_claim(from, id);
             }
@@ -212,16 +211,16 @@ impl Protocol {
         suspicion.is_confirmed() && !is_first_neighbour
     }
 
-    /// Requests K + 2 members to ping a suspect now, so that confirmations need not wait for the
-    /// probe schedule.
+    /// Requests that Lifeguard's K members, and two more, ping a suspect now, so that confirmations
+    /// need not wait for the probe schedule.
     pub(in crate::proto) fn solicit(&mut self, id: &NodeId) {
         let Some(member) = self.cx.members.get(id) else {
             return;
         };
 
         let solicit = member.solicitation();
-        let count =
-            suspicion::confirmations_needed(&self.cx.config, self.cx.members.live_count()) + 2;
+        let live_count = self.cx.members.live_count();
+        let count = suspicion::confirmations_needed(&self.cx.config, live_count) + 2;
         for peer in self.cx.pick_alive_near(id, count) {
             self.cx.send_part(&peer, kind::SOLICIT, &solicit);
         }
@@ -296,7 +295,7 @@ impl Protocol {
             return;
         };
 
-        // Only the first to declare a death spreads it, or every member would.
+        // Only the first node to declare a death spreads it, or every member would.
         if !suspicion.reported_dead {
             self.spread(Packet::with_part(kind::ACCUSATION, &accusation), false);
         }
@@ -423,10 +422,8 @@ fn resend_leave_claim(cx: &mut Context, id: &NodeId) {
 /// Records a warning to a member, unless the last one is less than `interval` old. Returns whether
 /// it did.
 fn try_record_warning(cx: &mut Context, id: &NodeId, interval: Duration) -> bool {
-    let last_warning = cx
-        .members
-        .get(id)
-        .and_then(|member| member.details().warned_at);
+    let member = cx.members.get(id);
+    let last_warning = member.and_then(|member| member.details().warned_at);
     if last_warning.is_some_and(|warned_at| cx.now.time.since(warned_at) < interval) {
         return false;
     }

@@ -67,6 +67,7 @@ impl Protocol {
             if !self.cx.members.is_live(&id) {
                 continue;
             }
+
             if self.cx.is_meshed() && self.cx.members.is_connected(&id) {
                 continue;
             }

@@ -31,9 +31,8 @@ pub(in crate::proto) struct ClaimRequests(SmallMap<NodeId, Time>);
 impl ClaimRequests {
     /// Requests a claim and its certificates from the peer that named it.
     pub(super) fn request(&mut self, cx: &mut Context, peer: &NodeId, id: &NodeId) {
-        let last_request = self.0.get(id);
-        let is_recent =
-            last_request.is_some_and(|time| cx.now.time.since(*time) < REQUEST_INTERVAL);
+        let elapsed = self.0.get(id).map(|time| cx.now.time.since(*time));
+        let is_recent = elapsed.is_some_and(|elapsed| elapsed < REQUEST_INTERVAL);
         if is_recent || self.0.len() >= REQUESTS_MAX {
             return;
         }
@@ -52,8 +51,8 @@ impl ClaimRequests {
     }
 
     pub(in crate::proto) fn sweep(&mut self, now: Time) {
-        self.0
-            .retain(|_, requested_at| now.since(*requested_at) < REQUEST_TTL);
+        let is_recent = |requested_at: Time| now.since(requested_at) < REQUEST_TTL;
+        self.0.retain(|_, requested_at| is_recent(*requested_at));
     }
 }
 
@@ -134,7 +133,7 @@ impl SignedClaim {
     }
 }
 
-/// A claim with all that the check of its signature needs.
+/// A claim and the inputs for verifying its signature.
 pub(in crate::proto) struct ClaimCheck<'a> {
     pub(in crate::proto) body: &'a ClaimBody,
     pub(in crate::proto) signed: &'a SignedClaim,
@@ -246,8 +245,8 @@ impl Protocol {
                 return self.on_revoked_claim(body, signed, &chain, row_status, age);
             }
 
-            self.unknown_roots
-                .count_refused_claim(io, crypto, &check, now);
+            let unknown_roots = &mut self.unknown_roots;
+            unknown_roots.count_refused_claim(io, crypto, &check, now);
             self.swim.report_limit.take(sender, now.time);
             return ClaimOutcome::Refused;
         }
@@ -267,10 +266,8 @@ impl Protocol {
 
     /// Requests the certificates that a claim names, unless they have arrived recently.
     fn request_chain(&mut self, sender: &NodeId, id: &NodeId, chain_hash: u64) {
-        if !self
-            .unknown_roots
-            .has_seen_chain(id, chain_hash, self.cx.now.time)
-        {
+        let now = self.cx.now.time;
+        if !self.unknown_roots.has_seen_chain(id, chain_hash, now) {
             self.swim.claim_requests.request(&mut self.cx, sender, id);
         }
     }
@@ -332,8 +329,8 @@ impl Protocol {
         let now = self.cx.now;
         let mut has_departed = row_status.is_absent_unsigned() || body.left;
 
-        // The sender is about to declare it dead. Until then this node would miss the member, whose
-        // balancer may still run.
+        // The sender is about to declare the revoked member dead. Until then this node's table
+        // would not show the member, whose balancer may still run.
         let member = self.cx.members.get(&body.node_id);
         let would_be_missing = member.is_none_or(|member| member.status == NodeStatus::Left);
         if !has_departed
@@ -533,8 +530,8 @@ fn has_departed_again(old_status: NodeStatus, row_status: RowStatus) -> bool {
 fn would_change(cx: &Context, body: &ClaimBody, encoded_body: &[u8], origin: ClaimOrigin) -> bool {
     let wall_ms = cx.now.wall_ms;
     if let Some(member) = cx.members.get(&body.node_id) {
-        return member.is_superseded_by(body, encoded_body)
-            || is_future(member.body.epoch, wall_ms);
+        let is_superseded = member.is_superseded_by(body, encoded_body);
+        return is_superseded || is_future(member.body.epoch, wall_ms);
     }
 
     let Some(forgotten) = cx.members.forgotten(&body.node_id) else {

@@ -1,5 +1,5 @@
-//! Reports conflicts: a node id that two processes use, or a key that has signed two things under
-//! one number.
+//! Reports conflicts: a node id that two processes use, or a key that has signed two different
+//! messages under one number (an equivocation).
 
 use std::time::Duration;
 
@@ -23,8 +23,8 @@ impl Member {
 }
 
 impl Context {
-    /// Reports that a member signed two things under one number: its key is shared, and can be
-    /// revoked.
+    /// Reports that a member signed two different messages under one number: its key is shared, and
+    /// can be revoked.
     pub(in crate::proto) fn report_equivocation(&mut self, id: &NodeId, description: &str) {
         let member = self.members.get(id);
         if !member.is_some_and(|member| member.may_report_equivocation(self.now)) {
@@ -114,8 +114,8 @@ impl Protocol {
         };
         if !check.names_chain() || !check.is_signed(crypto) {
             let io = &mut self.cx.io;
-            self.unknown_roots
-                .count_refused_claim(io, crypto, &check, now);
+            let unknown_roots = &mut self.unknown_roots;
+            unknown_roots.count_refused_claim(io, crypto, &check, now);
             return;
         }
 

@@ -1,6 +1,6 @@
 //! Removes members that are dead or have left: after `dead_node_reclaim`, on request, or to free a
-//! row of a full table. A member's age is the cluster's and not this node's, or nodes that restart
-//! daily would never forget anybody.
+//! row of a full table. The time since a departure is shared across the cluster, or nodes that
+//! restart daily would never forget a member.
 
 use std::time::Duration;
 
@@ -10,8 +10,8 @@ use crate::wire::{CloseCode, Forget, MemberRow, Packet, RowStatus, kind};
 use crate::{Error, EventKind, NodeId, NodeStatus};
 
 impl Member {
-    /// Dead and left members can be forgotten, and suspects in a lost zone, which are not declared
-    /// dead.
+    /// Whether the member is dead, has left, or is a suspect in a lost zone, where it is not
+    /// declared dead.
     fn is_forgettable(&self, is_zone_lost: bool) -> bool {
         let is_lost_suspect = self.status == NodeStatus::Suspect && is_zone_lost;
         !self.is_live() || is_lost_suspect
@@ -19,8 +19,8 @@ impl Member {
 }
 
 impl Members {
-    /// Adopts a peer's ages where they are greater, but not from before this node last heard the
-    /// member.
+    /// Adopts a peer's times of death or leave where they are earlier, but none before the member's
+    /// last message to this node.
     pub(in crate::proto) fn adopt_ages<'a>(
         &mut self,
         rows: impl Iterator<Item = &'a MemberRow>,

@@ -65,7 +65,7 @@ pub(crate) struct MemberDetails {
     /// Types that the member does not replicate.
     pub(crate) disabled_types: BTreeSet<StateType>,
     pub(crate) signed_types: Signed,
-    /// The time since which peers have suspected a member that this node has never heard.
+    /// The time since which peers have suspected a member that this node has never heard from.
     pub(crate) suspected_since: Option<Time>,
     /// When the arrival of its packets first excused a missing ack. A later message outdates it.
     pub(crate) grace_started_at: Option<Time>,
@@ -73,7 +73,7 @@ pub(crate) struct MemberDetails {
     pub(crate) observed_address: Option<SocketAddr>,
     /// When the member was last sent an accusation against it, or its own leave claim.
     pub(crate) warned_at: Option<Time>,
-    /// When the member was last reported for signing two different things under one number.
+    /// When the member was last reported for signing two different messages under one number.
     pub(crate) equivocation_reported_at: Option<Time>,
     /// When a duplicate of the member's id was last reported.
     pub(crate) conflict_reported_at: Option<Time>,
@@ -189,7 +189,7 @@ impl Member {
         matches!(self.status, NodeStatus::Alive | NodeStatus::Suspect)
     }
 
-    /// Whether the member has a connection that is not known to be cut.
+    /// Whether the member has a connection that is not known to be broken.
     pub(crate) fn is_direct(&self) -> bool {
         self.is_connected && !self.is_indirect
     }
@@ -247,13 +247,12 @@ impl Member {
     }
 
     pub(crate) fn info(&self) -> NodeInfo {
-        let last_probe = self
-            .details()
-            .last_probe
-            .map(|(outcome, probed_ms)| LastProbe {
-                outcome,
-                at: wall_time(probed_ms),
-            });
+        let last_probe = self.details().last_probe;
+        let last_probe = last_probe.map(|(outcome, probed_ms)| LastProbe {
+            outcome,
+            at: wall_time(probed_ms),
+        });
+        let validity = self.validity;
 
         NodeInfo {
             node_id: self.body.node_id.clone(),
@@ -268,10 +267,8 @@ impl Member {
             zone: self.body.zone.clone(),
             tags: self.body.tags.clone(),
             rtt: self.rtt().map(|rtt| rtt.smoothed),
-            certificate_end: self.validity.map(|validity| wall_time(validity.end_ms)),
-            renew_by: self
-                .validity
-                .map(|validity| wall_time(validity.renew_by_ms)),
+            certificate_end: validity.map(|validity| wall_time(validity.end_ms)),
+            renew_by: validity.map(|validity| wall_time(validity.renew_by_ms)),
         }
     }
 
@@ -313,7 +310,7 @@ impl Member {
     }
 
     /// Whether the member is dead, or has left without a signed claim. Such a member is dialled
-    /// periodically and revives when heard.
+    /// periodically and revives when a message arrives from it.
     pub(crate) fn is_dead_or_closed(&self) -> bool {
         self.row_status().is_absent_unsigned()
     }

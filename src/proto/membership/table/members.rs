@@ -11,6 +11,7 @@ use crate::proto::{Time, membership::detection::round_trip::Rtt};
 use crate::wire::{ClaimBody, RowStatus, SignedClaim, Span};
 use crate::{NodeId, NodeStatus, util::small_map::SmallMap};
 
+/// A member's place on the ring, which is ordered by zone and then by the hash of the node id.
 #[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub(crate) struct RingPlace {
     pub(crate) zone: Option<String>,
@@ -48,10 +49,10 @@ pub(crate) struct Forgotten {
     pub(crate) since: Time,
 }
 
-/// Bounds the memory for forgotten members where names change with each start. The oldest are
-/// dropped first.
+/// The maximum number of forgotten members, which bounds their memory where names change with each
+/// start. The oldest are dropped first.
 const FORGOTTEN_MAX: usize = 4_096;
-/// Bounds the table, which certificates that name no node could otherwise fill.
+/// The maximum size of the table, which certificates that name no node could otherwise fill.
 pub(crate) const MEMBERS_MAX: usize = 65_536;
 
 #[derive(Clone, Debug)]
@@ -337,7 +338,8 @@ impl Members {
     }
 
     pub(crate) fn store_chain(&mut self, hash: u64, chain: &Bytes) {
-        // This is true for most claims, and lets simulated nodes go on sharing their chains.
+        // Most claims name a stored chain. Returning early lets simulated nodes go on sharing their
+        // chains.
         if self.chain(hash).as_ref() == Some(chain) {
             return;
         }
@@ -397,8 +399,8 @@ impl Members {
     }
 
     pub(crate) fn sweep_forgotten(&mut self, ttl: Duration, now: Time) {
-        self.forgotten
-            .retain(|_, forgotten| now.since(forgotten.since) < ttl);
+        let is_recent = |forgotten: &Forgotten| now.since(forgotten.since) < ttl;
+        self.forgotten.retain(|_, forgotten| is_recent(forgotten));
 
         if self.has_shrunk {
             self.has_shrunk = false;

@@ -2,8 +2,9 @@
 //!
 //! `members` holds a row for each `member`. It is changed by signed `claims` and unsigned
 //! `accusations`, within a `rate_limit` per sender. `conflicts` reports ids and keys that are used
-//! twice. `stored_claim` keeps the table small, and `forgetting` removes from it. `piggyback` and
-//! `announcements` pass updates on, and `warm_up` concerns members that have just started.
+//! twice, and `unverified` reports claims that cannot be verified. `stored_claim` keeps the table
+//! small, and `forgetting` removes from it. `piggyback` and `announcements` pass updates on, and
+//! `warm_up` concerns members that have just started.
 
 pub(super) mod accusations;
 pub(super) mod announcements;

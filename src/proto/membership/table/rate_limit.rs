@@ -118,7 +118,7 @@ mod tests {
         assert_eq!(take_all(&mut limit, &a, at(500)), 100);
 
         let granted = take_all(&mut limit, &a, at(4));
-        assert_eq!(granted, 0, "a clock that goes back gives nothing");
+        assert_eq!(granted, 0, "a clock that goes back adds no tokens");
 
         limit.sweep(at(10_000));
         assert_eq!(limit.buckets.len(), 1, "the bucket of b is full again");

@@ -8,12 +8,13 @@ use crate::NodeId;
 use crate::proto::{Context, CoreCrypto, Io, Output, Time};
 use crate::util::small_map::SmallMap;
 
-/// The time for which a refusal is normal: a list or a new root may still be in flight.
+/// The time for which a refusal is normal: a revocation list or a new root may still be in flight.
 const REPORT_DELAY: Duration = Duration::from_secs(60);
 /// The number of push-pull intervals without a refusal after which, on top of `REPORT_DELAY`, a
 /// node is forgotten.
 const QUIET_INTERVALS: u32 = 3;
-/// The maximum number of nodes. A peer can invent any number, and the first ones show the cause.
+/// The maximum number of nodes tracked. A peer can invent any number, and the first ones show the
+/// cause.
 const NODES_MAX: usize = 64;
 
 #[derive(Clone, Debug, Default)]

@@ -2,12 +2,12 @@
 
 use std::time::Duration;
 
-use super::{PendingPing, PingPurpose, Prober};
+use super::{PingPurpose, Prober};
 use crate::proto::membership::{
     detection::{closed_port::PortProbeReason, grace},
     timeouts,
 };
-use crate::proto::{Context, Io, PathReports, Protocol, Timer};
+use crate::proto::{Context, Io, Member, PathReports, Protocol, Timer};
 use crate::wire::{Nack, Packet, PingReq, Reached, kind};
 use crate::{NodeId, ProbeOutcome};
 
@@ -56,15 +56,16 @@ impl Prober {
         self.pings.remove(&ping_seq);
     }
 
+    /// Whether this node has capacity for another indirect ping.
     fn can_help(&self) -> bool {
-        let is_indirect =
-            |ping: &&PendingPing| matches!(ping.purpose, PingPurpose::Indirect { .. });
-        self.pings.values().filter(is_indirect).count() < INDIRECT_PINGS_MAX
+        let purposes = self.pings.values().map(|ping| &ping.purpose);
+        let indirect_pings = purposes.filter(|purpose| purpose.is_indirect());
+        indirect_pings.count() < INDIRECT_PINGS_MAX
     }
 }
 
 impl Protocol {
-    /// Requests helpers to ping a probe's target, and gives them at most `max_timeout`.
+    /// Requests that helpers ping a probe's target, and gives them at most `max_timeout`.
     pub(in crate::proto) fn request_indirect_pings(
         &mut self,
         seq: u64,
@@ -87,11 +88,10 @@ impl Protocol {
         if let Some(max_timeout) = max_timeout {
             timeout = timeout.min(max_timeout);
         }
+
         let deadline = self.cx.now.time + timeout;
-        self.cx
-            .io
-            .timers
-            .set_at_latest(Timer::ProbeEnd(seq), deadline);
+        let timers = &mut self.cx.io.timers;
+        timers.set_at_latest(Timer::ProbeEnd(seq), deadline);
 
         let members = &self.cx.members;
         let needs_help = members
@@ -144,11 +144,8 @@ impl Protocol {
             return;
         }
 
-        // On a connection, one missed ping is more likely a lost packet.
-        if let Some(member) = self.cx.members.get(&probe.target)
-            && member.is_live()
-            && (!member.is_connected || member.missed_direct_ping)
-        {
+        let member = self.cx.members.get(&probe.target);
+        if member.is_some_and(needs_indirect_path) {
             let all_helpers = probe.helpers.into_keys().chain(probe.extra_helpers);
             let pending_helpers = all_helpers.filter(|helper| helper != from).collect();
             self.record_path(&probe.target, from, reached.seq, pending_helpers);
@@ -187,6 +184,12 @@ impl Protocol {
         timers.set(Timer::HelpNack(seq), now.time + nack_delay);
         timers.set(Timer::HelpEnd(seq), now.time + timeout);
     }
+}
+
+/// Whether a member that only a helper has reached should be reached through helpers from now on.
+fn needs_indirect_path(member: &Member) -> bool {
+    // On a connection, one missed ping is more likely a lost packet.
+    member.is_live() && (!member.is_connected || member.missed_direct_ping)
 }
 
 /// The delay after which a helper sends its nack: late enough for the helper to try, and early

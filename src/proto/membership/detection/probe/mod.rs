@@ -138,6 +138,12 @@ impl Prober {
     }
 }
 
+impl PingPurpose {
+    fn is_indirect(&self) -> bool {
+        matches!(self, Self::Indirect { .. })
+    }
+}
+
 impl PendingPing {
     fn is_solicited(&self) -> bool {
         matches!(self.purpose, PingPurpose::Solicited)
@@ -195,10 +201,8 @@ impl Protocol {
 
         let targets = [local_target, substitute, remote_target];
         for target in targets.into_iter().flatten() {
-            if !self
-                .swim
-                .should_wait_for_dial(&self.cx, &self.sync_state, &target)
-            {
+            let swim = &self.swim;
+            if !swim.should_wait_for_dial(&self.cx, &self.sync_state, &target) {
                 self.begin_probe(&target);
             }
         }
@@ -257,16 +261,15 @@ impl Protocol {
             return;
         }
 
-        // If the target was heard during the probe, only the ack was lost.
+        // If a message from the target arrived during the probe, only the ack was lost.
         let member = self.cx.members.get(target);
         if member.is_none_or(|member| member.last_heard <= Some(probe.started_at)) {
             self.cx.redial(target);
             self.swim.schedule_redial(&mut self.cx, target);
         }
 
-        let heard_nobody =
-            !probe.helpers.is_empty() && self.swim.isolation.last_heard() <= probe.started_at;
-        if heard_nobody {
+        let has_received_nothing = self.swim.isolation.last_heard() <= probe.started_at;
+        if !probe.helpers.is_empty() && has_received_nothing {
             let Some(disconnection) = self.swim.isolation.cut_off_by_silence(&self.cx) else {
                 // The problem is probably local.
                 probe.report(&mut self.cx, ProbeOutcome::Void);
@@ -309,8 +312,8 @@ impl Protocol {
             return false;
         };
 
-        // Nacks are the control group: the short timeouts hold only while paths are as quick as
-        // they were measured.
+        // The nacks serve as a control: the short timeouts apply only while the paths are as quick
+        // as when they were measured.
         let may_be_queued = 2 * probe.missed_nacks() > probe.helpers.len();
         let timeouts = &self.swim.timeouts;
         let timeout = timeouts.before_accusation(&self.cx, may_be_queued);
@@ -318,12 +321,12 @@ impl Protocol {
         let late_ping = LatePing::new(probe.started_at, &self.cx);
         let grace_end = late_ping.grant_grace(&mut self.cx, &probe.target, paths(&probe.target));
         let deadline = grace_end.unwrap_or(probe.started_at + timeout);
-        if deadline <= self.cx.now.time
-            || self
-                .swim
-                .port_checks
-                .is_waiting_for_pings(&probe.target, seq)
-        {
+        if deadline <= self.cx.now.time {
+            return false;
+        }
+
+        let port_checks = &self.swim.port_checks;
+        if port_checks.is_waiting_for_pings(&probe.target, seq) {
             return false;
         }
 

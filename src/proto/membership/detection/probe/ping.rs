@@ -86,9 +86,9 @@ impl Protocol {
             return;
         };
 
-        self.cx
-            .members
-            .update_local(from, |member| member.missed_direct_ping = false);
+        self.cx.members.update_local(from, |member| {
+            member.missed_direct_ping = false;
+        });
         self.swim.indirect_paths.end(&mut self.cx.members, from);
 
         if ping.is_timed {
@@ -108,11 +108,12 @@ impl Protocol {
             PingPurpose::Indirect { requester, seq } => {
                 self.cx.io.timers.clear(&Timer::HelpNack(ack.seq));
                 self.cx.io.timers.clear(&Timer::HelpEnd(ack.seq));
-                self.cx
-                    .send_part(&requester, kind::REACHED, &Reached { seq });
+
+                let reached = Reached { seq };
+                self.cx.send_part(&requester, kind::REACHED, &reached);
             }
             PingPurpose::Solicited => self.cx.io.timers.clear(&Timer::SolicitEnd(ack.seq)),
-            // `hear` has already ended the suspicion or marked the zone as reachable.
+            // `on_direct_message` has already ended the suspicion or marked the zone as reachable.
             PingPurpose::Liveness | PingPurpose::CheckSuspect | PingPurpose::CheckNeighbour(_) => {}
             PingPurpose::CheckControl(suspect) => self.swim.last_checks.on_control_ack(&suspect),
         }
@@ -163,6 +164,8 @@ impl Protocol {
         self.cx.io.timers.set(Timer::SolicitEnd(seq), deadline);
     }
 
+    /// Handles the timeout of a ping that a peer requested, and accuses its target unless that has
+    /// more time.
     pub(in crate::proto) fn end_solicited(&mut self, seq: u64, paths: PathReports<'_>) {
         let Some(ping) = self.swim.prober.pings.get(&seq) else {
             return;

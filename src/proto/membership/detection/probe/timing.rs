@@ -2,7 +2,7 @@
 //! ping.
 //!
 //! A node probes in one half of a period and is probed in the other. If the ping is missing, it
-//! probes the prober. So every member is watched twice a period for the packets of one probe. A
+//! probes the prober. So every member is checked twice a period for the packets of one probe. A
 //! prober whose clock, view or version differs costs one more probe, and is accused only if that
 //! fails.
 //!
@@ -36,6 +36,7 @@ struct ProbeSlot {
     /// When this node probes, from the start of the period.
     probes_at: Duration,
     prober: NodeId,
+    /// When the prober probes this node, from the start of the period.
     probed_at: Duration,
 }
 
@@ -64,9 +65,8 @@ impl ProbeSlots {
         };
         cx.io.timers.set(Timer::Period, next_start);
 
-        debug_assert!(
-            self.expected_ping.is_some() || cx.io.timers.deadline(&Timer::ExpectedPing).is_none()
-        );
+        let is_timer_set = || cx.io.timers.deadline(&Timer::ExpectedPing).is_some();
+        debug_assert!(self.expected_ping.is_some() || !is_timer_set());
         if self.expected_ping.is_none() {
             self.expect_next_ping(cx, timeouts);
         }
