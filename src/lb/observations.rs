@@ -25,7 +25,7 @@ pub(crate) trait ViewRule: Send + Sync + 'static {
     /// Whether reports are sent ahead of other records.
     const URGENT: bool;
 
-    /// The view of a key that has reports; `Stopped` if none counts. Must be pure, so that nodes
+    /// The view of a key that has reports; `None` if none counts. Must be pure, so that nodes
     /// with equal records agree.
     fn view(
         &self,

@@ -184,7 +184,7 @@ impl HealthLogic {
         }
     }
 
-    /// Applies rise and fall; `Stopped` while the previous report stays.
+    /// Applies rise and fall; `None` while the previous report stays.
     fn apply_rise_and_fall(
         &mut self,
         target: &str,
