@@ -238,7 +238,7 @@ impl Protocol {
             Part::PingReq(request) => self.on_ping_req(from, &request),
             Part::Nack(nack) => self.swim.prober.on_nack(&mut self.cx.io, from, nack),
             Part::Reached(reached) => self.on_reached(from, reached),
-            Part::NeedClaim(need) => self.cx.send_claim(from, &need.node_id),
+            Part::NeedClaim(request) => self.cx.send_claim(from, &request.node_id),
             Part::Solicit(solicit) => self.on_solicit(from, &solicit),
             Part::Spread(body) => self.on_spread(from, &body)?,
             Part::AckLater => {}
@@ -259,20 +259,22 @@ impl Protocol {
                 .on_request(&mut self.cx, from),
             Part::Overrule(dots) => self.on_overrule(from, &dots),
             Part::Gone => self.sync_early(from),
-            Part::NeedChain(need) => {
+            Part::NeedChain(request) => {
                 let chains = &mut self.signatures.chains;
-                chains.on_need_chain(&mut self.cx, from, need);
+                chains.on_need_chain(&mut self.cx, from, request);
             }
             Part::Chain(chain) => self.on_chain(from, &chain, false),
-            Part::SeenAt(seen) => self.cx.on_seen_at(&mut self.swim.report_limit, from, seen),
-            Part::Synced(synced) => self.on_synced(from, synced),
+            Part::SeenAt(report) => self
+                .cx
+                .on_seen_at(&mut self.swim.report_limit, from, report),
+            Part::Synced(status) => self.on_synced(from, status),
             Part::HandingOver => self.swim.distrust_port(&mut self.cx, from),
             Part::Lists(heads) => {
                 let crypto = &*self.crypto;
                 self.lists.on_heads(&mut self.cx, from, crypto, &heads)?;
             }
-            Part::NeedList(need) => self.lists.on_need_list(&mut self.cx, from, need),
-            Part::NeedPiece(need) => self.lists.on_need_piece(&mut self.cx, from, need),
+            Part::NeedList(request) => self.lists.on_need_list(&mut self.cx, from, request),
+            Part::NeedPiece(request) => self.lists.on_need_piece(&mut self.cx, from, request),
             Part::ListPiece(piece) => self.lists.on_piece(&mut self.cx, from, &piece),
             Part::List(list) => self.lists.on_list(&mut self.cx, from, list),
             part => self.deliver(from, part),

@@ -241,17 +241,17 @@ impl Lists {
         Some(ListHeads { heads })
     }
 
-    pub(super) fn on_need_list(&mut self, cx: &mut Context, peer: &NodeId, need: NeedList) {
+    pub(super) fn on_need_list(&mut self, cx: &mut Context, peer: &NodeId, request: NeedList) {
         let first_piece = NeedPiece {
-            issuer: need.issuer,
+            issuer: request.issuer,
             index: 0,
         };
         self.on_need_piece(cx, peer, first_piece);
     }
 
     /// Sends a piece of a long list, or all of a short one.
-    pub(super) fn on_need_piece(&mut self, cx: &mut Context, peer: &NodeId, need: NeedPiece) {
-        let NeedPiece { issuer, index } = need;
+    pub(super) fn on_need_piece(&mut self, cx: &mut Context, peer: &NodeId, request: NeedPiece) {
+        let NeedPiece { issuer, index } = request;
         let Some(current) = self.current.get(&issuer).cloned() else {
             return;
         };
@@ -314,17 +314,20 @@ impl Lists {
         cx: &mut Context,
         peer: &NodeId,
         crypto: &dyn CoreCrypto,
-        offer: &ListHeads,
+        advertisement: &ListHeads,
     ) -> Result<(), Malformed> {
-        let is_within_limits = offer.heads.len() <= ISSUERS_MAX
-            && offer.heads.iter().all(|head| head.age.len() <= AGE_LEN_MAX);
+        let is_within_limits = advertisement.heads.len() <= ISSUERS_MAX
+            && advertisement
+                .heads
+                .iter()
+                .all(|head| head.age.len() <= AGE_LEN_MAX);
         if !is_within_limits {
             return Err(Malformed(
                 "more revocation lists than a node may have, or one with too long a number",
             ));
         }
 
-        for head in &offer.heads {
+        for head in &advertisement.heads {
             if self.is_newer(head.issuer, &head.age) && crypto.trusts_issuer(head.issuer) {
                 self.request(cx, peer, head);
             }
@@ -475,9 +478,9 @@ impl Lists {
     }
 
     /// Passes a list to the host, but only if it was requested from this peer.
-    pub(super) fn on_list(&mut self, cx: &mut Context, peer: &NodeId, offer: TheList) {
-        let key = (offer.issuer, peer.clone());
-        if self.is_late_answer(&key, |current| current.bytes == offer.list) {
+    pub(super) fn on_list(&mut self, cx: &mut Context, peer: &NodeId, answer: TheList) {
+        let key = (answer.issuer, peer.clone());
+        if self.is_late_answer(&key, |current| current.bytes == answer.list) {
             cx.io.counters.lists_known += 1;
             return;
         }
@@ -488,24 +491,24 @@ impl Lists {
             return;
         };
 
-        if offer.list.len() > limits::LIST_LEN_MAX {
+        if answer.list.len() > limits::LIST_LEN_MAX {
             self.distrust(cx, peer);
             return;
         }
 
-        self.pass_to_host(cx, peer, offer.issuer, request.advertised_age, offer.list);
+        self.pass_to_host(cx, peer, answer.issuer, request.advertised_age, answer.list);
     }
 
     /// Whether a peer sends the current list while a newer one is requested from it. That answers
     /// an earlier request, so the later one stays open.
-    fn is_late_answer(&self, key: &(u64, NodeId), is_sent: impl Fn(&List) -> bool) -> bool {
+    fn is_late_answer(&self, key: &(u64, NodeId), matches_answer: impl Fn(&List) -> bool) -> bool {
         let (issuer, _) = key;
         let (Some(request), Some(current)) = (self.requests.get(key), self.current.get(issuer))
         else {
             return false;
         };
 
-        request.follows_another && current.age < request.advertised_age && is_sent(current)
+        request.follows_another && current.age < request.advertised_age && matches_answer(current)
     }
 
     fn pass_to_host(&self, cx: &mut Context, peer: &NodeId, issuer: u64, age: Bytes, bytes: Bytes) {

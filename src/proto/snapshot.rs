@@ -87,7 +87,13 @@ impl RestoreFailures {
     }
 
     /// Restores a version vector, without the dots of refused records.
-    fn restore_covers(&self, store: &mut Store, covers: &Covers, spent: &SpentDates, now: Now) {
+    fn restore_covers(
+        &self,
+        store: &mut Store,
+        covers: &Covers,
+        spent_dates: &SpentDates,
+        now: Now,
+    ) {
         // No peer may have the records of a wrong epoch. The records that they superseded would
         // count as deleted.
         let skipped_types: BTreeSet<_> = self
@@ -114,7 +120,7 @@ impl RestoreFailures {
             store.raise_floor(&state_type, &dots.source, dots.epoch, *floor);
         }
 
-        store.apply_spent_dates(&covers.vectors, spent, now);
+        store.apply_spent_dates(&covers.vectors, spent_dates, now);
     }
 }
 
@@ -181,9 +187,9 @@ impl Protocol {
         progress: &mut SnapshotProgress,
         now: Now,
     ) -> Slice {
-        let bygone = self.cx.io.counters.records_bygone;
-        let bygone_at_start = *progress.bygone.get_or_insert(bygone);
-        if bygone != bygone_at_start || self.sync_state.is_purging(state_type) {
+        let dropped_count = self.cx.io.counters.records_bygone;
+        let dropped_at_start = *progress.bygone.get_or_insert(dropped_count);
+        if dropped_count != dropped_at_start || self.sync_state.is_purging(state_type) {
             return Slice::Invalid;
         }
 
@@ -268,7 +274,7 @@ impl Protocol {
         written_ms: u64,
         failures: &mut RestoreFailures,
     ) -> Result<(), Malformed> {
-        let mut spent = SpentDates::default();
+        let mut spent_dates = SpentDates::default();
         for (kind, body) in codec::parts(slice)? {
             match kind {
                 kind::CHAIN => {
@@ -279,7 +285,7 @@ impl Protocol {
                         chains.insert_verified(&self.store, &self.cx.members, &key, chain);
                     }
                 }
-                kind::SPENT => spent = codec::decode(&body)?,
+                kind::SPENT => spent_dates = codec::decode(&body)?,
                 kind::RECORDS | kind::LAPSED => {
                     // The time to live of a lapsed record is the wall time of its expiry.
                     let written_ms = if kind == kind::LAPSED { 0 } else { written_ms };
@@ -297,7 +303,12 @@ impl Protocol {
                 kind::COVERS => {
                     let covers = codec::decode(&body)?;
                     if self.cx.config.roles.trusts_coverage(&covers) {
-                        failures.restore_covers(&mut self.store, &covers, &spent, self.cx.now);
+                        failures.restore_covers(
+                            &mut self.store,
+                            &covers,
+                            &spent_dates,
+                            self.cx.now,
+                        );
                     }
                 }
                 kind::RETIRED => {
@@ -364,67 +375,67 @@ mod tests {
 
     #[test]
     fn a_restored_snapshot_has_the_same_records_and_version_vector() {
-        let mut before = core("a");
+        let mut original = core("a");
         for number in 0..10_000 {
             let key = format!("k{}", number % 3_000);
-            write(&mut before, &key, &format!("v{number}"), 1);
+            write(&mut original, &key, &format!("v{number}"), 1);
         }
-        before.remove(&"routes".into(), "k7", at(2));
+        original.remove(&"routes".into(), "k7", at(2));
 
-        let mut after = core_with("a", |config| config.epoch += 5_000);
-        copy_snapshot(&before, &mut after, 6_000);
-        drain(&mut after);
+        let mut restored = core_with("a", |config| config.epoch += 5_000);
+        copy_snapshot(&original, &mut restored, 6_000);
+        drain(&mut restored);
 
-        assert_eq!(after.states(&"routes".into()).len(), 2_999);
+        assert_eq!(restored.states(&"routes".into()).len(), 2_999);
         assert_eq!(
-            after.fingerprint().1,
-            before.fingerprint().1,
+            restored.fingerprint().1,
+            original.fingerprint().1,
             "no peer would find a difference"
         );
 
         // The restored node writes under its own dots.
-        write(&mut after, "k7", "again", 6_001);
-        assert_eq!(after.states(&"routes".into()).len(), 3_000);
+        write(&mut restored, "k7", "again", 6_001);
+        assert_eq!(restored.states(&"routes".into()).len(), 3_000);
     }
 
     #[test]
     fn signed_records_come_with_the_certificates_of_their_writers() {
-        let signed = |name: &str| core_with(name, |config| config.signed = Signed::All);
-        let mut before = signed("a");
-        let mut after = signed("b");
-        let mut later = signed("c");
-        write(&mut before, "k", "v", 1);
-        drain(&mut before);
+        let signing_core = |name: &str| core_with(name, |config| config.signed = Signed::All);
+        let mut original = signing_core("a");
+        let mut restored = signing_core("b");
+        let mut restored_again = signing_core("c");
+        write(&mut original, "k", "v", 1);
+        drain(&mut original);
 
-        copy_snapshot(&before, &mut after, 2);
-        assert_eq!(after.states(&"routes".into()).len(), 1);
+        copy_snapshot(&original, &mut restored, 2);
+        assert_eq!(restored.states(&"routes".into()).len(), 1);
 
         // The chains survive a second snapshot.
-        copy_snapshot(&after, &mut later, 3);
-        assert_eq!(later.fingerprint().1, before.fingerprint().1);
+        copy_snapshot(&restored, &mut restored_again, 3);
+        assert_eq!(restored_again.fingerprint().1, original.fingerprint().1);
 
         // Unsigned records of a signed type are not restored.
-        let mut unsigned = core("d");
-        write(&mut unsigned, "old", "v", 1);
-        copy_snapshot(&unsigned, &mut after, 4);
-        assert_eq!(after.states(&"routes".into()).len(), 1);
+        let mut unsigned_core = core("d");
+        write(&mut unsigned_core, "old", "v", 1);
+        copy_snapshot(&unsigned_core, &mut restored, 4);
+        assert_eq!(restored.states(&"routes".into()).len(), 1);
     }
 
     #[test]
     fn orphans_from_the_state_file_are_published_before_the_next_periodic_review() {
-        let mut before = core("a");
-        write(&mut before, "k", "unsigned", 1);
-        let mut after = core_with("b", |config| {
+        let mut original = core("a");
+        write(&mut original, "k", "unsigned", 1);
+        let mut restored = core_with("b", |config| {
             config.roles.mode = Roles::Report;
             config.roles.extra_types.insert("routes".into());
         });
 
-        after.handle_timeout(at(1));
-        assert_eq!(published_orphans(&after), 0);
+        restored.handle_timeout(at(1));
+        assert_eq!(published_orphans(&restored), 0);
 
-        copy_snapshot(&before, &mut after, 2);
-        after.handle_timeout(at(200));
-        assert_eq!(published_orphans(&after), 1);
+        copy_snapshot(&original, &mut restored, 2);
+        restored.handle_timeout(at(200));
+        assert_eq!(published_orphans(&restored), 1);
     }
 
     fn published_orphans(core: &Protocol) -> serde_json::Value {
@@ -435,37 +446,37 @@ mod tests {
 
     #[test]
     fn a_write_during_a_snapshot_is_either_included_or_not_covered() {
-        let mut before = core("a");
-        let mut after = core("b");
+        let mut original = core("a");
+        let mut restored = core("b");
         for number in 0..9_000 {
             let value = format!("{number:0100}");
-            write(&mut before, &format!("k{number}"), &value, 1);
+            write(&mut original, &format!("k{number}"), &value, 1);
         }
 
         let state_type = "routes".into();
         let mut progress = SnapshotProgress::default();
         let mut failures = RestoreFailures::default();
-        let mut slices = 0;
+        let mut slice_count = 0;
         loop {
-            let slice = before.snapshot_slice(&state_type, &mut progress, at(2));
+            let slice = original.snapshot_slice(&state_type, &mut progress, at(2));
             let (Slice::Partial(bytes) | Slice::Last(bytes)) = &slice else {
                 panic!("nothing was dropped")
             };
 
-            after
+            restored
                 .restore(bytes, at(2).wall_ms, &mut failures, at(2))
                 .unwrap();
             if matches!(slice, Slice::Last(_)) {
                 break;
             }
-            slices += 1;
+            slice_count += 1;
 
             // One key is already in the snapshot, the other not yet.
-            write(&mut before, "k3", &format!("later {slices}"), 2);
-            write(&mut before, "k8999", &format!("later {slices}"), 2);
+            write(&mut original, "k3", &format!("later {slice_count}"), 2);
+            write(&mut original, "k8999", &format!("later {slice_count}"), 2);
         }
 
-        assert!(slices > 2, "{slices}");
-        assert_eq!(after.fingerprint().1, before.fingerprint().1);
+        assert!(slice_count > 2, "{slice_count}");
+        assert_eq!(restored.fingerprint().1, original.fingerprint().1);
     }
 }

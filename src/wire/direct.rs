@@ -107,8 +107,8 @@ mod tests {
             b"\x00\xff",
             b"\x00a\nb",
         ];
-        for bad in invalid_heads {
-            assert_eq!(Head::decode(bad), None, "{bad:x?}");
+        for head in invalid_heads {
+            assert_eq!(Head::decode(head), None, "{head:x?}");
         }
     }
 

@@ -185,7 +185,7 @@ fn replication_samples() -> Vec<Sample> {
         number: 2,
         span,
     };
-    let took = Took {
+    let handoff_ack = Took {
         handoffs: vec![1, 300],
     };
 
@@ -235,7 +235,7 @@ fn replication_samples() -> Vec<Sample> {
 
     vec![
         ("spread-head", codec::encode(&head)),
-        ("took", packet(kind::TOOK, &took)),
+        ("took", packet(kind::TOOK, &handoff_ack)),
         ("news", packet(kind::NEWS, &digest)),
         ("records", packet(kind::RECORDS, &batch)),
         ("forget", packet(kind::FORGET, &forget)),
@@ -324,7 +324,7 @@ fn optional_samples() -> Vec<Sample> {
 
     let conflict = Conflict { node_id: node_id() };
     let seen_at = SeenAt { address: address() };
-    let spent = SpentDates {
+    let spent_dates = SpentDates {
         wall_ms: vec![Some(1), None],
     };
     let absence = Absence {
@@ -332,11 +332,11 @@ fn optional_samples() -> Vec<Sample> {
         now_ms: 2,
     };
 
-    let ask_held_of = AskHeldOf {
+    let forwarded_poll = AskHeldOf {
         target: id("lb-2"),
         ask: ask_held(),
     };
-    let held_by = HeldBy {
+    let forwarded_answer = HeldBy {
         ticket: 1,
         node_id: node_id(),
         holds: true,
@@ -351,10 +351,10 @@ fn optional_samples() -> Vec<Sample> {
         ("synced", packet(kind::SYNCED, &SyncStatus { synced: true })),
         ("lacked", packet(kind::LACKED, &Held { ticket: 1 })),
         ("port-closed", packet(kind::PORT_CLOSED, &solicit())),
-        ("spent", packet(kind::SPENT, &spent)),
+        ("spent", packet(kind::SPENT, &spent_dates)),
         ("absence", packet(kind::ABSENCE, &absence)),
-        ("ask-held-of", packet(kind::ASK_HELD_OF, &ask_held_of)),
-        ("held-by", packet(kind::HELD_BY, &held_by)),
+        ("ask-held-of", packet(kind::ASK_HELD_OF, &forwarded_poll)),
+        ("held-by", packet(kind::HELD_BY, &forwarded_answer)),
     ]
 }
 

@@ -9,24 +9,24 @@ use crate::wire::{codec, limits::msgpack::scan_header};
 const EXTRA_FIELDS: &[u8] = b"\x2a\x81\xa1k\x93\xa1x\xc4\x01\xff\xc0";
 
 pub(crate) fn with_more_fields<T: Serialize>(value: &T) -> Vec<u8> {
-    let plain = codec::encode(value);
+    let compact = codec::encode(value);
     let named = rmp_serde::to_vec_named(value).unwrap();
 
     let mut out = Vec::new();
-    extend(&mut &plain[..], &mut &named[..], &mut out);
+    extend(&mut &compact[..], &mut &named[..], &mut out);
     out
 }
 
 /// Copies one value. A struct is an array in the `plain` encoding and a map in the `named` one.
-fn extend(plain: &mut &[u8], named: &mut &[u8], out: &mut Vec<u8>) {
-    let (header, children) = take_header(plain);
+fn extend(compact: &mut &[u8], named: &mut &[u8], out: &mut Vec<u8>) {
+    let (header, children) = take_header(compact);
     let (named_header, _) = take_header(named);
 
     let is_struct = header != named_header;
     if !is_struct {
         out.extend(header);
         for _ in 0..children {
-            extend(plain, named, out);
+            extend(compact, named, out);
         }
         return;
     }
@@ -37,20 +37,20 @@ fn extend(plain: &mut &[u8], named: &mut &[u8], out: &mut Vec<u8>) {
         // A key is a short string, whose first byte is its marker.
         let (key, _) = take_header(named);
         keys.push(str::from_utf8(&key[1..]).unwrap());
-        extend(plain, named, &mut fields);
+        extend(compact, named, &mut fields);
     }
 
     // Only the last field can be omitted.
-    let omitted: &[u8] = match keys[..] {
+    let omitted_field: &[u8] = match keys[..] {
         [.., "ttl_ms", "value"] => b"\xc4\x00",
         ["claim", .., "disabled"] => b"\xa1n",
         _ => b"",
     };
 
-    let field_count = u8::try_from(children).unwrap() + u8::from(!omitted.is_empty()) + 2;
+    let field_count = u8::try_from(children).unwrap() + u8::from(!omitted_field.is_empty()) + 2;
     out.extend([0xdc, 0, field_count]);
     out.extend(fields);
-    out.extend(omitted);
+    out.extend(omitted_field);
     out.extend(EXTRA_FIELDS);
 }
 

@@ -158,10 +158,10 @@ impl Protocol {
         let spread_before = self.cx.io.counters.records_spread;
         for _ in 0..FLUSH_BATCHES_MAX {
             let counters = &self.cx.io.counters;
-            let signed = counters.records_signed - signed_before;
-            let signed = usize::try_from(signed).unwrap_or(usize::MAX);
-            let spread = counters.records_spread - spread_before;
-            if signed >= SIGNED_PER_INPUT_MAX || spread >= FLUSH_RECORDS_MAX {
+            let signed_count = counters.records_signed - signed_before;
+            let signed_count = usize::try_from(signed_count).unwrap_or(usize::MAX);
+            let spread_count = counters.records_spread - spread_before;
+            if signed_count >= SIGNED_PER_INPUT_MAX || spread_count >= FLUSH_RECORDS_MAX {
                 break;
             }
 
@@ -173,7 +173,8 @@ impl Protocol {
             // Shorter batches would be simpler, but only long ones may run ahead of a far relay's
             // acks.
             if self.disseminator.batcher.may_await_signatures(&self.store) {
-                let needs_another_step = sign_ahead(self, BULK_LEN, SIGNED_PER_INPUT_MAX - signed);
+                let needs_another_step =
+                    sign_ahead(self, BULK_LEN, SIGNED_PER_INPUT_MAX - signed_count);
                 if needs_another_step {
                     self.disseminator.batcher.signing_steps += 1;
                     self.disseminator.batcher.last_flush = Some(self.cx.now.time);
@@ -220,12 +221,12 @@ impl Protocol {
             }
 
             let capacity = limit.saturating_sub(payload.len());
-            let next = if is_bulk {
+            let unsent = if is_bulk {
                 self.store.take_backlog(capacity, self.cx.now)
             } else {
                 self.store.take_unsent(capacity, self.cx.now)
             };
-            let Some((mut batch, is_urgent)) = next else {
+            let Some((mut batch, is_urgent)) = unsent else {
                 break;
             };
 

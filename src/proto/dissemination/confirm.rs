@@ -110,14 +110,14 @@ impl Confirms {
         target: NodeId,
         request: &AskHeld,
     ) {
-        let forwarded = AskHeldOf {
+        let poll = AskHeldOf {
             target,
             ask: request.clone(),
         };
-        cx.send_bundled(&helper, kind::ASK_HELD_OF, &forwarded);
+        cx.send_bundled(&helper, kind::ASK_HELD_OF, &poll);
 
         if let Some(confirm) = self.0.get_mut(&request.ticket) {
-            confirm.forwarded.insert((forwarded.target, helper));
+            confirm.forwarded.insert((poll.target, helper));
         }
     }
 }
@@ -198,17 +198,17 @@ impl Protocol {
         confirm.plan_poll(&mut self.cx);
 
         let request = confirm.request.clone();
-        let poll = confirm.polls_sent;
+        let poll_number = confirm.polls_sent;
         for node in self.members_to_poll(ticket) {
             if !self.cx.is_meshed() && is_alive_but_unlinked(&self.cx.members, &node) {
                 self.cx.dial(&node);
             }
             self.cx.send_bundled(&node, kind::ASK_HELD, &request);
 
-            if let Some(helper) = self.helper_for_poll(&node, poll) {
+            if let Some(helper) = self.helper_for_poll(&node, poll_number) {
                 self.confirms
                     .poll_through(&mut self.cx, helper, node, &request);
-            } else if poll == LATE_POLL && self.swim.overlay.includes(&self.cx, &node) {
+            } else if poll_number == LATE_POLL && self.swim.overlay.includes(&self.cx, &node) {
                 self.probe_silent(&node); // finds a helper if one is needed
             }
         }
@@ -233,27 +233,27 @@ impl Protocol {
 
     /// The helper for a member that is out of reach. Helpers take turns, so a lost one costs one
     /// poll.
-    fn helper_for_poll(&mut self, id: &NodeId, poll: u32) -> Option<NodeId> {
+    fn helper_for_poll(&mut self, id: &NodeId, poll_number: u32) -> Option<NodeId> {
         let member = self.cx.members.get(id)?;
         if !member.is_live() || member.is_direct() {
             return None;
         }
 
-        let place = RingPlace::for_member(member);
-        let places = std::slice::from_ref(&place);
-        let mut helpers = self.swim.indirect_paths.helpers_into(&self.cx, places);
+        let ring_place = RingPlace::for_member(member);
+        let targets = std::slice::from_ref(&ring_place);
+        let mut helpers = self.swim.indirect_paths.helpers_into(&self.cx, targets);
         if helpers.is_empty() && self.zone_helper(id).is_some() {
             // In the overlay, only some members of a zone have paths.
-            let part = self.cx.members.zone_range(&place.zone);
+            let zone = self.cx.members.zone_range(&ring_place.zone);
             let ring = self.cx.members.take_ring();
-            helpers = self.swim.indirect_paths.helpers_into(&self.cx, &ring[part]);
+            helpers = self.swim.indirect_paths.helpers_into(&self.cx, &ring[zone]);
             self.cx.members.put_ring(ring);
         }
 
         match helpers.len() {
-            0 if poll >= LATE_POLL => neighbour_to_poll(&mut self.cx, id),
+            0 if poll_number >= LATE_POLL => neighbour_to_poll(&mut self.cx, id),
             0 => None,
-            count => Some(helpers.swap_remove((poll as usize - 1) % count)),
+            count => Some(helpers.swap_remove((poll_number as usize - 1) % count)),
         }
     }
 
@@ -263,11 +263,11 @@ impl Protocol {
         };
 
         let is_unverified = |member: &Member| self.swim.isolation.is_death_unverified(member);
-        let has_all = confirm
+        let is_confirmed_by_all = confirm
             .unconfirmed(&self.cx.members, is_unverified)
             .next()
             .is_none();
-        if has_all && self.sync_state.knows_members() {
+        if is_confirmed_by_all && self.sync_state.knows_members() {
             self.end_confirm(ticket);
         }
     }

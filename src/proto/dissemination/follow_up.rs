@@ -45,9 +45,10 @@ pub(super) fn on_ack(io: &mut Io, handoff: &Handoff) {
         return;
     };
 
-    let earned = Duration::from_millis((handoff.batch.payload.len() / ORDINARY_RATE) as u64);
-    let latest = deadline.max(io.last_input + ACK_INTERVAL_MAX);
-    io.timers.set(timer, latest.min(deadline + earned));
+    let transfer_time = Duration::from_millis((handoff.batch.payload.len() / ORDINARY_RATE) as u64);
+    let deadline_max = deadline.max(io.last_input + ACK_INTERVAL_MAX);
+    io.timers
+        .set(timer, deadline_max.min(deadline + transfer_time));
 }
 
 pub(super) fn keeps_pace(io: &Io, span: &Span) -> bool {

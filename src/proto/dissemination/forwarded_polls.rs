@@ -64,11 +64,11 @@ impl ForwardedPolls {
             return;
         }
 
-        let forwarded = HeldBy {
+        let second_hand_answer = HeldBy {
             ticket: poll.ticket,
             ..answer
         };
-        cx.send_bundled(&poll.requester, kind::HELD_BY, &forwarded);
+        cx.send_bundled(&poll.requester, kind::HELD_BY, &second_hand_answer);
 
         // A member that is missing the record answers again when that arrives.
         if answer.holds {

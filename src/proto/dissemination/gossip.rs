@@ -143,28 +143,28 @@ impl Gossip {
     /// Dequeues the entries that are old enough and fit in a datagram.
     fn take_digest(&mut self, store: &Store, now: Now) -> DotList {
         // Oldest first, so that busy sources cannot starve the others.
-        let mut ready: Vec<_> = self
+        let mut ready_entries: Vec<_> = self
             .changes
             .iter()
             .filter(|(_, entry)| now.time.since(entry.since) >= GOSSIP_DELAY)
             .map(|(key, entry)| (entry.since, key))
             .collect();
-        ready.cold_sort();
+        ready_entries.cold_sort();
 
-        let mut list = DotList { dots: Vec::new() };
+        let mut digest = DotList { dots: Vec::new() };
         let mut size = 0;
         let mut sent_keys = Vec::new();
-        for (_, key) in ready {
+        for (_, key) in ready_entries {
             let (state_type, source, epoch) = key;
             let ranges = store.ranges(state_type, source, *epoch).last(RANGES_MAX);
 
             size += 40 + state_type.as_str().len() + source.as_str().len() + 18 * ranges.len();
-            if size > limits::DATAGRAM_LEN_MAX && !list.dots.is_empty() {
+            if size > limits::DATAGRAM_LEN_MAX && !digest.dots.is_empty() {
                 break; // the rest on the next tick
             }
 
             sent_keys.push(key.clone());
-            list.dots.push(Dots {
+            digest.dots.push(Dots {
                 state_type: state_type.into(),
                 source: source.clone(),
                 epoch: *epoch,
@@ -176,7 +176,7 @@ impl Gossip {
             self.changes.remove(&key);
         }
 
-        list
+        digest
     }
 }
 
@@ -187,9 +187,9 @@ fn opposite_member(cx: &mut Context, zone: Range<usize>) -> Option<NodeId> {
         return None;
     }
 
-    let my_place = cx.members.me().ring_position;
+    let my_position = cx.members.me().ring_position;
     let others = &cx.members.ring()[zone];
-    let next = others.partition_point(|other| other.hash < my_place);
+    let next = others.partition_point(|other| other.hash < my_position);
     let index = (next + others.len() / 2) % others.len();
     let opposite = others[index].node_id.clone();
 
@@ -205,8 +205,8 @@ impl Protocol {
 
         self.repeat_lists();
 
-        if let Some((peer, list)) = self.gossip.take_due_pull(self.cx.now.time) {
-            let (missing, count) = self.missing_dots(&peer, &list);
+        if let Some((peer, digest)) = self.gossip.take_due_pull(self.cx.now.time) {
+            let (missing, count) = self.missing_dots(&peer, &digest);
             self.pull(&peer, &missing, count);
         }
 
@@ -217,8 +217,8 @@ impl Protocol {
     }
 
     /// Pulls the records that a peer's digest shows to be missing.
-    pub(in crate::proto) fn on_gossip_digest(&mut self, from: &NodeId, list: &DotList) {
-        let (missing, count) = self.missing_dots(from, list);
+    pub(in crate::proto) fn on_gossip_digest(&mut self, from: &NodeId, digest: &DotList) {
+        let (missing, count) = self.missing_dots(from, digest);
         if count > 0 && self.cx.members.is_far(from) {
             self.gossip.defer_pull(from, missing, self.cx.now.time);
             self.cx.plan_gossip();
@@ -228,11 +228,11 @@ impl Protocol {
     }
 
     /// Returns the dots of a digest that are neither here nor in transit, and their number.
-    fn missing_dots(&mut self, from: &NodeId, list: &DotList) -> (DotList, u64) {
+    fn missing_dots(&mut self, from: &NodeId, digest: &DotList) -> (DotList, u64) {
         let mut missing = Vec::new();
         let mut count = 0_u64;
 
-        for dots in &list.dots {
+        for dots in &digest.dots {
             let Some(state_type) = self.store.replicated_type(&dots.state_type) else {
                 continue;
             };
@@ -290,12 +290,12 @@ impl Protocol {
     }
 
     /// Answers a pull; `GONE` makes the peer fetch the rest by push-pull.
-    pub(in crate::proto) fn on_pull(&mut self, from: &NodeId, list: &DotList) {
+    pub(in crate::proto) fn on_pull(&mut self, from: &NodeId, pull: &DotList) {
         let mut packet = Packet::new();
         let mut is_incomplete = false;
         let mut count = 0_u64;
 
-        for dots in &list.dots {
+        for dots in &pull.dots {
             let Some(state_type) = self.store.replicated_type(&dots.state_type) else {
                 continue;
             };

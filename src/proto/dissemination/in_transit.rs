@@ -47,7 +47,7 @@ impl InTransit {
 
         let link = (span, sender.body.zone.clone());
         self.spans
-            .retain(|other, noticed_at| *other != link && now.since(*noticed_at) < NOTICE_TTL);
+            .retain(|other, received_at| *other != link && now.since(*received_at) < NOTICE_TTL);
 
         let zone = link.0.zone.as_ref();
         let is_valid = zone.is_none_or(|zone| zone.len() <= limits::ZONE_LEN_MAX);
@@ -122,7 +122,7 @@ impl InTransit {
     fn has_backlog_between(&self, from: &Member, to: &Member, now: Time) -> bool {
         self.spans
             .iter()
-            .filter(|(_, noticed_at)| now.since(**noticed_at) < NOTICE_TTL)
+            .filter(|(_, received_at)| now.since(**received_at) < NOTICE_TTL)
             .any(|((span, zone), _)| {
                 to.is_within(span) && !from.is_within(span) && from.body.zone == *zone
             })
@@ -135,7 +135,8 @@ impl Disseminator {
     pub(super) fn announce_transit(&mut self, cx: &mut Context, span: &Span) {
         let link = (span.clone(), cx.members.my_zone().clone());
         let last_notice = self.in_transit.spans.get(&link);
-        if last_notice.is_some_and(|noticed_at| cx.now.time.since(*noticed_at) < NOTICE_INTERVAL) {
+        if last_notice.is_some_and(|received_at| cx.now.time.since(*received_at) < NOTICE_INTERVAL)
+        {
             return;
         }
 

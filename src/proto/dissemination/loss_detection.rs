@@ -181,5 +181,5 @@ fn is_cheap_to_replace(cx: &mut Context, handoff: &Handoff) -> bool {
 
     members::within(cx.members.ring(), &handoff.span)
         .iter()
-        .any(|place| place.node_id != handoff.to)
+        .any(|node| node.node_id != handoff.to)
 }

@@ -238,7 +238,11 @@ impl Disseminator {
 
 impl Protocol {
     fn hand_off(&mut self, batch: &Arc<Batch>, route: Route, may_detour: bool) {
-        let Route { to, span, leaf } = route;
+        let Route {
+            to,
+            span,
+            leaf: is_leaf,
+        } = route;
 
         self.disseminator.last_handoff += 1;
         let number = self.disseminator.last_handoff;
@@ -276,7 +280,7 @@ impl Protocol {
             review_at,
             stream_end,
             is_backlog: false,
-            leaf,
+            leaf: is_leaf,
             may_detour,
             was_extended: false,
         };

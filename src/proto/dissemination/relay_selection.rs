@@ -82,17 +82,17 @@ impl Protocol {
 
         if self.swim.indirect_paths.has_paths() {
             let helpers_into = |span: &Span| {
-                let places = members::within(&ring, span);
-                self.swim.indirect_paths.helpers_into(&self.cx, places)
+                let nodes = members::within(&ring, span);
+                self.swim.indirect_paths.helpers_into(&self.cx, nodes)
             };
             let detours = route_through_helpers(&self.cx.members, batch, &mut routes, helpers_into);
             self.cx.io.counters.detours += detours;
         }
 
         let may_detour = span.is_none_or(|span| self.cx.members.me().is_within(span));
-        let except: Vec<_> = iter::once(&batch.origin).chain(from).cloned().collect();
+        let excluded: Vec<_> = iter::once(&batch.origin).chain(from).cloned().collect();
         for Route { to, span, .. } in routes.iter_mut().filter(|route| !route.leaf) {
-            avoid_dial(&mut self.cx, &ring, span, &except, to, may_detour);
+            avoid_dial(&mut self.cx, &ring, span, &excluded, to, may_detour);
         }
 
         // Members that still await their first dial catch up by push-pull. But in a small cluster,
@@ -178,7 +178,7 @@ impl Routing<'_> {
         let batch = self.batch;
         let nodes: Vec<_> = members::within(ring, span)
             .iter()
-            .filter(|place| place.node_id != batch.origin && Some(&place.node_id) != from)
+            .filter(|node| node.node_id != batch.origin && Some(&node.node_id) != from)
             .collect();
         if nodes.is_empty() {
             return;
@@ -193,21 +193,21 @@ impl Routing<'_> {
             .collect();
         holes.sort_unstable();
 
-        let size = nodes.len().div_ceil(self.fanout);
+        let ideal_len = nodes.len().div_ceil(self.fanout);
         let mut lo = span.lo;
         let mut start = 0;
         while start < nodes.len() {
-            let first = nodes[start].hash;
+            let first_hash = nodes[start].hash;
 
             // The range lies between the holes on either side of its first node.
-            if let Some(hole_before) = holes.iter().rev().find(|hole| **hole < first) {
+            if let Some(hole_before) = holes.iter().rev().find(|hole| **hole < first_hash) {
                 lo = lo.max(hole_before.saturating_add(1));
             }
-            let hole_after = holes.iter().find(|hole| **hole > first).copied();
+            let hole_after = holes.iter().find(|hole| **hole > first_hash).copied();
             let stretch_end =
                 nodes.partition_point(|node| hole_after.is_none_or(|hole| node.hash < hole));
             let stretch = &nodes[start..stretch_end];
-            let end = start + self.first_range_len(&cx.members, stretch, size);
+            let end = start + self.first_range_len(&cx.members, stretch, ideal_len);
 
             // Extend to the next range, to cover members that this node does not know.
             let mut hi = span.hi;
@@ -233,22 +233,27 @@ impl Routing<'_> {
 
     /// The length of the first range in a stretch of the ring, ideally `size`. In the overlay it
     /// ends halfway between two connected members, so that every range has one.
-    fn first_range_len(&self, members: &Members, stretch: &[&RingPlace], size: usize) -> usize {
+    fn first_range_len(
+        &self,
+        members: &Members,
+        stretch: &[&RingPlace],
+        ideal_len: usize,
+    ) -> usize {
         if self.is_meshed {
-            return size.min(stretch.len());
+            return ideal_len.min(stretch.len());
         }
 
         let mut relays =
             (0..stretch.len()).filter(|index| members.can_relay(&stretch[*index].node_id));
-        let Some(mut last) = relays.next() else {
+        let Some(mut previous) = relays.next() else {
             return stretch.len();
         };
 
         for next in relays {
-            if next >= size {
-                return last.midpoint(next) + 1;
+            if next >= ideal_len {
+                return previous.midpoint(next) + 1;
             }
-            last = next;
+            previous = next;
         }
 
         stretch.len()
@@ -309,10 +314,10 @@ impl Routing<'_> {
             std::mem::swap(other, &mut relay);
         }
 
-        let crosses_twice = self.crosses_twice(members, &relay, other.as_ref(), &span);
+        let gets_second_copy = self.crosses_twice(members, &relay, other.as_ref(), &span);
         match other {
-            Some(other) if self.batch.urgent || crosses_twice => self.add(other, span.clone()),
-            None if crosses_twice && members.can_relay(&relay) => {
+            Some(other) if self.batch.urgent || gets_second_copy => self.add(other, span.clone()),
+            None if gets_second_copy && members.can_relay(&relay) => {
                 self.repeated.push(Route {
                     to: relay.clone(),
                     span: span.clone(),
@@ -354,11 +359,11 @@ impl Routing<'_> {
 
     /// Sends a copy to each connected node of a range, and one to each run of unconnected nodes.
     fn serve_directly(&mut self, members: &Members, nodes: &[&RingPlace], span: &Span) {
-        let is_direct = |place: &RingPlace| members.is_direct(&place.node_id);
+        let is_direct = |node: &RingPlace| members.is_direct(&node.node_id);
 
         let mut lo = span.lo;
-        for part in nodes.chunk_by(|a, b| !is_direct(a) && !is_direct(b)) {
-            let last = part[part.len() - 1];
+        for run in nodes.chunk_by(|a, b| !is_direct(a) && !is_direct(b)) {
+            let last = run[run.len() - 1];
             let next = nodes.iter().find(|node| node.hash > last.hash);
             let hi = next.map_or(span.hi, |next| next.hash - 1);
 
@@ -367,7 +372,7 @@ impl Routing<'_> {
                 lo,
                 hi,
             };
-            self.add(part[0].node_id.clone(), range);
+            self.add(run[0].node_id.clone(), range);
             lo = hi.saturating_add(1);
         }
     }
@@ -377,20 +382,20 @@ impl Routing<'_> {
 pub(super) fn choose_relay(
     cx: &mut Context,
     nodes: &[&RingPlace],
-    except: &[NodeId],
+    excluded: &[NodeId],
 ) -> Option<NodeId> {
     // A few draws usually suffice and avoid a full scan.
     for _ in 0..nodes.len().min(DRAWS_MAX) {
-        let place = nodes[cx.io.rng.usize(..nodes.len())];
-        if is_candidate(&cx.members, place, except, true) {
-            return Some(place.node_id.clone());
+        let node = nodes[cx.io.rng.usize(..nodes.len())];
+        if is_candidate(&cx.members, node, excluded, true) {
+            return Some(node.node_id.clone());
         }
     }
 
     for is_direct in [true, false] {
         let candidates: Vec<_> = nodes
             .iter()
-            .filter(|place| is_candidate(&cx.members, place, except, is_direct))
+            .filter(|node| is_candidate(&cx.members, node, excluded, is_direct))
             .collect();
 
         if !candidates.is_empty() {
@@ -403,13 +408,13 @@ pub(super) fn choose_relay(
 }
 
 /// Whether a member is alive, not excepted, and connected or not as `is_direct` requires.
-fn is_candidate(members: &Members, place: &RingPlace, except: &[NodeId], is_direct: bool) -> bool {
-    if except.contains(&place.node_id) {
+fn is_candidate(members: &Members, node: &RingPlace, excluded: &[NodeId], is_direct: bool) -> bool {
+    if excluded.contains(&node.node_id) {
         return false;
     }
 
     members
-        .get(&place.node_id)
+        .get(&node.node_id)
         .is_some_and(|member| member.status == NodeStatus::Alive && member.is_direct() == is_direct)
 }
 
@@ -420,7 +425,7 @@ fn route_greedily(
     cx: &mut Context,
     ring: &[RingPlace],
     span: &Span,
-    except: &[NodeId],
+    excluded: &[NodeId],
     to: &mut NodeId,
 ) {
     let me = cx.members.me();
@@ -435,21 +440,21 @@ fn route_greedily(
         hi: span.hi.saturating_add(my_distance),
     };
 
-    let nearest_relay = untried_within(ring, &vicinity, except)
-        .filter(|place| distance_to(span, place.hash) < my_distance)
-        .filter(|place| cx.members.can_relay(&place.node_id))
-        .min_by_key(|place| distance_to(span, place.hash));
+    let nearest_relay = untried_within(ring, &vicinity, excluded)
+        .filter(|node| distance_to(span, node.hash) < my_distance)
+        .filter(|node| cx.members.can_relay(&node.node_id))
+        .min_by_key(|node| distance_to(span, node.hash));
     if let Some(relay) = nearest_relay {
         *to = relay.node_id.clone();
         cx.io.counters.detours += 1;
         return;
     }
 
-    let nearest_inside = untried_within(ring, span, except)
-        .filter(|place| is_alive(&cx.members, &place.node_id))
-        .min_by_key(|place| place.hash.abs_diff(me.ring_position));
-    if let Some(place) = nearest_inside {
-        *to = place.node_id.clone();
+    let nearest_inside = untried_within(ring, span, excluded)
+        .filter(|node| is_alive(&cx.members, &node.node_id))
+        .min_by_key(|node| node.hash.abs_diff(me.ring_position));
+    if let Some(node) = nearest_inside {
+        *to = node.node_id.clone();
     }
 }
 
@@ -463,11 +468,11 @@ fn distance_to(span: &Span, hash: u64) -> u64 {
 fn untried_within<'a>(
     ring: &'a [RingPlace],
     span: &Span,
-    except: &[NodeId],
+    excluded: &[NodeId],
 ) -> impl Iterator<Item = &'a RingPlace> {
     members::within(ring, span)
         .iter()
-        .filter(|place| !except.contains(&place.node_id))
+        .filter(|node| !excluded.contains(&node.node_id))
 }
 
 pub(super) fn is_alive(members: &Members, id: &NodeId) -> bool {
@@ -481,14 +486,14 @@ fn relays_outside<'a>(
     members: &'a Members,
     ring: &[RingPlace],
     span: &Span,
-    except: &[NodeId],
+    excluded: &[NodeId],
 ) -> Vec<&'a Member> {
-    let part = members::range_within(ring, span);
-    let outside = ring[..part.start].iter().chain(&ring[part.end..]);
+    let inside = members::range_within(ring, span);
+    let outside = ring[..inside.start].iter().chain(&ring[inside.end..]);
 
     outside
-        .filter(|place| place.zone == span.zone && !except.contains(&place.node_id))
-        .filter_map(|place| members.get(&place.node_id))
+        .filter(|node| node.zone == span.zone && !excluded.contains(&node.node_id))
+        .filter_map(|node| members.get(&node.node_id))
         .filter(|member| member.can_relay())
         .collect()
 }
@@ -499,7 +504,7 @@ pub(super) fn avoid_dial(
     cx: &mut Context,
     ring: &[RingPlace],
     span: &Span,
-    except: &[NodeId],
+    excluded: &[NodeId],
     to: &mut NodeId,
     may_detour: bool,
 ) {
@@ -508,7 +513,7 @@ pub(super) fn avoid_dial(
     }
 
     if !cx.is_meshed() {
-        route_greedily(cx, ring, span, except, to);
+        route_greedily(cx, ring, span, excluded, to);
         return;
     }
 
@@ -517,7 +522,7 @@ pub(super) fn avoid_dial(
         return;
     }
 
-    let candidates = relays_outside(&cx.members, ring, span, except);
+    let candidates = relays_outside(&cx.members, ring, span, excluded);
     if let Some(member) = cx.io.rng.choice(candidates) {
         cx.io.counters.detours += 1;
         *to = member.body.node_id.clone();

@@ -134,14 +134,14 @@ impl Protocol {
         let served = self.disseminator.seen.served_spans(&key);
         let is_duplicate = !served.is_empty();
         let spans_served = if self.cx.is_meshed() { 0 } else { served.len() };
-        let is_needless = self.is_needless_handoff(from, &head, served);
+        let is_redundant = self.is_needless_handoff(from, &head, served);
 
         for notice in parts.extract_if(.., |part| matches!(part, Part::InTransit(_))) {
             // The notice concerns the origin's link, and not the relay's.
             self.deliver(&head.origin, notice);
         }
 
-        if is_needless {
+        if is_redundant {
             self.cx.io.counters.duplicates += 1;
             self.disseminator.pending_acks.push(head.handoff);
             return Ok(());

@@ -335,8 +335,8 @@ fn is_copy_useful(
     let is_long = stream.backlog() >= LONG_LEN;
     if handoff.tried.contains(next) {
         // The relay may have refused the batch.
-        let was_heard_since = member.last_heard > Some(handoff.sent_at);
-        return !member.is_connected || (!is_long && was_heard_since);
+        let has_responded = member.last_heard > Some(handoff.sent_at);
+        return !member.is_connected || (!is_long && has_responded);
     }
 
     let is_responsive = member.is_heard_within(cx.config.ping_interval, cx.now.time);
@@ -347,10 +347,10 @@ fn next_relay(swim: &Swim, cx: &mut Context, handoff: &Handoff) -> NodeId {
     let ring = cx.members.take_ring();
     let candidates: Vec<_> = members::within(&ring, &handoff.span).iter().collect();
 
-    let mut except = handoff.tried.clone();
-    except.push(handoff.batch.origin.clone());
+    let mut excluded = handoff.tried.clone();
+    excluded.push(handoff.batch.origin.clone());
 
-    let mut next = choose_relay(cx, &candidates, &except)
+    let mut next = choose_relay(cx, &candidates, &excluded)
         .or_else(|| handoff.tried_longest_ago(&cx.members))
         .unwrap_or_else(|| handoff.to.clone());
 
@@ -366,7 +366,7 @@ fn next_relay(swim: &Swim, cx: &mut Context, handoff: &Handoff) -> NodeId {
         cx,
         &ring,
         &handoff.span,
-        &except,
+        &excluded,
         &mut next,
         handoff.may_detour,
     );

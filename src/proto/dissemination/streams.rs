@@ -126,7 +126,7 @@ impl RelayStreams {
         let ring = members.take_ring();
         let relays = within(&ring, span)
             .iter()
-            .map(|place| &place.node_id)
+            .map(|node| &node.node_id)
             .filter(|id| members.can_relay(id));
         let quickest = relays.min_by_key(|id| self.delay(members, id)).cloned();
         members.put_ring(ring);

@@ -94,7 +94,7 @@ static FIXED_LENS: LazyLock<[u8; 256]> =
 
 fn fixed_len(marker: u8) -> u8 {
     match decode_marker(marker, &[]) {
-        Some((0, body, 0)) if marker != 0xc1 => u8::try_from(1 + body).unwrap_or(0),
+        Some((0, body_len, 0)) if marker != 0xc1 => u8::try_from(1 + body_len).unwrap_or(0),
         _ => 0,
     }
 }
@@ -107,19 +107,20 @@ pub(in crate::wire) fn scan_header(
 ) -> Result<(usize, u64), (usize, &'static str)> {
     let marker = *bytes.get(offset).ok_or((offset, "it ends in the middle"))?;
     let rest = &bytes[offset + 1..];
-    let (header, body, children) =
+    let (header_len, body_len, children) =
         decode_marker(marker, rest).ok_or((offset, "it ends in the middle"))?;
 
     let available = (bytes.len() - offset) as u64;
-    if body > available || children > available {
+    if body_len > available || children > available {
         return Err((offset, "it claims more than follows"));
     }
     if marker == 0xc1 {
         return Err((offset, "the marker 0xc1 is reserved"));
     }
 
-    let body = usize::try_from(body).map_err(|_| (offset, "it claims more than follows"))?;
-    let end = offset + 1 + header + body;
+    let body_len =
+        usize::try_from(body_len).map_err(|_| (offset, "it claims more than follows"))?;
+    let end = offset + 1 + header_len + body_len;
     if end > bytes.len() {
         return Err((end, "it ends in the middle"));
     }
@@ -190,11 +191,11 @@ impl DepthTracker {
 
             bytes = rest;
             self.head.push(*first);
-            let Some((_, body, children)) = decode_marker(self.head[0], &self.head[1..]) else {
+            let Some((_, body_len, children)) = decode_marker(self.head[0], &self.head[1..]) else {
                 continue;
             };
             self.head.clear();
-            self.body = body;
+            self.body = body_len;
 
             while self.open.last() == Some(&0) {
                 self.open.pop();
@@ -329,10 +330,10 @@ mod tests {
         for sample in samples {
             assert!(check_value(sample).is_ok(), "{sample:x?}");
 
-            for cut in 0..sample.len() {
+            for len in 0..sample.len() {
                 assert!(
-                    check_value(&sample[..cut]).is_err(),
-                    "{sample:x?} cut at {cut}"
+                    check_value(&sample[..len]).is_err(),
+                    "{sample:x?} cut at {len}"
                 );
             }
 
