@@ -50,8 +50,8 @@ pub(crate) struct ProtocolConfig {
     pub(crate) max_connections: usize,
     /// The mean degree of the overlay. Up to twice as many nodes form a full mesh.
     pub(crate) overlay_degree: usize,
-    /// Types that this node neither publishes nor stores at its start. From then on the store has
-    /// the set.
+    /// Types that this node neither publishes nor stores at startup. The store tracks later changes
+    /// to this set.
     pub(crate) disabled: BTreeSet<StateType>,
     /// Types whose records must be signed whatever the roles. Peers compare this setting.
     pub(crate) signed: Signed,

@@ -11,11 +11,11 @@ pub(crate) struct ChainValidity {
     pub(crate) renew_by_ms: u64,
 }
 
-/// The reason why a chain that leads to a trusted root signs no claims.
+/// The reason why a chain may not sign claims, although it leads to a trusted root.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum CrlRefusal {
     Revoked,
-    /// A list is required, and may still arrive.
+    /// A revocation list is required, and may still arrive.
     NoList,
 }
 
@@ -23,7 +23,7 @@ pub(crate) enum CrlRefusal {
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(crate) struct List {
     pub(crate) issuer: u64,
-    /// Orders the lists of one issuer bytewise: greater is newer.
+    /// The list's number and date. Among the lists of one issuer, a bytewise greater one is newer.
     pub(crate) age: Bytes,
     pub(crate) bytes: Bytes,
     /// The list is also stored under another issuer id, and only that one is advertised.

@@ -1,6 +1,6 @@
-//! The only calls that go up. The layers are, from the top, `push_pull`, `dissemination`,
-//! `records`, `membership` and `store`, and each calls those below it. A lower layer notifies a
-//! higher one through a hook, which contains no rule.
+//! Hooks: the only calls from a lower layer to a higher one. The layers are, from the top,
+//! `push_pull`, `dissemination`, `records`, `membership` and `store`, and each calls those below
+//! it. A hook only passes a notification on, and contains no protocol rule.
 
 use crate::proto::records::forgotten;
 use crate::proto::{Protocol, records::path::RecordPath};

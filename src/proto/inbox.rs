@@ -253,10 +253,10 @@ impl Protocol {
             Part::Lacked(answer) => self.on_poll_answer(from, answer, false),
             Part::AskHeldOf(request) => self.on_forward_request(from, request),
             Part::HeldBy(answer) => self.on_forwarded_answer(from, answer),
-            Part::NeedsHelp => self
-                .disseminator
-                .help_requests
-                .on_request(&mut self.cx, from),
+            Part::NeedsHelp => {
+                let help_requests = &mut self.disseminator.help_requests;
+                help_requests.on_request(&mut self.cx, from);
+            }
             Part::Overrule(dots) => self.on_overrule(from, &dots),
             Part::Gone => self.sync_early(from),
             Part::NeedChain(request) => {
@@ -301,9 +301,8 @@ impl Protocol {
             }
             Part::PortClosed(report) => self.on_port_closed(from, &report),
             Part::InTransit(span) => {
-                self.disseminator
-                    .in_transit
-                    .add_notice(&self.cx, span, from);
+                let in_transit = &mut self.disseminator.in_transit;
+                in_transit.add_notice(&self.cx, span, from);
             }
             Part::Unknown => self.cx.io.counters.parts_skipped += 1,
             _ => debug_assert!(false, "only updates are delivered"),

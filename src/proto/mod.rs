@@ -7,7 +7,7 @@
 //!
 //! ```text
 //! input                                  part                output
-//! handle_connected, add_seed, leave ───► membership ───────► Dial, Close, AskSeed, LeaveSpread
+//! handle_connected, add_seed, leave ───► membership ───────► Dial, Close, ContactSeed, LeaveSpread
 //! handle_message ──┬─► inbox ─┬────────► membership ───────► Send (ping, ack), Event, NodeFailed
 //! handle_datagram ─┘          ├────────► revocation_lists ─► Send, List
 //!                             └────────► dissemination ────► Send (relay, gossip), Confirmed
@@ -276,7 +276,8 @@ impl Protocol {
     }
 
     pub(crate) fn poll_output(&mut self) -> Option<Output> {
-        // The journal comes first, so that maps have the records of a sync before its end.
+        // The store's journal comes first, so that maps receive the records of a sync before its
+        // end is reported.
         if let Some(batch) = self.store.poll_journal() {
             return Some(Output::Mapped(batch));
         }
@@ -407,11 +408,9 @@ impl Protocol {
     }
 
     pub(crate) fn counters(&self) -> ProtoCounters {
-        let health_score = self.swim.health_score();
-        let records_held = self.store.len();
         ProtoCounters {
-            health_score,
-            records_held,
+            health_score: self.swim.health_score(),
+            records_held: self.store.len(),
             ..self.cx.io.counters.clone()
         }
     }

@@ -26,8 +26,8 @@ pub(crate) enum Output {
     /// Connect to a peer, unless connected or dialling. Ends in `handle_connected` or
     /// `handle_dial_failed`.
     Dial { to: NodeId, address: SocketAddr },
-    /// Replace a silent connection. The core is notified neither of the old one's end nor of a
-    /// failure.
+    /// Replace a silent connection. The core is not notified when the old connection ends, nor if
+    /// the dial fails.
     Redial { to: NodeId, address: SocketAddr },
     /// Dial a member that may have restarted, even if connected or dialling. Give up on a near one
     /// within a second, since the dial is repeated. Only a refusal goes to `handle_dial_failed`.
@@ -43,7 +43,7 @@ pub(crate) enum Output {
     ContactSeed { number: u64 },
     /// A peer sees this node at an address other than the advertised one.
     SeenAt { by: NodeId, address: SocketAddr },
-    /// A node's wall clock is, or was at a write, ahead of this node's or behind it.
+    /// A node's wall clock differs from this node's, or differed at the time of a write.
     ClockDiffers {
         node: NodeId,
         difference: Duration,
@@ -51,13 +51,13 @@ pub(crate) enum Output {
     },
     /// A peer signs other types than this node, so the two exchange no records of those types.
     SigningDiffers(NodeId),
-    /// A record was refused because its writer's root is not trusted. Reported once for each.
+    /// A record was refused because its writer's root is not trusted. Reported once per record.
     UnknownSigner {
         writer: NodeId,
         state_type: StateType,
     },
-    /// The node is synced with a restored state of this age, older than deletions are remembered,
-    /// that no peer has checked.
+    /// The node is synced with a restored state of this age. The state is older than deletions are
+    /// remembered, and no peer has checked it.
     OldState(Duration),
     /// Log a decision on orders.
     Orders(Box<OrderDecision>),
@@ -113,7 +113,7 @@ pub(crate) enum Output {
     /// The result of a `broadcast_confirmed`.
     Confirmed { ticket: u64, holders: Holders },
     /// Peers have listed a node as live for a minute, but its claim is refused here for this
-    /// reason. With `None`, that has ended.
+    /// reason. `None` means that the condition has ended.
     Unverified {
         node: NodeId,
         reason: Option<String>,

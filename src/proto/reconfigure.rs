@@ -67,8 +67,9 @@ impl Protocol {
             }
         }
 
-        let has_new_connection_limits = old.overlay_degree != self.cx.config.overlay_degree
-            || old.max_connections != self.cx.config.max_connections;
+        let new_config = &self.cx.config;
+        let has_new_connection_limits = old.overlay_degree != new_config.overlay_degree
+            || old.max_connections != new_config.max_connections;
         if has_new_connection_limits {
             self.plan_overlay();
         }

@@ -1,8 +1,9 @@
 //! Distributes certificate revocation lists (CRLs) after a reload.
 //!
-//! A node advertises its lists' numbers and peers request newer ones, so a list reaches each node
-//! once and is never pushed without a request. Lists are opaque here; the host verifies them. A
-//! list that does not fit a frame is fetched piece by piece.
+//! A node advertises the *age* of each of its lists: the list's number and date, encoded so that a
+//! newer list compares greater. Peers request newer lists, so a list reaches each node once and is
+//! never pushed without a request. Lists are opaque here; the host verifies them. A list that does
+//! not fit a frame is fetched piece by piece.
 
 use std::collections::BTreeSet;
 use std::time::Duration;
@@ -18,15 +19,15 @@ use crate::wire::{
     ListHead, ListHeads, ListPiece, Malformed, NeedList, NeedPiece, Packet, TheList, kind, limits,
 };
 
-/// The fanout with which a new list is first advertised. More spreads it in fewer hops, and costs a
-/// message each.
+/// The fanout with which a new list is first advertised. A larger fanout needs fewer hops, but more
+/// messages.
 const FIRST_FANOUT: usize = 8;
 /// The maximum number of advertised issuers, and of requests in flight.
 const ISSUERS_MAX: usize = 64;
 /// A list's age is its number and its date; a number has at most 20 bytes (RFC 5280 §5.2.3).
 const AGE_LEN_MAX: usize = 64;
-/// The delay before a list is requested again, from any peer. A shorter one fetches more lists
-/// twice.
+/// The delay before a list is requested again, from any peer. With a shorter delay, more lists are
+/// fetched twice.
 const RETRY_DELAY: Duration = Duration::from_millis(500);
 /// The maximum number of requests to one peer for one list.
 const ATTEMPTS_MAX: u32 = 4;
@@ -40,7 +41,7 @@ const SERVE_INTERVAL_MIN: Duration = Duration::from_millis(200);
 const PIECE_LEN: usize = 256 * 1024;
 /// The maximum number of pieces of a list: 16 MiB, the limit of a CRL file.
 const PIECES_MAX: u32 = 64;
-/// The delay before a piece is requested again: its time on a link of 1 Mbit/s.
+/// The delay before a piece is requested again: its transfer time at 1 Mbit/s.
 const PIECE_RETRY_DELAY: Duration = Duration::from_secs(2);
 /// The maximum number of lists being fetched in pieces, each from another peer.
 const DOWNLOADS_MAX: usize = 4;
@@ -89,9 +90,8 @@ impl ListRequest {
 
     /// Whether the answer may still come.
     fn is_open(&self, now: Now) -> bool {
-        now.time
-            .since(self.last_progress.unwrap_or(self.first_sent))
-            < ANSWER_TIMEOUT
+        let last_activity = self.last_progress.unwrap_or(self.first_sent);
+        now.time.since(last_activity) < ANSWER_TIMEOUT
     }
 
     /// Whether to send the request again, provided that the list is still missing.
@@ -365,16 +365,15 @@ impl Lists {
         }
 
         // Retries run on a timer. If each advertisement renewed the request, one peer could shut
-        // out all others. But a request for a list that has arrived meanwhile holds up nothing.
+        // out all others. A request whose list has arrived meanwhile does not block a new one.
         let is_unanswered = |request: &ListRequest| self.is_newer(*issuer, &request.advertised_age);
         if self.requests.get(key).is_some_and(is_unanswered) {
             return false;
         }
 
         let has_recent_request = self.requests.iter().any(|((other_issuer, _), request)| {
-            other_issuer == issuer
-                && now.since(request.first_sent) < RETRY_DELAY
-                && is_unanswered(request)
+            let is_recent = now.since(request.first_sent) < RETRY_DELAY;
+            other_issuer == issuer && is_recent && is_unanswered(request)
         });
         !has_recent_request && self.requests.len() < ISSUERS_MAX
     }
@@ -431,7 +430,8 @@ impl Lists {
             return;
         }
 
-        // The request for a replaced list lapses, so that the peer cannot start over at will.
+        // The peer has replaced its list. Let the request expire, so that the peer cannot restart
+        // the download at will.
         if piece.age != request.advertised_age {
             request.attempts = ATTEMPTS_MAX;
             self.requests.insert(key, request);
@@ -446,13 +446,8 @@ impl Lists {
 
         request.bytes.extend_from_slice(&piece.bytes);
         if piece.last || !self.is_newer(issuer, &request.advertised_age) {
-            self.pass_to_host(
-                cx,
-                peer,
-                issuer,
-                request.advertised_age,
-                request.bytes.into(),
-            );
+            let age = request.advertised_age;
+            self.pass_to_host(cx, peer, issuer, age, request.bytes.into());
             return;
         }
 
@@ -503,8 +498,10 @@ impl Lists {
     /// an earlier request, so the later one stays open.
     fn is_late_answer(&self, key: &(u64, NodeId), matches_answer: impl Fn(&List) -> bool) -> bool {
         let (issuer, _) = key;
-        let (Some(request), Some(current)) = (self.requests.get(key), self.current.get(issuer))
-        else {
+        let Some(request) = self.requests.get(key) else {
+            return false;
+        };
+        let Some(current) = self.current.get(issuer) else {
             return false;
         };
 

@@ -43,8 +43,8 @@ impl RoleRules {
         BuiltIn::from_name(name).is_some_and(BuiltIn::is_guarded) || self.extra_types.contains(name)
     }
 
-    /// Whether this node learns about a type only from signed records: a peer's coverage of its
-    /// dots does not count.
+    /// Whether this node learns about a type only from signed records, and ignores the dots that a
+    /// peer's `Covers` claims for it.
     #[inline]
     pub(crate) fn enforces(&self, name: &str) -> bool {
         self.is_enforcing() && self.guards(name)
@@ -59,8 +59,8 @@ impl RoleRules {
         BuiltIn::from_name(name).is_some_and(BuiltIn::is_signed) || self.extra_types.contains(name)
     }
 
-    /// Whether coverage counts. A false one would hide orders, and would later make them look
-    /// deleted.
+    /// Whether a version vector may be applied without its records. A forged vector would hide
+    /// orders, and would later make them look deleted.
     pub(crate) fn trusts_coverage(&self, covers: &Covers) -> bool {
         let mut vectors = covers.vectors.iter();
         vectors.all(|dots| !self.enforces(&dots.state_type.name))
@@ -78,6 +78,7 @@ impl RoleRules {
             .iter()
             .filter(|built_in| built_in.is_signed())
             .map(|built_in| built_in.name().into());
+
         names.extend(built_in);
         names.extend(self.extra_types.iter().cloned());
 

@@ -21,7 +21,8 @@ pub(crate) struct SnapshotProgress {
     /// Dots that were written or have no record.
     dots: Vector,
     chains: BTreeSet<(NodeId, u64)>,
-    /// The `records_bygone` counter at the first slice.
+    /// The `records_bygone` counter at the first slice: the number of records dropped without a
+    /// tombstone.
     bygone: Option<u64>,
 }
 
@@ -39,8 +40,8 @@ pub(crate) enum Slice {
 #[derive(Default)]
 pub(crate) struct RestoreFailures {
     dots: BTreeMap<EntryKey, Ranges>,
-    /// A slice was unreadable. Later coverage may include its records, which would then count as
-    /// deleted.
+    /// A slice was unreadable. A later version vector may cover its records, which would then count
+    /// as deleted.
     is_incomplete: bool,
 }
 
@@ -94,8 +95,8 @@ impl RestoreFailures {
         spent_dates: &SpentDates,
         now: Now,
     ) {
-        // No peer may have the records of a wrong epoch. The records that they superseded would
-        // count as deleted.
+        // The records of an epoch in the future may exist on no peer. If their type's vector were
+        // restored, the records that they superseded would count as deleted.
         let skipped_types: BTreeSet<_> = self
             .dots
             .keys()
@@ -287,7 +288,7 @@ impl Protocol {
                 }
                 kind::SPENT => spent_dates = codec::decode(&body)?,
                 kind::RECORDS | kind::LAPSED => {
-                    // The time to live of a lapsed record is the wall time of its expiry.
+                    // In a `LAPSED` part, `ttl_ms` is the wall time of the record's expiry.
                     let written_ms = if kind == kind::LAPSED { 0 } else { written_ms };
                     let batch = codec::decode_records(&body)?;
 
@@ -342,14 +343,9 @@ mod tests {
 
     fn write(core: &mut Protocol, key: &str, value: &str, ms: u64) {
         let state_type = "routes".into();
-        core.broadcast(
-            &state_type,
-            key,
-            string_value(value),
-            Options::default(),
-            at(ms),
-        )
-        .unwrap();
+        let value = string_value(value);
+        core.broadcast(&state_type, key, value, Options::default(), at(ms))
+            .unwrap();
     }
 
     /// Restores one core's snapshot into another.

@@ -6,7 +6,8 @@ use std::time::{Duration, SystemTime, UNIX_EPOCH};
 
 /// Microseconds since the node was created. For timeouts only; versions order the records.
 ///
-/// Negative before that: a member that died an hour before this node started has not just died.
+/// Earlier times are negative, so that a member that died an hour before this node started does not
+/// seem to have just died.
 #[derive(Clone, Copy, Default, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub(crate) struct Time(i64);
 

@@ -57,10 +57,11 @@ pub(crate) enum Timer {
     Flush,
     /// A hand-off was not acknowledged in time.
     Handoff(u64),
-    /// Compare state with a zone that was sent bulk.
+    /// Start a push-pull with a zone that was sent bulk batches.
     FollowUp(Option<String>),
     Gossip,
     PushPull,
+    /// A push-pull exchange has made no progress.
     Stalled(StreamId),
     /// Check whether a waiting exchange may request its delta.
     RequestNextDelta,
@@ -75,7 +76,7 @@ pub(crate) enum Timer {
     Resend,
     /// Pull records whose new signatures have not arrived.
     PullRenewals,
-    /// The next page of writes that waited for the initial sync.
+    /// Apply the next page of writes that waited for the initial sync.
     Deferred,
     Sweep,
     /// Look for orders without a valid signer. Set only if roles are on.
@@ -113,10 +114,8 @@ impl Timers {
 
     /// Sets a timer unless it is already due earlier.
     pub(crate) fn set_at_latest(&mut self, timer: Timer, deadline: Time) {
-        if self
-            .deadline(&timer)
-            .is_none_or(|current| deadline < current)
-        {
+        let current_deadline = self.deadline(&timer);
+        if current_deadline.is_none_or(|current| deadline < current) {
             self.set(timer, deadline);
         }
     }
@@ -143,11 +142,10 @@ impl Timers {
     }
 
     pub(crate) fn next(&self) -> Option<Time> {
-        let candidates = self
-            .short_list
-            .last()
-            .into_iter()
-            .chain(self.by_deadline.first());
+        let list_first = self.short_list.last();
+        let tree_first = self.by_deadline.first();
+
+        let candidates = list_first.into_iter().chain(tree_first);
         candidates.map(|(deadline, _)| *deadline).min()
     }
 

@@ -21,6 +21,7 @@ const REFUSAL_TTL: Duration = Duration::from_secs(600);
 pub(super) struct UnknownRoots {
     /// When each chain last arrived, by node and hash.
     chains: SmallMap<(NodeId, u64), Time>,
+    /// The dots of the refused records that have been counted.
     counted: BTreeMap<EntryKey, Ranges>,
     /// Refused records by sender, so that one peer cannot block the genuine records from another.
     refused: BTreeMap<(NodeId, EntryKey), RefusedRecords>,
@@ -85,14 +86,12 @@ impl UnknownRoots {
     ) -> bool {
         let sender_key = (peer.clone(), key.clone());
         if self.refused.len() < REMEMBERED_MAX || self.refused.contains_key(&sender_key) {
-            let refused = self
-                .refused
-                .entry(sender_key)
-                .or_insert_with(|| RefusedRecords {
-                    dots: Ranges::default(),
-                    since: now,
-                    permanent_hash: None,
-                });
+            let entry = self.refused.entry(sender_key);
+            let refused = entry.or_insert_with(|| RefusedRecords {
+                dots: Ranges::default(),
+                since: now,
+                permanent_hash: None,
+            });
             refused.dots.insert(seq);
             refused.dots.truncate(RANGES_MAX);
         }
@@ -174,13 +173,13 @@ mod tests {
         let key = (StateType::shared("routes"), id("a"), 7);
 
         let is_new = roots.track_record(&id("m"), key.clone(), 1, Time::ZERO);
-        assert!(is_new, "it counts");
+        assert!(is_new, "the first arrival is counted");
         let is_new = roots.track_record(&id("b"), key.clone(), 1, Time::ZERO);
-        assert!(!is_new, "once");
+        assert!(!is_new, "a record is counted only once");
 
         let suppressed =
             |roots: &UnknownRoots, peer: &str| roots.suppressed_dots(&id(peer)).count();
-        assert_eq!(suppressed(&roots, "m"), 0, "it has not sent its hash yet");
+        assert_eq!(suppressed(&roots, "m"), 0, "the peer has sent no hash yet");
 
         let dots = Dots {
             state_type: (&key.0).into(),

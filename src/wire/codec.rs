@@ -75,7 +75,7 @@ impl Packet {
     }
 
     /// Writes the length of the body that begins at `start` into the byte before it. Moves the body
-    /// if one byte is too few.
+    /// if the length needs more than one byte.
     fn set_body_len(&mut self, start: usize) {
         let len = self.bytes.len() - start;
         if let Ok(short_len @ ..0x80) = u8::try_from(len) {
@@ -153,7 +153,7 @@ fn check_bounds(bytes: &[u8]) -> Result<(), Malformed> {
     }
 }
 
-/// Returns a name that ends its frame, without the fields that a later version may add behind a
+/// Returns the name at the end of a frame, without the fields that a later version may add after a
 /// zero byte.
 pub(crate) fn last_name(bytes: &[u8]) -> Option<&str> {
     let name = bytes.split(|byte| *byte == 0).next()?;
@@ -183,7 +183,7 @@ pub(crate) fn decode_records(body: &Bytes) -> Result<RecordBatch, Malformed> {
 #[inline]
 fn share_record(body: &Bytes, record: &ReadRecord<'_>) -> WireRecord {
     let key = body.slice_ref(record.key.as_bytes());
-    let key = ByteString::try_from(key).expect("it was just read as a text");
+    let key = ByteString::try_from(key).expect("the key was decoded as UTF-8");
     let value = body.slice_ref(record.value);
     let proof = body.slice_ref(record.proof);
 
@@ -273,19 +273,19 @@ mod tests {
     #[test]
     fn parts_round_trip() {
         proptest!(|(bodies: Vec<(u8, Vec<u8>)>)| {
-                    let mut packet = Packet::new();
-                    for (kind, body) in &bodies {
-                        packet.push_raw(*kind, &[body]);
-                    }
+            let mut packet = Packet::new();
+            for (kind, body) in &bodies {
+                packet.push_raw(*kind, &[body]);
+            }
 
-        let decoded = parts(&packet.into_bytes()).unwrap();
+            let decoded = parts(&packet.into_bytes()).unwrap();
 
-        prop_assert_eq!(decoded.len(), bodies.len());
-        for ((kind, body), (decoded_kind, decoded_body)) in bodies.iter().zip(&decoded) {
-        prop_assert_eq!(kind, decoded_kind);
-        prop_assert_eq!(&body[..], &decoded_body[..]);
-        }
-                });
+            prop_assert_eq!(decoded.len(), bodies.len());
+            for ((kind, body), (decoded_kind, decoded_body)) in bodies.iter().zip(&decoded) {
+                prop_assert_eq!(kind, decoded_kind);
+                prop_assert_eq!(&body[..], &decoded_body[..]);
+            }
+        });
     }
 
     #[test]

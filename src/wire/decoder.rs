@@ -82,8 +82,8 @@ impl<'de> Decoder<'de> {
         true
     }
 
-    /// Consumes the map around a variant and its contents. A variant without contents is only a
-    /// name.
+    /// Consumes the header of the map around a variant and its contents, and returns whether there
+    /// was one. A variant without contents is only a name.
     fn take_variant_map(&mut self) -> Result<bool> {
         let start = self.rest;
         let has_contents = matches!(self.token()?, WireToken::Map(1));

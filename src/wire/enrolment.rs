@@ -9,7 +9,7 @@ use serde::{Deserialize, Serialize};
 use crate::types::roles::FleetRoles;
 
 pub(crate) const ALPN: &[u8] = b"phalanx-enrol/1";
-/// Ten times a signing request with an RSA key of 4,096 bits.
+/// Ten times the length of a signing request with an RSA key of 4,096 bits.
 pub(crate) const REQUEST_LEN_MAX: usize = 16 * 1024;
 /// The longest revocation list, and a mebibyte for the rest.
 pub(crate) const ANSWER_LEN_MAX: usize = 17 << 20;
@@ -47,12 +47,14 @@ pub(crate) struct EnrolAnswer {
     pub(crate) is_final: bool,
     /// Members to join through.
     pub(crate) seeds: Vec<SocketAddr>,
-    /// Only for a token. The client keeps the roots that its token pins.
+    /// The trusted roots, sent only to a client with a token. The client keeps those that its token
+    /// pins.
     pub(crate) roots: Vec<Bytes>,
-    /// All revocation lists for a token, and as the proof of a revocation. A renewal has only the
-    /// issuer's own.
+    /// The revocation lists. A client with a token gets all of them, as does a revoked client, as
+    /// proof. A renewal gets only the issuer's own list.
     pub(crate) lists: Vec<Bytes>,
-    /// Only for a token, and only if the issuer's node has roles on.
+    /// The fleet's roles, sent only to a client with a token, and only if the issuer's node has
+    /// roles on.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub(crate) roles: Option<FleetRoles>,
 }

@@ -1,4 +1,4 @@
-//! Encodes wire types for tests as a later version might: with more fields behind those of every
+//! Encodes wire types for tests as a later version might: with more fields after those of every
 //! struct.
 
 use serde::Serialize;
@@ -17,7 +17,7 @@ pub(crate) fn with_more_fields<T: Serialize>(value: &T) -> Vec<u8> {
     out
 }
 
-/// Copies one value. A struct is an array in the `plain` encoding and a map in the `named` one.
+/// Copies one value. A struct is an array in the `compact` encoding and a map in the `named` one.
 fn extend(compact: &mut &[u8], named: &mut &[u8], out: &mut Vec<u8>) {
     let (header, children) = take_header(compact);
     let (named_header, _) = take_header(named);

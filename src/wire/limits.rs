@@ -103,9 +103,11 @@ pub(crate) const DIRECT_SENT: RateBudget = RateBudget {
     burst: 8_000,
 };
 /// Direct messages of one channel that are in flight to one node or await its reply. Further ones
-/// wait at the sender. All channels share this limit until the peer has widened the connection.
+/// wait at the sender. All channels share this limit until the peer has raised the connection's
+/// stream limit.
 pub(crate) const DIRECT_OPEN_MAX: u32 = 64;
-/// The direct messages of all channels on a widened connection.
+/// The maximum number of direct messages of all channels, once the peer has raised the connection's
+/// stream limit.
 pub(crate) const DIRECT_WIDE_MAX: u32 = 8 * DIRECT_OPEN_MAX;
 /// Unacknowledged bytes of direct messages or replies to one peer: half the window that its streams
 /// share.
@@ -114,7 +116,7 @@ pub(crate) const DIRECT_BYTES_SENT: usize = 2 << 20;
 pub(crate) const DIRECT_WAITING_MAX: usize = 1_024;
 /// The bytes of those messages.
 pub(crate) const DIRECT_WAITING_BYTES_MAX: usize = 16 << 20;
-/// The part of both limits that one peer may use: a quarter.
+/// One peer may use both limits divided by this number.
 pub(crate) const DIRECT_WAITING_SHARES: usize = 4;
 /// [`FRAME_TIMEOUT`] for direct messages and replies, of which long ones have the lowest priority.
 /// The sender has its own time-out.
@@ -123,10 +125,10 @@ pub(crate) const DIRECT_FRAME_TIMEOUT: Duration = Duration::from_secs(20);
 pub(crate) const DIRECT_RUNNING_MAX: usize = 64;
 /// Concurrent push-pull exchanges in each direction. Incoming ones must be from different peers.
 pub(crate) const EXCHANGES_MAX: usize = 2;
-/// Bytes of hand-offs that wait in the stream to one relay. A full outbox leaves fewer at
-/// 10 Mbit/s. Push-pull brings further ones.
+/// The maximum number of bytes of hand-offs that wait in the stream to one relay. At 10 Mbit/s,
+/// even a full outbox stays below it. Push-pull delivers what exceeds it.
 pub(crate) const BACKLOG_LEN_MAX: usize = 8 << 20;
-/// The number of such hand-offs.
+/// The maximum number of hand-offs that wait in streams.
 pub(crate) const BACKLOG_MAX: usize = 16_384;
 /// Dots in one pull. A node that is missing more starts a push-pull.
 pub(crate) const PULL_MAX: u64 = 64;
@@ -137,7 +139,7 @@ pub(crate) const HANDSHAKES: RateBudget = RateBudget {
 };
 /// Handshakes from all addresses: both the rate per second and the burst.
 pub(crate) const HANDSHAKES_ALL: u32 = 500;
-/// Connections that are not welcomed yet.
+/// The maximum number of connections that have not been sent a welcome yet.
 pub(crate) const UNWELCOMED_MAX: usize = 1_024;
 /// Pending handshakes from unvalidated addresses at which new ones must validate their address
 /// first.
@@ -161,7 +163,7 @@ pub(crate) const FRAME_STEP: usize = 1_024;
 pub(crate) const PROGRESS_INTERVAL: Duration = Duration::from_millis(250);
 /// How long an exchange may be idle in both directions.
 pub(crate) const EXCHANGE_IDLE_TIMEOUT: Duration = Duration::from_secs(30);
-/// From this age on, an exchange must have moved [`EXCHANGE_RATE_MIN`] on average.
+/// The age from which an exchange must have averaged [`EXCHANGE_RATE_MIN`].
 pub(crate) const EXCHANGE_RATE_CHECK_DELAY: Duration = Duration::from_secs(60);
 /// Bytes a second, both directions together.
 pub(crate) const EXCHANGE_RATE_MIN: u64 = 1_024;

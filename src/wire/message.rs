@@ -645,8 +645,8 @@ pub(crate) struct Covers {
     pub(crate) floors: Vec<u64>,
 }
 
-/// For each entry of the [`Covers`] that follows in the same packet, the wall time at which it was
-/// spent, if it is.
+/// For each entry of the [`Covers`] that follows in the same packet, the wall time at which it
+/// became *spent*, if it has: its epoch has ended, and it has no record or tombstone.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub(crate) struct SpentDates {
     pub(crate) wall_ms: Vec<Option<u64>>,
@@ -664,7 +664,7 @@ pub(crate) struct Absence {
 /// restored a state file, and ends the records of a state file.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub(crate) struct Retired {
-    /// By type, the wall times at which an entry was in use that has been retired.
+    /// By type, the ranges of wall time in which the retired entries were in use.
     pub(crate) types: Vec<(TypeName, WireRanges)>,
     /// The time of the node's state: from its last exchange with a synced peer to its last record.
     pub(crate) as_of_ms: (u64, u64),

@@ -27,8 +27,8 @@ const MEAN_LEN_MIN: usize = 8;
 
 /// A record's sequence number, version, timestamp, time to live, key length and value length.
 type Numbers = [u64; 6];
-/// The usual step of each number. Bit `n` of a record's first byte is set if number `n` has a
-/// different step.
+/// The usual step of each number: its difference from the previous record's. Bit `n` of a record's
+/// first byte is set if number `n` has a different step.
 const STEPS: Numbers = [1, 1, 0, 0, 0, 0];
 const DELETED: u8 = 1 << 6;
 const HAS_TTL: u8 = 1 << 7;

@@ -3,7 +3,8 @@
 
 use std::time::Duration;
 
-/// A path whose shortest round trip is no shorter leads to another site.
+/// The shortest round trip from which a path leads to another site, so that its peer counts as
+/// *far*.
 pub(crate) const FAR_RTT_MIN: Duration = Duration::from_millis(10);
 
 /// The state of a connection, as QUIC sees it. The time since an event that has not happened is the

@@ -268,6 +268,12 @@ prop_compose! {
 }
 
 prop_compose! {
+    fn forwarded_poll()(target in node(), poll in ask_held()) -> AskHeldOf {
+        AskHeldOf { target, ask: poll }
+    }
+}
+
+prop_compose! {
     fn held_by()(ticket in number(), node_id in node(), holds in any::<bool>()) -> HeldBy {
         HeldBy { ticket, node_id, holds }
     }
@@ -451,7 +457,7 @@ where
 {
     proptest!(|(value in values, damages in prop::collection::vec(damage(), 16))| {
         let valid = codec::encode(&value);
-        prop_assert_eq!(&codec::decode::<T>(&valid).expect("it decodes"), &value);
+        prop_assert_eq!(&codec::decode::<T>(&valid).expect("intact bytes decode"), &value);
 
         let extended = with_more_fields(&value);
         let by_version_1 = rmp_serde::from_slice::<T>(&extended);
@@ -519,7 +525,7 @@ fn a_packet_cut_within_a_part_is_refused_and_the_parts_of_a_damaged_one_are_with
         }
         let valid = packet.into_bytes();
 
-        let parts = codec::parts(&valid).expect("it is whole");
+        let parts = codec::parts(&valid).expect("the packet is intact");
         let decoded_sizes: Vec<_> = parts.iter().map(|(kind, body)| (*kind, body.len())).collect();
         prop_assert_eq!(decoded_sizes, sizes);
 
@@ -595,7 +601,7 @@ mod slow {
 
         check(ask_held());
         check(number().prop_map(|ticket| Held { ticket }));
-        check((node(), ask_held()).prop_map(|(target, ask)| AskHeldOf { target, ask }));
+        check(forwarded_poll());
         check(held_by());
 
         let list_head = (number(), bytes()).prop_map(|(issuer, age)| ListHead { issuer, age });

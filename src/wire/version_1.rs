@@ -41,8 +41,8 @@ pub(crate) fn is_later_claim(body: &[u8]) -> bool {
     body.first().is_some_and(|marker| *marker != SEVEN_FIELDS)
 }
 
-/// Unpacks a relayed batch and removes its unknown fields. A node of version 1 would close the
-/// relay's connection.
+/// Unpacks a relayed batch and removes its unknown fields. Otherwise a node of version 1 would
+/// close the relay's connection.
 pub(crate) fn without_unknown_fields(payload: &Bytes) -> Bytes {
     let mut packet = Packet::new();
     for (kind, body) in codec::nested_parts(payload).unwrap_or_default() {

@@ -20,7 +20,7 @@ const BULK_WINDOW_LEN: usize = 6 * BULK_LEN;
 /// The maximum number of batches per flush, which bounds how long it blocks the core. The rest
 /// follows after `BATCH_INTERVAL`.
 const FLUSH_BATCHES_MAX: usize = 32;
-/// The number of records after which a flush also ends. A bulk batch has hundreds.
+/// The number of records after which a flush ends early. A bulk batch has hundreds.
 const FLUSH_RECORDS_MAX: u64 = 1_024;
 /// The maximum number of flushes for which a bulk batch waits to be signed. That is enough for the
 /// smallest records. Without a limit, keys that change faster than they are signed would never be
@@ -38,7 +38,7 @@ pub(super) struct Batcher {
     number: u64,
     /// Local bulk batches, in flight until all their hand-offs end or one is reviewed.
     bulk_in_flight: Vec<Weak<Batch>>,
-    /// The flushes that have signed records of the next bulk batch.
+    /// The number of flushes that have signed records of the next bulk batch.
     signing_steps: usize,
     last_flush: Option<Time>,
     last_urgent_flush: Option<Time>,
@@ -170,11 +170,11 @@ impl Protocol {
                 return; // the next ack flushes again
             }
 
-            // Shorter batches would be simpler, but only long ones may run ahead of a far relay's
-            // acks.
+            // Sending shorter batches would be simpler than signing in steps, but only long batches
+            // may run ahead of a far relay's acks.
             if self.disseminator.batcher.may_await_signatures(&self.store) {
-                let needs_another_step =
-                    sign_ahead(self, BULK_LEN, SIGNED_PER_INPUT_MAX - signed_count);
+                let signing_budget = SIGNED_PER_INPUT_MAX - signed_count;
+                let needs_another_step = sign_ahead(self, BULK_LEN, signing_budget);
                 if needs_another_step {
                     self.disseminator.batcher.signing_steps += 1;
                     self.disseminator.batcher.last_flush = Some(self.cx.now.time);

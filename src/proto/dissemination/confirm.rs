@@ -1,7 +1,8 @@
-//! Confirmed writes: polls every member until all have the record or the time is up. A node that
-//! does not know the members yet confirms nothing, since it may be killed before it meets them. Nor
-//! does one that suspects that it is isolated: the members that it has lost may be alive, and count
-//! as silent.
+//! Confirmed writes: polls every member until all have the record or the timeout expires.
+//!
+//! A node that does not know the members yet confirms nothing, since it may be killed before it
+//! meets them. A node that suspects that it is isolated also confirms nothing: the members that it
+//! has lost may be alive, and count as silent.
 //!
 //! A member that this node cannot reach is polled through a helper, and its answer is marked as
 //! second-hand.
@@ -29,8 +30,8 @@ const LATE_POLL: u32 = 9;
 /// next batch.
 const UNBATCHED_MAX: usize = 8;
 /// The maximum number of running confirmations at which a poll is repeated even while it is in
-/// flight, which hides a loss. Their polls fill about two datagrams, and more would hold up the
-/// records.
+/// flight, so that a lost poll causes no delay. Their polls fill about two datagrams, and more
+/// would hold up the records.
 const REDUNDANT_MAX: usize = 64;
 
 /// The running confirmations, by ticket. The host limits their number.
@@ -73,8 +74,8 @@ impl Confirm {
             .filter(|id| !self.confirmed.contains(*id))
     }
 
-    /// Whether the first poll of a member may still be in flight. The next wait is about as long as
-    /// all earlier ones together.
+    /// Whether the first poll of a member may still be in flight. The intervals double, so
+    /// `poll_interval` is about the time since that poll.
     fn is_in_flight(&self, member: &Member) -> bool {
         let is_repeated = self.polls_sent > 1;
         let round_trip = member.rtt().map_or(Duration::ZERO, |rtt| rtt.min);
@@ -136,7 +137,7 @@ impl Protocol {
         self.enter(now);
 
         let Some((source, epoch, seq)) = self.store.last_dot(state_type, key) else {
-            // A poll names a dot, so no member can be polled. Any of them may have the key.
+            // A poll needs a dot, and there is none. Any member may still have the key.
             let is_unverified = |member: &Member| self.swim.isolation.is_death_unverified(member);
             let others = replicas(&self.cx.members, state_type, is_unverified);
             let holders = Holders {
@@ -220,19 +221,18 @@ impl Protocol {
         let members = &self.cx.members;
         let confirm = &self.confirms.0[&ticket];
         let is_burst = self.confirms.0.len() > REDUNDANT_MAX;
+        let is_unverified = |member: &Member| self.swim.isolation.is_death_unverified(member);
         let is_in_flight = |id| members.get(id).is_some_and(|to| confirm.is_in_flight(to));
 
         confirm
-            .unconfirmed(members, |member| {
-                self.swim.isolation.is_death_unverified(member)
-            })
+            .unconfirmed(members, is_unverified)
             .filter(|id| !is_burst || !is_in_flight(*id))
             .cloned()
             .collect()
     }
 
-    /// The helper for a member that is out of reach. Helpers take turns, so a lost one costs one
-    /// poll.
+    /// The helper for a member that is out of reach. The polls rotate among the helpers, so a
+    /// failed helper costs only one poll.
     fn helper_for_poll(&mut self, id: &NodeId, poll_number: u32) -> Option<NodeId> {
         let member = self.cx.members.get(id)?;
         if !member.is_live() || member.is_direct() {

@@ -1,5 +1,5 @@
-//! Follows up bulk for another zone with a push-pull, since a slow relay withholds its share from
-//! the whole zone.
+//! Starts a push-pull with another zone after bulk batches were sent to it, since a slow relay
+//! withholds its share of them from the whole zone.
 //!
 //! The push-pull would carry again whatever is still in flight. So it waits while the zone *keeps
 //! pace*: its relays acknowledge at the rate of an ordinary link. The zone's timer is the only
@@ -20,8 +20,8 @@ const ACK_INTERVAL_MAX: Duration = Duration::from_secs(1);
 /// The round trips in which QUIC's slow start sends the largest value.
 const SLOW_START_ROUND_TRIPS: u32 = 5;
 
-/// Gives a zone the time to acknowledge its first long batch. The shortest round trip counts: a
-/// slow relay's includes its queue.
+/// Schedules a zone's follow-up, leaving it time to acknowledge its first long batch. The delay
+/// depends on the shortest round trip, since that of a slow relay includes its queue.
 pub(super) fn plan(cx: &mut Context, span: &Span) {
     let rtt = cx
         .members
@@ -38,7 +38,7 @@ pub(super) fn plan(cx: &mut Context, span: &Span) {
     cx.io.timers.set(timer, cx.now.time + delay);
 }
 
-/// Postpones a zone's follow-up by the time that an acknowledged batch has earned.
+/// Postpones a zone's follow-up by the transfer time of an acknowledged batch at `ORDINARY_RATE`.
 pub(super) fn on_ack(io: &mut Io, handoff: &Handoff) {
     let timer = Timer::FollowUp(handoff.span.zone.clone());
     let Some(deadline) = io.timers.deadline(&timer) else {
@@ -51,6 +51,7 @@ pub(super) fn on_ack(io: &mut Io, handoff: &Handoff) {
         .set(timer, deadline_max.min(deadline + transfer_time));
 }
 
+/// Whether the range's zone keeps pace, so that its follow-up is still pending.
 pub(super) fn keeps_pace(io: &Io, span: &Span) -> bool {
     io.timers
         .deadline(&Timer::FollowUp(span.zone.clone()))
@@ -58,8 +59,8 @@ pub(super) fn keeps_pace(io: &Io, span: &Span) -> bool {
 }
 
 impl Disseminator {
-    /// Returns the peer for a follow-up that is due: a relay that has all that was sent to it.
-    /// Without one, the timer is set again.
+    /// Returns the peer for a follow-up that is due: a relay without a long backlog. If the
+    /// quickest relay has one, the timer is set again.
     pub(in crate::proto) fn follow_up(
         &self,
         cx: &mut Context,

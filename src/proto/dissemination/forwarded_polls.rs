@@ -14,7 +14,7 @@ use crate::wire::{AskHeld, AskHeldOf, HeldBy, kind};
 const FIRST_TICKET: u64 = 1 << 63;
 /// The maximum number of unanswered polls. The oldest is dropped, and its sender polls again.
 const POLLS_MAX: usize = 4_096;
-/// Ten of the requester's longest intervals between polls, so it has polled again by then.
+/// Ten times the requester's longest interval between polls, so it has polled again by then.
 const POLL_TTL: Duration = Duration::from_secs(5);
 
 /// The unanswered polls, by this node's ticket.
@@ -77,8 +77,8 @@ impl ForwardedPolls {
     }
 }
 
-/// A connected member of the remote zone of an unconnected member, which may be behind NAT. That
-/// neighbour forwards only to the member itself, so a poll cannot loop.
+/// Picks a connected neighbour of a member that is in another zone and not directly reachable,
+/// perhaps because of NAT. The neighbour forwards only to the member itself, so a poll cannot loop.
 pub(super) fn neighbour_to_poll(cx: &mut Context, id: &NodeId) -> Option<NodeId> {
     let member = cx.members.get(id)?;
     if member.is_direct() || member.body.zone == cx.members.me().body.zone {
@@ -95,10 +95,8 @@ impl Protocol {
     pub(in crate::proto) fn on_forward_request(&mut self, from: &NodeId, request: AskHeldOf) {
         let AskHeldOf { target, ask: query } = request;
 
-        let is_allowed = self
-            .swim
-            .indirect_paths
-            .take_forward_token(from, self.cx.now);
+        let indirect_paths = &mut self.swim.indirect_paths;
+        let is_allowed = indirect_paths.take_forward_token(from, self.cx.now);
         if !is_allowed || target == self.me || !self.cx.members.is_live(&target) {
             self.cx.io.counters.helps_refused += 1;
             return;

@@ -18,7 +18,7 @@ pub(super) const GOSSIP_DELAY: Duration = Duration::from_millis(30);
 const FAR_PULL_DELAY: Duration = Duration::from_secs(1);
 /// The maximum number of digests that wait for such a pull.
 const FAR_PULLS_MAX: usize = 64;
-/// The maximum number of ranges in each of them.
+/// The maximum number of ranges in a digest that waits.
 const FAR_RANGES_MAX: usize = 1_024;
 /// The maximum number of ranges per entry. A digest is a hint and need not be complete.
 const RANGES_MAX: usize = 8;
@@ -28,9 +28,13 @@ const REPLY_LEN_MAX: usize = 64 * 1024;
 /// The share of ticks whose partners are drawn from all zones. Under steady writes, they halve the
 /// time to repair an update that a brief partition between zones has lost.
 const CROSS_ZONE_PERCENT: u8 = 2;
-/// The number of random peers that the opposite member replaces. Every node is opposite to one
-/// other, whereas two random digests from each node miss one node in seven.
+/// The number of random peers that the member opposite on the ring replaces. Every node is opposite
+/// to one other, whereas two random digests from each node miss one node in seven.
 const OPPOSITE_COUNTS_AS: usize = 2;
+/// The estimated encoded length of a digest's entry, without its names and ranges.
+const ENTRY_OVERHEAD_LEN: usize = 40;
+/// The estimated encoded length of a range of dots.
+const RANGE_LEN: usize = 18;
 
 #[derive(Clone, Debug, Default)]
 pub(crate) struct Gossip {
@@ -158,9 +162,10 @@ impl Gossip {
             let (state_type, source, epoch) = key;
             let ranges = store.ranges(state_type, source, *epoch).last(RANGES_MAX);
 
-            size += 40 + state_type.as_str().len() + source.as_str().len() + 18 * ranges.len();
+            let names_len = state_type.as_str().len() + source.as_str().len();
+            size += ENTRY_OVERHEAD_LEN + names_len + RANGE_LEN * ranges.len();
             if size > limits::DATAGRAM_LEN_MAX && !digest.dots.is_empty() {
-                break; // the rest on the next tick
+                break; // the next tick sends the rest
             }
 
             sent_keys.push(key.clone());

@@ -84,8 +84,9 @@ impl InTransit {
         self.separates(cx, peer) && SendLane::for_write(state_type, false) != SendLane::Urgent
     }
 
-    /// Whether the notices began so recently that a far peer may have opened its exchange without
-    /// knowing of them. Only the sender's side counts, since the other must accept a `follow_up`.
+    /// Whether the notices of a backlog to a far peer began so recently that it may have opened its
+    /// exchange without knowing of them. Only the sender's side counts, since the receiving side
+    /// must accept a `follow_up`.
     pub(in crate::proto) fn has_just_separated(&self, cx: &Context, peer: &NodeId) -> bool {
         let now = cx.now.time;
         let is_new = self
@@ -130,8 +131,8 @@ impl InTransit {
 }
 
 impl Disseminator {
-    /// Spreads a notice for a range, unless a neighbour has just done so, or the backlog may be one
-    /// slow relay's.
+    /// Spreads a notice for a range, unless a neighbour has just done so, or the backlog may be due
+    /// to one slow relay.
     pub(super) fn announce_transit(&mut self, cx: &mut Context, span: &Span) {
         let link = (span.clone(), cx.members.my_zone().clone());
         let last_notice = self.in_transit.spans.get(&link);
@@ -144,9 +145,8 @@ impl Disseminator {
             return;
         }
 
-        let was_accepted = self
-            .in_transit
-            .add_notice(cx, span.clone(), cx.members.my_id());
+        let sender = cx.members.my_id();
+        let was_accepted = self.in_transit.add_notice(cx, span.clone(), sender);
         if was_accepted {
             self.queue(Packet::with_part(kind::IN_TRANSIT, span), false);
         }

@@ -11,7 +11,7 @@ use crate::proto::{Context, PathReports, Protocol, Time};
 use crate::wire::limits::{BACKLOG_MAX, VALUE_LEN_MAX};
 use crate::wire::path::PathReport;
 
-/// A longer payload has a large value, since a bulk batch is full at half of this.
+/// A longer payload contains a large value, since a bulk batch is full at half of this length.
 pub(super) const LARGE_PAYLOAD_LEN: usize = 2 * BULK_LEN;
 /// The bytes per millisecond that are assumed for a link without measurements: 256 kbit/s.
 const ASSUMED_RATE: usize = 32;
@@ -81,7 +81,7 @@ impl Protocol {
         let is_announcer = handoff.batch.has_local_writes || self.cx.members.is_far(&handoff.to);
         let may_announce = is_announcer && self.disseminator.streams.is_long(&handoff.to);
 
-        // A large value is overdue so late that gossip would have fetched it again.
+        // A large value takes so long to become overdue that gossip would fetch it again first.
         if may_announce && len > LARGE_PAYLOAD_LEN {
             self.disseminator
                 .announce_transit(&mut self.cx, &handoff.span);
@@ -90,7 +90,8 @@ impl Protocol {
         let overdue_at = handoff.sent_at + timeout;
         if now < overdue_at {
             if !self.cx.members.is_far(&handoff.to) {
-                // One slow moment lengthens the wait, and must not delay the detection of a kill.
+                // A brief slowdown lengthens the timeout, which must not delay the detection of a
+                // killed process.
                 self.check_port(&handoff.to, PortProbeReason::MissedHandoff);
             }
             return Some(overdue_at);
@@ -106,13 +107,11 @@ impl Protocol {
         self.disseminator.retries.track_timeout(number, handoff);
 
         let ping_interval = age.min(self.cx.config.ping_timeout);
-        let is_ping_due = self
-            .disseminator
-            .streams
-            .mark_ping_if_due(handoff, ping_interval, now);
+        let streams = &mut self.disseminator.streams;
+        let is_ping_due = streams.mark_ping_if_due(handoff, ping_interval, now);
         if is_ping_due {
-            // The ping passes the backlog. Its ack shows that the relay's core runs, and shows QUIC
-            // what was lost.
+            // The ping bypasses the backlog. Its ack shows that the relay's core runs, and shows
+            // QUIC what was lost.
             self.send_liveness_ping(&handoff.to);
             self.probe_silent(&handoff.to);
             if path.is_none_or(|path| path.since_ack >= ping_interval) {
@@ -148,22 +147,21 @@ fn stream_deadline(
     }
 
     let relay = cx.members.get(&handoff.to)?;
-    let last_heard = relay
-        .last_heard
-        .unwrap_or(stream.progressed_at)
-        .max(stream.progressed_at);
+    let last_heard = relay.last_heard.unwrap_or(stream.progressed_at);
+    let silent_since = last_heard.max(stream.progressed_at);
 
     // The connection delivers nothing.
-    let delivered_at = path.map_or(stream.progressed_at, |path| {
-        cx.now.time - path.since_delivery
-    });
+    let delivered_at = match path {
+        Some(path) => cx.now.time - path.since_delivery,
+        None => stream.progressed_at,
+    };
     let mut stall_deadline = delivered_at.max(stream.progressed_at) + timeout;
     if !is_cheap_to_replace(cx, handoff) {
         stall_deadline += transfer_time(stream.backlog(), ASSUMED_RATE).min(STALL_TIMEOUT);
     }
 
     // The relay's core does not answer.
-    let silence_deadline = last_heard + timeout + STALL_TIMEOUT;
+    let silence_deadline = silent_since + timeout + STALL_TIMEOUT;
 
     // The stream barely moves. The delivered packets may be another stream's.
     let slowest_transfer = transfer_time(stream.backlog().min(VALUE_LEN_MAX), RATE_MIN);

@@ -1,12 +1,13 @@
 //! Spreads updates through a tree of relays. Each *hand-off* gives a relay a batch and a range of
-//! the ring to serve; an unacknowledged range goes to another relay.
+//! the ring to serve; an unacknowledged range goes to another relay. A relay is *far* if its round
+//! trip shows that it is in another site.
 //!
 //! - This file: sending a hand-off.
 //! - `batching`: the origin's side. `relaying`: the receiver's side.
 //! - `loss_detection`: whether a hand-off is lost or still in flight.
 //! - `streams`: the backlog of each relay.
-//! - `second_copies`: small updates for other zones. `follow_up`: bulk that a slow relay withholds
-//!   from its zone.
+//! - `second_copies`: small updates for other zones. `follow_up`: a push-pull for bulk batches
+//!   that a slow relay withholds from its zone.
 //! - `in_transit`: notices that keep repairs from repeating a backlog.
 //! - `retries`: handling a hand-off's ack, or its timeout.
 //! - `relay_selection`: splitting the ring and choosing a relay for each range.
@@ -54,7 +55,8 @@ const BATCH_LEN: usize = 900;
 const BULK_LEN: usize = 32 * 1024;
 /// A longer payload fits no datagram, even at the usual MTU of 1,500 bytes.
 const DATAGRAM_PAYLOAD_MAX: usize = 1_350;
-/// The bytes that a writer sends ahead of a far relay's acks: the window of a QUIC stream.
+/// The number of bytes that a writer sends ahead of a far relay's acks: the window of a QUIC
+/// stream.
 const FAR_WINDOW_LEN: usize = 1 << 20;
 /// The maximum number of hand-offs that `datagram_bytes` scans. Even the shortest ones then add up
 /// to a long backlog in each of three zones.
@@ -74,8 +76,8 @@ struct Batch {
     has_local_writes: bool,
     /// The batch has only ordinary writes of this node, which orders and pings may overtake.
     may_wait: bool,
-    /// The number of its ranges that this node has served. Counted only in the overlay, whose trees
-    /// are deep.
+    /// The number of ranges of this batch that this node has served. Counted only in the overlay,
+    /// whose trees are deep.
     spans_served: usize,
 }
 
@@ -109,12 +111,13 @@ struct Handoff {
     batch: Arc<Batch>,
     span: Span,
     to: NodeId,
+    /// The relays whose attempts have timed out, oldest first.
     tried: Vec<NodeId>,
     sent_at: Time,
     timeout: Duration,
-    /// The time of its next review.
+    /// The time of the next check whether the hand-off is lost.
     review_at: Time,
-    /// The position of its end in the relay's stream, if it went there.
+    /// The position of the batch's end in the relay's stream, or `None` if it was not sent there.
     stream_end: Option<u64>,
     /// The batch has waited in a stream for longer than a round trip.
     is_backlog: bool,
@@ -159,17 +162,19 @@ impl Disseminator {
     }
 
     pub(super) fn sweep(&mut self, now: Time) {
-        debug_assert_eq!(
-            self.backlogged,
-            self.handoffs
-                .values()
-                .filter(|handoff| handoff.is_backlog)
-                .count()
-        );
+        debug_assert_eq!(self.backlogged, self.count_backlog());
 
         self.polls.sweep(now);
         self.retries.sweep(now);
         self.seen.sweep(now);
+    }
+
+    /// Counts the hand-offs with `is_backlog`, to check the cached number.
+    fn count_backlog(&self) -> usize {
+        self.handoffs
+            .values()
+            .filter(|handoff| handoff.is_backlog)
+            .count()
     }
 
     #[cfg(any(test, feature = "sim", feature = "fuzzing", feature = "metrics"))]
@@ -205,7 +210,8 @@ impl Disseminator {
         Some(handoff)
     }
 
-    /// Arranges the repairs around a long batch that has gone to a far relay.
+    /// Schedules a follow-up after a long batch has gone to a far relay, and announces a large
+    /// backlog.
     fn on_far_bulk_sent(&mut self, cx: &mut Context, relay: &NodeId, span: &Span) {
         // New batches must not postpone the follow-up of overdue ones.
         let has_pending_follow_up = self.backlogged > 0 && follow_up::keeps_pace(&cx.io, span);
@@ -218,7 +224,7 @@ impl Disseminator {
         }
     }
 
-    /// The bytes of the unacknowledged datagrams that match.
+    /// The total payload length of the matching hand-offs that were sent as datagrams.
     fn datagram_bytes(&self, matches: impl Fn(&Handoff) -> bool) -> usize {
         self.handoffs
             .values()
@@ -289,8 +295,7 @@ impl Protocol {
     }
 }
 
-/// Sends a hand-off, and returns the position of the batch's end in the relay's stream, if it went
-/// there.
+/// Sends a hand-off. If the batch goes on the relay's stream, returns the position of its end.
 fn send_handoff(
     disseminator: &mut Disseminator,
     swim: &Swim,
@@ -303,17 +308,14 @@ fn send_handoff(
     let packet = handoff_packet(swim, &cx.members, number, batch, to, span);
     cx.io.counters.handoffs += 1;
 
-    if cx
-        .members
-        .get(to)
-        .is_some_and(|member| !member.is_connected)
-    {
+    let relay = cx.members.get(to);
+    if relay.is_some_and(|member| !member.is_connected) {
         cx.dial(to);
     }
 
     // On a stream, ordinary writes do not delay the datagrams of pings and orders.
-    let prefers_stream =
-        batch.may_wait && span.zone != *cx.members.my_zone() && disseminator.is_congested(span);
+    let may_use_stream = batch.may_wait && span.zone != *cx.members.my_zone();
+    let prefers_stream = may_use_stream && disseminator.is_congested(span);
     if !batch.needs_stream() && !prefers_stream {
         cx.send(to, packet);
         return None;
@@ -329,10 +331,8 @@ fn send_handoff(
         cx.send(to, packet); // a suspect is not worth the memory of a backlog
     }
 
-    let stream_end = disseminator
-        .streams
-        .push(to, batch.payload.len(), cx.now.time);
-    Some(stream_end)
+    let len = batch.payload.len();
+    Some(disseminator.streams.push(to, len, cx.now.time))
 }
 
 fn handoff_packet(

@@ -1,5 +1,5 @@
 //! The member's side of a confirmed write. A poll can overtake its record, so it is stored until
-//! that arrives.
+//! the record arrives.
 
 use std::{collections::VecDeque, time::Duration};
 

@@ -17,10 +17,10 @@ const FANOUT: usize = 8;
 /// The fanout for a short batch of records at a node that awaits no ack. Sending a copy takes less
 /// time than another hop.
 const WIDE_FANOUT: usize = 32;
-/// Random draws before falling back to a full scan.
+/// The number of random draws before falling back to a full scan.
 const DRAWS_MAX: usize = 4;
 
-/// The routes of one batch from this node, as they are chosen.
+/// Collects the routes of one batch from this node.
 struct Routing<'a> {
     batch: &'a Batch,
     disseminator: &'a Disseminator,
@@ -47,10 +47,8 @@ impl Protocol {
             self.disseminator.remember_own(&self.cx, batch);
         }
 
-        let has_second_copies = self
-            .disseminator
-            .second_copies
-            .grant(batch, self.cx.now.time);
+        let second_copies = &mut self.disseminator.second_copies;
+        let has_second_copies = second_copies.grant(batch, self.cx.now.time);
         let fanout = if batch.is_light() && self.disseminator.handoffs.is_empty() {
             WIDE_FANOUT
         } else {
@@ -100,19 +98,21 @@ impl Protocol {
         // that leaves has no later chance.
         let is_small_cluster = ring.len() <= FANOUT;
         let is_leaving = self.cx.members.me().body.left;
-        let dials_now = (batch.has_local_writes && is_small_cluster) || is_leaving;
+        let should_dial_now = (batch.has_local_writes && is_small_cluster) || is_leaving;
         self.cx.members.put_ring(ring);
-        if !dials_now && is_meshed {
-            routes.retain(|route| {
-                !self
-                    .swim
-                    .should_wait_for_dial(&self.cx, &self.sync_state, &route.to)
-            });
+
+        if !should_dial_now && is_meshed {
+            routes.retain(|route| !self.awaits_first_dial(&route.to));
         }
 
         for route in routes {
             self.hand_off(batch, route, may_detour);
         }
+    }
+
+    fn awaits_first_dial(&self, id: &NodeId) -> bool {
+        self.swim
+            .should_wait_for_dial(&self.cx, &self.sync_state, id)
     }
 }
 
@@ -127,7 +127,7 @@ impl Routing<'_> {
     ) {
         let is_entire_zone = span.lo == 0 && span.hi == u64::MAX;
         if is_entire_zone && span.zone != *cx.members.my_zone() {
-            // This node is the origin's helper, and one copy crosses from here too.
+            // This node is the origin's helper, and like the origin sends one copy to another zone.
             let nodes: Vec<_> = members::within(ring, span).iter().collect();
             self.assign(cx, &nodes, span.clone());
         } else {
@@ -184,8 +184,8 @@ impl Routing<'_> {
             return;
         }
 
-        // Ranges must exclude nodes that have the batch, or a relay with a different view would
-        // send it back.
+        // Nodes that already have the batch are holes in the ring. Ranges must exclude them, or a
+        // relay with a different view would send the batch back.
         let mut holes: Vec<_> = [Some(cx.members.my_id()), Some(&batch.origin), from]
             .into_iter()
             .flatten()
@@ -231,8 +231,8 @@ impl Routing<'_> {
         }
     }
 
-    /// The length of the first range in a stretch of the ring, ideally `size`. In the overlay it
-    /// ends halfway between two connected members, so that every range has one.
+    /// The length of the first range in a stretch of the ring, ideally `ideal_len`. In the overlay
+    /// it ends halfway between two connected members, so that every range has one.
     fn first_range_len(
         &self,
         members: &Members,
@@ -407,7 +407,7 @@ pub(super) fn choose_relay(
     None
 }
 
-/// Whether a member is alive, not excepted, and connected or not as `is_direct` requires.
+/// Whether a member is alive, not excluded, and connected or not as `is_direct` requires.
 fn is_candidate(members: &Members, node: &RingPlace, excluded: &[NodeId], is_direct: bool) -> bool {
     if excluded.contains(&node.node_id) {
         return false;
@@ -419,8 +419,8 @@ fn is_candidate(members: &Members, node: &RingPlace, excluded: &[NodeId], is_dir
 }
 
 /// Routes greedily through the overlay: to the connected member nearest to the range, if it is
-/// nearer than this node, so there are no loops. Failing that, to the range's nearest member, whose
-/// connection is worth keeping.
+/// nearer than this node, so there are no loops. Otherwise routes to the nearest member inside the
+/// range, whose connection is worth keeping.
 fn route_greedily(
     cx: &mut Context,
     ring: &[RingPlace],

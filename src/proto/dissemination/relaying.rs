@@ -57,8 +57,9 @@ impl SeenBatches {
 }
 
 impl Disseminator {
-    /// Remembers a batch of this node's own while parts of it may come back. Any other batch in its
-    /// name is forged, and relaying that would get it blamed.
+    /// Remembers a batch that this node originated, while parts of its range may be handed back.
+    /// Any other batch in this node's name is forged, and this node would be blamed for relaying
+    /// it.
     pub(super) fn remember_own(&mut self, cx: &Context, batch: &Batch) {
         if !self.help_requests.is_any_recent(cx.now) {
             return;
@@ -101,7 +102,7 @@ fn covers(outer: &Span, inner: &Span) -> bool {
     outer.zone == inner.zone && outer.lo <= inner.lo && inner.hi <= outer.hi
 }
 
-/// Whether this very range has been served, or too many of its batch.
+/// Whether exactly this range has been served, or the batch has reached `SPANS_MAX`.
 fn is_repeated(span: &Span, served: &[Span]) -> bool {
     served.len() >= SPANS_MAX || served.contains(span)
 }
@@ -131,6 +132,7 @@ impl Protocol {
 
         let hash = self.cx.members.hash_of(&payload);
         let key = (head.origin.clone(), head.epoch, head.number, hash);
+
         let served = self.disseminator.seen.served_spans(&key);
         let is_duplicate = !served.is_empty();
         let spans_served = if self.cx.is_meshed() { 0 } else { served.len() };
@@ -255,6 +257,9 @@ mod tests {
 
         assert!(!is_served(&span(2, 5), &served[..RETRIED_SPANS_MAX - 1]));
         assert!(is_served(&span(2, 5), &served));
-        assert!(!is_served(&span(5, 10), &served), "it reaches further");
+        assert!(
+            !is_served(&span(5, 10), &served),
+            "the range extends beyond the served one"
+        );
     }
 }

@@ -19,13 +19,14 @@ const TRIES_MAX: usize = 5;
 /// The number of timed-out hand-offs that are remembered, so that a late ack still yields a
 /// round-trip sample.
 const TIMED_OUT_MAX: usize = 1_024;
-/// The maximum number of acks in a message. No message has as many parts.
+/// The maximum number of acks in a message. No message has that many hand-offs.
 const ACKS_MAX: usize = 1_024;
-/// The retry budget earned per hand-off, capped at `SAVED_RETRIES_MAX` retries. Higher loss means
-/// overload, which retries would worsen; gossip and push-pull deliver the rest.
+/// The retry budget earned per hand-off, in thousandths of a retry. Higher loss means overload,
+/// which retries would worsen; gossip and push-pull deliver the rest.
 const RETRIES_PER_MILLE: u32 = 500;
+/// The maximum number of retries that the budget accumulates.
 const SAVED_RETRIES_MAX: u32 = 200;
-/// An ack that takes longer says nothing about the path.
+/// The time for which a timed-out hand-off is remembered. A later ack says nothing about the path.
 const TIMED_OUT_TTL: Duration = Duration::from_secs(30);
 
 /// The budget for retries, and the hand-offs that have timed out.
@@ -167,6 +168,7 @@ impl Disseminator {
 }
 
 impl Handoff {
+    /// The index of the latest attempt with a relay; `None` if it has not been tried.
     pub(super) fn last_attempt_at(&self, relay: &NodeId) -> Option<usize> {
         self.tried.iter().rposition(|other| other == relay)
     }
@@ -316,9 +318,9 @@ impl Protocol {
     }
 }
 
-/// Whether a copy may arrive before the batch that is still in a stream. One for the same relay
-/// would queue behind it. If a far relay's neighbours are silent too, their link is cut, and would
-/// carry every copy when it returns.
+/// Whether a copy may arrive before the batch that is still in a stream. A copy for the same relay
+/// would queue behind the batch. If a far relay's neighbours are silent too, their link is down,
+/// and would carry every copy when it returns.
 fn is_copy_useful(
     disseminator: &mut Disseminator,
     cx: &Context,
@@ -355,8 +357,8 @@ fn next_relay(swim: &Swim, cx: &mut Context, handoff: &Handoff) -> NodeId {
         .unwrap_or_else(|| handoff.to.clone());
 
     let helpers_into = |span: &Span| {
-        swim.indirect_paths
-            .helpers_into(cx, members::within(&ring, span))
+        let nodes = members::within(&ring, span);
+        swim.indirect_paths.helpers_into(cx, nodes)
     };
     if let Some(helper) = handoff.next_helper(&cx.members, &next, helpers_into) {
         next = helper;

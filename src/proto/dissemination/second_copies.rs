@@ -7,13 +7,13 @@ use super::{Batch, Disseminator, Route};
 use crate::NodeId;
 use crate::proto::Time;
 
-/// A writer is lightly loaded while the average interval between its small batches is no shorter.
-/// The copies stay below 1.2 Mbit/s.
+/// A writer is lightly loaded while its small batches are at least this far apart on average. The
+/// copies then stay below 1.2 Mbit/s.
 const LIGHT_LOAD_INTERVAL: Duration = Duration::from_millis(10);
 /// The number of batches that may come in a burst.
 const BURST_MAX: u32 = 20;
-/// The unacknowledged bytes from which a relay gets no copy. Losses can shrink a congestion window
-/// to little more.
+/// A relay with this number of unacknowledged bytes gets no copy. Losses can shrink a congestion
+/// window to little more.
 const IN_FLIGHT_MAX: usize = 4 * 1024;
 
 #[derive(Clone, Debug, Default)]
@@ -22,7 +22,7 @@ pub(super) struct SecondCopies {
     /// a heavy load.
     busy_until: Time,
     /// Copies for a zone's only relay. They wait for the next flush, or they would share a packet
-    /// with the first.
+    /// with the first copy.
     pub(super) waiting: Vec<(Arc<Batch>, Route)>,
 }
 

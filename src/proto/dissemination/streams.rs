@@ -1,5 +1,5 @@
-//! Tracks the hand-offs in each relay's message stream. A stream keeps its order, so an ack shows
-//! how far it has come.
+//! Tracks the hand-offs in each relay's message stream. A stream delivers in order, so an ack shows
+//! how much of it has arrived.
 
 use std::time::Duration;
 

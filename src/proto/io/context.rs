@@ -1,5 +1,5 @@
-//! The context in which every part acts: the host's side, the member table, the settings and the
-//! time.
+//! The context that all parts of the core share: the interface to the host, the member table, the
+//! settings and the time.
 
 use std::time::Duration;
 

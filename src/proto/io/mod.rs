@@ -1,5 +1,5 @@
-//! The core's side of the host: outputs, timers, random numbers and counters. Parts reach it
-//! through their `context`.
+//! The core's interface to the host: outputs, timers, random numbers and counters. The parts of the
+//! core reach it through their `context`.
 
 pub(super) mod context;
 pub(super) mod counters;
@@ -13,8 +13,8 @@ use crate::NodeId;
 use crate::proto::{Output, ProtoCounters, Time, output::CoreDecision, timers::Timers};
 use crate::wire::{Packet, path::PathReport};
 
-/// The transport's report on the connection to each peer. It is an input of the timers, which read
-/// the few that they need.
+/// Looks up the transport's report on the connection to a peer. It is an input of the timers, which
+/// read only the reports that they need.
 pub(crate) type PathReports<'a> = &'a dyn Fn(&NodeId) -> Option<PathReport>;
 
 #[derive(Clone, Debug)]

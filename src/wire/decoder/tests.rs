@@ -53,13 +53,13 @@ fn every_shape_is_read_at_every_width_of_its_length() {
 fn every_marker_means_what_it_means_to_rmp_serde() {
     let byte = prop_oneof![0_u8..3, 0xa0_u8..0xa3, any::<u8>()];
     proptest!(|(rest in prop::collection::vec(byte, 0..16))| {
-            for marker in 0..=u8::MAX {
-                let bytes = [&[marker], &rest[..]].concat();
-    let actual = from_slice::<Json>(&bytes).ok();
-    let expected = rmp_serde::from_slice::<Json>(&bytes).ok();
-    prop_assert_eq!(actual, expected);
-            }
-        });
+        for marker in 0..=u8::MAX {
+            let bytes = [&[marker], &rest[..]].concat();
+            let actual = from_slice::<Json>(&bytes).ok();
+            let expected = rmp_serde::from_slice::<Json>(&bytes).ok();
+            prop_assert_eq!(actual, expected);
+        }
+    });
 }
 
 #[test]

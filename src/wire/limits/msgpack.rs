@@ -118,8 +118,10 @@ pub(in crate::wire) fn scan_header(
         return Err((offset, "the marker 0xc1 is reserved"));
     }
 
-    let body_len =
-        usize::try_from(body_len).map_err(|_| (offset, "it claims more than follows"))?;
+    let Ok(body_len) = usize::try_from(body_len) else {
+        return Err((offset, "it claims more than follows"));
+    };
+
     let end = offset + 1 + header_len + body_len;
     if end > bytes.len() {
         return Err((end, "it ends in the middle"));
@@ -182,8 +184,8 @@ impl DepthTracker {
     fn consume(&mut self, mut bytes: &[u8]) -> bool {
         while let Some((first, rest)) = bytes.split_first() {
             if self.body > 0 {
-                let body_len = usize::try_from(self.body).unwrap_or(usize::MAX);
-                let skipped = bytes.len().min(body_len);
+                let remaining = usize::try_from(self.body).unwrap_or(usize::MAX);
+                let skipped = bytes.len().min(remaining);
                 self.body -= skipped as u64;
                 bytes = &bytes[skipped..];
                 continue;
