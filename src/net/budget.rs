@@ -325,7 +325,7 @@ impl HandshakeGate {
 
     /// The bucket of an address, or `None` if too many addresses are tracked.
     fn bucket(&mut self, address: IpAddr, now: Instant) -> Option<&mut Bucket> {
-        let (address, share) = match address.to_canonical() {
+        let (address, multiplier) = match address.to_canonical() {
             IpAddr::V6(ip) => {
                 let network = Ipv6Addr::from_bits(ip.to_bits() >> 64 << 64);
                 (network.into(), ADDRESSES_PER_NETWORK)
@@ -340,7 +340,7 @@ impl HandshakeGate {
             return None;
         }
 
-        let new_bucket = || Bucket::new(self.per_second * share, self.burst * share, now);
+        let new_bucket = || Bucket::new(self.per_second * multiplier, self.burst * multiplier, now);
         Some(self.addresses.entry(address).or_insert_with(new_bucket))
     }
 }

@@ -272,13 +272,13 @@ async fn receive_and_reply(
     send: &mut SendStream,
     recv: &mut RecvStream,
 ) -> Result<(), FrameError> {
-    let size = read_size(recv, HEAD_LEN_MAX).await?;
-    let head = read_bytes(recv, size).await?;
-    let size = read_size(recv, DIRECT_LEN_MAX).await?;
+    let head_len = read_size(recv, HEAD_LEN_MAX).await?;
+    let head = read_bytes(recv, head_len).await?;
+    let body_len = read_size(recv, DIRECT_LEN_MAX).await?;
 
-    let (outcome, bytes) = match shared.host.direct(&conn.peer, &head, size) {
+    let (outcome, bytes) = match shared.host.direct(&conn.peer, &head, body_len) {
         Ok(handler) => {
-            let body = read_bytes(recv, size).await?;
+            let body = read_bytes(recv, body_len).await?;
             let reply = handler(body);
             tokio::select! {
                 biased;

@@ -64,8 +64,8 @@ pub(crate) async fn read_len(
     match first_read.map_err(|_| FrameError::Lost)? {
         0 => return Ok(None),
         4 => {}
-        read_len => {
-            with_timeout(rest_timeout(), recv.read_exact(&mut header[read_len..])).await?;
+        received_len => {
+            with_timeout(rest_timeout(), recv.read_exact(&mut header[received_len..])).await?;
         }
     }
 

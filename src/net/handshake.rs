@@ -41,10 +41,10 @@ tokio::task_local! {
 /// Completes an incoming handshake.
 pub(super) async fn accept(shared: &Shared, incoming: Incoming) -> HandshakeResult {
     let configs = shared.sessions.configs();
-    let is_slow = shared
+    let expects_long_rtt = shared
         .far_dials
         .is_slow(incoming.remote_address(), HANDSHAKE_TIMEOUT);
-    let config = if is_slow {
+    let config = if expects_long_rtt {
         Arc::clone(&configs.far_server)
     } else {
         Arc::clone(&configs.server)

@@ -347,13 +347,14 @@ async fn validate_introduction(
 /// Checks that the two nodes have a wire version in common.
 fn check_versions(remote: &Introduction, local: &Introduction) -> Result<(), Closed> {
     let (min, max) = remote.versions;
-    let (our_min, our_max) = local.versions;
+    let (local_min, local_max) = local.versions;
 
     let is_empty = min > max;
-    let are_disjoint = max < our_min || min > our_max;
+    let are_disjoint = max < local_min || min > local_max;
     if is_empty || are_disjoint {
-        let reason =
-            format!("wire versions {min} to {max} of the one, {our_min} to {our_max} of the other");
+        let reason = format!(
+            "wire versions {min} to {max} of the one, {local_min} to {local_max} of the other"
+        );
         return Err(Closed::local(CloseCode::VERSION_UNSUPPORTED, reason));
     }
 
@@ -499,13 +500,13 @@ pub(crate) async fn dial(
     answer_timeout: Duration,
 ) -> Result<NodeId, Error> {
     let requested_at = clock::monotonic();
-    let start = shared.far_dials.reserve_start(address);
-    if let Some(start) = start {
-        sleep_until(start).await;
+    let delayed_start = shared.far_dials.reserve_start(address);
+    if let Some(delayed_start) = delayed_start {
+        sleep_until(delayed_start).await;
     }
     let permit = shared.far_dials.acquire_permit(address).await;
 
-    let has_waited = start.is_some() || permit.is_some();
+    let has_waited = delayed_start.is_some() || permit.is_some();
     if has_waited
         && let Some(peer) = expected
         && shared.has_acknowledged(peer, requested_at.elapsed())

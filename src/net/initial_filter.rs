@@ -112,9 +112,9 @@ fn skip_ack(frames: &mut &[u8], kind: u64) -> Option<()> {
     let ranges = read_varint(frames)?;
     let _first = read_varint(frames)?;
 
-    let counts = if kind == frame::ACK_ECN { 3 } else { 0 };
+    let ecn_counts = if kind == frame::ACK_ECN { 3 } else { 0 };
     // Each varint takes at least a byte, so the packet's length bounds the loop.
-    for _ in 0..ranges.checked_mul(2)?.checked_add(counts)? {
+    for _ in 0..ranges.checked_mul(2)?.checked_add(ecn_counts)? {
         read_varint(frames)?;
     }
 
@@ -152,10 +152,10 @@ mod tests {
             &crypto,
         ];
 
-        for before in prefixes {
-            assert!(has_close_frame(&[before, &close].concat()), "{before:x?}");
-            assert!(!has_close_frame(before), "{before:x?}");
-            assert!(!has_close_frame(&[before, b"\0\0"].concat()), "{before:x?}");
+        for prefix in prefixes {
+            assert!(has_close_frame(&[prefix, &close].concat()), "{prefix:x?}");
+            assert!(!has_close_frame(prefix), "{prefix:x?}");
+            assert!(!has_close_frame(&[prefix, b"\0\0"].concat()), "{prefix:x?}");
         }
 
         assert!(

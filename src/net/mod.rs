@@ -148,7 +148,7 @@ pub(crate) trait TransportHost: Send + Sync + 'static {
     /// Decides whether to admit a peer whose identity has been verified.
     fn decide_admission(&self, peer: &Introduction) -> AdmissionDecision;
 
-    fn connected(&self, peer: &NodeId, introduction: Introduction, link: ConnectionInfo);
+    fn connected(&self, peer: &NodeId, introduction: Introduction, info: ConnectionInfo);
 
     /// The last connection to the peer is gone.
     fn disconnected(&self, peer: &NodeId, closed: &Closed);
@@ -284,18 +284,25 @@ impl Transport {
     /// Binds the socket and serves. Must be called inside a tokio runtime.
     pub(crate) fn bind(
         config: NetConfig,
-        identity: CurrentCredentials,
+        credentials: CurrentCredentials,
         host: Arc<dyn TransportHost>,
     ) -> Result<Self, Error> {
         #[cfg(any(test, feature = "testing"))]
         if let Some(network) = memory::current() {
-            return Self::bind_on(network.socket(config.bind), config, identity, host);
+            return Self::bind_on(network.socket(config.bind), config, credentials, host);
         }
 
         let runtime = Handle::try_current().map_err(|_| Error::NoRuntime)?;
         let socket = ClosableSocket::bind(config.bind)?;
         let quinn_socket = Arc::clone(&socket) as _;
-        Self::serve(config, identity, host, runtime, quinn_socket, Some(socket))
+        Self::serve(
+            config,
+            credentials,
+            host,
+            runtime,
+            quinn_socket,
+            Some(socket),
+        )
     }
 
     /// Like `bind`, on a test's socket.
@@ -303,23 +310,23 @@ impl Transport {
     pub(crate) fn bind_on(
         socket: Arc<dyn AsyncUdpSocket>,
         config: NetConfig,
-        identity: CurrentCredentials,
+        credentials: CurrentCredentials,
         host: Arc<dyn TransportHost>,
     ) -> Result<Self, Error> {
         let runtime = Handle::try_current().map_err(|_| Error::NoRuntime)?;
-        Self::serve(config, identity, host, runtime, socket, None)
+        Self::serve(config, credentials, host, runtime, socket, None)
     }
 
     fn serve(
         config: NetConfig,
-        identity: CurrentCredentials,
+        credentials: CurrentCredentials,
         host: Arc<dyn TransportHost>,
         runtime: Handle,
         socket: Arc<dyn AsyncUdpSocket>,
         closable_socket: Option<Arc<ClosableSocket>>,
     ) -> Result<Self, Error> {
         let (shared, endpoint) =
-            Shared::new(config, identity, host, runtime, socket, closable_socket)?;
+            Shared::new(config, credentials, host, runtime, socket, closable_socket)?;
 
         shared.spawn(accept::accept(Arc::clone(&shared), endpoint));
         shared.spawn(expiry::expire(Arc::clone(&shared)));
@@ -403,8 +410,8 @@ impl Transport {
         let shared = &self.shared;
         let routed = match lock(&shared.pool).route(peer) {
             pool::Route::Connection(conn) => Some((conn, bytes)),
-            pool::Route::Queue(waiting) => {
-                if let Some(count) = waiting.push(bytes) {
+            pool::Route::Queue(queue) => {
+                if let Some(count) = queue.push(bytes) {
                     shared.counters.messages_queued.increment();
                     shared.counters.messages_waiting.track(count);
                     return true;

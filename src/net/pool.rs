@@ -194,9 +194,9 @@ impl ConnectionPool {
         let must_dial = self.begin_dial(peer);
         let (sender, receiver) = oneshot::channel();
 
-        let waiting = &mut self.slots.entry(peer.clone()).or_default().waiting.callers;
-        waiting.retain(|caller| !caller.is_closed());
-        waiting.push(sender);
+        let callers = &mut self.slots.entry(peer.clone()).or_default().waiting.callers;
+        callers.retain(|caller| !caller.is_closed());
+        callers.push(sender);
         ConnectionLookup::Pending {
             must_dial,
             receiver,

@@ -47,9 +47,9 @@ impl Transport {
 
 /// Returns `true` if a process answers, `false` if the host reports a closed port, and `None` for
 /// any other error, such as a missing route.
-async fn check_port(bound: IpAddr, address: SocketAddr) -> Option<bool> {
+async fn check_port(bind_ip: IpAddr, address: SocketAddr) -> Option<bool> {
     // Without the options of quinn's socket, which take a dozen system calls to set.
-    let socket = reachability::connect(bound, address).ok()?;
+    let socket = reachability::connect(bind_ip, address).ok()?;
     socket.send(&reachability::probe_packet()).ok()?;
 
     let socket = UdpSocket::from_std(socket).ok()?;

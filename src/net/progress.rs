@@ -72,8 +72,8 @@ impl ReceiveProgress {
         let mut last_report = None;
         let on_step = |len: usize| {
             let now = clock::monotonic();
-            let (since, len_before) = *last_report.get_or_insert((now, len));
-            let elapsed = now.saturating_duration_since(since);
+            let (reported_at, len_before) = *last_report.get_or_insert((now, len));
+            let elapsed = now.saturating_duration_since(reported_at);
             if elapsed < PROGRESS_INTERVAL {
                 return Ok(());
             }

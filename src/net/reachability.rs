@@ -89,10 +89,10 @@ pub(crate) fn wrong_family(bound: IpAddr, address: SocketAddr) -> Option<Unreach
     }
 }
 
-pub(super) fn connect(bound: IpAddr, address: SocketAddr) -> io::Result<UdpSocket> {
+pub(super) fn connect(bind_ip: IpAddr, address: SocketAddr) -> io::Result<UdpSocket> {
     let local_ip = match address {
-        SocketAddr::V4(_) if bound.is_unspecified() => IpAddr::from([0; 4]),
-        _ => bound,
+        SocketAddr::V4(_) if bind_ip.is_unspecified() => IpAddr::from([0; 4]),
+        _ => bind_ip,
     };
 
     let socket = UdpSocket::bind((local_ip, 0))?;
@@ -102,8 +102,8 @@ pub(super) fn connect(bound: IpAddr, address: SocketAddr) -> io::Result<UdpSocke
 }
 
 /// Sends a probe the size of an Initial packet from a connected socket.
-fn send_probe(bound: IpAddr, address: SocketAddr) -> io::Result<UdpSocket> {
-    let socket = connect(bound, address)?;
+fn send_probe(bind_ip: IpAddr, address: SocketAddr) -> io::Result<UdpSocket> {
+    let socket = connect(bind_ip, address)?;
     UdpSocketState::new((&socket).into())?; // forbids fragmentation, as on quinn's socket
     socket.send(&probe_packet())?;
     Ok(socket)
@@ -119,9 +119,9 @@ pub(super) fn probe_packet() -> [u8; INITIAL_PACKET_LEN] {
 }
 
 /// Probes an address. Completes only if it turns out to be unreachable.
-pub(crate) async fn diagnose(bound: IpAddr, address: SocketAddr) -> UnreachableReason {
+pub(crate) async fn diagnose(bind_ip: IpAddr, address: SocketAddr) -> UnreachableReason {
     let probe = async {
-        let socket = tokio::net::UdpSocket::from_std(send_probe(bound, address)?)?;
+        let socket = tokio::net::UdpSocket::from_std(send_probe(bind_ip, address)?)?;
         socket.recv(&mut [0; 64]).await
     };
     match probe.await {
@@ -131,12 +131,12 @@ pub(crate) async fn diagnose(bound: IpAddr, address: SocketAddr) -> UnreachableR
 }
 
 /// Like `diagnose`, but blocks. Returns `None` if nothing is found within `ANSWER_TIMEOUT`.
-pub(crate) fn diagnose_blocking(bound: IpAddr, address: SocketAddr) -> Option<UnreachableReason> {
-    if let Some(reason) = wrong_family(bound, address) {
+pub(crate) fn diagnose_blocking(bind_ip: IpAddr, address: SocketAddr) -> Option<UnreachableReason> {
+    if let Some(reason) = wrong_family(bind_ip, address) {
         return Some(reason);
     }
 
-    let error = await_answer(bound, address).err()?;
+    let error = await_answer(bind_ip, address).err()?;
     let is_silence = matches!(
         error.kind(),
         io::ErrorKind::WouldBlock | io::ErrorKind::TimedOut
@@ -149,8 +149,8 @@ pub(crate) fn diagnose_blocking(bound: IpAddr, address: SocketAddr) -> Option<Un
 }
 
 /// Sends a probe, and blocks until it is answered or `ANSWER_TIMEOUT` is over.
-fn await_answer(bound: IpAddr, address: SocketAddr) -> io::Result<usize> {
-    let socket = send_probe(bound, address)?;
+fn await_answer(bind_ip: IpAddr, address: SocketAddr) -> io::Result<usize> {
+    let socket = send_probe(bind_ip, address)?;
     socket.set_nonblocking(false)?;
     socket.set_read_timeout(Some(ANSWER_TIMEOUT))?;
     socket.recv(&mut [0; 64])
@@ -175,8 +175,8 @@ mod tests {
         let reason = wrong_family(Ipv6Addr::LOCALHOST.into(), v4).unwrap();
         assert!(reason.text.contains("speaks IPv6 alone"));
 
-        for (bound, address) in [(any_v4, v4), (any_v6, v4), (any_v6, v6)] {
-            assert!(wrong_family(bound, address).is_none());
+        for (bind_ip, address) in [(any_v4, v4), (any_v6, v4), (any_v6, v6)] {
+            assert!(wrong_family(bind_ip, address).is_none());
         }
     }
 
@@ -195,13 +195,13 @@ mod tests {
     #[cfg(target_os = "linux")]
     #[test]
     fn a_closed_port_is_distinguished_from_a_silent_one() {
-        let [bound, localhost] = [Ipv4Addr::UNSPECIFIED, Ipv4Addr::LOCALHOST].map(IpAddr::from);
+        let [bind_ip, localhost] = [Ipv4Addr::UNSPECIFIED, Ipv4Addr::LOCALHOST].map(IpAddr::from);
         let silent = UdpSocket::bind((localhost, 0)).unwrap();
         let address = silent.local_addr().unwrap();
 
-        assert!(diagnose_blocking(bound, address).is_none());
+        assert!(diagnose_blocking(bind_ip, address).is_none());
 
         drop(silent);
-        assert!(diagnose_blocking(bound, address).unwrap().is_port_closed);
+        assert!(diagnose_blocking(bind_ip, address).unwrap().is_port_closed);
     }
 }

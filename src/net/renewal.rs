@@ -33,7 +33,7 @@ const ADMISSION_DELAY_MAX: Duration = Duration::from_secs(1);
 pub(super) fn replace_outdated(shared: &Arc<Shared>, conns: &[Arc<Conn>]) {
     let current = OwnCertificate::current(shared);
     let conn_count = u32::try_from(conns.len()).unwrap_or(u32::MAX);
-    let spread = DIAL_INTERVAL.saturating_mul(conn_count);
+    let jitter_max = DIAL_INTERVAL.saturating_mul(conn_count);
 
     for conn in conns {
         if conn.own_certificate.is_same(current) {
@@ -42,14 +42,14 @@ pub(super) fn replace_outdated(shared: &Arc<Shared>, conns: &[Arc<Conn>]) {
 
         let was_outdated = conn.is_outdated.swap(true, Relaxed);
         if !was_outdated {
-            shared.spawn(replace(Arc::clone(shared), Arc::clone(conn), spread));
+            shared.spawn(replace(Arc::clone(shared), Arc::clone(conn), jitter_max));
         }
     }
 }
 
 /// Dials the peer at a random time within `spread`, and again until the connection has ended. A
 /// failure changes nothing: the peer may not trust the new certificate yet.
-async fn replace(shared: Arc<Shared>, conn: Arc<Conn>, spread: Duration) {
+async fn replace(shared: Arc<Shared>, conn: Arc<Conn>, jitter_max: Duration) {
     // Of two young connections in opposite directions, the pool may keep the older one.
     if !conn.dialled && !shared.keeps_own_dial(&conn.peer) {
         sleep_until(conn.admitted_at + DIAL_DURATION_MAX + ADMISSION_DELAY_MAX).await;
@@ -59,7 +59,7 @@ async fn replace(shared: Arc<Shared>, conn: Arc<Conn>, spread: Duration) {
     let mut backoff = INITIAL_DELAY;
     loop {
         let limit = delay_limit(conn.own_certificate);
-        let jitter = spread.min(limit).mul_f64(rng.f64());
+        let jitter = jitter_max.min(limit).mul_f64(rng.f64());
         let delay = backoff.min(limit) + jitter;
         tokio::select! {
             biased;

@@ -50,15 +50,15 @@ impl Shared {
     /// `closable_socket` is the same socket, or `None` if that is a test's.
     pub(super) fn new(
         config: NetConfig,
-        identity: CurrentCredentials,
+        credentials: CurrentCredentials,
         host: Arc<dyn TransportHost>,
         runtime: Handle,
         socket: Arc<dyn AsyncUdpSocket>,
         closable_socket: Option<Arc<ClosableSocket>>,
     ) -> Result<(Arc<Self>, Endpoint), Error> {
         let local_address = socket.local_addr().map_err(socket_error)?;
-        let endpoint_config = endpoint::endpoint_config(&identity.get().identity);
-        let tls = Tls::new(identity);
+        let endpoint_config = endpoint::endpoint_config(&credentials.get().identity);
+        let tls = Tls::new(credentials);
         let sessions = Sessions::new(&tls)?;
 
         let endpoint = Endpoint::new_with_abstract_socket(

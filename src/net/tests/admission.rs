@@ -69,7 +69,7 @@ async fn a_session_is_resumed_until_a_reload_and_never_for_a_revoked_peer() {
     let identity = world.authority.issue(&id("bad")).unwrap();
     let bad = world.node_as(introduction("bad", 1), config("bad", "edge"), &identity);
 
-    for times in 1..=2 {
+    for round in 1..=2 {
         bad.connect_to(&server).await;
 
         server.transport.release(&bad.id());
@@ -78,7 +78,7 @@ async fn a_session_is_resumed_until_a_reload_and_never_for_a_revoked_peer() {
         drop(conn);
 
         bad.transport.release(&server.id());
-        until(|| server.host.count_logged("disconnected") == times).await;
+        until(|| server.host.count_logged("disconnected") == round).await;
     }
     assert_eq!(server.transport.shared.tls.full_handshakes.load(Relaxed), 1);
 
@@ -338,7 +338,7 @@ async fn under_load_an_address_is_validated_first() {
     let world = world(LinkConditions::default());
     let server = world.node("server");
     let shared = &server.transport.shared;
-    let load = shared.unvalidated_permits.try_acquire_many(64).unwrap();
+    let occupied_permits = shared.unvalidated_permits.try_acquire_many(64).unwrap();
 
     world.assert_serves(&server).await;
     assert!(server.transport.counters().handshakes_retried > 0);
@@ -347,7 +347,7 @@ async fn under_load_an_address_is_validated_first() {
     while lock(&shared.handshake_gate).take(address(1).ip(), clock::monotonic()) {}
     world.assert_serves(&server).await;
     assert!(server.transport.counters().handshakes_ignored > 0);
-    drop(load);
+    drop(occupied_permits);
 }
 
 #[tokio::test(start_paused = true)]

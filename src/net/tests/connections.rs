@@ -297,15 +297,15 @@ async fn either_side_can_replace_a_silent_connection() {
             } else {
                 (&second, &first)
             };
-            let before = to.conn_to(from).id;
+            let old_conn_id = to.conn_to(from).id;
 
             from.transport.redial(&to.id(), to.address());
             let earlier_dials = u64::from(is_replaced_by_dialler);
             until(|| from.transport.counters().dials_admitted > earlier_dials).await;
             sleep(Duration::from_secs(10)).await;
 
-            let after = to.conn_to(from).id;
-            assert_ne!(before, after, "{dialler} had dialled");
+            let new_conn_id = to.conn_to(from).id;
+            assert_ne!(old_conn_id, new_conn_id, "{dialler} had dialled");
             assert_eq!(
                 (first.connection_count(), second.connection_count()),
                 (1, 1)
@@ -414,8 +414,8 @@ async fn a_missing_peer_is_found_as_soon_as_it_serves_and_its_absence_is_not_rep
 
     dialler.transport.dial_missing(&peer, peer_address);
     tokio::time::sleep(Duration::from_millis(500)).await;
-    let returned = world.node("x");
-    assert_eq!(returned.address(), peer_address);
+    let restarted = world.node("x");
+    assert_eq!(restarted.address(), peer_address);
 
     let started_at = clock::monotonic();
     until(|| dialler.host.count_logged("connected x") == 1).await;

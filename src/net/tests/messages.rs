@@ -248,7 +248,7 @@ async fn a_frame_may_take_minutes_while_its_bytes_arrive_but_may_not_trickle() {
         (frame::EXCHANGE, 500, false),
     ];
 
-    for (kind, step, arrives) in cases {
+    for (kind, bytes_per_second, must_arrive) in cases {
         let world = world(LinkConditions::default());
         let (a, b) = (world.node("a"), world.node("b"));
         a.connect_to(&b).await;
@@ -258,7 +258,7 @@ async fn a_frame_may_take_minutes_while_its_bytes_arrive_but_may_not_trickle() {
         let header = [&[kind][..], &200_000_u32.to_be_bytes()].concat();
         send.write_all(&header).await.unwrap();
         for _ in 0..100 {
-            let _ = send.write_all(&vec![0; step]).await;
+            let _ = send.write_all(&vec![0; bytes_per_second]).await;
             sleep(Duration::from_secs(1)).await;
         }
 
@@ -266,8 +266,8 @@ async fn a_frame_may_take_minutes_while_its_bytes_arrive_but_may_not_trickle() {
         let received = counters.frames_received + counters.stream_messages_received;
         assert_eq!(
             (received, counters.streams_too_slow),
-            (arrives.into(), (!arrives).into()),
-            "{kind}, {step}"
+            (must_arrive.into(), (!must_arrive).into()),
+            "{kind}, {bytes_per_second}"
         );
 
         let is_reported = lock(&b.host.events)

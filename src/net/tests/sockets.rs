@@ -83,7 +83,7 @@ async fn a_crash_is_known_as_soon_as_the_next_process_has_the_port() {
         .build()
         .unwrap();
     let b = {
-        let _inside = process.enter();
+        let _runtime_guard = process.enter();
         bind_as_b((Ipv4Addr::LOCALHOST, 0).into(), &identity).unwrap()
     };
     let address = b.local_address();
