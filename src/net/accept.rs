@@ -43,6 +43,7 @@ fn on_incoming(shared: &Arc<Shared>, incoming: Incoming) {
             Some(_) => lock(&shared.handshake_gate).take_unvalidated(now),
             None => false,
         };
+
         if !is_allowed {
             shared.counters.handshakes_retried.increment();
             let _ = incoming.retry(); // an honest peer returns with the token

@@ -82,7 +82,7 @@ pub(super) async fn watch(shared: Arc<Shared>) {
 fn check_connection(shared: &Shared, conn: &Conn, now: Instant, was_suspended: bool) {
     let age = now.saturating_duration_since(conn.admitted_at);
     if conn.dialled && ESTABLISH_FLOW_AGE.contains(&age) {
-        endpoint::establish_flow(&conn.connection); // nothing happens the second time
+        endpoint::establish_flow(&conn.connection); // a repeated call does nothing
     }
 
     let stats = conn.connection.stats();
@@ -99,8 +99,8 @@ fn check_connection(shared: &Shared, conn: &Conn, now: Instant, was_suspended: b
         return;
     }
 
-    let is_silent =
-        lock(&conn.silence).sample(stats.udp_rx.datagrams, ack_eliciting_frames(&stats), now);
+    let frames_sent = ack_eliciting_frames(&stats);
+    let is_silent = lock(&conn.silence).sample(stats.udp_rx.datagrams, frames_sent, now);
     if is_silent {
         let reason = format!("no answer for {} s", SILENCE_TIMEOUT.as_secs());
         conn.close(Closed::local(CloseCode::UNSPECIFIED, reason));
@@ -118,16 +118,16 @@ mod tests {
         let after = |seconds| started_at + Duration::from_secs(seconds);
 
         assert!(!silence.sample(5, 3, after(0)));
-        assert!(!silence.sample(5, 3, after(3_600)), "nobody has asked");
+        assert!(!silence.sample(5, 3, after(3_600)), "nothing was sent");
 
         assert!(!silence.sample(5, 4, after(3_605)));
-        assert!(!silence.sample(6, 4, after(3_629)), "answered");
+        assert!(!silence.sample(6, 4, after(3_629)), "a packet has arrived");
 
         assert!(!silence.sample(6, 5, after(3_634)));
         assert!(!silence.sample(6, 7, after(3_658)));
         assert!(
             silence.sample(6, 7, after(3_659)),
-            "asking again does not begin anew"
+            "further frames do not restart the timeout"
         );
     }
 }

@@ -26,7 +26,8 @@ const ADDRESSES_PER_NETWORK: u32 = 5;
 const PEERS_MAX: usize = 4_096;
 /// The maximum number of bans remembered. At the limit, the one that ends first is forgotten.
 const BANS_MAX: usize = 4_096;
-/// The shortest pause in reading from a peer, so that there is not one timer per datagram.
+/// The shortest delay before the next read from a peer, so that there is not one timer per
+/// datagram.
 const READ_DELAY_MIN: Duration = Duration::from_millis(50);
 
 /// A token bucket.
@@ -369,7 +370,7 @@ mod tests {
         let granted = (0..9).filter(|_| bucket.take(later)).count();
         assert_eq!(granted, 2);
 
-        assert!(!bucket.take(now), "a clock that goes back gives nothing");
+        assert!(!bucket.take(now), "an earlier time adds no tokens");
     }
 
     #[test]
@@ -387,7 +388,7 @@ mod tests {
         assert_eq!(
             budget.spend(100, after(1_000)),
             BudgetStatus::PausedUntil(after(1_050)),
-            "one over, for a second"
+            "one token over budget for a second is tolerated"
         );
         assert_eq!(budget.spend(300, after(2_001)), BudgetStatus::Exceeded);
 
@@ -431,16 +432,14 @@ mod tests {
         assert_eq!(
             peers.0.len(),
             3,
-            "one has a connection, one a debt, one has come"
+            "the connected peer, the peer in debt and the new peer remain"
         );
 
-        assert!(Arc::ptr_eq(
-            &connected_budgets,
-            &peers.budgets(&peer(0), now)
-        ));
+        let retained_budgets = peers.budgets(&peer(0), now);
+        assert!(Arc::ptr_eq(&connected_budgets, &retained_budgets));
 
         let resume_at = lock(&peers.budgets(&peer(1), now)).charge_records(1, now);
-        assert!(resume_at.is_some(), "it is not forgiven");
+        assert!(resume_at.is_some(), "the debt is retained");
     }
 
     #[test]
@@ -463,14 +462,17 @@ mod tests {
         let mut gate = HandshakeGate::new(HANDSHAKE_RATE, 500, now);
 
         assert_eq!((0..99).filter(|_| gate.take_unvalidated(now)).count(), 20);
-        assert!(gate.take(address, now), "whoever they were");
+        assert!(
+            gate.take(address, now),
+            "unvalidated handshakes are not charged to an address"
+        );
 
         for _ in 0..20 {
             gate.charge_validated(address, now);
         }
         assert!(
             !gate.take(address, now + Duration::from_millis(90)),
-            "it owes for one"
+            "the address is one token in debt"
         );
         assert!(gate.take(address, now + Duration::from_millis(110)));
     }

@@ -1,5 +1,5 @@
-//! Limits the direct messages in flight on each channel, so that a slow handler holds up only its
-//! own.
+//! Limits the direct messages in flight on each channel, so that a slow handler delays only the
+//! messages of its own channel.
 
 use std::sync::{Arc, Mutex, Weak};
 
@@ -22,7 +22,7 @@ impl ChannelPermits {
         self.semaphore(head)
             .acquire_owned()
             .await
-            .expect("nothing closes a lane")
+            .expect("a channel's semaphore is never closed")
     }
 
     fn semaphore(&self, head: &Bytes) -> Arc<Semaphore> {

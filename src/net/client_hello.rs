@@ -53,7 +53,7 @@ impl HelloGate {
         (gate, receiver)
     }
 
-    /// Lets later packets block their thread.
+    /// Allows the hello to be released. From now on, a packet may block its thread for a signature.
     pub(super) fn open(&self) {
         self.is_open.store(true, SeqCst);
     }

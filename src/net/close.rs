@@ -124,11 +124,10 @@ impl Closed {
                     by_peer: true,
                 };
             }
-            ConnectionError::ConnectionClosed(close) => (
-                close.error_code,
-                String::from_utf8_lossy(&close.reason),
-                true,
-            ),
+            ConnectionError::ConnectionClosed(close) => {
+                let detail = String::from_utf8_lossy(&close.reason);
+                (close.error_code, detail, true)
+            }
             ConnectionError::TransportError(error) => {
                 (error.code, error.reason.as_str().into(), false)
             }
@@ -234,15 +233,12 @@ mod tests {
     fn causes_have_names() {
         let unknown_ca = CloseCause::from_quic_code(0x130);
         let certificate_required = CloseCause::from_quic_code(0x174);
+        let application_error = CloseCause::from_quic_code(0x0c);
         let duplicate_id = CloseCause::Node(CloseCode::DUPLICATE_ID);
         let cases = [
             (unknown_ca, "tls-alert", "unknown_ca"),
             (certificate_required, "tls-alert", "certificate_required"),
-            (
-                CloseCause::from_quic_code(0x0c),
-                "unspecified",
-                "unspecified",
-            ),
+            (application_error, "unspecified", "unspecified"),
             (duplicate_id, "duplicate-id", "duplicate-id"),
             (CloseCause::Node(CloseCode(77_777)), "unknown", "unknown"),
         ];

@@ -62,6 +62,16 @@ impl Congestion {
         self.in_flight + u64::from(self.mtu) < self.cubic.window()
     }
 
+    /// Whether the window has not been full, and no packet has been lost, for a while.
+    fn is_idle(&self, now: Instant) -> bool {
+        self.has_capacity() && now >= self.last_busy + self.probe_delay() * PROBE_DELAYS_UNTIL_IDLE
+    }
+
+    /// Whether the probe delay has passed since the last packet was sent.
+    fn is_probe_due(&self) -> bool {
+        clock::monotonic().into_std() >= self.last_sent + self.probe_delay()
+    }
+
     /// The delay after which one packet may exceed the window: two round trips. The first ack after
     /// an outage may measure the outage, so the lesser of two samples counts.
     fn probe_delay(&self) -> Duration {
@@ -73,8 +83,7 @@ impl Congestion {
 impl Controller for Congestion {
     fn on_sent(&mut self, now: Instant, bytes: u64, _last_packet: u64) {
         // Each lost ping shrinks the window, and an unused window never grows.
-        let is_idle = self.has_capacity()
-            && now >= self.last_busy + self.probe_delay() * PROBE_DELAYS_UNTIL_IDLE;
+        let is_idle = self.is_idle(now);
         if is_idle && self.cubic.window() < self.cubic.initial_window() {
             self.cubic = Cubic::new(Arc::clone(&self.config), now, self.mtu);
         }
@@ -137,9 +146,7 @@ impl Controller for Congestion {
     /// nor acks until its next probe, whose back-off doubles: after an outage of ten seconds, a
     /// connection could stay silent for ten more.
     fn window(&self) -> u64 {
-        if self.has_capacity()
-            || clock::monotonic().into_std() < self.last_sent + self.probe_delay()
-        {
+        if self.has_capacity() || !self.is_probe_due() {
             return self.cubic.window();
         }
 

@@ -58,7 +58,7 @@ pub(crate) struct Conn {
     pub(super) last_used: AtomicU64,
     pub(super) silence: Mutex<SilenceDetector>,
     arrivals: Mutex<FrameArrivals>,
-    /// Whether `shaper::watch` runs.
+    /// Whether `shaper::watch` is running for this connection.
     pub(super) is_watched: Arc<AtomicBool>,
     /// The cause of a local close, which quinn does not keep.
     pub(super) local_close: Mutex<Option<Closed>>,
@@ -140,7 +140,6 @@ impl Conn {
         let now = clock::monotonic().into_std();
         let controller = self.connection.congestion_state().into_any();
         let congestion = controller.downcast::<Congestion>().ok()?;
-
         let stats = self.connection.stats();
 
         let arrived_at = lock(&self.arrivals).sample(&stats.frame_rx, now);

@@ -54,8 +54,8 @@ pub(crate) type Reply = (u8, Bytes);
 /// the request.
 pub(crate) type BodyHandler = Box<dyn FnOnce(Bytes) -> oneshot::Receiver<Reply> + Send>;
 
-/// The connection ended before the reply. The caller learns from `is_sent` whether the message can
-/// have arrived.
+/// The error for a connection that ended before the reply. The caller learns from `is_sent` whether
+/// the message can have arrived.
 pub(super) const LOST: DirectFault = DirectFault::Lost {
     may_have_arrived: true,
 };
@@ -122,6 +122,7 @@ async fn request_once(
 
     pace(&conn).await;
     let window_permit = directs.reserve_window(body.len()).await;
+
     let (mut send, mut recv) = conn.connection.open_bi().await.map_err(|_| LOST)?;
     // Before lowering the priority: the peer expects the stream's kind promptly.
     write_kind(&mut send, DIRECT).await.map_err(|_| LOST)?;
@@ -138,6 +139,7 @@ async fn request_once(
         drop(window_permit);
         Ok::<(), FrameError>(())
     };
+
     // A refusal can arrive mid-write and fail the write. Any other failure also fails the read.
     let write_then_wait = async {
         let _ = write.await;
@@ -283,7 +285,7 @@ async fn receive_and_reply(
             tokio::select! {
                 biased;
                 reply = reply => reply.map_err(|_| FrameError::Lost)?,
-                _ = send.stopped() => return Err(FrameError::Lost), // nobody waits for it any more
+                _ = send.stopped() => return Err(FrameError::Lost), // the sender has cancelled
             }
         }
         Err(refusal) => {
@@ -295,10 +297,8 @@ async fn receive_and_reply(
     };
 
     // Bounds the replies buffered for a peer that does not read them.
-    let reservation = timeout(
-        SEND_WINDOW_TIMEOUT,
-        conn.directs.reserve_window(bytes.len()),
-    );
+    let reservation = conn.directs.reserve_window(bytes.len());
+    let reservation = timeout(SEND_WINDOW_TIMEOUT, reservation);
     let _window_permit = tokio::select! {
         biased;
         result = reservation => result.map_err(|_| FrameError::TooSlow)?,

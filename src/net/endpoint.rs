@@ -39,7 +39,7 @@ const WINDOW_UNADMITTED: u32 = 64 * 1024;
 /// allowed stream, which adds up over a thousand idle connections.
 const STREAMS: u32 = stream_limit(STREAMS_OPEN_MAX + 1);
 pub(super) const STREAMS_WITH_DIRECT: u32 = stream_limit(STREAMS_OPEN_MAX + DIRECT_OPEN_MAX);
-/// The limit of a peer that has used all of those, and requested more.
+/// The stream limit of a peer that has used all of `STREAMS_WITH_DIRECT`, and requested more.
 pub(super) const STREAMS_WIDE: u32 = stream_limit(STREAMS_OPEN_MAX + DIRECT_WIDE_MAX);
 
 /// The limit that keeps `streams` available, given that quinn only returns credit once over an
@@ -160,7 +160,7 @@ pub(crate) fn endpoint_config(identity: &Identity) -> EndpointConfig {
     let mut config = EndpointConfig::new(Arc::new(ResetKey(OkmBlock::new(&reset_key))));
     let key = u64::from_be_bytes(id_key);
     config.cid_generator(move || Box::new(HashedConnectionIdGenerator::from_key(key)));
-    // 20 ms, the default, would leave the last of 100 peers waiting for its time-out.
+    // 20 ms, the default, would leave the last of 100 peers waiting for its timeout.
     config.min_reset_interval(Duration::from_millis(1));
 
     // quinn draws the length of a transport parameter, and the packet numbers that it skips.
@@ -174,7 +174,7 @@ pub(crate) fn endpoint_config(identity: &Identity) -> EndpointConfig {
     config
 }
 
-/// HKDF-SHA256 as the TLS provider has it.
+/// HKDF-SHA256 from the TLS provider.
 fn hkdf() -> &'static dyn Hkdf {
     static HKDF: OnceLock<&'static dyn Hkdf> = OnceLock::new();
     *HKDF.get_or_init(|| {
@@ -184,7 +184,7 @@ fn hkdf() -> &'static dyn Hkdf {
             .iter()
             .find(|suite| suite.suite() == CipherSuite::TLS13_AES_128_GCM_SHA256)
             .and_then(SupportedCipherSuite::tls13)
-            .expect("every provider of TLS 1.3 has it");
+            .expect("TLS 1.3 makes this cipher suite mandatory");
 
         suite.hkdf_provider
     })
@@ -202,7 +202,7 @@ fn derive(identity: &Identity, label: &[u8], output: &mut [u8]) {
     hkdf()
         .extract_from_secret(Some(b"phalanx v1"), secret)
         .expand_slice(&[label], output)
-        .expect("at most 32 bytes are asked for");
+        .expect("at most 32 bytes are requested");
 }
 
 struct ResetKey(OkmBlock);

@@ -1,13 +1,13 @@
 //! Keeps handshakes from filling a low-bandwidth link to another site, or to a congested host.
 //!
 //! A dial whose answer is late sends 10 kB and more, and so does its peer. A few such dials fill
-//! the link's queue, until no handshake ends in time. All are then repeated, so that state would
-//! last. Three rules end it:
+//! the link's queue, until no handshake ends in time. All of them are then repeated, which keeps
+//! the queue full. Three rules break that cycle:
 //!
-//! - A handshake with a host that may be far repeats its packets seldom.
+//! - A handshake with a host that may be far retransmits less often.
 //! - A link is full if two far hosts have *stalled*: their handshakes fail in both directions.
-//!   Dials to far hosts then pause, and run one at a time afterwards. Neither dead hosts nor one
-//!   slow host cause that.
+//!   Dials to far hosts then pause, and run one at a time afterwards. Neither dead hosts nor a
+//!   single stalled host cause that.
 //! - Dials to an address that has been silent for a minute are spaced, however many parts of the
 //!   node request them. A host behind a full link looks dead to its peers, whose dials keep the
 //!   link full.
@@ -54,7 +54,7 @@ pub(super) struct FarDials {
     hosts: Mutex<SmallMap<IpAddr, bool>>,
     /// The addresses whose latest dial has had no answer, or none yet.
     unanswered: Mutex<SmallMap<SocketAddr, UnansweredDials>>,
-    /// The host that was last too slow for a handshake, and the time of that.
+    /// The address and time of the latest stalled handshake.
     last_stall: Mutex<Option<(SocketAddr, Instant)>>,
     /// When a link was last found full.
     full_at: Mutex<Option<Instant>>,
@@ -248,7 +248,7 @@ pub(super) fn is_brief(timeout: Duration) -> bool {
     timeout < HANDSHAKE_TIMEOUT
 }
 
-/// A socket of both families reports IPv4 addresses in the form of IPv6.
+/// Unmaps an IPv4-mapped address, which a dual-stack socket reports for IPv4 peers.
 fn canonical(address: SocketAddr) -> SocketAddr {
     SocketAddr::new(address.ip().to_canonical(), address.port())
 }

@@ -40,12 +40,12 @@ pub(crate) async fn read_frame(
     start_timeout: Duration,
     max: usize,
 ) -> Result<Option<Bytes>, FrameError> {
-    match read_len(recv, start_timeout, || HEADER_TIMEOUT, max).await? {
-        None => Ok(None),
-        Some(size) => read_body(recv, size, FRAME_TIMEOUT, |_| Ok(()))
-            .await
-            .map(Some),
-    }
+    let Some(size) = read_len(recv, start_timeout, || HEADER_TIMEOUT, max).await? else {
+        return Ok(None);
+    };
+
+    let body = read_body(recv, size, FRAME_TIMEOUT, |_| Ok(())).await?;
+    Ok(Some(body))
 }
 
 /// Reads a frame's header, which must begin within `start_timeout` and then end within
@@ -99,7 +99,8 @@ pub(crate) async fn read_body(
     Ok(body.freeze())
 }
 
-/// Grows the buffer geometrically with the bytes received, not with the length claimed.
+/// Reads one step of a body. The buffer grows geometrically with the bytes received, not with the
+/// length claimed.
 async fn read_step(
     recv: &mut (impl AsyncRead + Unpin),
     body: &mut BytesMut,

@@ -51,10 +51,8 @@ pub(super) async fn accept(shared: &Shared, incoming: Incoming) -> HandshakeResu
     };
 
     let Some(device) = shared.tls.device() else {
-        return timeout(HANDSHAKE_TIMEOUT, async {
-            incoming.accept_with(config)?.await
-        })
-        .await;
+        let handshake = async { incoming.accept_with(config)?.await };
+        return timeout(HANDSHAKE_TIMEOUT, handshake).await;
     };
 
     let mut config = Arc::unwrap_or_clone(config);
@@ -151,7 +149,8 @@ async fn drive(mut driver: BoxedTask, mut handshake: BoxedTask) {
         let waker = Waker::from(Arc::clone(&wake_signal));
         let polled = spawn_blocking(move || {
             let mut cx = Context::from_waker(&waker);
-            // The driver first, so that time spent signing does not count as the peer's silence.
+            // Poll the driver first, so that time spent signing does not count as the peer's
+            // silence.
             let driver = poll_once(driver, &mut cx);
             let handshake = poll_once(handshake, &mut cx);
             (driver, handshake)

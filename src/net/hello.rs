@@ -2,28 +2,24 @@
 //!
 //! A TLS 1.3 client finishes before the server has verified its certificate, so a connection only
 //! counts after the welcome. Hello and welcome are both an `Introduction`; a refusal is a close
-//! with a code and a reason.
+//! with a code and a reason. `dial` opens outgoing connections, and passes them to `greet`.
 
 use std::{
     net::{IpAddr, SocketAddr},
-    pin::pin,
     sync::Arc,
     time::Duration,
 };
 
 use bytes::Bytes;
 use quinn::{Connection, Incoming, RecvStream, SendStream};
-use tokio::{
-    sync::OwnedSemaphorePermit,
-    time::{error::Elapsed, sleep, sleep_until, timeout},
-};
+use tokio::{sync::OwnedSemaphorePermit, time::timeout};
 use tracing::{
     Span,
     field::{Empty, display},
 };
 
 use crate::{
-    Error, NodeId,
+    NodeId,
     identity::{self, RejectionKind, Role},
     net::{
         Closed, Shared, close,
@@ -32,7 +28,7 @@ use crate::{
         handshake,
         own_certificate::OwnCertificate,
         progress::with_recovery_time,
-        reachability, stream,
+        stream,
     },
     util::{clock, sync::lock},
     wire::{
@@ -43,8 +39,6 @@ use crate::{
     },
 };
 
-/// The time without an answer after which a dial is diagnosed with `reachability`.
-const DIAGNOSIS_DELAY: Duration = Duration::from_secs(1);
 /// How long an earlier process with the newcomer's id has to prove that it is alive.
 const INCUMBENT_TIMEOUT: Duration = Duration::from_millis(500);
 /// Time limit for the welcome, including the peer's check for an incumbent.
@@ -105,7 +99,7 @@ async fn admit(
 
 /// The span of a handshake, including hello and welcome. Never entered: quinn would keep it for the
 /// whole connection.
-fn handshake_span(shared: &Shared, remote: SocketAddr, dialled: bool) -> Span {
+pub(super) fn handshake_span(shared: &Shared, remote: SocketAddr, dialled: bool) -> Span {
     let node = &shared.config.node_id;
     tracing::debug_span!(
         target: "phalanx::net",
@@ -113,7 +107,7 @@ fn handshake_span(shared: &Shared, remote: SocketAddr, dialled: bool) -> Span {
     )
 }
 
-fn close_span(shared: &Shared, span: &Span, outcome: &Result<NodeId, Closed>) {
+pub(super) fn close_span(shared: &Shared, span: &Span, outcome: &Result<NodeId, Closed>) {
     if span.is_disabled() {
         return;
     }
@@ -127,7 +121,7 @@ fn close_span(shared: &Shared, span: &Span, outcome: &Result<NodeId, Closed>) {
 }
 
 /// How a handshake ended, as one of a fixed set of names.
-fn outcome_label<T>(outcome: &Result<T, Closed>) -> &'static str {
+pub(super) fn outcome_label<T>(outcome: &Result<T, Closed>) -> &'static str {
     match outcome {
         Ok(_) => "admitted",
         Err(closed) => closed.cause.label(),
@@ -141,6 +135,7 @@ async fn welcome(
     own_certificate: OwnCertificate,
 ) -> Result<NodeId, Closed> {
     let (certificate, admission) = identify(shared, connection, Role::Dialler)?;
+
     let hello_timeout = with_recovery_time(HELLO_TIMEOUT, connection);
     let (mut send, introduction) = timeout(hello_timeout, read_hello(shared, connection))
         .await
@@ -172,6 +167,7 @@ async fn welcome(
     // A failed write means that the connection is gone, which its task will notice.
     let _ = timeout(HELLO_TIMEOUT, frame::write_frame(&mut send, answer)).await;
     let _ = send.finish();
+
     shared.notify_host();
     Ok(conn.peer.clone())
 }
@@ -199,7 +195,8 @@ async fn read_hello(
         let stream = connection.accept_bi().await;
         let (mut send, mut recv) = stream.map_err(|error| Closed::from_quinn(&error))?;
 
-        match frame::read_kind(&mut recv, with_recovery_time(HEADER_TIMEOUT, connection)).await {
+        let header_timeout = with_recovery_time(HEADER_TIMEOUT, connection);
+        match frame::read_kind(&mut recv, header_timeout).await {
             Ok(frame::HELLO) => {
                 let introduction = read_introduction(connection, &mut recv).await?;
                 return Ok((send, introduction));
@@ -221,20 +218,14 @@ async fn read_introduction(
     connection: &Connection,
     recv: &mut RecvStream,
 ) -> Result<Introduction, Closed> {
-    match frame::read_frame(
-        recv,
-        with_recovery_time(WELCOME_TIMEOUT, connection),
-        HELLO_LEN_MAX,
-    )
-    .await
-    {
-        Ok(Some(bytes)) => decode(&bytes),
-        Ok(None) => Err(protocol_violation("an empty hello")),
-        Err(error) => Err(closed_for_stream_error(
-            connection,
-            &error,
-            "hello or welcome",
-        )),
+    let start_timeout = with_recovery_time(WELCOME_TIMEOUT, connection);
+    let frame = frame::read_frame(recv, start_timeout, HELLO_LEN_MAX)
+        .await
+        .map_err(|error| closed_for_stream_error(connection, &error, "hello or welcome"))?;
+
+    match frame {
+        Some(bytes) => decode(&bytes),
+        None => Err(protocol_violation("an empty hello")),
     }
 }
 
@@ -473,8 +464,13 @@ async fn echo_on_new_connection(
     node: &NodeId,
     address: SocketAddr,
 ) -> Option<(NodeId, u64)> {
-    let connecting = handshake::connect(shared, &shared.endpoint()?, address, HANDSHAKE_TIMEOUT);
-    let connection = connecting.ok()?.await.ok()?.ok()?;
+    let endpoint = shared.endpoint()?;
+    let connecting = handshake::connect(shared, &endpoint, address, HANDSHAKE_TIMEOUT).ok()?;
+    drop(endpoint);
+
+    let Ok(Ok(connection)) = connecting.await else {
+        return None;
+    };
 
     let may_be_node = match identify(shared, &connection, Role::Dialled) {
         Ok((peer, _)) => peer.node.is_none_or(|certified| certified == *node),
@@ -491,139 +487,8 @@ async fn echo_on_new_connection(
     answer
 }
 
-/// Dials, and has the peer in the pool once this returns `Ok`. Gives up if nobody answers within
-/// `answer_timeout`.
-pub(crate) async fn dial(
-    shared: &Arc<Shared>,
-    address: SocketAddr,
-    expected: Option<&NodeId>,
-    answer_timeout: Duration,
-) -> Result<NodeId, Error> {
-    let requested_at = clock::monotonic();
-    let delayed_start = shared.far_dials.reserve_start(address);
-    if let Some(delayed_start) = delayed_start {
-        sleep_until(delayed_start).await;
-    }
-    let permit = shared.far_dials.acquire_permit(address).await;
-
-    let has_waited = delayed_start.is_some() || permit.is_some();
-    if has_waited
-        && let Some(peer) = expected
-        && shared.has_acknowledged(peer, requested_at.elapsed())
-    {
-        return Ok(peer.clone()); // it has answered during the wait
-    }
-
-    shared.counters.dials.increment();
-    #[cfg(feature = "metrics")]
-    let started_at = clock::monotonic();
-    let span = handshake_span(shared, address, true);
-
-    shared.far_dials.on_dial(address);
-    let outcome = dial_once(shared, address, expected, answer_timeout).await;
-    let has_answered = outcome.as_ref().err().is_none_or(Closed::is_refusal);
-    if has_answered {
-        shared.far_dials.on_answer(address);
-    }
-
-    close_span(shared, &span, &outcome);
-    #[cfg(feature = "metrics")]
-    shared
-        .host
-        .handshake(true, outcome_label(&outcome), started_at.elapsed());
-
-    match outcome {
-        Ok(peer) => {
-            if peer != shared.config.node_id {
-                shared.counters.dials_admitted.increment();
-            }
-            Ok(peer)
-        }
-        Err(closed) => {
-            shared.counters.dials_failed.increment();
-            if closed.is_refusal() {
-                shared.on_not_admitted(address, &closed);
-            }
-            Err(closed.into_dial_error(address))
-        }
-    }
-}
-
-async fn dial_once(
-    shared: &Arc<Shared>,
-    address: SocketAddr,
-    expected: Option<&NodeId>,
-    answer_timeout: Duration,
-) -> Result<NodeId, Closed> {
-    let endpoint = shared
-        .endpoint()
-        .ok_or_else(|| Closed::lost("the node is stopping"))?;
-    if let Some(blocker) = reachability::wrong_family(shared.local_address.ip(), address) {
-        return Err(Closed::lost(blocker.text));
-    }
-
-    let answer_timeout = shared.far_dials.answer_timeout(address, answer_timeout);
-    let own_certificate = OwnCertificate::current(shared);
-    let handshake = handshake::connect(shared, &endpoint, address, answer_timeout)
-        .map_err(|error| Closed::lost(error.to_string()))?;
-    let connection = await_answer(shared, address, answer_timeout, handshake)
-        .await
-        .map_err(Closed::lost)?
-        .map_err(|error| Closed::from_quinn(&error))?;
-
-    let own_dial = if expected.is_none() {
-        Some(shared.own_dials.begin(&connection))
-    } else {
-        None
-    };
-    let outcome = greet(shared, &connection, own_certificate, expected).await;
-    if own_dial.is_some_and(|dial| dial.has_arrived()) {
-        return Ok(shared.config.node_id.clone());
-    }
-
-    if let Err(closed) = &outcome {
-        close::close(&connection, closed);
-    }
-    outcome
-}
-
-/// Awaits the answer to a dial. On a timeout, returns the diagnosed cause if there is one.
-async fn await_answer<R>(
-    shared: &Shared,
-    address: SocketAddr,
-    answer_timeout: Duration,
-    dialling: impl Future<Output = Result<R, Elapsed>>,
-) -> Result<R, String> {
-    let mut blocker: Option<reachability::UnreachableReason> = None;
-    let mut dialling = pin!(dialling);
-    let mut diagnosis = pin!(diagnose(shared, address));
-
-    let dialled = loop {
-        tokio::select! {
-            biased;
-            dialled = &mut dialling => break dialled,
-            diagnosed = &mut diagnosis, if blocker.is_none() => blocker = Some(diagnosed),
-        }
-    };
-
-    dialled.map_err(|_| match blocker {
-        Some(blocker) => blocker.text,
-        None => format!("no handshake within {answer_timeout:?}"),
-    })
-}
-
-/// Looks for the reason why a dial is unanswered. Completes only if it finds one.
-async fn diagnose(shared: &Shared, address: SocketAddr) -> reachability::UnreachableReason {
-    sleep(DIAGNOSIS_DELAY).await;
-
-    match shared.socket {
-        Some(_) => reachability::diagnose(shared.local_address.ip(), address).await,
-        None => std::future::pending().await, // a network in memory
-    }
-}
-
 /// Sends the hello of an outgoing connection, reads the welcome, and admits the peer.
-async fn greet(
+pub(super) async fn greet(
     shared: &Arc<Shared>,
     connection: &Connection,
     own_certificate: OwnCertificate,
@@ -709,7 +574,7 @@ async fn exchange_hello(
 
 impl Shared {
     /// Counts a connection that was not admitted, and logs refusals with back-off.
-    fn on_not_admitted(&self, remote: SocketAddr, closed: &Closed) {
+    pub(super) fn on_not_admitted(&self, remote: SocketAddr, closed: &Closed) {
         if closed.cause.code() == CloseCode::DUPLICATE_CONNECTION {
             return; // an echo or a duplicate
         }
@@ -723,7 +588,12 @@ impl Shared {
         let code = closed.cause.number();
         let by_peer = closed.by_peer;
         // If one peer refuses this node, all will: log that as one problem.
-        let refused_ip = (!by_peer).then(|| remote.ip().to_canonical());
+        let refused_ip = if by_peer {
+            None
+        } else {
+            Some(remote.ip().to_canonical())
+        };
+
         let times = lock(&self.refusal_log).record((name, refused_ip), clock::monotonic());
         if let Some(times) = times {
             tracing::warn!(

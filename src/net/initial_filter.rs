@@ -113,8 +113,10 @@ fn skip_ack(frames: &mut &[u8], kind: u64) -> Option<()> {
     let _first = read_varint(frames)?;
 
     let ecn_counts = if kind == frame::ACK_ECN { 3 } else { 0 };
+    let varint_count = ranges.checked_mul(2)?.checked_add(ecn_counts)?;
+
     // Each varint takes at least a byte, so the packet's length bounds the loop.
-    for _ in 0..ranges.checked_mul(2)?.checked_add(ecn_counts)? {
+    for _ in 0..varint_count {
         read_varint(frames)?;
     }
 
@@ -160,7 +162,7 @@ mod tests {
 
         assert!(
             !has_close_frame(b"\x08\x1c"),
-            "a stream may not be there, and quinn says so"
+            "a forbidden stream frame is left for quinn to refuse"
         );
     }
 
@@ -171,7 +173,7 @@ mod tests {
 
         assert!(
             !has_close_frame(b"\x02\0\0\xff\xff\xff\xff\xff\xff\xff\xff\0"),
-            "as many ranges as numbers go"
+            "an ack with the maximum range count"
         );
     }
 }

@@ -114,6 +114,13 @@ struct Inbox {
     waker: Option<Waker>,
 }
 
+impl Inbox {
+    fn next_arrival(&self) -> Option<Instant> {
+        let Reverse((arrives_at, ..)) = self.packets.peek()?;
+        Some(*arrives_at)
+    }
+}
+
 impl Network {
     pub(crate) fn new(seed: u64, conditions: LinkConditions) -> Arc<Self> {
         Arc::new(Self(Mutex::new(State {
@@ -238,11 +245,10 @@ impl Network {
             return;
         }
 
+        let ip_packet_len = bytes.len() + HEADERS_LEN;
         let mut leaves_at = clock::monotonic();
         for bottleneck in &mut state.bottlenecks {
-            let Some(passed_at) =
-                bottleneck.enqueue(from, to, bytes.len() + HEADERS_LEN, leaves_at)
-            else {
+            let Some(passed_at) = bottleneck.enqueue(from, to, ip_packet_len, leaves_at) else {
                 state.lost += 1;
                 return;
             };
@@ -323,10 +329,13 @@ impl AsyncUdpSocket for MemorySocket {
         let mut count = 0;
 
         while count < bufs.len().min(meta.len()) {
-            match inbox.packets.peek() {
-                Some(Reverse((arrives_at, ..))) if *arrives_at <= now => {}
-                _ => break,
+            let has_arrived = inbox
+                .next_arrival()
+                .is_some_and(|arrives_at| arrives_at <= now);
+            if !has_arrived {
+                break;
             }
+
             let Some(Reverse((_, _, from, bytes))) = inbox.packets.pop() else {
                 break;
             };
@@ -348,11 +357,9 @@ impl AsyncUdpSocket for MemorySocket {
 
         // Wake up for a new packet, or when the next queued one arrives.
         inbox.waker = Some(cx.waker().clone());
+
         let mut timer = lock(&self.timer);
-        let next_arrival = inbox
-            .packets
-            .peek()
-            .map(|Reverse((arrives_at, ..))| *arrives_at);
+        let next_arrival = inbox.next_arrival();
         *timer = next_arrival.map(|arrives_at| Box::pin(tokio::time::sleep_until(arrives_at)));
         if let Some(timer) = timer.as_mut() {
             let has_fired = timer.as_mut().poll(cx).is_ready();

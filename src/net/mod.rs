@@ -2,15 +2,16 @@
 //! only the hello, and passes on nothing from a peer before admitting it.
 //!
 //! Set-up: `shared` (the state of all tasks), `socket`, `endpoint`, `tls`, `sessions`,
-//! `initial_filter` (Initial packets), `accept` (rate limits), `handshake` and `client_hello` (slow
-//! keys), `hello` (admission), `own_dials`, `far_dials`, `reachability` (failed dials).
+//! `initial_filter` (Initial packets), `accept` (rate limits), `dial`, `handshake` and
+//! `client_hello` (keys in a device), `hello` (admission), `own_dials` (dials that reach this
+//! node), `far_dials` (dials to other sites), `reachability` (failed dials).
 //!
 //! Connections: `conn` (one), `pool` (all), `serve` (from admission to close), `close`, `expiry`
 //! (of certificates), `own_certificate` and `renewal` (after a new one), `ack_timeout`, `path`,
 //! `port_probe`.
 //!
-//! Traffic: `datagram`, `stream` and `send_direct`, built on `frame` and `progress`, limited by
-//! `budget`, `congestion` and `shaper`, and counted in `stats`.
+//! Traffic: `datagram`, `stream` and `direct`, built on `frame` and `progress`, limited by
+//! `budget`, `channel_limits`, `congestion` and `shaper`, and counted in `stats`.
 //!
 //! `enrolment` is an issuer's port and its client, independent of all of these.
 
@@ -23,6 +24,7 @@ pub(crate) mod close;
 mod congestion;
 mod conn;
 mod datagram;
+mod dial;
 mod direct;
 mod endpoint;
 #[cfg(feature = "authority")]
@@ -109,19 +111,12 @@ use crate::{
         sync::lock,
     },
     wire::{
-        AdmissionDecision, CloseCode, StreamEvent, StreamId, hello::Introduction, limits,
-        path::PathReport,
+        AdmissionDecision, CloseCode, StreamEvent, StreamId, hello::Introduction, path::PathReport,
     },
 };
 
-/// A connection counts as receiving until this time has passed without a packet.
-const RECEIVING_TIMEOUT: Duration = Duration::from_secs(1);
-/// The time that an ack may wait behind the first packets of a transfer on a low-bandwidth link.
-const QUEUED_ACK_TIMEOUT: Duration = Duration::from_secs(2);
 /// How long a shutdown waits for connections to drain.
 const DRAIN_TIMEOUT: Duration = Duration::from_secs(1);
-/// The delay before `Transport::dial_missing` tries again.
-const MISSING_DIAL_RETRY_DELAY: Duration = Duration::from_millis(100);
 
 #[derive(Clone, Debug)]
 pub(crate) struct NetConfig {
@@ -232,9 +227,9 @@ pub(crate) struct Shared {
     sessions: Sessions,
     runtime: Handle,
     local_address: SocketAddr,
-    /// Taken at the end, or quinn's own task would never end.
+    /// Set to `None` when the transport stops, or quinn's own task would never end.
     endpoint: Mutex<Option<Endpoint>>,
-    /// `None` on a network in memory.
+    /// `None` on an in-memory network.
     socket: Option<Arc<ClosableSocket>>,
     /// `None` once the transport has stopped: nothing starts any more.
     tasks: Mutex<Option<JoinSet<()>>>,
@@ -354,16 +349,15 @@ impl Transport {
     /// Dials although a silent connection exists. The new one replaces it; a failure changes
     /// nothing.
     ///
-    /// A connection on which packets arrive first gets `QUEUED_ACK_TIMEOUT` to show that it works
-    /// in both directions. Its acks may wait behind the peer's transfer, which a new connection
-    /// would end.
+    /// If packets still arrive on the connection, it first gets time to show that it works in both
+    /// directions. Its acks may wait behind the peer's transfer, which a new connection would end.
     pub(crate) fn redial(&self, peer: &NodeId, address: SocketAddr) {
         let is_registered = lock(&self.shared.pool).begin_redial(peer);
         if !is_registered {
             return;
         }
 
-        let task = redial_if_silent(Arc::clone(&self.shared), peer.clone(), address);
+        let task = dial::redial_if_silent(Arc::clone(&self.shared), peer.clone(), address);
         self.shared.spawn(task);
     }
 
@@ -375,13 +369,13 @@ impl Transport {
             return;
         }
 
-        let task = dial_with_retries(Arc::clone(&self.shared), peer.clone(), address);
+        let task = dial::dial_with_retries(Arc::clone(&self.shared), peer.clone(), address);
         self.shared.spawn(task);
     }
 
     #[cfg(test)]
     pub(crate) async fn dial_seed(&self, address: SocketAddr) -> Result<NodeId, Error> {
-        self.dial_seed_within(address, limits::HANDSHAKE_TIMEOUT)
+        self.dial_seed_within(address, crate::wire::limits::HANDSHAKE_TIMEOUT)
             .await
     }
 
@@ -392,7 +386,7 @@ impl Transport {
         address: SocketAddr,
         answer_timeout: Duration,
     ) -> Result<NodeId, Error> {
-        hello::dial(&self.shared, address, None, answer_timeout).await
+        dial::dial(&self.shared, address, None, answer_timeout).await
     }
 
     /// Sends a message, as a datagram if it fits the path. Never blocks. Returns `false` if the
@@ -589,46 +583,4 @@ impl Transport {
 
         shared.halt();
     }
-}
-
-/// The task of `Transport::redial`.
-async fn redial_if_silent(shared: Arc<Shared>, peer: NodeId, address: SocketAddr) {
-    let path = shared.path(&peer);
-    let is_receiving = path.is_some_and(|path| path.since_arrival < RECEIVING_TIMEOUT);
-    if is_receiving {
-        tokio::time::sleep(QUEUED_ACK_TIMEOUT).await;
-
-        if shared.has_acknowledged(&peer, QUEUED_ACK_TIMEOUT) {
-            shared.on_dial_ended(&peer, address, None);
-            return;
-        }
-    }
-
-    shared.counters.dials_anew.increment();
-    shared.dial(&peer, address);
-}
-
-/// The task of `Transport::dial_missing`.
-async fn dial_with_retries(shared: Arc<Shared>, peer: NodeId, address: SocketAddr) {
-    let deadline = clock::monotonic() + limits::FIRST_RESPONSE_TIMEOUT;
-
-    let failure = loop {
-        let remaining = deadline.saturating_duration_since(clock::monotonic());
-        let Err(error) = hello::dial(&shared, address, Some(&peer), remaining).await else {
-            break None;
-        };
-
-        // A stopping process refuses everybody until its successor serves.
-        let is_temporary = match &error {
-            Error::Refused { code, .. } => *code == CloseCode::LEFT.0,
-            _ => true,
-        };
-        if !is_temporary || clock::monotonic() + MISSING_DIAL_RETRY_DELAY >= deadline {
-            break Some(error);
-        }
-
-        tokio::time::sleep(MISSING_DIAL_RETRY_DELAY).await;
-    };
-
-    shared.on_missing_dial_ended(&peer, address, failure);
 }

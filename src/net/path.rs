@@ -69,13 +69,13 @@ impl AckHistory {
         smoothed_rtt: Duration,
         now: Instant,
     ) -> PathReport {
+        let answer_timeout = self.answer_timeout(smoothed_rtt, now);
+
         PathReport {
             since_arrival: now.saturating_duration_since(arrived_at.max(self.last_ack_at)),
             since_ack: now.saturating_duration_since(self.last_ack_at),
             since_delivery: now.saturating_duration_since(self.last_delivery_at),
-            answer_timeout: self
-                .answer_timeout(smoothed_rtt, now)
-                .min(ANSWER_TIMEOUT_MAX),
+            answer_timeout: answer_timeout.min(ANSWER_TIMEOUT_MAX),
             is_queued: self.is_queued(now),
         }
     }

@@ -65,8 +65,8 @@ pub(crate) struct DialQueue {
 }
 
 impl DialQueue {
-    /// Returns the new length, or `None` if full: queued messages were reported as sent, so they
-    /// stay.
+    /// Returns the new length, or `None` if the queue is full. Older messages are not dropped
+    /// instead, since they were reported as sent.
     pub(crate) fn push(&mut self, bytes: Bytes) -> Option<usize> {
         let total = self.bytes.saturating_add(bytes.len());
         if self.messages.len() >= WAITING_MAX || total > WAITING_BYTES_MAX {
@@ -89,8 +89,8 @@ pub(crate) enum Route<'a> {
 /// The result of looking for a peer's connection.
 pub(crate) enum ConnectionLookup {
     Ready(Arc<Conn>),
-    /// `arrival` yields the connection or the failure. If `must_dial` is set, the caller must start
-    /// the dial.
+    /// `receiver` yields the connection or the failure. If `must_dial` is set, the caller must
+    /// start the dial.
     Pending {
         must_dial: bool,
         receiver: oneshot::Receiver<Result<Arc<Conn>, String>>,
@@ -102,9 +102,9 @@ pub(crate) enum ConnectionLookup {
 /// The effect of a new connection on the peer's earlier one.
 pub(super) enum InsertOutcome {
     First,
-    /// The peer has restarted; this is the connection of its previous epoch.
+    /// The peer has restarted. Holds the connection of its previous epoch.
     Replaces(Arc<Conn>),
-    /// Both have the same epoch; this is the one to close.
+    /// Both connections have the same epoch. Holds the one to close.
     Duplicate(Arc<Conn>),
 }
 
@@ -197,6 +197,7 @@ impl ConnectionPool {
         let callers = &mut self.slots.entry(peer.clone()).or_default().waiting.callers;
         callers.retain(|caller| !caller.is_closed());
         callers.push(sender);
+
         ConnectionLookup::Pending {
             must_dial,
             receiver,
@@ -349,9 +350,9 @@ fn replaces_duplicate(new: &Conn, old: &Conn, keeps_own_dial: bool) -> bool {
 
     // If both go in one direction or are far apart, the dialler knew that the older one is
     // useless.
-    if old.dialled == new.dialled
-        || new.admitted_at.duration_since(old.admitted_at) > DIAL_DURATION_MAX
-    {
+    let has_same_direction = old.dialled == new.dialled;
+    let time_between = new.admitted_at.duration_since(old.admitted_at);
+    if has_same_direction || time_between > DIAL_DURATION_MAX {
         return true;
     }
 

@@ -24,7 +24,7 @@ impl Transport {
     /// Probes a port in the background. Ends in `port_probed` if there is an answer.
     pub(crate) fn probe_port(&self, peer: NodeId, address: SocketAddr, probe: u64) {
         if self.shared.socket.is_none() {
-            return; // the addresses of a network in memory are not real
+            return; // the addresses of an in-memory network are not real
         }
         let Ok(permit) = Arc::clone(&self.shared.port_probe_permits).try_acquire_owned() else {
             return;
@@ -32,12 +32,10 @@ impl Transport {
 
         let shared = Arc::clone(&self.shared);
         self.shared.spawn(async move {
-            let answer = timeout(
-                ANSWER_TIMEOUT,
-                check_port(shared.local_address.ip(), address),
-            )
-            .await;
+            let check = check_port(shared.local_address.ip(), address);
+            let answer = timeout(ANSWER_TIMEOUT, check).await;
             drop(permit);
+
             if let Ok(Some(is_open)) = answer {
                 shared.host.port_probed(&peer, probe, is_open);
             }

@@ -25,8 +25,8 @@ use crate::{
     },
 };
 
-/// A stream is logged if it delivers fewer bytes per second, about a megabit, over `SLOW_REPORTS`
-/// reports of progress.
+/// A stream is logged as slow if it delivers fewer bytes per second than this, about a megabit,
+/// over `SLOW_REPORTS` reports of progress.
 const SLOW_RATE: u128 = 128 * 1024;
 const SLOW_REPORTS: u32 = 12;
 /// From this length on, a frame has its connection watched for a policer.
@@ -85,9 +85,8 @@ impl ReceiveProgress {
             report(len)
         };
 
-        read_body(recv, size, FRAME_TIMEOUT, on_step)
-            .await
-            .map(Some)
+        let body = read_body(recv, size, FRAME_TIMEOUT, on_step).await?;
+        Ok(Some(body))
     }
 
     /// Adds a report. Returns the bytes per second if enough reports in a row show a slow link.
@@ -247,11 +246,8 @@ mod tests {
 
         let mut rates = Vec::new();
         for index in 0..SLOW_REPORTS {
-            rates.extend(progress.add_report(
-                bytes,
-                PROGRESS_INTERVAL,
-                started_at + interval * index,
-            ));
+            let now = started_at + interval * index;
+            rates.extend(progress.add_report(bytes, PROGRESS_INTERVAL, now));
         }
         rates
     }

@@ -186,8 +186,8 @@ mod tests {
             io::ErrorKind::ConnectionRefused,
             io::ErrorKind::ConnectionReset,
         ] {
-            let reason =
-                UnreachableReason::from_error(&kind.into(), (Ipv4Addr::LOCALHOST, 9).into());
+            let address = (Ipv4Addr::LOCALHOST, 9).into();
+            let reason = UnreachableReason::from_error(&kind.into(), address);
             assert!(reason.is_port_closed, "{kind}");
         }
     }

@@ -12,7 +12,7 @@ use std::{
 use tokio::time::{sleep, sleep_until};
 
 use crate::{
-    net::{Shared, conn::Conn, hello, own_certificate::OwnCertificate, pool::DIAL_DURATION_MAX},
+    net::{Shared, conn::Conn, dial, own_certificate::OwnCertificate, pool::DIAL_DURATION_MAX},
     util::{clock, sync::lock},
     wire::limits::HANDSHAKE_TIMEOUT,
 };
@@ -22,9 +22,10 @@ const INITIAL_DELAY: Duration = Duration::from_secs(1);
 /// The mean time between two of a node's dials, unless its old certificate expires too soon for
 /// that.
 const DIAL_INTERVAL: Duration = Duration::from_secs(1);
-/// The longest wait after a failed dial, apart from the spacing.
+/// The longest delay after a failed dial, not counting the jitter.
 const RETRY_DELAY_MAX: Duration = Duration::from_secs(600);
-/// The shortest wait. A certificate that leaves less time than that hurries no dial.
+/// The shortest delay. If the certificate's expiry would call for a shorter one, the expiry is
+/// ignored.
 const RETRY_DELAY_MIN: Duration = Duration::from_millis(100);
 /// The two ends of a connection admit it at most this far apart.
 const ADMISSION_DELAY_MAX: Duration = Duration::from_secs(1);
@@ -47,7 +48,7 @@ pub(super) fn replace_outdated(shared: &Arc<Shared>, conns: &[Arc<Conn>]) {
     }
 }
 
-/// Dials the peer at a random time within `spread`, and again until the connection has ended. A
+/// Dials the peer at a random time within `jitter_max`, and again until the connection has ended. A
 /// failure changes nothing: the peer may not trust the new certificate yet.
 async fn replace(shared: Arc<Shared>, conn: Arc<Conn>, jitter_max: Duration) {
     // Of two young connections in opposite directions, the pool may keep the older one.
@@ -90,7 +91,7 @@ async fn dial_if_in_use(shared: &Arc<Shared>, conn: &Conn) {
 
     // A NAT or a stateful firewall passes packets to this address, whichever end has dialled.
     let address = conn.connection.remote_address();
-    let dialled = hello::dial(shared, address, Some(peer), HANDSHAKE_TIMEOUT).await;
+    let dialled = dial::dial(shared, address, Some(peer), HANDSHAKE_TIMEOUT).await;
     shared.on_dial_ended(peer, address, dialled.err());
 }
 

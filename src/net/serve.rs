@@ -23,7 +23,7 @@ use crate::{
     wire::{CloseCode, hello::Introduction, limits},
 };
 
-/// How long the loser of two connections is still read.
+/// How long the replaced one of two duplicate connections is still read.
 const LINGER_TIMEOUT: Duration = Duration::from_millis(500);
 /// The linger time when the peer is the one that should close it.
 const PEER_CLOSE_TIMEOUT: Duration = Duration::from_secs(5);
@@ -324,6 +324,7 @@ impl Shared {
         drop(pool);
 
         self.counters.count_closed(closed.cause.label());
+
         let node = &self.config.node_id;
         let peer = &conn.peer;
         let name = closed.cause.label();
@@ -344,7 +345,7 @@ impl Shared {
 /// Closes those of a peer's connections that are neither `current` nor `replaced` by the admission
 /// of `admitted`.
 ///
-/// Only the connection just replaced may linger. Older ones have had their time and would tie up
+/// Only the connection just replaced may linger. Older ones have lingered already, and would tie up
 /// resources.
 fn close_older(peer_conns: &[Arc<Conn>], admitted: &Conn, current: Option<&Conn>, replaced: &Conn) {
     for conn in peer_conns {
@@ -378,11 +379,6 @@ enum ConnectionInput {
 
 /// Reads a connection to its end.
 async fn serve(shared: Arc<Shared>, conn: Arc<Conn>) {
-    let charge_stream = || {
-        lock(&conn.budgets)
-            .streams
-            .take_or_retry_at(clock::monotonic())
-    };
     let mut datagrams_resume_at = None;
     let mut streams_resume_at = None;
     let mut datagrams_read = 0;
@@ -397,7 +393,7 @@ async fn serve(shared: Arc<Shared>, conn: Arc<Conn>) {
         let stream = next_stream(accepting.as_mut(), streams_resume_at);
         match race(&mut rng, datagram, stream).await {
             ConnectionInput::DatagramsResumed => datagrams_resume_at = None,
-            ConnectionInput::StreamsResumed => streams_resume_at = charge_stream(),
+            ConnectionInput::StreamsResumed => streams_resume_at = charge_stream(&conn),
             ConnectionInput::Datagram(Ok(bytes)) => {
                 datagrams_read += 1;
                 datagrams_resume_at = on_datagram(&shared, &conn, bytes).await;
@@ -409,7 +405,7 @@ async fn serve(shared: Arc<Shared>, conn: Arc<Conn>) {
                 let task = stream::serve(Arc::clone(&shared), Arc::clone(&conn), send, recv);
                 shared.spawn(task);
 
-                streams_resume_at = charge_stream();
+                streams_resume_at = charge_stream(&conn);
                 if streams_resume_at.is_some() {
                     shared.counters.streams_paused.increment();
                 }
@@ -429,6 +425,13 @@ async fn serve(shared: Arc<Shared>, conn: Arc<Conn>) {
     }
 
     shared.on_closed(&conn, &error);
+}
+
+/// Charges an incoming stream. Returns when to try again, if the peer is over budget.
+fn charge_stream(conn: &Conn) -> Option<Instant> {
+    lock(&conn.budgets)
+        .streams
+        .take_or_retry_at(clock::monotonic())
 }
 
 /// Waits for a datagram, or for the end of the pause of a peer that is over budget.

@@ -2,8 +2,8 @@
 //! is dialled again.
 //!
 //! TLS verifies no certificate in a resumed handshake, but `hello` validates the session's chain as
-//! it does any other. Tickets stay in memory, serve once, and end with the credentials under which
-//! they were made. There is no early data.
+//! it does any other. Tickets stay in memory, are used once, and are discarded with the credentials
+//! under which they were issued. There is no early data.
 
 use std::{
     hash::{BuildHasher as _, RandomState},
@@ -51,7 +51,8 @@ impl Sessions {
     /// The configurations for the current credentials.
     pub(super) fn configs(&self) -> Arc<SessionConfigs> {
         let mut current = lock(&self.current);
-        if !Arc::ptr_eq(&current.credentials, &self.tls.credentials().get()) {
+        let is_current = Arc::ptr_eq(&current.credentials, &self.tls.credentials().get());
+        if !is_current {
             *current = configure(&self.tls, Some(&current.server))
                 .expect("the same provider worked at the start");
         }

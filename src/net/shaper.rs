@@ -3,8 +3,8 @@
 //!
 //! QUIC's congestion window never falls below two packets a round trip. On a short path that is
 //! several times a slow policer's rate: two thirds of all packets are lost, among them pings,
-//! handshakes and the repeats that a reader waits for. So while a long frame is sent, lasting heavy
-//! loss limits the socket to the rate that arrives.
+//! handshakes and the retransmissions that a reader waits for. So while a long frame is sent,
+//! lasting heavy loss limits the socket to the rate that arrives.
 
 use std::{
     cell::Cell,
@@ -35,8 +35,8 @@ const POLICED_LOSS_PERCENT: u64 = 40;
 const QUEUEING_DELAY_MIN: Duration = Duration::from_millis(30);
 /// The percentage of lost bytes from which the rate falls to what arrives.
 const HEAVY_LOSS_PERCENT: u64 = 15;
-/// The rates in bytes per second. Below, a packet would hold up pings for too long; above, QUIC's
-/// own control works.
+/// The range of shaped rates, in bytes per second. Below it, a packet would delay pings for too
+/// long; above it, QUIC's own congestion control works.
 const RATES: std::ops::Range<u64> = 4_000..256_000;
 /// Shorter packets, such as acks and pings, count against the rate but do not wait.
 const LONG_PACKET_LEN: usize = 300;
@@ -52,7 +52,8 @@ thread_local! {
 pub(super) struct Shapers {
     /// Whether `peers` has any entry, so that other nodes take no lock for each packet.
     is_active: AtomicBool,
-    /// The rate, and when the packets so far will have passed at it.
+    /// Each peer's rate, and the time at which the packets sent so far will have passed at that
+    /// rate.
     peers: Mutex<SmallMap<SocketAddr, (u64, Instant)>>,
 }
 

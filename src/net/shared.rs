@@ -28,9 +28,9 @@ use crate::{
         budget::HandshakeGate,
         close,
         conn::{Conn, peer_chain},
-        endpoint,
+        dial, endpoint,
         far_dials::FarDials,
-        handshake, hello,
+        handshake,
         own_dials::OwnDials,
         port_probe,
         serve::HostEvents,
@@ -123,7 +123,7 @@ impl Shared {
                 Some(closed.into_dial_error(address))
             } else {
                 let result =
-                    hello::dial(&shared, address, Some(&peer), limits::HANDSHAKE_TIMEOUT).await;
+                    dial::dial(&shared, address, Some(&peer), limits::HANDSHAKE_TIMEOUT).await;
                 result.err()
             };
 

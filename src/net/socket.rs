@@ -26,8 +26,8 @@ use crate::{
     util::sync::{lock, read, write},
 };
 
-/// A burst of handshakes or of delegations must fit; the system may cap it lower
-/// (`net.core.rmem_max`).
+/// The size of the socket's buffers, which must hold a burst of handshakes or of delegations. The
+/// system may cap it lower (`net.core.rmem_max`).
 const SOCKET_BUFFER: usize = 4 << 20;
 /// Linux reports twice what programs may fill, since it counts its own overhead (socket(7)).
 const REPORTED_SIZE_FACTOR: usize = if cfg!(target_os = "linux") { 2 } else { 1 };
@@ -83,13 +83,11 @@ impl ClosableSocket {
     }
 
     fn open(address: SocketAddr) -> io::Result<Self> {
-        let socket = socket2::Socket::new(
-            socket2::Domain::for_address(address),
-            socket2::Type::DGRAM,
-            Some(socket2::Protocol::UDP),
-        )?;
+        let domain = socket2::Domain::for_address(address);
+        let protocol = Some(socket2::Protocol::UDP);
+        let socket = socket2::Socket::new(domain, socket2::Type::DGRAM, protocol)?;
         if address.is_ipv6() {
-            let _ = socket.set_only_v6(false); // `::` is for both, whatever the system's default is
+            let _ = socket.set_only_v6(false); // `::` serves both families on every system
         }
 
         // As large as the system allows: small ones only cost speed in a burst.
@@ -275,8 +273,8 @@ impl AsyncUdpSocket for ClosableSocket {
             return Err(io::ErrorKind::WouldBlock.into());
         }
 
-        let spend = |bytes: usize| (bytes > 0).then(|| bytes.saturating_sub(len));
-        let _ = self.offload_bytes.fetch_update(Relaxed, Relaxed, spend); // usually there is none
+        let subtract = |bytes: usize| (bytes > 0).then(|| bytes.saturating_sub(len));
+        let _ = self.offload_bytes.fetch_update(Relaxed, Relaxed, subtract); // offload is usually off
 
         // Some paths drop packets with ECN marks, and quinn stops marking only after an ack (RFC
         // 9000 §13.4.2).
@@ -349,8 +347,8 @@ impl Wake for Writers {
     }
 }
 
-/// Waits until the socket accepts another packet, or is closed, and for a shaper that has delayed
-/// one.
+/// Waits until the socket accepts another packet or is closed. If a shaper has delayed a packet,
+/// waits for the end of that delay first.
 #[derive(Debug)]
 struct Poller {
     socket: Arc<ClosableSocket>,
@@ -400,7 +398,7 @@ mod tests {
 
         assert!(
             poller.as_mut().poll_writable(&mut cx).is_pending(),
-            "the system was not asked yet"
+            "the runtime has not polled the socket yet"
         );
 
         socket.close();
@@ -421,7 +419,7 @@ mod tests {
 
             assert!(
                 writers.next().now_or_never().is_none(),
-                "the system was not asked yet"
+                "the runtime has not polled the socket yet"
             );
 
             if is_closed {

@@ -57,7 +57,7 @@ const MESSAGE_BYTES_MAX: usize = 256 * 1024;
 /// How long a task may process frames before it yields, so that pings are still answered.
 const YIELD_INTERVAL: Duration = Duration::from_millis(2);
 
-/// When the task last yielded.
+/// The time at which the task last yielded.
 struct YieldTimer(Instant);
 
 impl YieldTimer {
@@ -382,7 +382,9 @@ impl<'a> Exchange<'a> {
             mut dropped,
             overrun,
         } = commands;
-        let _in_progress = conn.directs.track_in_progress(); // delays the close if the connection is replaced
+
+        // An exchange in progress delays the close of a replaced connection.
+        let _in_progress = conn.directs.track_in_progress();
 
         let span = tracing::debug_span!(
             target: "phalanx::net",
@@ -454,6 +456,7 @@ impl<'a> Exchange<'a> {
             self.report(StreamEvent::Sent);
             yield_timer.yield_if_elapsed().await;
         }
+
         Err(FrameError::Lost)
     }
 
@@ -466,12 +469,13 @@ impl<'a> Exchange<'a> {
 
         loop {
             tokio::time::sleep(PROGRESS_INTERVAL).await;
+
             // The progress may be another stream's, so it counts only for as long as these bytes
             // can take.
             let age = clock::monotonic().saturating_duration_since(started_at);
             let has_advanced = progress.try_advance(&self.conn.connection);
-            if has_advanced && self.written.load(Relaxed) > EXCHANGE_RATE_MIN * (age.as_secs() + 1)
-            {
+            let min_delivered = EXCHANGE_RATE_MIN * (age.as_secs() + 1);
+            if has_advanced && self.written.load(Relaxed) > min_delivered {
                 self.is_active.store(true, Relaxed);
                 self.report(StreamEvent::Sending);
             }
@@ -501,7 +505,7 @@ impl<'a> Exchange<'a> {
             self.check_rate(started_at, frame_len)?;
 
             match read {
-                // The peer only listens while we write.
+                // The peer may stay silent while this node is writing.
                 Err(FrameError::Silent) => {
                     let was_active = self.is_active.swap(false, Relaxed);
                     if !was_active {
@@ -513,8 +517,9 @@ impl<'a> Exchange<'a> {
                     shared.counters.frames_received.increment();
                     shared.counters.frame_bytes_received.add(bytes.len());
                     shared.host.frame(&conn.peer, self.stream, bytes).await;
-                    // A whole window of frames may have come: pings are answered between two of
-                    // them.
+
+                    // A whole window of frames may have arrived. Yielding lets pings be answered
+                    // between them.
                     yield_timer.yield_if_elapsed().await;
                 }
                 Ok(None) => {
@@ -578,11 +583,8 @@ pub(crate) async fn serve(
     mut send: SendStream,
     mut recv: RecvStream,
 ) {
-    let kind = read_kind(
-        &mut recv,
-        with_recovery_time(HEADER_TIMEOUT, &conn.connection),
-    )
-    .await;
+    let header_timeout = with_recovery_time(HEADER_TIMEOUT, &conn.connection);
+    let kind = read_kind(&mut recv, header_timeout).await;
     if kind == Ok(DIRECT) {
         direct::answer(&shared, &conn, send, recv).await;
         return;

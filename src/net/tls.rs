@@ -32,8 +32,8 @@ use crate::{
 
 /// The wire version, as the handshake negotiates it.
 const ALPN: &[u8] = b"phalanx/1";
-/// The maximum number of session tickets kept in each role. rustls reserves eight of a client's for
-/// each server.
+/// The maximum number of session tickets stored in each role. A client's cache in rustls reserves
+/// eight entries for each server.
 const TICKETS_MAX: usize = 48;
 /// A server name for tests. It is never checked: the certificate's own name identifies the peer.
 #[cfg(test)]
@@ -464,10 +464,8 @@ mod tests {
         let (dialler, acceptor, _) = run_handshake(&client, &server);
 
         let group = dialler.negotiated_key_exchange_group().unwrap().name();
-        assert_eq!(
-            acceptor.negotiated_key_exchange_group().unwrap().name(),
-            group
-        );
+        let acceptor_group = acceptor.negotiated_key_exchange_group().unwrap().name();
+        assert_eq!(acceptor_group, group);
 
         let best = if cfg!(feature = "aws-lc-rs") {
             NamedGroup::X25519MLKEM768

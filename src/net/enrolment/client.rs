@@ -48,7 +48,7 @@ pub(crate) enum EnrolFailure {
     /// The issuer's final refusal, other than for a revocation.
     Refused(IssuerRefusal),
     /// The issuer claims that the token or certificate was revoked. It has sent these revocation
-    /// lists as proof, unless it is of 0.1.2 or earlier.
+    /// lists as proof, unless it runs 0.1.2 or earlier.
     Revoked(Vec<Bytes>),
     /// The server is not an issuer of this cluster. It has seen nothing of the client.
     UntrustedServer(String),
@@ -56,7 +56,7 @@ pub(crate) enum EnrolFailure {
     Unavailable(String),
     /// The request was sent, and the issuer may have granted it.
     Lost(String),
-    /// The issuer granted it, but the answer could not be used.
+    /// The issuer granted the request, but the answer could not be used.
     Unusable(Error),
 }
 
@@ -151,7 +151,8 @@ pub(crate) async fn request_in_sequence<T>(
             Err(failure) => Err(failure),
         };
 
-        match answer.and_then(|answer| validate(&answer).map_err(EnrolFailure::Unusable)) {
+        let validated = answer.and_then(|answer| validate(&answer).map_err(EnrolFailure::Unusable));
+        match validated {
             Ok(accepted) => return Ok(accepted),
             Err(failure) => failures.push((address, failure)),
         }
@@ -165,8 +166,10 @@ async fn send_request(
     request: &EnrolRequest,
 ) -> Result<EnrolAnswer, EnrolFailure> {
     let answer = timeout(REQUEST_TIMEOUT, exchange(&connection, request)).await;
+
+    // Draining the connection completely would take longer, and has no benefit.
     connection.close(0_u32.into(), b"");
-    let _ = timeout(CLOSE_TIMEOUT, endpoint.wait_idle()).await; // draining takes longer, and helps nobody
+    let _ = timeout(CLOSE_TIMEOUT, endpoint.wait_idle()).await;
 
     let Ok(answer) = answer else {
         let reason = format!("no answer to the request within {REQUEST_TIMEOUT:?}");
@@ -181,9 +184,8 @@ async fn dial_with_timeout(
 ) -> Result<(Endpoint, Connection), EnrolFailure> {
     let dialled = timeout(HANDSHAKE_TIMEOUT, dial(applicant, address)).await;
     dialled.unwrap_or_else(|_| {
-        Err(EnrolFailure::Unavailable(format!(
-            "no answer within {HANDSHAKE_TIMEOUT:?}"
-        )))
+        let reason = format!("no answer within {HANDSHAKE_TIMEOUT:?}");
+        Err(EnrolFailure::Unavailable(reason))
     })
 }
 
@@ -256,14 +258,19 @@ async fn exchange(
 
     let answer: EnrolAnswer = codec::decode(&bytes)
         .map_err(|_| EnrolFailure::Lost("its answer cannot be read".into()))?;
-    match (answer.chain.is_empty(), answer.is_final) {
-        (false, _) => Ok(answer),
-        (true, true) => match IssuerRefusal::parse(&one_line(&answer.reason)) {
-            IssuerRefusal::Revoked => Err(EnrolFailure::Revoked(answer.lists)),
-            refusal => Err(EnrolFailure::Refused(refusal)),
-        },
+    if !answer.chain.is_empty() {
+        return Ok(answer);
+    }
+
+    let reason = one_line(&answer.reason);
+    if !answer.is_final {
         // The issuer may have failed after it had recorded the key.
-        (true, false) => Err(EnrolFailure::Lost(one_line(&answer.reason))),
+        return Err(EnrolFailure::Lost(reason));
+    }
+
+    match IssuerRefusal::parse(&reason) {
+        IssuerRefusal::Revoked => Err(EnrolFailure::Revoked(answer.lists)),
+        refusal => Err(EnrolFailure::Refused(refusal)),
     }
 }
 

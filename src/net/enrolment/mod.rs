@@ -1,5 +1,6 @@
-//! An issuer's `port`, and its `client`. The port is not the cluster's, whose verifier would have
-//! to admit tokens: quinn cannot choose a verifier by ALPN.
+//! Enrolment over QUIC: an issuer's `port`, and its `client`. The port is separate from the
+//! cluster's, whose verifier would otherwise have to admit tokens: quinn cannot choose a verifier
+//! by ALPN.
 
 pub(crate) mod client;
 pub(crate) mod port;
@@ -30,10 +31,6 @@ fn transport_config(streams: u32, window: u32) -> Arc<TransportConfig> {
 /// paths.
 fn open_endpoint(socket: UdpSocket, server: Option<ServerConfig>) -> io::Result<Endpoint> {
     let socket = Arc::new(ClosableSocket::adopt(socket)?);
-    Endpoint::new_with_abstract_socket(
-        EndpointConfig::default(),
-        server,
-        socket,
-        Arc::new(TokioRuntime),
-    )
+    let runtime = Arc::new(TokioRuntime);
+    Endpoint::new_with_abstract_socket(EndpointConfig::default(), server, socket, runtime)
 }

@@ -141,7 +141,10 @@ async fn serve_connection(
 
         send.write_all(&codec::encode(&answer)).await.ok()?;
         send.finish().ok()?;
-        send.stopped().await.ok().map(drop) // closing sooner could discard the answer
+
+        // Closing the connection sooner could discard the answer.
+        send.stopped().await.ok()?;
+        Some(())
     };
 
     timeout(REQUEST_TIMEOUT, exchange).await.ok()?

@@ -15,7 +15,7 @@ pub(crate) struct Bottleneck {
     zones: BTreeMap<SocketAddr, usize>,
     bits_per_second: u64,
     queue_max: usize,
-    /// The time for which another program's packets, of a fixed window, occupy each queue.
+    /// The delay that cross traffic, sent with a fixed window, adds to each queue.
     foreign_delay: Duration,
     queues: BTreeMap<[Option<usize>; 2], RouterQueue>,
     /// The bytes that the links have carried into each zone.
@@ -46,11 +46,11 @@ impl Bottleneck {
         }
     }
 
-    /// Lets another program keep packets for this time in each queue.
+    /// Adds cross traffic, which occupies each queue for the given time.
     #[cfg(test)]
-    pub(crate) fn shared_with(self, foreign_delay: Duration) -> Self {
+    pub(crate) fn shared_with(self, delay: Duration) -> Self {
         Self {
-            foreign_delay,
+            foreign_delay: delay,
             ..self
         }
     }
@@ -82,6 +82,7 @@ impl Bottleneck {
 
         let nanos = (len as u64 * 8_000_000_000).checked_div(self.bits_per_second)?;
         let transmit_time = Duration::from_nanos(nanos);
+
         let mut starts_at = queue
             .packets
             .back()

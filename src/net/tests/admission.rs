@@ -16,7 +16,7 @@ fn start_handshake(bad: &Node, server: &Node) -> quinn::Connecting {
 /// Waits until the server closes a connection, and returns the cause.
 async fn wait_for_close(connection: &quinn::Connection) -> Closed {
     let closed = timeout(Duration::from_secs(4), connection.closed()).await;
-    Closed::from_quinn(&closed.expect("the server waits for ever"))
+    Closed::from_quinn(&closed.expect("the server did not close the connection"))
 }
 
 /// Completes a handshake and writes `hello` on the first stream. Returns the server's close.
@@ -29,13 +29,7 @@ async fn send_raw_hello(bad: &Node, server: &Node, hello: &[u8]) -> Closed {
 
 /// Whether TLS refused a certificate for its CA. Two CAs of one name show as a bad signature.
 fn is_unknown_ca(error: &Error) -> bool {
-    matches!(
-        error,
-        Error::Refused {
-            code: 0x130 | 0x133,
-            ..
-        }
-    )
+    matches!(error, Error::Refused { code, .. } if [0x130, 0x133].contains(code))
 }
 
 #[tokio::test(start_paused = true)]
@@ -106,10 +100,8 @@ async fn an_expired_certificate_is_refused() {
     world
         .assert_refused(&server, &bad, "certificate_expired")
         .await;
-    assert_eq!(
-        server.transport.counters().refused["certificate_expired"],
-        1
-    );
+    let refused = server.transport.counters().refused;
+    assert_eq!(refused["certificate_expired"], 1);
 }
 
 #[tokio::test(start_paused = true)]
@@ -309,10 +301,8 @@ async fn another_protocol_is_refused() {
         assert_eq!(Closed::from_quinn(&error).cause, CloseCause::Tls(120));
     }
 
-    assert_eq!(
-        server.transport.counters().refused["no_application_protocol"],
-        3
-    );
+    let refused = server.transport.counters().refused;
+    assert_eq!(refused["no_application_protocol"], 3);
     world.assert_serves(&server).await;
 }
 
@@ -381,10 +371,8 @@ async fn echoes_before_the_hello_are_limited() {
     let connection = start_handshake(&bad, &server).await.unwrap();
 
     for _ in 0..4 {
-        assert_eq!(
-            stream::request_echo(&connection).await,
-            Some((id("server"), 1))
-        );
+        let answer = stream::request_echo(&connection).await;
+        assert_eq!(answer, Some((id("server"), 1)));
     }
 
     assert_eq!(stream::request_echo(&connection).await, None);

@@ -23,7 +23,7 @@ async fn a_live_incumbent_stays() {
     );
     assert_eq!(server.host.count_logged("conflict x"), 1);
 
-    // Without a connection to it, its address is probed.
+    // Without a connection to the incumbent, its address is probed.
     server
         .transport
         .close(&id("x"), CloseCode::RATE_LIMITED, "test");
@@ -33,7 +33,7 @@ async fn a_live_incumbent_stays() {
     assert_eq!(
         old.host.count_logged("connected"),
         2,
-        "connected, disconnected; asking is neither"
+        "one connect and one disconnect; the probe logs neither"
     );
 
     *lock(&server.host.decision) = AdmissionDecision::Admit;
@@ -114,7 +114,7 @@ async fn a_silent_connection_is_closed_and_an_idle_one_stays() {
     assert_eq!(
         (a.connection_count(), b.connection_count()),
         (1, 1),
-        "keep-alive keeps it"
+        "keep-alives hold an idle connection open"
     );
 
     world.network.set_group(a.address(), 1);
@@ -122,7 +122,7 @@ async fn a_silent_connection_is_closed_and_an_idle_one_stays() {
     assert_eq!(
         (a.connection_count(), b.connection_count()),
         (1, 1),
-        "nobody has asked anything"
+        "nothing was sent, so the partition goes unnoticed"
     );
 
     for (from, to) in [(&a, "b"), (&b, "a")] {
@@ -135,12 +135,7 @@ async fn a_silent_connection_is_closed_and_an_idle_one_stays() {
     );
 
     a.transport.dial(&id("b"), b.address());
-    until(|| {
-        a.host
-            .count_logged("dial-failed b 10.0.0.1:2 did not answer")
-            == 1
-    })
-    .await;
+    until_logged(&a, "dial-failed b 10.0.0.1:2 did not answer", 1).await;
 
     world.network.set_group(a.address(), 0);
     a.transport.dial(&id("b"), b.address());
@@ -191,7 +186,7 @@ async fn a_peer_that_connects_over_and_over_holds_two_connections_at_most() {
     assert_eq!(
         *lock(&server.host.log),
         ["connected greedy 1"],
-        "it was there all the time"
+        "the peer was never reported as disconnected"
     );
 }
 
@@ -207,11 +202,8 @@ async fn a_reload_disconnects_peers_that_are_no_longer_trusted() {
     let other_authority = Authority::generate("edge").unwrap();
     let untrusted = other_authority.issue(&id("a")).unwrap();
     assert_eq!(reload(&a.transport, &untrusted), 1);
-    until(|| {
-        a.host.count_logged("disconnected b 0x12") == 1
-            && b.host.count_logged("disconnected a 0x12") == 1
-    })
-    .await;
+    until_logged(&a, "disconnected b 0x12", 1).await;
+    until_logged(&b, "disconnected a 0x12", 1).await;
     assert!(a.transport.dial_seed(b.address()).await.is_err());
 
     let identity = other_authority.issue(&id("c")).unwrap();
@@ -273,7 +265,7 @@ async fn an_abandoned_handshake_is_soon_forgotten() {
             let _ = timeout(Duration::from_millis(timeout_ms), connecting).await;
         }
 
-        // Long before the idle time-out.
+        // Long before the idle timeout.
         sleep(Duration::from_secs(8)).await;
         let endpoint = server.transport.shared.endpoint().unwrap();
         assert_eq!(endpoint.open_connections(), 0, "after {timeout_ms} ms");
@@ -291,7 +283,6 @@ async fn either_side_can_replace_a_silent_connection() {
             first.connect_to(&second).await;
             sleep(Duration::from_secs(10)).await;
 
-            // The moved node has a new socket; the old one stays silent.
             let (from, to) = if is_replaced_by_dialler {
                 (&first, &second)
             } else {
@@ -316,7 +307,7 @@ async fn either_side_can_replace_a_silent_connection() {
             assert_eq!(
                 (lock(&first.host.log).len(), lock(&second.host.log).len()),
                 (1, 1),
-                "none was lost"
+                "no disconnect was reported"
             );
         }
     }
@@ -355,7 +346,11 @@ async fn a_restart_with_the_clock_set_back_replaces_the_old_connection() {
     world.network.set_group(old.address(), 1);
     old.transport.halt();
     sleep(Duration::from_secs(1)).await;
-    assert_eq!(server.connection_count(), 1, "it has not noticed");
+    assert_eq!(
+        server.connection_count(),
+        1,
+        "the server has not noticed the crash"
+    );
     world.network.set_group(old.address(), 0);
 
     // From another address, it may be another process.
@@ -407,7 +402,7 @@ async fn a_missing_peer_is_found_as_soon_as_it_serves_and_its_absence_is_not_rep
 
     for _ in 0..3 {
         dialler.transport.dial_missing(&peer, peer_address);
-        dialler.transport.dial_missing(&peer, peer_address); // one is enough
+        dialler.transport.dial_missing(&peer, peer_address); // ignored as a duplicate
         tokio::time::sleep(Duration::from_secs(1)).await;
     }
     assert_eq!(dialler.transport.counters().dials, 3);

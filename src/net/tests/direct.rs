@@ -81,14 +81,14 @@ async fn messages_that_nobody_answers_hold_up_no_exchange() {
     };
 
     tokio::select! {
-        _ = requests => panic!("nobody answers"),
+        _ = requests => panic!("the requests must stay unanswered"),
         () = exchanges => {}
     }
 
     assert_eq!(
         b.host.count_logged("direct a"),
         DIRECT_OPEN_MAX as usize,
-        "the others wait for their turn"
+        "the other requests wait for a permit"
     );
 }
 
@@ -99,11 +99,8 @@ async fn a_cancelled_message_frees_its_slot() {
 
     for round in 1..=3 {
         let requests = (0..DIRECT_OPEN_MAX).map(|_| request(&a, &b, "silence", vec![0; 10]));
-        let requests = timeout(
-            Duration::from_secs(1),
-            futures_util::future::join_all(requests),
-        );
-        assert!(requests.await.is_err());
+        let replies = futures_util::future::join_all(requests);
+        assert!(timeout(Duration::from_secs(1), replies).await.is_err());
         assert_eq!(
             b.host.count_logged("direct a"),
             round * DIRECT_OPEN_MAX as usize

@@ -17,15 +17,14 @@ async fn messages_pass_both_ways_and_large_ones_too() {
 
     a.transport.dial(&id("b"), b.address());
     assert!(a.transport.send(&id("b"), Bytes::from_static(b"waits")));
-    until(|| b.host.count_logged("connected a") == 1 && a.host.count_logged("connected b") == 1)
-        .await;
+    until_logged(&b, "connected a", 1).await;
+    until_logged(&a, "connected b", 1).await;
 
     assert!(b.transport.send(&id("a"), Bytes::from(vec![1; 1_000])));
     assert!(b.transport.send(&id("a"), Bytes::from(vec![2; 900_000])));
-    assert!(
-        !b.transport
-            .send(&id("a"), Bytes::from(vec![2; OVERSIZED_FRAME_LEN]))
-    );
+
+    let oversized = Bytes::from(vec![2; OVERSIZED_FRAME_LEN]);
+    assert!(!b.transport.send(&id("a"), oversized));
     assert!(!b.transport.send(&id("nobody"), Bytes::new()));
 
     until(|| lock(&a.host.messages).len() == 2 && lock(&b.host.messages).len() == 1).await;
@@ -77,13 +76,8 @@ async fn exchanges_run_both_ways_to_their_end() {
     let events = lock(&b.host.events).clone();
     assert_eq!(events[0], (remote_stream, StreamEvent::Opened));
     for index in 0..5 {
-        assert_eq!(
-            events[1 + usize::from(index)],
-            (
-                remote_stream,
-                StreamEvent::Frame(Bytes::from(vec![index; 100_000]))
-            )
-        );
+        let frame = StreamEvent::Frame(Bytes::from(vec![index; 100_000]));
+        assert_eq!(events[1 + usize::from(index)], (remote_stream, frame));
     }
 
     assert_eq!(count_events(&a, &StreamEvent::Sent), 5);
@@ -116,7 +110,7 @@ async fn a_failed_stream_is_reported_as_lost_once() {
     assert_eq!(
         lock(&a.host.events).len(),
         2,
-        "a reset of one's own is not told"
+        "a local reset is not reported"
     );
 }
 
@@ -137,12 +131,7 @@ async fn slow_and_oversized_frames_are_refused() {
 
     let (mut send, _recv) = conn.connection.open_bi().await.unwrap();
     send.write_all(b"\x02\0\x10\0\x01").await.unwrap();
-    until(|| {
-        a.host
-            .count_logged("disconnected b 0x22 a frame of 1048577 bytes")
-            == 1
-    })
-    .await;
+    until_logged(&a, "disconnected b 0x22 a frame of 1048577 bytes", 1).await;
 }
 
 #[tokio::test(start_paused = true)]
@@ -173,7 +162,7 @@ async fn the_ninth_stream_waits() {
     }
 
     let opened = || count_events(&b, &StreamEvent::Opened);
-    // The hello's own credit comes back with the next ones.
+    // The stream credit of the hello is only returned together with that of later streams.
     until(|| opened() >= 7).await;
     sleep(Duration::from_secs(5)).await;
     assert!(opened() <= 8);
@@ -220,7 +209,7 @@ async fn an_exchange_that_trickles_is_reset() {
         sleep(Duration::from_secs(5)).await;
         assert!(
             started_at.elapsed() < Duration::from_secs(120),
-            "it goes on for ever"
+            "the exchange was never reset"
         );
     }
 
@@ -229,13 +218,8 @@ async fn an_exchange_that_trickles_is_reset() {
         send.stopped().await.unwrap(),
         Some(close::varint(CloseCode::TOO_SLOW))
     );
-    assert_eq!(
-        (
-            b.transport.counters().streams_too_slow,
-            b.connection_count()
-        ),
-        (1, 1)
-    );
+    assert_eq!(b.transport.counters().streams_too_slow, 1);
+    assert_eq!(b.connection_count(), 1);
     world.assert_serves(&b).await;
 }
 
@@ -370,7 +354,7 @@ async fn a_burst_that_the_peer_would_not_read_goes_on_the_stream() {
     #[cfg(feature = "metrics")]
     assert!(
         a.transport.queues()[0].2 > 1,
-        "it is over, and yet to be seen"
+        "the queue's peak is still reported after the burst"
     );
 }
 
@@ -395,7 +379,7 @@ async fn a_peer_over_its_record_budget_is_only_paused() {
     assert_eq!(
         (a.connection_count(), b.connection_count()),
         (1, 1),
-        "nobody is closed for it"
+        "the connection stays open"
     );
 }
 
@@ -417,7 +401,7 @@ async fn reconnecting_does_not_refill_a_budget() {
         assert_eq!(
             received(),
             2 + connection,
-            "the second connection waits after its first"
+            "the second connection is paused after its first message"
         );
 
         a.transport.close(&id("b"), CloseCode::UNSPECIFIED, "again");

@@ -20,7 +20,10 @@ use super::{
     memory::{LinkConditions, Network},
     *,
 };
-use crate::identity::{Authority, Identity, Policy, SpiffeName, Validity};
+use crate::{
+    identity::{Authority, Identity, Policy, SpiffeName, Validity},
+    wire::limits,
+};
 
 struct TestHost {
     introduction: Mutex<Introduction>,
@@ -246,14 +249,13 @@ impl World {
         let port = self.next_port.replace(self.next_port.get() + 1);
         let host = host(introduction);
         let socket = self.network.socket(address(port));
-        let transport = Transport::bind_on(
-            socket,
-            config,
-            credentials(identity),
-            Arc::clone(&host) as _,
-        )
-        .unwrap();
-        Node { host, transport }
+        let credentials = credentials(identity);
+        let transport = Transport::bind_on(socket, config, credentials, Arc::clone(&host) as _);
+
+        Node {
+            host,
+            transport: transport.unwrap(),
+        }
     }
 
     /// Asserts that the dial of `bad` fails with the `expected` text, and that the server keeps
@@ -282,6 +284,11 @@ impl World {
         })
         .await;
     }
+}
+
+/// Waits until a node's host has logged exactly `count` lines that contain `text`.
+async fn until_logged(node: &Node, text: &str, count: usize) {
+    until(|| node.host.count_logged(text) == count).await;
 }
 
 async fn until(mut condition: impl FnMut() -> bool) {

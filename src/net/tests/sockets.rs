@@ -27,10 +27,8 @@ fn bind_as_b(bind: SocketAddr, identity: &Identity) -> Result<Transport, Error> 
 async fn real_sockets_carry_messages_and_are_freed() {
     let authority = Authority::generate("edge").unwrap();
     let any_port = (Ipv4Addr::LOCALHOST, 0).into();
-    let (a, b) = (
-        node_on_socket("a", &authority, any_port),
-        node_on_socket("b", &authority, any_port),
-    );
+    let a = node_on_socket("a", &authority, any_port);
+    let b = node_on_socket("b", &authority, any_port);
 
     a.connect_to(&b).await;
     assert!(a.transport.send(&id("b"), Bytes::from_static(b"small")));
@@ -42,11 +40,8 @@ async fn real_sockets_carry_messages_and_are_freed() {
         ..config("c", "edge")
     };
     let identity = authority.issue(&id("c")).unwrap();
-    let result = Transport::bind(
-        same_port,
-        credentials(&identity),
-        host(introduction("c", 1)),
-    );
+    let host = host(introduction("c", 1));
+    let result = Transport::bind(same_port, credentials(&identity), host);
     assert!(matches!(result, Err(Error::Bind { .. })));
 
     b.transport.shutdown(CloseCode::LEFT, "bye").await;
@@ -110,7 +105,7 @@ async fn a_crash_is_known_as_soon_as_the_next_process_has_the_port() {
     assert_eq!(
         a.host.count_logged("reset by peer"),
         1,
-        "not for its silence: {:?}",
+        "a stateless reset must end the connection, not a timeout: {:?}",
         lock(&a.host.log)
     );
 }
