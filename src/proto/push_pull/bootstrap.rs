@@ -165,7 +165,7 @@ impl Bootstrap {
         }
 
         let mut expected_peers = 0;
-        let mut founders = 0;
+        let mut unsynced_peers = 0;
         let mut oldest_age = Duration::ZERO;
         let mut newest_age = Duration::MAX;
         for (id, member) in cx.members.others().filter(|(_, member)| member.is_live()) {
@@ -173,7 +173,7 @@ impl Bootstrap {
                 if !member.is_unsynced {
                     return false; // a synced peer exists
                 }
-                founders += 1;
+                unsynced_peers += 1;
             } else if may_have_founded(member, &cx.members) {
                 return false; // the nodes of a new site reach one another long before a remote member
             }
@@ -184,12 +184,12 @@ impl Bootstrap {
             newest_age = newest_age.min(age);
         }
 
-        let has_enough_founders = founders >= FOUNDERS_NEEDED.min(expected_peers);
+        let has_enough_peers = unsynced_peers >= FOUNDERS_NEEDED.min(expected_peers);
         let has_waited_for_newcomers =
             newest_age >= NEWCOMER_DELAY || oldest_age >= NEWCOMER_DELAY_MAX;
         let has_waited_for_absent =
             !self.is_any_node_absent(cx, seeds) || oldest_age >= ABSENT_NODE_TIMEOUT;
-        has_enough_founders && has_waited_for_newcomers && has_waited_for_absent
+        has_enough_peers && has_waited_for_newcomers && has_waited_for_absent
     }
 
     /// Whether the search for peers has ended, and nothing forbids founding.
@@ -272,15 +272,15 @@ impl Protocol {
 
         let will_meet = |id: &NodeId| self.swim.overlay.may_include(&self.cx, id);
         let bootstrap = &mut self.bootstrap;
-        if let Some(peers) = bootstrap.synced_peers_if_enough(&self.cx.members, will_meet) {
+        if let Some(peer_count) = bootstrap.synced_peers_if_enough(&self.cx.members, will_meet) {
             let enough_since = *bootstrap.enough_peers_at.get_or_insert(now.time);
             if remaining.is_empty() || now.time.since(enough_since) >= REMAINING_PEERS_TIMEOUT {
-                self.complete_initial_sync(peers, now);
+                self.complete_initial_sync(peer_count, now);
             }
         } else if bootstrap.is_founder(&self.cx, will_meet, &self.swim.seeds) {
             bootstrap.has_joined = false; // any synced peer has gone
-            let peers = bootstrap.exchanged.len();
-            self.complete_initial_sync(peers, now);
+            let peer_count = bootstrap.exchanged.len();
+            self.complete_initial_sync(peer_count, now);
         }
     }
 

@@ -70,13 +70,13 @@ impl Deletions {
         entry_key: &EntryKey,
         records: &[WireRecord<K, B>],
     ) {
-        if let Some(bypassing) = self.unconfirmed.get_mut(entry_key) {
-            *bypassing = bypassing.minus(&dots_of(records.iter()));
+        if let Some(unconfirmed) = self.unconfirmed.get_mut(entry_key) {
+            *unconfirmed = unconfirmed.minus(&dots_of(records.iter()));
         }
     }
 
     /// Withholds coverage until the peer is done.
-    pub(super) fn withhold(&mut self, covers: Covers, spent: SpentDates) {
+    pub(super) fn withhold(&mut self, covers: Covers, spent_dates: SpentDates) {
         let range_count: usize = covers.vectors.iter().map(|dots| dots.ranges.len()).sum();
         self.withheld_entries += covers.vectors.len();
         self.withheld_ranges += range_count;
@@ -86,7 +86,7 @@ impl Deletions {
         if self.is_over_limit {
             self.withheld.clear();
         } else {
-            self.withheld.push((covers, spent));
+            self.withheld.push((covers, spent_dates));
         }
     }
 
@@ -130,13 +130,13 @@ impl Deletions {
     pub(super) fn infer_from_coverage(&mut self, store: &Store, covers: &Covers) {
         for dots in &covers.vectors {
             let entry_key = dots.entry_key();
-            let Some(bypassing) = self.unconfirmed.get(&entry_key) else {
+            let Some(unconfirmed) = self.unconfirmed.get(&entry_key) else {
                 continue;
             };
 
             let (state_type, source, epoch) = &entry_key;
             let covered = Ranges::from_wire(&dots.ranges).unwrap_or_default();
-            let unsent = bypassing.intersection(&covered);
+            let unsent = unconfirmed.intersection(&covered);
             let deleted = store.live_dots(state_type, source, *epoch, &unsent);
             if !deleted.is_empty() {
                 self.types.insert(state_type.clone());
@@ -211,8 +211,10 @@ impl Exchange {
     ) {
         for (entry, mut requested) in dots {
             match vector.get_mut(&entry) {
-                Some(known) if self.is_peer_unsynced => requested = requested.minus(known),
-                Some(known) => *known = known.minus(&requested),
+                Some(known_dots) if self.is_peer_unsynced => {
+                    requested = requested.minus(known_dots)
+                }
+                Some(known_dots) => *known_dots = known_dots.minus(&requested),
                 None => {}
             }
 
@@ -265,8 +267,13 @@ impl Exchange {
             }
 
             // A purge blocks exchanges of its type, so skip empty ones.
-            let by_owner = has_live_owner(&cx.members, &state_type, &source, epoch);
-            if store.has_records_to_drop(&state_type, (&source, epoch), &ranges, by_owner) {
+            let is_reported_by_owner = has_live_owner(&cx.members, &state_type, &source, epoch);
+            if store.has_records_to_drop(
+                &state_type,
+                (&source, epoch),
+                &ranges,
+                is_reported_by_owner,
+            ) {
                 queued_ranges += ranges.len();
                 let entry_key = (state_type, source, epoch);
                 sync_state.purges.push_back((entry_key, ranges));
@@ -323,13 +330,13 @@ impl Protocol {
         let Deletions {
             dots,
             types,
-            is_over_limit: is_too_much,
+            is_over_limit,
             ..
         } = std::mem::take(&mut exchange.deletions);
         if dots.is_empty() {
             return;
         }
-        if is_too_much {
+        if is_over_limit {
             self.cx.io.counters.bygone_refused += 1;
             return;
         }
@@ -339,11 +346,11 @@ impl Protocol {
             exchange.queue_purges(&mut self.cx, &self.store, &mut self.sync_state, dots);
         let has_new_purges = self.sync_state.purges.len() > purges_before;
 
-        for (covers, spent) in withheld {
+        for (covers, spent_dates) in withheld {
             let valid_covers = unapplied.remove_from(&covers.vectors, covers.floors);
             self.apply_covers(peer, stream, &valid_covers);
             self.store
-                .apply_spent_dates(&covers.vectors, &spent, self.cx.now);
+                .apply_spent_dates(&covers.vectors, &spent_dates, self.cx.now);
         }
 
         for (_, owner) in unapplied.owners {
@@ -393,7 +400,7 @@ impl Protocol {
 
         // If the owner reported the dots, a tombstone under them is forged and hides the real
         // record.
-        let by_owner = has_live_owner(&self.cx.members, state_type, source, *epoch);
+        let is_reported_by_owner = has_live_owner(&self.cx.members, state_type, source, *epoch);
 
         for (first, last) in ranges.iter() {
             if *work >= PURGE_WORK_MAX {
@@ -401,7 +408,9 @@ impl Protocol {
             }
 
             let range = (first, last);
-            let (dropped, next_dot) = self.store.drop_bygone(state_type, entry, range, by_owner);
+            let (dropped, next_dot) =
+                self.store
+                    .drop_bygone(state_type, entry, range, is_reported_by_owner);
             *work += match next_dot {
                 Some(_) => PURGE_WORK_MAX,
                 None => 1 + dropped.len(),

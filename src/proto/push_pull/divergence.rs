@@ -96,7 +96,7 @@ impl Divergence {
         // Follow-ups are rate-limited, since an exchange can end without a comparison while a
         // request to another peer is in progress.
         self.followed_up_at
-            .retain(|_, last| now.time.since(*last) < IN_FLIGHT_TIMEOUT);
+            .retain(|_, started_at| now.time.since(*started_at) < IN_FLIGHT_TIMEOUT);
         if !is_due || self.followed_up_at.contains_key(peer) {
             return false;
         }
@@ -110,7 +110,7 @@ impl Divergence {
         let mut pending = self.pending.iter().filter(|(_, partner)| partner == peer);
         pending.any(|key| {
             let compared_at = self.compared_at.get(key);
-            compared_at.is_none_or(|last| now.since(*last) >= COMPARISON_INTERVAL_MIN)
+            compared_at.is_none_or(|started_at| now.since(*started_at) >= COMPARISON_INTERVAL_MIN)
         })
     }
 
@@ -123,7 +123,7 @@ impl Divergence {
         now: Time,
     ) -> Vec<StateType> {
         self.compared_at
-            .retain(|_, last| now.since(*last) < COMPARISON_INTERVAL_MIN);
+            .retain(|_, started_at| now.since(*started_at) < COMPARISON_INTERVAL_MIN);
 
         let mut selected = BTreeSet::new();
         for state_type in types {

@@ -95,7 +95,7 @@ impl Protocol {
         self.cx.members.adopt_ages(rows.values(), self.cx.now);
 
         let start = self.cx.io.rng.usize(..=rows.len());
-        let mut pings = 0;
+        let mut ping_count = 0;
         for (id, row) in rows.iter().cycle().skip(start).take(rows.len()) {
             let Some(member) = self.cx.members.get(id) else {
                 continue;
@@ -105,8 +105,8 @@ impl Protocol {
             }
 
             let status = member.status;
-            let is_linked = member.is_connected;
-            let is_gone = member.is_dead_or_closed();
+            let is_connected = member.is_connected;
+            let is_dead_or_closed = member.is_dead_or_closed();
             let is_accused = row.standing != RowStatus::Alive;
 
             if *id == self.me {
@@ -123,13 +123,13 @@ impl Protocol {
                 };
 
                 // If the peer considers a whole zone dead, a sample suffices.
-                pings += 1;
-                if pings <= PINGS_MAX {
+                ping_count += 1;
+                if ping_count <= PINGS_MAX {
                     self.ping_accused(&accusation);
                 }
             } else if status == NodeStatus::Dead && row.standing == RowStatus::Closed {
                 self.mark_left(id, "a peer saw it leave");
-            } else if is_gone && row.standing == RowStatus::Alive && !is_linked {
+            } else if is_dead_or_closed && row.standing == RowStatus::Alive && !is_connected {
                 self.cx.dial(id);
             }
         }

@@ -195,8 +195,8 @@ impl Protocol {
         };
         let wants = exchange.peer_wants.take();
         let peer = exchange.peer.clone();
-        let memory = exchange.peer_memory.clone();
-        let is_peer_new = exchange.is_peer_unsynced && memory.is_none();
+        let peer_retirements = exchange.peer_memory.clone();
+        let is_peer_new = exchange.is_peer_unsynced && peer_retirements.is_none();
 
         let mut plan = Plan::default();
         if wants.members.is_some() {
@@ -216,7 +216,7 @@ impl Protocol {
 
         let mut vectors = vectors_by_type(&self.store, &wants.vectors);
         let mut stored_dots = stored_dots_by_type(&self.store, &wants);
-        let compared: BTreeSet<StateType> = wants.compared.iter().map(Into::into).collect();
+        let compared_types: BTreeSet<StateType> = wants.compared.iter().map(Into::into).collect();
 
         self.detect_divergence(&peer, stream, &wants, &vectors);
         if let Some(exchange) = self.sync.exchanges.get_mut(&stream) {
@@ -245,17 +245,17 @@ impl Protocol {
             }
 
             let peer_vector = vectors.remove(&state_type).unwrap_or_default();
-            if let Some(memory) = &memory
+            if let Some(peer_retirements) = &peer_retirements
                 && !self.cx.config.roles.enforces(state_type.as_str())
             {
-                self.drop_retired(&state_type, memory, &peer_vector);
+                self.drop_retired(&state_type, peer_retirements, &peer_vector);
             }
             if let Some(exchange) = self.sync.exchanges.get_mut(&stream) {
                 let future_epochs = &mut exchange.future_epochs;
                 future_epochs.track_missing(&self.store, &state_type, &peer_vector, self.cx.now);
             }
 
-            let peer_dots = if compared.contains(&state_type) {
+            let peer_dots = if compared_types.contains(&state_type) {
                 Some(stored_dots.remove(&state_type).unwrap_or_default())
             } else {
                 None

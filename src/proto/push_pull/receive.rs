@@ -154,7 +154,7 @@ impl Protocol {
             }
         }
 
-        let mut spent = SpentDates::default();
+        let mut spent_dates = SpentDates::default();
         for (kind, body) in parts {
             match kind {
                 kind::OPEN => self.on_open(stream, codec::decode(&body)?)?,
@@ -178,10 +178,10 @@ impl Protocol {
                 }
                 kind::ANEW => self.on_resent(peer, stream, codec::decode_records(&body)?),
                 kind::BYGONE => self.on_bygone(stream, &codec::decode(&body)?)?,
-                kind::SPENT => spent = codec::decode(&body)?,
+                kind::SPENT => spent_dates = codec::decode(&body)?,
                 kind::COVERS => {
                     let covers = codec::decode(&body)?;
-                    self.on_covers(peer, stream, covers, std::mem::take(&mut spent))?;
+                    self.on_covers(peer, stream, covers, std::mem::take(&mut spent_dates))?;
                 }
                 kind::ABSENCE => {
                     let absence = codec::decode(&body)?;
@@ -198,8 +198,8 @@ impl Protocol {
                     let state_file = &mut self.restored.file;
                     state_file.merge_peer_date(&self.store, &self.sync_state, &retired, now);
 
-                    let memory = PeerMemory::read(&self.store, &retired);
-                    self.sync.set_peer_memory(stream, memory);
+                    let retirements = PeerMemory::read(&self.store, &retired);
+                    self.sync.set_peer_memory(stream, retirements);
                 }
                 kind::LEASES => {
                     let leases = codec::decode(&body)?;
@@ -323,7 +323,7 @@ impl Protocol {
         let row = exchange
             .and_then(|exchange| exchange.peer_rows.get(&body.node_id))
             .filter(|row| (row.epoch, row.incarnation) == (body.epoch, body.incarnation));
-        let is_gone = row.is_some_and(|row| row.standing.is_absent_unsigned());
+        let is_absent = row.is_some_and(|row| row.standing.is_absent_unsigned());
         let origin = match row {
             Some(row) => ClaimOrigin::Row(row.standing, Duration::from_millis(row.since_ms)),
             None => ClaimOrigin::Relayed,
@@ -332,7 +332,7 @@ impl Protocol {
 
         // When a partition heals, this half must learn the claim too; a joiner learns only what all
         // know. Dead members are skipped, since a claim alone would revive them.
-        if outcome == ClaimOutcome::Changed && !is_gone && self.sync_state.is_synced() {
+        if outcome == ClaimOutcome::Changed && !is_absent && self.sync_state.is_synced() {
             let announcements = &mut self.swim.announcements;
             announcements.schedule(&mut self.cx, &body.node_id);
         }
@@ -390,10 +390,10 @@ impl Protocol {
         peer: &NodeId,
         stream: StreamId,
         covers: Covers,
-        spent: SpentDates,
+        spent_dates: SpentDates,
     ) -> Result<(), Malformed> {
         let entry_count = covers.vectors.len();
-        if entry_count != covers.floors.len() || entry_count < spent.wall_ms.len() {
+        if entry_count != covers.floors.len() || entry_count < spent_dates.wall_ms.len() {
             return Err(Malformed(
                 "claims of coverage without their floors, or with too many dates",
             ));
@@ -408,13 +408,13 @@ impl Protocol {
         exchange.deletions.infer_from_coverage(&self.store, &covers);
         exchange.has_received_coverage |= !covers.vectors.is_empty();
         if exchange.deletions.affects(&covers) {
-            exchange.deletions.withhold(covers, spent);
+            exchange.deletions.withhold(covers, spent_dates);
             return Ok(());
         }
 
         self.apply_covers(peer, stream, &covers);
         self.store
-            .apply_spent_dates(&covers.vectors, &spent, self.cx.now);
+            .apply_spent_dates(&covers.vectors, &spent_dates, self.cx.now);
         Ok(())
     }
 
@@ -534,9 +534,9 @@ impl PushPull {
         }
     }
 
-    fn set_peer_memory(&mut self, stream: StreamId, memory: PeerMemory) {
+    fn set_peer_memory(&mut self, stream: StreamId, retirements: PeerMemory) {
         if let Some(exchange) = self.exchanges.get_mut(&stream) {
-            exchange.peer_memory = Some(memory);
+            exchange.peer_memory = Some(retirements);
         }
     }
 

@@ -157,21 +157,21 @@ impl PushPull {
         let Some(source) = self.slow_source(now) else {
             return;
         };
-        let Some(rival) = self.rival_of(source) else {
+        let Some(candidate) = self.rival_of(source) else {
             return;
         };
-        if rival.time_since_request(now) < TRIAL_TIMEOUT {
+        if candidate.time_since_request(now) < TRIAL_TIMEOUT {
             return;
         }
 
-        let is_faster = rival.rate(now) > DELIVERY_RATE_MIN.min(2 * source.rate(now));
+        let is_faster = candidate.rate(now) > DELIVERY_RATE_MIN.min(2 * source.rate(now));
         let source_stream = source.stream;
-        let rival_stream = rival.stream;
+        let candidate_stream = candidate.stream;
         let age = source.time_since_request(now);
 
-        if rival.is_delivering(now) && (is_faster || age >= PRECEDENCE_TIMEOUT) {
+        if candidate.is_delivering(now) && (is_faster || age >= PRECEDENCE_TIMEOUT) {
             // An abort must not waste more of a frame than the rival has made up for.
-            if rival.progress.received() > source.progress.partial_bytes {
+            if candidate.progress.received() > source.progress.partial_bytes {
                 self.refuse(io, source_stream);
             }
             return;
@@ -183,7 +183,7 @@ impl PushPull {
             source.progress.next_trial_at =
                 Some(now + DELIVERY_TIMEOUT.min(age * TRIAL_BACKOFF_FACTOR));
         }
-        self.refuse(io, rival_stream);
+        self.refuse(io, candidate_stream);
     }
 
     /// Marks a peer's delta as complete. Aborts the slow exchanges that would delay the initial
@@ -194,12 +194,12 @@ impl PushPull {
         stream: StreamId,
         is_synced: bool,
     ) {
-        let Some(complete) = self.exchanges.get_mut(&stream) else {
+        let Some(exchange) = self.exchanges.get_mut(&stream) else {
             return;
         };
-        complete.is_peer_done = true;
+        exchange.is_peer_done = true;
 
-        let delta_len = complete.progress.received();
+        let delta_len = exchange.progress.received();
         if delta_len < TRANSFER_LEN_MIN || is_synced {
             return;
         }
@@ -261,7 +261,10 @@ impl Exchange {
     }
 
     fn has_won_trial(&self, now: Time) -> bool {
-        self.progress.next_trial_at.is_some_and(|next| now < next) && self.is_delivering(now)
+        self.progress
+            .next_trial_at
+            .is_some_and(|next_trial_at| now < next_trial_at)
+            && self.is_delivering(now)
     }
 
     /// Whether a long delta is arriving. No rate is required, since a divided link is to be

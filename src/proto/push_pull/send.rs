@@ -217,8 +217,8 @@ impl Protocol {
         }
 
         let has_state = !exchange.is_withheld();
-        if has_state && let Some(memory) = &exchange.peer_memory {
-            self.adopt_memory(memory, |core, state_type| {
+        if has_state && let Some(retirements) = &exchange.peer_memory {
+            self.adopt_memory(retirements, |core, state_type| {
                 core.cx.agrees_on_signing(state_type, &exchange.peer)
                     && !exchange.has_refused(state_type)
             });

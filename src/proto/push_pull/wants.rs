@@ -117,14 +117,15 @@ impl Protocol {
         exchange.send_vectors(&mut self.cx, store, &self.unknown_roots, vectors);
 
         let divergence = &mut self.sync.divergence;
-        let mut compared = divergence.begin_comparison(exchange, &self.cx.members, &types, now);
-        exchange.send_stored_dots(&mut self.cx, store, &mut compared);
+        let mut compared_types =
+            divergence.begin_comparison(exchange, &self.cx.members, &types, now);
+        exchange.send_stored_dots(&mut self.cx, store, &mut compared_types);
 
         let digests = types.iter().map(|state_type| store.digest(state_type));
         let wants = Wants {
             types: types.iter().map(Into::into).collect(),
             digests: digests.collect(),
-            compared: compared.iter().map(Into::into).collect(),
+            compared: compared_types.iter().map(Into::into).collect(),
             last: true,
             ..Wants::default()
         };
@@ -267,14 +268,19 @@ impl Exchange {
 
     /// Sends the stored dots and block hashes of the types to compare. Drops the types of registers
     /// that do not fit.
-    fn send_stored_dots(&mut self, cx: &mut Context, store: &Store, compared: &mut Vec<StateType>) {
+    fn send_stored_dots(
+        &mut self,
+        cx: &mut Context,
+        store: &Store,
+        compared_types: &mut Vec<StateType>,
+    ) {
         let mut vectors = Vec::new();
         let mut block_hashes = Vec::new();
         let mut total_entries = 0;
         let mut total_ranges = 0;
 
-        compared.cold_sort_by_key(|state_type| !state_type.is_per_node());
-        for state_type in std::mem::take(compared) {
+        compared_types.cold_sort_by_key(|state_type| !state_type.is_per_node());
+        for state_type in std::mem::take(compared_types) {
             let stored = store.stored_dots_and_hashes(&state_type);
             let entry_count = stored.dots.len();
             let range_count: usize = stored.dots.values().map(Ranges::len).sum();
@@ -290,7 +296,7 @@ impl Exchange {
             total_ranges += range_count;
             vectors.push((state_type.clone(), stored.dots));
             block_hashes.push((state_type.clone(), stored.block_hashes));
-            compared.push(state_type);
+            compared_types.push(state_type);
         }
 
         for frame in frames_of_dots(vectors, ENTRIES_SENT_MAX) {
@@ -373,8 +379,8 @@ fn hash_to_send(store: &Store, peer_hashes: &BTreeMap<EntryKey, u64>, dots: &Dot
 
 /// Whether the stored dots in a peer's wants stay below the limits at which it truncates them.
 pub(super) fn lists_all_stored(wants: &Wants) -> bool {
-    let ranges: usize = wants.held.iter().map(|dots| dots.ranges.len()).sum();
-    wants.held.len() < ENTRIES_SENT_MAX && ranges < RANGES_SENT_MAX
+    let range_count: usize = wants.held.iter().map(|dots| dots.ranges.len()).sum();
+    wants.held.len() < ENTRIES_SENT_MAX && range_count < RANGES_SENT_MAX
 }
 
 /// Cuts vectors into as few frames as possible. Dots beyond the limits are omitted; the peer

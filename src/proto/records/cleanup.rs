@@ -20,10 +20,10 @@ pub(in crate::proto) fn pace_expiry(cx: &mut Context, store: &Store) {
 
 /// Collects a page of tombstones, and schedules the next if more may be due.
 pub(in crate::proto) fn collect_page(cx: &mut Context, store: &mut Store, writes: &mut OldWrites) {
-    let collected = store.collect_tombstones(cx.now);
+    let collected_count = store.collect_tombstones(cx.now);
     writes.track_collected(store, &cx.members);
 
-    if collected >= PAGE as usize {
+    if collected_count >= PAGE as usize {
         cx.io
             .timers
             .set_at_latest(Timer::Purge, cx.now.time + PAGE_INTERVAL);

@@ -39,7 +39,7 @@ impl ExpiryGuesses {
         self.restored_at = now.time;
         let downtime_ms = now.wall_ms.saturating_sub(written_ms);
 
-        let mut expired = Vec::new();
+        let mut expired_seqs = Vec::new();
         let entry_key = (state_type.clone(), batch.source.clone(), batch.epoch);
         let count = self.counts.entry(state_type.clone()).or_default();
         batch.records.retain_mut(|record| {
@@ -57,7 +57,7 @@ impl ExpiryGuesses {
                 entry.insert(record.seq, saved);
 
                 if ttl_ms <= downtime_ms {
-                    expired.push(record.seq);
+                    expired_seqs.push(record.seq);
                     return false;
                 }
             }
@@ -66,7 +66,7 @@ impl ExpiryGuesses {
             true
         });
 
-        expired
+        expired_seqs
     }
 
     pub(in crate::proto) fn forget(

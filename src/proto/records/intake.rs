@@ -64,8 +64,8 @@ impl Protocol {
         let outcome = self.store.merge(batch, now, &mut effects);
         if outcome.known > 0 && self.cx.config.roles.enforces(&batch.state_type.name) {
             // The record that once replaced one of these may have been overruled.
-            let healed = self.store.merge_known_dots(batch, now, &mut effects);
-            self.cx.io.counters.records_healed += healed;
+            let repaired_count = self.store.merge_known_dots(batch, now, &mut effects);
+            self.cx.io.counters.records_healed += repaired_count;
         }
 
         if let Some(written_ms) = outcome.written_ms

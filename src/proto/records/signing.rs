@@ -146,17 +146,17 @@ pub(super) struct RecordKey<'a> {
 
 impl<'a> RecordKey<'a> {
     pub(super) fn new(cx: &Context, crypto: &'a dyn CoreCrypto) -> Self {
-        let claimed = cx.members.me().signed_claim.chain_hash;
-        let current = if cx.io.timers.deadline(&Timer::Sign).is_some() {
+        let claimed_chain = cx.members.me().signed_claim.chain_hash;
+        let current_chain = if cx.io.timers.deadline(&Timer::Sign).is_some() {
             chain_hash(&crypto.chain())
         } else {
-            claimed
+            claimed_chain
         };
 
         Self {
             crypto,
-            claimed_chain: claimed,
-            current_chain: current,
+            claimed_chain,
+            current_chain,
         }
     }
 

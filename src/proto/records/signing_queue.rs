@@ -125,13 +125,13 @@ impl SigningQueue {
         state_type: &StateType,
         urgent: bool,
     ) -> Result<(), Error> {
-        let waiting = self.bytes;
-        if waiting > QUEUED_BYTES_MAX
+        let queued_bytes = self.bytes;
+        if queued_bytes > QUEUED_BYTES_MAX
             && config.signs(state_type.as_str())
             && SendLane::for_write(state_type, urgent) != SendLane::Urgent
         {
             return Err(Error::Overloaded {
-                waiting,
+                waiting: queued_bytes,
                 limit: QUEUED_BYTES_MAX,
             });
         }

@@ -109,8 +109,8 @@ impl OldFile {
     ) {
         self.has_met_recent_peer |= age_if_forgotten(store, retired.as_of_ms.0, now).is_none();
 
-        let is_shared = retired.is_unchecked && !sync.is_synced();
-        if is_shared && let Some((_, last_ms)) = &mut self.as_of_ms {
+        let is_peer_file_unchecked = retired.is_unchecked && !sync.is_synced();
+        if is_peer_file_unchecked && let Some((_, last_ms)) = &mut self.as_of_ms {
             *last_ms = retired.as_of_ms.1.max(*last_ms);
         }
     }
@@ -208,7 +208,7 @@ impl Protocol {
     pub(in crate::proto) fn drop_retired(
         &mut self,
         state_type: &StateType,
-        memory: &PeerMemory,
+        retirements: &PeerMemory,
         peer_vector: &Vector,
     ) {
         let state_file = &self.restored.file;
@@ -216,7 +216,7 @@ impl Protocol {
         let Some((from_ms, to_ms)) = file_date else {
             return;
         };
-        let Some(retired_times) = memory.types.get(state_type) else {
+        let Some(retired_times) = retirements.types.get(state_type) else {
             return;
         };
 
@@ -246,10 +246,10 @@ impl Protocol {
     /// that the peer has.
     pub(in crate::proto) fn adopt_memory(
         &mut self,
-        memory: &PeerMemory,
+        retirements: &PeerMemory,
         is_caught_up: impl Fn(&Self, &StateType) -> bool,
     ) {
-        for (state_type, times) in &memory.types {
+        for (state_type, times) in &retirements.types {
             if is_caught_up(self, state_type) {
                 self.store.adopt_retired(state_type, times, self.cx.now);
             }

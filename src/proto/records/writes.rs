@@ -111,7 +111,7 @@ impl Protocol {
 
         // Deferred records count as accepted.
         let old_writes = &mut self.restored.writes;
-        let mut accepted =
+        let mut accepted_count =
             old_writes.filter_old_records(&mut self.cx, &self.store, &self.sync_state, &mut states);
 
         let mut effects = Vec::new();
@@ -123,7 +123,7 @@ impl Protocol {
                 continue;
             }
 
-            accepted += 1;
+            accepted_count += 1;
             if last_type.as_ref() != Some(&state_type) {
                 self.on_local_write(&state_type);
                 last_type = Some(state_type);
@@ -132,7 +132,7 @@ impl Protocol {
 
         self.perform_effects(effects);
         self.flush_soon();
-        accepted
+        accepted_count
     }
 
     /// Refuses a batch if the backlog is too large.

@@ -138,7 +138,7 @@ struct VoteCount {
 }
 
 impl VoteCount {
-    fn verdict(mut self, is_genuine: bool, is_overdue: bool) -> Option<DisputeVerdict> {
+    fn verdict(mut self, is_authentic: bool, is_overdue: bool) -> Option<DisputeVerdict> {
         if is_overdue && self.holders + self.non_holders > self.silent {
             self.silent = 0;
         }
@@ -149,7 +149,7 @@ impl VoteCount {
         let against = self.non_holders + usize::from(operator_votes);
 
         let has_majority = self.holders >= 2 && self.holders > self.non_holders + self.silent;
-        if is_genuine && has_majority {
+        if is_authentic && has_majority {
             Some(DisputeVerdict::Adopt)
         } else if against > self.holders + self.silent {
             Some(DisputeVerdict::Overrule)
@@ -221,8 +221,8 @@ impl Disputes {
             .iter()
             .filter(|(hash, dispute)| {
                 let is_overdue = now.time.since(dispute.opened_at) >= VOTE_TIMEOUT;
-                let tally = self.count_votes(hash, dispute, voters);
-                tally.verdict(dispute.is_genuine, is_overdue) == Some(verdict)
+                let votes = self.count_votes(hash, dispute, voters);
+                votes.verdict(dispute.is_genuine, is_overdue) == Some(verdict)
             })
             .take(DECIDED_PER_REVIEW_MAX)
             .map(|(hash, _)| hash.clone())
@@ -312,8 +312,8 @@ impl Protocol {
             return;
         };
 
-        let mut skipped: BTreeSet<_> = self.store.types().into_iter().collect();
-        skipped.retain(|state_type| {
+        let mut skipped_types: BTreeSet<_> = self.store.types().into_iter().collect();
+        skipped_types.retain(|state_type| {
             if !self.cx.config.roles.guards(state_type.as_str()) {
                 return false;
             }
@@ -326,7 +326,7 @@ impl Protocol {
             stored_orders: BTreeSet::new(),
             is_complete: refused.len < OFFER_LEN_MAX,
             is_synced,
-            skipped_types: skipped,
+            skipped_types,
         };
         for order in refused.orders {
             if let Some(hash) = self.open_dispute(peer, order, now) {
@@ -361,15 +361,15 @@ impl Protocol {
         }
         let opened_at = existing.map(|dispute| dispute.opened_at);
 
-        let is_genuine = self.verify_revoked_order(peer, &state_type, &batch, &mut record, now);
-        if is_genuine || opened_at.is_none() {
+        let is_authentic = self.verify_revoked_order(peer, &state_type, &batch, &mut record, now);
+        if is_authentic || opened_at.is_none() {
             batch.records.push(record);
             let dispute = Dispute {
                 state_type,
                 batch,
                 read_at: now.time,
                 opened_at: opened_at.unwrap_or(now.time),
-                is_genuine,
+                is_genuine: is_authentic,
             };
             self.guard.disputes.open.insert(hash.clone(), dispute);
         }
@@ -428,14 +428,14 @@ impl Protocol {
             });
         };
 
-        let mut adopted = 0;
+        let mut adopted_count = 0;
         for hash in ballot.stored_orders.clone() {
             if let Some((batch, holders)) = self.guard.disputes.take(&hash, now) {
-                adopted += self.adopt_orders(&batch, &holders);
+                adopted_count += self.adopt_orders(&batch, &holders);
             }
         }
 
-        Ok(adopted)
+        Ok(adopted_count)
     }
 }
 

@@ -102,7 +102,7 @@ impl OrderGuard {
     /// The next orphans that this node may adopt.
     fn next_orphans(&self, store: &Store, me: &NodeId, now: Now) -> Vec<RecordBatch> {
         let mut batches = Vec::new();
-        let mut bytes = 0;
+        let mut total_bytes = 0;
 
         for (state_type, (source, epoch), dots) in self.orphans.entries() {
             if !self.may_adopt(state_type, source == me, now) {
@@ -110,7 +110,7 @@ impl OrderGuard {
             }
 
             for seq in dots.iter().flat_map(|(first, last)| first..=last) {
-                if bytes >= ADOPTED_BYTES_PER_REVIEW {
+                if total_bytes >= ADOPTED_BYTES_PER_REVIEW {
                     return batches;
                 }
 
@@ -118,7 +118,7 @@ impl OrderGuard {
                 let (batch, _) =
                     store.records_at(state_type, source, *epoch, &dot, usize::MAX, now);
                 if let Some(batch) = batch {
-                    bytes += batch.records.iter().map(size_of_order).sum::<usize>();
+                    total_bytes += batch.records.iter().map(size_of_order).sum::<usize>();
                     batches.push(batch);
                 }
             }
@@ -262,9 +262,11 @@ impl Protocol {
             }
         }
 
-        let is_informed = self.sync_state.is_synced() || disputes.has_synced_answer();
+        let knows_cluster_state = self.sync_state.is_synced() || disputes.has_synced_answer();
         let backlog = self.store.unsent_bytes() + self.signatures.queue.bytes();
-        if !is_informed || backlog >= ADOPTED_BYTES_PER_REVIEW || !self.sync_state.purges.is_empty()
+        if !knows_cluster_state
+            || backlog >= ADOPTED_BYTES_PER_REVIEW
+            || !self.sync_state.purges.is_empty()
         {
             return;
         }
@@ -296,7 +298,7 @@ impl Protocol {
         let state_type = StateType::from(&batch.state_type);
 
         let mut effects = Vec::new();
-        let mut adopted = 0;
+        let mut adopted_count = 0;
         for record in &batch.records {
             let is_disputed = !holders.is_empty();
             if is_disputed
@@ -307,7 +309,7 @@ impl Protocol {
 
             self.store
                 .write_again(&state_type, record, now, &mut effects);
-            adopted += 1;
+            adopted_count += 1;
             self.cx.io.counters.orders_adopted += 1;
 
             // Thousands of old deletions and records of authors would push the active orders off
@@ -324,7 +326,7 @@ impl Protocol {
         self.perform_effects(effects);
         self.flush_soon();
         schedule_early_review(&mut self.cx);
-        adopted
+        adopted_count
     }
 
     /// Drops orphans that most members are missing, at the request of a peer with the grant. An
