@@ -17,7 +17,8 @@ use crate::{EventData, EventKind, NodeId, NodeStatus, util::small_map::SmallMap}
 
 /// The number of full exchanges with synced peers that is needed, if there are enough such peers.
 const SYNCED_PEERS_NEEDED: usize = 2;
-/// Former peers dial within a second of the start (`rejoin`), so after three none will.
+/// Former peers dial within a second of the start (`rejoin`), so none is expected after three
+/// seconds.
 const FOUNDING_DELAY: Duration = rejoin::REDIAL_INTERVAL.saturating_mul(3);
 /// The wait after a join, since the rest of the cluster may reconnect through the newcomer.
 const NEWCOMER_DELAY: Duration = Duration::from_secs(2);
@@ -26,17 +27,17 @@ const NEWCOMER_DELAY_MAX: Duration = Duration::from_secs(10);
 /// How long a group waits for absent nodes. A lone node may be cut off itself, so it waits
 /// indefinitely.
 const ABSENT_NODE_TIMEOUT: Duration = Duration::from_secs(5);
-/// The number of unsynced peers with which a founder must exchange. In a larger cluster, state has
-/// spread through them.
+/// The number of unsynced peers with which a node must exchange before it founds a cluster. In a
+/// larger cluster, any existing state has spread through them.
 const FOUNDERS_NEEDED: usize = 8;
 /// Up to this number of peers, a node exchanges with each before it is synced.
 const SMALL_CLUSTER_PEERS_MAX: usize = 8;
-/// Caps the wait for those further exchanges: a member may have crashed unnoticed.
+/// Caps the wait for the exchanges with the remaining peers: a member may have crashed unnoticed.
 const REMAINING_PEERS_TIMEOUT: Duration = Duration::from_millis(500);
 /// The interval between checks while unsynced, which bounds how late the end of a wait is noticed.
 const CHECK_INTERVAL: Duration = Duration::from_millis(250);
-/// The delay before the next request to a peer whose orders were refused. It sends them all each
-/// time.
+/// The delay before the next request to a peer whose orders were refused, since that peer sends all
+/// of them in each exchange.
 const REFUSED_RETRY_DELAY: Duration = Duration::from_secs(2);
 
 /// Progress of the initial sync.
@@ -52,13 +53,14 @@ pub(crate) struct Bootstrap {
     is_founding_forbidden: bool,
     /// When enough synced peers had completed an exchange.
     enough_peers_at: Option<Time>,
-    /// Synced peers whose latest exchange had orders that this node must refuse, and its time. A
-    /// node that called itself synced without them would take backends out of its balancer.
+    /// Synced peers whose latest exchange had orders that this node must refuse, with the time of
+    /// that exchange. A node that declared itself synced without those orders would take backends
+    /// out of its balancer.
     refused: SmallMap<NodeId, Time>,
 }
 
 impl Bootstrap {
-    /// Records a completed exchange, and returns whether it was more than a repetition.
+    /// Records a completed exchange, and returns whether the peer or its sync status is new.
     pub(super) fn on_exchange_completed(&mut self, peer: NodeId, was_synced: bool) -> bool {
         self.refused.remove(&peer);
         let previous = self.exchanged.insert(peer, was_synced);
@@ -66,8 +68,8 @@ impl Bootstrap {
         previous != Some(was_synced)
     }
 
-    /// Records an exchange in which orders were refused, and returns whether it was more than a
-    /// repetition.
+    /// Records an exchange in which orders were refused, and returns whether that is new for the
+    /// peer.
     pub(super) fn on_orders_refused(&mut self, cx: &mut Context, peer: NodeId) -> bool {
         self.exchanged.remove(&peer);
 
@@ -175,7 +177,8 @@ impl Bootstrap {
                 }
                 unsynced_peers += 1;
             } else if may_have_founded(member, &cx.members) {
-                return false; // the nodes of a new site reach one another long before a remote member
+                // The nodes of a new site reach one another long before a remote member.
+                return false;
             }
 
             expected_peers += usize::from(will_meet(id));
@@ -278,7 +281,7 @@ impl Protocol {
                 self.complete_initial_sync(peer_count, now);
             }
         } else if bootstrap.is_founder(&self.cx, will_meet, &self.swim.seeds) {
-            bootstrap.has_joined = false; // any synced peer has gone
+            bootstrap.has_joined = false; // no synced peer remains
             let peer_count = bootstrap.exchanged.len();
             self.complete_initial_sync(peer_count, now);
         }

@@ -35,13 +35,14 @@ pub(super) struct Deletions {
     /// Coverage of the affected types, applied together with the deletions. An abort in between
     /// would leave this node above the floor but with the deleted records.
     withheld: Vec<(Covers, SpentDates)>,
-    /// The entries and ranges in `withheld`. If either exceeds its limit, everything is discarded.
+    /// The numbers of entries and ranges in `withheld`. If either exceeds its limit, everything is
+    /// discarded.
     withheld_entries: usize,
     withheld_ranges: usize,
     is_over_limit: bool,
     /// The dots of live records that the wants did not list, and that the peer has not sent.
     unconfirmed: BTreeMap<EntryKey, Ranges>,
-    /// The ranges ever added to `bypassing`.
+    /// The number of ranges ever added to `unconfirmed`.
     unconfirmed_range_count: usize,
 }
 
@@ -201,8 +202,8 @@ impl PushPull {
 }
 
 impl Exchange {
-    /// Removes dots from a vector for a synced peer, so that it sends their records again. It will
-    /// not report them as bygone then, and neither those that are missing from the vector anyway.
+    /// Removes dots from a vector for a synced peer, so that it sends their records again. The peer
+    /// reports only dots in the vector as bygone, so the others are tracked as unconfirmed.
     pub(super) fn request_again(
         &mut self,
         dots: Vector,
@@ -212,7 +213,7 @@ impl Exchange {
         for (entry, mut requested) in dots {
             match vector.get_mut(&entry) {
                 Some(known_dots) if self.is_peer_unsynced => {
-                    requested = requested.minus(known_dots)
+                    requested = requested.minus(known_dots);
                 }
                 Some(known_dots) => *known_dots = known_dots.minus(&requested),
                 None => {}
@@ -258,7 +259,7 @@ impl Exchange {
 
             if !may_report_bygone(&cx.members, &self.peer, &state_type, &source, epoch) {
                 cx.io.counters.bygone_refused += 1;
-                // Keep the coverage of this node's own dots: only it can report invented dots of
+                // Keep the coverage of this node's own dots: only it can report forged dots of
                 // its earlier epochs as bygone, so it must learn of them.
                 if source != cx.members.me().body.node_id {
                     owners.insert((state_type, source));
@@ -267,13 +268,8 @@ impl Exchange {
             }
 
             // A purge blocks exchanges of its type, so skip empty ones.
-            let is_reported_by_owner = has_live_owner(&cx.members, &state_type, &source, epoch);
-            if store.has_records_to_drop(
-                &state_type,
-                (&source, epoch),
-                &ranges,
-                is_reported_by_owner,
-            ) {
+            let has_owner = has_live_owner(&cx.members, &state_type, &source, epoch);
+            if store.has_records_to_drop(&state_type, (&source, epoch), &ranges, has_owner) {
                 queued_ranges += ranges.len();
                 let entry_key = (state_type, source, epoch);
                 sync_state.purges.push_back((entry_key, ranges));
@@ -322,9 +318,10 @@ impl Protocol {
             return;
         };
 
+        // More records may have arrived since the coverage was withheld.
         let withheld = std::mem::take(&mut exchange.deletions.withheld);
         for (covers, _) in &withheld {
-            exchange.deletions.infer_from_coverage(&self.store, covers); // more records may have arrived since
+            exchange.deletions.infer_from_coverage(&self.store, covers);
         }
 
         let Deletions {
@@ -349,8 +346,8 @@ impl Protocol {
         for (covers, spent_dates) in withheld {
             let valid_covers = unapplied.remove_from(&covers.vectors, covers.floors);
             self.apply_covers(peer, stream, &valid_covers);
-            self.store
-                .apply_spent_dates(&covers.vectors, &spent_dates, self.cx.now);
+            let store = &mut self.store;
+            store.apply_spent_dates(&covers.vectors, &spent_dates, self.cx.now);
         }
 
         for (_, owner) in unapplied.owners {
@@ -400,7 +397,7 @@ impl Protocol {
 
         // If the owner reported the dots, a tombstone under them is forged and hides the real
         // record.
-        let is_reported_by_owner = has_live_owner(&self.cx.members, state_type, source, *epoch);
+        let has_owner = has_live_owner(&self.cx.members, state_type, source, *epoch);
 
         for (first, last) in ranges.iter() {
             if *work >= PURGE_WORK_MAX {
@@ -408,9 +405,7 @@ impl Protocol {
             }
 
             let range = (first, last);
-            let (dropped, next_dot) =
-                self.store
-                    .drop_bygone(state_type, entry, range, is_reported_by_owner);
+            let (dropped, next_dot) = self.store.drop_bygone(state_type, entry, range, has_owner);
             *work += match next_dot {
                 Some(_) => PURGE_WORK_MAX,
                 None => 1 + dropped.len(),
@@ -431,9 +426,9 @@ impl Protocol {
     }
 }
 
-/// Whether a peer may report a deletion. Any member can delete a shared record, but only its owner
-/// a register, unless the owner is gone, or is this node and has forgotten what its earlier epochs
-/// removed.
+/// Whether a peer may report a deletion. Any member can delete a shared record, but only the owner
+/// can delete a register. The exceptions are an owner that is no longer live, and this node's
+/// earlier epochs, whose removals it has forgotten.
 fn may_report_bygone(
     members: &Members,
     peer: &NodeId,

@@ -24,8 +24,8 @@ const IN_FLIGHT_TIMEOUT: Duration = Duration::from_secs(5);
 const MISMATCH_TTL: Duration = Duration::from_secs(60);
 /// Above this number of mismatches, all are forgotten.
 const MISMATCHES_MAX: usize = 4_096;
-/// The bytes of an exchange up to which resent records wait for the peer's wants. The next
-/// comparison finds the rest.
+/// Resent records are buffered until the peer's wants arrive, unless the exchange has received more
+/// bytes than this. The next comparison finds the rest.
 const BUFFERED_BYTES_MAX: usize = 4 << 20;
 
 /// A source epoch with equal dots on both sides, and its two differing record hashes.
@@ -182,10 +182,10 @@ impl PushPull {
                 continue;
             }
 
-            let has_equal_digest = open
-                .types
-                .iter()
-                .any(|(listed, digest)| listed == name && *digest == store.digest(&state_type));
+            let mut peer_digests = open.types.iter();
+            let has_equal_digest = peer_digests.any(|(listed_name, digest)| {
+                listed_name == name && *digest == store.digest(&state_type)
+            });
             if has_equal_digest {
                 cx.io.counters.digests_unexplained += 1;
                 let divergent = (state_type.clone(), exchange.peer.clone());
@@ -254,6 +254,7 @@ impl Protocol {
             let Some(state_type) = self.store.replicated_type(&dots.state_type) else {
                 continue;
             };
+
             let source = &dots.source;
             let epoch = dots.epoch;
             let local_hash = self.store.permanent_hash(&state_type, source, epoch);
@@ -291,18 +292,15 @@ impl Protocol {
             return false;
         };
         let (state_type, source, epoch, _) = &mismatch;
+        let store = &self.store;
 
         // Registers depend only on their source's dots; any source may supersede a shared record.
-        if state_type.is_per_node()
-            && self
-                .store
-                .has_equal_vector(state_type, source, *epoch, vector)
-        {
+        if state_type.is_per_node() && store.has_equal_vector(state_type, source, *epoch, vector) {
             return true;
         }
 
         let peer_dots = vector.get(&(source.clone(), *epoch));
-        if peer_dots != Some(self.store.ranges(state_type, source, *epoch)) {
+        if peer_dots != Some(store.ranges(state_type, source, *epoch)) {
             return false;
         }
 
@@ -311,8 +309,8 @@ impl Protocol {
     }
 
     /// Adds the next records whose dots the peer knows but does not store, and returns whether
-    /// there were any. The peer's own registers among them were superseded, and old records
-    /// deleted, so those are purged here instead.
+    /// there were any. Two kinds are purged here instead: the peer's own registers, which it has
+    /// superseded, and old records, which it has deleted.
     pub(super) fn add_divergent(
         &mut self,
         peer: &NodeId,
@@ -374,16 +372,13 @@ impl Protocol {
         }
 
         // A record that is still in flight to this node may have replaced them.
-        if !delta.state_type.is_per_node()
-            && !self
-                .store
-                .knows_all(&delta.state_type, &delta.initial_vector)
-        {
+        let state_type = &delta.state_type;
+        if !state_type.is_per_node() && !self.store.knows_all(state_type, &delta.initial_vector) {
             return;
         }
 
         for ((source, epoch), dots) in superseded {
-            let entry_key = (delta.state_type.clone(), source, epoch);
+            let entry_key = (state_type.clone(), source, epoch);
             self.sync_state.purges.push_back((entry_key, dots));
 
             let purge_at = self.cx.now.time + PURGE_INTERVAL;
@@ -425,20 +420,19 @@ impl Protocol {
         self.verify_batch(peer, &mut batch, RecordPath::Resent);
 
         // Two records under one dot prove misbehaviour. Both are stored, so that replicas converge.
-        let has_doubled_dot = batch.records.iter().any(|record| {
-            self.store
-                .has_other_write_under_dot(&state_type, &batch, record)
-        });
-        if has_doubled_dot {
+        let store = &self.store;
+        let mut records = batch.records.iter();
+        let has_reused_dot =
+            records.any(|record| store.has_other_write_under_dot(&state_type, &batch, record));
+        if has_reused_dot {
             self.on_doubled_dot(peer, &batch);
         }
 
         let mut effects = Vec::new();
-        let healed = self
-            .store
-            .merge_known_dots(&batch, self.cx.now, &mut effects);
-        self.cx.io.counters.records_healed += healed;
-        self.sync_state.mark_changed(self.cx.now.time);
+        let now = self.cx.now;
+        let repaired_count = self.store.merge_known_dots(&batch, now, &mut effects);
+        self.cx.io.counters.records_healed += repaired_count;
+        self.sync_state.mark_changed(now.time);
         self.perform_effects(effects);
     }
 
@@ -464,11 +458,9 @@ impl Protocol {
     #[cfg(test)]
     pub(in crate::proto) fn expect_resent(&mut self, stream: StreamId, state_type: &StateType) {
         if let Some(exchange) = self.sync.exchanges.get_mut(&stream) {
-            exchange
-                .comparison
-                .requested_types
-                .insert(state_type.clone());
-            exchange.comparison.lagging_types.get_or_insert_default();
+            let comparison = &mut exchange.comparison;
+            comparison.requested_types.insert(state_type.clone());
+            comparison.lagging_types.get_or_insert_default();
         }
     }
 }
@@ -479,11 +471,10 @@ fn types_with_equal_vectors(
     wants: &Wants,
     peer_vectors: &BTreeMap<StateType, Vector>,
 ) -> BTreeSet<StateType> {
-    let requested_types = wants
+    wants
         .types
         .iter()
-        .filter_map(|name| store.replicated_type(name));
-    requested_types
+        .filter_map(|name| store.replicated_type(name))
         .filter(|state_type| {
             let peer_vector = peer_vectors.get(state_type);
             peer_vector.is_some_and(|vector| *vector == store.vector(state_type))
@@ -503,8 +494,9 @@ fn types_below_floor(
         .collect()
 }
 
-/// Adds the hashes of the shared records that expire. One that outlasts the tombstone of its
-/// deletion can return like any other record, and would otherwise differ unnoticed until its end.
+/// Adds the hashes of the shared records that expire. Such a record can outlast the tombstone of
+/// its deletion and reappear like any other. No digest includes it, so it would otherwise differ
+/// unnoticed until it expires.
 pub(super) fn add_lease_hashes(store: &Store, packet: &mut Packet, now: Now) {
     let mut types = Vec::new();
     for state_type in store.types().into_iter().take(limits::ALL_TYPES_MAX) {
@@ -527,9 +519,9 @@ pub(super) fn add_lease_hashes(store: &Store, packet: &mut Packet, now: Now) {
 /// The wall time before which a record that a peer knows and does not store counts as deleted
 /// there.
 ///
-/// Among honest nodes it always is, once its tombstone can have been collected. A malicious member
-/// can fake that, but can also forge the tombstone of an unsigned record. A signed one must not
-/// vanish without a signature.
+/// Among honest nodes, such a record has always been deleted if its tombstone may have been
+/// collected. A malicious member can fake that state, but it could equally forge the tombstone of
+/// an unsigned record. A signed record must not vanish without a signature.
 fn deletion_cutoff_ms(cx: &Context, store: &Store, state_type: &StateType) -> Option<u64> {
     let is_forgeable =
         !state_type.is_per_node() && !cx.config.requires_signatures(state_type.as_str());
@@ -560,6 +552,7 @@ mod tests {
             .broadcast(&state_type, "key", value, lease, now)
             .unwrap();
         cluster.converge(&[0, 1]);
+
         let store = &cluster.cores[0].store;
         let (batches, _) = store.delta(&state_type, &Vector::new(), FRAME_LEN, now);
 

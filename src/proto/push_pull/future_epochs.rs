@@ -1,7 +1,7 @@
 //! Removes epochs that this node began or accepted while its clock was over a day ahead. Peers
 //! refuse them, so their records would never spread.
 //!
-//! A clock that has been set right looks the same as one that has just gone wrong. So an epoch
+//! A clock that has been corrected looks the same as one that has just gone wrong. So an epoch
 //! counts as wrong only if the clock of the peer in an exchange refuses it too.
 
 use super::Exchange;
@@ -12,15 +12,15 @@ use crate::{NodeId, StateType};
 /// The wrong epochs that one exchange reveals.
 #[derive(Clone, Debug, Default)]
 pub(super) struct FutureEpochs {
-    /// The peer's wall clock at its opening; `None` if it is of an earlier release.
+    /// The peer's wall clock at its opening; `None` if it runs an earlier release.
     peer_wall_ms: Option<u64>,
     /// The local entries that the peer is missing, and that both clocks refuse.
     entries: Vec<EntryKey>,
 }
 
 impl FutureEpochs {
-    /// Records the wrong epochs that are missing from the peer's vector. The epochs that the peer
-    /// has stay, since all clocks may have gone back.
+    /// Records the wrong epochs that are missing from the peer's vector. Epochs that the peer also
+    /// stores are retained, since all clocks may have gone back.
     pub(super) fn track_missing(
         &mut self,
         store: &Store,
@@ -34,8 +34,8 @@ impl FutureEpochs {
             }
 
             if !peer_vector.contains_key(&(source.clone(), epoch)) {
-                self.entries
-                    .push((state_type.clone(), source.clone(), epoch));
+                let entry_key = (state_type.clone(), source.clone(), epoch);
+                self.entries.push(entry_key);
             }
         }
     }
@@ -56,13 +56,11 @@ impl Protocol {
         let Some(exchange) = self.sync.exchanges.get_mut(&stream) else {
             return;
         };
-        exchange.future_epochs.peer_wall_ms = Some(wall_ms);
+        let future_epochs = &mut exchange.future_epochs;
+        future_epochs.peer_wall_ms = Some(wall_ms);
 
         let own_epoch = self.cx.members.me().body.epoch;
-        if exchange
-            .future_epochs
-            .is_refused_by_both_clocks(own_epoch, self.cx.now)
-        {
+        if future_epochs.is_refused_by_both_clocks(own_epoch, self.cx.now) {
             self.correct_epoch();
         }
     }
@@ -85,6 +83,7 @@ impl Protocol {
                 |other_source: &NodeId, other_epoch| (other_source, other_epoch) == entry;
             self.restored.guesses.forget(state_type, is_entry);
             let dropped = self.store.drop_entries(state_type, is_entry);
+
             self.cx.io.counters.records_bygone += dropped.len() as u64;
             self.emit_deleted(dropped);
         }

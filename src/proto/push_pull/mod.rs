@@ -3,7 +3,8 @@
 //! (`Covers`).
 //!
 //! - This file: the running exchanges, and when they start.
-//! - `scheduling`: which peer gets the request for a delta, and which exchange yields.
+//! - `scheduling`: which peer gets the request for a delta, and which exchange is aborted for
+//!   another.
 //! - `receive`: the receiving half.
 //! - `send`: the sending half, and the end of an exchange.
 //! - `wants`: requesting a delta.
@@ -93,11 +94,12 @@ struct Exchange {
     refused_range_count: usize,
     refused_orders: RefusedOrders,
     deletions: Deletions,
-    /// The peer's memory of retired entries; `None` if it is of an earlier release, or new and not
-    /// synced.
+    /// The vector entries that the peer has retired; `None` if it runs an earlier release, or is
+    /// new and not synced.
     peer_memory: Option<PeerMemory>,
     future_epochs: FutureEpochs,
-    /// This side's opening announced that the node has a history, and listed its retired entries.
+    /// This side's opening listed its retired entries, which shows that the node is synced or has
+    /// restored a state file.
     announced_history: bool,
     comparison: Comparison,
     /// The peer has sent vector entries.
@@ -107,8 +109,8 @@ struct Exchange {
 }
 
 impl PushPull {
-    /// Opens a stream for an exchange with a peer, unless there is one already or this node is
-    /// busy.
+    /// Opens a stream for an exchange with a peer, unless there is one already or the limit of
+    /// outbound exchanges is reached.
     fn open(&mut self, cx: &mut Context, peer: &NodeId) -> Option<StreamId> {
         let outbound = self.exchanges.values().filter(|exchange| !exchange.inbound);
         let is_running = outbound.clone().any(|exchange| exchange.peer == *peer);
@@ -211,11 +213,8 @@ impl Exchange {
 
     /// Whether the peer sends no records, because it has an old state file and this node is new.
     fn is_withheld(&self) -> bool {
-        !self.announced_history
-            && self
-                .peer_memory
-                .as_ref()
-                .is_some_and(PeerMemory::is_unchecked)
+        let retirements = self.peer_memory.as_ref();
+        !self.announced_history && retirements.is_some_and(PeerMemory::is_unchecked)
     }
 
     fn add_refused(&mut self, entry_key: EntryKey, dots: &Ranges) {
@@ -233,6 +232,7 @@ impl Protocol {
         let interval = self.cx.config.push_pull_interval;
         let is_alone = self.cx.members.live_count() <= 1;
         self.check_synced(); // a peer that the initial sync waits for may have died
+
         let is_synced = self.sync_state.is_synced();
 
         let delay = if is_synced || is_alone {
@@ -256,6 +256,7 @@ impl Protocol {
             return;
         };
 
+        // An exchange would repeat the records that are in flight to only one of the two nodes.
         if is_synced && self.disseminator.in_transit.separates(&self.cx, &peer) {
             return;
         }
@@ -270,15 +271,11 @@ impl Protocol {
     /// Picks a random alive peer for the periodic exchange.
     fn choose_exchange_peer(&mut self, is_synced: bool) -> Option<NodeId> {
         // The initial sync needs distinct peers.
-        let excluded = if is_synced {
-            BTreeSet::new()
+        let (excluded, ring_range) = if is_synced {
+            (BTreeSet::new(), self.cx.pick_push_pull_range())
         } else {
-            self.bootstrap.peers_to_skip(self.cx.now)
-        };
-        let ring_range = if is_synced {
-            self.cx.pick_push_pull_range()
-        } else {
-            0..self.cx.members.ring().len()
+            let excluded = self.bootstrap.peers_to_skip(self.cx.now);
+            (excluded, 0..self.cx.members.ring().len())
         };
 
         let Context { members, io, .. } = &mut self.cx;
@@ -305,12 +302,14 @@ impl Protocol {
         }
     }
 
-    /// Starts an exchange on a new connection if this node is unsynced or wants one. On first
-    /// contact the smaller id does. Two synced clusters that meet would otherwise wait for digests,
-    /// which constant writes keep unsettled.
+    /// Starts an exchange on a new connection if this node is unsynced or has requested an early
+    /// one. On first contact, the node with the smaller id starts one. Two synced clusters that
+    /// meet would otherwise wait for digests, which constant writes keep unsettled.
     pub(super) fn sync_on_connection(&mut self, peer: &NodeId, is_new: bool) {
         let is_requested = !self.cx.is_meshed() && self.has_early_backoff(peer);
-        if !self.sync_state.is_synced() || is_requested || (is_new && self.me < *peer) {
+        let initiates_first_contact = is_new && self.me < *peer;
+
+        if !self.sync_state.is_synced() || is_requested || initiates_first_contact {
             self.begin_exchange(peer);
         }
     }
@@ -331,6 +330,7 @@ impl Protocol {
         let Some(member) = self.cx.members.get(peer) else {
             return;
         };
+
         let (not_before, stored_delay) = member.details().early_sync;
         if now.time < not_before || self.sync.partners().any(|partner| partner == peer) {
             return;
@@ -344,7 +344,7 @@ impl Protocol {
             stored_delay.clamp(EARLY_BACKOFF_MIN, interval.max(EARLY_BACKOFF_MIN))
         };
 
-        // The next delay is limited when it is used, by the interval of that time.
+        // The next delay is capped when it is used, by the push-pull interval at that time.
         let next_delay = backoff::doubled(delay, Duration::MAX);
         self.cx.members.update_local(peer, |member| {
             member.details_mut().early_sync = (now.time + delay, next_delay);

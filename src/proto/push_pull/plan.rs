@@ -26,7 +26,7 @@ pub(super) struct Plan {
     claims: VecDeque<NodeId>,
     forgets: Vec<Forget>,
     types: VecDeque<TypeDelta>,
-    /// Writers' chains already sent, other than with claims.
+    /// The writers' certificate chains that were already sent, except those in claims.
     chains: BTreeSet<(NodeId, u64)>,
 }
 
@@ -58,12 +58,13 @@ impl Plan {
 #[derive(Clone, Debug)]
 pub(super) struct TypeDelta {
     pub(super) state_type: StateType,
-    /// The peer's vector including the slices sent; `first` is its vector at the start.
+    /// The peer's vector, including the slices sent so far.
     peer_vector: Vector,
+    /// The peer's vector at the start of the exchange.
     pub(super) initial_vector: Vector,
     /// The last dot sent per source epoch.
     last_sent: BTreeMap<(NodeId, u64), u64>,
-    /// The large records, which `theirs` includes although they are still to be sent.
+    /// The large records, which `peer_vector` includes although they are still to be sent.
     postponed: Postponed,
     bygone: BygoneProgress,
     /// No record was left out because its signature was missing.
@@ -103,7 +104,7 @@ impl TypeDelta {
         }
     }
 
-    /// Adds a slice's records to the peer's vector, and those that it has postponed.
+    /// Adds a slice's records to the peer's vector, including the postponed ones.
     fn mark_sent<K, B>(&mut self, store: &Store, batches: &[RecordBatch<WireRecord<K, B>>]) {
         for batch in batches {
             if let Some((first, last)) = batch.records.first().zip(batch.records.last()) {
@@ -158,16 +159,16 @@ impl TypeDelta {
         }
     }
 
-    /// Appends the coverage to the last slice. The dates of spent entries precede each frame's
-    /// entries.
+    /// Appends the coverage to the last slice. In each frame, the dates of spent entries precede
+    /// the entries themselves.
     fn add_covers(&self, store: &Store, last_slice: Packet) -> Vec<Packet> {
         let mut vector = store.vector(&self.state_type);
         vector.retain(|entry, ranges| {
             let peer_dots = self.initial_vector.get(entry);
             peer_dots.is_none_or(|peer_dots| !ranges.minus(peer_dots).is_empty())
         });
-        let lists =
-            entries((self.state_type.clone(), vector)).map(|(key, dots)| (key, dots.to_wire()));
+        let entries = entries((self.state_type.clone(), vector));
+        let lists = entries.map(|(key, dots)| (key, dots.to_wire()));
 
         let mut packets = Vec::new();
         let mut packet = last_slice;
@@ -204,8 +205,8 @@ impl Protocol {
             plan.claims = claims_for(&self.cx, &rows);
             plan.forgets = forgets_for(&self.cx.members, &rows);
 
-            // Rows must precede claims, or the peer would take dead members for alive and old
-            // leaves for new.
+            // Rows must precede claims, or the peer would treat dead members as alive, and old
+            // departures as new.
             if exchange.requested_at.is_none() && plan.has_claim_of_departed(&self.cx.members) {
                 exchange.send_rows(&mut self.cx);
             }
@@ -275,6 +276,7 @@ impl Protocol {
         for forget in plan.forgets.drain(..) {
             packet.push(kind::FORGET, &forget);
         }
+
         while packet.len() < FRAME_LEN
             && let Some(id) = plan.claims.pop_front()
         {
@@ -302,6 +304,7 @@ impl Protocol {
                 return vec![packet];
             }
         };
+
         if !delta.is_complete {
             return vec![packet]; // the coverage would include the records that were left out
         }
@@ -342,10 +345,9 @@ impl Protocol {
     ) -> bool {
         let now = self.cx.now;
         let position = (&delta.peer_vector, &mut delta.postponed);
-        let (batches, has_more) =
-            self.store
-                .slice_borrowed(&delta.state_type, position, FRAME_LEN, now);
-        delta.mark_sent(&self.store, &batches);
+        let store = &self.store;
+        let (batches, has_more) = store.slice_borrowed(&delta.state_type, position, FRAME_LEN, now);
+        delta.mark_sent(store, &batches);
 
         let expected_len = if has_more { FRAME_LEN } else { 0 };
         for batch in &batches {
@@ -365,10 +367,9 @@ impl Protocol {
         sent_chains: &mut BTreeSet<(NodeId, u64)>,
         packet: &mut Packet,
     ) -> bool {
+        let store = &self.store;
         let own_chain = self.cx.members.me().signed_claim.chain_hash;
-        let unsigned_count = self
-            .store
-            .count_own_not_signed_by(&delta.state_type, own_chain);
+        let unsigned_count = store.count_own_not_signed_by(&delta.state_type, own_chain);
         let max_len = if unsigned_count > SIGNED_PER_INPUT_MAX {
             SIGNING_FRAME_LEN
         } else {
@@ -377,9 +378,8 @@ impl Protocol {
 
         let position = (&delta.peer_vector, &mut delta.postponed);
         let (mut batches, has_more) =
-            self.store
-                .slice(&delta.state_type, position, max_len, self.cx.now);
-        delta.mark_sent(&self.store, &batches);
+            store.slice(&delta.state_type, position, max_len, self.cx.now);
+        delta.mark_sent(store, &batches);
 
         if self.cx.version_with(peer) < 2 {
             for batch in &mut batches {
@@ -393,8 +393,8 @@ impl Protocol {
                 delta.is_complete = false;
             }
 
-            // The writer's current chain went with its claim. That of a revoked operator is
-            // refused.
+            // The writer's current chain was sent with its claim. Orders cannot rely on that, since
+            // the claim of a revoked operator is refused.
             let members = &self.cx.members;
             let claimed_chain = match members.get(&batch.source) {
                 Some(writer) if !self.cx.config.roles.guards(delta.state_type.as_str()) => {
@@ -402,6 +402,7 @@ impl Protocol {
                 }
                 _ => None,
             };
+
             let chains = &self.signatures.chains;
             chains.add_except(claimed_chain, members, batch, sent_chains, packet);
             packet.push(kind::RECORDS, batch);

@@ -17,10 +17,11 @@ use crate::wire::{
 };
 use crate::{NodeId, StateType};
 
-/// The wait for a peer's backlog of hand-offs. After an outage QUIC overrates the round trip, and
-/// paces the stream accordingly: on loopback 400 kB then take 0.75 s.
+/// The wait for a peer's backlog of hand-offs. After an outage QUIC overestimates the round trip,
+/// and paces the stream accordingly: on loopback 400 kB then take 0.75 s.
 const BACKLOG_DELAY: Duration = Duration::from_millis(1_500);
-/// The wait of a node that is not synced, for which a repeated batch matters less than time.
+/// The same wait on a node that is not synced, where joining quickly matters more than a repeated
+/// batch.
 const UNSYNCED_BACKLOG_DELAY: Duration = Duration::from_millis(100);
 
 impl Protocol {
@@ -118,11 +119,8 @@ impl Protocol {
         let exchange = self.sync.remove(&mut self.cx.io, stream);
         if exchange.is_some() && !self.sync_state.is_synced() {
             // The peer may be at its limit because many nodes started together.
-            let delay = self.cx.io.jitter(JOIN_RETRY_DELAY);
-            self.cx
-                .io
-                .timers
-                .set_at_latest(Timer::PushPull, now.time + delay);
+            let retry_at = now.time + self.cx.io.jitter(JOIN_RETRY_DELAY);
+            self.cx.io.timers.set_at_latest(Timer::PushPull, retry_at);
         }
     }
 
@@ -149,6 +147,7 @@ impl Protocol {
         if let Some(exchange) = self.sync.exchanges.get_mut(&stream) {
             exchange.bytes_received += frame.len();
             exchange.progress.on_frame_received(frame.len(), now.time);
+
             if !exchange.is_peer_unsynced && parts.iter().any(|(kind, _)| carries_state(*kind)) {
                 self.sync_state.mark_members_known(); // claims precede state
             }
@@ -189,8 +188,8 @@ impl Protocol {
                 }
                 kind::LISTS => {
                     let heads = codec::decode(&body)?;
-                    self.lists
-                        .on_heads(&mut self.cx, peer, &*self.crypto, &heads)?;
+                    let lists = &mut self.lists;
+                    lists.on_heads(&mut self.cx, peer, &*self.crypto, &heads)?;
                 }
                 kind::COLLECTED => self.restored.writes.on_collected(&codec::decode(&body)?),
                 kind::RETIRED => {
@@ -203,8 +202,8 @@ impl Protocol {
                 }
                 kind::LEASES => {
                     let leases = codec::decode(&body)?;
-                    self.sync
-                        .on_leases(&mut self.cx, &self.store, stream, &leases);
+                    let sync = &mut self.sync;
+                    sync.on_leases(&mut self.cx, &self.store, stream, &leases);
                 }
                 kind::WALL_CLOCK => {
                     let clock: WallClock = codec::decode(&body)?;
@@ -212,13 +211,13 @@ impl Protocol {
                 }
                 kind::SYNCED => {
                     let status = codec::decode(&body)?;
-                    self.sync
-                        .on_opener_synced(&mut self.cx.members, stream, status);
+                    let members = &mut self.cx.members;
+                    self.sync.on_opener_synced(members, stream, status);
                 }
                 kind::BACKLOG => {
                     let is_synced = self.sync_state.is_synced();
-                    self.sync
-                        .await_backlog(stream, is_synced, self.cx.io.last_input);
+                    let now = self.cx.io.last_input;
+                    self.sync.await_backlog(stream, is_synced, now);
                 }
                 kind::DONE => {
                     self.apply_deletions(peer, stream);
@@ -254,6 +253,7 @@ impl Protocol {
 
     fn on_open(&mut self, stream: StreamId, open: ExchangeOpen) -> Result<(), Malformed> {
         self.store.observe_version(open.clock, self.cx.now);
+
         let Some(exchange) = self.sync.exchanges.get_mut(&stream) else {
             return Ok(());
         };
@@ -274,8 +274,8 @@ impl Protocol {
         });
         exchange.peer_opening = Some(open);
 
-        self.sync_state
-            .purge_withdrawn(&mut self.cx, &self.store, &peer);
+        let sync_state = &mut self.sync_state;
+        sync_state.purge_withdrawn(&mut self.cx, &self.store, &peer);
 
         if inbound {
             self.send_open(stream);
@@ -328,10 +328,12 @@ impl Protocol {
             Some(row) => ClaimOrigin::Row(row.standing, Duration::from_millis(row.since_ms)),
             None => ClaimOrigin::Relayed,
         };
+
         let outcome = self.on_claim(peer, signed, origin);
 
-        // When a partition heals, this half must learn the claim too; a joiner learns only what all
-        // know. Dead members are skipped, since a claim alone would revive them.
+        // When a partition heals, the other nodes on this side must learn the claim too. A joining
+        // node announces nothing, since it learns only what all know. Dead members are skipped,
+        // since a claim alone would revive them.
         if outcome == ClaimOutcome::Changed && !is_absent && self.sync_state.is_synced() {
             let announcements = &mut self.swim.announcements;
             announcements.schedule(&mut self.cx, &body.node_id);
@@ -357,9 +359,9 @@ impl Protocol {
         };
 
         if let Some(exchange) = self.sync.exchanges.get_mut(&stream) {
-            exchange
-                .deletions
-                .on_records_received(&entry_key, &batch.records);
+            let deletions = &mut exchange.deletions;
+            deletions.on_records_received(&entry_key, &batch.records);
+
             if self.cx.config.roles.enforces(state_type.as_str()) {
                 if !refused.is_empty() {
                     let orders = decode_owned()?;
@@ -376,7 +378,7 @@ impl Protocol {
         {
             exchange.add_refused(entry_key, &refused.into_iter().collect());
             if exchange.refused_range_count > REFUSED_RANGES_MAX {
-                // The rest would be refused too. Accepted records stay.
+                // The rest would be refused too. The records accepted so far are retained.
                 self.sync.refuse(&mut self.cx.io, stream);
             }
         }
@@ -413,8 +415,8 @@ impl Protocol {
         }
 
         self.apply_covers(peer, stream, &covers);
-        self.store
-            .apply_spent_dates(&covers.vectors, &spent_dates, self.cx.now);
+        let store = &mut self.store;
+        store.apply_spent_dates(&covers.vectors, &spent_dates, self.cx.now);
         Ok(())
     }
 
@@ -468,8 +470,9 @@ impl Protocol {
 
         for (dots, &floor) in covers.vectors.iter().zip(&covers.floors) {
             let state_type = StateType::from(&dots.state_type);
+            let source = &dots.source;
             self.store
-                .raise_floor(&state_type, &dots.source, dots.epoch, floor);
+                .raise_floor(&state_type, source, dots.epoch, floor);
         }
 
         if !vectors.is_empty() {

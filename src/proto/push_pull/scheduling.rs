@@ -1,9 +1,10 @@
 //! Decides from which peer to request a delta, and which exchange must yield to another.
 //!
 //! A node requests from one peer at a time, so that missing records arrive only once. If they
-//! arrive slowly, either the peer or this node's own link is slow, and only a *trial* shows which:
-//! a second peer gets a request too. If that *rival* is much faster, it takes over. Otherwise it
-//! only divides the link, so it is stopped, and the next trial waits longer.
+//! arrive slowly, the bottleneck is either the peer or this node's own link, and only a trial shows
+//! which: a second peer, the candidate, gets a request too. If the candidate is much faster, it
+//! takes over. Otherwise it only competes for the bandwidth, so it is stopped, and the next trial
+//! waits longer.
 
 use std::time::Duration;
 
@@ -19,7 +20,7 @@ const DELIVERY_RATE_MIN: u64 = 256 * 1024;
 const FIRST_BYTES_TIMEOUT: Duration = Duration::from_secs(1);
 /// Bounds how long one peer is waited for. Also the longest delay between trials.
 const DELIVERY_TIMEOUT: Duration = Duration::from_secs(60);
-/// The interval for checking that rate.
+/// The interval for checking the delivery rate.
 const RATE_CHECK_INTERVAL: Duration = Duration::from_millis(250);
 /// The length of a trial: ten round trips of 300 ms, so that slow start has ended.
 const TRIAL_TIMEOUT: Duration = Duration::from_secs(3);
@@ -30,13 +31,14 @@ const TRIAL_BACKOFF_FACTOR: u32 = 4;
 const IDLE_TIMEOUT: Duration = Duration::from_secs(5);
 /// Fewer bytes may be a mere opening with its wants, and are not a transfer.
 const TRANSFER_LEN_MIN: usize = 4 * 1024;
-/// An inbound exchange this old yields to a new one, so that two peers cannot monopolise a node.
+/// An inbound exchange of this age is aborted for a new one, so that two peers cannot monopolise a
+/// node.
 const INBOUND_YIELD_TIMEOUT: Duration = Duration::from_secs(30);
-/// A slow transfer this old has no more precedence, or a peer could occupy a node by sending
+/// A slow transfer of this age loses its precedence, or a peer could occupy a node by sending
 /// useless bytes.
 const PRECEDENCE_TIMEOUT: Duration = Duration::from_secs(120);
 
-/// The movement of an exchange's bytes.
+/// The progress of an exchange's data transfer.
 #[derive(Clone, Debug, Default)]
 pub(super) struct Transfer {
     /// Bytes received in complete frames since this node sent its wants.
@@ -111,8 +113,8 @@ impl PushPull {
 
         if is_same_peer || self.is_fetch_in_progress(source, now) {
             // A silent peer causes no event that would run this again.
-            io.timers
-                .set_at_latest(Timer::RequestNextDelta, now + RATE_CHECK_INTERVAL);
+            let check_at = now + RATE_CHECK_INTERVAL;
+            io.timers.set_at_latest(Timer::RequestNextDelta, check_at);
             return None;
         }
 
@@ -139,7 +141,7 @@ impl PushPull {
             .filter(|earliest| earliest.rate(now) < DELIVERY_RATE_MIN)
     }
 
-    /// An exchange that is on trial against a slow one.
+    /// The exchange that is being tried as an alternative to a slow one.
     fn rival_of(&self, source: &Exchange) -> Option<&Exchange> {
         self.exchanges
             .values()
@@ -170,18 +172,19 @@ impl PushPull {
         let age = source.time_since_request(now);
 
         if candidate.is_delivering(now) && (is_faster || age >= PRECEDENCE_TIMEOUT) {
-            // An abort must not waste more of a frame than the rival has made up for.
+            // An abort discards the source's partial frame, so the candidate must have received
+            // more than that.
             if candidate.progress.received() > source.progress.partial_bytes {
                 self.refuse(io, source_stream);
             }
             return;
         }
 
-        // The rival has lost, even if it has delivered nothing: a full queue may have dropped its
-        // first packets.
+        // The candidate has lost, even if it has delivered nothing: a full queue may have dropped
+        // its first packets.
         if let Some(source) = self.exchanges.get_mut(&source_stream) {
-            source.progress.next_trial_at =
-                Some(now + DELIVERY_TIMEOUT.min(age * TRIAL_BACKOFF_FACTOR));
+            let backoff = DELIVERY_TIMEOUT.min(age * TRIAL_BACKOFF_FACTOR);
+            source.progress.next_trial_at = Some(now + backoff);
         }
         self.refuse(io, candidate_stream);
     }
@@ -214,8 +217,8 @@ impl PushPull {
     }
 
     /// Aborts the oldest inbound exchange that must yield, and returns whether there was one. One
-    /// transfer is exempt, since a frame may take minutes on a slow link; the other slot still goes
-    /// to a new peer.
+    /// transfer is exempt, since a frame may take minutes on a low-bandwidth link; the other slot
+    /// still goes to a new peer.
     pub(super) fn abort_oldest_inbound(&mut self, cx: &mut Context) -> bool {
         let now = cx.now.time;
         let inbound = self
@@ -267,8 +270,8 @@ impl Exchange {
             && self.is_delivering(now)
     }
 
-    /// Whether a long delta is arriving. No rate is required, since a divided link is to be
-    /// recognised too.
+    /// Whether a long delta is arriving. No minimum rate is required, since the exchange may be
+    /// sharing its link with another.
     fn is_delivering(&self, now: Time) -> bool {
         let is_long =
             self.progress.partial_bytes > 0 || self.progress.complete_bytes >= TRANSFER_LEN_MIN;

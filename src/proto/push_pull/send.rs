@@ -20,7 +20,7 @@ const FRAMES_IN_FLIGHT_MAX: usize = 4;
 /// This side's frames of an exchange.
 #[derive(Clone, Debug, Default)]
 pub(super) struct SendWindow {
-    /// Frames that wait for `in_flight`, the number in flight, to drop.
+    /// Frames that wait until fewer are in flight.
     queue: VecDeque<Bytes>,
     in_flight: usize,
     state: SendState,
@@ -211,6 +211,7 @@ impl Protocol {
         .push_to(&mut self.samples);
 
         self.drop_future_entries(&exchange);
+
         let needs_follow_up = self.sync.divergence.claim_follow_up(&exchange.peer, now);
         if needs_follow_up {
             self.begin_exchange(&exchange.peer);
@@ -244,7 +245,8 @@ impl Protocol {
         self.check_synced();
 
         if exchange.has_received_coverage {
-            // Otherwise slower peers and this node would return entries to each other indefinitely.
+            // Otherwise this node and peers that retire later would send retired entries back and
+            // forth indefinitely.
             self.retire_epochs();
         }
 
@@ -261,10 +263,8 @@ impl Protocol {
             } else {
                 JOIN_RETRY_DELAY
             };
-            self.cx
-                .io
-                .timers
-                .set_at_latest(Timer::PushPull, now.time + delay);
+            let retry_at = now.time + delay;
+            self.cx.io.timers.set_at_latest(Timer::PushPull, retry_at);
         }
     }
 
@@ -279,7 +279,7 @@ impl Protocol {
 fn opening_packet(store: &Store, members_hash: u64) -> Packet {
     let mut stored_types = store.types();
     if stored_types.len() > limits::TYPES_MAX {
-        // A release up to 0.1.3 reads only the first list.
+        // Releases up to 0.1.3 read only the first list.
         stored_types.cold_sort_by_key(|state_type| !state_type.is_built_in());
     }
 

@@ -19,10 +19,10 @@ const RANGES_PER_FRAME: usize = 16_384;
 pub(super) const RANGES_PER_ENTRY: usize = 16_384;
 /// The maximum number of ranges and hashes accepted per exchange, in all its entries.
 const RANGES_MAX: usize = 3 << 19;
-/// A quarter of the limit, less a margin for split entries: vectors use two, stored dots and their
-/// hashes one each.
+/// A quarter of `ENTRIES_MAX`, less a margin for split entries. Vectors use two quarters; stored
+/// dots and their hashes use one each.
 const ENTRIES_SENT_MAX: usize = ENTRIES_MAX / 4 - 64;
-/// A third of the limit each for vectors, stored dots and their hashes.
+/// A third of `RANGES_MAX` each for vectors, stored dots and their hashes.
 const RANGES_SENT_MAX: usize = RANGES_MAX / 3;
 
 /// The peer's wants so far.
@@ -108,6 +108,7 @@ impl Protocol {
                 let guessed_dots = self.restored.guesses.dots(state_type);
                 exchange.request_again(guessed_dots, state_type, &mut vector);
             }
+
             let orphans = self.guard.orphans.for_type(state_type);
             let orphan_dots = orphans.cloned().unwrap_or_default();
             exchange.request_again(orphan_dots, state_type, &mut vector);
@@ -236,7 +237,7 @@ impl Exchange {
         }
     }
 
-    /// Presents unverifiable records from this peer as known, under the peer's own hash, so that it
+    /// Reports unverifiable records from this peer as known, under the peer's own hash, so that it
     /// does not resend them in every exchange. Locally they stay unknown. Returns those hashes.
     fn present_refused_as_known(
         &mut self,
@@ -252,7 +253,9 @@ impl Exchange {
             }
 
             let (state_type, source, epoch) = entry_key;
-            let requested = vectors.iter_mut().find(|(listed, _)| listed == state_type);
+            let requested = vectors
+                .iter_mut()
+                .find(|(listed_type, _)| listed_type == state_type);
             let Some((_, vector)) = requested else {
                 continue;
             };
@@ -285,7 +288,7 @@ impl Exchange {
             let entry_count = stored.dots.len();
             let range_count: usize = stored.dots.values().map(Ranges::len).sum();
 
-            // If a list of registers were truncated, the peer would take the rest as withdrawn.
+            // If a list of registers were truncated, the peer would treat the rest as withdrawn.
             let entries_fit = total_entries + entry_count <= ENTRIES_SENT_MAX;
             let ranges_fit = total_ranges + range_count <= RANGES_SENT_MAX;
             if state_type.is_per_node() && !(entries_fit && ranges_fit) {

@@ -6,8 +6,8 @@ use std::time::Duration;
 use super::deferred_writes::OldWrites;
 use crate::proto::{Context, Store, Timer, store::PAGE};
 
-/// The interval between two pages. Any delay ends the input, and a longer one would let writes
-/// outrun the cleanup.
+/// The interval between two pages. Any delay moves the next page to another input, and a longer one
+/// would let writes outrun the cleanup.
 pub(in crate::proto) const PAGE_INTERVAL: Duration = Duration::from_micros(1);
 
 /// Leaves the records that are still due after a page to the next input.
@@ -24,8 +24,7 @@ pub(in crate::proto) fn collect_page(cx: &mut Context, store: &mut Store, writes
     writes.track_collected(store, &cx.members);
 
     if collected_count >= PAGE as usize {
-        cx.io
-            .timers
-            .set_at_latest(Timer::Purge, cx.now.time + PAGE_INTERVAL);
+        let next_page_at = cx.now.time + PAGE_INTERVAL;
+        cx.io.timers.set_at_latest(Timer::Purge, next_page_at);
     }
 }

@@ -2,9 +2,9 @@
 //! initial sync.
 //!
 //! A record that the application stored for longer than tombstones last may have been deleted
-//! meanwhile. If the cluster is missing its key and has forgotten deletions of its type, it counts
-//! as deleted. A cluster that restarted as a whole has forgotten none, and accepts everything
-//! again.
+//! meanwhile. If the cluster is missing its key and has collected tombstones of its type, the
+//! record counts as deleted. A cluster that restarted as a whole has collected none, and accepts
+//! everything again.
 //!
 //! A removal before the initial sync may refer to a record that has not arrived yet.
 
@@ -24,7 +24,7 @@ const BUCKETS: u16 = 4_096;
 const PAGE_LEN: usize = 4_096;
 /// The interval between two pages, in which other work runs.
 const PAGE_INTERVAL: Duration = Duration::from_millis(1);
-/// The number of deferred writes from which no further removal is deferred. A node without peers
+/// With this number of deferred writes, no further removal is deferred, since a node without peers
 /// may never be synced.
 const REMOVALS_MAX: usize = 65_536;
 /// 2025-01-01. A version below that time is the application's own count, not one of the version
@@ -51,11 +51,8 @@ impl OldWrites {
         states: &mut Vec<SyncableState>,
     ) -> usize {
         let cutoff_ms = store.tombstones_complete_since_ms(cx.now);
-        let old_records: Vec<_> = states
-            .extract_if(.., |record| {
-                may_have_been_deleted(record, cutoff_ms, cx.now)
-            })
-            .collect();
+        let is_old = |record: &mut SyncableState| may_have_been_deleted(record, cutoff_ms, cx.now);
+        let old_records: Vec<_> = states.extract_if(.., is_old).collect();
         if old_records.is_empty() {
             return 0;
         }
@@ -74,9 +71,8 @@ impl OldWrites {
             let slot = store.slot_of(state_type, &record.key, &record.source_node);
             if slot.is_none() && self.has_forgotten_deletions(&cx.members, state_type, cutoff_ms) {
                 cx.io.counters.records_bygone += 1;
-                cx.io
-                    .outputs
-                    .push_back(Output::Apply(record.to_deletion().into()));
+                let deletion = record.to_deletion();
+                cx.io.outputs.push_back(Output::Apply(deletion.into()));
             } else {
                 states.push(record);
             }
@@ -101,17 +97,17 @@ impl OldWrites {
 
     fn schedule_deferred(&self, cx: &mut Context, sync: &SyncState) {
         if sync.is_synced() && !self.deferred.is_empty() {
-            cx.io
-                .timers
-                .set_at_latest(Timer::Deferred, cx.now.time + PAGE_INTERVAL);
+            let next_page_at = cx.now.time + PAGE_INTERVAL;
+            cx.io.timers.set_at_latest(Timer::Deferred, next_page_at);
         }
     }
 }
 
-/// The types with forgotten deletions. This knowledge outlasts the version vector entries and the
-/// types themselves.
+/// Tracking of the types in which tombstones have been collected. This knowledge outlasts the
+/// version vector entries and the types themselves.
 impl OldWrites {
-    /// An epoch after `cutoff_ms` can only have lost the short-lived tombstones of expired records.
+    /// Whether tombstones of an epoch up to `cutoff_ms` have been collected. A later epoch can only
+    /// have lost the short-lived tombstones of expired records.
     fn has_forgotten_deletions(
         &self,
         members: &Members,
@@ -226,7 +222,7 @@ impl Protocol {
 
         for same_type in page.chunk_by(|a, b| a.state_type == b.state_type) {
             if self.check_many(same_type, self.cx.now).is_err() {
-                // The sync has used up the types.
+                // The initial sync has reached the limit on the number of types.
                 self.cx.io.counters.records_refused += same_type.len() as u64;
                 continue;
             }

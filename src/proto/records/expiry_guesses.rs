@@ -1,9 +1,10 @@
 //! Corrects the times to live that a restart has guessed.
 //!
 //! Only the wall clock shows how long a node was down, and it is often wrong just after a boot. So
-//! the restored records that expire are requested again from the first synced peer, whose remaining
-//! time counts. Until then they follow the wall clock when it is set. A record that seems to have
-//! expired is left out and its dot stays unknown, since a tombstone would spread as a fact.
+//! the restored records that expire are requested again from the first synced peer, and adopt its
+//! remaining times. Until then they are recomputed whenever the wall clock is set. A record that
+//! seems to have expired is left out and its dot stays unknown, since a tombstone would spread the
+//! guess to all nodes.
 
 use std::{collections::BTreeMap, time::Duration};
 
@@ -12,7 +13,7 @@ use crate::wire::{Proof, RecordBatch, WireRecord, codec};
 use crate::{NodeId, StateType, util::compact_sort::CollectMap as _};
 
 /// The maximum number of guesses per type; further records expire by the wall clock. Each may leave
-/// a gap in a vector entry, which can have 32,768.
+/// a gap in a vector entry, which can have at most 32,768 gaps.
 const PER_TYPE_MAX: usize = 32_000;
 /// After this timeout a synced node keeps the guesses that no peer has corrected. NTP has set the
 /// clock by then.

@@ -1,9 +1,9 @@
 //! Drops the per-node records of a node that an operator has forgotten. No other node can remove
 //! them.
 //!
-//! The order is a record, so nodes that are away get it too. While it lasts, and its node is no
-//! member, the vector entries are removed and refused. That deletes nothing at the writer: if it
-//! returns with its records, push-pull spreads them again.
+//! The order is a record, so absent nodes get it too. While the order lasts and its node is not a
+//! member, the node's vector entries are removed and refused. That deletes nothing at the writer:
+//! if it returns with its records, push-pull spreads them again.
 
 use crate::proto::{Members, Protocol, Store};
 use crate::wire::TypeName;
@@ -16,14 +16,14 @@ const PREFIX: &str = "records/";
 /// The names of the types to drop, each with the node's last epoch in it.
 type LastEpochs = Vec<(String, u64)>;
 
-/// Whether a node is no member, but has left records that will not go by themselves.
+/// Whether a node is not a member, but has left records that will not expire soon.
 pub(super) fn has_leftover_records(core: &Protocol, node: &NodeId) -> bool {
-    core.sync_state.is_synced()
-        && core.cx.members.get(node).is_none()
-        && !core
-            .store
-            .long_lived_registers(node, core.cx.now)
-            .is_empty()
+    if !core.sync_state.is_synced() || core.cx.members.get(node).is_some() {
+        return false;
+    }
+
+    let registers = core.store.long_lived_registers(node, core.cx.now);
+    !registers.is_empty()
 }
 
 /// Orders all nodes to drop the permanent records of a node, if it has any.

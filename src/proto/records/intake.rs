@@ -144,7 +144,7 @@ impl Members {
 }
 
 /// Reserves a vector entry for a member's current epoch, however many entries an attacker has
-/// invented.
+/// forged.
 pub(in crate::proto) fn reserve_entry(
     store: &mut Store,
     members: &Members,

@@ -1,21 +1,23 @@
 //! Connects the store, which knows no peers, to the rest of the protocol.
 //!
-//! - `writes`: local writes. `registers`: reads, reports of changes, and which records of dead
-//!   members stay visible.
-//! - `intake`: records from peers. `path`: the paths by which they arrive.
-//! - `retirement`: when ended epochs are forgotten. `cleanup`: the pace of expiry and of tombstone
-//!   collection.
+//! - `writes`: local writes.
+//! - `registers`: reads, reports of changes, and which records of dead members stay visible.
+//! - `intake`: records from peers.
+//! - `path`: the paths by which records arrive.
+//! - `retirement`: when ended epochs are forgotten.
+//! - `cleanup`: the pace of expiry and of tombstone collection.
 //! - `forgotten`: the per-node records of a node that an operator has forgotten.
-//! - `signing`: signing local records. `signing_queue`: records that wait for their signatures.
-//! - `signatures`: verifying the records of peers. `writer_chains`: the certificates that this
-//!   needs.
+//! - `signing`: signing local records.
+//! - `signing_queue`: records that wait for their signatures.
+//! - `signatures`: verifying the records of peers.
+//! - `writer_chains`: the certificates that verification needs.
 //! - `precheck`: the signatures that the host verifies in advance.
 //! - `renewal`: new signatures after a writer's certificate has changed.
 //! - `roles`: which signers may give orders.
 //! - `deferred_writes`: stored records that may have been deleted, and removals before the initial
 //!   sync.
-//! - `stale_state_file`: state files that are older than the cluster's memory. `expiry_guesses`:
-//!   times to live after a restart.
+//! - `stale_state_file`: state files with entries that the cluster has retired since.
+//! - `expiry_guesses`: times to live after a restart.
 
 pub(super) mod cleanup;
 pub(super) mod deferred_writes;

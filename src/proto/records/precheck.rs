@@ -122,9 +122,8 @@ impl SignedRecords {
         // A known record is left to the core, which charges its verification to the sender's rate
         // limit.
         let path = RecordPath::Direct;
-        let Ok(Some((proof, _))) =
-            proof_to_verify(store, &cx.members, state_type, batch, record, path)
-        else {
+        let to_verify = proof_to_verify(store, &cx.members, state_type, batch, record, path);
+        let Ok(Some((proof, _))) = to_verify else {
             return None;
         };
 
@@ -133,7 +132,8 @@ impl SignedRecords {
             return None;
         }
 
-        // A peer offers such orders in every exchange, and the core drops them unverified.
+        // A peer offers outdated and unauthorised orders in every exchange, and the core drops them
+        // unverified.
         if cx.config.roles.enforces(state_type.as_str()) {
             if store.precedence(state_type, batch, record, now) != Precedence::Wins {
                 return None;

@@ -18,7 +18,7 @@ pub(crate) struct Presence {
     /// The time of the latest status change or restart.
     pub(crate) since: Time,
     pub(crate) epoch: u64,
-    /// Times it came back after being declared dead.
+    /// How often the member came back after being declared dead.
     pub(crate) returns: u32,
     pub(crate) zone: Option<String>,
 }
@@ -113,8 +113,8 @@ impl Protocol {
         self.store.drop_page(state_type, first_slot)
     }
 
-    /// Reports records that were removed without a tombstone, each with its epoch, to their
-    /// provider and as dropped.
+    /// Reports records that were removed without a tombstone, each with its epoch. Their provider
+    /// gets a deletion, and the tables and readers get a removal.
     pub(in crate::proto) fn emit_deleted(
         &mut self,
         dropped: impl IntoIterator<Item = (SyncableState, u64)>,
@@ -159,8 +159,8 @@ impl Protocol {
         &self.store
     }
 
-    /// The type with this name and the other kind, if it has records and nobody has written this
-    /// one.
+    /// The type with this name and the other kind (shared or per-node), if that has records and the
+    /// given type was never written.
     pub(crate) fn other_kind(&self, state_type: &StateType) -> Option<StateType> {
         if self.store.has_type(state_type) {
             return None;
@@ -267,7 +267,7 @@ impl Protocol {
     }
 
     /// Whether readers see a record of a replicated type. They see an observation only while its
-    /// owner may be alive, and in the epoch that wrote it.
+    /// owner may be alive, and is still in the epoch that wrote it.
     fn is_visible(&self, state_type: &StateType, source: &NodeId, epoch: u64) -> bool {
         if !state_type.stops_counting_at_death() {
             return true;

@@ -55,8 +55,8 @@ struct Pull {
 }
 
 impl Protocol {
-    /// After a certificate change: resends local records, and has cached chains verified against
-    /// the new roots.
+    /// Resends the local records after a certificate change, and marks the cached chains to be
+    /// verified against the new roots.
     pub(in crate::proto) fn re_sign_records(&mut self) {
         if self.cx.config.signs_nothing() {
             return;
@@ -156,14 +156,13 @@ impl Renewal {
             if cx.members.is_live(writer) {
                 pending.pull_at = pending.pull_at.min(cx.now.time + PULL_DELAY_MAX);
             }
-            cx.io
-                .timers
-                .set_at_latest(Timer::PullRenewals, pending.pull_at);
+            let timers = &mut cx.io.timers;
+            timers.set_at_latest(Timer::PullRenewals, pending.pull_at);
         }
     }
 
-    /// Counts a replaced signature. After an answer the next pull follows immediately; while the
-    /// writer spreads, it waits.
+    /// Counts a replaced signature. If it came in answer to a pull, the next pull follows
+    /// immediately. If the writer is still spreading new signatures, the next pull waits.
     pub(super) fn on_signature_renewed(
         &mut self,
         cx: &mut Context,
@@ -188,9 +187,8 @@ impl Renewal {
             }
         }
 
-        cx.io
-            .timers
-            .set_at_latest(Timer::PullRenewals, pending.pull_at);
+        let timers = &mut cx.io.timers;
+        timers.set_at_latest(Timer::PullRenewals, pending.pull_at);
     }
 
     /// Returns the pulls that are due, and forgets the writers that have no old signature left.
@@ -229,6 +227,7 @@ impl PendingRenewal {
         let signer = (writer, member.signed_claim.chain_hash);
         let page = store.find_outdated(signer, cursor.as_ref(), PULL_MAX);
         self.cursor = page.next;
+
         if page.dots.is_empty() {
             self.pull_at = cx.now.time + PAGE_INTERVAL;
             // After the last page, the scan starts over.
@@ -244,11 +243,8 @@ impl PendingRenewal {
         self.delay = backoff::doubled(self.delay, delay_max);
 
         // The writer is not dialled: all replicas might do so concurrently.
-        let mut candidates = self
-            .last_responder
-            .take()
-            .into_iter()
-            .chain([writer.clone()]);
+        let last_responder = self.last_responder.take();
+        let mut candidates = last_responder.into_iter().chain([writer.clone()]);
         let peer =
             candidates.find(|peer| cx.members.is_live(peer) && cx.members.is_connected(peer));
 

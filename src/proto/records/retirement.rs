@@ -19,12 +19,12 @@ const STRAGGLER_TIMEOUT: Duration = Duration::from_secs(600);
 
 #[derive(Clone, Debug)]
 pub(in crate::proto) struct Retirement {
-    /// When the last node went away that stayed away for long; `None` until a peer has sent it or
-    /// this node is synced.
+    /// The wall time of the latest departure that became a long absence; `None` until a peer has
+    /// sent it or this node is synced.
     absence_ms: Option<u64>,
     /// When this node found that no peer knows the cluster's history.
     founded_at: Option<Time>,
-    /// The store's round at the last retirement.
+    /// The store's retirement round at the last retirement.
     round: u64,
     /// The last reading of the clocks that was trusted.
     last_trusted_clock: Now,
@@ -40,7 +40,7 @@ impl Retirement {
         }
     }
 
-    /// Accepts a reading of the clocks. Returns `false` for one retirement wait after the wall
+    /// Accepts a reading of the clocks. Returns `false` for one retirement delay after the wall
     /// clock has jumped ahead by over a day, which would make all entries due.
     pub(super) fn accept_clock(&mut self, store: &Store, now: Now) -> bool {
         let previous = self.last_trusted_clock;
@@ -57,7 +57,7 @@ impl Retirement {
     }
 
     /// Updates and returns the time of the last departure. It counts the members that are
-    /// forgotten, or have been away for a quarter of the retirement wait.
+    /// forgotten, or have been away for a quarter of the retirement delay.
     fn update_absence(&mut self, cx: &Context, store: &Store) -> u64 {
         let long_absence = store.retirement_delay() / 4;
         let last_departure = cx
@@ -74,9 +74,10 @@ impl Retirement {
         if self.absence_ms.is_none() {
             self.founded_at = Some(cx.now.time);
         }
-        let stored_ms = self
-            .absence_ms
-            .unwrap_or_else(|| store.cluster_time_ms(cx.now));
+        let stored_ms = match self.absence_ms {
+            Some(absence_ms) => absence_ms,
+            None => store.cluster_time_ms(cx.now),
+        };
 
         // A later date came from a wrong clock.
         let latest_possible_ms = departure_wall_ms(store, cx.now.time, cx.now);
@@ -126,6 +127,7 @@ impl Protocol {
         if !self.sync_state.is_synced() {
             return;
         }
+
         let is_clock_trusted = self.retirement.accept_clock(&self.store, now);
         if !is_clock_trusted {
             return;
@@ -156,7 +158,7 @@ impl Protocol {
     }
 
     /// Retires ahead of the next sweep if a round has begun, so that digests agree with those of
-    /// quicker peers.
+    /// peers that have retired already.
     pub(in crate::proto) fn retire_if_due(&mut self) {
         if self.retirement.round != self.store.retirement_round(self.cx.now) {
             self.retire_epochs();
@@ -169,6 +171,7 @@ impl Protocol {
         if !self.sync_state.is_synced() || self.swim.leave.has_started() {
             return;
         }
+
         let is_clock_trusted = self.retirement.accept_clock(&self.store, self.cx.now);
         if !is_clock_trusted || self.store.has_unsent() || self.oldest_to_sign().is_some() {
             return;

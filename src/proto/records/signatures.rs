@@ -238,7 +238,7 @@ impl Protocol {
         refused
     }
 
-    /// Counts a refused record, and reports its sender if that should have refused it too.
+    /// Counts a refused record, and reports its sender if the sender should have refused it too.
     fn report_refusal(
         &mut self,
         from: &NodeId,
@@ -266,9 +266,8 @@ impl Protocol {
             RecordError::UntrustedRoot if !is_order => {
                 let entry_key = batch.entry_key();
                 let now = self.cx.now.time;
-                let is_new = self
-                    .unknown_roots
-                    .track_record(from, entry_key, record.seq, now);
+                let unknown_roots = &mut self.unknown_roots;
+                let is_new = unknown_roots.track_record(from, entry_key, record.seq, now);
                 if is_new {
                     self.cx.io.counters.records_unknown += 1;
                     self.cx.io.outputs.push_back(Output::UnknownSigner {
@@ -277,7 +276,7 @@ impl Protocol {
                     });
                 }
             }
-            // Nodes in `report` still store the reports of runs with roles off.
+            // Nodes with `roles = "report"` still store unsigned records from runs with roles off.
             RecordError::Unsigned
                 if !is_order
                     && path != RecordPath::Spread
@@ -326,17 +325,18 @@ impl Protocol {
         if status == RecordStatus::Renewed {
             let writer = &batch.source;
             let dot = (writer, batch.epoch, record.seq);
-            self.store
-                .set_proof(state_type, &record.key, dot, &record.proof);
-            self.renewal
-                .on_signature_renewed(&mut self.cx, writer, from, path);
+            let store = &mut self.store;
+            store.set_proof(state_type, &record.key, dot, &record.proof);
+
+            let renewal = &mut self.renewal;
+            renewal.on_signature_renewed(&mut self.cx, writer, from, path);
         }
 
         Ok(())
     }
 
-    /// Verifies a record's signature. One that will not be stored is charged to the sender's rate
-    /// limit, because replays of it would verify every time.
+    /// Verifies a record's signature. A record that will not be stored is charged to the sender's
+    /// rate limit, because replays of it would verify every time.
     pub(super) fn verify_proof(
         &mut self,
         from: &NodeId,
@@ -366,10 +366,8 @@ impl Protocol {
         let chains = &mut self.signatures.chains;
         let chain = chains.verify(&*self.crypto, &self.store, &self.cx.members, &chain_key);
         let Some(chain) = chain else {
-            if self
-                .unknown_roots
-                .has_seen_chain(&batch.source, proof.chain_hash, now.time)
-            {
+            let unknown_roots = &self.unknown_roots;
+            if unknown_roots.has_seen_chain(&batch.source, proof.chain_hash, now.time) {
                 return Err(RecordError::UntrustedRoot);
             }
 
@@ -399,6 +397,7 @@ impl Protocol {
         let chain_key = (node_id.clone(), chain_hash(chain));
         let chains = &mut self.signatures.chains;
         let was_requested = chains.end_request(&chain_key);
+
         let is_expected = was_requested || in_exchange;
         if self.cx.config.signs_nothing() || chains.contains(&chain_key) || !is_expected {
             return;
@@ -408,6 +407,7 @@ impl Protocol {
             self.cx.io.counters.records_unproved += 1;
             return;
         }
+
         let has_token = self.swim.report_limit.take(from, self.cx.now.time);
         if !has_token {
             self.cx.io.counters.records_unproved += 1;

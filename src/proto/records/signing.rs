@@ -74,8 +74,8 @@ impl Protocol {
     }
 }
 
-/// Signs `max_records` records in the first `max_bytes` of the outbox if more than that need it,
-/// and returns whether it did.
+/// Signs `max_records` records if more than that need a signature in the first `max_bytes` of the
+/// outbox. Returns whether it did.
 pub(in crate::proto) fn sign_ahead(
     core: &mut Protocol,
     max_bytes: usize,
@@ -114,7 +114,7 @@ fn must_sign(cx: &Context, batch: &RecordBatch) -> bool {
         return false;
     }
 
-    // An order of an earlier run may be another member's invention. If it is adopted, that is
+    // An order of an earlier run may be another member's forgery. If it is adopted, that is
     // listed for review.
     batch.epoch == cx.members.me().body.epoch || !cx.config.roles.guards(name)
 }
@@ -139,8 +139,8 @@ pub(super) struct RecordKey<'a> {
     crypto: &'a dyn CoreCrypto,
     /// The hash of the chain in this node's claim.
     claimed_chain: u64,
-    /// The hash of the current chain, which is ahead of the claim's while that waits for its
-    /// signature.
+    /// The hash of the current chain, which is newer than the claim's while the new claim waits for
+    /// its signature.
     current_chain: u64,
 }
 

@@ -1,9 +1,9 @@
-//! Queues local records for a key that the core must not wait for, and spreads each once it is
-//! signed.
+//! Queues local records for a signing key that is too slow for the core to wait for, and spreads
+//! each record once it is signed.
 //!
-//! The queue has one entry per key. A write that is overwritten while it waits is never signed. One
-//! that is overwritten while it is being signed is still sent, or a key that changes faster than it
-//! is signed would never spread.
+//! The queue has one entry per record key. A write that is overwritten while it waits is never
+//! signed. A write that is overwritten while it is being signed is still sent, or a record that
+//! changes faster than it is signed would never spread.
 
 use std::{collections::BTreeMap, time::Duration};
 
@@ -60,7 +60,7 @@ impl Entry {
     /// A batch of this record alone, with its remaining time to live.
     fn to_batch(&self, source: &NodeId, now: Now) -> RecordBatch {
         let ttl_ms = match self.record.ttl_ms {
-            // Nodes of wire version 1 take a signed tombstone with a time for forged.
+            // Nodes of wire version 1 treat a signed tombstone with a time to live as forged.
             Some(ttl_ms) if !self.record.deleted => {
                 let elapsed = now.time.since(self.read_at);
                 let remaining = Duration::from_millis(ttl_ms).saturating_sub(elapsed);
@@ -117,7 +117,7 @@ impl SigningQueue {
         self.bytes
     }
 
-    /// Refuses a write of a signed type while too much waits for the key. Urgent ones are never
+    /// Refuses a write of a signed type while too much waits to be signed. Urgent ones are never
     /// refused.
     pub(super) fn check_backlog(
         &self,
@@ -275,7 +275,7 @@ impl SigningQueue {
 }
 
 impl Protocol {
-    /// The number of the latest record queued for the key, if records of this type go there.
+    /// The number of the latest record queued for signing, if records of this type are signed.
     pub(crate) fn last_to_sign(&self, state_type: &StateType) -> Option<u64> {
         if !self.cx.config.signs(state_type.as_str()) {
             return None;
@@ -324,12 +324,8 @@ impl Protocol {
         attach_proof(&mut self.cx.io, &mut self.store, &mut batch, 0, &proof);
 
         self.cx.io.counters.records_spread += 1;
-        self.on_new_dots(
-            &entry.state_type,
-            &batch.source,
-            entry.epoch,
-            RecordPath::Spread,
-        );
+        let state_type = &entry.state_type;
+        self.on_new_dots(state_type, &batch.source, entry.epoch, RecordPath::Spread);
         self.spread(Packet::with_part(kind::RECORDS, &batch), entry.urgent);
         self.end_leave_if_spread();
     }

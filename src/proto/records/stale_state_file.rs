@@ -1,12 +1,13 @@
-//! Keeps a state file that is older than the cluster's memory from bringing deleted records back.
+//! Keeps a stale state file from bringing back records whose deletions the cluster has forgotten.
 //!
 //! The cluster keeps vector entries for nodes that are absent. It cannot know of a backup, or of a
-//! file that a full disk has kept from being written. So the node that restores an old file checks
-//! it against each peer before it sends any record: if the peer has retired entries that were in
-//! use at the file's time, then the entries that it is missing are those.
+//! file that could not be updated because the disk was full. So the node that restores an old file
+//! checks it against each peer before it sends any record. If the peer has retired entries that
+//! were in use when the file was written, the restored entries that the peer is missing count as
+//! retired.
 //!
-//! A peer that is new itself cannot know. It gets no record until this node is synced, or it would
-//! pass them on.
+//! A peer that is itself new cannot know what was retired. It gets no records until this node is
+//! synced, or it would pass them on.
 
 use std::time::Duration;
 
@@ -22,14 +23,15 @@ pub(in crate::proto) struct OldFile {
     as_of_ms: Option<(u64, u64)>,
     /// The date of the state file that this run has restored, by the wall clock of its writer.
     written_ms: Option<u64>,
-    /// A peer whose state is recent has sent its memory.
+    /// A peer whose state is recent has sent its retired entries.
     has_met_recent_peer: bool,
 }
 
-/// A peer's [`Retired`], checked.
+/// A peer's [`Retired`] message, validated: the times of its retired entries, by type.
 #[derive(Clone, Debug)]
 pub(in crate::proto) struct PeerMemory {
     types: SmallMap<StateType, Ranges>,
+    /// The peer has restored an old state file, and is not synced yet.
     is_unchecked: bool,
 }
 
@@ -54,13 +56,13 @@ impl PeerMemory {
 }
 
 impl OldFile {
-    /// Records that records are restored from a file of that date.
+    /// Marks the state as restored from a file of that date.
     pub(in crate::proto) fn mark_restored(&mut self, written_ms: u64) {
         self.written_ms = Some(written_ms);
         self.as_of_ms.get_or_insert((written_ms, written_ms));
     }
 
-    /// Restores the memory of the run that wrote the state file.
+    /// Restores the retired entries of the run that wrote the state file.
     pub(in crate::proto) fn restore(&mut self, store: &mut Store, retired: &Retired, now: Now) {
         self.as_of_ms = Some(retired.as_of_ms);
         store.observe_cluster_time(retired.as_of_ms.1, now);
@@ -134,7 +136,8 @@ impl OldFile {
         }
     }
 
-    /// Whether this node knows the cluster's state of some time.
+    /// Whether this node has ever known the cluster's state: it is synced, or has restored a state
+    /// file.
     pub(in crate::proto) fn has_history(&self, sync: &SyncState) -> bool {
         sync.is_synced() || self.written_ms.is_some()
     }
@@ -149,8 +152,8 @@ impl OldFile {
         self.unchecked_since(store, sync, now).is_some()
     }
 
-    /// The date of the restored state, until the node is synced, and if entries can have been
-    /// retired since.
+    /// The date of the restored state; `None` once the node is synced, or if the state is too
+    /// recent for any entry to have been retired since.
     fn unchecked_since(&self, store: &Store, sync: &SyncState, now: Now) -> Option<(u64, u64)> {
         if sync.is_synced() {
             return None;
@@ -164,8 +167,8 @@ impl OldFile {
             first_ms = 0;
         }
 
-        // The cluster's clock may have been ahead of the wall clock, and only a peer knows by how
-        // much it is now.
+        // The cluster's clock may have been ahead of the wall clock, and only a peer knows the
+        // current offset.
         let cluster_age_ms = store.cluster_time_ms(now).saturating_sub(first_ms);
         let wall_age_ms = now.wall_ms.saturating_sub(written_ms);
         let age = Duration::from_millis(cluster_age_ms.max(wall_age_ms));
@@ -200,7 +203,11 @@ impl OldFile {
 /// The age of a state, if others may have forgotten deletions that it is missing.
 fn age_if_forgotten(store: &Store, as_of_ms: u64, now: Now) -> Option<Duration> {
     let age = Duration::from_millis(store.cluster_time_ms(now).saturating_sub(as_of_ms));
-    (age > store.retirement_delay()).then_some(age)
+    if age <= store.retirement_delay() {
+        return None;
+    }
+
+    Some(age)
 }
 
 impl Protocol {
@@ -242,8 +249,8 @@ impl Protocol {
         self.emit_deleted(dropped);
     }
 
-    /// Adopts a peer's memory after a complete exchange, for the types of which this node has all
-    /// that the peer has.
+    /// Adopts a peer's retired entries after a complete exchange, for the types in which this node
+    /// has caught up with the peer.
     pub(in crate::proto) fn adopt_memory(
         &mut self,
         retirements: &PeerMemory,

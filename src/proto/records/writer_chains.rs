@@ -92,7 +92,8 @@ impl WriterChains {
         });
     }
 
-    /// Has each chain verified again before its next use, because the roots may have changed.
+    /// Marks each chain to be verified again before its next use, because the roots may have
+    /// changed.
     pub(super) fn mark_all_unverified(&mut self) {
         for (_, is_verified) in self.chains.values_mut() {
             *is_verified = false;

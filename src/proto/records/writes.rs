@@ -44,6 +44,7 @@ impl Protocol {
         }
 
         self.on_local_write(state_type);
+
         self.perform_effects(effects);
         self.flush_soon();
         Ok(record)
@@ -75,13 +76,14 @@ impl Protocol {
         let written = store.put_at((state_type, key), versioned, options, now, &mut effects);
 
         self.on_local_write(state_type);
+
         self.perform_effects(effects);
         self.flush_soon();
         Ok(Some(written))
     }
 
-    /// A new version above one that `record` contains in its value, which may have come from a
-    /// wrong clock.
+    /// A new version above `version`, which comes from the value of `record` and may have been
+    /// produced by a wrong clock.
     pub(crate) fn version_above(
         &self,
         version: u64,
@@ -131,6 +133,7 @@ impl Protocol {
         }
 
         self.perform_effects(effects);
+
         self.flush_soon();
         accepted_count
     }
@@ -185,7 +188,7 @@ impl Protocol {
         removed
     }
 
-    /// Like `remove`, but also beats another node's earlier write that has not arrived.
+    /// Like `remove`, but also wins over another node's earlier write that has not arrived.
     pub(crate) fn erase(
         &mut self,
         state_type: &StateType,
@@ -199,7 +202,8 @@ impl Protocol {
             return Ok(());
         }
 
-        // The stored keys bound the backlog of their removals, so no flood needs to refuse one.
+        // The number of stored keys bounds the backlog of their removals, so those are never
+        // refused.
         let is_stored = self.store.last_dot(state_type, key).is_some();
         if !is_stored {
             self.store.check_backlog(SendLane::State)?;
@@ -210,6 +214,7 @@ impl Protocol {
         let mut effects = Vec::new();
         self.store.erase(state_type, key, now, &mut effects);
         self.on_local_write(state_type);
+
         self.perform_effects(effects);
         self.flush_soon();
         Ok(())

@@ -1,10 +1,11 @@
 //! Resolves *disputes*: orphans that peers store, and that an enforcing operator is missing and
 //! must refuse.
 //!
-//! The operator cannot distinguish an order that it missed from one that a thief signs with the
+//! The operator cannot distinguish an order that it missed from one that an attacker signs with the
 //! revoked key today. But honest members store only what they accepted before they knew of the
-//! revocation, so it counts the holders. Each push-pull is a vote, because a peer offers all that
-//! it stores and this node is missing. `tests/revocation_model.rs` shows that simpler rules fail.
+//! revocation, so the operator counts the members that store the order (its holders). Each
+//! push-pull is a vote, because a peer offers every order that it stores and this node is missing.
+//! `tests/revocation_model.rs` shows that simpler rules fail.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
@@ -47,7 +48,7 @@ pub(in crate::proto) struct RefusedOrders {
     /// Each batch has one record.
     orders: Vec<RecordBatch>,
     len: usize,
-    /// Readers would see a difference.
+    /// Readers would see a difference if these orders were accepted.
     is_visible: bool,
 }
 
@@ -73,7 +74,7 @@ impl RefusedOrders {
                 continue;
             }
 
-            // Only the log reads the records of authors.
+            // Records that name an order's author are read only for the log.
             let changes_key =
                 !record.deleted || store.is_live(&state_type, &record.key, &batch.source);
             self.is_visible |= changes_key && state_type.as_str() != BuiltIn::OrderAuthor.name();
@@ -106,7 +107,8 @@ struct Dispute {
     batch: RecordBatch,
     read_at: Time,
     opened_at: Time,
-    /// The revocation is its only defect. No number of members can make any other order count.
+    /// The revocation of its signer is the order's only defect. No vote can make any other order
+    /// count.
     is_genuine: bool,
 }
 
@@ -132,7 +134,7 @@ pub(super) enum DisputeVerdict {
 struct VoteCount {
     holders: usize,
     non_holders: usize,
-    /// Members whose not having the order proves nothing, such as those that have just restarted.
+    /// Members that are missing the order for an unrelated reason, such as a recent restart.
     abstainers: usize,
     silent: usize,
 }
@@ -194,7 +196,7 @@ impl Disputes {
         ballot.is_some_and(|ballot| ballot.requested_at >= since)
     }
 
-    /// Ends the disputes whose order no peer stores any more, or has been replaced here.
+    /// Ends the disputes whose order is no longer stored by any peer, or has been replaced here.
     pub(super) fn close_obsolete(&mut self, cx: &Context, store: &Store) {
         self.ballots.retain(|id, _| cx.members.is_live(id));
 
@@ -221,8 +223,8 @@ impl Disputes {
             .iter()
             .filter(|(hash, dispute)| {
                 let is_overdue = now.time.since(dispute.opened_at) >= VOTE_TIMEOUT;
-                let votes = self.count_votes(hash, dispute, voters);
-                votes.verdict(dispute.is_genuine, is_overdue) == Some(verdict)
+                let count = self.count_votes(hash, dispute, voters);
+                count.verdict(dispute.is_genuine, is_overdue) == Some(verdict)
             })
             .take(DECIDED_PER_REVIEW_MAX)
             .map(|(hash, _)| hash.clone())
@@ -238,18 +240,19 @@ impl Disputes {
     fn count_votes(&self, hash: &OrderHash, dispute: &Dispute, voters: &[NodeId]) -> VoteCount {
         let mut count = VoteCount::default();
         for voter in voters {
-            match self.ballots.get(voter) {
-                Some(ballot) if ballot.stored_orders.contains(hash) => count.holders += 1,
-                Some(ballot) if ballot.requested_at < dispute.opened_at || !ballot.is_complete => {
-                    count.silent += 1;
-                }
-                Some(ballot)
-                    if ballot.is_synced && !ballot.skipped_types.contains(&dispute.state_type) =>
-                {
-                    count.non_holders += 1;
-                }
-                Some(_) => count.abstainers += 1,
-                None => count.silent += 1,
+            let Some(ballot) = self.ballots.get(voter) else {
+                count.silent += 1;
+                continue;
+            };
+
+            if ballot.stored_orders.contains(hash) {
+                count.holders += 1;
+            } else if ballot.requested_at < dispute.opened_at || !ballot.is_complete {
+                count.silent += 1;
+            } else if ballot.is_synced && !ballot.skipped_types.contains(&dispute.state_type) {
+                count.non_holders += 1;
+            } else {
+                count.abstainers += 1;
             }
         }
 
@@ -340,7 +343,7 @@ impl Protocol {
         }
     }
 
-    /// Opens a dispute over a refused order, or gives an open one its first genuine copy. Returns
+    /// Opens a dispute over a refused order, or gives an open one its first authentic copy. Returns
     /// the order's hash, unless this node could not adopt it.
     fn open_dispute(
         &mut self,
@@ -527,7 +530,7 @@ mod tests {
             assert_ne!(
                 count.verdict(false, true),
                 Some(Adopt),
-                "no operator has signed it"
+                "an order that is not authentic must not be adopted"
             );
         }
     }

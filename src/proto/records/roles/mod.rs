@@ -2,9 +2,9 @@
 //! the rules, with their reasons.
 //!
 //! - This file: local writes, and the periodic review.
-//! - `rights`: the grants of each signer.
-//! - `orders`: which records of peers count.
-//! - `orphans`: stored orders that do not count, and their adoption.
+//! - `signer_rights`: the grants of each signer.
+//! - `orders`: which orders from peers are valid.
+//! - `orphans`: stored orders that are not valid, and their adoption.
 //! - `disputes`: the vote on orphans that only peers store.
 //! - `status`: each member's setting, and the report for the operator.
 
@@ -149,10 +149,9 @@ impl Protocol {
 
         self.guard.rights = RightsCache::default();
         self.guard.orphans.invalidate();
-        self.cx
-            .io
-            .timers
-            .set_at_latest(Timer::Review, self.cx.now.time);
+
+        let now = self.cx.now.time;
+        self.cx.io.timers.set_at_latest(Timer::Review, now);
     }
 
     /// Finds the orphans, and resolves those that this node may.
@@ -160,6 +159,7 @@ impl Protocol {
         if self.swim.leave.has_started() {
             return;
         }
+
         let next_review = self.cx.now.time + REVIEW_INTERVAL;
         self.cx.io.timers.set(Timer::Review, next_review);
 

@@ -1,5 +1,5 @@
-//! Decides whether a peer's record of a guarded type counts: by the record, its signer's chain and
-//! the revocation lists.
+//! Decides whether a peer's record of a guarded type is valid, by the record, its signer's chain
+//! and the revocation lists.
 
 use super::signer_rights;
 use crate::proto::records::path::RecordPath;
@@ -21,9 +21,8 @@ impl Protocol {
     ) -> Result<(), RecordError> {
         let dot = (&batch.source, batch.epoch, record.seq);
         let is_enforcing = self.cx.config.roles.is_enforcing();
-        let precedence = self
-            .store
-            .precedence(state_type, batch, record, self.cx.now);
+        let store = &self.store;
+        let precedence = store.precedence(state_type, batch, record, self.cx.now);
 
         // A node with roles off passes records on without their proofs.
         let restores_proof =
@@ -31,9 +30,7 @@ impl Protocol {
         let is_new = if is_enforcing || path == RecordPath::Resent {
             precedence == Precedence::Wins
         } else {
-            !self
-                .store
-                .knows_dot(state_type, &batch.source, batch.epoch, record.seq)
+            !store.knows_dot(state_type, &batch.source, batch.epoch, record.seq)
         };
         if !is_new && !restores_proof && path != RecordPath::Spread {
             return Err(RecordError::Redundant);
@@ -47,7 +44,7 @@ impl Protocol {
         let rights_check =
             signer_rights::validate(rights, state_type.as_str(), record.timestamp_ms);
         if is_enforcing && rights.is_some() {
-            // The rights come before the signature, since a peer offers its orphans in every
+            // The rights are checked before the signature, since a peer offers its orphans in every
             // exchange.
             rights_check?;
         }
@@ -60,8 +57,8 @@ impl Protocol {
             clamp_to_signed_expiry(record, &proof, self.cx.now)?;
         }
         if restores_proof {
-            self.store
-                .set_proof(state_type, &record.key, dot, &record.proof);
+            let store = &mut self.store;
+            store.set_proof(state_type, &record.key, dot, &record.proof);
             self.guard.orphans.invalidate();
         }
 

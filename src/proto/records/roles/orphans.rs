@@ -1,8 +1,8 @@
 //! Tracks *orphans*: stored orders that are not signed by a valid certificate with the grant.
 //!
-//! They are from before `enforce`, or their signer was revoked. They stay in effect where they are,
-//! so that no balancer changes. A node with the grant *adopts* them: it writes them again in its
-//! own name.
+//! They were written before `roles = "enforce"`, or their signer was revoked. They stay in effect
+//! where they are, so that no balancer changes. A node with the grant *adopts* them: it writes them
+//! again in its own name.
 
 use std::collections::{BTreeSet, VecDeque};
 use std::time::Duration;
@@ -65,7 +65,7 @@ impl Orphans {
         self.adopted.iter().cloned().collect()
     }
 
-    /// Has the next review search all types, after a change that no digest shows.
+    /// Makes the next review search all types, after a change that no digest shows.
     pub(super) fn invalidate(&mut self) {
         self.searched_digests.clear();
     }
@@ -264,10 +264,8 @@ impl Protocol {
 
         let knows_cluster_state = self.sync_state.is_synced() || disputes.has_synced_answer();
         let backlog = self.store.unsent_bytes() + self.signatures.queue.bytes();
-        if !knows_cluster_state
-            || backlog >= ADOPTED_BYTES_PER_REVIEW
-            || !self.sync_state.purges.is_empty()
-        {
+        let is_busy = backlog >= ADOPTED_BYTES_PER_REVIEW || !self.sync_state.purges.is_empty();
+        if !knows_cluster_state || is_busy {
             return;
         }
 
@@ -281,8 +279,8 @@ impl Protocol {
         let disputes = &mut self.guard.disputes;
         for (batch, holders) in disputes.take_decided(DisputeVerdict::Overrule, voters, now) {
             for holder in &holders {
-                self.cx
-                    .send(holder, overrule_packet(&self.store, &batch, now));
+                let packet = overrule_packet(&self.store, &batch, now);
+                self.cx.send(holder, packet);
             }
         }
     }
@@ -307,12 +305,12 @@ impl Protocol {
                 continue;
             }
 
-            self.store
-                .write_again(&state_type, record, now, &mut effects);
+            let store = &mut self.store;
+            store.write_again(&state_type, record, now, &mut effects);
             adopted_count += 1;
             self.cx.io.counters.orders_adopted += 1;
 
-            // Thousands of old deletions and records of authors would push the active orders off
+            // Thousands of old deletions and author records would push the active orders off
             // the list.
             let is_old = record.deleted
                 && record.timestamp_ms < self.store.tombstones_complete_since_ms(now);
@@ -329,8 +327,8 @@ impl Protocol {
         adopted_count
     }
 
-    /// Drops orphans that most members are missing, at the request of a peer with the grant. An
-    /// order that counts is never dropped.
+    /// Drops orphans that most members are missing, at the request of a peer with the grant. A
+    /// valid order is never dropped.
     pub(in crate::proto) fn on_overrule(&mut self, from: &NodeId, overruled: &Dots) {
         let Some((state_type, dots)) = self.store.replicated_dots(overruled) else {
             return;
@@ -344,9 +342,8 @@ impl Protocol {
         };
         let cache = &self.guard.rights;
         let rights = cache.for_member(&*self.crypto, &self.cx.members, peer);
-        if signer_rights::validate(rights.as_ref(), state_type.as_str(), self.cx.now.wall_ms)
-            .is_err()
-        {
+        let now_ms = self.cx.now.wall_ms;
+        if signer_rights::validate(rights.as_ref(), state_type.as_str(), now_ms).is_err() {
             self.cx.io.counters.bygone_refused += 1;
             return;
         }

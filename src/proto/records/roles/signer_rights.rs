@@ -15,7 +15,7 @@ const CACHED_MAX: usize = 1 << 17;
 /// blocks the core for about 10 ms.
 const MEMBERS_PER_REVIEW: usize = 64;
 
-/// Decides whether an order of that type and date counts. Reads no clock, so that all replicas
+/// Decides whether an order of that type and date is valid. Reads no clock, so that all replicas
 /// decide alike.
 pub(super) fn validate(
     rights: Option<&SignerRights>,

@@ -1,5 +1,4 @@
-//! Publishes this node's setting of roles, and reports all members' settings and
-//! grants.
+//! Publishes this node's `roles` setting, and reports all members' settings and grants.
 
 use std::{collections::BTreeSet, time::Duration};
 
@@ -45,10 +44,8 @@ impl OrderGuard {
         cx: &Context,
     ) -> Option<(StateType, &'static str, Value, Options)> {
         let orphans = self.orphans.count();
-        let ttl = cx
-            .config
-            .dead_node_reclaim
-            .clamp(SETTING_TTL_MIN, SETTING_TTL_MAX);
+        let reclaim_delay = cx.config.dead_node_reclaim;
+        let ttl = reclaim_delay.clamp(SETTING_TTL_MIN, SETTING_TTL_MAX);
         if let Some((published_orphans, published_at)) = self.setting.0
             && published_orphans == orphans
             && cx.now.time.since(published_at) < ttl / 3
@@ -79,7 +76,8 @@ fn setting_of(store: &Store, member: &Member) -> Option<Setting> {
 }
 
 impl Protocol {
-    /// Searches for orphans first, so that an order of the last second is not overlooked.
+    /// Builds the report for the operator. It searches for orphans first, so that an order written
+    /// since the last review is not overlooked.
     pub(crate) fn collect_roles_status(&mut self, now: Now) -> RolesStatus {
         self.enter(now);
         self.find_orphans();
