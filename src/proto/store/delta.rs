@@ -536,7 +536,7 @@ impl Store {
         state_type: &StateType,
         (peer_vector, peer_stored, peer_entry): (&Vector, &StoredDots, (&NodeId, u64)),
         deleted_if_before_ms: Option<u64>,
-        first: u32,
+        first_slot: u32,
         bytes_max: usize,
         now: Now,
     ) -> MissingRecords {
@@ -547,8 +547,8 @@ impl Store {
             return page;
         };
 
-        for (slot, record) in table.records_from(first) {
-            if slot - first >= PAGE || bytes >= bytes_max {
+        for (slot, record) in table.records_from(first_slot) {
+            if slot - first_slot >= PAGE || bytes >= bytes_max {
                 page.next = Some(slot);
                 break;
             }

@@ -20,8 +20,8 @@ struct Block {
 
 impl Block {
     /// The dots in `lo..=hi` with their slots, given the block's first dot.
-    fn range(&self, first: u64, lo: u64, hi: u64) -> impl Iterator<Item = (u64, u32)> {
-        let seq = move |dot: &Dot| first + u64::from(dot.0);
+    fn range(&self, first_seq: u64, lo: u64, hi: u64) -> impl Iterator<Item = (u64, u32)> {
+        let seq = move |dot: &Dot| first_seq + u64::from(dot.0);
         let start = self.dots.partition_point(|dot| seq(dot) < lo);
         let end = self.dots.partition_point(|dot| seq(dot) <= hi);
 
@@ -66,12 +66,12 @@ impl DotIndex {
             _ => self.block_to_fill(block_of(seq)),
         };
 
-        let entry = Dot::new(seq, slot);
-        if block.dots.last().is_none_or(|last| last.0 < entry.0) {
-            block.dots.push(entry);
+        let new_dot = Dot::new(seq, slot);
+        if block.dots.last().is_none_or(|last| last.0 < new_dot.0) {
+            block.dots.push(new_dot);
         } else {
-            let index = block.dots.partition_point(|dot| *dot < entry);
-            block.dots.insert(index, entry);
+            let index = block.dots.partition_point(|dot| *dot < new_dot);
+            block.dots.insert(index, new_dot);
         }
 
         block.hash = block.hash.wrapping_add(hash);
@@ -80,8 +80,8 @@ impl DotIndex {
 
     fn block_to_fill(&mut self, number: u64) -> &mut Block {
         let mut capacity = 0;
-        let outgrown = self.newest.take_if(|(newest, _)| *newest < number);
-        if let Some((previous_number, block)) = outgrown {
+        let previous = self.newest.take_if(|(newest, _)| *newest < number);
+        if let Some((previous_number, block)) = previous {
             // After a full block another is likely, and growing it would take six reallocations.
             if previous_number + 1 == number && block.dots.len() as u64 == DOTS_PER_BLOCK {
                 capacity = block.dots.len();

@@ -180,7 +180,7 @@ impl Store {
     /// Removes the tombstones of guarded types that are old enough and not among the latest.
     /// Versions decide, so that all nodes remove the same tombstones.
     pub(crate) fn collect_guarded(&mut self, now: Now) {
-        let due_version = lamport::min_version(self.tombstones_complete_since_ms(now));
+        let max_collectable_version = lamport::min_version(self.tombstones_complete_since_ms(now));
 
         for (state_type, table) in &mut self.tables {
             if !self.roles.guards(state_type.as_str()) {
@@ -195,7 +195,7 @@ impl Store {
             };
 
             let tombstones = tombstones_by_version(table);
-            let last_version = tombstones[last_surplus].0.min(due_version);
+            let last_version = tombstones[last_surplus].0.min(max_collectable_version);
             self.collected.insert(state_type.clone(), last_version);
 
             for (version, slot) in tombstones {

@@ -52,8 +52,8 @@ impl Index {
         let mut combined = 0;
         for &hash in hashes {
             let shard = &self.0[shard_index(hash)];
-            let first = hash as usize;
-            combined ^= shard.hash_at(first) ^ shard.hash_at(first + TYPICAL_PROBE_LEN);
+            let preferred = hash as usize;
+            combined ^= shard.hash_at(preferred) ^ shard.hash_at(preferred + TYPICAL_PROBE_LEN);
         }
 
         std::hint::black_box(combined);

@@ -59,16 +59,18 @@ impl MapJournal {
             });
         }
 
-        let last = self.0.back_mut().expect("a batch was continued or added");
+        let batch = self.0.back_mut().expect("a batch was continued or added");
         if let Some((_, Lifetime::Expires(expiry))) = live {
-            last.expiries.resize(last.records.len(), None);
-            last.expiries.push(Some(expiry));
+            batch.expiries.resize(batch.records.len(), None);
+            batch.expiries.push(Some(expiry));
         }
 
         let is_deleted = live.is_none();
         let value = live.map(|(value, _)| value).unwrap_or_default();
         let timestamp = UNIX_EPOCH; // a map exposes no timestamps
-        last.records.add(key, value, version, timestamp, is_deleted);
+        batch
+            .records
+            .add(key, value, version, timestamp, is_deleted);
     }
 }
 
@@ -106,7 +108,7 @@ impl Store {
     pub(crate) fn packed_page(
         &self,
         state_type: &StateType,
-        first: u32,
+        first_slot: u32,
     ) -> (VecDeque<MapBatch>, Option<u32>) {
         let mut page = MapJournal::default();
         let Some(table) = self.tables.get(state_type) else {
@@ -114,8 +116,8 @@ impl Store {
         };
 
         let mut bytes = 0;
-        for (slot, stored) in table.records_from(first) {
-            if slot - first >= PAGE || bytes >= BATCH_BYTES_MAX {
+        for (slot, stored) in table.records_from(first_slot) {
+            if slot - first_slot >= PAGE || bytes >= BATCH_BYTES_MAX {
                 return (page.0, Some(slot));
             }
             if stored.is_deleted() {

@@ -125,7 +125,7 @@ impl Store {
         effects: &mut Vec<Effect>,
     ) -> bool {
         let timestamp_ms = wall_ms(state.timestamp);
-        let chosen = (state.version, timestamp_ms);
+        let chosen_version_and_time = (state.version, timestamp_ms);
         state.version = self.version_for_chosen(&state, now);
 
         let (lifetime, value) = if state.deleted {
@@ -143,7 +143,8 @@ impl Store {
             return false;
         }
 
-        self.clock.observe_chosen(chosen, now.wall_ms);
+        self.clock
+            .observe_chosen(chosen_version_and_time, now.wall_ms);
         self.write(&state.state_type, &state.key, record, false, effects);
         true
     }
@@ -507,8 +508,10 @@ fn copy_records(table: &RecordTable, source: &NodeId, epoch: u64) -> Vec<(String
 /// Drops the records and the vector entry of a source epoch.
 fn drop_entry_by_pages(table: &mut RecordTable, entry: (&NodeId, u64)) {
     let mut next_page = Some(0);
-    while let Some(first) = next_page {
-        next_page = table.drop_page(first, super::PAGE, |source, epoch| (source, epoch) != entry);
+    while let Some(first_slot) = next_page {
+        next_page = table.drop_page(first_slot, super::PAGE, |source, epoch| {
+            (source, epoch) != entry
+        });
     }
 }
 

@@ -72,10 +72,10 @@ impl Store {
             self.restore_own_dots(&state_type);
         }
 
-        let known = self.ranges(&state_type, &batch.source, batch.epoch);
+        let known_dots = self.ranges(&state_type, &batch.source, batch.epoch);
         let mut new_records = Vec::with_capacity(batch.records.len());
         for record in &batch.records {
-            if known.contains(record.seq) {
+            if known_dots.contains(record.seq) {
                 outcome.known += 1;
             } else if is_own {
                 // Accepted like any other record once this node has raised its epoch.

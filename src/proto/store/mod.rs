@@ -413,15 +413,15 @@ impl Store {
     pub(crate) fn page(
         &self,
         state_type: &StateType,
-        first: u32,
+        first_slot: u32,
     ) -> (Vec<(SyncableState, u64)>, Option<u32>) {
         let Some(table) = self.tables.get(state_type) else {
             return (Vec::new(), None);
         };
 
         let mut page = Vec::new();
-        for (slot, stored) in table.records_from(first) {
-            if slot - first >= PAGE {
+        for (slot, stored) in table.records_from(first_slot) {
+            if slot - first_slot >= PAGE {
                 return (page, Some(slot));
             }
             if !stored.is_deleted() {
@@ -541,7 +541,7 @@ impl Store {
 
     /// Drops a page of records, except this epoch's own, and returns the start of the next. The
     /// last page also drops their vector entries.
-    pub(crate) fn drop_page(&mut self, state_type: &StateType, first: u32) -> Option<u32> {
+    pub(crate) fn drop_page(&mut self, state_type: &StateType, first_slot: u32) -> Option<u32> {
         let local_id = self.config.local_id.clone();
         let epoch = self.config.epoch;
 
@@ -549,7 +549,7 @@ impl Store {
             |source: &NodeId, entry_epoch: u64| *source == local_id && entry_epoch == epoch;
 
         let table = self.tables.get_mut(state_type)?;
-        table.drop_page(first, PAGE, is_own)
+        table.drop_page(first_slot, PAGE, is_own)
     }
 
     /// Panics if an index or hash disagrees with the records.

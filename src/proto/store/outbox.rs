@@ -132,9 +132,9 @@ impl Outbox {
         }
 
         // Entries are numbered from 1, so no queued write has this key.
-        let unused = (lane, 0);
-        let order_key = queue.order_keys.entry(slot).or_insert(unused);
-        let previous = if *order_key == unused {
+        let placeholder_key = (lane, 0);
+        let order_key = queue.order_keys.entry(slot).or_insert(placeholder_key);
+        let previous = if *order_key == placeholder_key {
             None
         } else {
             queue.order.remove(order_key)

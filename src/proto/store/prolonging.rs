@@ -38,8 +38,8 @@ impl Store {
             return None;
         }
 
-        let seconds = (now.wall_ms / 1_000).saturating_sub(stored.timestamp_ms() / 1_000);
-        let step = seconds.min(ttl.as_secs()).max(1); // the timestamp may be wrong
+        let elapsed_secs = (now.wall_ms / 1_000).saturating_sub(stored.timestamp_ms() / 1_000);
+        let step = elapsed_secs.min(ttl.as_secs()).max(1); // the timestamp may be wrong
         let version = stored.version().saturating_add(step);
 
         Some((version, Value::from_checked(stored.value_bytes())))

@@ -248,15 +248,15 @@ impl Store {
     pub(crate) fn resend_page(
         &mut self,
         state_type: &StateType,
-        first: u32,
+        first_slot: u32,
         chain_hash: u64,
     ) -> Option<u32> {
         let table = self.tables.get(state_type)?;
         let proof_size = self.proof_size(state_type);
         let is_guarded = self.roles.guards(state_type.as_str());
 
-        for (slot, stored) in table.records_from(first) {
-            if slot - first >= PAGE {
+        for (slot, stored) in table.records_from(first_slot) {
+            if slot - first_slot >= PAGE {
                 return Some(slot);
             }
             if !self.is_own_record(stored) {

@@ -120,12 +120,12 @@ impl Ranges {
     pub(crate) fn union(&mut self, other: &Self) {
         // Inserting one by one would shift the tail each time.
         if other.len() > INSERT_SINGLY_MAX {
-            let mut all = [&self.0[..], &other.0].concat();
+            let mut merged = [&self.0[..], &other.0].concat();
             #[expect(clippy::stable_sort_primitive, reason = "it merges two runs in one go")]
-            all.sort();
+            merged.sort();
 
             self.0.clear();
-            for (lo, hi) in all {
+            for (lo, hi) in merged {
                 match self.0.last_mut() {
                     Some((_, last)) if lo <= last.saturating_add(1) => *last = hi.max(*last),
                     _ => self.0.push((lo, hi)),

@@ -318,15 +318,15 @@ fn spent_entries_to_retire(
     absence_ms: u64,
     round: Round,
 ) -> Vec<(NodeId, u64)> {
-    let mut spent: Vec<_> = table
+    let mut spent_entries: Vec<_> = table
         .summaries()
         .filter_map(|entry| Some((entry.spent_ms?, entry.epoch, entry.source)))
         .collect();
-    spent.sort_unstable_by_key(|entry| Reverse(*entry));
+    spent_entries.sort_unstable_by_key(|entry| Reverse(*entry));
 
     let mut count_for_absent = 0;
     let mut other_count = 0;
-    spent.retain(|(spent_ms, epoch, _)| {
+    spent_entries.retain(|(spent_ms, epoch, _)| {
         if *epoch <= absence_ms {
             count_for_absent += 1;
             let has_waited = round.is_past(DELAYS_FOR_ABSENT, *spent_ms);
@@ -338,7 +338,7 @@ fn spent_entries_to_retire(
         }
     });
 
-    spent
+    spent_entries
         .into_iter()
         .map(|(_, epoch, source)| (source.clone(), epoch))
         .collect()

@@ -487,16 +487,16 @@ impl Slots {
             return PayloadLocation::LARGE;
         }
 
-        let (block, filling) = self.block_with_capacity(size);
-        let offset = filling.bytes.len();
+        let (block_number, current_block) = self.block_with_capacity(size);
+        let offset = current_block.bytes.len();
         for part in parts {
-            filling.bytes.extend_from_slice(part);
+            current_block.bytes.extend_from_slice(part);
         }
-        filling.slot_runs.push(number);
+        current_block.slot_runs.push(number);
 
         let invariant = "a block is no longer than that";
         PayloadLocation {
-            block,
+            block: block_number,
             offset: u16::try_from(offset).expect(invariant),
             len: u16::try_from(size).expect(invariant),
         }

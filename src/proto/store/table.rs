@@ -295,13 +295,13 @@ impl RecordTable {
     /// last page also clears their vector entries.
     pub(super) fn drop_page(
         &mut self,
-        first: u32,
+        first_slot: u32,
         page_len: u32,
         should_keep: impl Fn(&NodeId, u64) -> bool,
     ) -> Option<u32> {
-        let end = first.saturating_add(page_len);
+        let end = first_slot.saturating_add(page_len);
         let page: Vec<_> = self
-            .records_from(first)
+            .records_from(first_slot)
             .take_while(|(slot, _)| *slot < end)
             .collect();
         let rejected_slots: Vec<_> = page
@@ -423,7 +423,7 @@ impl RecordTable {
             .records_in_range(source, epoch, lo, hi)
             .take(max_records)
             .collect();
-        let next = match page.last() {
+        let resume_seq = match page.last() {
             Some(last) if page.len() == max_records && last.seq() < hi => Some(last.seq() + 1),
             _ => None,
         };
@@ -434,7 +434,7 @@ impl RecordTable {
             .map(|stored| stored.key().to_owned())
             .collect();
 
-        let mut live = Vec::new();
+        let mut live_records = Vec::new();
         for key in keys {
             let Some(slot) = self.find(&key, source) else {
                 continue;
@@ -444,11 +444,11 @@ impl RecordTable {
             };
 
             if !record.is_deleted() {
-                live.push((key, record));
+                live_records.push((key, record));
             }
         }
 
-        (live, next)
+        (live_records, resume_seq)
     }
 
     #[inline]
@@ -536,9 +536,12 @@ impl RecordTable {
     }
 
     /// The records from slot `first` on, with their slots.
-    pub(super) fn records_from(&self, first: u32) -> impl Iterator<Item = (u32, RecordRef<'_>)> {
+    pub(super) fn records_from(
+        &self,
+        first_slot: u32,
+    ) -> impl Iterator<Item = (u32, RecordRef<'_>)> {
         self.slots
-            .iter_from(first)
+            .iter_from(first_slot)
             .map(|(slot, stored)| (slot, self.with_entry(stored)))
     }
 

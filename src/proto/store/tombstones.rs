@@ -136,7 +136,7 @@ impl Store {
     /// Removes a page of each type's due tombstones, and returns their number. Their dots stay in
     /// the vector, at or below the floor.
     pub(crate) fn collect_tombstones(&mut self, now: Now) -> usize {
-        let mut collected = 0;
+        let mut collected_count = 0;
         for (state_type, table) in &mut self.tables {
             if self.roles.guards(state_type.as_str()) {
                 continue;
@@ -147,11 +147,11 @@ impl Store {
                 if !was_collected {
                     break;
                 }
-                collected += 1;
+                collected_count += 1;
             }
         }
 
-        collected
+        collected_count
     }
 }
 
@@ -234,11 +234,12 @@ impl Store {
             return (Vec::new(), None);
         };
 
-        let (dropped, next) = table.drop_page_by_dot(entry, range, with_tombstones, PAGE as usize);
+        let (dropped, resume_seq) =
+            table.drop_page_by_dot(entry, range, with_tombstones, PAGE as usize);
         let states = dropped
             .into_iter()
             .map(|(key, record)| record.to_state(state_type, &key))
             .collect();
-        (states, next)
+        (states, resume_seq)
     }
 }

@@ -69,10 +69,10 @@ impl RecordTable {
         // Each record was found in each index, so with as many entries as records there is nothing
         // else in it.
         let total = permanent_count + expiring_count + tombstone_count;
-        let dots = self.entries.iter().map(|entry| entry.dots.len()).sum();
+        let dot_count = self.entries.iter().map(|entry| entry.dots.len()).sum();
         let index_lens = [
             self.index.len(),
-            dots,
+            dot_count,
             self.expiries.len(),
             self.tombstones.len(),
         ];

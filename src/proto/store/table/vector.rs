@@ -85,8 +85,8 @@ impl RecordTable {
     }
 
     fn find_or_add_entry(&mut self, source: &NodeId, epoch: u64) -> u32 {
-        let end = u32::try_from(self.entries.len()).expect("vector entries are bounded");
-        let free_index = self.unused_entries.last().copied().unwrap_or(end);
+        let end_index = u32::try_from(self.entries.len()).expect("vector entries are bounded");
+        let free_index = self.unused_entries.last().copied().unwrap_or(end_index);
         let key = (source.clone(), epoch);
         let index = *self.entry_indexes.entry(key).or_insert(free_index);
 

@@ -222,7 +222,7 @@ fn an_accepted_version_is_applied_once() {
         let mut applied = BTreeSet::new();
         for state in delivered {
             let identity = (state.state_type, state.key, state.source_node);
-            let dot = (identity, state.version, state.value, state.deleted);
+            let write = (identity, state.version, state.value, state.deleted);
             let is_new = applied.insert(dot.clone());
             prop_assert!(is_new, "{dot:?}");
         }

@@ -323,21 +323,21 @@ fn a_disabled_type_is_neither_stored_nor_covered() {
 #[test]
 fn an_own_dot_that_this_node_did_not_write_is_an_impersonation() {
     let mut a = store("a");
-    let mut twin = store("a");
-    put(&mut twin, &routes(), "x", 1);
+    let mut impostor = store("a");
+    put(&mut impostor, &routes(), "x", 1);
 
-    assert!(merge(&mut a, &take_batch(&mut twin)).forged);
+    assert!(merge(&mut a, &take_batch(&mut impostor)).forged);
     assert_eq!(a.len(), 0);
     assert_eq!(
-        a.cover(&routes(), &twin.vector(&routes()), now_at(0)),
+        a.cover(&routes(), &impostor.vector(&routes()), now_at(0)),
         Some(EPOCH)
     );
 
     a.new_epoch(EPOCH + 1, now_at(0));
 
     // Under an earlier epoch it is an ordinary record.
-    put(&mut twin, &routes(), "x", 1);
-    assert!(!merge(&mut a, &take_batch(&mut twin)).forged);
+    put(&mut impostor, &routes(), "x", 1);
+    assert!(!merge(&mut a, &take_batch(&mut impostor)).forged);
     assert_eq!(a.len(), 1);
 }
 
@@ -535,17 +535,17 @@ fn pages_list_each_surviving_record_once_despite_concurrent_writes() {
     }
 
     let mut times_listed = BTreeMap::new();
-    let mut next = Some(0);
-    let mut pages = 0;
-    while let Some(first) = next {
-        let (page, rest) = a.page(&routes(), first);
+    let mut next_page = Some(0);
+    let mut page_count = 0;
+    while let Some(first_slot) = next_page {
+        let (page, next_slot) = a.page(&routes(), first_slot);
         assert!(page.len() <= PAGE as usize);
         for (record, _) in page {
             *times_listed.entry(record.key).or_insert(0) += 1;
         }
 
         // Overwrite, remove and add some records.
-        for key in (pages * 7..2_000).step_by(13) {
+        for key in (page_count * 7..2_000).step_by(13) {
             if key % 3 == 0 {
                 a.remove(&routes(), &format!("k{key}"), now_at(0), &mut Vec::new());
             } else {
@@ -554,12 +554,12 @@ fn pages_list_each_surviving_record_once_despite_concurrent_writes() {
             put(&mut a, &routes(), &format!("new {key}"), 1);
         }
 
-        next = rest;
-        pages += 1;
+        next_page = next_slot;
+        page_count += 1;
     }
 
     assert!(
-        pages > 4,
+        page_count > 4,
         "four for those that were there, and more for what came"
     );
 

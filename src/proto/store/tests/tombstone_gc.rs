@@ -140,7 +140,7 @@ impl GcWorld {
         let state_type = type_for(per_node);
         let key = key.to_string();
         let conflict_key = (per_node, key.clone(), per_node.then_some(node));
-        let seen = self.known_values(node, &conflict_key);
+        let known_values = self.known_values(node, &conflict_key);
 
         let store = &mut self.stores[node];
         let effects = &mut Vec::new();
@@ -166,7 +166,7 @@ impl GcWorld {
             conflict_key,
             rank,
             value,
-            seen,
+            seen: known_values,
         });
         self.track_own_values(node);
     }
@@ -201,10 +201,10 @@ impl GcWorld {
     ) {
         let mut skipped_sources = BTreeSet::new();
         if self.stores[from].is_below_floor(state_type, peer_vector) {
-            let (bygone, next) = self.stores[from].bygone(state_type, initial_vector, None);
-            assert_eq!(next, None);
+            let (bygone_dots, cursor) = self.stores[from].bygone(state_type, initial_vector, None);
+            assert_eq!(cursor, None);
 
-            for dots in bygone {
+            for dots in bygone_dots {
                 // Only the owner reports on a register.
                 if state_type.is_per_node() && dots.source != id(NAMES[from]) {
                     skipped_sources.insert(dots.source);
