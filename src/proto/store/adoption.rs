@@ -1,5 +1,5 @@
 //! Republishes the permanent records of this node's earlier epochs under its current one, so that
-//! their entries are spent.
+//! the vector entries of those epochs can be retired.
 //!
 //! A record keeps its version, so readers see no change and a deletion still beats it. Only a node
 //! that deleted it while partitioned, and collected the tombstone, would treat it as new. So epochs
@@ -10,7 +10,8 @@ use bytes::Bytes;
 use super::{Lifetime, PAGE, RecordTable, Store, retirement::SPENT_MAX};
 use crate::StateType;
 
-/// The earlier epochs with the most records keep them: a restart should not resend a large table.
+/// The number of earlier epochs that keep their records. The largest do, since a restart should not
+/// resend a large table.
 const EPOCHS_RETAINED: usize = 4;
 
 impl Store {
@@ -32,9 +33,8 @@ impl Store {
         // Merging all but the largest, not only the smallest, lets the next few restarts adopt
         // nothing.
         epochs.sort_unstable();
-        let selected_epochs = epochs
+        let selected_epochs = epochs[..epochs.len() - 1]
             .iter()
-            .take(epochs.len() - 1)
             .enumerate()
             .filter(|(rank, (record_count, _))| {
                 let is_surplus = rank + EPOCHS_RETAINED < epochs.len();
@@ -65,9 +65,8 @@ impl Store {
 
         table
             .summaries()
-            .filter(|entry| {
-                entry.source == local_id && table.permanent_hash(local_id, entry.epoch) != 0
-            })
+            .filter(|entry| entry.source == local_id)
+            .filter(|entry| table.permanent_hash(local_id, entry.epoch) != 0)
             .filter(|entry| after_ms < entry.epoch && entry.epoch < self.config.epoch)
             .map(|entry| (entry.stored_count, entry.epoch))
             .collect()

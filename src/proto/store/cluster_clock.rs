@@ -12,7 +12,7 @@ const DECAY_DIVISOR: u64 = 1_024;
 
 #[derive(Clone, Copy, Debug, Default)]
 pub(super) struct ClusterClock {
-    /// A peer's time, and when it arrived.
+    /// The time of a peer whose clock is ahead, and when it arrived.
     lead: Option<Now>,
 }
 
@@ -56,14 +56,11 @@ mod tests {
 
         clock.observe(60_000, now_at(0));
         clock.observe(5, now_at(0));
-        assert_eq!(
-            clock.wall_ms(now_at(DECAY_DIVISOR)),
-            60_000 + DECAY_DIVISOR - 1
-        );
-        assert_eq!(
-            clock.wall_ms(now_at(70_000 * DECAY_DIVISOR)),
-            70_000 * DECAY_DIVISOR
-        );
+        let next_second = now_at(DECAY_DIVISOR);
+        assert_eq!(clock.wall_ms(next_second), 60_000 + DECAY_DIVISOR - 1);
+
+        let after_decay = now_at(70_000 * DECAY_DIVISOR);
+        assert_eq!(clock.wall_ms(after_decay), 70_000 * DECAY_DIVISOR);
 
         clock.observe(AHEAD_MAX_MS + 1, now_at(0));
         assert_eq!(clock.wall_ms(now_at(0)), 60_000);

@@ -23,6 +23,7 @@ pub(crate) struct Delivery {
     heads: Vec<Head>,
 }
 
+/// A record's fixed-size fields, and the positions of its key and value in the delivery.
 #[derive(Clone, Debug, PartialEq)]
 struct Head {
     key: Range<usize>,
@@ -50,15 +51,9 @@ impl ProviderBatch {
     }
 
     pub(crate) fn versions(&self) -> impl Iterator<Item = u64> {
-        let packed = self
-            .packed
-            .iter()
-            .flat_map(|delivery| &delivery.heads)
-            .map(|head| head.version);
-        self.unpacked
-            .iter()
-            .map(|record| record.version)
-            .chain(packed)
+        let unpacked = self.unpacked.iter().map(|record| record.version);
+        let packed_heads = self.packed.iter().flat_map(|delivery| &delivery.heads);
+        unpacked.chain(packed_heads.map(|head| head.version))
     }
 
     pub(crate) fn has_source(&self, source: &NodeId) -> bool {

@@ -1,4 +1,7 @@
 //! Version vectors, digests, and the delta that a push-pull sends. Read-only.
+//!
+//! A push-pull sends its delta in *slices* of bounded size. It may also list *bygone* dots (the
+//! wire message `Bygone`): dots that both sides know, but whose records were superseded or deleted.
 
 use std::{cmp::Ordering, collections::BTreeSet};
 
@@ -28,7 +31,7 @@ pub(crate) struct Postponed {
     dots: BTreeSet<(u32, NodeId, u64, u64)>,
     /// The dots added since `take_new`.
     new_dots: Vec<((NodeId, u64), u64)>,
-    /// The last slice left no small record.
+    /// Whether the last slice has left no small record to send.
     are_small_records_sent: bool,
 }
 
@@ -213,7 +216,8 @@ impl Store {
         bytes_max: usize,
         mut encode: impl FnMut(RecordRef<'a>) -> R,
     ) -> (Vec<RecordBatch<R>>, bool) {
-        // No large record joins the last small ones: other types may have small ones left.
+        // The slice with the last small records gets no large ones, since other types may still
+        // have small ones to send.
         let max_class = postponed.next_class();
         let (mut batches, has_more) = self.missing_records(
             state_type,
@@ -279,8 +283,8 @@ impl Store {
 
             let fitting_count = bytes_max.saturating_sub(bytes) / (2 * RECORD_OVERHEAD);
             let missing_count = usize::try_from(missing_dots.count()).unwrap_or(usize::MAX);
-            let mut records =
-                Vec::with_capacity(missing_count.min(fitting_count).min(SCANNED_RECORDS_MAX));
+            let capacity = missing_count.min(fitting_count).min(SCANNED_RECORDS_MAX);
+            let mut records = Vec::with_capacity(capacity);
 
             let mut is_full = false;
             'slice: for (lo, hi) in missing_dots.iter() {
@@ -350,7 +354,6 @@ impl Store {
         }
 
         let has_omitted = (records.len() as u64) < known_count;
-
         if records.is_empty() {
             return (None, has_omitted);
         }
@@ -364,7 +367,7 @@ impl Store {
 /// superseded.
 impl Store {
     /// Whether `peer_vector` is missing a dot whose tombstone may have been collected, so that the
-    /// peer may store a deleted record.
+    /// peer may store a deleted record. An entry's *floor* is its greatest such dot.
     pub(crate) fn is_below_floor(&self, state_type: &StateType, peer_vector: &Vector) -> bool {
         let Some(table) = self.tables.get(state_type) else {
             return false;
@@ -417,6 +420,7 @@ impl Store {
         let mut slice = Vec::new();
         let mut scanned_count = 0;
         let mut range_count = 0;
+
         let Some(table) = self.tables.get(state_type) else {
             return (slice, None);
         };
@@ -543,6 +547,7 @@ impl Store {
         let mut page = MissingRecords::default();
         let mut bytes = 0;
         let mut buffer = BytesMut::with_capacity(ENCODE_BUFFER_SIZE);
+
         let Some(table) = self.tables.get(state_type) else {
             return page;
         };

@@ -78,6 +78,7 @@ impl DotIndex {
         self.len += 1;
     }
 
+    /// The block with this number, which is created if necessary.
     fn block_to_fill(&mut self, number: u64) -> &mut Block {
         let mut capacity = 0;
         let previous = self.newest.take_if(|(newest, _)| *newest < number);
@@ -119,19 +120,25 @@ impl DotIndex {
         self.len -= 1;
 
         if block.dots.is_empty() {
-            let was_newest = self.older.remove(&number).is_none();
-            if was_newest {
-                self.newest = self.older.pop_last();
-            }
+            self.remove_block(number);
+            return;
+        }
 
-            if self.older.is_empty() {
-                // An emptied map keeps its root, and a spent entry may stay for weeks.
-                self.older = BTreeMap::new();
-            }
-        } else if block.dots.capacity() > SHRINK_THRESHOLD
-            && block.dots.len() < block.dots.capacity() / 4
-        {
+        let capacity = block.dots.capacity();
+        if capacity > SHRINK_THRESHOLD && block.dots.len() < capacity / 4 {
             block.dots.shrink_to(block.dots.len() * 2);
+        }
+    }
+
+    fn remove_block(&mut self, number: u64) {
+        let was_newest = self.older.remove(&number).is_none();
+        if was_newest {
+            self.newest = self.older.pop_last();
+        }
+
+        if self.older.is_empty() {
+            // An emptied map keeps its root, and an entry without records may stay for weeks.
+            self.older = BTreeMap::new();
         }
     }
 
@@ -179,44 +186,56 @@ mod tests {
 
     /// Dots near the edges of blocks, some with several slots under one sequence number.
     fn dots() -> impl Strategy<Value = (u64, u32)> {
-        (
-            prop::sample::select(vec![0, 1, 254, 255, 256, 257, 511, 512, 1 << 40]),
-            0..3_u32,
-        )
+        let seqs = vec![0, 1, 254, 255, 256, 257, 511, 512, 1 << 40];
+        (prop::sample::select(seqs), 0..3_u32)
     }
 
     #[test]
     fn the_index_behaves_as_a_set() {
         let steps = prop::collection::vec((prop::bool::weighted(0.6), dots()), 0..200);
+
         proptest!(|(steps in steps, lo in dots(), hi in dots())| {
+            check_against_model(steps, lo.0, hi.0)?;
+        });
+    }
+
+    /// Each step inserts or removes a dot. Afterwards the range `lo..=hi` is queried.
+    fn check_against_model(
+        steps: Vec<(bool, (u64, u32))>,
+        lo: u64,
+        hi: u64,
+    ) -> Result<(), TestCaseError> {
         let mut dots = DotIndex::default();
         let mut model = BTreeSet::new();
         let hash = |(seq, slot): (u64, u32)| (seq + 1) * u64::from(slot + 7);
 
         for (should_insert, dot) in steps {
+            let (seq, slot) = dot;
             if should_insert {
                 let is_new = model.insert(dot);
                 if is_new {
-                    dots.insert(dot.0, dot.1, hash(dot));
+                    dots.insert(seq, slot, hash(dot));
                 }
             } else {
                 let was_present = model.remove(&dot);
-                dots.remove(dot.0, dot.1, if was_present { hash(dot) } else { 99 });
+                dots.remove(seq, slot, if was_present { hash(dot) } else { 99 });
             }
         }
 
-                    prop_assert_eq!(dots.len(), model.len());
-                    let (lo, hi) = (lo.0, hi.0);
-                    let within = model.iter().copied().filter(|(seq, _)| (lo..=hi).contains(seq));
-                    prop_assert!(dots.range(lo, hi).eq(within));
+        prop_assert_eq!(dots.len(), model.len());
+        let in_range = model.iter().filter(|(seq, _)| (lo..=hi).contains(seq));
+        prop_assert!(dots.range(lo, hi).eq(in_range.copied()));
 
-                    let mut block_hashes = BTreeMap::new();
-                    for dot in model {
-                        *block_hashes.entry(dot.0 / DOTS_PER_BLOCK).or_insert(0) += hash(dot);
-                    }
-                    prop_assert!(block_hashes.keys().all(|block| dots.block_hash(*block) == Some(block_hashes[block])));
-                    prop_assert!(dots.block_hashes().eq(block_hashes));
-                });
+        let mut block_hashes = BTreeMap::new();
+        for dot in model {
+            *block_hashes.entry(dot.0 / DOTS_PER_BLOCK).or_insert(0) += hash(dot);
+        }
+        for (block, block_hash) in &block_hashes {
+            prop_assert_eq!(dots.block_hash(*block), Some(*block_hash));
+        }
+        prop_assert!(dots.block_hashes().eq(block_hashes));
+
+        Ok(())
     }
 
     #[test]
@@ -230,6 +249,7 @@ mod tests {
             dots.remove(seq, 0, 0);
         }
 
-        assert!(dots.newest.unwrap().1.dots.capacity() <= SHRINK_THRESHOLD);
+        let (_, block) = dots.newest.unwrap();
+        assert!(block.dots.capacity() <= SHRINK_THRESHOLD);
     }
 }

@@ -1,4 +1,4 @@
-//! Finds and removes the registers of a forgotten node.
+//! Finds and removes the registers (the records of per-node types) of a forgotten node.
 
 use std::time::Duration;
 
@@ -6,9 +6,9 @@ use super::{Lifetime, Store};
 use crate::proto::Now;
 use crate::{NodeId, StateType, SyncableState};
 
-/// A built-in record that expires within this time is left to do so. A release up to 0.1.3 sends
-/// dropped records again in every exchange, which must not follow from forgetting an ordinary
-/// agent.
+/// A built-in record whose time to live is at most this is left to expire instead of being dropped.
+/// A release up to 0.1.3 sends dropped records again in every exchange, and forgetting an ordinary
+/// agent must not cause that.
 const LEFT_TO_EXPIRE_TTL_MAX: Duration = Duration::from_secs(7 * 86_400);
 
 impl Store {

@@ -1,7 +1,7 @@
 //! Stores the types that roles guard. A signed tombstone is the only proof of a deletion that a
 //! member cannot fake, so their tombstones outlast `tombstone-ttl-ms`.
 
-use std::mem::discriminant;
+use std::{mem::discriminant, time::Duration};
 
 use bytes::{Bytes, BytesMut};
 
@@ -100,7 +100,7 @@ impl Store {
     fn lifetime_of(&self, record: &WireRecord, now: Now) -> Lifetime {
         match record.ttl_ms {
             _ if record.deleted => Lifetime::Tombstone(now.time + self.config.tombstone_ttl),
-            Some(ttl_ms) => Lifetime::Expires(now.time + std::time::Duration::from_millis(ttl_ms)),
+            Some(ttl_ms) => Lifetime::Expires(now.time + Duration::from_millis(ttl_ms)),
             None => Lifetime::Permanent,
         }
     }
@@ -169,11 +169,11 @@ impl Store {
             record.value.clone()
         };
 
-        // The floor applies the oldest order first, so the timestamp is kept. A future one may lie
-        // beyond the validity of this node's certificate.
+        // A pool's floor applies the oldest order first, so the timestamp is kept. A future one may
+        // lie beyond the validity of this node's certificate.
         let timestamp_ms = record.timestamp_ms.min(now.wall_ms);
-        let local_record =
-            self.new_local_record(version, timestamp_ms, self.lifetime_of(record, now), value);
+        let lifetime = self.lifetime_of(record, now);
+        let local_record = self.new_local_record(version, timestamp_ms, lifetime, value);
         self.write(state_type, &record.key, local_record, false, effects);
     }
 

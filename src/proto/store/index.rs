@@ -1,8 +1,8 @@
 //! Maps 32-bit key hashes to slot numbers. The caller compares the keys.
 //!
 //! Linear probing keeps a lookup and the insertion after it in one cache line, which a batch can
-//! fetch ahead. A Swiss table needs a second line that cannot be fetched, and a joiner would wait
-//! for memory at each record.
+//! prefetch. A Swiss table needs a second line that cannot be prefetched, and a joining node would
+//! wait for memory at each record.
 
 /// The number of shards, so that no write has to rehash a million entries.
 const SHARDS: usize = 1 << SHARD_BITS;

@@ -1,4 +1,4 @@
-//! Packs every change of the types that maps follow, in the order of the changes.
+//! Queues the changes of the types that back a map, packed and in the order in which they happened.
 
 use std::{collections::VecDeque, time::UNIX_EPOCH};
 
@@ -6,7 +6,8 @@ use super::{Delivery, Lifetime, PAGE, Store};
 use crate::proto::Time;
 use crate::{NodeId, StateType};
 
-/// The bytes at which a batch or a page is full. The core's lock is held while a page is copied.
+/// The size in bytes at which a batch or a page is full. The core's lock is held while a page is
+/// copied.
 const BATCH_BYTES_MAX: usize = 256 * 1024;
 
 /// Changes of one type, source and epoch.
@@ -68,9 +69,8 @@ impl MapJournal {
         let is_deleted = live.is_none();
         let value = live.map(|(value, _)| value).unwrap_or_default();
         let timestamp = UNIX_EPOCH; // a map exposes no timestamps
-        batch
-            .records
-            .add(key, value, version, timestamp, is_deleted);
+        let records = &mut batch.records;
+        records.add(key, value, version, timestamp, is_deleted);
     }
 }
 

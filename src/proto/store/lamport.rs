@@ -35,7 +35,7 @@ pub(crate) fn bound(wall_ms: u64) -> u64 {
         .min(BOUND_MAX)
 }
 
-/// The lowest version that is given to a write at that time.
+/// The lowest version that is given to a write at `wall_ms`.
 pub(crate) fn min_version(wall_ms: u64) -> u64 {
     wall_ms
         .saturating_sub(ORIGIN_MS)
@@ -210,33 +210,34 @@ mod tests {
     #[test]
     fn above_a_version_from_the_future_the_later_write_wins_however_many_came_before() {
         let future = min_version(NOW_MS + TEN_YEARS_MS);
-        let write = |stored, wall_ms| {
-            (
-                version_above(min_version(wall_ms), stored, wall_ms),
-                wall_ms,
-            )
-        };
-
-        for stored in [
+        let stored_records = [
             (future, NOW_MS + TEN_YEARS_MS),
             (future + 9, NOW_MS - 5_000),
-        ] {
-            let after_early_writes =
-                (0..50).fold(stored, |stored, step| write(stored, NOW_MS + step));
-            let after_late_write = write(stored, NOW_MS + 100);
+        ];
+
+        for stored in stored_records {
+            let mut after_early_writes = stored;
+            for step in 0..50 {
+                after_early_writes = overwrite(after_early_writes, NOW_MS + step);
+            }
+            let after_late_write = overwrite(stored, NOW_MS + 100);
 
             assert!(stored.0 < after_early_writes.0);
             assert!(after_early_writes.0 < after_late_write.0);
         }
     }
 
+    /// The version and timestamp of a write that replaces `stored` at `wall_ms`.
+    fn overwrite(stored: (u64, u64), wall_ms: u64) -> (u64, u64) {
+        let version = version_above(min_version(wall_ms), stored, wall_ms);
+        (version, wall_ms)
+    }
+
     #[test]
     fn a_version_at_the_bound_advances_by_one() {
         let stored = (bound(NOW_MS), NOW_MS - AHEAD_MAX_MS);
-        assert_eq!(
-            version_above(min_version(NOW_MS), stored, NOW_MS),
-            stored.0 + 1
-        );
+        let version = version_above(min_version(NOW_MS), stored, NOW_MS);
+        assert_eq!(version, stored.0 + 1);
     }
 
     #[test]
@@ -264,7 +265,8 @@ mod tests {
         assert_eq!(clock.tick(ORIGIN_MS + 1_001), 1_001 << 12);
 
         let year_2088 = ORIGIN_MS + 68 * 365 * 24 * 3_600 * 1_000;
-        assert!(min_version(year_2088) < 1 << 53 && min_version(year_2088) < bound(year_2088));
+        assert!(min_version(year_2088) < 1 << 53);
+        assert!(min_version(year_2088) < bound(year_2088));
     }
 
     #[test]

@@ -51,10 +51,10 @@ impl Store {
     /// The version of an application's record. A version that the clock has just issued must win,
     /// even if the clock ignores the version of the stored record.
     fn version_for_chosen(&self, state: &SyncableState, now: Now) -> u64 {
-        let min_recent =
-            lamport::min_version(now.wall_ms.saturating_sub(RECENT_VERSION_AGE_MAX_MS));
-        let recent = min_recent..=self.clock.last();
-        if self.max_version <= *recent.end() || !recent.contains(&state.version) {
+        let recent_since_ms = now.wall_ms.saturating_sub(RECENT_VERSION_AGE_MAX_MS);
+        let last_issued = self.clock.last();
+        let recent_versions = lamport::min_version(recent_since_ms)..=last_issued;
+        if self.max_version <= last_issued || !recent_versions.contains(&state.version) {
             return state.version;
         }
 
@@ -110,10 +110,8 @@ impl Store {
     pub(crate) fn prefetch(&self, states: &[SyncableState]) {
         let Some(first) = states.first() else { return };
         if let Some(table) = self.tables.get(&first.state_type) {
-            table.prefetch(
-                states.iter().map(|state| &*state.key),
-                &self.config.local_id,
-            );
+            let keys = states.iter().map(|state| &*state.key);
+            table.prefetch(keys, &self.config.local_id);
         }
     }
 
@@ -125,12 +123,12 @@ impl Store {
         effects: &mut Vec<Effect>,
     ) -> bool {
         let timestamp_ms = wall_ms(state.timestamp);
-        let chosen_version_and_time = (state.version, timestamp_ms);
+        let chosen_write = (state.version, timestamp_ms);
         state.version = self.version_for_chosen(&state, now);
 
         let (lifetime, value) = if state.deleted {
-            let lifetime =
-                self.tombstone_lifetime(&state.state_type, &state.key, &self.config.local_id, now);
+            let local_id = &self.config.local_id;
+            let lifetime = self.tombstone_lifetime(&state.state_type, &state.key, local_id, now);
             (lifetime, Bytes::new())
         } else {
             (Lifetime::Permanent, state.value.into_bytes())
@@ -143,13 +141,12 @@ impl Store {
             return false;
         }
 
-        self.clock
-            .observe_chosen(chosen_version_and_time, now.wall_ms);
+        self.clock.observe_chosen(chosen_write, now.wall_ms);
         self.write(&state.state_type, &state.key, record, false, effects);
         true
     }
 
-    /// Replaces a live record with a tombstone and returns it.
+    /// Replaces a live record with a tombstone, and returns the record.
     pub(crate) fn remove(
         &mut self,
         state_type: &StateType,
@@ -167,7 +164,7 @@ impl Store {
         Some(old)
     }
 
-    /// Writes a tombstone whatever is stored.
+    /// Writes a tombstone, even if no live record is stored.
     pub(crate) fn erase(
         &mut self,
         state_type: &StateType,
@@ -282,8 +279,8 @@ impl Store {
 
         let size = key.len() + record.value.len() + RECORD_OVERHEAD + self.proof_size(state_type);
         let interest = self.listeners.interest_in(state_type);
-        let outcome =
-            self.insert_record(state_type, hash, &record.with_key(key), interest, effects);
+        let incoming = record.with_key(key);
+        let outcome = self.insert_record(state_type, hash, &incoming, interest, effects);
         if let Some(StoreOutcome { slot, is_new, .. }) = outcome {
             self.outbox
                 .push(state_type, (slot, is_new), seq, size, urgent);
@@ -478,12 +475,8 @@ impl Store {
         }
 
         let (state_type, _) = batch_key?;
-        let mut batch = RecordBatch::new(
-            &state_type,
-            &self.config.local_id,
-            self.config.epoch,
-            records,
-        );
+        let local_id = &self.config.local_id;
+        let mut batch = RecordBatch::new(&state_type, local_id, self.config.epoch, records);
         batch.carried = superseded.to_wire();
         Some((self.for_any_version(batch), urgent))
     }
@@ -507,11 +500,11 @@ fn copy_records(table: &RecordTable, source: &NodeId, epoch: u64) -> Vec<(String
 
 /// Drops the records and the vector entry of a source epoch.
 fn drop_entry_by_pages(table: &mut RecordTable, entry: (&NodeId, u64)) {
+    let should_keep = |source: &NodeId, epoch: u64| (source, epoch) != entry;
+
     let mut next_page = Some(0);
     while let Some(first_slot) = next_page {
-        next_page = table.drop_page(first_slot, super::PAGE, |source, epoch| {
-            (source, epoch) != entry
-        });
+        next_page = table.drop_page(first_slot, super::PAGE, should_keep);
     }
 }
 

@@ -78,7 +78,7 @@ impl Store {
             if known_dots.contains(record.seq) {
                 outcome.known += 1;
             } else if is_own {
-                // Accepted like any other record once this node has raised its epoch.
+                // The record is accepted like any other once this node has raised its epoch.
                 outcome.forged = true;
                 outcome.refused.push(record.seq);
             } else if is_valid(record, now) {
@@ -96,8 +96,8 @@ impl Store {
             self.cluster_clock.observe(batch.epoch, now);
         }
 
-        // Once per batch: the clock is atomic, so each update waits for all earlier writes to
-        // memory.
+        // The clock is updated once per batch, since an atomic update waits for all earlier writes
+        // to memory.
         let max_version = new_records
             .iter()
             .map(|record| record.version)
@@ -135,7 +135,7 @@ impl Store {
         }
         merge.finish(effects);
 
-        // The dots that the batch's records superseded before they were sent.
+        // Add the dots that the batch's records superseded before they were sent.
         let is_complete = outcome.refused.is_empty();
         if !is_own
             && is_complete
@@ -278,8 +278,8 @@ impl Store {
             incoming.value = &[];
         }
 
-        let Some(outcome) = self.insert_record(state_type, hash, &incoming, interest, effects)
-        else {
+        let outcome = self.insert_record(state_type, hash, &incoming, interest, effects);
+        let Some(outcome) = outcome else {
             return false;
         };
 
@@ -371,17 +371,17 @@ impl Store {
             return false;
         }
 
-        self.ensure_table(state_type)
-            .insert_dots(source, epoch, |inserter| {
-                let max_ranges = RANGES_MAX + inserter.stored_count;
-                let mut has_new = false;
-                for (lo, hi) in dots.iter() {
-                    if !inserter.contains(lo, hi) {
-                        has_new |= inserter.add(lo, hi, max_ranges);
-                    }
+        let table = self.ensure_table(state_type);
+        table.insert_dots(source, epoch, |inserter| {
+            let max_ranges = RANGES_MAX + inserter.stored_count;
+            let mut has_new = false;
+            for (lo, hi) in dots.iter() {
+                if !inserter.contains(lo, hi) {
+                    has_new |= inserter.add(lo, hi, max_ranges);
                 }
-                has_new
-            })
+            }
+            has_new
+        })
     }
 
     /// Adds the dots that a peer's complete delta covers. If some name this node's current or a
@@ -392,11 +392,11 @@ impl Store {
         vector: &Vector,
         now: Now,
     ) -> Option<u64> {
-        let mut forged_epoch = None;
         if self.config.disabled.contains(state_type) {
             return None;
         }
 
+        let mut forged_epoch = None;
         for ((source, epoch), dots) in vector {
             if self.is_own_current_epoch(source, *epoch) {
                 self.restore_own_dots(state_type);

@@ -8,8 +8,8 @@
 //! - `local_writes`: local writes, versioned by `lamport` and queued in `outbox`. `write_limits`:
 //!   which are refused.
 //! - `delta`: the records that a peer is missing. `tombstones`: expiry and garbage collection.
-//! - `retirement`: forgetting ended epochs, helped by `adoption`. `retired`: what is remembered of
-//!   them.
+//! - `retirement`: forgetting ended epochs, helped by `adoption`. `retired`: the times of use of
+//!   their entries.
 //! - `table`: one type's records and which wins, built on `slots`, `index` (by key), `dots` (by
 //!   dot) and `ranges`.
 //! - `proofs`: stored signatures. `guarded`: the types that need a grant. `listeners`: which
@@ -136,7 +136,8 @@ pub(crate) struct BatchOutcome {
     pub(crate) new_dots: bool,
     /// A local record was rewritten to supersede one from an earlier epoch.
     pub(crate) rewritten: bool,
-    /// The latest timestamp, if a version is ahead of the wall clock.
+    /// The latest timestamp of the new records, if one of their versions is ahead of the wall
+    /// clock.
     pub(crate) written_ms: Option<u64>,
 }
 
@@ -271,7 +272,7 @@ impl Store {
         let table = self
             .tables
             .get_mut(state_type)
-            .expect("a record's dot is known before it is put in");
+            .expect("the table was created with the record's dot");
         let (outcome, old) = table.insert(hash, record, interest.changes)?;
 
         self.max_version = self.max_version.max(record.head.version);
@@ -547,7 +548,6 @@ impl Store {
 
         let is_own =
             |source: &NodeId, entry_epoch: u64| *source == local_id && entry_epoch == epoch;
-
         let table = self.tables.get_mut(state_type)?;
         table.drop_page(first_slot, PAGE, is_own)
     }

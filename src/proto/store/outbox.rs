@@ -48,7 +48,7 @@ pub(super) struct QueuedWrite {
     pub(super) seq: u64,
     /// Unsent earlier dots, which the newest supersedes.
     pub(super) superseded: Ranges,
-    /// Whether to send it through two relays per range.
+    /// Whether the write is sent through two relays for each range of members.
     pub(super) urgent: bool,
     pub(super) size: usize,
 }
@@ -95,6 +95,7 @@ impl TypeQueue {
         })
     }
 
+    /// The number of the oldest entry in any lane.
     fn oldest(&self) -> Option<u64> {
         let lanes = [SendLane::Urgent, SendLane::State, SendLane::Bulk];
         lanes
@@ -312,7 +313,6 @@ mod tests {
             .map(|(slot, _)| slot)
             .collect();
         assert_eq!(slots, [20, 0, 10, 1, 11, 2]);
-
         assert!(!outbox.is_next_bulk());
 
         outbox.pop(None);

@@ -10,8 +10,8 @@ use super::{Lifetime, Store};
 use crate::proto::Now;
 use crate::{StateType, Value};
 
-/// The number of seconds of prolonging that a removal still beats, even if its clock is behind. The
-/// clock issues as many versions in a millisecond.
+/// The number of versions, and so of seconds of prolonging, that a removal still beats even if its
+/// writer's clock is behind. The clock issues as many versions in a millisecond.
 const REMOVAL_LEAD: u64 = 4_096;
 
 /// Whether to write an entry again, given its `remaining` time to live and the `ttl` that it would

@@ -159,16 +159,9 @@ impl Store {
         }
 
         let records = entries.into_iter().flat_map(|(state_type, epoch)| {
-            let first_seq = match cursor {
-                Some((cursor_type, cursor_epoch, seq))
-                    if (cursor_type, *cursor_epoch) == (state_type, epoch) =>
-                {
-                    *seq
-                }
-                _ => 0,
-            };
-            let records =
-                self.tables[state_type].records_in_range(source, epoch, first_seq, u64::MAX);
+            let first_seq = first_seq_to_scan(cursor, state_type, epoch);
+            let table = &self.tables[state_type];
+            let records = table.records_in_range(source, epoch, first_seq, u64::MAX);
             records.map(move |stored| (state_type, stored))
         });
 
@@ -230,12 +223,8 @@ impl Store {
             };
             if needs_signature {
                 let records = vec![to_wire(stored, &mut buffer, now)];
-                let batch = RecordBatch::new(
-                    state_type,
-                    &self.config.local_id,
-                    self.config.epoch,
-                    records,
-                );
+                let local_id = &self.config.local_id;
+                let batch = RecordBatch::new(state_type, local_id, self.config.epoch, records);
                 batches.push(batch);
             }
         }
@@ -292,4 +281,14 @@ impl Store {
                 .push(state_type, (slot, false), stored.seq(), size, false);
         }
     }
+}
+
+/// The sequence number at which the scan of an entry begins: the cursor's, if it lies in the entry.
+fn first_seq_to_scan(cursor: Option<&SourceCursor>, state_type: &StateType, epoch: u64) -> u64 {
+    let Some((cursor_type, cursor_epoch, cursor_seq)) = cursor else {
+        return 0;
+    };
+
+    let is_in_entry = (cursor_type, *cursor_epoch) == (state_type, epoch);
+    if is_in_entry { *cursor_seq } else { 0 }
 }

@@ -250,13 +250,11 @@ mod tests {
     }
 
     fn assert_normalized(ranges: &Ranges) {
-        assert!(
-            Ranges::from_wire(&ranges.to_wire()).as_ref() == Some(ranges),
-            "{ranges:?}"
-        );
+        let decoded = Ranges::from_wire(&ranges.to_wire());
+        assert_eq!(decoded.as_ref(), Some(ranges));
     }
 
-    /// The first number of a test: the smallest, or one with which the numbers end at the greatest.
+    /// The lowest number of a test: 1, or one so high that the test reaches `u64::MAX`.
     fn bases() -> impl Strategy<Value = u64> {
         prop_oneof![Just(1), Just(u64::MAX - 255)]
     }
@@ -320,13 +318,14 @@ mod tests {
 
     #[test]
     fn a_peer_can_send_no_ranges_that_break_the_set() {
-        for invalid in [
+        let invalid_lists = [
             &[(0, 1)][..],
             &[(2, 1)],
             &[(1, 3), (3, 4)],
             &[(5, 6), (1, 2)],
             &[(1, u64::MAX), (1, 2)],
-        ] {
+        ];
+        for invalid in invalid_lists {
             assert_eq!(Ranges::from_wire(invalid), None, "{invalid:?}");
         }
 

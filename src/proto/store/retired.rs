@@ -1,9 +1,10 @@
 //! Remembers when retired entries were in use, which shows whether a state file is older than the
 //! entries that the cluster still has.
 //!
-//! An entry is in use from its epoch until it is spent. A file from such a time may hold records of
-//! the entry, and no vector proves any more that they were deleted. The times of all entries merge
-//! into a few ranges per type.
+//! An entry is in use from the start of its epoch until the epoch has ended and its last record and
+//! tombstone are removed. A file from such a time may hold records of the entry, and no vector
+//! proves any more that they were deleted. The times of all entries merge into a few ranges per
+//! type.
 
 use super::{Store, ranges::Ranges};
 use crate::proto::Now;

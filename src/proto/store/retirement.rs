@@ -39,13 +39,13 @@ const TYPES_RETAINED: usize = limits::TYPES_MAX / 4 * 3;
 /// A call begins no further entry once it has dropped this number of records.
 const DROPPED_MAX: usize = 16_384;
 
-/// The membership's part in a decision to retire.
+/// The facts about members on which a decision to retire depends.
 pub(crate) struct MemberPresence<'a> {
-    /// The latest epoch of a member, and whether it may still run.
+    /// Looks up the latest epoch of a member, and whether it may still run.
     pub(crate) member: &'a dyn Fn(&NodeId) -> Option<(u64, bool)>,
-    /// No node that has been away for long has heard of an epoch after this wall time.
+    /// A node that has been away for long knows no epoch after this wall time.
     pub(crate) absence_ms: u64,
-    /// Whether a node that is not a member has left, rather than not been discovered yet.
+    /// Whether the member list is complete, so that a node that is not on it has left.
     pub(crate) is_complete: bool,
 }
 
@@ -90,7 +90,7 @@ impl Store {
         self.config.tombstone_ttl.max(RETIREMENT_DELAY_MIN)
     }
 
-    /// A number that changes when more entries may have become due.
+    /// A number that changes when more entries may be ready for retirement.
     pub(crate) fn retirement_round(&self, now: Now) -> u64 {
         self.round(now).started_ms
     }
@@ -113,8 +113,8 @@ impl Store {
         }
     }
 
-    /// Retires the entries that are due. Returns the observations that went with them, each with
-    /// its epoch.
+    /// Retires the entries whose delay has passed. Returns the observations that were dropped with
+    /// them, each with its epoch.
     pub(crate) fn retire(
         &mut self,
         presence: &MemberPresence<'_>,
@@ -130,10 +130,9 @@ impl Store {
                     break;
                 }
 
-                let records = table.remove_entry(&source, epoch).into_iter();
-                dropped.extend(
-                    records.map(|(key, record)| (record.to_state(state_type, &key), epoch)),
-                );
+                for (key, record) in table.remove_entry(&source, epoch) {
+                    dropped.push((record.to_state(state_type, &key), epoch));
+                }
             }
         }
 
@@ -201,7 +200,8 @@ impl Store {
         }
     }
 
-    /// Adds the dates of the spent entries among `vectors`, whose coverage must follow.
+    /// Adds to a packet the dates of the spent entries among `vectors`. The frame that covers those
+    /// vectors must follow.
     pub(crate) fn push_spent_dates(
         &self,
         state_type: &StateType,
@@ -231,15 +231,14 @@ impl Store {
     /// The numbers of vector entries, and of records with tombstones.
     #[cfg(any(test, feature = "sim"))]
     pub(crate) fn footprint(&self) -> (usize, usize) {
-        let entries = self.tables.values().flat_map(RecordTable::summaries);
-        entries.fold((0, 0), |(entries, stored), entry| {
-            (entries + 1, stored + entry.stored_count)
-        })
+        let entries = || self.tables.values().flat_map(RecordTable::summaries);
+        let stored_count = entries().map(|entry| entry.stored_count).sum();
+        (entries().count(), stored_count)
     }
 }
 
 /// Updates which entries of a table are spent, and returns the entries to retire. Adds the times
-/// at which they were in use to `retired`, except for observations and flows.
+/// at which they were in use to `retired`, except for observations and tracked connections.
 fn entries_to_retire(
     state_type: &StateType,
     table: &mut RecordTable,
@@ -255,7 +254,7 @@ fn entries_to_retire(
         presence.has_ended(source, epoch)
     });
 
-    // An absent node's flows expire by themselves.
+    // The tracked connections of an absent node expire by themselves.
     if *state_type == StateType::CONNTRACK {
         return spent_entries_to_retire(table, 0, round);
     }
@@ -267,11 +266,12 @@ fn entries_to_retire(
     entries
 }
 
-/// Keeps the spent entry with the latest epoch, with a floor, for as long as other entries need it.
+/// Keeps the spent entry with the latest epoch as a *sentinel*, with a floor, for as long as other
+/// entries need it.
 ///
 /// A node that was away learns of collected deletions because it is missing a dot below a floor. A
-/// node that missed a retired epoch is missing this later one too. Registers need one such sentinel
-/// per source, since only their owner may report them deleted.
+/// node that missed a retired epoch is missing this later one too. A per-node type needs one
+/// sentinel per source, since only the owner of a record may report it deleted.
 fn keep_sentinels(table: &mut RecordTable, per_node: bool, absence_ms: u64, round: Round) {
     let mut groups = BTreeMap::<_, SentinelGroup<'_>>::new();
     for entry in table.summaries() {
@@ -327,15 +327,19 @@ fn spent_entries_to_retire(
     let mut count_for_absent = 0;
     let mut other_count = 0;
     spent_entries.retain(|(spent_ms, epoch, _)| {
-        if *epoch <= absence_ms {
-            count_for_absent += 1;
-            let has_waited = round.is_past(DELAYS_FOR_ABSENT, *spent_ms);
-            count_for_absent > SPENT_MAX
-                || (count_for_absent > ALWAYS_RETAINED_ENTRIES && has_waited)
-        } else {
+        let has_waited = |delays| round.is_past(delays, *spent_ms);
+
+        if *epoch > absence_ms {
             other_count += 1;
-            other_count > SPENT_MAX || round.is_past(1, *spent_ms)
+            return other_count > SPENT_MAX || has_waited(1);
         }
+
+        // An absent node may know this epoch.
+        count_for_absent += 1;
+        if count_for_absent > SPENT_MAX {
+            return true;
+        }
+        count_for_absent > ALWAYS_RETAINED_ENTRIES && has_waited(DELAYS_FOR_ABSENT)
     });
 
     spent_entries

@@ -179,12 +179,11 @@ impl<'a> SlotRef<'a> {
     }
 
     fn extras_offset(self) -> usize {
-        let deadline = if self.slot.deadline == Deadline::None {
-            0
-        } else {
-            size_of::<Time>()
+        let deadline_len = match self.slot.deadline {
+            Deadline::None => 0,
+            Deadline::Expiry | Deadline::Collection => size_of::<Time>(),
         };
-        usize::from(self.slot.key_len) + deadline
+        usize::from(self.slot.key_len) + deadline_len
     }
 
     #[inline]
@@ -218,7 +217,7 @@ struct Block {
     bytes: Vec<u8>,
     /// The slots that have or had a payload here.
     slot_runs: SlotRuns,
-    /// Bytes of garbage.
+    /// The bytes of payloads that have been overwritten or removed.
     garbage: usize,
 }
 
@@ -303,7 +302,7 @@ impl Slots {
         Some(self.resolve(number, self.slot(number)?))
     }
 
-    /// The slots in use from that number on, with their numbers.
+    /// The slots in use from `first` on, with their numbers.
     pub(super) fn iter_from(&self, first: u32) -> impl Iterator<Item = (u32, SlotRef<'_>)> {
         let first_chunk = first as usize / SLOTS_PER_CHUNK;
         let offset = first as usize % SLOTS_PER_CHUNK;
@@ -318,8 +317,9 @@ impl Slots {
     /// Whether all slots are free, and numerous enough to be worth releasing.
     pub(super) fn are_worth_releasing(&self) -> bool {
         let last_chunk_len = self.chunks.last().map_or(0, Vec::len);
-        self.chunks.len() > 1
-            && self.free.len() == (self.chunks.len() - 1) * SLOTS_PER_CHUNK + last_chunk_len
+        let full_chunk_count = self.chunks.len().saturating_sub(1);
+        full_chunk_count > 0
+            && self.free.len() == full_chunk_count * SLOTS_PER_CHUNK + last_chunk_len
     }
 
     /// Allocates a slot number.
@@ -329,11 +329,8 @@ impl Slots {
             return number;
         }
 
-        if self
-            .chunks
-            .last()
-            .is_none_or(|chunk| chunk.len() == SLOTS_PER_CHUNK)
-        {
+        let last_chunk = self.chunks.last();
+        if last_chunk.is_none_or(|chunk| chunk.len() == SLOTS_PER_CHUNK) {
             // The first chunk grows as it is filled: most types hold few records.
             let capacity = if self.chunks.is_empty() {
                 0
@@ -346,11 +343,13 @@ impl Slots {
         let first_number = (self.chunks.len() - 1) * SLOTS_PER_CHUNK;
         let chunk = self.chunks.last_mut().expect("pushed above");
         chunk.push(None);
-        u32::try_from(first_number + chunk.len() - 1)
-            .expect("a type holds fewer than four billion records")
+
+        let number = first_number + chunk.len() - 1;
+        u32::try_from(number).expect("a type holds fewer than four billion records")
     }
 
-    /// Stores a record of the source epoch with that index in a new slot, and returns its number.
+    /// Stores a record in a new slot, and returns its number. `head` begins with the index of the
+    /// record's source epoch.
     #[inline]
     pub(super) fn insert(
         &mut self,
@@ -473,8 +472,7 @@ impl Slots {
 }
 
 fn short_len(bytes: &[u8]) -> u16 {
-    u16::try_from(bytes.len())
-        .expect("keys and proofs are far shorter than 64 KiB: that was checked")
+    u16::try_from(bytes.len()).expect("keys and proofs were checked to be far below 64 KiB")
 }
 
 /// Payload allocation.
@@ -494,7 +492,7 @@ impl Slots {
         }
         current_block.slot_runs.push(number);
 
-        let invariant = "a block is no longer than that";
+        let invariant = "a block has at most `u16::MAX` bytes";
         PayloadLocation {
             block: block_number,
             offset: u16::try_from(offset).expect(invariant),
@@ -524,10 +522,8 @@ impl Slots {
             self.begin_block();
         }
 
-        (
-            self.current_block,
-            &mut self.blocks[self.current_block as usize],
-        )
+        let number = self.current_block;
+        (number, &mut self.blocks[number as usize])
     }
 
     #[cold]
@@ -546,9 +542,8 @@ impl Slots {
         } else {
             BLOCK_SIZE
         };
-        self.blocks[self.current_block as usize]
-            .bytes
-            .reserve_exact(capacity);
+        let block = &mut self.blocks[self.current_block as usize];
+        block.bytes.reserve_exact(capacity);
     }
 
     /// Compacts a block that is at least half garbage, so each byte written moves at most one
@@ -564,18 +559,16 @@ impl Slots {
         }
 
         loop {
-            let filling = self.current_block;
-            let is_sparse = self
-                .blocks
-                .get(block as usize)
-                .is_some_and(Block::is_sparse);
-            if block == filling || !is_sparse {
+            let current_block = self.current_block;
+            let candidate = self.blocks.get(block as usize);
+            let is_sparse = candidate.is_some_and(Block::is_sparse);
+            if block == current_block || !is_sparse {
                 return;
             }
 
             self.evacuate(block);
             // Compaction may have filled the current block, which may be sparse itself.
-            block = filling;
+            block = current_block;
         }
     }
 
@@ -666,10 +659,9 @@ mod tests {
                 let number = slots.insert("key", b"value", proof.as_bytes(), (0, head));
                 let stored = slots.get(number).unwrap();
 
-                assert_eq!(
-                    (stored.head(), stored.proof(), stored.value()),
-                    (head, proof.as_bytes(), &b"value"[..])
-                );
+                assert_eq!(stored.head(), head);
+                assert_eq!(stored.proof(), proof.as_bytes());
+                assert_eq!(stored.value(), b"value");
                 assert_eq!(stored.len(), "keyvalue".len() + proof.len());
             }
         }
@@ -691,10 +683,8 @@ mod tests {
         let [block] = &slots.blocks[..] else {
             panic!("{} blocks", slots.blocks.len())
         };
-        assert_eq!(
-            (block.bytes.len(), block.slot_runs.runs.len()),
-            (100 * "keyvalue".len(), 1)
-        );
+        assert_eq!(block.bytes.len(), 100 * "keyvalue".len());
+        assert_eq!(block.slot_runs.runs.len(), 1);
     }
 
     #[test]
@@ -713,17 +703,15 @@ mod tests {
             let number = slots.insert(key, &value, b"", HEAD);
 
             let stored = slots.get(number).unwrap();
-            assert_eq!(
-                (stored.key(), stored.value(), &stored.value_bytes()[..]),
-                (key, &value[..], &value[..])
-            );
+            assert_eq!(stored.key(), key);
+            assert_eq!(stored.value(), value);
+            assert_eq!(stored.value_bytes(), value);
 
             slots.put(number, key, &value, b"proof", HEAD);
             let stored = slots.get(number).unwrap();
-            assert_eq!(
-                (stored.key(), stored.proof(), stored.value()),
-                (key, &b"proof"[..], &value[..])
-            );
+            assert_eq!(stored.key(), key);
+            assert_eq!(stored.proof(), b"proof");
+            assert_eq!(stored.value(), value);
             assert_eq!(stored.value_bytes(), value);
 
             let collect_at = Time::ZERO - std::time::Duration::from_secs(3);
@@ -734,22 +722,18 @@ mod tests {
             let tombstone = (HEAD.0, head);
             slots.put(number, key, b"", b"proof", tombstone);
             let stored = slots.get(number).unwrap();
-            assert_eq!(
-                (stored.key(), stored.proof(), stored.value().len()),
-                (key, &b"proof"[..], 0)
-            );
-            assert_eq!(
-                (stored.lifetime(), stored.len()),
-                (Lifetime::Tombstone(collect_at), key.len() + 5)
-            );
+            assert_eq!(stored.key(), key);
+            assert_eq!(stored.proof(), b"proof");
+            assert!(stored.value().is_empty());
+            assert_eq!(stored.lifetime(), Lifetime::Tombstone(collect_at));
+            assert_eq!(stored.len(), key.len() + 5);
             assert!(slots.large.is_empty());
 
             slots.put(number, key, b"", b"", tombstone);
             let stored = slots.get(number).unwrap();
-            assert_eq!(
-                (stored.key(), stored.proof().len(), stored.is_deleted()),
-                (key, 0, true)
-            );
+            assert_eq!(stored.key(), key);
+            assert!(stored.proof().is_empty());
+            assert!(stored.is_deleted());
         }
     }
 
@@ -826,20 +810,15 @@ mod tests {
         prop_assert_eq!(slots.iter_from(0).count(), model.len());
         for (key, (number, value)) in &model {
             let stored = slots.get(*number).unwrap();
-            prop_assert_eq!(
-                (stored.key(), stored.value()),
-                (&*key.to_string(), &value[..])
-            );
+            prop_assert_eq!(stored.key(), key.to_string());
+            prop_assert_eq!(stored.value(), &value[..]);
         }
 
         // 40 records of 512 bytes at most fill one block. Another is being filled, and some empty
         // blocks are retained.
         let allocated = allocated_bytes(&slots);
-        prop_assert!(
-            allocated <= (3 + EMPTY_BLOCKS_RETAINED) * BLOCK_SIZE,
-            "{}",
-            allocated
-        );
+        let allocated_max = (3 + EMPTY_BLOCKS_RETAINED) * BLOCK_SIZE;
+        prop_assert!(allocated <= allocated_max, "{allocated} bytes");
         Ok(())
     }
 
@@ -852,11 +831,8 @@ mod tests {
             slots.put(hot, "hot", &[1; 100], b"", HEAD);
         }
 
-        assert!(
-            allocated_bytes(&slots) <= 4 * GARBAGE_MIN,
-            "{}",
-            allocated_bytes(&slots)
-        );
+        let allocated = allocated_bytes(&slots);
+        assert!(allocated <= 4 * GARBAGE_MIN, "{allocated} bytes");
     }
 
     /// Empty slots that have outgrown their first block.
@@ -888,10 +864,8 @@ mod tests {
 
         for (key, number) in cold.into_iter().enumerate() {
             let stored = slots.get(number).unwrap();
-            assert_eq!(
-                (stored.key(), stored.value()),
-                (&*key.to_string(), &[2; 100][..])
-            );
+            assert_eq!(stored.key(), key.to_string());
+            assert_eq!(stored.value(), [2; 100]);
         }
         assert_eq!(slots.get(hot).unwrap().value(), [1; 100]);
     }
@@ -907,19 +881,21 @@ mod tests {
             }
         }
 
+        let allocated = allocated_bytes(&slots);
+        let retained_bytes = EMPTY_BLOCKS_RETAINED * BLOCK_SIZE;
         assert!(
-            allocated_bytes(&slots) <= (2 + EMPTY_BLOCKS_RETAINED) * BLOCK_SIZE,
-            "{}",
-            allocated_bytes(&slots)
+            allocated <= 2 * BLOCK_SIZE + retained_bytes,
+            "{allocated} bytes"
         );
 
         for number in 0..200 {
             slots.remove(number);
         }
+
+        let allocated = allocated_bytes(&slots);
         assert!(
-            allocated_bytes(&slots) <= (1 + EMPTY_BLOCKS_RETAINED) * BLOCK_SIZE,
-            "{}",
-            allocated_bytes(&slots)
+            allocated <= BLOCK_SIZE + retained_bytes,
+            "{allocated} bytes"
         );
     }
 }

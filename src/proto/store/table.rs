@@ -93,7 +93,8 @@ pub(super) struct RecordTable {
     /// Replaces `digest` in a table whose vector has only verified dots. Invariant: the XOR of a
     /// term for each record and tombstone.
     records_digest: Option<u64>,
-    /// Invariant: the sum of the block hashes of the records with `Lifetime::Expires`.
+    /// Invariant: the sum of the block hashes of the leases, which are the records with
+    /// `Lifetime::Expires`.
     lease_hash: u64,
     /// Caches `named_digest`. Invariant: emptied whenever `digest` changes.
     cached_named_digest: OnceLock<u64>,
@@ -274,7 +275,6 @@ impl RecordTable {
     /// Removes a record without leaving a tombstone.
     pub(super) fn remove(&mut self, slot: u32) -> Option<OwnedRecord> {
         let stored = self.record_in_slot(slot)?;
-
         let record = stored.to_record();
         let hash = self.key_hash(stored.key(), stored.source());
 
@@ -471,8 +471,8 @@ impl RecordTable {
         let hashes: Vec<_> = keys.map(|key| self.key_hash(key, source)).collect();
         self.index.prefetch(&hashes);
 
-        // A joiner's keys are all new, and looking for their records would only probe the index
-        // twice.
+        // A joining node's keys are all new, and looking for their records would only probe the
+        // index twice.
         let slot_of = |hash: &u32| self.index.find(*hash, |_| true);
         let mut sample = hashes.iter().take(SAMPLED_KEYS);
         if sample.all(|hash| slot_of(hash).is_none()) {
@@ -535,7 +535,7 @@ impl RecordTable {
         self.record_in_slot(self.find(key, source)?)
     }
 
-    /// The records from slot `first` on, with their slots.
+    /// The records from `first_slot` on, with their slots.
     pub(super) fn records_from(
         &self,
         first_slot: u32,

@@ -1,4 +1,4 @@
-//! The end of a record: expiry, tombstones and their garbage collection.
+//! Record expiry, tombstones and their garbage collection.
 
 use std::time::Duration;
 
@@ -9,8 +9,8 @@ use crate::{NodeId, StateChange, StateType, SyncableState};
 
 /// How long the tombstone of a record with a time to live outlasts the expiry.
 const EXPIRED_TOMBSTONE_TTL: Duration = Duration::from_secs(600);
-/// The corresponding duration for flows, which come by the thousand a second. Only their writer
-/// changes them.
+/// The corresponding duration for tracked connections, of which thousands are written per second.
+/// Only their writer changes them.
 const EXPIRED_FLOW_TOMBSTONE_TTL: Duration = Duration::from_secs(30);
 /// The maximum number of dots scanned in one call.
 const SCANNED_DOTS_MAX: usize = 16_384;
@@ -133,8 +133,8 @@ impl Store {
         Lifetime::Tombstone(collect_at.min(latest))
     }
 
-    /// Removes a page of each type's due tombstones, and returns their number. Their dots stay in
-    /// the vector, at or below the floor.
+    /// Removes a page of each type's tombstones whose deadlines have passed, and returns their
+    /// number. Their dots stay in the vector, at or below the floor.
     pub(crate) fn collect_tombstones(&mut self, now: Now) -> usize {
         let mut collected_count = 0;
         for (state_type, table) in &mut self.tables {

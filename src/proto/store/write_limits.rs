@@ -12,7 +12,7 @@ use crate::{Error, StateType, SyncableState};
 const UNSENT_BYTES_MAX: usize = 16 * 1024 * 1024;
 
 impl Store {
-    /// Validates records that bring their own source and version.
+    /// Validates records whose source and version the application has chosen.
     pub(crate) fn check_writes(&self, states: &[SyncableState], now: Now) -> Result<(), Error> {
         let bound = lamport::bound(now.wall_ms);
         for (index, record) in states.iter().enumerate() {

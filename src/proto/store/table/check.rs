@@ -24,8 +24,8 @@ impl RecordTable {
             let entry = stored.slot.entry();
             let (digest_term, block_term) = hash_terms(stored.hash(), stored.lifetime());
             digest = digest.wrapping_add(digest_term);
-            permanent_hashes[entry as usize] =
-                permanent_hashes[entry as usize].wrapping_add(digest_term);
+            let permanent_hash = &mut permanent_hashes[entry as usize];
+            *permanent_hash = permanent_hash.wrapping_add(digest_term);
 
             match stored.lifetime() {
                 Lifetime::Permanent => permanent_count += 1,
@@ -36,9 +36,8 @@ impl RecordTable {
                 Lifetime::Tombstone(_) => tombstone_count += 1,
             }
 
-            let block_hash = block_hashes
-                .entry((entry, block_of(stored.seq())))
-                .or_insert(0_u64);
+            let block_key = (entry, block_of(stored.seq()));
+            let block_hash = block_hashes.entry(block_key).or_insert(0_u64);
             *block_hash = block_hash.wrapping_add(block_term);
 
             if let Some(signer) = signer_of(stored.proof()) {
@@ -53,18 +52,15 @@ impl RecordTable {
             }
         }
 
-        assert_eq!(
-            (digest, permanent_count + expiring_count),
-            (self.digest, self.live_count),
-            "the hash of all, and how many live"
-        );
+        assert_eq!(digest, self.digest, "the digest");
+        assert_eq!(permanent_count + expiring_count, self.live_count);
 
         let bytes: usize = self
             .records_from(0)
             .map(|(_, stored)| stored.key().len() + stored.value().len())
             .sum();
         assert_eq!(self.bytes, bytes);
-        assert_eq!(lease_hash, self.lease_hash, "the hash of those that expire");
+        assert_eq!(lease_hash, self.lease_hash, "the hash of expiring records");
 
         // Each record was found in each index, so with as many entries as records there is nothing
         // else in it.
@@ -79,7 +75,7 @@ impl RecordTable {
         assert_eq!(
             index_lens,
             [total, total, expiring_count, tombstone_count],
-            "an index has more than the records"
+            "an index has entries without records"
         );
 
         self.check_entries(permanent_hashes, block_hashes, signers);
@@ -145,7 +141,7 @@ impl RecordTable {
             Lifetime::Expires(deadline) => self.expiries.contains(&(deadline, slot)),
             Lifetime::Tombstone(deadline) => self.tombstones.contains(&(deadline, slot)),
         };
-        assert!(has_deadline, "a record that would never end: {key}");
+        assert!(has_deadline, "a record without its deadline: {key}");
     }
 }
 
@@ -201,28 +197,30 @@ mod tests {
         type Corruption = fn(&mut RecordTable);
         let corruptions: [(&str, Corruption); 13] = [
             ("digest", |table| table.digest += 1),
-            ("live", |table| table.live_count += 1),
-            ("index lacks one", |table| table.index = Index::default()),
-            ("index has one more", |table| table.index.insert(0, 99)),
-            ("expiries lack one", |table| table.expiries.clear()),
-            ("expiries have one more", |table| {
+            ("live count", |table| table.live_count += 1),
+            ("missing key", |table| table.index = Index::default()),
+            ("extra key", |table| table.index.insert(0, 99)),
+            ("missing expiry", |table| table.expiries.clear()),
+            ("extra expiry", |table| {
                 _ = table.expiries.insert((Time::ZERO, 0));
             }),
-            ("tombstones lack one", |table| table.tombstones.clear()),
-            ("dots lack one", |table| {
+            ("missing tombstone", |table| table.tombstones.clear()),
+            ("missing dot", |table| {
                 table.entries[0].dots.remove(1, 0, 0);
             }),
-            ("dots have one more", |table| {
+            ("extra dot", |table| {
                 table.entries[0].dots.insert(9, 0, 0);
             }),
-            ("the vector lacks one", |table| {
+            ("dot outside the vector", |table| {
                 table.entries[0].known.remove(3);
             }),
-            ("sums", |table| {
+            ("block hash", |table| {
                 table.entries[0].dots.remove(1, 0, 0);
                 table.entries[0].dots.insert(1, 0, 7);
             }),
-            ("what stays", |table| table.entries[0].permanent_hash += 1),
+            ("permanent hash", |table| {
+                table.entries[0].permanent_hash += 1;
+            }),
             ("signers", |table| _ = table.entries[0].signers.insert(7, 1)),
         ];
 

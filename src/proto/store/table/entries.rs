@@ -1,4 +1,5 @@
-//! Lists and removes a table's vector entries. `retirement` decides which.
+//! Lists and removes a table's vector entries. `retirement` decides which to remove, and defines
+//! when an entry is *spent*.
 
 use super::{OwnedRecord, RecordTable};
 use crate::NodeId;

@@ -28,8 +28,8 @@ impl RecordTable {
         self.entry(source, epoch).is_some()
     }
 
-    /// Adds an entry, unless the source already has `max_entries` entries beyond the table's first
-    /// `shared_entries`.
+    /// Adds an entry, unless the source already has `max_entries` reserved ones: those beyond the
+    /// table's first `shared_entries`.
     pub(in super::super) fn reserve_entry(
         &mut self,
         source: &NodeId,
@@ -213,6 +213,7 @@ pub(in super::super) struct DotInserter<'a> {
     known: &'a mut Ranges,
     /// The number of stored records of the entry.
     pub(in super::super) stored_count: usize,
+    /// The hash key, source and epoch, with which each range is hashed.
     key: ((u64, u64), &'a NodeId, u64),
     digest: &'a mut u64,
     /// The latest range, not yet in the digest, since most dots arrive in order and extend it.

@@ -41,7 +41,8 @@ impl RecordTable {
         self.records_digest = self.records_digest.map(|digest| digest ^ term);
     }
 
-    /// Forgets the superseded dots of entries with many gaps, since no coverage ever closes those.
+    /// Forgets the superseded dots of entries with many gaps. Such a table accepts no dots from a
+    /// peer's vector, so the gaps would never close.
     pub(in super::super) fn forget_scattered_dots(&mut self) {
         if !self.is_verified_only() {
             return;

@@ -48,15 +48,13 @@ enum Step {
 fn steps() -> impl Strategy<Value = Vec<Step>> {
     let node = || 0..NAMES.len();
 
-    let put =
-        (node(), 0..3_u8, any::<bool>(), 1..20_u64).prop_map(|(node, key, per_node, version)| {
-            Step::Put {
-                node,
-                key,
-                per_node,
-                version,
-            }
-        });
+    let put_fields = (node(), 0..3_u8, any::<bool>(), 1..20_u64);
+    let put = put_fields.prop_map(|(node, key, per_node, version)| Step::Put {
+        node,
+        key,
+        per_node,
+        version,
+    });
     let remove = (node(), 0..3_u8).prop_map(|(node, key)| Step::Remove { node, key });
     let receivers = prop::collection::vec(any::<bool>(), NAMES.len());
     let spread = (node(), receivers).prop_map(|(node, to)| Step::Spread { node, to });
@@ -223,8 +221,8 @@ fn an_accepted_version_is_applied_once() {
         for state in delivered {
             let identity = (state.state_type, state.key, state.source_node);
             let write = (identity, state.version, state.value, state.deleted);
-            let is_new = applied.insert(dot.clone());
-            prop_assert!(is_new, "{dot:?}");
+            let is_new = applied.insert(write.clone());
+            prop_assert!(is_new, "{write:?}");
         }
     });
 }

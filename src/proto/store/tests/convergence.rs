@@ -69,28 +69,27 @@ fn steps() -> impl Strategy<Value = Vec<Step>> {
     let index = any::<prop::sample::Index>;
 
     let ttl_ms = prop::option::weighted(0.3, 1..30_u64);
-    let put = (node(), any::<bool>(), key(), ttl_ms).prop_map(|(node, per_node, key, ttl_ms)| {
-        Step::Put {
-            node,
-            per_node,
-            key,
-            ttl_ms,
-        }
+    let put_fields = (node(), any::<bool>(), key(), ttl_ms);
+    let put = put_fields.prop_map(|(node, per_node, key, ttl_ms)| Step::Put {
+        node,
+        per_node,
+        key,
+        ttl_ms,
     });
 
     let deleted = prop::bool::weighted(0.3);
-    let put_as_fields = (node(), any::<bool>(), key(), 1..12_u64, 0..3_u64, deleted);
-    let put_as =
-        put_as_fields.prop_map(
-            |(node, per_node, key, version, number, deleted)| Step::PutAs {
-                node,
-                per_node,
-                key,
-                version,
-                number,
-                deleted,
-            },
-        );
+    let put_state_fields = (node(), any::<bool>(), key(), 1..12_u64, 0..3_u64, deleted);
+    let put_state = put_state_fields.prop_map(|fields| {
+        let (node, per_node, key, version, number, deleted) = fields;
+        Step::PutAs {
+            node,
+            per_node,
+            key,
+            version,
+            number,
+            deleted,
+        }
+    });
 
     let remove = (node(), any::<bool>(), key()).prop_map(|(node, per_node, key)| Step::Remove {
         node,
@@ -102,7 +101,7 @@ fn steps() -> impl Strategy<Value = Vec<Step>> {
 
     let step = prop_oneof![
         6 => put,
-        6 => put_as,
+        6 => put_state,
         3 => remove,
         1 => node().prop_map(|node| Step::NewEpoch { node }),
         8 => (node(), any::<u8>()).prop_map(|(node, to)| Step::Spread { node, to }),
@@ -322,14 +321,8 @@ impl World {
         let options = Options { ttl, urgent: false };
 
         let store = &mut self.stores[node];
-        let state = store.put(
-            state_type,
-            &key,
-            value.clone(),
-            options,
-            now,
-            &mut Vec::new(),
-        );
+        let effects = &mut Vec::new();
+        let state = store.put(state_type, &key, value.clone(), options, now, effects);
 
         let max_known_version = self
             .known_writes(node)
@@ -338,7 +331,7 @@ impl World {
             .max();
         assert!(
             Some(state.version) > max_known_version,
-            "it must win over all it has seen"
+            "a write must win over every record that its node knows"
         );
 
         let expires = ttl_ms.map(|ttl| self.now_ms + ttl);
@@ -461,14 +454,8 @@ fn an_expiring_record_is_not_replaced_at_an_equal_version() {
     let mut a = store("a");
     let ttl = Some(Duration::from_millis(5));
     let options = Options { ttl, urgent: false };
-    let expiring = a.put(
-        &shared_type(),
-        "x",
-        value(1),
-        options,
-        now_at(0),
-        &mut Vec::new(),
-    );
+    let effects = &mut Vec::new();
+    let expiring = a.put(&shared_type(), "x", value(1), options, now_at(0), effects);
     let mut batches = Vec::new();
     batches.extend(a.take_unsent(usize::MAX, now_at(0)));
 

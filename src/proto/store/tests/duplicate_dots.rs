@@ -1,4 +1,4 @@
-//! Stores must converge even if dishonest sources send them different records under one dot.
+//! Stores must converge even if malicious sources send them different records under one dot.
 
 use bytestring::ByteString;
 use proptest::prelude::*;
@@ -18,16 +18,16 @@ fn malicious_batch() -> impl Strategy<Value = (RecordBatch, u8)> {
         (true, None),
     ]);
     let record_fields = (1..4_u64, 0..3_u8, 1..4_u64, lifetime, 0..3_u64);
-    let record =
-        record_fields.prop_map(
-            |(seq, key, version, (deleted, ttl_ms), number)| WireRecord {
-                version,
-                deleted,
-                ttl_ms,
-                value: if deleted { Bytes::new() } else { value(number) },
-                ..permanent_record(seq, &key.to_string(), number)
-            },
-        );
+    let record = record_fields.prop_map(|fields| {
+        let (seq, key, version, (deleted, ttl_ms), number) = fields;
+        WireRecord {
+            version,
+            deleted,
+            ttl_ms,
+            value: if deleted { Bytes::new() } else { value(number) },
+            ..permanent_record(seq, &key.to_string(), number)
+        }
+    });
     let records = prop::collection::vec(record, 1..4);
     let source = prop::sample::select(vec!["x", "y"]);
 
@@ -122,7 +122,7 @@ fn a_duplicate_dot_resends_one_block_and_not_the_whole_store() {
         (1..=256).contains(&resent_count),
         "{resent_count} of 10,000"
     );
-    assert_eq!(view_of(&a), view_of(&b), "the greater value counts");
+    assert_eq!(view_of(&a), view_of(&b), "the greater value wins");
 }
 
 /// Ten thousand records, of which only the middle one depends on `variant`.
@@ -148,14 +148,15 @@ fn a_record_and_a_tombstone_under_one_dot_differ_unless_it_expires() {
         ..permanent.clone()
     };
 
-    for (stored, received, should_differ) in [
+    let cases = [
         (&permanent, &permanent, false),
         (&permanent, &tombstone, true),
         (&tombstone, &permanent, true),
         (&expiring, &tombstone, false),
         (&tombstone, &expiring, false),
         (&tombstone, &tombstone, false),
-    ] {
+    ];
+    for (stored, received, should_differ) in cases {
         let mut a = store("a");
         merge_records(&mut a, &per_node_type(), vec![stored.clone()]);
 

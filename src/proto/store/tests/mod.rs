@@ -59,14 +59,8 @@ fn put_with(
     number: u64,
     options: Options,
 ) -> SyncableState {
-    store.put(
-        state_type,
-        key,
-        value(number),
-        options,
-        now_at(0),
-        &mut Vec::new(),
-    )
+    let effects = &mut Vec::new();
+    store.put(state_type, key, value(number), options, now_at(0), effects)
 }
 
 /// A record of `a` under the key `x`, with a version that the application has chosen.
@@ -76,9 +70,8 @@ fn state_with_version(version: u64, number: u64) -> SyncableState {
 }
 
 fn take_batch(store: &mut Store) -> RecordBatch {
-    let (batch, _) = store
-        .take_unsent(usize::MAX, now_at(0))
-        .expect("something waits");
+    let unsent = store.take_unsent(usize::MAX, now_at(0));
+    let (batch, _) = unsent.expect("the outbox has a write");
     batch
 }
 
@@ -138,10 +131,8 @@ fn a_record_is_written_read_and_replaced() {
     assert_eq!(read_number(&a, &routes(), "x"), Some(2));
     assert_eq!(a.live_records(&routes()).count(), 1);
 
-    let removed = a
-        .remove(&routes(), "x", now_at(0), &mut Vec::new())
-        .unwrap();
-    assert_eq!(removed.version, second.version);
+    let removed = a.remove(&routes(), "x", now_at(0), &mut Vec::new());
+    assert_eq!(removed.unwrap().version, second.version);
     assert_eq!((read_number(&a, &routes(), "x"), a.len()), (None, 0));
     assert_eq!(a.remove(&routes(), "x", now_at(0), &mut Vec::new()), None);
     a.check();
@@ -157,10 +148,8 @@ fn a_key_written_twice_before_it_is_sent_costs_one_record_and_leaves_no_gap() {
     put(&mut a, &routes(), "y", 7);
 
     let batch = take_batch(&mut a);
-    assert_eq!(
-        (batch.records.len(), &batch.carried[..]),
-        (2, &[(1, 4)][..])
-    );
+    assert_eq!(batch.records.len(), 2);
+    assert_eq!(batch.carried, [(1, 4)]);
     assert!(!a.has_unsent());
 
     let outcome = merge(&mut b, &batch);
@@ -227,10 +216,9 @@ fn each_source_has_its_own_register_in_a_per_node_type() {
     assert_eq!(read_number(&b, &StateType::HEALTH, "x"), Some(2));
     assert_eq!(b.live_records(&StateType::HEALTH).count(), 2);
     assert_eq!(b.records_by_source(&StateType::HEALTH, &id("a")).len(), 1);
-    assert_eq!(
-        b.register_epoch(&StateType::HEALTH, "x", &id("a")),
-        Some(EPOCH)
-    );
+
+    let epoch = b.register_epoch(&StateType::HEALTH, "x", &id("a"));
+    assert_eq!(epoch, Some(EPOCH));
     assert_eq!(b.register_epoch(&StateType::HEALTH, "x", &id("c")), None);
 }
 
@@ -243,16 +231,16 @@ fn an_invalid_record_is_refused_and_its_dot_stays_unknown() {
     let valid = take_batch(&mut a);
 
     let corruptions: [(&str, Corruption); 10] = [
-        ("a key that is empty", |batch| {
+        ("an empty key", |batch| {
             batch.records[0].key = "".into();
         }),
-        ("a key too long", |batch| {
+        ("an oversized key", |batch| {
             batch.records[0].key = "k".repeat(513).into();
         }),
-        ("a value that is none", |batch| {
+        ("a value that is not MessagePack", |batch| {
             batch.records[0].value = Bytes::from_static(b"\xc1");
         }),
-        ("a value cut short", |batch| {
+        ("a truncated value", |batch| {
             batch.records[0].value = Bytes::from_static(b"\xa5ab");
         }),
         ("a version beyond the bound", |batch| {
@@ -280,10 +268,8 @@ fn an_invalid_record_is_refused_and_its_dot_stays_unknown() {
         let outcome = merge(&mut b, &invalid);
 
         assert_eq!((outcome.refused.len(), outcome.accepted), (1, 0), "{label}");
-        assert!(
-            !b.knows_dot(&routes(), &id("a"), EPOCH, invalid.records[0].seq),
-            "{label}"
-        );
+        let seq = invalid.records[0].seq;
+        assert!(!b.knows_dot(&routes(), &id("a"), EPOCH, seq), "{label}");
 
         assert_eq!(merge(&mut b, &valid).accepted, 1, "{label}");
     }
@@ -310,10 +296,8 @@ fn a_disabled_type_is_neither_stored_nor_covered() {
     put(&mut other, &StateType::CONNTRACK, "flow", 1);
     let mut a = store("a");
 
-    assert_eq!(
-        merge(&mut a, &take_batch(&mut other)),
-        BatchOutcome::default()
-    );
+    let outcome = merge(&mut a, &take_batch(&mut other));
+    assert_eq!(outcome, BatchOutcome::default());
 
     let vector = other.vector(&StateType::CONNTRACK);
     assert_eq!(a.cover(&StateType::CONNTRACK, &vector, now_at(0)), None);
@@ -328,10 +312,9 @@ fn an_own_dot_that_this_node_did_not_write_is_an_impersonation() {
 
     assert!(merge(&mut a, &take_batch(&mut impostor)).forged);
     assert_eq!(a.len(), 0);
-    assert_eq!(
-        a.cover(&routes(), &impostor.vector(&routes()), now_at(0)),
-        Some(EPOCH)
-    );
+
+    let forged_epoch = a.cover(&routes(), &impostor.vector(&routes()), now_at(0));
+    assert_eq!(forged_epoch, Some(EPOCH));
 
     a.new_epoch(EPOCH + 1, now_at(0));
 
@@ -358,10 +341,8 @@ fn a_record_of_a_later_own_epoch_is_refused() {
 
     let dots = Ranges::from_wire(&[(1, 1)]).unwrap();
     let claim = Vector::from([((id("a"), batch.epoch), dots)]);
-    assert_eq!(
-        a.cover(&StateType::HEALTH, &claim, now_at(0)),
-        Some(batch.epoch)
-    );
+    let forged_epoch = a.cover(&StateType::HEALTH, &claim, now_at(0));
+    assert_eq!(forged_epoch, Some(batch.epoch));
 }
 
 #[test]
@@ -443,10 +424,8 @@ fn a_new_epoch_republishes_own_records() {
     }
 
     assert_eq!((read_number(&b, &routes(), "x"), b.len()), (Some(1), 2));
-    assert_eq!(
-        b.register_epoch(&StateType::HEALTH, "y", &id("a")),
-        Some(EPOCH + 5)
-    );
+    let epoch = b.register_epoch(&StateType::HEALTH, "y", &id("a"));
+    assert_eq!(epoch, Some(EPOCH + 5));
 }
 
 #[test]
@@ -560,7 +539,7 @@ fn pages_list_each_surviving_record_once_despite_concurrent_writes() {
 
     assert!(
         page_count > 4,
-        "four for those that were there, and more for what came"
+        "the initial records fill four pages, and the added ones more"
     );
 
     let mut surviving_keys = (0..2_000).filter(|key| key % 3 > 0);
@@ -597,13 +576,13 @@ fn the_tombstone_of_an_expiring_record_is_collected_early() {
     }
 
     let ttl = Some(Duration::from_secs(120));
-    for key in ["ends", "removed", "removed after its end"] {
+    for key in ["expires", "removed", "removed after expiry"] {
         put_with(&mut a, &routes(), key, 1, Options { ttl, urgent: false });
     }
-    put(&mut a, &routes(), "stays", 1);
+    put(&mut a, &routes(), "permanent", 1);
     merge(&mut b, &take_batch(&mut a));
 
-    for key in ["removed", "stays"] {
+    for key in ["removed", "permanent"] {
         a.remove(&routes(), key, now_at(0), &mut Vec::new());
     }
     merge(&mut b, &take_batch(&mut a));
@@ -613,7 +592,7 @@ fn the_tombstone_of_an_expiring_record_is_collected_early() {
         assert_eq!((store.len(), store.collect_tombstones(minutes(11))), (0, 0));
     }
 
-    let key = "removed after its end";
+    let key = "removed after expiry";
     let mut removal = SyncableState::new(routes(), key, Value::NIL, a.clock() + 1, id("a"));
     removal.deleted = true;
     a.put_as(removal, minutes(11), &mut Vec::new());
@@ -621,23 +600,16 @@ fn the_tombstone_of_an_expiring_record_is_collected_early() {
     b.merge(&batch, minutes(11), &mut Vec::new());
 
     for store in [&mut a, &mut b] {
-        assert_eq!(
-            store.collect_tombstones(minutes(12)),
-            2,
-            "what ended or would have, ten minutes ago"
-        );
+        // Two records expired ten minutes ago, or would have if they had not been removed.
+        assert_eq!(store.collect_tombstones(minutes(12)), 2);
+
+        // The third was removed at minute 11, after its expiry.
         assert_eq!(store.collect_tombstones(minutes(20)), 0);
-        assert_eq!(
-            store.collect_tombstones(minutes(21)),
-            1,
-            "that of it which was heard of last"
-        );
+        assert_eq!(store.collect_tombstones(minutes(21)), 1);
+
+        // The tombstone of the permanent record is kept for a day.
         assert_eq!(store.collect_tombstones(minutes(1_439)), 0);
-        assert_eq!(
-            store.collect_tombstones(minutes(1_440)),
-            1,
-            "what had no end is remembered for a day"
-        );
+        assert_eq!(store.collect_tombstones(minutes(1_440)), 1);
         store.check();
     }
 
@@ -684,10 +656,8 @@ fn put_as_stores_only_a_winning_record() {
     assert!(!a.put_as(state_with_version(4, 2), now_at(0), &mut effects));
     assert!(a.put_as(state_with_version(6, 3), now_at(0), &mut effects));
 
-    assert_eq!(
-        (effects.len(), read_number(&a, &routes(), "x")),
-        (2, Some(3))
-    );
+    assert_eq!(effects.len(), 2);
+    assert_eq!(read_number(&a, &routes(), "x"), Some(3));
     assert!(a.next_version(now_at(0)) > 6);
     a.check();
 }
@@ -716,20 +686,18 @@ fn the_last_write_wins_after_a_restart_although_earlier_versions_ran_ahead() {
     assert!(outcome.rewritten && a.has_unsent());
 
     merge(&mut b, &take_batch(&mut a));
-    assert_eq!(
-        [&a, &b].map(|store| read_number(store, &routes(), "x")),
-        [Some(2); 2]
-    );
+    assert_eq!(read_number(&a, &routes(), "x"), Some(2));
+    assert_eq!(read_number(&b, &routes(), "x"), Some(2));
 
     // A removal survives too.
     a.remove(&routes(), "x", now_at(0), &mut Vec::new())
         .unwrap();
-    assert!(merge(&mut a, &batch_from_earlier_run(1, ahead_version + 100, 1)).rewritten);
+    let outcome = merge(&mut a, &batch_from_earlier_run(1, ahead_version + 100, 1));
+    assert!(outcome.rewritten);
+
     merge(&mut b, &take_batch(&mut a));
-    assert_eq!(
-        [&a, &b].map(|store| read_number(store, &routes(), "x")),
-        [None; 2]
-    );
+    assert_eq!(read_number(&a, &routes(), "x"), None);
+    assert_eq!(read_number(&b, &routes(), "x"), None);
 }
 
 #[test]
@@ -826,20 +794,16 @@ mod slow {
                     ..batch.clone()
                 };
                 let outcome = b.merge(&slice, now_at(0), &mut Vec::new());
-                assert_eq!(
-                    (outcome.accepted, outcome.refused),
-                    (slice.records.len() as u64, Vec::new())
-                );
+                assert_eq!(outcome.accepted, slice.records.len() as u64);
+                assert!(outcome.refused.is_empty());
             }
         }
 
         assert!(b.ranges(&routes(), &id("a"), EPOCH).len() > RANGES_MAX);
 
         b.cover(&routes(), &a.vector(&routes()), now_at(0));
-        assert_eq!(
-            (b.len(), b.digest(&routes())),
-            (a.len(), a.digest(&routes()))
-        );
+        assert_eq!(b.len(), a.len());
+        assert_eq!(b.digest(&routes()), a.digest(&routes()));
         b.check();
     }
 }

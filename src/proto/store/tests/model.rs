@@ -69,7 +69,7 @@ pub(super) struct ModelRecord {
     pub(super) version: u64,
     pub(super) deleted: bool,
     pub(super) value: Bytes,
-    /// The expiry in ms.
+    /// The time of expiry, in milliseconds since the start of the test.
     pub(super) expires: Option<u64>,
 }
 
@@ -116,7 +116,7 @@ pub(super) fn winners<'a>(
     winners.into_values().collect()
 }
 
-/// The live records as a reader sees them, without dots.
+/// The live records as a reader sees them: type name, key, source, epoch, version and value.
 pub(super) type ModelView = BTreeSet<(&'static str, String, String, u64, u64, Bytes)>;
 
 pub(super) fn view<'a>(records: impl IntoIterator<Item = &'a ModelRecord>, ms: u64) -> ModelView {
@@ -197,15 +197,16 @@ fn any_batch() -> impl Strategy<Value = RecordBatch> {
     let source = (prop::sample::select(vec!["a", "b", "c"]), 0..3_u64);
 
     let batch_fields = (any::<bool>(), source, records, superseded);
-    batch_fields.prop_map(
-        |(per_node, (source, epoch), records, superseded)| RecordBatch {
+    batch_fields.prop_map(|fields| {
+        let (per_node, (source, epoch), records, superseded) = fields;
+        RecordBatch {
             state_type: TypeName::from(&type_for(per_node)),
             source: id(source),
             epoch,
             records,
             carried: superseded,
-        },
-    )
+        }
+    })
 }
 
 /// A naive replica of the store of `a`.

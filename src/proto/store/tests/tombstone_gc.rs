@@ -146,14 +146,8 @@ impl GcWorld {
         let effects = &mut Vec::new();
         let value = is_put.then(|| value(1_000 + self.writes.len() as u64));
         if let Some(value) = value.clone() {
-            store.put(
-                &state_type,
-                &key,
-                value,
-                Options::default(),
-                now_at(0),
-                effects,
-            );
+            let options = Options::default();
+            store.put(&state_type, &key, value, options, now_at(0), effects);
         } else {
             let removed = store.remove(&state_type, &key, now_at(0), effects);
             if removed.is_none() {
@@ -298,10 +292,8 @@ impl GcWorld {
                 continue;
             };
 
-            for (_, stored) in table
-                .records_from(0)
-                .filter(|(_, stored)| stored.is_deleted())
-            {
+            let records = table.records_from(0).map(|(_, stored)| stored);
+            for stored in records.filter(|stored| stored.is_deleted()) {
                 let source = stored.source().as_str();
                 let writer = NAMES.iter().position(|name| *name == source);
                 if let Some(writer) = writer
@@ -384,7 +376,7 @@ mod slow {
             let resurrected = write.seen.intersection(visible_values).next();
             prop_assert!(
                 resurrected.is_none(),
-                "{:?} came back, which {:?} had seen",
+                "{:?} is visible again, although {:?} replaced it",
                 resurrected,
                 write
             );
@@ -408,7 +400,7 @@ mod slow {
 
         for write in winners.values() {
             if let Some(value) = &write.value {
-                prop_assert!(visible_values.contains(value), "{:?} is gone", write);
+                prop_assert!(visible_values.contains(value), "{:?} was lost", write);
             }
         }
 
