@@ -51,8 +51,8 @@ fn reap(agent: Pid) -> Option<ExitCode> {
     let mut exited = std::iter::from_fn(|| wait(WaitOptions::NOHANG).ok()?);
     let (_, status) = exited.find(|(process, _)| *process == agent)?;
 
-    let code = status
+    let exit_code = status
         .exit_status()
         .unwrap_or_else(|| 128 + status.terminating_signal().unwrap_or(0));
-    Some(u8::try_from(code).map_or(ExitCode::FAILURE, ExitCode::from))
+    Some(u8::try_from(exit_code).map_or(ExitCode::FAILURE, ExitCode::from))
 }

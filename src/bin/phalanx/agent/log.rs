@@ -38,7 +38,7 @@ pub(super) struct Log {
 impl Log {
     /// Installs the global subscriber.
     pub(super) fn install(targets: Targets) -> Result<Self, String> {
-        let failed = |error: &dyn fmt::Display| format!("cannot start the log: {error}");
+        let start_error = |error: &dyn fmt::Display| format!("cannot start the log: {error}");
 
         let is_journal = is_journal();
         let warning_prefix = if is_journal { "<4>" } else { "" };
@@ -46,7 +46,7 @@ impl Log {
         let writer = thread::Builder::new().name("phalanx-log".into());
         writer
             .spawn(move || write_all(&lines, io::stderr()))
-            .map_err(|error| failed(&error))?;
+            .map_err(|error| start_error(&error))?;
 
         let (filter, handle) = reload::Layer::new(targets);
         let flush_queue = queue.clone();
@@ -62,7 +62,7 @@ impl Log {
         } else {
             tracing::subscriber::set_global_default(registry.with(layer))
         };
-        installed.map_err(|error| failed(&error))?;
+        installed.map_err(|error| start_error(&error))?;
 
         Ok(Self {
             filter: handle,
@@ -95,12 +95,12 @@ impl Log {
 impl Drop for Log {
     fn drop(&mut self) {
         let queue = self.queue.clone();
-        let (done, written) = sync_channel(1);
+        let (done, flushed) = sync_channel(1);
 
         // A separate thread, because sending blocks while the queue is full.
         let flusher = thread::Builder::new().spawn(move || queue.send_flush(done));
         if flusher.is_ok() {
-            let _ = written.recv_timeout(FLUSH_TIMEOUT);
+            let _ = flushed.recv_timeout(FLUSH_TIMEOUT);
         }
     }
 }
@@ -141,9 +141,9 @@ impl Queue {
         let _ = self.sender.send(Item::Flush(done));
     }
 
-    fn gap_notice(&self, lines: u64) -> Item {
+    fn gap_notice(&self, dropped: u64) -> Item {
         let text = format!(
-            "{}{lines} lines are missing here: the log was not read in time\n",
+            "{}{dropped} lines are missing here: the log was not read in time\n",
             self.priority
         );
         Item::Line(text.into())

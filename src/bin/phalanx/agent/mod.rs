@@ -125,25 +125,25 @@ async fn send_request<T>(
     requests: mpsc::Sender<MainRequest>,
     make_request: fn(oneshot::Sender<T>) -> MainRequest,
 ) -> Result<T, String> {
-    let (done, answer) = oneshot::channel();
+    let (reply, response) = oneshot::channel();
     // A failure drops `done`, which is reported below.
-    let _ = requests.send(make_request(done)).await;
-    answer.await.map_err(|_| "the agent is ending".to_owned())
+    let _ = requests.send(make_request(reply)).await;
+    response.await.map_err(|_| "the agent is ending".to_owned())
 }
 
 /// Runs the agent until a signal or `phalanx leave` stops it.
 pub(crate) fn run(options: &AgentOptions, socket: Option<PathBuf>) -> Result<(), String> {
-    let start = StartupInput::new(options, socket)?;
-    let log = Log::install(start.settings.log_filter()?)?;
+    let startup = StartupInput::new(options, socket)?;
+    let log = Log::install(startup.settings.log_filter()?)?;
 
-    let no_threads = |error| format!("cannot start threads: {error}; raise the thread limit");
+    let thread_error = |error| format!("cannot start threads: {error}; raise the thread limit");
     let runtime = tokio::runtime::Builder::new_multi_thread()
         .enable_all()
         .build()
-        .map_err(no_threads)?;
-    let node = NodeThread::spawn().map_err(no_threads)?;
+        .map_err(thread_error)?;
+    let node = NodeThread::spawn().map_err(thread_error)?;
 
-    let exit_action = runtime.block_on(serve(&start, &log, &node));
+    let exit_action = runtime.block_on(serve(&startup, &log, &node));
     runtime.shutdown_timeout(THREAD_SHUTDOWN_TIMEOUT);
     node.join();
 
@@ -165,13 +165,13 @@ fn restart() -> String {
 }
 
 async fn serve(
-    start: &StartupInput<'_>,
+    startup: &StartupInput<'_>,
     log: &Log,
     node: &NodeThread,
 ) -> Result<ExitAction, String> {
     let StartupInput {
         options, settings, ..
-    } = start;
+    } = startup;
     log_warnings(settings);
     let mut signals =
         Signals::new().map_err(|error| format!("cannot install signal handlers: {error}"))?;
@@ -238,13 +238,13 @@ async fn serve(
 
     let limit_tasks = limit_ports.map(LimitPorts::listen).transpose();
     let issuer_result = serve_issuer(&cluster, issuer);
-    let ready = match (&limit_tasks, &issuer_result) {
+    let ready_file = match (&limit_tasks, &issuer_result) {
         (Err(error), _) | (_, Err(error)) => Err(error.clone()),
         (Ok(_), Ok(())) => write_ready_file(settings, &started),
     };
 
-    let reload = || reload::reload(&cluster, &service.fleet, start, log);
-    let outcome = match &ready {
+    let reload = || reload::reload(&cluster, &service.fleet, startup, log);
+    let outcome = match &ready_file {
         Ok(_) => tokio::select! {
             outcome = supervise(&cluster, &mut signals, &mut request_receiver, reload) => outcome,
             never = notify_ready(files_written, &started) => match never {},
@@ -256,15 +256,15 @@ async fn serve(
     if !will_restart {
         notify::systemd("STOPPING=1");
     }
-    drop(ready);
+    drop(ready_file);
     if let Ok(Some(mut tasks)) = limit_tasks {
         tasks.shutdown().await; // first, because a node that has left owns no share
     }
     final_update.await;
-    let stopped = cluster.stop().await.map_err(|error| error.to_string());
+    let stop_result = cluster.stop().await.map_err(|error| error.to_string());
 
     drop(request_receiver);
-    let result = confirm_stop(outcome, stopped);
+    let result = confirm_stop(outcome, stop_result);
 
     shutdown_sender.send_replace(true);
     let all_ended = async {
@@ -288,13 +288,13 @@ async fn bind_stick_tables(
 /// Answers the client that has requested the stop, if any, and returns what the process does next.
 fn confirm_stop(
     outcome: Result<StopCause, String>,
-    stopped: Result<(), String>,
+    stop_result: Result<(), String>,
 ) -> Result<ExitAction, String> {
     let cause = outcome?;
     let exit_action = cause.exit_action();
     cause.confirm();
 
-    stopped?;
+    stop_result?;
     Ok(exit_action)
 }
 
@@ -354,8 +354,11 @@ fn bind_issuer(
     Ok(Some((issuer, socket)))
 }
 
-fn serve_issuer(cluster: &Cluster, bound: Option<(Issuer, UdpSocket)>) -> Result<(), String> {
-    let Some((issuer, socket)) = bound else {
+fn serve_issuer(
+    cluster: &Cluster,
+    bound_issuer: Option<(Issuer, UdpSocket)>,
+) -> Result<(), String> {
+    let Some((issuer, socket)) = bound_issuer else {
         return Ok(());
     };
 

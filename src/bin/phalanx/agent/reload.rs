@@ -10,10 +10,10 @@ use crate::agent::{log::Log, read_config, settings::StartupInput};
 pub(super) fn reload(
     cluster: &Cluster,
     fleet: &Fleet,
-    start: &StartupInput<'_>,
+    startup: &StartupInput<'_>,
     log: &Log,
 ) -> Result<Reloaded, String> {
-    let reloaded = apply(cluster, start, log);
+    let reloaded = apply(cluster, startup, log);
     match &reloaded {
         // The changes themselves are already logged.
         Ok(outcome) => {
@@ -29,10 +29,10 @@ pub(super) fn reload(
     reloaded
 }
 
-fn apply(cluster: &Cluster, start: &StartupInput<'_>, log: &Log) -> Result<Reloaded, String> {
-    let settings = start.reread()?;
+fn apply(cluster: &Cluster, startup: &StartupInput<'_>, log: &Log) -> Result<Reloaded, String> {
+    let settings = startup.reread()?;
     let targets = settings.log_filter()?;
-    let config = read_config(&start.options.config, &start.settings)?;
+    let config = read_config(&startup.options.config, &startup.settings)?;
 
     let (updated, mut needs_restart) = match cluster.update_config(config.clone()) {
         // A setting that needs a restart must not block a new certificate.
@@ -54,7 +54,7 @@ fn apply(cluster: &Cluster, start: &StartupInput<'_>, log: &Log) -> Result<Reloa
 
     let mut changes = describe(&updated.changes);
     changes.extend(log.set_filter(targets)?);
-    needs_restart.extend(start.settings.restart_only_changes_to(&settings));
+    needs_restart.extend(startup.settings.restart_only_changes_to(&settings));
     Ok(Reloaded::new(changes, needs_restart))
 }
 

@@ -32,18 +32,18 @@ pub(super) struct ConfiguredDuration {
 impl<'de> Deserialize<'de> for ConfiguredDuration {
     fn deserialize<D: Deserializer<'de>>(deserializer: D) -> Result<Self, D::Error> {
         let text = text(deserializer)?;
-        if let Some(span) = duration(&text) {
+        if let Some(parsed) = duration(&text) {
             return Ok(Self {
-                duration: span,
+                duration: parsed,
                 is_unitless: false,
             });
         }
 
         if let Ok(seconds) = text.trim().parse::<f64>()
-            && let Ok(span) = Duration::try_from_secs_f64(seconds)
+            && let Ok(parsed) = Duration::try_from_secs_f64(seconds)
         {
             return Ok(Self {
-                duration: span,
+                duration: parsed,
                 is_unitless: true,
             });
         }

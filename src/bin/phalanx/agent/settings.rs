@@ -174,22 +174,24 @@ impl AgentSettings {
 
     /// Reads the settings. Missing tables mean defaults.
     pub(super) fn read(path: &Path) -> Result<Self, String> {
-        let display = path.display();
+        let display_path = path.display();
         let text = std::fs::read_to_string(path).map_err(|error| {
-            format!("configuration {display}: it cannot be read ({error}); check path and rights")
+            format!(
+                "configuration {display_path}: it cannot be read ({error}); check path and rights"
+            )
         })?;
 
-        let in_file = |reason: String| format!("configuration {display}: {reason}");
-        check_tables(&text).map_err(in_file)?;
+        let with_location = |reason: String| format!("configuration {display_path}: {reason}");
+        check_tables(&text).map_err(with_location)?;
         let file: File = toml::from_str(&text).map_err(|error| {
             let line = line_number(&text, &error);
             let reason = display::redacted(error.message().into());
-            format!("configuration {display} line {line}: {reason}; see docs/configuration.md")
+            format!("configuration {display_path} line {line}: {reason}; see docs/configuration.md")
         })?;
 
         // Paths are relative to the file, like the node's.
         let dir = path.parent().unwrap_or(Path::new(""));
-        let settings = Self::from_file(file, dir).map_err(in_file)?;
+        let settings = Self::from_file(file, dir).map_err(with_location)?;
 
         settings.log_filter()?;
         settings.check_limit_ports()?;
@@ -326,7 +328,7 @@ impl AgentSettings {
         ];
         ports
             .into_iter()
-            .filter_map(|(dialect, address)| Some((dialect, address?)))
+            .filter_map(|(protocol, address)| Some((protocol, address?)))
     }
 
     pub(super) fn limits(&self) -> LimitSettings {
@@ -347,12 +349,12 @@ impl AgentSettings {
 
         // Two ports that overlap in another way fail when they are bound, with the system's
         // message.
-        for (dialect, address) in self.limit_ports() {
-            let uses = self.ports().filter(|(_, other)| *other == address);
-            if address.port() != 0 && uses.count() > 1 {
+        for (protocol, address) in self.limit_ports() {
+            let settings_at_address = self.ports().filter(|(_, other)| *other == address);
+            if address.port() != 0 && settings_at_address.count() > 1 {
                 return Err(format!(
                     "{}: another setting uses {address}; give it a port of its own",
-                    dialect.setting()
+                    protocol.setting()
                 ));
             }
         }
@@ -361,17 +363,17 @@ impl AgentSettings {
 
     /// The TCP addresses at which the agent listens, by setting.
     pub(super) fn ports(&self) -> impl Iterator<Item = (&'static str, SocketAddr)> {
-        let others = [
+        let other_ports = [
             ("metrics", self.metrics),
             ("ui", self.ui),
             ("haproxy-peer", self.haproxy_peer.map(|peer| peer.listen)),
         ];
-        let others = others
+        let other_ports = other_ports
             .into_iter()
             .filter_map(|(setting, address)| Some((setting, address?)));
         self.limit_ports()
-            .map(|(dialect, address)| (dialect.setting(), address))
-            .chain(others)
+            .map(|(protocol, address)| (protocol.setting(), address))
+            .chain(other_ports)
     }
 
     /// Names two settings that cannot both listen. The metrics and the live view may share one
@@ -384,9 +386,9 @@ impl AgentSettings {
 
         for (index, &(first, first_address)) in ports.iter().enumerate() {
             for &(second, second_address) in &ports[index + 1..] {
-                let is_one_site =
+                let is_shared_web_site =
                     first == "metrics" && second == "ui" && first_address == second_address;
-                if addresses_overlap(first_address, second_address) && !is_one_site {
+                if addresses_overlap(first_address, second_address) && !is_shared_web_site {
                     let port = first_address.port();
                     return Some(format!(
                         "{first} and {second} both use port {port}; give each a port of its own"
@@ -426,7 +428,7 @@ impl AgentSettings {
             }
         }
 
-        let others = [
+        let other_settings = [
             ("[[check]]", self.checks != new.checks),
             ("[[source]]", self.sources != new.sources),
             ("[haproxy-peer]", self.haproxy_peer != new.haproxy_peer),
@@ -447,7 +449,7 @@ impl AgentSettings {
             ("[health]", self.health != new.health),
         ];
 
-        for (name, differs) in others {
+        for (name, differs) in other_settings {
             if differs {
                 changes.push(name.into());
             }
@@ -480,9 +482,9 @@ impl AgentSettings {
             token_file: _,
         } = self;
 
-        let path = |path: &Path| path.display().to_string();
-        let socket = Some(path(&self.socket()));
-        let ready_file = ready_file.as_deref().map(path);
+        let path_text = |path_text: &Path| path_text.display().to_string();
+        let socket = Some(path_text(&self.socket()));
+        let ready_file = ready_file.as_deref().map(path_text);
         let wait = limits_wait.map(|wait| format!("{wait:?}"));
         let proxies = limits_trusted_proxies
             .iter()
@@ -535,17 +537,17 @@ fn check_tables(text: &str) -> Result<(), String> {
     let unknown = tables
         .iter()
         .find(|(name, _)| !TABLES.contains(&name.as_str()));
-    if let Some((other, value)) = unknown {
-        let other = display::quoted(other);
+    if let Some((name, value)) = unknown {
+        let name = display::quoted(name);
         let is_table = value.is_table() || value.get(0).is_some_and(toml::Value::is_table);
         if is_table {
             return Err(format!(
-                "an agent has no table {other}; use [{}]",
+                "an agent has no table {name}; use [{}]",
                 TABLES.join("], [")
             ));
         }
         return Err(format!(
-            "{other} stands above [cluster]; write it below that line"
+            "{name} stands above [cluster]; write it below that line"
         ));
     }
 

@@ -23,9 +23,9 @@ pub(super) fn resolve_id(group: &str) -> Result<u32, String> {
 pub(super) fn closed_directory_warning(socket: &Path, group: u32) -> Option<String> {
     let socket = std::path::absolute(socket).ok()?;
     let mut parents = socket.ancestors().skip(1);
-    let closed = parents.find(|dir| is_closed(dir, group))?;
+    let closed_dir = parents.find(|dir| is_closed(dir, group))?;
 
-    let dir = display::path(closed);
+    let dir = display::path(closed_dir);
     Some(format!(
         "socket-readers: the group cannot enter {dir}; allow it with chmod go+x, or move the socket"
     ))
@@ -35,8 +35,8 @@ fn is_closed(dir: &Path, group: u32) -> bool {
     let Ok(dir) = dir.metadata() else {
         return false;
     };
-    let right_to_enter = if dir.gid() == group { 0o010 } else { 0o001 };
-    dir.mode() & right_to_enter == 0
+    let execute_bit = if dir.gid() == group { 0o010 } else { 0o001 };
+    dir.mode() & execute_bit == 0
 }
 
 fn local_id(group: &str) -> Option<u32> {

@@ -81,7 +81,7 @@ fn serving_status(body: &[u8]) -> Option<u64> {
     while !rest.is_empty() {
         let key = read_varint(&mut rest)?;
         let wire_type = key & 7;
-        let skipped = match wire_type {
+        let skip_len = match wire_type {
             0 if key == STATUS_KEY => {
                 status = read_varint(&mut rest)?;
                 0
@@ -96,7 +96,7 @@ fn serving_status(body: &[u8]) -> Option<u64> {
             _ => return None,
         };
 
-        rest = rest.get(skipped..)?;
+        rest = rest.get(skip_len..)?;
     }
 
     Some(status)
@@ -120,9 +120,12 @@ mod tests {
 
     #[test]
     fn only_a_complete_message_has_a_status() {
-        let longer = b"\0\0\0\0\x09\x12\x02\x08\x02\x08\x01\x18\x80\x01";
-        assert_eq!(serving_status(longer), Some(1));
-        assert!((0..longer.len()).all(|end| serving_status(&longer[..end]).is_none()));
+        let with_unknown_fields = b"\0\0\0\0\x09\x12\x02\x08\x02\x08\x01\x18\x80\x01";
+        assert_eq!(serving_status(with_unknown_fields), Some(1));
+        assert!(
+            (0..with_unknown_fields.len())
+                .all(|end| serving_status(&with_unknown_fields[..end]).is_none())
+        );
 
         assert_eq!(serving_status(&[0; 5]), Some(0));
         assert_eq!(serving_status(b"\x01\0\0\0\x02\x08\x01"), None);

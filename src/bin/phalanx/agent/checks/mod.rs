@@ -78,11 +78,11 @@ pub(super) fn pools(checks: &[CheckSettings]) -> Vec<(String, Vec<String>)> {
             continue;
         };
 
-        let addressed = names
+        let with_address = names
             .iter()
             .filter(|(_, address)| address.is_some())
             .map(|(name, _)| name.clone());
-        pools.push((format!("check-{}", index + 1), addressed.collect()));
+        pools.push((format!("check-{}", index + 1), with_address.collect()));
     }
 
     pools
@@ -90,26 +90,26 @@ pub(super) fn pools(checks: &[CheckSettings]) -> Vec<(String, Vec<String>)> {
 
 impl CheckPlan for AgentChecks {
     fn unlisted_backends(&self) -> Vec<String> {
-        let mut named = Vec::new();
+        let mut backends = Vec::new();
         for settings in &self.tables {
             if let Selection::ByName(names) = &settings.selection {
-                named.extend(names.keys().cloned());
+                backends.extend(names.keys().cloned());
             }
         }
-        named
+        backends
     }
 
     /// The first table that selects a backend and knows its address wins.
     fn check_for(&self, name: &str, entry: &Backend) -> Option<BackendCheck> {
-        let mut selecting = self
+        let mut matching_tables = self
             .tables
             .iter()
             .enumerate()
             .filter(|(_, settings)| settings.selects(name, entry))
             .peekable();
-        let is_selected = selecting.peek().is_some();
-        let check =
-            selecting.find_map(|(table, settings)| check_from_table(table, settings, name, entry));
+        let is_selected = matching_tables.peek().is_some();
+        let check = matching_tables
+            .find_map(|(table, settings)| check_from_table(table, settings, name, entry));
 
         let has_no_address = is_selected && check.is_none();
         let is_first_report = has_no_address && lock(&self.without_address).insert(name.into());
@@ -149,8 +149,8 @@ impl CheckPlan for AgentChecks {
             let mut health = self.reachability.check(name, host, address, settings).await;
 
             // The port of the check need not be that of the service.
-            let configured = configured_address(settings, name);
-            let knows_port = configured.is_none_or(|text| split_address(text).1.is_some());
+            let configured_address = configured_address(settings, name);
+            let knows_port = configured_address.is_none_or(|text| split_address(text).1.is_some());
             health.address = knows_port.then_some(address);
             health
         })

@@ -122,12 +122,12 @@ fn build_request(
 
 pub(super) async fn connect(
     address: SocketAddr,
-    limit: Duration,
+    time_limit: Duration,
 ) -> Result<TcpStream, CheckFailure> {
-    match timeout(limit, TcpStream::connect(address)).await {
+    match timeout(time_limit, TcpStream::connect(address)).await {
         Ok(Ok(stream)) => Ok(stream),
         Ok(Err(error)) => Err(classify_connect_error(&error)),
-        Err(_) => Err(CheckFailure::Silent(timeout_reason(limit))),
+        Err(_) => Err(CheckFailure::Silent(timeout_reason(time_limit))),
     }
 }
 
@@ -142,8 +142,8 @@ fn classify_connect_error(error: &io::Error) -> CheckFailure {
     }
 }
 
-fn timeout_reason(limit: Duration) -> String {
-    format!("no answer within {limit:?}")
+fn timeout_reason(time_limit: Duration) -> String {
+    format!("no answer within {time_limit:?}")
 }
 
 async fn send_check(
@@ -201,11 +201,11 @@ async fn validate_reply(
     let mut body = Vec::new();
     while let Some(frame) = reply.frame().await? {
         // A match may begin in the previous frame.
-        let searched = body.len().saturating_sub(needle.len());
+        let search_start = body.len().saturating_sub(needle.len());
         body.extend_from_slice(&frame.into_data().unwrap_or_default());
         body.truncate(BODY_LEN_MAX);
 
-        let mut windows = body[searched..].windows(needle.len());
+        let mut windows = body[search_start..].windows(needle.len());
         if windows.any(|window| window == needle) {
             return Ok(());
         }
@@ -360,9 +360,9 @@ mod tests {
             Err("connection closed without a response".into())
         );
 
-        let closed = tokio::net::TcpSocket::new_v4().unwrap(); // keeps the port from other tests
-        closed.bind(([127, 0, 0, 1], 0).into()).unwrap();
-        let refused = connect(closed.local_addr().unwrap(), Duration::from_secs(60)).await;
+        let closed_port = tokio::net::TcpSocket::new_v4().unwrap(); // keeps the port from other tests
+        closed_port.bind(([127, 0, 0, 1], 0).into()).unwrap();
+        let refused = connect(closed_port.local_addr().unwrap(), Duration::from_secs(60)).await;
         assert_eq!(
             refused.err(),
             Some(CheckFailure::Refused("connection refused".into()))

@@ -38,8 +38,8 @@ struct ReachabilityState {
 impl ReachabilityState {
     /// Returns addresses spread over all backends, on two hosts or more if there are so many.
     fn current_sample(&mut self) -> &[SocketAddr] {
-        let is_due = self.addresses.len() <= SAMPLE_LEN || self.is_sample_stale();
-        if is_due {
+        let needs_resampling = self.addresses.len() <= SAMPLE_LEN || self.is_sample_stale();
+        if needs_resampling {
             self.resample();
         }
         &self.sample
@@ -96,7 +96,7 @@ impl BackendReachability {
     /// Tries other backends, and returns whether none answers either. The silence may then be this
     /// node's own.
     async fn probe_for_lost_route(&self, silent: SocketAddr, settings: &CheckSettings) -> bool {
-        let controls = {
+        let control_addresses = {
             let mut state = lock(&self.0);
             let since_last_answer = state
                 .last_answer_at
@@ -107,7 +107,7 @@ impl BackendReachability {
             state.control_addresses(silent)
         };
 
-        let mut answers: JoinSet<_> = controls
+        let mut answers: JoinSet<_> = control_addresses
             .iter()
             .map(|address| probe::connect(*address, settings.timeout))
             .collect();
@@ -118,7 +118,7 @@ impl BackendReachability {
             }
         }
 
-        !controls.is_empty()
+        !control_addresses.is_empty()
     }
 
     pub(super) async fn check(

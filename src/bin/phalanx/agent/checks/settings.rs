@@ -458,12 +458,12 @@ mod tests {
         };
         assert_eq!(expected, [200..=399]);
 
-        let quick =
+        let frequent =
             read("tcp = true\ninterval = 0.2\nbackends = { db = \"10.0.0.7:5432\" }").unwrap();
-        assert_eq!(quick.protocol, CheckProtocol::Tcp);
-        assert_eq!(quick.timeout, Duration::from_millis(200));
+        assert_eq!(frequent.protocol, CheckProtocol::Tcp);
+        assert_eq!(frequent.timeout, Duration::from_millis(200));
         let addresses = BTreeMap::from([("db".into(), Some("10.0.0.7:5432".into()))]);
-        assert_eq!(quick.selection, Selection::ByName(addresses));
+        assert_eq!(frequent.selection, Selection::ByName(addresses));
 
         let settings = read("http = \"/\"\nstatus = \"200-299, 401\"").unwrap();
         let CheckProtocol::Http { expected, .. } = settings.protocol else {

@@ -267,10 +267,10 @@ impl CheckTls {
 
         // rustls would compare the keys too, but refuses the certificates of version 1 that
         // `openssl x509 -req` makes.
-        let is_other_key = key
+        let is_wrong_key = key
             .public_key()
             .is_some_and(|public| *public != *leaf.public_key().raw);
-        if is_other_key {
+        if is_wrong_key {
             let reason = "it is not the key of the first certificate in tls.cert";
             return Err(file_error("key", self.key.as_deref(), reason));
         }

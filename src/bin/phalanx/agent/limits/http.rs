@@ -128,10 +128,10 @@ fn only_value<'a>(headers: &'a HeaderMap, name: &HeaderName) -> Result<&'a [u8],
 /// one, and each trusted proxy the one before its own. The client may have written the others.
 fn client_address(headers: &HeaderMap, proxies: &[IpNetwork]) -> Result<IpAddr, &'static str> {
     let lines = headers.get_all("x-forwarded-for").iter().rev();
-    let last_first = lines.flat_map(|line| line.as_bytes().rsplit(|byte| *byte == b','));
+    let addresses_from_last = lines.flat_map(|line| line.as_bytes().rsplit(|byte| *byte == b','));
 
     let mut client = None;
-    for address in last_first.map_while(key::parse_address) {
+    for address in addresses_from_last.map_while(key::parse_address) {
         client = Some(address);
         if !proxies.iter().any(|network| network.contains(address)) {
             break;
@@ -219,7 +219,7 @@ mod tests {
     #[test]
     fn options_choose_key_cost_and_status() {
         let path = "/check/api/header=X-User/cost=5/header=x-plan/status=403";
-        let charge = KeyCheck {
+        let expected = KeyCheck {
             key: "api/x-user=ann/x-plan=".into(),
             cost: 5,
             rate: None,
@@ -227,7 +227,7 @@ mod tests {
 
         assert_eq!(
             parse_with(path, &[("x-user", "ann")]),
-            Ok((charge, StatusCode::FORBIDDEN))
+            Ok((expected, StatusCode::FORBIDDEN))
         );
     }
 

@@ -102,8 +102,8 @@ impl Limiter {
     }
 
     /// Counts a key that is charged to no bucket, because its rule is `unlimited` or it has none.
-    fn count_uncharged(&self, key: &str, unlimited: Option<&str>) {
-        if let Some(rule) = unlimited {
+    fn count_uncharged(&self, key: &str, unlimited_rule: Option<&str>) {
+        if let Some(rule) = unlimited_rule {
             self.meter.count(rule, CheckOutcome::Allowed);
         } else {
             self.meter.count_unmatched();
@@ -261,11 +261,11 @@ fn strictest_per_key(
 /// The longest wait for other nodes. A quarter of the balancer's `timeout` is reserved for the
 /// round trip to the balancer.
 fn effective_wait(
-    setting: Option<Duration>,
+    configured: Option<Duration>,
     usual: Duration,
     timeout: Option<Duration>,
 ) -> Duration {
-    let wait = setting.unwrap_or(usual);
+    let wait = configured.unwrap_or(usual);
     timeout.map_or(wait, |timeout| wait.min(timeout / 4 * 3))
 }
 

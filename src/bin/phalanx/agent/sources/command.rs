@@ -49,10 +49,10 @@ async fn capture_output(line: &str, dir: &Path, timeout: Duration) -> Result<Vec
             read_last_line(stderr, &exited)
         )
     };
-    let (status, (output, last_error)) = command.finish(timeout, reading).await?;
+    let (status, (output, last_error_line)) = command.finish(timeout, reading).await?;
 
     if !status.success() {
-        let error = io::Error::other(format!("{status}{last_error}"));
+        let error = io::Error::other(format!("{status}{last_error_line}"));
         return Err(ShellError::Io(error));
     }
     Ok(output)
@@ -90,8 +90,8 @@ async fn read_last_line(
     let mut text = Vec::new();
     let reading = async {
         while pipe.read_buf(&mut text).await? > 0 {
-            let surplus = text.len().saturating_sub(STDERR_TAIL_LEN);
-            text.drain(..surplus);
+            let excess = text.len().saturating_sub(STDERR_TAIL_LEN);
+            text.drain(..excess);
         }
         io::Result::Ok(())
     };

@@ -186,18 +186,18 @@ async fn follow(
 
         let mut needs_step = true;
         loop {
-            let size = match &backends {
+            let backend_count = match &backends {
                 Ok(backends) => Ok(backends.len()),
                 Err(error) => Err(error.as_str()),
             };
             let difference = follower.trouble();
-            let claim = candidate.update(size, &difference);
+            let claim = candidate.update(backend_count, &difference);
             let predates_claim = claim.is_some_and(|claimed_at| fetched.started_at < claimed_at);
             if predates_claim && claim != log.claim {
                 refetch.notify_one();
             }
 
-            log.report(claim, size.err(), &difference);
+            log.report(claim, backend_count.err(), &difference);
             match (claim, &backends) {
                 // An answer from before the claim may be older than the previous writer's.
                 (Some(claimed_at), Ok(backends))
@@ -285,14 +285,14 @@ impl SourceLog<'_> {
         }
         self.claim = claim;
 
-        let meaning = "1 while a source fails at this agent";
-        self.set_gauge("phalanx_source_failing", meaning, error.is_some());
-        let meaning = "1 while this agent writes a source's backends";
-        self.set_gauge("phalanx_source_writing", meaning, claim.is_some());
+        let description = "1 while a source fails at this agent";
+        self.set_gauge("phalanx_source_failing", description, error.is_some());
+        let description = "1 while this agent writes a source's backends";
+        self.set_gauge("phalanx_source_writing", description, claim.is_some());
     }
 
-    fn set_gauge(&self, name: &'static str, meaning: &'static str, value: bool) {
-        describe_gauge!(name, meaning);
+    fn set_gauge(&self, name: &'static str, description: &'static str, value: bool) {
+        describe_gauge!(name, description);
 
         let node = self.service.cluster.node_id().to_string();
         let gauge = gauge!(name, "node_id" => node, "source" => self.source.to_owned());

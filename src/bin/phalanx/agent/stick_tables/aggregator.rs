@@ -42,11 +42,11 @@ struct SharedTable {
 }
 
 impl Aggregator {
-    pub(super) fn new(node: NodeId, run: u64, max_keys: usize) -> Self {
+    pub(super) fn new(node: NodeId, run_id: u64, max_keys: usize) -> Self {
         let replicas = TableReplicas::new(node.clone());
         Self {
             node,
-            run,
+            run: run_id,
             max_keys,
             sessions: BTreeMap::new(),
             tables: BTreeMap::new(),
@@ -168,7 +168,7 @@ impl Aggregator {
 
         for ((balancer, name), shared) in &mut self.tables {
             shared.check_sessions(balancer, now);
-            for (number, entries) in shared.table.flush(now) {
+            for (page_number, entries) in shared.table.flush(now) {
                 let table = shared.table.layout().family();
                 let types = shared.table.layout().summed_types();
                 let page = EntryPage {
@@ -179,7 +179,7 @@ impl Aggregator {
                     entries,
                 };
                 let record = (!page.entries.is_empty()).then_some(StickRecord::Page(page));
-                records.push((format!("{balancer} {name} {number}"), record));
+                records.push((format!("{balancer} {name} {page_number}"), record));
             }
         }
 

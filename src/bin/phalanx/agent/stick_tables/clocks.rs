@@ -69,14 +69,16 @@ impl AgentClocks {
         estimate.offset = estimate.offset.min(offset);
     }
 
-    fn estimate_mut(&mut self, node: &NodeId, run: u64) -> Option<&mut Estimate> {
-        self.0.get_mut(node).filter(|estimate| estimate.run == run)
+    fn estimate_mut(&mut self, node: &NodeId, run_id: u64) -> Option<&mut Estimate> {
+        self.0
+            .get_mut(node)
+            .filter(|estimate| estimate.run == run_id)
     }
 
     /// The time on the clock of a node's run, or `None` if the entries of that run do not count.
-    pub(super) fn time_at(&self, node: &NodeId, run: u64, now: Millis) -> Option<Millis> {
+    pub(super) fn time_at(&self, node: &NodeId, run_id: u64, now: Millis) -> Option<Millis> {
         let estimate = self.0.get(node)?;
-        if !estimate.is_counted || estimate.run != run {
+        if !estimate.is_counted || estimate.run != run_id {
             return None;
         }
         Some(now.saturating_sub(estimate.offset))

@@ -158,12 +158,12 @@ impl<'a> Reader<'a> {
         let name = parse_name(self.string()?)?;
         let key_type = self.number()?;
         let key_len = self.number()?;
-        let bits = self.number::<u64>()?;
+        let type_bits = self.number::<u64>()?;
         let expire = self.number()?;
 
         let mut types = Vec::new();
         for id in 0..DATA_TYPES {
-            if bits & (1 << id) != 0 {
+            if type_bits & (1 << id) != 0 {
                 types.push(self.stored_type(id)?);
             }
         }
@@ -178,18 +178,18 @@ impl<'a> Reader<'a> {
     }
 
     fn stored_type(&mut self, id: u8) -> Result<StoredType, PeerProtocolError> {
-        let plain = StoredType {
+        let scalar = StoredType {
             id,
             elements: 1,
             period: 0,
         };
-        let repeated_id: u8 = if plain.is_array() || plain.is_rate() {
+        let repeated_id: u8 = if scalar.is_array() || scalar.is_rate() {
             self.number()?
         } else {
             id
         };
-        let elements: u8 = if plain.is_array() { self.number()? } else { 1 };
-        let period = if plain.is_rate() { self.number()? } else { 0 };
+        let elements: u8 = if scalar.is_array() { self.number()? } else { 1 };
+        let period = if scalar.is_rate() { self.number()? } else { 0 };
         if repeated_id != id || elements > ELEMENTS_MAX {
             return Err(PeerProtocolError::Invalid);
         }
@@ -364,12 +364,12 @@ impl PeerWriter {
 
     fn number(&mut self, mut number: u64) {
         let mut continuation = 240;
-        let mut bits = 4;
+        let mut shift = 4;
         while number >= u64::from(continuation) {
             self.0.push(number.to_le_bytes()[0] | continuation);
-            number = (number - u64::from(continuation)) >> bits;
+            number = (number - u64::from(continuation)) >> shift;
             continuation = 128;
-            bits = 7;
+            shift = 7;
         }
         self.0.push(number.to_le_bytes()[0]);
     }

@@ -176,27 +176,27 @@ impl LocalTable {
             self.remove_next_to_expire(now);
         }
 
-        let mut numbers = self.move_changes_to_pages(now);
+        let mut page_numbers = self.move_changes_to_pages(now);
         let due_pages = (0..self.pages.len()).filter(|number| self.pages[*number].is_due(now));
-        numbers.extend(due_pages.take(REWRITES_PER_FLUSH));
+        page_numbers.extend(due_pages.take(REWRITES_PER_FLUSH));
 
-        let mut written = Vec::with_capacity(numbers.len());
-        for number in numbers {
+        let mut pages = Vec::with_capacity(page_numbers.len());
+        for number in page_numbers {
             let page = &mut self.pages[number];
             page.rewrite_at = (!page.keys.is_empty()).then_some(now + PAGE_RENEWAL_INTERVAL);
             let entries = page
                 .keys
                 .iter()
                 .filter_map(|key| Some(self.slots.get(key)?.entry.clone()));
-            written.push((number, entries.collect::<Vec<_>>()));
+            pages.push((number, entries.collect::<Vec<_>>()));
         }
-        written
+        pages
     }
 
     fn expiry_of(&self, session: u64, update: &EntryUpdate, now: Millis) -> Millis {
         // HAProxy keeps an entry as long as a connection tracks it.
         let connections = layout::find_numbers(CONN_CUR, &self.types, &update.numbers);
-        if connections.is_some_and(|(_, open)| open != [0]) {
+        if connections.is_some_and(|(_, open_count)| open_count != [0]) {
             return now + 2 * UNLIMITED_TTL;
         }
 
@@ -228,22 +228,22 @@ impl LocalTable {
             }
         }
 
-        let mut numbers = BTreeSet::new();
+        let mut page_numbers = BTreeSet::new();
         let capacity = self.page_capacity();
         while !keys.is_empty() {
             let number = self.emptiest_page(capacity);
             let page = &mut self.pages[number];
-            let free = capacity - page.keys.len();
-            let start = keys.len().saturating_sub(free);
+            let free_len = capacity - page.keys.len();
+            let start = keys.len().saturating_sub(free_len);
             for key in keys.drain(start..) {
                 if let Some(slot) = self.slots.get_mut(&key) {
                     slot.page = Some(number);
                 }
                 page.keys.insert(key);
             }
-            numbers.insert(number);
+            page_numbers.insert(number);
         }
-        numbers
+        page_numbers
     }
 
     /// Finds or adds a page that is at most a quarter full, which bounds both resent entries and
@@ -268,11 +268,11 @@ impl LocalTable {
 
     fn page_capacity(&self) -> usize {
         let width: usize = self.types.iter().map(|stored| stored.width()).sum();
-        let numbers = 3 + width;
+        let numbers_per_entry = 3 + width;
         let key_len = self.layout.key_len.min(PAGE_BYTES_MAX);
 
         // MessagePack needs up to 9 bytes for a number, and 2 for a byte of the key.
-        let entry_len_max = 9 * numbers + 2 * key_len;
+        let entry_len_max = 9 * numbers_per_entry + 2 * key_len;
         (PAGE_BYTES_MAX / entry_len_max).clamp(1, PAGE_ENTRIES_MAX)
     }
 

@@ -97,8 +97,8 @@ impl StickTables {
             )
         })?;
 
-        let run = cluster.next_version();
-        let aggregator = Aggregator::new(cluster.node_id(), run, settings.max_keys());
+        let run_id = cluster.next_version();
+        let aggregator = Aggregator::new(cluster.node_id(), run_id, settings.max_keys());
         let shared = Arc::new(Shared {
             aggregator: Mutex::new(aggregator),
             started_at: clock::now(),
@@ -179,7 +179,7 @@ impl StickTables {
         let _ = self.cluster.wait_synced(SYNC_TIMEOUT).await; // a node that is alone serves too
 
         let mut connections = JoinSet::new();
-        let mut logged = Vec::new();
+        let mut logged_errors = Vec::new();
         for id in 0.. {
             let has_capacity = connections.len() < CONNECTIONS_MAX;
             tokio::select! {
@@ -191,13 +191,13 @@ impl StickTables {
                 },
                 Some(closed) = connections.join_next() => {
                     // Each kind of error is logged once: a client can repeat an error at will.
-                    if let Ok(Some(error)) = closed && !logged.contains(&error) {
+                    if let Ok(Some(error)) = closed && !logged_errors.contains(&error) {
                         tracing::warn!(
                             fault = %error,
                             advice = "check HAProxy's peers section; each kind of fault is logged once",
                             "a connection to [haproxy-peer] was refused"
                         );
-                        logged.push(error);
+                        logged_errors.push(error);
                     }
                 }
             }
@@ -207,11 +207,11 @@ impl StickTables {
 
 impl Shared {
     /// Reads the clock under the lock, so that the aggregator never sees time go back.
-    fn with_aggregator<T>(&self, call: impl FnOnce(&mut Aggregator, Millis) -> T) -> T {
+    fn with_aggregator<T>(&self, action: impl FnOnce(&mut Aggregator, Millis) -> T) -> T {
         let mut aggregator = lock(&self.aggregator);
         let elapsed = clock::now() - self.started_at;
         let now = elapsed.as_millis().try_into().unwrap_or(Millis::MAX);
-        call(&mut aggregator, now)
+        action(&mut aggregator, now)
     }
 
     async fn serve(self: Arc<Self>, id: u64, mut stream: TcpStream) -> Option<PeerProtocolError> {

@@ -33,9 +33,9 @@ pub(super) struct TableReplicas {
 }
 
 impl TableReplicas {
-    pub(super) fn new(local: NodeId) -> Self {
+    pub(super) fn new(local_id: NodeId) -> Self {
         Self {
-            local,
+            local: local_id,
             clocks: AgentClocks::default(),
             pages: BTreeMap::new(),
             replaced: VecDeque::new(),
@@ -52,7 +52,7 @@ impl TableReplicas {
         now: Millis,
         on_change: impl FnMut(&TableFamily, &StickKey),
     ) {
-        let old = match record {
+        let replaced_page = match record {
             Some(StickRecord::Clock(reading)) => {
                 self.clocks.renew(&node, reading, now);
                 return;
@@ -66,7 +66,7 @@ impl TableReplicas {
             None => self.pages.remove(&(node.clone(), key)),
         };
 
-        if let Some(page) = old {
+        if let Some(page) = replaced_page {
             self.replaced
                 .push_back((now + REPLACED_PAGE_TTL, node, page));
         }
@@ -116,7 +116,7 @@ impl TableReplicas {
         now: Millis,
     ) -> Vec<Summand<'_>> {
         let mut summands = Vec::new();
-        for ((node, run, balancer), index) in self.tables.get(table).into_iter().flatten() {
+        for ((node, run_id, balancer), index) in self.tables.get(table).into_iter().flatten() {
             if *node == self.local && except == Some(balancer.as_str()) {
                 continue;
             }
@@ -124,17 +124,20 @@ impl TableReplicas {
             let Some((page, position)) = index.get(key) else {
                 continue;
             };
-            let Some(time) = self.clocks.time_at(node, *run, now) else {
+            let Some(remote_time) = self.clocks.time_at(node, *run_id, now) else {
                 continue;
             };
 
             let entry = &page.entries[*position];
-            if entry.expires > time {
+            if entry.expires > remote_time {
                 summands.push(Summand {
                     types: &page.types,
                     numbers: &entry.numbers,
-                    age: time.saturating_sub(entry.received).try_into().unwrap_or(0),
-                    lifetime: entry.expires.abs_diff(time),
+                    age: remote_time
+                        .saturating_sub(entry.received)
+                        .try_into()
+                        .unwrap_or(0),
+                    lifetime: entry.expires.abs_diff(remote_time),
                 });
             }
         }
@@ -179,7 +182,7 @@ impl TableReplicas {
             return;
         };
 
-        let time = self.clocks.time_at(node, page.written.run, now);
+        let remote_time = self.clocks.time_at(node, page.written.run, now);
         for StickEntry { key, expires, .. } in page.entries.iter().map(Arc::as_ref) {
             let is_newest = index
                 .get(key)
@@ -189,7 +192,7 @@ impl TableReplicas {
             }
 
             index.remove(key);
-            if time.is_none_or(|time| time < *expires) {
+            if remote_time.is_none_or(|time| time < *expires) {
                 on_change(&page.table, key);
             }
         }

@@ -182,13 +182,13 @@ impl PeerSession {
             let source = sources
                 .iter()
                 .find(|source| table.layout.accepts_sums_of(source));
-            let is_free = match source {
+            let is_gpt0_free = match source {
                 Some(source) => source.stores(CONN_CUR) && !source.stores(GPT0),
                 // HAProxy has defined all its tables once it has sent all entries.
                 None => self.is_resynced,
             };
-            if table.layout.stores(GPT0) && is_free != sums.layout.stores(GPT0) {
-                sums.configure(table.layout.clone(), is_free, replicas, now);
+            if table.layout.stores(GPT0) && is_gpt0_free != sums.layout.stores(GPT0) {
+                sums.configure(table.layout.clone(), is_gpt0_free, replicas, now);
             }
         }
     }
@@ -346,8 +346,9 @@ impl Sums {
 
             let summands = replicas.summands(&self.family, &key, except, now);
             let sum = EntrySum::new(&self.layout, &summands);
-            if let Some(time) = sum.valid_for {
-                self.waiting.push(&key, now + Millis::from(time.max(1)));
+            if let Some(valid_for) = sum.valid_for {
+                self.waiting
+                    .push(&key, now + Millis::from(valid_for.max(1)));
             }
 
             self.last_update = self.last_update.wrapping_add(1);

@@ -45,12 +45,12 @@ pub(super) struct EntrySum {
 
 impl EntrySum {
     pub(super) fn new(table: &TableLayout, summands: &[Summand<'_>]) -> Self {
-        let longest = summands
+        let longest_lifetime = summands
             .iter()
             .map(|summand| summand.lifetime)
             .max()
             .unwrap_or(EMPTY_SUM_TTL);
-        let lifetime = saturating_u32(longest).min(table.expire);
+        let lifetime = saturating_u32(longest_lifetime).min(table.expire);
         let mut sum = Self {
             numbers: Vec::new(),
             lifetime,
@@ -58,11 +58,11 @@ impl EntrySum {
         };
 
         for summand in summands {
-            if summand.lifetime < longest || table.expire == 0 {
+            if summand.lifetime < longest_lifetime || table.expire == 0 {
                 sum.limit_validity(summand.lifetime);
             }
         }
-        if table.expire != 0 && longest > table.expire.into() {
+        if table.expire != 0 && longest_lifetime > table.expire.into() {
             sum.limit_validity((table.expire / 2).into());
         }
 
@@ -109,12 +109,13 @@ impl EntrySum {
         let mut current = 0;
         let mut previous = 0;
         for rate in rates {
-            let from = u128::from(rate.period);
-            let to = u128::from(period);
+            let source_period = u128::from(rate.period);
+            let target_period = u128::from(period);
             let previous_at_end = rate.previous * u128::from(rate.remaining - remaining);
-            let at_end = rate.current * from + previous_at_end;
-            current += FRACTIONS * at_end * to / (from * from);
-            previous += FRACTIONS * rate.previous * to * to / (from * from);
+            let at_end = rate.current * source_period + previous_at_end;
+            current += FRACTIONS * at_end * target_period / (source_period * source_period);
+            previous += FRACTIONS * rate.previous * target_period * target_period
+                / (source_period * source_period);
         }
 
         let current = round_to_events(current);

@@ -83,7 +83,7 @@ fn write_unused(page: &mut GaugePage, service: &Service) {
 fn write_balancers(page: &mut GaugePage, service: &Service) {
     let local_id = service.cluster.node_id();
     let rows = service.control.known_balancers();
-    let (local, others): (Vec<_>, Vec<_>) = rows
+    let (local, remote): (Vec<_>, Vec<_>) = rows
         .iter()
         .partition(|row| row.node_id == local_id.as_str());
 
@@ -102,7 +102,7 @@ fn write_balancers(page: &mut GaugePage, service: &Service) {
     );
 
     // An agent that has left or died cannot be scraped, so the others report its balancers.
-    let unattended = others
+    let unattended = remote
         .iter()
         .filter(|row| row.condition == BalancerCondition::Unattended);
     let samples = unattended.map(|row| {
@@ -149,11 +149,14 @@ impl GaugePage {
     fn write_gauge<'a, L: IntoIterator<Item = (&'static str, &'a str)>, V: Display>(
         &mut self,
         name: &str,
-        meaning: &str,
+        description: &str,
         samples: impl IntoIterator<Item = (L, V)>,
     ) {
         // Writing to a string cannot fail.
-        let _ = writeln!(self.text, "# HELP {name} {meaning}\n# TYPE {name} gauge");
+        let _ = writeln!(
+            self.text,
+            "# HELP {name} {description}\n# TYPE {name} gauge"
+        );
 
         let mut samples = samples.into_iter();
         for (labels, value) in samples.by_ref().take(SERIES_MAX) {

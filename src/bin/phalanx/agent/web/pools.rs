@@ -250,11 +250,11 @@ mod tests {
 
     #[test]
     fn many_dead_backends_hide_neither_another_pool_nor_a_match() {
-        let none = json!([]);
+        let no_balancers = json!([]);
         let groups = [
-            backends(2 * BACKENDS_MAX, "api", "down", &none),
-            backends(1, "web", "down", &none),
-            backends(1, "auth", "ready", &none),
+            backends(2 * BACKENDS_MAX, "api", "down", &no_balancers),
+            backends(1, "web", "down", &no_balancers),
+            backends(1, "auth", "ready", &no_balancers),
         ];
 
         let unfiltered = message_of(&groups, &[]);

@@ -204,8 +204,8 @@ async fn send_backends(
         send(chunks, "backends", &pools::message(backend_list, words)).await?;
         send(chunks, "balancers", &balancers_message(balancer_list)).await?;
 
-        let nodes = service.cluster.cluster_size();
-        let steps = u32::try_from(1 + nodes / NODES_PER_BACKENDS_STEP).unwrap_or(u32::MAX);
+        let node_count = service.cluster.cluster_size();
+        let steps = u32::try_from(1 + node_count / NODES_PER_BACKENDS_STEP).unwrap_or(u32::MAX);
         sleep(BACKENDS_INTERVAL * steps).await;
     }
 }
@@ -215,14 +215,14 @@ async fn send_backends(
 fn balancers_message(mut list: BalancerList) -> Value {
     let count = list.balancers.len();
     let departed = list.balancers.iter().filter(|row| row.departed).count();
-    let ok = list
+    let ok_count = list
         .balancers
         .iter()
         .filter(|row| row.level == SummaryLevel::Ok && !row.departed)
         .count();
 
     list.balancers.truncate(BALANCERS_MAX);
-    json!({ "balancers": list.balancers, "count": count, "ok": ok, "departed": departed })
+    json!({ "balancers": list.balancers, "count": count, "ok": ok_count, "departed": departed })
 }
 
 struct PageStream {
@@ -424,14 +424,14 @@ fn snapshot(service: &Service, nodes: &BTreeMap<NodeId, NodeInfo>) -> Value {
 
 fn node_rows(service: &Service, nodes: &BTreeMap<NodeId, NodeInfo>) -> Vec<Value> {
     let local_id = service.cluster.node_id();
-    let mut explained = 0;
+    let mut explained_count = 0;
     let mut rows = Vec::new();
 
     for (id, node) in nodes {
         let is_self = *id == local_id;
         let needs_explanation = node.status != NodeStatus::Alive && !is_self;
-        let member = if needs_explanation && explained < EXPLAINED_MAX {
-            explained += 1;
+        let member = if needs_explanation && explained_count < EXPLAINED_MAX {
+            explained_count += 1;
             service
                 .cluster
                 .explain(id)
@@ -546,8 +546,8 @@ fn query_field(query: &str, name: &str) -> String {
 
     let mut bytes = Vec::new();
     let mut rest = value.as_str();
-    while let Some((plain, encoded)) = rest.split_once('%') {
-        bytes.extend_from_slice(plain.as_bytes());
+    while let Some((literal, encoded)) = rest.split_once('%') {
+        bytes.extend_from_slice(literal.as_bytes());
         let byte = encoded
             .get(..2)
             .and_then(|digits| u8::from_str_radix(digits, 16).ok());

@@ -137,12 +137,12 @@ async fn decide(
     let mut refunds = Vec::new();
     let mut charges = Vec::new();
     for descriptor in &request.descriptors {
-        let keys = if descriptor.is_negative_hits {
+        let key_checks = if descriptor.is_negative_hits {
             &mut refunds
         } else {
             &mut charges
         };
-        keys.push(key_check(request, descriptor));
+        key_checks.push(key_check(request, descriptor));
     }
 
     limiter.refund(&refunds);
@@ -253,10 +253,10 @@ fn descriptor_status(strictest: Option<&RuleDecision>) -> DescriptorStatus {
 
 /// Expresses a rate in the shortest unit that covers its period: `20/10s` is 120 a minute.
 fn per_unit(rate: Rate) -> (u32, LimitUnit) {
-    let covering = UNITS
+    let shortest_unit = UNITS
         .into_iter()
         .find(|(_, seconds)| Duration::from_secs(*seconds) >= rate.period());
-    let (unit, seconds) = covering.unwrap_or(UNITS[UNITS.len() - 1]);
+    let (unit, seconds) = shortest_unit.unwrap_or(UNITS[UNITS.len() - 1]);
 
     let unit_nanos = Duration::from_secs(seconds).as_nanos();
     let period_nanos = rate.period().as_nanos().max(1);

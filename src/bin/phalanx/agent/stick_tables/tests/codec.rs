@@ -43,15 +43,15 @@ fn table() -> impl Strategy<Value = TableLayout> {
 
 /// The data type `id`, with `elements` if it is an array and `period` if it is a rate.
 fn stored_type(id: u8, elements: u8, period: u32) -> StoredType {
-    let plain = StoredType {
+    let scalar = StoredType {
         id,
         elements: 1,
         period: 0,
     };
     StoredType {
         id,
-        elements: if plain.is_array() { elements } else { 1 },
-        period: if plain.is_rate() { period } else { 0 },
+        elements: if scalar.is_array() { elements } else { 1 },
+        period: if scalar.is_rate() { period } else { 0 },
     }
 }
 
@@ -178,9 +178,9 @@ fn a_hello_is_read_only_when_it_is_complete() {
 #[test]
 fn each_kind_of_bad_input_is_refused() {
     let after_hello = |bytes: &[u8]| [HELLO, bytes].concat();
-    let mut tables = PeerWriter::default();
+    let mut too_many_tables = PeerWriter::default();
     for id in 0..=TABLES_MAX as u64 {
-        tables.define(id, &layout(&format!("/t{id}")));
+        too_many_tables.define(id, &layout(&format!("/t{id}")));
     }
 
     for (bytes, expected) in [
@@ -202,7 +202,10 @@ fn each_kind_of_bad_input_is_refused() {
             PeerProtocolError::Truncated,
         ),
         (after_hello(&[1, 0]), PeerProtocolError::Refused),
-        (after_hello(&tables.0), PeerProtocolError::TooManyTables),
+        (
+            after_hello(&too_many_tables.0),
+            PeerProtocolError::TooManyTables,
+        ),
     ] {
         assert_eq!(
             aggregator().receive(0, &bytes, 0),

@@ -22,7 +22,7 @@ pub(super) const TICK_INTERVAL: Millis = 20;
 
 /// A table of integers with `conn_cur`, `http_req_cnt` and `http_req_rate`.
 pub(super) fn layout(name: &str) -> TableLayout {
-    let [open, requests] = [CONN_CUR, 9].map(|id| StoredType {
+    let [connections, requests] = [CONN_CUR, 9].map(|id| StoredType {
         id,
         elements: 1,
         period: 0,
@@ -33,13 +33,13 @@ pub(super) fn layout(name: &str) -> TableLayout {
         key_type: 2,
         key_len: 4,
         expire,
-        types: vec![open, requests, RATE],
+        types: vec![connections, requests, RATE],
     }
 }
 
 /// The value that HAProxy reads from a rate `later` milliseconds after receiving it.
-pub(super) fn read_rate(rate: &[u64], later: u64) -> u64 {
-    match rate[0] + later {
+pub(super) fn read_rate(rate: &[u64], delay: u64) -> u64 {
+    match rate[0] + delay {
         age if age < PERIOD => rate[1] + rate[2] * (PERIOD - age) / PERIOD,
         age => rate[1] * (2 * PERIOD).saturating_sub(age) / PERIOD,
     }
@@ -74,7 +74,7 @@ fn node(host: usize) -> NodeId {
 
 impl Simulation {
     pub(super) fn new(hosts: usize, max_keys: usize) -> Self {
-        let mut fleet = Self {
+        let mut simulation = Self {
             hosts: Vec::new(),
             records: BTreeMap::new(),
             bytes_written: 0,
@@ -84,9 +84,11 @@ impl Simulation {
             now: 0,
         };
 
-        fleet.hosts = (0..hosts).map(|host| fleet.start_agent(host)).collect();
-        fleet.advance(2 * TICK_INTERVAL);
-        fleet
+        simulation.hosts = (0..hosts)
+            .map(|host| simulation.start_agent(host))
+            .collect();
+        simulation.advance(2 * TICK_INTERVAL);
+        simulation
     }
 
     pub(super) fn restart_agent(&mut self, host: usize) {
@@ -132,13 +134,13 @@ impl Simulation {
         }
     }
 
-    pub(super) fn advance(&mut self, time: Millis) {
+    pub(super) fn advance(&mut self, duration: Millis) {
         let alive: Vec<_> = (0..self.hosts.len())
             .filter(|host| self.hosts[*host].is_alive)
             .collect();
         let members: Vec<_> = alive.iter().copied().map(node).collect();
 
-        for _ in 0..time / TICK_INTERVAL {
+        for _ in 0..duration / TICK_INTERVAL {
             self.now += TICK_INTERVAL;
             for host in &mut self.hosts {
                 host.clock += TICK_INTERVAL;
@@ -211,8 +213,8 @@ impl Simulation {
 
 impl SimHost {
     /// Reports an entry whose requests have all just arrived.
-    pub(super) fn count(&mut self, key: u32, open: u64, requests: u64) {
-        self.send(|out| out.update(&layout("/t"), &entry(key, open, requests)));
+    pub(super) fn count(&mut self, key: u32, connections: u64, requests: u64) {
+        self.send(|out| out.update(&layout("/t"), &entry(key, connections, requests)));
     }
 
     pub(super) fn send(&mut self, write: impl FnOnce(&mut PeerWriter)) {
@@ -259,8 +261,8 @@ impl SimHost {
     }
 }
 
-pub(super) fn entry(key: u32, open: u64, requests: u64) -> EntryUpdate {
-    let numbers = vec![open, requests, 0, requests, 0];
+pub(super) fn entry(key: u32, connections: u64, requests: u64) -> EntryUpdate {
+    let numbers = vec![connections, requests, 0, requests, 0];
     EntryUpdate {
         id: None,
         lifetime: None,

@@ -29,7 +29,7 @@ fn each_summand_decays_and_expires_at_its_own_time() {
     fleet.advance(5_000);
     fleet.hosts[1].count(1, 0, 30);
 
-    for (time, requests, rate) in [
+    for (elapsed, requests, rate) in [
         (5_000, 130, 130),
         (5_000, 130, 80),
         (5_000, 130, 15),
@@ -37,7 +37,7 @@ fn each_summand_decays_and_expires_at_its_own_time() {
         (35_000, 30, 0),
         (5_000, 0, 0),
     ] {
-        fleet.advance(time);
+        fleet.advance(elapsed);
         assert_eq!(fleet.sums(0, 1), [0, requests, rate]);
         assert_eq!(fleet.sums(1, 1), [0, requests, rate]);
     }
@@ -88,13 +88,13 @@ fn a_node_that_joins_does_not_count_a_connection_that_has_closed() {
 #[test]
 fn a_dead_agent_leaves_the_sums_and_returns_if_it_was_only_cut_off() {
     let mut fleet = fleet_with_counts();
-    for (is_alive, time, requests) in [
+    for (is_alive, elapsed, requests) in [
         (false, TICK_INTERVAL, 100),
         (false, 20_000, 100),
         (true, 2 * TICK_INTERVAL, 130),
     ] {
         fleet.hosts[1].is_alive = is_alive;
-        fleet.advance(time);
+        fleet.advance(elapsed);
         assert_eq!(fleet.sums(0, 1)[1], requests);
     }
 }
@@ -121,11 +121,11 @@ fn a_partial_resync_is_repeated_and_only_a_finished_one_drops_entries() {
     fleet.hosts[1].reconnect(&layout("/t"));
     fleet.advance(TICK_INTERVAL);
 
-    for (end, requests) in [
+    for (signal, requests) in [
         (PeerSignal::ResyncPartial, 130),
         (PeerSignal::ResyncFinished, 100),
     ] {
-        fleet.hosts[1].send(|out| out.signal(end));
+        fleet.hosts[1].send(|out| out.signal(signal));
         fleet.advance(1_100);
         assert_eq!(fleet.sums(0, 1)[1], requests);
         assert_eq!(fleet.hosts[1].resync_requests, 3);
@@ -198,11 +198,11 @@ fn sums_neither_fall_nor_overshoot_when_records_arrive_out_of_order() {
         fleet.advance(TICK_INTERVAL);
         for (key, counts) in (0_u8..).zip(counts) {
             let sum = fleet.sums(0, key.into())[1];
-            let seen = last_sums[usize::from(key)];
+            let last_sum = last_sums[usize::from(key)];
             let total = counts.iter().sum();
             assert!(
-                (seen..=total).contains(&sum),
-                "{sum} after {seen}, of {counts:?}"
+                (last_sum..=total).contains(&sum),
+                "{sum} after {last_sum}, of {counts:?}"
             );
             last_sums[usize::from(key)] = sum;
         }
@@ -215,8 +215,8 @@ fn sums_neither_fall_nor_overshoot_when_records_arrive_out_of_order() {
 fn a_full_table_drops_its_oldest_entries_but_no_open_connection() {
     let mut fleet = Simulation::new(1, 100);
     for key in 0..2_000 {
-        let open = u64::from(key == 0);
-        fleet.hosts[0].count(key, open, 1);
+        let connections = u64::from(key == 0);
+        fleet.hosts[0].count(key, connections, 1);
         if key % 3 == 1 {
             fleet.advance(TICK_INTERVAL);
         }
@@ -258,10 +258,10 @@ mod slow {
         }
         fleet.advance(1_000);
         assert!((0..100_000).all(|key| fleet.sums(0, key)[1] == 1));
-        let filling = std::mem::take(&mut fleet.bytes_written) / 100_000;
+        let bytes_per_new_key = std::mem::take(&mut fleet.bytes_written) / 100_000;
 
         fleet.advance(10_000);
-        let idle = std::mem::take(&mut fleet.bytes_written) / 10;
+        let idle_bytes_per_second = std::mem::take(&mut fleet.bytes_written) / 10;
 
         for _ in 0..100 {
             for _ in 0..100 {
@@ -269,15 +269,15 @@ mod slow {
             }
             fleet.advance(TICK_INTERVAL);
         }
-        let changing = fleet.bytes_written / 10_000;
+        let bytes_per_change = fleet.bytes_written / 10_000;
         let records = fleet.records.len();
 
         println!(
-            "{filling} B per new key, {changing} B per change, {idle} B/s when idle, {records} records"
+            "{bytes_per_new_key} B per new key, {bytes_per_change} B per change, {idle_bytes_per_second} B/s when idle, {records} records"
         );
-        assert!(filling < 30);
-        assert!(changing < 30);
-        assert!(idle < 50);
+        assert!(bytes_per_new_key < 30);
+        assert!(bytes_per_change < 30);
+        assert!(idle_bytes_per_second < 50);
         assert!(records < 600);
     }
 }

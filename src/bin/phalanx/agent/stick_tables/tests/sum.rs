@@ -36,7 +36,7 @@ proptest! {
         percent in 0..=100_u64,
     ) {
         let sum = sum_of(RATE, RATE, &rates);
-        let later = sum.valid_for.map_or(3 * PERIOD, u64::from) * percent / 100;
+        let delay = sum.valid_for.map_or(3 * PERIOD, u64::from) * percent / 100;
 
         let readings = rates.iter().map(|(numbers, age)| read_rate(numbers, age + later));
         let expected: u64 = readings.sum();
