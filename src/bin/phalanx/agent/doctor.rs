@@ -16,15 +16,16 @@ use crate::{
 pub(crate) struct AgentDiagnosis {
     /// The problems that keep the agent from starting.
     pub(crate) errors: Vec<String>,
-    /// The set-ups of balancers in which the agent starts, but can prove no drain.
+    /// The problems with balancers that let the agent start, but keep it from confirming any drain.
     pub(crate) balancer_errors: Vec<String>,
     pub(crate) warnings: Vec<String>,
     /// An agent runs with this file.
     pub(crate) is_running: bool,
 }
 
-/// A file without `[agent]` may be another program's, so only its balancers can have errors. The
-/// ports and the socket of an agent that already runs with this file are not errors.
+/// Diagnoses the agent's configuration file. A file without `[agent]` may belong to another
+/// program, so only its balancers can have errors. If an agent already runs with this file, its
+/// ports and socket being in use is not an error.
 pub(crate) fn diagnose(config: &Path) -> AgentDiagnosis {
     let mut diagnosis = AgentDiagnosis::default();
     let Some(has_table) = AgentSettings::has_agent_table(config) else {
@@ -126,9 +127,10 @@ impl AgentDiagnosis {
 
         for (setting, address) in settings.ports() {
             if let Err(error) = std::net::TcpListener::bind(address) {
-                self.errors.push(format!(
-    "{setting}: cannot listen at {address} ({error}); choose another port, or stop the program that has it"
-));
+                let message = format!(
+                    "{setting}: cannot listen at {address} ({error}); choose another port, or stop the program that has it"
+                );
+                self.errors.push(message);
             }
         }
     }
@@ -164,5 +166,6 @@ fn open_ports(settings: &AgentSettings) -> Vec<String> {
             "{setting}: {address} is open without authentication, so whoever reaches it can {capability}; use localhost or a firewall"
         ));
     }
+
     warnings
 }

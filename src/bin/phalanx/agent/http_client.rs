@@ -40,7 +40,7 @@ impl<T: AsyncRead + AsyncWrite + Send + Unpin> HttpStream for T {}
 #[derive(Clone, Copy, PartialEq, Eq)]
 pub(super) enum HttpMode {
     Http1,
-    /// HTTP/1, of whose response only the status line is awaited and read.
+    /// HTTP/1, but only the status line of the response is awaited and read.
     StatusOnly,
     Http2,
 }
@@ -59,7 +59,8 @@ impl HttpReply {
     }
 }
 
-/// Gives a connection's tasks to its owner, so that none outlives a request that has timed out.
+/// Spawns a connection's tasks into a set that the request owns, so that none outlives a request
+/// that has timed out.
 #[derive(Clone)]
 struct Spawner(Weak<Mutex<JoinSet<()>>>);
 

@@ -31,8 +31,8 @@ async fn supervise_agent() -> io::Result<ExitCode> {
 
     loop {
         tokio::select! {
-            signalled = signals.next() => {
-                let is_reload = matches!(signalled, SignalAction::Reload);
+            action = signals.next() => {
+                let is_reload = matches!(action, SignalAction::Reload);
                 let signal = if is_reload { Signal::HUP } else { Signal::TERM };
                 let _ = kill_process(agent, signal); // it may have just exited
             }

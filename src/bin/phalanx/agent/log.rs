@@ -56,9 +56,8 @@ impl Log {
         let registry = tracing_subscriber::registry().with(filter);
 
         let installed = if is_journal {
-            tracing::subscriber::set_global_default(
-                registry.with(layer.event_format(JournalFormat)),
-            )
+            let layer = layer.event_format(JournalFormat);
+            tracing::subscriber::set_global_default(registry.with(layer))
         } else {
             tracing::subscriber::set_global_default(registry.with(layer))
         };
@@ -95,12 +94,12 @@ impl Log {
 impl Drop for Log {
     fn drop(&mut self) {
         let queue = self.queue.clone();
-        let (done, flushed) = sync_channel(1);
+        let (done, acknowledged) = sync_channel(1);
 
         // A separate thread, because sending blocks while the queue is full.
         let flusher = thread::Builder::new().spawn(move || queue.send_flush(done));
         if flusher.is_ok() {
-            let _ = flushed.recv_timeout(FLUSH_TIMEOUT);
+            let _ = acknowledged.recv_timeout(FLUSH_TIMEOUT);
         }
     }
 }
@@ -116,7 +115,7 @@ enum Item {
 struct Queue {
     sender: SyncSender<Item>,
     dropped: Arc<AtomicU64>,
-    /// The prefix of a warning.
+    /// The journal's priority prefix for the notice of dropped lines; empty outside the journal.
     priority: &'static str,
 }
 
@@ -169,6 +168,7 @@ impl Write for Queue {
         if queued.is_err() {
             self.dropped.fetch_add(1, SeqCst);
         }
+
         Ok(text.len())
     }
 
@@ -272,7 +272,7 @@ mod tests {
         let mut output = Vec::new();
         for _ in 0..2 {
             let Ok(Item::Line(line)) = lines.recv() else {
-                panic!("two lines wait at least")
+                panic!("at least two lines should be queued")
             };
             output.extend(line);
         }

@@ -126,7 +126,7 @@ async fn send_request<T>(
     make_request: fn(oneshot::Sender<T>) -> MainRequest,
 ) -> Result<T, String> {
     let (reply, response) = oneshot::channel();
-    // A failure drops `done`, which is reported below.
+    // A failure drops `reply`, which is reported below.
     let _ = requests.send(make_request(reply)).await;
     response.await.map_err(|_| "the agent is ending".to_owned())
 }
@@ -198,8 +198,9 @@ async fn serve(
     if let Some(path) = settings.ready_file() {
         ReadyFile::remove_stale(path, host)?;
     }
-    let limit_ports =
-        LimitPorts::bind(&cluster, &rules, settings.limit_ports(), settings.limits())?;
+
+    let limit_addresses = settings.limit_ports();
+    let limit_ports = LimitPorts::bind(&cluster, &rules, limit_addresses, settings.limits())?;
     let sites = web::sites(settings.metrics, settings.ui)?;
 
     let checks = &settings.checks;
@@ -229,6 +230,7 @@ async fn serve(
         control: serving.service().clone(),
         shutdown,
     };
+
     let files_written = balancers.files_written();
     let final_update = balancers.final_poll();
     let mut services = spawn_services(&service, settings, names, balancers, stick_tables, sites);
@@ -257,9 +259,11 @@ async fn serve(
         notify::systemd("STOPPING=1");
     }
     drop(ready_file);
+
     if let Ok(Some(mut tasks)) = limit_tasks {
         tasks.shutdown().await; // first, because a node that has left owns no share
     }
+
     final_update.await;
     let stop_result = cluster.stop().await.map_err(|error| error.to_string());
 
@@ -272,6 +276,7 @@ async fn serve(
         while services.join_next().await.is_some() {}
     };
     let _ = timeout(SHUTDOWN_GRACE_TIMEOUT, all_ended).await; // remaining tasks end with the runtime
+
     result
 }
 
@@ -319,12 +324,8 @@ fn spawn_services(
     let mut services = JoinSet::new();
 
     let fleet = service.fleet.clone();
-    let checking = checks::run(
-        fleet,
-        names,
-        settings.checks.clone(),
-        service.shutdown.clone(),
-    );
+    let check_settings = settings.checks.clone();
+    let checking = checks::run(fleet, names, check_settings, service.shutdown.clone());
     services.spawn(boxed(checking));
     services.spawn(boxed(balancers.run()));
 
@@ -349,6 +350,7 @@ fn bind_issuer(
     let Some(issuer_settings) = &settings.issuer else {
         return Ok(None);
     };
+
     let issuer = issuer_settings.load(config)?;
     let socket = issuer_settings.bind(&issuer, config.bind_address)?;
     Ok(Some((issuer, socket)))
@@ -458,6 +460,7 @@ fn read_config(path: &Path, settings: &AgentSettings) -> Result<Config, String> 
             path.display()
         ));
     }
+
     Ok(config)
 }
 

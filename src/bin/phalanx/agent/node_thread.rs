@@ -1,7 +1,7 @@
 //! Gives the node a thread of its own.
 //!
 //! A packet passes through several tasks. On a pool of workers each such step may wake another
-//! worker, which costs more than the step. The pool keeps the work that can be long or plentiful:
+//! worker, which costs more than the step. Work that can be long or frequent stays on the pool:
 //! commands, checks, the web server and rate limits.
 
 use std::{io, thread, time::Duration};
@@ -47,8 +47,8 @@ impl NodeThread {
         self.runtime.clone()
     }
 
-    /// Starts the node on its thread. Returns `None` if `interrupt` comes first, once the start is
-    /// rolled back.
+    /// Starts the node on its thread. If `interrupt` completes first, rolls the start back and
+    /// returns `None`.
     pub(super) async fn start(
         &self,
         cluster: &Cluster,

@@ -15,8 +15,8 @@ use crate::display;
 /// The floor for checks and circuits unless `min-ready` is set. Envoy's panic threshold has the
 /// same default.
 const HEALTH_FLOOR: MinReady = MinReady::percent(50);
-/// How long a new backend waits if nobody checks it: the time after which a node takes over a check
-/// that others omit.
+/// How long a new backend waits for its first check. It equals the time after which a node takes
+/// over a check that others omit.
 const FIRST_CHECK_TIMEOUT: Duration = Duration::from_secs(10);
 
 #[derive(Clone, Debug, Default, PartialEq)]
@@ -34,7 +34,7 @@ pub(super) struct FleetPolicy {
 #[serde(rename_all = "kebab-case", deny_unknown_fields, default)]
 pub(super) struct PoolSettings {
     min_ready: Option<MinReady>,
-    /// The fleet's verdicts steer this pool even at a balancer that checks it itself.
+    /// The fleet's verdicts apply to this pool even at a balancer that runs its own checks of it.
     shared_health: bool,
 }
 
@@ -129,7 +129,7 @@ impl FleetPolicy {
         rules
     }
 
-    /// The pools that follow the fleet's verdicts in any case.
+    /// The pools that follow the fleet's verdicts even at a balancer that runs its own checks.
     pub(super) fn shared_pools(&self) -> BTreeSet<String> {
         self.pools
             .iter()

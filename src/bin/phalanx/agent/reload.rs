@@ -76,6 +76,7 @@ fn without_restart_only_changes(config: Config, cluster: &Cluster) -> Config {
         reloadable.state_dir = running.state_dir;
         reloadable.persist_state = running.persist_state;
     }
+
     reloadable.zone = running.zone;
     reloadable.sign = running.sign;
     reloadable.sign_types = running.sign_types;

@@ -109,7 +109,8 @@ pub(super) fn address<'de, T: From<SocketAddr>, D: Deserializer<'de>>(
 /// Resolves a path as the node's are: relative to the configuration's directory, and with `~` for
 /// the home directory.
 pub(super) fn resolve_path(dir: &Path, path: &Path) -> PathBuf {
-    // An earlier version has made a directory called `~`, and a balancer may read from there.
+    // An earlier version may have created a directory called `~`, and a balancer may read from
+    // there.
     let is_literal = path.starts_with("~") && dir.join("~").is_dir();
     match path.to_str() {
         Some(text) if !is_literal => located(text, Some(dir)),

@@ -86,7 +86,7 @@ pub(super) struct AgentSettings {
     min_ready: Option<MinReady>,
     backend_networks: Vec<IpNetwork>,
     observe: bool,
-    /// Filled from top-level tables, like the rest.
+    /// This field and the following ones are filled from top-level tables.
     #[serde(skip)]
     pools: BTreeMap<String, PoolSettings>,
     #[serde(skip)]
@@ -198,6 +198,7 @@ impl AgentSettings {
         if settings.ui.is_some() {
             web::check_view_is_built()?;
         }
+
         Ok(settings)
     }
 
@@ -278,7 +279,7 @@ impl AgentSettings {
     }
 
     /// The file in which the agent remembers that it is frozen, and which orders it has applied.
-    /// Without a state directory it lies next to a file that the agent writes anyway.
+    /// Without a state directory, it is placed next to a file that the agent writes anyway.
     pub(super) fn memory_file(&self, config: &Config) -> PathBuf {
         if let Some(dir) = &config.state_dir {
             return dir.join("steering");
@@ -371,6 +372,7 @@ impl AgentSettings {
         let other_ports = other_ports
             .into_iter()
             .filter_map(|(setting, address)| Some((setting, address?)));
+
         self.limit_ports()
             .map(|(protocol, address)| (protocol.setting(), address))
             .chain(other_ports)
@@ -406,23 +408,21 @@ impl AgentSettings {
             .iter()
             .flat_map(|check| check.warnings.iter().cloned())
             .collect();
+
         if let Ok(Some(readers)) = self.socket_readers() {
-            warnings.extend(socket_group::closed_directory_warning(
-                &self.socket(),
-                readers,
-            ));
+            let socket = self.socket();
+            warnings.extend(socket_group::closed_directory_warning(&socket, readers));
         }
         warnings
     }
 
     /// The differences from `new` that need a restart.
     pub(super) fn restart_only_changes_to(&self, new: &Self) -> Vec<String> {
+        let old_values = self.restart_only_values();
+        let new_values = new.restart_only_values();
+
         let mut changes = Vec::new();
-        let pairs = self
-            .restart_only_values()
-            .into_iter()
-            .zip(new.restart_only_values());
-        for ((key, old), (_, new)) in pairs {
+        for ((key, old), (_, new)) in old_values.into_iter().zip(new_values) {
             if old != new {
                 changes.push(format!("{key}: {old} to {new}"));
             }
@@ -482,7 +482,7 @@ impl AgentSettings {
             token_file: _,
         } = self;
 
-        let path_text = |path_text: &Path| path_text.display().to_string();
+        let path_text = |path: &Path| path.display().to_string();
         let socket = Some(path_text(&self.socket()));
         let ready_file = ready_file.as_deref().map(path_text);
         let wait = limits_wait.map(|wait| format!("{wait:?}"));
@@ -529,7 +529,7 @@ fn quoted_or_none(value: Option<impl ToString>) -> String {
     }
 }
 
-/// Refuses a table that no agent has, a key outside all tables, and a pasted key or certificate in
+/// Refuses an unknown table, a key outside all tables, and a pasted key or certificate in
 /// `[agent]`.
 fn check_tables(text: &str) -> Result<(), String> {
     let tables: toml::Table = toml::from_str(text).unwrap_or_default();

@@ -19,7 +19,7 @@ pub(super) fn resolve_id(group: &str) -> Result<u32, String> {
     ))
 }
 
-/// A warning if the mode of a directory above the socket keeps the group out.
+/// A warning if the mode of a directory above the socket denies the group access.
 pub(super) fn closed_directory_warning(socket: &Path, group: u32) -> Option<String> {
     let socket = std::path::absolute(socket).ok()?;
     let mut parents = socket.ancestors().skip(1);
@@ -35,6 +35,7 @@ fn is_closed(dir: &Path, group: u32) -> bool {
     let Ok(dir) = dir.metadata() else {
         return false;
     };
+
     let execute_bit = if dir.gid() == group { 0o010 } else { 0o001 };
     dir.mode() & execute_bit == 0
 }
@@ -44,7 +45,8 @@ fn local_id(group: &str) -> Option<u32> {
     find_id(&entries, group)
 }
 
-/// `getgrnam` would need `unsafe`. `getent` queries the same sources, such as LDAP.
+/// Looks up a group that is not in `/etc/group`. `getgrnam` would need `unsafe`; `getent` queries
+/// the same sources, such as LDAP.
 fn remote_id(group: &str) -> Option<u32> {
     let output = Command::new("getent")
         .args(["group", "--", group])

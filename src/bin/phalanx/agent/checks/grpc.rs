@@ -52,6 +52,8 @@ pub(super) async fn validate_reply(mut reply: HttpReply) -> io::Result<()> {
         body.extend_from_slice(&frame.into_data().unwrap_or_default());
     }
 
+    // Call status: 0 is OK, 5 NOT_FOUND, 12 UNIMPLEMENTED. Serving status: 1 is SERVING, 2
+    // NOT_SERVING, 3 SERVICE_UNKNOWN.
     match (code, serving_status(&body)) {
         (Some(0), Some(1)) => Ok(()),
         (Some(0), Some(2)) => Err(invalid_data("gRPC health NOT_SERVING")),
@@ -122,10 +124,9 @@ mod tests {
     fn only_a_complete_message_has_a_status() {
         let with_unknown_fields = b"\0\0\0\0\x09\x12\x02\x08\x02\x08\x01\x18\x80\x01";
         assert_eq!(serving_status(with_unknown_fields), Some(1));
-        assert!(
-            (0..with_unknown_fields.len())
-                .all(|end| serving_status(&with_unknown_fields[..end]).is_none())
-        );
+        for end in 0..with_unknown_fields.len() {
+            assert!(serving_status(&with_unknown_fields[..end]).is_none());
+        }
 
         assert_eq!(serving_status(&[0; 5]), Some(0));
         assert_eq!(serving_status(b"\x01\0\0\0\x02\x08\x01"), None);

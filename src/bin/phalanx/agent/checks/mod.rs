@@ -125,8 +125,8 @@ impl CheckPlan for AgentChecks {
         check
     }
 
-    /// A quarter of the file descriptors is shared out, because the pools that were there earlier
-    /// keep their larger shares.
+    /// The pools share only a quarter of the file descriptors, because a pool that was added
+    /// earlier keeps its larger share.
     fn max_concurrent_checks(&self, pools: usize) -> usize {
         let limit = getrlimit(Resource::Nofile).current;
         let descriptors = limit
@@ -149,8 +149,8 @@ impl CheckPlan for AgentChecks {
             let mut health = self.reachability.check(name, host, address, settings).await;
 
             // The port of the check need not be that of the service.
-            let configured_address = configured_address(settings, name);
-            let knows_port = configured_address.is_none_or(|text| split_address(text).1.is_some());
+            let configured = configured_address(settings, name);
+            let knows_port = configured.is_none_or(|text| split_address(text).1.is_some());
             health.address = knows_port.then_some(address);
             health
         })

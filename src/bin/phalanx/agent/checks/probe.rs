@@ -38,7 +38,7 @@ pub(super) enum CheckFailure {
     Refused(String),
     /// Nothing came back: the backend's host is down, or this one is cut off.
     Silent(String),
-    /// This host could not try: it is missing a file descriptor, a port, memory or a valid
+    /// This host could not try: it has no free file descriptor, port or memory, or no valid
     /// certificate.
     Local(String),
     /// This host has no route to the backend.
@@ -117,6 +117,7 @@ fn build_request(
             request.headers_mut().insert(name, value.clone());
         }
     }
+
     Ok(request)
 }
 
@@ -360,7 +361,8 @@ mod tests {
             Err("connection closed without a response".into())
         );
 
-        let closed_port = tokio::net::TcpSocket::new_v4().unwrap(); // keeps the port from other tests
+        // A socket that is bound but does not listen keeps the port from other tests.
+        let closed_port = tokio::net::TcpSocket::new_v4().unwrap();
         closed_port.bind(([127, 0, 0, 1], 0).into()).unwrap();
         let refused = connect(closed_port.local_addr().unwrap(), Duration::from_secs(60)).await;
         assert_eq!(

@@ -14,7 +14,8 @@ use super::{
 };
 use crate::agent::{clock, sync::lock};
 
-/// The number of other hosts that are tried to distinguish a silent backend from a lost route.
+/// The maximum number of control hosts: other hosts that are tried in order to distinguish a silent
+/// backend from a lost route.
 const CONTROL_HOSTS_MAX: usize = 4;
 /// With more backends than this, the control hosts come from a cached sample of this size.
 /// Otherwise each check of a node that is cut off would walk all backends.
@@ -36,7 +37,8 @@ struct ReachabilityState {
 }
 
 impl ReachabilityState {
-    /// Returns addresses spread over all backends, on two hosts or more if there are so many.
+    /// Returns addresses spread over all backends. They are on two hosts or more, if the backends
+    /// are.
     fn current_sample(&mut self) -> &[SocketAddr] {
         let needs_resampling = self.addresses.len() <= SAMPLE_LEN || self.is_sample_stale();
         if needs_resampling {
@@ -93,8 +95,8 @@ impl BackendReachability {
         }
     }
 
-    /// Tries other backends, and returns whether none answers either. The silence may then be this
-    /// node's own.
+    /// Tries other backends, and returns whether none of them answers either. In that case this
+    /// node may have lost its route.
     async fn probe_for_lost_route(&self, silent: SocketAddr, settings: &CheckSettings) -> bool {
         let control_addresses = {
             let mut state = lock(&self.0);
@@ -104,6 +106,7 @@ impl BackendReachability {
             if since_last_answer.is_some_and(|elapsed| elapsed < settings.timeout) {
                 return false;
             }
+
             state.control_addresses(silent)
         };
 
@@ -137,6 +140,7 @@ impl BackendReachability {
             if let Some(stored) = state.addresses.get_mut(name) {
                 *stored = Some(address);
             }
+
             let has_answered = matches!(
                 result,
                 Ok(()) | Err(CheckFailure::Backend(_) | CheckFailure::Refused(_))

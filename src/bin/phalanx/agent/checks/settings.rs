@@ -23,8 +23,8 @@ use crate::{
     display,
 };
 
-/// A number of seconds without a unit, from this value on, was probably intended as milliseconds,
-/// which HAProxy and `[cluster]` count.
+/// A duration from this value on, if written without a unit, was probably intended as
+/// milliseconds: the unit of HAProxy and `[cluster]`.
 const SUSPICIOUS_DURATION_MIN: Duration = Duration::from_secs(100);
 /// The maximum number of bytes of a body that are searched for the expected text.
 pub(super) const BODY_LEN_MAX: usize = 64 << 10;
@@ -191,6 +191,7 @@ impl TryFrom<Table> for CheckSettings {
         let timeout = parse_duration("timeout", table.timeout, default_timeout)?;
         let durations = [("interval", table.interval), ("timeout", table.timeout)];
         let warnings = warnings(&selection, durations);
+
         if timeout > interval {
             return Err(format!(
                 "a timeout of {timeout:?} is longer than the interval of {interval:?}: a check would not end before the next"
@@ -235,10 +236,11 @@ impl CheckSettings {
         {
             return Err("the host of a gRPC check is NAME or NAME:PORT".into());
         }
+
         Ok(())
     }
 
-    /// Reads the files of TLS, whose paths are relative to `dir`.
+    /// Reads the TLS files, whose paths are relative to `dir`.
     pub(in crate::agent) fn load_files(&mut self, dir: &Path) -> Result<(), String> {
         let Some(tls) = &mut self.tls else {
             return Ok(());
@@ -430,6 +432,7 @@ fn warnings(
             ));
         }
     }
+
     warnings
 }
 
@@ -454,7 +457,7 @@ mod tests {
         assert_eq!(settings.interval, Duration::from_secs(2));
         assert_eq!(settings.timeout, Duration::from_secs(1));
         let CheckProtocol::Http { expected, .. } = settings.protocol else {
-            panic!("it is one over HTTP")
+            panic!("expected an HTTP check")
         };
         assert_eq!(expected, [200..=399]);
 
@@ -467,7 +470,7 @@ mod tests {
 
         let settings = read("http = \"/\"\nstatus = \"200-299, 401\"").unwrap();
         let CheckProtocol::Http { expected, .. } = settings.protocol else {
-            panic!("it is one over HTTP")
+            panic!("expected an HTTP check")
         };
         assert_eq!(expected, [200..=299, 401..=401]);
     }

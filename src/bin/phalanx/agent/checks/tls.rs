@@ -1,5 +1,5 @@
-//! The TLS of checks: its settings, and its files, which are read again when they change. It shares
-//! nothing with the cluster's.
+//! The TLS settings of checks, and their files, which are read again when they change. Nothing is
+//! shared with the cluster's TLS.
 //!
 //! Checks use TLS 1.2 or 1.3. An unusable file or an expired client certificate keeps the agent
 //! from starting. If a renewed file is unusable, the agent warns and keeps the previous one. If the
@@ -64,7 +64,8 @@ pub(super) struct CheckTls {
     cache: Cache,
 }
 
-/// The loaded files. They are no setting, so a renewal does not make two configurations differ.
+/// The loaded files. All caches compare equal, so that a renewal does not make two configurations
+/// differ.
 #[derive(Clone, Default)]
 struct Cache(Arc<Mutex<Option<LoadedFiles>>>);
 
@@ -136,7 +137,7 @@ impl CheckTls {
     }
 
     /// Returns the configuration for a handshake. While the files are unusable, as in the middle of
-    /// a renewal, it stays as it was.
+    /// a renewal, the previous configuration stays in use.
     pub(super) fn config(&self) -> Result<Arc<ClientConfig>, String> {
         let mut cache = lock(&self.cache.0);
         let loaded = match &mut *cache {
@@ -178,6 +179,7 @@ impl CheckTls {
         if contents != loaded.contents || has_old_roots {
             *loaded = self.load(contents)?;
         }
+
         self.check_validity(loaded.validity.as_ref())
     }
 
@@ -279,8 +281,8 @@ impl CheckTls {
         Ok((CertifiedKey::new(chain, key), validity))
     }
 
-    /// Every backend would refuse a client certificate that has expired, and none of them would be
-    /// to blame.
+    /// Fails if the client certificate is outside its validity period. Every backend would refuse
+    /// it, and none of them would be to blame.
     fn check_validity(&self, validity: Option<&Validity>) -> Result<(), String> {
         let Some(validity) = validity else {
             return Ok(());

@@ -114,7 +114,8 @@ pub(super) fn is_valid_at(validity: &Validity, now: UnixTime) -> bool {
     period.contains(&now.as_secs().cast_signed())
 }
 
-/// Describes a failure without the current time, which rustls would put in.
+/// Describes a failure. Unlike rustls's own message, the description does not contain the current
+/// time.
 pub(super) fn describe(error: &Error) -> String {
     const UNTRUSTED: &str = "its certificate is not trusted; see tls.ca";
     let certificate_error = match error {

@@ -17,16 +17,16 @@ const HEAD_LEN_MAX: usize = 16 * 1024;
 
 pub(super) struct TolerantStream<S> {
     stream: S,
-    /// Until the request is written, the task that waits to read.
+    /// The waker of the task that waits to read; `None` once the request is being written.
     early_reader: Option<Waker>,
     reading: ReadState,
 }
 
 enum ReadState {
     Everything,
-    /// The bytes so far of a response whose status alone counts.
+    /// The bytes received so far of a response of which only the status matters.
     Status(Vec<u8>),
-    /// The rest of a well-formed response with that status.
+    /// The unread part of a well-formed substitute response with that status.
     Substitute(Bytes),
 }
 

@@ -114,8 +114,8 @@ fn parse_error_status(code: &str) -> Option<StatusCode> {
     (400..600).contains(&status.as_u16()).then_some(status)
 }
 
-/// A header's value, empty if it is missing. Two are refused, because the backend might read the
-/// other one.
+/// A header's value, empty if it is missing. A repeated header is refused, because the backend
+/// might read the other value.
 fn only_value<'a>(headers: &'a HeaderMap, name: &HeaderName) -> Result<&'a [u8], String> {
     let mut values = headers.get_all(name).iter().map(HeaderValue::as_bytes);
     match (values.next(), values.next()) {
@@ -143,8 +143,8 @@ fn client_address(headers: &HeaderMap, proxies: &[IpNetwork]) -> Result<IpAddr, 
     )
 }
 
-/// The answer has no body: nginx does not read one, and would close the connection instead of
-/// reusing it.
+/// Builds the answer to a check. It has no body: nginx does not read one, and would close the
+/// connection instead of reusing it.
 fn build_response(strictest: Option<RuleDecision>, denial_status: StatusCode) -> Response<String> {
     let mut response = Response::default();
     let Some(strictest) = strictest else {

@@ -22,6 +22,7 @@ pub(super) struct Limiter {
     limits: Limits,
     rules: LimitRules,
     meter: LimitMeter,
+    /// The setting `limits-wait`: the longest wait for other nodes.
     wait: Option<Duration>,
     warned_at: Mutex<Option<Instant>>,
 }
@@ -54,7 +55,7 @@ struct BucketCharge {
     is_dry_run: bool,
     allows_debt: bool,
     charge: Charge,
-    /// The keys of the request that lead to this bucket, by position.
+    /// The indices of the request's keys that lead to this bucket.
     keys: Vec<usize>,
 }
 
@@ -85,8 +86,8 @@ impl Limiter {
         let wait = effective_wait(self.wait, self.limits.usual_wait(), timeout);
         self.warn_if_short(wait, arrived_at);
 
-        let buckets =
-            self.bucket_charges(keys, |key, unlimited| self.count_uncharged(key, unlimited));
+        let count_uncharged = |key: &str, rule: Option<&str>| self.count_uncharged(key, rule);
+        let buckets = self.bucket_charges(keys, count_uncharged);
         let (dry_runs, enforced): (Vec<_>, Vec<_>) =
             buckets.into_iter().partition(|bucket| bucket.is_dry_run);
 
@@ -171,8 +172,8 @@ impl Limiter {
                     continue;
                 }
 
-                // Two routes may give one key different overrides, which are not one limit that
-                // keeps changing.
+                // Two routes may give one key different overrides. These are separate limits, not
+                // one limit whose rate keeps changing.
                 let charge = match &*name {
                     OVERRIDE => Charge::new(rule.bucket(&name, key), rule.rate),
                     _ => rule.charge(&name, key),
@@ -269,7 +270,8 @@ fn effective_wait(
     timeout.map_or(wait, |timeout| wait.min(timeout / 4 * 3))
 }
 
-/// Whether answers may miss the wait. A wait of zero is the operator's choice not to query keepers.
+/// Whether the keepers' answers may arrive after the wait has ended. A wait of zero is the
+/// operator's choice not to query keepers.
 fn is_short(wait: Duration, round_trip: Duration) -> bool {
     !wait.is_zero() && round_trip > wait / 4 * 3
 }

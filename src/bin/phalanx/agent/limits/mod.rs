@@ -25,14 +25,14 @@ use self::limiter::Limiter;
 /// Connections per port. Further ones wait in the listen backlog.
 const CONNECTIONS_MAX: usize = 8_192;
 const BACKLOG: u32 = 4_096;
-/// The time limit for checks that wait for the rules after a start. Without rules, everything is
-/// allowed.
+/// How long the first checks after a start wait for the rules to arrive. Without rules, everything
+/// is allowed.
 const RULES_SYNC_TIMEOUT: Duration = Duration::from_secs(1);
 const ACCEPT_RETRY_DELAY: Duration = Duration::from_millis(10);
 
 /// The settings of `[agent]` that affect a check.
 pub(super) struct LimitSettings {
-    /// The longest wait for other nodes. `None` follows the round trip.
+    /// The longest wait for other nodes. With `None`, it is derived from the round-trip time.
     pub(super) wait: Option<Duration>,
     pub(super) trusted_proxies: Vec<IpNetwork>,
 }
@@ -87,6 +87,7 @@ fn bound_socket(address: SocketAddr) -> io::Result<TcpSocket> {
     } else {
         TcpSocket::new_v6()?
     };
+
     socket.set_reuseaddr(true)?;
     socket.bind(address)?;
     Ok(socket)
@@ -159,7 +160,8 @@ impl LimitPorts {
             let limiter = Arc::clone(&limiter);
             let proxies = Arc::clone(&proxies);
             tasks.spawn(boxed(async move {
-                let _ = cluster.wait_synced(RULES_SYNC_TIMEOUT).await; // a node that is alone answers too
+                // The result is ignored, because a node that is alone answers too.
+                let _ = cluster.wait_synced(RULES_SYNC_TIMEOUT).await;
                 accept(&listener, protocol, &limiter, &proxies).await;
             }));
         }

@@ -108,15 +108,13 @@ fn backends_from_dns(
         ));
     }
 
-    // In DNS, a weight of 0 means "seldom", or "alike" if all have it. In the list it would switch
-    // the backend off.
+    // In DNS, a weight of 0 means "seldom", or "equal" if all records have it. In the backend list
+    // it would switch the backend off.
     let has_weights = answer.targets.values().any(|weight| *weight > 0);
     let mut backends = Vec::new();
     for (record_address, weight) in &answer.targets {
-        let address = SocketAddr::new(
-            record_address.ip(),
-            settings.port.unwrap_or(record_address.port()),
-        );
+        let port = settings.port.unwrap_or(record_address.port());
+        let address = SocketAddr::new(record_address.ip(), port);
         let mut backend = settings.backend_at(address.to_string());
         if has_weights && backend.weight.is_none() {
             backend.weight = Some(u32::from(*weight).max(1));
@@ -190,8 +188,10 @@ async fn follow(
                 Ok(backends) => Ok(backends.len()),
                 Err(error) => Err(error.as_str()),
             };
+
             let difference = follower.trouble();
             let claim = candidate.update(backend_count, &difference);
+
             let predates_claim = claim.is_some_and(|claimed_at| fetched.started_at < claimed_at);
             if predates_claim && claim != log.claim {
                 refetch.notify_one();

@@ -1,5 +1,5 @@
 //! Reads a command's output, which has a line `[NAME] ADDRESS [KEY=VALUE…]` for each backend. One
-//! wrong line refuses all.
+//! invalid line makes the whole output invalid.
 
 use std::{
     collections::BTreeMap,
@@ -49,6 +49,7 @@ pub(super) fn read(
             let name = display::escaped(&parsed.name);
             return Err(at_line(format!("{name} has another address above")));
         }
+
         if backends.len() > BACKENDS_MAX {
             return Err(format!(
                 "the command prints more than {BACKENDS_MAX} backends, which is the limit"
@@ -93,10 +94,8 @@ fn parse_backend(words: &[&str], settings: &SourceSettings) -> Result<DeclaredBa
     let mut labels = Vec::new();
     for pair in pairs {
         let invalid = |remedy| format!("{}: {remedy}", display::quoted(pair));
-        match pair
-            .split_once('=')
-            .ok_or_else(|| invalid(LINE_FORMAT_ADVICE))?
-        {
+        let key_and_value = pair.split_once('=');
+        match key_and_value.ok_or_else(|| invalid(LINE_FORMAT_ADVICE))? {
             (_, "") => {} // a template has found no value
             ("weight", weight) => {
                 backend.weight = Some(weight.parse().map_err(|_| invalid("use a whole number"))?);

@@ -228,7 +228,7 @@ pub(super) fn check_name(name: &str) -> Result<(), String> {
     ))
 }
 
-/// Refuses two sources of one name, which would remove each other's backends.
+/// Refuses two sources with the same name, which would remove each other's backends.
 pub(in crate::agent) fn check_names(sources: &[SourceSettings]) -> Result<(), String> {
     let mut names = BTreeSet::new();
     for source in sources {

@@ -1,11 +1,10 @@
-//! Decides whether an answer by datagram is complete after a query over TCP has failed. Does no
-//! I/O.
+//! Decides whether an answer over UDP is complete after a query over TCP has failed. Does no I/O.
 //!
 //! Some name servers shorten a datagram without marking it as truncated. Following such an answer
 //! would drain the backends that it omits.
 
-/// The number of lookups without TCP, and none with it, after which the name server is assumed not
-/// to support TCP.
+/// The number of lookups in which TCP fails, without any in which it works, after which the name
+/// server is assumed not to support TCP.
 const FAILURES_MAX: u8 = 3;
 
 /// The results of one source's queries over TCP since the agent started.

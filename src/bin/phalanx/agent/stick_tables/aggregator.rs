@@ -17,16 +17,19 @@ use super::{
 
 /// The time for which a disconnected HAProxy's entries count. It redials within about two seconds.
 const RECONNECT_TIMEOUT: Millis = 3_000;
-/// Two processes that share a name beyond this timeout are not the old and the new one of a reload.
+/// If two processes share a name for longer than this timeout, they are not the old and the new
+/// process of a reload.
 const OVERLAP_TIMEOUT: Millis = 10_000;
 
 pub(super) struct Aggregator {
     node: NodeId,
+    /// Identifies this start of the agent.
     run: u64,
     max_keys: usize,
     /// The sessions, by an id that rises with each connection.
     sessions: BTreeMap<u64, PeerSession>,
-    /// The tables, by the names of HAProxy and table, which survive a reload.
+    /// The tables, by the name of the HAProxy and the name of the table. Both names survive a
+    /// reload.
     tables: BTreeMap<(String, String), SharedTable>,
     replicas: TableReplicas,
     next_clock_renewal: Millis,
@@ -100,6 +103,7 @@ impl Aggregator {
             }
             report_tables(session);
         }
+
         Ok(())
     }
 
@@ -151,6 +155,7 @@ impl Aggregator {
                 session.queue(table, key, now);
             }
         });
+
         records
     }
 
@@ -220,7 +225,8 @@ impl SharedTable {
     }
 
     fn update(&mut self, session: u64, update: EntryUpdate, now: Millis) {
-        // In a reload the old process may report a connection whose end it will never report.
+        // Only the newest session counts: in a reload, the old process may report a connection
+        // whose end it will never report.
         if self.sessions.last() == Some(&session) {
             self.table.update(session, update, now);
         }
@@ -264,10 +270,10 @@ impl SharedTable {
 fn report_tables(session: &PeerSession) {
     let balancer = session.name();
     for source in session.layouts().filter(|layout| layout.is_shared()) {
-        if session
+        let has_sum_table = session
             .layouts()
-            .any(|layout| layout.accepts_sums_of(source))
-        {
+            .any(|layout| layout.accepts_sums_of(source));
+        if has_sum_table {
             tracing::info!(balancer, table = source.name, "a stick table is summed");
         } else {
             tracing::warn!(

@@ -1,7 +1,8 @@
 //! Estimates each agent's clock, and decides whose entries count.
 //!
 //! A rate decays from the moment when it was counted, however late its record arrives. Wall clocks
-//! cannot give that moment: a skew of two seconds would erase every rate with a period of one.
+//! cannot give that moment: a skew of two seconds would erase every rate with a period of one
+//! second.
 
 use std::collections::BTreeMap;
 
@@ -9,21 +10,24 @@ use phalanx::NodeId;
 
 use super::{layout::Millis, records::ClockReading};
 
-/// The time without a clock record after which a live node stops counting: it may have restarted
-/// without a peer.
+/// The time without a clock record after which a live node's entries stop counting: the agent may
+/// have restarted without `[haproxy-peer]`.
 const SILENCE_TIMEOUT: Millis = 15_000;
-/// A correction above this is worth sending the sums again.
+/// If an offset is corrected by more than this, the sums are sent again.
 const TOLERANCE: Millis = 100;
 
 #[derive(Default)]
 pub(super) struct AgentClocks(BTreeMap<NodeId, Estimate>);
 
 struct Estimate {
+    /// Identifies the start of the agent that the estimate belongs to.
     run: u64,
     /// Local time minus the agent's: the minimum seen, which includes the shortest delay.
     offset: Millis,
     last_heard: Millis,
+    /// The node's entries are part of the sums.
     is_counted: bool,
+    /// The offset has changed enough that the sums must be computed again.
     is_corrected: bool,
 }
 

@@ -14,10 +14,12 @@ const HELLO_MAX: usize = 1_024;
 /// Two names must fit into the key of a record.
 const NAME_MAX: usize = 200;
 
+// Message classes.
 const CONTROL: u8 = 0;
 const ERROR: u8 = 1;
 const TABLE: u8 = 10;
 
+// Message types of the class `TABLE`.
 const UPDATE: u8 = 128;
 const NEXT_UPDATE: u8 = 129;
 const DEFINE: u8 = 130;
@@ -131,6 +133,7 @@ pub(super) fn decode(
         }
         _ => PeerMessage::Other,
     };
+
     Ok(Some(message))
 }
 
@@ -190,6 +193,7 @@ impl<'a> Reader<'a> {
         };
         let elements: u8 = if scalar.is_array() { self.number()? } else { 1 };
         let period = if scalar.is_rate() { self.number()? } else { 0 };
+
         if repeated_id != id || elements > ELEMENTS_MAX {
             return Err(PeerProtocolError::Invalid);
         }
@@ -230,6 +234,7 @@ impl<'a> Reader<'a> {
                     self.string()?;
                     continue;
                 }
+
                 let number = self.number::<u64>()?;
                 if stored.is_summed() {
                     numbers.push(number);

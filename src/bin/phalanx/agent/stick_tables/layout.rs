@@ -46,7 +46,7 @@ impl StoredType {
         matches!(self.id, 22..=24) // gpt, gpc, gpc_rate
     }
 
-    /// False for servers and tags, whose sum would mean nothing.
+    /// Whether the type is added up. Servers and tags are not: their sum would mean nothing.
     pub(super) fn is_summed(self) -> bool {
         !matches!(self.id, 0 | GPT0 | SERVER_KEY | 22) // 0 is server_id
     }

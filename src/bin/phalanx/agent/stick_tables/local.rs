@@ -19,9 +19,9 @@ use super::{
 const PAGE_ENTRIES_MAX: usize = 256;
 /// Half the limit on a record's value.
 const PAGE_BYTES_MAX: usize = 128 * 1_024;
-/// Below this number of pages, changes get an empty one.
+/// While there are fewer pages than this, changes always go to an empty page.
 const SPARSE_PAGES: usize = 256;
-/// Limits on the work of one flush. The rest waits, and further changes of a waiting entry cost
+/// Limits on the work of one flush. The rest waits, and further changes to a waiting entry cost
 /// nothing.
 const CHANGES_PER_FLUSH: usize = 2_048;
 const REWRITES_PER_FLUSH: usize = 8;
@@ -45,8 +45,14 @@ pub(super) struct LocalTable {
 struct Slot {
     entry: Arc<StickEntry>,
     page: Option<usize>,
-    /// The session and the id of the last update.
-    origin: (u64, Option<u32>),
+    origin: UpdateOrigin,
+}
+
+/// Identifies the last update of an entry.
+#[derive(Clone, Copy, PartialEq, Eq)]
+struct UpdateOrigin {
+    session: u64,
+    update_id: Option<u32>,
 }
 
 #[derive(Default)]
@@ -103,8 +109,11 @@ impl LocalTable {
 
     /// Stores an entry. A full table drops the entry that would expire first.
     pub(super) fn update(&mut self, session: u64, update: EntryUpdate, now: Millis) {
-        let origin = (session, update.id);
-        let expires = self.expiry_of(session, &update, now);
+        let origin = UpdateOrigin {
+            session,
+            update_id: update.id,
+        };
+        let expires = self.expiry_of(origin, &update, now);
 
         let mut key = update.key;
         let mut page = None;
@@ -135,21 +144,19 @@ impl LocalTable {
             expires,
             numbers: update.numbers.into(),
         });
-        self.slots.insert(
-            key,
-            Slot {
-                entry,
-                page,
-                origin,
-            },
-        );
+        let slot = Slot {
+            entry,
+            page,
+            origin,
+        };
+        self.slots.insert(key, slot);
     }
 
     /// Drops the entries that only sessions before `session` have sent.
     pub(super) fn drop_before(&mut self, session: u64, now: Millis) {
         let stale: Vec<_> = self
             .slots
-            .extract_if(|_, slot| slot.origin.0 < session)
+            .extract_if(|_, slot| slot.origin.session < session)
             .collect();
         for (_, slot) in &stale {
             self.unlink(slot, now);
@@ -184,16 +191,18 @@ impl LocalTable {
         for number in page_numbers {
             let page = &mut self.pages[number];
             page.rewrite_at = (!page.keys.is_empty()).then_some(now + PAGE_RENEWAL_INTERVAL);
+
             let entries = page
                 .keys
                 .iter()
-                .filter_map(|key| Some(self.slots.get(key)?.entry.clone()));
-            pages.push((number, entries.collect::<Vec<_>>()));
+                .filter_map(|key| Some(self.slots.get(key)?.entry.clone()))
+                .collect();
+            pages.push((number, entries));
         }
         pages
     }
 
-    fn expiry_of(&self, session: u64, update: &EntryUpdate, now: Millis) -> Millis {
+    fn expiry_of(&self, origin: UpdateOrigin, update: &EntryUpdate, now: Millis) -> Millis {
         // HAProxy keeps an entry as long as a connection tracks it.
         let connections = layout::find_numbers(CONN_CUR, &self.types, &update.numbers);
         if connections.is_some_and(|(_, open_count)| open_count != [0]) {
@@ -208,7 +217,7 @@ impl LocalTable {
         let expires = now + Millis::from(lifetime);
         match self.slots.get(&update.key) {
             // After a resync HAProxy repeats its unacknowledged updates, without their lifetimes.
-            Some(old) if old.origin == (session, update.id) => old.entry.expires.min(expires),
+            Some(old) if old.origin == origin => old.entry.expires.min(expires),
             _ => expires,
         }
     }
@@ -235,6 +244,7 @@ impl LocalTable {
             let page = &mut self.pages[number];
             let free_len = capacity - page.keys.len();
             let start = keys.len().saturating_sub(free_len);
+
             for key in keys.drain(start..) {
                 if let Some(slot) = self.slots.get_mut(&key) {
                     slot.page = Some(number);

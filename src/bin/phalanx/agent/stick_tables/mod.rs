@@ -5,8 +5,8 @@
 //! own requests immediately, whereas a flood passes a rule on `NAME_fleet` until the next sum
 //! arrives.
 //!
-//! When an agent dies, its counts leave the other balancers' sums. HAProxy does not send
-//! `clear table`, so the sums keep those counts until they change or expire.
+//! When an agent dies, its counts are removed from the other balancers' sums. HAProxy does not send
+//! `clear table`, so the sums keep cleared counts until they change or expire.
 //!
 //! ```text
 //! HAProxy → session → local table → pages → (cluster) → replicas → sum → session → HAProxy
@@ -58,8 +58,8 @@ use self::{
 };
 use super::{clock, sync::lock};
 
-/// The interval at which changes are published and sums are sent. A count waits for one at each
-/// end.
+/// The interval at which changes are published and sums are sent. A count waits for one tick at the
+/// sending agent, and for one at the receiving agent.
 const TICK_INTERVAL: Duration = Duration::from_millis(20);
 /// The delay after a short read. HAProxy writes once for each request, and each read costs a
 /// wake-up.
@@ -69,7 +69,7 @@ const IO_TIMEOUT: Duration = Duration::from_secs(15);
 /// The longest wait for the other agents' entries, without which a restarted agent would lower
 /// HAProxy's sums.
 const SYNC_TIMEOUT: Duration = Duration::from_secs(1);
-/// Further connections wait in the listen backlog.
+/// The maximum number of connections. Further ones wait in the listen backlog.
 const CONNECTIONS_MAX: usize = 64;
 
 /// The agent's side of the peers protocol.
@@ -104,6 +104,7 @@ impl StickTables {
             started_at: clock::now(),
             ticked: Notify::new(),
         });
+
         cluster
             .register_provider(shared.clone())
             .map_err(|error| error.to_string())?;
@@ -236,9 +237,9 @@ impl Shared {
                 return Ok(());
             }
 
-            let received =
-                self.with_aggregator(|aggregator, now| aggregator.receive(id, &buffer[..len], now));
-            received.map_err(io::Error::other)?;
+            let bytes = &buffer[..len];
+            self.with_aggregator(|aggregator, now| aggregator.receive(id, bytes, now))
+                .map_err(io::Error::other)?;
 
             if len < buffer.len() {
                 sleep(READ_DELAY).await;

@@ -36,7 +36,7 @@ impl StickRecord {
 
 #[derive(Clone, Copy, Debug, Serialize, Deserialize)]
 pub(super) struct ClockReading {
-    /// Differs for each start of the agent.
+    /// Identifies one start of the agent.
     pub(super) run: u64,
     pub(super) time: Millis,
 }

@@ -18,7 +18,7 @@ use super::{
 /// yet to arrive.
 const REPLACED_PAGE_TTL: Millis = 1_000;
 
-/// A node, its run, and the name of one of its balancers.
+/// A node, the id of its agent's run, and the name of one of its balancers.
 type Source = (NodeId, u64, String);
 /// The newest page that has each key, and the entry's position in it.
 type Index = HashMap<StickKey, (Arc<EntryPage>, usize)>;
@@ -67,22 +67,20 @@ impl TableReplicas {
         };
 
         if let Some(page) = replaced_page {
-            self.replaced
-                .push_back((now + REPLACED_PAGE_TTL, node, page));
+            let expires_at = now + REPLACED_PAGE_TTL;
+            self.replaced.push_back((expires_at, node, page));
         }
     }
 
-    /// Drops replaced pages and follows the membership. Reports keys like [`Self::apply`].
+    /// Drops replaced pages, and applies changes of membership. Reports keys like [`Self::apply`].
     pub(super) fn tick(
         &mut self,
         is_member: impl Fn(&NodeId) -> bool,
         now: Millis,
         mut on_change: impl FnMut(&TableFamily, &StickKey),
     ) {
-        while self
-            .replaced
-            .front()
-            .is_some_and(|(expires_at, ..)| *expires_at <= now)
+        while let Some((expires_at, ..)) = self.replaced.front()
+            && *expires_at <= now
             && let Some((_, node, page)) = self.replaced.pop_front()
         {
             self.unindex_page(&node, &page, now, &mut on_change);
@@ -106,8 +104,8 @@ impl TableReplicas {
             .flat_map(HashMap::keys)
     }
 
-    /// The entries that count for a key, at most one of each HAProxy, and none of the local one
-    /// named `except`.
+    /// The entries that count for a key: at most one from each HAProxy, and none from the local
+    /// HAProxy named `except`.
     pub(super) fn summands(
         &self,
         table: &TableFamily,

@@ -1,11 +1,11 @@
 //! The state of one connection from HAProxy: handshake, resyncs, acknowledgements, and the sums
-//! that it is yet to get.
+//! that are still to be sent.
 
 use std::collections::BTreeMap;
 
 use super::{
     codec::{self, EntryUpdate, PeerMessage, PeerProtocolError, PeerSignal, PeerWriter},
-    layout::{CONN_CUR, GPT0, Millis, StickKey, TableFamily, TableLayout},
+    layout::{CONN_CUR, GPT0, Millis, StickKey, StoredType, TableFamily, TableLayout},
     queue::KeyQueue,
     replicas::TableReplicas,
     sum::EntrySum,
@@ -46,7 +46,7 @@ pub(super) struct PeerSession {
     /// The time at which the next heartbeat is due.
     heartbeat_at: Millis,
     is_resynced: bool,
-    /// More is known about HAProxy's tables than when `gpt0` was last assigned.
+    /// A table was defined, or a resync has finished, since `gpt0` was last assigned.
     has_new_tables: bool,
 }
 
@@ -57,9 +57,10 @@ struct Table {
     sums: Option<Sums>,
 }
 
+/// The state of a table that receives sums.
 struct Sums {
     family: TableFamily,
-    /// The table's layout without the data types that the agent leaves alone.
+    /// The table's layout without the data types that the agent does not write.
     layout: TableLayout,
     waiting: KeyQueue,
     last_update: u32,
@@ -74,8 +75,8 @@ impl PeerSession {
         self.tables.values().map(|table| &table.layout)
     }
 
-    /// Consumes bytes from HAProxy, and calls `handle` with its name and the events of the tables
-    /// that it counts in.
+    /// Consumes bytes from HAProxy. Calls `handle` with HAProxy's name and each event of a shared
+    /// table.
     pub(super) fn receive(
         &mut self,
         bytes: &[u8],
@@ -160,9 +161,9 @@ impl PeerSession {
         out.0
     }
 
-    /// Lets the sum of `conn_cur` use a table's `gpt0`, unless the counting table has a `gpt0` of
-    /// its own: the receiving table is then a copy of its line, and rules read that field as a
-    /// flag.
+    /// Lets the sum of `conn_cur` use a table's `gpt0`, unless the source table has a `gpt0` of its
+    /// own. In that case the receiving table's declaration is a copy of the source's, and rules
+    /// read that field as a flag.
     fn assign_gpt0(&mut self, replicas: &TableReplicas, now: Millis) {
         if !self.has_new_tables {
             return;
@@ -179,6 +180,7 @@ impl PeerSession {
             let Some(sums) = &mut table.sums else {
                 continue;
             };
+
             let source = sources
                 .iter()
                 .find(|source| table.layout.accepts_sums_of(source));
@@ -187,6 +189,7 @@ impl PeerSession {
                 // HAProxy has defined all its tables once it has sent all entries.
                 None => self.is_resynced,
             };
+
             if table.layout.stores(GPT0) && is_gpt0_free != sums.layout.stores(GPT0) {
                 sums.configure(table.layout.clone(), is_gpt0_free, replicas, now);
             }
@@ -219,6 +222,7 @@ impl PeerSession {
         if !self.replies.contains(&reply) {
             self.replies.push(reply);
         }
+
         (signal == PeerSignal::ResyncFinished).then_some(SessionEvent::Resynced)
     }
 
@@ -300,9 +304,9 @@ impl Sums {
         replicas: &TableReplicas,
         now: Millis,
     ) {
-        layout
-            .types
-            .retain(|stored| stored.is_summed() || (stored.id == GPT0 && uses_gpt0));
+        let is_written =
+            |stored: &StoredType| stored.is_summed() || (stored.id == GPT0 && uses_gpt0);
+        layout.types.retain(is_written);
         self.layout = layout;
 
         let family = self.family.clone();

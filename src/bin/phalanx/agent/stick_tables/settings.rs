@@ -19,8 +19,8 @@ pub(in crate::agent) struct StickTableSettings {
 }
 
 impl StickTableSettings {
-    /// The maximum number of entries shared of each table. HAProxy reports neither a table's size
-    /// nor its evictions.
+    /// The maximum number of entries that are shared from each table. HAProxy reports neither a
+    /// table's size nor its evictions.
     pub(super) fn max_keys(self) -> usize {
         self.max_keys.map_or(MAX_KEYS, NonZeroUsize::get)
     }

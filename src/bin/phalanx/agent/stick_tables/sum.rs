@@ -113,9 +113,10 @@ impl EntrySum {
             let target_period = u128::from(period);
             let previous_at_end = rate.previous * u128::from(rate.remaining - remaining);
             let at_end = rate.current * source_period + previous_at_end;
-            current += FRACTIONS * at_end * target_period / (source_period * source_period);
-            previous += FRACTIONS * rate.previous * target_period * target_period
-                / (source_period * source_period);
+            let period_squared = source_period * source_period;
+            let scale = FRACTIONS * target_period;
+            current += scale * at_end / period_squared;
+            previous += scale * rate.previous * target_period / period_squared;
         }
 
         let current = round_to_events(current);
@@ -123,8 +124,9 @@ impl EntrySum {
 
         // HAProxy reads the rate into 32 bits, where an overflow would look like a low rate.
         let headroom = u128::from(u32::MAX - current);
-        let previous_max =
-            saturating_u32(headroom * u128::from(period) / u128::from(remaining.max(1)));
+        let scaled_headroom = headroom * u128::from(period) / u128::from(remaining.max(1));
+        let previous_max = saturating_u32(scaled_headroom);
+
         let triple = [period - remaining, current, previous.min(previous_max)];
         self.numbers.extend(triple.map(u64::from));
 
@@ -159,12 +161,12 @@ impl Rate {
             age.saturating_add(delay)
         };
 
-        let (current, previous) = match age.checked_div(period.into())? {
-            0 => (
-                saturating_u32(current).into(),
-                saturating_u32(previous).into(),
-            ),
-            1 => (0, saturating_u32(current).into()),
+        let current = u128::from(saturating_u32(current));
+        let previous = u128::from(saturating_u32(previous));
+        let periods_passed = age.checked_div(period.into())?;
+        let (current, previous) = match periods_passed {
+            0 => (current, previous),
+            1 => (0, current),
             _ => return None,
         };
 

@@ -2,8 +2,8 @@
 //! scrape.
 //!
 //! The recorder keeps a series indefinitely. These gauges bypass it, so that a removed pool or
-//! balancer leaves the page, and its alert ends. All values come from this node's replica: a scrape
-//! queries no other node.
+//! balancer disappears from the page, and its alert ends. All values come from this node's replica:
+//! a scrape queries no other node.
 
 use std::fmt::{Display, Write as _};
 
@@ -164,11 +164,9 @@ impl GaugePage {
                 .into_iter()
                 .map(|(label, text)| format!(",{label}=\"{}\"", escaped(text)));
             let labels = labels.collect::<Vec<_>>().concat();
-            let _ = writeln!(
-                self.text,
-                "{name}{{node_id=\"{}\"{labels}}} {value}",
-                self.node_id
-            );
+
+            let node_id = &self.node_id;
+            let _ = writeln!(self.text, "{name}{{node_id=\"{node_id}\"{labels}}} {value}");
         }
 
         self.omitted += samples.count();

@@ -44,9 +44,10 @@ use self::{
 };
 use crate::agent::Service;
 
-/// Connections in total, beyond which clients wait, and per host, beyond which they are closed so
-/// that no host can lock out the others.
+/// The maximum number of connections. Further clients wait.
 const CLIENTS_MAX: usize = 256;
+/// The maximum number of connections from one host. Further ones are closed, so that no host can
+/// lock out the others.
 const CLIENTS_PER_HOST: usize = 32;
 const REQUEST_TIMEOUT: Duration = Duration::from_secs(10);
 const REQUEST_LEN_MAX: usize = 16 * 1024;
@@ -107,7 +108,7 @@ pub(super) fn check_view_is_built() -> Result<(), String> {
 }
 
 impl Site {
-    /// Serves until shutdown. A port in use is retried, and does not stop the node.
+    /// Serves until shutdown. If the port is in use, the site retries, and the node keeps running.
     pub(super) async fn serve(self, service: Service) {
         let upkeep = async {
             if let Some(exporter) = &self.exporter {
@@ -129,13 +130,13 @@ impl Site {
             while clients.try_join_next().is_some() {}
             hosts.retain(|_, host_permits| host_permits.available_permits() < CLIENTS_PER_HOST);
 
-            let accepted = async {
+            let accepting = async {
                 // Take the permit first, so that excess clients wait in the listen backlog.
                 let permit = Arc::clone(&permits).acquire_owned().await;
                 (listener.accept().await, permit)
             };
             let (accepted, permit) = tokio::select! {
-                accepted = accepted => accepted,
+                accepted = accepting => accepted,
                 () = service.stopped() => break,
             };
 
@@ -238,6 +239,7 @@ impl Client {
                 Ok::<_, Infallible>(answer.into_response())
             }
         });
+
         let connection = http1::Builder::new()
             .timer(TokioTimer::new())
             .header_read_timeout(REQUEST_TIMEOUT)

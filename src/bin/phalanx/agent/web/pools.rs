@@ -41,12 +41,12 @@ struct PoolCounts<'a> {
 struct CountsAtBalancer {
     count: usize,
     failing: usize,
-    /// The backends that do not fail, but that the balancer keeps out.
+    /// The backends that are not failing, but that the balancer does not use.
     out: usize,
 }
 
-/// The first backends, with counts that cover all of them. `words` is the page's filter, in lower
-/// case.
+/// Returns the most relevant backends, with counts that cover all of them. `words` is the page's
+/// filter, in lower case.
 pub(super) fn message(mut list: BackendList, words: &[String]) -> Value {
     list.backends = most_relevant_first(list.backends, words);
 
@@ -85,12 +85,11 @@ fn most_relevant_first(backends: Vec<BackendRow>, words: &[String]) -> Vec<Backe
     let mut group_sizes = BTreeMap::<_, usize>::new();
     let mut ranked = Vec::new();
     for backend in backends {
-        let class = (
-            !matches(&backend, words),
-            backend.is_ready(),
-            !has_remark(&backend),
-        );
+        // `false` sorts first.
+        let is_filtered_out = !matches(&backend, words);
+        let class = (is_filtered_out, backend.is_ready(), !has_remark(&backend));
         let group = (class, backend.pools.first().cloned(), backend.condition());
+
         let rank = group_sizes.entry(group).or_default();
         *rank += 1;
         ranked.push((class, *rank, backend));
@@ -132,6 +131,7 @@ fn matches(backend: &BackendRow, words: &[String]) -> bool {
     words.iter().all(|word| text.contains(word))
 }
 
+/// Whether the row gives a reason, or a balancer reports a difference or does not use the backend.
 fn has_remark(backend: &BackendRow) -> bool {
     if !backend.why.is_empty() {
         return true;

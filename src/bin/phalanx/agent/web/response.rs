@@ -55,17 +55,15 @@ impl HttpAnswer {
         let headers = response.headers_mut();
         headers.insert(CONTENT_TYPE, HeaderValue::from_static(self.content_type));
         for (name, value) in HEADERS {
-            headers.insert(
-                HeaderName::from_static(name),
-                HeaderValue::from_static(value),
-            );
+            let name = HeaderName::from_static(name);
+            headers.insert(name, HeaderValue::from_static(value));
         }
         response
     }
 }
 
 pub(super) enum Content {
-    /// `None` once it was handed over.
+    /// `None` once hyper has taken the bytes.
     Buffered(Option<Bytes>),
     #[cfg_attr(
         not(feature = "ui"),
@@ -137,6 +135,7 @@ mod tests {
         let mut body = Content::Live { chunks, progress };
         let mut context = Context::from_waker(Waker::noop());
         let mut read = || Pin::new(&mut body).poll_frame(&mut context);
+
         assert!(read().is_pending());
 
         sender.try_send(Bytes::from_static(b"view")).unwrap();

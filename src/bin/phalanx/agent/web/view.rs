@@ -33,7 +33,7 @@ use crate::{
     },
 };
 
-/// Concurrent streams. Each makes the node copy every record change.
+/// The maximum number of concurrent streams. Each makes the node copy every record change.
 const READERS_MAX: usize = 16;
 /// Messages buffered per stream. One message can list every node.
 const BUFFERED_MESSAGES_MAX: usize = 2;
@@ -51,8 +51,8 @@ const RECORDS_MAX: usize = 200;
 const VALUE_LEN_MAX: usize = 300;
 /// Nodes per snapshot that get the cause and age of their status.
 const EXPLAINED_MAX: usize = 50;
-/// The interval of the backends for each `NODES_PER_BACKENDS_STEP` nodes, since every node is
-/// queried.
+/// The interval at which the backends are sent, for each `NODES_PER_BACKENDS_STEP` nodes. It grows
+/// with the cluster, because every node is queried.
 const BACKENDS_INTERVAL: Duration = Duration::from_secs(1);
 const NODES_PER_BACKENDS_STEP: usize = 100;
 /// Balancers sent with the backends.
@@ -227,8 +227,9 @@ fn balancers_message(mut list: BalancerList) -> Value {
 
 struct PageStream {
     chunks: mpsc::Sender<Bytes>,
-    /// Record changes since the last snapshot, and how many of them were dropped.
+    /// The number of record changes since the last snapshot.
     changes: usize,
+    /// The number of those changes that were not sent.
     omitted: usize,
 }
 
@@ -404,6 +405,7 @@ fn snapshot(service: &Service, nodes: &BTreeMap<NodeId, NodeInfo>) -> Value {
         .into_iter()
         .map(|(state_type, records)| json!({ "name": state_type.as_str(), "records": records }))
         .collect();
+
     let zones = stats.membership.zones.iter();
     let lost_zones: Vec<_> = zones
         .filter(|(_, zone)| zone.unreachable)
@@ -432,10 +434,8 @@ fn node_rows(service: &Service, nodes: &BTreeMap<NodeId, NodeInfo>) -> Vec<Value
         let needs_explanation = node.status != NodeStatus::Alive && !is_self;
         let member = if needs_explanation && explained_count < EXPLAINED_MAX {
             explained_count += 1;
-            service
-                .cluster
-                .explain(id)
-                .map(|explanation| explanation.member)
+            let explanation = service.cluster.explain(id);
+            explanation.map(|explanation| explanation.member)
         } else {
             None
         };

@@ -201,14 +201,16 @@ fn build_response(decisions: &[Option<RuleDecision>]) -> RateLimitResponse {
         LimitCode::Ok
     };
 
+    let statuses = decisions
+        .iter()
+        .map(|decision| descriptor_status(decision.as_ref()))
+        .collect();
+    let retry_header = retry_after.map(retry_after_header);
+
     RateLimitResponse {
         overall_code: overall_code.into(),
-        statuses: decisions
-            .iter()
-            .map(Option::as_ref)
-            .map(descriptor_status)
-            .collect(),
-        response_headers_to_add: retry_after.map(retry_after_header).into_iter().collect(),
+        statuses,
+        response_headers_to_add: retry_header.into_iter().collect(),
     }
 }
 
@@ -233,21 +235,23 @@ fn descriptor_status(strictest: Option<&RuleDecision>) -> DescriptorStatus {
     } else {
         LimitCode::OverLimit
     };
+
     let (requests_per_unit, unit) = per_unit(strictest.rate);
     let current_limit = CurrentLimit {
         name: strictest.rule.to_string(),
         requests_per_unit,
         unit: unit.into(),
     };
-    let seconds = i32::try_from(strictest.seconds_until_reset())
-        .unwrap_or(i32::MAX)
-        .into();
+    let seconds = i32::try_from(strictest.seconds_until_reset()).unwrap_or(i32::MAX);
+    let until_reset = WholeSeconds {
+        seconds: seconds.into(),
+    };
 
     DescriptorStatus {
         code: code.into(),
         current_limit: Some(current_limit),
         limit_remaining: strictest.remaining().try_into().unwrap_or(u32::MAX),
-        duration_until_reset: Some(WholeSeconds { seconds }),
+        duration_until_reset: Some(until_reset),
     }
 }
 

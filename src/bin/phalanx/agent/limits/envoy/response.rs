@@ -1,8 +1,8 @@
 //! The fields of Envoy's `RateLimitResponse` that the agent sets, as
 //! `envoy/service/ratelimit/v3/rls.proto` numbers them.
 //!
-//! The generated types come with the whole of Envoy's API, which compiles longer than any other
-//! dependency.
+//! The generated types come with the whole of Envoy's API, which takes longer to compile than any
+//! other dependency.
 
 use prost::{Enumeration, Message};
 

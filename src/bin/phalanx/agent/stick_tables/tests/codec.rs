@@ -155,14 +155,14 @@ fn servers_tags_and_unknown_data_types_are_skipped() {
     let mut writer = PeerWriter::default();
     writer.define(1, &declared);
     let Ok(Some(PeerMessage::Define(_, table))) = decode(&mut &writer.0[..], None) else {
-        panic!()
+        panic!("expected a definition")
     };
 
     let bytes = [
         10, 129, 15, 0, 0, 0, 1, 8, 9, 0xf4, 0x94, 0x01, 3, 1, 1, b'a', 5, 77,
     ];
     let Ok(Some(PeerMessage::Update(update))) = decode(&mut &bytes[..], Some(&table)) else {
-        panic!()
+        panic!("expected an update")
     };
     assert_eq!(update.numbers, [0x1234, 5]);
 }
@@ -191,10 +191,11 @@ fn each_kind_of_bad_input_is_refused() {
             b"HAProxyS 2.1\nphalanx\n\x1b[2J 1 1\n".to_vec(),
             PeerProtocolError::Name,
         ),
+        // a body that is too long
         (
             after_hello(&[10, 130, 255, 255, 127]),
             PeerProtocolError::Invalid,
-        ), // too long
+        ),
         (after_hello(&[255; 20]), PeerProtocolError::Invalid), // an endless number
         (after_hello(&[10, 129, 0]), PeerProtocolError::Invalid), // an update without a table
         (

@@ -37,7 +37,7 @@ pub(super) fn layout(name: &str) -> TableLayout {
     }
 }
 
-/// The value that HAProxy reads from a rate `later` milliseconds after receiving it.
+/// The value that HAProxy reads from a rate `delay` milliseconds after receiving it.
 pub(super) fn read_rate(rate: &[u64], delay: u64) -> u64 {
     match rate[0] + delay {
         age if age < PERIOD => rate[1] + rate[2] * (PERIOD - age) / PERIOD,

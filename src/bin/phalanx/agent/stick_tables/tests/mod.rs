@@ -1,5 +1,5 @@
-//! Tests of the peer without sockets, on virtual time. `tests/system/balancers` has those with the
-//! real HAProxy.
+//! Tests of the HAProxy peer without sockets, on virtual time. The tests with the real HAProxy are
+//! in `tests/system/balancers`.
 
 mod codec;
 mod fleet;

@@ -1,4 +1,4 @@
-//! The rules of summing, shown on simulated hosts.
+//! Tests of the rules of summing, on simulated hosts.
 
 use super::fleet::{ENTRY_TTL, Simulation, TICK_INTERVAL, entry, layout};
 use crate::agent::stick_tables::{

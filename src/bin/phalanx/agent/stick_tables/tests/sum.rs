@@ -38,9 +38,9 @@ proptest! {
         let sum = sum_of(RATE, RATE, &rates);
         let delay = sum.valid_for.map_or(3 * PERIOD, u64::from) * percent / 100;
 
-        let readings = rates.iter().map(|(numbers, age)| read_rate(numbers, age + later));
+        let readings = rates.iter().map(|(numbers, age)| read_rate(numbers, age + delay));
         let expected: u64 = readings.sum();
-        let actual = read_rate(&sum.numbers, later);
+        let actual = read_rate(&sum.numbers, delay);
 
         // Each reading is rounded down.
         prop_assert!(actual.abs_diff(expected) <= rates.len() as u64);
