@@ -256,7 +256,7 @@ mod tests {
 
     #[test]
     fn the_endpoints_of_envoy_are_parsed() {
-        let key = |address: &str| address.parse().unwrap();
+        let socket = |address: &str| address.parse().unwrap();
         let cases = [("", [None; 2]), ("web", [Some(false), Some(true)])];
 
         for (checked_cluster, [is_busy_up, is_idle_up]) in cases {
@@ -274,7 +274,10 @@ mod tests {
                 is_up: is_idle_up,
                 ..Endpoint::default()
             };
-            let expected = [(key("127.0.0.1:42001"), busy), (key("[::1]:42002"), idle)];
+            let expected = [
+                (socket("127.0.0.1:42001"), busy),
+                (socket("[::1]:42002"), idle),
+            ];
             assert_eq!(web.endpoints, BTreeMap::from(expected));
             assert_eq!(web.has_health_checks, !checked_cluster.is_empty());
         }

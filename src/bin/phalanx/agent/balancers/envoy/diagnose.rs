@@ -33,8 +33,8 @@ pub(in crate::agent::balancers) async fn diagnose(settings: &EnvoySettings) -> B
     // The agent creates the directory, so the nearest one that exists decides.
     let file = settings.endpoints.join("*.json");
     let first_to_create = file.ancestors().find(|path| has_existing_parent(path));
-    let write_blocker = first_to_create.and_then(write_blocker);
-    diagnosis.warnings.extend(write_blocker);
+    let blocker = first_to_create.and_then(write_blocker);
+    diagnosis.warnings.extend(blocker);
 
     diagnosis
 }
@@ -120,6 +120,6 @@ fn unmet_requirements(cluster: &Value, pool: &str) -> Vec<String> {
     problems
         .into_iter()
         .filter(|(is_present, _)| *is_present)
-        .map(|(_, text)| format!("cluster {} {text}", cluster["name"]))
+        .map(|(_, problem)| format!("cluster {} {problem}", cluster["name"]))
         .collect()
 }

@@ -38,17 +38,17 @@ pub(super) fn format_file(
     // Envoy refuses endpoints of one locality whose weights add up to more than 32 bits.
     let endpoint_count = u32::try_from(serving.len() + draining.len()).unwrap_or(u32::MAX);
     let weight_max = u32::MAX / endpoint_count.max(1);
-    let weights = serving.iter().filter_map(|target| target.weight);
+    let weights = serving.iter().filter_map(|backend| backend.weight);
     let scale_weight = weight_scaler(weight_max, weights);
 
     let mut lines_by_zone: BTreeMap<Option<&str>, String> = BTreeMap::new();
-    for target in serving {
-        let Some(address) = target.address else {
+    for backend in serving {
+        let Some(address) = backend.address else {
             continue;
         };
 
-        let fields = serving_fields(&target.name, target.weight.map(&scale_weight));
-        let lines = lines_by_zone.entry(target.zone.as_deref()).or_default();
+        let fields = serving_fields(&backend.name, backend.weight.map(&scale_weight));
+        let lines = lines_by_zone.entry(backend.zone.as_deref()).or_default();
         add_endpoint(lines, address, &fields);
     }
 
@@ -149,14 +149,14 @@ mod tests {
 
     #[test]
     fn endpoints_have_the_weight_and_zone_of_their_backend() {
-        let targets = [
+        let backends = [
             target(None, Some("fra"), 1),
             target(Some(u32::MAX), Some("lon\"\n"), 3),
             target(Some(7), None, 4),
         ];
         let draining = DrainingEndpoints::from([(address(2), Some("fra".into()))]);
 
-        let text = format_file("we\"b", &targets.each_ref(), &draining);
+        let text = format_file("we\"b", &backends.each_ref(), &draining);
 
         let document: Value = serde_json::from_str(&text).unwrap();
         let resource = &document["resources"][0];

@@ -71,7 +71,10 @@ impl PoolFile {
             tracing::info!(%path, "wrote Envoy's endpoints");
         }
 
-        let serving_addresses = serving.iter().filter_map(|target| target.address).collect();
+        let serving_addresses = serving
+            .iter()
+            .filter_map(|backend| backend.address)
+            .collect();
         self.pool.set_written(serving_addresses, draining);
 
         if status == FileStatus::ManuallyEdited {
@@ -82,7 +85,7 @@ impl PoolFile {
 
     fn has_addressed_backend(&self) -> bool {
         let backends = &self.pool.listed;
-        backends.iter().any(|target| target.address.is_some())
+        backends.iter().any(|backend| backend.address.is_some())
     }
 
     /// Writes the file without the fleet's verdicts, if it has any.

@@ -53,8 +53,8 @@ impl Envoy {
                 None => self.problem(file),
             };
 
-            for target in &file.pool.listed {
-                self.report_listed(&mut report, file, target, problem.as_ref());
+            for backend in &file.pool.listed {
+                self.report_listed(&mut report, file, backend, problem.as_ref());
             }
 
             if file.pool.loaded.has_cluster {
@@ -128,29 +128,29 @@ impl Envoy {
         &self,
         report: &mut BalancerReport,
         file: &PoolFile,
-        target: &DesiredBackend,
+        backend: &DesiredBackend,
         problem: Option<&String>,
     ) {
-        let open = target
+        let open_requests = backend
             .address
             .map_or(0, |address| file.pool.open_requests(address));
-        let gate = self.gate(file, Some(target), problem);
+        let gate = self.gate(file, Some(backend), problem);
         self.bridge
-            .count_server(report, &target.server_key(), open, &gate);
-        report.view.servers.push(target.server());
-        add_unused(report, file, target);
+            .count_server(report, &backend.server_key(), open_requests, &gate);
+        report.view.servers.push(backend.server());
+        add_unused(report, file, backend);
 
-        let Some(address) = target.address else {
-            let text = format!("{} lacks it: its address is not known", file.name);
-            report.view.differs.insert(target.name.clone(), text);
+        let Some(address) = backend.address else {
+            let reason = format!("{} lacks it: its address is not known", file.name);
+            report.view.differs.insert(backend.name.clone(), reason);
             return;
         };
 
         if let Some(difference) = file.difference.as_ref().or(problem) {
-            self.bridge.add_difference(report, target, difference);
+            self.bridge.add_difference(report, backend, difference);
         }
 
-        add_check_result(report, file, target, address);
+        add_check_result(report, file, backend, address);
     }
 
     /// Whether a request can begin to a listed backend of a pool. Without a `target`, the gate
@@ -158,7 +158,7 @@ impl Envoy {
     fn gate(
         &self,
         file: &PoolFile,
-        target: Option<&DesiredBackend>,
+        backend: Option<&DesiredBackend>,
         problem: Option<&String>,
     ) -> Gate {
         let sees_sockets = matches!(self.processes, EnvoyProcesses::Visible(_));
@@ -166,8 +166,8 @@ impl Envoy {
             return Gate::Unknown("the old process of a hot restart may still serve".into());
         }
 
-        let is_closed = match target {
-            Some(target) => file.pool.is_closed(target),
+        let is_closed = match backend {
+            Some(backend) => file.pool.is_closed(backend),
             None => file.pool.is_loaded(),
         };
         if !is_closed {
@@ -177,7 +177,7 @@ impl Envoy {
             };
         }
 
-        let address = target.and_then(|target| target.address);
+        let address = backend.and_then(|backend| backend.address);
         if sees_sockets && !address.is_some_and(|address| self.has_endpoint(address)) {
             Gate::Closed
         } else {
@@ -202,7 +202,7 @@ fn add_unlisted_requests(connections: &mut BTreeSet<UpstreamConnection>, pool: &
 fn add_check_result(
     report: &mut BalancerReport,
     file: &PoolFile,
-    target: &DesiredBackend,
+    backend: &DesiredBackend,
     address: SocketAddr,
 ) {
     let endpoint = file.pool.loaded.endpoints.get(&address);
@@ -211,7 +211,7 @@ fn add_check_result(
     };
 
     // The result is shared for all pools of the backend, so it fails only if it does in each.
-    if is_up || !report.check_results.contains_key(&target.name) {
+    if is_up || !report.check_results.contains_key(&backend.name) {
         let reason = if is_up {
             "its health checks pass"
         } else {
@@ -223,36 +223,36 @@ fn add_check_result(
             address: Some(address),
             ..BalancerCheck::default()
         };
-        report.check_results.insert(target.name.clone(), result);
+        report.check_results.insert(backend.name.clone(), result);
     }
 
-    if !is_up && target.is_ready() {
+    if !is_up && backend.is_ready() {
         let reason = format!("Envoy's own checks fail in {}", file.name);
-        report.view.unusable.insert(target.name.clone(), reason);
+        report.view.unusable.insert(backend.name.clone(), reason);
     }
 }
 
 /// Adds the reason why Envoy sends no requests to a backend that has no order, if it sends none.
-fn add_unused(report: &mut BalancerReport, file: &PoolFile, target: &DesiredBackend) {
-    if target.is_ordered() {
+fn add_unused(report: &mut BalancerReport, file: &PoolFile, backend: &DesiredBackend) {
+    if backend.is_ordered() {
         return;
     }
 
-    let pool = target.pool.as_deref().unwrap_or_default();
-    let endpoint = file.pool.loaded_endpoint(target);
+    let pool = backend.pool.as_deref().unwrap_or_default();
+    let endpoint = file.pool.loaded_endpoint(backend);
     let reason = match endpoint.filter(|endpoint| !endpoint.is_draining) {
         Some(endpoint) if endpoint.is_up == Some(false) => "its checks fail".into(),
         Some(_) => return,
-        None if target.address.is_none() => "its address is not known".into(),
+        None if backend.address.is_none() => "its address is not known".into(),
         None if !file.pool.loaded.has_cluster => no_cluster_message(&file.name),
         None => {
-            report.add_left_out(target, pool);
+            report.add_left_out(backend, pool);
             return;
         }
     };
 
     report.add_unused(
-        &target.name,
+        &backend.name,
         Unused::new(pool, UnusedCause::Failing, reason),
     );
 }

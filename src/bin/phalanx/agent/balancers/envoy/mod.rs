@@ -60,8 +60,8 @@ fn default_name() -> String {
 impl EnvoySettings {
     /// The pool of a listed backend. A backend that names no pool has one only if there is a single
     /// pool.
-    fn pool_of<'a>(&'a self, target: &'a DesiredBackend) -> Option<&'a String> {
-        if !target.is_listed {
+    fn pool_of<'a>(&'a self, backend: &'a DesiredBackend) -> Option<&'a String> {
+        if !backend.is_listed {
             return None;
         }
 
@@ -69,7 +69,7 @@ impl EnvoySettings {
             [pool] => Some(pool),
             _ => None,
         };
-        target.pool.as_ref().or(only_pool)
+        backend.pool.as_ref().or(only_pool)
     }
 }
 
@@ -162,10 +162,10 @@ impl Envoy {
         }
 
         files::create_dir(&self.settings.endpoints)?;
-        for (name, pool) in &mut self.pools {
-            if !pool.file.path().exists() {
+        for (name, pool_file) in &mut self.pools {
+            if !pool_file.file.path().exists() {
                 let contents = eds::format_file(name, &[], &DrainingEndpoints::new());
-                pool.file.reconcile(contents.as_bytes())?;
+                pool_file.file.reconcile(contents.as_bytes())?;
             }
         }
 
@@ -206,7 +206,7 @@ impl Envoy {
         }
 
         // This flag stays set if a write fails, so that the next poll tries again.
-        let was_stale = std::mem::replace(&mut self.is_stale, true);
+        let needed_render = std::mem::replace(&mut self.is_stale, true);
 
         // Envoy's own counter is needed where the sockets cannot show an endpoint's requests.
         let sees_sockets = matches!(self.processes, EnvoyProcesses::Visible(_));
@@ -217,7 +217,7 @@ impl Envoy {
         let mut has_status_changed = false;
         for file in self.pools.values_mut() {
             let was_modified = file.file.take_modified();
-            if !was_modified && !was_stale {
+            if !was_modified && !needed_render {
                 continue;
             }
 
@@ -239,20 +239,21 @@ impl Envoy {
 
     /// Gives each pool its backends.
     fn assign_backends(&mut self) {
-        let is_own = |target: &DesiredBackend| has_file(&self.settings, &self.pools, target);
-        let mut targets = self.bridge.listed_targets(is_own);
-        targets.retain(|target| is_own(target));
+        let is_in_own_pool =
+            |backend: &DesiredBackend| has_file(&self.settings, &self.pools, backend);
+        let mut backends = self.bridge.listed_targets(is_in_own_pool);
+        backends.retain(|backend| is_in_own_pool(backend));
 
-        self.track_addresses(&targets);
+        self.track_addresses(&backends);
 
         for file in self.pools.values_mut() {
             file.pool.listed.clear();
         }
-        for target in targets {
-            if let Some(pool) = self.settings.pool_of(&target)
+        for backend in backends {
+            if let Some(pool) = self.settings.pool_of(&backend)
                 && let Some(file) = self.pools.get_mut(pool)
             {
-                file.pool.listed.push(target);
+                file.pool.listed.push(backend);
             }
         }
 
@@ -262,17 +263,17 @@ impl Envoy {
 
     /// Passes the backends' addresses to the ledger, and finds the addresses that have an order in
     /// only some of their pools.
-    fn track_addresses(&mut self, targets: &[Arc<DesiredBackend>]) {
+    fn track_addresses(&mut self, backends: &[Arc<DesiredBackend>]) {
         let mut listed = BTreeSet::new();
         let mut with_order = BTreeSet::new();
         let mut without_order = BTreeSet::new();
-        for target in targets {
-            let Some(address) = target.address else {
+        for backend in backends {
+            let Some(address) = backend.address else {
                 continue;
             };
 
-            listed.insert((address, target.name.clone()));
-            if target.is_ordered() {
+            listed.insert((address, backend.name.clone()));
+            if backend.is_ordered() {
                 with_order.insert(address);
             } else {
                 without_order.insert(address);
@@ -336,9 +337,9 @@ impl Envoy {
 fn has_file(
     settings: &EnvoySettings,
     files: &BTreeMap<String, PoolFile>,
-    target: &DesiredBackend,
+    backend: &DesiredBackend,
 ) -> bool {
-    let pool = settings.pool_of(target);
+    let pool = settings.pool_of(backend);
     pool.is_some_and(|pool| files.contains_key(pool))
 }
 

@@ -43,27 +43,27 @@ impl EnvoyPool {
         // Like Envoy's own checks, verdicts never empty a cluster.
         let are_all_excluded = serving
             .iter()
-            .all(|target| self.is_excluded(target, shares_health));
+            .all(|backend| self.is_excluded(backend, shares_health));
         if !are_all_excluded {
-            serving.retain(|target| !self.is_excluded(target, shares_health));
+            serving.retain(|backend| !self.is_excluded(backend, shares_health));
         }
 
         serving
     }
 
     /// Whether the fleet's verdict takes a backend out of the file.
-    fn is_excluded(&self, target: &DesiredBackend, shares_health: bool) -> bool {
+    fn is_excluded(&self, backend: &DesiredBackend, shares_health: bool) -> bool {
         // An Envoy that checks a cluster itself decides on its health. So does an Envoy that has
         // not yet reported whether it checks the cluster.
         let is_unchecked = self.loaded.has_cluster && !self.loaded.has_health_checks;
 
         // Envoy leaves out an endpoint that fails its checks, and would stop checking it if it were
         // missing from the file.
-        let endpoint = self.loaded_endpoint(target);
+        let endpoint = self.loaded_endpoint(backend);
         let is_up = endpoint.and_then(|endpoint| endpoint.is_up);
 
         let follows_fleet = is_unchecked || (shares_health && is_up != Some(false));
-        target.is_unhealthy() && (follows_fleet || target.verdict.is_selected)
+        backend.is_unhealthy() && (follows_fleet || backend.verdict.is_selected)
     }
 
     /// The backends that would take requests without any verdict.
@@ -71,7 +71,7 @@ impl EnvoyPool {
         self.listed
             .iter()
             .map(AsRef::as_ref)
-            .filter(|target| can_serve(target))
+            .filter(|backend| can_serve(backend))
             .collect()
     }
 
@@ -102,7 +102,7 @@ impl EnvoyPool {
             .filter(|address| !self.is_drained(*address))
             .map(|address| (address, self.loaded_zone(address)))
             .collect();
-        for address in serving.iter().filter_map(|target| target.address) {
+        for address in serving.iter().filter_map(|backend| backend.address) {
             draining.remove(&address);
         }
 
@@ -128,17 +128,17 @@ impl EnvoyPool {
         }
 
         let previously_omitted = std::mem::take(&mut self.omitted_backends);
-        for target in &self.listed {
-            if let Some(address) = target.address
+        for backend in &self.listed {
+            if let Some(address) = backend.address
                 && self.written.contains_key(&address)
             {
                 continue;
             }
 
-            let was_unloaded = previously_omitted.get(&target.name) == Some(&true);
+            let was_unloaded = previously_omitted.get(&backend.name) == Some(&true);
             let is_unloaded = was_unloaded || self.is_loaded();
             self.omitted_backends
-                .insert(target.name.clone(), is_unloaded);
+                .insert(backend.name.clone(), is_unloaded);
         }
     }
 
@@ -195,11 +195,11 @@ impl EnvoyPool {
 
     /// Whether no request to a listed backend can begin. The exception is Envoy's panic mode, which
     /// can reach an endpoint that Envoy keeps.
-    pub(super) fn is_closed(&self, target: &DesiredBackend) -> bool {
-        let is_unloaded = self.omitted_backends.get(&target.name) == Some(&true);
+    pub(super) fn is_closed(&self, backend: &DesiredBackend) -> bool {
+        let is_unloaded = self.omitted_backends.get(&backend.name) == Some(&true);
         is_unloaded
             && self.loaded.has_cluster
-            && self.loaded_endpoint(target).is_none_or(is_retired)
+            && self.loaded_endpoint(backend).is_none_or(is_retired)
     }
 
     /// Whether no cluster reads the file, or else Envoy has loaded it and no endpoint is draining.
@@ -229,19 +229,19 @@ impl EnvoyPool {
     }
 
     /// Envoy's endpoint at the address of a backend.
-    pub(super) fn loaded_endpoint(&self, target: &DesiredBackend) -> Option<&Endpoint> {
-        self.loaded.endpoints.get(&target.address?)
+    pub(super) fn loaded_endpoint(&self, backend: &DesiredBackend) -> Option<&Endpoint> {
+        self.loaded.endpoints.get(&backend.address?)
     }
 
     pub(super) fn lists_address(&self, address: SocketAddr) -> bool {
         self.listed
             .iter()
-            .any(|target| target.address == Some(address))
+            .any(|backend| backend.address == Some(address))
     }
 }
 
-fn can_serve(target: &DesiredBackend) -> bool {
-    !target.is_ordered() && target.weight != Some(0) && target.address.is_some()
+fn can_serve(backend: &DesiredBackend) -> bool {
+    !backend.is_ordered() && backend.weight != Some(0) && backend.address.is_some()
 }
 
 /// Whether Envoy keeps an endpoint only for its health checks, and sends it no requests.

@@ -139,15 +139,15 @@ impl TemplateDriver {
         self.targets
             .iter()
             .flatten()
-            .filter(|target| !target.is_ordered() || self.trials.ignores_drain(&target.name))
-            .map(|target| target.name.clone())
+            .filter(|backend| !backend.is_ordered() || self.trials.ignores_drain(&backend.name))
+            .map(|backend| backend.name.clone())
             .collect()
     }
 
     pub(super) fn report(&mut self) {
         let outdated_reason = self.outdated_reason();
 
-        let Some(targets) = &self.targets else {
+        let Some(backends) = &self.targets else {
             match &self.contents {
                 Ok(_) => self.bridge.report_unsteered(),
                 Err(error) => {
@@ -164,7 +164,7 @@ impl TemplateDriver {
         }
 
         let mut report = BalancerReport::default();
-        for memberships in targets.chunk_by(|a, b| a.name == b.name) {
+        for memberships in backends.chunk_by(|a, b| a.name == b.name) {
             self.add_gates(&mut report, memberships, outdated_reason.as_ref());
         }
         if !self.has_current_file() {
@@ -172,19 +172,19 @@ impl TemplateDriver {
         }
 
         let pools = self.source.pools();
-        for target in targets {
-            let pool = target.pool.as_deref().unwrap_or_default();
+        for backend in backends {
+            let pool = backend.pool.as_deref().unwrap_or_default();
             let is_selected =
                 pool.is_empty() || pools.as_ref().is_none_or(|pools| pools.contains(pool));
-            if is_selected && self.is_left_out(target) && !self.bridge.is_observing() {
-                report.add_left_out(target, pool);
+            if is_selected && self.is_left_out(backend) && !self.bridge.is_observing() {
+                report.add_left_out(backend, pool);
             }
 
-            self.add_difference(&mut report, target, outdated_reason.as_ref());
+            self.add_difference(&mut report, backend, outdated_reason.as_ref());
         }
 
         report.add_error(BalancerCondition::Outdated, outdated_reason);
-        report.view.servers = targets.iter().map(DesiredBackend::server).collect();
+        report.view.servers = backends.iter().map(DesiredBackend::server).collect();
         report.view.pools = pools;
         self.bridge.report(report);
     }
@@ -218,29 +218,29 @@ impl TemplateDriver {
     }
 
     /// Whether a verdict excludes the backend, or the balancer has not loaded a file with it.
-    fn is_left_out(&self, target: &DesiredBackend) -> bool {
-        let is_excluded = target.is_unhealthy() && !self.trials.ignores_drain(&target.name);
-        is_excluded || !self.load.has_loaded(&target.name)
+    fn is_left_out(&self, backend: &DesiredBackend) -> bool {
+        let is_excluded = backend.is_unhealthy() && !self.trials.ignores_drain(&backend.name);
+        is_excluded || !self.load.has_loaded(&backend.name)
     }
 
     /// Adds the reason why the balancer differs from the fleet at a backend, if it does.
     fn add_difference(
         &self,
         report: &mut BalancerReport,
-        target: &DesiredBackend,
+        backend: &DesiredBackend,
         outdated_reason: Option<&String>,
     ) {
         if let Some(difference) = &self.difference {
-            self.bridge.add_difference(report, target, difference);
+            self.bridge.add_difference(report, backend, difference);
             return;
         }
 
         // Either the backend is still used despite an order, or it has none and is not used yet.
         if let Some(reason) = outdated_reason
-            && target.is_ordered() == self.load.is_live(&target.name)
+            && backend.is_ordered() == self.load.is_live(&backend.name)
         {
             let message = format!("it is out of date: {reason}");
-            self.bridge.add_difference(report, target, &message);
+            self.bridge.add_difference(report, backend, &message);
         }
     }
 

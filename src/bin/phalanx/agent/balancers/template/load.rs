@@ -84,14 +84,14 @@ impl FileLoad {
         &mut self,
         contents: String,
         workers: BTreeSet<u32>,
-        grace: Duration,
+        grace_period: Duration,
         now: Instant,
     ) {
         self.stage = Stage::Offered(Offer {
             contents,
             workers,
             offered_at: now,
-            grace_period: grace,
+            grace_period,
         });
     }
 

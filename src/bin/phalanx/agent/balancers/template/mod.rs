@@ -258,9 +258,9 @@ impl TemplateDriver {
             Ok(Some(_)) => false,
             Ok(None) => self.bridge.is_stale(),
             Err(_) => {
-                let mut written = self.targets.iter().flatten();
+                let mut written_backends = self.targets.iter().flatten();
                 !self.bridge.node.fleet.is_current()
-                    || written.any(|target| self.has_recovered(target))
+                    || written_backends.any(|backend| self.has_recovered(backend))
             }
         }
     }
@@ -353,12 +353,12 @@ impl TemplateDriver {
         is_foreign.then_some(precondition)
     }
 
-    fn render_targets(&self, targets: &[DesiredBackend]) -> Result<Option<String>, String> {
+    fn render_targets(&self, backends: &[DesiredBackend]) -> Result<Option<String>, String> {
         let cluster = &self.bridge.node.cluster;
         let node = cluster.node_id();
         let zone = cluster.config().zone.unwrap_or_default();
 
-        self.source.render(targets, node.as_str(), &zone)
+        self.source.render(backends, node.as_str(), &zone)
     }
 
     /// Renders again if the fleet's state or the template has changed. Returns `false` if neither
@@ -385,26 +385,26 @@ impl TemplateDriver {
 
     fn render(&mut self) -> Result<Option<String>, String> {
         let named_backends = self.source.named_backends();
-        let is_mentionable = |target: &DesiredBackend| can_mention(target, &named_backends);
+        let is_mentionable = |backend: &DesiredBackend| can_mention(backend, &named_backends);
         let listed = self.bridge.listed_targets(is_mentionable);
-        let mut targets: Vec<_> = listed.into_iter().map(Arc::unwrap_or_clone).collect();
+        let mut backends: Vec<_> = listed.into_iter().map(Arc::unwrap_or_clone).collect();
 
-        let Some(contents) = self.render_targets(&targets)? else {
+        let Some(contents) = self.render_targets(&backends)? else {
             return Ok(None);
         };
-        if self.may_write(&targets) {
-            self.save_neutral(&targets, &contents)?;
+        if self.may_write(&backends) {
+            self.save_neutral(&backends, &contents)?;
         }
 
         // The template may name backends that the fleet does not know.
-        targets.retain(is_mentionable);
+        backends.retain(is_mentionable);
         for name in &named_backends {
             if !self.bridge.targets().contains_key(name) {
-                targets.push(DesiredBackend::blank(name));
+                backends.push(DesiredBackend::blank(name));
             }
         }
 
-        self.targets = Some(targets);
+        self.targets = Some(backends);
         self.update_addresses();
         self.load.add_live_backends(self.usable_backends());
 
@@ -412,20 +412,20 @@ impl TemplateDriver {
     }
 
     /// Whether the agent may write a file that was rendered for these backends.
-    fn may_write(&self, targets: &[DesiredBackend]) -> bool {
+    fn may_write(&self, backends: &[DesiredBackend]) -> bool {
         if self.bridge.is_observing() {
             return false;
         }
 
-        self.source.missing_backends(targets).is_none() || !self.file.is_foreign()
+        self.source.missing_backends(backends).is_none() || !self.file.is_foreign()
     }
 
     /// Saves the contents that the file would have without the fleet's verdicts, if they differ
     /// from `contents`.
-    fn save_neutral(&mut self, targets: &[DesiredBackend], contents: &str) -> Result<(), String> {
+    fn save_neutral(&mut self, backends: &[DesiredBackend], contents: &str) -> Result<(), String> {
         let mut neutral = None;
-        if targets.iter().any(DesiredBackend::is_unhealthy) {
-            let without_verdicts: Vec<_> = targets
+        if backends.iter().any(DesiredBackend::is_unhealthy) {
+            let without_verdicts: Vec<_> = backends
                 .iter()
                 .map(DesiredBackend::without_verdict)
                 .collect();
@@ -523,6 +523,6 @@ impl TemplateDriver {
 }
 
 /// Whether a file can mention a backend: a loop needs its address, and a lookup needs its name.
-fn can_mention(target: &DesiredBackend, named_backends: &BTreeSet<String>) -> bool {
-    target.address.is_some() || named_backends.contains(&target.name)
+fn can_mention(backend: &DesiredBackend, named_backends: &BTreeSet<String>) -> bool {
+    backend.address.is_some() || named_backends.contains(&backend.name)
 }

@@ -220,7 +220,7 @@ fn file_id(path: &Path) -> Option<(u64, u64)> {
 
 /// Splits a configuration into its words, without comments.
 fn split_words(text: &str) -> Vec<&str> {
-    let is_separator = |c: char| c.is_whitespace() || ";{}\"'".contains(c);
+    let is_separator = |character: char| character.is_whitespace() || ";{}\"'".contains(character);
 
     text.lines()
         .filter_map(|line| line.split('#').next())

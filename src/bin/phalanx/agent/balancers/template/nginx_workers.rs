@@ -92,16 +92,16 @@ impl NginxWorkers {
         self.loaded_versions
             .retain(|worker, _| accepting.contains(worker));
 
-        let mut unknown_by_master = BTreeMap::<_, Vec<_>>::new();
+        let mut unverified_by_master = BTreeMap::<_, Vec<_>>::new();
         for worker in accepting {
             if !self.loaded_versions.contains_key(worker) {
-                let workers = unknown_by_master.entry(master_of(*worker)).or_default();
+                let workers = unverified_by_master.entry(master_of(*worker)).or_default();
                 workers.push(*worker);
             }
         }
 
         let mut worst = WorkerConfig::Loaded;
-        for (master, workers) in unknown_by_master {
+        for (master, workers) in unverified_by_master {
             let config = match master {
                 Some(master) => self.classify_workers_of(master, &workers, target),
                 None => WorkerConfig::Unverified,

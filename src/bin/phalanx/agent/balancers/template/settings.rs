@@ -233,9 +233,9 @@ impl TemplateSettings {
     fn diagnose_keywords(&self, text: &str, warnings: &mut Vec<String>) {
         let process = self.process.as_deref().unwrap_or_default();
 
-        for (balancer, word, loss) in REQUIRED_KEYWORDS {
-            if balancer == process && !text.contains(word) {
-                warnings.push(format!("the template lacks `{word}`, so {loss}"));
+        for (balancer, keyword, consequence) in REQUIRED_KEYWORDS {
+            if balancer == process && !text.contains(keyword) {
+                warnings.push(format!("the template lacks `{keyword}`, so {consequence}"));
             }
         }
     }

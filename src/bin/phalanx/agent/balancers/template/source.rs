@@ -131,7 +131,7 @@ impl TemplateSource {
     /// pool, and they are adjacent.
     pub(super) fn render(
         &self,
-        targets: &[DesiredBackend],
+        backends: &[DesiredBackend],
         node: &str,
         zone: &str,
     ) -> Result<Option<String>, String> {
@@ -146,7 +146,7 @@ impl TemplateSource {
         }
 
         let template = live.template.as_ref()?;
-        let rows = targets.iter().map(template_row).collect();
+        let rows = backends.iter().map(template_row).collect();
         let error = match template.render(rows, node, zone) {
             Ok(contents) => return Ok(Some(contents)),
             Err(error) => error,
@@ -176,12 +176,12 @@ impl TemplateSource {
 
     /// Names the backends that are missing for the template's loops to produce anything; `None` if
     /// none are.
-    pub(super) fn missing_backends(&self, targets: &[DesiredBackend]) -> Option<String> {
+    pub(super) fn missing_backends(&self, backends: &[DesiredBackend]) -> Option<String> {
         let usage = self.usage().filter(|usage| usage.lists_backends())?;
-        let listed_pools: BTreeSet<_> = targets
+        let listed_pools: BTreeSet<_> = backends
             .iter()
-            .filter(|target| target.address.is_some())
-            .map(|target| target.pool.as_deref())
+            .filter(|backend| backend.address.is_some())
+            .map(|backend| backend.pool.as_deref())
             .collect();
 
         for pool in &usage.compared_pools {
@@ -285,13 +285,13 @@ pub(super) fn addresses_between<'a>(ready: &'a str, drained: &str) -> BTreeSet<&
 /// The words that have the form `HOST:PORT` or are an IPv4 address.
 fn addresses_in<'a>(lines: impl Iterator<Item = &'a str>) -> BTreeSet<&'a str> {
     lines
-        .flat_map(|line| line.split(|c| !is_address_char(c)))
+        .flat_map(|line| line.split(|character| !is_address_char(character)))
         .filter(|word| has_port(word) || word.parse::<Ipv4Addr>().is_ok())
         .collect()
 }
 
-const fn is_address_char(c: char) -> bool {
-    c.is_ascii_alphanumeric() || matches!(c, '.' | ':' | '-' | '_' | '[' | ']')
+const fn is_address_char(character: char) -> bool {
+    character.is_ascii_alphanumeric() || matches!(character, '.' | ':' | '-' | '_' | '[' | ']')
 }
 
 fn has_port(word: &str) -> bool {
@@ -299,19 +299,19 @@ fn has_port(word: &str) -> bool {
         .is_some_and(|(host, port)| !host.is_empty() && port.parse::<u16>().is_ok())
 }
 
-fn template_row(target: &DesiredBackend) -> TemplateRow {
+fn template_row(backend: &DesiredBackend) -> TemplateRow {
     TemplateRow {
-        name: target.name.clone(),
-        address: target.address,
-        weight: target.weight.unwrap_or(1),
-        zone: target.zone.clone().unwrap_or_default(),
-        pool: target.pool.clone().unwrap_or_default(),
-        other_pools: target.other_pools.clone(),
-        labels: target.labels.clone(),
-        state: target.state,
-        reason: target.reason.clone(),
-        is_down: !target.is_ready() || target.weight == Some(0),
-        is_unhealthy: target.is_unhealthy(),
+        name: backend.name.clone(),
+        address: backend.address,
+        weight: backend.weight.unwrap_or(1),
+        zone: backend.zone.clone().unwrap_or_default(),
+        pool: backend.pool.clone().unwrap_or_default(),
+        other_pools: backend.other_pools.clone(),
+        labels: backend.labels.clone(),
+        state: backend.state,
+        reason: backend.reason.clone(),
+        is_down: !backend.is_ready() || backend.weight == Some(0),
+        is_unhealthy: backend.is_unhealthy(),
     }
 }
 
@@ -335,11 +335,11 @@ mod tests {
     }
 
     /// The backends that are missing for a template with this text.
-    fn missing_for(text: &str, targets: &[DesiredBackend]) -> Option<String> {
+    fn missing_for(text: &str, backends: &[DesiredBackend]) -> Option<String> {
         let file = tempfile::NamedTempFile::new().unwrap();
         fs::write(&file, text).unwrap();
 
-        TemplateSource::new(file.path().into()).missing_backends(targets)
+        TemplateSource::new(file.path().into()).missing_backends(backends)
     }
 
     #[tokio::test(start_paused = true)]

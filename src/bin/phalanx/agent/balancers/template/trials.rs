@@ -51,15 +51,15 @@ impl TemplateDriver {
         name: &str,
         state: Option<BackendState>,
     ) -> Option<String> {
-        let all_targets = self.targets.iter().flatten();
-        let mut targets: Vec<_> = all_targets
+        let all_backends = self.targets.iter().flatten();
+        let mut backends: Vec<_> = all_backends
             .clone()
-            .filter(|target| target.name != name)
+            .filter(|backend| backend.name != name)
             .take(others_max)
             .cloned()
             .collect();
 
-        for membership in all_targets.filter(|target| target.name == name) {
+        for membership in all_backends.filter(|backend| backend.name == name) {
             let normalised = DesiredBackend {
                 weight: Some(1),
                 reason: String::new(),
@@ -67,7 +67,7 @@ impl TemplateDriver {
             };
 
             if let Some(state) = state {
-                targets.push(DesiredBackend {
+                backends.push(DesiredBackend {
                     state,
                     ..normalised.clone()
                 });
@@ -76,7 +76,7 @@ impl TemplateDriver {
             // With two more backends in its pool, the file cannot differ by `.only` alone.
             for filler in ["~1", "~2"] {
                 let address = Some((Ipv4Addr::UNSPECIFIED, 0).into());
-                targets.push(DesiredBackend {
+                backends.push(DesiredBackend {
                     name: filler.into(),
                     address,
                     state: BackendState::Ready,
@@ -85,8 +85,8 @@ impl TemplateDriver {
             }
         }
 
-        targets.cold_sort_by(|a, b| a.name.cmp(&b.name));
-        self.render_targets(&targets).ok().flatten()
+        backends.cold_sort_by(|a, b| a.name.cmp(&b.name));
+        self.render_targets(&backends).ok().flatten()
     }
 
     fn render_ready_and_drained(&self, name: &str) -> [Option<String>; 2] {
@@ -130,9 +130,9 @@ impl TemplateDriver {
             return;
         }
 
-        let targets = self.targets.iter().flatten();
-        for target in targets.filter(|target| target.is_ordered()) {
-            let name = &target.name;
+        let backends = self.targets.iter().flatten();
+        for backend in backends.filter(|backend| backend.is_ordered()) {
+            let name = &backend.name;
             let is_ignored = match previous.get(name) {
                 Some(is_ignored) => *is_ignored,
                 None => self.ignores_drain_of(name),
@@ -150,14 +150,14 @@ impl TemplateDriver {
 
         let mut listed = Addresses::new();
         self.trials.without_address.clear();
-        for target in self.targets.iter().flatten() {
-            let addresses = self.addresses_of(target);
+        for backend in self.targets.iter().flatten() {
+            let addresses = self.addresses_of(backend);
             if addresses.is_empty() {
-                self.trials.without_address.insert(target.name.clone());
+                self.trials.without_address.insert(backend.name.clone());
             }
 
             for address in addresses {
-                listed.insert((address, target.name.clone()));
+                listed.insert((address, backend.name.clone()));
             }
         }
 
@@ -166,15 +166,15 @@ impl TemplateDriver {
 
     /// The addresses that the template itself has for a backend, and its address in the shared
     /// list.
-    fn addresses_of(&self, target: &DesiredBackend) -> Vec<SocketAddr> {
+    fn addresses_of(&self, backend: &DesiredBackend) -> Vec<SocketAddr> {
         let by_backend = self.trials.literal_addresses.as_ref();
-        let literals = by_backend.and_then(|by_backend| by_backend.get(&target.name));
+        let literals = by_backend.and_then(|by_backend| by_backend.get(&backend.name));
 
         literals
             .into_iter()
             .flatten()
             .flat_map(|literal| self.resolve(literal))
-            .chain(target.address)
+            .chain(backend.address)
             .collect()
     }
 

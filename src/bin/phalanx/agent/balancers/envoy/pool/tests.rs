@@ -100,10 +100,10 @@ fn a_drained_backend_leaves_the_file_immediately_and_is_closed_after_two_respons
 fn an_endpoint_that_only_envoy_can_count_stays_until_its_last_request_has_ended() {
     let mut pool = draining_pool();
 
-    for open in [0, 1, 1, 0] {
+    for open_requests in [0, 1, 1, 0] {
         assert_eq!(write(&mut pool, true), [-1, 2]);
         respond(&mut pool, |loaded| {
-            first_endpoint(loaded).open_requests = open
+            first_endpoint(loaded).open_requests = open_requests
         });
         assert!(!is_closed(&pool));
     }

@@ -107,11 +107,11 @@ fn limiting_pools(
     mut filters: &[TagToken<'_>],
     for_tag: Option<&ForTag<'_, '_>>,
 ) -> Option<BTreeSet<String>> {
-    let mut limits = Vec::new();
+    let mut pool_sets = Vec::new();
     while let [TagToken::Filter(name), rest @ ..] = filters
         && SUBSET_FILTERS.contains(name)
     {
-        limits.extend(selected_pools(filters));
+        pool_sets.extend(selected_pools(filters));
 
         // Skip the filter's arguments, if it has any.
         filters = match rest {
@@ -121,13 +121,13 @@ fn limiting_pools(
     }
 
     if let [TagToken::Word("if"), ..] = filters {
-        limits.extend(for_tag.and_then(ForTag::possible_pools));
+        pool_sets.extend(for_tag.and_then(ForTag::possible_pools));
     }
 
-    if limits.is_empty() {
+    if pool_sets.is_empty() {
         return None;
     }
-    Some(limits.into_iter().flatten().collect())
+    Some(pool_sets.into_iter().flatten().collect())
 }
 
 /// The pools that a `selectattr` at the start of these tokens names.

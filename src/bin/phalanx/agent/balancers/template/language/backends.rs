@@ -39,7 +39,7 @@ impl TemplateBackends {
         let row_count = rows.len();
         let table = Arc::new(RowTable::new(rows, optional_fields));
 
-        let mut addressed = Vec::new();
+        let mut with_address = Vec::new();
         let mut by_name = BTreeMap::new();
         let mut start = 0;
         for backend_rows in table.rows[..row_count].chunk_by(is_same_backend) {
@@ -49,14 +49,14 @@ impl TemplateBackends {
 
             let first_row = &backend_rows[0];
             if first_row.address.is_some() {
-                addressed.push(item.clone());
+                with_address.push(item.clone());
             }
             by_name.entry(first_row.name.clone()).or_insert(item);
         }
 
         Self {
             table,
-            list: Arc::new(PoolBackends::new(addressed)),
+            list: Arc::new(PoolBackends::new(with_address)),
             by_name,
             lookups: Mutex::default(),
         }

@@ -70,8 +70,8 @@ pub(super) fn charge(state: &State<'_, '_>, value: &Value) -> Result<(), Error> 
 
 fn charge_nested(state: &State<'_, '_>, value: &Value, depth: usize) -> Result<(), Error> {
     if depth > DEPTH_MAX {
-        let excess = format!("a value has more than {DEPTH_MAX} levels");
-        return Err(limit_error(excess));
+        let reason = format!("a value has more than {DEPTH_MAX} levels");
+        return Err(limit_error(reason));
     }
 
     charge_bytes(state, value.as_str().map_or(0, str::len))?;
@@ -89,6 +89,6 @@ fn charge_nested(state: &State<'_, '_>, value: &Value, depth: usize) -> Result<(
     Ok(())
 }
 
-fn limit_error(excess: String) -> Error {
-    Error::new(ErrorKind::OutOfFuel, excess)
+fn limit_error(reason: String) -> Error {
+    Error::new(ErrorKind::OutOfFuel, reason)
 }

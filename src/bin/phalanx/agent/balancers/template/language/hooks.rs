@@ -18,32 +18,32 @@ pub(super) fn rewrite(
     gaps: &[Range<usize>],
     loops: &Loops<'_, '_>,
 ) -> String {
-    let mut out = SourceWriter(text[gaps[0].clone()].into());
+    let mut writer = SourceWriter(text[gaps[0].clone()].into());
 
     for (tag_index, (tag, gap)) in tags.iter().zip(&gaps[1..]).enumerate() {
-        let start = out.0.len();
-        out.push(tag.open).push(" ");
+        let start = writer.0.len();
+        writer.push(tag.open).push(" ");
         match (tag.keyword(), loops.get(&tag_index)) {
-            (_, Some(for_tag)) => out.push_for_tag(for_tag),
-            (Some("set"), _) => out.push_set_tag(&tag.tokens[1..]),
-            (Some(keyword), _) => out
+            (_, Some(for_tag)) => writer.push_for_tag(for_tag),
+            (Some("set"), _) => writer.push_set_tag(&tag.tokens[1..]),
+            (Some(keyword), _) => writer
                 .push(keyword)
                 .push(" ")
                 .push_expression(&tag.tokens[1..]),
-            (None, _) => out.push_expression(&tag.tokens),
+            (None, _) => writer.push_expression(&tag.tokens),
         };
 
         // Restore the tag's own line breaks, and that of a line without output.
         let original_breaks = text[tag.span.start..gap.start].matches('\n').count();
-        let written_breaks = out.0[start..].matches('\n').count();
+        let written_breaks = writer.0[start..].matches('\n').count();
         let missing_breaks = original_breaks.saturating_sub(written_breaks);
-        out.push(&"\n".repeat(missing_breaks));
+        writer.push(&"\n".repeat(missing_breaks));
 
-        out.push(" ").push(tag.close);
-        out.push(&text[gap.clone()]);
+        writer.push(" ").push(tag.close);
+        writer.push(&text[gap.clone()]);
     }
 
-    out.0
+    writer.0
 }
 
 struct SourceWriter(String);

@@ -37,20 +37,20 @@ pub(super) fn retained_gaps(text: &str, tags: &[Tag<'_>]) -> Vec<Range<usize>> {
         let tag_before = tags[..index].last();
         let tag_after = tags.get(index);
         let gap = trimmed(text, gaps[index].clone(), tag_before, tag_after);
-        let data = &text[gap.clone()];
+        let gap_text = &text[gap.clone()];
 
-        if let Some((head, _)) = data.split_once('\n') {
+        if let Some((head, _)) = gap_text.split_once('\n') {
             line.is_retained |= !head.trim().is_empty();
             line.finish(&mut gaps[..=index], gap.start + head.len() + 1);
 
-            let tail = data.rsplit('\n').next().unwrap_or_default();
+            let tail = gap_text.rsplit('\n').next().unwrap_or_default();
             line = Line {
                 first_gap: index,
                 start: gap.end - tail.len(),
                 is_retained: !tail.trim().is_empty(),
             };
         } else {
-            line.is_retained |= !data.trim().is_empty();
+            line.is_retained |= !gap_text.trim().is_empty();
         }
 
         if let Some(tag) = tag_after {

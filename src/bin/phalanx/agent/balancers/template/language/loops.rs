@@ -196,15 +196,15 @@ fn possible_pools(condition: &[TagToken<'_>], variable: &str) -> Option<BTreeSet
 
     let mut pools = BTreeSet::new();
     for alternative in condition.split(|token| *token == TagToken::Word("or")) {
-        let limits: Vec<_> = alternative
+        let pool_sets: Vec<_> = alternative
             .split(|token| *token == TagToken::Word("and"))
             .filter_map(|conjunct| pools_of_conjunct(conjunct, variable))
             .collect();
-        if limits.is_empty() {
+        if pool_sets.is_empty() {
             return None;
         }
 
-        pools.extend(limits.into_iter().flatten());
+        pools.extend(pool_sets.into_iter().flatten());
     }
 
     Some(pools)

@@ -245,17 +245,17 @@ fn explain_error(error: &Error, backends: &TemplateBackends) -> RenderError {
     );
 
     let line = error.line().unwrap_or(1);
-    let label = match backends.table.take_missing_label() {
+    let label_note = match backends.table.take_missing_label() {
         Some(missing) => format!(" ({missing})"),
         None => String::new(),
     };
 
     let message = match kind {
         RenderErrorKind::OutOfFuel => {
-            let excess = error
+            let reason = error
                 .detail()
                 .unwrap_or("it takes too many steps or too much memory");
-            format!("line {line}: {excess}; see the limits in docs/template-language.md")
+            format!("line {line}: {reason}; see the limits in docs/template-language.md")
         }
         RenderErrorKind::OutputTooLong => {
             format!(
@@ -265,10 +265,10 @@ fn explain_error(error: &Error, backends: &TemplateBackends) -> RenderError {
         }
         RenderErrorKind::UndefinedValue => {
             format!(
-                "line {line}: a value is undefined{label}; test it first, or add `| default(…)`"
+                "line {line}: a value is undefined{label_note}; test it first, or add `| default(…)`"
             )
         }
-        RenderErrorKind::UndefinedOperand => describe_with_line(error) + &label,
+        RenderErrorKind::UndefinedOperand => describe_with_line(error) + &label_note,
         RenderErrorKind::Other => describe_with_line(error),
     };
 

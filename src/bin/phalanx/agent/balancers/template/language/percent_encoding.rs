@@ -65,16 +65,16 @@ pub(super) fn split_at_plain(text: &str, mut len: usize) -> (&str, &str) {
 /// Percent-encodes the marks of a string. A dot or a dash that continues a word needs no encoding
 /// after all.
 pub(super) fn encode_marks(text: &str) -> String {
-    let mut out = String::with_capacity(text.len());
+    let mut encoded = String::with_capacity(text.len());
     for c in text.chars() {
         match marked_byte(c) {
-            None => out.push(c),
-            Some(byte @ (b'.' | b'-')) if ends_in_word(&out) => out.push(byte.into()),
-            Some(byte) => _ = write!(out, "%{byte:02X}"),
+            None => encoded.push(c),
+            Some(byte @ (b'.' | b'-')) if ends_in_word(&encoded) => encoded.push(byte.into()),
+            Some(byte) => _ = write!(encoded, "%{byte:02X}"),
         }
     }
 
-    out
+    encoded
 }
 
 fn ends_in_word(text: &str) -> bool {

@@ -176,9 +176,9 @@ fn set_case_sensitive(arguments: &mut Vec<Value>) -> Result<(), Error> {
         pairs.push((name, kwargs.peek(name)?));
     }
 
-    let len = positional.len();
+    let positional_count = positional.len();
     let kwargs = Value::from(pairs.into_iter().collect::<Kwargs>());
-    arguments.truncate(len);
+    arguments.truncate(positional_count);
     arguments.push(kwargs);
     Ok(())
 }

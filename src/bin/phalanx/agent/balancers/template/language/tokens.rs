@@ -225,8 +225,8 @@ impl<'a> Scanner<'a> {
         self.offset = start;
         self.token_count = 0;
 
-        let has_control = self.rest()[2..].starts_with(['-', '+']);
-        let open = self.take(if has_control { 3 } else { 2 });
+        let has_trim_marker = self.rest()[2..].starts_with(['-', '+']);
+        let open = self.take(if has_trim_marker { 3 } else { 2 });
 
         let (tokens, close) = match &open[..2] {
             "{{" => self.read_tokens_until("}}", 0)?,
@@ -248,9 +248,9 @@ impl<'a> Scanner<'a> {
             return Err("syntax error: #} is missing".into());
         };
 
-        let control_len = usize::from(comment.ends_with(['-', '+']));
-        self.offset += comment.len() - control_len;
-        Ok(self.take(control_len + 2))
+        let marker_len = usize::from(comment.ends_with(['-', '+']));
+        self.offset += comment.len() - marker_len;
+        Ok(self.take(marker_len + 2))
     }
 
     /// Reads up to the end of a tag or a bracket. Returns the tokens, and that end as it is
@@ -264,10 +264,10 @@ impl<'a> Scanner<'a> {
         loop {
             self.take_while(char::is_whitespace);
 
-            let has_control = depth == 0 && self.rest().starts_with(['-', '+']);
-            let control_len = usize::from(has_control);
-            if self.rest()[control_len..].starts_with(close) {
-                return Ok((tokens, self.take(control_len + close.len())));
+            let has_trim_marker = depth == 0 && self.rest().starts_with(['-', '+']);
+            let marker_len = usize::from(has_trim_marker);
+            if self.rest()[marker_len..].starts_with(close) {
+                return Ok((tokens, self.take(marker_len + close.len())));
             }
 
             self.token_count += 1;
