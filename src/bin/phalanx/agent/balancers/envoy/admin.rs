@@ -26,9 +26,10 @@ pub(super) struct Endpoint {
 /// A pool as Envoy has loaded it.
 #[derive(Default)]
 pub(super) struct LoadedPool {
-    /// A cluster reads the pool: one with that `service_name`, or without one and of that name.
+    /// Whether a cluster reads the pool: its `service_name` is the pool's name, or it has none and
+    /// its own name is.
     pub(super) has_cluster: bool,
-    /// Such a cluster has active health checks.
+    /// Whether such a cluster has active health checks.
     pub(super) has_health_checks: bool,
     /// The endpoints, summed over the clusters.
     pub(super) endpoints: BTreeMap<SocketAddr, Endpoint>,
@@ -37,8 +38,7 @@ pub(super) struct LoadedPool {
 /// The gauges that show cheaply whether anything has changed.
 #[derive(Default)]
 pub(super) struct ClusterGauges {
-    /// The lines with the numbers of each cluster's endpoints: all, healthy, degraded and not yet
-    /// checked.
+    /// The lines that count each cluster's endpoints: all, healthy, degraded and not yet checked.
     pub(super) membership: String,
     uptime: u64,
     epoch: u64,
@@ -230,7 +230,8 @@ fn add_host(pool: &mut LoadedPool, host: Host, has_checks: bool) {
     });
     endpoint.open_requests += host.open;
 
-    // The clusters load a file one after the other. A cluster that still uses the endpoint decides.
+    // The clusters load a file one after the other. The endpoint is draining only once all of them
+    // show it so.
     let health = host.health_status;
     endpoint.is_draining &= health.eds_health_status == "DRAINING";
     endpoint.is_pending_removal |= health.pending_dynamic_removal;

@@ -30,7 +30,7 @@ pub(in crate::agent::balancers) async fn diagnose(settings: &EnvoySettings) -> B
         Ok(clusters) => diagnose_running(&mut diagnosis, settings, &clusters),
     }
 
-    // The agent creates the directory, so the nearest one that exists decides.
+    // The agent creates missing directories, so it needs to write to the nearest one that exists.
     let file = settings.endpoints.join("*.json");
     let first_to_create = file.ancestors().find(|path| has_existing_parent(path));
     let blocker = first_to_create.and_then(write_blocker);

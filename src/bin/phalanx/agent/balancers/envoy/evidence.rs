@@ -38,9 +38,8 @@ impl Envoy {
             return;
         }
 
-        if self.bridge.drain_poll_delay().is_some()
-            || self.bridge.drain_tracker.ledger.has_history()
-        {
+        let is_drain_waiting = self.bridge.drain_poll_delay().is_some();
+        if is_drain_waiting || self.bridge.drain_tracker.ledger.has_history() {
             self.take_snapshot();
         }
 
@@ -100,10 +99,8 @@ impl Envoy {
     fn take_snapshot(&mut self) {
         self.processes.refresh(&self.settings.endpoints);
         let mut snapshot = self.processes.snapshot().unwrap_or_default();
-        snapshot.hidden_reason = self
-            .processes
-            .has_no_candidate()
-            .then(|| NO_PROCESS_MESSAGE.into());
+        let is_process_missing = self.processes.has_no_candidate();
+        snapshot.hidden_reason = is_process_missing.then(|| NO_PROCESS_MESSAGE.into());
 
         // Envoy keeps idle connections to its endpoints, so its own counters replace their sockets.
         let connections = &mut snapshot.open;
@@ -131,12 +128,15 @@ impl Envoy {
         backend: &DesiredBackend,
         problem: Option<&String>,
     ) {
-        let open_requests = backend
-            .address
-            .map_or(0, |address| file.pool.open_requests(address));
+        let open_requests = match backend.address {
+            Some(address) => file.pool.open_requests(address),
+            None => 0,
+        };
         let gate = self.gate(file, Some(backend), problem);
+
+        let server = backend.server_key();
         self.bridge
-            .count_server(report, &backend.server_key(), open_requests, &gate);
+            .count_server(report, &server, open_requests, &gate);
         report.view.servers.push(backend.server());
         add_unused(report, file, backend);
 
@@ -153,7 +153,7 @@ impl Envoy {
         add_check_result(report, file, backend, address);
     }
 
-    /// Whether a request can begin to a listed backend of a pool. Without a `target`, the gate
+    /// Whether a request can begin to a listed backend of a pool. Without a `backend`, the gate
     /// applies to the backends that have left the pool.
     fn gate(
         &self,
@@ -251,8 +251,6 @@ fn add_unused(report: &mut BalancerReport, file: &PoolFile, backend: &DesiredBac
         }
     };
 
-    report.add_unused(
-        &backend.name,
-        Unused::new(pool, UnusedCause::Failing, reason),
-    );
+    let unused = Unused::new(pool, UnusedCause::Failing, reason);
+    report.add_unused(&backend.name, unused);
 }

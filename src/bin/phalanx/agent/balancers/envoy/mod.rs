@@ -77,9 +77,9 @@ struct Envoy {
     bridge: Bridge,
     settings: EnvoySettings,
     pools: BTreeMap<String, PoolFile>,
-    /// The pools have received the fleet's state.
+    /// Whether the pools have received the fleet's state.
     is_steered: bool,
-    /// The list or Envoy's endpoints may have changed since the files were rendered.
+    /// Whether the list or Envoy's endpoints may have changed since the files were rendered.
     is_stale: bool,
     gauges: ClusterGauges,
     /// When the endpoints were last read; `None` after an error.
@@ -88,9 +88,10 @@ struct Envoy {
     endpoint_count: usize,
     /// The membership gauges at the last read. A query for fresh counts clears them.
     membership_at_read: String,
-    /// When Envoy last started, or a pool that it had loaded changed.
+    /// When Envoy last started, or the status of a pool's file last changed.
     changed_at: Instant,
-    /// Envoy has responded since the agent started or saw it stop, so it may have requests open.
+    /// Whether Envoy has responded since the agent started or saw it stop. If so, it may have open
+    /// requests.
     has_responded: bool,
     processes: EnvoyProcesses,
     /// The addresses that an order takes out of one pool and leaves in another. A socket does not
@@ -185,10 +186,13 @@ impl Envoy {
         let is_unchanged = has_fleet_changed == Some(false) && matches!(write_result, Ok(false));
         let write_error = write_result.err().map(describe_write_error);
 
-        let read_error = match self.read_admin_port(!queries.is_empty()).await {
+        let has_query = !queries.is_empty();
+        let read_error = match self.read_admin_port(has_query).await {
             Ok(has_read_endpoints) => {
                 self.has_responded = true;
-                if !is_unchanged || has_read_endpoints || self.bridge.drain_poll_delay().is_some() {
+
+                let has_changed = !is_unchanged || has_read_endpoints;
+                if has_changed || self.bridge.drain_poll_delay().is_some() {
                     self.report(write_error.as_deref());
                 }
                 None
@@ -237,7 +241,7 @@ impl Envoy {
         Ok(has_status_changed)
     }
 
-    /// Gives each pool its backends.
+    /// Assigns each listed backend to its pool.
     fn assign_backends(&mut self) {
         let is_in_own_pool =
             |backend: &DesiredBackend| has_file(&self.settings, &self.pools, backend);
@@ -393,6 +397,9 @@ mod tests {
         fs::create_dir(&path).unwrap();
 
         assert!(envoy.update_files(false).is_err());
-        assert!(envoy.update_files(false).is_err(), "the fault lasts");
+        assert!(
+            envoy.update_files(false).is_err(),
+            "the next poll tries again"
+        );
     }
 }

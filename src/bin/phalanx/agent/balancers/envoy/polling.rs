@@ -71,11 +71,10 @@ impl Envoy {
 
     /// The time after which the endpoints are read again.
     fn read_interval(&self) -> Duration {
-        let drain_needs_counters = self.bridge.drain_poll_delay().is_some()
-            && self
-                .pools
-                .values()
-                .any(|file| file.pool.has_draining_endpoint());
+        let is_drain_waiting = self.bridge.drain_poll_delay().is_some();
+        let mut files = self.pools.values();
+        let drain_needs_counters =
+            is_drain_waiting && files.any(|file| file.pool.has_draining_endpoint());
         let have_gauges_changed = self.membership_at_read != self.gauges.membership;
 
         let interval = if drain_needs_counters || have_gauges_changed {

@@ -5,7 +5,7 @@
 //! cookies reach all others too. The exception is an endpoint whose requests only Envoy can count:
 //! it stays as `DRAINING` until its last one ends.
 //!
-//! The fleet's verdicts remove an endpoint only if another would be left.
+//! The fleet's verdicts remove an endpoint only if another endpoint remains.
 
 use std::{collections::BTreeMap, net::SocketAddr, sync::Arc};
 
@@ -15,8 +15,8 @@ use super::{
 };
 use crate::agent::balancers::desired_backend::DesiredBackend;
 
-/// Envoy's workers follow its admin port after a short delay, so one response does not show that
-/// they have loaded a file.
+/// Envoy's workers apply a file shortly after the admin port shows it, so one response does not
+/// prove that they have loaded it.
 const MATCHING_RESPONSES_MIN: u8 = 2;
 
 #[derive(Default)]
@@ -142,7 +142,8 @@ impl EnvoyPool {
         }
     }
 
-    /// Assumes that the file, which an earlier run of the agent has written, has Envoy's endpoints.
+    /// Assumes that the file has the endpoints that Envoy has loaded. An earlier run of the agent
+    /// wrote it.
     pub(super) fn adopt_loaded(&mut self) {
         let endpoints = self.loaded.endpoints.iter();
         self.written = endpoints

@@ -57,7 +57,8 @@ impl TemplateDriver {
             .on_snapshot(snapshot, is_loaded, started_at);
     }
 
-    /// Whether the balancer is known to serve with the file that the fleet's state gives.
+    /// Whether the balancer is known to serve with the file rendered from the fleet's current
+    /// state.
     fn has_current_file(&self) -> bool {
         self.is_written && self.load.is_loaded() && self.unverified_workers_reason().is_none()
     }
@@ -86,8 +87,8 @@ impl TemplateDriver {
         }
     }
 
-    /// Schedules a reload if a drain needs one as its proof. Without a drain, an operator's edit
-    /// does not take effect before the operator wants it to.
+    /// Schedules a reload if a drain needs one as its proof. Without a drain there is no reload, so
+    /// that an operator's edit does not take effect before the operator intends.
     fn reload_if_unverified(&mut self, now: Instant) {
         let would_help = matches!(
             self.finder.worker_config,
@@ -107,8 +108,8 @@ impl TemplateDriver {
         }
     }
 
-    /// Fails unless the balancer reads the target itself, nginx's `accepting` workers are new, and
-    /// the `loaded` URL shows the revision.
+    /// Fails unless the balancer reads the target file itself, nginx's `accepting` workers are new,
+    /// and the `loaded` URL shows the revision.
     async fn check_loaded(&self, accepting: &BTreeSet<u32>) -> Result<(), String> {
         let Some(offer) = self.load.pending_offer() else {
             return Ok(());
@@ -174,8 +175,7 @@ impl TemplateDriver {
         let pools = self.source.pools();
         for backend in backends {
             let pool = backend.pool.as_deref().unwrap_or_default();
-            let is_selected =
-                pool.is_empty() || pools.as_ref().is_none_or(|pools| pools.contains(pool));
+            let is_selected = is_pool_selected(pool, pools.as_ref());
             if is_selected && self.is_left_out(backend) && !self.bridge.is_observing() {
                 report.add_left_out(backend, pool);
             }
@@ -235,7 +235,8 @@ impl TemplateDriver {
             return;
         }
 
-        // Either the backend is still used despite an order, or it has none and is not used yet.
+        // Either the backend is still used despite an order, or it has no order and is not used
+        // yet.
         if let Some(reason) = outdated_reason
             && backend.is_ordered() == self.load.is_live(&backend.name)
         {
@@ -244,7 +245,7 @@ impl TemplateDriver {
         }
     }
 
-    /// Reports that no process of the balancer runs. Until one has run, the `process` setting may
+    /// Reports that no process of the balancer runs. If none has run yet, the `process` setting may
     /// be wrong instead.
     fn report_absence(&mut self, outdated_reason: Option<String>) {
         let process = self.settings.process.as_deref().unwrap_or_default();
@@ -329,6 +330,11 @@ impl TemplateDriver {
             Gate::Unknown(UNCOUNTED_MESSAGE.into())
         }
     }
+}
+
+/// Whether the template takes backends from a pool. `selected_pools` is `None` if it may use any.
+fn is_pool_selected(pool: &str, selected_pools: Option<&BTreeSet<String>>) -> bool {
+    pool.is_empty() || selected_pools.is_none_or(|pools| pools.contains(pool))
 }
 
 /// The gate of a backend that the balancer may still use. It is unknown if the balancer's file is

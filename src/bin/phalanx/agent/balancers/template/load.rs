@@ -11,6 +11,7 @@ const LOAD_TIMEOUT: Duration = Duration::from_secs(10);
 const RETRY_DELAY_MIN: Duration = Duration::from_secs(1);
 const RETRY_DELAY_MAX: Duration = Duration::from_secs(60);
 
+/// The balancer's progress in loading the generated file, and the backends that it may still use.
 #[derive(Default)]
 pub(super) struct FileLoad {
     stage: Stage,
@@ -29,7 +30,7 @@ enum Stage {
     #[default]
     Unknown,
     Offered(Offer),
-    /// The evidence is overdue, and may still come.
+    /// The evidence is overdue, but may still arrive.
     Rejected(Offer),
     /// The evidence has arrived. Until this time, a request that was in flight may not have its
     /// connection yet.
@@ -43,7 +44,7 @@ pub(super) struct Offer {
     /// nginx's workers from before the reload.
     pub(super) workers: BTreeSet<u32>,
     offered_at: Instant,
-    /// The time for which the balancer may use its old file in any case.
+    /// The time for which the balancer may still use its old file, whatever the evidence.
     grace_period: Duration,
 }
 
@@ -161,7 +162,7 @@ impl FileLoad {
         matches!(self.stage, Stage::Loaded)
     }
 
-    /// Whether the balancer has the last file, or can be left to load it.
+    /// Whether the balancer has the last file, or will load it without another reload.
     pub(super) fn needs_no_reload(&self) -> bool {
         if self.failure.is_some() || self.is_untried() {
             return false;

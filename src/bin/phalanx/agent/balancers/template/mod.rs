@@ -66,12 +66,13 @@ pub(super) struct TemplateDriver {
     difference: Option<String>,
     /// The backends that the file can mention; `None` until the node is synced.
     targets: Option<Vec<DesiredBackend>>,
-    /// The result of rendering them; `None` while the fleet's state is unknown, or there is no
-    /// template.
+    /// The result of rendering the backends; `None` while the fleet's state is unknown, or there is
+    /// no template.
     contents: Result<Option<String>, String>,
     rendered_at: Instant,
     trials: TrialRenderings,
-    /// The file has the contents that the fleet's state gives, and its check has passed.
+    /// Whether the file has the contents rendered from the fleet's current state, and its check has
+    /// passed.
     is_written: bool,
     load: FileLoad,
     finder: ProcessFinder,
@@ -118,14 +119,14 @@ impl TemplateDriver {
         }
 
         if let Err(error) = self.lift_verdicts().await {
-            self.bridge
-                .log_error(Some(self.describe_write_error(&error)));
+            let message = self.describe_write_error(&error);
+            self.bridge.log_error(Some(message));
         }
         self.clear_pending_marker();
     }
 
-    /// Updates the file, and inspects the balancer and reports if that is due. `last_inspection`
-    /// has the start and end of the previous inspection.
+    /// Updates the file. Then inspects the balancer and reports, if an inspection is due.
+    /// `last_inspection` has the start and end of the previous inspection.
     async fn poll(&mut self, last_inspection: &mut Range<Instant>) {
         let queries = self.bridge.take_queries();
         let refresh_result = self.source.refresh();
@@ -148,8 +149,9 @@ impl TemplateDriver {
 
         // Dropping the queries completes them.
         drop(queries);
-        self.bridge
-            .log_error(self.outdated_reason().or(refresh_result.err()));
+
+        let error = self.outdated_reason().or(refresh_result.err());
+        self.bridge.log_error(error);
     }
 
     /// The delay until the next poll. It grows with the number of backends, except during a reload.
@@ -163,8 +165,8 @@ impl TemplateDriver {
         POLL_INTERVAL_MIN.max(poll_interval(backend_count))
     }
 
-    /// The reason why the balancer does not use the file that the fleet's state gives. Always
-    /// `None` for an observer, which does not write the file.
+    /// The reason why the balancer does not use the file rendered from the fleet's current state.
+    /// Always `None` for an observer, which does not write the file.
     fn outdated_reason(&self) -> Option<String> {
         if self.bridge.is_observing() {
             return None;
@@ -212,8 +214,8 @@ impl TemplateDriver {
         self.finder.has_changed()
     }
 
-    /// Puts the backends that the template selects by name under the floor, as a pool with the
-    /// template's name.
+    /// Reports the backends that the template selects by name as a pool with the template's name,
+    /// so that the floor applies to them.
     fn report_pool(&mut self) {
         let names = self.source.named_backends().into_iter();
         let members = names.map(|name| (name, PoolMember::Unchecked)).collect();
@@ -247,8 +249,10 @@ impl TemplateDriver {
             difference = self.lift_verdicts().await.and(difference);
         }
 
-        self.difference =
-            difference.unwrap_or_else(|error| Some(self.describe_write_error(&error)));
+        self.difference = match difference {
+            Ok(difference) => difference,
+            Err(error) => Some(self.describe_write_error(&error)),
+        };
     }
 
     /// Whether the verdicts in the file have expired. A verdict is a lease. It ends when the file
@@ -258,9 +262,12 @@ impl TemplateDriver {
             Ok(Some(_)) => false,
             Ok(None) => self.bridge.is_stale(),
             Err(_) => {
+                if !self.bridge.node.fleet.is_current() {
+                    return true;
+                }
+
                 let mut written_backends = self.targets.iter().flatten();
-                !self.bridge.node.fleet.is_current()
-                    || written_backends.any(|backend| self.has_recovered(backend))
+                written_backends.any(|backend| self.has_recovered(backend))
             }
         }
     }
@@ -308,9 +315,12 @@ impl TemplateDriver {
             return Ok(self.contents.clone().err());
         }
 
-        if !is_stale && self.file.reconcile(contents.as_bytes())? == FileStatus::ManuallyEdited {
-            self.load.set_file_backends(None);
-            return Ok(Some(format!("{path} was changed by hand")));
+        if !is_stale {
+            let status = self.file.reconcile(contents.as_bytes())?;
+            if status == FileStatus::ManuallyEdited {
+                self.load.set_file_backends(None);
+                return Ok(Some(format!("{path} was changed by hand")));
+            }
         }
 
         // At the agent's start, a file that needs no reload must still be confirmed as loaded.
@@ -325,9 +335,8 @@ impl TemplateDriver {
 
     /// Waits for further changes, and reloads the balancer with the latest contents.
     async fn reload_latest(&mut self) -> io::Result<()> {
-        let start_at = self
-            .next_reload_at
-            .max(clock::now() + RELOAD_DEBOUNCE_DELAY);
+        let debounce_end = clock::now() + RELOAD_DEBOUNCE_DELAY;
+        let start_at = self.next_reload_at.max(debounce_end);
         tokio::time::sleep_until(start_at).await;
         self.next_reload_at = clock::now() + RELOAD_INTERVAL_MIN;
 
@@ -467,8 +476,8 @@ impl TemplateDriver {
         let old_file = self.file.snapshot()?;
         self.file.reconcile(contents.as_bytes())?;
 
-        // An nginx that starts later reads this file. The reload cannot wait for an earlier one:
-        // with `master_process off`, nginx always looks as if it were starting.
+        // An nginx that starts later reads this file. The reload cannot wait for one that is
+        // already starting: with `master_process off`, nginx always looks as if it were starting.
         let is_first_start = command.is_some() && self.finder.is_in_first_start();
         self.missed_reload = is_first_start.then(|| contents.into());
 

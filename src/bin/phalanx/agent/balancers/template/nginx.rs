@@ -11,7 +11,7 @@ pub(super) const OLD_WORKER_TITLE: &str = "nginx: worker process is shutting dow
 const MASTER_TITLE: &str = "nginx: master process";
 /// The prefix of every title. A process that is starting still has its command line instead.
 const TITLE_PREFIX: &str = "nginx: ";
-/// With these options nginx exits without serving.
+/// The options with which nginx exits without serving.
 const ONE_SHOT_OPTIONS: [&str; 5] = ["-s", "-t", "-T", "-v", "-V"];
 
 pub(super) fn is_process_name(name: &str) -> bool {

@@ -14,13 +14,13 @@ use glob::{MatchOptions, Pattern};
 
 /// The maximum number of files that are searched in one configuration.
 const FILES_MAX: usize = 10_000;
-/// With any of these, nginx passes a path to glob(3).
+/// The characters that make nginx pass a path to glob(3).
 const WILDCARDS: [char; 3] = ['*', '?', '['];
 
 pub(super) struct NginxConfig {
     /// The directory at which nginx's paths begin. A container has its own.
     root: PathBuf,
-    /// The main file, by nginx's path.
+    /// The path of the main file, as nginx sees it.
     main: PathBuf,
 }
 
@@ -188,7 +188,8 @@ impl NginxConfig {
                 let entry = fs::symlink_metadata(part).ok()?;
                 let change = last_change(&entry)?;
 
-                // A new file in a directory sets both of its times, and a rename only one.
+                // Creating a file in a directory sets both its change and modification times.
+                // Renaming the directory sets only the change time.
                 let was_renamed = entry.is_dir() && entry.modified().ok()? != change;
                 if entry.is_symlink() || was_renamed {
                     changes.push(change);
@@ -303,7 +304,8 @@ mod tests {
             fs::write(path, text).unwrap();
         }
 
-        match search_from(&dir.path().join("nginx.conf"), &dir.path().join(target)) {
+        let main = dir.path().join("nginx.conf");
+        match search_from(&main, &dir.path().join(target)) {
             Inclusion::Direct(_) => Some(true),
             Inclusion::Copy | Inclusion::Absent => Some(false),
             Inclusion::Unreadable => None,

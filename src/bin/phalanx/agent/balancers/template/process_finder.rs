@@ -42,7 +42,7 @@ pub(super) struct ProcessFinder {
     pub(super) is_nginx: bool,
     pid_file: Option<PathBuf>,
     target: PathBuf,
-    /// The balancer itself reports which file it has loaded.
+    /// Whether the balancer itself reports which file it has loaded.
     has_loaded_url: bool,
     /// The main processes that the pid file has named or that read the target, each with its
     /// process group.
@@ -59,7 +59,7 @@ pub(super) struct ProcessFinder {
     workers: NginxWorkers,
     /// The file that nginx's workers had at the last snapshot.
     pub(super) worker_config: WorkerConfig,
-    /// This run of the agent has seen the balancer.
+    /// Whether this run of the agent has seen the balancer.
     pub(super) has_run: bool,
     pub(super) uncertainty: Option<SearchUncertainty>,
 }
@@ -83,6 +83,7 @@ impl ProcessFinder {
             target,
             ..
         } = settings.clone();
+
         Self {
             name: process,
             is_nginx: settings.is_nginx(),
@@ -120,7 +121,8 @@ impl ProcessFinder {
         ids(&accepting)
     }
 
-    /// Lets only the workers that have the target's current version count as loaded.
+    /// Forgets the workers that have an older version of the target, so that they no longer count
+    /// as loaded.
     pub(super) fn require_current_file(&mut self) {
         self.workers.forget_outdated(&self.target);
     }
@@ -205,7 +207,7 @@ impl ProcessFinder {
         }
     }
 
-    /// Fails if a reload cannot give the target, as it is now, to the processes of the last search.
+    /// Fails if a reload cannot make the processes of the last search load the current target.
     pub(super) fn check_reads_target(&self) -> Result<(), String> {
         // A balancer that does not run reads the file when it starts.
         let Some(&main) = self.processes.first() else {
@@ -278,8 +280,8 @@ impl ProcessFinder {
             self.detect_new_process();
         }
 
-        // With `master_process off`, an nginx never gets a title. Such a process must not delay a
-        // running one's reloads.
+        // With `master_process off`, an nginx never gets a title. Such a process must not delay the
+        // reloads of a running nginx.
         let has_nginx_stopped = self.is_nginx && self.has_run && self.processes.is_empty();
         if !has_nginx_stopped {
             return;
@@ -297,7 +299,12 @@ impl ProcessFinder {
     /// be the balancer, before it has written its pid file.
     fn detect_new_process(&mut self) {
         let same_name = self.same_name_processes();
-        if self.processes.is_empty() && !same_name.iter().all(|process| self.was_seen(*process)) {
+        if !self.processes.is_empty() {
+            return;
+        }
+
+        let has_new_process = same_name.iter().any(|process| !self.was_seen(*process));
+        if has_new_process {
             self.uncertainty = Some(SearchUncertainty::Starting);
         }
     }
@@ -331,7 +338,7 @@ impl ProcessFinder {
             }
             self.last_same_name = same_name;
         } else if self.has_run && same_name.iter().any(|process| self.is_successor(*process)) {
-            // An nginx that has returned without the target has not stopped.
+            // An nginx that has restarted without the target must not count as stopped.
             let uncertainty = match self.pid_file {
                 Some(_) => SearchUncertainty::Starting,
                 None => SearchUncertainty::NotIncluded,
@@ -342,8 +349,8 @@ impl ProcessFinder {
 
     /// Whether a process is a master with the main file of the nginx that last ran.
     fn is_successor(&self, process: HostProcess) -> bool {
-        let (Some(last), Some(location)) = (&self.config_location, nginx::config_location(process))
-        else {
+        let location = nginx::config_location(process);
+        let (Some(last), Some(location)) = (&self.config_location, location) else {
             return false;
         };
 
@@ -389,8 +396,8 @@ impl ProcessFinder {
             return self.masters.keys().copied().collect();
         }
 
-        // A lone nginx whose configuration cannot be read counts, since the agent has known no
-        // other.
+        // A single nginx whose configuration cannot be read is taken to be the balancer, since the
+        // agent has seen no other.
         if unreadable.len() == 1 {
             return unreadable.into_iter().collect();
         }

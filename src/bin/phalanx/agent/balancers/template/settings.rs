@@ -50,7 +50,7 @@ pub(in crate::agent) struct TemplateSettings {
     pub(super) pid_file: Option<PathBuf>,
     /// A URL whose response has the template's `revision` once the balancer has loaded the file.
     pub(super) loaded: Option<LoadedUrl>,
-    /// A balancer reads the file, so drains wait for it.
+    /// Whether a balancer reads the file. If so, drains wait for it.
     #[serde(default = "default_balancer")]
     pub(in crate::agent) balancer: bool,
     /// The commands' working directory: that of the configuration file.
@@ -225,8 +225,8 @@ impl TemplateSettings {
         if finder.is_missing() && finder.uncertainty != Some(SearchUncertainty::NotIncluded) {
             let process = self.process.as_deref().unwrap_or_default();
             warnings.push(format!(
-"the agent sees no process {process:?} that reads the file; drains wait until it does"
-));
+                "the agent sees no process {process:?} that reads the file; drains wait until it does"
+            ));
         }
     }
 

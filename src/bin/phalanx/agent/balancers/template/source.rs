@@ -78,8 +78,8 @@ impl TemplateSource {
         Ok(text)
     }
 
-    /// Adopts an edit that no longer changes, and returns whether there was one. After an error the
-    /// previous text stays in use.
+    /// Adopts an edit that has stopped changing, and returns whether there was one. After an error
+    /// the previous text stays in use.
     pub(super) fn refresh(&mut self) -> Result<bool, String> {
         let latest = self.read_latest()?;
         let usage = &latest.template.as_ref()?.usage;
@@ -127,8 +127,8 @@ impl TemplateSource {
         Ok(latest)
     }
 
-    /// Renders the text in use; `None` if there has been none. A backend has one target for each
-    /// pool, and they are adjacent.
+    /// Renders the text in use; `None` if there has been none. `backends` has one entry for each
+    /// pool of a backend, and those entries are adjacent.
     pub(super) fn render(
         &self,
         backends: &[DesiredBackend],
@@ -153,9 +153,8 @@ impl TemplateSource {
         };
 
         let message = format!("template {} {}", self.path.display(), error.message);
-        let limit_error = error
-            .has_reached_limit
-            .then(|| (clock::now(), message.clone()));
+        let has_reached_limit = error.has_reached_limit;
+        let limit_error = has_reached_limit.then(|| (clock::now(), message.clone()));
         *lock(&live.last_limit_error) = limit_error;
 
         Err(message)

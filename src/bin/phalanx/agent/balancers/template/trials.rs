@@ -73,7 +73,8 @@ impl TemplateDriver {
                 });
             }
 
-            // With two more backends in its pool, the file cannot differ by `.only` alone.
+            // Two more backends in the pool keep `.only` false, so that it cannot make the files
+            // differ.
             for filler in ["~1", "~2"] {
                 let address = Some((Ipv4Addr::UNSPECIFIED, 0).into());
                 backends.push(DesiredBackend {

@@ -24,7 +24,10 @@ fn set_listed(pool: &mut EnvoyPool, states: &[BackendState]) {
 fn write(pool: &mut EnvoyPool, needs_envoy_counter: bool) -> Vec<i32> {
     let serving = pool.serving_backends(true);
     let draining = pool.draining_endpoints(&serving, |_| needs_envoy_counter);
-    let serving = serving.iter().filter_map(|target| target.address).collect();
+    let serving = serving
+        .iter()
+        .filter_map(|backend| backend.address)
+        .collect();
     pool.set_written(serving, draining);
 
     let mut ports = Vec::new();
@@ -90,10 +93,13 @@ fn a_drained_backend_leaves_the_file_immediately_and_is_closed_after_two_respons
 
     set_listed(&mut pool, &[Draining, Ready, Ready]);
     write(&mut pool, false);
-    assert!(is_closed(&pool), "another change does not open it");
+    assert!(
+        is_closed(&pool),
+        "an unrelated change leaves the backend closed"
+    );
 
     respond(&mut pool, |loaded| _ = first_endpoint(loaded));
-    assert!(!is_closed(&pool), "an Envoy that has it again does");
+    assert!(!is_closed(&pool), "Envoy has the endpoint again");
 }
 
 #[test]
@@ -103,7 +109,7 @@ fn an_endpoint_that_only_envoy_can_count_stays_until_its_last_request_has_ended(
     for open_requests in [0, 1, 1, 0] {
         assert_eq!(write(&mut pool, true), [-1, 2]);
         respond(&mut pool, |loaded| {
-            first_endpoint(loaded).open_requests = open_requests
+            first_endpoint(loaded).open_requests = open_requests;
         });
         assert!(!is_closed(&pool));
     }
@@ -116,7 +122,7 @@ fn an_endpoint_that_envoy_keeps_for_its_checks_is_marked_as_draining() {
     let mut pool = draining_pool();
     write(&mut pool, false);
     respond(&mut pool, |loaded| {
-        first_endpoint(loaded).is_pending_removal = true
+        first_endpoint(loaded).is_pending_removal = true;
     });
 
     for _ in 0..2 {

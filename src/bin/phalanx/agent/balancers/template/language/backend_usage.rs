@@ -18,7 +18,7 @@ pub(in super::super) struct BackendUsage {
     pub(crate) compared_pools: BTreeSet<String>,
     /// For each use of `backends` as a list, the pools that it is known to be limited to.
     list_pools: Vec<Option<BTreeSet<String>>>,
-    /// The template looks up a backend by name.
+    /// Whether the template looks up a backend by name.
     has_lookup: bool,
     pub(super) reads_revision: bool,
 }

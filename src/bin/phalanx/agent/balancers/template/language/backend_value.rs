@@ -36,8 +36,8 @@ pub(super) const FIELDS: [&str; 14] = [
     "why",
     "zone",
 ];
-/// Replaces every name in a trial rendering, and begins the name of the pool. No real name contains
-/// it.
+/// The placeholder for every name in a trial rendering, and the prefix of the sample's pool. No
+/// real name contains it.
 pub(super) const SAMPLE: &str = "\0";
 pub(super) const SAMPLE_POOL: &str = "\0pool";
 
@@ -76,7 +76,7 @@ pub(super) struct RowTable {
     pub(super) rows: Vec<TemplateRow>,
     /// The number of backends that take requests, by pool.
     up_counts: BTreeMap<String, usize>,
-    /// The fields that the template does not expect to exist.
+    /// The fields that the template treats as optional, with `is defined` or `default`.
     optional_fields: BTreeSet<String>,
     /// The row and the name of the last label that was looked up unsuccessfully.
     missing_label: Mutex<Option<(usize, Value)>>,
@@ -103,11 +103,9 @@ impl RowTable {
     /// Describes the last label that was looked up unsuccessfully, and forgets it.
     pub(super) fn take_missing_label(&self) -> Option<String> {
         let (row, label) = lock(&self.missing_label).take()?;
-        Some(format!(
-            "backend {:?} has no label {:?}",
-            self.rows[row].name,
-            label.to_string()
-        ))
+        let backend = &self.rows[row].name;
+        let label = label.to_string();
+        Some(format!("backend {backend:?} has no label {label:?}"))
     }
 }
 
@@ -123,7 +121,7 @@ pub(super) struct BackendItem {
     first_row: usize,
     /// The rows that this item represents; never empty.
     rows: Vec<usize>,
-    /// The template has selected these rows by their pool.
+    /// Whether the template has selected these rows by their pool.
     is_selected: bool,
     visited: Option<VisitedFlag>,
 }
@@ -213,7 +211,8 @@ impl BackendItem {
         &self.table.rows[self.rows[0]]
     }
 
-    /// The row that gives the state. A drain in one pool must not be hidden by the others.
+    /// The row that determines the item's state. A drain in one pool must not be hidden by the
+    /// other pools.
     fn worst_row(&self) -> &TemplateRow {
         self.rows
             .iter()

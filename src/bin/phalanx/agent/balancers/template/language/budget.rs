@@ -2,7 +2,7 @@
 //!
 //! One unit of minijinja's fuel pays for an instruction or for 64 bytes. But minijinja charges a
 //! list only for its own slots, so a list that contains another one many times is cheap to build
-//! and endless to print. Such values are charged here for all that they contain.
+//! and very expensive to print. Such values are charged here for all that they contain.
 
 use std::{io, time::Duration};
 
@@ -14,11 +14,13 @@ use crate::agent::clock;
 
 const RENDER_TIMEOUT: Duration = Duration::from_secs(5);
 pub(super) const OUTPUT_MAX: usize = 64 << 20;
-/// Printing, comparing and dropping a value recurse through all its levels.
+/// The maximum nesting depth of a value. Printing, comparing and dropping recurse through all its
+/// levels.
 const DEPTH_MAX: usize = 32;
 const FUEL_BASE: u64 = 2_000_000;
 const FUEL_PER_ROW: u64 = 500;
-/// The syntax of 0.1.0 can build no data, so its fuel need not bound memory.
+/// The fuel of a template with only the syntax of 0.1.0. That syntax can build no data, so its fuel
+/// need not bound memory.
 pub(super) const CLASSIC_FUEL: u64 = 200_000_000;
 const BYTES_PER_FUEL: usize = 64;
 
@@ -51,9 +53,8 @@ pub(super) fn fuel(row_count: usize) -> u64 {
 pub(super) fn check_time(state: &mut State<'_, '_>) -> Result<(), Error> {
     let StartTime(started_at) = state.get_or_insert_extension_with(|| StartTime(clock::now()));
     if started_at.elapsed() > RENDER_TIMEOUT {
-        return Err(limit_error(format!(
-            "it takes more than {RENDER_TIMEOUT:?}"
-        )));
+        let reason = format!("it takes more than {RENDER_TIMEOUT:?}");
+        return Err(limit_error(reason));
     }
 
     Ok(())

@@ -20,7 +20,7 @@ const FIELDS: [&str; 12] = [
     "only",
     "why",
 ];
-/// Bounds the recursion. minijinja refuses expressions of this depth anyway.
+/// The maximum depth of the recursion. minijinja refuses expressions of this depth anyway.
 const DEPTH_MAX: usize = 200;
 
 /// Returns `None` if the text has any other syntax, or a mistake.
@@ -119,7 +119,11 @@ impl<'a> Translator<'a> {
             _ => return None,
         };
 
-        (self.blocks.len() < DEPTH_MAX).then(|| format!("{{% {jinja} %}}"))
+        if self.blocks.len() >= DEPTH_MAX {
+            return None;
+        }
+
+        Some(format!("{{% {jinja} %}}"))
     }
 
     /// Translates the text after `for`. The loop's variable is named after its depth.
@@ -134,10 +138,8 @@ impl<'a> Translator<'a> {
         }
 
         let condition = filter.strip_prefix("if ")?;
-        Some(format!(
-            "{head} if {}",
-            self.translate_condition(condition)?
-        ))
+        let condition = self.translate_condition(condition)?;
+        Some(format!("{head} if {condition}"))
     }
 
     fn translate_condition(&mut self, text: &'a str) -> Option<String> {
@@ -158,7 +160,8 @@ impl<'a> Translator<'a> {
 
             jinja += &self.translate_value(depth)?;
             if let Some(operator) = self.take_one_of(&["==", "!="]) {
-                jinja.extend([operator, &self.translate_value(depth)?]);
+                let right = self.translate_value(depth)?;
+                jinja.extend([operator, &right]);
             }
 
             let Some(operator) = self.take_one_of(&["and", "or"]) else {

@@ -147,7 +147,8 @@ fn is_in(state: &State<'_, '_>, item: &Value, container: &Value) -> Result<bool,
     } else {
         container.clone()
     };
-    minijinja::tests::is_in(state, &unescaped(state, item)?, &container)
+    let item = unescaped(state, item)?;
+    minijinja::tests::is_in(state, &item, &container)
 }
 
 pub(super) fn starts_with(

@@ -1,5 +1,5 @@
-//! Escapes the values that a template prints. Its own strings are *safe* in minijinja's terms, and
-//! stay as they are written.
+//! Escapes the values that a template prints. The template's own strings are *safe* in minijinja's
+//! terms, and stay as they are written.
 
 use std::{borrow::Cow, fmt::Write as _};
 
@@ -14,7 +14,8 @@ use super::{
     percent_encoding::{self, add_marks, undo_marks},
 };
 
-/// JSON grows with its indentation before minijinja charges for it.
+/// The maximum indentation of JSON. The output grows with it before minijinja charges for the
+/// bytes.
 const INDENT_MAX: usize = 16;
 
 pub(super) fn print(
@@ -65,9 +66,10 @@ fn without_marks(state: &State<'_, '_>, value: &Value) -> Result<Value, Error> {
         // An `if` without `else` gives an undefined value that counts as empty. Only minijinja can
         // distinguish it from other undefined values.
         ValueKind::Undefined => filters::string(state, value),
-        ValueKind::String => Ok(undo_marks(value.as_str().unwrap_or_default())
-            .as_ref()
-            .into()),
+        ValueKind::String => {
+            let plain = undo_marks(value.as_str().unwrap_or_default());
+            Ok(plain.as_ref().into())
+        }
         ValueKind::Seq | ValueKind::Iterable => value
             .try_iter()?
             .map(|item| without_marks(state, &item))
@@ -101,11 +103,11 @@ fn concatenate(state: &State<'_, '_>, pieces: &[Value]) -> Result<Value, Error> 
         result += &text;
     }
 
-    Ok(if is_safe {
-        Value::from_safe_string(result)
+    if is_safe {
+        Ok(Value::from_safe_string(result))
     } else {
-        result.into()
-    })
+        Ok(result.into())
+    }
 }
 
 #[expect(

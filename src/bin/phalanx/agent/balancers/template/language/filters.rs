@@ -34,7 +34,8 @@ pub(super) const METHODS: [&str; 14] = [
     "upper",
     "values",
 ];
-/// Allows some 25 nested calls of macros, which fit the stack of any of the agent's threads.
+/// The recursion limit. It allows some 25 nested calls of macros, which fit the stack of any of the
+/// agent's threads.
 const RECURSION_MAX: usize = 160;
 
 /// The strings that `bool` treats as false, in upper or lower case. Labels are always strings.
@@ -44,9 +45,11 @@ pub(super) fn environment() -> Environment<'static> {
     let syntax = SyntaxConfig::builder().keep_trailing_newline(true).build();
     let mut environment = Environment::new();
     environment.set_syntax(syntax.expect("the delimiters are the default ones"));
+
     // The debug output would quote the hooks.
     environment.set_debug(false);
     environment.remove_global("debug");
+
     environment.set_recursion_limit(RECURSION_MAX);
     environment.set_undefined_behavior(UndefinedBehavior::SemiStrict);
     environment.set_auto_escape_callback(|_| AutoEscape::Custom("word".into()));
@@ -78,12 +81,13 @@ pub(super) fn environment() -> Environment<'static> {
 }
 
 fn is_true(value: &Value) -> bool {
-    let is_false = |text: &str| {
-        FALSE_WORDS
-            .iter()
-            .any(|word| text.eq_ignore_ascii_case(word))
-    };
-    value.is_true() && !value.as_str().is_some_and(is_false)
+    value.is_true() && !value.as_str().is_some_and(is_false_word)
+}
+
+fn is_false_word(text: &str) -> bool {
+    FALSE_WORDS
+        .iter()
+        .any(|word| text.eq_ignore_ascii_case(word))
 }
 
 /// The `default` filter. It replaces an empty field too, because a backend without a zone or a pool
@@ -158,7 +162,8 @@ fn apply(
         _ => TemplateBackends::unwrap_list(input),
     };
 
-    let result = pools::apply(state, name, [&[input], arguments].concat())?;
+    let input_and_arguments = [&[input], arguments].concat();
+    let result = pools::apply(state, name, input_and_arguments)?;
     charge_value(state, result)
 }
 

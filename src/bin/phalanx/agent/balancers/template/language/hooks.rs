@@ -1,8 +1,8 @@
-//! Writes a template out for minijinja, with a call of one of our filters wherever the manual
-//! departs from Jinja.
+//! Rewrites a template for minijinja, with a call of one of our filters (a *hook*) wherever the
+//! manual departs from Jinja.
 //!
-//! minijinja has no hooks for strings, comparisons or loops. Each call depends only on the tokens
-//! beside it, or for a loop on its body. Every tag stays on its line.
+//! minijinja has no extension points for strings, comparisons or loops. Each call depends only on
+//! the tokens beside it, or for a loop on its body. Every tag stays on its line.
 
 use std::{fmt::Write as _, ops::Range};
 
@@ -26,10 +26,10 @@ pub(super) fn rewrite(
         match (tag.keyword(), loops.get(&tag_index)) {
             (_, Some(for_tag)) => writer.push_for_tag(for_tag),
             (Some("set"), _) => writer.push_set_tag(&tag.tokens[1..]),
-            (Some(keyword), _) => writer
-                .push(keyword)
-                .push(" ")
-                .push_expression(&tag.tokens[1..]),
+            (Some(keyword), _) => {
+                writer.push(keyword).push(" ");
+                writer.push_expression(&tag.tokens[1..])
+            }
             (None, _) => writer.push_expression(&tag.tokens),
         };
 
@@ -60,9 +60,8 @@ impl SourceWriter {
         let selects_by_pool = for_tag.selects_by_pool();
 
         self.push("for ").push_operand(for_tag.target);
-        self.push(" in (")
-            .push_expression(for_tag.list)
-            .push(")|__timed");
+        self.push(" in (").push_expression(for_tag.list).push(")");
+        self.push("|__timed");
 
         if let Some(pool) = for_tag.required_pool() {
             self.push("|__in_pool(").push_operand(pool).push(")");
@@ -72,14 +71,12 @@ impl SourceWriter {
         }
 
         if !for_tag.condition.is_empty() {
-            self.push(" if (")
-                .push_expression(for_tag.condition)
-                .push(")");
+            self.push(" if (");
+            self.push_expression(for_tag.condition).push(")");
         }
         if selects_by_pool && !for_tag.body_reads_pool {
-            self.push(" and ")
-                .push_operand(for_tag.target)
-                .push("|__once");
+            self.push(" and ");
+            self.push_operand(for_tag.target).push("|__once");
         }
 
         if for_tag.is_recursive {
@@ -91,10 +88,8 @@ impl SourceWriter {
     /// Writes a `set` tag. Only assignments can build a value step by step, so each is charged for
     /// all that the value contains.
     fn push_set_tag(&mut self, tokens: &[TagToken<'_>]) -> &mut Self {
-        let Some(index) = tokens
-            .iter()
-            .position(|token| *token == TagToken::Sign("="))
-        else {
+        let equals_sign = TagToken::Sign("=");
+        let Some(index) = tokens.iter().position(|token| *token == equals_sign) else {
             return self.push("set ").push_expression(tokens);
         };
 
@@ -129,9 +124,8 @@ impl SourceWriter {
 
     fn push_comparison(&mut self, comparison: &TagComparison<'_, '_>) -> &mut Self {
         self.push("(").push_side(comparison.left).push(")");
-        self.push("|__compare('")
-            .push(comparison.operator)
-            .push("', ");
+        self.push("|__compare('");
+        self.push(comparison.operator).push("', ");
         self.push_side(comparison.right).push(") ")
     }
 
@@ -209,8 +203,8 @@ impl SourceWriter {
             TagToken::Filter(name) => self.push("|__filter('").push(name).push("')"),
             TagToken::Group(bracket, inner) => {
                 let _ = write!(self.0, "{bracket} ");
-                self.push_expression(inner)
-                    .push(tokens::closing_bracket(*bracket))
+                let close = tokens::closing_bracket(*bracket);
+                self.push_expression(inner).push(close)
             }
         }
     }
@@ -244,10 +238,8 @@ fn input_variable<'t, 'a>(term: &'t [TagToken<'a>]) -> Option<&'t [TagToken<'a>]
             input_variable(inner)
         }
         [TagToken::Word(_), rest @ ..] => {
-            let field_count = rest
-                .iter()
-                .take_while(|token| token.field().is_some())
-                .count();
+            let fields = rest.iter().take_while(|token| token.field().is_some());
+            let field_count = fields.count();
 
             // The name of a called function or method is not part of the variable.
             let is_call = matches!(rest.get(field_count), Some(TagToken::Group('(', _)));

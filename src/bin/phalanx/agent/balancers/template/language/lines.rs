@@ -13,11 +13,11 @@ struct Line {
     first_gap: usize,
     /// The line's offset in the template.
     start: usize,
-    /// The line has text or a value, or controls its white space itself.
+    /// Whether the line has text or a value, or controls its white space itself.
     is_retained: bool,
 }
 
-/// The text before each tag, and that after the last.
+/// The *gaps* of a template: the ranges of text before each tag, and after the last.
 pub(super) fn gaps(text: &str, tags: &[Tag<'_>]) -> Vec<Range<usize>> {
     let starts = [0].into_iter().chain(tags.iter().map(|tag| tag.span.end));
     let ends = tags.iter().map(|tag| tag.span.start).chain([text.len()]);

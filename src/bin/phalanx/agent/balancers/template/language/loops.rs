@@ -16,7 +16,7 @@ pub(super) struct ForTag<'t, 'a> {
     /// The condition; empty if the tag has no `if`.
     pub(super) condition: &'t [TagToken<'a>],
     pub(super) is_recursive: bool,
-    /// The body reads the `pool` of the loop's variable.
+    /// Whether the body reads the `pool` of the loop's variable.
     pub(super) body_reads_pool: bool,
 }
 
@@ -124,7 +124,7 @@ pub(super) struct PoolTest<'t, 'a> {
     backend: &'t [TagToken<'a>],
     field: &'a str,
     pools: &'t [TagToken<'a>],
-    /// `pools` is a list, and not one name.
+    /// Whether `pools` is a list, and not one name.
     is_list: bool,
 }
 

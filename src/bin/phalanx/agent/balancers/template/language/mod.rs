@@ -51,7 +51,7 @@ const COMPILER_STACK_SIZE: usize = 256 << 20;
 pub(super) struct Template {
     environment: Environment<'static>,
     is_classic: bool,
-    /// The fields that the template does not expect to exist.
+    /// The fields that the template treats as optional, with `is defined` or `default`.
     optional_fields: BTreeSet<String>,
     pub(super) usage: BackendUsage,
 }
@@ -60,7 +60,7 @@ pub(super) struct Template {
 #[derive(Debug)]
 pub(super) struct RenderError {
     pub(super) message: String,
-    /// The template reached a limit, so another attempt is expensive.
+    /// Whether the template reached a limit. If so, another attempt is expensive.
     pub(super) has_reached_limit: bool,
 }
 
@@ -100,8 +100,9 @@ impl Template {
         let declared = DeclaredNames::from_tags(&tags);
         declared.check_tags(&tags, &environment)?;
 
-        let added = environment.add_template_owned(TEMPLATE_NAME, source);
-        added.map_err(|error| describe_with_line(&error))?;
+        environment
+            .add_template_owned(TEMPLATE_NAME, source)
+            .map_err(|error| describe_with_line(&error))?;
 
         let compiled = environment
             .get_template(TEMPLATE_NAME)
@@ -109,14 +110,11 @@ impl Template {
         let undeclared = compiled.undeclared_variables(false).into_iter().collect();
         declared.check_names(&tags, &undeclared)?;
 
+        let optional_fields = declared.optional_names.into_iter().map(Into::into);
         let mut template = Self {
             environment,
             is_classic: classic.is_some(),
-            optional_fields: declared
-                .optional_names
-                .into_iter()
-                .map(Into::into)
-                .collect(),
+            optional_fields: optional_fields.collect(),
             usage: BackendUsage::from_tags(&tags, &loops),
         };
         if !template.is_classic {
@@ -126,8 +124,8 @@ impl Template {
         Ok(template)
     }
 
-    /// Renders the template without backends, and with a sample backend. These trials find endless
-    /// work, and the pools and names that the template computes.
+    /// Renders the template without backends, and with a sample backend. These trials find
+    /// templates that exceed a limit, and the pools and names that the template computes.
     fn run_trials(&mut self) -> Result<(), String> {
         for rows in [Vec::new(), vec![TemplateRow::sample()]] {
             let backends = Arc::new(TemplateBackends::new(rows, self.optional_fields.clone()));
@@ -245,7 +243,7 @@ fn explain_error(error: &Error, backends: &TemplateBackends) -> RenderError {
     );
 
     let line = error.line().unwrap_or(1);
-    let label_note = match backends.table.take_missing_label() {
+    let label_hint = match backends.table.take_missing_label() {
         Some(missing) => format!(" ({missing})"),
         None => String::new(),
     };
@@ -265,10 +263,10 @@ fn explain_error(error: &Error, backends: &TemplateBackends) -> RenderError {
         }
         RenderErrorKind::UndefinedValue => {
             format!(
-                "line {line}: a value is undefined{label_note}; test it first, or add `| default(…)`"
+                "line {line}: a value is undefined{label_hint}; test it first, or add `| default(…)`"
             )
         }
-        RenderErrorKind::UndefinedOperand => describe_with_line(error) + &label_note,
+        RenderErrorKind::UndefinedOperand => describe_with_line(error) + &label_hint,
         RenderErrorKind::Other => describe_with_line(error),
     };
 
@@ -284,9 +282,6 @@ fn describe_with_line(error: &Error) -> String {
         None => String::new(),
     };
 
-    format!(
-        "line {}: {}{detail}",
-        error.line().unwrap_or(1),
-        error.kind()
-    )
+    let line = error.line().unwrap_or(1);
+    format!("line {line}: {}{detail}", error.kind())
 }

@@ -62,8 +62,8 @@ pub(super) fn split_at_plain(text: &str, mut len: usize) -> (&str, &str) {
     (text, "")
 }
 
-/// Percent-encodes the marks of a string. A dot or a dash that continues a word needs no encoding
-/// after all.
+/// Percent-encodes the marks of a string. A marked dot or dash that continues a word needs no
+/// encoding.
 pub(super) fn encode_marks(text: &str) -> String {
     let mut encoded = String::with_capacity(text.len());
     for c in text.chars() {

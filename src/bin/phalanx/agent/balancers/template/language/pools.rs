@@ -16,7 +16,7 @@ use minijinja::{
 
 use super::backend_value::{BackendItem, VisitedFlag};
 
-/// The filters that return some of the backends that they are given.
+/// The filters that return a subset of their input.
 pub(super) const SUBSET_FILTERS: [&str; 8] = [
     "list",
     "reject",
@@ -167,8 +167,8 @@ fn uses_pool_field(filter: &str, arguments: &[Value]) -> bool {
         .any(|path| path.trim() == "pool")
 }
 
-/// Makes a filter case-sensitive, unless the template says otherwise: `Web` and `web` are two
-/// pools.
+/// Makes a filter case-sensitive, unless the template sets `case_sensitive` itself: `Web` and `web`
+/// are two pools.
 fn set_case_sensitive(arguments: &mut Vec<Value>) -> Result<(), Error> {
     let (positional, kwargs): (&[Value], Kwargs) = from_args(arguments)?;
     let mut pairs = vec![("case_sensitive", Value::from(true))];

@@ -601,8 +601,6 @@ fn the_pools_of_a_template_are_unknown_unless_it_explicitly_selects_them() {
     assert_eq!(Template::parse(text).unwrap().usage.pools(), None);
 
     let text = "{{ backends[ 'a' ].down }}{% for n in ['b', node] %}{{ backends[n].down }}{% endfor %}{# backends[\"c\"] #}";
-    assert_eq!(
-        joined(Template::parse(text).unwrap().usage.named_backends),
-        "ab"
-    );
+    let usage = Template::parse(text).unwrap().usage;
+    assert_eq!(joined(usage.named_backends), "ab");
 }

@@ -28,7 +28,7 @@ pub(super) enum TagToken<'a> {
 /// A `{{ value }}`, a `{% statement %}` or a `{# comment #}`.
 #[derive(Debug)]
 pub(super) struct Tag<'a> {
-    /// The delimiters, each with its `-` or `+`.
+    /// The delimiters, each with its `-` or `+` marker for white space control.
     pub(super) open: &'a str,
     pub(super) close: &'a str,
     pub(super) tokens: Vec<TagToken<'a>>,

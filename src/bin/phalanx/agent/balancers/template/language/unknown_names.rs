@@ -1,5 +1,5 @@
-//! Finds misspelt names, even in branches that do not run. Otherwise a drain would be the first to
-//! reach them.
+//! Finds misspelt names, even in branches that do not run. Otherwise such a mistake could stay
+//! hidden until a drain makes its branch run.
 //!
 //! The check knows no types. A field is wrong only if nothing in the template could have it.
 
@@ -46,7 +46,8 @@ pub(super) struct DeclaredNames<'a> {
     names: BTreeSet<&'a str>,
     /// The keys of the template's maps and namespaces.
     keys: BTreeSet<&'a str>,
-    /// The template passes on all labels as one value or calls `dict`, so any field may exist.
+    /// Whether the template passes on all labels as one value or calls `dict`. If so, any field may
+    /// exist.
     has_any_key: bool,
 }
 
