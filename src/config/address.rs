@@ -500,7 +500,7 @@ mod tests {
 
     #[test]
     fn a_name_is_advertised_by_its_loopback_only_if_no_other_address_reaches_the_socket() {
-        for (resolved, bound, current, best) in [
+        for (resolved, bound, current, expected) in [
             ("127.0.1.1 10.0.0.1", "0.0.0.0", "127.0.1.1", "10.0.0.1"),
             ("::1 fe80::1 10.0.0.1", "::", "", "10.0.0.1"),
             ("fd00::1 127.0.1.1", "0.0.0.0", "", "127.0.1.1"),
@@ -511,7 +511,11 @@ mod tests {
             let ips = resolved.split(' ').map(|ip| ip.parse().unwrap());
             let chosen =
                 Advertise::choose_address(ips, bound.parse().unwrap(), current.parse().ok());
-            assert_eq!(chosen.unwrap().to_string(), best, "{resolved} at {bound}");
+            assert_eq!(
+                chosen.unwrap().to_string(),
+                expected,
+                "{resolved} at {bound}"
+            );
         }
     }
 }

@@ -106,11 +106,11 @@ impl Config {
 
         let token = self.read_token()?;
         let zone = token.info().zone.clone();
-        let newcomer = Arc::new(EnrollingHost::new(token, files, now)?);
+        let enrollee = Arc::new(EnrollingHost::new(token, files, now)?);
         Ok(Some(PendingEnrolment {
-            node_id: newcomer.node_id(),
+            node_id: enrollee.node_id(),
             zone,
-            enrollee: newcomer,
+            enrollee,
         }))
     }
 

@@ -352,10 +352,10 @@ impl ConfigField {
             Self::Millis(field) => field(config).as_millis().to_string(),
             Self::List(field) => to_toml(field(config).clone()),
             Self::Tags(field) => {
-                let tags = field(config)
+                let entries = field(config)
                     .iter()
                     .map(|(name, value)| (name.clone(), value.as_str().into()));
-                to_toml(tags.collect::<toml::Table>())
+                to_toml(entries.collect::<toml::Table>())
             }
             Self::File(field) => {
                 let path = field(config).as_ref();

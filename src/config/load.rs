@@ -115,13 +115,13 @@ impl Config {
         let mut config = Self::default();
 
         // The profile is applied before the file's keys, even if a variable names it.
-        let (profile, variables): (Vec<_>, Vec<_>) = variables
+        let (profile_variables, variables): (Vec<_>, Vec<_>) = variables
             .into_iter()
             .partition(|(name, _)| *name == *variable(PROFILE));
-        let has_profile_variable = profile
+        let has_profile_variable = profile_variables
             .iter()
             .any(|(_, value)| !unquoted(&value.to_string_lossy()).is_empty());
-        read_variables(profile, &mut config, &mut errors);
+        read_variables(profile_variables, &mut config, &mut errors);
 
         let source = Source {
             text,
@@ -220,12 +220,12 @@ fn add_syntax_errors(
     // Only the whole document may reveal that a line is part of a private key.
     let may_be_key = display::may_be_key(source.text);
 
-    let mut reported = Vec::new();
+    let mut reported_locations = Vec::new();
     for error in syntax_errors {
         let offset = error.span().map_or(source.text.len(), |span| span.start);
         let location = source.location(offset);
         let line = source.line(offset);
-        if reported.contains(&location) || reported.len() == SYNTAX_ERRORS_MAX {
+        if reported_locations.contains(&location) || reported_locations.len() == SYNTAX_ERRORS_MAX {
             continue;
         }
 
@@ -242,7 +242,7 @@ fn add_syntax_errors(
             let remedy = syntax::remedy(line, syntax::SyntaxErrorKind::from_error(error));
             errors.add(location.as_str(), display::quoted(line), reason, remedy);
         }
-        reported.push(location);
+        reported_locations.push(location);
     }
 }
 

@@ -16,14 +16,14 @@ pub(crate) fn parse_seeds_file(bytes: &[u8]) -> Vec<Result<Seed, String>> {
     let may_be_key = display::may_be_key(&text) || text.contains('\u{2}');
 
     let mut seeds = Vec::new();
-    for (number, line) in (1_usize..).zip(text.split(['\n', '\r'])) {
+    for (line_number, line) in (1_usize..).zip(text.split(['\n', '\r'])) {
         let line = line.split('#').next().unwrap_or(line);
-        for part in line.split([',', ';', ' ', '\t']) {
-            let part = part.trim_matches(['"', '\'', '\u{a0}']);
-            if matches!(part, "" | "-") {
+        for entry in line.split([',', ';', ' ', '\t']) {
+            let entry = entry.trim_matches(['"', '\'', '\u{a0}']);
+            if matches!(entry, "" | "-") {
                 continue;
             }
-            seeds.push(parse_entry(part, number, may_be_key));
+            seeds.push(parse_entry(entry, line_number, may_be_key));
         }
     }
 
@@ -43,8 +43,10 @@ fn parse_entry(entry: &str, line_number: usize, may_be_key: bool) -> Result<Seed
     }
 }
 
-fn decode_utf16(bytes: &[u8], read: fn([u8; 2]) -> u16) -> String {
-    let units = bytes.chunks_exact(2).map(|pair| read([pair[0], pair[1]]));
+fn decode_utf16(bytes: &[u8], unit_from_bytes: fn([u8; 2]) -> u16) -> String {
+    let units = bytes
+        .chunks_exact(2)
+        .map(|pair| unit_from_bytes([pair[0], pair[1]]));
     String::from_utf16_lossy(&units.collect::<Vec<_>>())
 }
 

@@ -69,7 +69,7 @@ fn by_alias<'a>(name: &str, keys: &[&'a str]) -> Option<&'a str> {
     let without_prefix = name.strip_prefix("tls-").unwrap_or(name);
     let (_, key) = ALIASES
         .iter()
-        .find(|(other, _)| *other == name || *other == without_prefix)?;
+        .find(|(alias, _)| *alias == name || *alias == without_prefix)?;
     keys.iter().copied().find(|candidate| candidate == key)
 }
 
@@ -84,7 +84,7 @@ fn by_words<'a>(name: &str, keys: &[&'a str]) -> Option<&'a str> {
 fn has_all_words(key: &str, name: &str) -> bool {
     let key = dashed(key);
     name.split('-')
-        .all(|word| key.split('-').any(|other| other == word))
+        .all(|word| key.split('-').any(|key_word| key_word == word))
 }
 
 /// The key with the smallest edit distance to `name`, if the edits change at most a third of it.

@@ -63,7 +63,7 @@ pub(super) fn other_format(text: &str) -> Option<(&'static str, &'static str)> {
         .lines()
         .map(str::trim)
         .filter(|line| !line.is_empty() && !line.starts_with('#'));
-    let first = lines.next()?;
+    let first_line = lines.next()?;
 
     if text.contains("-----BEGIN ") && !text.contains("[cluster") {
         return Some((
@@ -71,16 +71,16 @@ pub(super) fn other_format(text: &str) -> Option<(&'static str, &'static str)> {
             "name the configuration file; tls.ca, tls.cert and tls.key in it name PEM files",
         ));
     }
-    if first.len() >= 32 && is_base64(first) && lines.all(is_base64) {
+    if first_line.len() >= 32 && is_base64(first_line) && lines.all(is_base64) {
         return Some(("it is base64, not TOML", "name the configuration file"));
     }
-    if first.starts_with('{') {
+    if first_line.starts_with('{') {
         return Some(("it is JSON, not TOML", AS_TOML));
     }
-    if first.starts_with('<') {
+    if first_line.starts_with('<') {
         return Some(("it is XML or HTML, not TOML", "name the configuration file"));
     }
-    if first == "---" || is_yaml_pair(first) {
+    if first_line == "---" || is_yaml_pair(first_line) {
         return Some(("it is YAML, not TOML", AS_TOML));
     }
 

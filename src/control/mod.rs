@@ -256,13 +256,13 @@ impl Control {
             shared: Arc::new(shared),
         };
 
-        let serving = service.clone();
+        let task_service = service.clone();
         let task = tokio::spawn(async move {
             tokio::join!(
-                status::latency::measure(&serving),
-                status::journal::log_orders(&serving),
-                handlers::balancers::keep_record_shared(&serving),
-                socket.serve(&serving)
+                status::latency::measure(&task_service),
+                status::journal::log_orders(&task_service),
+                handlers::balancers::keep_record_shared(&task_service),
+                socket.serve(&task_service)
             );
         });
 

@@ -33,8 +33,8 @@ fn check_errors(config: &Config) -> Vec<ConfigFault> {
     }
 }
 
-fn ms(interval: u64) -> Duration {
-    Duration::from_millis(interval)
+fn ms(millis: u64) -> Duration {
+    Duration::from_millis(millis)
 }
 
 #[test]

@@ -38,16 +38,31 @@ impl Config {
     }
 
     fn validate_intervals(&self, errors: &mut ConfigErrors) {
-        let day = "at most 86400000 (a day)";
-        let year = "at most 31536000000 (a year)";
-        for (key, interval, max, bound) in [
-            ("gossip-interval-ms", self.gossip_interval, DAY, day),
-            ("push-pull-interval-ms", self.push_pull_interval, DAY, day),
-            ("ping-interval-ms", self.ping_interval, DAY, day),
-            ("ping-timeout-ms", self.ping_timeout, DAY, day),
-            ("dead-node-reclaim-ms", self.dead_node_reclaim, YEAR, year),
-            ("tombstone-ttl-ms", self.tombstone_ttl, YEAR, year),
-            ("tls.watch-interval-ms", self.tls.watch_interval, DAY, day),
+        let day_limit = "at most 86400000 (a day)";
+        let year_limit = "at most 31536000000 (a year)";
+        for (key, interval, max, limit_text) in [
+            ("gossip-interval-ms", self.gossip_interval, DAY, day_limit),
+            (
+                "push-pull-interval-ms",
+                self.push_pull_interval,
+                DAY,
+                day_limit,
+            ),
+            ("ping-interval-ms", self.ping_interval, DAY, day_limit),
+            ("ping-timeout-ms", self.ping_timeout, DAY, day_limit),
+            (
+                "dead-node-reclaim-ms",
+                self.dead_node_reclaim,
+                YEAR,
+                year_limit,
+            ),
+            ("tombstone-ttl-ms", self.tombstone_ttl, YEAR, year_limit),
+            (
+                "tls.watch-interval-ms",
+                self.tls.watch_interval,
+                DAY,
+                day_limit,
+            ),
         ] {
             let reason = if interval.is_zero() {
                 "it is zero"
@@ -58,7 +73,7 @@ impl Config {
             } else {
                 continue;
             };
-            let remedy = format!("use at least 1 and {bound}");
+            let remedy = format!("use at least 1 and {limit_text}");
             errors.add(key, interval.as_millis(), reason, remedy);
         }
 
@@ -111,12 +126,12 @@ impl Config {
     }
 
     fn validate_tags(&self, errors: &mut ConfigErrors) {
-        let tags = self.tags.len();
-        if tags > limits::TAGS_MAX {
+        let tag_count = self.tags.len();
+        if tag_count > limits::TAGS_MAX {
             let remedy = format!("use at most {} tags", limits::TAGS_MAX);
             errors.add(
                 "tags",
-                format_args!("{tags} tags"),
+                format_args!("{tag_count} tags"),
                 "there are too many",
                 remedy,
             );

@@ -63,13 +63,17 @@ fn with_readable_times(value: Value) -> Value {
 }
 
 /// Reads an object that has only these two fields, which is how serde writes a time or a duration.
-fn duration_in(fields: &Map<String, Value>, seconds: &str, nanos: &str) -> Option<Duration> {
+fn duration_in(
+    fields: &Map<String, Value>,
+    seconds_key: &str,
+    nanos_key: &str,
+) -> Option<Duration> {
     if fields.len() != 2 {
         return None;
     }
 
-    let seconds = fields.get(seconds)?.as_u64()?;
-    let nanos = fields.get(nanos)?.as_u64()?;
+    let seconds = fields.get(seconds_key)?.as_u64()?;
+    let nanos = fields.get(nanos_key)?.as_u64()?;
     let nanos = u32::try_from(nanos).unwrap_or_default();
     Some(Duration::new(seconds, nanos))
 }

@@ -72,8 +72,8 @@ impl LineBuffer {
         self.write_raw("}");
     }
 
-    fn write_field(&mut self, name: &str, value: &(impl Serialize + ?Sized)) {
-        self.write_raw(name);
+    fn write_field(&mut self, prefix: &str, value: &(impl Serialize + ?Sized)) {
+        self.write_raw(prefix);
         serde_json::to_writer(&mut self.bytes, value)
             .expect("texts, numbers and JSON can be written to memory");
     }

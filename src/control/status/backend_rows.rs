@@ -28,14 +28,14 @@ use crate::{
 /// Lists all backends, or only one, with the open connections at each balancer.
 pub(in crate::control) async fn list(
     service: &Service,
-    only: Option<&str>,
+    only_backend: Option<&str>,
 ) -> Result<BackendList, Refusal> {
     let fleet = service.fleet()?;
     let reports = service.shared.open_connections.get_or_query(fleet).await?;
     let records = BalancerRecords::collect(service.cluster(), fleet);
     let unused = records.unused();
 
-    let names: BTreeSet<String> = if let Some(name) = only {
+    let names: BTreeSet<String> = if let Some(name) = only_backend {
         targets::check_known(service, name, false).await?;
         [name.to_owned()].into()
     } else {
@@ -44,7 +44,7 @@ pub(in crate::control) async fn list(
     };
 
     let pools = pools_by_backend(&reports);
-    let has_no_verdict = records.replace_verdicts_of(fleet);
+    let uses_reported_verdicts = records.replace_verdicts_of(fleet);
 
     let mut backends = Vec::new();
     for name in &names {
@@ -60,11 +60,11 @@ pub(in crate::control) async fn list(
             }
         }
 
-        if has_no_verdict && !balancers.is_empty() {
+        if uses_reported_verdicts && !balancers.is_empty() {
             records.replace_verdict(&mut view);
         }
 
-        let mut row = local_row(view, fleet.backends().listing(name), only.is_some());
+        let mut row = local_row(view, fleet.backends().listing(name), only_backend.is_some());
         if let Some(pools) = pools.get(name.as_str()) {
             row.pools.extend(pools.iter().cloned());
         }
@@ -87,7 +87,7 @@ pub(in crate::control) async fn list(
         backends.push(row);
     }
 
-    let summary = match only {
+    let summary = match only_backend {
         Some(_) => None,
         None => Some(summary::from_backend_rows(
             service.cluster(),
@@ -151,17 +151,17 @@ fn local_row(mut view: BackendView, listing: Listing, has_detail: bool) -> Backe
 
     for (field, author) in [("weight", weight_by), ("disabled", disabled_by)] {
         let Some(author) = author else { continue };
-        let given_at = author.time();
+        let ordered_at = author.time();
 
         // This node knows only when it has learnt of the order, which may be its own start.
         let caused_state = field == "disabled" || view.entry.disabled.is_none();
         if view.state == BackendState::Disabled && caused_state {
-            view.since = Some(given_at);
+            view.since = Some(ordered_at);
         }
 
         let author = AuthorPart {
             who: author.who,
-            given_at: moment(given_at),
+            given_at: moment(ordered_at),
         };
         authors.insert(field.into(), author);
     }

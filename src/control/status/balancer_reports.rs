@@ -116,9 +116,9 @@ impl BalancerReports {
         let order = drain.and_then(|drain| drain.orders.last());
 
         for (node, balancer, view) in self.balancers() {
-            let is_concerned =
+            let is_affected =
                 order.is_some_and(|order| !view.is_irrelevant_to(backend, &order.drain));
-            let answer = if is_concerned {
+            let answer = if is_affected {
                 view.answer(backend)
             } else {
                 None

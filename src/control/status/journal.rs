@@ -100,7 +100,7 @@ impl Journal {
         let sender = self.sender.clone();
 
         move |change| {
-            let is_complete = match change {
+            let is_all_queued = match change {
                 Change::Changed { key, old, new } => {
                     let lines = lines_for(&cluster, key, old.as_deref(), new.as_deref());
                     enqueue(&sender, lines)
@@ -108,7 +108,7 @@ impl Journal {
                 Change::Lagged { .. } => false,
             };
 
-            if !is_complete {
+            if !is_all_queued {
                 tracing::debug!(
                     target: "phalanx::control::journal",
                     "orders came faster than they could be logged"
@@ -254,14 +254,14 @@ async fn find_origin(
         sleep(AUTHOR_POLL_INTERVAL).await;
     }
 
-    let (writer, given_at) = match order_record {
+    let (writer, ordered_at) = match order_record {
         Some(record) => (Some(record.source_node), record.timestamp),
         None => (None, line.given_at),
     };
     OrderOrigin {
         author: String::new(),
         node: signer.cloned().or(writer),
-        given_at,
+        given_at: ordered_at,
     }
 }
 
@@ -270,7 +270,7 @@ fn log_order(line: OrderLine, origin: OrderOrigin) -> EventRow {
     let OrderOrigin {
         author,
         node,
-        given_at,
+        given_at: ordered_at,
     } = origin;
     let reason = without_author(&line.reason, &author);
 
@@ -299,7 +299,7 @@ fn log_order(line: OrderLine, origin: OrderOrigin) -> EventRow {
 
     EventRow {
         kind: "order".into(),
-        timestamp: moment(given_at.min(clock::wall_now())),
+        timestamp: moment(ordered_at.min(clock::wall_now())),
         text: signer_prefix + &text,
         detail: EventDetail::Order {
             what: line.command,

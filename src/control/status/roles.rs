@@ -66,7 +66,7 @@ pub(super) fn nodes_without_roles(cluster: &Cluster) -> Vec<NodeId> {
         return Vec::new();
     }
 
-    let started_by = clock::wall_now() - SETTING_ARRIVAL_TIMEOUT;
+    let start_cutoff = clock::wall_now() - SETTING_ARRIVAL_TIMEOUT;
     let nodes = cluster.all_nodes();
 
     // The setting of a member that has just started may not have arrived yet.
@@ -75,7 +75,7 @@ pub(super) fn nodes_without_roles(cluster: &Cluster) -> Vec<NodeId> {
         let started_at = nodes
             .get(node)
             .map(|info| UNIX_EPOCH + Duration::from_millis(info.epoch));
-        let had_time_to_arrive = started_at.is_some_and(|time| time <= started_by);
+        let had_time_to_arrive = started_at.is_some_and(|time| time <= start_cutoff);
         if *node == cluster.node_id() || had_time_to_arrive {
             members.push(node.clone());
         }

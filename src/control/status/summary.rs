@@ -191,12 +191,12 @@ impl SummaryInput {
 
     fn add_fleet(&mut self, cluster: &Cluster, fleet: &Fleet) {
         let records = BalancerRecords::collect(cluster, fleet);
-        let has_no_verdict = records.replace_verdicts_of(fleet);
+        let uses_reported_verdicts = records.replace_verdicts_of(fleet);
         self.reported = ReportedExceptions::from_records(&records);
 
         for (name, mut view) in fleet.peek_all() {
             let failure = self.reported.failure(&view, &records);
-            if has_no_verdict {
+            if uses_reported_verdicts {
                 records.replace_verdict(&mut view);
             }
             self.add_backend(name, view, failure);
@@ -209,7 +209,7 @@ impl SummaryInput {
 
         let empty_pools = &mut self.local.empty_pools;
         empty_pools.extend(records.empty_pools().cloned());
-        if !has_no_verdict {
+        if !uses_reported_verdicts {
             empty_pools.extend(fleet.empty_pools());
         }
 

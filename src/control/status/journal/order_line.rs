@@ -60,8 +60,11 @@ impl OrderLine {
         }
     }
 
-    pub(in crate::control) fn with_time(self, given_at: SystemTime) -> Self {
-        Self { given_at, ..self }
+    pub(in crate::control) fn with_time(self, ordered_at: SystemTime) -> Self {
+        Self {
+            given_at: ordered_at,
+            ..self
+        }
     }
 
     pub(in crate::control) fn undrain(name: &str) -> Self {
@@ -111,7 +114,7 @@ impl OrderLine {
         let is_amendment = old
             .iter()
             .any(|old| drain.repeats == Some(unix_millis(old.given_at)));
-        let given_at = if is_amendment {
+        let ordered_at = if is_amendment {
             clock::wall_now()
         } else {
             order.given_at
@@ -120,7 +123,7 @@ impl OrderLine {
         Self {
             command: drain_command(name, drain),
             reason: drain.why.clone(),
-            given_at,
+            given_at: ordered_at,
             author: OrderAuthor::Known {
                 name: drain.who.clone(),
                 node: order.given_through.clone(),

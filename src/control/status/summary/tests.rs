@@ -235,7 +235,7 @@ fn a_problem_with_a_balancer_pool_or_certificate_is_named() {
         ..BalancerRow::default()
     };
 
-    for (input, words) in [
+    for (input, expected) in [
         (
             SummaryInput {
                 balancers: vec![refusing],
@@ -260,7 +260,7 @@ fn a_problem_with_a_balancer_pool_or_certificate_is_named() {
     ] {
         let Summary { level, text, .. } = input.summary();
         assert!(level > Level::Ok, "{text}");
-        assert!(text.contains(words), "{text}");
+        assert!(text.contains(expected), "{text}");
     }
 }
 
