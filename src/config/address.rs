@@ -254,9 +254,13 @@ impl Advertise {
         }
     }
 
-    /// Chooses among the addresses of the name. The criteria, in order of priority: the socket
-    /// receives its family; it is not link-local; it is a loopback only if the socket is bound to
-    /// one; it is the `current` one; it has the socket's own family.
+    /// Chooses among the addresses of the name. In order of priority, it prefers an address:
+    ///
+    /// 1. of a family that the socket receives;
+    /// 2. that is not link-local;
+    /// 3. that is a loopback only if the socket is bound to one;
+    /// 4. that is the `current` one;
+    /// 5. of the socket's own family.
     pub(crate) fn choose_address(
         candidates: impl Iterator<Item = IpAddr>,
         bound: IpAddr,
@@ -264,12 +268,12 @@ impl Advertise {
     ) -> Option<IpAddr> {
         candidates.min_by_key(|ip| {
             let is_other_family = ip.is_ipv4() != bound.is_ipv4();
-            let is_not_received = is_other_family && bound != Ipv6Addr::UNSPECIFIED;
+            let is_unreachable = is_other_family && bound != Ipv6Addr::UNSPECIFIED;
             let is_link_local = matches!(ip, IpAddr::V6(ip) if ip.is_unicast_link_local());
             let is_other_scope = is_loopback(*ip) != is_loopback(bound);
 
             (
-                is_not_received,
+                is_unreachable,
                 is_link_local,
                 is_other_scope,
                 Some(*ip) != current,
@@ -509,13 +513,12 @@ mod tests {
             ("10.0.0.1 fd00::1", "::", "", "fd00::1"),
         ] {
             let ips = resolved.split(' ').map(|ip| ip.parse().unwrap());
-            let chosen =
-                Advertise::choose_address(ips, bound.parse().unwrap(), current.parse().ok());
-            assert_eq!(
-                chosen.unwrap().to_string(),
-                expected,
-                "{resolved} at {bound}"
-            );
+            let bound_ip = bound.parse().unwrap();
+
+            let chosen = Advertise::choose_address(ips, bound_ip, current.parse().ok());
+
+            let chosen = chosen.unwrap().to_string();
+            assert_eq!(chosen, expected, "{resolved} at {bound}");
         }
     }
 }

@@ -46,7 +46,7 @@ impl Config {
         Ok(checked)
     }
 
-    /// Like `check`, for diagnosis: returns the errors, and all that could be derived despite them.
+    /// Like `check`, but returns the errors together with the values that could still be derived.
     pub(crate) fn diagnose(&self) -> (Vec<ConfigFault>, CheckedConfig) {
         let mut errors = ConfigErrors::default();
         self.validate(&mut errors);

@@ -16,7 +16,7 @@ use crate::{
 /// The environment variable that may hold a token.
 pub(super) const TOKEN_VARIABLE: &str = "PHALANX_TOKEN";
 
-/// The enrolment that a node's start must begin with.
+/// An enrolment that the node must complete before it can start.
 #[derive(Debug)]
 pub(crate) struct PendingEnrolment {
     pub(crate) node_id: NodeId,

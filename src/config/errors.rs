@@ -23,6 +23,7 @@ fn is_reported(reported: &[ConfigFault], error: &ConfigFault) -> bool {
     })
 }
 
+/// The errors that have been found so far.
 #[derive(Default)]
 pub(super) struct ConfigErrors(pub(super) Vec<ConfigFault>);
 

@@ -21,8 +21,8 @@ use crate::{
 /// The reason why a value is refused, and a remedy.
 pub(super) type ReasonAndRemedy = (String, &'static str);
 
-/// Every key, and the field it sets. The only list of keys; the environment's names are made from
-/// it.
+/// Every key, and the field that it sets. This is the only list of keys: the names of the
+/// environment variables are derived from it.
 const KEYS: [(&str, ConfigField); 46] = [
     ("enabled", ConfigField::Flag(|config| &mut config.enabled)),
     ("node-id", ConfigField::Text(|config| &mut config.node_id)),
@@ -274,13 +274,13 @@ impl ConfigField {
                 config.roles = roles.ok_or_else(|| self.error("there is no such value"))?;
             }
             (Self::Port(field), RawSetting::Number(number)) => {
-                *field(config) = self.narrow(number)?
+                *field(config) = self.narrow(number)?;
             }
             (Self::Count(field), RawSetting::Number(number)) => {
-                *field(config) = self.narrow(number)?
+                *field(config) = self.narrow(number)?;
             }
             (Self::Size(field), RawSetting::Number(number)) => {
-                *field(config) = self.narrow(number)?
+                *field(config) = self.narrow(number)?;
             }
             (Self::Millis(field), RawSetting::Number(number)) => {
                 *field(config) = Duration::from_millis(self.narrow(number)?);

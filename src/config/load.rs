@@ -144,8 +144,8 @@ impl Config {
         self.into_result(errors)
     }
 
-    /// Fails if there are errors, adding those in individual values. Contradictions are not checked
-    /// while keys are unread.
+    /// Fails if there are errors, and then reports the invalid values too. Contradictions are not
+    /// checked, because a key that was not read may be their cause.
     fn into_result(self, mut errors: ConfigErrors) -> Result<Self, Error> {
         if errors.0.is_empty() {
             return Ok(self);
@@ -217,7 +217,7 @@ fn add_syntax_errors(
         return;
     }
 
-    // Only the whole document may reveal that a line is part of a private key.
+    // A line alone may not show that it is part of a private key, so the whole document is tested.
     let may_be_key = display::may_be_key(source.text);
 
     let mut reported_locations = Vec::new();
@@ -232,12 +232,8 @@ fn add_syntax_errors(
         let reason = error.message().lines().collect::<Vec<_>>().join(", ");
         let may_be_secret = may_be_key || source.may_be_header(offset);
         if may_be_secret {
-            errors.add(
-                location.as_str(),
-                display::HIDDEN,
-                reason,
-                "correct the line",
-            );
+            let remedy = "correct the line";
+            errors.add(location.as_str(), display::HIDDEN, reason, remedy);
         } else {
             let remedy = syntax::remedy(line, syntax::SyntaxErrorKind::from_error(error));
             errors.add(location.as_str(), display::quoted(line), reason, remedy);
@@ -268,8 +264,8 @@ fn read_table(
             (Some(field), value) => {
                 let result = field.set(config, RawSetting::from_toml(value), directory);
                 if let Err((reason, remedy)) = result {
-                    let (reason, remedy) = misplaced::setting_in_tags_error(field, value)
-                        .unwrap_or((reason, remedy.into()));
+                    let misplaced_setting = misplaced::setting_in_tags_error(field, value);
+                    let (reason, remedy) = misplaced_setting.unwrap_or((reason, remedy.into()));
                     let reason = format!("{reason} ({})", source.location(offset));
                     errors.add(name, display_value(value), reason, remedy);
                 } else if let (ConfigField::Profile, Some(profile)) = (field, source.profile) {
@@ -410,10 +406,8 @@ fn report_unknown_variable(
             Some(suggestion) => format!("; did you mean {suggestion}?"),
             None => String::new(),
         };
-        let warning = format!(
-            "{}: no setting has this variable{remedy}",
-            display_key(name)
-        );
+        let name = display_key(name);
+        let warning = format!("{name}: no setting has this variable{remedy}");
         config.remarks.push(warning);
     }
 }

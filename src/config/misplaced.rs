@@ -181,10 +181,11 @@ pub(super) fn remedy_without_table(source: &Source<'_>, document: &DeTable<'_>) 
     let mut tables = document
         .iter()
         .filter(|(_, value)| value.get_ref().as_table().is_some());
-    match tables.find(|(name, _)| may_mean_cluster(name.get_ref())) {
-        Some((name, _)) => format!("write [cluster] in {}", source.location(name.span().start)),
-        None => "put the settings under [cluster]".into(),
-    }
+    let Some((name, _)) = tables.find(|(name, _)| may_mean_cluster(name.get_ref())) else {
+        return "put the settings under [cluster]".into();
+    };
+
+    format!("write [cluster] in {}", source.location(name.span().start))
 }
 
 fn may_mean_cluster(table: &str) -> bool {

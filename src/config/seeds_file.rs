@@ -94,9 +94,10 @@ mod tests {
 
     #[test]
     fn an_invalid_line_is_reported_and_the_others_are_used() {
-        let [Err(error), Ok(_)] = &parse_seeds_file(b"\n127.0.0.1:1796l\n127.0.0.1:17961\n")[..]
-        else {
-            panic!("one fault and one seed")
+        let entries = parse_seeds_file(b"\n127.0.0.1:1796l\n127.0.0.1:17961\n");
+
+        let [Err(error), Ok(_)] = &entries[..] else {
+            panic!("expected one error and one seed")
         };
         assert_eq!(
             error,
@@ -110,7 +111,8 @@ mod tests {
             "0w\x02\x01\x01\x04 5e:c4:e7",
             "Private-Key: (256 bit)\npriv:\n    5e:c4:e7",
         ] {
-            assert!(!format!("{:?}", parse_seeds_file(key.as_bytes())).contains("5e:c4"));
+            let output = format!("{:?}", parse_seeds_file(key.as_bytes()));
+            assert!(!output.contains("5e:c4"));
         }
     }
 }

@@ -380,12 +380,13 @@ impl Service {
         })
     }
 
-    /// Whether a read of this node represents the cluster's state.
+    /// Whether this node's replica reflects the cluster's current state.
     fn is_current(&self) -> bool {
         self.cluster().view() == ClusterView::Connected && self.cluster().driver().is_synced()
     }
 
-    /// Whether the records are only this node's own writes: it has not synced, nor saved a state.
+    /// Whether the records are only this node's own writes: it has neither synced nor a saved
+    /// state.
     fn is_missing_state(&self) -> bool {
         let cluster = self.cluster();
         let is_synced = cluster.is_synced() || self.fleet().is_ok_and(Fleet::is_synced);

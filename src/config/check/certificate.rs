@@ -111,7 +111,10 @@ impl Config {
         };
         let zone = self.zone.as_deref().or(token_zone);
 
-        let value = zone.map_or_else(|| "none".into(), display::quoted);
+        let value = match zone {
+            Some(zone) => display::quoted(zone),
+            None => "none".into(),
+        };
         if let Some(pinned) = token_zone
             && zone != Some(pinned)
         {
@@ -134,6 +137,7 @@ impl TlsConfig {
             ("tls.cert", &self.cert),
             ("tls.key", &self.key),
         ];
+
         let mut present = Vec::new();
         let mut missing = Vec::new();
         for (key, path) in files {
@@ -230,7 +234,8 @@ fn load_identity(
     }
 }
 
-/// The file that an error names, or else the certificate, which everything must match.
+/// The file that an error names. If it names none, the certificate is blamed, since the other files
+/// must match it.
 fn file_for_error<'a>(
     error: &Error,
     files: &[(&'static str, &'a Path); 3],

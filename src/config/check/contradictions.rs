@@ -70,12 +70,12 @@ impl Config {
     }
 
     pub(super) fn validate_signing(&self, errors: &mut ConfigErrors) {
-        let type_count = self.sign_types.len();
-        if type_count > limits::TYPES_MAX {
+        let count = self.sign_types.len();
+        if count > limits::TYPES_MAX {
             let remedy = format!("use at most {}, or sign = \"all\"", limits::TYPES_MAX);
             errors.add(
                 "sign-types",
-                format_args!("{type_count} types"),
+                format_args!("{count} types"),
                 "there are too many",
                 remedy,
             );
@@ -85,10 +85,10 @@ impl Config {
         validate_type_names("guard-types", &self.guard_types, errors);
 
         let signs_all = self.sign == Sign::All;
-        if signs_all && type_count > 0 {
+        if signs_all && count > 0 {
             errors.add(
                 "sign-types",
-                format_args!("{type_count} types"),
+                format_args!("{count} types"),
                 "sign = \"all\" signs every type",
                 "leave one of the two out",
             );
@@ -99,25 +99,20 @@ impl Config {
             let remedy = "give each node a certificate of its own, or leave signing off";
             if signs_all {
                 errors.add("sign", "all", reason, remedy);
-            } else if type_count > 0 {
-                errors.add(
-                    "sign-types",
-                    format_args!("{type_count} types"),
-                    reason,
-                    remedy,
-                );
+            } else if count > 0 {
+                errors.add("sign-types", format_args!("{count} types"), reason, remedy);
             }
         }
     }
 
     pub(super) fn validate_roles(&self, errors: &mut ConfigErrors) {
         // Each guarded type counts permanently against the cluster's limit of types.
-        let type_count = self.guard_types.len();
+        let count = self.guard_types.len();
         let max = limits::TYPES_MAX / 2;
-        if type_count > max {
+        if count > max {
             errors.add(
                 "guard-types",
-                format_args!("{type_count} types"),
+                format_args!("{count} types"),
                 "there are too many",
                 format!("use at most {max}"),
             );

@@ -233,10 +233,8 @@ fn each_error_is_reported_with_key_value_reason_and_remedy() {
 
 #[test]
 fn fast_detection_conflicts_with_the_settings_it_overrides() {
-    assert_eq!(
-        error_messages(&config_with(|config| config.fast_detection = true)),
-        [""; 0]
-    );
+    let config = config_with(|config| config.fast_detection = true);
+    assert_eq!(error_messages(&config), [""; 0]);
 
     let config = config_with(|config| {
         config.fast_detection = true;
@@ -428,12 +426,8 @@ fn incomplete_tls_settings_name_the_missing_keys() {
     );
 
     let config = config_with(|config| config.tls.crl = Some("crl.pem".into()));
-    assert_eq!(
-        error_messages(&config).len(),
-        3,
-        "{:#?}",
-        error_messages(&config)
-    );
+    let messages = error_messages(&config);
+    assert_eq!(messages.len(), 3, "{messages:#?}");
 }
 
 #[test]
@@ -491,10 +485,8 @@ mod with_an_authority {
     }
 
     fn identity_for(id: &str) -> Identity {
-        Authority::generate("edge")
-            .unwrap()
-            .issue(&NodeId::new(id).unwrap())
-            .unwrap()
+        let authority = Authority::generate("edge").unwrap();
+        authority.issue(&NodeId::new(id).unwrap()).unwrap()
     }
 
     fn only_error(config: &Config) -> ConfigFault {
@@ -549,14 +541,12 @@ mod with_an_authority {
         let shared = Authority::generate("edge").unwrap().issue_shared().unwrap();
         let mut config = enabled_config(Some(shared));
         let error = only_error(&config);
-        assert_eq!(
-            (error.key.as_str(), error.value.as_str()),
-            ("tls.shared-certificate", "false")
-        );
+        assert_eq!(error.key, "tls.shared-certificate");
+        assert_eq!(error.value, "false");
 
         config.tls.shared_certificate = true;
         let id = |config: &Config| config.check().unwrap().node_id;
-        assert_ne!(id(&config), id(&config), "a UUID each time");
+        assert_ne!(id(&config), id(&config), "each check makes a new UUID");
 
         config.node_id = "lb-9".into();
         assert_eq!(id(&config).as_str(), "lb-9");
@@ -607,14 +597,13 @@ mod with_an_authority {
         let pem = std::fs::read_to_string(dir.path().join("key.pem")).unwrap();
         let config = enabled_config(Some(identity));
 
-        let output = format!(
-            "{config:?} {config:#?} {}",
-            serde_json::to_string(&config).unwrap()
-        );
+        let json = serde_json::to_string(&config).unwrap();
+        let output = format!("{config:?} {config:#?} {json}");
+
         for line in pem.lines().filter(|line| !line.starts_with("--")) {
             assert!(!output.contains(line));
         }
-        assert!(!serde_json::to_string(&config).unwrap().contains("identity"));
+        assert!(!json.contains("identity"));
     }
 }
 
@@ -643,9 +632,7 @@ fn a_pipe_is_refused_without_waiting_for_its_writer() {
     let mkfifo = std::process::Command::new("mkfifo").arg(&pipe).status();
     assert!(mkfifo.unwrap().success());
 
-    assert_eq!(
-        regular_file_error(&pipe).unwrap().0,
-        "it is not a regular file"
-    );
+    let (reason, _) = regular_file_error(&pipe).unwrap();
+    assert_eq!(reason, "it is not a regular file");
     assert!(read_bounded(&pipe, 10).is_err());
 }

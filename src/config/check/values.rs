@@ -38,31 +38,16 @@ impl Config {
     }
 
     fn validate_intervals(&self, errors: &mut ConfigErrors) {
-        let day_limit = "at most 86400000 (a day)";
-        let year_limit = "at most 31536000000 (a year)";
+        let day = "at most 86400000 (a day)";
+        let year = "at most 31536000000 (a year)";
         for (key, interval, max, limit_text) in [
-            ("gossip-interval-ms", self.gossip_interval, DAY, day_limit),
-            (
-                "push-pull-interval-ms",
-                self.push_pull_interval,
-                DAY,
-                day_limit,
-            ),
-            ("ping-interval-ms", self.ping_interval, DAY, day_limit),
-            ("ping-timeout-ms", self.ping_timeout, DAY, day_limit),
-            (
-                "dead-node-reclaim-ms",
-                self.dead_node_reclaim,
-                YEAR,
-                year_limit,
-            ),
-            ("tombstone-ttl-ms", self.tombstone_ttl, YEAR, year_limit),
-            (
-                "tls.watch-interval-ms",
-                self.tls.watch_interval,
-                DAY,
-                day_limit,
-            ),
+            ("gossip-interval-ms", self.gossip_interval, DAY, day),
+            ("push-pull-interval-ms", self.push_pull_interval, DAY, day),
+            ("ping-interval-ms", self.ping_interval, DAY, day),
+            ("ping-timeout-ms", self.ping_timeout, DAY, day),
+            ("dead-node-reclaim-ms", self.dead_node_reclaim, YEAR, year),
+            ("tombstone-ttl-ms", self.tombstone_ttl, YEAR, year),
+            ("tls.watch-interval-ms", self.tls.watch_interval, DAY, day),
         ] {
             let reason = if interval.is_zero() {
                 "it is zero"

@@ -50,10 +50,9 @@ fn the_loader_and_serde_have_the_same_keys() {
         ..Config::default()
     };
 
-    assert_eq!(
-        dotted_keys("", &serde_json::to_value(config).unwrap()),
-        loader_keys
-    );
+    let serde_keys = dotted_keys("", &serde_json::to_value(config).unwrap());
+
+    assert_eq!(serde_keys, loader_keys);
 }
 
 #[test]
@@ -310,7 +309,8 @@ fn out_of_range_values_are_reported_together_with_parse_errors() {
         assert!(message.starts_with(prefix), "{messages:?}");
     }
 
-    // A missing key may be the misspelt one.
+    // Contradictions are not reported, because the key that seems to be missing may be the misspelt
+    // one.
     for text in [
         "enabled = true\nbind-prot = 7946",
         "enabled = true\ntls.ca = 'ca.pem'\ntls.crt = 'cert.pem'\ntls.key = 'key.pem'",
@@ -415,17 +415,23 @@ fn seeds_and_tags_are_lists_in_a_variable() {
     let config = from_env(&[("PHALANX_SEEDS", "[]")]).unwrap();
     assert!(config.seeds.is_empty());
 
-    let config = from_env(&[
+    let env = [
         ("PHALANX_SEEDS", "a:1, [::1]:2,"),
         ("PHALANX_TAGS", "rack=r1, model=x=y,empty="),
-    ])
-    .unwrap();
+    ];
+    let config = from_env(&env).unwrap();
     assert_eq!(config.seeds, ["a:1", "[::1]:2"]);
-    let tags = [("empty", ""), ("model", "x=y"), ("rack", "r1")]
-        .map(|(key, value)| (key.to_owned(), value.to_owned()));
-    assert_eq!(config.tags, BTreeMap::from(tags));
+    let expected = tags(&[("empty", ""), ("model", "x=y"), ("rack", "r1")]);
+    assert_eq!(config.tags, expected);
 
     assert_eq!(from_env(&[("PHALANX_SEEDS", "")]).unwrap().seeds, [""; 0]);
+}
+
+fn tags(pairs: &[(&str, &str)]) -> BTreeMap<String, String> {
+    pairs
+        .iter()
+        .map(|&(key, value)| (key.into(), value.into()))
+        .collect()
 }
 
 #[test]
@@ -520,20 +526,21 @@ fn an_unrelated_variable_is_named_in_a_warning() {
 #[test]
 fn whitespace_and_quotes_around_a_value_are_stripped() {
     let from_file = |line: &str| Config::from_toml(&format!("[cluster]\n{line}")).unwrap();
+    let quoted = [
+        ("PHALANX_ZONE", "\"fra\""),
+        ("PHALANX_SEEDS", "'a:1','b:2'"),
+        ("PHALANX_TLS_CA", "\"ca.pem\"\r"),
+    ];
+    let padded = [
+        ("PHALANX_ZONE", "' fra'"),
+        ("PHALANX_SEEDS", "[\"a:1\", \"b:2\"]"),
+        ("PHALANX_TLS_CA", " ca.pem "),
+    ];
+
     for config in [
         from_file("zone = ' fra '\nseeds = ['a:1 ', ' b:2']\ntls.ca = ' ca.pem'"),
-        from_env(&[
-            ("PHALANX_ZONE", "\"fra\""),
-            ("PHALANX_SEEDS", "'a:1','b:2'"),
-            ("PHALANX_TLS_CA", "\"ca.pem\"\r"),
-        ])
-        .unwrap(),
-        from_env(&[
-            ("PHALANX_ZONE", "' fra'"),
-            ("PHALANX_SEEDS", "[\"a:1\", \"b:2\"]"),
-            ("PHALANX_TLS_CA", " ca.pem "),
-        ])
-        .unwrap(),
+        from_env(&quoted).unwrap(),
+        from_env(&padded).unwrap(),
     ] {
         assert_eq!(config.zone.as_deref(), Some("fra"));
         assert_eq!(config.tls.ca, Some("ca.pem".into()));
@@ -541,15 +548,10 @@ fn whitespace_and_quotes_around_a_value_are_stripped() {
     }
 
     let config = from_env(&[("PHALANX_TAGS", "rack=\"r1\", 'model'=x")]).unwrap();
-    let expected =
-        [("rack", "r1"), ("model", "x")].map(|(key, value)| (key.to_owned(), value.to_owned()));
-    assert_eq!(config.tags, BTreeMap::from(expected));
+    assert_eq!(config.tags, tags(&[("rack", "r1"), ("model", "x")]));
 
-    assert_eq!(
-        from_file("tags = { note = ' a ' }").tags["note"],
-        " a ",
-        "text stays text"
-    );
+    let config = from_file("tags = { note = ' a ' }");
+    assert_eq!(config.tags["note"], " a ", "a tag in a file is not trimmed");
 }
 
 #[test]
@@ -562,16 +564,15 @@ fn a_tilde_is_the_home_directory_unless_there_is_one_of_that_name() {
 
     assert_eq!(load().state_dir, Some(home.join("phalanx")));
     assert_eq!(load().tls.ca, Some(dir.path().join("a~b")));
-    assert_eq!(
-        from_env(&[("PHALANX_STATE_DIR", "~")]).unwrap().state_dir,
-        Some(home)
-    );
+
+    let config = from_env(&[("PHALANX_STATE_DIR", "~")]).unwrap();
+    assert_eq!(config.state_dir, Some(home));
 
     std::fs::create_dir_all(dir.path().join("~/phalanx")).unwrap();
     assert_eq!(
         load().state_dir,
         Some(dir.path().join("~/phalanx")),
-        "its state is there"
+        "an existing directory of that name takes precedence"
     );
     assert!(load().placeholder_warnings()[0].contains("it is used literally"));
 }
@@ -683,7 +684,7 @@ fn a_variable_that_is_not_utf8_is_named() {
     assert_eq!(
         config.tls.ca,
         Some(PathBuf::from(bytes)),
-        "paths may be anything"
+        "a path need not be UTF-8"
     );
 }
 

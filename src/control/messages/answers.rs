@@ -79,7 +79,7 @@ pub struct BackendList {
     pub summary: Option<Summary>,
 }
 
-/// A balancer that its agent has not read since it started.
+/// A balancer that has never answered its agent since the agent started.
 #[derive(Clone, Debug, Default, Serialize, Deserialize)]
 #[serde(default)]
 #[non_exhaustive]
@@ -125,8 +125,8 @@ pub struct BackendRow {
     /// The listed pools, and those in which the balancers have the backend.
     pub pools: BTreeSet<String>,
     pub balancers: Vec<AtBalancer>,
-    /// The number of `balancers` that send the backend requests, if one does not although no order
-    /// says so.
+    /// The number of `balancers` that send the backend requests. Only present if some balancer
+    /// sends none without an order to that effect.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub used_at: Option<usize>,
     /// The authors of the entry's `disabled` and `weight`.
@@ -308,7 +308,7 @@ pub struct ForEach<T> {
     #[serde(default, skip_serializing_if = "BTreeSet::is_empty")]
     pub silent: BTreeSet<NodeId>,
     /// The node is in sync with its cluster.
-    #[serde(default = "yes")]
+    #[serde(default = "default_true")]
     pub current: bool,
     #[serde(default, skip_serializing_if = "IgnoringNodes::is_empty")]
     pub ignored_by: IgnoringNodes,
@@ -348,7 +348,7 @@ impl IgnoringNodes {
     }
 }
 
-pub(super) const fn yes() -> bool {
+pub(super) const fn default_true() -> bool {
     true
 }
 
@@ -415,8 +415,8 @@ pub struct DrainProgress {
     pub unknown: BTreeMap<NodeId, String>,
     /// The lost nodes that have never confirmed, and are no longer waited for.
     pub unconfirmed: BTreeSet<NodeId>,
-    /// The old or unseen workers that may still send a request, and that only a strict wait waits
-    /// for, by node.
+    /// The old or unseen workers that may still send a request, by node. Only a strict drain waits
+    /// for them.
     #[serde(skip_serializing_if = "BTreeMap::is_empty")]
     pub old_workers: BTreeMap<NodeId, String>,
     /// The nodes whose confirmation proves less than usual, each with the reason.
@@ -437,11 +437,9 @@ impl DrainProgress {
             "old workers to exit, or to be seen".into()
         };
 
-        let plural = if self.open == 1 { "" } else { "s" };
-        let text = format!(
-            "{} connection{plural} open; waiting for {pending}",
-            self.open
-        );
+        let open = self.open;
+        let plural = if open == 1 { "" } else { "s" };
+        let text = format!("{open} connection{plural} open; waiting for {pending}");
         text + &self.reason_clauses(&self.held_by)
     }
 
@@ -455,10 +453,10 @@ impl DrainProgress {
     fn reason_clauses(&self, reasons: &BTreeMap<NodeId, String>) -> String {
         let mut groups: Vec<(&str, Vec<&str>)> = Vec::new();
         for (node, reason) in reasons {
-            match groups
+            let group = groups
                 .iter_mut()
-                .find(|(group_reason, _)| group_reason == reason)
-            {
+                .find(|(group_reason, _)| group_reason == reason);
+            match group {
                 Some((_, nodes)) => nodes.push(node.as_str()),
                 None => groups.push((reason, vec![node.as_str()])),
             }
@@ -516,13 +514,17 @@ impl DrainReport {
     /// The answer of all balancers together. An older agent sends only the state.
     #[must_use]
     pub fn answer(&self) -> DrainAnswer {
-        self.answer.clone().unwrap_or(match self.progress.state {
+        if let Some(answer) = &self.answer {
+            return answer.clone();
+        }
+
+        match self.progress.state {
             DrainState::Drained => DrainAnswer::Drained,
             _ => DrainAnswer::Open {
                 count: self.progress.open,
                 why: None,
             },
-        })
+        }
     }
 }
 
@@ -585,7 +587,7 @@ pub struct RuleRow {
     pub debt: bool,
 }
 
-/// The answer to `show-limit`, and to `reset-limit`, for which it has the buckets as they were
+/// The answer to `show-limit` and `reset-limit`. After a reset, it has the buckets as they were
 /// before.
 #[derive(Clone, Debug, Default, Serialize, Deserialize)]
 #[non_exhaustive]
@@ -645,7 +647,7 @@ pub struct RuleChange {
 #[non_exhaustive]
 pub struct RuleRemoval {
     pub removed: bool,
-    #[serde(default = "yes")]
+    #[serde(default = "default_true")]
     pub current: bool,
 }
 

@@ -98,12 +98,11 @@ impl DeclaredBackend {
         let entry = self.entry();
         let empty = Backend::default;
         if entry == empty() {
-            return Err((
-                "name",
-                "the backend has only a name; give it an address".into(),
-            ));
+            let reason = "the backend has only a name; give it an address";
+            return Err(("name", reason.into()));
         }
 
+        // Each field is checked in an otherwise empty entry, so that the error can name its key.
         let Backend {
             address,
             zone,
@@ -112,16 +111,14 @@ impl DeclaredBackend {
             labels,
             ..
         } = entry;
+        let with_pools = Backend {
+            pool,
+            other_pools,
+            ..empty()
+        };
         let parts = [
             ("address", Backend { address, ..empty() }),
-            (
-                "pool",
-                Backend {
-                    pool,
-                    other_pools,
-                    ..empty()
-                },
-            ),
+            ("pool", with_pools),
             ("zone", Backend { zone, ..empty() }),
             ("labels", Backend { labels, ..empty() }),
         ];

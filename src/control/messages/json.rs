@@ -23,7 +23,8 @@ pub fn plain(value: &impl Serialize) -> Value {
     with_readable_times(serde_json::to_value(value).unwrap_or_default())
 }
 
-/// Converts a value to the type that an answer has for it, with the times of [`plain`].
+/// Converts a value of the library to its counterpart in an answer, with times as [`plain`] writes
+/// them.
 pub(in crate::control) fn readable_as<T: DeserializeOwned + Default>(value: &impl Serialize) -> T {
     let converted = serde_json::from_value(plain(value));
     debug_assert!(
@@ -146,7 +147,8 @@ pub(in crate::control) fn event_row(event: &ClusterEvent) -> EventRow {
 pub fn of_value(value: &crate::Value) -> Value {
     match value.decode_compact::<Decoded>() {
         Ok(Decoded(decoded)) => decoded,
-        // Values are validated on arrival. Should one still not convert, show its bytes.
+        // Values are validated on arrival. If one still cannot be converted, its bytes are
+        // displayed.
         Err(_) => json!({ "$messagepack": hex(value.as_bytes()) }),
     }
 }

@@ -9,7 +9,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use serde::{Deserialize, Deserializer, Serialize, de::DeserializeOwned};
 use serde_json::{Map, Number, Value};
 
-use super::answers::{Summary, yes};
+use super::answers::{Summary, default_true};
 use crate::NodeId;
 
 /// The answer to a request that has only success to report.
@@ -94,7 +94,7 @@ pub struct NodeDescription {
     pub rest: Map<String, Value>,
 }
 
-/// The answer to `latency`, with which commands greet the agent.
+/// The answer to `latency`, which commands also send as their first request to learn the version.
 #[derive(Clone, Debug, Default, Serialize, Deserialize)]
 #[serde(default)]
 #[non_exhaustive]
@@ -211,7 +211,7 @@ pub struct ScanEnd {
 #[serde(default)]
 #[non_exhaustive]
 pub struct RecordWritten {
-    /// An older agent has none if the record was removed during the wait.
+    /// An older agent sends no record if it was removed during the wait.
     pub record: Option<RecordRow>,
     #[serde(skip_serializing_if = "Option::is_none")]
     pub warning: Option<String>,
@@ -233,7 +233,7 @@ pub struct RecordWritten {
 pub struct RecordRemoval {
     pub removed: Option<RecordRow>,
     /// The node is in sync with its cluster.
-    #[serde(default = "yes")]
+    #[serde(default = "default_true")]
     pub current: bool,
 }
 

@@ -53,7 +53,7 @@ pub enum Request {
         state_type: String,
         #[serde(default, skip_serializing_if = "Option::is_none")]
         key: Option<String>,
-        #[serde(default = "limit")]
+        #[serde(default = "default_limit")]
         limit: usize,
     },
     Keys {
@@ -61,7 +61,7 @@ pub enum Request {
         state_type: Option<String>,
         #[serde(default)]
         prefix: String,
-        #[serde(default = "limit")]
+        #[serde(default = "default_limit")]
         limit: usize,
     },
     Set {
@@ -96,7 +96,7 @@ pub enum Request {
         complete: bool,
     },
     Events {
-        #[serde(default = "limit")]
+        #[serde(default = "default_limit")]
         limit: usize,
     },
     Backends {
@@ -133,8 +133,8 @@ pub enum Request {
         #[serde(default, skip_serializing_if = "std::ops::Not::not")]
         below_floor: bool,
     },
-    /// Like the four orders after it, applies to `backend` unless that is empty, to `also`, and to
-    /// the listed backends of `zone`.
+    /// Drains `backend` unless that is empty, the backends in `also`, and the listed backends of
+    /// `zone`. The next four requests select their backends in the same way.
     Drain {
         backend: String,
         #[serde(default, skip_serializing_if = "Vec::is_empty")]
@@ -245,7 +245,7 @@ pub enum Request {
     ShowLimit {
         key: String,
     },
-    /// Refills the buckets that a key has to itself, or that of one rule.
+    /// Refills the buckets that a key shares with no other key, or only that of one rule.
     ResetLimit {
         key: String,
         #[serde(default, skip_serializing_if = "Option::is_none")]
@@ -284,7 +284,7 @@ pub enum Request {
     },
 }
 
-fn limit() -> usize {
+fn default_limit() -> usize {
     LIMIT
 }
 

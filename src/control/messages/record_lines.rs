@@ -75,7 +75,7 @@ impl LineBuffer {
     fn write_field(&mut self, prefix: &str, value: &(impl Serialize + ?Sized)) {
         self.write_raw(prefix);
         serde_json::to_writer(&mut self.bytes, value)
-            .expect("texts, numbers and JSON can be written to memory");
+            .expect("strings, numbers and JSON can be written to memory");
     }
 
     fn write_raw(&mut self, text: &str) {
@@ -94,8 +94,8 @@ mod tests {
     #[test]
     fn the_lines_have_the_same_bytes_as_generic_serialization() {
         proptest!(|(text: String, version: u64, number: f64)| {
-        let (direct, generic) = write_both_ways(&text, version, number);
-        prop_assert_eq!(String::from_utf8(direct.bytes), String::from_utf8(generic.bytes));
+            let (direct, generic) = write_both_ways(&text, version, number);
+            prop_assert_eq!(String::from_utf8(direct.bytes), String::from_utf8(generic.bytes));
         });
     }
 

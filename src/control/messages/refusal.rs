@@ -13,6 +13,7 @@ use crate::{
 };
 
 pub(in crate::control) enum Refusal {
+    /// The request has failed for a reason that needs no further fields.
     Failed(String),
     /// A declaration has an invalid value.
     InvalidDeclaration(DeclaredMistake),
@@ -27,12 +28,9 @@ pub(in crate::control) enum Refusal {
         backend: String,
         near: Option<String>,
     },
-    /// The name is not that of a backend which the request can mean, and `error` says what it is
-    /// instead.
-    WrongKindOfName {
-        backend: String,
-        error: String,
-    },
+    /// The name does not refer to a backend that this request accepts. `error` says what it refers
+    /// to.
+    WrongKindOfName { backend: String, error: String },
     /// The name refers to different machines.
     Ambiguous {
         backend: String,
@@ -148,7 +146,8 @@ impl Refusal {
         }
     }
 
-    /// Names come from peers and may end up on a terminal, so each is escaped.
+    /// The answer to the refused request. Names come from peers and may end up on a terminal, so
+    /// each is escaped.
     pub(in crate::control) fn to_json(&self) -> Value {
         match self {
             Self::Failed(reason) => failure(reason),
@@ -166,10 +165,8 @@ impl Refusal {
                 } else {
                     ""
                 };
-                let error = format!(
-                    "no backend {}{suggestion}{force_hint}",
-                    display::escaped(backend)
-                );
+                let name = display::escaped(backend);
+                let error = format!("no backend {name}{suggestion}{force_hint}");
                 unknown_backend(&error, backend, near.as_deref())
             }
             Self::UnknownHere { backend, near } => {

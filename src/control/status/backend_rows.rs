@@ -53,7 +53,7 @@ pub(in crate::control) async fn list(
         let open_counts = balancers.iter().map(|balancer| balancer.open);
         let open = open_counts.reduce(u64::saturating_add);
 
-        // The record of a node that does not answer has its exceptions too.
+        // A node that does not answer still lists its unused backends in its record.
         for &(node, unused) in unused.get(name).into_iter().flatten() {
             if reports.silent.contains(node) {
                 balancers.push(silent_balancer(node, unused));
@@ -73,10 +73,7 @@ pub(in crate::control) async fn list(
         add_usage(&mut row);
 
         if row.state == BackendState::Ready
-            && let Some(pool) = row
-                .entry
-                .pools()
-                .find(|pool| records.is_pool_missing_everywhere(pool))
+            && let Some(pool) = pool_missing_everywhere(&row, &records)
         {
             row.why = format!("no balancer has pool {pool}");
         }
@@ -87,14 +84,12 @@ pub(in crate::control) async fn list(
         backends.push(row);
     }
 
+    let cluster = service.cluster();
     let summary = match only_backend {
         Some(_) => None,
-        None => Some(summary::from_backend_rows(
-            service.cluster(),
-            fleet,
-            &backends,
-        )),
+        None => Some(summary::from_backend_rows(cluster, fleet, &backends)),
     };
+
     Ok(BackendList {
         summary,
         backends,
@@ -102,9 +97,16 @@ pub(in crate::control) async fn list(
         current: fleet.is_current(),
         frozen: fleet.is_frozen(),
         observing: fleet.is_observing(),
-        rolls: roll::running(service.cluster()),
+        rolls: roll::running(cluster),
         unread: reports.unread().collect(),
     })
+}
+
+/// The first of a backend's listed pools that no balancer has.
+fn pool_missing_everywhere<'a>(row: &'a BackendRow, records: &BalancerRecords) -> Option<&'a str> {
+    row.entry
+        .pools()
+        .find(|pool| records.is_pool_missing_everywhere(pool))
 }
 
 /// The pools in which the balancers have each backend.
@@ -153,7 +155,8 @@ fn local_row(mut view: BackendView, listing: Listing, has_detail: bool) -> Backe
         let Some(author) = author else { continue };
         let ordered_at = author.time();
 
-        // This node knows only when it has learnt of the order, which may be its own start.
+        // The view's time is when this node learnt of the order, which may be the node's own start.
+        // The author's time is used instead.
         let caused_state = field == "disabled" || view.entry.disabled.is_none();
         if view.state == BackendState::Disabled && caused_state {
             view.since = Some(ordered_at);
@@ -184,8 +187,8 @@ fn local_row(mut view: BackendView, listing: Listing, has_detail: bool) -> Backe
     row
 }
 
-/// Adds the number of balancers at which a backend takes requests, unless it does at all of them or
-/// an order keeps it out.
+/// Adds the number of balancers that use a backend, and the reasons of the others. Does nothing if
+/// all balancers use the backend, or an order keeps it out.
 fn add_usage(row: &mut BackendRow) {
     let mut locations_by_reason = SmallMap::<_, Vec<_>>::new();
     for balancer in &row.balancers {

@@ -131,7 +131,7 @@ impl BalancerReports {
             };
 
             let mut unused = view.unused.get(backend).cloned().unwrap_or_default();
-            // Only an agent's `obeys` is false without an order.
+            // Only an agent reports `obeys` as false when there is no order.
             if load.obeys && view.knows_scopes && drain.is_none() {
                 unused.push(Unused::by_order());
             }

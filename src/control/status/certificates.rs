@@ -14,7 +14,7 @@ use crate::{
     util::display,
 };
 
-/// The maximum number of characters of a finding that an error or a list of nodes has made long.
+/// The maximum number of characters of a finding, which may quote a long error or list of nodes.
 #[cfg(feature = "authority")]
 const FINDING_LEN_MAX: usize = 400;
 
@@ -54,20 +54,20 @@ fn issuer_findings(cluster: &Cluster) -> Vec<(Level, String)> {
     let mut texts = Vec::from_iter(cluster.driver().renewal_error());
 
     for record in cluster.states(&BuiltIn::IssuerNotice.state_type()) {
-        if cluster.is_alive(&record.source_node)
+        let node = &record.source_node;
+        if cluster.is_alive(node)
             && let Ok(notice) = record.value.decode_compact()
         {
-            texts.extend(describe_notice(
-                &notice,
-                &record.source_node,
-                &cluster.node_id(),
-            ));
+            texts.extend(describe_notice(&notice, node, &cluster.node_id()));
         }
     }
 
-    // A semicolon separates the parts of the summary.
-    let part = |text: &String| display::truncated(text, FINDING_LEN_MAX).replace("; ", ": ");
-    texts.iter().map(|text| (Level::Warn, part(text))).collect()
+    // A finding must not contain a semicolon, which separates the parts of the summary.
+    texts
+        .iter()
+        .map(|text| display::truncated(text, FINDING_LEN_MAX).replace("; ", ": "))
+        .map(|text| (Level::Warn, text))
+        .collect()
 }
 
 /// Describes a notice. Any member can write one, so the description quotes none of its text, and

@@ -4,11 +4,12 @@
 //! A line is made from the change of a table, so the orders of applications and older agents have
 //! one too. Only a drain names its author. For other orders the command writes a short-lived author
 //! record, whose key is the text of the line. A reset of a limit changes no table, so its line is
-//! made from its author record, and so are the lines of `forget` and of the total of an `apply`.
+//! made from its author record. The lines of `forget` and of the total of an `apply` are made in
+//! the same way.
 //!
 //! The line of a signed order begins with the certificate. Every other part is the caller's text,
-//! which can therefore neither take that position nor push the certificate past the end of a
-//! truncated line.
+//! which therefore can neither pose as the certificate nor push it past the end of a truncated
+//! line.
 
 mod order_line;
 
@@ -89,8 +90,8 @@ impl Journal {
         self.subscriptions.push(follow(changes, callback));
     }
 
-    /// The callback looks the signer up immediately, since the record may be replaced while its
-    /// line waits for an author record.
+    /// The callback that queues the lines for a table's changes. It finds the signer immediately,
+    /// since the record may be replaced while its line waits for an author record.
     fn callback<V>(
         &self,
         cluster: &Cluster,
@@ -190,10 +191,10 @@ struct OrderOrigin {
 }
 
 /// Finds the origin of an order. `used_records` has the time of each author record that an earlier
-/// line has used. The version would not do, because an adoption changes it.
+/// line has used. The version cannot identify a record, because an adoption changes it.
 ///
-/// An author record from before `started_at` may be that of an earlier, equal order. It counts only
-/// if no other follows.
+/// An author record from before `started_at` may be that of an earlier, equal order. It is used
+/// only if no newer one arrives in time.
 async fn find_origin(
     cluster: &Cluster,
     line: &OrderLine,

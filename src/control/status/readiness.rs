@@ -13,7 +13,7 @@ use crate::{
     util::display,
 };
 
-/// Failures lead the summary once at least one in `WIDESPREAD_ONE_IN` backends fails. With fewer, a
+/// Failures become the headline once at least one in this number of backends fails. With fewer, a
 /// dead node matters more.
 const WIDESPREAD_ONE_IN: usize = 10;
 /// The maximum number of characters of a name in a headline.
@@ -49,7 +49,7 @@ impl BackendRow {
     }
 
     /// The state for display. It is `failing` or `partly down` if the state is `ready`, but the
-    /// backend does not count.
+    /// backend does not count as ready.
     #[must_use]
     pub fn condition(&self) -> String {
         match (self.state, self.readiness()) {
@@ -65,7 +65,7 @@ impl BackendRow {
             return by_state;
         }
 
-        // `held` has no type, so that a newer agent's cause cannot make the list unreadable.
+        // `held` stays untyped JSON, so that a newer agent's cause cannot make the list unreadable.
         let hold = self.rest.get("held");
         let is_kept_by_floor = hold.is_some_and(|hold| hold["cause"] == "health");
         let fails_somewhere = self.balancers.iter().any(AtBalancer::is_failing);
@@ -163,8 +163,8 @@ impl ReadinessTotals {
             .is_some_and(ReadinessCounts::has_working)
     }
 
-    /// Describes in one sentence where no backend works. `empty_at` has the pools that some nodes
-    /// report as empty.
+    /// Describes in one sentence where no backend works. `empty_at` has, for each pool, the nodes
+    /// that report it as empty.
     pub(super) fn outage(&self, empty_at: &BTreeMap<String, BTreeSet<NodeId>>) -> Option<String> {
         let ReadinessCounts { total, down, .. } = self.all;
         if total > 1 && down == total {
@@ -245,13 +245,13 @@ fn name_or_count(noun: &str, names: impl IntoIterator<Item: AsRef<str>>) -> Opti
     let mut names = names.into_iter();
     let first = names.next()?;
 
-    Some(match names.count() {
-        0 => format!(
-            "{noun} {}",
-            display::truncated(first.as_ref(), NAME_LEN_MAX)
-        ),
-        more => format!("{} {noun}s", more + 1),
-    })
+    let other_count = names.count();
+    if other_count > 0 {
+        return Some(format!("{} {noun}s", other_count + 1));
+    }
+
+    let name = display::truncated(first.as_ref(), NAME_LEN_MAX);
+    Some(format!("{noun} {name}"))
 }
 
 #[cfg(test)]

@@ -1,5 +1,5 @@
-//! Finds the members whose settings of `roles` do not fit together, so that an order or a report is
-//! lost.
+//! Finds the members whose `roles` settings conflict, so that an order or a report would be
+//! ignored.
 
 use std::time::{Duration, UNIX_EPOCH};
 
@@ -24,8 +24,8 @@ pub(in crate::control) fn status(cluster: &Cluster) -> Result<RolesStatus, Error
     Ok(status)
 }
 
-/// Refuses an order that enforcing members would ignore. A node that enforces has refused it by
-/// itself.
+/// Refuses an order that enforcing members would ignore. A node that enforces roles needs no such
+/// check, since it refuses the write itself.
 pub(in crate::control) fn check_order_is_accepted(
     cluster: &Cluster,
     state_type: &str,
@@ -56,7 +56,7 @@ fn signs_orders(member: &MemberRole, state_type: &str) -> bool {
 }
 
 /// The live members that have roles off while others enforce them. Such members apply orders from
-/// any node, and drains wait for them unsuccessfully.
+/// any node, and drains wait for them without ever getting a confirmation.
 pub(super) fn nodes_without_roles(cluster: &Cluster) -> Vec<NodeId> {
     let Some(status) = status_if_enforced(cluster) else {
         return Vec::new();

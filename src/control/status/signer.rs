@@ -8,8 +8,8 @@ impl OrderSigner {
     /// The signer of the record that gives a key this value, or of its tombstone if `value` is
     /// `None`.
     ///
-    /// The store may be ahead of the table that reported the order. If it has another value, no
-    /// signer is named, because the later writer must not be blamed. An expired record keeps its
+    /// The store may be ahead of the table that reported the order. If the store has another value,
+    /// no signer is named, because the later writer must not be blamed. An expired record keeps its
     /// signer, who has signed the time to live.
     pub(super) fn find<V: DeserializeOwned + PartialEq>(
         cluster: &Cluster,

@@ -49,7 +49,8 @@ struct SummaryInput {
     reached_through: BTreeMap<String, String>,
     backends: Vec<(String, BackendState)>,
     totals: ReadinessTotals,
-    /// The other nodes' frozen and observing balancers count too; this node's are in `local`.
+    /// The balancers of all nodes, except this node's frozen and observing ones, which `local`
+    /// covers.
     balancers: Vec<BalancerRow>,
     /// The listed pools that no balancer has.
     unused_pools: BTreeSet<String>,
@@ -74,8 +75,8 @@ struct NodeEntry {
     zone: String,
 }
 
-/// The exceptions that the nodes have published. The description of a backend has its name, its
-/// nodes and a reason.
+/// The exceptions to normal operation that the nodes have published. The description of a backend
+/// has its name, its nodes and a reason.
 #[derive(Default)]
 struct ReportedExceptions {
     /// The descriptions of the failing backends, by name.
@@ -103,8 +104,8 @@ struct LocalExceptions {
     empty_pools: BTreeSet<String>,
 }
 
-/// Summarises this node's replica, without querying another node. The records name only the first
-/// failing backends.
+/// Summarises this node's replica, without querying another node. Each node's record names only a
+/// limited number of failing backends.
 pub(in crate::control) fn from_replica(cluster: &Cluster, fleet: Option<&Fleet>) -> Summary {
     summarise(cluster, fleet, None)
 }
@@ -116,11 +117,8 @@ pub(super) fn from_backend_rows(
     fleet: &Fleet,
     backends: &[BackendRow],
 ) -> Summary {
-    summarise(
-        cluster,
-        Some(fleet),
-        Some(ReadinessTotals::from_rows(backends)),
-    )
+    let totals = ReadinessTotals::from_rows(backends);
+    summarise(cluster, Some(fleet), Some(totals))
 }
 
 fn summarise(cluster: &Cluster, fleet: Option<&Fleet>, totals: Option<ReadinessTotals>) -> Summary {
@@ -201,6 +199,7 @@ impl SummaryInput {
             }
             self.add_backend(name, view, failure);
         }
+
         self.unused_pools
             .retain(|pool| records.is_pool_missing_everywhere(pool));
 
@@ -216,12 +215,9 @@ impl SummaryInput {
         // This node's own frozen and observing balancers are reported through `local`.
         self.balancers.retain(|row| {
             let is_local = row.node_id == cluster.node_id().as_str();
-            let ignores_orders = matches!(
-                row.condition,
-                BalancerCondition::Frozen | BalancerCondition::Observing
-            );
-            !(is_local && ignores_orders)
+            !(is_local && ignores_orders(row.condition))
         });
+
         self.local.is_frozen = fleet.is_frozen();
         self.local.is_observing = fleet.is_observing();
 
@@ -369,8 +365,8 @@ impl SummaryInput {
         self.nodes.iter().filter(move |node| node.status == status)
     }
 
-    /// Names the zones whose alive members are all reached through others, and then the remaining
-    /// such members.
+    /// Names the zones whose alive members are all reached indirectly, and then the indirectly
+    /// reached members of the other zones.
     fn report_indirect(&self, line: &mut SummaryLine) {
         let zones_with_direct_path: BTreeSet<_> = self
             .nodes_with(NodeStatus::Alive)
@@ -412,6 +408,7 @@ impl SummaryInput {
                 failing.remove(name);
             }
         }
+
         let or_more = if self.reported.is_partial {
             "or more "
         } else {
@@ -420,7 +417,8 @@ impl SummaryInput {
         let label = format!("{or_more}down at a balancer");
         line.add_named(Level::Bad, "backend", &label, failing.values());
 
-        // The records lag behind a list, and are too small for the names of a mass failure.
+        // The records may name no failure: they lag behind a queried list, and cannot hold all the
+        // names of a mass failure.
         if self.totals.failing() > 0 && !self.names_a_failure() {
             let backends = plural(self.totals.failing(), "backend");
             line.add(Level::Bad, format!("{backends} failing"));
@@ -501,7 +499,8 @@ impl SummaryInput {
             .map(|row| format!("{}/{}", row.node_id, row.balancer));
         let names = short_list(names);
 
-        // A cause may go on with its remedy, and a semicolon separates the parts of the summary.
+        // Only the first clause is quoted: a remedy may follow it, and a semicolon separates the
+        // parts of the summary.
         let cause = rows[0].why.split("; ").next().unwrap_or_default();
         let cause = display::truncated(cause, CAUSE_LEN_MAX);
 
@@ -512,6 +511,14 @@ impl SummaryInput {
         let balancers = plural(rows.len(), "balancer");
         line.add(level, format!("{balancers} {condition}: {names} ({cause})"));
     }
+}
+
+/// Whether a balancer in this condition follows no new order.
+fn ignores_orders(condition: BalancerCondition) -> bool {
+    matches!(
+        condition,
+        BalancerCondition::Frozen | BalancerCondition::Observing
+    )
 }
 
 impl ReportedExceptions {

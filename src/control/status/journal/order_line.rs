@@ -19,8 +19,10 @@ use crate::{
 
 /// The type of the records that name the author of an order.
 pub(super) const AUTHOR_RECORDS: &str = BuiltIn::OrderAuthor.name();
-/// A node that is cut off for longer logs the order without its author.
+/// The lifetime of an author record. A node that is cut off for longer logs the order without its
+/// author.
 const AUTHOR_RECORD_TTL: Duration = Duration::from_secs(3_600);
+/// The length of a drain's random id.
 const DRAIN_ID_LEN: usize = 32;
 const RESET_PREFIX: &str = "limits reset ";
 const APPLY_PREFIX: &str = "apply: ";
@@ -45,7 +47,7 @@ pub(super) enum OrderAuthor {
     /// An author record may name the author. Without one, the node and the time are taken from the
     /// record of this type and key.
     Pending(&'static str, String),
-    /// The order has ended by itself.
+    /// The order has expired, so its end has no author.
     Nobody,
 }
 
@@ -109,8 +111,8 @@ impl OrderLine {
     fn for_new_drain(cluster: &Cluster, name: &str, order: &Order, old: &[Order]) -> Self {
         let drain = &order.drain;
 
-        // A repeated order keeps its first time. It is a change only for a node that had the first
-        // one.
+        // A repeated order keeps the time of the original. Only a node that had the original sees
+        // it as an amendment.
         let is_amendment = old
             .iter()
             .any(|old| drain.repeats == Some(unix_millis(old.given_at)));
@@ -275,8 +277,8 @@ impl OrderLine {
         display::truncated(&self.command, 120)
     }
 
-    /// Broadcasts the author of the order. Called after the order, so that a later one has a later
-    /// version.
+    /// Broadcasts the author of the order. It is called after the order is written, so that the
+    /// author record of a later order has a later version.
     pub(in crate::control) fn publish_author(&self, cluster: &Cluster, name: &str) {
         let author = Author {
             who: display::truncated(name, 120),

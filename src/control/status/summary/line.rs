@@ -5,7 +5,7 @@ use crate::{
     util::display::short_list,
 };
 
-/// A longer part becomes a headline without its names and causes.
+/// A part with more characters loses its names and causes when it becomes the headline.
 const HEADLINE_LEN_MAX: usize = 60;
 
 /// The parts of a summary, each with its level.
@@ -32,12 +32,9 @@ impl SummaryLine {
             return;
         }
 
-        let text = format!(
-            "{} {label}: {}",
-            plural(names.len(), noun),
-            short_list(&names)
-        );
-        self.add(level, text);
+        let count = plural(names.len(), noun);
+        let names = short_list(&names);
+        self.add(level, format!("{count} {label}: {names}"));
     }
 
     /// Joins the parts. The headline is `worst_problem` if some part is bad, or else the first part
@@ -48,10 +45,7 @@ impl SummaryLine {
 
         let headline = match worst_problem {
             Some(problem) if level == Level::Bad => problem,
-            _ => match self.parts_at(level).first() {
-                Some(part) => without_detail(part),
-                None => String::new(),
-            },
+            _ => self.headline_at(level),
         };
 
         let texts: Vec<_> = self.parts.iter().map(|(_, text)| text.as_str()).collect();
@@ -62,6 +56,14 @@ impl SummaryLine {
             faults: self.parts_at(Level::Bad),
             warnings: self.parts_at(Level::Warn),
             notes: self.parts_at(Level::Ok),
+        }
+    }
+
+    /// The first part of a level, without its detail.
+    fn headline_at(&self, level: Level) -> String {
+        match self.parts_at(level).first() {
+            Some(part) => without_detail(part),
+            None => String::new(),
         }
     }
 
