@@ -107,17 +107,17 @@ async fn synced_fleet(service: &Service) -> Result<&Fleet, Refusal> {
 pub(super) async fn receive(
     service: &Service,
     mut request: ApplyRequest,
-    earlier: &mut Option<ApplyRequest>,
+    pending: &mut Option<ApplyRequest>,
 ) -> Result<Value, Refusal> {
     if request.part == 0 {
-        *earlier = None;
+        *pending = None;
     } else {
-        prepend_earlier_parts(&mut request, earlier.take())?;
+        prepend_earlier_parts(&mut request, pending.take())?;
     }
     check_size(&request)?;
 
     if request.more {
-        *earlier = Some(request);
+        *pending = Some(request);
         return Ok(json!(EmptyAnswer {}));
     }
 

@@ -174,17 +174,16 @@ pub(super) fn departed_members(records: &BalancerRecords) -> impl Iterator<Item 
 
 fn departed_rows(records: &BalancerRecords) -> Vec<BalancerRow> {
     let mut rows = Vec::new();
-    for MemberRecord {
-        info,
-        last_record: last,
-    } in departed_members(records)
-    {
+    for MemberRecord { info, last_record } in departed_members(records) {
         let reason = format!(
             "it had stopped when its agent left; if the host is gone for good: phalanx forget {}",
             info.node_id
         );
 
-        for name in last.iter().flat_map(|record| record.balancers.keys()) {
+        for name in last_record
+            .iter()
+            .flat_map(|record| record.balancers.keys())
+        {
             let status = BalancerStatus::new(BalancerCondition::Stopped, &reason);
             rows.push(BalancerRow {
                 level: SummaryLevel::Ok,
@@ -298,11 +297,7 @@ pub(in crate::control) async fn list(service: &Service) -> Result<BalancerList, 
     mark_silent_rows(&mut balancers, &records, &reports);
 
     for (node, name, view) in reports.balancers() {
-        let Some(MemberRecord {
-            info,
-            last_record: last,
-        }) = records.0.get(node)
-        else {
+        let Some(MemberRecord { info, last_record }) = records.0.get(node) else {
             continue;
         };
 
@@ -314,7 +309,7 @@ pub(in crate::control) async fn list(service: &Service) -> Result<BalancerList, 
         }
 
         if row.level == SummaryLevel::Ok
-            && let Some(record) = last
+            && let Some(record) = last_record
             && !record.empty.is_empty()
         {
             row.level = SummaryLevel::Bad;

@@ -102,10 +102,10 @@ pub(super) fn progress(service: &Service, backend: &str, view: &DrainView) -> Dr
     }
 
     let mut caveats = notes_by_node(view, |progress| &progress.caveat);
-    for blind_spot in service.cluster().driver().visibility_warnings() {
+    for warning in service.cluster().driver().visibility_warnings() {
         let caveat = caveats.entry(service.cluster().node_id()).or_default();
-        let label = if caveat.is_empty() { "agent: " } else { "; " };
-        caveat.extend([label, &blind_spot]);
+        let separator = if caveat.is_empty() { "agent: " } else { "; " };
+        caveat.extend([separator, &warning]);
     }
 
     DrainProgress {
@@ -164,9 +164,9 @@ async fn unproven_reason(
     }
 
     if strict.includes_lost_nodes {
-        let blind_spots = service.cluster().driver().visibility_warnings();
-        if let Some(blind_spot) = blind_spots.into_iter().next() {
-            return Some(blind_spot);
+        let warnings = service.cluster().driver().visibility_warnings();
+        if let Some(warning) = warnings.into_iter().next() {
+            return Some(warning);
         }
     }
 

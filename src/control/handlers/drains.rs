@@ -158,22 +158,22 @@ async fn wait(
     service: &Service,
     request: &DrainRequest,
     orders: &mut IssuedOrders,
-    deadline: Duration,
+    timeout: Duration,
     client: &mut ControlClient,
 ) -> Result<Vec<DrainView>, Abort> {
     let fleet = service.fleet()?;
     let mut changes = fleet.drains().changes();
-    let mut deadline = std::pin::pin!(sleep(deadline));
+    let mut deadline = std::pin::pin!(sleep(timeout));
     let mut ticks = interval(PROGRESS_INTERVAL);
     let mut last_sent = None;
     let mut has_timed_out = false;
 
     loop {
         let views = orders.views(fleet);
-        let cancelled = views
+        let cancelled_index = views
             .iter()
             .position(|view| view.state == DrainState::Active);
-        if let Some(index) = cancelled {
+        if let Some(index) = cancelled_index {
             let key = &orders.targets[index].key;
             return Err(format!("the order to drain {key} was cancelled or has expired").into());
         }

@@ -199,14 +199,14 @@ pub(in crate::control) fn remove(
 /// The rules that apply to a key, each with its bucket.
 pub(super) async fn show(service: &Service, key: &str) -> Result<KeyUsage, Refusal> {
     let key = limit_input::key(key)?;
-    let lower_key = limit_input::with_lower_names(&key);
+    let lowercase_key = limit_input::with_lower_names(&key);
     let exact_usage = usage(service, key).await?;
 
     // Envoy's keys keep the case of their names, and those of checks over HTTP do not.
-    if lower_key != exact_usage.key && !is_used(&exact_usage) {
-        let lower_usage = usage(service, lower_key).await?;
-        if is_used(&lower_usage) {
-            return Ok(lower_usage);
+    if lowercase_key != exact_usage.key && !is_used(&exact_usage) {
+        let lowercase_usage = usage(service, lowercase_key).await?;
+        if is_used(&lowercase_usage) {
+            return Ok(lowercase_usage);
         }
     }
 

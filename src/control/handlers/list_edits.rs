@@ -260,7 +260,7 @@ pub(super) async fn edit(
 async fn obeying_balancers(
     service: &Service,
     fleet: &Fleet,
-    ignoring: &IgnoringNodes,
+    ignored_by: &IgnoringNodes,
 ) -> Result<BTreeMap<NodeId, BTreeMap<String, BalancerView>>, Refusal> {
     let mut nodes = service
         .shared
@@ -269,7 +269,9 @@ async fn obeying_balancers(
         .await?
         .nodes
         .clone();
-    nodes.retain(|node, _| !ignoring.observing.contains(node) && !ignoring.frozen.contains(node));
+    nodes.retain(|node, _| {
+        !ignored_by.observing.contains(node) && !ignored_by.frozen.contains(node)
+    });
 
     for balancers in nodes.values_mut() {
         balancers.retain(|_, view| view.fault.is_none());

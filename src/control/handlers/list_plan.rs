@@ -48,9 +48,9 @@ pub(in crate::control) fn declare(
         return None;
     }
 
-    let may_be_order =
+    let may_be_operator_weight =
         entry.weight != old.entry.weight && fleet.backends().has_weight_of_unknown_origin(name);
-    let operator_weight = if may_be_order {
+    let operator_weight = if may_be_operator_weight {
         old.weight()
     } else {
         old.operator_weight

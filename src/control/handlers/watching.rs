@@ -44,8 +44,8 @@ pub(in crate::control) struct ClientWatch {
 }
 
 impl ClientWatch {
-    pub(super) fn new(cluster: &Cluster, records: Option<RecordWatch>, nodes: bool) -> Self {
-        let events = if nodes || records.is_none() {
+    pub(super) fn new(cluster: &Cluster, records: Option<RecordWatch>, node_events: bool) -> Self {
+        let events = if node_events || records.is_none() {
             vec![cluster.events()]
         } else {
             Vec::new()
@@ -53,7 +53,7 @@ impl ClientWatch {
 
         Self {
             events,
-            skips_record_events: nodes,
+            skips_record_events: node_events,
             records,
         }
     }

@@ -177,7 +177,7 @@ impl BackendList {
             .iter()
             .map(|row| (row.name.as_str(), row))
             .collect();
-        let use_of = |name: &str| match rows.get(name) {
+        let backend_use = |name: &str| match rows.get(name) {
             Some(&row) => BackendUse::from(row),
             None => BackendUse::default(),
         };
@@ -193,7 +193,7 @@ impl BackendList {
                 servers.insert(server_without_address("", selector));
             }
 
-            usage.add(&servers, &use_of);
+            usage.add(&servers, &backend_use);
 
             let pools = servers.into_iter().map(|server| server.pool).collect();
             let unread_reasons = self

@@ -74,7 +74,7 @@ impl ServerUsage {
     pub(in crate::control) fn add(
         &mut self,
         servers: &BTreeSet<PoolServer>,
-        use_of: &dyn Fn(&str) -> BackendUse,
+        backend_use: &dyn Fn(&str) -> BackendUse,
     ) {
         let mut pools_by_name = BTreeMap::<&str, BTreeSet<&str>>::new();
         for server in servers {
@@ -83,14 +83,14 @@ impl ServerUsage {
         }
 
         for (name, pools) in &pools_by_name {
-            self.add_backend(name, pools, &use_of(name));
+            self.add_backend(name, pools, &backend_use(name));
         }
 
         // A balancer reports an order for a pool or an address under that scope, and not under the
         // server's name.
         let scopes: BTreeSet<_> = servers.iter().flat_map(PoolServer::scopes).collect();
         for scope in scopes {
-            self.add_scope(&scope, &use_of(&scope));
+            self.add_scope(&scope, &backend_use(&scope));
         }
     }
 

@@ -71,7 +71,7 @@ impl ClientSlot {
     }
 
     pub(super) const fn serves(&self, request: &Request) -> bool {
-        let is_on_records = matches!(
+        let accesses_records = matches!(
             request,
             Request::Set { .. }
                 | Request::Remove { .. }
@@ -82,7 +82,7 @@ impl ClientSlot {
                 }
                 | Request::Watch { .. }
         );
-        !(self.is_spare && is_on_records)
+        !(self.is_spare && accesses_records)
     }
 }
 
@@ -104,15 +104,15 @@ impl SlotPool {
 
     async fn acquire(&mut self) -> Option<OwnedSemaphorePermit> {
         let permits = Arc::clone(&self.permits);
-        let slot = if self.is_exhausted {
+        let permit = if self.is_exhausted {
             permits.try_acquire_owned().ok()
         } else {
             let acquired = timeout(SLOT_TIMEOUT, permits.acquire_owned()).await;
             acquired.ok().and_then(Result::ok)
         };
 
-        self.is_exhausted = slot.is_none();
-        slot
+        self.is_exhausted = permit.is_none();
+        permit
     }
 }
 

@@ -266,7 +266,7 @@ fn bind(path: &Path, readers: Option<u32>) -> Result<(Socket, PathLock), Error> 
 }
 
 fn bind_and_remove(path: &Path) -> Result<(), Error> {
-    let _locked = bind(path, None)?;
+    let _socket_and_lock = bind(path, None)?;
     let _ = files::remove(path); // an agent would replace it
     Ok(())
 }

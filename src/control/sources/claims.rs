@@ -156,8 +156,8 @@ impl SourceCandidate {
 
 /// Whether another node is able to write, and takes precedence over the local one.
 fn outranks(row: &SourceRow, local_id: &NodeId, has_claim: bool) -> bool {
-    let is_able = matches!(row.state, SourceState::Writing | SourceState::Standby);
-    if !is_able || row.node_id == *local_id {
+    let can_write = matches!(row.state, SourceState::Writing | SourceState::Standby);
+    if !can_write || row.node_id == *local_id {
         return false;
     }
 

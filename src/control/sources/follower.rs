@@ -159,11 +159,11 @@ impl SourceFollower {
     /// list is full.
     fn add(&mut self, fleet: &Fleet, answer: &[DeclaredBackend]) -> Result<Option<bool>, Error> {
         let mut writes = Vec::new();
-        let mut foreign = Vec::new();
+        let mut foreign_names = Vec::new();
         for backend in answer {
             let old = fleet.backends().listing(&backend.name);
             if old.owner != self.owner && list_plan::is_declared(&old) {
-                foreign.push(backend.name.clone());
+                foreign_names.push(backend.name.clone());
                 continue;
             }
 
@@ -173,7 +173,7 @@ impl SourceFollower {
 
         self.add_problem(
             "listed by hand, by a file or by another source, and left alone",
-            &foreign,
+            &foreign_names,
         );
 
         if let Err(reason) = fleet.backends().check_capacity(&writes) {
@@ -194,7 +194,7 @@ impl SourceFollower {
         missing: &[String],
     ) -> Result<bool, Error> {
         let cluster = self.service.cluster();
-        let earlier = std::mem::take(&mut self.lingering);
+        let previously_lingering = std::mem::take(&mut self.lingering);
         let mut has_returned = false;
 
         for (name, view) in fleet.drains().all() {
@@ -207,7 +207,10 @@ impl SourceFollower {
                     continue;
                 }
 
-                let since = earlier.get(&name).copied().unwrap_or_else(clock::monotonic);
+                let since = previously_lingering
+                    .get(&name)
+                    .copied()
+                    .unwrap_or_else(clock::monotonic);
                 let is_desired = desired.contains(name.as_str());
                 if is_desired || since.elapsed() >= DRAIN_REMOVAL_DELAY {
                     // By its key, because an operator's concurrent order must stay.
@@ -269,9 +272,9 @@ impl SourceFollower {
         let (mut ready, unused): (Vec<_>, Vec<_>) = names
             .into_iter()
             .partition(|name| fleet.peek(name).state == BackendState::Ready);
-        let taken = ready.iter().map(|name| (name.clone(), None)).collect();
+        let excluded = ready.iter().map(|name| (name.clone(), None)).collect();
         let change = PoolChange {
-            excluded: taken,
+            excluded,
             ..PoolChange::default()
         };
 

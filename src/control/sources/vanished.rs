@@ -34,9 +34,9 @@ struct Absences {
 impl VanishedBackends {
     /// Handles an answer, given its backends and the listed ones that it omits.
     pub(super) fn on_answer(&mut self, present: &BTreeSet<&str>, missing: &[String], now: Instant) {
-        let earlier = std::mem::take(&mut self.missing_since);
+        let previously_missing = std::mem::take(&mut self.missing_since);
         for name in missing {
-            let since = earlier.get(name).copied().unwrap_or(now);
+            let since = previously_missing.get(name).copied().unwrap_or(now);
             self.missing_since.insert(name.clone(), since);
 
             if now - since >= self.hold {

@@ -32,9 +32,9 @@ pub(super) struct CloseTimer {
 }
 
 impl CloseTimer {
-    pub(super) fn start(after: Duration) -> Self {
+    pub(super) fn start(close_after: Duration) -> Self {
         Self {
-            close_after: after,
+            close_after,
             ordered_at: clock::monotonic(),
             applied_since: None,
         }
@@ -226,11 +226,11 @@ mod tests {
 
     #[tokio::test(start_paused = true)]
     async fn short_requests_get_their_time_after_a_balancer_that_obeys_late() {
-        let mut closing = CloseTimer::start(Duration::from_secs(10));
+        let mut timer = CloseTimer::start(Duration::from_secs(10));
         let mut end_seconds = Vec::new();
 
         for second in 0..30 {
-            if closing.is_near() && closing.poll_expired(second >= 20) {
+            if timer.is_near() && timer.poll_expired(second >= 20) {
                 end_seconds.push(second);
             }
             tokio::time::advance(Duration::from_secs(1)).await;

@@ -79,7 +79,7 @@ impl TurnEndpoints {
         // Listed servers come first, because they decide on the hosts of the others.
         servers.cold_sort_by_key(|known_server| known_server.origin);
 
-        let is_guarded = servers
+        let has_listed_server = servers
             .iter()
             .any(|known_server| scope.contains(known_server) && scope.is_listed(known_server));
 
@@ -95,7 +95,7 @@ impl TurnEndpoints {
                 let pool = escaped(&known_server.server.pool);
                 let reason = format!("the shared list of pool {pool} lacks it");
                 endpoints.refuse(&endpoint, &reason)
-            } else if is_guarded {
+            } else if has_listed_server {
                 endpoints.accept_if_on_listed_host(endpoint, known_server, &listed_hosts)
             } else {
                 Some(endpoint)

@@ -54,14 +54,14 @@ pub(super) async fn forecast(
     }
 
     // The backends that are out or down go first, and each then counts for the later turns.
-    let repaired: Vec<_> = turns
+    let returned_counts: Vec<_> = turns
         .iter()
         .filter(|resolved| returns_a_backend(resolved))
         .map(taken_by_pool)
         .collect();
 
     let mut forecast = FloorForecast::Enough;
-    for ((taken, _), resolved) in kinds.iter().take(TESTED_TURNS_MAX) {
+    for ((taken_out, _), resolved) in kinds.iter().take(TESTED_TURNS_MAX) {
         let backend = &resolved.turn.backend;
         let purpose = Purpose::Issue { force: false };
         let targets = resolve(service, &resolved.selectors, purpose).await?;
@@ -73,7 +73,7 @@ pub(super) async fn forecast(
 
         for margin in margins.iter().filter(|margin| margin.crosses_floor) {
             let pool = &margin.pool;
-            let taken_count = taken.get(pool).copied().unwrap_or(1);
+            let taken_count = taken_out.get(pool).copied().unwrap_or(1);
             let best_case = margin
                 .size
                 .saturating_sub(taken_count)
@@ -83,7 +83,10 @@ pub(super) async fn forecast(
                 return Ok(FloorForecast::TooSmall(reason));
             }
 
-            let gained: usize = repaired.iter().filter_map(|taken| taken.get(pool)).sum();
+            let gained: usize = returned_counts
+                .iter()
+                .filter_map(|counts| counts.get(pool))
+                .sum();
             let expected = margin.remaining + gained;
             if expected < margin.floor {
                 forecast = FloorForecast::Blocked(format!(

@@ -197,11 +197,11 @@ impl ClaimedRoll {
     /// Takes a backend out, for its deploy or because it has failed after its return.
     fn drain(&mut self, selector: &str) -> Result<RollAnswer, Refusal> {
         self.give_orders(&self.turn(selector)?.targets)?;
-        let closing = self.close_after().map(CloseTimer::start);
+        let timer = self.close_after().map(CloseTimer::start);
 
         let turn = self.turn_mut(selector)?;
         turn.phase = TurnPhase::TakenOut;
-        turn.closing = closing;
+        turn.closing = timer;
         Ok(RollAnswer::passed())
     }
 
@@ -289,8 +289,8 @@ impl ClaimedRoll {
         drains: Vec<(&str, &DrainView)>,
     ) -> Result<Option<Vec<String>>, Refusal> {
         let fleet = self.service.fleet()?;
-        let closing = self.turn(selector)?.closing.as_ref();
-        if !closing.is_some_and(CloseTimer::is_near) || !fleet.is_current() {
+        let timer = self.turn(selector)?.closing.as_ref();
+        if !timer.is_some_and(CloseTimer::is_near) || !fleet.is_current() {
             return Ok(None);
         }
 
@@ -307,11 +307,11 @@ impl ClaimedRoll {
             })
             .collect();
 
-        let Some(closing) = &mut self.turn_mut(selector)?.closing else {
+        let Some(timer) = &mut self.turn_mut(selector)?.closing else {
             return Ok(None);
         };
-        let is_over = closing.poll_expired(notes.is_some());
-        if !is_over {
+        let has_expired = timer.poll_expired(notes.is_some());
+        if !has_expired {
             return Ok(None);
         }
 
@@ -332,10 +332,10 @@ impl ClaimedRoll {
             return Ok(false);
         }
 
-        let closing = self.close_after().map(CloseTimer::start);
+        let timer = self.close_after().map(CloseTimer::start);
         let turn = self.turn_mut(selector)?;
         turn.targets.extend_from_slice(&new_target);
-        turn.closing = closing;
+        turn.closing = timer;
         self.give_orders(&new_target)?;
         Ok(true)
     }

@@ -108,15 +108,15 @@ impl ClaimedRoll {
             usize::MAX
         };
 
-        let mut earlier: Vec<_> = self
+        let mut earlier_turns: Vec<_> = self
             .turns
             .values_mut()
             .filter(|turn| can_recheck(turn, selector, fleet_servers))
             .collect();
-        earlier.cold_sort_by_key(|turn| turn.checked_at_turn);
+        earlier_turns.cold_sort_by_key(|turn| turn.checked_at_turn);
 
         let mut turns = Vec::new();
-        for turn in earlier.into_iter().take(max) {
+        for turn in earlier_turns.into_iter().take(max) {
             turn.checked_at_turn = self.turns_started;
             let endpoints = fleet_servers
                 .endpoints(&turn.resolved, &self.scope)?
