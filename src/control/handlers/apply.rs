@@ -103,7 +103,8 @@ async fn synced_fleet(service: &Service) -> Result<&Fleet, Refusal> {
     Ok(fleet)
 }
 
-/// Adds a part to the `earlier` ones of its connection, and applies them all with the last.
+/// Adds a part to the `pending` request of its connection, and applies the request after its last
+/// part.
 pub(super) async fn receive(
     service: &Service,
     mut request: ApplyRequest,
@@ -173,7 +174,7 @@ async fn apply(service: &Service, mut request: ApplyRequest) -> Result<ApplyRepo
     check_not_empty(&request, &report)?;
     check_write_access(service, &request, &writes, &rules, &mut report)?;
 
-    request.backends = Vec::new(); // the writes need their memory
+    request.backends = Vec::new(); // frees memory for the writes
     fleet.backends().check_capacity(&writes)?;
 
     let change = PoolChange::from_writes(&writes, true);
@@ -208,7 +209,7 @@ fn check_write_access(
     rules: &[RuleWrite],
     report: &mut ApplyReport,
 ) -> Result<(), Refusal> {
-    // Without any change, a node that could make none must not report success either.
+    // A node that may not write must not report success, even if nothing changes.
     let main_type = if request.backends.is_empty() {
         LIMIT_RULES
     } else {
@@ -296,7 +297,8 @@ fn plan_backends(
 
         // An export must apply, even if an earlier release has stored a value that is refused
         // today.
-        if write.is_some() || !list_plan::is_declared(&old) {
+        let is_new_or_changed = write.is_some() || !list_plan::is_declared(&old);
+        if is_new_or_changed {
             declared
                 .check()
                 .and(declared.entry().check_user_input())
@@ -349,6 +351,7 @@ fn plan_rules(
         ..
     } = report;
 
+    // An error's index counts the backends first, and then the rules.
     for (index, declared) in (request.backends.len()..).zip(&request.limits) {
         let name = &declared.name;
         let old = stored.remove(&declared.name);
@@ -390,7 +393,7 @@ fn report_undeclared(changes: &mut AppliedChanges, names: Vec<String>, request: 
     }
 }
 
-/// Refuses to prune by a file that a failed program may have left empty.
+/// Refuses to prune by an empty file, which may be the output of a program that has failed.
 fn check_not_empty(request: &ApplyRequest, report: &ApplyReport) -> Result<(), String> {
     if request.allow_empty || !request.backends.is_empty() {
         return Ok(());
@@ -418,13 +421,14 @@ fn declared_fields(entry: &Backend) -> [(&'static str, String); 5] {
     } else {
         None
     };
+    let labels = (!labels.is_empty()).then(|| labels.join(","));
 
     let fields = [
         ("address", entry.address.clone()),
         ("pools", pools),
         ("weight", entry.weight.map(|weight| weight.to_string())),
         ("zone", entry.zone.clone()),
-        ("labels", (!labels.is_empty()).then(|| labels.join(","))),
+        ("labels", labels),
     ];
     fields.map(|(key, text)| (key, text.unwrap_or_else(|| "none".into())))
 }

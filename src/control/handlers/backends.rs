@@ -174,9 +174,8 @@ pub(super) async fn answer(
                 strict,
             };
 
-            return Ok(drains::drain(service, &request, client)
-                .await?
-                .map(to_answer));
+            let answer = drains::drain(service, &request, client).await?;
+            return Ok(answer.map(to_answer));
         }
         Request::Undrain {
             backend,
@@ -265,29 +264,29 @@ async fn watch(service: &Service, fleet: &Fleet, client: &mut ControlClient) -> 
 
     loop {
         tokio::select! {
-        (_, change) = next(slice::from_mut(&mut changes)) => match change {
-                        Change::Changed { key, new, .. } => {
-                            send_change(key, new.as_deref(), &mut sent, client).await?;
-                        }
-                        Change::Lagged { .. } => changes = resync(fleet, &mut sent, client).await?,
-                    },
-                    _ = polls.tick() => {
-                        if client.is_disconnected().await {
-                            return Ok(());
-                        }
-
-                        if !is_complete && fleet.is_current() {
-                            // Backends from the initial sync may still be queued, and must precede
-                            // `complete`.
-                            changes = resync(fleet, &mut sent, client).await?;
-                            is_complete = true;
-
-                            let complete = BackendChange::Complete { backends: sent.len() };
-                            client.send(&item(&complete)).await?;
-                        }
-                    }
-                    () = service.stopped() => return Ok(()),
+            (_, change) = next(slice::from_mut(&mut changes)) => match change {
+                Change::Changed { key, new, .. } => {
+                    send_change(key, new.as_deref(), &mut sent, client).await?;
                 }
+                Change::Lagged { .. } => changes = resync(fleet, &mut sent, client).await?,
+            },
+            _ = polls.tick() => {
+                if client.is_disconnected().await {
+                    return Ok(());
+                }
+
+                if !is_complete && fleet.is_current() {
+                    // Backends from the initial sync may still be queued, and must precede
+                    // `complete`.
+                    changes = resync(fleet, &mut sent, client).await?;
+                    is_complete = true;
+
+                    let complete = BackendChange::Complete { backends: sent.len() };
+                    client.send(&item(&complete)).await?;
+                }
+            }
+            () = service.stopped() => return Ok(()),
+        }
     }
 }
 

@@ -41,10 +41,11 @@ pub(in crate::control) async fn keep_record_shared(service: &Service) {
             fleet.share_record(service.cluster());
             sleep(SHARE_INTERVAL).await;
 
-            while timeout(IDLE_SHARE_INTERVAL, fleet.next_step())
-                .await
-                .is_err()
-            {
+            loop {
+                let stepped = timeout(IDLE_SHARE_INTERVAL, fleet.next_step()).await;
+                if stepped.is_ok() {
+                    break;
+                }
                 fleet.share_record(service.cluster());
             }
         }
@@ -68,8 +69,8 @@ impl PoolCache {
         fleet: &Fleet,
         pool: &str,
     ) -> bool {
-        self.records(cluster, fleet)
-            .is_pool_missing_everywhere(pool)
+        let records = self.records(cluster, fleet);
+        records.is_pool_missing_everywhere(pool)
     }
 
     pub(in crate::control) fn records(
@@ -80,10 +81,10 @@ impl PoolCache {
         let cached = lock(&self.0).clone();
         let (read_at, records) = match cached {
             Some((read_at, records)) if read_at.elapsed() < POOL_CACHE_TTL => (read_at, records),
-            _ => (
-                clock::monotonic(),
-                BalancerRecords::collect(cluster, fleet).into(),
-            ),
+            _ => {
+                let now = clock::monotonic();
+                (now, BalancerRecords::collect(cluster, fleet).into())
+            }
         };
 
         *lock(&self.0) = Some((read_at, Arc::clone(&records)));
@@ -139,11 +140,10 @@ pub(in crate::control) fn unanswered_balancers(
         if reports.nodes.contains_key(node) {
             continue;
         }
-        let Some(MemberRecord {
-            info,
-            last_record: Some(record),
-        }) = records.0.get(node)
-        else {
+        let Some(member) = records.0.get(node) else {
+            continue;
+        };
+        let Some(record) = &member.last_record else {
             continue;
         };
 
@@ -152,7 +152,7 @@ pub(in crate::control) fn unanswered_balancers(
             balancer: name.clone(),
             silent: true,
             answer: Some(DrainAnswer::Unknown {
-                because: absence_reason(info),
+                because: absence_reason(&member.info),
             }),
             ..AtBalancer::default()
         }));
@@ -166,10 +166,8 @@ pub(in crate::control) fn unanswered_balancers(
 /// No drain waits for these nodes. They are listed anyway, because no node can distinguish a
 /// scale-in from a host whose balancer has booted again without its agent.
 pub(super) fn departed_members(records: &BalancerRecords) -> impl Iterator<Item = &MemberRecord> {
-    records
-        .0
-        .values()
-        .filter(|member| member.has_left_cleanly())
+    let members = records.0.values();
+    members.filter(|member| member.has_left_cleanly())
 }
 
 fn departed_rows(records: &BalancerRecords) -> Vec<BalancerRow> {
@@ -180,10 +178,8 @@ fn departed_rows(records: &BalancerRecords) -> Vec<BalancerRow> {
             info.node_id
         );
 
-        for name in last_record
-            .iter()
-            .flat_map(|record| record.balancers.keys())
-        {
+        let Some(record) = last_record else { continue };
+        for name in record.balancers.keys() {
             let status = BalancerStatus::new(BalancerCondition::Stopped, &reason);
             rows.push(BalancerRow {
                 level: SummaryLevel::Ok,
@@ -199,16 +195,15 @@ fn departed_rows(records: &BalancerRecords) -> Vec<BalancerRow> {
 /// The balancers as the records describe them, without those of departed hosts.
 pub(in crate::control) fn rows(records: &BalancerRecords) -> Vec<BalancerRow> {
     let mut rows = Vec::new();
-    for member in records
-        .0
-        .values()
-        .filter(|member| !member.has_left_cleanly())
-    {
-        for (name, status) in member
-            .last_record
-            .iter()
-            .flat_map(|record| &record.balancers)
-        {
+    for member in records.0.values() {
+        if member.has_left_cleanly() {
+            continue;
+        }
+        let Some(record) = &member.last_record else {
+            continue;
+        };
+
+        for (name, status) in &record.balancers {
             let status = if member.is_dead_or_left() {
                 BalancerStatus::new(BalancerCondition::Unattended, absence_reason(&member.info))
             } else {
@@ -254,27 +249,23 @@ pub(super) fn absence_reason(node: &NodeInfo) -> String {
     )
 }
 
-fn row(
-    node: &NodeInfo,
-    name: &str,
-    BalancerStatus { condition, why }: BalancerStatus,
-) -> BalancerRow {
+fn row(node: &NodeInfo, name: &str, status: BalancerStatus) -> BalancerRow {
     use BalancerCondition::{Ok, Outdated, Refusing, Unreachable};
+
+    let condition = status.condition;
     let level = match condition {
         Ok => SummaryLevel::Ok,
         Unreachable | Refusing | Outdated => SummaryLevel::Bad,
         _ => SummaryLevel::Warn,
     };
 
-    let node_id = node.node_id.to_string();
-    let zone = node.zone.clone();
     BalancerRow {
-        node_id,
+        node_id: node.node_id.to_string(),
         balancer: name.into(),
-        zone,
+        zone: node.zone.clone(),
         condition,
         level,
-        why,
+        why: status.why,
         backends: None,
         open: None,
         departed: false,

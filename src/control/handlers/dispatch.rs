@@ -119,7 +119,7 @@ pub(in crate::control) async fn answer(
 
             tokio::select! {
                 biased; // write the record even if the client has disconnected
-                set = set(service, state_type, key, value, options, wait) => to_answer(set),
+                written = set(service, state_type, key, value, options, wait) => to_answer(written),
                 () = client.hung_up() => return Ok(()),
             }
         }
@@ -187,8 +187,8 @@ pub(in crate::control) async fn answer(
     if is_order && result.is_ok() {
         let saved = cluster.driver().save().await;
         if let Err(error) = saved {
-            result =
-                Err(format!("the order is in force, but a restart may lose it: {error}").into());
+            let reason = format!("the order is in force, but a restart may lose it: {error}");
+            result = Err(reason.into());
         }
     }
 
@@ -215,6 +215,7 @@ fn members(service: &Service) -> MemberList {
         .values()
         .map(|info| member(cluster, info))
         .collect();
+
     MemberList {
         members,
         summary: Some(service.summary()),
@@ -231,6 +232,7 @@ fn member(cluster: &Cluster, info: &NodeInfo) -> MemberPart {
         info.last_seen.elapsed().unwrap_or_default()
     };
     member.seen_ago = Some(millis(since_seen));
+
     let probed_at = info.last_probe.map(|probe| probe.at);
     member.probed_ago = probed_at.map(|time| millis(time.elapsed().unwrap_or_default()));
 

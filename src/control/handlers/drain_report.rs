@@ -132,7 +132,7 @@ fn notes_by_node(
         .collect_map()
 }
 
-/// Marks the progress of the pending nodes that did not answer the query as unknown.
+/// Marks as unknown the progress of each pending node that did not answer the query.
 fn mark_silent_nodes(
     service: &Service,
     progress: &mut DrainProgress,

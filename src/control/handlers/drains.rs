@@ -94,7 +94,8 @@ async fn order_and_wait(
     } = orders;
 
     let is_waiting = views.iter().any(|view| !view.waiting_for.is_empty());
-    let balancer_reports = if is_waiting && (request.wait.is_some() || is_small_fleet(fleet)) {
+    let needs_reports = is_waiting && (request.wait.is_some() || is_small_fleet(fleet));
+    let balancer_reports = if needs_reports {
         BalancerReports::query(fleet).await.ok()
     } else {
         None
@@ -179,7 +180,7 @@ async fn wait(
         }
 
         let Some(index) = views.iter().position(|view| is_pending(view, request)) else {
-            // The operator means a machine, which may have gained another backend meanwhile.
+            // The operator has selected a machine, which may have gained another backend meanwhile.
             orders.extend(service, request, Purpose::Extend).await?;
             if orders.targets.len() == views.len() {
                 return Ok(views);
@@ -279,14 +280,11 @@ impl IssuedOrders {
         let existing_keys: BTreeSet<_> = self.targets.iter().map(|target| &target.key).collect();
         targets.retain(|target| !existing_keys.contains(&target.key));
 
-        let change =
-            targets::take_out_change(targets.iter().filter(|target| takes_out(&target.key)));
-        let mut floor_outcome =
-            floor::check(service, &change, floors, request.drain.below_floor).await?;
-        self.floor_outcome
-            .emptied
-            .append(&mut floor_outcome.emptied);
-        self.floor_outcome.silent.append(&mut floor_outcome.silent);
+        let newly_drained = targets.iter().filter(|target| takes_out(&target.key));
+        let change = targets::take_out_change(newly_drained);
+        let mut outcome = floor::check(service, &change, floors, request.drain.below_floor).await?;
+        self.floor_outcome.emptied.append(&mut outcome.emptied);
+        self.floor_outcome.silent.append(&mut outcome.silent);
 
         for target in targets {
             let drain = Drain {
@@ -318,10 +316,10 @@ fn issue_order(fleet: &Fleet, target: &str, mut drain: Drain) -> Result<(), Refu
         .extract_if(.., |order| sources::has_given(order))
         .collect();
 
-    if let Some(index) = others
+    let repeated_index = others
         .iter()
-        .rposition(|order| is_repeated_by(order, &drain))
-    {
+        .rposition(|order| is_repeated_by(order, &drain));
+    if let Some(index) = repeated_index {
         // Checked first, because the new order may inherit the earlier one's time limit.
         let remaining = remaining_time(&others[index]);
         let is_shorter = drain
@@ -343,11 +341,11 @@ fn issue_order(fleet: &Fleet, target: &str, mut drain: Drain) -> Result<(), Refu
         fleet.drains().replace(target, rewritten, &[key])?;
     }
 
-    let replaced: Vec<_> = replaced
+    let replaced_keys: Vec<_> = replaced
         .iter()
         .map(|order| drain_key(target, order))
         .collect();
-    fleet.drains().replace(target, drain, &replaced)?;
+    fleet.drains().replace(target, drain, &replaced_keys)?;
     Ok(())
 }
 
@@ -385,12 +383,14 @@ pub(super) async fn undrain(
     running: &[RollClaim],
 ) -> Result<ForEach<Undrained>, Refusal> {
     let fleet = service.fleet()?;
+
     let mut answers = Vec::new();
     for OrderTarget { key, .. } in targets::resolve(service, selection, Purpose::Undrain).await? {
         let line = OrderLine::undrain(&key);
         let active_orders = fleet.drains().status(&key).orders;
         let mut rolls = running.to_vec();
         rolls.retain(|roll| active_orders.iter().any(|order| roll.is_author_of(order)));
+
         let orders = active_orders.iter().map(readable_as).collect();
 
         let undrained = fleet.drains().cancel(&key)?;
@@ -408,12 +408,9 @@ pub(super) async fn undrain(
     }
 
     service.shared.open_connections.clear().await;
+
     let records = BalancerRecords::collect(service.cluster(), fleet);
     let ignored_by = ignoring_nodes(&records, service.cluster(), fleet);
-    Ok(combine_answers(
-        fleet,
-        answers,
-        FloorOutcome::default(),
-        ignored_by,
-    ))
+    let floor_outcome = FloorOutcome::default();
+    Ok(combine_answers(fleet, answers, floor_outcome, ignored_by))
 }

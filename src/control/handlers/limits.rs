@@ -45,9 +45,8 @@ impl RawRule {
                 LimitRule::unlimited(keys)
             }
             (None, true) => {
-                return Err(
-                    "an unlimited rule counts nothing; leave out shared, dry_run and debt".into(),
-                );
+                let reason = "an unlimited rule counts nothing; leave out shared, dry_run and debt";
+                return Err(reason.into());
             }
             _ => return Err("give either a rate or unlimited".into()),
         };
@@ -60,22 +59,14 @@ impl RawRule {
 }
 
 pub(super) fn declaration(name: &str, rule: &LimitRule) -> DeclaredRule {
-    let RuleRow {
-        name,
-        keys,
-        rate,
-        shared,
-        dry_run,
-        debt,
-        ..
-    } = rule_row(name, rule);
+    let row = rule_row(name, rule);
     DeclaredRule {
-        name,
-        keys,
-        rate,
-        shared,
-        dry_run,
-        debt,
+        name: row.name,
+        keys: row.keys,
+        rate: row.rate,
+        shared: row.shared,
+        dry_run: row.dry_run,
+        debt: row.debt,
     }
 }
 
@@ -190,6 +181,7 @@ pub(in crate::control) fn remove(
     if removed {
         line.publish_author(service.cluster(), who);
     }
+
     Ok(RuleRemoval {
         removed,
         current: service.is_current(),
@@ -282,10 +274,9 @@ async fn usage(service: &Service, key: String) -> Result<KeyUsage, Refusal> {
     })
 }
 
-fn is_used(key: &KeyUsage) -> bool {
-    key.rules
-        .iter()
-        .any(|row| !row.rule.shared && row.usage.as_ref().is_some_and(|usage| usage.used > 0))
+fn is_used(key_usage: &KeyUsage) -> bool {
+    let mut own_buckets = key_usage.rules.iter().filter(|row| !row.rule.shared);
+    own_buckets.any(|row| row.usage.as_ref().is_some_and(|usage| usage.used > 0))
 }
 
 fn rule_usage(name: &str, rule: &LimitRule, usage: Option<&LimitUsage>) -> RuleUsage {

@@ -40,9 +40,9 @@ pub(super) struct EntryEdit {
 }
 
 pub(super) enum EntryOrder {
-    /// Sets the fields that the entry has, and sets or removes these labels.
+    /// Sets the fields that the `Backend` has, and sets or removes the labels in the map.
     Add(Backend, BTreeMap<String, Option<String>>),
-    /// Sets the reason, or enables the backend.
+    /// Disables the backend with a reason, or enables it if there is none.
     Disable(Option<String>),
     Weight(Option<u32>),
 }
@@ -138,11 +138,9 @@ fn add(
     let new_labels = labels
         .iter()
         .filter_map(|(name, text)| Some((name.clone(), text.clone()?)));
-    requested
-        .entry
-        .labels
-        .retain(|name| !labels.contains_key(name));
-    requested.entry.labels.extend(new_labels);
+    let merged_labels = &mut requested.entry.labels;
+    merged_labels.retain(|name| !labels.contains_key(name));
+    merged_labels.extend(new_labels);
 
     requested.entry.check_new()?;
     values.check_user_input().map_err(|(_, reason)| reason)?;
@@ -219,7 +217,7 @@ pub(super) async fn edit(
 
     list_plan::commit(service, fleet, &writes, &edit.who)?;
 
-    // Scripts add thousands of backends in a row.
+    // Additions use the cache, because scripts add thousands of backends in a row.
     let records = match edit.order {
         EntryOrder::Add(..) => service.shared.pools.records(cluster, fleet),
         _ => BalancerRecords::collect(cluster, fleet).into(),
@@ -236,8 +234,8 @@ pub(super) async fn edit(
     for write in &writes {
         let name = &write.name;
         let view = fleet.peek(name);
-
         let entry = fleet.backends().get(name).unwrap_or_default();
+
         let mut notes = operator_notes(service, fleet, write);
         if let Some(balancers) = &weighted_balancers {
             notes.extend(fleet.shares(balancers, name));
@@ -262,13 +260,8 @@ async fn obeying_balancers(
     fleet: &Fleet,
     ignored_by: &IgnoringNodes,
 ) -> Result<BTreeMap<NodeId, BTreeMap<String, BalancerView>>, Refusal> {
-    let mut nodes = service
-        .shared
-        .open_connections
-        .get_or_query(fleet)
-        .await?
-        .nodes
-        .clone();
+    let cache = &service.shared.open_connections;
+    let mut nodes = cache.get_or_query(fleet).await?.nodes.clone();
     nodes.retain(|node, _| {
         !ignored_by.observing.contains(node) && !ignored_by.frozen.contains(node)
     });
@@ -294,12 +287,9 @@ fn operator_notes(service: &Service, fleet: &Fleet, write: &EntryWrite) -> Vec<S
     }
 
     if write.fields.contains(&Pool) {
+        let pool_cache = &service.shared.pools;
         for pool in write.new.entry.pools() {
-            if service
-                .shared
-                .pools
-                .is_pool_missing(service.cluster(), fleet, pool)
-            {
+            if pool_cache.is_pool_missing(service.cluster(), fleet, pool) {
                 notes.push(format!(
                     "no balancer has pool {}, so it gets no requests",
                     display::escaped(pool)
@@ -423,9 +413,9 @@ fn not_listed(fleet: &Fleet, name: &str) -> Refusal {
 /// Fails if a backend that is missing from the list is a server of a balancer's own configuration.
 async fn check_not_configured(service: &Service, fleet: &Fleet, name: &str) -> Result<(), Refusal> {
     let reports = service.shared.open_connections.get_or_query(fleet).await?;
-    let has_server =
-        |view: &BalancerView| view.members.values().flatten().any(|member| member == name);
-    let owners = reports.balancers().filter(|(.., view)| has_server(view));
+    let owners = reports
+        .balancers()
+        .filter(|(.., view)| has_server(view, name));
     let locations: Vec<_> = owners
         .map(|(node, balancer, _)| format!("{node}/{}", display::escaped(balancer)))
         .collect();
@@ -443,4 +433,8 @@ async fn check_not_configured(service: &Service, fleet: &Fleet, name: &str) -> R
         backend: name.into(),
         error,
     })
+}
+
+fn has_server(view: &BalancerView, name: &str) -> bool {
+    view.members.values().flatten().any(|member| member == name)
 }

@@ -115,8 +115,8 @@ pub(in crate::control) fn commit(
 
     for EntryWrite { name, old, new, .. } in writes.iter().take(ATTRIBUTED_WRITES_MAX) {
         for line in OrderLine::for_entry(name, &old.effective(), &new.effective()) {
-            line.with_time(started_at)
-                .publish_author(service.cluster(), who);
+            let line = line.with_time(started_at);
+            line.publish_author(service.cluster(), who);
         }
     }
 

@@ -61,8 +61,8 @@ impl<'a> PlainWrite<'a> {
 /// The pipelined writes of one connection.
 #[derive(Default)]
 pub(in crate::control) struct Pipeline {
-    /// The core has refused the last write. Until it accepts one, a batch has a single request, or
-    /// each refusal would cost the decoding of all requests behind it.
+    /// Whether the core has refused the last write. Until it accepts one, a batch has a single
+    /// request. Otherwise each refusal would cost the decoding of all requests behind it.
     is_refused: bool,
 }
 
@@ -97,6 +97,7 @@ impl Pipeline {
         for record in &records {
             answers.push_written(record);
         }
+
         consumed
     }
 }

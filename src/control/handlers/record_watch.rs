@@ -46,7 +46,8 @@ impl RecordWatch {
         poll_fn(|context| self.poll_next(service.cluster(), context)).await
     }
 
-    /// A list that will be called complete begins only once the node has its cluster's state.
+    /// Opens the streams. If the end of the list will be marked, they open only once the node has
+    /// its cluster's state.
     fn begin_if_ready(&mut self, service: &Service) {
         let cluster = service.cluster();
         let has_state = cluster.is_running() && !service.is_missing_state();

@@ -147,9 +147,8 @@ pub(super) fn take_out_change<'a>(
             change.excluded.push((key.clone(), None));
         }
         for server in servers {
-            change
-                .excluded
-                .push((server.name.clone(), Some(server.pool.clone())));
+            let pool = Some(server.pool.clone());
+            change.excluded.push((server.name.clone(), pool));
         }
     }
 
@@ -176,8 +175,8 @@ pub(super) async fn resolve_with_floors(
     takes_out: TakesOutOfUse<'_>,
 ) -> Result<(Vec<OrderTarget>, FloorAnswers), Refusal> {
     match resolve_once(service, selection, purpose, takes_out).await {
-        // The search for an unknown selector has made the agents read their balancers, where it may
-        // be new.
+        // The search for an unknown selector has made the agents read their balancers again, so a
+        // second search may find a server that was just added.
         Err(
             Refusal::Unknown { .. } | Refusal::UnknownHere { .. } | Refusal::WrongKindOfName { .. },
         ) => resolve_once(service, selection, purpose, takes_out).await,
@@ -225,7 +224,8 @@ async fn resolve_once(
     let mut keys = BTreeSet::new();
     for selector in &selectors {
         for target in resolve_selector(service, fleet, selector, &servers, purpose).await? {
-            if keys.insert(target.key.clone()) {
+            let is_new = keys.insert(target.key.clone());
+            if is_new {
                 targets.push(target);
             }
         }
@@ -253,8 +253,8 @@ async fn resolve_selector(
     servers: &KnownServers,
     purpose: Purpose,
 ) -> Result<Vec<OrderTarget>, Refusal> {
-    let mut targets =
-        targets_to_cancel(selector, servers, |key| purpose.ends_order_of(fleet, key))?;
+    let has_order = |key: &str| purpose.ends_order_of(fleet, key);
+    let mut targets = targets_to_cancel(selector, servers, has_order)?;
     if targets.is_empty() && (purpose.issues_order() || fleet.backends().get(selector).is_none()) {
         targets = targets_of(selector, servers, purpose)?;
     }
@@ -374,10 +374,10 @@ fn targets_of(
     purpose: Purpose,
 ) -> Result<Vec<OrderTarget>, Refusal> {
     let matches = known_servers.matching(selector);
-    if matches
+    let is_name = matches
         .iter()
-        .any(|known_server| known_server.server.name == selector)
-    {
+        .any(|known_server| known_server.server.name == selector);
+    if is_name {
         check_unambiguous(selector, &matches, purpose)?;
         return Ok(vec![OrderTarget::for_name(selector.into(), known_servers)]);
     }
@@ -493,12 +493,9 @@ pub(super) async fn find_scope_unaware_balancer(
     }
 
     let fleet = service.fleet().ok()?;
-    let reports = service
-        .shared
-        .open_connections
-        .get_or_query(fleet)
-        .await
-        .ok()?;
+    let cache = &service.shared.open_connections;
+    let reports = cache.get_or_query(fleet).await.ok()?;
+
     for (node, balancer, view) in reports.balancers() {
         if view.knows_scopes {
             continue;
@@ -539,14 +536,8 @@ pub(in crate::control) async fn check_known(
             // The server may have just been added, so the cached reports will not do.
             names.extend(BalancerReports::query(fleet).await?.backend_names());
         } else {
-            names.extend(
-                service
-                    .shared
-                    .open_connections
-                    .get_or_query(fleet)
-                    .await?
-                    .backend_names(),
-            );
+            let reports = service.shared.open_connections.get_or_query(fleet).await?;
+            names.extend(reports.backend_names());
         }
     }
     if names.contains(name) {

@@ -196,10 +196,8 @@ impl WatchSocket {
     async fn hung_up(&self) -> io::Result<()> {
         // As a pipe, the copy is watched only for input. A client that sends some, or has shut its
         // half down, is polled.
-        let input = self
-            .0
-            .try_clone()
-            .and_then(|copy| pipe::Receiver::from_owned_fd_unchecked(copy.into()));
+        let copy = self.0.try_clone();
+        let input = copy.and_then(|copy| pipe::Receiver::from_owned_fd_unchecked(copy.into()));
         if let Ok(input) = input {
             input.readable().await?;
         }
@@ -212,7 +210,8 @@ impl WatchSocket {
 
     async fn writable(&self) -> io::Result<Ready> {
         let Ok(copy) = self.0.try_clone() else {
-            sleep(DISCONNECT_POLL_INTERVAL).await; // the process is out of file descriptors, which must not end a watch
+            // The process is out of file descriptors, which must not end a watch.
+            sleep(DISCONNECT_POLL_INTERVAL).await;
             return Ok(Ready::EMPTY);
         };
 

@@ -80,10 +80,10 @@ impl KnownServers {
         // Applications, large balancers and earlier releases report only names.
         for pool in &row.pools {
             let same_name = self.with_name(&row.name);
-            if same_name
+            let has_pool = same_name
                 .iter()
-                .all(|known_server| known_server.server.pool != *pool)
-            {
+                .any(|known_server| known_server.server.pool == *pool);
+            if !has_pool {
                 self.add(server_without_address(pool, &row.name), &row.entry);
             }
         }
@@ -135,7 +135,7 @@ impl KnownServer {
             .is_some_and(|(host, _)| self.server.host.as_deref() == Some(host))
     }
 
-    /// Whether both have one address, and so are one process.
+    /// Whether both servers have the same address, and so are one process.
     pub(super) fn has_address_of(&self, other: &Self) -> bool {
         let is_same_text = self.address.is_some() && self.address == other.address;
         let is_same_socket =
@@ -149,8 +149,8 @@ impl KnownServer {
         is_same_ip || (self.server.host.is_some() && self.server.host == other.server.host)
     }
 
-    /// One machine may serve several pools on different ports. Within a pool, another port is
-    /// another backend.
+    /// Whether both servers may be the same machine. One machine may serve several pools on
+    /// different ports. Within a pool, another port is another backend.
     pub(super) fn may_be_machine_of(&self, other: &Self) -> bool {
         let (Some(address), Some(other_address)) = (self.server.address, other.server.address)
         else {

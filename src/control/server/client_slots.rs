@@ -11,8 +11,8 @@ use crate::control::messages::protocol::Request;
 const CLIENTS_MAX: usize = 64;
 /// Readers are counted separately, so that they cannot lock the owner out.
 const READERS_MAX: usize = 32;
-/// Further connections of the owner, which serve no request on records. Applications that read and
-/// write records thus cannot lock out an operator's `drain`.
+/// The maximum number of further connections of the owner. They serve no request for records, so
+/// applications that read and write records cannot lock out an operator's `drain`.
 const SPARES_MAX: usize = 128;
 /// The time to wait for a slot. A client may have closed its connection before its task has
 /// noticed.

@@ -240,16 +240,14 @@ fn bind(path: &Path, readers: Option<u32>) -> Result<(Socket, PathLock), Error> 
         if let Err(error) = result
             && !dir.is_dir()
         {
-            return Err(unusable_path_error(
-                path,
-                "its directory cannot be made",
-                &error,
-            ));
+            let problem = "its directory cannot be made";
+            return Err(unusable_path_error(path, problem, &error));
         }
     }
 
     let open_error = |error| unusable_path_error(path, "it cannot be opened", &error);
-    // `bind` takes only a path. Taking the lock has then checked the links on the way to it.
+    // `bind` takes only a path, so it cannot check the links on the way. Taking the lock has
+    // checked them.
     let lock = PathLock::acquire(path).map_err(open_error)?;
     let address = SockAddr::unix(path).map_err(open_error)?;
     let socket = Socket::new(Domain::UNIX, Type::STREAM, None).map_err(open_error)?;
@@ -289,7 +287,6 @@ fn set_access(path: &Path, readers: Option<u32>) -> Result<u64, Error> {
     }
 
     let mode = if readers.is_some() { 0o660 } else { 0o600 };
-
     files::set_mode(path, mode).map_err(mode_error)?;
     Ok(file.ino())
 }
@@ -388,10 +385,10 @@ async fn serve_client(
         }
 
         if access == ClientAccess::Full && !slot.is_spare {
-            let has_answered = for_operator(client.answer_buffered(|input, answers| {
+            let answering = client.answer_buffered(|input, answers| {
                 pipeline.answer_sets(service.cluster(), input, answers)
-            }))
-            .await?;
+            });
+            let has_answered = for_operator(answering).await?;
             if has_answered {
                 yield_now().await; // a flood must not keep other clients waiting
                 continue;
@@ -413,14 +410,8 @@ async fn serve_client(
                 return client.send(&failure(&too_many_clients())).await;
             }
             Ok(request) => {
-                for_operator(dispatch::answer(
-                    request,
-                    access,
-                    service,
-                    &mut client,
-                    &mut state,
-                ))
-                .await?;
+                let answering = dispatch::answer(request, access, service, &mut client, &mut state);
+                for_operator(answering).await?;
             }
             Err(reason) => client.send(&failure(&reason)).await?,
         }
@@ -465,16 +456,11 @@ mod tests {
         let _first = net::UnixListener::bind(&path).unwrap();
         drop(lock);
 
-        assert!(matches!(
-            second.await.unwrap(),
-            Err(Error::SocketTaken { .. })
-        ));
+        let result = second.await.unwrap();
+        assert!(matches!(result, Err(Error::SocketTaken { .. })));
         net::UnixStream::connect(&path).unwrap();
-        assert_eq!(
-            fs::read_dir(dir.path()).unwrap().count(),
-            1,
-            "no lock file stays"
-        );
+        let file_count = fs::read_dir(dir.path()).unwrap().count();
+        assert_eq!(file_count, 1, "no lock file remains");
     }
 
     #[test]

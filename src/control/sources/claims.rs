@@ -1,9 +1,11 @@
 //! Elects the writer of a source among the nodes that run it, and reports their condition.
 //!
-//! Each node has one record for each of its sources. A writer stays while it is able to. Without
-//! one, the able node with the lowest id claims the source, and of two claims the lower id's
-//! wins. This is not a lock: both halves of an evenly split cluster have a writer. Their writes
-//! merge, and the one writer after the split corrects the result.
+//! Each node has one record for each of its sources. A writer keeps its role for as long as it is
+//! able to write. If there is no writer, the node with the lowest id that is able to write claims
+//! the source. Of two claims, that of the lower id wins.
+//!
+//! This is not a lock: both halves of an evenly split cluster have a writer. Their writes merge,
+//! and the one writer after the split corrects the result.
 
 use std::{collections::BTreeSet, time::Duration};
 
@@ -241,5 +243,6 @@ pub(in crate::control) fn without_grant(
             names.remove(&row.source);
         }
     }
+
     names
 }

@@ -171,10 +171,8 @@ impl SourceFollower {
             writes.extend(write);
         }
 
-        self.add_problem(
-            "listed by hand, by a file or by another source, and left alone",
-            &foreign_names,
-        );
+        let problem = "listed by hand, by a file or by another source, and left alone";
+        self.add_problem(problem, &foreign_names);
 
         if let Err(reason) = fleet.backends().check_capacity(&writes) {
             self.problems.push(reason);
@@ -213,7 +211,8 @@ impl SourceFollower {
                     .unwrap_or_else(clock::monotonic);
                 let is_desired = desired.contains(name.as_str());
                 if is_desired || since.elapsed() >= DRAIN_REMOVAL_DELAY {
-                    // By its key, because an operator's concurrent order must stay.
+                    // The order is removed by its key, because an operator's concurrent order must
+                    // stay.
                     cluster.remove(StateType::DRAIN, drain_key(&name, order))?;
                     OrderLine::undrain(&name).publish_author(cluster, &self.author);
                     has_returned |= is_desired;
@@ -272,6 +271,7 @@ impl SourceFollower {
         let (mut ready, unused): (Vec<_>, Vec<_>) = names
             .into_iter()
             .partition(|name| fleet.peek(name).state == BackendState::Ready);
+
         let excluded = ready.iter().map(|name| (name.clone(), None)).collect();
         let change = PoolChange {
             excluded,

@@ -1,7 +1,8 @@
 //! Tracks the backends that a source's answers omit. Does no I/O.
 //!
-//! Some name servers answer with another sample of the backends each time. A hold keeps those in
-//! use. Without one they are drained and return again and again, which is worth a warning.
+//! Some name servers answer with another sample of the backends each time. An omitted backend
+//! therefore stays in use for a time, the *hold*. Without a hold, such backends are drained and
+//! return repeatedly, which is worth a warning.
 
 use std::{
     collections::{BTreeMap, BTreeSet},

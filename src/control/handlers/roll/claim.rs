@@ -44,22 +44,23 @@ impl WrittenClaim {
         &self.claim
     }
 
-    /// Waits until the live nodes have the claim, and then looks for rivals.
+    /// Waits until the live nodes have the claim, and then checks for competing claims.
     pub(super) async fn contest(&self) -> Result<ClaimAttempt, Error> {
         let state_type = RollClaim::state_type();
         let holders = self
             .cluster
             .holders(state_type, &self.claim.id, CONFIRM_TIMEOUT)
             .await?;
-        Ok(self
-            .claim
-            .evaluate_attempt(&holders, &active_claims(&self.cluster)))
+
+        let claims = active_claims(&self.cluster);
+        Ok(self.claim.evaluate_attempt(&holders, &claims))
     }
 
     /// Withdraws the claim, and waits for a random time, so that two contenders do not collide
     /// again.
     pub(super) async fn back_off(self) {
-        let max_delay = RETRY_DELAY_MAX + self.written_at.elapsed().min(RETRY_DELAY_MAX * 4) * 4;
+        let round_trip_allowance = self.written_at.elapsed().min(RETRY_DELAY_MAX * 4) * 4;
+        let max_delay = RETRY_DELAY_MAX + round_trip_allowance;
         drop(self);
 
         let fraction = fastrand::Rng::with_seed(clock::entropy()).f64();
@@ -90,6 +91,7 @@ impl WrittenClaim {
 
     fn replace(&mut self, mut claim: RollClaim) -> Result<(), Error> {
         claim.epoch = self.cluster.local_node().epoch;
+
         let state_type = RollClaim::state_type();
         let record = self
             .cluster
@@ -136,6 +138,7 @@ pub(in crate::control) fn abandoned_drains(
             abandoned.insert(backend, order.drain.who);
         }
     }
+
     abandoned
 }
 

@@ -23,7 +23,7 @@ const GRACE_PERIOD: Duration = Duration::from_secs(5);
 /// The time that balancers which can end connections get to do so.
 const CLOSE_TIMEOUT: Duration = Duration::from_secs(1);
 
-/// The times of one turn's drain.
+/// The timer of `--then-close` for one turn's drain.
 pub(super) struct CloseTimer {
     close_after: Duration,
     ordered_at: Instant,
@@ -96,11 +96,8 @@ pub(super) fn open_connection_notes(
         }
 
         for &balancer in &node_balancers {
-            notes.push(balancer_note(
-                balancer,
-                has_old_worker(balancer),
-                is_strict,
-            )?);
+            let note = balancer_note(balancer, has_old_worker(balancer), is_strict)?;
+            notes.push(note);
         }
         if node_balancers.is_empty() && open > 0 {
             notes.push(open_connections_note(node.as_str(), open));
@@ -158,10 +155,8 @@ mod tests {
     /// progress and its report.
     fn notes(progress: &Value, report: &Value, is_strict: bool) -> Option<Vec<String>> {
         let node = NodeId::new("lb-1").unwrap();
-        let progress = merged(
-            json!({ "open": 1, "done": false, "serves": true }),
-            progress,
-        );
+        let one_open = json!({ "open": 1, "done": false, "serves": true });
+        let progress = merged(one_open, progress);
         let progress = serde_json::from_value(progress).unwrap();
 
         let mut view = DrainView::default();

@@ -206,10 +206,9 @@ pub(super) fn host_of(address: &str) -> Option<String> {
 /// Refuses characters that a shell would interpret. Any member may have written a name, and `ssh`
 /// passes its arguments to another shell, however they were quoted here.
 fn check_for_shell(endpoint: &RollEndpoint) -> Result<(), Refusal> {
-    let is_plain = |c: char| c.is_ascii_alphanumeric() || "._:-".contains(c);
     for text in [&endpoint.name, &endpoint.host, &endpoint.address] {
         let is_address = text.parse::<SocketAddr>().is_ok() || text.parse::<IpAddr>().is_ok();
-        if !is_address && (text.starts_with('-') || !text.chars().all(is_plain)) {
+        if !is_address && !is_plain_word(text) {
             return Err(Refusal::Failed(format!(
                 "backend {}: a shell or a command could misread {}; use only A-Z a-z 0-9 . _ : - in its name and \
                  host, and no - in front",
@@ -219,6 +218,11 @@ fn check_for_shell(endpoint: &RollEndpoint) -> Result<(), Refusal> {
         }
     }
     Ok(())
+}
+
+fn is_plain_word(text: &str) -> bool {
+    let is_plain = |c: char| c.is_ascii_alphanumeric() || "._:-".contains(c);
+    !text.starts_with('-') && text.chars().all(is_plain)
 }
 
 #[cfg(test)]
@@ -262,8 +266,8 @@ mod tests {
             pool: pool.map(Into::into),
             listed_pools: ["web".into(), "db".into()].into(),
         };
-        let Ok(endpoints) = TurnEndpoints::new(&known_servers.with_name("a"), &scope, &fleet)
-        else {
+        let servers = known_servers.with_name("a");
+        let Ok(endpoints) = TurnEndpoints::new(&servers, &scope, &fleet) else {
             unreachable!()
         };
 

@@ -31,7 +31,7 @@ pub(super) struct FleetServers<'a> {
     pub(super) servers: KnownServers,
 }
 
-/// A turn with all that it takes out.
+/// A turn, with all servers that it takes out.
 pub(super) struct ResolvedTurn {
     pub(super) turn: RollTurn,
     /// The selector that matches the turn's own servers.
@@ -160,10 +160,8 @@ impl<'a> FleetServers<'a> {
             _ => selector.to_owned(),
         };
         let matches = self.servers.matching(&own_selector);
-        let Some(first) = matches
-            .iter()
-            .find(|known_server| scope.contains(known_server))
-        else {
+        let first_in_scope = matches.iter().find(|matched| scope.contains(matched));
+        let Some(first) = first_in_scope else {
             return Ok(None);
         };
 
@@ -184,6 +182,10 @@ impl<'a> FleetServers<'a> {
             .filter(|known_server| !known_server.server.is_dynamic)
             .map(|known_server| pool_and_name(known_server))
             .collect();
+        let servers = matches
+            .iter()
+            .map(|known_server| known_server.server.clone())
+            .collect();
         let mut resolved = ResolvedTurn {
             turn: RollTurn {
                 backend: selector.into(),
@@ -192,16 +194,14 @@ impl<'a> FleetServers<'a> {
             },
             own_selector,
             selectors: BTreeSet::new(),
-            servers: matches
-                .iter()
-                .map(|known_server| known_server.server.clone())
-                .collect(),
+            servers,
             pools_and_names,
             required: BTreeSet::new(),
             usage: ServerUsage::default(),
             refused,
             unresolved,
         };
+
         if resolved.turn.endpoints.is_empty() {
             resolved.turn.standing = TurnStanding::Skipped {
                 why: self.refusal_reason(&resolved),
@@ -280,7 +280,6 @@ impl<'a> FleetServers<'a> {
     /// The balancers' use of a turn that was resolved earlier.
     pub(super) fn usage_of(&self, resolved: &ResolvedTurn) -> ServerUsage {
         let mut usage = self.usage(&resolved.servers);
-
         if resolved.required.is_empty() {
             return usage;
         }
@@ -293,11 +292,10 @@ impl<'a> FleetServers<'a> {
 
     /// Whether some balancer is known to have one of these pools, even if it does not run.
     pub(super) fn has_balancer_of(&self, pools: &BTreeSet<String>) -> bool {
-        self.reports.balancers().any(|(.., view)| {
-            view.pools
-                .as_ref()
-                .is_some_and(|balancer_pools| !balancer_pools.is_disjoint(pools))
-        })
+        self.reports
+            .balancers()
+            .filter_map(|(.., view)| view.pools.as_ref())
+            .any(|balancer_pools| !balancer_pools.is_disjoint(pools))
     }
 
     fn usage(&self, servers: &BTreeSet<PoolServer>) -> ServerUsage {
@@ -373,10 +371,10 @@ impl<'a> FleetServers<'a> {
         resolved.selectors.insert(resolved.own_selector.clone());
 
         for known_server in self.servers.all() {
-            if !matches
+            let is_alias = matches
                 .iter()
-                .any(|matched| matched.has_address_of(known_server))
-            {
+                .any(|matched| matched.has_address_of(known_server));
+            if !is_alias {
                 continue;
             }
 
@@ -430,10 +428,8 @@ fn servers_of(view: &BalancerView) -> Vec<PoolServer> {
 }
 
 fn pool_and_name(known_server: &KnownServer) -> (String, String) {
-    (
-        known_server.server.pool.clone(),
-        known_server.server.name.clone(),
-    )
+    let server = &known_server.server;
+    (server.pool.clone(), server.name.clone())
 }
 
 /// The keys of all orders that could apply to these servers.

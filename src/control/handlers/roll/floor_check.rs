@@ -67,17 +67,15 @@ pub(super) async fn forecast(
         let targets = resolve(service, &resolved.selectors, purpose).await?;
         let (margins, _) = margins(service, &targets, params).await?;
         if is_uncounted(&margins, &resolved.pools(), params) {
-            forecast =
-                FloorForecast::Blocked(format!("{backend} has no room: {UNCOUNTED_MESSAGE}"));
+            let reason = format!("{backend} has no room: {UNCOUNTED_MESSAGE}");
+            forecast = FloorForecast::Blocked(reason);
         }
 
         for margin in margins.iter().filter(|margin| margin.crosses_floor) {
             let pool = &margin.pool;
             let taken_count = taken_out.get(pool).copied().unwrap_or(1);
-            let best_case = margin
-                .size
-                .saturating_sub(taken_count)
-                .max(margin.remaining);
+            let size_without_turn = margin.size.saturating_sub(taken_count);
+            let best_case = size_without_turn.max(margin.remaining);
             if best_case < margin.floor {
                 let reason = too_small_message(backend, margin, best_case, params);
                 return Ok(FloorForecast::TooSmall(reason));

@@ -125,12 +125,10 @@ async fn build_plan(
         Err(_) => [params.pool.clone().unwrap_or_default()].into(),
     };
 
-    let blocker = fleet_servers.incomplete_reason(&pools).or_else(|| {
-        resolved
-            .iter()
-            .flatten()
-            .find_map(ResolvedTurn::incomplete_reason)
-    });
+    let mut planned_turns = resolved.iter().flatten();
+    let blocker = fleet_servers
+        .incomplete_reason(&pools)
+        .or_else(|| planned_turns.find_map(ResolvedTurn::incomplete_reason));
     if let Some(reason) = blocker {
         return Ok((RollAnswer::waiting(reason), BTreeSet::new()));
     }

@@ -95,11 +95,8 @@ pub(super) async fn check(
     params: &RollTerms,
 ) -> Result<(), Refusal> {
     let pools = fleet_servers.pools();
-    if let Some(pool) = params
-        .min_ready_in
-        .keys()
-        .find(|pool| !pools.contains(pool))
-    {
+    let mut pools_with_floor = params.min_ready_in.keys();
+    if let Some(pool) = pools_with_floor.find(|pool| !pools.contains(pool)) {
         let suggestion =
             targets::closest_name(pool, pools).map(|pool| format!("--min-ready {pool}=COUNT"));
         return Err(Refusal::Unknown {
@@ -164,6 +161,7 @@ pub(super) fn warnings(fleet_servers: &FleetServers<'_>, turns: &[ResolvedTurn])
             short_list(shared_hosts.keys())
         ));
     }
+
     warnings
 }
 
@@ -180,7 +178,8 @@ pub(super) async fn resolve<'a>(
         .map_err(Refusal::without_force)
 }
 
-/// An earlier turn may have all servers of a later one, as with two entries for one address.
+/// Whether a turn has a server that no earlier turn has. The second of two entries for one address
+/// has none.
 fn has_own_server(resolved: &ResolvedTurn, owners: &BTreeMap<PoolServer, String>) -> bool {
     resolved
         .servers

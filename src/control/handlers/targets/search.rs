@@ -109,12 +109,8 @@ impl ServerSearch<'_> {
         let reports = async {
             if targets.iter().any(|target| !target.servers.is_empty()) {
                 // Cached for `find_scope_unaware_balancer`.
-                let _ = self
-                    .service
-                    .shared
-                    .open_connections
-                    .get_or_query(self.fleet)
-                    .await;
+                let cache = &self.service.shared.open_connections;
+                let _ = cache.get_or_query(self.fleet).await;
             }
         };
 

@@ -96,7 +96,8 @@ impl ClaimedRoll {
     ) -> Result<RollAnswer, Refusal> {
         let loss_reason = self.claim.loss_reason();
         let answer = match (step, &loss_reason) {
-            // These take nothing out and put nothing in that another roll could object to.
+            // These steps change nothing that another roll could object to, so they need no valid
+            // claim.
             (RollStep::Withdraw, _) => self.withdraw(selector)?,
             (RollStep::InUse, _) => self.in_use(selector).await?,
             (RollStep::Review, _) => self.review(selector).await?,
@@ -115,7 +116,7 @@ impl ClaimedRoll {
         Ok(answer)
     }
 
-    /// Answers the step `start_turn`: starts a turn, once the floors allow its backends to be taken
+    /// Answers [`RollStep::Room`]: starts a turn, once the floors allow its backends to be taken
     /// out.
     async fn start_turn(&mut self, selector: &str) -> Result<RollAnswer, Refusal> {
         let service = self.service.clone();
@@ -138,17 +139,12 @@ impl ClaimedRoll {
         }
 
         if let Some(pool) = resolved.pools().difference(&self.claim.get().pools).next() {
-            return Ok(RollAnswer::stopped(format!(
-                "{selector} has joined pool {pool} since the roll began"
-            )));
+            let reason = format!("{selector} has joined pool {pool} since the roll began");
+            return Ok(RollAnswer::stopped(reason));
         }
 
-        let targets = plan::resolve(
-            &service,
-            &resolved.selectors,
-            Purpose::Issue { force: false },
-        )
-        .await?;
+        let purpose = Purpose::Issue { force: false };
+        let targets = plan::resolve(&service, &resolved.selectors, purpose).await?;
         if resolved.needs_floor_check()
             && let Some(reason) = self.floor_blocker(&targets).await?
         {
@@ -294,17 +290,12 @@ impl ClaimedRoll {
             return Ok(None);
         }
 
-        let reports = self
-            .service
-            .shared
-            .open_connections
-            .get_or_query(fleet)
-            .await?;
+        let cache = &self.service.shared.open_connections;
+        let reports = cache.get_or_query(fleet).await?;
+        let is_strict = self.params.strict;
         let notes: Option<Vec<_>> = drains
             .iter()
-            .map(|(key, view)| {
-                close_timer::open_connection_notes(key, view, &reports, self.params.strict)
-            })
+            .map(|(key, view)| close_timer::open_connection_notes(key, view, &reports, is_strict))
             .collect();
 
         let Some(timer) = &mut self.turn_mut(selector)?.closing else {
@@ -321,22 +312,19 @@ impl ClaimedRoll {
     /// Drains the backends that a turn's host has gained meanwhile. Returns whether there are any.
     async fn extend_drain(&mut self, selector: &str) -> Result<bool, Refusal> {
         let turn = self.turn(selector)?;
-        let mut new_target =
-            plan::resolve(&self.service, &turn.resolved.selectors, Purpose::Extend).await?;
-        new_target.retain(|new_target| {
-            turn.targets
-                .iter()
-                .all(|target| target.key != new_target.key)
-        });
-        if new_target.is_empty() {
+        let selectors = &turn.resolved.selectors;
+        let mut new_targets = plan::resolve(&self.service, selectors, Purpose::Extend).await?;
+        new_targets.retain(|new| turn.targets.iter().all(|old| old.key != new.key));
+        if new_targets.is_empty() {
             return Ok(false);
         }
 
         let timer = self.close_after().map(CloseTimer::start);
         let turn = self.turn_mut(selector)?;
-        turn.targets.extend_from_slice(&new_target);
+        turn.targets.extend_from_slice(&new_targets);
         turn.closing = timer;
-        self.give_orders(&new_target)?;
+
+        self.give_orders(&new_targets)?;
         Ok(true)
     }
 
@@ -348,7 +336,8 @@ impl ClaimedRoll {
         let turn = self.turn_mut(selector)?;
         if !turn.has_read_addresses {
             turn.has_read_addresses = true;
-            self.service.shared.open_connections.clear().await; // the reports are from before the deploy
+            // The cached reports are from before the deploy.
+            self.service.shared.open_connections.clear().await;
         }
 
         let resolved = &self.turn(selector)?.resolved;
@@ -387,10 +376,8 @@ impl ClaimedRoll {
 
     fn withdraw(&mut self, selector: &str) -> Result<RollAnswer, Refusal> {
         if self.turn(selector)?.resolved.turn.standing == TurnStanding::Inherited {
-            return Ok(RollAnswer::new(
-                RollVerdict::Skipped,
-                "an earlier roll has left it drained",
-            ));
+            let reason = "an earlier roll has left it drained";
+            return Ok(RollAnswer::new(RollVerdict::Skipped, reason));
         }
 
         self.end_orders(selector)?;
@@ -439,11 +426,8 @@ impl ClaimedRoll {
         is_selected: impl Fn(&Order) -> bool,
     ) -> Result<Vec<String>, Refusal> {
         let orders = self.service.fleet()?.drains().status(target).orders;
-        Ok(orders
-            .iter()
-            .filter(|order| is_selected(order))
-            .map(|order| drain_key(target, order))
-            .collect())
+        let selected = orders.iter().filter(|order| is_selected(order));
+        Ok(selected.map(|order| drain_key(target, order)).collect())
     }
 
     fn close_after(&self) -> Option<Duration> {
@@ -464,11 +448,10 @@ impl ClaimedRoll {
 
     /// Renews the claim, with the roll's progress.
     fn renew_claim(&mut self) -> Result<(), Refusal> {
-        let current_turns = self
+        let backends = self
             .turns
             .iter()
-            .filter(|(_, turn)| turn.phase != TurnPhase::Done);
-        let backends = current_turns
+            .filter(|(_, turn)| turn.phase != TurnPhase::Done)
             .map(|(selector, _)| selector.clone())
             .collect();
 

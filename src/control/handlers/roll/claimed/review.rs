@@ -21,6 +21,7 @@ impl ClaimedRoll {
     pub(super) async fn in_use(&mut self, selector: &str) -> Result<RollAnswer, Refusal> {
         let service = self.service.clone();
         let fleet_servers = FleetServers::read(&service).await?;
+
         let phase = if self.turn(selector)?.has_read_addresses {
             TurnPhase::OnTrial
         } else {
@@ -118,25 +119,23 @@ impl ClaimedRoll {
         let mut turns = Vec::new();
         for turn in earlier_turns.into_iter().take(max) {
             turn.checked_at_turn = self.turns_started;
-            let endpoints = fleet_servers
-                .endpoints(&turn.resolved, &self.scope)?
-                .accepted;
+            let endpoints = fleet_servers.endpoints(&turn.resolved, &self.scope)?;
             turns.push(RollTurn {
-                endpoints,
+                endpoints: endpoints.accepted,
                 ..turn.resolved.turn.clone()
             });
         }
+
         Ok(turns)
     }
 }
 
 /// Whether a turn other than that of `selector` is done, and nobody else keeps its backend out.
 fn can_recheck(turn: &StartedTurn, selector: &str, fleet_servers: &FleetServers<'_>) -> bool {
+    let resolved = &turn.resolved;
     turn.phase == TurnPhase::Done
-        && turn.resolved.turn.backend != selector
-        && fleet_servers
-            .foreign_order(&turn.resolved.servers)
-            .is_none()
+        && resolved.turn.backend != selector
+        && fleet_servers.foreign_order(&resolved.servers).is_none()
 }
 
 /// Passes if every balancer uses a turn's backend, and skips if somebody else keeps it out.
@@ -189,6 +188,7 @@ fn down_reason(resolved: &ResolvedTurn, fleet_servers: &FleetServers<'_>) -> Opt
             resolved.turn.backend
         ));
     }
+
     fleet_servers.usage_of(resolved).failing.into_iter().next()
 }
 

@@ -78,7 +78,6 @@ impl TwoZones {
         if command == "weight" {
             request["weight"] = 0.into();
         }
-
         let request = serde_json::from_value(request).unwrap();
 
         let (stream, _other_end) = UnixStream::pair().unwrap();
@@ -153,21 +152,16 @@ mod slow {
     async fn an_order_names_the_nodes_of_a_lost_zone_and_does_not_wait_for_them() {
         let zones = TwoZones::start(SERVERS, SERVERS).await;
         zones.nodes.partition(&[&[0, 1]]);
-        zones
-            .nodes
-            .until("the zone is lost", |all| {
-                all[0].stats().gossip.counters.zones_lost > 0
-            })
-            .await;
+        let zone_lost = zones.nodes.until("the zone is lost", |nodes| {
+            nodes[0].stats().gossip.counters.zones_lost > 0
+        });
+        zone_lost.await;
 
         let started_at = clock::monotonic();
         let answer = zones.order("drain", "a").await.ok().unwrap();
 
-        assert!(
-            started_at.elapsed() < ROUND_TRIP,
-            "{:?}",
-            started_at.elapsed()
-        );
+        let elapsed = started_at.elapsed();
+        assert!(elapsed < ROUND_TRIP, "{elapsed:?}");
         assert_eq!(answer["silent"], json!(["n2", "n3"]));
         assert_eq!(answer["state"], "draining");
     }
