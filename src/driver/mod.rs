@@ -184,13 +184,13 @@ impl Driver {
         let lifecycle = Lifecycle::default();
         lifecycle.set_enabled(config.enabled);
 
-        let versions = Lamport::default();
+        let version_clock = Lamport::default();
         #[cfg(feature = "testing")]
         let test_clocks = test_clocks::TestClocks::current();
         #[cfg(feature = "testing")]
-        let versions = match &test_clocks {
+        let version_clock = match &test_clocks {
             Some(clocks) => clocks.versions(),
-            None => versions,
+            None => version_clock,
         };
 
         Ok(Arc::new(Self {
@@ -215,7 +215,7 @@ impl Driver {
             threads,
             settings: Mutex::new(settings),
             lifecycle,
-            versions,
+            versions: version_clock,
             #[cfg(feature = "testing")]
             test_clocks,
             created_at: clock::wall_now(),

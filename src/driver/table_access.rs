@@ -30,7 +30,7 @@ impl MemberValues {
         key: &str,
         tags_match: fn(&BTreeMap<String, String>) -> bool,
     ) -> Self {
-        let mut result = Self {
+        let mut member_values = Self {
             values: BTreeMap::new(),
             members: protocol.presences(|_| true),
             matching: protocol.presences(tags_match),
@@ -44,14 +44,16 @@ impl MemberValues {
             for record in records.into_iter().filter(|record| record.key == key) {
                 let writer = protocol.node(&record.source_node);
                 if writer.is_some_and(|node| node.reached_through.is_some()) {
-                    result.indirect.insert(record.source_node.clone());
+                    member_values.indirect.insert(record.source_node.clone());
                 }
-                result.values.insert(record.source_node, record.value);
+                member_values
+                    .values
+                    .insert(record.source_node, record.value);
             }
             next_page = next_start;
         }
 
-        result
+        member_values
     }
 }
 
@@ -101,10 +103,10 @@ impl Driver {
     /// Drops the puts of this node's registers that the store no longer has, and the removals of
     /// those that it has again.
     pub(crate) fn drop_undone_echoes(&self, changes: &mut Vec<(StateChange, u64)>) {
-        let has_echo = changes
+        let has_local_change = changes
             .iter()
             .any(|(change, _)| self.own_register(change).is_some());
-        if !has_echo {
+        if !has_local_change {
             return;
         }
 

@@ -56,7 +56,7 @@ impl TestClocks {
     /// Lets versions follow paused time, so that a later value also wins over the prolonging of an
     /// earlier one.
     pub(super) fn advance(&self) {
-        let _paused = self.runtime.enter(); // a provider's thread would read the real clock
+        let _runtime_guard = self.runtime.enter(); // a provider's thread would read the real clock
 
         let mut advanced_at = lock(&self.advanced_at);
         let step_ms = millis(advanced_at.elapsed()).min(STEP_MAX_MS);

@@ -481,17 +481,17 @@ mod recorded {
         let _recorder_guard = metrics::set_default_local_recorder(&recorder);
         let env = test_env(LinkConditions::default());
         let fleet = env.fleet(3).await;
-        let isolated = || gauge(&recorder, &fleet[0], r#"phalanx_isolated{node_id="n1""#);
-        assert_eq!(isolated(), 0);
+        let isolated_gauge = || gauge(&recorder, &fleet[0], r#"phalanx_isolated{node_id="n1""#);
+        assert_eq!(isolated_gauge(), 0);
 
         env.network.set_group(address(1), 1);
         let is_cut_off = || fleet[0].view() != ClusterView::Connected;
         until("it is cut off", is_cut_off).await;
-        assert_eq!(isolated(), 1);
+        assert_eq!(isolated_gauge(), 1);
 
         env.network.set_group(address(1), 0);
         until("it is back", || fleet[0].view() == ClusterView::Connected).await;
-        assert_eq!(isolated(), 0);
+        assert_eq!(isolated_gauge(), 0);
     }
 
     mod slow {
@@ -503,7 +503,7 @@ mod recorded {
             let _recorder_guard = metrics::set_default_local_recorder(&recorder);
             let fleet = test_env(LinkConditions::default()).fleet(2).await;
             let length = |node, queue| queue_gauge(&recorder, node, "length", queue);
-            let longest = |node, queue| queue_gauge(&recorder, node, "length_max", queue);
+            let peak_length = |node, queue| queue_gauge(&recorder, node, "length_max", queue);
 
             let mut events = fleet[0].events();
             let mut changes = fleet[0].watch(&"routes".into());
@@ -521,12 +521,15 @@ mod recorded {
 
             for queue in ["events to a subscriber", "changes to a watcher"] {
                 assert_eq!(length(&fleet[0], queue), 0, "{queue}");
-                assert!(longest(&fleet[0], queue) >= 50, "{queue}");
+                assert!(peak_length(&fleet[0], queue) >= 50, "{queue}");
             }
             assert_eq!(length(&fleet[0], "direct messages to a peer"), 0);
-            assert_eq!(longest(&fleet[0], "direct messages to a peer"), 1);
+            assert_eq!(peak_length(&fleet[0], "direct messages to a peer"), 1);
             assert_eq!(length(&fleet[1], "direct messages to a reader"), 5);
-            until("a ping was waited for", || longest(&fleet[0], "pings") > 0).await;
+            until("a ping was waited for", || {
+                peak_length(&fleet[0], "pings") > 0
+            })
+            .await;
         }
     }
 }

@@ -68,12 +68,12 @@ impl Driver {
         handler: Box<Handler>,
     ) -> Result<Subscription, Error> {
         // Paused time would not wait for a thread.
-        let run = if core_clock::paused_runtime().is_some() {
+        let spawn = if core_clock::paused_runtime().is_some() {
             Threads::run_task
         } else {
             run_on_own_runtime
         };
-        self.channels.handle(name, handler, run)
+        self.channels.handle(name, handler, spawn)
     }
 
     /// Registers a quick internal handler, which runs on the background thread.
@@ -265,7 +265,7 @@ impl Channels {
         was_sent: Arc<AtomicBool>,
     ) -> Result<Reply, DirectFault> {
         let encoded = head.encode();
-        let _lane = self.local_lanes.acquire(&encoded).await;
+        let _permit = self.local_lanes.acquire(&encoded).await;
 
         let quota = read(&self.readers)
             .get(&head.channel)
@@ -278,7 +278,7 @@ impl Channels {
             let freed = quota.freed.notified();
             let rejection = match self.offer(&local_id, &encoded, message.len()) {
                 Ok(body_handler) => break body_handler,
-                Err(refused) => refused,
+                Err(rejection) => rejection,
             };
 
             if rejection != empty_reply(Outcome::Busy) {
@@ -346,7 +346,7 @@ impl Channels {
         self: &Arc<Self>,
         name: &str,
         handler: Box<Handler>,
-        run: fn(&Threads, BoxedTask) -> io::Result<Option<u64>>,
+        spawn: fn(&Threads, BoxedTask) -> io::Result<Option<u64>>,
     ) -> Result<Subscription, Error> {
         let messages = self.add_reader(name)?;
         let id = messages.id;
@@ -354,7 +354,7 @@ impl Channels {
         let (unsubscribe, unsubscribed) = watch::channel(false);
         let panics = Arc::clone(&self.panics);
         let serve = serve(messages, handler.into(), unsubscribed, panics);
-        let job = run(&self.threads, boxed(serve)).map_err(|source| Error::System {
+        let job = spawn(&self.threads, boxed(serve)).map_err(|source| Error::System {
             action: "start a thread for a handler of messages",
             source,
         })?;

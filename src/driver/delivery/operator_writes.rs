@@ -12,8 +12,8 @@ tokio::task_local! {
 
 /// Runs `answer`, and passes its writes to the node's providers as if another node had made them.
 #[cfg(all(feature = "control", unix))]
-pub(crate) fn for_operator<F: Future>(answer: F) -> impl Future<Output = F::Output> {
-    OPERATOR.scope((), answer)
+pub(crate) fn for_operator<F: Future>(command: F) -> impl Future<Output = F::Output> {
+    OPERATOR.scope((), command)
 }
 
 pub(in crate::driver) fn is_operator() -> bool {

@@ -79,14 +79,18 @@ impl Driver {
 
     /// Reports a page of vanished records, after a sync with `peers` nodes. Returns whether there
     /// may be more.
-    pub(in crate::driver) fn report_vanished_page(&self, core: &Protocol, peers: usize) -> bool {
+    pub(in crate::driver) fn report_vanished_page(
+        &self,
+        core: &Protocol,
+        peer_count: usize,
+    ) -> bool {
         let page = lock(&self.last_seen).take_page();
         let is_full = page.len() == PAGE_LEN;
 
         for old in page.into_iter().filter(|old| !core.is_key_visible(old)) {
             // A node without peers has only lost its store. A provider may have the last copy, so
             // it keeps that.
-            if peers > 0 {
+            if peer_count > 0 {
                 self.providers.queue_vanished(old.to_deletion());
             }
 

@@ -21,7 +21,7 @@ const PARTICIPANT_TIMEOUT: Duration = Duration::from_secs(600);
 impl Running {
     /// Marks the node as synced once its readers have applied the peers' state, and its participant
     /// is ready.
-    pub(in crate::driver) fn finish_sync(&self, driver: &Driver, peers: usize) {
+    pub(in crate::driver) fn finish_sync(&self, driver: &Driver, peer_count: usize) {
         driver.watchers.notify_tables(&TableInput::Synced);
         let feed_barrier = queue_feed_barrier(driver);
         let must_compare = driver.has_records_to_compare();
@@ -33,7 +33,7 @@ impl Running {
 
         self.spawn(async move {
             if must_compare {
-                while report_vanished_page(&run, peers) == Some(true) {
+                while report_vanished_page(&run, peer_count) == Some(true) {
                     tokio::task::yield_now().await;
                 }
             }
@@ -42,7 +42,7 @@ impl Running {
             let _ = timeout(PARTICIPANT_TIMEOUT, ready).await;
 
             mark_run_synced(&run);
-            synced.send_replace(Some(peers));
+            synced.send_replace(Some(peer_count));
         });
     }
 
@@ -58,16 +58,16 @@ impl Running {
             await_readers(feed_barrier, &providers).await;
 
             mark_run_synced(&run);
-            synced.send_modify(|peers| *peers = peers.or(Some(0)));
+            synced.send_modify(|peer_count| *peer_count = peer_count.or(Some(0)));
         });
     }
 }
 
 /// Returns whether there may be more vanished records; `None` if the run has ended.
-fn report_vanished_page(run: &Weak<Running>, peers: usize) -> Option<bool> {
+fn report_vanished_page(run: &Weak<Running>, peer_count: usize) -> Option<bool> {
     let run = run.upgrade()?;
     let driver = run.driver()?;
-    run.read_core(|core| driver.report_vanished_page(core, peers))
+    run.read_core(|core| driver.report_vanished_page(core, peer_count))
 }
 
 fn mark_run_synced(run: &Weak<Running>) {

@@ -153,8 +153,8 @@ impl Driver {
 
         self.set_tags_locked(setup.config.tags.clone());
         for switch in &SWITCHES {
-            let on = *(switch.flag)(&mut setup.config.clone());
-            self.set_switch(switch, on);
+            let is_enabled = *(switch.flag)(&mut setup.config.clone());
+            self.set_switch(switch, is_enabled);
         }
 
         for change in &changes {
@@ -178,9 +178,9 @@ impl Driver {
 
         let identity = checked.identity.as_ref();
         let identity_has_id = identity.is_some_and(|identity| identity.node_id().is_some());
-        let names_no_node =
+        let is_unspecified =
             config.has_auto_node_id() && checked.enrolment.is_none() && !identity_has_id;
-        if names_no_node {
+        if is_unspecified {
             return Ok(());
         }
 
@@ -274,7 +274,7 @@ impl Driver {
     }
 
     /// Turns the sharing of a built-in type on or off. Returns whether that is a change.
-    pub(crate) fn set_sync(&self, state_type: &StateType, on: bool) -> Result<bool, Error> {
+    pub(crate) fn set_sync(&self, state_type: &StateType, is_enabled: bool) -> Result<bool, Error> {
         let switch = SWITCHES
             .iter()
             .find(|switch| switch.types.first() == Some(state_type));
@@ -283,37 +283,37 @@ impl Driver {
         })?;
 
         let _guard = lock(&self.updating);
-        Ok(self.set_switch(switch, on))
+        Ok(self.set_switch(switch, is_enabled))
     }
 
     /// Like `set_sync`, for callers that hold `updating`.
-    fn set_switch(&self, switch: &Switch, on: bool) -> bool {
+    fn set_switch(&self, switch: &Switch, is_enabled: bool) -> bool {
         let state_type = &switch.types[0];
-        let is_on = !read(&self.disabled_types).contains(state_type);
-        if is_on == on {
+        let was_enabled = !read(&self.disabled_types).contains(state_type);
+        if was_enabled == is_enabled {
             return false;
         }
 
         for switched_type in switch.types {
-            if on {
+            if is_enabled {
                 write(&self.disabled_types).remove(switched_type);
             } else {
                 write(&self.disabled_types).insert(switched_type.clone());
             }
-            self.command(|protocol, now| protocol.set_sync(switched_type, on, now));
+            self.command(|protocol, now| protocol.set_sync(switched_type, is_enabled, now));
 
-            if !on {
+            if !is_enabled {
                 self.drop_records(switched_type);
             }
         }
 
         let data = EventData::Switched {
             state_type: state_type.to_string(),
-            on,
+            on: is_enabled,
         };
         self.publish_local_event(EventKind::SyncSwitched, data);
 
-        if on {
+        if is_enabled {
             self.providers
                 .request_all_records(|provided_type| switch.types.contains(provided_type));
         }

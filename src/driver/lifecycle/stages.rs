@@ -101,9 +101,9 @@ pub(in crate::driver) enum StopAction {
 }
 
 impl Lifecycle {
-    pub(in crate::driver) fn begin_start(&self, is_taken_back: bool) -> StartDecision {
+    pub(in crate::driver) fn begin_start(&self, is_resuming: bool) -> StartDecision {
         let mut stage = lock(&self.stage);
-        if is_taken_back && stage.hand_over != HandOver::InProgress {
+        if is_resuming && stage.hand_over != HandOver::InProgress {
             return StartDecision::Refused;
         }
 

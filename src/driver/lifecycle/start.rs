@@ -43,11 +43,11 @@ impl Driver {
         }
 
         let is_inherited = initial.is_some();
-        let is_taken_back = initial
+        let is_resuming = initial
             .as_ref()
             .is_some_and(|initial| initial.is_taken_back);
         let run_id = loop {
-            match self.lifecycle.begin_start(is_taken_back) {
+            match self.lifecycle.begin_start(is_resuming) {
                 StartDecision::Granted(run_id) => break run_id,
                 StartDecision::Refused => return Ok(None),
                 StartDecision::RetryAfter(run_id) => self.lifecycle.ended(run_id).await,
@@ -130,7 +130,7 @@ impl Driver {
         run_id: u64,
         initial: &InitialState,
     ) -> Result<(Arc<Running>, u64), Error> {
-        let _no_update = lock(&self.updating);
+        let _updating_guard = lock(&self.updating);
         if !self.lifecycle.is_in(run_id, Status::Starting) {
             return Err(Error::StoppedWhileStarting); // the next start may have begun already
         }
@@ -191,9 +191,10 @@ impl Driver {
 
         // Random, because the file may be an old one, from which another run has started. The two
         // would share dots.
-        let step = fastrand::Rng::with_seed(clock::entropy()).u64(1..=proto::EPOCH_STEP_MAX_MS);
+        let random_step =
+            fastrand::Rng::with_seed(clock::entropy()).u64(1..=proto::EPOCH_STEP_MAX_MS);
         let is_from_file = previous_epoch > settings.last_epoch && previous_epoch >= now;
-        let increment = if is_from_file { step } else { 1 };
+        let increment = if is_from_file { random_step } else { 1 };
         let epoch = now.max(previous_epoch.saturating_add(increment));
 
         settings.last_epoch = epoch;

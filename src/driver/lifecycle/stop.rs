@@ -43,7 +43,7 @@ impl Driver {
             StopAction::CancelStart => {
                 // The start's future may never be polled again. If it is opening a run right now,
                 // it closes that first.
-                let _no_start = lock(&self.updating);
+                let _updating_guard = lock(&self.updating);
                 self.end(run_id);
             }
             StopAction::End => self.end(run_id),
@@ -75,14 +75,14 @@ impl Driver {
     /// completes even if its future is dropped or the runtime is gone or stalled.
     pub(in crate::driver) fn stop_gracefully(self: &Arc<Self>, run_id: u64, run: Arc<Running>) {
         let (leave_guard, leave_finished) = mpsc::channel::<()>();
-        let leaving = Arc::clone(&run);
+        let leaving_run = Arc::clone(&run);
         let file = self.state_file();
 
         run.runtime.spawn(async move {
-            leaving.remember_peers();
+            leaving_run.remember_peers();
 
             // Concurrently, so that a slow disk does not delay the leave, nor the leave the file.
-            tokio::join!(leaving.leave(), save_state(&leaving, file));
+            tokio::join!(leaving_run.leave(), save_state(&leaving_run, file));
             drop(leave_guard);
         });
 

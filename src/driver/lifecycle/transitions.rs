@@ -66,17 +66,17 @@ impl Driver {
         hook: impl Fn(Transition<'_>) + Send + Sync + 'static,
     ) {
         let hook: Arc<Hook> = Arc::new(hook);
-        let missed = {
+        let earlier_transitions = {
             let mut transitions = lock(&self.transitions);
             transitions.hooks[listener as usize] = Some(Arc::clone(&hook));
             transitions.clone()
         };
 
         #[cfg(unix)]
-        if let Some(socket) = &missed.socket {
+        if let Some(socket) = &earlier_transitions.socket {
             hook(Transition::TakeOver(socket));
         }
-        if let Some(runtime) = &missed.runtime {
+        if let Some(runtime) = &earlier_transitions.runtime {
             hook(Transition::Start(Some(runtime)));
         }
     }

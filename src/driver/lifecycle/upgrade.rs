@@ -308,12 +308,12 @@ async fn accept_successors(listener: UpgradeSocket, run: Weak<Running>, driver: 
         };
 
         let socket = listener.path.clone();
-        let is_passed_on = Arc::clone(&listener.is_passed_on);
+        let is_handed_over = Arc::clone(&listener.is_passed_on);
 
         // On a thread, because this task ends with the run.
         let thread = std::thread::Builder::new()
             .name("phalanx-upgrade".into())
-            .spawn(move || driver.hand_over(&run, stream, socket, &is_passed_on));
+            .spawn(move || driver.hand_over(&run, stream, socket, &is_handed_over));
         if let Err(error) = thread {
             tracing::warn!(
                 target: "phalanx::driver::upgrade",
@@ -434,7 +434,7 @@ impl Driver {
         run: &Arc<Running>,
         stream: UnixStream,
         socket: PathBuf,
-        is_passed_on: &AtomicBool,
+        is_handed_over: &AtomicBool,
     ) {
         let Ok(mut successor) = with_timeouts(stream) else {
             return;
@@ -452,7 +452,7 @@ impl Driver {
         };
 
         tracing::info!(target: "phalanx::node", "another process takes the node over");
-        is_passed_on.store(true, SeqCst);
+        is_handed_over.store(true, SeqCst);
         self.announce(Transition::HandOver(&socket));
 
         match self.transfer_state(run, &mut successor, port) {
@@ -483,8 +483,8 @@ impl Driver {
         let port = self.requested_port(request, run)?;
         self.announce(Transition::BeforeHandOver);
 
-        let has_started = self.lifecycle.begin_hand_over(run.run_id);
-        if has_started {
+        let has_hand_over_begun = self.lifecycle.begin_hand_over(run.run_id);
+        if has_hand_over_begun {
             Ok(port)
         } else {
             Err("the node is stopping")

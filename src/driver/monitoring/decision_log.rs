@@ -19,14 +19,14 @@ pub(in crate::driver) struct DecisionLog {
 impl DecisionLog {
     /// Logs a decision, unless the same decision was logged recently. The caller holds no lock.
     pub(in crate::driver) fn log(&self, node: &NodeId, decision: CoreDecision) {
-        let repeats = match decision {
+        let backoff = match decision {
             CoreDecision::HandoffRepeated { .. } | CoreDecision::HandoffGivenUp { .. } => {
                 &self.handoffs
             }
             CoreDecision::OrderRefused { .. } => &self.orders,
         };
 
-        let Some(times) = lock(repeats).record(decision.clone(), clock::monotonic()) else {
+        let Some(times) = lock(backoff).record(decision.clone(), clock::monotonic()) else {
             return;
         };
 

@@ -93,8 +93,8 @@ pub(in crate::driver) fn wrong_clock(
     );
 }
 
-pub(in crate::driver) fn orders(node: &NodeId, change: &OrderDecision) {
-    match change {
+pub(in crate::driver) fn orders(node: &NodeId, decision: &OrderDecision) {
+    match decision {
         OrderDecision::Adopted(ReviewedOrder {
             state_type,
             key,

@@ -89,32 +89,30 @@ impl Driver {
 
     pub(crate) fn report_metrics(&self) {
         // Lock first, so that the later of two reports cannot carry older numbers.
-        let mut reported = lock(&self.reported);
+        let mut reporting = lock(&self.reported);
 
-        let levels = self.read_core(|protocol| GaugeValues {
+        let gauges = self.read_core(|protocol| GaugeValues {
             sizes: protocol.as_store().sizes(),
             unsent_bytes: protocol.unsent_bytes(),
             is_isolated: matches!(protocol.view(), ClusterView::Isolated(_)),
             ..GaugeValues::default()
         });
-        let mut levels = levels.unwrap_or_default();
-        levels.unreadable = self.map_queues().unreadable();
-        levels.connections = match self.run().and_then(|run| run.transport()) {
+        let mut gauges = gauges.unwrap_or_default();
+        gauges.unreadable = self.map_queues().unreadable();
+        gauges.connections = match self.run().and_then(|run| run.transport()) {
             Some(transport) => transport.connections(),
             None => 0,
         };
 
         let ReportingState {
-            reporter: report,
-            peaks,
-            ..
-        } = &mut *reported;
+            reporter, peaks, ..
+        } = &mut *reporting;
         peaks.advance_window(clock::monotonic());
         for queue in self.queues() {
-            levels.queues.push(peaks.track(queue));
+            gauges.queues.push(peaks.track(queue));
         }
 
-        report.update(&self.stats(), &levels);
+        reporter.update(&self.stats(), &gauges);
     }
 
     /// Each queue's name, length and peak since the last call; the maximum where there is one per

@@ -59,8 +59,8 @@ impl Driver {
             return;
         };
 
-        let is_unread = matches!(read_error, Some(StateReadError::LeftInPlace(_)));
-        run.saving.is_unread.store(is_unread, SeqCst);
+        let is_unreadable = matches!(read_error, Some(StateReadError::LeftInPlace(_)));
+        run.saving.is_unread.store(is_unreadable, SeqCst);
         if let Some(StateReadError::LeftInPlace(reason) | StateReadError::Quarantined(reason)) =
             read_error
         {

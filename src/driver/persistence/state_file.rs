@@ -82,12 +82,12 @@ impl StateFile {
         dir: &Path,
         node: &NodeId,
         with_records: bool,
-        writing: &Arc<Mutex<()>>,
+        write_lock: &Arc<Mutex<()>>,
     ) -> Self {
         Self {
             path: dir.join(format!("{node}.state")),
             with_records,
-            writing: Arc::clone(writing),
+            writing: Arc::clone(write_lock),
         }
     }
 
@@ -172,7 +172,7 @@ impl StateFile {
     }
 
     fn write(&self, run: &Running) -> io::Result<()> {
-        let _writing = lock(&self.writing);
+        let _guard = lock(&self.writing);
         files::create_dir(self.path.parent().unwrap_or(Path::new(".")))?;
 
         let lists_result = run.saving.lists.save(|bytes| self.write_lists(bytes));
@@ -320,12 +320,12 @@ impl SavedState {
 
     pub(in crate::driver) fn restore(&self, run: &Running) {
         let written_ms = self.summary.written_ms;
-        let mut refused = RestoreFailures::default();
+        let mut failures = RestoreFailures::default();
 
         for slice in &self.slices {
             run.yield_core_lock();
             let result =
-                run.step(|protocol, now| protocol.restore(slice, written_ms, &mut refused, now));
+                run.step(|protocol, now| protocol.restore(slice, written_ms, &mut failures, now));
 
             if let Some(Err(error)) = result {
                 tracing::warn!(
@@ -490,14 +490,14 @@ fn is_interrupted(result: &io::Result<()>) -> bool {
 
 /// Waits for a write in progress; `None` if it takes longer than `timeout`.
 pub(in crate::driver) fn lock_with_timeout(
-    writing: &Mutex<()>,
+    write_lock: &Mutex<()>,
     timeout: Duration,
 ) -> Option<MutexGuard<'_, ()>> {
     let started_at = clock::monotonic();
     loop {
-        match writing.try_lock() {
-            Ok(writing) => return Some(writing),
-            Err(TryLockError::Poisoned(writing)) => return Some(writing.into_inner()),
+        match write_lock.try_lock() {
+            Ok(guard) => return Some(guard),
+            Err(TryLockError::Poisoned(guard)) => return Some(guard.into_inner()),
             Err(TryLockError::WouldBlock) if started_at.elapsed() >= timeout => return None,
             Err(TryLockError::WouldBlock) => std::thread::park_timeout(Duration::from_millis(1)),
         }

@@ -104,10 +104,10 @@ impl Confirmation<'_> {
 
     /// Waits for the nodes that store the record or the tombstone.
     pub(crate) async fn holders_of_last_write(self) -> Result<Holders, Error> {
-        let result = self.result?;
+        let receiver = self.result?;
         tokio::select! {
             biased;
-            holders = result => holders.map_err(|_| Error::NotRunning),
+            holders = receiver => holders.map_err(|_| Error::NotRunning),
             () = self.driver.lifecycle.stopping(self.run_id) => Err(Error::NotRunning),
         }
     }

@@ -69,7 +69,7 @@ impl Running {
         });
 
         let bind = bind_address(config, port);
-        let net = NetConfig {
+        let net_config = NetConfig {
             bind,
             cluster: identity.cluster_name().into(),
             node_id: driver.node_id(),
@@ -78,15 +78,15 @@ impl Running {
         };
 
         let clock = CoreClock::new();
-        let transport = Transport::bind(net.clone(), credentials, host)?;
-        let bound = transport.local_address();
+        let transport = Transport::bind(net_config.clone(), credentials, host)?;
+        let bound_address = transport.local_address();
 
         let advertised = match setup.checked.advertise.as_ref().zip(advertised) {
-            Some((advertise, ip)) => advertise.socket_address(ip, bound),
-            None => routes::initial_address(bound, &setup.checked.seeds),
+            Some((advertise, ip)) => advertise.socket_address(ip, bound_address),
+            None => routes::initial_address(bound_address, &setup.checked.seeds),
         };
 
-        let settings = driver.protocol_config(net.cluster.clone(), advertised, epoch);
+        let settings = driver.protocol_config(net_config.cluster.clone(), advertised, epoch);
         let signs_nothing = settings.signs_nothing();
         let mut protocol = Protocol::new(
             settings,
@@ -141,12 +141,12 @@ impl Running {
             duplicate_address: Mutex::default(),
             is_admitted: AtomicBool::new(false),
             is_connected: watch::Sender::new(false),
-            bound_address: bound,
+            bound_address,
             address_hints: AddressHints::new(&setup.checked.seeds),
             #[cfg(feature = "metrics")]
-            meter: Meter::new(&net.node_id),
-            node_id: net.node_id,
-            cluster: net.cluster,
+            meter: Meter::new(&net_config.node_id),
+            node_id: net_config.node_id,
+            cluster: net_config.cluster,
             epoch,
         });
 

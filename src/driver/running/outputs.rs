@@ -115,24 +115,25 @@ impl Running {
             Output::Redial { to, address } => transport.redial(&to, address),
             Output::DialMissing { to, address } => transport.dial_missing(&to, address),
             Output::ProbePort {
-                member: node,
+                member,
                 address,
                 probe,
-            } => transport.probe_port(node, address, probe),
+            } => transport.probe_port(member, address, probe),
             Output::ContactSeed { number } => lock(&self.seed_wakers).wake(number),
             Output::SeenAt { by: peer, address } => {
                 after_unlock.push(move || self.on_observed_address(&peer, address));
             }
             Output::ClockDiffers {
                 node,
-                difference: offset,
+                difference,
                 is_ahead,
             } => {
-                after_unlock.push(move || log::wrong_clock(&self.node_id, &node, offset, is_ahead));
+                after_unlock
+                    .push(move || log::wrong_clock(&self.node_id, &node, difference, is_ahead));
             }
             Output::OldState(age) => after_unlock.push(move || log::old_state(&self.node_id, age)),
-            Output::Orders(change) => {
-                after_unlock.push(move || log::orders(&self.node_id, &change));
+            Output::Orders(decision) => {
+                after_unlock.push(move || log::orders(&self.node_id, &decision));
             }
             Output::Decided(decision) => {
                 if debug_log::is_on() {

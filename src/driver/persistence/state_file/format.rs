@@ -143,13 +143,13 @@ impl<W: Write> StateWriter<W> {
             sections: std::mem::take(&mut self.sections),
             basis: origin,
         };
-        let head = FileHead { summary, additions };
-        let encoded = rmp_serde::to_vec_named(&head).map_err(io::Error::other)?;
+        let header = FileHead { summary, additions };
+        let encoded = rmp_serde::to_vec_named(&header).map_err(io::Error::other)?;
         self.finish_with_head(&encoded)
     }
 
-    fn finish_with_head(mut self, head: &[u8]) -> io::Result<W> {
-        self.write_frame(head)?;
+    fn finish_with_head(mut self, header: &[u8]) -> io::Result<W> {
+        self.write_frame(header)?;
         self.write(&END)?;
         self.out.write_all(&self.hasher.finish().to_be_bytes())?;
         self.out.flush()?;
@@ -199,11 +199,11 @@ fn frames(file: &Bytes) -> Option<Vec<Bytes>> {
 }
 
 fn decode(mut frames: Vec<Bytes>) -> Option<SavedState> {
-    let head = frames.pop()?;
+    let header = frames.pop()?;
     // The first byte of a MessagePack map. A head that is not a map has no additions.
-    let is_map = matches!(head.first()?, 0x80..=0x8f | 0xde | 0xdf);
+    let is_map = matches!(header.first()?, 0x80..=0x8f | 0xde | 0xdf);
     let additions = if is_map {
-        codec::decode(&head).ok()?
+        codec::decode(&header).ok()?
     } else {
         Additions::default()
     };
@@ -215,7 +215,7 @@ fn decode(mut frames: Vec<Bytes>) -> Option<SavedState> {
     }
 
     Some(SavedState {
-        summary: codec::decode(&head).ok()?,
+        summary: codec::decode(&header).ok()?,
         slices: frames,
         origin: additions.basis,
     })
@@ -278,11 +278,11 @@ mod tests {
         let intact = file(&[slice(&[14, 200])]);
         assert_eq!(parse(&intact).unwrap().summary, summary());
 
-        for cut in 0..intact.len() {
-            assert!(parse(&intact.slice(..cut)).is_err(), "cut at {cut}");
+        for offset in 0..intact.len() {
+            assert!(parse(&intact.slice(..offset)).is_err(), "cut at {offset}");
             let mut changed = intact.to_vec();
-            changed[cut] ^= 0x10;
-            assert!(parse(&changed.into()).is_err(), "changed at {cut}");
+            changed[offset] ^= 0x10;
+            assert!(parse(&changed.into()).is_err(), "changed at {offset}");
         }
     }
 
@@ -297,8 +297,8 @@ mod tests {
         assert_eq!(parse(&file).unwrap().slices, slices);
 
         let mut frames = frames(&file).unwrap();
-        let head = frames.pop().unwrap();
-        let decoded: StateSummary = rmp_serde::from_slice(&head).unwrap();
+        let header = frames.pop().unwrap();
+        let decoded: StateSummary = rmp_serde::from_slice(&header).unwrap();
         assert_eq!(decoded, summary());
         assert_eq!(frames, [slice(&[14, 34]), slice(&[14]), slice(&[])]);
     }
@@ -314,11 +314,11 @@ mod tests {
             let file = writer.finish(&summary(), origin).unwrap().into();
             assert_eq!(parse(&file).unwrap().origin, origin);
 
-            let head = frames(&file).unwrap().pop().unwrap();
-            let has_origin_field = head.windows(5).any(|word| word == b"basis");
+            let header = frames(&file).unwrap().pop().unwrap();
+            let has_origin_field = header.windows(5).any(|word| word == b"basis");
             assert_eq!(has_origin_field, origin != StateOrigin::Synced);
 
-            let decoded: StateSummary = rmp_serde::from_slice(&head).unwrap();
+            let decoded: StateSummary = rmp_serde::from_slice(&header).unwrap();
             assert_eq!(decoded, summary());
         }
     }
@@ -329,10 +329,10 @@ mod tests {
         by_name[0] += 2;
         by_name.extend(b"\xa6format\x03\xa5later\x91\x01");
 
-        for head in [by_name, with_more_fields(&summary())] {
+        for header in [by_name, with_more_fields(&summary())] {
             let file = StateWriter::new(Vec::new())
                 .unwrap()
-                .finish_with_head(&head)
+                .finish_with_head(&header)
                 .unwrap();
             assert_eq!(parse(&file.into()).unwrap().summary, summary());
         }

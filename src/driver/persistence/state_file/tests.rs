@@ -82,12 +82,12 @@ impl TestSite {
     }
 
     /// Ends all nodes without a leave, and dates their files back.
-    async fn cut_power(&self, fleet: Vec<Cluster>, off_ms: i64) {
+    async fn cut_power(&self, fleet: Vec<Cluster>, downtime_ms: i64) {
         drop(fleet);
         sleep(WRITE_INTERVAL).await;
 
         for number in 1..=3 {
-            backdate(&self.path(number), off_ms);
+            backdate(&self.path(number), downtime_ms);
         }
     }
 
@@ -292,12 +292,12 @@ mod slow {
     #[tokio::test(start_paused = true)]
     async fn a_cluster_without_power_for_a_weekend_forms_again_with_its_state() {
         // In the second case, the wall clock has gone backwards instead.
-        for (off_ms, expected) in [
+        for (downtime_ms, expected) in [
             (WEEKEND_MS, [true, false, false]),
             (-WEEKEND_MS, [true, true, false]),
         ] {
             let (site, fleet) = TestSite::with_records().await;
-            site.cut_power(fleet, off_ms).await;
+            site.cut_power(fleet, downtime_ms).await;
 
             let fleet = site.start(&[]).await;
             await_full_membership(&fleet).await;
