@@ -153,7 +153,8 @@ pub(crate) struct Driver {
 struct Settings {
     /// The current identity, with the newest revocation lists from the operator or from peers.
     identity: Option<Identity>,
-    /// The identity that the operator last supplied. Its successor may not have older lists.
+    /// The identity that the operator last supplied. The next one must not have older revocation
+    /// lists.
     supplied_identity: Option<Identity>,
     policy: Policy,
     renewals: Renewals,
@@ -315,12 +316,12 @@ impl Driver {
 
     // Commands.
 
-    /// Gives the core a command; `None` if the node does not run.
+    /// Gives the core a command; `None` if the node is not running.
     pub(crate) fn command<R>(&self, command: impl FnOnce(&mut Protocol, Now) -> R) -> Option<R> {
         self.run_for_command()?.command(command)
     }
 
-    /// Like `run`, for a command that may take a version.
+    /// Like `run`, for a command that may tick the version clock.
     fn run_for_command(&self) -> Option<Arc<Running>> {
         #[cfg(feature = "testing")]
         if let Some(clocks) = &self.test_clocks {

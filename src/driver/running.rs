@@ -59,7 +59,7 @@ use crate::metrics::Meter;
 pub(crate) enum Fallback {
     /// The state was complete when it was saved. The cluster may have changed since.
     Saved,
-    /// The state is the one that the previous process has served from.
+    /// The state was inherited from the previous process, which served from it.
     Inherited,
     /// The process that handed the state over was synced, and all of its peers had left.
     Latest,
@@ -135,13 +135,14 @@ struct Core {
     /// The latest time passed to the core. In tests, threads outside the runtime read a different
     /// clock.
     latest_time: Time,
-    /// Wakes the timer task. Inputs move it themselves, since waking the task for that would cost
-    /// more than the input.
+    /// Wakes the timer task. Each input resets it directly, since waking the task for that would
+    /// cost more than the input.
     timer: Pin<Box<Sleep>>,
     /// The deadline of `timer`; `None` once it has fired.
     timer_deadline: Option<Time>,
     /// The membership revision that tables were last notified of.
     presence_revision: u64,
+    /// The senders for the results of confirmations, by ticket.
     tickets: HashMap<u64, oneshot::Sender<Holders>>,
     last_ticket: u64,
     /// A hand-over is in progress, so commands would be lost.
@@ -259,7 +260,8 @@ impl Running {
         self.oldest_unsent.subscribe()
     }
 
-    /// Wakes the receivers of `waiting`, because the key has answered or was replaced.
+    /// Wakes the receivers of `oldest_unsent`, because the signing key has answered or was
+    /// replaced.
     pub(super) fn notify_write_progress(&self) {
         self.oldest_unsent.send_modify(|_| ());
     }
@@ -341,7 +343,8 @@ impl Core {
 
     #[cfg(feature = "metrics")]
     fn track_queue_peaks(&mut self) {
-        for (peak_len, (_, length)) in self.peak_queue_lens.iter_mut().zip(self.protocol.queues()) {
+        let queues = self.protocol.queues();
+        for (peak_len, (_, length)) in self.peak_queue_lens.iter_mut().zip(queues) {
             *peak_len = length.max(*peak_len);
         }
     }

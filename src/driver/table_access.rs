@@ -67,7 +67,7 @@ impl Driver {
         self.read_core(Protocol::view)
     }
 
-    /// Whether the node runs, and knows no other member in any status.
+    /// Whether the node is running, and knows no other member in any status.
     pub(crate) fn is_alone(&self) -> bool {
         self.read_core(|protocol| protocol.nodes().len()) == Some(1)
     }
@@ -100,8 +100,8 @@ impl Driver {
         self.read_core(|protocol| protocol.as_store().last_write(state_type, key))?
     }
 
-    /// Drops the puts of this node's registers that the store no longer has, and the removals of
-    /// those that it has again.
+    /// Drops the changes of this node's own registers that a later write has undone: puts of
+    /// records that the store no longer has, and removals of records that it has again.
     pub(crate) fn drop_undone_echoes(&self, changes: &mut Vec<(StateChange, u64)>) {
         let has_local_change = changes
             .iter()
@@ -117,7 +117,7 @@ impl Driver {
             });
         });
 
-        // A node that does not run stores nothing.
+        // A node that is not running stores nothing.
         if was_read.is_none() {
             self.retain_current_echoes(changes, |_| false);
         }

@@ -26,7 +26,8 @@ pub(crate) struct TestClocks {
 }
 
 impl TestClocks {
-    /// Makes the clocks for the nodes that this thread creates while it is on a network in memory.
+    /// Makes the clocks for the nodes that this thread creates while it is on the in-memory
+    /// network.
     pub(crate) fn enter() -> Arc<Self> {
         let advanced_at = Mutex::new(clock::monotonic());
         let clocks = Arc::new(Self {
@@ -53,7 +54,7 @@ impl TestClocks {
         self.versions.share()
     }
 
-    /// Lets versions follow paused time, so that a later value also wins over the prolonging of an
+    /// Lets versions follow paused time, so that a later value also wins over a renewal of an
     /// earlier one.
     pub(super) fn advance(&self) {
         let _runtime_guard = self.runtime.enter(); // a provider's thread would read the real clock

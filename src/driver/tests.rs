@@ -75,14 +75,14 @@ impl TestEnv {
 
         let size = usize::from(size);
         let is_complete = || fleet.iter().all(|node| node.cluster_size() == size);
-        until("all see all", is_complete).await;
+        until("every node sees all members", is_complete).await;
         fleet
     }
 }
 
 pub(super) async fn started(config: Config) -> Cluster {
     let cluster = Cluster::new(config).unwrap();
-    cluster.start().await.unwrap().expect("it is enabled");
+    cluster.start().await.unwrap().expect("the node is enabled");
     cluster
 }
 
@@ -113,26 +113,26 @@ async fn nodes_share_records_and_readmit_a_node_that_was_declared_dead() {
 
     fleet[0].broadcast("routes", "x", "there").unwrap();
     let has_record = |node: &Cluster| node.get(&"routes".into(), "x").is_some();
-    let elapsed = until("it is everywhere", || fleet.iter().all(has_record)).await;
+    let elapsed = until("every node has the record", || fleet.iter().all(has_record)).await;
     assert!(elapsed < Duration::from_millis(100), "{elapsed:?}");
 
-    // Cut n4 off. By default a suspect has three seconds at least, with four members.
+    // Cut n4 off. By default the suspicion timeout is at least three seconds, with four members.
     env.network.set_group(address(4), 1);
     let sees_death = |node: &Cluster| has_status(node, "n4", NodeStatus::Dead);
-    let elapsed = until("it is dead", || fleet[..3].iter().all(sees_death)).await;
+    let elapsed = until("n4 is declared dead", || fleet[..3].iter().all(sees_death)).await;
     assert!((3..30).contains(&elapsed.as_secs()), "{elapsed:?}");
 
     // Reconnect it, after a write that it has missed.
     fleet[1].broadcast("routes", "y", "there").unwrap();
     env.network.set_group(address(4), 0);
     let sees_all = |node: &Cluster| node.cluster_size() == 4;
-    until("it is back", || fleet.iter().all(sees_all)).await;
+    until("n4 has rejoined", || fleet.iter().all(sees_all)).await;
     let has_caught_up = || fleet[3].get(&"routes".into(), "y").is_some();
-    until("it has what it missed", has_caught_up).await;
+    until("n4 has the record that it missed", has_caught_up).await;
 
     fleet[2].stop().await.unwrap();
     let has_left = || fleet[0].all_nodes()[&id("n3")].status == NodeStatus::Left;
-    until("it has left", has_left).await;
+    until("n3 has left", has_left).await;
     assert!(has_status(&fleet[1], "n3", NodeStatus::Left) || !fleet[1].is_dead(&id("n3")));
 }
 
@@ -164,9 +164,10 @@ async fn an_epoch_exceeds_the_saved_one_unless_peers_would_refuse_that() {
     let next_epoch = |saved_epoch| node.driver().begin_epoch(saved_epoch).unwrap().1;
 
     assert!(next_epoch(now + 48 * 3_600_000) < now + 60_000);
-    assert!((now + 3_600_001..now + 3_602_000).contains(&next_epoch(now + 3_600_000)));
+    let epoch = next_epoch(now + 3_600_000);
+    assert!((now + 3_600_001..now + 3_602_000).contains(&epoch));
 
-    crate::util::sync::lock(&node.driver().settings).last_epoch = now + 48 * 3_600_000;
+    lock(&node.driver().settings).last_epoch = now + 48 * 3_600_000;
     assert!(
         next_epoch(0) < now + 60_000,
         "an earlier run of this handle had a wrong clock"
@@ -180,7 +181,7 @@ async fn runs_that_start_from_one_file_with_an_epoch_ahead_of_the_clock_draw_the
     let saved_epoch = crate::proto::time::wall_ms(clock::wall_now()) + 3_600_000;
 
     let epochs = [(); 8].map(|()| {
-        crate::util::sync::lock(&node.driver().settings).last_epoch = 0;
+        lock(&node.driver().settings).last_epoch = 0;
         node.driver().begin_epoch(saved_epoch).unwrap().1
     });
 
@@ -194,12 +195,12 @@ fn apply_changes(
     max_changes: usize,
 ) {
     for change in std::iter::from_fn(|| stream.next().now_or_never()).take(max_changes) {
-        match change.expect("the cluster stands") {
+        match change.expect("the stream has not ended") {
             StateChange::Put { new, old } => {
                 let previous = copy.insert(new.key.clone(), new);
                 assert!(
                     old.is_none() || old == previous,
-                    "{old:?} was told to be replaced, {previous:?} is held"
+                    "the change replaces {old:?}, but the copy has {previous:?}"
                 );
             }
             StateChange::Removed { old } | StateChange::Expired { old } => {
@@ -276,13 +277,16 @@ async fn a_duplicate_id_fails_the_start_only_if_no_seed_admits_the_node() {
         let cluster = Cluster::new(env.config("x", 4, seeds)).unwrap();
         let error = cluster.start().await.unwrap_err();
 
-        assert!(
-            matches!(&error, Error::DuplicateNodeId { incumbent, .. } if incumbent == "10.0.0.1:7946")
-        );
+        let Error::DuplicateNodeId { incumbent, .. } = &error else {
+            panic!("{error}");
+        };
+        assert_eq!(incumbent, "10.0.0.1:7946");
+
+        let has_failed_quickly = started_at.elapsed() < Duration::from_secs(1);
         assert_eq!(
-            started_at.elapsed() < Duration::from_secs(1),
+            has_failed_quickly,
             seeds.len() == 1,
-            "a silent one is waited for"
+            "the start waits for a silent seed"
         );
     }
 }
@@ -359,15 +363,15 @@ async fn changes_during_a_start_apply_after_it() {
     cluster.start().await.unwrap();
 
     let has_tags = || cluster.local_node().tags.contains_key("role");
-    until("it has its tags", has_tags).await;
+    until("the tags are applied", has_tags).await;
 
-    until("it does not share the type", || {
+    until("the type is switched off", || {
         let result = cluster.broadcast(StateType::HEALTH, "x", &1);
         matches!(result, Err(Error::TypeDisabled { .. }))
     })
     .await;
 
-    until("it has its certificate", || {
+    until("the new certificate is applied", || {
         let reported = cluster.local_node().certificate_end.unwrap();
         let excess = reported.duration_since(expires_at).unwrap_or_default();
         excess < Duration::from_secs(1) && reported <= expires_at
@@ -388,10 +392,10 @@ async fn a_start_that_is_no_longer_polled_does_not_delay_a_stop() {
     let mut abandoned_start = Box::pin(cluster.start());
     assert!(
         abandoned_start.as_mut().now_or_never().is_none(),
-        "it reads the state file, and waits for its seed"
+        "the start reads the state file, and waits for its seed"
     );
 
-    // Paused time runs ahead of the thread that reads the file: no limit would hold.
+    // No timeout is checked, because paused time runs ahead of the thread that reads the file.
     cluster.stop().await.unwrap();
 
     assert!(cluster.start().await.unwrap().is_some());
@@ -401,7 +405,7 @@ async fn a_start_that_is_no_longer_polled_does_not_delay_a_stop() {
     ));
     assert!(
         cluster.is_running(),
-        "the start that was given up takes nothing from the next one"
+        "the abandoned start does not affect the next one"
     );
 }
 
@@ -486,11 +490,14 @@ mod recorded {
 
         env.network.set_group(address(1), 1);
         let is_cut_off = || fleet[0].view() != ClusterView::Connected;
-        until("it is cut off", is_cut_off).await;
+        until("n1 is isolated", is_cut_off).await;
         assert_eq!(isolated_gauge(), 1);
 
         env.network.set_group(address(1), 0);
-        until("it is back", || fleet[0].view() == ClusterView::Connected).await;
+        until("n1 has reconnected", || {
+            fleet[0].view() == ClusterView::Connected
+        })
+        .await;
         assert_eq!(isolated_gauge(), 0);
     }
 
@@ -526,7 +533,7 @@ mod recorded {
             assert_eq!(length(&fleet[0], "direct messages to a peer"), 0);
             assert_eq!(peak_length(&fleet[0], "direct messages to a peer"), 1);
             assert_eq!(length(&fleet[1], "direct messages to a reader"), 5);
-            until("a ping was waited for", || {
+            until("a ping has been pending", || {
                 peak_length(&fleet[0], "pings") > 0
             })
             .await;
@@ -567,7 +574,10 @@ mod slow {
         }
 
         let agrees = |node| versions(node) == versions(&fleet[0]);
-        until("all hold the same", || fleet.iter().all(agrees)).await;
+        until("all nodes have the same records", || {
+            fleet.iter().all(agrees)
+        })
+        .await;
         assert_eq!(versions(&fleet[0]).len(), 7);
 
         let deaths: u64 = fleet

@@ -21,8 +21,8 @@ use crate::{
     },
 };
 
-/// A packet of at least this length is a step of a long job. A shorter one is not worth a wait for
-/// another thread to wake up.
+/// The length from which a packet counts as a step of a long job, and lets other threads take the
+/// core's lock first. For a shorter packet, waking another thread is not worth the wait.
 const BULK_LEN_MIN: usize = 2 * 1024;
 
 /// The transport's reference to the run; weak, because the run owns the transport.
@@ -125,24 +125,20 @@ impl TransportHost for RunHost {
         let Some(run) = self.run() else {
             // Not `LEFT`: a peer that has just accepted our dial would conclude that the node is
             // gone.
-            return AdmissionDecision::Refuse(
-                CloseCode::RESTARTING,
-                "another process has this node".into(),
-            );
+            let reason = "another process has this node".into();
+            return AdmissionDecision::Refuse(CloseCode::RESTARTING, reason);
         };
 
         if run.read_core(Protocol::has_signed_claim) == Some(false) {
-            return AdmissionDecision::Refuse(
-                CloseCode::RESTARTING,
-                "this node waits for its signing key".into(),
-            );
+            let reason = "this node waits for its signing key".into();
+            return AdmissionDecision::Refuse(CloseCode::RESTARTING, reason);
         }
 
         let now = run.clock.now();
-        run.read_core(|protocol| protocol.evaluate_admission(peer, now))
-            .unwrap_or_else(|| {
-                AdmissionDecision::Refuse(CloseCode::LEFT, "this node is stopping".into())
-            })
+        match run.read_core(|protocol| protocol.evaluate_admission(peer, now)) {
+            Some(decision) => decision,
+            None => AdmissionDecision::Refuse(CloseCode::LEFT, "this node is stopping".into()),
+        }
     }
 
     fn connected(&self, peer: &NodeId, introduction: Introduction, link: ConnectionInfo) {

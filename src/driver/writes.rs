@@ -88,15 +88,16 @@ impl Driver {
 
         let count = states.len();
         let accepted = Arc::new(AtomicUsize::new(0));
+        let run = self.run().ok_or(Error::NotRunning)?;
         let flush = Flush {
             driver: Arc::downgrade(self),
             accepted: Arc::clone(&accepted),
-            oldest_unsent: self.run().ok_or(Error::NotRunning)?.watch_oldest_unsent(),
+            oldest_unsent: run.watch_oldest_unsent(),
         };
-        if let Some(result) = self
-            .wait_with_timeout(timeout, flush.run(states, samples))
-            .await?
-        {
+        drop(run); // do not keep it alive while waiting
+
+        let flushing = flush.run(states, samples);
+        if let Some(result) = self.wait_with_timeout(timeout, flushing).await? {
             return result;
         }
 
@@ -180,7 +181,7 @@ impl Flush {
         result.ok_or(Error::NotRunning)?
     }
 
-    /// Waits until the key has signed the records of these types that are in its queue now.
+    /// Waits until the signing key has signed the records of these types that are in its queue now.
     async fn await_signatures(&mut self, types: &[StateType]) -> Result<(), Error> {
         let last_queued = self.read_core(|protocol| {
             types

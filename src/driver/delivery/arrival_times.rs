@@ -18,11 +18,12 @@ use crate::{
 /// The maximum number of samples, across all writers.
 const SAMPLES_MAX: usize = 5_000;
 
-/// Arrival times by batch. The records of a batch share one time, so no record needs to be read.
+/// Arrival times by batch. The records of a batch share one write time, so no record needs to be
+/// read.
 #[derive(Default)]
 pub(crate) struct ArrivalTimes {
     readers: AtomicUsize,
-    /// Each batch's writer, time and number of records.
+    /// Each batch's writer, propagation delay and number of records.
     batches: Mutex<VecDeque<(NodeId, Duration, usize)>>,
 }
 
@@ -53,7 +54,7 @@ impl ArrivalTimes {
         self.readers.fetch_sub(1, Relaxed);
     }
 
-    /// The writer and the time of each sample.
+    /// The writer and the propagation delay of each sample.
     #[cfg(all(feature = "control", unix))]
     pub(crate) fn samples(&self) -> Vec<(NodeId, Duration)> {
         let batches = lock(&self.batches).clone();

@@ -83,12 +83,7 @@ impl<T> BoundedQueue<T> {
             QueuePriority::Critical => false,
         };
         if is_full {
-            match state.items.back_mut() {
-                Some((Item::Lagged(missed), _)) => *missed += 1,
-                _ => state
-                    .items
-                    .push_back((Item::Lagged(1), QueuePriority::Critical)),
-            }
+            state.count_dropped();
             return;
         }
 
@@ -175,6 +170,16 @@ impl<T> BoundedQueue<T> {
 }
 
 impl<T> State<T> {
+    /// Counts a dropped item in the gap at the end of the queue.
+    fn count_dropped(&mut self) {
+        if let Some((Item::Lagged(missed), _)) = self.items.back_mut() {
+            *missed += 1;
+        } else {
+            let gap = Item::Lagged(1);
+            self.items.push_back((gap, QueuePriority::Critical));
+        }
+    }
+
     fn pop(&mut self) -> Option<Item<T>> {
         let (item, priority) = self.items.pop_front()?;
         self.bulk_len -= usize::from(priority == QueuePriority::Bulk);

@@ -1,4 +1,4 @@
-//! The queue of changes for one watcher. Once it is long, it keeps one change for each
+//! The queue of changes for one watcher. Once it is full, it keeps one change for each
 //! key, so that a slow reader skips versions but still ends with the right records.
 //!
 //! It is made of B-trees, because it grows under the core's lock, where a hash table or a ring
@@ -49,6 +49,7 @@ pub(in crate::driver) struct ChangeQueue {
     /// The length up to which every change is kept.
     capacity: usize,
     waiting: WaitingChanges,
+    /// The sequence number of the last queued input.
     last_number: u64,
     /// The number of changes that were merged or dropped since the last `Lagged`.
     missed: u64,

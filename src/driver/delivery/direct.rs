@@ -67,7 +67,7 @@ impl Driver {
         name: &str,
         handler: Box<Handler>,
     ) -> Result<Subscription, Error> {
-        // Paused time would not wait for a thread.
+        // In tests, paused time would advance without waiting for another thread.
         let spawn = if core_clock::paused_runtime().is_some() {
             Threads::run_task
         } else {
@@ -195,7 +195,7 @@ pub(in crate::driver) struct Channels {
     last_id: AtomicU64,
     panics: Arc<AtomicU64>,
     threads: Arc<Threads>,
-    /// The lanes for this node's messages to itself.
+    /// The permits, per channel, for this node's messages to itself.
     local_lanes: ChannelPermits,
 }
 
@@ -302,12 +302,15 @@ impl Channels {
         head: &[u8],
         size: usize,
     ) -> Result<BodyHandler, Reply> {
-        let head = Head::decode(head).ok_or_else(|| empty_reply(Outcome::Unknown))?;
-        let channel = read(&self.readers).get(&head.channel).cloned();
-        let channel = channel.ok_or_else(|| empty_reply(Outcome::NoHandler))?;
-
-        let reservation = Reservation::acquire(&channel.quota, from, size)
-            .ok_or_else(|| empty_reply(Outcome::Busy))?;
+        let Some(head) = Head::decode(head) else {
+            return Err(empty_reply(Outcome::Unknown));
+        };
+        let Some(channel) = read(&self.readers).get(&head.channel).cloned() else {
+            return Err(empty_reply(Outcome::NoHandler));
+        };
+        let Some(reservation) = Reservation::acquire(&channel.quota, from, size) else {
+            return Err(empty_reply(Outcome::Busy));
+        };
 
         let from = from.clone();
         let wants_answer = head.wants_answer;
@@ -341,7 +344,7 @@ impl Channels {
         })
     }
 
-    /// Calls `handler` with each message of a channel, in a task that it passes to `run`.
+    /// Calls `handler` with each message of a channel, in a task that it passes to `spawn`.
     fn handle(
         self: &Arc<Self>,
         name: &str,
@@ -428,7 +431,7 @@ fn build_runtime_and_run(task: BoxedTask, error_sender: std::sync::mpsc::Sender<
                 advice = "raise TasksMax or LimitNOFILE (ulimit -u, -n), and restart the process",
                 "no runtime for a message handler; it is not called"
             );
-            let _ = error_sender.send(error); // awaited if the node has started
+            let _ = error_sender.send(error); // only read if the node has started
         }
     }
 }

@@ -116,16 +116,11 @@ impl<T: Publishable> Subscribers<T> {
 
             match reader {
                 Reader::Callback(subscriber) => {
-                    subscriber
-                        .queue
-                        .push_with_priority(priority, Arc::clone(&event));
+                    let event = Arc::clone(&event);
+                    subscriber.queue.push_with_priority(priority, event);
                     let _ = self.start_thread(subscriber); // `subscribe` has logged a failure
                 }
-                Reader::Stream {
-                    queue,
-                    filter: wants,
-                    ..
-                } if wants(&event) => {
+                Reader::Stream { queue, filter, .. } if filter(&event) => {
                     queue.push_with_priority(priority, Arc::clone(&event));
                 }
                 Reader::Stream { .. } => {}
@@ -369,11 +364,12 @@ impl<T: Publishable> Stream for SubscriberStream<T> {
     type Item = T;
 
     fn poll_next(self: Pin<&mut Self>, cx: &mut Context<'_>) -> Poll<Option<T>> {
-        Poll::Ready(match ready!(self.queue.poll_next(cx)) {
+        let event = match ready!(self.queue.poll_next(cx)) {
             Some(Item::Next(event)) => Some(Arc::unwrap_or_clone(event)),
             Some(Item::Lagged(missed)) => Some(T::lagged(missed)),
             None => None,
-        })
+        };
+        Poll::Ready(event)
     }
 }
 

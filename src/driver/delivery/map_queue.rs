@@ -19,7 +19,7 @@ const QUEUE_BYTES_MIN: usize = 4 << 20;
 /// The bytes of a queued record besides its key and value.
 const RECORD_OVERHEAD: usize = 64;
 
-/// The map at the end of a queue.
+/// The map that reads a queue.
 pub(crate) trait MapReader: Send + Sync {
     /// Wakes the map's thread. May be called under any lock.
     fn wake(&self);
@@ -71,7 +71,7 @@ struct WaitingInputs {
     /// The batches that the map has not applied, including one that it has taken.
     unapplied: usize,
     has_lagged: bool,
-    /// The map itself is writing, and needs no echo.
+    /// The map itself is writing, so the change is not queued for it.
     is_muted: bool,
 }
 
@@ -128,7 +128,8 @@ impl MapQueue {
         lock(&self.waiting).next_number()
     }
 
-    /// Runs a write of the map itself, under the core's lock. Returns its result and its number.
+    /// Runs the map's own write, under the core's lock, without queueing the change for the map.
+    /// Returns its result and its number.
     pub(crate) fn without_echo<R>(&self, write: impl FnOnce() -> R) -> (R, u64) {
         lock(&self.waiting).is_muted = true;
         let result = write();

@@ -10,7 +10,7 @@ tokio::task_local! {
     static OPERATOR: ();
 }
 
-/// Runs `answer`, and passes its writes to the node's providers as if another node had made them.
+/// Runs `command`, and passes its writes to the node's providers as if another node had made them.
 #[cfg(all(feature = "control", unix))]
 pub(crate) fn for_operator<F: Future>(command: F) -> impl Future<Output = F::Output> {
     OPERATOR.scope((), command)

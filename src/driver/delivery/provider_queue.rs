@@ -74,11 +74,8 @@ impl ProviderQueue {
     }
 
     pub(in crate::driver) fn take(&mut self, max_len: usize) -> ProviderBatch {
-        if self
-            .packed
-            .front()
-            .is_some_and(|first| first.len() > max_len)
-        {
+        let first_packed = self.packed.front();
+        if first_packed.is_some_and(|delivery| delivery.len() > max_len) {
             self.unpack(); // the limit was lowered meanwhile
         }
 

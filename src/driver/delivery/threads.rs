@@ -90,6 +90,7 @@ impl Threads {
         if !self.has_started() {
             return Ok(());
         }
+
         let is_claimed = has_thread.swap(true, SeqCst);
         if is_claimed {
             return Ok(());
@@ -151,7 +152,8 @@ impl Threads {
         }
         drop(deferred);
 
-        send_task(&self.ensure_background_thread()?, task)?;
+        let queue = self.ensure_background_thread()?;
+        send_task(&queue, task)?;
         Ok(None)
     }
 
@@ -165,7 +167,7 @@ impl Threads {
         spawn_blocking(work).await.ok()
     }
 
-    /// Starts the background thread unless it runs.
+    /// Starts the background thread unless it is running.
     fn ensure_background_thread(&self) -> io::Result<mpsc::Sender<BoxedTask>> {
         let mut background = lock(&self.background);
         if let Some(queue) = background.as_ref().and_then(mpsc::WeakSender::upgrade) {
@@ -286,13 +288,9 @@ mod tests {
     fn a_job_is_deferred_before_the_start_and_runs_immediately_after_it() {
         let threads = Threads::default();
         let (sender, finished) = mpsc::channel();
-        let job = |number| {
-            let ran = sender.clone();
-            move || ran.send(number).unwrap()
-        };
 
-        let first = threads.run("first", job(1)).unwrap();
-        let second = threads.run("second", job(2)).unwrap();
+        let first = threads.run("first", reporting_job(&sender, 1)).unwrap();
+        let second = threads.run("second", reporting_job(&sender, 2)).unwrap();
         assert!(first.is_some());
         assert!(finished.try_recv().is_err());
 
@@ -301,10 +299,17 @@ mod tests {
         assert_eq!(finished.recv_timeout(Duration::from_secs(20)), Ok(2));
 
         threads.cancel_deferred(second); // no effect: the job has already started
-        assert_eq!(threads.run("third", job(3)).unwrap(), None);
+        let third = threads.run("third", reporting_job(&sender, 3)).unwrap();
+        assert_eq!(third, None);
         assert_eq!(finished.recv_timeout(Duration::from_secs(20)), Ok(3));
 
         threads.start().unwrap();
         assert!(finished.try_recv().is_err());
+    }
+
+    /// A job that sends `number` when it runs.
+    fn reporting_job(sender: &mpsc::Sender<u32>, number: u32) -> impl FnOnce() + Send + use<> {
+        let sender = sender.clone();
+        move || sender.send(number).unwrap()
     }
 }

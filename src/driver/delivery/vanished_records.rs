@@ -77,8 +77,8 @@ impl Driver {
         !lock(&self.last_seen).records.is_empty()
     }
 
-    /// Reports a page of vanished records, after a sync with `peers` nodes. Returns whether there
-    /// may be more.
+    /// Reports a page of vanished records, after a sync with `peer_count` nodes. Returns whether
+    /// there may be more.
     pub(in crate::driver) fn report_vanished_page(
         &self,
         core: &Protocol,

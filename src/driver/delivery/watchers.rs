@@ -140,7 +140,7 @@ impl Watchers {
 
         write(&self.queues).insert((state_type.clone(), id), watcher);
         if self.is_closed.load(SeqCst) {
-            self.close();
+            self.close(); // the watcher was added after the close
         }
         (id, queue)
     }

@@ -46,6 +46,7 @@ impl Setup {
         }
 
         tasks.extend(self.config.seeds_file.clone().map(Task::SeedsFile));
+
         let tls = &self.config.tls;
         if tls.watch
             && self.config.identity.is_none()

@@ -1,5 +1,5 @@
-//! Ends the waits for a run's first sync, once its maps, tables and providers have applied the
-//! state.
+//! Marks a run as synced once its maps, tables and providers have applied the state of its first
+//! sync.
 
 use std::{
     sync::{Arc, Weak},
@@ -46,7 +46,7 @@ impl Running {
         });
     }
 
-    /// Ends the waits for a sync once the readers have applied inherited state. An upgrade must not
+    /// Marks the node as synced once the readers have applied inherited state. An upgrade must not
     /// leave a node less ready than it was.
     pub(in crate::driver) fn finish_inherited_sync(&self, driver: &Driver) {
         let feed_barrier = queue_feed_barrier(driver);

@@ -1,6 +1,6 @@
-//! Lets a *participant* take part in the node's sync, leave and upgrade. That is a service above
-//! the driver whose state is not in records, so that the core does not carry it. The driver waits
-//! for the participant, and never reads its state.
+//! Lets a *participant* take part in the node's sync, leave and upgrade. A participant is a service
+//! above the driver that keeps its state outside the records, where the core cannot replicate it.
+//! The driver waits for the participant, and never reads its state.
 
 use tokio::sync::{mpsc, oneshot};
 

@@ -101,6 +101,8 @@ pub(in crate::driver) enum StopAction {
 }
 
 impl Lifecycle {
+    /// Begins a run, if the stage allows it. With `is_resuming`, the start follows a failed
+    /// hand-over.
     pub(in crate::driver) fn begin_start(&self, is_resuming: bool) -> StartDecision {
         let mut stage = lock(&self.stage);
         if is_resuming && stage.hand_over != HandOver::InProgress {
@@ -137,7 +139,8 @@ impl Lifecycle {
     pub(in crate::driver) fn begin_stop(&self) -> (u64, StopAction) {
         let mut stage = lock(&self.stage);
         if stage.hand_over == HandOver::InProgress {
-            stage.hand_over = HandOver::StopWaiting; // also while stopped, which cancels the take-back
+            // Also while the node is stopped, so that it does not resume after a failed hand-over.
+            stage.hand_over = HandOver::StopWaiting;
         }
 
         let action = match stage.status {
@@ -154,8 +157,8 @@ impl Lifecycle {
         (stage.run_id, action)
     }
 
-    /// Ends a run at any stage, once. `close` runs unlocked and before the status changes, or the
-    /// next start would find the port in use.
+    /// Ends a run at any stage, once. `close` runs without the lock and before the status changes,
+    /// or the next start would find the port in use.
     pub(in crate::driver) fn end(&self, run_id: u64, close: impl FnOnce(&Running)) -> bool {
         let mut stage = lock(&self.stage);
         if stage.run_id != run_id || stage.status == Status::Stopped || stage.is_ending {
@@ -285,15 +288,15 @@ impl Lifecycle {
 
     pub(in crate::driver) async fn ended(&self, run_id: u64) {
         let mut progress = self.progress.subscribe();
-        let _ = progress
-            .wait_for(|&(current_id, status)| current_id != run_id || status == Status::Stopped)
-            .await;
+        let wait = progress
+            .wait_for(|&(current_id, status)| current_id != run_id || status == Status::Stopped);
+        let _ = wait.await; // `self` owns the sender
     }
 }
 
 #[cfg(unix)]
 impl Lifecycle {
-    /// Returns `false` unless the run is running.
+    /// Returns `false` unless `run_id` is the current run and has the status `Running`.
     pub(super) fn begin_hand_over(&self, run_id: u64) -> bool {
         let mut stage = lock(&self.stage);
         let is_current = stage.is_in(run_id, Status::Running);

@@ -82,10 +82,8 @@ impl Driver {
         run.saving.was_complete.store(fallback.is_some(), SeqCst);
         self.restore(&run, saved, initial.read_error).await;
         if let Some(fallback) = fallback {
-            run.spawn(fallback::fall_back_when_alone(
-                Arc::downgrade(&run),
-                fallback,
-            ));
+            let task = fallback::fall_back_when_alone(Arc::downgrade(&run), fallback);
+            run.spawn(task);
         }
 
         tokio::select! {
@@ -189,8 +187,8 @@ impl Driver {
             .max()
             .unwrap_or(0);
 
-        // Random, because the file may be an old one, from which another run has started. The two
-        // would share dots.
+        // The step is random, because the state file may be an old copy from which another run has
+        // started. Two runs with the same epoch would share dots.
         let random_step =
             fastrand::Rng::with_seed(clock::entropy()).u64(1..=proto::EPOCH_STEP_MAX_MS);
         let is_from_file = previous_epoch > settings.last_epoch && previous_epoch >= now;

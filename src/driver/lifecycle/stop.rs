@@ -20,15 +20,16 @@ const STOP_TIMEOUT: Duration = Duration::from_secs(4);
 impl Driver {
     /// Leaves the cluster; returns once everything is closed.
     pub(crate) async fn stop(self: &Arc<Self>) {
-        // Direct messages end with the run. The stop goes on even if this future is dropped
-        // meanwhile.
+        // The participant flushes first, because direct messages end with the run. The stop goes on
+        // even if this future is dropped meanwhile.
         let mut pending_stop = PendingStop(Some(self));
         if self.run().is_some() {
             let _ = self.request_from_participant(LifecycleRequest::Flush).await;
         }
         pending_stop.0 = None;
 
-        self.lifecycle.ended(self.begin_stop()).await;
+        let run_id = self.begin_stop();
+        self.lifecycle.ended(run_id).await;
     }
 
     /// Returns the id of the run that stops.
@@ -87,12 +88,10 @@ impl Driver {
         });
 
         let driver = Arc::clone(self);
+        let finish = move || driver.finish_stop(run_id, &run, &leave_finished);
         let thread = std::thread::Builder::new()
             .name("phalanx-stop".into())
-            .spawn(move || {
-                let _ = leave_finished.recv_timeout(STOP_TIMEOUT); // returns when the sender is dropped
-                driver.finish_stop(run_id, &run);
-            });
+            .spawn(finish);
         if let Err(error) = thread {
             tracing::warn!(
                 target: "phalanx::driver",
@@ -104,8 +103,10 @@ impl Driver {
         }
     }
 
-    /// Closes a run after its leave, and ends it once its providers are idle.
-    fn finish_stop(&self, run_id: u64, run: &Running) {
+    /// Waits for a run's leave, closes the run, and ends it once its providers are idle.
+    fn finish_stop(&self, run_id: u64, run: &Running, leave_finished: &mpsc::Receiver<()>) {
+        let _ = leave_finished.recv_timeout(STOP_TIMEOUT); // returns when the sender is dropped
+
         // A writer of the state file finishes first or finds the run ended: the file never changes
         // after a stop.
         let writing = state_file::lock_with_timeout(&self.writing, QUIESCE_TIMEOUT);

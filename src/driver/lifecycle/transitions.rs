@@ -20,8 +20,8 @@ pub(crate) enum Transition<'a> {
     /// Another process has requested the node. Records that the hook writes are still passed on.
     #[cfg(unix)]
     BeforeHandOver,
-    /// The node accepts no more writes, and goes to the process that has requested it at this
-    /// socket.
+    /// The node accepts no more writes, and is handed over to the process that has requested it at
+    /// this socket.
     #[cfg(unix)]
     HandOver(&'a Path),
 }
@@ -40,7 +40,7 @@ impl Transition<'_> {
     }
 }
 
-/// The tables that have a hook, in the order in which those run.
+/// The tables that have a hook, in the order in which the hooks run.
 #[derive(Clone, Copy)]
 pub(crate) enum TransitionListener {
     Conntrack,

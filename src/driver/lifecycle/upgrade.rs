@@ -7,9 +7,9 @@
 //!
 //! ```text
 //! next: phalanx upgrade 1 <cluster> <node> <port, or 0 for the old one's>
-//! old:  state <length> <port>, and so many bytes of a state file; or: no <reason>
+//! old:  state <length> <port>, then <length> bytes of a state file; or: no <reason>
 //! next: ready
-//! old:  yours, once it has let go of the port, or answers to the node's name no more
+//! old:  yours, once it has released the port, or no longer answers under the node's name
 //! next: serving
 //! old:  the participant's state, up to the end of the stream.
 //!       0.1.1 and earlier neither send nor read it
@@ -303,7 +303,7 @@ impl Drop for UpgradeSocket {
 async fn accept_successors(listener: UpgradeSocket, run: Weak<Running>, driver: Weak<Driver>) {
     loop {
         let stream = listener.accept().await;
-        let Some((run, driver)) = run.upgrade().zip(driver.upgrade()) else {
+        let (Some(run), Some(driver)) = (run.upgrade(), driver.upgrade()) else {
             return;
         };
 
@@ -343,6 +343,7 @@ impl Driver {
         if !self.setup().config.enabled || self.status() != Status::Stopped {
             return self.start().await;
         }
+
         runtime_check::check()?;
 
         // Resolve first: a slow name server must not prolong the gap between the two processes.
@@ -483,8 +484,8 @@ impl Driver {
         let port = self.requested_port(request, run)?;
         self.announce(Transition::BeforeHandOver);
 
-        let has_hand_over_begun = self.lifecycle.begin_hand_over(run.run_id);
-        if has_hand_over_begun {
+        let is_accepted = self.lifecycle.begin_hand_over(run.run_id);
+        if is_accepted {
             Ok(port)
         } else {
             Err("the node is stopping")
@@ -534,7 +535,8 @@ impl Driver {
 
         let export = self.request_from_participant(LifecycleRequest::Export);
         if let Ok(exported) = export.blocking_recv() {
-            let _ = successor.get_mut().write_all(&exported); // an earlier release has closed the stream
+            // Fails if the new process is 0.1.1 or earlier, which has closed the stream.
+            let _ = successor.get_mut().write_all(&exported);
         }
         Ok(())
     }
@@ -558,6 +560,7 @@ impl Driver {
         };
 
         self.end(run.run_id);
+
         let driver = Arc::clone(self);
         run.runtime.spawn(boxed(async move {
             if let Err(error) = driver.start_and_listen(socket, Some(initial)).await {

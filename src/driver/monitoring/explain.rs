@@ -4,9 +4,10 @@ use std::time::SystemTime;
 
 use super::link_history::LinkHistory;
 use crate::{
-    NodeId,
+    NodeId, NodeInfo,
     driver::{Explanation, running::Running},
     net::ConnectionInfo,
+    proto::{MemberExplanation, Protocol},
     util::sync::lock,
 };
 
@@ -15,11 +16,7 @@ const HISTORY_MAX: usize = 4_096;
 
 impl Running {
     pub(in crate::driver) fn explain(&self, node: &NodeId) -> Option<Explanation> {
-        let (info, member) = self.read_core(|protocol| {
-            let info = protocol.node(node)?;
-            let member = protocol.explain(node)?;
-            Some((info, member))
-        })??;
+        let (info, member) = self.read_core(|protocol| explain_member(protocol, node))??;
         let link = self
             .transport()
             .and_then(|transport| transport.connection_info(node));
@@ -61,4 +58,11 @@ impl Running {
             .clone()
             .zip(link_history.unanswered_at)
     }
+}
+
+/// The core's entry for a member, and the reasons for its status.
+fn explain_member(protocol: &Protocol, node: &NodeId) -> Option<(NodeInfo, MemberExplanation)> {
+    let info = protocol.node(node)?;
+    let member = protocol.explain(node)?;
+    Some((info, member))
 }

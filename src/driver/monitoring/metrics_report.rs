@@ -54,7 +54,7 @@ impl Peaks {
         }
     }
 
-    /// Records a queue's length and its peak since the last report.
+    /// Tracks a queue's length and its peak since the last report.
     fn track(&mut self, (name, length, peak_len): (&'static str, usize, usize)) -> QueueLength {
         let peak = self.current.entry(name).or_default();
         *peak = length.max(peak_len).max(*peak);
@@ -141,20 +141,22 @@ mod tests {
     fn a_burst_is_reported_for_one_to_two_minutes() {
         let mut peaks = Peaks::default();
         let started_at = clock::monotonic();
-        let mut longest = |second, length, peak_len| {
-            peaks.advance_window(started_at + Duration::from_secs(second));
-            peaks.track(("pings", length, peak_len)).peak_length
-        };
+        let at_second = |second| started_at + Duration::from_secs(second);
 
-        assert_eq!(longest(0, 1, 0), 1);
+        assert_eq!(reported_peak(&mut peaks, at_second(0), 1, 0), 1);
         assert_eq!(
-            longest(59, 0, 700),
+            reported_peak(&mut peaks, at_second(59), 0, 700),
             700,
-            "it was over before anybody looked"
+            "a burst between two reports counts"
         );
-        assert_eq!(longest(60, 2, 3), 700);
-        assert_eq!(longest(119, 0, 0), 700);
-        assert_eq!(longest(120, 0, 0), 3);
-        assert_eq!(longest(180, 0, 0), 0);
+        assert_eq!(reported_peak(&mut peaks, at_second(60), 2, 3), 700);
+        assert_eq!(reported_peak(&mut peaks, at_second(119), 0, 0), 700);
+        assert_eq!(reported_peak(&mut peaks, at_second(120), 0, 0), 3);
+        assert_eq!(reported_peak(&mut peaks, at_second(180), 0, 0), 0);
+    }
+
+    fn reported_peak(peaks: &mut Peaks, now: Instant, length: usize, peak_len: usize) -> usize {
+        peaks.advance_window(now);
+        peaks.track(("pings", length, peak_len)).peak_length
     }
 }

@@ -11,12 +11,9 @@ impl Driver {
     pub(crate) fn stats(&self) -> Stats {
         let snapshot = self.read_core(|protocol| {
             let lost_zones: BTreeSet<_> = protocol.lost_zones().cloned().collect();
-            (
-                protocol.nodes(),
-                lost_zones,
-                protocol.counters(),
-                protocol.mismatched_address(),
-            )
+            let nodes = protocol.nodes();
+            let counters = protocol.counters();
+            (nodes, lost_zones, counters, protocol.mismatched_address())
         });
         let (nodes, lost_zones, counters, seen_at) = snapshot.unwrap_or_default();
         let count = |status| nodes.values().filter(|node| node.status == status).count();

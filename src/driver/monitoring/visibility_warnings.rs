@@ -1,5 +1,5 @@
-//! Names the parts of its cluster that a node may not see: silent seeds, nodes whose claims or
-//! records it cannot verify, and peers that sign other types.
+//! Warns of the parts of the cluster that this node may not see: silent seeds, nodes whose claims
+//! or records it cannot verify, and peers that sign other types.
 
 use crate::driver::running::Running;
 use crate::types::error::OneLine;

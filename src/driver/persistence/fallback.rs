@@ -12,7 +12,8 @@ use crate::driver::{
     running::{Fallback, Running},
 };
 
-/// Falls back on the restored state once the node finds itself without a peer. Ends at the sync.
+/// Falls back on the restored state once the node finds itself without a peer. Returns early if the
+/// node syncs first.
 pub(in crate::driver) async fn fall_back_when_alone(run: Weak<Running>, fallback: Fallback) {
     loop {
         sleep(FIRST_ROUND_TIMEOUT).await;

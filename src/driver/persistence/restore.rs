@@ -61,9 +61,9 @@ impl Driver {
 
         let is_unreadable = matches!(read_error, Some(StateReadError::LeftInPlace(_)));
         run.saving.is_unread.store(is_unreadable, SeqCst);
-        if let Some(StateReadError::LeftInPlace(reason) | StateReadError::Quarantined(reason)) =
-            read_error
-        {
+
+        if let Some(error) = read_error {
+            let (StateReadError::LeftInPlace(reason) | StateReadError::Quarantined(reason)) = error;
             self.report_state_file_error(reason);
         }
 

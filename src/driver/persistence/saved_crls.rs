@@ -1,5 +1,5 @@
-//! Saves the revocation lists that came from peers, so that a node does not trust a revoked one
-//! again after a restart.
+//! Saves the revocation lists that came from peers, so that a node does not trust a revoked
+//! certificate again after a restart.
 //!
 //! The file is `NODE.lists` beside the state file: a first line, then a MessagePack map. Each list
 //! is verified again when it is loaded, as if a peer had sent it.
@@ -42,9 +42,9 @@ pub(in crate::driver) struct UnsavedLists {
 }
 
 impl UnsavedLists {
-    /// Schedules a save of those lists of `identity` that are missing from the operator's identity.
-    pub(in crate::driver) fn set(&self, identity: &Identity, supplied_lists: Option<&Identity>) {
-        let supplied_lists = supplied_lists.map(Identity::lists).unwrap_or_default();
+    /// Schedules a save of the lists of `identity` that are missing from the operator's identity.
+    pub(in crate::driver) fn set(&self, identity: &Identity, supplied_identity: Option<&Identity>) {
+        let supplied_lists = supplied_identity.map(Identity::lists).unwrap_or_default();
         let lists = identity
             .lists()
             .into_iter()
@@ -128,7 +128,7 @@ impl SavedLists {
 impl Driver {
     /// Applies the saved lists. Call before the node accepts connections.
     pub(in crate::driver) async fn restore_lists(self: &Arc<Self>) {
-        let Some((file, identity)) = self.state_file().zip(self.identity()) else {
+        let (Some(file), Some(identity)) = (self.state_file(), self.identity()) else {
             return;
         };
 

@@ -43,10 +43,10 @@ const QUARANTINED_FILES_MAX: u32 = 9;
 const WRITE_INTERVAL: Duration = Duration::from_secs(10);
 /// The minimum delay after a write, as a multiple of the time that the write took.
 const WRITE_DELAY_FACTOR: u32 = 30;
-/// How often the file is written when only its ages have changed.
+/// How often the file is written when nothing has changed but the ages of its contents.
 const REFRESH_INTERVAL: Duration = Duration::from_secs(3_600);
-/// The file is also written when the wall clock has been set by this much: its date would misstate
-/// the downtime.
+/// The file is also written when the wall clock has been set by this much: its write time would
+/// misstate the downtime.
 const CLOCK_STEP_THRESHOLD: Duration = Duration::from_secs(10);
 
 /// The state that a run starts from: read from disk, or handed over by another process.
@@ -148,8 +148,8 @@ impl StateFile {
         }
     }
 
-    /// Returns an error if the file cannot be opened. A process that was handed its state has not
-    /// read the file.
+    /// Returns an error if the file cannot be opened. A process that has inherited its state needs
+    /// this check, because it has not read the file.
     pub(in crate::driver) fn check_access(&self) -> Option<StateReadError> {
         if !self.path.is_file() {
             return None;
@@ -299,8 +299,8 @@ impl SavedState {
         self.slices.is_empty() && self.summary.peers.is_empty()
     }
 
-    /// The use of this state while no peer answers; `None` if it has no records, or only a part of
-    /// the cluster's.
+    /// The kind of fallback that this state offers while no peer answers; `None` if it has no
+    /// records, or only a part of the cluster's.
     pub(in crate::driver) fn fallback(&self, is_inherited: bool) -> Option<Fallback> {
         if self.slices.is_empty() {
             return None;
@@ -329,11 +329,11 @@ impl SavedState {
 
             if let Some(Err(error)) = result {
                 tracing::warn!(
-                target: "phalanx::driver::state_file",
-                fault = error.0,
-                                advice = "nothing is lost, since peers supply that part",
-                                "a part of the state file was written by another version"
-                            );
+                    target: "phalanx::driver::state_file",
+                    fault = error.0,
+                    advice = "nothing is lost, since peers supply that part",
+                    "a part of the state file was written by another version"
+                );
             }
         }
     }
@@ -399,7 +399,7 @@ pub(in crate::driver) async fn write_periodically(run: Weak<Running>, driver: We
         };
 
         run.remember_peers();
-        let Some(hashes) = run.read_core(Protocol::hashes) else {
+        let Some((members_hash, store_hash)) = run.read_core(Protocol::hashes) else {
             return;
         };
 
@@ -410,8 +410,8 @@ pub(in crate::driver) async fn write_periodically(run: Weak<Running>, driver: We
         last_check = now;
 
         // Skip the write if the file on disk is up to date.
-        let records = file.with_records.then(|| (hashes.1, run.state_origin()));
-        let contents = (hashes.0, records);
+        let records = file.with_records.then(|| (store_hash, run.state_origin()));
+        let contents = (members_hash, records);
         let is_saved = last_write
             .is_some_and(|(saved, written_at)| saved == contents && !is_outdated(written_at, now));
         let has_error = run.saving.is_unread.load(SeqCst) || lock(&run.saving.last_error).is_some();
@@ -439,7 +439,7 @@ pub(in crate::driver) async fn write_periodically(run: Weak<Running>, driver: We
     }
 }
 
-/// Whether the ages and the date in a file need a refresh.
+/// Whether the ages and the write time in a file need a refresh.
 fn is_outdated(written_at: Now, now: Now) -> bool {
     now.time.since(written_at.time) >= REFRESH_INTERVAL || has_clock_stepped(written_at, now)
 }
@@ -481,7 +481,7 @@ fn write_and_track_error(run: &Running, file: &StateFile) -> io::Result<()> {
     result
 }
 
-/// Whether the records have changed in a way that calls for another write.
+/// Whether the write was abandoned because the records changed meanwhile, and must be repeated.
 fn is_interrupted(result: &io::Result<()>) -> bool {
     result
         .as_ref()
@@ -515,8 +515,8 @@ impl Driver {
         }
     }
 
-    /// With `persist-state`, writes the records to the disk now, and fails with the reason if they
-    /// are not there.
+    /// With `persist-state`, writes the records to the disk now. Returns the reason if they could
+    /// not be saved.
     #[cfg(all(feature = "control", unix))]
     pub(crate) async fn save(&self) -> Result<(), String> {
         let Some(file) = self.state_file().filter(|file| file.with_records) else {

@@ -7,8 +7,8 @@ use super::Running;
 use crate::{Error, NodeId, util::sync::lock, wire::CloseCode};
 
 impl Running {
-    /// Dials a seed. Returns the peer that admitted us, or `None` if the address leads to this
-    /// node.
+    /// Dials a seed. Returns the peer that admitted this node, or `None` if the address leads back
+    /// to this node.
     pub(in crate::driver) async fn dial_seed(
         &self,
         address: SocketAddr,
@@ -37,7 +37,8 @@ impl Running {
         let _ = receiver.wait_for(|is_connected| *is_connected).await; // `self` owns the sender
     }
 
-    /// The address of another live process with this node's id, unless some seed has admitted us.
+    /// The address of another live process with this node's id, unless some seed has admitted this
+    /// node.
     pub(in crate::driver) fn duplicate_address(&self) -> Option<String> {
         let incumbent = lock(&self.duplicate_address).clone();
         if self.is_admitted.load(Relaxed) {

@@ -32,7 +32,7 @@ impl Driver {
     }
 
     /// Runs `write`, and then asks which nodes store the last write to a key. Both are one step of
-    /// the core, so the record and its poll can leave together.
+    /// the core, so the record and its poll can be sent together.
     pub(crate) fn write_and_confirm<R>(
         &self,
         state_type: &StateType,

@@ -163,10 +163,8 @@ impl Running {
         self.spawn(reload::verify_peer_lists(Arc::downgrade(driver), lists));
 
         let authorities = Arc::clone(self.crypto.credentials.new_authorities());
-        self.spawn(reload::learn_authorities(
-            Arc::downgrade(driver),
-            authorities,
-        ));
+        let task = reload::learn_authorities(Arc::downgrade(driver), authorities);
+        self.spawn(task);
     }
 }
 

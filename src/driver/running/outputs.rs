@@ -14,7 +14,7 @@ use crate::{
     },
 };
 
-/// The sleep of the timer task if the core has no deadline.
+/// How long the timer task sleeps if the core has no deadline.
 const IDLE_TIMER_DELAY: Duration = Duration::from_secs(3_600);
 
 impl Running {
@@ -128,8 +128,8 @@ impl Running {
                 difference,
                 is_ahead,
             } => {
-                after_unlock
-                    .push(move || log::wrong_clock(&self.node_id, &node, difference, is_ahead));
+                let node_id = &self.node_id;
+                after_unlock.push(move || log::wrong_clock(node_id, &node, difference, is_ahead));
             }
             Output::OldState(age) => after_unlock.push(move || log::old_state(&self.node_id, age)),
             Output::Orders(decision) => {
@@ -156,17 +156,12 @@ impl Running {
                     let peer = peer.clone();
                     after_unlock.push(move || self.warn_if_unreachable(&peer));
                 }
+
                 if debug_log::is_on() {
                     let zone = core.protocol.node(&peer).and_then(|node| node.zone);
+                    let node_id = &self.node_id;
                     after_unlock.push(move || {
-                        log::probe(
-                            &self.node_id,
-                            &peer,
-                            zone.as_deref(),
-                            probe,
-                            elapsed,
-                            outcome,
-                        );
+                        log::probe(node_id, &peer, zone.as_deref(), probe, elapsed, outcome);
                     });
                 }
             }
@@ -191,6 +186,7 @@ impl Running {
             Output::Change(change) => {
                 self.work_budget.charge_changes(1);
                 driver.publish_change(&change);
+
                 if let Some(record) = operator_writes::operator_write(&core.protocol, &change)
                     && let Some(worker) = driver.providers.queue_delivery(record.into())
                 {

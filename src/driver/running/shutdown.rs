@@ -63,7 +63,7 @@ impl Running {
         }
     }
 
-    /// Yields the node to another process. State stays readable, but nothing is sent or received.
+    /// Gives the node up to another process. State stays readable, but nothing is sent or received.
     /// If the socket stays open, it answers echoes as an unrelated node, so that peers admit the
     /// successor.
     #[cfg(unix)]

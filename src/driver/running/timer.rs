@@ -9,13 +9,13 @@ use std::{
 
 use super::{Core, Running};
 use crate::{
-    Status,
+    NodeId, Status,
     proto::{Now, Protocol},
     util::sync::lock,
 };
 
-/// A node whose timer is this late does not run. By default its peers declare it dead after that
-/// time.
+/// A node whose timer is this late counts as stalled. By default its peers declare it dead after
+/// that time.
 const STALL_TIMEOUT: Duration = Duration::from_secs(3);
 
 /// Ends the run when the runtime drops the timer task, even unpolled. A stop or kill ends the run
@@ -71,7 +71,7 @@ impl Running {
 
 impl Core {
     fn run_timers(&mut self, now: Now) {
-        self.protocol
-            .handle_timeout_on(&|peer| self.transport.path(peer), now);
+        let path_to = |peer: &NodeId| self.transport.path(peer);
+        self.protocol.handle_timeout_on(&path_to, now);
     }
 }

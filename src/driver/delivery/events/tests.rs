@@ -139,7 +139,8 @@ fn a_callback_that_panics_is_called_for_the_next_event() {
 #[test]
 fn a_callback_that_blocks_misses_an_exact_number_and_harms_no_other() {
     let subscribers = subscribers();
-    let (entered, gate) = (Arc::new(Barrier::new(2)), Arc::new(Barrier::new(2)));
+    let entered = Arc::new(Barrier::new(2));
+    let gate = Arc::new(Barrier::new(2));
 
     let (sender, received) = mpsc::channel();
     let barriers = [Arc::clone(&entered), Arc::clone(&gate)];
@@ -243,5 +244,6 @@ fn a_subscriber_without_records_is_not_called_for_them() {
         kinds.recv_timeout(RECV_TIMEOUT),
         Ok(EventKind::RecordQuarantined)
     );
+
     subscribers.close();
 }

@@ -88,7 +88,7 @@ impl Worker {
         &self.state_type
     }
 
-    /// Adds work, and starts the thread unless it runs.
+    /// Adds work, and starts the thread unless it is running.
     pub(super) fn submit(self: &Arc<Self>, add: impl FnOnce(&mut WorkerQueue)) {
         self.enqueue(add);
         let _ = self.ensure_thread(); // not logged: the core may be locked
@@ -140,7 +140,7 @@ impl Worker {
         self.enqueue(|queue| queue.is_closed = true);
     }
 
-    /// Empties the queue of records, and returns the removals among them.
+    /// Discards the queued records, and returns the removals among them.
     pub(super) fn discard_records(&self) -> Vec<SyncableState> {
         let mut queue = lock(&self.queue);
         let mut removals = std::mem::take(&mut queue.vanished);
@@ -251,18 +251,29 @@ impl Worker {
             return;
         }
 
-        let digest = digest
-            .get_or_insert_with(|| self.call(StateProvider::state_digest).unwrap_or_default());
-        records.retain(|record| {
-            let key = StateKey {
-                state_type: self.state_type.clone(),
-                key: record.key.clone(),
-            };
-            let provider_version = digest.get(&key);
-            provider_version.is_none_or(|version| *version < record.version)
-        });
+        let digest = digest.get_or_insert_with(|| self.provider_digest());
+        records.retain(|record| self.is_newer_than_digest(record, digest));
 
         self.apply_all(&records);
+    }
+
+    /// The provider's digest, or an empty one if the provider panics.
+    fn provider_digest(&self) -> HashMap<StateKey, u64> {
+        self.call(StateProvider::state_digest).unwrap_or_default()
+    }
+
+    /// Whether the provider's digest has an older version of `record`, or none.
+    fn is_newer_than_digest(
+        &self,
+        record: &SyncableState,
+        digest: &HashMap<StateKey, u64>,
+    ) -> bool {
+        let key = StateKey {
+            state_type: self.state_type.clone(),
+            key: record.key.clone(),
+        };
+        let provider_version = digest.get(&key);
+        provider_version.is_none_or(|version| *version < record.version)
     }
 
     /// Waits for work; `None` once the queue is closed.
@@ -402,15 +413,14 @@ impl Worker {
         );
 
         if let Some(driver) = self.driver.upgrade() {
-            driver.publish(ClusterEvent::new(
-                EventKind::RecordQuarantined,
-                Some(source_node.clone()),
-                clock::wall_now(),
-                EventData::State {
-                    record: Box::new(record.clone()),
-                    removed: record.deleted,
-                },
-            ));
+            let source = Some(source_node.clone());
+            let now = clock::wall_now();
+            let data = EventData::State {
+                record: Box::new(record.clone()),
+                removed: record.deleted,
+            };
+            let event = ClusterEvent::new(EventKind::RecordQuarantined, source, now, data);
+            driver.publish(event);
         }
     }
 
@@ -542,7 +552,8 @@ impl Worker {
         );
     }
 
-    /// Offers records to the core, as soon as it has capacity for them; `None` if it does not run.
+    /// Offers records to the core, as soon as it has capacity for them; `None` if it is not
+    /// running.
     fn offer(&self, records: &[SyncableState]) -> Option<Result<usize, Error>> {
         loop {
             let result = self.driver.upgrade()?.offer(records.to_vec())?;
@@ -608,7 +619,7 @@ pub(super) struct WorkerQueue {
     /// Senders that are dropped when the queue is empty.
     pub(super) barriers: Vec<mpsc::Sender<()>>,
     is_busy: bool,
-    /// A stop waits for the current call.
+    /// Whether a stop is waiting for the current call.
     is_quiescing: bool,
     is_closed: bool,
 }

@@ -1,9 +1,9 @@
 //! The bytes of the state file: a first line, a frame for each slice of the snapshot, a frame for
-//! the head, and a hash.
+//! the header, and a hash.
 //!
 //! Format 2 is also a valid file of format 1. A downgraded node therefore keeps its state, and
 //! there is no second file that could go stale. Readers of format 1 refuse unknown parts and longer
-//! arrays, but skip unknown names in a map. So the head is a map, and the slices' optional parts
+//! arrays, but skip unknown names in a map. So the header is a map, and the slices' optional parts
 //! are stored in it.
 
 use std::{
@@ -33,7 +33,7 @@ struct FileHead<'a> {
     additions: Additions,
 }
 
-/// The fields of the head that every format has. Their names and order are stored.
+/// The fields of the header that every format has. Their names and order are stored.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub(in crate::driver) struct StateSummary {
     pub(super) cluster: String,
@@ -45,7 +45,7 @@ pub(in crate::driver) struct StateSummary {
     pub(super) peers: Vec<(SocketAddr, u64)>,
 }
 
-/// The fields that format 2 adds to the head.
+/// The fields that format 2 adds to the header.
 #[derive(Default, Serialize, Deserialize)]
 #[serde(default)]
 struct Additions {
@@ -71,7 +71,10 @@ pub(in crate::driver) enum StateOrigin {
 }
 
 impl StateOrigin {
-    #[expect(clippy::trivially_copy_pass_by_ref, reason = "serde hands it over so")]
+    #[expect(
+        clippy::trivially_copy_pass_by_ref,
+        reason = "serde passes a reference"
+    )]
     fn is_synced(&self) -> bool {
         *self == Self::Synced
     }
@@ -200,7 +203,7 @@ fn frames(file: &Bytes) -> Option<Vec<Bytes>> {
 
 fn decode(mut frames: Vec<Bytes>) -> Option<SavedState> {
     let header = frames.pop()?;
-    // The first byte of a MessagePack map. A head that is not a map has no additions.
+    // The first byte of a MessagePack map. A header that is not a map has no additions.
     let is_map = matches!(header.first()?, 0x80..=0x8f | 0xde | 0xdf);
     let additions = if is_map {
         codec::decode(&header).ok()?
@@ -267,10 +270,8 @@ mod tests {
         for slice in slices {
             writer.write_slice(slice).unwrap();
         }
-        writer
-            .finish(&summary(), StateOrigin::Synced)
-            .unwrap()
-            .into()
+        let bytes = writer.finish(&summary(), StateOrigin::Synced).unwrap();
+        bytes.into()
     }
 
     #[test]
@@ -280,6 +281,7 @@ mod tests {
 
         for offset in 0..intact.len() {
             assert!(parse(&intact.slice(..offset)).is_err(), "cut at {offset}");
+
             let mut changed = intact.to_vec();
             changed[offset] ^= 0x10;
             assert!(parse(&changed.into()).is_err(), "changed at {offset}");
@@ -330,10 +332,8 @@ mod tests {
         by_name.extend(b"\xa6format\x03\xa5later\x91\x01");
 
         for header in [by_name, with_more_fields(&summary())] {
-            let file = StateWriter::new(Vec::new())
-                .unwrap()
-                .finish_with_head(&header)
-                .unwrap();
+            let writer = StateWriter::new(Vec::new()).unwrap();
+            let file = writer.finish_with_head(&header).unwrap();
             assert_eq!(parse(&file.into()).unwrap().summary, summary());
         }
     }

@@ -81,7 +81,7 @@ impl TestSite {
         started(config).await
     }
 
-    /// Ends all nodes without a leave, and dates their files back.
+    /// Ends all nodes without a leave, and backdates their files by `downtime_ms`.
     async fn cut_power(&self, fleet: Vec<Cluster>, downtime_ms: i64) {
         drop(fleet);
         sleep(WRITE_INTERVAL).await;
@@ -122,7 +122,7 @@ fn backdate(path: &Path, by_ms: i64) {
 
 async fn await_full_membership(fleet: &[Cluster]) {
     let is_complete = || fleet.iter().all(|node| node.cluster_size() == 3);
-    until("all see all", is_complete).await;
+    until("every node sees all members", is_complete).await;
 }
 
 /// The number of entries in all revocation lists of a node.
@@ -143,7 +143,7 @@ async fn the_file_of_an_idle_node_is_refreshed_hourly() {
     assert!(!path.exists(), "nothing has changed");
 
     advance(HOUR).await;
-    until("it is written", || path.exists()).await;
+    until("the file is written", || path.exists()).await;
 }
 
 #[test]
@@ -202,7 +202,10 @@ fn a_damaged_file_is_quarantined_and_one_of_another_cluster_too() {
     let dir = tempfile::tempdir().unwrap();
     let node_id = NodeId::new("lb-1").unwrap();
     let file = StateFile::new(dir.path(), &node_id, true, &Arc::default());
-    assert!(file.read("edge").1.is_none(), "none is no fault");
+    assert!(
+        file.read("edge").1.is_none(),
+        "a missing file is not an error"
+    );
 
     let summary = StateSummary {
         cluster: "core".into(),
@@ -219,9 +222,10 @@ fn a_damaged_file_is_quarantined_and_one_of_another_cluster_too() {
         let (saved, error) = file.read("edge");
 
         assert!(saved.slices.is_empty());
-        assert!(
-            matches!(error, Some(StateReadError::Quarantined(text)) if text.contains(expected_text))
-        );
+        let Some(StateReadError::Quarantined(reason)) = error else {
+            panic!("the file was not quarantined: {error:?}");
+        };
+        assert!(reason.contains(expected_text), "{reason}");
 
         assert_eq!(fs::read(dir.path().join("lb-1.damaged")).unwrap(), contents);
         assert!(!file.path.exists());
@@ -250,7 +254,7 @@ async fn a_file_that_cannot_be_read_is_kept_until_it_is_removed() {
     fs::remove_file(site.path(1))
         .or_else(|_| fs::remove_dir(site.path(1)))
         .unwrap();
-    until("it is written", || site.path(1).is_file()).await;
+    until("the file is written", || site.path(1).is_file()).await;
 }
 
 #[tokio::test(start_paused = true)]
@@ -264,10 +268,10 @@ async fn a_revocation_list_from_a_peer_applies_after_a_restart_without_peers() {
     fleet[0].reload_identity(with_list.unwrap()).unwrap();
 
     let path = site.dir.path().join("n2.lists");
-    let elapsed = until("it is saved", || path.exists()).await;
+    let elapsed = until("the list is saved", || path.exists()).await;
     assert!(
         elapsed < WRITE_INTERVAL / 2,
-        "it does not wait for the next state file: {elapsed:?}"
+        "the list is saved before the next write of the state file: {elapsed:?}"
     );
 
     fleet.clear();
@@ -322,7 +326,7 @@ mod slow {
             let mut fleet = site.start(&[]).await;
             assert!(
                 fleet[0].wait_synced(2 * WRITE_INTERVAL).await.is_err(),
-                "it expects its peers"
+                "the node waits for its peers"
             );
 
             advance(60 * HOUR).await;
