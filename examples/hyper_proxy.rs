@@ -133,9 +133,9 @@ async fn open_pool(fleet: &Fleet, name: &str) -> Result<(Pool, Upstreams), BoxEr
     let pool = fleet.pool(name);
     let is_http2 = env::var_os("HTTP2").is_some();
 
-    let path = env::var("CHECK_PATH");
-    let path: PathAndQuery = path.as_deref().unwrap_or("/health").parse()?;
-    let check_backend = move |address| check_health(address, path.clone(), is_http2);
+    let check_path = env::var("CHECK_PATH");
+    let check_path: PathAndQuery = check_path.as_deref().unwrap_or("/health").parse()?;
+    let check_backend = move |address| check_health(address, check_path.clone(), is_http2);
     tokio::spawn(pool.check_every(Duration::from_secs(2), check_backend));
     pool.wait_ready(Duration::from_secs(30)).await?;
 
@@ -428,14 +428,14 @@ async fn serve_metrics(listener: TcpListener, recorder: PrometheusHandle) {
         };
 
         let recorder = recorder.clone();
-        let page = hyper::service::service_fn(move |_| {
+        let service = hyper::service::service_fn(move |_| {
             let head = Response::builder().header("content-type", "text/plain; version=0.0.4");
             std::future::ready(head.body(recorder.render()))
         });
 
         let connection = http1::Builder::new()
             .timer(TokioTimer::new())
-            .serve_connection(TokioIo::new(stream), page);
+            .serve_connection(TokioIo::new(stream), service);
         tokio::spawn(connection);
     }
 }

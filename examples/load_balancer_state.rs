@@ -106,8 +106,8 @@ async fn main() -> Result<(), Box<dyn Error>> {
     let balancers = [&lb_1, &lb_2, &lb_3];
 
     let step = "three balancers see one another";
-    let is_complete = || balancers.iter().all(|lb| lb.cluster.cluster_size() == 3);
-    timeline.wait_for(step, is_complete).await?;
+    let all_see_all = || balancers.iter().all(|lb| lb.cluster.cluster_size() == 3);
+    timeline.wait_for(step, all_see_all).await?;
 
     share_health(&timeline, balancers).await?;
     share_a_circuit_breaker(&timeline, balancers).await?;

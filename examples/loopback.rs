@@ -183,9 +183,11 @@ fn broadcast(
     source.broadcast("loopback", key.as_str(), &round)?;
 
     let mut last_received_at = started_at;
-    for reached in 0..nodes {
+    for reached_count in 0..nodes {
         let (_, _, received_at) = receipts.recv_timeout(STEP_TIMEOUT).map_err(|_| {
-            format!("broadcast {round} reached {reached} of {nodes} nodes within {STEP_TIMEOUT:?}")
+            format!(
+                "broadcast {round} reached {reached_count} of {nodes} nodes within {STEP_TIMEOUT:?}"
+            )
         })?;
         last_received_at = last_received_at.max(received_at);
     }

@@ -89,7 +89,7 @@ impl Backend {
         let answer_times = &self.state.borrow().answer_times;
         answer_times
             .iter()
-            .filter(|answer| **answer <= time)
+            .filter(|answered_at| **answered_at <= time)
             .count()
     }
 
@@ -98,7 +98,7 @@ impl Backend {
         let arrival_times = &self.state.borrow().arrival_times;
         let before = arrival_times
             .iter()
-            .filter(|arrival| **arrival < time)
+            .filter(|arrived_at| **arrived_at < time)
             .count();
         (before, arrival_times.len() - before)
     }

@@ -148,8 +148,8 @@ impl Fleet {
                     return Some(value);
                 }
 
-                let (node, line) = self.inbox.recv().await?;
-                self.journal.add(node, line);
+                let (node, message) = self.inbox.recv().await?;
+                self.journal.add(node, message);
             }
         };
 
@@ -165,12 +165,12 @@ async fn read_output(
 ) {
     let mut lines = BufReader::new(output).lines();
     while let Ok(Some(text)) = lines.next_line().await {
-        let line = match serde_json::from_str(&text) {
-            Ok(line) => line,
+        let message = match serde_json::from_str(&text) {
+            Ok(message) => message,
             Err(_) => TimedMessage::now(NodeMessage::Log { text }),
         };
 
-        if sender.send((name.clone(), line)).await.is_err() {
+        if sender.send((name.clone(), message)).await.is_err() {
             return;
         }
     }

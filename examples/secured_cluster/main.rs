@@ -78,8 +78,8 @@ fn main() -> ExitCode {
     })
 }
 
-fn run_node(config: &Path, control: bool) -> Result<ExitCode, BoxError> {
-    Ok(runtime()?.block_on(node::run(config, control)))
+fn run_node(config: &Path, is_child: bool) -> Result<ExitCode, BoxError> {
+    Ok(runtime()?.block_on(node::run(config, is_child)))
 }
 
 fn runtime() -> io::Result<tokio::runtime::Runtime> {

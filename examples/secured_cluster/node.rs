@@ -39,9 +39,9 @@ commands:
   leave                      leave the cluster and end (or Ctrl-C)";
 
 /// Runs one node until a signal, `leave`, or with `control` the end of its input.
-pub(crate) async fn run(config: &Path, control: bool) -> ExitCode {
+pub(crate) async fn run(config: &Path, is_child: bool) -> ExitCode {
     let emitter = Emitter {
-        is_child: control,
+        is_child,
         started_at: now(),
     };
     init_logging(emitter);

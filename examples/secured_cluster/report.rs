@@ -146,18 +146,18 @@ impl Report {
     }
 
     /// Prints an event with the current time.
-    pub(crate) fn event(&self, text: &str, measured: &str) {
-        self.print_line(" ", text, measured);
+    pub(crate) fn event(&self, text: &str, measurement: &str) {
+        self.print_line(" ", text, measurement);
     }
 
     /// Records and prints the result of a check.
-    pub(crate) fn check(&self, check: Check, passed: bool, text: &str, measured: &str) {
+    pub(crate) fn check(&self, check: Check, passed: bool, text: &str, measurement: &str) {
         if passed {
             self.lock_passed().insert(check);
-            self.print_line(&self.paint("32", "✓"), text, measured);
+            self.print_line(&self.paint("32", "✓"), text, measurement);
         } else {
             let text = format!("not seen: {text}");
-            self.print_line(&self.paint("31", "✗"), &text, measured);
+            self.print_line(&self.paint("31", "✗"), &text, measurement);
         }
     }
 
@@ -169,16 +169,16 @@ impl Report {
         }
     }
 
-    fn print_line(&self, mark: &str, text: &str, measured: &str) {
+    fn print_line(&self, mark: &str, text: &str, measurement: &str) {
         let centis = now().saturating_sub(self.started_at) / 10_000;
         let time = self.paint("2", &format!("{:>3}.{:02} s", centis / 100, centis % 100));
-        let measured = if measured.is_empty() {
+        let measurement = if measurement.is_empty() {
             String::new()
         } else {
-            self.paint("36", measured)
+            self.paint("36", measurement)
         };
 
-        let line = format!("{time}  {mark} {text:<TEXT_WIDTH$}  {measured}");
+        let line = format!("{time}  {mark} {text:<TEXT_WIDTH$}  {measurement}");
         print(&format!("{}\n", line.trim_end()));
     }
 

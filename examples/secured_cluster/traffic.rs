@@ -101,9 +101,9 @@ impl Demo {
         let position = self.fleet.journal.position();
         let ordered_at = now();
         self.fleet.send_command("lb-1", "pool drain web-1").await;
-        let all_know =
+        let all_have_order =
             |journal: &Journal| journal.times_at_all_nodes(position, &self.alive, is_drain_order);
-        let order_times = self.fleet.wait_for(STEP_TIMEOUT, all_know).await;
+        let order_times = self.fleet.wait_for(STEP_TIMEOUT, all_have_order).await;
         order_times.ok_or("the order to drain web-1 has not reached every node")?;
 
         let open_requests = web_1.open_requests();

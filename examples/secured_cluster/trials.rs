@@ -219,15 +219,15 @@ impl Demo {
         earlier_refusals: &BTreeMap<String, u64>,
     ) -> BTreeMap<String, u64> {
         for _ in 0..20 {
-            let mut refused = self.count_refusals().await;
-            for (cause, count) in &mut refused {
+            let mut refusals = self.count_refusals().await;
+            for (cause, count) in &mut refusals {
                 let earlier_count = earlier_refusals.get(cause).copied().unwrap_or(0);
                 *count = count.saturating_sub(earlier_count);
             }
-            refused.retain(|_, count| *count > 0);
+            refusals.retain(|_, count| *count > 0);
 
-            if !refused.is_empty() {
-                return refused;
+            if !refusals.is_empty() {
+                return refusals;
             }
 
             tokio::time::sleep(STEP_TIMEOUT / 20).await;
