@@ -1,5 +1,5 @@
-//! Three axum servers, each with its own node, hold a client to one limit. The example prints their
-//! addresses for `wrk`.
+//! Three axum servers, each with its own node, enforce one rate limit for each client. The example
+//! prints their addresses for `wrk`.
 
 use std::net::SocketAddr;
 
@@ -119,8 +119,10 @@ mod tests {
             }
 
             let fleet = TestCluster::start(3).await.unwrap();
+            let node_limits = [0, 1, 2].map(|node| Limits::attach(&fleet[node]).unwrap());
+
             let mut urls = Vec::new();
-            for limits in [0, 1, 2].map(|node| Limits::attach(&fleet[node]).unwrap()) {
+            for limits in node_limits {
                 assert!(limits.wait_ready(Duration::from_secs(60)).await);
                 let address = serve(limits).await.unwrap();
                 urls.push(format!("http://{address}/"));

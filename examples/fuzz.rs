@@ -11,6 +11,9 @@ use std::{
 
 use phalanx::fuzzing::{Mutator, TARGETS, seeds, target};
 
+/// The number of executions between two readings of the clock.
+const BATCH_SIZE: u16 = 16;
+
 const HELP: &str = "\
 fuzz run [--seconds N] [--seed N] [--target NAME]   runs kept inputs, changed at random; 60 s by default
 fuzz replay NAME FILE…                              runs one target on files
@@ -86,7 +89,7 @@ fn run(options: &[&str]) -> Result<(), String> {
         let started_at = now();
         let mut runs = 0_u64;
         while started_at.elapsed() < time_per_target {
-            if let Err(crash) = mutator.run(index, 16) {
+            if let Err(crash) = mutator.run(index, BATCH_SIZE.into()) {
                 let path = match save_crash(crash.target, &crash.input) {
                     Ok(path) => path.display().to_string(),
                     Err(error) => error.to_string(),
@@ -96,7 +99,7 @@ fn run(options: &[&str]) -> Result<(), String> {
                     crash.message
                 ));
             }
-            runs += 16;
+            runs += u64::from(BATCH_SIZE);
         }
 
         total_runs += runs;
@@ -110,7 +113,7 @@ fn run(options: &[&str]) -> Result<(), String> {
 
 #[expect(
     clippy::disallowed_methods,
-    reason = "how long a run may last is the operator's affair"
+    reason = "the operator limits a run in real time"
 )]
 fn now() -> Instant {
     Instant::now()

@@ -60,8 +60,8 @@ async fn call(mut client: HealthClient<PoolChannel>, line: &str) -> Result<(), S
     Ok(())
 }
 
-/// Builds a replacement for tonic's `Channel`. A client that is made `with_origin` sends that host
-/// to the backends.
+/// Builds a replacement for tonic's `Channel`. A client that is created by `with_origin` sends the
+/// origin's host to the backends.
 pub(crate) fn channel(
     pool: &Pool,
 ) -> BoxCloneService<Request<Body>, Response<PoolBody<Incoming>>, Status> {
@@ -76,6 +76,7 @@ pub(crate) fn channel(
     connector.set_keepalive_retries(Some(4));
 
     let backends = pool.client(move |_| Http2Client::new(connector.clone()));
+
     BoxCloneService::new(service_fn(move |request| {
         let call_timeout = grpc_timeout(&request).unwrap_or(Duration::MAX);
         let response = timeout(call_timeout, backends.clone().oneshot(request));

@@ -6,7 +6,7 @@
 //! |---|---|---|
 //! | `LISTEN` | the address for clients, who speak HTTP/1.1 | 127.0.0.1:8080 |
 //! | `METRICS` | the address for Prometheus | none |
-//! | `ANSWER_SECONDS` | a backend's time for the head of its response | 60 |
+//! | `ANSWER_SECONDS` | the timeout for the head of a backend's response | 60 |
 //! | `CHECK_PATH` | the path of the health check, which needs any status below 500 within 2 s | /health |
 //! | `HTTP2` | if set, the backends speak HTTP/2, and so get no `WebSocket` | |
 
@@ -62,8 +62,8 @@ struct Proxy {
     /// The pools in the order of preference.
     pools: [(Pool, Upstreams); 2],
     limit: LimitLayer,
-    /// Turns true at SIGTERM. Each connection has a receiver, so that the process can wait for
-    /// them.
+    /// Becomes true at SIGTERM. Each connection has a receiver, so that the process can wait for
+    /// all connections to end.
     is_stopping: watch::Sender<bool>,
 }
 
@@ -308,10 +308,12 @@ async fn tunnel(
     };
 
     let [mut client, mut backend] = [client, backend].map(TokioIo::new);
+    let shutdown = is_stopping.wait_for(|is_stopping| *is_stopping);
+
     tokio::select! {
         _ = tokio::io::copy_bidirectional(&mut client, &mut backend) => {}
         () = picked.draining() => {}
-        _ = timeout(TUNNEL_TTL, is_stopping.wait_for(|is_stopping| *is_stopping)) => {}
+        _ = timeout(TUNNEL_TTL, shutdown) => {}
     }
 }
 

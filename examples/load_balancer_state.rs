@@ -5,7 +5,7 @@
 
 #![expect(
     clippy::disallowed_methods,
-    reason = "a story has a beginning, told on the wall"
+    reason = "the example prints the real time of each step"
 )]
 
 use std::{
@@ -143,10 +143,8 @@ async fn share_health(
     let step = "lb-1 cannot reach web-1, lb-2 can: for all of them it is up";
     let has_both_reports = |lb: &&Balancer| lb.health.status("web-1").opinions.len() == 2;
     let all_have_both = || balancers.iter().all(has_both_reports);
-    let is_up = || all_see_health(&balancers, "web-1", HealthStatus::Healthy);
-    timeline
-        .wait_for(step, || all_have_both() && is_up())
-        .await?;
+    let is_up = || all_have_both() && all_see_health(&balancers, "web-1", HealthStatus::Healthy);
+    timeline.wait_for(step, is_up).await?;
 
     lb_3.health.report("web-1", Health::unhealthy("timeout"))?;
 
@@ -158,7 +156,7 @@ async fn share_health(
     Ok(())
 }
 
-/// One balancer opens a circuit for all, and only one gets the trial.
+/// One balancer opens a circuit for all, and only one may send the trial request.
 async fn share_a_circuit_breaker(
     timeline: &Timeline,
     balancers: [&Balancer; 3],
@@ -191,9 +189,8 @@ async fn sum_counters(
 
     let step = "together they have 105 connections to web-3";
     let has_sum = |lb: &&Balancer| lb.counters.sum("web-3/connections") == 105;
-    timeline
-        .wait_for(step, || balancers.iter().all(has_sum))
-        .await
+    let all_have_sum = || balancers.iter().all(has_sum);
+    timeline.wait_for(step, all_have_sum).await
 }
 
 /// Counts the flows that these balancers take over from now on.
@@ -257,6 +254,7 @@ async fn observe_the_failover(
     let owned_flows = || lb_1.flows.stats().own + lb_2.flows.stats().own;
     let are_taken_over = || owned_flows() == 500 && promotions.load(SeqCst) == 500;
     timeline.wait_for(step, are_taken_over).await?;
+
     println!(
         "            lb-1 took {}, lb-2 took {}",
         lb_1.flows.stats().own,
@@ -272,7 +270,8 @@ async fn observe_the_failover(
     timeline.wait_for(step, is_draining).await
 }
 
-/// Completes the drain on the survivors. It also waits for the dead lb-3, until that is forgotten.
+/// Completes the drain on the survivors. The drain also waits for the dead lb-3, until the cluster
+/// forgets that node.
 async fn end_the_drain(
     timeline: &Timeline,
     survivors: [&Balancer; 2],

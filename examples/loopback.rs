@@ -2,7 +2,7 @@
 //! record at a time. `cargo run --release --example loopback -- 64` exits 0 only if every node saw
 //! every other and every broadcast.
 
-#![expect(clippy::disallowed_methods, reason = "it measures")]
+#![expect(clippy::disallowed_methods, reason = "a benchmark measures real time")]
 
 use std::{
     net::Ipv4Addr,
@@ -31,8 +31,11 @@ async fn main() -> ExitCode {
         .with_env_filter("phalanx=error")
         .init();
 
-    let argument = std::env::args().nth(1);
-    let Ok(nodes @ 2..=512) = argument.map_or(Ok(64), |nodes| nodes.parse()) else {
+    let node_count = match std::env::args().nth(1) {
+        Some(argument) => argument.parse(),
+        None => Ok(64),
+    };
+    let Ok(nodes @ 2..=512) = node_count else {
         eprintln!("usage: loopback [NODES], 2 to 512; default 64");
         return ExitCode::from(2);
     };
@@ -99,8 +102,8 @@ fn sum_counter(clusters: &[Cluster], counter: fn(&ProtoCounters) -> u64) -> u64 
         .sum()
 }
 
-/// Starts the nodes with the first as their seed. Each reports on the channel when it receives a
-/// record.
+/// Starts the nodes with the first as their seed. Each node reports on the channel when it receives
+/// a record.
 async fn start(nodes: usize) -> Result<(Vec<Cluster>, Receiver<Receipt>), Error> {
     let authority = Authority::generate("loopback")?;
     let (sender, receipts) = mpsc::channel();
@@ -142,9 +145,8 @@ async fn wait_for_membership(clusters: &[Cluster]) -> Result<Duration, Error> {
     while !clusters.iter().all(sees_all) {
         if started_at.elapsed() > STEP_TIMEOUT {
             let sizes: Vec<_> = clusters.iter().map(Cluster::cluster_size).collect();
-            return Err(
-                format!("after {STEP_TIMEOUT:?} the nodes see so many alive: {sizes:?}").into(),
-            );
+            let message = format!("after {STEP_TIMEOUT:?} the nodes see so many alive: {sizes:?}");
+            return Err(message.into());
         }
         tokio::time::sleep(Duration::from_millis(5)).await;
     }

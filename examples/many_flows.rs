@@ -25,9 +25,9 @@ const NODES: u64 = 3;
 const BACKEND: SocketAddr = SocketAddr::new(std::net::IpAddr::V4(Ipv4Addr::new(192, 0, 2, 2)), 53);
 const STEP_INTERVAL: Duration = Duration::from_millis(100);
 const STEPS_PER_SECOND: u32 = 10;
-/// The number of flows that `open` starts each second.
+/// The number of flows that the `open` command starts each second.
 const OPEN_RATE: u32 = 25_000;
-/// The age in steps at which `churn` removes half of its flows. The others expire.
+/// The age in steps at which the `churn` command removes half of its flows. The others expire.
 const FLOW_LIFETIME_STEPS: u32 = 20;
 
 fn main() -> Fallible<()> {
@@ -64,6 +64,7 @@ async fn open(count: u32) -> Fallible<()> {
 
     let has_all_flows = |table: &Conntrack| table.count(BACKEND) == count as usize;
     wait_until(|| tables.iter().all(has_all_flows)).await;
+
     let sent_bytes = bytes_sent(&nodes) / u64::from(count) / (NODES - 1);
     let idle_bytes = (resident_bytes()? - baseline) / u64::from(count) / NODES;
 
@@ -71,6 +72,7 @@ async fn open(count: u32) -> Fallible<()> {
         let backend = tables[0].route(&flow_key(number), 100);
         backend.ok_or("a flow is missing")?;
     }
+
     let busy_bytes = (resident_bytes()? - baseline) / u64::from(count) / NODES;
 
     let stopped_at = Instant::now();
@@ -110,12 +112,13 @@ async fn churn(rate: u32, minutes: u32) -> Fallible<()> {
         sleep(STEP_INTERVAL).await;
 
         if (step + 1) % steps_per_minute == 0 {
+            let minute = (step + 1) / steps_per_minute;
+            let peer_flows = tables[1].count(BACKEND);
+            let megabytes = (resident_bytes()? - baseline) / NODES / 1_000_000;
+            let total_flows = u64::from(flows_in_step(step).end);
+            let sent_bytes = bytes_sent(&nodes) / total_flows / (NODES - 1);
             println!(
-                "minute {}: a peer knows {} flows; {} MB for each node; {} bytes sent for each flow and peer",
-                (step + 1) / steps_per_minute,
-                tables[1].count(BACKEND),
-                (resident_bytes()? - baseline) / NODES / 1_000_000,
-                bytes_sent(&nodes) / u64::from(flows_in_step(step).end) / (NODES - 1),
+                "minute {minute}: a peer knows {peer_flows} flows; {megabytes} MB for each node; {sent_bytes} bytes sent for each flow and peer"
             );
         }
     }
@@ -192,10 +195,10 @@ fn resident_bytes() -> Fallible<u64> {
     let mut words = status
         .split_whitespace()
         .skip_while(|word| *word != "VmRSS:");
-    let kilobytes: u64 = words
+    let value = words
         .nth(1)
-        .ok_or("the system does not state the resident memory")?
-        .parse()?;
+        .ok_or("the system does not state the resident memory")?;
 
+    let kilobytes: u64 = value.parse()?;
     Ok(kilobytes * 1_024)
 }

@@ -1,8 +1,8 @@
-//! A complete balancer of UDP for the pool `udp`. A flow keeps its backend whichever balancer of
+//! A complete UDP balancer for the pool `udp`. A flow keeps its backend whichever balancer of
 //! the fleet gets its packets. The balancer reads `cluster.toml`, which names its certificate's
 //! files, and on Unix accepts the commands of `phalanx` at `balancer.sock`.
 //!
-//! To upgrade it there, start the new program in the same directory. The old one then exits.
+//! To upgrade it on Unix, start the new program in the same directory. The old one then exits.
 //!
 //! | variable | meaning | default |
 //! |---|---|---|
@@ -75,7 +75,7 @@ pub(crate) async fn main() -> Result<(), BoxError> {
         result = wait_for_exit(&cluster) => result?,
     }
 
-    // Stopping passes on the flows that are too young to be shared.
+    // Stopping also sends the peers those flows that are too new to have been shared.
     cluster.stop().await?;
     Ok(())
 }

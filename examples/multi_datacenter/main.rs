@@ -6,7 +6,7 @@
 
 #![expect(
     clippy::disallowed_methods,
-    reason = "a story has a beginning, told on the wall"
+    reason = "the example prints the real time of each step"
 )]
 
 mod links;
@@ -116,10 +116,9 @@ impl Timeline {
         let started_at = Instant::now();
         while !condition() {
             if started_at.elapsed() > STEP_TIMEOUT {
-                return Err(format!(
-                    "it did not come to pass within {STEP_TIMEOUT:?}: {description}"
-                )
-                .into());
+                let message =
+                    format!("it did not come to pass within {STEP_TIMEOUT:?}: {description}");
+                return Err(message.into());
             }
             tokio::time::sleep(Duration::from_micros(200)).await;
         }
@@ -183,9 +182,8 @@ async fn spread_a_route(timeline: &Timeline, nodes: &[Node]) -> Result<(), Box<d
 
     let step = "what fra-1 writes is known in fra";
     let writer_zone = || nodes.iter().filter(|node| node.zone == writer.zone);
-    timeline
-        .wait_for(step, || writer_zone().all(has_route))
-        .await?;
+    let is_in_zone = || writer_zone().all(has_route);
+    timeline.wait_for(step, is_in_zone).await?;
 
     let step = "and everywhere";
     let is_everywhere = || nodes.iter().all(has_route);

@@ -54,24 +54,38 @@ impl Network {
             };
 
             if let Entry::Vacant(entry) = clients.entry(client) {
-                // The node sees another port on the client's host, as behind a NAT.
-                let back_socket = Arc::new(UdpSocket::bind((client.ip(), 0)).await?);
-                back_socket.connect(node).await?;
-
-                let socket = Arc::clone(&back_socket);
-                entry.insert(PacketPath::new(move |packet| {
-                    socket.try_send(packet).map(drop)
-                }));
-
-                let socket = Arc::clone(&front_socket);
-                let reply_path =
-                    PacketPath::new(move |packet| socket.try_send_to(packet, client).map(drop));
-                tokio::spawn(Arc::clone(&self).relay_replies(back_socket, (to, from), reply_path));
+                let path = self
+                    .open_path(&front_socket, client, node, (to, from))
+                    .await?;
+                entry.insert(path);
             }
 
             let path = &clients[&client];
             self.links.transmit((from, to), &packet[..len], path);
         }
+    }
+
+    /// Opens the path from a new client to the node, and starts to relay the node's replies.
+    async fn open_path(
+        self: &Arc<Self>,
+        front_socket: &Arc<UdpSocket>,
+        client: SocketAddr,
+        node: SocketAddr,
+        reply_sites: (u8, u8),
+    ) -> io::Result<PacketPath> {
+        // The node sees another port on the client's host, as behind a NAT.
+        let back_socket = Arc::new(UdpSocket::bind((client.ip(), 0)).await?);
+        back_socket.connect(node).await?;
+
+        let socket = Arc::clone(&back_socket);
+        let path = PacketPath::new(move |packet| socket.try_send(packet).map(drop));
+
+        let socket = Arc::clone(front_socket);
+        let reply_path =
+            PacketPath::new(move |packet| socket.try_send_to(packet, client).map(drop));
+        tokio::spawn(Arc::clone(self).relay_replies(back_socket, reply_sites, reply_path));
+
+        Ok(path)
     }
 
     /// Passes the node's replies back to one client.

@@ -1,5 +1,5 @@
 //! A backend is a TCP server that answers one line with another. It knows nothing of the cluster,
-//! and counts what reaches it.
+//! and counts the requests that reach it.
 
 use std::{io, net::SocketAddr, time::Duration};
 

@@ -115,13 +115,14 @@ async fn send_requests(pool: Pool, is_stopped: Arc<AtomicBool>, emitter: Emitter
     }
 
     emitter.emit(NodeMessage::Sends);
+
     let clients = (0..CLIENTS).map(|_| run_client(&pool, &is_stopped, emitter));
     let requests = join_all(clients).await.iter().sum();
 
     emitter.emit(NodeMessage::Sent { requests });
 }
 
-/// Sends one request after the other, and returns their number.
+/// Sends requests one at a time until the balancer is stopped, and returns their number.
 async fn run_client(pool: &Pool, is_stopped: &AtomicBool, emitter: Emitter) -> usize {
     let mut requests = 0;
     while !is_stopped.load(Ordering::Relaxed) {
@@ -138,13 +139,20 @@ async fn run_client(pool: &Pool, is_stopped: &AtomicBool, emitter: Emitter) -> u
 
 async fn send_request(pool: &Pool) -> Result<(), BoxError> {
     let picked = pool.pick()?;
-    let mut stream = TcpStream::connect(picked.address())
-        .await
-        .inspect_err(|_| picked.unreachable())?;
 
-    exchange(&mut stream)
-        .await
-        .inspect_err(|_| picked.erred())?;
+    let connection = TcpStream::connect(picked.address()).await;
+    let mut stream = match connection {
+        Ok(stream) => stream,
+        Err(error) => {
+            picked.unreachable();
+            return Err(error.into());
+        }
+    };
+
+    if let Err(error) = exchange(&mut stream).await {
+        picked.erred();
+        return Err(error);
+    }
 
     picked.succeeded();
     Ok(()) // a drain waits for this request until `picked` is dropped

@@ -20,7 +20,7 @@ pub(crate) struct Certificates {
 }
 
 impl Certificates {
-    /// Makes the authority of a cluster below `dir`, or loads the one that is there.
+    /// Creates the authority of a cluster below `dir`, or loads the one that is there.
     pub(crate) fn open(dir: PathBuf, cluster: &str) -> Result<Self, BoxError> {
         let authority_dir = dir.join(AUTHORITY);
         let authority = if authority_dir.join("ca.key").exists() {
@@ -156,8 +156,8 @@ pub(crate) fn seed_list(nodes: &[(String, u16)]) -> String {
 }
 
 fn write(path: &Path, text: &str) -> Result<(), BoxError> {
-    fs::write(path, text)
-        .map_err(|error| format!("cannot write {}: {error}", path.display()).into())
+    fs::write(path, text).map_err(|error| format!("cannot write {}: {error}", path.display()))?;
+    Ok(())
 }
 
 #[cfg(test)]

@@ -1,6 +1,6 @@
 //! A new host joins with only a token. A thief who has copied the token is refused afterwards.
 
-use std::{fs, net::UdpSocket};
+use std::{collections::BTreeSet, fs, net::UdpSocket};
 
 use phalanx::{
     Cluster, Config, NodeId,
@@ -42,22 +42,20 @@ impl Demo {
         let token = authority.create_token(&params)?;
         authority.write_to(certificates.authority_dir())?;
         token.write_to(self.dir.join("lb-new.token"))?;
+
         let config = self.dir.join("lb-new.toml");
         fs::write(&config, SETTINGS)?;
 
         // The first use of the token enrols the host.
         let started_at = self.fleet.start(NEW_NODE, &config)?;
         self.alive.insert(NEW_NODE.into());
-        let join = self.fleet.wait_for(STEP_TIMEOUT * 2, |journal| {
-            let mut nodes = self.alive.iter();
-            nodes.all(|node| sees_new_nodes(journal, node)).then(now)
-        });
-        let joined_at = join.await;
+        let join_time = |journal: &Journal| joined_at(journal, &self.alive);
+        let joined_at = self.fleet.wait_for(STEP_TIMEOUT * 2, join_time).await;
 
         let passed = joined_at.is_some();
         let text = format!("{NEW_NODE} has only a token: it gets a certificate, and all see it");
-        let measured = format_optional_elapsed(started_at, joined_at);
-        self.report.check(Check::Enrolled, passed, &text, &measured);
+        let detail = format_optional_elapsed(started_at, joined_at);
+        self.report.check(Check::Enrolled, passed, &text, &detail);
 
         // The second use is refused.
         let started_at = now();
@@ -68,8 +66,8 @@ impl Demo {
 
         let passed = outcome.contains("used already");
         let text = "a thief shows the same token, and is refused";
-        let measured = format_elapsed(started_at, now());
-        self.report.check(Check::TokenUsed, passed, text, &measured);
+        let detail = format_elapsed(started_at, now());
+        self.report.check(Check::TokenUsed, passed, text, &detail);
         self.report.quote("thief", &outcome);
 
         issuer.stop().await?;
@@ -85,6 +83,7 @@ impl Demo {
 
         let identity = authority.issue(&NodeId::new(ISSUER)?)?;
         let identity = identity.with_crl_pem(&authority.crl_pem())?;
+
         let members = self
             .nodes
             .iter()
@@ -109,6 +108,15 @@ impl Demo {
         let text = format!("an issuer serves at {address}");
         self.report.event(&text, "");
         Ok(node)
+    }
+}
+
+/// Returns the current time, once all `nodes` see the new host and the issuer.
+fn joined_at(journal: &Journal, nodes: &BTreeSet<String>) -> Option<u64> {
+    if nodes.iter().all(|node| sees_new_nodes(journal, node)) {
+        Some(now())
+    } else {
+        None
     }
 }
 

@@ -28,7 +28,7 @@ pub(crate) struct Fleet {
     sender: mpsc::Sender<(String, TimedMessage)>,
     inbox: mpsc::Receiver<(String, TimedMessage)>,
     pub(crate) journal: Journal,
-    /// Makes the command that runs a node with a configuration file. A test has its own.
+    /// Builds the command that runs a node with a configuration file. A test has its own.
     pub(crate) node_command: fn(&Path) -> io::Result<Command>,
 }
 
@@ -175,9 +175,8 @@ async fn read_output(
         }
     }
 
-    let _ = sender
-        .send((name, TimedMessage::now(NodeMessage::Gone)))
-        .await;
+    let exit = TimedMessage::now(NodeMessage::Gone);
+    let _ = sender.send((name, exit)).await;
 }
 
 fn node_command(config: &Path) -> io::Result<Command> {
@@ -189,14 +188,10 @@ fn node_command(config: &Path) -> io::Result<Command> {
 }
 
 impl Journal {
-    fn add(
-        &mut self,
-        node: String,
-        TimedMessage {
-            at: time,
-            note: message,
-        }: TimedMessage,
-    ) {
+    fn add(&mut self, node: String, timed_message: TimedMessage) {
+        let time = timed_message.at;
+        let message = timed_message.note;
+
         if let NodeMessage::Started { alive } | NodeMessage::Member { alive, .. } = &message {
             let view = self.views.entry(node.clone()).or_default();
             if view.alive != *alive {

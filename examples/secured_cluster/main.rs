@@ -8,9 +8,9 @@
 //! cargo run --release --example secured_cluster
 //! ```
 //!
-//! The program to copy is `examples/secured_node.rs`.
+//! To write a program of your own, copy `examples/secured_node.rs`.
 //!
-//! Where to look: `node.rs` is a whole program around a [`phalanx::Cluster`], and `balancer.rs`
+//! Where to look: `node.rs` is a complete program around a [`phalanx::Cluster`], and `balancer.rs`
 //! adds a [`phalanx::lb::pool::Pool`] to it. `certificates.rs` makes the authority, the identities
 //! and the configuration files. `story.rs`, `trials.rs`, `enrolment.rs` and `traffic.rs` are the
 //! demo's phases, and `backend.rs` is the server behind the pool. The rest (`fleet.rs`, `notes.rs`,
@@ -130,14 +130,14 @@ fn run_demo(nodes: usize, certs: Option<PathBuf>) -> Result<ExitCode, BoxError> 
         // The demo is dropped at the end of this block, which kills its processes.
         let mut demo = Demo::new(report.clone(), nodes, dir);
         tokio::select! {
-            result = tokio::time::timeout(DEMO_TIMEOUT, demo.run()) => match result {
-                Ok(Ok(())) => report.print_summary(None),
-                Ok(Err(error)) => report.print_summary(Some(&error.to_string())),
-                Err(_) => {
-                    let error = format!("it took longer than {} s", DEMO_TIMEOUT.as_secs());
-                    report.print_summary(Some(&error))
-                }
-            },
+            result = tokio::time::timeout(DEMO_TIMEOUT, demo.run()) => {
+                let error = match result {
+                    Ok(Ok(())) => None,
+                    Ok(Err(error)) => Some(error.to_string()),
+                    Err(_) => Some(format!("it took longer than {} s", DEMO_TIMEOUT.as_secs())),
+                };
+                report.print_summary(error.as_deref())
+            }
             () = node::shutdown_signal() => {
                 eprintln!("interrupted; every process it started is ended");
                 ExitCode::from(130)

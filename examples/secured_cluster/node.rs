@@ -1,4 +1,4 @@
-//! One node: a whole program around a `Cluster`. It reads its configuration, serves until it is
+//! One node: a complete program around a `Cluster`. It reads its configuration, serves until it is
 //! stopped, prints every event, and accepts a few commands on its input. With `--control` it prints
 //! JSON lines, and otherwise plain text.
 
@@ -38,7 +38,7 @@ commands:
   join ADDRESS               contact one more seed
   leave                      leave the cluster and end (or Ctrl-C)";
 
-/// Runs one node until a signal, `leave`, or with `control` the end of its input.
+/// Runs one node until a signal or `leave`. A child of the demo also stops at the end of its input.
 pub(crate) async fn run(config: &Path, is_child: bool) -> ExitCode {
     let emitter = Emitter {
         is_child,
@@ -77,14 +77,16 @@ async fn serve(config: &Path, emitter: Emitter) -> Result<(), Error> {
                     eprintln!("enabled = false: this node takes no part");
                     return Ok(());
                 }
-                emitter.emit(NodeMessage::Started { alive: alive_names(&cluster) });
+                let alive = alive_names(&cluster);
+                emitter.emit(NodeMessage::Started { alive });
             }
             Some(event) = events.next() => emitter.emit(message_for_event(&event, &cluster)),
             line = commands.recv(), if has_input => match line {
                 Some(line) if line.trim() == "leave" => break,
                 Some(line) => {
                     if let Err(error) = handle_command(&line, &cluster, &mut balancer, emitter) {
-                        emitter.emit(NodeMessage::Refused { error: error.to_string() });
+                        let error = error.to_string();
+                        emitter.emit(NodeMessage::Refused { error });
                     }
                 }
                 None if emitter.is_child => break, // the parent has exited
@@ -120,10 +122,7 @@ fn handle_command(
     let command = words.next().unwrap_or("");
     match (command, words.next(), words.next(), words.next()) {
         ("broadcast", Some(state_type), Some(key), Some(value)) => {
-            // A value that is not JSON is sent as a string.
-            let value =
-                serde_json::from_str(value).unwrap_or_else(|_| serde_json::Value::from(value));
-
+            let value = parse_value(value);
             let time = now();
             let state = cluster.broadcast(state_type, key, &value)?;
             let record = Record::from(&state.ok_or(Error::NotRunning)?);
@@ -159,6 +158,11 @@ fn handle_command(
     }
 
     Ok(())
+}
+
+/// Parses a value as JSON. A value that is not JSON becomes a string.
+fn parse_value(text: &str) -> serde_json::Value {
+    serde_json::from_str(text).unwrap_or_else(|_| text.into())
 }
 
 async fn join(cluster: Cluster, address: String, emitter: Emitter) {
@@ -295,11 +299,11 @@ impl Emitter {
 
     fn emit_at(self, time: u64, message: NodeMessage) {
         let text = if self.is_child {
-            serde_json::to_string(&TimedMessage {
+            let timed_message = TimedMessage {
                 at: time,
                 note: message,
-            })
-            .unwrap_or_default()
+            };
+            serde_json::to_string(&timed_message).unwrap_or_default()
         } else {
             let millis = time.saturating_sub(self.started_at) / 1_000;
             let text = format_message(&message).replace('\n', "\n              ");
@@ -358,7 +362,8 @@ fn format_message(message: &NodeMessage) -> String {
 }
 
 fn list(ids: &BTreeSet<String>) -> String {
-    ids.iter().map(String::as_str).collect::<Vec<_>>().join(" ")
+    let names: Vec<_> = ids.iter().map(String::as_str).collect();
+    names.join(" ")
 }
 
 /// Sends the library's log to the parent process, or else to the terminal.

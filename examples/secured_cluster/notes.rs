@@ -33,7 +33,7 @@ pub(crate) enum NodeMessage {
     Serves { address: String },
     /// `start` has returned, whether or not a seed admitted the node.
     Started { alive: BTreeSet<String> },
-    /// The node could not be made or started.
+    /// The node could not be created or started.
     Failed { error: String },
     /// A member has changed. `alive` is this node's view after the change.
     Member {
@@ -48,7 +48,7 @@ pub(crate) enum NodeMessage {
     Applied { record: Record },
     /// Any other event.
     Event { text: String },
-    /// A record was written here; the time is from before the call.
+    /// This node has written a record. The message's time is from before the write.
     Wrote { record: Record },
     /// A command has failed.
     Refused { error: String },
@@ -115,7 +115,10 @@ impl std::fmt::Display for Record {
 }
 
 /// Returns the microseconds since 1970.
-#[expect(clippy::disallowed_methods, reason = "the example's one clock")]
+#[expect(
+    clippy::disallowed_methods,
+    reason = "this is the example's only clock"
+)]
 pub(crate) fn now() -> u64 {
     let since_epoch = SystemTime::now()
         .duration_since(UNIX_EPOCH)

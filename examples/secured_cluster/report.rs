@@ -10,8 +10,17 @@ use std::{
 
 use crate::notes::{format_elapsed, now};
 
-/// The width of a line's text, which precedes the measurement.
+/// The width of a line's text, which precedes a detail such as a measured time.
 const TEXT_WIDTH: usize = 68;
+
+// The ANSI codes of the text styles.
+const BOLD: &str = "1";
+const DIM: &str = "2";
+const RED: &str = "31";
+const GREEN: &str = "32";
+const CYAN: &str = "36";
+const BOLD_RED: &str = "1;31";
+const BOLD_GREEN: &str = "1;32";
 
 /// An observation that the demo must make in order to succeed.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
@@ -131,10 +140,11 @@ impl Report {
             "certificates and configuration in {} ({retention})",
             dir.display()
         );
+
+        let title = report.paint(BOLD, "A secured cluster");
+        let location = report.paint(DIM, &location);
         print(&format!(
-            "{}: {nodes} processes, mutual TLS over QUIC on 127.0.0.1, default settings\n{}\n\n",
-            report.paint("1", "A secured cluster"),
-            report.paint("2", &location),
+            "{title}: {nodes} processes, mutual TLS over QUIC on 127.0.0.1, default settings\n{location}\n\n"
         ));
 
         report
@@ -142,43 +152,43 @@ impl Report {
 
     /// Prints the title of a phase.
     pub(crate) fn heading(&self, title: &str) {
-        print(&format!("{}\n", self.paint("1", title)));
+        print(&format!("{}\n", self.paint(BOLD, title)));
     }
 
     /// Prints an event with the current time.
-    pub(crate) fn event(&self, text: &str, measurement: &str) {
-        self.print_line(" ", text, measurement);
+    pub(crate) fn event(&self, text: &str, detail: &str) {
+        self.print_line(" ", text, detail);
     }
 
     /// Records and prints the result of a check.
-    pub(crate) fn check(&self, check: Check, passed: bool, text: &str, measurement: &str) {
+    pub(crate) fn check(&self, check: Check, passed: bool, text: &str, detail: &str) {
         if passed {
             self.lock_passed().insert(check);
-            self.print_line(&self.paint("32", "✓"), text, measurement);
+            self.print_line(&self.paint(GREEN, "✓"), text, detail);
         } else {
             let text = format!("not seen: {text}");
-            self.print_line(&self.paint("31", "✗"), &text, measurement);
+            self.print_line(&self.paint(RED, "✗"), &text, detail);
         }
     }
 
     /// Prints text from another source, such as a node's reason or error.
     pub(crate) fn quote(&self, source: &str, text: &str) {
         for line in wrap_lines(text, 96) {
-            let line = self.paint("2", &format!("{source:>8} │ {line}"));
+            let line = self.paint(DIM, &format!("{source:>8} │ {line}"));
             print(&format!("{:11}{line}\n", ""));
         }
     }
 
-    fn print_line(&self, mark: &str, text: &str, measurement: &str) {
+    fn print_line(&self, mark: &str, text: &str, detail: &str) {
         let centis = now().saturating_sub(self.started_at) / 10_000;
-        let time = self.paint("2", &format!("{:>3}.{:02} s", centis / 100, centis % 100));
-        let measurement = if measurement.is_empty() {
+        let time = self.paint(DIM, &format!("{:>3}.{:02} s", centis / 100, centis % 100));
+        let detail = if detail.is_empty() {
             String::new()
         } else {
-            self.paint("36", measurement)
+            self.paint(CYAN, detail)
         };
 
-        let line = format!("{time}  {mark} {text:<TEXT_WIDTH$}  {measurement}");
+        let line = format!("{time}  {mark} {text:<TEXT_WIDTH$}  {detail}");
         print(&format!("{}\n", line.trim_end()));
     }
 
@@ -191,18 +201,20 @@ impl Report {
         let elapsed = format_elapsed(self.started_at, now());
 
         if let Some(error) = error {
-            let label = self.paint("31", "the story broke off:");
+            let label = self.paint(RED, "the story broke off:");
             print(&format!("\n{label} {error}\n"));
         }
 
         if missing.is_empty() && error.is_none() {
             let count = format!("all {} seen", Check::ALL.len());
-            print(&format!("\n{} in {elapsed}\n", self.paint("1;32", &count)));
+            let count = self.paint(BOLD_GREEN, &count);
+            print(&format!("\n{count} in {elapsed}\n"));
             return ExitCode::SUCCESS;
         }
 
         let count = format!("{} of {} not seen", missing.len(), Check::ALL.len());
-        print(&format!("\n{} in {elapsed}:\n", self.paint("1;31", &count)));
+        let count = self.paint(BOLD_RED, &count);
+        print(&format!("\n{count} in {elapsed}:\n"));
         for (_, text) in missing {
             print(&format!("  ✗ {text}\n"));
         }

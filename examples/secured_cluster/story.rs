@@ -106,7 +106,7 @@ impl Demo {
         Ok(())
     }
 
-    /// Makes the certificates, and starts the cluster.
+    /// Creates the certificates, and starts the cluster.
     pub(crate) async fn start_cluster(&mut self) -> Result<Certificates, BoxError> {
         let started_at = now();
         let sockets = self.reserve_ports()?;
@@ -138,9 +138,8 @@ impl Demo {
         }
 
         if self.nodes.len() < self.node_count {
-            return Err(
-                format!("no {} free UDP ports from {FIRST_PORT} on", self.node_count).into(),
-            );
+            let message = format!("no {} free UDP ports from {FIRST_PORT} on", self.node_count);
+            return Err(message.into());
         }
         Ok(sockets)
     }
@@ -154,12 +153,7 @@ impl Demo {
         for (index, (name, socket)) in names.iter().zip(sockets).enumerate() {
             // A node that dials the two seeds before they listen has to retry a second later.
             if index == 2 {
-                let seeds: BTreeSet<_> = names[..2].iter().cloned().collect();
-                let is_serving =
-                    |message: &NodeMessage| matches!(message, NodeMessage::Serves { .. });
-                let all_serve =
-                    |journal: &Journal| journal.times_at_all_nodes(position, &seeds, is_serving);
-                self.fleet.wait_for(STEP_TIMEOUT, all_serve).await;
+                self.wait_for_seeds(position, &names[..2]).await;
             }
 
             drop(socket);
@@ -175,11 +169,11 @@ impl Demo {
 
         let passed = agreed_at.is_some();
         let text = format!("all {} see one another alive", self.node_count);
-        let measured = match agreed_at {
+        let detail = match agreed_at {
             Some(time) => format!("{} after the last start", format_elapsed(last_start, time)),
             None => String::new(),
         };
-        self.report.check(Check::Joined, passed, &text, &measured);
+        self.report.check(Check::Joined, passed, &text, &detail);
         if passed {
             return Ok(());
         }
@@ -190,6 +184,16 @@ impl Demo {
             self.report.quote(name, &format!("sees alive: {view}"));
         }
         Err("without a cluster there is nothing to tell".into())
+    }
+
+    /// Waits until the seeds have opened their sockets.
+    async fn wait_for_seeds(&mut self, position: JournalPosition, seeds: &[String]) {
+        let seeds: BTreeSet<_> = seeds.iter().cloned().collect();
+        let is_serving = |message: &NodeMessage| matches!(message, NodeMessage::Serves { .. });
+
+        let all_serve =
+            |journal: &Journal| journal.times_at_all_nodes(position, &seeds, is_serving);
+        self.fleet.wait_for(STEP_TIMEOUT, all_serve).await;
     }
 
     /// Waits until the nodes that should be alive see exactly one another. Returns the time since
@@ -219,9 +223,10 @@ impl Demo {
     pub(crate) fn quote_failure(&self, position: JournalPosition, name: &str) {
         let entries = self.fleet.journal.since(position);
         for entry in entries.filter(|entry| entry.node == name) {
-            if let NodeMessage::Failed { error: text } | NodeMessage::Log { text } = &entry.message
-            {
-                self.report.quote(name, text);
+            match &entry.message {
+                NodeMessage::Failed { error } => self.report.quote(name, error),
+                NodeMessage::Log { text } => self.report.quote(name, text),
+                _ => {}
             }
         }
     }
@@ -237,8 +242,8 @@ impl Demo {
 
             let passed = elapsed.is_some();
             let text = format!("{}; all {} know", sample.label, members.len());
-            let measured = format_optional_elapsed(0, elapsed);
-            self.report.check(sample.check, passed, &text, &measured);
+            let detail = format_optional_elapsed(0, elapsed);
+            self.report.check(sample.check, passed, &text, &detail);
         }
     }
 
@@ -280,9 +285,9 @@ impl Demo {
             "{} of 100 broadcasts, one after the other, each known to all",
             times.len()
         );
-        let measured = format_percentiles(&times);
+        let detail = format_percentiles(&times);
         self.report
-            .check(Check::HundredBroadcasts, passed, &text, &measured);
+            .check(Check::HundredBroadcasts, passed, &text, &detail);
     }
 
     async fn crash_and_restart(&mut self) -> Result<(), BoxError> {
@@ -326,26 +331,19 @@ impl Demo {
 
     /// Checks that some node suspects the killed one.
     async fn check_suspicion(&mut self, position: JournalPosition, killed_at: u64, victim: &str) {
-        let first_suspicion = self.fleet.wait_for(DEATH_TIMEOUT / 2, |journal| {
-            journal
-                .since(position)
-                .filter(|entry| is_member_event(&entry.message, "node-suspect", victim))
-                .map(|entry| (entry.time, entry.node.clone()))
-                .min()
-        });
-        let suspicion = first_suspicion.await;
+        let find_suspicion = |journal: &Journal| first_suspicion(journal, position, victim);
+        let suspicion = self.fleet.wait_for(DEATH_TIMEOUT / 2, find_suspicion).await;
 
         let passed = suspicion.is_some();
-        let (accuser, measured) = match &suspicion {
+        let (accuser, detail) = match &suspicion {
             Some((time, node)) => {
-                let measured = format!("{} after the kill", format_elapsed(killed_at, *time));
-                (node.as_str(), measured)
+                let detail = format!("{} after the kill", format_elapsed(killed_at, *time));
+                (node.as_str(), detail)
             }
             None => ("anyone", String::new()),
         };
         let text = format!("{victim} is suspected, first by {accuser}");
-        self.report
-            .check(Check::Suspected, passed, &text, &measured);
+        self.report.check(Check::Suspected, passed, &text, &detail);
     }
 
     /// Checks that all survivors declare the killed node dead, and no other node.
@@ -366,7 +364,7 @@ impl Demo {
             "{victim} is dead to all {}, and nobody else is",
             survivors.len()
         );
-        let measured = match death_times.as_deref() {
+        let detail = match death_times.as_deref() {
             Some([first, .., last]) => format!(
                 "{} to {} after the kill",
                 format_elapsed(killed_at, *first),
@@ -374,7 +372,7 @@ impl Demo {
             ),
             _ => String::new(),
         };
-        self.report.check(Check::Dead, passed, &text, &measured);
+        self.report.check(Check::Dead, passed, &text, &detail);
 
         let first_death = journal
             .since(position)
@@ -401,16 +399,15 @@ impl Demo {
             "{victim} is back with the same certificate; all {} agree",
             self.node_count
         );
-        let measured = agreed_at.map(since_start).unwrap_or_default();
-        self.report.check(Check::Returned, passed, &text, &measured);
+        let detail = agreed_at.map(since_start).unwrap_or_default();
+        self.report.check(Check::Returned, passed, &text, &detail);
         if !passed {
             self.quote_failure(position, victim);
         }
 
-        let catch_up = self.fleet.wait_for(STEP_TIMEOUT * 2, |journal| {
-            received_all_at(journal, position, victim, missed_records)
-        });
-        let received_at = catch_up.await;
+        let catch_up =
+            |journal: &Journal| received_all_at(journal, position, victim, missed_records);
+        let received_at = self.fleet.wait_for(STEP_TIMEOUT * 2, catch_up).await;
         let record_count = self.wait_for_equal_records().await;
 
         // The check proves nothing unless both writes during the outage succeeded.
@@ -420,13 +417,13 @@ impl Demo {
         let passed = caught_up_at.is_some() && record_count.is_some();
         let count = record_count.unwrap_or_default();
         let text = format!("{victim} has what it missed; all hold the same {count} records");
-        let measured = caught_up_at.map(since_start).unwrap_or_default();
-        self.report.check(Check::CaughtUp, passed, &text, &measured);
+        let detail = caught_up_at.map(since_start).unwrap_or_default();
+        self.report.check(Check::CaughtUp, passed, &text, &detail);
         Ok(())
     }
 
-    /// Queries all nodes for their records until these are equal. Returns their number, unless
-    /// there are none.
+    /// Queries all nodes for their records until these are equal. Returns the number of records, or
+    /// `None` if they stay different or there are none.
     pub(crate) async fn wait_for_equal_records(&mut self) -> Option<usize> {
         for _ in 0..20 {
             let position = self.fleet.journal.position();
@@ -473,8 +470,8 @@ impl Demo {
             format_elapsed(started_at, exited_at)
         );
         let last_leave_time = leave_times.and_then(|times| times.last().copied());
-        let measured = format_optional_elapsed(started_at, last_leave_time);
-        self.report.check(Check::Left, passed, &text, &measured);
+        let detail = format_optional_elapsed(started_at, last_leave_time);
+        self.report.check(Check::Left, passed, &text, &detail);
     }
 
     /// Has all remaining nodes leave, and waits for their processes.
@@ -512,6 +509,19 @@ fn format_percentiles(sorted_times: &[u64]) -> String {
         format_elapsed(0, p90),
         format_elapsed(0, *worst)
     )
+}
+
+/// Returns the time of the first suspicion of `victim`, and the node that reported it.
+fn first_suspicion(
+    journal: &Journal,
+    position: JournalPosition,
+    victim: &str,
+) -> Option<(u64, String)> {
+    journal
+        .since(position)
+        .filter(|entry| is_member_event(&entry.message, "node-suspect", victim))
+        .map(|entry| (entry.time, entry.node.clone()))
+        .min()
 }
 
 /// Returns the time by which `node` had received all of `records`.
@@ -564,27 +574,29 @@ fn broadcast_result(
         _ => None,
     })?;
 
-    let times = journal.times_at_all_nodes(
-        position,
-        members,
-        |message| matches!(message, NodeMessage::Record { record, removed: false } if *record == written),
-    )?;
+    let is_stored = |message: &NodeMessage| reports_stored(message, &written);
+    let times = journal.times_at_all_nodes(position, members, is_stored)?;
 
     if written.state_type == WEIGHTS {
-        let others: BTreeSet<_> = members
-            .iter()
-            .filter(|name| *name != origin)
-            .cloned()
-            .collect();
-        journal.times_at_all_nodes(
-            position,
-            &others,
-            |message| matches!(message, NodeMessage::Applied { record } if *record == written),
-        )?;
+        let mut receivers = members.clone();
+        receivers.remove(origin);
+
+        let is_applied = |message: &NodeMessage| reports_applied(message, &written);
+        journal.times_at_all_nodes(position, &receivers, is_applied)?;
     }
 
     let elapsed = times.last()?.saturating_sub(started_at);
     Some((elapsed, written))
+}
+
+/// Whether a message reports that the node has stored this record.
+fn reports_stored(message: &NodeMessage, expected: &Record) -> bool {
+    matches!(message, NodeMessage::Record { record, removed: false } if record == expected)
+}
+
+/// Whether a message reports that the node's provider has applied this record.
+fn reports_applied(message: &NodeMessage, expected: &Record) -> bool {
+    matches!(message, NodeMessage::Applied { record } if record == expected)
 }
 
 /// Whether a message reports an event of this kind about this node.

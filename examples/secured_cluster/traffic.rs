@@ -37,6 +37,7 @@ impl Demo {
 
         let is_sending = |message: &NodeMessage| matches!(message, NodeMessage::Sends);
         self.command_all("pool send", is_sending).await?;
+
         let text = format!(
             "all {} nodes send requests through the pool {POOL}",
             self.alive.len()
@@ -45,6 +46,7 @@ impl Demo {
         web_2.wait_for_requests(stage_requests).await?;
 
         let confirmed_at = self.drain(&web_1).await?;
+
         // web-1 listens for one more stage, so that it would count a late request.
         web_2.wait_for_requests(stage_requests).await?;
 
@@ -101,6 +103,7 @@ impl Demo {
         let position = self.fleet.journal.position();
         let ordered_at = now();
         self.fleet.send_command("lb-1", "pool drain web-1").await;
+
         let all_have_order =
             |journal: &Journal| journal.times_at_all_nodes(position, &self.alive, is_drain_order);
         let order_times = self.fleet.wait_for(STEP_TIMEOUT, all_have_order).await;
@@ -121,16 +124,16 @@ impl Demo {
         let has_waited = open_requests > 0 && web_1.count_answers_by(confirmed_at) == arrived;
         let passed = has_waited && confirmations == self.alive.len();
         let text = format!("web-1 has answered them, and {confirmations} nodes confirm the drain");
-        let measured = format!(
+        let detail = format!(
             "{} after the order",
             format_elapsed(ordered_at, confirmed_at)
         );
         self.report
-            .check(Check::DrainConfirmed, passed, &text, &measured);
+            .check(Check::DrainConfirmed, passed, &text, &detail);
         Ok(confirmed_at)
     }
 
-    /// Prints each backend's requests, and adds up those of backends and balancers.
+    /// Prints each backend's requests, and sums the counts of backends and balancers.
     fn count_requests(
         &self,
         position: JournalPosition,
@@ -175,15 +178,15 @@ impl Demo {
         } = *counts;
 
         let text = "no request reached web-1 after the confirmation";
-        let measured = format!("{late} late");
+        let detail = format!("{late} late");
         self.report
-            .check(Check::NoLateRequest, late == 0, text, &measured);
+            .check(Check::NoLateRequest, late == 0, text, &detail);
 
-        let measured = format!("{sent} sent, {arrived} arrived, {lost} lost");
+        let detail = format!("{sent} sent, {arrived} arrived, {lost} lost");
         let passed = lost == 0 && arrived == sent;
         let text = "no request was lost, and none was repeated";
         self.report
-            .check(Check::NoLostRequest, passed, text, &measured);
+            .check(Check::NoLostRequest, passed, text, &detail);
 
         for entry in self.fleet.journal.since(position) {
             if let NodeMessage::Lost { error } = &entry.message {

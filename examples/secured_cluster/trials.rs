@@ -41,24 +41,16 @@ impl Demo {
 
         let position = self.fleet.journal.position();
         self.fleet.start(STRANGER, &config)?;
-        let startup = self.fleet.wait_for(STEP_TIMEOUT, |journal| {
-            journal.find_first(position, STRANGER, |message| match message {
-                NodeMessage::Started { .. } => Some(()),
-                _ => None,
-            })
-        });
-        startup.await;
+        let startup = |journal: &Journal| journal.find_first(position, STRANGER, start_result);
+        self.fleet.wait_for(STEP_TIMEOUT, startup).await;
 
         let started_at = now();
         let command = format!("join 127.0.0.1:{port}");
         self.fleet.send_command(STRANGER, &command).await;
-        let join = self.fleet.wait_for(STEP_TIMEOUT * 2, |journal| {
-            journal.find_first(position, STRANGER, |message| match message {
-                NodeMessage::Joined { answered } => Some(*answered),
-                _ => None,
-            })
-        });
-        let (finished_at, answered) = join.await.unzip();
+
+        let join = |journal: &Journal| journal.find_first(position, STRANGER, join_result);
+        let outcome = self.fleet.wait_for(STEP_TIMEOUT * 2, join).await;
+        let (finished_at, answered) = outcome.unzip();
 
         let refusals = self.wait_for_new_refusals(earlier_refusals).await;
         let member_log = self.logged_refusal(position, &member);
@@ -67,8 +59,8 @@ impl Demo {
         let passed = answered == Some(0) && !refusals.is_empty() && member_log.is_some();
         let text =
             format!("{STRANGER}, certified by another authority, dials {member} and is refused");
-        let measured = format_optional_elapsed(started_at, finished_at);
-        self.report.check(Check::Stranger, passed, &text, &measured);
+        let detail = format_optional_elapsed(started_at, finished_at);
+        self.report.check(Check::Stranger, passed, &text, &detail);
 
         for (node, log) in [(STRANGER, stranger_log), (member.as_str(), member_log)] {
             let line = log.as_deref().unwrap_or("said nothing");
@@ -96,13 +88,8 @@ impl Demo {
 
         let position = self.fleet.journal.position();
         let started_at = self.fleet.start(IMPOSTOR, &config)?;
-        let failure = self.fleet.wait_for(STEP_TIMEOUT, |journal| {
-            journal.find_first(position, IMPOSTOR, |message| match message {
-                NodeMessage::Failed { error } => Some(error.clone()),
-                _ => None,
-            })
-        });
-        let (failed_at, error) = failure.await.unzip();
+        let failure = |journal: &Journal| journal.find_first(position, IMPOSTOR, start_error);
+        let (failed_at, error) = self.fleet.wait_for(STEP_TIMEOUT, failure).await.unzip();
         let exited_cleanly = self.fleet.wait_for_exit(IMPOSTOR, STEP_TIMEOUT).await;
 
         let is_name_mismatch = error
@@ -110,8 +97,8 @@ impl Demo {
             .is_some_and(|error| error.contains("certificate names"));
         let passed = !exited_cleanly && is_name_mismatch;
         let text = format!("{IMPOSTOR} calls itself {member}; its own library refuses to start");
-        let measured = format_optional_elapsed(started_at, failed_at);
-        self.report.check(Check::Impostor, passed, &text, &measured);
+        let detail = format_optional_elapsed(started_at, failed_at);
+        self.report.check(Check::Impostor, passed, &text, &detail);
 
         if let Some(error) = error {
             self.report.quote(IMPOSTOR, &error);
@@ -152,8 +139,8 @@ impl Demo {
             "all {} agree, no intruder came in, and news still spreads",
             members.len()
         );
-        let measured = format_optional_elapsed(0, elapsed);
-        self.report.check(Check::Intact, passed, &text, &measured);
+        let detail = format_optional_elapsed(0, elapsed);
+        self.report.check(Check::Intact, passed, &text, &detail);
 
         for problem in problems {
             self.report.quote("why", problem);
@@ -164,10 +151,8 @@ impl Demo {
     /// other than the killed one.
     fn has_false_death(&self) -> bool {
         let journal = &self.fleet.journal;
-        if journal
-            .since(self.restart_position)
-            .any(|entry| is_death(&entry.message))
-        {
+        let mut since_restart = journal.since(self.restart_position);
+        if since_restart.any(|entry| is_death(&entry.message)) {
             return true;
         }
 
@@ -234,6 +219,30 @@ impl Demo {
         }
 
         BTreeMap::new()
+    }
+}
+
+/// Matches the message with which a node reports that it has started.
+fn start_result(message: &NodeMessage) -> Option<()> {
+    match message {
+        NodeMessage::Started { .. } => Some(()),
+        _ => None,
+    }
+}
+
+/// Reads from a message why a node could not start.
+fn start_error(message: &NodeMessage) -> Option<String> {
+    match message {
+        NodeMessage::Failed { error } => Some(error.clone()),
+        _ => None,
+    }
+}
+
+/// Reads from a message how many addresses have admitted a joining node.
+fn join_result(message: &NodeMessage) -> Option<usize> {
+    match message {
+        NodeMessage::Joined { answered } => Some(*answered),
+        _ => None,
     }
 }
 

@@ -1,8 +1,8 @@
-//! Times a pool's `pick` with its drop beside Pingora's `select` and tower's `Balance`, with half
-//! of the backends drained. Then compares `pick_by` with Pingora's ketama, in its time and in how
-//! evenly it spreads keys.
+//! Compares the time of a pool's `pick`, including the drop of its result, with Pingora's `select`
+//! and tower's `Balance`. Half of the backends are drained. Then compares `pick_by` with Pingora's
+//! ketama, in its time and in how evenly it spreads keys.
 //!
-//! The three alternate from round to round, and the median counts.
+//! Each round measures every balancer once, and the median of the rounds is reported.
 //! `cargo bench --manifest-path examples/pingora/Cargo.toml`
 
 use std::cell::Cell;
@@ -25,32 +25,34 @@ use tower::{Service, service_fn};
 const ROUNDS: usize = 101;
 const CHOICES: u32 = 10_000;
 
-type Outcome<T = ()> = Result<T, Box<dyn std::error::Error + Send + Sync>>;
+type Fallible<T = ()> = Result<T, Box<dyn std::error::Error + Send + Sync>>;
 type Choice<'a> = &'a (dyn Fn() -> bool + Sync);
 
 #[tokio::main]
-async fn main() -> Outcome {
+async fn main() -> Fallible {
     println!(
         "| backends | threads | `pick` | ÷ Pingora | ÷ tower | `pick`, all busy | ÷ Pingora | ÷ tower |"
     );
     println!("|--:|--:|--:|--:|--:|--:|--:|--:|");
 
     for size in [3, 100, 10_000] {
-        let (_cluster, pool) = pool(size, is_drained).await?;
-        let pingora = pingora(size)?;
+        let (_cluster, pool) = build_pool(size, is_drained).await?;
+        let pingora = build_pingora(size)?;
 
-        // Threads share one balancer, as they share one pool. tower's own way, a `Buffer`, costs
-        // more than a lock.
-        let tower = Mutex::new(tower(size));
+        // Threads share one balancer, as they share one pool. tower's own means of sharing, a
+        // `Buffer`, costs more than a lock.
+        let tower = Mutex::new(build_tower(size));
         let choices: [Choice<'_>; 3] = [
             &|| black_box(pool.pick()).is_ok(),
             &|| black_box(pingora.select(b"", 256)).is_some(),
-            &|| call(&tower),
+            &|| call_tower(&tower),
         ];
 
         for threads in [1, 2] {
             let idle_cells = compare(&choices, threads);
-            // An idle backend needs no second draw. The other two do the same work at any load.
+
+            // The pool draws a second backend only if the first is busy. Pingora and tower do the
+            // same work at any load.
             let open_requests: Vec<_> = (0..u32::from(size) * 4).map(|_| pool.pick()).collect();
             let busy_cells = compare(&choices, threads);
             println!("| {size} | {threads} | {idle_cells} | {busy_cells} |");
@@ -66,13 +68,17 @@ async fn main() -> Outcome {
 }
 
 /// Compares `pick_by` with ketama. No backend is drained here, which is ketama's best case.
-async fn compare_by_key(size: u16) -> Outcome {
-    let (_cluster, pool) = pool(size, |_| false).await?;
+async fn compare_by_key(size: u16) -> Fallible {
+    let (_cluster, pool) = build_pool(size, |_| false).await?;
     let ketama = LoadBalancer::<Consistent>::try_from_iter((0..size).map(address))?;
 
-    let pool_spread = spread(size, |key| Some(pool.pick_by(key).ok()?.address().port()));
-    let ketama_spread = spread(size, |key| {
-        Some(ketama.select(key, 256)?.addr.as_inet()?.port())
+    let pool_spread = key_spread(size, |key| {
+        let picked = pool.pick_by(key).ok()?;
+        Some(picked.address().port())
+    });
+    let ketama_spread = key_spread(size, |key| {
+        let backend = ketama.select(key, 256)?;
+        Some(backend.addr.as_inet()?.port())
     });
 
     let pool_choice = || black_box(pool.pick_by(next_key())).is_ok();
@@ -93,7 +99,7 @@ fn next_key() -> [u8; 16] {
 }
 
 /// The standard deviation of the backends' numbers of keys, in percent of their mean.
-fn spread(size: u16, port_of: impl Fn(&[u8]) -> Option<u16>) -> f64 {
+fn key_spread(size: u16, port_of: impl Fn(&[u8]) -> Option<u16>) -> f64 {
     const KEYS: u32 = 10_000_000;
 
     let mut counts = HashMap::<_, f64>::new();
@@ -115,11 +121,12 @@ const fn is_drained(number: u16) -> bool {
     number % 2 == 1
 }
 
-async fn pool(size: u16, is_drained: fn(u16) -> bool) -> Outcome<(Cluster, Pool)> {
+async fn build_pool(size: u16, is_drained: fn(u16) -> bool) -> Fallible<(Cluster, Pool)> {
     let mut config = Config::default();
     config.enabled = true;
     config.bind_address = std::net::Ipv4Addr::LOCALHOST.into();
     config.bind_port = 0;
+
     let authority = Authority::generate("bench")?;
     config.identity = Some(authority.issue(&NodeId::new("lb-1")?)?);
 
@@ -143,7 +150,7 @@ async fn pool(size: u16, is_drained: fn(u16) -> bool) -> Outcome<(Cluster, Pool)
     Ok((cluster, pool))
 }
 
-fn pingora(size: u16) -> Outcome<LoadBalancer<RoundRobin>> {
+fn build_pingora(size: u16) -> Fallible<LoadBalancer<RoundRobin>> {
     let balancer = LoadBalancer::try_from_iter((0..size).map(address))?;
     for number in (0..size).filter(|number| is_drained(*number)) {
         let backend = pingora::lb::Backend::new(&address(number))?;
@@ -153,7 +160,7 @@ fn pingora(size: u16) -> Outcome<LoadBalancer<RoundRobin>> {
 }
 
 /// Builds tower's balancer. It has no notion of a drained backend, so it gets only the ready ones.
-fn tower(size: u16) -> impl Service<()> + Send {
+fn build_tower(size: u16) -> impl Service<()> + Send {
     let backend = |number: u16| service_fn(move |()| ready(Ok::<_, Infallible>(number)));
     let ready_backends: Vec<_> = (0..size)
         .filter(|number| !is_drained(*number))
@@ -166,9 +173,9 @@ fn tower(size: u16) -> impl Service<()> + Send {
 }
 
 /// Lets tower choose a backend, and ends the request.
-fn call(balance: &Mutex<impl Service<()>>) -> bool {
+fn call_tower(balance: &Mutex<impl Service<()>>) -> bool {
     let mut context = Context::from_waker(Waker::noop());
-    let mut balance = balance.lock().expect("no holder panics");
+    let mut balance = balance.lock().expect("the lock is not poisoned");
 
     // The backend of the last call may become ready only at a second poll.
     while balance.poll_ready(&mut context).is_pending() {}
@@ -183,7 +190,7 @@ fn compare(choices: &[Choice<'_>], threads: usize) -> String {
     let mut times = vec![Vec::new(); choices.len()];
     for _ in 0..ROUNDS {
         for (choice, times) in choices.iter().zip(&mut times) {
-            times.push(time(*choice, threads));
+            times.push(time_choice(*choice, threads));
         }
     }
 
@@ -200,7 +207,7 @@ fn compare(choices: &[Choice<'_>], threads: usize) -> String {
 }
 
 /// Measures the nanoseconds of one choice, on the slowest of the threads.
-fn time(choose: Choice<'_>, threads: usize) -> f64 {
+fn time_choice(choose: Choice<'_>, threads: usize) -> f64 {
     let start = Barrier::new(threads);
     let round = || time_round(choose, &start);
 
@@ -208,7 +215,7 @@ fn time(choose: Choice<'_>, threads: usize) -> f64 {
         let rounds: Vec<_> = (0..threads).map(|_| scope.spawn(round)).collect();
         rounds
             .into_iter()
-            .map(|round| round.join().expect("no choice panics"))
+            .map(|round| round.join().expect("a measuring thread does not panic"))
             .fold(0.0, f64::max)
     })
 }

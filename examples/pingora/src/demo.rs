@@ -8,13 +8,13 @@ use phalanx::{Cluster, Config, NodeId, certs::Authority, lb::*};
 use pingora::connectors::{ConnectorOptions, http::Connector};
 use pingora::protocols::{ALPN, http::ServerSession};
 use pingora::{apps::http_app::ServeHttp, prelude::*, services::listening::Service};
-use tokio::{net::TcpSocket, task::JoinSet, time::Duration, time::sleep};
+use tokio::{net::TcpSocket, signal::unix, task::JoinSet, time::Duration, time::sleep};
 
-use crate::{Outcome, proxy};
+use crate::{Fallible, proxy};
 
 const SECOND: Duration = Duration::from_secs(1);
 
-/// A backend that answers with its name. A download takes it a second.
+/// A backend that answers with its name. A download takes one second.
 struct Site(String);
 
 #[async_trait]
@@ -25,15 +25,16 @@ impl ServeHttp for Site {
             sleep(SECOND).await;
         }
 
-        let answer = http::Response::builder()
+        let head = http::Response::builder()
             .header("Server", &self.0)
             .header("Content-Length", 0);
-        answer.body(Vec::new()).expect("a name is a header's value")
+        let response = head.body(Vec::new());
+        response.expect("a backend's name is a valid header value")
     }
 }
 
-pub fn site(name: &str, address: &str) -> Outcome {
-    let mut server = proxy::server(&["-d"])?;
+pub fn serve_site(name: &str, address: &str) -> Fallible {
+    let mut server = proxy::build_server(&["-d"])?;
     let mut site = Service::new(name.into(), Site(name.into()));
     site.add_tcp(address);
 
@@ -46,7 +47,7 @@ pub fn site(name: &str, address: &str) -> Outcome {
 /// The outcome of one request of a visitor.
 struct Visit {
     /// The request was retried at the other balancer.
-    is_repeated: bool,
+    was_retried: bool,
     has_failed: bool,
     /// The backend that had the session, if it did not answer this request.
     lost_backend: Option<String>,
@@ -74,9 +75,10 @@ impl Visitor {
     }
 
     /// Requests a page over HTTP/2 and returns the name of the backend.
-    async fn get(&mut self, balancer: &str, path: &str) -> Outcome<String> {
+    async fn get(&mut self, balancer: &str, path: &str) -> Fallible<String> {
         let mut peer = HttpPeer::new(balancer, true, "localhost".into());
         peer.options.alpn = ALPN::H2;
+
         let mut request = RequestHeader::build("GET", path.as_bytes(), None)?;
         request.insert_header("Host", "localhost")?;
         request.insert_header("Cookie", &self.cookie)?;
@@ -109,8 +111,8 @@ impl Visitor {
 
         loop {
             let mut result = self.get(&balancers[index], "/").await;
-            let is_repeated = result.is_err();
-            if is_repeated {
+            let was_retried = result.is_err();
+            if was_retried {
                 index = 1 - index;
                 result = self.get(&balancers[index], "/").await;
             }
@@ -118,11 +120,11 @@ impl Visitor {
             let backend = result.as_ref().ok();
             let lost_backend = session_backend.take_if(|previous| backend != Some(previous));
             let visit = Visit {
-                is_repeated,
+                was_retried,
                 has_failed: result.is_err(),
                 lost_backend,
             };
-            VISITS.lock().expect("no holder panics").push(visit);
+            VISITS.lock().expect("the lock is not poisoned").push(visit);
 
             session_backend = result.ok();
             sleep(SECOND / 100).await;
@@ -134,13 +136,14 @@ impl Visitor {
 struct Process(Pid);
 
 impl Process {
-    fn start(name: &str, arguments: &[&str]) -> Outcome<Self> {
+    fn start(name: &str, arguments: &[&str]) -> Fallible<Self> {
         let status = Command::new(std::env::current_exe()?)
             .args(arguments)
             .current_dir(name)
             .status()?;
 
-        // No exit code: a fast daemon's ready signal can kill its parent before that has a handler.
+        // The exit code may be missing: a fast daemon's ready signal can kill its parent before the
+        // parent has installed a handler.
         let is_ready = status.code().is_none_or(|code| code == 0);
         if !is_ready {
             return Err(format!("{name} does not start: {status}").into());
@@ -159,26 +162,27 @@ impl Drop for Process {
 
 /// Prints an event and its effect. Only visitors of the balancer or backend named `removed` may
 /// notice anything.
-async fn report(event: &str, removed: &str) -> Outcome {
+async fn report(event: &str, removed: &str) -> Fallible {
     sleep(SECOND).await;
-    let visits = take(&mut *VISITS.lock().expect("no holder panics"));
+    let visits = take(&mut *VISITS.lock().expect("the lock is not poisoned"));
 
-    let repeated = visits.iter().filter(|visit| visit.is_repeated).count();
+    let retried = visits.iter().filter(|visit| visit.was_retried).count();
     let failed = visits.iter().filter(|visit| visit.has_failed).count();
     let lost_backends: Vec<_> = visits
         .iter()
         .filter_map(|visit| visit.lost_backend.as_ref())
         .collect();
+
     println!(
-        "{event}\n    {} requests, {repeated} sent again, {failed} failed",
+        "{event}\n    {} requests, {retried} sent again, {failed} failed",
         visits.len()
     );
     println!("    {} of 20 sessions lost", lost_backends.len());
 
     let all_were_served = !visits.is_empty() && failed == 0;
-    let repeats_are_expected = repeated == 0 || removed.starts_with("lb");
+    let retries_are_expected = retried == 0 || removed.starts_with("lb");
     let losses_are_expected = lost_backends.iter().all(|name| *name == removed);
-    if all_were_served && repeats_are_expected && losses_are_expected {
+    if all_were_served && retries_are_expected && losses_are_expected {
         Ok(())
     } else {
         Err("visitors notice too much".into())
@@ -186,21 +190,21 @@ async fn report(event: &str, removed: &str) -> Outcome {
 }
 
 /// Runs the demo, and kills its processes however it ends.
-pub async fn run() -> Outcome {
+pub async fn run() -> Fallible {
     let dir = std::env::current_exe()?.with_file_name("demo"); // the logs stay there
     _ = fs::remove_dir_all(&dir);
     fs::create_dir(&dir)?;
     std::env::set_current_dir(&dir)?;
 
-    let mut terminate = tokio::signal::unix::signal(tokio::signal::unix::SignalKind::terminate())?;
+    let mut terminate = unix::signal(unix::SignalKind::terminate())?;
     tokio::select! {
-        outcome = run_scenario() => outcome,
+        result = run_scenario() => result,
         _ = tokio::signal::ctrl_c() => Err("interrupted".into()),
         _ = terminate.recv() => Err("terminated".into()),
     }
 }
 
-async fn run_scenario() -> Outcome {
+async fn run_scenario() -> Fallible {
     let credentials = Credentials::generate()?;
 
     // This process is a node, too: it sees what the balancers see, and gives an operator's orders.
@@ -235,9 +239,11 @@ async fn run_scenario() -> Outcome {
 
     let started_at = Instant::now();
     drop(sites.remove(0));
-    while fleet.view("web-1").state == BackendState::Ready && started_at.elapsed() < 30 * SECOND {
+    let is_ready = || fleet.view("web-1").state == BackendState::Ready;
+    while is_ready() && started_at.elapsed() < 30 * SECOND {
         sleep(SECOND / 1_000).await;
     }
+
     let elapsed = started_at.elapsed().as_millis();
     let event = format!("web-1 is killed: {elapsed} ms later no balancer sends it anything.");
     report(&event, "web-1").await?;
@@ -277,7 +283,7 @@ async fn run_scenario() -> Outcome {
     report(event, "lb-2").await?;
 
     visitors.shutdown().await;
-    show_limit(&cluster, Visitor::new(""), &balancers).await
+    check_shared_limit(&cluster, Visitor::new(""), &balancers).await
 }
 
 /// The cluster's authority, and the certificate and key that the balancers present to visitors.
@@ -288,7 +294,7 @@ struct Credentials {
 }
 
 impl Credentials {
-    fn generate() -> Outcome<Self> {
+    fn generate() -> Fallible<Self> {
         let authority = Authority::generate("demo")?;
         let https = rcgen::generate_simple_self_signed(["localhost".into()])?;
 
@@ -300,7 +306,7 @@ impl Credentials {
     }
 
     /// Writes the directory of one process, and returns the configuration of its node.
-    fn prepare_dir(&self, name: &str, seeds: &[String]) -> Outcome<Config> {
+    fn prepare_dir(&self, name: &str, seeds: &[String]) -> Fallible<Config> {
         self.authority.issue(&NodeId::new(name)?)?.write_to(name)?;
 
         let dir = fs::canonicalize(name)?;
@@ -313,10 +319,10 @@ impl Credentials {
         fs::write(format!("{name}/site.pem"), &self.site_cert)?;
         fs::write(format!("{name}/site.key"), &self.site_key)?;
 
-        let files = "ca = 'ca.pem', cert = 'cert.pem', key = 'key.pem'";
+        let tls = "ca = 'ca.pem', cert = 'cert.pem', key = 'key.pem'";
         let node =
             format!("enabled = true, bind-address = '127.0.0.1', bind-port = 0, seeds = {seeds:?}");
-        let toml = format!("cluster = {{ {node}, tls = {{ {files} }} }}");
+        let toml = format!("cluster = {{ {node}, tls = {{ {tls} }} }}");
         fs::write(format!("{name}/cluster.toml"), toml)?;
 
         Ok(Config::load(format!("{name}/cluster.toml"))?)
@@ -324,16 +330,16 @@ impl Credentials {
 }
 
 /// Starts a backend, and lists it in the pool.
-fn add_site(credentials: &Credentials, fleet: &Fleet, name: &str) -> Outcome<Process> {
+fn add_site(credentials: &Credentials, fleet: &Fleet, name: &str) -> Fallible<Process> {
     let address = reserve_address()?;
     credentials.prepare_dir(name, &[])?;
 
     let process = Process::start(name, &["site", name, &address])?;
-    fleet.backends().set(name, in_pool(address))?;
+    fleet.backends().set(name, pool_entry(address))?;
     Ok(process)
 }
 
-fn reserve_address() -> Outcome<String> {
+fn reserve_address() -> Fallible<String> {
     // The socket never listens, but keeps the port reserved.
     let socket = Box::leak(Box::new(TcpSocket::new_v4()?));
     socket.set_reuseaddr(true)?;
@@ -341,7 +347,7 @@ fn reserve_address() -> Outcome<String> {
     Ok(socket.local_addr()?.to_string())
 }
 
-fn start_balancer(name: &str, address: &str, option: &str) -> Outcome<Process> {
+fn start_balancer(name: &str, address: &str, option: &str) -> Fallible<Process> {
     Process::start(name, &["serve", address, "-d", option])
 }
 
@@ -359,14 +365,14 @@ async fn wait_until_listening(balancers: &[String; 2]) {
     }
 }
 
-fn in_pool(address: String) -> Backend {
+fn pool_entry(address: String) -> Backend {
     let mut entry = Backend::at(address);
     entry.pool = Some("web".into());
     entry
 }
 
 /// Starts downloads, and closes their connections once web-3 works on one.
-async fn hang_up(visitors: impl Iterator<Item = Visitor>, balancer: &str) -> Outcome {
+async fn hang_up(visitors: impl Iterator<Item = Visitor>, balancer: &str) -> Fallible {
     let mut downloads = JoinSet::new();
     for mut visitor in visitors {
         let balancer = balancer.to_owned();
@@ -382,7 +388,11 @@ async fn hang_up(visitors: impl Iterator<Item = Visitor>, balancer: &str) -> Out
 }
 
 /// Sets a limit for each client, and has one visitor exceed it over both balancers.
-async fn show_limit(cluster: &Cluster, mut visitor: Visitor, balancers: &[String; 2]) -> Outcome {
+async fn check_shared_limit(
+    cluster: &Cluster,
+    mut visitor: Visitor,
+    balancers: &[String; 2],
+) -> Fallible {
     let rule = LimitRule::new("*", Rate::per_hour(20));
     LimitRules::attach(cluster)?.set("per-client", rule)?;
     sleep(SECOND).await;

@@ -5,18 +5,18 @@ mod demo;
 mod proxy;
 mod tunnels;
 
-type Outcome<T = ()> = Result<T, Box<dyn std::error::Error + Send + Sync>>;
+type Fallible<T = ()> = Result<T, Box<dyn std::error::Error + Send + Sync>>;
 
 const USAGE: &str =
     "use no argument for the demo, or `serve ADDRESS [OPTION…]` for a proxy: see README.md";
 
-fn main() -> Outcome {
+fn main() -> Fallible {
     let arguments: Vec<String> = std::env::args().skip(1).collect();
     let arguments: Vec<&str> = arguments.iter().map(String::as_str).collect();
 
     match arguments[..] {
         [] => tokio::runtime::Runtime::new()?.block_on(demo::run()),
-        ["site", name, address] => demo::site(name, address),
+        ["site", name, address] => demo::serve_site(name, address),
         ["serve", address, ref options @ ..] => proxy::serve(address, options),
         _ => Err(USAGE.into()),
     }

@@ -26,7 +26,7 @@ struct Proxy {
 #[derive(Default)]
 struct Ctx {
     /// The current backend, whose drain waits for this request.
-    at: Option<Picked>,
+    picked: Option<Picked>,
     /// The names of the backends that have failed this request.
     tried: Vec<String>,
     /// A backend may have processed the request already.
@@ -36,7 +36,7 @@ struct Ctx {
 impl Ctx {
     /// Reports the end of a failed attempt. Returns whether another may follow.
     fn end_attempt(&mut self, report: fn(&Picked)) -> bool {
-        if let Some(picked) = self.at.take() {
+        if let Some(picked) = self.picked.take() {
             report(&picked);
             self.tried.push(picked.name().into());
         }
@@ -58,6 +58,7 @@ impl ProxyHttp for Proxy {
         let Some(client) = session.client_addr().and_then(|address| address.as_inet()) else {
             return Ok(false);
         };
+
         let key = format!("edge/remote_address={}", limits::client_key(client.ip()));
         let rules = rules.applying(&key);
 
@@ -84,15 +85,13 @@ impl ProxyHttp for Proxy {
         let is_untried = |name: &str| ctx.tried.iter().all(|tried| tried != name);
 
         // The backend that has the client's session comes first.
-        let sticky_name = home(session).filter(|name| is_untried(name));
-        let sticky_pick =
-            sticky_name.and_then(|sticky| self.pool.pick_where(|name, _| name == sticky).ok());
-        let picked = match sticky_pick {
+        let sticky_name = sticky_backend(session).filter(|name| is_untried(name));
+        let picked = match sticky_name.and_then(|name| self.pick_by_name(name)) {
             Some(picked) => Ok(picked),
             None => self.pool.pick_where(|name, _| is_untried(name)),
         };
         let picked = picked.or_err(HTTPStatus(503), "no backend is ready")?;
-        let picked = ctx.at.insert(picked);
+        let picked = ctx.picked.insert(picked);
 
         let mut peer = HttpPeer::new(picked.address(), false, String::new());
         peer.options.connection_timeout = Some(Duration::from_secs(1));
@@ -137,8 +136,8 @@ impl ProxyHttp for Proxy {
         let is_upstream = error.esource == ErrorSource::Upstream;
         let is_idempotent = session.req_header().method.is_idempotent();
 
-        // A request is repeated only once, so that one that kills its backend does not go on to
-        // all.
+        // A request is retried only once, so that a request that crashes its backend cannot crash
+        // all of them.
         let is_safe = !has_started && is_upstream && is_idempotent && !ctx.may_have_arrived;
         ctx.may_have_arrived = true;
 
@@ -159,10 +158,12 @@ impl ProxyHttp for Proxy {
         head: &mut ResponseHeader,
         ctx: &mut Ctx,
     ) -> Result<()> {
-        let Some(picked) = &ctx.at else { return Ok(()) };
+        let Some(picked) = &ctx.picked else {
+            return Ok(());
+        };
 
         if head.status == 101 {
-            picked.succeeded(); // a trial must not last as long as the WebSocket
+            picked.succeeded(); // a trial request must not last as long as the WebSocket
             end_at_drain(picked);
         }
 
@@ -170,7 +171,7 @@ impl ProxyHttp for Proxy {
         let fits_cookie = name
             .bytes()
             .all(|byte| byte.is_ascii_graphic() && byte != b';');
-        if fits_cookie && home(session) != Some(name) {
+        if fits_cookie && sticky_backend(session) != Some(name) {
             let cookie = format!("backend={name}; Path=/; Secure; HttpOnly; SameSite=Lax");
             head.append_header("Set-Cookie", cookie)?;
         }
@@ -180,7 +181,7 @@ impl ProxyHttp for Proxy {
 
     /// Reports a request's outcome at its end, since a backend can also fail within the body.
     async fn logging(&self, session: &mut Session, error: Option<&Error>, ctx: &mut Ctx) {
-        let Some((picked, head)) = ctx.at.as_ref().zip(session.response_written()) else {
+        let Some((picked, head)) = ctx.picked.as_ref().zip(session.response_written()) else {
             return;
         };
 
@@ -189,6 +190,13 @@ impl ProxyHttp for Proxy {
         } else if error.is_none() {
             picked.succeeded();
         }
+    }
+}
+
+impl Proxy {
+    /// Picks this backend, unless it takes no requests.
+    fn pick_by_name(&self, backend: &str) -> Option<Picked> {
+        self.pool.pick_where(|name, _| name == backend).ok()
     }
 }
 
@@ -201,7 +209,7 @@ async fn refuse(session: &mut Session, retry_after: Duration) -> Result<()> {
 }
 
 /// Returns the backend that has the client's session. It is in a cookie, so every process knows it.
-fn home(session: &Session) -> Option<&str> {
+fn sticky_backend(session: &Session) -> Option<&str> {
     let headers = session.req_header().headers.get_all("Cookie");
     headers
         .iter()
@@ -228,9 +236,9 @@ impl BackgroundService for Node {
         self.cluster
             .take_over("phalanx.upgrade")
             .await
-            .expect("it starts, or takes the old process's place");
+            .expect("the node starts, or takes over from the old process");
 
-        tokio::spawn(checks(&self.pool));
+        tokio::spawn(run_health_checks(&self.pool));
         loop {
             let is_ready = self.pool.wait_ready(Duration::from_secs(1)).await.is_ok();
             if is_ready || *shutdown.borrow() {
@@ -241,7 +249,8 @@ impl BackgroundService for Node {
         let control = control::Control::new(&self.cluster)
             .with_fleet(&self.fleet)
             .with_limit_rules(&self.rules);
-        let _control = control.serve("phalanx.sock").await.expect("a free socket");
+        let socket = control.serve("phalanx.sock").await;
+        let _control = socket.expect("the control socket is free");
 
         ready.notify_ready();
 
@@ -251,7 +260,7 @@ impl BackgroundService for Node {
 }
 
 /// Runs Pingora's own health check. Two processes of each zone run it, and share the result.
-fn checks(pool: &Pool) -> impl Future<Output = ()> + use<> {
+fn run_health_checks(pool: &Pool) -> impl Future<Output = ()> + use<> {
     let check = Arc::new(HttpHealthCheck::new("localhost", false));
     pool.check_every(Duration::from_secs(1), move |address| {
         let check = Arc::clone(&check);
@@ -264,7 +273,7 @@ fn checks(pool: &Pool) -> impl Future<Output = ()> + use<> {
 
 /// Builds Pingora's server from `pingora.yaml`. With `-d` it runs in the background, and with `-u`
 /// it replaces the running one.
-pub fn server(options: &[&str]) -> Result<Server> {
+pub fn build_server(options: &[&str]) -> Result<Server> {
     Server::new(Opt {
         daemon: options.contains(&"-d"),
         upgrade: options.contains(&"-u"),
@@ -282,7 +291,7 @@ fn option_values<'a>(options: &'a [&str], flag: &'a str) -> impl Iterator<Item =
 /// Builds the fleet's rules. Other processes' checks always leave half of a pool in use.
 /// `--min-ready=50%` applies that floor to orders too, and `--network=10.0.0.0/8` limits the
 /// backends' addresses.
-fn fleet_rules(options: &[&str]) -> crate::Outcome<lb::FleetRules> {
+fn fleet_rules(options: &[&str]) -> crate::Fallible<lb::FleetRules> {
     let mut rules = lb::FleetRules::default();
 
     let min_ready = option_values(options, "--min-ready=").next();
@@ -299,8 +308,8 @@ fn fleet_rules(options: &[&str]) -> crate::Outcome<lb::FleetRules> {
 
 /// Serves until shutdown, with TLS and HTTP/2 unless `--no-tls` is given. Files are read from the
 /// working directory.
-pub fn serve(listen: &str, options: &[&str]) -> crate::Outcome {
-    let mut server = server(options)?;
+pub fn serve(listen: &str, options: &[&str]) -> crate::Fallible {
+    let mut server = build_server(options)?;
 
     // No thread runs before the node starts, so Pingora can still daemonize.
     let cluster = Cluster::new(Config::load("cluster.toml")?)?;
