@@ -7,48 +7,16 @@ use quinn::ConnectionStats;
 use tokio::time::Instant;
 
 use crate::{
-    net::{Closed, Shared, conn::Conn, endpoint},
+    net::{Closed, Shared, conn::Conn, endpoint, silence_detector::SILENCE_TIMEOUT},
     util::{clock, sync::lock},
     wire::CloseCode,
 };
 
-/// How long sent data may stay unacknowledged.
-pub(super) const SILENCE_TIMEOUT: Duration = Duration::from_secs(25);
 const CHECK_INTERVAL: Duration = Duration::from_secs(5);
 
 /// The age of a connection at which `endpoint::establish_flow` is called.
 const ESTABLISH_FLOW_AGE: std::ops::Range<Duration> =
     Duration::from_secs(3)..Duration::from_secs(20);
-
-#[derive(Debug, Default)]
-pub(super) struct SilenceDetector {
-    /// UDP datagrams received.
-    packets_received: u64,
-    /// Ack-eliciting frames sent.
-    frames_sent: u64,
-    /// The time since which frames have been sent without any packet arriving.
-    silent_since: Option<Instant>,
-}
-
-impl SilenceDetector {
-    /// Stores the connection's counts, and returns whether the peer has been silent for too long.
-    /// quinn retransmits, so a frame sent just before the last received packet is not overlooked.
-    fn sample(&mut self, packets_received: u64, frames_sent: u64, now: Instant) -> bool {
-        if packets_received != self.packets_received {
-            *self = Self {
-                packets_received,
-                frames_sent,
-                silent_since: None,
-            };
-        } else if frames_sent != self.frames_sent {
-            self.frames_sent = frames_sent;
-            self.silent_since.get_or_insert(now);
-        }
-
-        self.silent_since
-            .is_some_and(|since| now.saturating_duration_since(since) >= SILENCE_TIMEOUT)
-    }
-}
 
 /// Counts ack-eliciting frames, except MTU probes, which many paths drop.
 fn ack_eliciting_frames(stats: &ConnectionStats) -> u64 {
@@ -95,7 +63,7 @@ fn check_connection(shared: &Shared, conn: &Conn, now: Instant, was_suspended: b
     }
 
     if was_suspended {
-        lock(&conn.silence).silent_since = None;
+        lock(&conn.silence).reset();
         return;
     }
 
@@ -104,30 +72,5 @@ fn check_connection(shared: &Shared, conn: &Conn, now: Instant, was_suspended: b
     if is_silent {
         let reason = format!("no answer for {} s", SILENCE_TIMEOUT.as_secs());
         conn.close(Closed::local(CloseCode::UNSPECIFIED, reason));
-    }
-}
-
-#[cfg(test)]
-mod tests {
-    use super::*;
-
-    #[test]
-    fn only_an_unacknowledged_frame_starts_the_silence_timeout() {
-        let mut silence = SilenceDetector::default();
-        let started_at = clock::monotonic();
-        let after = |seconds| started_at + Duration::from_secs(seconds);
-
-        assert!(!silence.sample(5, 3, after(0)));
-        assert!(!silence.sample(5, 3, after(3_600)), "nothing was sent");
-
-        assert!(!silence.sample(5, 4, after(3_605)));
-        assert!(!silence.sample(6, 4, after(3_629)), "a packet has arrived");
-
-        assert!(!silence.sample(6, 5, after(3_634)));
-        assert!(!silence.sample(6, 7, after(3_658)));
-        assert!(
-            silence.sample(6, 7, after(3_659)),
-            "further frames do not restart the timeout"
-        );
     }
 }

@@ -18,9 +18,9 @@ use tokio::{
 use crate::{
     NodeId,
     net::{
-        ChannelPermits, Closed, ConnectionInfo, Shared, ack_timeout::SilenceDetector,
-        budget::Budgets, close, congestion::Congestion, own_certificate::OwnCertificate,
-        path::FrameArrivals,
+        ChannelPermits, Closed, ConnectionInfo, Shared, budget::Budgets, close,
+        congestion::Congestion, own_certificate::OwnCertificate, path::FrameArrivals,
+        silence_detector::SilenceDetector,
     },
     util::{clock, sync::lock},
     wire::{

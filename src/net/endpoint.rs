@@ -237,7 +237,7 @@ impl HmacKey for ResetKey {
 mod tests {
     use super::*;
     use crate::{
-        net::ack_timeout::SILENCE_TIMEOUT,
+        net::silence_detector::SILENCE_TIMEOUT,
         wire::limits::{
             DIRECT_BYTES_SENT, DIRECT_LEN_MAX, DIRECT_SENT, EXCHANGE_IDLE_TIMEOUT,
             EXCHANGE_RATE_CHECK_DELAY, FRAME_LEN_MAX, FRAME_TIMEOUT, HANDSHAKE_TIMEOUT,

@@ -49,6 +49,7 @@ mod serve;
 mod sessions;
 mod shaper;
 mod shared;
+mod silence_detector;
 mod socket;
 mod stats;
 mod stream;
