@@ -384,12 +384,15 @@ fn missing_issuer<'a>(
     chain: &[CertificateDer<'static>],
     ca_file: &'a [CertificateDer<'static>],
 ) -> Option<&'a CertificateDer<'static>> {
-    let sent: Vec<_> = chain
+    let parsed_chain: Vec<_> = chain
         .iter()
         .filter_map(|certificate| x509::parse_certificate(certificate).ok())
         .collect();
-    let has_issuer =
-        |certificate: &ParsedCertificate| sent.iter().any(|issuer| has_issued(issuer, certificate));
+    let has_issuer = |certificate: &ParsedCertificate| {
+        parsed_chain
+            .iter()
+            .any(|issuer| has_issued(issuer, certificate))
+    };
     let now = clock::wall_now();
 
     let mut candidates = Vec::new();
@@ -398,7 +401,7 @@ fn missing_issuer<'a>(
             continue;
         };
 
-        let is_needed = sent
+        let is_needed = parsed_chain
             .iter()
             .any(|certificate| has_issued(&issuer, certificate) && !has_issuer(certificate));
         if is_needed && !has_issued(&issuer, &issuer) {
@@ -416,20 +419,20 @@ fn missing_issuer<'a>(
 /// Whether the authority at `index` chains to another of the `certificates` that acts as a root.
 fn is_below_a_root(index: usize, certificates: &[ParsedCertificate]) -> bool {
     let mut path = vec![index];
-    let mut last = index;
+    let mut current = index;
     loop {
-        let certificate = &certificates[last];
+        let certificate = &certificates[current];
         let issuers: Vec<_> = (0..certificates.len())
-            .filter(|&other| other != last && has_issued(&certificates[other], certificate))
+            .filter(|&other| other != current && has_issued(&certificates[other], certificate))
             .collect();
         if issuers.is_empty() || has_issued(certificate, certificate) {
-            return last != index;
+            return current != index;
         }
 
         match issuers.into_iter().find(|issuer| !path.contains(issuer)) {
             Some(issuer) => {
                 path.push(issuer);
-                last = issuer;
+                current = issuer;
             }
             None => return false, // cross-signed in a cycle: each acts as a root
         }

@@ -81,12 +81,12 @@ impl Identity {
 
     /// Checks that the chain, and at least one certificate of the CA file, is valid at `now`.
     fn check_validity(&self, now: SystemTime) -> Result<(), Error> {
-        let clock = x509::format_time(now);
+        let now_text = x509::format_time(now);
 
         let expiries = self.expiries();
         if let Some(expiry) = expiries.iter().find(|expiry| expiry.validity.end < now) {
             let end = x509::format_time(expiry.validity.end);
-            let reason = format!("it expired at {end}; the clock says {clock}");
+            let reason = format!("it expired at {end}; the clock says {now_text}");
             let (label, remedy) = match expiry.authority() {
                 None => (
                     self.certificate_label(),
@@ -101,8 +101,8 @@ impl Identity {
         }
 
         if now < self.own.not_before {
-            let since = x509::format_time(self.own.not_before);
-            let reason = format!("it is valid from {since} on; the clock says {clock}");
+            let start = x509::format_time(self.own.not_before);
+            let reason = format!("it is valid from {start} on; the clock says {now_text}");
             let remedy = "set the clock, or issue a new one";
             return Err(identity_error(self.certificate_label(), reason, remedy));
         }
@@ -169,10 +169,10 @@ impl Identity {
 
     /// Checks `zone` against the zone that the certificate pins.
     pub(crate) fn check_zone(&self, zone: Option<&str>) -> Result<(), Error> {
-        let Some(pinned) = self.zone() else {
+        let Some(pinned_zone) = self.zone() else {
             return Ok(());
         };
-        if zone == Some(pinned) {
+        if zone == Some(pinned_zone) {
             return Ok(());
         }
 
@@ -180,9 +180,9 @@ impl Identity {
             Some(zone) => format!("{zone:?}"),
             None => "none".into(),
         };
-        let reason = format!("it is for zone {pinned:?}, and the node's zone is {configured}");
+        let reason = format!("it is for zone {pinned_zone:?}, and the node's zone is {configured}");
         let remedy =
-            format!("set zone = {pinned:?}, or issue a certificate for the node's own zone");
+            format!("set zone = {pinned_zone:?}, or issue a certificate for the node's own zone");
         Err(identity_error(self.certificate_label(), reason, remedy))
     }
 

@@ -233,16 +233,16 @@ mod tests {
 
     #[test]
     fn splitting_constraints_keeps_other_names_and_refuses_truncated_input() {
-        let long = encode_der(0x30, &encode_der(0x82, &[b'x'; 300]));
-        let edge = encode_der(0x30, &encode_der(URI, b"edge"));
-        let both = encode_der(0xa0, &[long.as_slice(), &edge].concat());
+        let long_dns_name = encode_der(0x30, &encode_der(0x82, &[b'x'; 300]));
+        let edge_uri = encode_der(0x30, &encode_der(URI, b"edge"));
+        let encoded = encode_der(0xa0, &[long_dns_name.as_slice(), &edge_uri].concat());
 
-        let (constraints, others) = split(&both).unwrap();
+        let (constraints, others) = split(&encoded).unwrap();
         assert_eq!(constraints.permitted, ["edge"]);
-        assert_eq!(others, encode_der(0xa0, &long));
+        assert_eq!(others, encode_der(0xa0, &long_dns_name));
 
-        for len in 1..both.len() {
-            assert!(split(&both[..len]).is_none(), "{len}");
+        for len in 1..encoded.len() {
+            assert!(split(&encoded[..len]).is_none(), "{len}");
         }
         assert!(split(&[]).is_some_and(|(_, others)| others.is_empty()));
     }

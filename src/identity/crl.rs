@@ -141,14 +141,14 @@ impl RevocationList {
     }
 
     /// Whether the list revokes a node by its id, or with all nodes of its token.
-    pub(super) fn revokes_enrolled(&self, enrolled: EnrolmentOrigin<'_>) -> bool {
-        let node_revoked_at = self.revoked.get(&serial_for_node(enrolled.node));
-        if node_revoked_at.is_some_and(|revoked_at| enrolled.token_created_at <= *revoked_at) {
+    pub(super) fn revokes_enrolled(&self, origin: EnrolmentOrigin<'_>) -> bool {
+        let node_revoked_at = self.revoked.get(&serial_for_node(origin.node));
+        if node_revoked_at.is_some_and(|revoked_at| origin.token_created_at <= *revoked_at) {
             return true;
         }
 
         self.revoked
-            .contains_key(&serial_for_token_nodes(enrolled.token))
+            .contains_key(&serial_for_token_nodes(origin.token))
     }
 
     /// The index of the list's issuer in `signers`.

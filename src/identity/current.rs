@@ -25,7 +25,7 @@ impl Credentials {
     ) -> Result<Arc<Self>, Error> {
         let trust = Trust::reporting_to(identity, policy, Arc::clone(new_authorities))?;
         // The key was matched with the certificate when the identity was created.
-        let certified = CertifiedKey::new(
+        let certified_key = CertifiedKey::new(
             identity.chain().to_vec(),
             Arc::clone(identity.signing_key()),
         );
@@ -34,7 +34,7 @@ impl Credentials {
             identity: identity.clone(),
             trust,
             signer: Signer::new(identity),
-            certified: Arc::new(certified),
+            certified: Arc::new(certified_key),
         }))
     }
 }

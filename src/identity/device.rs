@@ -88,9 +88,10 @@ impl Device {
     /// Grants an incoming handshake the key, unless it would have to wait long.
     pub(crate) fn try_permit(&self) -> Option<KeyPermit> {
         let mut queue = lock(&self.queue);
-        let ahead = queue.permits.max(queue.handshakes());
+        let handshakes_ahead = queue.permits.max(queue.handshakes());
         // Half of the queue stays free for this node's own dials.
-        if ahead >= WAITING_MAX / 2 || queue.time_for(ahead) > QUEUE_DELAY_MAX {
+        if handshakes_ahead >= WAITING_MAX / 2 || queue.time_for(handshakes_ahead) > QUEUE_DELAY_MAX
+        {
             return None;
         }
 
@@ -232,8 +233,8 @@ impl Queue {
     }
 
     fn handshakes(&self) -> usize {
-        let is_signing_one = self.is_busy && self.latest_use == Some(KeyUse::Handshake);
-        self.waiting(KeyUse::Handshake) + usize::from(is_signing_one)
+        let is_signing_handshake = self.is_busy && self.latest_use == Some(KeyUse::Handshake);
+        self.waiting(KeyUse::Handshake) + usize::from(is_signing_handshake)
     }
 
     fn time_for(&self, signatures: usize) -> Duration {
@@ -252,8 +253,12 @@ impl Queue {
         let index = (0..self.jobs.len()).min_by_key(|&index| self.rank(self.jobs[index].usage))?;
         let job = self.jobs.remove(index)?;
 
-        let overtakes = job.usage != KeyUse::Record && self.waiting(KeyUse::Record) > 0;
-        self.overtaken = if overtakes { self.overtaken + 1 } else { 0 };
+        let overtakes_record = job.usage != KeyUse::Record && self.waiting(KeyUse::Record) > 0;
+        self.overtaken = if overtakes_record {
+            self.overtaken + 1
+        } else {
+            0
+        };
         self.latest_use = Some(job.usage);
         self.is_busy = true;
         Some(job)

@@ -25,7 +25,7 @@ pub(crate) fn ignored_block_warnings(paths: &FilePaths) -> Vec<String> {
     ];
 
     let mut warnings = Vec::new();
-    for (index, (key, path, _)) in files.iter().enumerate() {
+    for (index, (setting, path, _)) in files.iter().enumerate() {
         let Some(path) = *path else { continue };
         let is_repeated = files[..index]
             .iter()
@@ -44,7 +44,7 @@ pub(crate) fn ignored_block_warnings(paths: &FilePaths) -> Vec<String> {
         let text = Zeroizing::new(file::read(path, "file", CRL_LEN_MAX).unwrap_or_default());
         for (line, block) in pem::unexpected_blocks(&text, &expected_kinds) {
             warnings.push(format!(
-                "{key} = {}: {block} in line {line} is not read there",
+                "{setting} = {}: {block} in line {line} is not read there",
                 display::path(path)
             ));
         }

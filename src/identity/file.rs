@@ -112,14 +112,14 @@ fn check_regular_file(path: &Path, label: &str, metadata: &Metadata) -> Result<(
         return Ok(());
     }
 
-    let kind = if metadata.is_dir() {
+    let reason = if metadata.is_dir() {
         "it is a directory"
     } else {
         "it is not a regular file"
     };
     Err(identity_error(
         file_label(label, path),
-        kind,
+        reason,
         "name a PEM file",
     ))
 }
@@ -404,9 +404,9 @@ mod tests {
             assert!(error.contains(&path.display().to_string()), "{error}");
         }
 
-        let long = dir.path().join("long");
-        fs::write(&long, "12345678901").unwrap();
-        let error = read(&long, "certificate", 10).unwrap_err().to_string();
+        let oversized = dir.path().join("long");
+        fs::write(&oversized, "12345678901").unwrap();
+        let error = read(&oversized, "certificate", 10).unwrap_err().to_string();
         assert!(error.contains("more than 10 bytes"), "{error}");
     }
 

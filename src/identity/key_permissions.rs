@@ -46,21 +46,21 @@ fn is_mounted_read_only(path: &Path) -> bool {
 /// Whether the mount that contains `path` is read-only, according to the lines of
 /// `/proc/self/mountinfo` (proc(5)).
 fn is_read_only_in(mounts: &str, path: &Path) -> bool {
-    let mut deepest = 0;
+    let mut max_depth = 0;
     let mut is_read_only = false;
 
     for line in mounts.lines() {
         let fields: Vec<_> = line.split(' ').collect();
-        let [_, _, _, _, point, mount_options, ..] = fields[..] else {
+        let [_, _, _, _, mount_point, mount_options, ..] = fields[..] else {
             continue;
         };
         let superblock_options = fields[fields.len() - 1];
 
-        let point = unescaped(point);
-        let depth = point.components().count();
+        let mount_point = unescaped(mount_point);
+        let depth = mount_point.components().count();
         // A later mount hides an earlier one at the same point.
-        if path.starts_with(&point) && depth >= deepest {
-            deepest = depth;
+        if path.starts_with(&mount_point) && depth >= max_depth {
+            max_depth = depth;
             is_read_only =
                 has_read_only_option(mount_options) || has_read_only_option(superblock_options);
         }

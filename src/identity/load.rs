@@ -166,13 +166,13 @@ impl Identity {
         let chain = pem::certificates(cert, &labels.cert)?;
         let (first_key, second_key) = pem::private_keys(key, &labels.key)?;
 
-        let with_key = |der| {
+        let load_with_key = |der| {
             let key = Key::from_bytes(der, &labels.key)?;
             Self::from_key(roots.clone(), chain.clone(), key, rule, labels)
         };
-        match (with_key(first_key), second_key) {
+        match (load_with_key(first_key), second_key) {
             // An interrupted `write_to` leaves two keys, one of which matches.
-            (Err(error), Some(second_key)) => with_key(second_key).map_err(|_| error),
+            (Err(error), Some(second_key)) => load_with_key(second_key).map_err(|_| error),
             (result, _) => result,
         }
     }
@@ -185,10 +185,10 @@ impl Identity {
         labels: &Labels,
     ) -> Result<Self, Error> {
         let chain = authorities::chain_to_send(chain, &roots);
-        let own = NodeCertificate::new(chain, key, &roots, rule, labels)?;
+        let certificate = NodeCertificate::new(chain, key, &roots, rule, labels)?;
 
         Ok(Self {
-            own: Arc::new(own),
+            own: Arc::new(certificate),
             roots: roots.into(),
             crls: Arc::new([]),
             peer_intermediates: Arc::new([]),

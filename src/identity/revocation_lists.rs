@@ -109,7 +109,7 @@ impl Identity {
     }
 
     /// Adds a list from a peer, which announced it with the sort key `announced`.
-    pub(crate) fn with_list_of_peer(&self, der: &[u8], announced: &[u8]) -> ListOutcome {
+    pub(crate) fn with_list_of_peer(&self, der: &[u8], announced_recency: &[u8]) -> ListOutcome {
         const LABEL: &str = "revocation list of a peer";
         const REMEDY: &str = "none; the peer is not asked again for a while";
 
@@ -123,7 +123,7 @@ impl Identity {
             let reason = "none of the identity's certificate authorities signed it";
             return ListOutcome::Invalid(identity_error(LABEL, reason, REMEDY));
         };
-        if received.recency < announced {
+        if received.recency < announced_recency {
             let reason = format!("its number {} is older than promised", received.number);
             return ListOutcome::Invalid(identity_error(LABEL, reason, REMEDY));
         }
@@ -196,10 +196,11 @@ impl Identity {
         // former intermediate.
         let keeps_all_roots = current.roots.iter().all(|root| self.roots.contains(root));
         if keeps_all_roots {
-            let mut former = [&current.own.chain[1..], &current.peer_intermediates].concat();
-            former.retain(|issuer| !self.signer_ders().contains(&issuer));
-            former.retain(|issuer| current.has_list_by(issuer));
-            self = self.with_authorities(former);
+            let mut former_issuers =
+                [&current.own.chain[1..], &current.peer_intermediates].concat();
+            former_issuers.retain(|issuer| !self.signer_ders().contains(&issuer));
+            former_issuers.retain(|issuer| current.has_list_by(issuer));
+            self = self.with_authorities(former_issuers);
         }
 
         let signers = self.parsed_signers();

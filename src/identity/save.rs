@@ -100,12 +100,12 @@ impl Identity {
             }
             old_key = previous
                 .secret()
-                .filter(|old| old.secret_der() != secret.secret_der());
+                .filter(|key| key.secret_der() != secret.secret_der());
         }
 
         let mut files = vec![ca_file(&both_roots)];
         match old_key {
-            Some(old) => files.push(key_file(&[old, secret])),
+            Some(old_key) => files.push(key_file(&[old_key, secret])),
             None => files.push(key_file(&[secret])),
         }
         files.push(PendingFile {

@@ -212,13 +212,13 @@ impl Trust {
         let chain = decode_chain(chain)?;
         let leaf = x509::parse_certificate(&chain[0]).ok()?;
         let grants = self.grants_of(&chain);
-        let end_secs = x509::unix_time(leaf.not_after).as_secs();
+        let not_after_secs = x509::unix_time(leaf.not_after).as_secs();
 
         Some(SignerRights {
             is_revoked: grants.is_revoked(),
             grants: grants.all,
             serial: leaf.serial,
-            not_after_ms: end_secs.saturating_mul(1_000),
+            not_after_ms: not_after_secs.saturating_mul(1_000),
         })
     }
 

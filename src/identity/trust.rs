@@ -415,12 +415,12 @@ impl Trust {
     /// its signer is dialled only once the list is here. But any member can repeat an old
     /// signature, so it must not be revoked.
     fn report_new_authorities(&self, path: &VerifiedPath<'_>, rules: &PathRules<'_>) {
-        let unknown: Vec<_> = path
+        let unknown_issuers: Vec<_> = path
             .intermediate_certificates()
             .map(webpki::Cert::der)
             .filter(|der| self.is_unknown_issuer(der))
             .collect();
-        if unknown.is_empty() {
+        if unknown_issuers.is_empty() {
             return;
         }
 
@@ -431,7 +431,7 @@ impl Trust {
         };
         let is_handshake = rules.now.is_some();
         if is_handshake || self.authorities.check(path, &without_required_list).is_ok() {
-            for issuer in unknown {
+            for issuer in unknown_issuers {
                 self.new_authorities.add(issuer);
             }
         }

@@ -164,7 +164,7 @@ impl Identity {
         let days = lifetime.as_secs() / DAY.as_secs();
         let days = [90, 400]
             .into_iter()
-            .find(|usual| days <= *usual)
+            .find(|usual_days| days <= *usual_days)
             .unwrap_or(days);
         format!(
             "renew it, with phalanx's own CA by phalanx node renew {node} --days {days} --out DIR"
@@ -266,7 +266,7 @@ mod tests {
             (DAY, [96 * HOUR / 60, 24 * HOUR / 60, 4 * HOUR / 60]),
         ] {
             let validity = period(lifetime);
-            let milli = Duration::from_millis(1);
+            let millisecond = Duration::from_millis(1);
             let phase_with = |remaining: Duration| validity.phase(validity.end - remaining);
 
             assert_eq!(validity.renew_by(), validity.end - thresholds[0]);
@@ -278,7 +278,10 @@ mod tests {
 
             let mut phase = ExpiryPhase::Valid;
             for (index, threshold) in thresholds.into_iter().enumerate() {
-                assert_eq!(phase_with(threshold + milli), (phase, Some(milli)));
+                assert_eq!(
+                    phase_with(threshold + millisecond),
+                    (phase, Some(millisecond))
+                );
                 phase = ExpiryPhase::Expiring(index + 1);
                 assert_eq!(phase_with(threshold).0, phase);
             }
@@ -286,7 +289,7 @@ mod tests {
             let last_phase = (ExpiryPhase::Expiring(3), Some(Duration::ZERO));
             assert_eq!(phase_with(Duration::ZERO), last_phase);
             assert_eq!(
-                validity.phase(validity.end + milli),
+                validity.phase(validity.end + millisecond),
                 (ExpiryPhase::Expired, None)
             );
         }

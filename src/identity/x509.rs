@@ -70,7 +70,7 @@ pub(super) fn parse_certificate(der: &CertificateDer<'_>) -> Result<ParsedCertif
     let purposes = certificate.extended_key_usage().map_err(unreadable)?;
 
     // Version 1 has no `basicConstraints`.
-    let is_old_root =
+    let is_v1_root =
         certificate.version == X509Version::V1 && certificate.subject() == certificate.issuer();
     let is_marked_ca = constraints
         .as_ref()
@@ -84,7 +84,7 @@ pub(super) fn parse_certificate(der: &CertificateDer<'_>) -> Result<ParsedCertif
         not_after: system_time(certificate.validity().not_after),
         serial: certificate.serial.to_str_radix(16),
         serial_number: strip_leading_zeros(certificate.raw_serial()).to_vec(),
-        is_ca: is_old_root || is_marked_ca,
+        is_ca: is_v1_root || is_marked_ca,
         path_len: constraints.and_then(|constraints| constraints.value.path_len_constraint),
         may_sign,
         may_issue: usage.is_none_or(|usage| usage.value.key_cert_sign()),
@@ -271,8 +271,8 @@ pub(super) fn parse_crl(der: &[u8]) -> Result<ParsedCrl, String> {
     // Unsigned fields are checked too, or a relaying peer could alter a list so that others refuse
     // it.
     let algorithm = match signature_algorithms(der) {
-        Some([outside, signed]) if outside == signed && list.signature_value.unused_bits == 0 => {
-            signed.to_vec()
+        Some([outside, inside]) if outside == inside && list.signature_value.unused_bits == 0 => {
+            inside.to_vec()
         }
         _ => return Err("its signature is not described as in the signed part".into()),
     };
@@ -388,15 +388,15 @@ impl Scope {
     /// The distribution point and the revocation reasons do not limit the scope.
     fn parse(extension: &[u8]) -> Result<Self, String> {
         let unreadable = || "its scope (issuingDistributionPoint) cannot be read".to_owned();
-        let Ok(([], point)) = Any::from_der(extension) else {
+        let Ok(([], sequence)) = Any::from_der(extension) else {
             return Err(unreadable());
         };
-        if point.tag() != Tag::Sequence {
+        if sequence.tag() != Tag::Sequence {
             return Err(unreadable());
         }
 
         // Every field is optional. Those present must come in the order of their tags.
-        let mut rest = point.data;
+        let mut rest = sequence.data;
         let mut is_set = [false; 6];
         let mut last_tag = None;
         while !rest.is_empty() {
@@ -495,20 +495,20 @@ pub(crate) fn format_time(time: SystemTime) -> String {
 }
 
 pub(super) fn format_unix_time(time: UnixTime) -> String {
-    let since = Duration::from_secs(time.as_secs());
-    match UNIX_EPOCH.checked_add(since) {
+    let since_epoch = Duration::from_secs(time.as_secs());
+    match UNIX_EPOCH.checked_add(since_epoch) {
         Some(time) => format_time(time),
-        None => format!("{since:?} after 1970"),
+        None => format!("{since_epoch:?} after 1970"),
     }
 }
 
 fn system_time(time: ASN1Time) -> SystemTime {
     let seconds = time.timestamp();
-    let distance = Duration::from_secs(seconds.unsigned_abs());
+    let offset = Duration::from_secs(seconds.unsigned_abs());
     let converted = if seconds < 0 {
-        UNIX_EPOCH.checked_sub(distance)
+        UNIX_EPOCH.checked_sub(offset)
     } else {
-        UNIX_EPOCH.checked_add(distance)
+        UNIX_EPOCH.checked_add(offset)
     };
     converted.unwrap_or(UNIX_EPOCH)
 }

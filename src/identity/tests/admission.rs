@@ -46,11 +46,11 @@ fn expired_and_not_yet_valid_certificates_are_refused_with_both_clocks() {
     let now = clock::wall_now();
     let local = trust(&authority.issue(&id("a")).unwrap());
 
-    let old = issue_between(&authority, "b", now - 2 * DAY, now - DAY);
+    let expired = issue_between(&authority, "b", now - 2 * DAY, now - DAY);
     let expiry_text = x509::format_time(now - DAY);
     let clock_text = x509::format_time(now);
     assert_refused(
-        authenticate_at(&local, old.chain(), now),
+        authenticate_at(&local, expired.chain(), now),
         RejectionKind::Expired,
         CERTIFICATE_EXPIRED,
         &[
@@ -62,19 +62,19 @@ fn expired_and_not_yet_valid_certificates_are_refused_with_both_clocks() {
         ],
     );
 
-    let early = issue_between(&authority, "b", now + HOUR, now + DAY);
+    let not_yet_valid = issue_between(&authority, "b", now + HOUR, now + DAY);
     assert_refused(
-        authenticate(&local, early.chain()),
+        authenticate(&local, not_yet_valid.chain()),
         RejectionKind::NotYetValid,
         CERTIFICATE_EXPIRED,
         &["is valid from", "the clock here says"],
     );
 
-    let error = error_text(old.check_usable(Policy::default(), now));
+    let error = error_text(expired.check_usable(Policy::default(), now));
     assert!(error.contains("it expired at"), "{error}");
     assert!(error.contains("the clock says"), "{error}");
 
-    let error = error_text(early.check_usable(Policy::default(), now));
+    let error = error_text(not_yet_valid.check_usable(Policy::default(), now));
     assert!(error.contains("valid from"), "{error}");
 }
 
@@ -358,11 +358,11 @@ fn a_name_constraint_violation_is_refused_with_its_cause() {
     }
 
     // Constraints that permit the name.
-    let long = vec![b'x'; 100]; // its length takes two bytes
+    let long_host = vec![b'x'; 100]; // its length takes two bytes
 
     for authority in [
         constrained_ca(PERMITTED, &[(URI, b"core"), (URI, b"edge")]),
-        constrained_ca(EXCLUDED, &[(URI, b"core"), (URI, &long)]),
+        constrained_ca(EXCLUDED, &[(URI, b"core"), (URI, &long_host)]),
     ] {
         let node = authority.identity(|_| {});
         assert!(authenticate(&trust(&node), node.chain()).is_ok());

@@ -145,9 +145,9 @@ fn a_validity_that_no_certificate_can_carry_is_refused() {
         assert!(error.contains(expected), "{error}");
     }
 
-    let week = authority.issue_for(&id("a"), Validity::days(7)).unwrap();
-    assert!(week.not_after() < now + 8 * DAY);
-    week.check_usable(Policy::default(), now).unwrap();
+    let week_long = authority.issue_for(&id("a"), Validity::days(7)).unwrap();
+    assert!(week_long.not_after() < now + 8 * DAY);
+    week_long.check_usable(Policy::default(), now).unwrap();
 }
 
 #[test]
@@ -177,8 +177,8 @@ fn no_certificate_outlives_its_authority_however_it_is_made() {
     let signed = authority.sign_csr_for(&request, &id("b"), millennia);
     assert_eq!(signed.unwrap().not_after(), end);
 
-    let late = Validity::between(end + DAY, end + 2 * DAY);
-    let error = error_text(authority.issue_for(&id("a"), late));
+    let after_expiry = Validity::between(end + DAY, end + 2 * DAY);
+    let error = error_text(authority.issue_for(&id("a"), after_expiry));
     assert!(error.contains("it ends at"), "{error}");
     assert!(error.contains("ca rotate begin"), "{error}");
 }
@@ -210,10 +210,10 @@ fn a_renewal_ends_later_than_what_it_replaces() {
 
     // A revoked certificate does not extend its successor.
     authority.revoke_node(&id("a")).unwrap();
-    let week = authority
+    let week_long = authority
         .sign_csr_for(&request, &id("a"), Validity::days(7))
         .unwrap();
-    assert!(week.not_after() < clock::wall_now() + 8 * DAY);
+    assert!(week_long.not_after() < clock::wall_now() + 8 * DAY);
 }
 
 #[test]

@@ -54,15 +54,15 @@ fn the_openssl_commands_of_the_readme_make_identities_that_trust_one_another() {
         return;
     }
 
-    let [ca, node, _, list] = readme_scripts();
+    let [ca_script, node_script, _, list_script] = readme_scripts();
     let dir = tempfile::tempdir().unwrap();
     let run = |script: &str| run_in(dir.path(), script);
 
     // A repeated attribute must survive in the certificates and lists of the authority that takes
     // over.
-    run(&ca.replace("/CN=", "/OU=a/OU=b/CN="));
-    run(node);
-    run(&node.replace("lb-1", "lb-2"));
+    run(&ca_script.replace("/CN=", "/OU=a/OU=b/CN="));
+    run(node_script);
+    run(&node_script.replace("lb-1", "lb-2"));
 
     let a = load_node(dir.path(), "lb-1");
     let b = load_node(dir.path(), "lb-2");
@@ -74,7 +74,7 @@ fn the_openssl_commands_of_the_readme_make_identities_that_trust_one_another() {
         assert_eq!(authenticated.node, peer.node_id());
     }
 
-    run(list);
+    run(list_script);
     let a = a.with_crl_file(dir.path().join("crl.pem")).unwrap();
     assert_revoked(&trust(&a), b.chain());
 
@@ -95,17 +95,20 @@ fn the_openssl_commands_grant_by_the_subject_that_they_set_and_never_by_the_requ
         return;
     }
 
-    let [ca, node, operator, _] = readme_scripts();
+    let [ca_script, node_script, operator_script, _] = readme_scripts();
     let dir = tempfile::tempdir().unwrap();
-    run_in(dir.path(), ca);
+    run_in(dir.path(), ca_script);
 
-    let requesting = node.replace("-subj \"/CN=$node\"", "-subj /OU=phalanx:operator");
-    assert_ne!(requesting, node);
-    assert_eq!(grants_after(dir.path(), &requesting, "lb-1"), "none");
+    let requesting_grant = node_script.replace("-subj \"/CN=$node\"", "-subj /OU=phalanx:operator");
+    assert_ne!(requesting_grant, node_script);
+    assert_eq!(grants_after(dir.path(), &requesting_grant, "lb-1"), "none");
 
-    let openssl_commands = &node[node.find("openssl").unwrap()..];
-    let operator = format!("{operator}{openssl_commands}");
-    assert_eq!(grants_after(dir.path(), &operator, "ops-1"), "operator");
+    let openssl_commands = &node_script[node_script.find("openssl").unwrap()..];
+    let operator_script = format!("{operator_script}{openssl_commands}");
+    assert_eq!(
+        grants_after(dir.path(), &operator_script, "ops-1"),
+        "operator"
+    );
 
     for (units, effective) in [
         ("", "none"),
@@ -115,10 +118,10 @@ fn the_openssl_commands_grant_by_the_subject_that_they_set_and_never_by_the_requ
         ),
     ] {
         let subject_and_issuer = format!("sub{units}\" -CA ca.pem -CAkey ca.key");
-        let intermediate = ca
+        let intermediate = ca_script
             .replace(" ca.", " sub.")
             .replace("edge CA 1\"", &subject_and_issuer);
-        let leaf = operator.replace(" ca.", " sub.");
+        let leaf = operator_script.replace(" ca.", " sub.");
         let script = format!("{intermediate}{leaf}cat sub.pem >>ops-1.pem");
 
         assert_eq!(grants_after(dir.path(), &script, "ops-1"), effective);

@@ -59,8 +59,8 @@ fn parts_that_do_not_belong_together_are_refused() {
     let (cert_b, _) = cert_and_key_pem(&authority.issue(&id("b")).unwrap());
     let ca = authority.ca_pem();
 
-    let no_name = TestCa::new("one");
-    let (no_name_cert, no_name_key) = no_name.leaf_and_key(|leaf| leaf.subject_alt_names.clear());
+    let other_ca = TestCa::new("one");
+    let (no_name_cert, no_name_key) = other_ca.leaf_and_key(|leaf| leaf.subject_alt_names.clear());
     let no_name_cert = pem::encode("CERTIFICATE", &no_name_cert).into_bytes();
 
     for (ca, cert, key, expected) in [

@@ -113,9 +113,9 @@ fn every_intermediate_limits_the_grants_and_the_node_warns_of_a_lost_one() {
 #[test]
 fn several_paths_grant_the_same_in_any_order_and_an_ungranted_one_hides_no_revocation() {
     let root = TestCa::new("root");
-    let mut later = intermediate_params("granted", OPERATOR);
-    later.not_before = date_time_ymd(2020, 1, 1);
-    let granted = root.certify(later, new_key());
+    let mut granted_params = intermediate_params("granted", OPERATOR);
+    granted_params.not_before = date_time_ymd(2020, 1, 1);
+    let granted = root.certify(granted_params, new_key());
     let plain = root.certify(intermediate_params("plain", "sales"), new_key());
 
     // Both of them certify the same lower intermediate.
@@ -251,23 +251,28 @@ fn demote(authority: &Authority, node: &NodeId, fewer: &Grants) -> [Result<(), E
 #[test]
 fn a_demotion_is_refused_until_the_earlier_certificates_and_tokens_are_revoked() {
     let authority = authority();
-    let all = Grants::operator();
+    let all_grants = Grants::operator();
     let fewer = grants("writes:a");
     authority
-        .create_issuer_granted("fra", "fra.example:7947", Validity::days(9), &all)
+        .create_issuer_granted("fra", "fra.example:7947", Validity::days(9), &all_grants)
         .unwrap();
 
-    authority.grant_next(&id("issued"), &all);
+    authority.grant_next(&id("issued"), &all_grants);
     authority
         .issue_for(&id("issued"), expired_validity())
         .unwrap();
 
     // The node outlives its revoked token.
-    let node_token = create_token(&authority, TokenTerms::for_node(id("enrolled")), &all).unwrap();
+    let node_token = create_token(
+        &authority,
+        TokenTerms::for_node(id("enrolled")),
+        &all_grants,
+    )
+    .unwrap();
     authority.revoke_token(&node_token.info().serial).unwrap();
 
-    let group = || TokenTerms::for_group(id("ops"), 2);
-    let group_token = create_token(&authority, group(), &all).unwrap();
+    let group_params = || TokenTerms::for_group(id("ops"), 2);
+    let group_token = create_token(&authority, group_params(), &all_grants).unwrap();
 
     for node in ["issued", "enrolled", "ops-0123456789abcdef0123"].map(id) {
         let remedy = format!("phalanx node revoke {node}");
@@ -279,12 +284,12 @@ fn a_demotion_is_refused_until_the_earlier_certificates_and_tokens_are_revoked()
         assert!(demote(&authority, &node, &fewer).iter().all(Result::is_ok));
     }
 
-    let error = error_text(create_token(&authority, group(), &fewer));
+    let error = error_text(create_token(&authority, group_params(), &fewer));
     assert!(error.ends_with("phalanx token revoke ops --with-nodes"));
 
     let serial = &group_token.info().serial;
     authority.revoke_token_with_nodes(serial).unwrap();
-    create_token(&authority, group(), &fewer).unwrap();
+    create_token(&authority, group_params(), &fewer).unwrap();
 }
 
 fn many_grants(count: usize) -> Grants {

@@ -184,8 +184,8 @@ mod slow {
         let signer = Signer::new(&identity);
         let claim = submit_claim(&signer, b"I am here");
 
-        let tls = identity.signing_key().choose_scheme(P256).unwrap();
-        let error = error_text(tls.sign(b"m"));
+        let tls_signer = identity.signing_key().choose_scheme(P256).unwrap();
+        let error = error_text(tls_signer.sign(b"m"));
         assert!(error.contains("no answer within 4s"), "{error}");
 
         drop(release);
@@ -199,7 +199,7 @@ mod slow {
             &signature
         ));
 
-        tls.sign(b"m").unwrap();
+        tls_signer.sign(b"m").unwrap();
         assert_eq!(
             device.calls.load(SeqCst),
             3,

@@ -141,9 +141,14 @@ fn authenticate_at(
     let client = trust.authenticate(chain, Role::Dialler, now);
 
     match (&server, &client) {
-        (Ok(a), Ok(b)) => assert_eq!(a, b),
-        (Err(a), Err(b)) => assert_eq!((a.kind, &a.reason), (b.kind, &b.reason)),
-        (a, b) => panic!("{a:?} as the server, {b:?} as the client"),
+        (Ok(as_server), Ok(as_client)) => assert_eq!(as_server, as_client),
+        (Err(as_server), Err(as_client)) => assert_eq!(
+            (as_server.kind, &as_server.reason),
+            (as_client.kind, &as_client.reason)
+        ),
+        (as_server, as_client) => {
+            panic!("{as_server:?} as the server, {as_client:?} as the client")
+        }
     }
     server
 }

@@ -47,7 +47,7 @@ fn no_invented_or_revoked_intermediate_is_learned_from_a_signature() {
     let list = revocation::list(&root, &[2]);
     let identity = root.identity_with_lists(&list);
 
-    let invented = intermediate_below(&TestCa::new("root"), "invented", |_| {});
+    let forged = intermediate_below(&TestCa::new("root"), "invented", |_| {});
     let revoked = intermediate_below(&root, "revoked", |authority| {
         authority.serial_number = Some(vec![2].into());
     });
@@ -56,7 +56,7 @@ fn no_invented_or_revoked_intermediate_is_learned_from_a_signature() {
     let new_authorities = std::sync::Arc::new(authorities::NewAuthorities::default());
     let policy = CRL_REQUIRED_POLICY;
     let local = Trust::reporting_to(&identity, policy, new_authorities.clone()).unwrap();
-    for issuer in [&invented, &revoked, &current] {
+    for issuer in [&forged, &revoked, &current] {
         let chain = signer::encode_chain(&issuer.chain(|_| {}));
         local.verify_claim((&id("a"), None), &chain, b"claim", b"");
     }
@@ -91,11 +91,11 @@ fn expired_and_repeated_intermediates_do_not_displace_a_current_one() {
 #[test]
 fn a_chain_expires_with_its_earliest_certificate() {
     let root = TestCa::root(customised_params("r", valid_until(3000)), new_key());
-    let long = intermediate_below(&root, "long", valid_until(3100));
-    let short = intermediate_below(&root, "short", valid_until(2500));
+    let long_lived = intermediate_below(&root, "long", valid_until(3100));
+    let short_lived = intermediate_below(&root, "short", valid_until(2500));
     let local = trusting(&[&root]);
 
-    for (issuer, end) in [(&long, 3000), (&short, 2500)] {
+    for (issuer, end) in [(&long_lived, 3000), (&short_lived, 2500)] {
         let chain = issuer.chain(|_| {});
         assert_eq!(
             authenticate(&local, &chain).unwrap().not_after,
@@ -111,7 +111,7 @@ fn a_chain_expires_with_its_earliest_certificate() {
 fn no_peer_is_admitted_below_a_root_outside_its_validity_unless_it_was_renewed() {
     let key = new_key();
     let old = root_with_key(&key, "root", valid_until(2026));
-    let early = root_with_key(&key, "root", |root| {
+    let not_yet_valid = root_with_key(&key, "root", |root| {
         root.not_before = date_time_ymd(3000, 1, 1);
     });
     let renewed = root_with_key(&key, "root", valid_until(3000));
@@ -125,7 +125,7 @@ fn no_peer_is_admitted_below_a_root_outside_its_validity_unless_it_was_renewed()
         &["or an issuer of it, expired"],
     );
     assert_refused(
-        authenticate(&trusting(&[&early]), &peer),
+        authenticate(&trusting(&[&not_yet_valid]), &peer),
         RejectionKind::NotYetValid,
         CERTIFICATE_EXPIRED,
         &["or an issuer of it, is valid from"],
@@ -249,12 +249,12 @@ fn child_elements(der: &[u8]) -> Vec<Vec<u8>> {
 }
 
 /// Signs a structure again, with only the elements that `keep` selects.
-fn sign_subset(der: &[u8], keep: &[usize], key: &KeyPair) -> Vec<u8> {
+fn sign_subset(der: &[u8], field_indices: &[usize], key: &KeyPair) -> Vec<u8> {
     assert_eq!(key.algorithm(), &PKCS_ECDSA_P256_SHA256);
     let [signed_part, algorithm, _] = <[Vec<u8>; 3]>::try_from(child_elements(der)).unwrap();
 
     let fields = child_elements(&signed_part);
-    let subset: Vec<_> = keep
+    let subset: Vec<_> = field_indices
         .iter()
         .flat_map(|index| fields[*index].clone())
         .collect();
@@ -269,10 +269,10 @@ fn sign_subset(der: &[u8], keep: &[usize], key: &KeyPair) -> Vec<u8> {
 fn a_root_of_version_1_is_an_authority() {
     let ca = TestCa::new("one");
     // Drop the version and the extensions: the first and the last of eight fields.
-    let old_root = sign_subset(&ca.der(), &[1, 2, 3, 4, 5, 6], ca.issuer.key());
+    let v1_root = sign_subset(&ca.der(), &[1, 2, 3, 4, 5, 6], ca.issuer.key());
     let (leaf, key) = ca.leaf_and_key(|_| {});
 
-    let local = load_identity(&pem::encode("CERTIFICATE", &old_root), &[leaf], &key);
+    let local = load_identity(&pem::encode("CERTIFICATE", &v1_root), &[leaf], &key);
 
     assert!(authenticate(&trust(&local), &[ca.leaf(|_| {})]).is_ok());
 }
@@ -297,8 +297,8 @@ fn a_list_applies_without_a_number_or_a_next_update() {
     let signed = params.signed_by(&ca.issuer).unwrap();
 
     // The fields are: version, algorithm, issuer, this update, next update, entries, extensions.
-    for (keep, number) in [(&[0, 1, 2, 3, 5, 6][..], "0x07"), (&[1, 2, 3, 5], "none")] {
-        let der = sign_subset(signed.der(), keep, ca.issuer.key());
+    for (field_indices, number) in [(&[0, 1, 2, 3, 5, 6][..], "0x07"), (&[1, 2, 3, 5], "none")] {
+        let der = sign_subset(signed.der(), field_indices, ca.issuer.key());
         let local = ca.identity_with_lists(&pem::encode("X509 CRL", &der));
 
         let list = &local.lists()[0];

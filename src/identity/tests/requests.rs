@@ -41,14 +41,14 @@ fn every_supported_kind_of_key_is_certified() {
 #[test]
 fn a_request_with_unknown_extensions_is_signed_without_them() {
     let unknown_oid = [1, 3, 6, 1, 4, 1, 99999, 1];
-    let mut unknown = CustomExtension::from_oid_content(&unknown_oid, vec![5, 0]);
-    unknown.set_criticality(true);
+    let mut unknown_extension = CustomExtension::from_oid_content(&unknown_oid, vec![5, 0]);
+    unknown_extension.set_criticality(true);
 
     let mut params = CertificateParams::default();
     params.is_ca = IsCa::Ca(BasicConstraints::Unconstrained);
     params.key_usages = vec![KeyUsagePurpose::KeyCertSign, KeyUsagePurpose::CrlSign];
     params.subject_alt_names = vec![uri("spiffe://other/node/b")];
-    params.custom_extensions = vec![unknown];
+    params.custom_extensions = vec![unknown_extension];
     let request = params.serialize_request(&new_key()).unwrap();
 
     let certificate = authority().sign_csr(&request_pem(request.der()), &id("a"));
@@ -191,18 +191,18 @@ fn a_serial_number_is_accepted_in_several_spellings() {
 #[test]
 fn a_fleets_certificates_end_within_the_last_tenth() {
     let authority = authority();
-    let ends: Vec<_> = (0..20)
+    let expiries: Vec<_> = (0..20)
         .map(|index| id(&format!("n{index}")))
         .map(|node| authority.issue(&node).unwrap().not_after())
         .collect();
 
     let now = clock::wall_now();
-    let first = ends.iter().min().unwrap();
-    let last = ends.iter().max().unwrap();
-    assert!(*first >= now + 81 * DAY - HOUR);
-    assert!(*last <= now + 90 * DAY);
+    let earliest = expiries.iter().min().unwrap();
+    let latest = expiries.iter().max().unwrap();
+    assert!(*earliest >= now + 81 * DAY - HOUR);
+    assert!(*latest <= now + 90 * DAY);
     assert!(
-        last.duration_since(*first).unwrap() > HOUR,
+        latest.duration_since(*earliest).unwrap() > HOUR,
         "twenty draws from nine days"
     );
 }

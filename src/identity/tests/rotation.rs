@@ -185,32 +185,32 @@ fn an_authoritys_own_records_are_no_evidence_of_what_nodes_use() {
 #[test]
 fn an_authority_that_was_killed_at_any_step_loads() {
     let root = tempfile::tempdir().unwrap();
-    let old = new_dir(root.path(), "old");
-    let both = new_dir(root.path(), "both");
-    let new = new_dir(root.path(), "new");
+    let old_dir = new_dir(root.path(), "old");
+    let both_dir = new_dir(root.path(), "both");
+    let new_root_dir = new_dir(root.path(), "new");
 
     let mut authority = authority();
     let revoked = authority.issue(&id("gone")).unwrap();
     authority.revoke(&revoked).unwrap();
-    authority.write_to(&old).unwrap();
+    authority.write_to(&old_dir).unwrap();
 
-    mirror_files(&old, &both, &FILES);
+    mirror_files(&old_dir, &both_dir, &FILES);
     authority.begin_rotation().unwrap();
-    authority.write_to(&both).unwrap();
-    assert!(both.join("next.key").exists());
+    authority.write_to(&both_dir).unwrap();
+    assert!(both_dir.join("next.key").exists());
 
-    mirror_files(&both, &new, &FILES);
+    mirror_files(&both_dir, &new_root_dir, &FILES);
     authority.finish_rotation(&Shown::default()).unwrap();
-    authority.write_to(&new).unwrap();
-    assert!(!new.join("next.key").exists());
+    authority.write_to(&new_root_dir).unwrap();
+    assert!(!new_root_dir.join("next.key").exists());
 
     // The order in which `write_to` replaces the files. `ca.pem` decides which roots count, so it
     // comes last when a root is added, and first when one is removed.
     let begin_order = ["next.key", "ca.key", "crl.pem", "ca.pem"];
     let finish_order = ["ca.pem", "ca.key", "crl.pem", "next.key"];
     for (name, from, to, order) in [
-        ("begun", &old, &both, begin_order),
-        ("finished", &both, &new, finish_order),
+        ("begun", &old_dir, &both_dir, begin_order),
+        ("finished", &both_dir, &new_root_dir, finish_order),
     ] {
         for files_done in 0..=order.len() {
             let dir = new_dir(root.path(), &format!("{name}-{files_done}"));
@@ -222,13 +222,13 @@ fn an_authority_that_was_killed_at_any_step_loads() {
 
             // The authority is complete, in the old state or the new one: it issues usable
             // identities.
-            let roots = pem::certificates(&loaded.ca_pem(), "x").unwrap().len();
+            let root_count = pem::certificates(&loaded.ca_pem(), "x").unwrap().len();
             let expected = match (name, files_done) {
                 ("begun", 0..=3) => 1,
                 ("begun", _) | (_, 0) => 2,
                 _ => 1,
             };
-            assert_eq!(roots, expected, "{name} {files_done}");
+            assert_eq!(root_count, expected, "{name} {files_done}");
             assert_usable(&loaded.issue(&id("n")).unwrap());
 
             // The rotation can be completed, from this state or from its start.
