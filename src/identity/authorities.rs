@@ -66,7 +66,7 @@ pub(super) struct PathRules<'a> {
     /// `None` accepts a path that was valid at any time.
     pub(super) now: Option<UnixTime>,
     pub(super) lists: &'a [Arc<RevocationList>],
-    /// The leaf's issuer must have a revocation list.
+    /// Whether the leaf's issuer must have a revocation list.
     pub(super) needs_list: bool,
 }
 
@@ -74,7 +74,7 @@ pub(super) struct ValidPath {
     pub(super) leaf: ParsedCertificate,
     /// The earliest expiry on the path.
     pub(super) not_after: SystemTime,
-    /// No other path can expire later.
+    /// Whether no other path can expire later.
     pub(super) is_longest: bool,
     /// The grants that the leaf and all intermediates of this path have.
     pub(super) grants: Grants,
@@ -222,6 +222,7 @@ fn check_uri_constraints(
             return Err(webpki::Error::NameConstraintViolation);
         }
     }
+
     Ok(())
 }
 
@@ -274,6 +275,7 @@ fn check_enrolment_revoked(
             return Err(webpki::Error::CertRevoked);
         }
     }
+
     Ok(())
 }
 
@@ -292,6 +294,7 @@ fn check_path_len(
     if root.path_len.is_some_and(|max| path_len > max as usize) {
         return Err(rules.constraint_error(webpki::Error::PathLenConstraintViolated));
     }
+
     Ok(())
 }
 
@@ -305,12 +308,13 @@ fn check_root_validity(root: &ParsedCertificate, time: UnixTime) -> Result<(), w
     if time > not_after {
         return Err(webpki::Error::CertExpired { time, not_after });
     }
+
     Ok(())
 }
 
 fn grants_of_path(path: &[ParsedCertificate], anchor: &ParsedCertificate) -> Grants {
-    // An intermediate needs the grant even where it acts as a root, or nodes that have its root
-    // would decide otherwise.
+    // An intermediate limits the grants even where it is the trust anchor. Otherwise this node
+    // would disagree with nodes that trust the intermediate's root.
     let ceiling = if anchor.subject == anchor.issuer {
         Grants::operator()
     } else {
@@ -346,6 +350,7 @@ fn check_revoked(
     if rules.needs_list && !is_authority && !has_list {
         return Err(webpki::Error::UnknownRevocationStatus);
     }
+
     Ok(())
 }
 
@@ -388,11 +393,6 @@ fn missing_issuer<'a>(
         .iter()
         .filter_map(|certificate| x509::parse_certificate(certificate).ok())
         .collect();
-    let has_issuer = |certificate: &ParsedCertificate| {
-        parsed_chain
-            .iter()
-            .any(|issuer| has_issued(issuer, certificate))
-    };
     let now = clock::wall_now();
 
     let mut candidates = Vec::new();
@@ -401,10 +401,7 @@ fn missing_issuer<'a>(
             continue;
         };
 
-        let is_needed = parsed_chain
-            .iter()
-            .any(|certificate| has_issued(&issuer, certificate) && !has_issuer(certificate));
-        if is_needed && !has_issued(&issuer, &issuer) {
+        if is_missing_link(&issuer, &parsed_chain) && !has_issued(&issuer, &issuer) {
             candidates.push((der, issuer));
         }
     }
@@ -414,6 +411,14 @@ fn missing_issuer<'a>(
         .into_iter()
         .max_by_key(|(_, issuer)| (issuer.not_before <= now, issuer.not_after))?;
     Some(best)
+}
+
+/// Whether `candidate` has issued a certificate of `chain` that has no issuer within the chain.
+fn is_missing_link(candidate: &ParsedCertificate, chain: &[ParsedCertificate]) -> bool {
+    chain
+        .iter()
+        .filter(|certificate| has_issued(candidate, certificate))
+        .any(|certificate| !chain.iter().any(|issuer| has_issued(issuer, certificate)))
 }
 
 /// Whether the authority at `index` chains to another of the `certificates` that acts as a root.

@@ -80,9 +80,8 @@ impl ChainGrants {
         let Some((leaf, sent)) = chain.split_first() else {
             return Self::default();
         };
-        let (Ok(end_entity), Ok(leaf)) =
-            (EndEntityCert::try_from(leaf), x509::parse_certificate(leaf))
-        else {
+        let end_entity = EndEntityCert::try_from(leaf);
+        let (Ok(end_entity), Ok(leaf)) = (end_entity, x509::parse_certificate(leaf)) else {
             return Self::default();
         };
 
@@ -96,8 +95,8 @@ impl ChainGrants {
             let mut grants = grants.borrow_mut();
             grants.add_path(path, authorities, lists)?;
 
-            // No path grants more than the leaf names. Until then, an error makes webpki try
-            // further paths.
+            // No path grants more than the leaf names, so the search ends once those grants are
+            // found. Until then, an error makes webpki try further paths.
             if grants.unrevoked.as_ref() == Some(&leaf.grants) {
                 Ok(())
             } else {
@@ -123,6 +122,7 @@ impl ChainGrants {
                 }
             }
         }
+
         grants.take()
     }
 
@@ -149,6 +149,7 @@ impl ChainGrants {
             let unrevoked = self.unrevoked.take().unwrap_or_default();
             self.unrevoked = Some(unrevoked.union(&grants));
         }
+
         Ok(())
     }
 

@@ -37,7 +37,8 @@ impl Identity {
         warnings
     }
 
-    /// The names of the trusted authorities that have signed none of its revocation lists.
+    /// The names of the trusted authorities that have signed none of the identity's revocation
+    /// lists.
     pub(crate) fn roots_without_list(&self) -> Vec<String> {
         self.roots
             .iter()
@@ -76,6 +77,7 @@ impl Identity {
                 return Err(identity_error(self.certificate_label(), reason, remedy));
             }
         }
+
         Ok(())
     }
 
@@ -110,12 +112,10 @@ impl Identity {
         let has_expired = |der| x509::parse_certificate(der).is_ok_and(|root| root.not_after < now);
         if self.roots.iter().all(has_expired) {
             let reason = "all its certificates have expired";
-            return Err(identity_error(
-                "CA file",
-                reason,
-                "name the authority's new one",
-            ));
+            let remedy = "name the authority's new one";
+            return Err(identity_error("CA file", reason, remedy));
         }
+
         Ok(())
     }
 
@@ -146,23 +146,21 @@ impl Identity {
         remedy.into()
     }
 
-    /// Whether one of its own lists revokes the certificate, or an authority above it.
+    /// Whether one of the identity's own lists revokes its certificate, or an authority above it.
     pub(crate) fn is_revoked(&self, now: SystemTime) -> bool {
         Trust::new(self, Policy::default()).is_ok_and(|trust| trust.has_revoked(self.chain(), now))
     }
 
     /// The remedy for an unknown issuer, which names the authority at which the chain breaks off.
     fn remedy_for_unknown_issuer(&self) -> String {
-        let last = self
-            .chain()
-            .last()
-            .and_then(|der| x509::parse_certificate(der).ok());
-        let missing = last
-            .map(|last| x509::format_name(&last.issuer))
+        let last_der = self.chain().last();
+        let missing_issuer = last_der
+            .and_then(|der| x509::parse_certificate(der).ok())
+            .map(|certificate| x509::format_name(&certificate.issuer))
             .unwrap_or_default();
 
         format!(
-            "the certificate of {missing:?} is missing: if that is an intermediate authority, append it to tls.cert; if it is \
+            "the certificate of {missing_issuer:?} is missing: if that is an intermediate authority, append it to tls.cert; if it is \
              a root, add it to tls.ca"
         )
     }
@@ -204,6 +202,7 @@ impl Identity {
             let remedy = "load it with the rule that the node runs with, or restart the node";
             return Err(identity_error("new certificate", reason, remedy));
         }
+
         if self.own.name.is_same_node(&current.own.name) {
             return Ok(());
         }

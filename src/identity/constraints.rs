@@ -26,8 +26,8 @@ impl UriConstraints {
     /// Removes the URI constraints from an anchor. Unreadable constraints stay, and webpki refuses
     /// them.
     pub(super) fn take_from(anchor: &mut TrustAnchor<'static>) -> Self {
-        let Some((uri_constraints, others)) = anchor.name_constraints.as_deref().and_then(split)
-        else {
+        let name_constraints = anchor.name_constraints.as_deref();
+        let Some((uri_constraints, others)) = name_constraints.and_then(split) else {
             return Self::default();
         };
 
@@ -66,8 +66,8 @@ fn split(mut constraints: &[u8]) -> Option<(UriConstraints, Vec<u8>)> {
     while !constraints.is_empty() {
         let (list_tag, mut subtrees, after) = split_element(constraints)?;
         constraints = after;
-        let mut other_subtrees = Vec::new();
 
+        let mut other_subtrees = Vec::new();
         while !subtrees.is_empty() {
             let (_, base, after) = split_element(subtrees)?;
             if let (URI, host, []) = split_element(base)? {
@@ -88,6 +88,7 @@ fn split(mut constraints: &[u8]) -> Option<(UriConstraints, Vec<u8>)> {
             others.extend(encode_der(list_tag, &other_subtrees));
         }
     }
+
     Some((uri_constraints, others))
 }
 

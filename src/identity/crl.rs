@@ -140,7 +140,7 @@ impl RevocationList {
         self.revoked.contains_key(&certificate.serial_number)
     }
 
-    /// Whether the list revokes a node by its id, or with all nodes of its token.
+    /// Whether the list revokes a node by its id, or together with all nodes of its token.
     pub(super) fn revokes_enrolled(&self, origin: EnrolmentOrigin<'_>) -> bool {
         let node_revoked_at = self.revoked.get(&serial_for_node(origin.node));
         if node_revoked_at.is_some_and(|revoked_at| origin.token_created_at <= *revoked_at) {
@@ -193,17 +193,15 @@ fn check_unverified_list(
         .any(|signer| matches_name(signer) && matches_key(signer));
     if has_known_issuer {
         let reason = "it was changed since its authority signed it";
-        return Err(identity_error(
-            label,
-            reason,
-            "fetch the authority's list again",
-        ));
+        let remedy = "fetch the authority's list again";
+        return Err(identity_error(label, reason, remedy));
     }
+
     Ok(())
 }
 
-/// The serial number that revokes a node's certificates, if their token is no younger than the
-/// entry.
+/// The serial number that revokes a node's certificates, unless their token was created after the
+/// revocation.
 pub(super) fn serial_for_node(node: &str) -> Vec<u8> {
     synthetic_serial(&format!("phalanx node {node}"))
 }
@@ -271,11 +269,8 @@ pub(super) fn refuse_older(new: &[ActiveCrl], current: &[ActiveCrl]) -> Result<(
             .iter()
             .find(|other| other.scope_id == list.scope_id && other.recency > list.recency);
         if let Some(newer) = newer {
-            return Err(older_list_error(
-                "revocation list",
-                &list.number,
-                &newer.number,
-            ));
+            let label = "revocation list";
+            return Err(older_list_error(label, &list.number, &newer.number));
         }
     }
     Ok(())
@@ -315,7 +310,7 @@ pub(crate) struct ActiveCrl {
     pub(crate) number: String,
     pub(crate) entries: usize,
     pub(crate) next_update: Option<SystemTime>,
-    /// Nodes of version 0.1 can use this list.
+    /// Whether nodes of version 0.1 can use this list.
     pub(crate) is_legacy_compatible: bool,
 }
 
@@ -356,5 +351,6 @@ fn encode_recency(parsed_list: &ParsedCrl) -> Vec<u8> {
     let len = u16::try_from(*len).unwrap_or(u16::MAX).to_be_bytes();
     // Flipping the sign bit sorts times before 1970 first.
     let time = (time.cast_unsigned() ^ (1 << 63)).to_be_bytes();
+
     [&len[..], number, &time[..]].concat()
 }

@@ -17,7 +17,7 @@ use rustls::{
 
 use super::x509::{self, ParsedCertificate};
 
-/// The cryptography of every handshake and signature. This is aws-lc-rs, which prefers the
+/// The provider for every handshake and signature. This is aws-lc-rs, which prefers the
 /// post-quantum hybrid X25519MLKEM768. If that feature is off and ring's is on, it is ring, which
 /// has no such hybrid.
 ///
@@ -43,7 +43,7 @@ fn find_sha_256() -> &'static dyn Hash {
         .filter_map(SupportedCipherSuite::tls13)
         .map(|suite| suite.common.hash_provider)
         .find(|hash| hash.algorithm() == HashAlgorithm::SHA256)
-        .expect("TLS_AES_128_GCM_SHA256 is there")
+        .expect("TLS_AES_128_GCM_SHA256 is always supported")
 }
 
 pub(super) fn is_signed_by(message: &[u8], signature: &[u8], signer: &ParsedCertificate) -> bool {

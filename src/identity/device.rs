@@ -25,21 +25,22 @@ use crate::util::{
 
 /// The longest wait for a handshake's signature; the peer gives up a second later.
 const SIGN_TIMEOUT: Duration = Duration::from_secs(4);
-/// An incoming handshake gets a permit if those ahead of it should be done within this delay. A
-/// peer that dials a restarted node waits only a second, so a longer queue would be signed for
-/// peers that have given up.
+/// An incoming handshake gets a permit if the handshakes ahead of it should be done within this
+/// delay. A peer that dials a restarted node waits only a second, so with a longer queue the key
+/// would sign for peers that have given up.
 const QUEUE_DELAY_MAX: Duration = Duration::from_millis(250);
 /// The maximum number of requests queued for each purpose. Each handshake among them occupies a
 /// thread.
 const WAITING_MAX: usize = 32;
 /// The maximum number of signatures made while a record waits. Handshakes go first, since a node
-/// without connections is suspected; but anyone can start them.
+/// without connections is suspected. But anyone can start a handshake, so their priority needs a
+/// limit.
 const OVERTAKEN_MAX: u32 = 4;
 
 pub(super) type SignResult = Result<Vec<u8>, String>;
 type SignFn = dyn Fn(&[u8]) -> SignResult + Send + Sync;
 
-/// The use of a signature, which decides its priority in the queue.
+/// The purpose of a signature, which decides its priority in the queue.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum KeyUse {
     Claim,
@@ -85,13 +86,17 @@ impl Device {
         self.scheme.0
     }
 
-    /// Grants an incoming handshake the key, unless it would have to wait long.
+    /// Returns a permit for an incoming handshake, unless its signature would have to wait too
+    /// long.
     pub(crate) fn try_permit(&self) -> Option<KeyPermit> {
         let mut queue = lock(&self.queue);
         let handshakes_ahead = queue.permits.max(queue.handshakes());
+
         // Half of the queue stays free for this node's own dials.
-        if handshakes_ahead >= WAITING_MAX / 2 || queue.time_for(handshakes_ahead) > QUEUE_DELAY_MAX
-        {
+        if handshakes_ahead >= WAITING_MAX / 2 {
+            return None;
+        }
+        if queue.time_for(handshakes_ahead) > QUEUE_DELAY_MAX {
             return None;
         }
 
@@ -109,6 +114,7 @@ impl Device {
         let job_id = self.submit(KeyUse::Handshake, message.to_vec(), move |result| {
             let _ = sender.try_send(result); // the wait may have timed out
         })?;
+
         if let Ok(result) = receiver.recv_timeout(SIGN_TIMEOUT) {
             return result;
         }
@@ -128,7 +134,7 @@ impl Device {
         let mut worker = lock(&self.worker);
         let worker = match &mut *worker {
             Some(worker) => worker,
-            none => none.insert(self.start_thread()?),
+            vacant => vacant.insert(self.start_thread()?),
         };
 
         let mut queue = lock(&self.queue);
@@ -216,10 +222,10 @@ struct Job {
 struct Queue {
     jobs: VecDeque<Job>,
     last_job_id: u64,
-    /// The use of the latest job, and whether the key is still signing it.
+    /// The purpose of the latest job, and whether the key is still signing it.
     latest_use: Option<KeyUse>,
     is_busy: bool,
-    /// Signatures made since a record began to wait.
+    /// The number of signatures made since a record began to wait.
     overtaken: u32,
     /// The duration of the last signature.
     signing_time: Duration,
@@ -259,6 +265,7 @@ impl Queue {
         } else {
             0
         };
+
         self.latest_use = Some(job.usage);
         self.is_busy = true;
         Some(job)
@@ -298,7 +305,8 @@ fn run_job(key: &SignFn, queue: &Mutex<Queue>, job: Job) {
 
     let on_signed = job.on_signed;
     call_user_code("a log subscriber", || {
-        on_signed(result.unwrap_or_else(|_| Err("it panicked".into())));
+        let result = result.unwrap_or_else(|_| Err("it panicked".into()));
+        on_signed(result);
     });
 }
 
@@ -315,7 +323,7 @@ mod tests {
         }
     }
 
-    /// The order of signatures if each use submits a new job as soon as it is served.
+    /// The order of signatures if each purpose submits a new job as soon as it is served.
     fn order<const N: usize>(uses: &[KeyUse]) -> [KeyUse; N] {
         let mut queue = Queue {
             jobs: uses.iter().copied().map(job).collect(),
@@ -334,12 +342,11 @@ mod tests {
             order(&[Record, Handshake, Claim]),
             [Claim, Handshake, Claim, Handshake, Claim, Record]
         );
-        assert_eq!(
-            order(&[Record, Handshake]),
-            [
-                Handshake, Handshake, Handshake, Handshake, Record, Handshake
-            ]
-        );
+
+        let expected = [
+            Handshake, Handshake, Handshake, Handshake, Record, Handshake,
+        ];
+        assert_eq!(order(&[Record, Handshake]), expected);
     }
 
     #[test]

@@ -49,6 +49,7 @@ pub(crate) fn ignored_block_warnings(paths: &FilePaths) -> Vec<String> {
             ));
         }
     }
+
     warnings
 }
 
@@ -134,11 +135,8 @@ pub(crate) fn diagnose_key(path: &Path) -> Option<Error> {
 
     let error = provider().key_provider.load_private_key(key).err()?;
     let reason = format!("it cannot be used ({error})");
-    Some(identity_error(
-        label,
-        reason,
-        "use a key for ECDSA on P-256",
-    ))
+    let remedy = "use a key for ECDSA on P-256";
+    Some(identity_error(label, reason, remedy))
 }
 
 pub(crate) fn diagnose_lists(path: &Path) -> Option<Error> {

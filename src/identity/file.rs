@@ -98,12 +98,10 @@ fn read_bounded(
 
     if bytes.len() as u64 > len_max {
         let reason = format!("it has more than {len_max} bytes");
-        return Err(identity_error(
-            file_label(label, path),
-            reason,
-            "name the right file",
-        ));
+        let remedy = "name the right file";
+        return Err(identity_error(file_label(label, path), reason, remedy));
     }
+
     Ok(bytes)
 }
 
@@ -117,11 +115,8 @@ fn check_regular_file(path: &Path, label: &str, metadata: &Metadata) -> Result<(
     } else {
         "it is not a regular file"
     };
-    Err(identity_error(
-        file_label(label, path),
-        reason,
-        "name a PEM file",
-    ))
+    let remedy = "name a PEM file";
+    Err(identity_error(file_label(label, path), reason, remedy))
 }
 
 fn unreadable(path: &Path, source: io::Error) -> Error {
@@ -226,12 +221,10 @@ pub(super) fn write(
     let name = path.file_name().and_then(|name| name.to_str());
     let (Some(dir), Some(name)) = (path.parent(), name) else {
         let reason = "it is not a file name";
-        return Err(identity_error(
-            file_label(label, path),
-            reason,
-            "name a file",
-        ));
+        let remedy = "name a file";
+        return Err(identity_error(file_label(label, path), reason, remedy));
     };
+
     let dir = if dir.as_os_str().is_empty() {
         Path::new(".")
     } else {
@@ -276,7 +269,7 @@ fn unwritable(path: &Path, source: io::Error) -> Error {
     Error::file("write", path, source, remedy)
 }
 
-/// The error once the renaming has begun.
+/// The error for a failure after renaming has begun, when some files may have been replaced.
 fn unfinished(path: &Path, source: io::Error) -> Error {
     let remedy =
         "check the directory, its owner and the free space; some files may have been replaced";
@@ -304,7 +297,7 @@ pub(super) use self::killed::step;
 
 #[cfg(test)]
 pub(super) mod killed {
-    //! Processes that end in the middle of a write.
+    //! Simulates a process that is killed in the middle of a write.
 
     use std::sync::atomic::{AtomicU32, Ordering::SeqCst};
 
@@ -313,7 +306,7 @@ pub(super) mod killed {
     /// The number of steps until the process exits; 0 means never.
     static STEPS_REMAINING: AtomicU32 = AtomicU32::new(0);
 
-    /// Exits at that step without running destructors, as if killed.
+    /// Makes the process exit at that step without running destructors, as if killed.
     pub(in super::super) fn die_at(step: u32) {
         STEPS_REMAINING.store(step, SeqCst);
     }

@@ -74,7 +74,7 @@ pub trait SigningKey: Send + Sync + 'static {
 #[derive(Clone)]
 pub(super) struct Key {
     secret: Option<Arc<Secret>>,
-    signing_key: Arc<dyn TlsKey>,
+    tls: Arc<dyn TlsKey>,
     device: Option<Device>,
 }
 
@@ -104,7 +104,7 @@ impl Key {
 
         Ok(Self {
             secret: Some(Arc::new(secret)),
-            signing_key,
+            tls: signing_key,
             device: None,
         })
     }
@@ -112,24 +112,22 @@ impl Key {
     pub(super) fn from_device(key: Arc<dyn SigningKey>) -> Result<Self, Error> {
         let Ok(scheme) = catch_unwind(AssertUnwindSafe(|| key.scheme())) else {
             let reason = "it panics when asked for its scheme";
-            return Err(identity_error(
-                "signing key",
-                reason,
-                "fix its implementation",
-            ));
+            let remedy = "fix its implementation";
+            return Err(identity_error("signing key", reason, remedy));
         };
 
         let sign = move |message: &[u8]| key.sign(message).map_err(|error| error.to_string());
         let device = Device::new(scheme.to_tls(), Arc::new(sign));
+
         Ok(Self {
             secret: None,
-            signing_key: Arc::new(device.clone()),
+            tls: Arc::new(device.clone()),
             device: Some(device),
         })
     }
 
     pub(super) fn signing_key(&self) -> &Arc<dyn TlsKey> {
-        &self.signing_key
+        &self.tls
     }
 
     pub(super) fn device(&self) -> Option<&Device> {

@@ -39,7 +39,7 @@ fn is_mounted_read_only(path: &Path) -> bool {
         return false;
     };
 
-    // Only Linux has this file, which covers containers.
+    // Only Linux has this file, which is enough for containers.
     fs::read_to_string("/proc/self/mountinfo").is_ok_and(|mounts| is_read_only_in(&mounts, &path))
 }
 
@@ -65,6 +65,7 @@ fn is_read_only_in(mounts: &str, path: &Path) -> bool {
                 has_read_only_option(mount_options) || has_read_only_option(superblock_options);
         }
     }
+
     is_read_only
 }
 

@@ -152,6 +152,7 @@ impl Identity {
         if let Some(device) = identity.device() {
             device.stop_thread(); // the application may still fork
         }
+
         Ok(identity)
     }
 
@@ -212,6 +213,7 @@ impl NodeCertificate {
             let reason = format!("its key is {weakness}");
             return Err(identity_error(&labels.cert, reason, "issue a new one"));
         }
+
         check_chain_size(&chain, &labels.cert)?;
         match key.secret() {
             Some(_) => check_key_matches(&chain, &key, labels)?,
@@ -271,11 +273,8 @@ fn check_chain_size(chain: &[CertificateDer<'_>], label: &str) -> Result<(), Err
         "its chain has {count} certificates and {len} bytes without the root; at most {CHAIN_MAX} and {CHAIN_LEN_MAX} \
          may be sent"
     );
-    Err(identity_error(
-        label,
-        reason,
-        "leave out what peers do not need",
-    ))
+    let remedy = "leave out what peers do not need";
+    Err(identity_error(label, reason, remedy))
 }
 
 fn check_key_matches(

@@ -82,7 +82,7 @@ pub use self::{
 };
 use crate::NodeId;
 
-/// The maximum number of certificates in a chain without its root: webpki follows six
+/// The maximum number of certificates in a chain without its root: webpki follows at most six
 /// intermediates.
 const CHAIN_MAX: usize = 7;
 /// The longest chain in bytes: it must fit into a claim.

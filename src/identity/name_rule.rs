@@ -43,13 +43,12 @@ impl NameRule {
         };
         let rule = rule.map_err(|reason| (reason.to_owned(), REMEDY))?;
 
-        match cluster_name_problem(rule.cluster()) {
-            Some(reason) => Err((
-                format!("its domain cannot name a cluster: {reason}"),
-                REMEDY,
-            )),
-            None => Ok(rule),
+        if let Some(problem) = cluster_name_problem(rule.cluster()) {
+            let reason = format!("its domain cannot name a cluster: {problem}");
+            return Err((reason, REMEDY));
         }
+
+        Ok(rule)
     }
 
     fn parse_spiffe(rest: &str) -> Result<Self, &'static str> {
@@ -80,6 +79,7 @@ impl NameRule {
             .ok_or("it has no domain")?;
         let (prefix, suffix) = label.split_once('*').ok_or("its first label has no *")?;
 
+        // The `x` replaces the wildcard, so that the rest of the label is checked as a node id.
         if NodeId::new(format!("{prefix}x{suffix}")).is_err() {
             return Err("its first label may have one *, and otherwise only a-z 0-9 _ -");
         }
@@ -135,7 +135,7 @@ impl NameRule {
         }
     }
 
-    /// `None` if the name is outside the rule.
+    /// The node that `name` identifies, or `None` if the name is outside the rule.
     fn node_of(&self, name: &str) -> Option<MatchedNode> {
         let id = match self {
             Self::Dns {

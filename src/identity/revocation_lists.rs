@@ -108,7 +108,7 @@ impl Identity {
             .collect()
     }
 
-    /// Adds a list from a peer, which announced it with the sort key `announced`.
+    /// Adds a list from a peer, which announced it with the sort key `announced_recency`.
     pub(crate) fn with_list_of_peer(&self, der: &[u8], announced_recency: &[u8]) -> ListOutcome {
         const LABEL: &str = "revocation list of a peer";
         const REMEDY: &str = "none; the peer is not asked again for a while";
@@ -192,8 +192,8 @@ impl Identity {
     /// Keeps the revocation lists of `current` where this identity has none of its own, so that no
     /// reload makes a revoked certificate valid again.
     pub(crate) fn with_lists_of(mut self, current: &Self) -> Self {
-        // Without its issuer a list would be neither passed on nor replaced. Peers may be under the
-        // former intermediate.
+        // A list whose issuer is unknown would be neither forwarded nor replaced. So the former
+        // intermediates stay known, since peers may still have certificates from them.
         let keeps_all_roots = current.roots.iter().all(|root| self.roots.contains(root));
         if keeps_all_roots {
             let mut former_issuers =
@@ -211,6 +211,7 @@ impl Identity {
                 self.crls = lists.into();
             }
         }
+
         self
     }
 

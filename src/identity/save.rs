@@ -44,12 +44,9 @@ impl Identity {
     /// See [`Identity`].
     pub fn write_to(&self, dir: impl AsRef<Path>) -> Result<Paths, Error> {
         let Some(secret) = self.secret() else {
+            let reason = "it never leaves its device";
             let remedy = "write the two PEM texts that it was made of";
-            return Err(identity_error(
-                "private key",
-                "it never leaves its device",
-                remedy,
-            ));
+            return Err(identity_error("private key", reason, remedy));
         };
 
         let dir = dir.as_ref();
@@ -130,6 +127,7 @@ impl Identity {
         if old_key.is_some() {
             files.push(key_file(&[secret]));
         }
+
         files
     }
 }

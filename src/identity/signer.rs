@@ -35,7 +35,8 @@ const SCHEMES: [SignatureScheme; 7] = [
     SignatureScheme::RSA_PSS_SHA512,
 ];
 
-/// The first time tried for signatures; `judge` moves the time into the chain's validity.
+/// The first time at which a signer's chain is validated; `Trust::verify_signer` then retries with
+/// a time within the chain's validity.
 const ANY_TIME: UnixTime = UnixTime::since_unix_epoch(std::time::Duration::ZERO);
 const SIGNATURE_MISMATCH: &str = "its signature does not match the certificate";
 
@@ -78,10 +79,7 @@ impl Signer {
             .ok()?;
 
         // The chain was validated, so comparing names is enough.
-        let has_issued = |issuer: &ParsedCertificate, certificate: &ParsedCertificate| {
-            issuer.subject == certificate.issuer
-        };
-        let path = validity::path_to_root(&chain, &self.ca_file, has_issued);
+        let path = validity::path_to_root(&chain, &self.ca_file, is_named_as_issuer);
 
         let periods = path.iter().map(|certificate| certificate.validity());
         let not_after = periods.clone().map(|period| period.end).min()?;
@@ -125,6 +123,10 @@ impl Signer {
         })?;
         Ok(())
     }
+}
+
+fn is_named_as_issuer(issuer: &ParsedCertificate, certificate: &ParsedCertificate) -> bool {
+    issuer.subject == certificate.issuer
 }
 
 /// Verifies a device's signature before use: peers would count a wrong one as this node's forgery.
@@ -270,6 +272,7 @@ pub(super) fn check_external_key(
             "use the key that the certificate was issued for, and the scheme that it signs with";
         return Err(identity_error(label, reason, remedy));
     }
+
     Ok(())
 }
 

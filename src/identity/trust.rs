@@ -46,8 +46,8 @@ pub(crate) enum Role {
     /// The peer signed a claim, perhaps long ago. Either purpose and any time will do: if validity
     /// depended on the time of the check, nodes would never converge.
     Signer,
-    /// The peer signed a record. Revocation is ignored too, or later joiners would never match
-    /// nodes that have it.
+    /// The peer signed a record. Revocation is ignored too, or nodes that join later would never
+    /// converge with those that already store the record.
     Writer,
 }
 
@@ -78,7 +78,7 @@ pub(crate) struct Rejection {
     pub(crate) error: rustls::Error,
     /// One escaped line for the log.
     pub(crate) reason: String,
-    /// The leaf is valid, and the error is in an intermediate authority.
+    /// Whether the leaf is valid, and the error is in an intermediate authority.
     pub(super) is_in_intermediate: bool,
 }
 
@@ -129,7 +129,7 @@ pub(crate) struct Trust {
     lists: Vec<Arc<RevocationList>>,
     /// The ids of the authorities whose lists are accepted from peers.
     issuer_ids: Vec<u64>,
-    /// Receives the intermediates that are not among `issuers`.
+    /// Receives the intermediates that are not among `issuer_ids`.
     new_authorities: Arc<NewAuthorities>,
     cluster: String,
     rule: Option<NameRule>,
@@ -142,18 +142,17 @@ impl Trust {
         Self::reporting_to(identity, policy, Arc::default())
     }
 
+    /// Creates a `Trust` that reports unknown intermediates to `new_authorities`.
     pub(super) fn reporting_to(
         identity: &Identity,
         policy: Policy,
         new_authorities: Arc<NewAuthorities>,
     ) -> Result<Self, Error> {
+        let signers = identity.parsed_signers();
+
         Ok(Self {
             lists: identity.crls().to_vec(),
-            issuer_ids: identity
-                .parsed_signers()
-                .iter()
-                .map(crl::issuer_id)
-                .collect(),
+            issuer_ids: signers.iter().map(crl::issuer_id).collect(),
             new_authorities,
             rule: identity.name_rule().cloned(),
             policy,
@@ -214,6 +213,7 @@ impl Trust {
             None => Err(String::new()), // `validate` refuses an empty chain first
         };
         let path = self.validate(chain, role, now, name.as_ref().ok())?;
+
         let name = self
             .check_name(&name)
             .map_err(|error| error.into_rejection(name.as_ref().ok()))?;
@@ -288,6 +288,7 @@ impl Trust {
             let reason = format!("its key is {weakness}");
             return Err(ChainError::other(RejectionKind::Algorithm, reason));
         }
+
         Ok(path)
     }
 
@@ -412,8 +413,8 @@ impl Trust {
     ///
     /// A handshake's intermediates are reported before the revocation check, because other nodes
     /// may still be missing the list. A signature's intermediates count too: with `crl_required`,
-    /// its signer is dialled only once the list is here. But any member can repeat an old
-    /// signature, so it must not be revoked.
+    /// its signer is dialled only once the list is here. But any member can replay an old
+    /// signature, so its intermediates count only if the path is not revoked.
     fn report_new_authorities(&self, path: &VerifiedPath<'_>, rules: &PathRules<'_>) {
         let unknown_issuers: Vec<_> = path
             .intermediate_certificates()
@@ -468,6 +469,7 @@ impl Trust {
             }
             result = self.verify(leaf, issuers, time, usage, rules);
         }
+
         result
     }
 
@@ -522,9 +524,6 @@ fn check_purpose(leaf: &ParsedCertificate, role: Role) -> Result<(), ChainError>
         required,
         presented: Vec::new(),
     };
-    Err(ChainError::new(
-        RejectionKind::Purpose,
-        error,
-        reason.into(),
-    ))
+    let kind = RejectionKind::Purpose;
+    Err(ChainError::new(kind, error, reason.into()))
 }

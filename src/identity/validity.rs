@@ -14,7 +14,8 @@ const DAY: Duration = Duration::from_secs(24 * 60 * 60);
 ///
 /// Automatic renewal comes before the first warning: cert-manager and `step ca renew` act with a
 /// third of the lifetime remaining, the kubelet with at least a tenth, Vault Agent with 8 to 13 %.
-/// The first warning comes six days before the end of 90, or 96 minutes before the end of 24 hours.
+/// The first warning comes six days before a 90-day certificate expires, and 96 minutes before a
+/// 24-hour one does.
 const WARNING_THRESHOLDS: [(u32, Duration); 3] = [
     (15, DAY.saturating_mul(30)),
     (60, DAY.saturating_mul(7)),
@@ -126,7 +127,7 @@ impl CertificateExpiry {
         }
     }
 
-    /// Whether this is the expiry of the enrolment issuer with which the node's certificate ends.
+    /// Whether this is the expiry of an enrolment issuer that limits the node's certificate.
     fn is_of_limiting_issuer(&self, identity: &Identity) -> bool {
         identity.limiting_issuer().is_some() && self.validity.end == identity.not_after()
     }
@@ -212,6 +213,7 @@ pub(super) fn path_to_root<'a>(
         };
         path.push(issuer);
     }
+
     path
 }
 
@@ -241,6 +243,7 @@ pub(super) fn expiries(path: &[&ParsedCertificate]) -> Vec<CertificateExpiry> {
             validity: leaf.validity(),
         });
     }
+
     expiries
 }
 

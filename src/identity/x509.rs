@@ -159,10 +159,8 @@ pub(super) fn only_uri(der: &CertificateDer<'_>) -> Result<String, String> {
         [uri] => uri,
         [] => return Err("it has no URI among its alternative names".into()),
         several => {
-            return Err(format!(
-                "it has {} URIs among its alternative names",
-                several.len()
-            ));
+            let count = several.len();
+            return Err(format!("it has {count} URIs among its alternative names"));
         }
     };
 
@@ -289,9 +287,8 @@ pub(super) fn parse_crl(der: &[u8]) -> Result<ParsedCrl, String> {
         match (oid.as_str(), extension.parsed_extension()) {
             (OID_ISSUING_DISTRIBUTION_POINT, _) => scope = Scope::parse(extension.value)?,
             (OID_DELTA_CRL_INDICATOR, _) => {
-                return Err(
-                    "it only has what has changed since another list (a delta list)".into(),
-                );
+                let reason = "it only has what has changed since another list (a delta list)";
+                return Err(reason.into());
             }
             (OID_CRL_NUMBER, ParsedExtension::CRLNumber(value))
                 if value.bits() <= NUMBER_BITS_MAX =>
@@ -454,6 +451,7 @@ pub(super) fn encode_der(tag: u8, content: &[u8]) -> Vec<u8> {
         der.push(0x80 | u8::try_from(length.len()).unwrap_or(0)); // eight at most
         der.extend(length);
     }
+
     der.extend(content);
     der
 }

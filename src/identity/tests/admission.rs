@@ -233,16 +233,11 @@ fn a_shared_certificate_is_admitted_only_where_that_is_enabled() {
     );
 
     let permissive = Trust::new(&node, SHARED_POLICY).unwrap();
-    assert_eq!(
-        authenticate(&permissive, shared.chain()).unwrap().node,
-        None
-    );
+    let peer = authenticate(&permissive, shared.chain()).unwrap();
+    assert_eq!(peer.node, None);
 
-    assert!(
-        shared
-            .check_usable(SHARED_POLICY, clock::wall_now())
-            .is_ok()
-    );
+    let now = clock::wall_now();
+    assert!(shared.check_usable(SHARED_POLICY, now).is_ok());
     let error = startup_error(&shared);
     assert!(error.contains("tls.shared-certificate"), "{error}");
 }
@@ -310,8 +305,6 @@ fn an_authoritys_certificate_is_refused_as_a_nodes() {
 
 /// An authority whose name constraints are these subtrees, each a tag and its contents.
 fn constrained_ca(list_tag: u8, subtrees: &[(u8, &[u8])]) -> TestCa {
-    let wrap =
-        |tag: u8, content: &[u8]| [&[tag, u8::try_from(content.len()).unwrap()], content].concat();
     let subtrees: Vec<_> = subtrees
         .iter()
         .map(|(tag, base)| wrap(0x30, &wrap(*tag, base)))
@@ -321,6 +314,12 @@ fn constrained_ca(list_tag: u8, subtrees: &[(u8, &[u8])]) -> TestCa {
     let mut params = ca_params("limited");
     params.custom_extensions = vec![CustomExtension::from_oid_content(&[2, 5, 29, 30], content)];
     TestCa::root(params, new_key())
+}
+
+/// Encodes a DER element whose length is written as a single byte.
+fn wrap(tag: u8, content: &[u8]) -> Vec<u8> {
+    let len = u8::try_from(content.len()).unwrap();
+    [&[tag, len], content].concat()
 }
 
 #[test]
@@ -359,7 +358,6 @@ fn a_name_constraint_violation_is_refused_with_its_cause() {
 
     // Constraints that permit the name.
     let long_host = vec![b'x'; 100]; // its length takes two bytes
-
     for authority in [
         constrained_ca(PERMITTED, &[(URI, b"core"), (URI, b"edge")]),
         constrained_ca(EXCLUDED, &[(URI, b"core"), (URI, &long_host)]),

@@ -47,8 +47,8 @@ fn list_numbers_only_grow() {
     let mut authority = authority();
     let mut before = crl_number(&authority);
     let now = unix_time(clock::wall_now()).as_secs();
-    assert!(before <= now, "begins at the clock");
-    assert!(now - before < 60, "begins at the clock");
+    assert!(before <= now, "numbers start at the current time");
+    assert!(now - before < 60, "numbers start at the current time");
 
     for index in 0..4 {
         let identity = authority.issue(&id(&format!("n{index}"))).unwrap();
@@ -168,7 +168,7 @@ fn no_certificate_outlives_its_authority_however_it_is_made() {
     assert_eq!(
         renewed.not_after(),
         end,
-        "nor does it end before the one it replaces"
+        "a renewal does not expire before its predecessor"
     );
 
     let renewed = authority.renew_certificate(&id("a"), millennia).unwrap();
@@ -190,7 +190,7 @@ fn a_renewal_ends_later_than_what_it_replaces() {
     let mut end = authority.issue(&id("a")).unwrap().not_after();
 
     for round in 0..40 {
-        // Each end is drawn from the last tenth of 90 days.
+        // Each expiry is drawn at random from the last tenth of 90 days.
         let next = match round % 4 {
             0 => authority.renew(&id("a")).unwrap().not_after(),
             1 => {

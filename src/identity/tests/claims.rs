@@ -21,13 +21,8 @@ fn a_claim_is_accepted_only_from_the_node_that_signed_it() {
 
     // Another node, message or chain.
     assert!(!accepts_claim(&local, "b", &chain, message, &signature));
-    assert!(!accepts_claim(
-        &local,
-        "a",
-        &chain,
-        b"I am gone",
-        &signature
-    ));
+    let altered = b"I am gone";
+    assert!(!accepts_claim(&local, "a", &chain, altered, &signature));
     assert!(!accepts(&Signer::new(&b).chain(), &signature));
 
     for len in 0..chain.len() {
@@ -49,7 +44,7 @@ fn a_claim_is_accepted_only_from_the_node_that_signed_it() {
     assert!(!accepts(&vec![0; 20_000], &signature));
 }
 
-/// The trust of a node of another authority, in a cluster of the same name.
+/// The `Trust` of a node of another authority, in a cluster of the same name.
 fn foreign_trust() -> Trust {
     trust(&authority().issue(&id("b")).unwrap())
 }
@@ -247,7 +242,10 @@ fn a_record_outlives_its_writers_certificate_and_its_revocation() {
 
     let shared = Signer::new(&authority.issue_shared().unwrap()).chain();
     let permissive = Trust::new(&local, SHARED_POLICY).unwrap();
-    assert!(!permissive.has_issued(&id("a"), &shared), "it names nobody");
+    assert!(
+        !permissive.has_issued(&id("a"), &shared),
+        "a shared certificate names no node"
+    );
 }
 
 #[test]

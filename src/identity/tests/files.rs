@@ -127,7 +127,7 @@ fn parts_that_do_not_belong_together_are_refused() {
     ] {
         let error = error_text(Identity::from_pem(ca, cert, key));
         assert!(error.starts_with(expected), "{expected}: {error}");
-        assert!(error.contains("; "), "a remedy: {error}");
+        assert!(error.contains("; "), "no remedy in: {error}");
     }
 }
 
@@ -275,6 +275,10 @@ fn credentials_are_replaced_only_by_a_usable_identity_of_the_same_node() {
     current.replace(replacement.unwrap());
 
     let credentials = handle.get();
-    assert_eq!(credentials.certified.cert, renewed.chain(), "one copy");
+    assert_eq!(
+        credentials.certified.cert,
+        renewed.chain(),
+        "clones share the credentials"
+    );
     assert_revoked(&credentials.trust, identity.chain());
 }

@@ -253,8 +253,9 @@ fn a_demotion_is_refused_until_the_earlier_certificates_and_tokens_are_revoked()
     let authority = authority();
     let all_grants = Grants::operator();
     let fewer = grants("writes:a");
+    let validity = Validity::days(9);
     authority
-        .create_issuer_granted("fra", "fra.example:7947", Validity::days(9), &all_grants)
+        .create_issuer_granted("fra", "fra.example:7947", validity, &all_grants)
         .unwrap();
 
     authority.grant_next(&id("issued"), &all_grants);
@@ -263,12 +264,8 @@ fn a_demotion_is_refused_until_the_earlier_certificates_and_tokens_are_revoked()
         .unwrap();
 
     // The node outlives its revoked token.
-    let node_token = create_token(
-        &authority,
-        TokenTerms::for_node(id("enrolled")),
-        &all_grants,
-    )
-    .unwrap();
+    let node_params = TokenTerms::for_node(id("enrolled"));
+    let node_token = create_token(&authority, node_params, &all_grants).unwrap();
     authority.revoke_token(&node_token.info().serial).unwrap();
 
     let group_params = || TokenTerms::for_group(id("ops"), 2);

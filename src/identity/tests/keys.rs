@@ -89,15 +89,11 @@ fn a_node_whose_device_signs_is_accepted_as_any_other() {
     assert_usable(&identity);
 
     let signer = Signer::new(&identity);
-    let signature = signer.sign(b"I am here").unwrap();
+    let message = b"I am here";
+    let signature = signer.sign(message).unwrap();
+    let chain = signer.chain();
     let local = trust(&authority.issue(&id("b")).unwrap());
-    assert!(accepts_claim(
-        &local,
-        "a",
-        &signer.chain(),
-        b"I am here",
-        &signature
-    ));
+    assert!(accepts_claim(&local, "a", &chain, message, &signature));
     assert_eq!(
         device.calls.load(SeqCst),
         2,
@@ -182,7 +178,8 @@ mod slow {
         let (authority, identity, device) =
             identity_with_device(Behaviour::Blocks(Mutex::new(released)));
         let signer = Signer::new(&identity);
-        let claim = submit_claim(&signer, b"I am here");
+        let message = b"I am here";
+        let claim = submit_claim(&signer, message);
 
         let tls_signer = identity.signing_key().choose_scheme(P256).unwrap();
         let error = error_text(tls_signer.sign(b"m"));
@@ -191,13 +188,8 @@ mod slow {
         drop(release);
         let signature = claim.recv().unwrap().unwrap();
         let local = trust(&authority.issue(&id("b")).unwrap());
-        assert!(accepts_claim(
-            &local,
-            "a",
-            &signer.chain(),
-            b"I am here",
-            &signature
-        ));
+        let chain = signer.chain();
+        assert!(accepts_claim(&local, "a", &chain, message, &signature));
 
         tls_signer.sign(b"m").unwrap();
         assert_eq!(

@@ -22,9 +22,9 @@ fn arm_exit_if_child() -> Option<PathBuf> {
 
 /// Reruns a test in a child process that exits at the given step. Returns whether it did.
 fn run_killed_at(test: &str, dir: &Path, step: u32) -> bool {
-    let mut child = Command::new(std::env::current_exe().unwrap());
-    child.args(["--exact", &format!("identity::tests::killed::slow::{test}")]);
-    let status = child
+    let test_path = format!("identity::tests::killed::slow::{test}");
+    let status = Command::new(std::env::current_exe().unwrap())
+        .args(["--exact", &test_path])
         .env(DIR_VARIABLE, dir)
         .env(STEP_VARIABLE, step.to_string())
         .stdout(Stdio::null())
@@ -57,9 +57,8 @@ mod slow {
         const SELF: &str =
             "an_identity_is_the_old_or_the_new_one_at_whichever_step_its_writer_dies";
         if let Some(dir) = arm_exit_if_child() {
-            load_from(&dir.join("next"))
-                .write_to(dir.join("here"))
-                .unwrap();
+            let next = load_from(&dir.join("next"));
+            next.write_to(dir.join("here")).unwrap();
             return;
         }
 

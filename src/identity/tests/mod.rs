@@ -259,7 +259,7 @@ impl TestCa {
         (certificate.der().clone(), key)
     }
 
-    /// The trust of a node of the cluster `edge` that has this authority as its root.
+    /// The `Trust` of a node of the cluster `edge` that has this authority as its root.
     fn trust(&self) -> Trust {
         trust(&self.identity(|_| {}))
     }

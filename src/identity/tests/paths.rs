@@ -23,7 +23,7 @@ fn customised_params(name: &str, change: impl FnOnce(&mut CertificateParams)) ->
     params
 }
 
-/// The trust of a node with these authorities in its CA file.
+/// The `Trust` of a node with these authorities in its CA file.
 fn trusting(authorities: &[&TestCa]) -> Trust {
     let (leaf, key) = authorities[0].leaf_and_key(|_| {});
     let ca: String = authorities.iter().map(|ca| ca.pem()).collect();
@@ -77,15 +77,12 @@ fn expired_and_repeated_intermediates_do_not_displace_a_current_one() {
         .collect();
     presented.extend([current.clone(), current.clone()]);
 
-    let new = identity.new_authorities(presented.clone(), start_of_year(2021));
-    assert_eq!(new, [current]);
+    let now = start_of_year(2021);
+    let learned = identity.new_authorities(presented.clone(), now);
+    assert_eq!(learned, [current]);
 
-    let identity = identity.with_authorities(new);
-    assert!(
-        identity
-            .new_authorities(presented, start_of_year(2021))
-            .is_empty()
-    );
+    let identity = identity.with_authorities(learned);
+    assert!(identity.new_authorities(presented, now).is_empty());
 }
 
 #[test]
@@ -97,10 +94,8 @@ fn a_chain_expires_with_its_earliest_certificate() {
 
     for (issuer, end) in [(&long_lived, 3000), (&short_lived, 2500)] {
         let chain = issuer.chain(|_| {});
-        assert_eq!(
-            authenticate(&local, &chain).unwrap().not_after,
-            start_of_year(end)
-        );
+        let peer = authenticate(&local, &chain).unwrap();
+        assert_eq!(peer.not_after, start_of_year(end));
     }
 
     let peer = authenticate(&local, &[root.leaf(valid_until(2100))]).unwrap();
@@ -248,7 +243,7 @@ fn child_elements(der: &[u8]) -> Vec<Vec<u8>> {
     children
 }
 
-/// Signs a structure again, with only the elements that `keep` selects.
+/// Signs a structure again, with only the elements at `field_indices`.
 fn sign_subset(der: &[u8], field_indices: &[usize], key: &KeyPair) -> Vec<u8> {
     assert_eq!(key.algorithm(), &PKCS_ECDSA_P256_SHA256);
     let [signed_part, algorithm, _] = <[Vec<u8>; 3]>::try_from(child_elements(der)).unwrap();
@@ -313,10 +308,8 @@ fn the_current_certificate_of_a_renewed_intermediate_is_sent() {
     let root = TestCa::new("root");
     let key = new_key();
     let [old, new] = [2026, 3000].map(|year| {
-        root.certify(
-            customised_params("below", valid_until(year)),
-            copy_key(&key),
-        )
+        let params = customised_params("below", valid_until(year));
+        root.certify(params, copy_key(&key))
     });
 
     for file in [[&root, &old, &new], [&root, &new, &old]] {

@@ -65,7 +65,7 @@ fn a_request_with_unknown_extensions_is_signed_without_them() {
     assert_eq!(
         x509::decode(&der).unwrap().extensions().len(),
         4,
-        "two usages, the one name, and the authority's key identifier"
+        "two usages, the name, and the authority's key identifier"
     );
 }
 
@@ -203,7 +203,7 @@ fn a_fleets_certificates_end_within_the_last_tenth() {
     assert!(*latest <= now + 90 * DAY);
     assert!(
         latest.duration_since(*earliest).unwrap() > HOUR,
-        "twenty draws from nine days"
+        "twenty random expiries are spread over nine days"
     );
 }
 
@@ -225,7 +225,7 @@ fn the_newest_of_many_issued_within_a_second_is_known() {
 
     let now = clock::wall_now();
     for leaf in authority.issued() {
-        assert!(leaf.not_before < now, "valid at once");
+        assert!(leaf.not_before < now, "valid immediately");
     }
 }
 

@@ -38,8 +38,8 @@ fn a_revoked_certificate_is_refused_in_every_role() {
     );
     assert!(authenticate(&trust(&a), c.chain()).is_ok());
 
-    let d = authority.issue(&id("d")).unwrap();
     // A new identity includes the current list.
+    let d = authority.issue(&id("d")).unwrap();
     assert_revoked(&trust(&d), b.chain());
 }
 
@@ -150,7 +150,7 @@ fn a_list_scoped_to_authorities_applies_alongside_the_list_for_nodes() {
         assert_revoked(&trust(&local), &via_intermediate);
         assert!(
             authenticate(&trust(&local), &[root.leaf(with_serial(7))]).is_ok(),
-            "that number is an authority's"
+            "a list scoped to authorities revokes no leaf"
         );
     }
 
@@ -185,12 +185,8 @@ fn a_list_applies_regardless_of_distribution_points() {
         Some("https://ca.example/1.0/crl"),
         Some("ldap://dir.example/cn=edge"),
     ] {
-        let list = build_list(
-            &ca,
-            7,
-            &[2],
-            list_point.map(|uri| distribution_point(uri, None)),
-        );
+        let scope = list_point.map(|uri| distribution_point(uri, None));
+        let list = build_list(&ca, 7, &[2], scope);
         let local = ca.identity_with_lists(&list);
 
         for leaf_point in [
@@ -242,11 +238,11 @@ fn the_newest_list_of_each_scope_of_an_authority_applies() {
     assert_eq!(
         admitted,
         [true, false, false, false, true, true],
-        "the first part alone was replaced"
+        "only the list of the first scope was replaced"
     );
 
     let result = local.clone().with_crl_pem(lists[0].as_bytes());
-    assert!(result.is_err(), "it is older");
+    assert!(result.is_err(), "an older list is refused");
 
     // A reload with only one of the lists keeps the others.
     let reloaded = ca.identity_with_lists(&newer).with_lists_of(&local);
@@ -311,7 +307,7 @@ fn the_list_of_an_issuer_below_the_root_counts() {
     assert!(authenticate(&local, &intermediate.chain(with_serial(3))).is_ok());
     assert!(
         authenticate(&local, &[root.leaf(with_serial(2))]).is_ok(),
-        "another issuer's number"
+        "the same serial number of another issuer is not revoked"
     );
 }
 
@@ -330,7 +326,11 @@ fn the_list_of_the_former_intermediate_stays_active_after_renewals_under_another
     let renewed_once = identity_below(&root, &next).with_lists_of(&first);
     let renewed = identity_below(&root, &next).with_lists_of(&renewed_once);
 
-    assert_eq!(renewed.lists(), first.lists(), "it is still passed on");
+    assert_eq!(
+        renewed.lists(),
+        first.lists(),
+        "the list is still forwarded"
+    );
     assert_revoked(&trust(&renewed), &former.chain(with_serial(2)));
 
     let updated = with_lists(&first, build_list(&former, 8, &[3], None));
@@ -396,6 +396,7 @@ fn two_keys_of_one_authority_name_each_have_their_list() {
     for lists in [lists.concat(), lists.iter().rev().cloned().collect()] {
         let local = local.clone().with_crl_pem(lists.as_bytes()).unwrap();
         assert_eq!(local.crls().len(), 2);
+
         let local = trust(&local);
 
         for (ca, revoked, accepted) in [(&old, 1, 2), (&new, 2, 1)] {
@@ -547,13 +548,8 @@ fn where_a_list_is_required_an_authority_without_one_is_not_trusted() {
     );
 
     let both = local.with_crl_pem(&second.crl_pem()).unwrap();
-    assert!(
-        authenticate(
-            &Trust::new(&both, CRL_REQUIRED_POLICY).unwrap(),
-            other_peer.chain()
-        )
-        .is_ok()
-    );
+    let both_trust = Trust::new(&both, CRL_REQUIRED_POLICY).unwrap();
+    assert!(authenticate(&both_trust, other_peer.chain()).is_ok());
 }
 
 /// Hands `identity` a list from a peer that has announced no sort key.
@@ -575,10 +571,10 @@ fn a_list_of_a_peer_is_accepted_only_if_it_is_newer_and_valid() {
     let second = first_crl(&authority.crl_pem());
 
     let ListOutcome::Newer(with_first) = receive(&a, &first) else {
-        panic!("a had none")
+        panic!("any list is newer than none")
     };
     let ListOutcome::Newer(with_second) = receive(&with_first, &second) else {
-        panic!("it is newer")
+        panic!("the second list is newer")
     };
     assert_revoked(&trust(&with_second), b.chain());
 
@@ -590,10 +586,11 @@ fn a_list_of_a_peer_is_accepted_only_if_it_is_newer_and_valid() {
     let announced = with_second.lists()[0].recency.clone();
     let outcome = with_first.with_list_of_peer(&second, &announced);
     assert!(matches!(outcome, ListOutcome::Newer(_)));
+
     let outcome = a.with_list_of_peer(&first, &announced);
     assert!(
         matches!(outcome, ListOutcome::Invalid(_)),
-        "a newer one was promised"
+        "the list is older than announced"
     );
 
     let foreign = first_crl(&Authority::generate("edge").unwrap().crl_pem());

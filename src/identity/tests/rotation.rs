@@ -95,14 +95,14 @@ fn an_old_certificate_that_may_be_in_use_blocks_the_end_of_a_rotation() {
     assert_eq!(
         waiting_nodes(&authority, &presented),
         [None],
-        "one holder says nothing of the others"
+        "other nodes may still use the shared certificate"
     );
 
     authority.revoke(&shared).unwrap();
     assert_eq!(
         waiting_nodes(&authority, &Shown::default()),
         [Some(id("a"))],
-        "issued is not in use"
+        "an issued renewal is not necessarily in use"
     );
 
     // Another authority's certificate with the right name in it.
@@ -171,10 +171,10 @@ fn an_authoritys_own_records_are_no_evidence_of_what_nodes_use() {
     }
 
     let presented = certificates_in(root.path());
-    assert_eq!(presented.len(), 1, "what lies in the node's directory");
+    assert_eq!(presented.len(), 1, "only the node's directory counts");
     assert!(
         authority.finish_rotation(&presented).is_err(),
-        "the record of the new one is no evidence either"
+        "the record of the renewal is no evidence either"
     );
 
     renewed.write_to(&node_dir).unwrap();
