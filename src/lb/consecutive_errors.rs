@@ -161,13 +161,14 @@ impl ConsecutiveErrors {
     /// Handles an error. Returns whether the backend has reached the limit with it.
     pub(super) fn on_error(&self, origin: ErrorOrigin) -> bool {
         let increment = |errors: u32| Some(errors.saturating_add(1).min(CONSECUTIVE_ERRORS_MAX));
-        let (Ok(before) | Err(before)) = self.errors.fetch_update(Relaxed, Relaxed, increment);
-        let has_other_key = self.track_key(origin, before == 0);
-        if before < CONSECUTIVE_ERRORS_MAX - 1 {
+        let (Ok(previous_errors) | Err(previous_errors)) =
+            self.errors.fetch_update(Relaxed, Relaxed, increment);
+        let has_other_key = self.track_key(origin, previous_errors == 0);
+        if previous_errors < CONSECUTIVE_ERRORS_MAX - 1 {
             return false;
         }
 
-        let reaches_limit = before == CONSECUTIVE_ERRORS_MAX - 1;
+        let reaches_limit = previous_errors == CONSECUTIVE_ERRORS_MAX - 1;
         if reaches_limit {
             self.schedule_trial(Duration::ZERO, REQUESTS_PER_TRIAL);
         }

@@ -73,32 +73,32 @@ impl Backends {
     pub(crate) fn check_capacity(&self, writes: &[EntryWrite]) -> Result<(), String> {
         let mut backend_growth = 0_isize;
         let mut growth_by_pool = SmallMap::<&str, isize>::new();
-        let steps = writes
+        let listings = writes
             .iter()
             .flat_map(|write| [(&write.old, -1), (&write.new, 1)]);
-        for (listing, step) in steps {
+        for (listing, delta) in listings {
             let is_listed = listing.entry != Backend::default() || listing.weight().is_some();
             if is_listed {
-                backend_growth += step;
+                backend_growth += delta;
             }
             for pool in listing.entry.pools() {
-                *growth_by_pool.entry(pool).or_default() += step;
+                *growth_by_pool.entry(pool).or_default() += delta;
             }
         }
 
         let sizes = self.0.with_state(|list| {
             let pools = &list.index.pools;
-            let mut new_pools = 0_isize;
+            let mut pool_growth = 0_isize;
             for (pool, growth) in &growth_by_pool {
                 let old_size = pools.get(*pool).copied().unwrap_or(0);
                 let new_size = old_size.saturating_add_signed(*growth);
-                new_pools += isize::from(new_size > 0) - isize::from(old_size > 0);
+                pool_growth += isize::from(new_size > 0) - isize::from(old_size > 0);
             }
 
             let backends = list.index.backends;
             [
                 ("backends", backends, backend_growth, BACKENDS_MAX),
-                ("pools", pools.len(), new_pools, POOLS_MAX),
+                ("pools", pools.len(), pool_growth, POOLS_MAX),
             ]
         });
 

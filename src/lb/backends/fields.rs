@@ -363,13 +363,13 @@ impl PriorEntry {
                 continue;
             }
 
-            let is_unseen = match field {
+            let was_unseen_by_writer = match field {
                 EntryField::BelowFloor => new.listing.is_disabled(),
                 _ => !is_one_command && self.is_reverted(field, &new.listing),
             };
             if !changed_fields.contains(&field) || previous.version(field) > record_version {
                 new.set_field(field, &previous.listing, previous.version(field));
-            } else if is_unseen {
+            } else if was_unseen_by_writer {
                 new.set_field(field, &previous.listing, record_version.saturating_add(1));
             }
         }

@@ -113,7 +113,7 @@ impl ConsecutiveErrors {
     pub(in crate::lb) fn on_broken_body(&self, started_at: Instant, errors_before: u32) -> bool {
         let now = clock::monotonic();
         let age = now.saturating_duration_since(started_at);
-        let has_erred_since_head = self.errors() > errors_before;
+        let has_errors_since_head = self.errors() > errors_before;
 
         let mut errors = lock(&self.details.body_errors);
         if errors
@@ -125,19 +125,19 @@ impl ConsecutiveErrors {
 
         let Some(bodies) = &mut errors.current else {
             // If errors in heads have followed, the backend is down, and those errors decide.
-            if !has_erred_since_head {
+            if !has_errors_since_head {
                 errors.current = Some(BrokenBodies {
                     min_age: age,
                     counted_at: now,
                     open_since: None,
                 });
             }
-            return !has_erred_since_head;
+            return !has_errors_since_head;
         };
 
         bodies.min_age = bodies.min_age.min(age);
         bodies.open_since.take_if(|since| *since <= started_at);
-        if has_erred_since_head && now < bodies.counted_at + SAME_CAUSE_INTERVAL {
+        if has_errors_since_head && now < bodies.counted_at + SAME_CAUSE_INTERVAL {
             return false;
         }
 

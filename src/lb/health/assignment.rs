@@ -233,15 +233,15 @@ impl HealthLogic {
     fn needs_write(&self, target: &str, health: &Health) -> bool {
         let live = &self.observations.live;
         let rule = &self.observations.rules.rules.rule;
-        let Some(own) = self.current_report(target, &live.local_node) else {
+        let Some(own_report) = self.current_report(target, &live.local_node) else {
             return true;
         };
-        if !own.value.has_same_result(health) {
+        if !own_report.value.has_same_result(health) {
             return true;
         }
 
         // A custom rule may use the counters of consecutive checks.
-        if matches!(rule, HealthRule::Custom(_)) && !own.value.has_same_counters(health) {
+        if matches!(rule, HealthRule::Custom(_)) && !own_report.value.has_same_counters(health) {
             return true;
         }
 
@@ -252,7 +252,7 @@ impl HealthLogic {
             let disagrees = *node != live.local_node
                 && has_known_status(report)
                 && report.value.status != health.status;
-            if !disagrees || report.version < own.version {
+            if !disagrees || report.version < own_report.version {
                 continue;
             }
 
@@ -338,22 +338,24 @@ impl HealthLogic {
     fn unconfirmed_report(&self, target: &str) -> Option<&Health> {
         let live = &self.observations.live;
         let reports = self.observations.registers.get(target)?;
-        let own = reports.get(&live.local_node)?;
-        if own.value.is_outdated {
-            return Some(&own.value);
+        let own_report = reports.get(&live.local_node)?;
+        if own_report.value.is_outdated {
+            return Some(&own_report.value);
         }
 
         let is_contradicted = reports.iter().any(|(node, report)| {
             let is_absent = live.get(node).is_some_and(|peer| !peer.is_present());
-            is_absent && report.version >= own.version && report.value.status != own.value.status
+            is_absent
+                && report.version >= own_report.version
+                && report.value.status != own_report.value.status
         });
         if !is_contradicted || self.reported(target).is_none() {
             return None;
         }
 
         let may_overrule =
-            own.value.status == HealthStatus::Healthy || !self.is_takeover_pending(target);
-        may_overrule.then_some(&own.value)
+            own_report.value.status == HealthStatus::Healthy || !self.is_takeover_pending(target);
+        may_overrule.then_some(&own_report.value)
     }
 
     /// Marks this node's reports as outdated after an absence, and has all its targets checked
@@ -538,10 +540,10 @@ impl HealthLogic {
     ) {
         let previous = &self.observations.live;
         let is_no_longer_recent = is_local_node_recent(previous) && !is_local_node_recent(&live);
-        let was_away = local_node_returns(previous) < local_node_returns(&live);
+        let was_absent = local_node_returns(previous) < local_node_returns(&live);
 
         self.observations.apply_members(live, now, changes);
-        if was_away {
+        if was_absent {
             self.mark_outdated(&BTreeSet::new(), changes);
         }
 
@@ -581,8 +583,8 @@ fn has_known_status(report: &Register<Health>) -> bool {
 }
 
 /// Whether another node's report can replace this node's: it agrees, or is not earlier.
-fn can_replace(report: &Register<Health>, own: &Register<Health>) -> bool {
-    report.value.status == own.value.status || report.version >= own.version
+fn can_replace(report: &Register<Health>, own_report: &Register<Health>) -> bool {
+    report.value.status == own_report.value.status || report.version >= own_report.version
 }
 
 impl AssignedCheck {

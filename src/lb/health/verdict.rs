@@ -86,7 +86,7 @@ impl HealthEvaluator {
         is_selected: impl Fn(&&Opinion) -> bool,
     ) -> Vec<Opinion> {
         let mut deciding: Vec<_> = current.iter().filter(&is_selected).cloned().collect();
-        let with_status: Vec<_> = deciding
+        let known_opinions: Vec<_> = deciding
             .iter()
             .filter(|opinion| has_known_status(opinion))
             .collect();
@@ -95,15 +95,19 @@ impl HealthEvaluator {
             .iter()
             .filter(&is_selected)
             .filter(|earlier| has_known_status(earlier))
-            .filter(|earlier| !with_status.iter().any(|later| contradicts(later, earlier)))
+            .filter(|earlier| {
+                !known_opinions
+                    .iter()
+                    .any(|later| contradicts(later, earlier))
+            })
             .cloned()
             .collect();
         substitutes.cold_sort_by(|a, b| (b.version, &b.node).cmp(&(a.version, &a.node)));
 
-        let missing_checkers = if with_status.is_empty() {
+        let missing_checkers = if known_opinions.is_empty() {
             substitutes.len()
         } else {
-            self.rules.checkers.saturating_sub(with_status.len())
+            self.rules.checkers.saturating_sub(known_opinions.len())
         };
         deciding.extend(substitutes.into_iter().take(missing_checkers));
         deciding
@@ -115,20 +119,20 @@ impl HealthEvaluator {
         opinions: &[Opinion],
         after_unlock: &mut AfterUnlock<'_>,
     ) -> (HealthStatus, String) {
-        let with_status: Vec<_> = opinions
+        let known_opinions: Vec<_> = opinions
             .iter()
             .filter(|opinion| has_known_status(opinion))
             .collect();
-        if with_status.is_empty() {
+        if known_opinions.is_empty() {
             return (HealthStatus::Unknown, "nobody has an opinion".into());
         }
-        if names_several_services(&with_status) {
+        if names_several_services(&known_opinions) {
             let reason = "the reports are about different pools or addresses";
             return (HealthStatus::Unknown, reason.into());
         }
 
-        let total = with_status.len();
-        let failures = with_status
+        let total = known_opinions.len();
+        let failures = known_opinions
             .iter()
             .filter(|opinion| is_unhealthy(opinion))
             .count();
@@ -139,7 +143,7 @@ impl HealthEvaluator {
             // A quotient is rounded as the share was. A product is not: 0.28 * 25.0 is over 7.
             #[expect(clippy::cast_precision_loss, reason = "nobody has 2^52 nodes")]
             HealthRule::Fraction(share) => failures as f64 / total as f64 >= *share,
-            HealthRule::Latest => return latest_verdict(&with_status),
+            HealthRule::Latest => return latest_verdict(&known_opinions),
             HealthRule::Custom(rule) => {
                 let status = run_custom_rule(&**rule, target, opinions, after_unlock);
                 return (status, "by the program's own rule".into());
@@ -151,7 +155,7 @@ impl HealthEvaluator {
         } else {
             HealthStatus::Healthy
         };
-        (status, explain_vote(&with_status, failures))
+        (status, explain_vote(&known_opinions, failures))
     }
 
     /// Whether two nodes share their checks and their verdict.

@@ -112,14 +112,14 @@ impl BackendSets {
     pub(in crate::lb) fn update(
         &self,
         name: &Arc<str>,
-        old: Option<&Arc<Backend>>,
-        entry: Option<&Arc<Backend>>,
+        old_entry: Option<&Arc<Backend>>,
+        new_entry: Option<&Arc<Backend>>,
         status_in: impl Fn(&str) -> PickStatus,
         after_unlock: &mut AfterUnlock<'_>,
     ) {
-        let pools: BTreeSet<&str> = old
+        let pools: BTreeSet<&str> = old_entry
             .into_iter()
-            .chain(entry)
+            .chain(new_entry)
             .flat_map(|entry| pools_of(entry))
             .collect();
 
@@ -130,7 +130,7 @@ impl BackendSets {
                 .and_then(|member| member.slot.clone());
             after_unlock.push(|| drop(slot));
 
-            backend_set.update(name, entry, status_in(backend_set.name()));
+            backend_set.update(name, new_entry, status_in(backend_set.name()));
             if backend_set.has_pending_lookup() {
                 self.lookup_needed.notify_one();
             }
@@ -311,7 +311,7 @@ impl BackendSet {
             self.remove_from(&mut snapshot, old);
         }
 
-        let is_ordered_out = info.as_ref().is_none_or(BackendInfo::is_ordered_out);
+        let is_excluded_by_order = info.as_ref().is_none_or(BackendInfo::is_ordered_out);
         if let Some(info) = info {
             let member = self.add_to(&mut snapshot, name, info, old.as_ref());
             members.insert(Arc::clone(name), member);
@@ -325,7 +325,7 @@ impl BackendSet {
         if let Some(slot) = old.slot {
             slot.close();
         }
-        if is_ordered_out {
+        if is_excluded_by_order {
             old.is_ordered_out.send_replace(true);
         }
     }
@@ -338,7 +338,7 @@ impl BackendSet {
         old: Option<&SetMember>,
     ) -> SetMember {
         let old = old.filter(|old| !old.info.is_ordered_out());
-        let is_ordered_out = old
+        let is_excluded_by_order = old
             .map(|old| old.is_ordered_out.clone())
             .unwrap_or_default();
 
@@ -350,7 +350,7 @@ impl BackendSet {
         let mut member = SetMember {
             info,
             slot: None,
-            is_ordered_out,
+            is_ordered_out: is_excluded_by_order,
             chunks: Vec::new(),
         };
 
@@ -392,11 +392,11 @@ impl BackendSet {
         old: Option<&SetMember>,
     ) -> Slot {
         let info = &member.info;
-        let count = self.params.program.counter(name);
+        let counter = self.params.program.counter(name);
         let reporter = Arc::clone(&self.params.reporter);
-        info.adjust_errors(&count.consecutive_errors, old.map(|old| &old.info));
+        info.adjust_errors(&counter.consecutive_errors, old.map(|old| &old.info));
 
-        let mut slot = Slot::new(Arc::clone(&info.entry), address, count, reporter);
+        let mut slot = Slot::new(Arc::clone(&info.entry), address, counter, reporter);
         slot.is_kept_by_floor = info.status == PickStatus::KeptByFloor;
         slot.pool_successes = Arc::clone(&self.successes);
         slot.is_ordered_out = member.is_ordered_out.clone();

@@ -96,11 +96,11 @@ impl PoolChecks {
     async fn run_probe(&self, address: SocketAddr) -> Health {
         let ProbeResult {
             mut health,
-            hides_cause,
+            hides_cause: is_cause_unknown,
         } = (self.probe)(address).await;
 
         // The addresses of an in-memory cluster are not real, so no connection is tried.
-        if hides_cause && core_clock::paused_runtime().is_none() {
+        if is_cause_unknown && core_clock::paused_runtime().is_none() {
             let connection = TcpStream::connect(address).await;
             health.is_unreachable = connection.is_err_and(|error| is_unreachable(error.kind()));
         }
@@ -119,13 +119,13 @@ pub(super) struct ProbeResult {
 impl ProbeResult {
     pub(super) fn from_result<T, E: fmt::Display + 'static>(result: Result<T, E>) -> Self {
         let kind = result.as_ref().err().and_then(|error| io_kind_in(error));
-        let hides_cause = result.is_err() && kind.is_none();
+        let is_cause_unknown = result.is_err() && kind.is_none();
 
         let mut health = Health::from_result(result);
         health.is_unreachable = kind.is_some_and(is_unreachable);
         Self {
             health,
-            hides_cause,
+            hides_cause: is_cause_unknown,
         }
     }
 }

@@ -114,23 +114,38 @@ impl WeightClass {
         let point_at = move |position: usize| point_of(self.hashes[order[position] as usize], ring);
 
         // Two cursors move away from the point in opposite directions, and wrap around.
-        let last = order.len() - 1;
+        let last_position = order.len() - 1;
         let first_after = search(order.len(), point, point_at);
-        let mut after = if first_after > last { 0 } else { first_after };
-        let mut before = first_after.checked_sub(1).unwrap_or(last);
+        let mut next_after = if first_after > last_position {
+            0
+        } else {
+            first_after
+        };
+        let mut next_before = first_after.checked_sub(1).unwrap_or(last_position);
 
         (0..order.len()).map(move |_| {
-            let ahead = point_at(after).wrapping_sub(point);
-            let behind = point.wrapping_sub(point_at(before));
+            let distance_ahead = point_at(next_after).wrapping_sub(point);
+            let distance_behind = point.wrapping_sub(point_at(next_before));
 
-            let position = if ahead <= behind { after } else { before };
-            if ahead <= behind {
-                after = if after == last { 0 } else { after + 1 };
+            let position = if distance_ahead <= distance_behind {
+                next_after
             } else {
-                before = before.checked_sub(1).unwrap_or(last);
+                next_before
+            };
+            if distance_ahead <= distance_behind {
+                next_after = if next_after == last_position {
+                    0
+                } else {
+                    next_after + 1
+                };
+            } else {
+                next_before = next_before.checked_sub(1).unwrap_or(last_position);
             }
 
-            (&self.slots[order[position] as usize], ahead.min(behind))
+            (
+                &self.slots[order[position] as usize],
+                distance_ahead.min(distance_behind),
+            )
         })
     }
 

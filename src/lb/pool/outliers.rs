@@ -33,26 +33,26 @@ impl Clone for Outliers {
 
 impl Outliers {
     #[inline]
-    pub(super) fn refresh(&self, all: &WeightedSet, local: &WeightedSet) {
+    pub(super) fn refresh(&self, candidates: &WeightedSet, local: &WeightedSet) {
         let revision = revision();
         if self.revision.load(Relaxed) != revision {
-            self.recount(all, local, revision);
+            self.recount(candidates, local, revision);
         }
     }
 
     #[cold]
-    fn recount(&self, all: &WeightedSet, local: &WeightedSet, revision: u64) {
+    fn recount(&self, candidates: &WeightedSet, local: &WeightedSet, revision: u64) {
         let Ok(_guard) = self.recount_lock.try_lock() else {
             return;
         };
 
-        let working_count = all
+        let working_count = candidates
             .slots()
             .filter(|slot| !slot.count.consecutive_errors.is_failing_for(None))
             .count();
         self.has_working.store(working_count > 0, Relaxed);
 
-        let rank = first_retained_rank(all, working_count).unwrap_or(0);
+        let rank = first_retained_rank(candidates, working_count).unwrap_or(0);
         self.first_retained_rank.store(rank, Relaxed);
 
         let ejected = local.slots().filter(|slot| self.is_ejected(slot, None));
@@ -79,22 +79,23 @@ impl Outliers {
 ///
 /// The backends that failed first stay ejected, so that a client cannot bring a broken one back. If
 /// all fail, none is an outlier.
-fn first_retained_rank(all: &WeightedSet, working_count: usize) -> Option<u64> {
-    if capped_ranks(all, working_count).count() <= working_count {
+fn first_retained_rank(candidates: &WeightedSet, working_count: usize) -> Option<u64> {
+    if capped_ranks(candidates, working_count).count() <= working_count {
         return None;
     }
     if working_count == 0 {
-        return capped_ranks(all, working_count).min();
+        return capped_ranks(candidates, working_count).min();
     }
 
-    let mut ranks: Vec<_> = capped_ranks(all, working_count).collect();
+    let mut ranks: Vec<_> = capped_ranks(candidates, working_count).collect();
     ranks.sort_unstable();
     ranks.get(working_count.midpoint(ranks.len())).copied()
 }
 
 /// The ranks of the failing backends to which the cap applies.
-fn capped_ranks(all: &WeightedSet, working_count: usize) -> impl Iterator<Item = u64> {
-    all.slots()
+fn capped_ranks(candidates: &WeightedSet, working_count: usize) -> impl Iterator<Item = u64> {
+    candidates
+        .slots()
         .map(|slot| &slot.count.consecutive_errors)
         .filter(move |errors| {
             let is_proven = errors.is_proven_faulty() && working_count > 0;

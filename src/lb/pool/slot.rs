@@ -50,13 +50,13 @@ impl Slot {
     pub(super) fn new(
         entry: Arc<Backend>,
         address: SocketAddr,
-        count: Arc<TargetCounter>,
+        counter: Arc<TargetCounter>,
         reporter: Arc<EndReporter>,
     ) -> Self {
         Self {
             weight: weight_of(&entry),
-            hash: owner_hash(count.target.as_bytes()),
-            upstream: Upstream::new(Arc::clone(&count.target), address, entry),
+            hash: owner_hash(counter.target.as_bytes()),
+            upstream: Upstream::new(Arc::clone(&counter.target), address, entry),
             is_kept_by_floor: false,
             pool_successes: Arc::default(),
             is_ordered_out: watch::Sender::default(),
@@ -64,7 +64,7 @@ impl Slot {
             clients: Arc::default(),
             #[cfg(feature = "tower")]
             authority: address.to_string().parse().ok(),
-            count,
+            count: counter,
             is_open: AtomicBool::new(true),
             reporter,
         }
@@ -154,10 +154,10 @@ impl Picked {
     /// # }
     /// ```
     pub fn draining(&self) -> impl Future<Output = ()> + Send + use<> {
-        let is_ordered_out = self.slot.is_ordered_out.clone();
+        let is_excluded = self.slot.is_ordered_out.clone();
         async move {
             // The wait cannot fail, since this future owns a sender.
-            let _ = is_ordered_out.subscribe().wait_for(|is_out| *is_out).await;
+            let _ = is_excluded.subscribe().wait_for(|value| *value).await;
         }
     }
 

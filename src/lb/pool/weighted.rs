@@ -201,11 +201,11 @@ impl WeightedSet {
             }
 
             #[expect(clippy::cast_precision_loss, reason = "a weight has 32 bits")]
-            let key = -(1.0 - fastrand::f64()).ln() / slot.weight as f64;
-            if first.is_none_or(|(lowest, _)| key < lowest) {
-                second = first.replace((key, drawn));
-            } else if second.is_none_or(|(lowest, _)| key < lowest) {
-                second = Some((key, drawn));
+            let sort_key = -(1.0 - fastrand::f64()).ln() / slot.weight as f64;
+            if first.is_none_or(|(lowest, _)| sort_key < lowest) {
+                second = first.replace((sort_key, drawn));
+            } else if second.is_none_or(|(lowest, _)| sort_key < lowest) {
+                second = Some((sort_key, drawn));
             }
         }
 
@@ -241,12 +241,12 @@ impl WeightedSet {
         let mut slots = self.chunks[chunk_index].slots.clone();
         edit(&mut slots);
 
-        let counts = slots.iter().map(|slot| Arc::clone(&slot.count)).collect();
-        let sums = running_sums(slots.iter().map(|slot| slot.weight));
+        let counters = slots.iter().map(|slot| Arc::clone(&slot.count)).collect();
+        let cumulative_weights = running_sums(slots.iter().map(|slot| slot.weight));
         self.chunks[chunk_index] = Arc::new(Chunk {
             slots,
-            counts,
-            sums,
+            counts: counters,
+            sums: cumulative_weights,
         });
 
         // An empty chunk in the middle stays, so that the others keep their indexes.
@@ -263,7 +263,7 @@ impl WeightedSet {
 
 /// The index of the range that contains `point`, and its start.
 fn find_range(sums: &[u64], point: u64) -> (usize, u64) {
-    let start_of = |index: usize| index.checked_sub(1).map_or(0, |before| sums[before]);
+    let start_of = |index: usize| index.checked_sub(1).map_or(0, |previous| sums[previous]);
 
     // If the weights are equal, a division makes the search unnecessary.
     if let Some(quotient) = point.checked_div(sums[0])
@@ -297,25 +297,21 @@ pub(super) mod tests {
     use super::*;
     use crate::lb::{Backend, drain::ProgramLoad};
 
-    pub(in crate::lb::pool) fn slot(
-        program: &ProgramLoad,
-        number: usize,
-        weight: u32,
-    ) -> Arc<Slot> {
+    pub(in crate::lb::pool) fn slot(load: &ProgramLoad, number: usize, weight: u32) -> Arc<Slot> {
         let entry = Arc::new(Backend {
             weight: Some(weight),
             ..Backend::default()
         });
-        let count = program.counter(&number.to_string());
+        let counter = load.counter(&number.to_string());
         let address = ([127, 0, 0, 1], 80).into();
-        Arc::new(Slot::new(entry, address, count, Arc::new(|_, _| {})))
+        Arc::new(Slot::new(entry, address, counter, Arc::new(|_, _| {})))
     }
 
     #[test]
     fn each_backend_has_as_many_points_as_its_weight_after_any_changes() {
         let changes = proptest::collection::vec((0_usize..400, 0_u32..4), 0..900);
         proptest!(crate::dev::cases::proptest(16), |(changes in changes)| {
-            let program = ProgramLoad::default();
+            let load = ProgramLoad::default();
             let mut set = WeightedSet::default();
             let mut members = BTreeMap::new();
             for (number, weight) in changes {
@@ -323,7 +319,7 @@ pub(super) mod tests {
                     set.remove(chunk_index, &slot);
                 }
                 if weight > 0 {
-                    let slot = slot(&program, number, weight);
+                    let slot = slot(&load, number, weight);
                     let chunk_index = set.insert(&slot);
                     members.insert(number, (chunk_index, slot));
                 }
@@ -349,16 +345,16 @@ pub(super) mod tests {
 
     #[test]
     fn a_change_of_a_large_pool_copies_one_chunk() {
-        let program = ProgramLoad::default();
+        let load = ProgramLoad::default();
         let mut set = WeightedSet::default();
         for number in 0..1_000 {
-            set.insert(&slot(&program, number, u32::MAX));
+            set.insert(&slot(&load, number, u32::MAX));
         }
 
-        let before = set.clone();
-        set.insert(&slot(&program, 1_000, 1));
+        let original = set.clone();
+        set.insert(&slot(&load, 1_000, 1));
 
-        let pairs = set.chunks.iter().zip(&before.chunks);
+        let pairs = set.chunks.iter().zip(&original.chunks);
         let copied_chunks = pairs.filter(|(new, old)| !Arc::ptr_eq(new, old));
         assert_eq!(copied_chunks.count(), 1);
         assert_eq!(set.chunks.len(), 8);

@@ -185,11 +185,11 @@ pub(crate) enum StateInPool {
 
 impl BackendCounts {
     /// Adds a backend with a `step` of 1, and removes it with -1.
-    pub(crate) fn add(&mut self, state: StateInPool, step: isize) {
-        add_if(&mut self.size, state != StateInPool::Backup, step);
-        add_if(&mut self.allowed, state != StateInPool::OrderedOut, step);
-        add_if(&mut self.working, state == StateInPool::Working, step);
-        add_if(&mut self.backups, state == StateInPool::Backup, step);
+    pub(crate) fn add(&mut self, state: StateInPool, delta: isize) {
+        add_if(&mut self.size, state != StateInPool::Backup, delta);
+        add_if(&mut self.allowed, state != StateInPool::OrderedOut, delta);
+        add_if(&mut self.working, state == StateInPool::Working, delta);
+        add_if(&mut self.backups, state == StateInPool::Backup, delta);
     }
 
     /// The number of backends that would work without the `excluded` ones. By default HAProxy uses
@@ -221,9 +221,9 @@ impl BackendCounts {
 }
 
 /// Adds `step` to `total` if the condition `applies`.
-pub(super) fn add_if(total: &mut usize, applies: bool, step: isize) {
-    if applies {
-        *total = total.saturating_add_signed(step);
+pub(super) fn add_if(total: &mut usize, condition: bool, delta: isize) {
+    if condition {
+        *total = total.saturating_add_signed(delta);
     }
 }
 
@@ -288,17 +288,17 @@ pub(super) struct EvidenceCounts {
 
 impl EvidenceCounts {
     /// Adds a backend with a `step` of 1, and removes it with -1.
-    pub(super) fn add(&mut self, evidence: Evidence, step: isize) {
+    pub(super) fn add(&mut self, evidence: Evidence, delta: isize) {
         let is_allowed = !evidence.is_ordered;
         let is_ready_for_fleet = is_allowed && !evidence.fails_for_fleet;
         let is_ready_here = is_allowed && !evidence.fails_here;
         let is_reachable = is_allowed && !evidence.is_unreachable;
 
-        add_if(&mut self.size, true, step);
-        add_if(&mut self.allowed, is_allowed, step);
-        add_if(&mut self.ready_for_fleet, is_ready_for_fleet, step);
-        add_if(&mut self.ready_here, is_ready_here, step);
-        add_if(&mut self.reachable, is_reachable, step);
+        add_if(&mut self.size, true, delta);
+        add_if(&mut self.allowed, is_allowed, delta);
+        add_if(&mut self.ready_for_fleet, is_ready_for_fleet, delta);
+        add_if(&mut self.ready_here, is_ready_here, delta);
+        add_if(&mut self.reachable, is_reachable, delta);
     }
 
     /// Decides whose results count. `new_count` backends have never passed a check, and do not
@@ -309,7 +309,7 @@ impl EvidenceCounts {
         new_count: usize,
         is_frozen: bool,
     ) -> TrustedSource {
-        let needed = match floor {
+        let required = match floor {
             HealthFloor::Fixed(floor) if floor.is_enabled() => {
                 let min_ready = floor.of(self.size.saturating_sub(new_count)).max(1);
 
@@ -321,9 +321,9 @@ impl EvidenceCounts {
             HealthFloor::NoWorseThanAlone => self.ready_here.min(1),
         };
 
-        if !is_frozen && self.ready_for_fleet >= needed {
+        if !is_frozen && self.ready_for_fleet >= required {
             TrustedSource::Fleet
-        } else if self.ready_here >= needed.max(1) {
+        } else if self.ready_here >= required.max(1) {
             TrustedSource::Own
         } else if self.reachable > 0 {
             TrustedSource::Connections

@@ -61,14 +61,17 @@ impl SteeringInput {
             return Self::Health(HealthResults::default());
         };
 
-        let own = view
+        let own_opinion = view
             .opinions
             .iter()
             .find(|opinion| opinion.node == *local_node && !opinion.is_past);
         Self::Health(HealthResults {
             fleet: view.verdict,
-            own: own.map(|own| own.health.status).unwrap_or_default(),
-            is_unreachable: own.is_some_and(|own| own.health.is_unreachable),
+            own: own_opinion
+                .map(|own_opinion| own_opinion.health.status)
+                .unwrap_or_default(),
+            is_unreachable: own_opinion
+                .is_some_and(|own_opinion| own_opinion.health.is_unreachable),
         })
     }
 
@@ -86,10 +89,10 @@ impl SteeringInput {
             return Self::Circuit(HealthResults::default());
         };
 
-        let is_own = view.opinions.iter().any(|opinion| {
+        let is_own_breaker_open = view.opinions.iter().any(|opinion| {
             opinion.node == *local_node && opinion.breaker.state != CircuitState::Closed
         });
-        let own = if is_own {
+        let own = if is_own_breaker_open {
             HealthStatus::Unhealthy
         } else {
             HealthStatus::Unknown
@@ -98,7 +101,7 @@ impl SteeringInput {
         Self::Circuit(HealthResults {
             fleet: HealthStatus::Unhealthy,
             own,
-            is_unreachable: is_own,
+            is_unreachable: is_own_breaker_open,
         })
     }
 

@@ -224,9 +224,9 @@ impl SteeredBackend {
     /// one, else the one without a name.
     pub(super) fn health_pools(&self) -> Vec<&str> {
         let entry = self.applied.entry.as_deref();
-        let listed: Vec<_> = entry.into_iter().flat_map(Backend::pools).collect();
-        if !listed.is_empty() {
-            return listed;
+        let listed_pools: Vec<_> = entry.into_iter().flat_map(Backend::pools).collect();
+        if !listed_pools.is_empty() {
+            return listed_pools;
         }
 
         if let Some((pool, _)) = self.configured.keys().next() {

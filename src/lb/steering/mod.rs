@@ -124,37 +124,38 @@ impl Steering {
 
     pub(crate) fn handle_input(&mut self, name: &Arc<str>, input: SteeringInput, now: MonoTime) {
         let first_check_deadline = self.first_check_deadline(name, &input, now);
-        let member = self.members.entry(Arc::clone(name)).or_default();
-        if let Some(until) = first_check_deadline {
-            self.first_check_deadlines.insert((until, Arc::clone(name)));
-            member.first_check_deadline = Some(until);
+        let backend = self.members.entry(Arc::clone(name)).or_default();
+        if let Some(deadline) = first_check_deadline {
+            self.first_check_deadlines
+                .insert((deadline, Arc::clone(name)));
+            backend.first_check_deadline = Some(deadline);
         }
 
         match input {
             SteeringInput::Listed(entry, changed_at) => {
                 if let Some(new) = &entry {
                     // A waiver is for a removal, or for a move to other pools.
-                    let old = member.listed.as_ref();
+                    let old = backend.listed.as_ref();
                     let is_move = old.is_some_and(|old| old.pools().ne(new.pools()));
-                    member.is_waived &= is_move;
+                    backend.is_waived &= is_move;
                 } else {
-                    member.first_check_deadline = None;
+                    backend.first_check_deadline = None;
                 }
 
-                member.listed = entry;
-                member.listed_at = Some(changed_at);
-                member.resolved_outside = None;
+                backend.listed = entry;
+                backend.listed_at = Some(changed_at);
+                backend.resolved_outside = None;
             }
-            SteeringInput::Waived(is_waived) => member.is_waived = is_waived,
-            SteeringInput::Drain(drain) => member.drain = drain,
-            SteeringInput::Health(health) => member.health = health,
+            SteeringInput::Waived(is_waived) => backend.is_waived = is_waived,
+            SteeringInput::Drain(drain) => backend.drain = drain,
+            SteeringInput::Health(health) => backend.health = health,
             SteeringInput::PoolCheck(pool, Some(results)) => {
-                _ = member.pool_checks.insert(pool, results)
+                _ = backend.pool_checks.insert(pool, results)
             }
-            SteeringInput::PoolCheck(pool, None) => _ = member.pool_checks.remove(&pool),
-            SteeringInput::Circuit(circuit) => member.circuit = circuit,
-            SteeringInput::Resolved(outside) => member.resolved_outside = outside,
-            SteeringInput::Unused(pools) => member.unused = pools,
+            SteeringInput::PoolCheck(pool, None) => _ = backend.pool_checks.remove(&pool),
+            SteeringInput::Circuit(circuit) => backend.circuit = circuit,
+            SteeringInput::Resolved(address) => backend.resolved_outside = address,
+            SteeringInput::Unused(pools) => backend.unused = pools,
         }
 
         self.recompute(name, now);
@@ -177,7 +178,7 @@ impl Steering {
         let is_known = self
             .members
             .get(name)
-            .is_some_and(|member| member.is_known_to_balancers());
+            .is_some_and(|backend| backend.is_known_to_balancers());
         let is_new = self.has_synced && entry.address.is_some() && !is_known;
         if !is_new || !pools_of(entry).any(|pool| self.is_checked(pool)) {
             return None;
@@ -188,11 +189,11 @@ impl Steering {
 
     /// Whether a backend passes the application's check in a pool other than this one.
     pub(crate) fn passes_other_pool(&self, pool: &str, name: &str) -> bool {
-        let Some(member) = self.members.get(name) else {
+        let Some(backend) = self.members.get(name) else {
             return false;
         };
 
-        let mut checks = member.pool_checks.iter();
+        let mut checks = backend.pool_checks.iter();
         checks.any(|(other, results)| other != pool && results.own == HealthStatus::Healthy)
     }
 
@@ -206,21 +207,21 @@ impl Steering {
     )]
     pub(in crate::lb) fn exceptions(&self) -> impl Iterator<Item = (&Arc<str>, &[PoolEntry])> {
         self.exceptions.iter().filter_map(|name| {
-            let member = self.members.get(name)?;
-            Some((name, &*member.pool_entries))
+            let backend = self.members.get(name)?;
+            Some((name, &*backend.pool_entries))
         })
     }
 
     /// Replaces the pools of a balancer's own configuration.
     pub(crate) fn configure(&mut self, balancer: &str, new: Pools, now: MonoTime) {
         let old = self.configured.remove(balancer).unwrap_or_default();
-        let backends = old
+        let entries = old
             .iter()
             .chain(&new)
             .flat_map(|(pool, names)| names.keys().map(move |name| (pool, name)));
 
-        let mut affected = BTreeSet::new();
-        for (pool, name) in backends {
+        let mut changed_names = BTreeSet::new();
+        for (pool, name) in entries {
             let state = configured_state(&new, pool, name);
             if state == configured_state(&old, pool, name) {
                 continue;
@@ -228,16 +229,16 @@ impl Steering {
 
             let name = Arc::from(name.as_str());
             let key = (pool.clone(), balancer.to_owned());
-            let member = self.members.entry(Arc::clone(&name)).or_default();
+            let backend = self.members.entry(Arc::clone(&name)).or_default();
             match state {
-                Some(state) => member.configured.insert(key, state),
-                None => member.configured.remove(&key),
+                Some(state) => backend.configured.insert(key, state),
+                None => backend.configured.remove(&key),
             };
-            affected.insert(name);
+            changed_names.insert(name);
         }
 
         self.configured.insert(balancer.into(), new);
-        self.recompute_many(affected.into_iter().collect(), now);
+        self.recompute_many(changed_names.into_iter().collect(), now);
     }
 
     pub(crate) fn is_configured(&self, balancer: &str, pools: &Pools) -> bool {
@@ -289,9 +290,9 @@ impl Steering {
         // A node without saved state first puts all entries into their pools, so that the floor
         // applies to their orders.
         if self.follows_orders() && self.may_deviate() && !self.is_restored {
-            for member in self.members.values_mut() {
-                let desired = member.desired_orders(&self.rules.networks);
-                member.applied = desired.without_exclusions(None);
+            for backend in self.members.values_mut() {
+                let desired = backend.desired_orders(&self.rules.networks);
+                backend.applied = desired.without_exclusions(None);
             }
             self.revision += 1;
         }
@@ -323,7 +324,7 @@ impl Steering {
         }
 
         names.cold_sort_by_cached_key(|name| {
-            self.members.get(name).map(|member| member.ordered_at())
+            self.members.get(name).map(|backend| backend.ordered_at())
         });
         for name in &names {
             self.recompute(name, now);
@@ -339,19 +340,19 @@ impl Steering {
     /// Brings one backend up to date with its inputs. Its pools are left to
     /// [`Self::reconcile_pools`].
     fn recompute(&mut self, name: &Arc<str>, now: MonoTime) {
-        let Some(member) = self.members.get_mut(name) else {
+        let Some(backend) = self.members.get_mut(name) else {
             return;
         };
 
-        let health = member.health;
+        let health = backend.health;
         let has_passed =
             health.fleet == HealthStatus::Healthy || health.own == HealthStatus::Healthy;
         let is_unchecked = health.fleet == HealthStatus::Unknown && !health.is_unreachable;
-        let has_timed_out = member
+        let has_timed_out = backend
             .first_check_deadline
             .is_some_and(|deadline| deadline <= now);
         if has_passed || (has_timed_out && is_unchecked) {
-            member.first_check_deadline = None;
+            backend.first_check_deadline = None;
         }
 
         self.recount(name);
@@ -360,8 +361,8 @@ impl Steering {
         }
         self.changed.insert(Arc::clone(name));
 
-        if let Some(member) = self.members.get(name)
-            && member.is_empty()
+        if let Some(backend) = self.members.get(name)
+            && backend.is_empty()
         {
             self.members.remove(name);
         }
@@ -369,48 +370,48 @@ impl Steering {
 
     /// Applies a backend's orders as far as the floors allow. An applied order is never held again.
     fn apply_orders(&mut self, name: &Arc<str>) {
-        let Some(member) = self.members.get(name) else {
+        let Some(backend) = self.members.get(name) else {
             return;
         };
-        let desired = member.desired_orders(&self.rules.networks);
-        if desired == member.applied && member.held_by.is_none() {
+        let desired = backend.desired_orders(&self.rules.networks);
+        if desired == backend.applied && backend.held_by.is_none() {
             return;
         }
 
-        let held_by = self.holding_pool(member, &desired).map(Box::from);
+        let held_by = self.holding_pool(backend, &desired).map(Box::from);
         let applied = if held_by.is_some() {
-            member.non_excluding_part(desired)
+            backend.non_excluding_part(desired)
         } else {
             desired
         };
 
-        if applied != member.applied {
+        if applied != backend.applied {
             self.revision += 1;
         }
-        if let Some(member) = self.members.get_mut(name) {
-            member.held_by = held_by;
-            member.applied = applied;
+        if let Some(backend) = self.members.get_mut(name) {
+            backend.held_by = held_by;
+            backend.applied = applied;
         }
         self.recount(name);
     }
 
     /// The first pool whose floor does not allow a backend's orders.
-    fn holding_pool<'a>(&self, member: &'a SteeredBackend, desired: &Orders) -> Option<&'a str> {
-        if self.rules.has_no_balancer || member.may_cross_floor(desired) {
+    fn holding_pool<'a>(&self, backend: &'a SteeredBackend, desired: &Orders) -> Option<&'a str> {
+        if self.rules.has_no_balancer || backend.may_cross_floor(desired) {
             return None;
         }
 
-        let lost_pools = member.lost_pools(desired);
-        let holding_entry = member
+        let lost_pools = backend.lost_pools(desired);
+        let holding_entry = backend
             .pool_entries
             .iter()
             .filter(|entry| lost_pools.contains(&*entry.pool))
-            .find(|entry| self.is_at_floor(member, entry))?;
+            .find(|entry| self.is_at_floor(backend, entry))?;
         Some(&holding_entry.pool)
     }
 
     /// Whether the pool of `pool_entry` cannot spare the backend.
-    fn is_at_floor(&self, member: &SteeredBackend, pool_entry: &PoolEntry) -> bool {
+    fn is_at_floor(&self, backend: &SteeredBackend, pool_entry: &PoolEntry) -> bool {
         let counts = &self.pools[&pool_entry.pool];
         let floor = self.rules.floors.for_orders(&pool_entry.pool);
 
@@ -427,34 +428,34 @@ impl Steering {
         let margin = counts.all.margin("", floor, excluded);
 
         // One failed check of the last backend must not turn a held order into an outage.
-        let is_already_held = member.held_by.as_deref() == Some(&pool_entry.pool);
+        let is_already_held = backend.held_by.as_deref() == Some(&pool_entry.pool);
         margin.crosses_floor || (margin.is_last && is_already_held)
     }
 
     /// Updates a backend's part in the counts of its pools.
     fn recount(&mut self, name: &Arc<str>) {
-        let Some(member) = self.members.get_mut(name) else {
+        let Some(backend) = self.members.get_mut(name) else {
             return;
         };
 
-        let pool_entries = member.current_pool_entries(&self.rules.networks);
-        let before = std::mem::replace(&mut member.pool_entries, pool_entries);
-        if member.is_exception() {
+        let pool_entries = backend.current_pool_entries(&self.rules.networks);
+        let previous_entries = std::mem::replace(&mut backend.pool_entries, pool_entries);
+        if backend.is_exception() {
             self.exceptions.insert(Arc::clone(name));
         } else {
             self.exceptions.remove(name);
         }
 
-        if before == member.pool_entries {
+        if previous_entries == backend.pool_entries {
             return;
         }
 
-        for pool_entry in &before {
+        for pool_entry in &previous_entries {
             let counts = self.pools.entry(pool_entry.pool.clone()).or_default();
             counts.remove(name, pool_entry);
             self.dirty_pools.insert(pool_entry.pool.clone());
         }
-        for pool_entry in &member.pool_entries {
+        for pool_entry in &backend.pool_entries {
             let counts = self.pools.entry(pool_entry.pool.clone()).or_default();
             counts.add(name, pool_entry);
             self.dirty_pools.insert(pool_entry.pool.clone());
@@ -503,9 +504,9 @@ impl Steering {
             && let Some(oldest) = counts.held_orders.first()
             && last_tried.as_ref() != Some(oldest)
         {
-            let (ordered_at, backend) = oldest.clone();
-            self.recompute(&backend, now);
-            last_tried = Some((ordered_at, backend));
+            let (ordered_at, name) = oldest.clone();
+            self.recompute(&name, now);
+            last_tried = Some((ordered_at, name));
         }
     }
 

@@ -163,35 +163,35 @@ fn describe_pool(pool: &str) -> String {
 
 impl Steering {
     pub(crate) fn decision(&self, name: &str) -> SteeringDecision {
-        let Some(member) = self.members.get(name) else {
+        let Some(backend) = self.members.get(name) else {
             return SteeringDecision::default();
         };
-        let desired = member.desired_orders(&self.rules.networks);
+        let desired = backend.desired_orders(&self.rules.networks);
 
-        let pools = member.health_pools();
+        let pools = backend.health_pools();
         let (excluding_pools, retaining_pools): (Vec<&str>, Vec<_>) =
-            pools.iter().partition(|pool| self.fails_in(member, pool));
+            pools.iter().partition(|pool| self.fails_in(backend, pool));
 
         // An application that knows no pools must use the backend if any of them needs it.
         let deciding_pool = retaining_pools.first().or(excluding_pools.first());
         let deciding_pool = deciding_pool.copied().unwrap_or_default();
 
-        let trusted = self.trusted_in(member, deciding_pool);
-        let health = member.health_in(deciding_pool);
-        let is_new = member.first_check_deadline.is_some();
+        let trusted = self.trusted_in(backend, deciding_pool);
+        let health = backend.health_in(deciding_pool);
+        let is_new = backend.first_check_deadline.is_some();
         let is_down = trusted.excludes(health.evidence(is_new));
-        let is_broken = trusted.excludes(member.circuit.evidence(false));
+        let is_broken = trusted.excludes(backend.circuit.evidence(false));
 
         let fails_for_fleet = health.evidence(false).fails_for_fleet
-            || member.circuit.evidence(false).fails_for_fleet;
-        let is_excluded = is_down || is_broken || member.applied.excludes();
-        let kept_by = (fails_for_fleet && !is_excluded).then_some(deciding_pool);
-        let hold = self.hold(member, &desired, kept_by);
-        let drain_hold = self.drain_hold(member, &desired, hold.as_ref());
+            || backend.circuit.evidence(false).fails_for_fleet;
+        let is_excluded = is_down || is_broken || backend.applied.excludes();
+        let keeping_pool = (fails_for_fleet && !is_excluded).then_some(deciding_pool);
+        let hold = self.hold(backend, &desired, keeping_pool);
+        let drain_hold = self.drain_hold(backend, &desired, hold.as_ref());
 
         let kept_by_floor_in = retaining_pools
             .iter()
-            .filter(|pool| member.is_failing_in(pool))
+            .filter(|pool| backend.is_failing_in(pool))
             .map(|pool| (*pool).into())
             .collect();
         let down_in = if retaining_pools.is_empty() {
@@ -201,14 +201,14 @@ impl Steering {
         };
 
         let is_undecided = self.is_undecided();
-        let has_open_circuit = member.circuit != HealthResults::default();
+        let has_open_circuit = backend.circuit != HealthResults::default();
         SteeringDecision {
-            entry: member.applied.entry.clone(),
-            is_drained: member.applied.is_drained || (is_undecided && desired.is_drained),
-            is_disabled: member.applied.is_disabled() || (is_undecided && desired.is_disabled()),
+            entry: backend.applied.entry.clone(),
+            is_drained: backend.applied.is_drained || (is_undecided && desired.is_drained),
+            is_disabled: backend.applied.is_disabled() || (is_undecided && desired.is_disabled()),
             is_down,
             is_broken,
-            is_broken_here: member.circuit.own == HealthStatus::Unhealthy,
+            is_broken_here: backend.circuit.own == HealthStatus::Unhealthy,
             passes_here: has_open_circuit && health.own == HealthStatus::Healthy,
             kept_by_floor_in,
             down_in,
@@ -235,7 +235,7 @@ impl Steering {
     /// The reason why this node must not confirm the backend's drain, if there is one.
     fn drain_hold(
         &self,
-        member: &SteeredBackend,
+        backend: &SteeredBackend,
         desired: &Orders,
         hold: Option<&Hold>,
     ) -> Option<String> {
@@ -245,7 +245,7 @@ impl Steering {
         if self.rules.observe {
             return Some(OBSERVING_REASON.into());
         }
-        if member.applied.is_drained {
+        if backend.applied.is_drained {
             return None;
         }
 
@@ -255,36 +255,36 @@ impl Steering {
         }
     }
 
-    fn trusted_in(&self, member: &SteeredBackend, pool: &str) -> TrustedSource {
+    fn trusted_in(&self, backend: &SteeredBackend, pool: &str) -> TrustedSource {
         match self.pools.get(pool) {
-            Some(pool) if !member.is_checked_by_balancers() => pool.trusted,
+            Some(pool) if !backend.is_checked_by_balancers() => pool.trusted,
             _ => TrustedSource::Fleet,
         }
     }
 
     /// Whether the results that count in a pool exclude the backend.
-    fn fails_in(&self, member: &SteeredBackend, pool: &str) -> bool {
-        let trusted = self.trusted_in(member, pool);
-        trusted.excludes(member.evidence(pool))
+    fn fails_in(&self, backend: &SteeredBackend, pool: &str) -> bool {
+        let trusted = self.trusted_in(backend, pool);
+        trusted.excludes(backend.evidence(pool))
     }
 
     /// The reason why this node deviates from the fleet on a backend, if it does. `kept_by` is the
     /// pool whose floor keeps a failing backend in use.
     fn hold(
         &self,
-        member: &SteeredBackend,
+        backend: &SteeredBackend,
         desired: &Orders,
-        kept_by: Option<&str>,
+        keeping_pool: Option<&str>,
     ) -> Option<Hold> {
-        if self.is_frozen() && (*desired != member.applied || kept_by.is_some()) {
+        if self.is_frozen() && (*desired != backend.applied || keeping_pool.is_some()) {
             return Some(Hold {
                 cause: HoldCause::Frozen,
                 why: FROZEN_REASON.into(),
             });
         }
 
-        if let Some(pool) = member.held_by.as_deref().map(describe_pool) {
-            let cause = if member.leaves_a_pool(desired) {
+        if let Some(pool) = backend.held_by.as_deref().map(describe_pool) {
+            let cause = if backend.leaves_a_pool(desired) {
                 HoldCause::Removal
             } else {
                 HoldCause::Order
@@ -295,15 +295,15 @@ impl Steering {
             });
         }
 
-        let listed_outside = member.listed_outside(&self.rules.networks);
-        if let Some(address) = listed_outside.or(member.resolved_outside) {
+        let disallowed_address = backend.listed_outside(&self.rules.networks);
+        if let Some(address) = disallowed_address.or(backend.resolved_outside) {
             return Some(Hold {
                 cause: HoldCause::Address,
                 why: format!("the address {address} is outside backend-networks"),
             });
         }
 
-        let pool = describe_pool(kept_by?);
+        let pool = describe_pool(keeping_pool?);
         Some(Hold {
             cause: HoldCause::Health,
             why: format!("it fails, but is kept because too little of {pool} would remain"),
@@ -321,13 +321,13 @@ impl Steering {
         let mut lost_states = BTreeMap::new();
         for (backends, is_removal) in [(excluded, false), (removed, true)] {
             for (name, only_pool) in backends {
-                let Some(member) = self.members.get(name.as_str()) else {
+                let Some(backend) = self.members.get(name.as_str()) else {
                     continue;
                 };
 
-                let orders = orders_after_exclusion(member, is_removal);
-                let lost_pools = member.lost_pools(&orders);
-                for entry in &member.pool_entries {
+                let orders = orders_after_exclusion(backend, is_removal);
+                let lost_pools = backend.lost_pools(&orders);
+                for entry in &backend.pool_entries {
                     let is_selected = only_pool.as_ref().is_none_or(|pool| *pool == entry.pool);
                     if is_selected && entry.is_desired && lost_pools.contains(&*entry.pool) {
                         lost_states.insert((&entry.pool, name), entry.state);
@@ -355,25 +355,25 @@ impl Steering {
             .filter(move |name| self.is_in_use(&self.members[*name], pool))
     }
 
-    fn is_in_use(&self, member: &SteeredBackend, pool: &str) -> bool {
-        let is_allowed = member.pool_entries.iter().any(|pool_entry| {
+    fn is_in_use(&self, backend: &SteeredBackend, pool: &str) -> bool {
+        let is_allowed = backend.pool_entries.iter().any(|pool_entry| {
             pool_entry.pool == pool && pool_entry.state != StateInPool::OrderedOut
         });
-        if !is_allowed || member.unused.iter().any(|(name, _)| name == pool) {
+        if !is_allowed || backend.unused.iter().any(|(name, _)| name == pool) {
             return false;
         }
 
-        if let Some(passes) = member.passes_in(pool) {
+        if let Some(passes) = backend.passes_in(pool) {
             return passes;
         }
 
-        let health_pools = member.health_pools();
+        let health_pools = backend.health_pools();
         if health_pools.is_empty() || health_pools.contains(&pool) {
-            return !self.fails_in(member, pool);
+            return !self.fails_in(backend, pool);
         }
         health_pools
             .iter()
-            .any(|other| !self.fails_in(member, other))
+            .any(|other| !self.fails_in(backend, other))
     }
 
     /// The number of backends in each pool that has any.
@@ -386,13 +386,13 @@ impl Steering {
 }
 
 /// The orders on a backend after its removal, or else after its drain.
-fn orders_after_exclusion(member: &SteeredBackend, is_removal: bool) -> Orders {
+fn orders_after_exclusion(backend: &SteeredBackend, is_removal: bool) -> Orders {
     if is_removal {
         return Orders::default();
     }
 
     Orders {
-        entry: member.applied.entry.clone(),
+        entry: backend.applied.entry.clone(),
         is_drained: true,
     }
 }

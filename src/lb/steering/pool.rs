@@ -68,18 +68,18 @@ impl PoolCounts {
         self.update_counts(pool_entry, -1);
     }
 
-    fn update_counts(&mut self, pool_entry: &PoolEntry, step: isize) {
+    fn update_counts(&mut self, pool_entry: &PoolEntry, delta: isize) {
         if pool_entry.is_desired {
-            self.all.add(pool_entry.state, step);
+            self.all.add(pool_entry.state, delta);
         }
         if pool_entry.is_desired && !pool_entry.is_listed {
-            self.unlisted.add(pool_entry.state, step);
+            self.unlisted.add(pool_entry.state, delta);
         }
 
-        add_if(&mut self.new_backends, pool_entry.is_new, step);
-        add_if(&mut self.verdicts, pool_entry.has_verdict, step);
+        add_if(&mut self.new_backends, pool_entry.is_new, delta);
+        add_if(&mut self.verdicts, pool_entry.has_verdict, delta);
         if let Some(evidence) = pool_entry.evidence {
-            self.evidence.add(evidence, step);
+            self.evidence.add(evidence, delta);
         }
     }
 
@@ -91,18 +91,18 @@ impl PoolCounts {
         is_frozen: bool,
         now: MonoTime,
     ) -> bool {
-        let trusted_before = self.trusted;
-        let was_checked_here = self.is_checked_here();
+        let previous_source = self.trusted;
+        let was_locally_checked = self.is_checked_here();
 
         self.trusted = self
             .evidence
             .trusted_source(floor, self.new_backends, is_frozen);
-        if self.trusted == TrustedSource::Fleet && trusted_before != TrustedSource::Fleet {
+        if self.trusted == TrustedSource::Fleet && previous_source != TrustedSource::Fleet {
             self.checks_until = Some(now + KEEP_CHECKING_TIMEOUT);
         }
         self.checks_until.take_if(|until| *until <= now);
 
-        self.trusted != trusted_before || self.is_checked_here() != was_checked_here
+        self.trusted != previous_source || self.is_checked_here() != was_locally_checked
     }
 
     pub(super) fn is_checked_here(&self) -> bool {

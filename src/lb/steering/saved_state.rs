@@ -52,8 +52,8 @@ impl Steering {
         let applied_orders = self
             .members
             .iter()
-            .filter(|(_, member)| member.applied != Orders::default())
-            .map(|(name, member)| (name.to_string(), member.applied.clone()))
+            .filter(|(_, backend)| backend.applied != Orders::default())
+            .map(|(name, backend)| (name.to_string(), backend.applied.clone()))
             .collect_map();
         Some(SavedSteering {
             format: FORMAT,
@@ -72,15 +72,15 @@ impl Steering {
 
         self.is_restored = true;
         for (name, mut applied) in saved.obeyed {
-            let member = self.members.entry(Arc::from(name)).or_default();
+            let backend = self.members.entry(Arc::from(name)).or_default();
 
             // The networks may have been narrowed since, so the saved entry is tested like a listed
             // one.
-            member.listed = applied.entry.take();
-            applied.entry = member.desired_orders(&self.rules.networks).entry;
-            member.listed = None;
+            backend.listed = applied.entry.take();
+            applied.entry = backend.desired_orders(&self.rules.networks).entry;
+            backend.listed = None;
 
-            member.applied = applied;
+            backend.applied = applied;
         }
 
         self.recompute_many(self.members.keys().cloned().collect(), now);

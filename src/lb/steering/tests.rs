@@ -205,9 +205,9 @@ impl Node {
 }
 
 fn is_ready(decision: &SteeringDecision) -> bool {
-    let is_ordered_out = decision.is_drained || decision.is_disabled;
+    let is_excluded_by_order = decision.is_drained || decision.is_disabled;
     let is_failing = decision.is_down || decision.is_broken;
-    decision.entry.is_some() && !is_ordered_out && !is_failing
+    decision.entry.is_some() && !is_excluded_by_order && !is_failing
 }
 
 #[test]

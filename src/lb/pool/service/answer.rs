@@ -85,17 +85,17 @@ impl OpenResponse {
         error: Option<&dyn Display>,
         stream: Option<StreamLease>,
     ) -> Self {
-        let count = &picked.slot().count;
+        let counter = &picked.slot().count;
         if let Some(error) = error {
             picked.report_error(error);
-        } else if count.consecutive_errors.on_good_head(started_at) {
+        } else if counter.consecutive_errors.on_good_head(started_at) {
             picked.succeeded();
         } else {
-            count.failures.track_success(); // it has accepted the connection
+            counter.failures.track_success(); // it has accepted the connection
         }
 
         Self {
-            errors_at_head: error.is_none().then(|| count.consecutive_errors.errors()),
+            errors_at_head: error.is_none().then(|| counter.consecutive_errors.errors()),
             picked,
             started_at,
             _stream: stream,

@@ -111,7 +111,7 @@ impl Attempts {
 
         // A request that may have arrived is repeated only once, so that one that crashes its
         // backend does not reach all of them (RFC 9110, 9.2.2).
-        let may_arrive_again = self.is_idempotent() && !self.may_have_arrived();
+        let may_send_twice = self.is_idempotent() && !self.may_have_arrived();
         self.failures.push((picked.upstream().clone(), failure));
 
         // This request may have ended the connection, and would end those of further backends.
@@ -119,7 +119,7 @@ impl Attempts {
             return false;
         }
 
-        let is_safe_to_repeat = failure != AttemptFailure::MaybeProcessed || may_arrive_again;
+        let is_safe_to_repeat = failure != AttemptFailure::MaybeProcessed || may_send_twice;
         self.failures.len() < ATTEMPTS_MAX && is_safe_to_repeat
     }
 

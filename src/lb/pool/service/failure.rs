@@ -25,9 +25,9 @@ pub(super) enum AttemptFailure {
 impl AttemptFailure {
     /// Classifies an error. A client that has not seen the body has sent nothing, since it needs
     /// the length to write the head.
-    pub(super) fn classify(error: &(dyn Error + 'static), has_seen_body: bool) -> Self {
+    pub(super) fn classify(error: &(dyn Error + 'static), was_body_accessed: bool) -> Self {
         let is_connect_error = causes(error).any(is_connect_failure);
-        let is_unsent = is_connect_error || !has_seen_body;
+        let is_unsent = is_connect_error || !was_body_accessed;
 
         // An established connection can time out or lose its route too.
         let is_backend_unreachable = io_kinds(error).any(|kind| {
