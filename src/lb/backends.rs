@@ -80,7 +80,7 @@ pub struct Backend {
     /// If set, the reason why no balancer may send the backend new requests.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub disabled: Option<String>,
-    /// Balancers obey `disabled` or a weight of 0 even if that takes the pool below its
+    /// Whether balancers apply `disabled` or a weight of 0 even if that takes the pool below its
     /// [floor](super::FloorRules).
     #[serde(skip_serializing_if = "std::ops::Not::not")]
     pub below_floor: bool,
@@ -158,13 +158,9 @@ impl Backend {
         if let Some(address) = &self.address
             && parse::is_mistyped_ip(address)
         {
-            let quoted_address = display::quoted(address);
+            let input = display::quoted(address);
             let reason = "an IPv4 address has four numbers from 0 to 255, without leading zeros";
-            return Err(validate::invalid_argument(
-                "the address",
-                quoted_address,
-                reason,
-            ));
+            return Err(validate::invalid_argument("the address", input, reason));
         }
 
         self.check_pools()?;
@@ -187,10 +183,9 @@ impl Backend {
             } else {
                 continue;
             };
-            return Err((
-                key,
-                format!("the {key} {}: {remedy}", display::quoted(name)),
-            ));
+
+            let message = format!("the {key} {}: {remedy}", display::quoted(name));
+            return Err((key, message));
         }
 
         Ok(())
@@ -200,20 +195,14 @@ impl Backend {
         let count = self.pools().count();
         if count > POOLS_PER_BACKEND_MAX {
             let reason = format!("a backend is in at most {POOLS_PER_BACKEND_MAX} pools");
-            return Err(validate::invalid_argument(
-                "a count",
-                count.to_string(),
-                &reason,
-            ));
+            let input = count.to_string();
+            return Err(validate::invalid_argument("a count", input, &reason));
         }
 
         if count > 1 && self.pools().any(str::is_empty) {
             let reason = "each of several pools needs a name";
-            return Err(validate::invalid_argument(
-                "a pool name",
-                "0 bytes".into(),
-                reason,
-            ));
+            let input = "0 bytes".into();
+            return Err(validate::invalid_argument("a pool name", input, reason));
         }
 
         for pool in &self.other_pools {
@@ -244,13 +233,9 @@ impl Backend {
         if let Some(address) = &self.address
             && !is_address(address)
         {
-            let quoted_address = display::quoted(address);
+            let input = display::quoted(address);
             let reason = "use ip:port, [ipv6]:port or host:port";
-            return Err(validate::invalid_argument(
-                "the address",
-                quoted_address,
-                reason,
-            ));
+            return Err(validate::invalid_argument("the address", input, reason));
         }
 
         validate::text("the zone", self.zone.as_deref().unwrap_or_default())?;
@@ -277,7 +262,8 @@ fn is_host_name(host: &str) -> bool {
     (1..=253).contains(&host.len()) && host.bytes().all(is_allowed)
 }
 
-/// Reads a field that a record from before its introduction may have with another type.
+/// Reads a field, or returns its default if it has another type. A record from before the field was
+/// introduced may have used its name for something else.
 fn or_default<'de, T: Deserialize<'de> + Default, D: Deserializer<'de>>(
     deserializer: D,
 ) -> Result<T, D::Error> {

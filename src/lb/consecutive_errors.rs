@@ -1,7 +1,7 @@
 //! Counts a backend's consecutive errors at this node. After too many, pools eject the backend (the
 //! manual says "set aside"), and send it only trial requests.
 //!
-//! Nothing of this is shared, so a client that provokes errors cannot affect another balancer.
+//! None of this state is shared, so a client that provokes errors cannot affect another balancer.
 
 #[cfg(feature = "tower")]
 mod broken_bodies;
@@ -80,7 +80,7 @@ struct ErrorDetails {
     body_errors: Mutex<BodyErrors>,
 }
 
-/// The errors that a failing backend has made while the other backends succeeded.
+/// The errors that a failing backend has had while the other backends succeeded.
 struct AttributedErrors {
     count: u32,
     first_at: Instant,
@@ -108,7 +108,8 @@ impl ConsecutiveErrors {
         self.errors() >= CONSECUTIVE_ERRORS_MAX
     }
 
-    /// Like `is_failing`, but the errors of a single key count only for that key.
+    /// Whether the backend has too many errors for a request with `key`. If all errors came from a
+    /// single key, they count only for that key.
     pub(super) fn is_failing_for(&self, key: Option<u64>) -> bool {
         if !self.is_failing() {
             return false;
@@ -150,7 +151,7 @@ impl ConsecutiveErrors {
 
     /// Handles a success. Returns whether it ends the backend's ejection.
     pub(super) fn on_success(&self) -> bool {
-        // Only a change writes, so that cores keep sharing the cache line.
+        // Write only on a change, so that cores keep sharing the cache line.
         if !self.has_errors() {
             return false;
         }
@@ -248,8 +249,8 @@ impl ConsecutiveErrors {
         self.lower_to(CONSECUTIVE_ERRORS_MAX - 1)
     }
 
-    /// Counts a draw of the backend, which represents `requests` of the pool's requests. Returns
-    /// whether the draw is a trial.
+    /// Counts one selection of the backend by a pool, which represents `requests` of the pool's
+    /// requests. Returns whether the backend gets a trial request.
     pub(super) fn take_trial(&self, requests: u64) -> bool {
         #[cfg(feature = "tower")]
         if self.has_long_lived_response() {

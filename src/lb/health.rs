@@ -86,7 +86,7 @@ pub struct Health {
     #[serde(default)]
     pub consecutive_failures: u32,
     /// The time of the check, by the observer's wall clock. For display only.
-    #[serde(default = "long_ago", with = "super::unix_ms")]
+    #[serde(default = "unix_epoch", with = "super::unix_ms")]
     pub last_check: SystemTime,
     /// A human-readable reason of at most 1,024 bytes.
     #[serde(default)]
@@ -102,18 +102,18 @@ pub struct Health {
     /// use, it prefers those that accept connections.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub is_unreachable: bool,
-    /// The observer has been away since the check, and has not checked again.
+    /// The observer has been absent since the check, and has not checked again.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     is_outdated: bool,
 }
 
-/// An address as a string, which serde would write as numbers in MessagePack.
+/// Serialises an address as a string. By default, serde would write it as numbers in MessagePack.
 mod address {
     use std::net::SocketAddr;
 
     use serde::{Deserialize as _, Deserializer, Serialize as _, Serializer};
 
-    #[expect(clippy::ref_option, reason = "serde hands it over so")]
+    #[expect(clippy::ref_option, reason = "serde passes the field by reference")]
     pub(super) fn serialize<S: Serializer>(
         address: &Option<SocketAddr>,
         serializer: S,
@@ -157,7 +157,7 @@ pub(super) fn is_service(target: &str) -> bool {
     service.is_some_and(|(_, address)| address.parse::<SocketAddr>().is_ok())
 }
 
-const fn long_ago() -> SystemTime {
+const fn unix_epoch() -> SystemTime {
     SystemTime::UNIX_EPOCH
 }
 
@@ -456,7 +456,7 @@ impl HealthTable {
         Ok(make_handle(table))
     }
 
-    /// Returns the logic, and the function that makes the handle once that is attached.
+    /// Returns the table's logic, and a function that builds the handle once the logic is attached.
     pub(super) fn prepare(
         cluster: &Cluster,
         rules: HealthRules,
@@ -466,18 +466,22 @@ impl HealthTable {
         let threads = Arc::clone(cluster.driver().threads());
         let assignments = Arc::new(Subscribers::new(threads));
         let subscribers = Arc::clone(&assignments);
-        let sink =
-            Box::new(move |targets: Vec<_>| subscribers.publish(NewAssignments(targets.into())));
+        let sink = Box::new(move |targets: Vec<_>| {
+            subscribers.publish(NewAssignments(targets.into()));
+        });
 
         let logic = HealthLogic::new(rules, cluster.node_id(), sink);
         let evaluator = Arc::clone(logic.evaluator());
-        Ok((logic, |table| {
-            Self(Arc::new(Inner {
+        let make_handle = |table| {
+            let inner = Inner {
                 table,
                 evaluator,
                 assignments,
-            }))
-        }))
+            };
+            Self(Arc::new(inner))
+        };
+
+        Ok((logic, make_handle))
     }
 
     /// Reports the result of a check; call it after every check. A new status replaces this node's
@@ -716,7 +720,8 @@ pub(super) fn check_record(state_type: &StateType, key: &str, value: &Value) -> 
         .map_err(|cause| record_check::unreadable_error(state_type, key, &cause, expected))
 }
 
-/// Tables read an unrecognised status as `Unknown`; in a local write it is a typo.
+/// Decodes a report, and refuses an unrecognised status. Tables read such a status as `Unknown`,
+/// but in a local write it is a typo.
 fn read_strictly(value: &Value) -> Result<(), Error> {
     #[derive(Deserialize)]
     struct RawStatus {

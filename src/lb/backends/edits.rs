@@ -18,7 +18,7 @@ pub(crate) struct EntryWrite {
     pub(crate) name: String,
     pub(crate) old: Listing,
     pub(crate) new: Listing,
-    /// The fields to write. Concurrent edits of the others stay. Empty for a removal.
+    /// The fields to write. Concurrent edits of the other fields are retained. Empty for a removal.
     pub(crate) fields: Vec<EntryField>,
 }
 
@@ -52,8 +52,8 @@ impl Backends {
             .listing
     }
 
-    /// Whether an entry's weight was written with the whole entry, as earlier releases write an
-    /// operator's order.
+    /// Whether an entry's weight was written as part of the whole entry. Earlier releases write an
+    /// operator's weight that way, so it may be either an operator's or a declared one.
     pub(crate) fn has_weight_of_unknown_origin(&self, name: &str) -> bool {
         let versioned = self.0.with_state(|list| list.prior_state(name)).merged;
         versioned.listing.entry.weight.is_some() && !versioned.is_edited(EntryField::Weight)
@@ -73,6 +73,7 @@ impl Backends {
     pub(crate) fn check_capacity(&self, writes: &[EntryWrite]) -> Result<(), String> {
         let mut backend_growth = 0_isize;
         let mut growth_by_pool = SmallMap::<&str, isize>::new();
+
         let listings = writes
             .iter()
             .flat_map(|write| [(&write.old, -1), (&write.new, 1)]);
@@ -125,8 +126,10 @@ impl Backends {
     fn write_and_apply(&self, writes: &[EntryWrite]) -> Result<(), Error> {
         let driver = self.0.driver().ok_or(Error::NotRunning)?;
         let priors = self.0.with_state(|list| {
-            let names = writes.iter().map(|write| &write.name);
-            names.map(|name| list.prior_state(name)).collect()
+            writes
+                .iter()
+                .map(|write| list.prior_state(&write.name))
+                .collect()
         });
 
         let records = driver

@@ -1,9 +1,9 @@
 //! Merges concurrent edits of a backend's entry: each field is a last-writer-wins register of its
 //! own.
 //!
-//! An entry stays one record, which earlier releases read as it is. The record also has the version
-//! of each field. A node that sees a record win over one with a later field writes the merged
-//! entry, and uses that meanwhile.
+//! An entry stays one record, which earlier releases read unchanged. The record also has the
+//! version of each field. If the winning record has an older version of a field than the one that
+//! it replaces, a node writes the merged entry, and uses that entry in the meantime.
 //!
 //! Earlier releases write whole entries without versions, and drop the fields that they do not
 //! know. Each of their commands changes one field. So a record that changes several fields and
@@ -34,7 +34,7 @@ const EMPTY_ENTRY_TTL: Duration = Duration::from_secs(24 * 3_600);
 #[serde(default)]
 struct Bookkeeping {
     versions: Option<Versions>,
-    /// The record's `weight` is an operator's.
+    /// Whether an operator has set the record's `weight`.
     #[serde(skip_serializing_if = "std::ops::Not::not")]
     overridden: bool,
     #[serde(skip_serializing_if = "Option::is_none")]
@@ -172,8 +172,8 @@ impl VersionedListing {
         self.edits[field as usize] = version;
     }
 
-    /// Returns a copy in which `fields` are set from `values`. They get `min_version`, or a later
-    /// version if they have reached that already.
+    /// Returns a copy in which `fields` are set from `values`. Each gets `min_version` or its own
+    /// next version, whichever is greater.
     pub(super) fn edited(&self, fields: &[EntryField], values: &Listing, min_version: u64) -> Self {
         let mut new = self.clone();
         for field in fields {
@@ -221,7 +221,7 @@ impl PriorEntry {
             return VersionedListing::default();
         };
 
-        // No field from before a removal may return.
+        // No field from before a removal may reappear.
         if last_write.deleted {
             return VersionedListing::from_entry(Backend::default(), last_write.version);
         }

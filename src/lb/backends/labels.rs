@@ -78,11 +78,8 @@ impl BackendLabels {
                 .all(|byte| byte.is_ascii_alphanumeric() || b"._-/".contains(&byte));
             if !has_valid_bytes || !(1..=NAME_LEN_MAX).contains(&name.len()) {
                 let reason = format!("use 1 to {NAME_LEN_MAX} of A-Z a-z 0-9 . _ - /");
-                return Err(invalid_argument(
-                    "a label name",
-                    display::quoted(name),
-                    &reason,
-                ));
+                let input = display::quoted(name);
+                return Err(invalid_argument("a label name", input, &reason));
             }
 
             if value.len() > VALUE_LEN_MAX || value.contains(char::is_control) {

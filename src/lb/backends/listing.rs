@@ -37,7 +37,7 @@ pub(crate) struct Author {
 }
 
 impl Author {
-    /// A time that is out of range counts as 1970.
+    /// The time of the order. A value that is out of range counts as 1970.
     #[cfg_attr(
         not(all(feature = "control", unix)),
         expect(dead_code, reason = "only the control socket shows authors")
@@ -73,7 +73,7 @@ impl From<Backend> for Listing {
 }
 
 impl Listing {
-    /// The entry as balancers follow it.
+    /// The entry as balancers apply it: an operator's weight replaces the declared one.
     pub(crate) fn effective(&self) -> Backend {
         Backend {
             weight: self.weight(),

@@ -2,7 +2,8 @@
 //! does not show that: a response must outlive the age at which the others broke.
 //!
 //! A restart breaks responses of all ages, and slow readers report that late. So the age to outlive
-//! is the lowest age of a broken response, and only a younger response can refute an open one.
+//! is the lowest age of a broken response. An open response loses its value as evidence only if a
+//! younger one breaks.
 
 use std::time::Duration;
 
@@ -116,10 +117,8 @@ impl ConsecutiveErrors {
         let has_errors_since_head = self.errors() > errors_before;
 
         let mut errors = lock(&self.details.body_errors);
-        if errors
-            .recovered_break_at
-            .is_some_and(|time| started_at < time)
-        {
+        let recovered_break_at = errors.recovered_break_at;
+        if recovered_break_at.is_some_and(|time| started_at < time) {
             return false;
         }
 

@@ -38,15 +38,16 @@ enum CheckAssignment {
 
 /// A target for which the application calls `should_check`.
 struct AssignedCheck {
-    /// The time of the last call; `interval` is the gap before it.
+    /// The time of the last call.
     queried_at: MonoTime,
+    /// The time between the last two calls.
     interval: Option<Duration>,
     /// The time since which reports of higher-ranked nodes have been missing.
     missing_reports_since: Option<MonoTime>,
-    /// The application knows that it is to check.
+    /// Whether the application knows that this node is a checker of the target.
     is_notified: bool,
-    /// The application has called while its report was unconfirmed, and has not reported on the
-    /// target since then.
+    /// Whether the application has called `should_check` while its report was unconfirmed, and has
+    /// not reported on the target since then.
     is_rechecking: bool,
     /// The time at which the assignment is next recomputed.
     next_review_at: MonoTime,
@@ -245,9 +246,9 @@ impl HealthLogic {
             return true;
         }
 
-        // Versions order the checks, so write again to supersede a differing report. Of two live
-        // nodes that disagree, only the one that finds the target healthy does: its report then
-        // still counts after it has gone.
+        // Versions order the checks, so write again to supersede a differing report. If two live
+        // nodes disagree, only the one that finds the target healthy writes again. Its report then
+        // still counts after that node has gone.
         for (node, report) in self.reports_on(target) {
             let disagrees = *node != live.local_node
                 && has_known_status(report)
@@ -293,11 +294,13 @@ impl HealthLogic {
     pub(crate) fn on_unlisted(&mut self, target: &str, now: MonoTime) {
         if let Some((target, mut check)) = self.remove_check(target) {
             check.interval.get_or_insert(Duration::ZERO);
-            self.insert_check(target, check, CheckAssignment::CheckFrom(now)); // the feeder reassigns it
+
+            // The feeder reassigns the check, since its review is due now.
+            self.insert_check(target, check, CheckAssignment::CheckFrom(now));
         }
     }
 
-    /// Implements `should_check`.
+    /// Records the application's query, and returns whether this node should check the target now.
     pub(crate) fn should_check(
         &mut self,
         target: &str,

@@ -35,7 +35,8 @@ impl HealthEvaluator {
         let unhealthy = self.unhealthy.load(SeqCst);
         let targets = self.targets.load(SeqCst);
 
-        // Whole numbers on both sides that a float holds exactly: the same at every node.
+        // Both operands are integers that a float holds exactly, so all nodes compute the same
+        // share.
         #[expect(clippy::cast_precision_loss, reason = "nobody has 2^52 targets")]
         let share = unhealthy as f64 / targets.max(1) as f64;
         share > self.rules.unhealthy_max
@@ -95,11 +96,7 @@ impl HealthEvaluator {
             .iter()
             .filter(&is_selected)
             .filter(|earlier| has_known_status(earlier))
-            .filter(|earlier| {
-                !known_opinions
-                    .iter()
-                    .any(|later| contradicts(later, earlier))
-            })
+            .filter(|earlier| !is_contradicted(earlier, &known_opinions))
             .cloned()
             .collect();
         substitutes.cold_sort_by(|a, b| (b.version, &b.node).cmp(&(a.version, &a.node)));
@@ -140,7 +137,8 @@ impl HealthEvaluator {
             HealthRule::Any => failures > 0,
             HealthRule::Majority => failures * 2 > total,
             HealthRule::AtLeast(min) => failures >= *min,
-            // A quotient is rounded as the share was. A product is not: 0.28 * 25.0 is over 7.
+            // Divide, because the quotient is rounded as the configured share was. A product is
+            // not: 0.28 * 25.0 is over 7.
             #[expect(clippy::cast_precision_loss, reason = "nobody has 2^52 nodes")]
             HealthRule::Fraction(share) => failures as f64 / total as f64 >= *share,
             HealthRule::Latest => return latest_verdict(&known_opinions),
@@ -187,22 +185,32 @@ impl HealthEvaluator {
             .collect();
 
         opinions.returned.retain(|returned| {
-            !overruling.iter().any(|other| {
-                self.share_verdict(other, returned) && other.health.status != returned.health.status
-            })
+            !overruling
+                .iter()
+                .any(|other| self.disagree(other, returned))
         });
+    }
+
+    /// Whether two nodes share their verdict, but report different statuses.
+    fn disagree(&self, first: &Opinion, second: &Opinion) -> bool {
+        self.share_verdict(first, second) && first.health.status != second.health.status
     }
 
     /// Until a returned node checks again, its "unhealthy" overrules the earlier reports of nodes
     /// that are still absent.
     fn drop_overruled_absent(&self, opinions: &mut OpinionGroups) {
         opinions.absent.retain(|absent| {
-            !opinions.returned.iter().any(|returned| {
-                is_unhealthy(returned)
-                    && self.share_verdict(returned, absent)
-                    && contradicts(returned, absent)
-            })
+            !opinions
+                .returned
+                .iter()
+                .any(|returned| self.overrules_absent(returned, absent))
         });
+    }
+
+    fn overrules_absent(&self, returned: &Opinion, absent: &Opinion) -> bool {
+        is_unhealthy(returned)
+            && self.share_verdict(returned, absent)
+            && contradicts(returned, absent)
     }
 }
 
@@ -229,7 +237,7 @@ fn run_custom_rule(
         Err(payload) => payload,
     };
 
-    // `guarded` logs the panic, once the table's lock is released.
+    // `call_user_code` logs the panic, once the table's lock is released.
     after_unlock.push(move || {
         _ = call_user_code::<()>("a health table's own rule", || resume_unwind(payload));
     });
@@ -263,6 +271,10 @@ fn names_several_services(opinions: &[&Opinion]) -> bool {
         return false;
     };
     services.any(|other| other != first)
+}
+
+fn is_contradicted(earlier: &Opinion, opinions: &[&Opinion]) -> bool {
+    opinions.iter().any(|later| contradicts(later, earlier))
 }
 
 fn contradicts(later: &Opinion, earlier: &Opinion) -> bool {

@@ -22,7 +22,7 @@ use crate::util::small_map::SmallMap;
 use crate::util::sync::{AfterUnlock, lock, read, write};
 
 /// Sets without backends and handles are dropped when the number of sets is a multiple of this. An
-/// application may name its pools after its clients' input.
+/// application may name its pools after its clients' input, so unused sets must not accumulate.
 const SETS_PER_SWEEP: usize = 64;
 
 /// The fleet's decision on a backend in one pool.
@@ -39,7 +39,7 @@ pub(in crate::lb) enum PickStatus {
     Down,
 }
 
-/// The backends among which a pick begins.
+/// The backends that a pick considers first.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum PickScope {
     AllZones,
@@ -142,7 +142,7 @@ pub(in crate::lb) struct BackendSetParams {
     pub(in crate::lb) name: Arc<str>,
     /// This node's zone.
     pub(in crate::lb) zone: Option<String>,
-    /// The rules have switched the pool's floor off.
+    /// Whether the rules have switched the pool's floor off.
     pub(in crate::lb) may_be_emptied: bool,
     pub(in crate::lb) program: Arc<ProgramLoad>,
     pub(in crate::lb) reporter: Arc<EndReporter>,
@@ -169,7 +169,7 @@ struct BackendInfo {
 struct SetMember {
     info: BackendInfo,
     slot: Option<Arc<Slot>>,
-    /// Shared by all slots of the backend until an order takes it out.
+    /// Shared by all slots of the backend until an order takes it out of the pool.
     is_ordered_out: watch::Sender<bool>,
     /// The slot's chunk in each of the subsets that contain it.
     chunks: Vec<(Subset, usize)>,
@@ -257,6 +257,8 @@ impl BackendSet {
         lock(&self.members).is_empty()
     }
 
+    /// Stores a backend's entry and status. An entry that is missing, or is not in this pool,
+    /// removes the backend.
     pub(in crate::lb) fn update(
         &self,
         name: &Arc<str>,
@@ -295,6 +297,7 @@ impl BackendSet {
         self.replace(&mut members, name, Some(info));
     }
 
+    /// Replaces or removes a member, and publishes a new snapshot.
     fn replace(
         &self,
         members: &mut BTreeMap<Arc<str>, SetMember>,
@@ -467,11 +470,12 @@ impl BackendInfo {
         }
     }
 
+    /// The field of `counts` in which this backend is counted.
     fn counter_in<'a>(&self, counts: &'a mut StatusCounts) -> &'a mut usize {
         match self.status {
             PickStatus::Drained => &mut counts.drained,
             PickStatus::Disabled => &mut counts.disabled,
-            // Only a node that observes calls such a backend ready.
+            // Only a node in observe mode considers a backend without weight ready.
             _ if weight_of(&self.entry) == 0 => &mut counts.disabled,
             _ if self.address.is_none() => &mut counts.without_address,
             PickStatus::Down => &mut counts.down,
@@ -490,7 +494,7 @@ impl Snapshot {
         let [ready, local, down] = &self.subsets;
 
         // The floor does not know whether the backends that it keeps have an address. If none has
-        // one, the failing backends replace them.
+        // one, the backends that are down are used instead.
         let candidates = if ready.total_weight() == 0 {
             down
         } else {
@@ -509,8 +513,8 @@ impl Snapshot {
             return Some(slot);
         }
 
-        // All accepted backends are ejected. A key draws only its own backend, so the others would
-        // get no trial.
+        // All accepted backends are ejected. A key always selects the same backend, so the others
+        // would get no trial.
         if key.is_some() {
             for slot in candidates.slots() {
                 if accept(slot) && slot.count.consecutive_errors.take_trial(1) {

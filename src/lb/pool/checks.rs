@@ -18,7 +18,7 @@ const FALL: u32 = 3;
 const CONCURRENT_MAX: usize = 256;
 /// The resolution of tokio's timers.
 const INTERVAL_MIN: Duration = Duration::from_millis(1);
-/// An `Instant` can be advanced by this much on every platform.
+/// A bound that can be added to an `Instant` on every platform.
 const INTERVAL_MAX: Duration = Duration::from_secs(366 * 24 * 3_600);
 
 pub(super) type Probe =
@@ -94,13 +94,11 @@ impl CheckPlan for PoolChecks {
 
 impl PoolChecks {
     async fn run_probe(&self, address: SocketAddr) -> Health {
-        let ProbeResult {
-            mut health,
-            hides_cause: is_cause_unknown,
-        } = (self.probe)(address).await;
+        let result = (self.probe)(address).await;
+        let mut health = result.health;
 
         // The addresses of an in-memory cluster are not real, so no connection is tried.
-        if is_cause_unknown && core_clock::paused_runtime().is_none() {
+        if result.hides_cause && core_clock::paused_runtime().is_none() {
             let connection = TcpStream::connect(address).await;
             health.is_unreachable = connection.is_err_and(|error| is_unreachable(error.kind()));
         }
@@ -111,8 +109,8 @@ impl PoolChecks {
 /// The report on a check that has ended.
 pub(super) struct ProbeResult {
     health: Health,
-    /// The check has failed with an error that does not show whether it had connected, such as a
-    /// string or an `anyhow` error.
+    /// Whether the check has failed with an error that does not show whether it had connected, such
+    /// as a string or an `anyhow` error.
     hides_cause: bool,
 }
 

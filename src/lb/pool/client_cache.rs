@@ -11,7 +11,7 @@ use tokio::time::Instant;
 use super::unresponsive::AnswerCount;
 use crate::util::{clock, small_map::SmallMap, sync::lock};
 
-/// The number of requests that avoid reused connections after a reset. A duration in place of this
+/// The number of requests that avoid reused connections after a reset. A time limit instead of this
 /// count could use up the host's ports.
 const NEW_CONNECTION_REQUESTS: u32 = 200;
 /// The time limit for establishing an HTTP/2 connection, including TLS. Envoy allows half of it.
@@ -27,7 +27,7 @@ pub(super) struct ClientCache {
 }
 
 impl ClientCache {
-    /// Returns a clone of the cached client. If two threads make one concurrently, only one is
+    /// Returns a clone of the cached client. If two threads create one concurrently, only one is
     /// cached.
     pub(super) fn get_or_insert_with<S: Clone + Send + Sync + 'static>(
         &self,

@@ -2,7 +2,7 @@
 
 use std::sync::atomic::{AtomicU32, Ordering::Relaxed};
 
-/// The number of consecutive successes that show that a pool's requests are harmless.
+/// The number of consecutive successes that show that a pool's requests do not provoke errors.
 const SUCCESSES_MIN: u32 = 5;
 
 /// A pool's successes since the last error of a backend that was not failing yet.
@@ -15,7 +15,7 @@ impl ConsecutiveSuccesses {
     }
 
     pub(super) fn increment(&self) {
-        // Only a change writes, so that cores keep sharing the cache line.
+        // Write only on a change, so that cores keep sharing the cache line.
         if !self.has_enough() {
             self.0.fetch_add(1, Relaxed);
         }

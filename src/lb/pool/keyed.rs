@@ -1,10 +1,10 @@
 //! Chooses a backend by a key: consistent hashing by weight, with the logarithmic method
 //! (Schindelhauer and Schomaker, 2005).
 //!
-//! A key's hash names one of many rings, and a point on it. Each backend has one point on each
+//! A key's hash selects one of many rings, and a point on it. Each backend has one point on each
 //! ring. The backend with the lowest `-ln(1 - distance) / weight` wins. So a choice depends only on
-//! names and weights, and removing a backend moves only its own keys. Balancers of all
-//! releases must make the same choice, so none of this may change.
+//! names and weights, and removing a backend moves only its own keys. Balancers of all releases
+//! must make the same choice, so none of this may change.
 //!
 //! Unlike ketama, this needs no more points for a greater weight. A ring is sorted when a key first
 //! needs it, which spreads the cost of a change over many requests.
@@ -20,8 +20,8 @@ const RINGS: u32 = 512;
 /// Each interpolation step reduces the distance to a point to about its square root.
 const INTERPOLATION_STEPS: usize = 2;
 
-/// The backends in classes whose weights differ by less than two times, so that a search in each
-/// ends after few points.
+/// The backends, grouped into classes whose weights differ by less than a factor of two. A search
+/// in each class then ends after a few points.
 pub(super) struct KeyRings(Vec<WeightClass>);
 
 struct WeightClass {
@@ -80,8 +80,7 @@ impl Candidate<'_> {
             return self.distance < distance;
         }
 
-        // Whole units are compared, so that the last bit of a platform's logarithm hardly ever
-        // decides.
+        // Scores are integers, so that the last bit of a platform's logarithm hardly ever decides.
         let own_score = u128::from(exponential_distance(self.distance)) * u128::from(weight);
         let other_score = u128::from(exponential_distance(distance)) * u128::from(self.slot.weight);
         own_score < other_score
@@ -114,38 +113,23 @@ impl WeightClass {
         let point_at = move |position: usize| point_of(self.hashes[order[position] as usize], ring);
 
         // Two cursors move away from the point in opposite directions, and wrap around.
-        let last_position = order.len() - 1;
+        let last = order.len() - 1;
         let first_after = search(order.len(), point, point_at);
-        let mut next_after = if first_after > last_position {
-            0
-        } else {
-            first_after
-        };
-        let mut next_before = first_after.checked_sub(1).unwrap_or(last_position);
+        let mut after = if first_after > last { 0 } else { first_after };
+        let mut before = first_after.checked_sub(1).unwrap_or(last);
 
         (0..order.len()).map(move |_| {
-            let distance_ahead = point_at(next_after).wrapping_sub(point);
-            let distance_behind = point.wrapping_sub(point_at(next_before));
+            let ahead = point_at(after).wrapping_sub(point);
+            let behind = point.wrapping_sub(point_at(before));
 
-            let position = if distance_ahead <= distance_behind {
-                next_after
+            let position = if ahead <= behind { after } else { before };
+            if ahead <= behind {
+                after = if after == last { 0 } else { after + 1 };
             } else {
-                next_before
-            };
-            if distance_ahead <= distance_behind {
-                next_after = if next_after == last_position {
-                    0
-                } else {
-                    next_after + 1
-                };
-            } else {
-                next_before = next_before.checked_sub(1).unwrap_or(last_position);
+                before = before.checked_sub(1).unwrap_or(last);
             }
 
-            (
-                &self.slots[order[position] as usize],
-                distance_ahead.min(distance_behind),
-            )
+            (&self.slots[order[position] as usize], ahead.min(behind))
         })
     }
 
@@ -234,7 +218,8 @@ mod tests {
         });
     }
 
-    /// Refuses some quarters of the hashes and, unless that is none, the heavy backends too.
+    /// Refuses `refused_quarters` quarters of the hashes and, unless that is 0, the heavy backends
+    /// too.
     fn is_accepted(slot: &Slot, refused_quarters: u64) -> bool {
         refused_quarters == 0 || (slot.hash % 4 >= refused_quarters && slot.weight < 20)
     }

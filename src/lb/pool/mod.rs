@@ -1,6 +1,6 @@
 //! The choice of a backend for each request.
 //!
-//! [`Fleet::pool`] returns a [`Pool`], which obeys the fleet's list of backends, drains, health
+//! [`Fleet::pool`] returns a [`Pool`], which follows the fleet's list of backends, drains, health
 //! checks and circuits.
 //!
 //! | to | use |
@@ -42,6 +42,7 @@ pub use self::service::{PoolFuture, PoolLayer, PoolService};
 use self::{
     backend_set::{BackendSet, PickScope},
     checks::Probe,
+    slot::Slot,
 };
 pub use self::{no_backend::NoBackend, slot::Picked, upstream::Upstream};
 use super::{Backend, Fleet};
@@ -67,14 +68,14 @@ impl Fleet {
     }
 }
 
-/// Chooses a backend for each request, and obeys the fleet's list, drains, checks and circuits.
+/// Chooses a backend for each request, and follows the fleet's list, drains, checks and circuits.
 ///
 /// A pick draws two different ready backends by weight, which defaults to 1. It keeps the first,
 /// unless the second works and would have fewer open requests for its weight. So a slow backend
 /// gets less, and none gets over three times its share. There are no latency averages and no slow
 /// start.
 ///
-/// - Errors in a row set a backend aside at this node. `docs/balancer.md` has the rule, under
+/// - Consecutive errors set a backend aside at this node. `docs/balancer.md` has the rule, under
 ///   "Failing backends".
 /// - A peer's open circuit sets a backend aside too, unless this node's own check passes.
 /// - A pick either avoids a draining backend, or the drain waits for its request.
@@ -201,7 +202,7 @@ impl Pool {
     }
 
     /// Whether the pool has a ready backend, not counting failing ones that only the floor keeps in
-    /// use. If it has none, an application can turn to a backup pool. Orders, checks and this
+    /// use. If it has none, an application can fall back to a backup pool. Orders, checks and this
     /// node's circuits count here; errors that a client can provoke do not.
     #[must_use]
     pub fn has_working(&self) -> bool {
@@ -224,9 +225,8 @@ impl Pool {
     /// # }
     /// ```
     pub fn pick_where(&self, accept: impl Fn(&str, &Backend) -> bool) -> Result<Picked, NoBackend> {
-        self.backend_set.pick(self.scope, None, &|slot| {
-            accept(slot.name(), slot.upstream.entry())
-        })
+        let accept_slot = |slot: &Slot| accept(slot.name(), slot.upstream.entry());
+        self.backend_set.pick(self.scope, None, &accept_slot)
     }
 
     /// Returns a future that runs `check` for each backend at every `interval`, until it is

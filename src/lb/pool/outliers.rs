@@ -11,20 +11,20 @@ use super::{slot::Slot, weighted::WeightedSet};
 use crate::lb::consecutive_errors::{ConsecutiveErrors, revision};
 
 /// A count of a pool's failing backends. A pick that needs it refreshes it after a change, and
-/// other picks use the old one meanwhile.
+/// other picks use the old count in the meantime.
 #[derive(Default)]
 pub(super) struct Outliers {
     revision: AtomicU64,
     /// Failing backends from this rank on stay in use; 0 if none does.
     first_retained_rank: AtomicU64,
-    /// Some backend is not failing.
+    /// Whether some backend is not failing.
     has_working: AtomicBool,
     /// The weight of the ejected backends in this node's zone.
     ejected_local_weight: AtomicU64,
     recount_lock: Mutex<()>,
 }
 
-/// A snapshot is copied in order to change it, so the copy counts again.
+/// A snapshot is copied only in order to change it, so the copy starts empty and is recounted.
 impl Clone for Outliers {
     fn clone(&self) -> Self {
         Self::default()
@@ -67,6 +67,7 @@ impl Outliers {
         let first_retained_rank = self.first_retained_rank.load(Relaxed);
         let is_within_cap = first_retained_rank == 0 || errors.rank() < first_retained_rank;
         let is_proven = errors.is_proven_faulty() && self.has_working.load(Relaxed);
+
         errors.is_failing_for(key) && (is_within_cap || is_proven)
     }
 

@@ -29,7 +29,7 @@ pub(in crate::lb) type EndReporter = dyn Fn(&TargetCounter, RequestEnd) + Send +
 pub(super) struct Slot {
     pub(super) count: Arc<TargetCounter>,
     is_open: AtomicBool,
-    /// The backend fails its checks, and only the floor keeps it in use.
+    /// Whether the backend fails its checks, and only the floor keeps it in use.
     pub(super) is_kept_by_floor: bool,
     pub(super) pool_successes: Arc<ConsecutiveSuccesses>,
     pub(super) weight: u64,
@@ -40,7 +40,7 @@ pub(super) struct Slot {
     pub(super) is_ordered_out: watch::Sender<bool>,
     #[cfg(feature = "tower")]
     pub(super) clients: Arc<ClientCache>,
-    /// The address as a URI has it; `None` if no URI can.
+    /// The address as a URI's authority; `None` if it is not a valid one.
     #[cfg(feature = "tower")]
     authority: Option<http::uri::Authority>,
     reporter: Arc<EndReporter>,
@@ -74,7 +74,7 @@ impl Slot {
         &self.count.target
     }
 
-    /// Takes over the clients of the previous slot, unless a field has changed that a client may
+    /// Reuses the clients of the previous slot, unless a field has changed that a client may
     /// depend on.
     #[cfg(feature = "tower")]
     pub(super) fn inherit_clients(&mut self, old: &Self) {
@@ -94,8 +94,8 @@ impl Slot {
 
     /// Counts a request; `None` if the slot was closed meanwhile.
     ///
-    /// A drain closes the slot and then reads the count. This counts and then reads the slot. So
-    /// one sees the other.
+    /// A drain closes the slot and then reads the count. This method increments the count and then
+    /// reads whether the slot is open. So at least one of them sees the other's write.
     pub(super) fn enter(self: &Arc<Self>, key: Option<u64>) -> Option<Picked> {
         self.count.open.fetch_add(1, SeqCst);
         let picked = Picked {
@@ -173,7 +173,7 @@ impl Picked {
     }
 
     /// Reports that the request ended in an error, such as a 5xx status, a reset or a time-out.
-    /// This opens no circuit, because a client can provoke it. Errors in a row
+    /// This opens no circuit, because a client can provoke it. Consecutive errors
     /// [set the backend aside](super::Pool). If the client has merely gone away, report nothing.
     pub fn erred(&self) {
         self.report_error(&"the program has reported an error");
@@ -189,7 +189,7 @@ impl Picked {
 
     pub(super) fn report_error(&self, error: &dyn fmt::Display) {
         self.count_head_error(self.request_as_origin(), error);
-        self.slot.count.failures.track_success(); // it has accepted the connection
+        self.slot.count.failures.track_success(); // the backend has accepted the connection
     }
 
     pub(super) fn report_unreachable(&self, error: &dyn fmt::Display) {

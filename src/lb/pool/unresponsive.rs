@@ -39,7 +39,8 @@ impl AnswerCount {
         self.answers.fetch_add(1, Relaxed);
     }
 
-    /// Handles a request that has got no answer. Returns whether that counts against the backend.
+    /// Handles a request that was dropped without an answer. Returns whether that counts against
+    /// the backend.
     pub(super) fn on_dropped(&self, start: RequestStart) -> bool {
         if self.answers.load(Relaxed) != start.answers {
             return false;

@@ -20,7 +20,7 @@ pub(super) struct WeightedSet {
     chunks: Vec<Arc<Chunk>>,
     /// The weight of each chunk and of all before it.
     sums: Vec<u64>,
-    /// Made by the first choice by key after a change.
+    /// Built by the first choice by key after a change.
     rings: OnceLock<Arc<KeyRings>>,
 }
 
@@ -40,7 +40,7 @@ impl Chunk {
     }
 }
 
-/// A backend, and its range.
+/// A backend, and its range of the total weight.
 #[derive(Clone, Copy)]
 struct DrawnBackend<'a> {
     slot: &'a Arc<Slot>,
@@ -57,15 +57,15 @@ impl<'a> DrawnBackend<'a> {
     /// Keeps this backend, unless the second works and would have fewer open requests for its
     /// weight.
     ///
-    /// A backend that fails immediately has few open requests, and would otherwise draw more than
-    /// its share.
+    /// A backend that fails immediately has few open requests, and would otherwise attract more
+    /// than its share.
     fn or_better(self, second: Option<Self>) -> &'a Arc<Slot> {
         let Some(second) = second else {
             return self.slot;
         };
 
-        // Read first, so that in a large pool the cache misses of both slots overlap with those of
-        // the counters.
+        // Read this first, so that in a large pool the cache misses of both slots overlap with
+        // those of the counters.
         let is_as_healthy = second.slot.is_kept_by_floor <= self.slot.is_kept_by_floor;
 
         // Each load is multiplied by the other's weight, which avoids a division.
@@ -90,7 +90,7 @@ impl WeightedSet {
         self.chunks.iter().flat_map(|chunk| &chunk.slots)
     }
 
-    /// Like `choose`, but skips an ejected backend, unless its trial is due.
+    /// Chooses an accepted backend, and skips an ejected one unless its trial is due.
     pub(super) fn choose_working(
         &self,
         key: Option<u64>,
@@ -103,11 +103,8 @@ impl WeightedSet {
         }
 
         let requests_per_draw = self.total_weight() / chosen.weight;
-        if chosen
-            .count
-            .consecutive_errors
-            .take_trial(requests_per_draw)
-        {
+        let errors = &chosen.count.consecutive_errors;
+        if errors.take_trial(requests_per_draw) {
             return Some(chosen);
         }
 
@@ -144,8 +141,8 @@ impl WeightedSet {
             return Some(first.slot);
         }
 
-        // Beside one heavy backend, a canary would be every second draw. This keeps it within three
-        // times its share.
+        // Beside one heavy backend, a canary would always be the second draw. Skipping some of
+        // those draws keeps it within three times its share.
         let other_weight = total - first.weight;
         if other_weight < first.weight && fastrand::u64(..total) >= 2 * other_weight {
             return Some(first.slot);
@@ -181,8 +178,8 @@ impl WeightedSet {
         }
     }
 
-    /// Draws in one pass: the two lowest of these keys are two draws by weight (Efraimidis and
-    /// Spirakis, 2006).
+    /// Draws in one pass over all backends. Each gets a random sort key, and the two lowest keys
+    /// are two draws by weight (Efraimidis and Spirakis, 2006).
     fn choose_among_all(&self, accept: &impl Fn(&Slot) -> bool) -> Option<&Arc<Slot>> {
         let mut first: Option<(f64, DrawnBackend<'_>)> = None;
         let mut second = None;

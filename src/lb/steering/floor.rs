@@ -1,5 +1,5 @@
-//! The floor of a pool, its test of an order, and the rule that decides whose health results a node
-//! follows.
+//! The floor of a pool, the test of an order against it, and the rule that decides whose health
+//! results a node follows.
 
 use std::{collections::BTreeMap, fmt, str::FromStr};
 
@@ -29,13 +29,13 @@ impl MinReady {
     /// No floor. This is the default.
     pub const NONE: Self = Self::count(0);
 
-    /// This percentage of the pool, rounded up.
+    /// A floor of `percent` percent of the pool, rounded up.
     #[must_use]
     pub const fn percent(percent: u8) -> Self {
         Self { percent, count: 0 }
     }
 
-    /// This many backends, or all of a smaller pool.
+    /// A floor of `count` backends, or of all backends in a smaller pool.
     #[must_use]
     pub const fn count(count: usize) -> Self {
         Self { percent: 0, count }
@@ -158,7 +158,7 @@ impl FloorRules {
     }
 }
 
-/// The backends of a pool at one node, or those of them that an order excludes.
+/// The numbers of a pool's backends at one node. It also counts the subset that an order excludes.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(default)]
 pub(crate) struct BackendCounts {
@@ -170,7 +170,7 @@ pub(crate) struct BackendCounts {
     pub(crate) backups: usize,
 }
 
-/// A backend's part in a pool's [`BackendCounts`].
+/// The way in which a backend counts in a pool's [`BackendCounts`].
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum StateInPool {
     /// The node would send the backend a request now, and its last check there has not failed.
@@ -184,7 +184,7 @@ pub(crate) enum StateInPool {
 }
 
 impl BackendCounts {
-    /// Adds a backend with a `step` of 1, and removes it with -1.
+    /// Adds a backend with a `delta` of 1, and removes it with -1.
     pub(crate) fn add(&mut self, state: StateInPool, delta: isize) {
         add_if(&mut self.size, state != StateInPool::Backup, delta);
         add_if(&mut self.allowed, state != StateInPool::OrderedOut, delta);
@@ -201,7 +201,7 @@ impl BackendCounts {
         }
     }
 
-    /// Tests an order against the floor. Commands and balancers both decide by this.
+    /// Tests an order against the floor. Commands and balancers both use this test.
     pub(crate) fn margin(self, pool: &str, floor: MinReady, excluded: Self) -> PoolMargin {
         let remaining = self.remaining(excluded);
         let is_loss = remaining < self.remaining(Self::default());
@@ -220,7 +220,7 @@ impl BackendCounts {
     }
 }
 
-/// Adds `step` to `total` if the condition `applies`.
+/// Adds `delta` to `total` if `condition` is true.
 pub(super) fn add_if(total: &mut usize, condition: bool, delta: isize) {
     if condition {
         *total = total.saturating_add_signed(delta);
@@ -258,9 +258,11 @@ pub struct Evidence {
 pub(super) enum TrustedSource {
     #[default]
     Fleet,
+    /// This node's own checks and breakers count.
     Own,
     /// Only this node's failures to connect count.
     Connections,
+    /// No result excludes a backend.
     Nobody,
 }
 
@@ -287,7 +289,7 @@ pub(super) struct EvidenceCounts {
 }
 
 impl EvidenceCounts {
-    /// Adds a backend with a `step` of 1, and removes it with -1.
+    /// Adds a backend with a `delta` of 1, and removes it with -1.
     pub(super) fn add(&mut self, evidence: Evidence, delta: isize) {
         let is_allowed = !evidence.is_ordered;
         let is_ready_for_fleet = is_allowed && !evidence.fails_for_fleet;

@@ -21,8 +21,8 @@ pub(crate) enum SteeringInput {
     Circuit(HealthResults),
     /// An address outside the networks, if the backend's host name resolves to no other.
     Resolved(Option<SocketAddr>),
-    /// The pools in which a balancer of this node does not use the backend, although no order says
-    /// so.
+    /// The pools in which a balancer of this node does not use the backend, although no order
+    /// excludes it.
     Unused(Vec<(String, StateInPool)>),
 }
 
@@ -31,7 +31,7 @@ pub(crate) enum SteeringInput {
 pub(crate) struct HealthResults {
     pub(super) fleet: HealthStatus,
     pub(super) own: HealthStatus,
-    /// This node cannot connect to the backend.
+    /// Whether this node cannot connect to the backend.
     pub(super) is_unreachable: bool,
 }
 
@@ -61,17 +61,16 @@ impl SteeringInput {
             return Self::Health(HealthResults::default());
         };
 
-        let own_opinion = view
+        let own_report = view
             .opinions
             .iter()
-            .find(|opinion| opinion.node == *local_node && !opinion.is_past);
+            .find(|opinion| opinion.node == *local_node && !opinion.is_past)
+            .map(|opinion| &opinion.health);
+
         Self::Health(HealthResults {
             fleet: view.verdict,
-            own: own_opinion
-                .map(|own_opinion| own_opinion.health.status)
-                .unwrap_or_default(),
-            is_unreachable: own_opinion
-                .is_some_and(|own_opinion| own_opinion.health.is_unreachable),
+            own: own_report.map(|report| report.status).unwrap_or_default(),
+            is_unreachable: own_report.is_some_and(|report| report.is_unreachable),
         })
     }
 

@@ -93,13 +93,14 @@ pub(super) struct SteeredBackend {
     /// The time of the entry's last change, by this node's clock.
     pub(super) listed_at: Option<SystemTime>,
     pub(super) drain: Option<DrainOrder>,
-    /// The entry's removal was ordered below the floor.
+    /// Whether the entry's removal was ordered below the floor.
     pub(super) is_waived: bool,
     /// The listed host name has resolved only to addresses outside the networks; this is one of
     /// them.
     pub(super) resolved_outside: Option<SocketAddr>,
     /// The pools in which this node's balancers have the backend configured, by pool and balancer.
     pub(super) configured: SmallMap<(String, String), PoolMember>,
+    /// The pools in which a balancer does not use the backend, although no order excludes it.
     pub(super) unused: Vec<(String, StateInPool)>,
     pub(super) health: HealthResults,
     pub(super) pool_checks: SmallMap<String, HealthResults>,
@@ -111,7 +112,7 @@ pub(super) struct SteeredBackend {
     pub(super) applied: Orders,
     /// The pool whose floor holds an order.
     pub(super) held_by: Option<Box<str>>,
-    /// The backend's current part in the counts of the pools.
+    /// The backend's current contribution to the counts of the pools.
     pub(super) pool_entries: Box<[PoolEntry]>,
 }
 
@@ -119,7 +120,8 @@ impl SteeredBackend {
     /// The listed address, if it is an IP address outside the networks.
     pub(super) fn listed_outside(&self, networks: &[IpNetwork]) -> Option<SocketAddr> {
         let address: SocketAddr = self.listed.as_ref()?.address.as_ref()?.parse().ok()?;
-        (!network::allows(networks, address.ip())).then_some(address)
+        let is_allowed = network::allows(networks, address.ip());
+        if is_allowed { None } else { Some(address) }
     }
 
     /// The fleet's orders, with the previous address in place of one outside the networks.
@@ -151,9 +153,9 @@ impl SteeredBackend {
 
     /// Whether `desired` removes the backend from a pool, or removes its address.
     pub(super) fn leaves_a_pool(&self, desired: &Orders) -> bool {
-        !self
-            .served_pools(&self.applied)
-            .is_subset(&self.served_pools(desired))
+        let current_pools = self.served_pools(&self.applied);
+        let desired_pools = self.served_pools(desired);
+        !current_pools.is_subset(&desired_pools)
     }
 
     /// The pools that `desired` would take the backend out of.
@@ -183,13 +185,11 @@ impl SteeredBackend {
             .any(|((name, _), state)| name == pool && *state == PoolMember::Ordered)
     }
 
-    /// Whether the floor lets the orders pass in any case.
+    /// Whether the orders apply regardless of the floor.
     pub(super) fn may_cross_floor(&self, desired: &Orders) -> bool {
         let is_drain_forced = self.drain.is_some_and(|drain| drain.below_floor);
-        let is_entry_forced = desired
-            .entry
-            .as_ref()
-            .is_some_and(|entry| entry.below_floor);
+        let desired_entry = desired.entry.as_ref();
+        let is_entry_forced = desired_entry.is_some_and(|entry| entry.below_floor);
         if is_drain_forced || (is_entry_forced && desired.is_disabled()) {
             return true;
         }
@@ -261,10 +261,10 @@ impl SteeredBackend {
     }
 
     pub(super) fn evidence(&self, pool: &str) -> Evidence {
-        let checks = self
-            .health_in(pool)
-            .evidence(self.first_check_deadline.is_some());
+        let is_new = self.first_check_deadline.is_some();
+        let checks = self.health_in(pool).evidence(is_new);
         let circuit = self.circuit.evidence(false);
+
         Evidence {
             is_ordered: self.applied.excludes(),
             fails_for_fleet: checks.fails_for_fleet || circuit.fails_for_fleet,
@@ -337,10 +337,8 @@ impl SteeredBackend {
         let mut pools = &self.served_pools(&self.applied) | &desired_pools;
         pools.extend(&health_pools);
 
-        let has_address = self
-            .listed
-            .as_ref()
-            .is_some_and(|entry| entry.address.is_some());
+        let listed_entry = self.listed.as_ref();
+        let has_address = listed_entry.is_some_and(|entry| entry.address.is_some());
         let has_verdict = self.health.fleet != HealthStatus::Unknown;
 
         let pool_entries = pools.into_iter().map(|pool| {

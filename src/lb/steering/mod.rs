@@ -49,9 +49,9 @@ pub(crate) struct SteeringRules {
     pub(crate) networks: Vec<IpNetwork>,
     pub(crate) first_check: Option<Duration>,
     pub(crate) observe: bool,
-    /// The node is part of an application, and not the agent.
+    /// Whether the node is embedded in an application, and is not the agent.
     pub(crate) is_program: bool,
-    /// The node is an agent without a balancer, and holds no order.
+    /// Whether the node is an agent without a balancer. Such a node holds no order.
     pub(crate) has_no_balancer: bool,
 }
 
@@ -77,16 +77,16 @@ pub(crate) struct Steering {
     pools_with_timeout: BTreeSet<String>,
     /// The new backends, by the end of their wait for a first check.
     first_check_deadlines: BTreeSet<(MonoTime, Arc<str>)>,
-    /// The tables have received the cluster's complete state. Before that, a pool's size is
+    /// Whether the tables have received the cluster's complete state. Before that, a pool's size is
     /// unknown.
     has_synced: bool,
-    /// The applied orders come from a [`SavedSteering`].
+    /// Whether the applied orders come from a [`SavedSteering`].
     is_restored: bool,
     /// While frozen: whether the node had synced, so that the frozen state is complete.
     frozen: Option<bool>,
     /// Counts the changes of the [`SavedSteering`].
     revision: u64,
-    /// The backends on which the decision may have changed since the caller has emptied this.
+    /// The backends on which the decision may have changed since the caller last emptied this set.
     pub(crate) changed: BTreeSet<Arc<str>>,
 }
 
@@ -150,7 +150,7 @@ impl Steering {
             SteeringInput::Drain(drain) => backend.drain = drain,
             SteeringInput::Health(health) => backend.health = health,
             SteeringInput::PoolCheck(pool, Some(results)) => {
-                _ = backend.pool_checks.insert(pool, results)
+                backend.pool_checks.insert(pool, results);
             }
             SteeringInput::PoolCheck(pool, None) => _ = backend.pool_checks.remove(&pool),
             SteeringInput::Circuit(circuit) => backend.circuit = circuit,
@@ -317,7 +317,7 @@ impl Steering {
         self.recompute_many(self.members.keys().cloned().collect(), now);
     }
 
-    /// Counts all of these backends, and then decides on them, oldest order first.
+    /// Recounts all of these backends, and then recomputes them, oldest order first.
     fn recompute_many(&mut self, mut names: Vec<Arc<str>>, now: MonoTime) {
         for name in &names {
             self.recount(name);
@@ -432,7 +432,7 @@ impl Steering {
         margin.crosses_floor || (margin.is_last && is_already_held)
     }
 
-    /// Updates a backend's part in the counts of its pools.
+    /// Updates a backend's contribution to the counts of its pools.
     fn recount(&mut self, name: &Arc<str>) {
         let Some(backend) = self.members.get_mut(name) else {
             return;
@@ -462,7 +462,7 @@ impl Steering {
         }
     }
 
-    /// Marks all backends of a pool as changed if other results count in it now.
+    /// Marks all backends of a pool as changed if its trusted source of health results has changed.
     fn update_trust(&mut self, name: &str, now: MonoTime) {
         let floor = self.health_floor(name);
         let is_frozen = self.is_frozen();
@@ -526,14 +526,7 @@ impl Steering {
     }
 
     pub(crate) fn handle_timeout(&mut self, now: MonoTime) {
-        while self
-            .first_check_deadlines
-            .first()
-            .is_some_and(|(until, _)| *until <= now)
-        {
-            let Some((_, name)) = self.first_check_deadlines.pop_first() else {
-                break;
-            };
+        while let Some(name) = self.pop_expired_first_check(now) {
             self.recompute(&name, now);
         }
 
@@ -542,11 +535,23 @@ impl Steering {
         self.reconcile_pools(now);
     }
 
+    /// Removes and returns a backend whose wait for its first check has ended.
+    fn pop_expired_first_check(&mut self, now: MonoTime) -> Option<Arc<str>> {
+        let (deadline, _) = self.first_check_deadlines.first()?;
+        if *deadline > now {
+            return None;
+        }
+
+        let (_, name) = self.first_check_deadlines.pop_first()?;
+        Some(name)
+    }
+
     pub(crate) fn next_timeout(&self) -> Option<MonoTime> {
         let first_check = self
             .first_check_deadlines
             .first()
             .map(|(deadline, _)| *deadline);
+
         self.pools_with_timeout
             .iter()
             .filter_map(|pool| self.pools.get(pool)?.checks_until)

@@ -73,8 +73,8 @@ pub struct PoolMargin {
     pub crosses_floor: bool,
     /// The backend is the last one of the pool that takes requests.
     pub is_last: bool,
-    /// As many backends work without it, because it is a backup or is down. Earlier releases do not
-    /// say so.
+    /// Whether as many backends work without this one, because it is a backup or is down. Earlier
+    /// releases do not report this.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub(crate) loses_nothing: bool,
 }
@@ -141,7 +141,8 @@ pub(crate) struct SteeringDecision {
 const FROZEN_REASON: &str = "the balancer is frozen";
 const OBSERVING_REASON: &str = "the balancer only observes";
 
-/// The reason that a balancer in this condition gives for holding any drain; `None` if it may obey.
+/// The reason that a balancer in this condition gives for holding any drain; `None` if it may apply
+/// drains.
 #[cfg(all(feature = "control", unix))]
 pub(crate) fn hold_of_all_drains(condition: crate::lb::BalancerCondition) -> Option<String> {
     use crate::lb::BalancerCondition::{Frozen, Observing};
@@ -268,8 +269,8 @@ impl Steering {
         trusted.excludes(backend.evidence(pool))
     }
 
-    /// The reason why this node deviates from the fleet on a backend, if it does. `kept_by` is the
-    /// pool whose floor keeps a failing backend in use.
+    /// The reason why this node deviates from the fleet on a backend, if it does. `keeping_pool` is
+    /// the pool whose floor keeps a failing backend in use.
     fn hold(
         &self,
         backend: &SteeredBackend,
@@ -349,7 +350,8 @@ impl Steering {
         margins
     }
 
-    /// The backends that get requests in a pool. One that the floor keeps does so without working.
+    /// The backends that get requests in a pool, including failing ones that the floor keeps in
+    /// use.
     pub(crate) fn in_use<'a>(&'a self, pool: &'a str) -> impl Iterator<Item = &'a Arc<str>> {
         self.members_of(pool)
             .filter(move |name| self.is_in_use(&self.members[*name], pool))
@@ -371,9 +373,9 @@ impl Steering {
         if health_pools.is_empty() || health_pools.contains(&pool) {
             return !self.fails_in(backend, pool);
         }
-        health_pools
-            .iter()
-            .any(|other| !self.fails_in(backend, other))
+
+        let passes_in = |pool: &&str| !self.fails_in(backend, pool);
+        health_pools.iter().any(passes_in)
     }
 
     /// The number of backends in each pool that has any.

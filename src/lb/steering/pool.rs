@@ -15,9 +15,9 @@ use crate::lb::live_nodes::MonoTime;
 /// immediately would change them back.
 const KEEP_CHECKING_TIMEOUT: Duration = Duration::from_secs(60);
 
-/// The part that one backend has in the counts of one pool.
+/// The contribution of one backend to the counts of one pool.
 #[derive(Clone, Debug, PartialEq, Eq)]
-#[expect(clippy::struct_excessive_bools, reason = "each decides on one count")]
+#[expect(clippy::struct_excessive_bools, reason = "each determines one count")]
 pub(in crate::lb) struct PoolEntry {
     pub(in crate::lb) pool: String,
     /// The shared list or a balancer has the backend in this pool. False for a removed entry that
@@ -28,7 +28,7 @@ pub(in crate::lb) struct PoolEntry {
     /// The backend has never passed a check.
     pub(super) is_new: bool,
     pub(in crate::lb) state: StateInPool,
-    /// The time of a held order that would take the backend out.
+    /// The time of a held order that would exclude the backend.
     pub(super) held_since: Option<SystemTime>,
     /// Set in the pools that decide on the backend's health.
     pub(super) evidence: Option<Evidence>,
@@ -41,8 +41,9 @@ pub(in crate::lb) struct PoolCounts {
     pub(super) members: BTreeSet<Arc<str>>,
     /// The backends with held orders, oldest first.
     pub(super) held_orders: BTreeSet<(SystemTime, Arc<str>)>,
-    /// The desired backends, and those of them that only a balancer's own configuration has.
+    /// The counts of all desired backends.
     pub(in crate::lb) all: BackendCounts,
+    /// The counts of the desired backends that only a balancer's own configuration has.
     pub(in crate::lb) unlisted: BackendCounts,
     pub(super) new_backends: usize,
     pub(super) verdicts: usize,
@@ -94,9 +95,9 @@ impl PoolCounts {
         let previous_source = self.trusted;
         let was_locally_checked = self.is_checked_here();
 
-        self.trusted = self
-            .evidence
-            .trusted_source(floor, self.new_backends, is_frozen);
+        let evidence = self.evidence;
+        self.trusted = evidence.trusted_source(floor, self.new_backends, is_frozen);
+
         if self.trusted == TrustedSource::Fleet && previous_source != TrustedSource::Fleet {
             self.checks_until = Some(now + KEEP_CHECKING_TIMEOUT);
         }

@@ -55,6 +55,7 @@ impl Steering {
             .filter(|(_, backend)| backend.applied != Orders::default())
             .map(|(name, backend)| (name.to_string(), backend.applied.clone()))
             .collect_map();
+
         Some(SavedSteering {
             format: FORMAT,
             frozen: self.frozen,
@@ -74,8 +75,8 @@ impl Steering {
         for (name, mut applied) in saved.obeyed {
             let backend = self.members.entry(Arc::from(name)).or_default();
 
-            // The networks may have been narrowed since, so the saved entry is tested like a listed
-            // one.
+            // The networks may have been narrowed since, so the saved entry is validated like a
+            // listed one.
             backend.listed = applied.entry.take();
             applied.entry = backend.desired_orders(&self.rules.networks).entry;
             backend.listed = None;

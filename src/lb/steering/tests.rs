@@ -224,7 +224,11 @@ fn beyond_the_floor_a_node_checks_the_pool_and_follows_only_its_own_results() {
     assert_eq!(node.hold_cause('a'), Some(HoldCause::Health));
 
     node.check_all("abd", Unhealthy, Unhealthy);
-    assert_eq!(node.ready(), "abcd", "its own results leave nothing");
+    assert_eq!(
+        node.ready(),
+        "abcd",
+        "the node's own results exclude every backend"
+    );
 
     node.check_all("cd", Healthy, Healthy);
     assert_eq!(node.ready(), "cd");
@@ -300,7 +304,7 @@ fn a_backup_counts_once_no_other_backend_would_work() {
     assert_eq!(
         node.hold_cause('b'),
         Some(HoldCause::Order),
-        "before the balancer has said that it takes over"
+        "the drain is held even before the balancer reports the backup as in use"
     );
 }
 
@@ -348,7 +352,7 @@ fn held_orders_are_applied_oldest_first_when_the_floor_allows() {
     assert_eq!(node.decision('c').drain_hold, None);
 
     node.drain('a', true);
-    assert_eq!(node.ready(), "b", "it was given below the floor");
+    assert_eq!(node.ready(), "b", "the drain has `below_floor` set");
 }
 
 #[test]
@@ -360,11 +364,9 @@ fn an_applied_order_stays_through_failures_and_a_restart() {
     node.check('a', Unhealthy, Unhealthy);
     assert_eq!(node.ready(), "a");
 
-    assert_eq!(
-        node.restarted("ab", "ab").ready(),
-        "a",
-        "although the other order turns out older"
-    );
+    // After the restart, the held drain is the older one.
+    let restarted = node.restarted("ab", "ab");
+    assert_eq!(restarted.ready(), "a", "the applied drain stays");
 }
 
 #[test]
@@ -373,10 +375,9 @@ fn a_node_without_saved_state_applies_the_floor_to_the_orders_of_its_first_sync(
 
     node.drain_all("ba");
     node.list_all("ab", "10.0.0.1:80");
-    assert!(
-        node.decision('a').is_drained && node.decision('b').drain_hold.is_some(),
-        "it neither uses nor confirms"
-    );
+    // Before the first sync, a drain excludes the backend, but is not confirmed.
+    assert!(node.decision('a').is_drained);
+    assert!(node.decision('b').drain_hold.is_some());
 
     node.update(Steering::on_synced);
     assert_eq!(node.ready(), "a");
@@ -560,7 +561,11 @@ fn a_new_backend_of_a_checked_pool_waits_for_its_first_good_check() {
     assert_eq!(node.ready(), "ab");
 
     node.wait(Duration::from_secs(10));
-    assert_eq!(node.ready(), "abd", "nobody checks d");
+    assert_eq!(
+        node.ready(),
+        "abd",
+        "no node checks d, so it is used after the timeout"
+    );
 }
 
 #[test]
@@ -578,23 +583,15 @@ fn a_floor_is_a_number_or_a_share() {
 
 #[test]
 fn saved_state_of_another_format_is_refused() {
-    assert!(
-        SavedSteering::decode(b"nonsense")
-            .unwrap_err()
-            .contains("damaged")
-    );
+    let error = SavedSteering::decode(b"nonsense").unwrap_err();
+    assert!(error.contains("damaged"));
 
-    let mut bytes = Node::synced(rules(), "a")
-        .steering
-        .saved_state()
-        .unwrap()
-        .encode();
+    let node = Node::synced(rules(), "a");
+    let mut bytes = node.steering.saved_state().unwrap().encode();
     bytes[8] = 2; // after the map's head and the name `format`
-    assert!(
-        SavedSteering::decode(&bytes)
-            .unwrap_err()
-            .contains("format 2")
-    );
+
+    let error = SavedSteering::decode(&bytes).unwrap_err();
+    assert!(error.contains("format 2"));
 }
 
 const NAMES: [char; 5] = ['a', 'b', 'c', 'd', 'e'];

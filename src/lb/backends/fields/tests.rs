@@ -46,13 +46,13 @@ fn a_record_of_an_earlier_release_changes_only_what_its_command_named() {
             entry("a:1", Some(5), Some("why")),
         ),
         (
-            "weight behind a cut",
+            "weight during a partition",
             entry("a:1", Some(7), None),
             40,
             entry("a:1", Some(7), Some("why")),
         ),
         (
-            "add behind a cut",
+            "add during a partition",
             entry("b:1", Some(5), None),
             40,
             entry("b:1", Some(5), Some("why")),
@@ -109,8 +109,8 @@ fn no_field_returns_from_before_a_removal() {
     assert_eq!(absent_node.merged.listing.effective(), Backend::at("b:1"));
 }
 
-/// A node that has a file's entry with two pools, a label and the weight 5, which an operator has
-/// set to 3.
+/// A node that has an entry from `phalanx apply` with two pools, a label and the weight 5. An
+/// operator has overridden the weight with 3.
 fn node_with_declared_entry() -> PriorEntry {
     let mut entry = entry("a:1", Some(5), None);
     entry.set_pools(["web", "api"]);

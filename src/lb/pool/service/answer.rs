@@ -67,8 +67,8 @@ impl Drop for PendingAttempt {
     }
 }
 
-/// A response whose head has arrived. It is a success once it is past the point at which its
-/// backend has last failed.
+/// A response whose head has arrived. It counts as a success once it has passed the point at which
+/// its backend has last failed.
 pub(super) struct OpenResponse {
     pub(super) picked: Picked,
     started_at: Instant,
@@ -91,11 +91,16 @@ impl OpenResponse {
         } else if counter.consecutive_errors.on_good_head(started_at) {
             picked.succeeded();
         } else {
-            counter.failures.track_success(); // it has accepted the connection
+            counter.failures.track_success(); // the backend has accepted the connection
         }
 
+        let errors_at_head = match error {
+            None => Some(counter.consecutive_errors.errors()),
+            Some(_) => None,
+        };
+
         Self {
-            errors_at_head: error.is_none().then(|| counter.consecutive_errors.errors()),
+            errors_at_head,
             picked,
             started_at,
             _stream: stream,
@@ -105,14 +110,8 @@ impl OpenResponse {
     /// Reports that the body has ended successfully.
     pub(super) fn succeed(mut self) {
         let is_pending = self.errors_at_head.take().is_some();
-        if is_pending
-            && self
-                .picked
-                .slot()
-                .count
-                .consecutive_errors
-                .has_broken_body()
-        {
+        let errors = &self.picked.slot().count.consecutive_errors;
+        if is_pending && errors.has_broken_body() {
             self.picked.succeeded();
         }
     }
@@ -146,7 +145,8 @@ impl Drop for OpenResponse {
     }
 }
 
-/// The server error that a head or trailers report. gRPC's other errors are about the call.
+/// The server error that a head or trailers report. gRPC's other errors concern the call, and not
+/// the backend.
 pub(super) fn grpc_server_error(headers: &HeaderMap) -> Option<&'static str> {
     static GRPC_STATUS: http::HeaderName = http::HeaderName::from_static("grpc-status");
 

@@ -23,7 +23,8 @@ pub(super) struct Attempts {
     scheme: Scheme,
     /// The hash of the request's key.
     key: Option<u64>,
-    /// The first attempt has met a routine GOAWAY, which must not move a key to another backend.
+    /// Whether the first attempt has met a routine GOAWAY, which must not move a key to another
+    /// backend.
     may_reuse_backend: bool,
     pub(super) failures: Vec<(Upstream, AttemptFailure)>,
 }
@@ -39,16 +40,17 @@ impl Attempts {
         }
     }
 
-    /// Picks a backend that has not failed the request. If there is none, one that has accepted a
-    /// connection may get another.
+    /// Picks a backend that has not failed the request. If there is none, a backend that has
+    /// accepted a connection may get another attempt.
     pub(super) fn pick(&self, pool: &Pool) -> Result<PendingAttempt, NoBackend> {
+        let backends = &pool.backend_set;
         let is_untried = |slot: &Slot| self.may_reuse_backend || self.failure_at(slot).is_none();
-        let has_connected = |slot: &Slot| self.has_connected_to(slot);
+        if let Ok(picked) = backends.pick(pool.scope, self.key, &is_untried) {
+            return Ok(PendingAttempt::new(picked));
+        }
 
-        let picked = pool
-            .backend_set
-            .pick(pool.scope, self.key, &is_untried)
-            .or_else(|_| pool.backend_set.pick(pool.scope, self.key, &has_connected))?;
+        let has_connected = |slot: &Slot| self.has_connected_to(slot);
+        let picked = backends.pick(pool.scope, self.key, &has_connected)?;
         Ok(PendingAttempt::new(picked))
     }
 
@@ -60,6 +62,7 @@ impl Attempts {
         )
     }
 
+    /// The last failure of this request at a backend.
     fn failure_at(&self, slot: &Slot) -> Option<AttemptFailure> {
         let (_, failure) = self.failures.iter().rfind(|(upstream, _)| {
             upstream.name() == slot.name() && upstream.address() == slot.upstream.address()
@@ -84,11 +87,11 @@ impl Attempts {
             .authority()
             .ok_or_else(|| format!("no URI can have the address {}", picked.address()))?;
 
+        let root_path = || PathAndQuery::from_static("/");
         let mut uri = std::mem::take(&mut head.uri).into_parts();
         uri.scheme = Some(self.scheme.clone());
         uri.authority = Some(authority.clone());
-        uri.path_and_query
-            .get_or_insert_with(|| PathAndQuery::from_static("/"));
+        uri.path_and_query.get_or_insert_with(root_path);
         head.uri = Uri::from_parts(uri)?;
 
         Ok(head)

@@ -1,5 +1,5 @@
 //! The bodies that pass through a pool's layer. A request's body can be taken back until it is
-//! read; a response's holds its pick.
+//! read; a response's body holds its pick.
 
 use std::fmt;
 use std::pin::Pin;
@@ -41,8 +41,8 @@ impl<B> SharedBody<B> {
         })
     }
 
-    /// Whether the client has requested the body's length or data. It needs the length to write the
-    /// head, so otherwise it has sent nothing.
+    /// Whether the client has requested the body's length or data. The client needs the length to
+    /// write the head, so without an access it has sent nothing.
     pub(super) fn was_accessed(&self) -> bool {
         self.was_accessed.load(SeqCst)
     }
@@ -105,7 +105,7 @@ impl<B> Default for PoolBody<B> {
     }
 }
 
-/// Wraps the body of an answer that the application makes itself, such as an error page.
+/// Wraps the body of a response that the application creates itself, such as an error page.
 impl<B> From<B> for PoolBody<B> {
     fn from(body: B) -> Self {
         Self::for_response(body, None)

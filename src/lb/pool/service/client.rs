@@ -155,7 +155,7 @@ impl<S> PoolClient<S> {
         })
     }
 
-    /// Gives up an attempt if the head of its response has not arrived `limit` after the last part
+    /// Abandons an attempt if the head of its response has not arrived `limit` after the last part
     /// of the request was sent. Unlike a time limit around the whole service, this lets a long
     /// upload finish, and leaves time to try another backend. By default there is no limit.
     pub fn answer_within(self, limit: Duration) -> Self {
@@ -203,7 +203,7 @@ where
         };
 
         let upload = Upload::new(body, attempts.is_idempotent());
-        let body = upload.begin().expect("nothing has read it");
+        let body = upload.begin().expect("no attempt has read the body yet");
         let call = self.0.begin(&attempts, &attempt, Some(head), body);
         Box::pin(Arc::clone(&self.0).run_attempts(attempts, attempt, upload, call))
     }
@@ -267,7 +267,8 @@ where
         mut call: BackendCall<S::Future, Out>,
     ) -> Result<Response<PoolBody<Out>>, BoxError> {
         loop {
-            let error = match await_answer(self.options.answer_timeout, &upload, pin!(call)).await {
+            let answer_timeout = self.options.answer_timeout;
+            let error = match await_answer(answer_timeout, &upload, pin!(call)).await {
                 Ok(response) => return Ok(attempts.on_response(attempt, response)),
                 Err(source) => UpstreamError {
                     upstream: attempt.picked().upstream().clone(),

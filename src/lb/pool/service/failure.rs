@@ -12,8 +12,8 @@ use crate::lb::pool::error_chain::{causes, io_kinds, is_unreachable};
 pub(super) enum AttemptFailure {
     /// The backend has refused the connection, has no route, or has not answered it in time.
     Unreachable,
-    /// No connection was made for another reason, which may be this host's. With HTTP/2, hyper also
-    /// gives no reason to a request that has waited for another one's connection.
+    /// No connection was made for another reason, which may be local to this host. With HTTP/2,
+    /// hyper also gives no reason to a request that has waited for another one's connection.
     NotConnected,
     /// The request was not written, or the backend says that it has not processed it (RFC 9113,
     /// 8.7).
@@ -23,8 +23,8 @@ pub(super) enum AttemptFailure {
 }
 
 impl AttemptFailure {
-    /// Classifies an error. A client that has not seen the body has sent nothing, since it needs
-    /// the length to write the head.
+    /// Classifies an error. A client that has not accessed the body has sent nothing, since it
+    /// needs the length to write the head.
     pub(super) fn classify(error: &(dyn Error + 'static), was_body_accessed: bool) -> Self {
         let is_connect_error = causes(error).any(is_connect_failure);
         let is_unsent = is_connect_error || !was_body_accessed;

@@ -1,7 +1,7 @@
 //! A copy of a request's head, from which another attempt can be made.
 //!
 //! A clone would share the server's read buffer until the response, so that hyper allocates another
-//! for each request. That cost a proxy about a hundredth of its requests a second.
+//! for each request. That cost a proxy about 1% of its throughput.
 
 use http::uri::PathAndQuery;
 use http::{Extensions, HeaderName, HeaderValue, Method, Request, Version, request::Parts};
@@ -13,14 +13,15 @@ pub(super) struct HeadCopy {
     method: Method,
     version: Version,
     extensions: Extensions,
-    /// The path, and then each header's name, and its value after a byte that says whether it is
-    /// sensitive.
+    /// The path, followed by each header's name and value. A byte before each value says whether it
+    /// is sensitive.
     encoded: Vec<u8>,
 }
 
 impl HeadCopy {
     pub(super) fn new(head: &Parts) -> Self {
         let path = head.uri.path_and_query().map_or("/", PathAndQuery::as_str);
+        // Each header needs two separators and the byte for its sensitivity.
         let headers_len: usize = head
             .headers
             .iter()

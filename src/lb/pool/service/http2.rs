@@ -26,11 +26,11 @@ pub(super) struct StreamLease(Arc<Http2Dial>);
 /// connection ends or has no free stream. hyper-util's `Client` does neither: it sends the
 /// backend's address, and lets a request wait behind the open streams.
 ///
-/// A connection has 10 s to be established, even if the request that has begun it is dropped. A
+/// A connection has 10 s to be established, even if the request that started it is dropped. A
 /// head of over 8 KiB shares a connection only with heads of about its size, since the backend may
 /// end the connection for it.
 ///
-/// A paused download holds up no other response, and buffers up to 2 MiB. A response's headers may
+/// A paused download blocks no other response, and buffers up to 2 MiB. A response's headers may
 /// have 64 KiB.
 ///
 /// Make one for each backend. It accepts the connectors of hyper-util's `Client`; one with TLS must
@@ -102,6 +102,9 @@ where
         let inner = Arc::clone(&self.0);
         Box::pin(async move {
             let size_class = size_class(&request);
+
+            // Until the backend's limit of streams is known, a reservation may be beyond it. Such a
+            // request reserves again.
             let (lease, mut sender) = loop {
                 let (lease, streams_ahead) = inner.reserve_stream(size_class);
                 let connecting = lease.0.connection(|| {
@@ -126,10 +129,15 @@ where
                     response.extensions_mut().insert(lease);
                     Ok(response)
                 }
-                Err(error) if error.message().is_some() => {
-                    Err(UnsentRequest(error.into_error()).into())
+                Err(error) => {
+                    let is_unsent = error.message().is_some();
+                    let error = error.into_error();
+                    if is_unsent {
+                        Err(UnsentRequest(error).into())
+                    } else {
+                        Err(error.into())
+                    }
                 }
-                Err(error) => Err(error.into_error().into()),
             }
         })
     }

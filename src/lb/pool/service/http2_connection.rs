@@ -22,7 +22,7 @@ const STREAMS_MAX: usize = 1_000;
 /// The limit that h2 reports until the backend's settings arrive. No backend is likely to choose
 /// it.
 const STREAMS_UNKNOWN: usize = 1_234_567_891;
-/// The limit of a response's headers, near Envoy's 60 KiB. hyper's 16 KiB are too few for large
+/// The limit of a response's headers, near Envoy's 60 KiB. hyper's 16 KiB is too little for large
 /// cookies.
 const HEADERS_LEN_MAX: u32 = 64 * 1024;
 
@@ -55,6 +55,7 @@ impl Http2Connection {
         builder.initial_max_send_streams(STREAMS_UNKNOWN);
         builder.max_header_list_size(HEADERS_LEN_MAX);
         adjust(&mut builder);
+
         let (sender, mut dispatcher) = builder.handshake(stream).await?;
 
         let (limit_sender, streams_max) = watch::channel(STREAMS_UNKNOWN);
@@ -100,14 +101,14 @@ impl Http2Connection {
 #[derive(Clone, Default)]
 #[expect(
     unnameable_types,
-    reason = "a program meets it only as the parameter of hyper's builder"
+    reason = "an application sees it only as the parameter of hyper's builder"
 )]
 pub struct Http2Executor(Arc<SocketTaskSlot>);
 
 #[derive(Default)]
 struct SocketTaskSlot {
     task: Mutex<Option<SocketTask>>,
-    /// The handshake is past its first task, so all further tasks are spawned.
+    /// Whether the slot accepts no task any more, so that all further tasks are spawned.
     is_closed: AtomicBool,
 }
 

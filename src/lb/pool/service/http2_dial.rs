@@ -1,5 +1,5 @@
-//! Establishes an HTTP/2 connection in a separate task, so that it outlives the request that has
-//! begun it. A handshake may take longer than any caller waits.
+//! Establishes an HTTP/2 connection in a separate task, so that it outlives the request that
+//! started it. A handshake may take longer than any caller waits.
 
 use std::io;
 use std::sync::{Arc, OnceLock};

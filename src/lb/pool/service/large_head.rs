@@ -6,9 +6,11 @@
 
 use http::Request;
 
-/// The lowest usual limit: nginx has it for one field, and gRPC's servers for all together.
+/// The lowest common limit: nginx applies it to each field, and gRPC's servers to all fields
+/// together.
 const HEAD_LEN_MAX: usize = 8 * 1024;
-/// Each class has heads up to twice as long as the one before, and the last has all over 128 KiB.
+/// The number of size classes. Each has heads up to twice as long as the one before, and the last
+/// has all heads over 128 KiB.
 pub(super) const SIZE_CLASSES: usize = 6;
 /// The bytes that a field counts besides its name and value (RFC 9113, 6.5.2).
 const FIELD_OVERHEAD: usize = 32;
@@ -18,7 +20,7 @@ const PSEUDO_FIELDS_LEN: usize = 256;
 const EXPANSION_MAX: usize = 4;
 
 pub(super) fn size_class<B>(request: &Request<B>) -> usize {
-    // Most heads are small enough whatever their bytes, which then need not be read.
+    // Most heads are small enough even if every byte expands, so their bytes need not be read.
     if head_len(request, |bytes| bytes.len() * EXPANSION_MAX) <= HEAD_LEN_MAX {
         return 0;
     }

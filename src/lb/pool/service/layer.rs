@@ -143,7 +143,7 @@ struct Exchange<S, In> {
 
 enum Stage<In> {
     Sending(PendingAttempt, Arc<SharedBody<In>>),
-    /// The next attempt waits for the client. The error is that of the last one.
+    /// The next attempt waits for the client. The error is that of the previous attempt.
     Waiting(In, BoxError),
     Failed(BoxError),
     Finished,
@@ -165,15 +165,13 @@ where
             let mut answer = None;
             if let Some(sending) = this.sending.as_mut().as_pin_mut() {
                 answer = Some(ready!(sending.poll(cx)));
-                this.sending.set(None); // it may still have the body
+                this.sending.set(None); // the future may still hold the body
             } else if matches!(exchange.stage, Stage::Waiting(..)) {
                 ready!(exchange.client.poll_ready(cx)).map_err(Into::into)?;
             }
 
-            match (
-                std::mem::replace(&mut exchange.stage, Stage::Finished),
-                answer,
-            ) {
+            let stage = std::mem::replace(&mut exchange.stage, Stage::Finished);
+            match (stage, answer) {
                 (Stage::Sending(attempt, _), Some(Ok(response))) => {
                     return Poll::Ready(Ok(exchange.attempts.on_response(attempt, response)));
                 }

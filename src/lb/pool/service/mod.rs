@@ -1,4 +1,4 @@
-//! Sends the requests of tower through a pool.
+//! Tower services that send HTTP requests through a pool.
 //!
 //! `client` keeps a client for each backend, and `layer` wraps one for all. Both use `attempts`,
 //! which chooses backends and decides on retries, with `failure` and `head_copy`. `answer` reports

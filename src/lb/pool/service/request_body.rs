@@ -22,7 +22,7 @@ const BUFFERED_FRAMES_MAX: usize = 256;
 /// The body that a [`PoolClient`](crate::lb::PoolClient) passes to a backend's client. Needs the
 /// feature `tower`.
 pub struct RequestBody {
-    /// `None` if the body is empty, and its request may arrive twice.
+    /// `None` if the body is empty, and its request is idempotent.
     recording: Option<Arc<Mutex<Recording>>>,
     attempt: usize,
     /// The number of frames that this attempt has read.
@@ -34,7 +34,7 @@ pub(super) struct Upload(Option<Arc<Mutex<Recording>>>);
 
 struct Recording {
     source_body: UnsyncBoxBody<Bytes, BoxError>,
-    /// The frames that were read; `None` once they were too many.
+    /// The frames that were read; `None` once they have exceeded the buffer's limits.
     buffered: Option<Vec<Frame<Bytes>>>,
     source_state: SourceState,
     /// Only the latest attempt may read.
@@ -93,7 +93,7 @@ impl Upload {
         Some(body)
     }
 
-    /// Takes the body away from the client of a failed attempt. Returns whether that client may
+    /// Revokes the access of a failed attempt's client to the body. Returns whether that client may
     /// have requested its length or data.
     pub(super) fn end_attempt(&self) -> bool {
         let Some(recording) = &self.0 else {
@@ -138,7 +138,11 @@ impl Recording {
         }
 
         let polled = Pin::new(&mut self.source_body).poll_frame(cx);
-        self.waker = polled.is_pending().then(|| cx.waker().clone());
+        self.waker = if polled.is_pending() {
+            Some(cx.waker().clone())
+        } else {
+            None
+        };
         let frame = ready!(polled);
 
         self.last_read = Some(clock::monotonic());
@@ -205,7 +209,7 @@ impl Body for RequestBody {
         let mut recording = lock(recording);
         let has_ended =
             recording.source_state == SourceState::Ended || recording.source_body.is_end_stream();
-        recording.was_accessed |= has_ended; // a client needs to know no more of an empty body
+        recording.was_accessed |= has_ended; // a client needs no more to send an empty body
 
         let is_current_attempt = recording.attempt == self.attempt;
         has_ended && is_current_attempt && recording.buffered_from(self.replayed).is_empty()
