@@ -13,7 +13,7 @@ use socket2::{Domain, Protocol, Socket, Type};
 use tokio::net::UdpSocket;
 
 use crate::{
-    netns::links::{Links, PACKET_MAX, Way},
+    netns::links::{Links, PACKET_MAX, PacketPath},
     support::{
         namespaces::Host,
         process::{Worker, questions, say},
@@ -24,7 +24,7 @@ use crate::{
 pub(crate) const ONE_WAY: Duration = Duration::from_millis(40);
 /// Packets lost per thousand.
 pub(crate) const LOST: u32 = 10;
-pub(crate) const OVERTAKEN: u32 = 10;
+pub(crate) const REORDER_PER_MILLE: u32 = 10;
 /// Bytes a millisecond from one zone to another: 10 Mbit/s.
 const RATE: u32 = 1_250;
 
@@ -68,10 +68,10 @@ impl Relay {
 pub(crate) async fn serve(words: &str) {
     let mut words = words.split(' ');
     let one_way = Duration::from_millis(words.next().unwrap().parse().unwrap());
-    let lost = words.next().unwrap().parse().unwrap();
+    let loss_per_mille = words.next().unwrap().parse().unwrap();
     let links = Arc::new(Links {
-        lost,
-        overtaken: OVERTAKEN,
+        loss_per_mille,
+        reorder_per_mille: REORDER_PER_MILLE,
         rate: RATE,
         ..Links::new(one_way)
     });
@@ -86,7 +86,7 @@ pub(crate) async fn serve(words: &str) {
     say("ready");
     let mut zones = questions();
     while let Some(zone) = zones.next_line().await.unwrap() {
-        *links.cut_off.lock().unwrap() = zone.parse().ok();
+        *links.isolated_site.lock().unwrap() = zone.parse().ok();
         say("done");
     }
 }
@@ -120,9 +120,9 @@ async fn pass_on(
         };
         let way = ways.entry(sender).or_insert_with(|| {
             let socket = Arc::clone(socket);
-            Way::to(move |packet| socket.try_send_to(packet, node).map(drop))
+            PacketPath::new(move |packet| socket.try_send_to(packet, node).map(drop))
         });
-        links.carry((site(sender), site(node)), &packet[..len], way);
+        links.transmit((site(sender), site(node)), &packet[..len], way);
     }
 }
 
