@@ -291,7 +291,7 @@ where
 }
 
 fn denial_response<B: Default>(
-    request: &HeaderMap,
+    request_headers: &HeaderMap,
     rate: Rate,
     retry_after: Duration,
 ) -> Response<B> {
@@ -303,7 +303,7 @@ fn denial_response<B: Default>(
     headers.insert(RETRY_AFTER, retry_after.into());
     headers.insert(CACHE_CONTROL, HeaderValue::from_static("no-store"));
 
-    let grpc_content_type = request
+    let grpc_content_type = request_headers
         .get(CONTENT_TYPE)
         .filter(|content_type| content_type.as_bytes().starts_with(b"application/grpc"));
     match grpc_content_type {
@@ -341,7 +341,8 @@ fn write_limit_headers<B>(response: &mut Response<B>, rate: Rate, remaining: u64
     headers.insert(RESET, reset.into());
 }
 
-fn seconds_rounded_up(span: Duration) -> u64 {
-    span.as_secs()
-        .saturating_add(u64::from(span.subsec_nanos() > 0))
+fn seconds_rounded_up(duration: Duration) -> u64 {
+    duration
+        .as_secs()
+        .saturating_add(u64::from(duration.subsec_nanos() > 0))
 }

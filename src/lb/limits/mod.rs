@@ -366,11 +366,11 @@ impl Limits {
     #[must_use]
     pub fn stats(&self) -> LimitStats {
         let state = self.state();
-        let mut counts = state.escrow.stats();
-        counts.messages = state.messages.load(Relaxed);
-        counts.unanswered = state.unanswered.load(Relaxed);
-        state.store.add_stats_to(&mut counts);
-        counts
+        let mut stats = state.escrow.stats();
+        stats.messages = state.messages.load(Relaxed);
+        stats.unanswered = state.unanswered.load(Relaxed);
+        state.store.add_stats_to(&mut stats);
+        stats
     }
 
     /// The keys that the fleet has denied in the last five seconds, the most denied first: up to

@@ -265,12 +265,15 @@ mod slow {
             })
             .await;
         client.send(&limits, 1, 3_000).await;
-        let used = client.send(&limits, 1, 500).await;
+        let used_percent = client.send(&limits, 1, 500).await;
         let links: Vec<_> = fleet
             .iter()
             .map(|peer| fleet[1].explain(&peer.node_id()))
             .collect();
-        assert!(used >= 95, "{used} % of the limit is used, over {links:#?}");
+        assert!(
+            used_percent >= 95,
+            "{used_percent} % of the limit is used, over {links:#?}"
+        );
     }
 
     /// A client that sends 3,000 requests a second, and checks the allowed ones against the bound.
@@ -293,13 +296,13 @@ mod slow {
 
         /// Sends requests for `ms`, nine in ten to `favourite`. Returns the percentage of a limit
         /// of 1,000 a second that was used.
-        async fn send(&mut self, limits: &[Limits], favourite: usize, ms: usize) -> usize {
+        async fn send(&mut self, limits: &[Limits], busy_node: usize, duration_ms: usize) -> usize {
             let mut allowed = 0;
-            for _ in 0..ms / 2 {
+            for _ in 0..duration_ms / 2 {
                 sleep(Duration::from_millis(2)).await;
                 for _ in 0..6 {
                     let node = if self.rng.u8(..10) > 0 {
-                        favourite
+                        busy_node
                     } else {
                         self.rng.usize(..limits.len())
                     };
@@ -312,7 +315,7 @@ mod slow {
                 }
             }
 
-            100 * allowed / ms
+            100 * allowed / duration_ms
         }
     }
 }

@@ -146,8 +146,12 @@ impl Account {
     /// key.
     pub(super) fn set_home(&mut self, home: f64) {
         let old_capacity = self.capacity();
-        let is_first = self.home <= 0.0 && !self.has_loans();
-        let fill_ratio = if is_first { 1.0 } else { self.fill_ratio() };
+        let is_first_share = self.home <= 0.0 && !self.has_loans();
+        let fill_ratio = if is_first_share {
+            1.0
+        } else {
+            self.fill_ratio()
+        };
 
         self.home = home;
         self.rebalance();
@@ -195,12 +199,12 @@ impl Account {
             return;
         };
 
-        let cover = if self.params.is_rate() {
+        let debt_share = if self.params.is_rate() {
             0.0
         } else {
             debt / self.params.size
         };
-        let size = retained.size + cover;
+        let size = retained.size + debt_share;
         loan.share = loan.share.min(BucketShare { size, ..retained });
 
         self.rebalance();
@@ -252,8 +256,8 @@ impl Account {
         snapshot: AccountSnapshot,
     ) {
         // The peer may also be a borrower from this node, whose loan expired before the request.
-        let own_loan = self.lent.get(&lender);
-        if own_loan.is_some_and(|loan| loan.expires_at <= snapshot.sent_at) {
+        let loan_to_peer = self.lent.get(&lender);
+        if loan_to_peer.is_some_and(|loan| loan.expires_at <= snapshot.sent_at) {
             self.take_back(lender, BucketShare::ZERO, grant.position.debt(), 0.0);
         }
 

@@ -136,8 +136,8 @@ impl Buckets {
             }
 
             let account = shard.open_account(fingerprint, params);
-            let own_use = account.used();
-            shard.insert(fingerprint, key, account, own_use);
+            let local_use = account.used();
+            shard.insert(fingerprint, key, account, local_use);
         }
 
         let decision = self.update_hot_key(shard, fingerprint, |entry| {
@@ -503,8 +503,8 @@ impl Shard {
         Account::new(params, home, used, self.now)
     }
 
-    fn insert(&mut self, fingerprint: u64, key: &str, account: Account, own_use: f64) {
-        let key = HotKey::new(key, account, own_use, &self.allocation);
+    fn insert(&mut self, fingerprint: u64, key: &str, account: Account, local_use: f64) {
+        let key = HotKey::new(key, account, local_use, &self.allocation);
         self.hot.insert(
             fingerprint,
             HotEntry {

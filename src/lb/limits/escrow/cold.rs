@@ -80,15 +80,15 @@ impl ColdKeys {
             return true;
         }
 
-        let wait = used / params.rate;
-        let full_at = now + wait;
-        let residue = (wait - (full_at - now)) as f32;
-        let pressure = (used / params.size) as f32;
+        let time_to_full = used / params.rate;
+        let full_at = now + time_to_full;
+        let rounding_error = (time_to_full - (full_at - now)) as f32;
+        let used_fraction = (used / params.size) as f32;
         let entry = Entry {
             fingerprint,
             full_at,
-            residue,
-            pressure,
+            residue: rounding_error,
+            pressure: used_fraction,
         };
 
         if let Some(index) = self.find(fingerprint) {
@@ -141,8 +141,8 @@ impl ColdKeys {
         let mut retained = self.entries_in_use(now);
         if retained.len() > RETAINED_MAX && mode == LimitMode::Fair {
             retained.select_nth_unstable_by(RETAINED_MAX, |a, b| {
-                let by_pressure = b.pressure.total_cmp(&a.pressure);
-                by_pressure.then(b.full_at.total_cmp(&a.full_at))
+                let by_use = b.pressure.total_cmp(&a.pressure);
+                by_use.then(b.full_at.total_cmp(&a.full_at))
             });
             self.overflows += (retained.len() - RETAINED_MAX) as u64;
             retained.truncate(RETAINED_MAX);

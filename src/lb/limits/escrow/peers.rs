@@ -147,9 +147,9 @@ impl KeyPeers {
     ) -> Vec<NodeNumber> {
         let mut lenders = Vec::new();
         for (peer, request) in self.entries.iter_mut().zip(requests) {
-            let is_free = !self.requests.contains_key(&peer.node);
-            peer.is_pending = is_free && peer.position.home > 0.0;
-            if is_free {
+            let has_answered = !self.requests.contains_key(&peer.node);
+            peer.is_pending = has_answered && peer.position.home > 0.0;
+            if has_answered {
                 self.requests.insert(peer.node, request);
                 lenders.push(peer.node);
             }

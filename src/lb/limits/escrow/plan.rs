@@ -35,18 +35,18 @@ impl LoanPlan {
         params: &BucketParams,
         positions: impl Iterator<Item = (NodeNumber, Position)>,
     ) -> Self {
-        let mut parts: Vec<_> = positions
+        let mut plans: Vec<_> = positions
             .map(|(node, position)| NodePlan {
                 node,
                 position,
                 need: BucketShare::ZERO,
             })
             .collect();
-        let total_share: f64 = parts.iter().map(|part| part.position.home).sum();
+        let total_share: f64 = plans.iter().map(|plan| plan.position.home).sum();
 
-        let mut active: Vec<_> = parts
+        let mut active: Vec<_> = plans
             .iter_mut()
-            .filter(|part| part.position.is_active())
+            .filter(|plan| plan.position.is_active())
             .collect();
         if total_share > 0.0 && params.size > 0.0 {
             if params.is_rate() {
@@ -56,11 +56,11 @@ impl LoanPlan {
             }
         }
 
-        Self(parts)
+        Self(plans)
     }
 
     pub(super) fn need_of(&self, node: NodeNumber) -> BucketShare {
-        self.find(node).map_or(BucketShare::ZERO, |part| part.need)
+        self.find(node).map_or(BucketShare::ZERO, |plan| plan.need)
     }
 
     /// The loan that `borrower` should have from each other node: all lenders give the same
@@ -71,14 +71,14 @@ impl LoanPlan {
     ) -> impl Iterator<Item = (NodeNumber, BucketShare)> {
         let total_surplus = self.total(NodePlan::surplus);
         let total_deficit = self.total(NodePlan::deficit);
-        let turnover = total_surplus.zip(total_deficit, f64::max);
+        let larger_total = total_surplus.zip(total_deficit, f64::max);
 
         let deficit = self
             .find(borrower)
             .map_or(BucketShare::ZERO, NodePlan::deficit);
-        let fraction = deficit.zip(turnover, ratio);
+        let fraction = deficit.zip(larger_total, ratio);
 
-        let lenders = self.0.iter().filter(move |part| part.node != borrower);
+        let lenders = self.0.iter().filter(move |plan| plan.node != borrower);
         lenders.map(move |lender| {
             let loan = lender.surplus().zip(fraction, f64::mul);
             (lender.node, loan)
@@ -88,11 +88,11 @@ impl LoanPlan {
     fn total(&self, share: fn(&NodePlan) -> BucketShare) -> BucketShare {
         self.0
             .iter()
-            .fold(BucketShare::ZERO, |sum, part| sum + share(part))
+            .fold(BucketShare::ZERO, |sum, plan| sum + share(plan))
     }
 
     fn find(&self, node: NodeNumber) -> Option<&NodePlan> {
-        self.0.iter().find(|part| part.node == node)
+        self.0.iter().find(|plan| plan.node == node)
     }
 }
 
@@ -103,19 +103,19 @@ fn ratio(amount: f64, total: f64) -> f64 {
 /// Gives capacity for a request to as many nodes as fit, and divides the rate and the remaining
 /// capacity among them by demand.
 fn divide_rate(active: &mut [&mut NodePlan], total_share: f64, size: f64) {
-    let count = active.len() as f64;
-    let demand: f64 = active.iter().map(|part| part.position.demand).sum();
-    let is_busy = |position: &Position| position.demand * count > 1.5 * demand;
+    let active_count = active.len() as f64;
+    let total_demand: f64 = active.iter().map(|plan| plan.position.demand).sum();
+    let is_busy = |position: &Position| position.demand * active_count > 1.5 * total_demand;
 
     // The order is otherwise fixed: capacity that followed the latest request would always be
     // behind a client that rotates.
-    active.cold_sort_by_key(|part| {
-        let is_waiting = part.position.urgency == Urgency::Waiting;
-        (!is_waiting, !is_busy(&part.position), part.node)
+    active.cold_sort_by_key(|plan| {
+        let is_waiting = plan.position.urgency == Urgency::Waiting;
+        (!is_waiting, !is_busy(&plan.position), plan.node)
     });
 
     let mut unassigned = total_share;
-    let mut rate = 0.0;
+    let mut total_rate = 0.0;
     for NodePlan { position, need, .. } in active.iter_mut() {
         if !covers(unassigned * size, position.floor) {
             continue;
@@ -125,7 +125,7 @@ fn divide_rate(active: &mut [&mut NodePlan], total_share: f64, size: f64) {
         let desired_size = if is_busy(position) {
             (RESERVED_REQUESTS + 1.0) * size_min * position.demand.min(1.0)
         } else {
-            let size_max = total_share / count / 2.0;
+            let size_max = total_share / active_count / 2.0;
             (RESERVED_REQUESTS * size_min)
                 .min(size_max)
                 .min(position.home)
@@ -138,11 +138,11 @@ fn divide_rate(active: &mut [&mut NodePlan], total_share: f64, size: f64) {
         need.rate = (HEADROOM * position.demand).max(rate_min);
 
         unassigned -= need.size;
-        rate += need.rate;
+        total_rate += need.rate;
     }
 
     for NodePlan { need, .. } in active {
-        let fraction = need.rate / total_share.max(rate);
+        let fraction = need.rate / total_share.max(total_rate);
         *need = BucketShare {
             rate: fraction * total_share,
             size: need.size.max(fraction * (unassigned + need.size)),
@@ -152,22 +152,22 @@ fn divide_rate(active: &mut [&mut NodePlan], total_share: f64, size: f64) {
 
 /// Covers the open leases, and assigns the free ones undivided, to the most urgent nodes first.
 fn divide_leases(active: &mut [&mut NodePlan], total_share: f64, size: f64) {
-    active.cold_sort_by_key(|part| (Reverse(part.position.urgency), part.node));
+    active.cold_sort_by_key(|plan| (Reverse(plan.position.urgency), plan.node));
 
-    let open: f64 = active.iter().map(|part| part.position.floor).sum();
-    let mut free = (total_share * size - open + ROUNDING_TOLERANCE)
+    let open_leases: f64 = active.iter().map(|plan| plan.position.floor).sum();
+    let mut free_leases = (total_share * size - open_leases + ROUNDING_TOLERANCE)
         .floor()
         .max(0.0);
-    let mut claimants = active
+    let mut nodes_with_demand = active
         .iter()
-        .filter(|part| part.position.demand > 0.0)
+        .filter(|plan| plan.position.demand > 0.0)
         .count();
 
     for NodePlan { position, need, .. } in active {
-        let even_split = (free / claimants.max(1) as f64).ceil();
+        let even_split = (free_leases / nodes_with_demand.max(1) as f64).ceil();
         let further_leases = position.demand.min(even_split);
         need.size = (position.floor + further_leases) / size;
-        free -= further_leases;
-        claimants -= usize::from(position.demand > 0.0);
+        free_leases -= further_leases;
+        nodes_with_demand -= usize::from(position.demand > 0.0);
     }
 }

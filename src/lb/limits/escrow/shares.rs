@@ -181,10 +181,10 @@ impl ShareAllocator {
 
     fn update_active_share(&mut self, is_agreed: bool, now: MonoTime) {
         let share = self.claim.share;
-        if let Some((agreed, raise_at)) = self.pending_raise
+        if let Some((agreed_share, raise_at)) = self.pending_raise
             && raise_at <= now
         {
-            self.active_share = agreed;
+            self.active_share = agreed_share;
             self.pending_raise = None;
         }
 
@@ -195,8 +195,8 @@ impl ShareAllocator {
         };
 
         self.pending_raise = match self.pending_raise {
-            Some((agreed, raise_at)) if agreed.min(share) > self.active_share => {
-                Some((agreed.min(share), raise_at))
+            Some((agreed_share, raise_at)) if agreed_share.min(share) > self.active_share => {
+                Some((agreed_share.min(share), raise_at))
             }
             _ if is_agreed && share > self.active_share => Some((share, now + RAISE_DELAY)),
             _ => None,

@@ -343,26 +343,26 @@ mod tests {
 
     #[test]
     fn a_flood_of_keys_under_one_limit_frees_no_limited_key_and_leaves_capacity_for_others() {
-        for flooded in [Rate::per_hour(100), Rate::per_hour(100).strict()] {
+        for flooded_rate in [Rate::per_hour(100), Rate::per_hour(100).strict()] {
             let mut node = Fixture {
                 budget: BucketBudget::new(200, 0x9e37_79b9_7f4a_7c15),
                 buckets: BucketTable::default(),
             };
-            let other = Rate::per_minute(5);
-            assert_eq!(node.draw("eve", flooded, 100.0), Some(100.0));
-            assert_eq!(node.draw("ann", other, 1.0), Some(1.0));
+            let other_rate = Rate::per_minute(5);
+            assert_eq!(node.draw("eve", flooded_rate, 100.0), Some(100.0));
+            assert_eq!(node.draw("ann", other_rate, 1.0), Some(1.0));
 
             let mut admitted = 0;
             for key in 0..1_000 {
-                let used = node.draw(&key.to_string(), flooded, 2.0);
+                let used = node.draw(&key.to_string(), flooded_rate, 2.0);
                 admitted += usize::from(used.is_some());
             }
 
-            assert_eq!(admitted == 1_000, flooded.mode() == LimitMode::Fair);
+            assert_eq!(admitted == 1_000, flooded_rate.mode() == LimitMode::Fair);
             assert!(node.budget.len() <= 101);
-            assert_eq!(node.draw("eve", flooded, 0.0), Some(100.0));
-            assert_eq!(node.draw("ann", other, 1.0), Some(2.0));
-            assert_eq!(node.draw("bob", other.strict(), 1.0), Some(1.0));
+            assert_eq!(node.draw("eve", flooded_rate, 0.0), Some(100.0));
+            assert_eq!(node.draw("ann", other_rate, 1.0), Some(2.0));
+            assert_eq!(node.draw("bob", other_rate.strict(), 1.0), Some(1.0));
 
             node.buckets.sweep(&node.budget, 3_601.0);
             assert_eq!(node.budget.len(), 0);

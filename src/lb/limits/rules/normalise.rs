@@ -66,8 +66,8 @@ fn normalise_pairs(
     for (name, value) in segments(input.trim()) {
         match pairs.as_mut_slice() {
             // In `path=/find?q=1`, `find?q` is not a name.
-            [_, .., (_, last)] if name.contains(['?', '&', ';']) => {
-                last.extend(["/", name, "=", value]);
+            [_, .., (_, last_value)] if name.contains(['?', '&', ';']) => {
+                last_value.extend(["/", name, "=", value]);
             }
             _ => pairs.push((name, value.into())),
         }

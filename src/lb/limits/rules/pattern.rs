@@ -61,12 +61,12 @@ impl<'a> KeySegment<'a> {
 
 impl KeyPattern {
     pub(super) fn new(text: &str) -> Self {
-        let mut split = segments(text);
-        if split.len() == 1 || split.iter().any(|(_, value)| value.contains('=')) {
-            split.clear();
+        let mut pairs = segments(text);
+        if pairs.len() == 1 || pairs.iter().any(|(_, value)| value.contains('=')) {
+            pairs.clear();
         }
 
-        let segments = split
+        let segments = pairs
             .into_iter()
             .map(|(name, value)| PatternSegment::new(name, value))
             .collect();
@@ -93,7 +93,7 @@ impl KeyPattern {
         index: usize,
         key: &SplitKey<'_>,
         key_index: usize,
-        failed: &mut Vec<[usize; 2]>,
+        failed_positions: &mut Vec<[usize; 2]>,
     ) -> bool {
         let segment = self.segments.get(index);
         let key_segment = key.segments.get(key_index);
@@ -105,7 +105,7 @@ impl KeyPattern {
             return false;
         }
         if segment.matches_value(key_segment)
-            && self.matches_from(index + 1, key, key_index + 1, failed)
+            && self.matches_from(index + 1, key, key_index + 1, failed_positions)
         {
             return true;
         }
@@ -118,12 +118,12 @@ impl KeyPattern {
             return false;
         }
 
-        for next in key_index + 2..=key.segments.len() {
-            if failed.contains(&[index, next]) {
+        for next_key_index in key_index + 2..=key.segments.len() {
+            if failed_positions.contains(&[index, next_key_index]) {
                 continue;
             }
-            failed.push([index, next]);
-            if self.matches_from(index + 1, key, next, failed) {
+            failed_positions.push([index, next_key_index]);
+            if self.matches_from(index + 1, key, next_key_index, failed_positions) {
                 return true;
             }
         }
@@ -243,16 +243,16 @@ pub(super) fn segments(text: &str) -> Vec<(&str, &str)> {
     let mut pairs = Vec::new();
     let mut name = "";
     let mut value_offset = 0;
-    let mut piece_offset = 0;
+    let mut search_offset = 0;
 
-    for (equals, _) in text.match_indices('=') {
-        if let Some(slash) = text[piece_offset..equals].rfind('/') {
-            let slash = piece_offset + slash;
-            pairs.push((name, &text[value_offset..slash]));
-            name = &text[slash + 1..equals];
-            value_offset = equals + 1;
+    for (equals_offset, _) in text.match_indices('=') {
+        if let Some(slash_offset) = text[search_offset..equals_offset].rfind('/') {
+            let slash_offset = search_offset + slash_offset;
+            pairs.push((name, &text[value_offset..slash_offset]));
+            name = &text[slash_offset + 1..equals_offset];
+            value_offset = equals_offset + 1;
         }
-        piece_offset = equals + 1;
+        search_offset = equals_offset + 1;
     }
 
     pairs.push((name, &text[value_offset..]));

@@ -190,13 +190,13 @@ fn a_record_gives_older_nodes_a_pattern_that_is_safe_for_them() {
         ("e/ip=2001:db8::/32", false, "e/ip=2001:db8:*"),
         ("e/ip=2001:db8::/48", false, "e/ip=2001:db8::/48"),
     ];
-    for (keys, dry_run, for_older) in cases {
+    for (keys, dry_run, keys_for_older_nodes) in cases {
         let rule = LimitRule {
             dry_run,
             ..LimitRule::new(keys, Rate::per_second(1))
         };
         let record = serde_json::to_value(&rule).unwrap();
-        assert_eq!(record["keys"], for_older);
+        assert_eq!(record["keys"], keys_for_older_nodes);
         assert_eq!(serde_json::from_value::<LimitRule>(record).unwrap(), rule);
     }
 

@@ -47,13 +47,18 @@ pub(super) struct HotKey {
 }
 
 impl HotKey {
-    pub(super) fn new(key: &str, account: Account, own_use: f64, allocation: &Allocation) -> Self {
+    pub(super) fn new(
+        key: &str,
+        account: Account,
+        local_use: f64,
+        allocation: &Allocation,
+    ) -> Self {
         let mut peers = KeyPeers::default();
         peers.refresh(account.params(), allocation, account.now());
 
         Self {
             key: key.into(),
-            demand: Demand::new(account.params(), own_use, account.now()),
+            demand: Demand::new(account.params(), local_use, account.now()),
             account,
             peers,
             waiting_cost: 0,
@@ -125,8 +130,9 @@ impl HotKey {
     /// Decides a request that has waited.
     pub(super) fn resume(&mut self, cost: u64, may_wait: bool) -> Option<Decision> {
         self.abandon(cost);
-        let has_rounds = self.search_rounds_left > 0 || self.peers.is_in_round(self.account.now());
-        let is_searching = has_rounds && self.peers.totals().is_active;
+        let has_rounds_left =
+            self.search_rounds_left > 0 || self.peers.is_in_round(self.account.now());
+        let is_searching = has_rounds_left && self.peers.totals().is_active;
         self.decide(cost, may_wait, is_searching)
     }
 

@@ -97,18 +97,18 @@ impl HotKey {
         });
         let must_renew = self.must_renew(allocation);
 
-        let for_plan = if is_off_plan {
+        let plan_deadline = if is_off_plan {
             Some(self.peers.next_round(self.round_delay))
         } else {
             None
         };
-        let for_renewal = if must_renew {
+        let renewal_deadline = if must_renew {
             Some(self.peers.next_round(self.round_delay_max()))
         } else {
             None
         };
 
-        let deadlines = [self.round_deadline(), for_plan, for_renewal];
+        let deadlines = [self.round_deadline(), plan_deadline, renewal_deadline];
         deadlines.into_iter().flatten().min()
     }
 
@@ -250,8 +250,8 @@ impl HotKey {
         // A node that requests tokens keeps its capacity, so one that the plan leaves out would
         // block the nodes before it.
         let params = self.account.params();
-        let is_left_out = self.waiting_cost > 0 && !self.is_pooled() && need.size <= 0.0;
-        if !params.is_rate() || is_left_out {
+        let has_no_planned_share = self.waiting_cost > 0 && !self.is_pooled() && need.size <= 0.0;
+        if !params.is_rate() || has_no_planned_share {
             return 0.0;
         }
 
@@ -273,11 +273,11 @@ impl HotKey {
             .min(self.account.capacity() / 2.0)
             .max(local.floor);
 
-        let serves_own_first = local.urgency == Urgency::Waiting && !has_precedence;
+        let serves_local_first = local.urgency == Urgency::Waiting && !has_precedence;
         let fits_remote_request = covers(self.account.capacity(), remote.floor);
         match request.draw {
             Draw::Even => (local.level - remote.level) * local.home,
-            _ if serves_own_first => local.level - self.waiting_cost as f64,
+            _ if serves_local_first => local.level - self.waiting_cost as f64,
             Draw::Any => local.free_tokens(),
             Draw::Spare if !fits_remote_request && !local.is_active() => local.level,
             Draw::Spare if remote.urgency == Urgency::Served => {

@@ -141,8 +141,8 @@ fn check_rate_under_random_faults(seed: u64) {
             _ => disturb_network(world),
         }
 
-        let favourite = world.rng.usize(..13);
-        load.favourite = (favourite < 10).then_some(favourite);
+        let busy_node = world.rng.usize(..13);
+        load.favourite = (busy_node < 10).then_some(busy_node);
         load.demand = [0, 500, 2_000, 8_000][world.rng.usize(..4)];
         let duration_ms = world.rng.u64(..1_000);
         load.run(duration_ms);
@@ -179,12 +179,12 @@ fn check_leases_under_random_faults(seed: u64) {
     let mut peak = 0;
 
     for _ in 0..10 {
-        let favourite = world.rng.usize(..8);
+        let busy_node = world.rng.usize(..8);
         let lease_ms_max = world.rng.u64(100..4_000);
         for _ in 0..world.rng.u64(300..900) {
             world.step();
             let node = if world.rng.u8(..10) > 0 {
-                favourite
+                busy_node
             } else {
                 world.rng.usize(..8)
             };
@@ -193,10 +193,10 @@ fn check_leases_under_random_faults(seed: u64) {
             }
             peak = peak.max(open_leases.len() as u64);
 
-            let ended = open_leases.extract_if(.., |(node, end)| {
-                *end <= world.now && world.is_running(*node)
+            let ended_leases = open_leases.extract_if(.., |(node, ends_at)| {
+                *ends_at <= world.now && world.is_running(*node)
             });
-            for (node, _) in ended {
+            for (node, _) in ended_leases {
                 world.release(node, limit);
             }
         }

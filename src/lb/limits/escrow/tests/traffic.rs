@@ -85,14 +85,14 @@ impl SkewedLoad {
 
     fn pick_node(&mut self) -> usize {
         let rng = &mut self.world.rng;
-        let Some(favourite) = self.favourite else {
+        let Some(busy_node) = self.favourite else {
             return rng.usize(..self.nodes);
         };
 
         if rng.u8(..10) > 0 {
-            favourite
+            busy_node
         } else {
-            (favourite + rng.usize(1..self.nodes)) % self.nodes
+            (busy_node + rng.usize(1..self.nodes)) % self.nodes
         }
     }
 }

@@ -67,7 +67,11 @@ impl EscrowWorld {
         for node in 0..nodes {
             world.start(node);
         }
-        while !world.nodes.values().all(|node| node.allocator.is_ready()) {
+        while !world
+            .nodes
+            .values()
+            .all(|process| process.allocator.is_ready())
+        {
             world.idle(50);
         }
 
@@ -334,7 +338,9 @@ impl EscrowWorld {
 
         let view = &mut self.nodes.get_mut(&node).unwrap().view;
         for (peer, (claim, last_heard)) in updates {
-            let is_newer = view.get(&peer).is_none_or(|(_, old)| *old < last_heard);
+            let is_newer = view
+                .get(&peer)
+                .is_none_or(|(_, stored_last_heard)| *stored_last_heard < last_heard);
             if peer != node && is_newer {
                 view.insert(peer, (claim, last_heard));
             }
@@ -370,7 +376,7 @@ impl EscrowWorld {
     fn running_nodes(&self) -> Vec<usize> {
         self.nodes
             .iter()
-            .filter(|(_, node)| node.paused_until <= self.now)
+            .filter(|(_, process)| process.paused_until <= self.now)
             .map(|(id, _)| *id)
             .collect()
     }

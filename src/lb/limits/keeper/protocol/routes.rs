@@ -44,16 +44,16 @@ impl KeeperProtocol {
                 continue;
             }
 
-            let retained = if is_new_run {
+            let existing_peer = if is_new_run {
                 None
             } else {
                 old_peers.remove(&candidate.run)
             };
-            if retained.is_none() {
+            if existing_peer.is_none() {
                 new_peers.push(candidate.run);
             }
 
-            let peer = retained.unwrap_or_else(|| KeeperPeer::new(candidate.knows_halves()));
+            let peer = existing_peer.unwrap_or_else(|| KeeperPeer::new(candidate.knows_halves()));
             self.peers.insert(candidate.run, peer);
         }
 
@@ -71,22 +71,23 @@ impl KeeperProtocol {
         let full_ranking = Ranking::new(&live_and_vacant);
 
         for (index, slot) in self.slots.iter_mut().enumerate() {
-            let old = std::mem::replace(&mut slot.replicas, ranking.replicas(index));
-            let new = &slot.replicas;
-            slot.share = old.share_after(new, slot.share, local_run, &self.candidates);
+            let old_replicas = std::mem::replace(&mut slot.replicas, ranking.replicas(index));
+            let new_replicas = &slot.replicas;
+            slot.share =
+                old_replicas.share_after(new_replicas, slot.share, local_run, &self.candidates);
 
             let is_keeper_silent = full_ranking
                 .keeper(index)
                 .is_some_and(|keeper| self.candidates.is_vacant(keeper.run));
             slot.half = if is_keeper_silent { 2 } else { 1 };
 
-            if new.keeper == Some(local_run) {
-                seed_new_followers(&mut self.peers, index, &old, new);
+            if new_replicas.keeper == Some(local_run) {
+                seed_new_followers(&mut self.peers, index, &old_replicas, new_replicas);
                 for to in new_peers {
                     queue_seed(&mut self.peers, *to, index, true);
                 }
-            } else if new.keeper != old.keeper
-                && let Some(keeper) = new.keeper
+            } else if new_replicas.keeper != old_replicas.keeper
+                && let Some(keeper) = new_replicas.keeper
             {
                 queue_seed(&mut self.peers, keeper, index, false);
             }
@@ -144,11 +145,12 @@ impl KeeperProtocol {
 fn seed_new_followers(
     peers: &mut SmallMap<RunId, KeeperPeer>,
     slot: usize,
-    old: &SlotReplicas,
-    new: &SlotReplicas,
+    old_replicas: &SlotReplicas,
+    new_replicas: &SlotReplicas,
 ) {
-    for to in new.followers() {
-        let has_copies = old.keeper == new.keeper && old.followers().any(|run| run == to);
+    for to in new_replicas.followers() {
+        let has_copies = old_replicas.keeper == new_replicas.keeper
+            && old_replicas.followers().any(|run| run == to);
         if !has_copies {
             queue_seed(peers, to, slot, false);
         }

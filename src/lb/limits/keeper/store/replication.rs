@@ -44,12 +44,12 @@ impl BucketStore {
 
         // A token that comes within 20 ms would overtake the broadcast.
         let is_empty = !covers(bucket.level() + bucket.params.rate * 0.02, 1.0);
-        let is_watched = bucket.flags.has(BucketFlags::NOTIFIES_WHEN_EMPTY)
+        let notifies_when_empty = bucket.flags.has(BucketFlags::NOTIFIES_WHEN_EMPTY)
             || name.limit.mode == LimitMode::Strict;
         let needs_broadcast = if tokens < 0.0 {
             bucket.flags.has(BucketFlags::NOTIFIES_OF_REFUNDS)
         } else {
-            tokens > 0.0 && is_empty && is_watched
+            tokens > 0.0 && is_empty && notifies_when_empty
         };
 
         if needs_broadcast {
