@@ -98,6 +98,7 @@ pub(super) async fn inspect(
     let answer = driver
         .request(&keeper, CHANNEL, message, INSPECT_TIMEOUT)
         .await?;
+
     let replies = TokenReply::decode_all(&answer).unwrap_or_default();
     let used = replies.first().map(TokenReply::used);
     let used = used.ok_or(Error::NoKeeper {

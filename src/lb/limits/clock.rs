@@ -32,7 +32,7 @@ pub(super) struct LimitClock {
 enum TimeSource {
     /// The runtime whose paused time is the cluster's, in a test.
     Paused(Handle),
-    /// The CPU's counter, and the seconds from the zero of anchors to `started_at`.
+    /// The CPU's counter, and the seconds from the anchors' common zero to `started_at`.
     Counter(quanta::Clock, f64),
 }
 
@@ -100,6 +100,7 @@ impl LimitClock {
         self.started_at + time
     }
 
+    /// Reads the system's clock, and stores the reading as this thread's anchor.
     #[cold]
     fn read_and_anchor(&self) -> f64 {
         let seconds = self.now().as_secs_f64();

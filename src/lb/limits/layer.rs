@@ -1,5 +1,5 @@
-//! A tower layer that holds the requests of axum, hyper and tonic servers to a rate for the whole
-//! fleet.
+//! A tower layer that applies a fleet-wide rate limit to the requests of axum, hyper and tonic
+//! servers.
 
 use std::task::{Context, Poll};
 use std::{cmp::Reverse, fmt, mem, pin::Pin, sync::Arc, time::Duration};
@@ -60,8 +60,8 @@ enum Rates {
     ByRules(LimitRules),
 }
 
-/// The extension of a response whose headers a layer has written: the remaining requests that those
-/// headers state.
+/// A response extension with the remaining requests that a layer has written in the response's
+/// headers.
 #[derive(Clone)]
 struct Reported(u64);
 
@@ -188,7 +188,8 @@ fn limiting_rules(rules: &[NamedRule], kind: RuleKind) -> impl Iterator<Item = &
 
 #[cfg(feature = "metrics")]
 impl LimitLayer {
-    /// Counts the rules that have denied a request as `denial`, or else all as allowed.
+    /// Counts each rule that has denied a request under the outcome `denial`. If none has, counts
+    /// every rule as allowed.
     fn count<'a>(
         &self,
         rules: impl IntoIterator<Item = &'a str>,
@@ -321,14 +322,12 @@ fn denial_response<B: Default>(
     response
 }
 
-/// Writes the headers, unless the service has its own, or an inner layer has reported a limit that
-/// is at least as close.
+/// Writes the headers, unless the service has set its own, or an inner layer has reported a limit
+/// with no more requests left.
 fn write_limit_headers<B>(response: &mut Response<B>, rate: Rate, remaining: u64, reset: u64) {
     let may_write = match response.extensions().get() {
-        Some(Reported(inner)) => remaining < *inner,
-        None => [LIMIT, REMAINING, RESET]
-            .into_iter()
-            .all(|name| !response.headers().contains_key(name)),
+        Some(Reported(inner_remaining)) => remaining < *inner_remaining,
+        None => !has_limit_header(response.headers()),
     };
     if !may_write {
         return;
@@ -339,6 +338,11 @@ fn write_limit_headers<B>(response: &mut Response<B>, rate: Rate, remaining: u64
     headers.insert(LIMIT, rate.count().into());
     headers.insert(REMAINING, remaining.into());
     headers.insert(RESET, reset.into());
+}
+
+fn has_limit_header(headers: &HeaderMap) -> bool {
+    let names = [LIMIT, REMAINING, RESET];
+    names.into_iter().any(|name| headers.contains_key(name))
 }
 
 fn seconds_rounded_up(duration: Duration) -> u64 {

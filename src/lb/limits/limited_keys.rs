@@ -56,11 +56,12 @@ pub(super) fn publish(driver: &Driver, mut keys: Vec<(u64, Arc<str>, Allowance)>
         urgent: false,
     };
     if let Ok(value) = Value::encode(&Report { keys }) {
-        // If the core refuses the record, the next one makes up for it.
+        // If the core refuses the record, the next one replaces it.
         driver.write_record(&BuiltIn::Limited.state_type(), KEY, value, options);
     }
 }
 
+/// Adds up the records of all nodes, and returns the most denied keys first.
 pub(super) fn gather(cluster: &Cluster) -> Vec<Limited> {
     let mut keys = BTreeMap::<_, (u64, Vec<_>)>::new();
     cluster.for_each(&BuiltIn::Limited.state_type(), |record| {

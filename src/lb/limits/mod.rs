@@ -7,7 +7,7 @@
 //! | let operators set the rate of each key | [`LimitRules`] |
 //! | apply those rules in a tower service | `LimitLayer`, with the feature `tower` |
 
-// `keeper` and `escrow` have the protocols, and `service` runs them.
+// `keeper` and `escrow` implement the protocols, and `service` runs them.
 //
 // Tests in `tests/api/tables/limits` check the bounds that `Limits` states:
 //
@@ -18,7 +18,7 @@
 //   `a_request_that_cannot_wait_passes_and_is_repaid_if_fair_and_passes_at_its_retry_if_strict`.
 // - A dead keeper or deputy: `each_crash_halves_what_is_left_until_the_node_returns`.
 // - A partition: `the_sides_of_a_partition_each_get_a_fair_limit_and_share_a_strict_one`.
-// - The loss of both:
+// - The loss of both the keeper and the deputy:
 //   `a_strict_key_that_has_lost_its_keeper_and_its_deputy_is_denied_until_they_are_forgotten`.
 
 mod charge;
@@ -235,8 +235,9 @@ impl Limits {
         let deadline = now.saturating_add(wait);
         for (index, request) in requests.into_iter().enumerate() {
             let charge = &charges[index];
+            let name = charge.name();
             decisions[index] = self
-                .finish_request(request, &charge.key, &charge.name(), charge.cost, deadline)
+                .finish_request(request, &charge.key, &name, charge.cost, deadline)
                 .await;
         }
 
@@ -366,11 +367,11 @@ impl Limits {
     #[must_use]
     pub fn stats(&self) -> LimitStats {
         let state = self.state();
-        let mut stats = state.escrow.stats();
-        stats.messages = state.messages.load(Relaxed);
-        stats.unanswered = state.unanswered.load(Relaxed);
-        state.store.add_stats_to(&mut stats);
-        stats
+        let mut counts = state.escrow.stats();
+        counts.messages = state.messages.load(Relaxed);
+        counts.unanswered = state.unanswered.load(Relaxed);
+        state.store.add_stats_to(&mut counts);
+        counts
     }
 
     /// The keys that the fleet has denied in the last five seconds, the most denied first: up to
@@ -410,6 +411,8 @@ impl Limits {
         }
     }
 
+    /// Whether the escrow must decide a request: the request is strict and may not wait, or a peer
+    /// is too old to know keepers.
     #[inline]
     fn needs_escrow(&self, limit: Allowance, wait: Duration) -> bool {
         let is_strict_without_wait = limit.mode == LimitMode::Strict && wait.is_zero();
@@ -451,15 +454,15 @@ impl Limits {
         }
 
         if self.needs_escrow(name.limit, wait) {
-            return self
-                .deny_by_view(key, name, cost)
-                .map(PendingDecision::Decided);
+            let denial = self.deny_by_view(key, name, cost);
+            return denial.map(PendingDecision::Decided);
         }
 
         let state = self.state();
         Some(state.store.request(key, name, cost, wait, state.now()))
     }
 
+    /// Waits until `deadline` for the decision of a request that `begin_request` has started.
     async fn finish_request(
         &self,
         pending: Option<PendingDecision>,
@@ -489,6 +492,7 @@ impl Limits {
             _ => answer.try_recv().ok(),
         };
 
+        // Without an answer, a strict request is denied, and a fair one is decided locally.
         let decision = match received {
             Some(decision) => decision,
             None if name.limit.mode == LimitMode::Strict && cost > 0 => {
@@ -500,6 +504,8 @@ impl Limits {
         state.store.count(key, name, cost, decision, state.now())
     }
 
+    /// Denies a request, and counts the denial, if this node's copy of the bucket has too few
+    /// tokens.
     fn deny_by_view(&self, key: &str, name: &BucketName, cost: u64) -> Option<Decision> {
         let store = &self.state().store;
         let now = self.state().now();
@@ -547,9 +553,8 @@ impl Limits {
         let started_at = state.now();
 
         let may_wait = !wait.is_zero();
-        let decision = state
-            .escrow
-            .request(&shortened(key), limit, cost, may_wait, started_at);
+        let escrow = &state.escrow;
+        let decision = escrow.request(&shortened(key), limit, cost, may_wait, started_at);
         if let Some(decision) = decision {
             return decision;
         }
@@ -592,8 +597,8 @@ impl Cluster {
     /// node does not run. A join or a leave moves only that node's keys. If all nodes have
     /// [`Limits`], the owner is the key's keeper.
     ///
-    /// This is advice and no lock: while views of the membership differ, as in a partition, nodes
-    /// name different owners.
+    /// The result is advice, not a lock: while views of the membership differ, as in a partition,
+    /// nodes name different owners.
     ///
     /// # Examples
     /// ```

@@ -12,11 +12,13 @@ use super::rate::{Allowance, Decision, LimitMode, PERIOD_MAX};
 /// The TTL of the loans of a bucket that fills within two seconds, and of concurrency limits.
 pub(super) const LOAN_TTL_MIN: Duration = Duration::from_secs(1);
 const LOAN_TTL_MAX: Duration = Duration::from_secs(10);
-/// Tokens that rounding may lose: three thirds of a token must buy a request.
+/// The tokens that rounding may lose. Three thirds of a token must pay for a request.
 pub(super) const ROUNDING_TOLERANCE: f64 = 1e-6;
-/// The highest request rate, per second, at which a round after each request is affordable.
+/// The highest request rate, per second, at which a round of messages after each request is
+/// affordable.
 const POOLED_RATE_MAX: f64 = 25.0;
-/// A home share of fewer requests than this would strand much of the bucket as fractions of tokens.
+/// The home share, in requests, below which a limit is pooled. Smaller shares would leave much of
+/// the bucket unusable, as fractions of tokens.
 const POOLED_SHARE_MAX: f64 = 4.0;
 
 #[derive(Clone, Copy, Debug)]
@@ -24,6 +26,7 @@ pub(super) struct BucketParams {
     pub(super) limit: Allowance,
     /// Tokens a second; 0 for a concurrency limit.
     pub(super) rate: f64,
+    /// The bucket's capacity in tokens.
     pub(super) size: f64,
 }
 
@@ -65,7 +68,8 @@ impl BucketParams {
         (self.fill_time() / 2).clamp(LOAN_TTL_MIN, LOAN_TTL_MAX)
     }
 
-    /// Whether a node may go into debt for a request, because its home share could never hold it.
+    /// Whether a node may go into debt for a request, because its share `home` of the bucket could
+    /// never hold the request's cost.
     pub(super) fn may_overdraw(&self, home: f64, cost: f64) -> bool {
         self.limit.mode == LimitMode::Fair && !covers(home * self.size, cost)
     }
@@ -105,7 +109,7 @@ pub(super) fn allowed(remaining: f64) -> Decision {
     }
 }
 
-/// A denial that lasts until `missing` tokens have come at `rate`.
+/// A denial that lasts until `missing` tokens have been refilled at `rate`.
 #[inline]
 pub(super) fn denied(missing: f64, rate: f64) -> Decision {
     let retry_after = if rate > 0.0 {

@@ -12,7 +12,7 @@ const SECOND: u64 = 1_000;
 const MINUTE: u64 = 60 * SECOND;
 const HOUR: u64 = 60 * MINUTE;
 const DAY: u64 = 24 * HOUR;
-/// The longest period, and the longest wait that a denial names.
+/// The longest period, and the longest wait that a denial reports.
 pub(super) const PERIOD_MAX: Duration = Duration::from_millis(366 * DAY);
 
 /// Whether a limit allows or denies a request when it is in doubt. [`Limits`](super::Limits#bounds)
@@ -210,10 +210,8 @@ impl FromStr for Rate {
 
 fn parse_rate(text: &str) -> Result<Rate, &'static str> {
     let mut words = text.split_whitespace();
-    let (count, period) = words
-        .next()
-        .and_then(|word| word.split_once('/'))
-        .ok_or("it has no period")?;
+    let first_word = words.next().and_then(|word| word.split_once('/'));
+    let (count, period) = first_word.ok_or("it has no period")?;
     let count = count
         .parse()
         .map_err(|_| "the count is not a whole number")?;
@@ -374,7 +372,7 @@ mod tests {
         assert_eq!(
             Rate::per_second(0).time_to_fill(0),
             Duration::ZERO,
-            "it lacks nothing"
+            "a bucket of size 0 is full"
         );
     }
 

@@ -34,13 +34,15 @@ struct Record {
     /// The node's epoch, so that the claim ends with its process even if the next one has no
     /// `Limits`.
     epoch: u64,
+    /// The node's share claim. The field's name is part of the record's format.
     seat: ShareClaim,
     #[serde(default)]
     candidacy: Option<Candidacy>,
 }
 
 impl Record {
-    /// A handle that is stopped and started again keeps its number, and has a new epoch.
+    /// The id of the node's run. A handle that is stopped and started again keeps its node number,
+    /// but has a new epoch.
     const fn run(&self) -> RunId {
         self.seat.node ^ self.epoch
     }
@@ -62,10 +64,11 @@ pub(super) struct ClaimRegistry {
     /// This node's epoch, and its record as the store has it; `None` while the node does not run.
     local: Option<(u64, Option<Record>)>,
     candidates: Candidates,
-    /// The silent nodes that another node has replaced. They stay replaced if the fleet shrinks
-    /// later.
+    /// The silent (dead or unreachable) nodes that another node has replaced. They stay replaced if
+    /// the fleet shrinks later.
     replaced: BTreeSet<RunId>,
     has_old_peers: bool,
+    /// Whether this node reaches some of its peers only through others.
     is_remote: bool,
     next_write_at: Option<MonoTime>,
 }
@@ -79,12 +82,12 @@ impl ClaimRegistry {
         &self.candidates
     }
 
-    /// Whether a live node shares the limits and knows no keepers.
+    /// Whether a live node shares the limits but is too old to know keepers.
     pub(super) const fn has_old_peers(&self) -> bool {
         self.has_old_peers
     }
 
-    /// The run of this node while it runs.
+    /// The id of this node's run; `None` while the node does not run.
     pub(super) fn run(&self, number: NodeNumber) -> Option<RunId> {
         self.local.map(|(epoch, _)| number ^ epoch)
     }
@@ -134,24 +137,24 @@ impl ClaimRegistry {
             seat: claim,
             candidacy: Some(candidacy),
         };
-        if stored == Some(record) && self.next_write_at.is_some_and(|write_at| now < write_at) {
+        let is_write_due = self.next_write_at.is_none_or(|write_at| now >= write_at);
+        if stored == Some(record) && !is_write_due {
             return;
         }
 
         let ttl = driver
             .dead_node_reclaim()
             .saturating_add(2 * REFRESH_INTERVAL);
-        let written = Value::encode(&record).and_then(|value| {
-            let options = Options {
-                ttl: Some(ttl),
-                urgent: true,
-            };
-            driver
-                .write_record(&claim_type(), KEY, value, options)
-                .transpose()
+        let options = Options {
+            ttl: Some(ttl),
+            urgent: true,
+        };
+        let result = Value::encode(&record).and_then(|value| {
+            let outcome = driver.write_record(&claim_type(), KEY, value, options);
+            outcome.transpose()
         });
 
-        let delay = if written.is_ok() {
+        let delay = if result.is_ok() {
             REFRESH_INTERVAL
         } else {
             RETRY_DELAY
@@ -205,8 +208,8 @@ impl ClaimRegistry {
                 }
                 Some(record) => silent.push((record, candidate)),
                 None => {
-                    self.claims.without_claim +=
-                        usize::from(is_live && balancers.contains_key(&node));
+                    let should_have_claim = is_live && balancers.contains_key(&node);
+                    self.claims.without_claim += usize::from(should_have_claim);
                 }
             }
             self.claims.members += 1;

@@ -41,7 +41,8 @@ pub(super) const CHANNEL: &str = "phalanx.limits.1";
 /// The indices of the two channels in a node's inbox.
 const LOAN_INBOX: usize = 0;
 const KEEPER_INBOX: usize = 1;
-/// With so many shards, rebuilding one cold table holds up few requests, and briefly.
+/// The number of the escrow's shards. With so many, rebuilding one cold table delays few requests,
+/// and only briefly.
 const SHARDS: usize = 1_024;
 /// The delay between readings of the share claims, for each node: a change makes every node write
 /// its claim.
@@ -55,8 +56,7 @@ const FLUSH_TIMEOUT: Duration = Duration::from_secs(10);
 pub(super) struct LimitState {
     pub(super) store: Arc<BucketStore>,
     pub(super) escrow: Arc<Buckets>,
-    /// Whether a node without keepers shares the limits, so that the escrow must decide every
-    /// request.
+    /// Whether a peer is too old to know keepers, so that the escrow must decide every request.
     pub(super) has_old_peers: AtomicBool,
     /// The round trip to the farthest keeper, in microseconds.
     pub(super) round_trip: AtomicU64,
@@ -96,7 +96,8 @@ pub(super) struct LimitService {
     pub(super) state: Arc<LimitState>,
     #[cfg(feature = "metrics")]
     pub(super) node_id: NodeId,
-    /// The service's number while it waits for its thread.
+    /// The number of the worker's job, with which it can be cancelled while it waits for its
+    /// thread.
     job: Option<u64>,
 }
 
@@ -129,6 +130,7 @@ impl LimitService {
         });
 
         let worker = Worker::new(Arc::clone(&state), driver);
+
         // If this function returns early, dropping the service detaches it.
         let mut service = Self {
             #[cfg(feature = "metrics")]
@@ -192,9 +194,9 @@ struct Worker {
     seeded_run: Option<RunId>,
     keeper_replies: JoinSet<(PendingCall, Option<Vec<TokenReply>>)>,
     lifecycle_requests: LifecycleRequests,
-    /// Holds up the node's sync until the node is seeded.
+    /// Delays the node's sync until the node is seeded.
     pending_sync: Option<LifecycleReply>,
-    /// Holds up the node's leave until the flush has ended, or until this time.
+    /// Delays the node's leave until the flush has ended, or until the deadline.
     pending_leave: Option<(LifecycleReply, MonoTime)>,
 }
 
@@ -253,9 +255,7 @@ impl Worker {
                     None => return,
                 },
                 Some(Ok((pending, replies))) = self.keeper_replies.join_next() => {
-                    self.keeper.handle_reply(pending, replies, state.now());
-                    let round_trip = self.keeper.round_trip().as_micros();
-                    state.round_trip.store(round_trip.try_into().unwrap_or(0), Relaxed);
+                    self.on_keeper_reply(pending, replies);
                 }
                 change = poll_fn(|cx| self.changes.poll_input(cx)) => match change {
                     Some(_) => self.has_changes = true,
@@ -265,7 +265,9 @@ impl Worker {
                     self.broker.on_answer(lender, sequence, grants, state.now());
                     state.progress.notify_waiters();
                 }
-                Some((request, reply)) = self.lifecycle_requests.recv() => self.on_lifecycle_request(request, reply),
+                Some((request, reply)) = self.lifecycle_requests.recv() => {
+                    self.on_lifecycle_request(request, reply);
+                }
                 () = state.wake.notified() => {}
                 () = sleep_until(state.clock.instant(next_timeout)) => {}
             }
@@ -311,6 +313,14 @@ impl Worker {
             .fold(self.next_report_at, MonoTime::min)
     }
 
+    fn on_keeper_reply(&mut self, pending: PendingCall, replies: Option<Vec<TokenReply>>) {
+        self.keeper.handle_reply(pending, replies, self.state.now());
+
+        let round_trip = self.keeper.round_trip().as_micros();
+        let round_trip = round_trip.try_into().unwrap_or(0);
+        self.state.round_trip.store(round_trip, Relaxed);
+    }
+
     fn on_lifecycle_request(&mut self, request: LifecycleRequest, reply: LifecycleReply) {
         let now = self.state.now();
 
@@ -324,7 +334,10 @@ impl Worker {
                 self.keeper.flush(now);
                 self.pending_leave = Some((reply, now + FLUSH_TIMEOUT));
             }
-            LifecycleRequest::Export => _ = reply.send(self.state.store.export(now).encode()),
+            LifecycleRequest::Export => {
+                let buckets = self.state.store.export(now);
+                _ = reply.send(buckets.encode());
+            }
             LifecycleRequest::Import(bytes) => {
                 if let Some(message) = KeeperMessage::decode(&bytes) {
                     self.keeper.answer(None, message, now);
@@ -350,6 +363,7 @@ impl Worker {
         self.registry.run(self.allocator.claim().node)
     }
 
+    /// Whether this node has received the buckets that it is to keep, or does not run.
     fn is_seeded(&self) -> bool {
         self.run_id().is_none_or(|run| self.seeded_run == Some(run))
     }
@@ -401,8 +415,8 @@ impl Worker {
         self.state.progress.notify_waiters();
     }
 
-    /// Gives the keeper protocol the candidates, with this node as it is and not as its record
-    /// shows it.
+    /// Passes the candidates to the keeper protocol. This node's entry shows its current state, not
+    /// its published record.
     fn update_candidates(&mut self, driver: &Driver, now: MonoTime) {
         let mut candidates = self.registry.candidates().clone();
         let node = driver.node_id();
@@ -443,6 +457,7 @@ impl Worker {
             .iter()
             .find(|candidate| candidate.run == pending.to)
             .map(|candidate| candidate.node.clone());
+
         self.keeper_replies.spawn(async move {
             let replies = request_replies(&driver, node, &message, timeout).await;
             (pending, replies)
@@ -499,8 +514,8 @@ impl Worker {
         self.state.progress.notify_waiters();
     }
 
-    /// Returns the encoded grants; `None` if the message is malformed, or names another sender than
-    /// its own.
+    /// Returns the encoded grants; `None` if the message is malformed, or is not from the node that
+    /// it names as its sender.
     fn grant_loans(&mut self, message: &DirectMessage) -> Option<Vec<u8>> {
         let requests: LoanRequests = decoder::from_slice(message.bytes()).ok()?;
         if self.registry.node_id(requests.from) != Some(message.from()) {

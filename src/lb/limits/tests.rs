@@ -8,7 +8,8 @@ use crate::{Config, testing::TestCluster, util::clock};
 
 const WAIT: Duration = Duration::from_millis(200);
 
-/// A cluster whose first `owners` nodes have `Limits`, and their shares.
+/// Starts a cluster, attaches `Limits` to its first `owners` nodes, and waits until they have their
+/// shares.
 async fn start(nodes: usize, owners: usize) -> (TestCluster, Vec<Limits>) {
     let fleet = TestCluster::start(nodes).await.unwrap();
     let limits: Vec<_> = fleet[..owners]
@@ -96,7 +97,9 @@ async fn a_dead_nodes_strict_share_stays_reserved_through_restarts_until_it_is_f
 
     fleet.crash(2);
     fleet
-        .until("its death is known", |nodes| nodes[0].is_dead(&dead))
+        .until("the crashed node is declared dead", |nodes| {
+            nodes[0].is_dead(&dead)
+        })
         .await;
 
     fleet.crash(1);
@@ -260,7 +263,7 @@ mod slow {
 
         fleet.heal();
         fleet
-            .until("all see all", |nodes| {
+            .until("every node sees all members", |nodes| {
                 nodes.iter().all(|node| node.cluster_size() == 8)
             })
             .await;
@@ -294,8 +297,8 @@ mod slow {
             }
         }
 
-        /// Sends requests for `ms`, nine in ten to `favourite`. Returns the percentage of a limit
-        /// of 1,000 a second that was used.
+        /// Sends requests for `duration_ms`, nine in ten to `busy_node`. Returns the percentage of
+        /// a limit of 1,000 a second that was used.
         async fn send(&mut self, limits: &[Limits], busy_node: usize, duration_ms: usize) -> usize {
             let mut allowed = 0;
             for _ in 0..duration_ms / 2 {

@@ -18,19 +18,20 @@ struct Loan {
 #[derive(Clone, Copy, Debug)]
 pub(super) struct AccountSnapshot {
     sent_at: MonoTime,
-    /// The value of `inflow` at which the capacity that was free then is used up.
+    /// The value of `inflow` at which the capacity that was free at `sent_at` is used up.
     inflow_max: f64,
 }
 
 #[derive(Debug)]
 pub(super) struct Account {
     params: BucketParams,
+    /// This node's fraction of the limit, before loans.
     home: f64,
     /// The home share, less `lent`, plus `borrowed`.
     share: BucketShare,
     /// The tokens that are missing from this node's share of the bucket, or the open leases.
     used: f64,
-    /// The total of free capacity that was ever filled or given away.
+    /// The running total of free capacity that has been filled or given away.
     inflow: f64,
     now: MonoTime,
     next_expiry: MonoTime,
@@ -110,10 +111,11 @@ impl Account {
         while self.next_expiry <= now {
             let expiry = self.next_expiry;
             self.refill(expiry);
+
             self.borrowed.retain(|_, loan| loan.expires_at > expiry);
-            let is_rate = self.params.is_rate();
-            self.lent
-                .retain(|_, loan| loan.expires_at > expiry || !is_rate);
+            if self.params.is_rate() {
+                self.lent.retain(|_, loan| loan.expires_at > expiry);
+            }
             self.rebalance();
         }
 
@@ -160,8 +162,8 @@ impl Account {
         self.fill_gained_capacity(old_capacity, gained_capacity * fill_ratio);
     }
 
-    /// Cuts a borrowed loan down to `desired`, as far as open leases allow. Returns the tokens that
-    /// go back with it, of which `reserve` stay if they fit.
+    /// Reduces a borrowed loan to `desired`, as far as open leases allow. Returns the tokens that
+    /// go back to the lender. Up to `reserve` tokens stay here, if they fit.
     pub(super) fn give_back(
         &mut self,
         lender: NodeNumber,
@@ -186,7 +188,8 @@ impl Account {
         tokens + displaced
     }
 
-    /// Reclaims all of a loan except `retained` and the cover for the borrower's `debt` in leases.
+    /// Reclaims a loan, except for `retained` and the share that covers the borrower's `debt` in
+    /// leases. `tokens` are the tokens that the borrower has returned with it.
     pub(super) fn take_back(
         &mut self,
         borrower: NodeNumber,
@@ -328,8 +331,9 @@ impl Account {
         self.lent.retain(|_, loan| !loan.share.is_zero());
         self.borrowed.retain(|_, loan| !loan.share.is_zero());
         self.next_expiry = first_expiry(&self.borrowed);
-        self.share =
-            BucketShare::even(self.home) - total_share(&self.lent) + total_share(&self.borrowed);
+
+        let home = BucketShare::even(self.home);
+        self.share = home - total_share(&self.lent) + total_share(&self.borrowed);
 
         if !self.params.is_rate() {
             return 0.0;

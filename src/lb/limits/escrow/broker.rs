@@ -1,5 +1,5 @@
-//! Carries the rounds of all hot keys. Each peer has at most one message in flight; loan requests
-//! that come up meanwhile form the next, so batches grow with the load.
+//! Sends and answers the loan requests of all hot keys. Each peer has at most one message in
+//! flight. Loan requests that arise meanwhile form the next message, so batches grow with the load.
 
 use std::collections::VecDeque;
 use std::{sync::Arc, time::Duration};
@@ -12,8 +12,8 @@ use crate::util::small_map::SmallMap;
 /// The time after which the caller reports a message as unanswered.
 pub(crate) const ANSWER_TIMEOUT: Duration = Duration::from_millis(400);
 
-/// Keys by fingerprint. A hot key has one open loan request for each peer at most, which bounds the
-/// queue.
+/// The keys, by fingerprint, that have a loan request for one peer. A hot key has at most one open
+/// loan request for each peer, which bounds the queue.
 #[derive(Default)]
 struct PeerQueue {
     queued: VecDeque<u64>,
@@ -120,8 +120,8 @@ impl Broker {
     /// Answers a peer's message. A message that was overtaken, or is from or for another node, gets
     /// no grants.
     pub(crate) fn answer(&mut self, message: &LoanRequests, now: MonoTime) -> LoanGrants {
-        if message.to != self.allocation.local_node || !self.allocation.live.contains(&message.from)
-        {
+        let is_for_this_node = message.to == self.allocation.local_node;
+        if !is_for_this_node || !self.allocation.live.contains(&message.from) {
             return LoanGrants::default();
         }
 
@@ -154,10 +154,8 @@ impl Broker {
         let Some(peer) = self.peers.get_mut(&lender) else {
             return;
         };
-        let Some((_, mut keys)) = peer
-            .in_flight
-            .take_if(|(in_flight, _)| *in_flight == sequence)
-        else {
+        let answered_message = peer.in_flight.take_if(|(number, _)| *number == sequence);
+        let Some((_, mut keys)) = answered_message else {
             return;
         };
 

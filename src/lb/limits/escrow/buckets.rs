@@ -61,7 +61,7 @@ impl Hasher for Prehashed {
 
 struct HotEntry {
     key: HotKey,
-    /// The key's timer. Leases that concern no peer have none.
+    /// The key's timer. A key whose leases concern no peer has none.
     deadline: Option<MonoTime>,
 }
 
@@ -92,10 +92,9 @@ pub(crate) struct Buckets {
 impl Buckets {
     /// Creates the buckets of a node that owns nothing yet. `shards` is a power of two.
     pub(crate) fn new(shards: usize, secret: [u64; 2], wake: Box<dyn Fn() + Send + Sync>) -> Self {
+        let shards = std::iter::repeat_with(Mutex::default).take(shards);
         Self {
-            shards: std::iter::repeat_with(Mutex::default)
-                .take(shards)
-                .collect(),
+            shards: shards.collect(),
             hasher: SipHasher13::new_with_keys(secret[0], secret[1]),
             timers: Mutex::default(),
             timer_count: AtomicUsize::new(0),
@@ -113,8 +112,8 @@ impl Buckets {
         hasher.finish().max(1)
     }
 
-    /// Decides a request. Returns `None` if it `may_wait` and should: the caller then resumes or
-    /// abandons it.
+    /// Decides a request. Returns `None` if the request should wait for a loan, which requires
+    /// `may_wait`. The caller then resumes or abandons it.
     pub(crate) fn request(
         &self,
         key: &str,
@@ -129,9 +128,8 @@ impl Buckets {
         let has_capacity = self.has_capacity(&shard.allocation);
 
         if !shard.hot.contains_key(&fingerprint) {
-            if let Some(decision) =
-                shard.decide_cold(fingerprint, &params, cost as f64, has_capacity)
-            {
+            let decision = shard.decide_cold(fingerprint, &params, cost as f64, has_capacity);
+            if let Some(decision) = decision {
                 return Some(shard.count(decision, cost));
             }
 
@@ -158,8 +156,8 @@ impl Buckets {
         now: MonoTime,
     ) -> Option<Decision> {
         let shard = &mut *self.lock_shard(fingerprint, now);
-        let decision =
-            self.update_hot_key(shard, fingerprint, |entry| entry.key.resume(cost, may_wait));
+        let resume = |entry: &mut HotEntry| entry.key.resume(cost, may_wait);
+        let decision = self.update_hot_key(shard, fingerprint, resume);
         let decision = decision.flatten()?;
         Some(shard.count(decision, cost))
     }
@@ -225,6 +223,7 @@ impl Buckets {
         shard
     }
 
+    /// Whether another hot key can have a timer: see [`HOT_KEYS_MAX`].
     fn has_capacity(&self, allocation: &Allocation) -> bool {
         let nodes = (allocation.live.len() + 1).max(8);
         self.timer_count.load(Relaxed) * nodes < HOT_KEYS_MAX * 8
@@ -256,8 +255,8 @@ impl Buckets {
         Some(result)
     }
 
-    /// Whether a hot key should have a timer. A concurrency limit gets its first only for a round
-    /// or a denial, and only if there is capacity for it.
+    /// Whether a hot key should have a timer. A key of a concurrency limit gets its first timer
+    /// only for a round or a denial, and only if there is capacity for it.
     #[inline]
     fn needs_timer(
         &self,
@@ -276,9 +275,8 @@ impl Buckets {
 
     /// Sets a key's timer, unless it has an earlier one.
     fn set_timer(&self, entry: &mut HotEntry, fingerprint: u64, deadline: MonoTime) {
-        if entry
-            .deadline
-            .is_some_and(|old_deadline| old_deadline <= deadline)
+        if let Some(old_deadline) = entry.deadline
+            && old_deadline <= deadline
         {
             return;
         }
@@ -420,7 +418,7 @@ impl Buckets {
         });
     }
 
-    /// Frees the full buckets of some shards. Calls once a second reach every shard in 32 seconds.
+    /// Frees the full buckets of some shards. One call a second visits every shard in 32 seconds.
     pub(crate) fn sweep(&self, now: MonoTime) {
         let first_index = (now.as_secs() % 32) as usize;
         for shard in self.shards.iter().skip(first_index).step_by(32) {
@@ -461,8 +459,9 @@ impl Shard {
         }
 
         let has_lenders = !self.allocation.live.is_empty();
-        let is_short = !covers(level, cost);
-        if is_short || (has_lenders && is_low(level - cost, params.size * home, cost)) {
+        let is_insufficient = !covers(level, cost);
+        let should_borrow = has_lenders && is_low(level - cost, params.size * home, cost);
+        if is_insufficient || should_borrow {
             if has_capacity {
                 return None;
             }
@@ -505,13 +504,11 @@ impl Shard {
 
     fn insert(&mut self, fingerprint: u64, key: &str, account: Account, local_use: f64) {
         let key = HotKey::new(key, account, local_use, &self.allocation);
-        self.hot.insert(
-            fingerprint,
-            HotEntry {
-                key,
-                deadline: None,
-            },
-        );
+        let entry = HotEntry {
+            key,
+            deadline: None,
+        };
+        self.hot.insert(fingerprint, entry);
     }
 
     fn count(&mut self, decision: Decision, cost: u64) -> Decision {

@@ -10,14 +10,14 @@ use crate::lb::limits::rate::LimitMode;
 
 /// The entries that fit in a table of 2,048 cells, a quarter of which stay empty.
 pub(super) const ENTRIES_MAX: usize = 1_536;
-/// The time between searches of a table that is full, in seconds.
+/// The time between sweeps of a table that is full.
 const SWEEP_INTERVAL: f64 = 0.1;
 
 #[derive(Clone, Copy, Debug, Default)]
 struct Entry {
     /// 0 for an empty cell.
     fingerprint: u64,
-    /// In seconds.
+    /// The time at which the bucket is full again, in seconds.
     full_at: f64,
     /// The rounding error of `full_at`, which is worth whole tokens at a high rate after months of
     /// uptime.
@@ -63,7 +63,7 @@ impl ColdKeys {
         time_to_full.max(0.0) * params.rate
     }
 
-    /// Stores the figure that [`used`](Self::used) returns. Returns `false` if the table is full.
+    /// Stores the value that [`used`](Self::used) returns. Returns `false` if the table is full.
     #[expect(
         clippy::cast_possible_truncation,
         reason = "neither needs more precision"

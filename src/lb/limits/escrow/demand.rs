@@ -10,7 +10,7 @@ use crate::lb::live_nodes::MonoTime;
 const WINDOW_SECONDS_MIN: f64 = 0.02;
 /// The minimum number of requests, at the limit's rate, that the time constant must span.
 const WINDOW_REQUESTS: f64 = 16.0;
-/// Time constants over which a steady demand is averaged.
+/// The number of time constants over which a steady demand is averaged.
 const STEADY_WINDOWS: f64 = 16.0;
 /// The shortest and the longest time after its last request for which a node expects another.
 const IDLE_TIMEOUT_MIN: Duration = Duration::from_secs(2);
@@ -74,6 +74,7 @@ impl Demand {
             self.cost = cost;
             let tokens = (params.size / 4.0).max(WINDOW_REQUESTS * cost);
             self.window = (tokens / params.rate).max(WINDOW_SECONDS_MIN);
+
             self.announce(self.count, now);
         }
         if cost >= self.cost {

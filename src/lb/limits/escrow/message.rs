@@ -80,10 +80,12 @@ impl Sub for BucketShare {
 /// does not answer.
 #[derive(Clone, Copy, Debug, Default, Serialize, Deserialize)]
 pub(super) struct Position {
+    /// The node's home share.
     pub(super) home: f64,
     /// The tokens in the node's bucket; negative for a debt.
     pub(super) level: f64,
-    /// The smallest capacity that is useful to the node: the cost of a request, or its open leases.
+    /// The smallest capacity that is useful to the node: the cost of a request, or the number of
+    /// its open leases.
     pub(super) floor: f64,
     /// The node's demand as a fraction of the rate, or the further leases that it wants.
     pub(super) demand: f64,
@@ -121,6 +123,7 @@ impl Position {
 
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
 pub(super) enum Urgency {
+    /// The node serves all its requests.
     #[default]
     Served,
     /// The node has just denied a request.
@@ -140,8 +143,8 @@ pub(super) enum Draw {
     Even,
 }
 
-/// A borrower's message about one key. Loans are stated as totals, so the next loan request makes
-/// up for a lost one.
+/// A borrower's message about one key. Loans are stated as totals, so the next loan request
+/// replaces a lost one.
 #[derive(Clone, Debug, Serialize, Deserialize)]
 pub(super) struct LoanRequest {
     pub(super) key: Arc<str>,
@@ -149,7 +152,7 @@ pub(super) struct LoanRequest {
     pub(super) position: Position,
     /// The part of the loan that the borrower keeps. It has stopped using the rest.
     pub(super) kept: BucketShare,
-    /// The tokens that were in the rest.
+    /// The tokens that were in the part that the borrower gives back.
     pub(super) returned: f64,
     /// The whole loan that the borrower requests.
     pub(super) wanted: BucketShare,
@@ -180,10 +183,8 @@ pub(super) struct LoanGrant {
 
 impl LoanGrant {
     pub(super) fn is_valid(&self) -> bool {
-        let is_within_home = self
-            .loan
-            .excess_over(BucketShare::even(self.position.home))
-            .is_zero();
+        let home = BucketShare::even(self.position.home);
+        let is_within_home = self.loan.excess_over(home).is_zero();
         self.position.is_valid() && self.loan.is_valid() && is_within_home && is_amount(self.tokens)
     }
 }
@@ -192,14 +193,14 @@ impl LoanGrant {
 pub(crate) struct LoanRequests {
     pub(crate) from: NodeNumber,
     pub(crate) to: NodeNumber,
-    /// Grows with each message. An overtaken loan request would give back a loan that was granted
-    /// after it.
+    /// A number that grows with each message, so that the lender can ignore a reordered one. Such a
+    /// loan request would give back a loan that was granted after it.
     pub(crate) sequence: u64,
     pub(super) items: Vec<LoanRequest>,
 }
 
-/// The answers in the order of the loan requests; `None` where the lender takes no part. The
-/// default represents no answer.
+/// The answers in the order of the loan requests; `None` for a key that the lender does not handle.
+/// The default represents no answer.
 #[derive(Clone, Debug, Default, Serialize, Deserialize)]
 pub(crate) struct LoanGrants(pub(super) Vec<Option<LoanGrant>>);
 

@@ -11,7 +11,7 @@ use crate::util::small_map::SmallMap;
 
 /// The shortest delay between rounds, unless a request depends on the next.
 pub(super) const ROUND_DELAY_MIN: Duration = Duration::from_millis(4);
-/// The longest time for which a round holds up the next.
+/// The longest time for which a round delays the next.
 const ROUND_TIMEOUT: Duration = Duration::from_millis(20);
 
 /// A loan request that is queued or in flight.
@@ -77,7 +77,8 @@ impl KeyPeers {
         self.entries.iter().map(|peer| (peer.node, peer.position))
     }
 
-    /// Follows the membership, and forgets positions that are older than a loan's TTL.
+    /// Adds and removes peers to match the membership, and forgets positions that are older than a
+    /// loan's TTL.
     pub(super) fn refresh(
         &mut self,
         params: &BucketParams,
@@ -138,8 +139,8 @@ impl KeyPeers {
         has_changed
     }
 
-    /// Starts a round, and returns the peers that get a loan request: all that have answered their
-    /// last.
+    /// Starts a round, and returns the peers that get a loan request: those that have answered
+    /// their previous one.
     pub(super) fn begin_round(
         &mut self,
         requests: Vec<OpenRequest>,
@@ -224,11 +225,8 @@ impl KeyPeers {
     }
 
     fn find(&mut self, node: NodeNumber) -> Option<&mut PeerEntry> {
-        let index = self
-            .entries
-            .binary_search_by_key(&node, |peer| peer.node)
-            .ok()?;
-        self.entries.get_mut(index)
+        let search = self.entries.binary_search_by_key(&node, |peer| peer.node);
+        self.entries.get_mut(search.ok()?)
     }
 
     fn recompute_totals(&mut self) {

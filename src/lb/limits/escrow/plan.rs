@@ -8,7 +8,8 @@ use crate::util::compact_sort::ColdSort as _;
 
 /// The rate that a node gets for each unit of its demand, while there is enough for all.
 const HEADROOM: f64 = 1.5;
-/// The requests for which a node with little demand keeps capacity, since they do not come evenly.
+/// The requests for which a node with little demand keeps capacity, since they do not arrive
+/// evenly.
 const RESERVED_REQUESTS: f64 = 3.0;
 
 struct NodePlan {
@@ -107,8 +108,8 @@ fn divide_rate(active: &mut [&mut NodePlan], total_share: f64, size: f64) {
     let total_demand: f64 = active.iter().map(|plan| plan.position.demand).sum();
     let is_busy = |position: &Position| position.demand * active_count > 1.5 * total_demand;
 
-    // The order is otherwise fixed: capacity that followed the latest request would always be
-    // behind a client that rotates.
+    // The order is otherwise fixed. If capacity followed the latest request, it would always lag
+    // behind a client that rotates among the nodes.
     active.cold_sort_by_key(|plan| {
         let is_waiting = plan.position.urgency == Urgency::Waiting;
         (!is_waiting, !is_busy(&plan.position), plan.node)
@@ -150,14 +151,14 @@ fn divide_rate(active: &mut [&mut NodePlan], total_share: f64, size: f64) {
     }
 }
 
-/// Covers the open leases, and assigns the free ones undivided, to the most urgent nodes first.
+/// Covers the open leases, and assigns the free ones in whole numbers, to the most urgent nodes
+/// first.
 fn divide_leases(active: &mut [&mut NodePlan], total_share: f64, size: f64) {
     active.cold_sort_by_key(|plan| (Reverse(plan.position.urgency), plan.node));
 
     let open_leases: f64 = active.iter().map(|plan| plan.position.floor).sum();
-    let mut free_leases = (total_share * size - open_leases + ROUNDING_TOLERANCE)
-        .floor()
-        .max(0.0);
+    let free_leases = total_share * size - open_leases + ROUNDING_TOLERANCE;
+    let mut free_leases = free_leases.floor().max(0.0);
     let mut nodes_with_demand = active
         .iter()
         .filter(|plan| plan.position.demand > 0.0)

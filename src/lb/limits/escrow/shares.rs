@@ -44,7 +44,8 @@ pub(crate) struct MemberClaims {
     pub(crate) silent: Vec<ShareClaim>,
     /// The number of all members, including this node.
     pub(crate) members: usize,
-    /// The number of live members that have no claim and are not onlookers.
+    /// The number of live members that have no claim and are not onlookers (members without
+    /// tables).
     pub(crate) without_claim: usize,
     /// Whether the node runs and has its peers' records.
     pub(crate) is_synced: bool,
@@ -105,9 +106,8 @@ impl ShareAllocator {
 
     /// Whether the node has all of the share that it claims.
     pub(crate) const fn is_ready(&self) -> bool {
-        self.active_share > 0
-            && self.active_share == self.claim.share
-            && self.discovery_deadline.is_none()
+        let has_claimed_share = self.active_share > 0 && self.active_share == self.claim.share;
+        has_claimed_share && self.discovery_deadline.is_none()
     }
 
     /// Whether the node is synced, and expects no further claims of live members.
@@ -117,10 +117,8 @@ impl ShareAllocator {
 
     pub(crate) fn next_timeout(&self) -> Option<MonoTime> {
         let raise_at = self.pending_raise.map(|(_, raise_at)| raise_at);
-        [raise_at, self.discovery_deadline]
-            .into_iter()
-            .flatten()
-            .min()
+        let deadlines = [raise_at, self.discovery_deadline];
+        deadlines.into_iter().flatten().min()
     }
 
     pub(crate) fn update(&mut self, claims: &MemberClaims, now: MonoTime) -> Allocation {

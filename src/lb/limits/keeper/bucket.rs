@@ -55,7 +55,8 @@ impl BucketFlags {
 #[derive(Debug)]
 pub(super) struct LocalBucket {
     key: u64,
-    /// Shared by all keys of the limit, so its count of references is their number.
+    /// The limit's parameters. All keys of the limit share them, so the reference count is the
+    /// number of keys.
     pub(super) params: Arc<BucketParams>,
     /// The tokens that were missing from the bucket at its last refill; more than its size for a
     /// debt.
@@ -66,10 +67,11 @@ pub(super) struct LocalBucket {
     /// tokens that were paid for and not used.
     pub(super) unsent: f32,
     pub(super) queued: QueuedTask,
+    /// The [half](BucketName::half) that this bucket is; 0 for a key's own bucket.
     pub(super) half: u8,
     pub(super) flags: BucketFlags,
-    /// 0, or 1 more than the denials that are missing from the key's entry in the list of limited
-    /// keys.
+    /// 0 if the key is not in the list of limited keys. Otherwise 1, plus the denials that its
+    /// entry in that list has not counted yet.
     pub(super) denials: u8,
 }
 
@@ -109,8 +111,8 @@ impl LocalBucket {
         self.unsent = (self.unsent + tokens as f32).clamp(-UNSENT_MAX, UNSENT_MAX);
     }
 
-    /// Merges another node's figure into the bucket, or lets it replace the bucket. Returns whether
-    /// its use rose.
+    /// Merges another node's count of used tokens into the bucket, or overwrites the bucket with it
+    /// if `replaces`. Returns whether the bucket's count rose.
     pub(super) fn merge(&mut self, used: f64, replaces: bool) -> bool {
         let old_used = self.used;
         let used = (used + f64::from(self.unsent)).clamp(0.0, AMOUNT_MAX);
@@ -122,7 +124,7 @@ impl LocalBucket {
         self.used > old_used
     }
 
-    /// The tokens used, without those that a report will bring.
+    /// The tokens used, without those that a later report will carry.
     pub(super) fn used_without_unsent(&self) -> f64 {
         (self.used - f64::from(self.unsent)).clamp(0.0, AMOUNT_MAX)
     }
@@ -134,8 +136,8 @@ pub(super) struct BucketBudget {
     limits: RwLock<BTreeMap<Allowance, Arc<BucketParams>>>,
     buckets: AtomicUsize,
     buckets_max: usize,
-    /// An odd secret. Keys hash alike in every fleet, so a client could otherwise crowd one
-    /// position of a table.
+    /// An odd secret. A key has the same hash in every fleet, so a client could otherwise choose
+    /// keys that collide in a table.
     multiplier: u64,
 }
 
@@ -205,8 +207,8 @@ impl BucketTable {
     ) -> Option<&mut LocalBucket> {
         let matches_name =
             |bucket: &LocalBucket| bucket.key == name.key && bucket.params.limit == name.limit;
-        self.table
-            .find_mut(budget.table_hash(name.key), matches_name)
+        let hash = budget.table_hash(name.key);
+        self.table.find_mut(hash, matches_name)
     }
 
     /// Finds or creates a bucket. Returns `None` if there is no capacity.
@@ -232,8 +234,9 @@ impl BucketTable {
         let is_under_former_limit = |bucket: &LocalBucket| name.keeps_use && bucket.key == name.key;
         if let Some(bucket) = self.table.find_mut(hash, is_under_former_limit) {
             bucket.refill(now);
-            // A lowered limit is used up, and not in debt: its requests were within the limit of
-            // their time.
+
+            // If the limit was lowered, the bucket is empty but not in debt, since its requests
+            // were within the former limit.
             bucket.used = bucket.used.min(params.size);
             bucket.params = params;
             bucket.queued = QueuedTask::None;
@@ -315,9 +318,9 @@ impl BucketTable {
     ) {
         let old_len = self.table.len();
         self.table.retain(should_retain);
-        budget
-            .buckets
-            .fetch_sub(old_len - self.table.len(), Relaxed);
+
+        let removed = old_len - self.table.len();
+        budget.buckets.fetch_sub(removed, Relaxed);
     }
 }
 

@@ -10,7 +10,7 @@ use crate::lb::live_nodes::MonoTime;
 
 /// The timeout of a message with snapshots, which may be the first over a new connection.
 const SNAPSHOTS_TIMEOUT: Duration = Duration::from_secs(3);
-/// The further time for each snapshot in it, which suffices at 64 kbit/s.
+/// The additional timeout for each snapshot in a message, which suffices at 64 kbit/s.
 const TIMEOUT_PER_SNAPSHOT: Duration = Duration::from_millis(5);
 
 /// A message to send. Its answer, or its absence, goes to `KeeperProtocol::handle_reply` with
@@ -85,9 +85,7 @@ pub(super) fn pack_snapshots(
         let Some((name, is_lowered)) = peer.snapshots.pop_first() else {
             break;
         };
-        if let Some(snapshot) = store.snapshot(name, is_lowered, now) {
-            snapshots.push(snapshot);
-        }
+        snapshots.extend(store.snapshot(name, is_lowered, now));
     }
 
     let shares = slots

@@ -14,7 +14,7 @@ pub(crate) const FORMAT: u8 = 2;
 pub(super) const ITEMS_MAX: usize = 2_048;
 /// The maximum number of tokens in a message: above any burst, and far from overflow.
 pub(super) const AMOUNT_MAX: f64 = 1e30;
-/// The number of slots. With 64 nodes the busiest keeps about half more than the mean.
+/// The number of slots. With 64 nodes the busiest keeps about 1.5 times the mean.
 pub(crate) const SLOTS: usize = 1_024;
 
 /// The name of a bucket in the whole fleet. Keys are hashed, since they may be long or secret.
@@ -116,7 +116,7 @@ pub(crate) enum Grant {
 pub(crate) struct BucketSnapshot {
     pub(super) name: BucketName,
     pub(super) used: f64,
-    /// Whether a refund or a reset has lowered the figure, so that it replaces a higher one.
+    /// Whether a refund or a reset has lowered `used`, so that it replaces a higher count.
     pub(super) is_lowered: bool,
 }
 

@@ -42,7 +42,7 @@ pub(super) struct KeeperPeer {
     /// Whether a message with snapshots is due even if there are none: to notify the peer that it
     /// is seeded, or to measure the round trip.
     pub(super) needs_ping: bool,
-    /// This node leaves, and the peer has yet to confirm all that was queued for it.
+    /// Whether this node is leaving, and the peer has yet to confirm all that was queued for it.
     pub(super) needs_flush: bool,
     pub(super) has_seeded_us: bool,
     pub(super) knows_halves: bool,
@@ -69,11 +69,8 @@ impl KeeperPeer {
     /// The lesser of the last two round trips, since one may have included a handshake or a lost
     /// packet.
     pub(super) fn round_trip(&self) -> Duration {
-        self.round_trips
-            .into_iter()
-            .flatten()
-            .min()
-            .unwrap_or_default()
+        let round_trips = self.round_trips.into_iter().flatten();
+        round_trips.min().unwrap_or_default()
     }
 
     pub(super) fn timeout(&self) -> Duration {
@@ -105,8 +102,7 @@ impl KeeperPeer {
             return None;
         }
 
-        let is_urgent =
-            self.needs_flush || self.requests.iter().any(|(_, waiting)| waiting.is_some());
+        let is_urgent = self.needs_flush || self.has_waiting_request();
         if is_urgent {
             return Some(self.requests_sent_at + BATCH_DELAY_PER_MESSAGE * self.requests_in_flight);
         }
@@ -117,6 +113,10 @@ impl KeeperPeer {
         }
 
         Some(self.requests_sent_at + SEND_INTERVAL / 5)
+    }
+
+    fn has_waiting_request(&self) -> bool {
+        self.requests.iter().any(|(_, waiting)| waiting.is_some())
     }
 
     pub(super) fn snapshots_deadline(&self) -> Option<MonoTime> {

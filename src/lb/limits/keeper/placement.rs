@@ -21,8 +21,8 @@ use crate::NodeId;
 /// A number that names one run of a node with `Limits`.
 pub(crate) type RunId = u64;
 
-/// The part of a node's claim record that concerns keepers. It is missing from the records of the
-/// second 0.1.0.
+/// The part of a node's claim record that concerns keepers. It is missing from the records of nodes
+/// that are too old to know keepers.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub(crate) struct Candidacy {
     pub(crate) is_seeded: bool,
@@ -64,7 +64,7 @@ impl Candidates {
         self.vacant.iter().any(|candidate| candidate.run == run)
     }
 
-    /// Whether no node is known to be silent, and none can be without this member knowing of it.
+    /// Whether all nodes are live: this member knows them all, and none is silent.
     pub(super) const fn are_all_live(&self) -> bool {
         self.is_complete && self.vacant.is_empty()
     }
@@ -178,11 +178,10 @@ fn highest_ranked<'a>(
     nodes: impl Iterator<Item = HashedCandidate<'a>>,
     slot: usize,
 ) -> Option<&'a Candidate> {
-    nodes
-        .max_by_key(|(node_hash, candidate)| {
-            (!candidate.candidacy.is_remote, rank(*node_hash, slot))
-        })
-        .map(|(_, candidate)| candidate)
+    let highest = nodes.max_by_key(|(node_hash, candidate)| {
+        (!candidate.candidacy.is_remote, rank(*node_hash, slot))
+    });
+    highest.map(|(_, candidate)| candidate)
 }
 
 /// The keeper, and its deputy. The deputy is in another zone if there is one, so that the loss of a

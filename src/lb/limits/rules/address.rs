@@ -3,7 +3,7 @@
 use std::fmt;
 use std::net::{IpAddr, Ipv4Addr, Ipv6Addr};
 
-/// The name under which a key has the client's address. It is Envoy's.
+/// The name under which a key has the client's address. Envoy uses the same name.
 pub(super) const CLIENT_NAME: &str = "remote_address";
 /// An IPv6 host can use any address of its /64.
 const HOST_BITS: u32 = 64;
@@ -11,7 +11,7 @@ const HOST_BITS: u32 = 64;
 /// A client's address as the agent writes it in a key: an IPv4 address, or the /64 of an IPv6
 /// address.
 ///
-/// An IPv6 host can use any address of its /64, so a limit for each address would not hold it.
+/// An IPv6 host can use any address of its /64, so a limit for each address would not restrain it.
 ///
 /// # Examples
 /// ```

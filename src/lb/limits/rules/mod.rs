@@ -34,8 +34,8 @@ use crate::{
 pub(crate) const TYPE: StateType = BuiltIn::LimitRule.state_type();
 /// The longest name or pattern, in bytes.
 const TEXT_LEN_MAX: usize = 256;
-/// The rate that represents no limit. It is a rate, so that nodes that know no unlimited rules let
-/// it outrank wider rules too.
+/// The rate that represents no limit. Because it is a rate, it outranks wider rules even at older
+/// nodes, which know no unlimited rules.
 const UNLIMITED: Rate = Rate::per_second(1_000_000_000_000);
 
 /// A rate for the keys that match a pattern. Its record is
@@ -88,8 +88,8 @@ impl From<LimitRule> for RuleRecord {
             debt,
         } = rule;
 
-        // No key begins like this, so older nodes list a dry run but never apply it. 60 characters
-        // fit `TEXT_LEN_MAX`.
+        // No key begins with `(dry run)`, so older nodes list a dry run but never apply it. The
+        // pattern is cut to 60 characters, which fit `TEXT_LEN_MAX`.
         let keys = if dry_run {
             format!("(dry run) {pattern:.60}")
         } else {
@@ -227,11 +227,8 @@ fn check_text(label: &str, text: &str) -> Result<(), Error> {
     }
 
     let reason = format!("use 1 to {TEXT_LEN_MAX} bytes without control characters");
-    Err(validate::invalid_argument(
-        label,
-        display::quoted(text),
-        &reason,
-    ))
+    let value = display::quoted(text);
+    Err(validate::invalid_argument(label, value, &reason))
 }
 
 pub(super) type NamedRule = (Arc<str>, Arc<LimitRule>);
@@ -294,7 +291,8 @@ impl RuleIndex {
 
     fn matching(&self, key: &str) -> Vec<NamedRule> {
         let split_key = SplitKey::new(key);
-        let key_start = key.as_bytes()[..key.len().min(TEXT_LEN_MAX)].to_ascii_lowercase();
+        let key_start = &key.as_bytes()[..key.len().min(TEXT_LEN_MAX)];
+        let key_start = key_start.to_ascii_lowercase();
 
         let mut rules: Vec<_> = self
             .by_prefix
@@ -412,10 +410,8 @@ impl LimitRules {
     /// Returns a rule.
     #[must_use]
     pub fn get(&self, name: impl AsRef<str>) -> Option<LimitRule> {
-        self.table
-            .views()
-            .get(name.as_ref())
-            .map(Arc::unwrap_or_clone)
+        let rule = self.table.views().get(name.as_ref());
+        rule.map(Arc::unwrap_or_clone)
     }
 
     /// All rules, by name.

@@ -22,8 +22,8 @@ struct PatternSegment {
     network: Option<AddressBlock>,
 }
 
-/// Orders patterns: by literal text, then without wildcards before with them, then by the length of
-/// network prefixes.
+/// The rank of a pattern. Patterns are ordered by the length of their literal text, then by having
+/// no wildcard, then by the length of their network prefixes.
 pub(super) type Specificity = (usize, bool, u32);
 
 /// A key, parsed once for all patterns.
@@ -86,8 +86,8 @@ impl KeyPattern {
 
     /// Whether the segments from `index` on match those of the key from `key_index` on.
     ///
-    /// `failed` has the positions that were tried after a `/*`. Without it, several such wildcards
-    /// would take exponential time.
+    /// `failed_positions` has the positions that were tried after a `/*`. Without it, several such
+    /// wildcards would take exponential time.
     fn matches_from(
         &self,
         index: usize,
@@ -140,8 +140,8 @@ impl KeyPattern {
             .collect()
     }
 
-    /// A network counts like the wildcard for its whole octets, so that it ranks between that and
-    /// its addresses.
+    /// Ranks the pattern. A network counts like the wildcard for its whole octets, so that it ranks
+    /// between that wildcard and its addresses.
     pub(super) fn specificity(&self) -> Specificity {
         let text = self.replace_networks(|network| Some(specificity_text(network)));
         let literal_len = text.split('*').map(str::len).sum();

@@ -15,7 +15,7 @@ use crate::lb::live_nodes::MonoTime;
 
 /// The time after its last denial for which a key counts as limited.
 const LIMITED_TTL: Duration = Duration::from_secs(5);
-/// The wait that a denial names while tokens are being fetched: time for a few rounds.
+/// The `retry_after` of a denial while tokens are being fetched. It allows for a few rounds.
 const FETCH_RETRY_DELAY: Duration = Duration::from_millis(20);
 /// The rounds after which a waiting request gives up. One is too few: it misses tokens that travel
 /// between two peers.
@@ -31,10 +31,11 @@ pub(super) struct HotKey {
     waiting_cost: u128,
     /// The rounds for which these requests keep waiting although no tokens were found.
     search_rounds_left: u8,
-    /// The bucket ran low since the last round began, and peers may have tokens.
+    /// Whether the bucket has run low since the last round began, and peers may have tokens.
     wants_tokens: bool,
-    /// The demand changed since the last round began.
+    /// Whether the demand has changed since the last round began.
     has_demand_changed: bool,
+    /// A counter of the changes of demand, which peers get with this node's position.
     revision: u8,
     /// The open leases at the last revision.
     announced_leases: f64,
@@ -88,18 +89,14 @@ impl HotKey {
 
     /// The denials since the key began to be limited; 0 if it is not limited at `now`.
     pub(super) fn denials(&self, now: MonoTime) -> u64 {
-        if self
-            .denied_at
-            .is_some_and(|denied_at| now < denied_at + LIMITED_TTL)
-        {
-            self.denials
-        } else {
-            0
+        match self.denied_at {
+            Some(denied_at) if now < denied_at + LIMITED_TTL => self.denials,
+            _ => 0,
         }
     }
 
-    /// Decides a new request. Returns `None` if it `may_wait` and should, which
-    /// [`resume`](Self::resume) ends.
+    /// Decides a new request. Returns `None` if the request should wait for a loan, which requires
+    /// `may_wait`. The caller then calls [`resume`](Self::resume).
     pub(super) fn request(&mut self, cost: u64, may_wait: bool) -> Option<Decision> {
         if cost == 0 {
             return Some(allowed(self.fleet_level()));
@@ -113,9 +110,8 @@ impl HotKey {
         }
 
         let now = self.account.now();
-        let has_changed = self
-            .demand
-            .track_request(self.account.params(), cost as f64, now);
+        let params = self.account.params();
+        let has_changed = self.demand.track_request(params, cost as f64, now);
         if has_changed {
             self.mark_plan_outdated();
         }
@@ -130,8 +126,9 @@ impl HotKey {
     /// Decides a request that has waited.
     pub(super) fn resume(&mut self, cost: u64, may_wait: bool) -> Option<Decision> {
         self.abandon(cost);
-        let has_rounds_left =
-            self.search_rounds_left > 0 || self.peers.is_in_round(self.account.now());
+
+        let now = self.account.now();
+        let has_rounds_left = self.search_rounds_left > 0 || self.peers.is_in_round(now);
         let is_searching = has_rounds_left && self.peers.totals().is_active;
         self.decide(cost, may_wait, is_searching)
     }
@@ -154,7 +151,8 @@ impl HotKey {
     ) -> Option<Decision> {
         let cost = integer_cost as f64;
 
-        // A lease that may wait is borrowed, or every node would open a first one.
+        // A lease that may wait borrows a share first. Otherwise every node would open a first
+        // lease beyond its share.
         let is_lease = !self.account.params().is_rate();
         let must_borrow = may_wait && is_lease && !covers(self.account.level(), cost);
         if !must_borrow && self.can_afford(cost) {
@@ -170,19 +168,25 @@ impl HotKey {
         }
 
         self.count_denial();
+        Some(self.denial(cost, showed_fleet_level))
+    }
+
+    /// A denial with the estimated time until `cost` tokens are available here.
+    #[inline]
+    fn denial(&self, cost: f64, shows_fleet_level: bool) -> Decision {
         let rate = self.account.params().rate;
         let home = self.account.home();
-        let denial = if !covers(self.fleet_level(), cost) {
+
+        if !covers(self.fleet_level(), cost) {
             let fleet_rate = rate * (home + self.peers.totals().home);
             denied(cost - self.fleet_level(), fleet_rate)
-        } else if showed_fleet_level {
+        } else if shows_fleet_level {
             denied(cost * home - self.account.level(), rate * home)
         } else {
             Decision::Denied {
                 retry_after: FETCH_RETRY_DELAY,
             }
-        };
-        Some(denial)
+        }
     }
 
     fn allow(&mut self, cost: f64) -> Decision {
@@ -245,7 +249,7 @@ impl HotKey {
             return false;
         }
 
-        // Tokens also move between peers, unseen from here.
+        // Tokens also move between peers, and this node does not see that.
         peers.is_active || !self.account.params().is_rate() || covers(self.peer_level(), tokens)
     }
 
@@ -291,9 +295,8 @@ impl HotKey {
             self.announced_leases / 8.0
         };
 
-        if !self.account.params().is_rate()
-            && (open_leases - self.announced_leases).abs() > tolerance
-        {
+        let is_concurrency_limit = !self.account.params().is_rate();
+        if is_concurrency_limit && (open_leases - self.announced_leases).abs() > tolerance {
             self.announced_leases = open_leases;
             self.mark_plan_outdated();
         }

@@ -17,15 +17,15 @@ use crate::util::backoff;
 const SAVING_TTL: Duration = Duration::from_millis(100);
 /// The delay before a round on which a request depends.
 const URGENT_ROUND_DELAY: Duration = Duration::from_micros(500);
-/// A round was worth its messages if it brought this fraction of the tokens that the limit gained
-/// in the delay before it.
+/// The fraction of the limit's refill during the delay before a round that the round must bring to
+/// be worth its messages.
 const WORTHWHILE_FRACTION: f64 = 0.02;
 /// The seconds of its own demand for which a node keeps tokens. Without this, busy nodes pass the
 /// same tokens around.
 const RESERVE_SECONDS: f64 = 0.04;
 
 impl HotKey {
-    /// The time of the next round that requests have called for.
+    /// The time of the next round that requests need; `None` if they need none.
     pub(crate) fn round_deadline(&self) -> Option<MonoTime> {
         if !self.wants_tokens && !self.has_demand_changed {
             return None;
@@ -59,6 +59,7 @@ impl HotKey {
 
         let plan = self.update_plan(allocation.local_node);
         let loans: Vec<_> = plan.loans_to(allocation.local_node).collect();
+
         match self.next_round_at(&loans, allocation) {
             Some(deadline) if deadline <= now => {
                 let lenders = self.begin_round(plan.need_of(allocation.local_node), &loans);
@@ -79,9 +80,9 @@ impl HotKey {
             .filter(|node| !allocation.counts_leases_of(*node, mode))
             .collect();
 
+        let account = &mut self.account;
         for borrower in borrowers {
-            self.account
-                .take_back(borrower, BucketShare::ZERO, 0.0, 0.0);
+            account.take_back(borrower, BucketShare::ZERO, 0.0, 0.0);
         }
     }
 
@@ -163,9 +164,8 @@ impl HotKey {
         let (loan, displaced) = self.account.lend(borrower, request.wanted, reserved);
 
         let free_capacity = request.tokens + (capacity - self.account.capacity()) - displaced;
-        let offered = self
-            .tokens_for(request, borrower < local_node)
-            .min(free_capacity);
+        let has_precedence = borrower < local_node;
+        let offered = self.tokens_for(request, has_precedence).min(free_capacity);
         let withdrawn = self.account.withdraw(offered);
 
         LoanGrant {
@@ -192,9 +192,10 @@ impl HotKey {
 
     /// Counts tokens that a round has brought, and shortens the delay once they make it worthwhile.
     fn track_gain(&mut self, tokens: f64) {
-        let threshold =
-            WORTHWHILE_FRACTION * self.account.params().rate * self.round_delay.as_secs_f64() / 2.0;
+        let rate = self.account.params().rate;
+        let threshold = WORTHWHILE_FRACTION * rate * self.round_delay.as_secs_f64() / 2.0;
         let threshold = threshold.max(self.demand.cost());
+
         if self.tokens_gained <= threshold && self.tokens_gained + tokens > threshold {
             self.round_delay = (self.round_delay / 4).max(ROUND_DELAY_MIN);
         }
@@ -247,8 +248,8 @@ impl HotKey {
 
     /// The tokens that this node can accept in a round, once it has only the planned `loans`.
     fn capacity_for_tokens(&self, need: BucketShare, loans: &[(NodeNumber, BucketShare)]) -> f64 {
-        // A node that requests tokens keeps its capacity, so one that the plan leaves out would
-        // block the nodes before it.
+        // A node that requests tokens keeps its capacity. If the plan gives this node none, its
+        // request would block the nodes that the plan prefers.
         let params = self.account.params();
         let has_no_planned_share = self.waiting_cost > 0 && !self.is_pooled() && need.size <= 0.0;
         if !params.is_rate() || has_no_planned_share {
@@ -262,8 +263,8 @@ impl HotKey {
         (self.account.used() - returned_size * params.size).max(0.0)
     }
 
-    /// The tokens that this node is willing to give. Of two nodes with waiting requests, one has
-    /// precedence.
+    /// The tokens that this node is willing to give. If both nodes have waiting requests, the
+    /// borrower is served first only if it `has_precedence`.
     fn tokens_for(&self, request: &LoanRequest, has_precedence: bool) -> f64 {
         let local = self.position();
         let remote = &request.position;
@@ -348,9 +349,8 @@ impl HotKey {
     }
 
     fn on_position(&mut self, node: NodeNumber, position: Position) {
-        let has_changed = self
-            .peers
-            .store_position(node, position, self.account.now());
+        let now = self.account.now();
+        let has_changed = self.peers.store_position(node, position, now);
         if has_changed {
             self.round_delay = ROUND_DELAY_MIN;
         }
@@ -378,7 +378,7 @@ impl HotKey {
     }
 }
 
-/// The tokens that a peer has beyond its floor. Never 0, so that a sum of them can divide.
+/// The tokens that a peer has beyond its floor. Never 0, so that their sum is a safe divisor.
 fn spare_tokens(position: &Position) -> f64 {
     (position.level - position.floor).max(0.0) + ROUNDING_TOLERANCE
 }

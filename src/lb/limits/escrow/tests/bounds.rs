@@ -56,7 +56,10 @@ fn endless_new_keys_take_bounded_memory_and_do_not_free_a_limited_key() {
         assert!(cold.used(7, &params, 0.0) > 99.9);
         assert!(cold.overflows() > 3_000);
 
-        assert!(cold.store(8, &params, 1.0, 60.0), "full buckets make room");
+        assert!(
+            cold.store(8, &params, 1.0, 60.0),
+            "dropping full buckets frees capacity"
+        );
 
         cold.sweep(3_601.0);
         assert_eq!(cold.bytes(), 0);

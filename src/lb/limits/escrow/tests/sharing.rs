@@ -78,11 +78,9 @@ fn requests_that_wait_get_exactly_the_burst_wherever_they_arrive() {
             let limit = Rate::per_hour(count as u64 * cost).with_mode(mode).0;
 
             for request in 0..count + 8 {
-                let is_allowed = world
-                    .check_waiting(request * stride % 7, limit, cost)
-                    .is_allowed();
+                let decision = world.check_waiting(request * stride % 7, limit, cost);
                 assert_eq!(
-                    is_allowed,
+                    decision.is_allowed(),
                     request < count,
                     "{limit}: request {request}, stride {stride}"
                 );
@@ -115,7 +113,7 @@ fn a_request_passes_after_the_wait_that_its_denial_names() {
         assert_eq!(world.count_allowed(0, limit, 5), 5);
 
         let Decision::Denied { retry_after } = world.check_waiting(0, limit, 1) else {
-            panic!("a sixth passed")
+            panic!("a sixth request was allowed")
         };
         assert_eq!(retry_after.as_secs(), 11, "{mode}");
 

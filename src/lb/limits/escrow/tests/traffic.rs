@@ -3,8 +3,8 @@
 use super::world::EscrowWorld;
 use crate::lb::limits::{params::BucketParams, rate::Rate};
 
-/// Checks that no interval has more than `burst + rate × its length`: one ideal bucket must afford
-/// all that was allowed.
+/// Checks that no interval allows more than `burst + rate × its length`: a single ideal bucket must
+/// be able to pay for all allowed requests.
 pub(crate) struct BoundChecker {
     pub(super) rate: f64,
     pub(super) burst: f64,
@@ -50,7 +50,7 @@ pub(super) struct SkewedLoad {
 }
 
 impl SkewedLoad {
-    /// Creates a load on eight nodes, of which the first is the favourite.
+    /// Creates a load on eight nodes, of which the first gets most requests.
     pub(super) fn new(rate: Rate, demand: u32, seed: u64) -> Self {
         Self {
             world: EscrowWorld::new(8, seed),

@@ -1,5 +1,5 @@
 //! A deterministic fleet of escrows, in steps of a millisecond. Messages are delayed, reordered and
-//! lost, and each node learns of share claims and deaths in its own time.
+//! lost, and each node learns of share claims and deaths at a different time.
 
 use std::{collections::BTreeMap, sync::Arc, time::Duration};
 
@@ -67,18 +67,16 @@ impl EscrowWorld {
         for node in 0..nodes {
             world.start(node);
         }
-        while !world
-            .nodes
-            .values()
-            .all(|process| process.allocator.is_ready())
-        {
+
+        let is_ready = |process: &Process| process.allocator.is_ready();
+        while !world.nodes.values().all(is_ready) {
             world.idle(50);
         }
 
         world
     }
 
-    /// Starts a process without memory, which syncs with a peer on its side.
+    /// Starts a process with empty state, which syncs with a peer on its side of the partition.
     pub(super) fn start(&mut self, node: usize) {
         self.kill(node);
 
@@ -291,6 +289,7 @@ impl EscrowWorld {
         if !self.are_connected(from, to) {
             return;
         }
+
         let is_lost = self.rng.f64() < self.loss;
         if is_lost {
             return;
@@ -307,7 +306,8 @@ impl EscrowWorld {
         packets.push((to, packet));
     }
 
-    /// Brings a node's view up to date with its side, and checks the sum of the strict shares.
+    /// Updates a node's view from its side of the partition, and checks the sum of the strict
+    /// shares.
     fn gossip(&mut self, node: usize) {
         self.update_view(node);
 
@@ -338,9 +338,8 @@ impl EscrowWorld {
 
         let view = &mut self.nodes.get_mut(&node).unwrap().view;
         for (peer, (claim, last_heard)) in updates {
-            let is_newer = view
-                .get(&peer)
-                .is_none_or(|(_, stored_last_heard)| *stored_last_heard < last_heard);
+            let stored = view.get(&peer);
+            let is_newer = stored.is_none_or(|(_, heard_at)| *heard_at < last_heard);
             if peer != node && is_newer {
                 view.insert(peer, (claim, last_heard));
             }

@@ -32,13 +32,13 @@ const HALVES_TTL: Duration = Duration::from_secs(5);
 struct SlotState {
     replicas: SlotReplicas,
     share: StrictShare,
-    /// The [half](BucketName::half) of this side: 2 if the slot's own keeper is silent, and
-    /// otherwise 1.
+    /// The [half](BucketName::half) that this side of a partition uses: 2 if the slot's own keeper
+    /// is silent, and otherwise 1.
     half: u8,
-    /// The node with the highest rank that answers.
+    /// The node that decides the slot's requests: the one with the highest rank that answers.
     decider: Option<RunId>,
-    /// At the decider: the node that would decide without it, unless that is the deputy. It gets
-    /// copies, but no share.
+    /// The node that would decide without this one, unless that is the deputy. Only the decider
+    /// sets it. The successor gets copies, but no share.
     successor: Option<RunId>,
     /// The route and the number of nodes, as the store has them.
     route: Option<(SlotRoute, usize)>,
@@ -64,9 +64,9 @@ pub(crate) struct KeeperProtocol {
     peers: SmallMap<RunId, KeeperPeer>,
     /// The tasks that wait, by the time at which they are due.
     postponed: BTreeMap<MonoTime, Vec<KeeperTask>>,
-    /// The time of the sync, or of the last seed.
+    /// The time of this node's sync, or of the last seed.
     seeded_at: MonoTime,
-    /// Set while the store may have halves: the last time at which they were needed.
+    /// The last time at which halves were needed; `None` unless the store may have some.
     halved_at: Option<MonoTime>,
 }
 
@@ -226,11 +226,13 @@ impl KeeperProtocol {
                 if seeded.is_none() && !snapshots.is_empty() {
                     self.seeded_at = now;
                 }
+
                 for snapshot in &snapshots {
                     self.apply_snapshot(snapshot, from, now);
                 }
 
                 self.apply_shares(shares);
+
                 if let Some(peer) = from.and_then(|from| self.peers.get_mut(&from)) {
                     peer.has_seeded_us = seeded == self.local_run;
                 }
@@ -297,8 +299,8 @@ impl KeeperProtocol {
             Some(_) => peer.on_answer(round_trip),
             None => peer.on_failure(now),
         }
-        let has_changed =
-            peer.is_down != was_down || peer.round_trip().as_millis() != old_round_trip_ms;
+        let round_trip_ms = peer.round_trip().as_millis();
+        let has_changed = peer.is_down != was_down || round_trip_ms != old_round_trip_ms;
 
         match (contents, replies) {
             (CallContents::Snapshots { ends_flush, .. }, Some(_)) => {
@@ -321,7 +323,8 @@ impl KeeperProtocol {
             }
             (CallContents::Requests(requests), Some(replies)) => {
                 peer.requests_in_flight = peer.requests_in_flight.saturating_sub(1);
-                // A reply knows nothing of the token requests that were sent after its own.
+
+                // A reply does not reflect the token requests that were sent after its own.
                 let is_latest = peer.requests_in_flight == 0 && peer.requests.is_empty();
                 self.apply_replies(requests, &replies, is_latest, round_trip, now);
             }

@@ -29,13 +29,14 @@ impl KeeperProtocol {
 
         let is_strict = waiting.name.limit.mode == LimitMode::Strict;
         let is_keeper_down = slot.decider != slot.replicas.keeper;
-        if waiting.answer.is_closed() || self.local_run.is_none() || (is_strict && is_keeper_down) {
+        let needs_down_keeper = is_strict && is_keeper_down;
+        if waiting.answer.is_closed() || self.local_run.is_none() || needs_down_keeper {
             return; // the caller decides without an answer
         }
 
         if let Some(peer) = slot.decider.and_then(|run| self.peers.get_mut(&run)) {
-            // The request comes after those that this node has allowed by itself. A spare token
-            // stays for its retry.
+            // The keeper first counts the requests that this node has allowed by itself. A strict
+            // bucket keeps its prepaid tokens for a retry.
             let unsent = if is_strict {
                 None
             } else {
@@ -117,8 +118,8 @@ impl KeeperProtocol {
             let is_deputy = self.slots[request.name.slot()].replicas.deputy == self.local_run;
             let replaces = is_latest && !is_deputy;
 
-            let refill =
-                BucketParams::new(request.name.limit).rate * round_trip.as_secs_f64() / 2.0;
+            let rate = BucketParams::new(request.name.limit).rate;
+            let refill = rate * round_trip.as_secs_f64() / 2.0;
             let used = reply.used - refill;
             self.store.merge(&request.name, used, replaces, now);
         }
@@ -131,7 +132,8 @@ impl KeeperProtocol {
         }
     }
 
-    /// Answers a request, unless a failure keeps it from tokens that its bucket has.
+    /// Sends a waiting request its decision, or postpones it. A request gets no answer if its
+    /// bucket has the tokens but a failure withholds them.
     fn finish_request(&mut self, waiting: WaitingRequest, reply: TokenReply, now: MonoTime) {
         let cost = if reply.grant == Grant::Granted {
             0

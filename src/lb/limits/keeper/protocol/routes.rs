@@ -66,19 +66,19 @@ impl KeeperProtocol {
     /// Recomputes each slot's replicas, share and half, and queues the seeds that the change needs.
     fn update_replicas(&mut self, new_peers: &[RunId]) {
         let local_run = self.local_run.unwrap_or_default();
-        let ranking = Ranking::new(&self.candidates.live);
-        let live_and_vacant = [&self.candidates.live[..], &self.candidates.vacant].concat();
+        let candidates = &self.candidates;
+        let ranking = Ranking::new(&candidates.live);
+        let live_and_vacant = [&candidates.live[..], &candidates.vacant].concat();
         let full_ranking = Ranking::new(&live_and_vacant);
 
         for (index, slot) in self.slots.iter_mut().enumerate() {
             let old_replicas = std::mem::replace(&mut slot.replicas, ranking.replicas(index));
             let new_replicas = &slot.replicas;
-            slot.share =
-                old_replicas.share_after(new_replicas, slot.share, local_run, &self.candidates);
+            slot.share = old_replicas.share_after(new_replicas, slot.share, local_run, candidates);
 
             let is_keeper_silent = full_ranking
                 .keeper(index)
-                .is_some_and(|keeper| self.candidates.is_vacant(keeper.run));
+                .is_some_and(|keeper| candidates.is_vacant(keeper.run));
             slot.half = if is_keeper_silent { 2 } else { 1 };
 
             if new_replicas.keeper == Some(local_run) {
@@ -94,6 +94,7 @@ impl KeeperProtocol {
         }
     }
 
+    /// Recomputes each slot's decider and successor, and passes changed routes to the store.
     pub(super) fn update_routes(&mut self) {
         let ranking = Ranking::new(&self.candidates.live);
         let nodes = self.peers.len() + 1;
@@ -101,8 +102,8 @@ impl KeeperProtocol {
 
         for (index, slot) in self.slots.iter_mut().enumerate() {
             let is_up = |run| self.peers.get(&run).is_none_or(|peer| !peer.is_down);
-            let was_substitute =
-                slot.decider == self.local_run && slot.replicas.keeper != self.local_run;
+            let is_keeper = slot.replicas.keeper == self.local_run;
+            let was_substitute = slot.decider == self.local_run && !is_keeper;
             let decider = ranking.highest_ranked(index, is_up);
             slot.decider = decider.map(|candidate| candidate.run).or(self.local_run);
 
@@ -114,6 +115,7 @@ impl KeeperProtocol {
             let successor = runner_up
                 .map(|candidate| candidate.run)
                 .filter(|run| Some(*run) != slot.replicas.deputy);
+
             if slot.successor != successor
                 && let Some(peer) = successor.and_then(|run| self.peers.get_mut(&run))
             {
@@ -133,6 +135,7 @@ impl KeeperProtocol {
                 None if is_alone => SlotRoute::Alone,
                 None => SlotRoute::Here,
             };
+
             if slot.route != Some((route, nodes)) {
                 slot.route = Some((route, nodes));
                 self.store.set_route(index, route, nodes);
@@ -148,9 +151,9 @@ fn seed_new_followers(
     old_replicas: &SlotReplicas,
     new_replicas: &SlotReplicas,
 ) {
+    let is_same_keeper = old_replicas.keeper == new_replicas.keeper;
     for to in new_replicas.followers() {
-        let has_copies = old_replicas.keeper == new_replicas.keeper
-            && old_replicas.followers().any(|run| run == to);
+        let has_copies = is_same_keeper && old_replicas.followers().any(|run| run == to);
         if !has_copies {
             queue_seed(peers, to, slot, false);
         }

@@ -40,7 +40,8 @@ impl DeniedKeys {
         now: f64,
     ) {
         if matches!(bucket.denials, 0 | u8::MAX) {
-            let is_listed = self.count(key, name, u64::from(bucket.denials.max(1)), now);
+            let new_denials = u64::from(bucket.denials.max(1));
+            let is_listed = self.count(key, name, new_denials, now);
             bucket.denials = u8::from(is_listed);
         } else {
             bucket.denials += 1;
@@ -92,6 +93,7 @@ impl DeniedKeys {
 
         self.0
             .retain(|denials| now < denials.last_denied_at + LIMITED_TTL_SECONDS);
+
         let report = self
             .0
             .iter()
@@ -101,7 +103,7 @@ impl DeniedKeys {
         if self.len() == LIMITED_MAX {
             let mut listed: Vec<_> = self.0.drain().collect();
             listed.cold_sort_by_key(|denials| Reverse((denials.count, denials.name)));
-            // The less denied half is dropped, since an unlisted key may be denied more.
+            // The half with fewer denials is dropped, since an unlisted key may have more.
             for denials in listed.into_iter().take(LIMITED_MAX / 2) {
                 self.insert(denials);
             }

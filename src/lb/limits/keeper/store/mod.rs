@@ -23,7 +23,7 @@ use crate::util::sync::lock;
 
 /// The time for which requests far from their limit are collected for one report.
 const BATCH_DELAY: Duration = Duration::from_millis(100);
-/// The denial of a strict request whose bucket is out of reach.
+/// The denial of a strict request that no bucket can decide.
 pub(crate) const UNDECIDED: Decision = Decision::Denied {
     retry_after: Duration::from_secs(1),
 };
@@ -91,7 +91,7 @@ pub(crate) struct BucketStore {
     shards: Box<[Mutex<Shard>]>,
     budget: BucketBudget,
     tasks: Mutex<Vec<KeeperTask>>,
-    /// Called when there is a first task.
+    /// Called when the queue of tasks stops being empty.
     wake: Box<dyn Fn() + Send + Sync>,
 }
 
@@ -106,7 +106,7 @@ impl BucketStore {
         }
     }
 
-    /// Decides a request by the view alone, and counts it.
+    /// Decides a request by this node's copy of the bucket alone, and counts it.
     #[inline]
     pub(crate) fn decide(&self, key: &str, name: &BucketName, cost: u64, seconds: f64) -> Decision {
         let mut guard = self.lock_shard(name);
@@ -116,13 +116,8 @@ impl BucketStore {
             existing => existing,
         };
         let Some(bucket) = bucket else {
-            return shard.count(
-                key,
-                name,
-                cost,
-                decision_without_bucket(name.limit, cost),
-                seconds,
-            );
+            let decision = decision_without_bucket(name.limit, cost);
+            return shard.count(key, name, cost, decision, seconds);
         };
 
         bucket.refill(seconds);
@@ -134,14 +129,14 @@ impl BucketStore {
         let params = *bucket.params;
         let used = bucket.used;
         shard.denied += 1;
-        shard
-            .denied_keys
-            .count_in_bucket(bucket, key, name, seconds);
+        let denied_keys = &mut shard.denied_keys;
+        denied_keys.count_in_bucket(bucket, key, name, seconds);
+
         drop(guard); // no other thread should wait for the division that the retry time needs
         decision_of(&params, used, cost)
     }
 
-    /// Decides a request that may `wait`, and counts it; or else asks the keeper.
+    /// Decides and counts a request that may `wait`, or queues it for the keeper.
     pub(crate) fn request(
         &self,
         key: &str,
@@ -170,7 +165,7 @@ impl BucketStore {
         let decision = self.charge(bucket, cost, shard.routing, seconds);
 
         // An early report brings the keeper's answer back before the next request needs it, and
-        // keeps the view of a slow limit fresh.
+        // keeps the copy of a bucket with a low rate up to date.
         let threshold = bucket.level().abs().min(bucket.params.rate);
         if f64::from(bucket.unsent) * 8.0 * shard.routing.nodes > threshold {
             self.queue_send(bucket, QueuedTask::Urgent, Duration::ZERO, now);
@@ -179,7 +174,7 @@ impl BucketStore {
         PendingDecision::Decided(shard.count(key, name, cost, decision, seconds))
     }
 
-    /// The decision of the view, which is neither charged nor counted.
+    /// Returns the decision of this node's copy of the bucket, without charging or counting it.
     pub(crate) fn preview(&self, name: &BucketName, cost: u64, now: MonoTime) -> Decision {
         self.with_bucket(name, now, |bucket, _| preview(bucket, cost))
             .unwrap_or_else(|| decision_without_bucket(name.limit, cost))
@@ -195,8 +190,8 @@ impl BucketStore {
         now: MonoTime,
     ) -> Decision {
         let seconds = now.as_secs_f64();
-        self.lock_shard(name)
-            .count(key, name, cost, decision, seconds)
+        let mut shard = self.lock_shard(name);
+        shard.count(key, name, cost, decision, seconds)
     }
 
     /// Charges tokens that were allowed elsewhere, or puts tokens back.
@@ -213,12 +208,12 @@ impl BucketStore {
 
     /// The keys that are being limited, with their denials.
     pub(crate) fn limited_keys(&self, now: MonoTime) -> Vec<(u64, Arc<str>, Allowance)> {
+        let seconds = now.as_secs_f64();
         let mut keys = Vec::new();
         for shard in &self.shards {
             let shard = &mut *lock(shard);
             let denied_keys = &mut shard.denied_keys;
-            let mut report =
-                denied_keys.report(&mut shard.buckets, &self.budget, now.as_secs_f64());
+            let mut report = denied_keys.report(&mut shard.buckets, &self.budget, seconds);
             keys.append(&mut report);
         }
         keys
@@ -228,22 +223,22 @@ impl BucketStore {
     pub(crate) fn add_stats_to(&self, stats: &mut LimitStats) {
         stats.cold_keys = self.budget.len() as u64;
         for shard in self.shards.iter().map(lock) {
+            let limited_keys = shard.denied_keys.len() as u64;
             stats.allowed += shard.allowed;
             stats.denied += shard.denied;
-            stats.cold_keys = stats
-                .cold_keys
-                .saturating_sub(shard.denied_keys.len() as u64);
-            stats.hot_keys += shard.denied_keys.len() as u64;
+            stats.cold_keys = stats.cold_keys.saturating_sub(limited_keys);
+            stats.hot_keys += limited_keys;
             stats.overflows += shard.buckets.overflows;
         }
     }
 
-    /// Frees the full buckets of some shards. Calls once a second reach every shard in 32 seconds.
+    /// Frees the full buckets of some shards. One call a second visits every shard in 32 seconds.
     pub(crate) fn sweep(&self, now: MonoTime) {
         let first_index = (now.as_secs() % 32) as usize;
         for shard in self.shards.iter().skip(first_index).step_by(32) {
             let mut shard = lock(shard);
             shard.buckets.sweep(&self.budget, now.as_secs_f64());
+
             for bucket in shard.buckets.iter_mut() {
                 if bucket.used <= 0.0 && bucket.queued == QueuedTask::None {
                     self.queue_send(bucket, QueuedTask::Batched, BATCH_DELAY, now);
@@ -267,10 +262,9 @@ impl BucketStore {
         update: impl FnOnce(&mut LocalBucket, SlotRouting) -> R,
     ) -> Option<R> {
         let shard = &mut *self.lock_shard(name);
-        let bucket = shard
-            .buckets
-            .find_or_insert(name, &self.budget, now.as_secs_f64())?;
-        bucket.refill(now.as_secs_f64());
+        let seconds = now.as_secs_f64();
+        let bucket = shard.buckets.find_or_insert(name, &self.budget, seconds)?;
+        bucket.refill(seconds);
         Some(update(bucket, shard.routing))
     }
 
@@ -300,11 +294,18 @@ impl BucketStore {
 
         if matches!(route, SlotRoute::Closed | SlotRoute::Alone) {
             bucket.unsent = 0.0; // a later keeper is seeded with the whole bucket
-        } else if unsent < 0.0 || unsent * 4.0 * nodes > bucket.level() {
+            return;
+        }
+
+        let is_refund = unsent < 0.0;
+        if is_refund || unsent * 4.0 * nodes > bucket.level() {
             self.queue_send(bucket, QueuedTask::Urgent, Duration::ZERO, now());
-        } else if bucket.queued == QueuedTask::None && unsent * 1_000.0 * nodes > bucket.params.size
-        {
-            self.queue_send(bucket, QueuedTask::Batched, BATCH_DELAY, now()); // less than this waits for the sweep
+            return;
+        }
+
+        // Fewer unsent tokens than this wait for the sweep.
+        if bucket.queued == QueuedTask::None && unsent * 1_000.0 * nodes > bucket.params.size {
+            self.queue_send(bucket, QueuedTask::Batched, BATCH_DELAY, now());
         }
     }
 
@@ -355,7 +356,8 @@ impl Shard {
     }
 }
 
-/// Whether a request that may `wait` should go to the keeper instead of being decided by the view.
+/// Whether a request that may `wait` should go to the keeper instead of being decided by this
+/// node's copy of the bucket.
 #[inline]
 fn needs_keeper(
     bucket: &LocalBucket,
@@ -384,7 +386,8 @@ fn needs_keeper(
 }
 
 /// The tokens that a node may use of a fair limit before the keeper has confirmed them. All nodes
-/// together stay under a quarter of what is left. A limit that is small and slow stays exact.
+/// together stay under a quarter of what is left. A limit with a small burst and a low rate stays
+/// exact.
 fn unconfirmed_max(bucket: &LocalBucket, nodes: f64) -> f64 {
     let is_large = bucket.params.size >= 20.0 * nodes || bucket.params.rate >= 4.0 * nodes;
     if is_large {

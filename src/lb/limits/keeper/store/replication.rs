@@ -14,8 +14,8 @@ use crate::lb::limits::{
 use crate::lb::live_nodes::MonoTime;
 use crate::util::sync::lock;
 
-/// The time for which a node keeps tokens that came after their strict request gave up: a client
-/// retries after a second.
+/// The time for which a node keeps tokens that were granted after their strict request had timed
+/// out: a client retries after a second.
 const SPARE_TTL: Duration = Duration::from_millis(1_500);
 
 /// The unsent part of a bucket, taken out for a report or a copy.
@@ -42,7 +42,7 @@ impl BucketStore {
         bucket.queued = QueuedTask::None;
         let tokens = f64::from(std::mem::take(&mut bucket.unsent));
 
-        // A token that comes within 20 ms would overtake the broadcast.
+        // A token that is refilled within 20 ms would come before the broadcast arrives.
         let is_empty = !covers(bucket.level() + bucket.params.rate * 0.02, 1.0);
         let notifies_when_empty = bucket.flags.has(BucketFlags::NOTIFIES_WHEN_EMPTY)
             || name.limit.mode == LimitMode::Strict;
@@ -90,12 +90,10 @@ impl BucketStore {
     /// Queues every bucket that has unsent tokens, however few.
     pub(crate) fn send_all(&self, now: MonoTime) {
         for mut shard in self.shards.iter().map(lock) {
-            for bucket in shard
-                .buckets
-                .iter_mut()
-                .filter(|bucket| bucket.unsent != 0.0)
-            {
-                self.queue_send(bucket, QueuedTask::Urgent, Duration::ZERO, now);
+            for bucket in shard.buckets.iter_mut() {
+                if bucket.unsent != 0.0 {
+                    self.queue_send(bucket, QueuedTask::Urgent, Duration::ZERO, now);
+                }
             }
         }
     }
@@ -127,13 +125,11 @@ impl BucketStore {
         grant: Grant,
         now: MonoTime,
     ) -> TokenReply {
-        let shard = &mut *self.lock_shard(&request.name);
+        let name = &request.name;
+        let shard = &mut *self.lock_shard(name);
         let seconds = now.as_secs_f64();
-        let Some(bucket) = shard
-            .buckets
-            .find_or_insert(&request.name, &self.budget, seconds)
-        else {
-            let grant = match request.name.limit.mode {
+        let Some(bucket) = shard.buckets.find_or_insert(name, &self.budget, seconds) else {
+            let grant = match name.limit.mode {
                 LimitMode::Fair => Grant::Granted,
                 LimitMode::Strict => Grant::Withheld,
             };
@@ -145,6 +141,7 @@ impl BucketStore {
         let overflow = bucket.refill(seconds);
         let overflow = overflow.min(f64::from(request.age) * bucket.params.rate);
         bucket.draw(request.spent - overflow.min(request.spent.max(0.0)));
+
         let has_spent = request.spent > 0.0;
         bucket
             .flags
@@ -161,7 +158,7 @@ impl BucketStore {
             grant => grant,
         };
 
-        if request.name.limit.mode == LimitMode::Strict && bucket.unsent > 0.0 {
+        if name.limit.mode == LimitMode::Strict && bucket.unsent > 0.0 {
             self.queue_send(bucket, QueuedTask::Urgent, Duration::ZERO, now);
         }
         self.schedule_send(bucket, shard.routing, seconds);
@@ -172,8 +169,8 @@ impl BucketStore {
         }
     }
 
-    /// Merges another node's figure into a bucket, or lets it replace the bucket. Returns whether
-    /// its use rose.
+    /// Merges another node's count of used tokens into a bucket, or overwrites the bucket with it
+    /// if `replaces`. Returns whether the bucket's count rose.
     pub(crate) fn merge(
         &self,
         name: &BucketName,
