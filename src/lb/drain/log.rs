@@ -26,7 +26,7 @@ impl DrainWaits {
         me: &NodeId,
         target: &str,
         view: &DrainView,
-        locals: &LocalDrainInputs,
+        inputs: &LocalDrainInputs,
     ) -> Self {
         let mut waits = BTreeMap::new();
         for (node, progress) in &view.nodes {
@@ -50,7 +50,7 @@ impl DrainWaits {
         if view.waiting_for.contains(me)
             && let Some(order) = view.orders.last()
         {
-            for (balancer, report) in &locals.balancers {
+            for (balancer, report) in &inputs.balancers {
                 if let Some(reason) = report
                     .answer_on(target, order)
                     .and_then(balancer_wait_reason)
@@ -59,7 +59,7 @@ impl DrainWaits {
                 }
             }
 
-            if locals.disk_answer(&order.id) != DrainAnswer::Drained {
+            if inputs.disk_answer(&order.id) != DrainAnswer::Drained {
                 let reason = "the order is not saved yet";
                 waits.insert(format!("the state file of {me}"), reason.into());
             }

@@ -140,9 +140,9 @@ impl LocalDrainInputs {
 
     /// The answer on an order according to the disk alone. A power cut would lose an order that is
     /// not saved.
-    pub(super) fn disk_answer(&self, order: &str) -> DrainAnswer {
+    pub(super) fn disk_answer(&self, order_id: &str) -> DrainAnswer {
         match &self.saved_orders {
-            Some(Ok(saved)) if !saved.contains(order) => DrainAnswer::Open {
+            Some(Ok(saved)) if !saved.contains(order_id) => DrainAnswer::Open {
                 count: 0,
                 why: None,
             },
@@ -161,8 +161,8 @@ impl LocalDrainInputs {
         order: &Order,
         program: &ProgramLoad,
     ) -> Option<Progress> {
-        let requests = program.open_count(target);
-        let program_answer = requests.map(|count| match count {
+        let request_count = program.open_count(target);
+        let program_answer = request_count.map(|count| match count {
             0 => DrainAnswer::Drained,
             count => DrainAnswer::Open { count, why: None },
         });
@@ -200,12 +200,12 @@ impl LocalDrainInputs {
         };
 
         Some(Progress {
-            open: balancer_counts.chain(requests).sum(),
+            open: balancer_counts.chain(request_count).sum(),
             done,
             unknown,
             old_worker: self.first_remark(target, |view| &view.old_workers),
             caveat: self.first_remark(target, |view| &view.caveats),
-            counts_requests: requests.is_some(),
+            counts_requests: request_count.is_some(),
             ..Progress::default()
         })
     }

@@ -101,29 +101,30 @@ impl ProgramLoad {
     /// Counts a request. Returns the counter, and whether it was zero.
     pub(in crate::lb) fn open(&self, target: &str) -> (Arc<TargetCounter>, bool) {
         let mut was_idle = false;
-        let count = self
+        let counter = self
             .counts
-            .get_or_insert_with(target, TargetCounter::new, |count| {
-                was_idle = count.open.fetch_add(1, SeqCst) == 0;
-                store_if_changed(&count.was_used, true);
+            .get_or_insert_with(target, TargetCounter::new, |counter| {
+                was_idle = counter.open.fetch_add(1, SeqCst) == 0;
+                store_if_changed(&counter.was_used, true);
             });
 
-        (count, was_idle)
+        (counter, was_idle)
     }
 
     /// The counter of a listed backend, which stays for as long as the caller keeps it and the
     /// backend is listed.
     pub(in crate::lb) fn counter(&self, target: &str) -> Arc<TargetCounter> {
         self.counts
-            .get_or_insert_with(target, TargetCounter::new, |count| {
-                count.is_removed.store(false, SeqCst);
+            .get_or_insert_with(target, TargetCounter::new, |counter| {
+                counter.is_removed.store(false, SeqCst);
             })
     }
 
     /// The number of open requests; `None` if the target has no counter.
     pub(in crate::lb) fn open_count(&self, target: &str) -> Option<u64> {
-        self.counts
-            .with_view(target, |count| count.map(|count| count.open.load(SeqCst)))
+        self.counts.with_view(target, |counter| {
+            counter.map(|counter| counter.open.load(SeqCst))
+        })
     }
 
     /// The number of open requests; `None` if the application may have some and does not count
@@ -137,32 +138,33 @@ impl ProgramLoad {
         self.counts
             .all()
             .into_iter()
-            .map(|(target, count)| (target, count.open.load(SeqCst)))
+            .map(|(target, counter)| (target, counter.open.load(SeqCst)))
             .collect_map()
     }
 
     /// Forgets a backend that has left the list, now or with its last request.
     pub(in crate::lb) fn on_unlisted(&self, target: &str) {
-        if let Some(count) = self.counts.get(target) {
-            count.is_removed.store(true, SeqCst);
-            self.forget_if_removed(&count);
+        if let Some(counter) = self.counts.get(target) {
+            counter.is_removed.store(true, SeqCst);
+            self.forget_if_removed(&counter);
         }
     }
 
-    pub(in crate::lb) fn forget_if_removed(&self, count: &TargetCounter) {
-        if !count.is_removed.load(SeqCst) {
+    pub(in crate::lb) fn forget_if_removed(&self, counter: &TargetCounter) {
+        if !counter.is_removed.load(SeqCst) {
             return;
         }
 
-        self.counts.remove_if(&count.target, |count| {
-            count.is_removed.load(SeqCst) && count.open.load(SeqCst) == 0
+        self.counts.remove_if(&counter.target, |counter| {
+            counter.is_removed.load(SeqCst) && counter.open.load(SeqCst) == 0
         });
     }
 
     /// Forgets the counters that no request or pool refers to, and that were not used since the
     /// last call.
     pub(super) fn sweep(&self) {
-        self.counts
-            .retain(|count| count.was_used.swap(false, SeqCst) || Arc::strong_count(count) > 1);
+        self.counts.retain(|counter| {
+            counter.was_used.swap(false, SeqCst) || Arc::strong_count(counter) > 1
+        });
     }
 }

@@ -32,7 +32,7 @@ pub struct Balancer {
 
 impl Balancer {
     pub(super) fn new(fleet: &Arc<Inner>, name: &str) -> Self {
-        let name = fleet.update_drain_inputs(|locals| locals.add(name));
+        let name = fleet.update_drain_inputs(|inputs| inputs.add(name));
         Self {
             fleet: Arc::clone(fleet),
             name,

@@ -74,7 +74,7 @@ impl Fleet {
 
     fn set_saved_orders(&self, saved_orders: Option<Result<BTreeSet<String>, String>>) {
         self.0
-            .update_drain_inputs(|locals| locals.saved_orders = saved_orders);
+            .update_drain_inputs(|inputs| inputs.saved_orders = saved_orders);
     }
 }
 

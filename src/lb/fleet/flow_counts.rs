@@ -111,8 +111,8 @@ impl FlowCounter {
     }
 
     fn listed_addresses(&self, view: &BackendView) -> Vec<SocketAddr> {
-        let text = view.entry.address.as_ref();
-        let addresses = text.and_then(|text| Names::new(&self.fleet).lookup(text));
+        let host_port = view.entry.address.as_ref();
+        let addresses = host_port.and_then(|host_port| Names::new(&self.fleet).lookup(host_port));
         addresses.unwrap_or_default()
     }
 }

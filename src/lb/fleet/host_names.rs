@@ -80,35 +80,35 @@ impl Names {
     /// Returns the address of a listed backend, and whether its first lookup is pending.
     #[must_use]
     pub fn address_for(&self, view: &BackendView) -> (Option<SocketAddr>, bool) {
-        let Some(text) = &view.entry.address else {
+        let Some(host_port) = &view.entry.address else {
             lock(&self.cache).chosen_addresses.remove(&view.name);
             return (None, false);
         };
 
-        let resolved = self.lookup(text);
-        let allowed = self.choose(view, text, resolved.as_deref().unwrap_or_default());
+        let resolved = self.lookup(host_port);
+        let allowed = self.choose(view, host_port, resolved.as_deref().unwrap_or_default());
         (allowed.first().copied(), resolved.is_none())
     }
 
     /// Returns the allowed addresses of a listed backend, beginning with the one in use. Waits for
     /// the first lookup.
-    pub async fn listed_address(&self, backend: &str, text: &str) -> Vec<SocketAddr> {
-        if let Ok(address) = text.parse() {
+    pub async fn listed_address(&self, backend: &str, host_port: &str) -> Vec<SocketAddr> {
+        if let Ok(address) = host_port.parse() {
             return vec![address];
         }
 
-        let resolved = self.resolve(text).await;
+        let resolved = self.resolve(host_port).await;
         let Some(fleet) = self.fleet() else {
             return Vec::new();
         };
-        self.choose(&fleet.peek(backend), text, &resolved)
+        self.choose(&fleet.peek(backend), host_port, &resolved)
     }
 
     /// Returns the addresses of `HOST:PORT`. Waits for the first lookup.
-    pub async fn resolve(&self, text: &str) -> Vec<SocketAddr> {
+    pub async fn resolve(&self, host_port: &str) -> Vec<SocketAddr> {
         let mut changes = self.changes();
         loop {
-            if let Some(resolved) = self.lookup(text) {
+            if let Some(resolved) = self.lookup(host_port) {
                 return resolved;
             }
             let _ = changes.changed().await; // `self` has the sender
@@ -122,27 +122,27 @@ impl Names {
         view: &BackendView,
         address: SocketAddr,
     ) -> Option<(SocketAddr, bool)> {
-        let text = view.entry.address.as_ref()?;
-        let resolved = lock(&self.cache).lookups.get(text)?.addresses.clone();
+        let host_port = view.entry.address.as_ref()?;
+        let resolved = lock(&self.cache).lookups.get(host_port)?.addresses.clone();
 
-        self.mark_failed(&view.name, text, address);
+        self.mark_failed(&view.name, host_port, address);
 
-        let next = *self.choose(view, text, &resolved).first()?;
-        if next == address {
+        let next_address = *self.choose(view, host_port, &resolved).first()?;
+        if next_address == address {
             return None;
         }
 
         let has_failed = lock(&self.cache)
             .failed_addresses
             .get(&view.name)
-            .is_some_and(|failed| failed.contains(&next));
-        Some((next, has_failed))
+            .is_some_and(|failed| failed.contains(&next_address));
+        Some((next_address, has_failed))
     }
 
     /// Puts an address of the name `text` behind the others.
-    pub(in crate::lb) fn mark_failed(&self, backend: &str, text: &str, address: SocketAddr) {
+    pub(in crate::lb) fn mark_failed(&self, backend: &str, host_port: &str, address: SocketAddr) {
         let cache = &mut *lock(&self.cache);
-        let Some(lookup) = cache.lookups.get(text) else {
+        let Some(lookup) = cache.lookups.get(host_port) else {
             return;
         };
 
@@ -163,13 +163,18 @@ impl Names {
 
     /// Returns the allowed addresses in order of preference, and stores the first as the one in
     /// use.
-    fn choose(&self, view: &BackendView, text: &str, resolved: &[SocketAddr]) -> Vec<SocketAddr> {
+    fn choose(
+        &self,
+        view: &BackendView,
+        host_port: &str,
+        resolved: &[SocketAddr],
+    ) -> Vec<SocketAddr> {
         let Some(fleet) = self.fleet() else {
             return Vec::new();
         };
 
         // The fleet has tested a literal address already.
-        let is_literal = text.parse::<SocketAddr>().is_ok();
+        let is_literal = host_port.parse::<SocketAddr>().is_ok();
         let mut allowed = if is_literal {
             resolved.into()
         } else {
@@ -201,36 +206,36 @@ impl Names {
     /// Returns the cached addresses, or `None` until the first lookup has ended. Starts a lookup if
     /// one is due.
     #[must_use]
-    pub fn lookup(&self, text: &str) -> Option<Vec<SocketAddr>> {
-        if let Ok(address) = text.parse() {
+    pub fn lookup(&self, host_port: &str) -> Option<Vec<SocketAddr>> {
+        if let Ok(address) = host_port.parse() {
             return Some(vec![address]);
         }
-        if is_mistyped_ip(text) {
+        if is_mistyped_ip(host_port) {
             return Some(Vec::new()); // the resolver would turn it into another address
         }
 
         let lookups = &mut lock(&self.cache).lookups;
         let is_due = lookups
-            .get(text)
+            .get(host_port)
             .is_none_or(|lookup| lookup.started_at.elapsed() >= REFRESH_INTERVAL);
         if is_due {
-            let lookup = lookups.entry(text.into()).or_insert_with(|| Lookup {
+            let lookup = lookups.entry(host_port.into()).or_insert_with(|| Lookup {
                 addresses: Vec::new(),
                 started_at: clock::monotonic(),
                 has_ended: false,
             });
             lookup.started_at = clock::monotonic();
-            tokio::spawn(boxed(self.clone().run_lookup(text.into())));
+            tokio::spawn(boxed(self.clone().run_lookup(host_port.into())));
         }
 
         lookups
-            .get(text)
+            .get(host_port)
             .filter(|lookup| lookup.has_ended)
             .map(|lookup| lookup.addresses.clone())
     }
 
-    async fn run_lookup(self, text: String) {
-        let resolved: BTreeSet<_> = tokio::net::lookup_host(&text)
+    async fn run_lookup(self, host_port: String) {
+        let resolved: BTreeSet<_> = tokio::net::lookup_host(&host_port)
             .await
             .into_iter()
             .flatten()
@@ -238,7 +243,7 @@ impl Names {
         let resolved = Vec::from_iter(resolved);
 
         let lookups = &mut lock(&self.cache).lookups;
-        let Some(lookup) = lookups.get_mut(&text) else {
+        let Some(lookup) = lookups.get_mut(&host_port) else {
             return;
         };
 

@@ -441,8 +441,8 @@ fn crosses_any_floor(margins: &[PoolMargin], gains: &SmallMap<&str, usize>) -> b
 }
 
 /// Adds the backends that a margin's pool gains.
-fn with_gains(mut margin: PoolMargin, gain: &SmallMap<&str, usize>) -> PoolMargin {
-    if let Some(gain) = gain.get(margin.pool.as_str()) {
+fn with_gains(mut margin: PoolMargin, gains: &SmallMap<&str, usize>) -> PoolMargin {
+    if let Some(gain) = gains.get(margin.pool.as_str()) {
         margin.remaining = margin.remaining.saturating_add(*gain);
         margin.crosses_floor &= margin.remaining < margin.floor;
         margin.is_last = false;

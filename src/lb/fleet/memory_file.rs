@@ -22,10 +22,10 @@ pub(super) struct MemoryFile {
 }
 
 pub(super) fn read(path: &Path) -> Result<Option<SavedSteering>, Error> {
-    let memory =
+    let saved_state =
         files::read(path).and_then(|bytes| SavedSteering::decode(&bytes).map_err(io::Error::other));
-    let error = match memory {
-        Ok(memory) => return Ok(Some(memory)),
+    let error = match saved_state {
+        Ok(saved_state) => return Ok(Some(saved_state)),
         Err(error) => error,
     };
 
@@ -111,7 +111,7 @@ impl MemoryFile {
     /// Writes the memory if it has changed, or removes the file if there is nothing to remember.
     pub(super) fn save(&self) -> Result<(), Error> {
         let mut saved_revision = lock(&self.saved_revision);
-        let (revision, memory) = self.host.with_state(|fleet| {
+        let (revision, saved_state) = self.host.with_state(|fleet| {
             let steering = &fleet.state.steering;
             (steering.revision(), steering.saved_state())
         });
@@ -119,8 +119,8 @@ impl MemoryFile {
             return Ok(());
         }
 
-        let result = match memory {
-            Some(memory) => self.write(&memory.encode()),
+        let result = match saved_state {
+            Some(saved_state) => self.write(&saved_state.encode()),
             None if self.path.exists() => files::remove(&self.path),
             None => Ok(()),
         };

@@ -291,9 +291,9 @@ impl Fleet {
         });
 
         let reports_on_itself = has_tables(&cluster.local_node().tags);
-        inner.update_drain_inputs(|locals| {
-            locals.is_fleet_attached = true;
-            locals.reports_on_itself = reports_on_itself;
+        inner.update_drain_inputs(|inputs| {
+            inputs.is_fleet_attached = true;
+            inputs.reports_on_itself = reports_on_itself;
         });
 
         let fleet = Self(inner);
@@ -602,7 +602,7 @@ impl Inner {
                     .open_counts()
                     .values()
                     .any(|open| *open > 0);
-                self.update_drain_inputs(|locals| locals.left_with_requests = has_requests);
+                self.update_drain_inputs(|inputs| inputs.left_with_requests = has_requests);
                 self.host.flush_all(); // even if another thread has begun a flush
             }
             #[cfg(unix)]

@@ -224,8 +224,8 @@ impl Fleet {
         };
 
         // Each request has its own limit; this one is a backstop.
-        let backstop = max_limit.saturating_add(BACKSTOP_DELAY);
-        match driver.wait_with_timeout(backstop, all_answers).await {
+        let overall_timeout = max_limit.saturating_add(BACKSTOP_DELAY);
+        match driver.wait_with_timeout(overall_timeout, all_answers).await {
             Ok(Some(answers)) => answers,
             Ok(None) | Err(_) => BTreeMap::new(),
         }

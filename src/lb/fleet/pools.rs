@@ -75,13 +75,13 @@ impl Fleet {
 
     /// Fails over to another address of the backend's host name. Once all have failed, the failure
     /// counts for its circuit.
-    fn on_unreachable(&self, count: &TargetCounter, address: SocketAddr) {
-        let view = self.peek(&count.target);
+    fn on_unreachable(&self, counter: &TargetCounter, address: SocketAddr) {
+        let view = self.peek(&counter.target);
         let failover = Names::new(self).fail_over(&view, address);
         if let Some((next_address, has_failed)) = failover {
             let listed_address = view.entry.address.as_deref();
             for backend_set in self.0.requests.backend_sets.all() {
-                backend_set.on_lookup(&count.target, listed_address, Some(next_address));
+                backend_set.on_lookup(&counter.target, listed_address, Some(next_address));
             }
 
             if !has_failed {
@@ -89,7 +89,7 @@ impl Fleet {
             }
         }
 
-        self.0.track_failure(count);
+        self.0.track_failure(counter);
     }
 
     /// Starts the resolver unless it runs: on the node's runtime, or else on the caller's.
@@ -155,14 +155,14 @@ impl Inner {
     fn reporter(self: &Arc<Self>) -> Arc<EndReporter> {
         let fleet = Arc::downgrade(self);
 
-        Arc::new(move |count, request_end| {
+        Arc::new(move |counter, request_end| {
             let Some(fleet) = fleet.upgrade() else {
                 return;
             };
 
             match request_end {
-                RequestEnd::Last => fleet.on_count_changed(count),
-                RequestEnd::Unreachable(address) => Fleet(fleet).on_unreachable(count, address),
+                RequestEnd::Last => fleet.on_count_changed(counter),
+                RequestEnd::Unreachable(address) => Fleet(fleet).on_unreachable(counter, address),
             }
         })
     }

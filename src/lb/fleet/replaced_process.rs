@@ -69,8 +69,8 @@ impl Drop for UpgradeState {
     }
 }
 
-fn has_ended(alive: &mpsc::Receiver<()>) -> bool {
-    alive.try_recv() == Err(mpsc::TryRecvError::Disconnected)
+fn has_ended(stop_signal: &mpsc::Receiver<()>) -> bool {
+    stop_signal.try_recv() == Err(mpsc::TryRecvError::Disconnected)
 }
 
 /// The side of the process that has the node.
@@ -93,7 +93,7 @@ impl Inner {
         // The load on every target is unknown until the replaced processes answer.
         self.set_earlier_load(Some(EarlierLoad::new()));
 
-        let (keep_alive, alive) = mpsc::channel();
+        let (keep_alive, stop_signal) = mpsc::channel();
         let fleet = Arc::downgrade(self);
         *lock(&self.upgrade_state) = UpgradeState {
             keep_alive: Some(keep_alive),
@@ -101,7 +101,7 @@ impl Inner {
         };
 
         let spawned = self.threads.run("phalanx-upgrade", move || {
-            keep_querying(&fleet, sockets, &alive);
+            keep_querying(&fleet, sockets, &stop_signal);
         });
         if let Err(error) = spawned {
             self.set_earlier_load(None);
@@ -138,7 +138,7 @@ fn is_numbered_socket(path: &Path, prefix: &[u8]) -> bool {
 }
 
 /// Queries the replaced processes until all are gone.
-fn keep_querying(fleet: &Weak<Inner>, mut sockets: Vec<PathBuf>, alive: &mpsc::Receiver<()>) {
+fn keep_querying(fleet: &Weak<Inner>, mut sockets: Vec<PathBuf>, stop_signal: &mpsc::Receiver<()>) {
     let mut load = EarlierLoad::new();
     while let Some(fleet) = fleet.upgrade() {
         // Before the sync, the query would omit some drains, and the old process would use those
@@ -153,7 +153,7 @@ fn keep_querying(fleet: &Weak<Inner>, mut sockets: Vec<PathBuf>, alive: &mpsc::R
             fleet.set_earlier_load(Some(load));
 
             load = query_all(&mut sockets, drained);
-            if has_ended(alive) {
+            if has_ended(stop_signal) {
                 return;
             }
             if sockets.is_empty() {
@@ -165,7 +165,7 @@ fn keep_querying(fleet: &Weak<Inner>, mut sockets: Vec<PathBuf>, alive: &mpsc::R
         }
 
         drop(fleet);
-        let wait_result = alive.recv_timeout(QUERY_INTERVAL);
+        let wait_result = stop_signal.recv_timeout(QUERY_INTERVAL);
         if wait_result == Err(mpsc::RecvTimeoutError::Disconnected) {
             return;
         }
@@ -244,7 +244,7 @@ impl Inner {
         files::check_links(path.as_ref())?;
         let listener = UnixListener::bind(&path)?;
 
-        let (keep_alive, alive) = mpsc::channel();
+        let (keep_alive, stop_signal) = mpsc::channel();
         let upgrade_state = UpgradeState {
             keep_alive: Some(keep_alive),
             socket: Some(path.clone().into()),
@@ -258,7 +258,7 @@ impl Inner {
 
         let fleet = Arc::downgrade(self);
         self.threads.run("phalanx-upgrade", move || {
-            keep_answering(&fleet, &listener, &alive);
+            keep_answering(&fleet, &listener, &stop_signal);
         })?;
         Ok(upgrade_state)
     }
@@ -294,10 +294,10 @@ impl Inner {
     }
 }
 
-fn keep_answering(fleet: &Weak<Inner>, listener: &UnixListener, alive: &mpsc::Receiver<()>) {
+fn keep_answering(fleet: &Weak<Inner>, listener: &UnixListener, stop_signal: &mpsc::Receiver<()>) {
     loop {
         let accepted = listener.accept();
-        if has_ended(alive) {
+        if has_ended(stop_signal) {
             return;
         }
 
@@ -310,7 +310,7 @@ fn keep_answering(fleet: &Weak<Inner>, listener: &UnixListener, alive: &mpsc::Re
                 error = %OneLine(&error),
                 "cannot tell the new process the open requests"
             );
-            let _ = alive.recv_timeout(QUERY_INTERVAL); // file descriptors may have run out
+            let _ = stop_signal.recv_timeout(QUERY_INTERVAL); // file descriptors may have run out
         }
     }
 }

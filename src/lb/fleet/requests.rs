@@ -34,10 +34,10 @@ impl Fleet {
             return None;
         }
 
-        let (count, _) = self.0.requests.program.open(name);
+        let (counter, _) = self.0.requests.program.open(name);
         let guard = Open {
             fleet: Arc::downgrade(&self.0),
-            count,
+            count: counter,
         };
 
         // Test again after counting, so that a drain that began meanwhile cannot miss the request.
@@ -65,15 +65,15 @@ impl Fleet {
     /// Counts an open request or connection until the guard is dropped, whether or not the backend
     /// takes requests. A drain completes at this node once none is left.
     pub fn opened(&self, name: impl AsRef<str>) -> Open {
-        let (count, was_idle) = self.0.requests.program.open(name.as_ref());
+        let (counter, was_idle) = self.0.requests.program.open(name.as_ref());
         self.0.begin_counting();
         if was_idle {
-            self.0.on_count_changed(&count);
+            self.0.on_count_changed(&counter);
         }
 
         Open {
             fleet: Arc::downgrade(&self.0),
-            count,
+            count: counter,
         }
     }
 }
@@ -89,21 +89,21 @@ impl Inner {
     }
 
     /// Called when a backend's count of open requests reaches or leaves zero.
-    pub(super) fn on_count_changed(&self, count: &TargetCounter) {
-        if self.requests.gate.get(&count.target) == Some(BackendState::Draining) {
-            self.step(|state, _| state.drains.mark_load_changed(Some(&count.target)));
+    pub(super) fn on_count_changed(&self, counter: &TargetCounter) {
+        if self.requests.gate.get(&counter.target) == Some(BackendState::Draining) {
+            self.step(|state, _| state.drains.mark_load_changed(Some(&counter.target)));
         }
 
-        self.requests.program.forget_if_removed(count);
+        self.requests.program.forget_if_removed(counter);
     }
 
     /// Counts a failure against a backend's circuit.
-    pub(super) fn track_failure(&self, count: &TargetCounter) {
-        let Some(error_rate) = count.failures.track_failure() else {
+    pub(super) fn track_failure(&self, counter: &TargetCounter) {
+        let Some(error_rate) = counter.failures.track_failure() else {
             return;
         };
 
-        let target = &*count.target;
+        let target = &*counter.target;
         let breaker = self.circuits.own(target);
         let is_open = breaker.is_some_and(|breaker| breaker.state == CircuitState::Open);
         if !is_open {

@@ -155,8 +155,13 @@ impl FleetState {
     }
 
     /// Passes the tables' changes to the steering, and updates the rows of the affected backends.
-    pub(crate) fn decide(&mut self, now: MonoTime, wall: SystemTime, effects: &mut FleetEffects) {
-        self.update_steering(now, wall, effects);
+    pub(crate) fn decide(
+        &mut self,
+        now: MonoTime,
+        wall_now: SystemTime,
+        effects: &mut FleetEffects,
+    ) {
+        self.update_steering(now, wall_now, effects);
 
         let mut changed_backends = std::mem::take(&mut self.steering.changed);
         if self.fails_open != self.health.evaluator().fails_open() {
@@ -165,7 +170,7 @@ impl FleetState {
         }
 
         for name in changed_backends {
-            let row = self.current_row(&name, wall);
+            let row = self.current_row(&name, wall_now);
             self.health
                 .set_checked_here(&name, row.decision.is_checked_here);
             let hold_reason = row.decision.drain_hold.as_deref();
@@ -174,7 +179,7 @@ impl FleetState {
         }
     }
 
-    fn update_steering(&mut self, now: MonoTime, wall: SystemTime, effects: &FleetEffects) {
+    fn update_steering(&mut self, now: MonoTime, wall_now: SystemTime, effects: &FleetEffects) {
         for (name, view) in effects.health.new_views() {
             if !is_service(&name) {
                 let input = SteeringInput::from_health(view.map(Arc::as_ref), &self.me);
@@ -193,7 +198,7 @@ impl FleetState {
         }
 
         for (name, entry) in effects.list.new_views() {
-            let input = SteeringInput::Listed(entry.cloned(), wall);
+            let input = SteeringInput::Listed(entry.cloned(), wall_now);
             self.steering.handle_input(&name, input, now);
             if entry.is_none() {
                 self.health.on_unlisted(&name, now);
@@ -230,7 +235,7 @@ impl FleetState {
         }
     }
 
-    fn current_row(&self, name: &str, wall: SystemTime) -> FleetRow {
+    fn current_row(&self, name: &str, wall_now: SystemTime) -> FleetRow {
         let decision = self.steering.decision(name);
         let is_drained = match &self.relayed_drains {
             Some(relayed_drains) => relayed_drains.contains(name),
@@ -252,7 +257,7 @@ impl FleetState {
         if row.exclusion_flags().contains(&true) && !self.steering.rules.observe {
             row.since = match self.rows.get(name) {
                 Some(old) if old.exclusion_flags() == row.exclusion_flags() => old.since,
-                _ => Some(wall),
+                _ => Some(wall_now),
             };
         }
 

@@ -252,11 +252,11 @@ impl ModelFleet {
             Action::OpenRequest if fleet.requests.gate.get(name).is_some() => {}
             Action::OpenRequest => requests[backend].push(fleet.requests.program.open(name).0),
             Action::CloseRequest => {
-                let Some(count) = requests[backend].pop() else {
+                let Some(counter) = requests[backend].pop() else {
                     return;
                 };
 
-                count.open.fetch_sub(1, SeqCst);
+                counter.open.fetch_sub(1, SeqCst);
                 self.step(node, |state, _| state.drains.mark_load_changed(Some(name)));
             }
             Action::Deliver(source) => {

@@ -211,8 +211,8 @@ impl Feed {
             self.announce_sync(host);
         }
 
-        let flush = self.flush_writes(host);
-        if flush == FlushOutcome::MorePending {
+        let outcome = self.flush_writes(host);
+        if outcome == FlushOutcome::MorePending {
             return progress.max(FeedProgress::Busy);
         }
 
@@ -262,21 +262,21 @@ impl Feed {
             return FlushOutcome::Refused;
         }
 
-        let flush = if table_count == 0 {
+        let outcome = if table_count == 0 {
             FlushOutcome::Complete
         } else {
             host.flush()
         };
 
         self.retry = None;
-        if flush == FlushOutcome::Refused {
+        if outcome == FlushOutcome::Refused {
             self.retry = Some(WriteRetry {
                 retry_at: now + RETRY_DELAY,
                 table_count: host.with_state(HostedState::tables_with_writes),
             });
         }
 
-        flush
+        outcome
     }
 }
 

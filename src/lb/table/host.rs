@@ -90,12 +90,12 @@ impl<S: HostedState + ?Sized> TableHost<S> {
         let must_flush = state.tables_with_writes() > old_tables_with_writes;
         drop(state);
 
-        let flush = if must_flush {
+        let outcome = if must_flush {
             self.flush()
         } else {
             FlushOutcome::Complete
         };
-        if flush != FlushOutcome::Complete || is_due_sooner {
+        if outcome != FlushOutcome::Complete || is_due_sooner {
             self.link.wake();
         }
 

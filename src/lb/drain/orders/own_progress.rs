@@ -137,13 +137,13 @@ impl DrainLogic {
         self.earlier_load = load;
 
         for target in self.targets() {
-            let own = self.own_progress(&target);
-            if own.order.is_none() {
+            let own_progress = self.own_progress(&target);
+            if own_progress.order.is_none() {
                 continue;
             }
 
-            if self.with_earlier_load(&target, &own) != self.published_progress(&target) {
-                self.report(&target, &own);
+            if self.with_earlier_load(&target, &own_progress) != self.published_progress(&target) {
+                self.report(&target, &own_progress);
                 self.update_view(&target, changes);
             }
         }
@@ -357,8 +357,8 @@ impl DrainLogic {
         target: &Arc<str>,
         last_usage: Option<TargetUsage>,
     ) {
-        let own = self.own_progress(target);
-        let Some(reported_order) = &own.order else {
+        let own_progress = self.own_progress(target);
+        let Some(reported_order) = &own_progress.order else {
             return;
         };
         if self.has_order(target, reported_order) {
@@ -368,11 +368,11 @@ impl DrainLogic {
         let progress = match self.newest_order_name(target) {
             Some(order) => Progress {
                 order: Some(order),
-                ..own
+                ..own_progress
             },
             // A declaration that the target is unused outlives the drain; an assumption does not.
             None => Progress {
-                apart: own.apart && last_usage != Some(TargetUsage::Unused),
+                apart: own_progress.apart && last_usage != Some(TargetUsage::Unused),
                 ..Progress::default()
             },
         };
@@ -380,12 +380,13 @@ impl DrainLogic {
     }
 
     /// Publishes this process's progress, together with the load of earlier processes.
-    fn report(&mut self, target: &Arc<str>, own: &Progress) {
-        let progress = self.with_earlier_load(target, own);
-        if progress == *own {
+    fn report(&mut self, target: &Arc<str>, own_progress: &Progress) {
+        let progress = self.with_earlier_load(target, own_progress);
+        if progress == *own_progress {
             self.own_parts.remove(target);
         } else {
-            self.own_parts.insert(Arc::clone(target), own.clone());
+            self.own_parts
+                .insert(Arc::clone(target), own_progress.clone());
         }
 
         if progress == Progress::default() {
@@ -396,24 +397,24 @@ impl DrainLogic {
     }
 
     /// Adds the load of earlier processes to this one's progress with an order.
-    fn with_earlier_load(&self, target: &str, own: &Progress) -> Progress {
-        if own.order.is_none() {
-            return own.clone();
+    fn with_earlier_load(&self, target: &str, own_progress: &Progress) -> Progress {
+        if own_progress.order.is_none() {
+            return own_progress.clone();
         }
         let Some(earlier_load) = &self.earlier_load else {
-            return own.clone();
+            return own_progress.clone();
         };
 
         let pending = Progress {
             done: false,
             apart: false,
             outlasts: true,
-            ..own.clone()
+            ..own_progress.clone()
         };
         match earlier_load.get(target) {
-            Some(0) => own.clone(),
+            Some(0) => own_progress.clone(),
             Some(open) => Progress {
-                open: own.open.saturating_add(*open),
+                open: own_progress.open.saturating_add(*open),
                 ..pending
             },
             None => {
