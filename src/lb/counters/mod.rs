@@ -155,8 +155,9 @@ impl CounterLogic {
             return;
         };
 
-        self.schedule
-            .remove(&(update.previous_deadline, Arc::clone(&key)));
+        let old_timer = (update.previous_deadline, Arc::clone(&key));
+        self.schedule.remove(&old_timer);
+
         if let Some(part) = update.report {
             let expires_at = part.window.map(|span| now + span);
             self.observations.report(&key, part, expires_at, changes);
@@ -187,11 +188,8 @@ impl CounterLogic {
             self.share(key, now, changes);
         }
 
-        if self
-            .windows
-            .batch_deadline()
-            .is_some_and(|deadline| deadline <= now)
-        {
+        let batch_deadline = self.windows.batch_deadline();
+        if batch_deadline.is_some_and(|deadline| deadline <= now) {
             self.share_new(now, changes);
         }
     }
@@ -214,15 +212,12 @@ impl TableLogic for CounterLogic {
     }
 
     fn next_timeout(&self) -> Option<MonoTime> {
-        let next_update_at = self.schedule.first().map(|(deadline, _)| *deadline);
-        [
-            next_update_at,
+        let deadlines = [
+            self.schedule.first().map(|(deadline, _)| *deadline),
             self.windows.batch_deadline(),
             self.observations.next_timeout(),
-        ]
-        .into_iter()
-        .flatten()
-        .min()
+        ];
+        deadlines.into_iter().flatten().min()
     }
 
     fn has_writes(&self) -> bool {
@@ -285,10 +280,9 @@ impl Drop for Inner {
 
 impl fmt::Debug for Counters {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        let part_count = self
-            .0
-            .table
-            .with_state(|logic| logic.observations.registers.len());
+        let table = &self.0.table;
+        let part_count = table.with_state(|logic| logic.observations.registers.len());
+
         f.debug_struct("Counters")
             .field("parts", &part_count)
             .finish()
@@ -331,10 +325,8 @@ impl Counters {
         validate::period("the window", window)?;
 
         let link = &self.0.table.host.link;
-        let has_started_batch = self
-            .0
-            .windows
-            .add(name.as_ref(), amount, window, link.now());
+        let windows = &self.0.windows;
+        let has_started_batch = windows.add(name.as_ref(), amount, window, link.now());
         if has_started_batch {
             link.wake();
         }
@@ -443,30 +435,26 @@ mod tests {
         for _ in 0..100 {
             local.add("a", 1, window).unwrap();
         }
-        assert_eq!(
-            [
-                local.sum("a"),
-                local.max("a"),
-                local.view("a").sum,
-                local.all()["a"].max
-            ],
-            [100; 4]
-        );
+        let local_readings = [
+            local.sum("a"),
+            local.max("a"),
+            local.view("a").sum,
+            local.all()["a"].max,
+        ];
+        assert_eq!(local_readings, [100; 4]);
         assert!(
             fleet[0].states(&StateType::COUNTER).is_empty(),
             "a request writes no record"
         );
 
         remote.add("a", 5, window).unwrap();
-        let lag = fleet
-            .until("both have the sum", |_| {
-                local.sum("a") == 105 && remote.sum("a") == 105
-            })
-            .await;
+        let has_converged = || local.sum("a") == 105 && remote.sum("a") == 105;
+        let lag = fleet.until("both have the sum", |_| has_converged()).await;
         assert!(lag < window / 10);
 
         local.add("b", 1, window).unwrap();
-        assert!(local.withdraw("b") && local.sum("b") == 0);
+        assert!(local.withdraw("b"));
+        assert_eq!(local.sum("b"), 0);
 
         local.add("c", 7, window).unwrap();
         drop(local);

@@ -59,18 +59,17 @@ impl Window {
     fn slide(&mut self, now: MonoTime) {
         self.buckets
             .retain(|(started_at, _)| now < *started_at + self.span);
-        self.sum = self
-            .buckets
-            .iter()
-            .fold(0, |sum, (_, count)| sum.saturating_add(*count));
+
+        let counts = self.buckets.iter().map(|(_, count)| *count);
+        self.sum = counts.fold(0, u64::saturating_add);
     }
 }
 
-/// The table's work after a window has slid.
+/// The changes that the table must apply after a window has slid.
 pub(super) struct WindowUpdate {
     pub(super) report: Option<CounterPart>,
     pub(super) previous_deadline: MonoTime,
-    /// `None` if the window was empty and is gone.
+    /// `None` if the window was empty and has been removed.
     pub(super) next_deadline: Option<MonoTime>,
 }
 
@@ -113,10 +112,11 @@ impl Windows {
         }
 
         let mut batch = lock(&self.batch);
-        let batch = batch.get_or_insert(Batch {
+        let new_batch = Batch {
             deadline: now + BATCH_DELAY.min(span / BUCKETS_PER_WINDOW),
             keys: Vec::new(),
-        });
+        };
+        let batch = batch.get_or_insert(new_batch);
         batch.keys.push(key);
         batch.keys.len() == 1
     }
@@ -186,7 +186,8 @@ impl Windows {
         })
     }
 
-    /// Removes a window, and returns when it was due, with its key.
+    /// Removes a window, and returns its entry in the schedule: the time of its next update, and
+    /// its key.
     pub(super) fn remove(&self, key: &str) -> Option<(MonoTime, Arc<str>)> {
         lock(self.shards.shard_for(key))
             .remove_entry(key)

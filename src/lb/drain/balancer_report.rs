@@ -12,7 +12,7 @@ use super::{Drain, Order};
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[expect(
     clippy::exhaustive_structs,
-    reason = "balancers tell it for each of their backends, and know no more"
+    reason = "balancers construct it for each backend, and have no further data"
 )]
 pub struct Carried {
     /// Open connections or requests.
@@ -224,7 +224,8 @@ impl fmt::Display for UnusedCause {
     }
 }
 
-/// The reason why a balancer sends a backend no requests in one pool, although no order says so.
+/// The reason why a balancer sends a backend no requests in one pool, although no order excludes
+/// it.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[non_exhaustive]
 pub struct Unused {
@@ -371,12 +372,12 @@ impl BalancerView {
 
     /// Whether the balancer has never answered, and cannot serve the pools of a drain.
     pub(crate) fn is_irrelevant_to(&self, target: &str, drain: &Drain) -> bool {
-        self.has_never_answered()
-            && are_disjoint(&drain.pools, self.pools.as_ref())
-            && !self
-                .servers
-                .iter()
-                .any(|server| server.matches_selector(target))
+        if !self.has_never_answered() || !are_disjoint(&drain.pools, self.pools.as_ref()) {
+            return false;
+        }
+
+        let mut servers = self.servers.iter();
+        !servers.any(|server| server.matches_selector(target))
     }
 
     /// The balancer's answer on one order for `target`.

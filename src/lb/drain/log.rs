@@ -13,7 +13,7 @@ const OPEN_REASON: &str = "requests or connections are open";
 const LOST_REASON: &str =
     "the node is lost and has never confirmed, which only fails a strict wait";
 
-/// The explanation of a drain.
+/// The state of a drain, and the reasons why it waits.
 #[derive(Clone, Default, PartialEq, Eq)]
 pub(super) struct DrainWaits {
     state: DrainState,
@@ -51,10 +51,8 @@ impl DrainWaits {
             && let Some(order) = view.orders.last()
         {
             for (balancer, report) in &inputs.balancers {
-                if let Some(reason) = report
-                    .answer_on(target, order)
-                    .and_then(balancer_wait_reason)
-                {
+                let answer = report.answer_on(target, order);
+                if let Some(reason) = answer.and_then(balancer_wait_reason) {
                     waits.insert(format!("{me}/{balancer}"), reason);
                 }
             }

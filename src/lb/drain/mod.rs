@@ -174,12 +174,11 @@ impl Drain {
             .duration_since(first_order_time)
             .unwrap_or_default();
 
+        let time_left = deadline.saturating_sub(elapsed);
+
         // A clock that runs ahead must not end a repeated order immediately.
-        Some(
-            deadline
-                .saturating_sub(elapsed)
-                .max(deadline.min(REPEATED_ORDER_TTL_MIN)),
-        )
+        let min_time_left = deadline.min(REPEATED_ORDER_TTL_MIN);
+        Some(time_left.max(min_time_left))
     }
 
     pub(crate) fn check(&self) -> Result<(), Error> {
@@ -355,7 +354,7 @@ impl Drains {
     /// Attaches a table with custom rules.
     ///
     /// # Errors
-    /// [`Error::InvalidReport`] unless the absence has 1 ms to 366 days; those of
+    /// [`Error::InvalidReport`] unless the absence has 1 ms to 366 days; any error of
     /// [`attach`](Self::attach).
     pub fn attach_with(cluster: &Cluster, rules: DrainRules) -> Result<Self, Error> {
         let logic = Self::prepare(cluster, rules)?;
@@ -390,7 +389,7 @@ impl Drains {
         self.replace(target, drain, &old_keys)
     }
 
-    /// Gives an order in place of those with these keys. The target's other orders stay.
+    /// Starts an order that replaces the orders with `old_keys`. The target's other orders stay.
     pub(crate) fn replace(
         &self,
         target: &str,
@@ -540,11 +539,8 @@ impl Drains {
         let target = target.as_ref();
         self.0.program.mark_queried();
 
-        let has_no_order = self
-            .0
-            .table
-            .views()
-            .with_view(target, |view| view.is_none());
+        let views = self.0.table.views();
+        let has_no_order = views.with_view(target, |view| view.is_none());
         if has_no_order {
             return true;
         }
@@ -690,7 +686,7 @@ impl Drains {
     }
 }
 
-/// Names a node that a drain waits for, with what blocks it if that is known.
+/// Names a node that a drain waits for, with its blocker if that is known.
 fn describe_pending_node(node: &NodeId, view: &DrainView) -> String {
     let progress = view.nodes.get(node);
     let blocker =

@@ -17,14 +17,15 @@ pub(crate) struct LocalDrainInputs {
     /// The fleet is attached, and knows whether a replaced process is still running. Until then,
     /// the node confirms no drain.
     pub(crate) is_fleet_attached: bool,
-    /// The node reports to the others whether its load outlasts it. An onlooker need not.
+    /// The node reports to the other nodes whether its load continues after it has left. A node
+    /// with the tag `ONLOOKER` need not.
     pub(in crate::lb) reports_on_itself: bool,
     /// The application had requests open when the node last left.
     pub(in crate::lb) left_with_requests: bool,
     /// Shared, so that a reader copies a large report outside the fleet's lock.
     pub(crate) balancers: BTreeMap<String, Arc<BalancerView>>,
-    /// The ids of the orders that are on this node's disk, or the reason why none gets there.
-    /// `None` if the node keeps no records there.
+    /// The ids of the orders that are on this node's disk, or the reason why none can be saved.
+    /// `None` if the node does not persist its records.
     pub(in crate::lb) saved_orders: Option<Result<BTreeSet<String>, String>>,
 }
 
@@ -96,13 +97,7 @@ impl LocalDrainInputs {
 
         let mut matching_names = BTreeSet::new();
         for server in self.all_servers() {
-            let host = server.host.as_deref();
-            let is_match = plain_names.contains(server.name.as_str())
-                || host.is_some_and(|host| plain_names.contains(host))
-                || other_selectors
-                    .iter()
-                    .any(|selector| server.matches_selector(selector));
-            if is_match {
+            if matches_any_selector(server, &plain_names, &other_selectors) {
                 matching_names.insert(&server.name);
             }
         }
@@ -209,6 +204,23 @@ impl LocalDrainInputs {
             ..Progress::default()
         })
     }
+}
+
+fn matches_any_selector(
+    server: &PoolServer,
+    plain_names: &BTreeSet<&str>,
+    other_selectors: &BTreeSet<&str>,
+) -> bool {
+    let host = server.host.as_deref();
+    let matches_plain_name = plain_names.contains(server.name.as_str())
+        || host.is_some_and(|host| plain_names.contains(host));
+    if matches_plain_name {
+        return true;
+    }
+
+    other_selectors
+        .iter()
+        .any(|selector| server.matches_selector(selector))
 }
 
 /// Whether a selector is neither a scope nor an address.

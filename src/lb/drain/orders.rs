@@ -46,7 +46,7 @@ pub(crate) struct Progress {
     pub(super) done: bool,
     /// The node does not use the target, so drains need not wait for it.
     pub(super) apart: bool,
-    /// The load may outlast the node's leave, as that of an agent's balancer does.
+    /// The load may continue after the node has left, as that of an agent's balancer does.
     #[serde(skip_serializing_if = "std::ops::Not::not")]
     pub(super) outlasts: bool,
     /// The reason why the node does not obey the order.
@@ -267,10 +267,10 @@ impl DrainLogic {
         };
 
         if record.state_type == StateType::DRAIN_PROGRESS {
-            match self
+            let changed_key = self
                 .progress
-                .on_change(change, epoch, &mut changes.after_unlock)
-            {
+                .on_change(change, epoch, &mut changes.after_unlock);
+            match changed_key {
                 Some(key) if *key == *NODE_REPORT_KEY => self.update_all_views(changes),
                 Some(target) => self.update_view(&target, changes),
                 None => {}

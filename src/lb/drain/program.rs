@@ -101,12 +101,11 @@ impl ProgramLoad {
     /// Counts a request. Returns the counter, and whether it was zero.
     pub(in crate::lb) fn open(&self, target: &str) -> (Arc<TargetCounter>, bool) {
         let mut was_idle = false;
-        let counter = self
-            .counts
-            .get_or_insert_with(target, TargetCounter::new, |counter| {
-                was_idle = counter.open.fetch_add(1, SeqCst) == 0;
-                store_if_changed(&counter.was_used, true);
-            });
+        let counters = &self.counts;
+        let counter = counters.get_or_insert_with(target, TargetCounter::new, |counter| {
+            was_idle = counter.open.fetch_add(1, SeqCst) == 0;
+            store_if_changed(&counter.was_used, true);
+        });
 
         (counter, was_idle)
     }
@@ -123,7 +122,8 @@ impl ProgramLoad {
     /// The number of open requests; `None` if the target has no counter.
     pub(in crate::lb) fn open_count(&self, target: &str) -> Option<u64> {
         self.counts.with_view(target, |counter| {
-            counter.map(|counter| counter.open.load(SeqCst))
+            let counter = counter?;
+            Some(counter.open.load(SeqCst))
         })
     }
 
@@ -164,7 +164,8 @@ impl ProgramLoad {
     /// last call.
     pub(super) fn sweep(&self) {
         self.counts.retain(|counter| {
-            counter.was_used.swap(false, SeqCst) || Arc::strong_count(counter) > 1
+            let was_used = counter.was_used.swap(false, SeqCst);
+            was_used || Arc::strong_count(counter) > 1
         });
     }
 }

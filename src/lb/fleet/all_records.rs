@@ -38,7 +38,7 @@ impl MemberRecord {
             && conditions.all(|condition| condition == BalancerCondition::Stopped)
     }
 
-    /// The complete record of a running process. An earlier release has none, nor has an
+    /// The complete record of a running process. An earlier release writes none, nor does an
     /// application without a control socket.
     pub(super) fn current_record(&self) -> Option<&BalancerRecord> {
         self.last_record
@@ -48,22 +48,24 @@ impl MemberRecord {
 
     /// Whether the member may send requests. A balancer may keep doing so after its agent is gone.
     fn may_serve(&self) -> bool {
-        match &self.last_record {
-            Some(record) if !record.balancers.is_empty() => true,
-            _ => {
-                !self.is_dead_or_left()
-                    && self
-                        .current_record()
-                        .is_none_or(|record| record.has_balancer)
-            }
+        let last_record = self.last_record.as_ref();
+        if last_record.is_some_and(|record| !record.balancers.is_empty()) {
+            return true;
         }
+        if self.is_dead_or_left() {
+            return false;
+        }
+
+        self.current_record()
+            .is_none_or(|record| record.has_balancer)
     }
 
     fn is_known_to_omit(&self, pool: &str) -> bool {
-        let pools = self
-            .last_record
-            .as_ref()
-            .and_then(|record| record.pools.as_ref());
+        let Some(record) = &self.last_record else {
+            return false;
+        };
+
+        let pools = record.pools.as_ref();
         pools.is_some_and(|pools| !pools.contains(pool))
     }
 }
@@ -107,13 +109,13 @@ impl BalancerRecords {
 
     /// Whether the fleet has balancers, and all are known not to have the pool.
     pub(crate) fn is_pool_missing_everywhere(&self, pool: &str) -> bool {
-        let mut serving_members = self
-            .0
-            .values()
-            .filter(|member| member.may_serve())
-            .peekable();
-        serving_members.peek().is_some()
-            && serving_members.all(|member| member.is_known_to_omit(pool))
+        let members = self.0.values();
+        let mut serving_members = members.filter(|member| member.may_serve()).peekable();
+        if serving_members.peek().is_none() {
+            return false;
+        }
+
+        serving_members.all(|member| member.is_known_to_omit(pool))
     }
 
     /// Returns the reason why a node's balancers obey no order, if the node observes or is frozen.
@@ -154,8 +156,8 @@ impl BalancerRecords {
             })
     }
 
-    /// Whether a node's floor keeps a backend although it fails. Beyond a record's bound, this
-    /// node's verdict decides.
+    /// Whether a node's floor keeps a backend although it fails. If the node's record may omit such
+    /// backends, this node's verdict decides.
     pub(crate) fn is_retained_by_floor_at(&self, node: &str, view: &BackendView) -> bool {
         let Some(record) = self.0.get(node).and_then(MemberRecord::current_record) else {
             return false;
@@ -209,8 +211,8 @@ impl BalancerRecords {
 }
 
 impl Fleet {
-    /// For the agent's metrics: the nodes at which each backend gets no requests. A node with
-    /// balancers has only its own.
+    /// For the agent's metrics: the nodes at which each backend gets no requests. A node that has
+    /// balancers reports only on itself.
     #[doc(hidden)]
     #[must_use]
     pub fn unused_backends(&self, cluster: &Cluster) -> Vec<(NodeId, String, Unused)> {

@@ -61,17 +61,18 @@ impl Balancer {
 
     /// Replaces the balancer's whole report, except its [pools](Self::report_pools), in one step.
     pub fn report_all(&self, view: BalancerView) {
-        let is_unchanged = self
-            .fleet
-            .reports()
-            .get(&self.name)
-            .is_some_and(|last_report| **last_report == view);
-        if is_unchanged {
+        if self.is_last_report(&view) {
             return;
         }
 
         self.fleet
             .change_reports(|reports| reports.insert(self.name.clone(), Arc::new(view)));
+    }
+
+    fn is_last_report(&self, view: &BalancerView) -> bool {
+        let reports = self.fleet.reports();
+        let last_report = reports.get(&self.name);
+        last_report.is_some_and(|last_report| **last_report == *view)
     }
 
     /// Replaces the load and the remarks of the backends in `part.carried`. The rest of the last

@@ -1,5 +1,6 @@
 //! Runs an application's [`HealthRule::Custom`](crate::lb::HealthRule::Custom) outside the fleet's
-//! lock and thread, where it would delay drains. The verdicts return as an input.
+//! lock and thread, where it would delay drains. The verdicts are passed back to the fleet as an
+//! input.
 
 use std::sync::{Arc, Mutex, Weak, mpsc};
 
@@ -11,7 +12,7 @@ use crate::{Error, driver::Driver, driver::core_clock};
 impl CustomRuleRunner {
     pub(super) fn start(driver: &Driver, host: &Arc<TableHost<RunningFleet>>) -> Result<(), Error> {
         if core_clock::paused_runtime().is_some() {
-            return Ok(()); // no time passes while the rule runs in line
+            return Ok(()); // no time passes while the rule runs inline
         }
 
         let fleet = Arc::downgrade(host);
@@ -32,9 +33,8 @@ impl CustomRuleRunner {
                 evaluate();
             }
         });
-        spawned
-            .map(drop)
-            .map_err(|source| Error::NoThread { source })
+        spawned.map_err(|source| Error::NoThread { source })?;
+        Ok(())
     }
 }
 
@@ -51,8 +51,8 @@ impl RunningFleet {
     }
 }
 
-/// `rule_lock` is held from the reading of the reports until their verdicts are published, so that
-/// verdicts keep their order.
+/// Evaluates the rule on the pending reports, and publishes its verdicts. `rule_lock` is held
+/// throughout, so that verdicts keep their order.
 fn run_rule(host: &Weak<TableHost<RunningFleet>>, rule_lock: &Mutex<()>) {
     let Some(host) = host.upgrade() else { return };
 

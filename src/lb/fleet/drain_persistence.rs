@@ -28,7 +28,7 @@ impl Drop for SavingGuard<'_> {
 }
 
 impl Fleet {
-    /// Saves the node's records whenever a drain is new, for as long as this is polled.
+    /// Saves the node's records whenever a new drain order arrives, for as long as this is polled.
     pub(crate) async fn save_drains(&self, cluster: &Cluster) {
         if !cluster.config().persist_state {
             return;

@@ -74,7 +74,8 @@ impl FlowCounter {
             && driver.is_some_and(|driver| driver.has_applied_sync() || !driver.is_synced())
     }
 
-    /// Reads the orders, then the states and then the flows. So no flow begins after its count.
+    /// Counts the flows of each backend. The orders are read first, then the states and then the
+    /// flows, so that no flow begins after its count.
     fn count(&mut self) -> BalancerView {
         let drains = self.fleet.drains().all();
         let orders = drains.into_values().flat_map(|drain| drain.orders);
@@ -112,7 +113,12 @@ impl FlowCounter {
 
     fn listed_addresses(&self, view: &BackendView) -> Vec<SocketAddr> {
         let host_port = view.entry.address.as_ref();
-        let addresses = host_port.and_then(|host_port| Names::new(&self.fleet).lookup(host_port));
-        addresses.unwrap_or_default()
+        let Some(host_port) = host_port else {
+            return Vec::new();
+        };
+
+        Names::new(&self.fleet)
+            .lookup(host_port)
+            .unwrap_or_default()
     }
 }

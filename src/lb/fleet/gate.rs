@@ -11,7 +11,7 @@ use crate::map::sharded::Sharded;
 
 type Shard = ArcSwap<HashTable<(Arc<str>, BackendState)>>;
 
-/// A change copies its shard.
+/// The excluded backends, in shards. A change copies its shard, so that readers need no lock.
 #[derive(Default)]
 pub(super) struct RequestGate(Sharded<Shard>);
 
@@ -26,7 +26,7 @@ impl RequestGate {
             .map(|(_, exclusion)| *exclusion)
     }
 
-    /// Call this under the fleet's lock.
+    /// Sets or clears a backend's exclusion. Call this under the fleet's lock.
     pub(super) fn set(&self, name: &Arc<str>, exclusion: Option<BackendState>) {
         if self.get(name) == exclusion {
             return;
@@ -82,10 +82,8 @@ mod tests {
             }
 
             assert!(names.iter().all(|name| gate.get(name) == exclusion));
-            assert_eq!(
-                gate.excluded_as(BackendState::Draining).len(),
-                drained_count
-            );
+            let drained_backends = gate.excluded_as(BackendState::Draining);
+            assert_eq!(drained_backends.len(), drained_count);
             assert_eq!(gate.get("web-2000"), None);
         }
     }

@@ -132,14 +132,11 @@ impl Names {
             return None;
         }
 
-        let has_failed = lock(&self.cache)
-            .failed_addresses
-            .get(&view.name)
-            .is_some_and(|failed| failed.contains(&next_address));
-        Some((next_address, has_failed))
+        let failure_rank = lock(&self.cache).failure_rank(&view.name, next_address);
+        Some((next_address, failure_rank.is_some()))
     }
 
-    /// Puts an address of the name `text` behind the others.
+    /// Marks an address of `host_port` as failed, so that the other addresses are tried first.
     pub(in crate::lb) fn mark_failed(&self, backend: &str, host_port: &str, address: SocketAddr) {
         let cache = &mut *lock(&self.cache);
         let Some(lookup) = cache.lookups.get(host_port) else {
@@ -173,7 +170,7 @@ impl Names {
             return Vec::new();
         };
 
-        // The fleet has tested a literal address already.
+        // The fleet has validated a literal address already.
         let is_literal = host_port.parse::<SocketAddr>().is_ok();
         let mut allowed = if is_literal {
             resolved.into()
@@ -235,11 +232,8 @@ impl Names {
     }
 
     async fn run_lookup(self, host_port: String) {
-        let resolved: BTreeSet<_> = tokio::net::lookup_host(&host_port)
-            .await
-            .into_iter()
-            .flatten()
-            .collect();
+        let result = tokio::net::lookup_host(&host_port).await;
+        let resolved: BTreeSet<_> = result.into_iter().flatten().collect();
         let resolved = Vec::from_iter(resolved);
 
         let lookups = &mut lock(&self.cache).lookups;
@@ -265,16 +259,15 @@ impl Names {
     /// Forgets the addresses of the backends that are not listed, and the names that are no longer
     /// looked up.
     pub fn retain(&self, is_listed: impl Fn(&str) -> bool) {
-        let cache = &mut *lock(&self.cache);
-        cache
-            .chosen_addresses
-            .retain(|backend, _| is_listed(backend));
-        cache
-            .failed_addresses
-            .retain(|backend, _| is_listed(backend));
-        cache
-            .lookups
-            .retain(|_, lookup| lookup.started_at.elapsed() < UNUSED_NAME_TTL);
+        let NameCache {
+            lookups,
+            chosen_addresses,
+            failed_addresses,
+        } = &mut *lock(&self.cache);
+
+        chosen_addresses.retain(|backend, _| is_listed(backend));
+        failed_addresses.retain(|backend, _| is_listed(backend));
+        lookups.retain(|_, lookup| lookup.started_at.elapsed() < UNUSED_NAME_TTL);
     }
 }
 
@@ -327,7 +320,7 @@ mod tests {
         assert_eq!(
             names.address_for(&resolvable),
             (None, true),
-            "it does not wait"
+            "the caller does not wait for the lookup"
         );
 
         assert_eq!(names.resolve("no such name:80").await, []);
@@ -346,7 +339,7 @@ mod tests {
         assert_eq!(
             names.listed_address("b", "localhost:80").await,
             [],
-            "it is not checked"
+            "an address outside the networks is not checked"
         );
         assert_eq!(names.address_for(&listed_view("a", "localhost:80")), before);
         assert_eq!(
@@ -375,10 +368,12 @@ mod tests {
         let pool = fleet.pool("");
         pool.wait_ready(Duration::from_secs(20)).await.unwrap();
 
-        for picked in [(); 10].map(|()| pool.pick().unwrap()) {
+        let picks = [(); 10].map(|()| pool.pick().unwrap());
+        for picked in picks {
             assert_eq!(picked.address(), dead);
             picked.unreachable();
         }
+
         let next_pick = pool.pick().unwrap();
         assert_eq!(next_pick.address(), live);
         assert_eq!(fleet.circuits().all().len(), 0);

@@ -15,8 +15,8 @@ use crate::lb::{
 };
 use crate::{Error, Options, Value};
 
-/// A node that is cut off for longer misses the waiver, and keeps a pool's last backend until that
-/// fails its checks.
+/// The lifetime of a waiver of the floor. A node that is cut off for longer misses the waiver, and
+/// keeps a pool's last backend until that fails its checks.
 const WAIVER_TTL: Duration = Duration::from_secs(600);
 
 impl Fleet {
@@ -152,15 +152,11 @@ impl Fleet {
     /// The status that all balancers have because this node is frozen or only observes.
     pub(super) fn node_status(&self) -> Option<BalancerStatus> {
         if self.is_frozen() {
-            Some(BalancerStatus::new(
-                BalancerCondition::Frozen,
-                "its node is frozen, and ignores the fleet",
-            ))
+            let reason = "its node is frozen, and ignores the fleet";
+            Some(BalancerStatus::new(BalancerCondition::Frozen, reason))
         } else if self.is_observing() {
-            Some(BalancerStatus::new(
-                BalancerCondition::Observing,
-                "its node only observes",
-            ))
+            let reason = "its node only observes";
+            Some(BalancerStatus::new(BalancerCondition::Observing, reason))
         } else {
             None
         }
@@ -295,8 +291,8 @@ impl Fleet {
         self.0.local_rules.observe
     }
 
-    /// Applies the floor for health to a pool whose servers a balancer names itself. Returns which
-    /// of them health excludes.
+    /// Applies the floor for health to a pool whose servers a balancer names itself. Returns for
+    /// each server whether it is excluded as unhealthy.
     #[doc(hidden)]
     #[must_use]
     pub fn excluded_by_health(&self, pool: &str, servers: &[Evidence]) -> Vec<bool> {

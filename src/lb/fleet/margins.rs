@@ -19,11 +19,12 @@ use crate::{
     util::{compact_sort::ColdSort as _, small_map::SmallMap},
 };
 
-/// The wait for a live node, besides the round trips. A loaded machine must not cause a refusal.
+/// The timeout for a live node's answer, in addition to the round trips. A loaded machine must not
+/// cause a refusal.
 const ALIVE_TIMEOUT: Duration = Duration::from_secs(2);
-/// The wait for a suspected node, which is unlikely to answer.
+/// The timeout for a suspected node, which is unlikely to answer.
 const SUSPECT_TIMEOUT: Duration = Duration::from_millis(250);
-/// A query to a node without a connection takes a handshake and a greeting first.
+/// The round trips of a query. A node without a connection needs a handshake and a hello first.
 const ROUND_TRIPS: u32 = 4;
 
 /// The effect of an order on the pools.
@@ -84,7 +85,7 @@ pub(crate) struct FloorAnswers {
 }
 
 impl FloorAnswers {
-    /// Drops the answers if they are on another change.
+    /// Drops the answers if they concern another change.
     fn reset_unless_for(&mut self, change: &PoolChange) {
         let excluded = change.excluded.iter().cloned().collect();
         let removed = change.removed.iter().cloned().collect();
@@ -132,6 +133,7 @@ impl Fleet {
         for margin in &mut margins {
             margin.raise_floor(change.floors.for_orders(&margin.pool));
         }
+
         let margins = margins
             .into_iter()
             .map(|margin| with_gains(margin, &gains))
@@ -173,9 +175,8 @@ impl Fleet {
             }
 
             // A record may be outdated, so its node must confirm a refusal.
-            by_node
-                .get(node)
-                .is_none_or(|margins| crosses_any_floor(margins, &gains))
+            let record_margins = by_node.get(node);
+            record_margins.is_none_or(|margins| crosses_any_floor(margins, &gains))
         };
         let current_nodes =
             records.nodes_with_timeouts(|peer| must_query(peer) && peer.current_record().is_some());
@@ -269,13 +270,12 @@ impl Fleet {
     }
 
     fn is_listed(&self, name: &str) -> bool {
-        self.0
-            .backends
-            .get(name)
-            .is_some_and(|entry| entry.address.is_some())
+        let entry = self.0.backends.get(name);
+        entry.is_some_and(|entry| entry.address.is_some())
     }
 
-    /// Reads the list and the orders at this node, which has those that were just given.
+    /// Collects the pools that a change affects from this node's list and orders, which include the
+    /// orders that were just given.
     fn listed_pools(&self, change: &PoolChange) -> ListedPools {
         let mut losses = BTreeSet::new();
         for (name, only_pool) in change.losses() {
@@ -421,13 +421,17 @@ fn partition_answers<A>(
 
     for (node, result) in results {
         match result {
-            Ok(answer) => _ = answers.insert(node, answer),
+            Ok(answer) => {
+                answers.insert(node, answer);
+            }
             // The node has no fleet, or is of a release without floors.
             Err(Error::Direct {
                 fault: DirectFault::NoHandler,
                 ..
             }) => {}
-            Err(_) => _ = silent_nodes.insert(node),
+            Err(_) => {
+                silent_nodes.insert(node);
+            }
         }
     }
 

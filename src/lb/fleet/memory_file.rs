@@ -1,4 +1,4 @@
-//! Saves the steering's memory to [`FleetRules::memory_file`](super::FleetRules::memory_file), and
+//! Saves the steering's state to [`FleetRules::memory_file`](super::FleetRules::memory_file), and
 //! restores it.
 
 use std::sync::{Arc, Mutex, Weak};
@@ -50,12 +50,7 @@ async fn keep_saving(
 ) {
     let mut has_failed = false;
     loop {
-        let change = async {
-            let revision = revisions
-                .wait_for(|revision| *revision != saved_revision)
-                .await;
-            revision.map(|revision| *revision)
-        };
+        let change = wait_for_change(&mut revisions, saved_revision);
         let next_revision = if has_failed {
             timeout(RETRY_DELAY, change)
                 .await
@@ -64,15 +59,14 @@ async fn keep_saving(
             change.await
         };
 
-        // Either fails only once the fleet is gone.
+        // The channel and the file exist until the fleet is dropped.
         let (Ok(next_revision), Some(file)) = (next_revision, file.upgrade()) else {
             return;
         };
         saved_revision = next_revision;
 
-        let save_error = Threads::run_blocking(move || file.save().err())
-            .await
-            .flatten();
+        let saving = Threads::run_blocking(move || file.save().err());
+        let save_error = saving.await.flatten();
         if let Some(error) = &save_error
             && !has_failed
         {
@@ -86,6 +80,17 @@ async fn keep_saving(
     }
 }
 
+/// Waits for a revision that differs from `saved_revision`.
+async fn wait_for_change(
+    revisions: &mut watch::Receiver<Option<u64>>,
+    saved_revision: Option<u64>,
+) -> Result<Option<u64>, watch::error::RecvError> {
+    let revision = revisions
+        .wait_for(|revision| *revision != saved_revision)
+        .await?;
+    Ok(*revision)
+}
+
 impl MemoryFile {
     pub(super) fn start(
         path: PathBuf,
@@ -93,7 +98,7 @@ impl MemoryFile {
         threads: &Threads,
     ) -> Result<Arc<Self>, Error> {
         let revisions = host.with_state(|fleet| fleet.revisions.subscribe());
-        // A restored memory has the revision 0.
+        // A restored state has the revision 0.
         let saved_revision = path.exists().then_some(0);
         let file = Arc::new(Self {
             path,
@@ -108,7 +113,7 @@ impl MemoryFile {
         Ok(file)
     }
 
-    /// Writes the memory if it has changed, or removes the file if there is nothing to remember.
+    /// Writes the state if it has changed, or removes the file if there is nothing to remember.
     pub(super) fn save(&self) -> Result<(), Error> {
         let mut saved_revision = lock(&self.saved_revision);
         let (revision, saved_state) = self.host.with_state(|fleet| {

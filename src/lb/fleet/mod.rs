@@ -10,6 +10,7 @@
 //! | `pools`, `host_names` | feed the application's pools, and resolve host names for them |
 //! | `balancer` | reports an external balancer's load |
 //! | `peer_queries`, `recount` | query that load, and make balancers count for a query |
+//! | `flow_counts` | lets drains wait for tracked flows |
 //! | `local_policy`, `memory_file` | the floor, freezing, the allowed networks; their saved state |
 //! | `unused` | the backends that get no requests here |
 //! | `own_record`, `all_records` | share those backends and the floors; read all nodes' records |
@@ -184,7 +185,7 @@ impl Default for FleetRules {
 /// | the application has | a drain |
 /// |---|---|
 /// | called `pool`, `try_open` or [`opened`](Self::opened) | waits for its open requests. Progress is reported automatically |
-/// | only queried: by [`takes_requests`](Self::takes_requests), [`view`](Self::view), [`all`](Self::open_counts), [`changes`](Self::changes) or [`on_change`](Self::on_change) | waits for [`Drains::complete`]. It stops waiting after a minute, unless the application reports [progress](Drains::progress) or keeps querying that backend |
+/// | only queried: by [`takes_requests`](Self::takes_requests), [`view`](Self::view), [`all`](Self::all), [`changes`](Self::changes) or [`on_change`](Self::on_change) | waits for [`Drains::complete`]. It stops waiting after a minute, unless the application reports [progress](Drains::progress) or keeps querying that backend |
 /// | done none of that | does not wait for it |
 ///
 /// An application that only displays backends should have the tag [`ONLOOKER`](super::ONLOOKER).
@@ -352,7 +353,7 @@ impl Fleet {
         self.peek_all()
     }
 
-    /// The names of [all](Self::open_counts) backends, without the cost of their views.
+    /// The names of [all](Self::all) backends, without the cost of their views.
     #[must_use]
     pub fn names(&self) -> BTreeSet<String> {
         let snapshot = self.0.with_state(FleetState::snapshot);
@@ -521,7 +522,7 @@ impl Inner {
         self.with_state(|state| state.drains.locals.balancers.clone())
     }
 
-    /// Passes a local input, as one step.
+    /// Applies a local input to the state, as one step.
     fn step<R>(&self, input: impl FnOnce(&mut FleetState, MonoTime) -> R) -> R {
         self.host.update(|fleet, now, after_unlock| {
             fleet.step(now, after_unlock, |state, _| input(state, now))
@@ -596,12 +597,8 @@ impl Inner {
         match transition {
             Transition::Start(runtime) => self.restart_resolver(runtime),
             Transition::Leave => {
-                let has_requests = self
-                    .requests
-                    .program
-                    .open_counts()
-                    .values()
-                    .any(|open| *open > 0);
+                let open_counts = self.requests.program.open_counts();
+                let has_requests = open_counts.values().any(|open| *open > 0);
                 self.update_drain_inputs(|inputs| inputs.left_with_requests = has_requests);
                 self.host.flush_all(); // even if another thread has begun a flush
             }

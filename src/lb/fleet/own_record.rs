@@ -30,13 +30,13 @@ use crate::{
 const REFRESH_INTERVAL_MIN: Duration = Duration::from_secs(5);
 const REFRESH_INTERVAL_MAX: Duration = Duration::from_secs(3_600);
 const KEY: &str = "all";
-/// With more exceptions, a command queries the node. Each change sends the whole record to all
-/// nodes.
+/// The maximum number of exceptions in a record. With more, a command queries the node. Each change
+/// sends the whole record to all nodes.
 const EXCEPTIONS_MAX: usize = 1_000;
 /// The maximum number of unused backends that a record names. The failing ones come first.
 const UNUSED_MAX: usize = 100;
 
-/// 0.1.1 writes and reads only the first three fields.
+/// A node's record. Release 0.1.1 writes and reads only the first three fields.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(default)]
 pub(crate) struct BalancerRecord {
@@ -56,10 +56,11 @@ pub(crate) struct BalancerRecord {
     pool_floors: BTreeMap<String, MinReady>,
     /// The listed pools that no balancer of the node has.
     pub(super) lacks: BTreeSet<String>,
-    /// `None` if there are too many.
+    /// The differences from the shared list; `None` if there are too many.
     pub(super) exceptions: Option<Exceptions>,
-    /// The backends that get no requests from a balancer, and whether further ones fail.
+    /// The backends that get no requests from a balancer.
     pub(super) unused: BTreeMap<String, Unused>,
+    /// More backends fail than `unused` has space for.
     pub(crate) omits_failing: bool,
     /// Some of the failing backends that the floor keeps in use.
     pub(crate) kept: BTreeSet<String>,
@@ -115,7 +116,7 @@ impl BalancerRecord {
         self.pool_floors.get(pool).copied().unwrap_or(self.floor)
     }
 
-    /// Whether the floor may keep backends that `retained_by_floor` has no space for.
+    /// Whether the floor may keep backends that `kept` has no space for.
     pub(super) fn may_omit_retained(&self) -> bool {
         self.has_balancer && (self.exceptions.is_none() || self.kept.len() >= UNUSED_MAX)
     }
@@ -190,19 +191,17 @@ impl Fleet {
             return record;
         }
 
-        record.floor = self.0.local_rules.floors.orders;
-        record
-            .pool_floors
-            .clone_from(&self.0.local_rules.floors.pools);
+        let floors = &self.0.local_rules.floors;
+        record.floor = floors.orders;
+        record.pool_floors.clone_from(&floors.pools);
         record.lacks = self.missing_pools();
         self.add_balancers(&mut record);
 
         self.0.with_steering(|steering| {
             record.exceptions = Exceptions::from_steering(steering);
-            record.has_own_servers = steering
-                .pools
-                .values()
-                .any(|pool| pool.unlisted != BackendCounts::default());
+
+            let mut pools = steering.pools.values();
+            record.has_own_servers = pools.any(|pool| pool.unlisted != BackendCounts::default());
         });
 
         let mut unused = Vec::from_iter(self.unused());
@@ -246,8 +245,8 @@ impl Fleet {
             .collect();
     }
 
-    /// The backends that a balancer of this node uses in none of its pools, although no order says
-    /// so.
+    /// The backends that a balancer of this node uses in none of its pools, although no order
+    /// excludes them.
     pub(super) fn unused(&self) -> BTreeMap<String, Unused> {
         let program = &self.0.requests.program;
         let mut entries = Vec::new();

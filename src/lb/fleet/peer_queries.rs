@@ -11,7 +11,7 @@ use tokio::task::JoinSet;
 
 use super::{Fleet, Inner, recount::COUNT_TIMEOUT};
 use crate::lb::{
-    BalancerView, PoolServer, external::UnusedCause, live_nodes::has_tables,
+    BalancerView, PoolMargin, PoolServer, external::UnusedCause, live_nodes::has_tables,
     steering::ExcludedBackend,
 };
 use crate::{
@@ -27,10 +27,11 @@ const LOAD_CHANNEL: &str = "phalanx.backends";
 pub(super) const MARGINS_CHANNEL: &str = "phalanx.margins";
 pub(super) const FLOOR_CHANNEL: &str = "phalanx.floor";
 pub(super) const SERVERS_CHANNEL: &str = "phalanx.servers";
-/// Extra time beyond the limit, for a loaded machine.
+/// The time by which the timeout of a whole query exceeds that of its slowest request, for a loaded
+/// machine.
 const BACKSTOP_DELAY: Duration = Duration::from_secs(1);
-/// The maximum number of a balancer's servers that are sent. The servers are for people, who see a
-/// few hundred at a time.
+/// The maximum number of a balancer's servers that are sent. The servers are only displayed, a few
+/// hundred at a time.
 const SERVERS_MAX: usize = 2_000;
 
 /// Encodes the reports as one message, without their details if it is too long. A
@@ -72,20 +73,10 @@ impl Inner {
     /// Registers the handlers for other nodes' queries.
     pub(super) fn answer_queries(self: &Arc<Self>, cluster: &Cluster) -> Result<(), Error> {
         self.answer_load(cluster)?;
-        self.answer(
-            cluster,
-            MARGINS_CHANNEL,
-            |fleet, excluded: Vec<ExcludedBackend>| fleet.margins_at_balancers(&excluded, &[]),
-        )?;
-        self.answer(
-            cluster,
-            FLOOR_CHANNEL,
-            |fleet, query: (Vec<ExcludedBackend>, Vec<ExcludedBackend>)| {
-                let (excluded, removed) = query;
-                fleet.margins_at_balancers(&excluded, &removed)
-            },
-        )?;
-        self.answer(cluster, SERVERS_CHANNEL, |fleet, selectors: Vec<String>| {
+
+        self.register_handler(cluster, MARGINS_CHANNEL, Fleet::answer_legacy_margins)?;
+        self.register_handler(cluster, FLOOR_CHANNEL, Fleet::answer_margins)?;
+        self.register_handler(cluster, SERVERS_CHANNEL, |fleet, selectors: Vec<String>| {
             fleet.own_servers(&selectors)
         })
     }
@@ -101,17 +92,21 @@ impl Inner {
         Ok(())
     }
 
-    fn answer<Q: DeserializeOwned + Send + 'static, A: Serialize + Default + Send + 'static>(
+    fn register_handler<Q, A>(
         self: &Arc<Self>,
         cluster: &Cluster,
         channel: &str,
-        answer: fn(Fleet, Q) -> A,
-    ) -> Result<(), Error> {
+        answer: fn(&Fleet, Q) -> A,
+    ) -> Result<(), Error>
+    where
+        Q: DeserializeOwned + Send + 'static,
+        A: Serialize + Default + Send + 'static,
+    {
         let fleet = Arc::downgrade(self);
         let handler = Box::new(move |_, query: Bytes| -> HandlerFuture {
             let result = decode(&query).map(|query| {
                 let fleet = fleet.upgrade()?;
-                Some(answer(Fleet(fleet), query))
+                Some(answer(&Fleet(fleet), query))
             });
 
             Box::pin(async move {
@@ -123,6 +118,19 @@ impl Inner {
         let subscription = cluster.driver().handle_internal_channel(channel, handler)?;
         lock(&self.subscriptions).push(subscription);
         Ok(())
+    }
+}
+
+/// The backends that an order excludes, and those that it removes.
+type FloorQuery = (Vec<ExcludedBackend>, Vec<ExcludedBackend>);
+
+impl Fleet {
+    fn answer_margins(&self, (excluded, removed): FloorQuery) -> Vec<PoolMargin> {
+        self.margins_at_balancers(&excluded, &removed)
+    }
+
+    fn answer_legacy_margins(&self, excluded: Vec<ExcludedBackend>) -> Vec<PoolMargin> {
+        self.answer_margins((excluded, Vec::new()))
     }
 }
 
@@ -223,7 +231,7 @@ impl Fleet {
             tasks.join_all().await.into_iter().collect()
         };
 
-        // Each request has its own limit; this one is a backstop.
+        // Each request has its own timeout, so this one is only a safeguard.
         let overall_timeout = max_limit.saturating_add(BACKSTOP_DELAY);
         match driver.wait_with_timeout(overall_timeout, all_answers).await {
             Ok(Some(answers)) => answers,

@@ -100,7 +100,7 @@ impl Fleet {
             return;
         }
 
-        // A task that has finished has lost the node's runtime.
+        // If the task has finished, the node's runtime has shut down.
         let node_runtime = if resolver.task.is_none() {
             resolver.runtime.clone()
         } else {
@@ -223,11 +223,8 @@ fn review_addresses(fleet: &Fleet, names: &Names) -> bool {
         }
     }
 
-    names.retain(|name| {
-        fleet
-            .0
-            .with_state(|state| state.row(name).decision.entry.is_some())
-    });
+    let inner = &fleet.0;
+    names.retain(|name| inner.with_state(|state| state.row(name).decision.entry.is_some()));
 
     has_hosts
 }

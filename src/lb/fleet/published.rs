@@ -11,7 +11,7 @@ pub(super) struct PublishedViews {
     /// The last published view of each backend. It is kept up to date only while there are
     /// subscribers.
     views: BTreeMap<Arc<str>, Arc<BackendView>>,
-    /// The backends that were removed while disabled, and of which reports linger.
+    /// The backends that were removed while disabled, and that still have reports.
     removed_while_disabled: BTreeSet<Arc<str>>,
 }
 

@@ -1,4 +1,4 @@
-//! Decides whether a fleet's tables are up to date, or at least fit to steer by.
+//! Decides whether a fleet's tables are up to date, or at least complete enough to route requests.
 
 use super::Fleet;
 use crate::driver::{Driver, Fallback};

@@ -1,4 +1,4 @@
-//! Lets a balancer count its connections only when someone queries them.
+//! Lets a balancer count its connections only when a node queries its load.
 
 use std::{sync::Mutex, time::Duration};
 

@@ -1,9 +1,9 @@
 //! Keeps drains correct while a replaced process finishes its requests.
 //!
-//! That process is no longer a node, so it receives no order and reports no progress. It listens
-//! beside the upgrade socket instead. The process that has the node finds all such sockets at its
-//! start, so two upgrades in a row or a crash in between lose none. It sends each the drained
-//! backends, and adds the answer to the node's progress.
+//! That process is no longer a node, so it receives no order and reports no progress. It listens on
+//! a socket beside the upgrade socket instead. The process that now runs the node finds all such
+//! sockets at its start, so none is missed after two upgrades in a row or a crash in between. It
+//! sends the drained backends to each socket, and adds the answer to the node's progress.
 //!
 //! One connection carries one query and one answer, each a MessagePack map. The sender then shuts
 //! its half down.
@@ -73,7 +73,7 @@ fn has_ended(stop_signal: &mpsc::Receiver<()>) -> bool {
     stop_signal.try_recv() == Err(mpsc::TryRecvError::Disconnected)
 }
 
-/// The side of the process that has the node.
+/// The side of the process that runs the node.
 impl Inner {
     fn set_earlier_load(&self, load: Option<EarlierLoad>) {
         let table = self.drains.table();
@@ -82,7 +82,9 @@ impl Inner {
 
     pub(super) fn query_predecessors(self: &Arc<Self>, upgrade_socket: &Path) {
         *lock(&self.upgrade_state) = UpgradeState::default();
-        self.step(|state, _| state.set_relayed_drains(None)); // a failed hand-over has returned the node
+
+        // After a failed hand-over, this process runs the node again and obeys its own state.
+        self.step(|state, _| state.set_relayed_drains(None));
 
         let sockets = old_sockets(upgrade_socket);
         if sockets.is_empty() {

@@ -37,7 +37,7 @@ impl Fleet {
         let (counter, _) = self.0.requests.program.open(name);
         let guard = Open {
             fleet: Arc::downgrade(&self.0),
-            count: counter,
+            counter,
         };
 
         // Test again after counting, so that a drain that began meanwhile cannot miss the request.
@@ -73,7 +73,7 @@ impl Fleet {
 
         Open {
             fleet: Arc::downgrade(&self.0),
-            count: counter,
+            counter,
         }
     }
 }
@@ -118,13 +118,13 @@ impl Inner {
 #[must_use = "the request counts as ended once this is dropped"]
 pub struct Open {
     fleet: Weak<Inner>,
-    count: Arc<TargetCounter>,
+    counter: Arc<TargetCounter>,
 }
 
 impl Open {
     /// Reports that the request succeeded.
     pub fn succeeded(&self) {
-        self.count.failures.track_success();
+        self.counter.failures.track_success();
     }
 
     /// Reports that the request failed. If four requests in a row fail, or half of the recent ones,
@@ -136,16 +136,16 @@ impl Open {
     /// may come from one broken page.
     pub fn failed(&self) {
         if let Some(fleet) = self.fleet.upgrade() {
-            fleet.track_failure(&self.count);
+            fleet.track_failure(&self.counter);
         }
     }
 }
 
 impl Drop for Open {
     fn drop(&mut self) {
-        let was_last = self.count.open.fetch_sub(1, SeqCst) == 1;
+        let was_last = self.counter.open.fetch_sub(1, SeqCst) == 1;
         if was_last && let Some(fleet) = self.fleet.upgrade() {
-            fleet.on_count_changed(&self.count);
+            fleet.on_count_changed(&self.counter);
         }
     }
 }
@@ -153,7 +153,7 @@ impl Drop for Open {
 impl fmt::Debug for Open {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         f.debug_struct("Open")
-            .field("backend", &self.count.target)
+            .field("backend", &self.counter.target)
             .finish_non_exhaustive()
     }
 }

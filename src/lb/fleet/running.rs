@@ -33,7 +33,7 @@ pub(super) struct RunningFleet {
     pub(super) views: PublishedViews,
     /// The changes of the entries that this node follows.
     pub(super) entries: TableSubscribers<Backend>,
-    /// The revision of the steering's memory.
+    /// The revision of the steering state that is saved to the memory file.
     pub(super) revisions: watch::Sender<Option<u64>>,
     /// Notified after every step.
     pub(super) stepped: Arc<Notify>,
@@ -91,7 +91,7 @@ impl RunningFleet {
         let program = &self.requests.program;
         self.state.confirm(program, now, &mut effects);
 
-        // The drains' lines come first, so that the log has a cause before its effect.
+        // The drains' log lines come first, so that the log has a cause before its effect.
         after_unlock.append(std::mem::take(&mut effects.drains.after_unlock));
 
         for (name, old, new) in effects.changed_rows(&self.state) {

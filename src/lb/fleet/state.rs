@@ -126,15 +126,15 @@ impl FleetState {
         match input {
             FeedInput::Timeout => self.steering.handle_timeout(now),
             FeedInput::Synced => self.steering.on_synced(now),
-            // An agent leaves its balancers as they are until it is synced: they may know better
-            // than its file.
+            // An agent leaves its balancers unchanged until it is synced, since their state may be
+            // newer than its saved one.
             FeedInput::Restored if self.steering.rules.is_program => self.steering.on_synced(now),
             FeedInput::Record(change, _) if input.is_for(&[Steering::WAIVERS]) => {
                 if let Some(record) = change.record() {
                     let is_waived = matches!(change, StateChange::Put { .. });
                     let name = record.key.as_str().into();
-                    self.steering
-                        .handle_input(&name, SteeringInput::Waived(is_waived), now);
+                    let input = SteeringInput::Waived(is_waived);
+                    self.steering.handle_input(&name, input, now);
                 }
             }
             _ => {}
@@ -229,9 +229,10 @@ impl FleetState {
     }
 
     pub(super) fn snapshot(&self) -> FleetSnapshot {
+        let reports = self.drains.locals.balancers.values();
         FleetSnapshot {
             rows: self.rows.clone(),
-            reports: self.drains.locals.balancers.values().cloned().collect(),
+            reports: reports.cloned().collect(),
         }
     }
 

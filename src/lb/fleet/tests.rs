@@ -149,13 +149,11 @@ impl ModelFleet {
 
         for node in 0..NODES {
             for state_type in &TYPES {
-                fleet.feed(
-                    node,
-                    &FeedInput::BeginReading {
-                        state_type,
-                        is_new: true,
-                    },
-                );
+                let input = FeedInput::BeginReading {
+                    state_type,
+                    is_new: true,
+                };
+                fleet.feed(node, &input);
             }
             fleet.feed_members(node, SyncPhase::Joining);
         }
@@ -197,7 +195,8 @@ impl ModelFleet {
             self.write(node, write.state_type, &write.key, write.value);
         }
 
-        // The feed passes no echo that the node has undone, which is as if each came immediately.
+        // The real feed drops the node's own records that it has since undone. That is equivalent
+        // to delivering each immediately.
         self.perform(Action::Deliver(node), node, 0);
     }
 
@@ -250,7 +249,10 @@ impl ModelFleet {
                 state.health.report(name, health, 1, &mut effects.health);
             }),
             Action::OpenRequest if fleet.requests.gate.get(name).is_some() => {}
-            Action::OpenRequest => requests[backend].push(fleet.requests.program.open(name).0),
+            Action::OpenRequest => {
+                let (counter, _) = fleet.requests.program.open(name);
+                requests[backend].push(counter);
+            }
             Action::CloseRequest => {
                 let Some(counter) = requests[backend].pop() else {
                     return;

@@ -30,8 +30,8 @@ impl FleetState {
         for (name, reasons) in reports.flat_map(|view| &view.unused) {
             for Unused { pool, cause, .. } in reasons {
                 let state = match cause {
-                    // The balancer follows in order, so it uses this backend before it obeys a
-                    // later order.
+                    // The balancer applies changes in sequence, so it uses this backend before it
+                    // obeys a later order.
                     UnusedCause::Pending => continue,
                     UnusedCause::Backup => StateInPool::Backup,
                     UnusedCause::Failing | UnusedCause::SetAside => StateInPool::Idle,
@@ -42,18 +42,19 @@ impl FleetState {
             }
         }
 
-        // The losses come first, so that no held order is obeyed on a margin that no longer exists.
+        // Newly unused backends are passed first, so that no held order is obeyed on a margin that
+        // no longer exists.
         for (name, pools) in &by_backend {
             if self.unused.get(name) != Some(pools) {
-                self.steering
-                    .handle_input(name, SteeringInput::Unused(pools.clone()), now);
+                let input = SteeringInput::Unused(pools.clone());
+                self.steering.handle_input(name, input, now);
             }
         }
 
         for name in self.unused.keys() {
             if !by_backend.contains_key(name) {
-                self.steering
-                    .handle_input(name, SteeringInput::Unused(Vec::new()), now);
+                let input = SteeringInput::Unused(Vec::new());
+                self.steering.handle_input(name, input, now);
             }
         }
 

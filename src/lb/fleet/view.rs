@@ -1,5 +1,5 @@
-//! A backend's row in the fleet's state, and what follows from it for the gate, a pool and a
-//! reader.
+//! A backend's row in the fleet's state, and the values derived from it: its entry in the gate, its
+//! status in a pool, and its view.
 
 use std::{fmt, sync::Arc, time::SystemTime};
 
@@ -109,7 +109,7 @@ impl FleetRow {
         ]
     }
 
-    /// Whether a table or an obeyed order has the backend.
+    /// Whether the backend appears in a table or in an obeyed order.
     pub(super) const fn is_known(&self) -> bool {
         let has_reports = self.health.is_some() || self.circuits.is_some();
         let is_ordered = self.decision.entry.is_some() || self.decision.is_drained;
@@ -134,8 +134,8 @@ impl FleetRow {
     pub(super) fn status_in_pool(&self, pool: &str, observes: bool) -> PickStatus {
         let decision = &self.decision;
         let is_down = decision.is_down || decision.down_in.iter().any(|other| other == pool);
-
         let is_broken_here = decision.is_broken && decision.is_broken_here;
+
         if observes {
             PickStatus::Ready
         } else if decision.is_disabled {

@@ -34,9 +34,9 @@ impl Fleet {
             } else {
                 format!(" of pool {pool}")
             };
+            let balancers = display::short_list(labels);
             lines.push(format!(
-                "it gets {percent} % of the requests{pool} at {}",
-                display::short_list(labels)
+                "it gets {percent} % of the requests{pool} at {balancers}"
             ));
         }
 
@@ -91,8 +91,8 @@ impl Fleet {
         servers
     }
 
-    /// A server's weight, or 0 while it gets no requests. The list is ahead of the balancer's
-    /// report.
+    /// A server's weight, or 0 while it gets no requests. The shared list takes precedence, since
+    /// it is newer than the balancer's report.
     fn weight_in_use(&self, view: &BalancerView, server: &PoolServer) -> u64 {
         let mut reasons = view.unused.get(&server.name).into_iter().flatten();
         let is_unused = reasons

@@ -39,7 +39,7 @@ struct WriteRetry {
     table_count: usize,
 }
 
-/// A table's claim to its types. The feed ends when the last claim is dropped.
+/// A table's registration for its record types. The feed ends when the last attachment is dropped.
 pub(in crate::lb) struct Attachment {
     host: Arc<AnyHost>,
     types: &'static [StateType],
@@ -79,7 +79,7 @@ impl Drop for Attachment {
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 enum FeedProgress {
     Idle,
-    /// Only further changes wait, which may never end.
+    /// More changes are queued. Their flow may never end, so `start` does not wait for them.
     Behind,
     /// A full read or the writes are unfinished.
     Busy,
@@ -99,7 +99,7 @@ impl Feed {
     fn host(&self) -> Arc<AnyHost> {
         self.host
             .upgrade()
-            .expect("the caller has the host until the feed starts")
+            .expect("the caller keeps the host alive until the feed starts")
     }
 
     /// Adds a lane for the types of one table, which waits `absence` for a vanished node and for
@@ -124,7 +124,7 @@ impl Feed {
             types,
             streams,
             absence,
-            lane_lock: Arc::clone(&lane_lock),
+            lock: Arc::clone(&lane_lock),
             live: Arc::new(LiveNodes::alone(driver.node_id())),
             progress: LaneProgress::default(),
             barriers: Vec::new(),
@@ -284,7 +284,7 @@ struct Lane {
     types: &'static [StateType],
     streams: Vec<StateStream>,
     absence: Duration,
-    lane_lock: Arc<Mutex<()>>,
+    lock: Arc<Mutex<()>>,
     /// The members that the table was last given.
     live: Arc<LiveNodes>,
     progress: LaneProgress,
@@ -323,7 +323,7 @@ impl Lane {
     /// Reads and applies one slice of changes.
     fn run_pass(&mut self, driver: &Driver, host: &AnyHost, cx: &mut Context<'_>) -> FeedProgress {
         self.progress.next_timeout = None;
-        let lane_lock = Arc::clone(&self.lane_lock);
+        let lane_lock = Arc::clone(&self.lock);
         let Some(_guard) = try_lock(&lane_lock) else {
             return FeedProgress::Idle;
         };
@@ -396,9 +396,9 @@ impl Lane {
                 TableInput::Record(change, epoch) => changes.push((change, epoch)),
                 TableInput::Members => have_members_changed = true,
                 TableInput::Synced => {
-                    self.progress.unsynced_streams =
-                        self.progress.unsynced_streams.saturating_sub(1);
-                    self.progress.is_restored = false;
+                    let progress = &mut self.progress;
+                    progress.unsynced_streams = progress.unsynced_streams.saturating_sub(1);
+                    progress.is_restored = false;
                 }
                 TableInput::Reset => {
                     // The changes so far belong to the previous run.
@@ -490,10 +490,10 @@ impl Lane {
     }
 }
 
-/// Passes changes of records to the host, except those of this node's registers that it has undone
-/// since.
+/// Passes changes of records to the host, except this node's own writes that it has since undone.
 ///
-/// A table shows its own reports immediately, so a late echo would bring a withdrawn one back.
+/// A table shows its own reports immediately, so their late echo from the store would bring a
+/// withdrawn one back.
 fn pass_records(driver: &Driver, host: &AnyHost, mut changes: Vec<(StateChange, u64)>) {
     if changes.is_empty() {
         return;

@@ -13,7 +13,7 @@ use crate::{
     map::feed::FeedThread,
 };
 
-/// An input from the cluster. A record type identifies the table that has it.
+/// An input from the cluster. Its record type, if any, selects the table.
 pub(crate) enum FeedInput<'a> {
     /// A change of a record, with the epoch in which its source wrote it.
     Record(&'a StateChange, u64),
@@ -68,6 +68,7 @@ pub(crate) trait TableLogic: Send + Sync + 'static {
     fn views(&self) -> Arc<Views<Self::View>> {
         Arc::default()
     }
+
     /// How long the table waits for a node that has vanished.
     fn absence(&self) -> Duration {
         ABSENCE_TIMEOUT

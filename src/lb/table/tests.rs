@@ -9,7 +9,7 @@ use std::{
     time::Duration,
 };
 
-use tokio::time::sleep;
+use tokio::time::{sleep, timeout};
 use tracing::{Event, Subscriber};
 use tracing_subscriber::layer::{Context, Layer, SubscriberExt as _};
 
@@ -54,7 +54,7 @@ async fn start_nodes(size: u8) -> Vec<Cluster> {
     }
 
     let expected_size = usize::from(size);
-    wait_until("all see all", || {
+    wait_until("every node sees all members", || {
         nodes
             .iter()
             .all(|node| node.cluster_size() == expected_size)
@@ -76,7 +76,7 @@ async fn wait_until(label: &str, mut condition: impl FnMut() -> bool) {
         sleep(Duration::from_millis(1)).await;
     }
 
-    panic!("it does not come to pass: {label}");
+    panic!("timed out waiting until: {label}");
 }
 
 /// Whether the circuit of the backend `b` has this state in all tables.
@@ -118,18 +118,18 @@ async fn briefly_disabling_a_type_loses_none_of_the_nodes_reports() {
 
     tables[0].report("b", Health::unhealthy("down")).unwrap();
     let is_down = || tables[1].status("b").status == HealthStatus::Unhealthy;
-    wait_until("shared", is_down).await;
+    wait_until("the report is shared", is_down).await;
 
     // The table sees both switches in one pass.
     nodes[0].set_sync(&StateType::HEALTH, false).unwrap();
     nodes[0].set_sync(&StateType::HEALTH, true).unwrap();
     assert!(nodes[0].states(&StateType::HEALTH).is_empty());
 
-    wait_until("written again", || {
+    wait_until("the report is written again", || {
         !nodes[0].states(&StateType::HEALTH).is_empty()
     })
     .await;
-    wait_until("shared again", is_down).await;
+    wait_until("the report is shared again", is_down).await;
 }
 
 /// The core may be busy for half a second while a key signs.
@@ -172,7 +172,7 @@ impl<S: Subscriber> Layer<S> for HealthLockProbe {
 #[tokio::test(start_paused = true)]
 async fn a_blocked_log_does_not_block_the_readers_of_a_table() {
     let cluster = start_nodes(1).await.remove(0);
-    let rule = HealthRule::Custom(Arc::new(|_, _| panic!("a rule with a fault")));
+    let rule = HealthRule::Custom(Arc::new(|_, _| panic!("a faulty rule")));
     let rules = HealthRules {
         rule,
         ..HealthRules::default()
@@ -188,23 +188,16 @@ async fn a_blocked_log_does_not_block_the_readers_of_a_table() {
     let _guard = tracing::subscriber::set_default(tracing_subscriber::registry().with(layer));
 
     table.update(|logic, _, changes| logic.report("b", Health::healthy(), 1, changes));
-    assert_eq!(*lines.lock().unwrap(), [true], "the rule's panic");
+    assert_eq!(*lines.lock().unwrap(), [true], "the rule's panic is logged");
     lines.lock().unwrap().clear();
 
     // A node of another version may write a value that this one cannot read.
-    let unreadable_value = Value::encode(&5).unwrap();
-    cluster
-        .driver()
-        .write_record(
-            &StateType::HEALTH,
-            "c",
-            unreadable_value,
-            Options::default(),
-        )
-        .unwrap()
-        .unwrap();
+    let value = Value::encode(&5).unwrap();
+    let driver = cluster.driver();
+    let result = driver.write_record(&StateType::HEALTH, "c", value, Options::default());
+    result.unwrap().unwrap();
 
-    wait_until("it is told that the value cannot be read", || {
+    wait_until("the unreadable value is logged", || {
         !lines.lock().unwrap().is_empty()
     })
     .await;
@@ -260,10 +253,10 @@ async fn a_withdrawn_report_does_not_return_during_a_full_read() {
     for is_read_again in [false, true] {
         let mut changes = circuits.changes();
         if is_read_again {
-            cluster
-                .set_sync(&StateType::CIRCUIT_BREAKER, false)
-                .unwrap();
-            cluster.set_sync(&StateType::CIRCUIT_BREAKER, true).unwrap();
+            for is_enabled in [false, true] {
+                let result = cluster.set_sync(&StateType::CIRCUIT_BREAKER, is_enabled);
+                result.unwrap();
+            }
         }
 
         // The feed is a task of this runtime, so it reads all echoes afterwards.
@@ -272,12 +265,9 @@ async fn a_withdrawn_report_does_not_return_during_a_full_read() {
             circuits.close("b");
         }
 
-        let timeout = Duration::from_secs(1);
+        let limit = Duration::from_secs(1);
         let mut count = 0;
-        while tokio::time::timeout(timeout, changes.0.recv())
-            .await
-            .is_ok()
-        {
+        while timeout(limit, changes.0.recv()).await.is_ok() {
             count += 1;
         }
         assert_eq!(count, 200, "read again: {is_read_again}");
@@ -328,10 +318,8 @@ mod slow {
                         let records = cluster.states(&StateType::DRAIN);
                         let stored_keys: Vec<_> =
                             records.into_iter().map(|record| record.key).collect();
-                        assert_eq!(
-                            drains.table().with_state(|logic| logic.keys("b")),
-                            stored_keys
-                        );
+                        let table_keys = drains.table().with_state(|logic| logic.keys("b"));
+                        assert_eq!(table_keys, stored_keys);
                     });
                 }
             });

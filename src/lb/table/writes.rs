@@ -74,7 +74,7 @@ fn perform<'a>(driver: &Driver, writes: &'a [TableWrite]) -> Vec<&'a TableWrite>
 
             match result {
                 Err(Error::Overloaded { .. }) => refused_writes.push(write),
-                // An operator's node repairs the entry.
+                // A forbidden write is dropped: an operator's node repairs the entry.
                 Ok(_) | Err(Error::Forbidden { .. }) => {}
                 Err(error) => debug_assert!(false, "{state_type}/{key:?} was checked: {error}"),
             }

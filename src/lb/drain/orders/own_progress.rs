@@ -175,7 +175,7 @@ impl DrainLogic {
             if has_changed {
                 self.update_view(&target, changes);
             } else {
-                // A balancer's reason can change while the node's report stays the same.
+                // A balancer's wait reason can change while the node's report stays the same.
                 self.log_waits(&target, changes);
             }
         }
