@@ -61,7 +61,7 @@ pub trait CheckPlan: Send + Sync {
 /// Keeps one task for each backend, so that a backend that hangs delays no other. The tasks end
 /// when this future is dropped.
 pub async fn run_checks(fleet: Fleet, plan: Arc<dyn CheckPlan>) {
-    let mut entries = fleet.entry_changes();
+    let mut entry_changes = fleet.entry_changes();
     let mut turns = fleet.health().assignments();
     let mut checkers = Checkers {
         fleet,
@@ -75,7 +75,7 @@ pub async fn run_checks(fleet: Fleet, plan: Arc<dyn CheckPlan>) {
     loop {
         tokio::select! {
             biased;
-            Some(change) = entries.recv() => checkers.on_entry_change(change),
+            Some(change) = entry_changes.recv() => checkers.on_entry_change(change),
             Some(turns) = turns.recv() => {
                 for name in turns.0.iter() {
                     checkers.wake(name);
@@ -178,11 +178,11 @@ impl Checkers {
     }
 
     fn add_groups(&mut self, groups: BTreeSet<&(usize, Option<String>)>) {
-        let new_groups = groups
+        let new_group_count = groups
             .iter()
             .filter(|group| !self.group_permits.contains_key(group))
             .count();
-        if new_groups == 0 {
+        if new_group_count == 0 {
             return;
         }
 
@@ -190,13 +190,13 @@ impl Checkers {
         self.group_permits
             .retain(|_, permits| Arc::strong_count(permits) > 1);
 
-        let count = self
+        let concurrency = self
             .plan
-            .max_concurrent_checks(self.group_permits.len() + new_groups);
+            .max_concurrent_checks(self.group_permits.len() + new_group_count);
         for group in groups {
             self.group_permits
                 .entry(group.clone())
-                .or_insert_with(|| Semaphore::new(count).into());
+                .or_insert_with(|| Semaphore::new(concurrency).into());
         }
     }
 

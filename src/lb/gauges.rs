@@ -147,13 +147,13 @@ pub fn pool_gauges(sizes: BTreeMap<String, (usize, usize)>) -> [FleetGauge; 2] {
 pub(super) fn ejected_backends_gauge(node: &NodeId, backends: &BTreeSet<String>) -> FleetGauge {
     let description = "1 for each backend that gets only trial requests at this balancer";
     let samples = backends.iter().map(|name| (name, 1));
-    let common = vec![
+    let common_labels = vec![
         Label::new("agent", node.to_string()),
         Label::new("cause", "failing"),
     ];
 
     FleetGauge {
-        common_labels: common,
+        common_labels,
         ..FleetGauge::by_label("backend", "phalanx_backend_unused", description, samples)
     }
 }
@@ -194,9 +194,9 @@ fn active_drains(
 fn oldest_drain(drains: &BTreeMap<String, DrainView>) -> Option<(String, u64)> {
     let orders = active_drains(drains)
         .flat_map(|(name, drain)| drain.orders.iter().map(move |order| (order.given_at, name)));
-    let (given_at, name) = orders.min()?;
+    let (ordered_at, name) = orders.min()?;
 
-    let since_epoch = given_at
+    let since_epoch = ordered_at
         .duration_since(SystemTime::UNIX_EPOCH)
         .unwrap_or_default();
     Some((name.clone(), since_epoch.as_secs()))

@@ -349,12 +349,12 @@ mod tests {
     fn member(
         number: usize,
         status: NodeStatus,
-        is_doubtful: bool,
+        may_be_alive: bool,
         grace_seconds: u64,
     ) -> (NodeId, Presence, MonoTime) {
         let presence = Presence {
             status,
-            may_be_alive: is_doubtful,
+            may_be_alive,
             since: crate::proto::Time::ZERO,
             epoch: 1,
             returns: 0,

@@ -32,7 +32,7 @@ pub(crate) trait ViewRule: Send + Sync + 'static {
         key: &str,
         reports: &NodeReports<Self::Value>,
         live: &LiveNodes,
-        logs: &mut AfterUnlock<'_>,
+        after_unlock: &mut AfterUnlock<'_>,
     ) -> Option<Self::View>;
 
     /// Whether another node's report made this node's obsolete, so that it can be withdrawn.
@@ -170,10 +170,11 @@ impl<R: ViewRule> Observations<R> {
         let rules = Arc::clone(&self.rules);
         let live = Arc::clone(&self.live);
 
-        move |logs| {
+        move |after_unlock| {
             let mut views = Vec::new();
             for (reports, key) in inputs {
-                let view = reports.and_then(|reports| rules.view(&key, &reports, &live, logs));
+                let view =
+                    reports.and_then(|reports| rules.view(&key, &reports, &live, after_unlock));
                 views.push((key, view));
             }
             views
@@ -247,11 +248,11 @@ impl<R: ViewRule> Observations<R> {
     ) {
         let mut returned_nodes = Vec::new();
         for (node, peer) in &live.nodes {
-            let Some(before) = self.live.get(node) else {
+            let Some(previous) = self.live.get(node) else {
                 continue;
             };
             let has_returned =
-                before.epoch == peer.epoch && before.return_count != peer.return_count;
+                previous.epoch == peer.epoch && previous.return_count != peer.return_count;
             if *node != live.local_node && has_returned {
                 returned_nodes.push(node.clone());
             }

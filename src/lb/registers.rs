@@ -129,7 +129,7 @@ impl UnreadableValues {
         &mut self,
         record: &SyncableState,
         error: Error,
-        logs: &mut AfterUnlock<'_>,
+        after_unlock: &mut AfterUnlock<'_>,
     ) {
         self.count += 1;
         if self.logged_sources.len() >= LOGGED_SOURCES_MAX {
@@ -147,7 +147,7 @@ impl UnreadableValues {
             source_node,
             ..
         } = record.clone();
-        logs.push(move || {
+        after_unlock.push(move || {
             tracing::warn!(
                 %state_type,
                 key,
@@ -206,7 +206,7 @@ impl<V: Serialize + DeserializeOwned + Clone + PartialEq> Registers<V> {
         &mut self,
         change: &StateChange,
         epoch: u64,
-        logs: &mut AfterUnlock<'_>,
+        after_unlock: &mut AfterUnlock<'_>,
     ) -> Option<Arc<str>> {
         let record = change.record()?;
         let key = record.key.as_str();
@@ -236,7 +236,7 @@ impl<V: Serialize + DeserializeOwned + Clone + PartialEq> Registers<V> {
                 Some(self.insert(key, node, value, record.version, epoch))
             }
             Err(error) => {
-                self.unreadable.track(record, error, logs);
+                self.unreadable.track(record, error, after_unlock);
                 // The unreadable value still replaces the node's earlier report.
                 self.remove(key, &record.source_node)
             }
@@ -295,11 +295,11 @@ impl<V: Serialize + DeserializeOwned + Clone + PartialEq> Registers<V> {
     }
 
     /// Starts a full read. If the store `is_new`, this node's reports are written again.
-    pub(super) fn begin_reading(&mut self, is_new: bool) {
+    pub(super) fn begin_reading(&mut self, is_new_store: bool) {
         self.read_number += 1;
         self.has_store = true;
         self.is_complete = false;
-        if is_new {
+        if is_new_store {
             self.dirty.extend(self.own.keys().cloned());
         }
     }

@@ -306,8 +306,10 @@ impl Conntrack {
             return lease.backend();
         }
 
-        let count = |flow: &mut Flow| flow.count_packets(1, bytes);
-        table.update(|logic, now, changes| logic.route(&key.normalized(), now, changes, count))
+        let count_packets = |flow: &mut Flow| flow.count_packets(1, bytes);
+        table.update(|logic, now, changes| {
+            logic.route(&key.normalized(), now, changes, count_packets)
+        })
     }
 
     /// Returns the number of flows to a backend, at all nodes. It does not include another node's
@@ -363,8 +365,10 @@ impl Conntrack {
             return true;
         }
 
-        let count = |flow: &mut Flow| flow.count_packets(packets, bytes);
-        table.update(|logic, now, changes| logic.update(&key.normalized(), now, changes, count))
+        let count_packets = |flow: &mut Flow| flow.count_packets(packets, bytes);
+        table.update(|logic, now, changes| {
+            logic.update(&key.normalized(), now, changes, count_packets)
+        })
     }
 
     /// Ends a flow. Returns `false` and does nothing if this node does not carry it.

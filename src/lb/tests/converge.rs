@@ -64,13 +64,13 @@ impl Step {
 }
 
 fn steps() -> impl Strategy<Value = Vec<Step>> {
-    let act = (0..NODES, any::<u8>(), 0..KEYS)
+    let call = (0..NODES, any::<u8>(), 0..KEYS)
         .prop_map(|(node, action, key)| Step::act(node, action, key));
     let deliver = (0..NODES, 0..NODES, any::<usize>())
         .prop_map(|(from, to, index)| Step::deliver(from, to, index));
 
     let step = prop_oneof![
-        6 => act,
+        6 => call,
         8 => deliver,
         1 => (0..NODES).prop_map(Step::Cut),
         1 => (0..NODES).prop_map(Step::Heal),
@@ -84,13 +84,13 @@ fn steps() -> impl Strategy<Value = Vec<Step>> {
 fn run_steps<H: TableLogic>(
     cluster: &mut ModelCluster<H>,
     steps: &[Step],
-    mut act: impl FnMut(&mut ModelNode<H>, u8, u8, MonoTime),
+    mut call_table: impl FnMut(&mut ModelNode<H>, u8, u8, MonoTime),
 ) {
     for step in steps {
         match *step {
             Step::Act { node, action, key } => {
                 let now = cluster.now;
-                act(&mut cluster.nodes[node], action, key, now);
+                call_table(&mut cluster.nodes[node], action, key, now);
                 cluster.nodes[node].run_timers(now);
             }
             Step::Deliver { from, to, index } => cluster.deliver(from, to, index),
@@ -265,7 +265,7 @@ struct OrderHistory {
 impl OrderHistory {
     fn act(&mut self, node: &mut ModelNode<DrainLogic>, action: u8, key: u8, now: MonoTime) {
         let target = target_name(key);
-        let flag = action >= 128;
+        let is_done_or_unused = action >= 128;
 
         match action % 4 {
             0 => {
@@ -281,9 +281,11 @@ impl OrderHistory {
                 let open = u64::from(action);
                 _ = node
                     .logic
-                    .report_progress(&target, open, flag, &mut changes());
+                    .report_progress(&target, open, is_done_or_unused, &mut changes());
             }
-            _ => node.logic.set_unused(&target, flag, &mut changes()),
+            _ => node
+                .logic
+                .set_unused(&target, is_done_or_unused, &mut changes()),
         }
     }
 

@@ -190,13 +190,13 @@ impl<H: TableLogic> ModelNode<H> {
 }
 
 impl<H: TableLogic> ModelCluster<H> {
-    pub(super) fn new(count: usize, make: impl Fn(NodeId) -> H + 'static) -> Self {
+    pub(super) fn new(count: usize, new_logic: impl Fn(NodeId) -> H + 'static) -> Self {
         let nodes = (0..count)
-            .map(|number| ModelNode::new(id(number), make(id(number))))
+            .map(|number| ModelNode::new(id(number), new_logic(id(number))))
             .collect();
         let mut cluster = Self {
             nodes,
-            new_logic: Box::new(make),
+            new_logic: Box::new(new_logic),
             now: MonoTime::ZERO,
             absent: BTreeSet::new(),
             detects_isolation: false,

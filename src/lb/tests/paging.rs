@@ -54,18 +54,18 @@ fn members(numbers: &[usize]) -> Arc<LiveNodes> {
 
 /// Runs all timers up to `end`. Returns the maximum number of takeovers or writes in one call.
 fn run_until(table: &mut Flows, end: MonoTime) -> u64 {
-    let mut largest_step = 0;
+    let mut largest_batch = 0;
     while let Some(now) = timeout_until(table, end) {
         let promoted_before = table.counts.promoted;
         table.handle_timeout(now, &mut changes());
-        largest_step = largest_step.max(table.counts.promoted - promoted_before);
+        largest_batch = largest_batch.max(table.counts.promoted - promoted_before);
 
         while table.has_writes() {
             let writes = table.take_writes(now);
-            largest_step = largest_step.max(writes.len() as u64);
+            largest_batch = largest_batch.max(writes.len() as u64);
         }
     }
-    largest_step
+    largest_batch
 }
 
 fn owners(table: &Flows) -> BTreeSet<NodeId> {
@@ -174,12 +174,12 @@ mod slow {
             "there is more to do at once"
         );
 
-        let largest_step = run_until(&mut table, secs(30));
+        let largest_batch = run_until(&mut table, secs(30));
         assert_eq!(table.counts.promoted, u64::from(FLOWS));
         assert_eq!(owners(&table), [id(0)].into());
         assert!(
-            (1..=STEP_MAX).contains(&largest_step),
-            "{largest_step} at once"
+            (1..=STEP_MAX).contains(&largest_batch),
+            "{largest_batch} at once"
         );
     }
 

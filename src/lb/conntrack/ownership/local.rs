@@ -102,7 +102,7 @@ impl Flows {
 
         let old_backend = flow.nat;
         change(flow);
-        let has_moved = flow.nat != old_backend;
+        let has_new_backend = flow.nat != old_backend;
         let is_busy = flow.packets >= self.rules.min_packets;
         self.backends.on_change(old_backend, flow.nat);
 
@@ -120,7 +120,9 @@ impl Flows {
         }
 
         let needs_write = match own.shared_at() {
-            Some(shared_at) => has_moved || now >= shared_at + self.rules.ttl / REFRESHES_PER_TTL,
+            Some(shared_at) => {
+                has_new_backend || now >= shared_at + self.rules.ttl / REFRESHES_PER_TTL
+            }
             None => is_busy,
         };
         if needs_write {
@@ -276,8 +278,8 @@ impl Flows {
             return;
         };
 
-        let is_new = own.mark_queued();
-        if is_new {
+        let is_newly_queued = own.mark_queued();
+        if is_newly_queued {
             self.work.push(FlowTask::Batch, now, key);
         }
     }

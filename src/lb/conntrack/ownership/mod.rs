@@ -221,7 +221,7 @@ impl Flows {
         }
     }
 
-    fn begin_full_read(&mut self, is_new: bool, now: MonoTime) {
+    fn begin_full_read(&mut self, is_new_store: bool, now: MonoTime) {
         self.has_store = true;
 
         // Removals that are not written yet must still hide the older records.
@@ -230,7 +230,7 @@ impl Flows {
 
         self.read_number = self.read_number.wrapping_add(1);
         self.scan.drops_stale_claims = false; // until this read ends
-        if !is_new {
+        if !is_new_store {
             return;
         }
 

@@ -23,7 +23,7 @@ impl Flows {
         key: &FlowKey,
         now: MonoTime,
         changes: &mut Changes<FlowView>,
-        count: impl FnOnce(&mut Flow),
+        count_packet: impl FnOnce(&mut Flow),
     ) -> Option<SocketAddr> {
         let entry = self.entries.get_mut(key)?;
         let highest = entry.highest_open(key)?;
@@ -34,7 +34,7 @@ impl Flows {
             self.take_over_if_needed(key, now, changes);
         }
 
-        let is_own = self.update_own(key, now, changes, count);
+        let is_own = self.update_own(key, now, changes, count_packet);
         // A subscriber is notified of each packet, so no lease is granted while there is one.
         if is_own && !changes.is_collecting() {
             self.grant_lease(key, now);

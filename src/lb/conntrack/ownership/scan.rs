@@ -48,10 +48,10 @@ impl Flows {
     }
 
     pub(super) fn process_page(&mut self, now: MonoTime, changes: &mut Changes<FlowView>) {
-        let mut visited = 0;
-        while self.scan.remaining_shards > 0 && visited < FLOWS_PER_PAGE {
+        let mut visited_flows = 0;
+        while self.scan.remaining_shards > 0 && visited_flows < FLOWS_PER_PAGE {
             let shard = self.entries.shard(self.scan.next_shard);
-            visited += shard.len();
+            visited_flows += shard.len();
 
             let mut keys: Vec<_> = shard
                 .filter(|(_, entry)| self.needs_reconciling(entry, now))

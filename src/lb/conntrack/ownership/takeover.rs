@@ -132,10 +132,10 @@ impl Flows {
             .claim_of(&self.live.local_node)
             .filter(|own| !own.closed)?;
         let highest = entry.highest(key)?;
-        let other = &highest.claim;
+        let rival = &highest.claim;
 
-        let differs = other.closed || other.flow.nat != own.flow.nat;
-        let lead = own.flow.last_seen.duration_since(other.flow.last_seen);
+        let differs = rival.closed || rival.flow.nat != own.flow.nat;
+        let lead = own.flow.last_seen.duration_since(rival.flow.last_seen);
         let is_outdated = lead.is_ok_and(|lead| lead >= LAST_SEEN_TOLERANCE);
         let was_absent = !self.is_alive(&highest.node) || self.live.get(&highest.node)?.is_recent;
         if !(differs && is_outdated && was_absent) {
@@ -143,7 +143,7 @@ impl Flows {
         }
 
         Some(Claim {
-            generation: other.generation.checked_add(1)?,
+            generation: rival.generation.checked_add(1)?,
             ..own.clone()
         })
     }
