@@ -38,7 +38,7 @@ pub struct BackendCheck {
     pub own_pool: Option<Arc<str>>,
 }
 
-/// A check of one address.
+/// A running check of one address.
 pub type Probing<'a> = Pin<Box<dyn Future<Output = Health> + Send + 'a>>;
 
 /// Decides which backends to check, and how.
@@ -62,7 +62,7 @@ pub trait CheckPlan: Send + Sync {
 /// when this future is dropped.
 pub async fn run_checks(fleet: Fleet, plan: Arc<dyn CheckPlan>) {
     let mut entry_changes = fleet.entry_changes();
-    let mut turns = fleet.health().assignments();
+    let mut assignments = fleet.health().assignments();
     let mut checkers = Checkers {
         fleet,
         plan,
@@ -76,8 +76,8 @@ pub async fn run_checks(fleet: Fleet, plan: Arc<dyn CheckPlan>) {
         tokio::select! {
             biased;
             Some(change) = entry_changes.recv() => checkers.on_entry_change(change),
-            Some(turns) = turns.recv() => {
-                for name in turns.0.iter() {
+            Some(targets) = assignments.recv() => {
+                for name in targets.0.iter() {
                     checkers.wake(name);
                 }
             }
@@ -190,9 +190,8 @@ impl Checkers {
         self.group_permits
             .retain(|_, permits| Arc::strong_count(permits) > 1);
 
-        let concurrency = self
-            .plan
-            .max_concurrent_checks(self.group_permits.len() + new_group_count);
+        let group_count = self.group_permits.len() + new_group_count;
+        let concurrency = self.plan.max_concurrent_checks(group_count);
         for group in groups {
             self.group_permits
                 .entry(group.clone())
@@ -218,8 +217,8 @@ impl Checkers {
     fn start(&mut self, checker: Arc<BackendChecker>, start_at: Option<Instant>) {
         let future = boxed(Arc::clone(&checker).run(start_at));
         let task = self.tasks.spawn(future);
-        self.running
-            .insert(Arc::clone(&checker.name), (checker, task));
+        let name = Arc::clone(&checker.name);
+        self.running.insert(name, (checker, task));
     }
 }
 
@@ -322,10 +321,8 @@ impl BackendChecker {
 /// Returns a report that does not count, and lets another node take over this node's check.
 #[must_use]
 pub fn no_result(reason: &str) -> Health {
-    Health::new(
-        HealthStatus::Unknown,
-        format!("this node cannot check it: {reason}"),
-    )
+    let reason = format!("this node cannot check it: {reason}");
+    Health::new(HealthStatus::Unknown, reason)
 }
 
 /// One pool's result for a backend that has other pools too. It counts until it is dropped.
@@ -340,13 +337,11 @@ struct PoolCheckResult<'a> {
 impl PoolCheckResult<'_> {
     /// Counts a check. Returns whether the backend passes the check of another pool.
     fn track_check(&mut self, health: &Health) -> bool {
-        let BackendChecker {
-            fleet, name, check, ..
-        } = self.checker;
+        let BackendChecker { fleet, name, .. } = self.checker;
         let threshold = if health.status == HealthStatus::Healthy {
-            check.rise
+            self.checker.check.rise
         } else {
-            check.fall
+            self.checker.check.fall
         };
 
         self.contradictions += 1;

@@ -44,7 +44,7 @@ pub struct Breaker {
     /// Whether the breaker lets requests pass.
     pub state: CircuitState,
     /// The share of requests that failed when it opened: 0 to 1.
-    #[serde(default, deserialize_with = "a_rate")]
+    #[serde(default, deserialize_with = "deserialize_rate")]
     pub error_rate: f64,
     /// How long the breaker stays open; zero unless it is open.
     #[serde(default, rename = "period_ms", with = "super::ms")]
@@ -67,7 +67,7 @@ impl Breaker {
 }
 
 /// Deserializes an error rate. A rate outside 0 to 1 makes a peer's value unreadable.
-fn a_rate<'de, D: serde::Deserializer<'de>>(deserializer: D) -> Result<f64, D::Error> {
+fn deserialize_rate<'de, D: serde::Deserializer<'de>>(deserializer: D) -> Result<f64, D::Error> {
     let rate = f64::deserialize(deserializer)?;
     validate::rate("the error rate", rate).map_err(serde::de::Error::custom)?;
     Ok(rate)
@@ -121,7 +121,7 @@ impl CircuitView {
     }
 }
 
-/// The rule that combines breakers into one state. Use the same on all nodes.
+/// The rule that combines breakers into one state. Use the same rule on all nodes.
 ///
 /// # Examples
 /// ```
@@ -140,7 +140,7 @@ impl CircuitView {
 #[non_exhaustive]
 pub enum CircuitRule {
     /// The most severe breaker decides: open beats half-open beats closed. But a later
-    /// [trial](CircuitBreakers::half_open) passes an open breaker. The default.
+    /// [trial](CircuitBreakers::half_open) overrides an open breaker. The default.
     #[default]
     MostSevere,
     /// Open if at least the given number of breakers are open; half-open if that number are open or
@@ -265,23 +265,13 @@ impl ViewRule for CircuitViewRule {
         live: &LiveNodes,
         _: &mut AfterUnlock<'_>,
     ) -> Option<CircuitView> {
-        let zone = live.local_zone();
-        let opinions: Vec<_> = reports
-            .iter()
-            .filter(|(node, register)| {
-                is_in_local_zone(node, live) && !Self::is_obsolete(register, reports, live)
-            })
-            .map(|(node, register)| BreakerOpinion {
-                node: node.clone(),
-                zone: zone.map(Into::into),
-                breaker: register.value.clone(),
-            })
-            .collect();
+        let opinions = counted_opinions(reports, live);
         if opinions.is_empty() {
             return None;
         }
 
-        let mut state = self.0.state(&opinions, live.alive_in(zone).count());
+        let node_count = live.alive_in(live.local_zone()).count();
+        let mut state = self.0.state(&opinions, node_count);
         if state == CircuitState::Open && are_all_on_trial(&opinions, reports, live) {
             state = CircuitState::HalfOpen;
         }
@@ -327,6 +317,23 @@ impl ViewRule for CircuitViewRule {
             is_later_recovery && is_in_local_zone(node, live)
         })
     }
+}
+
+/// The breakers of this zone that no recovery has made obsolete.
+fn counted_opinions(reports: &NodeReports<Breaker>, live: &LiveNodes) -> Vec<BreakerOpinion> {
+    let zone = live.local_zone();
+
+    let mut opinions = Vec::new();
+    for (node, register) in reports {
+        if is_in_local_zone(node, live) && !CircuitViewRule::is_obsolete(register, reports, live) {
+            opinions.push(BreakerOpinion {
+                node: node.clone(),
+                zone: zone.map(Into::into),
+                breaker: register.value.clone(),
+            });
+        }
+    }
+    opinions
 }
 
 /// Shared circuit breakers: the balancers of a zone act on the failures that one of them has seen.
@@ -503,9 +510,8 @@ impl CircuitBreakers {
     /// Returns this node's own breaker for a target; `None` if it is closed.
     #[must_use]
     pub fn own(&self, target: impl AsRef<str>) -> Option<Breaker> {
-        let own = self
-            .0
-            .with_state(|logic| logic.own(target.as_ref()).cloned());
+        let table = &self.0;
+        let own = table.with_state(|logic| logic.own(target.as_ref()).cloned());
         own.filter(|breaker| breaker.state != CircuitState::Closed)
     }
 

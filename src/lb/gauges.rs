@@ -121,11 +121,11 @@ fn backend_gauges(backends: &BTreeMap<String, BackendView>) -> [FleetGauge; 2] {
     ]
 }
 
-/// The gauges of pools, given the size of each and its ready backends.
+/// The gauges of pools, from each pool's numbers of backends and of ready backends.
 #[must_use]
 pub fn pool_gauges(sizes: BTreeMap<String, (usize, usize)>) -> [FleetGauge; 2] {
-    // The pools with the smallest ready share come first, so that the bound drops those that need
-    // no alert.
+    // The pools with the smallest ready share come first, so that `SERIES_MAX` cuts off the pools
+    // that need no alert.
     let mut pools: Vec<_> = sizes.into_iter().collect();
     pools.cold_sort_by_key(|(_, (size, ready))| ready.saturating_mul(1_000).checked_div(*size));
 
@@ -202,7 +202,7 @@ fn oldest_drain(drains: &BTreeMap<String, DrainView>) -> Option<(String, u64)> {
     Some((name.clone(), since_epoch.as_secs()))
 }
 
-/// The label `answer` of a drain.
+/// The value of the label `answer` for a drain.
 fn answer_label(drain: &DrainView) -> &'static str {
     let has_unknown_progress = drain
         .waiting_for

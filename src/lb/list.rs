@@ -64,7 +64,8 @@ impl<V: ListEntry> AttachedTable<SharedList<V>> {
         self.driver().is_some_and(|driver| !driver.is_enabled())
     }
 
-    /// Sets or removes an entry of a private list. Returns whether it was listed.
+    /// Sets or removes an entry of a list that is local to this process. Returns whether it was
+    /// listed.
     pub(super) fn set_private(&self, name: &str, entry: Option<V>) -> bool {
         self.host.handle(&FeedInput::Synced); // without a cluster there is nothing to wait for
         self.update(|logic, _, changes| logic.set_private(name, entry, changes))
@@ -94,7 +95,7 @@ struct StoredRecord<V: ListEntry> {
     is_removed: bool,
     /// The number of the last full read of the store that included the record.
     last_seen_read: u64,
-    /// Boxed, because the nodes of the map are half empty.
+    /// The state is boxed, because the nodes of a `BTreeMap` are half empty.
     prior: Box<V::PriorState>,
 }
 
@@ -165,8 +166,8 @@ impl<V: ListEntry> SharedList<V> {
         let (entry, repair) = match V::read(record, is_own, &mut prior) {
             Ok(decoded) => (decoded.entry, decoded.repair),
             Err(error) => {
-                self.unreadable
-                    .track(record, error, &mut changes.after_unlock);
+                let after_unlock = &mut changes.after_unlock;
+                self.unreadable.track(record, error, after_unlock);
                 *prior = V::PriorState::default();
                 (None, None)
             }

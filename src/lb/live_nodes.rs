@@ -32,8 +32,8 @@ pub(crate) const ABSENCE_TIMEOUT: Duration = Duration::from_secs(60);
 pub(crate) enum Liveness {
     Alive,
     Suspected,
-    /// Silent but possibly alive: its zone is unreachable, or the local node is isolated or
-    /// stopped.
+    /// The node does not answer but may be alive: its zone is unreachable, or the local node is
+    /// isolated or stopped.
     Unreachable,
     Dead,
     Left,
@@ -42,8 +42,8 @@ pub(crate) enum Liveness {
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(crate) struct LiveNode {
     pub(crate) liveness: Liveness,
-    /// The node's status or epoch changed less than [`ABSENCE_TIMEOUT`] ago, or the table's own
-    /// grace period.
+    /// The node's status or epoch changed within the grace period, which is [`ABSENCE_TIMEOUT`]
+    /// unless the table has its own.
     pub(crate) is_recent: bool,
     pub(crate) epoch: u64,
     /// The number of times that the node was declared dead in this epoch and came back.
@@ -303,14 +303,11 @@ mod tests {
 
         for key in 0..100_u32 {
             let key = key.to_be_bytes();
-            assert_eq!(
-                highest_ranked(live.alive_in(None), &key, 2),
-                [&live.local_node]
-            );
-            assert_eq!(
-                highest_ranked(live.alive_in(Some("fra")), &key, 2),
-                [&id(4)]
-            );
+            let without_zone = highest_ranked(live.alive_in(None), &key, 2);
+            assert_eq!(without_zone, [&live.local_node]);
+
+            let in_zone = highest_ranked(live.alive_in(Some("fra")), &key, 2);
+            assert_eq!(in_zone, [&id(4)]);
         }
         assert!(live.nodes.values().all(LiveNode::may_be_alive));
     }
@@ -340,8 +337,8 @@ mod tests {
             member(3, NodeStatus::Suspect, true, 50), // its zone cannot be reached
         ];
 
-        let (live, next_change) =
-            LiveNodes::from_members(id(0), members, Duration::from_secs(seconds));
+        let now = Duration::from_secs(seconds);
+        let (live, next_change) = LiveNodes::from_members(id(0), members, now);
         let liveness = live.nodes.values().map(|peer| peer.liveness).collect();
         (liveness, next_change)
     }

@@ -140,12 +140,9 @@ impl<R: ViewRule> Observations<R> {
             return;
         }
 
-        let view = match reports {
-            Some(reports) => self
-                .rules
-                .view(key, reports, &self.live, &mut changes.after_unlock),
-            None => None,
-        };
+        let after_unlock = &mut changes.after_unlock;
+        let view =
+            reports.and_then(|reports| self.rules.view(key, reports, &self.live, after_unlock));
         self.set_view(key, view, changes);
     }
 
@@ -223,10 +220,8 @@ impl<R: ViewRule> Observations<R> {
     }
 
     fn apply_record(&mut self, change: &StateChange, epoch: u64, changes: &mut Changes<R::View>) {
-        let Some(key) = self
-            .registers
-            .on_change(change, epoch, &mut changes.after_unlock)
-        else {
+        let after_unlock = &mut changes.after_unlock;
+        let Some(key) = self.registers.on_change(change, epoch, after_unlock) else {
             return;
         };
 
@@ -246,17 +241,7 @@ impl<R: ViewRule> Observations<R> {
         now: MonoTime,
         changes: &mut Changes<R::View>,
     ) {
-        let mut returned_nodes = Vec::new();
-        for (node, peer) in &live.nodes {
-            let Some(previous) = self.live.get(node) else {
-                continue;
-            };
-            let has_returned =
-                previous.epoch == peer.epoch && previous.return_count != peer.return_count;
-            if *node != live.local_node && has_returned {
-                returned_nodes.push(node.clone());
-            }
-        }
+        let returned_nodes = returned_nodes(&self.live, &live);
         self.registers.mark_outdated(&returned_nodes);
 
         self.live = live;
@@ -289,6 +274,22 @@ impl<R: ViewRule> Observations<R> {
             self.update_view(&key, changes);
         }
     }
+}
+
+/// The peers that were declared dead and have come back in the same epoch.
+fn returned_nodes(old: &LiveNodes, new: &LiveNodes) -> Vec<NodeId> {
+    let mut nodes = Vec::new();
+    for (node, peer) in &new.nodes {
+        let Some(before) = old.get(node) else {
+            continue;
+        };
+
+        let has_returned = before.epoch == peer.epoch && before.return_count != peer.return_count;
+        if *node != new.local_node && has_returned {
+            nodes.push(node.clone());
+        }
+    }
+    nodes
 }
 
 impl<R: ViewRule> TableLogic for Observations<R> {

@@ -10,7 +10,7 @@ pub(super) fn check_decodable<V: DeserializeOwned>(value: &Value) -> Result<(), 
     decode::<V>(value).map(drop)
 }
 
-/// The error for a record that its table would leave out. `expected` shows a valid value.
+/// The error for a record that its table would skip. `expected` shows a valid value.
 pub(super) fn unreadable_error(
     state_type: &StateType,
     key: &str,

@@ -18,7 +18,7 @@ use crate::{
 pub(crate) struct TableWrite {
     pub(crate) state_type: StateType,
     pub(crate) key: String,
-    /// `None` removes.
+    /// The new value, or `None` to remove the record.
     pub(crate) value: Option<Value>,
     pub(crate) options: Options,
     /// The record's version, if it is not to be the latest. The write is dropped if the store has a
@@ -294,7 +294,7 @@ impl<V: Serialize + DeserializeOwned + Clone + PartialEq> Registers<V> {
         }
     }
 
-    /// Starts a full read. If the store `is_new`, this node's reports are written again.
+    /// Starts a full read. For a new store, this node's reports are written again.
     pub(super) fn begin_reading(&mut self, is_new_store: bool) {
         self.read_number += 1;
         self.has_store = true;
@@ -348,15 +348,15 @@ impl<V: Serialize + DeserializeOwned + Clone + PartialEq> Registers<V> {
         let key = self.insert(key, self.local_node.clone(), decoded, u64::MAX, u64::MAX);
 
         self.remove_own_report(&key);
-
         self.withdrawn.remove(&key);
+
         if let Some(expires_at) = expires_at {
             self.expiries.insert((expires_at, Arc::clone(&key)));
         }
-
-        self.own
-            .insert(Arc::clone(&key), OwnReport { value, expires_at });
+        let own_report = OwnReport { value, expires_at };
+        self.own.insert(Arc::clone(&key), own_report);
         self.dirty.insert(Arc::clone(&key));
+
         Some(key)
     }
 

@@ -1,9 +1,9 @@
 //! The claim of a rolling deploy on its pools, and the rule by which at most one of two rolls
 //! starts.
 //!
-//! A roll writes its claim, waits until every live node has it, and only then looks for rivals. Of
-//! two rolls, the one that looks later therefore sees the other. A roll that sees a rival
-//! withdraws. A rank cannot decide instead: the roll that looked first may have seen no rival, and
+//! A roll writes its claim, waits until every live node has it, and only then checks for rivals. Of
+//! two rolls, the one that checks later therefore sees the other. A roll that sees a rival
+//! withdraws. A rank cannot decide instead: the roll that checked first may have seen no rival, and
 //! is running already.
 
 use std::{
@@ -122,13 +122,11 @@ impl RollClaim {
             .map(NodeId::as_str)
             .collect();
         if missing.is_empty() {
-            ClaimAttempt::Won
-        } else {
-            ClaimAttempt::Undecided(format!(
-                "{} has not confirmed the claim",
-                short_list(missing)
-            ))
+            return ClaimAttempt::Won;
         }
+
+        let reason = format!("{} has not confirmed the claim", short_list(missing));
+        ClaimAttempt::Undecided(reason)
     }
 
     /// Whether this claim's node has confirmed a record, which shows that the node is alive.
@@ -139,8 +137,8 @@ impl RollClaim {
             .any(|node| node.as_str() == self.node_id)
     }
 
-    /// The roll that stops this running one. It can have started only while their nodes were cut
-    /// off from each other.
+    /// The rival that stops this running roll. Both can have started only while their nodes were
+    /// cut off from each other.
     pub(crate) fn running_rival<'a>(&'a self, claims: &'a [Self]) -> Option<&'a Self> {
         self.rivals(claims).find(|rival| rival.is_running)
     }

@@ -39,11 +39,8 @@ pub(super) fn count(label: &str, count: usize) -> Result<(), Error> {
         return Ok(());
     }
 
-    Err(invalid_argument(
-        label,
-        count.to_string(),
-        "at least 1 is needed",
-    ))
+    let reason = "at least 1 is needed";
+    Err(invalid_argument(label, count.to_string(), reason))
 }
 
 /// The longest period; anything longer needs no expiry.
@@ -81,12 +78,9 @@ pub(super) fn text(label: &str, text: &str) -> Result<(), Error> {
         return Ok(());
     }
 
+    let size = format!("{} bytes", text.len());
     let reason = "at most 1,024 bytes are shared; shorten it";
-    Err(invalid_argument(
-        label,
-        format!("{} bytes", text.len()),
-        reason,
-    ))
+    Err(invalid_argument(label, size, reason))
 }
 
 #[cfg(test)]
@@ -114,7 +108,7 @@ mod tests {
         assert!(count("k", 1).is_ok());
 
         assert!(period("the period", Duration::ZERO).is_err());
-        assert!(period("it", Duration::MAX).is_err());
+        assert!(period("the period", Duration::MAX).is_err());
 
         assert!(key("").is_err());
         assert!(key(&"k".repeat(513)).is_err());

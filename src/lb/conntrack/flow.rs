@@ -143,6 +143,7 @@ impl FlowKey {
 
     fn from_bytes(bytes: &[u8]) -> Option<Self> {
         let (protocol, rest) = bytes.split_first()?;
+        // The length gives the address families: an address with its port has 6 or 18 bytes.
         let (src_len, dst_len) = match bytes.len() {
             13 => (6, 6),
             37 => (18, 18),
@@ -337,7 +338,8 @@ impl Flow {
 /// A node's claim to own a flow.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(crate) struct Claim {
-    /// How often the flow has passed from one node to another. The highest claim counts.
+    /// The number of times that the flow has passed from one node to another. The highest claim
+    /// wins.
     pub(crate) generation: u32,
     /// The flow has ended. The claim stays only so that no earlier claim counts again.
     pub(crate) closed: bool,
@@ -537,11 +539,10 @@ mod tests {
         assert_eq!(base64url(b"foob"), "Zm9vYg");
         assert_eq!(base64url(&[0xfb, 0xff]), "-_8");
 
-        assert_eq!(
-            from_base64url("Zm9vYh"),
-            None,
-            "bits that do not fill a byte"
-        );
-        assert_eq!(from_base64url("Zm9vY"), None, "a digit too few");
+        let nonzero_padding = "Zm9vYh";
+        assert_eq!(from_base64url(nonzero_padding), None);
+
+        let incomplete_byte = "Zm9vY";
+        assert_eq!(from_base64url(incomplete_byte), None);
     }
 }

@@ -76,7 +76,7 @@ impl FlowLeases {
         }
     }
 
-    /// Counts packets, and returns the lease. `None` if the state machine must see them itself.
+    /// Counts packets, and returns the lease. Returns `None` if the state machine must handle them.
     pub(super) fn count(
         &self,
         key: &FlowKey,

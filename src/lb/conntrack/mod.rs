@@ -114,7 +114,8 @@ pub struct ConntrackStats {
     pub promoted: u64,
     /// Flows that this node gave up because another node had taken them over.
     pub yielded: u64,
-    /// Claims left out since their node has more than [`ConntrackRules::max_per_source`].
+    /// Claims that were skipped because their node has more than
+    /// [`ConntrackRules::max_per_source`].
     pub over_cap: u64,
     /// Values that could not be read.
     pub unreadable: u64,
@@ -256,8 +257,8 @@ impl Conntrack {
 
         let handovers = Arc::new(Subscribers::new(Arc::clone(cluster.driver().threads())));
         let publisher = Arc::clone(&handovers);
-        let sink =
-            Box::new(move |flows: Vec<_>| publisher.publish(HandoverBatch::Flows(flows.into())));
+        let publish = move |flows: Vec<_>| publisher.publish(HandoverBatch::Flows(flows.into()));
+        let sink = Box::new(publish);
 
         let logic = Flows::new(rules, cluster.node_id(), sink).with_salt(clock::entropy());
         let inner = Arc::new(Inner {
@@ -384,9 +385,8 @@ impl Conntrack {
     /// Looks up a flow of any node.
     #[must_use]
     pub fn lookup(&self, key: &FlowKey) -> Option<FlowView> {
-        self.0
-            .table
-            .with_state(|logic| logic.view(&key.normalized()))
+        let table = &self.0.table;
+        table.with_state(|logic| logic.view(&key.normalized()))
     }
 
     /// Copies all known flows, ordered by key, for display and tests. The copy is not an atomic

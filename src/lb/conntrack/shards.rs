@@ -69,13 +69,11 @@ impl<T> FlowRows<T> {
         &mut self,
         key: &HashedKey,
         hasher: &KeyHasher,
-        make_value: impl FnOnce() -> T,
+        make: impl FnOnce() -> T,
     ) -> &mut T {
         let has_key = |row: &(PackedKey, T)| row.0 == key.packed;
         let entry = self.0.entry(key.hash, has_key, |row| hasher.hash_row(row));
-        let (_, value) = entry
-            .or_insert_with(|| (key.packed, make_value()))
-            .into_mut();
+        let (_, value) = entry.or_insert_with(|| (key.packed, make())).into_mut();
         value
     }
 
@@ -116,13 +114,9 @@ impl<T> Shards<T> {
         self.shards[key.shard_index(SHARDS)].get_mut(&key)
     }
 
-    pub(super) fn get_or_insert(
-        &mut self,
-        key: &FlowKey,
-        make_value: impl FnOnce() -> T,
-    ) -> &mut T {
+    pub(super) fn get_or_insert(&mut self, key: &FlowKey, make: impl FnOnce() -> T) -> &mut T {
         let key = self.hasher.hash(key);
-        self.shards[key.shard_index(SHARDS)].get_or_insert(&key, &self.hasher, make_value)
+        self.shards[key.shard_index(SHARDS)].get_or_insert(&key, &self.hasher, make)
     }
 
     pub(super) fn remove(&mut self, key: &FlowKey) {

@@ -61,18 +61,20 @@ fn a_checker_withdraws_its_report_only_once_others_check() {
 
     table.set_members_at(alive_nodes(0, 3), secs(1));
     let is_assigned = request_check(&mut table, &target, 2);
-    assert!(is_assigned, "nobody else has spoken");
+    assert!(is_assigned, "no other node has reported");
 
     let unknown = Health::new(HealthStatus::Unknown, "not checked yet");
     table.receive_at(&put_health(&target, &healthy, 1, 1), secs(3));
     table.receive_at(&put_health(&target, &unknown, 2, 2), secs(3));
-    assert!(request_check(&mut table, &target, 4), "one of two has");
+    let is_assigned = request_check(&mut table, &target, 4);
+    assert!(is_assigned, "only one of two checkers has a result");
 
     let unhealthy = Health::unhealthy("down");
     table.receive_at(&put_health(&target, &unhealthy, 3, 2), secs(5));
+    let is_assigned = request_check(&mut table, &target, 6);
     assert!(
-        request_check(&mut table, &target, 6),
-        "that was found before, and something else: this node's own is news"
+        is_assigned,
+        "the differing report is older than the local one"
     );
 
     table.receive_at(&put_health(&target, &healthy, u64::MAX, 2), secs(7));
@@ -137,7 +139,7 @@ fn a_new_checker_is_notified() {
     after_return.nodes.get_mut(&id(0)).unwrap().return_count = 1;
     table.set_members_at(Arc::new(after_return), secs(3));
     assert_eq!(notifications.lock().unwrap().len(), 2);
-    assert_eq!(table.reported(&target), None, "it is to say it again");
+    assert_eq!(table.reported(&target), None, "the node must report again");
 
     // An application that reports only changes confirms its report by asking again.
     assert!(request_check(&mut table, &target, 4));

@@ -41,7 +41,8 @@ fn deliver(table: &mut HealthLogic, write: &TableWrite, version: u64, source: us
     table.receive(&put(StateType::HEALTH, &write.key, value, version, source));
 }
 
-/// Reports a check of which `threshold` in a row change the report, and returns the verdict.
+/// Reports a check, and returns the verdict. The report changes after `threshold` such checks in a
+/// row.
 fn report_status(table: &mut HealthLogic, status: HealthStatus, threshold: u32) -> HealthStatus {
     table.report("b", Health::new(status, ""), threshold, &mut changes());
     table.status("b").status
@@ -58,10 +59,7 @@ fn a_report_changes_only_after_rise_or_fall_checks() {
     let mut table = health_table(HealthRule::Any, alive_nodes(0, 1));
 
     let verdict = report_status(&mut table, Unhealthy, 3);
-    assert_eq!(
-        verdict, Unhealthy,
-        "the first check of all is the best there is"
-    );
+    assert_eq!(verdict, Unhealthy, "the first check counts immediately");
 
     assert_eq!(report_status(&mut table, Healthy, 2), Unhealthy);
     assert_eq!(report_status(&mut table, Healthy, 2), Healthy);
@@ -128,16 +126,13 @@ fn an_unchanged_result_supersedes_a_later_report_of_a_departed_node() {
     table.receive(&put_health("b", &Health::unhealthy("no answer"), 2, 1));
     let n1_left = with_liveness(&all_alive, &[1], Liveness::Left, true);
     table.set_members_at(n1_left, secs(1));
-    assert_eq!(
-        table.status("b").status,
-        Unhealthy,
-        "its last word stands until others have checked"
-    );
+    let status = table.status("b").status;
+    assert_eq!(status, Unhealthy, "n1's report counts until others check");
 
     assert_eq!(pass_check(&mut table, 3), 1);
     assert_eq!(table.status("b").status, Healthy);
 
-    assert_eq!(pass_check(&mut table, 4), 0, "once is enough");
+    assert_eq!(pass_check(&mut table, 4), 0, "one write is enough");
     assert_eq!(table.status("b").status, Healthy);
 }
 

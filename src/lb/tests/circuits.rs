@@ -112,10 +112,7 @@ fn a_late_record_does_not_reopen_an_expired_breaker() {
     assert!(table.view("b").is_none());
 
     table.receive_at(&put_breaker(Open, 1, 0), secs(5));
-    assert!(
-        table.view("b").is_none(),
-        "its store tells late of what has ended"
-    );
+    assert!(table.view("b").is_none(), "the late record is ignored");
 
     // A late record does not reopen a closed breaker either.
     table.report("c", open, Some(secs(9)), &mut changes());
@@ -147,10 +144,8 @@ fn all_nodes_choose_the_same_prober_for_a_half_open_circuit() {
 
 /// The state at the local node of `live` after `n5` has opened its breaker.
 fn state_after_n5_opened(live: Arc<LiveNodes>) -> CircuitState {
-    let mut table = Observations::new(
-        CircuitViewRule(CircuitRule::MostSevere),
-        live.local_node.clone(),
-    );
+    let rule = CircuitViewRule(CircuitRule::MostSevere);
+    let mut table = Observations::new(rule, live.local_node.clone());
     table.receive(&put_breaker(Open, 1, 5));
     table.set_members(live);
     state(&table)
@@ -167,11 +162,8 @@ fn a_circuit_is_open_only_in_its_zone_even_after_its_node_is_gone() {
     }
 
     let without_n5 = zoned_nodes(2, 5, 3);
-    assert_eq!(
-        state_after_n5_opened(without_n5),
-        Closed,
-        "it was forgotten"
-    );
+    let state = state_after_n5_opened(without_n5);
+    assert_eq!(state, Closed, "n5 was forgotten");
 }
 
 #[test]
@@ -204,7 +196,7 @@ fn a_successful_trial_closes_only_earlier_breakers() {
     assert_eq!(table.take_writes(MonoTime::ZERO).len(), 1);
 
     table.receive(&put_breaker(HalfOpen, 3, 0));
-    assert_eq!(state(&table), HalfOpen, "its own, with its version");
+    assert_eq!(state(&table), HalfOpen, "the local breaker has its version");
     table.receive(&put_breaker(HalfOpen, 4, 1));
     assert_eq!(state(&table), HalfOpen);
 
@@ -216,15 +208,15 @@ fn a_successful_trial_closes_only_earlier_breakers() {
     };
     table.receive(&put_value(encode(&recovery), 5, 2));
     assert_eq!(state(&table), Closed);
-    assert!(table.own("b").is_none(), "it has nothing to say any more");
+    assert!(table.own("b").is_none(), "the local breaker is withdrawn");
     let writes = table.take_writes(MonoTime::ZERO);
     assert!(writes.iter().all(|write| write.value.is_none()));
 
     table.receive(&put_breaker(HalfOpen, 6, 3));
-    assert_eq!(state(&table), HalfOpen, "a later one is another matter");
+    assert_eq!(state(&table), HalfOpen, "a later breaker counts");
 
     table.receive(&put_breaker(Open, 2, 3));
-    assert_eq!(state(&table), Closed, "an earlier open one was tried too");
+    assert_eq!(state(&table), Closed, "an earlier open breaker is closed");
 
     table.receive(&put_breaker(Open, 7, 3));
     assert_eq!(state(&table), Open);

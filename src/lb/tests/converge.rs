@@ -279,13 +279,13 @@ impl OrderHistory {
             }
             2 => {
                 let open = u64::from(action);
-                _ = node
-                    .logic
-                    .report_progress(&target, open, is_done_or_unused, &mut changes());
+                let table = &mut node.logic;
+                _ = table.report_progress(&target, open, is_done_or_unused, &mut changes());
             }
-            _ => node
-                .logic
-                .set_unused(&target, is_done_or_unused, &mut changes()),
+            _ => {
+                let table = &mut node.logic;
+                table.set_unused(&target, is_done_or_unused, &mut changes());
+            }
         }
     }
 
@@ -533,7 +533,7 @@ mod slow {
         for (number, owner) in (0..flow_count).zip(owners) {
             for node in &cluster.nodes {
                 let view = node.logic.view(&flow_key(number)).unwrap();
-                prop_assert_eq!(&view.owner, &owner, "{} took back", &node.id);
+                prop_assert_eq!(&view.owner, &owner, "the owner has changed at {}", &node.id);
             }
         }
         Ok(())
@@ -556,13 +556,13 @@ mod slow {
         let mut owners: BTreeSet<_> = views.map(|view| view.map(|view| view.owner)).collect();
         prop_assert_eq!(owners.len(), 1);
 
-        let owner = owners.pop_first().flatten().expect("it was spread");
+        let owner = owners.pop_first().flatten().expect("the flow is known");
         let is_survivor = survivors.iter().any(|node| node.id == owner);
         prop_assert!(is_survivor, "{} is dead", owner);
 
         let first = first_owner(number);
         if !dead_nodes.contains(&first) {
-            prop_assert_eq!(&owner, &id(first), "it was taken from the living");
+            prop_assert_eq!(&owner, &id(first), "a live owner lost its flow");
         }
         Ok(owner)
     }

@@ -23,10 +23,8 @@ fn a_window_slides_and_a_steady_rate_stays_visible() {
         table.handle_timeout(now, &mut changes());
 
         for write in table.take_writes(now) {
-            assert!(
-                write.options.ttl >= Some(Duration::from_millis(500)),
-                "it ends before it is written again"
-            );
+            let outlasts_next_write = write.options.ttl >= Some(Duration::from_millis(500));
+            assert!(outlasts_next_write, "the record expires too early");
             write_count += 1;
         }
     }
@@ -46,5 +44,5 @@ fn a_window_slides_and_a_steady_rate_stays_visible() {
         table.view("c").is_none(),
         "nothing was counted for two windows"
     );
-    assert_eq!(table.next_timeout(), None, "and nothing is planned");
+    assert_eq!(table.next_timeout(), None, "no timer remains");
 }

@@ -32,7 +32,7 @@ fn put_order(number: usize, version: u64) -> StateChange {
 
 fn remove_order(number: usize) -> StateChange {
     let StateChange::Put { new, .. } = put_order(number, 1) else {
-        panic!("it is one")
+        panic!("`put_order` returns a put")
     };
     StateChange::Removed { old: new }
 }
@@ -102,7 +102,11 @@ fn a_target_is_drained_only_when_all_live_nodes_confirm_an_active_order() {
         ..LiveNodes::clone(&alive_nodes(0, 1))
     };
     table.set_members(Arc::new(joining));
-    assert_eq!(state(&table), DrainState::Draining, "others may be there");
+    assert_eq!(
+        state(&table),
+        DrainState::Draining,
+        "there may be unknown members"
+    );
 }
 
 /// Whether `n0` reports that it serves a draining target, after a minute in which `each_second` is
@@ -127,17 +131,17 @@ fn mark_queried(table: &DrainLogic) {
 #[test]
 fn a_node_that_does_not_serve_a_target_reports_that_after_a_minute() {
     let serves = serves_after_a_minute(|_, _| ());
-    assert!(!serves, "its program has never asked for it");
+    assert!(!serves, "the application never queried the target");
 
     let serves = serves_after_a_minute(|table, second| {
         if second == 1 {
             mark_queried(table);
         }
     });
-    assert!(!serves, "somebody has looked at the drain");
+    assert!(!serves, "a single query is not traffic");
 
     let serves = serves_after_a_minute(|table, _| mark_queried(table));
-    assert!(serves, "its requests ask");
+    assert!(serves, "requests keep querying the target");
 
     let serves = serves_after_a_minute(|table, second| {
         if second == 1 {
@@ -161,7 +165,7 @@ fn a_node_that_does_not_serve_a_target_reports_that_after_a_minute() {
     }
     assert!(table.report_progress("b", 7, false, &mut changes()));
     let view = table.view("b").unwrap();
-    assert!(view.waiting_for.contains(&id(0)), "it has it after all");
+    assert!(view.waiting_for.contains(&id(0)), "n0 serves the target");
 }
 
 #[test]
@@ -176,14 +180,18 @@ fn completion_stays_valid_while_the_target_drains_without_a_break() {
     assert_eq!(
         state(&table),
         DrainState::Drained,
-        "another order took its place"
+        "another order has replaced the first"
     );
 
     table.receive(&remove_order(2));
     assert_eq!(state(&table), DrainState::Active);
 
     table.receive(&put_order(3, 3));
-    assert_eq!(state(&table), DrainState::Draining, "it served in between");
+    assert_eq!(
+        state(&table),
+        DrainState::Draining,
+        "the target served between the orders"
+    );
 }
 
 #[test]

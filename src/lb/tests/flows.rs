@@ -80,13 +80,10 @@ fn a_flow_is_shared_once_old_or_busy_and_then_refreshed_rarely() {
     let busy_key = flow_key(97);
     table.update(&busy_key, secs(1), &mut changes(), |flow| flow.packets = 8);
     let write_count = run_until(&mut table, Duration::from_millis(1_500));
-    assert_eq!(write_count, 1, "the busy one");
+    assert_eq!(write_count, 1, "only the busy flow is shared");
 
     let write_count = run_until(&mut table, secs(3));
-    assert_eq!(
-        write_count, 2,
-        "those that live on; not a word of the 97 that did not"
-    );
+    assert_eq!(write_count, 2, "the 97 flows that ended are never shared");
 
     // A thousand packets in one time to live cost a few writes.
     let mut write_count = 0;
@@ -228,6 +225,6 @@ fn an_invalid_flow_is_skipped_and_counted() {
     let with_extra_bytes = binary(&[0, 0, 0, 0, 0, 0, 7, 7]);
     let change = put(StateType::CONNTRACK, &valid_key, with_extra_bytes, 1, 1);
     table.receive(&change);
-    assert_eq!(table.len(), 1, "what a later version adds is no harm");
+    assert_eq!(table.len(), 1, "a later version's fields are accepted");
     assert_eq!(table.view(&flow_key(1)).unwrap().owner, id(1));
 }

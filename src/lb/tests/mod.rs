@@ -1,7 +1,7 @@
 //! Tests of the tables' logic without a cluster.
 //!
-//! `converge` has property tests on the `model` cluster. The other files test single rules:
-//! `paging` those of paging, and `unreadable` those for unreadable values.
+//! `converge` has property tests on the `model` cluster. The other files test single rules, one
+//! topic each.
 
 mod checkers;
 mod checks;
@@ -40,7 +40,7 @@ impl CounterLogic {
     }
 }
 
-/// Passes a table one input of each kind.
+/// Methods that pass each kind of input to a table.
 pub(super) trait TableInputs: TableLogic {
     fn on_change(
         &mut self,

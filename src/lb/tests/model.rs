@@ -184,8 +184,8 @@ impl<H: TableLogic> ModelNode<H> {
         now: MonoTime,
     ) -> SyncableState {
         let per_node = state_type.is_per_node();
-        self.write(state_type, key.into(), value, per_node, now)
-            .state()
+        let write = self.write(state_type, key.into(), value, per_node, now);
+        write.state()
     }
 }
 

@@ -110,7 +110,7 @@ fn the_second_successor_waits_while_the_first_takes_flows_over() {
     assert_eq!(orphans(&table).len(), remaining);
 
     run_until(&mut table, secs(13));
-    assert!(orphans(&table).is_empty(), "nothing more came of n2");
+    assert!(orphans(&table).is_empty(), "n2 has stopped taking over");
 }
 
 /// Passes the table a full read of a store that has only the flows that `is_stored` accepts.
@@ -127,7 +127,10 @@ fn claims_missing_from_a_full_read_are_dropped_page_by_page() {
     let mut table = filled_table();
 
     read_store(&mut table, |number| number % 4 != 0);
-    assert!(table.len() > usize::from(FLOWS) / 4 * 3, "not all at once");
+    assert!(
+        table.len() > usize::from(FLOWS) / 4 * 3,
+        "only one page is dropped"
+    );
 
     // A second full read starts before the scan ends: only the last read counts.
     read_store(&mut table, |number| number % 5 != 0);
@@ -171,7 +174,7 @@ mod slow {
         table.set_members_at(members(&[0]), secs(1));
         assert!(
             table.next_timeout() <= Some(secs(1)),
-            "there is more to do at once"
+            "the next page is due immediately"
         );
 
         let largest_batch = run_until(&mut table, secs(30));
@@ -179,7 +182,7 @@ mod slow {
         assert_eq!(owners(&table), [id(0)].into());
         assert!(
             (1..=STEP_MAX).contains(&largest_batch),
-            "{largest_batch} at once"
+            "{largest_batch} flows in one call"
         );
     }
 
@@ -197,7 +200,11 @@ mod slow {
         table.set_members_at(members(&[0, 1]), secs(1));
         run_until(&mut table, secs(30));
 
-        assert_eq!(table.counts.promoted, u64::from(FLOWS) / 2, "those of n2");
+        assert_eq!(
+            table.counts.promoted,
+            u64::from(FLOWS) / 2,
+            "only n2's flows"
+        );
         assert_eq!(owners(&table), [id(0), id(1)].into());
     }
 }

@@ -52,11 +52,8 @@ fn readable_values_are_accepted_even_with_unknown_fields() {
         ("routes".into(), json!("anything")),
     ];
     for (state_type, value) in cases {
-        assert_eq!(
-            error_message(&state_type, "b", &value),
-            None,
-            "{state_type}"
-        );
+        let message = error_message(&state_type, "b", &value);
+        assert_eq!(message, None, "{state_type}");
     }
 
     let key = FlowKey::tcp(([192, 0, 2, 1], 1).into(), ([192, 0, 2, 2], 2).into());
@@ -122,7 +119,7 @@ fn unreadable_values_are_refused_with_the_expected_format() {
 
     for (state_type, value, expected) in cases {
         let Some(message) = error_message(&state_type, "web-1", &value) else {
-            panic!("{state_type}: {value} is taken");
+            panic!("{state_type}: {value} is accepted");
         };
 
         let prefix = format!("record {state_type}/\"web-1\"");

@@ -88,13 +88,13 @@ fn assert_skips_invalid<H: TableLogic>(
                 table.receive(&change);
 
                 count += 1;
-                assert_eq!(table.unreadable(), count, "{change:?} is read");
-                assert!(!is_visible(&table), "after {change:?} something is shown");
+                assert_eq!(table.unreadable(), count, "{change:?} was accepted");
+                assert!(!is_visible(&table), "a value is visible after {change:?}");
             }
         }
     });
 
-    assert_eq!(warnings.len(), 2, "each node once: {warnings:#?}");
+    assert_eq!(warnings.len(), 2, "one warning per node: {warnings:#?}");
     for (line, node) in warnings.iter().zip(["n1", "n2"]) {
         assert!(line.contains(state_type.as_str()), "{line}");
         assert!(line.contains(&format!("source_node={node}")), "{line}");

@@ -40,7 +40,7 @@ fn rules_with_checkers(rule: HealthRule, checkers: usize) -> HealthRules {
 fn verdict(rules: &HealthRules, reports: &[Report], live: &Arc<LiveNodes>) -> HealthStatus {
     let mut table = health_table(rules.clone());
     for (version, (node, status)) in (0..).zip(reports) {
-        let health = Health::new(*status, "why");
+        let health = Health::new(*status, "a reason");
         table.receive(&put_health("b", &health, version, *node));
     }
 
@@ -66,11 +66,11 @@ fn a_departed_nodes_report_counts_until_others_check_or_a_minute_passes() {
 
         let reports = [(1, Unhealthy), (2, Unhealthy)];
         let status = verdict(&both_of_two, &reports, &n1_gone);
-        assert_eq!(status, Unhealthy, "one of two restarts");
+        assert_eq!(status, Unhealthy, "one of two checkers is gone");
 
         let both_gone = with_liveness(&all_alive, &[1, 2], liveness, true);
         let status = verdict(&both_of_two, &reports, &both_gone);
-        assert_eq!(status, Unhealthy, "both do");
+        assert_eq!(status, Unhealthy, "both checkers are gone");
 
         // The report stops counting as soon as enough other nodes have checked.
         let reports = [(1, Unhealthy), (2, Healthy), (3, Healthy)];
@@ -90,7 +90,10 @@ fn a_departed_nodes_report_counts_until_others_check_or_a_minute_passes() {
 
     let unreachable = with_liveness(&all_alive, &[1], Liveness::Unreachable, false);
     let status = verdict(&any_of(1), &[(1, Unhealthy)], &unreachable);
-    assert_eq!(status, Unhealthy, "for as long as it takes");
+    assert_eq!(
+        status, Unhealthy,
+        "an unreachable node's report still counts"
+    );
 }
 
 #[test]
@@ -114,7 +117,7 @@ fn a_report_from_before_an_absence_does_not_outvote_a_later_check() {
     peer.is_recent = true;
     table.set_members(Arc::new(after_return));
     let status = table.status("b").status;
-    assert_eq!(status, Unhealthy, "it has not checked since");
+    assert_eq!(status, Unhealthy, "n1 has not checked since its return");
 
     // The node marks its report as outdated itself, since no peer need have seen its absence.
     let mut fields = serde_json::to_value(Health::healthy()).unwrap();
@@ -124,7 +127,11 @@ fn a_report_from_before_an_absence_does_not_outvote_a_later_check() {
     assert_eq!(table.status("b").status, Unhealthy);
 
     table.receive(&put_health("b", &Health::healthy(), 4, 1));
-    assert_eq!(table.status("b").status, Healthy, "one of two");
+    assert_eq!(
+        table.status("b").status,
+        Healthy,
+        "only one of two reports is unhealthy"
+    );
 }
 
 #[test]
@@ -170,7 +177,7 @@ fn each_rule_reaches_its_own_verdict_from_the_same_reports() {
     assert_eq!(verdict_by(AtLeast(2), &reports), Healthy);
 
     let status = verdict_by(Fraction(0.33), &reports);
-    assert_eq!(status, Unhealthy, "who does not know is not counted");
+    assert_eq!(status, Unhealthy, "an unknown status is not counted");
     assert_eq!(verdict_by(Fraction(0.34), &reports), Healthy);
 
     let unhealthy_last = [(4, Healthy), (1, Unhealthy)];
@@ -180,7 +187,7 @@ fn each_rule_reaches_its_own_verdict_from_the_same_reports() {
     let tie = [(1, Unhealthy), (2, Healthy)];
     assert_eq!(verdict_by(Majority, &reports), Healthy);
     assert_eq!(verdict_by(Majority, &[(3, Unknown)]), Unknown);
-    assert_eq!(verdict_by(Majority, &tie), Healthy, "a draw");
+    assert_eq!(verdict_by(Majority, &tie), Healthy, "a tie is healthy");
 
     let custom = Custom(Arc::new(|_, opinions| match opinions.len() {
         4 => Unhealthy,
@@ -232,7 +239,7 @@ fn a_table_with_too_many_unhealthy_targets_fails_open_with_a_reason() {
         table.report(target, Health::healthy(), 1, &mut changes());
     }
     let status = table.status("a").status;
-    assert_eq!(status, Unhealthy, "half of them is allowed");
+    assert_eq!(status, Unhealthy, "half of the targets may be unhealthy");
 
     table.report("c", Health::unhealthy("down"), 1, &mut changes());
     let view = table.status("a");

@@ -10,7 +10,8 @@ impl FlowsByBackend {
         self.0.get(&backend).copied().unwrap_or(0)
     }
 
-    /// Moves one flow. `None` means that it has no backend, or does not exist.
+    /// Moves one flow from the backend `old` to `new`. `None` means that the flow has no backend,
+    /// or does not exist.
     pub(super) fn on_change(&mut self, old: Option<SocketAddr>, new: Option<SocketAddr>) {
         if old == new {
             return;

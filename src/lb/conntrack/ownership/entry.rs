@@ -37,7 +37,7 @@ pub(super) struct NodeClaim {
     pub(super) is_expired: bool,
 }
 
-/// The use that the packet path has made of a flow's lease.
+/// Whether a flow had a lease when it was revoked, and whether that lease had counted packets.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum RevokedLease {
     Absent,
@@ -134,11 +134,8 @@ impl FlowEntry {
 
     /// Adds a claim, or replaces that of its node.
     pub(super) fn put(&mut self, new: NodeClaim) {
-        let same_node = self
-            .claims
-            .iter_mut()
-            .find(|stored| stored.node == new.node);
-        if let Some(stored) = same_node {
+        let mut claims = self.claims.iter_mut();
+        if let Some(stored) = claims.find(|stored| stored.node == new.node) {
             *stored = new;
             return;
         }
@@ -211,10 +208,9 @@ impl FlowEntry {
         };
 
         if let Some(own) = &mut self.own {
+            let leased_packet_at = CompactTime::from(last_packet_at.unwrap_or_default());
+            own.last_packet_at = own.last_packet_at.max(leased_packet_at);
             own.has_lease = false;
-            own.last_packet_at = own
-                .last_packet_at
-                .max(last_packet_at.unwrap_or_default().into());
         }
 
         match last_packet_at {

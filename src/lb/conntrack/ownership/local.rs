@@ -60,7 +60,8 @@ impl Flows {
         changes: &mut Changes<FlowView>,
         change: impl FnOnce(&mut Flow),
     ) -> bool {
-        // An onlooker is not among the live nodes, so its own claim must be excluded explicitly.
+        // A node with the `ONLOOKER` tag is not among the live nodes, so its own claim must be
+        // excluded explicitly.
         let entry = self.entries.get(key);
         if let Some(highest) = entry.and_then(|entry| entry.highest_open(key))
             && highest.node != self.live.local_node
@@ -93,6 +94,7 @@ impl Flows {
         if !entry.is_carried_by(&live.local_node, key) {
             return false;
         }
+
         entry.revoke_lease(key, &live.local_node, &self.leases);
 
         let old = entry.view_for_subscribers(key, &live, changes);
@@ -119,10 +121,9 @@ impl Flows {
             own.sharing = ShareState::Written(shared_at);
         }
 
+        let ttl = self.rules.ttl;
         let needs_write = match own.shared_at() {
-            Some(shared_at) => {
-                has_new_backend || now >= shared_at + self.rules.ttl / REFRESHES_PER_TTL
-            }
+            Some(shared_at) => has_new_backend || now >= shared_at + ttl / REFRESHES_PER_TTL,
             None => is_busy,
         };
         if needs_write {

@@ -207,7 +207,7 @@ impl Flows {
         self.successors
             .retain(|node, _| self.live.get(node).is_some_and(LiveNode::is_present));
 
-        // Only nodes with claims matter.
+        // Only a change of a node that has claims can give a flow another owner.
         let changed_nodes: Vec<_> = self
             .claim_counts
             .keys()

@@ -97,11 +97,14 @@ impl Flows {
         let packets_until_busy = self.rules.min_packets.saturating_sub(flow.packets);
         let Some(own) = &mut entry.own else { return };
 
-        // A review collects the packets at every refresh. So the record of a flow that has any
-        // within the lease is written again before it expires.
+        // A review collects the packets at every refresh. So if a flow has packets during the
+        // lease, its record is written again before it expires.
         let refresh_interval = self.rules.ttl / REFRESHES_PER_TTL;
         let shared_at = own.shared_at().unwrap_or(now);
         let expires_at = shared_at + refresh_interval + refresh_interval / 2;
+
+        // The packet that makes an unshared flow busy must reach the state machine, which then
+        // shares the flow.
         let packets_max = match own.sharing {
             ShareState::Local { .. } => packets_until_busy.saturating_sub(1),
             _ => u64::MAX,

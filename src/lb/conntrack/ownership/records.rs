@@ -18,14 +18,13 @@ impl Flows {
             let error = Error::Decode {
                 source: "its key is not a flow key".into(),
             };
-            self.unreadable
-                .track(record, error, &mut changes.after_unlock);
+            self.on_unreadable(record, error, changes);
             return;
         };
 
         match Claim::from_value(&record.value) {
             Ok(claim) if *node == self.live.local_node => {
-                self.resume_own_claim(key, claim, now, changes)
+                self.resume_own_claim(key, claim, now, changes);
             }
             Ok(claim) => {
                 let is_stored = self.put_claim(key, node, claim, now, changes);
@@ -34,14 +33,23 @@ impl Flows {
                 }
             }
             Err(error) => {
-                self.unreadable
-                    .track(record, error, &mut changes.after_unlock);
+                self.on_unreadable(record, error, changes);
                 if *node != self.live.local_node {
-                    // The value replaces its earlier claim.
+                    // The unreadable value still replaces the node's earlier claim.
                     self.drop_claim(&key, node, now, changes);
                 }
             }
         }
+    }
+
+    fn on_unreadable(
+        &mut self,
+        record: &SyncableState,
+        error: Error,
+        changes: &mut Changes<FlowView>,
+    ) {
+        let after_unlock = &mut changes.after_unlock;
+        self.unreadable.track(record, error, after_unlock);
     }
 
     /// Handles the removal or the expiry of this node's own record of a flow.
@@ -131,7 +139,7 @@ impl Flows {
         entry.is_some_and(|entry| entry.claim_of(node).is_some())
     }
 
-    /// Counts a claim that is left out, and warns at each power of ten.
+    /// Counts a claim that is skipped, and warns at each power of ten.
     fn count_over_cap(&mut self, node: &NodeId, changes: &mut Changes<FlowView>) {
         self.counts.over_cap += 1;
         let times = self.counts.over_cap;

@@ -1,5 +1,5 @@
-//! Work on many flows, as after a death. It is done one page per call, so that readers get the lock
-//! in between.
+//! Scans all flows, for example after a node has died. Each call processes one page, so that
+//! readers get the lock in between.
 
 use std::collections::BTreeSet;
 

@@ -9,14 +9,14 @@ use crate::lb::conntrack::{Claim, ConntrackRules, FlowKey, FlowView, Handover};
 use crate::lb::live_nodes::{LiveNode, MonoTime, rank};
 use crate::{NodeId, lb::table::Changes};
 
-/// Delay before the first successor takes over an orphan, so that a node back from a partition sees
-/// earlier takeovers.
+/// The delay before the first successor takes over an orphan, so that a node that returns from a
+/// partition sees earlier takeovers.
 const FIRST_TAKEOVER_DELAY: Duration = Duration::from_millis(250);
 /// The time for which each successor waits for the one before it, which may have no table or be
 /// dead itself. The wait restarts while that node's claims keep arriving: a million take seconds.
 const SUCCESSOR_TIMEOUT: Duration = Duration::from_secs(2);
-/// The number of times to live for which an unresponsive node's expired claim is retained:
-/// confirming its death may take that long.
+/// The retention of an unresponsive node's expired claim, as a multiple of the time to live.
+/// Confirming the node's death may take that long.
 const EXPIRED_RETENTION_TTLS: u32 = 2;
 /// The minimum difference at which one claim's last packet counts as earlier than another's. Times
 /// are shared in whole seconds, and by different clocks.
@@ -128,9 +128,11 @@ impl Flows {
             return None;
         }
 
-        let own = entry
-            .claim_of(&self.live.local_node)
-            .filter(|own| !own.closed)?;
+        let own = entry.claim_of(&self.live.local_node)?;
+        if own.closed {
+            return None;
+        }
+
         let highest = entry.highest(key)?;
         let rival = &highest.claim;
 
@@ -260,30 +262,31 @@ impl Flows {
         self.take_over_if_needed(key, now, changes);
         self.resolve_owner(key, now, changes);
 
-        let ConntrackRules { ttl, min_age, .. } = self.rules;
         let Some(own) = self.local_claim(key) else {
             return;
         };
-        let expires_at = own.last_packet_at.get() + ttl;
+        let ConntrackRules { ttl, min_age, .. } = self.rules;
+        let last_packet_at = own.last_packet_at.get();
+
+        let expires_at = last_packet_at + ttl;
         if now >= expires_at {
             self.expire(key, changes);
             return;
         }
 
         let refresh_interval = ttl / REFRESHES_PER_TTL;
-        let (share_at, has_unshared_packets) = match own.shared_at() {
-            Some(shared_at) => (
-                shared_at + refresh_interval,
-                own.last_packet_at.get() > shared_at,
-            ),
-            None => (own.claimed_at.get() + min_age, true),
+        let shared_at = own.shared_at();
+        let write_at = match shared_at {
+            Some(shared_at) => shared_at + refresh_interval,
+            None => own.claimed_at.get() + min_age,
         };
-        if now >= share_at && has_unshared_packets {
+        let has_unshared_packets = shared_at.is_none_or(|shared_at| last_packet_at > shared_at);
+        if now >= write_at && has_unshared_packets {
             self.queue_write(*key, now);
         }
 
-        let review_at = if share_at > now {
-            share_at
+        let review_at = if write_at > now {
+            write_at
         } else {
             now + refresh_interval
         };

@@ -13,8 +13,9 @@ use crate::lb::{
 
 #[derive(Default)]
 pub(super) struct WithdrawnClaims {
-    /// The keys since `rotated_at`, and those of the period before.
+    /// The keys that were withdrawn since `rotated_at`.
     recent: HashSet<PackedKey>,
+    /// The keys that were withdrawn in the period before.
     earlier: HashSet<PackedKey>,
     rotated_at: MonoTime,
 }
