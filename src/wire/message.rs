@@ -57,7 +57,7 @@ pub(crate) mod kind {
     pub(crate) const HANDING_OVER: u8 = 137;
     /// Follows `OPEN` if batches are queued in the message stream. Has no body.
     pub(crate) const BACKLOG: u8 = 138;
-    /// Nodes of the second 0.1.0 put this before a `SPREAD` whose ack may be delayed. It has no
+    /// Nodes of release 4dc66b9 put this before a `SPREAD` whose ack may be delayed. It has no
     /// body, and is ignored.
     pub(crate) const ACK_LATER: u8 = 139;
     pub(crate) const SPENT: u8 = 140;
