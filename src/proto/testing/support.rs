@@ -260,10 +260,10 @@ impl Wire<'_> {
     }
 }
 
-pub(crate) fn wire<'a>(a: &'a mut Protocol, b: &'a mut Protocol, lost: &'a [u8]) -> Wire<'a> {
+pub(crate) fn wire<'a>(a: &'a mut Protocol, b: &'a mut Protocol, lost_kinds: &'a [u8]) -> Wire<'a> {
     Wire {
         cores: [a, b],
-        lost_kinds: lost,
+        lost_kinds,
         streams: BTreeMap::new(),
     }
 }

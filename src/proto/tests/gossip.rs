@@ -46,11 +46,11 @@ impl QuietMesh {
     }
 
     /// Delivers messages until none is left. Those for `except_to` are lost.
-    fn deliver(&mut self, except_to: &[NodeId], ms: u64) {
+    fn deliver(&mut self, unreachable: &[NodeId], ms: u64) {
         let mut senders: Vec<_> = self.0.keys().cloned().collect();
         while let Some(from) = senders.pop() {
             for (to, bytes) in sent(&drain(self.0.get_mut(&from).unwrap())) {
-                if !except_to.contains(&to) {
+                if !unreachable.contains(&to) {
                     let receiver = self.0.get_mut(&to).unwrap();
                     receiver.handle_message(&from, &bytes, at(ms));
                     senders.push(to);

@@ -54,8 +54,12 @@ fn accusations_from_one_sender_degrade_local_health_once() {
 
 #[test]
 fn a_peer_that_remembers_an_epoch_at_the_bound_is_not_followed() {
-    let day = 24 * 3_600 * 1_000;
-    for (ahead_ms, is_followed) in [(day - 1, true), (day, false), (u64::MAX - WALL_MS, false)] {
+    let day_ms = 24 * 3_600 * 1_000;
+    for (ahead_ms, is_followed) in [
+        (day_ms - 1, true),
+        (day_ms, false),
+        (u64::MAX - WALL_MS, false),
+    ] {
         let (mut a, mut b) = (core("a"), core("b"));
 
         introduce_with_epoch(&a, &mut b, WALL_MS + ahead_ms, 0);

@@ -41,10 +41,10 @@ pub(super) fn claim(change: impl FnOnce(&mut ClaimBody), signer: &str) -> Signed
     change(&mut body);
 
     let chain = FakeCrypto(id(signer)).chain();
-    let mut signing = core(signer);
+    let mut signer_core = core(signer);
     SignedClaim {
         chain: Some(chain.clone()),
-        ..signing.sign(&body, &chain)
+        ..signer_core.sign(&body, &chain)
     }
 }
 

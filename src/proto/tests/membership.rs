@@ -153,9 +153,9 @@ fn a_leave_with_a_lower_incarnation_is_ignored() {
 #[test]
 fn an_epoch_or_incarnation_more_than_a_day_ahead_is_refused() {
     let mut a = a_knowing_b(0);
-    let day = 24 * 3_600 * 1_000;
+    let day_ms = 24 * 3_600 * 1_000;
 
-    let far_epoch = claim(|body| body.epoch = WALL_MS + day + 10, "b");
+    let far_epoch = claim(|body| body.epoch = WALL_MS + day_ms + 10, "b");
     receive_claim(&mut a, &far_epoch, 1);
     receive_claim(&mut a, &claim(|body| body.incarnation = u64::MAX, "b"), 1);
 

@@ -277,7 +277,7 @@ fn a_pause_is_detected_by_whichever_input_comes_first() {
         }),
     ];
 
-    let mut unnoticed = Vec::new();
+    let mut undetected_by = Vec::new();
 
     for (name, input) in inputs {
         let mut a = a_knowing_b(0);
@@ -285,7 +285,7 @@ fn a_pause_is_detected_by_whichever_input_comes_first() {
 
         input(&mut a, at(60_000));
         if a.counters().late_wakeups == 0 {
-            unnoticed.push(name);
+            undetected_by.push(name);
         }
 
         a.handle_timeout(at(60_000));
@@ -293,7 +293,7 @@ fn a_pause_is_detected_by_whichever_input_comes_first() {
         assert_eq!(a.counters().late_wakeups, 1, "{name}");
     }
 
-    assert_eq!(unnoticed, [""; 0]);
+    assert_eq!(undetected_by, [""; 0]);
 }
 
 #[test]
@@ -325,8 +325,8 @@ fn a_peer_at_its_connection_limit_is_dialled_only_on_demand() {
         let probes = a.counters().probes;
 
         a.handle_disconnected(&id("b"), code, true, at(10));
-        let next = a.poll_timeout().unwrap().as_micros() / 1_000;
-        let outputs = run(&mut a, next.clamp(11, 500));
+        let next_ms = a.poll_timeout().unwrap().as_micros() / 1_000;
+        let outputs = run(&mut a, next_ms.clamp(11, 500));
         let dialled = outputs
             .iter()
             .filter(|output| matches!(output, Output::Dial { .. }))

@@ -266,7 +266,7 @@ fn open_with_routes() -> Bytes {
 fn a_peer_that_sends_useless_bytes_slowly_is_replaced() {
     let (mut a, first_stream) = fetching_from_b();
     a.sync_state.set_synced();
-    let useless = || StreamEvent::Frame(message(kind::NEXT + 73, &"x".repeat(5_000)));
+    let useless_frame = || StreamEvent::Frame(message(kind::NEXT + 73, &"x".repeat(5_000)));
 
     let mut rival_stream = StreamId(100);
     let mut trials = 0;
@@ -282,7 +282,7 @@ fn a_peer_that_sends_useless_bytes_slowly_is_replaced() {
 
         // The honest peer is no faster.
         for (peer, stream) in [("b", first_stream), ("c", rival_stream)] {
-            a.handle_stream(&id(peer), stream, useless(), at(second * 1_000));
+            a.handle_stream(&id(peer), stream, useless_frame(), at(second * 1_000));
         }
 
         if drain_resets(&mut a).contains(&first_stream) {

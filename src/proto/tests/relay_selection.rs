@@ -13,7 +13,7 @@ use crate::{
 type Cores = BTreeMap<NodeId, Protocol>;
 
 /// A fleet whose members are all connected to one another, except for the pairs in `strangers`.
-pub(super) fn fleet(zones: &[u8], strangers: &BTreeSet<(usize, usize)>) -> Cores {
+pub(super) fn fleet(zones: &[u8], unconnected: &BTreeSet<(usize, usize)>) -> Cores {
     let mut cores = Vec::new();
     for (number, &zone) in zones.iter().enumerate() {
         let port = 8_000 + u16::try_from(number).unwrap();
@@ -25,7 +25,7 @@ pub(super) fn fleet(zones: &[u8], strangers: &BTreeSet<(usize, usize)>) -> Cores
 
     for low in 0..cores.len() {
         for high in low + 1..cores.len() {
-            if !strangers.contains(&(low, high)) {
+            if !unconnected.contains(&(low, high)) {
                 let (left, right) = cores.split_at_mut(high);
                 connect(&mut left[low], &mut right[0], at(0));
             }
@@ -208,16 +208,16 @@ mod slow {
         )| {
             let zones = &zones[..nodes];
             let is_valid = |&(low, high): &(usize, usize)| low < high && high < nodes;
-            let strangers = pairs.into_iter().filter(is_valid).collect();
-            let mut fleet = fleet(zones, &strangers);
+            let unconnected = pairs.into_iter().filter(is_valid).collect();
+            let mut fleet = fleet(zones, &unconnected);
 
             let (receivers, copies) = broadcast(&mut fleet);
 
             // A node that the only relay of its range does not know must wait for gossip; that is
             // rare.
             let reached = receivers.len();
-            prop_assert!(reached + strangers.len() >= nodes, "{reached} of {nodes}, {strangers:?}");
-            let max_copies = nodes as u64 + 2 * strangers.len() as u64;
+            prop_assert!(reached + unconnected.len() >= nodes, "{reached} of {nodes}, {unconnected:?}");
+            let max_copies = nodes as u64 + 2 * unconnected.len() as u64;
             prop_assert!(copies <= max_copies, "{copies} copies for {nodes} nodes");
         });
     }

@@ -96,12 +96,12 @@ fn a_reloaded_crl_is_advertised_to_all_and_sent_on_request() {
     assert_eq!(a.counters().lists_served, 1);
     assert_eq!(a.counters().lists_withheld, 1);
 
-    let long = List {
+    let long_list = List {
         age: vec![8].into(),
         bytes: vec![0; limits::LIST_LEN_MAX + 1].into(),
         ..list(8)
     };
-    a.set_lists(vec![long], at(2_000));
+    a.set_lists(vec![long_list], at(2_000));
     receive_part(&mut a, "b", kind::NEED_LIST, &NeedList { issuer: 1 }, 2_000);
     assert_eq!(
         receivers_of(&drain(&mut a), kind::LIST).len(),
@@ -259,15 +259,15 @@ fn a_crl_that_arrives_slowly_is_requested_once_and_accepted() {
 
 #[test]
 fn more_heads_than_there_are_issuers_end_the_connection() {
-    let many: Vec<_> = (0..65).map(|issuer| (issuer, 1)).collect();
-    let long = ListHeads {
+    let many_issuers: Vec<_> = (0..65).map(|issuer| (issuer, 1)).collect();
+    let long_age = ListHeads {
         heads: vec![ListHead {
             issuer: 1,
             age: vec![1; 65].into(),
         }],
     };
 
-    for bad in [heads(&many), message(kind::LISTS, &long)] {
+    for bad in [heads(&many_issuers), message(kind::LISTS, &long_age)] {
         let mut a = node_with_two_peers();
         a.handle_message(&id("b"), &bad, at(1));
 
@@ -282,11 +282,11 @@ fn a_crl_longer_than_a_frame_arrives_in_pieces_although_one_is_lost() {
     let (mut a, mut b) = (core("a"), core("b"));
     connect(&mut a, &mut b, at(0));
     let bytes: Vec<_> = (0..=250).collect();
-    let long = List {
+    let long_list = List {
         bytes: bytes.repeat(12_000).into(),
         ..list(8)
     };
-    a.set_lists(vec![long.clone()], at(0));
+    a.set_lists(vec![long_list.clone()], at(0));
 
     let mut pieces = 0;
     let mut received = None;
@@ -314,7 +314,10 @@ fn a_crl_longer_than_a_frame_arrives_in_pieces_although_one_is_lost() {
         }
     }
 
-    assert!(received == Some(long) && pieces == 13, "{pieces} pieces");
+    assert!(
+        received == Some(long_list) && pieces == 13,
+        "{pieces} pieces"
+    );
 }
 
 #[test]

@@ -136,11 +136,12 @@ fn violations(rule: OnReport) -> Vec<&'static str> {
 
     // Two bits of the number select each node's first record.
     for number in 0..256 {
-        let first: Replicas = std::array::from_fn(|node| INITIAL_RECORDS[number >> (2 * node) & 3]);
-        let members_agree = first[1..].iter().all(|record| *record == first[1]);
-        let is_stable = members_agree && first[OPERATOR] <= first[1];
+        let initial: Replicas =
+            std::array::from_fn(|node| INITIAL_RECORDS[number >> (2 * node) & 3]);
+        let members_agree = initial[1..].iter().all(|record| *record == initial[1]);
+        let is_stable = members_agree && initial[OPERATOR] <= initial[1];
 
-        for nodes in reachable_states(rule, first) {
+        for nodes in reachable_states(rule, initial) {
             if !converges(rule, nodes) {
                 violations.insert("replicas differ");
             }
@@ -150,7 +151,7 @@ fn violations(rule: OnReport) -> Vec<&'static str> {
 
             let has_view_changed = nodes[1..]
                 .iter()
-                .any(|record| record.value != first[1].value);
+                .any(|record| record.value != initial[1].value);
             if is_stable && has_view_changed {
                 violations.insert("a view changes");
             }
@@ -161,9 +162,9 @@ fn violations(rule: OnReport) -> Vec<&'static str> {
 }
 
 /// All states that can be reached while the attacker is active.
-fn reachable_states(rule: OnReport, first: Replicas) -> BTreeSet<Replicas> {
-    let mut states = BTreeSet::from([first]);
-    let mut pending = vec![first];
+fn reachable_states(rule: OnReport, initial: Replicas) -> BTreeSet<Replicas> {
+    let mut states = BTreeSet::from([initial]);
+    let mut pending = vec![initial];
     while let Some(nodes) = pending.pop() {
         for next in successors(rule, nodes, true) {
             if states.insert(next) {

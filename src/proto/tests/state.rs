@@ -98,7 +98,7 @@ fn an_owners_death_hides_its_observations_but_not_its_orders() {
     }
     assert_eq!(a.states(&StateType::HEALTH).len(), 1);
 
-    let mut changes = Vec::new();
+    let mut removed_types = Vec::new();
     for ms in (10..40_000).step_by(10) {
         a.handle_timeout(at(ms));
         let outputs = drain(&mut a);
@@ -111,14 +111,14 @@ fn an_owners_death_hides_its_observations_but_not_its_orders() {
 
         for output in outputs {
             if let Output::Change(StateChange::Removed { old }) = output {
-                changes.push(old.state_type.to_string());
+                removed_types.push(old.state_type.to_string());
             }
         }
     }
 
     assert_eq!(a.node(&id("b")).unwrap().status, NodeStatus::Dead);
-    changes.sort();
-    assert_eq!(changes, ["circuit-breaker", "health"]);
+    removed_types.sort();
+    assert_eq!(removed_types, ["circuit-breaker", "health"]);
     assert_eq!(a.states(&StateType::HEALTH), []);
     assert_eq!(a.states(&StateType::DRAIN).len(), 1);
     assert_eq!(a.states(&StateType::per_node("own")).len(), 1);
