@@ -83,7 +83,7 @@ impl Protocol {
         let mut failures = RestoreFailures::default();
         for slice in &saved.slices {
             self.restore(slice, saved.wall_ms, &mut failures, now)
-                .expect("a core reads what a core wrote");
+                .expect("a slice that a core saved is valid");
         }
     }
 }

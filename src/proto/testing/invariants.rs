@@ -27,7 +27,10 @@ impl Protocol {
         self.store.check();
 
         for ((name, len), (_, max)) in self.queues().into_iter().zip(QUEUES_MAX) {
-            assert!(len <= max, "{len} {name} wait, {max} at most");
+            assert!(
+                len <= max,
+                "{len} {name} are queued, over the limit of {max}"
+            );
         }
     }
 
@@ -50,7 +53,7 @@ impl Protocol {
         assert_eq!(
             self.swim.dials.connected_count(),
             connected,
-            "connections counted and connections marked"
+            "the cached count of connections is wrong"
         );
 
         let live = members
@@ -60,23 +63,26 @@ impl Protocol {
         assert_eq!(
             members.live_count(),
             live,
-            "live members counted and live members in the table"
+            "the cached count of live members is wrong"
         );
 
         let me = members.me();
         assert!(
             matches!(me.status, NodeStatus::Alive | NodeStatus::Left),
-            "this node takes itself for dead"
+            "this node lists itself as suspect or dead"
         );
         assert!(me.suspicion.is_none(), "this node suspects itself");
         assert_eq!(
             me.status == NodeStatus::Left,
             self.swim.leave.has_started(),
-            "left without leaving"
+            "this node's status is left exactly when its leave has started"
         );
 
         for (id, member) in members.iter() {
-            assert_eq!(*id, member.body.node_id, "a row under another's name");
+            assert_eq!(
+                *id, member.body.node_id,
+                "a member is stored under another id"
+            );
             assert_eq!(
                 member.suspicion.is_some(),
                 member.status == NodeStatus::Suspect,
@@ -104,16 +110,13 @@ impl Protocol {
             Timer::HealPartition,
             Timer::Sweep,
         ] {
-            assert!(
-                self.is_timer_set(&timer),
-                "{timer:?} runs for a node's whole life"
-            );
+            assert!(self.is_timer_set(&timer), "{timer:?} must always be set");
         }
 
         let has_gossip = self.gossip.queue_len() > 0 && !self.swim.leave.has_started();
         assert!(
             !has_gossip || self.is_timer_set(&Timer::Gossip),
-            "news would never be gossiped"
+            "queued changes would never be gossiped"
         );
     }
 
@@ -125,14 +128,10 @@ impl Protocol {
 
             let has_timer = self.is_timer_set(&Timer::Suspicion(id.clone()))
                 || self.is_timer_set(&Timer::EarlyCheck(id.clone()));
+            let mut checked_suspects = self.swim.last_checks.suspects();
             assert!(
-                has_timer
-                    || self
-                        .swim
-                        .last_checks
-                        .suspects()
-                        .any(|suspect| suspect == id),
-                "{id} would be suspected for ever"
+                has_timer || checked_suspects.any(|suspect| suspect == id),
+                "{id} would be suspected indefinitely"
             );
         }
 
@@ -142,7 +141,7 @@ impl Protocol {
                 "the check of {id} never ends"
             );
             let status = self.cx.members.get(id).map(|member| member.status);
-            assert_eq!(status, Some(NodeStatus::Suspect), "{id} is checked");
+            assert_eq!(status, Some(NodeStatus::Suspect), "{id} has a last check");
         }
     }
 
@@ -156,7 +155,7 @@ impl Protocol {
         for stream in self.running_exchanges() {
             assert!(
                 is_set(Timer::Stalled(*stream)),
-                "an exchange that stalls is never given up"
+                "a stalled exchange never times out"
             );
         }
         for ticket in self.running_confirms() {
@@ -167,10 +166,10 @@ impl Protocol {
         }
 
         if self.has_purges() {
-            assert!(is_set(Timer::Purge), "what is bygone is never dropped");
+            assert!(is_set(Timer::Purge), "a pending purge never runs");
         }
         if self.pending_refutation().is_some() {
-            assert!(is_set(Timer::Refute), "a refutation waits for ever");
+            assert!(is_set(Timer::Refute), "a refutation is never sent");
         }
         if self.swim.leave.has_started() && !self.has_left() {
             assert!(is_set(Timer::Leave), "a leave never ends");
@@ -188,7 +187,7 @@ impl Protocol {
         let deadline = self.cx.io.timers.deadline(&Timer::Expire);
         assert!(
             deadline.is_some_and(|deadline| deadline <= latest),
-            "a record outlives its time: {latest:?}, {deadline:?}"
+            "a record outlives its time to live: {latest:?}, {deadline:?}"
         );
     }
 
@@ -207,7 +206,7 @@ impl Protocol {
         if has_queued_updates || self.store.has_unsent() {
             assert!(
                 pending > 0 || self.is_timer_set(&Timer::Flush),
-                "what was written is never spread"
+                "unsent updates are never spread"
             );
         }
     }

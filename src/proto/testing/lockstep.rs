@@ -52,7 +52,7 @@ impl Lockstep {
     }
 
     pub(crate) fn advance(&mut self, duration: Duration) {
-        self.ms += u64::try_from(duration.as_millis()).expect("less than millions of years");
+        self.ms += u64::try_from(duration.as_millis()).expect("the milliseconds fit in a u64");
     }
 
     /// Replaces a node by a new process without state.
@@ -76,7 +76,7 @@ impl Lockstep {
         if let Some(number) = number {
             let value = Value::encode(&number).expect("a number can be encoded");
             core.broadcast(state_type, key, value, Options::default(), now)
-                .expect("there is room");
+                .expect("the write is within the limits");
         } else {
             core.remove(state_type, key, now);
         }

@@ -22,7 +22,7 @@ pub(crate) fn read(packet: &Bytes, mut parts: Vec<(u8, Bytes)>) -> Vec<(u8, Byte
         assert_eq!(
             parts.pop(),
             Some((kind::NEXT, Bytes::new())),
-            "the end of each packet of that version"
+            "a packet of the next version ends with the marker part"
         );
     }
     parts

@@ -123,7 +123,8 @@ pub(crate) fn event_nodes(outputs: &[Output], event_kind: EventKind) -> Vec<Stri
 
 /// Connects two cores, as the transport does once both have admitted one another.
 pub(crate) fn connect(a: &mut Protocol, b: &mut Protocol, now: Now) {
-    let (from_a, from_b) = (a.introduction(Some(b.id())), b.introduction(Some(a.id())));
+    let from_a = a.introduction(Some(b.id()));
+    let from_b = b.introduction(Some(a.id()));
     let (a_id, b_id) = (a.id().clone(), b.id().clone());
     let rtt = Duration::from_micros(500);
 

@@ -88,7 +88,7 @@ fn an_exchange_whose_opening_was_caught_in_the_outage_does_not_repeat_the_backlo
     assert_eq!(
         b.states(&routes()).len(),
         KEYS,
-        "the next exchange brings what the stream has not"
+        "the next exchange delivers the records that the stream did not"
     );
 }
 

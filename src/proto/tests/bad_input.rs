@@ -174,7 +174,7 @@ fn an_exchange_that_stalls_is_given_up() {
     assert_eq!(
         a.counters().exchanges_stalled,
         1,
-        "the one that `a` began itself"
+        "only the exchange that `a` began has timed out"
     );
 
     a.handle_timeout(at(10_011));
@@ -226,7 +226,7 @@ fn waiting_for_b() -> Protocol {
     assert_eq!(
         drain_delta_requests(&mut a),
         [2],
-        "both would send the same"
+        "both peers would send the same records"
     );
     a
 }
@@ -256,7 +256,11 @@ fn deltas_are_requested_from_one_peer_at_a_time_and_a_slow_peer_blocks_none() {
     a.handle_timeout(at(900));
     assert_eq!(drain_delta_requests(&mut a), [0; 0]);
     a.handle_timeout(at(1_300));
-    assert_eq!(drain_delta_requests(&mut a), [6], "it said nothing at all");
+    assert_eq!(
+        drain_delta_requests(&mut a),
+        [6],
+        "the wait for `b` has ended"
+    );
 
     // `b` disconnects.
     let mut a = waiting_for_b();
@@ -320,7 +324,7 @@ mod slow {
         while !drain(&mut a).iter().any(is_close) {
             receive_frame(&mut a, "b", stream, frame.clone(), 10);
             frames += 1;
-            assert!(frames < 100, "it would go on for ever");
+            assert!(frames < 100, "the connection is never closed");
         }
 
         assert_eq!(a.counters().malformed, 1);

@@ -28,18 +28,14 @@ fn a_slice_of_the_state_file_has_no_more_records_than_a_frame() {
     let mut b = core("b");
     fill(&mut a, 2_000, Options::default(), 0);
 
-    let Slice::Partial(slice) =
-        a.snapshot_slice(&routes(), &mut SnapshotProgress::default(), at(0))
-    else {
+    let now = at(0);
+    let mut progress = SnapshotProgress::default();
+    let Slice::Partial(slice) = a.snapshot_slice(&routes(), &mut progress, now) else {
         panic!("one slice has all records");
     };
-    b.restore(
-        &slice,
-        at(0).wall_ms,
-        &mut RestoreFailures::default(),
-        at(0),
-    )
-    .unwrap();
+
+    let mut failures = RestoreFailures::default();
+    b.restore(&slice, now.wall_ms, &mut failures, now).unwrap();
 
     assert!((1..=820).contains(&b.store.len()));
 }

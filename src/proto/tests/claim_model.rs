@@ -160,7 +160,7 @@ mod slow {
                 }
 
                 if !has_conflict(&claims) {
-                    prop_assert_eq!(node.counters().signed_twice, 0, "an honest member was named");
+                    prop_assert_eq!(node.counters().signed_twice, 0, "an honest member was blamed");
                 }
             }
             prop_assert_eq!(nodes[0].cx.members.hash(), nodes[1].cx.members.hash());

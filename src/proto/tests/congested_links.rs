@@ -9,7 +9,7 @@ use crate::{
     wire::{Span, kind, path::PathReport},
 };
 
-/// Runs the timers beside a peer whose core sends nothing. Returns the first millisecond at which a
+/// Runs the timers while the peer's core sends nothing. Returns the first millisecond at which the
 /// condition holds.
 fn run_until(
     a: &mut Protocol,

@@ -1,4 +1,5 @@
-//! The ages of dead and left members, what those members cost, and what remains of them.
+//! Dead and left members: how long they are remembered, what they cost, and what remains after they
+//! are forgotten.
 
 use std::time::Duration;
 

@@ -1,4 +1,5 @@
-//! Tests what a peer can and cannot get from a helper, which serves members that are out of reach.
+//! Tests what a peer can and cannot get from a helper, which forwards messages for members that
+//! cannot reach one another.
 
 use bytes::Bytes;
 

@@ -45,7 +45,7 @@ impl QuietMesh {
         writer.counters().handoffs - before
     }
 
-    /// Delivers messages until none is left. Those for `except_to` are lost.
+    /// Delivers messages until none is left. Messages for the `unreachable` nodes are lost.
     fn deliver(&mut self, unreachable: &[NodeId], ms: u64) {
         let mut senders: Vec<_> = self.0.keys().cloned().collect();
         while let Some(from) = senders.pop() {
@@ -113,11 +113,8 @@ fn a_delivered_update_costs_each_node_one_tick_and_about_one_digest() {
 
     assert_eq!(mesh.tick(1), NODES);
     assert_eq!(mesh.tick(2), 0);
-    assert!(
-        (32..=38).contains(&mesh.digests_sent()),
-        "{}",
-        mesh.digests_sent()
-    );
+    let digests = mesh.digests_sent();
+    assert!((32..=38).contains(&digests), "{digests}");
 }
 
 #[test]
@@ -147,9 +144,6 @@ fn an_update_that_no_relay_got_spreads_by_gossip_alone() {
         mesh.tick(interval);
     }
 
-    assert!(
-        mesh.holder_count() >= NODES * 7 / 8,
-        "{}",
-        mesh.holder_count()
-    );
+    let holders = mesh.holder_count();
+    assert!(holders >= NODES * 7 / 8, "{holders}");
 }

@@ -1,4 +1,5 @@
-//! Tests the control group of the last check.
+//! Tests the control group of the last check: other members that are pinged along with the suspect,
+//! to show that this node receives acks.
 
 use std::collections::BTreeMap;
 
@@ -12,8 +13,8 @@ use crate::{
 fn a_node_that_misses_messages_needs_repeated_acks_from_its_control_group() {
     for (delivered, expected) in [(1, NodeStatus::Suspect), (3, NodeStatus::Dead)] {
         let mut a = a_knowing_b(0);
-        let mut control_group =
-            BTreeMap::from(["c", "d"].map(|name| (id(name), (core(name), delivered))));
+        let peers = ["c", "d"].map(|name| (id(name), (core(name), delivered)));
+        let mut control_group = BTreeMap::from(peers);
         for (peer, _) in control_group.values_mut() {
             connect(&mut a, peer, at(0));
         }

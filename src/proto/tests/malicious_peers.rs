@@ -144,7 +144,7 @@ fn forged_claims_of_this_node_are_rate_limited_and_a_valid_one_is_handled() {
     receive_claim_from(&mut b, "d", &claim(|body| body.epoch += 3_600_000, "b"), 1);
     assert!(
         b.local_node().epoch > epoch + 3_600_000,
-        "it goes beyond a later life of its own"
+        "the node raises its epoch above a valid claim of its own id"
     );
 }
 
@@ -250,7 +250,7 @@ fn run_until_ping_req_with_rtt(rtt: Duration) -> (Protocol, NodeId, PingReq, u64
         }
     }
 
-    panic!("no helper was asked");
+    panic!("no indirect ping was requested");
 }
 
 #[test]
@@ -276,14 +276,12 @@ fn a_nack_for_an_indirect_ping_does_not_degrade_local_health() {
     for (sender_is_helper, score_increase) in [(true, 0), (false, 1)] {
         let (mut a, helper, request, ms) = run_until_ping_req();
 
-        let other = ["b", "c", "d"]
-            .map(id)
-            .into_iter()
-            .find(|peer| *peer != helper && *peer != request.target);
+        let mut peers = ["b", "c", "d"].map(id).into_iter();
+        let bystander = peers.find(|peer| *peer != helper && *peer != request.target);
         let sender = if sender_is_helper {
             helper
         } else {
-            other.unwrap()
+            bystander.unwrap()
         };
         let score_before = a.counters().health_score;
         let failed_before = a.counters().probes_failed;
@@ -477,7 +475,7 @@ fn a_duplicate_id_is_reported_to_all_and_at_most_once_a_minute() {
 
     // Two reports a minute: one for this node, and one for its peer.
     assert!((2..=4).contains(&reports), "{reports}");
-    assert_eq!(incarnations(&b), before, "and nothing changes");
+    assert_eq!(incarnations(&b), before, "the reports change no member");
 }
 
 /// The id, epoch and incarnation of each member.
@@ -521,7 +519,10 @@ mod slow {
             Some("zz"),
             "{sources:?}"
         );
-        assert!(sources.len() < 200, "all fitted: nothing was shown");
+        assert!(
+            sources.len() < 200,
+            "the sources must not all fit in one digest"
+        );
     }
 
     /// Connects a new node to `a`, and delivers one write of that node.

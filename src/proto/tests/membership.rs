@@ -182,11 +182,11 @@ fn an_accusation_counts_by_its_incarnation() {
         match incarnation {
             4 => assert!(
                 kinds.contains(&kind::CLAIM),
-                "the accuser is told the newer claim"
+                "the accuser is sent the newer claim"
             ),
             6 => assert!(
                 kinds.contains(&kind::NEED_CLAIM),
-                "the newer claim is asked for"
+                "the newer claim is requested"
             ),
             _ => {}
         }
@@ -287,7 +287,7 @@ fn two_processes_with_one_key_are_reported() {
     let epoch = b.local_node().epoch;
     assert!(
         epoch > config("b").epoch,
-        "both would number their records alike"
+        "two processes in one epoch would use the same dots"
     );
 
     // Peers prefer the later epoch, so this node raises its own, but does not race the other
@@ -302,7 +302,7 @@ fn two_processes_with_one_key_are_reported() {
     assert_eq!(
         events(&drain(&mut b)),
         [(EventKind::NodeConflict, "b".into())],
-        "told once a minute"
+        "reported once a minute"
     );
     assert_eq!(b.counters().conflicts, 5);
 }
@@ -322,7 +322,7 @@ fn two_claims_under_one_incarnation_are_reported_and_the_greater_is_stored() {
 
     for a in [&mut first, &mut second] {
         let reported = event_nodes(&drain(a), EventKind::NodeConflict);
-        assert_eq!(reported, ["b"], "named once a minute");
+        assert_eq!(reported, ["b"], "reported once a minute");
         assert_eq!(a.node(&id("b")).unwrap().tags["x"], "2");
         assert_eq!(a.counters().signed_twice, 1);
     }
@@ -530,7 +530,7 @@ fn an_address_change_spreads_without_suspicion() {
     assert_eq!(new_events, [(EventKind::NodeUpdate, "a".into())]);
 
     a.move_to(new_address, at(1_002));
-    assert!(sent(&drain(&mut a)).is_empty(), "it is there already");
+    assert!(sent(&drain(&mut a)).is_empty(), "the address is unchanged");
 }
 
 #[test]
@@ -640,7 +640,11 @@ mod slow {
 
         for core in [&a, &b] {
             assert_eq!(core.node(&id("c")).unwrap().tags["x"], "2");
-            assert_eq!(core.counters().signed_twice, 1, "both have heard both");
+            assert_eq!(
+                core.counters().signed_twice,
+                1,
+                "each node has seen both claims"
+            );
         }
     }
 

@@ -1,4 +1,5 @@
-//! Records that an application stored while its node was off, and removals before the initial sync.
+//! Records that an application stored while its node was down, and removals before the initial
+//! sync.
 
 use std::time::Duration;
 

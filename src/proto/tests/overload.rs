@@ -1,5 +1,5 @@
-//! Tests that a solicited ping, whose failure solicits further ones, cannot start an avalanche of
-//! accusations.
+//! Tests that solicited pings cannot start a cascade of accusations, although each failed one
+//! solicits more.
 
 use std::time::Duration;
 

@@ -49,7 +49,7 @@ fn the_outcome_of_the_last_probe_survives_later_messages() {
     let last_seen = a.node(&id("b")).unwrap().last_seen;
     assert!(
         answered.at < failed.at && failed.at <= last_seen,
-        "{failed:?}, heard {last_seen:?}"
+        "{failed:?}, last seen {last_seen:?}"
     );
 }
 
@@ -179,8 +179,10 @@ fn solicited_peers_ping_a_suspect_and_confirm_the_suspicion() {
     connect(&mut a, &mut c, at(0));
     connect(&mut b, &mut c, at(0));
 
-    let (mut is_solicited, mut has_accused) = (false, false);
-    // `c` is silent, and only solicitations pass from `a` to `b`.
+    let mut is_solicited = false;
+    let mut has_accused = false;
+
+    // `c` is silent, and only solicitations and probes pass from `a` to `b`.
     for ms in (2..6_000).step_by(5) {
         // A probe counts only if some peer is heard meanwhile.
         a.handle_message(&id("b"), &message(codec::OPTIONAL_FROM, &()), at(ms));
@@ -243,7 +245,7 @@ fn a_node_without_answers_reports_isolation_and_dials_the_dead() {
 
     let mut restarted = core_with("b", |config| config.epoch += 100);
     connect(&mut a, &mut restarted, at(91_000));
-    assert!(!a.is_isolated(), "two of three are there");
+    assert!(!a.is_isolated(), "two of three members are alive");
 }
 
 #[test]
@@ -269,16 +271,19 @@ fn a_pause_is_detected_by_whichever_input_comes_first() {
             a.set_tags([("rack".into(), "7".into())].into(), now);
         }),
         ("forget", |a, now| drop(a.forget(&id("c"), now))),
-        ("survey_roles", |a, now| drop(a.collect_roles_status(now))),
-        ("record_to_sign", |a, now| drop(a.poll_record_to_sign(now))),
-        ("take_lists", |a, now| a.set_lists(Vec::new(), now)),
-        ("list_judged", |a, now| {
+        ("collect_roles_status", |a, now| {
+            drop(a.collect_roles_status(now));
+        }),
+        ("poll_record_to_sign", |a, now| {
+            drop(a.poll_record_to_sign(now));
+        }),
+        ("set_lists", |a, now| a.set_lists(Vec::new(), now)),
+        ("on_list_verdict", |a, now| {
             a.on_list_verdict(&id("c"), ListVerdict::Known, now);
         }),
     ];
 
     let mut undetected_by = Vec::new();
-
     for (name, input) in inputs {
         let mut a = a_knowing_b(0);
         accuse(&mut a, 0, false, "c", 10);

@@ -15,6 +15,9 @@ use crate::{
     },
 };
 
+/// The kind of a part from a later version, which this node skips.
+const UNKNOWN_KIND: u8 = kind::NEXT + 73;
+
 /// Records of a departed node, a kibibyte each.
 fn batch_of_departed(seqs: impl Iterator<Item = u64>) -> RecordBatch {
     let records = seqs.map(large_record).collect();
@@ -70,9 +73,13 @@ fn a_push_pull_delta_includes_records_that_arrive_below_those_already_sent() {
     b.as_of(at(100)).begin_exchange(&id("a"));
     let mut link = wire(&mut a, &mut b, &[kind::SPREAD, kind::NEWS]);
     while link.cores[1].states(&routes()).is_empty() {
-        assert!(pass_both_ways(&mut link, 100), "it ends without a record");
+        assert!(
+            pass_both_ways(&mut link, 100),
+            "the exchange ended without a record"
+        );
     }
-    assert!(link.cores[1].states(&routes()).len() < 500, "it has begun");
+    let received = link.cores[1].states(&routes()).len();
+    assert!(received < 500, "the delta is still in progress");
 
     let late_batch = batch_of_departed([LATE_SEQ].into_iter());
     link.cores[0]
@@ -153,7 +160,7 @@ fn a_joiner_learns_of_dead_members_from_a_busy_seed() {
     let stream = *a
         .running_exchanges()
         .next()
-        .expect("it began one when it connected");
+        .expect("an exchange began when `c` connected");
     receive_frame(&mut a, "c", stream, open_with_routes(), 2);
 
     let mut joiner = core("joiner");
@@ -198,7 +205,7 @@ fn peers_that_never_finish_do_not_monopolise_a_node() {
     open_stream(&mut a, "c", 102, 1);
     for ms in (0..40_000).step_by(5_000) {
         for (peer, stream) in [("b", 101), ("c", 102)] {
-            let unknown_part = message(kind::NEXT + 73, &()); // a part of a later version
+            let unknown_part = message(UNKNOWN_KIND, &());
             receive_frame(&mut a, peer, StreamId(stream), unknown_part, ms);
         }
 
@@ -208,7 +215,7 @@ fn peers_that_never_finish_do_not_monopolise_a_node() {
             assert_eq!(
                 drain_resets(&mut a),
                 [StreamId(103)],
-                "both places are taken"
+                "both slots are in use"
             );
         }
     }
@@ -217,7 +224,7 @@ fn peers_that_never_finish_do_not_monopolise_a_node() {
     assert_eq!(
         drain_resets(&mut a),
         [StreamId(101)],
-        "who came first makes room"
+        "the oldest exchange is evicted"
     );
 }
 
@@ -266,7 +273,7 @@ fn open_with_routes() -> Bytes {
 fn a_peer_that_sends_useless_bytes_slowly_is_replaced() {
     let (mut a, first_stream) = fetching_from_b();
     a.sync_state.set_synced();
-    let useless_frame = || StreamEvent::Frame(message(kind::NEXT + 73, &"x".repeat(5_000)));
+    let useless_frame = || StreamEvent::Frame(message(UNKNOWN_KIND, &"x".repeat(5_000)));
 
     let mut rival_stream = StreamId(100);
     let mut trials = 0;
@@ -320,7 +327,7 @@ fn a_joiner_stops_a_slow_delta_that_a_complete_one_has_overtaken() {
 
         open_from(&mut a, "c", StreamId(102), 2_000);
         for frame in [
-            message(kind::NEXT + 73, &"x".repeat(5_000)),
+            message(UNKNOWN_KIND, &"x".repeat(5_000)),
             message(kind::DONE, &()),
         ] {
             receive_frame(&mut a, "c", StreamId(102), frame, 2_100);

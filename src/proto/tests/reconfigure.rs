@@ -37,15 +37,15 @@ fn a_shorter_interval_applies_immediately_and_a_longer_one_from_the_next_tick() 
     });
     b.handle_timeout(at(100));
     let early_pings = ping_count(&run(&mut a, 300));
-    assert!(
-        early_pings >= 1,
-        "a ping within the new interval, not within the old one's hour"
-    );
+    assert!(early_pings >= 1, "a ping is sent within the new interval");
 
     reconfigure_with(&mut a, 300, ping_hourly);
     let last_pings = ping_count(&run(&mut a, 1_000));
     run(&mut a, 60_000);
-    assert!(last_pings >= 1, "the period that was due still comes");
+    assert!(
+        last_pings >= 1,
+        "the period that was already scheduled still runs"
+    );
     let probes = a.counters().probes;
     assert!(probes <= 4, "{probes} probes within a minute");
 }

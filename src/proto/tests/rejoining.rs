@@ -87,7 +87,7 @@ fn a_later_epoch_reported_dead_does_not_revive_a_member() {
     assert_eq!(node.epoch, config("b").epoch + 5);
     assert!(
         !handoff_kinds(&outputs).contains(&kind::CLAIM),
-        "a bare claim would make it live elsewhere"
+        "a claim without its status would revive the member at other nodes"
     );
 
     report_epoch(&mut a, 6, RowStatus::Alive, 120);
@@ -95,11 +95,11 @@ fn a_later_epoch_reported_dead_does_not_revive_a_member() {
     assert_eq!(events(&outputs), [(EventKind::NodeJoin, "b".into())]);
     assert!(
         !handoff_kinds(&outputs).contains(&kind::CLAIM),
-        "others may have told it by then"
+        "the announcement is delayed, since another node may send it first"
     );
     assert!(
         handoff_kinds(&run(&mut a, 2_200)).contains(&kind::CLAIM),
-        "what one half learns all of it must"
+        "a member learnt by push-pull is announced to the cluster"
     );
 }
 
@@ -115,7 +115,7 @@ fn a_member_that_died_meanwhile_is_not_announced() {
 
     assert!(
         !handoff_kinds(&run(&mut a, 2_200)).contains(&kind::CLAIM),
-        "a bare claim would make it live elsewhere"
+        "a claim without its status would revive the member at other nodes"
     );
 }
 
@@ -194,7 +194,11 @@ fn the_last_claim_of_a_revoked_node_is_stored_without_reviving_it() {
     a.sync_state.set_synced();
     run(&mut a, 40); // flush earlier updates
     let outcome = report_revoked(&mut a, 1, RowStatus::Dead, 50);
-    assert_eq!(outcome, (Alive, 0), "here it lives");
+    assert_eq!(
+        outcome,
+        (Alive, 0),
+        "a member that is alive here is unchanged"
+    );
 
     kill(&mut a, &id("b"), 100);
     run(&mut a, 100);
@@ -240,7 +244,7 @@ fn report_revoked(
     assert_eq!(events(&outputs), []);
     assert!(
         !handoff_kinds(&outputs).contains(&kind::CLAIM),
-        "whoever hears it so believes it not"
+        "peers would refuse an announcement with a revoked claim"
     );
 
     let node = a.node(&id("b")).unwrap();
@@ -275,7 +279,7 @@ fn a_forgotten_node_that_returns_is_made_to_refute() {
     }
     b.handle_timeout(at(1_000));
 
-    assert_eq!(b.local_node().incarnation, 1, "it has refuted");
+    assert_eq!(b.local_node().incarnation, 1, "`b` has refuted");
 }
 
 #[test]
@@ -292,7 +296,7 @@ fn an_unsigned_leave_corrects_a_peer_that_declared_the_node_dead() {
     assert_ne!(
         a.cx.members.hash(),
         hash_while_dead,
-        "who holds it dead still must see that there is something to tell"
+        "a peer that still lists the member as dead must see a different hash"
     );
 
     // A later report of its death does not undo the leave.
@@ -313,7 +317,7 @@ fn an_unsigned_leave_ends_when_the_node_reconnects() {
     let mut ms = 1;
     while !drain(&mut a).iter().any(dials_b) {
         ms += 100;
-        assert!(ms < 60_000, "it is never dialled");
+        assert!(ms < 60_000, "`b` is never dialled");
         a.handle_timeout(at(ms));
     }
 
@@ -529,6 +533,6 @@ fn a_ping_that_went_into_a_dead_connection_is_sent_again() {
     assert_eq!(
         a.swim.prober.running_probes().len(),
         1,
-        "the one before proves nothing"
+        "the new probe replaces the one on the dead connection"
     );
 }

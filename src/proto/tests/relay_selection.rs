@@ -12,7 +12,7 @@ use crate::{
 
 type Cores = BTreeMap<NodeId, Protocol>;
 
-/// A fleet whose members are all connected to one another, except for the pairs in `strangers`.
+/// A fleet whose members are all connected to one another, except for the pairs in `unconnected`.
 pub(super) fn fleet(zones: &[u8], unconnected: &BTreeSet<(usize, usize)>) -> Cores {
     let mut cores = Vec::new();
     for (number, &zone) in zones.iter().enumerate() {
@@ -139,7 +139,7 @@ fn a_connected_neighbour_is_chosen_as_relay_for_an_unconnected_range() {
         assert_eq!(
             total_handoffs(&fleet) - before,
             9,
-            "one copy more than there are others"
+            "one copy for each other node, and one for the detour"
         );
     }
 }
@@ -216,7 +216,11 @@ mod slow {
             // A node that the only relay of its range does not know must wait for gossip; that is
             // rare.
             let reached = receivers.len();
-            prop_assert!(reached + unconnected.len() >= nodes, "{reached} of {nodes}, {unconnected:?}");
+            prop_assert!(
+                reached + unconnected.len() >= nodes,
+                "{reached} of {nodes}, {unconnected:?}"
+            );
+
             let max_copies = nodes as u64 + 2 * unconnected.len() as u64;
             prop_assert!(copies <= max_copies, "{copies} copies for {nodes} nodes");
         });
@@ -289,7 +293,7 @@ mod slow {
                 assert_eq!(core.cx.pick_alive_near(&target, 3).len(), 3);
                 probed.insert(target);
             }
-            assert_eq!(probed.len(), cores.len(), "each once");
+            assert_eq!(probed.len(), cores.len(), "each node is probed once");
         }
     }
 }

@@ -13,7 +13,8 @@ use crate::{
 
 #[test]
 fn after_a_new_certificate_live_records_are_signed_again_under_the_same_dots() {
-    let ((mut a, keys), mut b) = (renewable("a", Signed::All), signing_core("b"));
+    let (mut a, keys) = renewable("a", Signed::All);
+    let mut b = signing_core("b");
     connect(&mut a, &mut b, at(0));
     wire(&mut a, &mut b, &[]).run(0, 50);
     for key in 0..1_500 {
@@ -36,7 +37,7 @@ fn after_a_new_certificate_live_records_are_signed_again_under_the_same_dots() {
         assert!(core.store.has_signer(&id("a"), a.own_chain_hash()));
         assert!(
             !core.store.has_signer(&id("a"), old_chain),
-            "nothing is left that was signed by the old one"
+            "no record is still signed by the old chain"
         );
     }
     assert_eq!(replica_state(&b), before);
@@ -54,7 +55,8 @@ fn replica_state(core: &Protocol) -> (Vector, u64, Option<SyncableState>) {
 
 #[test]
 fn an_unsent_record_is_sent_once_under_the_new_certificate() {
-    let ((mut a, keys), mut b) = (renewable("a", Signed::All), signing_core("b"));
+    let (mut a, keys) = renewable("a", Signed::All);
+    let mut b = signing_core("b");
     connect(&mut a, &mut b, at(0));
     write_batch(&mut a, "x", 5, 10);
     put(&mut a, "w", 7, 12); // is sent immediately, and the next write waits
@@ -86,7 +88,7 @@ fn an_unsent_record_is_sent_once_under_the_new_certificate() {
     assert_eq!(
         by_new_chain.count(),
         3,
-        "the other two were told before, and are told again"
+        "the two records that were already sent are sent again"
     );
     assert!(
         distinct_batches
@@ -96,10 +98,11 @@ fn an_unsent_record_is_sent_once_under_the_new_certificate() {
     );
 }
 
-/// A writer that has just been renewed, a replica with its records, and the hash of the chain that
-/// signed those.
+/// A writer whose certificate has just been renewed, a replica with its records, and the hash of
+/// the old chain.
 fn renewed_at_400(records: u64) -> (Protocol, Protocol, u64) {
-    let ((mut a, keys), mut b) = (renewable("a", Signed::All), signing_core("b"));
+    let (mut a, keys) = renewable("a", Signed::All);
+    let mut b = signing_core("b");
     connect(&mut a, &mut b, at(0));
     wire(&mut a, &mut b, &[]).run(0, 50);
 

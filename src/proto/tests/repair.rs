@@ -75,10 +75,14 @@ fn an_acknowledgement_is_not_missed_by_a_node_that_was_late_to_read_it() {
     assert_eq!(a.counters().handoffs, before + 1);
 
     a.handle_timeout(at(500));
-    assert_eq!(a.counters().handoffs_lost, 0, "it may wait to be read");
+    assert_eq!(a.counters().handoffs_lost, 0, "the ack may still be unread");
 
     a.handle_timeout(at(5_000));
-    assert_eq!(a.counters().handoffs_lost, 1, "that excuse is good once");
+    assert_eq!(
+        a.counters().handoffs_lost,
+        1,
+        "the timeout is extended once"
+    );
 }
 
 #[test]
@@ -132,7 +136,7 @@ fn an_exchange_leaves_no_gap_where_a_record_was_superseded() {
     assert_eq!(
         exchanges_started(&a, &b),
         before,
-        "equal nodes ask for nothing"
+        "nodes with equal state start no exchange"
     );
 }
 
@@ -199,7 +203,7 @@ fn a_record_whose_dot_was_falsely_covered_is_resent() {
 
     put(&mut a, 7, 100);
     wire(&mut a, &mut b, &[]).run(100, 400);
-    assert_eq!(stored_number(&b), None, "it holds it for known");
+    assert_eq!(stored_number(&b), None, "the dot counts as known");
 
     wire(&mut a, &mut b, &[]).run(400, 30_000);
     assert_eq!(stored_number(&b), Some(7));
@@ -282,7 +286,7 @@ fn a_lasting_divergence_of_one_source_is_found_while_others_keep_writing() {
     assert_eq!(
         answers,
         [false, false, false, false, false, true],
-        "once the same has differed for five seconds"
+        "a comparison starts once the same mismatch has lasted five seconds"
     );
 }
 
@@ -299,19 +303,14 @@ fn a_divergent_register_is_found_immediately_however_fast_its_owner_writes() {
 
         let report = (vec![dots(true, &a, &[(1, number)])], vec![number]);
         let exchange = ("a", 3_000 + 2 * number);
-        answers.push(starts_comparison(
-            &mut b,
-            exchange,
-            &state_type,
-            report,
-            ms + 60,
-        ));
+        let is_started = starts_comparison(&mut b, exchange, &state_type, report, ms + 60);
+        answers.push(is_started);
     }
 
     assert_eq!(
         answers,
         [false, true, false],
-        "what was seen is asked in the next exchange"
+        "a mismatch starts a comparison in the next exchange"
     );
 }
 
@@ -355,14 +354,10 @@ fn only_its_live_owner_repairs_a_register() {
 
     connect(&mut a, &mut c, at(2_000));
     wire(&mut a, &mut c, &[]).run(2_000, 40_000);
-    assert_eq!(c.states(&state_type).len(), 0, "its owner has told it");
+    assert_eq!(c.states(&state_type).len(), 0, "the owner has repaired `c`");
 
     wire(&mut b, &mut c, &[]).run(40_000, 44_000);
-    assert_eq!(
-        c.states(&state_type).len(),
-        0,
-        "and nobody else takes that back"
-    );
+    assert_eq!(c.states(&state_type).len(), 0, "`b` cannot undo the repair");
 }
 
 #[test]
@@ -478,7 +473,7 @@ fn only_its_live_owner_can_report_a_register_as_bygone() {
     let both_registers = bygone_frame(vec![dots(true, &a, &[(1, 1)]), dots(true, &b, &[(1, 1)])]);
     receive_exchange(&mut b, "c", 3_000, vec![both_registers], 500);
     b.handle_timeout(at(600));
-    assert_eq!(b.states(&state_type).len(), 2, "both owners live");
+    assert_eq!(b.states(&state_type).len(), 2, "both owners are alive");
     assert_eq!(b.counters().bygone_refused, 2);
     assert_eq!(b.counters().records_bygone, 0);
 
@@ -522,7 +517,7 @@ fn an_owner_learns_dots_of_its_earlier_epochs_from_peers() {
     b.handle_timeout(at(600));
 
     assert_eq!(b.store.ranges(&state_type, &id("b"), 5).to_wire(), [(1, 9)]);
-    assert_eq!(b.states(&state_type).len(), 1, "what it wrote is its own");
+    assert_eq!(b.states(&state_type).len(), 1, "`b` keeps its own register");
 }
 
 #[test]
@@ -551,7 +546,7 @@ fn bygone_dots_apply_only_when_the_peer_is_done() {
     assert_eq!(
         (stored_number(&b), dots_of_c(&b)),
         (Some(1), Vec::new()),
-        "cut before the end"
+        "an aborted exchange changes nothing"
     );
 
     receive_exchange(&mut b, "a", 3_002, vec![bygone, covers], 700);
@@ -560,7 +555,7 @@ fn bygone_dots_apply_only_when_the_peer_is_done() {
     assert_eq!(
         b.store.floor(&routes(), &id("c"), epoch),
         9,
-        "no floor beyond what is known"
+        "the floor does not exceed the known dots"
     );
 }
 
@@ -686,7 +681,11 @@ mod slow {
         });
         connect(&mut a, &mut c, at(20_000));
         wire(&mut a, &mut c, &[]).run(20_000, 21_000);
-        assert_eq!(a.states(&state_type).len(), 1, "nobody there knows better");
+        assert_eq!(
+            a.states(&state_type).len(),
+            1,
+            "neither node knows of the removal"
+        );
 
         connect(&mut a, &mut b, at(21_000));
         wire(&mut a, &mut b, &[]).run(21_000, 60_000);

@@ -34,7 +34,7 @@ fn synced_at(core: &mut Protocol, from: u64) -> Option<u64> {
 fn a_node_is_the_first_only_if_no_peer_connects_and_no_seed_could_lead_to_one() {
     assert!(
         synced_at(&mut core("a"), 0).is_none(),
-        "nobody looks for others"
+        "the search for peers has not started"
     );
 
     let first = synced_at(&mut joining_core("a", 0), 0).unwrap();
@@ -52,12 +52,12 @@ fn a_node_is_the_first_only_if_no_peer_connects_and_no_seed_could_lead_to_one() 
     }
 
     let mut a = joining_core("a", 1);
-    assert!(synced_at(&mut a, 0).is_none(), "it is still asked");
-    a.drop_seed(0);
     assert!(
-        synced_at(&mut a, 60_000).is_some(),
-        "it is no seed any more"
+        synced_at(&mut a, 0).is_none(),
+        "the seed has not answered yet"
     );
+    a.drop_seed(0);
+    assert!(synced_at(&mut a, 60_000).is_some(), "the seed was removed");
 }
 
 #[test]
@@ -70,7 +70,7 @@ fn a_peer_that_is_not_in_sync_puts_nobody_in_sync() {
     assert!(!a.sync_state.is_synced());
     assert!(!b.sync_state.is_synced());
 
-    // No other peer has appeared, so the two found the cluster.
+    // No other peer has appeared, so the two form a new cluster.
     wire(&mut a, &mut b, &[]).run(2_500, 4_000);
     assert!(a.sync_state.is_synced());
     assert!(b.sync_state.is_synced());
@@ -88,7 +88,7 @@ fn a_synced_peer_syncs_a_joiner_immediately() {
     assert!(b.sync_state.is_synced());
     assert!(
         !a.cx.members.get(&id("b")).unwrap().is_unsynced,
-        "which it has told"
+        "the joiner has reported that it is synced"
     );
 }
 
@@ -117,7 +117,7 @@ fn a_node_that_knows_no_members_yet_confirms_nothing() {
     assert_eq!(
         write_and_confirm(&mut a, 0),
         unconfirmed,
-        "it may not be alone"
+        "other members may exist"
     );
 
     synced_at(&mut a, 1_000).unwrap();
@@ -155,7 +155,7 @@ fn the_last_synced_node_leaves_once_a_newcomer_has_the_state() {
 
     assert!(
         b.sync_state.is_synced() && a.has_left(),
-        "it waits no longer than that takes"
+        "the leave waits only until the newcomer is synced"
     );
     assert_eq!(stored_number(&b), Some(7));
 }
@@ -202,21 +202,21 @@ fn a_member_is_no_longer_dialled_once_it_is_back_or_another_node_has_its_address
     let mut a = after_b_left();
     let mut restarted = core_with("b", |config| config.epoch += 900);
     connect(&mut a, &mut restarted, at(900));
-    assert_eq!(dial_times(&mut a, "b", 900, 1_500), [0; 0], "it is back");
+    assert_eq!(dial_times(&mut a, "b", 900, 1_500), [0; 0], "`b` is back");
 
     let mut a = after_b_left();
     a.handle_dial_failed(&id("b"), Some(CloseCode::IDENTITY_MISMATCH), at(900));
     assert_eq!(
         dial_times(&mut a, "b", 900, 1_500),
         [0; 0],
-        "another answers"
+        "another node has the address"
     );
 
     let mut a = after_b_left();
     a.handle_dial_failed(&id("b"), Some(CloseCode::LEFT), at(900));
     assert!(
         !dial_times(&mut a, "b", 900, 1_500).is_empty(),
-        "it is only on its way out"
+        "the process that refused is still leaving"
     );
 }
 

@@ -41,7 +41,7 @@ impl Lockstep {
         }
     }
 
-    /// Partitions two groups: each node takes those of the other group for gone.
+    /// Partitions two groups: each node marks the other group's nodes as left.
     fn partition(&mut self, first_group: &[usize], second_group: &[usize]) {
         let now = self.now();
         for &first in first_group {
@@ -354,6 +354,7 @@ mod slow {
                 cluster.converge(&[0, 1]);
                 cluster.advance(DAY / 4);
             }
+
             let entries = cluster.entry_count(0);
             assert!(entries <= 3 * 8, "{entries} of 180 are left");
 
@@ -405,10 +406,8 @@ mod slow {
         cluster.run_days(1, &[&[0, 1]]);
         cluster.assert_keys(&numbered_type(0), &["again"]);
 
-        assert_eq!(
-            cluster.cores[0].fingerprint(),
-            cluster.cores[1].fingerprint()
-        );
+        let fingerprints = [0, 1].map(|node| cluster.cores[node].fingerprint());
+        assert_eq!(fingerprints[0], fingerprints[1]);
         assert_eq!(cluster.cores[0].counters().impersonations, 0);
     }
 
@@ -450,7 +449,7 @@ mod slow {
                 assert_eq!(
                     cluster.entry_count(0),
                     3,
-                    "the two that the absent node knows, and a sentinel"
+                    "the two epochs that the absent node knows, and a sentinel"
                 );
 
                 if has_restarted {

@@ -80,7 +80,7 @@ fn a_reloaded_crl_is_advertised_to_all_and_sent_on_request() {
     assert_eq!(
         receivers_of(&drain(&mut a), kind::LISTS).len(),
         0,
-        "it is no news"
+        "an unchanged list is not advertised"
     );
 
     receive_part(&mut a, "b", kind::NEED_LIST, &NeedList { issuer: 1 }, 3);
@@ -91,7 +91,7 @@ fn a_reloaded_crl_is_advertised_to_all_and_sent_on_request() {
     assert_eq!(
         receivers_of(&drain(&mut a), kind::LIST).len(),
         0,
-        "not so soon again, nor what there is not"
+        "neither an early repeat nor an unknown issuer is answered"
     );
     assert_eq!(a.counters().lists_served, 1);
     assert_eq!(a.counters().lists_withheld, 1);
@@ -127,20 +127,20 @@ fn only_a_newer_crl_of_a_trusted_issuer_is_requested_from_one_peer_at_a_time() {
     assert_eq!(
         receivers_of(&drain(&mut a), kind::NEED_LIST),
         ["c"],
-        "b has had its time"
+        "the request to `b` has timed out"
     );
 
     a.handle_message(&id("b"), &list_message(8), at(700));
     assert_eq!(
         lists_to_validate(&drain(&mut a)),
         [list(8)],
-        "late, but asked for"
+        "a late answer to a request is accepted"
     );
 
     a.on_list_verdict(&id("b"), ListVerdict::Newer, at(701));
     a.set_lists(vec![list(8)], at(701));
     a.handle_message(&id("c"), &list_message(8), at(702));
-    assert_eq!(lists_to_validate(&drain(&mut a)), [], "it is there");
+    assert_eq!(lists_to_validate(&drain(&mut a)), [], "the list is known");
     assert_eq!((a.counters().lists_taken, a.counters().lists_known), (1, 1));
 }
 
@@ -195,7 +195,7 @@ fn an_unsolicited_crl_is_ignored() {
     assert_eq!(
         lists_to_validate(&drain(&mut a)),
         [],
-        "not of another, nor half a minute later"
+        "a list from another peer, or half a minute late, is ignored"
     );
     assert_eq!(a.counters().lists_unasked, 3);
 }

@@ -134,10 +134,8 @@ fn after_vote(nodes: Replicas, record: Register, has_attacker: bool) -> Vec<Repl
 fn violations(rule: OnReport) -> Vec<&'static str> {
     let mut violations = BTreeSet::new();
 
-    // Two bits of the number select each node's first record.
     for number in 0..256 {
-        let initial: Replicas =
-            std::array::from_fn(|node| INITIAL_RECORDS[number >> (2 * node) & 3]);
+        let initial = initial_state(number);
         let members_agree = initial[1..].iter().all(|record| *record == initial[1]);
         let is_stable = members_agree && initial[OPERATOR] <= initial[1];
 
@@ -146,7 +144,7 @@ fn violations(rule: OnReport) -> Vec<&'static str> {
                 violations.insert("replicas differ");
             }
             if nodes.iter().any(|record| record.value == FORGED.value) {
-                violations.insert("the liar gives an order");
+                violations.insert("a forgery is accepted");
             }
 
             let has_view_changed = nodes[1..]
@@ -159,6 +157,11 @@ fn violations(rule: OnReport) -> Vec<&'static str> {
     }
 
     violations.into_iter().collect()
+}
+
+/// One of the 256 initial states. Two bits of the number select each node's record.
+fn initial_state(number: usize) -> Replicas {
+    std::array::from_fn(|node| INITIAL_RECORDS[number >> (2 * node) & 3])
 }
 
 /// All states that can be reached while the attacker is active.
@@ -188,7 +191,7 @@ fn only_a_vote_keeps_every_view_and_keeps_a_revoked_key_out() {
     assert_eq!(violations(OnReport::WriteAbove), ["a view changes"]);
     assert_eq!(
         violations(OnReport::Adopt),
-        ["a view changes", "the liar gives an order"]
+        ["a forgery is accepted", "a view changes"]
     );
     assert_eq!(violations(OnReport::Vote), [""; 0]);
 }

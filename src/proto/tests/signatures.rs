@@ -138,6 +138,7 @@ fn an_unsigned_record_is_refused_only_if_its_type_requires_a_signature() {
     assert!(!unsigned.records[0].proof.is_empty());
     unsigned.records[0].proof = Bytes::new();
     unsigned.carried = vec![(7, 9)];
+
     receive_batch(&mut b, "a", &unsigned, 20);
     assert_eq!(
         (b.counters().records_unsigned, stored_number(&b, "x")),
@@ -145,7 +146,7 @@ fn an_unsigned_record_is_refused_only_if_its_type_requires_a_signature() {
     );
     assert!(
         dots_of_a(&b, unsigned.epoch).is_empty(),
-        "nor is what it carries known"
+        "its superseded dots stay unknown too"
     );
     assert_eq!(drain_blamed(&mut b), ["a"]);
 
@@ -154,13 +155,13 @@ fn an_unsigned_record_is_refused_only_if_its_type_requires_a_signature() {
     publish(&mut a, &StateType::DRAIN, "x", &1, 30);
     let plain = batches(&drain(&mut a)).remove(0);
     assert!(plain.records[0].proof.is_empty());
+
     receive_batch(&mut b, "a", &plain, 31);
     assert!(b.get(&StateType::DRAIN, "x").is_some());
-    assert_eq!(
-        b.store
-            .compare_with_stored(&StateType::DRAIN, &plain, &plain.records[0]),
-        RecordMatch::Identical
-    );
+    let record_match = b
+        .store
+        .compare_with_stored(&StateType::DRAIN, &plain, &plain.records[0]);
+    assert_eq!(record_match, RecordMatch::Identical);
 }
 
 #[test]
@@ -224,17 +225,17 @@ fn known_records_are_not_verified_and_forgeries_are_rate_limited() {
     assert_eq!(
         keys.signature_checks.load(SeqCst) - verified,
         2_000,
-        "the burst of its share"
+        "the burst of the sender's rate limit"
     );
     assert_eq!(c.counters().records_forged, 2_000);
     assert_eq!(c.counters().records_unproved, 3_000);
-    assert_eq!(drain_blamed(&mut c), ["b"], "once, though it told many");
+    assert_eq!(drain_blamed(&mut c), ["b"], "one event for all forgeries");
 
     receive_batch(&mut c, "a", &write_batch(&mut a, "y", 6, 60), 60);
     assert_eq!(
         stored_number(&c, "y"),
         Some(6),
-        "who tells the truth is listened to"
+        "an honest sender is not limited"
     );
 }
 
@@ -295,10 +296,8 @@ fn an_unverified_record_is_not_relayed() {
     connect(&mut b, &mut signing_core("c"), at(1));
     drain(&mut b);
 
-    let (good, other) = (
-        write_batch(&mut a, "x", 5, 10),
-        write_batch(&mut a, "y", 6, 20),
-    );
+    let good = write_batch(&mut a, "x", 5, 10);
+    let other = write_batch(&mut a, "y", 6, 20);
     let mut bad = other.clone();
     bad.records[0].version += 1;
 
@@ -307,13 +306,13 @@ fn an_unverified_record_is_not_relayed() {
     assert_eq!(
         sent_kinds(&outputs),
         [0_u8; 0],
-        "neither passed on nor acknowledged"
+        "neither relayed nor acknowledged"
     );
     assert_eq!(event_nodes(&outputs, EventKind::RecordForged).len(), 1);
     assert_eq!(
         (stored_number(&b, "x"), stored_number(&b, "y")),
         (Some(5), None),
-        "what is good of it is taken"
+        "the valid batch is stored"
     );
     assert_eq!(b.counters().batches_withheld, 1);
 
@@ -331,7 +330,8 @@ fn an_unverified_record_is_not_relayed() {
 
 #[test]
 fn a_joiner_receives_the_certificates_of_a_departed_writer() {
-    let ((mut a, keys), mut b) = (renewable("a", Signed::All), signing_core("b"));
+    let (mut a, keys) = renewable("a", Signed::All);
+    let mut b = signing_core("b");
     connect(&mut a, &mut b, at(0));
     wire(&mut a, &mut b, &[]).run(0, 50);
 
@@ -347,7 +347,7 @@ fn a_joiner_receives_the_certificates_of_a_departed_writer() {
     b.handle_disconnected(&id("a"), CloseCode::LEFT, true, at(102));
     assert!(
         !b.store.has_signer(&id("a"), a.own_chain_hash()),
-        "the record is signed by the one before"
+        "the record is signed by the previous certificate"
     );
 
     let mut c = signing_core("c");
@@ -387,7 +387,7 @@ fn missing_certificates_are_requested_and_unsolicited_ones_ignored() {
     assert_eq!(
         requests,
         [(id("b"), in_version_2(message(kind::NEED_CHAIN, &need)))],
-        "the one not asked for was not kept"
+        "the unsolicited chain was not stored"
     );
     assert_eq!(
         (c.counters().records_unproved, stored_number(&c, "x")),
@@ -404,7 +404,11 @@ fn missing_certificates_are_requested_and_unsolicited_ones_ignored() {
     );
 
     c.handle_message(&id("b"), &answer[0].1, at(23));
-    assert_eq!(c.counters().early_syncs, 1, "what was refused is brought");
+    assert_eq!(
+        c.counters().early_syncs,
+        1,
+        "a push-pull fetches the record"
+    );
     receive_batch(&mut c, "b", &batch, 24);
     assert_eq!(stored_number(&c, "x"), Some(5));
 }
@@ -520,7 +524,7 @@ fn a_relay_can_neither_extend_nor_shorten_a_signed_time_to_live() {
     assert_eq!(
         (stored_number(&b, "x"), b.counters().records_forged),
         (None, 1),
-        "nor say anything else"
+        "a relay cannot change the value either"
     );
 
     // An expired record has no value, but verifies once its expiry has passed.
@@ -529,7 +533,7 @@ fn a_relay_can_neither_extend_nor_shorten_a_signed_time_to_live() {
     let expired = records_of_a(&a, batch.epoch, 10_150);
     assert!(expired.records[0].deleted && expired.records[0].value.is_empty());
     receive_batch(&mut b, "m", &expired, 10_099);
-    assert!(dots_of_a(&b, batch.epoch).is_empty(), "not yet");
+    assert!(dots_of_a(&b, batch.epoch).is_empty(), "too early");
     assert_eq!(b.counters().records_unproved, 1);
     assert_eq!(b.counters().records_forged, 1);
 
@@ -589,7 +593,7 @@ fn a_relay_cannot_turn_a_time_to_live_into_that_of_a_tombstone() {
     assert_eq!(
         (b.counters().records_forged, b.counters().records_unproved),
         (0, 1),
-        "it is early"
+        "the record has not expired yet"
     );
     assert!(dots_of_a(&b, batch.epoch).is_empty());
 }
@@ -615,7 +619,7 @@ fn peers_compare_only_the_types_on_whose_signing_they_agree() {
     assert_eq!(
         a.counters().early_syncs + b.counters().early_syncs,
         0,
-        "nor does it trouble them"
+        "the difference causes no early push-pull"
     );
     assert_eq!(a.counters().records_unsigned, 0);
 
@@ -661,7 +665,8 @@ fn a_disabled_type_is_relayed_unverified_and_without_blame() {
 
 #[test]
 fn a_key_that_refuses_for_a_while_delays_what_is_written_and_loses_nothing() {
-    let ((mut a, keys), mut b) = (renewable("a", Signed::All), signing_core("b"));
+    let (mut a, keys) = renewable("a", Signed::All);
+    let mut b = signing_core("b");
     connect(&mut a, &mut b, at(0));
     wire(&mut a, &mut b, &[]).run(0, 50);
 
@@ -673,10 +678,10 @@ fn a_key_that_refuses_for_a_while_delays_what_is_written_and_loses_nothing() {
         (Some(5), None)
     );
     assert!(a.counters().sign_failures > 0);
-    assert_eq!(b.counters().records_unsigned, 0, "it was not told unsigned");
+    assert_eq!(b.counters().records_unsigned, 0, "nothing is sent unsigned");
     assert!(
         dots_of_a(&b, a.local_node().epoch).is_empty(),
-        "nor claimed to be told"
+        "the dot of the unsent record stays unknown"
     );
 
     keys.refuses_to_sign.store(false, SeqCst);
@@ -705,7 +710,8 @@ fn a_key_that_refuses_is_retried_once_a_second_whatever_there_is_to_sign() {
 
 #[test]
 fn a_new_key_signs_no_record_before_the_claim_that_names_it() {
-    let ((mut a, keys), mut b) = (renewable("a", Signed::All), signing_core("b"));
+    let (mut a, keys) = renewable("a", Signed::All);
+    let mut b = signing_core("b");
     connect(&mut a, &mut b, at(0));
     wire(&mut a, &mut b, &[]).run(0, 50);
 

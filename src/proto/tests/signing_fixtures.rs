@@ -184,7 +184,7 @@ pub(super) fn write_batch(a: &mut Protocol, key: &str, number: u64, ms: u64) -> 
     batches(&drain(a))
         .into_iter()
         .next()
-        .expect("it is told at once")
+        .expect("the write is sent immediately")
 }
 
 /// Cores `a`, `b` and the relay `m`, all requiring signatures.

@@ -62,8 +62,8 @@ impl Pair {
     }
 
     fn finish_signing(&mut self, message: &[u8]) {
-        self.a
-            .handle_record_signature(self.key.sign(message), at(self.ms));
+        let signature = self.key.sign(message);
+        self.a.handle_record_signature(signature, at(self.ms));
         self.run(5);
     }
 
@@ -95,10 +95,10 @@ impl Pair {
 
         let key = key.to_string();
         let options = Options::default();
-        let result = self
-            .a
-            .broadcast(state_type, &key, value.clone(), options, at(self.ms));
-        result.err()
+        let now = at(self.ms);
+        self.a
+            .broadcast(state_type, &key, value.clone(), options, now)
+            .err()
     }
 }
 
@@ -208,7 +208,7 @@ fn a_claim_that_is_outdated_while_it_is_signed_is_spread_before_the_next() {
     assert_eq!(
         pair.a.counters().sign_failures,
         1,
-        "a key that takes so long is counted"
+        "a signature that takes too long counts as a failure"
     );
 
     pair.a.on_claim_signed(pair.key.sign(&first), at(pair.ms));

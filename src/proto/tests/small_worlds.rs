@@ -215,7 +215,7 @@ impl World {
                 self.forward_stream_event(from, stream, StreamEvent::Frame(bytes));
             }
             Output::Finish { stream } => {
-                self.forward_stream_event(from, stream, StreamEvent::Finished)
+                self.forward_stream_event(from, stream, StreamEvent::Finished);
             }
             Output::Reset { stream } => self.forward_stream_event(from, stream, StreamEvent::Lost),
             Output::Close { peer, code, .. } => self.disconnect(from, node_index(&peer), code),
@@ -330,7 +330,7 @@ impl World {
             );
             assert!(
                 !member.body.left || member.status == NodeStatus::Left,
-                "{id} is back at {name}"
+                "{id} has left, but {name} lists it otherwise"
             );
         }
     }
@@ -448,7 +448,7 @@ impl World {
         self.ms = self.ms.max(deadline_ms);
         assert!(
             self.ms < START_MS + CONVERGENCE_TIMEOUT_MS,
-            "they do not agree: {}",
+            "the nodes do not converge: {}",
             self.describe()
         );
 
@@ -505,7 +505,7 @@ fn explore(states_min: usize, actions: &[Action]) {
 
     assert!(
         states.len() >= states_min.min(states_max),
-        "only {} states and {} ends",
+        "only {} states and {} end states",
         states.len(),
         end_states.len()
     );

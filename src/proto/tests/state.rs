@@ -253,7 +253,7 @@ fn a_confirmation_separates_members_that_have_the_record_miss_it_or_are_silent()
         }
     }
 
-    let (ms, holders) = outcome.expect("it ends");
+    let (ms, holders) = outcome.expect("the confirmation ends");
     assert_eq!(ms, 310);
     assert_eq!(holders.confirmed, [id("a"), id("b")].into());
     assert_eq!(holders.silent, [id("c")].into());

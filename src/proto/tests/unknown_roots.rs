@@ -31,7 +31,7 @@ fn a_claim_signed_under_an_unknown_root_is_not_forged_and_counts_once() {
     receive_claim(&mut a, &without_chain, 600);
     assert!(
         sent(&drain(&mut a)).is_empty(),
-        "its certificates were looked at"
+        "a chain that was already refused is not requested again"
     );
 
     // A claim is still forged if such a certificate did not sign it, or belongs to another node.
@@ -68,7 +68,7 @@ fn a_member_that_left_under_a_removed_root_is_forgotten() {
     let mut a = a_knowing_b(0);
     receive_claim(&mut a, &leave_claim(1), 1);
     a.on_new_certificate(at(2));
-    assert!(status(&a).is_some(), "its root is there");
+    assert!(status(&a).is_some(), "its root is still trusted");
 
     let chain_hash = a.cx.members.get(&id("b")).unwrap().signed_claim.chain_hash;
     let untrusted_chain = Bytes::from_static(b"b.gone");

@@ -103,7 +103,7 @@ fn the_hashes_of_the_specification_are_those_that_nodes_compute() {
     ] {
         assert!(
             page.contains(&format!("| `{value}` |")),
-            "docs/internals/protocol.md lacks {value}"
+            "docs/internals/protocol.md is missing {value}"
         );
     }
 }

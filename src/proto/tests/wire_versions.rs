@@ -111,13 +111,16 @@ fn unknown_fields_of_records_are_relayed_to_version_2_but_not_to_version_1() {
             ..head
         });
 
-        let (mut payload, mut packet) = (Packet::new(), Packet::new());
+        let mut payload = Packet::new();
         payload.push_raw(kind::RECORDS, &[&with_more_fields(&batch)]);
+
+        let mut packet = Packet::new();
         let prefix = codec::prefix(head.len());
         packet.push_raw(kind::SPREAD, &[&prefix, &head, &payload.into_parts()]);
 
         relay.handle_message(writer.id(), &packet.into_bytes(), at(6));
         assert!(relay.get(&"routes".into(), "k").is_some());
+
         let expected = if version == 1 {
             codec::encode(&batch)
         } else {
