@@ -9,7 +9,7 @@ use phalanx::{Config, control::ControlSocket};
 use super::{notify::ReadyFile, read_config, settings::AgentSettings};
 use crate::{
     client::{self, protocol::default_sockets},
-    systemd_unit,
+    systemd_unit::boot_order,
 };
 
 #[derive(Debug, Default)]
@@ -47,7 +47,7 @@ pub(crate) fn diagnose(config: &Path) -> AgentDiagnosis {
 
     diagnosis.warnings = settings.warnings();
     diagnosis.warnings.extend(open_ports(&settings));
-    let cycles = systemd_unit::ordering_cycles(Path::new("/"));
+    let cycles = boot_order::ordering_cycles(Path::new("/"));
     diagnosis.warnings.extend(cycles);
 
     diagnosis.check_balancers(&settings);
