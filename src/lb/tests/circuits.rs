@@ -1,6 +1,6 @@
 //! Tests of the rules of circuit breakers.
 
-use std::{collections::BTreeMap, sync::Arc, time::Duration};
+use std::{sync::Arc, time::Duration};
 
 use super::{
     TableInputs as _,
@@ -228,17 +228,13 @@ fn an_invalid_error_rate_makes_a_peers_value_unreadable() {
     table.set_members(alive_nodes(0, 3));
     table.receive(&put_breaker(Open, 1, 1));
 
-    for (version, rate) in [(2, f64::NAN), (3, 7.0)] {
-        let fields = BTreeMap::from([("error_rate", rate)]);
-        let invalid = encode(&(fields, "open"));
-        table.receive(&put_value(invalid, version, 1));
+    for (version, error_rate) in [(2, f64::NAN), (3, 7.0), (4, -0.5)] {
+        let invalid = Breaker {
+            error_rate,
+            ..breaker(Open)
+        };
+        table.receive(&put_value(encode(&invalid), version, 1));
     }
-
-    let invalid = Breaker {
-        error_rate: f64::NAN,
-        ..breaker(Open)
-    };
-    table.receive(&put_value(encode(&invalid), 4, 1));
 
     assert!(table.view("b").is_none());
     assert_eq!(table.unreadable(), 3);
