@@ -367,6 +367,7 @@ fn sha256(bytes: &[u8]) -> String {
 }
 
 fn from_unix_seconds(seconds: i64) -> SystemTime {
-    let time = ASN1Time::from_timestamp(seconds).map_or(0, |time| time.timestamp());
-    UNIX_EPOCH + Duration::from_secs(u64::try_from(time).unwrap_or(0))
+    let representable_seconds = ASN1Time::from_timestamp(seconds)
+        .map_or(0, |representable_seconds| representable_seconds.timestamp());
+    UNIX_EPOCH + Duration::from_secs(u64::try_from(representable_seconds).unwrap_or(0))
 }

@@ -273,15 +273,13 @@ impl Authority {
         };
         attributes.push(("since", created_at.to_string()));
 
-        let end = now
+        let not_after = now
             .checked_add(params.lifetime())
             .unwrap_or(self.current.not_after);
-        let validity = Validity::between(now - CLOCK_SKEW_MAX, end);
-        let certificate_params = self.token_params(validity, &attributes)?;
+        let validity = Validity::between(now - CLOCK_SKEW_MAX, not_after);
+        let cert_params = self.token_params(validity, &attributes)?;
         let key = new_key()?;
-        let der = self
-            .current
-            .certify(&certificate_params, &key, params.grants())?;
+        let der = self.current.certify(&cert_params, &key, params.grants())?;
 
         let pins = self
             .roots()
@@ -290,7 +288,7 @@ impl Authority {
         let addresses = issuers.into_iter().map(|issuer| issuer.address).collect();
         let token = Token::new(der.clone(), key.serialize_der(), pins, addresses)?;
 
-        let serial = serial_hex(&certificate_params);
+        let serial = serial_hex(&cert_params);
         let pem = pem::certificates_pem([&der]);
         let record = EnrolmentRecord { der, pem };
         self.ledger()

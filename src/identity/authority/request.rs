@@ -93,7 +93,7 @@ impl SigningRequest {
         Self::new(node, key, false)
     }
 
-    fn new(node: &NodeId, key: KeyPair, is_new: bool) -> Result<Self, Error> {
+    fn new(node: &NodeId, key: KeyPair, is_key_new: bool) -> Result<Self, Error> {
         let mut params = CertificateParams::default();
         params.distinguished_name = common_name(node.to_string());
         let request = params
@@ -102,7 +102,7 @@ impl SigningRequest {
 
         Ok(Self {
             key,
-            is_new,
+            is_new: is_key_new,
             der: request.der().to_vec(),
         })
     }

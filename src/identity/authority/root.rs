@@ -69,8 +69,8 @@ impl Root {
             .self_signed(&key)
             .map_err(failed_to("make the authority's certificate"))?;
 
-        Self::assemble(certificate.der().clone(), key, |issuer| {
-            Revocations::sign(issuer, 0, Vec::new())
+        Self::assemble(certificate.der().clone(), key, |signer| {
+            Revocations::sign(signer, 0, Vec::new())
         })
     }
 
@@ -157,14 +157,14 @@ impl Root {
         let signed = params
             .self_signed(self.issuer.key())
             .map_err(failed_to("sign its certificate again"))?;
-        let new = signed.der().clone();
+        let certificate = signed.der().clone();
 
         if parsed.issuer == parsed.subject {
-            let new_subject = x509::parse_certificate(&new)
+            let new_subject = x509::parse_certificate(&certificate)
                 .map_err(foreign_root_error)?
                 .subject;
             if new_subject == self.subject {
-                return Ok(new);
+                return Ok(certificate);
             }
         }
 

@@ -378,7 +378,7 @@ fn has_node(leaves: &[Leaf], leaf: &Leaf) -> bool {
 }
 
 fn still_waiting_error(waiting: &[Waiting]) -> Error {
-    let listed: Vec<_> = waiting
+    let descriptions: Vec<_> = waiting
         .iter()
         .take(LISTED_MAX)
         .map(ToString::to_string)
@@ -390,7 +390,7 @@ fn still_waiting_error(waiting: &[Waiting]) -> Error {
 
     let reason = format!(
         "the old root cannot be dropped, nodes may still show {}{more}",
-        listed.join(", ")
+        descriptions.join(", ")
     );
     let remedy =
         "renew these nodes, then show what they use, or revoke what is not in use any more";

@@ -75,7 +75,7 @@ impl Authority {
         let all_lists = pem::revocation_lists(&crl_pem, &crl_label)?;
         let lists = newest_lists(&certificates, &all_lists, &crl_label)?;
 
-        let mut loaded = Vec::new();
+        let mut roots = Vec::new();
         for (certificate, list) in certificates.into_iter().zip(lists) {
             let key = keys.for_root(&certificate, &ca_label)?;
 
@@ -88,11 +88,11 @@ impl Authority {
                     "restore it from a backup",
                 ));
             };
-            loaded.push(Root::restore(certificate, key, list, &crl_label)?);
+            roots.push(Root::restore(certificate, key, list, &crl_label)?);
         }
 
-        let previous = if loaded.len() > 1 { loaded.pop() } else { None };
-        let Some(current) = loaded.pop() else {
+        let previous = if roots.len() > 1 { roots.pop() } else { None };
+        let Some(current) = roots.pop() else {
             return Err(identity_error(ca_label, "it is empty", "restore it"));
         };
 

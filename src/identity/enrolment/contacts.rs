@@ -55,13 +55,13 @@ impl Contacts {
 
         let issuers = values(&text, "issuer ").map(Into::into);
         let seeds = values(&text, "seed ").filter_map(|seed| seed.parse().ok());
-        let addresses = Self::new(issuers, seeds);
+        let contacts = Self::new(issuers, seeds);
 
         let mode = values(&text, "roles ").find_map(Roles::from_name);
         let guard_types = values(&text, "guard-type ").map(Into::into).collect();
         Self {
             roles: mode.map(|mode| FleetRoles { mode, guard_types }),
-            ..addresses
+            ..contacts
         }
     }
 

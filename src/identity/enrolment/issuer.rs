@@ -342,8 +342,8 @@ impl Issuer {
     ) -> Result<Vec<CertificateDer<'static>>, Error> {
         // Nodes plan their renewal by the whole period, so only a small part of it may lie in the
         // past.
-        let begin = now - CLOCK_SKEW_MAX.min(self.lifetime / 10);
-        let end = match now.checked_add(self.lifetime) {
+        let not_before = now - CLOCK_SKEW_MAX.min(self.lifetime / 10);
+        let not_after = match now.checked_add(self.lifetime) {
             Some(end) => end.min(self.parsed.not_after),
             None => self.parsed.not_after,
         };
@@ -356,7 +356,7 @@ impl Issuer {
         let mut subject = DistinguishedName::new();
         SubjectAttributes::add_to(&mut subject, &attributes);
 
-        let params = base_params(Validity::between(begin, end))?;
+        let params = base_params(Validity::between(not_before, not_after))?;
         let params = node_params(params, name, subject)?;
         self.sign(&params, key, grants)
     }

@@ -253,8 +253,8 @@ fn a_token_for_one_node_enrols_one_key_at_one_issuer() {
     assert!(fixture.admits(&node));
 
     assert_refused(fixture.enrol(0, &token, "second"), "used already");
-    let again = fixture.enrol(0, &token, "first").unwrap();
-    assert_eq!(again.key().secret_der(), node.key().secret_der());
+    let enrolled_again = fixture.enrol(0, &token, "first").unwrap();
+    assert_eq!(enrolled_again.key().secret_der(), node.key().secret_der());
 
     let next_day = fixture.request(0, &token.certified_key().cert, b"", wall_now() + DAY);
     assert_refused(next_day, "it expired at");
@@ -304,11 +304,11 @@ fn a_renewal_keeps_key_name_and_origin_at_any_issuer() {
 #[test]
 fn only_a_single_node_is_renewed_after_its_expiry_and_only_within_the_grace() {
     let fixture = Fixture::new();
-    let single = fixture.enrol(0, &fixture.token("lb-4"), "a").unwrap();
+    let single_node = fixture.enrol(0, &fixture.token("lb-4"), "a").unwrap();
     let group_node = fixture.enrol(0, &fixture.group_token(1), "b").unwrap();
 
-    fixture.renew(1, &single, DAY * 59).unwrap();
-    let too_late = fixture.renew(1, &single, DAY * 61);
+    fixture.renew(1, &single_node, DAY * 59).unwrap();
+    let too_late = fixture.renew(1, &single_node, DAY * 61);
     assert_refused(too_late, "the grace after that is over");
 
     fixture.renew(1, &group_node, DAY * 29).unwrap();
@@ -325,7 +325,7 @@ fn revoking_an_id_invalidates_all_its_certificates_and_tokens_but_not_a_new_one(
     // All rounds run within about a second, which is the resolution of the dates.
     for round in 0..3 {
         let token = fixture.token("lb-4");
-        let spare = fixture.token("lb-4");
+        let unused_token = fixture.token("lb-4");
         let node = fixture.enrol(0, &token, "a").unwrap();
         let renewed = fixture.renew(1, &node, Duration::ZERO).unwrap();
         assert!(fixture.admits(&renewed), "round {round}");
@@ -335,7 +335,7 @@ fn revoking_an_id_invalidates_all_its_certificates_and_tokens_but_not_a_new_one(
         assert!(!fixture.admits(&renewed), "round {round}");
         assert_refused(fixture.renew(0, &renewed, DAY * 31), "it was revoked");
         assert_refused(fixture.enrol(0, &token, "a"), "id was revoked");
-        assert_refused(fixture.enrol(0, &spare, "b"), "id was revoked");
+        assert_refused(fixture.enrol(0, &unused_token, "b"), "id was revoked");
     }
 
     assert!(

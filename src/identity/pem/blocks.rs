@@ -179,20 +179,20 @@ fn find_boundaries(text: &[u8], is_known_label: fn(&str) -> bool) -> Vec<Boundar
     let mut offset = 0;
     while let Some(distance) = text[offset..].iter().position(|byte| may_start_dash(*byte)) {
         let start = offset + distance;
-        let (count, len) = count_dashes(&text[start..], usize::MAX);
-        offset = start + len.max(1);
+        let (dash_count, dashes_len) = count_dashes(&text[start..], usize::MAX);
+        offset = start + dashes_len.max(1);
 
-        let Some(mut boundary) = parse_boundary(text, start, len) else {
+        let Some(mut boundary) = parse_boundary(text, start, dashes_len) else {
             continue;
         };
-        if count != 5 || len != 5 {
+        if dash_count != 5 || dashes_len != 5 {
             boundary.form = Form::Loose;
         }
 
         // A loose boundary may be a heading or a list item, unless it has a known label and more
         // than a hyphen.
         let is_boundary = match boundary.form {
-            Form::Loose => len > 1 && is_known_label(&boundary.label),
+            Form::Loose => dashes_len > 1 && is_known_label(&boundary.label),
             Form::Exact | Form::Truncated => true,
         };
         if is_boundary {
@@ -204,8 +204,8 @@ fn find_boundaries(text: &[u8], is_known_label: fn(&str) -> bool) -> Vec<Boundar
 }
 
 /// Parses a boundary that starts with `len` bytes of dashes.
-fn parse_boundary(text: &[u8], start: usize, len: usize) -> Option<Boundary> {
-    let rest = &text[start + len..];
+fn parse_boundary(text: &[u8], start: usize, dashes_len: usize) -> Option<Boundary> {
+    let rest = &text[start + dashes_len..];
     let words_len = rest
         .iter()
         .position(|byte| may_start_dash(*byte) || is_line_end(*byte))
@@ -238,7 +238,7 @@ fn parse_boundary(text: &[u8], start: usize, len: usize) -> Option<Boundary> {
 
     Some(Boundary {
         start,
-        end: start + len + words_len + closing_len,
+        end: start + dashes_len + words_len + closing_len,
         is_begin,
         label,
         form,

@@ -16,7 +16,7 @@ pub(super) fn explain(bytes: &[u8], expected: &ExpectedBlocks) -> (String, Strin
     let command = expected.command;
     let pkcs12_options = expected.pkcs12_options;
     let is_sequence = bytes[0] == SEQUENCE;
-    let starts = |start: &[u8]| bytes.trim_ascii_start().starts_with(start);
+    let starts_with = |prefix: &[u8]| bytes.trim_ascii_start().starts_with(prefix);
 
     let (format, remedy) = if is_sequence && header_contains(bytes, PKCS12_VERSION) {
         (
@@ -33,14 +33,14 @@ pub(super) fn explain(bytes: &[u8], expected: &ExpectedBlocks) -> (String, Strin
             "DER, not PEM",
             format!("convert it: {command} -inform DER -in FILE -out FILE.pem"),
         )
-    } else if starts(JKS_MAGIC) || starts(JCEKS_MAGIC) {
+    } else if starts_with(JKS_MAGIC) || starts_with(JCEKS_MAGIC) {
         (
             "a Java key store, not PEM",
             "convert it: keytool -importkeystore -srckeystore FILE -destkeystore FILE.p12 -deststoretype PKCS12, and \
              that with openssl pkcs12"
                 .into(),
         )
-    } else if starts(b"LS0tLS1CRUdJTi") {
+    } else if starts_with(b"LS0tLS1CRUdJTi") {
         (
             "PEM in base64 once more, as Kubernetes shows secrets",
             "decode it: base64 -d <FILE >FILE.pem".into(),
@@ -50,7 +50,7 @@ pub(super) fn explain(bytes: &[u8], expected: &ExpectedBlocks) -> (String, Strin
             "base64 without BEGIN and END lines",
             format!("convert it: base64 -d <FILE | {command} -inform DER -out FILE.pem"),
         )
-    } else if starts(b"<") {
+    } else if starts_with(b"<") {
         (
             "a web page, not PEM",
             "fetch the file again; a server has sent something else".into(),
