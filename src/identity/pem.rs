@@ -169,14 +169,12 @@ pub(super) fn unexpected_blocks(
 /// The one private key in a file.
 #[cfg(any(test, feature = "authority"))]
 pub(super) fn private_key(pem: &[u8], label: &str) -> Result<PrivateKeyDer<'static>, Error> {
-    match private_keys(pem, label)? {
-        (key, None) => Ok(key),
-        _ => Err(identity_error(
-            label,
-            "it holds more than one private key",
-            KEEP_ONE_REMEDY,
-        )),
-    }
+    let (key, None) = private_keys(pem, label)? else {
+        let reason = "it holds more than one private key";
+        return Err(identity_error(label, reason, KEEP_ONE_REMEDY));
+    };
+
+    Ok(key)
 }
 
 /// The private key in a file, or the two that are in it while an identity is replaced by another.
@@ -189,14 +187,12 @@ pub(super) fn private_keys(
     let second = keys.next();
     let third = keys.next();
 
-    match (first, third) {
-        (Some(first), None) => Ok((first, second)),
-        _ => Err(identity_error(
-            label,
-            "it holds more than two private keys",
-            KEEP_ONE_REMEDY,
-        )),
-    }
+    let (Some(first), None) = (first, third) else {
+        let reason = "it holds more than two private keys";
+        return Err(identity_error(label, reason, KEEP_ONE_REMEDY));
+    };
+
+    Ok((first, second))
 }
 
 fn into_key(item: Item) -> Option<PrivateKeyDer<'static>> {
@@ -268,11 +264,8 @@ fn read(pem: &[u8], label: &str, expected: &ExpectedBlocks) -> Result<Vec<Item>,
         return Err(identity_error(label, "it is empty", "name the right file"));
     }
 
-    let raw_blocks = blocks::find(pem, is_known_label).map_err(|damage: Damage| {
-        let reason = format!(
-            "its PEM is damaged in line {}: {}",
-            damage.line, damage.reason
-        );
+    let raw_blocks = blocks::find(pem, is_known_label).map_err(|Damage { line, reason }| {
+        let reason = format!("its PEM is damaged in line {line}: {reason}");
         identity_error(label, reason, "copy the file again")
     })?;
     if raw_blocks.is_empty() {
@@ -283,7 +276,8 @@ fn read(pem: &[u8], label: &str, expected: &ExpectedBlocks) -> Result<Vec<Item>,
     let unreadable = raw_blocks
         .iter()
         .find(|block| expected.unreadable.contains(&block.kind()));
-    if let Some(block) = unreadable.or_else(|| block_to_report(&raw_blocks, expected)) {
+    let unusable = unreadable.or_else(|| block_to_report(&raw_blocks, expected));
+    if let Some(block) = unusable {
         let (reason, remedy) = explain_unusable_block(block, expected);
         return Err(identity_error(label, reason, remedy));
     }

@@ -30,10 +30,10 @@ pub(super) const AUTHORITY_TTL: Duration = Duration::from_secs(3_650 * 86_400);
 /// A node certificate's lifetime: short enough to keep revocations few, long enough for a monthly
 /// renewal to fail twice.
 pub(super) const NODE_TTL_DAYS: u32 = 90;
-/// A span beyond the year 9999, which `to_date_time` refuses, but which overflows no system's
-/// clock.
+/// The maximum lifetime in days. It reaches beyond the year 9999, which `to_date_time` refuses, but
+/// overflows no system's clock.
 const DAYS_MAX: u32 = 3_000_000;
-/// How far back validity begins, for hosts whose clocks run behind.
+/// The time by which validity is backdated, for hosts whose clocks run behind.
 pub(in crate::identity) const CLOCK_SKEW_MAX: Duration = Duration::from_secs(300);
 /// A lifetime is shortened by up to itself divided by this number, so that a fleet issued together
 /// does not expire together.

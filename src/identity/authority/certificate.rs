@@ -91,7 +91,11 @@ impl Certificate {
         files.push(public_file("cert.pem", self.pem()));
         file::write_all(dir, &files)?;
 
-        let crl = has_crl.then(|| dir.join("crl.pem"));
+        let crl = if has_crl {
+            Some(dir.join("crl.pem"))
+        } else {
+            None
+        };
         Ok(Paths {
             ca: dir.join("ca.pem"),
             cert: dir.join("cert.pem"),

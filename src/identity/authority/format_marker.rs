@@ -27,17 +27,21 @@ pub(super) fn check(dir: &Path) -> Result<(), Error> {
 
     let (reason, remedy) = match parse_format(&text) {
         Some(FORMAT) => return Ok(()),
-        Some(later) if later > FORMAT => (
-            format!(
+        Some(later) if later > FORMAT => {
+            let reason = format!(
                 "the authority has format {later}, and this version knows only format {FORMAT}"
-            ),
-            "use the newer phalanx that wrote it; nothing was changed",
-        ),
-        _ => (
-            format!("its first line is not \"{PREFIX}{FORMAT}\""),
-            "restore it from a backup",
-        ),
+            );
+            (
+                reason,
+                "use the newer phalanx that wrote it; nothing was changed",
+            )
+        }
+        _ => {
+            let reason = format!("its first line is not \"{PREFIX}{FORMAT}\"");
+            (reason, "restore it from a backup")
+        }
     };
+
     let label = file_label("format mark", &path);
     Err(identity_error(label, reason, remedy))
 }
@@ -73,20 +77,20 @@ mod tests {
         let marker = dir.join(FILE);
 
         authority.write_to(dir).unwrap();
-        assert_eq!(
-            fs::read_to_string(&marker).unwrap(),
-            "phalanx authority 1\n"
-        );
+        let marker_text = fs::read_to_string(&marker).unwrap();
+        assert_eq!(marker_text, "phalanx authority 1\n");
 
         fs::remove_file(&marker).unwrap();
         Authority::load(dir).unwrap();
 
         let identity = authority.issue(&NodeId::new("a").unwrap()).unwrap();
         authority.revoke(&identity).unwrap();
-        for (text, remedy) in [
+
+        let refused_markers = [
             ("phalanx authority 2\n", "use the newer phalanx"),
             ("x", "restore it"),
-        ] {
+        ];
+        for (text, remedy) in refused_markers {
             fs::write(&marker, text).unwrap();
             let loaded = Authority::load(dir).map(drop);
             let written = authority.write_to(dir);

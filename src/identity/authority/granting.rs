@@ -85,7 +85,11 @@ impl Authority {
                 continue;
             }
 
-            let node = (!token.is_group).then_some(&token.name);
+            let node = if token.is_group {
+                None
+            } else {
+                Some(&token.name)
+            };
             if !self.are_token_nodes_revoked(&token, node) && has_valid_issuer(&token, &issuers) {
                 operators.insert(token.name);
             }
@@ -173,7 +177,8 @@ impl Authority {
 }
 
 /// Whether a valid issuer can have certified a token's nodes. A node renews at its issuer's address
-/// first, so it is assumed to end with that issuer, unless that has a successor of its name.
+/// first. So the nodes of a revoked issuer count as revoked too, unless a valid issuer has the same
+/// name.
 fn has_valid_issuer(token: &TokenInfo, issuers: &[IssuerInfo]) -> bool {
     let token_issuer = issuers
         .iter()

@@ -207,9 +207,7 @@ fn describe_certificate(der: &CertificateDer<'_>) -> Result<InspectedCertificate
     let name = match name {
         Ok(name) => Some(name.to_string()),
         // An authority names its cluster, without a node.
-        Err(_) => x509::uris(der)
-            .ok()
-            .and_then(|(uris, _)| uris.into_iter().next()),
+        Err(_) => first_uri(der),
     };
 
     Ok(InspectedCertificate {
@@ -226,6 +224,11 @@ fn describe_certificate(der: &CertificateDer<'_>) -> Result<InspectedCertificate
         fault: defect,
         grants: parsed.grants,
     })
+}
+
+fn first_uri(der: &CertificateDer<'_>) -> Option<String> {
+    let (uris, _) = x509::uris(der).ok()?;
+    uris.into_iter().next()
 }
 
 /// A defect in the key or the key usages of a node's certificate.
@@ -246,6 +249,7 @@ fn describe_list(der: &CertificateRevocationListDer<'_>) -> Result<InspectedList
     let parsed = x509::parse_crl(der)?;
     let (_, list) = CertificateRevocationList::from_der(der)
         .map_err(|error| format!("it cannot be read ({error})"))?;
+
     let next_update = list
         .next_update()
         .map(|time| from_unix_seconds(time.timestamp()));
@@ -338,7 +342,8 @@ fn key_algorithm(info: &SubjectPublicKeyInfo<'_>) -> String {
 
     match (info.parsed(), algorithm.as_str(), curve.as_str()) {
         (Ok(PublicKey::RSA(key)), ..) => {
-            let bits = key.modulus.iter().skip_while(|byte| **byte == 0).count() * 8;
+            let significant_bytes = key.modulus.iter().skip_while(|byte| **byte == 0);
+            let bits = significant_bytes.count() * 8;
             format!("RSA of {bits} bits")
         }
         (_, _, "1.2.840.10045.3.1.7") => "ECDSA P-256".into(),

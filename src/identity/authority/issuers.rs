@@ -128,7 +128,8 @@ impl Authority {
         let certificate = self.current.certify(&params, &key, grants)?;
         let issuer = Issuer::new(certificate, key, "the new issuer")?;
 
-        // The root revokes its nodes, so this list stays empty. It satisfies `tls.crl-required`.
+        // The root revokes the issuer's nodes, so this list stays empty. It exists to satisfy
+        // `tls.crl-required`.
         let list = Revocations::sign(&issuer.signer(), 0, Vec::new())?.der;
 
         let der = issuer.certificate().clone();
@@ -278,6 +279,7 @@ impl Authority {
             .unwrap_or(self.current.not_after);
         let validity = Validity::between(now - CLOCK_SKEW_MAX, not_after);
         let cert_params = self.token_params(validity, &attributes)?;
+
         let key = new_key()?;
         let der = self.current.certify(&cert_params, &key, params.grants())?;
 
@@ -326,8 +328,8 @@ impl Authority {
     /// hosts. The lists name nodes by hashes, so the entries of one group cannot be distinguished
     /// from the others.
     fn after_recent_revocations(&self, now: i64) -> i64 {
-        // A revocation is ahead of the clock if it followed such a token. One that is far ahead had
-        // a wrong clock.
+        // A revocation is ahead of the clock if it followed such a token. A revocation that is far
+        // ahead was dated by a wrong clock, and is ignored.
         let recent = now..now + 60;
 
         let mut created_at = now;
@@ -354,11 +356,8 @@ impl Authority {
 
         let Some(first) = issuers.first() else {
             let reason = "no valid issuer is on record";
-            return Err(identity_error(
-                "token",
-                reason,
-                "make one: phalanx issuer create",
-            ));
+            let remedy = "make one: phalanx issuer create";
+            return Err(identity_error("token", reason, remedy));
         };
         if let Some(name) = params.issuer()
             && first.name != name
@@ -456,7 +455,8 @@ impl Authority {
             .into_iter()
             .filter(|token| token.may_enrol(node))
             .map(|token| token.since);
-        let revoked_at = unix_seconds(token_dates.fold(clock::wall_now(), SystemTime::max));
+        let latest = token_dates.fold(clock::wall_now(), SystemTime::max);
+        let revoked_at = unix_seconds(latest);
 
         for root in self.roots() {
             root.revoke_as_of(&serial_for_node(node.as_str()), revoked_at)?;
@@ -510,6 +510,7 @@ fn retain_issuers_with_grants(
         }
         _ => return Ok(issuers),
     };
+
     let remedy = "use one from phalanx issuer create --grant, or issue the certificate here: phalanx node issue --grant";
     Err(identity_error("token", reason, remedy))
 }

@@ -87,11 +87,8 @@ impl Authority {
     pub fn pin_zone(&self, node: &NodeId, zone: Option<&str>) -> Result<(), Error> {
         if let Some(reason) = zone.and_then(zone_name_problem) {
             let remedy = "use 1 to 64 of A-Z a-z 0-9 . _ -, or issue certificates that pin no zone";
-            return Err(identity_error(
-                format!("zone of node {node}"),
-                reason,
-                remedy,
-            ));
+            let label = format!("zone of node {node}");
+            return Err(identity_error(label, reason, remedy));
         }
 
         self.ledger().pin_zone(node.clone(), zone.map(Into::into));
@@ -174,7 +171,8 @@ impl Authority {
     ) -> Result<Certificate, Error> {
         let path = path.as_ref();
         let pem = file::read(path, "signing request", PEM_LEN_MAX)?;
-        self.sign_request(&pem, &file_label("signing request", path), node, validity)
+        let label = file_label("signing request", path);
+        self.sign_request(&pem, &label, node, validity)
     }
 
     fn sign_request(
@@ -186,6 +184,7 @@ impl Authority {
     ) -> Result<Certificate, Error> {
         let key = request::requested_key(pem, label)?;
         let name = self.next_name(Some(node.clone()));
+
         let replaced = self.ledger().newest(&name).cloned();
         let grants = self.next_grants(Some(node), replaced.as_ref());
         let validity = match &replaced {
@@ -232,10 +231,8 @@ impl Authority {
 
         if validity.not_before > end {
             let begin = x509::format_time(validity.not_before);
-            let reason = format!(
-                "it ends at {}, and what is asked for begins at {begin}",
-                x509::format_time(end)
-            );
+            let end = x509::format_time(end);
+            let reason = format!("it ends at {end}, and what is asked for begins at {begin}");
             let remedy =
                 "choose an earlier time, or first move to another root: phalanx ca rotate begin";
             return Err(identity_error(label, reason, remedy));
@@ -251,6 +248,7 @@ impl Authority {
     /// validity and is visible to peers.
     pub(super) fn extend_past(&self, leaf: &Leaf, validity: Validity) -> Validity {
         const SECOND: Duration = Duration::from_secs(1); // the resolution of certificates
+
         if self.leaf_status(leaf) != Standing::Valid {
             return validity;
         }
@@ -295,6 +293,7 @@ impl Authority {
             cert: format!("the certificate of {name}"),
             key: format!("the key of {name}"),
         };
+
         let roots = self.roots().map(|root| root.certificate.clone()).collect();
         let chain = vec![certificate.leaf.der];
         let key = Key::from_bytes(secret, &labels.key)?;

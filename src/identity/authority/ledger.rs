@@ -290,7 +290,7 @@ impl IssueLedger {
             .any(|leaf| unix_seconds(leaf.not_before) == unix_seconds(start))
     }
 
-    /// Writes the records that are missing from `dir`. Files are only added, so concurrent issuers
+    /// Writes the records that are missing from `dir`. Files are only added, so concurrent writers
     /// lose nothing.
     pub(super) fn write_to(&self, dir: &Path) -> Result<(), Error> {
         let to_pem = |leaf: &Leaf| pem::encode("CERTIFICATE", &leaf.der).into_bytes();
@@ -355,12 +355,13 @@ fn serial_in(path: &Path) -> Option<String> {
 /// Normalises a serial number: `4F:0A` and `0x4f0a` become `4f0a`.
 pub(super) fn normalise_serial(text: &str) -> Option<String> {
     let text = text.trim().to_ascii_lowercase().replace(':', "");
-    let digits = text
-        .strip_prefix("0x")
-        .unwrap_or(&text)
-        .trim_start_matches('0');
+    let unprefixed = text.strip_prefix("0x").unwrap_or(&text);
+    let digits = unprefixed.trim_start_matches('0');
 
     let has_valid_len = (1..=40).contains(&digits.len());
-    let is_serial = has_valid_len && digits.bytes().all(|c| c.is_ascii_hexdigit());
-    is_serial.then(|| digits.to_owned())
+    if !has_valid_len || !digits.bytes().all(|c| c.is_ascii_hexdigit()) {
+        return None;
+    }
+
+    Some(digits.to_owned())
 }

@@ -1,6 +1,6 @@
-//! Signs certificates and lists whose names have grants. rcgen keeps one value for each type of
-//! attribute, so it can neither write several units nor copy them from an issuer. Its output is
-//! therefore edited, and signed again.
+//! Signs certificates and lists whose names have grants. Each grant is an organisational unit (OU).
+//! rcgen keeps one value for each type of attribute, so it can neither write several units nor copy
+//! them from an issuer. Its output is therefore edited, and signed again.
 
 use rcgen::{CertificateParams, Issuer, KeyPair, PublicKeyData, SigningKey as _};
 use rustls::pki_types::{CertificateDer, CertificateRevocationListDer};
@@ -37,11 +37,8 @@ impl NamedSigner<'_> {
         key: &impl PublicKeyData,
         grants: &Grants,
     ) -> Result<CertificateDer<'static>, Error> {
-        let units: Vec<_> = grants
-            .to_words()
-            .iter()
-            .map(|word| grant_unit(word))
-            .collect();
+        let grant_words = grants.to_words();
+        let units: Vec<_> = grant_words.iter().map(|word| grant_unit(word)).collect();
         if units.len() > GRANTS_MAX {
             let reason = format!("there are {}", units.len());
             let remedy = format!("use at most {GRANTS_MAX}, or the grant operator");

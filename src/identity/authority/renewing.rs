@@ -96,11 +96,8 @@ impl Authority {
         let label = || format!("node {node}");
 
         let Some(newest) = self.ledger().newest(&name).cloned() else {
-            return Err(identity_error(
-                label(),
-                NO_RECORD,
-                "issue one: phalanx node issue",
-            ));
+            let remedy = "issue one: phalanx node issue";
+            return Err(identity_error(label(), NO_RECORD, remedy));
         };
         if self.leaf_status(&newest) == Standing::Revoked {
             let reason = format!("its certificate {} was revoked", newest.serial);

@@ -188,9 +188,8 @@ pub(crate) fn verified_key(der: &[u8]) -> Result<SubjectPublicKeyInfo, String> {
     }
 
     if !is_signed_by_own_key(&request) {
-        return Err(
-            "its signature does not match its key; whoever made it may not have that key".into(),
-        );
+        let reason = "its signature does not match its key; whoever made it may not have that key";
+        return Err(reason.into());
     }
 
     SubjectPublicKeyInfo::from_der(info.subject_pki.raw)
@@ -199,6 +198,7 @@ pub(crate) fn verified_key(der: &[u8]) -> Result<SubjectPublicKeyInfo, String> {
 
 fn is_signed_by_own_key(request: &X509CertificationRequest<'_>) -> bool {
     let info = &request.certification_request_info;
+    let key_info = info.subject_pki.raw;
     let key = &info.subject_pki.subject_public_key.data;
     let signature = &request.signature_value.data;
 
@@ -207,9 +207,7 @@ fn is_signed_by_own_key(request: &X509CertificationRequest<'_>) -> bool {
     let algorithms = provider().signature_verification_algorithms.all;
     algorithms
         .iter()
-        .filter(|algorithm| {
-            has_algorithm(info.subject_pki.raw, algorithm.public_key_alg_id().as_ref())
-        })
+        .filter(|algorithm| has_algorithm(key_info, algorithm.public_key_alg_id().as_ref()))
         .any(|algorithm| algorithm.verify_signature(key, info.raw, signature).is_ok())
 }
 

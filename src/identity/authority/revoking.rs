@@ -148,6 +148,7 @@ impl Authority {
         leaves.retain(|leaf| {
             self.leaf_status(leaf) == Standing::Valid || self.has_active_grants(leaf)
         });
+
         for root in self.roots() {
             let serials: Vec<_> = leaves
                 .iter()

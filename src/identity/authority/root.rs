@@ -159,11 +159,10 @@ impl Root {
             .map_err(failed_to("sign its certificate again"))?;
         let certificate = signed.der().clone();
 
-        if parsed.issuer == parsed.subject {
-            let new_subject = x509::parse_certificate(&certificate)
-                .map_err(foreign_root_error)?
-                .subject;
-            if new_subject == self.subject {
+        let is_self_issued = parsed.issuer == parsed.subject;
+        if is_self_issued {
+            let reparsed = x509::parse_certificate(&certificate).map_err(foreign_root_error)?;
+            if reparsed.subject == self.subject {
                 return Ok(certificate);
             }
         }
@@ -177,8 +176,8 @@ impl Root {
         self.subject == issuer
     }
 
-    /// Whether this root signed `leaf` for use in a cluster, by its signature. The time does not
-    /// matter.
+    /// Checks by its signature that this root issued `leaf` for use in a cluster. The current time
+    /// does not matter.
     pub(super) fn check_issued(&self, leaf: &CertificateDer<'_>) -> Result<(), webpki::Error> {
         let end_entity = webpki::EndEntityCert::try_from(leaf)?;
         let anchors = [webpki::anchor_from_trusted_cert(&self.certificate)?];
@@ -231,7 +230,8 @@ impl Root {
         self.revocations().revoked_at(serial)
     }
 
-    /// Adds an entry whose time matters, or gives it a later one.
+    /// Adds an entry with the given time of revocation. An existing entry gets the later of the two
+    /// times.
     pub(super) fn revoke_as_of(&self, serial: &[u8], revoked_at: i64) -> Result<(), Error> {
         let mut revocations = self.revocations();
 
@@ -312,11 +312,8 @@ impl Revocations {
             x509::parse_crl(&list).map_err(|reason| identity_error(label, reason, "restore it"))?;
         let Some(number) = parsed.number_u64() else {
             let reason = "its number has more than 64 bits";
-            return Err(identity_error(
-                label,
-                reason,
-                "restore the authority's own list",
-            ));
+            let remedy = "restore the authority's own list";
+            return Err(identity_error(label, reason, remedy));
         };
 
         Ok(Self {
@@ -412,11 +409,8 @@ pub(super) fn cluster_named_by(roots: &[CertificateDer<'_>], label: &str) -> Res
     for root in roots {
         let (uris, _) = x509::uris(root).map_err(|reason| identity_error(label, reason, remedy))?;
         let Some(name) = trust_domain(&uris) else {
-            return Err(identity_error(
-                label,
-                "it does not name its cluster",
-                remedy,
-            ));
+            let reason = "it does not name its cluster";
+            return Err(identity_error(label, reason, remedy));
         };
 
         if cluster.as_ref().is_some_and(|cluster| cluster != name) {

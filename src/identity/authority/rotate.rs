@@ -195,7 +195,8 @@ impl Shown {
     }
 }
 
-/// Filters out the keys, lists and ledger records in the same directories.
+/// Whether a file may have a node's certificate. Keys, lists and ledger records in the same
+/// directories do not count.
 fn is_node_certificate_file(path: &Path) -> Result<bool, Error> {
     let is_pem = path
         .extension()
@@ -234,13 +235,10 @@ impl Authority {
     /// ```
     pub fn begin_rotation(&mut self) -> Result<(), Error> {
         if self.previous.is_some() {
+            let reason = "one is under way already";
             let remedy =
                 "finish it before the next: phalanx ca rotate status shows what it waits for";
-            return Err(identity_error(
-                "rotation",
-                "one is under way already",
-                remedy,
-            ));
+            return Err(identity_error("rotation", reason, remedy));
         }
 
         let next = Root::generate(&self.cluster)?;
@@ -291,7 +289,8 @@ impl Authority {
                 continue;
             };
 
-            // These come from outside, so check the signature and not only the issuer's name.
+            // The caller supplies these certificates, so check the signature and not only the
+            // issuer's name.
             if self.current.check_issued(certificate).is_ok() {
                 seen_new.push(leaf);
             } else if old.check_issued(certificate).is_ok() {
@@ -383,15 +382,13 @@ fn still_waiting_error(waiting: &[Waiting]) -> Error {
         .take(LISTED_MAX)
         .map(ToString::to_string)
         .collect();
+    let listed = descriptions.join(", ");
     let more = match waiting.len().saturating_sub(LISTED_MAX) {
         0 => String::new(),
         more => format!(", and {more} more"),
     };
 
-    let reason = format!(
-        "the old root cannot be dropped, nodes may still show {}{more}",
-        descriptions.join(", ")
-    );
+    let reason = format!("the old root cannot be dropped, nodes may still show {listed}{more}");
     let remedy =
         "renew these nodes, then show what they use, or revoke what is not in use any more";
     identity_error("rotation", reason, remedy)

@@ -82,11 +82,8 @@ impl Authority {
             // Without the list, revoked certificates would become valid again.
             let Some(list) = list else {
                 let reason = "one of the authority's roots has signed none of the lists in it";
-                return Err(identity_error(
-                    &crl_label,
-                    reason,
-                    "restore it from a backup",
-                ));
+                let remedy = "restore it from a backup";
+                return Err(identity_error(&crl_label, reason, remedy));
             };
             roots.push(Root::restore(certificate, key, list, &crl_label)?);
         }
@@ -188,9 +185,9 @@ impl Authority {
 
     /// Whether `dir` has exactly this authority's roots, keys and lists.
     fn is_stored_in(&self, dir: &Path) -> bool {
-        if !file_equals(dir, CA_FILE, &self.ca_pem())
-            || !file_equals(dir, CRL_FILE, &self.crl_pem())
-        {
+        let has_same_public_files = file_equals(dir, CA_FILE, &self.ca_pem())
+            && file_equals(dir, CRL_FILE, &self.crl_pem());
+        if !has_same_public_files {
             return false;
         }
 
@@ -209,9 +206,8 @@ impl Authority {
     /// Refuses a write that would undo a revocation or a rotation, or overwrite another authority's
     /// key.
     fn refuse_to_destroy(&self, dir: &Path, stored: &StoredAuthority) -> Result<(), Error> {
-        let refuse = |reason: &str, remedy: &str| {
-            Err(identity_error(file_label("directory", dir), reason, remedy))
-        };
+        let label = || file_label("directory", dir);
+        let refuse = |reason, remedy| Err(identity_error(label(), reason, remedy));
 
         // Without a key, the directory has nothing that could be lost permanently.
         if !stored.has_key {
@@ -280,11 +276,14 @@ struct StoredAuthority {
 impl StoredAuthority {
     fn read(dir: &Path) -> Self {
         let contents = |name: &str| fs::read(dir.join(name)).unwrap_or_default();
+        let roots = pem::certificates(&contents(CA_FILE), "CA file");
+        let has_key = dir.join(KEY_FILE).exists();
+        let lists = pem::revocation_lists(&contents(CRL_FILE), "revocation list");
+
         Self {
-            roots: pem::certificates(&contents(CA_FILE), "CA file").unwrap_or_default(),
-            has_key: dir.join(KEY_FILE).exists(),
-            lists: pem::revocation_lists(&contents(CRL_FILE), "revocation list")
-                .unwrap_or_default(),
+            roots: roots.unwrap_or_default(),
+            has_key,
+            lists: lists.unwrap_or_default(),
         }
     }
 }
@@ -338,11 +337,11 @@ impl Lock {
                 Ok(Self(path))
             }
             Err(error) if error.kind() == std::io::ErrorKind::AlreadyExists => {
+                let path = path.display();
                 let reason = format!(
-                    "another process is writing to it, or was killed while writing ({})",
-                    path.display()
+                    "another process is writing to it, or was killed while writing ({path})"
                 );
-                let remedy = format!("try again; if none runs: rm {}", path.display());
+                let remedy = format!("try again; if none runs: rm {path}");
                 Err(identity_error(file_label("directory", dir), reason, remedy))
             }
             Err(source) => {

@@ -28,7 +28,7 @@ pub(crate) struct Contacts {
 }
 
 impl Contacts {
-    /// Keeps the first valid addresses, each once.
+    /// Keeps the first `ADDRESSES_MAX` valid addresses of each kind, without duplicates.
     pub(crate) fn new(
         issuers: impl IntoIterator<Item = String>,
         seeds: impl IntoIterator<Item = SocketAddr>,
@@ -88,6 +88,7 @@ impl Contacts {
             .map(|address| format!("issuer {address}"))
             .collect();
         lines.extend(self.seeds.iter().map(|address| format!("seed {address}")));
+
         if let Some(FleetRoles { mode, guard_types }) = &self.roles {
             lines.push(format!("roles {mode}"));
             let names = guard_types

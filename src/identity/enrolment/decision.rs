@@ -102,6 +102,7 @@ impl Issuer {
     pub(crate) fn check_usable(&self, trust: &Trust, now: SystemTime) -> Result<(), String> {
         let key = new_key().map_err(|error| error.to_string())?;
         let cluster = self.info().cluster.clone();
+
         let node = NodeId::random();
         let origin = EnrolmentOrigin {
             node: node.as_str(),
@@ -150,8 +151,8 @@ impl Issuer {
             return self.enrol(trust, uses, &token, csr, now);
         }
 
-        // The leaf's own grants would let an issuer without them make an operator, by a renewal
-        // here.
+        // Only the grants of the whole chain count. With the leaf's own, an issuer that has no
+        // grants could write one into a certificate, and a renewal here would make it effective.
         let grants = trust.grants_of(chain).unrevoked.unwrap_or_default();
         self.check_grants(&grants)?;
         self.renew(trust, &chain[0], &path, &grants, now)
@@ -183,11 +184,12 @@ impl Issuer {
         }
 
         if token.cluster != trust.cluster() {
-            return Err(format!(
+            let reason = format!(
                 "it is of cluster {:?}, and the issuer of {:?}",
                 token.cluster,
                 trust.cluster()
-            ));
+            );
+            return Err(reason);
         }
 
         let required_issuer = token.issuer.as_ref();
@@ -252,19 +254,20 @@ impl Issuer {
         grants: &Grants,
         now: SystemTime,
     ) -> Result<GrantedCertificate, IssuerError> {
+        const NOT_ENROLLED: &str = "it does not come from a token";
+
         let refuse = |reason: &str| IssuerError::refusal(reason.into());
         let name = trust.name_in(leaf).map_err(IssuerError::refusal)?;
 
         // The root revokes its own certificates by serial number, which a renewal would escape.
         let origin = path.leaf.attributes.enrolment_origin();
-        let (origin, node) = match (origin, &name.node) {
-            (Some(origin), Some(node))
-                if origin.node == node.as_str() && name.cluster == trust.cluster() =>
-            {
-                (origin, node.clone())
-            }
-            _ => return Err(refuse("it does not come from a token")),
+        let (Some(origin), Some(node)) = (origin, &name.node) else {
+            return Err(refuse(NOT_ENROLLED));
         };
+        if origin.node != node.as_str() || name.cluster != trust.cluster() {
+            return Err(refuse(NOT_ENROLLED));
+        }
+        let node = node.clone();
 
         // A stolen issuer could date a certificate after every future revocation.
         if origin.token_created_at > unix_seconds(now + CLOCK_SKEW_MAX) {

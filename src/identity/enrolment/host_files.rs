@@ -81,8 +81,8 @@ impl CreatedPaths {
     }
 }
 
-/// Whether a node needs its token at the start: it has no certificate, or one of a group that has
-/// expired.
+/// Whether a node needs its token to start: it has no certificate, or it belongs to a group and its
+/// certificate has expired.
 pub(crate) fn needs_token(cert: &Path, now: SystemTime) -> bool {
     let parsed = match read_certificate(cert) {
         Ok(Some((_, parsed))) => parsed,
@@ -145,6 +145,7 @@ impl EnrollingHost {
             let remedy = "name a file each as tls.ca, tls.cert, tls.key and tls.crl";
             return Err(identity_error("token", reason, remedy));
         }
+
         // Refuses a CA file of another cluster.
         existing_roots(&token, &files.ca)?;
 
@@ -227,8 +228,8 @@ impl EnrollingHost {
         Ok(request.der().to_vec().into())
     }
 
-    /// Refuses a group's token that is no younger than the revocation of the host's current id. An
-    /// issuer cannot do that, since a new key has a new id.
+    /// Refuses a group's token unless it was created after the revocation of the host's current id.
+    /// An issuer cannot check that, since a new key has a new id.
     pub(crate) fn check_readmitted(&self, lists: &[Bytes]) -> Result<(), Error> {
         let Some((_, parsed)) = read_certificate(&self.files.cert)? else {
             return Ok(());
@@ -307,8 +308,8 @@ impl EnrollingHost {
             write_lists(crl, &with_lists, policy)?;
         }
 
-        let mut contacts =
-            Contacts::new(self.token.addresses.clone(), answer.seeds.iter().copied());
+        let seeds = answer.seeds.iter().copied();
+        let mut contacts = Contacts::new(self.token.addresses.clone(), seeds);
         contacts.roles = answer.roles.cloned();
         contacts.write_beside(cert)?;
 
@@ -319,8 +320,8 @@ impl EnrollingHost {
     fn write_key_and_chain(&self, chain: &[CertificateDer<'static>]) -> Result<(), Error> {
         let FilePaths { cert, key, .. } = &self.files;
 
-        // After a crash, a certificate beside another key would fail every start. Without one, the
-        // node enrols.
+        // After a crash, a certificate beside another key would fail every start. Without a
+        // certificate, the node enrols again.
         let old = read_certificate(cert)?;
         if old.is_some_and(|(_, parsed)| parsed.key != self.key.der_bytes()) {
             files::remove(cert)
@@ -374,7 +375,7 @@ impl EnrollingHost {
 
 impl fmt::Debug for EnrollingHost {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.debug_struct("Newcomer")
+        f.debug_struct("EnrollingHost")
             .field("token", &self.token)
             .finish_non_exhaustive()
     }
@@ -426,10 +427,9 @@ fn existing_roots(token: &Token, ca: &Path) -> Result<Option<Vec<CertificateDer<
         return Ok(Some(roots));
     }
 
-    let reason = format!(
-        "it is of another cluster: the {label} lacks the root of its cluster {:?}",
-        token.info().cluster
-    );
+    let cluster = &token.info().cluster;
+    let reason =
+        format!("it is of another cluster: the {label} lacks the root of its cluster {cluster:?}");
     let remedy = "use a token of this host's cluster, or a new directory";
     Err(identity_error("token", reason, remedy))
 }
@@ -474,11 +474,8 @@ fn check_replaceable(
     };
     let reason = format!("it is a valid one of {owner}, which the token would replace");
     let remedy = "choose a new directory, or remove the certificate and its key";
-    Err(identity_error(
-        file_label("certificate", cert),
-        reason,
-        remedy,
-    ))
+    let label = file_label("certificate", cert);
+    Err(identity_error(label, reason, remedy))
 }
 
 fn pending_path(key: &Path) -> PathBuf {

@@ -122,16 +122,14 @@ impl IssuerInfo {
             return None;
         }
 
-        let verb = if now > self.not_after {
-            "ended"
-        } else {
-            "ends"
-        };
+        let has_expired = now > self.not_after;
+        let verb = if has_expired { "ended" } else { "ends" };
+        let name = &self.name;
         let end = x509::format_time(self.not_after);
-        let remedy = issuer_remedy(&self.name);
+        let remedy = issuer_remedy(name);
+
         Some(format!(
-            "the issuer {} {verb} at {end}, and with it every certificate that it made: {remedy}",
-            self.name
+            "the issuer {name} {verb} at {end}, and with it every certificate that it made: {remedy}"
         ))
     }
 
@@ -205,11 +203,8 @@ impl Issuer {
         let (info, parsed) = IssuerInfo::parse(&certificate)
             .map_err(|reason| identity_error(label, reason, remedy))?;
         if key.der_bytes() != parsed.key {
-            return Err(identity_error(
-                label,
-                "the key does not belong to it",
-                remedy,
-            ));
+            let reason = "the key does not belong to it";
+            return Err(identity_error(label, reason, remedy));
         }
 
         let signer = rcgen::Issuer::from_ca_cert_der(&certificate, key)

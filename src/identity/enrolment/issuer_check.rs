@@ -48,24 +48,22 @@ impl IssuerClient {
             .unwrap_or_default();
         let (cluster, _) = split_name(&uri).ok_or("it is no issuer")?;
         if cluster != self.cluster {
-            return Err(format!(
-                "it serves another cluster, {}, and not {:?}",
-                display::quoted(cluster),
-                self.cluster
-            ));
+            let presented = display::quoted(cluster);
+            let expected = &self.cluster;
+            let reason = format!("it serves another cluster, {presented}, and not {expected:?}");
+            return Err(reason);
         }
 
         let trust = self.trust_for(chain)?;
-        match trust.validate(chain, Role::Dialled, now, None) {
-            Ok(_) => Ok(()),
-            Err(rejection) => {
-                let reason = match rejection.reason.split_once(": ") {
-                    Some((_, reason)) => reason,
-                    None => &rejection.reason,
-                };
-                Err(format!("its certificate is refused: {reason}"))
-            }
-        }
+        let Err(rejection) = trust.validate(chain, Role::Dialled, now, None) else {
+            return Ok(());
+        };
+
+        let reason = match rejection.reason.split_once(": ") {
+            Some((_, reason)) => reason,
+            None => &rejection.reason,
+        };
+        Err(format!("its certificate is refused: {reason}"))
     }
 
     /// The trust with which a server's chain is validated. Pinned roots are taken from the chain
@@ -112,7 +110,11 @@ impl IssuerClient {
             }
         }
 
-        updated.is_revoked(now).then_some(lists)
+        if updated.is_revoked(now) {
+            Some(lists)
+        } else {
+            None
+        }
     }
 }
 

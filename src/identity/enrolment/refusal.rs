@@ -48,16 +48,13 @@ mod tests {
 
     #[test]
     fn a_refusal_has_the_text_that_all_releases_read() {
+        let invalid_request = IssuerRefusal::InvalidRequest("empty".into());
+        let other = IssuerRefusal::Other("it was revoked, perhaps".into());
+
         for (text, refusal) in [
             ("it was revoked", IssuerRefusal::Revoked),
-            (
-                "its signing request is faulty: empty",
-                IssuerRefusal::InvalidRequest("empty".into()),
-            ),
-            (
-                "it was revoked, perhaps",
-                IssuerRefusal::Other("it was revoked, perhaps".into()),
-            ),
+            ("its signing request is faulty: empty", invalid_request),
+            ("it was revoked, perhaps", other),
         ] {
             assert_eq!(refusal.to_string(), text);
             assert_eq!(IssuerRefusal::parse(text), refusal);

@@ -130,11 +130,12 @@ impl Identity {
         let chain = to_certificates(chain);
         let old = parse_leaf(self.chain()).ok_or_else(|| invalid("it has no certificate"))?;
         let new = parse_leaf(&chain).ok_or_else(|| invalid("it has no certificate"))?;
-        let certificate =
-            NodeCertificate::new(chain, self.own.key.clone(), &self.roots, None, &labels)?;
-        if certificate.name != self.own.name
-            || new.attributes.enrolment_origin() != old.attributes.enrolment_origin()
-        {
+
+        let key = self.own.key.clone();
+        let certificate = NodeCertificate::new(chain, key, &self.roots, None, &labels)?;
+        let is_same_node = certificate.name == self.own.name
+            && new.attributes.enrolment_origin() == old.attributes.enrolment_origin();
+        if !is_same_node {
             return Err(invalid("it certifies another node"));
         }
 
@@ -158,11 +159,8 @@ impl Identity {
         if other_paths.contains(&Some(cert)) {
             let reason = "it also holds the key, the roots or the lists";
             let remedy = "give the certificate a file of its own";
-            return Err(identity_error(
-                file_label("certificate", cert),
-                reason,
-                remedy,
-            ));
+            let label = file_label("certificate", cert);
+            return Err(identity_error(label, reason, remedy));
         }
 
         let chain_pem = pem::certificates_pem(self.chain());

@@ -36,13 +36,11 @@ fn to_bytes(ders: &[CertificateDer<'_>]) -> Vec<Bytes> {
 }
 
 fn file_paths(dir: &Path) -> FilePaths {
-    let [ca, cert, key, crl] =
-        ["ca.pem", "cert.pem", "key.pem", "crl.pem"].map(|name| dir.join(name));
     FilePaths {
-        ca,
-        cert,
-        key,
-        crl: Some(crl),
+        ca: dir.join("ca.pem"),
+        cert: dir.join("cert.pem"),
+        key: dir.join("key.pem"),
+        crl: Some(dir.join("crl.pem")),
     }
 }
 
@@ -105,7 +103,8 @@ impl Fixture {
             .is_ok()
     }
 
-    /// Sends a request to an issuer. Each call opens the record of uses again, as after a restart.
+    /// Sends a request to an issuer. Each call opens the record of token uses again, as after a
+    /// restart.
     fn request(
         &self,
         issuer: usize,
@@ -193,11 +192,11 @@ fn a_damaged_token_is_refused_with_its_cause_and_never_quoted() {
         .encode_utf16()
         .flat_map(u16::to_le_bytes)
         .collect();
-    let wrapped = line
-        .as_bytes()
-        .chunks(76)
-        .collect::<Vec<_>>()
-        .join(&b"\r\n"[..]);
+    let chunks: Vec<_> = line.as_bytes().chunks(76).collect();
+    let wrapped = chunks.join(&b"\r\n"[..]);
+    let with_prefix = format!("PHALANX_TOKEN={line}");
+    let with_suffix = format!("{line}\nnext: copy it");
+    let with_gap = format!("{}{}", &line[..300], &line[310..]);
 
     for (text, cause) in [
         (Vec::from(&line[..line.len() - 1]), "cut short"),
@@ -208,19 +207,10 @@ fn a_damaged_token_is_refused_with_its_cause_and_never_quoted() {
         (format!("\"{line}\"\n").into(), "in quotes"),
         (format!("'{line}'").into(), "in quotes"),
         (format!("“{line}”").into(), "in quotes"),
-        (
-            format!("PHALANX_TOKEN={line}").into(),
-            "other text comes before",
-        ),
-        (
-            format!("{line}\nnext: copy it").into(),
-            "other text follows",
-        ),
+        (with_prefix.into(), "other text comes before"),
+        (with_suffix.into(), "other text follows"),
         (format!("{line}\n{line}\n").into(), "several tokens"),
-        (
-            format!("{}{}", &line[..300], &line[310..]).into(),
-            "missing or was changed",
-        ),
+        (with_gap.into(), "missing or was changed"),
         (line.replacen("-1.", "-2.", 1).into(), "a newer version"),
         (utf_16, "UTF-16"),
         (b" \n".into(), "empty"),
@@ -271,10 +261,8 @@ fn each_issuer_counts_the_uses_of_a_group_token_and_ids_follow_from_keys() {
     assert!(token.info().may_enrol(&first), "{first}");
 
     assert_refused(fixture.enrol(0, &token, "c"), "used up");
-    assert_eq!(
-        fixture.enrol(0, &token, "a").unwrap().node_id(),
-        Some(first)
-    );
+    let enrolled_again = fixture.enrol(0, &token, "a").unwrap();
+    assert_eq!(enrolled_again.node_id(), Some(first));
 
     fixture.enrol(1, &token, "c").unwrap();
 }
@@ -338,10 +326,8 @@ fn revoking_an_id_invalidates_all_its_certificates_and_tokens_but_not_a_new_one(
         assert_refused(fixture.enrol(0, &unused_token, "b"), "id was revoked");
     }
 
-    assert!(
-        fixture.authority.revoke_node(&id("lb-5")).is_err(),
-        "a misspelt id is noticed"
-    );
+    let misspelt = fixture.authority.revoke_node(&id("lb-5"));
+    assert!(misspelt.is_err(), "an unknown id is refused");
 }
 
 #[test]
@@ -384,13 +370,12 @@ fn a_group_token_readmits_a_host_only_if_it_follows_the_revocation_even_within_a
     let later = fixture.group_token(5);
     let lists = fixture.member().list_ders();
 
-    let error = revoked_host(&fixture, earlier)
-        .check_readmitted(&lists)
-        .unwrap_err();
+    let with_earlier_token = revoked_host(&fixture, earlier);
+    let error = with_earlier_token.check_readmitted(&lists).unwrap_err();
     assert!(error.to_string().contains("was revoked after it was made"));
-    revoked_host(&fixture, later)
-        .check_readmitted(&lists)
-        .unwrap();
+
+    let with_later_token = revoked_host(&fixture, later);
+    with_later_token.check_readmitted(&lists).unwrap();
 }
 
 /// The host `a`, about to enrol again after its revocation.
@@ -402,14 +387,10 @@ fn revoked_host(fixture: &Fixture, token: Token) -> EnrollingHost {
 #[test]
 fn only_a_list_of_the_root_that_names_the_node_proves_its_revocation() {
     let fixture = Fixture::new();
-    let revoked = fixture
-        .enrol(0, &fixture.token("a"), "a")
-        .unwrap()
-        .issuer_client();
-    let valid = fixture
-        .enrol(0, &fixture.token("b"), "b")
-        .unwrap()
-        .issuer_client();
+    let node_a = fixture.enrol(0, &fixture.token("a"), "a").unwrap();
+    let node_b = fixture.enrol(0, &fixture.token("b"), "b").unwrap();
+    let revoked = node_a.issuer_client();
+    let valid = node_b.issuer_client();
 
     fixture.authority.revoke_node(&id("a")).unwrap();
     let other = Fixture::new();
@@ -502,10 +483,8 @@ fn an_issuers_list_revokes_no_id() {
     let list = list.signed_by(fixture.issuers[0].signer().issuer).unwrap();
 
     let node = node.with_lists(&[list.der().clone()], "the list").unwrap();
-    assert!(
-        node.lists().iter().any(|list| list.entries == 1),
-        "the list is in force"
-    );
+    let has_list = node.lists().iter().any(|list| list.entries == 1);
+    assert!(has_list, "the list was accepted");
     assert!(!node.is_revoked(wall_now()));
 }
 
@@ -627,11 +606,9 @@ mod slow {
         for step in 1.. {
             let original = Fixture::new();
             let token = original.token("lb-4");
+            let ca_dir = original.dir.join("ca");
             token.write_to(original.dir.join("token")).unwrap();
-            original
-                .authority
-                .write_to(original.dir.join("ca"))
-                .unwrap();
+            original.authority.write_to(ca_dir).unwrap();
             original.issuers[0].write_to(&original.dir).unwrap();
 
             let mut child = Command::new(std::env::current_exe().unwrap());

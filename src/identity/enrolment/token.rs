@@ -198,7 +198,10 @@ impl TokenTerms {
     }
 
     pub(in crate::identity) fn node_id(&self) -> Option<&NodeId> {
-        self.uses.is_none().then_some(&self.name)
+        match self.uses {
+            None => Some(&self.name),
+            Some(_) => None,
+        }
     }
 
     pub(in crate::identity) fn zone(&self) -> Option<&str> {
@@ -222,12 +225,9 @@ impl TokenTerms {
             return Err(identity_error("the token's zone", reason, remedy));
         }
         if self.lifetime < Duration::from_secs(1) {
+            let reason = "it is under a second";
             let remedy = "use a time such as 1h or 90d";
-            return Err(identity_error(
-                "the token's lifetime",
-                "it is under a second",
-                remedy,
-            ));
+            return Err(identity_error("the token's lifetime", reason, remedy));
         }
 
         let mut attributes = match self.uses {
@@ -314,14 +314,18 @@ impl TokenInfo {
 
         let (name, uses, issuer) = match attributes.get("group") {
             Some(group) if !is_valid_group_name(group) => return None,
-            Some(group) => (group, attributes.get("uses")?.parse::<u32>().ok()?, None),
+            Some(group) => {
+                let uses: u32 = attributes.get("uses")?.parse().ok()?;
+                (group, uses, None)
+            }
             None => {
                 let node = attributes.get("node")?;
                 let issuer = attributes.get("issuer")?.to_owned();
                 (node, 1, Some(issuer))
             }
         };
-        let since = Duration::from_secs(attributes.get("since")?.parse().ok()?);
+        let since_seconds = attributes.get("since")?.parse().ok()?;
+        let since = Duration::from_secs(since_seconds);
 
         Some(Self {
             serial: serial.into(),
@@ -345,11 +349,9 @@ impl TokenInfo {
             return Ok(());
         }
 
-        Err(format!(
-            "it expired at {}; the clock says {}",
-            x509::format_time(self.not_after),
-            x509::format_time(now)
-        ))
+        let expiry = x509::format_time(self.not_after);
+        let now = x509::format_time(now);
+        Err(format!("it expired at {expiry}; the clock says {now}"))
     }
 }
 
@@ -411,12 +413,9 @@ impl Token {
     pub fn read_file(path: impl AsRef<Path>) -> Result<Self, Error> {
         let path = path.as_ref();
         if display::is_token(&path.to_string_lossy()) {
+            let reason = "it stands in place of a path";
             let remedy = "write it to a file, or set PHALANX_TOKEN";
-            return Err(identity_error(
-                "token",
-                "it stands in place of a path",
-                remedy,
-            ));
+            return Err(identity_error("token", reason, remedy));
         }
 
         if path.exists() && !path.is_file() {
@@ -440,9 +439,10 @@ impl Token {
     }
 
     pub(crate) fn decode(payload: &[u8], label: &str) -> Result<Self, Error> {
+        let unreadable = |_| identity_error(label, "its contents cannot be read", COPY_AGAIN);
         let (certificate, key, pins, addresses): (&[u8], &[u8], _, _) =
-            rmp_serde::from_slice(payload)
-                .map_err(|_| identity_error(label, "its contents cannot be read", COPY_AGAIN))?;
+            rmp_serde::from_slice(payload).map_err(unreadable)?;
+
         Self::new(certificate.to_vec().into(), key.into(), pins, addresses)
     }
 
@@ -454,11 +454,14 @@ impl Token {
     #[must_use]
     pub fn reveal(&self) -> String {
         let key = self.key.secret().map_or(&[][..], PrivateKeyDer::secret_der);
-        let [certificate, key] = [&self.certificate[..], key].map(serde_bytes::Bytes::new);
-        let payload = rmp_serde::to_vec(&(certificate, key, &self.pins, &self.addresses));
+        let certificate = serde_bytes::Bytes::new(&self.certificate);
+        let key = serde_bytes::Bytes::new(key);
 
         // Writing to a `Vec` cannot fail.
-        let payload = URL_SAFE_NO_PAD.encode(Zeroizing::new(payload.unwrap_or_default()));
+        let fields = (certificate, key, &self.pins, &self.addresses);
+        let packed = Zeroizing::new(rmp_serde::to_vec(&fields).unwrap_or_default());
+
+        let payload = URL_SAFE_NO_PAD.encode(packed);
         format!("{TOKEN_PREFIX}{VERSION}.{payload}.{}", checksum(&payload))
     }
 
@@ -552,11 +555,10 @@ fn verify_fields(text: &str) -> Result<&str, (&'static str, &'static str)> {
         let reason = "it is wrapped over lines, or has spaces in it";
         return Err((reason, "join it into one line"));
     }
+
     if version.is_some_and(|version| version != VERSION) {
-        return Err((
-            "a newer version of phalanx made it",
-            "use that version here",
-        ));
+        let reason = "a newer version of phalanx made it";
+        return Err((reason, "use that version here"));
     }
     if stated_checksum.len() > CHECKSUM_LEN || !trailing.is_empty() {
         return damaged("other text follows it");

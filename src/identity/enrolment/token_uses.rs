@@ -36,6 +36,7 @@ impl TokenUses {
         let unusable = |source| Error::file("write", dir, source, remedy);
 
         files::create_dir(dir).map_err(unusable)?;
+
         for entry in fs::read_dir(dir).map_err(unusable)?.flatten() {
             let expiry = token_expiry(&entry.file_name());
             if expiry.is_some_and(|expiry| expiry < unix_seconds(now - DAY * RECORD_TTL_DAYS)) {
@@ -54,11 +55,8 @@ impl TokenUses {
 
         // The directory is named by serial number, never by a hash of the certificate: an ECDSA
         // signature has two valid forms.
-        let dir = root.join(format!(
-            "{}-{}",
-            unix_seconds(token.not_after),
-            token.serial
-        ));
+        let expiry = unix_seconds(token.not_after);
+        let dir = root.join(format!("{expiry}-{}", token.serial));
         let path = dir.join(x509::hex(&digest(key)));
         files::create_dir(&dir)?;
         file::step();

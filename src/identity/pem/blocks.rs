@@ -117,9 +117,8 @@ impl<'a> LineCounter<'a> {
 
     /// The line of an offset. Offsets must not decrease between calls.
     fn line_at(&mut self, offset: usize) -> usize {
-        self.line += (self.offset..offset)
-            .filter(|&index| self.ends_line(index))
-            .count();
+        let line_ends = (self.offset..offset).filter(|&index| self.ends_line(index));
+        self.line += line_ends.count();
         self.offset = offset;
         self.line
     }
@@ -203,7 +202,7 @@ fn find_boundaries(text: &[u8], is_known_label: fn(&str) -> bool) -> Vec<Boundar
     boundaries
 }
 
-/// Parses a boundary that starts with `len` bytes of dashes.
+/// Parses a boundary that starts with `dashes_len` bytes of dashes.
 fn parse_boundary(text: &[u8], start: usize, dashes_len: usize) -> Option<Boundary> {
     let rest = &text[start + dashes_len..];
     let words_len = rest
@@ -219,6 +218,7 @@ fn parse_boundary(text: &[u8], start: usize, dashes_len: usize) -> Option<Bounda
         .copied()
         .map(ascii_or_space)
         .collect();
+
     let uppercase = words.to_ascii_uppercase();
     let mut parts = uppercase.split_whitespace();
     let keyword = parts.next()?;
@@ -356,8 +356,10 @@ fn stray_data_reason(line: &[u8]) -> Option<&'static str> {
     let base64 = line.trim_ascii();
     let base64 = base64.strip_suffix(b"=").unwrap_or(base64);
     let base64 = base64.strip_suffix(b"=").unwrap_or(base64);
+
     let is_base64 = |byte: &u8| byte.is_ascii_alphanumeric() || matches!(byte, b'+' | b'/');
-    if base64.len() >= STRAY_BASE64_LEN_MIN && base64.iter().all(is_base64) && is_random(base64) {
+    let is_long = base64.len() >= STRAY_BASE64_LEN_MIN;
+    if is_long && base64.iter().all(is_base64) && is_random(base64) {
         return Some("there is base64 that belongs to no block: a BEGIN or END line is missing");
     }
 

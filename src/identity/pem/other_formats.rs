@@ -82,8 +82,8 @@ pub(super) fn sequence_lengths(der: &[u8]) -> Option<(usize, usize)> {
         [SEQUENCE, len @ ..=0x7f, ..] => Some((2, usize::from(*len))),
         [SEQUENCE, count @ 0x81..=0x84, rest @ ..] => {
             let count = usize::from(count & 0x7f);
-            let len = rest
-                .get(..count)?
+            let len_bytes = rest.get(..count)?;
+            let len = len_bytes
                 .iter()
                 .fold(0, |len, byte| len << 8 | usize::from(*byte));
             Some((2 + count, len))

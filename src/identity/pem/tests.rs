@@ -56,11 +56,8 @@ fn a_block_is_read_however_it_was_saved() {
         for line in text.split(['\r', '\n']) {
             writeln!(commented, "# {line}").unwrap();
         }
-        assert_eq!(
-            count_certificates(commented),
-            Ok(1),
-            "{variant}, commented out"
-        );
+        let count = count_certificates(commented);
+        assert_eq!(count, Ok(1), "{variant}, commented out");
     }
 
     let with_crlf = format!("{pem1}{pem2}").replace('\n', "\r\n");
@@ -69,11 +66,8 @@ fn a_block_is_read_however_it_was_saved() {
         assert_eq!(count_certificates(all_utf16), Ok(2), "UTF-16");
 
         let appended = [pem1.as_bytes(), &utf16(&pem2, byte_order_mark)].concat();
-        assert_eq!(
-            count_certificates(appended),
-            Ok(2),
-            "UTF-16 appended by a shell"
-        );
+        let count = count_certificates(appended);
+        assert_eq!(count, Ok(2), "UTF-16 appended by a shell");
     }
 }
 
@@ -92,7 +86,7 @@ fn untidy_files(pem1: &str, pem2: &str) -> Vec<(&'static str, String)> {
     let replaced = |from: &str, to: &str| after_pem1(pem2.replace(from, to));
 
     vec![
-        ("as it should be", both.clone()),
+        ("well-formed", both.clone()),
         ("joined", pem1.trim_end().to_owned() + pem2),
         (
             "a second byte order mark",
@@ -104,7 +98,7 @@ fn untidy_files(pem1: &str, pem2: &str) -> Vec<(&'static str, String)> {
             each_line(|line| format!("\t{line} \t\n")),
         ),
         (
-            "blanks that are none in ASCII",
+            "non-ASCII spaces",
             each_line(|line| format!("\u{a0}{line}\u{200b}\n")),
         ),
         ("blank lines", replaced("\n", "\n\n")),
@@ -112,12 +106,12 @@ fn untidy_files(pem1: &str, pem2: &str) -> Vec<(&'static str, String)> {
         ("line ends of old Macs", both.replace('\n', "\r")),
         ("on one line", replaced("\n", " ")),
         (
-            "line ends written out",
+            "escaped line ends",
             format!("{pem1}cert = \"{}\"", pem2.replace('\n', "\\n")),
         ),
-        ("line ends written out twice", replaced("\n", "\\\\n")),
+        ("doubly escaped line ends", replaced("\n", "\\\\n")),
         (
-            "as JSON of PHP",
+            "escaped as in PHP's JSON",
             after_pem1(pem2.replace('/', "\\/").replace('\n', "\\n")),
         ),
         (
@@ -134,11 +128,11 @@ fn untidy_files(pem1: &str, pem2: &str) -> Vec<(&'static str, String)> {
             replaced("CERTIFICATE", "TRUSTED CERTIFICATE"),
         ),
         (
-            "small letters",
+            "lower case",
             replaced("BEGIN CERTIFICATE", "Begin Certificate"),
         ),
         (
-            "dashes of a text program",
+            "dashes of a word processor",
             replaced("-----", "\u{2014}\u{2013}"),
         ),
         (
@@ -169,10 +163,8 @@ fn a_truncated_file_is_refused_or_has_lost_nothing() {
             Err(error) if len < 11 => assert!(error.contains("not PEM"), "cut at {len}: {error}"),
             Err(error) => {
                 assert!(error.contains("in line "), "cut at {len}: {error}");
-                assert!(
-                    error.contains("copy the file again"),
-                    "cut at {len}: {error}"
-                );
+                let has_remedy = error.contains("copy the file again");
+                assert!(has_remedy, "cut at {len}: {error}");
             }
         }
     }
@@ -203,11 +195,8 @@ fn a_truncated_file_is_refused_or_has_lost_nothing() {
                 .iter()
                 .filter(|line| line.starts_with("-----BEGIN"))
                 .count();
-            assert_eq!(
-                ders.len() + removed_blocks,
-                2,
-                "without lines {from} to {to}"
-            );
+            let accounted_for = ders.len() + removed_blocks;
+            assert_eq!(accounted_for, 2, "without lines {from} to {to}");
         }
     }
 }
@@ -269,7 +258,7 @@ fn an_unreadable_block_is_refused_with_its_line() {
 
     let with_alias = trusted(&[0x30, 3, 0x0c, 1, b'x']);
     let count = count_certificates(format!("{pem1}{with_alias}"));
-    assert_eq!(count, Ok(2), "a name alone limits nothing");
+    assert_eq!(count, Ok(2), "an alias alone does not limit trust");
 }
 
 #[test]
@@ -311,28 +300,22 @@ fn each_wrong_file_is_refused_by_name() {
         let error = private_key(pem, "private key k.pem")
             .unwrap_err()
             .to_string();
-        assert!(
-            error.starts_with("private key k.pem: "),
-            "{expected}: {error}"
-        );
+        let has_label = error.starts_with("private key k.pem: ");
+        assert!(has_label, "{expected}: {error}");
         assert!(error.contains(expected), "{expected}: {error}");
     }
 
     let error = certificates(key.as_bytes(), "CA file")
         .unwrap_err()
         .to_string();
-    assert!(
-        error.contains("holds no certificate, but a private key"),
-        "{error}"
-    );
+    let expected = "holds no certificate, but a private key";
+    assert!(error.contains(expected), "{error}");
 
     let error = revocation_lists(certificate.as_bytes(), "CRL")
         .unwrap_err()
         .to_string();
-    assert!(
-        error.contains("holds no revocation list, but a certificate"),
-        "{error}"
-    );
+    let expected = "holds no revocation list, but a certificate";
+    assert!(error.contains(expected), "{error}");
 }
 
 #[test]
