@@ -159,13 +159,13 @@ impl SimFleet {
     fn start_with_size(world: &mut World, nodes: usize, zones: usize, floor: MinReady) -> Self {
         world.has_tables = true;
         if zones > 1 {
-            let far = LinkSettings {
+            let cross_zone_link = LinkSettings {
                 delay: Duration::from_millis(5),
                 ..world.link
             };
             world.zones = Some(Zones {
                 count: zones,
-                cross_zone_link: far,
+                cross_zone_link,
                 are_named: true,
                 bytes: 0,
                 hand_off_packets: 0,
@@ -341,8 +341,9 @@ impl Host {
 
         let tables = Tables::new(&self.id, world.pid_of(&self.id), flow_ttl(world), now);
         let previous = self.balancer.as_ref();
-        let memory = previous.and_then(|previous| previous.tables.fleet.steering.saved_state());
-        let tables = tables.with_floor(floor, memory, now);
+        let saved_steering =
+            previous.and_then(|previous| previous.tables.fleet.steering.saved_state());
+        let tables = tables.with_floor(floor, saved_steering, now);
 
         let check_style = (reports_only_changes, self.has_own_checks);
         let balancer = SimBalancer::new(tables, &self.backends, check_style, world.now);
@@ -359,15 +360,15 @@ fn perform_write(world: &mut World, id: &NodeId, write: TableWrite) {
     }
 }
 
-fn is_active(world: &World, balancer: &NodeId) -> bool {
-    let process = world.process(balancer);
+fn is_active(world: &World, id: &NodeId) -> bool {
+    let process = world.process(id);
     process.is_running() && !process.paused && !process.leaving
 }
 
-fn flow_key(number: u16) -> FlowKey {
-    let client = ([192, 0, 2, 1], 1_000 + number).into();
+fn flow_key(client: u16) -> FlowKey {
+    let source = ([192, 0, 2, 1], 1_000 + client).into();
     let service = ([203, 0, 113, 1], 443).into();
-    FlowKey::tcp(client, service)
+    FlowKey::tcp(source, service)
 }
 
 /// In one fleet of four, connections expire while their balancer is away.

@@ -180,7 +180,7 @@ impl SimBalancer {
 
     /// Prepares for its node's leave. A leave implies that no connection is open, except those that
     /// a drain in progress has counted.
-    pub(super) fn leave(&mut self, in_place: bool, now: u64) {
+    pub(super) fn leave(&mut self, in_process: bool, now: u64) {
         let is_counted = self.counted_as.is_some() && !self.tables.fleet.drains.has_writes();
 
         for (connections, drain) in self.connections.iter_mut().zip(&self.views.drains) {
@@ -190,7 +190,7 @@ impl SimBalancer {
         }
 
         self.running_checks.clear();
-        self.restarts_in_place = in_place;
+        self.restarts_in_place = in_process;
         self.tables.stop(Duration::from_micros(now));
     }
 

@@ -73,12 +73,12 @@ pub(crate) fn health_respects_floor(pool: PoolUse) -> Result<(), String> {
         floor,
         allowed,
         used,
-        unused_without_reason: unused_without_ground,
+        unused_without_reason,
         ..
     } = pool;
 
     let is_empty = used == 0 && allowed > 0;
-    let is_needlessly_below_floor = used < floor && unused_without_ground > 0;
+    let is_needlessly_below_floor = used < floor && unused_without_reason > 0;
     if is_empty || is_needlessly_below_floor {
         return Err(format!("it is below its floor: {pool:?}"));
     }

@@ -105,10 +105,10 @@ impl SimFleet {
             return check::circuit_closes_on_time(Duration::from_micros(overdue));
         }
 
-        let has_had_time = path.is_open
+        let has_had_time_to_arrive = path.is_open
             && world.pid_of(&opener.id) == circuit.pid
             && world.now - path.since.max(circuit.opened_at) > micros(check::DETECTION_TIMEOUT);
-        let is_known = has_had_time || circuit.seen_by.contains(&balancer.tables.pid);
+        let is_known = has_had_time_to_arrive || circuit.seen_by.contains(&balancer.tables.pid);
         let remaining = Duration::from_micros(circuit.ends_at.saturating_sub(world.now));
         check::circuit_stays_open(is_known, remaining)
     }

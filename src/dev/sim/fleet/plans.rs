@@ -41,17 +41,17 @@ impl SimFleet {
 
     /// Schedules an event after a random delay from the range.
     fn schedule_within(&mut self, world: &mut World, delay_ms: Range<u64>, event: FleetEvent) {
-        let time = world.now + world.rng.u64(delay_ms) * 1_000;
-        self.schedule_at(time, event);
+        let due_at = world.now + world.rng.u64(delay_ms) * 1_000;
+        self.schedule_at(due_at, event);
     }
 
     /// Schedules an event at `time`, or as many milliseconds later as it takes to find a free slot.
-    fn schedule_at(&mut self, mut time: u64, event: FleetEvent) {
-        while self.events.contains_key(&time) {
-            time += 1_000;
+    fn schedule_at(&mut self, mut due_at: u64, event: FleetEvent) {
+        while self.events.contains_key(&due_at) {
+            due_at += 1_000;
         }
 
-        self.events.insert(time, event);
+        self.events.insert(due_at, event);
     }
 
     pub(super) fn run_event(&mut self, world: &mut World, event: FleetEvent) {
@@ -184,10 +184,10 @@ impl SimFleet {
             ttl: None,
             urgent: true,
         };
-        let written = world.broadcast_with(&host.id, &StateType::DRAIN, &key, drain, urgent);
+        let record = world.broadcast_with(&host.id, &StateType::DRAIN, &key, drain, urgent);
 
         balancer.tables.step(now, |fleet, effects| {
-            fleet.drains.put_order(&written, now, &mut effects.drains);
+            fleet.drains.put_order(&record, now, &mut effects.drains);
         });
         self.ordered_at[backend] = world.now;
         true
@@ -229,8 +229,8 @@ impl SimFleet {
         match world.rng.u32(..6) {
             kind @ (0 | 1) => {
                 if let Some(balancer) = &mut self.hosts[victim].balancer {
-                    let restarts_in_place = kind == 1;
-                    balancer.leave(restarts_in_place, world.now);
+                    let restarts_in_process = kind == 1;
+                    balancer.leave(restarts_in_process, world.now);
                 }
                 world.leave(&id);
                 self.schedule_within(world, 3_000..20_000, FleetEvent::Start(victim));

@@ -64,7 +64,7 @@ impl Tables {
         let promoted_flows = Mailbox::default();
         let check_mailbox = Arc::clone(&requested_checks);
         let flow_mailbox = Arc::clone(&promoted_flows);
-        let on_turn = Box::new(move |targets: Vec<_>| deliver(&check_mailbox, targets));
+        let on_assigned = Box::new(move |targets: Vec<_>| deliver(&check_mailbox, targets));
         let on_handover = Box::new(move |flows: Vec<_>| deliver(&flow_mailbox, taken_flows(flows)));
 
         let rules = ConntrackRules {
@@ -82,7 +82,7 @@ impl Tables {
             may_have_changed: true,
             fleet: FleetState::new(
                 id.clone(),
-                HealthLogic::new(HealthRules::default(), id.clone(), on_turn),
+                HealthLogic::new(HealthRules::default(), id.clone(), on_assigned),
                 CircuitRule::AtLeast(2),
                 DrainLogic::new(id.clone(), DrainRules::default()),
                 Steering::default(),
@@ -101,7 +101,7 @@ impl Tables {
     pub(super) fn with_floor(
         mut self,
         floor: MinReady,
-        memory: Option<SavedSteering>,
+        saved_steering: Option<SavedSteering>,
         now: MonoTime,
     ) -> Self {
         let floors = FloorRules {
@@ -114,8 +114,8 @@ impl Tables {
             ..SteeringRules::default()
         });
 
-        if let Some(memory) = memory {
-            self.step(now, |fleet, _| fleet.steering.restore(memory, now));
+        if let Some(saved_steering) = saved_steering {
+            self.step(now, |fleet, _| fleet.steering.restore(saved_steering, now));
         }
         self
     }

@@ -141,9 +141,9 @@ mod slow {
 
     #[test]
     fn each_check_fires() {
-        let hangs: FleetFault = |fleet, world| fleet.pause(world, 1, secs(50));
-        let dies: FleetFault = |fleet, world| world.crash(&fleet.hosts[2].id);
-        let trips: FleetFault = |fleet, world| fleet.open_circuit(world, 0, secs(30));
+        let pause_host: FleetFault = |fleet, world| fleet.pause(world, 1, secs(50));
+        let crash_host: FleetFault = |fleet, world| world.crash(&fleet.hosts[2].id);
+        let open_circuit: FleetFault = |fleet, world| fleet.open_circuit(world, 0, secs(30));
 
         for (defect, fault, expected) in [
             (
@@ -164,22 +164,26 @@ mod slow {
             ),
             (
                 Defect::HidesConnections,
-                Some(hangs),
+                Some(pause_host),
                 "it is drained, and a balancer that may come back has",
             ),
             (Defect::IsNeverDone, None, "it still drains"),
             (Defect::StealsFlows, None, "owners after"),
             (
                 Defect::IgnoresMembership,
-                Some(dies),
+                Some(crash_host),
                 "it has the part of a balancer that is gone",
             ),
             (
                 Defect::IgnoresCircuits,
-                Some(trips),
+                Some(open_circuit),
                 "a circuit is closed with",
             ),
-            (Defect::NeverClosesCircuits, Some(trips), "after its period"),
+            (
+                Defect::NeverClosesCircuits,
+                Some(open_circuit),
+                "after its period",
+            ),
         ] {
             let message = violation(defect, fault);
             assert!(message.contains(expected), "{defect:?}: {message}");

@@ -17,7 +17,7 @@ pub(super) struct Args {
 
 impl Args {
     pub(super) fn parse(
-        words: &[String],
+        arguments: &[String],
         options: &[(&'static str, &'static str, &'static str)],
     ) -> Result<Self, Failure> {
         let mut values: BTreeMap<_, _> = options
@@ -25,21 +25,21 @@ impl Args {
             .map(|(name, default, _)| (*name, (*default).to_owned()))
             .collect();
 
-        let mut words = words.iter();
-        while let Some(word) = words.next() {
+        let mut arguments = arguments.iter();
+        while let Some(argument) = arguments.next() {
             let option = options
                 .iter()
-                .find(|(name, ..)| word.strip_prefix("--") == Some(name));
+                .find(|(name, ..)| argument.strip_prefix("--") == Some(name));
             let Some((name, ..)) = option else {
                 let names: Vec<_> = options
                     .iter()
                     .map(|(name, ..)| format!("--{name}"))
                     .collect();
-                let message = format!("unknown option {word}; use one of {}", names.join(", "));
+                let message = format!("unknown option {argument}; use one of {}", names.join(", "));
                 return Err(message.into());
             };
 
-            let value = words
+            let value = arguments
                 .next()
                 .ok_or_else(|| format!("--{name} needs a value"))?;
             values.insert(name, value.clone());

@@ -23,13 +23,13 @@ const KEYS: u32 = 16;
 const ROWS: u64 = 10;
 
 fn run(args: &Args) -> Result<(), Failure> {
-    let count: u32 = args.get("nodes")?;
+    let node_count: u32 = args.get("nodes")?;
     let restarts: u64 = args.get("restarts")?;
-    if count < 3 || restarts < ROWS {
+    if node_count < 3 || restarts < ROWS {
         return Err("there must be three nodes and ten restarts at least".into());
     }
 
-    let nodes = count as usize;
+    let nodes = node_count as usize;
     let state_type = StateType::shared("routes");
     let mut cluster = Lockstep::new(nodes, |_| ());
     let mut rng = fastrand::Rng::with_seed(restarts);
@@ -44,7 +44,7 @@ fn run(args: &Args) -> Result<(), Failure> {
     let mut peer = nodes - 1;
 
     for (restart, node) in (1..=restarts).zip((0..nodes).cycle()) {
-        cluster.advance(DAY / count);
+        cluster.advance(DAY / node_count);
         cluster.restart(node);
         let join_bytes = cluster.exchange(node, peer);
         check_against_model(&cluster, node, &state_type, &model)?;

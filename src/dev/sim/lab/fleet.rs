@@ -41,7 +41,7 @@ pub(super) const COMMAND: Command = Command {
 fn run(args: &Args) -> Result<(), Failure> {
     let seeds: Vec<u64> = args.seeds()?.collect();
     let span = args.span("span")?;
-    let gap = args.span("gap")?;
+    let fault_interval_max = args.span("gap")?;
     let trace = args.text("trace") == "yes";
     let has_floor = args.text("floor") != "no";
 
@@ -51,7 +51,10 @@ fn run(args: &Args) -> Result<(), Failure> {
 
     let started_at = clock::monotonic();
     let runs = parallel::run_jobs("seeds", args.get("threads")?, &seeds, |seed| {
-        (*seed, run_fleet(*seed, span, gap, (has_floor, trace)))
+        (
+            *seed,
+            run_fleet(*seed, span, fault_interval_max, (has_floor, trace)),
+        )
     });
 
     let failed: Vec<_> = runs
@@ -73,7 +76,7 @@ fn run(args: &Args) -> Result<(), Failure> {
         failed.len(),
         runs.len(),
         span.as_secs(),
-        gap.as_secs(),
+        fault_interval_max.as_secs(),
         args.text("floor")
     );
     Err(message.into())
@@ -109,7 +112,7 @@ fn print_totals(runs: &[(u64, Result<FleetStats, String>)], violations: usize, e
 fn run_fleet(
     seed: u64,
     span: Duration,
-    gap: Duration,
+    fault_interval_max: Duration,
     (has_floor, trace): (bool, bool),
 ) -> Result<FleetStats, String> {
     let mut world = World::for_counting(seed);
@@ -124,7 +127,7 @@ fn run_fleet(
             SimFleet::start_with(&mut world, MinReady::NONE)
         };
 
-        fleet.fault_interval_max = gap;
+        fleet.fault_interval_max = fault_interval_max;
         fleet.start_events(&mut world);
         fleet.run(&mut world, span);
         fleet.stats

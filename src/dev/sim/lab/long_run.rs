@@ -56,7 +56,7 @@ struct Run {
 }
 
 fn run(args: &Args) -> Result<(), Failure> {
-    let kept_connections = args.get("kept")?;
+    let overlay_degree = args.get("kept")?;
     let seeds: Vec<u64> = args.seeds()?.collect();
     let nodes = args.get("nodes")?;
     let span = args.span("span")?;
@@ -73,13 +73,7 @@ fn run(args: &Args) -> Result<(), Failure> {
     }
     let started_at = clock::monotonic();
     let runs = parallel::run_jobs("seeds", args.get("threads")?, &seeds, |seed| {
-        run_seed(
-            *seed,
-            (nodes, kept_connections),
-            span,
-            kinds.as_ref(),
-            trace,
-        )
+        run_seed(*seed, (nodes, overlay_degree), span, kinds.as_ref(), trace)
     });
     let elapsed = started_at.elapsed();
 
@@ -93,14 +87,14 @@ fn run(args: &Args) -> Result<(), Failure> {
 
 fn run_seed(
     seed: u64,
-    (nodes, kept_connections): (usize, usize),
+    (nodes, overlay_degree): (usize, usize),
     span: Duration,
     kinds: Option<&BTreeSet<ScheduledFault>>,
     trace: bool,
 ) -> Run {
     let started_at = clock::monotonic();
     let (world, outcome) = parallel::run_checked(seed, trace, |world| {
-        world.settings.overlay_degree = kept_connections;
+        world.settings.overlay_degree = overlay_degree;
         fault_scenario::run_with_faults(world, nodes, span, kinds)
     });
 

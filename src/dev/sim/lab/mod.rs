@@ -49,7 +49,7 @@ pub fn simulate(args: impl Iterator<Item = String>) -> ExitCode {
         return ExitCode::from(if is_help { 0 } else { 2 });
     };
 
-    if args[1..].iter().any(|word| word == "--help") {
+    if args[1..].iter().any(|arg| arg == "--help") {
         print!("{}", command.help());
         return ExitCode::SUCCESS;
     }

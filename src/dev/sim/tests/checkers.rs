@@ -81,8 +81,8 @@ fn a_write_applied_out_of_order_is_found() {
 
     let mut checker = Checker::default();
     let [early, late] = [9, 3].map(|version| record(StateType::CONNTRACK, "b", version));
-    let other_writers = record(StateType::CONNTRACK, "a", 1);
-    for write in [&early, &late, &other_writers] {
+    let other_writers_record = record(StateType::CONNTRACK, "a", 1);
+    for write in [&early, &late, &other_writers_record] {
         checker.on_write(7, 5, write, false);
     }
 
@@ -92,7 +92,7 @@ fn a_write_applied_out_of_order_is_found() {
         "its writer has restarted with lower versions"
     );
     assert!(
-        checker.check_delivery(0, &other_writers).is_ok(),
+        checker.check_delivery(0, &other_writers_record).is_ok(),
         "a register of its own"
     );
 
@@ -197,9 +197,9 @@ fn accepts_all(checker: &mut Checker, kinds: &[EventKind]) -> bool {
 
 #[test]
 fn a_left_member_declared_dead_is_found() {
-    let path = [EventKind::NodeJoin, EventKind::NodeSuspect];
+    let sequence = [EventKind::NodeJoin, EventKind::NodeSuspect];
     let mut checker = Checker::default();
-    assert!(accepts_all(&mut checker, &path));
+    assert!(accepts_all(&mut checker, &sequence));
 
     checker.on_leave(&id("a"));
     assert!(emit(&mut checker, EventKind::NodeDead).is_err());
@@ -226,9 +226,9 @@ fn events_out_of_order_are_found() {
         &[NodeJoin, NodeSuspect, NodeDead, NodeLeave],
         &[NodeLeave, NodeJoin],
     ];
-    for path in legal {
+    for sequence in legal {
         let mut checker = Checker::default();
-        assert!(accepts_all(&mut checker, path), "{path:?}");
+        assert!(accepts_all(&mut checker, sequence), "{sequence:?}");
     }
 
     let illegal: [&[EventKind]; 7] = [
@@ -240,11 +240,11 @@ fn events_out_of_order_are_found() {
         &[NodeJoin, NodeLeave, NodeLeave],
         &[NodeJoin, NodeLeave, NodeSuspect],
     ];
-    for path in illegal {
+    for sequence in illegal {
         let mut checker = Checker::default();
-        let (last, prefix) = path.split_last().unwrap();
-        assert!(accepts_all(&mut checker, prefix), "{path:?}");
-        assert!(emit(&mut checker, *last).is_err(), "{path:?}");
+        let (last, prefix) = sequence.split_last().unwrap();
+        assert!(accepts_all(&mut checker, prefix), "{sequence:?}");
+        assert!(emit(&mut checker, *last).is_err(), "{sequence:?}");
     }
 
     let mut checker = Checker::default();
@@ -336,13 +336,13 @@ fn every_difference_is_found() {
         },
     ];
 
-    for (number, mutate) in mutations.iter().enumerate() {
+    for (index, mutate) in mutations.iter().enumerate() {
         let (mut views, checker, live) = agreeing_views();
         mutate(&mut views[1]);
 
         assert!(
             disagreement(&views, &checker, &live).is_some(),
-            "lie {number} went unseen"
+            "lie {index} went unseen"
         );
     }
 }
@@ -359,8 +359,8 @@ fn checker_with_liar(signed: &Signed, lies: &[Lie]) -> Checker {
 fn an_honest_node_that_a_lie_makes_dead_or_left_is_found() {
     for kind in [EventKind::NodeDead, EventKind::NodeLeave] {
         let mut checker = checker_with_liar(&Signed::None, &[]);
-        let path = [EventKind::NodeJoin, EventKind::NodeSuspect];
-        assert!(accepts_all(&mut checker, &path));
+        let sequence = [EventKind::NodeJoin, EventKind::NodeSuspect];
+        assert!(accepts_all(&mut checker, &sequence));
         assert!(emit(&mut checker, kind).is_err(), "{kind:?}");
 
         checker.on_leave(&id("a"));
@@ -388,8 +388,8 @@ fn an_honest_node_that_a_lie_makes_dead_or_left_is_found() {
 fn a_connection_that_one_honest_node_closes_to_another_is_found() {
     let checker = checker_with_liar(&Signed::None, &[]);
 
-    let to_liar = checker.check_close(&id("liar"), CloseCode::PROTOCOL_VIOLATION, "nonsense");
-    assert!(to_liar.is_ok());
+    let to_adversary = checker.check_close(&id("liar"), CloseCode::PROTOCOL_VIOLATION, "nonsense");
+    assert!(to_adversary.is_ok());
 
     let to_honest = checker.check_close(&id("a"), CloseCode::PROTOCOL_VIOLATION, "nonsense");
     assert!(to_honest.is_err());
@@ -419,8 +419,8 @@ fn a_deleted_record_comes_back_only_with_a_liar_and_after_its_tombstone_is_colle
     let after_collection = apply_after_removal(checker_with_liar(&Signed::All, &[]), 30);
     assert!(after_collection.is_ok(), "the liar has kept it");
 
-    let without_liar = apply_after_removal(Checker::default(), 3_600);
-    assert!(without_liar.is_err());
+    let without_adversary = apply_after_removal(Checker::default(), 3_600);
+    assert!(without_adversary.is_err());
 }
 
 /// Writes and removes a record, and applies it again `seconds` later.
@@ -465,11 +465,15 @@ fn a_record_that_a_liar_has_altered_is_found_where_records_are_signed() {
     );
     assert!(result.is_ok(), "any member may say that it is gone");
 
-    let liars_own = SyncableState {
+    let adversary_record = SyncableState {
         source_node: id("liar"),
         ..altered
     };
-    let result = apply_instead(&written, &liars_own, checker_with_liar(&Signed::All, &[]));
+    let result = apply_instead(
+        &written,
+        &adversary_record,
+        checker_with_liar(&Signed::All, &[]),
+    );
     assert!(result.is_ok(), "its own record");
 }
 

@@ -51,11 +51,11 @@ fn a_clock_that_was_years_ahead_is_named_and_later_writes_still_win() {
             assert_later_write_wins(world, &nodes, key);
         }
 
-        let written = world.broadcast(&nodes[2], &routes(), "third", "old");
+        let earlier = world.broadcast(&nodes[2], &routes(), "third", "old");
         world.partition(&[&nodes[..2], &nodes[2..]]);
         world.run(secs(1));
         let later = world.broadcast(&nodes[0], &routes(), "fourth", "new");
-        assert!(later.version > written.version);
+        assert!(later.version > earlier.version);
     });
 }
 
@@ -91,19 +91,19 @@ fn a_rolling_restart_with_clocks_ahead_neither_ends_nor_shortens_a_time_to_live(
                 world.run(secs(10));
             }
 
-            for (wait, first, second) in [
+            for (wait_secs, expected_short, expected_long) in [
                 (60, Some("held"), Some("held")),
                 (50, None, Some("held")),
                 (20, None, None),
             ] {
-                world.run(secs(wait));
+                world.run(secs(wait_secs));
                 assert!(
-                    world.all_read(&routes(), "seems expired", first),
-                    "{signed:?} {wait}"
+                    world.all_read(&routes(), "seems expired", expected_short),
+                    "{signed:?} {wait_secs}"
                 );
                 assert!(
-                    world.all_read(&routes(), "seems to end soon", second),
-                    "{signed:?} {wait}"
+                    world.all_read(&routes(), "seems to end soon", expected_long),
+                    "{signed:?} {wait_secs}"
                 );
             }
         });
@@ -114,7 +114,7 @@ fn a_rolling_restart_with_clocks_ahead_neither_ends_nor_shortens_a_time_to_live(
 fn a_boot_with_the_clock_behind_prolongs_no_time_to_live() {
     // After the longer downtime, the peers have collected the tombstone. With the first seed, a
     // peer compares all records before the node has heard of the expiry.
-    for downtime in [20, 60] {
+    for downtime_secs in [20, 60] {
         seeds(2..40, |world| {
             world.is_checked = false;
             world.settings.tombstone_ttl = secs(30);
@@ -124,8 +124,8 @@ fn a_boot_with_the_clock_behind_prolongs_no_time_to_live() {
 
             let file = world.state_file(&nodes[2]);
             world.crash(&nodes[2]);
-            world.run(secs(downtime));
-            let downtime_ms = i64::try_from(downtime * 1_000).unwrap();
+            world.run(secs(downtime_secs));
+            let downtime_ms = i64::try_from(downtime_secs * 1_000).unwrap();
             world.jump_clock(&nodes[2], -downtime_ms);
             world.restart_from(&nodes[2], &file);
             assert!(world.text(&nodes[2], &routes(), "lease").is_some());
@@ -254,7 +254,7 @@ fn a_connected_node_corrects_its_epoch_once_a_peers_clock_refuses_it_too() {
 fn one_clock_that_goes_back_by_years_changes_no_epoch_and_no_record() {
     seeds(0..5, |world| {
         let nodes = start_converged(world, 3);
-        let written = world.broadcast(&nodes[0], &routes(), "key", "value");
+        let record = world.broadcast(&nodes[0], &routes(), "key", "value");
         world.run(secs(1));
         let epoch = epoch_of(world, &nodes[1]);
 
@@ -265,7 +265,7 @@ fn one_clock_that_goes_back_by_years_changes_no_epoch_and_no_record() {
         world.run_to_agreement(secs(90));
 
         assert_eq!(epoch_of(world, &nodes[1]), epoch);
-        assert_eq!(world.process(&nodes[1]).core.states(&routes()), [written]);
+        assert_eq!(world.process(&nodes[1]).core.states(&routes()), [record]);
     });
 }
 

@@ -126,9 +126,9 @@ fn a_pause_is_no_death_even_behind_a_nat_that_refuses_probes() {
         let nodes = world.start(6);
         world.falsify_port(&nodes, &nodes[5], PortFault::Refusing);
 
-        for (node, pause) in [(5, 1), (5, 3), (4, 1), (4, 3)] {
+        for (index, pause_secs) in [(5, 1), (5, 3), (4, 1), (4, 3)] {
             world.run(secs(10));
-            world.pause(&nodes[node], secs(pause));
+            world.pause(&nodes[index], secs(pause_secs));
             trigger_hand_offs(world, &nodes[0]);
         }
 
@@ -276,14 +276,14 @@ mod slow {
 
     #[test]
     fn nodes_without_evidence_take_the_usual_time() {
-        for (fault, affected_count) in [
+        for (port_fault, affected_count) in [
             (PortFault::Filtered, 8),
             (PortFault::Answering, 8),
             (PortFault::Filtered, 1),
         ] {
             seeds(0..4, |world| {
                 let nodes = start_converged(world, 8);
-                world.falsify_port(&nodes[..affected_count], &nodes[5], fault);
+                world.falsify_port(&nodes[..affected_count], &nodes[5], port_fault);
 
                 world.kill(&nodes[5]);
                 world.run(secs(3));

@@ -106,9 +106,19 @@ mod slow {
         assert!(world.all_agree(), "{:?}", world.disagreement());
 
         for (observer, member) in [(&nodes[0], &nodes[1]), (&nodes[1], &nodes[0])] {
-            let log = &world.process(observer).outputs;
-            assert_eq!(log.events.len(), 2, "joined and synced: {:?}", log.events);
-            assert_eq!(log.changes.len(), 1, "and one write: {:?}", log.changes);
+            let outputs = &world.process(observer).outputs;
+            assert_eq!(
+                outputs.events.len(),
+                2,
+                "joined and synced: {:?}",
+                outputs.events
+            );
+            assert_eq!(
+                outputs.changes.len(),
+                1,
+                "and one write: {:?}",
+                outputs.changes
+            );
             assert_eq!(world.status(observer, member), Some(NodeStatus::Alive));
         }
     }

@@ -16,10 +16,10 @@ use crate::{
 fn a_liar_cannot_evict_a_healthy_node() {
     seeds(0..4, |world| {
         let nodes = start_converged(world, 6);
-        let (liar, victim) = (&nodes[1], &nodes[4]);
+        let (adversary, victim) = (&nodes[1], &nodes[4]);
 
         for _ in 0..100 {
-            for listener in nodes.iter().filter(|id| *id != liar) {
+            for listener in nodes.iter().filter(|id| *id != adversary) {
                 let Some(info) = world.info(listener, victim) else {
                     continue;
                 };
@@ -37,7 +37,7 @@ fn a_liar_cannot_evict_a_healthy_node() {
                     packet.push(kind::ACCUSATION, &accusation);
                 }
 
-                world.inject(liar, listener, packet.into_bytes());
+                world.inject(adversary, listener, packet.into_bytes());
             }
 
             world.run(ms(300));

@@ -88,8 +88,8 @@ fn the_order_to_drop_records_has_the_key_and_the_bytes_of_0_1_4() {
     let order = core.get(&order_type, "records/n03").unwrap();
 
     // A list of one pair: the type's name, and the epoch.
-    let released = [&b"\x91\x92\xa5notes\xcf"[..], &epoch.to_be_bytes()].concat();
-    assert_eq!(order.value.into_bytes(), released);
+    let released_bytes = [&b"\x91\x92\xa5notes\xcf"[..], &epoch.to_be_bytes()].concat();
+    assert_eq!(order.value.into_bytes(), released_bytes);
 }
 
 #[test]

@@ -309,17 +309,17 @@ fn a_liar_cannot_evict_a_member_that_is_reached_through_a_hub() {
     seeds(0..4, |world| {
         let star = Star::start_partitioned(world, 2, 2, false);
         let (source, target) = star.endpoints();
-        let liar = &star.spokes[0][1];
+        let adversary = &star.spokes[0][1];
 
         let info = world.info(source, target).unwrap();
-        let lie = Accusation {
+        let accusation = Accusation {
             node_id: target.clone(),
             epoch: info.epoch,
             incarnation: info.incarnation,
             dead: true,
-            accuser: liar.clone(),
+            accuser: adversary.clone(),
         };
-        world.inject(liar, source, message(kind::ACCUSATION, &lie));
+        world.inject(adversary, source, message(kind::ACCUSATION, &accusation));
         world.run(secs(3));
 
         assert_no_event(world, EventKind::NodeDead);
@@ -392,14 +392,14 @@ mod slow {
             let star = Star::start_partitioned(world, 3, 5, true);
             let observer = star.endpoints().0;
             let remote_members = star.spokes[1..].concat();
-            let earlier: Vec<_> = remote_members
+            let earlier_probes: Vec<_> = remote_members
                 .iter()
                 .map(|member| world.info(observer, member).unwrap().last_probe.unwrap())
                 .collect();
 
             world.run(secs(45));
 
-            for (member, earlier) in remote_members.iter().zip(earlier) {
+            for (member, earlier) in remote_members.iter().zip(earlier_probes) {
                 let latest = world.info(observer, member).unwrap().last_probe.unwrap();
                 assert!(latest.at > earlier.at);
             }

@@ -58,9 +58,9 @@ fn assert_deletions_applied(world: &World, owner: &NodeId) {
     }
 
     for node in world.live() {
-        let registers = world.process(&node).core.states(&weights());
+        let records = world.process(&node).core.states(&weights());
         assert!(
-            registers.iter().all(|record| record.source_node != *owner),
+            records.iter().all(|record| record.source_node != *owner),
             "at {node}"
         );
     }

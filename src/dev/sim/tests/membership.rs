@@ -150,16 +150,16 @@ fn a_second_process_with_the_id_of_a_live_node_is_refused() {
         let nodes = start_converged(world, 4);
         let epoch = world.process(&nodes[2]).epoch;
 
-        let twin = world.start_duplicate(&nodes[2]);
+        let duplicate = world.start_duplicate(&nodes[2]);
         world.run(secs(10));
 
-        let known_nodes = world.procs[twin].core.nodes().len();
+        let known_nodes = world.procs[duplicate].core.nodes().len();
         assert_eq!(known_nodes, 1, "the twin has got in");
 
         let is_refused_as_duplicate = world
             .refused_dials
             .iter()
-            .any(|(_, pid, _, code)| *pid == twin && *code == CloseCode::DUPLICATE_ID);
+            .any(|(_, pid, _, code)| *pid == duplicate && *code == CloseCode::DUPLICATE_ID);
         assert!(is_refused_as_duplicate);
 
         for observer in world.live() {

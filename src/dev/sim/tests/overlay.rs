@@ -114,9 +114,9 @@ mod slow {
 
     #[test]
     fn a_mass_start_ends_synced_with_few_handshakes_though_one_node_founds_the_cluster() {
-        for kept_connections in [4, KEPT_CONNECTIONS] {
+        for overlay_degree in [4, KEPT_CONNECTIONS] {
             seeds(0..3, |world| {
-                world.settings.overlay_degree = kept_connections;
+                world.settings.overlay_degree = overlay_degree;
                 world.start(1);
                 world.run(secs(5));
 
@@ -126,7 +126,7 @@ mod slow {
                 });
 
                 let connections = world.conns.len();
-                assert!(connections < 40 * (kept_connections + 4), "{connections}");
+                assert!(connections < 40 * (overlay_degree + 4), "{connections}");
             });
         }
     }
@@ -140,13 +140,13 @@ mod slow {
                 .iter()
                 .find(|node| !world.process(node).conns.contains_key(crashed))
                 .unwrap();
-            let rest: Vec<_> = others
+            let remaining_nodes: Vec<_> = others
                 .iter()
                 .filter(|node| *node != unconnected)
                 .cloned()
                 .collect();
 
-            world.partition(&[&rest, std::slice::from_ref(unconnected)]);
+            world.partition(&[&remaining_nodes, std::slice::from_ref(unconnected)]);
             world.crash(crashed);
             world.run(secs(20));
 

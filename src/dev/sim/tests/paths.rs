@@ -50,12 +50,15 @@ mod slow {
             let nodes = start_converged(world, 12);
             world.run(secs(600));
 
-            let saved: u64 = nodes
+            let probes_saved: u64 = nodes
                 .iter()
                 .map(|id| world.process(id).core.counters().probes_saved)
                 .sum();
             let redials = world.redials;
-            assert!(saved > 50 && redials * 10 < saved, "{redials} of {saved}");
+            assert!(
+                probes_saved > 50 && redials * 10 < probes_saved,
+                "{redials} of {probes_saved}"
+            );
 
             world.run_until(secs(10), World::all_agree);
         });

@@ -55,26 +55,26 @@ mod slow {
 
     #[test]
     fn a_kill_at_any_phase_is_known_to_all_within_a_period() {
-        for (count, kept_connections) in [(4, 16), (12, 4)] {
+        for (count, overlay_degree) in [(4, 16), (12, 4)] {
             seeds(0..4, |world| {
-                world.settings.overlay_degree = kept_connections;
+                world.settings.overlay_degree = overlay_degree;
                 let nodes = start_converged(world, count);
 
-                let mut times = Vec::new();
-                for phase in (0..1_000).step_by(125) {
-                    let into_period = world.now / 1_000 % 1_000;
-                    world.run(ms(6_000 + phase - into_period));
+                let mut detection_times = Vec::new();
+                for phase_ms in (0..1_000).step_by(125) {
+                    let ms_into_period = world.now / 1_000 % 1_000;
+                    world.run(ms(6_000 + phase_ms - ms_into_period));
 
                     world.kill(&nodes[1]);
                     let elapsed = world
                         .run_until(secs(1), |world| world.all_see(&nodes[1], NodeStatus::Dead));
-                    times.push(elapsed);
+                    detection_times.push(elapsed);
                     world.restart(&nodes[1]);
                 }
 
-                times.sort_unstable();
-                let median = times[times.len() / 2];
-                assert!(median < ms(650), "{times:?}");
+                detection_times.sort_unstable();
+                let median = detection_times[detection_times.len() / 2];
+                assert!(median < ms(650), "{detection_times:?}");
             });
         }
     }

@@ -89,7 +89,7 @@ fn a_forbidden_write_fails_locally_and_names_the_live_operators() {
     seeds(0..1, |world| {
         world.settings.roles.extra_types.insert("routes".into());
         let (members, operator) = start_cluster(world, Roles::Enforce);
-        let job = world.start_with_grants(Grants::writes("drain").unwrap());
+        let drain_writer = world.start_with_grants(Grants::writes("drain").unwrap());
         world.run(secs(3));
 
         let guarded_types = [
@@ -100,25 +100,25 @@ fn a_forbidden_write_fails_locally_and_names_the_live_operators() {
             "routes",
         ];
         for type_name in guarded_types {
-            let text = write_error(world, &job, type_name);
+            let message = write_error(world, &drain_writer, type_name);
             assert!(
-                text.ends_with("lacks the grant; give the order at an operator: n04"),
-                "{text}"
+                message.ends_with("lacks the grant; give the order at an operator: n04"),
+                "{message}"
             );
         }
         for type_name in ["drain", "lb-order", "other"] {
-            assert!(try_to_write(world, &job, type_name).is_ok());
+            assert!(try_to_write(world, &drain_writer, type_name).is_ok());
         }
 
-        let text = write_error(world, &members[0], "drain");
-        assert!(text.ends_with("n04, n05"));
+        let message = write_error(world, &members[0], "drain");
+        assert!(message.ends_with("n04, n05"));
 
         assert_eq!(world.remove(&members[0], &backend_type(), "web-1"), None);
 
         world.leave(&operator);
         world.run(secs(3));
-        let text = write_error(world, &job, "backend");
-        assert!(text.contains("no operator is alive"));
+        let message = write_error(world, &drain_writer, "backend");
+        assert!(message.contains("no operator is alive"));
     });
 }
 
@@ -235,8 +235,8 @@ fn an_order_that_is_dated_after_its_certificate_is_refused_and_earlier_ones_stay
         let (members, operator) = start_cluster(world, Roles::Enforce);
         world.run(secs(2));
 
-        let text = write_error(world, &operator, "backend");
-        assert!(text.contains("has expired"));
+        let message = write_error(world, &operator, "backend");
+        assert!(message.contains("has expired"));
 
         world.crash(&operator);
         let late_order = world.forged_order(&operator, "web-1", Some("late"));

@@ -105,10 +105,10 @@ mod slow {
             world.settings.signed = Signed::All;
             world.link.loss = 0.01;
             let nodes = start_converged(world, NODES);
-            let malicious_relay = &nodes[5];
+            let adversary = &nodes[5];
             world
                 .packet_rewriters
-                .insert(malicious_relay.clone(), alter_relayed_records);
+                .insert(adversary.clone(), alter_relayed_records);
 
             write_drains(world, &nodes);
 
@@ -129,7 +129,7 @@ mod slow {
                 "nothing was altered on the way to an honest node"
             );
             for node in &nodes {
-                let reports = world.event_times(node, EventKind::RecordForged, malicious_relay);
+                let reports = world.event_times(node, EventKind::RecordForged, adversary);
                 assert_eq!(
                     !reports.is_empty(),
                     forged_record_count(world, node) > 0,
@@ -137,7 +137,7 @@ mod slow {
                 );
 
                 let false_reports =
-                    world.event_times_of_others(node, EventKind::RecordForged, malicious_relay);
+                    world.event_times_of_others(node, EventKind::RecordForged, adversary);
                 assert_eq!(false_reports, [0_u64; 0], "{node}");
             }
         });

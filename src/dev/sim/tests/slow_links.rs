@@ -74,7 +74,7 @@ fn a_value_that_takes_longer_than_one_peers_time_slice_still_arrives() {
 
 #[test]
 fn a_slow_peer_does_not_hold_up_a_joiner_whose_other_peer_is_fast() {
-    for (slow_peer, joiner_rate) in [
+    for (limited_peer, joiner_rate) in [
         (0, None),
         (1, None),
         (0, Some(10 * SLOW_RATE)),
@@ -82,7 +82,7 @@ fn a_slow_peer_does_not_hold_up_a_joiner_whose_other_peer_is_fast() {
     ] {
         seeds(0..3, |world| {
             let nodes = start_with_blobs(world, 2, LARGE_LEN, 1_000_000);
-            world.set_bandwidth(&nodes[slow_peer], Some(SLOW_RATE));
+            world.set_bandwidth(&nodes[limited_peer], Some(SLOW_RATE));
 
             let joiner = join(world, joiner_rate);
             world.run_until(secs(10), |world| blob_count(world, &joiner) == 4);

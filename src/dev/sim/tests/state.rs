@@ -310,10 +310,10 @@ mod slow {
                     let key = format!("{round}-{flow:012}");
                     world.broadcast(&nodes[0], &StateType::CONNTRACK, &key, FLOW_VALUE);
                 }
-                let waiting = world.process(&nodes[0]).core.unsent_bytes();
+                let unsent_bytes = world.process(&nodes[0]).core.unsent_bytes();
                 assert!(
-                    waiting > 500_000,
-                    "the flood is over before the circuits: {waiting} bytes"
+                    unsent_bytes > 500_000,
+                    "the flood is over before the circuits: {unsent_bytes} bytes"
                 );
 
                 // From the node that floods, and from one that only passes the flood on.
@@ -345,13 +345,13 @@ mod slow {
             let pid = world.pid_of(&nodes[0]);
             let before = world.process(&nodes[0]).core.counters();
 
-            let written = world.command(pid, |core, now| {
+            let written_count = world.command(pid, |core, now| {
                 let records = (0..10_000)
                     .map(|number| flow_record(core, number, now))
                     .collect();
                 core.broadcast_many(records, now)
             });
-            assert_eq!(written.unwrap(), 10_000);
+            assert_eq!(written_count.unwrap(), 10_000);
 
             world.run(secs(2));
             for id in &nodes {

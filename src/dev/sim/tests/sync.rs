@@ -113,10 +113,10 @@ mod slow {
 
                 assert!(exchanges_after >= exchanges_before + 10, "push-pulls go on");
                 let exchanges = exchanges_after - exchanges_before;
-                let each_way = (bytes_after - bytes_before) / exchanges / 2;
+                let bytes_each_way = (bytes_after - bytes_before) / exchanges / 2;
                 assert!(
-                    each_way < 200,
-                    "{each_way} bytes each way for {records} records"
+                    bytes_each_way < 200,
+                    "{bytes_each_way} bytes each way for {records} records"
                 );
             });
         }

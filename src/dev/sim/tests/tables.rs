@@ -28,10 +28,10 @@ struct Fleet {
 }
 
 impl Fleet {
-    fn new(ttl: Duration) -> Self {
+    fn new(flow_ttl: Duration) -> Self {
         Self {
             tables: BTreeMap::new(),
-            flow_ttl: ttl,
+            flow_ttl,
         }
     }
 
@@ -182,9 +182,9 @@ fn order_drain(world: &mut World, id: &NodeId, tables: &mut Tables, target: &str
         urgent: true,
     };
 
-    let written = world.broadcast_with(id, &StateType::DRAIN, &key, drain, urgent);
+    let record = world.broadcast_with(id, &StateType::DRAIN, &key, drain, urgent);
     tables.step(now, |fleet, effects| {
-        fleet.drains.put_order(&written, now, &mut effects.drains);
+        fleet.drains.put_order(&record, now, &mut effects.drains);
     });
 }
 
@@ -286,8 +286,8 @@ mod slow {
             }
 
             for tables in &live[1..] {
-                for key in 0..4 {
-                    assert_same_views(world, tables, live[0], key);
+                for number in 0..4 {
+                    assert_same_views(world, tables, live[0], number);
                 }
             }
         });
@@ -295,10 +295,10 @@ mod slow {
 
     /// Asserts that two nodes agree on the target and the flow with this number, and that the
     /// flow's owner is up.
-    fn assert_same_views(world: &World, first: &Tables, second: &Tables, key: u8) {
+    fn assert_same_views(world: &World, first: &Tables, second: &Tables, number: u8) {
         let first_id = &first.live.local_node;
         let second_id = &second.live.local_node;
-        let target = format!("t{key}");
+        let target = format!("t{number}");
 
         assert_eq!(
             first.fleet.health.status(&target),
@@ -322,15 +322,15 @@ mod slow {
         );
 
         let [first_owner, second_owner] = [first, second].map(|tables| {
-            let view = tables.flows.view(&flow_key(key.into()));
+            let view = tables.flows.view(&flow_key(number.into()));
             view.map(|view| (view.owner, view.generation))
         });
         assert_eq!(
             first_owner, second_owner,
-            "{first_id} and {second_id} differ in flow {key}"
+            "{first_id} and {second_id} differ in flow {number}"
         );
         if let Some((owner, _)) = first_owner {
-            assert!(world.is_up(&owner), "flow {key} has no owner");
+            assert!(world.is_up(&owner), "flow {number} has no owner");
         }
     }
 

@@ -14,11 +14,11 @@ fn routes() -> StateType {
 /// Restarts each node in turn with these versions, while another writes.
 fn roll_out(world: &mut World, nodes: &[NodeId], versions: (u16, u16)) {
     world.settings.versions = versions;
-    for (number, node) in nodes.iter().enumerate() {
+    for (index, node) in nodes.iter().enumerate() {
         world.leave(node);
         world.run(secs(3));
 
-        let writer = &nodes[(number + 1) % nodes.len()];
+        let writer = &nodes[(index + 1) % nodes.len()];
         let text = format!("{versions:?}");
         world.broadcast(writer, &routes(), node.as_str(), text.as_str());
 
@@ -54,15 +54,27 @@ fn a_cluster_is_upgraded_node_by_node_and_back() {
 fn two_nodes_that_know_the_next_version_speak_it() {
     seeds(0..1, |world| {
         world.settings.versions = (VERSION_MIN, VERSION_NEXT);
-        let new = start_converged(world, 2);
+        let new_nodes = start_converged(world, 2);
         world.settings.versions = (VERSION_MIN, VERSION_MAX);
-        let old = world.start(1);
+        let old_nodes = world.start(1);
         world.run_until(secs(10), World::all_agree);
 
-        assert_eq!(version_between(world, &new[0], &new[1]), VERSION_NEXT);
-        assert_eq!(version_between(world, &new[1], &new[0]), VERSION_NEXT);
-        assert_eq!(version_between(world, &new[0], &old[0]), VERSION_MAX);
-        assert_eq!(version_between(world, &old[0], &new[0]), VERSION_MAX);
+        assert_eq!(
+            version_between(world, &new_nodes[0], &new_nodes[1]),
+            VERSION_NEXT
+        );
+        assert_eq!(
+            version_between(world, &new_nodes[1], &new_nodes[0]),
+            VERSION_NEXT
+        );
+        assert_eq!(
+            version_between(world, &new_nodes[0], &old_nodes[0]),
+            VERSION_MAX
+        );
+        assert_eq!(
+            version_between(world, &old_nodes[0], &new_nodes[0]),
+            VERSION_MAX
+        );
     });
 }
 

@@ -168,8 +168,8 @@ fn updates_pass_through_a_third_zone_while_packets_are_lost_in_one_direction() {
 fn a_node_that_restarts_while_a_zone_is_lost_suspects_it_and_syncs_with_its_one_peer() {
     seeds(0..8, |world| {
         let [local_zone, second_zone, third_zone] = start_three_zones(world, 2, 0.0);
-        let lost = [second_zone, third_zone].concat();
-        world.partition(&[&local_zone, &lost]);
+        let lost_nodes = [second_zone, third_zone].concat();
+        world.partition(&[&local_zone, &lost_nodes]);
         world.run_until(secs(60), |world| {
             world.process(&local_zone[1]).core.lost_zones().count() == 2
         });
@@ -180,12 +180,12 @@ fn a_node_that_restarts_while_a_zone_is_lost_suspects_it_and_syncs_with_its_one_
         world.run_until(secs(3), |world| {
             world.process(&local_zone[0]).outputs.synced.is_some()
         });
-        assert_suspects(world, &local_zone[0], &lost);
+        assert_suspects(world, &local_zone[0], &lost_nodes);
 
         world.run(secs(60));
         world.heal();
         world.run_until(secs(30), World::all_agree);
-        assert_never_emitted(world, EventKind::NodeDead, &lost);
+        assert_never_emitted(world, EventKind::NodeDead, &lost_nodes);
     });
 }
 
@@ -203,18 +203,21 @@ mod slow {
     fn a_zone_that_is_cut_off_is_unreachable_and_none_of_its_nodes_is_declared_dead() {
         seeds(0..4, |world| {
             let [lost_zone, second_zone, third_zone] = start_three_zones(world, 6, 0.01);
-            let rest = [second_zone, third_zone].concat();
+            let other_nodes = [second_zone, third_zone].concat();
             world.broadcast(&lost_zone[0], &StateType::HEALTH, "b", "up");
             world.run(secs(2));
 
-            world.partition(&[&lost_zone, &rest]);
+            world.partition(&[&lost_zone, &other_nodes]);
             world.run_until(secs(60), |world| {
-                all_report_unreachable(world, &rest, &["zone-0"])
+                all_report_unreachable(world, &other_nodes, &["zone-0"])
                     && all_report_unreachable(world, &lost_zone, &["zone-1", "zone-2"])
             });
 
             world.run(secs(60));
-            let sides = [(&rest, &lost_zone, false), (&lost_zone, &rest, true)];
+            let sides = [
+                (&other_nodes, &lost_zone, false),
+                (&lost_zone, &other_nodes, true),
+            ];
             for (observers, unreachable, should_be_isolated) in sides {
                 for observer in observers {
                     assert_suspects(world, observer, unreachable);
@@ -229,7 +232,7 @@ mod slow {
 
             // Both sides continue to write.
             world.broadcast(&lost_zone[1], &StateType::DRAIN, "x", "lost");
-            world.broadcast(&rest[1], &StateType::DRAIN, "y", "rest");
+            world.broadcast(&other_nodes[1], &StateType::DRAIN, "y", "rest");
 
             world.heal();
             world.run_until(secs(10), |world| {
@@ -352,11 +355,11 @@ mod slow {
     #[test]
     fn a_small_update_crosses_to_a_near_zone_once() {
         seeds(0..4, |world| {
-            let near = LinkSettings {
+            let short_link = LinkSettings {
                 delay: ms(1),
                 ..world.link
             };
-            let [first_zone, ..] = start_three_zones_with_link(world, 4, near);
+            let [first_zone, ..] = start_three_zones_with_link(world, 4, short_link);
 
             // Wait until the writer has measured each round trip.
             world.run(secs(30));
