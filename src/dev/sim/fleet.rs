@@ -2,7 +2,7 @@
 //! drains, restarts, pauses, partitions and mass deaths, and compares the tables with the ground
 //! truth.
 //!
-//! `tables` and `balancer` make up one node. `events` injects events, and `ground_truth` gathers
+//! `tables` and `balancer` make up one node. `plans` injects events, and `ground_truth` gathers
 //! the inputs of the invariants in `check`. `circuit` opens circuits and checks them.
 
 mod balancer;
@@ -84,7 +84,7 @@ struct Path {
 struct Host {
     id: NodeId,
     zone: usize,
-    /// The backends that are in its configuration.
+    /// The backends in the host's configuration.
     backends: BTreeSet<usize>,
     balancer: Option<SimBalancer>,
     /// Whether its balancer checks every backend itself and trusts only those checks, as HAProxy
@@ -92,8 +92,9 @@ struct Host {
     has_own_checks: bool,
     /// Whether all its checks fail, whatever the condition of the backends.
     is_cut_off_from_backends: bool,
-    /// Whether a process runs that is not about to leave, and since when.
+    /// Whether the host runs a process that is not about to leave.
     is_up: bool,
+    /// When `is_up` last changed.
     since: u64,
 }
 
@@ -133,7 +134,7 @@ pub(crate) struct SimFleet {
     events: BTreeMap<u64, FleetEvent>,
     /// The floor of the balancers that start from now on. The checker expects [`FLOOR`].
     pub(crate) floor: MinReady,
-    /// The longest time from one fault to the next.
+    /// The maximum time from one fault to the next.
     pub(crate) fault_interval_max: Duration,
     pub(crate) stats: FleetStats,
 }
@@ -254,7 +255,8 @@ impl SimFleet {
 
     #[cfg(test)]
     fn inject(&mut self, host: usize, defect: Defect) {
-        let balancer = self.hosts[host].balancer.as_mut().expect("it runs");
+        let host = &mut self.hosts[host];
+        let balancer = host.balancer.as_mut().expect("the host has a balancer");
         balancer.defect = Some(defect);
     }
 
@@ -333,16 +335,15 @@ impl Host {
         }
     }
 
-    /// Starts a balancer for the host's current process, with the steering memory of the previous
-    /// one.
+    /// Starts a balancer for the host's current process, with the steering state that the previous
+    /// balancer saved.
     fn start_balancer(&mut self, world: &mut World, floor: MinReady) -> &mut SimBalancer {
         let now = Duration::from_micros(world.now);
         let reports_only_changes = world.rng.u32(..6) > 0;
 
         let tables = Tables::new(&self.id, world.pid_of(&self.id), flow_ttl(world), now);
-        let previous = self.balancer.as_ref();
-        let saved_steering =
-            previous.and_then(|previous| previous.tables.fleet.steering.saved_state());
+        let previous = self.balancer.as_ref().map(|previous| &previous.tables);
+        let saved_steering = previous.and_then(|tables| tables.fleet.steering.saved_state());
         let tables = tables.with_floor(floor, saved_steering, now);
 
         let check_style = (reports_only_changes, self.has_own_checks);
@@ -371,7 +372,7 @@ fn flow_key(client: u16) -> FlowKey {
     FlowKey::tcp(source, service)
 }
 
-/// In one fleet of four, connections expire while their balancer is away.
+/// The time to live of a flow. In one fleet of four, flows expire while their balancer is absent.
 const fn flow_ttl(world: &World) -> Duration {
     let is_short = (world.seed / 4).is_multiple_of(4);
     Duration::from_secs(if is_short { 60 } else { 600 })

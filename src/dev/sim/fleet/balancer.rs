@@ -10,7 +10,7 @@ use std::{
 use super::{BACKENDS, Condition, flow_key, tables::Tables};
 use crate::{
     NodeId,
-    dev::sim::{micros, process::Process},
+    dev::sim::{Pid, micros, process::Process},
     lb::{
         PoolMember,
         conntrack::Flow,
@@ -26,7 +26,7 @@ use crate::{
 
 /// How often a backend is checked.
 pub(super) const CHECK_INTERVAL: Duration = Duration::from_secs(5);
-/// How long a check of a backend that hangs takes.
+/// The duration of a check if the backend hangs.
 const PROBE_TIMEOUT: Duration = Duration::from_secs(3);
 
 /// A counter to which each balancer adds one.
@@ -91,19 +91,20 @@ pub(crate) struct SimBalancer {
     pub(super) tables: Tables,
     pub(super) has_own_checks: bool,
     views: CachedViews,
-    /// Its name in the drain table, if the table counts its connections, as it does for a `Fleet`.
+    /// The balancer's name in the drain table, if that table counts its connections, as it does for
+    /// a `Fleet`.
     counted_as: Option<String>,
     /// The load that was last reported to the table.
     reported_loads: [Option<Carried>; BACKENDS.len()],
-    /// Its node has stopped, and will start again in the same process.
+    /// Whether the node has stopped, and will start again in the same process.
     pub(super) restarts_in_place: bool,
     /// The configured backends, each with the time of its next check.
     next_checks: Vec<(usize, u64)>,
-    /// Whether it reports only what has changed.
+    /// Whether the balancer reports a check's result only if it has changed.
     reports_only_changes: bool,
     /// The checks in progress, each with its end time and result.
     running_checks: BTreeMap<usize, (u64, HealthStatus)>,
-    /// The result of its own checks of each backend, and since when.
+    /// The result of the balancer's own checks of each backend, and when it last changed.
     pub(super) check_results: BTreeMap<usize, (HealthStatus, u64)>,
     /// The end times of the open connections to each backend.
     pub(super) connections: [Vec<u64>; BACKENDS.len()],
@@ -125,13 +126,9 @@ impl SimBalancer {
         };
         tables.configure(backends, member, Duration::from_micros(now));
 
-        // Stagger the balancers' checks.
-        let first_check_at = |backend: usize| {
-            now + (backend as u64 * 1_700_000 + tables.pid as u64 * 900_000) % 5_000_000
-        };
         let next_checks = backends
             .iter()
-            .map(|&backend| (backend, first_check_at(backend)))
+            .map(|&backend| (backend, now + first_check_delay(backend, tables.pid)))
             .collect();
 
         let counted_as = if tables.pid.is_multiple_of(2) {
@@ -205,7 +202,7 @@ impl SimBalancer {
             || self.has_defect(Defect::NeverClosesCircuits)
     }
 
-    /// Whether it opens connections to the backend.
+    /// Whether the balancer opens connections to the backend.
     pub(super) fn uses(&self, backend: usize) -> bool {
         let follows_fleet = !self.has_own_checks || self.has_defect(Defect::OverrulesOwnChecks);
         let is_failing = if follows_fleet {
@@ -215,10 +212,7 @@ impl SimBalancer {
             self.has_failed_own_check(backend)
         };
 
-        !self
-            .tables
-            .decision_matches(backend, |decision| decision.is_drained)
-            && !is_failing
+        !self.has_applied_drain(backend) && !is_failing
     }
 
     /// Whether a former checker found the backend healthy no earlier than another checker found it
@@ -261,16 +255,18 @@ impl SimBalancer {
             .any(|opinion| opinion.node == *local_id);
         let has_reported_unreachable = own_report.is_some_and(|report| report.is_unreachable);
 
-        let is_drained = self
-            .tables
-            .decision_matches(backend, |decision| decision.is_drained);
-
         BackendObservation {
-            is_drained: is_drained && !self.has_drain_hold(backend),
+            is_drained: self.has_applied_drain(backend) && !self.has_drain_hold(backend),
             is_working: !has_unhealthy_report && circuit.is_none(),
             is_failing: !self.has_own_checks && status == HealthStatus::Unhealthy,
             is_unreachable: has_opened_circuit || has_reported_unreachable,
         }
+    }
+
+    /// Whether steering has decided that the backend is drained.
+    pub(super) fn has_applied_drain(&self, backend: usize) -> bool {
+        self.tables
+            .decision_matches(backend, |decision| decision.is_drained)
     }
 
     /// Whether steering holds back a drain of the backend.
@@ -279,14 +275,14 @@ impl SimBalancer {
             .decision_matches(backend, |decision| decision.drain_hold.is_some())
     }
 
-    /// Whether its own last check of the backend failed.
+    /// Whether the balancer's own last check of the backend failed.
     pub(super) fn has_failed_own_check(&self, backend: usize) -> bool {
         self.check_results
             .get(&backend)
             .is_some_and(|(status, _)| *status == HealthStatus::Unhealthy)
     }
 
-    /// Whether the fleet's verdict, as it sees it, leaves the backend in use.
+    /// Whether the balancer's view of the fleet's verdict leaves the backend in use.
     pub(super) fn sends_to(&self, backend: usize) -> bool {
         let is_allowed = !self.views.is_down[backend] || self.has_defect(Defect::IgnoresHealth);
         is_allowed && !self.has_defect(Defect::SendsNothing)
@@ -331,11 +327,8 @@ impl SimBalancer {
 
     /// Makes the checks that the health table has requested due immediately.
     fn advance_requested_checks(&mut self, now: u64) {
-        let mut mailbox = self
-            .tables
-            .requested_checks
-            .lock()
-            .expect("no thread panics with it");
+        let mailbox = &self.tables.requested_checks;
+        let mut mailbox = mailbox.lock().expect("the mailbox is not poisoned");
         let requested = std::mem::take(&mut *mailbox);
         drop(mailbox);
 
@@ -358,11 +351,8 @@ impl SimBalancer {
 
         for (backend, status) in finished {
             self.running_checks.remove(&backend);
-            let previous = self
-                .check_results
-                .get(&backend)
-                .map(|(previous, _)| *previous);
-            if previous != Some(status) {
+            let previous = self.check_results.get(&backend);
+            if previous.is_none_or(|(previous_status, _)| *previous_status != status) {
                 self.check_results.insert(backend, (status, now));
             }
 
@@ -376,6 +366,7 @@ impl SimBalancer {
             let mut health = Health::new(status, "checked");
             health.is_unreachable =
                 status == HealthStatus::Unhealthy && conditions[backend] == Condition::Refuses;
+
             let mono_now = Duration::from_micros(now);
             self.tables.step(mono_now, |fleet, effects| {
                 fleet.health.report(name, health, 1, &mut effects.health);
@@ -395,9 +386,8 @@ impl SimBalancer {
             if !self.has_own_checks {
                 let name = BACKENDS[*backend];
                 let is_assigned = self.tables.step(mono_now, |fleet, effects| {
-                    fleet
-                        .health
-                        .should_check(name, mono_now, &mut effects.health)
+                    let health = &mut fleet.health;
+                    health.should_check(name, mono_now, &mut effects.health)
                 });
                 if !is_assigned {
                     self.check_results.remove(backend);
@@ -422,10 +412,7 @@ impl SimBalancer {
         }
 
         let (backend, _) = self.next_checks[rng.usize(..self.next_checks.len())];
-        if self
-            .tables
-            .decision_matches(backend, |decision| decision.is_drained)
-        {
+        if self.has_applied_drain(backend) {
             let queried_flags = self.tables.fleet.drains.query_flags();
             queried_flags.with_view(BACKENDS[backend], |flag| {
                 if let Some(flag) = flag {
@@ -443,10 +430,11 @@ impl SimBalancer {
         }
     }
 
-    /// Reports drain progress and its part of the counter.
+    /// Reports drain progress and the balancer's part of the counter.
     fn report_progress(&mut self, now: u64) {
         for index in 0..self.next_checks.len() {
-            self.report_drain_progress(self.next_checks[index].0, now);
+            let (backend, _) = self.next_checks[index];
+            self.report_drain_progress(backend, now);
         }
 
         if !self.counts(&self.tables.live.local_node) {
@@ -514,17 +502,16 @@ impl SimBalancer {
 
         let is_done = load.open == 0 && load.obeys;
         let reported = view.nodes.get(&self.tables.live.local_node);
-        if reported
-            .is_some_and(|progress| progress.open == Some(load.open) && progress.done == is_done)
-        {
+        let is_unchanged = reported
+            .is_some_and(|progress| progress.open == Some(load.open) && progress.done == is_done);
+        if is_unchanged {
             return;
         }
 
         let name = BACKENDS[backend];
         self.tables.step(now, |fleet, effects| {
-            fleet
-                .drains
-                .report_progress(name, load.open, is_done, &mut effects.drains)
+            let drains = &mut fleet.drains;
+            drains.report_progress(name, load.open, is_done, &mut effects.drains)
         });
     }
 
@@ -552,11 +539,16 @@ impl SimBalancer {
             .is_some_and(|view| view.is_own)
     }
 
-    /// Whether its counter includes the part of `other`.
+    /// Whether the balancer's counter includes the part of `other`.
     pub(super) fn counts(&self, other: &NodeId) -> bool {
         self.views
             .counter
             .as_ref()
             .is_some_and(|view| view.parts.contains_key(other))
     }
+}
+
+/// The time in microseconds until a backend's first check, which staggers the balancers' checks.
+const fn first_check_delay(backend: usize, pid: Pid) -> u64 {
+    (backend as u64 * 1_700_000 + pid as u64 * 900_000) % 5_000_000
 }

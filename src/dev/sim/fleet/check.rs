@@ -5,23 +5,24 @@ use std::time::Duration;
 use super::balancer::CHECK_INTERVAL;
 use crate::lb::live_nodes::ABSENCE_TIMEOUT;
 
-/// Allows for a check and its timeout, another interval for a balancer that reports only changes,
-/// and the network.
+/// The time limit for detecting a change. It covers a check and its timeout, another interval for a
+/// balancer that reports only changes, and network delay.
 pub(crate) const DETECTION_TIMEOUT: Duration = Duration::from_secs(15);
-/// Allows 10 s for a vanished checker's successor, and then for a check and its report.
+/// The time limit for replacing a vanished checker: 10 s to find a successor, and then a check and
+/// its report.
 pub(crate) const REPLACEMENT_TIMEOUT: Duration =
     DETECTION_TIMEOUT.saturating_add(Duration::from_secs(10));
-/// Some node must check a backend before its last verdict expires.
+/// The time limit for some node to check a backend, after which its last verdict expires.
 pub(crate) const CHECK_TIMEOUT: Duration = ABSENCE_TIMEOUT;
 /// The time limit for the connections of a reachable balancer to become known.
 pub(crate) const PROPAGATION_TIMEOUT: Duration = Duration::from_secs(5);
-/// The limit for an idle drain without faults: balancers without the backend take a minute, and
-/// so do vanished ones.
+/// The time limit for an idle drain without faults. Balancers without the backend take a minute,
+/// and so do vanished ones.
 pub(crate) const DRAIN_TIMEOUT: Duration = Duration::from_secs(180);
-/// How long a connection may have two owners.
+/// The maximum time for which a connection may have two owners.
 pub(crate) const DOUBLE_OWNER_TIMEOUT: Duration = Duration::from_secs(3);
-/// A node that loses all peers simultaneously needs 46 s to declare them dead, and then treats
-/// their deaths as uncertain for a minute.
+/// The time limit for a death to become certain. A node that loses all peers simultaneously needs
+/// 46 s to declare them dead, and then treats their deaths as uncertain for a minute.
 pub(crate) const CERTAIN_DEATH_TIMEOUT: Duration = Duration::from_secs(120);
 
 /// A balancer must follow a result on which all live checkers agree, within one interval of checks.
@@ -66,8 +67,8 @@ pub(crate) fn orders_respect_floor(pool: PoolUse) -> Result<(), String> {
     Ok(())
 }
 
-/// Health may take a pool below its floor only by the backends to which the balancer cannot
-/// connect, and never empty it.
+/// Health verdicts may take a pool below its floor only by excluding backends to which the balancer
+/// cannot connect. They must never empty the pool.
 pub(crate) fn health_respects_floor(pool: PoolUse) -> Result<(), String> {
     let PoolUse {
         floor,

@@ -1,5 +1,5 @@
-//! Opens one circuit at a time in a fleet, and checks that it holds in its zone for exactly its
-//! period.
+//! Opens one circuit at a time in a fleet, and checks that it stays open in its zone for exactly
+//! its period.
 
 use std::{collections::BTreeSet, time::Duration};
 
@@ -35,6 +35,7 @@ impl SimFleet {
             Some(last) => (last.backend + 1) % BACKENDS.len(),
             None => 0,
         };
+
         let Some(balancer) = &mut self.hosts[host].balancer else {
             return;
         };
@@ -49,9 +50,8 @@ impl SimFleet {
         let until = Some(Duration::from_micros(ends_at));
         tables.step(Duration::from_micros(opened_at), |fleet, effects| {
             let name = BACKENDS[backend];
-            fleet
-                .circuits
-                .report(name, breaker, until, &mut effects.circuits);
+            let circuits = &mut fleet.circuits;
+            circuits.report(name, breaker, until, &mut effects.circuits);
         });
 
         self.circuit = Some(OpenedCircuit {

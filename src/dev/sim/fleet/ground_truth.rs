@@ -74,7 +74,7 @@ impl SimFleet {
         is_active(world, id) && balancer.is_some_and(|balancer| balancer.tables.is_synced())
     }
 
-    /// Records which hosts run. It is called after every event, since a process may start and die
+    /// Records which hosts run. This is called after every event, since a process may start and die
     /// between two checks.
     pub(super) fn track_hosts(&mut self, world: &World) {
         for host in &mut self.hosts {
@@ -136,17 +136,23 @@ impl SimFleet {
 
     /// Whether some balancer of the zone has the backend, but none checks it.
     fn is_missing_checker(&self, zone: usize, backend: usize) -> bool {
-        let in_zone = || {
-            self.running_balancers()
-                .filter(|(host, _)| host.zone == zone)
-        };
+        let has_checker = self
+            .running_balancers_in(zone)
+            .any(|(_, balancer)| balancer.check_results.contains_key(&backend));
+        if has_checker {
+            return false;
+        }
 
-        let has_checker =
-            in_zone().any(|(_, balancer)| balancer.check_results.contains_key(&backend));
-        !has_checker && in_zone().any(|(host, _)| host.backends.contains(&backend))
+        self.running_balancers_in(zone)
+            .any(|(host, _)| host.backends.contains(&backend))
     }
 
-    /// Balancers whose process runs, though it may hang or leave.
+    fn running_balancers_in(&self, zone: usize) -> impl Iterator<Item = (&Host, &SimBalancer)> {
+        self.running_balancers()
+            .filter(move |(host, _)| host.zone == zone)
+    }
+
+    /// The balancers whose process runs, even if it is paused or leaving.
     fn running_balancers(&self) -> impl Iterator<Item = (&Host, &SimBalancer)> {
         self.hosts
             .iter()
@@ -227,13 +233,14 @@ impl SimFleet {
             return Ok(());
         }
 
-        // Only another check can show that a later result is wrong, if its checker has just
-        // vanished.
+        // If a checker with a later result has just vanished, only another check can show that its
+        // result is wrong.
         if self.vanished_checker_disagrees(world, host, backend, (status, since)) {
             return Ok(());
         }
 
-        // The last report of a checker that disagreed counts while another node may replace it.
+        // The last report of a checker that disagreed still counts while another node may be
+        // replacing that checker.
         let is_dead = status == HealthStatus::Unhealthy;
         if is_dead
             && balancer.has_healthy_report_from_past_checker(backend)
@@ -389,7 +396,7 @@ impl SimFleet {
                 continue;
             }
 
-            // Nor can a new process wait for one that neither it nor its peers have met.
+            // A new process cannot wait for a process that neither it nor its peers have met.
             if !path.is_open && started_at > path.since && !has_met(world, balancer, other) {
                 continue;
             }
@@ -513,10 +520,7 @@ fn observe_pool(
             pool_use.may_work += 1;
         }
 
-        if balancer
-            .tables
-            .decision_matches(backend, |decision| decision.is_drained)
-        {
+        if balancer.has_applied_drain(backend) {
             continue;
         }
         pool_use.allowed += 1;

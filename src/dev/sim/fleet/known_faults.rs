@@ -1,5 +1,5 @@
-//! The simulated fleet's faults from docs/internals/known-faults.md. Each test asserts the right
-//! result, and expects to fail.
+//! Reproduces the simulated fleet's known bugs, which docs/internals/known-faults.md lists. Each
+//! test asserts the correct result, and is expected to fail.
 
 use std::time::Duration;
 

@@ -18,7 +18,7 @@ pub(super) enum FleetEvent {
     Resume(usize),
     Heal,
     Fault,
-    /// A backend gets better or worse.
+    /// A backend fails or recovers.
     BackendChange,
     /// A random host loses its route to all backends (`None`), or the given host gets it back.
     RouteChange(Option<usize>),
@@ -45,7 +45,7 @@ impl SimFleet {
         self.schedule_at(due_at, event);
     }
 
-    /// Schedules an event at `time`, or as many milliseconds later as it takes to find a free slot.
+    /// Schedules an event at `due_at`, or in the first free millisecond after it.
     fn schedule_at(&mut self, mut due_at: u64, event: FleetEvent) {
         while self.events.contains_key(&due_at) {
             due_at += 1_000;
@@ -94,18 +94,11 @@ impl SimFleet {
                 self.hosts[host].is_cut_off_from_backends = cut_off_host.is_none();
                 self.condition_changed_at[self.hosts[host].zone] = [world.now; BACKENDS.len()];
 
-                match cut_off_host {
-                    None => self.schedule_within(
-                        world,
-                        10_000..300_000,
-                        FleetEvent::RouteChange(Some(host)),
-                    ),
-                    Some(_) => self.schedule_within(
-                        world,
-                        100_000..1_500_000,
-                        FleetEvent::RouteChange(None),
-                    ),
-                }
+                let (delay_ms, host_to_restore) = match cut_off_host {
+                    None => (10_000..300_000, Some(host)),
+                    Some(_) => (100_000..1_500_000, None),
+                };
+                self.schedule_within(world, delay_ms, FleetEvent::RouteChange(host_to_restore));
             }
             FleetEvent::Order => {
                 let backend = world.rng.usize(..BACKENDS.len());
@@ -240,7 +233,7 @@ impl SimFleet {
                 self.schedule_within(world, 100..200_000, FleetEvent::Start(victim));
             }
             3 => {
-                // Sometimes for longer than the grace period.
+                // A long pause may exceed the grace period.
                 let is_long = world.rng.u32(..4) == 0;
                 let max_ms = if is_long { 150_000 } else { 30_000 };
                 let span = Duration::from_millis(world.rng.u64(500..max_ms));
@@ -251,7 +244,7 @@ impl SimFleet {
                 self.schedule_within(world, 2_000..200_000, FleetEvent::Heal);
             }
             _ => {
-                // A rack dies.
+                // All active hosts but one crash, as when a rack fails.
                 for host in active.into_iter().skip(1) {
                     world.crash(&self.hosts[host].id);
                     self.schedule_within(world, 20_000..400_000, FleetEvent::Start(host));

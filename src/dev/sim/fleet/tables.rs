@@ -24,7 +24,7 @@ use crate::{
     },
 };
 
-/// One type of each table.
+/// The state types that the tables read, one for each table.
 static TYPES: [StateType; 5] = [
     StateType::HEALTH,
     StateType::CIRCUIT_BREAKER,
@@ -299,7 +299,7 @@ fn is_due(deadline: Option<MonoTime>, now: MonoTime) -> bool {
 }
 
 fn deliver<T>(mailbox: &Mailbox<T>, items: impl IntoIterator<Item = T>) {
-    let mut mailbox = mailbox.lock().expect("no thread panics with it");
+    let mut mailbox = mailbox.lock().expect("the mailbox is not poisoned");
     mailbox.extend(items);
 }
 

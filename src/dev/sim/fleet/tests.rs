@@ -38,12 +38,18 @@ fn violation(defect: Defect, fault: Option<FleetFault>) -> String {
 
     // This connection to the drained backend outlasts those of the other balancers, whatever the
     // seed.
-    let balancer = fleet.hosts[1].balancer.as_mut().expect("it runs");
+    let balancer = fleet.hosts[1]
+        .balancer
+        .as_mut()
+        .expect("the host has a balancer");
     balancer.connections[1].push(world.now + 100_000_000);
 
     // The connections of the other balancers end just after the fault.
     for other in [0, 2] {
-        let balancer = fleet.hosts[other].balancer.as_mut().expect("it runs");
+        let balancer = fleet.hosts[other]
+            .balancer
+            .as_mut()
+            .expect("the host has a balancer");
         balancer.connections[1] = vec![world.now + 3_000_000];
     }
 
@@ -57,7 +63,7 @@ fn violation(defect: Defect, fault: Option<FleetFault>) -> String {
         fleet.run(&mut world, secs(400));
     }));
 
-    let panic = outcome.expect_err("nobody complains");
+    let panic = outcome.expect_err("a checker fires");
     panic.downcast_ref::<String>().cloned().unwrap_or_default()
 }
 
@@ -68,11 +74,11 @@ fn survivor_violation(floor: MinReady, defect: Option<Defect>) -> Option<String>
     let mut fleet = SimFleet::start_with_size(&mut world, 3, 1, floor);
 
     for (index, host) in fleet.hosts.iter_mut().enumerate() {
-        let balancer = host.balancer.as_mut().expect("it runs");
+        let balancer = host.balancer.as_mut().expect("the host has a balancer");
         host.is_cut_off_from_backends = index > 0;
         balancer.has_own_checks = index > 0 || defect.is_some();
 
-        // The balancer may have reported on assigned checks so far.
+        // Withdraw the reports that the balancer has made on its assigned checks so far.
         let now = Duration::from_micros(world.now);
         for name in BACKENDS {
             balancer.tables.step(now, |fleet, effects| {

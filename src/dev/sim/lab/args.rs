@@ -99,11 +99,11 @@ impl Args {
 
     /// Formats the named options with their values, as on a command line.
     pub(super) fn command_line(&self, names: &[&str]) -> String {
-        names
+        let options: Vec<_> = names
             .iter()
             .map(|name| format!("--{name} {}", self.text(name)))
-            .collect::<Vec<_>>()
-            .join(" ")
+            .collect();
+        options.join(" ")
     }
 
     /// Parses a range of seeds, such as `0..200`, or a single seed.

@@ -47,7 +47,7 @@ pub(super) const COMMAND: Command = Command {
     run,
 };
 
-/// In a smaller cluster, nodes can identify neither the malicious peer nor their own isolation.
+/// In a smaller cluster, nodes can identify neither the adversary nor their own isolation.
 const NODES_MIN: usize = 4;
 
 type CounterReader = fn(&ProtoCounters) -> u64;
@@ -107,6 +107,7 @@ fn run(args: &Args) -> Result<(), Failure> {
     if !trace {
         parallel::silence_panics();
     }
+
     let started_at = clock::monotonic();
     let runs = parallel::run_jobs("seeds", args.get("threads")?, &seeds, |seed| {
         run_seed(*seed, span, &options, trace)
@@ -145,15 +146,18 @@ fn run_seed(seed: u64, span: Duration, options: &ByzantineOptions, trace: bool) 
     });
     let outcome = outcome.map_err(|reason| format!("{reason}\n{}\n", world.last_lines()));
 
+    let elapsed = started_at.elapsed();
+    let refusals = REFUSALS
+        .iter()
+        .map(|(_, read)| world.sum_counter(read))
+        .collect();
+
     Run {
         outcome,
-        elapsed: started_at.elapsed(),
+        elapsed,
         virtual_time: Duration::from_micros(world.now),
         lies_sent: world.lies_sent().clone(),
-        refusals: REFUSALS
-            .iter()
-            .map(|(_, read)| world.sum_counter(read))
-            .collect(),
+        refusals,
     }
 }
 
@@ -172,16 +176,10 @@ fn summary(runs: &[Run], elapsed: Duration) -> String {
 fn totals_table(runs: &[Run], passed: &[&ByzantineOutcome], elapsed: Duration) -> Table {
     let failures = runs.len() - passed.len();
     let minutes = elapsed.as_secs_f64() / 60.0;
-    let core_minutes = runs
-        .iter()
-        .map(|run| run.elapsed.as_secs_f64())
-        .sum::<f64>()
-        / 60.0;
-    let hours = runs
-        .iter()
-        .map(|run| run.virtual_time.as_secs_f64())
-        .sum::<f64>()
-        / 3_600.0;
+    let core_seconds: f64 = runs.iter().map(|run| run.elapsed.as_secs_f64()).sum();
+    let virtual_seconds: f64 = runs.iter().map(|run| run.virtual_time.as_secs_f64()).sum();
+    let core_minutes = core_seconds / 60.0;
+    let hours = virtual_seconds / 3_600.0;
     let speed = hours / core_minutes;
 
     let signed_worlds = passed.iter().filter(|outcome| outcome.signed).count();

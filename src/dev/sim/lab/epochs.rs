@@ -52,13 +52,14 @@ fn run(args: &Args) -> Result<(), Failure> {
         let key = format!("k{}", rng.u32(..KEYS));
         let is_removal = rng.u8(..4) == 0;
         let value = if is_removal { None } else { Some(restart) };
+
         cluster.write(node, &state_type, &key, Some(restart));
         cluster.write(node, &state_type, &key, value);
         model.insert(key, value);
         cluster.sweep(node);
 
         if rng.u8(..8) == 0 {
-            // Another node, up to a day behind, offers what has been retired and deleted since.
+            // Another node, up to a day behind, offers data that has since been retired or deleted.
             let lagging_node = (node + rng.usize(1..nodes)) % nodes;
             cluster.exchange(lagging_node, node);
             check_against_model(&cluster, lagging_node, &state_type, &model)?;
@@ -90,10 +91,8 @@ fn check_against_model(
     model: &BTreeMap<String, Option<u64>>,
 ) -> Result<(), Failure> {
     for (key, expected) in model {
-        let stored = cluster.cores[node]
-            .get(state_type, key)
-            .map(|record| record.value.decode())
-            .transpose()?;
+        let record = cluster.cores[node].get(state_type, key);
+        let stored = record.map(|record| record.value.decode()).transpose()?;
         if stored != *expected {
             return Err(format!("node {node} has {stored:?} under {key}, not {expected:?}").into());
         }

@@ -50,11 +50,9 @@ fn run(args: &Args) -> Result<(), Failure> {
     }
 
     let started_at = clock::monotonic();
-    let runs = parallel::run_jobs("seeds", args.get("threads")?, &seeds, |seed| {
-        (
-            *seed,
-            run_fleet(*seed, span, fault_interval_max, (has_floor, trace)),
-        )
+    let runs = parallel::run_jobs("seeds", args.get("threads")?, &seeds, |&seed| {
+        let outcome = run_fleet(seed, span, fault_interval_max, (has_floor, trace));
+        (seed, outcome)
     });
 
     let failed: Vec<_> = runs

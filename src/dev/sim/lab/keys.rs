@@ -37,9 +37,11 @@ fn run(args: &Args) -> Result<(), Failure> {
     if !trace {
         parallel::silence_panics();
     }
+
     let runs = parallel::run_jobs("seeds", args.get("threads")?, &seeds, |seed| {
         (*seed, run_seed(*seed, span, trace))
     });
+
     let failed: Vec<_> = runs
         .iter()
         .filter_map(|(seed, run)| Some((seed, run.as_ref().err()?)))

@@ -1,5 +1,5 @@
-//! `simulate run`: runs the fault scenario over many seeds with all checks on, and reports costs
-//! and failures.
+//! `simulate run`: runs the fault scenario over many seeds with all checks enabled, and reports
+//! costs and failures.
 
 use std::{
     collections::{BTreeMap, BTreeSet},
@@ -38,7 +38,7 @@ pub(super) const COMMAND: Command = Command {
     run,
 };
 
-/// The smallest run in which partitions and other faults can occur.
+/// The minimum size of a run, below which partitions and other faults cannot occur.
 const NODES_MIN: usize = 3;
 const SPAN_MIN: Duration = Duration::from_secs(1);
 
@@ -66,22 +66,23 @@ fn run(args: &Args) -> Result<(), Failure> {
         let message = format!("a run needs a seed, {NODES_MIN} nodes and {seconds_min} s at least");
         return Err(message.into());
     }
+
     let kinds = args.kinds("troubles", ScheduledFault::all().collect())?;
 
     if !trace {
         parallel::silence_panics();
     }
+
     let started_at = clock::monotonic();
     let runs = parallel::run_jobs("seeds", args.get("threads")?, &seeds, |seed| {
-        run_seed(*seed, (nodes, overlay_degree), span, kinds.as_ref(), trace)
+        let cluster_shape = (nodes, overlay_degree);
+        run_seed(*seed, cluster_shape, span, kinds.as_ref(), trace)
     });
     let elapsed = started_at.elapsed();
 
     println!("{}", summary(&runs, elapsed));
-    let command = format!(
-        "run {}",
-        args.command_line(&["nodes", "kept", "span", "troubles"])
-    );
+    let arguments = args.command_line(&["nodes", "kept", "span", "troubles"]);
+    let command = format!("run {arguments}");
     parallel::report_failures(&command, &seeds, runs.iter().map(|run| &run.outcome))
 }
 

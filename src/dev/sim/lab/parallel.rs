@@ -24,7 +24,7 @@ struct Progress {
     printed_at: Instant,
 }
 
-/// Returns the results in the order of `jobs`, whatever the number of threads.
+/// Runs the jobs, and returns their results in the order of `jobs`, whatever the number of threads.
 pub(super) fn run_jobs<J: Sync, R: Send>(
     label: &str,
     threads: usize,
@@ -49,9 +49,9 @@ pub(super) fn run_jobs<J: Sync, R: Send>(
                     };
 
                     let result = Some(run_job(job));
-                    results.lock().expect("no job panics while it holds this")[index] = result;
+                    results.lock().expect("the lock is not poisoned")[index] = result;
 
-                    let mut progress = progress.lock().expect("nobody panics while it holds this");
+                    let mut progress = progress.lock().expect("the lock is not poisoned");
                     progress.jobs_done += 1;
                     let is_due = progress.printed_at.elapsed() >= PROGRESS_INTERVAL;
                     if is_due || progress.jobs_done == jobs.len() {
@@ -63,12 +63,10 @@ pub(super) fn run_jobs<J: Sync, R: Send>(
         }
     });
 
-    let results = results
-        .into_inner()
-        .expect("no job panics while it holds this");
+    let results = results.into_inner().expect("the lock is not poisoned");
     results
         .into_iter()
-        .map(|result| result.expect("every job was done"))
+        .map(|result| result.expect("every job has run"))
         .collect()
 }
 
@@ -114,8 +112,8 @@ pub(super) fn describe_panic(world: &World, panic: &(dyn Any + Send)) -> String 
     format!("at {:?}: {reason}", Duration::from_micros(world.now))
 }
 
-/// Prints the error of each failed seed. If there is any, fails with the line that replays the
-/// first with `command`.
+/// Prints the error of each failed seed. If any seed failed, returns an error with the command line
+/// that replays the first one.
 pub(super) fn report_failures<'a, T: 'a>(
     command: &str,
     seeds: &[u64],

@@ -39,14 +39,10 @@ fn run(args: &Args) -> Result<(), Failure> {
     if !trace {
         parallel::silence_panics();
     }
+
     let runs = parallel::run_jobs("seeds", args.get("threads")?, &seeds, |seed| {
         let size = sizes[usize::try_from(*seed).unwrap_or(0) % sizes.len()];
-        let (world, outcome) =
-            parallel::run_checked(*seed, trace, |world| rollout::roll_out(world, size, span));
-        outcome.map(|outcome| Run {
-            virtual_time: Duration::from_micros(world.now),
-            outcome,
-        })
+        run_seed(*seed, size, span, trace)
     });
 
     println!("{}", summary(&runs).to_markdown());
@@ -54,14 +50,22 @@ fn run(args: &Args) -> Result<(), Failure> {
     parallel::report_failures(&command, &seeds, runs.iter())
 }
 
+fn run_seed(seed: u64, nodes: usize, span: Duration, trace: bool) -> Result<Run, String> {
+    let (world, outcome) =
+        parallel::run_checked(seed, trace, |world| rollout::roll_out(world, nodes, span));
+
+    Ok(Run {
+        virtual_time: Duration::from_micros(world.now),
+        outcome: outcome?,
+    })
+}
+
 fn summary(runs: &[Result<Run, String>]) -> Table {
-    // The group `None` has all runs.
+    // The key `None` collects all runs.
     let mut by_choice: BTreeMap<Option<SeedChoice>, Vec<&Run>> = BTreeMap::new();
     for run in runs.iter().flatten() {
-        by_choice
-            .entry(Some(run.outcome.choice))
-            .or_default()
-            .push(run);
+        let choice = Some(run.outcome.choice);
+        by_choice.entry(choice).or_default().push(run);
         by_choice.entry(None).or_default().push(run);
     }
 

@@ -1,4 +1,4 @@
-//! `simulate roles`: runs the scenario of orders, revoked operators and a malicious peer over many
+//! `simulate roles`: runs the scenario of orders, revoked operators and an adversary over many
 //! seeds.
 
 use std::time::Duration;
@@ -35,6 +35,7 @@ fn run(args: &Args) -> Result<(), Failure> {
     if !trace {
         parallel::silence_panics();
     }
+
     let runs = parallel::run_jobs("seeds", args.get("threads")?, &seeds, |seed| {
         run_seed(*seed, span, trace)
     });

@@ -19,7 +19,7 @@ impl Table {
         assert_eq!(
             cells.len(),
             self.header.len(),
-            "a row has as many cells as the head"
+            "a row has as many cells as the header"
         );
         self.rows.push(cells);
     }

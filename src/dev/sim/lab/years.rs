@@ -31,10 +31,11 @@ fn run(args: &Args) -> Result<(), Failure> {
     world.settings.overlay_degree = args.get("connections")?;
     let sizes = years::run_days(&mut world, nodes, days);
 
-    let mut table = Table::new(&[&["most until day"], &DAY_SIZES[..]].concat());
-    for (month, days) in sizes.chunks(DAYS_PER_MONTH).enumerate() {
-        let last_day = month * DAYS_PER_MONTH + days.len();
-        let cells = [last_day].into_iter().chain(years::max_sizes(days));
+    let header = [&["most until day"], &DAY_SIZES[..]].concat();
+    let mut table = Table::new(&header);
+    for (month, daily_sizes) in sizes.chunks(DAYS_PER_MONTH).enumerate() {
+        let last_day = month * DAYS_PER_MONTH + daily_sizes.len();
+        let cells = [last_day].into_iter().chain(years::max_sizes(daily_sizes));
         table.add_row(cells.map(|cell| cell.to_string()).collect());
     }
     println!("{}", table.to_markdown());

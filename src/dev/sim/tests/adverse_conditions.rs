@@ -26,7 +26,7 @@ fn a_clock_that_jumps_an_hour_affects_neither_membership_nor_write_order() {
             });
         }
 
-        // The latest writer wins, whatever its clock says.
+        // The latest write wins, regardless of its writer's clock.
         world.broadcast(&nodes[1], &StateType::DRAIN, "b", "first");
         world.run(secs(1));
         world.broadcast(&nodes[2], &StateType::DRAIN, "b", "second");
@@ -42,7 +42,7 @@ fn a_clock_that_jumps_an_hour_affects_neither_membership_nor_write_order() {
     });
 }
 
-/// The node's new epoch would be lower than the one that the others know.
+/// The node's clock yields a new epoch that is lower than the one that its peers know.
 #[test]
 fn a_node_that_restarts_with_a_clock_an_hour_behind_is_alive_again() {
     seeds(0..4, |world| {
@@ -83,7 +83,7 @@ fn an_isolated_node_reports_it_and_keeps_the_records_of_others() {
         for node in &nodes[1..] {
             assert!(
                 !has_reported_isolation(world, node),
-                "the others miss one node of eight"
+                "losing one node of eight is not isolation"
             );
         }
 
@@ -129,7 +129,7 @@ mod slow {
                     // Accusations in flight at the restart concern the previous epoch.
                     assert!(
                         times.iter().all(|time| *time < restarted_at + 5_000),
-                        "{observer} suspects {member}, which runs"
+                        "{observer} suspects {member}, which is running"
                     );
                 }
             }
@@ -171,7 +171,7 @@ mod slow {
         });
     }
 
-    /// A paused node receives nothing, and must not suspect its peers for that.
+    /// A paused node receives nothing, and must not suspect its peers because of that.
     #[test]
     fn a_node_that_pauses_for_long_declares_nobody_dead() {
         seeds(0..4, |world| {
@@ -199,8 +199,9 @@ mod slow {
             world.set_host_loss(&nodes[5], 0.8);
             world.run(secs(if cases::all() { 120 } else { 60 }));
 
-            for observer in nodes.iter().filter(|id| **id != nodes[5]) {
-                for member in nodes.iter().filter(|id| **id != nodes[5]) {
+            let healthy_nodes: Vec<_> = nodes.iter().filter(|id| **id != nodes[5]).collect();
+            for &observer in &healthy_nodes {
+                for &member in &healthy_nodes {
                     let deaths = world.event_times(observer, EventKind::NodeDead, member);
                     assert!(
                         deaths.is_empty(),

@@ -14,7 +14,9 @@ mod slow {
     fn honest_nodes_converge_despite_a_byzantine_member() {
         seeds(0..12, |world| {
             run_with_adversary(world, secs(90), &ByzantineOptions::default());
-            assert!(world.lies_sent().values().sum::<u64>() > 0, "it never lied");
+
+            let lies_sent: u64 = world.lies_sent().values().sum();
+            assert!(lies_sent > 0, "the adversary sent no lies");
         });
     }
 

@@ -19,6 +19,9 @@ use crate::{
     wire::CloseCode,
 };
 
+/// The id of the adversary, in the tests that have one.
+const ADVERSARY: &str = "liar";
+
 fn id(name: &str) -> NodeId {
     NodeId::new(name).unwrap()
 }
@@ -51,7 +54,10 @@ fn a_version_applied_twice_is_found() {
     assert!(checker.check_delivery(0, &record).is_err());
 
     record.deleted = true;
-    assert!(checker.check_delivery(0, &record).is_ok(), "it has expired");
+    assert!(
+        checker.check_delivery(0, &record).is_ok(),
+        "the record has expired"
+    );
     assert!(checker.check_delivery(0, &record).is_err());
 
     record.version = 2;
@@ -62,22 +68,15 @@ fn a_version_applied_twice_is_found() {
 #[test]
 fn a_write_applied_out_of_order_is_found() {
     let mut checker = Checker::default();
+    let [from_a, from_b, from_c] =
+        ["a", "b", "c"].map(|source| record(StateType::DRAIN, source, 7));
+
+    assert!(checker.check_delivery(0, &from_b).is_ok());
     assert!(
-        checker
-            .check_delivery(0, &record(StateType::DRAIN, "b", 7))
-            .is_ok()
-    );
-    assert!(
-        checker
-            .check_delivery(0, &record(StateType::DRAIN, "c", 7))
-            .is_ok(),
+        checker.check_delivery(0, &from_c).is_ok(),
         "the greater source wins"
     );
-    assert!(
-        checker
-            .check_delivery(0, &record(StateType::DRAIN, "a", 7))
-            .is_err()
-    );
+    assert!(checker.check_delivery(0, &from_a).is_err());
 
     let mut checker = Checker::default();
     let [early, late] = [9, 3].map(|version| record(StateType::CONNTRACK, "b", version));
@@ -89,11 +88,11 @@ fn a_write_applied_out_of_order_is_found() {
     assert!(checker.check_delivery(0, &early).is_ok());
     assert!(
         checker.check_delivery(0, &late).is_ok(),
-        "its writer has restarted with lower versions"
+        "the writer has restarted with lower versions"
     );
     assert!(
         checker.check_delivery(0, &other_writers_record).is_ok(),
-        "a register of its own"
+        "each writer has its own register"
     );
 
     assert!(checker.check_delivery(1, &late).is_ok());
@@ -103,23 +102,29 @@ fn a_write_applied_out_of_order_is_found() {
     let regressed = record(StateType::CONNTRACK, "b", 1);
     checker.on_write(8, 4, &regressed, false);
     assert!(checker.check_delivery(2, &regressed).is_ok());
-    assert!(checker.check_delivery(2, &late).is_ok(), "of a later epoch");
-    assert!(checker.check_delivery(2, &late).is_err(), "again");
+    assert!(
+        checker.check_delivery(2, &late).is_ok(),
+        "the record is from a later epoch"
+    );
+    assert!(
+        checker.check_delivery(2, &late).is_err(),
+        "the record is applied twice"
+    );
     assert!(
         checker.check_delivery(2, &regressed).is_err(),
-        "its writer has not gone beyond that epoch"
+        "the writer has not passed that epoch"
     );
 
     checker.on_own_claim(8, &id("b"), (6, 0));
     assert!(
         checker.check_delivery(2, &regressed).is_ok(),
-        "republished in a later epoch"
+        "the record was republished in a later epoch"
     );
 
     assert!(checker.check_delivery(3, &late).is_ok());
     assert!(
         checker.check_delivery(3, &early).is_err(),
-        "of the same epoch"
+        "both records are from the same epoch"
     );
 }
 
@@ -165,7 +170,7 @@ fn a_record_that_comes_back_to_its_writer_is_found() {
     assert!(checker.check_delivery(3, &written).is_err());
     assert!(
         checker.check_delivery(4, &written).is_ok(),
-        "to a later process of its node it is news"
+        "the record is new to a later process of the writer's node"
     );
 }
 
@@ -287,13 +292,12 @@ fn agreeing_views() -> (Vec<NodeSnapshot>, Checker, BTreeSet<NodeId>) {
         (id("gone"), (NodeStatus::Left, 1, 1)),
     ]);
     let states = BTreeMap::from([((StateType::DRAIN, "k".into(), id("a")), (1, vec![1]))]);
-    let view = |observer: &str| NodeSnapshot {
+    let views = Vec::from(["a", "b"].map(|observer| NodeSnapshot {
         observer: observer.into(),
         members: members.clone(),
         states: states.clone(),
-    };
+    }));
 
-    let views = vec![view("a"), view("b")];
     let live = BTreeSet::from([id("a"), id("b")]);
     (views, checker, live)
 }
@@ -314,7 +318,7 @@ fn a_node_whose_last_epoch_went_unnoticed_may_still_show_as_left() {
     members.insert(id("gone"), (NodeStatus::Dead, 2, 0));
     assert!(
         disagreement(&views, &checker, &live).is_some(),
-        "one has heard of it, and the other has not"
+        "only one node knows of the last epoch"
     );
 }
 
@@ -342,16 +346,16 @@ fn every_difference_is_found() {
 
         assert!(
             disagreement(&views, &checker, &live).is_some(),
-            "lie {index} went unseen"
+            "mutation {index} was not detected"
         );
     }
 }
 
-/// A checker for a world in which the malicious peer `liar` sends these kinds of lies.
+/// A checker for a world in which the adversary sends these kinds of lies.
 fn checker_with_liar(signed: &Signed, lies: &[Lie]) -> Checker {
     let mut checker = Checker::default();
     let lies = lies.iter().copied().collect();
-    checker.set_adversary(&id("liar"), signed, &lies, super::secs(30));
+    checker.set_adversary(&id(ADVERSARY), signed, &lies, super::secs(30));
     checker
 }
 
@@ -366,7 +370,7 @@ fn an_honest_node_that_a_lie_makes_dead_or_left_is_found() {
         checker.on_leave(&id("a"));
         assert!(
             emit(&mut checker, EventKind::NodeLeave).is_ok(),
-            "it has left"
+            "the member has really left"
         );
     }
 
@@ -376,10 +380,10 @@ fn an_honest_node_that_a_lie_makes_dead_or_left_is_found() {
         EventKind::NodeSuspect,
         EventKind::NodeDead,
     ] {
-        let event = ClusterEvent::new(kind, Some(id("liar")), UNIX_EPOCH, EventData::None);
+        let event = ClusterEvent::new(kind, Some(id(ADVERSARY)), UNIX_EPOCH, EventData::None);
         assert!(
             checker.check_event(0, &id("me"), &event).is_ok(),
-            "whatever becomes of the liar"
+            "any event about the adversary is accepted"
         );
     }
 }
@@ -388,7 +392,8 @@ fn an_honest_node_that_a_lie_makes_dead_or_left_is_found() {
 fn a_connection_that_one_honest_node_closes_to_another_is_found() {
     let checker = checker_with_liar(&Signed::None, &[]);
 
-    let to_adversary = checker.check_close(&id("liar"), CloseCode::PROTOCOL_VIOLATION, "nonsense");
+    let to_adversary =
+        checker.check_close(&id(ADVERSARY), CloseCode::PROTOCOL_VIOLATION, "nonsense");
     assert!(to_adversary.is_ok());
 
     let to_honest = checker.check_close(&id("a"), CloseCode::PROTOCOL_VIOLATION, "nonsense");
@@ -403,12 +408,16 @@ fn a_member_that_a_liar_has_invented_is_found() {
     let mut checker = checker_with_liar(&Signed::None, &[]);
     assert!(checker.check_incarnation(0, &id("ghost"), (5, 0)).is_err());
 
-    checker.on_signed_claim(&id("liar"), (5, 1));
+    checker.on_signed_claim(&id(ADVERSARY), (5, 1));
     assert!(
-        checker.check_incarnation(0, &id("liar"), (5, 1)).is_ok(),
-        "it has signed that"
+        checker.check_incarnation(0, &id(ADVERSARY), (5, 1)).is_ok(),
+        "the adversary has signed this claim"
     );
-    assert!(checker.check_incarnation(0, &id("liar"), (5, 2)).is_err());
+    assert!(
+        checker
+            .check_incarnation(0, &id(ADVERSARY), (5, 2))
+            .is_err()
+    );
 }
 
 #[test]
@@ -417,7 +426,10 @@ fn a_deleted_record_comes_back_only_with_a_liar_and_after_its_tombstone_is_colle
     assert!(before_collection.is_err());
 
     let after_collection = apply_after_removal(checker_with_liar(&Signed::All, &[]), 30);
-    assert!(after_collection.is_ok(), "the liar has kept it");
+    assert!(
+        after_collection.is_ok(),
+        "the adversary may have retained the record"
+    );
 
     let without_adversary = apply_after_removal(Checker::default(), 3_600);
     assert!(without_adversary.is_err());
@@ -447,34 +459,30 @@ fn a_record_that_a_liar_has_altered_is_found_where_records_are_signed() {
         ..written.clone()
     };
 
-    let result = apply_instead(
-        &written,
-        &altered,
-        checker_with_liar(&Signed::All, &[Lie::Bygone]),
-    );
-    assert!(result.is_err());
-    let result = apply_instead(&written, &altered, checker_with_liar(&Signed::None, &[]));
-    assert!(result.is_ok(), "nobody can tell");
+    let checker = checker_with_liar(&Signed::All, &[Lie::Bygone]);
+    assert!(apply_instead(&written, &altered, checker).is_err());
 
-    let result = apply_instead(&written, &tombstone, checker_with_liar(&Signed::All, &[]));
-    assert!(result.is_err());
-    let result = apply_instead(
-        &written,
-        &tombstone,
-        checker_with_liar(&Signed::All, &[Lie::Bygone]),
+    let checker = checker_with_liar(&Signed::None, &[]);
+    let result = apply_instead(&written, &altered, checker);
+    assert!(
+        result.is_ok(),
+        "changes to unsigned records are undetectable"
     );
-    assert!(result.is_ok(), "any member may say that it is gone");
+
+    let checker = checker_with_liar(&Signed::All, &[]);
+    assert!(apply_instead(&written, &tombstone, checker).is_err());
+
+    let checker = checker_with_liar(&Signed::All, &[Lie::Bygone]);
+    let result = apply_instead(&written, &tombstone, checker);
+    assert!(result.is_ok(), "any member may report an old deletion");
 
     let adversary_record = SyncableState {
-        source_node: id("liar"),
+        source_node: id(ADVERSARY),
         ..altered
     };
-    let result = apply_instead(
-        &written,
-        &adversary_record,
-        checker_with_liar(&Signed::All, &[]),
-    );
-    assert!(result.is_ok(), "its own record");
+    let checker = checker_with_liar(&Signed::All, &[]);
+    let result = apply_instead(&written, &adversary_record, checker);
+    assert!(result.is_ok(), "the adversary may write its own records");
 }
 
 /// Writes one record, and applies another in its place.
@@ -502,7 +510,7 @@ fn an_undelivered_write_is_found() {
     assert_eq!(
         arrivals.delivered_at(0, &write),
         None,
-        "of another, and forged"
+        "one record is from another writer, and the other is forged"
     );
 
     arrivals.on_delivery(160, 0, &second, true);
@@ -518,6 +526,6 @@ fn an_undelivered_write_is_found() {
     assert_eq!(
         arrivals.delivered_at(0, &write),
         Some(220),
-        "something greater has taken its place"
+        "a record that wins has superseded the write"
     );
 }

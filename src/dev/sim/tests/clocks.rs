@@ -1,4 +1,4 @@
-//! Tests of wall clocks that are wrong for a while: at a write, and at a boot.
+//! Tests wall clocks that are temporarily wrong, either at a write or at a boot.
 
 use super::{ms, record_count, secs, start_converged};
 use crate::{
@@ -14,8 +14,8 @@ fn routes() -> StateType {
     StateType::shared("routes")
 }
 
-/// One node writes a key several times. Then another, which is cut off, writes it once, and must
-/// win.
+/// Lets one node write a key several times. Then a node that is cut off writes it once, and that
+/// write must win.
 fn assert_later_write_wins(world: &mut World, nodes: &[NodeId], key: &str) {
     world.partition(&[&nodes[..1], &nodes[1..]]);
     for _ in 0..5 {
@@ -41,10 +41,8 @@ fn a_clock_that_was_years_ahead_is_named_and_later_writes_still_win() {
         world.jump_clock(&nodes[2], -TEN_YEARS_MS);
 
         for node in &nodes[..2] {
-            assert_eq!(
-                world.process(node).outputs.nodes_with_wrong_clock,
-                [nodes[2].clone()]
-            );
+            let outputs = &world.process(node).outputs;
+            assert_eq!(outputs.nodes_with_wrong_clock, [nodes[2].clone()]);
         }
 
         for key in ["another", "its own", "its own"] {
@@ -113,7 +111,7 @@ fn a_rolling_restart_with_clocks_ahead_neither_ends_nor_shortens_a_time_to_live(
 #[test]
 fn a_boot_with_the_clock_behind_prolongs_no_time_to_live() {
     // After the longer downtime, the peers have collected the tombstone. With the first seed, a
-    // peer compares all records before the node has heard of the expiry.
+    // peer compares all records before the node has learned of the expiry.
     for downtime_secs in [20, 60] {
         seeds(2..40, |world| {
             world.is_checked = false;
@@ -125,6 +123,7 @@ fn a_boot_with_the_clock_behind_prolongs_no_time_to_live() {
             let file = world.state_file(&nodes[2]);
             world.crash(&nodes[2]);
             world.run(secs(downtime_secs));
+
             let downtime_ms = i64::try_from(downtime_secs * 1_000).unwrap();
             world.jump_clock(&nodes[2], -downtime_ms);
             world.restart_from(&nodes[2], &file);
@@ -197,6 +196,7 @@ fn start_among_two_wrong_clocks(world: &mut World) -> Vec<NodeId> {
     world.broadcast(&nodes[2], &routes(), "replaced", "new");
     world.broadcast(&nodes[2], &StateType::per_node("load"), "cpu", "high");
     world.remove(&nodes[2], &routes(), "removed");
+
     world.run_until(secs(5), |world| {
         world.text(&nodes[1], &routes(), "removed").is_none()
     });
@@ -234,6 +234,7 @@ fn a_wrong_epoch_of_a_member_that_never_returns_is_replaced_and_its_writes_stay(
 
         world.crash(&nodes[2]);
         world.jump_clock(&nodes[1], -TEN_YEARS_MS);
+
         assert_writes_of_wrong_epoch_survive(world);
     });
 }
@@ -242,8 +243,10 @@ fn a_wrong_epoch_of_a_member_that_never_returns_is_replaced_and_its_writes_stay(
 fn a_connected_node_corrects_its_epoch_once_a_peers_clock_refuses_it_too() {
     seeds(0..5, |world| {
         let nodes = start_among_two_wrong_clocks(world);
+
         world.jump_clock(&nodes[1], -TEN_YEARS_MS);
         world.jump_clock(&nodes[2], -TEN_YEARS_MS);
+
         assert_writes_of_wrong_epoch_survive(world);
         let load = StateType::per_node("load");
         assert_eq!(record_count(world, &nodes[0], &load), 1);

@@ -52,7 +52,7 @@ mod slow {
         assert_eq!(
             orders.len(),
             6,
-            "four steps, two of which follow upon the others: {orders:?}"
+            "two handshakes of two steps each interleave in six ways: {orders:?}"
         );
     }
 
@@ -93,7 +93,7 @@ mod slow {
 
         assert_eq!(
             first[&nodes[1]], second[&nodes[0]],
-            "they kept different connections"
+            "the nodes chose different connections"
         );
         assert_eq!([first.len(), second.len()], [1, 1]);
     }
@@ -113,12 +113,7 @@ mod slow {
                 "joined and synced: {:?}",
                 outputs.events
             );
-            assert_eq!(
-                outputs.changes.len(),
-                1,
-                "and one write: {:?}",
-                outputs.changes
-            );
+            assert_eq!(outputs.changes.len(), 1, "one write: {:?}", outputs.changes);
             assert_eq!(world.status(observer, member), Some(NodeStatus::Alive));
         }
     }

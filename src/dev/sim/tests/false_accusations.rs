@@ -81,6 +81,6 @@ fn a_forged_claim_changes_nothing() {
         assert_eq!(after.status, NodeStatus::Alive);
 
         let counters = world.process(&nodes[0]).core.counters();
-        assert!(counters.claims_forged > 0, "it was never looked at");
+        assert!(counters.claims_forged > 0, "the claim was never verified");
     });
 }

@@ -7,8 +7,8 @@ fn notes_type() -> StateType {
     StateType::per_node("notes")
 }
 
-/// Starts four nodes, each with a per-node record of the type "notes". The checkers are off, since
-/// they expect every write to stay.
+/// Starts four nodes, each with one per-node record. The checkers are disabled, since they expect
+/// every write to persist.
 fn start_with_notes() -> (World, Vec<NodeId>) {
     let mut world = World::for_counting(0);
     world.settings.dead_node_reclaim = secs(120);
@@ -50,7 +50,7 @@ fn forget_drops_the_registers_also_at_a_node_that_was_away_and_keeps_shared_reco
     world.run_until(secs(30), |world| {
         assert!(
             all_store_note_count(world, &nodes[..2], 3),
-            "the note has come back"
+            "the dropped record reappeared"
         );
         all_store_note_count(world, &nodes[..3], 3)
     });
@@ -109,7 +109,7 @@ fn registers_outlast_their_member_until_an_operator_forgets_it() {
     );
     assert!(
         forget(&mut world, &nodes[0], &nodes[1]).is_err(),
-        "it is alive"
+        "the node is alive"
     );
 }
 

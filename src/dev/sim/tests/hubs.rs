@@ -15,11 +15,11 @@ use crate::{
     },
 };
 
-/// Two crossings with their jitter, and a hop within each site.
+/// The delay of two crossings between sites, with their jitter, and a hop within each site.
 const TWO_CROSSINGS_DELAY: Duration = ms(90);
-/// The wait for the ack of a hand-off that crosses: two round trips, and their variance.
+/// The wait for the ack of a hand-off between sites: two round trips, plus their variance.
 const RETRY_DELAY: Duration = ms(190);
-/// The time in which a new node finds its paths.
+/// The time that a new node needs to discover its paths.
 const DISCOVERY_DELAY: Duration = secs(15);
 
 struct Star {
@@ -28,7 +28,8 @@ struct Star {
 }
 
 impl Star {
-    /// Starts a hub and `spokes` further sites of `site_size` nodes, all connected.
+    /// Starts a hub and `spokes` further sites of `site_size` nodes, all of which reach one
+    /// another.
     fn start(world: &mut World, spokes: usize, site_size: usize, are_named: bool) -> Self {
         let count = spokes + 1;
         let link = LinkSettings {
@@ -101,7 +102,7 @@ pub(super) fn time_to_all(world: &mut World, writer: &NodeId, options: Options) 
     // which on a quiet network comes much later.
     let mut elapsed = Duration::ZERO;
     while !world.all_read(&state_type, &key, Some("on")) {
-        assert!(elapsed < secs(20), "the write does not reach all");
+        assert!(elapsed < secs(20), "the write does not reach all nodes");
         world.run(ms(1));
         elapsed += ms(1);
     }
@@ -109,8 +110,8 @@ pub(super) fn time_to_all(world: &mut World, writer: &NodeId, options: Options) 
     elapsed
 }
 
-/// Gives a writer enough acks for `RETRY_DELAY` to hold. The variance of a path starts at half its
-/// round trip.
+/// Gives a writer enough acks for its retries to take at most `RETRY_DELAY`. The variance of a path
+/// starts at half its round trip.
 fn measure_paths(world: &mut World, writer: &NodeId) {
     for _ in 0..10 {
         time_to_all(world, writer, Options::default());
@@ -139,7 +140,7 @@ fn assert_no_event(world: &World, kind: EventKind) {
 
 #[test]
 fn an_update_reaches_the_other_spokes_in_two_crossings() {
-    // Without zones, a relay's range mixes the sites from ten nodes on.
+    // Without zones, a relay's range spans several sites once there are ten nodes or more.
     let layouts = [(2, 2, true, Signed::All), (3, 3, false, Signed::None)];
     for (spokes, site_size, are_named, signed) in layouts {
         seeds(0..4, |world| {
@@ -207,7 +208,10 @@ fn a_confirmed_write_completes_with_second_hand_answers() {
             let started_at = world.now;
             let holders = confirmed_write(world, star.endpoints().0);
 
-            assert!(world.now - started_at < 200_000, "four crossings");
+            assert!(
+                world.now - started_at < 200_000,
+                "the confirmation takes four crossings"
+            );
             assert_eq!(holders.confirmed.len(), 6, "{holders:?}");
             assert!(
                 holders.second_hand.keys().eq(&star.spokes[1]),
@@ -251,10 +255,8 @@ fn a_node_behind_nat_that_reaches_one_peer_is_synced() {
         world.run_until(secs(10), |world| world.process(&joiner).core.is_synced());
 
         assert!(world.all_read(&StateType::DRAIN, "x", Some("on")));
-        assert_eq!(
-            reached_through(world, &joiner, &nodes[1]).as_ref(),
-            Some(&nodes[0])
-        );
+        let relay = reached_through(world, &joiner, &nodes[1]);
+        assert_eq!(relay.as_ref(), Some(&nodes[0]));
     });
 }
 
@@ -273,9 +275,8 @@ fn paths_are_found_after_a_cut_and_direct_ones_return_within_a_minute() {
                     .all(|(from, to)| reached_through(world, from, to).is_some())
             });
 
-            assert!(
-                time_to_all(world, star.endpoints().0, Options::default()) <= TWO_CROSSINGS_DELAY
-            );
+            let (source, _) = star.endpoints();
+            assert!(time_to_all(world, source, Options::default()) <= TWO_CROSSINGS_DELAY);
 
             // The connections time out, and the dials back off.
             world.run(secs(60));
@@ -286,7 +287,7 @@ fn paths_are_found_after_a_cut_and_direct_ones_return_within_a_minute() {
                     .iter()
                     .all(|(from, to)| reached_through(world, from, to).is_none())
             });
-            assert!(time_to_all(world, star.endpoints().0, Options::default()) <= ms(45));
+            assert!(time_to_all(world, source, Options::default()) <= ms(45));
             assert_no_event(world, EventKind::NodeDead);
         });
     }
@@ -344,9 +345,8 @@ fn an_older_hub_relays_updates_and_confirms_nothing_second_hand() {
     seeds(0..4, |world| {
         let star = Star::start_partitioned(world, 2, 1, true);
         let (source, target) = star.endpoints();
-        world
-            .packet_rewriters
-            .insert(source.clone(), without_new_parts);
+        let rewriters = &mut world.packet_rewriters;
+        rewriters.insert(source.clone(), without_new_parts);
 
         assert!(time_to_all(world, source, Options::default()) <= TWO_CROSSINGS_DELAY);
         assert!(confirmed_write(world, source).silent.iter().eq([target]));

@@ -1,5 +1,5 @@
-//! Checks users' writes against a ledger, through absences that outlast tombstones and the memory
-//! of dead members.
+//! Checks users' writes against a ledger, through absences that last longer than tombstones and
+//! dead members are retained.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -13,7 +13,7 @@ const KEYS: u32 = 6;
 
 struct Ledger {
     state_type: StateType,
-    /// The value of each key that was last written while all were connected.
+    /// The value of each key that was last written while all nodes were connected.
     agreed: BTreeMap<String, Option<String>>,
     /// Values that a node had seen when it replaced or removed them.
     replaced: BTreeSet<String>,
@@ -99,7 +99,7 @@ impl Ledger {
             let Some(text) = text else { continue };
             assert!(
                 !self.replaced.contains(&text),
-                "{key} = {text} is back at {node}"
+                "{key} = {text} reappeared at {node}"
             );
             if let Some(deadline) = self.expiry_deadlines.get(&text) {
                 assert!(world.now <= *deadline, "{key} has not expired at {node}");

@@ -77,7 +77,7 @@ fn a_deletion_reaches_a_node_that_was_away_for_longer_than_tombstones_are_kept()
         assert_eq!(
             world.text(&nodes[4], &routes(), "of-a").as_deref(),
             Some("old"),
-            "still cut off"
+            "the node is still cut off"
         );
 
         world.heal();
@@ -87,7 +87,7 @@ fn a_deletion_reaches_a_node_that_was_away_for_longer_than_tombstones_are_kept()
         let counters = world.process(&nodes[4]).core.counters();
         assert!(counters.records_bygone >= 3, "{}", counters.records_bygone);
 
-        // Its provider received the deletion.
+        // The node's provider received the deletion.
         let applied = &world.process(&nodes[4]).outputs.applied;
         let is_deletion = |record: &SyncableState| record.deleted && record.key == "of-a";
         assert!(applied.iter().any(is_deletion));

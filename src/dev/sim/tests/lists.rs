@@ -1,4 +1,5 @@
-//! Tests that a revocation list given to one node reaches all, including those that were away.
+//! Tests that a revocation list installed at one node reaches all nodes, even those that were
+//! absent.
 
 use super::{ms, secs, start_converged};
 use crate::{
@@ -85,7 +86,7 @@ mod slow {
             world.install_list(&nodes[5], 1, 7);
             world.run_until(ms(200), |world| all_have_list(world, 7));
             let served = sum_counter(world, &nodes, |counters| counters.lists_served);
-            assert_eq!(served, 23, "it crosses to each node once");
+            assert_eq!(served, 23, "each other node receives the list once");
 
             world.install_list(&nodes[9], 1, 8);
             world.run_until(ms(200), |world| all_have_list(world, 8));

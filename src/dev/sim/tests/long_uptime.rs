@@ -1,4 +1,4 @@
-//! Tests of ages and clocks that outlast a process.
+//! Tests wrong clocks, and timeouts that are longer than the life of any one process.
 
 use super::{named_zones, secs, start_converged};
 use crate::{
@@ -101,7 +101,7 @@ mod slow {
                 let member_count = world.process(&newest).core.nodes().len();
                 assert!(
                     (4..=12).contains(&member_count),
-                    "{newest} knows {member_count}"
+                    "{newest} knows {member_count} members"
                 );
             }
         });

@@ -70,7 +70,7 @@ mod slow {
 
             world.link.delay = ms(150);
 
-            // The first round also has the suspicions that the sudden delay causes.
+            // The first round also includes the suspicions that the sudden delay causes.
             let first = handoffs_per_update(world, &nodes);
             let second = handoffs_per_update(world, &nodes);
             assert!(

@@ -17,7 +17,8 @@ fn a_crash_is_seen_by_all_within_the_longest_suspicion_and_not_before_the_shorte
         world.crash(&nodes[3]);
         let crashed_at = world.now;
 
-        // A round of probes over 8 members, the longest suspicion, and the last check.
+        // The limit covers a round of probes over 8 members, the longest suspicion, and the last
+        // check.
         world.run_until(secs(8 + 18 + 2), |world| {
             world.all_see(&nodes[3], NodeStatus::Dead)
         });
@@ -154,7 +155,7 @@ fn a_second_process_with_the_id_of_a_live_node_is_refused() {
         world.run(secs(10));
 
         let known_nodes = world.procs[duplicate].core.nodes().len();
-        assert_eq!(known_nodes, 1, "the twin has got in");
+        assert_eq!(known_nodes, 1, "the duplicate was admitted");
 
         let is_refused_as_duplicate = world
             .refused_dials
@@ -221,7 +222,6 @@ fn new_tags_reach_everybody() {
 fn a_partition_shorter_than_its_connections_heals() {
     seeds(0..4, |world| {
         let nodes = start_converged(world, 6);
-
         let (first_half, second_half) = nodes.split_at(3);
 
         world.partition(&[first_half, second_half]);
@@ -261,9 +261,8 @@ mod slow {
             world.pause(&nodes[6], ms(2_000));
             world.run(secs(20));
 
-            let healthy = nodes
-                .iter()
-                .filter(|node| ![&nodes[5], &nodes[6]].contains(node));
+            let impaired = [&nodes[5], &nodes[6]];
+            let healthy = nodes.iter().filter(|node| !impaired.contains(node));
             for node in healthy {
                 assert!(
                     !world.any_emitted(EventKind::NodeDead, node),

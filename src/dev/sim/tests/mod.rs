@@ -71,7 +71,7 @@ const fn named_zones(count: usize, link: LinkSettings) -> Zones {
     }
 }
 
-/// Every `step`th node from `first` on. Nodes are assigned to zones in this pattern.
+/// Every `step`th node, starting at index `first`. Nodes are assigned to zones in this pattern.
 fn every_nth(nodes: &[NodeId], first: usize, step: usize) -> Vec<NodeId> {
     nodes[first..].iter().step_by(step).cloned().collect()
 }

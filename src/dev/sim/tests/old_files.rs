@@ -13,14 +13,15 @@ fn routes() -> StateType {
     StateType::shared("routes")
 }
 
-/// Starts three nodes for which a day is 30 s. Returns them with the last one's state file, which
-/// has two keys.
+/// Starts three nodes that retain tombstones for 30 s instead of a day. Returns the nodes and the
+/// last one's state file, which has two keys.
 fn start_with_backup(world: &mut World) -> (Vec<NodeId>, SavedSlices) {
     world.is_checked = false;
     world.settings.tombstone_ttl = secs(30);
     let nodes = start_converged(world, 3);
 
-    // The entries of the founders' epochs are retained for absent nodes.
+    // Move the writer past its first epoch, since the vector entries of the founding nodes' epochs
+    // are retained for absent nodes.
     world.restart(&nodes[0]);
     world.run(secs(10));
     world.restart(&nodes[0]);
@@ -34,7 +35,8 @@ fn start_with_backup(world: &mut World) -> (Vec<NodeId>, SavedSlices) {
     (nodes, file)
 }
 
-/// Deletes a key, and waits until the cluster has retired the entry that proves it.
+/// Deletes a key, and waits until the cluster has retired the vector entry that proves the
+/// deletion.
 fn delete_and_retire_entry(world: &mut World, writer: &NodeId) {
     let epoch = world.process(writer).epoch;
     for _ in 0..2 {
@@ -69,7 +71,7 @@ fn a_backup_that_is_older_than_the_clusters_memory_revives_nothing() {
             let (nodes, backup) = start_with_backup(world);
             delete_and_retire_entry(world, &nodes[0]);
 
-            // The memory must outlive the nodes that retired the entry.
+            // The knowledge of the deletion must outlive the processes that retired the entry.
             for node in &nodes {
                 world.restart(node);
                 world.run(secs(3));
@@ -121,6 +123,7 @@ fn an_old_file_revives_nothing_when_the_whole_cluster_restarts() {
         for (node, file) in nodes.iter().zip(&files) {
             world.restart_from(node, file);
         }
+
         assert_keys_converge(world);
     });
 }
@@ -244,7 +247,7 @@ fn a_deleted_key_does_not_return_through_a_joiner_that_meets_a_stale_node_halfwa
 
         world.run(secs(12));
 
-        // The joiner syncs over a slow link, and gets only a part of the records.
+        // The joiner syncs over a low-bandwidth link, and gets only a part of the records.
         world.set_bandwidth(&nodes[0], Some(100_000));
         let joiner = world.start(1).swap_remove(0);
         world.partition(&[&nodes[1..], std::slice::from_ref(&joiner)]);
@@ -252,12 +255,10 @@ fn a_deleted_key_does_not_return_through_a_joiner_that_meets_a_stale_node_halfwa
             record_count(world, &joiner, &routes()) > 10
         });
 
-        // The stale node sends it the deleted key.
+        // The stale node sends the deleted key to the joiner.
         let stale_now = world.process_now(world.pid_of(&nodes[1]));
-        let bytes = world
-            .process(&nodes[1])
-            .core
-            .packet_of(&routes(), stale_now);
+        let stale_core = &world.process(&nodes[1]).core;
+        let bytes = stale_core.packet_of(&routes(), stale_now);
         world.command(world.pid_of(&joiner), |core, now| {
             core.handle_message(&nodes[1], &bytes, now);
         });

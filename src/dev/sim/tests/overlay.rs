@@ -9,7 +9,8 @@ use crate::{
 const NODES: usize = 24;
 const KEPT_CONNECTIONS: usize = 10;
 
-/// Starts a cluster, and waits until it has released the connections that it opened to form.
+/// Starts a cluster, and waits until it has released the surplus connections that it opened while
+/// forming.
 fn start_overlay(world: &mut World) -> Vec<NodeId> {
     world.settings.overlay_degree = KEPT_CONNECTIONS;
     let nodes = start_converged(world, NODES);
@@ -42,12 +43,10 @@ mod slow {
         seeds(0..4, |world| {
             world.zones = Zones::for_seed(world.seed, world.link);
             let nodes = start_overlay(world);
-            assert!(
-                nodes
-                    .iter()
-                    .all(|node| connection_count(world, node) < NODES - 1),
-                "not even the seed keeps all"
-            );
+            for node in &nodes {
+                let connections = connection_count(world, node);
+                assert!(connections < NODES - 1, "{node} is connected to all peers");
+            }
 
             let connections_before = world.conns.len();
             for origin in &nodes {

@@ -41,16 +41,16 @@ fn false_alarms_about_several_members_delay_accusations_for_a_while() {
         pause_and_wait(world, &nodes[5], ms(1_300), secs(35));
         assert!(!world.any_emitted(EventKind::NodeSuspect, &nodes[5]));
 
-        // Later, the same pause does.
+        // Later, a pause of the same length causes a suspicion again.
         pause_and_wait(world, &nodes[6], ms(1_300), secs(1));
         assert!(world.any_emitted(EventKind::NodeSuspect, &nodes[6]));
     });
 }
 
-/// Pauses a node, and runs until `wait` after it has resumed.
-fn pause_and_wait(world: &mut World, node: &NodeId, pause: Duration, wait: Duration) {
-    world.pause(node, pause);
-    world.run(pause + wait);
+/// Pauses a node for `span`, and runs until `wait` after it has resumed.
+fn pause_and_wait(world: &mut World, node: &NodeId, span: Duration, wait: Duration) {
+    world.pause(node, span);
+    world.run(span + wait);
 }
 
 #[test]

@@ -1,6 +1,6 @@
 //! Tests connections that go silent between live nodes, as when a NAT drops its mappings.
 
-use super::{secs, start_converged};
+use super::{assert_never_emitted, secs, start_converged};
 use crate::{
     EventKind, NodeId, StateType,
     dev::sim::{World, seeds},
@@ -18,26 +18,20 @@ fn a_member_behind_silent_connections_is_redialled_and_never_declared_dead() {
 
             // The limit is well below the idle timeout.
             world.run_until(secs(15), |world| {
-                world.all_agree()
-                    && nodes
-                        .iter()
-                        .all(|id| has_health_record_from(world, id, node))
+                world.all_agree() && all_have_health_record_from(world, &nodes, node)
             });
             world.run(secs(30));
         }
 
-        for id in &nodes {
-            assert!(
-                !world.any_emitted(EventKind::NodeDead, id),
-                "{id} was never dead"
-            );
-        }
+        assert_never_emitted(world, EventKind::NodeDead, &nodes);
     });
 }
 
-fn has_health_record_from(world: &World, node: &NodeId, writer: &NodeId) -> bool {
-    let records = world.process(node).core.states(&StateType::HEALTH);
-    records.iter().any(|record| record.source_node == *writer)
+fn all_have_health_record_from(world: &World, nodes: &[NodeId], writer: &NodeId) -> bool {
+    nodes.iter().all(|node| {
+        let records = world.process(node).core.states(&StateType::HEALTH);
+        records.iter().any(|record| record.source_node == *writer)
+    })
 }
 
 mod slow {

@@ -65,11 +65,12 @@ mod slow {
                     let ms_into_period = world.now / 1_000 % 1_000;
                     world.run(ms(6_000 + phase_ms - ms_into_period));
 
-                    world.kill(&nodes[1]);
-                    let elapsed = world
-                        .run_until(secs(1), |world| world.all_see(&nodes[1], NodeStatus::Dead));
+                    let victim = &nodes[1];
+                    world.kill(victim);
+                    let elapsed =
+                        world.run_until(secs(1), |world| world.all_see(victim, NodeStatus::Dead));
                     detection_times.push(elapsed);
-                    world.restart(&nodes[1]);
+                    world.restart(victim);
                 }
 
                 detection_times.sort_unstable();

@@ -10,7 +10,7 @@ use crate::{
     proto::{Protocol, Signed},
 };
 
-/// The number of keys, which needs more than one page and one pull for each type.
+/// The number of keys of each type. It is large enough to need more than one page and one pull.
 const KEYS: usize = 150;
 
 fn types() -> [StateType; 2] {
@@ -92,6 +92,7 @@ fn nodes_that_were_cut_off_during_a_renewal_pull_the_new_signatures() {
         world.run_until(secs(15), |world| {
             holder_count(world, &nodes[0], old_chain) == 0
         });
+
         let counters = world.process(&nodes[3]).core.counters();
         assert_eq!(counters.records_renewed, 2 * KEYS as u64);
     });

@@ -157,7 +157,6 @@ fn no_majority_of_plain_members_gives_an_order_but_an_operator_can_adopt_it() {
         world.run(secs(60));
 
         assert_orders_at(world, slice::from_ref(&operator), &[("web-1", "first")]);
-
         assert_eq!(roles_status(world, &operator).disputed[0].holders.len(), 3);
 
         let by_member = adopt(world, &members[0], &members[1]);
@@ -191,6 +190,7 @@ fn false_coverage_and_false_reports_of_old_deletions_neither_erase_nor_hide_an_o
 
         give_order(world, &operator, "web-2", "second");
         assert_orders_at(world, &members, &[("web-1", "first"), ("web-2", "second")]);
+
         let alarms =
             world.sum_counter(|counters| counters.impersonations + counters.records_healed);
         assert_eq!(alarms, 0);
@@ -232,6 +232,7 @@ fn an_order_that_is_dated_after_its_certificate_is_refused_and_earlier_ones_stay
         lock(&world.authority)
             .expiry_ms
             .insert(operator_id, expires_at_ms);
+
         let (members, operator) = start_cluster(world, Roles::Enforce);
         world.run(secs(2));
 
@@ -287,11 +288,8 @@ fn orders_that_a_revoked_operator_gave_a_minority_are_overruled() {
         give_order(world, &revoked, "web-1", "late");
         give_order(world, &revoked, "web-2", "late");
         world.run(secs(20));
-        assert_orders_at(
-            world,
-            &members[..1],
-            &[("web-1", "late"), ("web-2", "late")],
-        );
+        let late_orders = [("web-1", "late"), ("web-2", "late")];
+        assert_orders_at(world, &members[..1], &late_orders);
 
         world.crash(&revoked);
         world.heal();
@@ -422,10 +420,9 @@ fn only_an_operator_has_a_member_forgotten() {
         let packet = Packet::with_part(kind::FORGET, &unsigned).into_bytes();
         world.inject(&members[0], &members[1], packet);
         world.run(secs(30));
-        assert_eq!(
-            world.status(&members[1], &members[3]),
-            Some(NodeStatus::Dead)
-        );
+
+        let status = world.status(&members[1], &members[3]);
+        assert_eq!(status, Some(NodeStatus::Dead));
 
         order_forget(world, &operator, &members[3]).unwrap();
         world.run_until(secs(5), |world| {
@@ -458,11 +455,9 @@ fn the_ledger_of_orders_finds_a_forged_an_overdue_and_a_lost_one() {
 
     assert_eq!(ledger.check(&both, true, 5), Ok(()));
     assert!(ledger.check(&both, true, 6).is_err());
-    assert!(
-        ledger
-            .check(&order_view(&[("a", "forged")]), false, 0)
-            .is_err()
-    );
+
+    let forged = order_view(&[("a", "forged")]);
+    assert!(ledger.check(&forged, false, 0).is_err());
     assert!(ledger.check(&order_view(&[]), true, 0).is_err());
 }
 
@@ -499,11 +494,8 @@ mod slow {
             world.run(secs(60));
             assert_converges_to(world, &[("web-1", "first")]);
 
-            let stored: usize = world
-                .copy_orders(&members[0])
-                .iter()
-                .map(|batch| batch.records.len())
-                .sum();
+            let batches = world.copy_orders(&members[0]);
+            let stored: usize = batches.iter().map(|batch| batch.records.len()).sum();
             assert_eq!(stored, 16_384 + 1);
         });
     }
@@ -607,6 +599,7 @@ mod slow {
             assert!(world.agree_on_orders(&world.live()));
             assert_eq!(world.orders_at(&members[0]), expected);
             assert!(world.sum_counter(|counters| counters.orders_tolerated) > 0);
+
             let rejected =
                 world.sum_counter(|counters| counters.orders_refused + counters.records_forged);
             assert_eq!(rejected, 0);
@@ -623,8 +616,8 @@ mod slow {
             let joiner = world.start_with_grants(Grants::default());
             world.run(secs(30));
 
-            let overrule =
-                Packet::with_part(kind::OVERRULE, &all_dots_of(world, &revoked)).into_bytes();
+            let dots = all_dots_of(world, &revoked);
+            let overrule = Packet::with_part(kind::OVERRULE, &dots).into_bytes();
             world.inject(&members[0], &members[1], overrule);
             world.run(secs(1));
             assert!(!world.process(&joiner).core.is_synced());

@@ -10,13 +10,13 @@ use crate::{
 };
 
 const TICK_INTERVAL: Duration = ms(20);
-/// After a partition, the halves have met and exchanged their records within this time.
+/// The time limit for the halves of a healed partition to meet and exchange their records.
 const HEAL_TIMEOUT: Duration = secs(20);
 
 /// A client that rolls repeatedly, with the same requests as the real client.
 struct Client {
     node: NodeId,
-    /// The process to which it is connected.
+    /// The process to which the client is connected.
     pid: Pid,
     claim: RollClaim,
     phase: Phase,
@@ -29,6 +29,7 @@ enum Phase {
     Running { until: u64, renewed_at: u64 },
 }
 
+/// Several clients that compete to roll the same pool.
 struct Deploys {
     clients: Vec<Client>,
     /// Whether clients look for rivals only once their claim is confirmed.
@@ -40,7 +41,7 @@ struct Deploys {
 }
 
 impl Deploys {
-    /// Starts five nodes with slow, lossy links. Two of the four clients share a node.
+    /// Starts five nodes with high-latency, lossy links. Two of the four clients share a node.
     fn new(world: &mut World) -> Self {
         world.link.delay = ms(40);
         let nodes = start_converged(world, 5);
@@ -106,10 +107,9 @@ impl Deploys {
                     None => Holders::default(),
                 };
 
-                let contest = client
-                    .claim
-                    .evaluate_attempt(&holders, &client.claims(world));
-                if contest != ClaimAttempt::Won {
+                let claims = client.claims(world);
+                let outcome = client.claim.evaluate_attempt(&holders, &claims);
+                if outcome != ClaimAttempt::Won {
                     return client.withdraw(world);
                 }
 
@@ -229,7 +229,10 @@ mod slow {
                 deploys.run(world, secs(5));
             }
 
-            assert!(deploys.rolls_started > 1, "the claims of crashed nodes end");
+            assert!(
+                deploys.rolls_started > 1,
+                "the claims of crashed nodes must expire"
+            );
             assert_eq!(deploys.last_overlap_at, None);
         });
     }

@@ -18,12 +18,12 @@ use crate::{
 /// Replaces the value of every record that `relay` forwards.
 fn alter_relayed_records(relay: &NodeId, packet: &Bytes) -> Bytes {
     let mut altered = Packet::new();
-    for (part, body) in codec::parts(packet).expect("a core makes packets") {
+    for (part, body) in codec::parts(packet).expect("a core sends valid packets") {
         match part {
             kind::SPREAD => {
                 let (head, rest) = codec::head_and_rest(&body).expect("a hand-off has a head");
                 let mut inner = Packet::new();
-                for (part, body) in codec::nested_parts(&rest).expect("and parts") {
+                for (part, body) in codec::nested_parts(&rest).expect("a hand-off has parts") {
                     push_altered(&mut inner, relay, part, &body);
                 }
 
@@ -106,9 +106,7 @@ mod slow {
             world.link.loss = 0.01;
             let nodes = start_converged(world, NODES);
             let adversary = &nodes[5];
-            world
-                .packet_rewriters
-                .insert(adversary.clone(), alter_relayed_records);
+            make_altering_relay(world, adversary);
 
             write_drains(world, &nodes);
 
@@ -128,19 +126,24 @@ mod slow {
                 !detectors.is_empty(),
                 "nothing was altered on the way to an honest node"
             );
+
             for node in &nodes {
                 let reports = world.event_times(node, EventKind::RecordForged, adversary);
-                assert_eq!(
-                    !reports.is_empty(),
-                    forged_record_count(world, node) > 0,
-                    "{node}"
-                );
+                let has_reported = !reports.is_empty();
+                let has_detected = forged_record_count(world, node) > 0;
+                assert_eq!(has_reported, has_detected, "{node}");
 
                 let false_reports =
                     world.event_times_of_others(node, EventKind::RecordForged, adversary);
                 assert_eq!(false_reports, [0_u64; 0], "{node}");
             }
         });
+    }
+
+    /// Makes a node alter every record that it relays.
+    fn make_altering_relay(world: &mut World, node: &NodeId) {
+        let rewriters = &mut world.packet_rewriters;
+        rewriters.insert(node.clone(), alter_relayed_records);
     }
 
     /// Lets the first five nodes take turns to write 40 records.
@@ -156,13 +159,11 @@ mod slow {
     fn without_signatures_the_same_relay_is_believed() {
         seeds(0..2, |world| {
             let nodes = start_converged(world, NODES);
-            world
-                .packet_rewriters
-                .insert(nodes[5].clone(), alter_relayed_records);
+            make_altering_relay(world, &nodes[5]);
 
             // The simulator's checks panic when an altered record is delivered.
             let outcome = catch_unwind(AssertUnwindSafe(|| write_drains(world, &nodes)));
-            assert!(outcome.is_err(), "the test above proves nothing");
+            assert!(outcome.is_err(), "no altered record was delivered");
         });
     }
 }

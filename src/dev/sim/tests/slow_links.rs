@@ -1,4 +1,4 @@
-//! Tests of nodes behind links with little bandwidth.
+//! Tests nodes behind low-bandwidth links.
 
 use std::time::Duration;
 
@@ -130,7 +130,7 @@ fn small_records_arrive_before_large_ones_of_any_type() {
         assert_eq!(
             blob_count(world, &joiner),
             2,
-            "the large values are still on their way"
+            "the large values are still in flight"
         );
 
         world.run_to_agreement(secs(60));

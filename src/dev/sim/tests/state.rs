@@ -117,7 +117,7 @@ fn all_store_key(world: &World, state_type: &StateType, key: &str) -> bool {
     })
 }
 
-/// A value of the typical size of a flow's.
+/// A value of the size that is typical for a flow.
 const FLOW_VALUE: &str = "0123456789abcdef01234567";
 
 #[test]
@@ -160,16 +160,18 @@ fn a_type_that_is_switched_off_and_on_comes_back_complete() {
             world.command(pid, |core, now| core.set_sync(state_type, true, now));
         }
         world.run_until(secs(60), World::all_agree);
+
         for node in &nodes {
             assert!(
                 !world.any_emitted(EventKind::NodeConflict, node),
-                "taken for a forgery"
+                "a record was mistaken for a forgery"
             );
         }
     });
 }
 
-/// Switches a node's replication of the type on if it is in `disabled`, and otherwise off.
+/// Enables a node's replication of the type if the type is in `disabled`, and otherwise disables
+/// it.
 fn toggle_sync(
     world: &mut World,
     node: &NodeId,
@@ -209,13 +211,15 @@ fn a_confirmation_lists_the_reached_and_the_missing_nodes() {
         world.broadcast(&nodes[0], &StateType::DRAIN, "b1", "on");
         let pid = world.pid_of(&nodes[0]);
 
-        // Before anyone is suspected: a suspect is neither among the reached nor among the missing.
+        // Confirm before any node is suspected, since a suspect counts as neither reached nor
+        // missing.
         world.command(pid, |core, now| {
             core.confirm(&StateType::DRAIN, "b1", ms(400), 7, now);
         });
         world.run_until(secs(1), |world| {
             world.process(&nodes[0]).outputs.confirmed.contains_key(&7)
         });
+
         let (_, spread) = &world.process(&nodes[0]).outputs.confirmed[&7];
         assert_eq!(spread.reached, nodes[..4].iter().cloned().collect());
         assert_eq!(spread.missing, nodes[4..].iter().cloned().collect());
@@ -228,6 +232,7 @@ fn a_confirmation_lists_the_reached_and_the_missing_nodes() {
         world.run_until(secs(1), |world| {
             world.process(&nodes[0]).outputs.confirmed.contains_key(&8)
         });
+
         let (_, spread) = &world.process(&nodes[0]).outputs.confirmed[&8];
         assert!(
             spread.missing.is_empty() && spread.reached.len() == 5,
@@ -313,10 +318,10 @@ mod slow {
                 let unsent_bytes = world.process(&nodes[0]).core.unsent_bytes();
                 assert!(
                     unsent_bytes > 500_000,
-                    "the flood is over before the circuits: {unsent_bytes} bytes"
+                    "the flood ended before the circuits opened: {unsent_bytes} bytes"
                 );
 
-                // From the node that floods, and from one that only passes the flood on.
+                // Write from the node that floods, and from a node that only relays the flood.
                 for writer in [0, 9] {
                     let key = format!("{round}-{writer}");
                     let elapsed = time_to_spread(world, &nodes[writer], &circuits, &key);

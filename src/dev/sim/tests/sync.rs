@@ -37,13 +37,8 @@ fn write_records(world: &mut World, node: &NodeId, numbers: Range<u32>, round: u
 fn numbered_record(core: &mut Protocol, number: u32, round: u32, now: Now) -> SyncableState {
     let key = format!("{number:016}");
     let value = padded_value(number ^ (round << 24));
-    SyncableState::new(
-        STATE_TYPE,
-        key,
-        value,
-        core.next_version(now),
-        core.id().clone(),
-    )
+    let version = core.next_version(now);
+    SyncableState::new(STATE_TYPE, key, value, version, core.id().clone())
 }
 
 fn stored_count(world: &World, node: &NodeId) -> usize {
@@ -111,7 +106,10 @@ mod slow {
                 world.run(secs(100));
                 let (bytes_after, exchanges_after) = sync_totals(world, &nodes);
 
-                assert!(exchanges_after >= exchanges_before + 10, "push-pulls go on");
+                assert!(
+                    exchanges_after >= exchanges_before + 10,
+                    "push-pulls continue"
+                );
                 let exchanges = exchanges_after - exchanges_before;
                 let bytes_each_way = (bytes_after - bytes_before) / exchanges / 2;
                 assert!(
@@ -201,7 +199,7 @@ mod slow {
             });
             assert!(
                 records_synced(world, &joiner) < u64::from(RECORDS) * 9 / 10,
-                "cut half way"
+                "the sync is still incomplete"
             );
 
             world.partition(&[&nodes[..1], std::slice::from_ref(&joiner)]);

@@ -22,6 +22,7 @@ use crate::{
     wire::message::WireRecord,
 };
 
+/// The tables of every node in a world.
 struct Fleet {
     tables: BTreeMap<NodeId, Tables>,
     flow_ttl: Duration,
@@ -43,27 +44,15 @@ impl Fleet {
         for id in world.live() {
             let pid = world.pid_of(&id);
             let ttl = self.flow_ttl;
-            let tables = self
-                .tables
-                .entry(id.clone())
-                .or_insert_with(|| Tables::new(&id, pid, ttl, now));
+            let entry = self.tables.entry(id.clone());
+            let tables = entry.or_insert_with(|| Tables::new(&id, pid, ttl, now));
             if tables.pid != pid {
                 // A new process starts with empty tables.
                 *tables = Tables::new(&id, pid, ttl, now);
             }
 
             for write in tables.feed_from_core(&mut world.procs[pid], now) {
-                let TableWrite {
-                    state_type,
-                    key,
-                    value,
-                    options,
-                    ..
-                } = write;
-                match value {
-                    Some(value) => _ = world.broadcast_with(&id, &state_type, &key, value, options),
-                    None => _ = world.remove(&id, &state_type, &key),
-                }
+                perform_write(world, &id, write);
             }
         }
     }
@@ -76,7 +65,7 @@ impl Fleet {
     ) {
         let end = world.now + u64::try_from(limit.as_micros()).unwrap();
         while !is_done(self, world) {
-            assert!(world.now < end, "not within {limit:?}");
+            assert!(world.now < end, "timed out after {limit:?}");
             self.run(world, ms(20));
         }
     }
@@ -132,9 +121,8 @@ impl Fleet {
             7 => cancel_drains(world, id, tables, &target),
             8 => {
                 _ = tables.step(now, |fleet, effects| {
-                    fleet
-                        .drains
-                        .report_progress(&target, 0, true, &mut effects.drains)
+                    let drains = &mut fleet.drains;
+                    drains.report_progress(&target, 0, true, &mut effects.drains)
                 });
             }
             9 => {
@@ -144,6 +132,15 @@ impl Fleet {
             10 => _ = tables.flows.insert(key, flow(), now, flow_changes),
             _ => _ = tables.flows.remove(&key, now, flow_changes),
         }
+    }
+}
+
+fn perform_write(world: &mut World, id: &NodeId, write: TableWrite) {
+    match write.value {
+        Some(value) => {
+            _ = world.broadcast_with(id, &write.state_type, &write.key, value, write.options);
+        }
+        None => _ = world.remove(id, &write.state_type, &write.key),
     }
 }
 
@@ -167,9 +164,8 @@ fn open_circuit(tables: &mut Tables, target: &str, period: Duration, now: Durati
     let until = Some(now + period);
 
     tables.step(now, |fleet, effects| {
-        fleet
-            .circuits
-            .report(target, breaker, until, &mut effects.circuits);
+        let circuits = &mut fleet.circuits;
+        circuits.report(target, breaker, until, &mut effects.circuits);
     });
 }
 
@@ -365,12 +361,16 @@ mod slow {
                 promoted.extend(tables.promoted_flows.lock().unwrap().iter());
             }
             promoted.sort_unstable();
+
             let mut expected: Vec<_> = (0..FLOWS)
                 .filter(|number| (5..7).contains(&(number % 8)))
                 .map(flow_key)
                 .collect();
             expected.sort_unstable();
-            assert_eq!(promoted, expected, "each once, and none of the living");
+            assert_eq!(
+                promoted, expected,
+                "only the dead nodes' flows move, each once"
+            );
 
             for node in &nodes[5..7] {
                 world.restart(node);
@@ -380,7 +380,10 @@ mod slow {
 
             assert!(all_agree_on_live_owners(&fleet, world));
             let owners = flow_owners(&fleet.tables[&nodes[0]]);
-            assert_eq!(owners, new_owners, "they took back what had passed on");
+            assert_eq!(
+                owners, new_owners,
+                "the restarted nodes reclaimed their flows"
+            );
             assert_eq!(world.fault_count(FaultKind::Crash), 2);
         });
     }

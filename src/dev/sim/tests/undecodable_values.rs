@@ -83,7 +83,7 @@ fn a_value_that_a_relay_cannot_decode_arrives_unchanged() {
     seeds(0..4, |world| {
         let nodes = start_converged(world, 3);
         let [writer, relay, receiver] = &nodes[..] else {
-            panic!("there are three")
+            panic!("the cluster has three nodes")
         };
 
         world.cut(writer, receiver);
@@ -102,7 +102,7 @@ fn a_value_that_a_relay_cannot_decode_arrives_unchanged() {
         assert_eq!(
             world.fault_count(FaultKind::Cut),
             2,
-            "nothing came straight from the writer"
+            "the writer and the receiver are cut off from each other"
         );
 
         let health = Observations::new(HealthEvaluator::new(HealthRules::default()), relay.clone());
@@ -110,6 +110,7 @@ fn a_value_that_a_relay_cannot_decode_arrives_unchanged() {
         let drains = DrainLogic::new(relay.clone(), DrainRules::default());
         let counters = CounterLogic::new(relay.clone());
         let flows = Flows::new(ConntrackRules::default(), relay.clone(), Box::new(drop));
+
         let unreadable = [
             count_unreadable(world, relay, health),
             count_unreadable(world, relay, circuits),

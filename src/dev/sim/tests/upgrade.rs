@@ -11,7 +11,7 @@ fn routes() -> StateType {
     StateType::shared("routes")
 }
 
-/// Restarts each node in turn with these versions, while another writes.
+/// Restarts each node in turn with these wire versions. Another node writes while it is down.
 fn roll_out(world: &mut World, nodes: &[NodeId], versions: (u16, u16)) {
     world.settings.versions = versions;
     for (index, node) in nodes.iter().enumerate() {
@@ -43,7 +43,7 @@ fn a_cluster_is_upgraded_node_by_node_and_back() {
                 assert_eq!(counters.malformed, 0, "{id} received a malformed packet");
                 assert!(
                     !world.any_emitted(EventKind::NodeDead, id),
-                    "{id} was never dead"
+                    "{id} was declared dead"
                 );
             }
         }

@@ -1,4 +1,4 @@
-//! Tests of clusters that outlive their tombstones and their memory of dead members.
+//! Tests clusters that run for longer than tombstones and dead members are retained.
 
 use super::secs;
 use crate::dev::{
@@ -20,8 +20,8 @@ mod slow {
 
     #[test]
     fn a_fleet_under_changing_names_does_not_grow_and_keeps_exactly_its_keys() {
-        // Growth shows only after a season. The first days have a cut and a loss of power, which
-        // must cost no key.
+        // Growth shows only after many days. The first days include a partition and a power loss,
+        // and no key may be lost in either.
         let days = if cases::all() { 60 } else { 14 };
         seeds(0..1, |world| {
             let sizes = years::run_days(world, 6, days);

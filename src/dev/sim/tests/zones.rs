@@ -1,4 +1,4 @@
-//! Tests clusters that span zones with slow and unreliable links between them.
+//! Tests clusters that span zones with high-latency, lossy links between them.
 
 use std::{collections::BTreeSet, time::Duration};
 
@@ -102,7 +102,7 @@ fn no_hand_off_is_repeated_before_its_ack_can_be_back() {
         }
 
         let copies = world.zones.unwrap().hand_off_packets - copies_before;
-        assert_eq!(copies, 3, "only the small one has a second copy");
+        assert_eq!(copies, 3, "only the small update has a second copy");
     });
 }
 
@@ -226,7 +226,7 @@ mod slow {
                     let is_isolated = matches!(core.view(), ClusterView::Isolated(_));
                     assert_eq!(is_isolated, should_be_isolated, "{observer}");
                     let reports = core.states(&StateType::HEALTH);
-                    assert_eq!(reports.len(), 1, "its observation still counts");
+                    assert_eq!(reports.len(), 1, "the lost zone's report still counts");
                 }
             }
 
@@ -240,15 +240,11 @@ mod slow {
                     && world.all_read(&StateType::DRAIN, "y", Some("rest"))
             });
             world.run_until(secs(20), |world| {
-                let sees_all = |id| world.process(id).core.lost_zones().next().is_none();
-                world.all_agree() && world.names.iter().all(sees_all)
+                world.all_agree() && all_reach_every_zone(world)
             });
 
+            assert_never_emitted(world, EventKind::NodeDead, &world.names);
             for id in &world.names {
-                assert!(
-                    !world.any_emitted(EventKind::NodeDead, id),
-                    "{id} was never dead"
-                );
                 assert_eq!(
                     zones_reported(world, id, EventKind::ZoneReachable),
                     zones_reported(world, id, EventKind::ZoneUnreachable)
@@ -263,6 +259,13 @@ mod slow {
         observers
             .iter()
             .all(|observer| zones_reported(world, observer, EventKind::ZoneUnreachable) == expected)
+    }
+
+    fn all_reach_every_zone(world: &World) -> bool {
+        world.names.iter().all(|node| {
+            let core = &world.process(node).core;
+            core.lost_zones().next().is_none()
+        })
     }
 
     /// Other zones must not wait for an accusation that was sent during the partition.
@@ -297,12 +300,7 @@ mod slow {
 
             world.heal();
             world.run_until(secs(30), World::all_agree);
-            for id in &world.names {
-                assert!(
-                    !world.any_emitted(EventKind::NodeDead, id),
-                    "{id} was never dead"
-                );
-            }
+            assert_never_emitted(world, EventKind::NodeDead, &world.names);
         });
     }
 
@@ -316,10 +314,8 @@ mod slow {
             world.crash(id);
         }
         world.run(secs(60));
-        assert_eq!(
-            world.status(&local_zone[0], &lost_zone[0]),
-            Some(NodeStatus::Suspect)
-        );
+        let status = world.status(&local_zone[0], &lost_zone[0]);
+        assert_eq!(status, Some(NodeStatus::Suspect));
 
         world.forget(&local_zone[0], &lost_zone[0]);
         world.run(secs(2));
@@ -327,7 +323,8 @@ mod slow {
             assert!(world.info(&node, &lost_zone[0]).is_none());
         }
 
-        // The others are declared dead in the end, and then removed like any dead member.
+        // The zone's other nodes are eventually declared dead, and then removed like any dead
+        // member.
         world.run(secs(120));
         assert!(
             world.all_see(&lost_zone[1], NodeStatus::Dead),
@@ -369,7 +366,7 @@ mod slow {
         });
     }
 
-    /// Returns the number of copies that cross to the two other zones.
+    /// Writes 300 updates, and returns the number of copies that cross to the two other zones.
     fn copies_of_300_updates(world: &mut World, writer: &NodeId, interval: Duration) -> u64 {
         let copies_before = world.zones.map_or(0, |zones| zones.hand_off_packets);
         for number in 0..300 {
