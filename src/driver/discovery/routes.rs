@@ -128,12 +128,12 @@ pub(super) fn choose(
 fn default_route_source(route: impl Fn(SocketAddr) -> Option<IpAddr>) -> Option<IpAddr> {
     // Documentation addresses (RFC 5737, RFC 3849): nobody has them, so the default route leads
     // there.
-    let far_v4 = SocketAddr::from((Ipv4Addr::new(192, 0, 2, 1), 9));
-    let far_v6 = SocketAddr::from((Ipv6Addr::new(0x2001, 0xdb8, 0, 0, 0, 0, 0, 1), 9));
+    let unassigned_v4 = SocketAddr::from((Ipv4Addr::new(192, 0, 2, 1), 9));
+    let unassigned_v6 = SocketAddr::from((Ipv6Addr::new(0x2001, 0xdb8, 0, 0, 0, 0, 0, 1), 9));
 
-    route(far_v6)
+    route(unassigned_v6)
         .filter(|from| is_routable(*from))
-        .or_else(|| route(far_v4))
+        .or_else(|| route(unassigned_v4))
 }
 
 /// The loopback address of the same IP version as `bound`.

@@ -165,13 +165,13 @@ impl SeedTracker {
     fn count_members_as_answered(&mut self, core: &Protocol) {
         let members = core.peer_addresses();
         for count in self.by_seed.values_mut() {
-            let now_members: Vec<_> = count
+            let member_addresses: Vec<_> = count
                 .silent
                 .iter()
                 .filter(|address| members.contains(address))
                 .copied()
                 .collect();
-            for address in now_members {
+            for address in member_addresses {
                 count.silent.remove(&address);
                 count.answered.insert(address);
             }

@@ -209,14 +209,14 @@ impl Resolver {
             .unwrap_or_else(|| clock::monotonic() + QUERY_TIMEOUT);
         let query = Arc::new(Query::new(name, kind));
         let count = self.servers.len();
-        let preferred = self.preferred_index.load(Relaxed);
-        let mut remaining = (0..count).cycle().skip(preferred).take(count);
+        let preferred_index = self.preferred_index.load(Relaxed);
+        let mut untried = (0..count).cycle().skip(preferred_index).take(count);
 
         let mut queries = JoinSet::new();
         let mut reasons = SmallMap::new();
         loop {
             let mut wait_until = deadline;
-            if let Some(index) = remaining.next() {
+            if let Some(index) = untried.next() {
                 let query = Arc::clone(&query);
                 let server = self.servers[index];
                 let transport = self.transport;

@@ -38,7 +38,7 @@ impl Running {
     }
 
     /// Returns whether `handler` will be called.
-    fn submit(&self, usage: KeyUse, message: Vec<u8>, handler: SignatureHandler) -> bool {
+    fn submit(&self, key_use: KeyUse, message: Vec<u8>, handler: SignatureHandler) -> bool {
         let run = self.this.clone();
         let generation = self.crypto.generation();
         let on_signed = move |result| {
@@ -52,7 +52,7 @@ impl Running {
             .credentials
             .get()
             .signer
-            .submit(usage, message, on_signed);
+            .submit(key_use, message, on_signed);
         if let Err(reason) = submitted {
             self.crypto.on_signing_result(Err(reason));
             return false;

@@ -84,34 +84,34 @@ async fn read_until_stable(
     let secret = polled.secret;
     let applied = polled.applied;
 
-    let mut last = None;
+    let mut last_reading = None;
     for _ in 0..READINGS_MAX {
         let paths = paths.clone();
         let rule = rule.clone();
-        let previous = last.clone();
+        let previous = last_reading.clone();
         let task = spawn_blocking(move || -> PollResult {
             let files = Files::read(&paths)?;
-            let contents = files.fingerprint(secret);
+            let fingerprint = files.fingerprint(secret);
 
-            let is_stable = previous == Some(Ok(contents));
-            if !is_stable || applied == Some(contents) {
-                return Ok((contents, None));
+            let is_stable = previous == Some(Ok(fingerprint));
+            if !is_stable || applied == Some(fingerprint) {
+                return Ok((fingerprint, None));
             }
 
-            Ok((contents, Some(files.load(rule.as_ref()))))
+            Ok((fingerprint, Some(files.load(rule.as_ref()))))
         });
         let reading = task.await.ok()?;
 
         let current = match &reading {
-            Ok((contents, _)) => Ok(*contents),
+            Ok((fingerprint, _)) => Ok(*fingerprint),
             Err(error) => Err(error.to_string()),
         };
-        let is_stable = last.as_ref() == Some(&current);
+        let is_stable = last_reading.as_ref() == Some(&current);
         if is_stable || current.as_ref().ok() == applied.as_ref() {
             return Some(reading);
         }
 
-        last = Some(current);
+        last_reading = Some(current);
         sleep(DEBOUNCE_DELAY).await;
     }
 
@@ -131,19 +131,19 @@ impl Driver {
         let (rejection, error) = match reading {
             Err(error) => (Rejection::Unreadable(error.to_string()), error),
             Ok((_, None)) => return,
-            Ok((contents, Some(loaded))) => {
+            Ok((fingerprint, Some(loaded))) => {
                 let applied = match loaded {
                     Ok(new) if self.is_already_supplied(&new) => Ok(()),
                     Ok(new) => self.apply_identity(new),
                     Err(error) => Err(error),
                 };
                 let Err(error) = applied else {
-                    let watched = &mut lock(&self.settings).polled_files;
-                    watched.applied = Some(contents);
-                    watched.rejected = None;
+                    let polled = &mut lock(&self.settings).polled_files;
+                    polled.applied = Some(fingerprint);
+                    polled.rejected = None;
                     return;
                 };
-                (Rejection::Contents(contents), error)
+                (Rejection::Contents(fingerprint), error)
             }
         };
 

@@ -236,7 +236,7 @@ impl Driver {
             return Err(error);
         }
 
-        let closed = match self.run() {
+        let closed_connections = match self.run() {
             Some(run) => run.reload(&identity, policy)?,
             None => 0,
         };
@@ -251,7 +251,7 @@ impl Driver {
 
         Ok(Reloaded {
             identity,
-            closed_connections: closed,
+            closed_connections,
             outdated_list,
         })
     }
@@ -449,10 +449,10 @@ pub(in crate::driver) fn lists_to_announce(identity: &Identity) -> Vec<List> {
     let lists = identity.lists();
     let mut announced = Vec::new();
     for list in &lists {
-        let plain_lists_of_issuer = lists
+        let legacy_lists_of_issuer = lists
             .iter()
             .filter(|other| other.is_legacy_compatible && other.issuer == list.issuer);
-        let is_newest = plain_lists_of_issuer.max_by_key(|other| &other.recency) == Some(list);
+        let is_newest = legacy_lists_of_issuer.max_by_key(|other| &other.recency) == Some(list);
 
         let under_partition = List {
             issuer: list.scope_id,

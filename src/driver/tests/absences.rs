@@ -5,13 +5,13 @@ use crate::DirectFault;
 
 /// Starts nodes that remember dead members for a minute. The first two are each other's seed, and
 /// the first is the seed of the others.
-async fn fleet_with_short_reclaim(world: &TestEnv, size: u8) -> Vec<Cluster> {
+async fn fleet_with_short_reclaim(env: &TestEnv, size: u8) -> Vec<Cluster> {
     let mut fleet = Vec::new();
     for number in 1..=size {
         let seed = if number == 1 { 2 } else { 1 };
         let config = Config {
             dead_node_reclaim: Duration::from_secs(60),
-            ..world.config(&format!("n{number}"), number, &[seed])
+            ..env.config(&format!("n{number}"), number, &[seed])
         };
         fleet.push(started(config).await);
     }
@@ -84,10 +84,10 @@ mod slow {
 
     #[tokio::test(start_paused = true)]
     async fn the_dead_are_forgotten_although_the_others_restart_in_turn() {
-        let world = test_env(LinkConditions::default());
-        let mut fleet = fleet_with_short_reclaim(&world, 3).await;
+        let env = test_env(LinkConditions::default());
+        let mut fleet = fleet_with_short_reclaim(&env, 3).await;
 
-        world.network.set_group(address(3), 1);
+        env.network.set_group(address(3), 1);
         fleet.pop();
         until("it is dead", || {
             fleet
@@ -107,13 +107,13 @@ mod slow {
     #[tokio::test(start_paused = true)]
     async fn a_forgotten_node_is_readmitted_by_all_even_if_its_seed_restarted() {
         for seed_restarts in [false, true] {
-            let world = test_env(LinkConditions::default());
-            let fleet = fleet_with_short_reclaim(&world, 4).await;
+            let env = test_env(LinkConditions::default());
+            let fleet = fleet_with_short_reclaim(&env, 4).await;
 
-            world.network.set_group(address(4), 1);
+            env.network.set_group(address(4), 1);
             until("it is forgotten", || {
-                let known_counts = fleet.iter().map(|node| node.all_nodes().len());
-                known_counts.eq([3, 3, 3, 1])
+                let member_counts = fleet.iter().map(|node| node.all_nodes().len());
+                member_counts.eq([3, 3, 3, 1])
             })
             .await;
             sleep(Duration::from_secs(20)).await; // until the last dial has failed
@@ -121,7 +121,7 @@ mod slow {
             if seed_restarts {
                 restart(&fleet[0]).await;
             }
-            world.network.set_group(address(4), 0);
+            env.network.set_group(address(4), 0);
             let elapsed = until("all see all", || {
                 fleet.iter().all(|node| node.cluster_size() == 4)
             })

@@ -31,13 +31,13 @@ const REQUIRED: Setup<'_> = Setup {
 };
 
 impl Setup<'_> {
-    async fn start(self, world: &TestEnv, numbers: RangeInclusive<u8>) -> Vec<Cluster> {
-        let configs = numbers.map(|number| self.config(world, number));
+    async fn start(self, env: &TestEnv, numbers: RangeInclusive<u8>) -> Vec<Cluster> {
+        let configs = numbers.map(|number| self.config(env, number));
         join_all(configs.map(started)).await
     }
 
-    fn config(self, world: &TestEnv, number: u8) -> Config {
-        let mut config = world.config(&format!("n{number}"), number, &[1, 2, 3, 4, 5, 6]);
+    fn config(self, env: &TestEnv, number: u8) -> Config {
+        let mut config = env.config(&format!("n{number}"), number, &[1, 2, 3, 4, 5, 6]);
         if self.has_name {
             config.seeds = vec![SERVICE_NAME.into()];
         }
@@ -53,20 +53,20 @@ impl Setup<'_> {
 }
 
 fn network() -> TestEnv {
-    let world = test_env(LinkConditions::default());
-    publish(&world, 1..=6);
-    world
+    let env = test_env(LinkConditions::default());
+    publish(&env, 1..=6);
+    env
 }
 
-fn publish(world: &TestEnv, numbers: RangeInclusive<u8>) {
+fn publish(env: &TestEnv, numbers: RangeInclusive<u8>) {
     let addresses = numbers.map(address).collect();
-    world.network.set_name(SERVICE_NAME, vec![addresses]);
+    env.network.set_name(SERVICE_NAME, vec![addresses]);
 }
 
 /// Closes or opens the firewall around the third zone.
-fn set_firewall(world: &TestEnv, is_closed: bool) {
+fn set_firewall(env: &TestEnv, is_closed: bool) {
     for number in [5, 6] {
-        world.network.set_group(address(number), is_closed.into());
+        env.network.set_group(address(number), is_closed.into());
     }
 }
 
@@ -88,52 +88,52 @@ mod slow {
 
     #[tokio::test(start_paused = true)]
     async fn by_default_a_new_site_founds_a_cluster_and_reports_it_until_its_seeds_answer() {
-        let world = network();
+        let env = network();
         let setup = Setup {
             is_required: false,
             ..REQUIRED
         };
-        set_firewall(&world, true);
+        set_firewall(&env, true);
 
-        let old_sites = setup.start(&world, 1..=4).await;
-        let new_site = setup.start(&world, 5..=6).await;
+        let old_sites = setup.start(&env, 1..=4).await;
+        let new_site = setup.start(&env, 5..=6).await;
         assert_eq!(silent_seeds(&old_sites).await, [0; 4]);
         assert_eq!(silent_seeds(&new_site).await, [4; 2]);
 
-        set_firewall(&world, false);
+        set_firewall(&env, false);
         sleep(SYNC_TIMEOUT / 4).await;
         assert_eq!(silent_seeds(&new_site).await, [0; 2]);
     }
 
     #[tokio::test(start_paused = true)]
     async fn a_node_that_joins_despite_silent_seeds_has_nothing_to_report() {
-        let world = network();
-        let first = started(world.config("n1", 1, &[])).await;
+        let env = network();
+        let first = started(env.config("n1", 1, &[])).await;
         first.wait_synced(SYNC_TIMEOUT).await.unwrap();
 
-        let joiner = REQUIRED.start(&world, 2..=2).await;
+        let joiner = REQUIRED.start(&env, 2..=2).await;
         assert_eq!(silent_seeds(&joiner).await, [0]);
     }
 
     #[tokio::test(start_paused = true)]
     async fn with_the_setting_a_new_site_waits_for_its_firewall() {
-        for has_name in [false, true] {
-            let world = network();
+        for uses_service_name in [false, true] {
+            let env = network();
             let setup = Setup {
-                has_name,
+                has_name: uses_service_name,
                 ..REQUIRED
             };
-            set_firewall(&world, true);
+            set_firewall(&env, true);
 
-            let old_sites = setup.start(&world, 1..=4).await;
+            let old_sites = setup.start(&env, 1..=4).await;
             silent_seeds(&old_sites).await;
             old_sites[0].broadcast("bans", "client-7", &true).unwrap();
 
-            let new_site = setup.start(&world, 5..=6).await;
+            let new_site = setup.start(&env, 5..=6).await;
             assert!(new_site[0].wait_synced(SYNC_TIMEOUT).await.is_err());
             assert_eq!(new_site[1].driver().silent_seeds().unwrap().len(), 4);
 
-            set_firewall(&world, false);
+            set_firewall(&env, false);
             assert_eq!(silent_seeds(&new_site).await, [0; 2]);
             assert!(new_site.iter().all(has_ban));
         }
@@ -141,64 +141,64 @@ mod slow {
 
     #[tokio::test(start_paused = true)]
     async fn with_the_setting_a_cold_start_needs_two_zones_of_three() {
-        for has_name in [false, true] {
-            let world = network();
+        for uses_service_name in [false, true] {
+            let env = network();
             let setup = Setup {
-                has_name,
+                has_name: uses_service_name,
                 ..REQUIRED
             };
 
-            let all_nodes = setup.start(&world, 1..=6).await;
+            let all_nodes = setup.start(&env, 1..=6).await;
             assert_eq!(silent_seeds(&all_nodes).await, [0; 6]);
             join_all(all_nodes.iter().map(Cluster::stop)).await;
 
             // Half of the seeds are not most.
-            let mut nodes = setup.start(&world, 1..=3).await;
+            let mut nodes = setup.start(&env, 1..=3).await;
             sleep(SYNC_TIMEOUT).await;
             assert!(!nodes.iter().any(Cluster::is_synced));
 
-            nodes.extend(setup.start(&world, 4..=4).await);
+            nodes.extend(setup.start(&env, 4..=4).await);
             assert_eq!(silent_seeds(&nodes).await, [0; 4]);
         }
     }
 
     #[tokio::test(start_paused = true)]
     async fn saved_state_lets_one_zone_start_alone_despite_the_setting() {
-        let world = network();
+        let env = network();
         let dir = tempfile::tempdir().unwrap();
         let setup = Setup {
             state_dir: Some(dir.path()),
             ..REQUIRED
         };
 
-        let all_nodes = setup.start(&world, 1..=6).await;
+        let all_nodes = setup.start(&env, 1..=6).await;
         silent_seeds(&all_nodes).await;
         all_nodes[0].broadcast("bans", "client-7", &true).unwrap();
         until("all have it", || all_nodes.iter().all(has_ban)).await;
         join_all(all_nodes.iter().map(Cluster::stop)).await;
 
-        let restarted = setup.start(&world, 1..=6).await;
+        let restarted = setup.start(&env, 1..=6).await;
         assert_eq!(silent_seeds(&restarted).await, [0; 6]);
         join_all(restarted.iter().map(Cluster::stop)).await;
 
-        let survivors = setup.start(&world, 1..=2).await;
+        let survivors = setup.start(&env, 1..=2).await;
         assert_eq!(silent_seeds(&survivors).await, [4; 2]);
         assert!(survivors.iter().all(has_ban));
     }
 
     #[tokio::test(start_paused = true)]
     async fn a_headless_service_counts_by_the_pods_that_it_lists_now() {
-        let world = network();
+        let env = network();
         let setup = Setup {
             has_name: true,
             ..REQUIRED
         };
 
-        let pods = setup.start(&world, 1..=2).await;
+        let pods = setup.start(&env, 1..=2).await;
         sleep(SYNC_TIMEOUT).await;
         assert!(!pods.iter().any(Cluster::is_synced));
 
-        publish(&world, 1..=3);
+        publish(&env, 1..=3);
         assert_eq!(silent_seeds(&pods).await, [0; 2]);
     }
 }

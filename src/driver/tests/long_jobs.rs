@@ -68,9 +68,9 @@ fn max_lag(node: &Cluster, count: u64) -> tokio::task::JoinHandle<u64> {
 
 #[tokio::test(start_paused = true)]
 async fn relayed_and_synced_records_are_verified_outside_the_lock() {
-    let world = test_env(LinkConditions::default());
-    let writer = start_signing_node(world.config("n1", 1, &[])).await;
-    let peer = start_signing_node(world.config("n2", 2, &[1])).await;
+    let env = test_env(LinkConditions::default());
+    let writer = start_signing_node(env.config("n1", 1, &[])).await;
+    let peer = start_signing_node(env.config("n2", 2, &[1])).await;
     peer.wait_synced(TIMEOUT).await.unwrap();
 
     // A datagram, and then batches on a stream.
@@ -82,7 +82,7 @@ async fn relayed_and_synced_records_are_verified_outside_the_lock() {
     // With a new certificate in the writer's claim, the old one comes in the frame of the first
     // records.
     writer.stop().await.unwrap();
-    let restarted = start_signing_node(world.config("n1", 1, &[2])).await;
+    let restarted = start_signing_node(env.config("n1", 1, &[2])).await;
     until("the joiner has the records", || {
         stored_count(&restarted) == 300
     })
@@ -95,8 +95,8 @@ async fn relayed_and_synced_records_are_verified_outside_the_lock() {
 
 #[tokio::test(start_paused = true)]
 async fn the_verification_of_a_packet_yields_after_eight_signatures() {
-    let world = test_env(LinkConditions::default());
-    let writer = start_signing_node(world.config("n1", 1, &[])).await;
+    let env = test_env(LinkConditions::default());
+    let writer = start_signing_node(env.config("n1", 1, &[])).await;
     writer
         .broadcast_many_flushed(records(&writer, 80), TIMEOUT)
         .await
@@ -109,7 +109,7 @@ async fn the_verification_of_a_packet_yields_after_eight_signatures() {
         panic!("the records fit a slice")
     };
 
-    let node = start_signing_node(world.config("n2", 2, &[])).await;
+    let node = start_signing_node(env.config("n2", 2, &[])).await;
     let run = node.driver().run().unwrap();
     let from = id("n1");
     let mut verifying = pin!(verify_unlocked(&run, &from, &packet));
@@ -126,8 +126,8 @@ async fn the_verification_of_a_packet_yields_after_eight_signatures() {
 
 #[tokio::test(start_paused = true)]
 async fn a_watch_is_polled_during_a_flushed_batch() {
-    let world = test_env(LinkConditions::default());
-    let writer = world.node(1).await;
+    let env = test_env(LinkConditions::default());
+    let writer = env.node(1).await;
     let lag = max_lag(&writer, 5_000);
 
     writer
@@ -141,8 +141,8 @@ async fn a_watch_is_polled_during_a_flushed_batch() {
 
 #[tokio::test(start_paused = true)]
 async fn a_long_batch_is_written_in_slices_of_512() {
-    let world = test_env(LinkConditions::default());
-    let writer = world.node(1).await;
+    let env = test_env(LinkConditions::default());
+    let writer = env.node(1).await;
     tokio::time::sleep(TIMEOUT).await;
 
     writer.broadcast_many(records(&writer, 5_000)).unwrap();
@@ -153,8 +153,8 @@ async fn a_long_batch_is_written_in_slices_of_512() {
 
 #[tokio::test(start_paused = true)]
 async fn the_limit_on_types_holds_across_the_slices_of_a_batch() {
-    let world = test_env(LinkConditions::default());
-    let writer = world.node(1).await;
+    let env = test_env(LinkConditions::default());
+    let writer = env.node(1).await;
     let mut batch = records(&writer, 9_000);
     for (number, record) in batch.iter_mut().enumerate() {
         record.state_type = format!("type-{}", number / 30).as_str().into();
@@ -173,14 +173,14 @@ mod slow {
 
     #[tokio::test(start_paused = true)]
     async fn a_watch_is_polled_after_each_frame_of_a_sync() {
-        let world = test_env(LinkConditions::default());
-        let writer = world.node(1).await;
+        let env = test_env(LinkConditions::default());
+        let writer = env.node(1).await;
         writer
             .broadcast_many_flushed(records(&writer, 20_000), TIMEOUT)
             .await
             .unwrap();
 
-        let joiner = Cluster::new(world.config("n2", 2, &[1])).unwrap();
+        let joiner = Cluster::new(env.config("n2", 2, &[1])).unwrap();
         let lag = max_lag(&joiner, 20_000);
         joiner.start().await.unwrap();
 

@@ -161,11 +161,11 @@ impl Pair {
 
 #[tokio::test]
 async fn a_node_serves_its_peers_while_a_handshake_in_either_direction_waits_for_the_key() {
-    for dials in [false, true] {
+    for is_dialler in [false, true] {
         let pair = Pair::new(|_| ()).await;
         let newcomer = started(on_loopback(pair.authority.issue(&id("new")).unwrap())).await;
 
-        let joining = if dials {
+        let joining = if is_dialler {
             join(&pair.slow, &newcomer)
         } else {
             join(&newcomer, &pair.slow)

@@ -333,8 +333,8 @@ fn present_epoch(run: &Running, node: &NodeId) -> Option<u64> {
     }
 
     let is_connected = run.remote_address(node).is_some();
-    let is_present = is_connected || (has_overlay && member.status == NodeStatus::Alive);
-    is_present.then_some(member.epoch)
+    let is_watched = is_connected || (has_overlay && member.status == NodeStatus::Alive);
+    is_watched.then_some(member.epoch)
 }
 
 /// Whether dialling the address would reach this node.

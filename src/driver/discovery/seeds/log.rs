@@ -41,8 +41,8 @@ impl SeedLog {
     }
 
     pub(super) fn on_resolved(&mut self, addresses: usize) {
-        let needs_line = self.record_result(SeedTopic::Lookup, &addresses.to_string());
-        if needs_line {
+        let should_log = self.record_result(SeedTopic::Lookup, &addresses.to_string());
+        if should_log {
             tracing::debug!(
                 target: "phalanx::driver::seeds",
                 node = %self.node,
@@ -54,8 +54,8 @@ impl SeedLog {
     }
 
     pub(super) fn on_unresolved(&mut self, error: &Error) {
-        let needs_line = self.record_failure(SeedTopic::Lookup, error);
-        if needs_line {
+        let should_log = self.record_failure(SeedTopic::Lookup, error);
+        if should_log {
             tracing::debug!(
                 target: "phalanx::driver::seeds",
                 node = %self.node,
@@ -72,8 +72,8 @@ impl SeedLog {
         }
 
         for error in errors {
-            let needs_line = self.record_failure(SeedTopic::Entries, error);
-            if needs_line {
+            let should_log = self.record_failure(SeedTopic::Entries, error);
+            if should_log {
                 tracing::debug!(
                     target: "phalanx::driver::seeds",
                     node = %self.node,
@@ -86,8 +86,8 @@ impl SeedLog {
     }
 
     pub(super) fn on_skipped(&mut self, address: SocketAddr, reason: &str) {
-        let needs_line = self.record_result(SeedTopic::Address(address), reason);
-        if needs_line {
+        let should_log = self.record_result(SeedTopic::Address(address), reason);
+        if should_log {
             tracing::debug!(
                 target: "phalanx::driver::seeds::dialling",
                 node = %self.node,
@@ -100,8 +100,8 @@ impl SeedLog {
     }
 
     pub(super) fn on_dial_failed(&mut self, address: SocketAddr, error: &Error) {
-        let needs_line = self.record_failure(SeedTopic::Address(address), error);
-        if needs_line {
+        let should_log = self.record_failure(SeedTopic::Address(address), error);
+        if should_log {
             tracing::debug!(
                 target: "phalanx::driver::seeds::dialling",
                 node = %self.node,
@@ -114,8 +114,8 @@ impl SeedLog {
     }
 
     pub(super) fn on_joined(&mut self, address: SocketAddr, peer: &NodeId) {
-        let needs_line = self.record_result(SeedTopic::Address(address), peer.as_str());
-        if needs_line {
+        let should_log = self.record_result(SeedTopic::Address(address), peer.as_str());
+        if should_log {
             tracing::debug!(
                 target: "phalanx::driver::seeds::dialling",
                 node = %self.node,

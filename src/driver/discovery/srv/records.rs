@@ -66,9 +66,9 @@ pub async fn look_up(
     records: DnsRecords,
     servers: &[SocketAddr],
     only_tcp: bool,
-    limit: Duration,
+    timeout: Duration,
 ) -> Result<DnsAnswer> {
-    let deadline = Some(clock::monotonic() + limit);
+    let deadline = Some(clock::monotonic() + timeout);
     let resolver = if servers.is_empty() {
         Resolver::from_system().await
     } else {
@@ -82,7 +82,7 @@ pub async fn look_up(
     let transport = if only_tcp {
         DnsTransport::Tcp
     } else {
-        DnsTransport::TcpFirst(limit / 3)
+        DnsTransport::TcpFirst(timeout / 3)
     };
     let name_resolver = Resolver {
         transport,

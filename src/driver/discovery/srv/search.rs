@@ -65,10 +65,10 @@ impl SearchList {
         query: impl Fn(String) -> F,
     ) -> Result<T> {
         let mut reasons = Vec::new();
-        let mut is_list_ended = false;
+        let mut skips_domains = false;
         for candidate in self.candidates(name) {
-            let is_completed = candidate != name;
-            if is_completed && is_list_ended {
+            let has_domain = candidate != name;
+            if has_domain && skips_domains {
                 continue;
             }
 
@@ -82,12 +82,12 @@ impl SearchList {
                 continue;
             }
 
-            let domain_timed_out = is_completed && error.kind() == ErrorKind::TimedOut;
+            let domain_timed_out = has_domain && error.kind() == ErrorKind::TimedOut;
             if after_error == AfterError::NoFurtherDomain || domain_timed_out {
-                is_list_ended = true;
+                skips_domains = true;
             }
 
-            let reason = if is_completed {
+            let reason = if has_domain {
                 format!("{candidate:?}: {error}")
             } else {
                 error.to_string()

@@ -56,8 +56,8 @@ impl Driver {
 
         // From now on the node passes the issuer's empty list to peers that require one.
         self.add_authorities(vec![issuer.certificate().clone()]);
-        let current = run.crypto.credentials.clone();
-        if current.get().identity.lists().is_empty() {
+        let shared_credentials = run.crypto.credentials.clone();
+        if shared_credentials.get().identity.lists().is_empty() {
             let reason = "its node has no revocation list".into();
             return Err(unusable_issuer(&issuer, reason, "set tls.crl"));
         }
@@ -76,7 +76,7 @@ impl Driver {
         let uses = TokenUses::open(&dir.join("tokens"), now)?;
         let port = {
             let _context = run.runtime.enter();
-            IssuerPort::new(socket, key, current.clone())?
+            IssuerPort::new(socket, key, shared_credentials.clone())?
         };
 
         lock(&self.settings).renewals.issuer_expiry = Some(issuer.info().not_after);
@@ -89,10 +89,10 @@ impl Driver {
             Arc::clone(&pending_hosts),
         ));
 
-        let issuing = IssuerService {
+        let service = IssuerService {
             issuer,
             uses,
-            credentials: current,
+            credentials: shared_credentials,
             run: Arc::downgrade(&run),
             pending_hosts,
             refusals: Mutex::default(),
@@ -101,7 +101,7 @@ impl Driver {
         run.spawn(async move {
             let _ = timeout(SYNC_TIMEOUT, synced.wait_for(Option::is_some)).await;
 
-            let info = issuing.issuer.info();
+            let info = service.issuer.info();
             tracing::info!(
                 target: "phalanx::driver::enrolment::issuing",
                 issuer = info.name,
@@ -110,7 +110,7 @@ impl Driver {
             );
 
             let decide: Arc<Decide> =
-                Arc::new(move |remote, chain, request| issuing.answer(remote, chain, request));
+                Arc::new(move |remote, chain, request| service.answer(remote, chain, request));
             port.serve(decide).await;
         });
 
@@ -220,9 +220,9 @@ impl IssuerService {
         &self,
         remote: SocketAddr,
         request: &EnrolRequest,
-        denied: IssuerError,
+        error: IssuerError,
     ) -> EnrolAnswer {
-        let (is_final, reason) = match denied {
+        let (is_final, reason) = match error {
             IssuerError::Final(reason) => (true, reason.to_string()),
             IssuerError::Failed(reason) => (false, reason),
         };
@@ -274,7 +274,7 @@ impl IssuerService {
         run.prepare_address_for(client);
 
         let members = run.read_core(Protocol::nodes).unwrap_or_default();
-        let mut others: Vec<_> = members
+        let mut peers: Vec<_> = members
             .into_values()
             .filter(|member| {
                 member.status == NodeStatus::Alive && member.address != run.advertised()
@@ -282,10 +282,10 @@ impl IssuerService {
             .collect();
         // The members that have run longest are the likeliest to be there at the client's next
         // start.
-        others.cold_sort_by_key(|member| member.epoch);
+        peers.cold_sort_by_key(|member| member.epoch);
 
-        let other_seeds = others.iter().take(EXTRA_SEEDS).map(|member| member.address);
-        [run.advertised()].into_iter().chain(other_seeds).collect()
+        let peer_seeds = peers.iter().take(EXTRA_SEEDS).map(|member| member.address);
+        [run.advertised()].into_iter().chain(peer_seeds).collect()
     }
 }
 

@@ -131,8 +131,8 @@ impl Token {
                 return Ok(identity);
             }
 
-            let newcomer = EnrollingHost::new(token, files, clock::wall_now())?;
-            enrol(&newcomer, newcomer.issuers(), Policy::default()).await
+            let host = EnrollingHost::new(token, files, clock::wall_now())?;
+            enrol(&host, host.issuers(), Policy::default()).await
         })
         .await
     }
@@ -157,25 +157,25 @@ pub fn settings_of_issuer(cert: &Path) -> String {
 }
 
 async fn enrol(
-    newcomer: &EnrollingHost,
+    host: &EnrollingHost,
     issuers: &[String],
     policy: Policy,
 ) -> Result<Identity, Error> {
-    let applicant = Arc::new(newcomer.applicant());
+    let applicant = Arc::new(host.applicant());
     let request = EnrolRequest {
-        csr: newcomer.request()?,
+        csr: host.request()?,
         is_trial: false,
     };
-    let complete = |answer: &EnrolAnswer| complete_enrolment(newcomer, answer, policy);
+    let complete = |answer: &EnrolAnswer| complete_enrolment(host, answer, policy);
 
-    let stored_key = newcomer.store_key()?;
+    let stored_key = host.store_key()?;
     let started_at = clock::monotonic();
     let mut may_be_recorded = false;
     let mut delay = RETRY_DELAY;
     loop {
         let failures = match request_in_sequence(&applicant, issuers, &request, complete).await {
             Ok(identity) => return Ok(identity),
-            Err(misses) => misses,
+            Err(failures) => failures,
         };
 
         may_be_recorded |= failures
@@ -189,7 +189,7 @@ async fn enrol(
                 stored_key.remove_all();
             }
 
-            let label = format!("token for {}", newcomer.token().info().name);
+            let label = format!("token for {}", host.token().info().name);
             return Err(enrolment_error(label, failures, NEW_TOKEN_REMEDY));
         }
 
@@ -199,7 +199,7 @@ async fn enrol(
 }
 
 fn complete_enrolment(
-    newcomer: &EnrollingHost,
+    host: &EnrollingHost,
     answer: &EnrolAnswer,
     policy: Policy,
 ) -> Result<Identity, Error> {
@@ -210,7 +210,7 @@ fn complete_enrolment(
         seeds: &answer.seeds,
         roles: answer.roles.as_ref(),
     };
-    newcomer.complete(&enrolment, policy, clock::wall_now())
+    host.complete(&enrolment, policy, clock::wall_now())
 }
 
 /// Whether the issuer may have recorded the use of the token, although the attempt has failed.
@@ -241,8 +241,8 @@ impl Driver {
         if self.identity().is_none()
             && let Some(pending) = &setup.checked.enrolment
         {
-            let newcomer = Arc::clone(&pending.enrollee);
-            let work = move || async move { enrol(&newcomer, newcomer.issuers(), policy).await };
+            let host = Arc::clone(&pending.enrollee);
+            let work = move || async move { enrol(&host, host.issuers(), policy).await };
             let identity = run_on_own_runtime(work).await?;
             tracing::info!(target: "phalanx::driver::enrolment", %identity, "the node has enrolled");
 
@@ -417,11 +417,11 @@ async fn warn_of_new_zone(run: Weak<Running>) {
         .collect();
 
     if !zones.is_empty() && !zones.contains(&zone) {
-        let others = short_list(&zones);
+        let other_zones = short_list(&zones);
         tracing::warn!(
             target: "phalanx::driver::enrolment",
             zone,
-            others,
+            others = other_zones,
             advice = "unless the zone is new, revoke the node, and give it a token with the right zone",
             "no other member has the zone of this node's token"
         );
@@ -494,7 +494,7 @@ async fn run_on_own_runtime<T: Send + 'static, F: Future<Output = Result<T, Erro
     work: impl FnOnce() -> F + Send + 'static,
 ) -> Result<T, Error> {
     let caller = runtime::Handle::try_current().map_err(|_| Error::NoRuntime)?;
-    let (_caller_alive, abandoned) = oneshot::channel::<()>();
+    let (_caller_alive, caller_dropped) = oneshot::channel::<()>();
     let task = caller.spawn_blocking(move || {
         let built = runtime::Builder::new_current_thread().enable_all().build();
         let own_runtime = built.map_err(|source| Error::System {
@@ -506,7 +506,7 @@ async fn run_on_own_runtime<T: Send + 'static, F: Future<Output = Result<T, Erro
             tokio::select! {
                 biased;
                 result = work() => result,
-                _ = abandoned => Err(Error::NotRunning),
+                _ = caller_dropped => Err(Error::NotRunning),
             }
         });
 

@@ -130,7 +130,7 @@ pub(super) async fn announce(
     issuer: IssuerInfo,
     pending_hosts: Arc<PendingHosts>,
 ) {
-    let mut last = IssuerNotice::default();
+    let mut last_notice = IssuerNotice::default();
     let mut next_reminder = SystemTime::UNIX_EPOCH;
     let mut was_revoked = false;
 
@@ -170,7 +170,7 @@ pub(super) async fn announce(
         let newly_absent = notice
             .absent
             .iter()
-            .filter(|node| !last.absent.contains(node));
+            .filter(|node| !last_notice.absent.contains(node));
         for node in newly_absent {
             tracing::warn!(
                 target: "phalanx::driver::enrolment::notice",
@@ -191,7 +191,7 @@ pub(super) async fn announce(
         was_revoked = is_revoked;
 
         publish(&driver, &notice);
-        last = notice;
+        last_notice = notice;
 
         drop((run, driver)); // do not keep them alive while waiting
         sleep(CHECK_INTERVAL).await;

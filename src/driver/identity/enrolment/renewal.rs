@@ -122,8 +122,8 @@ impl Schedule {
         }
 
         let wait_max = until_renewal.unwrap_or(CHECK_INTERVAL);
-        let saving = Arc::clone(driver);
-        let saved = spawn_blocking(move || saving.save_certificate_and_contacts()).await;
+        let task_driver = Arc::clone(driver);
+        let saved = spawn_blocking(move || task_driver.save_certificate_and_contacts()).await;
         if let Ok(Err(error)) = saved {
             if let Some(times) = self.record_failure(driver, &error) {
                 tracing::warn!(
@@ -249,19 +249,19 @@ impl Driver {
         let issuers = self.learn_contacts(&[]).issuers;
         let straggler_timeout = STRAGGLER_TIMEOUT.min(identity.lifetime() / 20);
         let applicant = Arc::new(identity.issuer_client());
-        let round = request_from_all(&applicant, &issuers, request, straggler_timeout).await;
+        let answers = request_from_all(&applicant, &issuers, request, straggler_timeout).await;
 
         let mut settings = lock(&self.settings);
-        if round.proof.is_some() {
+        if answers.proof.is_some() {
             settings.mark_revoked(identity);
             settings.renewals.allegedly_revoked_serial = None;
-        } else if round.indicates_revocation() {
+        } else if answers.indicates_revocation() {
             settings.renewals.allegedly_revoked_serial = Some(identity.serial().into());
         } else {
             settings.renewals.allegedly_revoked_serial = None;
         }
 
-        round
+        answers
     }
 
     /// Renews the certificate. If that fails and the old one is unusable, enrols again.
@@ -275,9 +275,9 @@ impl Driver {
     }
 
     async fn renew_or_enrol(&self, identity: &Identity) -> Result<(), Error> {
-        let mut round = self.query_issuers(identity, &EnrolRequest::default()).await;
-        if !round.indicates_revocation() {
-            let was_renewed = self.apply_best_renewal(&mut round);
+        let mut answers = self.query_issuers(identity, &EnrolRequest::default()).await;
+        if !answers.indicates_revocation() {
+            let was_renewed = self.apply_best_renewal(&mut answers);
             if was_renewed {
                 return Ok(());
             }
@@ -285,16 +285,16 @@ impl Driver {
 
         let remedy = self.setup().config.new_token_remedy();
         let label = format!("certificate of {}", self.node_id);
-        let old = match self.unusable_reason(identity) {
-            Some(old) if self.setup().config.has_token() => old,
-            _ => return Err(enrolment_error(label, round.failures, &remedy)),
+        let unusable_reason = match self.unusable_reason(identity) {
+            Some(unusable_reason) if self.setup().config.has_token() => unusable_reason,
+            _ => return Err(enrolment_error(label, answers.failures, &remedy)),
         };
 
-        match self.enrol_again(old, &round).await {
+        match self.enrol_again(unusable_reason, &answers).await {
             Ok(enrolled) => self.apply_enrolment(enrolled),
             Err(error) => Err(identity_error(
                 label,
-                describe_failed_enrolment(old, error),
+                describe_failed_enrolment(unusable_reason, error),
                 remedy,
             )),
         }
@@ -302,15 +302,15 @@ impl Driver {
 
     /// Applies the certificate of the issuer that expires last. Returns `false` if no answer can be
     /// used.
-    fn apply_best_renewal(&self, round: &mut IssuerAnswers) -> bool {
-        round
+    fn apply_best_renewal(&self, answers: &mut IssuerAnswers) -> bool {
+        answers
             .granted
             .cold_sort_by_key(|(_, answer)| Reverse(issuer_expiry(&answer.chain)));
 
-        for (address, answer) in &round.granted {
+        for (address, answer) in &answers.granted {
             match self.apply_renewal(answer) {
                 Ok(()) => return true,
-                Err(error) => round
+                Err(error) => answers
                     .failures
                     .push((address.clone(), EnrolFailure::Unusable(error))),
             }
@@ -378,8 +378,8 @@ impl Driver {
     /// certificate.
     async fn enrol_again(
         &self,
-        old: OldCertificate,
-        round: &IssuerAnswers,
+        unusable_reason: OldCertificate,
+        answers: &IssuerAnswers,
     ) -> Result<Identity, Error> {
         let config = &self.setup().config;
         let files = if config.identity.is_none() {
@@ -391,27 +391,31 @@ impl Driver {
             identity_error("token", "the node has no files to write", "set tls.cert")
         })?;
 
-        let newcomer =
-            EnrollingHost::replacing(old, config.read_token()?, files, clock::wall_now())?;
-        if let Some(proof) = &round.proof {
-            newcomer.check_readmitted(proof)?; // before a use of the token is spent
+        let host = EnrollingHost::replacing(
+            unusable_reason,
+            config.read_token()?,
+            files,
+            clock::wall_now(),
+        )?;
+        if let Some(proof) = &answers.proof {
+            host.check_readmitted(proof)?; // before a use of the token is spent
         }
 
-        let mut issuers = newcomer.issuers().to_vec();
-        if newcomer.token().info().is_group {
+        let mut issuers = host.issuers().to_vec();
+        if host.token().info().is_group {
             issuers.extend(lock(&self.enrolment.contacts).issuers.clone());
             issuers = Contacts::new(issuers, []).issuers;
             // An issuer that accepts a revoked certificate is missing the list, perhaps because it
             // is revoked itself.
             let is_stale =
-                |issuer: &String| round.granted.iter().any(|(address, _)| address == issuer);
+                |issuer: &String| answers.granted.iter().any(|(address, _)| address == issuer);
             if !issuers.iter().all(is_stale) {
                 issuers.retain(|issuer| !is_stale(issuer));
             }
         }
 
         let policy = lock(&self.settings).policy;
-        enrol(&newcomer, &issuers, policy).await
+        enrol(&host, &issuers, policy).await
     }
 
     /// Puts the files of a new enrolment in use, and joins through the members that its issuer has
@@ -440,17 +444,17 @@ impl Driver {
         let seeds = contacts.seeds.into_iter().map(Seed::Address).collect();
 
         if let Some(run) = self.run() {
-            let joining = Arc::clone(&run);
+            let task_run = Arc::clone(&run);
             run.spawn(async move {
-                seeds::join(&joining, seeds).await;
+                seeds::join(&task_run, seeds).await;
             });
         }
         Ok(())
     }
 }
 
-fn describe_failed_enrolment(old: OldCertificate, error: Error) -> String {
-    let state = if old == OldCertificate::Revoked {
+fn describe_failed_enrolment(unusable_reason: OldCertificate, error: Error) -> String {
+    let state = if unusable_reason == OldCertificate::Revoked {
         "it was revoked"
     } else {
         "it has expired"

@@ -23,12 +23,12 @@ const STRAGGLER_TIMEOUT: Duration = Duration::from_secs(1);
 
 /// The reason why a new host could not enrol now. Only a real request shows whether its token is
 /// used up.
-pub(crate) fn refusal_of_token(newcomer: &EnrollingHost) -> Option<Error> {
-    let round = run_trial(newcomer.applicant(), newcomer.issuers())?;
+pub(crate) fn refusal_of_token(host: &EnrollingHost) -> Option<Error> {
+    let answers = run_trial(host.applicant(), host.issuers())?;
 
     // A trial has an empty certificate request, which an issuer parses only after it has accepted
     // the token.
-    let is_accepted = round.failures.iter().any(|(_, failure)| {
+    let is_accepted = answers.failures.iter().any(|(_, failure)| {
         matches!(
             failure,
             EnrolFailure::Refused(IssuerRefusal::InvalidRequest(_))
@@ -38,8 +38,8 @@ pub(crate) fn refusal_of_token(newcomer: &EnrollingHost) -> Option<Error> {
         return None;
     }
 
-    let label = format!("token for {}", newcomer.token().info().name);
-    Some(enrolment_error(label, round.failures, NEW_TOKEN_REMEDY))
+    let label = format!("token for {}", host.token().info().name);
+    Some(enrolment_error(label, answers.failures, NEW_TOKEN_REMEDY))
 }
 
 /// The reason why an enrolled node could not renew now. `cert` is its certificate's file.
@@ -52,12 +52,12 @@ pub(crate) fn refusal_of_certificate(
     let saved_issuers = Contacts::read_beside(cert).issuers;
     let issuers = Contacts::new(own_issuer.into_iter().chain(saved_issuers), []).issuers;
 
-    let round = run_trial(identity.issuer_client(), &issuers)?;
-    if !round.granted.is_empty() && !round.indicates_revocation() {
+    let answers = run_trial(identity.issuer_client(), &issuers)?;
+    if !answers.granted.is_empty() && !answers.indicates_revocation() {
         return None;
     }
 
-    Some(enrolment_error("renewal".into(), round.failures, remedy))
+    Some(enrolment_error("renewal".into(), answers.failures, remedy))
 }
 
 /// Queries the issuers on a thread of its own, since the caller may be inside a runtime. `None` if
@@ -72,7 +72,7 @@ fn run_trial(applicant: IssuerClient, issuers: &[String]) -> Option<IssuerAnswer
 
         let applicant = Arc::new(applicant);
         let request = EnrolRequest::trial();
-        let round = runtime.block_on(request_from_all(
+        let answers = runtime.block_on(request_from_all(
             &applicant,
             &issuers,
             &request,
@@ -80,7 +80,7 @@ fn run_trial(applicant: IssuerClient, issuers: &[String]) -> Option<IssuerAnswer
         ));
 
         runtime.shutdown_background(); // a name server may never answer
-        Some(round)
+        Some(answers)
     });
 
     thread.ok()?.join().ok()?

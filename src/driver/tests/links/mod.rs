@@ -100,8 +100,8 @@ mod slow {
         bed.run(secs(30)).await;
         bed.cut_off(None);
 
-        let is_back = |bed: &test_bed::TestBed| bed.has_all_writes() && bed.is_one_cluster();
-        bed.run_until(secs(300), is_back).await
+        let has_recovered = |bed: &test_bed::TestBed| bed.has_all_writes() && bed.is_one_cluster();
+        bed.run_until(secs(300), has_recovered).await
     }
 
     #[test]

@@ -165,9 +165,9 @@ async fn check_recovery(bed: &mut TestBed, writer: usize, burst: usize) -> Optio
     }
 
     loop {
-        let has_passed = bed.has_arrived(burst);
+        let has_burst_arrived = bed.has_arrived(burst);
         let recent_writes = write_steadily(bed, writer, secs(3).max(allowed * 4)).await;
-        let latency = if has_passed {
+        let latency = if has_burst_arrived {
             percentile(bed, &recent_writes, 50)
         } else {
             bed.latency(burst)

@@ -137,10 +137,10 @@ async fn time_to_heal(bed: &mut TestBed) -> Duration {
 }
 
 async fn time_to_death(bed: &mut TestBed) -> Duration {
-    let dead = bed.nodes[0].node_id();
+    let victim = bed.nodes[0].node_id();
     bed.crash(0);
     time_until(bed, |bed| {
-        bed.healthy().all(|node| bed.nodes[node].is_dead(&dead))
+        bed.healthy().all(|node| bed.nodes[node].is_dead(&victim))
     })
     .await
 }

@@ -42,7 +42,7 @@ pub(super) fn scenes() -> [(&'static str, Scene); 13] {
         faulty_host: Some(FaultyHost::Dies),
         ..three_zones()
     };
-    let slow_node = Scene {
+    let low_bandwidth_node = Scene {
         faulty_host: Some(FaultyHost::Slow(1_000)),
         ..Scene::new(&[3, 3], ms(40))
     };
@@ -73,7 +73,7 @@ pub(super) fn scenes() -> [(&'static str, Scene); 13] {
         ("loss", loss),
         ("loss, lone nodes", lone_nodes_with_loss),
         ("dying relay", dying_relay),
-        ("slow node", slow_node),
+        ("slow node", low_bandwidth_node),
         ("dead zone", dead_zone),
         ("large load", large_load),
         ("narrow link", narrow_link),
