@@ -89,12 +89,11 @@ pub(in crate::driver) async fn follow_configured_address(run: Weak<Running>, adv
 async fn keep_resolving(run: &Weak<Running>, advertise: &Advertise) {
     let mut failures = LogBackoff::default();
     loop {
-        let Some((bound, current)) = run
-            .upgrade()
-            .map(|run| (run.bound_address, run.advertised()))
-        else {
-            return;
-        };
+        let Some(running) = run.upgrade() else { return };
+        let bound = running.bound_address;
+        let current = running.advertised();
+        drop(running); // do not keep it alive while resolving
+
         let resolved = resolve(advertise, bound.ip(), Some(current.ip())).await;
 
         let Some(run) = run.upgrade() else { return };
@@ -177,9 +176,8 @@ impl Running {
             self.mark_configured_replaced(address.ip());
             self.choose_address(None);
         } else {
-            self.address_hints
-                .is_configured_replaced
-                .store(false, SeqCst);
+            let hints = &self.address_hints;
+            hints.is_configured_replaced.store(false, SeqCst);
             self.advertise_at(address);
         }
     }
@@ -323,6 +321,7 @@ impl Running {
         let Some((error, failed_at)) = self.unanswered_dial(peer) else {
             return;
         };
+
         let dialled_at = failed_at
             .checked_sub(HANDSHAKE_TIMEOUT)
             .unwrap_or(failed_at);
@@ -339,10 +338,8 @@ impl Running {
             return;
         };
 
-        let Some(times) = lock(&self.address_hints.unreachable_warnings).record(clock::monotonic())
-        else {
-            return;
-        };
+        let times = lock(&self.address_hints.unreachable_warnings).record(clock::monotonic());
+        let Some(times) = times else { return };
 
         let is_zone_affected = self.read_core(|protocol| protocol.zone_helper(peer).is_some());
         if is_zone_affected == Some(true) {
@@ -357,10 +354,8 @@ impl Running {
             );
         } else {
             let current = self.advertised();
-            let observed = self
-                .read_core(Protocol::mismatched_address)
-                .flatten()
-                .unwrap_or(current);
+            let mismatched = self.read_core(Protocol::mismatched_address).flatten();
+            let observed = mismatched.unwrap_or(current);
             tracing::warn!(
                 target: "phalanx::driver::advertise",
                 %peer,

@@ -52,12 +52,8 @@ impl Driver {
         let mut origins: Vec<_> = {
             let mut sources = lock(&self.sources);
             sources.queried_by_run = run.run_id;
-            sources
-                .registered
-                .iter()
-                .cloned()
-                .map(SeedOrigin::Source)
-                .collect()
+            let registered = sources.registered.iter().cloned();
+            registered.map(SeedOrigin::Source).collect()
         };
 
         let known_peers: Vec<_> = run.peers.all().into_iter().map(|(peer, _)| peer).collect();

@@ -45,16 +45,16 @@ impl KnownPeers {
     ) {
         let Absences {
             by_peer,
-            counted_until: counted,
+            counted_until,
         } = &mut *lock(&self.0);
 
-        let (last_run_id, last_uptime) = *counted;
+        let (last_run_id, last_uptime) = *counted_until;
         let elapsed = if last_run_id == run_id {
             uptime.saturating_sub(last_uptime)
         } else {
             uptime
         };
-        *counted = (run_id, uptime);
+        *counted_until = (run_id, uptime);
 
         for absence in by_peer.values_mut() {
             *absence = absence.saturating_add(elapsed);

@@ -49,10 +49,13 @@ pub(super) fn is_local(ip: IpAddr) -> bool {
     }
 
     let target = SocketAddr::new(ip, 9);
-    let can_send = UdpSocket::bind(SocketAddr::new(ip, 0))
-        .and_then(|socket| socket.connect(target))
-        .is_ok();
-    can_send && (ip.is_ipv4() || source_address(Ipv6Addr::UNSPECIFIED.into(), target) == Some(ip))
+    let socket = UdpSocket::bind(SocketAddr::new(ip, 0));
+    let can_send = socket.and_then(|socket| socket.connect(target)).is_ok();
+    if !can_send {
+        return false;
+    }
+
+    ip.is_ipv4() || source_address(Ipv6Addr::UNSPECIFIED.into(), target) == Some(ip)
 }
 
 /// Whether the address belongs to another host, which a socket bound like ours can reach.
@@ -111,7 +114,8 @@ pub(super) fn choose(
         return ip;
     }
 
-    // Second, because a seed may be a floating address (VRRP) that is only here for now.
+    // These rank second, because a seed may be a floating address (VRRP) that is on this host only
+    // for now.
     if let Some(ip) = most_frequent(&to_this_host, current).or(current) {
         return ip;
     }
@@ -234,14 +238,14 @@ mod tests {
         assert_eq!(
             host_has("127.0.0.2"),
             UdpSocket::bind("127.0.0.2:0").is_ok(),
-            "Linux has it, macOS not"
+            "Linux has this address, but macOS does not"
         );
 
         assert!(!host_has("192.0.2.1") && !host_has("2001:db8::1"));
         assert!(!host_has("0.0.0.0") && !host_has("::"));
         assert!(
             !host_has("239.1.2.3") && !host_has("ff02::1"),
-            "a group can be bound, and is no host"
+            "a multicast address can be bound, but identifies no host"
         );
 
         let default = initial_address_for("0.0.0.0:4711", &[]).ip();
@@ -270,13 +274,8 @@ mod tests {
             .collect();
 
         let current = current.map(|ip| ip.parse().unwrap());
-        choose(
-            Ipv6Addr::UNSPECIFIED.into(),
-            current,
-            &remotes,
-            multihomed_route,
-        )
-        .to_string()
+        let bound = Ipv6Addr::UNSPECIFIED.into();
+        choose(bound, current, &remotes, multihomed_route).to_string()
     }
 
     fn multihomed_route(target: SocketAddr) -> Option<IpAddr> {
@@ -299,7 +298,7 @@ mod tests {
         assert_eq!(
             choose_for(Some("172.31.0.1"), &["127.0.1.1", "10.9.0.1"]),
             "10.9.0.1",
-            "a shared list"
+            "a shared seed list names this host too"
         );
         assert_eq!(choose_for(Some("172.31.0.1"), &["fd00::2"]), "fd00::1");
     }
@@ -318,7 +317,7 @@ mod tests {
                 choose_for(Some(current), &[management_peer, cluster_peer, "10.9.0.3"]),
                 "10.9.0.1"
             );
-            assert_eq!(choose_for(Some(current), &[]), current, "nobody to go by");
+            assert_eq!(choose_for(Some(current), &[]), current, "no seeds or peers");
         }
     }
 

@@ -13,11 +13,11 @@ use tokio::time::Instant;
 use crate::proto::Protocol;
 use crate::util::{clock, display, log_backoff::LogBackoff, small_map::SmallMap};
 
-/// The delay before a node warns that it may not found a cluster. Every start has a moment in which
-/// no seed has answered yet.
+/// The delay before a node warns that it may not found a cluster. Every start has a short period in
+/// which no seed has answered yet.
 const BLOCKED_WARNING_DELAY: Duration = Duration::from_secs(10);
 
-/// The addresses to which one seed has last resolved. This node's own count as answered.
+/// The addresses to which one seed has last resolved. This node's own addresses count as answered.
 #[derive(Clone, Default)]
 pub(super) struct SeedCount {
     pub(super) answered: BTreeSet<SocketAddr>,
@@ -60,8 +60,8 @@ impl SeedCount {
         }
     }
 
-    /// Drops the addresses of the IP version that answers less. A name with both versions lists
-    /// each host twice.
+    /// Drops the addresses of the IP version that has fewer answers. A name with both versions
+    /// lists each host twice.
     pub(super) fn keep_one_family(&mut self) {
         let (answered_v4, answered_v6) = count_by_family(&self.answered);
         let (silent_v4, silent_v6) = count_by_family(&self.silent);

@@ -43,8 +43,8 @@ use crate::{
 #[cfg(feature = "srv")]
 use super::srv::{ALL_HOSTS_MAX, HOSTS_MAX, Resolver};
 
-/// How often a silent seed gets the full handshake timeout, which suits slow paths and allows a
-/// diagnosis.
+/// How often a silent seed gets a thorough attempt: one with the full handshake timeout, which
+/// suits slow paths and allows a diagnosis.
 const THOROUGH_ATTEMPT_INTERVAL: Duration = Duration::from_secs(60);
 /// Time limit for resolving a name. The system's resolver waits 5 s for each dead server, in each
 /// search domain.
@@ -166,6 +166,7 @@ pub(in crate::driver) async fn contact(
     let mut last_thorough: Option<Instant> = None;
     let mut invalid_lines = Vec::new();
     let started_at = clock::monotonic();
+    let is_known_peers = matches!(seed, SeedOrigin::KnownPeers(_));
 
     let Some(registration) = run.upgrade().map(|run| Registration::new(&run)) else {
         return;
@@ -173,7 +174,7 @@ pub(in crate::driver) async fn contact(
     if let SeedOrigin::Seed(_) = seed
         && let Some(run) = run.upgrade()
     {
-        // Its first lookup may take long.
+        // The seed's first lookup may take a long time.
         run.step(|protocol, _| protocol.mark_seed_searching(registration.number));
     }
 
@@ -195,10 +196,8 @@ pub(in crate::driver) async fn contact(
         let now = clock::monotonic();
         let is_thorough =
             last_thorough.is_none_or(|last| now.duration_since(last) >= THOROUGH_ATTEMPT_INTERVAL);
-        if is_thorough {
-            last_thorough = Some(now);
-        }
         let dial_timeout = if is_thorough {
+            last_thorough = Some(now);
             limits::HANDSHAKE_TIMEOUT
         } else {
             limits::FIRST_RESPONSE_TIMEOUT
@@ -210,9 +209,10 @@ pub(in crate::driver) async fn contact(
 
         // Overdue peers do not delay the initial sync, but a lone node keeps dialling them: it may
         // be cut off itself.
-        let is_overdue = matches!(seed, SeedOrigin::KnownPeers(_))
+        let is_overdue = is_known_peers
             && (started_at.elapsed() >= ABSENCE_TIMEOUT || running.peers.are_all_overdue());
         let is_abandoned = is_overdue && has_live_peers(&running);
+
         let answer = if is_overdue {
             Answer::NoNewNodes
         } else {
@@ -221,7 +221,6 @@ pub(in crate::driver) async fn contact(
         running.step(|protocol, now| protocol.seed_answered(registration.number, answer, now));
         drop(running);
 
-        let is_known_peers = matches!(seed, SeedOrigin::KnownPeers(_));
         if !is_known_peers
             && let SeedOutcome::Failed(error) | SeedOutcome::Partial(Some(error)) = &outcome
         {
@@ -368,9 +367,8 @@ async fn try_seed(
         }
     };
 
-    dialler
-        .log
-        .on_resolved(groups.iter().map(BTreeSet::len).sum());
+    let address_count = groups.iter().map(BTreeSet::len).sum();
+    dialler.log.on_resolved(address_count);
     run.on_seeds_resolved(groups.iter().flatten());
 
     if matches!(seed, SeedOrigin::Seed(_)) && groups.iter().all(BTreeSet::is_empty) {
@@ -404,10 +402,10 @@ async fn resolve(seed: &Seed, extent: LookupExtent) -> Result<AddressGroups, Err
                     let reason = format!("it was not resolved: {error}");
                     Err(unresolved_error(&seed_label(seed), &reason))
                 }
-                Err(_) => Err(unresolved_error(
-                    &seed_label(seed),
-                    "it was not resolved within 30 s",
-                )),
+                Err(_) => {
+                    let reason = "it was not resolved within 30 s";
+                    Err(unresolved_error(&seed_label(seed), reason))
+                }
             }
         }
         #[cfg(feature = "srv")]
@@ -498,11 +496,9 @@ impl SeedOrigin {
         };
 
         let before = file_stamp(path.clone()).await;
-        while timeout(FILE_POLL_INTERVAL, wake_up.notified())
-            .await
-            .is_err()
-        {
-            if file_stamp(path.clone()).await != before {
+        loop {
+            let woken = timeout(FILE_POLL_INTERVAL, wake_up.notified()).await;
+            if woken.is_ok() || file_stamp(path.clone()).await != before {
                 return;
             }
         }
@@ -552,9 +548,8 @@ async fn resolve_all(
 }
 
 async fn file_stamp(path: PathBuf) -> Option<FileStamp> {
-    spawn_blocking(move || FileStamp::for_path(&path))
-        .await
-        .ok()?
+    let reading = spawn_blocking(move || FileStamp::for_path(&path));
+    reading.await.ok()?
 }
 
 fn seed_label(seed: &Seed) -> String {

@@ -36,8 +36,8 @@ use crate::{
 
 /// Time limit of a seed's query.
 const QUERY_TIMEOUT: Duration = Duration::from_secs(2);
-/// The delay before the next server is queried; the earlier ones may still answer. Three fit
-/// [`QUERY_TIMEOUT`].
+/// The delay before the next server is queried; the earlier ones may still answer. Three servers
+/// fit within [`QUERY_TIMEOUT`].
 const NEXT_SERVER_DELAY: Duration = Duration::from_millis(600);
 /// The maximum number of system name servers queried, as in resolver(5).
 const SERVERS_MAX: usize = 3;
@@ -65,8 +65,8 @@ pub(in crate::driver) struct Resolver {
     transport: DnsTransport,
     /// An accepted answer has come by datagram after TCP had failed.
     has_fallen_back: Arc<AtomicBool>,
-    /// The deadline of a source's entire lookup. With it, an answer that is truncated even over TCP
-    /// is an error.
+    /// The deadline of the entire lookup, which only the agent's sources set. With a deadline, an
+    /// answer that is truncated even over TCP is an error.
     deadline: Option<Instant>,
 }
 

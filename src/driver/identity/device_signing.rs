@@ -15,7 +15,7 @@ use crate::{
 /// How long a start waits for the signature of the first claim.
 const FIRST_CLAIM_TIMEOUT: Duration = Duration::from_secs(5);
 
-/// The core's input for a signature.
+/// The method of the core that receives a signature.
 type SignatureHandler = fn(&mut Protocol, Option<Bytes>, Now);
 
 impl Running {
@@ -98,7 +98,8 @@ impl Running {
                 }
             }
         };
-        let _ = timeout(FIRST_CLAIM_TIMEOUT, answered).await; // checked next
+        let _ = timeout(FIRST_CLAIM_TIMEOUT, answered).await; // the state is checked below
+
         if !is_pending() {
             return Ok(());
         }

@@ -84,11 +84,11 @@ async fn read_until_stable(
     let secret = polled.secret;
     let applied = polled.applied;
 
-    let mut last_reading = None;
+    let mut last_fingerprint = None;
     for _ in 0..READINGS_MAX {
         let paths = paths.clone();
         let rule = rule.clone();
-        let previous = last_reading.clone();
+        let previous = last_fingerprint.clone();
         let task = spawn_blocking(move || -> PollResult {
             let files = Files::read(&paths)?;
             let fingerprint = files.fingerprint(secret);
@@ -106,12 +106,12 @@ async fn read_until_stable(
             Ok((fingerprint, _)) => Ok(*fingerprint),
             Err(error) => Err(error.to_string()),
         };
-        let is_stable = last_reading.as_ref() == Some(&current);
+        let is_stable = last_fingerprint.as_ref() == Some(&current);
         if is_stable || current.as_ref().ok() == applied.as_ref() {
             return Some(reading);
         }
 
-        last_reading = Some(current);
+        last_fingerprint = Some(current);
         sleep(DEBOUNCE_DELAY).await;
     }
 

@@ -83,8 +83,9 @@ impl Settings {
 }
 
 fn list_stats(identity: &Identity) -> Vec<ListStats> {
-    let lists = identity.lists().into_iter();
-    lists
+    identity
+        .lists()
+        .into_iter()
         .map(|list| ListStats::new(list.number, list.entries, list.next_update))
         .collect()
 }
@@ -101,12 +102,12 @@ impl Reloaded {
     fn log(&self) {
         let Self {
             identity,
-            closed_connections: closed,
+            closed_connections,
             outdated_list,
         } = self;
         tracing::info!(
             target: "phalanx::driver::identity_reload",
-            closed,
+            closed = closed_connections,
             %identity,
             "a new identity is in force"
         );
@@ -241,10 +242,11 @@ impl Driver {
             None => 0,
         };
 
-        settings.supplied_identity = Some(match &settings.supplied_identity {
+        let supplied_identity = match &settings.supplied_identity {
             Some(supplied) => new.with_lists_of(supplied),
             None => new,
-        });
+        };
+        settings.supplied_identity = Some(supplied_identity);
         settings.set_identity(identity.clone());
         settings.renewals.succeeded += 1;
         settings.renewals.last_success = Some(clock::wall_now());
@@ -361,9 +363,8 @@ impl Driver {
                 Ok(closed) => {
                     settings.set_identity((*identity).clone());
                     if has_state_dir {
-                        run.saving
-                            .lists
-                            .set(&identity, settings.supplied_identity.as_ref());
+                        let supplied = settings.supplied_identity.as_ref();
+                        run.saving.lists.set(&identity, supplied);
                     }
                     log.push(move || {
                         tracing::info!(

@@ -1,4 +1,4 @@
-//! Nodes that stop, restart or stay away for long.
+//! Nodes that stop, restart or are absent for a long time.
 
 use super::*;
 use crate::DirectFault;
@@ -16,10 +16,8 @@ async fn fleet_with_short_reclaim(env: &TestEnv, size: u8) -> Vec<Cluster> {
         fleet.push(started(config).await);
     }
 
-    until("all see all", || {
-        fleet.iter().all(|node| node.cluster_size() == fleet.len())
-    })
-    .await;
+    let is_converged = || fleet.iter().all(|node| node.cluster_size() == fleet.len());
+    until("all nodes see each other", is_converged).await;
     fleet
 }
 
@@ -49,13 +47,7 @@ async fn a_send_that_a_stop_interrupts_says_whether_it_may_have_arrived() {
                 unsent += 1;
                 assert!(messages.next().now_or_never().is_none());
             }
-            Err(Error::Direct {
-                fault:
-                    DirectFault::Lost {
-                        may_have_arrived: true,
-                    },
-                ..
-            }) => maybe_arrived += 1,
+            Err(error) if may_have_arrived(&error) => maybe_arrived += 1,
             other => panic!("{other:?}"),
         }
     }
@@ -63,14 +55,23 @@ async fn a_send_that_a_stop_interrupts_says_whether_it_may_have_arrived() {
     assert!(unsent > 0 && maybe_arrived > 0);
 }
 
+fn may_have_arrived(error: &Error) -> bool {
+    let Error::Direct {
+        fault: DirectFault::Lost { may_have_arrived },
+        ..
+    } = error
+    else {
+        return false;
+    };
+    *may_have_arrived
+}
+
 #[tokio::test(start_paused = true)]
 async fn a_wait_that_a_stop_interrupts_is_dropped_before_the_error_is_returned() {
     let node = test_env(LinkConditions::default()).node(1).await;
-    let (sender, waiting) = tokio::sync::oneshot::channel::<()>();
-    let mut wait = Box::pin(
-        node.driver()
-            .wait_with_timeout(Duration::from_secs(60), waiting),
-    );
+    let (sender, receiver) = tokio::sync::oneshot::channel::<()>();
+    let timeout = Duration::from_secs(60);
+    let mut wait = Box::pin(node.driver().wait_with_timeout(timeout, receiver));
     assert!(wait.as_mut().now_or_never().is_none());
 
     assert!(node.stop().now_or_never().is_none());
@@ -89,12 +90,8 @@ mod slow {
 
         env.network.set_group(address(3), 1);
         fleet.pop();
-        until("it is dead", || {
-            fleet
-                .iter()
-                .all(|node| has_status(node, "n3", NodeStatus::Dead))
-        })
-        .await;
+        let sees_n3_dead = |node| has_status(node, "n3", NodeStatus::Dead);
+        until("n3 is declared dead", || fleet.iter().all(sees_n3_dead)).await;
 
         for node in fleet.iter().cycle().take(6) {
             restart(node).await;
@@ -111,7 +108,7 @@ mod slow {
             let fleet = fleet_with_short_reclaim(&env, 4).await;
 
             env.network.set_group(address(4), 1);
-            until("it is forgotten", || {
+            until("n4 is forgotten", || {
                 let member_counts = fleet.iter().map(|node| node.all_nodes().len());
                 member_counts.eq([3, 3, 3, 1])
             })
@@ -122,10 +119,9 @@ mod slow {
                 restart(&fleet[0]).await;
             }
             env.network.set_group(address(4), 0);
-            let elapsed = until("all see all", || {
-                fleet.iter().all(|node| node.cluster_size() == 4)
-            })
-            .await;
+
+            let is_converged = || fleet.iter().all(|node| node.cluster_size() == 4);
+            let elapsed = until("all nodes see each other", is_converged).await;
             assert!(elapsed < Duration::from_secs(120), "{elapsed:?}");
         }
     }

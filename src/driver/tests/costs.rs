@@ -31,9 +31,8 @@ mod slow {
         let before = packets_sent(&nodes);
         for update in 0..UPDATES {
             let writer = &nodes[update % NODES];
-            writer
-                .broadcast("updates", update.to_string(), &update)
-                .unwrap();
+            let key = update.to_string();
+            writer.broadcast("updates", key, &update).unwrap();
             sleep(Duration::from_millis(100)).await;
         }
 

@@ -13,7 +13,7 @@ use crate::net::memory::LinkConditions;
 use crate::{Cluster, Config};
 
 const SERVICE_NAME: &str = "phalanx.edge.svc:7946";
-/// Far longer than a founding takes.
+/// Far longer than it takes to found a cluster.
 const SYNC_TIMEOUT: Duration = Duration::from_secs(40);
 
 #[derive(Clone, Copy)]
@@ -70,7 +70,7 @@ fn set_firewall(env: &TestEnv, is_closed: bool) {
     }
 }
 
-/// Waits until the nodes are synced, and returns the silent seeds that each reports.
+/// Waits until the nodes are synced, and returns the number of silent seeds that each reports.
 async fn silent_seeds(nodes: &[Cluster]) -> Vec<usize> {
     let results = join_all(nodes.iter().map(|node| node.wait_synced(SYNC_TIMEOUT))).await;
     results
@@ -152,7 +152,7 @@ mod slow {
             assert_eq!(silent_seeds(&all_nodes).await, [0; 6]);
             join_all(all_nodes.iter().map(Cluster::stop)).await;
 
-            // Half of the seeds are not most.
+            // Half of the seeds are not a majority.
             let mut nodes = setup.start(&env, 1..=3).await;
             sleep(SYNC_TIMEOUT).await;
             assert!(!nodes.iter().any(Cluster::is_synced));
@@ -174,7 +174,8 @@ mod slow {
         let all_nodes = setup.start(&env, 1..=6).await;
         silent_seeds(&all_nodes).await;
         all_nodes[0].broadcast("bans", "client-7", &true).unwrap();
-        until("all have it", || all_nodes.iter().all(has_ban)).await;
+        let is_replicated = || all_nodes.iter().all(has_ban);
+        until("all nodes have the ban", is_replicated).await;
         join_all(all_nodes.iter().map(Cluster::stop)).await;
 
         let restarted = setup.start(&env, 1..=6).await;

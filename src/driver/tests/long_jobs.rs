@@ -25,13 +25,8 @@ fn records(writer: &Cluster, count: u64) -> Vec<SyncableState> {
     for number in 0..count {
         let key = format!("{number:016}");
         let version = writer.next_version();
-        records.push(SyncableState::new(
-            "routes",
-            key,
-            value.clone(),
-            version,
-            writer.node_id(),
-        ));
+        let record = SyncableState::new("routes", key, value.clone(), version, writer.node_id());
+        records.push(record);
     }
     records
 }
@@ -83,10 +78,8 @@ async fn relayed_and_synced_records_are_verified_outside_the_lock() {
     // records.
     writer.stop().await.unwrap();
     let restarted = start_signing_node(env.config("n1", 1, &[2])).await;
-    until("the joiner has the records", || {
-        stored_count(&restarted) == 300
-    })
-    .await;
+    let has_all_records = || stored_count(&restarted) == 300;
+    until("the joiner has the records", has_all_records).await;
 
     for node in [peer, restarted] {
         assert_eq!(node.driver().read_core(Protocol::verified_in_core), Some(0));
@@ -97,16 +90,14 @@ async fn relayed_and_synced_records_are_verified_outside_the_lock() {
 async fn the_verification_of_a_packet_yields_after_eight_signatures() {
     let env = test_env(LinkConditions::default());
     let writer = start_signing_node(env.config("n1", 1, &[])).await;
-    writer
-        .broadcast_many_flushed(records(&writer, 80), TIMEOUT)
-        .await
-        .unwrap();
+    let batch = records(&writer, 80);
+    writer.broadcast_many_flushed(batch, TIMEOUT).await.unwrap();
 
     let slice = writer.driver().command(|core, now| {
         core.snapshot_slice(&"routes".into(), &mut SnapshotProgress::default(), now)
     });
     let Some(Slice::Last(packet)) = slice else {
-        panic!("the records fit a slice")
+        panic!("the records must fit in one slice")
     };
 
     let node = start_signing_node(env.config("n2", 2, &[])).await;
@@ -130,10 +121,8 @@ async fn a_watch_is_polled_during_a_flushed_batch() {
     let writer = env.node(1).await;
     let lag = max_lag(&writer, 5_000);
 
-    writer
-        .broadcast_many_flushed(records(&writer, 5_000), TIMEOUT)
-        .await
-        .unwrap();
+    let batch = records(&writer, 5_000);
+    writer.broadcast_many_flushed(batch, TIMEOUT).await.unwrap();
 
     let lag = lag.await.unwrap();
     assert!(lag <= 1_024, "{lag}");
@@ -147,7 +136,7 @@ async fn a_long_batch_is_written_in_slices_of_512() {
 
     writer.broadcast_many(records(&writer, 5_000)).unwrap();
 
-    // Time stands still, so only the first slice was flushed.
+    // Time is paused, so only the first slice was flushed.
     assert_eq!(writer.stats().gossip.counters.records_spread, 512);
 }
 
@@ -175,10 +164,8 @@ mod slow {
     async fn a_watch_is_polled_after_each_frame_of_a_sync() {
         let env = test_env(LinkConditions::default());
         let writer = env.node(1).await;
-        writer
-            .broadcast_many_flushed(records(&writer, 20_000), TIMEOUT)
-            .await
-            .unwrap();
+        let batch = records(&writer, 20_000);
+        writer.broadcast_many_flushed(batch, TIMEOUT).await.unwrap();
 
         let joiner = Cluster::new(env.config("n2", 2, &[1])).unwrap();
         let lag = max_lag(&joiner, 20_000);

@@ -31,7 +31,10 @@ impl GatedKey {
     }
 
     async fn wait_until_reached(&self) {
-        wait_until("the key is asked", || *lock(&self.gate) == Gate::Reached).await;
+        wait_until("a signature is requested", || {
+            *lock(&self.gate) == Gate::Reached
+        })
+        .await;
     }
 }
 
@@ -50,10 +53,9 @@ impl SigningKey for GatedKey {
             gate = self.opened.wait(gate).unwrap();
         }
 
-        let signer = self
-            .key
-            .choose_scheme(&[rustls::SignatureScheme::ECDSA_NISTP256_SHA256]);
-        Ok(signer.ok_or("no P-256 key")?.sign(message)?)
+        let schemes = [rustls::SignatureScheme::ECDSA_NISTP256_SHA256];
+        let signer = self.key.choose_scheme(&schemes).ok_or("no P-256 key")?;
+        Ok(signer.sign(message)?)
     }
 }
 
@@ -71,10 +73,8 @@ fn gated_identity(authority: &Authority, name: &str) -> (Identity, Arc<GatedKey>
     let cert = std::fs::read(files.cert).unwrap();
 
     let secret = issued.secret().unwrap().clone_key();
-    let key = crate::identity::provider()
-        .key_provider
-        .load_private_key(secret)
-        .unwrap();
+    let key_provider = crate::identity::provider().key_provider;
+    let key = key_provider.load_private_key(secret).unwrap();
     let key = Arc::new(GatedKey {
         key,
         gate: Mutex::new(Gate::Open),
@@ -105,13 +105,9 @@ fn join(dialler: &Cluster, seed: &Cluster) -> tokio::task::JoinHandle<usize> {
 /// Writes the key `k` of a type in a task, which ends when the record is flushed.
 fn spawn_flushed_write(node: &Cluster, state_type: &str) -> tokio::task::JoinHandle<usize> {
     let node = node.clone();
-    let record = SyncableState::new(
-        state_type,
-        "k",
-        Value::NIL,
-        node.next_version(),
-        node.node_id(),
-    );
+    let version = node.next_version();
+    let record = SyncableState::new(state_type, "k", Value::NIL, version, node.node_id());
+
     tokio::spawn(async move {
         let flushed = node.broadcast_many_flushed(vec![record], TIMEOUT).await;
         flushed.unwrap()
@@ -124,6 +120,7 @@ fn has_record(node: &Cluster, state_type: &str, key: &str) -> bool {
 
 struct Pair {
     authority: Authority,
+    /// The node whose key is gated.
     slow: Cluster,
     key: Arc<GatedKey>,
     peer: Cluster,
@@ -141,6 +138,7 @@ impl Pair {
 
         assert_eq!(join(&peer, &slow).await.unwrap(), 1);
         key.set(Gate::Closed);
+
         Self {
             authority,
             slow,
@@ -152,7 +150,7 @@ impl Pair {
     async fn exchange_unsigned_records(&self) {
         self.slow.broadcast("plain", "there", &1).unwrap();
         self.peer.broadcast("plain", "back", &1).unwrap();
-        wait_until("both arrive", || {
+        wait_until("both records arrive", || {
             has_record(&self.peer, "plain", "there") && has_record(&self.slow, "plain", "back")
         })
         .await;
@@ -200,7 +198,7 @@ async fn only_signed_records_claims_and_their_flush_wait_for_the_key() {
 
     pair.key.set(Gate::Open);
     assert_eq!(signed.await.unwrap(), 1);
-    wait_until("both arrive", || {
+    wait_until("the record and the tag arrive", || {
         has_record(&pair.peer, "signed", "k") && is_tagged()
     })
     .await;
@@ -225,7 +223,10 @@ async fn a_reload_replaces_a_key_that_hangs() {
             authority.issue(&id("slow")).unwrap()
         };
         slow.reload_identity(replacement).unwrap();
-        wait_until("the new key signs it", || has_record(&peer, "signed", "k")).await;
+        wait_until("the new key signs the record", || {
+            has_record(&peer, "signed", "k")
+        })
+        .await;
         key.set(Gate::Open);
     }
 }
@@ -235,19 +236,13 @@ async fn a_start_awaits_its_first_claim_and_fails_with_the_key() {
     let (identity, key) = gated_identity(&Authority::generate("edge").unwrap(), "slow");
     let slow = Cluster::new(on_loopback(identity)).unwrap();
 
-    let error = start_gated(&slow, &key, Gate::Broken)
-        .await
-        .unwrap_err()
-        .to_string();
+    let result = start_gated(&slow, &key, Gate::Broken).await;
+    let error = result.unwrap_err().to_string();
     assert!(error.contains("the token was pulled out"), "{error}");
     assert!(!slow.is_running(), "{error}");
 
-    assert!(
-        start_gated(&slow, &key, Gate::Open)
-            .await
-            .unwrap()
-            .is_some()
-    );
+    let result = start_gated(&slow, &key, Gate::Open).await;
+    assert!(result.unwrap().is_some());
 }
 
 /// Starts a node with its gate closed, and sets the gate to `final_state` once the key is needed.
@@ -286,6 +281,6 @@ mod slow {
 
         key.set(Gate::Open);
         slow.start().await.unwrap();
-        wait_until("it arrives", || has_record(&peer, "signed", "k")).await;
+        wait_until("the record arrives", || has_record(&peer, "signed", "k")).await;
     }
 }

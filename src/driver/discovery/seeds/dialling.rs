@@ -40,13 +40,13 @@ pub(super) struct SeedDialler {
     /// The node that answered at each address, with its epoch. Behind NAT it advertises another
     /// address.
     responders: SmallMap<SocketAddr, (NodeId, u64)>,
-    /// The addresses that have led back to this node in the present attempt.
+    /// The addresses that have led back to this node in the current attempt.
     own_addresses: BTreeSet<SocketAddr>,
     /// The number of each address's latest dial.
     last_dial_to: SmallMap<SocketAddr, u64>,
     dial_count: u64,
-    /// The addresses that have ever answered, and the others. `None` for the peers of the last
-    /// start, which are no seeds.
+    /// The addresses that have ever answered, and the others. `None` for the previous run's peers,
+    /// which are not seeds.
     count: Option<SeedCount>,
     pub(super) log: SeedLog,
 }
@@ -153,12 +153,13 @@ impl SeedDialler {
     ) {
         let Some(count) = &mut self.count else { return };
 
-        count.silent = memberless.into_iter().collect();
-        count
-            .silent
-            .retain(|address| !count.answered.contains(address));
-        count.answered = listed
-            .filter(|address| !count.silent.contains(address))
+        let SeedCount {
+            answered, silent, ..
+        } = count;
+        *silent = memberless.into_iter().collect();
+        silent.retain(|address| !answered.contains(address));
+        *answered = listed
+            .filter(|address| !silent.contains(address))
             .copied()
             .collect();
 
@@ -178,12 +179,13 @@ impl SeedDialler {
             outcome = self.dial(run, &addresses, dial_timeout, outcome).await;
 
             if !remaining.is_empty() {
-                // A push-pull brings the members in that time.
+                // Meanwhile a push-pull brings the members, whose addresses need no dial.
                 tokio::time::sleep_until(next_batch_at).await;
             }
 
             addresses = self.without_member(run, &remaining);
-            dial_timeout = limits::FIRST_RESPONSE_TIMEOUT; // 1,000 silent addresses then take a minute
+            // With the short timeout, 1,000 silent addresses take a minute.
+            dial_timeout = limits::FIRST_RESPONSE_TIMEOUT;
         }
         outcome
     }
@@ -244,9 +246,8 @@ impl SeedDialler {
         let members = run.read_core(Protocol::peer_addresses).unwrap_or_default();
         addresses
             .iter()
-            .filter(|address| {
-                !self.responders.contains_key(address) && !self.own_addresses.contains(address)
-            })
+            .filter(|address| !self.responders.contains_key(address))
+            .filter(|address| !self.own_addresses.contains(address))
             .filter(|address| !members.contains(address))
             .copied()
             .collect()
@@ -300,10 +301,10 @@ fn usable_addresses(
 
     // Skip addresses of a family that the socket cannot reach. If there are no others, their dials
     // report the mismatch.
-    if addresses
+    let has_reachable_family = addresses
         .iter()
-        .any(|address| is_reachable_family(run, *address))
-    {
+        .any(|address| is_reachable_family(run, *address));
+    if has_reachable_family {
         for address in addresses.extract_if(.., |address| !is_reachable_family(run, *address)) {
             log.on_skipped(address, "bind-address has the other IP version");
         }
@@ -315,6 +316,7 @@ fn usable_addresses(
     for address in &local {
         log.on_skipped(*address, "it is this node's own address");
     }
+
     (addresses, local)
 }
 

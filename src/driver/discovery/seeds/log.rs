@@ -137,7 +137,7 @@ impl SeedLog {
         );
     }
 
-    /// Stores the result, and returns whether it needs a line.
+    /// Stores the result, and returns whether it should be logged.
     fn record_result(&mut self, topic: SeedTopic, result: &str) -> bool {
         self.clear_if_full();
         if !debug_log::is_on() || self.results.get(&topic).is_some_and(|last| last == result) {
@@ -150,7 +150,7 @@ impl SeedLog {
         true
     }
 
-    /// Stores the failure, and returns whether it needs a line.
+    /// Stores the failure, and returns whether it should be logged.
     fn record_failure(&mut self, topic: SeedTopic, error: &Error) -> bool {
         self.clear_if_full();
         if !debug_log::is_on() {
@@ -161,8 +161,8 @@ impl SeedLog {
         self.failures.insert((topic, error.to_string()))
     }
 
-    /// Forgets all results at the limit. Also does so while debug lines are off, so that the log is
-    /// complete once they are on again.
+    /// Forgets all results at the limit. Also does so while debug logging is off, so that the log
+    /// is complete once it is on again.
     fn clear_if_full(&mut self) {
         if !debug_log::is_on() || self.results.len() + self.failures.len() >= RESULTS_MAX {
             self.results.clear();

@@ -24,7 +24,7 @@ const RESEND_DELAY: Duration = Duration::from_secs(1);
 /// The time limit for connecting, after which a datagram is tried instead. It allows for one lost
 /// SYN.
 const CONNECT_TIMEOUT: Duration = Duration::from_secs(2);
-/// Nothing over 512 bytes is requested, but some servers send more.
+/// The size of the receive buffer. Nothing over 512 bytes is requested, but some servers send more.
 const DATAGRAM_MAX: usize = 65_535;
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -161,12 +161,8 @@ impl Query {
 
     pub(super) fn encode(&self) -> Result<Vec<u8>> {
         let name = Name::new(&self.name).map_err(invalid_answer)?;
-        let question = Question::new(
-            name,
-            QTYPE::TYPE(self.kind),
-            QCLASS::CLASS(CLASS::IN),
-            false,
-        );
+        let qtype = QTYPE::TYPE(self.kind);
+        let question = Question::new(name, qtype, QCLASS::CLASS(CLASS::IN), false);
 
         let mut packet = Packet::new_query(self.id);
         packet.set_flags(PacketFlag::RECURSION_DESIRED);
@@ -205,7 +201,10 @@ impl Query {
     }
 }
 
-#[expect(clippy::needless_pass_by_value, reason = "so `map_err` hands it over")]
+#[expect(
+    clippy::needless_pass_by_value,
+    reason = "`map_err` passes it by value"
+)]
 fn invalid_answer(error: simple_dns::SimpleDnsError) -> Error {
     Error::new(
         ErrorKind::InvalidData,

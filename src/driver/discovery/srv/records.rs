@@ -60,7 +60,7 @@ pub struct DnsAnswer {
 ///
 /// # Errors
 /// If a name does not exist or has no address, or if no server gives a complete answer within
-/// `limit`.
+/// `timeout`.
 pub async fn look_up(
     name: &str,
     records: DnsRecords,
@@ -206,16 +206,10 @@ async fn look_up_service(
             && let Some((name, ports)) = hosts.pop_first()
         {
             let resolver = host_resolver.clone();
-            let known_ips = additional.remove(&name);
+            let additional_ips = additional.remove(&name);
             lookups.spawn(async move {
-                let result = match known_ips {
-                    Some(ips) => answer_from_ips(&name, ips),
-                    None => look_up_host(&name, &resolver).await,
-                };
-                match result {
-                    Ok(host_answer) => Ok((host_answer, ports)),
-                    Err(error) => Err(Error::other(format!("the host {name:?}: {error}"))),
-                }
+                let host_answer = look_up_target(&name, additional_ips, &resolver).await?;
+                Ok::<_, Error>((host_answer, ports))
             });
         }
 
@@ -225,6 +219,20 @@ async fn look_up_service(
         let (host_answer, ports) = result??;
         add_host(&mut answer, host_answer, ports);
     }
+}
+
+/// The addresses of a service's host: `additional_ips` if the server has sent any, or else the
+/// result of a lookup.
+async fn look_up_target(
+    host: &str,
+    additional_ips: Option<Vec<IpAddr>>,
+    resolver: &Resolver,
+) -> Result<DnsAnswer> {
+    let result = match additional_ips {
+        Some(ips) => answer_from_ips(host, ips),
+        None => look_up_host(host, resolver).await,
+    };
+    result.map_err(|error| Error::other(format!("the host {host:?}: {error}")))
 }
 
 /// The ports and weights of each host of the first priority. `None` if no target is usable.

@@ -116,7 +116,7 @@ impl SearchList {
     }
 }
 
-/// The error for a name that does not exist, or has no records of the wanted type.
+/// The error for a name that does not exist, or has no records of the requested type.
 pub(super) fn not_found(message: String) -> Error {
     Error::new(ErrorKind::NotFound, message)
 }

@@ -150,21 +150,21 @@ impl IssuerService {
         request: &EnrolRequest,
     ) -> EnrolAnswer {
         let credentials = Arc::clone(&self.credentials.get());
-        let GrantedCertificate { chain, node, token } =
-            match self.decide(&credentials.trust, chain, request) {
-                Ok(granted) => granted,
-                Err(denied) => {
-                    let lists = if denied.is_revocation() {
-                        credentials.identity.list_ders()
-                    } else {
-                        Vec::new()
-                    };
-                    return EnrolAnswer {
-                        lists,
-                        ..self.refuse(remote, request, denied)
-                    };
-                }
-            };
+        let granted = match self.decide(&credentials.trust, chain, request) {
+            Ok(granted) => granted,
+            Err(error) => {
+                let lists = if error.is_revocation() {
+                    credentials.identity.list_ders()
+                } else {
+                    Vec::new()
+                };
+                return EnrolAnswer {
+                    lists,
+                    ..self.refuse(remote, request, error)
+                };
+            }
+        };
+        let GrantedCertificate { chain, node, token } = granted;
 
         let mut answer = EnrolAnswer {
             chain: to_bytes(&chain),
@@ -185,7 +185,8 @@ impl IssuerService {
             answer.roles = self.roles();
             self.pending_hosts.add(node, chain);
         } else if request.is_trial {
-            answer.chain.remove(0); // no certificate leaves without a line in the log
+            // A trial is not logged, and no certificate may be handed out without a log line.
+            answer.chain.remove(0);
         } else {
             tracing::info!(
                 target: "phalanx::driver::enrolment::issuing",
@@ -193,8 +194,8 @@ impl IssuerService {
                 %remote,
                 "a node's certificate was renewed"
             );
-            answer.lists =
-                lists_signed_by(self.issuer.certificate(), &credentials.identity.list_ders());
+            let lists = credentials.identity.list_ders();
+            answer.lists = lists_signed_by(self.issuer.certificate(), &lists);
         }
 
         answer
@@ -212,8 +213,9 @@ impl IssuerService {
             return Err(IssuerError::Failed("that issuer is revoked".into()));
         }
 
+        let now = clock::wall_now();
         self.issuer
-            .decide(trust, &self.uses, (chain, &request.csr), clock::wall_now())
+            .decide(trust, &self.uses, (chain, &request.csr), now)
     }
 
     fn refuse(

@@ -1,7 +1,7 @@
 //! Gets a node's first certificate from an issuer, with a token.
 //!
-//! `renewal` gets the later ones, and `trial` queries issuers for `doctor`. `issuing` is the other
-//! side, and `notice` reports to the cluster what needs an operator there.
+//! `renewal` gets the later ones, and `trial` queries issuers for `doctor`. `issuing` is the
+//! issuer's side, and `notice` reports to the cluster when an issuer needs an operator.
 
 mod issuing;
 pub(crate) mod notice;
@@ -138,7 +138,7 @@ impl Token {
     }
 }
 
-/// The settings that a host takes from its issuer, as lines for its table `[cluster]`. `cert` is
+/// The settings that a host takes from its issuer, as lines for its `[cluster]` table. `cert` is
 /// its certificate's file.
 #[cfg(feature = "cli")]
 #[must_use]
@@ -256,9 +256,8 @@ impl Driver {
         };
 
         if let Some(cert) = setup.config.tls.cert.clone() {
-            let saved = spawn_blocking(move || Contacts::read_beside(&cert))
-                .await
-                .unwrap_or_default();
+            let reading = spawn_blocking(move || Contacts::read_beside(&cert));
+            let saved = reading.await.unwrap_or_default();
             saved.check_roles(setup.config.roles)?;
             *lock(&self.enrolment.contacts) = saved;
         }
@@ -345,12 +344,13 @@ impl Driver {
     /// them. Blocks on the disk.
     fn learn_contacts(&self, seeds: &[std::net::SocketAddr]) -> Contacts {
         let members = self.read_core(Protocol::nodes).unwrap_or_default();
-        // To a node that is shut out, all members look dead.
+        // Dead members count too: to a node that its peers refuse, all members look dead.
         let mut members: Vec<_> = members
             .into_values()
             .filter(|member| member.status != NodeStatus::Left && member.node_id != self.node_id)
             .collect();
         members.cold_sort_by_key(|member| member.status != NodeStatus::Alive);
+
         let tagged_issuers = members
             .into_iter()
             .filter_map(|mut member| member.tags.remove(TAG))
@@ -428,8 +428,8 @@ async fn warn_of_new_zone(run: Weak<Running>) {
     }
 }
 
-/// Between half and one and a half times a delay, so that nodes that failed together do not return
-/// together.
+/// A random time between half and one and a half times `delay`, so that nodes that failed together
+/// do not retry together.
 fn jittered(delay: Duration) -> Duration {
     let fraction = fastrand::Rng::with_seed(clock::entropy()).f64();
     delay / 2 + delay.mul_f64(fraction)

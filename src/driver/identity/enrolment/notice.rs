@@ -1,5 +1,5 @@
-//! Reports to the log and the cluster what needs an operator at an issuer: its expiry, and hosts
-//! that have enrolled but not joined.
+//! Reports an issuer's problems that need an operator to the log and the cluster: its expiry, and
+//! hosts that have enrolled but not joined.
 //!
 //! The record exists only while there is something to report.
 
@@ -53,7 +53,7 @@ impl IssuerNotice {
     /// Explains how to renew the issuer. A name that no issuer could have is left out.
     #[cfg_attr(
         not(all(feature = "control", unix)),
-        allow(dead_code, reason = "only the summary says it")
+        allow(dead_code, reason = "only the summary shows it")
     )]
     pub(crate) fn remedy(&self) -> String {
         let name = self
@@ -88,8 +88,8 @@ impl PendingHosts {
         }
     }
 
-    /// Drops the hosts that have joined, are revoked, or would be forgotten by now. Returns the
-    /// first that are overdue.
+    /// Drops the hosts that have joined, are revoked, or would be forgotten by now. Returns up to
+    /// `REPORTED_HOSTS_MAX` of those that are overdue.
     fn prune_and_find_overdue(
         &self,
         run: &Running,
@@ -140,11 +140,10 @@ pub(super) async fn announce(
 
         let now = clock::wall_now();
         let credentials = Arc::clone(&run.crypto.credentials.get());
-        let absent = pending_hosts.prune_and_find_overdue(
-            &run,
-            &credentials.trust,
-            driver.dead_node_reclaim(),
-        );
+        let forgotten_after = driver.dead_node_reclaim();
+        let absent =
+            pending_hosts.prune_and_find_overdue(&run, &credentials.trust, forgotten_after);
+
         let mut notice = IssuerNotice {
             absent,
             ..IssuerNotice::default()

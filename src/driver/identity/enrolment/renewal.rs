@@ -38,11 +38,12 @@ use crate::{
 /// The maximum delay between attempts to renew. Shorter certificates get at least six attempts in
 /// their last third.
 const RETRY_DELAY_MAX: Duration = Duration::from_secs(600);
-/// The maximum delay of a node that is shut out, where somebody may wait for a new token to work.
+/// The maximum delay between attempts while the certificate is unusable. An operator may then be
+/// waiting for a new token to take effect.
 const SHUT_OUT_RETRY_DELAY_MAX: Duration = Duration::from_secs(8);
 /// The maximum time between checks: the wall clock may jump, and a reload changes the certificate.
 const CHECK_INTERVAL: Duration = Duration::from_secs(60);
-/// The minimum time between two trials, which any member can provoke.
+/// The minimum time between two trial requests (revocation checks), which any member can provoke.
 const TRIAL_INTERVAL_MIN: Duration = Duration::from_secs(5);
 /// The maximum wait for further issuers, once one has answered.
 const STRAGGLER_TIMEOUT: Duration = Duration::from_secs(2);
@@ -113,7 +114,8 @@ impl Schedule {
         if driver.is_revocation_check_due(&identity) {
             let now = clock::monotonic();
             if now < self.next_trial {
-                return (self.next_trial - now).min(until_renewal.unwrap_or(TRIAL_INTERVAL_MIN));
+                let until_trial = self.next_trial - now;
+                return until_trial.min(until_renewal.unwrap_or(TRIAL_INTERVAL_MIN));
             }
 
             self.next_trial = now + TRIAL_INTERVAL_MIN;
@@ -212,19 +214,18 @@ impl Driver {
             return Some(OldCertificate::Revoked);
         }
 
-        // With less left, it would expire during a start.
+        // A certificate with less than a second left would expire during a start.
         let has_expired = identity.not_after() < clock::wall_now() + Duration::from_secs(1);
         has_expired.then_some(OldCertificate::Expired)
     }
 
     fn is_revocation_check_due(&self, identity: &Identity) -> bool {
-        // A claim without proof may be a thief's, so the node checks until it is proved or
-        // withdrawn.
-        let is_allegedly_revoked = lock(&self.settings)
-            .renewals
-            .allegedly_revoked_serial
-            .as_deref()
-            == Some(identity.serial());
+        // An issuer that reports a revocation without proof may have been stolen, so the node
+        // checks until the report is proved or withdrawn.
+        let is_allegedly_revoked = {
+            let settings = lock(&self.settings);
+            settings.renewals.allegedly_revoked_serial.as_deref() == Some(identity.serial())
+        };
         if is_allegedly_revoked {
             return true;
         }
@@ -235,11 +236,11 @@ impl Driver {
     /// Queries the issuers to learn whether the certificate is revoked.
     async fn check_revocation(self: &Arc<Self>, identity: Identity) {
         self.enrolment.needs_revocation_check.store(false, SeqCst);
+
         let driver = Arc::clone(self);
         let trial = run_on_own_runtime(move || async move {
-            Ok(driver
-                .query_issuers(&identity, &EnrolRequest::trial())
-                .await)
+            let request = EnrolRequest::trial();
+            Ok(driver.query_issuers(&identity, &request).await)
         });
         let _ = trial.await; // the next refusal prompts another check
     }
@@ -292,11 +293,10 @@ impl Driver {
 
         match self.enrol_again(unusable_reason, &answers).await {
             Ok(enrolled) => self.apply_enrolment(enrolled),
-            Err(error) => Err(identity_error(
-                label,
-                describe_failed_enrolment(unusable_reason, error),
-                remedy,
-            )),
+            Err(error) => {
+                let reason = describe_failed_enrolment(unusable_reason, error);
+                Err(identity_error(label, reason, remedy))
+            }
         }
     }
 
@@ -310,9 +310,10 @@ impl Driver {
         for (address, answer) in &answers.granted {
             match self.apply_renewal(answer) {
                 Ok(()) => return true,
-                Err(error) => answers
-                    .failures
-                    .push((address.clone(), EnrolFailure::Unusable(error))),
+                Err(error) => {
+                    let failure = EnrolFailure::Unusable(error);
+                    answers.failures.push((address.clone(), failure));
+                }
             }
         }
         false
@@ -348,7 +349,8 @@ impl Driver {
         Ok(())
     }
 
-    /// Blocks on the disk.
+    /// Saves the contacts, and a renewed certificate that is in use but not yet in its file. Blocks
+    /// on the disk.
     fn save_certificate_and_contacts(&self) -> Result<(), Error> {
         self.learn_contacts(&[]);
         let unsaved = lock(&self.enrolment.unsaved).clone();
@@ -374,7 +376,7 @@ impl Driver {
         Ok(())
     }
 
-    /// Writes new files with the node's token. `round` has the issuers' answers to its old
+    /// Writes new files with the node's token. `answers` are the issuers' answers to its old
     /// certificate.
     async fn enrol_again(
         &self,
@@ -391,12 +393,8 @@ impl Driver {
             identity_error("token", "the node has no files to write", "set tls.cert")
         })?;
 
-        let host = EnrollingHost::replacing(
-            unusable_reason,
-            config.read_token()?,
-            files,
-            clock::wall_now(),
-        )?;
+        let token = config.read_token()?;
+        let host = EnrollingHost::replacing(unusable_reason, token, files, clock::wall_now())?;
         if let Some(proof) = &answers.proof {
             host.check_readmitted(proof)?; // before a use of the token is spent
         }
@@ -405,6 +403,7 @@ impl Driver {
         if host.token().info().is_group {
             issuers.extend(lock(&self.enrolment.contacts).issuers.clone());
             issuers = Contacts::new(issuers, []).issuers;
+
             // An issuer that accepts a revoked certificate is missing the list, perhaps because it
             // is revoked itself.
             let is_stale =

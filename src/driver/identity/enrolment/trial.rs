@@ -72,12 +72,8 @@ fn run_trial(applicant: IssuerClient, issuers: &[String]) -> Option<IssuerAnswer
 
         let applicant = Arc::new(applicant);
         let request = EnrolRequest::trial();
-        let answers = runtime.block_on(request_from_all(
-            &applicant,
-            &issuers,
-            &request,
-            STRAGGLER_TIMEOUT,
-        ));
+        let requests = request_from_all(&applicant, &issuers, &request, STRAGGLER_TIMEOUT);
+        let answers = runtime.block_on(requests);
 
         runtime.shutdown_background(); // a name server may never answer
         Some(answers)

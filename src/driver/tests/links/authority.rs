@@ -1,7 +1,7 @@
-//! Issues certificates that follow from the sim seed.
+//! Issues certificates that are determined by the sim seed.
 //!
 //! `Authority` draws P-256 keys from the system, and their signatures vary in length. An Ed25519
-//! signature follows from the key and the message.
+//! signature depends only on the key and the message.
 
 use rcgen::{
     BasicConstraints, CertificateParams, CertifiedIssuer, DnType, ExtendedKeyUsagePurpose, IsCa,

@@ -61,7 +61,7 @@ pub(super) struct LinkCase {
     pub(super) round_trip: Duration,
     /// The rate between any two zones, in each direction.
     pub(super) kbit: u64,
-    /// The packets that the queue of such a link holds.
+    /// The capacity of such a link's queue, in packets.
     pub(super) queue: usize,
     pub(super) seeds: SeedForm,
     pub(super) order: StartOrder,
@@ -74,7 +74,8 @@ pub(super) struct LinkCase {
 }
 
 impl LinkCase {
-    /// Two zones of two nodes on a short, fast link. Named tests change what they are about.
+    /// Two zones of two nodes on a short, fast link. Named tests override the fields that they
+    /// test.
     pub(super) fn baseline() -> Self {
         Self {
             sim_seed: 0,
@@ -99,7 +100,8 @@ impl LinkCase {
             StartOrder::NewSites,
             StartOrder::BehindFirewall,
         ];
-        // `join` tries each address once, so it cannot outlast a firewall.
+
+        // `join` tries each address once, so it would not retry after the firewall opens.
         let orders = if seeds == SeedForm::Join {
             &orders[..2]
         } else {

@@ -14,8 +14,8 @@ use super::{
 };
 use crate::wire::path::FAR_RTT_MIN;
 
-/// The sim seeds that a test tries. It ends at the first failure, so a change that only shifts the
-/// timing of a run does not look like a fix.
+/// The number of sim seeds that a test tries. The test ends at the first failure, so a change that
+/// only shifts the timing of a run does not look like a fix.
 const TRIES: u64 = 20;
 
 /// Whether a known fault explains a violation in a random case.
@@ -62,8 +62,8 @@ fn with_slow_host(zones: &[usize], round_trip_ms: u64, sim_seed: u64) -> Scene {
 /// Runs the updates of a scene and some loads, and panics with the violations of the first bad run.
 fn assert_no_violation(mut scene: Scene, loads: usize) {
     for _ in 0..TRIES {
-        let score =
-            on_paused_time(async { Score::measure_writes(&mut scene.bed(), &scene, loads).await });
+        let run = async { Score::measure_writes(&mut scene.bed(), &scene, loads).await };
+        let score = on_paused_time(run);
         let violations = violations(&scene, &score);
         assert!(violations.is_empty(), "{violations:?}");
 

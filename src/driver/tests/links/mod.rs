@@ -1,13 +1,13 @@
 //! The test bed of links: complete nodes with the default settings, in zones that long-distance and
 //! low-bandwidth links connect.
 //!
-//! A `case` is drawn from a sim seed, `bed` builds it, and `phases` runs it and checks the
+//! A `case` is drawn from a sim seed, `test_bed` builds it, and `phases` runs it and checks the
 //! guarantees that hold on every link. A `scene` is an ordinary network, on which speed counts too:
 //! `score` measures it, `path_bounds` compares the figures with what the path allows, and
 //! `scorecard` with the recorded ones. `known_faults` has the expected failures of cases and
 //! scenes, and the other files have named cases.
 //!
-//! A run follows from its sim seed alone, as `replay` checks.
+//! The sim seed alone determines a run, as `replay` checks.
 
 mod authority;
 mod case;
@@ -49,11 +49,11 @@ fn on_paused_time<T>(case: impl Future<Output = T>) -> T {
 }
 
 mod slow {
-    use super::*;
+    use super::{test_bed::TestBed, *};
 
     #[tokio::test(start_paused = true)]
     async fn two_large_sites_reconnect_over_a_slow_link() {
-        let mut bed = test_bed::TestBed::new(LinkCase {
+        let mut bed = TestBed::new(LinkCase {
             zones: vec![9, 9],
             round_trip: ms(80),
             queue: 100,
@@ -67,10 +67,8 @@ mod slow {
         bed.case.kbit = 256;
         bed.network.set_bottleneck(bed.zone_links());
         bed.cut_off(None);
-        assert!(
-            bed.run_until(secs(300), test_bed::TestBed::is_one_cluster)
-                .await
-        );
+
+        assert!(bed.run_until(secs(300), TestBed::is_one_cluster).await);
     }
 
     #[test]
@@ -100,7 +98,7 @@ mod slow {
         bed.run(secs(30)).await;
         bed.cut_off(None);
 
-        let has_recovered = |bed: &test_bed::TestBed| bed.has_all_writes() && bed.is_one_cluster();
+        let has_recovered = |bed: &TestBed| bed.has_all_writes() && bed.is_one_cluster();
         bed.run_until(secs(300), has_recovered).await
     }
 

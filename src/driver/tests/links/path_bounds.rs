@@ -91,12 +91,12 @@ fn crossing_time(scene: &Scene) -> Duration {
 
 fn slowest_update(scene: &Scene) -> Duration {
     let round_trip = scene.round_trip();
-    let unacknowledged =
-        usize::try_from(round_trip.as_millis() / UPDATE_INTERVAL.as_millis()).unwrap() + 1;
-    let in_flight = 2 * unacknowledged * (scene.links.value_len + 100);
+    let updates_per_round_trip = round_trip.as_millis() / UPDATE_INTERVAL.as_millis();
+    let unacknowledged = usize::try_from(updates_per_round_trip).unwrap() + 1;
+    let bytes_in_flight = 2 * unacknowledged * (scene.links.value_len + 100);
 
     let is_datagram = scene.links.value_len < PACKET_PAYLOAD;
-    let copies = if is_datagram && in_flight < PACKET_PAYLOAD {
+    let copies = if is_datagram && bytes_in_flight < PACKET_PAYLOAD {
         2
     } else {
         1
@@ -109,15 +109,15 @@ fn slowest_update(scene: &Scene) -> Duration {
         repair_time + secs(2)
     } else if copies_at_risk >= copies {
         repair_time
-    } else if in_flight > 5 * PACKET_PAYLOAD {
+    } else if bytes_in_flight > 5 * PACKET_PAYLOAD {
         crossing_time(scene) + round_trip * 2 // slow start
     } else {
         crossing_time(scene)
     }
 }
 
-/// The wait behind a load in the router's queue. The first load meets slow start, but a later one
-/// finds the windows open.
+/// The wait behind a load in the router's queue. Slow start limits the first load, but a later one
+/// finds the congestion windows open.
 fn own_queue_delay(scene: &Scene) -> Duration {
     let queued = if scene.load_count() > 1 {
         load_bytes(scene).min(scene.links.queue * MTU)
@@ -149,8 +149,8 @@ fn load_time(scene: &Scene) -> Duration {
     let time = scene.links.transfer_time(bytes) * 3 / 2 + round_trips + ms(300);
 
     match scene.faulty_host {
-        // From 2 Mbit/s on, its neighbours wait for its share of the load, which it sends to each
-        // of them.
+        // From 2 Mbit/s on, the host's neighbours wait for its share of the load, which it sends to
+        // each of them.
         Some(FaultyHost::Slow(kbit @ 2_000..)) => time * 2 + secs(3) + ms(bytes as u64 * 8 / kbit),
         Some(FaultyHost::Slow(_)) => time * 2 + secs(3), // its share crosses again
         _ => time,

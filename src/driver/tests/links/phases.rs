@@ -14,7 +14,7 @@ use crate::util::clock;
 const LIVENESS_TIMEOUT: Duration = secs(90);
 /// The further time in which a low-bandwidth link must carry a burst and its copies.
 const SLOW_LINK_RECOVERY_TIMEOUT: Duration = secs(600);
-/// The bytes around one value: its record, its hand-off, and their packet.
+/// The overhead of one value, in bytes: its record, its hand-off, and their packet.
 const BYTES_PER_VALUE: usize = 200;
 /// The bytes a second that pings, gossip and acks may bring into a zone, for each node of the
 /// cluster.
@@ -108,9 +108,8 @@ async fn start_new_sites(bed: &mut TestBed) -> Option<LinkViolation> {
 
     let mut synced_without_state = None;
     bed.run_until(LIVENESS_TIMEOUT, |bed| {
-        synced_without_state = newcomers
-            .clone()
-            .find(|node| is_synced_without_state(bed, *node));
+        let mut nodes = newcomers.clone();
+        synced_without_state = nodes.find(|node| is_synced_without_state(bed, *node));
         synced_without_state.is_some() || bed.is_one_cluster()
     })
     .await;
@@ -208,10 +207,9 @@ async fn partition(bed: &mut TestBed) -> Vec<LinkViolation> {
 
 /// Checks that a write is confirmed by every node, and that every node has it by then.
 async fn check_confirmation(bed: &TestBed) -> Option<LinkViolation> {
-    let spread = bed.nodes[0]
-        .broadcast_confirmed(routes(), "last", "word", LIVENESS_TIMEOUT)
-        .await
-        .unwrap();
+    let writer = &bed.nodes[0];
+    let confirming = writer.broadcast_confirmed(routes(), "last", "word", LIVENESS_TIMEOUT);
+    let spread = confirming.await.unwrap();
 
     let is_everywhere = bed
         .nodes
@@ -295,9 +293,9 @@ fn check_copies(
         + second_copies
         + seconds * bed.nodes.len() * BYTES_PER_NODE;
 
-    let bytes_by_zone = bed
-        .bytes_into_zones()
-        .into_iter()
+    let bytes_after = bed.bytes_into_zones();
+    let bytes_by_zone = bytes_after
+        .iter()
         .zip(bytes_before)
         .map(|(after, before)| after - before);
     let (into_zone, bytes) = bytes_by_zone.enumerate().max_by_key(|(_, bytes)| *bytes)?;

@@ -28,7 +28,7 @@ pub(super) struct Scene {
     pub(super) loss: u32,
     /// The maximum extra delay of a packet between zones, which reorders packets.
     pub(super) jitter: Duration,
-    /// Another program keeps packets for this time in each queue between zones.
+    /// The time for which cross traffic delays packets in each queue between zones.
     pub(super) cross_traffic_delay: Duration,
     /// The time that a new route adds to the round trip.
     pub(super) detour: Duration,
@@ -44,7 +44,7 @@ pub(super) struct Scene {
 pub(super) enum FaultyHost {
     /// The host loses power during the updates.
     Dies,
-    /// Its own link has this rate, in kbit/s.
+    /// The host's own link has this rate, in kbit/s.
     Slow(u64),
 }
 
@@ -94,7 +94,10 @@ impl Scene {
                 4 => scene.age = secs(900),
                 5 => scene.dead_zone_size = rng.usize(2..=8),
                 6 => scene.faulty_host = Some(FaultyHost::Dies),
-                _ => scene.faulty_host = Some(FaultyHost::Slow(one_of(rng, &[256, 1_000, 4_000]))),
+                _ => {
+                    let kbit = one_of(rng, &[256, 1_000, 4_000]);
+                    scene.faulty_host = Some(FaultyHost::Slow(kbit));
+                }
             }
         }
 
@@ -118,7 +121,7 @@ impl Scene {
         self.links.round_trip + self.detour + (self.jitter + self.cross_traffic_delay) * 2
     }
 
-    /// How often the load is written. Chance decides whether a slow node relays it.
+    /// How often the load is written. Chance decides whether a low-bandwidth node relays it.
     pub(super) fn load_count(&self) -> usize {
         if matches!(self.faulty_host, Some(FaultyHost::Slow(_))) {
             4

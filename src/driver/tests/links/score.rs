@@ -11,7 +11,7 @@ use super::{
     secs,
     test_bed::TestBed,
 };
-use crate::util::clock;
+use crate::{Cluster, util::clock};
 
 const UPDATES: usize = 400;
 /// The interval between updates. It is prime, so that they fall into every phase of the nodes'
@@ -108,17 +108,17 @@ impl Score {
     }
 }
 
-/// Waits until a slow node has all records too, and late copies have crossed.
+/// Waits until a low-bandwidth node has all records too, and late copies have crossed.
 async fn catch_up(bed: &mut TestBed) {
-    let count = |node: &crate::Cluster| node.state_types().get(&routes()).copied();
-    let written = count(&bed.nodes[0]);
-    time_until(bed, |bed| {
-        bed.nodes
-            .iter()
-            .all(|node| !node.is_running() || count(node) == written)
-    })
-    .await;
+    let written = route_count(&bed.nodes[0]);
+    let is_up_to_date = |node: &Cluster| !node.is_running() || route_count(node) == written;
+    time_until(bed, |bed| bed.nodes.iter().all(is_up_to_date)).await;
+
     bed.run(secs(3)).await;
+}
+
+fn route_count(node: &Cluster) -> Option<usize> {
+    node.state_types().get(&routes()).copied()
 }
 
 async fn time_to_heal(bed: &mut TestBed) -> Duration {
@@ -139,6 +139,7 @@ async fn time_to_heal(bed: &mut TestBed) -> Duration {
 async fn time_to_death(bed: &mut TestBed) -> Duration {
     let victim = bed.nodes[0].node_id();
     bed.crash(0);
+
     time_until(bed, |bed| {
         bed.healthy().all(|node| bed.nodes[node].is_dead(&victim))
     })
@@ -148,6 +149,6 @@ async fn time_to_death(bed: &mut TestBed) -> Duration {
 async fn time_until(bed: &mut TestBed, condition: impl FnMut(&TestBed) -> bool) -> Duration {
     let started_at = clock::monotonic();
     let is_met = bed.run_until(LIVENESS_TIMEOUT, condition).await;
-    assert!(is_met, "no end in {:?}", bed.case);
+    assert!(is_met, "the condition was never met in {:?}", bed.case);
     started_at.elapsed()
 }

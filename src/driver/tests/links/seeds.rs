@@ -81,7 +81,7 @@ mod slow {
         assert!(bed.run_until(secs(90), |bed| bed.is_synced(2)).await);
         assert!(
             bed.nodes[2].get(&routes(), "old").is_some(),
-            "it has founded a cluster"
+            "the node has founded a second cluster"
         );
 
         let before = bed.nodes[2].stats().net.dials;
@@ -97,8 +97,8 @@ mod slow {
             seeds: SeedForm::Name,
             ..LinkCase::baseline()
         });
-        bed.network
-            .set_name(&seed_name(), vec![[address_of(0)].into()]);
+        let seeds = [address_of(0)].into();
+        bed.network.set_name(&seed_name(), vec![seeds]);
 
         bed.start(0);
         bed.run(secs(10)).await;
@@ -120,8 +120,8 @@ mod slow {
             seeds: SeedForm::Name,
             ..LinkCase::baseline()
         });
-        bed.network
-            .set_name(&seed_name(), vec![[address_of(0), address_of(1)].into()]);
+        let seeds = [address_of(0), address_of(1)].into();
+        bed.network.set_name(&seed_name(), vec![seeds]);
         assert!(phases::start(&mut bed).await.is_empty());
 
         bed.nodes[6].broadcast(routes(), "old", "site").unwrap();

@@ -38,13 +38,13 @@ pub(super) struct TestBed {
     pub(super) nodes: Vec<Cluster>,
     /// The zone of each node.
     pub(super) zones: Vec<usize>,
-    /// The node that declared a death, and the dead node, in the order of the events.
+    /// Each declared death, as the declaring node and the dead node, in the order of the events.
     pub(super) deaths: Vec<(usize, usize)>,
     pub(super) suspicions: usize,
     pub(super) values_written: usize,
     /// The total length of those values.
     pub(super) bytes_written: usize,
-    /// The nodes for which no write waits, because they are dead or slow.
+    /// The nodes for which no write waits, because they are dead or have low bandwidth.
     pub(super) exempt: BTreeSet<usize>,
     writes: Vec<TrackedWrite>,
     events: Vec<EventStream>,
@@ -106,7 +106,7 @@ impl TestBed {
                 SeedForm::Name | SeedForm::GrowingName => config.seeds = vec![seed_name()],
                 #[cfg(feature = "srv")]
                 SeedForm::Service => {
-                    config.seeds = vec![format!("dns+srv://_phalanx._udp.{SEED_HOST}")]
+                    config.seeds = vec![format!("dns+srv://_phalanx._udp.{SEED_HOST}")];
                 }
                 SeedForm::File => config.seeds_file = Some(seeds_file.path().into()),
                 SeedForm::Source | SeedForm::Join => {}
@@ -153,10 +153,8 @@ impl TestBed {
                 let percent = *percents
                     .entry(pair)
                     .or_insert_with(|| self.rng.u32(50..=100));
-                latencies.insert(
-                    (address_of(from), address_of(to)),
-                    self.case.round_trip * percent / 200,
-                );
+                let latency = self.case.round_trip * percent / 200;
+                latencies.insert((address_of(from), address_of(to)), latency);
             }
         }
 
@@ -232,7 +230,7 @@ impl TestBed {
         self.events[node] = self.nodes[node].events();
     }
 
-    /// The nodes that are neither dead nor slow.
+    /// The nodes that are alive, and do not have low bandwidth.
     pub(super) fn healthy(&self) -> impl Iterator<Item = usize> {
         (0..self.nodes.len()).filter(|node| !self.exempt.contains(node))
     }
@@ -240,9 +238,8 @@ impl TestBed {
     /// Cuts one zone off from the others, or with `None` ends the cut.
     pub(super) fn cut_off(&self, zone: Option<usize>) {
         for (node, node_zone) in self.zones.iter().enumerate() {
-            let is_cut_off = Some(*node_zone) == zone;
-            self.network
-                .set_group(address_of(node), u8::from(is_cut_off));
+            let group = u8::from(Some(*node_zone) == zone);
+            self.network.set_group(address_of(node), group);
         }
     }
 
@@ -340,7 +337,8 @@ impl TestBed {
                 return false;
             }
 
-            sleep(self.poll_interval().min(deadline - clock::monotonic())).await;
+            let remaining = deadline - clock::monotonic();
+            sleep(self.poll_interval().min(remaining)).await;
             self.observe_writes();
             self.observe_events();
         }

@@ -336,14 +336,15 @@ proptest! {
 }
 
 fn node(authority: &Authority, name: &str, seed: Option<SocketAddr>) -> Cluster {
+    let seeds = seed
+        .into_iter()
+        .map(|server| format!("dns+srv://{server}/{SERVICE}"));
+
     Cluster::new(Config {
         enabled: true,
         bind_address: Ipv4Addr::LOCALHOST.into(),
         bind_port: 0,
-        seeds: seed
-            .into_iter()
-            .map(|server| format!("dns+srv://{server}/{SERVICE}"))
-            .collect(),
+        seeds: seeds.collect(),
         identity: Some(authority.issue(&NodeId::new(name).unwrap()).unwrap()),
         ..Config::default()
     })
@@ -396,13 +397,14 @@ async fn a_node_joins_through_the_service_that_its_seed_names() {
 
     let second = node(&authority, "n2", Some(server));
     second.start().await.unwrap();
-    timeout(Duration::from_secs(30), async {
+    let joined = async {
         while first.cluster_size() < 2 || second.cluster_size() < 2 {
             tokio::time::sleep(Duration::from_millis(5)).await;
         }
-    })
-    .await
-    .expect("both see both");
+    };
+    timeout(Duration::from_secs(30), joined)
+        .await
+        .expect("each node sees the other");
 
     second.stop().await.unwrap();
     first.stop().await.unwrap();
@@ -417,9 +419,8 @@ mod slow {
     #[tokio::test]
     async fn a_server_that_fails_is_followed_by_the_next() {
         let dead = server(|_, _| Vec::new()).await;
-        let good =
-            server(|question, _| vec![correct_answer(question, &[srv_record(0, 0, 7, "h1.test")])])
-                .await;
+        let records = [srv_record(0, 0, 7, "h1.test")];
+        let good = server(move |question, _| vec![correct_answer(question, &records)]).await;
 
         let groups = Resolver::new(&[dead, good])
             .service(SERVICE, HOSTS_MAX)
@@ -441,6 +442,6 @@ mod slow {
 
         timeout(Duration::from_secs(30), run)
             .await
-            .expect("it starts alone, and stops");
+            .expect("the node starts alone, and stops");
     }
 }

@@ -1,4 +1,4 @@
-//! The lookups of the agent's sources, against name servers as they are deployed.
+//! Tests the lookups of the agent's sources against the quirks of real name servers.
 
 use std::sync::atomic::Ordering::SeqCst;
 
@@ -58,20 +58,19 @@ async fn a_name_with_both_families_lists_each_machine_once() {
     })
     .await;
 
+    let servers = [server];
+
     let answer = look_up(
         SERVICE,
         DnsRecords::Addresses,
-        &[server],
+        &servers,
         false,
         LOOKUP_TIMEOUT,
     )
-    .await
-    .unwrap();
+    .await;
 
-    assert_eq!(
-        answer.targets.into_keys().collect::<BTreeSet<_>>(),
-        addresses(1..=1, 0)
-    );
+    let targets: BTreeSet<_> = answer.unwrap().targets.into_keys().collect();
+    assert_eq!(targets, addresses(1..=1, 0));
 }
 
 #[tokio::test]
