@@ -52,20 +52,20 @@ pub fn escaped(text: &str) -> String {
 }
 
 /// Formats the first `max` characters of `text`, or returns a placeholder if it may be a key.
-fn redact_and_truncate(text: &str, max: usize, format: impl Fn(&str) -> String) -> String {
+fn redact_and_truncate(text: &str, max_len: usize, format: impl Fn(&str) -> String) -> String {
     if may_be_key(text) {
         return HIDDEN.into();
     }
 
-    match text.char_indices().nth(max) {
+    match text.char_indices().nth(max_len) {
         Some((offset, _)) => format!("{}…", format(&text[..offset])),
         None => format(text),
     }
 }
 
 /// Returns the first `max` characters of a name, unescaped.
-pub(crate) fn truncated(text: &str, max: usize) -> String {
-    redact_and_truncate(text, max, str::to_owned)
+pub(crate) fn truncated(text: &str, max_len: usize) -> String {
+    redact_and_truncate(text, max_len, str::to_owned)
 }
 
 /// Returns `text` at full length, or a placeholder if it may be a key.
@@ -335,15 +335,15 @@ fn base64_value(digit: u8) -> u8 {
 /// Joins the first five names, and appends the number of the others.
 pub(crate) fn short_list(names: impl IntoIterator<Item: AsRef<str>>) -> String {
     let mut names = names.into_iter();
-    let first: Vec<_> = names
+    let listed_names: Vec<_> = names
         .by_ref()
         .take(5)
         .map(|name| name.as_ref().to_owned())
         .collect();
 
     match names.count() {
-        0 => first.join(", "),
-        others => format!("{} and {others} more", first.join(", ")),
+        0 => listed_names.join(", "),
+        other_count => format!("{} and {other_count} more", listed_names.join(", ")),
     }
 }
 
@@ -413,8 +413,8 @@ mod tests {
         for (_, prefix) in KEY_PREFIXES.iter().cycle().take(70) {
             let secret: [u8; 32] = std::array::from_fn(|_| rng.u8(..));
             let der = [prefix, &secret[..]].concat();
-            let d = base64(&secret).replace('+', "-").replace('/', "_");
-            let jwk = format!(r#"{{"kty":"OKP","crv":"Ed25519","d":"{d}"}}"#);
+            let scalar = base64(&secret).replace('+', "-").replace('/', "_");
+            let jwk = format!(r#"{{"kty":"OKP","crv":"Ed25519","d":"{scalar}"}}"#);
 
             let certain_keys = [hex(&der, ""), format!("{jwk:?}"), jwk];
             assert!(

@@ -295,15 +295,15 @@ pub(crate) fn sync_name(path: &Path) -> io::Result<()> {
 /// # Errors
 /// If one cannot be created, or lies behind another user's link.
 pub fn create_dir(dir: &Path) -> io::Result<()> {
-    let missing: Vec<PathBuf> = dir
+    let missing_dirs: Vec<PathBuf> = dir
         .ancestors()
         .take_while(|dir| !dir.as_os_str().is_empty() && !dir.exists())
         .map(Into::into)
         .collect();
 
     SafePath::create_folders(dir)?;
-    for created in &missing {
-        sync_name(created)?;
+    for created_dir in &missing_dirs {
+        sync_name(created_dir)?;
     }
 
     Ok(())

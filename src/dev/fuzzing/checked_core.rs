@@ -119,14 +119,14 @@ impl CheckedCore {
         mut on_outputs: impl FnMut(Vec<Output>),
     ) {
         // A node without peers does nothing in between.
-        let steps = if self.incarnations.len() > 1 {
+        let max_timers = if self.incarnations.len() > 1 {
             TIMERS_MAX
         } else {
             0
         };
 
         let mut current = now;
-        for _ in 0..steps {
+        for _ in 0..max_timers {
             let next_timer = self.core.poll_timeout();
             let Some(deadline) = next_timer.filter(|deadline| *deadline <= until.time) else {
                 break;

@@ -417,8 +417,8 @@ impl World {
         }
 
         let nodes = core.nodes();
-        let alive = core.alive_ids();
-        assert!(alive.iter().all(|id| nodes.contains_key(id)));
+        let alive_ids = core.alive_ids();
+        assert!(alive_ids.iter().all(|id| nodes.contains_key(id)));
         assert_eq!(core.explain(&peer).is_some(), core.node(&peer).is_some());
         assert!(core.presences(|_| true).len() <= nodes.len());
 

@@ -16,15 +16,11 @@ use crate::{
 /// Checks that the validation and both readers accept exactly one value of bounded depth, and that
 /// they decode it to the same result.
 pub(super) fn value(bytes: &[u8]) {
-    let validation = limits::check_value(bytes);
+    let result = limits::check_value(bytes);
     let reference = read(bytes, limits::VALUE_DEPTH_MAX);
     let is_single_value = reference.as_ref().is_some_and(|(_, rest)| rest.is_empty());
     let is_valid = is_single_value && bytes.len() <= limits::VALUE_LEN_MAX;
-    assert_eq!(
-        validation.is_ok(),
-        is_valid,
-        "{validation:?}, {reference:?}"
-    );
+    assert_eq!(result.is_ok(), is_valid, "{result:?}, {reference:?}");
 
     for depth in [0, 1, 12] {
         let scanned_len = limits::scan(bytes, depth).ok();
@@ -173,9 +169,9 @@ fn read(bytes: &[u8], depth: usize) -> Option<(Tree, &[u8])> {
 fn read_list(mut rest: &[u8], count: u64, depth: usize) -> Option<(Tree, &[u8])> {
     let mut items = Vec::new();
     for _ in 0..count {
-        let (item, remainder) = read(rest, depth.checked_sub(1)?)?;
+        let (item, after_item) = read(rest, depth.checked_sub(1)?)?;
         items.push(item);
-        rest = remainder;
+        rest = after_item;
     }
     Some((Tree::List(items), rest))
 }
@@ -185,9 +181,9 @@ fn read_map(mut rest: &[u8], count: u64, depth: usize) -> Option<(Tree, &[u8])> 
     for _ in 0..count {
         let inner_depth = depth.checked_sub(1)?;
         let (key, after_key) = read(rest, inner_depth)?;
-        let (value, remainder) = read(after_key, inner_depth)?;
+        let (value, after_value) = read(after_key, inner_depth)?;
         pairs.push((key, value));
-        rest = remainder;
+        rest = after_value;
     }
     Some((Tree::Map(pairs), rest))
 }
