@@ -6,8 +6,8 @@ pub(crate) fn all() -> bool {
     std::env::var_os("PHALANX_ALL_CASES").is_some()
 }
 
-/// Configures a property test of `count` cases, or an eighth in a plain run. `PROPTEST_CASES`
-/// overrides it.
+/// Configures a property test with `count` cases if all cases run, and otherwise with an eighth of
+/// them. `PROPTEST_CASES` overrides the number.
 #[cfg(test)]
 pub(crate) fn proptest(count: u32) -> proptest::prelude::ProptestConfig {
     let default_count = if all() { count } else { count / 8 };

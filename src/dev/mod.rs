@@ -1,4 +1,5 @@
-//! Tools for developers of phalanx: the simulator, fuzz targets and benchmark rigs. Not stable API.
+//! Tools for developers of phalanx: the simulator, fuzz targets and benchmark fixtures. Not stable
+//! API.
 
 #[cfg(feature = "bench")]
 #[doc(hidden)]

@@ -2,7 +2,7 @@
 
 #![expect(
     clippy::disallowed_methods,
-    reason = "this is the one place where time and chance enter"
+    reason = "only this module may read clocks and entropy"
 )]
 
 use std::pin::Pin;
@@ -64,7 +64,8 @@ pub(crate) fn monotonic() -> Instant {
 /// Moves a timer to `deadline`. A plain `reset` to a later time leaves the timer in its old slot,
 /// where it wakes the thread needlessly.
 pub(crate) fn move_timer(mut timer: Pin<&mut Sleep>, deadline: Instant) {
-    // tokio moves only a timer that is brought forward, by at least a tick.
+    // tokio moves a timer to another slot only if the timer is brought forward by at least a tick.
+    // So the timer is first set beyond the deadline.
     if deadline > timer.deadline()
         && let Some(later) = deadline.checked_add(Duration::from_millis(2))
     {
@@ -77,13 +78,19 @@ pub(crate) fn move_timer(mut timer: Pin<&mut Sleep>, deadline: Instant) {
 /// An unpredictable number, for seeding random generators.
 pub(crate) fn entropy() -> u64 {
     #[cfg(test)]
-    if let Some(number) = SEEDED_RNG.with_borrow_mut(|rng| Some(rng.as_mut()?.u64(..))) {
+    if let Some(number) = seeded_entropy() {
         return number;
     }
 
     let (high, low) = uuid::Uuid::new_v4().as_u64_pair();
     // A version 4 UUID has six fixed bits, at different positions in its two halves.
     high ^ low.rotate_left(32)
+}
+
+/// The next number of this thread's seeded generator; `None` outside a replay.
+#[cfg(test)]
+fn seeded_entropy() -> Option<u64> {
+    SEEDED_RNG.with_borrow_mut(|rng| rng.as_mut().map(|rng| rng.u64(..)))
 }
 
 #[cfg(test)]

@@ -1,5 +1,5 @@
-//! Sorts and collects with little machine code, for every path but those that run for each record
-//! or request.
+//! Sorts and collects with little machine code, for cold paths: those that do not run for each
+//! record or request.
 //!
 //! The standard library compiles its whole sort again for each closure, and for each iterator that
 //! is collected into a `BTreeMap`. The sorts here share one copy, at the price of an allocation,
@@ -8,6 +8,8 @@
 use std::{cmp::Ordering, collections::BTreeMap};
 
 /// Stable sorts of a slice, with the same results as the matching methods of the standard library.
+///
+/// "Cold" means a cold path: code that runs so rarely that its size matters more than its speed.
 pub trait ColdSort<T> {
     /// Sorts by a comparison.
     fn cold_sort_by(&mut self, compare: impl Fn(&T, &T) -> Ordering);

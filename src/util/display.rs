@@ -51,7 +51,7 @@ pub fn escaped(text: &str) -> String {
     })
 }
 
-/// Formats the first `max` characters of `text`, or returns a placeholder if it may be a key.
+/// Formats the first `max_len` characters of `text`, or returns a placeholder if it may be a key.
 fn redact_and_truncate(text: &str, max_len: usize, format: impl Fn(&str) -> String) -> String {
     if may_be_key(text) {
         return HIDDEN.into();
@@ -63,7 +63,7 @@ fn redact_and_truncate(text: &str, max_len: usize, format: impl Fn(&str) -> Stri
     }
 }
 
-/// Returns the first `max` characters of a name, unescaped.
+/// Returns the first `max_len` characters of a name, unescaped.
 pub(crate) fn truncated(text: &str, max_len: usize) -> String {
     redact_and_truncate(text, max_len, str::to_owned)
 }
@@ -104,10 +104,9 @@ pub fn path(path: &Path) -> String {
 /// Whether a string certainly contains a private key, as PEM, in a token, as a JWK, or as DER in
 /// base64 or hexadecimal.
 pub(crate) fn is_key(text: &str) -> bool {
-    // Matches truncated PEM too.
-    let is_pem =
-        text.contains("PRIVATE KEY-") || text.contains("-BEGIN ") && text.contains("PRIVATE KEY");
-    if is_pem || is_token(text) {
+    // Either test for PEM matches truncated PEM too.
+    let has_pem_label = text.contains("PRIVATE KEY-");
+    if has_pem_label || has_pem_key_header(text) || is_token(text) {
         return true;
     }
 
@@ -123,6 +122,10 @@ pub(crate) fn is_key(text: &str) -> bool {
     hex_runs(text)
         .iter()
         .any(|bytes| bytes.len() > HEX_RUN_LEN_MIN / 2 && starts_like_key(bytes))
+}
+
+fn has_pem_key_header(text: &str) -> bool {
+    text.contains("-BEGIN ") && text.contains("PRIVATE KEY")
 }
 
 /// Whether a string contains at least the beginning of a token. A file's name such as
@@ -234,9 +237,9 @@ fn base64_runs(text: &str) -> impl Iterator<Item = &[u8]> {
         .filter(|run| run.len() >= BASE64_RUN_LEN_MIN)
 }
 
-/// Whether base64 looks like random bytes, where the character class changes at two of three
-/// positions. It changes far less often in words and paths, and hexadecimal has letters of only one
-/// case.
+/// Whether base64 looks like random bytes, in which the character class changes at two of three
+/// positions. The class changes far less often in words and paths, and hexadecimal has letters of
+/// only one case.
 pub(crate) fn is_random(run: &[u8]) -> bool {
     if run.len() < BASE64_RUN_LEN_MIN {
         return false;
@@ -384,7 +387,7 @@ mod tests {
                 0x30,
             ],
         ),
-        ("of OpenSSH", b"openssh-key-v1\0\0\0\0\x04none"),
+        ("OpenSSH", b"openssh-key-v1\0\0\0\0\x04none"),
     ];
 
     fn base64(bytes: &[u8]) -> String {
@@ -424,7 +427,7 @@ mod tests {
 
             let separators = ["", ":", " ", ", 0x", "\n", "\\n"];
             let raw_keys = separators.map(|separator| hex(&secret, separator));
-            assert!(!is_key(&raw_keys[0]), "a tag may hold a hash");
+            assert!(!is_key(&raw_keys[0]), "a tag may contain a hash");
 
             let uppercase_key = raw_keys[0].to_uppercase();
             for key in certain_keys.iter().chain(&raw_keys).chain([&uppercase_key]) {
@@ -442,7 +445,7 @@ mod tests {
 
         assert!(
             may_be_key("q7Zr1Kx9Tb4Wm2_Ld8Vf3Hs6Jn0Pc-5Yg7Ra1Ue4Xo9"),
-            "the `d` alone"
+            "the member `d` of a JWK"
         );
     }
 
@@ -506,7 +509,7 @@ mod tests {
                     assert_hidden_in_any_value(name, key);
                 }
 
-                assert!(may_be_key(lines[1]), "a line of it: {}", lines[1]);
+                assert!(may_be_key(lines[1]), "one line of a key: {}", lines[1]);
             }
         }
 

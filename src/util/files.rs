@@ -17,7 +17,7 @@ use std::{
 };
 
 #[cfg(not(unix))]
-use self::plain_place::PlainPath as Place;
+use self::plain_place::PlainPath as SafePath;
 #[cfg(unix)]
 use self::safe_path::SafePath;
 
@@ -55,8 +55,8 @@ impl Replacement {
         })
     }
 
-    /// Begins a file that inherits nothing from the old file, and replaces a link and not its
-    /// target. An attacker who has planted the old file or the link must not obtain a key.
+    /// Begins a file that inherits nothing from the old file. If `path` is a link, the link itself
+    /// is replaced. An attacker who has planted the old file or the link must not obtain a key.
     ///
     /// # Errors
     /// If the draft cannot be created.
@@ -205,8 +205,8 @@ pub(crate) fn remove_dir(dir: &Path) -> io::Result<()> {
     SafePath::for_name(dir)?.remove_folder()
 }
 
-/// Checks that `path` leads through no link of another user. This is for a diagnosis, and for a
-/// call that takes only a path.
+/// Checks that `path` leads through no link of another user. This is for diagnostics, and for
+/// system calls that accept only a path.
 ///
 /// # Errors
 /// If it does, or a folder on the way cannot be entered.
@@ -251,8 +251,8 @@ fn hidden_name(path: &Path, suffix: &str) -> OsString {
     name
 }
 
-/// A file's state at one moment. The stamp changes once the file has been written or replaced, even
-/// if the file's size and modification time were preserved.
+/// A snapshot of a file's metadata. The stamp changes once the file has been written or replaced,
+/// even if the file's size and modification time were preserved.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct FileStamp {
     len: u64,
@@ -360,7 +360,7 @@ pub(crate) mod tests {
         let path = dir.path().join("real");
         let link = dir.path().join("link");
         symlink("real", &link).unwrap();
-        replace(&link, b"1").unwrap(); // the link leads nowhere yet
+        replace(&link, b"1").unwrap(); // the link's target does not exist yet
 
         let _ = chown(&path, Some(4_321), Some(1_234)); // only root may
         fs::set_permissions(&path, fs::Permissions::from_mode(0o640)).unwrap();
@@ -372,7 +372,7 @@ pub(crate) mod tests {
         assert_eq!(mode_and_owners(&path), before);
         assert!(fs::symlink_metadata(&link).unwrap().is_symlink());
         let entries = fs::read_dir(dir.path()).unwrap().count();
-        assert_eq!(entries, 2, "nothing else is left");
+        assert_eq!(entries, 2, "no draft remains");
     }
 
     #[cfg(unix)]
@@ -481,7 +481,7 @@ pub(crate) mod tests {
         assert_eq!(SYNCED.take(), [dir.path().join("a"), dir.path().into()]);
 
         create_dir(&nested).unwrap();
-        assert_eq!(SYNCED.take(), [""; 0].map(PathBuf::from), "it was there");
+        assert_eq!(SYNCED.take(), Vec::<PathBuf>::new(), "nothing was created");
 
         fs::write(nested.join("new"), "x").unwrap();
         rename(&nested.join("new"), &nested.join("old")).unwrap();

@@ -120,10 +120,10 @@ mod tests {
     fn a_recurring_warning_is_logged_immediately_and_then_at_growing_intervals() {
         let started_at = clock::monotonic();
         let mut backoff = LogBackoff::default();
-        let day = 24 * 3_600;
+        let day_secs = 24 * 3_600;
 
         let mut lines = Vec::new();
-        for second in 0..day {
+        for second in 0..day_secs {
             let now = started_at + Duration::from_secs(second);
             if let Some(count) = backoff.record(now) {
                 lines.push((second, count));
@@ -134,7 +134,7 @@ mod tests {
         assert_eq!(lines.len(), 26, "{lines:?}");
 
         // After an hour's absence, the warning is logged immediately.
-        let an_hour_later = started_at + Duration::from_secs(day + 3_600);
+        let an_hour_later = started_at + Duration::from_secs(day_secs + 3_600);
         assert_eq!(backoff.record(an_hour_later), Some(1));
     }
 

@@ -1,4 +1,5 @@
-//! Parses durations and addresses as people write them. Every setting and option goes through here.
+//! Parses durations and addresses as people write them. Every setting and option uses these
+//! parsers.
 
 use std::time::Duration;
 

@@ -12,7 +12,8 @@ mod tests;
 
 use std::{borrow::Borrow, fmt, iter, mem, ops::Index, slice, vec};
 
-/// A map has no spare capacity up to this length, because a table has such a map for each backend.
+/// Up to this length a map grows by one entry at a time, because a table has such a map for each
+/// backend and spare capacity would add up.
 const EXACT_LEN_MAX: usize = 64;
 
 /// Entries in the order of their keys.

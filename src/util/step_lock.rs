@@ -11,9 +11,10 @@ use std::{
 
 use crate::util::sync::lock;
 
+/// A mutex whose user can let a waiting thread go first between two steps of a long job.
 pub(crate) struct StepLock<T> {
     value: Mutex<T>,
-    /// Held by the first thread that waits for `value`. Further ones wait here.
+    /// Held by the first thread that waits for `value`. Further waiters block on this mutex.
     queue: Mutex<()>,
 }
 

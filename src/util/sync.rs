@@ -10,7 +10,8 @@ use std::{
 
 use crate::util::{clock, display::one_line, log_backoff::KeyedLogBackoff};
 
-/// Ignores poisoning: all checks precede the first change, so a panic leaves the data consistent.
+/// Locks a mutex and ignores poisoning: all checks precede the first change, so a panic leaves the
+/// data consistent.
 pub(crate) fn lock<T>(mutex: &Mutex<T>) -> MutexGuard<'_, T> {
     mutex.lock().unwrap_or_else(PoisonError::into_inner)
 }
@@ -94,7 +95,7 @@ impl<'a> AfterUnlock<'a> {
         self.0.append(&mut other.0);
     }
 
-    /// Adds a call that must not wait for the log.
+    /// Adds a call that runs before the others, so that a blocked log cannot delay it.
     pub(crate) fn push_first(&mut self, call: impl FnOnce() + 'a) {
         self.0.insert(0, Box::new(call));
     }

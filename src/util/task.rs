@@ -20,7 +20,7 @@ pub fn boxed(task: impl Future<Output = ()> + Send + 'static) -> BoxedTask {
 /// change to an application. Public functions put their large, rarely run bodies behind this type.
 pub(crate) type BoxedCall<'a, T> = Pin<Box<dyn Future<Output = T> + Send + 'a>>;
 
-/// Runs blocking work on tokio's pool. A replay runs it as a task instead, since the moment at
+/// Runs blocking work on tokio's pool. A replay runs it as a task instead, since the time at
 /// which another thread finishes differs between runs.
 pub(crate) fn spawn_blocking<R: Send + 'static>(
     work: impl FnOnce() -> R + Send + 'static,

@@ -57,15 +57,11 @@ impl Hub {
 
     /// Writes and disseminates a record. Returns the number of hand-offs.
     pub fn write(&mut self) -> usize {
-        let value = Value::encode(&format!("{:031x}", self.record_number)).expect("a short string");
+        let value = record_value(self.record_number);
         self.advance_time();
-        broadcast(
-            &mut self.core,
-            &self.state_type,
-            self.record_number,
-            value,
-            self.now_ms,
-        );
+
+        let number = self.record_number;
+        broadcast(&mut self.core, &self.state_type, number, value, self.now_ms);
 
         let acks = acknowledge_handoffs(&mut self.core);
         self.receive_acks(&acks);
@@ -78,15 +74,11 @@ impl Hub {
     ///
     /// If a write produces no message.
     pub fn message(&mut self) -> Bytes {
-        let value = Value::encode(&format!("{:031x}", self.record_number)).expect("a short string");
+        let value = record_value(self.record_number);
         self.advance_time();
-        broadcast(
-            &mut self.peer,
-            &self.state_type,
-            self.record_number,
-            value,
-            self.now_ms,
-        );
+
+        let number = self.record_number;
+        broadcast(&mut self.peer, &self.state_type, number, value, self.now_ms);
 
         let messages: Vec<_> = drain(&mut self.peer)
             .into_iter()
@@ -144,7 +136,8 @@ impl Hub {
         drain(&mut self.core);
     }
 
-    /// Advances time, so that the next write is not batched with the last.
+    /// Advances the time and the record number, so that the next write is not batched with the
+    /// last.
     fn advance_time(&mut self) {
         self.now_ms += 2;
         self.record_number += 1;
@@ -169,11 +162,15 @@ fn run_startup_timers(core: &mut Protocol) {
     }
 }
 
+fn record_value(number: u64) -> Value {
+    Value::encode(&format!("{number:031x}")).expect("a short string")
+}
+
 fn broadcast(core: &mut Protocol, state_type: &StateType, number: u64, value: Value, now_ms: u64) {
     // Reuse a thousand keys, so that the store does not grow.
     let key = format!("{:016x}", number % 1_000);
     core.broadcast(state_type, &key, value, Options::default(), at(now_ms))
-        .expect("a running core takes records");
+        .expect("a running core accepts records");
 }
 
 fn connect(a: &mut Protocol, b: &mut Protocol) {

@@ -1,6 +1,7 @@
-//! Exposes internals to the instruction counts in `tools`: a store, encoded records, a protocol
-//! core in a cluster (`Hub`) and two that pass many records (`Pair`). `probe_holds` lets a
-//! benchmark time the lock of the core. Behind the feature `bench`; not stable API.
+//! Exposes internals to the benchmarks in `tools` that count instructions: a store, encoded
+//! records, a protocol core in a cluster (`Hub`) and two cores that exchange many records (`Pair`).
+//! `probe_holds` lets a benchmark measure how long the core's lock is held. Behind the feature
+//! `bench`; not stable API.
 
 mod hub;
 mod pair;
@@ -44,9 +45,9 @@ impl Records {
     /// If `name` is not a valid node id.
     #[must_use]
     pub fn of(name: &str) -> Self {
-        let writer = NodeId::new(name).expect("a benchmark names its nodes as nodes are named");
+        let local_id = NodeId::new(name).expect("the name is a valid node id");
         let store = Store::new(StoreConfig {
-            local_id: writer,
+            local_id,
             epoch: WALL_MS,
             started_ms: WALL_MS,
             tombstone_ttl: std::time::Duration::from_secs(86_400),

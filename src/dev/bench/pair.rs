@@ -1,4 +1,4 @@
-//! Benchmarks two protocol cores that pass many records, without sockets, keys or a clock.
+//! Benchmarks two protocol cores that exchange many records, without sockets, keys or a clock.
 
 use std::time::Duration;
 
@@ -121,10 +121,9 @@ impl Pair {
     /// Forwards outputs in both directions until neither core has any.
     fn exchange_outputs(&mut self) {
         loop {
-            let writer_had_outputs =
-                forward_outputs(&mut self.writer, &mut self.reader, self.now_ms);
-            let reader_had_outputs =
-                forward_outputs(&mut self.reader, &mut self.writer, self.now_ms);
+            let now_ms = self.now_ms;
+            let writer_had_outputs = forward_outputs(&mut self.writer, &mut self.reader, now_ms);
+            let reader_had_outputs = forward_outputs(&mut self.reader, &mut self.writer, now_ms);
             if !writer_had_outputs && !reader_had_outputs {
                 return;
             }

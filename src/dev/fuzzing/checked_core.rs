@@ -17,8 +17,8 @@ use crate::{
     wire::{CloseCode, StreamEvent, StreamId, codec, hello::Introduction, limits},
 };
 
-/// The maximum number of outputs for one input. More count as a loop: a frame full of the smallest
-/// records produces about 50,000.
+/// The maximum number of outputs for one input. More outputs indicate an endless loop: a frame full
+/// of the smallest records produces about 50,000.
 const OUTPUTS_MAX: usize = 100_000;
 /// The maximum number of frames queued on one stream. The transport ends the stream beyond this.
 const QUEUED_FRAMES_MAX: usize = 32;
@@ -79,7 +79,7 @@ impl CheckedCore {
             (StreamEvent::Opened, Some(_)) => return, // a number is never used twice
             (StreamEvent::Opened, None) => _ = self.streams.insert(stream, StreamState::default()),
             (StreamEvent::Sent, Some(state)) => {
-                state.queued_frames = state.queued_frames.saturating_sub(1)
+                state.queued_frames = state.queued_frames.saturating_sub(1);
             }
             (StreamEvent::Lost, _) => _ = self.streams.remove(&stream),
             _ => {}
@@ -118,7 +118,7 @@ impl CheckedCore {
         until: Now,
         mut on_outputs: impl FnMut(Vec<Output>),
     ) {
-        // A node without peers does nothing in between.
+        // A node without peers has nothing to do before `until`.
         let max_timers = if self.incarnations.len() > 1 {
             TIMERS_MAX
         } else {
@@ -149,7 +149,7 @@ impl CheckedCore {
         let next_timer = self.core.poll_timeout();
         assert!(
             next_timer.is_none_or(|deadline| deadline > now.time),
-            "a timer of {next_timer:?} is still due at {now:?}"
+            "the timer for {next_timer:?} has not fired at {now:?}"
         );
     }
 
@@ -164,7 +164,7 @@ impl CheckedCore {
     pub(super) fn drain_outputs(&mut self) -> Vec<Output> {
         let outputs = drain(&mut self.core);
         let count = outputs.len();
-        assert!(count <= OUTPUTS_MAX, "{count} outputs of one input: a loop");
+        assert!(count <= OUTPUTS_MAX, "one input caused {count} outputs");
 
         for output in &outputs {
             self.check_output(output);
@@ -188,11 +188,12 @@ impl CheckedCore {
 
             match self.incarnations.get_mut(index) {
                 Some((stored_id, previous)) if stored_id == id => {
-                    // An epoch that is over a day ahead of the clock is abandoned.
+                    // An epoch that is over a day ahead of the clock may be replaced by a lower
+                    // one.
                     let (previous_epoch, _) = *previous;
-                    let is_corrected = self.wall_ms.saturating_add(AHEAD_MAX_MS) < previous_epoch;
+                    let may_decrease = self.wall_ms.saturating_add(AHEAD_MAX_MS) < previous_epoch;
                     assert!(
-                        current >= *previous || is_corrected,
+                        current >= *previous || may_decrease,
                         "{id} went back from {previous:?} to {current:?}"
                     );
                     *previous = current;
@@ -208,7 +209,7 @@ impl CheckedCore {
     fn check_output(&mut self, output: &Output) {
         match output {
             Output::Send { to, bytes } | Output::SendOnStream { to, bytes } => {
-                assert_ne!(*to, self.local_id, "a message to itself");
+                assert_ne!(*to, self.local_id, "the core sends a message to itself");
                 check_message(bytes);
             }
             Output::Dial { to, .. }
@@ -216,7 +217,7 @@ impl CheckedCore {
             | Output::Release { peer: to }
             | Output::DialMissing { to, .. }
             | Output::ProbePort { member: to, .. } => {
-                assert_ne!(*to, self.local_id, "it dials itself");
+                assert_ne!(*to, self.local_id, "the core dials itself");
             }
             Output::OpenStream { stream, .. } => self.check_open(*stream),
             Output::Frame { stream, bytes } => self.check_frame(*stream, bytes),
@@ -230,10 +231,7 @@ impl CheckedCore {
             }
             Output::Confirmed { ticket, .. } => {
                 let was_pending = self.pending_tickets.remove(ticket);
-                assert!(
-                    was_pending,
-                    "confirmation {ticket} is unrequested or repeated"
-                );
+                assert!(was_pending, "ticket {ticket} is not pending");
             }
             Output::Synced { .. } => {
                 assert!(!self.is_synced, "synced twice");
@@ -280,11 +278,8 @@ impl CheckedCore {
         assert!(len <= limits::FRAME_LEN_MAX, "a frame of {len} bytes");
         assert!(codec::parts(bytes).is_ok(), "malformed frame: {bytes:?}");
 
-        let state = self
-            .streams
-            .get_mut(&stream)
-            .expect("a frame of a stream that is there");
-        assert!(!state.is_finished, "a frame after the last");
+        let state = self.stream_state_mut(stream);
+        assert!(!state.is_finished, "a frame on a finished stream");
 
         state.queued_frames += 1;
         assert!(
@@ -294,24 +289,22 @@ impl CheckedCore {
     }
 
     fn check_finish(&mut self, stream: StreamId) {
-        let state = self
-            .streams
-            .get_mut(&stream)
-            .expect("an end of a stream that is there");
-
-        assert!(!state.is_finished, "it ends twice");
+        let state = self.stream_state_mut(stream);
+        assert!(!state.is_finished, "the stream is finished twice");
         state.is_finished = true;
+    }
+
+    #[track_caller]
+    fn stream_state_mut(&mut self, stream: StreamId) -> &mut StreamState {
+        self.streams.get_mut(&stream).expect("the stream is open")
     }
 
     /// Checks that a member's events are in a legal order: it joins first, is suspected before it
     /// dies, and so on.
     fn check_event(&mut self, event: &ClusterEvent) {
-        let Some(node) = event
-            .node_id
-            .as_ref()
-            .filter(|node| **node != self.local_id)
-        else {
-            return;
+        let node = match &event.node_id {
+            Some(node) if *node != self.local_id => node,
+            _ => return,
         };
 
         let previous = self.statuses.get(node).copied();
@@ -327,7 +320,7 @@ impl CheckedCore {
             _ => return,
         };
 
-        assert!(is_legal, "{node} was {previous:?}, and then came: {event}");
+        assert!(is_legal, "{node} was {previous:?} before: {event}");
         self.statuses.insert(node.clone(), status);
     }
 }
@@ -345,7 +338,7 @@ fn check_delivered(record: &crate::SyncableState) {
     let key_len = record.key.len();
     assert!(
         (1..=limits::KEY_LEN_MAX).contains(&key_len),
-        "a provider is handed a key of {key_len} bytes"
+        "a provider receives a key of {key_len} bytes"
     );
 
     let is_valid = limits::check_value(record.value.as_bytes()).is_ok();

@@ -106,13 +106,13 @@ fn check_frame_error(error: &FrameError, unread: &[u8]) {
         FrameError::Lost => {
             let is_truncated = unread.len() < LEN_PREFIX_SIZE
                 || declared_len(unread) > unread.len() - LEN_PREFIX_SIZE;
-            assert!(is_truncated, "a whole frame was lost");
+            assert!(is_truncated, "a complete frame was lost");
         }
         FrameError::TooLarge(size) => {
             assert!(*size > limits::FRAME_LEN_MAX);
             assert_eq!(*size, declared_len(unread));
         }
-        _ => panic!("{error:?}, though nothing is slow"),
+        _ => panic!("{error:?}, although the reader never stalls"),
     }
 }
 
@@ -163,10 +163,8 @@ pub(super) fn hello(bytes: &[u8]) {
     // The transport never connects a refused peer, but the core must tolerate it.
     let peer = introduction.node_id.clone();
     if peer == id("a") {
-        assert!(
-            decision != AdmissionDecision::Admit,
-            "it would let itself in"
-        );
+        let is_admitted = decision == AdmissionDecision::Admit;
+        assert!(!is_admitted, "the core would admit itself");
         return;
     }
 
@@ -178,7 +176,7 @@ pub(super) fn hello(bytes: &[u8]) {
         let is_refusal_counted = refused_claims(&node) > refusals_before;
         assert!(
             is_refusal_counted || node.core.node(&peer).is_some(),
-            "an admitted peer is no member, and no refusal was counted"
+            "an admitted peer is not a member, and no refusal was counted"
         );
     }
 
@@ -188,10 +186,8 @@ pub(super) fn hello(bytes: &[u8]) {
 fn check_hello_round_trip(introduction: &Introduction, input_len: usize) {
     let encoded = codec::encode(introduction);
     let encoded_len = encoded.len();
-    assert!(
-        encoded_len <= input_len + 16,
-        "{encoded_len} bytes out of {input_len}"
-    );
+    let max_len = input_len + 16;
+    assert!(encoded_len <= max_len, "{input_len} grew to {encoded_len}");
 
     let decoded = decode_hello(&encoded).ok();
     assert_eq!(decoded.as_ref(), Some(introduction), "no round trip");
@@ -305,11 +301,10 @@ pub(super) fn check_writable(node: &mut CheckedCore, now: Now) {
     let state_type = StateType::shared("still");
     let value = Value::from_checked(Bytes::from_static(b"\x01"));
 
-    let result = node
-        .core
-        .broadcast(&state_type, "here", value, Options::default(), now);
-    let stored = node.core.get(&state_type, "here");
-    assert_eq!(result.ok(), stored, "what was written is not there");
+    let core = &mut node.core;
+    let result = core.broadcast(&state_type, "here", value, Options::default(), now);
+    let stored = core.get(&state_type, "here");
+    assert_eq!(result.ok(), stored, "the written record is not stored");
 
     node.drain_and_check_state();
 }

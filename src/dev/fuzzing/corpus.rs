@@ -69,7 +69,7 @@ fn every_target_has_inputs_and_they_stay_small() {
 
     assert!(
         total_bytes < CORPUS_SIZE_MAX,
-        "{total_bytes} bytes are kept: minimise them as fuzz/README.md says"
+        "{total_bytes} bytes in the corpus: minimise it as fuzz/README.md says"
     );
 }
 

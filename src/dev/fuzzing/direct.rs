@@ -10,7 +10,7 @@ pub(super) fn direct(input: &[u8]) {
     if let Some(head) = Head::decode(input) {
         let rest = input
             .strip_prefix(&head.encode()[..])
-            .expect("one head has one spelling");
+            .expect("a header has only one encoding");
         assert!(matches!(rest, [] | [0, ..]), "only unknown fields follow");
         assert!((1..=CHANNEL_LEN_MAX).contains(&head.channel.len()));
         assert!(!head.channel.contains(char::is_control));

@@ -47,17 +47,16 @@ fn check_request(request: &EnrolRequest) {
     }
 }
 
-/// Seed inputs: requests, answers, and the shapes of a token. None has a private key.
+/// Seed inputs: requests, answers, and a token in its text and binary forms. None has a private
+/// key.
 pub(super) fn inputs() -> Vec<Vec<u8>> {
     let key = KeyPair::generate().expect("the system has randomness");
     let csr = CertificateParams::default()
         .serialize_request(&key)
-        .expect("the key signs")
-        .der()
-        .to_vec();
+        .expect("the key can sign a request");
 
     let request = EnrolRequest {
-        csr: csr.into(),
+        csr: csr.der().to_vec().into(),
         is_trial: false,
     };
     let answer = EnrolAnswer {

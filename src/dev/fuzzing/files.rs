@@ -68,7 +68,8 @@ pub(super) fn pem(bytes: &[u8]) {
     }
 }
 
-/// Loads an identity from three files, which the ASCII file separator divides in `bytes`.
+/// Loads an identity from three files, which are concatenated in `bytes` with the ASCII file
+/// separator between them.
 fn check_pem_files(bytes: &[u8]) {
     let text = expand_placeholders(&String::from_utf8_lossy(bytes));
     let mut files = text.split('\x1c').map(str::as_bytes);
@@ -86,7 +87,7 @@ fn check_identity(ca: &[u8], cert: &[u8], key: &[u8]) {
     };
 
     let leaf = &identity.chain()[0];
-    let name = SpiffeName::from_certificate(leaf).expect("it was read before");
+    let name = SpiffeName::from_certificate(leaf).expect("loading has parsed the name");
     assert_eq!(identity.cluster_name(), name.cluster);
 
     if let Err(error) = identity.check_usable(Policy::default(), FIXTURE.now()) {
@@ -108,11 +109,9 @@ fn verify_chain(bytes: &[u8]) {
 
     let fixture_leaf = &FIXTURE.identity.chain()[0];
     for role in [Role::Dialler, Role::Dialled] {
-        match FIXTURE
-            .trust
-            .authenticate(&chain, role, unix_time(FIXTURE.now()))
-        {
-            Ok(_) => assert!(chain.contains(fixture_leaf), "a stranger got in"),
+        let now = unix_time(FIXTURE.now());
+        match FIXTURE.trust.authenticate(&chain, role, now) {
+            Ok(_) => assert!(chain.contains(fixture_leaf), "a foreign chain was accepted"),
             Err(rejection) => assert!(rejection.reason.len() <= ERROR_LEN_MAX),
         }
     }
@@ -138,9 +137,9 @@ pub(super) fn crl(bytes: &[u8]) {
     };
 
     // Lists of other issuers are ignored.
-    assert!(identity.lists().len() <= 1, "one list of one authority");
+    assert!(identity.lists().len() <= 1, "at most one list per issuer");
     let trust = Trust::new(&identity, Policy::default());
-    assert!(trust.is_ok(), "a list that was taken cannot be used");
+    assert!(trust.is_ok(), "an accepted list cannot be used");
 
     // Loading a list again changes nothing.
     let reloaded = identity.clone().with_crl_pem(&pem);
@@ -165,7 +164,7 @@ pub(super) fn spiffe(bytes: &[u8]) {
         return;
     };
     match SpiffeName::parse(text) {
-        Ok(name) => assert_eq!(name.to_string(), text, "one name has one spelling"),
+        Ok(name) => assert_eq!(name.to_string(), text, "a name has only one spelling"),
         Err(reason) => check_one_line(&reason),
     }
 }
@@ -223,7 +222,7 @@ pub(super) struct IdentityFixture {
 }
 
 pub(super) static FIXTURE: LazyLock<IdentityFixture> =
-    LazyLock::new(|| generate_fixture().expect("an authority can be made"));
+    LazyLock::new(|| generate_fixture().expect("the fixture can be generated"));
 
 impl IdentityFixture {
     /// A day before the node's certificate expires.

@@ -20,7 +20,7 @@ use crate::{
 /// The two real cores, then peers that exist only in the input. Cached, because validating an id is
 /// slow.
 static NODES: LazyLock<[NodeId; 6]> = LazyLock::new(|| ["a", "b", "c", "d", "e", "f"].map(id));
-/// The number of a core's pending sequence numbers that are available to the input.
+/// The maximum number of a core's pending sequence numbers that the input can choose from.
 const PENDING_SEQS_MAX: usize = 8;
 
 /// The id of the node at index `number`, which wraps around.
@@ -52,6 +52,7 @@ impl<'a> FuzzInput<'a> {
         self.bytes.arbitrary().unwrap_or(0)
     }
 
+    /// A number in `0..bound`.
     pub(super) fn below(&mut self, bound: u8) -> u8 {
         self.byte() % bound
     }
@@ -73,7 +74,8 @@ impl<'a> FuzzInput<'a> {
         self.bytes.arbitrary().unwrap_or(0)
     }
 
-    /// The next bytes of the input, at most `max_len` of them.
+    /// Consumes a length of at most `max_len`, and then that many bytes, or fewer if the input
+    /// ends.
     pub(super) fn raw_bytes(&mut self, max_len: u16) -> &'a [u8] {
         let requested_len = self.bytes.arbitrary::<u16>().unwrap_or(0) % (max_len + 1);
         let len = usize::from(requested_len).min(self.bytes.len());
@@ -231,6 +233,7 @@ impl<'a> FuzzInput<'a> {
         }
     }
 
+    /// A list of at most `max_len` generated items.
     fn list<T>(&mut self, max_len: u8, mut generate: impl FnMut(&mut Self) -> T) -> Vec<T> {
         let len = self.below(max_len + 1);
         (0..len).map(|_| generate(self)).collect()

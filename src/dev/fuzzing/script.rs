@@ -22,8 +22,9 @@ use crate::{
 
 /// The maximum number of calls in one script. More calls would only take longer.
 const CALLS_MAX: usize = 256;
-/// The number of calls between full checks of the cores' state. A violation that is missed also
-/// occurs in other scripts, and the unit tests replay the corpus with a check after every call.
+/// The number of calls between full checks of the cores' state. A violation that goes unnoticed
+/// between two checks also occurs in other scripts, and the unit tests replay the corpus with a
+/// check after every call.
 const CALLS_PER_CHECK: usize = if cfg!(test) { 1 } else { 4 };
 /// The maximum number of outputs in flight from one core to the other.
 const IN_FLIGHT_MAX: usize = 512;
@@ -128,7 +129,7 @@ impl World {
         node.drain_and_check_state();
         node.fire_timers(until);
         node.drain_and_check_state();
-        assert!(node.has_left, "a leave has not ended after 2.5 s");
+        assert!(node.has_left, "the core has not left after 2.5 s");
 
         check_writable(&mut self.endpoints[1].node, until);
     }
@@ -282,9 +283,8 @@ impl World {
                 (stream, StreamEvent::Opened)
             }
             Output::Frame { stream, bytes } => {
-                sender
-                    .node
-                    .handle_stream(&receiver_id, stream, StreamEvent::Sent, now);
+                let sending_node = &mut sender.node;
+                sending_node.handle_stream(&receiver_id, stream, StreamEvent::Sent, now);
                 (stream, StreamEvent::Frame(bytes))
             }
             Output::Finish { stream } => (stream, StreamEvent::Finished),
@@ -293,9 +293,8 @@ impl World {
         };
 
         if let Some(&receiver_stream) = sender.remote_stream_ids.get(&stream) {
-            receiver
-                .node
-                .handle_stream(&sender_id, receiver_stream, event, now);
+            let receiving_node = &mut receiver.node;
+            receiving_node.handle_stream(&sender_id, receiver_stream, event, now);
         }
     }
 
@@ -313,9 +312,8 @@ impl World {
         let (reason, by_peer) = close_code(input);
 
         let endpoint = &mut self.endpoints[index];
-        endpoint
-            .fake_peer_streams
-            .retain(|(node_id, _)| *node_id != peer);
+        let streams = &mut endpoint.fake_peer_streams;
+        streams.retain(|(node_id, _)| *node_id != peer);
 
         let core = &mut endpoint.node.core;
         core.handle_disconnected(&peer, reason, by_peer, self.now);
@@ -384,9 +382,9 @@ impl World {
 
         let peer = input.peer_of(&node_id_at(index));
         let stream = endpoint.next_inbound();
-        endpoint
-            .node
-            .handle_stream(&peer, stream, StreamEvent::Opened, self.now);
+
+        let node = &mut endpoint.node;
+        node.handle_stream(&peer, stream, StreamEvent::Opened, self.now);
         endpoint.fake_peer_streams.push((peer.clone(), stream));
         self.queue_new_outputs(index);
 
@@ -403,10 +401,8 @@ impl World {
         loop {
             let (records, next) = core.states_from(&state_type, page);
             for record in &records {
-                assert!(
-                    core.slot_of(record).is_some(),
-                    "{record:?} is listed but has no place"
-                );
+                let has_slot = core.slot_of(record).is_some();
+                assert!(has_slot, "{record:?} is listed but has no slot");
                 assert!(!record.deleted, "{record:?} is listed but deleted");
             }
 
@@ -524,7 +520,7 @@ impl Endpoint {
 
         let must_be_stored = options.ttl.is_none() && !self.disabled_types.contains(&state_type);
         if must_be_stored && let Ok(record) = result {
-            assert_eq!(stored, Some(record), "what was written is not there");
+            assert_eq!(stored, Some(record), "the written record is not stored");
         }
     }
 
@@ -566,7 +562,7 @@ impl Endpoint {
         self.node.core.remove(&state_type, &key, now);
 
         let stored = self.node.core.get(&state_type, &key);
-        assert_eq!(stored, None, "what was removed is there");
+        assert_eq!(stored, None, "the removed record is still stored");
     }
 
     fn confirm(&mut self, input: &mut FuzzInput<'_>, now: Now) {

@@ -161,13 +161,13 @@ fn packets_covering(
         }
     }
 
-    assert!(missing.is_empty(), "no part of kind {missing:?} was made");
+    assert!(missing.is_empty(), "no packet has the kinds {missing:?}");
     packets
 }
 
 #[expect(
     clippy::redundant_closure_for_method_calls,
-    reason = "the method is of one lifetime, the closure of any"
+    reason = "only the closure is generic over the input's lifetime"
 )]
 fn messages() -> Vec<Vec<u8>> {
     // One recorded packet is enough for each combination of kinds.
@@ -193,7 +193,7 @@ fn messages() -> Vec<Vec<u8>> {
 
 #[expect(
     clippy::redundant_closure_for_method_calls,
-    reason = "the method is of one lifetime, the closure of any"
+    reason = "only the closure is generic over the input's lifetime"
 )]
 fn frames() -> Vec<Vec<u8>> {
     let required_kinds = [
@@ -277,8 +277,7 @@ fn direct_heads() -> Vec<Vec<u8>> {
 
 /// A value for every marker, and some nested ones.
 fn values() -> Vec<Vec<u8>> {
-    let marker_values =
-        (0x7f..=0xe0).map(|marker: u8| [&[marker][..], &[0, 0, 0, 1], &[0x01; 20]].concat());
+    let marker_values = (0x7f..=0xe0).map(value_with_marker);
 
     let map = BTreeMap::from([("a", vec![Some(1_u64), None]), ("b", vec![Some(u64::MAX)])]);
     let nested_values = [
@@ -290,6 +289,10 @@ fn values() -> Vec<Vec<u8>> {
     ];
 
     marker_values.chain(nested_values).collect()
+}
+
+fn value_with_marker(marker: u8) -> Vec<u8> {
+    [&[marker][..], &[0, 0, 0, 1], &[0x01; 20]].concat()
 }
 
 /// A few meaningful call sequences, and random ones.
@@ -406,7 +409,7 @@ fn crl_inputs() -> Vec<Vec<u8>> {
         .identity
         .clone()
         .with_crl_pem(&FIXTURE.crl)
-        .expect("the authority's own list");
+        .expect("the fixture's list is valid");
     let crl_der = &identity.crls()[0].der()[..];
 
     vec![

@@ -30,10 +30,7 @@ pub(super) fn value(bytes: &[u8]) {
 
     let is_valid_message = codec::decode::<IgnoredAny>(bytes).is_ok();
     let (Ok(value), Some((tree, _))) = (Value::from_bytes(bytes.to_vec()), reference) else {
-        assert!(
-            !is_valid_message,
-            "the check of messages lets more through than that of values"
-        );
+        assert!(!is_valid_message, "an invalid value passes as a message");
         return;
     };
 
@@ -45,7 +42,7 @@ pub(super) fn value(bytes: &[u8]) {
 /// Checks that rmp-serde accepts a valid value, and decodes it as the reference reader does.
 fn compare_with_rmp_serde(value: &Value, reference: &Tree) {
     let skipped = rmp_serde::from_slice::<IgnoredAny>(value.as_bytes());
-    assert!(skipped.is_ok(), "rmp-serde cannot skip what was checked");
+    assert!(skipped.is_ok(), "rmp-serde cannot skip a valid value");
 
     let Ok(tree) = value.decode::<Tree>() else {
         return;
@@ -54,7 +51,7 @@ fn compare_with_rmp_serde(value: &Value, reference: &Tree) {
         assert_eq!(&tree, reference, "the readers disagree");
     }
 
-    let encoded = Value::encode(&tree).expect("what was decoded can be encoded");
+    let encoded = Value::encode(&tree).expect("a decoded value can be encoded");
     assert_eq!(encoded.decode::<Tree>().ok(), Some(tree), "no round trip");
 }
 

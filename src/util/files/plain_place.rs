@@ -1,4 +1,5 @@
-//! Replaces `place` on systems without Unix's owners and modes. Every link is followed.
+//! The counterpart of `safe_path` for systems without Unix's owners and modes. It follows every
+//! link. Its methods must keep the names and signatures that they have in `SafePath`.
 
 use std::{
     ffi::OsStr,
@@ -11,7 +12,7 @@ use std::{
 #[derive(Debug)]
 pub(super) struct PlainPath(PathBuf);
 
-#[expect(clippy::unnecessary_wraps, reason = "the signatures of the Unix twin")]
+#[expect(clippy::unnecessary_wraps, reason = "the signatures match `SafePath`")]
 impl PlainPath {
     pub(super) fn for_target(path: &Path) -> io::Result<Self> {
         Ok(Self(fs::canonicalize(path).unwrap_or_else(|_| path.into())))

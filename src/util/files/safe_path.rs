@@ -24,7 +24,7 @@ use crate::util::display;
 
 /// The maximum number of symbolic links that are followed, as in Linux.
 const LINKS_MAX: usize = 40;
-/// Opens a folder that this user may enter but not list, where the system can.
+/// Flags that, on Linux, also open a folder which this user may enter but not list.
 #[cfg(target_os = "linux")]
 const HANDLE_FLAGS: OFlags = OFlags::PATH.union(OFlags::CLOEXEC);
 #[cfg(not(target_os = "linux"))]
@@ -65,7 +65,7 @@ impl SafePath {
         Ok(resolver.finish(name))
     }
 
-    /// Finds the last name of `path`, even if that is a link.
+    /// Resolves the folders of `path`, but does not follow its last component if that is a link.
     pub(super) fn for_name(path: &Path) -> io::Result<Self> {
         let mut resolver = Resolver::new(path)?;
         let name = resolver.enter_parent(path)?;
@@ -105,12 +105,8 @@ impl SafePath {
     }
 
     fn open_with(&self, flags: OFlags, mode: u32) -> io::Result<File> {
-        let file = fs::openat(
-            &self.folder,
-            &self.name,
-            flags | FILE_FLAGS,
-            mode_from_bits(mode),
-        )?;
+        let mode = mode_from_bits(mode);
+        let file = fs::openat(&self.folder, &self.name, flags | FILE_FLAGS, mode)?;
         Ok(file.into())
     }
 
@@ -128,14 +124,8 @@ impl SafePath {
     }
 
     pub(super) fn link_to(&self, target: &Self) -> io::Result<()> {
-        let flags = AtFlags::empty();
-        fs::linkat(
-            &self.folder,
-            &self.name,
-            &target.folder,
-            &target.name,
-            flags,
-        )?;
+        let Self { folder, name, .. } = self;
+        fs::linkat(folder, name, &target.folder, &target.name, AtFlags::empty())?;
         Ok(())
     }
 
@@ -158,6 +148,8 @@ impl SafePath {
             return Err(Errno::LOOP.into());
         }
 
+        let mode = mode_from_bits(mode);
+
         // Linux's `fchmodat` always follows a link, and `fchmod` does not work on a socket's file.
         // The path in `/proc` names the open file itself.
         #[cfg(target_os = "linux")]
@@ -167,18 +159,13 @@ impl SafePath {
             let flags = HANDLE_FLAGS | OFlags::NOFOLLOW;
             let file = fs::openat(&self.folder, &self.name, flags, Mode::empty())?;
             let proc_path = format!("/proc/self/fd/{}", file.as_raw_fd());
-            match fs::chmod(proc_path, mode_from_bits(mode)) {
+            match fs::chmod(proc_path, mode) {
                 Err(Errno::NOENT) => {} // `/proc` is not mounted
                 result => return Ok(result?),
             }
         }
 
-        fs::chmodat(
-            &self.folder,
-            &self.name,
-            mode_from_bits(mode),
-            AtFlags::empty(),
-        )?;
+        fs::chmodat(&self.folder, &self.name, mode, AtFlags::empty())?;
         Ok(())
     }
 
@@ -187,8 +174,9 @@ impl SafePath {
     pub(super) fn create_replacement(&self, draft: &Self, mode: u32) -> io::Result<File> {
         use std::os::unix::fs::fchown;
 
-        let Some(old_stat) = self.stat().ok().filter(|old_stat| !is_link(old_stat)) else {
-            return draft.create_new(mode);
+        let old_stat = match self.stat() {
+            Ok(stat) if !is_link(&stat) => stat,
+            _ => return draft.create_new(mode),
         };
 
         let file = draft.create_new(0o600)?;
@@ -379,7 +367,7 @@ fn copy_attributes(from: &File, to: &File) {
     /// Linux's limit for the list of names, and for a value.
     const LEN_MAX: usize = 64 * 1024;
 
-    // Remove the list inherited from the directory, which the old file may not have.
+    // Remove the access control list inherited from the directory, which the old file may not have.
     let _ = fremovexattr(to, "system.posix_acl_access");
 
     let mut name_list = vec![0_u8; LEN_MAX];
