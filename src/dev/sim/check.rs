@@ -653,10 +653,10 @@ impl Checker {
     }
 
     /// Checks that a core respects a stream's back-pressure.
-    pub(crate) fn check_queued_frames(waiting: usize) -> Result<(), String> {
-        if waiting > FRAMES_WAITING_MAX {
+    pub(crate) fn check_queued_frames(frame_count: usize) -> Result<(), String> {
+        if frame_count > FRAMES_WAITING_MAX {
             return Err(format!(
-                "{waiting} frames of one stream wait; the transport would end it"
+                "{frame_count} frames of one stream wait; the transport would end it"
             ));
         }
 

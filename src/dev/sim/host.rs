@@ -410,10 +410,10 @@ impl World {
             Output::Event(event) => self.on_event(pid, &name, event),
             Output::Apply(_) if !is_checked => {}
             Output::Apply(delivery) => {
-                for state in delivery.records() {
-                    let result = self.checks.check_delivery(pid, &state);
-                    self.trace_record(&name, "applies", &state);
-                    self.procs[pid].outputs.applied.push(state);
+                for record in delivery.records() {
+                    let result = self.checks.check_delivery(pid, &record);
+                    self.trace_record(&name, "applies", &record);
+                    self.procs[pid].outputs.applied.push(record);
                     self.require(name.as_str(), result);
                 }
             }

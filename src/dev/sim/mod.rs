@@ -223,7 +223,7 @@ impl World {
     pub(crate) fn run_until(
         &mut self,
         limit: Duration,
-        mut done: impl FnMut(&Self) -> bool,
+        mut is_done: impl FnMut(&Self) -> bool,
     ) -> Duration {
         let started_at = self.now;
         let deadline = started_at + micros(limit);
@@ -233,7 +233,7 @@ impl World {
         loop {
             if self.now >= next_poll {
                 let elapsed = self.now - started_at;
-                if done(self) {
+                if is_done(self) {
                     return Duration::from_micros(elapsed);
                 }
 
@@ -247,7 +247,7 @@ impl World {
         }
 
         self.now = deadline;
-        if done(self) {
+        if is_done(self) {
             return limit;
         }
 
@@ -289,13 +289,13 @@ impl World {
             Step::ContactSeed(pid, number) => self.contact_seed(pid, number),
             Step::Datagram { conn, to, bytes } => self.datagram_arrives(conn, to, bytes),
             Step::Chunk(key) => self.chunk_arrives(&key),
-            Step::Packet(line) => self.send_next_packet(line),
+            Step::Packet(throttle) => self.send_next_packet(throttle),
             Step::Dial(dial) => self.dial_arrives(dial),
             Step::Welcome(dial) => self.welcome_arrives(dial),
             Step::Closed { conn, end, code } => self.close_arrives(conn, end, code),
             Step::StatelessReset { conn, end } => self.lose_end(conn, end),
             Step::KeepAlive(conn) => self.keep_alive(conn),
-            Step::Fault(planned) => self.run_fault_action(planned),
+            Step::Fault(action) => self.run_fault_action(action),
             Step::Lie => self.send_lies(),
             Step::SendDelayed(pid, to, bytes) => self.transmit(pid, &to, bytes),
         }

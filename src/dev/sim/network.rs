@@ -579,12 +579,12 @@ impl World {
             }
 
             let is_reachable = self.can_reach(pid, other) && self.can_reach(other, pid);
-            let works = is_reachable && !self.conns[conn].lost_nat_mapping;
+            let can_transmit = is_reachable && !self.conns[conn].lost_nat_mapping;
             match self.conns[conn].ends[1 - end] {
-                EndState::Open if works && !self.procs[other].paused => {
+                EndState::Open if can_transmit && !self.procs[other].paused => {
                     self.conns[conn].last_heard[end] = self.now;
                 }
-                EndState::Closed if works => self.answer_closed_end(conn, 1 - end),
+                EndState::Closed if can_transmit => self.answer_closed_end(conn, 1 - end),
                 _ => {}
             }
 

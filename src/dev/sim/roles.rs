@@ -118,10 +118,10 @@ impl World {
 
     /// Revokes a node, and installs the new list at `first` only. The revoked node's connections
     /// stay open, as if it used those of a second member.
-    pub(super) fn revoke_at(&mut self, revoked: &NodeId, first: &NodeId) {
+    pub(super) fn revoke_at(&mut self, revoked: &NodeId, first_informed: &NodeId) {
         self.trace_text(revoked, "is revoked");
         lock(&self.authority).revoked.push(revoked.clone());
-        self.install_revocations(first);
+        self.install_revocations(first_informed);
     }
 
     pub(super) fn orders_at(&self, node: &NodeId) -> OrderView {

@@ -314,8 +314,8 @@ impl Forger<'_> {
                 packet.push(kind::NEED_CLAIM, &NeedClaim { node_id });
             }
             5 => {
-                let last = self.captured.heads.back().map_or(1, |head| head.handoff);
-                let handoffs = vec![self.near(last), self.near(last)];
+                let last_hand_off = self.captured.heads.back().map_or(1, |head| head.handoff);
+                let handoffs = vec![self.near(last_hand_off), self.near(last_hand_off)];
                 packet.push(kind::TOOK, &Took { handoffs });
             }
             _ => {

@@ -70,18 +70,18 @@ pub(crate) fn run_with_adversary(
     let adversary = nodes[world.rng.usize(..nodes.len())].clone();
     world.make_adversary(&adversary, &lies);
 
-    let (writes, slowest) = write_for(world, duration);
+    let (writes, slowest_propagation) = write_for(world, duration);
 
     world.revoke(&adversary);
     let agreed_after = world.run_to_agreement(CONVERGENCE_TIMEOUT);
     assert_eq!(world.all_applied(), Ok(()));
 
-    let slowest = Duration::from_micros(slowest);
+    let slowest_propagation = Duration::from_micros(slowest_propagation);
     ByzantineOutcome {
         lies,
         signed,
         writes,
-        slowest,
+        slowest: slowest_propagation,
         agreed_after,
     }
 }
@@ -92,14 +92,14 @@ fn write_for(world: &mut World, duration: Duration) -> (u64, u64) {
     let interval_ms = fault_scenario::draw_write_interval(world);
     let has_churn = world.rng.bool();
     let end = world.now + micros(duration);
-    let mut next_churn = world.now;
+    let mut next_churn_at = world.now;
     let mut writes = 0;
-    let mut slowest = 0;
+    let mut slowest_propagation = 0;
 
     while world.now < end {
-        if has_churn && world.now >= next_churn {
+        if has_churn && world.now >= next_churn_at {
             world.churn();
-            next_churn = world.now + world.rng.u64(..2 * micros(CHURN_INTERVAL));
+            next_churn_at = world.now + world.rng.u64(..2 * micros(CHURN_INTERVAL));
         }
 
         fault_scenario::write_random_key(world);
@@ -107,10 +107,10 @@ fn write_for(world: &mut World, duration: Duration) -> (u64, u64) {
 
         let delay_ms = world.rng.u64(1..2 * interval_ms);
         world.run(Duration::from_millis(delay_ms));
-        slowest = slowest.max(world.check_arrivals());
+        slowest_propagation = slowest_propagation.max(world.check_arrivals());
     }
 
-    (writes, slowest)
+    (writes, slowest_propagation)
 }
 
 impl World {
@@ -129,7 +129,7 @@ impl World {
     /// Checks that old honest writes that are still current have reached all honest nodes. Returns
     /// the longest delay.
     fn check_arrivals(&mut self) -> u64 {
-        let mut slowest = 0;
+        let mut longest_delay = 0;
         let cutoff = self.now.saturating_sub(micros(PROPAGATION_TIMEOUT));
         while let Some(write) = self.checks.arrivals.pop_written_by(cutoff) {
             if !self.must_arrive(&write) {
@@ -139,7 +139,8 @@ impl World {
             for node in self.recipients(&write) {
                 let pid = self.pid_of(&node);
                 if let Some(delivered_at) = self.checks.arrivals.delivered_at(pid, &write) {
-                    slowest = slowest.max(delivered_at.saturating_sub(write.written_at));
+                    longest_delay =
+                        longest_delay.max(delivered_at.saturating_sub(write.written_at));
                 } else {
                     let reason =
                         format!("has not received {write:?} within {PROPAGATION_TIMEOUT:?}");
@@ -148,7 +149,7 @@ impl World {
             }
         }
 
-        slowest
+        longest_delay
     }
 
     /// Whether a write is still current at its writer, and the adversary cannot suppress it.

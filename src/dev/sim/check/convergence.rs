@@ -17,10 +17,10 @@ pub(crate) fn check_synced(
     peer_records: &BTreeMap<String, u64>,
     now: u64,
 ) -> Result<(), String> {
-    let missing = overdue_writes(peer_records, stored, now).count();
-    if missing > 0 {
+    let missing_count = overdue_writes(peer_records, stored, now).count();
+    if missing_count > 0 {
         return Err(format!(
-            "reports synced, but lacks {missing} of {} records of {peer}",
+            "reports synced, but lacks {missing_count} of {} records of {peer}",
             peer_records.len()
         ));
     }
@@ -91,8 +91,8 @@ fn membership_error(
     live: &BTreeSet<NodeId>,
 ) -> Option<String> {
     let observer = &snapshot.observer;
-    if let Some(missing) = live.iter().find(|id| !snapshot.members.contains_key(*id)) {
-        return Some(format!("{observer} does not know {missing}"));
+    if let Some(unknown_member) = live.iter().find(|id| !snapshot.members.contains_key(*id)) {
+        return Some(format!("{observer} does not know {unknown_member}"));
     }
 
     for (member, &(status, epoch, _)) in &snapshot.members {
