@@ -59,7 +59,7 @@ impl World {
         None
     }
 
-    /// Dials although a connection exists. If that one works, it stays.
+    /// Dials although a connection exists. If the existing connection works, it is kept.
     pub(super) fn redial(&mut self, pid: Pid, to: NodeId, address: SocketAddr) {
         self.redials += 1;
         if !self.procs[pid].dialling.contains_key(&to) {
@@ -145,14 +145,12 @@ impl World {
         let dialler = self.procs[from].id.clone();
         let acceptor = self.procs[target].id.clone();
 
-        match self.procs[target]
-            .core
-            .evaluate_admission(&hello, self.process_now(target))
-        {
+        let now = self.process_now(target);
+        let dialler_address = self.procs[from].address;
+        match self.procs[target].core.evaluate_admission(&hello, now) {
             AdmissionDecision::Admit => {}
             // The newcomer dials from the incumbent's address.
-            AdmissionDecision::Incumbent { address, .. } if address == self.procs[from].address => {
-            }
+            AdmissionDecision::Incumbent { address, .. } if address == dialler_address => {}
             AdmissionDecision::Refuse(code, reason) => {
                 let message = format!("refuses {dialler}: {}, {reason}", code.name());
                 self.trace_text(&acceptor, &message);
@@ -211,9 +209,8 @@ impl World {
 
     /// Handles the acceptor's welcome at the dialler.
     pub(super) fn welcome_arrives(&mut self, number: usize) {
-        let Dial {
-            from, started_at, ..
-        } = self.dials[number];
+        let from = self.dials[number].from;
+        let started_at = self.dials[number].started_at;
         let Some((conn, _)) = self.dials[number].accepted else {
             return;
         };
@@ -234,20 +231,14 @@ impl World {
         let Some((_, welcome)) = self.dials[number].accepted.take() else {
             return;
         };
-        let decision = self.procs[from]
-            .core
-            .evaluate_admission(&welcome, self.process_now(from));
+        let now = self.process_now(from);
+        let decision = self.procs[from].core.evaluate_admission(&welcome, now);
         if let AdmissionDecision::Refuse(code, reason) = decision {
             let name = self.procs[from].id.clone();
             let message = format!("refuses the welcome of {}: {reason}", welcome.node_id);
             self.trace_text(&name, &message);
 
-            self.conns[conn].ends[0] = EndState::Closed;
-            self.conns[conn].close_code = Some(code);
-
-            let link = self.process_link(from, target);
-            let arrives_at = self.now + self.draw_delay(&link);
-            self.schedule_at(arrives_at, Step::Closed { conn, end: 1, code });
+            self.close_dialling_end(conn, code);
             return self.end_dial(number, Some(code));
         }
 
@@ -255,6 +246,17 @@ impl World {
         let peer = welcome.node_id.clone();
         self.establish_end(conn, 0, *welcome);
         self.answer_seed(number, Answer::Member(peer));
+    }
+
+    /// Closes the dialler's end of a connection, and sends a close frame to the acceptor.
+    fn close_dialling_end(&mut self, conn: usize, code: CloseCode) {
+        self.conns[conn].ends[0] = EndState::Closed;
+        self.conns[conn].close_code = Some(code);
+
+        let [dialler, acceptor] = self.conns[conn].pids;
+        let link = self.process_link(dialler, acceptor);
+        let arrives_at = self.now + self.draw_delay(&link);
+        self.schedule_at(arrives_at, Step::Closed { conn, end: 1, code });
     }
 
     /// Establishes one end of a connection and notifies its core.
@@ -341,7 +343,7 @@ impl World {
         self.end_dial(number, None);
     }
 
-    /// Ends a failed dial. `refused` is the close code, if there was one.
+    /// Ends a failed dial. `refused` is the close code, if the dial was refused.
     fn end_dial(&mut self, number: usize, refused: Option<CloseCode>) {
         let from = self.dials[number].from;
         match self.dials[number].reason.clone() {

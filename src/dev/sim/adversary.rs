@@ -35,7 +35,7 @@ pub(crate) struct Adversary {
 pub(super) struct Forgeries {
     /// Epochs and incarnations of claims that its host has signed.
     pub(super) incarnations: Vec<(u64, u64)>,
-    /// The counter from which unused numbers are made.
+    /// The counter from which `Forger::unused_number` derives its results.
     pub(super) counter: u64,
 }
 

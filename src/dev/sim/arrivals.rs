@@ -81,7 +81,7 @@ impl Arrivals {
         }
     }
 
-    /// Pops the oldest write if it was made by `time`.
+    /// Pops the oldest pending write, unless it was made after `time`.
     pub(crate) fn pop_written_by(&mut self, time: u64) -> Option<PendingWrite> {
         let oldest = self.pending.front()?;
         if oldest.written_at > time {

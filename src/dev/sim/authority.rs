@@ -14,7 +14,8 @@ pub(super) struct SimAuthority {
     /// The expiry time of each node's certificates, if they have one.
     pub(super) expiry_ms: BTreeMap<NodeId, u64>,
     pub(super) revoked: Vec<NodeId>,
-    /// The number of each node's list. It outlasts a restart, as with a `state-dir`.
+    /// The number of the revocation list that each node has installed. It survives a restart, as
+    /// with a `state-dir`.
     pub(super) lists: BTreeMap<NodeId, u64>,
 }
 
@@ -29,10 +30,8 @@ impl SimAuthority {
     /// Whether the list that `verifier` has installed revokes `signer`.
     pub(super) fn is_revoked_at(&self, verifier: &NodeId, signer: &NodeId) -> bool {
         let list_number = self.lists.get(verifier).copied().unwrap_or(0);
-        self.revoked
-            .iter()
-            .zip(0..list_number)
-            .any(|(revoked, _)| revoked == signer)
+        let mut installed_revocations = self.revoked.iter().zip(0..list_number);
+        installed_revocations.any(|(revoked, _)| revoked == signer)
     }
 
     pub(super) fn rights(&self, verifier: &NodeId, signer: &NodeId) -> SignerRights {

@@ -1,5 +1,5 @@
-//! Limits the bandwidth of hosts. Datagrams go first, and the streams share the rest packet by
-//! packet.
+//! Limits the bandwidth of hosts. Datagrams have priority, and streams share the remaining
+//! bandwidth packet by packet.
 
 use std::{
     collections::{BTreeMap, VecDeque},
@@ -23,7 +23,7 @@ const HEADER_LEN: usize = 60;
 const QUEUE_DELAY_MAX: Duration = Duration::from_millis(500);
 /// The unsent bytes that QUIC accepts for one stream.
 const STREAM_WINDOW: usize = 1 << 20;
-/// The unsent bytes of a message stream from which the transport drops messages.
+/// The backlog of a message stream, in bytes, above which the transport drops messages.
 const MESSAGE_BACKLOG_MAX: usize = STREAM_WINDOW + limits::BACKLOG_LEN_MAX;
 /// The rate that represents no limit, in bytes per second.
 const UNLIMITED_RATE: u64 = BYTES_PER_MICRO * 1_000_000;
@@ -44,6 +44,7 @@ pub(super) struct Throttles {
 struct Throttle {
     /// Bytes per second.
     rate: u64,
+    /// The world time at which the last packet will have been transmitted.
     free_at: u64,
     /// The lanes that have data to send, in round-robin order. Invariant: a `Step::Packet` is
     /// scheduled while there are any.
@@ -67,7 +68,7 @@ impl Throttle {
 #[derive(Debug, Default)]
 struct Backlog {
     chunks: VecDeque<StreamChunk>,
-    /// The bytes still to pass.
+    /// The number of bytes that have not passed the throttle yet.
     len: usize,
     /// The bytes of the first chunk that have passed.
     passed: usize,
@@ -108,11 +109,8 @@ impl World {
     pub(crate) fn set_bandwidth(&mut self, node: &NodeId, rate: Option<u64>) {
         let address = self.address_of(node);
         for is_inbound in [false, true] {
-            let throttle = self
-                .throttles
-                .by_key
-                .entry((address, is_inbound))
-                .or_default();
+            let key = (address, is_inbound);
+            let throttle = self.throttles.by_key.entry(key).or_default();
             throttle.rate = rate.unwrap_or(UNLIMITED_RATE).max(1);
         }
 
@@ -129,8 +127,8 @@ impl World {
         [true, false].map(|is_inbound| self.throttles.by_key[&(address, is_inbound)].total_bytes)
     }
 
-    /// Reports the connections of a process on which a throttle is passing a stream. QUIC's acks
-    /// are not simulated on others.
+    /// Reports the connections on which a process is sending a throttled stream. QUIC's acks are
+    /// not simulated on other connections.
     pub(super) fn path_reports(&self, pid: Pid) -> BTreeMap<NodeId, PathReport> {
         let mut paths = BTreeMap::new();
         for &(conn, end, _) in self.throttles.backlogs.keys() {
@@ -236,7 +234,7 @@ impl World {
             return;
         };
 
-        // The opening stays, since the peer learns of a stream even from its reset.
+        // The `Open` chunk stays, since the peer learns of a stream even from its reset.
         let chunks = &mut backlog.chunks;
         chunks.retain(|chunk| matches!(chunk, StreamChunk::Open));
         chunks.push_back(StreamChunk::Reset);

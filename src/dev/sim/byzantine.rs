@@ -30,8 +30,8 @@ use crate::{
     },
 };
 
-/// Mean intervals between lies, of which a seed draws one. With long ones nodes converge in
-/// between; with short ones never.
+/// Mean intervals between lies, of which a sim seed draws one. With a long interval, the nodes
+/// converge between lies; with a short one, they never do.
 const LIE_INTERVALS_MS: [u64; 6] = [200, 1_000, 4_000, 15_000, 30_000, 60_000];
 
 /// How many of its own claims the adversary remembers, to contradict them.
@@ -60,18 +60,16 @@ impl World {
 
     /// Makes `node` the adversary.
     pub(crate) fn make_adversary(&mut self, node: &NodeId, lies: &BTreeSet<Lie>) {
-        let forging_lies: Vec<_> = lies
-            .iter()
-            .copied()
-            .filter(|lie| !lie.is_corruption())
-            .collect();
+        let mut forging_lies: Vec<_> = lies.iter().copied().collect();
+        forging_lies.retain(|lie| !lie.is_corruption());
+
         let interval_ms = LIE_INTERVALS_MS[self.rng.usize(..LIE_INTERVALS_MS.len())];
         let message = format!("starts lying: {lies:?}, every {interval_ms} ms");
         self.trace_text(node, &message);
 
-        let settings = &self.settings;
-        self.checks
-            .set_adversary(node, &settings.signed, lies, settings.tombstone_ttl);
+        let signed = &self.settings.signed;
+        let tombstone_ttl = self.settings.tombstone_ttl;
+        self.checks.set_adversary(node, signed, lies, tombstone_ttl);
 
         self.adversary = Some(Adversary {
             pid: self.pid_of(node),
@@ -93,7 +91,7 @@ impl World {
         self.trace_text(node, "is revoked");
         self.revoked
             .set(node.clone())
-            .expect("one node is revoked in a world");
+            .expect("a simulation revokes at most one node");
         self.adversary = None;
 
         let pid = self.pid_of(node);
@@ -111,13 +109,12 @@ impl World {
 
     /// Captures the input of the adversary's core.
     pub(super) fn capture(&mut self, pid: Pid, input: &CoreInput) {
-        let Some(adversary) = self
-            .adversary
-            .as_mut()
-            .filter(|adversary| adversary.pid == pid)
-        else {
+        let Some(adversary) = &mut self.adversary else {
             return;
         };
+        if adversary.pid != pid {
+            return;
+        }
 
         match input {
             CoreInput::Datagram { bytes, .. } | CoreInput::Message { bytes, .. } => {
@@ -208,12 +205,8 @@ impl World {
             return Treatment::Drop;
         }
 
-        let corruptions: Vec<_> = adversary
-            .lies
-            .iter()
-            .copied()
-            .filter(|lie| lie.is_corruption())
-            .collect();
+        let lies = adversary.lies.iter().copied();
+        let corruptions: Vec<_> = lies.filter(|lie| lie.is_corruption()).collect();
         if corruptions.is_empty() || self.rng.u32(..100) >= adversary.corruption_percent {
             return Treatment::Send(bytes);
         }
@@ -292,7 +285,7 @@ impl World {
         };
 
         if !adversary.forging_lies.is_empty() {
-            // An occasional burst.
+            // The adversary occasionally sends a burst.
             let count = if self.rng.u32(..32) == 0 { 30 } else { 1 };
             for _ in 0..count {
                 let lie = self.draw_forging_lie(&adversary);
@@ -312,7 +305,7 @@ impl World {
         lies[self.rng.usize(..lies.len())]
     }
 
-    /// Sends a lie to one peer or all, either identical or forged separately for each.
+    /// Sends a lie to one peer or to all. The peers get either the same forgery or one each.
     fn send_lie(&mut self, adversary: &mut Adversary, lie: Lie) {
         let mut peers = self.procs[adversary.pid].peers();
         self.rng.shuffle(&mut peers);

@@ -1,6 +1,6 @@
 //! The simulator's safety invariants, which are checked after each step. `convergence` has those
 //! that apply once faults have ended. Each check depends only on the observations passed to it, so
-//! that a test can make it fire.
+//! that a test can make it fail.
 
 mod convergence;
 
@@ -104,8 +104,8 @@ impl AdversaryModel {
     }
 }
 
-/// The state of the safety checks. The hash maps are never iterated, so their order cannot affect a
-/// run.
+/// The state of the safety checks. No result depends on the iteration order of the hash maps, so it
+/// cannot affect a run.
 #[derive(Debug, Default)]
 pub(crate) struct Checker {
     /// The latest epoch and incarnation seen, by observer and member.
@@ -115,8 +115,8 @@ pub(crate) struct Checker {
     /// The latest epoch of each process.
     epochs: HashMap<Pid, u64>,
     written: HashMap<WriteKey, KeyWrites>,
-    /// Removed keys. A node that was away for longer than the tombstone lived sees the removal with
-    /// its old version.
+    /// Removed keys. A node that was absent for longer than the tombstone's lifetime sees the
+    /// removal with its old version.
     removed: HashSet<(StateType, String)>,
     /// When a key was last removed, or its removal last delivered.
     removed_at: HashMap<(StateType, String), u64>,
@@ -134,8 +134,8 @@ pub(crate) struct Checker {
     statuses: HashMap<(Pid, NodeId), NodeStatus>,
     /// Members forgotten on request. They may appear to join as new.
     forgotten: BTreeSet<NodeId>,
-    /// Nodes that have begun an epoch years ahead. A peer that accepted it repeats their shared
-    /// writes with the next version, and drops their registers.
+    /// Nodes that have begun an epoch years in the future. A peer that accepted such an epoch
+    /// republishes the node's shared writes with the next version, and drops its registers.
     years_ahead: BTreeSet<NodeId>,
     /// How each stopped node ended.
     exits: HashMap<NodeId, Exit>,
@@ -156,10 +156,8 @@ impl Checker {
         member: &NodeId,
         incarnation: (u64, u64),
     ) -> Result<(), String> {
-        let previous = self
-            .incarnations
-            .entry((observer, member.clone()))
-            .or_default();
+        let key = (observer, member.clone());
+        let previous = self.incarnations.entry(key).or_default();
         if incarnation < *previous && !self.forgotten.contains(member) {
             return Err(format!(
                 "{member} went back from epoch and incarnation {previous:?} to {incarnation:?}"
@@ -224,7 +222,8 @@ impl Checker {
         *claimed = incarnation.max(*claimed);
     }
 
-    /// Checks that no lie makes an honest node close the connection of another that has not left.
+    /// Checks that no lie makes an honest node close its connection to another honest node, unless
+    /// that node has left.
     pub(crate) fn check_close(
         &self,
         peer: &NodeId,
@@ -313,9 +312,9 @@ impl Checker {
         let written = self.written.entry(write_key).or_default();
         written.insert(None, write);
 
-        self.removed.insert((state_type.clone(), key.into()));
-        self.removed_at
-            .insert((state_type.clone(), key.into()), self.now);
+        let type_and_key = (state_type.clone(), key.to_owned());
+        self.removed.insert(type_and_key.clone());
+        self.removed_at.insert(type_and_key, self.now);
     }
 
     /// Records that a process drops a type and will receive it again.
@@ -328,8 +327,9 @@ impl Checker {
         self.allows_lost_leaves = true;
     }
 
-    /// Checks a delivery to a provider: the record was written, arrives once per process and in its
-    /// register's order, and is not the process's own, except as its expiry.
+    /// Checks a delivery to a provider. The record must have been written by a user, and must
+    /// arrive once per process, in its register's order. A process must not receive its own write,
+    /// except as the tombstone of its expiry.
     pub(crate) fn check_delivery(
         &mut self,
         observer: Pid,
@@ -358,8 +358,8 @@ impl Checker {
 
         if adversary.is_some() {
             let is_genuine = write.is_some();
-            self.arrivals
-                .on_delivery(self.now, observer, record, is_genuine);
+            let arrivals = &mut self.arrivals;
+            arrivals.on_delivery(self.now, observer, record, is_genuine);
         }
 
         // With an adversary, tombstones may repeat: a divergence repair resends collected ones, and
@@ -500,9 +500,9 @@ impl Checker {
         written.get(&value).copied()
     }
 
-    /// Whether `record` is an observation by a process that has ended. The adversary can advance a
-    /// node's cluster clock, so that the node retires the record early, and gets it again from a
-    /// peer.
+    /// Whether the adversary can make a node retire `record` early, and then receive it again from
+    /// a peer. This applies to the observations of a process that has ended, because the adversary
+    /// can advance a node's cluster clock.
     fn may_be_retired(&self, record: &SyncableState) -> bool {
         if self.adversary.is_none() || !record.state_type.stops_counting_at_death() {
             return false;
@@ -519,7 +519,8 @@ impl Checker {
             .any(|(_, write)| self.last_epoch(write) < latest_epoch)
     }
 
-    /// The write in a wrong epoch that the record's source has taken over.
+    /// The write from an epoch years in the future that the record's source has republished as its
+    /// own, with the next version.
     fn repeated_write(&self, record: &SyncableState) -> Option<Write> {
         if record.state_type.is_per_node() {
             return None;
@@ -531,8 +532,8 @@ impl Checker {
             .find_map(|writer| self.find_write(record, writer, version))
     }
 
-    /// The write that the record's source has repeated with a higher version, to supersede one of
-    /// its earlier run.
+    /// The write that the record's source has repeated with a higher version, to supersede a write
+    /// of its previous process.
     fn rewritten_write(&self, record: &SyncableState) -> Option<Write> {
         if record.deleted {
             return None;

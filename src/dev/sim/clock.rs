@@ -81,10 +81,8 @@ mod tests {
     fn a_drifting_clock_converts_both_ways() {
         for ppm in [-100_000, -300, 0, 7, 100_000] {
             let mut clock = DriftClock::starting_at(1_000);
-            assert_eq!(
-                (clock.reading_at(1_000), clock.reading_at(501_000)),
-                (0, 500_000)
-            );
+            assert_eq!(clock.reading_at(1_000), 0);
+            assert_eq!(clock.reading_at(501_000), 500_000);
 
             clock.set_drift(501_000, ppm);
             for reading in [500_001, 777_777, 900_000_000] {

@@ -3,6 +3,7 @@
 
 use crate::{NodeId, dev::sim::link::LinkSettings, proto::testing::footprint::SavedSlices};
 
+/// A kind of injected fault, under which the simulator counts it.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub(crate) enum FaultKind {
     Loss,
@@ -22,11 +23,13 @@ pub(crate) enum FaultKind {
     Lag,
     Join,
     Leave,
+    /// A second process with an id that is in use.
     Twin,
     Forget,
     /// A host that loses many packets in both directions.
     HalfConnected,
     Nat,
+    /// A restart from a state file.
     OldFile,
     ClockJump,
     ClockDrift,
@@ -65,7 +68,8 @@ pub(crate) enum ScheduledFault {
     Forgets,
     /// Nodes can dial, and cannot be dialled.
     Nats,
-    /// A wall clock is hours or years ahead for some seconds, in some cases from a boot on.
+    /// A wall clock is hours or years ahead for a few seconds. In some cases the node boots with
+    /// that clock.
     ClockSteps,
     /// Processes restart with a state file that was written a while ago.
     OldFiles,
@@ -121,7 +125,7 @@ pub(crate) enum FaultAction {
     RestoreHost(NodeId),
     RemoveNat(NodeId),
     RestoreBandwidth(NodeId),
-    /// Sets a wall clock back by these milliseconds.
+    /// Sets a wall clock back by this number of milliseconds.
     SetClockBack(NodeId, i64),
     /// Restarts a node with this state file.
     RestartFromFile(NodeId, SavedSlices),
@@ -156,6 +160,7 @@ pub(crate) enum Lie {
     OthersClaims,
     /// Accusations of any member, in any member's name.
     Accusations,
+    /// Requests to forget any member.
     Forgets,
     /// Pings with false digests, unsolicited answers, and indirect ping requests.
     Probes,
@@ -169,6 +174,7 @@ pub(crate) enum Lie {
     Coverage,
     /// Reports records falsely as deleted long ago.
     Bygone,
+    /// Forged announcements, requests and acknowledgements of dissemination.
     Gossip,
     /// Hand-offs with random ranges, and replayed ones.
     Spreads,

@@ -9,8 +9,8 @@ use crate::{
 };
 
 const CONVERGENCE_TIMEOUT: Duration = Duration::from_secs(300);
-/// Mean intervals between writes, of which a seed draws one. With short ones digests never
-/// stabilise; with long ones writes never overlap.
+/// Mean intervals between writes, of which a sim seed draws one. With a short interval, digests
+/// never stabilise; with a long one, writes never overlap.
 const WRITE_INTERVALS_MS: [u64; 5] = [100, 300, 1_000, 3_000, 10_000];
 
 #[derive(Debug)]
@@ -78,8 +78,8 @@ pub(super) fn draw_write_interval(world: &mut World) -> u64 {
     WRITE_INTERVALS_MS[world.rng.usize(..WRITE_INTERVALS_MS.len())]
 }
 
-/// Writes one of a few keys at a random node; sometimes with a time to live, and sometimes removes
-/// it instead.
+/// Writes one of a few keys at a random node, sometimes with a time to live. Occasionally removes
+/// the key instead.
 pub(super) fn write_random_key(world: &mut World) {
     let live = world.live();
     if live.is_empty() {
@@ -108,7 +108,7 @@ pub(super) fn write_random_key(world: &mut World) {
             world.broadcast_with(&writer, state_type, &key, value, options);
         }
         _ => {
-            let text = format!("{} at {}", writer, world.now);
+            let text = format!("{writer} at {}", world.now);
             world.broadcast(&writer, state_type, &key, &text);
         }
     }

@@ -63,10 +63,8 @@ impl World {
 
     /// Schedules faults of these kinds over `duration`.
     pub(crate) fn schedule_faults(&mut self, kinds: &BTreeSet<ScheduledFault>, duration: Duration) {
-        if FAULTS_THAT_HIDE_LEAVES
-            .iter()
-            .any(|kind| kinds.contains(kind))
-        {
+        let is_scheduled = |kind| kinds.contains(kind);
+        if FAULTS_THAT_HIDE_LEAVES.iter().any(is_scheduled) {
             self.checks.allow_lost_leaves();
         }
 
@@ -93,6 +91,7 @@ impl World {
 
     pub(crate) fn run_fault_action(&mut self, action: FaultAction) {
         match action {
+            // No new fault begins once the schedule has ended.
             FaultAction::Inject(_)
             | FaultAction::Flap { .. }
             | FaultAction::Restart(_)
@@ -216,6 +215,7 @@ impl World {
                 self.schedule_action(1_000..30_000, FaultAction::StopDuplicate(duplicate));
             }
             ScheduledFault::Forgets => self.forget_dead_member(&node),
+            // The guards above have ruled these faults out for now.
             ScheduledFault::Partitions
             | ScheduledFault::Crashes
             | ScheduledFault::LostEpochs
@@ -237,11 +237,9 @@ impl World {
 
     /// Makes `node` forget the first stopped member that it sees as dead.
     fn forget_dead_member(&mut self, node: &NodeId) {
-        let dead_member = self
-            .names
-            .iter()
-            .filter(|member| !self.is_up(member))
-            .find(|member| self.status(node, member) == Some(NodeStatus::Dead));
+        let mut stopped = self.names.iter().filter(|member| !self.is_up(member));
+        let dead_member =
+            stopped.find(|member| self.status(node, member) == Some(NodeStatus::Dead));
 
         if let Some(member) = dead_member.cloned() {
             self.forget(node, &member);
@@ -252,6 +250,7 @@ impl World {
 
 /// Faults of one process.
 impl World {
+    /// Stops a node by a crash or a leave, and usually schedules its restart.
     fn inject_stop(&mut self, kind: ScheduledFault, node: NodeId) {
         match kind {
             ScheduledFault::Crashes => {
@@ -275,10 +274,11 @@ impl World {
         }
     }
 
+    /// Sets a node's wall clock far ahead, and schedules its correction.
     fn step_clock(&mut self, node: NodeId) {
         const TEN_YEARS_MS: i64 = 3_650 * 24 * 3_600_000;
 
-        // Hours are parts of a day, which some scenarios shorten.
+        // An hour is a 24th of `tombstone_ttl`, which some scenarios shorten to simulate a day.
         let hour_ms = i64::try_from(self.settings.tombstone_ttl.as_millis() / 24).unwrap_or(0);
         let (is_boot, by_ms) = match self.rng.u32(..3) {
             0 => (true, 12 * hour_ms),
@@ -286,13 +286,13 @@ impl World {
             _ => (false, TEN_YEARS_MS),
         };
 
-        // Steps of hours must not add up to more than the day by which clocks may differ.
+        // Repeated steps must not add up to more than a day, the limit by which clocks may differ.
         let offset = self.wall_offsets.get(&node);
         if offset.is_some_and(|offset| *offset > hour_ms) {
             return;
         }
 
-        self.checks.on_forget(&node); // an epoch that it begins meanwhile may go back
+        self.checks.on_forget(&node); // its epoch may decrease after the correction
         let file = if is_boot {
             Some(self.state_file(&node))
         } else {

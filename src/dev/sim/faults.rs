@@ -66,8 +66,8 @@ impl World {
         }
     }
 
-    /// Puts a node behind a NAT of its own, and ends its connections. It can dial, and nobody can
-    /// dial it.
+    /// Puts a node behind its own NAT, and ends its connections. The node can dial, but cannot be
+    /// dialled.
     pub(crate) fn put_behind_nat(&mut self, node: &NodeId) {
         self.behind_nat.insert(self.address_of(node));
         self.reset_nat(node);
@@ -80,7 +80,7 @@ impl World {
         self.behind_nat.remove(&self.address_of(node));
     }
 
-    /// Makes the node's host lose this share of its packets, in and out.
+    /// Makes the node's host lose the fraction `loss` of its packets, in both directions.
     pub(crate) fn set_host_loss(&mut self, node: &NodeId, loss: f64) {
         let address = self.address_of(node);
         self.host_loss.insert(address, loss);
@@ -114,6 +114,7 @@ impl World {
     pub(crate) fn set_input_cost(&mut self, node: &NodeId, cost: Duration) {
         let pid = self.pid_of(node);
         self.procs[pid].input_cost = cost;
+
         self.trace_text(node, &format!("takes {cost:?} for each input"));
         self.count_fault(FaultKind::Lag);
     }
@@ -185,6 +186,7 @@ impl World {
     pub(crate) fn pause(&mut self, node: &NodeId, duration: Duration) {
         let pid = self.pid_of(node);
         self.procs[pid].paused = true;
+
         self.trace_text(node, "pauses");
         self.count_fault(FaultKind::Pause);
         self.schedule(duration, Step::Resume(pid));

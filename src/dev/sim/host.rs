@@ -29,7 +29,7 @@ use crate::{
     wire::CloseCode,
 };
 
-/// The inbox length of a paused or slow process from which datagrams are dropped.
+/// The inbox length at which a paused or slow process starts to drop datagrams.
 const INBOX_MAX: usize = 4_096;
 
 impl World {
@@ -146,7 +146,7 @@ impl World {
         result
     }
 
-    /// Delivers an input, or queues it if the process is behind.
+    /// Delivers an input, or queues it if the process is paused, is slow or has a backlog.
     pub(super) fn feed(&mut self, pid: Pid, input: CoreInput) {
         let process = &mut self.procs[pid];
         if !process.running {
@@ -291,12 +291,12 @@ impl World {
         core.handle_timeout_on(&|peer| paths.get(peer).copied(), now);
 
         let next_timeout = core.poll_timeout().map(Time::as_micros);
-        self.require_for_process(
-            pid,
-            Checker::check_timers(next_timeout, now.time.as_micros()),
-        );
+        let result = Checker::check_timers(next_timeout, now.time.as_micros());
+        self.require_for_process(pid, result);
+
+        // The check comes before the outputs are performed, since one of them may stop the process.
         if self.is_checked {
-            self.check_members(pid); // before its outputs are sent or stop it
+            self.check_members(pid);
         }
 
         let mut output_count = 0;
@@ -338,8 +338,8 @@ impl World {
         process.checked_hash = hash;
 
         let local = process.core.local_node();
-        self.checks
-            .on_own_claim(pid, &name, (local.epoch, local.incarnation));
+        let incarnation = (local.epoch, local.incarnation);
+        self.checks.on_own_claim(pid, &name, incarnation);
         if self.is_adversary(pid) {
             return; // the adversary's view need not be correct
         }
@@ -354,6 +354,7 @@ impl World {
         self.require(name.as_str(), result);
     }
 
+    /// Performs one output of a core, as the driver would.
     fn perform(&mut self, pid: Pid, output: Output) {
         let now = self.now;
         let name = self.procs[pid].id.clone();
@@ -373,7 +374,7 @@ impl World {
                 probe,
             } => self.probe_port(pid, target, address, probe),
             Output::ContactSeed { number } => {
-                self.schedule(Duration::ZERO, Step::ContactSeed(pid, number))
+                self.schedule(Duration::ZERO, Step::ContactSeed(pid, number));
             }
             Output::Redial { to, address } => self.redial(pid, to, address),
             Output::SeenAt {

@@ -1,9 +1,9 @@
 //! The scenario of `simulate keys`: through all faults, no key is lost and no deleted key returns.
 //!
 //! Each key is written once, and removed at most once. Most nodes restart without state or with an
-//! old state file, so a write counts only from when the *reference node* has it: the first node,
-//! whose disk always works. In two of three runs a day is 30 s, so that faults outlast tombstones
-//! and the memory of ended epochs.
+//! old state file, so a write counts only once the *reference node* has stored it. That is the
+//! first node, whose disk always works. In two of three runs, a simulated day lasts 30 s, so that
+//! faults outlast tombstones and the memory of ended epochs.
 
 use std::{collections::BTreeSet, time::Duration};
 
@@ -17,17 +17,18 @@ const SHORT_DAY: Duration = Duration::from_secs(30);
 const LEASE_TTL: Duration = Duration::from_secs(10 * 3_600);
 /// The number of keys above which one is removed for each new one.
 const TARGET_KEYS: usize = 8;
-/// A value of this length takes seconds on a slow link.
+/// A value of this length takes seconds on a low-bandwidth link.
 const LARGE_VALUE_LEN: usize = 40_000;
-/// Peers refuse an epoch that begins so long after the start of the run. Only a clock that is years
-/// ahead produces one.
+/// Peers refuse an epoch that begins more than this offset after the start of the run. Only a clock
+/// that is years ahead produces one.
 const REFUSED_EPOCH_OFFSET_MS: u64 = 365 * 86_400_000;
-/// A clock that has gone back further is corrected at the end. With a boot 12 h ahead, it would
-/// exceed the day by which clocks may differ.
+/// A clock that is behind by more than this limit is corrected at the end. Otherwise its difference
+/// from a node that booted 12 h ahead would exceed the day by which clocks may differ.
 const BEHIND_MAX_MS: i64 = 8 * 3_600_000;
 const CONVERGENCE_TIMEOUT: Duration = Duration::from_secs(300);
-/// Kinds that make a node write its records again under new dots, or leave clocks apart by many
-/// short days. Behind a cut that outlasts a tombstone, either is allowed to bring a key back.
+/// The kinds of faults that are excluded when the day is short. They make a node republish its
+/// records under new dots, or leave clocks many simulated days apart. During a partition that
+/// outlasts a tombstone, either may legitimately resurrect a key.
 const FAULTS_NEEDING_FULL_DAYS: [ScheduledFault; 3] = [
     ScheduledFault::ClockJumps,
     ScheduledFault::LostEpochs,
@@ -46,7 +47,7 @@ pub(crate) struct KeyLedger {
     /// Keys that were removed, and that the reference node no longer stores.
     pub(crate) deleted: BTreeSet<String>,
     /// Keys that the reference node removed while peers refused its epoch. A restart loses such
-    /// writes, so either outcome is right.
+    /// writes, so the key may or may not return.
     undecided: BTreeSet<String>,
 }
 
@@ -90,7 +91,9 @@ fn routes() -> StateType {
 /// # Panics
 /// If a key is lost or returns, or the nodes do not agree in the end.
 pub(crate) fn run_key_scenario(world: &mut World, nodes: usize, duration: Duration) -> KeyLedger {
-    world.is_checked = false; // the checkers of each step assume that no record is learnt twice
+    // The per-step checks assume that no record is learnt twice.
+    world.is_checked = false;
+
     let has_short_day = !world.seed.is_multiple_of(3);
     if has_short_day {
         world.settings.tombstone_ttl = SHORT_DAY;
@@ -126,7 +129,8 @@ pub(crate) fn run_key_scenario(world: &mut World, nodes: usize, duration: Durati
         }
     }
 
-    // The members of a lost zone would stay suspect.
+    // Restart all stopped nodes, since the members of a zone that is entirely down would stay
+    // suspect.
     for node in world.names.clone() {
         if !world.is_up(&node) {
             world.restart(&node);
@@ -209,7 +213,7 @@ fn add_key(world: &mut World, writer: &NodeId, ledger: &mut KeyLedger) {
     } else {
         1
     };
-    let value = Value::encode(&"x".repeat(len)).expect("a text can be encoded");
+    let value = Value::encode(&"x".repeat(len)).expect("a string can be encoded");
 
     let options = Options {
         ttl: has_lease.then_some(LEASE_TTL),

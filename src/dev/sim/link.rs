@@ -36,7 +36,7 @@ pub(crate) enum PortFault {
     Answering,
     /// No refusal arrives: ICMP is filtered, or a silent program took the port.
     Filtered,
-    /// The host refuses one probe a second, the next at this world time.
+    /// The host refuses at most one probe a second. `next` is the world time of the next refusal.
     RateLimited { next: u64 },
 }
 
@@ -166,7 +166,7 @@ impl SimConn {
         usize::from(self.pids[1] == pid)
     }
 
-    /// The processes at that end and at the other.
+    /// The processes at `end` and at the opposite end.
     pub(super) fn pids_from(&self, end: usize) -> [Pid; 2] {
         [self.pids[end], self.pids[1 - end]]
     }
@@ -177,6 +177,7 @@ pub(super) struct SimStream {
     pub(super) ids: [Option<StreamId>; 2],
     /// Whether each end has finished sending.
     pub(super) finished: [bool; 2],
+    /// Whether each end has received the other's `Finish`.
     pub(super) peer_finished: [bool; 2],
 }
 
@@ -201,10 +202,8 @@ impl StreamLane {
     /// Queues a transmission that takes `duration`, and returns the time at which it ends. A lane
     /// transmits one chunk at a time.
     pub(super) fn reserve_transmission(&mut self, duration: u64, now: u64) -> u64 {
-        while self
-            .sent_times
-            .front()
-            .is_some_and(|sent_at| *sent_at <= now)
+        while let Some(&sent_at) = self.sent_times.front()
+            && sent_at <= now
         {
             self.sent_times.pop_front();
         }

@@ -5,7 +5,7 @@
 //!   `trace`.
 //! - Behaviour: `host` runs the cores, with `crypto` for their signatures. `admission`, `network`,
 //!   `bandwidth` and `ports` connect them. `view` is the interface for tests.
-//! - Faults: `fault_counts`, scheduled by `fault_schedule`; `byzantine`. Invariants: `check`,
+//! - Faults: `faults`, scheduled by `fault_schedule`; `byzantine`. Invariants: `check`,
 //!   `arrivals`.
 //! - Scenarios: `fault_scenario`, `keys`, `roles`, `rollout`, `fleet`, `years`. `lab` is the
 //!   `simulate` command.
@@ -80,7 +80,8 @@ pub(crate) struct World {
     queue: StepQueue,
     /// The key of all simulated signatures.
     secret: u64,
-    /// Whether everything is recorded and checked. Scenarios with checks of their own only count.
+    /// Whether everything is recorded and checked. A scenario that has its own checks turns this
+    /// off.
     is_checked: bool,
     /// Whether nodes have `lb` tables, which receive every change.
     pub(crate) has_tables: bool,
@@ -94,7 +95,7 @@ pub(crate) struct World {
     /// The offset of each node's wall clock, in milliseconds.
     pub(crate) wall_offsets: BTreeMap<NodeId, i64>,
 
-    /// Every name that was started, in order.
+    /// The ids of all nodes that were started, in order.
     pub(crate) names: Vec<NodeId>,
     /// The latest process of each node.
     current_pids: BTreeMap<NodeId, Pid>,
@@ -219,7 +220,7 @@ impl World {
         self.now = end;
     }
 
-    /// Runs until `done`, and returns the time taken. Panics after `limit`.
+    /// Runs until `is_done` returns true, and returns the time taken. Panics after `limit`.
     pub(crate) fn run_until(
         &mut self,
         limit: Duration,
@@ -228,7 +229,7 @@ impl World {
         let started_at = self.now;
         let deadline = started_at + micros(limit);
 
-        // `done` may inspect every node, which is too expensive for each step.
+        // `is_done` may inspect every node, which is too expensive for each step.
         let mut next_poll = started_at;
         loop {
             if self.now >= next_poll {
@@ -367,7 +368,7 @@ impl World {
         }
     }
 
-    /// Makes a world without a trace, which skips the expensive checks.
+    /// Makes a world that records no trace and skips the expensive checks.
     pub(crate) fn for_counting(seed: u64) -> Self {
         let mut world = Self::new(seed);
         world.is_checked = false;

@@ -102,7 +102,7 @@ impl World {
         1.0 - (1.0 - loss) * (1.0 - host_loss(from)) * (1.0 - host_loss(to))
     }
 
-    /// Applies the node's entry in `alters`, if any.
+    /// Applies the node's entry in `packet_rewriters`, if any.
     fn rewrite_packet(&self, pid: Pid, bytes: Bytes) -> Bytes {
         let id = &self.procs[pid].id;
         match self.packet_rewriters.get(id) {
@@ -132,8 +132,8 @@ impl World {
         }
     }
 
-    /// Sends a message as it is. Without a connection, the message is queued for a pending dial, or
-    /// dropped.
+    /// Sends a message without rewriting or corrupting it. Without a connection, the message is
+    /// queued for a pending dial, or dropped.
     pub(super) fn transmit(&mut self, pid: Pid, to: &NodeId, bytes: Bytes) {
         let Some(&conn) = self.procs[pid].conns.get(to) else {
             match self.procs[pid].dialling.get_mut(to) {

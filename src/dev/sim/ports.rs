@@ -11,7 +11,7 @@ use crate::{
 const REFUSAL_INTERVAL: u64 = 1_000_000;
 
 impl World {
-    /// Crashes a process whose host stays up, and refuses packets to its port.
+    /// Crashes a process whose host stays up. The host then refuses packets to the process's port.
     pub(crate) fn kill(&mut self, node: &NodeId) {
         self.crash(node);
         self.closed_ports.insert(self.address_of(node));
@@ -57,14 +57,9 @@ impl World {
         self.schedule_at(arrives_at, Step::Input(pid, input));
     }
 
-    /// Whether the port appears open; `None` is silence.
+    /// Whether the port appears open, or `None` if the probe gets no answer.
     fn port_answer(&mut self, from: SocketAddr, to: SocketAddr) -> Option<bool> {
-        let real_answer = match self.listeners.get(&to) {
-            _ if !self.can_dial(from, to) => None,
-            Some(pid) => (!self.procs[*pid].paused).then_some(true),
-            None => self.closed_ports.contains(&to).then_some(false),
-        };
-
+        let real_answer = self.real_port_answer(from, to);
         match self.port_faults.get_mut(&(from, to)) {
             Some(PortFault::Refusing) => Some(false),
             Some(PortFault::Answering) => Some(true),
@@ -78,6 +73,19 @@ impl World {
                 Some(false)
             }
             _ => real_answer,
+        }
+    }
+
+    /// The answer to a port probe on a path without a `PortFault`.
+    fn real_port_answer(&self, from: SocketAddr, to: SocketAddr) -> Option<bool> {
+        if !self.can_dial(from, to) {
+            return None;
+        }
+
+        match self.listeners.get(&to) {
+            Some(&pid) if !self.procs[pid].paused => Some(true),
+            None if self.closed_ports.contains(&to) => Some(false),
+            _ => None,
         }
     }
 }

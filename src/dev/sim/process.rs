@@ -25,7 +25,7 @@ pub(crate) enum CoreInput {
         from: NodeId,
         bytes: Bytes,
     },
-    /// On the peer's message stream.
+    /// A message that arrived on the peer's message stream.
     Message {
         from: NodeId,
         bytes: Bytes,
@@ -112,7 +112,7 @@ pub(crate) struct Process {
     pub(super) conns: BTreeMap<NodeId, usize>,
     /// Pending dials, and the messages queued for them.
     pub(super) dialling: BTreeMap<NodeId, (usize, Vec<Bytes>)>,
-    /// Streams by this side's number: connection and lane.
+    /// The connection and lane number of each open stream, by this process's stream id.
     pub(super) streams: BTreeMap<StreamId, (usize, u64)>,
     pub(super) last_stream: u64,
     /// Hash of the member table when it was last checked.
@@ -129,7 +129,7 @@ impl Process {
         self.clock.world_time_of(time.as_micros())
     }
 
-    /// Whether inputs must be queued.
+    /// Whether the process cannot handle an input immediately.
     pub(super) fn is_behind(&self) -> bool {
         self.paused || !self.input_cost.is_zero() || !self.inbox.is_empty()
     }

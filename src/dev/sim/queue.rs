@@ -34,13 +34,13 @@ pub(crate) enum Step {
     Packet(ThrottleKey),
     Dial(usize),
     Welcome(usize),
-    /// A close frame reaches that end.
+    /// A close frame reaches `end`.
     Closed {
         conn: usize,
         end: usize,
         code: CloseCode,
     },
-    /// A host that does not know the connection answers that end.
+    /// A stateless reset reaches `end`, from a host that does not know the connection.
     StatelessReset {
         conn: usize,
         end: usize,

@@ -1,10 +1,10 @@
 //! The scenario of `simulate roles`: two operators, four plain members and an adversary, with roles
 //! enforced.
 //!
-//! Each round has orders, and may have a partition, a restart and the revocation of an operator.
-//! Besides its usual lies, the adversary replays old orders, gives its own, and signs with the keys
-//! of the operators that were revoked in earlier rounds. It is never revoked, and the honest nodes
-//! must agree at the end of every round.
+//! In each round the operators give orders. A round may also have a partition, a restart and the
+//! revocation of an operator. Besides its usual lies, the adversary replays old orders, gives its
+//! own, and signs with the keys of the operators that were revoked in earlier rounds. It is never
+//! revoked, and the honest nodes must agree at the end of every round.
 
 use std::{
     collections::{BTreeMap, BTreeSet},
@@ -16,7 +16,7 @@ use bytes::Bytes;
 use super::{World, authority::ISSUER, fault_kinds::Lie, micros};
 use crate::{
     Grants, NodeId, Options, Roles, StateType, Value,
-    proto::store::lamport,
+    proto::{Protocol, store::lamport},
     util::sync::lock,
     wire::{Packet, RecordBatch, WireRecord, kind},
 };
@@ -116,8 +116,8 @@ impl World {
         self.install_list(node, ISSUER, number);
     }
 
-    /// Revokes a node, and installs the new list at `first` only. The revoked node's connections
-    /// stay open, as if it used those of a second member.
+    /// Revokes a node, and installs the new list at `first_informed` only. The revoked node's
+    /// connections stay open, as if it used those of a second member.
     pub(super) fn revoke_at(&mut self, revoked: &NodeId, first_informed: &NodeId) {
         self.trace_text(revoked, "is revoked");
         lock(&self.authority).revoked.push(revoked.clone());
@@ -125,14 +125,15 @@ impl World {
     }
 
     pub(super) fn orders_at(&self, node: &NodeId) -> OrderView {
-        let records = self.process(node).core.states(&backend_type()).into_iter();
+        let records = self.process(node).core.states(&backend_type());
         records
+            .into_iter()
             .map(|record| (record.key, record.value.decode().unwrap_or_default()))
             .collect()
     }
 
-    /// Whether these nodes are synced, know all revocations, and store the same orders, all of
-    /// which count.
+    /// Whether these nodes are synced, know all revocations, and store the same orders, none of
+    /// which is an orphan.
     pub(super) fn agree_on_orders(&self, nodes: &[NodeId]) -> bool {
         let digests: BTreeSet<_> = nodes.iter().map(|node| self.order_digest(node)).collect();
         if digests.len() != 1 || digests.contains(&None) {
@@ -177,12 +178,8 @@ impl World {
         };
 
         let core = &mut self.procs[pid].core;
-        let mut batch = RecordBatch::new(
-            &backend_type(),
-            signer,
-            core.local_node().epoch,
-            vec![record],
-        );
+        let epoch = core.local_node().epoch;
+        let mut batch = RecordBatch::new(&backend_type(), signer, epoch, vec![record]);
         core.forge_records(&mut batch, now);
         batch
     }
@@ -194,11 +191,8 @@ impl World {
         self.command(pid, |core, now| core.store_unchecked(batch, now));
 
         for peer in self.procs[pid].peers() {
-            self.transmit(
-                pid,
-                &peer,
-                Packet::with_part(kind::RECORDS, batch).into_bytes(),
-            );
+            let packet = Packet::with_part(kind::RECORDS, batch);
+            self.transmit(pid, &peer, packet.into_bytes());
         }
     }
 
@@ -226,10 +220,12 @@ struct RolesRun<'a> {
 /// Runs rounds for `duration`.
 ///
 /// # Panics
-/// If an order counts that no operator gave, an order is lost, or the honest nodes do not agree
-/// after a round.
+/// If a node applies an order that no operator gave, if an order is lost, or if the honest nodes do
+/// not agree after a round.
 pub(crate) fn run_roles_scenario(world: &mut World, duration: Duration) -> RolesOutcome {
-    world.is_checked = false; // the checkers of each step assume that only its writer repeats a record
+    // The per-step checks assume that only its writer repeats a record.
+    world.is_checked = false;
+
     world.settings.roles.mode = Roles::Enforce;
     if world.rng.bool() {
         world.settings.tombstone_ttl = Duration::from_secs(30);
@@ -336,9 +332,8 @@ impl RolesRun<'_> {
     /// starts a new operator.
     fn replace_operator(&mut self, revoked: NodeId, operator: &NodeId) {
         let pid = self.world.pid_of(operator);
-        let _ = self
-            .world
-            .command(pid, |core, now| core.order_forget(&revoked, now));
+        let order_forget = |core: &mut Protocol, now| core.order_forget(&revoked, now);
+        let _ = self.world.command(pid, order_forget);
         self.compromised.push(revoked);
 
         let replacement = self.world.start_with_grants(Grants::operator());
@@ -378,9 +373,8 @@ impl RolesRun<'_> {
     /// Makes `writer` delete `key`, or write it with or without a lease, if it has the grant.
     fn issue_order(&mut self, writer: NodeId, key: String) {
         let pid = self.world.pid_of(&writer);
-        let grant = self
-            .world
-            .command(pid, |core, now| core.check_grant(&backend_type(), now));
+        let check_grant = |core: &mut Protocol, now| core.check_grant(&backend_type(), now);
+        let grant = self.world.command(pid, check_grant);
         if grant.is_err() {
             return;
         }
@@ -405,7 +399,7 @@ impl RolesRun<'_> {
     }
 
     fn write_order(&mut self, writer: &NodeId, key: &str, text: &str, ttl: Option<Duration>) {
-        let value = Value::encode(text).expect("a text can be encoded");
+        let value = Value::encode(text).expect("a string can be encoded");
         let options = Options { ttl, urgent: true };
         self.world
             .broadcast_with(writer, &backend_type(), key, value, options);
@@ -479,8 +473,9 @@ impl RolesRun<'_> {
         assert_eq!(self.ledger.check(&view, true, self.world.now), Ok(()));
 
         for (key, (writer, value)) in std::mem::take(&mut self.ledger.written) {
+            let is_stored = view.get(&key) == value.as_ref();
             assert!(
-                self.exempt.contains(&writer) || view.get(&key) == value.as_ref(),
+                is_stored || self.exempt.contains(&writer),
                 "the order of {writer} for {key} is lost"
             );
         }

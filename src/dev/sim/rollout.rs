@@ -45,9 +45,9 @@ const STATE_TYPE: StateType = StateType::DRAIN;
 pub(crate) struct RolloutOutcome {
     pub(crate) choice: SeedChoice,
     pub(crate) acknowledged: usize,
-    /// Time from each restart until the node and all others knew one another, and until it was
-    /// synced.
+    /// The time from each restart until the node and all others saw one another as alive.
     pub(crate) met_after: Vec<Duration>,
+    /// The time from each restart until the node was synced as well.
     pub(crate) synced_after: Vec<Duration>,
 }
 
@@ -76,7 +76,7 @@ struct Rollout<'a> {
     /// Nodes that are not synced yet.
     restarted: Vec<RestartedNode>,
     pending: Vec<UnacknowledgedWrite>,
-    /// Keys that were acknowledged, and by when.
+    /// The time of each acknowledgement, by key.
     acknowledged: BTreeMap<String, u64>,
 }
 
@@ -94,7 +94,7 @@ pub(crate) fn roll_out(world: &mut World, nodes: usize, duration: Duration) -> R
     });
     world.is_rollout = true;
 
-    // Some clusters are restarted all the time, others now and then, as in a rollout.
+    // Some clusters restart nodes continuously, and others occasionally, as in a rollout.
     let max_gap_ms = [3_000, 60_000, 600_000][world.rng.usize(..3)];
     let write_interval_ms = world.rng.u64(10..1_000) * max_gap_ms / 3_000;
 
@@ -161,16 +161,23 @@ impl Rollout<'_> {
             });
         }
 
-        let last_restart = self.world.now;
+        self.wait_for_restarted_nodes();
+    }
+
+    /// Keeps writing until every restarted node has rejoined and is synced.
+    fn wait_for_restarted_nodes(&mut self) {
+        let started_at = self.world.now;
+        let choice = self.outcome.choice;
+
         while let Some(node) = self.restarted.first() {
             let id = &node.id;
             let has_rejoined = node.has_rejoined;
-            let waited = Duration::from_micros(self.world.now - last_restart);
-            let choice = self.outcome.choice;
+            let waited = Duration::from_micros(self.world.now - started_at);
             assert!(
                 waited < SYNC_TIMEOUT,
-                "{id}, with seeds by {choice:?}, is not back; met by all: {has_rejoined}"
+                "{id} has not synced; seed choice: {choice:?}, has rejoined: {has_rejoined}"
             );
+
             self.write_for(Duration::from_millis(100));
         }
     }
@@ -266,7 +273,7 @@ impl Rollout<'_> {
         let pid = self.world.pid_of(&writer);
         let ticket = self.written;
         self.world.command(pid, |core, now| {
-            core.confirm(&STATE_TYPE, &key, CONFIRM_TIMEOUT, ticket, now)
+            core.confirm(&STATE_TYPE, &key, CONFIRM_TIMEOUT, ticket, now);
         });
         self.pending.push(UnacknowledgedWrite { pid, ticket, key });
     }
@@ -275,8 +282,8 @@ impl Rollout<'_> {
     fn collect_acknowledgements(&mut self) {
         self.pending.retain(|pending| {
             let process = &self.world.procs[pending.pid];
-            let Some((confirmed_at, spread)) = process.outputs.confirmed.get(&pending.ticket)
-            else {
+            let confirmation = process.outputs.confirmed.get(&pending.ticket);
+            let Some((confirmed_at, spread)) = confirmation else {
                 return process.is_running();
             };
 

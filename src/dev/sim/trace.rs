@@ -1,5 +1,5 @@
-//! The trace of a run: its last lines, to report a failure, and a hash of all, to compare runs.
-//! Formatting is lazy.
+//! The trace of a run. It keeps the last lines, to report a failure, and a hash of all lines, to
+//! compare runs. Formatting is lazy.
 
 use std::{collections::VecDeque, fmt, hash::Hasher as _};
 
@@ -108,11 +108,11 @@ impl Trace {
 
     /// The last lines, oldest first.
     pub(crate) fn tail(&self) -> String {
-        let lines: Vec<_> = self
-            .lines
-            .iter()
-            .map(|(micros, line)| TimedLine(*micros, line).to_string())
-            .collect();
+        let mut lines = Vec::new();
+        for (micros, line) in &self.lines {
+            lines.push(TimedLine(*micros, line).to_string());
+        }
+
         lines.join("\n")
     }
 }
@@ -130,12 +130,9 @@ impl fmt::Display for TimedLine<'_> {
         match line {
             TraceLine::Text(text) => f.write_str(text),
             TraceLine::Message { to, from, bytes } => {
-                write!(
-                    f,
-                    "{to}: {} bytes {:04x} from {from}",
-                    bytes.len(),
-                    digest(bytes)
-                )
+                let len = bytes.len();
+                let digest = digest(bytes);
+                write!(f, "{to}: {len} bytes {digest:04x} from {from}")
             }
             TraceLine::Stream {
                 node,
@@ -143,11 +140,8 @@ impl fmt::Display for TimedLine<'_> {
                 stream,
                 input: StreamEvent::Frame(bytes),
             } => {
-                write!(
-                    f,
-                    "{node}: stream {stream} with {peer}: frame of {}",
-                    bytes.len()
-                )
+                let len = bytes.len();
+                write!(f, "{node}: stream {stream} with {peer}: frame of {len}")
             }
             TraceLine::Stream {
                 node,

@@ -121,7 +121,7 @@ impl World {
         key: &str,
         value: &str,
     ) -> SyncableState {
-        let value = Value::encode(value).expect("a text can be encoded");
+        let value = Value::encode(value).expect("a string can be encoded");
         self.broadcast_with(node, state_type, key, value, Options::default())
     }
 
@@ -256,10 +256,8 @@ impl World {
 
     /// Whether any process emitted this event for `member`.
     pub(crate) fn any_emitted(&self, kind: EventKind, member: &NodeId) -> bool {
-        let mut events = self
-            .procs
-            .iter()
-            .flat_map(|process| &process.outputs.events);
+        let processes = self.procs.iter();
+        let mut events = processes.flat_map(|process| &process.outputs.events);
         events.any(|(_, event)| event.kind == kind && event.node_id.as_ref() == Some(member))
     }
 
@@ -276,7 +274,11 @@ impl World {
 
         let fingerprint = self.process(first).core.fingerprint();
         let has_same_fingerprint = |id| self.process(id).core.fingerprint() == fingerprint;
-        live.iter().all(has_same_fingerprint) && live.iter().all(|id| self.has_correct_statuses(id))
+        if !live.iter().all(has_same_fingerprint) {
+            return false;
+        }
+
+        live.iter().all(|id| self.has_correct_statuses(id))
     }
 
     /// Runs until all nodes agree, and returns the time taken. The full comparison is expensive, so

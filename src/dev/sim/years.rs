@@ -1,5 +1,6 @@
-//! A fleet over many days. Each node is replaced daily under a new name, while all write, delete
-//! and track flows. There are cuts, a node that is off for weeks, and weekends without power.
+//! Simulates a fleet over many days. Each node is replaced daily under a new name, while all nodes
+//! write and delete keys and track connections. The faults are partitions, a node that is off for
+//! weeks, and weekend-long power cuts.
 //!
 //! The whole protocol runs, but a day is one minute: `tombstone-ttl` and `dead-node-reclaim` are
 //! set to that.
@@ -23,7 +24,7 @@ const TARGET_KEYS: usize = 12;
 /// The mean number of nodes that write a permanent key each day.
 const WRITERS_PER_DAY: usize = 4;
 /// The number of seeds. They keep their addresses, and the last is on the smaller side of every
-/// cut.
+/// partition.
 const SEEDS: usize = 3;
 
 /// The names of the sizes that are measured each day.
@@ -189,7 +190,7 @@ impl Pods<'_> {
                     ..Options::default()
                 };
                 core.broadcast(&state_type, &key, Value::NIL, options, now)
-                    .expect("there is room");
+                    .expect("the store has capacity");
             }
         });
     }
@@ -201,10 +202,10 @@ impl Pods<'_> {
                 return;
             };
 
-            // A key from the other side of a cut cannot be removed. Later writers make up for that.
-            let tombstone = self
-                .world
-                .command(pid, |core, now| core.remove(&routes(), &key, now));
+            // A key that was written on the other side of a partition cannot be removed. Later
+            // writers remove more keys instead.
+            let world = &mut *self.world;
+            let tombstone = world.command(pid, |core, now| core.remove(&routes(), &key, now));
             if tombstone.is_none() {
                 return;
             }
@@ -213,7 +214,8 @@ impl Pods<'_> {
         }
     }
 
-    /// Cuts a third of the hosts off for some days, in which both sides keep working.
+    /// Partitions a third of the hosts from the others for some days, during which both sides keep
+    /// working.
     fn cut(&mut self, days: usize) {
         let mut small_side = Vec::new();
         let mut large_side = Vec::new();
@@ -265,7 +267,7 @@ impl Pods<'_> {
             let resurrected = &keys - &self.keys;
             assert!(
                 waited_secs < DAY.as_secs(),
-                "day {day}: {id} lacks {lost:?} and has the deleted {resurrected:?}"
+                "day {day}: {id} is missing {lost:?} and has the deleted {resurrected:?}"
             );
 
             self.world.run(Duration::from_secs(1));

@@ -1,5 +1,5 @@
-//! Forges the adversary's messages from what it knows, with numbers that are near the real ones, at
-//! a bound, or random.
+//! Forges the adversary's messages from its state and its captured traffic. Forged numbers are near
+//! the real ones, at a boundary, or random.
 
 use std::collections::VecDeque;
 
@@ -33,7 +33,8 @@ const BOUNDARY_VALUES: [u64; 7] = [
     (1 << 62) + 1,
     u64::MAX,
 ];
-/// The number of invented node ids. Small, so that lies about one of them interact.
+/// The number of invented node ids. It is small, so that several lies concern the same invented
+/// node.
 const FAKE_NODES: u8 = 3;
 
 pub(super) struct Forger<'a> {
@@ -115,7 +116,7 @@ impl Forger<'_> {
         self.one_in(odds).then(|| "elsewhere".into())
     }
 
-    /// A node with an epoch and an incarnation.
+    /// Draws a node, with an epoch and an incarnation that may be false.
     pub(super) fn node_incarnation(&mut self) -> (NodeId, u64, u64) {
         let node_id = self.node();
         let member = self.members.iter().find(|info| info.node_id == node_id);
@@ -125,11 +126,9 @@ impl Forger<'_> {
             return (node_id, epoch, incarnation);
         }
 
-        (
-            node_id,
-            self.near_or_day_ahead(epoch),
-            self.near(incarnation),
-        )
+        let epoch = self.near_or_day_ahead(epoch);
+        let incarnation = self.near(incarnation);
+        (node_id, epoch, incarnation)
     }
 
     pub(super) fn type_name(&mut self) -> TypeName {
@@ -314,7 +313,8 @@ impl Forger<'_> {
                 packet.push(kind::NEED_CLAIM, &NeedClaim { node_id });
             }
             5 => {
-                let last_hand_off = self.captured.heads.back().map_or(1, |head| head.handoff);
+                let last_head = self.captured.heads.back();
+                let last_hand_off = last_head.map_or(1, |head| head.handoff);
                 let handoffs = vec![self.near(last_hand_off), self.near(last_hand_off)];
                 packet.push(kind::TOOK, &Took { handoffs });
             }

@@ -65,7 +65,7 @@ impl Forger<'_> {
         packet.into_bytes()
     }
 
-    /// Claims to cover random dots.
+    /// Forges a `Covers` for random dots.
     fn covers(&mut self) -> Covers {
         let count = 1 + self.rng.usize(..2);
         let vectors: Vec<_> = (0..count).map(|_| self.dots()).collect();
@@ -81,22 +81,25 @@ impl Forger<'_> {
 
     fn open(&mut self) -> Bytes {
         let (state, members) = self.core.fingerprint();
-        let types = self.types.clone();
+        let clock = self.near(1_000);
+        let members = self.near(members);
+
+        let mut types = Vec::new();
+        for state_type in &self.types.clone() {
+            types.push((state_type.into(), self.near(state)));
+        }
+
+        let mut disabled = Vec::new();
+        if self.one_in(16) {
+            disabled.push(self.type_name());
+        }
 
         let open = ExchangeOpen {
-            clock: self.near(1_000),
-            members: self.near(members),
-            types: types
-                .iter()
-                .map(|state_type| (state_type.into(), self.near(state)))
-                .collect(),
-            disabled: if self.one_in(16) {
-                vec![self.type_name()]
-            } else {
-                Vec::new()
-            },
+            clock,
+            members,
+            types,
+            disabled,
         };
-
         let mut packet = Packet::new();
         packet.push(kind::OPEN, &open);
         packet.into_bytes()

@@ -87,9 +87,8 @@ impl Forger<'_> {
     /// Signs a claim about any node with the adversary's key.
     fn sign(&mut self, body: &ClaimBody) -> SignedClaim {
         if body.node_id == self.core.local_node().node_id {
-            self.forgeries
-                .incarnations
-                .push((body.epoch, body.incarnation));
+            let incarnation = (body.epoch, body.incarnation);
+            self.forgeries.incarnations.push(incarnation);
         }
 
         self.core.forge_claim(body)
@@ -254,7 +253,7 @@ impl Forger<'_> {
         }
 
         let text = format!("lie {}", self.rng.u32(..9));
-        let value = Value::encode(&text).expect("a text can be encoded");
+        let value = Value::encode(&text).expect("a string can be encoded");
         value.into_bytes()
     }
 }

@@ -1,5 +1,5 @@
-//! The Byzantine scenario: honest writes must spread despite the adversary, and all must converge
-//! once it is revoked.
+//! The Byzantine scenario: honest writes must spread despite the adversary, and all nodes must
+//! converge once it is revoked.
 
 use std::{collections::BTreeSet, time::Duration};
 
@@ -20,7 +20,7 @@ const CHURN_INTERVAL: Duration = Duration::from_secs(60);
 const HONEST_MIN: usize = 3;
 const HONEST_MAX: usize = 8;
 
-/// Parameters of the scenario. The seed draws those that are `None`.
+/// Parameters of the scenario. A parameter that is `None` is drawn from the sim seed.
 #[derive(Clone, Debug, Default)]
 pub(crate) struct ByzantineOptions {
     /// The number of nodes, including the adversary.
@@ -138,14 +138,15 @@ impl World {
 
             for node in self.recipients(&write) {
                 let pid = self.pid_of(&node);
-                if let Some(delivered_at) = self.checks.arrivals.delivered_at(pid, &write) {
-                    longest_delay =
-                        longest_delay.max(delivered_at.saturating_sub(write.written_at));
-                } else {
+                let Some(delivered_at) = self.checks.arrivals.delivered_at(pid, &write) else {
                     let reason =
                         format!("has not received {write:?} within {PROPAGATION_TIMEOUT:?}");
                     self.require(node.as_str(), Err(reason));
-                }
+                    continue;
+                };
+
+                let delay = delivered_at.saturating_sub(write.written_at);
+                longest_delay = longest_delay.max(delay);
             }
         }
 

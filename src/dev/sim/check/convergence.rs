@@ -9,8 +9,8 @@ use crate::{NodeId, NodeStatus, StateType};
 /// Time allowed for a write to propagate, in microseconds.
 const PROPAGATION_DELAY: u64 = 1_000_000;
 
-/// Checks that a node that reports `check_synced` has all but the newest records of a peer. Both
-/// maps give the write time of each key.
+/// Checks that a node that reports being synced has all but the newest records of a peer. Both maps
+/// give the write time of each key.
 pub(crate) fn check_synced(
     stored: &BTreeMap<String, u64>,
     peer: &NodeId,
