@@ -203,7 +203,7 @@ pub(super) fn write_all(
         replacement
             .publish()
             .map_err(|source| unfinished(path, source))?;
-        step();
+        crash_point();
     }
 
     files::sync_dir(dir).map_err(|source| unfinished(dir, source))?;
@@ -280,20 +280,20 @@ fn unfinished(path: &Path, source: io::Error) -> Error {
 fn stage(target: &Path, file: &PendingFile<'_>) -> io::Result<Replacement> {
     let mode = if file.is_secret { 0o600 } else { 0o644 };
     let mut replacement = Replacement::without_inheriting(target, mode)?;
-    step();
+    crash_point();
 
     replacement.write_all(&file.bytes)?;
     replacement.sync()?;
-    step();
+    crash_point();
 
     Ok(replacement)
 }
 
 /// Marks a point in a write at which tests kill the process.
 #[cfg(not(test))]
-pub(super) const fn step() {}
+pub(super) const fn crash_point() {}
 #[cfg(test)]
-pub(super) use self::killed::step;
+pub(super) use self::killed::crash_point;
 
 #[cfg(test)]
 pub(super) mod killed {
@@ -311,7 +311,7 @@ pub(super) mod killed {
         STEPS_REMAINING.store(step, SeqCst);
     }
 
-    pub(in super::super) fn step() {
+    pub(in super::super) fn crash_point() {
         if STEPS_REMAINING.load(SeqCst) == 0 {
             return;
         }

@@ -73,7 +73,7 @@ pub(crate) use self::{
 #[cfg(any(all(test, feature = "authority"), feature = "fuzzing"))]
 pub(crate) use self::{
     authority::request::verified_key as requested_key,
-    pem::{encode as armour, encode_key as armour_key},
+    pem::{encode as encode_pem, encode_key as encode_pem_key},
     x509::unix_time,
 };
 pub use self::{

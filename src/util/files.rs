@@ -4,7 +4,7 @@
 //! the symbolic links of root and of the process's user, in any part of a path.
 
 #[cfg(not(unix))]
-mod plain_place;
+mod plain_path;
 #[cfg(unix)]
 mod safe_path;
 
@@ -17,7 +17,7 @@ use std::{
 };
 
 #[cfg(not(unix))]
-use self::plain_place::PlainPath as SafePath;
+use self::plain_path::PlainPath as SafePath;
 #[cfg(unix)]
 use self::safe_path::SafePath;
 

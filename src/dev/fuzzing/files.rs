@@ -6,7 +6,7 @@ use rustls::pki_types::CertificateDer;
 
 use crate::{
     Authority, Config, Error, Identity, NodeId,
-    identity::{Policy, Role, SpiffeName, Trust, armour, armour_key, unix_time},
+    identity::{Policy, Role, SpiffeName, Trust, encode_pem, encode_pem_key, unix_time},
 };
 
 /// The maximum length of an error message. A message that grew with its input would flood a log.
@@ -198,7 +198,7 @@ fn expand_placeholders(text: &str) -> String {
 }
 
 fn armoured(label: &str, der: &[u8]) -> Vec<u8> {
-    armour(label, der).into_bytes()
+    encode_pem(label, der).into_bytes()
 }
 
 fn fixture_file(placeholder: &str) -> Vec<u8> {
@@ -242,7 +242,7 @@ fn generate_fixture() -> Result<IdentityFixture, Error> {
         .iter()
         .flat_map(|der| armoured("CERTIFICATE", der))
         .collect();
-    let key = identity.secret().map(armour_key).unwrap_or_default();
+    let key = identity.secret().map(encode_pem_key).unwrap_or_default();
 
     Ok(IdentityFixture {
         trust: Trust::new(&identity, Policy::default())?,

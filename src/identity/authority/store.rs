@@ -127,7 +127,7 @@ impl Authority {
 
         file::write_all(dir, &[])?; // the lock needs the directory
         let _lock = Lock::acquire(dir)?;
-        file::step();
+        file::crash_point();
 
         let stored = StoredAuthority::read(dir);
         self.refuse_to_destroy(dir, &stored)?;

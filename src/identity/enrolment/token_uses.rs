@@ -59,7 +59,7 @@ impl TokenUses {
         let dir = root.join(format!("{expiry}-{}", token.serial));
         let path = dir.join(x509::hex(&digest(key)));
         files::create_dir(&dir)?;
-        file::step();
+        file::crash_point();
 
         let is_new_key = !path.try_exists()?;
         if is_new_key {
@@ -72,7 +72,7 @@ impl TokenUses {
         // A recorded key is synced too: the process that recorded it may have been killed before
         // these calls.
         files::create_marker(&path)?.sync_all()?;
-        file::step();
+        file::crash_point();
         files::sync_dir(&dir)?;
         files::sync_dir(&root)?;
 

@@ -1,7 +1,8 @@
 //! Tests of signed claims and malformed input.
 
-use super::*;
 use proptest::sample::Index;
+
+use super::*;
 
 #[test]
 fn a_claim_is_accepted_only_from_the_node_that_signed_it() {
